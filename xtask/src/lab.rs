@@ -8,7 +8,7 @@
 mod compare;
 mod delay;
 mod fault;
-mod net;
+pub(crate) mod net;
 mod nodes;
 mod plot;
 mod samples;

@@ -7,6 +7,7 @@
 //! * `chaos`: injects faults into real nodes, like the simulator does into simulated ones.
 //! * `lab`: injects faults into the network between real nodes.
 //! * `attack` and `fuzz`: hostile clients and hostile input.
+//! * `pages` and `book`: run the commands of the operator's pages, and build the site.
 //! * `package`: makes what people install.
 //! * `targets`: measures a node on this machine against its targets.
 
@@ -17,6 +18,7 @@ mod chaos;
 mod instructions;
 mod lab;
 mod package;
+mod pages;
 mod step;
 mod targets;
 mod tidy;
@@ -43,6 +45,8 @@ commands:
   attack ARGS   attack real nodes and measure the effect on honest clients; needs root
   fuzz ARGS     send hostile input to every decoder and to a node, e.g. `cargo x fuzz --seconds 60`
   instructions  count the instructions of hot paths with valgrind; `--record` stores the counts
+  pages ARGS    run the commands of docs/operate against real nodes; needs root
+  book          build the site from docs with mdbook, in target/book
   package       make archive, Debian package, image, wheel and chart, and try each
   targets ARGS  measure one node against its targets; takes about five minutes
 ";
@@ -73,6 +77,12 @@ fn main() -> ExitCode {
         }
         ["attack", rest @ ..] => attack::run(rest),
         ["fuzz", rest @ ..] => step::fuzz(rest),
+        ["pages", "--help" | "-h"] => {
+            print!("{}", pages::USAGE);
+            ExitCode::SUCCESS
+        }
+        ["pages", rest @ ..] => pages::run(rest),
+        ["book"] => step::book(),
         ["package", "--help" | "-h"] => {
             print!("{}", package::USAGE);
             ExitCode::SUCCESS
@@ -88,7 +98,9 @@ fn main() -> ExitCode {
             ExitCode::SUCCESS
         }
         [] => usage_error("no command given"),
-        [command @ ("check" | "fix" | "tidy"), ..] => usage_error(&format!("`{command}` takes no arguments")),
+        [command @ ("check" | "fix" | "tidy" | "book"), ..] => {
+            usage_error(&format!("`{command}` takes no arguments"))
+        }
         [command, ..] => usage_error(&format!("no command `{command}`")),
     }
 }

@@ -7,7 +7,7 @@ use std::{
     time::Instant,
 };
 
-use crate::{instructions, lab, package, root, tidy};
+use crate::{instructions, lab, package, pages, root, tidy};
 
 /// One command line, as typed in a shell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,12 +21,14 @@ pub(crate) const CHECK: &[Step] = &[
     Step("cargo test --workspace"),
     Step("cargo test --workspace --tests -- --ignored"),
     Step("cargo x tidy"),
+    Step("cargo x book"),
     Step("cargo x sim --seeds 150"),
     Step("cargo x masks"),
     Step("cargo x masks --one-way --every 20"),
     Step("cargo x instructions"),
     Step("cargo x fuzz --seconds 1"),
     Step("cargo x lab --fault cut --seconds 12"),
+    Step("cargo x pages"),
     Step("cargo x package --quick"),
 ];
 
@@ -61,6 +63,8 @@ fn run(step: Step) -> ExitCode {
         ["cargo", "x", "instructions", rest @ ..] => instructions::run(rest),
         ["cargo", "x", "fuzz", rest @ ..] => fuzz(rest),
         ["cargo", "x", "lab", rest @ ..] => lab::run(rest),
+        ["cargo", "x", "book"] => book(),
+        ["cargo", "x", "pages", rest @ ..] => pages::run(rest),
         ["cargo", "x", "package", rest @ ..] => package::run(rest),
         ["cargo", rest @ ..] => cargo(rest),
         _ => unreachable!("every step is a cargo command: {step:?}"),
@@ -82,6 +86,15 @@ pub(crate) fn tidy() -> ExitCode {
     }
     println!("{} files, {} findings", tree.files().len(), findings.len());
     if findings.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Builds the site that `book.toml` describes, if mdbook is installed.
+pub(crate) fn book() -> ExitCode {
+    if let Err(error) = Command::new("mdbook").arg("--version").output() {
+        eprintln!("SKIPPED the site: it needs mdbook: {error}");
+        return ExitCode::SUCCESS;
+    }
+    exit_code_of(Command::new("mdbook").arg("build"))
 }
 
 /// Runs the simulator with `arguments`. Returns its exit code.

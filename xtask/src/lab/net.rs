@@ -292,7 +292,7 @@ fn ip(words: &[&str]) -> Result<(), String> {
 }
 
 /// Runs a command and returns its output. An error if it fails.
-pub(super) fn call(command: &mut Command) -> Result<String, String> {
+pub(crate) fn call(command: &mut Command) -> Result<String, String> {
     let what = format!("{command:?}").replace('"', "");
     let output = command.output().map_err(|error| format!("{what}: {error}"))?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
