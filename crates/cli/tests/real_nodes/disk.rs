@@ -1,12 +1,14 @@
 //! File systems in image files, whose power can be cut.
 
 use std::{
+    fs,
+    io::Read,
     path::Path,
     process::{Command, Stdio},
     time::Duration,
 };
 
-use crate::cluster::until;
+use crate::cluster::{Running, until};
 
 /// How long to wait until a killed process releases a disk.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -45,6 +47,9 @@ impl Disk {
         until("the disk is unmounted", PATIENCE, || {
             run(Command::new("umount").arg(self.place.path())).is_ok()
         });
+        // A mount namespace of another test may have a copy of the mount. The file system would
+        // then stay shut down. Removing the mount point unmounts it in all namespaces.
+        fs::remove_dir(self.path()).and_then(|()| fs::create_dir(self.path())).unwrap();
         mount(self.image.path(), self.place.path()).unwrap();
     }
 }
@@ -70,4 +75,20 @@ fn run(command: &mut Command) -> Result<(), String> {
         Ok(output) => Err(String::from_utf8_lossy(&output.stderr).trim().to_owned()),
         Err(error) => Err(format!("{command:?}: {error}")),
     }
+}
+
+#[test]
+#[ignore = "long"]
+fn a_disk_comes_back_although_another_mount_namespace_has_it() {
+    let disk = match Disk::make(400 << 20) {
+        Ok(disk) => disk,
+        Err(why) => return eprintln!("SKIPPED a_disk_comes_back...: {why}"),
+    };
+    let mut other = Command::new("unshare");
+    other.args(["--mount", "sh", "-c", "echo && exec cat"]).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut other = Running(other.spawn().unwrap());
+    other.0.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    disk.cut_power();
+    disk.bring_back();
+    fs::write(disk.path().join("file"), "content").unwrap();
 }

@@ -52,8 +52,13 @@ impl Node {
 
     fn start(&mut self) {
         let mut command = self.dev.command(&["node", "--config", "node.toml"]);
-        self.process = Some(Running(command.stderr(Stdio::null()).spawn().unwrap()));
-        until("the node serves", PATIENCE, || self.status() == Some(0));
+        let log = self.dev.path("node.log");
+        let mut process = Running(command.stderr(fs::File::create(&log).unwrap()).spawn().unwrap());
+        until("the node serves", PATIENCE, || {
+            assert_eq!(process.0.try_wait().unwrap(), None, "{}", fs::read_to_string(&log).unwrap());
+            self.status() == Some(0)
+        });
+        self.process = Some(process);
     }
 
     fn kill(&mut self) {
