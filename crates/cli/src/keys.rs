@@ -123,8 +123,13 @@ pub(crate) fn random(bytes: &mut [u8]) {
 
 /// Writes `client.keyring` and `node.keyring` into `directory`.
 pub(crate) fn generate(directory: &Path, trust: Trust) -> Outcomes<()> {
-    let unlucky = |error: KeyringError| Failure::local(error.to_string(), "try again");
     let keyring = ClientKeyring::generate(parse::now(), &mut random).map_err(unlucky)?;
+    write_keyrings(directory, keyring, trust)
+}
+
+/// Writes the keyrings of a new cluster with the keys of root's `keyring`. The peer secret is new,
+/// so nodes of an earlier cluster with these keys cannot connect.
+pub(crate) fn write_keyrings(directory: &Path, keyring: ClientKeyring, trust: Trust) -> Outcomes<()> {
     let keyring = keyring.with_trust(trust).map_err(unfit)?;
     let for_nodes = keyring.to_node_text(&mut random).map_err(unlucky)?;
     fs::create_dir_all(directory).map_err(|error| {
@@ -145,6 +150,22 @@ pub(crate) fn generate(directory: &Path, trust: Trust) -> Outcomes<()> {
     let client = directory.join("client.keyring");
     write(&client, keyring.to_text().as_bytes())?;
     write(&directory.join("node.keyring"), for_nodes.as_bytes()).inspect_err(|_| take_back(&client))
+}
+
+/// Reads root's keyring from the directory of an operator or of a local cluster.
+pub(crate) fn of_root(directory: &Path) -> Outcomes<ClientKeyring> {
+    let path = directory.join("client.keyring").display().to_string();
+    let hint = "give the directory with root's client.keyring with --keys-from";
+    let keyring =
+        crate::discover::load_keyring(&path).map_err(|failure| Failure { hint: hint.into(), ..failure })?;
+    if !swarmmq_protocol::access::is_root(keyring.principal()) {
+        return Err(Failure::usage(format!("{path} is the keyring of {}", keyring.principal()), hint));
+    }
+    Ok(keyring)
+}
+
+fn unlucky(error: KeyringError) -> Failure {
+    Failure::local(error.to_string(), "try again")
 }
 
 fn unfit(error: KeyringError) -> Failure {

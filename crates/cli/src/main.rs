@@ -4,6 +4,7 @@
 mod access;
 mod acks;
 mod address;
+mod backup;
 mod bench;
 mod bodies;
 mod certs;
@@ -24,6 +25,7 @@ mod prepare;
 mod reasons;
 mod recover;
 mod recv;
+mod restore;
 mod route;
 mod send;
 mod settings;
@@ -110,6 +112,11 @@ enum Command {
     /// Replace the nodes' program while the cluster serves, and go back
     #[command(subcommand)]
     Upgrade(upgrade::UpgradeCommand),
+    /// Create, list, verify and remove backups
+    #[command(subcommand)]
+    Backup(backup::BackupCommand),
+    /// Restore a backup into a new cluster, or one of its addresses under another name
+    Restore(restore::RestoreArgs),
     /// Create a cluster, once, on one node
     Init {
         /// The node.toml of this node
@@ -207,6 +214,8 @@ fn run(cli: &Cli) -> Outcomes<u8> {
         Command::Keys(command) => keys::run(command, target, json),
         Command::Cluster(command) => prepare::run(command, json),
         Command::Upgrade(command) => upgrade::run(command, target, json),
+        Command::Backup(command) => wait(backup::run(command, target, json)),
+        Command::Restore(args) => wait(restore::run(args, target, json)),
         Command::Init { config, open_join, shards } => {
             let plan = NewCluster { shard_count: *shards, open_join: *open_join };
             node::refuse_keyring(target).and_then(|()| node::init(config, plan, json))

@@ -31,7 +31,7 @@ use crate::{
 /// The systemd unit of a node, for a configuration in `/etc/swarmmq`.
 const UNIT: &str = include_str!("swarmmq.service");
 /// Environment of the node process, for the unit and for containers.
-const ENVIRONMENT: &str = "# What a node logs: info, debug, or by module. A change needs a restart.\nSWARMMQ_LOG=info\n# json prints one object per line.\n#SWARMMQ_LOG_FORMAT=json\n";
+const ENVIRONMENT: &str = "# What a node logs, unless node.toml has a `log.level`, which changes without a restart.\nSWARMMQ_LOG=info\n# json prints one object per line.\n#SWARMMQ_LOG_FORMAT=json\n";
 /// Default data directory, which the unit creates.
 const DATA: &str = "/var/lib/swarmmq";
 /// Lines of the unit that create it.
@@ -48,7 +48,14 @@ const TOKEN_BYTES: usize = 32;
 pub(crate) enum ClusterCommand {
     /// Write a ready directory for each machine of a new cluster, and one for the operator; never
     /// overwrites files
-    Prepare(PrepareArgs),
+    Prepare {
+        #[command(flatten)]
+        args: PrepareArgs,
+        /// For a restore: take keys and certificate authority from the operator's directory of the old
+        /// cluster, so that the keyrings of applications stay valid
+        #[arg(long, value_name = "DIR")]
+        keys_from: Option<PathBuf>,
+    },
     /// Write a ready directory for each additional machine of a prepared cluster that runs, with a
     /// join token that is valid for a day
     Add(PrepareArgs),
@@ -79,12 +86,12 @@ struct Machine {
 /// Runs `cluster`.
 pub(crate) fn run(command: &ClusterCommand, as_json: bool) -> Outcomes<u8> {
     match command {
-        ClusterCommand::Prepare(args) => prepare(args, as_json),
+        ClusterCommand::Prepare { args, keys_from } => prepare(args, keys_from.as_deref(), as_json),
         ClusterCommand::Add(args) => wait(add(args, as_json)),
     }
 }
 
-fn prepare(args: &PrepareArgs, as_json: bool) -> Outcomes<u8> {
+fn prepare(args: &PrepareArgs, keys_from: Option<&Path>, as_json: bool) -> Outcomes<u8> {
     let hosts = certs::parse_hosts(&args.hosts)?;
     if let Some(twice) = hosts.iter().enumerate().find(|(at, host)| hosts[..*at].contains(host)) {
         return Err(Failure::usage(format!("{} is listed twice", twice.1), "name each machine once"));
@@ -101,7 +108,7 @@ fn prepare(args: &PrepareArgs, as_json: bool) -> Outcomes<u8> {
         .collect();
     let operator = args.out.join("operator");
     // A partly written directory would block the next attempt, and its keys must not be used.
-    write_all(&machines, &operator, &args.data).inspect_err(|_| {
+    write_all(&machines, &operator, &args.data, keys_from).inspect_err(|_| {
         if let Err(error) = fs::remove_dir_all(&args.out) {
             note(format!("cannot remove {}: {error}; delete it yourself", args.out.display()));
         }
@@ -109,7 +116,7 @@ fn prepare(args: &PrepareArgs, as_json: bool) -> Outcomes<u8> {
     if as_json {
         print_machines(&machines, &operator);
     } else {
-        print_steps(&machines, &operator);
+        print_steps(&machines, &operator, keys_from.is_some());
     }
     Ok(0)
 }
@@ -182,10 +189,25 @@ fn append_machines(list: &Path, machines: &[Machine]) -> Outcomes<()> {
     written.map_err(|error| unwritable(list, &error))
 }
 
-fn write_all(machines: &[Machine], operator: &Path, data: &Path) -> Outcomes<()> {
+/// Gives the operator's directory keys and an authority: new ones, or those in `old`.
+fn write_keys(operator: &Path, old: Option<&Path>) -> Outcomes<Authority> {
+    let Some(old) = old else {
+        let authority = certs::make_authority(operator, DAYS_AUTHORITY)?;
+        keys::generate(operator, Trust::Authorities(authority.certificate_pem().to_owned()))?;
+        return Ok(authority);
+    };
+    let authority = certs::load_authority(old)?;
+    for file in [certs::CA, "ca.key"] {
+        fs::copy(old.join(file), operator.join(file)).map_err(|error| unwritable(operator, &error))?;
+    }
+    let trust = Trust::Authorities(authority.certificate_pem().to_owned());
+    keys::write_keyrings(operator, keys::of_root(old)?, trust)?;
+    Ok(authority)
+}
+
+fn write_all(machines: &[Machine], operator: &Path, data: &Path, keys_from: Option<&Path>) -> Outcomes<()> {
     make_private(operator)?;
-    let authority = certs::make_authority(operator, DAYS_AUTHORITY)?;
-    keys::generate(operator, Trust::Authorities(authority.certificate_pem().to_owned()))?;
+    let authority = write_keys(operator, keys_from)?;
     let mut token = [0; TOKEN_BYTES];
     keys::random(&mut token);
     let token = token.iter().fold(String::new(), |mut text, byte| {
@@ -273,10 +295,14 @@ ca = "ca.pem"
     )
 }
 
-fn print_steps(machines: &[Machine], operator: &Path) {
+fn print_steps(machines: &[Machine], operator: &Path, restores: bool) {
     print_line("Copy each directory to its machine and start the node there:");
     print_copies(machines);
-    if machines.len() == 1 {
+    if restores {
+        print_line(
+            "  swarmmq restore --from LOCATION --config /etc/swarmmq/node.toml    # on node 1, before its first start",
+        );
+    } else if machines.len() == 1 {
         print_line("  swarmmq init --config /etc/swarmmq/node.toml    # once, before the first start");
     }
     print_line("  systemctl enable --now swarmmq    # or: swarmmq node --config /etc/swarmmq/node.toml");

@@ -9,6 +9,7 @@ use crate::{
     access::{AccessRequest, PrincipalInfo, put_principals, read_principals},
     codec::{DecodeError, Reader, put_name, put_text},
     dead_letter::{DeadLetterPage, DeadLetterRequest},
+    export::{ExportPart, ExportRequest},
     frame::StartAt,
     group::{Backlog, GroupConsumers, GroupRequest, Lifetime},
     id::{Address, ClusterId, GroupName, NodeId, ProducerEpoch, ProducerId, ProducerName, ShardId, Term},
@@ -239,6 +240,8 @@ pub enum AdminRequest {
     DeadLetters(DeadLetterRequest),
     /// Request about one group.
     Group(GroupRequest),
+    /// One step of a backup.
+    Export(ExportRequest),
 }
 
 /// Writes the number of a request and the names that follow it.
@@ -313,6 +316,10 @@ impl AdminRequest {
             }
             Self::DeadLetters(request) => request.put(out),
             Self::Group(request) => request.put(out),
+            Self::Export(request) => {
+                out.put_u8(ExportRequest::VERB);
+                request.put(out);
+            }
         }
     }
 
@@ -355,6 +362,7 @@ impl AdminRequest {
                 node: NodeId(reader.u16()?),
                 last: (reader.u64()?, Term(reader.u64()?)),
             },
+            ExportRequest::VERB => Self::Export(ExportRequest::read(reader)?),
             verb if AccessRequest::VERBS.contains(&verb) => Self::Access(AccessRequest::read(verb, reader)?),
             verb if DeadLetterRequest::VERBS.contains(&verb) => {
                 Self::DeadLetters(DeadLetterRequest::read(verb, reader)?)
@@ -684,74 +692,67 @@ pub enum AdminAnswer {
     Consumers(GroupConsumers),
     /// Response to `Backlog`. `None`: the backlog is empty.
     Backlog(Option<Backlog>),
+    /// Response to `Export`.
+    Export(ExportPart),
 }
 
 impl AdminAnswer {
-    pub(crate) fn put(&self, out: &mut BytesMut) {
+    /// First byte on the wire.
+    fn number(&self) -> u8 {
         match self {
-            Self::Addresses(addresses) => {
-                out.put_u8(2);
-                put_addresses(out, addresses);
-            }
-            Self::Address(info) => {
-                out.put_u8(3);
-                put_address(out, info);
-            }
-            Self::Groups(groups) => {
-                out.put_u8(7);
-                put_groups(out, groups);
-            }
-            Self::Count { messages } => {
-                out.put_u8(5);
-                out.put_u64(*messages);
-            }
+            Self::Addresses(_) => 2,
+            Self::Address(_) => 3,
+            Self::Groups(_) => 7,
+            Self::Count { .. } => 5,
+            Self::Producer { .. } => 11,
+            Self::Status(_) => 10,
+            Self::Routes(_) => 14,
+            Self::RouteExplanation(_) => 15,
+            Self::Settings(_) => 17,
+            Self::Generation(_) => 18,
+            Self::Principals(_) => 24,
+            Self::RecoveryPlan(_) => 53,
+            Self::DeadLetters(_) => 46,
+            Self::Export(_) => ExportRequest::VERB,
+            Self::Consumers(_) => 43,
+            Self::Backlog(_) => 44,
+        }
+    }
+
+    pub(crate) fn put(&self, out: &mut BytesMut) {
+        out.put_u8(self.number());
+        match self {
+            Self::Addresses(addresses) => put_addresses(out, addresses),
+            Self::Address(info) => put_address(out, info),
+            Self::Groups(groups) => put_groups(out, groups),
+            Self::Count { messages } => out.put_u64(*messages),
             Self::Producer { producer, epoch } => {
-                out.put_u8(11);
                 out.put_u128(producer.0);
                 out.put_u64(epoch.0);
             }
-            Self::Status(report) => {
-                out.put_u8(10);
-                put_status(out, report);
-            }
+            Self::Status(report) => put_status(out, report),
             Self::Routes(all) => {
-                out.put_u8(14);
                 out.put_u16(all.len() as u16);
                 all.iter().for_each(|of_node| of_node.put(out));
             }
             Self::RouteExplanation(explanation) => {
-                out.put_u8(15);
                 out.put_u8(explanation.is_some().into());
                 explanation.iter().for_each(|explanation| explanation.put(out));
             }
             Self::Settings(settings) => {
-                out.put_u8(17);
                 out.put_u16(settings.len() as u16);
                 settings.iter().flat_map(|(name, value)| [name, value]).for_each(|text| put_name(out, text));
             }
-            Self::Generation(generation) => {
-                out.put_u8(18);
-                out.put_u64(*generation);
-            }
-            Self::Principals(principals) => {
-                out.put_u8(24);
-                put_principals(out, principals);
-            }
+            Self::Generation(generation) => out.put_u64(*generation),
+            Self::Principals(principals) => put_principals(out, principals),
             Self::RecoveryPlan(plan) => {
-                out.put_u8(53);
                 out.put_u16(plan.len() as u16);
                 plan.iter().for_each(|of_shard| of_shard.put(out));
             }
-            Self::DeadLetters(page) => {
-                out.put_u8(46);
-                page.put(out);
-            }
-            Self::Consumers(consumers) => {
-                out.put_u8(43);
-                consumers.put(out);
-            }
+            Self::DeadLetters(page) => page.put(out),
+            Self::Export(part) => part.put(out),
+            Self::Consumers(consumers) => consumers.put(out),
             Self::Backlog(backlog) => {
-                out.put_u8(44);
                 out.put_u8(backlog.is_some().into());
                 backlog.iter().for_each(|backlog| backlog.put(out));
             }
@@ -812,6 +813,7 @@ impl AdminAnswer {
                 Self::RecoveryPlan(reader.list(count, 48, "plan", ShardRecovery::read)?)
             }
             46 => Self::DeadLetters(DeadLetterPage::read(reader)?),
+            ExportRequest::VERB => Self::Export(ExportPart::read(reader)?),
             43 => Self::Consumers(GroupConsumers::read(reader)?),
             44 => {
                 let waits = reader.flag("waits")?;

@@ -94,6 +94,19 @@ impl fmt::Display for MessageId {
     }
 }
 
+impl ClusterId {
+    /// The part of the id that a cluster shares with all clusters restored from its backups. Tokens
+    /// of principals depend only on this part, so they stay valid after a restore.
+    pub fn origin(self) -> u128 {
+        self.0 & u128::from(u64::MAX)
+    }
+
+    /// Id for a cluster that is restored from a backup of this one.
+    pub fn restored(self, random: u64) -> Self {
+        Self(u128::from(random) << 64 | self.origin())
+    }
+}
+
 impl fmt::Display for ClusterId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:032x}", self.0)

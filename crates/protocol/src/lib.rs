@@ -14,6 +14,7 @@ pub mod datagram;
 pub mod dead_letter;
 pub mod envelope;
 pub mod error;
+pub mod export;
 pub mod format;
 pub mod frame;
 pub mod group;

@@ -75,6 +75,10 @@ pub const JOIN_TOKENS_MAX: usize = 256;
 pub const REASON_BYTES_MAX: usize = 256;
 /// Dead letters in one page, and dead letters that one request moves or removes.
 pub const DEAD_LETTERS_MAX: usize = 1024;
+/// Log that one read of a backup covers, in bytes. It holds the longest entry and fits into a frame.
+pub const EXPORT_BYTES_MAX: usize = FRAME_BYTES_MAX - 512;
+/// Ranges in one read of a backup.
+pub const EXPORT_RANGES_MAX: usize = 8192;
 /// Data shards of a cluster, unless `init` sets another number.
 pub const SHARDS: u32 = 16;
 /// Most data shards of a cluster. Each shard costs memory and heartbeats on every one of its

@@ -202,7 +202,7 @@ pub fn principal_token(
 ) -> Zeroizing<[u8; 32]> {
     let parts: [&[u8]; 5] = [
         b"swarmmq/principal/v1",
-        &cluster.0.to_be_bytes(),
+        &cluster.origin().to_be_bytes(),
         &[name.len() as u8],
         name.as_bytes(),
         &generation.to_be_bytes(),

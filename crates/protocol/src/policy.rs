@@ -112,7 +112,11 @@ impl Routing {
             Setting::Policy(policy) => self.policy = policy,
             Setting::Cohort(cohort) => self.cohort = cohort,
             // These settings do not concern routing.
-            Setting::OpenJoin(_) | Setting::LeaseMax(_) | Setting::RebuildAfter(_) | Setting::Format(_) => {}
+            Setting::OpenJoin(_)
+            | Setting::LeaseMax(_)
+            | Setting::RebuildAfter(_)
+            | Setting::Format(_)
+            | Setting::KeepLog(_) => {}
         }
         self
     }
@@ -164,6 +168,8 @@ pub enum Setting {
     RebuildAfter(Duration),
     /// `cluster.format`: the data format that the nodes write (see [`crate::format`]). It only rises.
     Format(u8),
+    /// `backup.keep_log`: how long nodes keep log that only the next backup needs.
+    KeepLog(Duration),
 }
 
 /// Reason why a setting is not valid. Nothing changed.
@@ -188,6 +194,8 @@ impl std::error::Error for SettingError {}
 
 const POLICIES: &str = "static-hash, round-robin, least-cost or p2c-ewma";
 const LEASES: &str = "a time between 100ms and 30d, such as 12h";
+const KEEPS: &str = "0s, or a time of at most 30d such as 2h";
+const KEEP_LOG_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 const FORMATS: &str = "a number from 1 to 255";
 const REBUILDS: &str = "never, or a time of at least 5s such as 90s, 10m or 2h";
 /// Allowed values. A shorter absence can be an election or a restart; a value above a century is a
@@ -198,13 +206,14 @@ const COHORTS: &str = "none, or POLICY:PERMILLE such as p2c-ewma:100, at most 10
 
 impl Setting {
     /// Names of all settings.
-    pub const NAMES: [&'static str; 6] = [
+    pub const NAMES: [&'static str; 7] = [
         "routing.policy",
         "routing.cohort",
         "cluster.open_join",
         "consumer.lease_max",
         "cluster.rebuild_after",
         "cluster.format",
+        "backup.keep_log",
     ];
 
     /// Parses a setting from its name and value.
@@ -237,6 +246,10 @@ impl Setting {
                 let format = value.parse().ok().filter(|format| *format > 0);
                 format.map(Self::Format).ok_or(SettingError::Value(FORMATS))
             }
+            "backup.keep_log" => parse_duration(value)
+                .filter(|time| *time <= KEEP_LOG_MAX)
+                .map(Self::KeepLog)
+                .ok_or(SettingError::Value(KEEPS)),
             other => Err(SettingError::Name(other.to_owned())),
         }
     }
@@ -250,6 +263,7 @@ impl Setting {
             Self::LeaseMax(_) => Self::NAMES[3],
             Self::RebuildAfter(_) => Self::NAMES[4],
             Self::Format(_) => Self::NAMES[5],
+            Self::KeepLog(_) => Self::NAMES[6],
         }
     }
 
@@ -260,7 +274,7 @@ impl Setting {
             Self::Cohort(None) => "none".into(),
             Self::Cohort(Some(cohort)) => format!("{}:{}", cohort.policy, cohort.permille),
             Self::OpenJoin(open) => open.to_string(),
-            Self::LeaseMax(time) => format_duration(*time),
+            Self::LeaseMax(time) | Self::KeepLog(time) => format_duration(*time),
             Self::RebuildAfter(Duration::ZERO) => "never".into(),
             Self::RebuildAfter(time) => format_duration(*time),
             Self::Format(format) => format.to_string(),
@@ -292,6 +306,10 @@ impl Setting {
                 out.put_u64(time.as_secs());
             }
             Self::Format(format) => out.put_slice(&[23, *format]),
+            Self::KeepLog(time) => {
+                out.put_u8(24);
+                out.put_u32(time.as_millis() as u32);
+            }
         }
     }
 
@@ -322,6 +340,10 @@ impl Setting {
             23 => match reader.u8()? {
                 0 => Err(DecodeError::Invalid("format")),
                 format => Ok(Self::Format(format)),
+            },
+            24 => match Duration::from_millis(reader.u32()?.into()) {
+                time if time <= KEEP_LOG_MAX => Ok(Self::KeepLog(time)),
+                _ => Err(DecodeError::Invalid("keep log")),
             },
             _ => Err(DecodeError::Invalid("setting")),
         }

@@ -101,6 +101,7 @@ def admin():
         ("Group(Create", b"\x2a" + address + group + pack(">BQBQ", 2, 0, 1, 0)),
         ("Group(Consumers", b"\x2b" + address + group),
         ("Group(Backlog", b"\x2c" + address),
+        ("Export", b"\x37" + pack(">IBQQ", 3, 1, 7, 2)),
     ]
     answers = [
         ("Addresses", b"\2" + pack(">I", 2) + name("a") + b"\0" + address + b"\2"),
@@ -121,6 +122,7 @@ def admin():
     answers += [
         ("Consumers", b"\x2b" + pack(">I", 1) + till + bytes(range(16)) + pack(">HQQQ", 3, TIME_MS, 2, 1500) + one + pack(">H", 4)),
         ("Backlog", b"\x2c\1" + address + b"\2" + group + pack(">QQQQQ", 0, 14 << 30, 16 << 30, 1_204_311, TIME_MS)),
+        ("Export", b"\x37" + pack(">QBI", 9, 1, 4) + b"part"),
     ]
 
     print("# Every question of an operator and every answer, whole frames in hex: Q or A, its name in the code, bytes. The producer is \"till-7\"")

@@ -1,7 +1,7 @@
 //! Reads and validates `node.toml`.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs,
     io::{ErrorKind, Read as _},
     path::{Path, PathBuf},
@@ -14,12 +14,15 @@ use swarmmq_protocol::{
     join_token::{JoinToken, TEXT_BYTES_MAX},
     session::peer::PeerHello,
 };
+use tracing_subscriber::filter::Targets;
 use zeroize::Zeroizing;
 
 use crate::{
     StartError,
+    config_file::{LIVE_SECTIONS, Limits},
     endpoint::Endpoint,
     ports::{self, AdvertiseSection, ListenSection, Ports},
+    telemetry,
     tls::TlsFiles,
 };
 
@@ -28,6 +31,8 @@ const KNOWN_KEYS: &[(&str, &[&str])] = &[
     ("node", &["id", "data", "roles", "keyring"]),
     ("listen", &["client", "peer", "gossip", "admin", "insecure_plaintext", "metrics_token_file"]),
     ("advertise", &["client", "peer", "gossip"]),
+    ("limits", &["client_connections", "cache_mib", "disk_reserve_mib"]),
+    ("log", &["level"]),
     ("tls", &["certificate", "key", "ca"]),
     ("cluster", &["seeds", "initial_nodes", "join_token_file"]),
 ];
@@ -46,6 +51,16 @@ struct File {
     tls: Option<TlsSection>,
     #[serde(default)]
     cluster: ClusterSection,
+    #[serde(default)]
+    limits: Limits,
+    #[serde(default)]
+    log: LogSection,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct LogSection {
+    level: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -95,6 +110,13 @@ pub(crate) struct NodeConfig {
     pub(crate) token: Option<JoinToken>,
     /// `None`: plain text, and every address is on loopback.
     pub(crate) tls: Option<TlsFiles>,
+    pub(crate) limits: Limits,
+    /// `None`: the environment decides.
+    pub(crate) log_level: Option<Targets>,
+    /// The file that this was read from.
+    pub(crate) path: PathBuf,
+    /// What the file says for the keys that need a restart, by `section.key`.
+    pub(crate) fixed: BTreeMap<String, toml::Value>,
 }
 
 impl NodeConfig {
@@ -135,6 +157,10 @@ impl NodeConfig {
             join_token_file: file.cluster.join_token_file.map(|path| folder.join(path)),
             token: None,
             tls,
+            limits: file.limits.checked()?,
+            log_level: file.log.level.as_deref().map(log_level).transpose()?,
+            path: path.to_owned(),
+            fixed: fixed_values(&text),
         };
         if config.is_founder() && config.roles & PeerHello::STORE == 0 {
             return Err(StartError::config(
@@ -290,6 +316,26 @@ pub(crate) fn unhex(text: &str) -> Option<Zeroizing<[u8; 32]>> {
         bytes[at] = digit(pair[0])? << 4 | digit(pair[1])?;
     }
     Some(bytes)
+}
+
+fn log_level(text: &str) -> Result<Targets, StartError> {
+    telemetry::parse_level(text).ok_or_else(|| {
+        let hint = "use error, warn, info, debug or trace; for one module: info,swarmmq_server::disk=debug";
+        StartError::config(format!("log.level = {text:?} is no level"), hint)
+    })
+}
+
+/// See [`NodeConfig::fixed`]. `[cluster]` is left out: it only matters for finding the cluster.
+fn fixed_values(text: &str) -> BTreeMap<String, toml::Value> {
+    let sections: toml::Table = text.parse().unwrap_or_default();
+    let is_fixed = |name: &str| name != "cluster" && !LIVE_SECTIONS.contains(&name);
+    let fixed = sections.iter().filter(|(name, _)| is_fixed(name));
+    fixed
+        .filter_map(|(name, keys)| Some((name, keys.as_table()?)))
+        .flat_map(|(name, keys)| {
+            keys.iter().map(move |(key, value)| (format!("{name}.{key}"), value.clone()))
+        })
+        .collect()
 }
 
 #[cfg(test)]

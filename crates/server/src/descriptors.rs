@@ -19,7 +19,7 @@ const OTHERS: u64 = 64;
 const FILES_MIN: u64 = 128;
 /// Largest number of client connections, whatever the file limit: as many as one thread serves
 /// well.
-const CLIENTS_MAX: u64 = 12_000;
+pub(crate) const CLIENTS_MAX: u32 = 12_000;
 
 /// Shares of the limit of open files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,7 +43,7 @@ impl Shares {
         let rest = files.saturating_sub(OTHERS + 2 * peers + admin).max(16);
         let surplus = (rest / 6).clamp(8, 256);
         Self {
-            clients: (rest - surplus).min(CLIENTS_MAX) as usize,
+            clients: (rest - surplus).min(CLIENTS_MAX.into()) as usize,
             surplus: surplus as usize,
             peers: peers as usize,
             admin: admin as usize,
@@ -100,7 +100,7 @@ mod tests {
             assert!(all <= files, "{all} of {files}");
             assert!(clients >= 20 && surplus >= 8 && peers >= 8 && admin >= 4, "{:?}", Shares::of(files));
         }
-        assert_eq!(Shares::of(u64::MAX).clients as u64, CLIENTS_MAX);
+        assert_eq!(Shares::of(u64::MAX).clients as u32, CLIENTS_MAX);
     }
 
     #[test]

@@ -92,8 +92,16 @@ impl Identity {
             ));
         }
         refuse_orphaned_log(data)?;
-        let identity = Self {
-            cluster: ClusterId(u128::from_be_bytes(clock::random())),
+        let identity = Self::founder(ClusterId(u128::from_be_bytes(clock::random())), node, plan);
+        identity.begin_log(data)?;
+        identity.write(data)?;
+        Ok(identity)
+    }
+
+    /// Identity of the first disk of a cluster. It is not stored yet.
+    pub(crate) fn founder(cluster: ClusterId, node: NodeId, plan: NewCluster) -> Self {
+        Self {
+            cluster,
             node,
             incarnation: new_incarnation(),
             shard_count: plan.shard_count,
@@ -103,10 +111,7 @@ impl Identity {
             open_join: plan.open_join,
             format: Formats::THIS_BUILD.newest,
             created_at_ms: clock::wall().0,
-        };
-        identity.begin_log(data)?;
-        identity.write(data)?;
-        Ok(identity)
+        }
     }
 
     /// Stores that this disk belongs to an existing cluster, together with an empty log.
@@ -207,7 +212,7 @@ impl Identity {
     }
 
     /// Replaces the identity file. The change is durable when this returns.
-    fn write(&self, data: &Path) -> Result<(), StartError> {
+    pub(crate) fn write(&self, data: &Path) -> Result<(), StartError> {
         let written = Written {
             version: 1,
             cluster: self.cluster.to_string(),
@@ -313,7 +318,7 @@ fn holds_bytes(log: &Path) -> bool {
     entries.flatten().any(|entry| entry.metadata().map_or(true, |metadata| metadata.len() > 0))
 }
 
-fn sync_directory(path: &Path) -> std::io::Result<()> {
+pub(crate) fn sync_directory(path: &Path) -> std::io::Result<()> {
     File::open(path)?.sync_all()
 }
 

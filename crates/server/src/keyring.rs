@@ -187,9 +187,9 @@ pub(crate) struct KeyringFile {
 }
 
 /// File metadata that changes with the content.
-type Stamp = (u64, u64, (i64, i64));
+pub(crate) type Stamp = (u64, u64, (i64, i64));
 
-fn stamp(path: &Path) -> Option<Stamp> {
+pub(crate) fn stamp(path: &Path) -> Option<Stamp> {
     let file = fs::metadata(path).ok()?;
     Some((file.ino(), file.len(), (file.ctime(), file.ctime_nsec())))
 }

@@ -4,6 +4,7 @@
 mod audit;
 mod bootstrap;
 mod clock;
+mod config_file;
 mod descriptors;
 mod disk;
 mod endpoint;
@@ -20,6 +21,7 @@ mod peers;
 mod ports;
 mod reachability;
 mod resolver;
+mod restore;
 mod service;
 mod shutdown;
 mod telemetry;
@@ -41,6 +43,7 @@ use swarmmq_protocol::{
     session::peer::PeerHello,
 };
 
+pub use self::restore::{RestorePlan, RestoredDisk};
 use self::{
     bootstrap::NodeConfig,
     clock::{Clock, PREDECESSOR_TIME_MAX, retry_for},
@@ -59,18 +62,12 @@ use self::{
 const SEGMENT_BYTES: u32 = 64 << 20;
 /// How long to wait for a shortage of open files or memory to end while the log is read at startup.
 const SHORTAGE_TIME_MAX: Duration = Duration::from_secs(30);
-/// Largest amount of payload kept in memory, in bytes.
-const CACHE_BYTES_MAX: usize = 48 << 20;
 /// How many messages the logged horizon is ahead of deliveries.
 const HORIZON_AHEAD: u64 = 1024;
 /// Version of this build, with its commit if that is known: `0.1.0+3a91bbf24`.
 pub const VERSION: &str = env!("SWARMMQ_VERSION");
 /// Replicas per shard in a newly created cluster.
 pub const REPLICAS: u8 = 3;
-/// One part in this many of the disk is reserved for settlements.
-const RESERVE_FRACTION: u64 = 20;
-/// Smallest such reserve, for small disks.
-const RESERVE_BYTES_MIN: u64 = 64 << 20;
 
 /// Why a node did not start. A later start misses nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -151,6 +148,16 @@ pub fn init(config_path: &Path, plan: NewCluster) -> Result<InitReport, StartErr
             format!("choose 1 to {SHARDS_MAX}"),
         ));
     }
+    let config = founder_config(config_path)?;
+    restore::refuse_unfinished(&config.data)?;
+    identity::make_directory(&config.data)?;
+    let _lock = identity::lock(&config.data, PREDECESSOR_TIME_MAX)?;
+    let made = Identity::make(&config.data, config.node, plan)?;
+    Ok(InitReport { cluster: made.cluster.to_string(), node: made.node.0, shard_count: made.shard_count })
+}
+
+/// Reads the configuration of a node that creates a cluster.
+fn founder_config(config_path: &Path) -> Result<NodeConfig, StartError> {
     let config = NodeConfig::load(config_path)?;
     if config.roles & PeerHello::STORE == 0 {
         return Err(StartError::config(
@@ -158,10 +165,7 @@ pub fn init(config_path: &Path, plan: NewCluster) -> Result<InitReport, StartErr
             "give this node the role store, or create the cluster on another node",
         ));
     }
-    identity::make_directory(&config.data)?;
-    let _lock = identity::lock(&config.data, PREDECESSOR_TIME_MAX)?;
-    let made = Identity::make(&config.data, config.node, plan)?;
-    Ok(InitReport { cluster: made.cluster.to_string(), node: made.node.0, shard_count: made.shard_count })
+    Ok(config)
 }
 
 /// Number of data shards of the cluster that the disk at `data` belongs to. `None`: the disk
@@ -177,6 +181,7 @@ pub fn shard_count_of(data: &Path) -> Result<Option<u32>, StartError> {
 pub fn run(config_path: &Path, token: Option<JoinToken>) -> Result<(), StartError> {
     telemetry::init();
     let mut config = NodeConfig::load(config_path)?;
+    telemetry::set_level(config.log_level.clone());
     descriptors::raise_limit()?;
     config.token = match token {
         Some(token) => Some(token),
@@ -184,6 +189,7 @@ pub fn run(config_path: &Path, token: Option<JoinToken>) -> Result<(), StartErro
     };
     let named = std::env::var_os("SWARMMQ_KEYRING").is_some();
     let mut keyring = KeyringFile::load(&config.keyring, named)?;
+    restore::refuse_unfinished(&config.data)?;
     if Identity::load(&config.data)?.is_none() {
         identity::refuse_orphaned_log(&config.data)?;
         if config.seeds.is_empty() && !config.is_founder() {
@@ -406,9 +412,9 @@ fn node_config(
         // A node without peers shares the secret with no other node.
         cluster_secret: keyring.peer_secret.clone().unwrap_or_else(|| MacKey::new(clock::random()).into()),
         segment_bytes: SEGMENT_BYTES,
-        cache_bytes_max: CACHE_BYTES_MAX,
+        cache_bytes_max: config.limits.cache_bytes(),
         horizon_ahead: HORIZON_AHEAD,
-        reserve_bytes: (files.total_bytes() / RESERVE_FRACTION).max(RESERVE_BYTES_MIN),
+        reserve_bytes: config.limits.reserve_bytes(files.total_bytes()),
         seed: identity.incarnation,
         formats: Formats::THIS_BUILD,
         version: VERSION.to_owned(),

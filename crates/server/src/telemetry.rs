@@ -1,12 +1,13 @@
 //! Log output and Prometheus metrics of a node.
 
-use std::{collections::BTreeMap, fmt::Write, time::Duration};
+use std::{collections::BTreeMap, fmt::Write, sync::OnceLock, time::Duration};
 
 use swarmmq_engine::node::{MetricKind, Report};
 use swarmmq_protocol::time::WallTime;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::{
-    Layer as _, filter::Targets, fmt, layer::SubscriberExt as _, util::SubscriberInitExt as _,
+    Layer as _, Registry, filter::Targets, fmt, layer::SubscriberExt as _, reload,
+    util::SubscriberInitExt as _,
 };
 
 use crate::{VERSION, clock, tls::Numbers};
@@ -14,23 +15,38 @@ use crate::{VERSION, clock, tls::Numbers};
 /// Upper bounds of the buckets of the sync histogram, in seconds.
 const BUCKETS: [f64; 10] = [0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.05, 0.2, 1.0];
 
+/// Replaces the filter of the log. There is one for the process, like the log itself.
+static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
+
 /// Starts logging to standard error, as text or with `SWARMMQ_LOG_FORMAT=json` as JSON.
-/// `SWARMMQ_LOG` filters the lines.
 pub(crate) fn init() {
-    let wish = std::env::var("SWARMMQ_LOG").unwrap_or_else(|_| "info".to_owned());
-    let (filter, misread) = match wish.parse::<Targets>() {
-        Ok(filter) => (filter, None),
-        Err(error) => (Targets::new().with_default(LevelFilter::INFO), Some(error)),
-    };
+    let (filter, handle) = reload::Layer::new(Targets::new().with_default(LevelFilter::INFO));
+    FILTER.get_or_init(|| handle);
     let lines = fmt::layer().with_writer(std::io::stderr).with_ansi(false);
     let json = std::env::var("SWARMMQ_LOG_FORMAT").is_ok_and(|format| format == "json");
     let lines = if json { lines.json().boxed() } else { lines.boxed() };
-    if let Err(error) = tracing_subscriber::registry().with(lines.with_filter(filter)).try_init() {
+    if let Err(error) = tracing_subscriber::registry().with(filter).with(lines).try_init() {
         // A test or an embedding program has already set up logging, and its settings apply.
         tracing::debug!(%error, "logging is already set up");
     }
-    if let Some(error) = misread {
-        tracing::warn!(%error, "SWARMMQ_LOG is not a valid filter; using info");
+}
+
+/// Parses `LEVEL` and `MODULE=LEVEL`, separated by commas. The library alone would take a misspelt
+/// level for a module, and log nothing.
+pub(crate) fn parse_level(text: &str) -> Option<Targets> {
+    let is_valid = |part: &str| part.contains('=') || !part.is_empty() && part.parse::<LevelFilter>().is_ok();
+    text.parse().ok().filter(|_| text.split(',').all(is_valid))
+}
+
+/// Sets what is logged. `None`: what `SWARMMQ_LOG` says, or `info`.
+pub(crate) fn set_level(level: Option<Targets>) {
+    let of_environment = || parse_level(&std::env::var("SWARMMQ_LOG").unwrap_or_else(|_| "info".to_owned()));
+    let level = level.or_else(of_environment).unwrap_or_else(|| {
+        tracing::warn!("SWARMMQ_LOG is not a valid filter; using info");
+        Targets::new().with_default(LevelFilter::INFO)
+    });
+    if let Some(Err(error)) = FILTER.get().map(|filter| filter.reload(level)) {
+        tracing::debug!(%error, "the log level belongs to the embedding program");
     }
 }
 

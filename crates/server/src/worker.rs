@@ -29,6 +29,7 @@ use crate::{
     audit::AuditLog,
     bootstrap::NodeConfig,
     clock::{self, Clock, retry_for},
+    config_file::ConfigFile,
     descriptors::Shares,
     disk::{Disk, DiskEvent, SegmentFiles},
     endpoint::Endpoint,
@@ -98,7 +99,7 @@ pub(crate) enum Ended {
 
 /// Runs a node until it has drained, or its disk turns out to be lost.
 pub(crate) fn run(
-    config: &NodeConfig,
+    config: &mut NodeConfig,
     ready: Ready,
     keyring: &mut KeyringFile,
     certificates: &mut Certificates,
@@ -125,12 +126,14 @@ pub(crate) fn run(
         peers.set_members(now, &[], &mut node);
     }
     let gossip = Gossip::bind(config.ports.gossip, registry, GOSSIP, Arc::clone(&watch.waker))?;
+    let disk_bytes = files.total_bytes();
     let disk = Disk::start(files, Arc::clone(&watch.waker)).map_err(internal)?;
     peers.set_token(config.token.clone());
     let mut worker = Worker {
         audit: AuditLog::new(&config.data, config.node),
         watch,
-        config,
+        config_file: ConfigFile::new(&config.path),
+        disk_bytes,
         identity,
         keyring,
         certificates,
@@ -161,17 +164,8 @@ pub(crate) fn run(
         last_iteration: now.monotonic,
         shares: Shares::now(),
         shortage: None,
+        config,
     };
-    worker.share_files(Shares::now());
-    tracing::info!(
-        client = %config.ports.client,
-        peer = %config.ports.peer,
-        admin = %config.ports.admin,
-        advertised = %config.ports.advertised.client,
-        node = config.node.0,
-        boot = identity.boot,
-        "listening"
-    );
     worker.run()
 }
 
@@ -203,7 +197,10 @@ impl Owner for Node {
 
 struct Worker<'a> {
     watch: &'a mut Watch,
-    config: &'a NodeConfig,
+    config: &'a mut NodeConfig,
+    config_file: ConfigFile,
+    /// Size of the log's disk.
+    disk_bytes: u64,
     identity: Identity,
     keyring: &'a mut KeyringFile,
     certificates: &'a mut Certificates,
@@ -252,6 +249,16 @@ struct Worker<'a> {
 
 impl Worker<'_> {
     fn run(&mut self) -> Result<Ended, StartError> {
+        self.share_files(Shares::now());
+        tracing::info!(
+            client = %self.config.ports.client,
+            peer = %self.config.ports.peer,
+            admin = %self.config.ports.admin,
+            advertised = %self.config.ports.advertised.client,
+            node = self.config.node.0,
+            boot = self.identity.boot,
+            "listening"
+        );
         let mut events = Events::with_capacity(1024);
         self.last_iteration = self.clock.now().monotonic;
         let mut drained = self.step(self.clock.now());
@@ -426,7 +433,8 @@ impl Worker<'_> {
         self.shares = shares;
         self.peers.set_unauthenticated_max(shares.peers);
         let now = self.clock.now();
-        self.node.handle(now, Input::ConnectionSlots { clients_max: shares.clients });
+        let clients_max = shares.clients.min(self.config.limits.client_connections as usize);
+        self.node.handle(now, Input::ConnectionSlots { clients_max });
     }
 
     fn serve(&mut self, now: Now, connection: usize, event: &Event, budget: &mut usize) {
@@ -482,10 +490,13 @@ impl Worker<'_> {
         }
     }
 
-    /// Checks the certificate and keyring files. New certificates apply to new connections, new
-    /// keys to all.
+    /// Checks configuration, certificates and keyring. New certificates apply to new connections,
+    /// new keys to all.
     fn check_files(&mut self, now: Now) {
         let is_requested = self.watch.shutdown.take_reload();
+        if self.config_file.poll(now.monotonic, is_requested, self.config) {
+            self.reconfigure(now);
+        }
         if let Some(NodeKeyring { access_token, admission_key, peer_secret }) =
             self.keyring.poll(now.monotonic, is_requested).cloned()
         {
@@ -497,6 +508,16 @@ impl Worker<'_> {
             self.peers.set_security(security);
             // The new certificate may end a warning.
             self.next_report = now.monotonic;
+        }
+    }
+
+    fn reconfigure(&mut self, now: Now) {
+        let (limits, addresses, hello) = (self.config.limits, self.config.addresses(), self.node.hello());
+        let (cache_bytes_max, reserve_bytes) = (limits.cache_bytes(), limits.reserve_bytes(self.disk_bytes));
+        self.node.handle(now, Input::Configured { addresses, cache_bytes_max, reserve_bytes });
+        self.share_files(self.shares);
+        if self.node.hello() != hello {
+            self.peers.reconnect(now, &mut self.node);
         }
     }
 
@@ -780,7 +801,8 @@ impl Worker<'_> {
             action: "renew it with `swarmmq certs renew --ca DIR FILE`; the running node loads it automatically"
                 .to_owned(),
         });
-        shortage.into_iter().chain(stranger).chain(certificate).chain(self.reachability.problems()).collect()
+        let own = [shortage, stranger, certificate, self.config_file.problem()];
+        own.into_iter().flatten().chain(self.reachability.problems()).collect()
     }
 
     /// Publishes a report every second, and as soon as readiness may have changed.

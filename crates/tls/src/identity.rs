@@ -379,7 +379,7 @@ pub(crate) fn nameless(authority: &crate::Authority) -> Dialler {
 pub(crate) fn with_short_lived_keys(authority: &crate::Authority, records: u64) -> (Connector, Acceptor) {
     use rustls::{SupportedCipherSuite, Tls13CipherSuite, crypto::CipherSuiteCommon};
 
-    let SupportedCipherSuite::Tls13(suite) = crate::provider::AES_256_GCM;
+    let suite = crate::provider::AES_256_GCM.tls13().expect("a suite of TLS 1.3");
     let common = CipherSuiteCommon { confidentiality_limit: records, ..suite.common };
     let short = Tls13CipherSuite { common, ..*suite };
     let mut provider = CryptoProvider::clone(&provider());

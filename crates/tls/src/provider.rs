@@ -48,6 +48,12 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
     })
 }
 
+/// Lets libraries that use the default provider of `rustls` use this one, unless the process has
+/// chosen another. For executables: a library must leave that choice to them.
+pub fn install_default_provider() {
+    let _had_one = Arc::unwrap_or_clone(provider()).install_default().is_err();
+}
+
 /// Most records under one AES-GCM key: the limit of RFC 8446, 5.5, rounded down to a power of two.
 const AES_GCM_RECORDS_MAX: u64 = 1 << 24;
 

@@ -55,7 +55,8 @@ const ROWS: &[Row] = &[
     Row { folder: "tls", ours: &["protocol"], never: &["axum", "mio", "serde", "tokio", "tracing"] },
     Row { folder: "server", ours: &["engine", "protocol", "tls"], never: &[] },
     Row { folder: "client", ours: &["protocol", "seal", "tls"], never: &["raft"] },
-    Row { folder: "cli", ours: &["client", "protocol", "seal", "server", "tls"], never: &[] },
+    Row { folder: "backup", ours: &["client", "engine", "protocol", "tls"], never: &[] },
+    Row { folder: "cli", ours: &["backup", "client", "protocol", "seal", "server", "tls"], never: &[] },
     Row {
         folder: "sim",
         ours: &["engine", "protocol", "seal"],

@@ -9,7 +9,7 @@ const PURE: &[&str] = &["protocol", "engine", "sim"];
 /// makes no decisions. Tests read from their environment how much to try.
 const PURE_EXCEPT: &[&str] = &["crates/sim/src/main.rs", "crates/engine/src/test_length.rs"];
 /// Crates that may contain async code.
-const MAY_BE_ASYNC: &[&str] = &["server", "client", "cli", "bench"];
+const MAY_BE_ASYNC: &[&str] = &["server", "client", "backup", "cli", "bench"];
 
 /// Paths that a pure crate must not use, including everything below them. `core` counts as `std`.
 const BANNED: &[(&str, &str)] = &[

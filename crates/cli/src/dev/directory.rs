@@ -12,9 +12,10 @@ use std::{
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
+use swarmmq_backup::Repository;
 use swarmmq_protocol::{id::NodeId, limits::SHARDS};
-use swarmmq_seal::Trust;
-use swarmmq_server::NewCluster;
+use swarmmq_seal::{ClientKeyring, Trust};
+use swarmmq_server::{NewCluster, RestorePlan};
 use swarmmq_tls::{Authority, DAYS_AUTHORITY, DAYS_CERTIFICATE, Name};
 
 use super::{Make, process::is_node};
@@ -23,7 +24,7 @@ use crate::{
     discover::CLUSTER,
     keys,
     output::{Failure, Outcomes, note},
-    ports,
+    ports, restore, wait,
 };
 
 /// Roles of a node, as named in `node.toml`.
@@ -144,29 +145,58 @@ impl Cluster {
         nodes: u16,
         base_port: Option<u16>,
         roles: &[RolesOf],
-        make: Make,
+        make: Make<'_>,
     ) -> Outcomes<(Self, ports::Block)> {
         let block = ports::block(nodes, base_port)?;
-        let authority = if make.insecure_plaintext {
-            keys::generate(directory, Trust::InsecurePlaintext)?;
-            None
-        } else {
-            let authority = certs::make_authority(directory, DAYS_AUTHORITY)?;
-            keys::generate(directory, Trust::Authorities(authority.certificate_pem().to_owned()))?;
-            Some(authority)
+        let write_files = |keyring| Self::write_files(directory, (nodes, &block), roles, make, keyring);
+        let (nodes, cluster) = match make.backup {
+            None => {
+                let nodes = write_files(None)?;
+                let plan = NewCluster { shard_count: make.shards.unwrap_or(SHARDS), open_join: true };
+                let cluster = swarmmq_server::init(&nodes[0].config, plan)?.cluster;
+                (nodes, cluster)
+            }
+            Some(backup) => wait(async {
+                let repository = Repository::open(backup.location, false)?;
+                let point = repository.restore_point(None, backup.at).await?;
+                let keyring = keys::of_root(backup.keys_from)?;
+                restore::check_keys(&point, &keyring).await?;
+                restore::warn_of_gap(&point.gap);
+                let nodes = write_files(Some(keyring))?;
+                let plan = RestorePlan { open_join: true, admission_key: None, ..restore::plan(&point) };
+                let cluster = restore::into_node(point, plan, &nodes[0].config).await?;
+                Ok((nodes, cluster.to_string()))
+            })?,
         };
+        let cluster = Self { cluster, keyring: directory.join("client.keyring"), nodes };
+        cluster.save(directory)?;
+        Ok((cluster, block))
+    }
+
+    /// Writes keys and configurations for at least one node. `keyring`: keys to use instead of new
+    /// ones.
+    fn write_files(
+        directory: &Path,
+        (nodes, block): (u16, &ports::Block),
+        roles: &[RolesOf],
+        make: Make<'_>,
+        keyring: Option<ClientKeyring>,
+    ) -> Outcomes<Vec<Node>> {
+        let authority = (!make.insecure_plaintext).then(|| certs::make_authority(directory, DAYS_AUTHORITY));
+        let authority = authority.transpose()?;
+        let trusted = authority.as_ref().map(|authority| authority.certificate_pem().to_owned());
+        let trust = trusted.map_or(Trust::InsecurePlaintext, Trust::Authorities);
+        match keyring {
+            None => keys::generate(directory, trust)?,
+            Some(keyring) => keys::write_keyrings(directory, keyring, trust)?,
+        }
         let all: Vec<Node> =
             (1..=nodes).map(|id| describe(directory, id, block.first + ports::PER_NODE * (id - 1))).collect();
         for node in &all {
             let roles = roles.iter().find(|of| of.node == node.id).map_or(&ROLES[..], |of| &of.roles);
             write_config(node, &all, roles, authority.as_ref())?;
         }
-        let first = all.first().ok_or_else(|| Failure::usage("no nodes", "use --nodes 1 or more"))?;
-        let plan = NewCluster { shard_count: make.shards.unwrap_or(SHARDS), open_join: true };
-        let name = swarmmq_server::init(&first.config, plan)?.cluster;
-        let cluster = Self { cluster: name, keyring: directory.join("client.keyring"), nodes: all };
-        cluster.save(directory)?;
-        Ok((cluster, block))
+        Ok(all)
     }
 
     /// Whether the nodes use TLS.
@@ -343,7 +373,7 @@ mod tests {
             1,
             Some(21_100),
             &[],
-            Make { insecure_plaintext: true, shards: None },
+            Make { backup: None, insecure_plaintext: true, shards: None },
         )
         .unwrap();
         assert!(!cluster.is_encrypted(plain.path()) && !plain.path().join("node-1/node.key").exists());

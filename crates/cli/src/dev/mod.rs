@@ -15,7 +15,7 @@ use std::{
 use clap::Subcommand;
 use rustix::process::Signal;
 use serde_json::json;
-use swarmmq_protocol::limits::SHARDS_MAX;
+use swarmmq_protocol::{limits::SHARDS_MAX, time::WallTime};
 
 pub(crate) use self::directory::{Cluster, parse_roles};
 use self::{
@@ -26,7 +26,7 @@ use self::{
 use crate::{
     discover::LOCAL,
     output::{Failure, Outcomes, print, print_line},
-    ports,
+    parse, ports,
 };
 
 /// Most nodes of a local cluster.
@@ -55,6 +55,15 @@ pub(crate) enum DevCommand {
         /// Number of shards of a new cluster [default: 16]
         #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(SHARDS_MAX)))]
         shards: Option<u32>,
+        /// Create the cluster from the backups in this directory, or s3://BUCKET/PREFIX
+        #[arg(long, value_name = "LOCATION", requires = "keys_from", conflicts_with = "shards")]
+        restore: Option<String>,
+        /// The moment to restore [default: the time of the latest backup]
+        #[arg(long, value_name = "TIME", requires = "restore", value_parser = parse::time, allow_hyphen_values = true)]
+        at: Option<WallTime>,
+        /// Directory with root's client.keyring of the cluster that was backed up
+        #[arg(long, value_name = "DIR", requires = "restore")]
+        keys_from: Option<PathBuf>,
     },
     /// Stop all nodes and keep their data
     Down {
@@ -102,21 +111,44 @@ pub(crate) enum DevCommand {
 
 /// Options that only apply to a new cluster.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Make {
+pub(crate) struct Make<'a> {
+    pub(crate) backup: Option<Backup<'a>>,
     pub(crate) insecure_plaintext: bool,
     pub(crate) shards: Option<u32>,
+}
+
+/// The content of a new cluster.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Backup<'a> {
+    location: &'a str,
+    at: Option<WallTime>,
+    keys_from: &'a Path,
 }
 
 /// Runs `dev`.
 pub(crate) fn run(command: &DevCommand, as_json: bool) -> Outcomes<u8> {
     let cluster = match command {
-        DevCommand::Up { nodes, dir, base_port, roles, insecure_plaintext, shards } => up(
+        DevCommand::Up {
+            nodes,
             dir,
-            *nodes,
-            *base_port,
+            base_port,
             roles,
-            Make { insecure_plaintext: *insecure_plaintext, shards: *shards },
-        )?,
+            insecure_plaintext,
+            shards,
+            restore,
+            at,
+            keys_from,
+        } => {
+            let backup = restore.as_ref().zip(keys_from.as_ref());
+            let backup = backup.map(|(location, keys_from)| Backup { location, at: *at, keys_from });
+            up(
+                dir,
+                *nodes,
+                *base_port,
+                roles,
+                Make { insecure_plaintext: *insecure_plaintext, shards: *shards, backup },
+            )?
+        }
         DevCommand::Down { dir } => down(dir)?,
         DevCommand::Status { dir } => Cluster::load(dir)?,
         DevCommand::Kill { node, dir } => kill(dir, *node)?,
@@ -137,7 +169,7 @@ pub(crate) fn up(
     nodes: Option<u16>,
     base_port: Option<u16>,
     roles: &[RolesOf],
-    make: Make,
+    make: Make<'_>,
 ) -> Outcomes<Cluster> {
     let there = if Cluster::path(directory).exists() { Some(Cluster::load(directory)?) } else { None };
     let nodes = nodes.unwrap_or_else(|| there.map_or(1, |cluster| cluster.nodes.len() as u16));
@@ -161,6 +193,12 @@ pub(crate) fn up(
     let _lock = lock(directory)?;
     let (mut cluster, _ports) = if Cluster::path(directory).exists() {
         let cluster = Cluster::load(directory)?;
+        if make.backup.is_some() {
+            return Err(Failure::local(
+                format!("{} contains a cluster; nothing was changed", directory.display()),
+                "restore into another --dir, or omit --restore to start this cluster",
+            ));
+        }
         refuse_another(directory, &cluster, nodes, base_port, roles, make.shards)?;
         if make.insecure_plaintext && cluster.is_encrypted(directory) {
             return Err(Failure::usage(

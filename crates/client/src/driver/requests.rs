@@ -61,6 +61,7 @@ impl Request {
                 | AdminRequest::GroupSeek { dry_run, .. }
                 | AdminRequest::GroupRemove { dry_run, .. } => !dry_run,
                 AdminRequest::AddressList
+                | AdminRequest::Export(_)
                 | AdminRequest::RecoveryPlan { .. }
                 | AdminRequest::AddressInfo { .. }
                 | AdminRequest::GroupList { .. }

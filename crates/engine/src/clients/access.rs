@@ -128,6 +128,7 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         AdminRequest::NodeDrain { .. }
         | AdminRequest::NodeRemove { .. }
         | AdminRequest::SettingSet { .. }
+        | AdminRequest::Export(_)
         | AdminRequest::RecoveryPlan { .. }
         | AdminRequest::Recover { .. }
         | AdminRequest::Access(_) => Need::Rule(Verb::Admin, None),

@@ -84,7 +84,7 @@ impl Clients {
             what: format!("has reached its limit of client connections: {}", self.connection_slots.max),
             meaning: format!("it refuses new clients; its log and other nodes are not affected{most}"),
             action: format!(
-                "stop the client that leaks connections; or raise the limit of open files of node {}: `prlimit --nofile=N --pid PID` while it runs, `LimitNOFILE=` or `ulimit -n` for its next start",
+                "stop the client that leaks connections; or raise `limits.client_connections` of node {} if it is set, and its limit of open files: `prlimit --nofile=N --pid PID` while it runs, `LimitNOFILE=` or `ulimit -n` for its next start",
                 cx.config.node.0
             ),
         })

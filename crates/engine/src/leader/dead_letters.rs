@@ -1,13 +1,8 @@
 //! Requests that list, redrive or purge dead letters. The gateway forwards them to the leader of
 //! the shard, which handles them here.
 
-use bytes::{Bytes, BytesMut};
-use swarmmq_protocol::{
-    admin::AdminAnswer,
-    codec::{DecodeError, Reader},
-    dead_letter::{DeadLetterPage, DeadLetterRequest},
-    error::Code,
-};
+use bytes::BytesMut;
+use swarmmq_protocol::{dead_letter::DeadLetterRequest, error::Code};
 
 use crate::{
     forwarding::Requester,
@@ -55,12 +50,4 @@ impl Leader {
         }
         self.propose(cx, index, requester, &event);
     }
-}
-
-/// Converts the leader's response to the answer for the operator.
-pub(crate) fn page_answer(bytes: Bytes) -> Result<AdminAnswer, DecodeError> {
-    let mut reader = Reader::new(bytes);
-    let page = DeadLetterPage::read(&mut reader)?;
-    reader.end()?;
-    Ok(AdminAnswer::DeadLetters(page))
 }

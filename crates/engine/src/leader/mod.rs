@@ -31,13 +31,11 @@ use crate::{
         shards::ShardIndex,
     },
     operations::address_views,
-    peers::message::PeerMessage,
     reports::backlogs,
     shard::{
         Answer, Shard, Ticket, Work, credit::Credits, delivery::SubscriberId, event::Event, state::Outcome,
     },
 };
-pub(crate) use dead_letters::page_answer;
 
 /// Receiver of a shard's response.
 #[derive(Debug)]
@@ -144,6 +142,9 @@ impl Leader {
             }
             ShardRequest::Peek(frame) => self.peek(cx, shard, requester, frame),
             ShardRequest::DeadLetters(request) => self.serve_dead_letters(cx, shard, requester, request),
+            ShardRequest::Export(request) => {
+                cx.actions.push(Action::Export { shard, requester, step: request.step })
+            }
             ShardRequest::Mark => self.inspect(cx, shard, requester, |shard| {
                 Answer::Committed(Outcome::Count(shard.state().applied))
             }),
@@ -241,20 +242,10 @@ impl Leader {
     }
 
     fn reply(&mut self, cx: &mut Context, requester: Requester, answer: Answer) {
-        match requester {
-            Requester::Local(0) | Requester::Remote(_, 0) => {}
-            Requester::Local(number) => {
-                let from = cx.me();
-                cx.actions.push(Action::Respond { number, from, answer });
-            }
-            Requester::Remote(node, ticket) => {
-                // Same class as the deliveries, so that they cannot overtake the response that
-                // announces them.
-                let joined = matches!(answer, Answer::Joined { .. });
-                let class = if joined { Class::Delivery } else { Class::Settlement };
-                cx.actions.send(node, class, PeerMessage::Response { ticket, answer });
-            }
-        }
+        // Same class as the deliveries, so that they cannot overtake the response that announces
+        // them.
+        let joined = matches!(answer, Answer::Joined { .. });
+        cx.respond(requester, if joined { Class::Delivery } else { Class::Settlement }, answer);
     }
 
     /// Removes everything that an unreachable node waited for.

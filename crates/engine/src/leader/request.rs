@@ -5,6 +5,7 @@ use bytes::Bytes;
 use swarmmq_protocol::{
     admin::Order,
     dead_letter::DeadLetterRequest,
+    export::ExportRequest,
     frame::{Peek, SettleAction, SettleItem},
     id::{Address, Attempt, ConsumerId, GroupName, Offset},
     packet::Class,
@@ -88,6 +89,8 @@ pub(crate) enum ShardRequest {
     DeadLetters(DeadLetterRequest),
     /// Return the size of an address's backlog and its cause.
     Backlog { address: Address },
+    /// One step of a backup.
+    Export(ExportRequest),
 }
 
 impl ShardRequest {
@@ -117,6 +120,7 @@ variants! { ShardRequest {
     30 => Begun { subscriber, items, is_presumed };
     34 => Backlog { address };
     38 => DeadLetters(request);
+    39 => Export(request);
 } }
 
 variants! { Start {
@@ -142,6 +146,7 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
     use std::time::Duration;
 
     use swarmmq_protocol::{
+        export::ExportStep,
         id::{ShardId, Term},
         time::WallTime,
     };
@@ -204,5 +209,6 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
             shard: ShardId(3),
             offsets: vec![Offset(4)],
         }),
+        ShardRequest::Export(ExportRequest { shard: ShardId(3), step: ExportStep::Begin { after: None } }),
     ]
 }

@@ -32,6 +32,15 @@ pub struct Position {
     pub offset: u32,
 }
 
+/// Consecutive bytes of one segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Extent {
+    /// Position of the first byte.
+    pub place: Position,
+    /// Number of bytes.
+    pub length: u32,
+}
+
 /// Settings that all segments of one log share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Config {

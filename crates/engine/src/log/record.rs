@@ -14,7 +14,7 @@
 
 use crc_fast::{CrcAlgorithm, Digest, checksum};
 
-use super::Position;
+use super::{Extent, Position};
 
 /// Size of a record before its body.
 pub const RECORD_HEADER_BYTES: usize = 40;
@@ -139,7 +139,27 @@ pub(super) fn read(home: Home, bytes: &[u8]) -> Option<Found<'_>> {
     Some(Found { label, chain: long(32), crc, body, bytes: total })
 }
 
-impl Found<'_> {
+/// The whole record that has this body. `None`: no record can have it.
+pub(crate) fn around(body: Extent) -> Option<Extent> {
+    let offset = body.place.offset.checked_sub(RECORD_HEADER_BYTES as u32)?;
+    let length = u32::try_from(record_bytes(body.length as usize)).ok()?;
+    Some(Extent { place: Position { offset, ..body.place }, length })
+}
+
+/// The record in `bytes`, which were read at `place`. `None`: it is damaged, or of another log or
+/// segment.
+pub(crate) fn verify(log_id: u128, place: Position, bytes: &[u8]) -> Option<RecordRef<'_>> {
+    read(Home { log_id, segment: place.segment }, bytes).map(|found| found.at(place))
+}
+
+impl<'a> Found<'a> {
+    /// The record for readers of the log. `place`: its first byte.
+    pub(super) fn at(&self, place: Position) -> RecordRef<'a> {
+        let Label { kind, shard, index, epoch } = self.label;
+        let position = Position { offset: place.offset + RECORD_HEADER_BYTES as u32, ..place };
+        RecordRef { kind, shard, index, epoch, position, body: self.body }
+    }
+
     /// Whether this is a batch record that was written to another offset than `at`. Batch records
     /// of earlier builds do not contain their offset.
     pub(super) fn was_moved(&self, at: usize) -> bool {

@@ -164,14 +164,7 @@ impl Recovery {
                 let number: [u8; 8] = found.body.try_into().unwrap_or_default();
                 self.tail.batch = u64::from_be_bytes(number) + 1;
             } else {
-                visit(RecordRef {
-                    kind: found.label.kind,
-                    shard: found.label.shard,
-                    index: found.label.index,
-                    epoch: found.label.epoch,
-                    position: Position { segment: sequence, offset: (at + RECORD_HEADER_BYTES) as u32 },
-                    body: found.body,
-                });
+                visit(found.at(self.tail.position));
             }
             at += found.bytes;
             self.tail.chain = next_chain(self.tail.chain, found.crc);

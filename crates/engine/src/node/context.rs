@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use bytes::BytesMut;
 use swarmmq_protocol::{
     error::{Code, Outcome},
+    export::ExportStep,
     frame::{self, Answer as Reply, Body, Resolve, Subscribe},
     id::{Attempt, NodeId, Offset, Term},
     packet::Class,
@@ -35,7 +36,7 @@ use crate::{
 pub(crate) struct Context {
     /// Time of the input that is being handled.
     pub(crate) now: Now,
-    /// Changes only when the operator replaces keys.
+    /// Changes only when the operator replaces keys, addresses or limits.
     pub(crate) config: Config,
     /// Changed by `leader`, `storage`, `placement`, and `Node` itself.
     pub(crate) shards: Shards,
@@ -55,6 +56,19 @@ impl Context {
     /// Number of this node.
     pub(crate) fn me(&self) -> NodeId {
         self.config.node
+    }
+
+    /// Sends the response to a request for a shard. `class`: of its packet, if it needs one.
+    pub(crate) fn respond(&mut self, requester: Requester, class: Class, answer: Answer) {
+        match requester {
+            Requester::Local(0) | Requester::Remote(_, 0) => {}
+            Requester::Local(number) => {
+                self.actions.push(Action::Respond { number, from: self.me(), answer })
+            }
+            Requester::Remote(node, ticket) => {
+                self.actions.send(node, class, PeerMessage::Response { ticket, answer });
+            }
+        }
     }
 
     /// Reason to refuse every publish and every change, whatever its content.
@@ -166,6 +180,8 @@ pub(crate) enum Action {
     /// `operations`: add the response of this node to a recovery query.
     Recover { ticket: u64, query: Query },
 
+    /// `storage`: serve a backup.
+    Export { shard: ShardIndex, requester: Requester, step: ExportStep },
     /// `storage`: read a payload that another node needs.
     ReadPayload { payload_read: PayloadRead, length: u32 },
     /// All: the session with a node has ended, and everything under way is lost. `gone`: its process

@@ -38,7 +38,7 @@ pub struct Addresses {
     pub admin: String,
 }
 
-/// Identity and limits of a node. Fixed while it runs, except for the keys ([`Input::Keys`]).
+/// Identity and limits of a node. Only [`Input::Keys`] and [`Input::Configured`] change it.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// Cluster that the node belongs to.
@@ -99,13 +99,18 @@ impl Config {
     /// Id of this node's log. Segment headers contain it, and the checksum of every record covers
     /// it, so that foreign segments are detected.
     pub fn log_id(&self) -> u128 {
-        self.cluster.0 ^ (u128::from(self.node.0) << 64) ^ u128::from(self.incarnation)
+        log_id(self.cluster, self.node, self.incarnation)
     }
 
     /// Id of this node in consensus groups: node number and disk incarnation (safety rule 14).
     pub(crate) fn replica(&self) -> u64 {
         crate::shard::member::replica_of(self.node, self.incarnation)
     }
+}
+
+/// [`Config::log_id`] of the node with this disk incarnation.
+pub fn log_id(cluster: ClusterId, node: NodeId, incarnation: u64) -> u128 {
+    cluster.0 ^ (u128::from(node.0) << 64) ^ u128::from(incarnation)
 }
 
 /// Something that happens to a node.
@@ -136,6 +141,15 @@ pub enum Input {
         admission_key: DualKey,
         /// See [`Config::cluster_secret`].
         cluster_secret: DualKey,
+    },
+    /// Replaces addresses and limits of the configuration.
+    Configured {
+        /// See [`Config::addresses`]. Other nodes learn them from the next link.
+        addresses: Addresses,
+        /// See [`Config::cache_bytes_max`].
+        cache_bytes_max: usize,
+        /// See [`Config::reserve_bytes`].
+        reserve_bytes: u64,
     },
     /// The listener for nodes rejected a connection.
     PeerRefused {

@@ -47,7 +47,7 @@ use crate::{
 };
 
 pub use self::{
-    io::{Addresses, Config, ConnectionId, Effects, Input, Neighbour, Now, ReadRequest},
+    io::{Addresses, Config, ConnectionId, Effects, Input, Neighbour, Now, ReadRequest, log_id},
     restore::{Restore, RestoreError},
 };
 pub use crate::reports::{
@@ -128,6 +128,13 @@ impl Node {
                 cx.config.cluster_secret = cluster_secret;
                 self.clients.keys_changed(cx);
             }
+            Input::Configured { addresses, cache_bytes_max, reserve_bytes } => {
+                cx.config = Config { addresses, cache_bytes_max, reserve_bytes, ..cx.config.clone() };
+                self.storage.set_reserve_bytes(reserve_bytes);
+                cx.disk = self.storage.health();
+                // The leader of the cluster shard updates its own addresses.
+                cx.shards.mark(cx.shards.cluster());
+            }
             Input::Certified { connection, name } => self.clients.certified(connection, name),
             Input::PeerRefused { source, node, code } => {
                 self.reports.audit.note(cx.now, Seen::refused_peer(source, node, code));
@@ -194,13 +201,7 @@ impl Node {
             Action::CancelJoins { subscriber, gives_back } => {
                 self.forwarding.cancel_joins(cx, subscriber, gives_back);
             }
-            Action::LeaderChanged(shard) => {
-                self.placement.leader_changed(cx, shard);
-                if cx.leaders.is(shard, cx.me()) {
-                    self.peers.announce_soon(shard);
-                }
-                self.clients.leader_changed(cx, shard);
-            }
+            Action::LeaderChanged(shard) => self.leader_changed(shard),
             Action::Work { shard, work } => self.leader.carry_out(cx, shard, *work),
             Action::Store { shard, mut work } => self.storage.promise(shard, &mut work),
             Action::Deliver { subscriber, shard, from, deliveries } => {
@@ -230,6 +231,7 @@ impl Node {
                 let response = self.operations.answer_query(cx, &mut self.storage.writer, &query);
                 self.operations.query_answered(cx, ticket, cx.config.node, response);
             }
+            Action::Export { shard, requester, step } => self.storage.export(cx, shard, requester, step),
             Action::ReadPayload { payload_read, length } => {
                 self.storage.read(Reading::Payload(payload_read), payload_read.place, length);
             }
@@ -242,6 +244,15 @@ impl Node {
             Action::Audit(seen) => self.reports.audit.note(cx.now, seen),
             Action::Problem(what) => self.reports.fault(what),
         }
+    }
+
+    fn leader_changed(&mut self, shard: ShardIndex) {
+        let cx = &mut self.context;
+        self.placement.leader_changed(cx, shard);
+        if cx.leaders.is(shard, cx.me()) {
+            self.peers.announce_soon(shard);
+        }
+        self.clients.leader_changed(cx, shard);
     }
 
     /// Everything under way between this node and another one is lost.
@@ -575,11 +586,11 @@ impl Node {
     fn write(&mut self, out: &mut Effects) {
         let cx = &mut self.context;
         // Cleaning examines every shard. It runs only after progress, and once per batch.
-        let has_changed = self.storage.take_changed() || cx.is_draining;
+        let has_changed = self.storage.take_changed(cx.now.monotonic) || cx.is_draining;
         if !cx.disk.has_stopped {
             if has_changed {
                 let is_last = cx.is_draining && self.leader.is_idle();
-                out.release.extend(self.storage.clean(&mut cx.shards, is_last));
+                out.release.extend(self.storage.clean(cx.now.monotonic, &mut cx.shards, is_last));
             }
             self.storage.raise_format(cx.shards.cluster_shard().state().catalog.members.format);
             out.format = self.storage.take_new_format();
@@ -642,6 +653,7 @@ impl Node {
         match self.storage.take_reading(ticket) {
             None => {}
             Some(Reading::Payload(payload_read)) => self.peers.fetched(cx, payload_read, result),
+            Some(Reading::Export(read)) => read.respond(cx, result),
             Some(Reading::Copy(copied)) => self.storage.write_copy(&mut cx.shards, copied, result),
             Some(Reading::Shard { shard, place }) => {
                 cx.shards.get_mut(shard).read(place, result);

@@ -69,7 +69,7 @@ pub(crate) fn combine(cx: &Context, request: &AdminRequest, views: Vec<Bytes>) -
         let lease_max = Setting::LeaseMax(catalog.lease_max());
         let rebuild_after = Setting::RebuildAfter(catalog.members.rebuild_after);
         let format = Setting::Format(catalog.members.format);
-        let others = [open_join, lease_max, rebuild_after, format];
+        let others = [open_join, lease_max, rebuild_after, format, Setting::KeepLog(catalog.keep_log)];
         let settings = catalog.routing.settings().into_iter().chain(others);
         let settings = settings.map(|setting| (setting.name().into(), setting.value())).collect();
         return Ok(AdminAnswer::Settings(settings));

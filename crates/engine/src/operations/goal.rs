@@ -4,6 +4,7 @@ use swarmmq_protocol::{
     admin::{AdminRequest, Order},
     dead_letter::DeadLetterRequest,
     error::Code,
+    export::{ExportRequest, ExportStep},
     frame::{Resolve, Subscribe},
     group::GroupRequest,
     id::{Address, GroupName},
@@ -59,6 +60,7 @@ pub(super) enum Goal {
         group: GroupName,
     },
     DeadLetters(DeadLetterRequest),
+    Export(ExportRequest),
 }
 
 /// Progress of an operation that runs through its steps once.
@@ -67,6 +69,8 @@ pub(super) enum Phase {
     Begun,
     /// The catalog has the change. These shards need it, too.
     InCatalog(Vec<ShardIndex>),
+    /// The shard has committed an entry since the operation began.
+    Confirmed,
     /// The last requests were sent.
     Sent,
 }
@@ -111,7 +115,10 @@ impl Goal {
     pub(super) fn only_reads(&self) -> bool {
         matches!(
             self,
-            Self::Resolve(_) | Self::Inspect(_) | Self::DeadLetters(DeadLetterRequest::List { .. })
+            Self::Resolve(_)
+                | Self::Inspect(_)
+                | Self::Export(_)
+                | Self::DeadLetters(DeadLetterRequest::List { .. })
         )
     }
 
@@ -159,6 +166,7 @@ impl Goal {
             Self::Inspect(request) => inspect(cx, request, phase),
             Self::Catalog(event) => commit(cx, event, phase, is_fresh),
             Self::DeadLetters(request) => dead_letters(cx, request, phase),
+            Self::Export(request) => export(cx, request, phase),
             Self::Change { address, settings } => change(cx, address, settings, phase),
             Self::Purge { address } => purge(cx, address, phase),
             Self::Seek { address, group, start } => seek(cx, address, group, *start, phase),
@@ -252,6 +260,22 @@ fn dead_letters(cx: &Context, request: &DeadLetterRequest, phase: &mut Phase) ->
     }
 }
 
+fn export(cx: &Context, request: &ExportRequest, phase: &mut Phase) -> Step {
+    let Some(shard) = cx.shards.find(request.shard) else {
+        return Step::Fail(Code::WrongShard, "no such shard");
+    };
+    match std::mem::replace(phase, Phase::Sent) {
+        // A leader that was replaced without knowing it would omit acknowledged messages. A new
+        // entry rules that out, and its stamp tells up to when the export is complete.
+        Phase::Begun if matches!(request.step, ExportStep::Begin { .. }) => {
+            *phase = Phase::Confirmed;
+            Step::Propose(vec![(shard, Event::Ticked)])
+        }
+        Phase::Sent => Step::Done,
+        _ => Step::Send(vec![(shard, ShardRequest::Export(request.clone()))]),
+    }
+}
+
 fn change(cx: &Context, address: &Address, settings: &Settings, phase: &mut Phase) -> Step {
     let (address, settings) = (address.clone(), settings.clone());
     match std::mem::replace(phase, Phase::Sent) {
@@ -260,7 +284,7 @@ fn change(cx: &Context, address: &Address, settings: &Settings, phase: &mut Phas
             commit_in_catalog(cx, CatalogEvent::AddressChanged { address, settings })
         }
         Phase::InCatalog(shards) => Step::propose_in(shards, &Event::QueueChanged { address, settings }),
-        Phase::Sent => Step::Done,
+        Phase::Confirmed | Phase::Sent => Step::Done,
     }
 }
 
@@ -311,7 +335,7 @@ fn remove(cx: &Context, address: &Address, phase: &mut Phase) -> Step {
             let events = |shard: ShardIndex| removed.iter().map(move |event| (shard, event.clone()));
             Step::Propose(shards.into_iter().flat_map(events).collect())
         }
-        Phase::Sent => Step::Done,
+        Phase::Confirmed | Phase::Sent => Step::Done,
     }
 }
 
@@ -332,6 +356,6 @@ fn remove_group(cx: &Context, address: &Address, group: &GroupName, phase: &mut 
             let (address, group) = names();
             Step::propose_in(shards, &Event::GroupRemoved { address, group, revision })
         }
-        Phase::Sent => Step::Done,
+        Phase::Confirmed | Phase::Sent => Step::Done,
     }
 }

@@ -35,12 +35,13 @@ use self::{
 use crate::{
     clients::access::Denied,
     forwarding::Purpose,
-    leader::{page_answer, request::ShardRequest},
+    leader::request::ShardRequest,
     node::{
         ConnectionId,
         context::{Action, Client, Context, OperationRequest},
         shards::ShardIndex,
     },
+    peers::encoding::{Field, decode},
     shard::{
         Answer,
         access::{AccessEvent, Owned},
@@ -350,6 +351,14 @@ impl Operation {
         cx.actions.answer(&self.client, &Reply { outcome, code: code.number(), message: message.into() });
     }
 
+    /// Responds to the client with what one leader has found.
+    fn forward<T: Field>(mut self, cx: &mut Context, answer: fn(T) -> AdminAnswer) {
+        match self.views.pop().map(decode) {
+            Some(Ok(found)) => cx.actions.answer(&self.client, &AdminReply(answer(found))),
+            _ => cx.actions.fail(&self.client, Code::Malformed, "the leader's response cannot be read"),
+        }
+    }
+
     /// Responds to the client: nothing is missing any more.
     fn finish(mut self, cx: &mut Context) {
         if let Some((verb, address)) = self.change.take() {
@@ -369,13 +378,10 @@ impl Operation {
                 Ok(answer) => cx.shards.visible(&self.client.identity, answer),
                 Err(code) => return cx.actions.fail(&self.client, code, "no such address or group"),
             },
-            Goal::DeadLetters(_) if !self.views.is_empty() => match page_answer(self.views.remove(0)) {
-                Ok(answer) => answer,
-                Err(_) => {
-                    let why = "the leader's response cannot be read";
-                    return cx.actions.fail(&self.client, Code::Malformed, why);
-                }
-            },
+            Goal::DeadLetters(_) if !self.views.is_empty() => {
+                return self.forward(cx, AdminAnswer::DeadLetters);
+            }
+            Goal::Export(_) => return self.forward(cx, AdminAnswer::Export),
             Goal::Catalog(CatalogEvent::ProducerTaken { name }) => {
                 let producer = mac::producer_of(cx.config.cluster, &name);
                 // Root takes over the producer of a principal under that principal's id. With

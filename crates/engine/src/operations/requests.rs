@@ -5,6 +5,7 @@ use swarmmq_protocol::{
     admin::{self, AdminRequest},
     dead_letter::DeadLetterRequest,
     error::Code,
+    export::{ExportRequest, ExportStep},
     frame::StartAt,
     group::GroupRequest,
     id::Address,
@@ -69,6 +70,7 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
             Goal::Catalog(CatalogEvent::Set(setting))
         }
         AdminRequest::DeadLetters(request) => Goal::DeadLetters(request),
+        AdminRequest::Export(request) => Goal::Export(request),
         request => Goal::Inspect(request),
     })
 }
@@ -154,6 +156,10 @@ pub(super) fn change_of(request: &AdminRequest) -> Option<(&'static str, String)
         },
         AdminRequest::Group(GroupRequest::Create { address, group, .. }) => {
             ("group create", format!("{address} {group}"))
+        }
+        // It changes nothing, but it reads everything.
+        AdminRequest::Export(ExportRequest { step: ExportStep::Begin { .. }, .. }) => {
+            ("backup", "*".to_owned())
         }
         AdminRequest::ProducerTakeOver { name } => ("producer take-over", name.to_string()),
         AdminRequest::NodeDrain { node, .. } => ("node drain", node.0.to_string()),

@@ -11,8 +11,9 @@ use swarmmq_protocol::{
     admin::{Order, Problem},
     codec::{DecodeError, Reader, put_text},
     consensus::{Message, decode_batch, encode_batch},
-    dead_letter::DeadLetterRequest,
+    dead_letter::{DeadLetterPage, DeadLetterRequest},
     error::{Code, Outcome as MessageOutcome},
+    export::{ExportPart, ExportRequest},
     frame::{Body, Peek},
     group::Backlog,
     id::{Address, Attempt, ConsumerId, GroupName, NodeId, Offset, ShardId, Term},
@@ -185,7 +186,7 @@ macro_rules! of_protocol {
     )*};
 }
 
-of_protocol! { Backlog Problem }
+of_protocol! { Backlog DeadLetterPage ExportPart ExportRequest Problem }
 
 /// Types that the log stores too, in the same encoding.
 macro_rules! of_log {

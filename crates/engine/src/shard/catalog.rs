@@ -72,6 +72,8 @@ pub struct Catalog {
     /// Longest time for which a consumer can keep a message by extending its lease. `None`:
     /// [`LEASE_TOTAL_MAX`].
     pub lease_max: Option<Duration>,
+    /// How long nodes keep log that only the next backup needs.
+    pub keep_log: Duration,
 }
 
 impl Catalog {
@@ -85,6 +87,7 @@ impl Catalog {
             Setting::Format(format) => return self.members.set_format(format),
             Setting::OpenJoin(open) => self.access.open_join = open,
             Setting::LeaseMax(time) => self.lease_max = Some(time),
+            Setting::KeepLog(time) => self.keep_log = time,
             Setting::RebuildAfter(time) => self.members.rebuild_after = time,
             Setting::Policy(_) | Setting::Cohort(_) => self.routing = self.routing.with(setting),
         }
@@ -95,7 +98,8 @@ impl Catalog {
     /// of their own in the snapshot.
     pub(super) fn listed_settings(&self) -> Vec<Setting> {
         let lease = self.lease_max.map(Setting::LeaseMax);
-        self.routing.settings().into_iter().chain(lease).collect()
+        let keep_log = (!self.keep_log.is_zero()).then_some(Setting::KeepLog(self.keep_log));
+        self.routing.settings().into_iter().chain(lease).chain(keep_log).collect()
     }
 
     /// * `time`: stamp of the entry.

@@ -61,6 +61,12 @@ impl DedupKeys {
         }
     }
 
+    /// Forgets the keys that were taken after `time`. Cost: O(keys).
+    pub(super) fn forget_after(&mut self, time: WallTime) {
+        self.taken.retain(|taken| taken.at <= time);
+        self.offsets = self.taken.iter().map(|taken| (taken.key, taken.offset)).collect();
+    }
+
     /// Number of remembered keys.
     pub fn len(&self) -> usize {
         self.taken.len()

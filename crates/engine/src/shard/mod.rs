@@ -7,6 +7,8 @@
 
 pub mod access;
 mod aging;
+mod applied_entries;
+pub mod backup;
 pub mod cache;
 pub mod catalog;
 mod clock;

@@ -8,10 +8,10 @@ use swarmmq_protocol::{
     id::{Address, ShardId},
 };
 
-use super::{snapshot::put_membership, state::State};
+use super::{applied_entries::AppliedEntries, snapshot::put_membership, state::State};
 use crate::{
     codec::put_text,
-    log::{Position, Writer},
+    log::{Extent, Position, Writer},
     raft::{
         consensus::{Hard, LogEntry},
         identifiers::Identifiers,
@@ -66,6 +66,7 @@ struct LatestSnapshot {
 #[derive(Debug)]
 pub(super) struct ReplicaLog {
     shard: ShardId,
+    applied: AppliedEntries,
     unapplied: VecDeque<Unapplied>,
     /// Term of the latest applied entry.
     applied_term: u64,
@@ -80,8 +81,9 @@ pub(super) struct ReplicaLog {
 }
 
 /// A replica's log as found after a restart.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Found {
+    pub(super) applied: AppliedEntries,
     pub(super) unapplied: VecDeque<Unapplied>,
     pub(super) applied_term: u64,
     pub(super) identifiers: Identifiers,
@@ -95,6 +97,7 @@ impl ReplicaLog {
     pub(super) fn new(shard: ShardId, found: Found) -> Self {
         Self {
             shard,
+            applied: found.applied,
             unapplied: found.unapplied,
             applied_term: found.applied_term,
             identifiers: found.identifiers,
@@ -145,12 +148,22 @@ impl ReplicaLog {
         self.unapplied.iter().find(|entry| entry.index == index).map(|entry| entry.place)
     }
 
-    /// The entry at `index` is applied now. Returns its position.
-    pub(super) fn apply(&mut self, index: u64) -> Position {
+    /// Bodies of all applied entries after this one, if the log still has them.
+    pub(super) fn applied_after(&self, index: u64, term: u64) -> Option<Vec<Extent>> {
+        self.applied.after(index, term)
+    }
+
+    pub(super) fn segment_released(&mut self, segment: u32) {
+        self.applied.segment_released(segment);
+    }
+
+    /// The entry at `index`, of `length` bytes, is applied now. Returns its position.
+    pub(super) fn apply(&mut self, index: u64, length: u32) -> Position {
         loop {
             let entry = self.unapplied.pop_front().expect("a committed entry was appended before");
             if entry.index == index {
                 self.applied_term = entry.term;
+                self.applied.push(index, entry.term, Extent { place: entry.place, length });
                 return entry.place;
             }
         }
@@ -185,6 +198,7 @@ impl ReplicaLog {
         } else {
             self.identifiers.included(state.applied, self.applied_term);
         }
+        self.applied.end_at(state.applied, self.applied_term);
         self.bytes_since_snapshot = 0;
         self.snapshot = LatestSnapshot { bytes: bytes.len() as u64, holes: state.hole_count() };
         let snapshot = first.expect("a state has at least one byte");

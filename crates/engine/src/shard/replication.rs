@@ -228,7 +228,7 @@ impl Shard {
 
     /// Applies a committed entry.
     fn apply(&mut self, now: Now, entry: &LogEntry, work: &mut Work) {
-        let place = self.records.apply(entry.index);
+        let place = self.records.apply(entry.index, entry.data.len() as u32);
         let tickets = self.proposals.committed(entry.index);
         if entry.kind == EntryKind::Membership {
             self.apply_membership(now, &entry.data, work);

@@ -19,6 +19,7 @@ use swarmmq_protocol::{
 use super::{
     Shard, Status,
     aging::Aging,
+    applied_entries::AppliedEntries,
     cache::Cache,
     clock::LogClock,
     delivery::Delivery,
@@ -35,7 +36,7 @@ use super::{
 use crate::{
     bug::{Bug, Bugs},
     codec::{Malformed, Reader},
-    log::{Position, RecordRef},
+    log::{Extent, Position, RecordRef},
     raft::{
         consensus::{Hard, LogEntry, Restored},
         group::{FOUNDING_INDEX, Group},
@@ -120,6 +121,8 @@ pub struct Restore {
     snapshot: Option<Snapshot>,
     partial: Option<(u32, Snapshot)>,
     entries: BTreeMap<u64, (u64, EntryKind, Position, u32)>,
+    /// The entries below the snapshot.
+    applied: AppliedEntries,
     moves: Vec<(Address, u64, Position)>,
     first_segment: Option<u32>,
     /// The entries that should exist. `named`: where they were last written in a record of their
@@ -201,7 +204,11 @@ impl Restore {
         if *next == parts {
             let (_, whole) = self.partial.take().expect("matched above");
             self.hard = whole.hard;
-            self.entries = self.entries.split_off(&(whole.index + 1));
+            let above = self.entries.split_off(&(whole.index + 1));
+            for (index, (term, _, place, length)) in std::mem::replace(&mut self.entries, above) {
+                self.applied.push(index, term, Extent { place, length });
+            }
+            self.applied.end_at(whole.index, whole.term);
             self.identifiers.included(whole.index, whole.term);
             if whole.installed && !self.keeps_old_entries {
                 // Another replica's snapshot replaced our state and entries. Entries above it were
@@ -223,6 +230,11 @@ impl Restore {
         read: &mut ReadLog<'_>,
     ) -> Result<Shard, RestoreError> {
         let base = self.load_snapshot(id, replica, damage)?;
+        if !damage.is_empty() {
+            // A lost record may have replaced some of them.
+            self.applied = AppliedEntries::default();
+        }
+        self.applied.end_at(base.index, base.term);
         let replayed = self.replay(id, replica, &base, read)?;
         let damage = self.assess_damage(id, replica, &base, &replayed)?;
         Ok(self.build(id, replica, base, replayed, damage))
@@ -377,6 +389,7 @@ impl Restore {
         let records = ReplicaLog::new(
             id,
             Found {
+                applied: self.applied,
                 unapplied: replayed.unapplied,
                 applied_term: term,
                 identifiers: replayed.identifiers,

@@ -81,6 +81,11 @@ impl Shard {
         }
     }
 
+    /// The log no longer has this segment, nor any before it.
+    pub fn segment_released(&mut self, segment: u32) {
+        self.records.segment_released(segment);
+    }
+
     /// Appends index and term of all entries, with hard state and membership.
     pub fn write_identifiers(&self, log: &mut Writer) {
         self.records.append_identifiers(&self.state.membership, self.group.consensus().hard(), log);

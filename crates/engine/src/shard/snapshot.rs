@@ -21,7 +21,7 @@ use super::{
     lease_holders::LeaseHolders,
     member::Members,
     queue::{DeadLetter, Group, Message, Queue, Retry},
-    state::{Live, NOWHERE, State, renumbered},
+    state::{NOWHERE, State, live_segments, renumbered},
 };
 use crate::{
     bug::Bugs,
@@ -81,12 +81,7 @@ impl State {
         }
         let dedup_keys = DedupKeys::read(&mut r)?;
         r.end()?;
-        let mut live: BTreeMap<u32, Live> = BTreeMap::new();
-        for message in queues.values().flat_map(|queue: &Queue| queue.messages.values()) {
-            let entry = live.entry(message.place.segment).or_default();
-            entry.messages += 1;
-            entry.bytes += u64::from(message.length);
-        }
+        let live = live_segments(&queues);
         let renumbered = renumbered(&queues);
         Ok(Self {
             time,

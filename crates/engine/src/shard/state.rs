@@ -74,6 +74,17 @@ pub struct Live {
     pub bytes: u64,
 }
 
+/// What the messages of `queues` need of each segment.
+pub(super) fn live_segments(queues: &BTreeMap<Address, Queue>) -> BTreeMap<u32, Live> {
+    let mut live: BTreeMap<u32, Live> = BTreeMap::new();
+    for message in queues.values().flat_map(|queue| queue.messages.values()) {
+        let entry = live.entry(message.place.segment).or_default();
+        entry.messages += 1;
+        entry.bytes += u64::from(message.length);
+    }
+    live
+}
+
 /// The state of a shard: replicated facts, and a local index of payload positions.
 #[derive(Clone, Debug, Default)]
 pub struct State {
@@ -198,7 +209,7 @@ impl State {
         Outcome::Done
     }
 
-    fn remove_queue(&mut self, address: &Address, revision: u64) -> Outcome {
+    pub(super) fn remove_queue(&mut self, address: &Address, revision: u64) -> Outcome {
         if self.queues.get(address).is_none_or(|queue| queue.revision > revision) {
             return Outcome::Refused(Code::NoSuchAddress);
         }
@@ -661,15 +672,8 @@ impl State {
             self.renumbered,
             "messages with another offset than their first"
         );
-        let mut live: BTreeMap<u32, Live> = BTreeMap::new();
-        for queue in self.queues.values() {
-            queue.check(self.next_offset);
-            for message in queue.messages.values() {
-                let entry = live.entry(message.place.segment).or_default();
-                entry.messages += 1;
-                entry.bytes += u64::from(message.length);
-            }
-        }
+        self.queues.values().for_each(|queue| queue.check(self.next_offset));
+        let live = live_segments(&self.queues);
         assert_eq!(live, self.live, "bytes counted per segment");
     }
 }

@@ -5,7 +5,9 @@
 //! of the log is garbage, whatever pins the oldest segment is written again at the end of the log.
 //! These are snapshots of idle shards, and the few messages that are still needed.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeMap, time::Duration};
+
+use swarmmq_protocol::time::Instant;
 
 use crate::{
     node::shards::{ShardIndex, Shards},
@@ -33,15 +35,24 @@ pub(crate) enum Cleaning {
 /// The segments on disk.
 #[derive(Debug, Default)]
 pub(crate) struct Space {
-    pub(crate) segments: BTreeSet<u32>,
+    /// Each with the time of its last write, or of the start of the node if that is later.
+    pub(crate) segments: BTreeMap<u32, Instant>,
 }
 
 impl Space {
-    /// Removes the segments that no shard needs and returns them, oldest first.
-    pub(crate) fn release(&mut self, shards: &Shards, active: u32) -> Vec<u32> {
+    pub(crate) fn oldest(&self) -> Option<u32> {
+        self.segments.first_key_value().map(|(segment, _)| *segment)
+    }
+
+    pub(crate) fn oldest_written_within(&self, now: Instant, time: Duration) -> Option<u32> {
+        self.segments.iter().find(|(_, written)| now.since(**written) < time).map(|(segment, _)| *segment)
+    }
+
+    /// Removes the segments below `kept` that no shard needs and returns them, oldest first.
+    pub(crate) fn release(&mut self, shards: &Shards, kept: u32) -> Vec<u32> {
         let mut gone = Vec::new();
-        while let Some(oldest) = self.segments.first().copied()
-            && oldest < active
+        while let Some(oldest) = self.oldest()
+            && oldest < kept
             && shards.iter().all(|shard| shard.floor_segment() > oldest && !lies_in(shard, oldest))
         {
             self.segments.pop_first();
@@ -51,14 +62,16 @@ impl Space {
     }
 
     /// Next step to free the oldest segment, if more than half of the log is garbage.
-    pub(crate) fn cleaning(&self, shards: &Shards, active: u32, segment_bytes: u64) -> Cleaning {
-        let Some(oldest) = self.segments.first().copied().filter(|oldest| *oldest < active) else {
+    pub(crate) fn cleaning(&self, shards: &Shards, kept: u32, segment_bytes: u64) -> Cleaning {
+        let Some(oldest) = self.oldest().filter(|oldest| *oldest < kept) else {
             return Cleaning::Nothing;
         };
-        if self.segments.len() <= SEGMENTS_MIN {
+        // Segments that are kept for backups are no garbage: copying would not free them.
+        let segments = self.segments.len() - self.segments.range(kept..).skip(1).count();
+        if segments <= SEGMENTS_MIN {
             return Cleaning::Nothing;
         }
-        let total = self.segments.len() as u64 * segment_bytes;
+        let total = segments as u64 * segment_bytes;
         let messages = shards.iter().flat_map(|shard| shard.state().live_segments().values());
         let copies: u64 = messages.map(|live| live.bytes + live.messages * COPY_BYTES).sum();
         let snapshots: u64 = shards.iter().map(Shard::snapshot_bytes).sum();
@@ -93,7 +106,7 @@ mod tests {
     use swarmmq_protocol::{
         consensus::{Message, MessageKind, SnapshotMark},
         id::ShardId,
-        time::{Instant, WallTime},
+        time::WallTime,
     };
 
     use super::*;
@@ -112,7 +125,7 @@ mod tests {
         let restored =
             Restore::default().finish(ShardId(0), &replica, &[], &mut |_, _| unreachable!("no entries"));
         let mut shards = Shards::new(vec![restored.unwrap()]);
-        let space = Space { segments: (1..=5).collect() };
+        let space = Space { segments: (1..=5).map(|segment| (segment, Instant(0))).collect() };
         assert_eq!(space.cleaning(&shards, 5, 1 << 20), Cleaning::Snapshot(vec![0.into()]));
         let mark = SnapshotMark { index: 9, term: 1, voters: vec![2], learners: vec![1] };
         let kind = MessageKind::Snapshot;

@@ -5,6 +5,7 @@
 //! stable storage.
 
 mod cleaning;
+mod exports;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -25,7 +26,10 @@ use crate::{
     },
     peers::{message::Health, payload_transfer::PayloadRead},
     shard::{Work, repair::Flaw},
-    storage::cleaning::{Cleaning, SNAPSHOT_INTERVAL_BYTES, Space},
+    storage::{
+        cleaning::{Cleaning, SNAPSHOT_INTERVAL_BYTES, Space},
+        exports::{Export, ExportRead},
+    },
 };
 
 /// Pause without writes after which the watermark is logged on its own.
@@ -42,6 +46,10 @@ const LIST_INTERVAL: Duration = Duration::from_secs(10);
 const LIST_PAUSE: Duration = Duration::from_secs(1);
 /// Messages copied out of an old segment in one batch.
 const COPIES_MAX: usize = 64;
+/// Log is kept for the next backup only while this multiple of the reserve is free.
+const KEEP_LOG_RESERVES: u64 = 4;
+/// Pause between checks whether backups still need the segments that are kept for them.
+const KEPT_PAUSE: Duration = Duration::from_secs(1);
 
 /// Purpose of a disk read.
 #[derive(Clone, Debug)]
@@ -52,6 +60,8 @@ pub(crate) enum Reading {
     Copy(Copied),
     /// Another node needs a payload.
     Payload(PayloadRead),
+    /// A backup needs entries or payloads.
+    Export(ExportRead),
 }
 
 /// A message that is copied from an old segment to the end of the log.
@@ -85,6 +95,10 @@ pub(crate) struct Storage {
     /// Why nothing is written any more.
     stopped: Option<String>,
     space: Space,
+    /// Shards that backups are reading, by number.
+    exports: BTreeMap<u64, Export>,
+    /// When to clean without other progress. `None`: nothing is kept for backups.
+    kept_until: Option<Instant>,
     /// Promises of the batch that is being collected.
     promises: Promises,
     /// The batch that is being synced.
@@ -123,7 +137,9 @@ impl Storage {
             reserve_bytes: config.reserve_bytes,
             free_bytes: None,
             stopped: None,
-            space: Space { segments: segments.into_iter().collect() },
+            space: Space { segments: segments.into_iter().map(|segment| (segment, now)).collect() },
+            exports: BTreeMap::new(),
+            kept_until: None,
             promises: Promises::default(),
             in_flight: None,
             last_write: now,
@@ -162,6 +178,10 @@ impl Storage {
 
     pub(crate) fn set_free_bytes(&mut self, free_bytes: u64) {
         self.free_bytes = Some(free_bytes);
+    }
+
+    pub(crate) fn set_reserve_bytes(&mut self, reserve_bytes: u64) {
+        self.reserve_bytes = reserve_bytes;
     }
 
     /// Whether free disk space is below the reserve. The reserve is for settlements, not for
@@ -228,7 +248,8 @@ impl Storage {
     }
 
     /// Whether it is time to [clean](Self::clean): only after progress, and once per batch.
-    pub(crate) fn take_changed(&mut self) -> bool {
+    pub(crate) fn take_changed(&mut self, now: Instant) -> bool {
+        self.has_changed |= self.kept_until.take_if(|until| *until <= now).is_some();
         self.in_flight.is_none() && std::mem::take(&mut self.has_changed)
     }
 
@@ -263,7 +284,7 @@ impl Storage {
             self.writer.idle_watermark();
         }
         let append = self.writer.take(now.wall)?;
-        self.space.segments.extend(append.writes.iter().map(|write| write.segment));
+        self.space.segments.extend(append.writes.iter().map(|write| (write.segment, now.monotonic)));
         self.in_flight = Some((append.batch, std::mem::take(&mut self.promises)));
         self.last_write = now.monotonic;
         Some(append)
@@ -317,9 +338,12 @@ impl Storage {
 
     /// Returns segments that hold nothing needed, oldest first. Copies the live messages of segments
     /// that are mostly dead. `is_last`: the node ends soon, and its shards write their last snapshots.
-    pub(crate) fn clean(&mut self, shards: &mut Shards, is_last: bool) -> Vec<u32> {
-        let active = self.writer.active_segment();
-        let released = self.space.release(shards, active);
+    pub(crate) fn clean(&mut self, now: Instant, shards: &mut Shards, is_last: bool) -> Vec<u32> {
+        let kept = self.oldest_kept(now, shards.cluster_shard().state().catalog.keep_log);
+        let released = self.space.release(shards, kept);
+        if let Some(segment) = released.last() {
+            shards.indices().for_each(|index| shards.quiet_mut(index).segment_released(*segment));
+        }
         if self.snapshots_pending > 0 {
             return released;
         }
@@ -336,7 +360,7 @@ impl Storage {
         if self.is_copying() {
             return released;
         }
-        match self.space.cleaning(shards, active, u64::from(self.segment_bytes)) {
+        match self.space.cleaning(shards, kept, u64::from(self.segment_bytes)) {
             Cleaning::Nothing => {}
             Cleaning::Snapshot(pinning) => {
                 pinning.into_iter().for_each(|index| self.write_snapshot(shards, index));
@@ -347,6 +371,21 @@ impl Storage {
             }
         }
         released
+    }
+
+    /// Oldest segment that stays although no shard may need it: the active one, or an older one for
+    /// backups. These give way before they fill the disk.
+    fn oldest_kept(&mut self, now: Instant, keep_log: Duration) -> u32 {
+        let active = self.writer.active_segment();
+        if self.exports.is_empty() && keep_log.is_zero() {
+            return active;
+        }
+        self.expire_exports(now);
+        self.kept_until = Some(now + KEPT_PAUSE);
+        let has_space = self.free_bytes.is_none_or(|free| free / KEEP_LOG_RESERVES >= self.reserve_bytes);
+        let recent = self.space.oldest_written_within(now, keep_log).filter(|_| has_space);
+        let exported = self.exports.values().map(|export| export.oldest_segment);
+        exported.filter(|_| !self.is_below_reserve()).chain(recent).fold(active, u32::min)
     }
 
     /// Whether the last snapshots before the node ends were begun.
@@ -379,7 +418,7 @@ impl Storage {
 
     /// Plans to copy all messages of these shards that lie in the oldest segment.
     fn empty_oldest(&mut self, shards: &Shards, pinning: &[ShardIndex]) {
-        let oldest = *self.space.segments.first().expect("something pins the oldest segment");
+        let oldest = self.space.oldest().expect("something pins the oldest segment");
         for shard in pinning.iter().copied() {
             for (address, offset, place, length) in shards[shard].messages_in(oldest) {
                 self.to_copy.push_back((Copied { shard, address, offset, place }, length));

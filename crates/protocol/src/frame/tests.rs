@@ -13,6 +13,7 @@ use crate::{
     },
     dead_letter::{DeadLetterFilter, DeadLetterInfo, DeadLetterPage, DeadLetterRequest},
     envelope::Header,
+    export::{ExportPart, ExportRequest, ExportStep, LogRanges},
     group::{Backlog, ConsumerInfo, GroupConsumers, GroupRequest, Keeper, Lifetime},
     id::{
         Address, Attempt, ClusterId, ConsumerId, GroupName, KeyHash, KeyId, KeyRenewal, NodeId, Offset,
@@ -278,6 +279,10 @@ fn other_admin() -> Vec<Frame> {
         }),
         AdminRequest::Group(GroupRequest::Consumers { address: address(), group: group() }),
         AdminRequest::Group(GroupRequest::Backlog { address: address() }),
+        export(ExportStep::Begin { after: None }),
+        export(ExportStep::Begin { after: Some((7, Term(2))) }),
+        export(ExportStep::Listing { export: 9, from: 1024 }),
+        export(ExportStep::Read { export: 9, ranges: LogRanges { segment: 1, ranges: vec![(64, 8)] } }),
     ];
     let status = StatusReport {
         cluster: ClusterId(5),
@@ -329,6 +334,7 @@ fn other_admin() -> Vec<Frame> {
             }],
             silent: vec![NodeId(4)],
         }),
+        AdminAnswer::Export(ExportPart { export: 9, has_more: true, bytes: Bytes::from_static(b"part") }),
         AdminAnswer::Backlog(None),
         AdminAnswer::Backlog(Some(Backlog {
             address: address(),
@@ -343,6 +349,10 @@ fn other_admin() -> Vec<Frame> {
     ];
     let requests = requests.into_iter().map(|request| Frame::Admin(Admin(request)));
     requests.chain(answers.into_iter().map(|answer| Frame::AdminReply(AdminReply(answer)))).collect()
+}
+
+fn export(step: ExportStep) -> AdminRequest {
+    AdminRequest::Export(ExportRequest { shard: ShardId(3), step })
 }
 
 fn dead_letter() -> DeadLetterInfo {

@@ -42,7 +42,7 @@ pub(crate) fn segment_name(sequence: u32) -> String {
 
 /// Why a batch is not durable.
 #[derive(Debug)]
-pub(super) enum AppendError {
+pub(crate) enum AppendError {
     /// A temporary shortage, for example of disk space or open files. The same batch can be
     /// appended later.
     Shortage(io::Error),
@@ -216,7 +216,7 @@ impl SegmentFiles {
 
     /// Writes a batch, then syncs every file that it touched, then the directory if it contains new
     /// files.
-    pub(super) fn append(&mut self, append: &Append) -> Result<(), AppendError> {
+    pub(crate) fn append(&mut self, append: &Append) -> Result<(), AppendError> {
         self.write_all(append).map_err(|error| {
             // Nothing was synced, and a retry writes the same bytes to the same places.
             if is_shortage(&error) || is_full(&error) {

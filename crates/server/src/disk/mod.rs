@@ -30,8 +30,8 @@ use bytes::Bytes;
 use mio::Waker;
 use swarmmq_engine::{log::Append, node::ReadRequest};
 
-use self::files::{AppendError, Preparation};
-pub(crate) use self::files::{SegmentFiles, segment_name};
+use self::files::Preparation;
+pub(crate) use self::files::{AppendError, SegmentFiles, segment_name};
 use crate::{clock::Stopwatch, descriptors::is_shortage};
 
 /// Largest number of queued commands. A node has one batch, one read per shard and 64 copies in

@@ -351,6 +351,13 @@ impl Peers {
         }
     }
 
+    /// Closes all links. The next ones tell the other nodes the current addresses of this one.
+    pub(crate) fn reconnect(&mut self, now: Now, owner: &mut dyn Owner) {
+        for token in self.links.keys().copied().collect::<Vec<_>>() {
+            self.close_link(now, token, "the advertised addresses changed", owner);
+        }
+    }
+
     /// Changes the TLS settings for new connections.
     pub(crate) fn set_security(&mut self, security: Security) {
         self.security = security;

@@ -1,0 +1,274 @@
+//! Creates a backup: copies what the previous one lacks from the leaders of all shards.
+//!
+//! Shards are copied one after the other, so they end at different times. A second, short pass
+//! fetches the entries up to the latest of these times, which becomes the time of the backup.
+
+use std::time::{Duration, Instant};
+
+use bytes::BytesMut;
+use futures_util::{StreamExt, stream};
+use swarmmq_client::{AdminAnswer, AdminRequest, Code, Error as ClientError, SwarmMq};
+use swarmmq_engine::shard::backup::{CopyError, Download, Image};
+use swarmmq_protocol::{
+    export::{ExportPart, ExportRequest, ExportStep},
+    id::ShardId,
+    time::WallTime,
+};
+
+use crate::{
+    Error, Manifest, Repository,
+    manifest::{Period, ShardFiles, shard_ids},
+};
+
+/// A file is complete above this length. One read more than that is in memory.
+const FILE_BYTES: usize = 16 << 20;
+/// Reads in flight. More would delay the leader's writes.
+const READS_MAX: usize = 2;
+/// Files of entries after which a state is stored, however large. The next backup reads them all.
+const ENTRY_FILES_MAX: usize = 32;
+/// Further passes to reach a time that all shards have.
+const PASSES_MAX: usize = 3;
+/// How long a shard may send nothing before the backup fails.
+const PATIENCE: Duration = Duration::from_secs(30);
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// How to create a backup.
+pub struct Options<'a> {
+    /// Copy everything, and use no file of an earlier backup.
+    pub is_full: bool,
+    /// See [`Manifest::admission_key`].
+    pub admission_key: u32,
+    /// Gets the length of each stored file.
+    pub progress: &'a dyn Fn(u64),
+}
+
+/// Creates the next backup. It has everything that was acknowledged before the call.
+pub async fn create(
+    client: &SwarmMq,
+    repository: &Repository,
+    options: Options<'_>,
+) -> Result<Manifest, Error> {
+    let (number, shards) = starting_point(client, repository, options.is_full).await?;
+    let mut copies = Vec::new();
+    for files in shards {
+        copies.push(ShardCopy::resume(client, repository, files, options.progress).await?);
+    }
+    for copy in &mut copies {
+        copy.catch_up().await?;
+        if copy.needs_state() {
+            copy.begin_period(true).await?;
+        }
+    }
+    let time_ms = common_time(&mut copies).await?.0;
+    let queues = || copies.iter().flat_map(|copy| copy.image().state().queues.values());
+    let manifest = Manifest {
+        number,
+        cluster: client.cluster().to_string(),
+        admission_key: options.admission_key,
+        time_ms,
+        messages: queues().map(|queue| queue.messages.len() as u64).sum(),
+        bytes: queues().map(|queue| queue.bytes).sum(),
+        added_bytes: copies.iter().map(|copy| copy.added_bytes).sum(),
+        shards: copies.into_iter().map(|copy| copy.files).collect(),
+    };
+    repository.put_manifest(&manifest).await?;
+    Ok(manifest)
+}
+
+/// Number of the next backup, and the files that it builds on.
+async fn starting_point(
+    client: &SwarmMq,
+    repository: &Repository,
+    is_full: bool,
+) -> Result<(u64, Vec<ShardFiles>), Error> {
+    let numbers = match repository.numbers().await {
+        Err(Error::Empty(_)) => Vec::new(),
+        numbers => numbers?,
+    };
+    let next = numbers.last().map_or(1, |last| last.saturating_add(1));
+    for number in numbers.into_iter().rev() {
+        let mut previous = match repository.manifest(number).await {
+            // A full backup is the way out of a damaged one.
+            Err(Error::Damaged { .. }) if is_full => continue,
+            previous => previous?,
+        };
+        if previous.cluster_id() != client.cluster() {
+            return Err(Error::OtherCluster(previous.cluster));
+        }
+        previous.shards.iter_mut().for_each(|shard| shard.keep_last(usize::from(!is_full)));
+        return Ok((next, previous.shards));
+    }
+    Ok((next, shard_ids(client.shard_count()).map(ShardFiles::empty).collect()))
+}
+
+/// Continues all copies up to the end of the latest one, and returns that time.
+async fn common_time(copies: &mut [ShardCopy<'_>]) -> Result<WallTime, Error> {
+    let latest = |copies: &[ShardCopy<'_>]| copies.iter().map(ShardCopy::time).max().unwrap_or_default();
+    for _ in 0..PASSES_MAX {
+        let (time, mut have_all) = (latest(copies), true);
+        for copy in copies.iter_mut().filter(|copy| copy.time() < time) {
+            have_all &= copy.catch_up().await?;
+        }
+        if have_all {
+            return Ok(time);
+        }
+    }
+    Ok(latest(copies))
+}
+
+/// One shard on its way into a backup.
+struct ShardCopy<'a> {
+    client: &'a SwarmMq,
+    repository: &'a Repository,
+    progress: &'a dyn Fn(u64),
+    files: ShardFiles,
+    download: Download,
+    added_bytes: u64,
+}
+
+impl<'a> ShardCopy<'a> {
+    async fn resume(
+        client: &'a SwarmMq,
+        repository: &'a Repository,
+        files: ShardFiles,
+        progress: &'a dyn Fn(u64),
+    ) -> Result<Self, Error> {
+        let mut image = None;
+        if let Some(period) = files.periods.last() {
+            repository.check_lengths(&files).await?;
+            image = Some(repository.replay(&files, period, WallTime(u64::MAX)).await?);
+        }
+        let download = Download::new(image, files.next_file);
+        Ok(Self { client, repository, progress, files, download, added_bytes: 0 })
+    }
+
+    fn image(&self) -> &Image {
+        self.download.image().expect("the shard was copied before")
+    }
+
+    fn time(&self) -> WallTime {
+        self.image().state().time
+    }
+
+    /// Copies everything up to now, from whichever node leads. Returns whether entries lead there.
+    async fn catch_up(&mut self) -> Result<bool, Error> {
+        let (mut progress_at, mut wants_entries) = (Instant::now(), true);
+        let continues = loop {
+            let before = self.added_bytes;
+            let exported = self.export(wants_entries).await;
+            self.store_file(0).await?;
+            if self.added_bytes > before {
+                progress_at = Instant::now();
+            }
+            match exported.and_then(|()| self.download.finish().map_err(wrong_bytes(self.files.id()))) {
+                Ok(continues) => break continues,
+                // Damage in old entries may concern no message that still exists.
+                Err(error) if wants_entries && is_damage(&error) => wants_entries = false,
+                Err(error) if is_temporary(&error) && progress_at.elapsed() < PATIENCE => {
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+                Err(error) => return Err(error),
+            }
+        };
+        if !continues {
+            self.begin_period(false).await?;
+        }
+        Ok(continues)
+    }
+
+    /// Reads one export to its end.
+    async fn export(&mut self, wants_entries: bool) -> Result<(), Error> {
+        let (client, shard) = (self.client, self.files.id());
+        let after = self.download.image().map(Image::last_entry).filter(|_| wants_entries);
+        let mut part = request(client, shard, ExportStep::Begin { after }).await?;
+        let (export, mut listing) = (part.export, BytesMut::from(&part.bytes[..]));
+        while part.has_more {
+            part = request(client, shard, ExportStep::Listing { export, from: listing.len() as u64 }).await?;
+            listing.extend_from_slice(&part.bytes);
+        }
+        let reads = self.download.begin(listing.freeze()).map_err(wrong_bytes(shard))?;
+        let read = |ranges| request(client, shard, ExportStep::Read { export, ranges });
+        let mut parts = stream::iter(reads).map(read).buffered(READS_MAX);
+        while let Some(part) = parts.next().await {
+            self.download.receive(part?.bytes).map_err(wrong_bytes(shard))?;
+            self.store_file(FILE_BYTES).await?;
+        }
+        Ok(())
+    }
+
+    async fn store_file(&mut self, above_bytes: usize) -> Result<(), Error> {
+        let Some(file) = self.download.take_file(above_bytes) else { return Ok(()) };
+        if file.has_entries {
+            let time = self.time();
+            let period = self.files.periods.last_mut().expect("entries follow a state");
+            period.entries.push(file.number);
+            period.until_ms = period.until_ms.max(time.0);
+        }
+        self.store(file.number, file.bytes).await
+    }
+
+    async fn store(&mut self, number: u32, bytes: Vec<u8>) -> Result<(), Error> {
+        self.added_bytes += bytes.len() as u64;
+        (self.progress)(bytes.len() as u64);
+        self.repository.put(&mut self.files, number, bytes).await
+    }
+
+    /// Whether a new state is cheaper than replaying the entries since the last one, or lets
+    /// `prune` remove files whose messages are gone.
+    fn needs_state(&self) -> bool {
+        let period = self.files.periods.last().expect("the shard was copied before");
+        let bytes = |file: &u32| self.files.files.get(file).map_or(0, |file| file.bytes);
+        let is_unused = |file: &&u32| !self.image().state().live_segments().contains_key(file);
+        let saved: u64 =
+            period.entries.iter().chain(period.payloads.iter().filter(is_unused)).map(bytes).sum();
+        saved > bytes(&period.state) || period.entries.len() >= ENTRY_FILES_MAX
+    }
+
+    /// Stores the current state.
+    async fn begin_period(&mut self, continues: bool) -> Result<(), Error> {
+        let (state, time) = (self.download.take_number(), self.time().0);
+        let payloads = self.image().state().live_segments().keys().copied().collect();
+        let entries = Vec::new();
+        self.files.periods.push(Period {
+            from_ms: time,
+            until_ms: time,
+            continues,
+            state,
+            payloads,
+            entries,
+        });
+        self.store(state, self.image().to_bytes()).await
+    }
+}
+
+async fn request(client: &SwarmMq, shard: ShardId, step: ExportStep) -> Result<ExportPart, Error> {
+    match client.admin(AdminRequest::Export(ExportRequest { shard, step })).await {
+        Ok(Some(AdminAnswer::Export(part))) => Ok(part),
+        Ok(_) => Err(Error::Leader(shard, CopyError::Malformed)),
+        Err(error) => Err(Error::Cluster(shard, error)),
+    }
+}
+
+fn wrong_bytes(shard: ShardId) -> impl Fn(CopyError) -> Error {
+    move |error| Error::Leader(shard, error)
+}
+
+fn is_damage(error: &Error) -> bool {
+    matches!(error, Error::Leader(..) | Error::Cluster(_, ClientError::Failed { code: Code::Corrupt, .. }))
+}
+
+/// Whether a new export may succeed. `state`: the previous one has ended.
+fn is_temporary(error: &Error) -> bool {
+    use Code::{Busy, Deadline, Draining, LogStopped, NotLeader, QuorumLost, State};
+    matches!(
+        error,
+        Error::Cluster(
+            _,
+            ClientError::Unknown { .. }
+                | ClientError::Failed {
+                    code: State | Busy | Deadline | Draining | LogStopped | NotLeader | QuorumLost,
+                    ..
+                }
+        )
+    )
+}

@@ -1,0 +1,75 @@
+//! Backups of a running cluster, in a directory or in object storage.
+//!
+//! A [`Repository`] holds the backups of one cluster. Its files never change, and a backup exists
+//! from the moment at which its [`Manifest`] does. So an interrupted command harms nothing.
+//! Messages stay encrypted. Reasons: docs/decisions/0025-backups.md.
+
+mod create;
+mod manifest;
+mod repository;
+mod restore;
+
+use swarmmq_protocol::{id::ShardId, time::WallTime};
+
+pub use self::{
+    create::{Options, create},
+    manifest::Manifest,
+    repository::{Pruned, Repository},
+    restore::{Gap, Payloads, RestorePoint},
+};
+pub use swarmmq_engine::shard::backup::CopyError;
+
+/// Why a command failed. Complete backups and the cluster are unchanged.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The location is neither a directory nor a bucket.
+    #[error("cannot use {location}: {why}")]
+    Location {
+        /// As the user gave it.
+        location: String,
+        /// What is wrong with it.
+        why: String,
+    },
+    /// Reading or writing failed. Blame: disk, network or credentials.
+    #[error("the storage of the backups failed: {0}")]
+    Storage(#[from] object_store::Error),
+    /// The location has no manifest.
+    #[error("{0} has no complete backup")]
+    Empty(String),
+    /// The location has no manifest with this number.
+    #[error("there is no backup {0}")]
+    NoSuchBackup(u64),
+    /// A file is missing or has another content than when it was written.
+    #[error("the backup is damaged: {file} {what}")]
+    Damaged {
+        /// Path below the location.
+        file: String,
+        /// Continues a sentence about the file.
+        what: String,
+    },
+    /// The backup has this data format, which this build does not read.
+    #[error("the backup has data format {0}, which this build does not read")]
+    Format(u8),
+    /// The location belongs to the cluster with this id.
+    #[error("the location has backups of another cluster, {0}")]
+    OtherCluster(String),
+    /// Another command has completed the backup with this number first.
+    #[error("another command has written backup {0} in the meantime")]
+    Concurrent(u64),
+    /// The requested time is after this one, at which the backup ends.
+    #[error("the backup ends before the requested time")]
+    TooLate(WallTime),
+    /// The backups have nothing from the requested time. The first one is from this time.
+    #[error("the backups have nothing from the requested time")]
+    TooEarly(WallTime),
+    /// The leader of a shard did not respond, or refused.
+    #[error("cannot copy {name}: {1}", name = shard_name(*.0))]
+    Cluster(ShardId, swarmmq_client::Error),
+    /// The leader of a shard sent wrong bytes. Blame: its disk.
+    #[error("cannot copy {name} from its leader: {1}", name = shard_name(*.0))]
+    Leader(ShardId, CopyError),
+}
+
+fn shard_name(shard: ShardId) -> String {
+    if shard == ShardId::CLUSTER { "the cluster shard".to_owned() } else { format!("shard {}", shard.0) }
+}

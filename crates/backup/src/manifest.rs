@@ -1,0 +1,178 @@
+//! The manifest: a JSON file that names everything that belongs to one backup.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use swarmmq_protocol::{
+    format::Formats,
+    id::{ClusterId, ShardId},
+    limits::SHARDS_MAX,
+    mac::sha256,
+    time::WallTime,
+};
+
+use crate::Error;
+
+/// One backup. It shares files with earlier ones, but needs no other manifest.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Manifest {
+    /// Counts the backups of a repository, from 1.
+    pub number: u64,
+    /// Id of the cluster, 32 hex digits.
+    pub cluster: String,
+    /// Fingerprint of the cluster's admission key, to notice a restore with other keys.
+    pub admission_key: u32,
+    /// The time that it restores by default, in milliseconds since 1970.
+    pub time_ms: u64,
+    /// Stored messages when the shards were copied.
+    pub messages: u64,
+    /// Sealed bytes of these messages.
+    pub bytes: u64,
+    /// Bytes in the files that this backup added.
+    pub added_bytes: u64,
+    /// The data shards in order, then the cluster shard.
+    pub(crate) shards: Vec<ShardFiles>,
+}
+
+/// What a backup has of one shard.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct ShardFiles {
+    pub(crate) shard: u32,
+    /// Oldest first. The first one is the last one of the previous backup, continued.
+    pub(crate) periods: Vec<Period>,
+    /// All files that the periods need, by number.
+    pub(crate) files: BTreeMap<u32, StoredFile>,
+    /// Later backups number their files from here.
+    pub(crate) next_file: u32,
+}
+
+/// A state and the entries after it. Every moment from `from_ms` to `until_ms` can be restored.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Period {
+    pub(crate) from_ms: u64,
+    pub(crate) until_ms: u64,
+    /// Whether the entries of the period before lead to this state.
+    pub(crate) continues: bool,
+    /// Number of the state file.
+    pub(crate) state: u32,
+    /// Files with the messages of that state.
+    pub(crate) payloads: Vec<u32>,
+    /// Files of entries, in order.
+    pub(crate) entries: Vec<u32>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct StoredFile {
+    pub(crate) bytes: u64,
+    pub(crate) sha256: String,
+}
+
+/// Content of a manifest file. Every build can read these three fields.
+#[derive(Serialize, Deserialize)]
+struct Envelope {
+    format: u8,
+    /// Of `backup` as compact JSON with sorted keys.
+    sha256: String,
+    backup: serde_json::Value,
+}
+
+pub(crate) fn hash(bytes: &[u8]) -> String {
+    sha256(&[bytes]).iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+impl Manifest {
+    pub(crate) fn path(number: u64) -> String {
+        format!("manifests/{number:08}.json")
+    }
+
+    pub(crate) fn to_bytes(&self) -> Vec<u8> {
+        let backup = serde_json::to_value(self).expect("plain fields can be serialized");
+        let (format, sha256) = (Formats::THIS_BUILD.newest, hash(backup.to_string().as_bytes()));
+        serde_json::to_vec(&Envelope { format, sha256, backup }).expect("plain fields can be serialized")
+    }
+
+    pub(crate) fn read(number: u64, bytes: &[u8]) -> Result<Self, Error> {
+        let damaged = |what: &str| Error::Damaged { file: Self::path(number), what: what.to_owned() };
+        let unreadable = |error| damaged(&format!("is no manifest: {error}"));
+        let Envelope { format, sha256, backup } = serde_json::from_slice(bytes).map_err(unreadable)?;
+        if !Formats::THIS_BUILD.include(format) {
+            return Err(Error::Format(format));
+        }
+        if hash(backup.to_string().as_bytes()) != sha256 {
+            return Err(damaged("has a wrong checksum"));
+        }
+        let manifest: Self = serde_json::from_value(backup).map_err(unreadable)?;
+        let is_valid = manifest.number == number
+            && u128::from_str_radix(&manifest.cluster, 16).is_ok()
+            && (2..=SHARDS_MAX as usize + 1).contains(&manifest.shards.len())
+            && manifest.shards.iter().map(ShardFiles::id).eq(shard_ids(manifest.shard_count()))
+            && manifest.shards.iter().all(|shard| !shard.periods.is_empty());
+        if is_valid { Ok(manifest) } else { Err(damaged("was renamed, or contradicts itself")) }
+    }
+
+    /// Id of the cluster.
+    pub fn cluster_id(&self) -> ClusterId {
+        ClusterId(u128::from_str_radix(&self.cluster, 16).expect("checked when it was read"))
+    }
+
+    /// Number of data shards.
+    pub fn shard_count(&self) -> u32 {
+        self.shards.len() as u32 - 1
+    }
+
+    /// The time that it restores by default.
+    pub fn time(&self) -> WallTime {
+        WallTime(self.time_ms)
+    }
+
+    /// Every moment from this one to [`Manifest::time`] is restored exactly, in all shards.
+    pub fn exact_from(&self) -> WallTime {
+        let of_shard = |shard: &ShardFiles| {
+            let after_gap = shard.periods.iter().rfind(|period| !period.continues);
+            after_gap.or(shard.periods.first()).map(|period| period.from_ms)
+        };
+        WallTime(self.shards.iter().filter_map(of_shard).max().unwrap_or(self.time_ms))
+    }
+}
+
+/// The cluster shard is last: its copy then knows all addresses that the others have.
+pub(crate) fn shard_ids(shard_count: u32) -> impl Iterator<Item = ShardId> {
+    (0..shard_count).map(ShardId).chain([ShardId::CLUSTER])
+}
+
+impl ShardFiles {
+    pub(crate) fn empty(shard: ShardId) -> Self {
+        Self { shard: shard.0, periods: Vec::new(), files: BTreeMap::new(), next_file: 1 }
+    }
+
+    pub(crate) fn id(&self) -> ShardId {
+        ShardId(self.shard)
+    }
+
+    pub(crate) fn directory(&self) -> String {
+        match self.id() {
+            ShardId::CLUSTER => "shards/cluster".to_owned(),
+            ShardId(number) => format!("shards/{number}"),
+        }
+    }
+
+    /// The name contains a part of the hash, so that commands that run at the same time cannot
+    /// replace each other's files.
+    pub(crate) fn path(&self, number: u32) -> String {
+        let hash = self.files.get(&number).map_or("", |file| &file.sha256);
+        format!("{}/{number:08}-{hash:.16}", self.directory())
+    }
+
+    pub(crate) fn damaged(&self, number: u32, what: impl Into<String>) -> Error {
+        Error::Damaged { file: self.path(number), what: what.into() }
+    }
+
+    /// Keeps this many periods, the latest ones, and the files that they need.
+    pub(crate) fn keep_last(&mut self, periods: usize) {
+        self.periods.drain(..self.periods.len().saturating_sub(periods));
+        let needed =
+            self.periods.iter().flat_map(|of| of.payloads.iter().chain(&of.entries).chain([&of.state]));
+        let needed: BTreeSet<&u32> = needed.collect();
+        self.files.retain(|number, _| needed.contains(number));
+    }
+}

@@ -1,0 +1,195 @@
+//! The place where the backups of one cluster are stored.
+//!
+//! ```text
+//! manifests/NUMBER.json       one for each backup, written last
+//! shards/SHARD/NUMBER-HASH    states, entries and messages
+//! ```
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::DirBuilder,
+    os::unix::fs::DirBuilderExt,
+};
+
+use bytes::Bytes;
+use futures_util::TryStreamExt;
+use object_store::{
+    ObjectStore, ObjectStoreExt, PutMode, aws::AmazonS3Builder, local::LocalFileSystem, prefix::PrefixStore,
+};
+use swarmmq_protocol::time::WallTime;
+
+use crate::{
+    Error, Manifest,
+    manifest::{ShardFiles, StoredFile, hash},
+};
+
+/// A directory, or a prefix in a bucket.
+#[derive(Debug)]
+pub struct Repository {
+    store: Box<dyn ObjectStore>,
+    location: String,
+}
+
+/// What [`Repository::prune`] removes.
+#[derive(Debug)]
+pub struct Pruned {
+    /// Numbers of the backups.
+    pub backups: Vec<u64>,
+    /// Bytes in files that no remaining backup needs.
+    pub bytes: u64,
+}
+
+impl Repository {
+    /// * `location`: a directory, or `s3://BUCKET/PREFIX` with the usual `AWS_*` variables in the
+    ///   environment.
+    /// * `creates`: whether a missing directory is created.
+    pub fn open(location: &str, creates: bool) -> Result<Self, Error> {
+        let store = match location.split_once("://") {
+            None => open_directory(location, creates),
+            Some(("s3", path)) => open_bucket(path),
+            Some((scheme, _)) => Err(format!("{scheme}:// is not supported")),
+        };
+        let location = location.to_owned();
+        match store {
+            Ok(store) => Ok(Self { store, location }),
+            Err(why) => Err(Error::Location { location, why }),
+        }
+    }
+
+    /// Names and lengths of the files in a directory.
+    async fn list(&self, directory: &str) -> Result<BTreeMap<String, u64>, Error> {
+        let files = self.store.list(Some(&directory.into()));
+        Ok(files.map_ok(|file| (file.location.to_string(), file.size)).try_collect().await?)
+    }
+
+    async fn get(&self, path: &str) -> Result<Option<Bytes>, Error> {
+        match self.store.get(&path.into()).await {
+            Ok(found) => Ok(Some(found.bytes().await?)),
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Numbers of all backups, ascending. [`Error::Empty`] if there is none.
+    pub async fn numbers(&self) -> Result<Vec<u64>, Error> {
+        let number = |path: &String| {
+            let number = path.strip_prefix("manifests/")?.strip_suffix(".json")?.parse().ok()?;
+            (*path == Manifest::path(number)).then_some(number)
+        };
+        let numbers: BTreeSet<u64> = self.list("manifests").await?.keys().filter_map(number).collect();
+        if numbers.is_empty() {
+            return Err(Error::Empty(self.location.clone()));
+        }
+        Ok(numbers.into_iter().collect())
+    }
+
+    /// Reads and checks the manifest of a backup.
+    pub async fn manifest(&self, number: u64) -> Result<Manifest, Error> {
+        let bytes = self.get(&Manifest::path(number)).await?.ok_or(Error::NoSuchBackup(number))?;
+        Manifest::read(number, &bytes)
+    }
+
+    /// How many of these backups end before `time`. Reads O(log backups) manifests.
+    pub(crate) async fn count_before(&self, numbers: &[u64], time: WallTime) -> Result<usize, Error> {
+        let (mut low, mut high) = (0, numbers.len());
+        while low < high {
+            let middle = usize::midpoint(low, high);
+            match self.manifest(numbers[middle]).await?.time() < time {
+                true => low = middle + 1,
+                false => high = middle,
+            }
+        }
+        Ok(low)
+    }
+
+    /// Completes a backup whose files are all stored.
+    pub(crate) async fn put_manifest(&self, manifest: &Manifest) -> Result<(), Error> {
+        let (path, bytes) = (Manifest::path(manifest.number).into(), manifest.to_bytes().into());
+        match self.store.put_opts(&path, bytes, PutMode::Create.into()).await {
+            Ok(_) => Ok(()),
+            Err(object_store::Error::AlreadyExists { .. }) => Err(Error::Concurrent(manifest.number)),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Stores a file durably and adds it to `shard`.
+    pub(crate) async fn put(&self, shard: &mut ShardFiles, number: u32, bytes: Vec<u8>) -> Result<(), Error> {
+        shard.files.insert(number, StoredFile { bytes: bytes.len() as u64, sha256: hash(&bytes) });
+        shard.next_file = number + 1;
+        self.store.put(&shard.path(number).into(), bytes.into()).await?;
+        Ok(())
+    }
+
+    /// Reads a file and checks its hash.
+    pub(crate) async fn file(&self, shard: &ShardFiles, number: u32) -> Result<Bytes, Error> {
+        let stored =
+            shard.files.get(&number).ok_or_else(|| shard.damaged(number, "is not in the manifest"))?;
+        let bytes =
+            self.get(&shard.path(number)).await?.ok_or_else(|| shard.damaged(number, "is missing"))?;
+        if hash(&bytes) != stored.sha256 {
+            return Err(shard.damaged(number, "has a wrong checksum"));
+        }
+        Ok(bytes)
+    }
+
+    /// Checks that all files of `shard` exist with their lengths, without reading them.
+    pub(crate) async fn check_lengths(&self, shard: &ShardFiles) -> Result<(), Error> {
+        let found = self.list(&shard.directory()).await?;
+        shard.files.iter().try_for_each(|(number, file)| match found.get(&shard.path(*number)) {
+            None => Err(shard.damaged(*number, "is missing")),
+            Some(bytes) if *bytes != file.bytes => Err(shard.damaged(*number, "has a wrong length")),
+            Some(_) => Ok(()),
+        })
+    }
+
+    /// Removes the backups from before `time`, and the files that no other backup needs. The latest
+    /// backup always stays. Safe while a backup is created.
+    pub async fn prune(&self, time: WallTime, is_dry_run: bool) -> Result<Pruned, Error> {
+        let mut backups = self.numbers().await?;
+        let older = self.count_before(&backups[..backups.len() - 1], time).await?;
+        let (mut needed, mut latest) = (BTreeSet::new(), Vec::new());
+        for number in backups.split_off(older) {
+            latest = self.manifest(number).await?.shards;
+            needed.extend(latest.iter().flat_map(|shard| shard.files.keys().map(|file| shard.path(*file))));
+        }
+        let mut unneeded = BTreeMap::new();
+        for shard in &latest {
+            // A backup in progress has written the files with higher numbers.
+            let is_old = |path: &str| file_number(path).is_some_and(|number| number < shard.next_file);
+            let files = self.list(&shard.directory()).await?.into_iter();
+            unneeded.extend(files.filter(|(path, _)| is_old(path) && !needed.contains(path)));
+        }
+        let bytes = unneeded.values().sum();
+        // Manifests go first, so that an interruption leaves no backup without its files.
+        let paths = backups.iter().map(|number| Manifest::path(*number)).chain(unneeded.into_keys());
+        for path in paths.filter(|_| !is_dry_run) {
+            self.store.delete(&path.into()).await?;
+        }
+        Ok(Pruned { backups, bytes })
+    }
+}
+
+fn file_number(path: &str) -> Option<u32> {
+    let (number, hash) = path.rsplit_once('/')?.1.split_once('-')?;
+    number.parse().ok().filter(|_| hash.len() == 16 && u64::from_str_radix(hash, 16).is_ok())
+}
+
+fn open_directory(path: &str, creates: bool) -> Result<Box<dyn ObjectStore>, String> {
+    if creates {
+        DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(|error| error.to_string())?;
+    }
+    std::fs::read_dir(path).map_err(|error| error.to_string())?;
+    let store = LocalFileSystem::new_with_prefix(path).map_err(|error| error.to_string())?;
+    Ok(Box::new(store.with_fsync(true)))
+}
+
+fn open_bucket(path: &str) -> Result<Box<dyn ObjectStore>, String> {
+    let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
+    if bucket.is_empty() || !bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
+    {
+        return Err(format!("{bucket:?} is no name of a bucket"));
+    }
+    swarmmq_tls::install_default_provider();
+    let store = AmazonS3Builder::from_env().with_bucket_name(bucket).build();
+    Ok(Box::new(PrefixStore::new(store.map_err(|error| error.to_string())?, prefix)))
+}

@@ -1,0 +1,265 @@
+//! Reads a backup: rebuilds its shards as of a time, verifies them, and writes them as a new log.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use swarmmq_engine::{
+    log::Append,
+    shard::backup::{CopyError, Image, NewLog, Payload, prepare_cluster},
+};
+use swarmmq_protocol::{
+    admin::{Order, Settings},
+    id::{Address, GroupName, ShardId},
+    time::WallTime,
+};
+
+use crate::{
+    Error, Manifest, Repository,
+    manifest::{Period, ShardFiles},
+};
+
+/// Bytes of the new log in one write.
+const BATCH_BYTES: usize = 8 << 20;
+/// Files that stay in memory while messages are read.
+const CACHED_FILES: usize = 4;
+
+/// Shards whose entries up to the requested time are not in the backups.
+#[derive(Debug, Default)]
+pub struct Gap {
+    /// Number of such shards, the cluster shard included.
+    pub shards: u32,
+    /// Upper limit for messages that are missing, because they were settled or deleted before a
+    /// backup saw them.
+    pub missing_max: u64,
+}
+
+/// All shards of a backup as of one time.
+#[derive(Debug)]
+pub struct RestorePoint<'a> {
+    repository: &'a Repository,
+    /// The backup that has this time.
+    pub manifest: Manifest,
+    /// Entries that were stamped later are left out.
+    pub time: WallTime,
+    /// Empty if the result is exact.
+    pub gap: Gap,
+    /// In the order of the manifest.
+    images: Vec<Image>,
+}
+
+impl Repository {
+    /// The state of `period` after its entries up to `until`.
+    pub(crate) async fn replay(
+        &self,
+        shard: &ShardFiles,
+        period: &Period,
+        until: WallTime,
+    ) -> Result<Image, Error> {
+        let state = self.file(shard, period.state).await?;
+        let mut image = Image::read(&state).map_err(unusable(shard, period.state))?;
+        for number in period.entries.iter().copied() {
+            if !image
+                .replay(number, &self.file(shard, number).await?, until)
+                .map_err(unusable(shard, number))?
+            {
+                break;
+            }
+        }
+        Ok(image)
+    }
+
+    /// Rebuilds all shards in memory, without the bytes of their messages.
+    ///
+    /// * `number`: the backup to use. Default: the first one that has `time`, or the latest.
+    /// * `time`: default: that of the backup.
+    pub async fn restore_point(
+        &self,
+        number: Option<u64>,
+        time: Option<WallTime>,
+    ) -> Result<RestorePoint<'_>, Error> {
+        let manifest = self.choose(number, time).await?;
+        let time = time.unwrap_or(manifest.time());
+        let (mut gap, mut images) = (Gap::default(), Vec::new());
+        for shard in &manifest.shards {
+            images.push(self.image_at(shard, time, &mut gap).await?);
+        }
+        let is_before = manifest.shards.iter().all(|shard| time.0 < shard.periods[0].from_ms);
+        let point = RestorePoint { repository: self, manifest, time, gap, images };
+        if is_before && point.size().0 == 0 {
+            return Err(Error::TooEarly(point.manifest.time()));
+        }
+        Ok(point)
+    }
+
+    async fn choose(&self, number: Option<u64>, time: Option<WallTime>) -> Result<Manifest, Error> {
+        let mut numbers = self.numbers().await?;
+        if let Some(number) = number {
+            numbers = vec![number];
+        }
+        let last = numbers.len() - 1;
+        let Some(time) = time else { return self.manifest(numbers[last]).await };
+        let position = self.count_before(&numbers[..last], time).await?;
+        let mut manifest = self.manifest(numbers[position]).await?;
+        if manifest.time() < time {
+            return Err(Error::TooLate(manifest.time()));
+        }
+        // A full backup does not list where the one before it ended.
+        if position > 0 && manifest.shards.iter().any(|shard| time.0 < shard.periods[0].from_ms) {
+            let earlier = self.manifest(numbers[position - 1]).await?.shards;
+            for (shard, earlier) in manifest.shards.iter_mut().zip(earlier) {
+                let first = shard.periods[0].state;
+                shard.periods.splice(..0, earlier.periods.into_iter().filter(|period| period.state < first));
+                shard.files.extend(earlier.files);
+            }
+        }
+        Ok(manifest)
+    }
+
+    async fn image_at(&self, shard: &ShardFiles, time: WallTime, gap: &mut Gap) -> Result<Image, Error> {
+        let begun = shard.periods.iter().rposition(|period| period.from_ms <= time.0);
+        let next = begun.map_or(0, |begun| begun + 1);
+        let mut earlier = None;
+        if let Some(period) = begun.map(|begun| &shard.periods[begun]) {
+            let image = self.replay(shard, period, time).await?;
+            // After the last period: the clock of this shard's leader was behind the others.
+            if time.0 <= period.until_ms || next == shard.periods.len() {
+                return Ok(image);
+            }
+            earlier = Some(image);
+        }
+        let later = self.replay(shard, &shard.periods[next], time).await?;
+        let (image, missing_max) = Image::between(earlier, later, time);
+        gap.shards += 1;
+        gap.missing_max = gap.missing_max.saturating_add(missing_max);
+        Ok(image)
+    }
+
+    /// Reads everything that a restore from this backup can need, replays all entries, and checks
+    /// every message.
+    ///
+    /// * `verified`: files of messages that need not be read again. Grows.
+    pub async fn verify(&self, manifest: &Manifest, verified: &mut BTreeSet<String>) -> Result<(), Error> {
+        for shard in &manifest.shards {
+            for period in &shard.periods {
+                let image = self.replay(shard, period, WallTime(u64::MAX)).await?;
+                let mut by_file: BTreeMap<u32, Vec<Payload>> =
+                    period.payloads.iter().map(|number| (*number, Vec::new())).collect();
+                image.payloads().for_each(|one| by_file.entry(one.place.segment).or_default().push(one));
+                by_file.retain(|number, _| !verified.contains(&shard.path(*number)));
+                for (number, payloads) in by_file {
+                    let file = self.file(shard, number).await?;
+                    let checked = payloads.iter().try_for_each(|payload| payload.cut_from(&file).map(drop));
+                    checked.map_err(unusable(shard, number))?;
+                    verified.insert(shard.path(number));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn unusable(shard: &ShardFiles, number: u32) -> impl Fn(CopyError) -> Error {
+    move |error| shard.damaged(number, format!("is unusable: {error}"))
+}
+
+impl RestorePoint<'_> {
+    /// Number and sealed bytes of all messages.
+    pub fn size(&self) -> (u64, u64) {
+        let queues = self.images.iter().flat_map(|image| image.state().queues.values());
+        queues
+            .fold((0, 0), |(count, bytes), queue| (count + queue.messages.len() as u64, bytes + queue.bytes))
+    }
+
+    /// Number of messages of each address, dead-letter queues included.
+    pub fn addresses(&self) -> BTreeMap<&Address, u64> {
+        let defined = self.images.iter().flat_map(|image| image.state().catalog.addresses.keys());
+        let mut addresses: BTreeMap<&Address, u64> = defined.map(|address| (address, 0)).collect();
+        for (address, queue) in self.images.iter().flat_map(|image| &image.state().queues) {
+            *addresses.entry(address).or_default() += queue.messages.len() as u64;
+        }
+        addresses
+    }
+
+    /// Order, settings and groups of an address. `None`: no shard has a queue for it.
+    pub fn definition(&self, address: &Address) -> Option<(Order, Settings, BTreeSet<&GroupName>)> {
+        let queues = || self.images.iter().filter_map(|image| image.state().queues.get(address));
+        let queue = queues().next()?;
+        let settings = Settings {
+            min_age: Some(queue.settings.min_age),
+            attempts_max: Some(queue.settings.attempts_max),
+            lease: Some(queue.settings.lease),
+            backlog_bytes_max: Some(queue.settings.backlog_bytes_max),
+        };
+        Some((queue.order, settings, queues().flat_map(|queue| queue.groups.keys()).collect()))
+    }
+
+    /// The messages of an address, shard by shard in their order. With `group`: only those that it
+    /// had not settled.
+    pub fn messages(&self, address: &Address, group: Option<&GroupName>) -> Vec<Payloads<'_>> {
+        let of_shard = |(shard, image): (_, &Image)| {
+            let queue = image.state().queues.get(address)?;
+            let group = group.and_then(|group| queue.groups.get(group));
+            let is_wanted =
+                |one: &Payload| one.address == *address && group.is_none_or(|of| of.wants(one.offset));
+            Some(Payloads::new(self.repository, shard, image.payloads().filter(is_wanted).collect()))
+        };
+        self.manifest.shards.iter().zip(&self.images).filter_map(of_shard).collect()
+    }
+
+    /// Turns all shards into the log of a new cluster. `write` stores one batch durably.
+    pub async fn write_log<E: From<Error>>(
+        mut self,
+        mut log: NewLog,
+        now: WallTime,
+        mut write: impl FnMut(&Append) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let (cluster, data) = self.images.split_last_mut().expect("a manifest has the cluster shard");
+        prepare_cluster(cluster, data.iter(), now);
+        for (shard, image) in self.manifest.shards.iter().zip(self.images) {
+            let mut all: Vec<Payload> = image.payloads().collect();
+            // Each file is read once.
+            all.sort_unstable_by_key(|payload| payload.place);
+            let mut payloads = Payloads::new(self.repository, shard, all);
+            while let Some((payload, sealed)) = payloads.next().await? {
+                log.put_payload(shard.id(), &payload, sealed);
+                log.take_batch(BATCH_BYTES, now).iter().try_for_each(&mut write)?;
+            }
+            log.put_state(shard.id(), image);
+        }
+        log.finish(now).iter().try_for_each(write)
+    }
+}
+
+/// Reads messages of one shard from a backup.
+#[derive(Debug)]
+pub struct Payloads<'a> {
+    repository: &'a Repository,
+    shard: &'a ShardFiles,
+    left: std::vec::IntoIter<Payload>,
+    /// The latest files by number, newest first.
+    files: VecDeque<(u32, Bytes)>,
+}
+
+impl<'a> Payloads<'a> {
+    fn new(repository: &'a Repository, shard: &'a ShardFiles, all: Vec<Payload>) -> Self {
+        Self { repository, shard, left: all.into_iter(), files: VecDeque::new() }
+    }
+
+    /// Shard that stored the messages.
+    pub fn shard(&self) -> ShardId {
+        self.shard.id()
+    }
+
+    /// The next message with its sealed bytes, checked against its checksum.
+    pub async fn next(&mut self) -> Result<Option<(Payload, &[u8])>, Error> {
+        let Some(payload) = self.left.next() else { return Ok(None) };
+        let number = payload.place.segment;
+        let cached = self.files.iter().position(|(cached, _)| *cached == number);
+        if cached.is_none() {
+            self.files.truncate(CACHED_FILES - 1);
+            self.files.push_front((number, self.repository.file(self.shard, number).await?));
+        }
+        let sealed = payload.cut_from(&self.files[cached.unwrap_or(0)].1);
+        Ok(Some((payload, sealed.map_err(unusable(self.shard, number))?)))
+    }
+}

@@ -1,0 +1,212 @@
+//! `backup` creates, lists, verifies and removes backups.
+
+use std::{
+    cell::Cell,
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
+
+use clap::Subcommand;
+use serde_json::{Value, json};
+use swarmmq_backup::{CopyError, Error, Manifest, Options, Repository};
+use swarmmq_protocol::{group::size, time::WallTime};
+
+use crate::{
+    discover::{CONNECT_TIME_MAX, Target, load_keyring},
+    output::{Failure, Outcomes, note, print, print_line, table},
+    parse::{self, rfc3339},
+};
+
+/// Pause between two lines about progress.
+const PROGRESS_PAUSE: Duration = Duration::from_secs(5);
+
+/// Subcommands of `backup`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum BackupCommand {
+    /// Back up the running cluster; copies only what the previous backup lacks
+    Create {
+        /// A directory, or s3://BUCKET/PREFIX; one for each cluster
+        #[arg(long, value_name = "LOCATION")]
+        to: String,
+        /// Copy everything again, and use no file of an earlier backup
+        #[arg(long)]
+        full: bool,
+    },
+    /// List the backups, and the times that they restore exactly
+    Ls {
+        /// A directory, or s3://BUCKET/PREFIX
+        #[arg(long, value_name = "LOCATION")]
+        from: String,
+    },
+    /// Read the backups and check every message; needs neither the cluster nor keys
+    Verify {
+        /// A directory, or s3://BUCKET/PREFIX
+        #[arg(long, value_name = "LOCATION")]
+        from: String,
+        /// Check only this backup [default: all]
+        #[arg(long, value_name = "NUMBER")]
+        backup: Option<u64>,
+    },
+    /// Remove old backups; the latest one always stays
+    Prune {
+        /// A directory, or s3://BUCKET/PREFIX
+        #[arg(long, value_name = "LOCATION")]
+        from: String,
+        /// Keep the backups of this much time, e.g. 14d
+        #[arg(long, value_name = "TIME", value_parser = parse::duration)]
+        keep: Duration,
+        /// Only say what would be removed
+        #[arg(long)]
+        dry_run: bool,
+    },
+}
+
+/// Runs `backup`.
+pub(crate) async fn run(command: &BackupCommand, target: &Target, as_json: bool) -> Outcomes<u8> {
+    match command {
+        BackupCommand::Create { to, full } => create(to, *full, target, as_json).await?,
+        BackupCommand::Ls { from } => list(&Repository::open(from, false)?, as_json).await?,
+        BackupCommand::Verify { from, backup } => {
+            verify(&Repository::open(from, false)?, *backup, as_json).await?
+        }
+        BackupCommand::Prune { from, keep, dry_run } => {
+            let before = WallTime(parse::now().0.saturating_sub(keep.as_millis() as u64));
+            let pruned = Repository::open(from, false)?.prune(before, *dry_run).await?;
+            if as_json {
+                print(&json!({"removed": pruned.backups, "bytes": pruned.bytes, "dry_run": dry_run}));
+            } else {
+                let verb = if *dry_run { "would remove" } else { "removed" };
+                print_line(format!("{verb} {} backups and {}", pruned.backups.len(), size(pruned.bytes)));
+            }
+        }
+    }
+    Ok(0)
+}
+
+/// Returns a function that counts bytes, and reports their sum from time to time.
+pub(crate) fn progress(verb: &str) -> impl Fn(u64) {
+    let (total, reported) = (Cell::new(0), Cell::new(Instant::now()));
+    move |bytes| {
+        total.set(total.get() + bytes);
+        if reported.get().elapsed() >= PROGRESS_PAUSE {
+            reported.set(Instant::now());
+            note(format!("{} {verb}", size(total.get())));
+        }
+    }
+}
+
+async fn create(location: &str, is_full: bool, target: &Target, as_json: bool) -> Outcomes<()> {
+    let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
+    let admission_key = load_keyring(&target.keyring_path()?)?.admission_key().fingerprint();
+    let options = Options { is_full, admission_key, progress: &progress("copied") };
+    let backup = swarmmq_backup::create(&client, &Repository::open(location, true)?, options).await?;
+    if as_json {
+        print(&to_json(&backup));
+        return Ok(());
+    }
+    let [number, time, exact_from, messages, bytes, added] = to_row(&backup);
+    print_line(format!("backup {number} at {time}: {messages} messages, {bytes}; {added} were added"));
+    if backup.exact_from() < backup.time() {
+        print_line(format!("it restores every moment since {exact_from} exactly"));
+    }
+    Ok(())
+}
+
+fn to_json(backup: &Manifest) -> Value {
+    json!({
+        "backup": backup.number,
+        "cluster": backup.cluster,
+        "time": rfc3339(backup.time()),
+        "exact_from": rfc3339(backup.exact_from()),
+        "messages": backup.messages,
+        "bytes": backup.bytes,
+        "added_bytes": backup.added_bytes,
+    })
+}
+
+fn to_row(backup: &Manifest) -> [String; 6] {
+    let (time, exact_from) = (rfc3339(backup.time()), rfc3339(backup.exact_from()));
+    let (bytes, added) = (size(backup.bytes), size(backup.added_bytes));
+    [backup.number.to_string(), time, exact_from, backup.messages.to_string(), bytes, added]
+}
+
+async fn list(repository: &Repository, as_json: bool) -> Outcomes<()> {
+    let (mut backups, mut result) = (Vec::new(), Ok(()));
+    for number in repository.numbers().await? {
+        match repository.manifest(number).await {
+            Ok(backup) => backups.push(backup),
+            // The intact ones matter most then.
+            Err(error @ (Error::Damaged { .. } | Error::Format(_))) => result = Err(error.into()),
+            Err(error) => return Err(error.into()),
+        }
+    }
+    if as_json {
+        backups.iter().for_each(|backup| print(&to_json(backup)));
+    } else {
+        let rows: Vec<Vec<String>> = backups.iter().map(|backup| to_row(backup).into()).collect();
+        table(&["BACKUP", "TIME", "EXACT FROM", "MESSAGES", "SIZE", "ADDED"], &rows);
+    }
+    result
+}
+
+async fn verify(repository: &Repository, only: Option<u64>, as_json: bool) -> Outcomes<()> {
+    let numbers = repository.numbers().await?;
+    let (mut verified, mut result) = (BTreeSet::new(), Ok(()));
+    for number in only.map_or(numbers, |number| vec![number]) {
+        let checked = async { repository.verify(&repository.manifest(number).await?, &mut verified).await };
+        let damage = match checked.await {
+            Ok(()) => None,
+            Err(error @ (Error::Damaged { .. } | Error::Format(_))) => Some(error),
+            Err(error) => return Err(error.into()),
+        };
+        let problem = damage.as_ref().map(Error::to_string);
+        match as_json {
+            true => print(&json!({"backup": number, "intact": problem.is_none(), "problem": problem})),
+            false => print_line(format!("backup {number}: {}", problem.as_deref().unwrap_or("intact"))),
+        }
+        result = damage.map_or(result, |error| Err(error.into()));
+    }
+    result
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        let message = error.to_string();
+        let (exit, code, hint) = match error {
+            Error::Cluster(_, error) => return Self { message, unknown: false, ..error.into() },
+            Error::Location { .. } => (2, "usage", "give a directory, or s3://BUCKET/PREFIX".into()),
+            Error::Storage(_) => (
+                7,
+                "backup_storage",
+                "check permissions and free space; for s3:// the bucket and the AWS_* variables (docs/operate/backup.md)".into(),
+            ),
+            Error::Empty(_) => (
+                7,
+                "no_backup",
+                "check the location; an interrupted `swarmmq backup create` leaves no backup: run it again".into(),
+            ),
+            Error::NoSuchBackup(_) => (7, "no_backup", "`swarmmq backup ls` lists the backups".into()),
+            Error::Damaged { .. } => (
+                7,
+                "backup_damaged",
+                "`swarmmq backup verify` shows the intact backups, for `restore --backup NUMBER`; `swarmmq backup create --full` writes a new one".into(),
+            ),
+            Error::Format(_) => (2, "version", "use the release that wrote the backup".into()),
+            Error::OtherCluster(_) => (
+                2,
+                "wrong_cluster",
+                "nothing was changed; give each cluster a location of its own, a restored cluster too".into(),
+            ),
+            Error::Concurrent(_) => (1, "busy", "that backup is complete; for a later one, run this again".into()),
+            Error::TooLate(end) => (2, "usage", format!("omit --at, or choose a time up to {}", rfc3339(end))),
+            Error::TooEarly(first) => (2, "usage", format!("choose a later time, such as {}", rfc3339(first))),
+            Error::Leader(_, CopyError::Payload(address)) => (
+                7,
+                "corrupt",
+                format!("`swarmmq recv {address} --peek` makes the node repair it from other replicas; then run this again"),
+            ),
+            Error::Leader(_, CopyError::Malformed) => (2, "version", "use the release that the nodes run".into()),
+        };
+        Self::new(exit, code, message, hint)
+    }
+}

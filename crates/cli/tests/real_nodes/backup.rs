@@ -1,0 +1,270 @@
+//! Backups of running clusters, and restores into new clusters and under other names.
+
+use std::{
+    fs,
+    ops::Range,
+    path::{Path, PathBuf},
+    process::{Command, Output, Stdio},
+    time::{Duration, SystemTime},
+};
+
+use serde_json::Value;
+
+use crate::cluster::{Dev, Running, column, exits, fails, last, lines, ok, until};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+fn run(dev: &Dev, line: &str) -> Output {
+    dev.run(&line.split(' ').collect::<Vec<_>>())
+}
+
+/// The result of a command that must succeed.
+fn json(dev: &Dev, line: &str) -> Value {
+    let output = run(dev, &format!("{line} --json"));
+    ok(&output);
+    last(&output)
+}
+
+fn bodies(numbers: Range<u32>) -> Vec<String> {
+    numbers.map(|number| format!("secret-{number}")).collect()
+}
+
+fn send(dev: &Dev, numbers: Range<u32>) {
+    ok(&dev.pipe(
+        &["send", "orders", "-", "--key", "k", "--header", "h=v"],
+        bodies(numbers).join("\n").as_bytes(),
+    ));
+}
+
+fn stored(dev: &Dev, address: &str) -> Vec<Value> {
+    let output = run(dev, &format!("recv {address} --peek --json"));
+    ok(&output);
+    column(&output, "body")
+}
+
+/// A time for `--at` that is clearly after everything so far, and before everything that follows.
+fn moment() -> String {
+    let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs_f64();
+    let moment = now() + 0.1;
+    until("the moment has passed", PATIENCE, || now() > moment + 0.1);
+    moment.to_string()
+}
+
+/// All files below a directory, the largest last.
+fn files(directory: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+    let mut all: Vec<PathBuf> =
+        paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect();
+    all.sort_by_key(|path| path.metadata().unwrap().len());
+    all
+}
+
+/// A local cluster from the backups in `backups` beside `old`.
+fn restored(old: &Dev, nodes: u16, more: &[&str]) -> Dev {
+    let (backups, keys) = (old.path("backups"), old.directory());
+    let words = ["--restore", backups.to_str().unwrap(), "--keys-from", keys.to_str().unwrap()];
+    Dev::up_with(nodes, &[&words, more].concat())
+}
+
+#[test]
+fn a_new_cluster_has_the_messages_groups_and_principals_of_the_chosen_moment() {
+    let old = Dev::up_with(3, &["--shards", "4", "--insecure-plaintext"]);
+    json(&old, "address create orders --attempts 7");
+    json(&old, "access add shop --allow use:orders --out shop.keyring");
+    send(&old, 0..1000);
+    let first = json(&old, "backup create --to backups");
+    json(&old, "recv orders -n 990");
+    send(&old, 1000..1010);
+    let before = moment();
+    send(&old, 1010..1020);
+    json(&old, "address rm orders");
+    let second = json(&old, "backup create --to backups");
+    assert_eq!((&first["messages"], &second["messages"]), (&1000.into(), &0.into()));
+    assert!(second["added_bytes"].as_u64() < first["added_bytes"].as_u64(), "{second}");
+    for file in files(&old.path("backups")) {
+        assert!(!fs::read(file).unwrap().windows(7).any(|bytes| bytes == b"secret-"));
+    }
+    fails(&run(&old, "backup create --to other --keyring shop.keyring"), 4, &["admin:*"]);
+    ok(&run(&old, "dev down"));
+
+    let new = restored(&old, 3, &["--at", &before, "--insecure-plaintext"]);
+    ok(&run(&new, "dev kill 1"));
+    let shop = old.path("shop.keyring");
+    let received = run(&new, &format!("recv orders -n 20 --timeout 30 --json --keyring {}", shop.display()));
+    assert_eq!(column(&received, "body"), bodies(990..1010));
+    send(&new, 5..6);
+    assert_eq!(stored(&new, "orders"), bodies(5..6));
+    assert!(json(&new, "address info orders").to_string().contains("\"attempts\":7"));
+    let same_place = format!("backup create --to {}", old.path("backups").display());
+    fails(&run(&new, &same_place), 2, &["another cluster"]);
+}
+
+#[test]
+fn a_purged_address_comes_back_under_another_name() {
+    let dev = Dev::up_with(1, &["--shards", "2"]);
+    json(&dev, "address create orders --order key --min-age 1h");
+    send(&dev, 0..2);
+    let early = moment();
+    send(&dev, 2..5);
+    json(&dev, "backup create --to backups");
+    send(&dev, 5..600);
+    json(&dev, "recv orders -n 3");
+    let before = moment();
+    json(&dev, "address purge orders");
+    json(&dev, "backup create --to backups");
+
+    let restore =
+        |at: &str, more: &str| format!("restore --from backups --at {at} --address orders --as {more}");
+    assert_eq!(json(&dev, &restore(&before, "all"))["exact"], true);
+    assert_eq!(stored(&dev, "all"), bodies(0..600));
+    let first = json(&dev, "recv all -n 1");
+    assert_eq!((&first["key"], &first["headers"]["h"]), (&"k".into(), &"v".into()));
+    json(&dev, &restore(&before, "open --group default"));
+    assert_eq!(stored(&dev, "open"), bodies(3..600));
+    let inexact = json(&dev, &restore(&early, "early"));
+    assert_eq!((&inexact["exact"], &inexact["missing_max"]), (&false.into(), &0.into()));
+    assert_eq!(stored(&dev, "early"), bodies(0..2));
+    fails(&run(&dev, &restore(&before, "open")), 1, &["open exists; nothing was changed"]);
+    fails(&run(&dev, &restore(&moment(), "late")), 2, &["ends before"]);
+    fails(&run(&dev, &restore("-1h", "old")), 2, &["nothing from the requested time"]);
+}
+
+#[test]
+fn damaged_and_half_written_backups_are_refused_and_a_full_one_replaces_them() {
+    let dev = Dev::up_with(1, &["--shards", "2"]);
+    send(&dev, 0..100);
+    json(&dev, "backup create --to backups");
+    let all = files(&dev.path("backups"));
+    for file in &all {
+        let intact = fs::read(file).unwrap();
+        let mut flipped = intact.clone();
+        flipped[intact.len() / 2] ^= 1;
+        fs::write(file, flipped).unwrap();
+        exits(&run(&dev, "backup verify --from backups"), 7);
+        fs::write(file, intact).unwrap();
+    }
+    assert_eq!(json(&dev, "backup verify --from backups")["intact"], true);
+    fs::rename(dev.path("backups/manifests"), dev.path("manifests")).unwrap();
+    fails(&run(&dev, "restore --from backups --dry-run"), 7, &["no complete backup"]);
+    fs::rename(dev.path("manifests"), dev.path("backups/manifests")).unwrap();
+
+    fs::remove_file(all.last().unwrap()).unwrap();
+    fails(&run(&dev, "restore --from backups --address orders --as copy"), 7, &["is missing"]);
+    fails(&run(&dev, "backup create --to backups"), 7, &["is missing", "--full"]);
+    json(&dev, "backup create --to backups --full");
+    assert_eq!(column(&run(&dev, "backup verify --from backups --json"), "intact")[..2], [false, true]);
+    assert_eq!(json(&dev, "restore --from backups --address orders --as copy")["messages"], 100);
+}
+
+#[test]
+fn pruning_keeps_what_the_remaining_backups_need() {
+    let dev = Dev::up_with(1, &["--shards", "2"]);
+    send(&dev, 0..100);
+    let back_up_and_prune = || {
+        (0..3).for_each(|_| drop(json(&dev, "backup create --to backups")));
+        assert_eq!(json(&dev, "backup prune --from backups --keep 1h")["bytes"], 0);
+        json(&dev, "backup prune --from backups --keep 0s");
+        assert_eq!(column(&run(&dev, "backup verify --from backups --json"), "intact"), [true]);
+        files(&dev.path("backups/shards")).pop().unwrap().metadata().unwrap().len()
+    };
+    assert!(back_up_and_prune() > 10_000);
+    let in_progress = dev.path("backups/shards/0/00001000-0123456789abcdef");
+    fs::write(&in_progress, "").unwrap();
+    json(&dev, "address purge orders");
+    assert!(back_up_and_prune() < 1000);
+    assert!(in_progress.exists());
+}
+
+#[test]
+fn only_the_empty_first_node_with_the_same_keys_takes_a_backup() {
+    let dev = Dev::up_with(1, &["--shards", "2"]);
+    send(&dev, 0..100);
+    json(&dev, "backup create --to backups");
+    let restore = |node: &str| run(&dev, &format!("restore --from backups --config {node}/node.toml"));
+    fails(&restore(".swarmmq/node-1"), 7, &["is not empty", "nothing was changed"]);
+    json(&dev, "cluster prepare --hosts a,b,c --data data --out other");
+    fails(&restore("other/node-1"), 2, &["other keys", "--keys-from"]);
+    fails(&run(&dev, "dev up --dir x --restore backups --keys-from other/operator"), 4, &["cannot decrypt"]);
+    json(&dev, "cluster prepare --hosts a,b,c --data data --out same --keys-from .swarmmq");
+    fails(&restore("same/node-2"), 2, &["only node 1 restores"]);
+    assert!(!dev.path("other/node-1/data").exists() && !dev.path("same/node-2/data").exists());
+
+    let messages = files(&dev.path("backups")).pop().unwrap();
+    let intact = fs::read(&messages).unwrap();
+    fs::write(&messages, vec![0; intact.len()]).unwrap();
+    fails(&restore("same/node-1"), 7, &["wrong checksum"]);
+    fails(&run(&dev, "node --config same/node-1/node.toml"), 7, &["has not finished"]);
+    fs::write(&messages, intact).unwrap();
+    ok(&restore("same/node-1"));
+}
+
+/// Written by the first release. Every later build that reads data format 1 must restore it.
+#[test]
+fn a_backup_of_data_format_1_is_restored() {
+    let (dev, recorded) = (Dev::nothing(), concat!(env!("CARGO_MANIFEST_DIR"), "/../backup/testdata/v1"));
+    ok(&dev.run(&["backup", "verify", "--from", recorded]));
+    let content = last(&dev.run(&["restore", "--from", recorded, "--dry-run", "--json"]));
+    assert_eq!(content["addresses"], serde_json::json!({"orders": 3, "orders.dlq": 1}));
+}
+
+#[test]
+#[ignore = "long"]
+fn backups_under_load_survive_dying_nodes_and_have_every_acknowledged_message() {
+    let old = Dev::up_with(3, &["--shards", "4"]);
+    json(&old, "address create load --order none --min-age 1h");
+    let spawn = |line: &str| {
+        let mut command = old.command(&line.split(' ').collect::<Vec<_>>());
+        Running(command.stdout(Stdio::null()).spawn().unwrap())
+    };
+    let load = spawn("bench e2e --address load --order none --rate 500 --duration 8");
+    for node in [1, 2, 3, 1, 2, 3] {
+        let backup = spawn("backup create --to backups");
+        send(&old, node..node + 1);
+        ok(&run(&old, &format!("dev kill {node}")));
+        assert_eq!(backup.code(), Some(0));
+        ok(&run(&old, &format!("dev start {node}")));
+    }
+    assert_eq!(load.code(), Some(0));
+    json(&old, "backup create --to backups");
+    json(&old, "backup verify --from backups");
+    let content =
+        |dev: &Dev| ["load", "orders"].map(|of| lines(&run(dev, &format!("recv {of} --peek --json"))));
+    let expected = content(&old);
+    assert_eq!(expected.each_ref().map(Vec::len), [4000, 6]);
+    ok(&run(&old, "dev down"));
+    assert!(content(&restored(&old, 1, &[])) == expected);
+}
+
+#[test]
+#[ignore = "long"]
+fn a_bucket_behind_tls_holds_backups() {
+    let serves = Command::new("rclone").args(["serve", "s3", "--help"]).output();
+    if !serves.is_ok_and(|help| String::from_utf8_lossy(&help.stdout).contains("--auth-key")) {
+        return eprintln!("SKIPPED a_bucket_behind_tls...: it needs rclone 1.65 or later");
+    }
+    let dev = Dev::up_with(1, &["--shards", "2"]);
+    fs::create_dir_all(dev.path("s3/bucket")).unwrap();
+    // A node uses only the first four ports of its block.
+    let port: u16 = dev.node("client").rsplit_once(':').unwrap().1.parse().unwrap();
+    let address = format!("127.0.0.1:{}", port + 5);
+    let serve =
+        "serve s3 ../s3 --auth-key operator,secret-key --cert node-1/node.pem --key node-1/node.key --addr";
+    let mut server = Command::new("rclone");
+    server.current_dir(dev.directory()).args(serve.split(' ')).arg(&address).stderr(Stdio::null());
+    let _server = Running(server.spawn().unwrap());
+    until("the bucket", PATIENCE, || std::net::TcpStream::connect(&address).is_ok());
+    let run = |secret: &str, line: &str| {
+        let mut command = dev.command(&line.split(' ').chain(["s3://bucket/a/b"]).collect::<Vec<_>>());
+        command.env_clear().env("AWS_ENDPOINT", format!("https://{address}"));
+        command.envs([("AWS_ACCESS_KEY_ID", "operator"), ("AWS_SECRET_ACCESS_KEY", secret)]);
+        command.env("SSL_CERT_FILE", dev.directory().join("ca.pem")).output().unwrap()
+    };
+    fails(&run("wrong", "backup create --to"), 7, &["AWS_"]);
+    for numbers in [0..5, 5..9] {
+        send(&dev, numbers);
+        ok(&run("secret-key", "backup create --to"));
+    }
+    ok(&run("secret-key", "backup prune --keep 0s --from"));
+    ok(&run("secret-key", "restore --address orders --as copy --from"));
+    assert_eq!(stored(&dev, "copy"), bodies(0..9));
+}

@@ -1,0 +1,82 @@
+//! A shard outside a node: how it is copied from its leader, replayed up to a time, and turned into
+//! the log of a new cluster.
+//!
+//! A copy is the same [`State`] as on a replica, and the same `apply` changes it. Only its
+//! positions differ: their segments are the numbered files of a backup. Storing these files is up
+//! to the caller.
+
+mod download;
+mod image;
+mod new_log;
+
+use std::fmt;
+
+use bytes::Bytes;
+use swarmmq_protocol::id::{Address, Term};
+
+pub use self::{
+    download::{Download, File},
+    image::{Image, Payload},
+    new_log::{NewLog, prepare_cluster},
+};
+use super::{Shard, state::NOWHERE};
+use crate::{
+    log::{Extent, Position},
+    peers::encoding::{encode, record, variants},
+};
+
+/// Why bytes cannot be part of a copy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CopyError {
+    /// A listing, state or entry is damaged, out of place, or written by a later build.
+    Malformed,
+    /// The leader lacks a message of this address, or has wrong bytes for it. Blame: its disk.
+    Payload(Address),
+}
+
+impl fmt::Display for CopyError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Malformed => write!(f, "the state or a log entry cannot be decoded"),
+            Self::Payload(address) => write!(f, "a message of {address} is damaged"),
+        }
+    }
+}
+
+impl std::error::Error for CopyError {}
+
+impl From<crate::codec::Malformed> for CopyError {
+    fn from(_: crate::codec::Malformed) -> Self {
+        Self::Malformed
+    }
+}
+
+/// What a leader offers to copy. Positions are those of its log.
+#[derive(Debug)]
+enum Listing {
+    /// The entries that the copy lacks. The checksums of their records cover `log_id`.
+    Entries { log_id: u128, bodies: Vec<Extent> },
+    /// The whole state, and the term of its last entry.
+    State { term: u64, state: Bytes },
+}
+
+variants! { Listing {
+    1 => Entries { log_id, bodies };
+    2 => State { term, state };
+} }
+record! { Extent { place, length } }
+record! { Position { segment, offset } }
+
+impl Shard {
+    /// Lists what a copy lacks that ends with the entry `after`. Also returns the oldest segment
+    /// that the listing names. Cost: O(entries), or O(state) if they are gone.
+    pub fn listing(&self, log_id: u128, after: Option<(u64, Term)>) -> (Bytes, Option<u32>) {
+        if let Some(bodies) = after.and_then(|(index, term)| self.records.applied_after(index, term.0)) {
+            let oldest = bodies.first().map(|body| body.place.segment);
+            return (encode(&Listing::Entries { log_id, bodies }), oldest);
+        }
+        let oldest = self.state.live.keys().copied().find(|segment| *segment != NOWHERE.segment);
+        let (term, state) = (self.records.applied_term(), self.state.to_bytes().into());
+        (encode(&Listing::State { term, state }), oldest)
+    }
+}

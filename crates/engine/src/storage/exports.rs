@@ -1,0 +1,148 @@
+//! Serves backups: keeps the listings of shards, and reads the parts of the log that they name.
+
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use swarmmq_protocol::{
+    error::Code,
+    export::{ExportPart, ExportStep, LogRanges},
+    id::Term,
+    packet::Class,
+    time::Instant,
+};
+
+use super::{Reading, Storage};
+use crate::{
+    forwarding::Requester,
+    log::Position,
+    node::{context::Context, shards::ShardIndex},
+    peers::encoding::encode,
+    shard::Answer,
+};
+
+/// An export ends when it was not used for this long.
+const IDLE_TIME_MAX: Duration = Duration::from_secs(60);
+/// Exports of one shard. A further one replaces the one that was unused for the longest time.
+const PER_SHARD_MAX: usize = 4;
+/// Reads of all exports that wait for the disk.
+const READS_MAX: usize = 16;
+/// Bytes of a listing in one response.
+const PART_BYTES: usize = 1 << 20;
+
+/// A shard as it was when a backup asked for it.
+#[derive(Debug)]
+pub(super) struct Export {
+    shard: ShardIndex,
+    listing: Bytes,
+    /// The log stays from this segment on: it holds what is listed, and all later entries.
+    pub(super) oldest_segment: u32,
+    used_at: Instant,
+}
+
+/// A read that a backup waits for.
+#[derive(Clone, Debug)]
+pub(crate) struct ExportRead {
+    requester: Requester,
+    export: u64,
+    ranges: LogRanges,
+}
+
+impl ExportRead {
+    /// Responds with the requested ranges of what the disk has returned.
+    pub(crate) fn respond(self, cx: &mut Context, result: Result<Bytes, String>) {
+        let part = result.ok().and_then(|read| self.cut_from(&read)).ok_or(Code::Corrupt);
+        respond(cx, self.requester, part);
+    }
+
+    fn cut_from(&self, read: &[u8]) -> Option<ExportPart> {
+        let (first, _) = self.ranges.span()?;
+        let mut bytes = BytesMut::with_capacity(read.len());
+        for (offset, length) in &self.ranges.ranges {
+            bytes.extend_from_slice(read.get((offset - first) as usize..)?.get(..*length as usize)?);
+        }
+        Some(ExportPart { export: self.export, has_more: false, bytes: bytes.freeze() })
+    }
+}
+
+fn respond(cx: &mut Context, requester: Requester, part: Result<ExportPart, Code>) {
+    let answer = part.map_or_else(Answer::Refused, |part| Answer::Found(encode(&part)));
+    // Settlements and deliveries go first.
+    cx.respond(requester, Class::Publish, answer);
+}
+
+impl Storage {
+    /// Handles one step of a backup of a shard led here.
+    pub(crate) fn export(
+        &mut self,
+        cx: &mut Context,
+        shard: ShardIndex,
+        requester: Requester,
+        step: ExportStep,
+    ) {
+        let now = cx.now.monotonic;
+        let part = match step {
+            _ if !cx.shards[shard].is_serving() => Err(Code::NotLeader),
+            ExportStep::Begin { after } => {
+                let export = self.begin_export(cx, shard, after);
+                self.listing_part(now, export, 0)
+            }
+            ExportStep::Listing { export, from } => self.listing_part(now, export, from),
+            ExportStep::Read { export, ranges } => {
+                let Err(code) = self.read_export(now, ExportRead { requester, export, ranges }) else {
+                    return;
+                };
+                Err(code)
+            }
+        };
+        respond(cx, requester, part);
+    }
+
+    fn begin_export(&mut self, cx: &mut Context, shard: ShardIndex, after: Option<(u64, Term)>) -> u64 {
+        let of_shard = || self.exports.iter().filter(|(_, export)| export.shard == shard);
+        if of_shard().count() >= PER_SHARD_MAX
+            && let Some((&idle, _)) = of_shard().min_by_key(|(_, export)| export.used_at)
+        {
+            self.exports.remove(&idle);
+        }
+        let (listing, oldest) = cx.shards[shard].listing(cx.config.log_id(), after);
+        let oldest_segment = oldest.unwrap_or(self.writer.active_segment());
+        let number = cx.numbers.next();
+        self.exports.insert(number, Export { shard, listing, oldest_segment, used_at: cx.now.monotonic });
+        self.mark_changed();
+        number
+    }
+
+    fn use_export(&mut self, now: Instant, number: u64) -> Result<&Export, Code> {
+        let export = self.exports.get_mut(&number).ok_or(Code::State)?;
+        export.used_at = now;
+        Ok(export)
+    }
+
+    fn listing_part(&mut self, now: Instant, export: u64, from: u64) -> Result<ExportPart, Code> {
+        let listing = &self.use_export(now, export)?.listing;
+        let from = usize::try_from(from).ok().filter(|from| *from <= listing.len()).ok_or(Code::Malformed)?;
+        let to = listing.len().min(from + PART_BYTES);
+        Ok(ExportPart { export, has_more: to < listing.len(), bytes: listing.slice(from..to) })
+    }
+
+    fn read_export(&mut self, now: Instant, read: ExportRead) -> Result<(), Code> {
+        let (offset, length) = read.ranges.span().ok_or(Code::Malformed)?;
+        let place = Position { segment: read.ranges.segment, offset };
+        let is_kept = place.segment >= self.use_export(now, read.export)?.oldest_segment
+            && self.space.segments.contains_key(&place.segment);
+        if !is_kept || self.writer.readable(place, length) < length {
+            return Err(Code::State);
+        }
+        let waiting = self.readings.values().filter(|reading| matches!(reading, Reading::Export(_)));
+        if waiting.count() >= READS_MAX {
+            return Err(Code::Busy);
+        }
+        self.read(Reading::Export(read), place, length);
+        Ok(())
+    }
+
+    /// Ends the exports that are not used any more.
+    pub(super) fn expire_exports(&mut self, now: Instant) {
+        self.exports.retain(|_, export| now.since(export.used_at) < IDLE_TIME_MAX);
+    }
+}

@@ -1,0 +1,198 @@
+//! Applies changes of `node.toml` while the node runs: log level, limits and advertised addresses.
+//!
+//! A file with a mistake changes nothing. `status` shows the mistake, and changes that wait for a
+//! restart.
+
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use serde::Deserialize;
+use swarmmq_protocol::{
+    admin::{Problem, Severity},
+    id::NodeId,
+    time::Instant,
+};
+
+use crate::{
+    StartError,
+    bootstrap::NodeConfig,
+    descriptors::{self, CLIENTS_MAX},
+    keyring::{Stamp, stamp},
+    telemetry,
+};
+
+/// Sections whose changes need no restart.
+pub(crate) const LIVE_SECTIONS: [&str; 3] = ["advertise", "limits", "log"];
+/// Shortest pause between two checks of the file. The node does not wake up for them.
+const CHECK_PAUSE: Duration = Duration::from_millis(900);
+/// One part in this many of the disk is reserved for settlements, unless a reserve is configured.
+const RESERVE_FRACTION: u64 = 20;
+/// Smallest reserve: one segment.
+const RESERVE_MIB_MIN: u32 = 64;
+
+/// The section `[limits]`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(crate) struct Limits {
+    /// The limit of open files can allow fewer.
+    pub(crate) client_connections: u32,
+    cache_mib: u32,
+    disk_reserve_mib: Option<u32>,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self { client_connections: CLIENTS_MAX, cache_mib: 48, disk_reserve_mib: None }
+    }
+}
+
+impl Limits {
+    pub(crate) fn checked(self) -> Result<Self, StartError> {
+        let reserve = self.disk_reserve_mib.unwrap_or(RESERVE_MIB_MIN);
+        for (key, value, range) in [
+            ("client_connections", self.client_connections, 1..=CLIENTS_MAX),
+            ("cache_mib", self.cache_mib, 16..=65_536),
+            ("disk_reserve_mib", reserve, RESERVE_MIB_MIN..=1 << 30),
+        ] {
+            if !range.contains(&value) {
+                let hint = format!("use a number from {} to {}", range.start(), range.end());
+                return Err(StartError::config(format!("limits.{key} is {value}"), hint));
+            }
+        }
+        Ok(self)
+    }
+
+    /// Largest amount of payload in memory.
+    pub(crate) fn cache_bytes(self) -> usize {
+        (self.cache_mib as usize) << 20
+    }
+
+    /// Free space below which publishes are refused, on a disk of this size.
+    pub(crate) fn reserve_bytes(self, disk_bytes: u64) -> u64 {
+        let default = (disk_bytes / RESERVE_FRACTION).max(u64::from(RESERVE_MIB_MIN) << 20);
+        self.disk_reserve_mib.map_or(default, |mib| u64::from(mib) << 20)
+    }
+}
+
+/// Watches `node.toml`.
+pub(crate) struct ConfigFile {
+    path: PathBuf,
+    /// `None` at first: the file may have changed while the log was read.
+    stamp: Option<Stamp>,
+    next_check: Instant,
+    /// Why the node runs with something else than the file says.
+    problem: Option<Problem>,
+}
+
+impl ConfigFile {
+    pub(crate) fn new(path: &Path) -> Self {
+        Self { path: path.to_owned(), stamp: None, next_check: Instant(0), problem: None }
+    }
+
+    pub(crate) fn problem(&self) -> Option<Problem> {
+        self.problem.clone()
+    }
+
+    /// Copies the changes that need no restart into `config`, and sets the log level. Returns
+    /// whether there were any.
+    pub(crate) fn poll(&mut self, now: Instant, is_requested: bool, config: &mut NodeConfig) -> bool {
+        if now < self.next_check && !is_requested {
+            return false;
+        }
+        self.next_check = now + CHECK_PAUSE;
+        let stamp = stamp(&self.path);
+        if stamp == self.stamp && !is_requested || descriptors::is_short_of(&self.path) {
+            return false;
+        }
+        self.stamp = stamp;
+        match NodeConfig::load(&self.path) {
+            Ok(new) => self.apply(new, config),
+            Err(error) => {
+                tracing::error!(%error, "cannot reload the configuration; the previous one stays in use");
+                let meaning = "it runs with its previous configuration, but would not start with this one";
+                let what = format!("cannot use its changed configuration: {error}");
+                self.problem = Some(warning(config.node, what, meaning, error.hint()));
+                false
+            }
+        }
+    }
+
+    fn apply(&mut self, new: NodeConfig, config: &mut NodeConfig) -> bool {
+        let added = new.fixed.keys().filter(|key| !config.fixed.contains_key(*key));
+        let changed = config.fixed.keys().filter(|key| new.fixed.get(*key) != config.fixed.get(*key));
+        let waiting: Vec<&str> = changed.chain(added).map(String::as_str).collect();
+        self.problem = (!waiting.is_empty()).then(|| {
+            let what = format!("needs a restart for its changed configuration: {}", waiting.join(", "));
+            warning(
+                config.node,
+                what,
+                "it runs with the previous values",
+                "restart the node, or undo the change",
+            )
+        });
+        // Advertised addresses default to those in `[listen]`, where the node does not listen yet.
+        let listens_there = !waiting.iter().any(|key| key.starts_with("listen."));
+        let advertised = if listens_there { new.ports.advertised } else { config.ports.advertised.clone() };
+        if (&advertised, new.limits, &new.log_level)
+            == (&config.ports.advertised, config.limits, &config.log_level)
+        {
+            return false;
+        }
+        (config.ports.advertised, config.limits, config.log_level) = (advertised, new.limits, new.log_level);
+        telemetry::set_level(config.log_level.clone());
+        tracing::info!(advertised = %config.ports.advertised.client, "configuration reloaded");
+        true
+    }
+}
+
+fn warning(node: NodeId, what: String, meaning: &str, action: &str) -> Problem {
+    Problem {
+        severity: Severity::Warning,
+        node: Some(node),
+        what,
+        meaning: meaning.into(),
+        action: action.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The configuration after `more` was appended to its file, and the reported problem.
+    fn reloaded(more: &str) -> (NodeConfig, String) {
+        let text = "[node]\nid = 1\ndata = \"d\"\nkeyring = \"k\"\n[listen]\ninsecure_plaintext = true\n";
+        let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();
+        std::fs::write(&path, text).unwrap();
+        let (mut config, mut file) = (NodeConfig::load(&path).unwrap(), ConfigFile::new(&path));
+        assert!(!file.poll(Instant(0), false, &mut config));
+        std::fs::write(&path, format!("{text}{more}")).unwrap();
+        file.poll(Instant(0) + CHECK_PAUSE, false, &mut config);
+        (config, file.problem().map(|problem| problem.what).unwrap_or_default())
+    }
+
+    #[test]
+    fn limits_and_advertised_addresses_follow_the_file() {
+        let (config, problem) =
+            reloaded("[limits]\ndisk_reserve_mib = 100\n[advertise]\nclient = \"localhost\"");
+        assert_eq!((config.limits.reserve_bytes(1 << 40), &*problem), (100 << 20, ""));
+        assert_eq!(config.addresses().client, "localhost:7420");
+    }
+
+    #[test]
+    fn a_file_with_a_mistake_changes_nothing() {
+        for (mistake, named) in [("cache_mib = 0", "cache_mib is 0"), ("[log]\nlevel = \"loud\"", "loud")] {
+            let (config, problem) = reloaded(&format!("[limits]\nclient_connections = 5\n{mistake}"));
+            assert!(config.limits == Limits::default() && problem.contains(named), "{problem}");
+        }
+    }
+
+    #[test]
+    fn a_new_port_is_not_advertised_before_the_restart() {
+        let (config, problem) = reloaded("client = \"127.0.0.1:9\"");
+        assert!(problem.ends_with("restart for its changed configuration: listen.client"), "{problem}");
+        assert_eq!(config.addresses().client, "127.0.0.1:7420");
+    }
+}
