@@ -21,7 +21,7 @@ pub(crate) use self::directory::{Cluster, parse_roles};
 use self::{
     directory::{RolesOf, STOP_TIME_MAX, existing, has_roles, local, lock, parse_roles_of, refuse_leftovers},
     health::{wait_member, wait_settled},
-    process::{POLL, START_TIME_MAX, Starting, is_node, not_ready, serves, signal, spawn, wait_gone},
+    process::{POLL, Starting, is_node, not_ready, serves, signal, spawn, start_time_max, wait_gone},
 };
 use crate::{
     discover::LOCAL,
@@ -291,7 +291,8 @@ fn start_nodes(directory: &Path, cluster: &mut Cluster, ids: &[u16]) -> Outcomes
 ///
 /// A node that was killed a moment ago looks alive until its process ends. It is started then.
 fn serve_all(directory: &Path, cluster: &mut Cluster, ids: &[u16]) -> Outcomes<BTreeMap<u16, Starting>> {
-    let deadline = Instant::now() + START_TIME_MAX;
+    let patience = start_time_max(cluster);
+    let deadline = Instant::now() + patience;
     let mut started: BTreeMap<u16, Starting> = BTreeMap::new();
     let mut waiting = ids.to_vec();
     loop {
@@ -318,7 +319,7 @@ fn serve_all(directory: &Path, cluster: &mut Cluster, ids: &[u16]) -> Outcomes<B
         }
         let Some(first) = left.first() else { return Ok(started) };
         if Instant::now() > deadline {
-            return Err(not_ready(cluster.node(*first)?));
+            return Err(not_ready(cluster.node(*first)?, patience));
         }
         std::thread::sleep(POLL);
         waiting = left;

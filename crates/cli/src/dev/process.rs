@@ -20,6 +20,8 @@ use crate::output::{Failure, Outcomes};
 
 /// Longest wait for a node to serve.
 pub(crate) const START_TIME_MAX: Duration = Duration::from_secs(20);
+/// Further wait for each full segment of log, which a node reads or receives before it is ready.
+const SEGMENT_TIME_MAX: Duration = Duration::from_secs(10);
 /// Polling interval where no event is available.
 pub(crate) const POLL: Duration = Duration::from_millis(10);
 
@@ -134,11 +136,21 @@ impl Starting {
     }
 }
 
-pub(crate) fn not_ready(node: &Node) -> Failure {
+/// Longest wait for the nodes of this cluster to serve.
+pub(crate) fn start_time_max(cluster: &Cluster) -> Duration {
+    let segments = |node: &Node| {
+        let files = node.data.join("log").read_dir().into_iter().flatten().flatten();
+        files.filter(|file| file.path().extension().is_some_and(|ending| ending == "seg")).count() as u32
+    };
+    START_TIME_MAX
+        + SEGMENT_TIME_MAX * cluster.nodes.iter().map(segments).max().unwrap_or(0).saturating_sub(1)
+}
+
+pub(crate) fn not_ready(node: &Node, waited: Duration) -> Failure {
     Failure::new(
         3,
         "not_ready",
-        format!("node {} runs but does not serve after {} s", node.id, START_TIME_MAX.as_secs()),
+        format!("node {} runs but does not serve after {} s", node.id, waited.as_secs()),
         format!("read its log: {}", node.log().display()),
     )
 }

@@ -182,8 +182,8 @@ pub(crate) enum Action {
 
     /// `storage`: serve a backup.
     Export { shard: ShardIndex, requester: Requester, step: ExportStep },
-    /// `storage`: read a payload that another node needs.
-    ReadPayload { payload_read: PayloadRead, length: u32 },
+    /// `storage`: read payloads that another node needs.
+    ReadPayload(PayloadRead),
     /// All: the session with a node has ended, and everything under way is lost. `gone`: its process
     /// has ended.
     SessionEnded { node: NodeId, gone: bool },

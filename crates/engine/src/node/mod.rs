@@ -232,8 +232,9 @@ impl Node {
                 self.operations.query_answered(cx, ticket, cx.config.node, response);
             }
             Action::Export { shard, requester, step } => self.storage.export(cx, shard, requester, step),
-            Action::ReadPayload { payload_read, length } => {
-                self.storage.read(Reading::Payload(payload_read), payload_read.place, length);
+            Action::ReadPayload(read) => {
+                let extent = read.extent;
+                self.storage.read(Reading::Payload(read), extent.place, extent.length);
             }
             Action::SessionEnded { node, gone } => self.session_ended(node, gone),
             Action::SessionBegun(node) => {

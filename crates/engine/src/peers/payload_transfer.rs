@@ -8,7 +8,7 @@ use swarmmq_protocol::{
 };
 
 use crate::{
-    log::{Position, crc32c},
+    log::{Extent, crc32c},
     node::{
         context::{Action, Context},
         shards::ShardIndex,
@@ -23,6 +23,8 @@ use crate::{
 /// Largest number of payload requests served at a time. Further ones are dropped, and their senders
 /// repeat them.
 const FETCHES_MAX: usize = 64;
+/// Payloads with at most this many bytes between them share a disk read.
+const GAP_BYTES_MAX: u32 = 4 << 10;
 
 /// Payloads that are being read for another replica.
 #[derive(Debug)]
@@ -33,13 +35,38 @@ pub(crate) struct Fetch {
     outstanding: usize,
 }
 
-/// Disk location and checksum of one of these payloads.
+/// Position in [`Fetch::items`], disk location and checksum of one of these payloads.
 #[derive(Clone, Copy, Debug)]
+struct OnDisk {
+    item: usize,
+    extent: Extent,
+    crc: u32,
+}
+
+/// One disk read for payloads that lie close together.
+#[derive(Clone, Debug)]
 pub(crate) struct PayloadRead {
     fetch: u64,
-    item: usize,
-    pub(crate) place: Position,
-    crc: u32,
+    pub(crate) extent: Extent,
+    payloads: Vec<OnDisk>,
+}
+
+impl PayloadRead {
+    fn of(fetch: u64, payload: OnDisk) -> Self {
+        Self { fetch, extent: payload.extent, payloads: vec![payload] }
+    }
+
+    /// Includes `payload` if it follows closely. Returns whether it does.
+    fn extend(&mut self, payload: OnDisk) -> bool {
+        let (Extent { place, length }, next) = (self.extent, payload.extent);
+        let gap = next.place.offset.checked_sub(place.offset + length);
+        let Some(gap) = gap.filter(|gap| next.place.segment == place.segment && *gap <= GAP_BYTES_MAX) else {
+            return false;
+        };
+        self.extent.length += gap + next.length;
+        self.payloads.push(payload);
+        true
+    }
 }
 
 impl Peers {
@@ -72,7 +99,7 @@ impl Peers {
         cx.shards.quiet_mut(index).pulled(cx.now, to);
         let number = cx.numbers.next();
         let mut items = Vec::with_capacity(wanted.len());
-        let mut reads = Vec::new();
+        let mut reads: Vec<PayloadRead> = Vec::new();
         for name in wanted {
             let found = cx.shards[index].find_payload(&name);
             let MessageName { address, offset, .. } = name;
@@ -85,15 +112,16 @@ impl Peers {
                 cx.shards[index].cached(place, length).filter(|sealed| crc32c(sealed) == crc)
             });
             if let (Some((place, length, crc)), None) = (found, &sealed) {
-                reads.push((PayloadRead { fetch: number, item: items.len(), place, crc }, length));
+                let payload = OnDisk { item: items.len(), extent: Extent { place, length }, crc };
+                if !reads.last_mut().is_some_and(|read| read.extend(payload)) {
+                    reads.push(PayloadRead::of(number, payload));
+                }
             }
             items.push(Payload { address, offset, sealed });
         }
         let outstanding = reads.len();
         self.fetches.insert(number, Fetch { to, shard: index, items, outstanding });
-        for (payload_read, length) in reads {
-            cx.actions.push(Action::ReadPayload { payload_read, length });
-        }
+        reads.into_iter().for_each(|read| cx.actions.push(Action::ReadPayload(read)));
         self.finish_fetch(cx, number);
     }
 
@@ -107,17 +135,21 @@ impl Peers {
     ) {
         let Some(fetch) = self.fetches.get_mut(&payload_read.fetch) else { return };
         fetch.outstanding -= 1;
-        let shard = fetch.shard;
-        let flaw = match result {
-            Ok(sealed) if crc32c(&sealed) == payload_read.crc => {
-                fetch.items[payload_read.item].sealed = Some(sealed);
-                None
+        for payload @ OnDisk { item, extent, crc } in payload_read.payloads.iter().copied() {
+            let from = (extent.place.offset - payload_read.extent.place.offset) as usize;
+            let range = from..from + extent.length as usize;
+            match &result {
+                Ok(bytes) if bytes.get(range.clone()).map(crc32c) == Some(crc) => {
+                    fetch.items[item].sealed = Some(bytes.slice(range))
+                }
+                Ok(_) => cx.shards.get_mut(fetch.shard).lose_at(extent.place, Flaw::Rotten),
+                // A bad sector must cost only its own payloads.
+                Err(_) if payload_read.payloads.len() > 1 => {
+                    fetch.outstanding += 1;
+                    cx.actions.push(Action::ReadPayload(PayloadRead::of(payload_read.fetch, payload)));
+                }
+                Err(_) => cx.shards.get_mut(fetch.shard).lose_at(extent.place, Flaw::Unreadable),
             }
-            Ok(_) => Some(Flaw::Rotten),
-            Err(_) => Some(Flaw::Unreadable),
-        };
-        if let Some(flaw) = flaw {
-            cx.shards.get_mut(shard).lose_at(payload_read.place, flaw);
         }
         self.finish_fetch(cx, payload_read.fetch);
     }
@@ -128,5 +160,23 @@ impl Peers {
             let shard = cx.shards[shard].id();
             self.send(cx, to, Class::Bulk, PeerMessage::Payloads { shard, items });
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::log::Position;
+
+    #[test]
+    fn only_payloads_that_follow_closely_share_a_read() {
+        let at = |segment, offset| OnDisk {
+            item: 0,
+            extent: Extent { place: Position { segment, offset }, length: 100 },
+            crc: 0,
+        };
+        let mut read = PayloadRead::of(1, at(1, 1000));
+        let shares = [at(1, 1140), at(1, 1140), at(2, 1240), at(1, 9000)].map(|next| read.extend(next));
+        assert_eq!((shares, read.extent.length), ([true, false, false, false], 240));
     }
 }
