@@ -38,13 +38,13 @@ pub(crate) fn draw(title: &str, groups: &[Group], scale: Scale) -> String {
     };
     let (min, max) = (range.min.max(1e-6), range.max.max(1e-6));
     let floor = 10f64.powf(min.log10().floor());
-    let room = WIDTH - LABELS_WIDTH - FIGURES_WIDTH;
+    let space = WIDTH - LABELS_WIDTH - FIGURES_WIDTH;
     let x = |value: f64| {
         let share = match scale {
             Scale::Linear => value / max,
             Scale::Logarithmic => (value.max(floor) / floor).ln() / (max / floor).ln().max(1e-9),
         };
-        LABELS_WIDTH + room * share.clamp(0.0, 1.0)
+        LABELS_WIDTH + space * share.clamp(0.0, 1.0)
     };
     let mut body = String::new();
     let mut y = TOP;

@@ -149,7 +149,7 @@ impl Swarm {
     }
 
     /// Runs a command and parses its JSON output.
-    fn ask<T: for<'de> Deserialize<'de>>(&self, words: &[&str]) -> Outcome<T> {
+    fn query<T: for<'de> Deserialize<'de>>(&self, words: &[&str]) -> Outcome<T> {
         let cluster = self.cluster()?;
         let servers: Vec<String> = running(&cluster).map(|node| node.client.clone()).collect();
         let output = output_of(
@@ -165,7 +165,7 @@ impl Swarm {
 
     fn leader(&self, name: &str) -> Outcome<u16> {
         wait_until("waiting for the address to have a leader", HEALTHY_TIME_MAX, || {
-            let info: AddressInfo = self.ask(&["address", "info", name])?;
+            let info: AddressInfo = self.query(&["address", "info", name])?;
             Ok(info.shards.first().map(|shard| shard.leader).filter(|leader| *leader != 0))
         })
     }
@@ -173,7 +173,7 @@ impl Swarm {
     fn wait_healthy(&self) -> Outcome<()> {
         wait_until("waiting for the cluster to be healthy", HEALTHY_TIME_MAX, || {
             // Until then the command has a nonzero exit code.
-            Ok(self.ask::<Status>(&["status"]).ok().filter(|status| status.healthy).map(|_| ()))
+            Ok(self.query::<Status>(&["status"]).ok().filter(|status| status.healthy).map(|_| ()))
         })
     }
 }

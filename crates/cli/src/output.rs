@@ -70,7 +70,7 @@ impl Failure {
     ///
     /// An interrupted command ends at once and does not wait for a slow reader of standard output.
     pub(crate) fn report(&self, as_json: bool) -> ExitCode {
-        if as_json && (self.exit != 130 || has_room()) {
+        if as_json && (self.exit != 130 || has_capacity()) {
             let outcome = if self.unknown { "unknown" } else { "failed" };
             let (code, message, hint) = (self.code, &self.message, &self.hint);
             print(&ErrorLine { error: ErrorObject { code, outcome, message, hint } });
@@ -92,7 +92,7 @@ impl From<StartError> for Failure {
 }
 
 /// Whether standard output accepts a line without blocking.
-fn has_room() -> bool {
+fn has_capacity() -> bool {
     let stdout = std::io::stdout();
     let now = Timespec { tv_sec: 0, tv_nsec: 0 };
     poll(&mut [PollFd::new(&stdout, PollFlags::OUT)], Some(&now)) == Ok(1)
@@ -132,17 +132,7 @@ pub(crate) fn table(head: &[&str], rows: &[Vec<String>]) {
 
 /// Encodes bytes as base64 with padding (RFC 4648).
 pub(crate) fn base64(bytes: &[u8]) -> String {
-    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut text = String::with_capacity(bytes.len().div_ceil(3) * 4);
-    for chunk in bytes.chunks(3) {
-        let group =
-            chunk.iter().fold(0u32, |group, byte| group << 8 | u32::from(*byte)) << (8 * (3 - chunk.len()));
-        for digit in 0..4 {
-            let value = group >> (18 - 6 * digit) & 63;
-            text.push(if digit <= chunk.len() { DIGITS[value as usize] as char } else { '=' });
-        }
-    }
-    text
+    base64::Engine::encode(&base64::prelude::BASE64_STANDARD, bytes)
 }
 
 #[cfg(test)]

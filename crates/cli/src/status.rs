@@ -223,10 +223,10 @@ pub(crate) struct StatusArgs {
 /// Runs `status`.
 pub(crate) async fn run(args: &StatusArgs, target: &Target, as_json: bool) -> Outcomes<u8> {
     let deadline = Instant::now() + args.timeout;
-    let mut status = look(target).await?;
+    let mut status = current_status(target).await?;
     while args.wait.is_some() && !status.healthy && Instant::now() < deadline {
         sleep_until(deadline.min(Instant::now() + POLL_PAUSE)).await;
-        status = look(target).await?;
+        status = current_status(target).await?;
     }
     if as_json {
         print(&status);
@@ -236,7 +236,7 @@ pub(crate) async fn run(args: &StatusArgs, target: &Target, as_json: bool) -> Ou
     Ok(status.exit_code())
 }
 
-async fn look(target: &Target) -> Outcomes<Status> {
+async fn current_status(target: &Target) -> Outcomes<Status> {
     match fetch_status(target).await {
         Ok((report, open_join)) => Ok(Status { open_join, ..Status::of(report) }),
         // A node that does not respond in time counts as unreachable.

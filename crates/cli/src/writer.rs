@@ -123,7 +123,7 @@ impl Writer {
         let (sender, progress) = watch::channel(Progress::default());
         let thread = Thread {
             // Fails if the pipe holds more than a page. Then the thread polls it.
-            tells_empty: asks_reader && fcntl_setpipe_size(&output, 1).is_ok(),
+            signals_empty: asks_reader && fcntl_setpipe_size(&output, 1).is_ok(),
             asks_reader,
             piece_bytes: if is_file { FILE_PIECE_BYTES } else { PIECE_BYTES },
             output,
@@ -234,7 +234,7 @@ struct Thread {
     /// Whether the output is a pipe and the caller needs to know what its reader has taken.
     asks_reader: bool,
     /// Whether the pipe is shrunk, so that it accepts data only when it is empty.
-    tells_empty: bool,
+    signals_empty: bool,
     piece_bytes: usize,
     orders: Receiver<Order>,
     wake: Arc<OwnedFd>,
@@ -284,8 +284,8 @@ impl Thread {
         if self.is_stopping && ((!has_more && !is_unread) || self.take_back()) {
             return Err(Ended::Stopped);
         }
-        let wants_writable = has_more || (is_unread && self.tells_empty);
-        let pause = (is_unread && !self.tells_empty).then_some(&POLL_PAUSE);
+        let wants_writable = has_more || (is_unread && self.signals_empty);
+        let pause = (is_unread && !self.signals_empty).then_some(&POLL_PAUSE);
         let happened = self.wait(wants_writable, pause).map_err(Ended::Failed)?;
         if happened.intersects(PollFlags::ERR | PollFlags::HUP) {
             self.update_taken();

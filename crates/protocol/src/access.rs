@@ -148,32 +148,18 @@ impl fmt::Display for Rule {
 }
 
 /// Reason why a text is not a valid rule. Nothing changed. Blame: caller.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RuleError {
     /// The text does not have the form VERB:PREFIX.
+    #[error("not of the form VERB:PREFIX")]
     Form,
     /// There is no verb with this name.
+    #[error("no verb {0:?}; there are publish, consume, settle, admin, observe, and use for the first three")]
     Verb(String),
     /// The prefix is not a valid address.
+    #[error("the prefix is neither * nor an address: {0}")]
     Prefix(NameError),
 }
-
-impl fmt::Display for RuleError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Form => write!(f, "not of the form VERB:PREFIX"),
-            Self::Verb(verb) => {
-                write!(
-                    f,
-                    "no verb {verb:?}; there are publish, consume, settle, admin, and use for the first three"
-                )
-            }
-            Self::Prefix(error) => write!(f, "the prefix is neither * nor an address: {error}"),
-        }
-    }
-}
-
-impl std::error::Error for RuleError {}
 
 /// Rules of one principal, at most [`RULES_MAX`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -1,37 +1,26 @@
 //! Reads and writes big-endian values. Every length is checked against the remaining bytes before
 //! anything is allocated.
 
-use std::fmt;
-
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::id::{Address, GroupName, ProducerName};
 
 /// Reason why bytes from outside cannot be decoded. Nothing changed. Blame: the peer.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The bytes end in the middle of a value.
+    #[error("the bytes end too early")]
     Truncated,
     /// This many bytes follow the last value.
+    #[error("{0} bytes too many")]
     TrailingBytes(usize),
     /// A field has a value that this version does not know or allow. Contains the field's name.
+    #[error("{0} has a value that is not allowed")]
     Invalid(&'static str),
     /// A count or length exceeds its limit. Contains the field's name.
+    #[error("{0} is above its limit")]
     TooLarge(&'static str),
 }
-
-impl fmt::Display for DecodeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Truncated => write!(f, "the bytes end too early"),
-            Self::TrailingBytes(count) => write!(f, "{count} bytes too many"),
-            Self::Invalid(field) => write!(f, "{field} has a value that is not allowed"),
-            Self::TooLarge(field) => write!(f, "{field} is above its limit"),
-        }
-    }
-}
-
-impl std::error::Error for DecodeError {}
 
 /// Reads values from a shared buffer without copying it.
 #[derive(Debug)]

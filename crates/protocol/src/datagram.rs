@@ -16,8 +16,6 @@
 //! Not here: sockets, and the choice of receivers and contents. Why it works like this:
 //! docs/decisions/0010-gossip-and-node-keys.md.
 
-use std::fmt;
-
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::{
@@ -81,29 +79,39 @@ pub struct Header {
 }
 
 /// Reason why a datagram was dropped. Nothing changed, and the sender gets no response.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DatagramError {
     /// Too short for header and MAC, or above the size limit. Blame: the sender.
+    #[error("a datagram of {0} bytes")]
     Size(usize),
     /// Wrong first bytes: another program sends to this port. Blame: the sender.
+    #[error("no datagram of a node")]
     Magic,
     /// A version that this code does not support. Blame: none, or an upgrade that went too far.
+    #[error("a datagram of version {0}, not {DATAGRAM_VERSION}")]
     Version(u8),
     /// The datagram is for another cluster. Blame: the configuration of one of the two.
+    #[error("a datagram of another cluster")]
     OtherCluster,
     /// The datagram is for another node. Blame: an address that is now used by a different node.
+    #[error("a datagram for node {}", .0.0)]
     NotForMe(NodeId),
     /// The sender is not known to this node, or has no usable key. Often the datagram only came too
     /// early.
+    #[error("a datagram from node {}, which is unknown", .0.0)]
     UnknownNode(NodeId),
     /// The MAC is wrong: another key, or altered bytes. Blame: sender or network.
+    #[error("a datagram whose MAC is wrong")]
     Forged,
     /// The sender's process has ended or was never registered, or the datagram is for an earlier
     /// process of this node.
+    #[error("a datagram from or for another process of a node")]
     OtherProcess,
     /// The datagram was already received, or is too old to tell.
+    #[error("a datagram that was already received")]
     Replayed,
     /// The MAC is valid, but the body cannot be decoded. Blame: the sender, or a different version.
+    #[error("malformed datagram: {0}")]
     Malformed(DecodeError),
 }
 
@@ -138,25 +146,6 @@ impl DatagramError {
         }
     }
 }
-
-impl fmt::Display for DatagramError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Size(bytes) => write!(f, "a datagram of {bytes} bytes"),
-            Self::Magic => write!(f, "no datagram of a node"),
-            Self::Version(version) => write!(f, "a datagram of version {version}, not {DATAGRAM_VERSION}"),
-            Self::OtherCluster => write!(f, "a datagram of another cluster"),
-            Self::NotForMe(node) => write!(f, "a datagram for node {}", node.0),
-            Self::UnknownNode(node) => write!(f, "a datagram from node {}, which is unknown", node.0),
-            Self::Forged => write!(f, "a datagram whose MAC is wrong"),
-            Self::OtherProcess => write!(f, "a datagram from or for another process of a node"),
-            Self::Replayed => write!(f, "a datagram that was already received"),
-            Self::Malformed(error) => write!(f, "malformed datagram: {error}"),
-        }
-    }
-}
-
-impl std::error::Error for DatagramError {}
 
 impl From<DecodeError> for DatagramError {
     fn from(error: DecodeError) -> Self {

@@ -469,8 +469,8 @@ mod tests {
         for bit in (0..bytes.len() * 8).filter(|bit| !unchecked.contains(&(bit / 8))) {
             let mut forged = bytes.clone();
             forged[bit / 8] ^= 1 << (bit % 8);
-            let admitted = split_sealed(&forged).is_ok_and(|(sealed, _)| sealed.verify(&key));
-            assert!(!admitted, "bit {bit}");
+            let is_accepted = split_sealed(&forged).is_ok_and(|(sealed, _)| sealed.verify(&key));
+            assert!(!is_accepted, "bit {bit}");
         }
     }
 }

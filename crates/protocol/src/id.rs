@@ -114,11 +114,13 @@ impl fmt::Display for ClusterId {
 }
 
 /// Reason why a text is not a valid address or group name. Nothing changed. Blame: caller.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
     /// An empty text, two dots in a row, or a dot at the start or end.
+    #[error("empty name or empty segment between dots")]
     EmptySegment,
     /// The text exceeds the limit.
+    #[error("{length} bytes where at most {max} are allowed")]
     TooLong {
         /// Length of the text, in bytes.
         length: usize,
@@ -126,23 +128,12 @@ pub enum NameError {
         max: usize,
     },
     /// A character outside `[A-Za-z0-9_-]`.
+    #[error("character {0:?} is not one of A-Z a-z 0-9 _ -")]
     Character(char),
     /// A leading `_` is reserved for the system.
+    #[error("a leading _ is reserved for the system")]
     Reserved,
 }
-
-impl fmt::Display for NameError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::EmptySegment => write!(f, "empty name or empty segment between dots"),
-            Self::TooLong { length, max } => write!(f, "{length} bytes where at most {max} are allowed"),
-            Self::Character(c) => write!(f, "character {c:?} is not one of A-Z a-z 0-9 _ -"),
-            Self::Reserved => write!(f, "a leading _ is reserved for the system"),
-        }
-    }
-}
-
-impl std::error::Error for NameError {}
 
 fn check_segment(segment: &str) -> Result<(), NameError> {
     if segment.is_empty() {

@@ -27,4 +27,5 @@ pub mod packet;
 pub mod policy;
 pub mod route;
 pub mod session;
+pub mod split_mix;
 pub mod time;

@@ -13,8 +13,6 @@
 //! Not here: the choice of paths, queues and sockets. Why it works like this:
 //! docs/decisions/0008-node-to-node-packets.md.
 
-use std::fmt;
-
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::{
@@ -22,6 +20,7 @@ use crate::{
     error::Code,
     id::NodeId,
     limits::{HOPS_MAX, PACKET_BYTES_MAX},
+    split_mix,
 };
 
 /// Version of the layout that this code implements. Version 1 had no peer sessions.
@@ -33,7 +32,7 @@ const FIXED_BYTES: usize = 16;
 /// Largest value of the length prefix, for the longest path and the largest body.
 const LENGTH_MAX: usize = FIXED_BYTES + 2 * (HOPS_MAX + 1) + PACKET_BYTES_MAX;
 /// Most buffer space that is allocated in advance for bytes that a peer has announced but not sent.
-const ROOM_AHEAD_BYTES: usize = 32 << 10;
+const RESERVED_AHEAD_BYTES: usize = 32 << 10;
 
 const _: () = assert!(LENGTH_MAX <= u32::MAX as usize);
 
@@ -99,10 +98,7 @@ pub struct SessionId {
 /// Two processes have the same id with a probability of 1 in 2^32. Late packets of the earlier
 /// process could then be accepted for the later one.
 pub fn process_tag(incarnation: u64, boot: u64) -> u32 {
-    let mut hash = incarnation ^ boot.rotate_left(32) ^ 0x9e37_79b9_7f4a_7c15;
-    hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    (hash ^ (hash >> 31)) as u32
+    split_mix::finalize(incarnation ^ boot.rotate_left(32) ^ split_mix::GAMMA) as u32
 }
 
 /// One packet between nodes.
@@ -136,16 +132,20 @@ pub enum Arrived {
 }
 
 /// Reason why bytes are not a valid packet, or why a packet is not for this node. Nothing changed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PacketError {
     /// The bytes cannot be decoded. Blame: the neighbour, or a different version.
+    #[error("malformed packet: {0}")]
     Malformed(DecodeError),
     /// The path contains a node twice. Blame: the origin.
+    #[error("a packet whose path has a node twice")]
     Loop,
     /// This node is not the next one on the path. Blame: the neighbour.
+    #[error("a packet whose path does not lead to this node next")]
     NotForMe,
     /// This node is the next one on the path, but another node had to send the packet. Blame: the
     /// neighbour.
+    #[error("a packet from node {} that node {} had to send", .from.0, .named.0)]
     WrongNeighbour {
         /// Node that had to send it.
         named: NodeId,
@@ -153,8 +153,10 @@ pub enum PacketError {
         from: NodeId,
     },
     /// The path has more than [`HOPS_MAX`] links. Blame: the origin.
+    #[error("a packet whose path has more than {HOPS_MAX} links")]
     TooLong,
     /// The packet exceeds the size limit. Nothing was allocated for it. Blame: the neighbour.
+    #[error("a packet of more than {PACKET_BYTES_MAX} bytes")]
     TooLarge,
 }
 
@@ -167,23 +169,6 @@ impl PacketError {
         }
     }
 }
-
-impl fmt::Display for PacketError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Malformed(error) => write!(f, "malformed packet: {error}"),
-            Self::Loop => write!(f, "a packet whose path has a node twice"),
-            Self::NotForMe => write!(f, "a packet whose path does not lead to this node next"),
-            Self::WrongNeighbour { named, from } => {
-                write!(f, "a packet from node {} that node {} had to send", from.0, named.0)
-            }
-            Self::TooLong => write!(f, "a packet whose path has more than {HOPS_MAX} links"),
-            Self::TooLarge => write!(f, "a packet of more than {PACKET_BYTES_MAX} bytes"),
-        }
-    }
-}
-
-impl std::error::Error for PacketError {}
 
 impl From<DecodeError> for PacketError {
     fn from(error: DecodeError) -> Self {
@@ -361,7 +346,7 @@ impl PacketReader {
     pub fn missing(&self) -> usize {
         let Some(length) = self.length() else { return 0 };
         let lacking = (LENGTH_BYTES + length).saturating_sub(self.buffer.len());
-        if lacking <= ROOM_AHEAD_BYTES { lacking } else { 0 }
+        if lacking <= RESERVED_AHEAD_BYTES { lacking } else { 0 }
     }
 
     fn length(&self) -> Option<usize> {

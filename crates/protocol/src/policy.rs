@@ -9,6 +9,7 @@ use crate::{
     codec::{DecodeError, Reader},
     id::ProducerId,
     limits::{LEASE_MIN, LEASE_TOTAL_LIMIT},
+    split_mix::mix,
     time::{format_duration, parse_duration},
 };
 
@@ -137,18 +138,6 @@ impl Routing {
         let second = Setting::read(reader)?;
         Ok(Self::default().with(first).with(second))
     }
-}
-
-/// Mixes the bits of a number. The result looks random but is always the same, which is enough for
-/// shares and draws.
-///
-/// Source: the output function of SplitMix64, Steele and others, "Fast splittable pseudorandom
-/// number generators", 2014.
-pub(crate) fn mix(x: u64) -> u64 {
-    let x = x.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let x = (x ^ x >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let x = (x ^ x >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-    x ^ x >> 31
 }
 
 /// A setting that operators change for the whole cluster while it runs.

@@ -68,21 +68,21 @@ fn recorded() -> BTreeMap<FrameKind, Vec<u8>> {
 /// Feeds bytes to the reader in pieces, as client and node do with a socket. Returns the error, if
 /// any, and the largest buffer space reserved.
 fn receive(reader: &mut FrameReader, bytes: &[u8], piece: usize) -> (Result<(), FrameError>, usize) {
-    let mut room = 0;
+    let mut capacity = 0;
     for piece in bytes.chunks(piece) {
         reader.buffer().extend_from_slice(piece);
         loop {
             match reader.next_frame() {
                 Ok(Some(_)) => {}
                 Ok(None) => break,
-                Err(error) => return (Err(error), room),
+                Err(error) => return (Err(error), capacity),
             }
         }
         let missing = reader.missing();
         reader.buffer().reserve(missing);
-        room = room.max(reader.buffer().capacity());
+        capacity = capacity.max(reader.buffer().capacity());
     }
-    (Ok(()), room)
+    (Ok(()), capacity)
 }
 
 fn authenticated() -> FrameReader {
@@ -103,7 +103,7 @@ fn head(kind: FrameKind, length: u32) -> [u8; FRAME_HEADER_BYTES] {
 fn a_length_reserves_no_memory_before_its_bytes_arrive() {
     let _alone = alone();
     let frame_max = FRAME_BYTES_MAX as u32;
-    let stranger_max = (UNAUTHENTICATED_BYTES_MAX - FRAME_HEADER_BYTES) as u32;
+    let unauthenticated_max = (UNAUTHENTICATED_BYTES_MAX - FRAME_HEADER_BYTES) as u32;
     for (kind, bytes) in recorded() {
         let real = (bytes.len() - FRAME_HEADER_BYTES) as u32;
         for length in [
@@ -112,8 +112,8 @@ fn a_length_reserves_no_memory_before_its_bytes_arrive() {
             real.saturating_sub(1),
             real,
             real + 1,
-            stranger_max,
-            stranger_max + 1,
+            unauthenticated_max,
+            unauthenticated_max + 1,
             u16::MAX.into(),
             frame_max - 1,
             frame_max,
@@ -121,11 +121,15 @@ fn a_length_reserves_no_memory_before_its_bytes_arrive() {
             u32::MAX - 1,
             u32::MAX,
         ] {
-            for (mut reader, max) in [(FrameReader::new(), stranger_max), (authenticated(), frame_max)] {
+            for (mut reader, max) in [(FrameReader::new(), unauthenticated_max), (authenticated(), frame_max)]
+            {
                 let mut forged = head(kind, length).to_vec();
                 forged.extend(&bytes[FRAME_HEADER_BYTES..]);
-                let (result, room) = receive(&mut reader, &forged, 7);
-                assert!(room <= forged.len() + BESIDE_BYTES, "{kind:?} claims {length}: room for {room}");
+                let (result, capacity) = receive(&mut reader, &forged, 7);
+                assert!(
+                    capacity <= forged.len() + BESIDE_BYTES,
+                    "{kind:?} claims {length}: room for {capacity}"
+                );
                 if length > max {
                     let (length, max) = (length.into(), max.into());
                     assert_eq!(result, Err(FrameError::TooLarge { length, max }), "{kind:?}");
@@ -151,8 +155,8 @@ fn the_buffer_grows_only_as_bytes_arrive() {
             received += piece.len();
             // The buffer grows by doubling, so that receiving takes linear time. Pages that are
             // never written are not resident.
-            let room = reader.buffer().capacity();
-            assert!(room <= 2 * received + BESIDE_BYTES, "room for {room} of {received}");
+            let capacity = reader.buffer().capacity();
+            assert!(capacity <= 2 * received + BESIDE_BYTES, "room for {capacity} of {received}");
         }
         assert!(reader.buffer().is_empty(), "the frame is whole");
     }

@@ -119,13 +119,13 @@ fn the_handshake_matches_the_recorded_bytes() {
 
 #[test]
 fn every_admin_request_and_response_has_a_vector_and_a_row_on_the_page() {
-    let (mut questions, mut answers) = (BTreeSet::new(), BTreeSet::new());
+    let (mut queries, mut answers) = (BTreeSet::new(), BTreeSet::new());
     let mut cluster = None;
     let mut producer = None;
     for (labels, bytes) in vectors(ADMIN) {
         let verb = bytes[FRAME_HEADER_BYTES];
         let (found, seen) = match understood(&bytes) {
-            Frame::Admin(Admin(question)) => (format!("Q {question:?}"), questions.insert(verb)),
+            Frame::Admin(Admin(query)) => (format!("Q {query:?}"), queries.insert(verb)),
             Frame::AdminReply(AdminReply(answer)) => {
                 match &answer {
                     AdminAnswer::Status(report) => cluster = Some(report.cluster),
@@ -147,13 +147,13 @@ fn every_admin_request_and_response_has_a_vector_and_a_row_on_the_page() {
     let known = |read: fn(Bytes) -> Option<DecodeError>, refusal: DecodeError| -> BTreeSet<u8> {
         (0..=u8::MAX).filter(|verb| read(Bytes::copy_from_slice(&[*verb])) != Some(refusal.clone())).collect()
     };
-    let question = |body| decode::<Admin>(body).err();
+    let query = |body| decode::<Admin>(body).err();
     let answer = |body| decode::<AdminReply>(body).err();
-    assert_eq!(questions, known(question, DecodeError::Invalid("admin verb")));
+    assert_eq!(queries, known(query, DecodeError::Invalid("admin verb")));
     assert_eq!(answers, known(answer, DecodeError::Invalid("admin answer")));
 
     let rows = table("Administration");
-    assert_eq!(rows.iter().map(|row| row[0].parse().expect("a verb")).collect::<BTreeSet<u8>>(), questions);
+    assert_eq!(rows.iter().map(|row| row[0].parse().expect("a verb")).collect::<BTreeSet<u8>>(), queries);
     for row in rows {
         let answer = row[2].split([':', ';']).next().unwrap_or_default();
         assert!(answer == "`Answer`" || answers.contains(&answer.parse().expect("a verb")), "{row:?}");

@@ -498,21 +498,26 @@ impl std::error::Error for LoadError {
 
 /// Reason why a text is not a valid client keyring. It never contains a part of a key. Nothing
 /// changed. Blame: configuration.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyringError {
     /// The text does not have the expected form from this line on.
+    #[error("line {line} is malformed (not shown because it may contain a key)")]
     Malformed {
         /// Number of the line, from 1.
         line: usize,
     },
     /// The file was written by another version of SwarmMQ.
+    #[error("version {0}, but this program reads version {VERSION}")]
     Version(i64),
     /// The text is a node's keyring. Without payload keys a client can neither encrypt nor decrypt.
+    #[error("this is a node's keyring; a client needs the file client.keyring")]
     NodeKeyring,
     /// The text contains the secret between nodes. Its owner could impersonate a node, so clients
     /// must not have it.
+    #[error("{PEER_SECRET} is for nodes only; remove it from the client's keyring")]
     PeerSecret,
     /// A field has an invalid value.
+    #[error("{field} {why}")]
     Field {
         /// Name of the field.
         field: &'static str,
@@ -520,6 +525,7 @@ pub enum KeyringError {
         why: FieldError,
     },
     /// A payload key has an invalid value.
+    #[error("payload key {} {why}", .id.0)]
     PayloadKey {
         /// Number of the key.
         id: KeyId,
@@ -527,76 +533,42 @@ pub enum KeyringError {
         why: FieldError,
     },
     /// `principal` is not a valid name.
+    #[error("principal is not a valid principal name")]
     Principal,
     /// The keyring does not belong to root, so its token cannot derive others.
+    #[error("this keyring is not root's; only root's token can derive others")]
     NotRoot,
     /// Two payload keys have this number.
+    #[error("two payload keys have the id {}", .0.0)]
     DuplicateId(KeyId),
     /// A payload key in the file is also listed as retired.
+    #[error("payload key {} is also listed in retired_keys", .0.0)]
     RetiredKey(KeyId),
     /// There is no payload key with the number in `current_key`.
+    #[error("current_key is {}, but there is no payload key {}", .0.0, .0.0)]
     NoCurrentKey(KeyId),
     /// The file has more than [`PAYLOAD_KEYS_MAX`] payload keys.
+    #[error("{0} payload keys where at most {PAYLOAD_KEYS_MAX} are allowed")]
     TooManyKeys(usize),
     /// The file is far larger than any keyring. The rest was not read.
+    #[error("larger than {FILE_BYTES_MAX} bytes")]
     TooLarge,
     /// The file needs either an access token, or a certificate with its key and a named principal.
     /// It has neither or both.
+    #[error("it needs either access_token, or principal, certificate and certificate_key together")]
     Certificate,
     /// The path of a certificate or key cannot be stored in a keyring.
+    #[error(
+        "certificate and certificate_key must be paths of 1 to {PATH_BYTES_MAX} printable ASCII characters"
+    )]
     Path,
     /// `ca` does not contain certificates in PEM, or is longer than [`CA_BYTES_MAX`].
+    #[error("ca must contain certificates in PEM, at most {CA_BYTES_MAX} bytes")]
     Authorities,
     /// The file has both `ca` and `insecure_plaintext`. Only one of them is allowed.
+    #[error("it has both ca and insecure_plaintext: remove one of them")]
     Contradiction,
 }
-
-impl fmt::Display for KeyringError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Malformed { line } => {
-                write!(f, "line {line} is malformed (not shown because it may contain a key)")
-            }
-            Self::Version(version) => {
-                write!(f, "version {version}, but this program reads version {VERSION}")
-            }
-            Self::NodeKeyring => {
-                write!(f, "this is a node's keyring; a client needs the file client.keyring")
-            }
-            Self::PeerSecret => {
-                write!(f, "{PEER_SECRET} is for nodes only; remove it from the client's keyring")
-            }
-            Self::Field { field, why } => write!(f, "{field} {why}"),
-            Self::PayloadKey { id, why } => write!(f, "payload key {} {why}", id.0),
-            Self::Principal => write!(f, "principal is not a valid principal name"),
-            Self::NotRoot => write!(f, "this keyring is not root's; only root's token can derive others"),
-            Self::DuplicateId(id) => write!(f, "two payload keys have the id {}", id.0),
-            Self::RetiredKey(id) => write!(f, "payload key {} is also listed in retired_keys", id.0),
-            Self::NoCurrentKey(id) => {
-                write!(f, "current_key is {}, but there is no payload key {}", id.0, id.0)
-            }
-            Self::TooManyKeys(count) => {
-                write!(f, "{count} payload keys where at most {PAYLOAD_KEYS_MAX} are allowed")
-            }
-            Self::TooLarge => write!(f, "larger than {FILE_BYTES_MAX} bytes"),
-            Self::Certificate => f.write_str(
-                "it needs either access_token, or principal, certificate and certificate_key together",
-            ),
-            Self::Path => write!(
-                f,
-                "certificate and certificate_key must be paths of 1 to {PATH_BYTES_MAX} printable ASCII characters"
-            ),
-            Self::Authorities => {
-                write!(f, "ca must contain certificates in PEM, at most {CA_BYTES_MAX} bytes")
-            }
-            Self::Contradiction => {
-                write!(f, "it has both ca and insecure_plaintext: remove one of them")
-            }
-        }
-    }
-}
-
-impl std::error::Error for KeyringError {}
 
 /// What is wrong with one field of a keyring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -761,14 +733,14 @@ pub(crate) fn push_payload_key(text: &mut String, id: KeyId, key: &PayloadKey) {
 }
 
 pub(crate) fn push_hex(text: &mut String, field: &str, secret: &Secret) {
-    let room = text.capacity();
+    let capacity = text.capacity();
     text.push_str(field);
     text.push_str(" = \"");
     for byte in secret.bytes() {
         write!(text, "{byte:02x}").expect("writing to a string cannot fail");
     }
     text.push_str("\"\n");
-    assert_eq!(text.capacity(), room, "the buffer grew and left secrets behind");
+    assert_eq!(text.capacity(), capacity, "the buffer grew and left secrets behind");
 }
 
 #[cfg(test)]

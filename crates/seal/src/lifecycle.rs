@@ -508,11 +508,11 @@ mod tests {
         let apart = rotated(&example(), 10, 20, 9);
         assert_eq!(apart.imported(&text).unwrap_err(), ChangeError::Conflict(KeyId(2)));
         let mut next = 0xc0;
-        let stranger = ClientKeyring::generate(BEGINNING, &mut |out| {
+        let other_cluster = ClientKeyring::generate(BEGINNING, &mut |out| {
             out.fill(next);
             next += 1;
         });
-        assert_eq!(stranger.unwrap().imported(&text).unwrap_err(), ChangeError::AnotherCluster);
+        assert_eq!(other_cluster.unwrap().imported(&text).unwrap_err(), ChangeError::AnotherCluster);
         assert_eq!(first.export(&[KeyId(9)]).unwrap_err(), ChangeError::NoSuchKey(KeyId(9)));
     }
 

@@ -82,27 +82,27 @@ impl Log {
 
 #[test]
 fn no_nonce_repeats_in_a_thousand_restarts_clones_crashes_and_rotations() {
-    const LIVES: u64 = 1_000;
+    const EPOCH_RUNS: u64 = 1_000;
     const BODY: [u8; 48] = [0x42; 48];
     let limits = KeyLimits { messages: 5, bytes: 1 << 11, age: Duration::from_secs(60) };
     let addresses = ADDRESSES.map(|text| Address::parse(text).unwrap());
     let mut keyring = ClientKeyring::generate(WallTime(1), &mut fill).unwrap();
     let mut log = Log::default();
     let mut sealed_messages = 0_u64;
-    for life in 0..LIVES {
-        let mut now = 1_000 + life * 1_000;
-        if life % 50 == 49 {
+    for epoch_run in 0..EPOCH_RUNS {
+        let mut now = 1_000 + epoch_run * 1_000;
+        if epoch_run % 50 == 49 {
             // The new key becomes active while sessions are running.
             keyring = keyring.rotated(WallTime(now), WallTime(now + 500), &mut fill).unwrap().0;
         }
         // Every second session belongs to the same named producer, and several of them share an
         // epoch. Every fifth session has a clone with the same keyring, name and epoch, which
         // starts with the same sequence.
-        let (producer, epoch) = match life % 2 {
+        let (producer, epoch) = match epoch_run % 2 {
             0 => (ProducerId(u128::from_be_bytes(random())), ProducerEpoch(1)),
-            _ => (ProducerId(77), ProducerEpoch(life / 10)),
+            _ => (ProducerId(77), ProducerEpoch(epoch_run / 10)),
         };
-        let copies = if life % 5 == 0 { 2 } else { 1 };
+        let copies = if epoch_run % 5 == 0 { 2 } else { 1 };
         for copy in 0..copies {
             let mut own =
                 if copy == 0 { keyring.clone() } else { ClientKeyring::parse(&keyring.to_text()).unwrap() };

@@ -487,7 +487,7 @@ mod tests {
         UserHeader { name: name.into(), value: Bytes::copy_from_slice(value) }
     }
 
-    fn admitted(sealed: &[u8]) -> bool {
+    fn is_accepted(sealed: &[u8]) -> bool {
         envelope::split_sealed(sealed)
             .is_ok_and(|(message, rest)| rest.is_empty() && message.verify(&keyring(0xa0).admission_key()))
     }
@@ -505,7 +505,7 @@ mod tests {
             })
             .unwrap();
         assert!((280..=320).contains(&sealed.len()), "{}", sealed.len());
-        assert!(admitted(&sealed));
+        assert!(is_accepted(&sealed));
         let mut opener = opener();
         let whole = opener.open(&sealed).unwrap();
         let (message, _) = envelope::split_sealed(&sealed).unwrap();
@@ -514,7 +514,7 @@ mod tests {
         for bit in 0..sealed.len() * 8 {
             let mut forged = sealed.to_vec();
             forged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(admitted(&forged), text.contains(&(bit / 8)), "bit {bit} at admission");
+            assert_eq!(is_accepted(&forged), text.contains(&(bit / 8)), "bit {bit} at admission");
             match opener.open(&forged) {
                 // The receiver relies on the cipher. Only nodes verify the MAC.
                 Ok(opened) => {
@@ -572,7 +572,7 @@ mod tests {
                 // A node, or a client with the admission key, could compute this MAC.
                 let mac = envelope::admission_mac(&admission, &joined);
                 joined.extend_from_slice(&mac);
-                assert!(admitted(&joined));
+                assert!(is_accepted(&joined));
                 assert_eq!(opener.open(&joined).is_ok(), i == j, "header of {i} with ciphertext of {j}");
             }
         }
@@ -797,7 +797,7 @@ mod tests {
                 compress,
                 dedup_key: dedup_key.as_deref(),
             }).unwrap();
-            prop_assert!(admitted(&sealed));
+            prop_assert!(is_accepted(&sealed));
             let (message, _) = envelope::split_sealed(&sealed).unwrap();
             let header = message.header();
             prop_assert_eq!(header.address(), &name);

@@ -71,7 +71,7 @@ struct Joiner {
     /// The other initial nodes, and when each last asked for a cluster. Empty if this node may not
     /// create one.
     initial: BTreeMap<NodeId, Option<Instant>>,
-    /// Nodes that would create a cluster with others. While there is one, nobody creates any.
+    /// Nodes that would create a cluster with others. While there is one, no node creates any.
     disagreeing: BTreeMap<NodeId, Instant>,
 }
 
@@ -99,8 +99,8 @@ impl Owner for Joiner {
             // A node without a list joins whatever the others create.
             if planned != self.hello.planned && planned != 0 {
                 self.disagreeing.insert(node, now.monotonic);
-            } else if let Some(asked_at) = self.initial.get_mut(&node) {
-                *asked_at = Some(now.monotonic);
+            } else if let Some(searched_at) = self.initial.get_mut(&node) {
+                *searched_at = Some(now.monotonic);
             }
         } else if let PeerEvent::Up(member) = event
             && let Some(cluster) = member.cluster

@@ -270,27 +270,27 @@ mod tests {
         let mut at = 0;
         fs::write(&path, text("11", "33")).unwrap();
         let mut file = KeyringFile::load(&path, false).unwrap();
-        let mut look = |file: &mut KeyringFile, text: String| {
+        let mut reload = |file: &mut KeyringFile, text: String| {
             fs::write(path.with_extension("new"), text).unwrap();
             fs::rename(path.with_extension("new"), &path).unwrap();
             at += 3_000_000_000;
             assert!(file.poll(Instant(at - 2_500_000_000), false).is_none(), "not so soon");
             file.poll(Instant(at), false).is_some()
         };
-        assert!(!look(&mut file, text("44", "33")), "clients with only the old token would be refused");
-        assert!(!look(&mut file, text("11", "44")));
-        assert!(!look(&mut file, text("11", "33").replace("peer_secret", "some_secret")));
+        assert!(!reload(&mut file, text("44", "33")), "clients with only the old token would be refused");
+        assert!(!reload(&mut file, text("11", "44")));
+        assert!(!reload(&mut file, text("11", "33").replace("peer_secret", "some_secret")));
         let also =
             |text: String, name: &str, key: &str| format!("{text}{name}_also = \"{}\"\n", key.repeat(32));
-        assert!(look(&mut file, also(text("11", "33"), "peer_secret", "44")));
+        assert!(reload(&mut file, also(text("11", "33"), "peer_secret", "44")));
         assert_eq!(file.keys().counts(), [("access_token", 1), ("admission_key", 1), ("peer_secret", 2)]);
         let next = file.keys().peer_secret.as_ref().unwrap().also.as_ref().unwrap().fingerprint();
-        assert!(look(&mut file, also(text("11", "44"), "peer_secret", "33")));
-        assert!(look(&mut file, text("11", "44")));
+        assert!(reload(&mut file, also(text("11", "44"), "peer_secret", "33")));
+        assert!(reload(&mut file, text("11", "44")));
         let secret = file.keys().peer_secret.as_ref().unwrap();
         assert_eq!((secret.current.fingerprint(), secret.also.is_none()), (next, true));
-        assert!(look(&mut file, also(text("44", "44"), "access_token", "11")));
-        assert!(!look(&mut file, "nonsense".to_owned()));
+        assert!(reload(&mut file, also(text("44", "44"), "access_token", "11")));
+        assert!(!reload(&mut file, "nonsense".to_owned()));
         assert_eq!(file.reload_counts(), (4, 4));
         assert!(file.poll(Instant(at + 1), false).is_none() && file.poll(Instant(at + 1), true).is_none());
         assert_eq!(file.reload_counts(), (4, 5), "who asks hears again that it cannot be used");

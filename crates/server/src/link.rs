@@ -223,8 +223,8 @@ pub(crate) fn fill(
     let expected = std::mem::take(burst);
     let mut taken = 0;
     while taken < budget {
-        let room = scratch.len().min(budget - taken);
-        match stream.read(&mut scratch[..room]) {
+        let free_bytes = scratch.len().min(budget - taken);
+        match stream.read(&mut scratch[..free_bytes]) {
             Ok(0) => return (ReadState::Closed, taken),
             Ok(count) => {
                 if taken == 0 {
@@ -233,7 +233,7 @@ pub(crate) fn fill(
                 buffer.extend_from_slice(&scratch[..count]);
                 taken += count;
                 *burst = taken;
-                if count < room && !ended {
+                if count < free_bytes && !ended {
                     // A short read means that the socket is empty. The next event signals new data.
                     return (ReadState::Drained, taken);
                 }
@@ -258,7 +258,7 @@ mod tests {
     struct Socket {
         incoming: VecDeque<u8>,
         ended: bool,
-        room: usize,
+        free_bytes: usize,
         written: Vec<u8>,
         /// Accepted bytes that have not been sent.
         waiting: bool,
@@ -275,11 +275,11 @@ mod tests {
 
     impl Write for Socket {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            if self.room == 0 {
+            if self.free_bytes == 0 {
                 return Err(io::ErrorKind::WouldBlock.into());
             }
-            let count = bytes.len().min(self.room);
-            self.room -= count;
+            let count = bytes.len().min(self.free_bytes);
+            self.free_bytes -= count;
             self.written.extend_from_slice(&bytes[..count]);
             Ok(count)
         }
@@ -338,10 +338,10 @@ mod tests {
         for part in [&b"one "[..], b"two ", b"three"] {
             assert!(link.queue(BytesMut::from(part)));
         }
-        link.stream.room = 6;
+        link.stream.free_bytes = 6;
         assert!(!link.write().unwrap());
         assert!(link.blocked);
-        link.stream.room = 100;
+        link.stream.free_bytes = 100;
         assert!(link.write().unwrap());
         assert!(!link.blocked);
         assert_eq!(link.stream.written, b"one two three");
@@ -351,7 +351,7 @@ mod tests {
     #[test]
     fn accepted_but_unsent_bytes_block_the_link() {
         let mut link = link(&[]);
-        link.stream.room = 100;
+        link.stream.free_bytes = 100;
         link.stream.waiting = true;
         assert!(link.queue(BytesMut::from(&b"word"[..])));
         assert!(!link.write().unwrap() && link.blocked);

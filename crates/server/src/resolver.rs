@@ -35,7 +35,7 @@ pub(crate) struct Resolver {
     waker: Arc<Waker>,
     sender: Sender<(Endpoint, Found)>,
     receiver: Receiver<(Endpoint, Found)>,
-    /// Lookups in progress. `None`: their time is over, and nobody waits any more.
+    /// Lookups in progress. `None`: their time is over, and no dial waits any more.
     pending: BTreeMap<Endpoint, Option<Instant>>,
     /// Last known addresses. The one that worked last comes first.
     known: BTreeMap<Endpoint, Vec<SocketAddr>>,

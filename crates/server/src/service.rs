@@ -19,17 +19,17 @@ pub(crate) async fn keep_informed(shared: Shared) {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return std::future::pending().await;
     }
-    tell(&[NotifyState::Ready]);
+    notify_systemd(&[NotifyState::Ready]);
     let pause = watchdog_enabled().map_or(STATUS_PAUSE, |limit| (limit / 3).min(STATUS_PAUSE));
     let mut status = String::new();
     loop {
         let now = shared.status();
         if now != status {
-            tell(&[NotifyState::Status(&now)]);
+            notify_systemd(&[NotifyState::Status(&now)]);
             status = now;
         }
         if shared.is_alive() {
-            tell(&[NotifyState::Watchdog]);
+            notify_systemd(&[NotifyState::Watchdog]);
         }
         sleep(pause).await;
     }
@@ -37,10 +37,10 @@ pub(crate) async fn keep_informed(shared: Shared) {
 
 /// Reports that the node stops.
 pub(crate) fn stopping() {
-    tell(&[NotifyState::Stopping]);
+    notify_systemd(&[NotifyState::Stopping]);
 }
 
-fn tell(state: &[NotifyState<'_>]) {
+fn notify_systemd(state: &[NotifyState<'_>]) {
     if let Err(error) = notify(state) {
         tracing::warn!(%error, "cannot notify systemd");
     }

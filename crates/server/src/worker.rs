@@ -784,7 +784,7 @@ impl Worker<'_> {
             action: "free disk space, memory or open files (`ls /proc/PID/fd | wc -l`), whichever the message names"
                 .to_owned(),
         });
-        let stranger = self.peers.stranger().map(|why| Problem {
+        let cluster_mismatch = self.peers.cluster_mismatch().map(|why| Problem {
             severity: Severity::Critical,
             node,
             what: "seems to have the disk of another cluster".to_owned(),
@@ -801,7 +801,7 @@ impl Worker<'_> {
             action: "renew it with `swarmmq certs renew --ca DIR FILE`; the running node loads it automatically"
                 .to_owned(),
         });
-        let own = [shortage, stranger, certificate, self.config_file.problem()];
+        let own = [shortage, cluster_mismatch, certificate, self.config_file.problem()];
         own.into_iter().flatten().chain(self.reachability.problems()).collect()
     }
 

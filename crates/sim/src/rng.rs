@@ -1,6 +1,8 @@
 //! The only source of randomness: seeded generators, one for each purpose, so that more faults do
 //! not change the workload.
 
+use swarmmq_protocol::split_mix;
+
 /// Purpose of a generator. Each purpose draws its own numbers from the same seed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stream {
@@ -24,7 +26,7 @@ impl Rng {
     /// Creates the generator of `seed` for one purpose.
     pub fn new(seed: u64, stream: Stream) -> Self {
         let mut state = seed ^ (stream as u64 + 1).wrapping_mul(0xd6e8_feb8_6659_fd93);
-        Self([0; 4].map(|_: u64| split_mix(&mut state)))
+        Self([0; 4].map(|_: u64| split_mix::next(&mut state)))
     }
 
     /// 64 random bits.
@@ -70,14 +72,6 @@ impl Rng {
             chunk.copy_from_slice(&bits[..chunk.len()]);
         }
     }
-}
-
-fn split_mix(state: &mut u64) -> u64 {
-    *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let mut z = *state;
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
 }
 
 #[cfg(test)]

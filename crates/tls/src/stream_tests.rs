@@ -13,7 +13,7 @@ use swarmmq_protocol::{id::NodeId, limits::UNAUTHENTICATED_BYTES_MAX};
 
 use crate::{Acceptor, Authority, Connector, Host, Identity, Issued, Name, Stream, TlsError, error::Refusal};
 
-const HOME: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+const LOCAL_HOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const DAY: u64 = 86_400;
 
 /// One direction of a connection: bytes in transit, free space, and the most bytes that one read
@@ -21,7 +21,7 @@ const DAY: u64 = 86_400;
 #[derive(Debug)]
 struct Lane {
     bytes: VecDeque<u8>,
-    room: usize,
+    capacity: usize,
     portion: usize,
     closed: bool,
     total: usize,
@@ -38,7 +38,7 @@ struct Wire {
 
 fn lane() -> Shared {
     let lane =
-        Lane { bytes: VecDeque::new(), room: usize::MAX, portion: usize::MAX, closed: false, total: 0 };
+        Lane { bytes: VecDeque::new(), capacity: usize::MAX, portion: usize::MAX, closed: false, total: 0 };
     Rc::new(RefCell::new(lane))
 }
 
@@ -61,11 +61,11 @@ impl Read for Wire {
 impl Write for Wire {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let mut lane = self.outgoing.borrow_mut();
-        if lane.room == 0 {
+        if lane.capacity == 0 {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        let count = bytes.len().min(lane.room);
-        lane.room -= count;
+        let count = bytes.len().min(lane.capacity);
+        lane.capacity -= count;
         lane.total += count;
         lane.bytes.extend(&bytes[..count]);
         Ok(count)
@@ -149,7 +149,7 @@ fn pattern(bytes: usize) -> Vec<u8> {
 /// Sends `bytes` and reads until all of them have arrived.
 fn carry(from: &mut Stream<Wire>, to: &mut Stream<Wire>, bytes: &[u8], buffer: usize) -> Vec<u8> {
     let (mut sent, mut came) = (0, Vec::new());
-    let mut room = vec![0; buffer];
+    let mut capacity = vec![0; buffer];
     for _ in 0..1_000_000 {
         if sent < bytes.len() {
             match from.write(&bytes[sent..]) {
@@ -159,8 +159,8 @@ fn carry(from: &mut Stream<Wire>, to: &mut Stream<Wire>, bytes: &[u8], buffer: u
         } else if from.flush().is_ok() && came.len() == bytes.len() {
             return came;
         }
-        match to.read(&mut room) {
-            Ok(count) => came.extend_from_slice(&room[..count]),
+        match to.read(&mut capacity) {
+            Ok(count) => came.extend_from_slice(&capacity[..count]),
             Err(error) => assert_eq!(error.kind(), io::ErrorKind::WouldBlock),
         }
     }
@@ -227,23 +227,23 @@ fn a_slow_socket_gets_everything_in_order_and_flush_reports_completion() {
     let (mut near, mut far) = established();
     let bytes = pattern(150_000);
     let lane = Rc::clone(&near.socket().outgoing);
-    lane.borrow_mut().room = 10;
+    lane.borrow_mut().capacity = 10;
     let mut sent = near.write(&bytes).unwrap();
     assert_eq!(sent, 64 << 10, "one piece is taken, whatever the socket does");
     assert!(near.has_unsent());
     assert_eq!(near.write(&bytes[sent..]).unwrap_err().kind(), io::ErrorKind::WouldBlock);
     assert_eq!(near.flush().unwrap_err().kind(), io::ErrorKind::WouldBlock);
     let mut came = Vec::new();
-    let mut room = vec![0; 50_000];
+    let mut capacity = vec![0; 50_000];
     while came.len() < bytes.len() {
-        lane.borrow_mut().room = 1_000;
+        lane.borrow_mut().capacity = 1_000;
         if sent < bytes.len() {
             sent += near.write(&bytes[sent..]).unwrap_or(0);
         } else {
             let _more_to_flush = near.flush().is_err();
         }
-        match far.read(&mut room) {
-            Ok(count) => came.extend_from_slice(&room[..count]),
+        match far.read(&mut capacity) {
+            Ok(count) => came.extend_from_slice(&capacity[..count]),
             Err(error) => assert_eq!(error.kind(), io::ErrorKind::WouldBlock),
         }
     }
@@ -269,7 +269,7 @@ fn both_ends_learn_the_name_of_the_other_end() {
     let (one, two) = (of(&authority, &node(1)), of(&authority, &node(2)));
     let (near, far) = wires();
     let mut ends =
-        (one.dialler().unwrap().dial(near, HOME).unwrap(), two.peers().unwrap().accept(far).unwrap());
+        (one.dialler().unwrap().dial(near, LOCAL_HOST).unwrap(), two.peers().unwrap().accept(far).unwrap());
     assert_eq!(failures(&mut ends), (None, None));
     assert_eq!((ends.0.peer(), ends.1.peer()), (Some(&node(2)), Some(&node(1))));
     assert!(ends.1.socket().incoming.borrow().total < UNAUTHENTICATED_BYTES_MAX);
@@ -363,14 +363,14 @@ fn the_peer_port_accepts_only_certificates_of_the_authority() {
     // A peer that trusts this cluster but has a certificate of another authority.
     let foreign = identity_that_trusts(&other.issue(&node(2), &hosts(), 10).unwrap(), &other, &authority);
     let (near, far) = wires();
-    let mut ends = (foreign.dialler().unwrap().dial(near, HOME).unwrap(), served.accept(far).unwrap());
+    let mut ends = (foreign.dialler().unwrap().dial(near, LOCAL_HOST).unwrap(), served.accept(far).unwrap());
     let (near, far) = failures(&mut ends);
     assert_eq!(far, Some(TlsError::UnknownAuthority));
     assert_eq!(near, Some(TlsError::Refused(Refusal::UnknownAuthority)));
     // A peer without a certificate, first with the protocol of nodes and then with that of clients.
     let (near, far) = wires();
     let mut ends =
-        (crate::identity::nameless(&authority).dial(near, HOME).unwrap(), served.accept(far).unwrap());
+        (crate::identity::nameless(&authority).dial(near, LOCAL_HOST).unwrap(), served.accept(far).unwrap());
     let (near, far) = failures(&mut ends);
     assert_eq!((near, far), (Some(TlsError::Refused(Refusal::Missing)), Some(TlsError::NoCertificate)));
     let (near, far) = wires();
@@ -436,8 +436,8 @@ fn an_unauthenticated_peer_may_send_at_most_eight_kibibytes() {
     let (one, other) = shake(&mut ends);
     assert!(one.unwrap() && other.unwrap());
     ends.0.write_all(&pattern(UNAUTHENTICATED_BYTES_MAX)).unwrap();
-    let mut room = vec![0; 64 << 10];
-    let read = ends.1.read(&mut room).map(|_| ()).and_then(|()| ends.1.read(&mut room).map(|_| ()));
+    let mut capacity = vec![0; 64 << 10];
+    let read = ends.1.read(&mut capacity).map(|_| ()).and_then(|()| ends.1.read(&mut capacity).map(|_| ()));
     assert_eq!(read.err().as_ref().and_then(TlsError::of), Some(&TlsError::TooMuch));
 }
 

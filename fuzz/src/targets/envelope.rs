@@ -163,16 +163,20 @@ pub(super) fn open(input: &[u8]) -> u64 {
     let second = reference_decrypt(&keys, &bytes);
     match split_sealed(&bytes) {
         Ok((message, rest)) => {
-            let admitted = message.verify(&MacKey::new(keys.admission));
+            let is_accepted = message.verify(&MacKey::new(keys.admission));
             let (header, ciphertext) = layout(&bytes).expect("the second implementation sees the same parts");
             assert_eq!(message.bytes().len(), header + ciphertext + 32, "both see the same end");
             let expected = admission_mac(&keys, &bytes, (header, ciphertext));
-            assert_eq!(admitted, expected == bytes[header + ciphertext..header + ciphertext + 32], "the MAC");
-            mark.note((admitted, rest.is_empty()));
+            assert_eq!(
+                is_accepted,
+                expected == bytes[header + ciphertext..header + ciphertext + 32],
+                "the MAC"
+            );
+            mark.note((is_accepted, rest.is_empty()));
             if rest.is_empty() {
                 match Opener::new(&keys.keyring).open(&bytes) {
                     Ok(opened) => {
-                        if admitted {
+                        if is_accepted {
                             let plain = second.expect("the second implementation decrypts it too");
                             assert!(plain.ends_with(&opened.body), "both decrypt it to the same plaintext");
                         }

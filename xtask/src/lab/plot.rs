@@ -42,10 +42,10 @@ pub(super) fn svg(title: &str, policies: &[String], groups: &[Group]) -> String 
         text.push_str(&label(LEFT - 6.0, at + 4.0, "end", &figure(tick)));
         tick *= 10.0;
     }
-    let room = (WIDTH - LEFT) / groups.len().max(1) as f64;
-    let bar = room * (1.0 - GAP) / policies.len().max(1) as f64;
+    let space = (WIDTH - LEFT) / groups.len().max(1) as f64;
+    let bar = space * (1.0 - GAP) / policies.len().max(1) as f64;
     for (number, group) in groups.iter().enumerate() {
-        let left = LEFT + room * (number as f64 + GAP / 2.0);
+        let left = LEFT + space * (number as f64 + GAP / 2.0);
         for (place, (value, colour)) in group.values.iter().zip(COLOURS.iter().cycle()).enumerate() {
             let (x, top) = (left + bar * place as f64, y(*value));
             text.push_str(&format!(
@@ -55,7 +55,7 @@ pub(super) fn svg(title: &str, policies: &[String], groups: &[Group]) -> String 
             ));
             text.push_str(&label(x + bar / 2.0, top - 4.0, "middle", &figure(*value)));
         }
-        text.push_str(&label(left + room * (1.0 - GAP) / 2.0, BOTTOM + 18.0, "middle", &group.name));
+        text.push_str(&label(left + space * (1.0 - GAP) / 2.0, BOTTOM + 18.0, "middle", &group.name));
     }
     for (place, (policy, colour)) in policies.iter().zip(COLOURS.iter().cycle()).enumerate() {
         let x = LEFT + 140.0 * place as f64;

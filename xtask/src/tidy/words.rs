@@ -14,7 +14,7 @@ const MACHINE_ROOTS: &[&str] = &["home", "root", "work"];
 
 /// Private terms and their replacement. They are forbidden as identifiers and as parts of them, in
 /// the plural too. Words with an ordinary meaning elsewhere in the code are not listed.
-const HOME_MADE: &[(&str, &str)] = &[
+const PRIVATE_TERMS: &[(&str, &str)] = &[
     ("reign", "term"),
     ("heir", "transfer target"),
     ("lookout", "invariant monitor"),
@@ -37,6 +37,19 @@ const HOME_MADE: &[(&str, &str)] = &[
     ("rebirth", "restart"),
     ("rot", "corruption"),
     ("stutter", "repeated stop"),
+    ("rotten", "corrupt"),
+    ("flaw", "damage"),
+    ("buried", "dead-lettered"),
+    ("parcel", "delivery"),
+    ("question", "request"),
+    ("audience", "leader watchers"),
+    ("guest", "principal usage"),
+    ("door", "listener"),
+    ("room", "capacity"),
+    ("home", "gateway"),
+    ("fate", "outcome"),
+    ("stranger", "unauthenticated client"),
+    ("beat", "heartbeat"),
 ];
 /// This file, which contains the list.
 const LISTS_THEM: &str = "xtask/src/tidy/words.rs";
@@ -48,7 +61,7 @@ pub(super) fn check(tree: &Tree) -> Vec<Finding> {
         if file.path.ends_with(".rs") {
             code(file, &mut findings);
             if file.path != LISTS_THEM {
-                home_made(file, &mut findings);
+                private_terms(file, &mut findings);
             }
         }
         machine_paths(file, &mut findings);
@@ -77,7 +90,7 @@ fn code(file: &SourceFile, findings: &mut Vec<Finding>) {
     }
 }
 
-fn home_made(file: &SourceFile, findings: &mut Vec<Finding>) {
+fn private_terms(file: &SourceFile, findings: &mut Vec<Finding>) {
     for (index, line) in rust::code_only(&file.text).lines().enumerate() {
         // `end_reign` and `EndReign` contain the part `reign`, `foreign` does not.
         let parts = line.split(|c: char| !c.is_alphanumeric()).flat_map(camel_parts);
@@ -86,7 +99,7 @@ fn home_made(file: &SourceFile, findings: &mut Vec<Finding>) {
                 let singular = part.strip_suffix('s').unwrap_or(part);
                 part.eq_ignore_ascii_case(word) || singular.eq_ignore_ascii_case(word)
             };
-            if let Some((word, term)) = HOME_MADE.iter().find(|(word, _)| is_it(word)) {
+            if let Some((word, term)) = PRIVATE_TERMS.iter().find(|(word, _)| is_it(word)) {
                 let what = format!("`{word}` is not a common term; use `{term}`");
                 findings.push(Finding::new(&file.path, index + 1, what));
             }

@@ -236,12 +236,12 @@ impl Worker {
             if !sending && self.in_flight.is_empty() {
                 break;
             }
-            let has_room = sending && self.in_flight.len() < self.plan.in_flight;
+            let has_capacity = sending && self.in_flight.len() < self.plan.in_flight;
             let pause = due.saturating_sub(now).clamp(pause_min, PAUSE_NS_MAX.max(pause_min));
             tokio::select! {
                 biased;
                 () = poll_fn(|context| self.take_answers(context)) => {}
-                result = pacer.pause(pause), if has_room => result.map_err(|error| {
+                result = pacer.pause(pause), if has_capacity => result.map_err(|error| {
                     Failure::local(format!("a timer failed: {error}"), "check the process limits (`ulimit -a`)")
                 })?,
             }

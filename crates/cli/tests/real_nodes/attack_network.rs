@@ -62,7 +62,7 @@ struct SlowClients {
 }
 
 impl SlowClients {
-    fn hold_open(&mut self, until: Instant, mut look: impl FnMut()) {
+    fn hold_open(&mut self, until: Instant, mut inspect: impl FnMut()) {
         while Instant::now() < until {
             // Opens a few at a time. The attacker shares the processors with the node, and a burst
             // would delay the node by itself.
@@ -72,7 +72,7 @@ impl SlowClients {
                 stream.set_nonblocking(true).unwrap();
                 self.open.push_back((stream, Instant::now()));
             }
-            look();
+            inspect();
             // For the same reason it reads only from connections that are due to be closed.
             while let Some((stream, since)) = self.open.front_mut() {
                 match stream.read(&mut [0; 64]) {

@@ -311,7 +311,7 @@ fn check_secrets(dev: &Dev, is_encrypted: bool) {
     let holding = Running(holding.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap());
 
     let mut wire = Search::new(&known);
-    relay.look(|stream| wire.bytes("wire", stream));
+    relay.inspect(|stream| wire.bytes("wire", stream));
     assert!(wire.bytes > 256 << 10, "{} bytes passed", wire.bytes);
     assert_eq!(wire.found_whole("the address"), !is_encrypted, "TLS hides it, or the search does not work");
     // Not even the token and the admission key are sent.

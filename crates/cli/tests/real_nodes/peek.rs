@@ -16,7 +16,7 @@ use crate::{
 
 fn passed(relay: &Relay) -> usize {
     let mut bytes = 0;
-    relay.look(|stream| bytes += stream.len());
+    relay.inspect(|stream| bytes += stream.len());
     bytes
 }
 

@@ -36,7 +36,7 @@ impl Relay {
     }
 
     /// Passes each recorded stream to `each`.
-    pub fn look(&self, each: impl FnMut(&Vec<u8>)) {
+    pub fn inspect(&self, each: impl FnMut(&Vec<u8>)) {
         self.seen.lock().unwrap().iter().for_each(each);
     }
 }

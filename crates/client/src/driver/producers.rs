@@ -88,7 +88,7 @@ impl State {
     }
 
     fn has_capacity(&self, message: &Message) -> bool {
-        self.seals_left > 0 && self.session.has_room(sealed_bytes_max(message))
+        self.seals_left > 0 && self.session.has_capacity(sealed_bytes_max(message))
     }
 }
 

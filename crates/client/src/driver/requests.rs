@@ -378,23 +378,23 @@ mod tests {
     fn at_the_deadline_a_sent_change_is_unknown_and_a_sent_read_has_failed() {
         let mut requests = requests();
         let mut change = admin(&mut requests, purge());
-        let mut look = admin(&mut requests, AdminRequest::AddressList);
+        let mut listing = admin(&mut requests, AdminRequest::AddressList);
         assert_eq!(sent(&mut requests, Instant(1)), [FrameKind::Admin, FrameKind::Admin]);
         requests.expire(UNTIL);
         assert_eq!(code_and_outcome(change.try_recv().unwrap()), ("deadline", Outcome::Unknown));
-        assert_eq!(code_and_outcome(look.try_recv().unwrap()), ("deadline", Outcome::Failed));
+        assert_eq!(code_and_outcome(listing.try_recv().unwrap()), ("deadline", Outcome::Failed));
     }
 
     #[test]
     fn after_a_broken_connection_reads_are_repeated_and_removals_are_not() {
         let mut requests = requests();
         let mut change = admin(&mut requests, purge());
-        let mut look = admin(&mut requests, AdminRequest::AddressList);
+        let mut listing = admin(&mut requests, AdminRequest::AddressList);
         assert_eq!(sent(&mut requests, Instant(1)).len(), 2);
         let mut later = admin(&mut requests, purge());
         requests.disconnected();
         assert_eq!(code_and_outcome(change.try_recv().unwrap()).1, Outcome::Unknown);
-        assert!(look.try_recv().is_err(), "still open");
+        assert!(listing.try_recv().is_err(), "still open");
         assert!(later.try_recv().is_err(), "was not sent before, so it may be sent now");
         assert_eq!(sent(&mut requests, Instant(2)).len(), 2);
     }

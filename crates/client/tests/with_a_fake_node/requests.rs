@@ -34,7 +34,7 @@ async fn requests_end_at_their_deadline_when_the_node_is_gone() {
     let (node, client, peer) = start(Duration::from_millis(100)).await;
     drop((node, peer));
     let address = address();
-    let (status, order, looks) = soon(async {
+    let (status, order, peeks) = soon(async {
         tokio::join!(
             client.admin(AdminRequest::Status),
             client.resolve(&address, false, None),
@@ -42,7 +42,7 @@ async fn requests_end_at_their_deadline_when_the_node_is_gone() {
         )
     })
     .await;
-    for error in [status.unwrap_err(), order.unwrap_err(), looks.unwrap_err()] {
+    for error in [status.unwrap_err(), order.unwrap_err(), peeks.unwrap_err()] {
         assert!(matches!(error, Error::Failed { code: Code::Deadline, .. }), "{error:?}");
     }
 }

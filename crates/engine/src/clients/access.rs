@@ -422,7 +422,7 @@ impl Clients {
     /// the subscriptions that needed it.
     pub(crate) fn enforce_access(&mut self, cx: &mut Context) {
         let (mut ended, mut unsubscribed) = (Vec::new(), Vec::new());
-        let mut next_look: Option<Instant> = None;
+        let mut next_check: Option<Instant> = None;
         for (id, state) in &self.connections {
             let Some(Identity::Named(name, generation)) = &state.identity else { continue };
             if state.closing {
@@ -443,7 +443,7 @@ impl Clients {
                     continue;
                 };
                 let at = cx.now.monotonic + until.since(cx.now.wall);
-                next_look = Some(next_look.map_or(at, |other| at.min(other)));
+                next_check = Some(next_check.map_or(at, |other| at.min(other)));
             }
             let consumes = state.subscriptions.values().filter_map(|id| Some((*id, self.address_of(*id)?)));
             let denied =
@@ -452,7 +452,7 @@ impl Clients {
                 denied.map(|(id, address)| (id, format!("principal {name} may no longer consume {address}"))),
             );
         }
-        self.next_access_check = next_look;
+        self.next_access_check = next_check;
         for (id, why) in unsubscribed {
             self.end_subscription(cx, id, Code::NotAllowed, &why);
         }

@@ -80,7 +80,7 @@ pub(crate) struct Connection {
     /// Requests in progress that need more than one step.
     pub(crate) operations: usize,
     /// Peeks in progress.
-    pub(crate) looks: usize,
+    pub(crate) peeks: usize,
     pub(crate) subscriptions: BTreeMap<u32, SubscriberId>,
     /// Producer sessions opened here, if a quota counts them.
     pub(crate) sessions: Sessions,
@@ -164,7 +164,7 @@ impl Clients {
                 closing: false,
                 publishing: Publishing::default(),
                 operations: 0,
-                looks: 0,
+                peeks: 0,
                 subscriptions: BTreeMap::new(),
                 sessions: Sessions::new(),
             },

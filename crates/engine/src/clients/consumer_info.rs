@@ -36,11 +36,11 @@ impl Pace {
 
     /// Counts `count` messages as sent.
     pub(crate) fn sent(&mut self, now: Instant, count: usize) {
-        self.roll(now);
+        self.advance_window(now);
         self.count += count as u64;
     }
 
-    fn roll(&mut self, now: Instant) {
+    fn advance_window(&mut self, now: Instant) {
         let passed = now.since(self.since);
         if passed >= WINDOW {
             // If a whole window passed without a message, the previous count is 0.

@@ -72,7 +72,7 @@ impl Clients {
         {
             return Err(Code::Busy);
         }
-        if !self.has_room_in_flight(cx, connection, frame.messages.len() as u64) {
+        if !self.has_capacity_in_flight(cx, connection, frame.messages.len() as u64) {
             return Err(Code::Busy);
         }
         if frame.shard == ShardId::CLUSTER {

@@ -190,7 +190,7 @@ impl Clients {
     }
 
     /// Whether a principal may have `bytes` more in flight here.
-    pub(crate) fn has_room_in_flight(&self, cx: &Context, connection: ConnectionId, bytes: u64) -> bool {
+    pub(crate) fn has_capacity_in_flight(&self, cx: &Context, connection: ConnectionId, bytes: u64) -> bool {
         let Some(name) = self.name_of(connection) else { return true };
         let max = cx.shards.quotas_of(name).of(Quota::InFlight);
         let used = self.principals.principals.get(name).map_or(0, |usage| usage.in_flight_bytes);

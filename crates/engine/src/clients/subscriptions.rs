@@ -128,7 +128,7 @@ pub(crate) struct Subscriber {
     /// credit, each may still send one.
     parked: VecDeque<Parked>,
     /// Credit of the client.
-    room: Share,
+    capacity: Share,
     shares: BTreeMap<NodeId, Share>,
     /// Number of the subscribe request. It increases for each consumer, over all its connections.
     order: u64,
@@ -318,7 +318,7 @@ impl Clients {
 
     pub(crate) fn peeked(&mut self, connection: ConnectionId, request: u64, answer: Answer) {
         let Some(state) = self.connections.get_mut(&connection) else { return };
-        state.looks -= 1;
+        state.peeks -= 1;
         match answer {
             Answer::Found(body) => match read_peeked(body) {
                 Some(peeked) => self.send(connection, request, &peeked),
@@ -404,7 +404,7 @@ impl Clients {
             reports_begun: frame.reports_begun,
             observes: !self.may_settle(cx, connection, frame.address.as_str()),
             parked: VecDeque::new(),
-            room: Share {
+            capacity: Share {
                 messages: i64::from(frame.credit_messages),
                 bytes: i64::try_from(frame.credit_bytes).unwrap_or(i64::MAX),
             },
@@ -641,13 +641,13 @@ impl Clients {
                 nodes.entry(node).or_insert(*index);
             }
         }
-        let (room, count) = (subscriber.room, nodes.len() as i64);
-        if room.messages <= 0 || room.bytes <= 0 {
+        let (capacity, count) = (subscriber.capacity, nodes.len() as i64);
+        if capacity.messages <= 0 || capacity.bytes <= 0 {
             return;
         }
         let target = Share {
-            messages: (room.messages / count.max(1)).max(1),
-            bytes: (room.bytes / count.max(1)).max(1),
+            messages: (capacity.messages / count.max(1)).max(1),
+            bytes: (capacity.bytes / count.max(1)).max(1),
         };
         let mut grants = Vec::new();
         for (node, index) in nodes {
@@ -669,10 +669,11 @@ impl Clients {
         use swarmmq_protocol::limits::{CREDIT_BYTES_MAX, CREDIT_MESSAGES_MAX};
         let Some(id) = self.subscription(connection, frame.subscription) else { return };
         let Some(subscriber) = self.subscribers.get_mut(&id) else { return };
-        let room = &mut subscriber.room;
-        room.messages = (room.messages + i64::from(frame.messages)).min(i64::from(CREDIT_MESSAGES_MAX));
+        let capacity = &mut subscriber.capacity;
+        capacity.messages =
+            (capacity.messages + i64::from(frame.messages)).min(i64::from(CREDIT_MESSAGES_MAX));
         let bytes = i64::try_from(frame.bytes).unwrap_or(i64::MAX);
-        room.bytes = room.bytes.saturating_add(bytes).min(CREDIT_BYTES_MAX as i64);
+        capacity.bytes = capacity.bytes.saturating_add(bytes).min(CREDIT_BYTES_MAX as i64);
         self.unpark(cx, id);
         self.share(cx, id);
     }
@@ -680,12 +681,12 @@ impl Clients {
     fn unpark(&mut self, cx: &mut Context, id: SubscriberId) {
         let Some(subscriber) = self.subscribers.get_mut(&id) else { return };
         let mut ready: Vec<Parked> = Vec::new();
-        while subscriber.room.messages > 0
-            && subscriber.room.bytes > 0
+        while subscriber.capacity.messages > 0
+            && subscriber.capacity.bytes > 0
             && let Some(mut parked) = subscriber.parked.pop_front()
         {
-            subscriber.room.messages -= 1;
-            subscriber.room.bytes -= parked.sealed_delivery.sealed.len() as i64;
+            subscriber.capacity.messages -= 1;
+            subscriber.capacity.bytes -= parked.sealed_delivery.sealed.len() as i64;
             // The consumer gets the remaining time of its lease.
             let waited = cx.now.monotonic.since(parked.since).as_millis() as u32;
             parked.sealed_delivery.lease_millis = parked.sealed_delivery.lease_millis.saturating_sub(waited);
@@ -783,10 +784,11 @@ impl Clients {
                     || !sealed_deliveries.iter().any(|sealed_delivery| sealed_delivery.offset == *offset)
             });
         }
-        let fits = subscriber.parked.is_empty() && subscriber.room.messages >= sealed_deliveries.len() as i64;
+        let fits =
+            subscriber.parked.is_empty() && subscriber.capacity.messages >= sealed_deliveries.len() as i64;
         if fits {
-            subscriber.room.messages -= sealed_deliveries.len() as i64;
-            subscriber.room.bytes -= bytes;
+            subscriber.capacity.messages -= sealed_deliveries.len() as i64;
+            subscriber.capacity.bytes -= bytes;
             self.write_deliveries(cx, id, index, term, sealed_deliveries.iter());
         } else {
             let since = cx.now.monotonic;
@@ -1061,11 +1063,11 @@ impl Clients {
             return;
         };
         let Some(state) = self.connections.get_mut(&connection) else { return };
-        if state.looks >= OPEN_REQUESTS_MAX {
+        if state.peeks >= OPEN_REQUESTS_MAX {
             self.fail(connection, request, Code::Busy, "too many pending requests on this connection");
             return;
         }
-        state.looks += 1;
+        state.peeks += 1;
         cx.actions.request(index, ShardRequest::Peek(frame), Purpose::Peek { connection, request });
     }
 }

@@ -80,7 +80,7 @@ impl Leader {
             }
         };
         self.remote_consumers.get_mut(&id).expect("found or inserted above").shards.insert(index);
-        self.credits.grant(id, elsewhere(cx, gateway), credit_messages, credit_bytes);
+        self.credits.grant(id, if_remote(cx, gateway), credit_messages, credit_bytes);
         let shard = cx.shards.get_mut(index);
         shard.unsubscribe(id);
         let (address, group, held) = (&address, &group, &held);
@@ -139,7 +139,7 @@ impl Leader {
         credit: (u32, u64),
     ) {
         let Some(id) = self.consumer(cx, requester, subscriber) else { return };
-        self.credits.grant(id, elsewhere(cx, requester.node(cx.me())), credit.0, credit.1);
+        self.credits.grant(id, if_remote(cx, requester.node(cx.me())), credit.0, credit.1);
         for shard in &self.remote_consumers[&id].shards {
             cx.shards.mark(*shard);
         }
@@ -268,6 +268,6 @@ impl Leader {
 }
 
 /// `node`, or `None` if it is this node.
-fn elsewhere(cx: &Context, node: NodeId) -> Option<NodeId> {
+fn if_remote(cx: &Context, node: NodeId) -> Option<NodeId> {
     (node != cx.me()).then_some(node)
 }

@@ -148,7 +148,7 @@ impl Leader {
             ShardRequest::Mark => self.inspect(cx, shard, requester, |shard| {
                 Answer::Committed(Outcome::Count(shard.state().applied))
             }),
-            ShardRequest::Look { address, start } => {
+            ShardRequest::Inspect { address, start } => {
                 let leader = cx.me();
                 self.inspect(cx, shard, requester, |shard| {
                     Answer::Found(address_views::encoded(shard, leader, &address, start))
@@ -160,16 +160,16 @@ impl Leader {
         }
     }
 
-    /// Responds with what `look` finds in a shard led here.
+    /// Responds with what `find` finds in a shard led here.
     fn inspect(
         &mut self,
         cx: &mut Context,
         shard: ShardIndex,
         requester: Requester,
-        look: impl FnOnce(&Shard) -> Answer,
+        find: impl FnOnce(&Shard) -> Answer,
     ) {
         let shard = &cx.shards[shard];
-        let answer = if shard.is_serving() { look(shard) } else { Answer::Refused(Code::NotLeader) };
+        let answer = if shard.is_serving() { find(shard) } else { Answer::Refused(Code::NotLeader) };
         self.reply(cx, requester, answer);
     }
 

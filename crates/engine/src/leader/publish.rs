@@ -25,7 +25,7 @@ impl Leader {
         count: u16,
         messages: &Bytes,
     ) -> Result<(), Code> {
-        if !has_room(cx, index) {
+        if !has_capacity(cx, index) {
             return Err(Code::DiskFull);
         }
         let shard = cx.shards[index].id();
@@ -118,7 +118,7 @@ impl Leader {
 }
 
 /// Whether a majority of the voters of a shard has disk space for new messages (safety rule 19).
-fn has_room(cx: &Context, index: ShardIndex) -> bool {
+fn has_capacity(cx: &Context, index: ShardIndex) -> bool {
     let voters = &cx.shards[index].membership().voters;
     let with_space = voters.iter().filter(|voter| !cx.has_full_disk(node_of(**voter))).count();
     with_space * 2 > voters.len()

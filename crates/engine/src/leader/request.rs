@@ -80,7 +80,7 @@ pub(crate) enum ShardRequest {
     /// Return the index up to which the log is applied.
     Mark,
     /// Return messages and groups of an address.
-    Look {
+    Inspect {
         address: Address,
         /// Start of a possible new group. The response says how many messages it would get.
         start: Option<Start>,
@@ -115,7 +115,7 @@ variants! { ShardRequest {
     6 => Credit { subscriber, messages, bytes };
     7 => Settle { subscriber, items };
     8 => Peek(peek);
-    9 => Look { address, start };
+    9 => Inspect { address, start };
     10 => Mark;
     30 => Begun { subscriber, items, is_presumed };
     34 => Backlog { address };
@@ -202,7 +202,7 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
             ],
         },
         ShardRequest::Mark,
-        ShardRequest::Look { address: a.clone(), start: None },
+        ShardRequest::Inspect { address: a.clone(), start: None },
         ShardRequest::Backlog { address: a.clone() },
         ShardRequest::DeadLetters(DeadLetterRequest::Purge {
             address: a,

@@ -63,15 +63,15 @@ pub(super) fn next_chain(chain: u64, crc: u32) -> u64 {
 
 /// Where a record belongs, as far as its checksum covers it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Home {
+pub(super) struct SegmentId {
     pub log_id: u128,
     pub segment: u32,
 }
 
-fn crc_of(home: Home, record: &[u8]) -> u32 {
+fn crc_of(segment_id: SegmentId, record: &[u8]) -> u32 {
     let mut head = [0; 32];
-    head[..16].copy_from_slice(&home.log_id.to_be_bytes());
-    head[16..20].copy_from_slice(&home.segment.to_be_bytes());
+    head[..16].copy_from_slice(&segment_id.log_id.to_be_bytes());
+    head[16..20].copy_from_slice(&segment_id.segment.to_be_bytes());
     head[20..].copy_from_slice(&record[..12]);
     let mut digest = Digest::new(CrcAlgorithm::Crc32Iscsi);
     digest.update(&head);
@@ -90,7 +90,7 @@ pub(super) struct Label {
 
 /// Appends a record to `out`, which must end at a record boundary. Returns the record's CRC, which
 /// continues the chain.
-pub(super) fn put(out: &mut Vec<u8>, home: Home, chain: u64, label: Label, body: &[&[u8]]) -> u32 {
+pub(super) fn put(out: &mut Vec<u8>, segment_id: SegmentId, chain: u64, label: Label, body: &[&[u8]]) -> u32 {
     let start = out.len();
     let body_bytes: usize = body.iter().map(|part| part.len()).sum();
     out.extend_from_slice(&(body_bytes as u32).to_be_bytes());
@@ -102,7 +102,7 @@ pub(super) fn put(out: &mut Vec<u8>, home: Home, chain: u64, label: Label, body:
     out.extend_from_slice(&chain.to_be_bytes());
     body.iter().for_each(|part| out.extend_from_slice(part));
     out.resize(start + record_bytes(body_bytes), 0);
-    let crc = crc_of(home, &out[start..]);
+    let crc = crc_of(segment_id, &out[start..]);
     out[start + 12..start + 16].copy_from_slice(&crc.to_be_bytes());
     crc
 }
@@ -120,7 +120,7 @@ pub(super) struct Found<'a> {
 
 /// Reads the record at the start of `bytes`. `None`: it is incomplete or its checksum does not
 /// match.
-pub(super) fn read(home: Home, bytes: &[u8]) -> Option<Found<'_>> {
+pub(super) fn read(segment_id: SegmentId, bytes: &[u8]) -> Option<Found<'_>> {
     let head = bytes.get(..RECORD_HEADER_BYTES)?;
     let number = |at: usize| u32::from_be_bytes(head[at..at + 4].try_into().expect("4 of 40 bytes"));
     let long = |at: usize| u64::from_be_bytes(head[at..at + 8].try_into().expect("8 of 40 bytes"));
@@ -131,7 +131,7 @@ pub(super) fn read(home: Home, bytes: &[u8]) -> Option<Found<'_>> {
     let total = record_bytes(body_bytes);
     let record = bytes.get(..total)?;
     let crc = number(12);
-    if crc_of(home, record) != crc {
+    if crc_of(segment_id, record) != crc {
         return None;
     }
     let body = &record[RECORD_HEADER_BYTES..RECORD_HEADER_BYTES + body_bytes];
@@ -149,7 +149,7 @@ pub(crate) fn around(body: Extent) -> Option<Extent> {
 /// The record in `bytes`, which were read at `place`. `None`: it is damaged, or of another log or
 /// segment.
 pub(crate) fn verify(log_id: u128, place: Position, bytes: &[u8]) -> Option<RecordRef<'_>> {
-    read(Home { log_id, segment: place.segment }, bytes).map(|found| found.at(place))
+    read(SegmentId { log_id, segment: place.segment }, bytes).map(|found| found.at(place))
 }
 
 impl<'a> Found<'a> {

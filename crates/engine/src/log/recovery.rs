@@ -9,7 +9,7 @@
 use super::{
     Config, Position, Tail,
     record::{
-        self, ALIGN, BATCH_BODY_BYTES, Home, KIND_BATCH, RECORD_HEADER_BYTES, RecordRef, could_be_batch,
+        self, ALIGN, BATCH_BODY_BYTES, KIND_BATCH, RECORD_HEADER_BYTES, RecordRef, SegmentId, could_be_batch,
         could_be_record, next_chain, record_bytes,
     },
     segment::{SEGMENT_HEADER_BYTES, SegmentHeader},
@@ -107,9 +107,11 @@ impl Recovery {
                 proven_from += record_bytes(BATCH_BODY_BYTES);
             }
         }
-        while let Some(proof) = find_batch(self.home(sequence), bytes, proven_from.next_multiple_of(ALIGN)) {
-            let is_moved =
-                record::read(self.home(sequence), &bytes[proof..]).is_some_and(|it| it.was_moved(proof));
+        while let Some(proof) =
+            find_batch(self.segment_id(sequence), bytes, proven_from.next_multiple_of(ALIGN))
+        {
+            let is_moved = record::read(self.segment_id(sequence), &bytes[proof..])
+                .is_some_and(|it| it.was_moved(proof));
             if is_moved {
                 // Bit rot does not move records. The positions of later records cannot be trusted,
                 // and nothing here may be overwritten.
@@ -118,10 +120,10 @@ impl Recovery {
                 self.foreign = true;
                 return;
             }
-            let whole = find_link(self.home(sequence), bytes, at.next_multiple_of(ALIGN), proof);
+            let whole = find_link(self.segment_id(sequence), bytes, at.next_multiple_of(ALIGN), proof);
             let (damaged_from, _) = self.end.take().unwrap_or((here(at), true));
             self.corrupt.push((damaged_from, here(whole)));
-            let found = record::read(self.home(sequence), &bytes[whole..]).expect("it was found whole");
+            let found = record::read(self.segment_id(sequence), &bytes[whole..]).expect("it was found whole");
             self.started = true;
             self.tail.chain = found.chain;
             at = self.walk(sequence, bytes, whole, visit);
@@ -156,7 +158,7 @@ impl Recovery {
         visit: &mut dyn FnMut(RecordRef<'_>),
     ) -> usize {
         self.tail.position = Position { segment: sequence, offset: at as u32 };
-        while let Some(found) = record::read(self.home(sequence), &bytes[at..]) {
+        while let Some(found) = record::read(self.segment_id(sequence), &bytes[at..]) {
             if found.chain != self.tail.chain || found.was_moved(at) {
                 break;
             }
@@ -173,8 +175,8 @@ impl Recovery {
         at
     }
 
-    fn home(&self, segment: u32) -> Home {
-        Home { log_id: self.config.log_id, segment }
+    fn segment_id(&self, segment: u32) -> SegmentId {
+        SegmentId { log_id: self.config.log_id, segment }
     }
 
     /// Returns the verdict after all segments were read.
@@ -194,18 +196,19 @@ impl Recovery {
 /// The first whole record at or after `from` from which the chain leads to the batch record at
 /// `proof`. Other whole records may be left over from a torn batch that was overwritten by a write
 /// that the disk lost.
-fn find_link(home: Home, bytes: &[u8], mut from: usize, proof: usize) -> usize {
+fn find_link(segment_id: SegmentId, bytes: &[u8], mut from: usize, proof: usize) -> usize {
     while from < proof {
         let (mut at, mut chain) = (from, None);
         while at < proof
             && could_be_record(&bytes[at..proof])
-            && let Some(found) = record::read(home, &bytes[at..proof])
+            && let Some(found) = record::read(segment_id, &bytes[at..proof])
             && chain.is_none_or(|chain| chain == found.chain)
         {
             chain = Some(next_chain(found.chain, found.crc));
             at += found.bytes;
         }
-        let leads_on = || record::read(home, &bytes[proof..]).is_some_and(|batch| Some(batch.chain) == chain);
+        let leads_on =
+            || record::read(segment_id, &bytes[proof..]).is_some_and(|batch| Some(batch.chain) == chain);
         if at == proof && leads_on() {
             return from;
         }
@@ -216,10 +219,10 @@ fn find_link(home: Home, bytes: &[u8], mut from: usize, proof: usize) -> usize {
 }
 
 /// The first whole batch record of this segment at or after `from`.
-fn find_batch(home: Home, bytes: &[u8], from: usize) -> Option<usize> {
+fn find_batch(segment_id: SegmentId, bytes: &[u8], from: usize) -> Option<usize> {
     (from..bytes.len().saturating_sub(RECORD_HEADER_BYTES)).step_by(ALIGN).find(|at| {
         could_be_batch(&bytes[*at..])
-            && record::read(home, &bytes[*at..]).is_some_and(|found| found.label.kind == KIND_BATCH)
+            && record::read(segment_id, &bytes[*at..]).is_some_and(|found| found.label.kind == KIND_BATCH)
     })
 }
 

@@ -250,7 +250,7 @@ fn used_bytes(disk: &Disk, segment: u32, end: Position) -> usize {
     }
     let file = &disk.0[&segment];
     let mut at = SEGMENT_HEADER_BYTES as usize;
-    while let Some(found) = record::read(record::Home { log_id: CONFIG.log_id, segment }, &file[at..]) {
+    while let Some(found) = record::read(record::SegmentId { log_id: CONFIG.log_id, segment }, &file[at..]) {
         at += found.bytes;
     }
     at
@@ -283,7 +283,7 @@ fn a_message_that_looks_like_a_batch_record_proves_nothing() {
     let forge = |log_id| {
         let mut forged = Vec::new();
         let label = record::Label { kind: record::KIND_BATCH, shard: 0, index: 0, epoch: 0 };
-        record::put(&mut forged, record::Home { log_id, segment: 1 }, 0, label, &[&99u64.to_be_bytes()]);
+        record::put(&mut forged, record::SegmentId { log_id, segment: 1 }, 0, label, &[&99u64.to_be_bytes()]);
         let mut writer = Writer::new(CONFIG, Tail::fresh());
         let mut disk = Disk::default();
         for body in [&[7; 64][..], &forged] {

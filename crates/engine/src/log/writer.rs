@@ -9,7 +9,9 @@ use swarmmq_protocol::time::WallTime;
 
 use super::{
     Append, Config, Position, SegmentWrite, Tail,
-    record::{self, Home, KIND_BATCH, Label, MAX_BODY_BYTES, RECORD_HEADER_BYTES, next_chain, record_bytes},
+    record::{
+        self, KIND_BATCH, Label, MAX_BODY_BYTES, RECORD_HEADER_BYTES, SegmentId, next_chain, record_bytes,
+    },
     segment::{SEGMENT_HEADER_BYTES, SegmentHeader},
 };
 
@@ -71,8 +73,8 @@ impl Writer {
 
     /// Largest body that fits into a segment of this log, in bytes.
     pub fn body_bytes_max(&self) -> usize {
-        let room = (self.config.segment_bytes - SEGMENT_HEADER_BYTES) as usize;
-        (room - RECORD_HEADER_BYTES * 2 - 64).min(MAX_BODY_BYTES)
+        let capacity = (self.config.segment_bytes - SEGMENT_HEADER_BYTES) as usize;
+        (capacity - RECORD_HEADER_BYTES * 2 - 64).min(MAX_BODY_BYTES)
     }
 
     /// Buffers a record for the next batch. Returns the future position of its body. Cost: one copy
@@ -111,8 +113,8 @@ impl Writer {
         let index = if label.kind == KIND_BATCH { u64::from(self.tail.offset) } else { label.index };
         let label = Label { index, ..label };
         let building = self.building.last_mut().expect("pushed above");
-        let home = Home { log_id: self.config.log_id, segment: self.tail.segment };
-        let crc = record::put(&mut building.bytes, home, self.chain, label, body);
+        let segment_id = SegmentId { log_id: self.config.log_id, segment: self.tail.segment };
+        let crc = record::put(&mut building.bytes, segment_id, self.chain, label, body);
         self.chain = next_chain(self.chain, crc);
         let place = Position { offset: self.tail.offset + RECORD_HEADER_BYTES as u32, ..self.tail };
         self.tail.offset += bytes;

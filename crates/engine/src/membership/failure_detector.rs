@@ -519,12 +519,12 @@ mod tests {
             detector.restarted(at(0), node, 1);
         }
         for heartbeat in 1..=10 {
-            hear_all_except(&mut detector, NodeId(0), heartbeat * 100);
+            heartbeat_all_except(&mut detector, NodeId(0), heartbeat * 100);
         }
         detector
     }
 
-    fn hear_all_except(detector: &mut FailureDetector, silent: NodeId, millis: u64) {
+    fn heartbeat_all_except(detector: &mut FailureDetector, silent: NodeId, millis: u64) {
         for node in [NodeId(1), NodeId(2), NodeId(3), X] {
             if node != silent {
                 detector.heartbeat_received(at(millis), node, PROCESS, millis / 100, Source::Itself);
@@ -536,7 +536,7 @@ mod tests {
     /// X is silent from 1.0 s until `millis`; the others are heard.
     fn silent_until(detector: &mut FailureDetector, millis: u64) {
         for at in 11..=millis / 100 {
-            hear_all_except(detector, X, at * 100);
+            heartbeat_all_except(detector, X, at * 100);
         }
     }
 
@@ -744,7 +744,7 @@ mod tests {
         detector.update_verdicts(at(1_900));
         assert_eq!((detector.verdict(X), detector.factor()), (Verdict::Suspect, 2));
         assert_eq!(detector.deadline(), at(2_000));
-        hear_all_except(&mut detector, X, 2_000);
+        heartbeat_all_except(&mut detector, X, 2_000);
         assert_eq!(detector.verdict(X), Verdict::Dead);
         assert_eq!(detector.accusations(), []);
     }

@@ -139,7 +139,7 @@ fn peek(address: &str) -> Frame {
 }
 
 /// All administrative requests about one address.
-fn questions_about(address: &str) -> Vec<AdminRequest> {
+fn requests_about(address: &str) -> Vec<AdminRequest> {
     let address = Address::parse(address).unwrap();
     let group = GroupName::parse("g").unwrap();
     let (a, g) = (|| address.clone(), || group.clone());
@@ -154,7 +154,7 @@ fn questions_about(address: &str) -> Vec<AdminRequest> {
 }
 
 /// All requests about the whole cluster.
-fn questions_about_all() -> Vec<AdminRequest> {
+fn requests_about_all() -> Vec<AdminRequest> {
     vec![
         AdminRequest::Status,
         AdminRequest::SettingList,
@@ -213,18 +213,16 @@ fn each_verb_allows_only_its_own_requests_at_its_own_addresses() {
             let info = AdminRequest::AddressInfo { address: Address::parse("shop.a").unwrap() };
             assert_eq!(refused(&mut world, &Frame::Admin(Admin(info))), !covers, "{rule}");
 
-            for question in questions_about("shop.a") {
-                let refused = refused(&mut world, &Frame::Admin(Admin(question.clone())));
-                assert_eq!(refused, !here(Verb::Admin), "{rule}: {question:?}");
+            for query in requests_about("shop.a") {
+                let refused = refused(&mut world, &Frame::Admin(Admin(query.clone())));
+                assert_eq!(refused, !here(Verb::Admin), "{rule}: {query:?}");
             }
-            for question in questions_about_all() {
-                let refused = refused(&mut world, &Frame::Admin(Admin(question.clone())));
-                let is_reading = matches!(
-                    question,
-                    AdminRequest::Status | AdminRequest::SettingList | AdminRequest::Routes
-                );
+            for query in requests_about_all() {
+                let refused = refused(&mut world, &Frame::Admin(Admin(query.clone())));
+                let is_reading =
+                    matches!(query, AdminRequest::Status | AdminRequest::SettingList | AdminRequest::Routes);
                 let is_allowed = verb == Verb::Admin || verb == Verb::Observe && is_reading;
-                assert_eq!(refused, !is_allowed || pattern != "*", "{rule}: {question:?}");
+                assert_eq!(refused, !is_allowed || pattern != "*", "{rule}: {query:?}");
             }
             // The list contains only addresses that the rules cover.
             let Frame::AdminReply(reply) = world.request(p, &Frame::Admin(Admin(AdminRequest::AddressList)))
@@ -577,7 +575,7 @@ fn closed() -> (World, ConnectionId) {
     (world, root)
 }
 
-fn stranger(world: &World, node: u16, join: Option<[u8; 32]>) -> PeerHello {
+fn unknown_sender(world: &World, node: u16, join: Option<[u8; 32]>) -> PeerHello {
     let mut hello = world.node.hello();
     (hello.node, hello.incarnation, hello.join) = (NodeId(node), 1000 + u64::from(node), join);
     hello
@@ -587,7 +585,7 @@ fn stranger(world: &World, node: u16, join: Option<[u8; 32]>) -> PeerHello {
 fn a_node_joins_a_closed_cluster_with_a_token_once() {
     let (mut world, root) = closed();
     let verdict = |world: &World, node, join| {
-        world.node.admits(world.now, &stranger(world, node, join)).map_err(|(code, _)| code)
+        world.node.admits(world.now, &unknown_sender(world, node, join)).map_err(|(code, _)| code)
     };
     assert_eq!(verdict(&world, 2, None), Err(Code::JoinRequired));
     assert_eq!(verdict(&world, 2, Some([7; 32])), Err(Code::JoinUnknown));
@@ -600,7 +598,7 @@ fn a_node_joins_a_closed_cluster_with_a_token_once() {
     issue(&mut world, 8, Some(9), 60);
     assert_eq!(verdict(&world, 2, Some([8; 32])), Err(Code::JoinOtherNode));
     assert_eq!(verdict(&world, 2, Some([7; 32])), Ok(()));
-    let hello = stranger(&world, 2, Some([7; 32]));
+    let hello = unknown_sender(&world, 2, Some([7; 32]));
     world.node.handle(world.now, Input::PeerUp { hello: Box::new(hello) });
     world.run();
     let members = |world: &World| -> Vec<u16> {
@@ -635,12 +633,12 @@ fn an_expired_join_token_is_rejected_and_a_valid_one_admits_only_one_node() {
     world.pass(Duration::from_secs(61));
     // Writes advance the time in the cluster shard.
     change(&mut world, root, request(8, 60));
-    let old = stranger(&world, 2, Some([7; 32]));
+    let old = unknown_sender(&world, 2, Some([7; 32]));
     let refused = world.node.admits(world.now, &old).unwrap_err().0;
     assert_eq!(refused, Code::JoinExpired);
     // Two nodes use the same token before either is a member. One joins, the link of the other
     // closes.
-    let (a, b) = (stranger(&world, 2, Some([8; 32])), stranger(&world, 3, Some([8; 32])));
+    let (a, b) = (unknown_sender(&world, 2, Some([8; 32])), unknown_sender(&world, 3, Some([8; 32])));
     assert!(world.node.admits(world.now, &a).is_ok() && world.node.admits(world.now, &b).is_ok());
     world.hold_syncs = true;
     world.node.handle(world.now, Input::PeerUp { hello: Box::new(a) });
@@ -668,18 +666,18 @@ fn a_member_with_a_new_disk_rejoins_without_a_token_and_a_removed_node_needs_one
     let cluster = world.node.context.shards.len() - 1;
     world.node.context.shards[cluster].propose(&Event::Catalog(CatalogEvent::Access(event)), None, &mut work);
     world.run();
-    let hello = stranger(&world, 2, Some([7; 32]));
+    let hello = unknown_sender(&world, 2, Some([7; 32]));
     world.node.handle(world.now, Input::PeerUp { hello: Box::new(hello) });
     world.run();
     world.node.handle(world.now, Input::PeerDown { node: NodeId(2), gone: false });
-    let mut renewed = stranger(&world, 2, None);
+    let mut renewed = unknown_sender(&world, 2, None);
     renewed.incarnation = 77;
     assert_eq!(world.node.admits(world.now, &renewed), Ok(()));
     let remove = Frame::Admin(Admin(AdminRequest::NodeRemove { node: NodeId(2) }));
     assert_eq!(world.request(root, &remove), Frame::Answer(Answer::ok()));
     let code = |world: &World, hello| world.node.admits(world.now, hello).unwrap_err().0;
     assert_eq!(code(&world, &renewed), Code::JoinRequired);
-    assert_eq!(code(&world, &stranger(&world, 2, Some([7; 32]))), Code::Removed);
+    assert_eq!(code(&world, &unknown_sender(&world, 2, Some([7; 32]))), Code::Removed);
 }
 
 #[test]
@@ -693,7 +691,7 @@ fn a_newer_data_format_needs_all_nodes_and_shuts_older_builds_out() {
     // The process starts again with the next build, beside a node that is still to be upgraded.
     world.node.context.config.formats = Formats { oldest: 1, newest: 2 };
     world.node.context.config.initial_nodes = vec![NodeId(2), NodeId(3)];
-    let old = stranger(&world, 2, None);
+    let old = unknown_sender(&world, 2, None);
     let old = PeerHello { formats: Formats { oldest: 1, newest: 1 }, ..old };
     world.node.handle(world.now, Input::PeerUp { hello: Box::new(old.clone()) });
     world.run();
@@ -716,25 +714,25 @@ fn a_planned_node_joins_without_a_token_until_it_is_removed() {
     world.node.context.config.initial_nodes = vec![NodeId(1), NodeId(2)];
     let verdict =
         |world: &World, hello| world.node.admits(world.now, &hello).map_err(|(code, _): (Code, String)| code);
-    assert_eq!(verdict(&world, stranger(&world, 3, None)), Err(Code::JoinRequired));
-    let hello = stranger(&world, 2, None);
+    assert_eq!(verdict(&world, unknown_sender(&world, 3, None)), Err(Code::JoinRequired));
+    let hello = unknown_sender(&world, 2, None);
     assert_eq!(verdict(&world, hello.clone()), Ok(()));
     world.node.handle(world.now, Input::PeerUp { hello: Box::new(hello) });
     world.run();
     world.node.handle(world.now, Input::PeerDown { node: NodeId(2), gone: false });
     let remove = Frame::Admin(Admin(AdminRequest::NodeRemove { node: NodeId(2) }));
     assert_eq!(world.request(root, &remove), Frame::Answer(Answer::ok()));
-    let renewed = PeerHello { incarnation: 77, ..stranger(&world, 2, None) };
+    let renewed = PeerHello { incarnation: 77, ..unknown_sender(&world, 2, None) };
     assert_eq!(verdict(&world, renewed), Err(Code::JoinRequired));
 }
 
 #[test]
 fn the_open_join_setting_allows_and_forbids_joining_without_a_token() {
     let (mut world, root) = closed();
-    assert!(world.node.admits(world.now, &stranger(&world, 2, None)).is_err());
+    assert!(world.node.admits(world.now, &unknown_sender(&world, 2, None)).is_err());
     let open = AdminRequest::SettingSet { name: Setting::NAMES[2].into(), value: "true".into() };
     world.request(root, &Frame::Admin(Admin(open)));
-    assert_eq!(world.node.admits(world.now, &stranger(&world, 2, None)), Ok(()));
+    assert_eq!(world.node.admits(world.now, &unknown_sender(&world, 2, None)), Ok(()));
     let Frame::AdminReply(reply) = world.request(root, &Frame::Admin(Admin(AdminRequest::SettingList)))
     else {
         panic!()
@@ -768,14 +766,14 @@ fn a_certificate_authenticates_only_the_principal_that_it_names() {
     let refused = |result: Result<ConnectionId, Refused>| Code::from_number(result.unwrap_err().code);
     let billing = enter_certified(&mut world, "billing", Some("billing")).unwrap();
     assert!(world.node.is_authenticated(billing));
-    let strangers = [
+    let unknown_clients = [
         ("shop", Some("billing")),
         ("billing", None),
         ("nobody", Some("nobody")),
         ("root", Some("root")),
         ("", Some("")),
     ];
-    for (who, shown) in strangers {
+    for (who, shown) in unknown_clients {
         world.pass(Duration::from_secs(700));
         let result = enter_certified(&mut world, who, shown);
         assert_eq!(refused(result), Some(Code::Unauthenticated), "{who} with {shown:?}");

@@ -71,7 +71,7 @@ fn a_lease_that_cannot_be_reclaimed_is_reported_lost_with_its_attempt() {
 fn a_former_leader_cannot_end_leases_of_its_successor() {
     let Scene { mut cluster, leader, gateway, client, item, .. } = held_by_way_of_another();
     let subscriber = cluster.node(gateway).clients.subscription_ids()[0];
-    let letter = PeerMessage::Expired {
+    let peer_message = PeerMessage::Expired {
         subscriber,
         shard: item.shard,
         term: item.term,
@@ -79,7 +79,7 @@ fn a_former_leader_cannot_end_leases_of_its_successor() {
     };
     let expired = |cluster: &mut Cluster| {
         let now = cluster.now;
-        cluster.node(gateway).receive(now, leader, letter.clone());
+        cluster.node(gateway).receive(now, leader, peer_message.clone());
     };
     cluster.kill(leader);
     expired(&mut cluster);

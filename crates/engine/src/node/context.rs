@@ -14,6 +14,7 @@ use swarmmq_protocol::{
     id::{Attempt, NodeId, Offset, Term},
     packet::Class,
     session::guard::Source,
+    split_mix::mix,
 };
 
 use crate::{
@@ -98,7 +99,7 @@ pub(crate) struct Numbers(u64);
 
 impl Numbers {
     pub(crate) fn new(config: &Config) -> Self {
-        let process = crate::raft::consensus::mix(config.incarnation ^ config.boot.rotate_left(32));
+        let process = mix(config.incarnation ^ config.boot.rotate_left(32));
         Self((process & BOOTS_TOLD_APART) << NUMBER_BITS)
     }
 

@@ -484,7 +484,7 @@ fn redriving_needs_admin_rights_and_listing_needs_only_consume_rights() {
     };
     let redrive =
         || DeadLetterRequest::Redrive { address: address(), shard, to_group: None, offsets: vec![Offset(1)] };
-    for (who, rule, may_look, may_redrive) in [
+    for (who, rule, may_list, may_redrive) in [
         ("sender", "publish:a", false, false),
         ("repair", "consume:a.dlq", true, false),
         ("operator", "admin:a", true, true),
@@ -492,7 +492,7 @@ fn redriving_needs_admin_rights_and_listing_needs_only_consume_rights() {
         let generation = access_rules::add(&mut story.world, root, who, &[rule], &[]);
         story.connection = access_rules::enter_as(&mut story.world, who, generation);
         let not_allowed = |answer: Frame| access_rules::code(&answer) == Some(Code::NotAllowed);
-        assert_eq!(!not_allowed(story.admin(list())), may_look, "{who}");
+        assert_eq!(!not_allowed(story.admin(list())), may_list, "{who}");
         assert_eq!(!not_allowed(story.admin(redrive())), may_redrive, "{who}");
     }
 }

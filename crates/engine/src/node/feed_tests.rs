@@ -187,13 +187,17 @@ const LARGE: usize = 16 << 10;
 
 /// Deliveries that wait for the link: subscription and bytes.
 fn waiting(cluster: &Cluster) -> Vec<(u64, usize)> {
-    let letters = cluster.late.iter().filter(|(_, _, packet)| packet.class == Class::Delivery);
-    let letters = letters
+    let peer_messages = cluster.late.iter().filter(|(_, _, packet)| packet.class == Class::Delivery);
+    let peer_messages = peer_messages
         .map(|(_, _, packet)| (PeerMessage::from_bytes(packet.body.clone()).unwrap(), packet.body.len()));
-    let deliver = |(letter, bytes)| {
-        if let PeerMessage::Deliver { subscriber, .. } = letter { Some((subscriber, bytes)) } else { None }
+    let deliver = |(peer_message, bytes)| {
+        if let PeerMessage::Deliver { subscriber, .. } = peer_message {
+            Some((subscriber, bytes))
+        } else {
+            None
+        }
     };
-    letters.filter_map(deliver).collect()
+    peer_messages.filter_map(deliver).collect()
 }
 
 /// Regression test: every consumer was sent as much as its credit allowed. With a hundred consumers
@@ -224,10 +228,10 @@ fn groups_take_turns_when_they_share_a_delivery_window() {
     let before: BTreeSet<u64> = waiting(&cluster).iter().map(|(subscriber, _)| *subscriber).collect();
     // Each round frees space for about 32 groups, while about fifty wait.
     for _ in 0..2 {
-        let mut room = 3 << 20;
-        while room > 0 {
+        let mut capacity = 3 << 20;
+        while capacity > 0 {
             let (from, to, packet) = cluster.late.pop_front().expect("more than that waits");
-            room -= packet.body.len() as i64;
+            capacity -= packet.body.len() as i64;
             cluster.input(to, Input::Packet { from, packet });
         }
         let still = waiting(&cluster).len();

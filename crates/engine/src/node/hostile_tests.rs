@@ -370,7 +370,7 @@ fn settlements_with_boundary_values_in_any_field_lose_no_message() {
         SettleAction::DeadLetter,
         SettleAction::Release,
     ];
-    let mut fates_seen = BTreeMap::new();
+    let mut outcomes_seen = BTreeMap::new();
     for action in actions {
         let settle_two = |siege: &mut Siege| {
             let keys = [Some("x"), Some("y")];
@@ -397,7 +397,7 @@ fn settlements_with_boundary_values_in_any_field_lose_no_message() {
                     let outcomes = outcomes(answer.unwrap_or_else(|| panic!("no answer to {asked:?}")));
                     assert_eq!(outcomes.len(), asked.items.len());
                     for outcome in &outcomes {
-                        *fates_seen.entry(outcome.1).or_insert(0) += 1;
+                        *outcomes_seen.entry(outcome.1).or_insert(0) += 1;
                     }
                     // Both items may name the same message.
                     let acks = asked.items.iter().zip(outcomes).filter(|(item, outcome)| {
@@ -411,7 +411,7 @@ fn settlements_with_boundary_values_in_any_field_lose_no_message() {
             siege.is_served();
         }
     }
-    assert!(fates_seen[&0] > 100 && fates_seen[&Code::LeaseLost.number()] > 100, "{fates_seen:?}");
+    assert!(outcomes_seen[&0] > 100 && outcomes_seen[&Code::LeaseLost.number()] > 100, "{outcomes_seen:?}");
 }
 
 #[test]

@@ -17,8 +17,8 @@ fn watching_clients_get_the_list_of_leaders_and_every_change_of_it() {
     let Frame::Leaders(first) = cluster.request(client, &Frame::WatchLeaders(WatchLeaders)) else { panic!() };
     let leads = |cluster: &Cluster| (0..SHARDS).map(|n| Some(cluster.leader(ShardId(n)))).collect::<Vec<_>>();
     assert_eq!(first.shards, leads(&cluster));
-    let doors: Vec<(NodeId, String)> = (1..=5).map(|n| (NodeId(n), format!("client{n}"))).collect();
-    assert_eq!(first.nodes, doors);
+    let listeners: Vec<(NodeId, String)> = (1..=5).map(|n| (NodeId(n), format!("client{n}"))).collect();
+    assert_eq!(first.nodes, listeners);
     cluster.pass(Duration::from_secs(1));
     assert_eq!(lists(&mut cluster, client), [], "nothing changed");
 

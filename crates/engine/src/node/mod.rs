@@ -330,9 +330,9 @@ impl Node {
             PeerMessage::Slow(is_slow) => self.peers.overlay_mut().set_slow_by_own_report(from, is_slow),
             PeerMessage::RecoveryQuery { .. }
             | PeerMessage::SurveyWanted { .. }
-            | PeerMessage::ClockWanted { .. } => self.question(from, message),
+            | PeerMessage::ClockWanted { .. } => self.peer_request(from, message),
             PeerMessage::RecoveryReply { .. } | PeerMessage::Surveyed { .. } | PeerMessage::Clock { .. } => {
-                self.answered(from, message);
+                self.peer_response(from, message);
             }
             PeerMessage::Backlogs(backlogs) => self.reports.backlogs_reported(cx, from, backlogs),
             PeerMessage::Consuming(groups) => self.operations.consumers_reported(cx, groups),
@@ -349,8 +349,8 @@ impl Node {
         }
     }
 
-    /// Answers another node's question.
-    fn question(&mut self, from: NodeId, message: PeerMessage) {
+    /// Responds to the request of another node.
+    fn peer_request(&mut self, from: NodeId, message: PeerMessage) {
         let cx = &mut self.context;
         let answer = match message {
             PeerMessage::RecoveryQuery { ticket, query } => {
@@ -372,10 +372,10 @@ impl Node {
         }
     }
 
-    /// Takes another node's answer to a question of this node.
-    fn answered(&mut self, from: NodeId, message: PeerMessage) {
+    /// Takes another node's response to a request of this node.
+    fn peer_response(&mut self, from: NodeId, message: PeerMessage) {
         let cx = &mut self.context;
-        let was_asked = match message {
+        let was_requested = match message {
             PeerMessage::RecoveryReply { ticket, response } => {
                 self.operations.query_answered(cx, ticket, from, response)
             }
@@ -388,7 +388,7 @@ impl Node {
             }
             _ => false,
         };
-        if !was_asked {
+        if !was_requested {
             self.peers.malformed();
         }
     }

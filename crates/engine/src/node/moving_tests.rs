@@ -86,14 +86,14 @@ fn a_late_removal_notice_does_not_make_a_readded_replica_delete_its_log() {
     let term = cluster.node(follower).context.shards[index].term().0;
     let append =
         Message { kind: MessageKind::Append, from, to, term, commit: has + 20, ..Message::default() };
-    let tell = |cluster: &mut Cluster, applied| {
+    let notify = |cluster: &mut Cluster, applied| {
         cluster.node(follower).context.shards[index].membership_announced(&others, &[], applied, true);
         cluster.run();
         cluster.node(follower).context.shards[index].membership().is_empty()
     };
     cluster.node(follower).context.shards[index].step(now, append);
-    assert!(!tell(&mut cluster, has + 10), "it was said before");
-    assert!(tell(&mut cluster, has + 20));
+    assert!(!notify(&mut cluster, has + 10), "it was said before");
+    assert!(notify(&mut cluster, has + 20));
 }
 
 /// Found bug: the leader of three voters demoted one that was running and kept one that was lost.

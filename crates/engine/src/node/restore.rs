@@ -15,29 +15,20 @@ use crate::{
 };
 
 /// Why a node cannot start from its log. Nothing has changed on disk.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RestoreError {
     /// Synced records are damaged. This node cannot tell what they were, or there is no other
     /// replica to get them from. Blame: disk.
+    #[error("the log is corrupt below its synced watermark: {what}")]
     Corrupt {
         /// Damaged data and its place.
         what: String,
     },
     /// The records are intact but contradict each other. Blame: another version, or a program
     /// error.
+    #[error("the log makes no sense: {0}")]
     Inconsistent(String),
 }
-
-impl std::fmt::Display for RestoreError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Corrupt { what } => write!(f, "the log is corrupt below its synced watermark: {what}"),
-            Self::Inconsistent(what) => write!(f, "the log makes no sense: {what}"),
-        }
-    }
-}
-
-impl std::error::Error for RestoreError {}
 
 /// Collects the records of the log until all of it has been read.
 pub struct Restore {

@@ -180,8 +180,8 @@ fn a_slow_node_that_is_drained_or_stops_transfers_its_leaderships_to_fast_nodes(
     cluster.until("both are slow", LEAVES_WITHIN, |cluster| cluster.slow_nodes() == both);
     let before = cluster.led_shards(other);
     let client = cluster.connect(NodeId(5));
-    let question = AdminRequest::NodeDrain { node: slow, draining: true };
-    assert_eq!(administrate(&mut cluster, client, question), None);
+    let query = AdminRequest::NodeDrain { node: slow, draining: true };
+    assert_eq!(administrate(&mut cluster, client, query), None);
     let is_empty = |cluster: &mut Cluster| {
         assert!(cluster.led_shards(other) <= before, "the other slow one gets nothing");
         let shards = &cluster.hosts[&slow].node.as_ref().unwrap().context.shards;

@@ -15,7 +15,7 @@ fn routes(cluster: &mut Cluster, client: (NodeId, ConnectionId)) -> BTreeMap<u16
     all.into_iter().map(|of_node| (of_node.from.0, of_node)).collect()
 }
 
-fn question(from: u16, to: u16) -> Frame {
+fn query(from: u16, to: u16) -> Frame {
     Frame::Admin(Admin(AdminRequest::RouteExplain { from: NodeId(from), to: NodeId(to) }))
 }
 
@@ -25,7 +25,7 @@ fn explain(
     from: u16,
     to: u16,
 ) -> Option<RouteExplanation> {
-    let answer = cluster.request(client, &question(from, to));
+    let answer = cluster.request(client, &query(from, to));
     let Frame::AdminReply(AdminReply(AdminAnswer::RouteExplanation(response))) = answer else {
         panic!("{answer:?}")
     };
@@ -125,7 +125,7 @@ fn unknown_nodes_and_routes_from_a_node_to_itself_are_refused() {
     let client = cluster.connect(NodeId(1));
     for (from, to, expected) in [(9, 1, Code::NoSuchNode), (1, 9, Code::NoSuchNode), (2, 2, Code::NotAllowed)]
     {
-        let Frame::Answer(answer) = cluster.request(client, &question(from, to)) else { panic!() };
+        let Frame::Answer(answer) = cluster.request(client, &query(from, to)) else { panic!() };
         assert_eq!(Code::from_number(answer.code), Some(expected), "{answer:?}");
     }
     assert_eq!(cluster.node(NodeId(1)).clients.operation_count(client.1), 0);

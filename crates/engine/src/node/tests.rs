@@ -529,8 +529,11 @@ fn copies_gaps_forgeries_and_wrong_shards_get_distinct_outcomes() {
         run(&mut world, sender.seal(shard, "zz", None, 3, 10), shard).code,
         Code::NoSuchAddress.number()
     );
-    let stranger = Sender::new(2);
-    assert_eq!(run(&mut world, stranger.seal(shard, "a", None, 1, 10), shard).code, Code::NotOpen.number());
+    let unknown_sender = Sender::new(2);
+    assert_eq!(
+        run(&mut world, unknown_sender.seal(shard, "a", None, 1, 10), shard).code,
+        Code::NotOpen.number()
+    );
     assert_eq!(depth(&world), 2);
 
     let skip = Skip {

@@ -220,12 +220,12 @@ fn inspect(cx: &Context, request: &AdminRequest, phase: &mut Phase) -> Step {
         return Step::Done;
     }
     let is_backlog = matches!(request, AdminRequest::Group(GroupRequest::Backlog { .. }));
-    let look = |shard| match is_backlog {
+    let request_for = |shard| match is_backlog {
         true => (shard, ShardRequest::Backlog { address: address.clone() }),
-        false => (shard, ShardRequest::Look { address: address.clone(), start }),
+        false => (shard, ShardRequest::Inspect { address: address.clone(), start }),
     };
     let shards = cx.leaders.answering(cx.now.monotonic, &cx.shards.holding(&address));
-    Step::Send(shards.into_iter().map(look).collect())
+    Step::Send(shards.into_iter().map(request_for).collect())
 }
 
 /// Commits one event in the cluster shard.

@@ -157,12 +157,12 @@ impl Operations {
             sent_at: now,
         };
         self.surveys.insert(ticket, survey);
-        self.ask(cx, ticket);
+        self.request_missing(cx, ticket);
     }
 
     /// Sends the request to all nodes that have not responded. Nodes without a path are not waited
     /// for.
-    fn ask(&mut self, cx: &mut Context, ticket: u64) {
+    fn request_missing(&mut self, cx: &mut Context, ticket: u64) {
         let Some(survey) = self.surveys.get_mut(&ticket) else { return };
         survey.sent_at = cx.now.monotonic;
         survey.open.retain(|node| *node == cx.me() || cx.reach.reaches(*node));
@@ -224,7 +224,7 @@ impl Operations {
             if now.since(self.surveys[&ticket].since) >= ANSWER_TIME_MAX {
                 self.end_survey(cx, ticket);
             } else {
-                self.ask(cx, ticket);
+                self.request_missing(cx, ticket);
             }
         }
     }

@@ -92,7 +92,7 @@ impl CatchUpWindows {
     }
 
     /// Opens windows whose confirmations are overdue. Consensus and requests repeat what was lost.
-    pub(crate) fn look(&mut self, now: Instant) {
+    pub(crate) fn tick(&mut self, now: Instant) {
         for flow in self.to.values_mut().filter(|flow| flow.bytes >= CATCH_UP_BYTES) {
             let since = *flow.blocked_since.get_or_insert(now);
             if now.since(since) >= LOST_AFTER {
@@ -137,11 +137,11 @@ mod tests {
         let mut catch_up = CatchUpWindows::default();
         catch_up.sent(THERE, CATCH_UP_BYTES);
         (1..=2).for_each(|bytes| catch_up.hold(THERE, PeerMessage::Arrived(bytes)));
-        catch_up.look(at(1000));
+        catch_up.tick(at(1000));
         assert!(catch_up.release().is_none());
-        catch_up.look(at(2999));
+        catch_up.tick(at(2999));
         assert!(catch_up.release().is_none());
-        catch_up.look(at(3000));
+        catch_up.tick(at(3000));
         let released = std::iter::from_fn(|| catch_up.release()).map(|(_, message)| match message {
             PeerMessage::Arrived(bytes) => bytes,
             other => panic!("{other:?}"),

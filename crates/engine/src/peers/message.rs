@@ -248,8 +248,8 @@ variants! { PeerMessage {
 impl PeerMessage {
     /// Encodes the message.
     pub(crate) fn to_bytes(&self) -> Bytes {
-        let room = if let Self::Consensus(messages) = self { batch_bytes(&messages.0) } else { 64 };
-        let mut out = BytesMut::with_capacity(1 + room);
+        let capacity = if let Self::Consensus(messages) = self { batch_bytes(&messages.0) } else { 64 };
+        let mut out = BytesMut::with_capacity(1 + capacity);
         self.put(&mut out);
         out.freeze()
     }

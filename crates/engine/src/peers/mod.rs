@@ -375,7 +375,7 @@ impl Peers {
         }
         let all = cx.now.monotonic >= self.next_announcement && !cx.reach.links.is_empty();
         if all {
-            self.outbox.catch_up.look(cx.now.monotonic);
+            self.outbox.catch_up.tick(cx.now.monotonic);
             self.next_announcement = cx.now.monotonic + ANNOUNCE_PAUSE;
             for node in cx.reach.links.keys().copied().collect::<Vec<_>>() {
                 self.ensure_member(cx, node);

@@ -132,19 +132,19 @@ impl Peers {
         self.overlay.poll(cx.now.monotonic, &mut sending);
         out.datagrams.append(&mut sending.datagrams);
         for node in sending.probes {
-            self.tell_neighbour(cx, node, PROBE, cx.now.monotonic);
+            self.notify_neighbour(cx, node, PROBE, cx.now.monotonic);
         }
         if self.probe_replies.due.take_if(|due| *due <= cx.now.monotonic).is_some() {
             for (node, stamp, came) in std::mem::take(&mut self.probe_replies.waiting) {
                 // Shifts the timestamp by the waiting time, so that the round trip does not include
                 // it.
-                self.tell_neighbour(cx, node, ECHO, stamp + cx.now.monotonic.since(came));
+                self.notify_neighbour(cx, node, ECHO, stamp + cx.now.monotonic.since(came));
             }
         }
         self.reroute(cx);
     }
 
-    fn tell_neighbour(&mut self, cx: &Context, node: NodeId, kind: u8, stamp: Instant) {
+    fn notify_neighbour(&mut self, cx: &Context, node: NodeId, kind: u8, stamp: Instant) {
         let body = to_neighbour(kind, stamp);
         self.outbox.relayed.push((node, Packet::direct(Class::Heartbeat, cx.config.node, node, body)));
     }

@@ -15,7 +15,7 @@ use crate::{
     },
     peers::{Peers, message::PeerMessage},
     shard::{
-        repair::Flaw,
+        repair::DamageKind,
         snapshot_receiver::{MessageName, Payload, SnapshotPart},
     },
 };
@@ -142,13 +142,13 @@ impl Peers {
                 Ok(bytes) if bytes.get(range.clone()).map(crc32c) == Some(crc) => {
                     fetch.items[item].sealed = Some(bytes.slice(range))
                 }
-                Ok(_) => cx.shards.get_mut(fetch.shard).lose_at(extent.place, Flaw::Rotten),
+                Ok(_) => cx.shards.get_mut(fetch.shard).lose_at(extent.place, DamageKind::Checksum),
                 // A bad sector must cost only its own payloads.
                 Err(_) if payload_read.payloads.len() > 1 => {
                     fetch.outstanding += 1;
                     cx.actions.push(Action::ReadPayload(PayloadRead::of(payload_read.fetch, payload)));
                 }
-                Err(_) => cx.shards.get_mut(fetch.shard).lose_at(extent.place, Flaw::Unreadable),
+                Err(_) => cx.shards.get_mut(fetch.shard).lose_at(extent.place, DamageKind::Unreadable),
             }
         }
         self.finish_fetch(cx, payload_read.fetch);

@@ -183,8 +183,8 @@ impl PeerSessions {
         session.migrations = session.migrations.wrapping_add(1);
         let (number, from) = (session.migrations, std::mem::replace(&mut session.path, path.to_vec()));
         for class in Class::ALL {
-            let marker = PeerMessage::Barrier { migration: number, class: *class }.to_bytes();
-            self.ready.extend(session.packet(self.process, &from, *class, marker));
+            let barrier = PeerMessage::Barrier { migration: number, class: *class }.to_bytes();
+            self.ready.extend(session.packet(self.process, &from, *class, barrier));
         }
         let until = now + (cost * MIGRATION_TIME_FACTOR).clamp(MIGRATION_TIME_MIN, MIGRATION_TIME_MAX);
         let held = Class::ALL.iter().map(|class| (*class, Vec::new())).collect();
@@ -414,10 +414,10 @@ mod tests {
     fn begin_migration() -> (PeerSessions, u32) {
         let (mut here, _) = pair();
         assert!(here.migrate(NOW, THERE, &ROUND, COST));
-        let markers: Vec<_> = here.ready().collect();
-        assert_eq!(markers.len(), Class::ALL.len());
+        let barriers: Vec<_> = here.ready().collect();
+        assert_eq!(barriers.len(), Class::ALL.len());
         let mut number = 0;
-        for ((next, packet), class) in markers.into_iter().zip(Class::ALL) {
+        for ((next, packet), class) in barriers.into_iter().zip(Class::ALL) {
             assert_eq!(
                 (next, packet.class, packet.path),
                 (THERE, *class, vec![HERE, THERE]),

@@ -107,8 +107,8 @@ impl Shards {
             lacks.then_some((index, has_begun))
         });
         let (begun, waiting): (Vec<_>, Vec<_>) = rebuilt.partition(|(_, has_begun)| *has_begun);
-        let room = REBUILDS_MAX.saturating_sub(begun.len());
-        waiting.into_iter().skip(room).map(|(index, _)| index).collect()
+        let capacity = REBUILDS_MAX.saturating_sub(begun.len());
+        waiting.into_iter().skip(capacity).map(|(index, _)| index).collect()
     }
 }
 

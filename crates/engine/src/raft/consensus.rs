@@ -17,6 +17,7 @@ use raft::{
 use swarmmq_protocol::{
     consensus::{Message, MessageKind, SnapshotMark},
     id::Term,
+    split_mix::mix,
 };
 
 pub use swarmmq_protocol::consensus::Entry as LogEntry;
@@ -619,14 +620,6 @@ impl std::fmt::Debug for Consensus {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Consensus").field("term", &self.term()).field("leader", &self.leader()).finish()
     }
-}
-
-/// Scrambles `x` with the finalizer of SplitMix64.
-pub(crate) fn mix(x: u64) -> u64 {
-    let x = x.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    x ^ (x >> 31)
 }
 
 #[cfg(test)]

@@ -12,11 +12,12 @@ use std::{
 use swarmmq_protocol::{
     consensus::{Message, MessageKind},
     id::{NodeId, Term},
+    split_mix::mix,
     time::Instant,
 };
 
 use super::{
-    consensus::{Consensus, Hard, Progress, Restored, Round, mix},
+    consensus::{Consensus, Hard, Progress, Restored, Round},
     membership::{Change, Membership, Placement, node_of},
 };
 use crate::{

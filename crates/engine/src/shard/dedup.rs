@@ -353,9 +353,9 @@ impl Producers {
         let others = self.known.range(newcomer..=last).chain(self.known.range(first..newcomer));
         let ended: Vec<ProducerId> =
             others.take(LOOKED_AT).filter(|(_, known)| has_ended(known)).map(|(id, _)| *id).collect();
-        let is_room = !ended.is_empty();
+        let has_freed = !ended.is_empty();
         ended.into_iter().for_each(|id| self.remove(id));
-        is_room
+        has_freed
     }
 
     /// Removes closed sessions, those with the longest silence first. Many are removed at once,

@@ -645,7 +645,7 @@ pub struct EntryWriter {
     bytes: Vec<u8>,
     count: u16,
     /// Bytes to reserve at the first event, because growing the buffer copies its content.
-    room: usize,
+    capacity: usize,
 }
 
 impl EntryWriter {
@@ -654,7 +654,7 @@ impl EntryWriter {
     pub fn push(&mut self, event: &Event, bytes_max: usize) -> Option<Self> {
         let (before, count) = (self.bytes.len(), self.count);
         if before == 0 {
-            self.bytes.reserve(self.room);
+            self.bytes.reserve(self.capacity);
         }
         self.bytes.resize(before.max(ENTRY_HEADER_BYTES), 0);
         event.put(&mut self.bytes);
@@ -662,7 +662,7 @@ impl EntryWriter {
         if count == 0 || self.bytes.len() <= bytes_max {
             return None;
         }
-        let mut next = Self { bytes: vec![0; ENTRY_HEADER_BYTES], count: 1, room: 0 };
+        let mut next = Self { bytes: vec![0; ENTRY_HEADER_BYTES], count: 1, capacity: 0 };
         next.bytes.extend(self.bytes.drain(before..));
         self.count = count;
         Some(std::mem::replace(self, next))
@@ -670,7 +670,7 @@ impl EntryWriter {
 
     /// An empty writer that reserves a quarter more than this entry's length.
     pub fn next(&self) -> Self {
-        Self { bytes: Vec::new(), count: 0, room: self.bytes.len() + self.bytes.len() / 4 }
+        Self { bytes: Vec::new(), count: 0, capacity: self.bytes.len() + self.bytes.len() / 4 }
     }
 
     /// Number of events so far.

@@ -14,14 +14,12 @@ use swarmmq_protocol::{
     error::Code,
     id::{NodeId, ShardId},
     node_key::NodeKey,
+    split_mix::mix,
 };
 
 use super::state::Outcome;
+use crate::codec::{Malformed, Reader, put_text};
 pub use crate::raft::membership::{Placement, node_of, replica_of};
-use crate::{
-    codec::{Malformed, Reader, put_text},
-    raft::consensus::mix,
-};
 
 /// Role bit: takes client connections.
 pub const ROLE_INGRESS: u8 = 1;
@@ -266,8 +264,8 @@ impl Members {
         }
     }
 
-    /// Raises the data format. Refused while a member could not read it. It never falls: nobody
-    /// knows whether something was written in it.
+    /// Raises the data format. Refused while a member could not read it. It never falls: data
+    /// may have been written in it.
     pub(super) fn set_format(&mut self, format: u8) -> Outcome {
         if format < self.format || self.behind(format).is_some() {
             return Outcome::Refused(Code::Version);

@@ -57,7 +57,7 @@ use self::{
     delivery::{Delivered, Delivery, Expired, Joining, Leased, Needs, Settlement, SubscriberId},
     event::Event,
     proposals::Proposals,
-    repair::{Flaw, Repair},
+    repair::{DamageKind, Repair},
     replica_log::ReplicaLog,
     snapshot_receiver::{SnapshotReceiver, Wanted},
     state::{Outcome, Placed, PlacedRun, State},
@@ -508,8 +508,8 @@ impl Shard {
         for (place, length) in needs.reads {
             work.reads.extend(self.cache.request(place, length));
         }
-        for (address, offset) in needs.rotten {
-            self.lose(&address, offset, Flaw::Rotten);
+        for (address, offset) in needs.corrupt {
+            self.lose(&address, offset, DamageKind::Checksum);
         }
     }
 }

@@ -7,7 +7,7 @@ use swarmmq_protocol::{
     id::{Address, Offset},
 };
 
-use super::{Shard, Status, Work, cache, repair::Flaw, replica_log::RECORD_SNAPSHOT, state::NOWHERE};
+use super::{Shard, Status, Work, cache, repair::DamageKind, replica_log::RECORD_SNAPSHOT, state::NOWHERE};
 use crate::log::{Position, Writer};
 
 impl Shard {
@@ -121,7 +121,7 @@ impl Shard {
     ) -> Option<Position> {
         let message = self.state.queues.get(address)?.messages.get(&offset.0)?;
         if crate::log::crc32c(sealed) != message.crc {
-            self.lose(address, offset, Flaw::Rotten);
+            self.lose(address, offset, DamageKind::Checksum);
             return None;
         }
         Some(self.records.append_moved(address, offset.0, sealed, log))
@@ -148,7 +148,7 @@ impl Shard {
             cache::Fetched::Written(sealed) => Some(Ok(sealed)),
             cache::Fetched::Read(sealed) if crate::log::crc32c(&sealed) == crc => Some(Ok(sealed)),
             cache::Fetched::Read(_) => {
-                self.lose_at(place, Flaw::Rotten);
+                self.lose_at(place, DamageKind::Checksum);
                 Some(Err(Code::Corrupt))
             }
             cache::Fetched::Missing => {
@@ -164,7 +164,7 @@ impl Shard {
         self.cache.read_ended(place);
         match result {
             Ok(bytes) => self.cache.fetched(place, bytes),
-            Err(_) => self.lose_at(place, Flaw::Unreadable),
+            Err(_) => self.lose_at(place, DamageKind::Unreadable),
         }
     }
 

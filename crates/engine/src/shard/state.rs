@@ -625,10 +625,10 @@ impl State {
             .or_insert_with(|| Queue::new(dead_address.clone(), order, settings, revision));
         let (group, origin, reason) = (name.clone(), Offset(offset), reason.to_owned());
         let dead = DeadLetter { group, origin, reason, attempts, at: self.time };
-        let buried = Message { dead: Some(Box::new(dead)), ..message };
+        let dead_letter = Message { dead: Some(Box::new(dead)), ..message };
         let next = self.next_offset;
         self.next_offset += 1;
-        self.add(dead_address, next, buried);
+        self.add(dead_address, next, dead_letter);
         self.settle(address, name, offset);
         if let Some(queue) = self.queues.get_mut(address) {
             queue.raise_floor(name);

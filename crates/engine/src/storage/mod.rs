@@ -25,7 +25,7 @@ use crate::{
         shards::{ShardIndex, Shards},
     },
     peers::{message::Health, payload_transfer::PayloadRead},
-    shard::{Work, repair::Flaw},
+    shard::{Work, repair::DamageKind},
     storage::{
         cleaning::{Cleaning, SNAPSHOT_INTERVAL_BYTES, Space},
         exports::{Export, ExportRead},
@@ -455,7 +455,7 @@ impl Storage {
                     self.promises.copies.push(Copied { place, ..copied });
                 }
             }
-            Err(_) => shard.lose_at(copied.place, Flaw::Unreadable),
+            Err(_) => shard.lose_at(copied.place, DamageKind::Unreadable),
         }
     }
 }

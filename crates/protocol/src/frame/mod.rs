@@ -14,7 +14,7 @@ mod publish;
 #[cfg(test)]
 mod tests;
 
-use std::{fmt, time::Duration};
+use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -42,7 +42,7 @@ pub const FRAME_HEADER_BYTES: usize = 16;
 /// to more than 64 KiB.
 const SMALL_BODY_BYTES: usize = 2 << 10;
 /// Most buffer space that is allocated in advance for bytes that a peer has announced but not sent.
-const ROOM_AHEAD_BYTES: usize = 32 << 10;
+const RESERVED_AHEAD_BYTES: usize = 32 << 10;
 /// First four bytes of the body of a client's first frame.
 pub const MAGIC: [u8; 4] = *b"SWMQ";
 /// Protocol version that this code implements.
@@ -218,9 +218,10 @@ pub struct FrameHeader {
 
 /// Reason why the bytes of a connection are not valid frames. The connection must be closed. Blame:
 /// the peer.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The length exceeds the limit. Nothing was allocated for it.
+    #[error("a frame of {length} bytes where {max} are allowed")]
     TooLarge {
         /// Length in the header, in bytes.
         length: u64,
@@ -228,10 +229,13 @@ pub enum FrameError {
         max: u64,
     },
     /// A kind that this version does not know.
+    #[error("unknown frame kind 0x{0:02x}")]
     UnknownKind(u8),
     /// Flags or reserved bytes that are not zero.
+    #[error("reserved bytes of a frame header are not zero")]
     Reserved,
     /// The body cannot be decoded as its kind.
+    #[error("frame {0:?}: {1}")]
     Body(FrameKind, DecodeError),
 }
 
@@ -244,19 +248,6 @@ impl FrameError {
         }
     }
 }
-
-impl fmt::Display for FrameError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::TooLarge { length, max } => write!(f, "a frame of {length} bytes where {max} are allowed"),
-            Self::UnknownKind(kind) => write!(f, "unknown frame kind 0x{kind:02x}"),
-            Self::Reserved => write!(f, "reserved bytes of a frame header are not zero"),
-            Self::Body(kind, error) => write!(f, "frame {kind:?}: {error}"),
-        }
-    }
-}
-
-impl std::error::Error for FrameError {}
 
 /// Splits a stream of bytes into frames.
 ///
@@ -323,7 +314,7 @@ impl FrameReader {
         let Some(head) = self.buffer.get(..4) else { return 0 };
         let length = u32::from_be_bytes(head.try_into().expect("4 bytes")) as usize;
         let lacking = (length + FRAME_HEADER_BYTES).saturating_sub(self.buffer.len());
-        if lacking <= ROOM_AHEAD_BYTES { lacking } else { 0 }
+        if lacking <= RESERVED_AHEAD_BYTES { lacking } else { 0 }
     }
 }
 

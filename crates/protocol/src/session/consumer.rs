@@ -626,9 +626,10 @@ impl Consumer {
 
     /// Returns credit in large steps: when at least a quarter of it is free.
     fn replenish(&mut self, out: &mut BytesMut) {
-        let room = self.prefetch.window();
-        let messages = room.saturating_sub(self.granted + self.untaken).min(self.unsent_credit_messages);
-        let is_large = messages > 0 && messages.saturating_mul(4) >= room.min(self.config.credit_messages);
+        let capacity = self.prefetch.window();
+        let messages = capacity.saturating_sub(self.granted + self.untaken).min(self.unsent_credit_messages);
+        let is_large =
+            messages > 0 && messages.saturating_mul(4) >= capacity.min(self.config.credit_messages);
         let due = !self.closing && (is_large || self.unsent_credit_bytes * 4 >= self.config.credit_bytes);
         if due {
             self.unsent_credit_messages -= messages;

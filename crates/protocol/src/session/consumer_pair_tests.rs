@@ -235,9 +235,9 @@ impl Pair {
         }
     }
 
-    fn expire(&mut self, stolen: u64, tells: bool) {
+    fn expire(&mut self, stolen: u64, notifies: bool) {
         let ended = self.group.expire(stolen);
-        if tells && self.group.credit.is_some() {
+        if notifies && self.group.credit.is_some() {
             self.down.push_back(Down::Lost(ended));
         }
     }
@@ -277,7 +277,7 @@ enum Act {
     Receive,
     Hand,
     Acknowledge,
-    Expire { stolen: u64, tells: bool },
+    Expire { stolen: u64, notifies: bool },
     NewTerm,
     Cut,
     Connect,
@@ -291,7 +291,7 @@ fn acts() -> impl Strategy<Value = Vec<Act>> {
         6 => Just(Act::Receive),
         3 => Just(Act::Hand),
         4 => Just(Act::Acknowledge),
-        1 => (0..3u64, any::<bool>()).prop_map(|(stolen, tells)| Act::Expire { stolen, tells }),
+        1 => (0..3u64, any::<bool>()).prop_map(|(stolen, notifies)| Act::Expire { stolen, notifies }),
         1 => Just(Act::NewTerm),
         1 => Just(Act::Cut),
         2 => Just(Act::Connect),
@@ -308,7 +308,7 @@ fn play(acts: Vec<Act>) -> Pair {
             Act::Receive => pair.receive(),
             Act::Hand => pair.step(Input::Take),
             Act::Acknowledge => pair.acknowledge(),
-            Act::Expire { stolen, tells } => pair.expire(stolen, tells),
+            Act::Expire { stolen, notifies } => pair.expire(stolen, notifies),
             Act::NewTerm => {
                 pair.group.term += 1;
                 pair.cut();

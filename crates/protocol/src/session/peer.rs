@@ -26,8 +26,6 @@
 //! Neither end trusts the other's hello before its proof. The handshake authenticates the peer but
 //! does not protect later bytes; TLS around the stream does.
 
-use std::fmt;
-
 use bytes::{BufMut, Bytes, BytesMut};
 use zeroize::Zeroizing;
 
@@ -194,15 +192,19 @@ impl PeerHello {
 
 /// Reason why the handshake between two nodes failed. The connection cannot be used; nothing else
 /// changed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
     /// Bytes that do not belong here. Blame: the peer, if it is a node at all.
+    #[error("unexpected or malformed bytes while two nodes meet")]
     Malformed,
     /// No protocol version in common. Blame: the older node.
+    #[error("no version in common between the nodes (this side speaks {PEER_VERSION})")]
     Version,
     /// The peer does not know the secret. Blame: the configuration of either side, or an attacker.
+    #[error("the cluster's secret does not match")]
     WrongSecret,
     /// The peer knows the secret but belongs to another cluster. Blame: configuration.
+    #[error("this side belongs to cluster {ours}, the other to {theirs}")]
     WrongCluster {
         /// Cluster of this node.
         ours: ClusterId,
@@ -210,8 +212,10 @@ pub enum PeerError {
         theirs: ClusterId,
     },
     /// The peer has the same number as this node, or is this node itself. Blame: configuration.
+    #[error("both sides are node {}", .0.0)]
     SameNode(NodeId),
     /// Another node responds at the dialled address. Blame: an outdated address.
+    #[error("node {} answers where node {} was expected", .found.0, .wanted.0)]
     Unexpected {
         /// Node that was dialled.
         wanted: NodeId,
@@ -222,6 +226,7 @@ pub enum PeerError {
     ///
     /// The refusal is not authenticated: anyone on the network path can forge it. It may be shown
     /// to people and affect the next attempt, but nothing may be given up or deleted because of it.
+    #[error("refused ({code}): {message}")]
     Refused {
         /// Number of the error code.
         code: u16,
@@ -229,6 +234,7 @@ pub enum PeerError {
         message: String,
     },
     /// The peer sent more bytes than allowed before its proof. Blame: the peer.
+    #[error("more than {UNAUTHENTICATED_BYTES_MAX} bytes before the handshake is complete")]
     TooLarge,
 }
 
@@ -246,31 +252,6 @@ impl PeerError {
         }
     }
 }
-
-impl fmt::Display for PeerError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Malformed => write!(f, "unexpected or malformed bytes while two nodes meet"),
-            Self::Version => {
-                write!(f, "no version in common between the nodes (this side speaks {PEER_VERSION})")
-            }
-            Self::WrongSecret => write!(f, "the cluster's secret does not match"),
-            Self::WrongCluster { ours, theirs } => {
-                write!(f, "this side belongs to cluster {ours}, the other to {theirs}")
-            }
-            Self::SameNode(node) => write!(f, "both sides are node {}", node.0),
-            Self::Unexpected { wanted, found } => {
-                write!(f, "node {} answers where node {} was expected", found.0, wanted.0)
-            }
-            Self::Refused { code, message } => write!(f, "refused ({code}): {message}"),
-            Self::TooLarge => {
-                write!(f, "more than {UNAUTHENTICATED_BYTES_MAX} bytes before the handshake is complete")
-            }
-        }
-    }
-}
-
-impl std::error::Error for PeerError {}
 
 impl From<DecodeError> for PeerError {
     fn from(_: DecodeError) -> Self {

@@ -194,7 +194,7 @@ impl Producer {
     }
 
     /// Whether one more message of `bytes` sealed bytes may be submitted now.
-    pub fn has_room(&self, bytes: usize) -> bool {
+    pub fn has_capacity(&self, bytes: usize) -> bool {
         self.fenced.is_none()
             && !self.closing
             && self.open_messages < self.config.window_messages
@@ -234,7 +234,7 @@ impl Producer {
     }
 
     /// Pins a message to `shard` under the next sequence. The caller has checked
-    /// [`Producer::has_room`].
+    /// [`Producer::has_capacity`].
     ///
     /// `seal` encrypts the message for that sequence. If it fails, nothing has changed.
     pub fn submit<E>(

@@ -306,13 +306,13 @@ fn a_stored_message_reports_its_id_its_offset_and_whether_it_was_a_copy() {
     };
     let runs = vec![run(1, true, Some(Offset(50))), run(2, false, Some(Offset(70)))];
     rig.session.on_published(rig.now, request(&out), &Published { runs });
-    let tell = |ticket, sequence, offset, duplicate| {
+    let notify = |ticket, sequence, offset, duplicate| {
         let (id, offset) = (id(sequence), Some(Offset(offset)));
         Out::Reported(ticket, SendResult::Stored { id, offset, duplicate })
     };
     assert_eq!(
         rig.step(Input::Wait(millis(0))),
-        [tell(1, 2, 50, true), tell(2, 3, 70, false), tell(3, 4, 71, false)]
+        [notify(1, 2, 50, true), notify(2, 3, 70, false), notify(3, 4, 71, false)]
     );
 }
 
@@ -691,20 +691,20 @@ fn no_more_is_in_flight_than_the_connection_allows() {
 #[test]
 fn the_window_limits_messages_and_bytes_but_always_allows_one_message() {
     let mut rig = Rig::with_window(3, 250);
-    assert!(rig.session.has_room(1000), "one that is larger than the window must still be possible");
+    assert!(rig.session.has_capacity(1000), "one that is larger than the window must still be possible");
     rig.step(Input::Send(&[1]));
-    assert!(rig.session.has_room(150));
-    assert!(!rig.session.has_room(151));
+    assert!(rig.session.has_capacity(150));
+    assert!(!rig.session.has_capacity(151));
     rig.step(Input::Send(&[2]));
     let open = rig.step(Input::Connect);
-    assert!(!rig.session.has_room(100));
+    assert!(!rig.session.has_capacity(100));
     let both = rig.step(stored(&open));
     rig.step(stored(&both));
-    assert!(rig.session.has_room(250));
+    assert!(rig.session.has_capacity(250));
     for ticket in 3..6 {
         rig.submit(ticket, A, 24, DEADLINE);
     }
-    assert!(!rig.session.has_room(1), "three messages are all");
+    assert!(!rig.session.has_capacity(1), "three messages are all");
 }
 
 #[test]
@@ -730,7 +730,7 @@ fn a_fenced_session_reports_unknown_or_failed_outcomes_and_sends_nothing_more() 
         let reported = rig.step(Input::Outcomes(request(&out), &[(1, Taken, None), (1, Failed, Some(code))]));
         assert_eq!(reported, [stored_result(1, 2), unknown_result(2, code), failed_result(3, code)]);
         assert_eq!(rig.session.fenced(), Some(code));
-        assert!(!rig.session.has_room(1));
+        assert!(!rig.session.has_capacity(1));
         assert_eq!(rig.session.next_wake(rig.now), None);
         assert_eq!(rig.step(Input::Wait(RETRY_AFTER_UNKNOWN)), []);
         rig.step(Input::Disconnect);
@@ -776,7 +776,7 @@ fn closing_waits_for_all_outcomes_and_then_closes_the_session_in_every_shard() {
     let last = rig.step(stored(&open));
     let close = rig.step(Input::Close);
     assert!(matches!(close[..], [Out::Close { shard: A, .. }]), "shard B is not done: {close:?}");
-    assert!(!rig.session.has_room(1), "no more messages are taken");
+    assert!(!rig.session.has_capacity(1), "no more messages are taken");
     let close_b = rig.step(stored(&last));
     assert!(matches!(close_b[0], Out::Close { shard: B, .. }), "{close_b:?}");
     assert!(!rig.session.is_closed());

@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use super::keepalive::{FailoverTimeout, Timeouts};
-use crate::{error::Code, id::NodeId, policy::mix, time::Instant};
+use crate::{error::Code, id::NodeId, split_mix::mix, time::Instant};
 
 /// Timeout of an attempt while there are other servers to try. A stalled node accepts connections
 /// but never answers.

@@ -12,11 +12,7 @@
 
 use std::{ops::RangeInclusive, time::Duration};
 
-use crate::{
-    id::ShardId,
-    policy::{Policy, mix},
-    time::Instant,
-};
+use crate::{id::ShardId, policy::Policy, split_mix::mix, time::Instant};
 
 /// Messages to one shard before the next shard is chosen. Messages that are sent together are
 /// stored together.

@@ -359,12 +359,12 @@ impl SegmentFiles {
         if self.full {
             return None;
         }
-        let room = match self.spares.len().checked_sub(SPARES_RESERVED) {
+        let segments_needed = match self.spares.len().checked_sub(SPARES_RESERVED) {
             None => SPARES_RESERVED as u64 + 1,
             Some(0) if idle && self.grows => FREE_SEGMENTS_MIN,
             Some(_) => return None,
         };
-        if self.unused_bytes() < room * u64::from(self.segment_bytes) {
+        if self.unused_bytes() < segments_needed * u64::from(self.segment_bytes) {
             return None;
         }
         let number = self.next_spare;

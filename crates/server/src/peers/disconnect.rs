@@ -177,7 +177,7 @@ impl Peers {
                     tracing::error!(%address, why, "a peer refused the connection, or was refused");
                 }
                 if error.code() == Code::WrongCluster && matches!(target, Target::Node(_)) {
-                    self.stranger = Some(format!("the node at {address}: {error}"));
+                    self.cluster_mismatch = Some(format!("the node at {address}: {error}"));
                 }
                 self.check_conflict(now, target, address, error);
             }

@@ -246,7 +246,7 @@ mod tests {
     #[derive(Default)]
     struct Socket {
         incoming: VecDeque<u8>,
-        room: usize,
+        free_bytes: usize,
         written: Vec<u8>,
     }
 
@@ -261,11 +261,11 @@ mod tests {
 
     impl Write for Socket {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            if self.room == 0 {
+            if self.free_bytes == 0 {
                 return Err(io::ErrorKind::WouldBlock.into());
             }
-            let count = bytes.len().min(self.room);
-            self.room -= count;
+            let count = bytes.len().min(self.free_bytes);
+            self.free_bytes -= count;
             self.written.extend_from_slice(&bytes[..count]);
             Ok(count)
         }
@@ -331,12 +331,12 @@ mod tests {
         ] {
             assert!(link.queue(packet(class, mark, bytes)));
         }
-        link.stream.room = 100;
+        link.stream.free_bytes = 100;
         assert!(!link.write(NOW).unwrap());
         assert!(link.is_blocked() && link.has_output());
         // Serialized packets stay in front. The heartbeat overtakes all others.
         assert!(link.queue(packet(Class::Heartbeat, 1, 1)));
-        link.stream.room = usize::MAX;
+        link.stream.free_bytes = usize::MAX;
         assert!(link.write(NOW).unwrap());
         assert_eq!(marks(&mut link), [10, 11, 40, 50, 51, 1, 52]);
         assert!(!link.is_blocked() && !link.has_output());
@@ -361,10 +361,10 @@ mod tests {
         let later = NOW + Duration::from_secs(3);
         assert!(!link.write(later).unwrap());
         assert_eq!(link.stalls_at(), Some(NOW + STALL_TIME_MAX));
-        link.stream.room = 10;
+        link.stream.free_bytes = 10;
         assert!(!link.write(later).unwrap());
         assert_eq!(link.stalls_at(), Some(later + STALL_TIME_MAX));
-        link.stream.room = usize::MAX;
+        link.stream.free_bytes = usize::MAX;
         assert!(link.write(later).unwrap());
         assert_eq!(link.stalls_at(), None);
     }
@@ -375,16 +375,16 @@ mod tests {
         link.queue(packet(Class::Bulk, 1, 1_000_000));
         // Bytes that fit into the socket buffer do not count. Then the socket accepts 10 kB every
         // 100 ms.
-        link.stream.room = 500_000;
+        link.stream.free_bytes = 500_000;
         assert!(!link.write(NOW).unwrap());
         let mut told = Vec::new();
         for step in 1..=10 {
-            link.stream.room = 10_000;
+            link.stream.free_bytes = 10_000;
             assert!(!link.write(NOW + Duration::from_millis(100 * step)).unwrap());
             told.extend(link.take_throughput());
         }
         assert_eq!(told, [100_000; 3]);
-        link.stream.room = usize::MAX;
+        link.stream.free_bytes = usize::MAX;
         assert!(link.write(NOW + Duration::from_millis(1_010)).unwrap());
         assert_eq!(link.take_throughput(), None, "too short a time to tell");
         link.queue(packet(Class::Bulk, 1, 1_000));
@@ -396,7 +396,7 @@ mod tests {
     fn no_packet_is_sent_before_the_handshake_is_complete() {
         let handshake = PeerHandshake::accept(MacKey::new([1; 32]), hello(1), [1; 32]);
         let mut link = PeerLink::new(Socket::default(), handshake, BytesMut::new());
-        link.stream.room = usize::MAX;
+        link.stream.free_bytes = usize::MAX;
         link.queue(packet(Class::Heartbeat, 1, 1));
         assert!(link.write(NOW).unwrap());
         assert!(link.stream.written.is_empty() && link.has_output());

@@ -187,7 +187,7 @@ pub(crate) struct Peers {
     conflict: Option<(Instant, Instant)>,
     fatal: Option<StartError>,
     /// Another node that belongs to another cluster, although this node counts it among its own.
-    stranger: Option<String>,
+    cluster_mismatch: Option<String>,
     lost: u64,
     /// When refused connections may be logged again, and how many were refused since the last log
     /// line.
@@ -231,7 +231,7 @@ impl Peers {
             scratch: vec![0; SCRATCH_BYTES],
             conflict: None,
             fatal: None,
-            stranger: None,
+            cluster_mismatch: None,
             lost: 0,
             rejections: (now.monotonic, 0),
             next_log: now.monotonic + LOG_PAUSE,
@@ -402,8 +402,8 @@ impl Peers {
     }
 
     /// Why this node may have the disk of another cluster. `None`: nothing speaks for it.
-    pub(crate) fn stranger(&self) -> Option<&str> {
-        self.stranger.as_deref().filter(|_| self.schedule.has_no_link())
+    pub(crate) fn cluster_mismatch(&self) -> Option<&str> {
+        self.cluster_mismatch.as_deref().filter(|_| self.schedule.has_no_link())
     }
 
     /// What the linked nodes say about themselves.
@@ -422,13 +422,13 @@ impl Peers {
     }
 
     fn accept(&mut self, now: Now, owner: &mut dyn Owner) {
-        while let Some(stream) = self.listener.as_mut().and_then(|door| door.accept(now.monotonic)) {
+        while let Some(stream) = self.listener.as_mut().and_then(|listener| listener.accept(now.monotonic)) {
             let handshake = PeerHandshake::accept(self.secret.clone(), owner.hello(), clock::random());
             let secured = self.security.accept_peer(stream);
-            let admitted = secured.and_then(|stream| {
+            let accepted = secured.and_then(|stream| {
                 self.admit(now, PeerLink::new(stream, handshake, BytesMut::new()), Origin::Accepted)
             });
-            if let Err(error) = admitted {
+            if let Err(error) = accepted {
                 tracing::warn!(%error, "cannot set up a peer connection");
             }
         }
@@ -598,7 +598,7 @@ impl Peers {
             self.schedule.ended(now.monotonic, target, hello.node);
         }
         self.conflict = None;
-        self.stranger = None;
+        self.cluster_mismatch = None;
         self.schedule.linked(node, hello.peer.parse().ok());
         self.up.insert(node, token);
         let Some(entry) = self.links.get_mut(&token) else { return };

@@ -147,7 +147,7 @@ impl ProducerProcess {
 
     /// Whether a message to this address can be sent now.
     pub fn can_send(&self, address: usize, body_bytes: usize) -> bool {
-        self.orders.contains_key(&address) && self.session.has_room(body_bytes + 512)
+        self.orders.contains_key(&address) && self.session.has_capacity(body_bytes + 512)
     }
 
     /// Encrypts one message and fixes its shard and sequence. Returns its id.

@@ -335,9 +335,10 @@ impl Swarm {
         leaders.iter().find_map(|(host, leader)| {
             let membership = &leader.state().membership;
             let intended = members.placement(leader.id());
-            let lives = |name: &u64| self.replica(*name, leader).is_some();
-            let possible = intended.voters.iter().all(|name| membership.voters.contains(name) || lives(name))
-                && intended.learners.iter().all(|name| membership.contains(*name) || lives(name));
+            let is_running = |name: &u64| self.replica(*name, leader).is_some();
+            let possible =
+                intended.voters.iter().all(|name| membership.voters.contains(name) || is_running(name))
+                    && intended.learners.iter().all(|name| membership.contains(*name) || is_running(name));
             (possible && !intended.is_met(membership)).then(|| {
                 let (shard, has) = (leader.id().0, group_code(leader));
                 let wanted: Vec<u64> = intended.voters.iter().map(|voter| voter >> 48).collect();

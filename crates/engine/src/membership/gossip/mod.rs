@@ -40,6 +40,7 @@ use swarmmq_protocol::{
     limits::NODES_MAX,
     mac::{DualKey, MacKey},
     node_key::{NodeKey, NodeSecret},
+    split_mix,
     time::Instant,
 };
 
@@ -223,7 +224,7 @@ impl Gossip {
             cluster,
             cluster_secret,
             tag: datagram::cluster_tag(cluster),
-            random_state: mix(seed ^ u64::from(me.node.0).rotate_left(32) ^ me.boot),
+            random_state: split_mix::finalize(seed ^ u64::from(me.node.0).rotate_left(32) ^ me.boot),
             now,
             heartbeat: 1,
             own_documents: Documents::default(),
@@ -576,13 +577,6 @@ impl Gossip {
     /// A random number below `count`; 0 if `count` is 0.
     fn random_below(&mut self, count: usize) -> usize {
         self.random_state = self.random_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        ((u128::from(mix(self.random_state)) * count as u128) >> 64) as usize
+        ((u128::from(split_mix::finalize(self.random_state)) * count as u128) >> 64) as usize
     }
-}
-
-/// Spreads the bits of `x` (splitmix64).
-fn mix(x: u64) -> u64 {
-    let x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    x ^ (x >> 31)
 }

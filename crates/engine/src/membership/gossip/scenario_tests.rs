@@ -451,7 +451,7 @@ fn unknown_nodes_and_unproven_datagrams_are_refused_without_a_reply() {
     let mut bed = sealed(3);
     let now = bed.now;
     bed.machines[0].gossip.poll(now, &mut Vec::new());
-    let stranger = MacKey::new([1; 32]);
+    let unknown_sender = MacKey::new([1; 32]);
     let header = Header {
         kind: 1,
         origin: node(1),
@@ -463,12 +463,12 @@ fn unknown_nodes_and_unproven_datagrams_are_refused_without_a_reply() {
     let tag = cluster_tag(CLUSTER);
     let gossip = &mut bed.machines[0].gossip;
     for (bytes, error) in [
-        (seal(tag, &header, &[], &stranger), DatagramError::Forged),
+        (seal(tag, &header, &[], &unknown_sender), DatagramError::Forged),
         (
-            seal(tag, &Header { origin: node(7), ..header }, &[], &stranger),
+            seal(tag, &Header { origin: node(7), ..header }, &[], &unknown_sender),
             DatagramError::UnknownNode(node(7)),
         ),
-        (seal(tag + 1, &header, &[], &stranger), DatagramError::OtherCluster),
+        (seal(tag + 1, &header, &[], &unknown_sender), DatagramError::OtherCluster),
         (Bytes::from_static(b"hello"), DatagramError::Size(5)),
     ] {
         assert_eq!(gossip.handle_datagram(now, &bytes), Err(error.clone()));

@@ -9,8 +9,6 @@ mod download;
 mod image;
 mod new_log;
 
-use std::fmt;
-
 use bytes::Bytes;
 use swarmmq_protocol::id::{Address, Term};
 
@@ -26,24 +24,15 @@ use crate::{
 };
 
 /// Why bytes cannot be part of a copy.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CopyError {
     /// A listing, state or entry is damaged, out of place, or written by a later build.
+    #[error("the state or a log entry cannot be decoded")]
     Malformed,
     /// The leader lacks a message of this address, or has wrong bytes for it. Blame: its disk.
+    #[error("a message of {0} is damaged")]
     Payload(Address),
 }
-
-impl fmt::Display for CopyError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Malformed => write!(f, "the state or a log entry cannot be decoded"),
-            Self::Payload(address) => write!(f, "a message of {address} is damaged"),
-        }
-    }
-}
-
-impl std::error::Error for CopyError {}
 
 impl From<crate::codec::Malformed> for CopyError {
     fn from(_: crate::codec::Malformed) -> Self {

@@ -244,7 +244,7 @@ impl Deliverer<'_> {
             Fetched::Written(sealed) => Some(sealed),
             Fetched::Read(sealed) => {
                 if crate::log::crc32c(&sealed) != message.crc && !self.round.bugs.has(Bug::SkipReadCheck) {
-                    needs.rotten.push((self.queue.address.clone(), Offset(offset)));
+                    needs.corrupt.push((self.queue.address.clone(), Offset(offset)));
                     return None;
                 }
                 Some(sealed)

@@ -148,7 +148,7 @@ pub struct Needs {
     /// Log ranges to read: position and length in bytes.
     pub reads: Vec<(Position, u32)>,
     /// Messages whose payload failed its checksum. They were not delivered.
-    pub rotten: Vec<(Address, Offset)>,
+    pub corrupt: Vec<(Address, Offset)>,
     /// Expired copies, for the observers that received them.
     pub expired: Vec<Expired>,
 }

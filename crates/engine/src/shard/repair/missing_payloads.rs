@@ -7,7 +7,7 @@ use swarmmq_protocol::{
     time::Instant,
 };
 
-use super::{Flaw, LONG_PAUSE, PAUSE, log_damage::LEADER_WITHIN};
+use super::{DamageKind, LONG_PAUSE, PAUSE, log_damage::LEADER_WITHIN};
 use crate::{
     log::Position,
     shard::{
@@ -183,9 +183,9 @@ pub(super) struct Misread {
 
 impl Misread {
     /// Notes that the payload at `place` was not returned correctly.
-    pub(super) fn add(&mut self, key: Key, place: Option<Position>, flaw: Flaw) {
+    pub(super) fn add(&mut self, key: Key, place: Option<Position>, damage_kind: DamageKind) {
         let is_new = !self.tried.remove(&key);
-        if let Some(place) = place.filter(|_| is_new || flaw == Flaw::Unreadable) {
+        if let Some(place) = place.filter(|_| is_new || damage_kind == DamageKind::Unreadable) {
             self.places.insert(key, place);
         }
     }

@@ -46,9 +46,9 @@ const LONG_PAUSE: Duration = Duration::from_secs(5);
 
 /// How a disk failed to return a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Flaw {
+pub enum DamageKind {
     /// The disk returned other bytes than were written.
-    Rotten,
+    Checksum,
     /// The read failed. The bytes on disk may still be correct.
     Unreadable,
 }
@@ -258,23 +258,23 @@ impl Shard {
 
     /// Marks the payload of a message as missing. Other replicas are asked for it, then the disk is
     /// read again. If no replica has it, the queue waits at this message until an operator decides.
-    pub(super) fn lose(&mut self, address: &Address, offset: Offset, flaw: Flaw) {
+    pub(super) fn lose(&mut self, address: &Address, offset: Offset, damage_kind: DamageKind) {
         self.cache.distrust();
         let message = self.state.queues.get(address).and_then(|queue| queue.messages.get(&offset.0));
         let place = message.map(|message| message.place).filter(|place| *place != NOWHERE);
-        self.repair.misread.add((address.clone(), offset.0), place, flaw);
+        self.repair.misread.add((address.clone(), offset.0), place, damage_kind);
         self.state.moved(address, offset.0, NOWHERE);
         self.repair.missing.add(address.clone(), offset.0);
     }
 
     /// Marks all payloads at `place` as missing. Cost: O(messages).
-    pub fn lose_at(&mut self, place: Position, flaw: Flaw) {
+    pub fn lose_at(&mut self, place: Position, damage_kind: DamageKind) {
         let messages = self.state.queues.values().flat_map(|queue| {
             let lies_there = queue.messages.iter().filter(|(_, message)| message.place == place);
             lies_there.map(|(offset, _)| (queue.address.clone(), Offset(*offset)))
         });
         for (address, offset) in messages.collect::<Vec<_>>() {
-            self.lose(&address, offset, flaw);
+            self.lose(&address, offset, damage_kind);
         }
     }
 
