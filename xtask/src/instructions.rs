@@ -27,11 +27,6 @@ const TOLERANCE: f64 = 0.08;
 const EXPECTED: &str = "xtask/instructions.txt";
 const SEED: &str = "1";
 
-/// These crates are compiled with one codegen unit each. Otherwise inlining depends on how a crate
-/// is divided, and so on unrelated lines and on incremental builds. An unrelated change once moved
-/// a count by 10 %.
-const COUNTED: &[&str] = &["swarmmq-engine", "swarmmq-protocol", "swarmmq-seal", "swarmmq-sim"];
-
 /// The counted paths: a name for people, and the function, which includes everything it calls.
 const PATHS: &[(&str, &str)] = &[
     ("whole run", "swarmmq_sim::run::run"),
@@ -61,17 +56,7 @@ pub(crate) fn run(arguments: &[&str]) -> ExitCode {
         println!("SKIPPED: valgrind is not installed");
         return ExitCode::SUCCESS;
     }
-    let in_one_piece = ["codegen-units=1", "incremental=false"];
-    let one_unit = COUNTED
-        .iter()
-        .flat_map(|name| in_one_piece.map(|how| format!("profile.release.package.{name}.{how}")));
-    let one_unit: Vec<String> = one_unit.collect();
-    // With the features of the executable, as for `cargo x sim`.
-    let mut words =
-        vec!["build", "--release", "--locked", "--quiet", "-p", "swarmmq-cli", "-p", "swarmmq-sim"];
-    words.extend(["--bin", "swarmmq-sim"]);
-    one_unit.iter().for_each(|config| words.extend(["--config", config]));
-    let build = step::cargo(&words);
+    let build = step::build_tool("swarmmq-sim");
     if build != ExitCode::SUCCESS {
         return build;
     }

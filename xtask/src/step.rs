@@ -102,12 +102,17 @@ pub(crate) fn simulate(arguments: &[&str]) -> ExitCode {
     run_tool("swarmmq-sim", arguments)
 }
 
-/// Builds and runs another program of this workspace. Returns its exit code.
+/// Builds another program of this workspace.
 ///
 /// Features count for all packages that are named together. With the executable's, the program uses
 /// the same build of the engine; `cargo run` would compile another one.
+pub(crate) fn build_tool(name: &str) -> ExitCode {
+    cargo(&["build", "--release", "--locked", "--quiet", "-p", "swarmmq-cli", "-p", name, "--bin", name])
+}
+
+/// Builds and runs such a program. Returns its exit code.
 fn run_tool(name: &str, arguments: &[&str]) -> ExitCode {
-    let built = cargo(&["build", "--release", "--quiet", "-p", "swarmmq-cli", "-p", name, "--bin", name]);
+    let built = build_tool(name);
     if built != ExitCode::SUCCESS {
         return built;
     }

@@ -22,6 +22,8 @@ use crate::{
 
 /// A file is complete above this length. One read more than that is in memory.
 const FILE_BYTES: usize = 16 << 20;
+/// Space that the smallest file takes.
+const BLOCK_BYTES: u64 = 4096;
 /// Reads in flight. More would delay the leader's writes.
 const READS_MAX: usize = 2;
 /// Files of entries after which a state is stored, however large. The next backup reads them all.
@@ -136,7 +138,7 @@ impl<'a> ShardCopy<'a> {
         let mut image = None;
         if let Some(period) = files.periods.last() {
             repository.check_lengths(&files).await?;
-            image = Some(repository.replay(&files, period, WallTime(u64::MAX)).await?);
+            image = Some(repository.replay(&files, period, WallTime(u64::MAX), None).await?);
         }
         let download = Download::new(image, files.next_file);
         Ok(Self { client, repository, progress, files, download, added_bytes: 0 })
@@ -162,7 +164,7 @@ impl<'a> ShardCopy<'a> {
             }
             match exported.and_then(|()| self.download.finish().map_err(wrong_bytes(self.files.id()))) {
                 Ok(continues) => break continues,
-                // Damage in old entries may concern no message that still exists.
+                // Old entries are damaged, or do not continue the copy. The state may be intact.
                 Err(error) if wants_entries && is_damage(&error) => wants_entries = false,
                 Err(error) if is_temporary(&error) && progress_at.elapsed() < PATIENCE => {
                     tokio::time::sleep(RETRY_PAUSE).await;
@@ -217,7 +219,7 @@ impl<'a> ShardCopy<'a> {
     /// `prune` remove files whose messages are gone.
     fn needs_state(&self) -> bool {
         let period = self.files.periods.last().expect("the shard was copied before");
-        let bytes = |file: &u32| self.files.files.get(file).map_or(0, |file| file.bytes);
+        let bytes = |file: &u32| self.files.files.get(file).map_or(0, |file| file.bytes.max(BLOCK_BYTES));
         let is_unused = |file: &&u32| !self.image().state().live_segments().contains_key(file);
         let saved: u64 =
             period.entries.iter().chain(period.payloads.iter().filter(is_unused)).map(bytes).sum();

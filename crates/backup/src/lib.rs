@@ -56,9 +56,17 @@ pub enum Error {
     /// Another command has completed the backup with this number first.
     #[error("another command has written backup {0} in the meantime")]
     Concurrent(u64),
-    /// The requested time is after this one, at which the backup ends.
+    /// The backup ends too early.
     #[error("the backup ends before the requested time")]
-    TooLate(WallTime),
+    TooLate {
+        /// The requested time.
+        time: WallTime,
+        /// The time of the backup.
+        end: WallTime,
+    },
+    /// No entry in the backups deletes the address.
+    #[error("the log in the backups has no purge or removal of this address")]
+    NoDeletion,
     /// The backups have nothing from the requested time. The first one is from this time.
     #[error("the backups have nothing from the requested time")]
     TooEarly(WallTime),

@@ -14,7 +14,10 @@ use std::{
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use object_store::{
-    ObjectStore, ObjectStoreExt, PutMode, aws::AmazonS3Builder, local::LocalFileSystem, prefix::PrefixStore,
+    ClientConfigKey, ObjectStore, ObjectStoreExt, PutMode,
+    aws::{AmazonS3Builder, AmazonS3ConfigKey as Key},
+    local::LocalFileSystem,
+    prefix::PrefixStore,
 };
 use swarmmq_protocol::time::WallTime;
 
@@ -45,6 +48,7 @@ impl Repository {
     /// * `creates`: whether a missing directory is created.
     pub fn open(location: &str, creates: bool) -> Result<Self, Error> {
         let store = match location.split_once("://") {
+            None if location.starts_with("s3:") => Err("a bucket begins with s3://".to_owned()),
             None => open_directory(location, creates),
             Some(("s3", path)) => open_bucket(path),
             Some((scheme, _)) => Err(format!("{scheme}:// is not supported")),
@@ -94,12 +98,23 @@ impl Repository {
         let (mut low, mut high) = (0, numbers.len());
         while low < high {
             let middle = usize::midpoint(low, high);
-            match self.manifest(numbers[middle]).await?.time() < time {
+            match self.ends_before(&numbers[middle..], time).await? {
                 true => low = middle + 1,
                 false => high = middle,
             }
         }
         Ok(low)
+    }
+
+    /// Whether the first of these backups ends before `time`. For a damaged one the next decides.
+    async fn ends_before(&self, numbers: &[u64], time: WallTime) -> Result<bool, Error> {
+        for number in numbers {
+            match self.manifest(*number).await {
+                Err(Error::Damaged { .. }) => {}
+                manifest => return Ok(manifest?.time() < time),
+            }
+        }
+        Ok(false)
     }
 
     /// Completes a backup whose files are all stored.
@@ -143,17 +158,26 @@ impl Repository {
     }
 
     /// Removes the backups from before `time`, and the files that no other backup needs. The latest
-    /// backup always stays. Safe while a backup is created.
+    /// backup always stays, and must be intact. Safe while a backup is created.
     pub async fn prune(&self, time: WallTime, is_dry_run: bool) -> Result<Pruned, Error> {
         let mut backups = self.numbers().await?;
-        let older = self.count_before(&backups[..backups.len() - 1], time).await?;
-        let (mut needed, mut latest) = (BTreeSet::new(), Vec::new());
+        let last = backups.len() - 1;
+        let latest = self.manifest(backups[last]).await?;
+        let older = self.count_before(&backups, time).await?.min(last);
+        if older > 0 {
+            self.verify(&latest, &mut BTreeSet::new()).await?;
+        }
+        let mut needed = BTreeSet::new();
         for number in backups.split_off(older) {
-            latest = self.manifest(number).await?.shards;
-            needed.extend(latest.iter().flat_map(|shard| shard.files.keys().map(|file| shard.path(*file))));
+            let shards = match self.manifest(number).await {
+                // Its files cannot be restored without it.
+                Err(Error::Damaged { .. }) if number != latest.number => continue,
+                manifest => manifest?.shards,
+            };
+            needed.extend(shards.iter().flat_map(|shard| shard.files.keys().map(|file| shard.path(*file))));
         }
         let mut unneeded = BTreeMap::new();
-        for shard in &latest {
+        for shard in &latest.shards {
             // A backup in progress has written the files with higher numbers.
             let is_old = |path: &str| file_number(path).is_some_and(|number| number < shard.next_file);
             let files = self.list(&shard.directory()).await?.into_iter();
@@ -185,11 +209,42 @@ fn open_directory(path: &str, creates: bool) -> Result<Box<dyn ObjectStore>, Str
 
 fn open_bucket(path: &str) -> Result<Box<dyn ObjectStore>, String> {
     let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
-    if bucket.is_empty() || !bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
-    {
+    if !is_name(bucket) {
         return Err(format!("{bucket:?} is no name of a bucket"));
     }
     swarmmq_tls::install_default_provider();
-    let store = AmazonS3Builder::from_env().with_bucket_name(bucket).build();
+    let builder = AmazonS3Builder::from_env().with_bucket_name(bucket);
+    check_environment(&builder)?;
+    let store = builder.build();
     Ok(Box::new(PrefixStore::new(store.map_err(|error| error.to_string())?, prefix)))
+}
+
+/// Refuses values with which the library would panic or name no reason. Never shows a secret.
+fn check_environment(builder: &AmazonS3Builder) -> Result<(), String> {
+    let allows_http = builder.get_config_value(&Key::Client(ClientConfigKey::AllowHttp));
+    let allows_http = allows_http.is_some_and(|value| value != "false");
+    for key in
+        [Key::AccessKeyId, Key::SecretAccessKey, Key::Token, Key::Region, Key::Endpoint, Key::S3Endpoint]
+    {
+        let Some(value) = builder.get_config_value(&key) else { continue };
+        let url = reqwest::Url::parse(&value).ok().filter(|_| value.contains("://"));
+        let mistake = match (key, url.as_ref().map(reqwest::Url::scheme)) {
+            _ if !value.bytes().all(|byte| byte.is_ascii_graphic()) => {
+                "has a space, line break or special character"
+            }
+            (Key::Region, _) if !is_name(&value) => "is no region",
+            (Key::Endpoint | Key::S3Endpoint, Some("http")) if !allows_http => {
+                "with http:// needs AWS_ALLOW_HTTP=true"
+            }
+            (_, Some("http" | "https")) => continue,
+            (Key::Endpoint | Key::S3Endpoint, _) => "is not of the form https://HOST:PORT",
+            _ => continue,
+        };
+        return Err(format!("{} {mistake}", key.as_ref().to_uppercase()));
+    }
+    Ok(())
+}
+
+fn is_name(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
 }

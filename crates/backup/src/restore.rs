@@ -1,11 +1,14 @@
 //! Reads a backup: rebuilds its shards as of a time, verifies them, and writes them as a new log.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use swarmmq_engine::{
     log::Append,
-    shard::backup::{CopyError, Image, NewLog, Payload, prepare_cluster},
+    shard::backup::{CopyError, Deletion, Image, NewLog, Payload, prepare_cluster},
 };
 use swarmmq_protocol::{
     admin::{Order, Settings},
@@ -22,6 +25,8 @@ use crate::{
 const BATCH_BYTES: usize = 8 << 20;
 /// Files that stay in memory while messages are read.
 const CACHED_FILES: usize = 4;
+/// Largest difference between the stamps of one purge in several shards.
+const DELETION_SPREAD: Duration = Duration::from_secs(60);
 
 /// Shards whose entries up to the requested time are not in the backups.
 #[derive(Debug, Default)]
@@ -54,12 +59,13 @@ impl Repository {
         shard: &ShardFiles,
         period: &Period,
         until: WallTime,
+        mut deletion: Option<&mut Deletion<'_>>,
     ) -> Result<Image, Error> {
         let state = self.file(shard, period.state).await?;
         let mut image = Image::read(&state).map_err(unusable(shard, period.state))?;
         for number in period.entries.iter().copied() {
             if !image
-                .replay(number, &self.file(shard, number).await?, until)
+                .replay(number, &self.file(shard, number).await?, until, deletion.as_deref_mut())
                 .map_err(unusable(shard, number))?
             {
                 break;
@@ -91,6 +97,42 @@ impl Repository {
         Ok(point)
     }
 
+    /// The queues of `address` right before its latest purge or removal up to `until`, exact to the
+    /// event. Reads the entries of all backups since then. Other addresses are incomplete.
+    pub async fn before_deletion(
+        &self,
+        address: &Address,
+        until: WallTime,
+    ) -> Result<RestorePoint<'_>, Error> {
+        let mut found: BTreeMap<usize, (WallTime, Image, ShardFiles)> = BTreeMap::new();
+        let mut latest = WallTime(0);
+        for number in self.numbers().await?.into_iter().rev() {
+            let manifest = self.manifest(number).await?;
+            if latest.since(manifest.time()) > DELETION_SPREAD {
+                break;
+            }
+            let until = until.min(manifest.time());
+            for (position, shard) in manifest.shards.into_iter().enumerate() {
+                let mut deletion = Deletion { address, found: None };
+                for period in shard.periods.iter().filter(|_| !found.contains_key(&position)) {
+                    self.replay(&shard, period, until, Some(&mut deletion)).await?;
+                }
+                if let Some((time, image)) = deletion.found {
+                    latest = latest.max(time);
+                    found.insert(position, (time, image, shard));
+                }
+            }
+        }
+        found.retain(|_, (time, ..)| latest.since(*time) <= DELETION_SPREAD);
+        let first = found.values().map(|(time, ..)| *time).min().ok_or(Error::NoDeletion)?;
+        // For shards whose entries of that moment are missing.
+        let mut point = self.restore_point(None, Some(WallTime(first.0.saturating_sub(1)))).await?;
+        for (position, (_, image, shard)) in found {
+            (point.images[position], point.manifest.shards[position]) = (image, shard);
+        }
+        Ok(point)
+    }
+
     async fn choose(&self, number: Option<u64>, time: Option<WallTime>) -> Result<Manifest, Error> {
         let mut numbers = self.numbers().await?;
         if let Some(number) = number {
@@ -98,10 +140,10 @@ impl Repository {
         }
         let last = numbers.len() - 1;
         let Some(time) = time else { return self.manifest(numbers[last]).await };
-        let position = self.count_before(&numbers[..last], time).await?;
+        let position = self.count_before(&numbers, time).await?.min(last);
         let mut manifest = self.manifest(numbers[position]).await?;
         if manifest.time() < time {
-            return Err(Error::TooLate(manifest.time()));
+            return Err(Error::TooLate { time, end: manifest.time() });
         }
         // A full backup does not list where the one before it ended.
         if position > 0 && manifest.shards.iter().any(|shard| time.0 < shard.periods[0].from_ms) {
@@ -120,15 +162,15 @@ impl Repository {
         let next = begun.map_or(0, |begun| begun + 1);
         let mut earlier = None;
         if let Some(period) = begun.map(|begun| &shard.periods[begun]) {
-            let image = self.replay(shard, period, time).await?;
+            let image = self.replay(shard, period, time, None).await?;
             // After the last period: the clock of this shard's leader was behind the others.
             if time.0 <= period.until_ms || next == shard.periods.len() {
                 return Ok(image);
             }
             earlier = Some(image);
         }
-        let later = self.replay(shard, &shard.periods[next], time).await?;
-        let (image, missing_max) = Image::between(earlier, later, time);
+        let later = self.replay(shard, &shard.periods[next], time, None).await?;
+        let (image, missing_max) = Image::between(earlier, &later, time);
         gap.shards += 1;
         gap.missing_max = gap.missing_max.saturating_add(missing_max);
         Ok(image)
@@ -141,7 +183,7 @@ impl Repository {
     pub async fn verify(&self, manifest: &Manifest, verified: &mut BTreeSet<String>) -> Result<(), Error> {
         for shard in &manifest.shards {
             for period in &shard.periods {
-                let image = self.replay(shard, period, WallTime(u64::MAX)).await?;
+                let image = self.replay(shard, period, WallTime(u64::MAX), None).await?;
                 let mut by_file: BTreeMap<u32, Vec<Payload>> =
                     period.payloads.iter().map(|number| (*number, Vec::new())).collect();
                 image.payloads().for_each(|one| by_file.entry(one.place.segment).or_default().push(one));

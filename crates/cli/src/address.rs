@@ -158,7 +158,7 @@ pub(crate) async fn count(client: &SwarmMq, request: AdminRequest) -> Outcomes<u
 
 /// `1 message`, `2 messages`.
 pub(crate) fn messages(count: u64) -> String {
-    if count == 1 { "1 message".to_owned() } else { format!("{count} messages") }
+    crate::output::counted(count, "message")
 }
 
 /// Counts the affected messages, makes the change unless `dry_run` is set, and prints both. Returns

@@ -13,7 +13,7 @@ use swarmmq_protocol::{group::size, time::WallTime};
 
 use crate::{
     discover::{CONNECT_TIME_MAX, Target, load_keyring},
-    output::{Failure, Outcomes, note, print, print_line, table},
+    output::{Failure, Outcomes, counted, note, print, print_line, table},
     parse::{self, rfc3339},
 };
 
@@ -76,7 +76,11 @@ pub(crate) async fn run(command: &BackupCommand, target: &Target, as_json: bool)
                 print(&json!({"removed": pruned.backups, "bytes": pruned.bytes, "dry_run": dry_run}));
             } else {
                 let verb = if *dry_run { "would remove" } else { "removed" };
-                print_line(format!("{verb} {} backups and {}", pruned.backups.len(), size(pruned.bytes)));
+                print_line(format!(
+                    "{verb} {} and {}",
+                    counted(pruned.backups.len() as u64, "backup"),
+                    size(pruned.bytes)
+                ));
             }
         }
     }
@@ -98,14 +102,30 @@ pub(crate) fn progress(verb: &str) -> impl Fn(u64) {
 async fn create(location: &str, is_full: bool, target: &Target, as_json: bool) -> Outcomes<()> {
     let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
     let admission_key = load_keyring(&target.keyring_path()?)?.admission_key().fingerprint();
-    let options = Options { is_full, admission_key, progress: &progress("copied") };
-    let backup = swarmmq_backup::create(&client, &Repository::open(location, true)?, options).await?;
+    let (repository, progress) = (Repository::open(location, true)?, progress("copied"));
+    let create = |is_full| {
+        swarmmq_backup::create(&client, &repository, Options { is_full, admission_key, progress: &progress })
+    };
+    // The log since the previous backup could not be saved afterwards.
+    if is_full && repository.numbers().await.is_ok() {
+        match create(false).await {
+            Ok(backup) => {
+                note(format!("backup {} has the log up to now; the full backup follows", backup.number))
+            }
+            Err(error @ Error::Damaged { .. }) => {
+                note(format!("the previous backup is not continued: {error}"))
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+    let backup = create(is_full).await?;
     if as_json {
         print(&to_json(&backup));
         return Ok(());
     }
-    let [number, time, exact_from, messages, bytes, added] = to_row(&backup);
-    print_line(format!("backup {number} at {time}: {messages} messages, {bytes}; {added} were added"));
+    let [number, time, exact_from, _, bytes, added] = to_row(&backup);
+    let messages = counted(backup.messages, "message");
+    print_line(format!("backup {number} at {time}: {messages}, {bytes}; {added} were added"));
     if backup.exact_from() < backup.time() {
         print_line(format!("it restores every moment since {exact_from} exactly"));
     }
@@ -174,7 +194,7 @@ impl From<Error> for Failure {
         let message = error.to_string();
         let (exit, code, hint) = match error {
             Error::Cluster(_, error) => return Self { message, unknown: false, ..error.into() },
-            Error::Location { .. } => (2, "usage", "give a directory, or s3://BUCKET/PREFIX".into()),
+            Error::Location { .. } => (2, "usage", "give a directory, or s3://BUCKET/PREFIX with its AWS_* variables".into()),
             Error::Storage(_) => (
                 7,
                 "backup_storage",
@@ -198,7 +218,14 @@ impl From<Error> for Failure {
                 "nothing was changed; give each cluster a location of its own, a restored cluster too".into(),
             ),
             Error::Concurrent(_) => (1, "busy", "that backup is complete; for a later one, run this again".into()),
-            Error::TooLate(end) => (2, "usage", format!("omit --at, or choose a time up to {}", rfc3339(end))),
+            Error::TooLate { time, end } => {
+                (2, "usage", format!("instead of {}, choose a time up to {}", rfc3339(time), rfc3339(end)))
+            }
+            Error::NoDeletion => (
+                1,
+                "no_backup",
+                "create a backup after the deletion; if the log of that moment is gone, use --at alone".into(),
+            ),
             Error::TooEarly(first) => (2, "usage", format!("choose a later time, such as {}", rfc3339(first))),
             Error::Leader(_, CopyError::Payload(address)) => (
                 7,

@@ -120,7 +120,7 @@ pub(crate) fn run(command: &CertsCommand, as_json: bool) -> Outcomes<u8> {
                 &certificate,
                 &key,
                 &facts,
-                "its private key; copy both files to the machine that uses them",
+                "its private key; copy both files to their machine, under the names that its configuration has",
             );
         }
         CertsCommand::Renew { ca, files, days } => {

@@ -369,7 +369,7 @@ struct Verbs {
 
 /// `1 dead letter`, `2 dead letters`.
 fn dead_letters(count: u64) -> String {
-    if count == 1 { "1 dead letter".to_owned() } else { format!("{count} dead letters") }
+    crate::output::counted(count, "dead letter")
 }
 
 /// Moves the selected dead letters step by step, unless `dry_run` is set, and reports how many.

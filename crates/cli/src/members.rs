@@ -208,7 +208,10 @@ async fn drain(client: &SwarmMq, node: u16, force: bool, timeout: Duration) -> O
             return Ok(());
         }
         if left != printed {
-            note(format!("node {node} still holds replicas of {left} shards"));
+            note(format!(
+                "node {node} still holds replicas of {}",
+                crate::output::counted(left as u64, "shard")
+            ));
             printed = left;
         }
         if Instant::now() > deadline {

@@ -114,6 +114,11 @@ pub(crate) fn note(line: impl AsRef<str>) {
     let _closed = writeln!(std::io::stderr().lock(), "{}", line.as_ref()).is_err();
 }
 
+/// `1 shard`, `2 shards`.
+pub(crate) fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
 /// Prints a table with aligned columns.
 pub(crate) fn table(head: &[&str], rows: &[Vec<String>]) {
     let width = |column: usize| {

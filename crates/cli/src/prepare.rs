@@ -298,12 +298,17 @@ ca = "ca.pem"
 fn print_steps(machines: &[Machine], operator: &Path, restores: bool) {
     print_line("Copy each directory to its machine and start the node there:");
     print_copies(machines);
+    if restores || machines.len() == 1 {
+        print_line("  install -d -o swarmmq -m 700 /var/lib/swarmmq; chown -R swarmmq: /etc/swarmmq");
+    }
     if restores {
         print_line(
-            "  swarmmq restore --from LOCATION --config /etc/swarmmq/node.toml    # on node 1, before its first start",
+            "  sudo -u swarmmq swarmmq restore --from LOCATION --config /etc/swarmmq/node.toml    # on node 1, before its first start",
         );
     } else if machines.len() == 1 {
-        print_line("  swarmmq init --config /etc/swarmmq/node.toml    # once, before the first start");
+        print_line(
+            "  sudo -u swarmmq swarmmq init --config /etc/swarmmq/node.toml    # once, before the first start",
+        );
     }
     print_line("  systemctl enable --now swarmmq    # or: swarmmq node --config /etc/swarmmq/node.toml");
     print_line(format!(

@@ -73,6 +73,9 @@ fn hint(error: &Error) -> String {
         return next.to_owned();
     }
     match error {
+        Error::Unreachable { last, .. } if last.contains("limit of client connections") => {
+            next_step(Code::TooManyConnections)
+        }
         Error::Unreachable { .. } => {
             "start the nodes (`swarmmq dev up` for a local cluster), or correct --servers"
         }
@@ -94,7 +97,7 @@ fn hint(error: &Error) -> String {
         }
         Error::Keyring { .. } => "use the client.keyring of this cluster; `swarmmq keys ls` lists the keys of a keyring",
         Error::LeaseLost => {
-            "the message is redelivered; if the work takes longer than the lease, raise it: `swarmmq address set ADDRESS --lease TIME`"
+            "if the work takes longer than the lease, raise it: `swarmmq address set ADDRESS --lease TIME`"
         }
         Error::Closed => "run the command again",
     }

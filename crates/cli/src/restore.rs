@@ -10,7 +10,8 @@ use clap::{ArgGroup, Args};
 use serde_json::{Value, json};
 use swarmmq_backup::{Gap, Repository, RestorePoint};
 use swarmmq_client::{
-    Address, AdminRequest, ClusterId, Code, Error, GroupName, Message, ProducerOptions, SwarmMq, WallTime,
+    Address, AdminAnswer, AdminRequest, ClusterId, Code, Error, GroupName, Message, Order, ProducerOptions,
+    SwarmMq, WallTime, admin::Settings,
 };
 use swarmmq_protocol::group::size;
 use swarmmq_seal::{ClientKeyring, OpenError, Opened, Opener};
@@ -19,7 +20,7 @@ use swarmmq_server::RestorePlan;
 use crate::{
     backup::progress,
     discover::{CONNECT_TIME_MAX, Target, load_keyring},
-    output::{Failure, Outcomes, note, print, print_line, table},
+    output::{Failure, Outcomes, counted, note, print, print_line, table},
     parse::{self, rfc3339},
     signals,
 };
@@ -52,6 +53,9 @@ pub(crate) struct RestoreArgs {
     /// Only the messages that this group had not settled [default: all stored messages]
     #[arg(long, requires = "address", value_parser = GroupName::parse)]
     group: Option<GroupName>,
+    /// The moment right before the latest purge or removal of the address, up to --at
+    #[arg(long, requires = "address", conflicts_with = "backup")]
+    before_deletion: bool,
     /// Only say what would be restored
     #[arg(long)]
     dry_run: bool,
@@ -60,7 +64,10 @@ pub(crate) struct RestoreArgs {
 /// Runs `restore`.
 pub(crate) async fn run(args: &RestoreArgs, target: &Target, as_json: bool) -> Outcomes<u8> {
     let repository = Repository::open(&args.from, false)?;
-    let point = repository.restore_point(args.backup, args.at).await?;
+    let point = match args.address.as_ref().filter(|_| args.before_deletion) {
+        Some(address) => repository.before_deletion(address, args.at.unwrap_or(WallTime(u64::MAX))).await?,
+        None => repository.restore_point(args.backup, args.at).await?,
+    };
     warn_of_gap(&point.gap);
     let (number, time) = (point.manifest.number, rfc3339(point.time));
     let mut result = json!({
@@ -74,7 +81,7 @@ pub(crate) async fn run(args: &RestoreArgs, target: &Target, as_json: bool) -> O
         Some((address, name)) => {
             let messages = restore_address(&point, (address, name), args, target).await?;
             (result["address"], result["messages"]) = (name.as_str().into(), messages.into());
-            format!("{messages} messages of {address} into {name}")
+            format!("{} of {address} into {name}", counted(messages, "message"))
         }
         None => restore_all(point, args, &mut result, as_json).await?,
     };
@@ -101,7 +108,7 @@ pub(crate) fn warn_of_gap(Gap { shards, missing_max }: &Gap) {
     };
     if *shards > 0 {
         note(format!(
-            "warning: the backups lack the log of this moment for {shards} shards: groups and settings are those of a nearby backup; {missing}"
+            "warning: the backups lack the log of this moment in {shards} of the shards: settled messages may come again; {missing}"
         ));
     }
 }
@@ -124,7 +131,11 @@ async fn restore_all(
         Some(config) => {
             let cluster = into_node(point, plan, config).await?;
             result["cluster"] = cluster.to_string().into();
-            return Ok(format!("{messages} messages ({}) into the new cluster {cluster}", size(bytes)));
+            return Ok(format!(
+                "{} ({}) into the new cluster {cluster}",
+                counted(messages, "message"),
+                size(bytes)
+            ));
         }
         None => {}
     }
@@ -133,7 +144,7 @@ async fn restore_all(
             addresses.iter().map(|(of, count)| vec![of.to_string(), count.to_string()]).collect();
         table(&["ADDRESS", "MESSAGES"], &rows);
     }
-    Ok(format!("{messages} messages ({})", size(bytes)))
+    Ok(format!("{} ({})", counted(messages, "message"), size(bytes)))
 }
 
 pub(crate) fn plan(point: &RestorePoint<'_>) -> RestorePlan {
@@ -180,7 +191,7 @@ pub(crate) async fn check_keys(point: &RestorePoint<'_>, keyring: &ClientKeyring
 
 fn undecryptable(error: OpenError) -> Failure {
     let hint = "use a keyring with the payload keys that the cluster of this backup had at that time";
-    Failure::new(4, "undecryptable", format!("cannot decrypt a message of the backup: {error}"), hint)
+    Failure::new(4, "cannot_open", format!("cannot decrypt a message of the backup: {error}"), hint)
 }
 
 /// The messages of one address in a backup. Encryption binds a message to its address, so they are
@@ -262,26 +273,43 @@ async fn restore_address(
     if args.dry_run {
         return Ok(count);
     }
-    client.admin(AdminRequest::AddressCreate { address: name.clone(), order, settings }).await?;
+    claim(&client, name, order, settings.clone()).await?;
     let published = tokio::select! {
         published = source.publish(&client, name) => published,
         _ = signals::wait() => Err(Failure::interrupted(true, "interrupted")),
     };
-    published.map(|()| count).map_err(|failure| Failure {
+    published.map_err(|failure| Failure {
         message: format!("{}; {name} has only a part of the messages", failure.message),
         hint: format!("remove it with `swarmmq address rm {name}`, then run this again"),
         ..failure
-    })
+    })?;
+    client.admin(AdminRequest::AddressSet { address: name.clone(), settings }).await?;
+    Ok(count)
+}
+
+/// Creates the address with a backlog limit that no backup reaches. The limit is random: if it
+/// reads back, no other client has created the address first.
+async fn claim(client: &SwarmMq, name: &Address, order: Order, settings: Settings) -> Outcomes<()> {
+    let mut random = [0; 4];
+    crate::keys::random(&mut random);
+    let backlog_bytes_max = Some((1 << 50) + u64::from(u32::from_be_bytes(random)));
+    let settings = Settings { backlog_bytes_max, ..settings };
+    client.admin(AdminRequest::AddressCreate { address: name.clone(), order, settings }).await?;
+    match client.admin(AdminRequest::AddressInfo { address: name.clone() }).await? {
+        Some(AdminAnswer::Address(info)) if info.settings.backlog_bytes_max == backlog_bytes_max => Ok(()),
+        _ => Err(exists(name)),
+    }
 }
 
 async fn refuse_existing(client: &SwarmMq, name: &Address) -> Outcomes<()> {
     match client.resolve(name, false, None).await {
         Err(Error::Failed { code: Code::NoSuchAddress, .. }) => Ok(()),
         Err(error) => Err(error.into()),
-        Ok(_) => {
-            let hint =
-                format!("choose another name with --as, or remove it first: `swarmmq address rm {name}`");
-            Err(Failure::new(1, "exists", format!("{name} exists; nothing was changed"), hint))
-        }
+        Ok(_) => Err(exists(name)),
     }
+}
+
+fn exists(name: &Address) -> Failure {
+    let hint = format!("choose another name with --as, or remove it first: `swarmmq address rm {name}`");
+    Failure::new(1, "exists", format!("{name} exists; nothing was changed"), hint)
 }

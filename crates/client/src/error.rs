@@ -169,7 +169,10 @@ impl fmt::Display for Error {
             Self::Keyring { message } => write!(f, "the keyring cannot be used: {message}"),
             Self::Open { id, error } => write!(f, "message {id} cannot be opened: {error}"),
             Self::LeaseLost => {
-                write!(f, "the lease ended before this settlement, so the message is delivered again")
+                write!(
+                    f,
+                    "the lease ended before this settlement, so the message is delivered again unless it was deleted"
+                )
             }
             Self::Closed => write!(f, "the connection was closed by this program"),
         }

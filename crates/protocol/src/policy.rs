@@ -384,7 +384,7 @@ mod tests {
         assert_eq!(
             unknown.to_string(),
             "no setting `routing.colour`; there are routing.policy, routing.cohort, cluster.open_join, \
-             consumer.lease_max, cluster.rebuild_after, cluster.format"
+             consumer.lease_max, cluster.rebuild_after, cluster.format, backup.keep_log"
         );
     }
 

@@ -103,11 +103,15 @@ impl ConfigFile {
         }
         self.next_check = now + CHECK_PAUSE;
         let stamp = stamp(&self.path);
-        if stamp == self.stamp && !is_requested || descriptors::is_short_of(&self.path) {
+        // Opening a pipe would block the node.
+        let is_file = self.path.is_file();
+        if stamp == self.stamp && !is_requested || is_file && descriptors::is_short_of(&self.path) {
             return false;
         }
         self.stamp = stamp;
-        match NodeConfig::load(&self.path) {
+        let no_file =
+            || StartError::config(format!("{} is no file", self.path.display()), "put the file back");
+        match if is_file { NodeConfig::load(&self.path) } else { Err(no_file()) } {
             Ok(new) => self.apply(new, config),
             Err(error) => {
                 tracing::error!(%error, "cannot reload the configuration; the previous one stays in use");
@@ -142,7 +146,9 @@ impl ConfigFile {
         }
         (config.ports.advertised, config.limits, config.log_level) = (advertised, new.limits, new.log_level);
         telemetry::set_level(config.log_level.clone());
-        tracing::info!(advertised = %config.ports.advertised.client, "configuration reloaded");
+        let (client, peer) = (&config.ports.advertised.client, &config.ports.advertised.peer);
+        let log_level = config.log_level.as_ref().map(ToString::to_string);
+        tracing::info!(%client, %peer, log_level, limits = ?config.limits, "configuration reloaded");
         true
     }
 }

@@ -14,7 +14,7 @@ use std::{
 
 use mio::net::TcpStream;
 use swarmmq_protocol::{
-    admin::Severity,
+    admin::{Problem, Severity},
     id::NodeId,
     time::{Instant, WallTime},
 };
@@ -127,7 +127,8 @@ pub(crate) struct Certificates {
     node: NodeId,
     files: Option<TlsFiles>,
     security: Security,
-    not_after: Option<u64>,
+    /// `None` without TLS.
+    identity: Option<Identity>,
     marks: Marks,
     next_check: Instant,
     failures: u64,
@@ -141,7 +142,7 @@ impl Certificates {
             node: config.node,
             files: config.tls.clone(),
             security: Security::Plain,
-            not_after: None,
+            identity: None,
             marks: [None; 3],
             next_check: Instant(0),
             failures: 0,
@@ -162,16 +163,8 @@ impl Certificates {
                 "create one for this node: `swarmmq certs issue --ca DIR --node N --hosts ...`",
             ));
         }
-        let address = &config.ports.advertised.client;
-        if config.takes_clients() && !identity.is_at(&address.host) {
-            tracing::warn!(
-                %address,
-                certificate = %files.certificate.display(),
-                "the certificate does not contain this address; clients that connect to it will refuse this node"
-            );
-        }
-        certificates.not_after = Some(identity.facts().not_after);
         certificates.security = Security::of(&identity).map_err(failed)?;
+        certificates.identity = Some(identity);
         Ok(certificates)
     }
 
@@ -195,13 +188,14 @@ impl Certificates {
         self.marks = marks;
         let loaded = files.load(self.node).and_then(|identity| {
             let security = Security::of(&identity)?;
-            Ok((security, identity.facts().not_after))
+            Ok((security, identity))
         });
         match loaded {
-            Ok((security, not_after)) => {
+            Ok((security, identity)) => {
+                let not_after = identity.facts().not_after;
                 tracing::info!(not_after, "certificate reloaded; new connections use it");
                 self.reloads += 1;
-                self.not_after = Some(not_after);
+                self.identity = Some(identity);
                 self.security = security.clone();
                 Some(security)
             }
@@ -223,9 +217,25 @@ impl Certificates {
         self.files.as_ref().map(|_| self.next_check)
     }
 
+    fn not_after(&self) -> Option<u64> {
+        self.identity.as_ref().map(|identity| identity.facts().not_after)
+    }
+
+    /// A warning if clients would refuse the node at the address that it advertises.
+    pub(crate) fn host_problem(&self, config: &NodeConfig) -> Option<Problem> {
+        let host = &config.ports.advertised.client.host;
+        (config.takes_clients() && !self.identity.as_ref()?.is_at(host)).then(|| Problem {
+            severity: Severity::Warning,
+            node: Some(self.node),
+            what: format!("advertises {host}, which its certificate does not contain"),
+            meaning: "clients that connect to this address refuse the node".to_owned(),
+            action: "correct `advertise.client`, or issue a certificate with this host".to_owned(),
+        })
+    }
+
     /// A warning if the certificate expires soon.
     pub(crate) fn warning(&self, now: WallTime) -> Option<(Severity, String)> {
-        match self.not_after?.checked_sub(now.0 / 1000) {
+        match self.not_after()?.checked_sub(now.0 / 1000) {
             None => Some((Severity::Critical, "has a certificate that has expired".to_owned())),
             Some(left) if left < WARN_BEFORE_SECONDS => {
                 let what = format!("has a certificate that expires in {} days", left / 86_400);
@@ -237,7 +247,7 @@ impl Certificates {
 
     /// Values for `/metrics`.
     pub(crate) fn numbers(&self) -> Numbers {
-        Numbers { not_after: self.not_after, reloads: self.reloads, failures: self.failures }
+        Numbers { not_after: self.not_after(), reloads: self.reloads, failures: self.failures }
     }
 }
 

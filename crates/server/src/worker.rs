@@ -383,6 +383,7 @@ impl Worker<'_> {
                     continue;
                 }
             };
+            tracing::debug!(connection, %source, "client connected");
             self.unauthenticated.push_back((now.monotonic + UNAUTHENTICATED_TIME_MAX, connection));
             let id = ConnectionId(connection as u64);
             self.node.handle(now, Input::Connected { connection: id, nonce: clock::random(), source });
@@ -572,6 +573,7 @@ impl Worker<'_> {
 
     fn close(&mut self, now: Now, connection: usize) {
         let Some(mut link) = self.links.remove(&connection) else { return };
+        tracing::debug!(connection, "client disconnected");
         link.stream.close();
         if let Err(error) = self.watch.poll.registry().deregister(link.stream.socket_mut()) {
             tracing::debug!(%error, "cannot deregister a closed connection");
@@ -801,7 +803,13 @@ impl Worker<'_> {
             action: "renew it with `swarmmq certs renew --ca DIR FILE`; the running node loads it automatically"
                 .to_owned(),
         });
-        let own = [shortage, cluster_mismatch, certificate, self.config_file.problem()];
+        let own = [
+            shortage,
+            cluster_mismatch,
+            certificate,
+            self.certificates.host_problem(self.config),
+            self.config_file.problem(),
+        ];
         own.into_iter().flatten().chain(self.reachability.problems()).collect()
     }
 

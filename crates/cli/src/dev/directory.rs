@@ -161,6 +161,8 @@ impl Cluster {
                 let point = repository.restore_point(None, backup.at).await?;
                 let keyring = keys::of_root(backup.keys_from)?;
                 restore::check_keys(&point, &keyring).await?;
+                // A failure after the first file would block the next attempt.
+                repository.verify(&point.manifest, &mut Default::default()).await?;
                 restore::warn_of_gap(&point.gap);
                 let nodes = write_files(Some(keyring))?;
                 let plan = RestorePlan { open_join: true, admission_key: None, ..restore::plan(&point) };

@@ -109,9 +109,10 @@ fn a_purged_address_comes_back_under_another_name() {
     json(&dev, "backup create --to backups");
     send(&dev, 5..600);
     json(&dev, "recv orders -n 3");
+    json(&dev, "address set orders --backlog-bytes 1000");
     let before = moment();
     json(&dev, "address purge orders");
-    json(&dev, "backup create --to backups");
+    json(&dev, "backup create --to backups --full");
 
     let restore =
         |at: &str, more: &str| format!("restore --from backups --at {at} --address orders --as {more}");
@@ -124,6 +125,12 @@ fn a_purged_address_comes_back_under_another_name() {
     let inexact = json(&dev, &restore(&early, "early"));
     assert_eq!((&inexact["exact"], &inexact["missing_max"]), (&false.into(), &0.into()));
     assert_eq!(stored(&dev, "early"), bodies(0..2));
+    for _ in 0..3 {
+        json(&dev, "backup create --to backups");
+    }
+    json(&dev, "restore --from backups --before-deletion --address orders --as purged");
+    assert_eq!(stored(&dev, "purged"), bodies(0..600));
+    fails(&run(&dev, &restore(&before, "x --before-deletion")), 1, &["no purge or removal"]);
     fails(&run(&dev, &restore(&before, "open")), 1, &["open exists; nothing was changed"]);
     fails(&run(&dev, &restore(&moment(), "late")), 2, &["ends before"]);
     fails(&run(&dev, &restore("-1h", "old")), 2, &["nothing from the requested time"]);
@@ -154,6 +161,15 @@ fn damaged_and_half_written_backups_are_refused_and_a_full_one_replaces_them() {
     json(&dev, "backup create --to backups --full");
     assert_eq!(column(&run(&dev, "backup verify --from backups --json"), "intact")[..2], [false, true]);
     assert_eq!(json(&dev, "restore --from backups --address orders --as copy")["messages"], 100);
+
+    json(&dev, "backup create --to backups");
+    fs::write(dev.path("backups/manifests/00000002.json"), "x").unwrap();
+    let (messages, prune) =
+        (files(&dev.path("backups")).pop().unwrap(), "backup prune --from backups --keep 0s");
+    fs::rename(&messages, dev.path("away")).unwrap();
+    fails(&run(&dev, prune), 7, &["is missing"]);
+    fs::rename(dev.path("away"), &messages).unwrap();
+    assert_eq!(json(&dev, prune)["removed"], serde_json::json!([1, 2]));
 }
 
 #[test]
@@ -196,6 +212,35 @@ fn only_the_empty_first_node_with_the_same_keys_takes_a_backup() {
     fails(&run(&dev, "node --config same/node-1/node.toml"), 7, &["has not finished"]);
     fs::write(&messages, intact).unwrap();
     ok(&restore("same/node-1"));
+}
+
+#[test]
+fn a_time_before_the_first_backup_has_only_its_own_deduplication_keys() {
+    let old = Dev::up_with(1, &["--shards", "2"]);
+    let send =
+        |dev: &Dev, key: &str| json(dev, &format!("send orders x --dedup-key {key}"))["duplicate"].clone();
+    send(&old, "early");
+    let time = moment();
+    send(&old, "late");
+    json(&old, "backup create --to backups");
+    let new = restored(&old, 1, &["--at", &time]);
+    assert_eq!([send(&new, "early"), send(&new, "late")], [true, false]);
+}
+
+#[test]
+fn mistakes_in_the_settings_of_a_bucket_are_named() {
+    let dev = Dev::nothing();
+    fails(&run(&dev, "backup ls --from s3:/bucket"), 2, &["begins with s3://"]);
+    for (name, value) in [
+        ("AWS_ENDPOINT", "localhost:1"),
+        ("AWS_ENDPOINT", "https://localhost:99999"),
+        ("AWS_ENDPOINT", "http://localhost:1"),
+        ("AWS_ACCESS_KEY_ID", "key\r"),
+        ("AWS_REGION", "a/b"),
+    ] {
+        let mut command = dev.command(&["backup", "ls", "--from", "s3://bucket"]);
+        fails(&command.env_clear().env(name, value).output().unwrap(), 2, &[name]);
+    }
 }
 
 /// Written by the first release. Every later build that reads data format 1 must restore it.

@@ -29,6 +29,10 @@ fn log_level_limits_and_advertised_addresses_change_without_a_restart() {
     until("the larger reserve", PATIENCE, || reports("node 2 has too little free disk space"));
     assert!(log().contains("configuration reloaded"));
 
+    set("[log]\nlevel = \"debug\"\n[advertise]\nclient = \"127.0.0.9\"\n");
+    until("the warning", PATIENCE, || reports("its certificate does not contain"));
+    until("a line for debugging", PATIENCE, || !reports("disk space") && log().contains("client connected"));
+
     set("");
     ok(&dev.run(&["status", "--wait", "healthy", "--timeout", "30s"]));
     assert_eq!(log().matches(" listening ").count(), 1);

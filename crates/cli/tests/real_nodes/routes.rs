@@ -102,13 +102,13 @@ fn settings_apply_to_all_nodes_and_survive_restarts() {
     let settings = |dev: &Dev| last(&dev.run(&["settings", "ls", "--json"]));
     assert_eq!(
         settings(&dev),
-        json!({ "routing.policy": "least-cost", "routing.cohort": "none", "cluster.open_join": "true", "consumer.lease_max": "12h", "cluster.rebuild_after": "10m", "cluster.format": "1" })
+        json!({ "routing.policy": "least-cost", "routing.cohort": "none", "cluster.open_join": "true", "consumer.lease_max": "12h", "cluster.rebuild_after": "10m", "cluster.format": "1", "backup.keep_log": "0s" })
     );
     ok(&dev.run(&["settings", "set", "routing.cohort=p2c-ewma:100"]));
     ok(&dev.run(&["settings", "set", "routing.policy=static-hash", "--json"]));
     fails(&dev.run(&["settings", "set", "routing.policy=fast"]), 2, &["static-hash", "least-cost"]);
     fails(&dev.run(&["settings", "set", "colour=red"]), 2, &["no setting `colour`", "routing.policy"]);
-    let set = json!({ "routing.policy": "static-hash", "routing.cohort": "p2c-ewma:100", "cluster.open_join": "true", "consumer.lease_max": "12h", "cluster.rebuild_after": "10m", "cluster.format": "1" });
+    let set = json!({ "routing.policy": "static-hash", "routing.cohort": "p2c-ewma:100", "cluster.open_join": "true", "consumer.lease_max": "12h", "cluster.rebuild_after": "10m", "cluster.format": "1", "backup.keep_log": "0s" });
     for node in 1..=3 {
         let servers = dev.node_of(node, "client");
         let output = dev.run(&["settings", "ls", "--json", "--servers", &servers]);

@@ -125,7 +125,7 @@ fn entries_restore_the_moment_before_a_purge() {
     assert!(story.back_up());
 
     let entries = story.files.last().unwrap();
-    assert_eq!(image.replay(entries.number, &entries.bytes.clone().into(), before), Ok(false));
+    assert_eq!(image.replay(entries.number, &entries.bytes.clone().into(), before, None), Ok(false));
     assert_eq!(story.offsets(&image), [0, 1, 2, 3, 4]);
     assert_eq!(story.offsets(&story.image()), [5]);
 }
@@ -242,10 +242,59 @@ fn without_entries_a_moment_has_the_messages_of_both_states() {
     story.publish(2);
     story.back_up();
 
-    let (image, missing_max) = Image::between(Some(earlier), story.image(), time);
+    let (image, missing_max) = Image::between(Some(earlier), &story.image(), time);
     assert_eq!((story.offsets(&image), missing_max), (vec![0, 1, 5, 6], 3));
-    let (image, missing_max) = Image::between(None, story.image(), time);
+    let (image, missing_max) = Image::between(None, &story.image(), time);
     assert_eq!((story.offsets(&image), missing_max), (vec![5, 6], 5));
+}
+
+#[test]
+fn without_entries_later_settlements_do_not_count() {
+    let mut story = Story::new(1);
+    let time = story.publish(2);
+    story.admin(AdminRequest::AddressSet {
+        address: Address::parse("orders").unwrap(),
+        settings: Settings { min_age: Some(DEADLINE), ..Settings::default() },
+    });
+    story.cluster.join(story.client, "orders", "billing", 1, 2);
+    story.cluster.pass(Duration::from_millis(50));
+    let received = story.cluster.deliveries(story.client);
+    story.cluster.request(story.client, &settle(1, &[&received[0]], SettleAction::Ack));
+    story.cluster.request(story.client, &settle(1, &[&received[1]], SettleAction::DeadLetter));
+    story.back_up();
+
+    let (image, _) = Image::between(None, &story.image(), time);
+    let queue = image.state().queues.values().next().unwrap();
+    let lags: Vec<u64> = queue.groups.values().map(|group| queue.lag(group)).collect();
+    assert_eq!((story.offsets(&image), lags), (vec![0, 1], vec![2]));
+}
+
+/// Found bug: the backup had the messages of both histories, and called that exact.
+#[test]
+fn a_rolled_back_disk_does_not_continue_the_entries_of_a_backup() {
+    let mut story = Story::new(1);
+    story.publish(1);
+    let old_disk = story.cluster.hosts[&NodeId(1)].disk.clone();
+    let roll_back_and_publish = |story: &mut Story, count| {
+        story.cluster.kill(NodeId(1));
+        story.cluster.hosts.get_mut(&NodeId(1)).unwrap().disk = old_disk.clone();
+        story.cluster.start(NodeId(1));
+        story.cluster.pass(Duration::from_secs(2));
+        (story.client, story.sender) = (story.cluster.connect(NodeId(1)), Sender::new(count as u128));
+        story.publish(count)
+    };
+    roll_back_and_publish(&mut story, 2);
+    story.back_up();
+    let earlier = story.image();
+    let time = roll_back_and_publish(&mut story, 5);
+    let read = story.begin().remove(0);
+    let bytes = story.export(read).unwrap().bytes;
+    assert_eq!(story.download.receive(bytes), Err(CopyError::Malformed));
+
+    story.download = Download::new(None, 100);
+    story.back_up();
+    let (image, _) = Image::between(Some(earlier), &story.image(), time);
+    assert_eq!(story.offsets(&image).len(), 1 + 2 + 5);
 }
 
 #[test]

@@ -81,6 +81,11 @@ impl Context {
         self.is_draining.then_some(Code::Draining)
     }
 
+    /// Whether the log of `node` has stopped, as far as known.
+    pub(crate) fn has_stopped_log(&self, node: NodeId) -> bool {
+        if node == self.config.node { self.disk.has_stopped } else { self.reach.has_stopped_log(node) }
+    }
+
     /// Whether the disk of `node` accepts no new messages, as far as known.
     pub(crate) fn has_full_disk(&self, node: NodeId) -> bool {
         if node == self.config.node { self.disk.is_below_reserve } else { self.reach.has_full_disk(node) }

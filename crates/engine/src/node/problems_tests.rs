@@ -73,3 +73,11 @@ fn a_leader_that_stepped_down_without_a_successor_is_named_by_no_node() {
     assert!(problem.what.contains("cannot be reached"), "{problem:?}");
     assert!(problem.meaning.contains("without a leader"), "{problem:?}");
 }
+
+#[test]
+fn a_stopped_log_is_one_line() {
+    let mut cluster = healthy(3);
+    cluster.input(NodeId(3), Input::DiskFailed { what: "EIO".into() });
+    cluster.pass(Duration::from_secs(5));
+    until_all_say(&mut cluster, &["node 3 reports a fault: the log stopped: EIO"]);
+}

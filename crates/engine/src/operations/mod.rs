@@ -341,7 +341,8 @@ impl Operation {
         let (outcome, message) = if self.committed {
             (MessageOutcome::Unknown, "a shard refused the change, others have applied it")
         } else {
-            (outcome, "the shard refused the change")
+            // Clients explain the code.
+            (outcome, "")
         };
         // Refusals by the system itself are not recorded in the audit log.
         if self.change.is_some() || matches!(code, Code::Quota | Code::NotAllowed) {

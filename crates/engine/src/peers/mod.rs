@@ -89,6 +89,10 @@ impl Reach {
         hello.map(|hello| hello.incarnation)
     }
 
+    pub(crate) fn has_stopped_log(&self, node: NodeId) -> bool {
+        self.health.get(&node).is_some_and(|health| health.has_stopped)
+    }
+
     /// Whether `node` reported that its disk accepts no new messages.
     pub(crate) fn has_full_disk(&self, node: NodeId) -> bool {
         self.health.get(&node).is_some_and(|health| health.is_below_reserve || health.has_stopped)

@@ -117,7 +117,7 @@ pub(crate) fn problems(this: &Node, nodes: &[NodeStatus], troubles: Vec<ShardTro
             || trouble.missing.iter().any(|node| absent.contains(node));
         !trouble.missing.is_empty() && trouble.missing.iter().all(is_gone) && is_known
     };
-    let (mut explained, others): (Vec<_>, Vec<_>) = troubles.into_iter().partition(is_explained);
+    let (mut explained, mut others): (Vec<_>, Vec<_>) = troubles.into_iter().partition(is_explained);
     explained.retain(|trouble| trouble.missing.iter().any(|node| absent.contains(node)));
     let is_here = |(node, member): &(&NodeId, &Member)| {
         member.is_store() && !member.draining && !absent.contains(node) && !members.lost.contains(node)
@@ -127,6 +127,11 @@ pub(crate) fn problems(this: &Node, nodes: &[NodeStatus], troubles: Vec<ShardTro
     all.extend(absent_nodes(&absent, &explained, rebuild_after, has_spare));
     let leaving = nodes.iter().filter(|node| node.state == NodeState::Draining);
     all.extend(leaving.map(|node| draining(node.id, members.nodes.get(&node.id))));
+    // A node whose log has stopped reports that itself, and its replicas do not catch up.
+    let has_stopped = |node: &NodeId| this.context.has_stopped_log(*node);
+    others.retain(|trouble| {
+        trouble.kind != ShardTroubleKind::Behind || !trouble.missing.iter().all(has_stopped)
+    });
     all.extend(in_words(others));
     let mut seen: Vec<(Option<NodeId>, String)> = Vec::new();
     all.retain(|problem| {
@@ -185,10 +190,10 @@ fn disk_problem(this: &Node) -> Option<Problem> {
     let reserve = this.context.config.reserve_bytes;
     let free = this.storage.free_bytes().filter(|free| *free < reserve.saturating_mul(FILLING_RESERVES))?;
     let (severity, what, then) = if this.storage.is_below_reserve() {
-        let then = "publishes that need this node are refused, consuming continues";
+        let then = "shards refuse publishes if most of their replicas lack space; consuming continues";
         (Severity::Critical, "has too little free disk space", then)
     } else {
-        let then = "below the reserve, publishes that need this node are refused";
+        let then = "shards refuse publishes when most of their replicas are below the reserve";
         (Severity::Warning, "has a disk that is nearly full", then)
     };
     let (free_mib, reserve_mib) = (free >> 20, reserve >> 20);

@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use super::state::NOWHERE;
+use super::{event::ENTRY_HEADER_BYTES, state::NOWHERE};
 use crate::{log::Extent, raft::identifiers::Identifiers};
 
 /// Entries that are remembered. They take 12 bytes each.
@@ -56,11 +56,14 @@ impl AppliedEntries {
         }
     }
 
-    /// All entries after this one. `None`: some are forgotten, or the log has another entry there.
-    pub(super) fn after(&self, index: u64, term: u64) -> Option<Vec<Extent>> {
-        let base = self.identifiers.base();
-        let is_known = base == (index, term) || self.identifiers.term(index) == Some(term);
-        is_known.then(|| self.bodies.range((index - base.0) as usize..).copied().collect())
+    /// The last entry with a stamp up to this one, and all after it. `None`: some are forgotten, or the
+    /// log has another entry there.
+    pub(super) fn since(&self, index: u64, term: u64) -> Option<Vec<Extent>> {
+        self.identifiers.term(index).filter(|known| *known == term)?;
+        let mut known = self.bodies.range(..(index - self.identifiers.base().0) as usize);
+        // Changes of the membership and the first entry of a term are shorter.
+        let stamped = known.rposition(|body| body.length as usize > ENTRY_HEADER_BYTES)?;
+        Some(self.bodies.range(stamped..).copied().collect())
     }
 }
 
@@ -70,7 +73,7 @@ mod tests {
     use crate::log::Position;
 
     fn body(segment: u32) -> Extent {
-        Extent { place: Position { segment, offset: 64 }, length: 8 }
+        Extent { place: Position { segment, offset: 64 }, length: 80 }
     }
 
     /// Entries 5 to 7 in segments 1 to 3. The last one has term 3.
@@ -85,16 +88,16 @@ mod tests {
 
     #[test]
     fn entries_follow_only_an_entry_of_the_same_log() {
-        assert_eq!(example().after(5, 2), Some(vec![body(2), body(3)]));
-        assert_eq!(example().after(7, 3), Some(vec![]));
-        assert_eq!([(3, 2), (7, 2), (8, 3)].map(|(at, term)| example().after(at, term)), [None, None, None]);
+        assert_eq!(example().since(6, 2), Some(vec![body(2), body(3)]));
+        assert_eq!(example().since(7, 3), Some(vec![body(3)]));
+        assert_eq!([(3, 2), (7, 2), (8, 3)].map(|(at, term)| example().since(at, term)), [None, None, None]);
     }
 
     #[test]
     fn entries_in_released_segments_are_forgotten() {
         let mut entries = example();
         entries.segment_released(2);
-        assert_eq!((entries.after(5, 2), entries.after(6, 2)), (None, Some(vec![body(3)])));
+        assert_eq!((entries.since(6, 2), entries.since(7, 3)), (None, Some(vec![body(3)])));
     }
 
     #[test]
@@ -102,6 +105,6 @@ mod tests {
         let (mut gap, mut replaced) = (example(), example());
         gap.push(9, 3, body(3));
         replaced.end_at(7, 4);
-        assert_eq!((gap.after(6, 2), replaced.after(6, 2)), (None, None));
+        assert_eq!((gap.since(6, 2), replaced.since(6, 2)), (None, None));
     }
 }

@@ -61,10 +61,9 @@ impl DedupKeys {
         }
     }
 
-    /// Forgets the keys that were taken after `time`. Cost: O(keys).
-    pub(super) fn forget_after(&mut self, time: WallTime) {
-        self.taken.retain(|taken| taken.at <= time);
-        self.offsets = self.taken.iter().map(|taken| (taken.key, taken.offset)).collect();
+    /// All keys with the time and offset of their messages, oldest first.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (WallTime, DedupHash, Offset)> {
+        self.taken.iter().map(|taken| (taken.at, taken.key, taken.offset))
     }
 
     /// Number of remembered keys.

@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Distance to the new term. Lost replicas may have held elections that this one has not heard of.
-const TERMS_AHEAD: u64 = 1 << 20;
+pub(super) const TERMS_AHEAD: u64 = 1 << 20;
 /// First offset of a shard that restarts empty. It is above all lost messages, so that no consumer
 /// mistakes a new message for one that it knows.
 const FIRST_OFFSET_ANEW: u64 = 1 << 40;

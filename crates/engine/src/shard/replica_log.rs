@@ -148,9 +148,9 @@ impl ReplicaLog {
         self.unapplied.iter().find(|entry| entry.index == index).map(|entry| entry.place)
     }
 
-    /// Bodies of all applied entries after this one, if the log still has them.
-    pub(super) fn applied_after(&self, index: u64, term: u64) -> Option<Vec<Extent>> {
-        self.applied.after(index, term)
+    /// See [`AppliedEntries::since`].
+    pub(super) fn applied_since(&self, index: u64, term: u64) -> Option<Vec<Extent>> {
+        self.applied.since(index, term)
     }
 
     pub(super) fn segment_released(&mut self, segment: u32) {

@@ -36,6 +36,33 @@ pub struct Image {
     pub(super) term: u64,
 }
 
+/// Looks for the latest purge or removal of an address while entries are replayed.
+#[derive(Debug)]
+pub struct Deletion<'a> {
+    /// The address, or a dead-letter queue.
+    pub address: &'a Address,
+    /// Its time, and a state with nothing but the queue as it was right before.
+    pub found: Option<(WallTime, Image)>,
+}
+
+impl Deletion<'_> {
+    fn inspect(&mut self, image: &Image, time: WallTime, event: &Event) {
+        let Some(queue) = image.state.queues.get(self.address) else { return };
+        let deletes = match event {
+            Event::QueuePurged { address } => address == self.address,
+            Event::QueueRemoved { address, revision } => {
+                address == self.address && queue.revision <= *revision
+            }
+            _ => false,
+        };
+        if deletes {
+            let queues = [(self.address.clone(), queue.clone())].into();
+            self.found =
+                Some((time, Image { state: State { queues, ..State::default() }, term: image.term }));
+        }
+    }
+}
+
 /// Where the sealed bytes of a message are in a backup.
 #[derive(Clone, Debug)]
 pub struct Payload {
@@ -103,7 +130,13 @@ impl Image {
 
     /// Applies the entries of file `number` up to the first one that is stamped after `until`.
     /// Returns whether it reached the end of the file.
-    pub fn replay(&mut self, number: u32, file: &Bytes, until: WallTime) -> Result<bool, CopyError> {
+    pub fn replay(
+        &mut self,
+        number: u32,
+        file: &Bytes,
+        until: WallTime,
+        mut deletion: Option<&mut Deletion<'_>>,
+    ) -> Result<bool, CopyError> {
         let mut reader = Reader::new(file);
         while !reader.is_empty() {
             let (index, term, length) = (reader.u64()?, reader.u64()?, reader.u32()?);
@@ -112,20 +145,28 @@ impl Image {
             if entry.as_ref().is_some_and(|entry| entry.time > until) {
                 return Ok(false);
             }
-            self.apply((index, term), place, entry)?;
+            self.apply((index, term), place, entry, deletion.as_deref_mut())?;
         }
         Ok(true)
     }
 
     /// Applies an entry and appends it to file `number`. After an error both are unchanged.
+    ///
+    /// An entry that was applied before is only compared. After disks were rolled back, a log can have
+    /// another entry with the same index and term, but not with the same stamp.
     pub(super) fn append(
         &mut self,
         (index, term): (u64, u64),
         data: &Bytes,
         (number, file): (u32, &mut Vec<u8>),
     ) -> Result<(), CopyError> {
+        let entry = decode(data)?;
+        if index <= self.state.applied {
+            let is_same = entry.is_none_or(|entry| entry.time == self.state.time);
+            return if is_same { Ok(()) } else { Err(CopyError::Malformed) };
+        }
         let place = Position { segment: number, offset: (file.len() + ENTRY_HEAD_BYTES) as u32 };
-        self.apply((index, term), place, decode(data)?)?;
+        self.apply((index, term), place, entry, None)?;
         file.extend_from_slice(&index.to_be_bytes());
         file.extend_from_slice(&term.to_be_bytes());
         file.extend_from_slice(&(data.len() as u32).to_be_bytes());
@@ -138,56 +179,20 @@ impl Image {
         (index, term): (u64, u64),
         place: Position,
         entry: Option<Entry>,
+        mut deletion: Option<&mut Deletion<'_>>,
     ) -> Result<(), CopyError> {
         if self.state.applied.checked_add(1) != Some(index) {
             return Err(CopyError::Malformed);
         }
         if let Some(Entry { time, events }) = entry {
             for event in &events {
+                deletion.iter_mut().for_each(|deletion| deletion.inspect(self, time, event));
                 self.state.apply(time, place, event);
             }
         }
         self.state.applied_to(index);
         self.term = term;
         Ok(())
-    }
-
-    /// The closest state for a `time` that no entries lead to: the messages of `earlier`, and those
-    /// of `later` that were published by then.
-    ///
-    /// Groups are as far as in `earlier`, so they may get a message again. A message that neither
-    /// state has is missing. Also returns an upper limit for the number of these.
-    pub fn between(earlier: Option<Self>, mut later: Self, time: WallTime) -> (Self, u64) {
-        let first_new = earlier.as_ref().map_or(0, |image| image.state.next_offset);
-        let newer = || later.messages().filter(|(_, _, message)| message.published_at > time);
-        let end =
-            newer().map(|(_, _, message)| message.accepted_as.0).fold(later.state.next_offset, u64::min);
-        let present = later.messages().filter(|(_, offset, _)| (first_new..end).contains(offset)).count();
-        let missing_max = end.saturating_sub(first_new).saturating_sub(present as u64);
-        let newer: Vec<_> = newer().map(|(address, offset, _)| (address.clone(), offset)).collect();
-        newer.iter().for_each(|(address, offset)| later.state.drop_message(address, *offset));
-        // Otherwise a dropped message could never be sent again.
-        later.state.dedup_keys.forget_after(time);
-        let Some(mut image) = earlier else { return (later, missing_max) };
-        image.state.next_offset = first_new.max(later.state.next_offset);
-        for (address, mut queue) in later.state.queues {
-            let mut messages = std::mem::take(&mut queue.messages);
-            // The earlier state has the others, at the offsets that they had then.
-            messages.retain(|_, message| message.accepted_as.0 >= first_new);
-            if messages.is_empty() {
-                continue;
-            }
-            queue.bytes = 0;
-            for group in queue.groups.values_mut() {
-                group.settled.retain(|offset| messages.contains_key(offset));
-                group.retries.retain(|offset, _| messages.contains_key(offset));
-            }
-            // The address was removed and created again before these messages were published.
-            image.state.remove_queue(&address, queue.revision.saturating_sub(1));
-            image.state.queues.entry(address.clone()).or_insert(queue);
-            messages.into_iter().for_each(|(at, message)| image.state.add(address.clone(), at, message));
-        }
-        (image, missing_max)
     }
 }
 
