@@ -20,8 +20,8 @@ use swarmmq_protocol::{
 
 use crate::{
     StartError, VERSION,
-    bootstrap::NodeConfig,
     clock::Clock,
+    config::NodeConfig,
     http::Shared,
     identity::new_incarnation,
     peers::{FIRST_TOKEN, Owner, PeerEvent, Peers},

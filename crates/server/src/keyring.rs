@@ -20,7 +20,7 @@ use swarmmq_protocol::{
 };
 use zeroize::Zeroizing;
 
-use crate::{StartError, bootstrap::unhex, descriptors};
+use crate::{StartError, config::unhex, descriptors};
 
 /// Interval between checks of the file.
 const CHECK_PAUSE: Duration = Duration::from_secs(2);

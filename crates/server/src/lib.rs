@@ -2,9 +2,8 @@
 //! makes all decisions.
 
 mod audit;
-mod bootstrap;
 mod clock;
-mod config_file;
+mod config;
 mod descriptors;
 mod disk;
 mod endpoint;
@@ -18,7 +17,6 @@ mod link;
 mod listener;
 mod node_secret;
 mod peers;
-mod ports;
 mod reachability;
 mod resolver;
 mod restore;
@@ -45,8 +43,8 @@ use swarmmq_protocol::{
 
 pub use self::restore::{RestorePlan, RestoredDisk};
 use self::{
-    bootstrap::NodeConfig,
     clock::{Clock, PREDECESSOR_TIME_MAX, retry_for},
+    config::NodeConfig,
     descriptors::is_shortage,
     disk::SegmentFiles,
     http::{MetricsToken, Shared},

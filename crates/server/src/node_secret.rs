@@ -12,7 +12,7 @@ use std::{
 use swarmmq_protocol::node_key::NodeSecret;
 use zeroize::Zeroizing;
 
-use crate::{StartError, bootstrap::unhex, clock, identity::unwritable};
+use crate::{StartError, clock, config::unhex, identity::unwritable};
 
 const FILE: &str = "node.key";
 

@@ -17,8 +17,8 @@ use swarmmq_protocol::{group::size, id::ClusterId};
 
 use crate::{
     NewCluster, SEGMENT_BYTES, StartError,
-    bootstrap::NodeConfig,
     clock::{self, PREDECESSOR_TIME_MAX},
+    config::NodeConfig,
     disk::{AppendError, SegmentFiles},
     identity::{self, Identity, Lock, unwritable},
     keyring::NodeKeyring,

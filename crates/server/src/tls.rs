@@ -20,7 +20,7 @@ use swarmmq_protocol::{
 };
 use swarmmq_tls::{Acceptor, CertificateError, Dialler, Identity, Name, Stream, TlsError};
 
-use crate::{StartError, bootstrap::NodeConfig, descriptors};
+use crate::{StartError, config::NodeConfig, descriptors};
 
 /// Interval between checks of the files.
 const CHECK_PAUSE: Duration = Duration::from_secs(2);

@@ -27,9 +27,8 @@ use swarmmq_tls::{Name, Stream};
 use crate::{
     StartError,
     audit::AuditLog,
-    bootstrap::NodeConfig,
     clock::{self, Clock, retry_for},
-    config_file::ConfigFile,
+    config::{ConfigFile, NodeConfig},
     descriptors::Shares,
     disk::{Disk, DiskEvent, SegmentFiles},
     endpoint::Endpoint,

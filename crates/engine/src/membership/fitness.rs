@@ -6,7 +6,7 @@
 //! several samples in a row. It recovers after its service time has been in line for longer, and
 //! longer still after each further change. At most a minority of the nodes is slow, so that leaders
 //! can always be found. No node is slow while too few service times are known to tell what is
-//! usual. Not here: the reaction (`node/peers`) and the source of the service times (`membership`).
+//! usual. Not here: the reaction (`placement`) and the source of the service times (`membership`).
 //!
 //! Sources: RFC 2439 for the penalty; median and median absolute deviation, because a few bad nodes
 //! cannot move them.

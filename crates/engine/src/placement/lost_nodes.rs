@@ -4,7 +4,7 @@
 //! Every node records since when it has reached each member. The leader of the cluster shard
 //! decides which members are lost. For that, no path may have led to the member for the time of the
 //! setting `cluster.rebuild_after`. A second observer must not hear it either, and a majority of
-//! the members must be reachable. The placement in `shard/member` does the rest: each shard first
+//! the members must be reachable. The placement in `replicas` does the rest: each shard first
 //! copies to another node and then drops the lost replica. A node that returns gets its replicas
 //! back in the same way.
 

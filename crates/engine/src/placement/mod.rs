@@ -1,10 +1,11 @@
 //! Where replicas and leaders of shards belong. Moves the shards led here step by step towards their
 //! intended replicas and their best leader.
 //!
-//! Which nodes should hold a shard is decided by the catalog alone (`shard/member`). Who should lead
+//! Which nodes should hold a shard is decided by the catalog alone (`replicas`). Who should lead
 //! it also depends on the state of the nodes: see [`decide`].
 
 mod lost_nodes;
+mod replicas;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,21 +1,11 @@
-//! The nodes of the cluster, as the cluster shard remembers them, and the placement of shards on
-//! them.
-//!
-//! Placement is not stored. Every leader computes the same target from the same members and takes
-//! one step at a time towards it. If the target changes in between, only the steps taken so far are
-//! wasted.
+//! The nodes of the cluster, as the cluster shard remembers them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
-use swarmmq_protocol::{
-    error::Code,
-    id::{NodeId, ShardId},
-    node_key::NodeKey,
-    split_mix::mix,
-};
+use swarmmq_protocol::{error::Code, id::NodeId, node_key::NodeKey};
 
 use super::state::Outcome;
 use crate::codec::{Malformed, Reader, put_text};
@@ -27,8 +17,6 @@ pub const ROLE_INGRESS: u8 = 1;
 pub const ROLE_ROUTER: u8 = 2;
 /// Role bit: holds replicas.
 pub const ROLE_STORE: u8 = 4;
-/// Largest number of voters of the cluster shard.
-const CLUSTER_VOTERS_MAX: usize = 5;
 /// Largest number of nodes in a cluster: as many as one status response and one gossip round can
 /// describe.
 pub const NODES_MAX: usize = swarmmq_protocol::limits::NODES_MAX;
@@ -341,51 +329,12 @@ impl Members {
     pub fn replica(&self, node: NodeId) -> Option<u64> {
         self.nodes.get(&node).map(|member| replica_of(node, member.incarnation))
     }
-
-    /// The nodes that should hold `shard`, preferred leader first.
-    ///
-    /// They are the nodes with the highest scores for this shard. A node that joins or leaves
-    /// therefore moves only the shards that it takes or gives up.
-    ///
-    /// A lost node is replaced only if another node is available. A consensus group never shrinks
-    /// because of a loss.
-    ///
-    /// Source: "A name-based mapping scheme for rendezvous", Thaler and Ravishankar, 1996.
-    pub fn placement(&self, shard: ShardId) -> Placement {
-        let mut stores: Vec<(NodeId, &Member)> = self
-            .nodes
-            .iter()
-            .filter(|(_, member)| member.is_store())
-            .map(|(node, member)| (*node, member))
-            .collect();
-        let score = |node: NodeId| mix(mix(u64::from(shard.0) + 1) ^ mix(u64::from(node.0) << 32));
-        let is_lost = |node: &NodeId| self.lost.contains(node);
-        stores
-            .sort_by_key(|(node, member)| (member.draining, is_lost(node), std::cmp::Reverse(score(*node))));
-        let fit = stores.iter().filter(|(_, member)| !member.draining).count();
-        let most = if shard == ShardId::CLUSTER { CLUSTER_VOTERS_MAX } else { usize::from(self.replicas) };
-        let count = odd(most.min(fit.max(1))).min(stores.len());
-        let name = |(node, member): &(NodeId, &Member)| replica_of(*node, member.incarnation);
-        let voters: Vec<u64> = stores.iter().take(count).map(name).collect();
-        let learners = if shard == ShardId::CLUSTER {
-            // Every node needs the cluster shard's state.
-            let all = self.nodes.iter().map(|(node, member)| replica_of(*node, member.incarnation));
-            all.filter(|replica| !voters.contains(replica)).collect()
-        } else {
-            Vec::new()
-        };
-        Placement { voters, learners }
-    }
-}
-
-/// The largest odd number up to `count`. An even number of voters survives no more failures than
-/// the odd number below it.
-fn odd(count: usize) -> usize {
-    if count.is_multiple_of(2) { count.saturating_sub(1).max(1) } else { count }
 }
 
 #[cfg(test)]
 mod tests {
+    use swarmmq_protocol::id::ShardId;
+
     use super::*;
 
     fn member(incarnation: u64) -> Member {

@@ -1,5 +1,9 @@
 //! Reads and validates `node.toml`.
 
+mod limits;
+mod ports;
+mod reload;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
@@ -17,14 +21,13 @@ use swarmmq_protocol::{
 use tracing_subscriber::filter::Targets;
 use zeroize::Zeroizing;
 
-use crate::{
-    StartError,
-    config_file::{LIVE_SECTIONS, Limits},
-    endpoint::Endpoint,
-    ports::{self, AdvertiseSection, ListenSection, Ports},
-    telemetry,
-    tls::TlsFiles,
+pub(crate) use self::reload::ConfigFile;
+use self::{
+    limits::Limits,
+    ports::{AdvertiseSection, ListenSection, Ports},
+    reload::LIVE_SECTIONS,
 };
+use crate::{StartError, endpoint::Endpoint, telemetry, tls::TlsFiles};
 
 /// All sections and keys of `node.toml`.
 const KNOWN_KEYS: &[(&str, &[&str])] = &[
