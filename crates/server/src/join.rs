@@ -77,7 +77,14 @@ struct Joiner {
 
 impl Joiner {
     /// The initial nodes that have not asked for a cluster lately.
-    fn missing(&self, now: Instant) -> Vec<u16> {
+    ///
+    /// What they asked during a disagreement does not count: they may have joined the cluster of the
+    /// disagreeing node since.
+    fn missing(&mut self, now: Instant) -> Vec<u16> {
+        if !self.disagreeing.is_empty() {
+            self.initial.values_mut().for_each(|at| *at = None);
+        }
+        self.disagreeing.retain(|_, at| now.since(*at) <= PRESENT_TIME);
         let is_missing = |at: &Option<Instant>| at.is_none_or(|at| now.since(at) > PRESENT_TIME);
         self.initial.iter().filter(|(_, at)| is_missing(at)).map(|(node, _)| node.0).collect()
     }
@@ -188,8 +195,7 @@ pub(crate) fn find(
             return Ok(Some(Search::Found(found)));
         }
         let missing = joiner.missing(now.monotonic);
-        joiner.disagreeing.retain(|_, at| now.monotonic.since(*at) <= PRESENT_TIME);
-        if creates && missing.is_empty() && joiner.disagreeing.is_empty() {
+        if creates && missing.is_empty() {
             return Ok(Some(Search::AllEmpty));
         }
         if now.monotonic >= next_report {
@@ -207,5 +213,27 @@ pub(crate) fn find(
         }
         let wake = peers.next_at(now).map_or(next_report, |at| at.min(next_report));
         watch.wait(&mut events, wake.since(now.monotonic))?;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_that_was_last_seen_during_a_disagreement_is_missing() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let text = "[node]\nid = 1\ndata = \"d\"\nkeyring = \"k\"\n[listen]\ninsecure_plaintext = true\n";
+        std::fs::write(&file, text).unwrap();
+        let at = |seconds| Instant(0) + Duration::from_secs(seconds);
+        let mut joiner = Joiner {
+            hello: hello(&NodeConfig::load(file.path()).unwrap()),
+            found: None,
+            initial: [(NodeId(3), Some(at(2)))].into(),
+            disagreeing: [(NodeId(2), at(0))].into(),
+        };
+        assert_eq!(joiner.missing(at(6)), [3]);
+        joiner.initial.insert(NodeId(3), Some(at(7)));
+        assert!(joiner.missing(at(7)).is_empty());
     }
 }
