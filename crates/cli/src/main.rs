@@ -13,12 +13,14 @@ mod demo;
 mod dev;
 mod discover;
 mod group;
+mod history;
 mod keys;
 mod measure;
 mod members;
 mod node;
 mod node_keys;
 mod output;
+mod overrides;
 mod parse;
 mod ports;
 mod prepare;
@@ -86,6 +88,15 @@ enum Command {
     DeadLetters(dead_letters::DeadLetterCommand),
     /// Show the health of the cluster, its nodes and shards
     Status(status::StatusArgs),
+    /// Show what happened in the cluster, as a timeline
+    Events(history::events::EventsArgs),
+    /// Show the cluster as it was at a moment, with its measurements and latest events
+    Explain(history::explain::ExplainArgs),
+    /// Show the steps of one message, without its content
+    Trace(history::trace::TraceArgs),
+    /// Avoid a node or link, freeze routes or pause placement, also without a quorum
+    #[command(subcommand)]
+    Override(overrides::OverrideCommand),
     /// Recover shards that permanently lost most of their replicas
     Recover(recover::RecoverArgs),
     /// Show the routes between nodes and why they are used
@@ -203,6 +214,10 @@ fn run(cli: &Cli) -> Outcomes<u8> {
         Command::Group(command) => wait(group::run(command, target, json)),
         Command::DeadLetters(command) => wait(dead_letters::run(command, target, json)),
         Command::Status(args) => wait(status::run(args, target, json)),
+        Command::Events(args) => wait(history::events::run(args, target, json)),
+        Command::Explain(args) => wait(history::explain::run(args, target, json)),
+        Command::Trace(args) => wait(history::trace::run(args, target, json)),
+        Command::Override(command) => wait(overrides::run(command, target, json)),
         Command::Recover(args) => wait(recover::run(args, target, json)),
         Command::Route(command) => wait(route::run(command, target, json)),
         Command::Settings(command) => wait(settings::run(command, target, json)),

@@ -98,6 +98,12 @@ fn has_capacity() -> bool {
     poll(&mut [PollFd::new(&stdout, PollFlags::OUT)], Some(&now)) == Ok(1)
 }
 
+/// Whether the reader of standard output has gone.
+pub(crate) fn is_closed() -> bool {
+    let stdout = std::io::stdout();
+    poll(&mut [PollFd::new(&stdout, PollFlags::empty())], Some(&Timespec { tv_sec: 0, tv_nsec: 0 })) == Ok(1)
+}
+
 /// Prints a compact JSON object on one line. A closed pipe is not an error.
 pub(crate) fn print(value: &impl Serialize) {
     let line = serde_json::to_string(value).expect("plain fields can be written");

@@ -3,7 +3,12 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use swarmmq_protocol::{admin::Order, frame::StartAt, time::WallTime};
+pub(crate) use swarmmq_protocol::time::rfc3339;
+use swarmmq_protocol::{
+    admin::Order,
+    frame::StartAt,
+    time::{WallTime, parse_rfc3339},
+};
 
 /// Parses `5`, `1.5s`, `200ms`, `2m`, `1h` or `7d`. Plain numbers are seconds.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
@@ -111,81 +116,36 @@ pub(crate) fn time(text: &str) -> Result<WallTime, String> {
     }
 }
 
+/// Parses a time of the history: the formats of [`time`], `now`, `2h` (ago), a date, or the latest
+/// occurrence of a time of day. Without an offset it is UTC.
+pub(crate) fn past(text: &str) -> Result<WallTime, String> {
+    past_from(now(), text)
+        .ok_or_else(|| format!("{text:?} is not a time; examples: 2h, 03:15, 2026-01-31T12:00:00Z, now"))
+}
+
+fn past_from(now: WallTime, text: &str) -> Option<WallTime> {
+    const DAY_MS: u64 = 86_400_000;
+    let completed = |text: &str| {
+        ["", "Z", ":00Z", "T00:00:00Z"].iter().find_map(|end| parse_rfc3339(&format!("{text}{end}")))
+    };
+    if text == "now" {
+        return Some(now);
+    }
+    // Plain numbers are seconds: ago if they are few, otherwise since 1970.
+    if let Some(ago) = duration(text.trim_start_matches('-')).ok().filter(|ago| ago.as_secs() < 1_000_000_000)
+    {
+        return Some(WallTime(now.0.saturating_sub(ago.as_millis() as u64)));
+    }
+    let today = completed(&format!("{}{text}", &rfc3339(now)[..11]));
+    let latest = today.map(|time| {
+        if time > now.plus(Duration::from_secs(60)) { WallTime(time.0.saturating_sub(DAY_MS)) } else { time }
+    });
+    latest.or_else(|| completed(text)).or_else(|| time(text).ok())
+}
+
 /// Current time of the wall clock.
 pub(crate) fn now() -> WallTime {
     WallTime(SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64))
-}
-
-/// Converts a date to days since 1970, after "chrono-Compatible Low-Level Date Algorithms"
-/// (Hinnant).
-fn days_of(year: i64, month: i64, day: i64) -> i64 {
-    let year = if month <= 2 { year - 1 } else { year };
-    let era = year.div_euclid(400);
-    let of_era = year.rem_euclid(400);
-    let of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
-    era * 146_097 + of_era * 365 + of_era / 4 - of_era / 100 + of_year - 719_468
-}
-
-fn date_of(days: i64) -> (i64, i64, i64) {
-    let days = days + 719_468;
-    let era = days.div_euclid(146_097);
-    let of_era = days.rem_euclid(146_097);
-    let year_of_era = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let of_year = of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let shifted = (5 * of_year + 2) / 153;
-    let month = if shifted < 10 { shifted + 3 } else { shifted - 9 };
-    let year = year_of_era + era * 400 + i64::from(month <= 2);
-    (year, month, of_year - (153 * shifted + 2) / 5 + 1)
-}
-
-/// Formats a time as `2026-01-31T12:00:00.123Z`.
-pub(crate) fn rfc3339(time: WallTime) -> String {
-    let (seconds, millis) = (time.0 / 1000, time.0 % 1000);
-    let (year, month, day) = date_of((seconds / 86_400) as i64);
-    let of_day = seconds % 86_400;
-    format!(
-        "{year:04}-{month:02}-{day:02}T{:02}:{:02}:{:02}.{millis:03}Z",
-        of_day / 3600,
-        of_day / 60 % 60,
-        of_day % 60
-    )
-}
-
-fn parse_rfc3339(text: &str) -> Option<WallTime> {
-    let (date, clock) = text.split_once(['T', 't', ' '])?;
-    let (clock, east_of_utc_s) = match clock.find(['Z', 'z', '+', '-']) {
-        Some(at) if clock[at..].eq_ignore_ascii_case("z") => (&clock[..at], 0),
-        Some(at) => {
-            let (hours, minutes) = clock[at + 1..].split_once(':')?;
-            let seconds = number(hours, 23)? * 3600 + number(minutes, 59)? * 60;
-            (&clock[..at], if clock[at..].starts_with('-') { -seconds } else { seconds })
-        }
-        None => return None,
-    };
-    let (year, rest) = date.split_once('-')?;
-    let (month, day) = rest.split_once('-')?;
-    let (year, month, day) = (number(year, 9999)?, number(month, 12)?, number(day, 31)?);
-    let days = days_of(year, month, day);
-    if date_of(days) != (year, month, day) {
-        return None;
-    }
-    let (whole, fraction) = clock.split_once('.').unwrap_or((clock, "0"));
-    let (hour, rest) = whole.split_once(':')?;
-    let (minute, second) = rest.split_once(':')?;
-    let seconds = number(hour, 23)? * 3600 + number(minute, 59)? * 60 + number(second, 60)?;
-    if fraction.is_empty() || !fraction.bytes().all(|digit| digit.is_ascii_digit()) {
-        return None;
-    }
-    let millis = (format!("0.{fraction}").parse::<f64>().ok()? * 1000.0).floor() as i64;
-    u64::try_from((days * 86_400 + seconds - east_of_utc_s) * 1000 + millis).ok().map(WallTime)
-}
-
-/// Parses a number that has only digits and is at most `max`.
-fn number(text: &str, max: i64) -> Option<i64> {
-    if text.is_empty() || !text.bytes().all(|digit| digit.is_ascii_digit()) {
-        return None;
-    }
-    text.parse().ok().filter(|number| *number <= max)
 }
 
 /// Parses one or more HOST:PORT, separated by commas.
@@ -207,6 +167,24 @@ pub(crate) fn servers(text: &str) -> Result<Vec<String>, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_time_of_the_history_is_never_meant_to_be_in_the_future() {
+        let now = time("2026-01-31T12:00:00Z").unwrap();
+        for (text, meant) in [
+            ("now", "31T12:00:00"),
+            ("2h", "31T10:00:00"),
+            ("-90", "31T11:58:30"),
+            ("03:15", "31T03:15:00"),
+            ("23:15:07", "30T23:15:07"),
+            ("2026-01-02", "02T00:00:00"),
+            ("2026-01-02 03:04", "02T03:04:00"),
+            ("1767225600", "01T00:00:00"),
+        ] {
+            assert_eq!(past_from(now, text).map(rfc3339), Some(format!("2026-01-{meant}.000Z")), "{text}");
+        }
+        assert_eq!([past_from(now, "25:00"), past_from(now, "soon"), past_from(now, "")], [None; 3]);
+    }
 
     #[test]
     fn durations_and_sizes_have_units() {

@@ -9,6 +9,7 @@ use serde_json::json;
 use swarmmq_client::SwarmMq;
 use swarmmq_protocol::{
     admin::{AdminAnswer, AdminRequest},
+    history::path_text,
     id::NodeId,
     route::{LinkFault, LinkView, NodeRoutes, RelayView, Route, RouteExplanation, RouteWhy},
 };
@@ -16,6 +17,7 @@ use swarmmq_protocol::{
 use crate::{
     address::unexpected,
     discover::{CONNECT_TIME_MAX, Target},
+    history::replay,
     output::{Failure, Outcomes, note, print, print_line, table},
     parse, signals,
 };
@@ -26,6 +28,15 @@ const WATCH_PAUSE: Duration = Duration::from_secs(1);
 /// Subcommands of `route`.
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum RouteCommand {
+    #[command(flatten)]
+    Live(LiveCommand),
+    /// Run recorded measurements through another policy or other parameters, and compare
+    Replay(replay::ReplayArgs),
+}
+
+/// Subcommands of `route` that ask the running nodes.
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum LiveCommand {
     /// List the path in use between each pair of nodes, its cost, and the reason for it
     Ls {
         #[command(flatten)]
@@ -59,11 +70,15 @@ pub(crate) struct Patience {
 
 /// Runs `route`.
 pub(crate) async fn run(command: &RouteCommand, target: &Target, as_json: bool) -> Outcomes<u8> {
-    let (RouteCommand::Ls { patience }
-    | RouteCommand::Explain { patience, .. }
-    | RouteCommand::Watch { patience }) = command;
+    let command = match command {
+        RouteCommand::Live(command) => command,
+        RouteCommand::Replay(args) => return replay::run(args, target, as_json).await,
+    };
+    let (LiveCommand::Ls { patience }
+    | LiveCommand::Explain { patience, .. }
+    | LiveCommand::Watch { patience }) = command;
     let timeout = patience.timeout;
-    if let RouteCommand::Explain { from, to, .. } = command
+    if let LiveCommand::Explain { from, to, .. } = command
         && from == to
     {
         return Err(Failure::usage(
@@ -81,12 +96,12 @@ pub(crate) async fn run(command: &RouteCommand, target: &Target, as_json: bool) 
     }
 }
 
-async fn answer(command: &RouteCommand, target: &Target, timeout: Duration, as_json: bool) -> Outcomes<u8> {
+async fn answer(command: &LiveCommand, target: &Target, timeout: Duration, as_json: bool) -> Outcomes<u8> {
     let client = target.connect_to_administrate(timeout.min(CONNECT_TIME_MAX)).await?;
     match command {
-        RouteCommand::Ls { .. } => list(&routes(&client, timeout).await?, as_json),
-        RouteCommand::Explain { from, to, .. } => explain(&client, *from, *to, timeout, as_json).await?,
-        RouteCommand::Watch { .. } => return watch(&client, timeout, as_json).await,
+        LiveCommand::Ls { .. } => list(&routes(&client, timeout).await?, as_json),
+        LiveCommand::Explain { from, to, .. } => explain(&client, *from, *to, timeout, as_json).await?,
+        LiveCommand::Watch { .. } => return watch(&client, timeout, as_json).await,
     }
     client.close().await;
     Ok(0)
@@ -119,13 +134,6 @@ fn numbers(path: &[NodeId]) -> Vec<u16> {
     path.iter().map(|node| node.0).collect()
 }
 
-fn named(path: &[NodeId]) -> String {
-    if path.is_empty() {
-        return "none".to_owned();
-    }
-    path.iter().map(|node| node.0.to_string()).collect::<Vec<_>>().join("-")
-}
-
 fn ms(us: u64) -> f64 {
     us as f64 / 1_000.0
 }
@@ -142,7 +150,7 @@ fn ago(millis: u64) -> String {
     }
 }
 
-fn why(why: RouteWhy) -> String {
+pub(crate) fn why(why: RouteWhy) -> String {
     match why {
         RouteWhy::Cheaper { from_us, to_us } => {
             format!("cheaper: {} -> {}", cost(Some(from_us)), cost(Some(to_us)))
@@ -204,7 +212,7 @@ fn list(all: &[NodeRoutes], as_json: bool) {
             vec![
                 from.0.to_string(),
                 route.to.0.to_string(),
-                named(&route.path),
+                path_text(&route.path),
                 cost(route.cost_us),
                 route.path.len().saturating_sub(1).to_string(),
                 ago(route.changed_ms),
@@ -295,13 +303,13 @@ fn show(explanation: &RouteExplanation) {
         "from node {} to node {}: {}, {}",
         explanation.from.0,
         route.to.0,
-        named(&route.path),
+        path_text(&route.path),
         cost(route.cost_us)
     ));
     let before = if route.before.is_empty() {
         String::new()
     } else {
-        format!(", previously {}", named(&route.before))
+        format!(", previously {}", path_text(&route.before))
     };
     let times = if route.changes == 1 { "change" } else { "changes" };
     print_line(format!(
@@ -320,7 +328,7 @@ fn show(explanation: &RouteExplanation) {
         .iter()
         .map(|candidate| {
             vec![
-                named(&candidate.path),
+                path_text(&candidate.path),
                 cost(Some(candidate.cost_us())),
                 cost(Some(candidate.links_us)),
                 cost(Some(candidate.relays_us)),
@@ -374,6 +382,7 @@ fn meaning(fault: LinkFault, link: &LinkView) -> String {
         LinkFault::Gone => format!("the process of node {} has ended", link.to.0),
         LinkFault::DownByFrom => format!("node {} reports it as down", link.from.0),
         LinkFault::DownByTo => format!("node {} reports it as down", link.to.0),
+        LinkFault::Overridden => "an operator avoids it".to_owned(),
         LinkFault::Unreported => "not reported by both ends".to_owned(),
     }
 }
@@ -462,7 +471,7 @@ fn print_event(event: &RouteEvent, as_json: bool) {
                 return;
             }
             let unseen = if *unseen == 0 { String::new() } else { format!(" ({unseen} more in between)") };
-            let (old, new) = (named(old), named(&route.path));
+            let (old, new) = (path_text(old), path_text(&route.path));
             print_line(format!(
                 "{time}  {} to {}  {old} -> {new}  {}{unseen}",
                 from.0,

@@ -49,6 +49,9 @@ pub(crate) struct SendArgs {
     /// order `key`, IDs are compared among messages of the same --key
     #[arg(long, value_name = "ID")]
     dedup_key: Option<String>,
+    /// Let the nodes record each step of the message, for `swarmmq trace`
+    #[arg(long)]
+    trace: bool,
     /// Number of times to send the message
     #[arg(long, default_value_t = 1)]
     count: u64,
@@ -214,6 +217,7 @@ impl Sending<'_> {
         let headers = self.args.headers.iter();
         Message {
             key: self.args.key.clone().map(Bytes::from),
+            is_traced: self.args.trace,
             dedup_key: self.args.dedup_key.clone().map(Bytes::from),
             headers: headers.map(|(name, value)| (name.clone(), value.clone().into())).collect(),
             ..Message::new(&self.args.address, body)

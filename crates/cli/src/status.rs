@@ -9,12 +9,14 @@ use swarmmq_client::{Error, SwarmMq};
 use swarmmq_protocol::{
     admin::{AdminAnswer, AdminRequest, NodeState, StatusReport},
     error::Code,
+    time::WallTime,
 };
 use tokio::time::{Instant, sleep_until};
 
 use crate::{
     address::unexpected,
     discover::Target,
+    history::explain,
     output::{Failure, Outcomes, print, print_line, table},
     parse,
 };
@@ -31,7 +33,7 @@ const OPEN_JOIN: &str = "cluster.open_join";
 const ROLES: [&str; 3] = ["ingress", "router", "store"];
 
 #[derive(Serialize)]
-struct Status {
+pub(crate) struct Status {
     healthy: bool,
     state: &'static str,
     cluster: Option<String>,
@@ -76,7 +78,7 @@ pub(crate) fn copies(stores: usize) -> usize {
 }
 
 impl Status {
-    fn of(report: StatusReport) -> Self {
+    pub(crate) fn of(report: StatusReport) -> Self {
         let is_dead = |node: &u16| {
             let known = report.nodes.iter().find(|known| known.id.0 == *node);
             known.is_none_or(|known| known.state == NodeState::Dead)
@@ -153,7 +155,7 @@ impl Status {
         }
     }
 
-    fn exit_code(&self) -> u8 {
+    pub(crate) fn exit_code(&self) -> u8 {
         match self.state {
             "healthy" => 0,
             "degraded" => 10,
@@ -162,7 +164,7 @@ impl Status {
         }
     }
 
-    fn show(&self) {
+    pub(crate) fn show(&self) {
         print_line(self.state);
         for problem in &self.problems {
             print_line(format!(
@@ -218,10 +220,21 @@ pub(crate) struct StatusArgs {
     /// Longest wait; afterwards the last state is printed, with its exit code
     #[arg(long, value_name = "TIME", default_value = "5m", requires = "wait", value_parser = parse::duration)]
     timeout: Duration,
+    /// Show the status of an earlier moment: 2h (ago), 03:15 (UTC), 2026-01-31T12:00:00Z
+    #[arg(long, value_name = "TIME", conflicts_with = "wait", allow_hyphen_values = true, value_parser = parse::past)]
+    at: Option<WallTime>,
+    #[command(flatten)]
+    past: explain::ViewArgs,
 }
 
 /// Runs `status`.
 pub(crate) async fn run(args: &StatusArgs, target: &Target, as_json: bool) -> Outcomes<u8> {
+    if let Some(time) = args.at {
+        return explain::status_at(time, &args.past, target, as_json).await;
+    }
+    if args.past.are_given() {
+        return Err(Failure::usage("--node and --data show the past", "add --at TIME"));
+    }
     let deadline = Instant::now() + args.timeout;
     let mut status = current_status(target).await?;
     while args.wait.is_some() && !status.healthy && Instant::now() < deadline {

@@ -48,12 +48,21 @@ pub struct Message {
     pub body: Bytes,
     /// See [`Message::dedup_key`]. 1 to 256 bytes.
     pub dedup_key: Option<Bytes>,
+    /// See [`Message::traced`].
+    pub is_traced: bool,
 }
 
 impl Message {
     /// A message without key and headers.
     pub fn new(address: impl Into<String>, body: impl Into<Bytes>) -> Self {
-        Self { address: address.into(), key: None, headers: Vec::new(), body: body.into(), dedup_key: None }
+        Self {
+            address: address.into(),
+            key: None,
+            headers: Vec::new(),
+            body: body.into(),
+            dedup_key: None,
+            is_traced: false,
+        }
     }
 
     /// Sets the message key.
@@ -74,6 +83,13 @@ impl Message {
     #[must_use]
     pub fn dedup_key(mut self, dedup_key: impl Into<Bytes>) -> Self {
         self.dedup_key = Some(dedup_key.into());
+        self
+    }
+
+    /// Asks the nodes to record each step of this message, for `swarmmq trace`.
+    #[must_use]
+    pub fn traced(mut self) -> Self {
+        self.is_traced = true;
         self
     }
 

@@ -67,6 +67,10 @@ pub enum Bug {
     IgnoreDedupKeys,
     /// Redrive a dead letter to every group of its address.
     RedriveToAll,
+    /// Tell other nodes of an event that has not happened yet.
+    AnnounceUnrecordedEvent,
+    /// Never request the events that other nodes recorded while this one was away.
+    OnlyPushEvents,
 }
 
 /// All planted bugs, in the order of [`Bug`].
@@ -102,11 +106,13 @@ pub const ALL: &[Bug] = &[
     Bug::CountUnbegunAsFailed,
     Bug::IgnoreDedupKeys,
     Bug::RedriveToAll,
+    Bug::AnnounceUnrecordedEvent,
+    Bug::OnlyPushEvents,
 ];
 
 /// The planted bugs of one run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Bugs(u32);
+pub struct Bugs(u64);
 
 impl Bugs {
     /// No bug, as in production.

@@ -66,6 +66,15 @@ pub struct Penalty {
 }
 
 impl Penalty {
+    /// The value after the latest failure, and the time of that failure.
+    pub(crate) fn parts(&self) -> (u32, Instant) {
+        (self.value, self.since)
+    }
+
+    pub(crate) fn from_parts((value, since): (u32, Instant)) -> Self {
+        Self { value: value.min(PENALTY_MAX), since, is_suppressed: false }
+    }
+
     /// Adds a failure.
     pub fn add(&mut self, now: Instant) {
         // An earlier suppression may have ended unnoticed.

@@ -12,8 +12,10 @@ use crate::{
     export::{ExportPart, ExportRequest},
     frame::StartAt,
     group::{Backlog, GroupConsumers, GroupRequest, Lifetime},
+    history::{Page, Query, value::Value},
     id::{Address, ClusterId, GroupName, NodeId, ProducerEpoch, ProducerId, ProducerName, ShardId, Term},
     limits::{ADDRESSES_MAX, GROUPS_PER_ADDRESS_MAX},
+    overrides::{OverrideChange, OverrideList},
     route::{NodeRoutes, RouteExplanation},
     time::WallTime,
 };
@@ -242,12 +244,21 @@ pub enum AdminRequest {
     Group(GroupRequest),
     /// One step of a backup.
     Export(ExportRequest),
+    /// Reads events from the node's journal. Needs no quorum.
+    History(Box<Query>),
+    /// Lists the overrides, after this change if there is one. Needs no quorum.
+    Override(Option<OverrideChange>),
 }
 
 /// Writes the number of a request and the names that follow it.
 fn begin(out: &mut BytesMut, number: u8, names: &[&str]) {
     out.put_u8(number);
     names.iter().for_each(|name| put_name(out, name));
+}
+
+fn put_value(out: &mut BytesMut, verb: u8, value: &impl Value) {
+    out.put_u8(verb);
+    value.encode(out);
 }
 
 impl AdminRequest {
@@ -296,8 +307,7 @@ impl AdminRequest {
             Self::Routes => out.put_u8(14),
             Self::RouteExplain { from, to } => {
                 out.put_u8(15);
-                out.put_u16(from.0);
-                out.put_u16(to.0);
+                [from, to].iter().for_each(|node| out.put_u16(node.0));
             }
             Self::SettingSet { name, value } => begin(out, 16, &[name, value]),
             Self::SettingList => out.put_u8(17),
@@ -315,6 +325,8 @@ impl AdminRequest {
                 out.put_u64(last.1.0);
             }
             Self::DeadLetters(request) => request.put(out),
+            Self::History(query) => put_value(out, 56, &**query),
+            Self::Override(change) => put_value(out, 57, change),
             Self::Group(request) => request.put(out),
             Self::Export(request) => {
                 out.put_u8(ExportRequest::VERB);
@@ -362,6 +374,8 @@ impl AdminRequest {
                 node: NodeId(reader.u16()?),
                 last: (reader.u64()?, Term(reader.u64()?)),
             },
+            56 => Self::History(Box::new(Value::decode(reader)?)),
+            57 => Self::Override(Value::decode(reader)?),
             ExportRequest::VERB => Self::Export(ExportRequest::read(reader)?),
             verb if AccessRequest::VERBS.contains(&verb) => Self::Access(AccessRequest::read(verb, reader)?),
             verb if DeadLetterRequest::VERBS.contains(&verb) => {
@@ -694,6 +708,10 @@ pub enum AdminAnswer {
     Backlog(Option<Backlog>),
     /// Response to `Export`.
     Export(ExportPart),
+    /// Response to [`AdminRequest::History`].
+    History(Page),
+    /// Response to [`AdminRequest::Override`].
+    Overrides(OverrideList),
 }
 
 impl AdminAnswer {
@@ -716,6 +734,8 @@ impl AdminAnswer {
             Self::Export(_) => ExportRequest::VERB,
             Self::Consumers(_) => 43,
             Self::Backlog(_) => 44,
+            Self::History(_) => 56,
+            Self::Overrides(_) => 57,
         }
     }
 
@@ -751,6 +771,8 @@ impl AdminAnswer {
             }
             Self::DeadLetters(page) => page.put(out),
             Self::Export(part) => part.put(out),
+            Self::History(page) => page.encode(out),
+            Self::Overrides(list) => list.encode(out),
             Self::Consumers(consumers) => consumers.put(out),
             Self::Backlog(backlog) => {
                 out.put_u8(backlog.is_some().into());
@@ -771,21 +793,7 @@ impl AdminAnswer {
                         .list(count, 3, "addresses", |reader| Ok((reader.address()?, read_order(reader)?)))?,
                 )
             }
-            3 => {
-                let address = reader.address()?;
-                let order = read_order(reader)?;
-                let settings = Settings::read(reader)?;
-                let count = usize::from(reader.u16()?);
-                let shards = reader.list(count, 22, "shards", |reader| {
-                    Ok(ShardInfo {
-                        id: ShardId(reader.u32()?),
-                        leader: reader.u16()?,
-                        messages: reader.u64()?,
-                        bytes: reader.u64()?,
-                    })
-                })?;
-                Self::Address(AddressInfo { address, order, settings, shards, groups: read_groups(reader)? })
-            }
+            3 => Self::Address(read_address(reader)?),
             5 => Self::Count { messages: reader.u64()? },
             7 => Self::Groups(read_groups(reader)?),
             10 => Self::Status(read_status(reader)?),
@@ -814,6 +822,8 @@ impl AdminAnswer {
             }
             46 => Self::DeadLetters(DeadLetterPage::read(reader)?),
             ExportRequest::VERB => Self::Export(ExportPart::read(reader)?),
+            56 => Self::History(Value::decode(reader)?),
+            57 => Self::Overrides(Value::decode(reader)?),
             43 => Self::Consumers(GroupConsumers::read(reader)?),
             44 => {
                 let waits = reader.flag("waits")?;
@@ -844,6 +854,22 @@ fn put_address(out: &mut BytesMut, info: &AddressInfo) {
         out.put_u64(shard.bytes);
     }
     put_groups(out, &info.groups);
+}
+
+fn read_address(reader: &mut Reader) -> Result<AddressInfo, DecodeError> {
+    let address = reader.address()?;
+    let order = read_order(reader)?;
+    let settings = Settings::read(reader)?;
+    let count = usize::from(reader.u16()?);
+    let shards = reader.list(count, 22, "shards", |reader| {
+        Ok(ShardInfo {
+            id: ShardId(reader.u32()?),
+            leader: reader.u16()?,
+            messages: reader.u64()?,
+            bytes: reader.u64()?,
+        })
+    })?;
+    Ok(AddressInfo { address, order, settings, shards, groups: read_groups(reader)? })
 }
 
 fn put_groups(out: &mut BytesMut, groups: &[GroupInfo]) {

@@ -36,6 +36,12 @@ pub const SUITE_AES_256_GCM: u8 = 1;
 pub const FIXED_BYTES: usize = 112;
 /// W3C trace context: trace id (16 bytes), span id (8), flags (1), zero (1).
 pub const TRACE_BYTES: usize = 26;
+/// A trace context without ids and with the flag `sampled`. It only asks the nodes for a trace.
+pub const TRACE_REQUEST: [u8; 25] = {
+    let mut context = [0; 25];
+    context[24] = 1;
+    context
+};
 /// Bytes of the keyed hash of a deduplication key.
 pub const DEDUP_BYTES: usize = 16;
 
@@ -223,6 +229,11 @@ impl<'a> HeaderView<'a> {
         (self.flags() & FLAG_TRACE != 0).then(|| self.fixed(FIXED_BYTES))
     }
 
+    /// Whether the sender asked for a trace: its trace context has the flag `sampled`.
+    pub fn wants_trace(&self) -> bool {
+        self.flags() & FLAG_TRACE != 0 && self.bytes[FIXED_BYTES + 24] & 1 == 1
+    }
+
     /// Hash of the deduplication key, if the message has one.
     pub fn dedup(&self) -> Option<DedupHash> {
         let at = FIXED_BYTES + optional_bytes(self.flags() & FLAG_TRACE);
@@ -356,6 +367,13 @@ pub fn split_sealed(bytes: &[u8]) -> Result<(SealedRef<'_>, &[u8]), DecodeError>
         return Err(DecodeError::Invalid("address"));
     }
     Ok((SealedRef { bytes: message, header_bytes }, rest))
+}
+
+/// The id of a stored message, and whether its sender asked for a trace. Unlike [`split_sealed`], it
+/// checks only that the bytes are there.
+pub fn identify(sealed: &[u8]) -> Option<(MessageId, bool)> {
+    let header = HeaderView { bytes: sealed.get(..FIXED_BYTES + TRACE_BYTES)? };
+    Some((header.message_id(), header.wants_trace()))
 }
 
 /// Length of the first sealed message in `bytes`, with the checks of [`split_sealed`].

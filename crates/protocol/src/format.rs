@@ -22,8 +22,8 @@ pub struct Formats {
 }
 
 impl Formats {
-    /// Formats of this build.
-    pub const THIS_BUILD: Self = Self { oldest: 1, newest: 1 };
+    /// Formats of this build. Format 2 added the settings of the history and of overrides.
+    pub const THIS_BUILD: Self = Self { oldest: 1, newest: 2 };
 
     /// Whether the build can be a member of a cluster that writes `format`.
     pub fn include(self, format: u8) -> bool {

@@ -3,7 +3,10 @@
 
 use std::{fmt, sync::Arc};
 
-use crate::limits::{ADDRESS_BYTES_MAX, SEGMENT_BYTES_MAX};
+use crate::{
+    limits::{ADDRESS_BYTES_MAX, SEGMENT_BYTES_MAX},
+    split_mix::mix,
+};
 
 /// Number of a node in its cluster, 1..=65535.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -86,6 +89,36 @@ pub struct MessageId {
     pub shard: ShardId,
     /// Number of the message within its epoch and shard.
     pub sequence: Sequence,
+}
+
+impl MessageId {
+    /// Parses an id as it is displayed. `None`: any other text.
+    pub fn parse(text: &str) -> Option<Self> {
+        let [producer, epoch, shard, sequence] = text.split('-').collect::<Vec<_>>()[..] else { return None };
+        Some(Self {
+            producer: ProducerId(u128::from_str_radix(producer, 16).ok().filter(|_| producer.len() == 32)?),
+            epoch: ProducerEpoch(epoch.parse().ok()?),
+            shard: ShardId(shard.parse().ok()?),
+            sequence: Sequence(sequence.parse().ok()?),
+        })
+    }
+
+    /// Whether the message belongs to a sample of one in `one_in`. Zero: no sample. Clients and nodes
+    /// get the same result.
+    pub fn is_sampled(self, one_in: u32) -> bool {
+        one_in > 0 && self.hash().is_multiple_of(one_in.into())
+    }
+
+    fn hash(self) -> u64 {
+        let session =
+            self.producer.0 as u64 ^ self.epoch.0.rotate_left(48) ^ u64::from(self.shard.0).rotate_left(36);
+        mix(session.wrapping_add(self.sequence.0))
+    }
+
+    /// Id of the trace that nodes report the steps of this message under (W3C trace context).
+    pub fn trace_id(self) -> u128 {
+        self.producer.0 >> 64 << 64 | u128::from(self.hash())
+    }
 }
 
 impl fmt::Display for MessageId {

@@ -3,12 +3,10 @@
 
 use std::{fmt, ops::RangeInclusive, time::Duration};
 
-use bytes::{BufMut, BytesMut};
-
 use crate::{
-    codec::{DecodeError, Reader},
     id::ProducerId,
     limits::{LEASE_MIN, LEASE_TOTAL_LIMIT},
+    overrides::Avoided,
     split_mix::mix,
     time::{format_duration, parse_duration},
 };
@@ -112,12 +110,8 @@ impl Routing {
         match setting {
             Setting::Policy(policy) => self.policy = policy,
             Setting::Cohort(cohort) => self.cohort = cohort,
-            // These settings do not concern routing.
-            Setting::OpenJoin(_)
-            | Setting::LeaseMax(_)
-            | Setting::RebuildAfter(_)
-            | Setting::Format(_)
-            | Setting::KeepLog(_) => {}
+            // Clients need no other setting.
+            _ => {}
         }
         self
     }
@@ -125,18 +119,6 @@ impl Routing {
     /// All settings that concern routing, with their current values.
     pub fn settings(&self) -> [Setting; 2] {
         [Setting::Policy(self.policy), Setting::Cohort(self.cohort)]
-    }
-
-    /// Appends the encoded routing policy.
-    pub fn put(&self, out: &mut BytesMut) {
-        self.settings().into_iter().for_each(|setting| setting.put(out));
-    }
-
-    /// Decodes the output of [`Routing::put`].
-    pub fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let first = Setting::read(reader)?;
-        let second = Setting::read(reader)?;
-        Ok(Self::default().with(first).with(second))
     }
 }
 
@@ -159,6 +141,40 @@ pub enum Setting {
     Format(u8),
     /// `backup.keep_log`: how long nodes keep log that only the next backup needs.
     KeepLog(Duration),
+    /// `history.max_bytes`: size of the journal on each node.
+    HistoryBytes(u64),
+    /// `history.max_age`: age at which events are deleted.
+    HistoryAge(Duration),
+    /// `history.trace_sample`: one in this many messages is traced. Zero: none.
+    TraceSample(u32),
+    /// `history.trace_slow`: a message is traced if one of its steps takes this long. Zero: never.
+    TraceSlow(Duration),
+    /// `routing.avoid`: nodes and links that are used only where nothing else works.
+    Avoid(Avoided),
+    /// `routing.frozen`: paths change only when they break.
+    Frozen(bool),
+    /// `placement.paused`: replicas and leaders stay where they are.
+    Paused(bool),
+}
+
+/// The settings that limit the history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HistorySettings {
+    /// See [`Setting::HistoryBytes`].
+    pub bytes_max: u64,
+    /// See [`Setting::HistoryAge`].
+    pub age_max: Duration,
+    /// See [`Setting::TraceSample`].
+    pub trace_sample: u32,
+    /// See [`Setting::TraceSlow`].
+    pub trace_slow: Duration,
+}
+
+impl Default for HistorySettings {
+    fn default() -> Self {
+        let (age_max, trace_slow) = (Duration::from_secs(90 * 86_400), Duration::from_secs(5));
+        Self { bytes_max: 224 << 20, age_max, trace_sample: 1_000, trace_slow }
+    }
 }
 
 /// Reason why a setting is not valid. Nothing changed.
@@ -193,9 +209,15 @@ const REBUILD_AFTER: RangeInclusive<Duration> =
     Duration::from_secs(5)..=Duration::from_secs(100 * 31_557_600);
 const COHORTS: &str = "none, or POLICY:PERMILLE such as p2c-ewma:100, at most 1000";
 
+/// Parses `224MiB` or `1GiB`.
+fn parse_mebibytes(text: &str) -> Option<u64> {
+    let of = |(unit, factor): (&str, u64)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(factor);
+    [("MiB", 1), ("GiB", 1_024)].into_iter().find_map(of)
+}
+
 impl Setting {
     /// Names of all settings.
-    pub const NAMES: [&'static str; 7] = [
+    pub const NAMES: [&'static str; 14] = [
         "routing.policy",
         "routing.cohort",
         "cluster.open_join",
@@ -203,10 +225,18 @@ impl Setting {
         "cluster.rebuild_after",
         "cluster.format",
         "backup.keep_log",
+        "history.max_bytes",
+        "history.max_age",
+        "history.trace_sample",
+        "history.trace_slow",
+        "routing.avoid",
+        "routing.frozen",
+        "placement.paused",
     ];
 
     /// Parses a setting from its name and value.
     pub fn parse(name: &str, value: &str) -> Result<Self, SettingError> {
+        let flag = || value.parse().map_err(|_| SettingError::Value("true or false"));
         match name {
             "routing.policy" => Policy::parse(value).map(Self::Policy).ok_or(SettingError::Value(POLICIES)),
             "routing.cohort" if value == "none" => Ok(Self::Cohort(None)),
@@ -217,11 +247,9 @@ impl Setting {
                 });
                 cohort.map(|cohort| Self::Cohort(Some(cohort))).ok_or(SettingError::Value(COHORTS))
             }
-            "cluster.open_join" => match value {
-                "true" => Ok(Self::OpenJoin(true)),
-                "false" => Ok(Self::OpenJoin(false)),
-                _ => Err(SettingError::Value("true or false")),
-            },
+            "cluster.open_join" => flag().map(Self::OpenJoin),
+            "routing.frozen" => flag().map(Self::Frozen),
+            "placement.paused" => flag().map(Self::Paused),
             "consumer.lease_max" => parse_duration(value)
                 .filter(|time| (LEASE_MIN..=LEASE_TOTAL_LIMIT).contains(time))
                 .map(Self::LeaseMax)
@@ -239,8 +267,33 @@ impl Setting {
                 .filter(|time| *time <= KEEP_LOG_MAX)
                 .map(Self::KeepLog)
                 .ok_or(SettingError::Value(KEEPS)),
+            "history.max_bytes" => parse_mebibytes(value)
+                .filter(|mib| (8..=65_536).contains(mib))
+                .map(|mib| Self::HistoryBytes(mib << 20))
+                .ok_or(SettingError::Value("a size from 8MiB to 64GiB")),
+            "history.max_age" => parse_duration(value)
+                .filter(|time| time.as_secs() >= 3_600)
+                .map(Self::HistoryAge)
+                .ok_or(SettingError::Value("a time of at least 1h, such as 90d")),
+            "history.trace_sample" => value
+                .parse()
+                .map(Self::TraceSample)
+                .map_err(|_| SettingError::Value("N to trace one in N messages, or 0")),
+            "history.trace_slow" if value == "never" => Ok(Self::TraceSlow(Duration::ZERO)),
+            "history.trace_slow" => parse_duration(value)
+                .filter(|time| !time.is_zero())
+                .map(Self::TraceSlow)
+                .ok_or(SettingError::Value("never, or a time such as 500ms")),
+            "routing.avoid" => Avoided::parse(value)
+                .map(Self::Avoid)
+                .ok_or(SettingError::Value("none, or up to 8 nodes and links such as 3,1-2")),
             other => Err(SettingError::Name(other.to_owned())),
         }
+    }
+
+    /// The oldest data format that has this setting. An older build could not apply it.
+    pub fn format(&self) -> u8 {
+        if Self::NAMES[..7].contains(&self.name()) { 1 } else { 2 }
     }
 
     /// Name of the setting.
@@ -253,6 +306,13 @@ impl Setting {
             Self::RebuildAfter(_) => Self::NAMES[4],
             Self::Format(_) => Self::NAMES[5],
             Self::KeepLog(_) => Self::NAMES[6],
+            Self::HistoryBytes(_) => Self::NAMES[7],
+            Self::HistoryAge(_) => Self::NAMES[8],
+            Self::TraceSample(_) => Self::NAMES[9],
+            Self::TraceSlow(_) => Self::NAMES[10],
+            Self::Avoid(_) => Self::NAMES[11],
+            Self::Frozen(_) => Self::NAMES[12],
+            Self::Paused(_) => Self::NAMES[13],
         }
     }
 
@@ -262,79 +322,14 @@ impl Setting {
             Self::Policy(policy) => policy.to_string(),
             Self::Cohort(None) => "none".into(),
             Self::Cohort(Some(cohort)) => format!("{}:{}", cohort.policy, cohort.permille),
-            Self::OpenJoin(open) => open.to_string(),
-            Self::LeaseMax(time) | Self::KeepLog(time) => format_duration(*time),
-            Self::RebuildAfter(Duration::ZERO) => "never".into(),
-            Self::RebuildAfter(time) => format_duration(*time),
+            Self::OpenJoin(flag) | Self::Frozen(flag) | Self::Paused(flag) => flag.to_string(),
+            Self::HistoryBytes(bytes) => format!("{}MiB", bytes >> 20),
+            Self::TraceSample(one_in) => one_in.to_string(),
+            Self::Avoid(avoided) => avoided.to_string(),
+            Self::LeaseMax(time) | Self::KeepLog(time) | Self::HistoryAge(time) => format_duration(*time),
+            Self::RebuildAfter(Duration::ZERO) | Self::TraceSlow(Duration::ZERO) => "never".into(),
+            Self::RebuildAfter(time) | Self::TraceSlow(time) => format_duration(*time),
             Self::Format(format) => format.to_string(),
-        }
-    }
-
-    /// Appends the encoded setting.
-    pub fn put(&self, out: &mut BytesMut) {
-        match self {
-            Self::Policy(policy) => {
-                out.put_u8(1);
-                out.put_u8(policy.number());
-            }
-            Self::Cohort(cohort) => {
-                out.put_u8(2);
-                out.put_u8(cohort.map_or(0, |cohort| cohort.policy.number()));
-                out.put_u16(cohort.map_or(0, |cohort| cohort.permille));
-            }
-            Self::OpenJoin(open) => {
-                out.put_u8(3);
-                out.put_u8((*open).into());
-            }
-            Self::LeaseMax(time) => {
-                out.put_u8(10);
-                out.put_u32(time.as_millis() as u32);
-            }
-            Self::RebuildAfter(time) => {
-                out.put_u8(22);
-                out.put_u64(time.as_secs());
-            }
-            Self::Format(format) => out.put_slice(&[23, *format]),
-            Self::KeepLog(time) => {
-                out.put_u8(24);
-                out.put_u32(time.as_millis() as u32);
-            }
-        }
-    }
-
-    /// Decodes the output of [`Setting::put`].
-    pub fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let policy = |number| Policy::from_number(number).ok_or(DecodeError::Invalid("policy"));
-        match reader.u8()? {
-            1 => Ok(Self::Policy(policy(reader.u8()?)?)),
-            2 => {
-                let (number, permille) = (reader.u8()?, reader.u16()?);
-                if permille > 1000 {
-                    return Err(DecodeError::Invalid("permille"));
-                }
-                let cohort = (number > 0).then(|| policy(number)).transpose()?;
-                Ok(Self::Cohort(cohort.map(|policy| Cohort { policy, permille })))
-            }
-            3 => Ok(Self::OpenJoin(reader.flag("open join")?)),
-            10 => {
-                let time = Duration::from_millis(reader.u32()?.into());
-                let fits = (LEASE_MIN..=LEASE_TOTAL_LIMIT).contains(&time);
-                if fits { Ok(Self::LeaseMax(time)) } else { Err(DecodeError::Invalid("lease")) }
-            }
-            22 => {
-                let time = Duration::from_secs(reader.u64()?);
-                let fits = time.is_zero() || REBUILD_AFTER.contains(&time);
-                if fits { Ok(Self::RebuildAfter(time)) } else { Err(DecodeError::Invalid("rebuild after")) }
-            }
-            23 => match reader.u8()? {
-                0 => Err(DecodeError::Invalid("format")),
-                format => Ok(Self::Format(format)),
-            },
-            24 => match Duration::from_millis(reader.u32()?.into()) {
-                time if time <= KEEP_LOG_MAX => Ok(Self::KeepLog(time)),
-                _ => Err(DecodeError::Invalid("keep log")),
-            },
-            _ => Err(DecodeError::Invalid("setting")),
         }
     }
 }
@@ -358,13 +353,17 @@ mod tests {
             ("cluster.rebuild_after", "10m"),
             ("cluster.rebuild_after", "2h"),
             ("cluster.format", "2"),
+            ("history.max_bytes", "64MiB"),
+            ("history.max_age", "30d"),
+            ("history.trace_sample", "0"),
+            ("history.trace_slow", "never"),
+            ("routing.avoid", "3,1-2"),
+            ("routing.avoid", "none"),
+            ("routing.frozen", "true"),
+            ("placement.paused", "false"),
         ] {
             let setting = Setting::parse(name, value).unwrap();
             assert_eq!((setting.name(), setting.value().as_str()), (name, value));
-            let mut bytes = BytesMut::new();
-            setting.put(&mut bytes);
-            let mut reader = Reader::new(bytes.freeze());
-            assert_eq!(Setting::read(&mut reader), Ok(setting));
         }
         assert_eq!(Setting::parse("routing.policy", "best"), Err(SettingError::Value(POLICIES)));
         for bad in ["p2c-ewma:1001", "p2c-ewma", "p2c-ewma:-1", ":5", "best:5", ""] {
@@ -381,11 +380,10 @@ mod tests {
             assert_eq!(Setting::parse("cluster.format", bad), Err(SettingError::Value(FORMATS)), "{bad}");
         }
         let unknown = Setting::parse("routing.colour", "red").unwrap_err();
-        assert_eq!(
-            unknown.to_string(),
-            "no setting `routing.colour`; there are routing.policy, routing.cohort, cluster.open_join, \
-             consumer.lease_max, cluster.rebuild_after, cluster.format, backup.keep_log"
-        );
+        assert!(unknown.to_string().starts_with("no setting `routing.colour`; there are routing.policy, "));
+        for bad in ["0", "2-2", "routes", "1,", "1,2,3,4,5,6,7,8,9"] {
+            assert!(Setting::parse("routing.avoid", bad).is_err(), "{bad}");
+        }
     }
 
     #[test]
@@ -400,12 +398,5 @@ mod tests {
         let all = routing.with(Setting::Cohort(Some(Cohort { policy: Policy::RoundRobin, permille: 1000 })));
         assert_eq!(all.of_flow(ProducerId(5)), Policy::RoundRobin);
         assert_eq!(routing.with(Setting::Cohort(None)).of_flow(ProducerId(5)), Policy::LeastCost);
-    }
-
-    #[test]
-    fn unknown_settings_of_a_later_version_are_refused() {
-        for bytes in [&[1u8, 9][..], &[2, 9, 0, 5], &[2, 1, 255, 255], &[3, 2], &[4, 1], &[1]] {
-            assert!(Setting::read(&mut Reader::new(bytes.to_vec().into())).is_err(), "{bytes:?}");
-        }
     }
 }

@@ -38,26 +38,30 @@ impl RouteWhy {
         }
     }
 
+    pub(crate) fn to_numbers(self) -> (u8, (u64, u64)) {
+        match self {
+            Self::Found => (0, (0, 0)),
+            Self::Broken => (1, (0, 0)),
+            Self::Cheaper { from_us, to_us } => (2, (from_us, to_us)),
+            Self::Lost => (3, (0, 0)),
+        }
+    }
+
+    pub(crate) fn from_numbers(numbers: (u8, (u64, u64))) -> Option<Self> {
+        let (_, (from_us, to_us)) = numbers;
+        let all = [Self::Found, Self::Broken, Self::Cheaper { from_us, to_us }, Self::Lost];
+        all.into_iter().find(|why| why.to_numbers() == numbers)
+    }
+
     fn put(self, out: &mut BytesMut) {
-        let (kind, from_us, to_us) = match self {
-            Self::Found => (0, 0, 0),
-            Self::Broken => (1, 0, 0),
-            Self::Cheaper { from_us, to_us } => (2, from_us, to_us),
-            Self::Lost => (3, 0, 0),
-        };
+        let (kind, (from_us, to_us)) = self.to_numbers();
         out.put_u8(kind);
         out.put_u64(from_us);
         out.put_u64(to_us);
     }
 
     fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        match (reader.u8()?, reader.u64()?, reader.u64()?) {
-            (0, 0, 0) => Ok(Self::Found),
-            (1, 0, 0) => Ok(Self::Broken),
-            (2, from_us, to_us) => Ok(Self::Cheaper { from_us, to_us }),
-            (3, 0, 0) => Ok(Self::Lost),
-            _ => Err(DecodeError::Invalid("why")),
-        }
+        Self::from_numbers((reader.u8()?, (reader.u64()?, reader.u64()?))).ok_or(DecodeError::Invalid("why"))
     }
 }
 
@@ -163,11 +167,13 @@ pub enum LinkFault {
     DownByTo,
     /// One of the two nodes has not reported the link.
     Unreported,
+    /// An operator avoids the link.
+    Overridden,
 }
 
 impl LinkFault {
     /// All faults, in the order of their bits.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::NoConnection,
         Self::Silent,
         Self::Unheard,
@@ -177,6 +183,7 @@ impl LinkFault {
         Self::DownByFrom,
         Self::DownByTo,
         Self::Unreported,
+        Self::Overridden,
     ];
 
     /// Name in JSON.
@@ -191,12 +198,13 @@ impl LinkFault {
             Self::DownByFrom => "down_by_from",
             Self::DownByTo => "down_by_to",
             Self::Unreported => "unreported",
+            Self::Overridden => "overridden",
         }
     }
 
     /// Whether the link is still used if no other one leads to the destination.
     pub const fn only_avoids(self) -> bool {
-        matches!(self, Self::Silent | Self::Unheard | Self::Suppressed)
+        matches!(self, Self::Silent | Self::Unheard | Self::Suppressed | Self::Overridden)
     }
 }
 

@@ -74,3 +74,76 @@ impl WallTime {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
 }
+
+/// Converts a date to days since 1970, after "chrono-Compatible Low-Level Date Algorithms"
+/// (Hinnant).
+fn days_of(year: i64, month: i64, day: i64) -> i64 {
+    let year = if month <= 2 { year - 1 } else { year };
+    let era = year.div_euclid(400);
+    let of_era = year.rem_euclid(400);
+    let of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
+    era * 146_097 + of_era * 365 + of_era / 4 - of_era / 100 + of_year - 719_468
+}
+
+fn date_of(days: i64) -> (i64, i64, i64) {
+    let days = days + 719_468;
+    let era = days.div_euclid(146_097);
+    let of_era = days.rem_euclid(146_097);
+    let year_of_era = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
+    let of_year = of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
+    let shifted = (5 * of_year + 2) / 153;
+    let month = if shifted < 10 { shifted + 3 } else { shifted - 9 };
+    let year = year_of_era + era * 400 + i64::from(month <= 2);
+    (year, month, of_year - (153 * shifted + 2) / 5 + 1)
+}
+
+/// Formats a time as `2026-01-31T12:00:00.123Z`.
+pub fn rfc3339(time: WallTime) -> String {
+    let (seconds, millis) = (time.0 / 1000, time.0 % 1000);
+    let (year, month, day) = date_of((seconds / 86_400) as i64);
+    let of_day = seconds % 86_400;
+    format!(
+        "{year:04}-{month:02}-{day:02}T{:02}:{:02}:{:02}.{millis:03}Z",
+        of_day / 3600,
+        of_day / 60 % 60,
+        of_day % 60
+    )
+}
+
+/// Parses a time such as `2026-01-31T12:00:00+01:00`. `None`: any other text.
+pub fn parse_rfc3339(text: &str) -> Option<WallTime> {
+    let (date, clock) = text.split_once(['T', 't', ' '])?;
+    let (clock, east_of_utc_s) = match clock.find(['Z', 'z', '+', '-']) {
+        Some(at) if clock[at..].eq_ignore_ascii_case("z") => (&clock[..at], 0),
+        Some(at) => {
+            let (hours, minutes) = clock[at + 1..].split_once(':')?;
+            let seconds = number(hours, 23)? * 3600 + number(minutes, 59)? * 60;
+            (&clock[..at], if clock[at..].starts_with('-') { -seconds } else { seconds })
+        }
+        None => return None,
+    };
+    let (year, rest) = date.split_once('-')?;
+    let (month, day) = rest.split_once('-')?;
+    let (year, month, day) = (number(year, 9999)?, number(month, 12)?, number(day, 31)?);
+    let days = days_of(year, month, day);
+    if date_of(days) != (year, month, day) {
+        return None;
+    }
+    let (whole, fraction) = clock.split_once('.').unwrap_or((clock, "0"));
+    let (hour, rest) = whole.split_once(':')?;
+    let (minute, second) = rest.split_once(':')?;
+    let seconds = number(hour, 23)? * 3600 + number(minute, 59)? * 60 + number(second, 60)?;
+    if fraction.is_empty() || !fraction.bytes().all(|digit| digit.is_ascii_digit()) {
+        return None;
+    }
+    let millis = (format!("0.{fraction}").parse::<f64>().ok()? * 1000.0).floor() as i64;
+    u64::try_from((days * 86_400 + seconds - east_of_utc_s) * 1000 + millis).ok().map(WallTime)
+}
+
+/// Parses a number that has only digits and is at most `max`.
+fn number(text: &str, max: i64) -> Option<i64> {
+    if text.is_empty() || !text.bytes().all(|digit| digit.is_ascii_digit()) {
+        return None;
+    }
+    text.parse().ok().filter(|number| *number <= max)
+}

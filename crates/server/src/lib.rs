@@ -11,6 +11,7 @@ mod gossip;
 mod http;
 mod identity;
 mod join;
+mod journal;
 mod keyring;
 mod known_peers;
 mod link;
@@ -34,6 +35,7 @@ use swarmmq_engine::{
 };
 use swarmmq_protocol::{
     format::Formats,
+    history::Body,
     join_token::JoinToken,
     limits::{SHARDS, SHARDS_MAX},
     mac::MacKey,
@@ -41,7 +43,8 @@ use swarmmq_protocol::{
     session::peer::PeerHello,
 };
 
-pub use self::restore::{RestorePlan, RestoredDisk};
+pub use swarmmq_engine::routing::replay;
+
 use self::{
     clock::{Clock, PREDECESSOR_TIME_MAX, retry_for},
     config::NodeConfig,
@@ -54,6 +57,10 @@ use self::{
     shutdown::Watch,
     tls::Certificates,
     worker::Ended,
+};
+pub use self::{
+    journal::JournalReader,
+    restore::{RestorePlan, RestoredDisk},
 };
 
 /// Size of a log segment in bytes.
@@ -258,8 +265,10 @@ fn run_node(
             }
         }
     };
+    let mut damage = None;
     loop {
-        let (node, files) = match open(config, &mut identity, keyring.keys(), clock)? {
+        let incarnation = identity.incarnation;
+        let (mut node, files) = match open(config, &mut identity, keyring.keys(), clock)? {
             Opened::Ready(node, files) => (*node, files),
             Opened::Corrupt(what) => {
                 refuse_only_copy(config, &what)?;
@@ -273,19 +282,21 @@ fn run_node(
                     return Ok(());
                 };
                 if found.cluster != identity.cluster {
-                    return Err(StartError::config(
-                        format!(
-                            "the seeds belong to cluster {}, but this disk belongs to {}",
-                            found.cluster, identity.cluster
-                        ),
-                        "correct `cluster.seeds`; nothing was changed",
-                    ));
+                    return Err(foreign_seeds(&found, &identity));
                 }
                 renew(config, &mut identity, found.incarnation, LogFailure::Corrupt)?;
+                damage = Some(what);
                 continue;
             }
         };
         identity.count_boot(&config.data)?;
+        if let Some(what) = damage
+            .take()
+            .or_else(|| (incarnation != identity.incarnation).then(|| "the log is missing".to_owned()))
+        {
+            let what = format!("{what}; it rejoins with a new disk identity");
+            node.handle(clock.now(), node::Input::Record(Box::new(Body::Damage { what })));
+        }
         // Until here a signal ends the process at once, unless it already waits for a cluster:
         // there is nothing to finish.
         let watch = begin_watch(&mut watch)?;
@@ -491,10 +502,26 @@ impl Log {
                 .map_err(|error| format!("{length} bytes at {position:?}: {error}"))
         };
         match restore.finish(&verdict, clock.now(), &mut read) {
-            Ok(node) => Opened::Ready(Box::new(node), files),
+            Ok(mut node) => {
+                if let Verdict::Corrupt { ranges, .. } = &verdict {
+                    let what = format!("{} ranges of its log fail their checksums", ranges.len());
+                    node.handle(clock.now(), node::Input::Record(Box::new(Body::Damage { what })));
+                }
+                Opened::Ready(Box::new(node), files)
+            }
             Err(error) => Opened::Corrupt(error.to_string()),
         }
     }
+}
+
+fn foreign_seeds(found: &Found, identity: &Identity) -> StartError {
+    StartError::config(
+        format!(
+            "the seeds belong to cluster {}, but this disk belongs to {}",
+            found.cluster, identity.cluster
+        ),
+        "correct `cluster.seeds`; nothing was changed",
+    )
 }
 
 #[cfg(test)]

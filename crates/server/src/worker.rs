@@ -16,6 +16,7 @@ use swarmmq_engine::node::{ConnectionId, Effects, Input, Neighbour, Node, Now};
 use swarmmq_protocol::{
     admin::{Problem, Severity},
     error::Code,
+    history::Body,
     id::NodeId,
     limits::UNAUTHENTICATED_TIME_MAX,
     mac::MacKey,
@@ -35,6 +36,7 @@ use crate::{
     gossip::Gossip,
     http::Shared,
     identity::Identity,
+    journal::JournalThread,
     keyring::{KeyringFile, NodeKeyring},
     known_peers,
     link::{Link, ReadState},
@@ -129,6 +131,7 @@ pub(crate) fn run(
     let disk = Disk::start(files, Arc::clone(&watch.waker)).map_err(internal)?;
     peers.set_token(config.token.clone());
     let mut worker = Worker {
+        journal: JournalThread::start(&config.data, Arc::clone(&watch.waker)).map_err(internal)?,
         audit: AuditLog::new(&config.data, config.node),
         watch,
         config_file: ConfigFile::new(&config.path),
@@ -163,9 +166,12 @@ pub(crate) fn run(
         last_iteration: now.monotonic,
         shares: Shares::now(),
         shortage: None,
+        recorded_values: Vec::new(),
         config,
     };
-    worker.run()
+    let ended = worker.run();
+    worker.stop(&ended);
+    ended
 }
 
 impl Owner for Node {
@@ -227,6 +233,9 @@ struct Worker<'a> {
     /// Connections that are not read until the given time, because of quotas. Each is listed once.
     paused: BTreeSet<(Instant, usize)>,
     audit: AuditLog,
+    /// See [`Self::live_values`].
+    recorded_values: Vec<(&'static str, String)>,
+    journal: JournalThread,
     scratch: Vec<u8>,
     clock: Clock,
     drain_until: Option<Instant>,
@@ -247,6 +256,40 @@ struct Worker<'a> {
 }
 
 impl Worker<'_> {
+    /// Records why the node ends, here and on the other nodes.
+    fn stop(mut self, ended: &Result<Ended, StartError>) {
+        let why = match ended {
+            Ok(Ended::Drained) => "a signal asked it to".to_owned(),
+            Ok(Ended::DiskLost { .. }) => "its disk was rolled back".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        let mut effects = Effects::default();
+        self.node.stop(why, &mut effects);
+        self.carry_out(self.clock.now(), effects);
+        self.journal.stop();
+    }
+
+    /// What can change without a restart, by name.
+    fn live_values(&self) -> Vec<(&'static str, String)> {
+        let (limits, advertised) = (self.config.limits, &self.config.ports.advertised);
+        vec![
+            ("advertise.client", advertised.client.to_string()),
+            ("advertise.peer", advertised.peer.to_string()),
+            ("limits.client_connections", limits.client_connections.to_string()),
+            ("limits.cache_mib", (limits.cache_bytes() >> 20).to_string()),
+            ("limits.disk_reserve_mib", (limits.reserve_bytes(self.disk_bytes) >> 20).to_string()),
+            (
+                "log.level",
+                self.config.log_level.as_ref().map_or_else(|| "default".to_owned(), ToString::to_string),
+            ),
+        ]
+    }
+
+    fn record_change(&mut self, now: Now, name: &str, old: &str, new: &str) {
+        let body = Body::Config { name: name.to_owned(), old: old.to_owned(), new: new.to_owned() };
+        self.node.handle(now, Input::Record(Box::new(body)));
+    }
+
     fn run(&mut self) -> Result<Ended, StartError> {
         self.share_files(Shares::now());
         tracing::info!(
@@ -258,6 +301,7 @@ impl Worker<'_> {
             boot = self.identity.boot,
             "listening"
         );
+        self.recorded_values = self.live_values();
         let mut events = Events::with_capacity(1024);
         self.last_iteration = self.clock.now().monotonic;
         let mut drained = self.step(self.clock.now());
@@ -502,16 +546,26 @@ impl Worker<'_> {
         {
             let cluster_secret = peer_secret.unwrap_or_else(|| MacKey::new(clock::random()).into());
             self.peers.set_secret(cluster_secret.clone());
+            self.record_change(now, "keyring", "previous keys", "reloaded");
             self.node.handle(now, Input::Keys { access_token, admission_key, cluster_secret });
         }
         if let Some(security) = self.certificates.poll(now.monotonic, is_requested) {
             self.peers.set_security(security);
+            self.record_change(now, "certificate", "previous files", "reloaded");
             // The new certificate may end a warning.
             self.next_report = now.monotonic;
         }
     }
 
     fn reconfigure(&mut self, now: Now) {
+        let values = self.live_values();
+        for ((name, old), (_, new)) in
+            std::mem::replace(&mut self.recorded_values, values.clone()).iter().zip(&values)
+        {
+            if old != new {
+                self.record_change(now, name, old, new);
+            }
+        }
         let (limits, addresses, hello) = (self.config.limits, self.config.addresses(), self.node.hello());
         let (cache_bytes_max, reserve_bytes) = (limits.cache_bytes(), limits.reserve_bytes(self.disk_bytes));
         self.node.handle(now, Input::Configured { addresses, cache_bytes_max, reserve_bytes });
@@ -581,6 +635,9 @@ impl Worker<'_> {
     }
 
     fn poll_disk(&mut self, now: Now) {
+        while let Some(response) = self.journal.next_response() {
+            self.node.handle(now, Input::Journal(response));
+        }
         while let Some(event) = self.disk.next_event() {
             self.on_disk_event(now, event);
         }
@@ -680,6 +737,7 @@ impl Worker<'_> {
     }
 
     fn carry_out(&mut self, now: Now, effects: Effects) -> bool {
+        self.journal.send(now.monotonic, effects.journal);
         if let Some(format) = effects.format
             && let Err(error) =
                 retry_for(BEGIN_TIME_MAX, |_| true, || self.identity.set_format(&self.config.data, format))
@@ -828,6 +886,7 @@ impl Worker<'_> {
         self.reachability.poll(now.monotonic, self.peers.linked());
         let problems = self.host_problems(now);
         self.node.handle(now, Input::Host { problems });
+        self.node.handle(now, Input::ProcessorTime(clock::processor_time()));
         let report = self.node.report();
         if report.ready != self.was_ready {
             tracing::info!(ready = report.ready, reason = report.reason, "readiness changed");

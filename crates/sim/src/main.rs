@@ -167,6 +167,7 @@ struct Score {
     refused_logs: u64,
     damaged: u64,
     replays: u64,
+    compared: swarmmq_sim::run::Compared,
     faults: BTreeMap<Fault, u64>,
     margins: BTreeMap<&'static str, u64>,
     virtual_seconds: f64,
@@ -183,6 +184,9 @@ impl Score {
         self.refused_logs += outcome.refused_logs;
         self.damaged += outcome.damaged;
         self.replays += outcome.replays;
+        self.compared.events += outcome.compared.events;
+        self.compared.moments += outcome.compared.moments;
+        self.compared.route_steps += outcome.compared.route_steps;
         for (fault, count) in &outcome.faults {
             *self.faults.entry(*fault).or_default() += count;
         }
@@ -208,6 +212,10 @@ impl Score {
             self.damaged,
             self.refused_logs,
             self.replays
+        );
+        println!(
+            "history: {} events in causal order, {} past views and {} routing steps compared",
+            self.compared.events, self.compared.moments, self.compared.route_steps
         );
         let kinds: Vec<String> =
             self.faults.iter().map(|(fault, count)| format!("{} {count}", fault.text())).collect();

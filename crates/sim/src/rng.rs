@@ -16,6 +16,8 @@ pub enum Stream {
     Entropy,
     /// Which parts of a write reached the disk.
     Disk,
+    /// Damage of journals, and the moments whose views are compared.
+    Journal,
 }
 
 /// xoshiro256**, seeded through SplitMix64.

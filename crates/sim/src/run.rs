@@ -7,6 +7,7 @@ use std::{
 
 use swarmmq_engine::node::bug::Bug;
 
+pub use crate::swarm::journals::Compared;
 use crate::{
     checker,
     clock::{MILLISECOND, SECOND},
@@ -47,6 +48,8 @@ pub struct Outcome {
     pub damaged: u64,
     /// Nodes that were rebuilt from disk and compared with the running one.
     pub replays: u64,
+    /// What the checks of the journals have compared.
+    pub compared: Compared,
     /// How close each checker of routes came to its limit: the longest time in nanoseconds that
     /// something was wrong, or the number of unexplained path changes.
     pub margins: BTreeMap<&'static str, u64>,
@@ -83,6 +86,7 @@ pub fn run(plan: Plan, trace_everything: bool) -> Outcome {
         refused_logs: swarm.refused_logs,
         damaged: swarm.damaged,
         replays: swarm.replays,
+        compared: swarm.compared,
         margins: swarm.margins().clone(),
         seconds: swarm.at as f64 / SECOND as f64,
         trace_hash: swarm.trace.hash(),

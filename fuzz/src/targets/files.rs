@@ -1,7 +1,6 @@
 //! Files and values that people edit: keyrings and settings.
 
-use bytes::{Bytes, BytesMut};
-use swarmmq_protocol::{codec::Reader, policy::Setting, time::WallTime};
+use swarmmq_protocol::{policy::Setting, time::WallTime};
 use swarmmq_seal::{ClientKeyring, KeyringError, NodeKey, NodeKeyring};
 
 use super::Mark;
@@ -58,11 +57,13 @@ pub(super) fn settings() -> Vec<Vec<u8>> {
         "routing.cohort=none",
         "routing.cohort=static-hash:20",
         "routing.cohort=round-robin:1000",
+        "routing.avoid=3,1-2",
+        "history.max_bytes=1GiB",
     ];
     texts.iter().map(|text| text.as_bytes().to_vec()).collect()
 }
 
-/// Decodes a setting from its text form and from its wire form.
+/// Decodes a setting from its text form.
 pub(super) fn setting(input: &[u8]) -> u64 {
     let mut mark = Mark::new();
     if let Ok(text) = std::str::from_utf8(input) {
@@ -71,18 +72,10 @@ pub(super) fn setting(input: &[u8]) -> u64 {
             Ok(setting) => {
                 let again = Setting::parse(setting.name(), &setting.value());
                 assert_eq!(again.as_ref(), Ok(&setting), "a setting changes as it is written and read");
-                let mut bytes = BytesMut::new();
-                setting.put(&mut bytes);
-                let read = Setting::read(&mut Reader::new(bytes.freeze()));
-                assert_eq!(read, Ok(setting), "a setting changes as it travels");
                 mark.note(name);
             }
             Err(error) => mark.error(&error),
         }
-    }
-    match Setting::read(&mut Reader::new(Bytes::copy_from_slice(input))) {
-        Ok(setting) => mark.note(setting.name()),
-        Err(error) => mark.error(&error),
     }
     mark.done()
 }

@@ -7,6 +7,7 @@ mod disk;
 mod envelope;
 mod files;
 mod handshake;
+mod history;
 mod node;
 mod wire;
 
@@ -87,6 +88,13 @@ pub const TARGETS: &[Target] = &[
         run: handshake::peer,
         bytes_max: 2048,
         allocated_per_byte: Some(64),
+    },
+    Target {
+        name: "history",
+        seeds: history::parts,
+        run: history::part,
+        bytes_max: 2048,
+        allocated_per_byte: None,
     },
     Target { name: "log", seeds: disk::logs, run: disk::log, bytes_max: 16 << 10, allocated_per_byte: None },
     Target {

@@ -264,6 +264,14 @@ impl<'a> Nodes<'a> {
 impl Drop for Nodes<'_> {
     fn drop(&mut self) {
         self.processes.clear();
+        if let (Some(kept), Some(name)) =
+            (std::env::var_os("SWARMMQ_KEEP_HISTORY"), self.directory.file_name())
+        {
+            let (from, to) = (self.directory.join("node-1/data/journal"), Path::new(&kept).join(name));
+            if let Err(error) = super::net::call(Command::new("cp").arg("-rT").args([from, to])) {
+                eprintln!("{error}");
+            }
+        }
         // Each fault has its own directory. If removing it fails, the cleaner does it at the end.
         if let Err(error) = fs::remove_dir_all(&self.directory) {
             eprintln!("{}: {error}", self.directory.display());

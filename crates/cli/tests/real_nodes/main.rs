@@ -22,6 +22,7 @@ mod crash_loop;
 mod demo;
 mod disk;
 mod five_nodes;
+mod history;
 mod joining;
 mod keys;
 mod library;

@@ -349,6 +349,15 @@ impl Load {
     }
 }
 
+impl Drop for Nodes {
+    fn drop(&mut self) {
+        let Some(kept) = std::env::var_os("SWARMMQ_KEEP_HISTORY") else { return };
+        let to = PathBuf::from(kept).join(std::thread::current().name().unwrap_or("test"));
+        let copied = Command::new("cp").arg("-rT").args([self.members[0].data.join("journal"), to]).status();
+        assert!(copied.is_ok_and(|status| status.success()) || std::thread::panicking());
+    }
+}
+
 impl Drop for Load {
     fn drop(&mut self) {
         // The process may have ended by itself.

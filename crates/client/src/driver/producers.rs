@@ -592,7 +592,7 @@ fn submit_to_session(
             headers: &headers,
             body: &message.body,
             published_at: clock.wall(),
-            trace: None,
+            trace: message.is_traced.then_some(swarmmq_protocol::envelope::TRACE_REQUEST),
             compress,
             dedup_key,
         })

@@ -50,6 +50,7 @@ impl Request {
                 | AdminRequest::AddressSet { .. }
                 | AdminRequest::ProducerTakeOver { .. }
                 | AdminRequest::NodeDrain { .. }
+                | AdminRequest::Override(Some(_))
                 | AdminRequest::SettingSet { .. }
                 | AdminRequest::Group(GroupRequest::Create { .. })
                 | AdminRequest::NodeRemove { .. }
@@ -62,6 +63,8 @@ impl Request {
                 | AdminRequest::GroupRemove { dry_run, .. } => !dry_run,
                 AdminRequest::AddressList
                 | AdminRequest::Export(_)
+                | AdminRequest::History(_)
+                | AdminRequest::Override(None)
                 | AdminRequest::RecoveryPlan { .. }
                 | AdminRequest::AddressInfo { .. }
                 | AdminRequest::GroupList { .. }

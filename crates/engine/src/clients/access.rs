@@ -123,12 +123,15 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         AdminRequest::ProducerTakeOver { .. } => Need::Somewhere(Verb::Publish),
         AdminRequest::Status
         | AdminRequest::Routes
+        | AdminRequest::History(_)
+        | AdminRequest::Override(None)
         | AdminRequest::RouteExplain { .. }
         | AdminRequest::SettingList => Need::Observe(None),
         AdminRequest::NodeDrain { .. }
         | AdminRequest::NodeRemove { .. }
         | AdminRequest::SettingSet { .. }
         | AdminRequest::Export(_)
+        | AdminRequest::Override(Some(_))
         | AdminRequest::RecoveryPlan { .. }
         | AdminRequest::Recover { .. }
         | AdminRequest::Access(_) => Need::Rule(Verb::Admin, None),
@@ -138,6 +141,11 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
 static NO_RULES: Rules = Rules(std::collections::BTreeSet::new());
 
 impl Shards {
+    /// Whether a client may administrate the whole cluster.
+    pub(crate) fn is_admin(&self, identity: &Identity) -> bool {
+        self.rules_of(identity).is_none_or(|rules| rules.allows(Verb::Admin, None))
+    }
+
     /// Rules of a client. `None`: root, which may do everything.
     fn rules_of(&self, identity: &Identity) -> Option<&Rules> {
         let principal = self.principal(identity.name()?).filter(|principal| principal.enabled);

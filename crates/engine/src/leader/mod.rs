@@ -114,7 +114,7 @@ impl Leader {
         match request {
             ShardRequest::Publish { count, messages } => {
                 let ticket = self.ticket_for(cx, requester);
-                match self.publish(cx, shard, ticket, count, &messages) {
+                match self.publish(cx, shard, (ticket, requester.node(cx.me())), count, &messages) {
                     Ok(()) => self.ack_batcher.message_accepted(cx.now.monotonic),
                     Err(code) => self.answered(cx, ticket, Answer::Refused(code)),
                 }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use swarmmq_protocol::{
     envelope,
     error::Code,
-    id::{Address, DedupHash, KeyHash},
+    id::{Address, DedupHash, KeyHash, NodeId},
     limits::SEQUENCE_MAX,
     mac,
 };
@@ -12,7 +12,7 @@ use swarmmq_protocol::{
 use crate::{
     leader::Leader,
     node::{context::Context, shards::ShardIndex},
-    shard::{Batch, Ticket, Work, member::node_of},
+    shard::{Batch, Ticket, Work, member::node_of, traces::reason_to_trace},
 };
 
 impl Leader {
@@ -21,7 +21,7 @@ impl Leader {
         &mut self,
         cx: &mut Context,
         index: ShardIndex,
-        ticket: Ticket,
+        (ticket, gateway): (Ticket, NodeId),
         count: u16,
         messages: &Bytes,
     ) -> Result<(), Code> {
@@ -32,6 +32,7 @@ impl Leader {
         if !cx.shards[index].is_serving() {
             return Err(Code::NotLeader);
         }
+        let tracing = cx.shards.cluster_shard().state().catalog.history;
         let mut rest: &[u8] = messages;
         let mut batch: Option<Batch> = None;
         let mut checked: Option<(String, Option<KeyHash>, Option<DedupHash>)> = None;
@@ -51,6 +52,8 @@ impl Leader {
                 first: header.sequence(),
                 count: 0,
                 messages: Bytes::new(),
+                gateway,
+                has_traced: false,
             });
             let follows = header.producer() == batch.producer
                 && header.epoch() == batch.epoch
@@ -59,6 +62,8 @@ impl Leader {
                 return Err(Code::Malformed);
             }
             batch.count += 1;
+            batch.has_traced |=
+                reason_to_trace(header.message_id(), header.wants_trace(), &tracing).is_some();
             let (key, dedup) = (header.key_hash(), header.dedup());
             let is_like = |(address, of, id): &(String, _, _)| {
                 address == header.address() && *of == key && *id == dedup

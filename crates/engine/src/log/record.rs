@@ -21,7 +21,7 @@ pub const RECORD_HEADER_BYTES: usize = 40;
 /// Largest body, in bytes.
 pub const MAX_BODY_BYTES: usize = 8 << 20;
 /// Records start at multiples of this, in bytes.
-pub(super) const ALIGN: usize = 8;
+pub(crate) const ALIGN: usize = 8;
 /// Kind of the log's own record: it starts a batch, and proves that everything before it was
 /// synced.
 pub(super) const KIND_BATCH: u8 = 0;
@@ -63,7 +63,7 @@ pub(super) fn next_chain(chain: u64, crc: u32) -> u64 {
 
 /// Where a record belongs, as far as its checksum covers it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct SegmentId {
+pub(crate) struct SegmentId {
     pub log_id: u128,
     pub segment: u32,
 }
@@ -81,7 +81,7 @@ fn crc_of(segment_id: SegmentId, record: &[u8]) -> u32 {
 
 /// Header fields that the writer chooses.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Label {
+pub(crate) struct Label {
     pub kind: u8,
     pub shard: u32,
     pub index: u64,
@@ -90,7 +90,7 @@ pub(super) struct Label {
 
 /// Appends a record to `out`, which must end at a record boundary. Returns the record's CRC, which
 /// continues the chain.
-pub(super) fn put(out: &mut Vec<u8>, segment_id: SegmentId, chain: u64, label: Label, body: &[&[u8]]) -> u32 {
+pub(crate) fn put(out: &mut Vec<u8>, segment_id: SegmentId, chain: u64, label: Label, body: &[&[u8]]) -> u32 {
     let start = out.len();
     let body_bytes: usize = body.iter().map(|part| part.len()).sum();
     out.extend_from_slice(&(body_bytes as u32).to_be_bytes());
@@ -109,7 +109,7 @@ pub(super) fn put(out: &mut Vec<u8>, segment_id: SegmentId, chain: u64, label: L
 
 /// A record with a valid checksum, whose chain was not checked.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Found<'a> {
+pub(crate) struct Found<'a> {
     pub label: Label,
     pub chain: u64,
     pub crc: u32,
@@ -120,7 +120,7 @@ pub(super) struct Found<'a> {
 
 /// Reads the record at the start of `bytes`. `None`: it is incomplete or its checksum does not
 /// match.
-pub(super) fn read(segment_id: SegmentId, bytes: &[u8]) -> Option<Found<'_>> {
+pub(crate) fn read(segment_id: SegmentId, bytes: &[u8]) -> Option<Found<'_>> {
     let head = bytes.get(..RECORD_HEADER_BYTES)?;
     let number = |at: usize| u32::from_be_bytes(head[at..at + 4].try_into().expect("4 of 40 bytes"));
     let long = |at: usize| u64::from_be_bytes(head[at..at + 8].try_into().expect("8 of 40 bytes"));

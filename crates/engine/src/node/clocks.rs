@@ -16,11 +16,14 @@ use swarmmq_protocol::{
 };
 
 use super::Now;
+use crate::history::ClockReading;
 
 /// A clock is wrong if a majority differs from it by more than this.
 pub(crate) const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(60);
 /// A node uses its own clock while it differs from the agreed time by at most this.
 const OWN_DRIFT_MAX_MS: u64 = 30_000;
+/// Smaller differences between clocks may come from measuring them.
+const MEASURING_ERROR_MS: u64 = 500;
 /// Pause between two requests for the clocks of the other nodes.
 const REQUEST_PAUSE: Duration = Duration::from_secs(5);
 /// A response that took longer says too little about the other clock.
@@ -57,6 +60,9 @@ pub(crate) struct Clocks {
     members: usize,
     /// Agreed time. `None`: too few clocks are known.
     agreed: Option<Offset>,
+    /// Like `others`, but also before the members are known.
+    heard: BTreeMap<NodeId, Offset>,
+    reading: ClockReading,
 }
 
 impl Clocks {
@@ -68,7 +74,18 @@ impl Clocks {
         let logged = offset_of(now.monotonic, logged);
         let (started, next_request) = (now.monotonic, now.monotonic);
         let others = BTreeMap::new();
-        Self { me, started, next_request, logged, own, others, members: 1, agreed: None }
+        Self {
+            me,
+            started,
+            next_request,
+            logged,
+            own,
+            others,
+            members: 1,
+            agreed: None,
+            heard: BTreeMap::new(),
+            reading: ClockReading { own_ms: own, agreed_ms: None },
+        }
     }
 
     /// Converts the shell's time to the time that the node uses. Cheap unless the wall clock was
@@ -99,10 +116,30 @@ impl Clocks {
         if is_known { now } else { Now { wall: WallTime(0), ..now } }
     }
 
+    /// The clocks for the history. Unlike [`Self::correct`] it follows the agreed time closely, so that
+    /// the events of all nodes fit together.
+    pub(crate) fn reading(&self) -> ClockReading {
+        self.reading
+    }
+
+    /// The median of the clocks that were heard. Of two that differ, either may be wrong.
+    fn read(&self) -> ClockReading {
+        let mut all: Vec<Offset> = self.heard.values().copied().chain([self.own]).collect();
+        all.sort_unstable();
+        let is_near = |clock: Offset| clock.abs_diff(self.own) <= MEASURING_ERROR_MS;
+        let is_known = all.len() > 2 || self.heard.values().copied().any(is_near);
+        let median = all[(all.len() - 1) / 2];
+        ClockReading {
+            own_ms: self.own,
+            agreed_ms: is_known.then_some(if is_near(median) { self.own } else { median }),
+        }
+    }
+
     /// Sets the members of the cluster. Only their clocks count.
     pub(crate) fn know(&mut self, members: &[NodeId]) {
         self.members = members.iter().filter(|node| **node != self.me).count() + 1;
         self.others.retain(|node, _| members.contains(node));
+        self.heard.retain(|node, _| members.is_empty() || members.contains(node));
         self.agree();
     }
 
@@ -127,6 +164,11 @@ impl Clocks {
             return;
         }
         self.others.insert(node, offset_of(sent_at + round_trip / 2, wall));
+        // A slow response shows the clock only roughly, which is no reason to move the times of events.
+        let (offset, known) = (self.others[&node], self.heard.entry(node).or_insert(self.own));
+        if u128::from(offset.abs_diff(*known)) > round_trip.as_millis() / 2 {
+            *known = offset;
+        }
         self.agree();
     }
 
@@ -146,6 +188,7 @@ impl Clocks {
         // The clocks of a majority have reached this time.
         let majority = self.members / 2 + 1;
         self.agreed = known.get(majority - 1).copied().or(self.agreed);
+        self.reading = self.read();
     }
 
     fn all(&self) -> impl Iterator<Item = (NodeId, Offset)> + '_ {

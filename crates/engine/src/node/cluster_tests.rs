@@ -4,11 +4,16 @@
 use swarmmq_protocol::{admin::NodeState, packet::Class, session::peer::PeerHello};
 
 use super::*;
-use crate::{peers::message::Health, shard::member::node_of};
+use crate::{
+    journal::{Journal, MemoryFiles},
+    peers::message::Health,
+    shard::member::node_of,
+};
 
 struct Host {
     config: Config,
     node: Option<Node>,
+    journal: Journal<MemoryFiles>,
     disk: BTreeMap<u32, Vec<u8>>,
     inboxes: BTreeMap<ConnectionId, (FrameReader, VecDeque<(u64, Frame)>)>,
     /// Duration of each event loop turn, the earliest time of the next one, and the inputs that
@@ -70,6 +75,7 @@ impl Cluster {
             node,
             incarnation: 90 + u64::from(number),
             founder: number == 1,
+            formats: swarmmq_protocol::format::Formats::THIS_BUILD,
             roles,
             secret: NodeSecret::new([number as u8; 32]),
             seed: 7 + u64::from(number),
@@ -81,7 +87,17 @@ impl Cluster {
         let (iteration_time, next_iteration, waiting) = (Duration::ZERO, Instant(0), Vec::new());
         self.hosts.insert(
             node,
-            Host { config, node: None, disk, inboxes, iteration_time, next_iteration, waiting, off_ms: 0 },
+            Host {
+                config,
+                node: None,
+                journal: Journal::new(MemoryFiles::default()),
+                disk,
+                inboxes,
+                iteration_time,
+                next_iteration,
+                waiting,
+                off_ms: 0,
+            },
         );
         self.start(node);
     }
@@ -89,6 +105,7 @@ impl Cluster {
     fn start(&mut self, node: NodeId) {
         let host = self.hosts.get_mut(&node).unwrap();
         host.config.boot += 1;
+        host.journal = Journal::new(std::mem::take(host.journal.files()));
         let now = host.clocks(self.now);
         host.node = Some(restore_as(host.config.clone(), &host.disk, now).unwrap());
         let others: Vec<NodeId> = self
@@ -186,6 +203,10 @@ impl Cluster {
                     }
                     node.handle(now, Input::Synced { batch: append.batch });
                 }
+                let mut responses = Vec::new();
+                effects.journal.into_iter().for_each(|command| host.journal.handle(command, &mut responses));
+                quiet &= responses.is_empty();
+                responses.into_iter().for_each(|response| node.handle(now, Input::Journal(response)));
                 for read in effects.reads {
                     quiet = false;
                     let bytes = &host.disk[&read.position.segment][read.position.offset as usize..];
@@ -829,3 +850,6 @@ mod repair;
 mod slow;
 #[path = "survey_tests.rs"]
 mod survey;
+
+#[path = "history_tests.rs"]
+mod history;

@@ -4,14 +4,16 @@
 //! [`Node`](super::Node) passes each action to the component that it is for, until none is left. So
 //! no component is called while it is at work, and each can be tested alone.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::BytesMut;
 use swarmmq_protocol::{
     error::{Code, Outcome},
     export::ExportStep,
     frame::{self, Answer as Reply, Body, Resolve, Subscribe},
+    history,
     id::{Attempt, NodeId, Offset, Term},
+    overrides::{Override, Subject},
     packet::Class,
     session::guard::Source,
     split_mix::mix,
@@ -49,6 +51,8 @@ pub(crate) struct Context {
     pub(crate) disk: Health,
     /// The node is about to stop and takes no new work.
     pub(crate) is_draining: bool,
+    /// What overrides and settings restrict. Changed by `Node`, as `overrides` reports it.
+    pub(crate) restricted: BTreeSet<Subject>,
     pub(crate) numbers: Numbers,
     pub(crate) actions: Actions,
 }
@@ -201,6 +205,12 @@ pub(crate) enum Action {
     Audit(Seen),
     /// `reports`: tell operators about a fault of this node.
     Problem(String),
+    /// `history`: record an event.
+    Record(Box<history::Body>),
+    /// `overrides`: take the versions that the previous process had.
+    MergeOverrides(Vec<Override>),
+    /// `history`, `peers` and `placement`: these are all versions now.
+    OverridesChanged(Vec<Override>),
 }
 
 /// A request that has ended.
@@ -240,6 +250,11 @@ impl Actions {
     /// Sends a message to another node. Without a path to it, the message is dropped.
     pub(crate) fn send(&mut self, to: NodeId, class: Class, message: PeerMessage) {
         self.push(Action::Send { to, class, message });
+    }
+
+    /// Records an event in the history.
+    pub(crate) fn record(&mut self, body: history::Body) {
+        self.push(Action::Record(Box::new(body)));
     }
 
     /// Ends an operation with this response.

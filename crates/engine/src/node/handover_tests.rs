@@ -27,7 +27,7 @@ fn events_proposed_during_a_failed_leadership_transfer_are_not_lost() {
     let transfer_target = *cluster.hosts.keys().find(|node| **node != leader).unwrap();
     cluster.slow = Some((leader, transfer_target));
     let (now, replica) = (cluster.now, cluster.hosts[&transfer_target].config.replica());
-    assert!(cluster.node(leader).context.shards[index].hand_over(now, Some(replica)));
+    assert!(cluster.node(leader).context.shards[index].hand_over(now, replica, TransferReason::Balance));
     // The consumer reconnects and reclaims nothing, because the message never reached it.
     cluster.input(leader, Input::Disconnected { connection: client.1 });
     let back = cluster.connect(leader);
@@ -55,7 +55,7 @@ fn a_failed_leadership_transfer_is_not_retried_at_once() {
         let now = cluster.now;
         let shard = &mut cluster.node(leader).context.shards[0];
         assert!(!shard.is_handing_over());
-        shard.hand_over(now, Some(replica))
+        shard.hand_over(now, replica, TransferReason::Balance)
     };
     assert!(offers(&mut cluster));
     cluster.pass(Duration::from_secs(1));

@@ -8,6 +8,7 @@ use swarmmq_protocol::{
     admin::Problem,
     error::Code,
     format::Formats,
+    history,
     id::{ClusterId, NodeId},
     mac::DualKey,
     node_key::NodeSecret,
@@ -17,6 +18,7 @@ use swarmmq_protocol::{
 
 pub use crate::time::Now;
 use crate::{
+    journal,
     log::{Append, Position},
     reports::audit::AuditRecord,
 };
@@ -247,6 +249,12 @@ pub enum Input {
         /// The whole datagram.
         bytes: Bytes,
     },
+    /// The journal responds to [`Effects::journal`].
+    Journal(journal::Response),
+    /// Processor time that the process has used so far.
+    ProcessorTime(std::time::Duration),
+    /// Something for the history that only the shell knows.
+    Record(Box<history::Body>),
     /// Drain: take no new work, send clients away, finish what is under way.
     Drain,
     /// Time passed. [`super::Node::next_wake`] says when this input is due.
@@ -302,6 +310,8 @@ pub struct Effects {
     pub unwanted: Vec<NodeId>,
     /// Lines for the audit log.
     pub audit: Vec<AuditRecord>,
+    /// Commands for the journal. Nothing else waits for them.
+    pub journal: Vec<journal::Command>,
     /// Connections to close after their pending bytes are sent.
     pub closes: Vec<ConnectionId>,
     /// The disk was rolled back. The process must end and restart with a new disk incarnation

@@ -18,15 +18,17 @@ use swarmmq_protocol::{
     admin::{AdminAnswer, AdminRequest, StatusReport},
     error::Code,
     frame::AdminReply,
+    history::{Body, TransferReason, View},
     id::{ConsumerId, NodeId, Offset, ShardId},
+    overrides::Subject,
     packet::{Class, Packet},
     session::peer::PeerHello,
-    time::Instant,
+    time::{Instant, WallTime},
 };
 
 use self::{
     clocks::Clocks,
-    context::{Action, Actions, Completed, Context, Numbers, OperationRequest},
+    context::{Action, Actions, Client, Completed, Context, Numbers, OperationRequest},
     shards::{ShardIndex, Shards},
 };
 pub use crate::bug;
@@ -34,12 +36,17 @@ use crate::{
     bug::Bug,
     clients::Clients,
     forwarding::{Forwarding, Leaders, Purpose, Requester},
+    history::{History, measurements, observer},
     leader::Leader,
     log::Writer,
     membership::failure_detector::Verdict,
     operations::Operations,
     overlay::Overlay,
-    peers::{Peers, Reach, join, message::PeerMessage},
+    overrides::Overrides,
+    peers::{
+        Peers, Reach, join,
+        message::{Health, PeerMessage},
+    },
     placement::{self, NodeStates, Placement},
     reports::{Reports, metrics, problems, readiness, status},
     shard::{Shard, Work, delivery::SubscriberId, member::node_of},
@@ -72,6 +79,8 @@ pub struct Node {
     pub(crate) placement: Placement,
     pub(crate) storage: Storage,
     pub(crate) reports: Reports,
+    pub(crate) history: History,
+    pub(crate) overrides: Overrides,
     /// Other nodes know of entries that this node's disk no longer has.
     lost_disk: bool,
 }
@@ -85,7 +94,10 @@ impl Node {
     fn assemble(config: Config, now: Now, writer: Writer, shards: Vec<Shard>, segments: Vec<u32>) -> Self {
         let logged = shards.iter().map(|shard| shard.state().time).max().unwrap_or_default();
         let storage = Storage::new(&config, now.monotonic, writer, segments);
+        let history = History::new(&config, now);
         let mut node = Self {
+            overrides: Overrides::new(history.latest().process),
+            history,
             clocks: Clocks::new(config.node, now, logged),
             clients: Clients::default(),
             forwarding: Forwarding::default(),
@@ -100,6 +112,7 @@ impl Node {
                 reach: Reach::new(&config),
                 disk: storage.health(),
                 is_draining: false,
+                restricted: Default::default(),
                 numbers: Numbers::new(&config),
                 actions: Actions::default(),
                 shards: Shards::new(shards),
@@ -109,6 +122,7 @@ impl Node {
             lost_disk: false,
         };
         node.clocks.know(&node.members());
+        node.follow_settings();
         node
     }
 
@@ -165,7 +179,11 @@ impl Node {
             Input::Drain => {
                 cx.is_draining = true;
                 self.clients.drain();
+                self.history.outdate_view();
             }
+            Input::Journal(response) => self.history.journal_responded(cx, response),
+            Input::ProcessorTime(time) => self.reports.processor_time = time,
+            Input::Record(body) => self.history.record(cx, *body),
             Input::Woken => {}
         }
         self.run();
@@ -210,11 +228,7 @@ impl Node {
             Action::ExpireLeases { subscriber, shard, from, items } => {
                 self.clients.leases_expired(cx, subscriber, shard, from, &items);
             }
-            Action::Operate { client, request: OperationRequest::Admin(AdminRequest::Status) } => {
-                let status = AdminAnswer::Status(self.status());
-                self.context.actions.answer(&client, &AdminReply(status));
-            }
-            Action::Operate { client, request } => self.operations.begin(cx, client, request),
+            Action::Operate { client, request } => self.operate(client, request),
             Action::Answer { connection, frame } => self.clients.operated(connection, &frame),
             Action::OpenSubscription { client, frame, prepared } => {
                 self.clients.open_subscription(cx, &client, &frame, &prepared);
@@ -237,17 +251,58 @@ impl Node {
                 self.storage.read(Reading::Payload(read), extent.place, extent.length);
             }
             Action::SessionEnded { node, gone } => self.session_ended(node, gone),
-            Action::SessionBegun(node) => {
-                self.reports.session_begun(cx, node);
-                self.placement.session_begun(cx, node);
-            }
+            Action::SessionBegun(node) => self.session_begun(node),
             Action::Send { to, class, message } => self.peers.send(cx, to, class, message),
             Action::Audit(seen) => self.reports.audit.note(cx.now, seen),
             Action::Problem(what) => self.reports.fault(what),
+            Action::Record(body) => self.history.record(cx, *body),
+            Action::MergeOverrides(versions) => self.overrides.merge(cx, versions),
+            Action::OverridesChanged(versions) => {
+                self.history.save_overrides(versions);
+                self.follow_settings();
+            }
         }
     }
 
+    fn operate(&mut self, client: Client, request: OperationRequest) {
+        let cx = &mut self.context;
+        match request {
+            OperationRequest::Admin(AdminRequest::Status) => {
+                let status = AdminAnswer::Status(self.status());
+                self.context.actions.answer(&client, &AdminReply(status));
+            }
+            OperationRequest::Admin(AdminRequest::History(query)) => self.history.query(cx, client, query),
+            OperationRequest::Admin(AdminRequest::Override(change)) => {
+                self.overrides.request(cx, &client, change)
+            }
+            request => self.operations.begin(cx, client, request),
+        }
+    }
+
+    /// Passes settings and overrides to the components that they concern.
+    fn follow_settings(&mut self) {
+        let cx = &mut self.context;
+        let settings = cx.shards.cluster_shard().state().catalog.history;
+        cx.shards.indices().for_each(|shard| cx.shards.quiet_mut(shard).set_history_settings(settings));
+        self.overrides.follow_settings(cx);
+        let restricted = self.overrides.in_force(cx);
+        if restricted != cx.restricted {
+            self.peers.overlay_mut().restrict(restricted.clone());
+            self.placement.check_soon(cx.now.monotonic);
+            cx.restricted = restricted;
+        }
+    }
+
+    fn session_begun(&mut self, node: NodeId) {
+        let cx = &mut self.context;
+        self.reports.session_begun(cx, node);
+        self.placement.session_begun(cx, node);
+        self.history.session_begun(cx, node);
+        self.overrides.session_begun(cx, node);
+    }
+
     fn leader_changed(&mut self, shard: ShardIndex) {
+        self.history.outdate_view();
         let cx = &mut self.context;
         self.placement.leader_changed(cx, shard);
         if cx.leaders.is(shard, cx.me()) {
@@ -265,6 +320,7 @@ impl Node {
         self.leader.node_lost(cx, node);
         self.forwarding.node_lost(cx, node);
         self.clients.node_lost(cx, node);
+        self.history.session_ended(cx, node);
     }
 
     fn packet(&mut self, from: NodeId, packet: Packet) {
@@ -311,22 +367,15 @@ impl Node {
                 }
                 reports.into_iter().for_each(|report| self.forwarding.leader_reported(cx, from, report));
             }
+            PeerMessage::History(message) => self.history.peer_message(cx, from, message),
+            PeerMessage::Overrides(versions) => self.overrides.merge(cx, versions),
             PeerMessage::Problems(problems) => self.reports.problems_received(cx.now, from, problems),
             PeerMessage::SnapshotWanted { .. }
             | PeerMessage::PartsCame { .. }
             | PeerMessage::SnapshotPart { .. }
             | PeerMessage::PayloadsWanted { .. }
             | PeerMessage::Payloads { .. } => self.transfer(from, message),
-            PeerMessage::Health(health) => {
-                self.peers.health_reported(cx, from, health);
-                if health.has_stopped {
-                    // The node reports that it cannot lead any more, so there is no need to wait for
-                    // a timeout.
-                    for index in cx.shards.indices() {
-                        cx.shards.get_mut(index).lost_node(cx.now, from, true);
-                    }
-                }
-            }
+            PeerMessage::Health(health) => self.health_reported(from, health),
             PeerMessage::Slow(is_slow) => self.peers.overlay_mut().set_slow_by_own_report(from, is_slow),
             PeerMessage::RecoveryQuery { .. }
             | PeerMessage::SurveyWanted { .. }
@@ -345,6 +394,18 @@ impl Node {
             }
             PeerMessage::BarrierReached { migration, class } => {
                 self.peers.class_migrated(cx, from, migration, class);
+            }
+        }
+    }
+
+    fn health_reported(&mut self, from: NodeId, health: Health) {
+        let cx = &mut self.context;
+        self.peers.health_reported(cx, from, health);
+        if health.has_stopped {
+            // The node reports that it cannot lead any more, so there is no need to wait for
+            // a timeout.
+            for index in cx.shards.indices() {
+                cx.shards.get_mut(index).lost_node(cx.now, from, true);
             }
         }
     }
@@ -384,6 +445,7 @@ impl Node {
             }
             PeerMessage::Clock { sent_at, wall } => {
                 self.clocks.answered(cx.now.monotonic, from, sent_at, wall);
+                self.history.outdate_view();
                 true
             }
             _ => false,
@@ -433,19 +495,53 @@ impl Node {
         self.flush_shards(out);
         self.announce();
         self.write(out);
+        self.observe(out);
         self.clients.flush(&mut self.context, &mut out.sends, &mut out.closes);
         self.run();
         self.peers.pack(&mut self.context, out);
         self.run();
-        out.audit = self.reports.audit.take(self.context.now);
+
         self.reports.load.plan(self.next_wake());
         out.lost_disk = self.lost_disk;
         out.drained = self.context.is_draining && self.is_drained();
     }
 
+    /// Records what this flush has changed.
+    fn observe(&mut self, out: &mut Effects) {
+        let now = self.context.now.monotonic;
+        if self.peers.overlay_mut().take_state_changed() {
+            self.history.outdate_view();
+        }
+        if self.history.wants_view(now) {
+            let observation = observer::observe(self);
+            self.history.observed(&self.context, observation);
+        }
+        if self.history.wants_sample(now) {
+            let peaks = self.reports.load.take_peaks();
+            let reading = measurements::read(self, peaks);
+            self.history.sampled(&mut self.context, reading);
+        }
+        out.audit = self.reports.audit.take(self.context.now);
+        out.audit.iter().for_each(|record| self.history.audited(&self.context, record));
+        self.history.flush(&mut self.context, &mut out.journal);
+        self.run();
+    }
+
+    /// Records the end of the process. The effects have only packets and commands for the journal.
+    pub fn stop(&mut self, why: String, out: &mut Effects) {
+        self.history.stop(&mut self.context, why);
+        self.history.flush(&mut self.context, &mut out.journal);
+        self.run();
+        self.peers.pack(&mut self.context, out);
+    }
+
     /// Does what has become due.
     fn tick(&mut self, out: &mut Effects) {
         let cx = &mut self.context;
+        self.history.set_clock(self.clocks.reading());
+        if self.history.wants_sample(cx.now.monotonic) {
+            self.overrides.tick(cx);
+        }
         self.forwarding.expire(cx);
         self.clients.tick(cx);
         self.operations.continue_surveys(cx);
@@ -453,6 +549,7 @@ impl Node {
         self.reports.load.tick(cx.now.monotonic, self.leader.take_answer_counts());
         let load = self.reports.load.report(self.leader.waiting_count(), cx.is_draining);
         self.peers.poll_overlay(cx, load, out);
+        self.peers.overlay_mut().take_events().into_iter().for_each(|body| self.history.record(cx, body));
         self.run();
         self.rebalance();
         let cx = &mut self.context;
@@ -473,8 +570,14 @@ impl Node {
         if self.placement.is_due(self.context.now.monotonic) {
             self.peers.meet_members(&mut self.context);
             self.peers.want_links(&self.context);
-            let (nodes, is_slow) = (self.node_states(), self.is_slow());
-            self.placement.rebalance(&mut self.context, &nodes, is_slow);
+            let (nodes, me) = (self.node_states(), self.context.me());
+            let reasons = [
+                (nodes[&me].is_avoided, TransferReason::Avoided),
+                (is_slow, TransferReason::Slow),
+                (self.clocks.error_ms(me).is_some(), TransferReason::WrongClock),
+            ];
+            let unfit = reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason));
+            self.placement.rebalance(&mut self.context, &nodes, unfit);
         }
         if self.context.is_draining {
             let nodes = self.node_states();
@@ -490,7 +593,9 @@ impl Node {
             is_up: node == cx.me() || cx.reach.reaches(node),
             is_dead: overlay.verdict(node) == Verdict::Dead,
             may_lead: overlay.fitness().may_lead(cx.now.monotonic, node)
-                && self.clocks.error_ms(node).is_none(),
+                && self.clocks.error_ms(node).is_none()
+                && !cx.restricted.contains(&Subject::Node(node)),
+            is_avoided: cx.restricted.contains(&Subject::Node(node)),
             fit_since: overlay.fitness().fit_since(node),
             has_full_disk: cx.has_full_disk(node),
             is_stopping: match node == cx.me() {
@@ -531,7 +636,7 @@ impl Node {
     fn flush_shard(&mut self, index: ShardIndex) {
         let cx = &mut self.context;
         let mut work = Work::default();
-        let extent = cx.shards[index].extent();
+        let (extent, applied) = (cx.shards[index].extent(), cx.shards[index].state().applied);
         let stamped = self.clocks.stamp(cx.now);
         let (log, credits) = (&mut self.storage.writer, &mut self.leader.credits);
         cx.shards.quiet_mut(index).flush(stamped, log, credits, &mut work);
@@ -539,6 +644,7 @@ impl Node {
             self.storage.mark_changed();
         }
         cx.shards.flushed(index);
+        cx.shards.quiet_mut(index).take_events().into_iter().for_each(|body| self.history.record(cx, body));
         if !work.rounds.is_empty() && cx.shards[index].is_leader() {
             self.leader.has_written();
         }
@@ -548,6 +654,7 @@ impl Node {
         self.peers.collect(cx, index, &mut work);
         if std::mem::take(&mut work.regrouped) {
             self.peers.announce_soon(index);
+            self.history.outdate_view();
             self.placement.check_soon(cx.now.monotonic);
         }
         self.placement.shard_changed(cx, index);
@@ -558,6 +665,10 @@ impl Node {
             self.disk_failed("the disk has lost what it had stored: it can only come back as a new one");
         }
         if index == self.context.shards.cluster() {
+            if self.context.shards[index].state().applied != applied {
+                self.follow_settings();
+                self.history.catalog_changed(&self.context);
+            }
             self.cluster_shard_flushed();
         }
     }
@@ -637,6 +748,7 @@ impl Node {
         self.storage.stop(what);
         self.reports.load.lost_disk();
         self.reports.fault(format!("the log stopped: {what}"));
+        self.history.record(&self.context, Body::Damage { what: format!("its log stopped: {what}") });
         let cx = &mut self.context;
         cx.disk = self.storage.health();
         for shard in cx.shards.indices() {
@@ -714,6 +826,17 @@ impl Node {
     /// The cluster as this node sees it.
     fn status(&self) -> StatusReport {
         status::status(self)
+    }
+
+    /// Members, leaders, routes, settings and problems as this node sees them now, and the time that
+    /// the history has for this moment.
+    pub fn view(&self) -> (WallTime, View) {
+        (self.history.time(self.context.now.monotonic), observer::view(self))
+    }
+
+    /// Id of the latest event of this process.
+    pub fn latest_event(&self) -> swarmmq_protocol::history::EventId {
+        self.history.latest()
     }
 
     /// The hello that this node sends to others.

@@ -120,7 +120,8 @@ fn config() -> Config {
         replicas: 3,
         open_join: true,
         initial_nodes: Vec::new(),
-        formats: swarmmq_protocol::format::Formats::THIS_BUILD,
+        // A cluster whose upgrade is not finalized. Those of `cluster_tests` have the newest format.
+        formats: swarmmq_protocol::format::Formats { oldest: 1, newest: 1 },
         roles: 7,
         addresses: Addresses::default(),
         horizon_ahead: 1024,

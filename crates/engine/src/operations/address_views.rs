@@ -7,7 +7,6 @@ use swarmmq_protocol::{
     admin::{self, AddressInfo, AdminAnswer, AdminRequest, GroupInfo, ShardInfo},
     error::Code,
     id::{Address, GroupName, NodeId, ShardId},
-    policy::Setting,
 };
 
 use crate::{
@@ -65,14 +64,7 @@ pub(crate) fn combine(cx: &Context, request: &AdminRequest, views: Vec<Bytes>) -
         return Ok(AdminAnswer::Addresses(addresses));
     }
     if matches!(request, AdminRequest::SettingList) {
-        let open_join = Setting::OpenJoin(catalog.access.open_join);
-        let lease_max = Setting::LeaseMax(catalog.lease_max());
-        let rebuild_after = Setting::RebuildAfter(catalog.members.rebuild_after);
-        let format = Setting::Format(catalog.members.format);
-        let others = [open_join, lease_max, rebuild_after, format, Setting::KeepLog(catalog.keep_log)];
-        let settings = catalog.routing.settings().into_iter().chain(others);
-        let settings = settings.map(|setting| (setting.name().into(), setting.value())).collect();
-        return Ok(AdminAnswer::Settings(settings));
+        return Ok(AdminAnswer::Settings(catalog.settings_as_text()));
     }
     if matches!(request, AdminRequest::Access(_)) {
         return Ok(cx.shards.principals());

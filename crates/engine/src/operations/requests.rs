@@ -64,6 +64,12 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
         AdminRequest::SettingSet { name, value } => {
             let setting =
                 Setting::parse(&name, &value).map_err(|error| (Code::Malformed, error.to_string()))?;
+            cx.shards
+                .cluster_shard()
+                .state()
+                .catalog
+                .check_format(&setting)
+                .map_err(|why| (Code::Version, why))?;
             if let Setting::Format(format) = setting {
                 check_format(cx, format).map_err(|why| (Code::Version, why))?;
             }

@@ -8,13 +8,18 @@ mod lying_node_tests;
 #[cfg(test)]
 mod route_tests;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use swarmmq_protocol::{
     datagram::DatagramError,
+    history::Body,
     id::NodeId,
     mac::DualKey,
+    overrides::Subject,
     policy::Policy,
     route::{Route, RouteExplanation},
     time::Instant,
@@ -53,12 +58,19 @@ pub struct Overlay {
     next_sample: Instant,
     /// Other nodes must get a new report of this one at once.
     has_urgent_report: bool,
+    me: NodeId,
+    /// Liveness of each node, and whether it is slow.
+    states: Vec<(Verdict, bool)>,
+    has_state_changed: bool,
 }
 
 impl Overlay {
     /// Creates the view of a node that has just started.
     pub fn new(config: Config, now: Instant) -> Self {
         Self {
+            me: config.me.node,
+            states: Vec::new(),
+            has_state_changed: false,
             routing: Routing::new(config.me.node, now),
             membership: Membership::new(config, now),
             next_sample: now,
@@ -120,6 +132,7 @@ impl Overlay {
     /// Records the answer to a probe and its round trip.
     pub fn probe_answered(&mut self, now: Instant, node: NodeId, rtt: Duration) {
         self.routing.probe_answered(now, node, rtt);
+        self.compare_states();
     }
 
     /// Records the throughput of a link, in bytes per second, measured while more was waiting than
@@ -154,6 +167,9 @@ impl Overlay {
             self.membership.update_report(now, links, std::mem::take(&mut self.has_urgent_report));
         }
         self.membership.poll(now, &mut out.datagrams);
+        if !out.probes.is_empty() {
+            self.compare_states();
+        }
     }
 
     /// Compares the paths again and returns those that changed.
@@ -169,7 +185,36 @@ impl Overlay {
                 self.membership.sample_fitness(now, |node| self.routing.has_working_link(node));
             }
         }
+        self.has_state_changed |= self.routing.is_outdated();
+        self.compare_states();
         self.routing.reroute(now, &self.membership.peer_states(), is_sample)
+    }
+
+    /// Changes of routes and their inputs, since the last call.
+    pub fn take_events(&mut self) -> Vec<Body> {
+        self.routing.take_events()
+    }
+
+    /// Whether the state of a node or link may have changed since the last call.
+    pub fn take_state_changed(&mut self) -> bool {
+        std::mem::take(&mut self.has_state_changed)
+    }
+
+    /// Notes whether liveness or fitness of any node differ from the last time.
+    fn compare_states(&mut self) {
+        let nodes = self.membership.known_peers().keys().copied().chain([self.me]);
+        let states = nodes.map(|node| (self.liveness(node), self.fitness().is_slow(node))).collect();
+        self.has_state_changed |= std::mem::replace(&mut self.states, states) != self.states;
+    }
+
+    /// Sets what operators have restricted.
+    pub fn restrict(&mut self, restricted: BTreeSet<Subject>) {
+        self.routing.restrict(restricted);
+    }
+
+    /// Whether the host of `node` has reported that its latest known process ended.
+    pub fn has_process_ended(&self, node: NodeId) -> bool {
+        self.routing.has_process_ended(node)
     }
 
     /// Path in use to every other known node, ordered by node.

@@ -16,12 +16,17 @@ use swarmmq_protocol::{
     export::{ExportPart, ExportRequest},
     frame::{Body, Peek},
     group::Backlog,
+    history::{HybridTime, VectorClock, value},
     id::{Address, Attempt, ConsumerId, GroupName, NodeId, Offset, ShardId, Term},
+    overrides::Override,
     packet::Class,
     time::{Instant, WallTime},
 };
 
-use crate::shard::event::{Event, Settings};
+use crate::{
+    journal::{Part, VersionVector},
+    shard::event::{Event, Settings},
+};
 
 /// A value in a message between nodes.
 pub(crate) trait Field: Sized {
@@ -187,6 +192,23 @@ macro_rules! of_protocol {
 }
 
 of_protocol! { Backlog DeadLetterPage ExportPart ExportRequest Problem }
+
+/// Types that the journal stores too, in the same encoding.
+macro_rules! of_journal {
+    ($($type:ident)*) => {$(
+        impl Field for $type {
+            fn put(&self, out: &mut BytesMut) {
+                value::Value::encode(self, out);
+            }
+
+            fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+                value::Value::decode(reader)
+            }
+        }
+    )*};
+}
+
+of_journal! { HybridTime Override Part VectorClock VersionVector }
 
 /// Types that the log stores too, in the same encoding.
 macro_rules! of_log {

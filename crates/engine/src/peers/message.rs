@@ -14,12 +14,14 @@ use swarmmq_protocol::{
     consensus::batch_bytes,
     group::Backlog,
     id::{Attempt, NodeId, Offset, ShardId, Term},
+    overrides::Override,
     packet::Class,
     time::{Instant, WallTime},
 };
 
 use super::encoding::{ConsensusBatch, Field, decode, record, variants};
 use crate::{
+    history::HistoryMessage,
     leader::request::ShardRequest,
     operations::{group_expiry::GroupKey, recovery::Query, survey::Wanted},
     shard::{
@@ -58,6 +60,10 @@ pub(crate) struct LeaderReport {
 /// Everything that one node can send to another.
 #[derive(Clone, Debug)]
 pub(crate) enum PeerMessage {
+    /// Events and their clocks.
+    History(HistoryMessage),
+    /// All versions of overrides that the sender knows.
+    Overrides(Vec<Override>),
     Consensus(ConsensusBatch),
     Request {
         ticket: u64,
@@ -243,6 +249,8 @@ variants! { PeerMessage {
     47 => Clock { sent_at, wall };
     48 => RecoveryQuery { ticket, query };
     49 => RecoveryReply { ticket, response };
+    50 => History(message);
+    51 => Overrides(versions);
 } }
 
 impl PeerMessage {

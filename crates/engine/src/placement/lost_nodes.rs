@@ -10,7 +10,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use swarmmq_protocol::{id::NodeId, time::Instant};
+use swarmmq_protocol::{id::NodeId, overrides::Subject, time::Instant};
 
 use crate::{
     forwarding::Purpose,
@@ -50,7 +50,7 @@ impl LostNodes {
         let is_here = |node: &NodeId| nodes.get(node).is_some_and(|state| state.is_up);
         let here: BTreeMap<NodeId, bool> = members.nodes.keys().map(|node| (*node, is_here(node))).collect();
         self.note(now, &here);
-        if !cluster.is_serving() || now < self.next_proposal {
+        if !cluster.is_serving() || now < self.next_proposal || cx.restricted.contains(&Subject::Placement) {
             return;
         }
         let most_are_here = here.values().filter(|is_here| **is_here).count() * 2 > here.len();

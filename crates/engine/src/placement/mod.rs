@@ -12,7 +12,9 @@ use std::{
     time::Duration,
 };
 
-use swarmmq_protocol::{id::NodeId, packet::Class, time::Instant};
+use swarmmq_protocol::{
+    history::TransferReason, id::NodeId, overrides::Subject, packet::Class, time::Instant,
+};
 
 use self::lost_nodes::LostNodes;
 use crate::{
@@ -46,6 +48,8 @@ pub(crate) struct NodeState {
     pub(crate) may_lead: bool,
     /// Since when it is fast enough again. `None`: it was never slow.
     pub(crate) fit_since: Option<Instant>,
+    /// An operator wants other nodes to lead.
+    pub(crate) is_avoided: bool,
     pub(crate) has_full_disk: bool,
     /// Its process is about to end.
     pub(crate) is_stopping: bool,
@@ -96,7 +100,8 @@ fn decide(now: Instant, me: NodeId, nodes: &NodeStates, is_slow: bool, led: &Led
     // also hear from a majority within an election timeout. A slow leader allows them enough time
     // for that, a fast one does not.
     let quick = swift.iter().filter(|replica| led.voters.contains(replica)).count();
-    if is_slow && 2 * quick > led.voters.len() {
+    let is_avoided = nodes.get(&me).is_some_and(|state| state.is_avoided);
+    if is_slow && 2 * quick > led.voters.len() || is_avoided && quick > 0 {
         return Leadership::Evacuate(swift);
     }
     let returns = |best: &u64| {
@@ -198,21 +203,26 @@ impl Placement {
 
     /// Moves every shard led here one step towards its intended replicas and its best leader. A slow
     /// node keeps only shards that no other node can lead.
-    pub(crate) fn rebalance(&mut self, cx: &mut Context, nodes: &NodeStates, is_slow: bool) {
+    ///
+    /// * `unfit`: why this node should not lead, if there is a reason.
+    pub(crate) fn rebalance(&mut self, cx: &mut Context, nodes: &NodeStates, unfit: Option<TransferReason>) {
         let now = cx.now.monotonic;
         self.next_check = now + CHECK_PAUSE;
         let cluster = cx.shards.cluster_shard();
         if !cluster.is_current() || cluster.state().catalog.members.nodes.is_empty() {
             return;
         }
+        let is_paused = cx.restricted.contains(&Subject::Placement);
         self.lost_nodes.track(cx, nodes);
         let rebuilt_later = cx.shards.rebuilt_later();
         let is_up = |node: NodeId| nodes.get(&node).is_some_and(|state| state.is_up);
         let may_lead =
             |node: NodeId| nodes.get(&node).is_some_and(|state| state.may_lead && !state.is_stopping);
-        let (mut is_steady, mut has_moved) = (rebuilt_later.is_empty(), false);
+        let (mut is_steady, mut has_moved) = (rebuilt_later.is_empty() || is_paused, false);
         for shard in cx.shards.indices() {
-            if !cx.shards[shard].is_serving() || rebuilt_later.contains(&shard) {
+            // A node cannot join without a replica of the cluster shard.
+            let waits = rebuilt_later.contains(&shard) || is_paused && shard != cx.shards.cluster();
+            if !cx.shards[shard].is_serving() || waits {
                 continue;
             }
             let members = &cx.shards.cluster_shard().state().catalog.members;
@@ -224,18 +234,25 @@ impl Placement {
             }
             let voters = &cx.shards[shard].membership().voters;
             let led = Led { shard, intended: &intended.voters, voters };
-            let decision = decide(now, cx.config.node, nodes, is_slow, &led);
+            let decision = if is_paused {
+                Leadership::Keep
+            } else {
+                decide(now, cx.config.node, nodes, unfit.is_some(), &led)
+            };
             is_steady &= decision == Leadership::Keep;
             match decision {
                 Leadership::Keep => {}
                 Leadership::Leave(target) => {
-                    cx.shards.get_mut(shard).hand_over(cx.now, Some(target));
+                    cx.shards.get_mut(shard).hand_over(cx.now, target, TransferReason::DiskFull);
                 }
-                Leadership::Evacuate(targets) => self.evacuate(cx, shard, &targets),
+                Leadership::Evacuate(targets) => {
+                    self.evacuate(cx, shard, &targets, unfit.unwrap_or(TransferReason::Slow))
+                }
                 Leadership::Return(target) => {
                     let since = self.led_since.get(&shard).copied().unwrap_or(now);
                     if !has_moved && now.since(since) > SETTLE_TIME {
-                        has_moved = cx.shards.get_mut(shard).hand_over(cx.now, Some(target));
+                        has_moved =
+                            cx.shards.get_mut(shard).hand_over(cx.now, target, TransferReason::Balance);
                     }
                 }
             }
@@ -245,12 +262,12 @@ impl Placement {
         }
     }
 
-    fn evacuate(&mut self, cx: &mut Context, index: ShardIndex, targets: &[u64]) {
+    fn evacuate(&mut self, cx: &mut Context, index: ShardIndex, targets: &[u64], reason: TransferReason) {
         if self.evacuation.next > cx.now.monotonic || cx.shards[index].is_handing_over() {
             return;
         }
         let shard = cx.shards.get_mut(index);
-        if targets.iter().any(|target| shard.hand_over(cx.now, Some(*target))) {
+        if targets.iter().any(|target| shard.hand_over(cx.now, *target, reason)) {
             self.evacuation.begun(cx.now.monotonic, index);
         }
     }
@@ -263,7 +280,7 @@ pub(crate) fn hand_over_all(cx: &mut Context, nodes: &NodeStates) {
         let mut targets = transfer_targets(cx, nodes, index);
         targets.sort_by_key(|replica| !nodes.get(&node_of(*replica)).is_some_and(|state| state.may_lead));
         let shard = cx.shards.quiet_mut(index);
-        if targets.into_iter().any(|replica| shard.hand_over(cx.now, Some(replica))) {
+        if targets.into_iter().any(|replica| shard.hand_over(cx.now, replica, TransferReason::Stopping)) {
             cx.shards.mark(index);
         }
     }

@@ -32,9 +32,16 @@ pub(crate) struct OwnLoad {
     /// Failures in 1,000 responses.
     errors: Peak,
     next_sample: Option<Instant>,
+    /// Longest sync and longest delay of the event loop since [`OwnLoad::take_peaks`].
+    peaks: (Duration, Duration),
 }
 
 impl OwnLoad {
+    /// Longest sync and longest delay of the event loop since the last call.
+    pub(crate) fn take_peaks(&mut self) -> (Duration, Duration) {
+        std::mem::take(&mut self.peaks)
+    }
+
     /// The load that other nodes are told.
     ///
     /// * `queued`: requests that wait for a shard.
@@ -57,6 +64,7 @@ impl OwnLoad {
     /// Records that the batch is durable.
     pub(crate) fn synced(&mut self, now: Instant) {
         if let Some(since) = self.writing_since.take() {
+            self.peaks.0 = self.peaks.0.max(now.since(since));
             self.syncs.add(now.since(since).as_micros() as u64);
         }
         self.synced_at = Some(now);
@@ -82,6 +90,7 @@ impl OwnLoad {
         self.answers.failures += answers.failures;
         let late = self.planned.take().map_or(Duration::ZERO, |planned| now.since(planned));
         self.lag = self.lag.max(late);
+        self.peaks.1 = self.peaks.1.max(late);
         if self.next_sample.is_none_or(|at| at <= now) {
             self.next_sample = Some(now + PROBE_INTERVAL);
             self.lags.add(std::mem::take(&mut self.lag).as_micros() as u64);

@@ -22,6 +22,8 @@ pub(crate) struct Reports {
     faults: Vec<String>,
     /// Problems of this machine, as the server last reported them.
     pub(crate) host: Vec<Problem>,
+    /// Processor time of the process, as the server last reported it.
+    pub(crate) processor_time: std::time::Duration,
     /// Whether all replicas of this node have been in sync since the process started.
     pub(crate) was_in_sync: bool,
     problems: SharedProblems,

@@ -238,6 +238,7 @@ pub(crate) fn own_problems(this: &Node) -> Vec<Problem> {
     }));
     problems.extend(disk_problem(this));
     problems.extend(not_joined(this));
+    problems.extend(this.history.problem(this.context.me()));
     problems.extend(this.clients.connection_problem(&this.context));
     let damage = this.context.shards.damage();
     if !damage.is_empty() {

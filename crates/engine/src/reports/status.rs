@@ -59,6 +59,7 @@ pub(crate) fn status(this: &Node) -> StatusReport {
     }
     let mut problems = problems(this, &nodes, troubles);
     problems.extend(this.reports.backlog_problems(&this.context));
+    problems.extend(this.overrides.problems(&this.context));
     problems.sort_by_key(|problem| problem.severity);
     StatusReport { cluster: this.context.config.cluster, nodes, shards, problems }
 }

@@ -4,6 +4,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use swarmmq_protocol::{
+    history::path_text,
     id::NodeId,
     route::{LinkView, LinkWord, RelayView, Route, RouteCandidate, RouteExplanation},
     time::Instant,
@@ -11,7 +12,7 @@ use swarmmq_protocol::{
 
 use super::{
     Routing,
-    flap_damping::{Choice, SAMPLES, worth_us},
+    flap_damping::{Choice, Damping},
     link_measurements::PROBE_INTERVAL,
     topology::{AVOIDED_US, Path, RELAY_US, Topology},
 };
@@ -24,14 +25,14 @@ impl Routing {
     /// Path in use to every other known node, ordered by node.
     pub fn routes(&self, now: Instant, peers: &PeerStates<'_>) -> Vec<Route> {
         let topology = self.topology(now, peers);
-        let nodes: BTreeSet<NodeId> = peers.nodes().chain(self.choices.keys().copied()).collect();
+        let nodes: BTreeSet<NodeId> = peers.nodes().chain(self.selection.choices().keys().copied()).collect();
         let others = nodes.into_iter().filter(|node| *node != self.me);
         others.map(|node| self.route(now, &topology, node)).collect()
     }
 
     fn route(&self, now: Instant, topology: &Topology, to: NodeId) -> Route {
         let never_reached = Choice::new(now);
-        let choice = self.choices.get(&to).unwrap_or(&never_reached);
+        let choice = self.selection.choices().get(&to).unwrap_or(&never_reached);
         Route {
             to,
             path: choice.path.clone().unwrap_or_default(),
@@ -53,13 +54,17 @@ impl Routing {
         let relays = peers.reports().map(|report| report.node);
         let relays: Vec<NodeId> = relays.filter(|node| *node != self.me && *node != to).collect();
         let links = self.links_to_show(to, &candidates, &relays);
-        let choice = self.choices.get(&to);
+        let choice = self.selection.choices().get(&to);
         let streak = choice.map_or(0, |choice| choice.streak);
-        let streak_needed = choice.map_or(SAMPLES, |choice| choice.samples_needed(now));
-        let next = next_change(&route, candidates.first(), (streak, streak_needed));
+        let streak_needed =
+            choice.map_or(Damping::DEFAULT.samples, |choice| choice.samples_needed(now, Damping::DEFAULT));
+        let next = match self.selection.is_frozen && !route.path.is_empty() {
+            true => "only if it breaks: an operator has frozen the routes".to_owned(),
+            false => next_change(&route, candidates.first(), (streak, streak_needed)),
+        };
         RouteExplanation {
             from: self.me,
-            worth_us: route.cost_us.and_then(worth_us),
+            worth_us: route.cost_us.and_then(|us| Damping::DEFAULT.worth_us(us)),
             streak,
             streak_needed,
             links: links.into_iter().map(|(from, to)| self.link_view(now, peers, from, to)).collect(),
@@ -125,7 +130,7 @@ impl Routing {
         Some(RelayView {
             node,
             cost_us: cost.us(),
-            surcharge_us: RELAY_US,
+            surcharge_us: RELAY_US + cost.extra_us() - cost.lag_us,
             lag_us: cost.lag_us,
             is_router: cost.is_router,
             heard_ms: cost.heard.map(millis),
@@ -141,10 +146,6 @@ fn candidate(topology: &Topology, path: Path) -> RouteCandidate {
 
 fn millis(time: Duration) -> u64 {
     time.as_millis() as u64
-}
-
-fn named(path: &[NodeId]) -> String {
-    path.iter().map(|node| node.0.to_string()).collect::<Vec<_>>().join("-")
 }
 
 fn ms(us: u64) -> String {
@@ -165,7 +166,7 @@ fn next_change(route: &Route, best: Option<&RouteCandidate>, (streak, needed): (
         return match best {
             Some(best) if best.cost_us() < avoided => format!(
                 "a link on the path is avoided: {} is taken at once, for {}",
-                named(&best.path),
+                path_text(&best.path),
                 ms(best.cost_us())
             ),
             _ => "a link on every path is avoided: the first path without one is taken at once".to_owned(),
@@ -173,14 +174,14 @@ fn next_change(route: &Route, best: Option<&RouteCandidate>, (streak, needed): (
     }
     let failure = "at once if a link or relay on it fails or is to be avoided";
     let samples = format!("{needed} samples in a row, one every {} ms", millis(PROBE_INTERVAL));
-    let Some(worth) = worth_us(current_us) else {
+    let Some(worth) = Damping::DEFAULT.worth_us(current_us) else {
         return format!("{failure}; no other can save enough, which is 1 ms at least");
     };
     let cheaper = best.filter(|best| best.path != route.path);
     match cheaper {
         Some(best) if best.cost_us() <= worth => {
             let left = needed.saturating_sub(streak);
-            let (name, cost) = (named(&best.path), ms(best.cost_us()));
+            let (name, cost) = (path_text(&best.path), ms(best.cost_us()));
             if left == 0 {
                 return format!(
                     "{failure}; {name} costs {cost}, which is cheaper by enough for long enough: it is taken with one of the next samples, after paths that gain more"
@@ -216,7 +217,7 @@ mod tests {
         };
         let best =
             best.map(|(path, cost)| RouteCandidate { path: nodes(path), links_us: cost, relays_us: 0 });
-        next_change(&route, best.as_ref(), (streak, SAMPLES))
+        next_change(&route, best.as_ref(), (streak, Damping::DEFAULT.samples))
     }
 
     #[test]

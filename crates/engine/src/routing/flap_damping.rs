@@ -3,18 +3,12 @@
 //! A broken path is left at once. A cheaper path must prove itself first, and longer each time if
 //! paths keep changing.
 
-use swarmmq_protocol::{id::NodeId, route::RouteWhy, time::Instant};
+use swarmmq_protocol::{history::RouteState, id::NodeId, route::RouteWhy, time::Instant};
 
 use super::topology::Path;
 use crate::smoothing::Penalty;
 
-/// A path must be cheaper by this many microseconds to justify a change...
-const GAIN_US: u64 = 1_000;
-/// ...and by one part of this many...
-const GAIN_PART: u64 = 5;
-/// ...and in this many samples in a row...
-pub const SAMPLES: u8 = 3;
-/// ...doubled for every [`DOUBLE_PER_PENALTY`] of penalty from recent changes to cheaper paths...
+/// [`Damping::samples`] doubles for this much penalty from recent changes to cheaper paths...
 const DOUBLE_PER_PENALTY: u32 = 500;
 /// ...up to this factor.
 const SAMPLES_FACTOR_MAX: u32 = 16;
@@ -23,10 +17,26 @@ const SAMPLES_FACTOR_MAX: u32 = 16;
 /// better one.
 pub const ROUTE_CHANGES_PART: usize = 8;
 
-/// Highest cost at which another path justifies a change from one that costs `current_us`. `None`:
-/// no path does.
-pub fn worth_us(current_us: u64) -> Option<u64> {
-    current_us.checked_sub(GAIN_US.max(current_us / GAIN_PART))
+/// By how much and for how long another path must be cheaper.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Damping {
+    /// Least gain in microseconds.
+    pub gain_us: u64,
+    /// Least gain as a part of the current cost.
+    pub gain_percent: u8,
+    /// Samples in a row, one every 200 ms.
+    pub samples: u8,
+}
+
+impl Damping {
+    /// What nodes use.
+    pub const DEFAULT: Self = Self { gain_us: 1_000, gain_percent: 20, samples: 3 };
+
+    /// Highest cost at which another path justifies a change from one that costs `current_us`.
+    /// `None`: no path does.
+    pub fn worth_us(self, current_us: u64) -> Option<u64> {
+        current_us.checked_sub(self.gain_us.max(current_us * u64::from(self.gain_percent) / 100))
+    }
 }
 
 /// Path in use to one node, and the state of the comparison with others.
@@ -71,6 +81,7 @@ impl Choice {
     pub fn update(
         &mut self,
         now: Instant,
+        damping: Damping,
         best: Option<&Path>,
         current_us: Option<u64>,
         changes_left: Option<&mut usize>,
@@ -84,15 +95,14 @@ impl Choice {
         let Some(current_us) = current_us else {
             return self.change(now, Some(best), RouteWhy::Broken);
         };
-        let is_worth_it = worth_us(current_us).is_some_and(|worth| best.cost_us <= worth);
-        if self.path.as_ref() == Some(&best.nodes) || !is_worth_it {
+        if !self.gains(damping, best, current_us) {
             self.streak = 0;
             return false;
         }
         let Some(changes_left) = changes_left else { return false };
         self.streak = self.streak.saturating_add(1);
         let why = RouteWhy::Cheaper { from_us: current_us, to_us: best.cost_us };
-        if self.streak < self.samples_needed(now) || *changes_left == 0 {
+        if self.streak < self.samples_needed(now, damping) || *changes_left == 0 {
             return false;
         }
         *changes_left -= 1;
@@ -102,10 +112,36 @@ impl Choice {
 
     /// Consecutive samples in which another path must be cheaper by enough. With noisy measurements
     /// some other path is always cheaper for a moment, and each change delays packets.
-    pub fn samples_needed(&self, now: Instant) -> u8 {
+    pub fn samples_needed(&self, now: Instant, damping: Damping) -> u8 {
         let doublings = self.change_penalty.at(now) / DOUBLE_PER_PENALTY;
         let factor = 1u32.checked_shl(doublings).unwrap_or(SAMPLES_FACTOR_MAX);
-        SAMPLES * factor.min(SAMPLES_FACTOR_MAX) as u8
+        damping.samples.saturating_mul(factor.min(SAMPLES_FACTOR_MAX) as u8)
+    }
+
+    /// Whether `best` is another path, and cheaper by enough.
+    pub(super) fn gains(&self, damping: Damping, best: &Path, current_us: u64) -> bool {
+        self.path.as_ref() != Some(&best.nodes)
+            && damping.worth_us(current_us).is_some_and(|worth| best.cost_us <= worth)
+    }
+
+    /// Everything that later decisions depend on.
+    pub(super) fn state(&self, to: NodeId) -> RouteState {
+        RouteState {
+            to,
+            path: self.path.clone().unwrap_or_default(),
+            streak: self.streak,
+            penalty: self.change_penalty.parts(),
+        }
+    }
+
+    pub(super) fn restored(now: Instant, state: &RouteState) -> Self {
+        let path = Some(state.path.clone()).filter(|path| !path.is_empty());
+        Self {
+            path,
+            streak: state.streak,
+            change_penalty: Penalty::from_parts(state.penalty),
+            ..Self::new(now)
+        }
     }
 
     fn change(&mut self, now: Instant, path: Option<&Path>, why: RouteWhy) -> bool {
@@ -122,6 +158,8 @@ impl Choice {
 mod tests {
     use super::*;
 
+    const RULES: Damping = Damping::DEFAULT;
+
     fn at(millis: u64) -> Instant {
         Instant(1_000_000_000 + millis * 1_000_000)
     }
@@ -132,7 +170,7 @@ mod tests {
 
     fn chosen() -> Choice {
         let mut choice = Choice::new(at(0));
-        assert!(choice.update(at(0), Some(&path(&[1, 2], 10_000)), None, Some(&mut 1)));
+        assert!(choice.update(at(0), RULES, Some(&path(&[1, 2], 10_000)), None, Some(&mut 1)));
         assert_eq!(choice.why, RouteWhy::Found);
         choice
     }
@@ -141,9 +179,9 @@ mod tests {
     fn a_broken_path_is_replaced_at_once() {
         let mut choice = chosen();
         let detour = path(&[1, 3, 2], 20_000);
-        assert!(choice.update(at(10), Some(&detour), None, None));
+        assert!(choice.update(at(10), RULES, Some(&detour), None, None));
         assert_eq!((choice.why, choice.path.clone()), (RouteWhy::Broken, Some(detour.nodes)));
-        assert!(choice.update(at(20), None, None, None));
+        assert!(choice.update(at(20), RULES, None, None, None));
         assert_eq!((choice.why, choice.path), (RouteWhy::Lost, None));
     }
 
@@ -151,16 +189,16 @@ mod tests {
     fn a_cheaper_path_must_win_three_samples_in_a_row() {
         let better = path(&[1, 3, 2], 7_000);
         let mut choice = chosen();
-        assert!(!choice.update(at(200), Some(&better), Some(10_000), Some(&mut 1)));
-        assert!(!choice.update(at(210), Some(&better), Some(10_000), None), "no new measurement");
-        assert!(!choice.update(at(400), Some(&better), Some(10_000), Some(&mut 1)));
+        assert!(!choice.update(at(200), RULES, Some(&better), Some(10_000), Some(&mut 1)));
+        assert!(!choice.update(at(210), RULES, Some(&better), Some(10_000), None), "no new measurement");
+        assert!(!choice.update(at(400), RULES, Some(&better), Some(10_000), Some(&mut 1)));
         assert!(
-            !choice.update(at(600), Some(&path(&[1, 3, 2], 9_000)), Some(10_000), Some(&mut 1)),
+            !choice.update(at(600), RULES, Some(&path(&[1, 3, 2], 9_000)), Some(10_000), Some(&mut 1)),
             "a tenth"
         );
-        assert!(!choice.update(at(800), Some(&better), Some(10_000), Some(&mut 1)));
-        assert!(!choice.update(at(1_000), Some(&better), Some(10_000), Some(&mut 1)));
-        assert!(choice.update(at(1_200), Some(&better), Some(10_000), Some(&mut 1)));
+        assert!(!choice.update(at(800), RULES, Some(&better), Some(10_000), Some(&mut 1)));
+        assert!(!choice.update(at(1_000), RULES, Some(&better), Some(10_000), Some(&mut 1)));
+        assert!(choice.update(at(1_200), RULES, Some(&better), Some(10_000), Some(&mut 1)));
         assert_eq!(choice.why, RouteWhy::Cheaper { from_us: 10_000, to_us: 7_000 });
         assert_eq!(choice.changes, 2);
     }
@@ -170,13 +208,13 @@ mod tests {
         let better = path(&[1, 3, 2], 7_000);
         let mut choice = chosen();
         for sample in 1..=5 {
-            assert!(!choice.update(at(sample * 200), Some(&better), Some(10_000), Some(&mut 0)));
+            assert!(!choice.update(at(sample * 200), RULES, Some(&better), Some(10_000), Some(&mut 0)));
         }
-        assert!(!choice.update(at(1_100), Some(&better), Some(10_000), None), "it is no sample");
+        assert!(!choice.update(at(1_100), RULES, Some(&better), Some(10_000), None), "it is no sample");
         let mut changes_left = 2;
-        assert!(choice.update(at(1_200), Some(&better), Some(10_000), Some(&mut changes_left)));
+        assert!(choice.update(at(1_200), RULES, Some(&better), Some(10_000), Some(&mut changes_left)));
         assert_eq!(changes_left, 1);
-        assert!(choice.update(at(1_300), Some(&path(&[1, 2], 9_000)), None, Some(&mut 0)));
+        assert!(choice.update(at(1_300), RULES, Some(&path(&[1, 2], 9_000)), None, Some(&mut 0)));
     }
 
     #[test]
@@ -190,25 +228,25 @@ mod tests {
                 now += 200;
                 samples += 1;
                 let current = better.cost_us + 2_000;
-                if choice.update(at(now), Some(&better), Some(current), Some(&mut 1)) {
+                if choice.update(at(now), RULES, Some(&better), Some(current), Some(&mut 1)) {
                     return samples;
                 }
             }
         });
         assert_eq!(samples[0], 3);
         assert!((6..=12).contains(&samples[1]) && (20..=48).contains(&samples[2]), "{samples:?}");
-        assert_eq!(choice.samples_needed(at(now + 60_000)), 3, "and forgets");
+        assert_eq!(choice.samples_needed(at(now + 60_000), RULES), 3, "and forgets");
         // A broken path is left at once, whatever happened before.
-        assert!(choice.update(at(now + 1), Some(&path(&[1, 4, 2], 90_000)), None, None));
+        assert!(choice.update(at(now + 1), RULES, Some(&path(&[1, 4, 2], 90_000)), None, None));
     }
 
     #[test]
     fn a_gain_of_less_than_a_millisecond_changes_no_path() {
         let mut choice = Choice::new(at(0));
-        choice.update(at(0), Some(&path(&[1, 2], 1_000)), None, Some(&mut 1));
+        choice.update(at(0), RULES, Some(&path(&[1, 2], 1_000)), None, Some(&mut 1));
         for step in 1..100 {
             let better = path(&[1, 3, 2], 10);
-            assert!(!choice.update(at(step * 200), Some(&better), Some(1_000), Some(&mut 1)));
+            assert!(!choice.update(at(step * 200), RULES, Some(&better), Some(1_000), Some(&mut 1)));
         }
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use swarmmq_protocol::{
     id::NodeId,
+    overrides::Subject,
     route::{LinkFault, LinkFaults},
     session::peer::PeerHello,
     time::Instant,
@@ -30,6 +31,8 @@ const LOSS_US: u32 = 200;
 /// A node whose heartbeat has not risen for this long is not used as a relay. The failure detector
 /// takes longer to decide whether it is alive.
 const RELAY_SILENCE_MAX: Duration = Duration::from_millis(350);
+/// More than the longest path of avoided links and relays, in microseconds.
+const DEAD_US: u32 = 1_000 * AVOIDED_US;
 /// Longest delay within a node that is assumed, in microseconds.
 const LAG_US_MAX: u32 = 200_000;
 /// Round trip that a node reports at least for a link that it avoids after repeated failures, in
@@ -70,6 +73,8 @@ impl LinkCost {
 pub(super) struct RelayCost {
     pub(super) lag_us: u32,
     pub(super) is_router: bool,
+    /// An operator avoids the node.
+    is_avoided: bool,
     pub(super) heard: Option<Duration>,
 }
 
@@ -79,9 +84,14 @@ impl RelayCost {
         self.is_router && self.heard.is_some_and(|heard| heard < RELAY_SILENCE_MAX)
     }
 
+    /// Cost beyond [`RELAY_US`], in microseconds.
+    pub(super) fn extra_us(self) -> u32 {
+        self.lag_us + if self.is_avoided { AVOIDED_US } else { 0 }
+    }
+
     /// In microseconds. `None`: the node does not relay.
     pub(super) fn us(self) -> Option<u32> {
-        self.is_open().then(|| self.lag_us.saturating_add(RELAY_US))
+        self.is_open().then(|| self.extra_us() + RELAY_US)
     }
 }
 
@@ -100,6 +110,7 @@ impl Routing {
         let mut faults = LinkFaults::default();
         faults.note(LinkFault::NoConnection, !link.is_open());
         faults.note(LinkFault::Silent, link.is_silent());
+        faults.note(LinkFault::Overridden, self.restricted.contains(&Subject::link(self.me, node)));
         faults.note(LinkFault::Unheard, !is_new && theirs.is_some_and(|theirs| !theirs.is_up));
         faults.note(LinkFault::Suppressed, link.failures.clone().is_suppressed(now));
         let loss_permille = peers.loss_permille(node).max(theirs.map_or(0, |theirs| theirs.loss_permille));
@@ -119,6 +130,7 @@ impl Routing {
         faults.note(LinkFault::Doubted, self.broken_links.contains_key(&(report.node, link.to)));
         faults.note(LinkFault::Gone, self.ended_processes.contains_key(&link.to));
         faults.note(LinkFault::DownByFrom, !link.is_up);
+        faults.note(LinkFault::Overridden, self.restricted.contains(&Subject::link(report.node, link.to)));
         faults.note(LinkFault::DownByTo, back.is_some_and(|back| !back.is_up));
         faults.note(LinkFault::Unreported, back.is_none());
         let rtt_us = link.rtt_us.max(back.map_or(0, |back| back.rtt_us));
@@ -148,11 +160,20 @@ impl Routing {
         path.windows(2).any(|pair| self.link_cost(now, peers, pair[0], pair[1]).loss_us > 0)
     }
 
+    /// What a link costs in the topology. While operators avoid anything, a link that carries nothing
+    /// costs more than any path that is only avoided: an override must not cut a node off.
+    pub(super) fn ranked_us(&self, cost: LinkCost) -> Option<u32> {
+        let is_dead =
+            || cost.faults.iter().any(|fault| matches!(fault, LinkFault::Silent | LinkFault::Unheard));
+        cost.us().map(|us| if !self.restricted.is_empty() && is_dead() { us.max(DEAD_US) } else { us })
+    }
+
     /// Cost of passing through the node that sent `report`.
     pub(super) fn relay_cost(&self, now: Instant, peers: &PeerStates<'_>, report: &Report) -> RelayCost {
         RelayCost {
             lag_us: report.load.lag_us.min(LAG_US_MAX),
             is_router: report.roles & PeerHello::ROUTER != 0,
+            is_avoided: self.restricted.contains(&Subject::Node(report.node)),
             heard: peers.heard_at(report.node).map(|at| now.since(at)),
         }
     }
@@ -183,7 +204,12 @@ mod tests {
 
     #[test]
     fn only_a_router_that_was_heard_recently_relays() {
-        let relay = RelayCost { lag_us: 100, is_router: true, heard: Some(Duration::from_millis(100)) };
+        let relay = RelayCost {
+            is_avoided: false,
+            lag_us: 100,
+            is_router: true,
+            heard: Some(Duration::from_millis(100)),
+        };
         assert_eq!(relay.us(), Some(RELAY_US + 100));
         assert_eq!(RelayCost { is_router: false, ..relay }.us(), None);
         assert_eq!(RelayCost { heard: None, ..relay }.us(), None);

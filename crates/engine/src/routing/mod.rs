@@ -12,6 +12,8 @@ mod explanation;
 pub mod flap_damping;
 mod link_cost;
 pub mod link_measurements;
+pub mod replay;
+mod selection;
 pub mod topology;
 
 use std::{
@@ -19,12 +21,13 @@ use std::{
     time::Duration,
 };
 
-use swarmmq_protocol::{datagram::ProcessId, id::NodeId, route::RouteWhy, time::Instant};
+use swarmmq_protocol::{
+    datagram::ProcessId, history::Body, id::NodeId, overrides::Subject, route::RouteWhy, time::Instant,
+};
 
 use self::{
-    flap_damping::{Choice, ROUTE_CHANGES_PART},
-    link_measurements::Links,
-    topology::{AVOIDED_US, Path, Topology},
+    flap_damping::Choice, link_measurements::Links, replay::Recording, selection::Selection,
+    topology::Topology,
 };
 use crate::membership::{
     peer_states::PeerStates,
@@ -60,9 +63,13 @@ pub enum PathPolicy {
 #[derive(Debug)]
 pub struct Routing {
     me: NodeId,
-    policy: PathPolicy,
     links: Links,
-    choices: BTreeMap<NodeId, Choice>,
+    selection: Selection,
+    /// What operators have restricted.
+    restricted: BTreeSet<Subject>,
+    recording: Recording,
+    /// For the history, until [`Routing::take_events`].
+    events: Vec<Body>,
     /// Connection numbers of the links after the first one, for each path in use.
     sessions: BTreeMap<NodeId, Vec<u32>>,
     /// Nodes whose process ended, as reported by their own hosts, and the last known process.
@@ -78,9 +85,12 @@ impl Routing {
     pub fn new(me: NodeId, now: Instant) -> Self {
         Self {
             me,
-            policy: PathPolicy::Cheapest,
+
             links: Links::new(me, now),
-            choices: BTreeMap::new(),
+            selection: Selection::new(me, now, &[]),
+            restricted: BTreeSet::new(),
+            recording: Recording::default(),
+            events: Vec::new(),
             sessions: BTreeMap::new(),
             ended_processes: BTreeMap::new(),
             broken_links: BTreeMap::new(),
@@ -96,13 +106,13 @@ impl Routing {
 
     /// Sets which paths are allowed.
     pub fn set_policy(&mut self, policy: PathPolicy) {
-        self.is_outdated |= self.policy != policy;
-        self.policy = policy;
+        self.is_outdated |= self.selection.policy != policy;
+        self.selection.policy = policy;
     }
 
     /// Which paths are allowed.
     pub fn policy(&self) -> PathPolicy {
-        self.policy
+        self.selection.policy
     }
 
     /// Records a new connection with a neighbour.
@@ -200,64 +210,44 @@ impl Routing {
         self.is_outdated = false;
         self.forget_old(now, peers);
         let topology = self.topology(now, peers);
-        let best = self.best_paths(&topology);
-        let costs = self.costs_in_use(&topology, &best);
-        let mut changes_left = costs.len().div_ceil(ROUTE_CHANGES_PART);
+        let selected = self.selection.step(now, &topology, is_sample);
         let mut changes = Vec::new();
-        for (node, current_us) in costs {
-            let choice = self.choices.entry(node).or_insert_with(|| Choice::new(now));
-            let changes_left = is_sample.then_some(&mut changes_left);
-            let has_moved = choice.update(now, best.get(&node), current_us, changes_left);
+        for (node, has_moved) in selected.destinations {
+            let choice = &self.selection.choices()[&node];
+            self.events.extend(has_moved.then(|| route_event(node, choice, &topology)));
             let path = choice.path.clone();
             let sessions = path.as_deref().map(|path| sessions_along(path, peers)).unwrap_or_default();
             let before = self.sessions.insert(node, sessions);
             // A later link on the path has a new connection: what the old one carried may be lost.
             let is_reconnected = before.is_some_and(|before| before != self.sessions[&node]);
             if has_moved || is_reconnected {
-                let earlier =
-                    if has_moved { self.drain_time(now, peers, &self.choices[&node]) } else { None };
+                let earlier = if has_moved { self.drain_time(now, peers, choice) } else { None };
                 changes.push(Change { node, path, earlier });
             }
         }
+        self.events.extend(self.recording.step(
+            now,
+            &self.selection,
+            topology,
+            (is_sample, selected.is_settled),
+        ));
         changes
     }
 
-    /// The best allowed path to every node that can be reached.
-    fn best_paths(&self, topology: &Topology) -> BTreeMap<NodeId, Path> {
-        let paths = match self.policy {
-            PathPolicy::Cheapest => topology.cheapest_paths(self.me),
-            PathPolicy::DirectOnly => self.direct_paths(topology),
-        };
-        paths.into_iter().map(|path| (*path.nodes.last().expect("a path has an end"), path)).collect()
+    /// Changes of routes and their inputs, since the last call.
+    pub fn take_events(&mut self) -> Vec<Body> {
+        std::mem::take(&mut self.events)
     }
 
-    /// A path over every open link, however bad the link is.
-    fn direct_paths(&self, topology: &Topology) -> Vec<Path> {
-        let open = self.links.iter().filter(|(_, link)| link.is_open());
-        let direct = open.map(|(node, _)| vec![self.me, node]);
-        direct.filter_map(|nodes| Some(Path { cost_us: topology.cost_us(&nodes)?, nodes })).collect()
+    /// Sets what operators have restricted.
+    pub fn restrict(&mut self, restricted: BTreeSet<Subject>) {
+        self.selection.is_frozen = restricted.contains(&Subject::Routes);
+        (self.restricted, self.is_outdated) = (restricted, true);
     }
 
-    /// All destinations and the cost of the path in use, those with the largest gain first.
-    fn costs_in_use(&self, topology: &Topology, best: &BTreeMap<NodeId, Path>) -> Vec<(NodeId, Option<u64>)> {
-        let nodes: BTreeSet<NodeId> = self.choices.keys().chain(best.keys()).copied().collect();
-        let cost_us = |node| self.cost_in_use_us(topology, self.path(node)?, best.get(&node));
-        let mut costs: Vec<_> = nodes.into_iter().map(|node| (node, cost_us(node))).collect();
-        costs.sort_by_key(|(node, current_us)| {
-            let best_us = best.get(node).map_or(u64::MAX, |best| best.cost_us);
-            std::cmp::Reverse(current_us.unwrap_or(u64::MAX).saturating_sub(best_us))
-        });
-        costs
-    }
-
-    /// Cost of the path in use. `None`: it no longer leads to the destination, or it contains an
-    /// avoided link and another path does not.
-    fn cost_in_use_us(&self, topology: &Topology, path: &[NodeId], best: Option<&Path>) -> Option<u64> {
-        let is_allowed = self.policy == PathPolicy::Cheapest || path.len() <= 2;
-        let current_us = topology.cost_us(path).filter(|_| is_allowed)?;
-        let avoided = u64::from(AVOIDED_US);
-        let is_worse = current_us >= avoided && best.is_some_and(|best| best.cost_us < avoided);
-        (!is_worse).then_some(current_us)
+    /// Whether the host of `node` has reported that its latest known process ended.
+    pub fn has_process_ended(&self, node: NodeId) -> bool {
+        self.ended_processes.contains_key(&node)
     }
 
     /// One-way latency of the earlier path, if packets already on it will still arrive in time.
@@ -270,10 +260,6 @@ impl Routing {
     fn forget_old(&mut self, now: Instant, peers: &PeerStates<'_>) {
         self.broken_links.retain(|_, until| *until > now);
         self.ended_processes.retain(|node, process| peers.report(*node).map(Report::process) == *process);
-        let links = &self.links;
-        self.choices.retain(|node, choice| {
-            choice.path.is_some() || peers.contains(*node) || links.get(*node).is_some()
-        });
     }
 
     /// Combines all links. For its own links this node uses its measurements; for others, the
@@ -282,14 +268,14 @@ impl Routing {
         let nodes: BTreeSet<NodeId> = peers.nodes().chain(self.links.iter().map(|(node, _)| node)).collect();
         let mut topology = Topology::new(nodes.into_iter().collect());
         for (node, link) in self.links.iter() {
-            if let Some(cost_us) = self.own_link_cost(now, peers, node, link).us() {
+            if let Some(cost_us) = self.ranked_us(self.own_link_cost(now, peers, node, link)) {
                 topology.set_link(self.me, node, cost_us);
             }
         }
         for report in peers.reports().filter(|report| report.node != self.me) {
             let relay = self.relay_cost(now, peers, report);
             if relay.is_open() {
-                topology.set_relay(report.node, relay.lag_us);
+                topology.set_relay(report.node, relay.extra_us());
             }
             for link in report.links.iter().filter(|link| link.to != self.me) {
                 if let Some(cost_us) = self.reported_link_cost(peers, report, link).us() {
@@ -307,12 +293,12 @@ impl Routing {
 
     /// Path in use to `node`, including both ends.
     pub fn path(&self, node: NodeId) -> Option<&[NodeId]> {
-        self.choices.get(&node).and_then(|choice| choice.path.as_deref())
+        self.selection.path(node)
     }
 
     /// Path in use to each node, and the reason for it.
     pub fn choices(&self) -> impl Iterator<Item = (NodeId, &Choice)> {
-        self.choices.iter().map(|(node, choice)| (*node, choice))
+        self.selection.choices().iter().map(|(node, choice)| (*node, choice))
     }
 
     /// Read access to the links.
@@ -325,4 +311,16 @@ impl Routing {
 fn sessions_along(path: &[NodeId], peers: &PeerStates<'_>) -> Vec<u32> {
     let session = |pair: &[NodeId]| peers.link_report(pair[0], pair[1]).map_or(0, |link| link.session);
     path.windows(2).skip(1).map(session).collect()
+}
+
+fn route_event(peer: NodeId, choice: &Choice, topology: &Topology) -> Body {
+    let cost_us = |path: &Option<Vec<NodeId>>| topology.cost_us(path.as_deref()?);
+    Body::Route {
+        peer,
+        old: choice.before.clone().unwrap_or_default(),
+        new: choice.path.clone().unwrap_or_default(),
+        reason: choice.why,
+        old_cost_us: cost_us(&choice.before),
+        new_cost_us: cost_us(&choice.path),
+    }
 }

@@ -8,7 +8,7 @@ use std::{
     collections::BinaryHeap,
 };
 
-use swarmmq_protocol::{id::NodeId, limits::HOPS_MAX};
+use swarmmq_protocol::{history::RouteInputs, id::NodeId, limits::HOPS_MAX};
 
 /// Marks a missing link.
 const NONE: u32 = u32::MAX;
@@ -48,6 +48,40 @@ impl Topology {
         debug_assert!(nodes.is_sorted());
         let count = nodes.len();
         Self { nodes, relays: vec![NONE; count], links: vec![NONE; count * count] }
+    }
+
+    /// The topology of a recorded step. `None`: its parts do not fit together.
+    pub(super) fn recorded(inputs: &RouteInputs) -> Option<Self> {
+        let costs = |all: &[Option<u32>]| all.iter().map(|us| us.unwrap_or(NONE)).collect();
+        let count = inputs.nodes.len();
+        let fits = inputs.nodes.is_sorted_by(|a, b| a < b)
+            && inputs.relays_us.len() == count
+            && inputs.links_us.len() == count * count;
+        fits.then(|| Self {
+            nodes: inputs.nodes.clone(),
+            relays: costs(&inputs.relays_us),
+            links: costs(&inputs.links_us),
+        })
+    }
+
+    /// Costs of relays and of links, as they are recorded.
+    pub(super) fn costs(&self) -> (Vec<Option<u32>>, Vec<Option<u32>>) {
+        let costs = |all: &[u32]| all.iter().map(|us| Some(*us).filter(|us| *us != NONE)).collect();
+        (costs(&self.relays), costs(&self.links))
+    }
+
+    /// Whether each link is within 0.5 ms or 20 % of that in `other`, and each relay within a factor of 2.
+    pub(super) fn resembles(&self, other: &Self) -> bool {
+        let are_near = |a: &[u32], b: &[u32], part: u32| {
+            a.iter().zip(b).all(|(a, b)| a.abs_diff(*b) <= (a.min(b) / part).max(500))
+        };
+        self.nodes == other.nodes
+            && are_near(&self.links, &other.links, 5)
+            && are_near(&self.relays, &other.relays, 1)
+    }
+
+    pub(super) fn nodes(&self) -> &[NodeId] {
+        &self.nodes
     }
 
     fn index(&self, node: NodeId) -> Option<usize> {

@@ -5,7 +5,10 @@
 //! use, so that clients cannot disagree about it. A group is defined here before the shards of its
 //! address create it.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use swarmmq_protocol::{
     access::PrincipalName,
@@ -13,7 +16,8 @@ use swarmmq_protocol::{
     group::Lifetime,
     id::{Address, GroupName, ProducerEpoch, ProducerName},
     limits::{ADDRESSES_MAX, GROUPS_PER_ADDRESS_MAX, LEASE_TOTAL_MAX, PRODUCER_NAMES_MAX},
-    policy::{Routing, Setting},
+    overrides::{Avoided, Subject},
+    policy::{HistorySettings, Routing, Setting},
     time::WallTime,
 };
 
@@ -74,6 +78,10 @@ pub struct Catalog {
     pub lease_max: Option<Duration>,
     /// How long nodes keep log that only the next backup needs.
     pub keep_log: Duration,
+    /// Limits of the journals, and which messages are traced.
+    pub history: HistorySettings,
+    /// What `routing.avoid`, `routing.frozen` and `placement.paused` restrict.
+    pub restricted: BTreeSet<Subject>,
 }
 
 impl Catalog {
@@ -88,6 +96,20 @@ impl Catalog {
             Setting::OpenJoin(open) => self.access.open_join = open,
             Setting::LeaseMax(time) => self.lease_max = Some(time),
             Setting::KeepLog(time) => self.keep_log = time,
+            Setting::HistoryBytes(bytes) => self.history.bytes_max = bytes,
+            Setting::HistoryAge(time) => self.history.age_max = time,
+            Setting::TraceSample(one_in) => self.history.trace_sample = one_in,
+            Setting::TraceSlow(time) => self.history.trace_slow = time,
+            Setting::Avoid(avoided) => {
+                self.restricted.retain(|subject| subject.nodes().is_empty());
+                self.restricted.extend(avoided.subjects());
+            }
+            Setting::Frozen(is_on) => {
+                self.restricted = self.restricted_with(Subject::Routes, is_on).collect()
+            }
+            Setting::Paused(is_on) => {
+                self.restricted = self.restricted_with(Subject::Placement, is_on).collect()
+            }
             Setting::RebuildAfter(time) => self.members.rebuild_after = time,
             Setting::Policy(_) | Setting::Cohort(_) => self.routing = self.routing.with(setting),
         }
@@ -99,7 +121,63 @@ impl Catalog {
     pub(super) fn listed_settings(&self) -> Vec<Setting> {
         let lease = self.lease_max.map(Setting::LeaseMax);
         let keep_log = (!self.keep_log.is_zero()).then_some(Setting::KeepLog(self.keep_log));
-        self.routing.settings().into_iter().chain(lease).chain(keep_log).collect()
+        // A build that reads only format 1 must not find the others, unless they were set.
+        let defaults = Self::default().settings();
+        let newer =
+            self.settings().into_iter().filter(|setting| setting.format() > 1 && !defaults.contains(setting));
+        self.routing.settings().into_iter().chain(lease).chain(keep_log).chain(newer).collect()
+    }
+
+    /// All settings with their current values.
+    pub fn settings(&self) -> [Setting; Setting::NAMES.len()] {
+        let avoided = self.restricted.iter().copied().filter(|subject| !subject.nodes().is_empty());
+        [
+            Setting::Policy(self.routing.policy),
+            Setting::Cohort(self.routing.cohort),
+            Setting::OpenJoin(self.access.open_join),
+            Setting::LeaseMax(self.lease_max()),
+            Setting::RebuildAfter(self.members.rebuild_after),
+            Setting::Format(self.members.format),
+            Setting::KeepLog(self.keep_log),
+            Setting::HistoryBytes(self.history.bytes_max),
+            Setting::HistoryAge(self.history.age_max),
+            Setting::TraceSample(self.history.trace_sample),
+            Setting::TraceSlow(self.history.trace_slow),
+            Setting::Avoid(Avoided::of(avoided.collect()).expect("they came from such a list")),
+            Setting::Frozen(self.restricted.contains(&Subject::Routes)),
+            Setting::Paused(self.restricted.contains(&Subject::Placement)),
+        ]
+    }
+
+    /// Names and values of all settings.
+    pub fn settings_as_text(&self) -> Vec<(String, String)> {
+        self.settings().iter().map(|setting| (setting.name().to_owned(), setting.value())).collect()
+    }
+
+    fn restricted_with(&self, subject: Subject, is_on: bool) -> impl Iterator<Item = Subject> {
+        self.restricted.iter().copied().filter(move |other| *other != subject).chain(is_on.then_some(subject))
+    }
+
+    /// The setting that restricts `subject` or lifts that. `None`: too many nodes and links are avoided.
+    pub(crate) fn restriction(&self, subject: Subject, is_on: bool) -> Option<Setting> {
+        let avoided = self.restricted_with(subject, is_on).filter(|subject| !subject.nodes().is_empty());
+        match subject {
+            Subject::Routes => Some(Setting::Frozen(is_on)),
+            Subject::Placement => Some(Setting::Paused(is_on)),
+            Subject::Node(_) | Subject::Link(..) => Avoided::of(avoided.collect()).map(Setting::Avoid),
+        }
+    }
+
+    /// Checks that all nodes can apply `setting`, also after going back to the previous release.
+    pub(crate) fn check_format(&self, setting: &Setting) -> Result<(), String> {
+        if setting.format() <= self.members.format {
+            return Ok(());
+        }
+        Err(format!(
+            "{} needs data format {}: run `swarmmq upgrade finalize` first",
+            setting.name(),
+            setting.format()
+        ))
     }
 
     /// * `time`: stamp of the entry.

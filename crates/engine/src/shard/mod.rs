@@ -11,6 +11,7 @@ mod applied_entries;
 pub mod backup;
 pub mod cache;
 pub mod catalog;
+mod changes;
 mod clock;
 pub mod credit;
 mod dead_letters;
@@ -32,15 +33,18 @@ mod retention;
 pub mod snapshot;
 pub mod snapshot_receiver;
 pub mod state;
+pub(crate) mod traces;
 mod transfer;
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use swarmmq_protocol::{
     consensus::Message,
     error::{Code, Outcome as MessageOutcome},
+    history::Body,
     id::{Address, Attempt, GroupName, NodeId, Offset, ProducerEpoch, ProducerId, Sequence, ShardId, Term},
+    policy::HistorySettings,
     time::Instant,
 };
 
@@ -51,6 +55,7 @@ pub use self::replica_log::{
 use self::{
     aging::Aging,
     cache::Cache,
+    changes::Succession,
     clock::LogClock,
     credit::Credits,
     dedup::Verdict,
@@ -61,6 +66,7 @@ use self::{
     replica_log::ReplicaLog,
     snapshot_receiver::{SnapshotReceiver, Wanted},
     state::{Outcome, Placed, PlacedRun, State},
+    traces::{Failures, Tracer},
 };
 use crate::{
     bug::{Bug, Bugs},
@@ -134,6 +140,10 @@ pub struct Batch {
     pub count: u32,
     /// Sealed messages, one after the other.
     pub messages: Bytes,
+    /// Node that the producer is connected to.
+    pub gateway: NodeId,
+    /// One of the messages is traced.
+    pub has_traced: bool,
 }
 
 /// Whether a replica works.
@@ -172,6 +182,9 @@ pub struct Shard {
     /// Snapshot transfers to other replicas.
     snapshot_senders: SnapshotSenders,
     repair: Repair,
+    succession: Succession,
+    /// Also collects the other events for the history.
+    tracer: Tracer,
     bugs: Bugs,
 }
 
@@ -244,6 +257,25 @@ impl Shard {
         self.delivery.consumers(address, group)
     }
 
+    /// Events for the history since the last call.
+    pub(crate) fn take_events(&mut self) -> Vec<Body> {
+        std::mem::take(&mut self.tracer.events)
+    }
+
+    /// Failed deliveries of each group since the last call.
+    pub(crate) fn take_failures(&mut self) -> BTreeMap<(Address, GroupName), Failures> {
+        std::mem::take(&mut self.tracer.failures)
+    }
+
+    /// Steps of messages that were not recorded, because there were too many.
+    pub(crate) fn traces_dropped(&self) -> u64 {
+        self.tracer.dropped
+    }
+
+    pub(crate) fn set_history_settings(&mut self, settings: HistorySettings) {
+        self.tracer.settings = settings;
+    }
+
     /// Proposes `event`. The response carries `ticket`, if there is one.
     pub fn propose(&mut self, event: &Event, ticket: Option<Ticket>, work: &mut Work) {
         if !self.is_serving() {
@@ -284,6 +316,7 @@ impl Shard {
         }
         let highest = known.unwrap_or(Sequence(0)).max(last);
         self.proposals.set_last_sequence(batch.producer, batch.epoch, highest);
+        self.tracer.proposed(ticket, batch.gateway, batch.has_traced);
         self.proposals.push(&Event::Published { messages: batch.messages, at: 0 }, Some(ticket));
     }
 
@@ -458,13 +491,17 @@ impl Shard {
             let mut needs = Needs::default();
             if self.delivery.is_serving() {
                 self.delivery.deliver(
-                    now.monotonic,
+                    (now, &self.tracer.settings),
                     &self.state,
                     &self.cache,
                     credits,
                     &mut work.delivered,
                     &mut needs,
                 );
+            }
+            for (subscriber, lease) in needs.traced.drain(..) {
+                let name = self.delivery.group_of(subscriber);
+                self.tracer.delivered(now, &self.state, name, lease);
             }
             let begins = !served && self.delivery.is_serving();
             let more = begins && self.follow_clock(now) || !needs.events.is_empty();

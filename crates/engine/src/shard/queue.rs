@@ -135,6 +135,11 @@ pub struct Queue {
 }
 
 impl Queue {
+    /// Whether a message is dead-lettered after this many failed attempts.
+    pub(super) fn is_last_failure(&self, failures: u32) -> bool {
+        failures >= self.settings.attempts_max && !self.address.is_dead_letter()
+    }
+
     /// Creates a queue without messages and groups.
     pub(crate) fn new(address: Address, order: Order, settings: Settings, revision: u64) -> Self {
         Self {

@@ -6,24 +6,27 @@
 use swarmmq_protocol::{
     consensus::{EntryKind, Message, MessageKind, SnapshotMark},
     error::Code,
+    history::{Body, LeaderReason, TransferReason},
     id::{Address, KeyHash, NodeId, Term},
+    time::WallTime,
 };
 
 use super::{
-    Answer, Shard, Status, Work,
+    Answer, Shard, Status, Ticket, Work,
+    changes::OldValues,
     clock::LogClock,
     event::{Entry, Event, Order},
     replica_log::RECORD_INSTALLED,
     snapshot_receiver::SnapshotReceiver,
-    state::State,
+    state::{Outcome, State},
 };
 use crate::{
     bug::Bug,
-    log::Writer,
+    log::{Position, Writer},
     raft::{
         consensus::LogEntry,
         group::Step,
-        membership::{Change, Membership, Placement},
+        membership::{Change, Membership, Placement, node_of},
     },
     time::Now,
 };
@@ -138,6 +141,7 @@ impl Shard {
     /// void.
     pub(super) fn end_term(&mut self, code: Code, work: &mut Work) {
         let (unproposed, unknown) = self.proposals.end_term();
+        self.tracer.end_term();
         work.answers.extend(unproposed.into_iter().map(|ticket| (ticket, Answer::Refused(code))));
         work.answers.extend(unknown.into_iter().map(|ticket| (ticket, Answer::Unknown(code))));
         if !self.bugs.has(Bug::KeepLeasesOverTerms) {
@@ -154,6 +158,14 @@ impl Shard {
         if message.kind == MessageKind::Append && !message.entries.is_empty() && self.is_full() {
             return;
         }
+        if matches!(message.kind, MessageKind::Heartbeat | MessageKind::TimeoutNow)
+            && message.term >= self.term().0
+        {
+            self.succession.follows(Term(message.term), node_of(message.from));
+            if message.kind == MessageKind::TimeoutNow {
+                self.succession.ends(node_of(message.from), LeaderReason::Transfer);
+            }
+        }
         let Some(announcement) = self.group.step(message) else { return };
         let new = match &mut self.snapshot_receiver {
             Some(receiver) => receiver.announced_again(announcement),
@@ -168,6 +180,10 @@ impl Shard {
     ///
     /// * `gone`: its process has ended.
     pub fn lost_node(&mut self, now: Now, node: NodeId, gone: bool) {
+        if gone && self.leader() == Some(node) {
+            self.succession.follows(self.term(), node);
+            self.succession.ends(node, LeaderReason::Ended);
+        }
         self.group.lost_node(now.monotonic, node, gone);
         self.snapshot_receiver.take_if(|receiver| receiver.source() == node);
         self.snapshot_senders.stop(node);
@@ -236,19 +252,7 @@ impl Shard {
             let read = Entry::read(&entry.data).expect("this shard proposed it and its checksum holds");
             let mut tickets = tickets.into_iter().chain(std::iter::repeat(None));
             for event in &read.events {
-                let keys = self.keys_of(event);
-                let serves = self.delivery.is_serving();
-                let leaving = if serves { self.state.leaving(event) } else { Vec::new() };
-                let outcome = self.state.apply(read.time, place, event);
-                self.proposals.applied(event, &self.state.producers);
-                if serves {
-                    let expired = self.delivery.applied(now.monotonic, &self.state, event, &keys);
-                    work.expired.extend(expired);
-                    work.expired.extend(self.delivery.dead_letters_left(&self.state, &leaving));
-                }
-                if let Some(ticket) = tickets.next().flatten() {
-                    work.answers.push((ticket, Answer::Committed(outcome)));
-                }
+                self.apply_event(now, (read.time, place), (event, tickets.next().flatten()), work);
             }
         }
         self.state.applied_to(entry.index);
@@ -259,13 +263,61 @@ impl Shard {
             self.clock = LogClock::new(self.state.time);
             self.state.relocated.clear();
             self.delivery.begin(now.monotonic, self.state.next_offset);
+            self.tracer.events.push(self.succession.leads(
+                self.id,
+                self.term(),
+                node_of(self.group.replica()),
+            ));
             work.regrouped = true;
         }
+    }
+
+    fn apply_event(
+        &mut self,
+        now: Now,
+        (time, place): (WallTime, Position),
+        (event, ticket): (&Event, Option<Ticket>),
+        work: &mut Work,
+    ) {
+        let keys = self.keys_of(event);
+        let serves = self.delivery.is_serving();
+        let leaving = if serves { self.state.leaving(event) } else { Vec::new() };
+        // Also before it serves: the previous leader may have ended before it applied the event.
+        let old_values = match event {
+            Event::Catalog(event) if self.is_leader() => Some(OldValues::of(&self.state.catalog, event)),
+            _ => None,
+        };
+        if serves {
+            self.tracer.applying(now, &self.state, &self.delivery, event);
+        }
+        let outcome = self.state.apply(time, place, event);
+        self.proposals.applied(event, &self.state.producers);
+        if let Some(old_values) = old_values {
+            self.tracer.events.extend(old_values.changes(&self.state.catalog));
+        }
+        if serves {
+            let expired = self.delivery.applied(now.monotonic, &self.state, event, &keys);
+            work.expired.extend(expired);
+            work.expired.extend(self.delivery.dead_letters_left(&self.state, &leaving));
+        }
+        let Some(ticket) = ticket else { return };
+        if let (Event::Published { messages, .. }, Outcome::Placed(runs)) = (event, &outcome) {
+            self.tracer.published(now, &self.state, ticket, (messages, runs));
+        }
+        work.answers.push((ticket, Answer::Committed(outcome)));
     }
 
     fn apply_membership(&mut self, now: Now, data: &[u8], work: &mut Work) {
         let change = Change::read(data).expect("this shard proposed it and its checksum holds");
         let membership = self.group.apply_change(now.monotonic, change);
+        if self.is_leader() && membership.voters != self.state.membership.voters {
+            let nodes = |of: &Membership| of.voters.iter().map(|voter| node_of(*voter)).collect();
+            self.tracer.events.push(Body::Replicas {
+                shard: self.id,
+                old: nodes(&self.state.membership),
+                new: nodes(&membership),
+            });
+        }
         self.state.regroup(membership);
         work.regrouped = true;
     }
@@ -330,15 +382,28 @@ impl Shard {
             // The removed replica can be the last one with payloads that are missing here.
             Step::Change(Change::Remove(_)) if !self.may_let_go(placement, is_up) => {}
             Step::Change(change) => self.group.propose_change(change),
-            Step::Transfer(replica) => self.group.transfer(replica),
+            Step::Transfer(replica) => {
+                self.group.transfer(replica);
+                self.record_transfer(replica, TransferReason::Moving);
+            }
         }
         false
     }
 
-    /// Starts a leadership transfer to a caught-up replica on another node, or only to `preferred`
-    /// if that is given. Returns whether there is one.
-    pub fn hand_over(&mut self, now: Now, preferred: Option<u64>) -> bool {
-        self.group.hand_over(now.monotonic, preferred)
+    /// Starts a leadership transfer to `target`, if that replica has caught up. Returns whether a
+    /// transfer is under way.
+    pub fn hand_over(&mut self, now: Now, target: u64, reason: TransferReason) -> bool {
+        let was_under_way = self.is_handing_over();
+        let is_under_way = self.group.hand_over(now.monotonic, Some(target));
+        if is_under_way && !was_under_way {
+            self.record_transfer(target, reason);
+        }
+        is_under_way
+    }
+
+    fn record_transfer(&mut self, target: u64, reason: TransferReason) {
+        let transfer = (self.term(), node_of(target), reason);
+        self.tracer.events.extend(self.succession.transfers(self.id, transfer));
     }
 
     /// Whether a leadership transfer from this replica is in progress. It can still fail.

@@ -423,6 +423,8 @@ impl Restore {
             snapshot_receiver: None,
             snapshot_senders: SnapshotSenders::default(),
             repair: Repair::new(damage, &state),
+            succession: super::Succession::default(),
+            tracer: super::Tracer::new(id),
             state,
             bugs,
         }

@@ -562,8 +562,6 @@ impl State {
     fn give_back(&mut self, address: &Address, name: &GroupName, item: &Returned) {
         let time = self.time;
         let Some(queue) = self.queues.get_mut(address) else { return };
-        let attempts_max = queue.settings.attempts_max;
-        let in_dead_letters = queue.address.is_dead_letter();
         // With order `total` a delay would let newer messages overtake. With order `key` it delays
         // only messages of the same key.
         let keeps_order = queue.order == Order::Total;
@@ -588,7 +586,7 @@ impl State {
             Cause::Refused { delay: Some(delay) } | Cause::Deferred { delay } => time.plus(delay),
             Cause::Refused { delay: None } | Cause::Expired => time.plus(back_off(failures, offset)),
         };
-        if is_failure && failures >= attempts_max && !in_dead_letters {
+        if is_failure && queue.is_last_failure(failures) {
             let last = match item.cause {
                 Cause::Expired => "the lease ran out".to_owned(),
                 _ if item.reason.is_empty() => "refused by the consumer".to_owned(),

@@ -280,6 +280,7 @@ pub fn plan_for_bug(bug: Bug, seed: u64) -> Plan {
         Bug::ForgetVoteOnRestart => killed_voters(seed),
         Bug::SkipLostEntries => corruption(seed, 1),
         Bug::RedriveToAll => redriven(seed),
+        Bug::AnnounceUnrecordedEvent | Bug::OnlyPushEvents => among(3, seed, &[(Fault::Crash, 9 * SECOND)]),
         // Links that are slow for a while are left, and become the better path again while much is
         // still on the other one.
         Bug::MigrateUndrained => among(5, seed, &[(Fault::LinkSlow, SECOND), (Fault::CutAll, 11 * SECOND)]),

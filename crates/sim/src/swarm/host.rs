@@ -256,6 +256,7 @@ impl Swarm {
         let mut effects = Effects::default();
         node.flush(now, &mut effects);
         self.check_node(host, &node, &effects.touched);
+        self.watch_history(host, &node);
         if self.plan.kills_voters && matches!(self.phase, Phase::Chaos { .. }) {
             self.kill_voters(host, &node, &effects.touched);
         }
@@ -391,6 +392,7 @@ impl Swarm {
             let latency = self.scheduling.between(MILLISECOND / 20, MILLISECOND);
             self.after(latency, Event::ReadBack { host, boot, ticket: read.ticket, result });
         }
+        self.run_journal(host, effects.journal);
         for segment in effects.release {
             self.note("release", host as u64, u64::from(segment), 0);
             self.hosts[host].disk.release(segment);

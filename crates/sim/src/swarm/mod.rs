@@ -9,6 +9,7 @@
 mod apps;
 mod faults;
 mod host;
+pub mod journals;
 mod links;
 pub mod mask;
 mod monitor;
@@ -32,6 +33,7 @@ use swarmmq_seal::{ClientKeyring, Opener};
 
 use self::{
     host::{Arrival, Decided, Host},
+    journals::{Compared, Journals},
     links::{Link, Pair},
     mask::Mask,
     monitor::InvariantMonitor,
@@ -234,6 +236,9 @@ pub struct Swarm {
     had_corruption: bool,
     /// States that were rebuilt from disk and compared with the running one.
     pub replays: u64,
+    /// What the checks of the journals have compared.
+    pub compared: Compared,
+    journals: Journals,
     /// Virtual time in nanoseconds.
     pub at: u64,
     queue: Queue,
@@ -287,6 +292,8 @@ impl Swarm {
             damaged: 0,
             had_corruption: false,
             replays: 0,
+            compared: Compared::default(),
+            journals: Journals::new(seed, plan.hosts.len()),
             at: 0,
             queue: Queue::default(),
             phase: Phase::Setup,
@@ -486,7 +493,7 @@ impl Swarm {
             Phase::Disconnect { since } => {
                 // The states of the leaders are compared next, so every shard needs one; a
                 // leadership transfer may be under way.
-                let missing = self.replica_difference();
+                let missing = self.replica_difference().or_else(|| self.journal_difference());
                 if missing.is_none() && self.at - since >= DISCONNECT_TIME {
                     self.cut_all_power();
                 } else if let Some(what) = missing.filter(|_| self.at - since > RESTART_TIME_MAX) {
@@ -576,9 +583,11 @@ impl Swarm {
     fn finish(&mut self) {
         if self.hosts.len() == 1 {
             self.check_replay(0, "at the end");
+            self.check_history();
             self.phase = Phase::Over;
             return;
         }
+        self.expect_convergence();
         self.note("clients leave", 0, 0, 0);
         for client in 0..self.clients.len() {
             self.clients[client].generation += 1;
@@ -592,6 +601,7 @@ impl Swarm {
     /// Cuts the power of all nodes at once. After their restart the leaders must have the same
     /// states again.
     fn cut_all_power(&mut self) {
+        self.check_history();
         self.states_before = self.states();
         for host in 0..self.hosts.len() {
             self.kill_for(host, (host as u64 + 1) * 10 * MILLISECOND);

@@ -117,6 +117,7 @@ impl Swarm {
         state.is_damaged = false;
         state.config.incarnation += 1000;
         state.config.founder = false;
+        self.journals.wipe(host);
         self.note("wiped", host as u64, self.hosts[host].config.incarnation, 0);
         let pause = self.chaos.between(10, 4000) * MILLISECOND;
         self.after(pause, Event::Start { host });
@@ -137,6 +138,7 @@ impl Swarm {
         let flip = state.flip.take();
         state.boot += 1;
         state.config.boot = state.boot;
+        self.journals.restart(host);
         // A node that knows no others joins through the first host.
         let seed = usize::from(host == 0);
         state.wanted = if many { BTreeSet::from([seed]) } else { BTreeSet::new() };

@@ -4,8 +4,11 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use swarmmq_protocol::{
+    envelope,
+    history::TraceReason,
     id::{Address, GroupName, Offset},
-    time::Instant,
+    policy::HistorySettings,
+    time::{Instant, WallTime},
 };
 
 use super::{Delivered, Lease, Member, Needs, Run, SubscriberId, WAITING_FOR_KEY_MAX, observer::COPY_TIME};
@@ -17,6 +20,7 @@ use crate::{
         event::{Event, Order},
         queue::{Group, Queue},
         state::{NOWHERE, State},
+        traces,
     },
 };
 
@@ -39,6 +43,8 @@ pub(super) enum Looked {
 /// Inputs that are the same for all groups served in one round.
 pub(super) struct Round<'a> {
     pub(super) now: Instant,
+    pub(super) wall: WallTime,
+    pub(super) tracing: &'a HistorySettings,
     pub(super) state: &'a State,
     pub(super) cache: &'a Cache,
     pub(super) ahead: u64,
@@ -298,6 +304,13 @@ impl Deliverer<'_> {
         let expires_at = self.round.now + lease;
         let attempt = self.group.attempt(offset);
         let Member { consumer, route, reports_begun, .. } = self.round.members[&subscriber];
+        let (named, tracing) = (envelope::identify(&sealed), self.round.tracing);
+        let chosen = named.and_then(|(id, is_requested)| traces::reason_to_trace(id, is_requested, tracing));
+        let has_failed = attempt.0 > 1 || message.accepted_as.0 != offset;
+        let traced = match chosen {
+            Some(TraceReason::Sampled) | None if has_failed => Some(TraceReason::Failed),
+            _ => chosen.or_else(|| traces::slow(self.round.wall.since(message.published_at), tracing)),
+        };
         let before = run.leases.insert(
             offset,
             Lease {
@@ -308,6 +321,8 @@ impl Deliverer<'_> {
                 since: self.round.now,
                 expires_at,
                 is_claimed: false,
+                id: named.map(|(id, _)| id),
+                traced,
                 begun: false,
                 reports_begun,
                 is_joint: false,
@@ -315,6 +330,9 @@ impl Deliverer<'_> {
             },
         );
         assert!(before.is_none(), "a message has one lease per group");
+        if traced.is_some() {
+            needs.traced.push((subscriber, run.leases[&offset].trace(offset)));
+        }
         run.deadlines.insert((expires_at, offset));
         run.paces.sent(self.round.now, consumer);
         let at = run.subscribers.iter().position(|other| *other == subscriber);

@@ -20,15 +20,20 @@ mod run;
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    ops::Bound::{Excluded, Included, Unbounded},
+    ops::{
+        Bound::{Excluded, Included, Unbounded},
+        Range,
+    },
     time::Duration,
 };
 
 use bytes::Bytes;
 use swarmmq_protocol::{
     error::Code,
-    id::{Address, Attempt, ConsumerId, GroupName, KeyHash, NodeId, Offset},
+    history::TraceReason,
+    id::{Address, Attempt, ConsumerId, GroupName, KeyHash, MessageId, NodeId, Offset},
     limits::RECLAIM_WINDOW,
+    policy::HistorySettings,
     time::Instant,
 };
 
@@ -48,6 +53,7 @@ use super::{
 use crate::{
     bug::{Bug, Bugs},
     log::Position,
+    time::Now,
 };
 
 /// Offsets of one group that can wait for their key. At the limit the search for new messages
@@ -61,6 +67,18 @@ const RETURNED_AT_ONCE_MAX: usize = swarmmq_protocol::limits::CREDIT_MESSAGES_MA
 /// Identifies one subscription of one connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SubscriberId(pub u64);
+
+/// What a lease contributes to the trace of its message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct LeaseTrace {
+    pub(super) offset: u64,
+    pub(super) id: Option<MessageId>,
+    pub(super) reason: Option<TraceReason>,
+    pub(super) consumer: ConsumerId,
+    pub(super) gateway: NodeId,
+    pub(super) attempt: Attempt,
+    pub(super) since: Instant,
+}
 
 /// A message to send to a consumer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -143,6 +161,8 @@ pub struct Expired {
 /// What deliveries request from the shard.
 #[derive(Debug, Default)]
 pub struct Needs {
+    /// New leases of messages that are traced.
+    pub(super) traced: Vec<(SubscriberId, LeaseTrace)>,
     /// Events to propose.
     pub events: Vec<Event>,
     /// Log ranges to read: position and length in bytes.
@@ -226,6 +246,22 @@ impl Delivery {
     /// Starts without a term: it delivers nothing yet.
     pub fn new(horizon_ahead: u64, bugs: Bugs) -> Self {
         Self { horizon_ahead, bugs, ..Self::default() }
+    }
+
+    /// Address and group of a subscription that exists.
+    pub(super) fn group_of(&self, subscriber: SubscriberId) -> (&Address, &GroupName) {
+        let member = &self.subscribers[&subscriber];
+        (&member.address, &member.group)
+    }
+
+    /// The leases of a group within `offsets`.
+    pub(super) fn lease_traces(
+        &self,
+        (address, group): (&Address, &GroupName),
+        offsets: Range<u64>,
+    ) -> impl Iterator<Item = LeaseTrace> {
+        let leases = self.runs.get(&(address.clone(), group.clone())).map(|run| run.leases.range(offsets));
+        leases.unwrap_or_default().map(|(offset, lease)| lease.trace(*offset))
     }
 
     /// Starts a term, once everything committed before it is applied.
@@ -657,7 +693,7 @@ impl Delivery {
     /// Leases all messages that can be sent now to consumers with credit.
     pub fn deliver(
         &mut self,
-        now: Instant,
+        (now, tracing): (Now, &HistorySettings),
         state: &State,
         cache: &Cache,
         credits: &mut Credits,
@@ -665,7 +701,7 @@ impl Delivery {
         needs: &mut Needs,
     ) {
         let (bugs, ahead, members) = (self.bugs, self.horizon_ahead, &self.subscribers);
-        let round = Round { now, state, cache, ahead, bugs, members };
+        let round = Round { now: now.monotonic, wall: now.wall, tracing, state, cache, ahead, bugs, members };
         let last = self.served_last.take();
         let served = &mut self.served_last;
         // Groups that can send more get further turns, without checking the other groups again.

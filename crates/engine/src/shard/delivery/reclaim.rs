@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use swarmmq_protocol::{id::Attempt, time::Instant};
+use swarmmq_protocol::{history::TraceReason, id::Attempt, time::Instant};
 
 use super::{
     Joining,
@@ -65,6 +65,8 @@ impl Run {
             since: claim.now,
             expires_at: claim.expires_at,
             is_claimed: true,
+            id: None,
+            traced: Some(TraceReason::Failover),
             begun: false,
             reports_begun,
             is_joint: false,

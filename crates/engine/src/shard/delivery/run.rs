@@ -6,13 +6,15 @@ use std::{
 };
 
 use swarmmq_protocol::{
-    id::{Attempt, ConsumerId, GroupName, KeyHash},
+    history::TraceReason,
+    id::{Attempt, ConsumerId, GroupName, KeyHash, MessageId},
     limits::LEASE,
     time::Instant,
 };
 
 use super::{
-    Expired, Member, RETURNED_AT_ONCE_MAX, Route, Settlement, SubscriberId, observer::Observers, pace::Paces,
+    Expired, LeaseTrace, Member, RETURNED_AT_ONCE_MAX, Route, Settlement, SubscriberId, observer::Observers,
+    pace::Paces,
 };
 use crate::{
     bug::Bugs,
@@ -46,6 +48,17 @@ pub(super) struct Lease {
     pub(super) is_joint: bool,
     /// What ends the lease: proposed, but not committed yet.
     pub(super) ending: Option<Ending>,
+    /// `None`: an earlier leader has delivered the message.
+    pub(super) id: Option<MessageId>,
+    /// Why the steps of the message are recorded, if they are.
+    pub(super) traced: Option<TraceReason>,
+}
+
+impl Lease {
+    pub(super) fn trace(&self, offset: u64) -> LeaseTrace {
+        let Self { id, traced: reason, consumer, route: (gateway, _), attempt, since, .. } = *self;
+        LeaseTrace { offset, id, reason, consumer, gateway, attempt, since }
+    }
 }
 
 /// What ends a lease. No client is notified before it is committed. If the term ends first, the
@@ -326,6 +339,8 @@ mod tests {
 
     fn lease() -> Lease {
         Lease {
+            id: None,
+            traced: None,
             subscriber: SubscriberId(1),
             route: (NodeId(1), 1),
             consumer: ConsumerId(1),

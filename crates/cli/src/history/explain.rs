@@ -1,0 +1,359 @@
+//! `explain`, `status --at` and `events diff`: the cluster as it was.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use clap::Args;
+use serde_json::{Value, json};
+use swarmmq_protocol::{
+    history::{Body, Event, FULL_VIEW_PAUSE, Filter, Kind, PastView, path_text, views_at},
+    id::NodeId,
+    time::{WallTime, rfc3339},
+};
+
+use super::{History, SourceArgs, events, events::Printer, not_recorded};
+use crate::{
+    discover::Target,
+    output::{Failure, Outcomes, print, print_line, table},
+    parse,
+    status::Status,
+};
+
+/// A running node records something at least this often.
+const SILENCE_MAX: Duration = Duration::from_secs(12);
+/// `explain` shows the events of this time before its moment.
+const RECENT: Duration = Duration::from_secs(60);
+const RECENT_EVENTS_MAX: usize = 60;
+
+/// Whose view of the past to show.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ViewArgs {
+    /// Show the past as this node saw it. Without it: the node that most others could reach
+    #[arg(long, value_name = "N")]
+    node: Option<u16>,
+    #[command(flatten)]
+    source: SourceArgs,
+}
+
+impl ViewArgs {
+    pub(crate) fn are_given(&self) -> bool {
+        self.node.is_some() || self.source.data.is_some()
+    }
+}
+
+/// Options of `explain`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ExplainArgs {
+    /// The moment: 2h (ago), 03:15 (UTC), 2026-01-31T12:00:00Z, now
+    #[arg(allow_hyphen_values = true, value_parser = parse::past)]
+    time: WallTime,
+    #[command(flatten)]
+    view: ViewArgs,
+}
+
+/// Options of `events diff`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct DiffArgs {
+    /// The earlier time: 2h (ago), 03:15 (UTC), 2026-01-31T12:00:00Z
+    #[arg(allow_hyphen_values = true, value_parser = parse::past)]
+    from: WallTime,
+    /// The later time
+    #[arg(allow_hyphen_values = true, value_parser = parse::past, default_value = "now")]
+    to: WallTime,
+    #[command(flatten)]
+    view: ViewArgs,
+}
+
+fn before(time: WallTime, span: Duration) -> WallTime {
+    WallTime(time.0.saturating_sub(span.as_millis() as u64))
+}
+
+/// The cluster at one moment.
+struct Moment {
+    time: WallTime,
+    shown: PastView,
+    /// Views of all nodes that ran.
+    all: Vec<PastView>,
+}
+
+impl History {
+    /// The latest view of each node before `time`.
+    pub(super) async fn views(&mut self, time: WallTime) -> Outcomes<Vec<PastView>> {
+        let (since, until) = (before(time, FULL_VIEW_PAUSE), time.plus(FULL_VIEW_PAUSE));
+        Ok(views_at(&self.all(Filter { since, until, ..Filter::of(&[Kind::View]) }).await?, time))
+    }
+
+    async fn moment(&mut self, time: WallTime, args: &ViewArgs) -> Outcomes<Moment> {
+        let mut all = self.views(time).await?;
+        let stops = self
+            .all(Filter { since: before(time, SILENCE_MAX), until: time, ..Filter::of(&[Kind::Stop]) })
+            .await?;
+        let ran_until =
+            |past: &PastView| self.ran_until.get(&past.process).copied().unwrap_or(past.changed_at);
+        let is_wanted = |past: &&PastView| args.node.is_none_or(|node| past.process.node.0 == node);
+        let last = all.iter().filter(is_wanted).map(ran_until).max();
+        // A process that was killed looks alive until its next measurement would have come.
+        let certain: Vec<PastView> = all.iter().filter(|past| ran_until(past) >= time).cloned().collect();
+        all.retain(|past| {
+            let has_stopped =
+                stops.iter().any(|it| it.id.process == past.process && it.body.kind() == Kind::Stop);
+            let is_heard =
+                certain.is_empty() || certain.iter().any(|other| other.view.hears(past.process.node));
+            ran_until(past) >= time || !has_stopped && is_heard && time.since(ran_until(past)) <= SILENCE_MAX
+        });
+        let heard_by =
+            |past: &PastView| all.iter().filter(|other| other.view.hears(past.process.node)).count();
+        let shown =
+            all.iter().filter(is_wanted).max_by_key(|past| (heard_by(past), past.changed_at)).cloned();
+        let Some(shown) = shown else {
+            let who = args.node.map_or_else(|| "any running node".to_owned(), |node| format!("node {node}"));
+            let why = match last {
+                _ if time > parse::now() => "that is in the future".to_owned(),
+                Some(last) => format!("the last sign of a running process is from {}", rfc3339(last)),
+                None => "no process ran, or that part of the history has expired or is missing".to_owned(),
+            };
+            let message = format!("the history has no view of {who} at {}: {why}", rfc3339(time));
+            return Err(not_recorded(
+                message,
+                "`swarmmq events --kind start,stop,crash` shows when nodes ran",
+            ));
+        };
+        Ok(Moment { time, shown, all })
+    }
+}
+
+impl Moment {
+    fn status(&self) -> Status {
+        Status::of(self.shown.view.status.clone())
+    }
+
+    /// Nodes that saw other nodes running than the shown view, and which.
+    fn dissent(&self) -> Vec<(u16, Vec<u16>)> {
+        let heard = |past: &PastView| -> Vec<u16> {
+            past.view
+                .status
+                .nodes
+                .iter()
+                .filter(|node| past.view.hears(node.id))
+                .map(|node| node.id.0)
+                .collect()
+        };
+        let others = self.all.iter().filter(|past| heard(past) != heard(&self.shown));
+        others.map(|past| (past.process.node.0, heard(past))).collect()
+    }
+
+    fn routes(&self) -> impl Iterator<Item = (NodeId, &swarmmq_protocol::history::RouteInUse)> {
+        self.all.iter().flat_map(|past| past.view.routes.iter().map(|route| (past.process.node, route)))
+    }
+
+    fn json(&self) -> Value {
+        let routes = self.routes().map(|(from, route)| {
+            let path: Vec<u16> = route.path.iter().map(|node| node.0).collect();
+            json!({ "from": from.0, "to": route.to.0, "path": path, "why": route.reason.text() })
+        });
+        let mut all = json!(self.status());
+        all["at"] = rfc3339(self.time).into();
+        all["seen_by"] = self.shown.process.node.0.into();
+        all["other_views"] = self
+            .dissent()
+            .into_iter()
+            .map(|(node, heard)| json!({ "node": node, "reached": heard }))
+            .collect();
+        all["routes"] = routes.collect();
+        all["settings"] = self.shown.view.settings.iter().cloned().collect();
+        all
+    }
+
+    fn show(&self) {
+        print_line(format!("at {}, as node {} saw it:", rfc3339(self.time), self.shown.process.node.0));
+        self.status().show();
+        for (node, heard) in self.dissent() {
+            print_line(format!(
+                "node {node} saw it differently, with the nodes {heard:?} running: add --node {node}"
+            ));
+        }
+        let others = self.routes().filter(|(_, route)| route.path.len() != 2);
+        let rows: Vec<Vec<String>> = others
+            .map(|(from, route)| {
+                vec![
+                    from.0.to_string(),
+                    route.to.0.to_string(),
+                    path_text(&route.path),
+                    crate::route::why(route.reason),
+                ]
+            })
+            .collect();
+        if rows.is_empty() {
+            print_line("all routes were direct");
+        } else {
+            table(&["FROM", "TO", "PATH", "WHY"], &rows);
+            print_line("all other routes were direct");
+        }
+        let rows: Vec<Vec<String>> =
+            self.shown.view.settings.iter().cloned().map(|(name, value)| vec![name, value]).collect();
+        table(&["SETTING", "VALUE"], &rows);
+    }
+
+    /// Everything that `events diff` compares: a key to sort by, its name, and its value.
+    fn facts(&self) -> BTreeMap<((u8, u32), String), String> {
+        let (view, mut facts) = (&self.shown.view, BTreeMap::new());
+        for node in &view.status.nodes {
+            let key = |what: &str| ((0, node.id.0.into()), format!("{what}node {}", node.id.0));
+            facts.extend([
+                (key(""), node.state.text().to_owned()),
+                (key("version of "), node.version.clone()),
+            ]);
+        }
+        facts.extend(
+            view.status
+                .problems
+                .iter()
+                .map(|problem| (((1, 0), format!("problem: {}", problem.what)), "yes".to_owned())),
+        );
+        facts.extend(view.settings.iter().map(|(name, value)| (((2, 0), name.clone()), value.clone())));
+        for shard in &view.status.shards {
+            let leader = if shard.leader == 0 { "none".to_owned() } else { shard.leader.to_string() };
+            facts.insert(((3, shard.id.0), format!("leader of shard {}", shard.id.0)), leader);
+            facts.insert(
+                ((4, shard.id.0), format!("replicas of shard {}", shard.id.0)),
+                format!("{:?}", shard.replicas),
+            );
+        }
+        for (from, route) in self.routes() {
+            facts.insert(
+                ((5, from.0.into()), format!("route from {} to {}", from.0, route.to.0)),
+                path_text(&route.path),
+            );
+        }
+        facts.retain(|_, value| !value.is_empty());
+        facts
+    }
+}
+
+fn json_list(events: &[Event]) -> Value {
+    events
+        .iter()
+        .map(|event| serde_json::from_str::<Value>(&events::json(event)).expect("events are valid JSON"))
+        .collect()
+}
+
+/// Runs `status --at`.
+pub(crate) async fn status_at(
+    time: WallTime,
+    args: &ViewArgs,
+    target: &Target,
+    as_json: bool,
+) -> Outcomes<u8> {
+    let moment = History::open(&args.source, target).await?.moment(time, args).await?;
+    if as_json {
+        print(&moment.json())
+    } else {
+        moment.show()
+    }
+    Ok(moment.status().exit_code())
+}
+
+/// Runs `explain`.
+pub(crate) async fn run(args: &ExplainArgs, target: &Target, as_json: bool) -> Outcomes<u8> {
+    let (time, mut history) = (args.time, History::open(&args.view.source, target).await?);
+    let moment = history.moment(time, &args.view).await?;
+    let mut recent = history
+        .all(Filter { since: before(time, RECENT), until: time, ..Filter::of(&Kind::timeline()) })
+        .await?;
+    let left_out = recent.drain(..recent.len().saturating_sub(RECENT_EVENTS_MAX)).count();
+    let measured = measurements_at(&mut history, time).await?;
+    if as_json {
+        let mut all = moment.json();
+        (all["measurements"], all["events"]) = (json_list(&measured), json_list(&recent));
+        print(&all);
+        return Ok(0);
+    }
+    moment.show();
+    print_line("\nmeasured around that time, with the worst values:");
+    measured.iter().for_each(|event| {
+        print_line(format!("node {} ({}): {}", event.node().0, event.body.kind().name(), event.body))
+    });
+    print_line(match left_out {
+        _ if recent.is_empty() => "\nno events in the minute before".to_owned(),
+        0 => "\nevents in the minute before:".to_owned(),
+        _ => format!("\nthe latest events; `swarmmq events` has {left_out} more from the minute before:"),
+    });
+    Printer::new(false).print(recent);
+    Ok(0)
+}
+
+/// For each node, its shortest interval that contains `time`, or else one that ended just before.
+async fn measurements_at(history: &mut History, time: WallTime) -> Outcomes<Vec<Event>> {
+    let (since, until) = (before(time, SILENCE_MAX), time.plus(Duration::from_secs(3_600)));
+    let mut all = history
+        .all(Filter { since, until, ..Filter::of(&[Kind::Measurement, Kind::Minute, Kind::Hour]) })
+        .await?;
+    all.retain(|event| {
+        event
+            .body
+            .measurement()
+            .is_some_and(|it| event.time.wall().0.saturating_sub(it.interval_ms) <= time.0)
+    });
+    all.sort_by_key(|event| {
+        (event.node(), event.time.wall() < time, event.body.kind(), std::cmp::Reverse(event.time))
+    });
+    all.dedup_by_key(|event| event.node());
+    Ok(all)
+}
+
+/// Runs `events diff`.
+pub(super) async fn diff(args: &DiffArgs, target: &Target, as_json: bool) -> Outcomes<u8> {
+    if args.from > args.to {
+        return Err(Failure::usage("the first time is later than the second", "exchange them"));
+    }
+    let mut history = History::open(&args.view.source, target).await?;
+    let (old, new) = (
+        history.moment(args.from, &args.view).await?.facts(),
+        history.moment(args.to, &args.view).await?.facts(),
+    );
+    let keys: BTreeSet<_> = old.keys().chain(new.keys()).filter(|key| old.get(key) != new.get(key)).collect();
+    let changes: Vec<_> = keys.into_iter().map(|key| (&key.1, old.get(key), new.get(key))).collect();
+    let mut between =
+        history.all(Filter { since: args.from, until: args.to, ..Filter::of(&Kind::timeline()) }).await?;
+    let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
+    between.iter().for_each(|event| *counts.entry(event.body.kind().name()).or_default() += 1);
+    between.retain(|event| {
+        matches!(
+            event.body,
+            Body::Start { .. }
+                | Body::Setting { .. }
+                | Body::Access { .. }
+                | Body::Address { .. }
+                | Body::Config { .. }
+                | Body::Gap { .. }
+        )
+    });
+    let (from, to) = (rfc3339(args.from), rfc3339(args.to));
+    if as_json {
+        let changes: Value =
+            changes.iter().map(|(what, old, new)| json!({ "what": what, "old": old, "new": new })).collect();
+        print(
+            &json!({ "from": from, "to": to, "changes": changes, "events": json_list(&between), "event_counts": counts }),
+        );
+        return Ok(0);
+    }
+    let cell = |value: &Option<&String>| value.map_or_else(|| "-".to_owned(), String::clone);
+    let rows: Vec<Vec<String>> =
+        changes.iter().map(|(what, old, new)| vec![(*what).clone(), cell(old), cell(new)]).collect();
+    if rows.is_empty() {
+        print_line(format!(
+            "members, leaders, routes, settings and problems are the same at {from} and {to}"
+        ));
+    } else {
+        table(&["WHAT", &from, &to], &rows);
+    }
+    let counts: Vec<String> = counts.iter().map(|(kind, count)| format!("{count} {kind}")).collect();
+    print_line(format!(
+        "\nevents in between: {}",
+        if counts.is_empty() { "none".to_owned() } else { counts.join(", ") }
+    ));
+    Printer::new(false).print(between);
+    Ok(0)
+}

@@ -1,0 +1,123 @@
+//! The commands that read the history: from any running node, or from a data directory.
+
+pub(crate) mod events;
+pub(crate) mod explain;
+pub(crate) mod replay;
+pub(crate) mod trace;
+
+use std::{collections::BTreeMap, path::PathBuf};
+
+use clap::Args;
+use swarmmq_client::SwarmMq;
+use swarmmq_protocol::{
+    admin::{AdminAnswer, AdminRequest},
+    history::{Cursor, Event, Filter, Origin, Page, Query, decode_events, in_causal_order},
+    time::WallTime,
+};
+use swarmmq_server::JournalReader;
+
+use crate::{
+    address::unexpected,
+    discover::{CONNECT_TIME_MAX, Target},
+    output::{Failure, Outcomes, note},
+    parse,
+};
+
+/// Where the history comes from.
+#[derive(Args, Clone, Debug, Default)]
+pub(crate) struct SourceArgs {
+    /// Read the journal in this data directory instead of asking a node, which need not run
+    #[arg(long, value_name = "DIR")]
+    data: Option<PathBuf>,
+}
+
+/// A span of time.
+#[derive(Args, Clone, Copy, Debug)]
+pub(crate) struct SpanArgs {
+    /// Begin at this time: 2h (ago), 03:15 (UTC), 2026-01-31, 2026-01-31T12:00:00Z
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = parse::past)]
+    since: Option<WallTime>,
+    /// End at this time
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = parse::past)]
+    until: Option<WallTime>,
+}
+
+impl SpanArgs {
+    fn limit(self, filter: Filter) -> Outcomes<Filter> {
+        let (since, until) = (self.since.unwrap_or(filter.since), self.until.unwrap_or(filter.until));
+        if since > until {
+            return Err(Failure::usage("--since is later than --until", "exchange them"));
+        }
+        Ok(Filter { since, until, ..filter })
+    }
+}
+
+enum Source {
+    Node(SwarmMq),
+    Directory(Box<JournalReader>),
+}
+
+/// Reads events.
+struct History {
+    source: Source,
+    /// Until when the processes of the views read so far are known to have run.
+    ran_until: BTreeMap<Origin, WallTime>,
+}
+
+impl History {
+    async fn open(args: &SourceArgs, target: &Target) -> Outcomes<Self> {
+        let source = match &args.data {
+            None => {
+                Source::Node(target.connect_to_administrate(CONNECT_TIME_MAX).await.map_err(or_directory)?)
+            }
+            Some(data) => {
+                let (reader, damage) = JournalReader::open(data)?;
+                damage.iter().for_each(|what| note(format!("warning: {what}")));
+                Source::Directory(Box::new(reader))
+            }
+        };
+        Ok(Self { source, ran_until: BTreeMap::new() })
+    }
+
+    async fn page(&mut self, query: &Query) -> Outcomes<Page> {
+        match &mut self.source {
+            Source::Directory(reader) => Ok(reader.query(query)?),
+            Source::Node(client) => match client.admin(AdminRequest::History(Box::new(query.clone()))).await?
+            {
+                Some(AdminAnswer::History(page)) => Ok(page),
+                _ => Err(unexpected()),
+            },
+        }
+    }
+
+    /// The events after the cursor of `query`, in causal order. Moves the cursor.
+    async fn more(&mut self, query: &mut Query) -> Outcomes<Vec<Event>> {
+        let mut events = Vec::new();
+        let mut next = query.clone();
+        loop {
+            let page = self.page(&next).await?;
+            events.extend(decode_events(page.events).map_err(|_| unexpected())?);
+            self.ran_until.extend(page.ran_until);
+            next.cursor = page.cursor;
+            if page.is_last {
+                *query = next;
+                return Ok(in_causal_order(events));
+            }
+        }
+    }
+
+    /// All events that match, in causal order.
+    async fn all(&mut self, filter: Filter) -> Outcomes<Vec<Event>> {
+        self.more(&mut Query { filter, cursor: Cursor::default() }).await
+    }
+}
+
+fn or_directory(failure: Failure) -> Failure {
+    let hint = format!("{}; or read the disk of a node: --data DIR", failure.hint);
+    Failure { hint, ..failure }
+}
+
+/// The history has nothing about what was asked.
+fn not_recorded(message: String, hint: &str) -> Failure {
+    Failure::new(1, "not_recorded", message, hint)
+}

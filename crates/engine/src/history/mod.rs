@@ -1,0 +1,354 @@
+//! What a node records about itself and the cluster, and how its events reach the other nodes.
+//!
+//! Components append [`Action::Record`]. `observer` and `measurements` add what follows from the
+//! state of the node. `recorder` gives each event its place in the order, `exchange` keeps the
+//! journals equal. Not here: the files (`journal`).
+//!
+//! The history has no timer. Its work is done when the node is awake anyway.
+
+mod exchange;
+pub(crate) mod measurements;
+pub(crate) mod observer;
+mod recorder;
+
+use std::{collections::BTreeMap, time::Duration};
+
+use swarmmq_protocol::{
+    admin::{AdminAnswer, Problem, Severity},
+    error::Code,
+    frame::AdminReply,
+    history::{Body, EventId, HybridTime, Level, Query, Space, VectorClock},
+    id::NodeId,
+    overrides::Override,
+    packet::Class,
+    policy::Setting,
+    time::{Instant, WallTime},
+};
+
+pub(crate) use self::recorder::ClockReading;
+use self::{
+    exchange::Exchange,
+    measurements::{Measurements, Reading},
+    observer::{Observation, Observer},
+    recorder::Recorder,
+};
+use crate::{
+    journal::{Command, Part, Response, VersionVector},
+    node::{
+        AuditRecord, Config, Now,
+        context::{Action, Client, Context},
+    },
+    peers::{encoding::variants, message::PeerMessage},
+    shard::member::Members,
+};
+
+/// Pause between two measurements. Changes of the view without a trigger are noticed then.
+const SAMPLE_PAUSE: Duration = Duration::from_millis(500);
+/// Queries that wait for the journal at once, and for how long.
+const QUERIES_MAX: usize = 32;
+const QUERY_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// What the histories of two nodes tell each other.
+#[derive(Clone, Debug)]
+pub(crate) enum HistoryMessage {
+    /// The clocks of the sender after a rare event. It overtakes the event itself.
+    Seen(VectorClock, HybridTime),
+    /// New events of the sender.
+    Pushed(Part),
+    /// A request for what the sender lacks.
+    Pull(VersionVector),
+    /// The response to it.
+    Pulled(Part),
+}
+
+variants! { HistoryMessage {
+    1 => Seen(clock, time);
+    2 => Pushed(part);
+    3 => Pull(vector);
+    4 => Pulled(part);
+} }
+
+/// The events of this process on their way to the journals.
+#[derive(Debug)]
+pub(crate) struct History {
+    recorder: Recorder,
+    observer: Observer,
+    measurements: Measurements,
+    exchange: Exchange,
+    /// For the journal, until the next flush.
+    commands: Vec<Command>,
+    queries: BTreeMap<u64, (Client, Instant)>,
+    /// Why the journal cannot be written.
+    failure: Option<String>,
+    next_sample: Instant,
+    /// Members, leaders, routes or settings may have changed.
+    is_view_outdated: bool,
+    catalog: Option<(Members, [Setting; Setting::NAMES.len()])>,
+}
+
+impl History {
+    pub(crate) fn new(config: &Config, now: Now) -> Self {
+        let mut recorder = Recorder::new(config, now);
+        recorder.record(now.monotonic, Body::Start { version: config.version.clone(), boot: config.boot });
+        Self {
+            commands: vec![Command::Open(config.cluster, recorder.latest().process)],
+            recorder,
+            observer: Observer::new(now.monotonic),
+            measurements: Measurements::new(now.monotonic),
+            exchange: Exchange::default(),
+            queries: BTreeMap::new(),
+            failure: None,
+            next_sample: now.monotonic,
+            is_view_outdated: true,
+            catalog: None,
+        }
+    }
+
+    /// Records an event that happens now. A warning about the cluster also saves the recent details.
+    pub(crate) fn record(&mut self, cx: &Context, body: Body) {
+        let (now, space) = (cx.now.monotonic, body.kind().space());
+        if space == Space::Incidents && body.level() > Level::Info {
+            for (at, measured) in self.measurements.take_details(now) {
+                self.recorder.record_past(now, at, Body::Detail { measured });
+            }
+        }
+        self.is_view_outdated |= space <= Space::Incidents;
+        self.recorder.record(now, body);
+    }
+
+    /// Records a line of the audit log.
+    pub(crate) fn audited(&mut self, cx: &Context, record: &AuditRecord) {
+        let seen = record.seen.clone();
+        let source = seen.source.map(|source| source.to_string()).unwrap_or_default();
+        let (principal, verb, object) = (seen.principal, seen.verb.to_owned(), seen.address);
+        let body = match (seen.code, seen.verb) {
+            (Some(code), _) => Body::Refused {
+                principal,
+                source,
+                verb,
+                object,
+                code: code.text().to_owned(),
+                count: record.count,
+            },
+            // Applications can repeat these without end, which must not displace rare events.
+            (None, "backup" | "producer take-over" | "address create" | "group create") => {
+                Body::Routine { principal, source, verb, object }
+            }
+            (None, _) => Body::Command { principal, source, verb, object },
+        };
+        self.record(cx, body);
+    }
+
+    /// Id of the latest event of this process.
+    pub(crate) fn latest(&self) -> EventId {
+        self.recorder.latest()
+    }
+
+    /// The time that an event would get now.
+    pub(crate) fn time(&self, now: Instant) -> WallTime {
+        self.recorder.time(now).wall()
+    }
+
+    pub(crate) fn set_clock(&mut self, reading: ClockReading) {
+        if reading == self.recorder.clock() {
+            return;
+        }
+        self.is_view_outdated = true;
+        if self.recorder.set_clock(reading) {
+            // Readers look for a whole view shortly before their time.
+            self.observer.repeat_view();
+        }
+    }
+
+    pub(crate) fn outdate_view(&mut self) {
+        self.is_view_outdated = true;
+    }
+
+    /// Most changes of the catalog concern addresses and groups, which the view does not have.
+    pub(crate) fn catalog_changed(&mut self, cx: &Context) {
+        let catalog = &cx.shards.cluster_shard().state().catalog;
+        let shown = Some((catalog.members.clone(), catalog.settings()));
+        self.is_view_outdated |= shown != self.catalog;
+        self.catalog = shown;
+    }
+
+    pub(crate) fn wants_view(&self, now: Instant) -> bool {
+        self.is_view_outdated || self.wants_sample(now)
+    }
+
+    pub(crate) fn wants_sample(&self, now: Instant) -> bool {
+        now >= self.next_sample
+    }
+
+    /// Records what has changed since the previous observation.
+    pub(crate) fn observed(&mut self, cx: &Context, observation: Observation) {
+        self.observer.compare(cx, observation).into_iter().for_each(|body| self.record(cx, body));
+        self.is_view_outdated = false;
+    }
+
+    /// Takes the periodic measurements, and does the other periodic work.
+    pub(crate) fn sampled(&mut self, cx: &mut Context, reading: Reading) {
+        let now = cx.now.monotonic;
+        let time = self.time(now);
+        // Equal times on all nodes: their measurements reach a journal together.
+        self.next_sample =
+            now + (SAMPLE_PAUSE - Duration::from_millis(time.0 % SAMPLE_PAUSE.as_millis() as u64));
+        let events = self.measurements.add(cx, time, reading);
+        if events.iter().any(|body| matches!(body, Body::Measurement { .. })) {
+            let settings =
+                (!cx.shards.is_learning()).then(|| cx.shards.cluster_shard().state().catalog.history);
+            self.commands.push(Command::Maintain {
+                now: cx.now,
+                settings,
+                is_disk_full: cx.disk.is_below_reserve,
+            });
+        }
+        events.into_iter().for_each(|body| self.record(cx, body));
+        self.exchange.tick(cx);
+        let why = self.failure.as_deref().unwrap_or("its disk does not respond");
+        self.queries.retain(|_, (client, since)| {
+            let waits = now.since(*since) < QUERY_TIME_MAX;
+            if !waits {
+                cx.actions.fail(
+                    client,
+                    Code::Corrupt,
+                    &format!(
+                        "this node cannot read its journal: {why}\nnext: ask another node with --servers"
+                    ),
+                );
+            }
+            waits
+        });
+    }
+
+    /// Records the end of the process.
+    pub(crate) fn stop(&mut self, cx: &mut Context, why: String) {
+        self.measurements.finish().into_iter().for_each(|body| self.record(cx, body));
+        self.record(cx, Body::Stop { why });
+        self.seal(cx, true);
+    }
+
+    pub(crate) fn session_begun(&mut self, cx: &mut Context, node: NodeId) {
+        self.send_clocks(cx, &[node]);
+        self.exchange.pull_soon(node, None);
+        self.is_view_outdated = true;
+    }
+
+    pub(crate) fn session_ended(&mut self, cx: &Context, node: NodeId) {
+        self.exchange.session_ended(cx, node);
+        self.is_view_outdated = true;
+    }
+
+    fn send_clocks(&self, cx: &mut Context, nodes: &[NodeId]) {
+        let (clock, time) = self.recorder.clocks();
+        for node in nodes {
+            cx.actions.send(
+                *node,
+                Class::Heartbeat,
+                PeerMessage::History(HistoryMessage::Seen(clock.clone(), time)),
+            );
+        }
+    }
+
+    pub(crate) fn peer_message(&mut self, cx: &Context, from: NodeId, message: HistoryMessage) {
+        if matches!(message, HistoryMessage::Pulled(_)) {
+            self.exchange.pulled(cx.now.monotonic, from);
+        }
+        match message {
+            HistoryMessage::Seen(clock, time) => self.recorder.merge(cx.now.monotonic, &clock, time),
+            HistoryMessage::Pull(vector) => self.commands.push(Command::Serve(from, vector)),
+            HistoryMessage::Pushed(part) | HistoryMessage::Pulled(part) => {
+                part.next.into_iter().for_each(|next| self.exchange.pull_soon(from, next));
+                self.commands.push(Command::Append(part.batches));
+            }
+        }
+    }
+
+    /// Passes the query of a client to the journal.
+    pub(crate) fn query(&mut self, cx: &mut Context, client: Client, mut query: Box<Query>) {
+        if self.queries.len() >= QUERIES_MAX {
+            return cx.actions.fail(
+                &client,
+                Code::Busy,
+                "too many queries wait for the journal of this node",
+            );
+        }
+        if !cx.shards.is_admin(&client.identity) {
+            query.filter.kinds.retain(|kind| !kind.needs_admin());
+        }
+        self.seal(cx, true);
+        let number = cx.numbers.next();
+        self.queries.insert(number, (client, cx.now.monotonic));
+        self.commands.push(Command::Query(number, query));
+    }
+
+    pub(crate) fn save_overrides(&mut self, overrides: Vec<Override>) {
+        self.commands.push(Command::SaveOverrides(overrides));
+        self.is_view_outdated = true;
+    }
+
+    pub(crate) fn journal_responded(&mut self, cx: &mut Context, response: Response) {
+        let mut send = |node, message| cx.actions.send(node, Class::Bulk, PeerMessage::History(message));
+        match response {
+            Response::Compared(node, vector) => send(node, HistoryMessage::Pull(vector)),
+            Response::Served(node, part) => send(node, HistoryMessage::Pulled(part)),
+            Response::Overrides(overrides) => cx.actions.push(Action::MergeOverrides(overrides)),
+            Response::Found(body) => {
+                self.record(cx, *body);
+                self.exchange.pull_from_all(cx);
+            }
+            Response::Failure(failure) => {
+                self.failure = failure;
+                self.exchange.pull_from_all(cx);
+            }
+            Response::Page(number, mut page) => {
+                let Some((client, _)) = self.queries.remove(&number) else { return };
+                for (process, until) in &mut page.ran_until {
+                    let runs = cx.reach.hello(process.node).is_some_and(|hello| {
+                        (recorder::disk_of(hello.incarnation), hello.boot) == (process.disk, process.boot)
+                    });
+                    if runs || *process == self.latest().process {
+                        *until = self.time(cx.now.monotonic);
+                    }
+                }
+                cx.actions.answer(&client, &AdminReply(AdminAnswer::History(page)));
+            }
+        }
+    }
+
+    /// Passes events that have waited long enough, or all, to the journal and to the other nodes.
+    fn seal(&mut self, cx: &mut Context, all: bool) {
+        let batches = self.recorder.seal(cx.now.monotonic, all);
+        if batches.iter().any(|batch| batch.stream.space <= Space::Traces) {
+            self.send_clocks(cx, &cx.reach.nodes());
+        }
+        if !batches.is_empty() {
+            self.exchange.push(cx, &batches);
+            self.commands.push(Command::Append(batches));
+        }
+    }
+
+    /// Collects the commands for the journal.
+    pub(crate) fn flush(&mut self, cx: &mut Context, out: &mut Vec<Command>) {
+        if self.recorder.is_due(cx.now.monotonic) {
+            self.seal(cx, false);
+        }
+        out.append(&mut self.commands);
+        out.extend(self.exchange.next_pull(cx));
+    }
+
+    pub(crate) fn problem(&self, me: NodeId) -> Option<Problem> {
+        Some(Problem {
+            severity: Severity::Warning,
+            node: Some(me),
+            what: "cannot write its journal".to_owned(),
+            meaning: format!(
+                "{}; messages are not affected, and other nodes keep its events",
+                self.failure.as_ref()?
+            ),
+            action:
+                "check space and permissions of `journal` in its data directory; it resumes automatically"
+                    .to_owned(),
+        })
+    }
+}

@@ -1,0 +1,195 @@
+//! Turns changes in the state of a node into events: members, links, problems, damage, and the view
+//! that `status --at` rebuilds.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use swarmmq_protocol::{
+    admin::{NodeState, Problem, Severity},
+    history::{Body, FULL_VIEW_PAUSE, LinkState, RouteInUse, View},
+    id::{NodeId, ShardId},
+    time::Instant,
+};
+
+use crate::{
+    membership::signed_reports::Load,
+    node::{Node, context::Context},
+    reports::{problems::shard_name, status},
+    routing::link_measurements::Link,
+};
+
+/// Time after its start in which a process has not heard all others yet.
+const STARTING: Duration = Duration::from_secs(3);
+/// A problem becomes an event when it has lasted for this long. Every election causes shorter ones.
+const PROBLEM_TIME_MIN: Duration = Duration::from_secs(1);
+/// A link is lossy from this loss on, until it is below half of it.
+const LOSSY_PERMILLE: u16 = 50;
+
+/// The state of a node at one moment.
+#[derive(Debug)]
+pub(crate) struct Observation {
+    view: View,
+    /// State, round trip in microseconds and loss in 1,000.
+    links: Vec<(NodeId, LinkState, u32, u16)>,
+    loads: BTreeMap<NodeId, Load>,
+}
+
+/// The cluster as `this` sees it now.
+pub(crate) fn view(this: &Node) -> View {
+    let route = |(to, choice): (NodeId, &crate::routing::flap_damping::Choice)| RouteInUse {
+        to,
+        path: choice.path.clone().unwrap_or_default(),
+        reason: choice.why,
+    };
+    View {
+        status: status::status(this),
+        routes: this.overlay().choices().map(route).collect(),
+        settings: this.context.shards.cluster_shard().state().catalog.settings_as_text(),
+    }
+}
+
+pub(crate) fn observe(this: &Node) -> Observation {
+    let (now, overlay, view) = (this.context.now.monotonic, this.overlay(), view(this));
+    let link = |(node, link): (NodeId, &Link)| {
+        let state = match () {
+            () if overlay.has_process_ended(node) => LinkState::Ended,
+            () if !link.is_open() => LinkState::Closed,
+            () if link.is_silent() => LinkState::Silent,
+            () if link.failures.clone().is_suppressed(now) => LinkState::Flapping,
+            () if link.narrow_bytes(now).is_some() => LinkState::Narrow,
+            () => LinkState::Up,
+        };
+        (node, state, link.rtt_us(), overlay.gossip().loss_permille(node))
+    };
+    let loads =
+        view.status.nodes.iter().filter_map(|node| Some((node.id, overlay.report(node.id)?.load))).collect();
+    Observation { links: overlay.links().iter().map(link).collect(), loads, view }
+}
+
+#[derive(Debug)]
+struct OpenProblem {
+    problem: Problem,
+    since: Instant,
+    is_recorded: bool,
+}
+
+/// What the events have told so far.
+#[derive(Debug)]
+pub(super) struct Observer {
+    started: Instant,
+    view: Option<View>,
+    next_full_view: Instant,
+    nodes: BTreeMap<NodeId, NodeState>,
+    links: BTreeMap<NodeId, LinkState>,
+    problems: BTreeMap<(String, Severity), OpenProblem>,
+    damaged: Vec<ShardId>,
+}
+
+impl Observer {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            started: now,
+            view: None,
+            next_full_view: now,
+            nodes: BTreeMap::new(),
+            links: BTreeMap::new(),
+            problems: BTreeMap::new(),
+            damaged: Vec::new(),
+        }
+    }
+
+    pub(super) fn repeat_view(&mut self) {
+        self.view = None;
+    }
+
+    pub(super) fn compare(&mut self, cx: &Context, seen: Observation) -> Vec<Body> {
+        let (now, mut events) = (cx.now.monotonic, Vec::new());
+        self.compare_links(&seen, &mut events);
+        self.compare_nodes(now, &seen, &mut events);
+        self.compare_damage(cx, &mut events);
+        self.compare_problems(now, &seen.view.status.problems, &mut events);
+        if now >= self.next_full_view {
+            // A little earlier, because the next observation may come late.
+            (self.view, self.next_full_view) = (None, now + (FULL_VIEW_PAUSE - Duration::from_secs(60)));
+        }
+        events.extend(seen.view.change_since(self.view.as_ref()).map(|change| Body::View { change }));
+        self.view = Some(seen.view);
+        events
+    }
+
+    fn compare_links(&mut self, seen: &Observation, events: &mut Vec<Body>) {
+        for (peer, state, rtt_us, loss_permille) in seen.links.iter().copied() {
+            let known = self.links.entry(peer).or_insert(LinkState::Up);
+            let limit = if *known == LinkState::Lossy { LOSSY_PERMILLE / 2 } else { LOSSY_PERMILLE };
+            let state =
+                if state == LinkState::Up && loss_permille >= limit { LinkState::Lossy } else { state };
+            let old = std::mem::replace(known, state);
+            if old != state && (old, state) != (LinkState::Ended, LinkState::Closed) {
+                events.push(Body::Link { peer, state, rtt_us, loss_permille });
+            }
+        }
+    }
+
+    fn compare_nodes(&mut self, now: Instant, seen: &Observation, events: &mut Vec<Body>) {
+        for node in &seen.view.status.nodes {
+            let is_unheard = matches!(node.state, NodeState::Dead | NodeState::Suspect)
+                && !self.nodes.contains_key(&node.id);
+            // Links come a moment after a start, and after a node has joined.
+            let is_known =
+                self.problems.values().any(|open| open.is_recorded && open.problem.node == Some(node.id));
+            if is_unheard && (now.since(self.started) < STARTING || !is_known) {
+                continue;
+            }
+            let old = self.nodes.insert(node.id, node.state).unwrap_or(NodeState::Alive);
+            if old != node.state {
+                let Load { fsync_us, lag_us, .. } = seen.loads.get(&node.id).copied().unwrap_or_default();
+                events.push(Body::Node { peer: node.id, old, new: node.state, fsync_us, lag_us });
+            }
+        }
+    }
+
+    fn compare_damage(&mut self, cx: &Context, events: &mut Vec<Body>) {
+        let damage = cx.shards.damage();
+        for (shard, lacks) in damage.iter().filter(|(shard, _)| !self.damaged.contains(shard)) {
+            events.push(Body::Damage {
+                what: format!("its disk is damaged: {} lacks {lacks}", shard_name(*shard)),
+            });
+        }
+        let before =
+            std::mem::replace(&mut self.damaged, damage.into_iter().map(|(shard, _)| shard).collect());
+        events.extend(
+            before.into_iter().filter(|it| !self.damaged.contains(it)).map(|shard| Body::Repair { shard }),
+        );
+    }
+
+    fn compare_problems(&mut self, now: Instant, problems: &[Problem], events: &mut Vec<Body>) {
+        // A list of shards that grows or shrinks is still the same problem.
+        let key = |problem: &Problem| {
+            let of_shards = problem
+                .what
+                .split_once(" with")
+                .filter(|(which, _)| problem.node.is_none() && which.contains("shard"));
+            (of_shards.map_or(problem.what.as_str(), |(_, what)| what).to_owned(), problem.severity)
+        };
+        let mut ended = std::mem::take(&mut self.problems);
+        for problem in problems {
+            let new = || OpenProblem { problem: problem.clone(), since: now, is_recorded: false };
+            let open = self
+                .problems
+                .entry(key(problem))
+                .or_insert_with_key(|key| ended.remove(key).unwrap_or_else(new));
+            if !open.is_recorded
+                && now.since(open.since) >= PROBLEM_TIME_MIN
+                && now.since(self.started) >= STARTING
+            {
+                (open.is_recorded, open.problem) = (true, problem.clone());
+                events.push(Body::Problem { problem: problem.clone(), is_solved: false });
+            }
+        }
+        for ((what, _), open) in ended.into_iter().filter(|(_, open)| open.is_recorded) {
+            if self.problems.keys().all(|(other, _)| *other != what) {
+                let problem = Problem { meaning: String::new(), action: String::new(), ..open.problem };
+                events.push(Body::Problem { problem, is_solved: true });
+            }
+        }
+    }
+}

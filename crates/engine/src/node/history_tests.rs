@@ -1,0 +1,275 @@
+//! The history of a cluster: what is recorded, where it can be read, traces, and overrides.
+
+use swarmmq_protocol::{
+    history::{self as events, Event as Recorded, Filter, Kind, Space, TraceStep},
+    overrides::OverrideChange,
+    policy::{HistorySettings, Policy},
+};
+
+use super::*;
+use crate::{
+    journal::{Batch, Command},
+    routing::replay::{Rules, replay},
+};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+impl Cluster {
+    fn events(&mut self, node: u16, kinds: &[Kind]) -> Vec<Recorded> {
+        self.hosts.get_mut(&NodeId(node)).unwrap().journal.events(&Filter::of(kinds)).unwrap()
+    }
+
+    /// The first event in the journal of `node` that contains `words`.
+    fn event(&mut self, node: u16, words: &str) -> Recorded {
+        let all = self.events(node, &Kind::timeline());
+        let texts: Vec<String> = all.iter().map(|event| event.body.to_string()).collect();
+        all[texts
+            .iter()
+            .position(|text| text.contains(words))
+            .unwrap_or_else(|| panic!("no {words:?} in {texts:#?}"))]
+        .clone()
+    }
+
+    fn administrate(&mut self, node: u16, request: AdminRequest) -> Frame {
+        let client = self.connect(NodeId(node));
+        self.request(client, &Frame::Admin(swarmmq_protocol::frame::Admin(request)))
+    }
+
+    fn set(&mut self, node: u16, name: &str, value: &str) -> Frame {
+        self.administrate(node, AdminRequest::SettingSet { name: name.to_owned(), value: value.to_owned() })
+    }
+
+    /// Returns whether the change was accepted.
+    fn restrict(&mut self, node: u16, change: OverrideChange) -> bool {
+        matches!(self.administrate(node, AdminRequest::Override(Some(change))), Frame::AdminReply(_))
+    }
+
+    /// On how many running nodes `subject` is restricted.
+    fn restricting(&self, subject: Subject) -> usize {
+        self.hosts
+            .values()
+            .filter_map(|host| host.node.as_ref())
+            .filter(|node| node.context.restricted.contains(&subject))
+            .count()
+    }
+
+    fn path_between(&mut self, from: u16, to: u16) -> String {
+        events::path_text(self.node(NodeId(from)).overlay().path(NodeId(to)).unwrap_or_default())
+    }
+}
+
+fn settled(count: u16) -> Cluster {
+    let mut cluster = healthy(count);
+    cluster.pass(6 * SECOND);
+    cluster
+}
+
+fn on(subject: Subject, seconds: u64) -> OverrideChange {
+    OverrideChange { subject, is_on: true, duration_ms: Some(seconds * 1_000), resolves: false }
+}
+
+#[test]
+fn a_node_that_joins_later_has_the_history_of_one_that_is_gone() {
+    let mut cluster = settled(3);
+    let leader = cluster.leader(ShardId(0));
+    cluster.set(leader.0, "consumer.lease_max", "1h");
+    cluster.kill(leader);
+    cluster.pass(2 * SECOND);
+    cluster.add(4, 7);
+    cluster.pass(2 * SECOND);
+    cluster.event(4, "consumer.lease_max changed: 12h -> 1h");
+    let command = cluster.event(4, "setting set consumer.lease_max=1h");
+    let election = cluster.event(4, &format!("leads shard 0 after node {}: the leader's process", leader.0));
+    assert!(command.node() == leader && command.happened_before(&election));
+    assert!(cluster.events(4, &[Kind::Detail]).iter().any(|event| event.time < command.time));
+}
+
+#[test]
+fn a_wrong_clock_is_shown_and_spoils_no_time() {
+    let mut cluster = settled(3);
+    cluster.kill(NodeId(3));
+    cluster.hosts.get_mut(&NodeId(3)).unwrap().off_ms = 86_400_000;
+    cluster.start(NodeId(3));
+    cluster.pass(3 * SECOND);
+    assert!(cluster.event(1, "start 2 on this disk").clock_ahead_ms.abs_diff(86_400_000) < 100);
+    assert!(cluster.events(1, Kind::ALL).iter().all(|event| event.time.wall() <= cluster.now.wall));
+}
+
+#[test]
+fn a_message_that_fails_is_traced_from_its_gateway_on() {
+    let mut cluster = settled(3);
+    cluster.set(1, "history.trace_sample", "0");
+    let (producer, consumer, mut sender) =
+        (cluster.connect(NodeId(2)), cluster.connect(NodeId(3)), Sender::new(1));
+    cluster.make(producer, "a");
+    cluster.join(consumer, "a", "g", 1, 10);
+    let nack = SettleAction::Nack { delay: Some(Duration::from_millis(1)) };
+    for actions in [vec![SettleAction::Ack], vec![nack, SettleAction::DeadLetter]] {
+        cluster.publish(producer, &mut sender, "a");
+        for action in actions {
+            cluster.pass(SECOND / 5);
+            let items = cluster.deliveries(consumer);
+            cluster.request(consumer, &settle(1, &[&items[0]], action));
+        }
+    }
+    cluster.pass(SECOND);
+    let all = cluster.events(1, &[Kind::Trace, Kind::Sample]);
+    let traces: Vec<_> = all.iter().filter_map(|event| event.body.trace()).collect();
+    let steps: Vec<_> = traces.iter().map(|trace| (trace.step, trace.delivery.unwrap().attempt)).collect();
+    assert_eq!(steps, [(TraceStep::Refused, 1), (TraceStep::Delivered, 2), (TraceStep::DeadLettered, 2)]);
+    for trace in traces {
+        assert_eq!(
+            (trace.id.unwrap().sequence.0, trace.gateway, trace.delivery.unwrap().gateway),
+            (2, Some(NodeId(2)), NodeId(3))
+        );
+    }
+    cluster.event(1, "deliveries to group g of a failed: 1 refused");
+}
+
+#[test]
+fn a_replay_with_direct_links_only_shows_how_long_a_cut_would_have_lasted() {
+    let mut cluster = settled(3);
+    cluster.cut(NodeId(1), NodeId(2));
+    cluster.pass(5 * SECOND);
+    cluster.link(NodeId(1), NodeId(2));
+    cluster.pass(4 * SECOND);
+    let costs = cluster.events(3, &[Kind::Costs]);
+    assert_eq!(replay(&costs, Rules::RECORDED).differences, 0);
+    let direct = replay(&costs, Rules { policy: Some(Policy::StaticHash), ..Rules::RECORDED });
+    let (ran, replayed) = direct.routes[&(NodeId(1), NodeId(2))];
+    assert_eq!((ran.broken.as_secs(), replayed.broken.as_secs()), (0, 5));
+}
+
+#[test]
+fn an_avoided_node_leads_nothing_and_an_avoided_link_is_the_last_resort() {
+    let mut cluster = settled(3);
+    assert!(cluster.restrict(3, on(Subject::link(NodeId(1), NodeId(2)), 60)));
+    cluster.until("a detour", SECOND, |cluster| cluster.path_between(1, 2) == "1-3-2");
+    let leader = cluster.leader(ShardId(0));
+    assert!(
+        cluster.restrict(1, on(Subject::Placement, 3)) && cluster.restrict(1, on(Subject::Node(leader), 60))
+    );
+    cluster.pass(2 * SECOND);
+    assert_eq!(cluster.leader(ShardId(0)), leader, "placement is paused");
+    cluster.until("it leads nothing", 5 * SECOND, |cluster| {
+        !cluster.node(leader).shards().iter().any(Shard::is_leader)
+    });
+    cluster.event(2, "an operator avoids this node");
+    cluster.kill(NodeId(3));
+    cluster.until("the avoided link", SECOND, |cluster| cluster.path_between(1, 2) == "1-2");
+    assert!(!cluster.restrict(1, on(Subject::Node(NodeId(9)), 60)));
+}
+
+#[test]
+fn frozen_routes_change_only_when_they_break() {
+    let mut cluster = settled(3);
+    cluster.restrict(1, on(Subject::Routes, 8));
+    cluster.cut(NodeId(1), NodeId(2));
+    cluster.pass(SECOND);
+    cluster.link(NodeId(1), NodeId(2));
+    cluster.pass(6 * SECOND);
+    assert_eq!(cluster.path_between(1, 2), "1-3-2");
+    cluster.until("the direct link", 4 * SECOND, |cluster| cluster.path_between(1, 2) == "1-2");
+    assert_eq!(replay(&cluster.events(3, &[Kind::Costs]), Rules::RECORDED).differences, 0);
+}
+
+#[test]
+fn contradicting_overrides_stay_side_by_side_until_an_operator_decides() {
+    let mut cluster = settled(3);
+    let (freeze, thaw) = (on(Subject::Routes, 3), OverrideChange { is_on: false, ..on(Subject::Routes, 3) });
+    [2, 3].into_iter().for_each(|other| cluster.cut(NodeId(1), NodeId(other)));
+    assert!(cluster.restrict(1, freeze) && cluster.restrict(2, thaw));
+    assert_eq!(cluster.restricting(Subject::Routes), 1);
+    [2, 3].into_iter().for_each(|other| cluster.link(NodeId(1), NodeId(other)));
+    cluster.pass(5 * SECOND);
+    assert_eq!(cluster.restricting(Subject::Routes), 3);
+    let set = cluster.events(3, &[Kind::Override]);
+    assert!(set.len() == 2 && !set[0].happened_before(&set[1]) && !set[1].happened_before(&set[0]));
+    assert!(cluster.node(NodeId(3)).status().problems[0].what.contains("contradict"));
+    assert!(!cluster.restrict(3, thaw) && cluster.restrict(3, OverrideChange { resolves: true, ..thaw }));
+    assert_eq!(
+        (cluster.restricting(Subject::Routes), cluster.node(NodeId(1)).status().problems),
+        (0, vec![])
+    );
+}
+
+#[test]
+fn overrides_survive_a_restart_and_end_only_with_a_quorum() {
+    let mut cluster = settled(3);
+    [2, 3].into_iter().for_each(|node| cluster.kill(NodeId(node)));
+    cluster.pass(3 * SECOND);
+    let kept = [Subject::Node(NodeId(3)), Subject::link(NodeId(1), NodeId(3))];
+    assert!(cluster.restrict(1, on(Subject::Placement, 1)));
+    assert!(
+        kept.iter()
+            .all(|subject| cluster.restrict(1, OverrideChange { duration_ms: None, ..on(*subject, 0) }))
+    );
+    cluster.kill(NodeId(1));
+    cluster.start(NodeId(1));
+    cluster.pass(3 * SECOND);
+    assert_eq!(cluster.restricting(Subject::Placement), 1);
+    cluster.start(NodeId(2));
+    cluster.pass(6 * SECOND);
+    assert_eq!((cluster.restricting(Subject::Placement), cluster.restricting(kept[0])), (0, 2));
+    cluster.event(2, "routing.avoid changed: 3 -> 3,1-3");
+    cluster.set(2, "routing.avoid", "none");
+    cluster.until("the setting decides", SECOND, |cluster| cluster.restricting(kept[0]) == 0);
+}
+
+/// Five nodes record a quiet minute and an incident. A journal gets copies of both for 30 days.
+#[test]
+#[ignore = "long"]
+fn thirty_days_with_a_daily_incident_fit_and_keep_all_rare_events() {
+    let mut cluster = settled(5);
+    let mut during = |what: &dyn Fn(&mut Cluster)| {
+        let since = cluster.now.wall;
+        what(&mut cluster);
+        cluster.pass(60 * SECOND);
+        cluster.events(1, Kind::ALL).into_iter().filter(|event| event.time.wall() > since).collect::<Vec<_>>()
+    };
+    let incident = during(&|cluster| {
+        cluster.kill(NodeId(3));
+        cluster.pass(20 * SECOND);
+        cluster.start(NodeId(3));
+    });
+    let quiet = during(&|_| ());
+    let (mut journal, mut numbers) = (Journal::new(MemoryFiles::default()), BTreeMap::new());
+    journal.handle(Command::Open(config().cluster, incident[0].id.process), &mut Vec::new());
+    for minute in 0..30 * 24 * 60 {
+        let now = Now { monotonic: Instant::from_millis(minute * 60_000), wall: WallTime(minute * 60_000) };
+        let copy = |event: &Recorded| {
+            let number = numbers.entry((event.id.process, event.body.kind().space())).or_insert(0);
+            *number += 1;
+            let id = events::EventId { sequence: minute << 20 | event.id.sequence, ..event.id };
+            Batch::new(
+                *number - 1,
+                &[Recorded { id, time: events::HybridTime::at(now.wall), ..event.clone() }],
+            )
+        };
+        let batches = if minute % (24 * 60) == 0 { &incident } else { &quiet }.iter().map(copy).collect();
+        journal.handle(Command::Append(batches), &mut Vec::new());
+        if minute % 600 == 0 {
+            journal.handle(
+                Command::Maintain { now, settings: Some(HistorySettings::default()), is_disk_full: false },
+                &mut Vec::new(),
+            );
+        }
+    }
+    let bytes: usize = journal.files().files.values().map(Vec::len).sum();
+    let rare = incident.iter().filter(|event| event.body.kind().space() <= Space::Incidents).count();
+    eprintln!("30 days: {} MB, {rare} rare events per incident", bytes / 1_000_000);
+    assert!(bytes < 256_000_000 && rare > 20);
+    assert_eq!(journal.events(&Filter::of(&Kind::timeline())).unwrap().len(), 30 * rare);
+}
+
+#[test]
+fn a_setting_that_the_previous_release_cannot_apply_waits_for_the_new_format() {
+    let mut world = World::new();
+    let client = world.connect();
+    let set = AdminRequest::SettingSet { name: "history.max_age".to_owned(), value: "7d".to_owned() };
+    let keep = AdminRequest::Override(Some(OverrideChange { duration_ms: None, ..on(Subject::Routes, 0) }));
+    for request in [set, keep] {
+        let answer = world.request(client, &Frame::Admin(swarmmq_protocol::frame::Admin(request)));
+        assert!(format!("{answer:?}").contains("upgrade finalize"), "{answer:?}");
+    }
+}

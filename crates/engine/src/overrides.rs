@@ -1,0 +1,259 @@
+//! Overrides: restrictions of routing and placement that need no quorum.
+//!
+//! Each subject is a multi-value register. A version replaces those that its node knew; concurrent
+//! ones stay side by side. If they contradict each other, the restriction holds until an operator
+//! resolves the conflict. Nodes pass every change on to all that they reach.
+//!
+//! Like gossip, an override is a hint: no guarantee about messages depends on it.
+//!
+//! Source: M. Shapiro and others, "A comprehensive study of convergent and commutative replicated
+//! data types", 2011, section 3.2.2.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use swarmmq_protocol::{
+    admin::{AdminAnswer, Problem, Severity},
+    error::Code,
+    frame::AdminReply,
+    history::{Body, EventId, Origin, VectorClock},
+    id::NodeId,
+    overrides::{Override, OverrideChange, OverrideList, OverrideState, Subject},
+    packet::Class,
+    time::rfc3339,
+};
+
+use crate::{
+    forwarding::Purpose,
+    leader::request::ShardRequest,
+    node::context::{Action, Client, Context},
+    peers::message::PeerMessage,
+    shard::event::{CatalogEvent, Event},
+};
+
+/// Versions of all subjects: more than the nodes and links of the largest cluster.
+const VERSIONS_MAX: usize = 4_096;
+
+#[derive(Debug)]
+pub(crate) struct Overrides {
+    /// By subject and id. Ended versions stay, so that a node that was away cannot revive older ones.
+    versions: Vec<Override>,
+    /// Id of the latest version that this process made.
+    latest: EventId,
+    /// What the settings restrict.
+    restricted: BTreeSet<Subject>,
+}
+
+fn is_active(version: &&Override) -> bool {
+    matches!(version.state, OverrideState::On | OverrideState::Off)
+}
+
+impl Overrides {
+    pub(crate) fn new(process: Origin) -> Self {
+        Self { versions: Vec::new(), restricted: BTreeSet::new(), latest: EventId { process, sequence: 0 } }
+    }
+
+    fn active(&self, subject: Subject) -> impl Iterator<Item = &Override> {
+        self.versions.iter().filter(is_active).filter(move |version| version.subject == subject)
+    }
+
+    fn subjects(&self) -> BTreeSet<Subject> {
+        self.versions.iter().filter(is_active).map(|version| version.subject).collect()
+    }
+
+    /// The rule for conflicts: `On` wins. `None`: the setting decides.
+    fn state(&self, subject: Subject) -> Option<OverrideState> {
+        self.active(subject).map(|version| version.state).min()
+    }
+
+    fn has_conflict(&self, subject: Subject) -> bool {
+        self.active(subject).any(|version| Some(version.state) != self.state(subject))
+    }
+
+    /// What overrides and settings restrict.
+    pub(crate) fn in_force(&self, cx: &Context) -> BTreeSet<Subject> {
+        let mut all = &cx.shards.cluster_shard().state().catalog.restricted | &self.subjects();
+        all.retain(|subject| self.state(*subject) != Some(OverrideState::Off));
+        all
+    }
+
+    /// Takes versions of another node, or of the previous process.
+    pub(crate) fn merge(&mut self, cx: &mut Context, versions: Vec<Override>) {
+        if self.insert(versions) {
+            cx.reach.nodes().into_iter().for_each(|node| self.session_begun(cx, node));
+            cx.actions.push(Action::OverridesChanged(self.versions.clone()));
+        }
+    }
+
+    /// Returns whether anything changed. The order of versions does not affect the result.
+    fn insert(&mut self, versions: Vec<Override>) -> bool {
+        let replaces = |new: &Override, old: &Override| {
+            let is_later = new.id.writer() == old.id.writer() && new.id >= old.id;
+            new.subject == old.subject
+                && (is_later || new.id.writer() != old.id.writer() && new.replaces.includes(old.id))
+        };
+        let mut has_changed = false;
+        for new in versions {
+            if self.versions.len() < VERSIONS_MAX && !self.versions.iter().any(|known| replaces(known, &new))
+            {
+                self.versions.retain(|known| !replaces(&new, known));
+                self.versions.push(new);
+                has_changed = true;
+            }
+        }
+        self.versions.sort_by_key(|version| (version.subject, version.id));
+        has_changed
+    }
+
+    pub(crate) fn session_begun(&self, cx: &mut Context, node: NodeId) {
+        if !self.versions.is_empty() {
+            cx.actions.send(node, Class::Heartbeat, PeerMessage::Overrides(self.versions.clone()));
+        }
+    }
+
+    /// Makes a version that replaces all known ones of its subject.
+    fn set(
+        &mut self,
+        cx: &mut Context,
+        subject: Subject,
+        state: OverrideState,
+        principal: &str,
+        duration_ms: Option<u64>,
+    ) {
+        self.latest.sequence += 1;
+        let known = self.versions.iter().filter(|version| version.subject == subject);
+        let replaced =
+            known.flat_map(|version| version.replaces.entries().iter().copied().chain([version.id]));
+        let version = Override {
+            subject,
+            state,
+            id: self.latest,
+            replaces: VectorClock::default().with(replaced),
+            principal: principal.to_owned(),
+            set_ms: cx.now.wall,
+            until_ms: duration_ms.map(|ms| cx.now.wall.plus(Duration::from_millis(ms))),
+        };
+        cx.actions.record(Body::Override { subject, old: self.state(subject), new: state });
+        self.merge(cx, vec![version]);
+    }
+
+    /// Handles the request of an operator.
+    pub(crate) fn request(&mut self, cx: &mut Context, client: &Client, change: Option<OverrideChange>) {
+        if let Some(change) = change {
+            if let Err((code, why)) = self.check(cx, change) {
+                return cx.actions.fail(client, code, &why);
+            }
+            let state = if change.is_on { OverrideState::On } else { OverrideState::Off };
+            self.set(cx, change.subject, state, client.identity.as_str(), change.duration_ms);
+            let verb = if change.resolves { "override resolve" } else { "override" };
+            cx.actions.audit(client, verb, format!("{} {}", change.subject.name(), state.name()), None);
+        }
+        let members = cx.shards.cluster_shard().state().catalog.members.nodes.keys().copied();
+        let list = OverrideList {
+            overrides: self.versions.iter().filter(is_active).cloned().collect(),
+            in_force: self.in_force(cx).into_iter().collect(),
+            unreachable: members.filter(|node| *node != cx.me() && !cx.reach.reaches(*node)).collect(),
+        };
+        cx.actions.answer(client, &AdminReply(AdminAnswer::Overrides(list)));
+    }
+
+    fn check(&self, cx: &Context, change: OverrideChange) -> Result<(), (Code, String)> {
+        let (subject, catalog) = (change.subject, &cx.shards.cluster_shard().state().catalog);
+        let unknown = subject.nodes().into_iter().find(|node| !catalog.members.nodes.contains_key(node));
+        if let Some(node) = unknown.filter(|_| !self.in_force(cx).contains(&subject)) {
+            return Err((Code::NoSuchNode, format!("node {} is not a member", node.0)));
+        }
+        match (self.has_conflict(subject), change.resolves) {
+            (true, false) => Err((
+                Code::Exists,
+                format!(
+                    "overrides of {subject} contradict each other\nnext: `swarmmq override resolve {} on`, or `off`",
+                    subject.name()
+                ),
+            )),
+            (false, true) => Err((
+                Code::Exists,
+                format!("this node knows no conflict about {subject}\nnext: `swarmmq override ls`"),
+            )),
+            _ if change.duration_ms.is_some() => Ok(()),
+            _ => match catalog.restriction(subject, change.is_on) {
+                Some(setting) => catalog.check_format(&setting).map_err(|why| (Code::Version, why)),
+                None => Err((Code::Limit, "the setting routing.avoid is full".to_owned())),
+            },
+        }
+    }
+
+    /// Turns overrides into settings or lets them expire. Only the leader of the cluster shard does
+    /// that, so nothing ends without a quorum.
+    pub(crate) fn tick(&mut self, cx: &mut Context) {
+        let cluster = cx.shards.cluster_shard();
+        // A setting is derived from the current one, so none may be under way.
+        if !cluster.is_serving() || cluster.pushed_to() != Some(cluster.state().applied) {
+            return;
+        }
+        for subject in self.subjects().into_iter().filter(|it| !self.has_conflict(*it)).collect::<Vec<_>>() {
+            let catalog = &cx.shards.cluster_shard().state().catalog;
+            let is_on = self.state(subject) == Some(OverrideState::On);
+            if self.active(subject).all(|version| version.until_ms.is_some()) {
+                if self.active(subject).all(|version| version.until_ms <= Some(cx.now.wall)) {
+                    self.set(cx, subject, OverrideState::Expired, "", None);
+                }
+            } else if catalog.restricted.contains(&subject) == is_on {
+                self.set(cx, subject, OverrideState::Kept, "", None);
+            } else if let Some(setting) =
+                catalog.restriction(subject, is_on).filter(|it| catalog.check_format(it).is_ok())
+            {
+                let (cluster, event) = (cx.shards.cluster(), Event::Catalog(CatalogEvent::Set(setting)));
+                return cx.actions.request(cluster, ShardRequest::Propose(event), Purpose::Ignore);
+            }
+        }
+    }
+
+    /// Ends the overrides of subjects whose setting an operator has changed.
+    pub(crate) fn follow_settings(&mut self, cx: &mut Context) {
+        let cluster = cx.shards.cluster_shard();
+        let before = std::mem::replace(&mut self.restricted, cluster.state().catalog.restricted.clone());
+        if !cluster.is_serving() {
+            return;
+        }
+        for subject in &(&before ^ &self.restricted) & &self.subjects() {
+            if !self.has_conflict(subject) && self.active(subject).all(|version| version.until_ms.is_some()) {
+                self.set(cx, subject, OverrideState::Expired, "", None);
+            }
+        }
+    }
+
+    /// Conflicts, and overrides that differ from the settings.
+    pub(crate) fn problems(&self, cx: &Context) -> Vec<Problem> {
+        let restricted = &cx.shards.cluster_shard().state().catalog.restricted;
+        let problem = |subject: Subject| {
+            let (name, is_on) = (subject.name(), self.state(subject) == Some(OverrideState::On));
+            let versions: Vec<String> = self.active(subject).map(version_text).collect();
+            let (severity, what, action) = match self.has_conflict(subject) {
+                true => (
+                    Severity::Degraded,
+                    format!("overrides of {subject} contradict each other, so {}", subject.text(true)),
+                    format!("decide: `swarmmq override resolve {name} on`, or `off`"),
+                ),
+                false if is_on == restricted.contains(&subject) => return None,
+                false => (
+                    Severity::Warning,
+                    format!("{} by an override", subject.text(is_on)),
+                    match is_on {
+                        true => format!("when it is no longer needed: `swarmmq override clear {name}`"),
+                        false => format!("to change the setting too: `swarmmq override clear {name} --keep`"),
+                    },
+                ),
+            };
+            Some(Problem { severity, node: None, what, meaning: versions.join("; "), action })
+        };
+        self.subjects().into_iter().filter_map(problem).collect()
+    }
+}
+
+fn version_text(version: &Override) -> String {
+    let end = version
+        .until_ms
+        .map_or_else(|| "to become a setting".to_owned(), |until| format!("until {}", rfc3339(until)));
+    let (state, node) = (version.state.name(), version.id.process.node.0);
+    format!("{state}: set by {} on node {node} at {}, {end}", version.principal, rfc3339(version.set_ms))
+}
