@@ -218,6 +218,7 @@ fn image(build: &Build) -> Result<PathBuf, String> {
         config.extend([format!("--config.{option}"), value.to_owned()]);
     }
     tool("umoci", &config.iter().map(String::as_str).collect::<Vec<_>>())?;
+    tool("python3", &[&text(&root().join("packaging/recompress.py")), &layout_text])?;
     tool("umoci", &["gc", "--layout", &layout_text])?;
     let path = build.out.join(format!("swarmmq-{}-image.tar", build.version));
     tool("tar", &["-C", &layout_text, "-cf", &text(&path), "."])?;
