@@ -8,6 +8,7 @@
 //! * `lab`: injects faults into the network between real nodes.
 //! * `attack` and `fuzz`: hostile clients and hostile input.
 //! * `pages` and `book`: run the commands of the operator's pages, and build the site.
+//! * `observe`: checks the dashboard, metrics, alerts and spans.
 //! * `package`: makes what people install.
 //! * `targets`: measures a node on this machine against its targets.
 
@@ -17,6 +18,7 @@ mod attack;
 mod chaos;
 mod instructions;
 mod lab;
+mod observe;
 mod package;
 mod pages;
 mod step;
@@ -47,6 +49,7 @@ commands:
   instructions  count the instructions of hot paths with valgrind; `--record` stores the counts
   pages ARGS    run the commands of docs/operate against real nodes; needs root
   book          build the site from docs with mdbook, in target/book
+  observe       check dashboard, metrics, alerts and spans with a browser and other tools; needs root
   package       make archive, Debian package, image, wheel and chart, and try each
   targets ARGS  measure one node against its targets; takes about five minutes
 ";
@@ -82,6 +85,7 @@ fn main() -> ExitCode {
             ExitCode::SUCCESS
         }
         ["pages", rest @ ..] => pages::run(rest),
+        ["observe", rest @ ..] => observe::run(rest),
         ["book"] => step::book(),
         ["package", "--help" | "-h"] => {
             print!("{}", package::USAGE);

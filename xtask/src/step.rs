@@ -7,7 +7,7 @@ use std::{
     time::Instant,
 };
 
-use crate::{instructions, lab, package, pages, root, tidy};
+use crate::{instructions, lab, observe, package, pages, root, tidy};
 
 /// One command line, as typed in a shell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,6 +29,7 @@ pub(crate) const CHECK: &[Step] = &[
     Step("cargo x fuzz --seconds 1"),
     Step("cargo x lab --fault cut --seconds 12"),
     Step("cargo x pages"),
+    Step("cargo x observe"),
     Step("cargo x package --quick"),
 ];
 
@@ -63,6 +64,7 @@ fn run(step: Step) -> ExitCode {
         ["cargo", "x", "instructions", rest @ ..] => instructions::run(rest),
         ["cargo", "x", "fuzz", rest @ ..] => fuzz(rest),
         ["cargo", "x", "lab", rest @ ..] => lab::run(rest),
+        ["cargo", "x", "observe"] => observe::run(&[]),
         ["cargo", "x", "book"] => book(),
         ["cargo", "x", "pages", rest @ ..] => pages::run(rest),
         ["cargo", "x", "package", rest @ ..] => package::run(rest),
@@ -146,7 +148,7 @@ pub(crate) fn cargo(words: &[&str]) -> ExitCode {
 }
 
 /// Runs a command in the workspace root.
-fn exit_code_of(command: &mut Command) -> ExitCode {
+pub(crate) fn exit_code_of(command: &mut Command) -> ExitCode {
     match command.current_dir(root()).status() {
         Ok(status) => exit_code(status),
         Err(error) => {

@@ -33,6 +33,7 @@ mod send;
 mod settings;
 mod signals;
 mod status;
+mod top;
 mod upgrade;
 mod writer;
 
@@ -88,6 +89,8 @@ enum Command {
     DeadLetters(dead_letters::DeadLetterCommand),
     /// Show the health of the cluster, its nodes and shards
     Status(status::StatusArgs),
+    /// Show rates, latencies, nodes and lagging groups, live
+    Top(top::TopArgs),
     /// Show what happened in the cluster, as a timeline
     Events(history::events::EventsArgs),
     /// Show the cluster as it was at a moment, with its measurements and latest events
@@ -214,6 +217,7 @@ fn run(cli: &Cli) -> Outcomes<u8> {
         Command::Group(command) => wait(group::run(command, target, json)),
         Command::DeadLetters(command) => wait(dead_letters::run(command, target, json)),
         Command::Status(args) => wait(status::run(args, target, json)),
+        Command::Top(args) => wait(top::run(args, target, json)),
         Command::Events(args) => wait(history::events::run(args, target, json)),
         Command::Explain(args) => wait(history::explain::run(args, target, json)),
         Command::Trace(args) => wait(history::trace::run(args, target, json)),

@@ -100,7 +100,7 @@ pub(crate) fn add(dir: &Path, roles: &str, as_json: bool) -> Outcomes<u8> {
         print(node);
     } else {
         print_line(format!(
-            "node {id} joined the cluster; client {}, admin http://{}",
+            "node {id} joined the cluster; client {}, dashboard http://{}",
             node.client, node.admin
         ));
     }

@@ -127,6 +127,10 @@ pub(crate) fn counted(count: u64, noun: &str) -> String {
 
 /// Prints a table with aligned columns.
 pub(crate) fn table(head: &[&str], rows: &[Vec<String>]) {
+    table_lines(head, rows).into_iter().for_each(print_line);
+}
+
+pub(crate) fn table_lines(head: &[&str], rows: &[Vec<String>]) -> Vec<String> {
     let width = |column: usize| {
         let cells = rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count());
         cells.chain([head[column].len()]).max().unwrap_or(0)
@@ -135,10 +139,12 @@ pub(crate) fn table(head: &[&str], rows: &[Vec<String>]) {
     let line = |cells: Vec<&str>| {
         let padded: Vec<String> =
             cells.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}")).collect();
-        print_line(padded.join("  ").trim_end());
+        padded.join("  ").trim_end().to_owned()
     };
-    line(head.to_vec());
-    rows.iter().for_each(|row| line(row.iter().map(String::as_str).collect()));
+    [line(head.to_vec())]
+        .into_iter()
+        .chain(rows.iter().map(|row| line(row.iter().map(String::as_str).collect())))
+        .collect()
 }
 
 /// Encodes bytes as base64 with padding (RFC 4648).

@@ -52,6 +52,9 @@ pub(crate) struct SendArgs {
     /// Let the nodes record each step of the message, for `swarmmq trace`
     #[arg(long)]
     trace: bool,
+    /// Let the nodes read the header `traceparent`, so that their spans link to it
+    #[arg(long)]
+    reveal_trace_context: bool,
     /// Number of times to send the message
     #[arg(long, default_value_t = 1)]
     count: u64,
@@ -114,6 +117,8 @@ pub(crate) async fn run(args: &SendArgs, target: &Target, as_json: bool) -> Outc
     };
     let in_flight_max = options.in_flight;
     let producer = client.producer(options);
+    let producer =
+        if args.reveal_trace_context { producer.reveal_trace_context(&args.address) } else { producer };
     let mut sending = Sending {
         args,
         as_json,

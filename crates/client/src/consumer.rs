@@ -32,7 +32,7 @@ use crate::{
     Error, SettleError, SwarmMq,
     driver::{Command, OUTBOX_MESSAGES, Request, Settlement, Subscription, TakenCounter, after},
     hidden::{Hidden, HiddenHeaders},
-    parse_address,
+    parse_address, spans,
 };
 
 /// Largest number of messages in one peek request.
@@ -115,6 +115,10 @@ impl Default for SubscribeOptions {
 }
 
 /// What the driver passes to the program.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "nearly all are messages, and a box would cost each an allocation"
+)]
 pub(crate) enum Handed {
     Message(Received),
     Unopened { id: MessageId, delivery: Handout, error: OpenError },
@@ -143,6 +147,7 @@ fn why_unopened(error: &OpenError) -> String {
 /// once and do not count as failed attempts. [`Consumer::close`] waits for this.
 #[derive(Debug)]
 pub struct Consumer {
+    group: GroupName,
     commands: mpsc::UnboundedSender<Command>,
     number: u64,
     /// Bounded by [`OUTBOX_MESSAGES`]. Further deliveries wait in the session, bounded by the
@@ -175,7 +180,7 @@ impl Consumer {
         let subscription = Subscription {
             number,
             address,
-            group,
+            group: group.clone(),
             options,
             until,
             outbox,
@@ -186,7 +191,8 @@ impl Consumer {
         commands.send(Command::OpenConsumer(Box::new(subscription))).map_err(|_| Error::Closed)?;
         // The consumer exists before the wait. If this future is dropped, the consumer is dropped
         // too and leaves the group.
-        let consumer = Self { commands, number, inbox, taken_counter, end, waits: false, taken: 0, unopened };
+        let consumer =
+            Self { group, commands, number, inbox, taken_counter, end, waits: false, taken: 0, unopened };
         joined.await.unwrap_or(Err(Error::Closed)).map(|()| consumer)
     }
 
@@ -242,7 +248,10 @@ impl Consumer {
             let _gone = self.commands.send(Command::Taken).is_err();
         }
         match handed {
-            Handed::Message(received) => Ok(received),
+            Handed::Message(mut received) => {
+                received.span = spans::process(&received, self.group.as_str());
+                Ok(received)
+            }
             Handed::Unopened { id, delivery, error } => {
                 // The settlement happens only when the program gets the error. Otherwise a wrong
                 // key could dead-letter a whole backlog before an operator notices.
@@ -324,6 +333,7 @@ pub struct Received {
     pub(crate) handout: Handout,
     pub(crate) commands: mpsc::UnboundedSender<Command>,
     pub(crate) consumer: u64,
+    pub(crate) span: tracing::Span,
 }
 
 impl fmt::Debug for Received {
@@ -347,7 +357,19 @@ impl fmt::Debug for Received {
 
 impl Received {
     fn settle(&self, action: SettleAction, reason: &str) -> PendingAck {
-        settle(&self.commands, self.consumer, self.handout, action, reason.to_owned())
+        let name = match action {
+            SettleAction::Ack => "ack",
+            SettleAction::DeadLetter => "dead_letter",
+            SettleAction::Release => "release",
+            _ => "nack",
+        };
+        let span = spans::settle(self, name);
+        PendingAck { span, ..settle(&self.commands, self.consumer, self.handout, action, reason.to_owned()) }
+    }
+
+    /// The span `process`, which ends when this value is dropped. Run your work within it.
+    pub fn span(&self) -> &tracing::Span {
+        &self.span
     }
 
     /// Acknowledges the message. Returns when the settlement is committed.
@@ -399,7 +421,7 @@ fn settle(
         // The client has ended. The receiver is still held below, so this send succeeds.
         let _dropped = settlement.reply.send(Err(Error::Closed)).is_err();
     }
-    PendingAck { answer }
+    PendingAck { answer, span: tracing::Span::none() }
 }
 
 /// A pending settlement. Await it for the result, which is described at [`Received`].
@@ -409,6 +431,7 @@ fn settle(
 #[derive(Debug)]
 #[must_use = "a message is known to be settled only when this was awaited"]
 pub struct PendingAck {
+    span: tracing::Span,
     answer: oneshot::Receiver<Result<(), SettleError>>,
 }
 
@@ -416,7 +439,9 @@ impl Future for PendingAck {
     type Output = Result<(), SettleError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.answer).poll(context).map(|result| result.unwrap_or(Err(Error::cut_off())))
+        let result =
+            std::task::ready!(Pin::new(&mut self.answer).poll(context)).unwrap_or(Err(Error::cut_off()));
+        Poll::Ready(result.inspect_err(|error| spans::fail(&self.span, error)))
     }
 }
 

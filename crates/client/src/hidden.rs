@@ -48,6 +48,7 @@ mod tests {
         let message = Message::new("a", CANARY).key(CANARY).header(CANARY, CANARY).dedup_key(CANARY);
         let (commands, _inbox) = mpsc::unbounded_channel();
         let received = Received {
+            span: tracing::Span::none(),
             id: id(),
             address: "a".into(),
             key: Some(CANARY.into()),

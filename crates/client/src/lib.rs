@@ -51,6 +51,7 @@ mod driver;
 mod error;
 mod hidden;
 mod producer;
+mod spans;
 
 use std::time::Duration;
 

@@ -25,7 +25,7 @@ use crate::{
     Error, SendError,
     driver::{Command, Identity, after},
     hidden::{Hidden, HiddenHeaders},
-    parse_address,
+    parse_address, spans,
 };
 
 /// Upper limit for [`ProducerOptions::in_flight`].
@@ -177,6 +177,8 @@ pub struct Producer {
     number: u64,
     window: Arc<Semaphore>,
     options: ProducerOptions,
+    /// See [`Producer::reveal_trace_context`].
+    revealed: Vec<String>,
 }
 
 /// Receives the outcome of a message.
@@ -187,6 +189,8 @@ pub(crate) struct Submission {
     pub(crate) producer: u64,
     pub(crate) address: Address,
     pub(crate) message: Message,
+    /// The trace context for the clear header.
+    pub(crate) context: Option<[u8; 25]>,
     pub(crate) until: tokio::time::Instant,
     pub(crate) reply: SendReply,
     pub(crate) permit: OwnedSemaphorePermit,
@@ -203,7 +207,15 @@ impl Producer {
         let window = Arc::new(Semaphore::new(options.in_flight));
         // If the driver has ended, the first send reports it.
         let _gone = commands.send(Command::OpenProducer { number, options, named }).is_err();
-        Self { commands, number, window, options }
+        Self { commands, number, window, options, revealed: Vec::new() }
+    }
+
+    /// Lets nodes read the trace context of messages to `address`, so that their spans link to the sender's
+    /// and follow its sampling. They then also learn which messages belong to one trace.
+    #[must_use]
+    pub fn reveal_trace_context(mut self, address: impl Into<String>) -> Self {
+        self.revealed.push(address.into());
+        self
     }
 
     /// Publishes a message. Returns when the message is durable, when it has certainly failed, or
@@ -228,17 +240,24 @@ impl Producer {
     /// * The deadline starts with this call and includes the wait.
     /// * Cancel safe: a message is handed over when this returns, and not at all if the future is
     ///   dropped earlier.
-    pub async fn enqueue(&self, message: Message) -> Result<Pending, SendError> {
+    pub async fn enqueue(&self, mut message: Message) -> Result<Pending, SendError> {
         let address = parse_address(&message.address)?;
+        let span = spans::send(&mut message);
+        let context = spans::clear_context(
+            &message.headers,
+            self.revealed.contains(&message.address),
+            message.is_traced,
+        );
         let until = after(self.options.deadline);
         let permit = match Arc::clone(&self.window).try_acquire_owned() {
             Ok(permit) => permit,
-            Err(_) => self.wait_for_permit(until).await?,
+            Err(_) => self.wait_for_permit(until).await.inspect_err(|error| spans::fail(&span, error))?,
         };
         let (reply, answer) = oneshot::channel();
-        let submission = Submission { producer: self.number, address, message, until, reply, permit };
+        let submission =
+            Submission { producer: self.number, address, message, context, until, reply, permit };
         self.commands.send(Command::Submit(submission)).map_err(|_| Error::Closed)?;
-        Ok(Pending { answer })
+        Ok(Pending { answer, span })
     }
 
     async fn wait_for_permit(&self, until: tokio::time::Instant) -> Result<OwnedSemaphorePermit, SendError> {
@@ -293,6 +312,7 @@ impl Drop for Producer {
 #[derive(Debug)]
 #[must_use = "a message is known to be stored only when this was awaited"]
 pub struct Pending {
+    span: tracing::Span,
     answer: oneshot::Receiver<Result<Receipt, SendError>>,
 }
 
@@ -300,7 +320,13 @@ impl Future for Pending {
     type Output = Result<Receipt, SendError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.answer).poll(context).map(|result| result.unwrap_or(Err(Error::cut_off())))
+        let result =
+            std::task::ready!(Pin::new(&mut self.answer).poll(context)).unwrap_or(Err(Error::cut_off()));
+        match &result {
+            Ok(receipt) => spans::identify(&self.span, receipt.id),
+            Err(error) => spans::fail(&self.span, error),
+        }
+        Poll::Ready(result)
     }
 }
 

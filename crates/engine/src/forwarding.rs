@@ -47,6 +47,7 @@ pub(crate) enum Purpose {
         request: u64,
         count: u16,
         bytes: u64,
+        received: crate::clients::confirmations::Receipt,
     },
     /// A request whose response is only an outcome.
     Plain {

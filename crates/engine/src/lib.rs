@@ -11,6 +11,7 @@ mod codec;
 mod forwarding;
 mod history;
 pub mod journal;
+mod latency;
 mod leader;
 pub mod log;
 pub mod membership;

@@ -16,6 +16,7 @@ use crate::{
     id::{Address, ClusterId, GroupName, NodeId, ProducerEpoch, ProducerId, ProducerName, ShardId, Term},
     limits::{ADDRESSES_MAX, GROUPS_PER_ADDRESS_MAX},
     overrides::{OverrideChange, OverrideList},
+    overview::Overview,
     route::{NodeRoutes, RouteExplanation},
     time::WallTime,
 };
@@ -248,6 +249,9 @@ pub enum AdminRequest {
     History(Box<Query>),
     /// Lists the overrides, after this change if there is one. Needs no quorum.
     Override(Option<OverrideChange>),
+    /// The cluster at a glance, with the addresses that contain this text; `=NAME` for exactly one. Needs
+    /// no quorum.
+    Overview(String),
 }
 
 /// Writes the number of a request and the names that follow it.
@@ -321,12 +325,12 @@ impl AdminRequest {
                 put_nodes(out, lost);
                 out.put_u32(shard.0);
                 out.put_u16(node.0);
-                out.put_u64(last.0);
-                out.put_u64(last.1.0);
+                [last.0, last.1.0].into_iter().for_each(|number| out.put_u64(number));
             }
             Self::DeadLetters(request) => request.put(out),
             Self::History(query) => put_value(out, 56, &**query),
             Self::Override(change) => put_value(out, 57, change),
+            Self::Overview(search) => begin(out, 58, &[search]),
             Self::Group(request) => request.put(out),
             Self::Export(request) => {
                 out.put_u8(ExportRequest::VERB);
@@ -376,6 +380,7 @@ impl AdminRequest {
             },
             56 => Self::History(Box::new(Value::decode(reader)?)),
             57 => Self::Override(Value::decode(reader)?),
+            58 => Self::Overview(reader.name("search")?),
             ExportRequest::VERB => Self::Export(ExportRequest::read(reader)?),
             verb if AccessRequest::VERBS.contains(&verb) => Self::Access(AccessRequest::read(verb, reader)?),
             verb if DeadLetterRequest::VERBS.contains(&verb) => {
@@ -712,6 +717,8 @@ pub enum AdminAnswer {
     History(Page),
     /// Response to [`AdminRequest::Override`].
     Overrides(OverrideList),
+    /// Response to [`AdminRequest::Overview`].
+    Overview(Box<Overview>),
 }
 
 impl AdminAnswer {
@@ -736,6 +743,7 @@ impl AdminAnswer {
             Self::Backlog(_) => 44,
             Self::History(_) => 56,
             Self::Overrides(_) => 57,
+            Self::Overview(_) => 58,
         }
     }
 
@@ -773,6 +781,7 @@ impl AdminAnswer {
             Self::Export(part) => part.put(out),
             Self::History(page) => page.encode(out),
             Self::Overrides(list) => list.encode(out),
+            Self::Overview(overview) => overview.encode(out),
             Self::Consumers(consumers) => consumers.put(out),
             Self::Backlog(backlog) => {
                 out.put_u8(backlog.is_some().into());
@@ -824,6 +833,7 @@ impl AdminAnswer {
             ExportRequest::VERB => Self::Export(ExportPart::read(reader)?),
             56 => Self::History(Value::decode(reader)?),
             57 => Self::Overrides(Value::decode(reader)?),
+            58 => Self::Overview(Box::new(Value::decode(reader)?)),
             43 => Self::Consumers(GroupConsumers::read(reader)?),
             44 => {
                 let waits = reader.flag("waits")?;

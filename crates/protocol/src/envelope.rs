@@ -36,12 +36,6 @@ pub const SUITE_AES_256_GCM: u8 = 1;
 pub const FIXED_BYTES: usize = 112;
 /// W3C trace context: trace id (16 bytes), span id (8), flags (1), zero (1).
 pub const TRACE_BYTES: usize = 26;
-/// A trace context without ids and with the flag `sampled`. It only asks the nodes for a trace.
-pub const TRACE_REQUEST: [u8; 25] = {
-    let mut context = [0; 25];
-    context[24] = 1;
-    context
-};
 /// Bytes of the keyed hash of a deduplication key.
 pub const DEDUP_BYTES: usize = 16;
 

@@ -115,6 +115,11 @@ impl MessageId {
         mix(session.wrapping_add(self.sequence.0))
     }
 
+    /// Id of the first span in the trace of this message: that of its gateway.
+    pub fn span_id(self) -> u64 {
+        mix(self.hash()) | 1
+    }
+
     /// Id of the trace that nodes report the steps of this message under (W3C trace context).
     pub fn trace_id(self) -> u128 {
         self.producer.0 >> 64 << 64 | u128::from(self.hash())

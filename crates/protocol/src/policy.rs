@@ -4,7 +4,7 @@
 use std::{fmt, ops::RangeInclusive, time::Duration};
 
 use crate::{
-    id::ProducerId,
+    id::{Address, ProducerId},
     limits::{LEASE_MIN, LEASE_TOTAL_LIMIT},
     overrides::Avoided,
     split_mix::mix,
@@ -123,7 +123,7 @@ impl Routing {
 }
 
 /// A setting that operators change for the whole cluster while it runs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Setting {
     /// `routing.policy`: name of a policy.
     Policy(Policy),
@@ -155,6 +155,8 @@ pub enum Setting {
     Frozen(bool),
     /// `placement.paused`: replicas and leaders stay where they are.
     Paused(bool),
+    /// `metrics.addresses`: addresses with latency histograms of their own.
+    Measured(Vec<Address>),
 }
 
 /// The settings that limit the history.
@@ -209,6 +211,12 @@ const REBUILD_AFTER: RangeInclusive<Duration> =
     Duration::from_secs(5)..=Duration::from_secs(100 * 31_557_600);
 const COHORTS: &str = "none, or POLICY:PERMILLE such as p2c-ewma:100, at most 1000";
 
+fn parse_addresses(text: &str) -> Option<Vec<Address>> {
+    let names = text.split(',').filter(|_| text != "none");
+    let all: Vec<Address> = names.map(|name| Address::parse(name).ok()).collect::<Option<_>>()?;
+    (all.len() <= 16 && text.len() <= 255).then_some(all)
+}
+
 /// Parses `224MiB` or `1GiB`.
 fn parse_mebibytes(text: &str) -> Option<u64> {
     let of = |(unit, factor): (&str, u64)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(factor);
@@ -217,7 +225,7 @@ fn parse_mebibytes(text: &str) -> Option<u64> {
 
 impl Setting {
     /// Names of all settings.
-    pub const NAMES: [&'static str; 14] = [
+    pub const NAMES: [&'static str; 15] = [
         "routing.policy",
         "routing.cohort",
         "cluster.open_join",
@@ -232,6 +240,7 @@ impl Setting {
         "routing.avoid",
         "routing.frozen",
         "placement.paused",
+        "metrics.addresses",
     ];
 
     /// Parses a setting from its name and value.
@@ -287,6 +296,9 @@ impl Setting {
             "routing.avoid" => Avoided::parse(value)
                 .map(Self::Avoid)
                 .ok_or(SettingError::Value("none, or up to 8 nodes and links such as 3,1-2")),
+            "metrics.addresses" => parse_addresses(value)
+                .map(Self::Measured)
+                .ok_or(SettingError::Value("none, or up to 16 addresses with commas, in 255 bytes")),
             other => Err(SettingError::Name(other.to_owned())),
         }
     }
@@ -313,6 +325,7 @@ impl Setting {
             Self::Avoid(_) => Self::NAMES[11],
             Self::Frozen(_) => Self::NAMES[12],
             Self::Paused(_) => Self::NAMES[13],
+            Self::Measured(_) => Self::NAMES[14],
         }
     }
 
@@ -325,6 +338,8 @@ impl Setting {
             Self::OpenJoin(flag) | Self::Frozen(flag) | Self::Paused(flag) => flag.to_string(),
             Self::HistoryBytes(bytes) => format!("{}MiB", bytes >> 20),
             Self::TraceSample(one_in) => one_in.to_string(),
+            Self::Measured(addresses) if addresses.is_empty() => "none".into(),
+            Self::Measured(addresses) => addresses.iter().map(Address::as_str).collect::<Vec<_>>().join(","),
             Self::Avoid(avoided) => avoided.to_string(),
             Self::LeaseMax(time) | Self::KeepLog(time) | Self::HistoryAge(time) => format_duration(*time),
             Self::RebuildAfter(Duration::ZERO) | Self::TraceSlow(Duration::ZERO) => "never".into(),

@@ -51,7 +51,11 @@ impl AuditLog {
             Err(error) => {
                 self.file = None;
                 if !std::mem::replace(&mut self.is_failure_logged, true) {
-                    tracing::error!(path = %self.path.display(), %error, "cannot write the audit log");
+                    tracing::error!(
+                        event = "audit_write_failed",
+                        path = %self.path.display(), %error,
+                        "cannot write the audit log"
+                    );
                 }
             }
         }

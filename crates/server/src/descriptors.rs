@@ -61,7 +61,7 @@ pub(crate) fn raise_limit() -> Result<(), StartError> {
     let limit = getrlimit(Resource::Nofile);
     let wish = Rlimit { current: limit.maximum, maximum: limit.maximum };
     if let Err(error) = setrlimit(Resource::Nofile, wish) {
-        tracing::warn!(%error, "cannot raise the limit of open files");
+        tracing::warn!(event = "file_limit_not_raised", %error, "cannot raise the limit of open files");
     }
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     if files < FILES_MIN {
@@ -70,7 +70,7 @@ pub(crate) fn raise_limit() -> Result<(), StartError> {
             "raise the limit: `ulimit -n 65536`, or `LimitNOFILE=65536` in the service's unit",
         ));
     }
-    tracing::info!(files, clients = Shares::now().clients, "open file limit");
+    tracing::info!(event = "file_limit", files, clients = Shares::now().clients, "open file limit");
     Ok(())
 }
 

@@ -149,7 +149,11 @@ impl Gossip {
                         io::ErrorKind::Interrupted | io::ErrorKind::ConnectionRefused
                     ) => {}
                 Err(error) => {
-                    tracing::warn!(%error, "cannot receive gossip datagrams");
+                    tracing::warn!(
+                        event = "gossip_receive_failed",
+                        %error,
+                        "cannot receive gossip datagrams"
+                    );
                     self.unread = false;
                 }
             }

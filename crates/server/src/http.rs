@@ -1,5 +1,4 @@
-//! The read-only HTTP endpoint for probes and metrics: `/livez`, `/readyz`, `/metrics`. It runs on
-//! its own thread.
+//! The read-only HTTP endpoint, on its own thread: `/livez`, `/readyz`, `/metrics` and the dashboard.
 
 use std::{
     fs::File,
@@ -8,21 +7,22 @@ use std::{
     net::{SocketAddr, TcpListener},
     path::Path,
     pin::Pin,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, mpsc},
     task::{Context, Poll},
     thread::JoinHandle,
     time::Duration,
 };
 
 use axum::{
-    Router,
     extract::State,
     http::{HeaderMap, HeaderValue, StatusCode, header},
-    middleware::map_response,
+    middleware::{map_request, map_response},
     response::{IntoResponse, Response},
     routing::get,
 };
-use swarmmq_engine::node::Report;
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use mio::Waker;
+use swarmmq_engine::node::{Metric, Report};
 use swarmmq_protocol::mac::MacKey;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
@@ -35,15 +35,23 @@ use zeroize::Zeroizing;
 use crate::{
     StartError,
     clock::{self, PREDECESSOR_TIME_MAX, Stopwatch, retry_for},
+    dashboard::{Dashboard, Request},
     descriptors::Shares,
+    metrics::{self, Format},
+    otlp::{Exporter, SpanQueue},
     service,
-    telemetry::{Timings, exposition},
 };
 
 /// A worker that has not reported for this long is stuck.
 const STUCK_AFTER: Duration = Duration::from_secs(5);
-/// Time limit for one request and its response. After it the connection is closed in any state.
+/// A connection is closed, in any state, when nothing could be written to it for this long.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);
+/// Requests of the dashboard that wait for the worker.
+const REQUESTS_MAX: usize = 16;
+/// Pages load only this node's files, and no text becomes markup.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+    connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+    require-trusted-types-for 'script'";
 /// State of a node before its first report.
 const READING: &str = "reading the log";
 /// Length of the token for `/metrics`.
@@ -55,24 +63,48 @@ struct Snapshot {
     at: Stopwatch,
     ready: bool,
     reason: String,
-    metrics: Arc<str>,
+    metrics: Arc<[Metric]>,
 }
 
 /// The worker's latest report; `None` while the log is read. The worker replaces it once a second.
 /// The lock is held only for a copy.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Shared(Arc<Mutex<Option<Snapshot>>>);
+pub(crate) struct Shared {
+    snapshot: Arc<Mutex<Option<Snapshot>>>,
+    worker: Arc<Mutex<Option<Inbox>>>,
+    /// `None`: no spans are exported.
+    pub(crate) spans: Option<SpanQueue>,
+}
+
+type Inbox = (mpsc::SyncSender<Request>, Arc<Waker>);
 
 impl Shared {
+    pub(crate) fn new(spans: Option<SpanQueue>) -> Self {
+        Self { spans, ..Self::default() }
+    }
+
+    /// Returns the requests of the dashboard for the worker that `waker` wakes.
+    pub(crate) fn connect(&self, waker: Arc<Waker>) -> mpsc::Receiver<Request> {
+        let (sender, requests) = mpsc::sync_channel(REQUESTS_MAX);
+        *self.worker.lock().expect("no holder of this lock panics") = Some((sender, waker));
+        requests
+    }
+
+    /// `None`: no worker takes it.
+    pub(crate) fn send(&self, request: Request) -> Option<()> {
+        let (sender, waker) = self.worker.lock().expect("no holder of this lock panics").clone()?;
+        sender.try_send(request).ok().and_then(|()| waker.wake().ok())
+    }
+
     /// Replaces the report.
-    pub(crate) fn publish(&self, report: &Report, timings: &Timings) {
+    pub(crate) fn publish(&self, report: Report) {
         let snapshot = Snapshot {
             at: Stopwatch::start(),
             ready: report.ready,
-            reason: report.reason.clone(),
-            metrics: exposition(report, timings, clock::wall()).into(),
+            reason: report.reason,
+            metrics: report.metrics.into(),
         };
-        *self.0.lock().expect("no holder of this lock panics") = Some(snapshot);
+        *self.snapshot.lock().expect("no holder of this lock panics") = Some(snapshot);
     }
 
     /// Whether the event loop works, or the log is still being read.
@@ -90,7 +122,7 @@ impl Shared {
     }
 
     fn with<T>(&self, read: impl FnOnce(&Snapshot) -> T) -> Option<T> {
-        self.0.lock().expect("no holder of this lock panics").as_ref().map(read)
+        self.snapshot.lock().expect("no holder of this lock panics").as_ref().map(read)
     }
 }
 
@@ -105,7 +137,7 @@ impl Admin {
     pub(crate) fn stop(self) {
         // An error means that the thread ended by itself, which it has logged.
         if self.stop.send(()).is_ok() && self.thread.join().is_err() {
-            tracing::error!("the admin thread panicked");
+            tracing::error!(event = "thread_failed", "the admin thread panicked");
         }
     }
 }
@@ -158,10 +190,13 @@ impl MetricsToken {
         Ok(Self { mac: key.sign(&[token.as_bytes()]), key })
     }
 
-    /// Whether the request carries the token (RFC 6750, 2.1). Compares in constant time.
+    /// Whether the request carries the token (RFC 6750, 2.1), or has it as a browser's password (RFC 7617).
+    /// Compares in constant time.
     fn admits(&self, headers: &HeaderMap) -> bool {
         let given = headers.get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
-        let token = given.and_then(|value| value.strip_prefix(b"Bearer "));
+        let basic = given.and_then(|value| BASE64_STANDARD.decode(value.strip_prefix(b"Basic ")?).ok());
+        let password = basic.as_ref().and_then(|both| both.splitn(2, |byte| *byte == b':').nth(1));
+        let token = given.and_then(|value| value.strip_prefix(b"Bearer ")).or(password);
         token.is_some_and(|token| self.key.verify(&[token], &self.mac))
     }
 }
@@ -171,6 +206,7 @@ pub(crate) fn serve(
     address: SocketAddr,
     shared: Shared,
     token: Option<MetricsToken>,
+    exporter: Option<Exporter>,
 ) -> Result<Admin, StartError> {
     let listener = retry_for(PREDECESSOR_TIME_MAX, is_in_use, || TcpListener::bind(address))
         .map_err(|error| port_error("admin", address, &error))?;
@@ -179,8 +215,8 @@ pub(crate) fn serve(
     let thread = std::thread::Builder::new()
         .name("admin".into())
         .spawn(move || {
-            if let Err(error) = run_server(listener, (shared, token), stopped) {
-                tracing::error!(%error, "the admin listener failed");
+            if let Err(error) = run_server(listener, (shared, token), exporter, stopped) {
+                tracing::error!(event = "admin_listener_failed", %error, "the admin listener failed");
             }
         })
         .map_err(|error| port_error("admin", address, &error))?;
@@ -190,17 +226,25 @@ pub(crate) fn serve(
 fn run_server(
     listener: TcpListener,
     (shared, token): (Shared, Option<MetricsToken>),
+    exporter: Option<Exporter>,
     stopped: oneshot::Receiver<()>,
 ) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async move {
         let listener = tokio::net::TcpListener::from_std(listener)?;
         let informed = shared.clone();
-        let router = Router::new()
+        let dashboard = Dashboard::new(shared.clone());
+        tokio::spawn(dashboard.clone().run());
+        exporter.into_iter().for_each(|exporter| drop(tokio::spawn(exporter.run())));
+        let is_private = token.is_none() && listener.local_addr()?.ip().is_loopback();
+        let router = dashboard
+            .routes()
+            .route_layer(map_request(move |request| check_host(is_private, request)))
+            .route("/metrics", get(serve_metrics))
+            .route_layer(map_request(move |request| check_token(token.clone(), request)))
             .route("/livez", get(livez))
             .route("/readyz", get(readyz))
-            .route("/metrics", get(move |headers, state| metrics(token, headers, state)))
-            .layer(map_response(with_close))
+            .layer(map_response(with_headers))
             .with_state(shared);
         let slots = Arc::new(Semaphore::new(Shares::now().admin));
         let listener = Bounded { listener, slots };
@@ -228,6 +272,8 @@ impl axum::serve::Listener for Bounded {
     async fn accept(&mut self) -> (TimedStream, SocketAddr) {
         let slot = Arc::clone(&self.slots).acquire_owned().await.expect("the semaphore is never closed");
         let (stream, from) = axum::serve::Listener::accept(&mut self.listener).await;
+        // Without it, small writes only come later.
+        let _delayed = stream.set_nodelay(true).is_err();
         (TimedStream { stream, ends: Box::pin(sleep(REQUEST_TIME_MAX)), _slot: slot }, from)
     }
 
@@ -270,7 +316,11 @@ impl AsyncWrite for TimedStream {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         self.is_over(context)?;
-        Pin::new(&mut self.stream).poll_write(context, bytes)
+        let written = Pin::new(&mut self.stream).poll_write(context, bytes);
+        if written.is_ready() {
+            self.ends.as_mut().reset(tokio::time::Instant::now() + REQUEST_TIME_MAX);
+        }
+        written
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -283,8 +333,15 @@ impl AsyncWrite for TimedStream {
 }
 
 /// Closes the connection after each request: idle connections would block probes.
-async fn with_close(mut response: Response) -> Response {
-    response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+async fn with_headers(mut response: Response) -> Response {
+    for (name, value) in [
+        (header::CONNECTION, "close"),
+        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (header::CACHE_CONTROL, "no-store"),
+    ] {
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
     response
 }
 
@@ -318,14 +375,43 @@ async fn readyz(State(shared): State<Shared>) -> Answer {
     }
 }
 
-async fn metrics(token: Option<MetricsToken>, headers: HeaderMap, State(shared): State<Shared>) -> Response {
-    if token.is_some_and(|token| !token.admits(&headers)) {
-        let challenge = [(header::WWW_AUTHENTICATE, "Bearer")];
-        let hint = "the token in `listen.metrics_token_file` is missing or wrong\n";
-        return (StatusCode::UNAUTHORIZED, challenge, hint).into_response();
+type HttpRequest = axum::extract::Request;
+
+async fn check_token(token: Option<MetricsToken>, request: HttpRequest) -> Result<HttpRequest, Response> {
+    if token.is_none_or(|token| token.admits(request.headers())) {
+        return Ok(request);
     }
-    let text = shared.with(|snapshot| Arc::clone(&snapshot.metrics)).unwrap_or_else(|| "".into());
-    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text.to_string()).into_response()
+    let scheme = if request.uri().path() == "/metrics" { "Bearer" } else { "Basic realm=\"SwarmMQ\"" };
+    let hint =
+        "the token in `listen.metrics_token_file` is missing or wrong; in a browser it is the password\n";
+    Err((StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, scheme)], hint).into_response())
+}
+
+/// A web page could point its own name at 127.0.0.1 and then read a dashboard that only loopback
+/// protects (DNS rebinding).
+async fn check_host(is_private: bool, request: HttpRequest) -> Result<HttpRequest, Answer> {
+    let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
+    let name = host.split(':').next().unwrap_or_default();
+    if !is_private
+        || name == "localhost"
+        || name.starts_with('[')
+        || name.parse::<std::net::Ipv4Addr>().is_ok()
+    {
+        return Ok(request);
+    }
+    Err((StatusCode::FORBIDDEN, "open it as localhost, or set `listen.metrics_token_file`\n".to_owned()))
+}
+
+async fn serve_metrics(headers: HeaderMap, State(shared): State<Shared>) -> Response {
+    let accepted = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let format = if accepted.contains("application/openmetrics-text") {
+        Format::OpenMetrics
+    } else {
+        Format::Prometheus
+    };
+    let reported = shared.with(|snapshot| Arc::clone(&snapshot.metrics)).unwrap_or_default();
+    let text = metrics::exposition(reported.iter().chain(&metrics::of_process()), clock::wall(), format);
+    ([(header::CONTENT_TYPE, format.content_type())], text).into_response()
 }
 
 #[cfg(test)]
@@ -335,7 +421,12 @@ mod tests {
     use std::net::TcpStream;
 
     fn report(ready: bool, reason: &str) -> Report {
-        Report { ready, reason: reason.to_owned(), problems: Vec::new(), metrics: Vec::new() }
+        Report {
+            ready,
+            reason: reason.to_owned(),
+            problems: Vec::new(),
+            metrics: metrics::Timings::default().metrics(),
+        }
     }
 
     /// Sends a request to the running server. Returns the status line and the body.
@@ -359,23 +450,24 @@ mod tests {
         let bound = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = bound.local_addr().unwrap();
         drop(bound);
-        let admin = serve(address, shared.clone(), None).unwrap();
+        let admin = serve(address, shared.clone(), None, None).unwrap();
         assert_eq!(get(address, "/livez"), ("HTTP/1.1 200 OK".into(), "starting\n".into()));
         let (status, body) = get(address, "/readyz");
         assert!(status.contains("503") && body == "reading the log\n", "{status} {body}");
 
-        shared.publish(&report(false, "draining"), &Timings::default());
+        shared.publish(report(false, "draining"));
         let (status, body) = get(address, "/readyz");
         assert!(status.contains("503") && body == "draining\n", "{status} {body}");
         assert_eq!(get(address, "/livez").1, "ok\n");
 
-        shared.publish(&report(true, ""), &Timings::default());
+        shared.publish(report(true, ""));
         assert_eq!(get(address, "/readyz"), ("HTTP/1.1 200 OK".into(), "ready\n".into()));
         let (status, body) = get(address, "/metrics");
         assert!(status.contains("200") && body.contains("swarmmq_build_info{"), "{status} {body}");
-        assert!(get(address, "/").0.contains("404"));
+        assert!(get(address, "/other").0.contains("404"));
+        assert!(get(address, "/").0.contains("403"), "under a foreign name");
 
-        let taken = serve(address, shared, None).err().unwrap();
+        let taken = serve(address, shared, None, None).err().unwrap();
         assert_eq!(taken.exit_code(), 7);
         assert!(taken.message().contains("in use"), "{taken}");
         admin.stop();
@@ -394,12 +486,19 @@ mod tests {
         let bound = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = bound.local_addr().unwrap();
         drop(bound);
-        let admin = serve(address, Shared::default(), Some(token)).unwrap();
+        let admin = serve(address, Shared::default(), Some(token), None).unwrap();
         let status = |headers: &str| get_with(address, "/metrics", headers).0;
         assert!(status("").contains("401"));
         assert!(status("Authorization: Bearer 0123456789abcdeX\r\n").contains("401"));
         assert!(status("Authorization: Basic 0123456789abcdef\r\n").contains("401"));
         assert!(status("Authorization: Bearer 0123456789abcdef\r\n").contains("200"));
+        assert!(
+            ["/", "/app.js", "/api/stream", "/api/overview"]
+                .iter()
+                .all(|path| get(address, path).0.contains("401"))
+        );
+        let basic = format!("Authorization: Basic {}\r\n", BASE64_STANDARD.encode("any:0123456789abcdef"));
+        assert!(get_with(address, "/", &basic).1.contains("<title>SwarmMQ"));
         assert!(get(address, "/livez").0.contains("200"));
         admin.stop();
     }
@@ -409,7 +508,7 @@ mod tests {
         let bound = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = bound.local_addr().unwrap();
         drop(bound);
-        let admin = serve(address, Shared::default(), None).unwrap();
+        let admin = serve(address, Shared::default(), None, None).unwrap();
         let silent: Vec<TcpStream> =
             (0..=Shares::now().admin).map(|_| TcpStream::connect(address).unwrap()).collect();
         assert_eq!(get(address, "/livez").1, "starting\n");

@@ -26,7 +26,6 @@ use crate::{
     identity::new_incarnation,
     peers::{FIRST_TOKEN, Owner, PeerEvent, Peers},
     shutdown::Watch,
-    telemetry::Timings,
     tls::Certificates,
 };
 
@@ -113,7 +112,11 @@ impl Owner for Joiner {
             && let Some(cluster) = member.cluster
             && member.shard_count > 0
         {
-            tracing::info!(%cluster, seed = member.node.0, shards = member.shard_count, "found the cluster");
+            tracing::info!(
+                event = "cluster_found",
+                %cluster, seed = member.node.0, shards = member.shard_count,
+                "found the cluster"
+            );
             let (shard_count, incarnation) = (member.shard_count, self.hello.incarnation);
             self.found = Some(Found { cluster, shard_count, incarnation });
         }
@@ -171,7 +174,7 @@ pub(crate) fn find(
     let mut peers = Peers::start(watch.handles()?, listen, &config.seeds, secret, security, &joiner, now)?;
     peers.set_token(config.token.clone());
     let seeds = peers.describe_seeds();
-    tracing::info!(node = config.node.0, seeds, "{reason}: joining through the seeds");
+    tracing::info!(event = "joining", node = config.node.0, seeds, "{reason}: joining through the seeds");
     let mut events = Events::with_capacity(64);
     let mut next_report = Instant(0);
     loop {
@@ -185,7 +188,7 @@ pub(crate) fn find(
         }
         peers.poll(now, &mut budget, &mut joiner);
         if watch.shutdown.is_requested() {
-            tracing::info!("stopped before a seed answered");
+            tracing::info!(event = "stopped_while_joining", "stopped before a seed answered");
             return Ok(None);
         }
         if let Some(error) = peers.take_fatal() {
@@ -209,7 +212,7 @@ pub(crate) fn find(
                 format!("joining: {reason}, and no seed has responded yet ({})", peers.describe_seeds())
             };
             let report = Report { ready: false, reason, problems: Vec::new(), metrics: Vec::new() };
-            shared.publish(&report, &Timings::default());
+            shared.publish(report);
         }
         let wake = peers.next_at(now).map_or(next_report, |at| at.min(next_report));
         watch.wait(&mut events, wake.since(now.monotonic))?;

@@ -20,6 +20,8 @@ use swarmmq_protocol::{
     time::Instant,
 };
 
+use tokio::sync::oneshot;
+
 use crate::{StartError, clock::Stopwatch};
 
 const DIRECTORY: &str = "journal";
@@ -71,7 +73,11 @@ impl Directory {
         for path in self.unsynced.take().into_iter().flat_map(|(_, paths)| paths) {
             // What did not reach the disk is found as damage, and other nodes fill it in.
             if let Err(error) = File::open(&path).and_then(|file| file.sync_data()) {
-                tracing::warn!(path = %path.display(), %error, "cannot sync the journal");
+                tracing::warn!(
+                    event = "journal_sync_failed",
+                    path = %path.display(), %error,
+                    "cannot sync the journal"
+                );
             }
         }
     }
@@ -103,7 +109,7 @@ impl Files for Directory {
         }
     }
 
-    fn write(&mut self, name: &str, offset: u64, bytes: &[u8], is_rare: bool) -> Result<(), String> {
+    fn write(&mut self, name: &str, offset: u64, bytes: &[u8], is_durable: bool) -> Result<(), String> {
         let path = self.path.join(name);
         let file = self.open(&path, false).map_err(failed(&path))?;
         if let Err(error) = file.write_all_at(bytes, offset) {
@@ -111,19 +117,19 @@ impl Files for Directory {
             let undone = if offset == 0 { fs::remove_file(&path) } else { file.set_len(offset) };
             return undone.and(Err(error)).map_err(failed(&path));
         }
-        if is_rare {
+        if is_durable {
             self.sync_soon(path);
         }
         Ok(())
     }
 
-    fn replace(&mut self, name: &str, bytes: &[u8], is_rare: bool) -> Result<(), String> {
+    fn replace(&mut self, name: &str, bytes: &[u8], is_durable: bool) -> Result<(), String> {
         let (new, path) = (self.path.join("new"), self.path.join(name));
         let written = self.open(&new, true).and_then(|mut file| {
-            file.write_all(bytes).and_then(|()| if is_rare { file.sync_data() } else { Ok(()) })
+            file.write_all(bytes).and_then(|()| if is_durable { file.sync_data() } else { Ok(()) })
         });
         written.and_then(|()| fs::rename(&new, &path)).map_err(failed(&path))?;
-        if is_rare {
+        if is_durable {
             self.sync_soon(self.path.clone());
         }
         Ok(())
@@ -144,6 +150,9 @@ pub(crate) struct JournalThread {
     responses: Receiver<Response>,
     waiting: Vec<Command>,
     due: Option<Instant>,
+    /// Number of the latest query of the dashboard, and who waits for it. They count down from the top:
+    /// the numbers of the engine count up.
+    viewer: (u64, Option<oneshot::Sender<Page>>),
 }
 
 impl JournalThread {
@@ -153,7 +162,7 @@ impl JournalThread {
         std::thread::Builder::new()
             .name("journal".to_owned())
             .spawn(move || serve(journal, &inbox, &outbox, &waker))?;
-        Ok(Self { commands, responses, waiting: Vec::new(), due: None })
+        Ok(Self { commands, responses, waiting: Vec::new(), due: None, viewer: (u64::MAX, None) })
     }
 
     /// Passes commands on. Call it in every iteration, also without any.
@@ -176,8 +185,22 @@ impl JournalThread {
         }
     }
 
-    pub(crate) fn next_response(&self) -> Option<Response> {
-        self.responses.try_recv().ok()
+    /// Reads events for the dashboard, which asks once at a time.
+    pub(crate) fn query(&mut self, now: Instant, query: Box<Query>, reply: oneshot::Sender<Page>) {
+        self.viewer = (self.viewer.0 - 1, Some(reply));
+        self.send(now, vec![Command::Query(self.viewer.0, query)]);
+    }
+
+    /// The next response for the engine.
+    pub(crate) fn next_response(&mut self) -> Option<Response> {
+        loop {
+            match self.responses.try_recv().ok()? {
+                Response::Page(number, page) if number == self.viewer.0 => {
+                    let _viewer_left = self.viewer.1.take().is_none_or(|reply| reply.send(page).is_err());
+                }
+                response => return Some(response),
+            }
+        }
     }
 
     /// Waits until everything is written, unless the disk hangs.
@@ -205,7 +228,7 @@ fn serve(
         if sent > 0
             && let Err(error) = waker.wake()
         {
-            tracing::warn!(%error, "cannot wake the event loop");
+            tracing::warn!(event = "wake_failed", %error, "cannot wake the event loop");
         }
         if journal.files().until_sync() == Some(Duration::ZERO) {
             journal.files().sync();

@@ -88,7 +88,11 @@ impl NodeKeyring {
             )
         })?);
         if fs::metadata(path).is_ok_and(|metadata| metadata.permissions().mode() & 0o077 != 0) {
-            tracing::warn!(keyring = %path.display(), "other users can read the keyring; protect it with `chmod 600`");
+            tracing::warn!(
+                event = "keyring_exposed",
+                keyring = %path.display(),
+                "other users can read the keyring; protect it with `chmod 600`"
+            );
         }
         // The parser's error may quote the file, which contains secrets, so it is not part of the
         // message.
@@ -226,13 +230,17 @@ impl KeyringFile {
         });
         match fits {
             Ok(keys) => {
-                tracing::info!(keys = keys.in_words(), "keyring reloaded");
+                tracing::info!(event = "keyring_reloaded", keys = keys.in_words(), "keyring reloaded");
                 self.reloads += 1;
                 self.keys = keys;
                 Some(&self.keys)
             }
             Err(error) => {
-                tracing::error!(error, "cannot reload the keyring; the previous keys stay in use");
+                tracing::error!(
+                    event = "keyring_reload_failed",
+                    error,
+                    "cannot reload the keyring; the previous keys stay in use"
+                );
                 self.failures += 1;
                 None
             }

@@ -27,7 +27,11 @@ pub(crate) fn load(data: &Path) -> Vec<Endpoint> {
         Ok(text) => text,
         Err(error) => {
             if error.kind() != std::io::ErrorKind::NotFound {
-                tracing::warn!(path = %path.display(), %error, "cannot read peers.toml: no known peers to join through");
+                tracing::warn!(
+                    event = "known_peers_failed",
+                    path = %path.display(), %error,
+                    "cannot read peers.toml: no known peers to join through"
+                );
             }
             return Vec::new();
         }
@@ -35,7 +39,11 @@ pub(crate) fn load(data: &Path) -> Vec<Endpoint> {
     match toml::from_str::<Written>(&text) {
         Ok(written) => written.peers.iter().filter_map(|peer| peer.parse().ok()).collect(),
         Err(error) => {
-            tracing::warn!(path = %path.display(), error = error.message(), "cannot read peers.toml: no known peers to join through");
+            tracing::warn!(
+                event = "known_peers_failed",
+                path = %path.display(), error = error.message(),
+                "cannot read peers.toml: no known peers to join through"
+            );
             Vec::new()
         }
     }

@@ -4,9 +4,12 @@
 mod audit;
 mod clock;
 mod config;
+mod dashboard;
 mod descriptors;
 mod disk;
 mod endpoint;
+#[cfg(test)]
+mod generated;
 mod gossip;
 mod http;
 mod identity;
@@ -16,14 +19,18 @@ mod keyring;
 mod known_peers;
 mod link;
 mod listener;
+#[cfg(test)]
+mod log_events;
+mod logging;
+mod metrics;
 mod node_secret;
+mod otlp;
 mod peers;
 mod reachability;
 mod resolver;
 mod restore;
 mod service;
 mod shutdown;
-mod telemetry;
 mod tls;
 mod worker;
 
@@ -184,9 +191,9 @@ pub fn shard_count_of(data: &Path) -> Result<Option<u32>, StartError> {
 /// * `token`: lets the node join a cluster if it is not a member yet. If `None`,
 ///   `cluster.join_token_file` applies.
 pub fn run(config_path: &Path, token: Option<JoinToken>) -> Result<(), StartError> {
-    telemetry::init();
+    logging::init();
     let mut config = NodeConfig::load(config_path)?;
-    telemetry::set_level(config.log_level.clone());
+    logging::set_level(config.log_level.clone());
     descriptors::raise_limit()?;
     config.token = match token {
         Some(token) => Some(token),
@@ -225,10 +232,13 @@ pub fn run(config_path: &Path, token: Option<JoinToken>) -> Result<(), StartErro
         return Err(NodeKeyring::no_peer_secret(&config.keyring));
     }
     let mut certificates = Certificates::load(&config)?;
-    let shared = Shared::default();
+    let exporting =
+        config.tracing_endpoint.clone().map(|endpoint| otlp::Exporter::new(endpoint, config.node));
+    let (spans, exporter) = exporting.transpose()?.unzip();
+    let shared = Shared::new(spans);
     // Before the log is read, which may take long: probes can then see that the node is alive.
     let token = config.metrics_token_file.as_deref().map(MetricsToken::load).transpose()?;
-    let admin = http::serve(config.ports.admin, shared.clone(), token)?;
+    let admin = http::serve(config.ports.admin, shared.clone(), token, exporter)?;
     let result = run_node(&mut config, identity, &mut keyring, &mut certificates, &shared);
     admin.stop();
     result
@@ -256,7 +266,11 @@ fn run_node(
                 None => return Ok(()),
                 Some(Search::AllEmpty) => {
                     let made = Identity::make(&config.data, config.node, NewCluster::default())?;
-                    tracing::info!(cluster = %made.cluster, "created a cluster: all initial nodes have empty disks");
+                    tracing::info!(
+                        event = "cluster_created",
+                        cluster = %made.cluster,
+                        "created a cluster: all initial nodes have empty disks"
+                    );
                     made
                 }
                 Some(Search::Found(Found { incarnation, cluster, shard_count })) => {
@@ -273,6 +287,7 @@ fn run_node(
             Opened::Corrupt(what) => {
                 refuse_only_copy(config, &what)?;
                 tracing::error!(
+                    event = "log_corrupt",
                     data = %config.data.display(),
                     what,
                     "the log is corrupt; it is kept unchanged until another member responds"
@@ -290,12 +305,9 @@ fn run_node(
             }
         };
         identity.count_boot(&config.data)?;
-        if let Some(what) = damage
-            .take()
-            .or_else(|| (incarnation != identity.incarnation).then(|| "the log is missing".to_owned()))
-        {
-            let what = format!("{what}; it rejoins with a new disk identity");
-            node.handle(clock.now(), node::Input::Record(Box::new(Body::Damage { what })));
+        let missing = (incarnation != identity.incarnation).then(|| "the log is missing".to_owned());
+        if let Some(what) = damage.take().or(missing) {
+            record_damage(&mut node, clock, format!("{what}; it rejoins with a new disk identity"));
         }
         // Until here a signal ends the process at once, unless it already waits for a cluster:
         // there is nothing to finish.
@@ -365,6 +377,7 @@ fn renew(
         LogFailure::Corrupt => "the log is corrupt",
     };
     tracing::error!(
+        event = "disk_replaced",
         data = %config.data.display(),
         old_log = %before.old_log_path(&config.data, failure).display(),
         before = format!("{:016x}", before.incarnation),
@@ -475,15 +488,18 @@ impl Log {
         }
         let verdict = recovery.finish();
         match &verdict {
-            Verdict::Clean { tail } => tracing::info!(?tail, "the log is clean"),
+            Verdict::Clean { tail } => tracing::info!(event = "log_clean", ?tail, "the log is clean"),
             Verdict::Torn { tail, cut_at } => {
                 tracing::warn!(
+                    event = "log_torn",
                     ?tail,
                     ?cut_at,
                     "a crash interrupted the last write; none of it was acknowledged"
                 );
             }
-            Verdict::Corrupt { ranges, .. } => tracing::error!(?ranges, "the log is damaged"),
+            Verdict::Corrupt { ranges, .. } => {
+                tracing::error!(event = "log_damaged", ?ranges, "the log is damaged")
+            }
         }
         Ok(Some(Self { files, restore, verdict, records }))
     }
@@ -505,7 +521,7 @@ impl Log {
             Ok(mut node) => {
                 if let Verdict::Corrupt { ranges, .. } = &verdict {
                     let what = format!("{} ranges of its log fail their checksums", ranges.len());
-                    node.handle(clock.now(), node::Input::Record(Box::new(Body::Damage { what })));
+                    record_damage(&mut node, clock, what);
                 }
                 Opened::Ready(Box::new(node), files)
             }
@@ -522,6 +538,10 @@ fn foreign_seeds(found: &Found, identity: &Identity) -> StartError {
         ),
         "correct `cluster.seeds`; nothing was changed",
     )
+}
+
+fn record_damage(node: &mut node::Node, clock: Clock, what: String) {
+    node.handle(clock.now(), node::Input::Record(Box::new(Body::Damage { what })));
 }
 
 #[cfg(test)]

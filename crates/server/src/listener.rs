@@ -72,7 +72,11 @@ impl Listener {
                 Err(error) => {
                     if now >= self.quiet_until {
                         self.quiet_until = now + LOG_PAUSE;
-                        tracing::warn!(%error, "cannot accept connections; open connections are not affected");
+                        tracing::warn!(
+                            event = "accept_failed",
+                            %error,
+                            "cannot accept connections; open connections are not affected"
+                        );
                     }
                     self.rest(now, PAUSE);
                     return None;

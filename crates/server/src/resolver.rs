@@ -73,7 +73,7 @@ impl Resolver {
             if sender.send((wanted, found)).is_ok()
                 && let Err(error) = waker.wake()
             {
-                tracing::error!(%error, "cannot wake the event loop");
+                tracing::error!(event = "wake_failed", %error, "cannot wake the event loop");
             }
         });
         if let Err(error) = started {

@@ -42,6 +42,6 @@ pub(crate) fn stopping() {
 
 fn notify_systemd(state: &[NotifyState<'_>]) {
     if let Err(error) = notify(state) {
-        tracing::warn!(%error, "cannot notify systemd");
+        tracing::warn!(event = "systemd_notify_failed", %error, "cannot notify systemd");
     }
 }

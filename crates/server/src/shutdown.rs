@@ -81,14 +81,17 @@ impl Shutdown {
         std::thread::Builder::new().name("signals".into()).spawn(move || {
             for signal in signals.forever() {
                 if signal == SIGHUP {
-                    tracing::info!("reload of certificates and keyring requested");
+                    tracing::info!(
+                        event = "reload_requested",
+                        "reload of certificates and keyring requested"
+                    );
                     requests.reload.store(true, Ordering::SeqCst);
                 } else {
-                    tracing::info!(signal, "stop requested");
+                    tracing::info!(event = "stop_requested", signal, "stop requested");
                     requests.stop.store(true, Ordering::SeqCst);
                 }
                 if let Err(error) = waker.wake() {
-                    tracing::error!(%error, "cannot wake the event loop");
+                    tracing::error!(event = "wake_failed", %error, "cannot wake the event loop");
                 }
             }
         })?;

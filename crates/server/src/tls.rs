@@ -193,7 +193,11 @@ impl Certificates {
         match loaded {
             Ok((security, identity)) => {
                 let not_after = identity.facts().not_after;
-                tracing::info!(not_after, "certificate reloaded; new connections use it");
+                tracing::info!(
+                    event = "certificate_reloaded",
+                    not_after,
+                    "certificate reloaded; new connections use it"
+                );
                 self.reloads += 1;
                 self.identity = Some(identity);
                 self.security = security.clone();
@@ -205,7 +209,11 @@ impl Certificates {
                 } else {
                     error.to_string()
                 };
-                tracing::error!(error, "cannot reload the certificate; the previous one stays in use");
+                tracing::error!(
+                    event = "certificate_reload_failed",
+                    error,
+                    "cannot reload the certificate; the previous one stays in use"
+                );
                 self.failures += 1;
                 None
             }
@@ -282,7 +290,11 @@ impl Failures {
             self.quiet_until.insert(key, now + LOG_PAUSE);
             let from = from.map_or_else(|| "?".to_owned(), |from| from.to_string());
             let total = self.counts[&key];
-            tracing::warn!(port, from, why = %failure, total, hint = failure.hint(), "no TLS session");
+            tracing::warn!(
+                event = "tls_failed",
+                port, from, why = %failure, total, hint = failure.hint(),
+                "no TLS session"
+            );
         }
     }
 

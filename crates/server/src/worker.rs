@@ -12,11 +12,14 @@ use std::{
 };
 
 use mio::{Events, Interest, Token, event::Event, net::TcpStream};
-use swarmmq_engine::node::{ConnectionId, Effects, Input, Neighbour, Node, Now};
+use swarmmq_engine::{
+    journal::Command,
+    node::{Confirmed, ConnectionId, Effects, Input, Neighbour, Node, Now},
+};
 use swarmmq_protocol::{
     admin::{Problem, Severity},
     error::Code,
-    history::Body,
+    history::{Body, Space},
     id::NodeId,
     limits::UNAUTHENTICATED_TIME_MAX,
     mac::MacKey,
@@ -30,6 +33,7 @@ use crate::{
     audit::AuditLog,
     clock::{self, Clock, retry_for},
     config::{ConfigFile, NodeConfig},
+    dashboard::Request,
     descriptors::Shares,
     disk::{Disk, DiskEvent, SegmentFiles},
     endpoint::Endpoint,
@@ -41,11 +45,13 @@ use crate::{
     known_peers,
     link::{Link, ReadState},
     listener::{Listener, source_of},
+    logging,
+    metrics::Timings,
+    otlp::Steps,
     peers::{self, Owner, PeerEvent, Peers},
     reachability::Reachability,
     service,
     shutdown::{DRAIN_TIME_MAX, WAKER, Watch},
-    telemetry::Timings,
     tls::{Certificates, Failures},
 };
 
@@ -132,6 +138,7 @@ pub(crate) fn run(
     peers.set_token(config.token.clone());
     let mut worker = Worker {
         journal: JournalThread::start(&config.data, Arc::clone(&watch.waker)).map_err(internal)?,
+        requests: shared.connect(Arc::clone(&watch.waker)),
         audit: AuditLog::new(&config.data, config.node),
         watch,
         config_file: ConfigFile::new(&config.path),
@@ -246,7 +253,8 @@ struct Worker<'a> {
     timings: Timings,
     was_ready: bool,
     /// Problems in the latest report.
-    problems: Vec<String>,
+    problems: Vec<(Severity, String)>,
+    requests: std::sync::mpsc::Receiver<Request>,
     /// Start of the latest iteration.
     last_iteration: Instant,
     /// How the limit of open files is divided.
@@ -267,6 +275,40 @@ impl Worker<'_> {
         self.node.stop(why, &mut effects);
         self.carry_out(self.clock.now(), effects);
         self.journal.stop();
+    }
+
+    fn serve_dashboard(&mut self, now: Now) {
+        // Only those that are there: viewers must not keep the loop busy.
+        for request in self.requests.try_iter().collect::<Vec<_>>() {
+            match request {
+                Request::Events(query, reply) => self.journal.query(now.monotonic, query, reply),
+                Request::Overview(search, reply) => {
+                    self.node.handle(now, Input::Woken);
+                    let _viewer_left = reply.send(self.node.overview(&search)).is_err();
+                }
+            }
+        }
+    }
+
+    /// Passes new events of this process to the log, and its traces to the collector.
+    fn export(&self, commands: &[Command], confirmed: Vec<Confirmed>) {
+        for command in commands {
+            let Command::Append(batches) = command else { continue };
+            for batch in
+                batches.iter().filter(|batch| batch.stream.process == self.node.latest_event().process)
+            {
+                match (batch.stream.space, &self.shared.spans) {
+                    (Space::Changes | Space::Incidents, _) => logging::recorded(batch),
+                    (Space::Traces | Space::Samples, Some(spans)) => {
+                        spans.push(Steps::Recorded(batch.clone()))
+                    }
+                    _ => {}
+                }
+            }
+        }
+        if let Some(spans) = &self.shared.spans {
+            confirmed.into_iter().for_each(|confirmed| spans.push(Steps::Confirmed(Box::new(confirmed))));
+        }
     }
 
     /// What can change without a restart, by name.
@@ -293,6 +335,7 @@ impl Worker<'_> {
     fn run(&mut self) -> Result<Ended, StartError> {
         self.share_files(Shares::now());
         tracing::info!(
+            event = "listening",
             client = %self.config.ports.client,
             peer = %self.config.ports.peer,
             admin = %self.config.ports.admin,
@@ -326,7 +369,7 @@ impl Worker<'_> {
             for event in &events {
                 match event.token() {
                     LISTENER => self.has_queue = true,
-                    WAKER => {}
+                    WAKER => self.serve_dashboard(now),
                     GOSSIP => self.gossip.wake(),
                     Token(token) if token >= peers::FIRST_TOKEN => {
                         self.peers.serve(now, event, &mut budget, &mut self.node);
@@ -353,7 +396,7 @@ impl Worker<'_> {
                 return Err(error);
             }
         }
-        tracing::info!(drained, "stopped");
+        tracing::info!(event = "stopped", drained, "stopped");
         Ok(Ended::Drained)
     }
 
@@ -415,18 +458,18 @@ impl Worker<'_> {
                 self.watch.poll.registry().register(&mut stream, Token(connection), Interest::READABLE)
             });
             if let Err(error) = ready {
-                tracing::warn!(%error, "cannot set up a client connection");
+                tracing::warn!(event = "socket_failed", %error, "cannot set up a client connection");
                 continue;
             }
             let source = source_of(&stream).unwrap_or_default();
             match self.certificates.security().accept_client(stream) {
                 Ok(stream) => self.links.insert(connection, Link::new(stream)),
                 Err(error) => {
-                    tracing::warn!(%error, "cannot set up a client connection");
+                    tracing::warn!(event = "socket_failed", %error, "cannot set up a client connection");
                     continue;
                 }
             };
-            tracing::debug!(connection, %source, "client connected");
+            tracing::debug!(event = "client_connected", connection, %source, "client connected");
             self.unauthenticated.push_back((now.monotonic + UNAUTHENTICATED_TIME_MAX, connection));
             let id = ConnectionId(connection as u64);
             self.node.handle(now, Input::Connected { connection: id, nonce: clock::random(), source });
@@ -443,6 +486,7 @@ impl Worker<'_> {
         }
         let clients = self.links.len();
         tracing::warn!(
+            event = "process_suspended",
             seconds = stopped.as_secs(),
             clients,
             "the process was suspended; closing client connections"
@@ -626,10 +670,10 @@ impl Worker<'_> {
 
     fn close(&mut self, now: Now, connection: usize) {
         let Some(mut link) = self.links.remove(&connection) else { return };
-        tracing::debug!(connection, "client disconnected");
+        tracing::debug!(event = "client_disconnected", connection, "client disconnected");
         link.stream.close();
         if let Err(error) = self.watch.poll.registry().deregister(link.stream.socket_mut()) {
-            tracing::debug!(%error, "cannot deregister a closed connection");
+            tracing::debug!(event = "socket_failed", %error, "cannot deregister a closed connection");
         }
         self.node.handle(now, Input::Disconnected { connection: ConnectionId(connection as u64) });
     }
@@ -646,24 +690,32 @@ impl Worker<'_> {
     fn on_disk_event(&mut self, now: Now, event: DiskEvent) {
         let input = match event {
             DiskEvent::Paused(what) => {
-                tracing::error!(what, "the log is paused; nothing is acknowledged until the shortage ends");
+                tracing::error!(
+                    event = "log_paused",
+                    what,
+                    "the log is paused; nothing is acknowledged until the shortage ends"
+                );
                 self.shortage = Some(what);
                 self.next_report = now.monotonic;
                 return;
             }
             DiskEvent::Synced { batch, took } => {
                 self.shortage = None;
-                self.timings.synced(took);
+                self.timings.syncs.add(took, 1);
                 self.synced(batch)
             }
             DiskEvent::Failed(what) => {
-                tracing::error!(what, "the log stopped; nothing is acknowledged until a restart");
+                tracing::error!(
+                    event = "log_stopped",
+                    what,
+                    "the log stopped; nothing is acknowledged until a restart"
+                );
                 self.next_report = now.monotonic;
                 Input::DiskFailed { what }
             }
             DiskEvent::Read { ticket, result } => {
                 if let Err(why) = &result {
-                    tracing::warn!(why, "cannot read a message from the log");
+                    tracing::warn!(event = "log_read_failed", why, "cannot read a message from the log");
                 }
                 Input::Read { ticket, result }
             }
@@ -679,7 +731,11 @@ impl Worker<'_> {
             && let Err(error) =
                 retry_for(BEGIN_TIME_MAX, |_| true, || self.identity.set_begun(&self.config.data))
         {
-            tracing::error!(%error, "the log stopped; nothing is acknowledged until a restart");
+            tracing::error!(
+                event = "log_stopped",
+                %error,
+                "the log stopped; nothing is acknowledged until a restart"
+            );
             self.next_report = Instant(0);
             return Input::DiskFailed { what: error.to_string() };
         }
@@ -714,6 +770,9 @@ impl Worker<'_> {
         let mut waits = 0;
         loop {
             let mut effects = Effects::default();
+            if self.node.is_measurement_due(now) {
+                self.node.handle(now, Input::ProcessorTime(clock::processor_time()));
+            }
             self.node.flush(now, &mut effects);
             let links = (self.links.len(), self.peers.lost());
             // Followers get their data before this thread waits for the disk.
@@ -737,6 +796,7 @@ impl Worker<'_> {
     }
 
     fn carry_out(&mut self, now: Now, effects: Effects) -> bool {
+        self.export(&effects.journal, effects.confirmed);
         self.journal.send(now.monotonic, effects.journal);
         if let Some(format) = effects.format
             && let Err(error) =
@@ -755,7 +815,11 @@ impl Worker<'_> {
             let connection = id.0 as usize;
             let Some(link) = self.links.get_mut(&connection) else { continue };
             if !link.queue(bytes) {
-                tracing::warn!(connection, "closing a client connection: its send queue is full");
+                tracing::warn!(
+                    event = "client_too_slow",
+                    connection,
+                    "closing a client connection: its send queue is full"
+                );
                 self.close(now, connection);
             } else if !link.blocked {
                 self.write(now, connection);
@@ -795,7 +859,7 @@ impl Worker<'_> {
             self.fatal = Some(NodeKeyring::no_peer_secret(&self.config.keyring));
         }
         if let Err(error) = known_peers::save(&self.config.data, &others) {
-            tracing::warn!(%error, "cannot write peers.toml");
+            tracing::warn!(event = "known_peers_failed", %error, "cannot write peers.toml");
         }
         self.gossip.set_members(members);
         let members: Vec<(NodeId, String)> =
@@ -818,7 +882,11 @@ impl Worker<'_> {
                     if let Err(error) =
                         registry.reregister(link.stream.socket_mut(), Token(connection), interest)
                     {
-                        tracing::warn!(%error, "cannot update the events of a client connection");
+                        tracing::warn!(
+                            event = "socket_failed",
+                            %error,
+                            "cannot update the events of a client connection"
+                        );
                     }
                 }
                 if done && link.closing {
@@ -826,7 +894,7 @@ impl Worker<'_> {
                 }
             }
             Err(error) => {
-                tracing::debug!(connection, %error, "client connection lost");
+                tracing::debug!(event = "client_disconnected", connection, %error, "client connection lost");
                 self.close(now, connection);
             }
         }
@@ -880,23 +948,33 @@ impl Worker<'_> {
         }
         let shares = Shares::now();
         if shares != self.shares {
-            tracing::info!(clients = shares.clients, "open file limit changed");
+            tracing::info!(event = "file_limit", clients = shares.clients, "open file limit changed");
             self.share_files(shares);
         }
         self.reachability.poll(now.monotonic, self.peers.linked());
         let problems = self.host_problems(now);
         self.node.handle(now, Input::Host { problems });
-        self.node.handle(now, Input::ProcessorTime(clock::processor_time()));
-        let report = self.node.report();
+
+        let mut report = self.node.report();
         if report.ready != self.was_ready {
-            tracing::info!(ready = report.ready, reason = report.reason, "readiness changed");
+            tracing::info!(
+                event = "readiness_changed",
+                ready = report.ready,
+                reason = report.reason,
+                "readiness changed"
+            );
         }
         self.was_ready = report.ready;
-        for problem in report.problems.iter().filter(|problem| !self.problems.contains(problem)) {
-            tracing::error!(problem, "problem reported");
+        for (severity, problem) in report.problems.iter().filter(|problem| !self.problems.contains(problem)) {
+            match severity {
+                Severity::Critical => {
+                    tracing::error!(event = "problem_reported", problem, "problem reported")
+                }
+                _ => tracing::warn!(event = "problem_reported", problem, "problem reported"),
+            }
         }
-        for problem in self.problems.iter().filter(|problem| !report.problems.contains(problem)) {
-            tracing::info!(problem, "problem solved");
+        for (_, problem) in self.problems.iter().filter(|problem| !report.problems.contains(problem)) {
+            tracing::info!(event = "problem_solved", problem, "problem solved");
         }
         self.problems.clone_from(&report.problems);
         let unsettled = !report.ready && self.drain_until.is_none();
@@ -906,6 +984,8 @@ impl Worker<'_> {
         self.timings.keyring = (self.keyring.keys().counts(), self.keyring.reload_counts());
         self.timings.tls_failures = self.failures.counts();
         self.timings.tls_failures.extend(self.peers.failures());
-        self.shared.publish(&report, &self.timings);
+        self.timings.spans = self.shared.spans.as_ref().map(|spans| spans.counts()).unwrap_or_default();
+        report.metrics.extend(self.timings.metrics());
+        self.shared.publish(report);
     }
 }

@@ -462,7 +462,10 @@ pub(crate) fn show(cluster: &Cluster, as_json: bool) {
     print_line(format!("cluster {}", cluster.cluster));
     for node in &cluster.nodes {
         let state = node.pid.map_or("stopped".to_owned(), |pid| format!("running, pid {pid}"));
-        print_line(format!("node {}: {state}; client {}, admin http://{}", node.id, node.client, node.admin));
+        print_line(format!(
+            "node {}: {state}; client {}, dashboard http://{}",
+            node.id, node.client, node.admin
+        ));
     }
 }
 

@@ -39,5 +39,6 @@ mod rejoining;
 mod relay;
 mod reloading;
 mod routes;
+mod spans;
 mod tls;
 mod upgrading;

@@ -575,6 +575,7 @@ fn received(
         handout: delivery.handout(),
         published_at: header.published_at(),
         dead_reason: delivery.reason,
+        span: tracing::Span::none(),
         commands: commands.clone(),
         consumer: number,
     }

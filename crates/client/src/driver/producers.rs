@@ -573,7 +573,7 @@ fn submit_to_session(
     shard_count: u32,
     clock: Clock,
 ) {
-    let Submission { address, message, until, reply, permit, .. } = submission;
+    let Submission { address, message, context, until, reply, permit, .. } = submission;
     let key = message.key.as_deref();
     let dedup_key = message.dedup_key.as_deref();
     let hash = key.map(|key| state.sealer.key_hash(&address, key));
@@ -592,7 +592,7 @@ fn submit_to_session(
             headers: &headers,
             body: &message.body,
             published_at: clock.wall(),
-            trace: message.is_traced.then_some(swarmmq_protocol::envelope::TRACE_REQUEST),
+            trace: context,
             compress,
             dedup_key,
         })
@@ -683,6 +683,7 @@ mod tests {
         fn submit(&mut self, body: usize) -> oneshot::Receiver<Result<Receipt, SendError>> {
             let (reply, outcome) = oneshot::channel();
             self.producers.submit(Submission {
+                context: None,
                 producer: NUMBER,
                 address: Address::parse("a.b").unwrap(),
                 message: Message::new("a.b", vec![7; body]),
@@ -797,6 +798,7 @@ mod tests {
         fixture.producers.open(&mut fixture.tags, NUMBER + 1, ProducerOptions::default(), None);
         let (reply, mut outcome) = oneshot::channel();
         fixture.producers.submit(Submission {
+            context: None,
             producer: NUMBER + 1,
             address: Address::parse("a.b").unwrap(),
             message: Message::new("a.b", "x"),

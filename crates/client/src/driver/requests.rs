@@ -64,6 +64,7 @@ impl Request {
                 AdminRequest::AddressList
                 | AdminRequest::Export(_)
                 | AdminRequest::History(_)
+                | AdminRequest::Overview(_)
                 | AdminRequest::Override(None)
                 | AdminRequest::RecoveryPlan { .. }
                 | AdminRequest::AddressInfo { .. }

@@ -124,6 +124,7 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         AdminRequest::Status
         | AdminRequest::Routes
         | AdminRequest::History(_)
+        | AdminRequest::Overview(_)
         | AdminRequest::Override(None)
         | AdminRequest::RouteExplain { .. }
         | AdminRequest::SettingList => Need::Observe(None),

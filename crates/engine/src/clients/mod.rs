@@ -1,6 +1,7 @@
 //! Clients connected to this node: authentication, access rules, quotas, publishing and consuming.
 
 pub(crate) mod access;
+pub(crate) mod confirmations;
 mod connection;
 mod connection_slots;
 mod consumer_info;
@@ -73,6 +74,7 @@ pub(crate) struct Clients {
     /// none.
     next_parked_check: Option<Instant>,
     pub(crate) totals: Totals,
+    pub(crate) confirmations: confirmations::Confirmations,
 }
 
 impl Clients {
@@ -80,8 +82,10 @@ impl Clients {
     pub(crate) fn completed(&mut self, cx: &mut Context, completed: Completed) {
         let Completed { purpose, from, answer, is_unsure } = completed;
         match purpose {
-            Purpose::Publish { connection, request, count, bytes } => {
-                self.published(connection, request, count, bytes, is_unsure, &answer);
+            Purpose::Publish { connection, request, count, bytes, received } => {
+                let runs = self.outcomes(count, is_unsure, &answer);
+                self.confirmations.responded(cx, from, received, &runs);
+                self.published(connection, request, (count, bytes), runs);
             }
             Purpose::Plain { connection, request } => self.plain(connection, request, &answer),
             Purpose::Join { subscriber, shard } => self.joined(cx, subscriber, shard, from, answer),

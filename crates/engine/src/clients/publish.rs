@@ -13,7 +13,7 @@ use swarmmq_protocol::{
 };
 
 use crate::{
-    clients::{Clients, access::Denied},
+    clients::{Clients, access::Denied, confirmations::Receipt},
     forwarding::Purpose,
     leader::request::ShardRequest,
     node::{ConnectionId, context::Context, shards::ShardIndex},
@@ -36,13 +36,13 @@ impl Clients {
         self.totals.publish_frames += 1;
         let bytes = frame.messages.len() as u64;
         match self.admit(cx, connection, frame) {
-            Ok(index) => {
+            Ok((index, received)) => {
                 self.count_in_flight(connection, bytes, 0);
                 let state =
                     &mut self.connections.get_mut(&connection).expect("it sent this frame").publishing;
                 state.messages += u32::from(frame.count);
                 state.bytes += bytes;
-                let purpose = Purpose::Publish { connection, request, count: frame.count, bytes };
+                let purpose = Purpose::Publish { connection, request, count: frame.count, bytes, received };
                 let shard_request =
                     ShardRequest::Publish { count: frame.count, messages: frame.messages.clone() };
                 cx.actions.request(index, shard_request, purpose);
@@ -62,7 +62,12 @@ impl Clients {
 
     /// Checks what does not depend on a shard: limits, rules, and the admission MAC of every
     /// message.
-    fn admit(&self, cx: &Context, connection: ConnectionId, frame: &Publish) -> Result<ShardIndex, Code> {
+    fn admit(
+        &self,
+        cx: &Context,
+        connection: ConnectionId,
+        frame: &Publish,
+    ) -> Result<(ShardIndex, Receipt), Code> {
         if let Some(code) = cx.refuses_writes() {
             return Err(code);
         }
@@ -81,6 +86,7 @@ impl Clients {
         let index = cx.shards.find(frame.shard).ok_or(Code::WrongShard)?;
         let mut rest: &[u8] = &frame.messages;
         let (mut allowed, mut speaker) = ("", None);
+        let mut receipt = Receipt::new(cx);
         while !rest.is_empty() {
             let (sealed, after) = envelope::split_sealed(rest).map_err(|_| Code::Malformed)?;
             if !cx.config.admission_key.all().any(|key| sealed.verify(key)) {
@@ -92,21 +98,15 @@ impl Clients {
             {
                 return Err(Code::NotAllowed);
             }
+            self.confirmations.note(cx, &mut receipt, &sealed.header(), address);
             (allowed, speaker, rest) = (address, Some(producer), after);
         }
-        Ok(index)
+        Ok((index, receipt))
     }
 
-    pub(crate) fn published(
-        &mut self,
-        connection: ConnectionId,
-        request: u64,
-        count: u16,
-        bytes: u64,
-        unsure: bool,
-        answer: &Answer,
-    ) {
-        let runs = match answer {
+    /// The outcomes of the `count` messages of a frame, which are also added to the totals.
+    pub(crate) fn outcomes(&mut self, count: u16, unsure: bool, answer: &Answer) -> Vec<PublishedRun> {
+        match answer {
             Answer::Committed(Outcome::Placed(runs)) => runs
                 .iter()
                 .map(|run| {
@@ -149,7 +149,16 @@ impl Clients {
                 let code = if let Answer::Unknown(code) = other { *code } else { Code::State };
                 vec![unknown(count, code)]
             }
-        };
+        }
+    }
+
+    pub(crate) fn published(
+        &mut self,
+        connection: ConnectionId,
+        request: u64,
+        (count, bytes): (u16, u64),
+        runs: Vec<PublishedRun>,
+    ) {
         let Some(state) = self.connections.get_mut(&connection) else { return };
         state.publishing.messages -= u32::from(count);
         state.publishing.bytes -= bytes;

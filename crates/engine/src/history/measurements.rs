@@ -16,6 +16,7 @@ use swarmmq_protocol::{
 
 use crate::{
     node::{Node, context::Context},
+    reports::metrics::latencies,
     routing::link_measurements::Link,
     shard::traces::Failures,
 };
@@ -29,6 +30,8 @@ const INTERVALS: [Interval; 3] = [
 ];
 /// Details before an incident: 20 s.
 const RING_MAX: usize = 40;
+/// Intervals that the dashboard shows as the present: 3 s.
+const RECENT_MAX: usize = 6;
 /// Time after an incident for which details are recorded.
 const DETAILS_AFTER: Duration = Duration::from_secs(10);
 /// A delay of the event loop or of a sync is an event from this length on.
@@ -48,10 +51,19 @@ pub(crate) fn read(this: &Node, peaks: (Duration, Duration)) -> Reading {
     let link = |(peer, link): (NodeId, &Link)| LinkMeasurement {
         peer,
         rtt_us: link.rtt_us(),
-        loss_permille: overlay.gossip().loss_permille(peer),
+        bytes: this.peers.received_bytes(peer),
+        loss_permille: if link.is_open() && !link.is_quiet(this.context.now.monotonic) {
+            overlay.gossip().loss_permille(peer)
+        } else {
+            1_000
+        },
     };
     let led = this.shards().iter().filter(|shard| shard.is_serving());
+    let [confirm, deliver, settle] = latencies(this).map(|latency| latency.all.histogram);
     Reading(Measurement {
+        confirm,
+        deliver,
+        settle,
         confirmed: clients.accepted,
         refused: clients.refused.values().sum(),
         delivered: leader.delivered,
@@ -63,7 +75,7 @@ pub(crate) fn read(this: &Node, peaks: (Duration, Duration)) -> Reading {
         fsync_us: peaks.0.as_micros() as u64,
         lag_us: peaks.1.as_micros() as u64,
         free_bytes: this.storage.free_bytes(),
-        links: overlay.links().iter().filter(|(_, link)| link.is_open()).map(link).collect(),
+        links: overlay.links().iter().map(link).collect(),
         ..Measurement::default()
     })
 }
@@ -73,6 +85,8 @@ pub(super) struct Measurements {
     previous: (Instant, Reading),
     ring: VecDeque<(Instant, Measurement)>,
     details_until: Instant,
+    /// The latest ones, for the dashboard.
+    recent: VecDeque<Measurement>,
     /// For each of [`INTERVALS`]: its number since 1970, and what it has so far.
     open: [(Option<u64>, Measurement); 3],
     next_failures: Instant,
@@ -85,6 +99,7 @@ impl Measurements {
             previous,
             ring: VecDeque::new(),
             details_until: now,
+            recent: VecDeque::new(),
             open: Default::default(),
             next_failures: now,
         }
@@ -100,6 +115,8 @@ impl Measurements {
             let own_us = if is_disk { us.saturating_sub(measured.lag_us) } else { us };
             events.extend((own_us >= STALL_US).then_some(Body::Stall { is_disk, duration_ms: us / 1_000 }));
         }
+        self.recent.truncate(RECENT_MAX - 1);
+        self.recent.push_front(measured.clone());
         if now < self.details_until {
             events.push(Body::Detail { measured: measured.clone() });
         } else {
@@ -119,8 +136,11 @@ impl Measurements {
     }
 
     fn since_previous(&mut self, now: Instant, reading: Reading) -> Measurement {
-        let new = reading.0.clone();
+        let mut new = reading.0.clone();
         let (since, Reading(old)) = std::mem::replace(&mut self.previous, (now, reading));
+        for link in &mut new.links {
+            link.bytes -= old.links.iter().find(|old| old.peer == link.peer).unwrap_or(link).bytes;
+        }
         Measurement {
             interval_ms: now.since(since).as_millis() as u64,
             confirmed: new.confirmed - old.confirmed,
@@ -129,6 +149,9 @@ impl Measurements {
             settled: new.settled - old.settled,
             traces_dropped: new.traces_dropped.saturating_sub(old.traces_dropped),
             processor_ms: new.processor_ms.saturating_sub(old.processor_ms),
+            confirm: new.confirm.since(&old.confirm),
+            deliver: new.deliver.since(&old.deliver),
+            settle: new.settle.since(&old.settle),
             ..new
         }
     }
@@ -162,6 +185,12 @@ impl Measurements {
     pub(super) fn take_details(&mut self, now: Instant) -> VecDeque<(Instant, Measurement)> {
         self.details_until = now + DETAILS_AFTER;
         std::mem::take(&mut self.ring)
+    }
+
+    pub(super) fn recent(&self) -> Measurement {
+        let mut all = Measurement::default();
+        self.recent.iter().for_each(|one| all.merge(one));
+        all
     }
 
     /// Ends all intervals early.

@@ -17,7 +17,7 @@ use swarmmq_protocol::{
     admin::{AdminAnswer, Problem, Severity},
     error::Code,
     frame::AdminReply,
-    history::{Body, EventId, HybridTime, Level, Query, Space, VectorClock},
+    history::{Body, EventId, HybridTime, Level, LinkState, Measurement, Query, Space, VectorClock},
     id::NodeId,
     overrides::Override,
     packet::Class,
@@ -142,6 +142,15 @@ impl History {
     /// Id of the latest event of this process.
     pub(crate) fn latest(&self) -> EventId {
         self.recorder.latest()
+    }
+
+    /// The last seconds of this node.
+    pub(crate) fn recent(&self) -> Measurement {
+        self.measurements.recent()
+    }
+
+    pub(crate) fn link_state(&self, peer: NodeId) -> LinkState {
+        self.observer.link_state(peer)
     }
 
     /// The time that an event would get now.

@@ -97,6 +97,10 @@ impl Observer {
         }
     }
 
+    pub(super) fn link_state(&self, peer: NodeId) -> LinkState {
+        self.links.get(&peer).copied().unwrap_or(LinkState::Closed)
+    }
+
     pub(super) fn repeat_view(&mut self) {
         self.view = None;
     }
@@ -141,8 +145,16 @@ impl Observer {
             }
             let old = self.nodes.insert(node.id, node.state).unwrap_or(NodeState::Alive);
             if old != node.state {
-                let Load { fsync_us, lag_us, .. } = seen.loads.get(&node.id).copied().unwrap_or_default();
-                events.push(Body::Node { peer: node.id, old, new: node.state, fsync_us, lag_us });
+                let Load { fsync_us, lag_us, errors_permille: failed_permille, .. } =
+                    seen.loads.get(&node.id).copied().unwrap_or_default();
+                events.push(Body::Node {
+                    peer: node.id,
+                    old,
+                    new: node.state,
+                    fsync_us,
+                    lag_us,
+                    failed_permille,
+                });
             }
         }
     }

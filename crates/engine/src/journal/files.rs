@@ -12,13 +12,13 @@ pub trait Files {
 
     /// Writes at `offset`, and creates the file if it is missing.
     ///
-    /// * `is_rare`: the bytes must be synced within a second.
-    fn write(&mut self, name: &str, offset: u64, bytes: &[u8], is_rare: bool) -> Result<(), String>;
+    /// * `is_durable`: the bytes must be synced within a second.
+    fn write(&mut self, name: &str, offset: u64, bytes: &[u8], is_durable: bool) -> Result<(), String>;
 
     /// Replaces a file.
     ///
-    /// * `is_rare`: also after a power cut, it must have the old or the new content.
-    fn replace(&mut self, name: &str, bytes: &[u8], is_rare: bool) -> Result<(), String>;
+    /// * `is_durable`: also after a power cut, it must have the old or the new content.
+    fn replace(&mut self, name: &str, bytes: &[u8], is_durable: bool) -> Result<(), String>;
 
     /// Removes a file, if it exists.
     fn remove(&mut self, name: &str) -> Result<(), String>;

@@ -99,7 +99,7 @@ const fn limits(space: Space) -> (u64, Duration) {
     (percent, Duration::from_secs(seconds))
 }
 
-/// Whether the events of a space are synced, and stored even on a full disk.
+/// Whether the events of a space are stored even on a full disk.
 pub const fn is_rare(space: Space) -> bool {
     matches!(space, Space::Changes | Space::Incidents)
 }

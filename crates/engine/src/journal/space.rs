@@ -177,7 +177,9 @@ impl Segments {
             } else {
                 format!("has {} damaged bytes", length - intact)
             };
-            self.damage.push(format!("journal segment {name} {what}; other nodes fill in what they have"));
+            self.damage.push(format!(
+                "journal segment {name} {what}; it has no messages, and other nodes fill in what they have"
+            ));
         }
         if self.segments.insert(number, segment).is_some() {
             self.collect_known();
@@ -222,7 +224,7 @@ impl Segments {
                 put_record(&mut bytes, number, batch);
                 written.push(batch);
             }
-            files.write(&self.name(number), offset, &bytes, is_rare(self.space))?;
+            files.write(&self.name(number), offset, &bytes, self.space <= Space::Clients)?;
             let segment = self.segments.entry(number).or_default();
             segment.bytes += bytes.len() as u64;
             segment.intact += bytes.len() as u64;

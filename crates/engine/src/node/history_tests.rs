@@ -91,7 +91,7 @@ fn a_wrong_clock_is_shown_and_spoils_no_time() {
     cluster.hosts.get_mut(&NodeId(3)).unwrap().off_ms = 86_400_000;
     cluster.start(NodeId(3));
     cluster.pass(3 * SECOND);
-    assert!(cluster.event(1, "start 2 on this disk").clock_ahead_ms.abs_diff(86_400_000) < 100);
+    assert!(cluster.event(1, "start 3 on this disk").clock_ahead_ms.abs_diff(86_400_000) < 100);
     assert!(cluster.events(1, Kind::ALL).iter().all(|event| event.time.wall() <= cluster.now.wall));
 }
 

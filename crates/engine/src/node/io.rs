@@ -312,6 +312,8 @@ pub struct Effects {
     pub audit: Vec<AuditRecord>,
     /// Commands for the journal. Nothing else waits for them.
     pub journal: Vec<journal::Command>,
+    /// Responses to the publishes of traced messages, for their spans.
+    pub confirmed: Vec<super::Confirmed>,
     /// Connections to close after their pending bytes are sent.
     pub closes: Vec<ConnectionId>,
     /// The disk was rolled back. The process must end and restart with a new disk incarnation

@@ -21,6 +21,7 @@ use swarmmq_protocol::{
     history::{Body, TransferReason, View},
     id::{ConsumerId, NodeId, Offset, ShardId},
     overrides::Subject,
+    overview::Overview,
     packet::{Class, Packet},
     session::peer::PeerHello,
     time::{Instant, WallTime},
@@ -48,7 +49,7 @@ use crate::{
         message::{Health, PeerMessage},
     },
     placement::{self, NodeStates, Placement},
-    reports::{Reports, metrics, problems, readiness, status},
+    reports::{Reports, metrics, overview, problems, readiness, status},
     shard::{Shard, Work, delivery::SubscriberId, member::node_of},
     storage::{Reading, Storage},
 };
@@ -57,9 +58,13 @@ pub use self::{
     io::{Addresses, Config, ConnectionId, Effects, Input, Neighbour, Now, ReadRequest, log_id},
     restore::{Restore, RestoreError},
 };
-pub use crate::reports::{
-    audit::{AuditRecord, Seen},
-    metrics::{Metric, MetricKind, Report},
+pub use crate::{
+    clients::confirmations::Confirmed,
+    latency::{Distribution, Exemplar},
+    reports::{
+        audit::{AuditRecord, Seen},
+        metrics::{Metric, Report},
+    },
 };
 
 /// Rounds in which shards react to each other within one flush. More than ever needed; a bug cannot
@@ -275,6 +280,17 @@ impl Node {
             OperationRequest::Admin(AdminRequest::Override(change)) => {
                 self.overrides.request(cx, &client, change)
             }
+            OperationRequest::Admin(AdminRequest::Overview(search)) => match self.overview(&search) {
+                Some(overview) => self
+                    .context
+                    .actions
+                    .answer(&client, &AdminReply(AdminAnswer::Overview(Box::new(overview)))),
+                None => self.context.actions.fail(
+                    &client,
+                    Code::Busy,
+                    "this node has too many searches at the moment",
+                ),
+            },
             request => self.operations.begin(cx, client, request),
         }
     }
@@ -282,8 +298,12 @@ impl Node {
     /// Passes settings and overrides to the components that they concern.
     fn follow_settings(&mut self) {
         let cx = &mut self.context;
-        let settings = cx.shards.cluster_shard().state().catalog.history;
-        cx.shards.indices().for_each(|shard| cx.shards.quiet_mut(shard).set_history_settings(settings));
+        let catalog = &cx.shards.cluster_shard().state().catalog;
+        let (settings, measured) = (catalog.history, catalog.measured.clone());
+        self.clients.confirmations.latency.follow(&measured);
+        cx.shards
+            .indices()
+            .for_each(|shard| cx.shards.quiet_mut(shard).set_history_settings(settings, &measured));
         self.overrides.follow_settings(cx);
         let restricted = self.overrides.in_force(cx);
         if restricted != cx.restricted {
@@ -379,10 +399,12 @@ impl Node {
             PeerMessage::Slow(is_slow) => self.peers.overlay_mut().set_slow_by_own_report(from, is_slow),
             PeerMessage::RecoveryQuery { .. }
             | PeerMessage::SurveyWanted { .. }
+            | PeerMessage::OverviewWanted(_)
             | PeerMessage::ClockWanted { .. } => self.peer_request(from, message),
-            PeerMessage::RecoveryReply { .. } | PeerMessage::Surveyed { .. } | PeerMessage::Clock { .. } => {
-                self.peer_response(from, message);
-            }
+            PeerMessage::RecoveryReply { .. }
+            | PeerMessage::Surveyed { .. }
+            | PeerMessage::Clock { .. }
+            | PeerMessage::Overview(..) => self.peer_response(from, message),
             PeerMessage::Backlogs(backlogs) => self.reports.backlogs_reported(cx, from, backlogs),
             PeerMessage::Consuming(groups) => self.operations.consumers_reported(cx, groups),
             PeerMessage::Broken { destination, next } => {
@@ -422,6 +444,10 @@ impl Node {
                 let response = status::survey(self, &wanted);
                 Some((Class::Settlement, PeerMessage::Surveyed { ticket, response }))
             }
+            PeerMessage::OverviewWanted(search) => {
+                let part = Box::new(overview::part(self, &search));
+                Some((Class::Settlement, PeerMessage::Overview(search, part)))
+            }
             PeerMessage::ClockWanted { sent_at } => {
                 let wall = self.clocks.own(cx.now.monotonic);
                 Some((Class::Heartbeat, PeerMessage::Clock { sent_at, wall }))
@@ -442,6 +468,10 @@ impl Node {
             }
             PeerMessage::Surveyed { ticket, response } => {
                 self.operations.surveyed(cx, ticket, from, response)
+            }
+            PeerMessage::Overview(search, part) => {
+                self.reports.overviews.reported(cx.now.monotonic, from, &search, *part);
+                true
             }
             PeerMessage::Clock { sent_at, wall } => {
                 self.clocks.answered(cx.now.monotonic, from, sent_at, wall);
@@ -520,6 +550,12 @@ impl Node {
             let peaks = self.reports.load.take_peaks();
             let reading = measurements::read(self, peaks);
             self.history.sampled(&mut self.context, reading);
+        }
+        for (leader, confirmed) in self.clients.confirmations.traced.drain(..) {
+            out.confirmed.push(Confirmed {
+                path: self.peers.overlay().path(leader).unwrap_or_default().to_vec(),
+                ..confirmed
+            });
         }
         out.audit = self.reports.audit.take(self.context.now);
         out.audit.iter().for_each(|record| self.history.audited(&self.context, record));
@@ -832,6 +868,21 @@ impl Node {
     /// the history has for this moment.
     pub fn view(&self) -> (WallTime, View) {
         (self.history.time(self.context.now.monotonic), observer::view(self))
+    }
+
+    /// The cluster at a glance, with the addresses that match. Call [`Node::flush`] afterwards: it asks the
+    /// other nodes for new reports. `None`: there are too many different searches.
+    pub fn overview(&mut self, search: &str) -> Option<Overview> {
+        if self.reports.overviews.request(&mut self.context, search)? {
+            let part = overview::part(self, search);
+            self.reports.overviews.reported(self.context.now.monotonic, self.context.me(), search, part);
+        }
+        Some(overview::overview(self, search))
+    }
+
+    /// Whether the next flush needs a current [`Input::ProcessorTime`].
+    pub fn is_measurement_due(&self, now: Now) -> bool {
+        self.history.wants_sample(now.monotonic)
     }
 
     /// Id of the latest event of this process.

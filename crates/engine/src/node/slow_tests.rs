@@ -90,7 +90,8 @@ fn a_slow_node_loses_its_leaderships_and_gets_them_back_one_by_one() {
         assert_eq!(state, swarmmq_protocol::admin::NodeState::Slow);
         assert!(status.problems.iter().any(|problem| problem.what.contains("slow")), "{:?}", status.problems);
     }
-    let said = cluster.node(slow).report().problems;
+    let (severities, said): (Vec<_>, Vec<_>) = cluster.node(slow).report().problems.into_iter().unzip();
+    assert_eq!(severities, [swarmmq_protocol::admin::Severity::Degraded], "logged as a warning");
     assert!(said.iter().any(|problem| problem.contains("slow")), "{said:?}");
     // No leadership returns while the node is slow.
     assert_eq!(cluster.watch(slow, Duration::from_secs(30)), []);

@@ -25,6 +25,7 @@ use swarmmq_protocol::{
 
 use crate::{
     journal::{Part, VersionVector},
+    reports::overview::OverviewPart,
     shard::event::{Event, Settings},
 };
 
@@ -208,7 +209,7 @@ macro_rules! of_journal {
     )*};
 }
 
-of_journal! { HybridTime Override Part VectorClock VersionVector }
+of_journal! { HybridTime Override OverviewPart Part VectorClock VersionVector }
 
 /// Types that the log stores too, in the same encoding.
 macro_rules! of_log {
@@ -281,6 +282,16 @@ impl Field for Code {
 
     fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
         Self::from_number(reader.u16()?).ok_or(DecodeError::Invalid("code"))
+    }
+}
+
+impl<T: Field> Field for Box<T> {
+    fn put(&self, out: &mut BytesMut) {
+        T::put(self, out);
+    }
+
+    fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+        T::read(reader).map(Self::new)
     }
 }
 

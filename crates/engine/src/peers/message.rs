@@ -24,6 +24,7 @@ use crate::{
     history::HistoryMessage,
     leader::request::ShardRequest,
     operations::{group_expiry::GroupKey, recovery::Query, survey::Wanted},
+    reports::overview::OverviewPart,
     shard::{
         Answer,
         snapshot_receiver::{MessageName, Payload, SnapshotPart},
@@ -60,6 +61,10 @@ pub(crate) struct LeaderReport {
 /// Everything that one node can send to another.
 #[derive(Clone, Debug)]
 pub(crate) enum PeerMessage {
+    /// A request for the report of a node, with the addresses that match.
+    OverviewWanted(String),
+    /// The response to it.
+    Overview(String, Box<OverviewPart>),
     /// Events and their clocks.
     History(HistoryMessage),
     /// All versions of overrides that the sender knows.
@@ -251,6 +256,8 @@ variants! { PeerMessage {
     49 => RecoveryReply { ticket, response };
     50 => History(message);
     51 => Overrides(versions);
+    52 => OverviewWanted(search);
+    53 => Overview(search, part);
 } }
 
 impl PeerMessage {

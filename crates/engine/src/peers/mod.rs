@@ -19,6 +19,7 @@ use std::{
 
 use swarmmq_protocol::{
     consensus::{Message, MessageKind},
+    histogram::Histogram,
     id::{NodeId, ShardId},
     packet::{Arrived, Class, Packet},
     session::peer::PeerHello,
@@ -146,6 +147,10 @@ pub(crate) struct Peers {
     news: BTreeSet<ShardIndex>,
     /// Malformed packets.
     malformed: u64,
+    /// Bytes of packets from each neighbour.
+    received: BTreeMap<NodeId, u64>,
+    /// Half the round trips of probes, by neighbour.
+    hops: BTreeMap<NodeId, Histogram>,
 }
 
 impl Peers {
@@ -164,6 +169,8 @@ impl Peers {
             next_announcement: Instant::default(),
             news: BTreeSet::new(),
             malformed: 0,
+            received: BTreeMap::new(),
+            hops: BTreeMap::new(),
         }
     }
 
@@ -174,6 +181,11 @@ impl Peers {
 
     pub(crate) fn overlay_mut(&mut self) -> &mut Overlay {
         &mut self.overlay
+    }
+
+    /// Bytes of packets from a neighbour since the start.
+    pub(crate) fn received_bytes(&self, node: NodeId) -> u64 {
+        self.received.get(&node).copied().unwrap_or(0)
     }
 
     /// Counts a malformed packet or message.
@@ -262,6 +274,7 @@ impl Peers {
         packet: Packet,
     ) -> Option<(NodeId, PeerMessage)> {
         self.overlay.packet_received(cx.now.monotonic, from);
+        *self.received.entry(from).or_default() += packet.body.len() as u64;
         match packet.arrive(cx.config.node, from) {
             Ok(Arrived::Here(packet)) if packet.is_between_neighbours() => {
                 self.neighbour_message(cx, from, packet.body);

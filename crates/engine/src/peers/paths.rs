@@ -26,7 +26,7 @@ use crate::{
     node::{Config, Effects, Now, bug::Bug, context::Context},
     overlay::{Overlay, Sending},
     peers::{Peers, message::PeerMessage},
-    reports::metrics::{Metric, MetricKind},
+    reports::metrics::Metric,
     routing::Change,
     tick,
 };
@@ -77,18 +77,6 @@ fn to_neighbour(kind: u8, stamp: Instant) -> Bytes {
     body.put_u8(kind);
     body.put_u64(stamp.0);
     body.freeze()
-}
-
-/// A metric with one sample for each node.
-fn of_nodes(
-    kind: MetricKind,
-    name: &'static str,
-    help: &'static str,
-    values: impl Iterator<Item = (u16, f64)>,
-) -> Metric {
-    let mut metric = Metric::new(kind, name, help);
-    metric.samples.extend(values.map(|(node, value)| (vec![("node", node.to_string())], value)));
-    metric
 }
 
 impl Peers {
@@ -268,6 +256,7 @@ impl Peers {
             }
             PROBE => {}
             ECHO if stamp <= cx.now.monotonic => {
+                self.hops.entry(from).or_default().add(cx.now.monotonic.since(stamp) / 2, 1);
                 self.overlay.probe_answered(cx.now.monotonic, from, cx.now.monotonic.since(stamp));
             }
             _ => self.malformed += 1,
@@ -300,70 +289,51 @@ impl Peers {
     pub(crate) fn metrics(&self, cx: &Context) -> Vec<Metric> {
         let counters = self.overlay.gossip().counters();
         let refused: u64 = counters.refused.iter().sum();
-        let (links, choices) = (self.overlay.links(), self.overlay.choices());
-        let rtt = of_nodes(
-            MetricKind::Gauge,
-            "swarmmq_link_rtt_seconds",
-            "Smoothed round-trip time of the link with a node.",
-            links
-                .iter()
-                .filter(|(_, link)| link.is_open())
-                .map(|(node, link)| (node.0, f64::from(link.rtt_us()) / 1e6)),
-        );
-        let narrow = of_nodes(
-            MetricKind::Gauge,
-            "swarmmq_link_throughput_bytes_per_second",
-            "Throughput of the link with a node, where it was recently measured to be low.",
-            links.narrow().map(|(node, bytes)| (node.0, bytes as f64)),
-        );
-        let hops = of_nodes(
-            MetricKind::Gauge,
-            "swarmmq_route_hops",
-            "Links on the route to a node; 0 if there is no route.",
-            choices
-                .map(|(node, choice)| (node.0, choice.path.as_ref().map_or(0, |path| path.len() - 1) as f64)),
-        );
-        let changes = of_nodes(
-            MetricKind::Counter,
-            "swarmmq_route_changes_total",
-            "Changes of the route to a node.",
-            self.overlay.choices().map(|(node, choice)| (node.0, choice.changes as f64)),
-        );
-        let slow = of_nodes(
-            MetricKind::Gauge,
-            "swarmmq_node_slow",
-            "1 if this node considers the other node, or itself, too slow to lead.",
-            self.overlay.fitness().all().map(|(node, is_slow)| (node.0, f64::from(u8::from(is_slow)))),
-        );
-        let counter = Metric::counter;
-        let mut turns = Metric::new(
-            MetricKind::Counter,
-            "swarmmq_route_migrations_total",
-            "Changes to a better route, by whether all packets on the previous one arrived.",
-        );
-        for (end, count) in [("drained", cx.reach.sessions.migrated), ("aborted", cx.reach.sessions.aborted)]
-        {
-            turns.samples.push((vec![("end", end.to_owned())], count as f64));
-        }
+        let (links, sessions) = (self.overlay.links(), &cx.reach.sessions);
+        let open = links.iter().filter(|(_, link)| link.is_open());
+        let hops = |path: &Option<Vec<NodeId>>| path.as_ref().map_or(0, |path| path.len() - 1) as f64;
+        let hop_times = self.hops.iter().map(|(node, times)| (node.0, times.clone().into()));
         vec![
-            counter("swarmmq_gossip_sent_total", "Gossip datagrams sent.", counters.sent),
-            counter("swarmmq_gossip_received_total", "Gossip datagrams accepted.", counters.received),
-            counter(
-                "swarmmq_gossip_refused_total",
-                "Gossip datagrams refused: forged, or for another node.",
-                refused,
+            Metric::of("swarmmq_gossip_sent_total", counters.sent),
+            Metric::of("swarmmq_gossip_received_total", counters.received),
+            Metric::of("swarmmq_gossip_refused_total", refused),
+            Metric::of("swarmmq_packets_relayed_total", self.relaying.forwarded),
+            Metric::by(
+                "swarmmq_link_rtt_seconds",
+                "node",
+                open.map(|(node, link)| (node.0, f64::from(link.rtt_us()) / 1e6)),
             ),
-            counter(
-                "swarmmq_packets_relayed_total",
-                "Packets forwarded for other nodes.",
-                self.relaying.forwarded,
+            Metric::by(
+                "swarmmq_link_throughput_bytes_per_second",
+                "node",
+                links.narrow().map(|(node, bytes)| (node.0, bytes as f64)),
             ),
-            rtt,
-            narrow,
-            hops,
-            changes,
-            turns,
-            slow,
+            Metric::by(
+                "swarmmq_link_received_bytes_total",
+                "node",
+                self.received.iter().map(|(node, bytes)| (node.0, *bytes as f64)),
+            ),
+            Metric::by(
+                "swarmmq_route_hops",
+                "node",
+                self.overlay.choices().map(|(node, choice)| (node.0, hops(&choice.path))),
+            ),
+            Metric::by(
+                "swarmmq_route_changes_total",
+                "node",
+                self.overlay.choices().map(|(node, choice)| (node.0, choice.changes as f64)),
+            ),
+            Metric::by(
+                "swarmmq_route_migrations_total",
+                "end",
+                [("drained", sessions.migrated as f64), ("aborted", sessions.aborted as f64)],
+            ),
+            Metric::by(
+                "swarmmq_node_slow",
+                "node",
+                self.overlay.fitness().all().map(|(node, is_slow)| (node.0, f64::from(is_slow))),
+            ),
+            Metric::histograms("swarmmq_hop_seconds", "node", hop_times),
         ]
     }
 

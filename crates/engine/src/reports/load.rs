@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use swarmmq_protocol::time::Instant;
+use swarmmq_protocol::{histogram::Histogram, time::Instant};
 
 use crate::{
     leader::AnswerCounts, membership::signed_reports::Load, routing::link_measurements::PROBE_INTERVAL,
@@ -34,6 +34,8 @@ pub(crate) struct OwnLoad {
     next_sample: Option<Instant>,
     /// Longest sync and longest delay of the event loop since [`OwnLoad::take_peaks`].
     peaks: (Duration, Duration),
+    /// The largest delay of the event loop in each sample.
+    pub(crate) lag_histogram: Histogram,
 }
 
 impl OwnLoad {
@@ -93,6 +95,7 @@ impl OwnLoad {
         self.peaks.1 = self.peaks.1.max(late);
         if self.next_sample.is_none_or(|at| at <= now) {
             self.next_sample = Some(now + PROBE_INTERVAL);
+            self.lag_histogram.add(self.lag, 1);
             self.lags.add(std::mem::take(&mut self.lag).as_micros() as u64);
             self.sample_disk(now);
             self.sample_answers(now);

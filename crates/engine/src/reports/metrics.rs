@@ -4,11 +4,13 @@
 use std::collections::BTreeMap;
 
 use swarmmq_protocol::{
+    admin::Severity,
     id::{Address, GroupName},
     time::WallTime,
 };
 
 use crate::{
+    latency::{Distribution, Latency},
     node::{Node, shards::Shards},
     reports::{problems::clock_problems, readiness::unready},
     shard::{
@@ -25,52 +27,83 @@ const GROUPS_LISTED_MAX: usize = 200;
 /// latency for every client.
 const COUNTED_MAX: usize = 1 << 15;
 
-/// How the value of a metric changes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MetricKind {
-    /// Only increases.
-    Counter,
-    /// Increases and decreases.
-    Gauge,
-    /// A gauge that grows with time, in seconds. Its values are start times in milliseconds since
-    /// 1970. Infinity means that there is no start time, and the age is 0. The exporter computes
-    /// the age, because this crate has no clock.
-    Age,
-}
-
 /// Names and values of the labels of one sample.
 pub type Labels = Vec<(&'static str, String)>;
 
-/// One Prometheus metric with all its samples.
+/// The current values of one metric. Its type and meaning are in `server/src/metrics/table.rs`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Metric {
     /// Name, with the unit.
     pub name: &'static str,
-    /// Help text. It must be understandable on its own.
-    pub help: &'static str,
-    /// How the value changes.
-    pub kind: MetricKind,
-    /// Current values, one for each combination of labels. Empty while no value is known.
+    /// One for each combination of labels. An age is given as its start, in milliseconds since 1970.
     pub samples: Vec<(Labels, f64)>,
+    /// In place of `samples`, if it is a histogram.
+    pub histograms: Vec<(Labels, Distribution)>,
 }
 
 impl Metric {
-    /// A metric without samples.
-    pub fn new(kind: MetricKind, name: &'static str, help: &'static str) -> Self {
-        Self { name, help, kind, samples: Vec::new() }
+    /// A metric without values.
+    pub fn new(name: &'static str) -> Self {
+        Self { name, samples: Vec::new(), histograms: Vec::new() }
     }
 
-    fn one(kind: MetricKind, name: &'static str, help: &'static str, value: f64) -> Self {
-        Self { samples: vec![(Labels::new(), value)], ..Self::new(kind, name, help) }
+    /// A metric without labels.
+    pub fn of(name: &'static str, value: u64) -> Self {
+        Self::known(name, Some(value as f64))
     }
 
-    pub(crate) fn counter(name: &'static str, help: &'static str, value: u64) -> Self {
-        Self::one(MetricKind::Counter, name, help, value as f64)
+    /// A metric without labels, whose value may be unknown.
+    pub fn known(name: &'static str, value: Option<f64>) -> Self {
+        Self { samples: Vec::from_iter(value.map(|value| (Labels::new(), value))), ..Self::new(name) }
     }
 
-    fn gauge(name: &'static str, help: &'static str, value: u64) -> Self {
-        Self::one(MetricKind::Gauge, name, help, value as f64)
+    /// A metric with one label.
+    pub fn by(
+        name: &'static str,
+        label: &'static str,
+        values: impl IntoIterator<Item = (impl ToString, f64)>,
+    ) -> Self {
+        Self { samples: labelled(label, values), ..Self::new(name) }
     }
+
+    /// A histogram without labels.
+    pub fn histogram(name: &'static str, values: Distribution) -> Self {
+        Self { histograms: vec![(Labels::new(), values)], ..Self::new(name) }
+    }
+
+    pub(crate) fn histograms(
+        name: &'static str,
+        label: &'static str,
+        values: impl IntoIterator<Item = (impl ToString, Distribution)>,
+    ) -> Self {
+        Self { histograms: labelled(label, values), ..Self::new(name) }
+    }
+}
+
+fn labelled<T>(
+    label: &'static str,
+    values: impl IntoIterator<Item = (impl ToString, T)>,
+) -> Vec<(Labels, T)> {
+    values.into_iter().map(|(key, value)| (vec![(label, key.to_string())], value)).collect()
+}
+
+/// Until the confirmation, the first delivery and the settlement.
+pub(crate) fn latencies(this: &Node) -> [Latency; 3] {
+    let of_shards = |which: usize| Latency::sum(this.shards().iter().map(|shard| shard.latencies()[which]));
+    [this.clients.confirmations.latency.clone(), of_shards(0), of_shards(1)]
+}
+
+fn latency_metrics(this: &Node) -> Vec<Metric> {
+    let names = [
+        ("swarmmq_confirm_seconds", "swarmmq_address_confirm_seconds"),
+        ("swarmmq_deliver_seconds", "swarmmq_address_deliver_seconds"),
+        ("swarmmq_settle_seconds", "swarmmq_address_settle_seconds"),
+    ];
+    let both = |((all, each), latency): (_, Latency)| {
+        [Metric::histogram(all, latency.all), Metric::histograms(each, "address", latency.by_address)]
+    };
+    let lag = Metric::histogram("swarmmq_loop_lag_seconds", this.reports.load.lag_histogram.clone().into());
+    names.into_iter().zip(latencies(this)).flat_map(both).chain([lag]).collect()
 }
 
 /// Readiness, problems and metrics of one node.
@@ -81,7 +114,7 @@ pub struct Report {
     /// Why the node is not ready, as text for operators. Empty if it is ready.
     pub reason: String,
     /// Current problems. The text of a problem stays the same as long as the problem lasts.
-    pub problems: Vec<String>,
+    pub problems: Vec<(Severity, String)>,
     /// All metrics of the node.
     pub metrics: Vec<Metric>,
 }
@@ -100,25 +133,12 @@ impl Shards {
                 oldest = earlier(oldest, Some(message.published_at));
             }
         }
-        let gauge = Metric::gauge;
+
         vec![
-            gauge(
-                "swarmmq_queue_depth",
-                "Messages in shards that this node leads, dead letters included.",
-                depth,
-            ),
-            gauge(
-                "swarmmq_queue_bytes",
-                "Encrypted bytes of messages in shards that this node leads.",
-                bytes,
-            ),
-            gauge("swarmmq_queue_dead_letters", "Dead letters in shards that this node leads.", dead),
-            Metric::one(
-                MetricKind::Age,
-                "swarmmq_queue_oldest_age_seconds",
-                "Age of the oldest message in shards that this node leads, without dead letters.",
-                stamp(oldest),
-            ),
+            Metric::of("swarmmq_queue_depth", depth),
+            Metric::of("swarmmq_queue_bytes", bytes),
+            Metric::of("swarmmq_queue_dead_letters", dead),
+            Metric::known("swarmmq_queue_oldest_age_seconds", Some(stamp(oldest))),
         ]
     }
 
@@ -126,26 +146,10 @@ impl Shards {
     /// and counting the lag of one may mean a walk over a whole backlog. The event loop does
     /// nothing else meanwhile.
     fn group_metrics(&self) -> Vec<Metric> {
-        let mut messages = Metric::new(
-            MetricKind::Gauge,
-            "swarmmq_group_lag_messages",
-            "Messages that a group has not settled, by address and group.",
-        );
-        let mut seconds = Metric::new(
-            MetricKind::Age,
-            "swarmmq_group_lag_seconds",
-            "Age of the oldest message that a group has not settled, by address and group.",
-        );
-        let mut leased = Metric::new(
-            MetricKind::Gauge,
-            "swarmmq_group_leased_messages",
-            "Messages leased to consumers of a group, by address and group.",
-        );
-        let mut dead = Metric::new(
-            MetricKind::Counter,
-            "swarmmq_group_dead_lettered_total",
-            "Messages dead-lettered by a group since it was created, by address and group.",
-        );
+        let mut messages = Metric::new("swarmmq_group_lag_messages");
+        let mut seconds = Metric::new("swarmmq_group_lag_seconds");
+        let mut leased = Metric::new("swarmmq_group_leased_messages");
+        let mut dead = Metric::new("swarmmq_group_dead_lettered_total");
         let addresses = &self.cluster_shard().state().catalog.addresses;
         let count: usize = addresses.values().map(|entry| entry.groups.len()).sum();
         let groups = addresses.iter().flat_map(|(a, entry)| entry.groups.keys().map(move |group| (a, group)));
@@ -159,15 +163,11 @@ impl Shards {
             dead.samples.push((labels(), figures.dead_lettered as f64));
         }
         let unlisted = count - messages.samples.len();
-        let gauge = Metric::gauge;
+
         vec![
-            gauge("swarmmq_addresses", "Addresses.", addresses.len() as u64),
-            gauge("swarmmq_groups", "Groups of all addresses.", count as u64),
-            gauge(
-                "swarmmq_groups_unlisted",
-                "Groups without metrics of their own: too many, or too expensive to count.",
-                unlisted as u64,
-            ),
+            Metric::of("swarmmq_addresses", addresses.len() as u64),
+            Metric::of("swarmmq_groups", count as u64),
+            Metric::of("swarmmq_groups_unlisted", unlisted as u64),
             messages,
             seconds,
             leased,
@@ -203,155 +203,95 @@ pub fn report(this: &Node) -> Report {
     if this.storage.is_below_reserve() {
         problems.push("the disk is below its reserve: publishes are refused".to_owned());
     }
-    problems.extend(clock_problems(this).into_iter().map(|problem| problem.what));
+    let mut problems: Vec<_> = problems.into_iter().map(|what| (Severity::Critical, what)).collect();
+    problems.extend(clock_problems(this).into_iter().map(|problem| (problem.severity, problem.what)));
     if this.peers.overlay().fitness().is_slow(this.context.config.node) {
-        problems.push("this node is slow: others lead in its place where they can".to_owned());
+        problems.push((
+            Severity::Degraded,
+            "this node is slow: others lead in its place where they can".to_owned(),
+        ));
     }
-    problems.extend(this.reports.host.iter().map(|problem| format!("this node {}", problem.what)));
-    problems.extend(
-        this.clients.connection_problem(&this.context).map(|problem| format!("this node {}", problem.what)),
-    );
+    let own = [this.clients.connection_problem(&this.context), this.history.problem(this.context.me())];
+    let own = this.reports.host.iter().chain(own.iter().flatten());
+    problems.extend(own.map(|problem| (problem.severity, format!("this node {}", problem.what))));
     let unready = unready(this);
     Report { ready: unready.is_none(), reason: unready.unwrap_or_default(), problems, metrics: metrics(this) }
 }
 
 fn metrics(this: &Node) -> Vec<Metric> {
     let mut metrics = message_counters(this);
-    metrics.push(by_reason(
-        "swarmmq_messages_rejected_total",
-        "Messages refused, by reason.",
-        "code",
-        &this.clients.totals.refused,
-    ));
+    metrics.push(by_reason("swarmmq_messages_rejected_total", "code", &this.clients.totals.refused));
     metrics.extend(other_counters(this));
-    metrics.push(by_reason(
-        "swarmmq_refusals_total",
-        "Connections, requests and joins refused, by reason.",
-        "reason",
-        &this.reports.audit.refusals,
-    ));
+    metrics.push(by_reason("swarmmq_refusals_total", "reason", &this.reports.audit.refusals));
     metrics.extend(this.peers.metrics(&this.context));
     metrics.extend(this.context.shards.queue_metrics());
     metrics.extend(this.context.shards.group_metrics());
     metrics.extend(gauges(this));
+    metrics.extend(latency_metrics(this));
     metrics
 }
 
 /// A counter with one series for each reason.
-fn by_reason(
-    name: &'static str,
-    help: &'static str,
-    label: &'static str,
-    counts: &BTreeMap<&'static str, u64>,
-) -> Metric {
-    let sample =
-        |(reason, count): (&&'static str, &u64)| (vec![(label, (*reason).to_owned())], *count as f64);
-    Metric { samples: counts.iter().map(sample).collect(), ..Metric::new(MetricKind::Counter, name, help) }
+fn by_reason(name: &'static str, label: &'static str, counts: &BTreeMap<&'static str, u64>) -> Metric {
+    Metric::by(name, label, counts.iter().map(|(reason, count)| (reason, *count as f64)))
 }
 
 fn message_counters(this: &Node) -> Vec<Metric> {
     let (clients, leader) = (&this.clients.totals, &this.leader.totals);
-    let counter = Metric::counter;
+
     vec![
-        counter("swarmmq_messages_accepted_total", "Messages stored in the log.", clients.accepted),
-        counter(
-            "swarmmq_messages_deduplicated_total",
-            "Messages dropped because they were stored before.",
-            clients.deduplicated,
-        ),
-        counter("swarmmq_publish_frames_total", "Publish frames received.", clients.publish_frames),
-        counter(
-            "swarmmq_messages_forwarded_total",
-            "Messages of clients forwarded to the leader of their shard.",
-            this.forwarding.forwarded_total,
-        ),
-        counter(
-            "swarmmq_messages_delivered_total",
-            "Messages sent to consumers, redeliveries included.",
-            leader.delivered,
-        ),
-        counter("swarmmq_messages_redelivered_total", "Messages sent to a group again.", leader.redelivered),
-        counter(
-            "swarmmq_messages_settled_total",
-            "Settlements committed: acknowledged, to be retried, given back or dead-lettered.",
-            leader.settled,
-        ),
-        counter("swarmmq_leases_expired_total", "Leases that expired before a settlement.", leader.expired),
+        Metric::of("swarmmq_messages_accepted_total", clients.accepted),
+        Metric::of("swarmmq_messages_deduplicated_total", clients.deduplicated),
+        Metric::of("swarmmq_publish_frames_total", clients.publish_frames),
+        Metric::of("swarmmq_messages_forwarded_total", this.forwarding.forwarded_total),
+        Metric::of("swarmmq_messages_delivered_total", leader.delivered),
+        Metric::of("swarmmq_messages_redelivered_total", leader.redelivered),
+        Metric::of("swarmmq_messages_settled_total", leader.settled),
+        Metric::of("swarmmq_leases_expired_total", leader.expired),
     ]
 }
 
 fn other_counters(this: &Node) -> Vec<Metric> {
-    let (clients, counter) = (&this.clients.totals, Metric::counter);
+    let clients = &this.clients.totals;
     vec![
-        counter("swarmmq_connections_total", "Connections accepted.", clients.connections),
-        counter(
-            "swarmmq_connections_refused_total",
-            "Connections refused during the handshake.",
-            clients.refused_connections,
-        ),
-        counter(
-            "swarmmq_frames_malformed_total",
-            "Connections closed because of malformed data.",
-            clients.malformed,
-        ),
-        counter("swarmmq_pauses_total", "Times that a quota slowed down a principal.", clients.pauses),
-        counter("swarmmq_log_snapshots_total", "Shard snapshots written.", this.storage.snapshots_total),
-        counter(
-            "swarmmq_log_messages_copied_total",
-            "Messages copied from old log segments into new ones.",
-            this.storage.copies_total,
-        ),
-        counter(
-            "swarmmq_leader_transfers_total",
-            "Leadership transfers from this node because it was slow.",
-            this.placement.transfers_total,
-        ),
+        Metric::of("swarmmq_connections_accepted_total", clients.connections),
+        Metric::of("swarmmq_connections_refused_total", clients.refused_connections),
+        Metric::of("swarmmq_frames_malformed_total", clients.malformed),
+        Metric::of("swarmmq_traces_dropped_total", this.shards().iter().map(Shard::traces_dropped).sum()),
+        Metric::of("swarmmq_pauses_total", clients.pauses),
+        Metric::of("swarmmq_log_snapshots_total", this.storage.snapshots_total),
+        Metric::of("swarmmq_log_messages_copied_total", this.storage.copies_total),
+        Metric::of("swarmmq_leader_transfers_total", this.placement.transfers_total),
     ]
 }
 
 fn gauges(this: &Node) -> Vec<Metric> {
-    let gauge = Metric::gauge;
     let cache: usize = this.context.shards.iter().map(Shard::cache_bytes).sum();
     let serving = this.context.shards.iter().filter(|shard| shard.is_serving()).count();
     let segments = this.storage.segments();
-    let mut free = Metric::new(MetricKind::Gauge, "swarmmq_disk_free_bytes", "Free disk space for the log.");
+    let mut free = Metric::new("swarmmq_disk_free_bytes");
     // Unknown until the disk has reported it.
     if let Some(bytes) = this.storage.free_bytes() {
         free.samples.push((Labels::new(), bytes as f64));
     }
     vec![
-        gauge("swarmmq_connections", "Connections open.", this.clients.connection_count() as u64),
-        gauge("swarmmq_subscriptions", "Subscriptions open.", this.clients.subscription_count() as u64),
-        gauge("swarmmq_cache_bytes", "Message bytes cached in memory.", cache as u64),
-        gauge("swarmmq_log_segments", "Log segments in use.", segments),
-        gauge(
-            "swarmmq_log_bytes",
-            "Size of the log segments in use.",
-            segments * u64::from(this.context.config.segment_bytes),
+        Metric::of("swarmmq_connections", this.clients.connection_count() as u64),
+        Metric::of("swarmmq_subscriptions", this.clients.subscription_count() as u64),
+        Metric::of("swarmmq_cache_bytes", cache as u64),
+        Metric::of("swarmmq_log_segments", segments),
+        Metric::of("swarmmq_log_bytes", segments * u64::from(this.context.config.segment_bytes)),
+        Metric::of("swarmmq_shards", this.context.shards.len() as u64),
+        Metric::of(
+            "swarmmq_shards_leaderless",
+            this.context.shards.indices().filter(|shard| this.context.leaders.of(*shard).is_none()).count()
+                as u64,
         ),
-        gauge(
-            "swarmmq_shards",
-            "Shards of the cluster, the one with its metadata included.",
-            this.context.shards.len() as u64,
-        ),
-        gauge("swarmmq_shards_serving", "Shards that this node leads.", serving as u64),
-        gauge("swarmmq_peers", "Nodes connected to this one.", this.context.reach.links().len() as u64),
+        Metric::of("swarmmq_shards_serving", serving as u64),
+        Metric::of("swarmmq_peers", this.context.reach.links().len() as u64),
         free,
-        gauge(
-            "swarmmq_disk_reserve_bytes",
-            "Free disk space below which publishes are refused.",
-            this.context.config.reserve_bytes,
-        ),
-        gauge(
-            "swarmmq_log_stopped",
-            "1 after a disk error stopped the log.",
-            u64::from(this.storage.has_stopped()),
-        ),
-        gauge(
-            "swarmmq_shards_damaged",
-            "Shards that lack data on this node because its disk is damaged.",
-            this.context.shards.damage().len() as u64,
-        ),
+        Metric::of("swarmmq_disk_reserve_bytes", this.context.config.reserve_bytes),
+        Metric::of("swarmmq_log_stopped", u64::from(this.storage.has_stopped())),
+        Metric::of("swarmmq_shards_damaged", this.context.shards.damage().len() as u64),
     ]
 }
 
@@ -389,7 +329,7 @@ pub(crate) fn earlier(a: Option<WallTime>, b: Option<WallTime>) -> Option<WallTi
     [a, b].into_iter().flatten().min()
 }
 
-/// Value for [`MetricKind::Age`].
+/// The value of an age. Infinity stands for no start, and gives the age 0.
 fn stamp(since: Option<WallTime>) -> f64 {
     since.map_or(f64::INFINITY, |since| since.0 as f64)
 }

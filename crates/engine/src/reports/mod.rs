@@ -6,6 +6,7 @@ pub(crate) mod audit;
 pub(crate) mod backlogs;
 pub(crate) mod load;
 pub(crate) mod metrics;
+pub(crate) mod overview;
 pub(crate) mod problems;
 pub(crate) mod readiness;
 pub(crate) mod status;
@@ -28,6 +29,7 @@ pub(crate) struct Reports {
     pub(crate) was_in_sync: bool,
     problems: SharedProblems,
     backlogs: Backlogs,
+    pub(crate) overviews: overview::Overviews,
     pub(crate) audit: Audit,
     pub(crate) load: OwnLoad,
 }

@@ -82,6 +82,8 @@ pub struct Catalog {
     pub history: HistorySettings,
     /// What `routing.avoid`, `routing.frozen` and `placement.paused` restrict.
     pub restricted: BTreeSet<Subject>,
+    /// Addresses with latency histograms of their own.
+    pub measured: Vec<Address>,
 }
 
 impl Catalog {
@@ -96,6 +98,7 @@ impl Catalog {
             Setting::OpenJoin(open) => self.access.open_join = open,
             Setting::LeaseMax(time) => self.lease_max = Some(time),
             Setting::KeepLog(time) => self.keep_log = time,
+            Setting::Measured(addresses) => self.measured = addresses,
             Setting::HistoryBytes(bytes) => self.history.bytes_max = bytes,
             Setting::HistoryAge(time) => self.history.age_max = time,
             Setting::TraceSample(one_in) => self.history.trace_sample = one_in,
@@ -146,6 +149,7 @@ impl Catalog {
             Setting::Avoid(Avoided::of(avoided.collect()).expect("they came from such a list")),
             Setting::Frozen(self.restricted.contains(&Subject::Routes)),
             Setting::Paused(self.restricted.contains(&Subject::Placement)),
+            Setting::Measured(self.measured.clone()),
         ]
     }
 
@@ -197,7 +201,7 @@ impl Catalog {
                 outcome
             }
             CatalogEvent::Access(event) => self.access.apply(time, event),
-            CatalogEvent::Set(setting) => self.set(*setting),
+            CatalogEvent::Set(setting) => self.set(setting.clone()),
             CatalogEvent::ProducerTaken { name } => self.take_producer(name),
             CatalogEvent::AddressMade { address, order, settings } => {
                 self.make_address(address, *order, settings)

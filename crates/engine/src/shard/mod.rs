@@ -70,6 +70,7 @@ use self::{
 };
 use crate::{
     bug::{Bug, Bugs},
+    latency::Latency,
     log::{Position, Writer},
     raft::{group::Group, membership::node_of, snapshot_transfer::SnapshotSenders},
     time::Now,
@@ -272,8 +273,15 @@ impl Shard {
         self.tracer.dropped
     }
 
-    pub(crate) fn set_history_settings(&mut self, settings: HistorySettings) {
+    pub(crate) fn set_history_settings(&mut self, settings: HistorySettings, measured: &[Address]) {
         self.tracer.settings = settings;
+        self.tracer.deliver.follow(measured);
+        self.tracer.settle.follow(measured);
+    }
+
+    /// Latencies while this replica led: until the first delivery, and from a delivery to its settlement.
+    pub(crate) fn latencies(&self) -> [&Latency; 2] {
+        [&self.tracer.deliver, &self.tracer.settle]
     }
 
     /// Proposes `event`. The response carries `ticket`, if there is one.
@@ -490,6 +498,7 @@ impl Shard {
             self.rounds(now, log, work);
             let mut needs = Needs::default();
             if self.delivery.is_serving() {
+                std::mem::swap(&mut needs.waits, &mut self.tracer.deliver);
                 self.delivery.deliver(
                     (now, &self.tracer.settings),
                     &self.state,
@@ -498,6 +507,7 @@ impl Shard {
                     &mut work.delivered,
                     &mut needs,
                 );
+                std::mem::swap(&mut needs.waits, &mut self.tracer.deliver);
             }
             for (subscriber, lease) in needs.traced.drain(..) {
                 let name = self.delivery.group_of(subscriber);

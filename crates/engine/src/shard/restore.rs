@@ -252,7 +252,7 @@ impl Restore {
         let is_named =
             |(_, to): &(Position, Position)| self.named.as_ref().is_some_and(|(place, _)| place > to);
         if !cuts && !damage.last().is_none_or(is_named) {
-            let what = "what it had stored is not known: nothing behind the damage says it".to_owned();
+            let what = "what it had stored is not known: no later record tells it".to_owned();
             return Err(RestoreError::Damaged { shard: id, what });
         }
         let (mut state, mut index, mut term) = self.read_snapshot(id, replica)?;

@@ -1,4 +1,4 @@
-//! Follows messages through a shard, for `swarmmq trace`. Only the leader records their steps.
+//! Follows messages through a shard, for `swarmmq trace` and for latencies. Only the leader does.
 //!
 //! Whether a message is worth a trace may show only when a delivery fails. So the leader remembers
 //! for all recent messages where they came from, and each lease remembers its message. Reasons that
@@ -24,7 +24,7 @@ use super::{
     queue::Message,
     state::{Placed, PlacedRun, State},
 };
-use crate::time::Now;
+use crate::{latency::Latency, time::Now};
 
 /// Runs of accepted messages that are remembered: 768 KiB.
 const ARRIVALS_MAX: usize = 1 << 15;
@@ -99,6 +99,10 @@ pub(super) struct Tracer {
     pub(super) dropped: u64,
     pub(super) failures: BTreeMap<(Address, GroupName), Failures>,
     pub(super) events: Vec<Body>,
+    /// From the log to the first delivery.
+    pub(super) deliver: Latency,
+    /// From a delivery to its committed settlement.
+    pub(super) settle: Latency,
 }
 
 impl Tracer {
@@ -110,6 +114,8 @@ impl Tracer {
             arrivals: VecDeque::new(),
             paid_at: Default::default(),
             dropped: 0,
+            deliver: Latency::default(),
+            settle: Latency::default(),
             failures: BTreeMap::new(),
             events: Vec::new(),
         }
@@ -209,6 +215,7 @@ impl Tracer {
                 let ranges =
                     ranges.iter().map(|(first, count)| first.0..first.0.saturating_add((*count).into()));
                 for lease in ranges.flat_map(|offsets| delivery.lease_traces((address, group), offsets)) {
+                    self.settled(now, address, &lease);
                     let slow = slow(now.monotonic.since(lease.since), &self.settings);
                     self.of_group(
                         now,
@@ -243,6 +250,9 @@ impl Tracer {
                 }
             }
             Event::DeadLettered { address, group, offset, .. } if !address.is_dead_letter() => {
+                delivery
+                    .lease_traces((address, group), offset.0..offset.0.saturating_add(1))
+                    .for_each(|lease| self.settled(now, address, &lease));
                 self.failed(now, state, delivery, (address, group), (*offset, TraceStep::DeadLettered));
             }
             Event::Redriven { address, offsets, .. } => {
@@ -275,7 +285,16 @@ impl Tracer {
             });
         }
         let lease = delivery.lease_traces(name, offset..offset.saturating_add(1)).next();
+        lease
+            .iter()
+            .filter(|_| step == TraceStep::Refused)
+            .for_each(|lease| self.settled(now, name.0, lease));
         self.of_group(now, state, name, (offset, lease), (step, Some(TraceReason::Failed)));
+    }
+
+    #[inline]
+    fn settled(&mut self, now: Now, address: &Address, lease: &LeaseTrace) {
+        self.settle.add(Some(address), now.monotonic.since(lease.since), lease.exemplar(now));
     }
 
     fn left_dead_letters(

@@ -274,7 +274,7 @@ events! {
     Repair = 11, "repair", Changes, "A damaged replica is complete again"
         { shard: ShardId }
     Node = 12, "node", Incidents, "A node sees another state of a member: alive, slow, suspect, dead or draining"
-        { peer: NodeId, old: NodeState, new: NodeState, fsync_us: u32, lag_us: u32 }
+        { peer: NodeId, old: NodeState, new: NodeState, fsync_us: u32, lag_us: u32, failed_permille: u16 }
     Link = 13, "link", Incidents, "The link with a neighbour changed its state"
         { peer: NodeId, state: LinkState, rtt_us: u32, loss_permille: u16 }
     Leader = 14, "leader", Incidents, "A node became the leader of a shard"

@@ -1,6 +1,6 @@
 //! What a node measures in an interval, and how short intervals merge into a long one.
 
-use crate::{id::NodeId, values};
+use crate::{histogram::Histogram, id::NodeId, values};
 
 /// Measurements of one node in the interval that ends with their event. Counts are sums; all other
 /// values are the worst of the interval, so that merging hides no peak.
@@ -30,15 +30,21 @@ pub struct Measurement {
     pub lag_us: u64,
     /// Least free space on the disk. `None`: not measured yet.
     pub free_bytes: Option<u64>,
-    /// Links that were open.
+    /// Links with neighbours.
     pub links: Vec<LinkMeasurement>,
     /// The groups that were furthest behind, in shards led here.
     pub groups: Vec<GroupMeasurement>,
+    /// From the receipt of a message here to its confirmation.
+    pub confirm: Histogram,
+    /// From the log to the first delivery, in shards led here.
+    pub deliver: Histogram,
+    /// From a delivery to its committed settlement, in shards led here.
+    pub settle: Histogram,
 }
 
 values! { Measurement {
     interval_ms, confirmed, refused, delivered, settled, traces_dropped, processor_ms, connections, queued,
-    fsync_us, lag_us, free_bytes, links, groups
+    fsync_us, lag_us, free_bytes, links, groups, confirm, deliver, settle
 } }
 
 /// The link with one neighbour.
@@ -48,11 +54,13 @@ pub struct LinkMeasurement {
     pub peer: NodeId,
     /// Smoothed round trip.
     pub rtt_us: u32,
-    /// Datagrams of the neighbour that were lost.
+    /// Datagrams of the neighbour that were lost. 1,000: the link was closed or carried nothing.
     pub loss_permille: u16,
+    /// Bytes of packets that arrived over it.
+    pub bytes: u64,
 }
 
-values! { LinkMeasurement { peer, rtt_us, loss_permille } }
+values! { LinkMeasurement { peer, rtt_us, loss_permille, bytes } }
 
 /// How far one group is behind.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -87,9 +95,13 @@ impl Measurement {
         self.fsync_us = self.fsync_us.max(next.fsync_us);
         self.lag_us = self.lag_us.max(next.lag_us);
         self.free_bytes = self.free_bytes.into_iter().chain(next.free_bytes).min();
+        self.confirm.merge(&next.confirm);
+        self.deliver.merge(&next.deliver);
+        self.settle.merge(&next.settle);
         for link in &next.links {
             match self.links.iter_mut().find(|known| known.peer == link.peer) {
                 Some(known) => {
+                    known.bytes += link.bytes;
                     known.rtt_us = known.rtt_us.max(link.rtt_us);
                     known.loss_permille = known.loss_permille.max(link.loss_permille);
                 }

@@ -61,8 +61,14 @@ fn names_that_clients_choose_forge_no_line() {
 
 #[test]
 fn a_timeline_joins_observers_and_shards_but_no_repetitions() {
-    let dead =
-        Body::Node { peer: NodeId(3), old: NodeState::Alive, new: NodeState::Dead, fsync_us: 0, lag_us: 0 };
+    let dead = Body::Node {
+        peer: NodeId(3),
+        old: NodeState::Alive,
+        new: NodeState::Dead,
+        fsync_us: 0,
+        lag_us: 0,
+        failed_permille: 0,
+    };
     let leads = |shard| Body::Leader {
         shard: ShardId(shard),
         term: Term(2),

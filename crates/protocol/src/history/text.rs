@@ -11,6 +11,9 @@ use crate::{
     time::rfc3339,
 };
 
+/// From here on a cost is no latency: it marks a link that is silent or avoided.
+const AVOIDED_US: u64 = 1_000_000;
+
 /// `1-3-2`, or `none`.
 pub fn path_text(path: &[NodeId]) -> String {
     if path.is_empty() { "none".to_owned() } else { joined(path, "-") }
@@ -52,6 +55,12 @@ impl Body {
     /// How much the event matters.
     pub fn level(&self) -> Level {
         match self {
+            // A direct link that became much slower.
+            Self::Route { old, reason: RouteWhy::Cheaper { from_us, to_us }, .. }
+                if old.len() == 2 && from_us / 2 > *to_us.max(&5_000) =>
+            {
+                Level::Warning
+            }
             Self::Problem { is_solved: true, .. }
             | Self::Link { state: LinkState::Up, .. }
             | Self::Route { reason: RouteWhy::Found | RouteWhy::Cheaper { .. }, .. } => Level::Info,
@@ -99,7 +108,8 @@ impl Body {
         let text = text
             .or_else(|| self.trace().map(trace_text))
             .or_else(|| self.measurement().map(measurement_text));
-        text.unwrap_or_else(|| self.kind().meaning().to_lowercase()).replace(char::is_control, "?")
+        text.unwrap_or_else(|| format!("{} (see --json)", self.kind().meaning().to_lowercase()))
+            .replace(char::is_control, "?")
     }
 
     fn change_text(&self, shards: &str) -> Option<String> {
@@ -109,7 +119,9 @@ impl Body {
             Self::Gap { space: Some(space), missing } => {
                 format!("{missing} of its events are missing before this point ({})", space.meaning())
             }
-            Self::Start { version, boot: 1 } => format!("started version {version} on a new disk"),
+            Self::Start { version, boot: 1 } => {
+                format!("started version {version} for the first time with this disk identity")
+            }
             Self::Start { version, boot } => format!("started version {version}, start {boot} on this disk"),
             Self::Stop { why } => format!("stopped: {why}"),
             Self::Crash { last_event_ms } => format!(
@@ -158,8 +170,18 @@ impl Body {
     fn incident_text(&self, shards: &str) -> Option<String> {
         let us = |us: &u32| time_text((*us).into());
         Some(match self {
-            Self::Node { peer, new: NodeState::Slow, fsync_us, lag_us, .. } => {
-                format!("node {} is slow: sync {}, loop lag {}", peer.0, us(fsync_us), us(lag_us))
+            Self::Node { peer, new: NodeState::Slow, fsync_us, lag_us, failed_permille, .. } => {
+                let failed = if *failed_permille > 0 {
+                    format!(", {failed_permille} of 1,000 requests failed")
+                } else {
+                    String::new()
+                };
+                format!(
+                    "node {} is slow: disk sync {}, loop lag {}{failed}",
+                    peer.0,
+                    us(fsync_us),
+                    us(lag_us)
+                )
             }
             Self::Node { peer, old, new, .. } => {
                 format!("node {} is {}, was {}", peer.0, new.text(), old.text())
@@ -183,13 +205,17 @@ impl Body {
                 format!("reaches node {} directly", peer.0)
             }
             Self::Route { peer, old, new, reason, old_cost_us, new_cost_us } => {
-                let cost = |us: &Option<u64>| us.map_or_else(|| "unusable".to_owned(), time_text);
+                let cost = |us: &Option<u64>| {
+                    us.filter(|us| *us < AVOIDED_US).map_or_else(|| "a last resort".to_owned(), time_text)
+                };
                 let taken = format!("reaches node {} via {} ({})", peer.0, path_text(new), cost(new_cost_us));
                 match reason {
-                    RouteWhy::Cheaper { .. } => {
+                    RouteWhy::Cheaper { from_us, .. } if *from_us < AVOIDED_US => {
                         format!("{taken}: {} costs {}", path_text(old), cost(old_cost_us))
                     }
-                    RouteWhy::Broken => format!("{taken}: {} is broken or avoided", path_text(old)),
+                    RouteWhy::Broken | RouteWhy::Cheaper { .. } => {
+                        format!("{taken}: {} is broken or avoided", path_text(old))
+                    }
                     RouteWhy::Found | RouteWhy::Lost => taken,
                 }
             }
@@ -230,6 +256,7 @@ fn measurement_text(all: &Measurement) -> String {
         format!("sync {}", time_text(all.fsync_us)),
         format!("loop lag {}", time_text(all.lag_us)),
     ];
+    parts.extend(all.confirm.percentile_us(99).map(|us| format!("p99 to confirm {}", time_text(us))));
     parts.extend(all.free_bytes.map(|bytes| format!("free {} MiB", bytes >> 20)));
     for (name, count) in [("refused", all.refused), ("traces dropped", all.traces_dropped)] {
         parts.extend((count > 0).then(|| format!("{name} {count}")));

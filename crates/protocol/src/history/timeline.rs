@@ -6,9 +6,7 @@ use super::{Body, Event, Kind, Space};
 use crate::id::{NodeId, ShardId};
 
 /// An event joins a line that began at most this long before.
-const JOIN_TIME: Duration = Duration::from_secs(2);
-/// The same for events about shards, which move one after the other.
-const JOIN_TIME_OF_SHARDS: Duration = Duration::from_secs(10);
+const JOIN_TIME: Duration = Duration::from_secs(1);
 /// Lines that an event may join.
 const OPEN_MAX: usize = 128;
 
@@ -54,10 +52,9 @@ impl Line<'_> {
         let (first, is_of_shard) = (self.first(), event.body.shard().is_some());
         let is_repeated =
             self.events.iter().any(|it| (it.node(), it.body.shard()) == (event.node(), event.body.shard()));
-        let time_max = if is_of_shard { JOIN_TIME_OF_SHARDS } else { JOIN_TIME };
         let is_same_subject =
             !is_of_shard || first.node() == event.node() || event.body.kind() == Kind::Replicas;
-        !is_repeated && is_same_subject && event.time.wall().since(first.time.wall()) <= time_max
+        !is_repeated && is_same_subject && event.time.wall().since(first.time.wall()) <= JOIN_TIME
     }
 }
 

@@ -27,7 +27,7 @@ use self::{
     ports::{AdvertiseSection, ListenSection, Ports},
     reload::LIVE_SECTIONS,
 };
-use crate::{StartError, endpoint::Endpoint, telemetry, tls::TlsFiles};
+use crate::{StartError, endpoint::Endpoint, logging, tls::TlsFiles};
 
 /// All sections and keys of `node.toml`.
 const KNOWN_KEYS: &[(&str, &[&str])] = &[
@@ -36,6 +36,7 @@ const KNOWN_KEYS: &[(&str, &[&str])] = &[
     ("advertise", &["client", "peer", "gossip"]),
     ("limits", &["client_connections", "cache_mib", "disk_reserve_mib"]),
     ("log", &["level"]),
+    ("tracing", &["endpoint"]),
     ("tls", &["certificate", "key", "ca"]),
     ("cluster", &["seeds", "initial_nodes", "join_token_file"]),
 ];
@@ -58,6 +59,14 @@ struct File {
     limits: Limits,
     #[serde(default)]
     log: LogSection,
+    #[serde(default)]
+    tracing: TracingSection,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct TracingSection {
+    endpoint: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -116,6 +125,8 @@ pub(crate) struct NodeConfig {
     pub(crate) limits: Limits,
     /// `None`: the environment decides.
     pub(crate) log_level: Option<Targets>,
+    /// Collector for spans. `None`: none are exported.
+    pub(crate) tracing_endpoint: Option<reqwest::Url>,
     /// The file that this was read from.
     pub(crate) path: PathBuf,
     /// What the file says for the keys that need a restart, by `section.key`.
@@ -163,6 +174,7 @@ impl NodeConfig {
             limits: file.limits.checked()?,
             log_level: file.log.level.as_deref().map(log_level).transpose()?,
             path: path.to_owned(),
+            tracing_endpoint: file.tracing.endpoint.as_deref().map(crate::otlp::endpoint).transpose()?,
             fixed: fixed_values(&text),
         };
         if config.is_founder() && config.roles & PeerHello::STORE == 0 {
@@ -322,7 +334,7 @@ pub(crate) fn unhex(text: &str) -> Option<Zeroizing<[u8; 32]>> {
 }
 
 fn log_level(text: &str) -> Result<Targets, StartError> {
-    telemetry::parse_level(text).ok_or_else(|| {
+    logging::parse_level(text).ok_or_else(|| {
         let hint = "use error, warn, info, debug or trace; for one module: info,swarmmq_server::disk=debug";
         StartError::config(format!("log.level = {text:?} is no level"), hint)
     })

@@ -19,7 +19,7 @@ use crate::{
     config::NodeConfig,
     descriptors,
     keyring::{Stamp, stamp},
-    telemetry,
+    logging,
 };
 
 /// Sections whose changes need no restart.
@@ -65,7 +65,11 @@ impl ConfigFile {
         match if is_file { NodeConfig::load(&self.path) } else { Err(no_file()) } {
             Ok(new) => self.apply(new, config),
             Err(error) => {
-                tracing::error!(%error, "cannot reload the configuration; the previous one stays in use");
+                tracing::error!(
+                    event = "config_reload_failed",
+                    %error,
+                    "cannot reload the configuration; the previous one stays in use"
+                );
                 let meaning = "it runs with its previous configuration, but would not start with this one";
                 let what = format!("cannot use its changed configuration: {error}");
                 self.problem = Some(warning(config.node, what, meaning, error.hint()));
@@ -96,10 +100,14 @@ impl ConfigFile {
             return false;
         }
         (config.ports.advertised, config.limits, config.log_level) = (advertised, new.limits, new.log_level);
-        telemetry::set_level(config.log_level.clone());
+        logging::set_level(config.log_level.clone());
         let (client, peer) = (&config.ports.advertised.client, &config.ports.advertised.peer);
         let log_level = config.log_level.as_ref().map(ToString::to_string);
-        tracing::info!(%client, %peer, log_level, limits = ?config.limits, "configuration reloaded");
+        tracing::info!(
+            event = "config_reloaded",
+            %client, %peer, log_level, limits = ?config.limits,
+            "configuration reloaded"
+        );
         true
     }
 }

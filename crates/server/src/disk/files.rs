@@ -163,7 +163,7 @@ impl SegmentFiles {
         let read = File::open(&path).and_then(|mut file| {
             // Only a hint: reading works without it.
             if let Err(error) = fadvise(&file, 0, None, Advice::DontNeed) {
-                tracing::debug!(%error, "cannot drop cached pages");
+                tracing::debug!(event = "page_cache_kept", %error, "cannot drop cached pages");
             }
             file.read_to_end(into)
         });
@@ -261,7 +261,11 @@ impl SegmentFiles {
         if let (Some(direct), Some((_, past_cache))) = (&mut self.direct, &self.past_cache) {
             match direct.write(past_cache, file, *segment, *offset, bytes) {
                 Err(error) if direct::is_unknown(&error) => {
-                    tracing::warn!(%error, "direct writes failed: the log uses the page cache");
+                    tracing::warn!(
+                        event = "direct_writes_failed",
+                        %error,
+                        "direct writes failed: the log uses the page cache"
+                    );
                     self.direct = None;
                 }
                 done => return done,
@@ -278,7 +282,10 @@ impl SegmentFiles {
         self.past_cache =
             Direct::open(&self.directory.join(segment_name(segment)))?.map(|file| (segment, file));
         if self.past_cache.is_none() {
-            tracing::info!("the file system does not support direct writes: the log uses the page cache");
+            tracing::info!(
+                event = "direct_writes_unsupported",
+                "the file system does not support direct writes: the log uses the page cache"
+            );
             self.direct = None;
         }
         Ok(())
@@ -293,7 +300,10 @@ impl SegmentFiles {
         let file = if path.exists() || self.spares.len() <= SPARES_RESERVED {
             match self.create(&path) {
                 Err(error) if is_full(&error) && !self.spares.is_empty() => {
-                    tracing::warn!("the disk is full: the log continues in its reserved segment");
+                    tracing::warn!(
+                        event = "disk_full",
+                        "the disk is full: the log continues in its reserved segment"
+                    );
                     self.take_spare(&path)?
                 }
                 created => created?,
@@ -339,7 +349,11 @@ impl SegmentFiles {
         let done = if kept { fs::rename(&path, &spare) } else { fs::remove_file(&path) };
         if let Err(error) = done {
             // The file stays and uses space until the next start releases it again.
-            tracing::warn!(sequence, %error, "cannot keep a released segment for reuse");
+            tracing::warn!(
+                event = "spare_segment_failed",
+                sequence, %error,
+                "cannot keep a released segment for reuse"
+            );
             return Ok(());
         }
         self.handle.sync_all()?;
@@ -412,7 +426,11 @@ impl Preparation {
         if !matches!(whole, Ok(true))
             && let Err(error) = fs::remove_file(&path)
         {
-            tracing::debug!(%error, "cannot delete an unfinished spare segment");
+            tracing::debug!(
+                event = "spare_segment_failed",
+                %error,
+                "cannot delete an unfinished spare segment"
+            );
         }
         Ok(whole?.then_some(ready))
     }
@@ -434,7 +452,7 @@ impl Preparation {
         file.sync_all()?;
         // Later writes to this file bypass the page cache.
         if let Err(error) = fadvise(&file, 0, None, Advice::DontNeed) {
-            tracing::debug!(%error, "cannot drop cached pages");
+            tracing::debug!(event = "page_cache_kept", %error, "cannot drop cached pages");
         }
         Ok(true)
     }

@@ -146,7 +146,7 @@ impl Disk {
     fn command(&self, command: Command) {
         // `next_event` reports that the thread has ended.
         if self.commands.send(command).is_err() {
-            tracing::error!("the disk thread has ended");
+            tracing::error!(event = "thread_failed", "the disk thread has ended");
         }
     }
 
@@ -213,7 +213,7 @@ impl Drop for Disk {
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
-            tracing::error!("the disk thread panicked");
+            tracing::error!(event = "thread_failed", "the disk thread panicked");
         }
     }
 }
@@ -270,7 +270,7 @@ impl DiskThread {
         if let Some(preparer) = self.preparer.take()
             && preparer.join().is_err()
         {
-            tracing::error!("the thread that prepares log segments panicked");
+            tracing::error!(event = "thread_failed", "the thread that prepares log segments panicked");
         }
     }
 
@@ -278,7 +278,7 @@ impl DiskThread {
         // The receiver is gone only while the process ends.
         let is_received = self.outbox.send(event).is_ok();
         if is_received && let Err(error) = self.waker.wake() {
-            tracing::error!(%error, "cannot wake the event loop");
+            tracing::error!(event = "wake_failed", %error, "cannot wake the event loop");
         }
     }
 
@@ -377,7 +377,7 @@ impl DiskThread {
             let result = preparation.make(&stop);
             // The receiver is gone only while the process ends. The next start finds the file.
             if back.send(Command::Prepared(result)).is_err() {
-                tracing::debug!("a spare segment was prepared too late");
+                tracing::debug!(event = "spare_segment_failed", "a spare segment was prepared too late");
             }
         })
     }
@@ -393,7 +393,7 @@ impl DiskThread {
             Ok(None) => {}
             Err(error) => {
                 self.prepare_failed = Some(Stopwatch::start());
-                tracing::warn!(%error, "cannot prepare a spare segment");
+                tracing::warn!(event = "spare_segment_failed", %error, "cannot prepare a spare segment");
             }
         }
     }

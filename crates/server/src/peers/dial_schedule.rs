@@ -94,7 +94,12 @@ impl DialSchedule {
             gone.remove(node);
             let endpoint = text.parse().ok();
             if endpoint.is_none() {
-                tracing::warn!(node = node.0, address = text, "invalid peer address of a member");
+                tracing::warn!(
+                    event = "peer_address_invalid",
+                    node = node.0,
+                    address = text,
+                    "invalid peer address of a member"
+                );
             }
             let at = self.first_attempt(now, *node);
             let entry = match before.remove(node) {

@@ -88,7 +88,7 @@ impl Peers {
 
     fn unresolvable(&mut self, now: Now, target: Target, why: &str, owner: &mut dyn Owner) {
         if self.schedule.failed(now.monotonic, target, why.to_owned(), random_number()) {
-            tracing::warn!(why, "cannot connect to a peer");
+            tracing::warn!(event = "peer_unreachable", why, "cannot connect to a peer");
         }
         if let Target::Node(node) = target {
             self.finish_process_check(now, node, false, owner);

@@ -77,7 +77,11 @@ impl Peers {
         let Some(entry) = self.close(token) else { return };
         match (entry.peer, entry.origin) {
             (Some(peer), _) => {
-                tracing::info!(node = peer.node.0, %error, "peer connection lost");
+                tracing::info!(
+                    event = "peer_connection_lost",
+                    node = peer.node.0, %error,
+                    "peer connection lost"
+                );
                 self.check_process(now, &peer, now.monotonic.since(entry.since), owner);
             }
             (None, Origin::Dialled { target, address, .. }) if TlsError::of(error).is_some() => {
@@ -94,7 +98,11 @@ impl Peers {
                     let from = entry.link.stream.socket().peer_addr().ok();
                     self.failures.count(now.monotonic, "peer", from, failure);
                 }
-                tracing::debug!(%error, "peer connection ended before its handshake");
+                tracing::debug!(
+                    event = "peer_connection_lost",
+                    %error,
+                    "peer connection ended before its handshake"
+                );
             }
         }
     }
@@ -104,7 +112,12 @@ impl Peers {
         let Some(entry) = self.close(token) else { return };
         match (entry.peer, entry.origin) {
             (Some(peer), _) => {
-                tracing::warn!(node = peer.node.0, why, "closing peer connection");
+                tracing::warn!(
+                    event = "peer_connection_closed",
+                    node = peer.node.0,
+                    why,
+                    "closing peer connection"
+                );
                 self.up.remove(&peer.node);
                 self.schedule.unlinked(now.monotonic, peer.node, now.monotonic.since(entry.since));
                 self.down(now, peer.node, false, owner);
@@ -142,7 +155,7 @@ impl Peers {
 
     /// Reports that a link is finally down.
     pub(super) fn down(&mut self, now: Now, node: NodeId, gone: bool, owner: &mut dyn Owner) {
-        tracing::info!(node = node.0, gone, "peer disconnected");
+        tracing::info!(event = "peer_disconnected", node = node.0, gone, "peer disconnected");
         self.lost += 1;
         owner.on_peer_event(now, PeerEvent::Down { node, gone });
     }
@@ -158,7 +171,11 @@ impl Peers {
         if !matches!(failure, DialError::Peer(_))
             && let Some(next) = self.names.next_address(target)
         {
-            tracing::debug!(%address, why = failure.in_words(), %next, "trying the next address of the same name");
+            tracing::debug!(
+                event = "peer_unreachable",
+                %address, why = failure.in_words(), %next,
+                "trying the next address of the same name"
+            );
             return self.dial(now, target, next, owner);
         }
         let why = failure.in_words();
@@ -169,12 +186,16 @@ impl Peers {
             DialError::Tls(_) => {}
             DialError::Io(_) | DialError::Other(_) => {
                 if is_news {
-                    tracing::info!(%address, why, "cannot connect to a peer");
+                    tracing::info!(event = "peer_unreachable", %address, why, "cannot connect to a peer");
                 }
             }
             DialError::Peer(error) => {
                 if is_news {
-                    tracing::error!(%address, why, "a peer refused the connection, or was refused");
+                    tracing::error!(
+                        event = "peer_refused",
+                        %address, why,
+                        "a peer refused the connection, or was refused"
+                    );
                 }
                 if error.code() == Code::WrongCluster && matches!(target, Target::Node(_)) {
                     self.cluster_mismatch = Some(format!("the node at {address}: {error}"));

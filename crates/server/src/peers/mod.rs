@@ -429,7 +429,7 @@ impl Peers {
                 self.admit(now, PeerLink::new(stream, handshake, BytesMut::new()), Origin::Accepted)
             });
             if let Err(error) = accepted {
-                tracing::warn!(%error, "cannot set up a peer connection");
+                tracing::warn!(event = "socket_failed", %error, "cannot set up a peer connection");
             }
         }
         let waiting = |entry: &&Entry| entry.origin == Origin::Accepted && entry.peer.is_none();
@@ -606,6 +606,7 @@ impl Peers {
         entry.link.stream.trust();
         entry.peer = Some(hello.clone());
         tracing::info!(
+            event = "peer_connected",
             node = node.0,
             peer = hello.peer,
             version = hello.version,
@@ -702,7 +703,12 @@ impl Peers {
         self.write(now, token, owner);
         self.close(token);
         if code == Code::Busy {
-            tracing::debug!(node = hello.node.0, message, "closing a duplicate peer connection");
+            tracing::debug!(
+                event = "peer_connection_duplicate",
+                node = hello.node.0,
+                message,
+                "closing a duplicate peer connection"
+            );
         } else {
             let why = format!("node {} at {} was refused ({code}): {message}", hello.node.0, hello.peer);
             self.log_rejection(now, &why);
@@ -727,7 +733,7 @@ impl Peers {
         if let (PeerError::SameNode(_), Target::Seed(seed)) = (error, target)
             && self.is_accepted_here(&entry)
         {
-            tracing::debug!(%address, "this seed is the node itself");
+            tracing::debug!(event = "seed_skipped", %address, "this seed is the node itself");
             // A name may lead to other nodes as well, now or later.
             if let Some(next) = self.names.next_address(target) {
                 return self.dial(now, target, next, owner);
@@ -775,7 +781,7 @@ impl Peers {
         let mut entry = self.links.remove(&token)?;
         entry.link.stream.close();
         if let Err(error) = self.registry.deregister(entry.link.stream.socket_mut()) {
-            tracing::debug!(%error, "cannot deregister a closed connection");
+            tracing::debug!(event = "socket_failed", %error, "cannot deregister a closed connection");
         }
         Some(entry)
     }
@@ -786,7 +792,7 @@ impl Peers {
         let (quiet_until, count) = &mut self.rejections;
         *count += 1;
         if *quiet_until <= now.monotonic {
-            tracing::warn!(why, count = *count, "peer connection rejected");
+            tracing::warn!(event = "peer_rejected", why, count = *count, "peer connection rejected");
             self.rejections = (now.monotonic + LOG_PAUSE, 0);
         }
     }
@@ -800,7 +806,7 @@ impl Peers {
         if self.schedule.is_joining() && self.schedule.has_no_link() {
             let seeds = self.schedule.describe_seeds();
             if !seeds.is_empty() {
-                tracing::warn!(seeds, "no seed has responded yet");
+                tracing::warn!(event = "seeds_silent", seeds, "no seed has responded yet");
             }
         }
     }

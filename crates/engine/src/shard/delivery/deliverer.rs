@@ -311,6 +311,13 @@ impl Deliverer<'_> {
             Some(TraceReason::Sampled) | None if has_failed => Some(TraceReason::Failed),
             _ => chosen.or_else(|| traces::slow(self.round.wall.since(message.published_at), tracing)),
         };
+        if !has_failed {
+            let exemplar = chosen.and(named).map(|(id, _)| (id, self.round.wall));
+            // Both times are cut to milliseconds. Zero would claim less than 0.1 ms.
+            let waited =
+                self.round.wall.since(message.published_at).max(std::time::Duration::from_micros(501));
+            needs.waits.add(Some(&self.queue.address), waited, exemplar);
+        }
         let before = run.leases.insert(
             offset,
             Lease {

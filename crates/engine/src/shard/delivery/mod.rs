@@ -52,6 +52,7 @@ use super::{
 };
 use crate::{
     bug::{Bug, Bugs},
+    latency::Latency,
     log::Position,
     time::Now,
 };
@@ -78,6 +79,15 @@ pub(super) struct LeaseTrace {
     pub(super) gateway: NodeId,
     pub(super) attempt: Attempt,
     pub(super) since: Instant,
+}
+
+impl LeaseTrace {
+    /// The message as an exemplar, if its trace is certainly recorded. Those of slow ones are few.
+    pub(super) fn exemplar(&self, now: Now) -> Option<(MessageId, swarmmq_protocol::time::WallTime)> {
+        self.id
+            .filter(|_| self.reason.is_some_and(|reason| reason != TraceReason::Slow))
+            .map(|id| (id, now.wall))
+    }
 }
 
 /// A message to send to a consumer.
@@ -161,6 +171,8 @@ pub struct Expired {
 /// What deliveries request from the shard.
 #[derive(Debug, Default)]
 pub struct Needs {
+    /// The shard's latency of first deliveries, lent for one round of deliveries.
+    pub(super) waits: Latency,
     /// New leases of messages that are traced.
     pub(super) traced: Vec<(SubscriberId, LeaseTrace)>,
     /// Events to propose.

@@ -1,0 +1,135 @@
+// Receives the node's snapshots, keeps the state, and shows the page that the address bar names.
+
+import { SPAN_MS } from './charts.js';
+import { element, millis, update } from './elements.js';
+import { PAGES, headline } from './pages.js';
+
+/** A snapshot comes every second. Without one for this long, the page says that it is old. */
+const SILENCE_MS = 3_500;
+
+const main = document.querySelector('main');
+const byId = id => document.getElementById(id);
+const path = () => location.hash.slice(2).split('/');
+// Without the user and password that the page's own address may have: requests refuse those.
+const url = name => new URL(name, location.origin + location.pathname);
+
+const state = { overview: null, series: [], live: [], events: [], filter: '', found: null };
+let stream = null;
+let receivedAt = performance.now();
+let connectedAt = 0;
+let isPaused = false;
+let isSearching = false;
+let waitingFor = '';
+
+function connect() {
+  stream?.close();
+  // Browsers allow six connections to a host, so a hidden tab gives up its own.
+  if (isPaused || document.hidden) return;
+  connectedAt = performance.now();
+  stream = new EventSource(url('api/stream'));
+  const on = (name, take) => stream.addEventListener(name, ({ data }) => {
+    take(JSON.parse(data));
+    render();
+  });
+  on('overview', overview => {
+    [state.overview, receivedAt, waitingFor] = [overview, performance.now(), ''];
+    const kept = state.live.filter(([time]) => time > overview.time_ms - 20_000 && time < overview.time_ms);
+    state.live = [...kept, [overview.time_ms, overview.rates]];
+  });
+  on('series', series => { state.series = series; });
+  on('events', events => { state.events = events; });
+  on('waiting', reason => { waitingFor = reason; });
+}
+
+/** What the current page needs beyond the snapshot. */
+function query() {
+  const [page, name = ''] = path();
+  if (page === 'address' || page === 'group') return `address=${encodeURIComponent(name)}`;
+  return page === 'addresses' && state.filter ? `search=${encodeURIComponent(state.filter.trim())}` : null;
+}
+
+async function search() {
+  const wanted = query();
+  if (!wanted || isSearching || document.hidden || (isPaused && state.found)) return;
+  isSearching = true;
+  // After a failure the previous result stays, and the page shows its age.
+  const found = await fetch(url(`api/overview?${wanted}`), { signal: AbortSignal.timeout(SILENCE_MS) })
+    .then(response => (response.ok ? response.json() : null)).catch(() => null);
+  isSearching = false;
+  if (found && wanted === query()) state.found = { ...found, at: performance.now() };
+  render();
+}
+
+function notice(age) {
+  if (isPaused) return 'Paused. The figures below do not change.';
+  if (waitingFor) return `This node is not ready: ${waitingFor}.`;
+  return age > SILENCE_MS && 'This node does not respond, or has too many viewers. Anything below is old. '
+    + 'Every other node has this page too.';
+}
+
+function render() {
+  const [{ overview, series, live, found }, [page, ...parts]] = [state, path()];
+  const age = performance.now() - receivedAt;
+  const warning = notice(age);
+  let body = element('h1', {}, 'Connecting…');
+  if (overview) {
+    // The latest interval may lack some nodes.
+    const past = series.filter(([time]) => time > overview.time_ms - SPAN_MS && time < overview.time_ms - 2_000);
+    state.points = [...past, ...live.filter(([time]) => time > (past.at(-1)?.[0] ?? 0))];
+    if (found) found.age_ms = performance.now() - found.at;
+    body = Object.hasOwn(PAGES, page) ? PAGES[page](state, ...parts) : element('h1', {}, 'No such page');
+    byId('age').textContent = `As node ${overview.node} sees it, ${age < 2_000 ? 'live' : `${millis(age)} ago`}`;
+  }
+  update(main, element('main', {}, element('div', {}, warning && element('p', { class: 'notice' }, warning)), body));
+  const announcement = warning || (overview ? headline(overview) : '');
+  if (byId('announcement').textContent !== announcement) byId('announcement').textContent = announcement;
+  document.title = `${warning ? '(old) ' : ''}${main.querySelector('h1').textContent} – SwarmMQ`;
+  for (const link of document.querySelectorAll('nav a')) {
+    link.setAttribute('aria-current', link.hash === `#/${page}` ? 'page' : 'false');
+  }
+}
+
+function setDark(isDark) {
+  byId('dark').setAttribute('aria-pressed', isDark);
+  document.documentElement.style.colorScheme = isDark ? 'dark' : 'light';
+}
+
+byId('dark').addEventListener('click', ({ target }) => {
+  localStorage.dark = target.getAttribute('aria-pressed') !== 'true';
+  setDark(localStorage.dark === 'true');
+});
+byId('pause').addEventListener('click', ({ target }) => {
+  isPaused = !isPaused;
+  target.setAttribute('aria-pressed', isPaused);
+  connect();
+  if (isPaused) render();
+});
+main.addEventListener('click', ({ target }) => {
+  if (!target.dataset.copy) return;
+  // `navigator.clipboard` does not exist on plain HTTP.
+  getSelection().selectAllChildren(target.previousElementSibling);
+  target.textContent = document.execCommand('copy') ? 'Copied' : 'Selected';
+});
+main.addEventListener('input', ({ target }) => {
+  [state.filter, state.found] = [target.value, null];
+  render();
+});
+addEventListener('hashchange', () => {
+  [state.filter, state.found] = ['', null];
+  main.replaceChildren();
+  render();
+  main.focus();
+  scrollTo(0, 0);
+  search();
+});
+document.addEventListener('visibilitychange', connect);
+setInterval(() => {
+  const now = performance.now();
+  if (now - Math.max(receivedAt, connectedAt) > SILENCE_MS) connect();
+  if (now - receivedAt > 1_500) render();
+  search();
+}, 1_000);
+
+setDark(localStorage.dark ? localStorage.dark === 'true' : matchMedia('(prefers-color-scheme: dark)').matches);
+connect();
+search();

@@ -1,0 +1,78 @@
+// The circle of nodes and the timeline. Each has a table with the same content beside it.
+
+import { SYMBOLS, clock, count, details, element, micros, millis, table } from './elements.js';
+
+export const SPAN_MS = 15 * 60_000;
+/** A line is interrupted where there is no value for this long. */
+const GAP_MS = 15_000;
+
+export const NODE_LEVELS = { alive: 'good', slow: 'warning', suspect: 'warning', draining: 'warning', dead: 'error' };
+export const EVENT_LEVELS = { info: 'faint', warning: 'warning', error: 'error' };
+
+/** The main figures: title, field of `rates`, and format. */
+export const FIGURES = [
+  ['Confirmed/s', 'confirmed_millihertz', value => count(value / 1e3)],
+  ['Delivered/s', 'delivered_millihertz', value => count(value / 1e3)],
+  ['p99 to confirm', 'confirm_p99_us', micros],
+  ['p99 to deliver', 'deliver_p99_us', micros],
+  ['Oldest waiting', 'oldest_ms', millis],
+];
+
+/** Nodes keep their places whatever their state. */
+export function circle(nodes, links) {
+  const place = (id, radius = 112) => {
+    const angle = (2 * Math.PI * nodes.findIndex(node => node.status.id === id)) / nodes.length;
+    return nodes.length === 1 ? [0, 0] : [radius * Math.sin(angle), -radius * Math.cos(angle)];
+  };
+  const busiest = Math.max(100_000, ...links.map(link => link.traffic));
+  // The tables have the same links for keyboards and screen readers.
+  const anchor = (path, level, title, ...shapes) =>
+    element('svg:a', { href: `#/${path}`, class: level, tabindex: -1 }, element('title', {}, title), shapes);
+  const lines = links.toReversed().map(({ a, b, level, state, why, traffic }) => {
+    const [[x1, y1], [x2, y2]] = [place(a), place(b)];
+    const isOdd = level === 'error' || level === 'warning';
+    const width = (isOdd ? 3 : 1) + Math.round(5 * Math.sqrt(traffic / busiest));
+    return anchor(`route/${a}/${b}`, level, `Link ${a}–${b}: ${state}. ${why}`,
+      element('line', { class: 'target', x1, y1, x2, y2, 'stroke-width': 14 }),
+      element('line', { class: 'link', x1, y1, x2, y2, 'stroke-width': width }),
+      isOdd && element('text', { x: (x1 + x2) / 2, y: (y1 + y2) / 2 + 4 }, `${SYMBOLS[level]} ${state}`));
+  });
+  const dots = nodes.map(({ status: { id, state } }) => {
+    const [[x, y], level] = [place(id), NODE_LEVELS[state]];
+    return anchor(`node/${id}`, level, `Node ${id}: ${state}`,
+      element('circle', { cx: x, cy: y, r: Math.min(19, 300 / nodes.length) }),
+      element('text', { x, y: y + 5 }, id),
+      level !== 'good' && element('text', { x, y: y + (y > 0 ? 36 : -26) }, `${SYMBOLS[level]} ${state}`));
+  });
+  return element('svg', { class: 'circle', viewBox: '-155 -155 310 310', 'aria-hidden': true }, lines, dots);
+}
+
+/** The main figures and the events on one time axis. `points`: time and rates, ascending. */
+export function timeline(now, points, events) {
+  const span = Math.min(SPAN_MS, Math.ceil((now - (points[0]?.[0] ?? now) + 1) / 60_000) * 60_000);
+  const percent = time => Math.max(0, Math.min(100, 100 - ((now - time) / span) * 100)).toFixed(2);
+  const strip = (title, below, chart) =>
+    element('div', { class: 'strip' }, element('div', {}, title, element('small', {}, below)), chart);
+  const strips = FIGURES.map(([title, field, format]) => {
+    const known = points.filter(([, rates]) => rates[field] != null);
+    const top = Math.max(0, ...known.map(([, rates]) => rates[field]));
+    const steps = known.map(([time, rates], at) => {
+      const pen = at > 0 && time - known[at - 1][0] < GAP_MS ? 'L' : 'M';
+      return `${pen}${percent(time)} ${(100 - (90 * rates[field]) / (top || 1)).toFixed(0)}h0`;
+    });
+    return strip(title, top ? `0 to ${format(top)}` : 'none',
+      element('svg', { viewBox: '0 0 100 100', preserveAspectRatio: 'none' }, element('path', { d: steps.join('') })));
+  });
+  const marks = events.filter(event => now - event.time_ms <= span).map(({ time_ms, level, nodes, text }) =>
+    element('text', { class: EVENT_LEVELS[level], x: `${percent(time_ms)}%`, y: level === 'info' ? 32 : 17 },
+      element('title', {}, `${clock(time_ms)} node ${nodes}: ${text}`), SYMBOLS[EVENT_LEVELS[level]]));
+  const ticks = [1, 0.5, 0].map(part => element('span', {}, clock(now - part * span)));
+  const rows = points.filter(([time], at) => time % 10_000 === 0 || at === points.length - 1).reverse()
+    .map(([time, rates]) => [clock(time), ...FIGURES.map(([, field, format]) => format(rates[field]))]);
+  return [
+    element('div', { 'aria-hidden': true }, strips, strip('Events', '', element('svg', {}, marks)),
+      strip('', 'UTC', element('div', { class: 'axis' }, ticks))),
+    details('These figures as a table',
+      table('Figures over time', ['Time (UTC)', ...FIGURES.map(([title]) => `#${title}`)], rows)),
+  ];
+}

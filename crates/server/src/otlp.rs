@@ -1,0 +1,296 @@
+//! Exports the steps of traced messages as spans, over OTLP/HTTP with protobuf.
+//!
+//! The event loop only puts them into a bounded queue. The admin thread encodes and sends them. What
+//! does not fit, or what the collector does not take, is counted and dropped.
+//!
+//! Field numbers: `opentelemetry/proto/trace/v1/trace.proto`, version 1.
+
+use std::{
+    collections::VecDeque,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use reqwest::{Url, header::CONTENT_TYPE};
+use swarmmq_engine::{journal::Batch, node::Confirmed};
+use swarmmq_protocol::{
+    history::{Trace, TraceReason, TraceStep, decode_events, path_text, value::Value},
+    id::{MessageId, NodeId},
+    split_mix::mix,
+    time::WallTime,
+};
+use tokio::sync::mpsc;
+
+use crate::{StartError, VERSION};
+
+const QUEUED_MAX: usize = 4_096;
+/// Spans wait for this long, to share a request.
+const BATCH_PAUSE: Duration = Duration::from_millis(500);
+const REQUEST_SPANS: usize = 2_048;
+const REQUEST_TIME_MAX: Duration = Duration::from_secs(5);
+/// Messages whose span `committed` is known to be sent.
+const COMMITTED_MAX: usize = 1_024;
+
+/// Parses `tracing.endpoint`. A URL without a path gets the usual one.
+pub(crate) fn endpoint(text: &str) -> Result<Url, StartError> {
+    let url = Url::parse(text).ok().filter(|url| ["http", "https"].contains(&url.scheme()));
+    let mut url = url.ok_or_else(|| {
+        StartError::config("tracing.endpoint is no HTTP address", "write it as http://localhost:4318")
+    })?;
+    if url.path() == "/" {
+        url.set_path("/v1/traces");
+    }
+    Ok(url)
+}
+
+#[derive(Debug)]
+pub(crate) enum Steps {
+    /// Of this node as a gateway.
+    Confirmed(Box<Confirmed>),
+    /// Of this node as a leader.
+    Recorded(Batch),
+}
+
+/// Spans that were sent, and that were dropped.
+type Counts = Arc<[AtomicU64; 2]>;
+
+/// The event loop's end of the queue.
+#[derive(Clone, Debug)]
+pub(crate) struct SpanQueue(mpsc::Sender<Steps>, Counts);
+
+impl SpanQueue {
+    pub(crate) fn push(&self, steps: Steps) {
+        let count = if let Steps::Recorded(batch) = &steps { batch.count.into() } else { 1 };
+        if self.0.try_send(steps).is_err() {
+            self.1[1].fetch_add(count, Relaxed);
+        }
+    }
+
+    pub(crate) fn counts(&self) -> (u64, u64) {
+        (self.1[0].load(Relaxed), self.1[1].load(Relaxed))
+    }
+}
+
+pub(crate) struct Exporter {
+    client: reqwest::Client,
+    endpoint: Url,
+    node: NodeId,
+    queue: mpsc::Receiver<Steps>,
+    counts: Counts,
+    committed: VecDeque<MessageId>,
+}
+
+impl Exporter {
+    pub(crate) fn new(endpoint: Url, node: NodeId) -> Result<(SpanQueue, Self), StartError> {
+        swarmmq_tls::install_default_provider();
+        let client = reqwest::Client::builder().timeout(REQUEST_TIME_MAX).no_proxy();
+        // The container image has no authorities, and plain HTTP needs none.
+        let client = if endpoint.scheme() == "http" { client.tls_certs_only([]) } else { client }.build();
+        let client = client.map_err(|error| {
+            StartError::config(
+                format!("tracing.endpoint: {error:?}"),
+                "install the system's certificate authorities",
+            )
+        })?;
+        let ((sender, queue), counts) = (mpsc::channel(QUEUED_MAX), Counts::default());
+        Ok((
+            SpanQueue(sender, Arc::clone(&counts)),
+            Self { client, endpoint, node, queue, counts, committed: VecDeque::new() },
+        ))
+    }
+
+    pub(crate) async fn run(mut self) {
+        let mut has_failed = false;
+        while let Some(first) = self.queue.recv().await {
+            if self.queue.is_empty() {
+                tokio::time::sleep(BATCH_PAUSE).await;
+            }
+            let (mut spans, mut next) = (Vec::new(), Some(first));
+            while let Some(steps) = next {
+                self.add_spans(steps, &mut spans);
+                next = (spans.len() < REQUEST_SPANS).then(|| self.queue.try_recv().ok()).flatten();
+            }
+            let request =
+                self.client.post(self.endpoint.clone()).header(CONTENT_TYPE, "application/x-protobuf");
+            let sent = request
+                .body(self.request(&spans).0)
+                .send()
+                .await
+                .and_then(reqwest::Response::error_for_status);
+            self.counts[usize::from(sent.is_err())].fetch_add(spans.len() as u64, Relaxed);
+            if let (false, Err(error)) = (std::mem::replace(&mut has_failed, sent.is_err()), sent) {
+                tracing::warn!(event = "span_export_failed", error = ?error.without_url(), "cannot export spans");
+            }
+        }
+    }
+
+    /// An `ExportTraceServiceRequest`.
+    fn request(&self, spans: &[Message]) -> Message {
+        let names = [
+            ("service.name", "swarmmq"),
+            ("service.version", VERSION),
+            ("service.instance.id", &self.node.json()),
+        ];
+        let resource = names
+            .iter()
+            .fold(Message::default(), |all, (name, value)| all.bytes(1, attribute(name, value).0));
+        let scope = Message::default().bytes(1, Message::default().bytes(1, "swarmmq").0);
+        let scope = spans.iter().fold(scope, |all, span| all.bytes(2, &span.0));
+        Message::default().bytes(1, Message::default().bytes(1, resource.0).bytes(2, scope.0).0)
+    }
+
+    fn add_spans(&mut self, steps: Steps, out: &mut Vec<Message>) {
+        match steps {
+            Steps::Confirmed(confirmed) => gateway_spans(&confirmed, out),
+            Steps::Recorded(batch) => {
+                for event in decode_events(batch.events).expect("this node has encoded them") {
+                    event
+                        .body
+                        .trace()
+                        .into_iter()
+                        .for_each(|trace| self.leader_spans(event.time.wall(), trace, out));
+                }
+            }
+        }
+    }
+
+    fn leader_spans(&mut self, now: WallTime, trace: &Trace, out: &mut Vec<Message>) {
+        let Some(id) = trace.id else { return };
+        let (committed, address) = (span_id(id, "committed"), trace.address.trim_end_matches(".dlq"));
+        // The gateway has a span only for messages that are traced from the start.
+        let is_from_start = matches!(trace.reason, TraceReason::Requested | TraceReason::Sampled);
+        if (trace.step == TraceStep::Durable || !is_from_start) && !self.committed.contains(&id) {
+            self.committed.truncate(COMMITTED_MAX);
+            self.committed.push_front(id);
+            let took = Duration::from_millis(trace.durable_within_ms.unwrap_or(0).into());
+            let span = Span {
+                id,
+                address,
+                name: "committed",
+                own: committed,
+                parent: is_from_start.then(|| id.span_id()),
+            };
+            out.push(
+                span.encode(trace.accepted_ms.plus(took), took).with("swarmmq.offset", &trace.offset.json()),
+            );
+        }
+        if let Some(delivery) = trace.delivery.filter(|_| trace.step != TraceStep::Delivered) {
+            let own = span_id(
+                id,
+                &format!("{} {} {} {}", trace.address, trace.group, delivery.attempt, trace.step.name()),
+            );
+            let (name, held_ms) = if trace.step == TraceStep::DeadLettered {
+                ("dead-lettered", 0)
+            } else {
+                ("delivered", delivery.held_ms)
+            };
+            let span = Span { id, address: &trace.address, name, own, parent: Some(committed) }
+                .encode(now, Duration::from_millis(held_ms))
+                .with("messaging.consumer.group.name", &trace.group)
+                .with("messaging.client.id", &format!("{:032x}", delivery.consumer.0))
+                .with("swarmmq.attempt", &delivery.attempt.json())
+                .with("swarmmq.outcome", trace.step.name());
+            out.push(if matches!(trace.step, TraceStep::Acknowledged | TraceStep::Released) {
+                span
+            } else {
+                span.failed(trace.step.name())
+            });
+        }
+    }
+}
+
+fn gateway_spans(confirmed: &Confirmed, out: &mut Vec<Message>) {
+    let Confirmed { id, ref address, at, took, ref path, context, failure } = *confirmed;
+    let mut accepted =
+        Span { id, address, name: "accepted", own: id.span_id(), parent: None }.encode(at, took);
+    if let Some(context) = context.filter(|context| context[..16] != [0; 16]) {
+        accepted =
+            accepted.bytes(13, Message::default().bytes(1, &context[..16]).bytes(2, &context[16..24]).0);
+    }
+    out.push(if let Some(code) = failure { accepted.failed(code.text()) } else { accepted });
+    if !path.is_empty() {
+        let forwarded = Span {
+            id,
+            address,
+            name: "forwarded",
+            own: span_id(id, "forwarded"),
+            parent: Some(id.span_id()),
+        };
+        out.push(forwarded.encode(at, took).with("swarmmq.path", &path_text(path)));
+    }
+}
+
+/// The same on every node, so that spans name their parents without a word between nodes.
+fn span_id(id: MessageId, name: &str) -> u64 {
+    name.bytes().fold(id.span_id(), |hash, byte| mix(hash ^ u64::from(byte))) | 1
+}
+
+struct Span<'a> {
+    id: MessageId,
+    address: &'a str,
+    name: &'a str,
+    own: u64,
+    parent: Option<u64>,
+}
+
+impl Span<'_> {
+    fn encode(&self, end: WallTime, took: Duration) -> Message {
+        const INTERNAL: u64 = 1;
+        const SERVER: u64 = 2;
+        let end_ns = end.0.saturating_mul(1_000_000);
+        Message::default()
+            .bytes(1, self.id.trace_id().to_be_bytes())
+            .bytes(2, self.own.to_be_bytes())
+            .bytes(4, self.parent.map(|parent| parent.to_be_bytes().to_vec()).unwrap_or_default())
+            .bytes(5, format!("{} {}", self.name, self.address))
+            .number(6, if self.parent.is_none() { SERVER } else { INTERNAL })
+            .fixed(7, end_ns.saturating_sub(took.as_nanos() as u64))
+            .fixed(8, end_ns)
+            .with("messaging.system", "swarmmq")
+            .with("messaging.destination.name", self.address)
+            .with("messaging.destination.partition.id", &self.id.shard.json())
+            .with("messaging.message.id", &self.id.to_string())
+    }
+}
+
+/// A `KeyValue` with a text.
+fn attribute(name: &str, value: &str) -> Message {
+    Message::default().bytes(1, name).bytes(2, Message::default().bytes(1, value).0)
+}
+
+/// A protobuf message with field numbers below 16. Its varints are the numbers of events.
+#[derive(Default)]
+struct Message(Vec<u8>);
+
+impl Message {
+    fn put(mut self, field: u8, wire_type: u8, parts: [&[u8]; 2]) -> Self {
+        self.0.push(field << 3 | wire_type);
+        parts.iter().for_each(|part| self.0.extend_from_slice(part));
+        self
+    }
+
+    fn number(self, field: u8, number: u64) -> Self {
+        self.put(field, 0, [&number.to_bytes(), &[]])
+    }
+
+    fn fixed(self, field: u8, number: u64) -> Self {
+        self.put(field, 1, [&number.to_le_bytes(), &[]])
+    }
+
+    fn bytes(self, field: u8, bytes: impl AsRef<[u8]>) -> Self {
+        self.put(field, 2, [&(bytes.as_ref().len() as u64).to_bytes(), bytes.as_ref()])
+    }
+
+    /// Adds an attribute to a span.
+    fn with(self, name: &str, value: &str) -> Self {
+        self.bytes(9, attribute(name, value).0)
+    }
+
+    /// Gives a span the status "error".
+    fn failed(self, why: &str) -> Self {
+        self.with("error.type", why).bytes(15, Self::default().number(3, 2).0)
+    }
+}

@@ -1,0 +1,69 @@
+//! `cargo x observe`: checks what nodes show, with the programs that operators use: the dashboard in
+//! Chromium, metrics and alerts with `promtool`, spans with the official protobuf definitions.
+
+use std::process::{Command, ExitCode};
+
+use crate::{lab::net::call, root, step, targets};
+
+pub(crate) const USAGE: &str = "\
+usage: cargo x observe [--screenshots]
+
+  --screenshots  replace the pictures in docs/operate
+
+Needs root, chromium, promtool, nft, ip and pip; without one of them it prints SKIPPED.
+";
+
+/// Runs the command.
+pub(crate) fn run(words: &[&str]) -> ExitCode {
+    if !matches!(words, [] | ["--screenshots"]) {
+        eprint!("{USAGE}");
+        return ExitCode::from(crate::EXIT_USAGE);
+    }
+    let needs = [
+        "chromium --version",
+        "promtool --version",
+        "python3 -m pip --version",
+        "unshare --net nft list tables",
+    ];
+    if let Some(error) = needs.iter().find_map(|line| call(Command::new("sh").args(["-c", line])).err()) {
+        eprintln!("SKIPPED the dashboard, alerts and spans: {error}");
+        return ExitCode::SUCCESS;
+    }
+    check(words).unwrap_or_else(|error| {
+        eprintln!("{error}");
+        ExitCode::FAILURE
+    })
+}
+
+fn check(words: &[&str]) -> Result<ExitCode, String> {
+    let (here, packages) = (root().join("xtask/src/observe"), step::target().join("python"));
+    if !packages.exists() {
+        let mut pip = Command::new("python3");
+        call(
+            pip.args(["-m", "pip", "install", "-q", "-r"])
+                .arg(here.join("requirements.txt"))
+                .arg("--target")
+                .arg(&packages),
+        )?;
+    }
+    // Its own network for the cut link; its own processes, so that none outlives it.
+    let mut command = Command::new("unshare");
+    command.args([
+        "--net",
+        "--pid",
+        "--fork",
+        "--kill-child",
+        "--mount-proc",
+        "sh",
+        "-c",
+        "python3 -B \"$@\"; exit",
+        "sh",
+    ]);
+    Ok(step::exit_code_of(
+        command
+            .arg(here.join("checks.py"))
+            .arg(targets::program(None)?)
+            .args(words)
+            .env("PYTHONPATH", packages),
+    ))
+}
