@@ -3,7 +3,6 @@
 //! a selection.
 
 use std::{
-    ffi::OsString,
     io::{BufRead, BufReader, Read, Write},
     process::{Command, ExitCode, Stdio},
     sync::mpsc::{Sender, channel},
@@ -120,8 +119,7 @@ pub(crate) fn run_tests(modules: &[&str], names: &[&str], variable: (&str, &str)
 }
 
 fn cargo() -> Command {
-    let program = std::env::var_os("CARGO").unwrap_or_else(|| OsString::from("cargo"));
-    let mut command = Command::new(program);
+    let mut command = crate::step::cargo_command();
     command.current_dir(root()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command
 }

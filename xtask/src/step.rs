@@ -141,10 +141,23 @@ pub(crate) fn fuzz(arguments: &[&str]) -> ExitCode {
 
 /// Runs cargo in the workspace root. Returns its exit code.
 pub(crate) fn cargo(words: &[&str]) -> ExitCode {
+    exit_code_of(cargo_command().args(words))
+}
+
+/// Cargo, as if it were started from the shell.
+pub(crate) fn cargo_command() -> Command {
     // Uses the cargo that started this process, so that a pinned or overridden toolchain applies to
     // all steps.
     let program = std::env::var_os("CARGO").unwrap_or_else(|| OsString::from("cargo"));
-    exit_code_of(Command::new(program).args(words))
+    let mut command = Command::new(program);
+    // `cargo run` describes this package in the environment. The build script of `ring` watches those
+    // variables, so inheriting them would compile it and all that depends on it a second time.
+    for (name, _) in std::env::vars_os() {
+        if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
+            command.env_remove(name);
+        }
+    }
+    command
 }
 
 /// Runs a command in the workspace root.
