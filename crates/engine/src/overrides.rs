@@ -41,6 +41,8 @@ pub(crate) struct Overrides {
     latest: EventId,
     /// What the settings restrict.
     restricted: BTreeSet<Subject>,
+    /// Whether this node led the cluster shard at the last tick.
+    was_serving: bool,
 }
 
 fn is_active(version: &&Override) -> bool {
@@ -49,7 +51,8 @@ fn is_active(version: &&Override) -> bool {
 
 impl Overrides {
     pub(crate) fn new(process: Origin) -> Self {
-        Self { versions: Vec::new(), restricted: BTreeSet::new(), latest: EventId { process, sequence: 0 } }
+        let latest = EventId { process, sequence: 0 };
+        Self { versions: Vec::new(), restricted: BTreeSet::new(), latest, was_serving: false }
     }
 
     fn active(&self, subject: Subject) -> impl Iterator<Item = &Override> {
@@ -186,6 +189,7 @@ impl Overrides {
     /// that, so nothing ends without a quorum.
     pub(crate) fn tick(&mut self, cx: &mut Context) {
         let cluster = cx.shards.cluster_shard();
+        self.was_serving = cluster.is_serving();
         // A setting is derived from the current one, so none may be under way.
         if !cluster.is_serving() || cluster.pushed_to() != Some(cluster.state().applied) {
             return;
@@ -212,7 +216,8 @@ impl Overrides {
     pub(crate) fn follow_settings(&mut self, cx: &mut Context) {
         let cluster = cx.shards.cluster_shard();
         let before = std::mem::replace(&mut self.restricted, cluster.state().catalog.restricted.clone());
-        if !cluster.is_serving() {
+        // A new leader first applies entries of earlier terms, which may be older than the override.
+        if !self.was_serving || !cluster.is_serving() {
             return;
         }
         for subject in &(&before ^ &self.restricted) & &self.subjects() {
@@ -250,10 +255,11 @@ impl Overrides {
     }
 }
 
+/// Names no principal: observers can read problems.
 fn version_text(version: &Override) -> String {
     let end = version
         .until_ms
         .map_or_else(|| "to become a setting".to_owned(), |until| format!("until {}", rfc3339(until)));
     let (state, node) = (version.state.name(), version.id.process.node.0);
-    format!("{state}: set by {} on node {node} at {}, {end}", version.principal, rfc3339(version.set_ms))
+    format!("{state}: set on node {node} at {}, {end}", rfc3339(version.set_ms))
 }

@@ -24,7 +24,7 @@ const SPREAD_TIME: Duration = Duration::from_millis(1_200);
 /// Options of `trace`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct TraceArgs {
-    /// Id of the message, as `send`, `recv --json` and `dlq ls --json` print it; or SHARD:OFFSET
+    /// Id of the message, as `send`, `recv --json` and `dlq show` print it; or SHARD:OFFSET
     #[arg(value_name = "MESSAGE-ID", value_parser = filter_of)]
     message: Filter,
     #[command(flatten)]

@@ -216,6 +216,23 @@ fn overrides_survive_a_restart_and_end_only_with_a_quorum() {
     cluster.until("the setting decides", SECOND, |cluster| cluster.restricting(kept[0]) == 0);
 }
 
+#[test]
+fn only_a_later_change_of_the_setting_ends_an_override() {
+    let mut cluster = settled(3);
+    cluster.set(1, "routing.frozen", "true");
+    cluster.pass(SECOND);
+    cluster.set(1, "routing.frozen", "false");
+    (1..=3).for_each(|node| cluster.kill(NodeId(node)));
+    cluster.start(NodeId(2));
+    assert!(cluster.restrict(2, on(Subject::Routes, 3_600)));
+    [3, 1].into_iter().for_each(|node| cluster.start(NodeId(node)));
+    cluster.pass(6 * SECOND);
+    assert_eq!(cluster.restricting(Subject::Routes), 3);
+    cluster.set(1, "routing.frozen", "true");
+    cluster.set(1, "routing.frozen", "false");
+    cluster.until("the setting decides", SECOND, |cluster| cluster.restricting(Subject::Routes) == 0);
+}
+
 /// Five nodes record a quiet minute and an incident. A journal gets copies of both for 30 days.
 #[test]
 #[ignore = "long"]
