@@ -61,8 +61,7 @@ pub(crate) struct SourceFile {
 pub(crate) struct Tree(Vec<SourceFile>);
 
 impl Tree {
-    /// Reads all text files below `root`. Skips files that are not UTF-8, because no check reads
-    /// binary data.
+    /// Reads all files below `root`.
     pub(crate) fn read(root: &Path) -> io::Result<Self> {
         let mut files = Vec::new();
         let mut folders = vec![PathBuf::new()];
@@ -76,9 +75,10 @@ impl Tree {
                         folders.push(path);
                     }
                 } else if kind.is_file()
-                    && let (Some(path), Ok(text)) =
-                        (path.to_str(), String::from_utf8(fs::read(entry.path())?))
+                    && let Some(path) = path.to_str()
                 {
+                    // A binary file has no text to check, but pages may link to it.
+                    let text = String::from_utf8(fs::read(entry.path())?).unwrap_or_default();
                     files.push(SourceFile { path: path.to_owned(), text });
                 }
             }

@@ -24,6 +24,10 @@ def text(text):
     return pack(">H", len(text)) + text.encode()
 
 
+def leb128(*numbers):
+    return b"".join(bytes([n]) if n < 0x80 else bytes([n & 0x7F | 0x80]) + leb128(n >> 7) for n in numbers)
+
+
 def frame(kind, request, body):
     return pack(">IBBHQ", len(body), kind, 0, 0, request) + body
 
@@ -67,6 +71,7 @@ def admin():
     quotas = b"\2" + pack(">BQ", 1, 8) + pack(">BQ", 6, 2)
     dead = address + pack(">I", 3)
     letter = pack(">QQ", 7, 5) + group + text("no stock") + pack(">IQQIB", 10, TIME_MS, TIME_MS - 9, 300, 1)
+    cursor, rates = leb128(9, 1, 2, 4096), leb128(1_000_000, 900_000, 1, 2_500, 0, 40)
     questions = [
         ("AddressCreate", b"\1" + address + b"\1" + settings),
         ("AddressList", b"\2"),
@@ -102,6 +107,9 @@ def admin():
         ("Group(Consumers", b"\x2b" + address + group),
         ("Group(Backlog", b"\x2c" + address),
         ("Export", b"\x37" + pack(">IBQQ", 3, 1, 7, 2)),
+        ("History", b"\x38" + leb128(0, TIME_MS, 0, 1, 3, 1) + address + leb128(0, 0) + cursor),
+        ("Override", b"\x39\0"),
+        ("Overview", b"\x3a" + address),
     ]
     answers = [
         ("Addresses", b"\2" + pack(">I", 2) + name("a") + b"\0" + address + b"\2"),
@@ -123,6 +131,9 @@ def admin():
         ("Consumers", b"\x2b" + pack(">I", 1) + till + bytes(range(16)) + pack(">HQQQ", 3, TIME_MS, 2, 1500) + one + pack(">H", 4)),
         ("Backlog", b"\x2c\1" + address + b"\2" + group + pack(">QQQQQ", 0, 14 << 30, 16 << 30, 1_204_311, TIME_MS)),
         ("Export", b"\x37" + pack(">QBI", 9, 1, 4) + b"part"),
+        ("History", b"\x38" + leb128(0, 0) + cursor + leb128(1)),
+        ("Overrides", b"\x39" + leb128(0, 0, 2, 2, 3)),
+        ("Overview", b"\x3a" + leb128(TIME_MS) + CLUSTER + leb128(3, 1, 0) + rates + leb128(0, 0, 0, 12, 0)),
     ]
 
     print("# Every question of an operator and every answer, whole frames in hex: Q or A, its name in the code, bytes. The producer is \"till-7\"")

@@ -49,7 +49,7 @@ fn hellos(cluster: &Bytes) -> (PeerHello, PeerHello) {
         gossip: format!("10.0.0.{node}:7403"),
         version: "0.1.0".to_owned(),
         key: NodeKey::from_bytes(&[node as u8; 64]),
-        formats: swarmmq_protocol::format::Formats::THIS_BUILD,
+        formats: swarmmq_protocol::format::Formats { oldest: 1, newest: 1 },
         format: 1,
         planned: 0,
         join: None,

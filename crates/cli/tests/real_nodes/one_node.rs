@@ -362,7 +362,7 @@ fn sigterm_drains_the_node_and_clients_resume_after_its_restart() {
     signal(pid, Signal::TERM);
     ended(pid, Duration::from_secs(15));
     let log = fs::read_to_string(dev.directory().join("node-1/node.log")).unwrap();
-    assert!(log.contains("stopped drained=true"), "{log}");
+    assert!(log.contains(r#"event="stopped" drained=true"#), "{log}");
     exits(&dev.run(&["status"]), 3);
     ok(&dev.run(&["dev", "start", "1"]));
     ok(&dev.run(&["send", "a", "after"]));

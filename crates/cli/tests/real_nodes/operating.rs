@@ -18,8 +18,8 @@ fn page(name: &str) -> String {
     fs::read_to_string(format!("{folder}/{name}")).unwrap()
 }
 
-/// One table row for every metric: name with label, kind, meaning.
-fn metric_rows(exposition: &str) -> BTreeSet<String> {
+/// One table row for every metric: name, kind, meaning. Checks that `page` has the labels of its samples.
+fn metric_rows(exposition: &str, page: &str) -> BTreeSet<String> {
     let mut rows = BTreeSet::new();
     let mut help = String::new();
     for line in exposition.lines() {
@@ -29,9 +29,11 @@ fn metric_rows(exposition: &str) -> BTreeSet<String> {
             let (name, kind) = rest.split_once(' ').unwrap();
             let label = exposition.lines().find_map(|line| {
                 let labels = line.strip_prefix(name)?.strip_prefix('{')?;
-                labels.split_once('=').map(|(label, _)| format!("{{{label}}}"))
+                labels.split_once('=').map(|(label, _)| label)
             });
-            rows.insert(format!("| `{name}{}` | {kind} | {help} |", label.unwrap_or_default()));
+            let start = format!("| `{name}` | {}", label.unwrap_or_default());
+            assert!(page.contains(&start), "no row starts with {start}");
+            rows.insert(format!("| `{name}` | {kind} | {help} |"));
         }
     }
     rows
@@ -50,11 +52,16 @@ fn the_metrics_table_matches_the_exposed_metrics() {
     cluster::until("the refusal is counted", std::time::Duration::from_secs(10), || {
         get(&admin, "/metrics").1.contains("swarmmq_messages_rejected_total{")
     });
-    let exposed = metric_rows(&get(&admin, "/metrics").1);
-    assert!(exposed.len() > 20, "{exposed:#?}");
     let page = page("metrics.md");
+    let exposed = metric_rows(&get(&admin, "/metrics").1, &page);
+    assert!(exposed.len() > 20, "{exposed:#?}");
+    let without_labels = |line: &str| {
+        let mut cells: Vec<&str> = line.split('|').collect();
+        cells.remove(2);
+        cells.join("|")
+    };
     let documented: BTreeSet<String> =
-        page.lines().filter(|line| line.starts_with("| `swarmmq_")).map(str::to_owned).collect();
+        page.lines().filter(|line| line.starts_with("| `")).map(without_labels).collect();
     let missing: Vec<&String> = exposed.difference(&documented).collect();
     let stale: Vec<&String> = documented.difference(&exposed).collect();
     assert!(
@@ -115,7 +122,7 @@ fn the_admin_port_answers_only_read_requests() {
     let admin = dev.node("admin");
     assert_eq!(get(&admin, "/livez"), (200, "ok\n".into()));
     assert_eq!(get(&admin, "/readyz"), (200, "ready\n".into()));
-    assert_eq!(get(&admin, "/").0, 404);
+    assert_eq!((get(&admin, "/").0, get(&admin, "/nothing").0), (200, 404));
     let mut stream = TcpStream::connect(&admin).unwrap();
     stream
         .write_all(b"POST /readyz HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
