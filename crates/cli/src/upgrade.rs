@@ -34,6 +34,8 @@ const FORMAT: &str = "cluster.format";
 const OPERATOR_TIME_MAX: Duration = Duration::from_secs(3600);
 /// Longest wait for the cluster to be healthy after a node was replaced.
 const HEALTHY_TIME_MAX: Duration = Duration::from_secs(300);
+/// Longest wait for a problem to pass before the first node is replaced. A slow node needs 20 s.
+const PASSING_TIME_MAX: Duration = Duration::from_secs(45);
 const POLL_PAUSE: Duration = Duration::from_millis(500);
 /// Requests whose median is the response time before and after each node.
 const PROBES: usize = 21;
@@ -106,6 +108,23 @@ impl View {
         Ok(Self { report, format: format.ok_or_else(unexpected)? })
     }
 
+    /// Gives problems that pass by themselves the time to do so. Under load, a replica is often
+    /// behind for a moment.
+    async fn fetch_settled(client: &SwarmMq) -> Outcomes<Self> {
+        let (deadline, mut said) = (Instant::now() + PASSING_TIME_MAX, String::new());
+        loop {
+            let view = Self::fetch(client).await?;
+            let may_pass = view.report.nodes.iter().all(|node| node.state != NodeState::Dead)
+                && Instant::now() < deadline;
+            let Some((what, _)) = view.obstacle().filter(|_| may_pass) else { return Ok(view) };
+            if what != said {
+                note(format!("waiting, at most {} s: {what}", PASSING_TIME_MAX.as_secs()));
+                said = what;
+            }
+            sleep(POLL_PAUSE).await;
+        }
+    }
+
     /// What speaks against replacing a node now, with the next step.
     fn obstacle(&self) -> Option<(String, String)> {
         if let Some(problem) = self.report.problems.first() {
@@ -129,7 +148,7 @@ async fn connect(target: &Target) -> Outcomes<SwarmMq> {
 }
 
 async fn plan(target: &Target, as_json: bool) -> Outcomes<u8> {
-    let view = View::fetch(&connect(target).await?).await?;
+    let view = View::fetch_settled(&connect(target).await?).await?;
     let obstacle = view.obstacle();
     let others = view.report.nodes.iter().filter(|node| node.version != VERSION);
     let order: Vec<u16> = others.map(|node| node.id.0).collect();
@@ -239,7 +258,7 @@ fn replace_all(target: &Target, dir: &Path, program: &Path, version: &str, as_js
     let is_local = target.is_local(dir);
     let (nodes, before) = wait(async {
         let client = connect(target).await?;
-        let view = View::fetch(&client).await?;
+        let view = View::fetch_settled(&client).await?;
         if let Some((what, action)) = view.obstacle() {
             return Err(Failure::new(10, "degraded", format!("nothing was changed: {what}"), action));
         }

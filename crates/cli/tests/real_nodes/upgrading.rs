@@ -50,6 +50,8 @@ fn five_nodes_are_replaced_and_go_back_under_load() {
 #[test]
 fn a_cluster_that_is_not_healthy_is_not_upgraded() {
     let dev = Dev::up_with(3, &[]);
+    // A problem that passes is waited for.
+    ok(&dev.run(&["override", "freeze-routes", "--for", "2s"]));
     ok(&dev.run(&["upgrade", "plan"]));
     let status = last(&dev.run(&["upgrade", "status", "--json"]));
     assert_eq!((&status["complete"], &status["format"]), (&true.into(), &status["newest_format"]));
