@@ -23,6 +23,13 @@ pub(crate) struct OwnLoad {
     lag: Duration,
     lags: Peak,
     syncs: Peak,
+    /// Longest sync in each of the last three samples that had one, the latest first.
+    sampled_syncs: [Duration; 3],
+    /// Longest sync since the last sample.
+    longest_sync: Option<Duration>,
+    /// Set while nothing is written. The peak cannot fall then, so one burst of slow syncs would count
+    /// in sample after sample. Only what several samples have measured is reported.
+    idle_limit_us: Option<u32>,
     /// Since when a batch is being written.
     writing_since: Option<Instant>,
     synced_at: Option<Instant>,
@@ -51,7 +58,7 @@ impl OwnLoad {
         let us = |peak: &Peak| peak.value().unwrap_or(0).min(u64::from(u32::MAX)) as u32;
         Load {
             lag_us: us(&self.lags),
-            fsync_us: us(&self.syncs),
+            fsync_us: us(&self.syncs).min(self.idle_limit_us.unwrap_or(u32::MAX)),
             queued: queued as u32,
             errors_permille: self.errors.value().unwrap_or(0) as u16,
             is_draining,
@@ -67,6 +74,7 @@ impl OwnLoad {
     pub(crate) fn synced(&mut self, now: Instant) {
         if let Some(since) = self.writing_since.take() {
             self.peaks.0 = self.peaks.0.max(now.since(since));
+            self.longest_sync = self.longest_sync.max(Some(now.since(since)));
             self.syncs.add(now.since(since).as_micros() as u64);
         }
         self.synced_at = Some(now);
@@ -115,6 +123,12 @@ impl OwnLoad {
     /// Counts the time of an unfinished write as a lower bound, because a stalled disk reports
     /// nothing.
     fn sample_disk(&mut self, now: Instant) {
+        let measured = self.longest_sync.take().max(self.writing_since.map(|since| now.since(since)));
+        if let Some(time) = measured {
+            self.sampled_syncs = [time, self.sampled_syncs[0], self.sampled_syncs[1]];
+        }
+        let shortest = self.sampled_syncs.into_iter().min().filter(|_| measured.is_none());
+        self.idle_limit_us = shortest.and_then(|time| time.as_micros().try_into().ok());
         match (self.writing_since, self.synced_at) {
             (Some(since), _) if now.since(since) >= PROBE_INTERVAL => {
                 self.syncs.add(now.since(since).as_micros() as u64);
@@ -171,6 +185,20 @@ mod tests {
         assert_eq!(disk_ms(&own_load), 300);
         run(&mut own_load, 6_400..20_000);
         assert_eq!(disk_ms(&own_load), 0);
+    }
+
+    #[test]
+    fn one_burst_of_slow_syncs_is_not_reported_while_the_disk_is_idle_but_three_are() {
+        let mut own_load = OwnLoad::default();
+        let reported = [0, 1_000, 2_000].map(|start| {
+            for sync in [start, start + 40] {
+                own_load.writes(at(sync));
+                own_load.synced(at(sync + 40));
+            }
+            run(&mut own_load, start + 100..start + 600);
+            own_load.report(0, false).fsync_us
+        });
+        assert_eq!(reported, [0, 0, 40_000]);
     }
 
     #[test]
