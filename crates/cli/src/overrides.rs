@@ -104,10 +104,13 @@ pub(crate) async fn run(command: &OverrideCommand, target: &Target, as_json: boo
     if as_json {
         let in_force: Vec<String> = list.in_force.iter().map(|subject| subject.name()).collect();
         let overrides: Value = list.overrides.iter().map(|version| json_of(&list, version)).collect();
-        print(&json!({ "overrides": overrides, "in_force": in_force, "unreachable": unreachable }));
+        print(
+            &json!({ "overrides": overrides, "in_force": in_force, "unreachable": unreachable, "warnings": list.warnings }),
+        );
     } else {
         show(&list);
     }
+    list.warnings.iter().for_each(|what| note(format!("warning: {what}")));
     if !unreachable.is_empty() {
         note(format!(
             "this node cannot reach the nodes {unreachable:?}; they may have other overrides, and get these when they return"

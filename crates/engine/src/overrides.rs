@@ -12,9 +12,8 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use swarmmq_protocol::{
-    admin::{AdminAnswer, Problem, Severity},
+    admin::{Problem, Severity},
     error::Code,
-    frame::AdminReply,
     history::{Body, EventId, Origin, VectorClock},
     id::NodeId,
     overrides::{Override, OverrideChange, OverrideList, OverrideState, Subject},
@@ -32,11 +31,15 @@ use crate::{
 
 /// Versions of all subjects: more than the nodes and links of the largest cluster.
 const VERSIONS_MAX: usize = 4_096;
+/// Newest data format of the first release with overrides.
+const FIRST_FORMAT: u8 = 2;
 
 #[derive(Debug)]
 pub(crate) struct Overrides {
     /// By subject and id. Ended versions stay, so that a node that was away cannot revive older ones.
     versions: Vec<Override>,
+    /// The versions that count, each on or off.
+    active: Vec<Override>,
     /// Id of the latest version that this process made.
     latest: EventId,
     /// What the settings restrict.
@@ -45,22 +48,40 @@ pub(crate) struct Overrides {
     was_serving: bool,
 }
 
-fn is_active(version: &&Override) -> bool {
-    matches!(version.state, OverrideState::On | OverrideState::Off)
+/// `version` as on or off, if it counts. One that became a setting counts again when a concurrent one
+/// contradicts it: otherwise the side with the quorum would hide the conflict.
+fn as_active(version: &Override, all: &[Override]) -> Option<Override> {
+    let (state, opposite) = match version.state {
+        OverrideState::On | OverrideState::Off => return Some(version.clone()),
+        OverrideState::Kept => (OverrideState::On, OverrideState::Off),
+        OverrideState::Lifted => (OverrideState::Off, OverrideState::On),
+        OverrideState::Expired | OverrideState::Replaced => return None,
+    };
+    let contradicts = |other: &Override| {
+        (other.subject, other.state) == (version.subject, opposite)
+            && !version.replaces.entries().iter().all(|id| other.replaces.includes(*id))
+    };
+    all.iter().any(contradicts).then(|| Override { state, ..version.clone() })
 }
 
 impl Overrides {
     pub(crate) fn new(process: Origin) -> Self {
         let latest = EventId { process, sequence: 0 };
-        Self { versions: Vec::new(), restricted: BTreeSet::new(), latest, was_serving: false }
+        Self {
+            versions: Vec::new(),
+            active: Vec::new(),
+            restricted: BTreeSet::new(),
+            latest,
+            was_serving: false,
+        }
     }
 
     fn active(&self, subject: Subject) -> impl Iterator<Item = &Override> {
-        self.versions.iter().filter(is_active).filter(move |version| version.subject == subject)
+        self.active.iter().filter(move |version| version.subject == subject)
     }
 
     fn subjects(&self) -> BTreeSet<Subject> {
-        self.versions.iter().filter(is_active).map(|version| version.subject).collect()
+        self.active.iter().map(|version| version.subject).collect()
     }
 
     /// The rule for conflicts: `On` wins. `None`: the setting decides.
@@ -104,6 +125,7 @@ impl Overrides {
             }
         }
         self.versions.sort_by_key(|version| (version.subject, version.id));
+        self.active = self.versions.iter().filter_map(|it| as_active(it, &self.versions)).collect();
         has_changed
     }
 
@@ -150,13 +172,22 @@ impl Overrides {
             let verb = if change.resolves { "override resolve" } else { "override" };
             cx.actions.audit(client, verb, format!("{} {}", change.subject.name(), state.name()), None);
         }
-        let members = cx.shards.cluster_shard().state().catalog.members.nodes.keys().copied();
+        let members = &cx.shards.cluster_shard().state().catalog.members.nodes;
+        let too_old =
+            members.iter().filter(|(node, member)| **node != cx.me() && member.format < FIRST_FORMAT);
         let list = OverrideList {
-            overrides: self.versions.iter().filter(is_active).cloned().collect(),
+            overrides: self.active.clone(),
             in_force: self.in_force(cx).into_iter().collect(),
-            unreachable: members.filter(|node| *node != cx.me() && !cx.reach.reaches(*node)).collect(),
+            warnings: too_old
+                .map(|(node, _)| format!("node {} runs a release that ignores overrides", node.0))
+                .collect(),
+            unreachable: members
+                .keys()
+                .copied()
+                .filter(|node| *node != cx.me() && !cx.reach.reaches(*node))
+                .collect(),
         };
-        cx.actions.answer(client, &AdminReply(AdminAnswer::Overrides(list)));
+        cx.actions.push(Action::ConfirmOverrides(Box::new((client.clone(), list))));
     }
 
     fn check(&self, cx: &Context, change: OverrideChange) -> Result<(), (Code, String)> {
@@ -202,7 +233,9 @@ impl Overrides {
                     self.set(cx, subject, OverrideState::Expired, "", None);
                 }
             } else if catalog.restricted.contains(&subject) == is_on {
-                self.set(cx, subject, OverrideState::Kept, "", None);
+                let state = if is_on { OverrideState::Kept } else { OverrideState::Lifted };
+                let principal = self.active(subject).map(|version| version.principal.clone()).next();
+                self.set(cx, subject, state, &principal.unwrap_or_default(), None);
             } else if let Some(setting) =
                 catalog.restriction(subject, is_on).filter(|it| catalog.check_format(it).is_ok())
             {
@@ -222,7 +255,7 @@ impl Overrides {
         }
         for subject in &(&before ^ &self.restricted) & &self.subjects() {
             if !self.has_conflict(subject) && self.active(subject).all(|version| version.until_ms.is_some()) {
-                self.set(cx, subject, OverrideState::Expired, "", None);
+                self.set(cx, subject, OverrideState::Replaced, "", None);
             }
         }
     }

@@ -266,6 +266,9 @@ fn put_value(out: &mut BytesMut, verb: u8, value: &impl Value) {
 }
 
 impl AdminRequest {
+    /// The error for a request of a later release. Clients recognize its text.
+    pub const UNKNOWN: DecodeError = DecodeError::Invalid("admin verb");
+
     pub(crate) fn put(&self, out: &mut BytesMut) {
         match self {
             Self::AddressCreate { address, order, settings } => {
@@ -387,7 +390,7 @@ impl AdminRequest {
                 Self::DeadLetters(DeadLetterRequest::read(verb, reader)?)
             }
             verb if GroupRequest::VERBS.contains(&verb) => Self::Group(GroupRequest::read(verb, reader)?),
-            _ => return Err(DecodeError::Invalid("admin verb")),
+            _ => return Err(Self::UNKNOWN),
         })
     }
 }

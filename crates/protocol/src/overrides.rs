@@ -135,6 +135,8 @@ names! {
         Off = 1, "off", "lifts the restriction, also that of a setting";
         Expired = 2, "expired", "expired";
         Kept = 3, "kept", "became a setting";
+        Lifted = 4, "lifted", "lifted the restriction for good";
+        Replaced = 5, "replaced", "ended, because its setting was changed";
     }
 }
 
@@ -183,6 +185,8 @@ pub struct OverrideList {
     pub in_force: Vec<Subject>,
     /// Members that this node cannot reach. They learn of changes later.
     pub unreachable: Vec<NodeId>,
+    /// Where the overrides have no effect, or may get lost, for people.
+    pub warnings: Vec<String>,
 }
 
-values! { OverrideList { overrides, in_force, unreachable } }
+values! { OverrideList { overrides, in_force, unreachable, warnings } }

@@ -131,8 +131,8 @@ def admin():
         ("Consumers", b"\x2b" + pack(">I", 1) + till + bytes(range(16)) + pack(">HQQQ", 3, TIME_MS, 2, 1500) + one + pack(">H", 4)),
         ("Backlog", b"\x2c\1" + address + b"\2" + group + pack(">QQQQQ", 0, 14 << 30, 16 << 30, 1_204_311, TIME_MS)),
         ("Export", b"\x37" + pack(">QBI", 9, 1, 4) + b"part"),
-        ("History", b"\x38" + leb128(0, 0) + cursor + leb128(1)),
-        ("Overrides", b"\x39" + leb128(0, 0, 2, 2, 3)),
+        ("History", b"\x38" + leb128(0, 0) + cursor + leb128(1, 0)),
+        ("Overrides", b"\x39" + leb128(0, 0, 2, 2, 3, 0)),
         ("Overview", b"\x3a" + leb128(TIME_MS) + CLUSTER + leb128(3, 1, 0) + rates + leb128(0, 0, 0, 12, 0)),
     ]
 

@@ -109,9 +109,10 @@ impl Files for Directory {
         }
     }
 
-    fn write(&mut self, name: &str, offset: u64, bytes: &[u8], is_durable: bool) -> Result<(), String> {
+    fn write(&mut self, name: &str, offset: u64, bytes: &[u8], is_durable: bool) -> Result<u64, String> {
         let path = self.path.join(name);
         let file = self.open(&path, false).map_err(failed(&path))?;
+        let old_bytes = file.metadata().map_err(failed(&path))?.len();
         if let Err(error) = file.write_all_at(bytes, offset) {
             // Half a record would count as damage at the next start.
             let undone = if offset == 0 { fs::remove_file(&path) } else { file.set_len(offset) };
@@ -120,7 +121,7 @@ impl Files for Directory {
         if is_durable {
             self.sync_soon(path);
         }
-        Ok(())
+        Ok(old_bytes)
     }
 
     fn replace(&mut self, name: &str, bytes: &[u8], is_durable: bool) -> Result<(), String> {
@@ -130,7 +131,7 @@ impl Files for Directory {
         });
         written.and_then(|()| fs::rename(&new, &path)).map_err(failed(&path))?;
         if is_durable {
-            self.sync_soon(self.path.clone());
+            File::open(&self.path).and_then(|directory| directory.sync_data()).map_err(failed(&path))?;
         }
         Ok(())
     }

@@ -383,11 +383,21 @@ fn scenarios(words: &str, options: &Options, score: &mut Score) {
 /// Searches for every planted bug. A simulator that finds no bugs proves nothing, so each must be
 /// found.
 fn find_bugs(jobs: usize, score: &mut Score) {
-    let found = spread(bug::ALL.len() as u64, jobs, |number| find_bug(bug::ALL[number as usize], 1));
+    let found = spread(bug::ALL.len() as u64, jobs, |number| {
+        let bug = bug::ALL[number as usize];
+        let found = find_bug(bug, 1)?;
+        // A violation that also occurs without the bug is a real one, and proves nothing about the bug.
+        let control = run(Plan { bugs: Bugs::NONE, ..scenario::plan_for_bug(bug, found.seed) }, false);
+        Some((found, control))
+    });
     for (bug, found) in bug::ALL.iter().zip(found) {
-        score.verdict(found.is_some());
+        score.verdict(found.as_ref().is_some_and(|(_, control)| control.violations.is_empty()));
         match found {
-            Some(outcome) => {
+            Some((_, control)) if !control.violations.is_empty() => {
+                let again = format!("--bug {bug:?} --seed {}", control.seed);
+                report(&format!("the plan for {bug:?} also fails without that bug"), &again, &control, false);
+            }
+            Some((outcome, _)) => {
                 let first = &outcome.violations[0];
                 println!(
                     "planted bug {bug:?}: found by `{}` with seed {}: {}",

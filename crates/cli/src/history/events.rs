@@ -209,7 +209,7 @@ impl Printer {
             .is_some_and(|above| !above.happened_before(first) && !first.happened_before(above));
         if self.previous.as_ref().is_some_and(|above| {
             above.happened_before(first)
-                && first.body.kind() != Kind::Detail
+                && !matches!(first.body.kind(), Kind::Detail | Kind::Gap)
                 && above.time.wall().0 > first.time.wall().0 + CLOCK_ERROR_MS
         }) {
             row("", "!", "", "", "clocks disagree: the next event happened after the one above");

@@ -76,6 +76,8 @@ struct Moment {
     shown: PastView,
     /// Views of all nodes that ran.
     all: Vec<PastView>,
+    /// The last sign of each process among them that may have been killed before `time`.
+    uncertain: BTreeMap<NodeId, WallTime>,
 }
 
 impl History {
@@ -103,10 +105,18 @@ impl History {
                 certain.is_empty() || certain.iter().any(|other| other.view.hears(past.process.node));
             ran_until(past) >= time || !has_stopped && is_heard && time.since(ran_until(past)) <= SILENCE_MAX
         });
+        let uncertain = all
+            .iter()
+            .filter(|past| ran_until(past) < time)
+            .map(|past| (past.process.node, ran_until(past)))
+            .collect();
         let heard_by =
             |past: &PastView| all.iter().filter(|other| other.view.hears(past.process.node)).count();
-        let shown =
-            all.iter().filter(is_wanted).max_by_key(|past| (heard_by(past), past.changed_at)).cloned();
+        let shown = all
+            .iter()
+            .filter(is_wanted)
+            .max_by_key(|past| (ran_until(past) >= time, heard_by(past), past.changed_at))
+            .cloned();
         let Some(shown) = shown else {
             let who = args.node.map_or_else(|| "any running node".to_owned(), |node| format!("node {node}"));
             let why = match last {
@@ -120,13 +130,18 @@ impl History {
                 "`swarmmq events --kind start,stop,crash` shows when nodes ran",
             ));
         };
-        Ok(Moment { time, shown, all })
+        Ok(Moment { time, shown, all, uncertain })
     }
 }
 
 impl Moment {
     fn status(&self) -> Status {
         Status::of(self.shown.view.status.clone())
+    }
+
+    /// Set if the node whose view is shown may not have run any more.
+    fn last_sign(&self) -> Option<String> {
+        self.uncertain.get(&self.shown.process.node).copied().map(rfc3339)
     }
 
     /// Nodes that saw other nodes running than the shown view, and which.
@@ -140,7 +155,9 @@ impl Moment {
                 .map(|node| node.id.0)
                 .collect()
         };
-        let others = self.all.iter().filter(|past| heard(past) != heard(&self.shown));
+        let others = self.all.iter().filter(|past| {
+            heard(past) != heard(&self.shown) && !self.uncertain.contains_key(&past.process.node)
+        });
         others.map(|past| (past.process.node.0, heard(past))).collect()
     }
 
@@ -161,13 +178,20 @@ impl Moment {
             .into_iter()
             .map(|(node, heard)| json!({ "node": node, "reached": heard }))
             .collect();
+        all["uncertain_since"] = self.last_sign().into();
         all["routes"] = routes.collect();
         all["settings"] = self.shown.view.settings.iter().cloned().collect();
         all
     }
 
     fn show(&self) {
-        print_line(format!("at {}, as node {} saw it:", rfc3339(self.time), self.shown.process.node.0));
+        let (time, node) = (rfc3339(self.time), self.shown.process.node.0);
+        print_line(match self.last_sign() {
+            None => format!("at {time}, as node {node} saw it:"),
+            Some(last) => format!(
+                "uncertain: node {node} may have been killed before {time}. At its last event, at {last}, it saw:"
+            ),
+        });
         self.status().show();
         for (node, heard) in self.dissent() {
             print_line(format!(
@@ -252,7 +276,7 @@ pub(crate) async fn status_at(
     } else {
         moment.show()
     }
-    Ok(moment.status().exit_code())
+    Ok(moment.status().exit_code().max(if moment.last_sign().is_some() { 10 } else { 0 }))
 }
 
 /// Runs `explain`.

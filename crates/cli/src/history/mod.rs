@@ -5,7 +5,10 @@ pub(crate) mod explain;
 pub(crate) mod replay;
 pub(crate) mod trace;
 
-use std::{collections::BTreeMap, path::PathBuf};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+};
 
 use clap::Args;
 use swarmmq_client::SwarmMq;
@@ -62,6 +65,8 @@ struct History {
     source: Source,
     /// Until when the processes of the views read so far are known to have run.
     ran_until: BTreeMap<Origin, WallTime>,
+    /// Those that were printed.
+    warnings: BTreeSet<String>,
 }
 
 impl History {
@@ -72,11 +77,13 @@ impl History {
             }
             Some(data) => {
                 let (reader, damage) = JournalReader::open(data)?;
-                damage.iter().for_each(|what| note(format!("warning: {what}")));
+                damage
+                    .iter()
+                    .for_each(|what| note(format!("warning: {what}; another node may have these events")));
                 Source::Directory(Box::new(reader))
             }
         };
-        Ok(Self { source, ran_until: BTreeMap::new() })
+        Ok(Self { source, ran_until: BTreeMap::new(), warnings: BTreeSet::new() })
     }
 
     async fn page(&mut self, query: &Query) -> Outcomes<Page> {
@@ -98,6 +105,9 @@ impl History {
             let page = self.page(&next).await?;
             events.extend(decode_events(page.events).map_err(|_| unexpected())?);
             self.ran_until.extend(page.ran_until);
+            for what in page.warnings.iter().filter(|what| self.warnings.insert((*what).clone())) {
+                note(format!("warning: {what}"));
+            }
             next.cursor = page.cursor;
             if page.is_last {
                 *query = next;

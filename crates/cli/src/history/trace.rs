@@ -65,7 +65,7 @@ pub(crate) async fn run(args: &TraceArgs, target: &Target, as_json: bool) -> Out
     let Some((event, first)) = traces.iter().find(|(_, trace)| trace.gateway.is_some()).or(traces.first())
     else {
         return Err(not_recorded(
-            "the history has no trace of this message: it was quick, did not fail and is not in the sample, or its trace has expired".to_owned(),
+            "the history has no trace of this message: it was quick, did not fail and is not in the sample; or it was dropped as a duplicate; or its trace has expired".to_owned(),
             "send with --trace, or trace more messages: `swarmmq settings set history.trace_sample=1`",
         ));
     };
@@ -194,18 +194,17 @@ fn deliveries(traces: &[(&Event, &Trace)]) -> Vec<Step> {
             text += &format!(", attempt {}", delivery.attempt);
             (fields["attempt"], fields["consumer"]) = (delivery.attempt.into(), consumer.as_str().into());
             fields["gateway"] = delivery.gateway.0.into();
-            if begun.insert((&trace.address, &trace.group, delivery.attempt))
+            if begun.insert((&trace.address, &trace.group, delivery.attempt, delivery.is_reclaimed))
                 || trace.step == TraceStep::Delivered
             {
-                let text = format!("{text}, to consumer {} at node {}", &consumer[..8], delivery.gateway.0);
+                let (name, how) = match delivery.is_reclaimed {
+                    true => ("reclaimed", "delivered by an earlier leader and still held by"),
+                    false => (TraceStep::Delivered.name(), "to"),
+                };
+                let text =
+                    format!("{text}, {how} consumer {} at node {}", &consumer[..8], delivery.gateway.0);
                 let time = WallTime(time.0.saturating_sub(delivery.held_ms));
-                steps.push(Step {
-                    time,
-                    node,
-                    name: TraceStep::Delivered.name(),
-                    text,
-                    fields: fields.clone(),
-                });
+                steps.push(Step { time, node, name, text, fields: fields.clone() });
             }
             text += &format!(", held for {:.3} s", delivery.held_ms as f64 / 1e3);
         }

@@ -51,6 +51,8 @@ fn the_history_survives_the_death_of_all_nodes_and_the_loss_of_a_disk() {
     let known = |words: &[&str]| events(&dev, words).iter().map(Value::to_string).collect::<BTreeSet<_>>();
     let all = known(&[]);
     kill(&dev, 1);
+    let past = dev.run(&["status", "--at", "now", "--json", "--data", &dev.node_of(1, "data")]);
+    assert!(read_lines(&past).iter().all(|it| it["seen_by"].is_null() || it["uncertain_since"].is_string()));
     fails(&dev.run(&["events", "--data", "/dev"]), 7, &["journal"]);
     assert!(known(&["--data", &dev.node_of(1, "data")]).is_superset(&all));
 

@@ -627,7 +627,10 @@ impl Driver {
             // it is back.
             Frame::GoAway(_) => return !self.reconnect.has_other_node(),
             Frame::Leaders(leaders) => self.update_leaders(&leaders),
-            Frame::Refused(_) => return false,
+            Frame::Refused(refused) => {
+                self.requests.refused(&refused);
+                return false;
+            }
             _ => return header.kind == FrameKind::Pong,
         }
         true

@@ -17,9 +17,9 @@ use swarmmq_protocol::{
     admin::{AdminAnswer, Problem, Severity},
     error::Code,
     frame::AdminReply,
-    history::{Body, EventId, HybridTime, Level, LinkState, Measurement, Query, Space, VectorClock},
+    history::{Body, EventId, HybridTime, Kind, Level, LinkState, Measurement, Query, Space, VectorClock},
     id::NodeId,
-    overrides::Override,
+    overrides::{Override, OverrideList},
     packet::Class,
     policy::Setting,
     time::{Instant, WallTime},
@@ -47,6 +47,8 @@ const SAMPLE_PAUSE: Duration = Duration::from_millis(500);
 /// Queries that wait for the journal at once, and for how long.
 const QUERIES_MAX: usize = 32;
 const QUERY_TIME_MAX: Duration = Duration::from_secs(10);
+/// An operator who avoids a node with a stalled disk must not wait for that disk.
+const SAVE_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// What the histories of two nodes tell each other.
 #[derive(Clone, Debug)]
@@ -77,9 +79,14 @@ pub(crate) struct History {
     exchange: Exchange,
     /// For the journal, until the next flush.
     commands: Vec<Command>,
-    queries: BTreeMap<u64, (Client, Instant)>,
+    /// With the kinds that the client may not read.
+    queries: BTreeMap<u64, (Client, Instant, Vec<Kind>)>,
+    /// Responses that wait until the overrides are saved.
+    saves: BTreeMap<u64, (Client, Instant, OverrideList)>,
     /// Why the journal cannot be written.
     failure: Option<String>,
+    /// The journal drops all but rare events.
+    is_disk_full: bool,
     next_sample: Instant,
     /// Members, leaders, routes or settings may have changed.
     is_view_outdated: bool,
@@ -97,7 +104,9 @@ impl History {
             measurements: Measurements::new(now.monotonic),
             exchange: Exchange::default(),
             queries: BTreeMap::new(),
+            saves: BTreeMap::new(),
             failure: None,
+            is_disk_full: false,
             next_sample: now.monotonic,
             is_view_outdated: true,
             catalog: None,
@@ -203,7 +212,13 @@ impl History {
         self.next_sample =
             now + (SAMPLE_PAUSE - Duration::from_millis(time.0 % SAMPLE_PAUSE.as_millis() as u64));
         let events = self.measurements.add(cx, time, reading);
-        if events.iter().any(|body| matches!(body, Body::Measurement { .. })) {
+        let was_disk_full = std::mem::replace(&mut self.is_disk_full, cx.disk.is_below_reserve);
+        if was_disk_full && !self.is_disk_full {
+            self.exchange.pull_from_all(cx);
+        }
+        if was_disk_full != self.is_disk_full
+            || events.iter().any(|body| matches!(body, Body::Measurement { .. }))
+        {
             let settings =
                 (!cx.shards.is_learning()).then(|| cx.shards.cluster_shard().state().catalog.history);
             self.commands.push(Command::Maintain {
@@ -214,8 +229,17 @@ impl History {
         }
         events.into_iter().for_each(|body| self.record(cx, body));
         self.exchange.tick(cx);
+        self.expire_requests(cx);
+    }
+
+    fn expire_requests(&mut self, cx: &mut Context) {
+        let now = cx.now.monotonic;
+        let late = self.saves.iter().filter(|(_, (_, since, _))| now.since(*since) >= SAVE_TIME_MAX);
+        for number in late.map(|(number, _)| *number).collect::<Vec<_>>() {
+            self.saved(cx, number, Some("its disk does not respond"));
+        }
         let why = self.failure.as_deref().unwrap_or("its disk does not respond");
-        self.queries.retain(|_, (client, since)| {
+        self.queries.retain(|_, (client, since, _)| {
             let waits = now.since(*since) < QUERY_TIME_MAX;
             if !waits {
                 cx.actions.fail(
@@ -282,12 +306,11 @@ impl History {
                 "too many queries wait for the journal of this node",
             );
         }
-        if !cx.shards.is_admin(&client.identity) {
-            query.filter.kinds.retain(|kind| !kind.needs_admin());
-        }
+        let is_admin = cx.shards.is_admin(&client.identity);
+        let withheld = query.filter.kinds.extract_if(.., |kind| kind.needs_admin() && !is_admin).collect();
         self.seal(cx, true);
         let number = cx.numbers.next();
-        self.queries.insert(number, (client, cx.now.monotonic));
+        self.queries.insert(number, (client, cx.now.monotonic, withheld));
         self.commands.push(Command::Query(number, query));
     }
 
@@ -296,12 +319,26 @@ impl History {
         self.is_view_outdated = true;
     }
 
+    /// Responds with `list` when the overrides are on disk, or cannot be written.
+    pub(crate) fn confirm_overrides(&mut self, cx: &mut Context, client: Client, list: OverrideList) {
+        let number = cx.numbers.next();
+        self.saves.insert(number, (client, cx.now.monotonic, list));
+        self.commands.push(Command::ConfirmOverrides(number));
+    }
+
+    fn saved(&mut self, cx: &mut Context, number: u64, failure: Option<&str>) {
+        let Some((client, _, mut list)) = self.saves.remove(&number) else { return };
+        list.warnings.extend(failure.map(|why| format!("this node cannot save the overrides: {why}; they are in force, but after a restart it knows only those that other nodes have")));
+        cx.actions.answer(&client, &AdminReply(AdminAnswer::Overrides(list)));
+    }
+
     pub(crate) fn journal_responded(&mut self, cx: &mut Context, response: Response) {
         let mut send = |node, message| cx.actions.send(node, Class::Bulk, PeerMessage::History(message));
         match response {
             Response::Compared(node, vector) => send(node, HistoryMessage::Pull(vector)),
             Response::Served(node, part) => send(node, HistoryMessage::Pulled(part)),
             Response::Overrides(overrides) => cx.actions.push(Action::MergeOverrides(overrides)),
+            Response::Saved(number, failure) => self.saved(cx, number, failure.as_deref()),
             Response::Found(body) => {
                 self.record(cx, *body);
                 self.exchange.pull_from_all(cx);
@@ -311,13 +348,25 @@ impl History {
                 self.exchange.pull_from_all(cx);
             }
             Response::Page(number, mut page) => {
-                let Some((client, _)) = self.queries.remove(&number) else { return };
+                let Some((client, _, withheld)) = self.queries.remove(&number) else { return };
+                let names: Vec<&str> =
+                    Kind::ALL.iter().filter(|it| withheld.contains(it)).map(|it| it.name()).collect();
+                if !names.is_empty() {
+                    page.warnings.push(format!(
+                        "events of these kinds need admin:* and are left out: {}",
+                        names.join(", ")
+                    ));
+                }
+                page.warnings.extend(self.failure.iter().map(|why| {
+                    format!("this node cannot write its journal, so recent events may be missing: {why}")
+                }));
                 for (process, until) in &mut page.ran_until {
                     let runs = cx.reach.hello(process.node).is_some_and(|hello| {
                         (recorder::disk_of(hello.incarnation), hello.boot) == (process.disk, process.boot)
                     });
                     if runs || *process == self.latest().process {
-                        *until = self.time(cx.now.monotonic);
+                        // The clock of the reader may be a little ahead.
+                        *until = self.time(cx.now.monotonic).plus(SAMPLE_PAUSE);
                     }
                 }
                 cx.actions.answer(&client, &AdminReply(AdminAnswer::History(page)));

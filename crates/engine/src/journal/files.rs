@@ -10,10 +10,10 @@ pub trait Files {
     /// Content of a file. Empty if it is missing or lost for good.
     fn read(&mut self, name: &str) -> Result<Vec<u8>, String>;
 
-    /// Writes at `offset`, and creates the file if it is missing.
+    /// Writes at `offset`, and creates the file if it is missing. Returns the length that it had.
     ///
     /// * `is_durable`: the bytes must be synced within a second.
-    fn write(&mut self, name: &str, offset: u64, bytes: &[u8], is_durable: bool) -> Result<(), String>;
+    fn write(&mut self, name: &str, offset: u64, bytes: &[u8], is_durable: bool) -> Result<u64, String>;
 
     /// Replaces a file.
     ///
@@ -42,11 +42,12 @@ impl Files for MemoryFiles {
         Ok(self.files.get(name).cloned().unwrap_or_default())
     }
 
-    fn write(&mut self, name: &str, offset: u64, bytes: &[u8], _: bool) -> Result<(), String> {
+    fn write(&mut self, name: &str, offset: u64, bytes: &[u8], _: bool) -> Result<u64, String> {
         let file = self.files.entry(name.to_owned()).or_default();
+        let old_bytes = file.len() as u64;
         file.resize(offset as usize, 0);
         file.extend_from_slice(if self.is_full { &bytes[..bytes.len() / 2] } else { bytes });
-        if self.is_full { Err("no space left".to_owned()) } else { Ok(()) }
+        if self.is_full { Err("no space left".to_owned()) } else { Ok(old_bytes) }
     }
 
     fn replace(&mut self, name: &str, bytes: &[u8], _: bool) -> Result<(), String> {

@@ -13,7 +13,10 @@ mod space;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use swarmmq_protocol::{
     history::{Body, Filter, Kind, Origin, Page, Query, Space, value::Value},
@@ -48,6 +51,8 @@ pub enum Command {
     Append(Vec<Batch>),
     /// Replaces the stored overrides.
     SaveOverrides(Vec<Override>),
+    /// Tells the request with this number whether the overrides are stored.
+    ConfirmOverrides(u64),
     /// Deletes what is too old or too much, and checks one segment for damage.
     Maintain {
         /// Current time.
@@ -74,6 +79,8 @@ pub enum Response {
     Found(Box<Body>),
     /// Writing fails for this reason, or works again.
     Failure(Option<String>),
+    /// To [`Command::ConfirmOverrides`], with the reason if they are not stored.
+    Saved(u64, Option<String>),
     /// To [`Command::Compare`].
     Compared(NodeId, VersionVector),
     /// To [`Command::Serve`].
@@ -104,6 +111,16 @@ pub const fn is_rare(space: Space) -> bool {
     matches!(space, Space::Changes | Space::Incidents)
 }
 
+/// Whether `process` ran on the disk of `me`.
+fn is_earlier(process: Origin, me: Origin) -> bool {
+    (process.node, process.disk) == (me.node, me.disk) && process != me
+}
+
+fn damage_found(what: &str) -> Response {
+    let what = format!("{what}; no message is affected, and other nodes fill in what they have");
+    Response::Found(Box::new(Body::Damage { what }))
+}
+
 /// The events of all nodes on one disk.
 #[derive(Debug)]
 pub struct Journal<F> {
@@ -118,7 +135,8 @@ pub struct Journal<F> {
     /// Counts the segments that were checked.
     scrubbed: usize,
     unwritten: Vec<Batch>,
-    unsaved: Option<Vec<Override>>,
+    overrides: Vec<Override>,
+    are_overrides_saved: bool,
     failure: Option<String>,
 }
 
@@ -133,7 +151,8 @@ impl<F: Files> Journal<F> {
             now: None,
             scrubbed: 0,
             unwritten: Vec::new(),
-            unsaved: None,
+            overrides: Vec::new(),
+            are_overrides_saved: true,
             failure: None,
         }
     }
@@ -160,7 +179,7 @@ impl<F: Files> Journal<F> {
             out.push(Response::Failure(failure));
         }
         let damage = self.take_damage().into_iter();
-        out.extend(damage.map(|what| Response::Found(Box::new(Body::Damage { what }))));
+        out.extend(damage.map(|what| damage_found(&what)));
     }
 
     fn carry_out(&mut self, command: Command, out: &mut Vec<Response>) -> Result<(), String> {
@@ -171,21 +190,32 @@ impl<F: Files> Journal<F> {
             }
             Command::Append(batches) => self.append(batches)?,
             Command::SaveOverrides(overrides) => {
-                self.unsaved = Some(overrides);
+                (self.overrides, self.are_overrides_saved) = (overrides, false);
                 self.save_overrides()?;
+            }
+            Command::ConfirmOverrides(number) => {
+                out.push(Response::Saved(number, self.save_overrides().err()))
             }
             Command::Maintain { now, settings, is_disk_full } => {
                 self.is_disk_full = is_disk_full;
                 if self.spaces.is_empty() {
                     self.open(out)?;
                 }
-                self.maintain(now, settings)?;
+                // Each is tried, whatever happens to the others.
+                self.find_deleted().and(self.maintain(now, settings)).and(self.save_overrides())?;
             }
             // What cannot be stored would be requested again and again.
             Command::Compare(..) if self.failure.is_some() => {}
             Command::Compare(node, from) => out.push(Response::Compared(node, self.version_vector(from))),
             Command::Serve(node, theirs) => out.push(Response::Served(node, self.serve(&theirs)?)),
-            Command::Query(number, query) => out.push(Response::Page(number, self.query(&query)?)),
+            Command::Query(number, query) => {
+                self.find_deleted()?;
+                let mut page = self.query(&query)?;
+                if self.spaces.iter().any(Segments::has_new_damage) {
+                    page.warnings.push("this node has just found damage in its journal, so events may be missing; repeat the command".to_owned());
+                }
+                out.push(Response::Page(number, page));
+            }
         }
         Ok(())
     }
@@ -201,16 +231,27 @@ impl<F: Files> Journal<F> {
         self.load()?;
         let Some((cluster, me)) = self.owner else { return Ok(()) };
         let stored: Option<(ClusterId, Vec<Override>)> = space::read_value(&mut self.files, OVERRIDES)?;
+        if stored.is_none() && self.files.list()?.iter().any(|name| name == OVERRIDES) {
+            out.push(damage_found("the saved overrides of this node are damaged"));
+            self.are_overrides_saved = false;
+        }
         out.extend(stored.filter(|(of, _)| *of == cluster).map(|(_, all)| Response::Overrides(all)));
-        let is_earlier =
-            |(process, _): &(Origin, _)| (process.node, process.disk) == (me.node, me.disk) && *process != me;
-        if let Some((previous, last_event_ms)) = self.ran_until().into_iter().rfind(is_earlier) {
+        if let Some((previous, last_event_ms)) =
+            self.ran_until().into_iter().rfind(|(it, _)| is_earlier(*it, me))
+        {
             let stops = self.events(&Filter { since: last_event_ms, ..Filter::of(&[Kind::Stop]) })?;
             if !stops.iter().any(|event| event.id.process == previous && event.body.kind() == Kind::Stop) {
                 out.push(Response::Found(Box::new(Body::Crash { last_event_ms })));
             }
         }
         Ok(())
+    }
+
+    /// Notices files that were deleted while the process runs.
+    fn find_deleted(&mut self) -> Result<(), String> {
+        let names = BTreeSet::from_iter(self.files.list()?);
+        self.are_overrides_saved &= self.overrides.is_empty() || names.contains(OVERRIDES);
+        self.spaces.iter_mut().try_for_each(|segments| segments.find_deleted(&mut self.files, &names))
     }
 
     fn take_damage(&mut self) -> Vec<String> {
@@ -237,6 +278,11 @@ impl<F: Files> Journal<F> {
     fn append(&mut self, mut batches: Vec<Batch>) -> Result<(), String> {
         batches.retain(|batch| batch.is_valid() && (!self.is_disk_full || is_rare(batch.stream.space)));
         batches.sort_by_key(|batch| batch.stream.space);
+        let me = self.owner.map(|(_, me)| me);
+        for batch in batches.iter().filter(|batch| me.is_some_and(|me| is_earlier(batch.stream.process, me)))
+        {
+            self.spaces.get_mut(batch.stream.space as usize).into_iter().for_each(Segments::expect_files);
+        }
         let mut result = Ok(());
         for batches in batches.chunk_by(|a, b| a.stream.space == b.stream.space) {
             let space = batches[0].stream.space;
@@ -253,9 +299,9 @@ impl<F: Files> Journal<F> {
     }
 
     fn save_overrides(&mut self) -> Result<(), String> {
-        if let (Some((cluster, _)), Some(overrides)) = (self.owner, &self.unsaved) {
-            space::write_value(&mut self.files, OVERRIDES, &(cluster, overrides.clone()), true)?;
-            self.unsaved = None;
+        if let Some((cluster, _)) = self.owner.filter(|_| !self.are_overrides_saved) {
+            space::write_value(&mut self.files, OVERRIDES, &(cluster, self.overrides.clone()), true)?;
+            self.are_overrides_saved = true;
         }
         Ok(())
     }
@@ -275,7 +321,6 @@ impl<F: Files> Journal<F> {
         let (round, space) = (self.scrubbed / Space::ALL.len(), self.scrubbed % Space::ALL.len());
         self.spaces[space].scrub(&mut self.files, round)?;
         self.spaces.iter_mut().try_for_each(|segments| segments.repair(&mut self.files))?;
-        self.save_overrides()?;
         let unwritten = std::mem::take(&mut self.unwritten);
         self.append(unwritten)
     }

@@ -48,7 +48,13 @@ impl<F: Files> Journal<F> {
         let mut ran_until = if viewers.is_empty() { Vec::new() } else { Vec::from_iter(self.ran_until()) };
         ran_until.retain(|(process, _)| viewers.contains(process));
         let is_last = !is_full(read, &events);
-        Ok(Page { events: events.into(), ran_until, cursor: Cursor { journal, positions }, is_last })
+        Ok(Page {
+            events: events.into(),
+            ran_until,
+            cursor: Cursor { journal, positions },
+            is_last,
+            warnings: Vec::new(),
+        })
     }
 
     /// All events that match, in causal order.

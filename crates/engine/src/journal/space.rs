@@ -4,7 +4,11 @@
 //! Records have the layout of the log's (`log/record.rs`), without its hash chain: each one stands
 //! alone, so damage costs only the records that it touches.
 
-use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use swarmmq_protocol::{
@@ -112,6 +116,8 @@ pub(super) struct Segments {
     age_max: Duration,
     /// Counts the repairs. They move records, so cursors become void.
     rewrites: u64,
+    /// The process found no events. Only other nodes can tell whether there were any.
+    was_empty: bool,
     damage: Vec<String>,
 }
 
@@ -127,6 +133,7 @@ impl Segments {
             bytes_max: u64::MAX,
             age_max: Duration::MAX,
             rewrites: 0,
+            was_empty: false,
             damage: Vec::new(),
         };
         let number = |name: &String| {
@@ -139,6 +146,7 @@ impl Segments {
                 this.next_number = this.next_number.max(number.saturating_add(1));
             }
         }
+        this.was_empty = this.segments.is_empty() && this.expired.is_empty();
         this.collect_known();
         Ok(this)
     }
@@ -177,14 +185,31 @@ impl Segments {
             } else {
                 format!("has {} damaged bytes", length - intact)
             };
-            self.damage.push(format!(
-                "journal segment {name} {what}; it has no messages, and other nodes fill in what they have"
-            ));
+            self.damage.push(format!("journal segment {name} {what}"));
         }
         if self.segments.insert(number, segment).is_some() {
             self.collect_known();
         }
         Ok(batches)
+    }
+
+    /// Checks the segments that are not among the files `names`.
+    pub(super) fn find_deleted(
+        &mut self,
+        files: &mut dyn Files,
+        names: &BTreeSet<String>,
+    ) -> Result<(), String> {
+        let numbers: Vec<u32> =
+            self.segments.keys().copied().filter(|it| !names.contains(&self.name(*it))).collect();
+        numbers.into_iter().try_for_each(|number| self.read(files, number).map(drop))
+    }
+
+    /// An earlier process of this disk has recorded events in this space.
+    pub(super) fn expect_files(&mut self) {
+        // Measurements wait before they are written, so a crash explains their loss.
+        if std::mem::take(&mut self.was_empty) && self.space <= Space::Traces {
+            self.damage.push(format!("the journal files {}-* were missing at the start", self.space.name()));
+        }
     }
 
     /// Checks one segment for damage; consecutive rounds check all.
@@ -224,13 +249,16 @@ impl Segments {
                 put_record(&mut bytes, number, batch);
                 written.push(batch);
             }
-            files.write(&self.name(number), offset, &bytes, self.space <= Space::Clients)?;
+            let old_bytes = files.write(&self.name(number), offset, &bytes, self.space <= Space::Clients)?;
             let segment = self.segments.entry(number).or_default();
             segment.bytes += bytes.len() as u64;
             segment.intact += bytes.len() as u64;
             for batch in written {
                 segment.add(batch);
                 self.known.entry(batch.stream.process).or_default().insert(batch.numbers());
+            }
+            if old_bytes < offset {
+                self.read(files, number)?;
             }
             if offset == 0 {
                 self.next_number = number + 1;
@@ -364,6 +392,10 @@ impl Segments {
 
     pub(super) fn rewrites(&self) -> u64 {
         self.rewrites
+    }
+
+    pub(super) fn has_new_damage(&self) -> bool {
+        !self.damage.is_empty()
     }
 
     pub(super) fn take_damage(&mut self) -> Vec<String> {

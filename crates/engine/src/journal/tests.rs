@@ -187,6 +187,21 @@ fn a_cursor_also_finds_old_events_that_arrive_late() {
     assert_eq!(events.iter().map(|event| event.time.wall().0).collect::<Vec<_>>(), [0, 1, 2, 3, 4, 8]);
 }
 
+#[test]
+fn files_that_are_deleted_under_a_running_node_are_reported_and_filled_in() {
+    let (mut whole, mut journal) = (empty(), empty());
+    step(&mut whole, rare(0..2_000));
+    pull(&mut journal, &mut whole);
+    journal.files().files.clear();
+    assert_eq!(step(&mut journal, rare(2_000..2_001)).len(), 1, "the segment that is written");
+    assert!(!maintain(&mut journal, (0, 0), 1 << 30).is_empty());
+    assert_eq!(pull(&mut journal, &mut whole), 2_000);
+    journal.files().files.clear();
+    let query = Query { filter: Filter::of(&[Kind::Damage]), cursor: Cursor::default() };
+    let responses = step(&mut journal, Command::Query(1, Box::new(query)));
+    assert!(matches!(&responses[0], Response::Page(_, page) if page.warnings.len() == 1));
+}
+
 proptest! {
     #[test]
     fn a_flipped_bit_costs_one_batch_also_while_the_node_runs(at: usize, bit in 0..8) {

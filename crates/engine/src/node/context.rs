@@ -13,7 +13,7 @@ use swarmmq_protocol::{
     frame::{self, Answer as Reply, Body, Resolve, Subscribe},
     history,
     id::{Attempt, NodeId, Offset, Term},
-    overrides::{Override, Subject},
+    overrides::{Override, OverrideList, Subject},
     packet::Class,
     session::guard::Source,
     split_mix::mix,
@@ -211,6 +211,8 @@ pub(crate) enum Action {
     MergeOverrides(Vec<Override>),
     /// `history`, `peers` and `placement`: these are all versions now.
     OverridesChanged(Vec<Override>),
+    /// `history`: respond when the overrides are saved.
+    ConfirmOverrides(Box<(Client, OverrideList)>),
 }
 
 /// A request that has ended.

@@ -230,7 +230,87 @@ fn only_a_later_change_of_the_setting_ends_an_override() {
     assert_eq!(cluster.restricting(Subject::Routes), 3);
     cluster.set(1, "routing.frozen", "true");
     cluster.set(1, "routing.frozen", "false");
+    cluster.event(1, "ended, because its setting was changed");
+    assert_eq!(
+        cluster
+            .events(1, &[Kind::Setting])
+            .iter()
+            .filter(|it| it.body.to_string().contains("frozen"))
+            .count(),
+        4
+    );
+    assert!(format!("{:?}", cluster.set(1, "routing.avoid", "77")).contains("not a member"));
     cluster.until("the setting decides", SECOND, |cluster| cluster.restricting(Subject::Routes) == 0);
+}
+
+#[test]
+fn an_override_that_became_a_setting_still_conflicts_with_a_concurrent_one() {
+    for is_on in [false, true] {
+        let mut cluster = settled(3);
+        let keep = |is_on| OverrideChange { is_on, duration_ms: None, ..on(Subject::Routes, 0) };
+        [2, 3].into_iter().for_each(|other| cluster.cut(NodeId(1), NodeId(other)));
+        cluster.pass(3 * SECOND);
+        assert!(cluster.restrict(1, keep(!is_on)) && cluster.restrict(2, keep(is_on)));
+        cluster.pass(3 * SECOND);
+        cluster.event(2, "the override of routes");
+        [2, 3].into_iter().for_each(|other| cluster.link(NodeId(1), NodeId(other)));
+        cluster.pass(3 * SECOND);
+        assert_eq!(cluster.restricting(Subject::Routes), 3);
+        assert!(cluster.restrict(3, OverrideChange { resolves: true, ..keep(false) }));
+        cluster.pass(2 * SECOND);
+        assert_eq!(cluster.restricting(Subject::Routes), 0);
+    }
+}
+
+#[test]
+fn overrides_that_cannot_be_saved_or_read_are_reported() {
+    let mut cluster = settled(3);
+    let mut warns = |is_full, change| {
+        cluster.hosts.get_mut(&NodeId(1)).unwrap().journal.files().is_full = is_full;
+        format!("{:?}", cluster.administrate(1, AdminRequest::Override(change))).contains("cannot save")
+    };
+    assert!(warns(true, Some(on(Subject::Routes, 60))) && !warns(false, None));
+    cluster.kill(NodeId(1));
+    let files = &mut cluster.hosts.get_mut(&NodeId(1)).unwrap().journal.files().files;
+    files.retain(|name, _| name == "overrides");
+    files.get_mut("overrides").unwrap()[9] ^= 1;
+    cluster.start(NodeId(1));
+    cluster.pass(2 * SECOND);
+    cluster.event(2, "overrides of this node are damaged");
+    cluster.event(2, "changes-* were missing");
+    assert_eq!(cluster.restricting(Subject::Routes), 3);
+}
+
+#[test]
+fn a_journal_gets_what_it_dropped_as_soon_as_its_disk_has_space() {
+    let mut cluster = settled(3);
+    let counts = [(10, 21), (1 << 40, 2)].map(|(free_bytes, seconds)| {
+        cluster.input(NodeId(3), Input::DiskSpace { free_bytes });
+        cluster.pass(seconds * SECOND);
+        [1, 3].map(|node| cluster.events(node, &[Kind::Measurement]).len())
+    });
+    assert!(counts[0][1] < counts[0][0] && counts[1][1] == counts[1][0], "{counts:?}");
+}
+
+#[test]
+fn a_message_that_is_held_during_an_election_is_traced_by_its_id() {
+    let mut cluster = settled(3);
+    let mut sender = Sender::new(1);
+    let leader = cluster.leader(sender.shard("a", None, false));
+    let gateway = leader.0 % 3 + 1;
+    let (producer, consumer) = (cluster.connect(NodeId(gateway)), cluster.connect(NodeId(gateway)));
+    cluster.make(producer, "a");
+    cluster.join(consumer, "a", "g", 1, 10);
+    cluster.publish(producer, &mut sender, "a");
+    cluster.pass(SECOND / 5);
+    let items = cluster.deliveries(consumer);
+    cluster.kill(leader);
+    cluster.pass(2 * SECOND);
+    cluster.request(consumer, &settle(1, &[&items[0]], SettleAction::Ack));
+    cluster.pass(SECOND);
+    let event = cluster.events(gateway, &[Kind::Trace]).pop().unwrap();
+    let trace = event.body.trace().unwrap();
+    assert!(trace.id.is_some() && trace.delivery.unwrap().is_reclaimed, "{trace:?}");
 }
 
 /// Five nodes record a quiet minute and an incident. A journal gets copies of both for 30 days.

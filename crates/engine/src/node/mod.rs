@@ -262,6 +262,7 @@ impl Node {
             Action::Problem(what) => self.reports.fault(what),
             Action::Record(body) => self.history.record(cx, *body),
             Action::MergeOverrides(versions) => self.overrides.merge(cx, versions),
+            Action::ConfirmOverrides(reply) => self.history.confirm_overrides(cx, reply.0, reply.1),
             Action::OverridesChanged(versions) => {
                 self.history.save_overrides(versions);
                 self.follow_settings();

@@ -64,21 +64,29 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
         AdminRequest::SettingSet { name, value } => {
             let setting =
                 Setting::parse(&name, &value).map_err(|error| (Code::Malformed, error.to_string()))?;
-            cx.shards
-                .cluster_shard()
-                .state()
-                .catalog
-                .check_format(&setting)
-                .map_err(|why| (Code::Version, why))?;
-            if let Setting::Format(format) = setting {
-                check_format(cx, format).map_err(|why| (Code::Version, why))?;
-            }
+            check_setting(cx, &setting)?;
             Goal::Catalog(CatalogEvent::Set(setting))
         }
         AdminRequest::DeadLetters(request) => Goal::DeadLetters(request),
         AdminRequest::Export(request) => Goal::Export(request),
         request => Goal::Inspect(request),
     })
+}
+
+fn check_setting(cx: &Context, setting: &Setting) -> Result<(), (Code, String)> {
+    let catalog = &cx.shards.cluster_shard().state().catalog;
+    catalog.check_format(setting).map_err(|why| (Code::Version, why))?;
+    match setting {
+        Setting::Format(format) => check_format(cx, *format).map_err(|why| (Code::Version, why)),
+        Setting::Avoid(avoided) => {
+            let added = avoided.subjects().filter(|subject| !catalog.restricted.contains(subject));
+            let unknown = added
+                .flat_map(|subject| subject.nodes())
+                .find(|node| !catalog.members.nodes.contains_key(node));
+            unknown.map_or(Ok(()), |node| Err((Code::NoSuchNode, format!("node {} is not a member", node.0))))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Whether the cluster can write `format`. Only its leader decides; this is for the reason.

@@ -6,7 +6,7 @@ use swarmmq_protocol::{
     group::size,
     history::{Body, LeaderReason, TransferReason},
     id::{Address, GroupName, NodeId, ShardId, Term},
-    time::format_duration,
+    time::{WallTime, format_duration},
 };
 
 use super::{
@@ -82,26 +82,27 @@ impl<'a> OldValues<'a> {
     }
 
     /// One event for each value that differs now.
-    pub(super) fn changes(self, catalog: &Catalog) -> impl Iterator<Item = Body> {
-        self.0.into_iter().filter_map(|(item, old)| {
+    pub(super) fn changes(self, catalog: &Catalog, entry: (u64, WallTime)) -> impl Iterator<Item = Body> {
+        self.0.into_iter().filter_map(move |(item, old)| {
             let new = Some(value(catalog, item).unwrap_or_default()).filter(|new| *new != old)?;
             Some(match item {
-                Item::Member(peer) => Body::Member { peer, old, new },
+                Item::Member(peer) => Body::Member { peer, old, new, entry },
                 Item::Setting(name) => {
-                    Body::Setting { name: name.to_owned(), address: String::new(), old, new }
+                    Body::Setting { name: name.to_owned(), address: String::new(), old, new, entry }
                 }
-                Item::Principal(name) => Body::Access { principal: name.to_string(), old, new },
+                Item::Principal(name) => Body::Access { principal: name.to_string(), old, new, entry },
                 Item::Address(address) => {
-                    Body::Address { address: address.to_string(), group: String::new(), old, new }
+                    Body::Address { address: address.to_string(), group: String::new(), old, new, entry }
                 }
                 Item::AddressSetting(address, which) => Body::Setting {
                     name: ADDRESS_SETTINGS[which].0.to_owned(),
                     address: address.to_string(),
                     old,
                     new,
+                    entry,
                 },
                 Item::Group(address, group) => {
-                    Body::Address { address: address.to_string(), group: group.to_string(), old, new }
+                    Body::Address { address: address.to_string(), group: group.to_string(), old, new, entry }
                 }
             })
         })

@@ -260,7 +260,7 @@ impl Shard {
 
     /// Events for the history since the last call.
     pub(crate) fn take_events(&mut self) -> Vec<Body> {
-        std::mem::take(&mut self.tracer.events)
+        self.tracer.take_events(&self.cache)
     }
 
     /// Failed deliveries of each group since the last call.

@@ -293,7 +293,9 @@ impl Shard {
         let outcome = self.state.apply(time, place, event);
         self.proposals.applied(event, &self.state.producers);
         if let Some(old_values) = old_values {
-            self.tracer.events.extend(old_values.changes(&self.state.catalog));
+            self.tracer
+                .events
+                .extend(old_values.changes(&self.state.catalog, (self.state.applied + 1, time)));
         }
         if serves {
             let expired = self.delivery.applied(now.monotonic, &self.state, event, &keys);

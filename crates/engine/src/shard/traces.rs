@@ -19,12 +19,13 @@ use swarmmq_protocol::{
 
 use super::{
     Ticket,
+    cache::{Cache, Fetched},
     delivery::{Delivery, LeaseTrace},
     event::{Cause, Event},
     queue::Message,
     state::{Placed, PlacedRun, State},
 };
-use crate::{latency::Latency, time::Now};
+use crate::{latency::Latency, log::Position, time::Now};
 
 /// Runs of accepted messages that are remembered: 768 KiB.
 const ARRIVALS_MAX: usize = 1 << 15;
@@ -99,6 +100,8 @@ pub(super) struct Tracer {
     pub(super) dropped: u64,
     pub(super) failures: BTreeMap<(Address, GroupName), Failures>,
     pub(super) events: Vec<Body>,
+    /// Events without the id of their message, with place and length of its bytes.
+    unnamed: Vec<(usize, Position, u32)>,
     /// From the log to the first delivery.
     pub(super) deliver: Latency,
     /// From a delivery to its committed settlement.
@@ -118,11 +121,25 @@ impl Tracer {
             settle: Latency::default(),
             failures: BTreeMap::new(),
             events: Vec::new(),
+            unnamed: Vec::new(),
         }
     }
 
     pub(super) fn proposed(&mut self, ticket: Ticket, gateway: NodeId, has_traced: bool) {
         self.proposed.push_back((ticket, gateway, has_traced));
+    }
+
+    /// The events since the last call. A message that the previous leader delivered gets its id from
+    /// `cache`: a trace is not worth a read from disk.
+    pub(super) fn take_events(&mut self, cache: &Cache) -> Vec<Body> {
+        while let Some((at, place, length)) = self.unnamed.pop() {
+            if let Body::Trace { message } | Body::Sample { message } = &mut self.events[at]
+                && let Fetched::Written(sealed) = cache.get(place, length)
+            {
+                message.id = envelope::identify(&sealed).map(|(id, _)| id);
+            }
+        }
+        std::mem::take(&mut self.events)
     }
 
     pub(super) fn end_term(&mut self) {
@@ -361,9 +378,13 @@ impl Tracer {
                 consumer: lease.consumer,
                 gateway: lease.gateway,
                 attempt: lease.attempt.0,
+                is_reclaimed: lease.reason == Some(TraceReason::Failover),
                 held_ms: now.monotonic.since(lease.since).as_millis() as u64,
             }),
         };
+        if step.id.is_none() {
+            self.unnamed.push((self.events.len(), step.message.place, step.message.length));
+        }
         self.events.push(if step.reason < TraceReason::Sampled {
             Body::Trace { message }
         } else {

@@ -116,7 +116,8 @@ impl HybridTime {
 }
 
 /// Sorts events so that each follows all that happened before it, whatever the clocks showed.
-/// Concurrent events are ordered by time. Copies are dropped.
+/// Concurrent events are ordered by time. Copies are dropped, also those of a change that two
+/// leaders recorded.
 ///
 /// Cost: O(events × disks), more while times contradict the order.
 pub fn in_causal_order(mut events: Vec<Event>) -> Vec<Event> {
@@ -126,6 +127,7 @@ pub fn in_causal_order(mut events: Vec<Event>) -> Vec<Event> {
     let mut sorted = Vec::with_capacity(events.len());
     let mut stacks: BTreeMap<(NodeId, u32), Vec<Event>> = BTreeMap::new();
     events.into_iter().for_each(|event| stacks.entry(event.id.writer()).or_default().push(event));
+    let mut recorders = BTreeMap::new();
     loop {
         let next = || stacks.values().filter_map(|stack| stack.last());
         let Some(mut first) = next().min_by_key(|event| event.time) else { return sorted };
@@ -137,6 +139,12 @@ pub fn in_causal_order(mut events: Vec<Event>) -> Vec<Event> {
             }
         }
         let writer = first.id.writer();
-        sorted.extend(stacks.get_mut(&writer).and_then(Vec::pop));
+        let is_original = |event: &Event| {
+            event
+                .body
+                .entry()
+                .is_none_or(|entry| *recorders.entry(entry).or_insert(event.id.process) == event.id.process)
+        };
+        sorted.extend(stacks.get_mut(&writer).and_then(Vec::pop).filter(is_original));
     }
 }

@@ -148,9 +148,11 @@ pub struct TraceDelivery {
     pub attempt: u32,
     /// Time since the delivery, or since this leader took the lease over.
     pub held_ms: u64,
+    /// An earlier leader delivered it, and this one took the lease over.
+    pub is_reclaimed: bool,
 }
 
-values! { TraceDelivery { consumer, gateway, attempt, held_ms } }
+values! { TraceDelivery { consumer, gateway, attempt, held_ms, is_reclaimed } }
 
 /// Everything by which a node chose its paths in one step, and the result.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -217,6 +219,7 @@ macro_rules! events {
         }
 
         /// What happened. In `old` and `new`, an empty text means that the thing does not exist.
+        /// `entry` is index and time of the log entry that made a change.
         #[derive(Clone, Debug, PartialEq, Eq)]
         #[allow(missing_docs, reason = "the meaning of each kind explains its fields")]
         pub enum Body { $(#[doc = $meaning] $variant { $($field: $type),* },)* }
@@ -258,11 +261,11 @@ events! {
     Crash = 3, "crash", Changes, "The previous process ended without recording a stop"
         { last_event_ms: WallTime }
     Member = 4, "member", Changes, "A node joined, left, was drained or counts as lost"
-        { peer: NodeId, old: String, new: String }
+        { peer: NodeId, old: String, new: String, entry: (u64, WallTime) }
     Setting = 5, "setting", Changes, "A setting of the cluster or of an address changed"
-        { name: String, address: String, old: String, new: String }
+        { name: String, address: String, old: String, new: String, entry: (u64, WallTime) }
     Access = 6, "access", Changes, "A principal, its rules or its quotas changed"
-        { principal: String, old: String, new: String }
+        { principal: String, old: String, new: String, entry: (u64, WallTime) }
     Command = 7, "command", Changes, "An operator's command was carried out"
         { principal: String, source: String, verb: String, object: String }
     Config = 8, "config", Changes, "A node took a change of its configuration or keyring"
@@ -292,7 +295,7 @@ events! {
     Refused = 20, "refused", Clients, "A client or node was refused"
         { principal: String, source: String, verb: String, object: String, code: String, count: u64 }
     Address = 21, "address", Clients, "An address or a group was created or removed"
-        { address: String, group: String, old: String, new: String }
+        { address: String, group: String, old: String, new: String, entry: (u64, WallTime) }
     Returned = 22, "returned", Clients, "Deliveries to a group failed since the previous such event"
         { address: String, group: String, refused: u64, expired: u64, dead_lettered: u64 }
     Routine = 23, "routine", Clients, "A command that programs repeat: backup, producer take-over, address create, group create"
@@ -341,6 +344,18 @@ impl Body {
             | Self::Override { subject: Subject::Node(peer), .. }
             | Self::Route { peer, .. } => Some(*peer),
             Self::Problem { problem, .. } => problem.node,
+            _ => None,
+        }
+    }
+
+    /// Index and time of the log entry that made this change. A new leader cannot know whether the
+    /// previous one has recorded an entry, so it records it again.
+    pub fn entry(&self) -> Option<(u64, WallTime)> {
+        match self {
+            Self::Member { entry, .. }
+            | Self::Setting { entry, .. }
+            | Self::Access { entry, .. }
+            | Self::Address { entry, .. } => Some(*entry),
             _ => None,
         }
     }

@@ -126,6 +126,8 @@ pub struct Page {
     pub cursor: Cursor,
     /// The journal has no further events at the moment.
     pub is_last: bool,
+    /// Why events may be missing, for people.
+    pub warnings: Vec<String>,
 }
 
-values! { Page { events, ran_until, cursor, is_last } }
+values! { Page { events, ran_until, cursor, is_last, warnings } }

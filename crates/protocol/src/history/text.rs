@@ -128,16 +128,16 @@ impl Body {
                 "its previous process was killed, crashed or lost power, after {}",
                 rfc3339(*last_event_ms)
             ),
-            Self::Member { peer, old, new } => {
+            Self::Member { peer, old, new, .. } => {
                 changed(&format!("node {}", peer.0), ("joined", "left"), old, new)
             }
-            Self::Setting { name, address, old, new } if !address.is_empty() => {
+            Self::Setting { name, address, old, new, .. } if !address.is_empty() => {
                 format!("{name} of {address} changed: {old} -> {new}")
             }
             Self::Setting { name, old, new, .. } | Self::Config { name, old, new } => {
                 format!("{name} changed: {old} -> {new}")
             }
-            Self::Access { principal, old, new } => {
+            Self::Access { principal, old, new, .. } => {
                 changed(&format!("principal {principal}"), created, old, new)
             }
             Self::Command { principal, source, verb, object }
@@ -154,10 +154,10 @@ impl Body {
                 let times = if *count > 1 { format!(", {count} times") } else { String::new() };
                 format!("refused {}: {verb} {object}: {code}{times}", requester(principal, source))
             }
-            Self::Address { address, group, old, new } if group.is_empty() => {
+            Self::Address { address, group, old, new, .. } if group.is_empty() => {
                 changed(&format!("address {address}"), created, old, new)
             }
-            Self::Address { address, group, old, new } => {
+            Self::Address { address, group, old, new, .. } => {
                 changed(&format!("group {group} of {address}"), created, old, new)
             }
             Self::Returned { address, group, refused, expired, dead_lettered } => format!(
