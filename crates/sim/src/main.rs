@@ -87,6 +87,7 @@ fn main() -> ExitCode {
     }
     seeds(&options, &mut score);
     if !options.single && options.bug.is_none() && !options.standard && !options.busy {
+        repeat(&options, &mut score);
         scenarios("", &options, &mut score);
         find_bugs(options.jobs, &mut score);
     }
@@ -362,6 +363,15 @@ fn masks(options: &Options) -> ExitCode {
     }
     println!("{passed} passed, {failed} failed");
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// A failure is useful only if its seed repeats it.
+fn repeat(options: &Options, score: &mut Score) {
+    for seed in options.first..options.first + 3 {
+        let hashes = spread(2, options.jobs, |_| run(Plan::new(seed, Bugs::NONE), false).trace_hash);
+        println!("seed {seed} twice, with traces that must be equal: {:016x}, {:016x}", hashes[0], hashes[1]);
+        score.verdict(hashes[0] == hashes[1]);
+    }
 }
 
 fn scenarios(words: &str, options: &Options, score: &mut Score) {

@@ -156,27 +156,25 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn the_same_seed_gives_the_same_trace_byte_for_byte() {
-        let traced = || run(Plan::new(3, Bugs::NONE), true);
-        let (first, second) = (traced(), traced());
-        assert_eq!(first.violations, []);
-        assert_eq!(first.lines, second.lines);
-        assert_eq!(first.trace_hash, second.trace_hash);
-        assert_ne!(first.trace_hash, run(Plan::new(4, Bugs::NONE), false).trace_hash);
+    /// Clusters are slow without optimization. `cargo x sim` runs them, and repeats some.
+    fn one_node(seed: u64, bugs: Bugs) -> Plan {
+        let faults = (1..20).map(|number| (number * 3 * SECOND, Fault::Crash)).collect();
+        Plan { faults, loses_majority: false, ..Plan::new(seed, bugs).with_hosts(1) }
     }
 
     #[test]
-    fn a_run_lasts_a_minute_and_sends_a_thousand_messages() {
-        let outcome = run(Plan::new(5, Bugs::NONE), false);
-        assert_eq!(outcome.violations, []);
-        assert!(outcome.seconds >= 60.0 && outcome.sent >= 1000, "{outcome:?}");
-        assert!(outcome.delivered > 2 * outcome.stored, "two groups get everything: {outcome:?}");
+    fn the_same_seed_gives_the_same_trace_byte_for_byte() {
+        let [first, second, other] = [3, 3, 5].map(|seed| run(one_node(seed, Bugs::NONE), true));
+        assert_eq!((first.violations, other.violations), (vec![], vec![]));
+        assert_eq!((first.lines, first.trace_hash), (second.lines, second.trace_hash));
+        assert_ne!(first.trace_hash, other.trace_hash);
+        assert!(other.seconds >= 60.0 && other.sent >= 1000);
+        assert!(other.delivered > 2 * other.stored, "two groups get everything");
     }
 
     #[test]
     fn a_planted_bug_is_found() {
-        let outcome = find_bug(Bug::ForgetDedupOnRestart, 1).expect("a checker objects");
+        let outcome = run(one_node(3, Bugs::only(Bug::ForgetDedupOnRestart)), false);
         assert!(!outcome.violations.is_empty());
     }
 }
