@@ -6,16 +6,17 @@ use std::process::{Command, ExitCode};
 use crate::{lab::net::call, root, step, targets};
 
 pub(crate) const USAGE: &str = "\
-usage: cargo x observe [--screenshots]
+usage: cargo x observe [--screenshots | --costs]
 
   --screenshots  replace the pictures in docs/operate
+  --costs        instead, measure what dashboards, spans and metrics cost; about ten minutes
 
 Needs root, chromium, promtool, nft, ip and pip; without one of them it prints SKIPPED.
 ";
 
 /// Runs the command.
 pub(crate) fn run(words: &[&str]) -> ExitCode {
-    if !matches!(words, [] | ["--screenshots"]) {
+    if !matches!(words, [] | ["--screenshots" | "--costs"]) {
         eprint!("{USAGE}");
         return ExitCode::from(crate::EXIT_USAGE);
     }
@@ -61,7 +62,7 @@ fn check(words: &[&str]) -> Result<ExitCode, String> {
     ]);
     Ok(step::exit_code_of(
         command
-            .arg(here.join("checks.py"))
+            .arg(here.join(if words == ["--costs"] { "costs.py" } else { "checks.py" }))
             .arg(targets::program(None)?)
             .args(words)
             .env("PYTHONPATH", packages),

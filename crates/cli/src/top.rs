@@ -57,8 +57,8 @@ async fn watch(client: &SwarmMq, args: &TopArgs, as_json: bool) -> Outcomes<u8> 
         }
         match result {
             Ok(overview) if as_json => print_line(overview.json()),
-            Ok(overview) if is_screen => draw(lines(&overview)),
-            Ok(overview) => print_line(lines(&overview).join("\n")),
+            Ok(overview) if is_screen => draw(lines(&overview, &args.search)),
+            Ok(overview) => print_line(lines(&overview, &args.search).join("\n")),
             Err(failure) if is_screen && failure.exit != 4 => {
                 note(format!("the figures above are old: {}", failure.message))
             }
@@ -99,9 +99,13 @@ fn age(ms: u64) -> String {
     time((ms > 0).then(|| ms.saturating_mul(1_000)))
 }
 
-fn lines(all: &Overview) -> Vec<String> {
+fn lines(all: &Overview, search: &str) -> Vec<String> {
     let mut lines = vec![format!("{}, as node {} sees it", rfc3339(all.time_ms), all.node.0)];
-    lines.extend(all.findings.is_empty().then(|| "everything works".to_owned()));
+    if !search.is_empty() {
+        lines.push(format!("only addresses that contain {search:?} are checked"));
+    } else if all.findings.is_empty() {
+        lines.push("everything works".to_owned());
+    }
     lines.extend(
         all.findings
             .iter()
@@ -158,7 +162,8 @@ fn address_rows(address: &AddressOverview) -> Vec<Vec<String>> {
     let none = [GroupOverview { group: "-".to_owned(), lag: address.messages, ..GroupOverview::default() }];
     let row = |group: &GroupOverview| {
         let lag = format!("{}{}", group.lag, if group.has_more || address.is_partial { "+" } else { "" });
-        let counts = [group.held, group.consumers, address.dead_letters].map(|count| count.to_string());
+        let counts = [group.held, group.consumers, address.dead_letters]
+            .map(|count| format!("{count}{}", if address.is_partial { "+" } else { "" }));
         [address.address.clone(), group.group.clone(), lag, age(group.oldest_ms)]
             .into_iter()
             .chain(counts)

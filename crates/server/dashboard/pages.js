@@ -121,11 +121,13 @@ function groupState(address, { consumers, oldest_ms }) {
   return oldest_ms >= 30_000 ? badge('warning', 'behind') : badge('good', 'keeps up');
 }
 
+/** A sum over shards is a lower limit while one does not report. */
+const total = (address, number, text = count) => text(number) + (address.is_partial ? '+' : '');
 const waiting = (address, group) => count(group.lag) + (group.has_more || address.is_partial ? '+' : '');
 
 function addressRows(row) {
   const name = () => link(`address/${row.address}`, row.address);
-  const dead = () => (row.dead_letters ? badge('warning', count(row.dead_letters)) : 0);
+  const dead = () => (row.dead_letters ? badge('warning', total(row, row.dead_letters)) : total(row, 0));
   if (row.groups.length === 0) {
     if (row.is_partial) return [[name(), null, groupState(row, {})]];
     return [[name(), null, badge('faint', 'no group'), count(row.messages), null, null, null, dead()]];
@@ -134,7 +136,7 @@ function addressRows(row) {
   return row.groups.map((group, at) => [
     name(),
     [link(`group/${row.address}/${group.group}`, group.group), hidden > 0 && at === row.groups.length - 1 && ` and ${hidden} more`],
-    groupState(row, group), waiting(row, group), millis(group.oldest_ms), count(group.held), group.consumers,
+    groupState(row, group), waiting(row, group), millis(group.oldest_ms), total(row, group.held), group.consumers,
     at === 0 ? dead() : '',
   ]);
 }
@@ -196,8 +198,8 @@ export const PAGES = {
 
   address: (state, name) => withAddress(state, name, row => [
     heading(`Address ${name}`),
-    figures([['Stored', count(row.messages) + (row.is_partial ? '+' : '')], ['Size', bytes(row.bytes)],
-      ['Oldest waiting', millis(row.oldest_ms)], ['Dead letters', count(row.dead_letters)], ['Order', row.order]]),
+    figures([['Stored', total(row, row.messages)], ['Size', total(row, row.bytes, bytes)],
+      ['Oldest waiting', millis(row.oldest_ms)], ['Dead letters', total(row, row.dead_letters)], ['Order', row.order]]),
     section('Groups', addressTable([row])),
     eventsAbout(state, name),
     commands(`swarmmq address info ${name}`, `swarmmq dlq ls ${name}`, `swarmmq events --kind trace,sample --address ${name}`),
@@ -208,8 +210,8 @@ export const PAGES = {
     const title = heading(`Group ${name} of `, link(`address/${address}`, address));
     if (!group) return [title, note('No leader reports such a group.')];
     return [title, element('p', {}, groupState(row, group)),
-      figures([['Waiting', waiting(row, group)], ['Oldest waiting', millis(group.oldest_ms)], ['Held', count(group.held)],
-        ['Consumers', group.consumers], ['Dead-lettered so far', count(group.dead_lettered)]]),
+      figures([['Waiting', waiting(row, group)], ['Oldest waiting', millis(group.oldest_ms)], ['Held', total(row, group.held)],
+        ['Consumers', group.consumers], ['Dead-lettered so far', total(row, group.dead_lettered)]]),
       eventsAbout(state, address, name),
       commands(`swarmmq group info ${address} ${name}`, `swarmmq dlq ls ${address} --group ${name}`)];
   }),

@@ -1,6 +1,7 @@
 //! The read-only HTTP endpoint, on its own thread: `/livez`, `/readyz`, `/metrics` and the dashboard.
 
 use std::{
+    collections::VecDeque,
     fs::File,
     future::Future as _,
     io::{self, Read as _},
@@ -28,7 +29,7 @@ use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpStream,
     sync::{OwnedSemaphorePermit, Semaphore, oneshot},
-    time::{Sleep, sleep},
+    time::{Sleep, sleep, timeout},
 };
 use zeroize::Zeroizing;
 
@@ -46,6 +47,8 @@ use crate::{
 const STUCK_AFTER: Duration = Duration::from_secs(5);
 /// A connection is closed, in any state, when nothing could be written to it for this long.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);
+/// When all slots are taken, a connection without a response loses its slot after this time.
+const CROWDED_TIME_MAX: Duration = Duration::from_millis(50);
 /// Requests of the dashboard that wait for the worker.
 const REQUESTS_MAX: usize = 16;
 /// Pages load only this node's files, and no text becomes markup.
@@ -247,7 +250,7 @@ fn run_server(
             .layer(map_response(with_headers))
             .with_state(shared);
         let slots = Arc::new(Semaphore::new(Shares::now().admin));
-        let listener = Bounded { listener, slots };
+        let listener = Bounded { listener, slots, unanswered: VecDeque::new() };
         tokio::select! {
             biased;
             () = service::keep_informed(informed) => Ok(()),
@@ -263,6 +266,25 @@ fn run_server(
 struct Bounded {
     listener: tokio::net::TcpListener,
     slots: Arc<Semaphore>,
+    /// The oldest first. Dropping a sender ends its connection.
+    unanswered: VecDeque<(Stopwatch, oneshot::Sender<()>)>,
+}
+
+impl Bounded {
+    /// Idle connections need no token. If they could block `/livez`, they could get the node restarted.
+    async fn free_slot(&mut self) -> OwnedSemaphorePermit {
+        loop {
+            self.unanswered.retain(|(_, connection)| !connection.is_closed());
+            let has_old =
+                self.unanswered.front().is_some_and(|(since, _)| since.elapsed() >= CROWDED_TIME_MAX);
+            if has_old && self.slots.available_permits() == 0 {
+                self.unanswered.pop_front();
+            }
+            if let Ok(slot) = timeout(CROWDED_TIME_MAX, Arc::clone(&self.slots).acquire_owned()).await {
+                return slot.expect("the semaphore is never closed");
+            }
+        }
+    }
 }
 
 impl axum::serve::Listener for Bounded {
@@ -270,11 +292,21 @@ impl axum::serve::Listener for Bounded {
     type Addr = SocketAddr;
 
     async fn accept(&mut self) -> (TimedStream, SocketAddr) {
-        let slot = Arc::clone(&self.slots).acquire_owned().await.expect("the semaphore is never closed");
+        let slot = self.free_slot().await;
         let (stream, from) = axum::serve::Listener::accept(&mut self.listener).await;
         // Without it, small writes only come later.
         let _delayed = stream.set_nodelay(true).is_err();
-        (TimedStream { stream, ends: Box::pin(sleep(REQUEST_TIME_MAX)), _slot: slot }, from)
+        let (keeper, evicted) = oneshot::channel();
+        self.unanswered.push_back((Stopwatch::start(), keeper));
+        (
+            TimedStream {
+                stream,
+                evicted: Some(evicted),
+                ends: Box::pin(sleep(REQUEST_TIME_MAX)),
+                _slot: slot,
+            },
+            from,
+        )
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -286,11 +318,16 @@ impl axum::serve::Listener for Bounded {
 struct TimedStream {
     stream: TcpStream,
     ends: Pin<Box<Sleep>>,
+    /// `None`: its response has begun, or it was evicted.
+    evicted: Option<oneshot::Receiver<()>>,
     _slot: OwnedSemaphorePermit,
 }
 
 impl TimedStream {
     fn is_over(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        if self.evicted.take_if(|evicted| Pin::new(evicted).poll(context).is_ready()).is_some() {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
         match self.ends.as_mut().poll(context) {
             Poll::Ready(()) => Err(io::ErrorKind::TimedOut.into()),
             Poll::Pending => Ok(()),
@@ -318,6 +355,7 @@ impl AsyncWrite for TimedStream {
         self.is_over(context)?;
         let written = Pin::new(&mut self.stream).poll_write(context, bytes);
         if written.is_ready() {
+            self.evicted = None;
             self.ends.as_mut().reset(tokio::time::Instant::now() + REQUEST_TIME_MAX);
         }
         written
@@ -511,7 +549,9 @@ mod tests {
         let admin = serve(address, Shared::default(), None, None).unwrap();
         let silent: Vec<TcpStream> =
             (0..=Shares::now().admin).map(|_| TcpStream::connect(address).unwrap()).collect();
+        let began = Stopwatch::start();
         assert_eq!(get(address, "/livez").1, "starting\n");
+        assert!(began.elapsed() < REQUEST_TIME_MAX / 2);
         drop(silent);
         admin.stop();
     }

@@ -17,6 +17,7 @@ use std::{
 use reqwest::{Url, header::CONTENT_TYPE};
 use swarmmq_engine::{journal::Batch, node::Confirmed};
 use swarmmq_protocol::{
+    codec::Reader,
     history::{Trace, TraceReason, TraceStep, decode_events, path_text, value::Value},
     id::{MessageId, NodeId},
     split_mix::mix,
@@ -113,18 +114,24 @@ impl Exporter {
                 self.add_spans(steps, &mut spans);
                 next = (spans.len() < REQUEST_SPANS).then(|| self.queue.try_recv().ok()).flatten();
             }
-            let request =
-                self.client.post(self.endpoint.clone()).header(CONTENT_TYPE, "application/x-protobuf");
-            let sent = request
-                .body(self.request(&spans).0)
-                .send()
-                .await
-                .and_then(reqwest::Response::error_for_status);
-            self.counts[usize::from(sent.is_err())].fetch_add(spans.len() as u64, Relaxed);
-            if let (false, Err(error)) = (std::mem::replace(&mut has_failed, sent.is_err()), sent) {
-                tracing::warn!(event = "span_export_failed", error = ?error.without_url(), "cannot export spans");
+            let all = spans.len() as u64;
+            let (failed, error) = match self.send(&spans).await {
+                Ok(rejected) => (rejected.min(all), format!("the collector rejected {rejected} spans")),
+                Err(error) => (all, root_cause(&error.without_url())),
+            };
+            self.counts[0].fetch_add(all - failed, Relaxed);
+            self.counts[1].fetch_add(failed, Relaxed);
+            if !std::mem::replace(&mut has_failed, failed > 0) && failed > 0 {
+                tracing::warn!(event = "span_export_failed", error, "cannot export spans");
             }
         }
+    }
+
+    /// Returns how many spans the collector rejected.
+    async fn send(&self, spans: &[Message]) -> reqwest::Result<u64> {
+        let request = self.client.post(self.endpoint.clone()).header(CONTENT_TYPE, "application/x-protobuf");
+        let mut response = request.body(self.request(spans).0).send().await?.error_for_status()?;
+        Ok(response.chunk().await?.and_then(rejected_spans).unwrap_or(0))
     }
 
     /// An `ExportTraceServiceRequest`.
@@ -200,6 +207,17 @@ impl Exporter {
             });
         }
     }
+}
+
+/// `partial_success.rejected_spans`, with which an `ExportTraceServiceResponse` begins if it has it.
+fn rejected_spans(response: bytes::Bytes) -> Option<u64> {
+    let mut reader = Reader::new(response);
+    let mut field = |key: u64| <(u64, u64)>::decode(&mut reader).ok().filter(|it| it.0 == key).map(|it| it.1);
+    field(1 << 3 | 2).and_then(|_length| field(1 << 3))
+}
+
+fn root_cause(error: &dyn std::error::Error) -> String {
+    error.source().map_or_else(|| error.to_string(), root_cause)
 }
 
 fn gateway_spans(confirmed: &Confirmed, out: &mut Vec<Message>) {

@@ -11,6 +11,7 @@ import time
 
 from axe_playwright_python.sync_playwright import Axe
 from cluster import PATIENCE_S, Cluster, Collector, until
+from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceResponse
 from playwright.sync_api import expect, sync_playwright
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
@@ -75,10 +76,14 @@ def the_spans_of_a_message_form_one_trace_that_exemplars_name(cluster, _):
 
 @check
 def a_failing_collector_costs_only_spans(cluster, _):
-    Collector.status = 503
+    is_failed = lambda it: (it.name, it.labels) == ("swarmmq_spans_exported_total", {"result": "failed"})
+    failed = lambda: sum(it.value for it in samples(cluster) if is_failed(it))
+    Collector.response = ExportTraceServiceResponse(partial_success={"rejected_spans": 1}).SerializeToString()
+    cluster.run("send audit x --trace")
+    until("a rejected span", failed)
+    Collector.status, Collector.response = 503, b""
     cluster.run("send audit x --trace --count 1000")
-    failed = lambda it: (it.name, it.labels) == ("swarmmq_spans_exported_total", {"result": "failed"})
-    until("dropped spans", lambda: sum(it.value for it in samples(cluster) if failed(it)) >= 2000)
+    until("dropped spans", lambda: failed() >= 2000)
     cluster.run("address rm audit")
     Collector.status = 200
 

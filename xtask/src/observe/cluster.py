@@ -26,6 +26,7 @@ def until(what, condition):
 class Collector(http.server.BaseHTTPRequestHandler):
     spans = []
     status = 200
+    response = b""
 
     def do_POST(self):
         assert (self.path, self.headers["content-type"]) == ("/v1/traces", "application/x-protobuf")
@@ -33,21 +34,22 @@ class Collector(http.server.BaseHTTPRequestHandler):
         self.spans += [span for one in request.resource_spans for scope in one.scope_spans for span in scope.spans]
         self.send_response(self.status)
         self.end_headers()
+        self.wfile.write(self.response)
 
     def log_message(self, *_):
         pass
 
 
 class Cluster:
-    def __init__(self, program, directory):
+    def __init__(self, program, directory, nodes=5):
         self.program, self.directory = program, Path(directory)
         subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
         collector = http.server.ThreadingHTTPServer(("127.0.0.1", 4318), Collector)
         threading.Thread(target=collector.serve_forever, daemon=True).start()
-        self.run("dev up --nodes 5 --shards 8")
+        self.run(f"dev up --nodes {nodes} --shards 8")
         self.run("dev down")
         self.processes = {}
-        for node in range(1, 6):
+        for node in range(1, nodes + 1):
             with open(self.of(node, "config"), "a") as config:
                 config.write('[tracing]\nendpoint = "http://127.0.0.1:4318"\n')
             self.start(node)

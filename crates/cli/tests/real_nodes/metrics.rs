@@ -84,8 +84,8 @@ fn group_metrics_report_lag_dead_letters_and_the_age_of_the_backlog() {
         (of("lag_messages", "till"), 5.0),
         (of("lag_messages", "late"), 8.0),
         (of("leased_messages", "till"), 0.0),
-        (of("dead_lettered_total", "till"), 1.0),
-        (of("dead_lettered_total", "late"), 0.0),
+        (of("dead_lettered_messages", "till"), 1.0),
+        (of("dead_lettered_messages", "late"), 0.0),
         ("swarmmq_messages_accepted_total".to_owned(), 9.0),
         ("swarmmq_queue_dead_letters".to_owned(), 1.0),
         ("swarmmq_queue_depth".to_owned(), 9.0),
@@ -129,10 +129,23 @@ fn group_metrics_report_lag_dead_letters_and_the_age_of_the_backlog() {
     dev.crash_and_start();
     until("the numbers of groups are back", PATIENCE, || {
         let numbers = Numbers::now(&dev);
-        numbers.get(&of("dead_lettered_total", "till")) == Some(1.0)
+        numbers.get(&of("dead_lettered_messages", "till")) == Some(1.0)
             && numbers.get(&of("lag_messages", "late")) == Some(8.0)
             && numbers.get("swarmmq_messages_accepted_total") == Some(0.0)
     });
+}
+
+#[test]
+#[ignore = "long"]
+fn groups_that_are_far_apart_keep_their_metrics() {
+    let dev = Dev::up();
+    ["fast", "slow"].iter().for_each(|group| {
+        ok(&dev.run(&["group", "create", "a", group]));
+    });
+    ok(&dev.run(&["send", "a", "x", "--count", "34000"]));
+    ok(&dev.run(&["recv", "a", "--group", "fast", "-n", "10"]));
+    let name = r#"swarmmq_group_lag_messages{address="a",group="fast"}"#;
+    until("its lag", PATIENCE, || Numbers::now(&dev).get(name) == Some(33_990.0));
 }
 
 #[test]
@@ -150,7 +163,7 @@ fn groups_beyond_the_limit_are_only_counted() {
     });
     until("the last group is counted", PATIENCE, || Numbers::now(&dev).get("swarmmq_groups") == Some(203.0));
     let numbers = Numbers::now(&dev);
-    for name in ["lag_messages", "lag_seconds", "leased_messages", "dead_lettered_total"] {
+    for name in ["lag_messages", "lag_seconds", "leased_messages", "dead_lettered_messages"] {
         assert_eq!(numbers.listed(&format!("swarmmq_group_{name}")), 200, "{name}");
     }
     assert_eq!(numbers.get("swarmmq_groups_unlisted"), Some(3.0));

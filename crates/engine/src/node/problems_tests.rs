@@ -81,3 +81,40 @@ fn a_stopped_log_is_one_line() {
     cluster.pass(Duration::from_secs(5));
     until_all_say(&mut cluster, &["node 3 reports a fault: the log stopped: EIO"]);
 }
+
+#[test]
+fn the_only_node_that_runs_names_a_frozen_majority_and_knows_no_leader() {
+    let mut cluster = healthy(3);
+    cluster.pass(KNOWN_WITHIN);
+    for node in [1, 2] {
+        cluster.hosts.get_mut(&NodeId(node)).unwrap().iteration_time = Duration::from_secs(600);
+    }
+    cluster.pass(2 * KNOWN_WITHIN);
+    assert_eq!(what(&mut cluster, NodeId(3)), ["nodes 1, 2 cannot be reached"]);
+    let status = cluster.node(NodeId(3)).status();
+    assert!(
+        status.problems[0].severity == Severity::Critical && status.shards.iter().all(|it| it.leader == 0)
+    );
+    let metrics = cluster.node(NodeId(3)).report().metrics;
+    let leaderless = metrics.iter().find(|metric| metric.name == "swarmmq_shards_leaderless").unwrap();
+    assert_eq!(leaderless.samples[0].1 as usize, status.shards.len() + 1);
+}
+
+#[test]
+fn a_group_that_is_behind_has_metrics_however_many_groups_there_are() {
+    let mut cluster = healthy(1);
+    let client = cluster.connect(NodeId(1));
+    for address in (0..200).map(|number| format!("a{number}")).chain(["z".to_owned()]) {
+        cluster.make(client, &address);
+        let consumer = cluster.connect(NodeId(1));
+        cluster.join(consumer, &address, "g", 1, 0);
+        cluster.input(NodeId(1), Input::Disconnected { connection: consumer.1 });
+    }
+    cluster.publish(client, &mut Sender::new(1), "z");
+    let listed = [1, 60].map(|seconds| {
+        cluster.pass(Duration::from_secs(seconds));
+        let metrics = cluster.node(NodeId(1)).report().metrics;
+        metrics.iter().find(|metric| metric.name == "swarmmq_group_lag_seconds").unwrap().samples.len()
+    });
+    assert_eq!(listed, [200, 201]);
+}

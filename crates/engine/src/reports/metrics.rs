@@ -1,7 +1,11 @@
 //! What a node reports about itself: the metrics behind `/metrics`, the readiness behind `/readyz`,
 //! and current problems.
 
-use std::collections::BTreeMap;
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet, BinaryHeap},
+    time::Duration,
+};
 
 use swarmmq_protocol::{
     admin::Severity,
@@ -12,16 +16,19 @@ use swarmmq_protocol::{
 use crate::{
     latency::{Distribution, Latency},
     node::{Node, shards::Shards},
-    reports::{problems::clock_problems, readiness::unready},
+    reports::{problems::clock_problems, readiness::unready, status::heard_leader},
     shard::{
         Shard,
-        queue::{Group, Queue},
+        queue::{Message, Queue},
     },
 };
 
 /// Largest number of groups with their own series in `/metrics`: the first ones by address and
 /// name.
 const GROUPS_LISTED_MAX: usize = 200;
+/// Further groups that are listed because they are furthest behind, and by at least [`BEHIND`].
+const GROUPS_BEHIND_MAX: usize = 100;
+const BEHIND: Duration = Duration::from_secs(60);
 /// Messages visited for these numbers in one report, over all groups. This takes about a
 /// millisecond each second. The event loop does nothing else meanwhile, so a higher limit would add
 /// latency for every client.
@@ -145,24 +152,26 @@ impl Shards {
     /// One series for each group and metric, with a limit for both. There may be a million groups,
     /// and counting the lag of one may mean a walk over a whole backlog. The event loop does
     /// nothing else meanwhile.
-    fn group_metrics(&self) -> Vec<Metric> {
+    fn group_metrics(&self, now: WallTime) -> Vec<Metric> {
         let mut messages = Metric::new("swarmmq_group_lag_messages");
         let mut seconds = Metric::new("swarmmq_group_lag_seconds");
         let mut leased = Metric::new("swarmmq_group_leased_messages");
-        let mut dead = Metric::new("swarmmq_group_dead_lettered_total");
+        let mut dead = Metric::new("swarmmq_group_dead_lettered_messages");
         let addresses = &self.cluster_shard().state().catalog.addresses;
         let count: usize = addresses.values().map(|entry| entry.groups.len()).sum();
         let groups = addresses.iter().flat_map(|(a, entry)| entry.groups.keys().map(move |group| (a, group)));
         let mut counted_max = COUNTED_MAX;
-        for (address, group) in groups.take(GROUPS_LISTED_MAX) {
-            let Some(figures) = self.figures(address, group, &mut counted_max) else { continue };
+        let mut listed = if count > GROUPS_LISTED_MAX { self.groups_behind(now) } else { BTreeSet::new() };
+        listed.extend(groups.take(GROUPS_LISTED_MAX));
+        for (address, group) in listed {
+            let figures = self.figures(address, group, &mut counted_max);
             let labels = || vec![("address", address.to_string()), ("group", group.to_string())];
             messages.samples.push((labels(), figures.lag as f64));
             seconds.samples.push((labels(), stamp(figures.oldest)));
             leased.samples.push((labels(), figures.leased as f64));
             dead.samples.push((labels(), figures.dead_lettered as f64));
         }
-        let unlisted = count - messages.samples.len();
+        let unlisted = count.saturating_sub(messages.samples.len());
 
         vec![
             Metric::of("swarmmq_addresses", addresses.len() as u64),
@@ -175,18 +184,36 @@ impl Shards {
         ]
     }
 
-    /// Figures of a group over all shards. Subtracts the cost from `counted_max`. `None`: the cost
-    /// would exceed `counted_max`.
-    fn figures(&self, address: &Address, group: &GroupName, counted_max: &mut usize) -> Option<Figures> {
+    fn groups_behind(&self, now: WallTime) -> BTreeSet<(&Address, &GroupName)> {
+        let is_old = |message: &&Message| now.since(message.published_at) >= BEHIND;
+        let queues =
+            self.iter().filter(|shard| shard.is_serving()).flat_map(|shard| shard.state().queues.values());
+        let queues = queues.filter(|queue| queue.messages.values().next().as_ref().is_some_and(is_old));
+        let groups = queues.flat_map(|queue| queue.groups.iter().map(move |group| (queue, group)));
+        let mut behind: BinaryHeap<_> = groups
+            .take(COUNTED_MAX)
+            .filter_map(|(queue, (name, group))| {
+                Some(Reverse((queue.oldest_wanted(group).filter(is_old)?.published_at, &queue.address, name)))
+            })
+            .collect();
+        let mut worst = BTreeSet::new();
+        while let Some(Reverse((_, address, name))) = behind.pop().filter(|_| worst.len() < GROUPS_BEHIND_MAX)
+        {
+            worst.insert((address, name));
+        }
+        worst
+    }
+
+    /// Figures of a group over all shards. `budget`: see [`Queue::bounded_lag`].
+    fn figures(&self, address: &Address, group: &GroupName, budget: &mut usize) -> Figures {
         let mut figures = Figures::default();
         for shard in self.iter().filter(|shard| shard.is_serving()) {
-            let Some(queue) = shard.state().queues.get(address) else { continue };
-            if let Some(found) = queue.groups.get(group) {
-                *counted_max = counted_max.checked_sub(cost(queue, found))?;
-                figures.add(shard, queue, group);
+            if let Some(queue) = shard.state().queues.get(address).filter(|it| it.groups.contains_key(group))
+            {
+                figures.add_within(shard, queue, group, budget);
             }
         }
-        Some(figures)
+        figures
     }
 }
 
@@ -225,7 +252,7 @@ fn metrics(this: &Node) -> Vec<Metric> {
     metrics.push(by_reason("swarmmq_refusals_total", "reason", &this.reports.audit.refusals));
     metrics.extend(this.peers.metrics(&this.context));
     metrics.extend(this.context.shards.queue_metrics());
-    metrics.extend(this.context.shards.group_metrics());
+    metrics.extend(this.context.shards.group_metrics(this.context.now.wall));
     metrics.extend(gauges(this));
     metrics.extend(latency_metrics(this));
     metrics
@@ -283,8 +310,7 @@ fn gauges(this: &Node) -> Vec<Metric> {
         Metric::of("swarmmq_shards", this.context.shards.len() as u64),
         Metric::of(
             "swarmmq_shards_leaderless",
-            this.context.shards.indices().filter(|shard| this.context.leaders.of(*shard).is_none()).count()
-                as u64,
+            this.context.shards.indices().filter(|shard| heard_leader(this, *shard).is_none()).count() as u64,
         ),
         Metric::of("swarmmq_shards_serving", serving as u64),
         Metric::of("swarmmq_peers", this.context.reach.links().len() as u64),
@@ -308,21 +334,19 @@ pub(crate) struct Figures {
 }
 
 impl Figures {
-    /// Adds the figures of one shard. Panics if the group does not exist there. Cost: [`cost`].
+    /// Adds the figures of one shard. Panics if the group does not exist there. Cost: [`Queue::lag`].
     pub(crate) fn add(&mut self, shard: &Shard, queue: &Queue, name: &GroupName) {
+        self.add_within(shard, queue, name, &mut { usize::MAX });
+    }
+
+    fn add_within(&mut self, shard: &Shard, queue: &Queue, name: &GroupName, budget: &mut usize) {
         let group = &queue.groups[name];
-        self.lag += queue.lag(group);
+        self.lag += queue.bounded_lag(group, budget).0;
         self.oldest = earlier(self.oldest, queue.oldest_wanted(group).map(|oldest| oldest.published_at));
         self.leased += shard.leased(&queue.address, name);
         self.dead_lettered += group.dead_lettered;
         self.consumers = self.consumers.max(shard.consumers(&queue.address, name));
     }
-}
-
-/// Upper limit for the messages visited to find what `group` has not settled.
-fn cost(queue: &Queue, group: &Group) -> usize {
-    let behind = queue.messages.first_key_value().is_some_and(|(first, _)| *first < group.floor);
-    group.settled.len() + if behind { queue.messages.len() } else { 0 }
 }
 
 pub(crate) fn earlier(a: Option<WallTime>, b: Option<WallTime>) -> Option<WallTime> {
@@ -341,7 +365,7 @@ mod tests {
         log::Position,
         shard::{
             event::{Order, Settings},
-            queue::Message,
+            queue::Group,
         },
     };
 
@@ -367,9 +391,11 @@ mod tests {
             settled: settled.iter().copied().collect(),
             ..Group::default()
         };
-        assert_eq!(cost(&queue, &group(10, &[])), 0, "the slowest group of all");
-        assert_eq!(cost(&queue, &group(0, &[11, 12])), 2);
-        assert_eq!(cost(&queue, &group(500, &[])), 990);
+        let count = |group, mut budget| (queue.bounded_lag(&group, &mut budget), budget);
+        assert_eq!(count(group(10, &[]), 100), ((990, false), 100), "the slowest group of all");
+        assert_eq!(count(group(0, &[11, 12]), 100), ((988, false), 100));
+        assert_eq!(count(group(500, &[]), 2_000), ((500, false), 1_500));
+        assert_eq!(count(group(500, &[]), 0), ((500, true), 0), "the offsets give a lower limit");
     }
 
     #[test]

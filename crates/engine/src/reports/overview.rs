@@ -178,18 +178,11 @@ fn group_row(
     (name, group): (&GroupName, &Group),
     counted_left: &mut usize,
 ) -> GroupOverview {
-    let is_last = queue.messages.first_key_value().is_none_or(|(first, _)| *first >= group.floor);
-    let most = *counted_left / 2 + 16;
-    let counted = if is_last { 0 } else { queue.messages.range(group.floor..).take(most).count() };
-    *counted_left = counted_left.saturating_sub(counted);
+    let (lag, has_more) = queue.bounded_lag(group, counted_left);
     GroupOverview {
         group: name.to_string(),
-        lag: if counted == most {
-            counted.saturating_sub(group.settled.len()) as u64
-        } else {
-            queue.lag(group)
-        },
-        has_more: counted == most,
+        lag,
+        has_more,
         oldest_ms: queue
             .oldest_wanted(group)
             .map_or(0, |oldest| cx.now.wall.since(oldest.published_at).as_millis() as u64),
@@ -223,7 +216,9 @@ fn add(sum: &mut AddressOverview, more: &AddressOverview) {
 
 /// Ranks by whole seconds, so that rows without a backlog keep their places.
 fn keep_worst_groups(row: &mut AddressOverview, most: usize) {
-    row.groups.sort_unstable_by(|a, b| (b.oldest_ms / 1_000, &a.group).cmp(&(a.oldest_ms / 1_000, &b.group)));
+    let rank =
+        |group: &GroupOverview| (group.oldest_ms >= 1_000).then_some((group.oldest_ms / 1_000, group.lag));
+    row.groups.sort_unstable_by(|a, b| rank(b).cmp(&rank(a)).then(a.group.cmp(&b.group)));
     row.groups.truncate(most);
 }
 

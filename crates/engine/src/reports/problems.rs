@@ -106,7 +106,10 @@ pub(crate) fn problems(this: &Node, nodes: &[NodeStatus], troubles: Vec<ShardTro
     let is_only_slow =
         |node: &&NodeStatus| node.state == NodeState::Slow && this.clocks.error_ms(node.id).is_none();
     all.extend(nodes.iter().filter(is_only_slow).map(|node| slow(node.id)));
-    let dead = nodes.iter().filter(|node| node.state == NodeState::Dead).map(|node| node.id);
+    let dead = nodes
+        .iter()
+        .filter(|node| matches!(node.state, NodeState::Dead | NodeState::Suspect))
+        .map(|node| node.id);
     let members = &this.context.shards.cluster_shard().state().catalog.members;
     let (lost, absent): (Vec<NodeId>, Vec<NodeId>) = dead.partition(|node| members.lost.contains(node));
     all.extend(lost.iter().map(|node| rebuilding(&this.context, *node)));
@@ -124,7 +127,15 @@ pub(crate) fn problems(this: &Node, nodes: &[NodeStatus], troubles: Vec<ShardTro
     };
     let has_spare = members.nodes.iter().filter(is_here).count() >= usize::from(members.replicas);
     let rebuild_after = if has_spare { members.rebuild_after } else { Duration::ZERO };
-    all.extend(absent_nodes(&absent, &explained, rebuild_after, has_spare));
+    all.extend(absent_nodes(&absent, &explained, rebuild_after, has_spare).map(|mut problem| {
+        if nodes.iter().any(|node| node.state == NodeState::Suspect) {
+            problem.action.insert_str(
+                0,
+                "ask another node with --servers: this one may be cut off, or a process is frozen; else ",
+            );
+        }
+        problem
+    }));
     let leaving = nodes.iter().filter(|node| node.state == NodeState::Draining);
     all.extend(leaving.map(|node| draining(node.id, members.nodes.get(&node.id))));
     // A node whose log has stopped reports that itself, and its replicas do not catch up.

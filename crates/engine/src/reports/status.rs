@@ -3,7 +3,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use swarmmq_protocol::{
     admin::{NodeState, NodeStatus, ShardStatus, StatusReport},
-    id::NodeId,
+    id::{NodeId, Term},
     route::NodeRoutes,
 };
 
@@ -82,6 +82,17 @@ pub(crate) fn survey(this: &Node, wanted: &Wanted) -> Bytes {
     out.freeze()
 }
 
+/// Without a second observer, a silent node stays suspect and its session stays open.
+fn is_heard(this: &Node, node: NodeId) -> bool {
+    node == this.context.me()
+        || this.context.reach.hello(node).is_some() && this.peers.state_of(node) == NodeState::Alive
+}
+
+/// The leader of a shard, unless it is silent.
+pub(super) fn heard_leader(this: &Node, index: ShardIndex) -> Option<(Term, NodeId)> {
+    this.context.leaders.of(index).filter(|(_, node)| is_heard(this, *node))
+}
+
 fn shard_status(this: &Node, index: ShardIndex) -> (ShardStatus, Option<ShardTrouble>) {
     let shard = &this.context.shards[index];
     let names = |replicas: &[u64]| -> Vec<u16> {
@@ -91,7 +102,7 @@ fn shard_status(this: &Node, index: ShardIndex) -> (ShardStatus, Option<ShardTro
         nodes
     };
     let view = this.context.leaders.report(index);
-    let leader = this.context.leaders.of(index);
+    let leader = heard_leader(this, index);
     let (voters, in_sync) = if shard.is_serving() {
         (names(&shard.membership().voters), names(&shard.in_sync()))
     } else {
@@ -108,11 +119,8 @@ fn shard_status(this: &Node, index: ShardIndex) -> (ShardStatus, Option<ShardTro
     let trouble = |kind, missing| Some(ShardTrouble { shard: shard.id(), kind, missing });
     let trouble = if leader.is_none() {
         // With a majority reachable, an election is running, whatever other nodes are gone.
-        let dead: Vec<NodeId> = voters
-            .iter()
-            .map(|node| NodeId(*node))
-            .filter(|node| *node != this.context.config.node && this.context.reach.hello(*node).is_none())
-            .collect();
+        let dead: Vec<NodeId> =
+            voters.iter().map(|node| NodeId(*node)).filter(|node| !is_heard(this, *node)).collect();
         let missing = if dead.len() * 2 >= voters.len() { dead } else { Vec::new() };
         trouble(ShardTroubleKind::NoLeader, missing)
     } else if in_sync.len() < voters.len() {

@@ -169,12 +169,22 @@ impl Queue {
 
     /// Number of messages that `group` still wants. Cost: O(messages) if groups differ in progress.
     pub fn lag(&self, group: &Group) -> u64 {
-        let from_floor = if self.messages.first_key_value().is_none_or(|(first, _)| *first >= group.floor) {
-            self.messages.len()
-        } else {
-            self.messages.range(group.floor..).count()
-        };
-        (from_floor - group.settled.len() + group.retries.range(..group.floor).count()) as u64
+        self.bounded_lag(group, &mut { usize::MAX }).0
+    }
+
+    /// Like [`Queue::lag`], but visits at most half of `budget` messages and a few more, and subtracts
+    /// them. Also returns whether the result is only a lower limit.
+    pub(crate) fn bounded_lag(&self, group: &Group, budget: &mut usize) -> (u64, bool) {
+        let first = self.messages.first_key_value().map_or(u64::MAX, |(first, _)| *first);
+        let (most, mut from_floor, mut is_cut) = (*budget / 2 + 16, self.messages.len(), false);
+        if first < group.floor {
+            let counted = self.messages.range(group.floor..).take(most).count();
+            (*budget, is_cut) = (budget.saturating_sub(counted), counted == most);
+            // No more messages than offsets are below the floor.
+            from_floor = counted.max(from_floor.saturating_sub((group.floor - first) as usize));
+        }
+        let redriven = group.retries.range(..group.floor).take(most).count();
+        ((from_floor.saturating_sub(group.settled.len()) + redriven) as u64, is_cut || redriven == most)
     }
 
     /// The oldest message that `group` still wants.

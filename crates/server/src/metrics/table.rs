@@ -214,10 +214,10 @@ except for `swarmmq_addresses` and `swarmmq_groups`: these are the same on all n
 The metrics that begin with `swarmmq_group_` have the labels `address` and `group`, and cover the
 shards that the node leads. Ages count from the time at which a message was stored.
 
-At most 200 groups are listed, the first by address and name. A group is also left out when counting
-it would read more than about 30,000 messages in one second. That happens when the groups of an
-address are far apart. `swarmmq address info ADDRESS` shows all groups. While a node reads its log
-at the start, it lists none.",
+A node lists the first 200 groups by address and name, and the 100 that are furthest behind in its
+shards, if by a minute or more. While it reads its log at the start, it lists none. When the groups of
+an address are thousands of messages apart, `lag_messages` of those ahead can be too low; the age is
+always exact. `swarmmq address info ADDRESS` counts exactly.",
         metrics: &[
             metric(
                 Gauge,
@@ -246,15 +246,15 @@ at the start, it lists none.",
             )
             .by("address, group"),
             metric(
-                Counter,
-                "swarmmq_group_dead_lettered_total",
+                Gauge,
+                "swarmmq_group_dead_lettered_messages",
                 "Messages dead-lettered by a group since it was created, by address and group",
             )
             .by("address, group"),
             metric(
                 Gauge,
                 "swarmmq_groups_unlisted",
-                "Groups without metrics of their own: too many, or too expensive to count",
+                "Groups without metrics of their own, because there are too many",
             ),
         ],
     },
