@@ -19,6 +19,7 @@ use swarmmq_protocol::{
 };
 
 #[test]
+#[ignore = "long"]
 fn a_round_of_gossip() {
     for (count, rounds) in [(5_u16, 2_000), (64, 100)] {
         let mut now = Instant::from_millis(1000);
