@@ -15,3 +15,11 @@ tests:
         exp_samples:
           - {labels: '{alertname="SwarmMQNodeDown", job="mq"}', value: 1}
           - {labels: '{alertname="SwarmMQGroupBehind", job="mq"}', value: 1}
+    alert_rule_test:
+      - alertname: SwarmMQGroupBehind
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mq, address: x, group: g}
+            exp_annotations:
+              summary: A group is ten minutes behind, address x, group g
+              runbook: docs/operate/lagging-consumers.md

@@ -89,7 +89,11 @@ enum Command {
     DeadLetters(dead_letters::DeadLetterCommand),
     /// Show the health of the cluster, its nodes and shards
     Status(status::StatusArgs),
-    /// Show rates, latencies, nodes and lagging groups, live
+    /// Show rates, latencies, nodes and lagging groups, live until Ctrl-C
+    ///
+    /// Figures of a node cover the last 3 s. CONFIRM and SETTLE: p99 from receipt to response, and from
+    /// delivery to settlement. FSYNC: the longest sync. STALL: the longest delay of the event loop. A
+    /// number with + is a lower limit.
     Top(top::TopArgs),
     /// Show what happened in the cluster, as a timeline
     Events(history::events::EventsArgs),

@@ -81,7 +81,8 @@ async fn fetch(client: &SwarmMq, search: &str) -> Outcomes<Overview> {
 }
 
 /// Overwrites the screen without clearing it first, which would flicker.
-fn draw(lines: Vec<String>) {
+fn draw(mut lines: Vec<String>) {
+    lines[0] += "; Ctrl-C ends";
     let size = rustix::termios::tcgetwinsize(std::io::stdout())
         .ok()
         .filter(|size| size.ws_row > 1 && size.ws_col > 1);
@@ -125,7 +126,7 @@ fn lines(all: &Overview, search: &str) -> Vec<String> {
         String::new(),
     ]);
     let head =
-        ["NODE", "STATE", "LEADS", "IN/S", "OUT/S", "CONFIRM", "SETTLE", "SYNC", "LAG", "CPU", "LINKS"];
+        ["NODE", "STATE", "LEADS", "IN/S", "OUT/S", "CONFIRM", "SETTLE", "FSYNC", "STALL", "CPU", "LINKS"];
     lines.extend(table_lines(&head, &all.nodes.iter().map(|node| node_row(all, node)).collect::<Vec<_>>()));
     lines.push(String::new());
     let head = ["ADDRESS", "GROUP", "WAITING", "OLDEST", "HELD", "CONSUMERS", "DEAD LETTERS"];
@@ -143,8 +144,15 @@ fn node_row(all: &Overview, node: &NodeOverview) -> Vec<String> {
     let rate = |count: u64| count.saturating_mul(1_000).div_ceil(measured.interval_ms.max(1));
     let p99 = |of: &Histogram| time(of.percentile_us(99));
     let odd = node.report.peers.iter().filter(|to| to.link != LinkState::Up || to.path.len() != 2);
-    let odd: Vec<String> =
-        odd.map(|to| format!("to {}: {}, path {}", to.peer.0, to.link.name(), path_text(&to.path))).collect();
+    let odd: Vec<String> = odd
+        .map(|to| {
+            if to.path.is_empty() {
+                format!("no path to {}", to.peer.0)
+            } else {
+                format!("to {}: {}, path {}", to.peer.0, to.link.name(), path_text(&to.path))
+            }
+        })
+        .collect();
     row.extend([
         rate(measured.confirmed).to_string(),
         rate(measured.delivered).to_string(),

@@ -150,7 +150,8 @@ function summary(overview) {
   return element('section', {}, heading(badge(first ? levelOf(first) : 'good', headline(overview))),
     first && element('p', {}, sentence(first.meaning), ' ', prose(sentence(first.action))),
     element('ul', {}, others.map(finding => element('li', {},
-      element('strong', {}, badge(levelOf(finding), sentence(finding.what))), ' ', sentence(finding.meaning)))));
+      element('strong', {}, badge(levelOf(finding), sentence(finding.what))), ' ', sentence(finding.meaning), ' ',
+      prose(sentence(finding.action))))));
 }
 
 function nextSteps({ findings, address_count }) {

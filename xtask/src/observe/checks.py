@@ -66,6 +66,7 @@ def the_spans_of_a_message_form_one_trace_that_exemplars_name(cluster, _):
             assert child not in spans or spans[child].parent_span_id == spans[parent].span_id, spans
         assert all(0 <= time.time_ns() - span.start_time_unix_nano < 1e11 for span in spans.values()), spans
         assert [link.trace_id.hex() for link in spans["accepted"].links] == links
+    assert json.loads(cluster.run(f"trace {revealed} --json"))["trace_id"] == trace
     assert "secret-body" not in str(Collector.spans)
     exemplar = {"trace_id": trace, "message_id": revealed}
     wanted = {f"swarmmq_{of}{step}_seconds_bucket" for of in ["", "address_"] for step in ["confirm", "deliver", "settle"]}

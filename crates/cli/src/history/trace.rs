@@ -81,13 +81,14 @@ pub(crate) async fn run(args: &TraceArgs, target: &Target, as_json: bool) -> Out
         durable.time = durable.time.min(delivered.time).max(first.accepted_ms);
     }
     steps.extend(later);
-    let id = traces.iter().find_map(|(_, trace)| trace.id).map(|id| id.to_string());
+    let id = traces.iter().find_map(|(_, trace)| trace.id);
+    let (id, trace_id) = id.map(|id| (id.to_string(), format!("{:032x}", id.trace_id()))).unzip();
     let reason = traces.iter().map(|(_, trace)| trace.reason).min().unwrap_or(first.reason);
     let (address, shard, offset) = (first.address.trim_end_matches(".dlq"), first.shard.0, first.offset.0);
     if as_json {
         let steps: Value = steps.into_iter().map(Step::json).collect();
         print(
-            &json!({ "id": id, "address": address, "shard": shard, "offset": offset, "reason": reason.name(), "steps": steps }),
+            &json!({ "id": id, "trace_id": trace_id, "address": address, "shard": shard, "offset": offset, "reason": reason.name(), "steps": steps }),
         );
         return Ok(0);
     }
@@ -96,6 +97,7 @@ pub(crate) async fn run(args: &TraceArgs, target: &Target, as_json: bool) -> Out
         id.as_deref().unwrap_or("?")
     ));
     print_line(format!("traced because {}", reason.meaning()));
+    trace_id.iter().for_each(|id| print_line(format!("trace id of its spans: {id}")));
     let row = |step: Step| {
         let node = step.node.map_or_else(|| "?".to_owned(), |node| node.0.to_string());
         let after = format!("+{:.3} s", step.time.since(first.accepted_ms).as_secs_f64());

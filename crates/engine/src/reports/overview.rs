@@ -351,7 +351,7 @@ fn group_findings(addresses: &[AddressOverview]) -> Vec<Problem> {
             ),
             _ => warning(
                 format!("group {name} of {address} is behind: its consumers are slow or stuck"),
-                format!("{waiting}; consumers hold {}", group.held),
+                format!("{waiting}; {} delivered and not settled", group.held),
                 format!("see who holds what: `swarmmq group info {address} {name}`"),
             ),
         }

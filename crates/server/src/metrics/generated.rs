@@ -43,6 +43,9 @@ fn the_alert_rules_are_current() {
     let mut rules = "# Generated from crates/server/src/metrics/table.rs. One job is one cluster.\ngroups:\n  - name: swarmmq\n    rules:\n".to_owned();
     for (it, alert) in definitions().filter_map(|it| Some((it, it.alert?))) {
         let (name, severity, lasts, condition, summary, link) = alert;
+        let subject = ["instance", "address", "group"]
+            .map(|label| format!("{{{{with $labels.{label}}}}}, {label} {{{{.}}}}{{{{end}}}}"));
+        let summary = summary.to_owned() + &subject.concat();
         let lines = [
             format!("- alert: SwarmMQ{name}"),
             format!("  expr: {}", json!(condition.replace('@', it.name))),
@@ -73,6 +76,7 @@ fn panel(it: &Definition) -> Value {
     let unit = match (it.kind, it.unit()) {
         _ if is_time => "dateTimeFromNow",
         (Kind::Counter, Some("seconds")) => "percentunit",
+        (Kind::Counter, Some("bytes")) => "Bps",
         (Kind::Counter, _) => "cps",
         (_, Some("seconds")) => "s",
         (_, Some("bytes")) => "bytes",
@@ -85,14 +89,39 @@ fn panel(it: &Definition) -> Value {
         "title": it.name.trim_start_matches("swarmmq_").trim_end_matches("_total").replace('_', " "),
         "description": it.meaning,
         "datasource": { "type": "prometheus", "uid": "$source" },
-        "fieldConfig": { "defaults": { "unit": unit }, "overrides": [] },
+        "fieldConfig": { "defaults": { "unit": unit, "noValue": "none so far" }, "overrides": [] },
         "targets": queries.into_iter().zip(["A", "B"]).map(target).collect::<Value>(),
     })
 }
 
+/// The first row: the whole cluster in six numbers.
+fn overview() -> Vec<Value> {
+    let figures = [
+        ("Nodes down", "short", "sum(1 - up@)"),
+        ("Shards without a leader", "short", "max(swarmmq_shards_leaderless@)"),
+        ("Confirmed", "cps", "sum(rate(swarmmq_messages_accepted_total@[$__rate_interval]))"),
+        ("Delivered", "cps", "sum(rate(swarmmq_messages_delivered_total@[$__rate_interval]))"),
+        (
+            "p99 to confirm",
+            "s",
+            "histogram_quantile(0.99, sum by (le) (rate(swarmmq_confirm_seconds_bucket@[$__rate_interval])))",
+        ),
+        ("Oldest waiting", "s", "max(swarmmq_group_lag_seconds@)"),
+    ];
+    let stat = |(at, (title, unit, query)): (usize, (&str, &str, &str))| {
+        json!({
+            "type": "stat", "title": title, "gridPos": { "x": at * 4, "y": 0, "w": 4, "h": 4 },
+            "datasource": { "type": "prometheus", "uid": "$source" },
+            "fieldConfig": { "defaults": { "unit": unit } }, "options": { "colorMode": "none" },
+            "targets": [{ "refId": "A", "expr": query.replace('@', "{job=\"$job\"}") }],
+        })
+    };
+    figures.into_iter().enumerate().map(stat).collect()
+}
+
 #[test]
 fn the_grafana_dashboard_is_current() {
-    let (mut panels, mut y) = (Vec::new(), 0);
+    let (mut panels, mut y) = (overview(), 4);
     for section in SECTIONS {
         panels.push(
             json!({ "type": "row", "title": section.title, "gridPos": { "x": 0, "y": y, "w": 24, "h": 1 } }),
