@@ -144,7 +144,7 @@ fn show(list: &OverrideList) {
         vec![
             subject.to_string(),
             version.state.name().to_owned(),
-            version.principal.clone(),
+            if version.principal.is_empty() { "(a setting)".to_owned() } else { version.principal.clone() },
             node,
             rfc3339(version.set_ms),
             end,

@@ -31,6 +31,8 @@ use crate::{
 
 /// Versions of all subjects: more than the nodes and links of the largest cluster.
 const VERSIONS_MAX: usize = 4_096;
+/// An override from further in the future was set under a wrong clock. Its time starts again.
+const CLOCK_ERROR_MAX: Duration = Duration::from_secs(10);
 /// Newest data format of the first release with overrides.
 const FIRST_FORMAT: u8 = 2;
 
@@ -135,7 +137,7 @@ impl Overrides {
         }
     }
 
-    /// Makes a version that replaces all known ones of its subject.
+    /// Changes the override of a subject.
     fn set(
         &mut self,
         cx: &mut Context,
@@ -144,25 +146,39 @@ impl Overrides {
         principal: &str,
         duration_ms: Option<u64>,
     ) {
-        self.latest.sequence += 1;
-        let known = self.versions.iter().filter(|version| version.subject == subject);
-        let replaced =
-            known.flat_map(|version| version.replaces.entries().iter().copied().chain([version.id]));
-        let version = Override {
-            subject,
-            state,
-            id: self.latest,
-            replaces: VectorClock::default().with(replaced),
-            principal: principal.to_owned(),
-            set_ms: cx.now.wall,
-            until_ms: duration_ms.map(|ms| cx.now.wall.plus(Duration::from_millis(ms))),
-        };
+        let until_ms = duration_ms.map(|ms| cx.now.wall.plus(Duration::from_millis(ms)));
+        let version =
+            Override { principal: principal.to_owned(), until_ms, ..self.next_version(cx, subject, state) };
         cx.actions.record(Body::Override { subject, old: self.state(subject), new: state });
         self.merge(cx, vec![version]);
     }
 
+    /// A version that replaces all known ones of its subject.
+    fn next_version(&mut self, cx: &Context, subject: Subject, state: OverrideState) -> Override {
+        self.latest.sequence += 1;
+        let known = self.versions.iter().filter(|version| version.subject == subject);
+        let replaced =
+            known.flat_map(|version| version.replaces.entries().iter().copied().chain([version.id]));
+        let replaces = VectorClock::default().with(replaced);
+        Override {
+            subject,
+            state,
+            id: self.latest,
+            replaces,
+            principal: String::new(),
+            set_ms: cx.now.wall,
+            until_ms: None,
+        }
+    }
+
     /// Handles the request of an operator.
-    pub(crate) fn request(&mut self, cx: &mut Context, client: &Client, change: Option<OverrideChange>) {
+    pub(crate) fn request(
+        &mut self,
+        cx: &mut Context,
+        client: &Client,
+        change: Option<OverrideChange>,
+        unreachable: Vec<NodeId>,
+    ) {
         if let Some(change) = change {
             if let Err((code, why)) = self.check(cx, change) {
                 return cx.actions.fail(client, code, &why);
@@ -181,11 +197,7 @@ impl Overrides {
             warnings: too_old
                 .map(|(node, _)| format!("node {} runs a release that ignores overrides", node.0))
                 .collect(),
-            unreachable: members
-                .keys()
-                .copied()
-                .filter(|node| *node != cx.me() && !cx.reach.reaches(*node))
-                .collect(),
+            unreachable,
         };
         cx.actions.push(Action::ConfirmOverrides(Box::new((client.clone(), list))));
     }
@@ -229,9 +241,7 @@ impl Overrides {
             let catalog = &cx.shards.cluster_shard().state().catalog;
             let is_on = self.state(subject) == Some(OverrideState::On);
             if self.active(subject).all(|version| version.until_ms.is_some()) {
-                if self.active(subject).all(|version| version.until_ms <= Some(cx.now.wall)) {
-                    self.set(cx, subject, OverrideState::Expired, "", None);
-                }
+                self.expire(cx, subject);
             } else if catalog.restricted.contains(&subject) == is_on {
                 let state = if is_on { OverrideState::Kept } else { OverrideState::Lifted };
                 let principal = self.active(subject).map(|version| version.principal.clone()).next();
@@ -245,7 +255,18 @@ impl Overrides {
         }
     }
 
-    /// Ends the overrides of subjects whose setting an operator has changed.
+    fn expire(&mut self, cx: &mut Context, subject: Subject) {
+        let Some(last) = self.active(subject).max_by_key(|version| version.until_ms).cloned() else { return };
+        if last.until_ms <= Some(cx.now.wall) {
+            self.set(cx, subject, OverrideState::Expired, "", None);
+        } else if last.set_ms.since(cx.now.wall) > CLOCK_ERROR_MAX {
+            let duration_ms = last.until_ms.map(|until| until.since(last.set_ms).as_millis() as u64);
+            self.set(cx, subject, last.state, &last.principal, duration_ms);
+        }
+    }
+
+    /// Ends the overrides of subjects whose setting an operator has changed. The change becomes a
+    /// version too, so that an override from the other side of a partition cannot silently undo it.
     pub(crate) fn follow_settings(&mut self, cx: &mut Context) {
         let cluster = cx.shards.cluster_shard();
         let before = std::mem::replace(&mut self.restricted, cluster.state().catalog.restricted.clone());
@@ -253,9 +274,19 @@ impl Overrides {
         if !self.was_serving || !cluster.is_serving() {
             return;
         }
-        for subject in &(&before ^ &self.restricted) & &self.subjects() {
+        for subject in &before ^ &self.restricted {
             if !self.has_conflict(subject) && self.active(subject).all(|version| version.until_ms.is_some()) {
-                self.set(cx, subject, OverrideState::Replaced, "", None);
+                if let old @ Some(_) = self.state(subject) {
+                    cx.actions.record(Body::Override { subject, old, new: OverrideState::Replaced });
+                }
+                let state = if self.restricted.contains(&subject) {
+                    OverrideState::Kept
+                } else {
+                    OverrideState::Lifted
+                };
+                // It stands for a change of its own, which an override must know in order to follow it.
+                let version = self.next_version(cx, subject, state);
+                self.merge(cx, vec![Override { replaces: version.replaces.with([version.id]), ..version }]);
             }
         }
     }

@@ -189,7 +189,7 @@ impl Moment {
         print_line(match self.last_sign() {
             None => format!("at {time}, as node {node} saw it:"),
             Some(last) => format!(
-                "uncertain: node {node} may have been killed before {time}. At its last event, at {last}, it saw:"
+                "uncertain: this journal has no sign that node {node} still ran at {time}. At {last} it saw:"
             ),
         });
         self.status().show();

@@ -134,8 +134,7 @@ async fn acceptance(history: &mut History, leader: NodeId, trace: &Trace) -> Out
     let time = trace.accepted_ms;
     let step = |node, name, text: &str, fields| Step { time, node, name, text: text.to_owned(), fields };
     let (Some(gateway), Some(within_ms)) = (trace.gateway, trace.durable_within_ms) else {
-        let text =
-            "its gateway is not known: the leader changed, or many messages came, before it was traced";
+        let text = "details are not known: its first steps have expired, or it was traced only after a leader change or many other messages";
         return Ok(vec![step(None, "accepted", text, json!({}))]);
     };
     let mut steps = Vec::new();

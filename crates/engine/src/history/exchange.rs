@@ -43,6 +43,10 @@ impl Exchange {
         };
         let pushed: Vec<Batch> = batches.iter().take_while(&mut fits).cloned().collect();
         let part = Part { next: (pushed.len() < batches.len()).then_some(None), batches: pushed };
+        Self::offer(cx, &part);
+    }
+
+    pub(super) fn offer(cx: &mut Context, part: &Part) {
         for node in cx.reach.nodes() {
             cx.actions.send(node, Class::Bulk, PeerMessage::History(HistoryMessage::Pushed(part.clone())));
         }

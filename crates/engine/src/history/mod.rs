@@ -87,6 +87,8 @@ pub(crate) struct History {
     failure: Option<String>,
     /// The journal drops all but rare events.
     is_disk_full: bool,
+    /// Time of the latest sample at which the journal took all events.
+    written_until: WallTime,
     next_sample: Instant,
     /// Members, leaders, routes or settings may have changed.
     is_view_outdated: bool,
@@ -107,6 +109,7 @@ impl History {
             saves: BTreeMap::new(),
             failure: None,
             is_disk_full: false,
+            written_until: now.wall,
             next_sample: now.monotonic,
             is_view_outdated: true,
             catalog: None,
@@ -213,6 +216,9 @@ impl History {
             now + (SAMPLE_PAUSE - Duration::from_millis(time.0 % SAMPLE_PAUSE.as_millis() as u64));
         let events = self.measurements.add(cx, time, reading);
         let was_disk_full = std::mem::replace(&mut self.is_disk_full, cx.disk.is_below_reserve);
+        if self.is_writing() {
+            self.written_until = time;
+        }
         if was_disk_full && !self.is_disk_full {
             self.exchange.pull_from_all(cx);
         }
@@ -332,7 +338,7 @@ impl History {
         cx.actions.answer(&client, &AdminReply(AdminAnswer::Overrides(list)));
     }
 
-    pub(crate) fn journal_responded(&mut self, cx: &mut Context, response: Response) {
+    pub(crate) fn journal_responded(&mut self, cx: &mut Context, response: Response, unheard: &[NodeId]) {
         let mut send = |node, message| cx.actions.send(node, Class::Bulk, PeerMessage::History(message));
         match response {
             Response::Compared(node, vector) => send(node, HistoryMessage::Pull(vector)),
@@ -344,34 +350,55 @@ impl History {
                 self.exchange.pull_from_all(cx);
             }
             Response::Failure(failure) => {
+                if failure.is_none() {
+                    // Events that waited in memory could not be pulled until now.
+                    Exchange::offer(cx, &Part { batches: Vec::new(), next: Some(None) });
+                }
                 self.failure = failure;
                 self.exchange.pull_from_all(cx);
             }
             Response::Page(number, mut page) => {
                 let Some((client, _, withheld)) = self.queries.remove(&number) else { return };
-                let names: Vec<&str> =
-                    Kind::ALL.iter().filter(|it| withheld.contains(it)).map(|it| it.name()).collect();
-                if !names.is_empty() {
-                    page.warnings.push(format!(
-                        "events of these kinds need admin:* and are left out: {}",
-                        names.join(", ")
-                    ));
-                }
-                page.warnings.extend(self.failure.iter().map(|why| {
-                    format!("this node cannot write its journal, so recent events may be missing: {why}")
-                }));
+                page.warnings.extend(self.omissions(&withheld, unheard));
                 for (process, until) in &mut page.ran_until {
                     let runs = cx.reach.hello(process.node).is_some_and(|hello| {
                         (recorder::disk_of(hello.incarnation), hello.boot) == (process.disk, process.boot)
                     });
-                    if runs || *process == self.latest().process {
+                    if runs && !unheard.contains(&process.node) || *process == self.latest().process {
                         // The clock of the reader may be a little ahead.
                         *until = self.time(cx.now.monotonic).plus(SAMPLE_PAUSE);
+                    }
+                    if !self.is_writing() {
+                        *until = self.written_until.min(*until);
                     }
                 }
                 cx.actions.answer(&client, &AdminReply(AdminAnswer::History(page)));
             }
         }
+    }
+
+    fn is_writing(&self) -> bool {
+        self.failure.is_none() && !self.is_disk_full
+    }
+
+    /// Why the response to a query may lack events.
+    fn omissions(&self, withheld: &[Kind], unheard: &[NodeId]) -> Vec<String> {
+        let kinds: Vec<&str> =
+            Kind::ALL.iter().filter(|it| withheld.contains(it)).map(|it| it.name()).collect();
+        let nodes: Vec<u16> = unheard.iter().map(|node| node.0).collect();
+        let why = self.failure.as_deref().unwrap_or("its disk is full");
+        let all = [
+            (!kinds.is_empty()).then(|| {
+                format!("events of these kinds need admin:* and are left out: {}", kinds.join(", "))
+            }),
+            (!nodes.is_empty()).then(|| {
+                format!("this node cannot reach the nodes {nodes:?}, so their latest events may be missing")
+            }),
+            (!self.is_writing()).then(|| {
+                format!("this node cannot write its journal, so recent events may be missing: {why}")
+            }),
+        ];
+        all.into_iter().flatten().collect()
     }
 
     /// Passes events that have waited long enough, or all, to the journal and to the other nodes.

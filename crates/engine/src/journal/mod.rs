@@ -19,7 +19,7 @@ use std::{
 };
 
 use swarmmq_protocol::{
-    history::{Body, Filter, Kind, Origin, Page, Query, Space, value::Value},
+    history::{Body, Event, Filter, Kind, Origin, Page, Query, Space, value::Value},
     id::{ClusterId, NodeId},
     overrides::Override,
     policy::HistorySettings,
@@ -231,8 +231,8 @@ impl<F: Files> Journal<F> {
         self.load()?;
         let Some((cluster, me)) = self.owner else { return Ok(()) };
         let stored: Option<(ClusterId, Vec<Override>)> = space::read_value(&mut self.files, OVERRIDES)?;
-        if stored.is_none() && self.files.list()?.iter().any(|name| name == OVERRIDES) {
-            out.push(damage_found("the saved overrides of this node are damaged"));
+        if stored.is_none() && self.had_overrides(me)? {
+            out.push(damage_found("the saved overrides of this node are damaged or missing"));
             self.are_overrides_saved = false;
         }
         out.extend(stored.filter(|(of, _)| *of == cluster).map(|(_, all)| Response::Overrides(all)));
@@ -245,6 +245,12 @@ impl<F: Files> Journal<F> {
             }
         }
         Ok(())
+    }
+
+    fn had_overrides(&mut self, me: Origin) -> Result<bool, String> {
+        let is_own = |event: &Event| event.body.kind() == Kind::Override && is_earlier(event.id.process, me);
+        Ok(self.files.list()?.iter().any(|name| name == OVERRIDES)
+            || self.events(&Filter::of(&[Kind::Override]))?.iter().any(is_own))
     }
 
     /// Notices files that were deleted while the process runs.

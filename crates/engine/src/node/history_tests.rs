@@ -263,6 +263,49 @@ fn an_override_that_became_a_setting_still_conflicts_with_a_concurrent_one() {
 }
 
 #[test]
+fn the_minority_neither_undoes_a_setting_nor_claims_to_know_all_events() {
+    let mut cluster = settled(3);
+    [2, 3].into_iter().for_each(|other| cluster.cut(NodeId(1), NodeId(other)));
+    cluster.pass(3 * SECOND);
+    assert!(
+        cluster.restrict(1, OverrideChange { is_on: false, duration_ms: None, ..on(Subject::Routes, 0) })
+    );
+    cluster.set(2, "routing.frozen", "true");
+    let query = events::Query { filter: Filter::of(&[Kind::Setting]), cursor: Default::default() };
+    assert!(
+        format!("{:?}", cluster.administrate(1, AdminRequest::History(Box::new(query))))
+            .contains("nodes [2, 3]")
+    );
+    [2, 3].into_iter().for_each(|other| cluster.link(NodeId(1), NodeId(other)));
+    cluster.pass(3 * SECOND);
+    assert_eq!(cluster.restricting(Subject::Routes), 3);
+    cluster.event(3, "contradict");
+}
+
+#[test]
+fn an_override_of_a_lone_node_with_a_wrong_clock_and_a_full_disk_expires_and_is_recorded() {
+    let mut cluster = settled(3);
+    (1..=3).for_each(|node| cluster.kill(NodeId(node)));
+    let host = cluster.hosts.get_mut(&NodeId(3)).unwrap();
+    (host.off_ms, host.journal.files().is_full) = (9_000_000, true);
+    cluster.start(NodeId(3));
+    cluster.pass(2 * SECOND);
+    assert!(cluster.restrict(3, on(Subject::Routes, 5)));
+    [1, 2].into_iter().for_each(|node| cluster.start(NodeId(node)));
+    cluster.pass(3 * SECOND);
+    cluster.hosts.get_mut(&NodeId(3)).unwrap().journal.files().is_full = false;
+    cluster.pass(12 * SECOND);
+    assert_eq!(cluster.restricting(Subject::Routes), 0);
+    cluster.event(1, "override routes on");
+
+    cluster.kill(NodeId(3));
+    cluster.hosts.get_mut(&NodeId(3)).unwrap().journal.files().files.remove("overrides");
+    cluster.start(NodeId(3));
+    cluster.pass(2 * SECOND);
+    cluster.event(1, "damaged or missing");
+}
+
+#[test]
 fn overrides_that_cannot_be_saved_or_read_are_reported() {
     let mut cluster = settled(3);
     let mut warns = |is_full, change| {

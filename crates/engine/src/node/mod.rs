@@ -186,7 +186,10 @@ impl Node {
                 self.clients.drain();
                 self.history.outdate_view();
             }
-            Input::Journal(response) => self.history.journal_responded(cx, response),
+            Input::Journal(response) => {
+                let unheard = status::unheard(self);
+                self.history.journal_responded(&mut self.context, response, &unheard);
+            }
             Input::ProcessorTime(time) => self.reports.processor_time = time,
             Input::Record(body) => self.history.record(cx, *body),
             Input::Woken => {}
@@ -279,7 +282,8 @@ impl Node {
             }
             OperationRequest::Admin(AdminRequest::History(query)) => self.history.query(cx, client, query),
             OperationRequest::Admin(AdminRequest::Override(change)) => {
-                self.overrides.request(cx, &client, change)
+                let unheard = status::unheard(self);
+                self.overrides.request(&mut self.context, &client, change, unheard);
             }
             OperationRequest::Admin(AdminRequest::Overview(search)) => match self.overview(&search) {
                 Some(overview) => self

@@ -88,6 +88,12 @@ fn is_heard(this: &Node, node: NodeId) -> bool {
         || this.context.reach.hello(node).is_some() && this.peers.state_of(node) == NodeState::Alive
 }
 
+/// Members that are gone or silent.
+pub(crate) fn unheard(this: &Node) -> Vec<NodeId> {
+    let members = this.context.shards.cluster_shard().state().catalog.members.nodes.keys();
+    members.copied().filter(|node| !is_heard(this, *node)).collect()
+}
+
 /// The leader of a shard, unless it is silent.
 pub(super) fn heard_leader(this: &Node, index: ShardIndex) -> Option<(Term, NodeId)> {
     this.context.leaders.of(index).filter(|(_, node)| is_heard(this, *node))
