@@ -30,8 +30,8 @@ use crate::{
     peer::{Broker, Connector, Consumer, Producer, Received},
     plan::{IN_FLIGHT, InOrder, KEYS, Load, Plan, Stamp},
     process::{
-        Pid, Used, check_interrupted, forget_peak, machine_cpu, own_cpu, processors, resident, used,
-        with_descendants,
+        Pid, Used, check_interrupted, forget_peak, machine_cpu, own_cpu, processors, resident,
+        used, with_descendants,
     },
     results::{Figures, Traffic},
 };
@@ -79,9 +79,9 @@ struct Shared {
 impl Shared {
     /// Nanoseconds since the start; 0 before it.
     fn now(&self) -> u64 {
-        self.started
-            .get()
-            .map_or(0, |started| Instant::now().saturating_duration_since(*started).as_nanos() as u64)
+        self.started.get().map_or(0, |started| {
+            Instant::now().saturating_duration_since(*started).as_nanos() as u64
+        })
     }
 
     fn backlog(&self) -> u64 {
@@ -91,7 +91,10 @@ impl Shared {
 
 /// Creates a runtime for this thread.
 pub(crate) fn runtime() -> Outcome<Runtime> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().during("cannot start a runtime")
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .during("cannot start a runtime")
 }
 
 /// Measures the broker without clients.
@@ -161,15 +164,17 @@ fn spawn<T: Send + 'static>(
 }
 
 fn join<T>(thread: thread::JoinHandle<Outcome<T>>) -> Outcome<T> {
-    thread.join().unwrap_or_else(|_| Err(Failure::broken("a client thread panicked; please report this bug")))
+    thread.join().unwrap_or_else(|_| {
+        Err(Failure::broken("a client thread panicked; please report this bug"))
+    })
 }
 
 /// Runs a future on this thread. If it fails, all threads stop.
 fn on_thread<T>(shared: &Shared, future: impl Future<Output = Outcome<T>>) -> Outcome<T> {
     // Without `unconstrained`, the runtime would interrupt a loop that handles many responses, and
     // the loop would start over.
-    let result =
-        runtime().and_then(|runtime| LocalSet::new().block_on(&runtime, task::unconstrained(future)));
+    let result = runtime()
+        .and_then(|runtime| LocalSet::new().block_on(&runtime, task::unconstrained(future)));
     if result.is_err() {
         shared.failed.store(true, Ordering::Relaxed);
         shared.finished.notify_one();
@@ -179,7 +184,8 @@ fn on_thread<T>(shared: &Shared, future: impl Future<Output = Outcome<T>>) -> Ou
 
 fn pause(time: Duration) -> Outcome<()> {
     let end = Instant::now() + time;
-    while let Some(left) = end.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) {
+    while let Some(left) = end.checked_duration_since(Instant::now()).filter(|left| !left.is_zero())
+    {
         check_interrupted()?;
         thread::sleep(left.min(Duration::from_millis(200)));
     }
@@ -225,7 +231,9 @@ fn drain(shared: &Shared) -> Outcome<()> {
     loop {
         check_interrupted()?;
         let received = shared.received.load(Ordering::Relaxed);
-        if received >= shared.published.load(Ordering::Relaxed) || shared.failed.load(Ordering::Relaxed) {
+        if received >= shared.published.load(Ordering::Relaxed)
+            || shared.failed.load(Ordering::Relaxed)
+        {
             return pause(GRACE);
         }
         if received != last {
@@ -267,7 +275,9 @@ impl Sample {
     fn until_now<B: Broker>(&self, broker: &B) -> Figures {
         let now = Self::take(broker);
         let seconds = (now.at - self.at).as_secs_f64();
-        let cores = |after: Duration, before: Duration| after.saturating_sub(before).as_secs_f64() / seconds;
+        let cores = |after: Duration, before: Duration| {
+            after.saturating_sub(before).as_secs_f64() / seconds
+        };
         let mib = |bytes: u64| (bytes as f64 / 1_048_576.0 * 10.0).round() / 10.0;
         let memory: Vec<_> = now.nodes.iter().map(|pid| resident(*pid)).collect();
         let server_cores = cores(now.servers.cpu, self.servers.cpu);
@@ -364,7 +374,10 @@ impl Worker {
             let mut now = self.shared.now();
             let mut pause = PAUSE_NS_MAX;
             sending &= !self.shared.failed.load(Ordering::Relaxed);
-            while sending && self.open_count < IN_FLIGHT && self.open[next as usize % OPEN_SLOTS].is_none() {
+            while sending
+                && self.open_count < IN_FLIGHT
+                && self.open[next as usize % OPEN_SLOTS].is_none()
+            {
                 let due = self.plan.due(self.number, next).unwrap_or(now);
                 if due >= end || next == u32::MAX {
                     sending = false;
@@ -386,7 +399,9 @@ impl Worker {
                 }
             }
             if !sending
-                && (self.open_count == 0 || now > give_up || self.shared.failed.load(Ordering::Relaxed))
+                && (self.open_count == 0
+                    || now > give_up
+                    || self.shared.failed.load(Ordering::Relaxed))
             {
                 break;
             }
@@ -511,7 +526,12 @@ async fn consume<C: Connector>(
     Ok(delivered)
 }
 
-fn traffic(plan: &Plan, published: Published, delivered: &Delivered, figures: &mut Figures) -> Traffic {
+fn traffic(
+    plan: &Plan,
+    published: Published,
+    delivered: &Delivered,
+    figures: &mut Figures,
+) -> Traffic {
     let confirmed: u64 = published.confirmed.iter().map(Bitmap::len).sum();
     let seen: u64 = delivered.seen.iter().map(Bitmap::len).sum();
     let window = plan.window.as_secs_f64();
@@ -521,7 +541,12 @@ fn traffic(plan: &Plan, published: Published, delivered: &Delivered, figures: &m
         published: published.handed,
         confirmed,
         delivered: seen,
-        lost: published.confirmed.iter().zip(&delivered.seen).map(|(one, seen)| one.missing_in(seen)).sum(),
+        lost: published
+            .confirmed
+            .iter()
+            .zip(&delivered.seen)
+            .map(|(one, seen)| one.missing_in(seen))
+            .sum(),
         undelivered: published.handed.saturating_sub(seen),
         unconfirmed: published.handed - confirmed,
         duplicated: delivered.duplicated,

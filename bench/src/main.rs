@@ -161,7 +161,9 @@ fn main() -> ExitCode {
 
 /// Lets a signal end the run in an orderly way, so that no broker keeps running.
 fn listen_to_signals() -> Outcome<()> {
-    for signal in [signal_hook::consts::SIGINT, signal_hook::consts::SIGTERM, signal_hook::consts::SIGHUP] {
+    for signal in
+        [signal_hook::consts::SIGINT, signal_hook::consts::SIGTERM, signal_hook::consts::SIGHUP]
+    {
         signal_hook::flag::register(signal, Arc::clone(&INTERRUPTED))
             .during("cannot install signal handlers")?;
     }
@@ -193,7 +195,8 @@ fn scale_curves(args: &ScaleArgs) -> Outcome<bool> {
         let text = fs::read_to_string(file).during(file.display())?;
         (serde_json::from_str(&text).during(file.display())?, true)
     } else {
-        let (warm_up, window) = (Duration::from_secs_f64(args.warm_up), Duration::from_secs_f64(args.window));
+        let (warm_up, window) =
+            (Duration::from_secs_f64(args.warm_up), Duration::from_secs_f64(args.window));
         let all = || Curve::value_variants().to_vec();
         let options = scale::Options {
             curves: if args.curves.is_empty() { all() } else { args.curves.clone() },
@@ -216,7 +219,9 @@ fn scale_curves(args: &ScaleArgs) -> Outcome<bool> {
 }
 
 fn options(args: &RunArgs) -> Outcome<Options> {
-    if let Some(size) = args.sizes.iter().find(|size| !(HEADER_BYTES as u32..=1 << 20).contains(size)) {
+    if let Some(size) =
+        args.sizes.iter().find(|size| !(HEADER_BYTES as u32..=1 << 20).contains(size))
+    {
         return Err(Failure::broken(format!(
             "--sizes {size}: a message has {HEADER_BYTES} to {} bytes",
             1 << 20
@@ -300,28 +305,39 @@ mod tests {
         let words = ["swarmmq-bench", "run"].iter().chain(words);
         match Cli::try_parse_from(words).expect("the words are arguments").command {
             BenchCommand::Run(args) => options(&args),
-            BenchCommand::Scale(_) | BenchCommand::Report { .. } => Err(Failure::broken("another command")),
+            BenchCommand::Scale(_) | BenchCommand::Report { .. } => {
+                Err(Failure::broken("another command"))
+            }
         }
     }
 
     #[test]
     fn without_arguments_everything_is_measured() {
         let options = options_of(&[]).unwrap();
-        assert_eq!((options.rows.len(), options.loads.len(), options.repetitions), (ROWS.len() - 1, 7, 3));
+        assert_eq!(
+            (options.rows.len(), options.loads.len(), options.repetitions),
+            (ROWS.len() - 1, 7, 3)
+        );
     }
 
     #[test]
     fn a_selection_keeps_only_what_it_names() {
         let options =
-            options_of(&["--peers", "redis,swarmmq", "--loads", "rate", "--rates", "7", "--quick"]).unwrap();
-        assert_eq!(options.rows.iter().map(|row| row.name).collect::<Vec<_>>(), ["redis", "swarmmq"]);
+            options_of(&["--peers", "redis,swarmmq", "--loads", "rate", "--rates", "7", "--quick"])
+                .unwrap();
+        assert_eq!(
+            options.rows.iter().map(|row| row.name).collect::<Vec<_>>(),
+            ["redis", "swarmmq"]
+        );
         assert_eq!(options.loads, [Load::Rate { size: SIZE, per_s: 7 }]);
         assert_eq!(options.repetitions, 1);
     }
 
     #[test]
     fn what_does_not_exist_is_refused() {
-        for words in [["--peers", "kafka"], ["--loads", "burst"], ["--sizes", "15"], ["--rates", "0"]] {
+        for words in
+            [["--peers", "kafka"], ["--loads", "burst"], ["--sizes", "15"], ["--rates", "0"]]
+        {
             assert!(options_of(&words).is_err(), "{words:?}");
         }
     }

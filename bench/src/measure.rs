@@ -36,7 +36,11 @@ impl Bitmap {
     /// Number of elements that are not in `other`.
     pub(crate) fn missing_in(&self, other: &Self) -> u64 {
         let there = other.words.iter().chain(std::iter::repeat(&0));
-        self.words.iter().zip(there).map(|(here, there)| u64::from((here & !there).count_ones())).sum()
+        self.words
+            .iter()
+            .zip(there)
+            .map(|(here, there)| u64::from((here & !there).count_ones()))
+            .sum()
     }
 }
 
@@ -119,7 +123,8 @@ pub(crate) struct Spread {
 impl Spread {
     /// `None` without values. With an even number, the median is the mean of the two middle values.
     pub(crate) fn of(figures: impl IntoIterator<Item = f64>) -> Option<Self> {
-        let mut figures: Vec<f64> = figures.into_iter().filter(|figure| figure.is_finite()).collect();
+        let mut figures: Vec<f64> =
+            figures.into_iter().filter(|figure| figure.is_finite()).collect();
         figures.sort_by(f64::total_cmp);
         let (min, max) = (*figures.first()?, *figures.last()?);
         let (low, high) = (figures[(figures.len() - 1) / 2], figures[figures.len() / 2]);

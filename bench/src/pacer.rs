@@ -4,7 +4,8 @@
 use std::{io, os::fd::OwnedFd};
 
 use rustix::time::{
-    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
+    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
+    timerfd_settime,
 };
 use tokio::io::unix::AsyncFd;
 
@@ -14,9 +15,14 @@ pub(crate) struct Pacer(AsyncFd<OwnedFd>);
 impl Pacer {
     /// Creates a timer. Panics outside of a runtime.
     pub(crate) fn new() -> io::Result<Self> {
-        let timer =
-            timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC)?;
-        #[expect(deprecated, reason = "its replacement is unsafe; an `OwnedFd` meets all of its conditions")]
+        let timer = timerfd_create(
+            TimerfdClockId::Monotonic,
+            TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC,
+        )?;
+        #[expect(
+            deprecated,
+            reason = "its replacement is unsafe; an `OwnedFd` meets all of its conditions"
+        )]
         let timer = AsyncFd::new(timer)?;
         Ok(Self(timer))
     }

@@ -45,7 +45,9 @@ impl Load {
     pub(crate) fn size(self) -> u32 {
         match self {
             Self::Idle => 0,
-            Self::Rate { size, .. } | Self::Saturation { size } | Self::Failover { size, .. } => size,
+            Self::Rate { size, .. } | Self::Saturation { size } | Self::Failover { size, .. } => {
+                size
+            }
         }
     }
 
@@ -61,7 +63,9 @@ impl Load {
     pub(crate) fn name(self) -> String {
         match self {
             Self::Idle => "idle".into(),
-            Self::Rate { per_s, size } => format!("{} msg/s of {}", thousands(per_s.into()), bytes(size)),
+            Self::Rate { per_s, size } => {
+                format!("{} msg/s of {}", thousands(per_s.into()), bytes(size))
+            }
             Self::Saturation { size } => format!("saturation, {}", bytes(size)),
             Self::Failover { .. } => "failover".into(),
         }
@@ -173,8 +177,9 @@ impl Plan {
             sequence: u32::from_be_bytes([header[4], header[5], header[6], header[7]]),
             due: u64::from_be_bytes(header[8..].try_into().expect("eight bytes remain")),
         };
-        let ours =
-            run == self.run && stamp.producer < self.producers && body.len() == self.load.size() as usize;
+        let ours = run == self.run
+            && stamp.producer < self.producers
+            && body.len() == self.load.size() as usize;
         ours.then_some(stamp)
     }
 }

@@ -51,7 +51,11 @@ pub(crate) fn draw(title: &str, groups: &[Group], scale: Scale) -> String {
     for group in groups.iter().filter(|group| !group.bars.is_empty()) {
         put(
             &mut body,
-            format_args!("<text x=\"0\" y=\"{:.1}\" class=\"g\">{}</text>", y + 12.0, escaped(&group.name)),
+            format_args!(
+                "<text x=\"0\" y=\"{:.1}\" class=\"g\">{}</text>",
+                y + 12.0,
+                escaped(&group.name)
+            ),
         );
         y += BAR_PITCH;
         for (row, place, spread) in &group.bars {
@@ -128,7 +132,9 @@ mod tests {
     fn widths(svg: &str) -> Vec<f64> {
         let rects = svg.lines().filter(|line| line.starts_with("<rect"));
         rects
-            .map(|line| line.split("width=\"").nth(1).unwrap().split('"').next().unwrap().parse().unwrap())
+            .map(|line| {
+                line.split("width=\"").nth(1).unwrap().split('"').next().unwrap().parse().unwrap()
+            })
             .collect()
     }
 

@@ -15,7 +15,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rustix::process::{Signal, WaitOptions, kill_process, kill_process_group, set_child_subreaper, waitpid};
+use rustix::process::{
+    Signal, WaitOptions, kill_process, kill_process_group, set_child_subreaper, waitpid,
+};
 
 use crate::failure::{During, Failure, Outcome};
 
@@ -42,7 +44,10 @@ pub(crate) fn wait_until<T>(
             return Ok(seen);
         }
         if Instant::now() > deadline {
-            return Err(Failure::broken(format!("{what}: no success within {} s", patience.as_secs())));
+            return Err(Failure::broken(format!(
+                "{what}: no success within {} s",
+                patience.as_secs()
+            )));
         }
         thread::sleep(CHECK_PAUSE);
     }
@@ -94,9 +99,10 @@ impl Guarded {
     pub(crate) fn check(&mut self) -> Outcome<()> {
         match self.child.try_wait()? {
             None => Ok(()),
-            Some(status) => {
-                Err(Failure::broken(format!("a node ended with {status}: {}", last_lines(&self.log))))
-            }
+            Some(status) => Err(Failure::broken(format!(
+                "a node ended with {status}: {}",
+                last_lines(&self.log)
+            ))),
         }
     }
 
@@ -118,7 +124,8 @@ impl Drop for Guarded {
 
 fn last_lines(log: &Path) -> String {
     let text = fs::read_to_string(log).unwrap_or_default();
-    let lines: Vec<&str> = text.lines().rev().filter(|line| !line.trim().is_empty()).take(5).collect();
+    let lines: Vec<&str> =
+        text.lines().rev().filter(|line| !line.trim().is_empty()).take(5).collect();
     lines.into_iter().rev().collect::<Vec<_>>().join(" | ")
 }
 
@@ -157,7 +164,11 @@ pub(crate) fn output_of(command: &mut Command) -> Outcome<String> {
         Ok(output)
     } else {
         let errors = String::from_utf8_lossy(&stderr);
-        Err(Failure::broken(format!("{name} ended with {status}: {} {}", output.trim(), errors.trim())))
+        Err(Failure::broken(format!(
+            "{name} ended with {status}: {} {}",
+            output.trim(),
+            errors.trim()
+        )))
     }
 }
 
@@ -169,8 +180,9 @@ pub(crate) fn find_program(name: &str) -> Option<PathBuf> {
 
 /// Finds different loopback ports without a listener.
 pub(crate) fn free_ports(count: usize) -> Outcome<Vec<u16>> {
-    let listeners: Vec<TcpListener> =
-        (0..count).map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).collect::<io::Result<_>>()?;
+    let listeners: Vec<TcpListener> = (0..count)
+        .map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))
+        .collect::<io::Result<_>>()?;
     Ok(listeners
         .iter()
         .map(|listener| listener.local_addr().map(|at| at.port()))

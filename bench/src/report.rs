@@ -60,9 +60,13 @@ pub(crate) fn write_into(page: &Path, results: &Results) -> Outcome<()> {
 
 /// Replaces the content between the markers of `text` with `part`.
 pub(crate) fn replace(text: &str, marker: &str, part: &str) -> Outcome<String> {
-    let (begin, end) = (format!("<!-- {marker}: computed -->\n"), format!("<!-- {marker}: end -->"));
+    let (begin, end) =
+        (format!("<!-- {marker}: computed -->\n"), format!("<!-- {marker}: end -->"));
     let missing = || {
-        Failure::broken(format!("the page lacks the markers of {marker:?}: {} ... {end}", begin.trim_end()))
+        Failure::broken(format!(
+            "the page lacks the markers of {marker:?}: {} ... {end}",
+            begin.trim_end()
+        ))
     };
     let (before, rest) = text.split_once(&begin).ok_or_else(missing)?;
     let (_, after) = rest.split_once(&end).ok_or_else(missing)?;
@@ -112,7 +116,8 @@ pub(crate) fn measured_on(machine: &Machine) -> String {
 
 fn machine(results: &Results) -> String {
     let limits = &results.limits;
-    let of = |figure: fn(&crate::results::Limits) -> f64| cell(Spread::of(limits.iter().map(figure)));
+    let of =
+        |figure: fn(&crate::results::Limits) -> f64| cell(Spread::of(limits.iter().map(figure)));
     let mut text = disturbed(results);
     text += &measured_on(&results.machine);
     text += &table(
@@ -124,7 +129,10 @@ fn machine(results: &Results) -> String {
             ],
             vec!["loopback round trip of 1 KiB, p50, us".into(), of(|l| l.round_trip_us)],
             vec!["the same, p99, us".into(), of(|l| l.round_trip_p99_us)],
-            vec!["loopback in one direction, writes of 64 KiB, MB/s".into(), of(|l| l.loopback_mb_per_s)],
+            vec![
+                "loopback in one direction, writes of 64 KiB, MB/s".into(),
+                of(|l| l.loopback_mb_per_s),
+            ],
         ],
     );
     text
@@ -145,18 +153,21 @@ fn disturbed(results: &Results) -> String {
 }
 
 fn rows(results: &Results) -> String {
-    let described = results.rows().into_iter().filter_map(|row| Some((row, results.peers.get(row)?)));
+    let described =
+        results.rows().into_iter().filter_map(|row| Some((row, results.peers.get(row)?)));
     let mut lines: Vec<Vec<String>> = described
         .map(|(row, peer)| {
-            vec![format!("`{row}`"), peer.version.clone(), peer.setup.clone(), peer.durability.clone()]
+            vec![
+                format!("`{row}`"),
+                peer.version.clone(),
+                peer.setup.clone(),
+                peer.durability.clone(),
+            ]
         })
         .collect();
-    lines.extend(
-        results
-            .skipped
-            .iter()
-            .map(|(row, why)| vec![format!("`{row}`"), "**not measured**".into(), why.clone(), "-".into()]),
-    );
+    lines.extend(results.skipped.iter().map(|(row, why)| {
+        vec![format!("`{row}`"), "**not measured**".into(), why.clone(), "-".into()]
+    }));
     table(&["row", "version", "setup", "guarantee of a confirmation"], lines)
 }
 
@@ -240,7 +251,8 @@ fn wrong(results: &Results, row: &str, load: Load) -> String {
         results.runs_of(row, load).filter_map(|figures| figures.traffic.as_ref()).collect();
     let sum = |of: fn(&Traffic) -> u64| thousands(all.iter().map(|traffic| of(traffic)).sum());
     let in_order = all.iter().all(|traffic| traffic.out_of_order.is_some());
-    let out_of_order = if in_order { sum(|t| t.out_of_order.unwrap_or(0)) } else { "not promised".into() };
+    let out_of_order =
+        if in_order { sum(|t| t.out_of_order.unwrap_or(0)) } else { "not promised".into() };
     [sum(|t| t.lost), sum(|t| t.duplicated), out_of_order, sum(|t| t.undelivered)].join(" / ")
 }
 
@@ -329,7 +341,10 @@ fn idle(results: &Results) -> String {
             cell(figures(|f| f.resident_mib.iter().copied().reduce(f64::max))),
         ])
     });
-    table(&["row", "nodes", "all nodes, % of a processor", "largest node, MiB"], lines.collect::<Vec<_>>())
+    table(
+        &["row", "nodes", "all nodes, % of a processor", "largest node, MiB"],
+        lines.collect::<Vec<_>>(),
+    )
 }
 
 /// File names, titles and content of the plots.
@@ -343,7 +358,9 @@ fn plots(results: &Results) -> Vec<(&'static str, &'static str, String)> {
             bars: rows
                 .iter()
                 .enumerate()
-                .filter_map(|(place, row)| Some(((*row).to_owned(), place, results.traffic(row, load, of)?)))
+                .filter_map(|(place, row)| {
+                    Some(((*row).to_owned(), place, results.traffic(row, load, of)?))
+                })
                 .collect(),
         };
         let groups: Vec<Group> =
@@ -424,11 +441,16 @@ mod tests {
         assert!(text.contains("**Saturation, 1 KiB**"), "{text}");
         assert!(text.contains("| `swarmmq-spread` | 2 | 2,000 [1,000 to 3,000] |"), "{text}");
         assert!(text.contains("2 / 0 / not promised / 0 |"), "lost in two runs: {text}");
-        assert!(text.contains("| `nats` | 1 | 10.0 |") && text.contains("1 / 0 / 2 / 0 |"), "{text}");
+        assert!(
+            text.contains("| `nats` | 1 | 10.0 |") && text.contains("1 / 0 / 2 / 0 |"),
+            "{text}"
+        );
         assert!(text.contains("| *limit: the disk, three copies* | - | 100,000 |"), "{text}");
         let columns = |line: &str| line.matches('|').count();
         assert!(
-            text.lines().filter(|line| line.starts_with('|')).all(|line| columns(line) == HEAD.len() + 1)
+            text.lines()
+                .filter(|line| line.starts_with('|'))
+                .all(|line| columns(line) == HEAD.len() + 1)
         );
     }
 
@@ -437,10 +459,9 @@ mod tests {
         let mut results = results();
         assert!(!machine(&results).contains("not quiet"));
         results.runs[1].figures.other_cores = 1.5;
-        assert!(
-            machine(&results)
-                .contains("in 1 of 3 runs other programs used more than 0.25 processors, at most 1.50")
-        );
+        assert!(machine(&results).contains(
+            "in 1 of 3 runs other programs used more than 0.25 processors, at most 1.50"
+        ));
     }
 
     #[test]
@@ -472,9 +493,14 @@ mod tests {
         fs::write(&page, markers).unwrap();
         write_into(&page, &results()).unwrap();
         let text = fs::read_to_string(&page).unwrap();
-        assert!(text.contains("](figures/throughput.svg)") && !text.contains("failover.svg"), "{text}");
         assert!(
-            fs::read_to_string(directory.path().join("figures/throughput.svg")).unwrap().starts_with("<svg")
+            text.contains("](figures/throughput.svg)") && !text.contains("failover.svg"),
+            "{text}"
+        );
+        assert!(
+            fs::read_to_string(directory.path().join("figures/throughput.svg"))
+                .unwrap()
+                .starts_with("<svg")
         );
     }
 }

@@ -109,7 +109,10 @@ pub(crate) struct Traffic {
 impl Results {
     /// Runs of one load on one broker.
     pub(crate) fn runs_of(&self, peer: &str, load: Load) -> impl Iterator<Item = &Figures> {
-        self.runs.iter().filter(move |run| run.peer == peer && run.load == load).map(|run| &run.figures)
+        self.runs
+            .iter()
+            .filter(move |run| run.peer == peer && run.load == load)
+            .map(|run| &run.figures)
     }
 
     /// Median of a value. `None` if it was not measured.
@@ -123,7 +126,12 @@ impl Results {
     }
 
     /// Median of a traffic value.
-    pub(crate) fn traffic(&self, peer: &str, load: Load, figure: impl Fn(&Traffic) -> f64) -> Option<Spread> {
+    pub(crate) fn traffic(
+        &self,
+        peer: &str,
+        load: Load,
+        figure: impl Fn(&Traffic) -> f64,
+    ) -> Option<Spread> {
         self.spread(peer, load, |figures| figures.traffic.as_ref().map(&figure))
     }
 

@@ -45,7 +45,13 @@ enum Kind {
 
 /// All rows in the order of the tables.
 pub(crate) const ROWS: [Row; 7] = [
-    Row { name: "swarmmq", kind: Kind::Swarm, configuration: "total", fails_over: true, by_default: true },
+    Row {
+        name: "swarmmq",
+        kind: Kind::Swarm,
+        configuration: "total",
+        fails_over: true,
+        by_default: true,
+    },
     Row {
         name: "swarmmq-spread",
         kind: Kind::Swarm,
@@ -60,7 +66,13 @@ pub(crate) const ROWS: [Row; 7] = [
         fails_over: false,
         by_default: false,
     },
-    Row { name: "nats", kind: Kind::Nats, configuration: "default", fails_over: true, by_default: true },
+    Row {
+        name: "nats",
+        kind: Kind::Nats,
+        configuration: "default",
+        fails_over: true,
+        by_default: true,
+    },
     Row {
         name: "nats-always",
         kind: Kind::Nats,
@@ -75,7 +87,13 @@ pub(crate) const ROWS: [Row; 7] = [
         fails_over: true,
         by_default: true,
     },
-    Row { name: "redis", kind: Kind::Redis, configuration: "always", fails_over: false, by_default: true },
+    Row {
+        name: "redis",
+        kind: Kind::Redis,
+        configuration: "always",
+        fails_over: false,
+        by_default: true,
+    },
 ];
 
 /// Parsed arguments of `run`.
@@ -134,7 +152,9 @@ pub(crate) fn all(options: &Options) -> Outcome<(Results, bool)> {
             let outcome = match row.kind {
                 Kind::Swarm => one::<Swarm>(row, options, &environment, repetition, &mut results),
                 Kind::Nats => one::<Nats>(row, options, &environment, repetition, &mut results),
-                Kind::RabbitMq => one::<RabbitMq>(row, options, &environment, repetition, &mut results),
+                Kind::RabbitMq => {
+                    one::<RabbitMq>(row, options, &environment, repetition, &mut results)
+                }
                 Kind::Redis => one::<Redis>(row, options, &environment, repetition, &mut results),
             };
             end_all();
@@ -152,7 +172,8 @@ pub(crate) fn all(options: &Options) -> Outcome<(Results, bool)> {
             }
             fs::remove_dir_all(&environment.directory).during(environment.directory.display())?;
             if let Some(file) = &options.json {
-                let text = serde_json::to_string_pretty(&results).during("cannot write the results")?;
+                let text =
+                    serde_json::to_string_pretty(&results).during("cannot write the results")?;
                 fs::write(file, text + "\n").during(file.display())?;
             }
             std::thread::sleep(SETTLE_PAUSE);
@@ -275,7 +296,8 @@ pub(crate) fn build_swarmmq() -> Outcome<PathBuf> {
     if !built.success() {
         return Err(Failure::broken("cannot build swarmmq"));
     }
-    let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root.join("target"), PathBuf::from);
+    let target =
+        std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root.join("target"), PathBuf::from);
     let program = target.join("release/swarmmq");
     program.canonicalize().during(program.display())
 }
@@ -292,12 +314,16 @@ pub(crate) fn machine(repetitions: u32, warm_up: Duration, window: Duration) -> 
         let line = text.lines().find(|line| line.starts_with(name)).unwrap_or_default().to_owned();
         line.split_once(':').map_or_else(String::new, |(_, value)| value.trim().to_owned())
     };
-    let kib: f64 = field("/proc/meminfo", "MemTotal").trim_end_matches(" kB").parse().unwrap_or(0.0);
+    let kib: f64 =
+        field("/proc/meminfo", "MemTotal").trim_end_matches(" kB").parse().unwrap_or(0.0);
     Machine {
         processors: processors(),
         model: field("/proc/cpuinfo", "model name"),
         memory_gib: (kib / 1_048_576.0 * 10.0).round() / 10.0,
-        kernel: fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default().trim().to_owned(),
+        kernel: fs::read_to_string("/proc/sys/kernel/osrelease")
+            .unwrap_or_default()
+            .trim()
+            .to_owned(),
         date: date(SystemTime::now()),
         repetitions,
         warm_up_s: warm_up.as_secs_f64(),
@@ -309,8 +335,9 @@ pub(crate) fn machine(repetitions: u32, warm_up: Duration, window: Duration) -> 
 fn date(time: SystemTime) -> String {
     let seconds = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
     let mut days = seconds / 86_400;
-    let is_leap =
-        |year: u64| year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
+    let is_leap = |year: u64| {
+        year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400))
+    };
     let mut year = 1970;
     while days >= 365 + u64::from(is_leap(year)) {
         days -= 365 + u64::from(is_leap(year));

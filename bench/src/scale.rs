@@ -128,13 +128,17 @@ struct Point {
 pub(crate) fn measure(options: &Options, machine: Machine) -> Outcome<(Curves, bool)> {
     refuse_memory(&options.directory)?;
     adopt_orphans()?;
-    let directory = tempfile::Builder::new().prefix("swarmmq-bench-").tempdir_in(&options.directory)?;
+    let directory =
+        tempfile::Builder::new().prefix("swarmmq-bench-").tempdir_in(&options.directory)?;
     let mut curves = Curves { machine, points: Vec::new() };
     let mut whole = true;
     for _ in 0..options.repetitions {
         for curve in &options.curves {
-            for value in
-                curve.values().iter().copied().filter(|value| (options.min..=options.max).contains(value))
+            for value in curve
+                .values()
+                .iter()
+                .copied()
+                .filter(|value| (options.min..=options.max).contains(value))
             {
                 let environment = Environment {
                     directory: directory.path().join("point"),
@@ -156,9 +160,11 @@ pub(crate) fn measure(options: &Options, machine: Machine) -> Outcome<(Curves, b
                         keep_logs("swarmmq", &environment.directory);
                     }
                 }
-                fs::remove_dir_all(&environment.directory).during(environment.directory.display())?;
+                fs::remove_dir_all(&environment.directory)
+                    .during(environment.directory.display())?;
                 if let Some(file) = &options.json {
-                    let text = serde_json::to_string_pretty(&curves).during("cannot write the results")?;
+                    let text =
+                        serde_json::to_string_pretty(&curves).during("cannot write the results")?;
                     fs::write(file, text + "\n").during(file.display())?;
                 }
             }
@@ -221,9 +227,16 @@ impl Curves {
         self.points.iter().filter(move |point| point.curve == curve)
     }
 
-    fn spread(&self, curve: Curve, value: u64, figure: impl Fn(&Figures) -> Option<f64>) -> Option<Spread> {
+    fn spread(
+        &self,
+        curve: Curve,
+        value: u64,
+        figure: impl Fn(&Figures) -> Option<f64>,
+    ) -> Option<Spread> {
         Spread::of(
-            self.of(curve).filter(|point| point.value == value).filter_map(|point| figure(&point.figures)),
+            self.of(curve)
+                .filter(|point| point.value == value)
+                .filter_map(|point| figure(&point.figures)),
         )
     }
 
@@ -233,7 +246,12 @@ impl Curves {
         self.traffic(curve, value, |traffic| traffic.server_us_per_message / deliveries)
     }
 
-    fn traffic(&self, curve: Curve, value: u64, figure: impl Fn(&Traffic) -> f64) -> Option<Spread> {
+    fn traffic(
+        &self,
+        curve: Curve,
+        value: u64,
+        figure: impl Fn(&Traffic) -> f64,
+    ) -> Option<Spread> {
         self.spread(curve, value, |figures| figures.traffic.as_ref().map(&figure))
     }
 }
@@ -245,19 +263,23 @@ pub(crate) fn page(curves: &Curves) -> String {
         let values = curves.values(curve);
         let cost = |value: u64| curves.cost(curve, value);
         let first = values.first().and_then(|value| cost(*value)).map(|spread| spread.median);
-        let lines = values.iter().map(|value| {
-            let against =
-                cost(*value).zip(first).map(|(spread, first)| format!("{:.2}", spread.median / first));
-            vec![
-                curve.name_of(*value),
-                cell(curves.traffic(curve, *value, |traffic| traffic.per_s)),
-                cell(cost(*value)),
-                against.unwrap_or_else(|| "-".into()),
-                cell(curves.traffic(curve, *value, |traffic| traffic.delivery_ms.p99)),
-                cell(curves.spread(curve, *value, peak_memory)),
-                cell(curves.traffic(curve, *value, |traffic| (traffic.lost + traffic.duplicated) as f64)),
-            ]
-        });
+        let lines =
+            values.iter().map(|value| {
+                let against = cost(*value)
+                    .zip(first)
+                    .map(|(spread, first)| format!("{:.2}", spread.median / first));
+                vec![
+                    curve.name_of(*value),
+                    cell(curves.traffic(curve, *value, |traffic| traffic.per_s)),
+                    cell(cost(*value)),
+                    against.unwrap_or_else(|| "-".into()),
+                    cell(curves.traffic(curve, *value, |traffic| traffic.delivery_ms.p99)),
+                    cell(curves.spread(curve, *value, peak_memory)),
+                    cell(curves.traffic(curve, *value, |traffic| {
+                        (traffic.lost + traffic.duplicated) as f64
+                    })),
+                ]
+            });
         text += &format!("### {}\n\n", capitalised(curve.title()));
         text += &table(
             &[
@@ -295,7 +317,9 @@ pub(crate) fn write_into(file: &Path, curves: &Curves) -> Outcome<()> {
             name: capitalised(curve.title()),
             bars: (0..)
                 .zip(curves.values(curve))
-                .filter_map(|(index, value)| Some((curve.name_of(value), index, curves.cost(curve, value)?)))
+                .filter_map(|(index, value)| {
+                    Some((curve.name_of(value), index, curves.cost(curve, value)?))
+                })
                 .collect(),
         })
         .collect();
@@ -317,7 +341,8 @@ mod tests {
 
     fn point(curve: Curve, value: u64, us: f64) -> Point {
         let traffic = Traffic { server_us_per_message: us, per_s: 1e6 / us, ..Traffic::default() };
-        let figures = Figures { traffic: Some(traffic), peak_mib: vec![3.0, 9.0], ..Figures::default() };
+        let figures =
+            Figures { traffic: Some(traffic), peak_mib: vec![3.0, 9.0], ..Figures::default() };
         Point { curve, value, figures }
     }
 
@@ -330,8 +355,14 @@ mod tests {
             point(Curve::Size, 16, 5.0),
         ];
         let text = page(&Curves { points, ..Curves::default() });
-        assert!(text.contains("| 3 | 41,667 [33,333 to 50,000] | 25.0 [20.0 to 30.0] | 2.50 |"), "{text}");
-        assert!(text.contains("| 1 | 100,000 | 10.0 | 1.00 |") && text.contains("| 16 B |"), "{text}");
+        assert!(
+            text.contains("| 3 | 41,667 [33,333 to 50,000] | 25.0 [20.0 to 30.0] | 2.50 |"),
+            "{text}"
+        );
+        assert!(
+            text.contains("| 1 | 100,000 | 10.0 | 1.00 |") && text.contains("| 16 B |"),
+            "{text}"
+        );
         assert!(text.find("### Bytes") < text.find("### Nodes"), "{text}");
     }
 
@@ -356,6 +387,10 @@ mod tests {
         write_into(&page, &curves).unwrap();
         let text = fs::read_to_string(&page).unwrap();
         assert!(text.contains("](scaling/cost.svg)") && text.contains("### Nodes"), "{text}");
-        assert!(fs::read_to_string(directory.path().join("scaling/cost.svg")).unwrap().starts_with("<svg"));
+        assert!(
+            fs::read_to_string(directory.path().join("scaling/cost.svg"))
+                .unwrap()
+                .starts_with("<svg")
+        );
     }
 }

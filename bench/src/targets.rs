@@ -85,16 +85,26 @@ pub(crate) fn check(results: &Results) -> Vec<Checked> {
         ];
         for (load, peer, bound) in throughput {
             let what = format!("throughput against `{peer}`, {}", load.name());
-            let figure =
-                |peer| results.traffic(peer, load, |traffic| traffic.per_s).map(|spread| spread.median);
-            checked.push(ratio(what, row, "msg/s", figure(row), figure(peer), Bound::AtLeast(bound)));
+            let figure = |peer| {
+                results.traffic(peer, load, |traffic| traffic.per_s).map(|spread| spread.median)
+            };
+            checked.push(ratio(
+                what,
+                row,
+                "msg/s",
+                figure(row),
+                figure(peer),
+                Bound::AtLeast(bound),
+            ));
         }
         let cpu = |peer| {
             let figure = |traffic: &Traffic| traffic.server_us_per_message;
             results.traffic(peer, SATURATION_1K, figure).map(|spread| spread.median)
         };
-        let what =
-            format!("processor time of the nodes per message against `nats`, {}", SATURATION_1K.name());
+        let what = format!(
+            "processor time of the nodes per message against `nats`, {}",
+            SATURATION_1K.name()
+        );
         checked.push(ratio(what, row, "us", cpu(row), cpu("nats"), Bound::AtMost(0.25)));
     }
     for (load, bound) in [(RATE_10K, 0.2), (RATE_1K, 1.0)] {
@@ -103,7 +113,8 @@ pub(crate) fn check(results: &Results) -> Vec<Checked> {
         checked.push(against_best(results, what, load, figure, bound));
     }
     let what =
-        "longest time without a confirmation after `kill -9` of the leader, against the best peer".into();
+        "longest time without a confirmation after `kill -9` of the leader, against the best peer"
+            .into();
     checked.push(against_best(results, what, FAILOVER, |traffic| traffic.publish_gap_ms, 1.0));
     checked.push(disk(results));
     checked.extend(alone(results));
@@ -118,7 +129,8 @@ fn ratio(
     theirs: Option<f64>,
     bound: Bound,
 ) -> Checked {
-    let ratio = ours.zip(theirs).filter(|(_, theirs)| *theirs > 0.0).map(|(ours, theirs)| ours / theirs);
+    let ratio =
+        ours.zip(theirs).filter(|(_, theirs)| *theirs > 0.0).map(|(ours, theirs)| ours / theirs);
     let measured = match (ratio, ours, theirs) {
         (Some(ratio), Some(ours), Some(theirs)) => {
             format!("{ratio:.2}x ({} against {} {unit})", figure(ours), figure(theirs))
@@ -164,32 +176,50 @@ fn disk(results: &Results) -> Checked {
 
 /// Targets that do not depend on other brokers.
 fn alone(results: &Results) -> Vec<Checked> {
-    let plain = |what: String, measured: Option<f64>, digits: usize, unit: &str, bound: Bound| Checked {
-        what,
-        row: TOTAL,
-        measured: measured.map_or_else(|| "-".into(), |figure| format!("{figure:.digits$}{unit}")),
-        must_be: bound.text(unit),
-        verdict: bound.check(measured),
-    };
+    let plain =
+        |what: String, measured: Option<f64>, digits: usize, unit: &str, bound: Bound| Checked {
+            what,
+            row: TOTAL,
+            measured: measured
+                .map_or_else(|| "-".into(), |figure| format!("{figure:.digits$}{unit}")),
+            must_be: bound.text(unit),
+            verdict: bound.check(measured),
+        };
     let median = |load, of: fn(&crate::results::Figures) -> Option<f64>| {
         results.spread(TOTAL, load, of).map(|spread| spread.median)
     };
     let busy = median(RATE_1K, |figures| Some(figures.server_cores));
-    let idle =
-        median(Load::Idle, |figures| Some(100.0 * figures.server_cores / f64::from(figures.nodes.max(1))));
-    let memory = median(Load::Idle, |figures| figures.resident_mib.iter().copied().reduce(f64::max));
+    let idle = median(Load::Idle, |figures| {
+        Some(100.0 * figures.server_cores / f64::from(figures.nodes.max(1)))
+    });
+    let memory =
+        median(Load::Idle, |figures| figures.resident_mib.iter().copied().reduce(f64::max));
     let wrong: Vec<f64> = results
         .runs
         .iter()
         .filter(|run| [TOTAL, SPREAD].contains(&run.peer.as_str()))
         .filter_map(|run| run.figures.traffic.as_ref())
-        .map(|traffic| (traffic.lost + traffic.duplicated + traffic.out_of_order.unwrap_or(0)) as f64)
+        .map(|traffic| {
+            (traffic.lost + traffic.duplicated + traffic.out_of_order.unwrap_or(0)) as f64
+        })
         .collect();
     let wrong = (!wrong.is_empty()).then(|| wrong.iter().sum());
     vec![
-        plain(format!("processors used by the cluster, {}", RATE_1K.name()), busy, 2, "", Bound::AtMost(0.7)),
+        plain(
+            format!("processors used by the cluster, {}", RATE_1K.name()),
+            busy,
+            2,
+            "",
+            Bound::AtMost(0.7),
+        ),
         plain("processor use of an idle node".into(), idle, 1, " %", Bound::AtMost(1.0)),
-        plain("resident memory of the largest idle node".into(), memory, 0, " MiB", Bound::AtMost(64.0)),
+        plain(
+            "resident memory of the largest idle node".into(),
+            memory,
+            0,
+            " MiB",
+            Bound::AtMost(64.0),
+        ),
         plain(
             "lost, duplicated or out of order, in all runs of both rows".into(),
             wrong,
@@ -232,7 +262,11 @@ mod tests {
 
     #[test]
     fn what_was_not_measured_is_not_checked() {
-        assert!(check(&Results::default()).iter().all(|checked| checked.verdict == Verdict::NotMeasured));
+        assert!(
+            check(&Results::default())
+                .iter()
+                .all(|checked| checked.verdict == Verdict::NotMeasured)
+        );
     }
 
     #[test]
@@ -246,7 +280,10 @@ mod tests {
             ..Results::default()
         };
         let what = "throughput against `nats`, saturation, 1 KiB";
-        assert_eq!(verdict_of(&runs([1.0, 250.0, 900.0], [90.0, 100.0, 900.0]), what, TOTAL), Verdict::Met);
+        assert_eq!(
+            verdict_of(&runs([1.0, 250.0, 900.0], [90.0, 100.0, 900.0]), what, TOTAL),
+            Verdict::Met
+        );
         assert_eq!(
             verdict_of(&runs([900.0, 249.0, 1.0], [90.0, 100.0, 900.0]), what, TOTAL),
             Verdict::Missed

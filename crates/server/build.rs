@@ -13,9 +13,12 @@ fn main() {
     println!("cargo::rerun-if-env-changed=SWARMMQ_COMMIT");
     let version = env!("CARGO_PKG_VERSION");
     // Packages are built from an archive without a repository.
-    let commit = std::env::var("SWARMMQ_COMMIT").ok().or_else(|| git(&["rev-parse", "--short=9", "HEAD"]));
+    let commit =
+        std::env::var("SWARMMQ_COMMIT").ok().or_else(|| git(&["rev-parse", "--short=9", "HEAD"]));
     // It changes with every commit. A missing file would cause a build every time.
-    if let Some(log) = git(&["rev-parse", "--git-path", "logs/HEAD"]).filter(|log| Path::new(log).exists()) {
+    if let Some(log) =
+        git(&["rev-parse", "--git-path", "logs/HEAD"]).filter(|log| Path::new(log).exists())
+    {
         println!("cargo::rerun-if-changed={log}");
     }
     match commit.filter(|commit| !commit.is_empty()) {

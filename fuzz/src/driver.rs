@@ -94,7 +94,10 @@ fn corpus(target: &Target) -> io::Result<Vec<Vec<u8>>> {
         Ok(text) => {
             for line in text.lines() {
                 let input = crate::targets::from_hex(line).ok_or_else(|| {
-                    io::Error::other(format!("{}: a line is not hexadecimal", corpus_file(target).display()))
+                    io::Error::other(format!(
+                        "{}: a line is not hexadecimal",
+                        corpus_file(target).display()
+                    ))
                 })?;
                 inputs.push(input);
             }
@@ -135,7 +138,8 @@ pub fn run(target: &Target, seed: u64, length: &Length, save: bool) -> io::Resul
     let executions_max = if let Length::Executions(count) = length { *count } else { u64::MAX };
     let mut input = Vec::new();
     // Reading the clock takes longer than many a decoder.
-    while until.is_some_and(|until| !outcome.executions.is_multiple_of(64) || Instant::now() < until)
+    while until
+        .is_some_and(|until| !outcome.executions.is_multiple_of(64) || Instant::now() < until)
         && outcome.executions < executions_max
     {
         input.clear();
@@ -172,7 +176,9 @@ pub fn run(target: &Target, seed: u64, length: &Length, save: bool) -> io::Resul
 fn write_corpus(target: &Target, kept: &[Vec<u8>]) -> io::Result<()> {
     let seeds: HashSet<Vec<u8>> = (target.seeds)().into_iter().collect();
     let mut shortest: HashMap<u64, &Vec<u8>> = HashMap::new();
-    for input in kept.iter().filter(|input| input.len() <= SAVED_BYTES_MAX && !seeds.contains(*input)) {
+    for input in
+        kept.iter().filter(|input| input.len() <= SAVED_BYTES_MAX && !seeds.contains(*input))
+    {
         let Ok(mark) = execute(target, input) else { continue };
         let best = shortest.entry(mark).or_insert(input);
         if input.len() < best.len() {

@@ -45,13 +45,17 @@ fn parse(words: &[String]) -> Result<Arguments, String> {
     let mut words = words.iter();
     while let Some(word) = words.next() {
         let mut value = || words.next().ok_or_else(|| format!("{word} needs a value"));
-        let number = |text: &String| text.parse::<u64>().map_err(|_| format!("{text:?} is not a number"));
+        let number =
+            |text: &String| text.parse::<u64>().map_err(|_| format!("{text:?} is not a number"));
         match word.as_str() {
             "--target" => {
                 let name = value()?;
                 if !TARGETS.iter().any(|target| target.name == name) {
                     let names: Vec<&str> = TARGETS.iter().map(|target| target.name).collect();
-                    return Err(format!("unknown target {name:?}; targets are {}", names.join(", ")));
+                    return Err(format!(
+                        "unknown target {name:?}; targets are {}",
+                        names.join(", ")
+                    ));
                 }
                 arguments.target = Some(name.clone());
             }
@@ -86,8 +90,9 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    let chosen =
-        TARGETS.iter().filter(|target| arguments.target.as_ref().is_none_or(|name| name == target.name));
+    let chosen = TARGETS
+        .iter()
+        .filter(|target| arguments.target.as_ref().is_none_or(|name| name == target.name));
     if let Some(input) = &arguments.input {
         for target in chosen {
             println!("{}: mark {:016x}", target.name, (target.run)(input));
@@ -111,7 +116,11 @@ fn main() -> ExitCode {
                     Some(finding) => {
                         failed += 1;
                         println!("FOUND {}: {}", target.name, finding.what);
-                        println!("  to repeat: --target {} --input {}", target.name, to_hex(&finding.input));
+                        println!(
+                            "  to repeat: --target {} --input {}",
+                            target.name,
+                            to_hex(&finding.input)
+                        );
                     }
                 }
             }

@@ -12,7 +12,10 @@ use swarmmq_protocol::{
     access::ROOT,
     envelope::Header,
     frame::{Frame, FrameReader, OpenSession, Publish},
-    id::{Address, ClusterId, KeyId, KeyRenewal, NodeId, ProducerEpoch, ProducerId, Salt, Sequence, ShardId},
+    id::{
+        Address, ClusterId, KeyId, KeyRenewal, NodeId, ProducerEpoch, ProducerId, Salt, Sequence,
+        ShardId,
+    },
     mac::{self, MacKey},
     node_key::NodeSecret,
     session::{guard::Source, handshake::ClientHandshake},
@@ -92,7 +95,10 @@ impl World {
             recovery.segment(sequence, &disk[&sequence], &mut |record| restore.record(&record));
         }
         let verdict = recovery.finish();
-        assert!(!matches!(verdict, Verdict::Corrupt { .. }), "a synced log must be intact: {verdict:?}");
+        assert!(
+            !matches!(verdict, Verdict::Corrupt { .. }),
+            "a synced log must be intact: {verdict:?}"
+        );
         let node = restore.finish(&verdict, now, &mut |position, length| {
             let from = position.offset as usize;
             Ok(Bytes::copy_from_slice(&disk[&position.segment][from..from + length as usize]))
@@ -128,7 +134,8 @@ impl World {
     pub fn sync(&mut self) {
         let Some(append) = self.in_flight.take() else { return };
         for write in &append.writes {
-            let file = self.disk.entry(write.segment).or_insert_with(|| vec![0; SEGMENT_BYTES as usize]);
+            let file =
+                self.disk.entry(write.segment).or_insert_with(|| vec![0; SEGMENT_BYTES as usize]);
             let from = write.offset as usize;
             file[from..from + write.bytes.len()].copy_from_slice(&write.bytes);
         }
@@ -140,7 +147,8 @@ impl World {
         for _ in 0..STEPS_MAX {
             let mut effects = Effects::default();
             self.node.flush(self.now, &mut effects);
-            let idle = effects.append.is_none() && effects.reads.is_empty() && self.in_flight.is_none();
+            let idle =
+                effects.append.is_none() && effects.reads.is_empty() && self.in_flight.is_none();
             if let Some(append) = effects.append {
                 self.in_flight = Some(append);
             }
@@ -157,7 +165,9 @@ impl World {
                 let mut reader = FrameReader::new();
                 reader.set_authenticated();
                 reader.buffer().extend_from_slice(&bytes);
-                while let Some((header, body)) = reader.next_frame().expect("a node's frames are whole") {
+                while let Some((header, body)) =
+                    reader.next_frame().expect("a node's frames are whole")
+                {
                     let frame = Frame::decode(header.kind, body).expect("a node's frames read");
                     if let Some(inbox) = self.inboxes.get_mut(&connection) {
                         inbox.push((header.request, frame));
@@ -180,7 +190,8 @@ impl World {
         let until = self.now.monotonic + duration;
         for _ in 0..100 {
             let Some(at) = self.node.next_wake().filter(|at| *at <= until) else { break };
-            let step = at.max(self.now.monotonic).since(self.now.monotonic).max(Duration::from_millis(1));
+            let step =
+                at.max(self.now.monotonic).since(self.now.monotonic).max(Duration::from_millis(1));
             self.now = Now { monotonic: self.now.monotonic + step, wall: self.now.wall.plus(step) };
             self.input(Input::Woken);
         }

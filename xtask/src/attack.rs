@@ -25,7 +25,9 @@ pub(crate) fn run(names: &[&str]) -> ExitCode {
         return ExitCode::from(crate::EXIT_USAGE);
     }
     let began = Instant::now();
-    let Some((totals, ended_well)) = chaos::run_tests(MODULES, names, ("SWARMMQ_ATTACK", "measure")) else {
+    let Some((totals, ended_well)) =
+        chaos::run_tests(MODULES, names, ("SWARMMQ_ATTACK", "measure"))
+    else {
         return ExitCode::FAILURE;
     };
     println!("{} skipped, {} s", totals.skipped, began.elapsed().as_secs());

@@ -40,7 +40,11 @@ impl Totals {
     /// Prints the last line and returns the exit code of the command.
     pub(crate) fn verdict(&self, ended_well: bool) -> ExitCode {
         println!("{} passed, {} failed", self.passed, self.failed);
-        if ended_well && self.failed == 0 && self.passed > 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+        if ended_well && self.failed == 0 && self.passed > 0 {
+            ExitCode::SUCCESS
+        } else {
+            ExitCode::FAILURE
+        }
     }
 
     /// Evaluates a line of a test's output.
@@ -80,7 +84,10 @@ pub(crate) fn run(words: &[&str]) -> ExitCode {
         return ExitCode::FAILURE;
     };
     let Totals { messages, faults, skipped, .. } = totals;
-    println!("{messages} messages, {faults} faults, {skipped} skipped, {} s", began.elapsed().as_secs());
+    println!(
+        "{messages} messages, {faults} faults, {skipped} skipped, {} s",
+        began.elapsed().as_secs()
+    );
     totals.verdict(ended_well)
 }
 
@@ -104,7 +111,11 @@ const REAL_NODES: &[&str] = &[
 /// * `modules`: the test files, without their ending.
 /// * `names`: runs only tests whose names contain one of these. If empty, all.
 /// * `variable`: environment variable to set for the tests.
-pub(crate) fn run_tests(modules: &[&str], names: &[&str], variable: (&str, &str)) -> Option<(Totals, bool)> {
+pub(crate) fn run_tests(
+    modules: &[&str],
+    names: &[&str],
+    variable: (&str, &str),
+) -> Option<(Totals, bool)> {
     let result = list().and_then(|list| {
         let chosen = choose(&list, modules, names);
         run_and_print(

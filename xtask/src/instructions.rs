@@ -51,7 +51,8 @@ pub(crate) fn run(arguments: &[&str]) -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    let has_valgrind = Command::new("valgrind").arg("--version").stdout(Stdio::null()).status().is_ok();
+    let has_valgrind =
+        Command::new("valgrind").arg("--version").stdout(Stdio::null()).status().is_ok();
     if !has_valgrind {
         println!("SKIPPED: valgrind is not installed");
         return ExitCode::SUCCESS;
@@ -85,8 +86,10 @@ fn count() -> Result<BTreeMap<&'static str, u64>, String> {
     if !ran.status.success() {
         return Err(format!("the simulator failed: {output}"));
     }
-    let messages = output.lines().find_map(|line| line.split_once(" messages, ")?.0.parse::<u64>().ok());
-    let messages = messages.filter(|count| *count > 0).ok_or_else(|| format!("no messages in: {output}"))?;
+    let messages =
+        output.lines().find_map(|line| line.split_once(" messages, ")?.0.parse::<u64>().ok());
+    let messages =
+        messages.filter(|count| *count > 0).ok_or_else(|| format!("no messages in: {output}"))?;
     let annotated = Command::new("callgrind_annotate")
         .args(["--inclusive=yes", "--threshold=100"])
         .arg(&out)
@@ -111,8 +114,9 @@ fn count() -> Result<BTreeMap<&'static str, u64>, String> {
 fn instructions(line: &str, function: &str) -> Option<u64> {
     let (number, rest) = line.trim_start().split_once(' ')?;
     let name = rest.split_once(") ")?.1.trim_start().split(" [").next()?;
-    let is_it =
-        name.strip_suffix(function).is_some_and(|before| before.ends_with(':') && !before.ends_with("::"));
+    let is_it = name
+        .strip_suffix(function)
+        .is_some_and(|before| before.ends_with(':') && !before.ends_with("::"));
     is_it.then(|| number.replace(',', "").parse().ok()).flatten()
 }
 
@@ -128,11 +132,13 @@ fn check(counted: &BTreeMap<&'static str, u64>, record: bool) -> Result<ExitCode
         fs::write(&file, text).map_err(|error| format!("cannot write {EXPECTED}: {error}"))?;
         println!("updated {EXPECTED}");
     }
-    let text = fs::read_to_string(&file).map_err(|error| format!("cannot read {EXPECTED}: {error}"))?;
+    let text =
+        fs::read_to_string(&file).map_err(|error| format!("cannot read {EXPECTED}: {error}"))?;
     let (mut passed, mut failed) = (0, 0);
     for (path, _) in PATHS {
         let is_of = |line: &&str| line.split_once(' ').is_some_and(|(_, name)| name == *path);
-        let expected = text.lines().find(is_of).and_then(|line| line.split(' ').next()?.parse::<u64>().ok());
+        let expected =
+            text.lines().find(is_of).and_then(|line| line.split(' ').next()?.parse::<u64>().ok());
         let expected = expected.ok_or_else(|| format!("{EXPECTED} has no line for {path:?}"))?;
         let now = counted[path];
         let change = now as f64 / expected as f64 - 1.0;
@@ -141,7 +147,11 @@ fn check(counted: &BTreeMap<&'static str, u64>, record: bool) -> Result<ExitCode
             "FAILED"
         } else {
             passed += 1;
-            if change < -TOLERANCE { "ok, but fewer than expected: store it with --record" } else { "ok" }
+            if change < -TOLERANCE {
+                "ok, but fewer than expected: store it with --record"
+            } else {
+                "ok"
+            }
         };
         println!("{now:>9}, expected {expected:>9} ({:+.1} %) {path}: {verdict}", change * 100.0);
     }
@@ -155,7 +165,8 @@ mod tests {
 
     #[test]
     fn table_lines_are_matched_by_the_full_function_name() {
-        let line = "7,662,057 (37.37%)  crates/engine/src/node/mod.rs:a::Node::flush [target/release/sim]";
+        let line =
+            "7,662,057 (37.37%)  crates/engine/src/node/mod.rs:a::Node::flush [target/release/sim]";
         assert_eq!(instructions(line, "a::Node::flush"), Some(7_662_057));
         assert_eq!(instructions(line, "Node::flush"), None, "the end of a name is not the name");
         assert_eq!(instructions("  1,000 ( 0.1%)  ???:a::b", "a::b"), Some(1_000));

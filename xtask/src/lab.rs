@@ -104,13 +104,14 @@ impl Arguments {
                 "--plot" => arguments.plot = Some(value()?.into()),
                 "--rounds" => {
                     let rounds = value()?.parse().ok().filter(|rounds| *rounds >= 1);
-                    arguments.rounds = rounds.ok_or_else(|| format!("{word} needs a number, at least 1"))?;
+                    arguments.rounds =
+                        rounds.ok_or_else(|| format!("{word} needs a number, at least 1"))?;
                 }
                 "--directory" => arguments.directory = Some(value()?.into()),
                 "--seconds" => {
                     let seconds = value()?.parse().ok().filter(|seconds| *seconds >= SECONDS_MIN);
-                    arguments.seconds =
-                        seconds.ok_or_else(|| format!("{word} needs a number, at least {SECONDS_MIN}"))?;
+                    arguments.seconds = seconds
+                        .ok_or_else(|| format!("{word} needs a number, at least {SECONDS_MIN}"))?;
                 }
                 "--fault" => {
                     arguments.fault = Some((*value()?).to_owned());
@@ -148,7 +149,11 @@ pub(crate) fn run(words: &[&str]) -> ExitCode {
     let result = match (&arguments.inside, &arguments.directory, &arguments.program) {
         (Some(name), Some(directory), Some(program)) => {
             let lab = Lab { network: Network::named(name), directory, program };
-            if arguments.compare.is_empty() { Ok(lab.run(&arguments)) } else { lab.compare(&arguments) }
+            if arguments.compare.is_empty() {
+                Ok(lab.run(&arguments))
+            } else {
+                lab.compare(&arguments)
+            }
         }
         _ => outside(&arguments, words),
     };
@@ -169,7 +174,8 @@ fn outside(arguments: &Arguments, words: &[&str]) -> Result<ExitCode, String> {
     net::remove_leftovers(directory_of)?;
     let network = Network::of(std::process::id());
     let directory = directory_of(std::process::id());
-    std::fs::create_dir_all(&directory).map_err(|error| format!("{}: {error}", directory.display()))?;
+    std::fs::create_dir_all(&directory)
+        .map_err(|error| format!("{}: {error}", directory.display()))?;
     let _cleaner = Cleaner::start(&network, &directory)?;
     if let Err(error) = network.make() {
         return Ok(skip_all(arguments, &format!("network namespaces joined by a bridge: {error}")));
@@ -178,7 +184,8 @@ fn outside(arguments: &Arguments, words: &[&str]) -> Result<ExitCode, String> {
     let mut inner = network.beside(&own);
     inner.arg("lab").args(words).args([INSIDE, network.name(), "--directory"]).arg(&directory);
     // If `--program` is given twice, the last one counts.
-    let status = inner.arg("--program").arg(&program).status().map_err(|error| error.to_string())?;
+    let status =
+        inner.arg("--program").arg(&program).status().map_err(|error| error.to_string())?;
     Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -186,15 +193,22 @@ fn outside(arguments: &Arguments, words: &[&str]) -> Result<ExitCode, String> {
 fn missing() -> Option<String> {
     let user = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     // The line starts with the real and the effective user id. The effective one counts.
-    let effective = user.lines().find_map(|line| line.strip_prefix("Uid:")?.split_whitespace().nth(1));
+    let effective =
+        user.lines().find_map(|line| line.strip_prefix("Uid:")?.split_whitespace().nth(1));
     if effective != Some("0") {
         return Some("root, to create namespaces and drop packets".to_owned());
     }
-    [("ip", "-V", "iproute2"), ("nft", "--version", "nftables"), ("nsenter", "--version", "util-linux")]
-        .into_iter()
-        .find_map(|(tool, version, package)| {
-            call(Command::new(tool).arg(version)).err().map(|error| format!("{tool} ({package}): {error}"))
-        })
+    [
+        ("ip", "-V", "iproute2"),
+        ("nft", "--version", "nftables"),
+        ("nsenter", "--version", "util-linux"),
+    ]
+    .into_iter()
+    .find_map(|(tool, version, package)| {
+        call(Command::new(tool).arg(version))
+            .err()
+            .map(|error| format!("{tool} ({package}): {error}"))
+    })
 }
 
 fn skip_all(arguments: &Arguments, missing: &str) -> ExitCode {
@@ -274,7 +288,12 @@ impl Lab<'_> {
         result
     }
 
-    fn under_load(&self, fault: &Fault, nodes: &Nodes<'_>, seconds: u64) -> Result<Figures, String> {
+    fn under_load(
+        &self,
+        fault: &Fault,
+        nodes: &Nodes<'_>,
+        seconds: u64,
+    ) -> Result<Figures, String> {
         let victim = nodes.busiest()?;
         let before = nodes.counters()?;
         let mut loads = Vec::new();
@@ -314,7 +333,9 @@ fn finish(
 ) -> Result<(), String> {
     for load in loads {
         let (code, report) = load.finish()?;
-        figures.take(&report).map_err(|error| format!("bench ended with {code:?}: {error}: {report:?}"))?;
+        figures
+            .take(&report)
+            .map_err(|error| format!("bench ended with {code:?}: {error}: {report:?}"))?;
     }
     figures.settled_s = nodes.settle(SETTLING)?;
     figures.between(before, nodes.counters()?);
@@ -333,13 +354,18 @@ mod tests {
     #[test]
     fn arguments_are_parsed() {
         let arguments = Arguments::parse(&["--fault", "cut", "--seconds", "12", "--json"]).unwrap();
-        assert_eq!((arguments.fault.as_deref(), arguments.seconds, arguments.json), (Some("cut"), 12, true));
+        assert_eq!(
+            (arguments.fault.as_deref(), arguments.seconds, arguments.json),
+            (Some("cut"), 12, true)
+        );
         assert_eq!(arguments.wanted().map(|fault| fault.name).collect::<Vec<_>>(), ["cut"]);
         assert_eq!(Arguments::parse(&[]).unwrap().wanted().count(), FAULTS.len());
-        let compare = Arguments::parse(&["--compare", "--fault", "slow-link", "--rounds", "3"]).unwrap();
+        let compare =
+            Arguments::parse(&["--compare", "--fault", "slow-link", "--rounds", "3"]).unwrap();
         assert_eq!((compare.compare.len(), compare.rounds), (2, 3));
         assert_eq!(compare.wanted().count(), 1);
-        let named = Arguments::parse(&["--compare", "round-robin,p2c-ewma", "--plot", "a.svg"]).unwrap();
+        let named =
+            Arguments::parse(&["--compare", "round-robin,p2c-ewma", "--plot", "a.svg"]).unwrap();
         assert_eq!(named.compare, ["round-robin", "p2c-ewma"]);
         assert_eq!(named.wanted().count(), CASES.len());
         let bad: [&[&str]; 8] = [
@@ -359,10 +385,15 @@ mod tests {
 
     #[test]
     fn every_fault_is_documented_in_the_usage_and_on_the_page() {
-        let page = std::fs::read_to_string(root().join("docs/design/lab.md")).expect("the page is there");
+        let page =
+            std::fs::read_to_string(root().join("docs/design/lab.md")).expect("the page is there");
         for fault in FAULTS.iter().chain(CASES) {
             assert!(USAGE.contains(fault.name), "{} is not in the usage", fault.name);
-            assert!(page.contains(&format!("| `{}` |", fault.name)), "{} has no row on the page", fault.name);
+            assert!(
+                page.contains(&format!("| `{}` |", fault.name)),
+                "{} has no row on the page",
+                fault.name
+            );
         }
     }
 }

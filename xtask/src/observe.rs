@@ -1,5 +1,5 @@
-//! `cargo x observe`: checks what nodes show, with the programs that operators use: the dashboard in
-//! Chromium, metrics and alerts with `promtool`, spans with the official protobuf definitions.
+//! `cargo x observe`: checks what nodes show, with the programs that operators use: the dashboard
+//! in Chromium, metrics and alerts with `promtool`, spans with the official protobuf definitions.
 
 use std::process::{Command, ExitCode};
 
@@ -26,7 +26,9 @@ pub(crate) fn run(words: &[&str]) -> ExitCode {
         "python3 -m pip --version",
         "unshare --net nft list tables",
     ];
-    if let Some(error) = needs.iter().find_map(|line| call(Command::new("sh").args(["-c", line])).err()) {
+    if let Some(error) =
+        needs.iter().find_map(|line| call(Command::new("sh").args(["-c", line])).err())
+    {
         eprintln!("SKIPPED the dashboard, alerts and spans: {error}");
         return ExitCode::SUCCESS;
     }

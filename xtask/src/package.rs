@@ -89,7 +89,8 @@ pub(crate) fn run(arguments: &[&str]) -> ExitCode {
 }
 
 fn build(profile: &str) -> Result<Build, String> {
-    let words = ["build", "--locked", "-p", "swarmmq-cli", "--bin", "swarmmq", "--profile", profile];
+    let words =
+        ["build", "--locked", "-p", "swarmmq-cli", "--bin", "swarmmq", "--profile", profile];
     if step::cargo(&words) != ExitCode::SUCCESS {
         return Err("the build failed".to_owned());
     }
@@ -113,7 +114,11 @@ fn tool(program: &str, arguments: &[&str]) -> Result<String, String> {
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
-    Err(format!("{program} {}: {}", arguments.join(" "), String::from_utf8_lossy(&output.stderr).trim()))
+    Err(format!(
+        "{program} {}: {}",
+        arguments.join(" "),
+        String::from_utf8_lossy(&output.stderr).trim()
+    ))
 }
 
 fn text(path: &Path) -> String {
@@ -153,7 +158,8 @@ fn debian_package(build: &Build) -> Result<PathBuf, String> {
     let tree = build.out.join("debian");
     let architecture = tool("dpkg", &["--print-architecture"])?.trim().to_owned();
     let kilobytes = fs::metadata(&build.program).map_err(|error| error.to_string())?.len() / 1024;
-    let control = fs::read_to_string(root().join("packaging/control")).map_err(|error| error.to_string())?;
+    let control =
+        fs::read_to_string(root().join("packaging/control")).map_err(|error| error.to_string())?;
     let control = control
         .replace("VERSION", &build.version)
         .replace("ARCHITECTURE", &architecture)
@@ -225,7 +231,11 @@ fn image(build: &Build) -> Result<PathBuf, String> {
     if is_root()? {
         let bundle = build.out.join("bundle");
         tool("umoci", &["unpack", "--image", &image, &text(&bundle)])?;
-        runs("chroot", &[&text(&bundle.join("rootfs")), "/usr/local/bin/swarmmq", "--version"], build)?;
+        runs(
+            "chroot",
+            &[&text(&bundle.join("rootfs")), "/usr/local/bin/swarmmq", "--version"],
+            build,
+        )?;
         remove(&bundle)?;
     }
     remove(&tree)?;
@@ -244,7 +254,8 @@ fn is_root() -> Result<bool, String> {
 /// A Python package that brings the program, for tests of applications.
 fn wheel(build: &Build) -> Result<PathBuf, String> {
     let script = text(&root().join("packaging/wheel.py"));
-    let made = tool("python3", &[&script, &text(&build.program), &build.version, &text(&build.out)])?;
+    let made =
+        tool("python3", &[&script, &text(&build.program), &build.version, &text(&build.out)])?;
     let path = PathBuf::from(made.trim());
     if !has_environments() {
         println!("SKIPPED the trial of the wheel: this python3 has no venv");
@@ -263,14 +274,18 @@ fn chart(build: &Build) -> Result<PathBuf, String> {
     let chart = root().join("packaging/chart");
     let path = build.out.join(format!("swarmmq-chart-{}.tgz", build.version));
     let folder = text(&root().join("packaging"));
-    tool("tar", &["-C", &folder, "-czf", &text(&path), "--transform", "s/^chart/swarmmq/", "chart"])?;
+    tool(
+        "tar",
+        &["-C", &folder, "-czf", &text(&path), "--transform", "s/^chart/swarmmq/", "chart"],
+    )?;
     if !has_environments() {
         println!("SKIPPED the check of the chart: this python3 has no venv");
         return Ok(path);
     }
     let environment = build.out.join("venv");
     tool("python3", &["-m", "venv", &text(&environment)])?;
-    let packages = ["install", "--quiet", "helm-python-sdk==0.2.2", "kubernetes-validate==1.37.0", "pyyaml"];
+    let packages =
+        ["install", "--quiet", "helm-python-sdk==0.2.2", "kubernetes-validate==1.37.0", "pyyaml"];
     match tool(&text(&environment.join("bin/pip")), &packages) {
         Ok(_) => {
             let script = text(&root().join("packaging/check_chart.py"));

@@ -1,8 +1,8 @@
 //! `cargo x pages`: runs the commands of every page in `docs/operate/` against real nodes.
 //!
-//! Each page becomes a shell script ([`script`]) and gets machines of its own (`pages/machines.sh`).
-//! Unlike those of the lab, they have host names and their own files. They exist only in the
-//! namespaces of one process, so the kernel removes them however the run ends.
+//! Each page becomes a shell script ([`script`]) and gets machines of its own
+//! (`pages/machines.sh`). Unlike those of the lab, they have host names and their own files. They
+//! exist only in the namespaces of one process, so the kernel removes them however the run ends.
 
 mod script;
 
@@ -50,7 +50,8 @@ impl<'a> Arguments<'a> {
             match word {
                 "--verbose" => arguments.verbose = true,
                 "--program" => {
-                    arguments.program = Some(Path::new(words.next().ok_or("--program needs a value")?));
+                    arguments.program =
+                        Some(Path::new(words.next().ok_or("--program needs a value")?));
                 }
                 name if folder().join(format!("{name}.md")).exists() => arguments.names.push(name),
                 other => return Err(format!("unknown option or page `{other}`")),
@@ -91,7 +92,10 @@ fn run_all(arguments: &Arguments<'_>) -> Result<ExitCode, String> {
     };
     let mut failed: Vec<&Page> = thread::scope(|scope| {
         let workers: Vec<_> = (0..PAGES_AT_ONCE).map(|_| scope.spawn(work)).collect();
-        workers.into_iter().flat_map(|worker| worker.join().expect("workers do not panic")).collect()
+        workers
+            .into_iter()
+            .flat_map(|worker| worker.join().expect("workers do not panic"))
+            .collect()
     });
     // On a busy machine nodes rightly report each other as slow, and then a page's `swarmmq status`
     // fails. A wrong command fails again.
@@ -126,7 +130,9 @@ impl Page {
         bash.arg(root().join("xtask/src/pages/machines.sh"));
         bash.arg(step::target().join("pages")).arg(program).arg(&self.script.text);
         let (passed, output) = match bash.output() {
-            Ok(output) => (output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned()),
+            Ok(output) => {
+                (output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned())
+            }
             Err(error) => (false, error.to_string()),
         };
         let shown = output.lines().filter(|line| verbose || !passed || line.starts_with("SKIPPED"));
@@ -145,11 +151,15 @@ fn folder() -> PathBuf {
 fn read(names: &[&str]) -> Result<Vec<Page>, String> {
     let mut pages = Vec::new();
     for entry in fs::read_dir(folder()).map_err(|error| format!("docs/operate: {error}"))? {
-        let file = entry.map_err(|error| error.to_string())?.file_name().to_string_lossy().into_owned();
-        if let Some(name) = file.strip_suffix(".md").filter(|name| names.is_empty() || names.contains(name)) {
-            let text =
-                fs::read_to_string(folder().join(&file)).map_err(|error| format!("{file}: {error}"))?;
-            let script = Script::of(&text).map_err(|error| format!("docs/operate/{file}:{error}"))?;
+        let file =
+            entry.map_err(|error| error.to_string())?.file_name().to_string_lossy().into_owned();
+        if let Some(name) =
+            file.strip_suffix(".md").filter(|name| names.is_empty() || names.contains(name))
+        {
+            let text = fs::read_to_string(folder().join(&file))
+                .map_err(|error| format!("{file}: {error}"))?;
+            let script =
+                Script::of(&text).map_err(|error| format!("docs/operate/{file}:{error}"))?;
             pages.push(Page { name: name.to_owned(), script });
         }
     }
@@ -157,8 +167,8 @@ fn read(names: &[&str]) -> Result<Vec<Page>, String> {
     Ok(pages)
 }
 
-/// A shell with its own mounts, network and processes. All of them end with the shell, and the shell
-/// ends with the calling thread.
+/// A shell with its own mounts, network and processes. All of them end with the shell, and the
+/// shell ends with the calling thread.
 fn isolated_bash() -> Command {
     let mut command = Command::new("setpriv");
     command.args([

@@ -109,7 +109,18 @@ pub(crate) fn simulate(arguments: &[&str]) -> ExitCode {
 /// Features count for all packages that are named together. With the executable's, the program uses
 /// the same build of the engine; `cargo run` would compile another one.
 pub(crate) fn build_tool(name: &str) -> ExitCode {
-    cargo(&["build", "--release", "--locked", "--quiet", "-p", "swarmmq-cli", "-p", name, "--bin", name])
+    cargo(&[
+        "build",
+        "--release",
+        "--locked",
+        "--quiet",
+        "-p",
+        "swarmmq-cli",
+        "-p",
+        name,
+        "--bin",
+        name,
+    ])
 }
 
 /// Builds and runs such a program. Returns its exit code.
@@ -130,7 +141,8 @@ pub(crate) fn masks(arguments: &[&str]) -> ExitCode {
 
 /// The directory of build output.
 pub(crate) fn target() -> PathBuf {
-    let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| PathBuf::from("target"), PathBuf::from);
+    let target =
+        std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| PathBuf::from("target"), PathBuf::from);
     root().join(target)
 }
 
@@ -150,10 +162,14 @@ pub(crate) fn cargo_command() -> Command {
     // all steps.
     let program = std::env::var_os("CARGO").unwrap_or_else(|| OsString::from("cargo"));
     let mut command = Command::new(program);
-    // `cargo run` describes this package in the environment. The build script of `ring` watches those
-    // variables, so inheriting them would compile it and all that depends on it a second time.
+    // `cargo run` describes this package in the environment. The build script of `ring` watches
+    // those variables, so inheriting them would compile it and all that depends on it a second
+    // time.
     for (name, _) in std::env::vars_os() {
-        if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
+        if ["CARGO_PKG_", "CARGO_MANIFEST_"]
+            .iter()
+            .any(|prefix| name.to_string_lossy().starts_with(prefix))
+        {
             command.env_remove(name);
         }
     }

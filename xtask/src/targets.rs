@@ -161,7 +161,9 @@ pub(crate) fn program(given: Option<&Path>) -> Result<PathBuf, String> {
     let program = match given {
         Some(program) => program.to_owned(),
         None => {
-            if step::cargo(&["build", "--release", "--quiet", "-p", "swarmmq-cli"]) != ExitCode::SUCCESS {
+            if step::cargo(&["build", "--release", "--quiet", "-p", "swarmmq-cli"])
+                != ExitCode::SUCCESS
+            {
                 return Err("the build failed: nothing was measured".into());
             }
             target().join("release/swarmmq")
@@ -189,9 +191,10 @@ fn refuse_memory(directory: &Path) -> Result<(), String> {
     let output = Command::new("stat").args(["-f", "-c", "%T"]).arg(directory).output();
     let kind = output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned());
     match kind {
-        Ok(kind) if kind == "tmpfs" || kind == "ramfs" => {
-            Err(format!("{} is in memory ({kind}); set TMPDIR to a directory on a disk", directory.display()))
-        }
+        Ok(kind) if kind == "tmpfs" || kind == "ramfs" => Err(format!(
+            "{} is in memory ({kind}); set TMPDIR to a directory on a disk",
+            directory.display()
+        )),
         // If the type is unknown, the measured disk speed shows it.
         _ => Ok(()),
     }
@@ -203,9 +206,13 @@ mod tests {
 
     #[test]
     fn arguments_are_parsed() {
-        let arguments = Arguments::parse(&["--quick", "--only", "cpu", "--program", "a/b"]).unwrap();
+        let arguments =
+            Arguments::parse(&["--quick", "--only", "cpu", "--program", "a/b"]).unwrap();
         let program = Some(PathBuf::from("a/b"));
-        assert_eq!(arguments, Arguments { only: Some("cpu".into()), quick: true, json: false, program });
+        assert_eq!(
+            arguments,
+            Arguments { only: Some("cpu".into()), quick: true, json: false, program }
+        );
         assert!(arguments.wants("cpu") && !arguments.wants("throughput"));
         assert!(Arguments::parse(&["--json"]).unwrap().wants("throughput"));
         for bad in [&["--only"][..], &["--only", "speed"], &["--fast"], &["cpu"]] {
@@ -215,8 +222,8 @@ mod tests {
 
     #[test]
     fn every_target_is_documented_in_the_usage_and_on_the_benchmarks_page() {
-        let page =
-            std::fs::read_to_string(root().join("docs/design/performance.md")).expect("the page is there");
+        let page = std::fs::read_to_string(root().join("docs/design/performance.md"))
+            .expect("the page is there");
         for target in MEASUREMENTS.iter().flat_map(|measurement| measurement.targets) {
             assert!(USAGE.contains(target), "{target} is not in the usage");
             assert!(page.contains(&format!("| `{target}` |")), "{target} has no row on the page");

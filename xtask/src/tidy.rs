@@ -12,6 +12,7 @@ mod file_header;
 mod links;
 mod purity;
 mod rust;
+mod width;
 mod wire;
 mod words;
 
@@ -139,6 +140,7 @@ pub(crate) fn check_all(tree: &Tree) -> Vec<Finding> {
         dependencies::check,
         purity::check,
         file_header::check,
+        width::check,
         architecture_page::check,
         links::check,
         decisions::check,
@@ -156,7 +158,10 @@ impl Tree {
         Self::from_files(
             files
                 .iter()
-                .map(|(path, text)| SourceFile { path: (*path).to_owned(), text: (*text).to_owned() })
+                .map(|(path, text)| SourceFile {
+                    path: (*path).to_owned(),
+                    text: (*text).to_owned(),
+                })
                 .collect(),
         )
     }
@@ -196,9 +201,14 @@ mod tests {
             ("fuzz/src/main.rs", ""),
             ("xtask/src/main.rs", ""),
         ]);
-        let known: Vec<_> = tree.files().iter().map(|file| (file.crate_name(), file.is_in_src())).collect();
-        let expected =
-            [(Some("cli"), false), (Some("engine"), true), (Some("fuzz"), true), (Some("xtask"), true)];
+        let known: Vec<_> =
+            tree.files().iter().map(|file| (file.crate_name(), file.is_in_src())).collect();
+        let expected = [
+            (Some("cli"), false),
+            (Some("engine"), true),
+            (Some("fuzz"), true),
+            (Some("xtask"), true),
+        ];
         assert_eq!(known, expected);
     }
 }

@@ -201,7 +201,10 @@ pub(crate) fn read_method(mut payload: Bytes) -> Outcome<ServerMethod> {
             }
             payload.advance(name);
             let tag = payload.try_get_u64().map_err(|_| short())?;
-            ServerMethod::Deliver { tag, again: payload.try_get_u8().map_err(|_| short())? & 1 == 1 }
+            ServerMethod::Deliver {
+                tag,
+                again: payload.try_get_u8().map_err(|_| short())? & 1 == 1,
+            }
         }
         (10, 50) | (20, 40) => {
             let code = payload.try_get_u16().map_err(|_| short())?;

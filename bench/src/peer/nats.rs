@@ -67,7 +67,8 @@ impl Nats {
         let name = format!("n{}", index + 1);
         let log = self.directory.join(format!("{name}.log"));
         let config = self.directory.join(format!("{name}.conf"));
-        self.nodes[index] = Some(Guarded::start(Command::new(&self.program).arg("-c").arg(config), &log)?);
+        self.nodes[index] =
+            Some(Guarded::start(Command::new(&self.program).arg("-c").arg(config), &log)?);
         let port = self.ports[index];
         wait_until("starting a NATS server", START_TIME_MAX, || {
             self.nodes[index].as_mut().expect("started above").check()?;
@@ -91,7 +92,8 @@ impl Nats {
 
     async fn cluster_of(&self, name: &str) -> Outcome<ClusterInfo> {
         let context = self.context().await?;
-        let mut stream = context.get_stream(name).await.during("cannot read the state of the stream")?;
+        let mut stream =
+            context.get_stream(name).await.during("cannot read the state of the stream")?;
         let info = stream.info().await.during("cannot read the state of the stream")?;
         info.cluster.clone().ok_or_else(|| Failure::broken("the stream has no copies"))
     }
@@ -103,7 +105,9 @@ impl Nats {
             let number = leader.and_then(|leader| leader.strip_prefix('n')?.parse::<usize>().ok());
             match number {
                 Some(number) if (1..=NODES).contains(&number) => return Ok(number - 1),
-                _ if Instant::now() > deadline => return Err(Failure::broken("the stream has no leader")),
+                _ if Instant::now() > deadline => {
+                    return Err(Failure::broken("the stream has no leader"));
+                }
                 _ => sleep(RETRY_PAUSE).await,
             }
         }
@@ -215,8 +219,11 @@ impl Broker for Nats {
 
     fn connector(&self, name: &str, load: Load) -> Outcome<NatsConnector> {
         let fails_over = matches!(load, Load::Failover { .. });
-        let without =
-            if fails_over { Some(crate::load::runtime()?.block_on(self.leader(name))?) } else { None };
+        let without = if fails_over {
+            Some(crate::load::runtime()?.block_on(self.leader(name))?)
+        } else {
+            None
+        };
         Ok(NatsConnector { servers: self.addresses(without), fails_over })
     }
 
@@ -242,7 +249,8 @@ fn config(directory: &Path, index: usize, clients: &[u16], routes: &[u16], alway
     let name = format!("n{}", index + 1);
     let store = directory.join(&name);
     let sync = if always { "sync_interval: always" } else { "" };
-    let seeds: Vec<String> = routes.iter().map(|port| format!("nats-route://127.0.0.1:{port}")).collect();
+    let seeds: Vec<String> =
+        routes.iter().map(|port| format!("nats-route://127.0.0.1:{port}")).collect();
     format!(
         "server_name: {name}\nlisten: \"127.0.0.1:{}\"\njetstream {{ store_dir: \"{}\"\n {sync} }}\n\
          cluster {{ name: bench\n listen: \"127.0.0.1:{}\"\n routes: [{}] }}\n",
@@ -303,8 +311,10 @@ impl Connector for NatsConnector {
 
     async fn consumer(&self, name: &str) -> Outcome<NatsConsumer> {
         let context = self.context(0).await?;
-        let consumer: PullConsumer =
-            context.get_consumer_from_stream(name, name).await.during("cannot find the consumer")?;
+        let consumer: PullConsumer = context
+            .get_consumer_from_stream(name, name)
+            .await
+            .during("cannot find the consumer")?;
         let pulls = vec![Box::pin(open(&consumer).await?)];
         Ok(NatsConsumer { consumer, pulls, opened_at: Instant::now(), fails_over: self.fails_over })
     }
@@ -345,7 +355,12 @@ impl NatsProducer {
     }
 
     /// Waits for the response together with the others.
-    fn await_answer(&mut self, sequence: u32, body: Bytes, sent: Result<PublishAckFuture, PublishError>) {
+    fn await_answer(
+        &mut self,
+        sequence: u32,
+        body: Bytes,
+        sent: Result<PublishAckFuture, PublishError>,
+    ) {
         self.open.push(Box::pin(async move {
             let answer = match sent {
                 Ok(sent) => sent.await.map(|_| ()),
@@ -457,7 +472,10 @@ pub(crate) struct NatsConsumer {
 
 impl NatsConsumer {
     /// Returns the next message or error. `None`: there is no open pull.
-    fn poll(&mut self, context: &mut task::Context<'_>) -> Poll<Option<Result<Message, MessagesError>>> {
+    fn poll(
+        &mut self,
+        context: &mut task::Context<'_>,
+    ) -> Poll<Option<Result<Message, MessagesError>>> {
         for index in (0..self.pulls.len()).rev() {
             match self.pulls[index].poll_next_unpin(context) {
                 Poll::Ready(Some(next)) => return Poll::Ready(Some(next)),
@@ -504,14 +522,17 @@ impl Consumer for NatsConsumer {
             match next {
                 Some(Ok(token)) => {
                     // Parsing this costs the client time, so it is done only for a failover.
-                    let again = self.fails_over && token.info().is_ok_and(|info| info.delivered > 1);
+                    let again =
+                        self.fails_over && token.info().is_ok_and(|info| info.delivered > 1);
                     messages.push(Received { body: token.payload.clone(), again, token });
                 }
                 Some(Err(_)) | None if self.fails_over => {
                     self.open_another().await;
                     return Ok(());
                 }
-                Some(Err(error)) => return Err(Failure::broken(format!("cannot receive: {error}"))),
+                Some(Err(error)) => {
+                    return Err(Failure::broken(format!("cannot receive: {error}")));
+                }
                 None => return Err(Failure::broken("the pull has ended")),
             }
             if messages.len() >= BATCH {
@@ -543,10 +564,13 @@ mod tests {
     fn servers_name_each_other_and_sync_only_where_asked() {
         let of = |always| config(Path::new("d"), 1, &[1, 2, 3], &[4, 5, 6], always);
         let text = of(false);
-        assert!(text.contains("server_name: n2") && text.contains("listen: \"127.0.0.1:2\""), "{text}");
         assert!(
-            text.contains("nats-route://127.0.0.1:4, nats-route://127.0.0.1:5, nats-route://127.0.0.1:6")
+            text.contains("server_name: n2") && text.contains("listen: \"127.0.0.1:2\""),
+            "{text}"
         );
+        assert!(text.contains(
+            "nats-route://127.0.0.1:4, nats-route://127.0.0.1:5, nats-route://127.0.0.1:6"
+        ));
         assert!(!text.contains("sync_interval") && of(true).contains("sync_interval: always"));
     }
 }

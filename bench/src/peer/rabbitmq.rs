@@ -31,7 +31,8 @@ const PREFETCH: u16 = 2000;
 const START_TIME_MAX: Duration = Duration::from_secs(120);
 /// Paths of the start script that does not change the user, in Debian's and in the upstream
 /// packages.
-const SCRIPTS: [&str; 2] = ["/usr/lib/rabbitmq/bin/rabbitmq-server", "/opt/rabbitmq/sbin/rabbitmq-server"];
+const SCRIPTS: [&str; 2] =
+    ["/usr/lib/rabbitmq/bin/rabbitmq-server", "/opt/rabbitmq/sbin/rabbitmq-server"];
 
 /// Three nodes and the name service (epmd) with which they find each other.
 pub(crate) struct RabbitMq {
@@ -69,9 +70,13 @@ impl RabbitMq {
             .env("RABBITMQ_LOG_BASE", data.join("log"))
             .env("RABBITMQ_PID_FILE", data.join("pid"))
             .env("RABBITMQ_DIST_PORT", self.distribution_ports[index].to_string())
-            .env("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", "-kernel inet_dist_use_interface {127,0,0,1}")
+            .env(
+                "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS",
+                "-kernel inet_dist_use_interface {127,0,0,1}",
+            )
             .env("ERL_EPMD_PORT", self.names_port.to_string());
-        self.nodes[index] = Some(Guarded::start(&mut command, &self.directory.join(format!("{name}.log")))?);
+        self.nodes[index] =
+            Some(Guarded::start(&mut command, &self.directory.join(format!("{name}.log")))?);
         Ok(())
     }
 
@@ -105,9 +110,11 @@ impl Broker for RabbitMq {
     type Connector = RabbitConnector;
 
     fn start(environment: &Environment, _configuration: &str) -> Outcome<Self> {
-        let script = SCRIPTS.iter().map(Path::new).find(|script| script.is_file()).map(Path::to_owned);
         let script =
-            script.or_else(|| find_program("rabbitmq-server")).ok_or_else(|| absent("rabbitmq-server"))?;
+            SCRIPTS.iter().map(Path::new).find(|script| script.is_file()).map(Path::to_owned);
+        let script = script
+            .or_else(|| find_program("rabbitmq-server"))
+            .ok_or_else(|| absent("rabbitmq-server"))?;
         let epmd = find_program("epmd").ok_or_else(|| absent("epmd, of Erlang"))?;
         let ports = free_ports(2 * NODES + 1)?;
         let names_port = ports[2 * NODES];
@@ -173,8 +180,10 @@ impl Broker for RabbitMq {
 
     fn connector(&self, _name: &str, load: Load) -> Outcome<RabbitConnector> {
         let leader = if let Load::Failover { .. } = load { Some(self.leader) } else { None };
-        let ports =
-            (0..NODES).filter(|index| Some(*index) != leader).map(|index| self.ports[index]).collect();
+        let ports = (0..NODES)
+            .filter(|index| Some(*index) != leader)
+            .map(|index| self.ports[index])
+            .collect();
         Ok(RabbitConnector { ports })
     }
 
@@ -191,9 +200,11 @@ impl Broker for RabbitMq {
                 // Wait until the listening socket of the killed node is closed. Otherwise its port
                 // would be taken for the new node.
                 let port = self.ports[index];
-                wait_until("waiting for a killed node to release its port", START_TIME_MAX, || {
-                    Ok((!listens(port)).then_some(()))
-                })?;
+                wait_until(
+                    "waiting for a killed node to release its port",
+                    START_TIME_MAX,
+                    || Ok((!listens(port)).then_some(())),
+                )?;
                 self.start_node(index)?;
                 self.wait_serving(index)?;
             }
@@ -221,7 +232,13 @@ impl Connector for RabbitConnector {
     async fn producer(&self, name: &str, number: u16) -> Outcome<RabbitProducer> {
         let mut connection = Connection::open(self.port(number)).await?;
         connection.call(Method::new(85, 10).u8(0), (85, 11)).await?;
-        Ok(RabbitProducer { connection, queue: name.into(), open: VecDeque::new(), first_tag: 1, retried: 0 })
+        Ok(RabbitProducer {
+            connection,
+            queue: name.into(),
+            open: VecDeque::new(),
+            first_tag: 1,
+            retried: 0,
+        })
     }
 
     async fn consumer(&self, name: &str) -> Outcome<RabbitConsumer> {
@@ -245,9 +262,14 @@ impl Connection {
         connection.wire.out.extend_from_slice(GREETING);
         match connection.read_method().await? {
             ServerMethod::Start { version } => connection.version = version,
-            other => return Err(Failure::broken(format!("unexpected response from RabbitMQ: {other:?}"))),
+            other => {
+                return Err(Failure::broken(format!(
+                    "unexpected response from RabbitMQ: {other:?}"
+                )));
+            }
         }
-        let start = Method::new(10, 11).table(&[]).short("PLAIN").long(b"\0guest\0guest").short("en_US");
+        let start =
+            Method::new(10, 11).table(&[]).short("PLAIN").long(b"\0guest\0guest").short("en_US");
         start.put(&mut connection.wire.out, 0);
         match connection.read_method().await? {
             ServerMethod::Tune { channels_max, frame_max } => {
@@ -255,7 +277,11 @@ impl Connection {
                 let tune = Method::new(10, 31).u16(channels_max).u32(frame_max).u16(0);
                 tune.put(&mut connection.wire.out, 0);
             }
-            other => return Err(Failure::broken(format!("unexpected response from RabbitMQ: {other:?}"))),
+            other => {
+                return Err(Failure::broken(format!(
+                    "unexpected response from RabbitMQ: {other:?}"
+                )));
+            }
         }
         Method::new(10, 40).short("/").short("").u8(0).put(&mut connection.wire.out, 0);
         connection.await_done((10, 41)).await?;
@@ -342,7 +368,9 @@ impl Producer for RabbitProducer {
                 match read_method(frame.payload)? {
                     ServerMethod::Confirmed { tag, multiple } => {
                         sequences.extend(
-                            self.take_settled(tag, multiple).into_iter().map(|(sequence, _)| sequence),
+                            self.take_settled(tag, multiple)
+                                .into_iter()
+                                .map(|(sequence, _)| sequence),
                         );
                     }
                     ServerMethod::Refused { tag, multiple } => {
@@ -352,7 +380,9 @@ impl Producer for RabbitProducer {
                         }
                     }
                     ServerMethod::Closed(why) => {
-                        return Err(Failure::broken(format!("RabbitMQ closed the connection: {why}")));
+                        return Err(Failure::broken(format!(
+                            "RabbitMQ closed the connection: {why}"
+                        )));
                     }
                     _ => {}
                 }
@@ -391,11 +421,17 @@ impl Consumer for RabbitConsumer {
                 match (frame.kind, &mut self.partial) {
                     (FRAME_METHOD, _) => match read_method(frame.payload)? {
                         ServerMethod::Deliver { tag, again } => {
-                            self.partial =
-                                Some(PartialMessage { tag, again, size: None, body: BytesMut::new() });
+                            self.partial = Some(PartialMessage {
+                                tag,
+                                again,
+                                size: None,
+                                body: BytesMut::new(),
+                            });
                         }
                         ServerMethod::Closed(why) => {
-                            return Err(Failure::broken(format!("RabbitMQ closed the connection: {why}")));
+                            return Err(Failure::broken(format!(
+                                "RabbitMQ closed the connection: {why}"
+                            )));
                         }
                         ServerMethod::Done(60, 30) => {
                             return Err(Failure::broken("RabbitMQ ended the subscription"));

@@ -55,11 +55,21 @@ impl Broker for Redis {
             install: "apt-get install redis-server".into(),
         })?;
         let output = output_of(Command::new(&program).arg("--version"))?;
-        let version = output.split_whitespace().find_map(|word| word.strip_prefix("v=")).unwrap_or_default();
+        let version =
+            output.split_whitespace().find_map(|word| word.strip_prefix("v=")).unwrap_or_default();
         let port = free_ports(1)?[0];
         let mut command = Command::new(program);
         command
-            .args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", "", "--appendonly", "yes"])
+            .args([
+                "--port",
+                &port.to_string(),
+                "--bind",
+                "127.0.0.1",
+                "--save",
+                "",
+                "--appendonly",
+                "yes",
+            ])
             .args(["--appendfsync", "always", "--daemonize", "no", "--dir"])
             .arg(&environment.directory);
         let mut node = Guarded::start(&mut command, &environment.directory.join("redis.log"))?;
@@ -89,7 +99,9 @@ impl Broker for Redis {
     }
 
     async fn create(&mut self, name: &str, _load: Load) -> Outcome<()> {
-        self.call(&[b"XGROUP", b"CREATE", name.as_bytes(), GROUP, b"0", b"MKSTREAM"]).await.map(|_| ())
+        self.call(&[b"XGROUP", b"CREATE", name.as_bytes(), GROUP, b"0", b"MKSTREAM"])
+            .await
+            .map(|_| ())
     }
 
     async fn remove(&mut self, name: &str) -> Outcome<()> {
@@ -119,7 +131,11 @@ impl Connector for RedisConnector {
     type Consumer = RedisConsumer;
 
     async fn producer(&self, name: &str, _number: u16) -> Outcome<RedisProducer> {
-        Ok(RedisProducer { wire: Wire::connect(self.port).await?, name: name.into(), open: VecDeque::new() })
+        Ok(RedisProducer {
+            wire: Wire::connect(self.port).await?,
+            name: name.into(),
+            open: VecDeque::new(),
+        })
     }
 
     async fn consumer(&self, name: &str) -> Outcome<RedisConsumer> {
@@ -154,7 +170,9 @@ impl Producer for RedisProducer {
                 match value {
                     Value::Text(_) => sequences.extend(self.open.pop_front()),
                     other => {
-                        return Err(Failure::broken(format!("unexpected response from Redis: {other:?}")));
+                        return Err(Failure::broken(format!(
+                            "unexpected response from Redis: {other:?}"
+                        )));
                     }
                 }
             }
@@ -232,7 +250,9 @@ impl Consumer for RedisConsumer {
                         entries(streams, messages)?;
                     }
                     other => {
-                        return Err(Failure::broken(format!("unexpected response from Redis: {other:?}")));
+                        return Err(Failure::broken(format!(
+                            "unexpected response from Redis: {other:?}"
+                        )));
                     }
                 }
             }
@@ -260,10 +280,13 @@ fn entries(streams: Vec<Value>, messages: &mut Vec<Received<Bytes>>) -> Outcome<
         let Some(Value::Array(entries)) = parts.pop() else { return Err(strange()) };
         for entry in entries {
             let Value::Array(entry) = entry else { return Err(strange()) };
-            let Ok([Value::Text(token), Value::Array(fields)]) = <[Value; 2]>::try_from(entry) else {
+            let Ok([Value::Text(token), Value::Array(fields)]) = <[Value; 2]>::try_from(entry)
+            else {
                 return Err(strange());
             };
-            let Ok([_, Value::Text(body)]) = <[Value; 2]>::try_from(fields) else { return Err(strange()) };
+            let Ok([_, Value::Text(body)]) = <[Value; 2]>::try_from(fields) else {
+                return Err(strange());
+            };
             messages.push(Received { body, again: false, token });
         }
     }
@@ -279,10 +302,13 @@ mod tests {
         let mut input = BytesMut::from(
             &b"*1\r\n*2\r\n$1\r\ns\r\n*2\r\n*2\r\n$3\r\n1-0\r\n*2\r\n$1\r\nb\r\n$2\r\nhi\r\n*2\r\n$3\r\n1-1\r\n*2\r\n$1\r\nb\r\n$0\r\n\r\n"[..],
         );
-        let Ok(Some(Value::Array(streams))) = take_value(&mut input) else { panic!("not an array") };
+        let Ok(Some(Value::Array(streams))) = take_value(&mut input) else {
+            panic!("not an array")
+        };
         let mut messages = Vec::new();
         entries(streams, &mut messages).unwrap();
-        let seen: Vec<_> = messages.iter().map(|message| (&message.token[..], &message.body[..])).collect();
+        let seen: Vec<_> =
+            messages.iter().map(|message| (&message.token[..], &message.body[..])).collect();
         assert_eq!(seen, [(&b"1-0"[..], &b"hi"[..]), (b"1-1", b"")]);
         assert!(entries(vec![Value::Nothing], &mut Vec::new()).is_err());
     }

@@ -68,8 +68,11 @@ fn length_of(input: &[u8], at: usize, depth: usize) -> Outcome<Option<usize>> {
         b'+' | b'-' | b':' => Ok(Some(after)),
         b'$' => {
             let length = number(rest)?;
-            let end =
-                if length < 0 { after } else { after.saturating_add(length as usize).saturating_add(2) };
+            let end = if length < 0 {
+                after
+            } else {
+                after.saturating_add(length as usize).saturating_add(2)
+            };
             Ok((input.len() >= end).then_some(end))
         }
         b'*' if depth < DEPTH_MAX => {

@@ -16,9 +16,9 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use serde::Deserialize;
 use swarmmq_client::{
-    Address, AdminRequest, ClientKeyring, Consumer as ClientConsumer, Message, Options, Order, Pending,
-    Producer as ClientProducer, ProducerOptions, Received as ClientReceived, StartAt, SubscribeOptions,
-    SwarmMq,
+    Address, AdminRequest, ClientKeyring, Consumer as ClientConsumer, Message, Options, Order,
+    Pending, Producer as ClientProducer, ProducerOptions, Received as ClientReceived, StartAt,
+    SubscribeOptions, SwarmMq,
 };
 use tokio::task::JoinSet;
 
@@ -112,20 +112,27 @@ impl Swarm {
     /// of a load.
     pub(crate) fn with(environment: &Environment, setup: Setup) -> Outcome<Self> {
         let (in_order, spread) = match setup.order {
-            Order::None => (InOrder::None, format!("one address of order `none` ({} shards)", setup.shards)),
-            Order::Key => {
-                (InOrder::Key, format!("one address of order `key` ({} shards, 256 keys)", setup.shards))
+            Order::None => {
+                (InOrder::None, format!("one address of order `none` ({} shards)", setup.shards))
             }
+            Order::Key => (
+                InOrder::Key,
+                format!("one address of order `key` ({} shards, 256 keys)", setup.shards),
+            ),
             Order::Total => (InOrder::Producer, "one address of order `total` (one shard)".into()),
         };
         let copies = if setup.nodes < 3 { 1 } else { 3 };
-        let version = output_of(Command::new(&environment.swarmmq).arg("--version"))?.trim().to_owned();
+        let version =
+            output_of(Command::new(&environment.swarmmq).arg("--version"))?.trim().to_owned();
         let swarm = Self {
             program: environment.swarmmq.clone(),
             directory: environment.directory.join("swarm"),
             description: Description {
                 version,
-                setup: format!("{} nodes, {copies} copies, {spread}, encrypted messages, TLS", setup.nodes),
+                setup: format!(
+                    "{} nodes, {copies} copies, {spread}, encrypted messages, TLS",
+                    setup.nodes
+                ),
                 durability: "`fdatasync` on a majority".into(),
                 in_order,
                 replicated: true,
@@ -133,7 +140,13 @@ impl Swarm {
             setup,
             killed: None,
         };
-        swarm.dev(&["up", "--nodes", &setup.nodes.to_string(), "--shards", &setup.shards.to_string()])?;
+        swarm.dev(&[
+            "up",
+            "--nodes",
+            &setup.nodes.to_string(),
+            "--shards",
+            &setup.shards.to_string(),
+        ])?;
         swarm.wait_healthy()?;
         Ok(swarm)
     }
@@ -145,7 +158,9 @@ impl Swarm {
     }
 
     fn dev(&self, words: &[&str]) -> Outcome<String> {
-        output_of(Command::new(&self.program).arg("dev").args(words).arg("--dir").arg(&self.directory))
+        output_of(
+            Command::new(&self.program).arg("dev").args(words).arg("--dir").arg(&self.directory),
+        )
     }
 
     /// Runs a command and parses its JSON output.
@@ -215,10 +230,16 @@ impl Broker for Swarm {
     async fn create(&mut self, name: &str, _load: Load) -> Outcome<()> {
         let address = Address::parse(name).during(name)?;
         let client = self.connector(name, Load::Idle)?.connect().await?;
-        client.resolve(&address, true, Some(self.setup.order)).await.during("cannot create the address")?;
+        client
+            .resolve(&address, true, Some(self.setup.order))
+            .await
+            .during("cannot create the address")?;
         for number in 1..self.setup.addresses {
             let other = Address::parse(&format!("{name}.other-{number}")).during(name)?;
-            client.resolve(&other, true, Some(Order::Total)).await.during("cannot create another address")?;
+            client
+                .resolve(&other, true, Some(Order::Total))
+                .await
+                .during("cannot create another address")?;
         }
         if self.setup.backlog > 0 {
             fill(&client, name, self.setup.backlog).await?;
@@ -264,17 +285,25 @@ impl Broker for Swarm {
 
 /// Publishes `count` small messages for a group without consumers.
 async fn fill(client: &SwarmMq, name: &str, count: u64) -> Outcome<()> {
-    let options =
-        SubscribeOptions { group: "behind".into(), credit_messages: 1, ..SubscribeOptions::default() };
+    let options = SubscribeOptions {
+        group: "behind".into(),
+        credit_messages: 1,
+        ..SubscribeOptions::default()
+    };
     client.subscribe(name, options).await.during("cannot create a group")?.close().await;
-    let options =
-        ProducerOptions { in_flight: FILL_IN_FLIGHT, deadline: DEADLINE, ..ProducerOptions::default() };
+    let options = ProducerOptions {
+        in_flight: FILL_IN_FLIGHT,
+        deadline: DEADLINE,
+        ..ProducerOptions::default()
+    };
     let producer = client.producer(options);
     let mut open = VecDeque::with_capacity(FILL_IN_FLIGHT);
     for number in 0..count {
         check_interrupted()?;
         let body = Bytes::from(format!("{number:0FILL_BYTES$}"));
-        open.push_back(producer.enqueue(Message::new(name, body)).await.during("cannot fill the backlog")?);
+        open.push_back(
+            producer.enqueue(Message::new(name, body)).await.during("cannot fill the backlog")?,
+        );
         if open.len() >= FILL_IN_FLIGHT
             && let Some(oldest) = open.pop_front()
         {
@@ -331,7 +360,14 @@ impl Connector for SwarmConnector {
             Order::Total | Order::None => Vec::new(),
         };
         let in_order = self.setup.order == Order::Total;
-        Ok(SwarmProducer { client, producer, address: name.into(), keys, in_order, open: VecDeque::new() })
+        Ok(SwarmProducer {
+            client,
+            producer,
+            address: name.into(),
+            keys,
+            in_order,
+            open: VecDeque::new(),
+        })
     }
 
     async fn consumer(&self, name: &str) -> Outcome<SwarmConsumer> {
@@ -346,7 +382,8 @@ impl Connector for SwarmConnector {
         };
         let mut others = JoinSet::new();
         for number in 1..self.setup.groups {
-            let options = SubscribeOptions { group: format!("{GROUP}-{number}"), ..options.clone() };
+            let options =
+                SubscribeOptions { group: format!("{GROUP}-{number}"), ..options.clone() };
             let mut other = client.subscribe(name, options).await.during("cannot subscribe")?;
             others.spawn_local(async move {
                 while let Some(Ok(received)) = other.next().await {
@@ -400,7 +437,9 @@ impl SwarmProducer {
             });
         }
         match failure {
-            Some(error) => Poll::Ready(Err(Failure::broken(format!("a message was not confirmed: {error}")))),
+            Some(error) => {
+                Poll::Ready(Err(Failure::broken(format!("a message was not confirmed: {error}"))))
+            }
             None if sequences.len() > before => Poll::Ready(Ok(())),
             None => Poll::Pending,
         }
@@ -449,7 +488,11 @@ impl Consumer for SwarmConsumer {
         while let Some(result) = next {
             let token = result.during("cannot receive")?;
             messages.push(Received { body: token.body.clone(), again: token.attempt > 1, token });
-            next = if messages.len() < CREDIT_MESSAGES as usize { self.consumer.try_next() } else { None };
+            next = if messages.len() < CREDIT_MESSAGES as usize {
+                self.consumer.try_next()
+            } else {
+                None
+            };
         }
         Ok(())
     }

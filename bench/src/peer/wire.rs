@@ -18,8 +18,9 @@ pub(crate) struct Wire {
 
 impl Wire {
     pub(crate) async fn connect(port: u16) -> Outcome<Self> {
-        let stream =
-            TcpStream::connect(("127.0.0.1", port)).await.during(format!("cannot connect to port {port}"))?;
+        let stream = TcpStream::connect(("127.0.0.1", port))
+            .await
+            .during(format!("cannot connect to port {port}"))?;
         stream.set_nodelay(true)?;
         Ok(Self { stream, out: BytesMut::new(), input: BytesMut::new() })
     }

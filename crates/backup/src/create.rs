@@ -105,7 +105,8 @@ async fn starting_point(
 
 /// Continues all copies up to the end of the latest one, and returns that time.
 async fn common_time(copies: &mut [ShardCopy<'_>]) -> Result<WallTime, Error> {
-    let latest = |copies: &[ShardCopy<'_>]| copies.iter().map(ShardCopy::time).max().unwrap_or_default();
+    let latest =
+        |copies: &[ShardCopy<'_>]| copies.iter().map(ShardCopy::time).max().unwrap_or_default();
     for _ in 0..PASSES_MAX {
         let (time, mut have_all) = (latest(copies), true);
         for copy in copies.iter_mut().filter(|copy| copy.time() < time) {
@@ -162,7 +163,9 @@ impl<'a> ShardCopy<'a> {
             if self.added_bytes > before {
                 progress_at = Instant::now();
             }
-            match exported.and_then(|()| self.download.finish().map_err(wrong_bytes(self.files.id()))) {
+            match exported
+                .and_then(|()| self.download.finish().map_err(wrong_bytes(self.files.id())))
+            {
                 Ok(continues) => break continues,
                 // Old entries are damaged, or do not continue the copy. The state may be intact.
                 Err(error) if wants_entries && is_damage(&error) => wants_entries = false,
@@ -185,7 +188,9 @@ impl<'a> ShardCopy<'a> {
         let mut part = request(client, shard, ExportStep::Begin { after }).await?;
         let (export, mut listing) = (part.export, BytesMut::from(&part.bytes[..]));
         while part.has_more {
-            part = request(client, shard, ExportStep::Listing { export, from: listing.len() as u64 }).await?;
+            part =
+                request(client, shard, ExportStep::Listing { export, from: listing.len() as u64 })
+                    .await?;
             listing.extend_from_slice(&part.bytes);
         }
         let reads = self.download.begin(listing.freeze()).map_err(wrong_bytes(shard))?;
@@ -219,7 +224,8 @@ impl<'a> ShardCopy<'a> {
     /// `prune` remove files whose messages are gone.
     fn needs_state(&self) -> bool {
         let period = self.files.periods.last().expect("the shard was copied before");
-        let bytes = |file: &u32| self.files.files.get(file).map_or(0, |file| file.bytes.max(BLOCK_BYTES));
+        let bytes =
+            |file: &u32| self.files.files.get(file).map_or(0, |file| file.bytes.max(BLOCK_BYTES));
         let is_unused = |file: &&u32| !self.image().state().live_segments().contains_key(file);
         let saved: u64 =
             period.entries.iter().chain(period.payloads.iter().filter(is_unused)).map(bytes).sum();
@@ -256,7 +262,10 @@ fn wrong_bytes(shard: ShardId) -> impl Fn(CopyError) -> Error {
 }
 
 fn is_damage(error: &Error) -> bool {
-    matches!(error, Error::Leader(..) | Error::Cluster(_, ClientError::Failed { code: Code::Corrupt, .. }))
+    matches!(
+        error,
+        Error::Leader(..) | Error::Cluster(_, ClientError::Failed { code: Code::Corrupt, .. })
+    )
 }
 
 /// Whether a new export may succeed. `state`: the previous one has ended.

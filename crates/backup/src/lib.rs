@@ -79,5 +79,9 @@ pub enum Error {
 }
 
 fn shard_name(shard: ShardId) -> String {
-    if shard == ShardId::CLUSTER { "the cluster shard".to_owned() } else { format!("shard {}", shard.0) }
+    if shard == ShardId::CLUSTER {
+        "the cluster shard".to_owned()
+    } else {
+        format!("shard {}", shard.0)
+    }
 }

@@ -88,13 +88,16 @@ impl Manifest {
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let backup = serde_json::to_value(self).expect("plain fields can be serialized");
         let (format, sha256) = (Formats::THIS_BUILD.newest, hash(backup.to_string().as_bytes()));
-        serde_json::to_vec(&Envelope { format, sha256, backup }).expect("plain fields can be serialized")
+        serde_json::to_vec(&Envelope { format, sha256, backup })
+            .expect("plain fields can be serialized")
     }
 
     pub(crate) fn read(number: u64, bytes: &[u8]) -> Result<Self, Error> {
-        let damaged = |what: &str| Error::Damaged { file: Self::path(number), what: what.to_owned() };
+        let damaged =
+            |what: &str| Error::Damaged { file: Self::path(number), what: what.to_owned() };
         let unreadable = |error| damaged(&format!("is no manifest: {error}"));
-        let Envelope { format, sha256, backup } = serde_json::from_slice(bytes).map_err(unreadable)?;
+        let Envelope { format, sha256, backup } =
+            serde_json::from_slice(bytes).map_err(unreadable)?;
         if !Formats::THIS_BUILD.include(format) {
             return Err(Error::Format(format));
         }
@@ -170,8 +173,10 @@ impl ShardFiles {
     /// Keeps this many periods, the latest ones, and the files that they need.
     pub(crate) fn keep_last(&mut self, periods: usize) {
         self.periods.drain(..self.periods.len().saturating_sub(periods));
-        let needed =
-            self.periods.iter().flat_map(|of| of.payloads.iter().chain(&of.entries).chain([&of.state]));
+        let needed = self
+            .periods
+            .iter()
+            .flat_map(|of| of.payloads.iter().chain(&of.entries).chain([&of.state]));
         let needed: BTreeSet<&u32> = needed.collect();
         self.files.retain(|number, _| needed.contains(number));
     }

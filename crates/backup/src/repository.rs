@@ -80,7 +80,8 @@ impl Repository {
             let number = path.strip_prefix("manifests/")?.strip_suffix(".json")?.parse().ok()?;
             (*path == Manifest::path(number)).then_some(number)
         };
-        let numbers: BTreeSet<u64> = self.list("manifests").await?.keys().filter_map(number).collect();
+        let numbers: BTreeSet<u64> =
+            self.list("manifests").await?.keys().filter_map(number).collect();
         if numbers.is_empty() {
             return Err(Error::Empty(self.location.clone()));
         }
@@ -94,7 +95,11 @@ impl Repository {
     }
 
     /// How many of these backups end before `time`. Reads O(log backups) manifests.
-    pub(crate) async fn count_before(&self, numbers: &[u64], time: WallTime) -> Result<usize, Error> {
+    pub(crate) async fn count_before(
+        &self,
+        numbers: &[u64],
+        time: WallTime,
+    ) -> Result<usize, Error> {
         let (mut low, mut high) = (0, numbers.len());
         while low < high {
             let middle = usize::midpoint(low, high);
@@ -122,13 +127,20 @@ impl Repository {
         let (path, bytes) = (Manifest::path(manifest.number).into(), manifest.to_bytes().into());
         match self.store.put_opts(&path, bytes, PutMode::Create.into()).await {
             Ok(_) => Ok(()),
-            Err(object_store::Error::AlreadyExists { .. }) => Err(Error::Concurrent(manifest.number)),
+            Err(object_store::Error::AlreadyExists { .. }) => {
+                Err(Error::Concurrent(manifest.number))
+            }
             Err(error) => Err(error.into()),
         }
     }
 
     /// Stores a file durably and adds it to `shard`.
-    pub(crate) async fn put(&self, shard: &mut ShardFiles, number: u32, bytes: Vec<u8>) -> Result<(), Error> {
+    pub(crate) async fn put(
+        &self,
+        shard: &mut ShardFiles,
+        number: u32,
+        bytes: Vec<u8>,
+    ) -> Result<(), Error> {
         shard.files.insert(number, StoredFile { bytes: bytes.len() as u64, sha256: hash(&bytes) });
         shard.next_file = number + 1;
         self.store.put(&shard.path(number).into(), bytes.into()).await?;
@@ -137,10 +149,14 @@ impl Repository {
 
     /// Reads a file and checks its hash.
     pub(crate) async fn file(&self, shard: &ShardFiles, number: u32) -> Result<Bytes, Error> {
-        let stored =
-            shard.files.get(&number).ok_or_else(|| shard.damaged(number, "is not in the manifest"))?;
-        let bytes =
-            self.get(&shard.path(number)).await?.ok_or_else(|| shard.damaged(number, "is missing"))?;
+        let stored = shard
+            .files
+            .get(&number)
+            .ok_or_else(|| shard.damaged(number, "is not in the manifest"))?;
+        let bytes = self
+            .get(&shard.path(number))
+            .await?
+            .ok_or_else(|| shard.damaged(number, "is missing"))?;
         if hash(&bytes) != stored.sha256 {
             return Err(shard.damaged(number, "has a wrong checksum"));
         }
@@ -152,7 +168,9 @@ impl Repository {
         let found = self.list(&shard.directory()).await?;
         shard.files.iter().try_for_each(|(number, file)| match found.get(&shard.path(*number)) {
             None => Err(shard.damaged(*number, "is missing")),
-            Some(bytes) if *bytes != file.bytes => Err(shard.damaged(*number, "has a wrong length")),
+            Some(bytes) if *bytes != file.bytes => {
+                Err(shard.damaged(*number, "has a wrong length"))
+            }
             Some(_) => Ok(()),
         })
     }
@@ -174,18 +192,22 @@ impl Repository {
                 Err(Error::Damaged { .. }) if number != latest.number => continue,
                 manifest => manifest?.shards,
             };
-            needed.extend(shards.iter().flat_map(|shard| shard.files.keys().map(|file| shard.path(*file))));
+            needed.extend(
+                shards.iter().flat_map(|shard| shard.files.keys().map(|file| shard.path(*file))),
+            );
         }
         let mut unneeded = BTreeMap::new();
         for shard in &latest.shards {
             // A backup in progress has written the files with higher numbers.
-            let is_old = |path: &str| file_number(path).is_some_and(|number| number < shard.next_file);
+            let is_old =
+                |path: &str| file_number(path).is_some_and(|number| number < shard.next_file);
             let files = self.list(&shard.directory()).await?.into_iter();
             unneeded.extend(files.filter(|(path, _)| is_old(path) && !needed.contains(path)));
         }
         let bytes = unneeded.values().sum();
         // Manifests go first, so that an interruption leaves no backup without its files.
-        let paths = backups.iter().map(|number| Manifest::path(*number)).chain(unneeded.into_keys());
+        let paths =
+            backups.iter().map(|number| Manifest::path(*number)).chain(unneeded.into_keys());
         for path in paths.filter(|_| !is_dry_run) {
             self.store.delete(&path.into()).await?;
         }
@@ -200,7 +222,11 @@ fn file_number(path: &str) -> Option<u32> {
 
 fn open_directory(path: &str, creates: bool) -> Result<Box<dyn ObjectStore>, String> {
     if creates {
-        DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(|error| error.to_string())?;
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(path)
+            .map_err(|error| error.to_string())?;
     }
     std::fs::read_dir(path).map_err(|error| error.to_string())?;
     let store = LocalFileSystem::new_with_prefix(path).map_err(|error| error.to_string())?;
@@ -223,9 +249,14 @@ fn open_bucket(path: &str) -> Result<Box<dyn ObjectStore>, String> {
 fn check_environment(builder: &AmazonS3Builder) -> Result<(), String> {
     let allows_http = builder.get_config_value(&Key::Client(ClientConfigKey::AllowHttp));
     let allows_http = allows_http.is_some_and(|value| value != "false");
-    for key in
-        [Key::AccessKeyId, Key::SecretAccessKey, Key::Token, Key::Region, Key::Endpoint, Key::S3Endpoint]
-    {
+    for key in [
+        Key::AccessKeyId,
+        Key::SecretAccessKey,
+        Key::Token,
+        Key::Region,
+        Key::Endpoint,
+        Key::S3Endpoint,
+    ] {
         let Some(value) = builder.get_config_value(&key) else { continue };
         let url = reqwest::Url::parse(&value).ok().filter(|_| value.contains("://"));
         let mistake = match (key, url.as_ref().map(reqwest::Url::scheme)) {
@@ -246,5 +277,6 @@ fn check_environment(builder: &AmazonS3Builder) -> Result<(), String> {
 }
 
 fn is_name(text: &str) -> bool {
-    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
+    !text.is_empty()
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
 }

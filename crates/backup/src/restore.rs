@@ -150,14 +150,21 @@ impl Repository {
             let earlier = self.manifest(numbers[position - 1]).await?.shards;
             for (shard, earlier) in manifest.shards.iter_mut().zip(earlier) {
                 let first = shard.periods[0].state;
-                shard.periods.splice(..0, earlier.periods.into_iter().filter(|period| period.state < first));
+                shard
+                    .periods
+                    .splice(..0, earlier.periods.into_iter().filter(|period| period.state < first));
                 shard.files.extend(earlier.files);
             }
         }
         Ok(manifest)
     }
 
-    async fn image_at(&self, shard: &ShardFiles, time: WallTime, gap: &mut Gap) -> Result<Image, Error> {
+    async fn image_at(
+        &self,
+        shard: &ShardFiles,
+        time: WallTime,
+        gap: &mut Gap,
+    ) -> Result<Image, Error> {
         let begun = shard.periods.iter().rposition(|period| period.from_ms <= time.0);
         let next = begun.map_or(0, |begun| begun + 1);
         let mut earlier = None;
@@ -180,17 +187,24 @@ impl Repository {
     /// every message.
     ///
     /// * `verified`: files of messages that need not be read again. Grows.
-    pub async fn verify(&self, manifest: &Manifest, verified: &mut BTreeSet<String>) -> Result<(), Error> {
+    pub async fn verify(
+        &self,
+        manifest: &Manifest,
+        verified: &mut BTreeSet<String>,
+    ) -> Result<(), Error> {
         for shard in &manifest.shards {
             for period in &shard.periods {
                 let image = self.replay(shard, period, WallTime(u64::MAX), None).await?;
                 let mut by_file: BTreeMap<u32, Vec<Payload>> =
                     period.payloads.iter().map(|number| (*number, Vec::new())).collect();
-                image.payloads().for_each(|one| by_file.entry(one.place.segment).or_default().push(one));
+                image
+                    .payloads()
+                    .for_each(|one| by_file.entry(one.place.segment).or_default().push(one));
                 by_file.retain(|number, _| !verified.contains(&shard.path(*number)));
                 for (number, payloads) in by_file {
                     let file = self.file(shard, number).await?;
-                    let checked = payloads.iter().try_for_each(|payload| payload.cut_from(&file).map(drop));
+                    let checked =
+                        payloads.iter().try_for_each(|payload| payload.cut_from(&file).map(drop));
                     checked.map_err(unusable(shard, number))?;
                     verified.insert(shard.path(number));
                 }
@@ -208,8 +222,9 @@ impl RestorePoint<'_> {
     /// Number and sealed bytes of all messages.
     pub fn size(&self) -> (u64, u64) {
         let queues = self.images.iter().flat_map(|image| image.state().queues.values());
-        queues
-            .fold((0, 0), |(count, bytes), queue| (count + queue.messages.len() as u64, bytes + queue.bytes))
+        queues.fold((0, 0), |(count, bytes), queue| {
+            (count + queue.messages.len() as u64, bytes + queue.bytes)
+        })
     }
 
     /// Number of messages of each address, dead-letter queues included.
@@ -241,9 +256,14 @@ impl RestorePoint<'_> {
         let of_shard = |(shard, image): (_, &Image)| {
             let queue = image.state().queues.get(address)?;
             let group = group.and_then(|group| queue.groups.get(group));
-            let is_wanted =
-                |one: &Payload| one.address == *address && group.is_none_or(|of| of.wants(one.offset));
-            Some(Payloads::new(self.repository, shard, image.payloads().filter(is_wanted).collect()))
+            let is_wanted = |one: &Payload| {
+                one.address == *address && group.is_none_or(|of| of.wants(one.offset))
+            };
+            Some(Payloads::new(
+                self.repository,
+                shard,
+                image.payloads().filter(is_wanted).collect(),
+            ))
         };
         self.manifest.shards.iter().zip(&self.images).filter_map(of_shard).collect()
     }
@@ -255,7 +275,8 @@ impl RestorePoint<'_> {
         now: WallTime,
         mut write: impl FnMut(&Append) -> Result<(), E>,
     ) -> Result<(), E> {
-        let (cluster, data) = self.images.split_last_mut().expect("a manifest has the cluster shard");
+        let (cluster, data) =
+            self.images.split_last_mut().expect("a manifest has the cluster shard");
         prepare_cluster(cluster, data.iter(), now);
         for (shard, image) in self.manifest.shards.iter().zip(self.images) {
             let mut all: Vec<Payload> = image.payloads().collect();

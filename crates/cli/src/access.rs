@@ -129,7 +129,9 @@ pub(crate) async fn run(command: &AccessCommand, target: &Target, as_json: bool)
             ));
         }
         refuse_existing(out)?;
-        certificate.iter().try_for_each(|certificate| check(&keyring, name, &certificate.beside(out)))?;
+        certificate
+            .iter()
+            .try_for_each(|certificate| check(&keyring, name, &certificate.beside(out)))?;
     }
     let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
     let result = carry_out(&client, &keyring, plan, as_json).await;
@@ -161,7 +163,8 @@ impl Plan {
             AccessCommand::Add { name, allow, quota, certificate, certificate_key, out } => {
                 let name = principal(name)?;
                 let paths = certificate.clone().zip(certificate_key.clone());
-                let certificate = paths.map(|(certificate, key)| ClientCertificate { certificate, key });
+                let certificate =
+                    paths.map(|(certificate, key)| ClientCertificate { certificate, key });
                 let (rules, quotas) = (rules(allow)?, quotas(quota)?);
                 let request = AccessRequest::Add { name: name.clone(), rules, quotas };
                 Self::Make { name, request, certificate, out: out.clone() }
@@ -172,27 +175,40 @@ impl Plan {
                 Self::Make { name, request, certificate: None, out: out.clone() }
             }
             AccessCommand::Allow { name, rules: granted } => Self::change(name, |name| {
-                Ok(AccessRequest::Change { name, granted: rules(granted)?, revoked: Rules::default() })
+                Ok(AccessRequest::Change {
+                    name,
+                    granted: rules(granted)?,
+                    revoked: Rules::default(),
+                })
             })?,
             AccessCommand::Deny { name, rules: revoked } => Self::change(name, |name| {
-                Ok(AccessRequest::Change { name, granted: Rules::default(), revoked: rules(revoked)? })
+                Ok(AccessRequest::Change {
+                    name,
+                    granted: Rules::default(),
+                    revoked: rules(revoked)?,
+                })
             })?,
-            AccessCommand::Quota { name, quotas: changes } => {
-                Self::change(name, |name| Ok(AccessRequest::Bound { name, quotas: quotas(changes)? }))?
-            }
+            AccessCommand::Quota { name, quotas: changes } => Self::change(name, |name| {
+                Ok(AccessRequest::Bound { name, quotas: quotas(changes)? })
+            })?,
             AccessCommand::Disable { name } => {
                 Self::change(name, |name| Ok(AccessRequest::Enable { name, enabled: false }))?
             }
             AccessCommand::Enable { name } => {
                 Self::change(name, |name| Ok(AccessRequest::Enable { name, enabled: true }))?
             }
-            AccessCommand::Remove { name } => Self::change(name, |name| Ok(AccessRequest::Remove { name }))?,
+            AccessCommand::Remove { name } => {
+                Self::change(name, |name| Ok(AccessRequest::Remove { name }))?
+            }
             AccessCommand::Ls => Self::List,
             AccessCommand::Show { name } => Self::Show(principal(name)?),
         })
     }
 
-    fn change(name: &str, request: impl FnOnce(PrincipalName) -> Outcomes<AccessRequest>) -> Outcomes<Self> {
+    fn change(
+        name: &str,
+        request: impl FnOnce(PrincipalName) -> Outcomes<AccessRequest>,
+    ) -> Outcomes<Self> {
         let name = principal(name)?;
         Ok(Self::Change { request: request(name.clone())?, name })
     }
@@ -226,19 +242,29 @@ fn write_keyring(keyring: &ClientKeyring, name: &PrincipalName, out: &Path) -> O
     })
 }
 
-async fn carry_out(client: &SwarmMq, keyring: &ClientKeyring, plan: Plan, as_json: bool) -> Outcomes<u8> {
+async fn carry_out(
+    client: &SwarmMq,
+    keyring: &ClientKeyring,
+    plan: Plan,
+    as_json: bool,
+) -> Outcomes<u8> {
     match plan {
         Plan::Make { name, request, certificate, out } => {
             let answer = client.admin(AdminRequest::Access(request)).await?;
-            let Some(AdminAnswer::Generation(generation)) = answer else { return Err(unexpected()) };
+            let Some(AdminAnswer::Generation(generation)) = answer else {
+                return Err(unexpected());
+            };
             let made = match certificate {
                 None => keyring.for_principal(client.cluster(), &name, generation),
                 Some(certificate) => keyring.for_certificate(&name, certificate),
             };
-            let made = made.map_err(|error| Failure::local(error.to_string(), "use root's keyring"))?;
+            let made =
+                made.map_err(|error| Failure::local(error.to_string(), "use root's keyring"))?;
             write_keyring(&made, &name, &out)?;
             if as_json {
-                print(&json!({ "principal": name.as_str(), "generation": generation, "keyring": out }));
+                print(
+                    &json!({ "principal": name.as_str(), "generation": generation, "keyring": out }),
+                );
             } else {
                 print_line(format!(
                     "{}: keyring of {name}; keep it secret, because it lets {name} in; {name} also needs the servers (SWARMMQ_SERVERS)",
@@ -309,15 +335,20 @@ fn described(one: &PrincipalInfo) -> Value {
 fn show(one: &PrincipalInfo) {
     print_line(format!("{}: {}", one.name, if one.enabled { "enabled" } else { "disabled" }));
     let until = one.previous_until.map(parse::rfc3339);
-    let until = until.map_or_else(String::new, |until| format!(", the previous one is valid until {until}"));
+    let until = until
+        .map_or_else(String::new, |until| format!(", the previous one is valid until {until}"));
     print_line(format!("token {}{until}", one.generation));
     one.rules.0.iter().for_each(|rule| print_line(format!("may {rule}")));
     if one.rules.0.is_empty() {
         print_line("no rules: it may do nothing");
     }
-    one.quotas.iter().for_each(|(quota, value)| print_line(format!("quota {}={value}", quota.text())));
+    one.quotas
+        .iter()
+        .for_each(|(quota, value)| print_line(format!("quota {}={value}", quota.text())));
     let [addresses, groups, producers] = one.made;
-    print_line(format!("created {addresses} addresses, {groups} groups, {producers} producer names"));
+    print_line(format!(
+        "created {addresses} addresses, {groups} groups, {producers} producer names"
+    ));
 }
 
 fn principal(name: &str) -> Outcomes<PrincipalName> {
@@ -349,7 +380,8 @@ fn rules(texts: &[String]) -> Outcomes<Rules> {
 }
 
 fn quota(text: &str) -> Result<(Quota, u64), String> {
-    let (name, value) = text.split_once('=').ok_or_else(|| format!("{text:?} is not NAME=NUMBER"))?;
+    let (name, value) =
+        text.split_once('=').ok_or_else(|| format!("{text:?} is not NAME=NUMBER"))?;
     let known = Quota::parse(&name.replace('-', "_")).ok_or_else(|| {
         let names: Vec<&str> = Quota::ALL.iter().map(|quota| quota.text()).collect();
         format!("unknown quota {name:?}; quotas are {}", names.join(", "))

@@ -103,7 +103,10 @@ pub(crate) struct SettingArgs {
 fn lease(text: &str) -> Result<Duration, String> {
     let lease = parse::duration(text)?;
     if lease.is_zero() || lease > LEASE_TOTAL_LIMIT {
-        return Err(format!("a lease must be longer than 0 and at most {} s", LEASE_TOTAL_LIMIT.as_secs()));
+        return Err(format!(
+            "a lease must be longer than 0 and at most {} s",
+            LEASE_TOTAL_LIMIT.as_secs()
+        ));
     }
     Ok(lease)
 }
@@ -208,7 +211,9 @@ async fn check_settings(client: &SwarmMq, address: &Address, wanted: &Settings) 
         1,
         "exists",
         format!("{address} exists with other settings; nothing was changed"),
-        format!("`swarmmq address info {address}` shows them, `swarmmq address set {address}` changes them"),
+        format!(
+            "`swarmmq address info {address}` shows them, `swarmmq address set {address}` changes them"
+        ),
     ))
 }
 
@@ -309,7 +314,9 @@ pub(crate) fn group_table(groups: &[GroupInfo]) {
                         "1 h after creation, unless used".to_owned()
                     }
                     Lifetime::Temporary => "after its last consumer leaves".to_owned(),
-                    Lifetime::Idle(idle) => format!("after {} without a consumer", parse::time_span(idle)),
+                    Lifetime::Idle(idle) => {
+                        format!("after {} without a consumer", parse::time_span(idle))
+                    }
                 },
             ]
         })
@@ -335,7 +342,8 @@ fn show(info: &AddressInfo) {
     let seconds = |duration: Option<Duration>| {
         duration.map_or("default".to_owned(), |d| format!("{} s", d.as_secs_f64()))
     };
-    let number = |number: Option<u64>| number.map_or("default".to_owned(), |number| number.to_string());
+    let number =
+        |number: Option<u64>| number.map_or("default".to_owned(), |number| number.to_string());
     print_line(format!(
         "settings: min-age {}, attempts {}, lease {}, backlog-bytes {}",
         seconds(settings.min_age),
@@ -347,8 +355,14 @@ fn show(info: &AddressInfo) {
         .shards
         .iter()
         .map(|shard| {
-            let leader = if shard.leader == 0 { "none".to_owned() } else { shard.leader.to_string() };
-            vec![shard.id.0.to_string(), leader, shard.messages.to_string(), shard.bytes.to_string()]
+            let leader =
+                if shard.leader == 0 { "none".to_owned() } else { shard.leader.to_string() };
+            vec![
+                shard.id.0.to_string(),
+                leader,
+                shard.messages.to_string(),
+                shard.bytes.to_string(),
+            ]
         })
         .collect();
     table(&["SHARD", "LEADER", "MESSAGES", "BYTES"], &rows);
@@ -419,14 +433,18 @@ async fn create(
     settings: Settings,
     as_json: bool,
 ) -> Outcomes<()> {
-    let request = AdminRequest::AddressCreate { address: address.clone(), order, settings: settings.clone() };
+    let request =
+        AdminRequest::AddressCreate { address: address.clone(), order, settings: settings.clone() };
     client.admin(request).await?;
     check_settings(client, address, &settings).await?;
     let order = order.text();
     if as_json {
         print(&json!({"address": address.as_str(), "order": order}));
     } else {
-        print_line(format!("address {address} is ready: order {order}{}", format_settings(&settings)));
+        print_line(format!(
+            "address {address} is ready: order {order}{}",
+            format_settings(&settings)
+        ));
     }
     Ok(())
 }
@@ -496,16 +514,20 @@ pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool
             }
         }
         (AddressCommand::Rm { dry_run, .. }, Some(address)) => {
-            let would = format!("dry run: would remove {address} with {{}}, its groups and its dead letters");
+            let would = format!(
+                "dry run: would remove {address} with {{}}, its groups and its dead letters"
+            );
             let done = format!("removed {address} with {{}}, its groups and its dead letters");
-            let request = |dry_run| AdminRequest::AddressRemove { address: address.clone(), dry_run };
+            let request =
+                |dry_run| AdminRequest::AddressRemove { address: address.clone(), dry_run };
             let what = json!({"address": address.as_str()});
             destroy(&client, as_json, what, (&would, &done), request, *dry_run).await?;
         }
         (AddressCommand::Purge { dry_run, .. }, Some(address)) => {
             let would = format!("dry run: would remove {{}} of {address}");
             let done = format!("removed {{}} of {address}");
-            let request = |dry_run| AdminRequest::AddressPurge { address: address.clone(), dry_run };
+            let request =
+                |dry_run| AdminRequest::AddressPurge { address: address.clone(), dry_run };
             let what = json!({"address": address.as_str()});
             destroy(&client, as_json, what, (&would, &done), request, *dry_run).await?;
         }

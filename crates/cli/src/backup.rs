@@ -73,7 +73,9 @@ pub(crate) async fn run(command: &BackupCommand, target: &Target, as_json: bool)
             let before = WallTime(parse::now().0.saturating_sub(keep.as_millis() as u64));
             let pruned = Repository::open(from, false)?.prune(before, *dry_run).await?;
             if as_json {
-                print(&json!({"removed": pruned.backups, "bytes": pruned.bytes, "dry_run": dry_run}));
+                print(
+                    &json!({"removed": pruned.backups, "bytes": pruned.bytes, "dry_run": dry_run}),
+                );
             } else {
                 let verb = if *dry_run { "would remove" } else { "removed" };
                 print_line(format!(
@@ -104,14 +106,19 @@ async fn create(location: &str, is_full: bool, target: &Target, as_json: bool) -
     let admission_key = load_keyring(&target.keyring_path()?)?.admission_key().fingerprint();
     let (repository, progress) = (Repository::open(location, true)?, progress("copied"));
     let create = |is_full| {
-        swarmmq_backup::create(&client, &repository, Options { is_full, admission_key, progress: &progress })
+        swarmmq_backup::create(
+            &client,
+            &repository,
+            Options { is_full, admission_key, progress: &progress },
+        )
     };
     // The log since the previous backup could not be saved afterwards.
     if is_full && repository.numbers().await.is_ok() {
         match create(false).await {
-            Ok(backup) => {
-                note(format!("backup {} has the log up to now; the full backup follows", backup.number))
-            }
+            Ok(backup) => note(format!(
+                "backup {} has the log up to now; the full backup follows",
+                backup.number
+            )),
             Err(error @ Error::Damaged { .. }) => {
                 note(format!("the previous backup is not continued: {error}"))
             }
@@ -173,7 +180,8 @@ async fn verify(repository: &Repository, only: Option<u64>, as_json: bool) -> Ou
     let numbers = repository.numbers().await?;
     let (mut verified, mut result) = (BTreeSet::new(), Ok(()));
     for number in only.map_or(numbers, |number| vec![number]) {
-        let checked = async { repository.verify(&repository.manifest(number).await?, &mut verified).await };
+        let checked =
+            async { repository.verify(&repository.manifest(number).await?, &mut verified).await };
         let damage = match checked.await {
             Ok(()) => None,
             Err(error @ (Error::Damaged { .. } | Error::Format(_))) => Some(error),
@@ -181,8 +189,12 @@ async fn verify(repository: &Repository, only: Option<u64>, as_json: bool) -> Ou
         };
         let problem = damage.as_ref().map(Error::to_string);
         match as_json {
-            true => print(&json!({"backup": number, "intact": problem.is_none(), "problem": problem})),
-            false => print_line(format!("backup {number}: {}", problem.as_deref().unwrap_or("intact"))),
+            true => {
+                print(&json!({"backup": number, "intact": problem.is_none(), "problem": problem}))
+            }
+            false => {
+                print_line(format!("backup {number}: {}", problem.as_deref().unwrap_or("intact")))
+            }
         }
         result = damage.map_or(result, |error| Err(error.into()));
     }

@@ -62,7 +62,9 @@ impl Bodies {
             return Ok(Self::read(true, move |out| files.iter().all(|file| out(read_file(file)))));
         }
         match body {
-            Some(body) if body != "-" => Ok(Self::Same(Bytes::copy_from_slice(body.as_bytes()), count)),
+            Some(body) if body != "-" => {
+                Ok(Self::Same(Bytes::copy_from_slice(body.as_bytes()), count))
+            }
             _ if count != 1 => Err(Failure::usage(
                 "--count repeats one BODY and cannot be combined with standard input",
                 "omit --count, or give a BODY",
@@ -177,7 +179,10 @@ fn read_file(path: &Path) -> Body {
 /// Reads everything as one message, and little more than the size limit.
 fn read_whole(input: &mut impl Read) -> Outcomes<Bytes> {
     let mut body = Vec::new();
-    input.take(PLAINTEXT_BYTES_MAX as u64 + 1).read_to_end(&mut body).map_err(|error| unreadable(&error))?;
+    input
+        .take(PLAINTEXT_BYTES_MAX as u64 + 1)
+        .read_to_end(&mut body)
+        .map_err(|error| unreadable(&error))?;
     if body.len() > PLAINTEXT_BYTES_MAX { Err(too_large("the message")) } else { Ok(body.into()) }
 }
 
@@ -228,7 +233,8 @@ mod tests {
         input.extend(b"\n");
         input.extend(vec![b'x'; PLAINTEXT_BYTES_MAX + 1]);
         input.extend(b"\nlast");
-        let read: Vec<_> = read(&input).into_iter().map(|(_, body)| body.map(|body| body.len())).collect();
+        let read: Vec<_> =
+            read(&input).into_iter().map(|(_, body)| body.map(|body| body.len())).collect();
         assert_eq!(read, [Ok(PLAINTEXT_BYTES_MAX), Err(6), Ok(4)]);
     }
 

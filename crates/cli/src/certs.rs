@@ -13,8 +13,8 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 use swarmmq_protocol::{id::NodeId, time::WallTime};
 use swarmmq_tls::{
-    Authority, Certificate, CertificateError, DAYS_AUTHORITY, DAYS_CERTIFICATE, DAYS_MAX, Host, Issued, Name,
-    pem_certificates,
+    Authority, Certificate, CertificateError, DAYS_AUTHORITY, DAYS_CERTIFICATE, DAYS_MAX, Host,
+    Issued, Name, pem_certificates,
 };
 use zeroize::Zeroizing;
 
@@ -107,13 +107,17 @@ pub(crate) fn run(command: &CertsCommand, as_json: bool) -> Outcomes<u8> {
                 (None, client) => {
                     let client = client.as_deref().unwrap_or_default();
                     let name = Name::client(client).map_err(|error| {
-                        Failure::usage(format!("{client:?}: {error}"), "use another name with --client")
+                        Failure::usage(
+                            format!("{client:?}: {error}"),
+                            "use another name with --client",
+                        )
                     })?;
                     (name, format!("client-{client}"))
                 }
             };
             let hosts = parse_hosts(hosts)?;
-            let (certificate, key) = (out.join(format!("{file}.pem")), out.join(format!("{file}.key")));
+            let (certificate, key) =
+                (out.join(format!("{file}.pem")), out.join(format!("{file}.key")));
             let facts = issue(&authority, &name, &hosts, *days, &certificate, &key)?;
             print_certificate(
                 as_json,
@@ -139,7 +143,9 @@ pub(crate) fn run(command: &CertsCommand, as_json: bool) -> Outcomes<u8> {
         CertsCommand::Show { file } => {
             let certificates = read_certificates(file)?;
             if as_json {
-                print(&json!({"certificates": certificates.iter().map(described).collect::<Vec<_>>()}));
+                print(
+                    &json!({"certificates": certificates.iter().map(described).collect::<Vec<_>>()}),
+                );
             }
             for facts in certificates.iter().filter(|_| !as_json) {
                 print_line(format_certificate(facts));
@@ -169,7 +175,8 @@ pub(crate) fn load_authority(directory: &Path) -> Outcomes<Authority> {
     };
     let key = Zeroizing::new(text(&key).map_err(|_| failed(CertificateError::NoKey))?);
     let authority = text(&certificate).and_then(|certificate| Authority::read(&certificate, &key));
-    authority.map_err(|error| Failure::local(format!("{}: {error}", directory.display()), error.hint()))
+    authority
+        .map_err(|error| Failure::local(format!("{}: {error}", directory.display()), error.hint()))
 }
 
 /// Issues a certificate and writes it and its key to these files, which must not exist.
@@ -234,12 +241,14 @@ fn renew(authority: &Authority, file: &Path, days: u32) -> Outcomes<Certificate>
     let beside = |path: &Path| path.with_extension(format!("new-{}", std::process::id()));
     let (new_certificate, new_key) = (beside(file), beside(&file.with_extension("key.pem")));
     write_pair((&new_certificate, &issued.certificate_pem), (&new_key, &issued.key_pem))?;
-    fs::rename(&new_key, &key).and_then(|()| fs::rename(&new_certificate, file)).map_err(|error| {
-        Failure::local(
-            format!("cannot replace {}: {error}", file.display()),
-            "check the permissions and free space of the directory",
-        )
-    })?;
+    fs::rename(&new_key, &key).and_then(|()| fs::rename(&new_certificate, file)).map_err(
+        |error| {
+            Failure::local(
+                format!("cannot replace {}: {error}", file.display()),
+                "check the permissions and free space of the directory",
+            )
+        },
+    )?;
     facts_of(&issued)
 }
 
@@ -254,8 +263,8 @@ fn failed(error: CertificateError) -> Failure {
 
 fn read_certificates(path: &Path) -> Outcomes<Vec<Certificate>> {
     let bytes = read(path)?;
-    let read =
-        pem_certificates(&bytes).and_then(|all| all.iter().map(|der| Certificate::read(der)).collect());
+    let read = pem_certificates(&bytes)
+        .and_then(|all| all.iter().map(|der| Certificate::read(der)).collect());
     read.map_err(|error| Failure::local(format!("{}: {error}", path.display()), error.hint()))
 }
 
@@ -305,7 +314,8 @@ fn write_pair((certificate, text): (&Path, &str), (key, secret): (&Path, &str)) 
 
 fn write_new(path: &Path, text: &str, mode: u32) -> Outcomes<()> {
     let made = OpenOptions::new().write(true).create_new(true).mode(mode).open(path);
-    let written = made.and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()));
+    let written =
+        made.and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()));
     written.map_err(|error| {
         Failure::local(
             format!("cannot write {}: {error}", path.display()),
@@ -314,7 +324,13 @@ fn write_new(path: &Path, text: &str, mode: u32) -> Outcomes<()> {
     })
 }
 
-fn print_certificate(as_json: bool, certificate: &Path, key: &Path, facts: &Certificate, advice: &str) {
+fn print_certificate(
+    as_json: bool,
+    certificate: &Path,
+    key: &Path,
+    facts: &Certificate,
+    advice: &str,
+) {
     if as_json {
         let mut object = described(facts);
         object["certificate"] = json!(certificate);
@@ -371,7 +387,10 @@ mod tests {
     fn issued_certificates_are_private_renewable_and_never_overwritten() {
         let place = tempfile::tempdir().unwrap();
         let authority = make_authority(place.path(), 100).unwrap();
-        assert_eq!((mode(&place.path().join(CA)), mode(&place.path().join(CA_KEY))), (PUBLIC, SECRET));
+        assert_eq!(
+            (mode(&place.path().join(CA)), mode(&place.path().join(CA_KEY))),
+            (PUBLIC, SECRET)
+        );
         assert!(make_authority(place.path(), 100).unwrap_err().message.contains("exists"));
         assert_eq!(load_authority(place.path()).unwrap().facts(), authority.facts());
         let (certificate, key) = (place.path().join("node-3.pem"), place.path().join("node-3.key"));

@@ -6,7 +6,8 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::json;
 use swarmmq_client::{
-    DeadLetter, DeadLetterFilter, DeadLetterInfo, DeadLetters, Error, Moving, Seen, SwarmMq, WallTime,
+    DeadLetter, DeadLetterFilter, DeadLetterInfo, DeadLetters, Error, Moving, Seen, SwarmMq,
+    WallTime,
 };
 use swarmmq_protocol::limits::REASON_BYTES_MAX;
 use tokio::time::Instant;
@@ -100,7 +101,10 @@ impl Selection {
             return Err(Failure::usage(message, "give a shorter part of the reason"));
         }
         if self.reason.as_ref().is_some_and(String::is_empty) {
-            return Err(Failure::usage("--reason is empty", "omit it, or give some text of the reason"));
+            return Err(Failure::usage(
+                "--reason is empty",
+                "omit it, or give some text of the reason",
+            ));
         }
         let group = self.group.as_deref().map(group::name).transpose()?;
         Ok(DeadLetterFilter { group, reason: self.reason.clone(), since: self.since })
@@ -108,10 +112,16 @@ impl Selection {
 }
 
 /// Runs `dlq`.
-pub(crate) async fn run(command: &DeadLetterCommand, target: &Target, as_json: bool) -> Outcomes<u8> {
+pub(crate) async fn run(
+    command: &DeadLetterCommand,
+    target: &Target,
+    as_json: bool,
+) -> Outcomes<u8> {
     match command {
         DeadLetterCommand::Ls(selection) => list(selection, target, as_json).await?,
-        DeadLetterCommand::Show { selection, number } => show(selection, *number, target, as_json).await?,
+        DeadLetterCommand::Show { selection, number } => {
+            show(selection, *number, target, as_json).await?
+        }
         DeadLetterCommand::Redrive(args) => redrive(args, target, as_json).await?,
         DeadLetterCommand::Purge { selection, dry_run } => {
             let filter = selection.filter()?;
@@ -181,7 +191,8 @@ impl Sum {
         self.bytes += u64::from(letter.bytes);
         self.held += u64::from(letter.is_held);
         self.is_orphaned = letter.is_orphaned;
-        self.times = Some(self.times.map_or((at, at), |(oldest, newest)| (oldest.min(at), newest.max(at))));
+        self.times =
+            Some(self.times.map_or((at, at), |(oldest, newest)| (oldest.min(at), newest.max(at))));
     }
 }
 
@@ -252,9 +263,11 @@ async fn list(selection: &Selection, target: &Target, as_json: bool) -> Outcomes
         return Ok(());
     }
     let cells = |row: &Row| {
-        let group = if row.group_exists { row.group.clone() } else { format!("{} (removed)", row.group) };
+        let group =
+            if row.group_exists { row.group.clone() } else { format!("{} (removed)", row.group) };
         let times = [row.oldest.clone(), row.newest.clone()];
-        [vec![group, row.messages.to_string()], times.to_vec(), vec![one_line(&row.reason)]].concat()
+        [vec![group, row.messages.to_string()], times.to_vec(), vec![one_line(&row.reason)]]
+            .concat()
     };
     let shown: Vec<Vec<String>> = rows.iter().take(ROWS_MAX).map(cells).collect();
     table(&["GROUP", "MESSAGES", "OLDEST", "NEWEST", "REASON"], &shown);
@@ -280,7 +293,12 @@ fn one_line(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 
-async fn show(selection: &Selection, number: usize, target: &Target, as_json: bool) -> Outcomes<()> {
+async fn show(
+    selection: &Selection,
+    number: usize,
+    target: &Target,
+    as_json: bool,
+) -> Outcomes<()> {
     let filter = selection.filter()?;
     let client = target.connect(CONNECT_TIME_MAX).await?;
     let mut letters = client.dead_letters(&selection.address, filter).await?;
@@ -355,7 +373,9 @@ fn print_dead_letter(letter: &DeadLetter, seen: Option<&Seen>, problem: Option<&
     print_line(format!("  reason: {}", one_line(&info.reason)));
     if let Some(seen) = seen {
         seen.key.iter().for_each(|key| print_line(format!("  key: {}", text(key))));
-        seen.headers.iter().for_each(|(name, value)| print_line(format!("  header {name}: {}", text(value))));
+        seen.headers
+            .iter()
+            .for_each(|(name, value)| print_line(format!("  header {name}: {}", text(value))));
         print_line(format!("  body: {}", text(&seen.body)));
     }
     problem.iter().for_each(|problem| print_line(format!("  cannot be decrypted: {problem}")));
@@ -391,8 +411,10 @@ async fn carry_out(
         ));
     }
     if selected == 0 && orphaned > 0 {
-        let message = format!("the group of these {orphaned} dead letters was removed; nothing was changed");
-        let hint = format!("put them into another group: swarmmq dlq redrive {of} --to-group GROUP");
+        let message =
+            format!("the group of these {orphaned} dead letters was removed; nothing was changed");
+        let hint =
+            format!("put them into another group: swarmmq dlq redrive {of} --to-group GROUP");
         return Err(Failure::new(1, "no_such_group", message, hint));
     }
     let mut moved = 0;
@@ -423,8 +445,14 @@ async fn carry_out(
     Ok(())
 }
 
-async fn move_all(moving: &mut Moving, rate: Option<u32>, selected: u64, moved: &mut u64) -> Outcomes<()> {
-    let step = rate.map_or(STEP_MAX, |rate| (rate / STEPS_PER_SECOND).clamp(1, STEP_MAX as u32) as usize);
+async fn move_all(
+    moving: &mut Moving,
+    rate: Option<u32>,
+    selected: u64,
+    moved: &mut u64,
+) -> Outcomes<()> {
+    let step =
+        rate.map_or(STEP_MAX, |rate| (rate / STEPS_PER_SECOND).clamp(1, STEP_MAX as u32) as usize);
     let mut next_word = Instant::now() + Duration::from_secs(1);
     let mut next_step = Instant::now();
     while let Some(count) = moving.step(step).await? {
@@ -465,7 +493,10 @@ mod tests {
         }
         let rows = rows(sums);
         let first = &rows[0];
-        assert_eq!((rows.len(), first.reason.as_str(), first.messages, first.bytes), (2, "late", 2, 200));
+        assert_eq!(
+            (rows.len(), first.reason.as_str(), first.messages, first.bytes),
+            (2, "late", 2, 200)
+        );
         assert_eq!(first.oldest, "1970-01-01T00:00:01.000Z");
         assert_eq!(first.newest, "1970-01-01T00:00:05.000Z");
     }

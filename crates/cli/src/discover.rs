@@ -47,8 +47,9 @@ impl Target {
         // With both options given, the local cluster does not matter, not even a damaged one.
         let local = if servers.is_some() && keyring.is_some() { None } else { local_cluster()? };
         let servers = match (servers, &local) {
-            (Some(configured), _) => parse::servers(&configured)
-                .map_err(|message| Failure::usage(message, "check --servers and SWARMMQ_SERVERS"))?,
+            (Some(configured), _) => parse::servers(&configured).map_err(|message| {
+                Failure::usage(message, "check --servers and SWARMMQ_SERVERS")
+            })?,
             (None, Some(local)) => {
                 let nodes = local["nodes"].as_array().cloned().unwrap_or_default();
                 nodes.iter().filter_map(|node| node["client"].as_str().map(str::to_owned)).collect()
@@ -85,7 +86,9 @@ impl Target {
         options.connect_timeout = connect_timeout;
         let open = fs::metadata(&keyring).is_ok_and(|file| file.permissions().mode() & 0o077 != 0);
         if open {
-            note(format!("warning: other users can read {keyring}; protect it with `chmod 600 {keyring}`"));
+            note(format!(
+                "warning: other users can read {keyring}; protect it with `chmod 600 {keyring}`"
+            ));
         }
         Ok(options)
     }
@@ -104,7 +107,8 @@ impl Target {
 
     async fn connect_with(&self, options: Options) -> Outcomes<SwarmMq> {
         let timeout = options.connect_timeout;
-        let patience = format!("waiting for {}, at most {} s", options.servers.join(","), timeout.as_secs());
+        let patience =
+            format!("waiting for {}, at most {} s", options.servers.join(","), timeout.as_secs());
         let mut connecting = std::pin::pin!(SwarmMq::connect(options));
         let connected = tokio::select! {
             connected = &mut connecting => connected,

@@ -84,7 +84,8 @@ pub(crate) enum GroupCommand {
 
 /// Parses a group name from the command line.
 pub(crate) fn name(text: &str) -> Outcomes<GroupName> {
-    GroupName::parse(text).map_err(|error| Failure::from(Error::Name { given: text.to_owned(), error }))
+    GroupName::parse(text)
+        .map_err(|error| Failure::from(Error::Name { given: text.to_owned(), error }))
 }
 
 /// When a new group is removed automatically.
@@ -145,7 +146,10 @@ pub(crate) async fn missing(client: &SwarmMq, address: &str, group: &str) -> Opt
 pub(crate) fn expire_after(text: &str) -> Result<Duration, String> {
     let idle = parse::duration(text)?;
     if idle < EXPIRE_AFTER_MIN {
-        return Err(format!("the shortest time is {} s; or use --temporary", EXPIRE_AFTER_MIN.as_secs()));
+        return Err(format!(
+            "the shortest time is {} s; or use --temporary",
+            EXPIRE_AFTER_MIN.as_secs()
+        ));
     }
     Ok(idle)
 }
@@ -176,14 +180,20 @@ impl From<&ConsumerInfo> for ConsumerLine {
 }
 
 /// Prints a group and its consumers on all nodes.
-async fn info(client: &SwarmMq, address: &Address, group: &GroupName, as_json: bool) -> Outcomes<()> {
+async fn info(
+    client: &SwarmMq,
+    address: &Address,
+    group: &GroupName,
+    as_json: bool,
+) -> Outcomes<()> {
     let answer = client.admin(AdminRequest::GroupList { address: address.clone() }).await?;
     let Some(AdminAnswer::Groups(groups)) = answer else { return Err(unexpected()) };
     let Some(found) = groups.into_iter().find(|info| info.name == *group) else {
         return Err(Error::Failed { code: Code::NoSuchGroup, message: String::new() }.into());
     };
     let request = GroupRequest::Consumers { address: address.clone(), group: group.clone() };
-    let Some(AdminAnswer::Consumers(all)) = client.admin(AdminRequest::Group(request)).await? else {
+    let Some(AdminAnswer::Consumers(all)) = client.admin(AdminRequest::Group(request)).await?
+    else {
         return Err(unexpected());
     };
     let consumers: Vec<ConsumerLine> = all.consumers.iter().map(ConsumerLine::from).collect();
@@ -216,7 +226,11 @@ async fn info(client: &SwarmMq, address: &Address, group: &GroupName, as_json: b
 }
 
 /// Lag of a group in messages. `None`: there is no such group.
-async fn waits_for(client: &SwarmMq, address: &Address, group: &GroupName) -> Outcomes<Option<u64>> {
+async fn waits_for(
+    client: &SwarmMq,
+    address: &Address,
+    group: &GroupName,
+) -> Outcomes<Option<u64>> {
     let answer = client.admin(AdminRequest::GroupList { address: address.clone() }).await?;
     let Some(AdminAnswer::Groups(groups)) = answer else { return Err(unexpected()) };
     Ok(groups.iter().find(|info| info.name == *group).map(|info| info.lag_messages))
@@ -241,14 +255,16 @@ async fn create(
     lifetime: Lifetime,
     as_json: bool,
 ) -> Outcomes<()> {
-    let request = GroupRequest::Create { address: address.clone(), group: group.clone(), start, lifetime };
+    let request =
+        GroupRequest::Create { address: address.clone(), group: group.clone(), start, lifetime };
     client.admin(AdminRequest::Group(request)).await?;
     if as_json {
         print(&json!({"address": address.as_str(), "group": group.as_str()}));
         return Ok(());
     }
     print_line(format!("{address} keeps messages for group {group}"));
-    if matches!(start, Some(StartAt::Oldest)) && waits_for(client, address, group).await? == Some(0) {
+    if matches!(start, Some(StartAt::Oldest)) && waits_for(client, address, group).await? == Some(0)
+    {
         note(
             "no earlier messages are left: an address deletes messages that all its groups have settled, unless it has a --min-age",
         );
@@ -302,8 +318,9 @@ pub(crate) async fn run(command: &GroupCommand, target: &Target, as_json: bool) 
         GroupCommand::Rm { address: of, group, dry_run } => {
             let (address, group) = (address(of)?, name(group)?);
             let client = target.connect(CONNECT_TIME_MAX).await?;
-            let would =
-                format!("dry run: would remove group {group} of {address}, which has {{}} to receive");
+            let would = format!(
+                "dry run: would remove group {group} of {address}, which has {{}} to receive"
+            );
             let done = format!("removed group {group} of {address}, which had {{}} to receive");
             let what = json!({"address": address.as_str(), "group": group.as_str()});
             let request = |dry_run| AdminRequest::GroupRemove {
@@ -311,7 +328,8 @@ pub(crate) async fn run(command: &GroupCommand, target: &Target, as_json: bool) 
                 group: group.clone(),
                 dry_run,
             };
-            let waited = destroy(&client, as_json, what, (&would, &done), request, *dry_run).await?;
+            let waited =
+                destroy(&client, as_json, what, (&would, &done), request, *dry_run).await?;
             if waited > 0 && !dry_run {
                 note_if_last(&client, &address).await?;
             }

@@ -129,7 +129,11 @@ pub(crate) fn generate(directory: &Path, trust: Trust) -> Outcomes<()> {
 
 /// Writes the keyrings of a new cluster with the keys of root's `keyring`. The peer secret is new,
 /// so nodes of an earlier cluster with these keys cannot connect.
-pub(crate) fn write_keyrings(directory: &Path, keyring: ClientKeyring, trust: Trust) -> Outcomes<()> {
+pub(crate) fn write_keyrings(
+    directory: &Path,
+    keyring: ClientKeyring,
+    trust: Trust,
+) -> Outcomes<()> {
     let keyring = keyring.with_trust(trust).map_err(unfit)?;
     let for_nodes = keyring.to_node_text(&mut random).map_err(unlucky)?;
     fs::create_dir_all(directory).map_err(|error| {
@@ -156,10 +160,13 @@ pub(crate) fn write_keyrings(directory: &Path, keyring: ClientKeyring, trust: Tr
 pub(crate) fn of_root(directory: &Path) -> Outcomes<ClientKeyring> {
     let path = directory.join("client.keyring").display().to_string();
     let hint = "give the directory with root's client.keyring with --keys-from";
-    let keyring =
-        crate::discover::load_keyring(&path).map_err(|failure| Failure { hint: hint.into(), ..failure })?;
+    let keyring = crate::discover::load_keyring(&path)
+        .map_err(|failure| Failure { hint: hint.into(), ..failure })?;
     if !swarmmq_protocol::access::is_root(keyring.principal()) {
-        return Err(Failure::usage(format!("{path} is the keyring of {}", keyring.principal()), hint));
+        return Err(Failure::usage(
+            format!("{path} is the keyring of {}", keyring.principal()),
+            hint,
+        ));
     }
     Ok(keyring)
 }
@@ -187,7 +194,9 @@ pub(crate) fn write(path: &Path, bytes: &[u8]) -> Outcomes<()> {
     });
     written.map_err(|error| {
         let hint = match error.kind() {
-            ErrorKind::AlreadyExists => "choose another --out; files with keys are never overwritten",
+            ErrorKind::AlreadyExists => {
+                "choose another --out; files with keys are never overwritten"
+            }
             _ => "check the permissions and free space of the directory",
         };
         Failure::local(format!("cannot write {}: {error}", path.display()), hint)
@@ -244,7 +253,10 @@ fn make(directory: &Path, trust: Trust, as_json: bool) -> Outcomes<u8> {
             "{}: for producers and consumers; keep it secret, because it can send and decrypt messages",
             client.display()
         ));
-        print_line(format!("{}: for the nodes of one cluster; it cannot decrypt messages", node.display()));
+        print_line(format!(
+            "{}: for the nodes of one cluster; it cannot decrypt messages",
+            node.display()
+        ));
         if has_no_trust {
             print_line(
                 "clients cannot verify nodes yet; next: `swarmmq keys trust --keyring FILE --ca ca.pem`",
@@ -260,7 +272,9 @@ fn list(target: &Target, as_json: bool) -> Outcomes<u8> {
     let now = parse::now();
     let warning = old_age(&keyring, now);
     let retired: Vec<u32> = keyring.retired_keys().map(|id| id.0).collect();
-    let keys = keyring.payload_keys().map(|key| (key, keyring.key_state(key.id, now).expect("it is listed")));
+    let keys = keyring
+        .payload_keys()
+        .map(|key| (key, keyring.key_state(key.id, now).expect("it is listed")));
     if as_json {
         let keys: Vec<_> = keys
             .map(|(key, state)| {
@@ -291,9 +305,19 @@ fn list(target: &Target, as_json: bool) -> Outcomes<u8> {
                 _ => String::new(),
             };
             let age = format!("{} d", now.since(key.created_at).as_secs() / DAY.as_secs());
-            vec![key.id.0.to_string(), name(state).into(), parse::rfc3339(key.created_at), age, since]
+            vec![
+                key.id.0.to_string(),
+                name(state).into(),
+                parse::rfc3339(key.created_at),
+                age,
+                since,
+            ]
         })
-        .chain(retired.iter().map(|id| vec![id.to_string(), "retired".into(), String::new(), String::new()]))
+        .chain(
+            retired
+                .iter()
+                .map(|id| vec![id.to_string(), "retired".into(), String::new(), String::new()]),
+        )
         .collect();
     table(&["KEY", "STATE", "CREATED", "AGE", ""], &rows);
     if let Some(warning) = warning {
@@ -390,7 +414,9 @@ fn retire(
         ));
     } else {
         ids.iter().for_each(|id| {
-            print_line(format!("key {id} is retired: this keyring can no longer decrypt its messages"))
+            print_line(format!(
+                "key {id} is retired: this keyring can no longer decrypt its messages"
+            ))
         });
     }
     Ok(0)
@@ -438,7 +464,9 @@ fn import(target: &Target, file: &Path, as_json: bool) -> Outcomes<u8> {
     } else {
         print_line(format!("added {added:?}, known {known:?}"));
         if !retired.is_empty() {
-            note(format!("keys {retired:?} were retired in this keyring before and were not added"));
+            note(format!(
+                "keys {retired:?} were retired in this keyring before and were not added"
+            ));
         }
     }
     Ok(0)
@@ -449,10 +477,9 @@ fn sync(target: &Target, file: &Path, as_json: bool) -> Outcomes<u8> {
     let nodes = node_keys::load(file)?;
     let path = target.keyring_path()?;
     let edit = Edit::of_client(&path)?;
-    let synced = edit
-        .keyring
-        .with_node_keys(&nodes)
-        .map_err(|error| Failure::usage(error.to_string(), "give the node.keyring of the same cluster"))?;
+    let synced = edit.keyring.with_node_keys(&nodes).map_err(|error| {
+        Failure::usage(error.to_string(), "give the node.keyring of the same cluster")
+    })?;
     let has_changed = !synced.is_same(&edit.keyring);
     if has_changed {
         edit.finish(&synced.to_text())?;
@@ -492,7 +519,9 @@ fn refused(error: ChangeError) -> Failure {
             message,
             "rotate in one keyring only, and copy the key to the others with `swarmmq keys export` and `swarmmq keys import`",
         ),
-        ChangeError::File(_) => Failure::usage(message, "give a file that `swarmmq keys export` wrote"),
+        ChangeError::File(_) => {
+            Failure::usage(message, "give a file that `swarmmq keys export` wrote")
+        }
         ChangeError::Export(_) => {
             Failure::local(message, "use a file that `swarmmq keys export` wrote, unchanged")
         }
@@ -534,7 +563,8 @@ impl<K> Edit<K> {
         loop {
             let file = File::open(&path).map_err(failed)?;
             flock(&file, FlockOperation::LockExclusive).map_err(|error| failed(error.into()))?;
-            let (ours, there) = (file.metadata().map_err(failed)?, fs::metadata(&path).map_err(failed)?);
+            let (ours, there) =
+                (file.metadata().map_err(failed)?, fs::metadata(&path).map_err(failed)?);
             if (ours.dev(), ours.ino()) != (there.dev(), there.ino()) {
                 // Another command replaced the file while this one waited for the lock.
                 continue;
@@ -559,7 +589,10 @@ impl<K> Edit<K> {
                 take_back(&temporary);
             }
             Failure::local(
-                format!("cannot replace {}: {error}; the keyring was not changed", self.path.display()),
+                format!(
+                    "cannot replace {}: {error}; the keyring was not changed",
+                    self.path.display()
+                ),
                 "check that this user may write to its directory, and that the disk has space",
             )
         })
@@ -567,7 +600,8 @@ impl<K> Edit<K> {
 
     fn write(&self, temporary: &Path, text: &str) -> std::io::Result<()> {
         let old = self.file.metadata()?;
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(temporary)?;
+        let mut file =
+            OpenOptions::new().write(true).create_new(true).mode(0o600).open(temporary)?;
         let new = file.metadata()?;
         if (old.uid(), old.gid()) != (new.uid(), new.gid()) {
             fchown(&file, Some(old.uid()), Some(old.gid()))?;

@@ -91,9 +91,9 @@ enum Command {
     Status(status::StatusArgs),
     /// Show rates, latencies, nodes and lagging groups, live until Ctrl-C
     ///
-    /// Figures of a node cover the last 3 s. CONFIRM and SETTLE: p99 from receipt to response, and from
-    /// delivery to settlement. FSYNC: the longest sync. STALL: the longest delay of the event loop. A
-    /// number with + is a lower limit.
+    /// Figures of a node cover the last 3 s. CONFIRM and SETTLE: p99 from receipt to response, and
+    /// from delivery to settlement. FSYNC: the longest sync. STALL: the longest delay of the event
+    /// loop. A number with + is a lower limit.
     Top(top::TopArgs),
     /// Show what happened in the cluster, as a timeline
     Events(history::events::EventsArgs),
@@ -232,7 +232,9 @@ fn run(cli: &Cli) -> Outcomes<u8> {
         Command::Access(command) => wait(access::run(command, target, json)),
         Command::Bench(BenchCommand::Routing(args)) => bench::routing::run(args, target, json),
         Command::Bench(BenchCommand::E2e(args)) => bench::run(args, target, json),
-        Command::Bench(BenchCommand::Connections(args)) => bench::connections::run(args, target, json),
+        Command::Bench(BenchCommand::Connections(args)) => {
+            bench::connections::run(args, target, json)
+        }
         Command::Certs(command) => certs::run(command, json),
         Command::Keys(command) => keys::run(command, target, json),
         Command::Cluster(command) => prepare::run(command, json),
@@ -259,7 +261,9 @@ fn run_node(args: &NodeArgs, target: &Target, json: bool) -> Outcomes<u8> {
         (Some(command), _) => wait(members::run(command, target, json)),
         (None, Some(config)) => node::refuse_keyring(target)
             .and_then(|()| node::run(config, args.join_token.as_deref(), args.own_session)),
-        (None, None) => Err(Failure::usage("--config is missing", "swarmmq node --config node.toml")),
+        (None, None) => {
+            Err(Failure::usage("--config is missing", "swarmmq node --config node.toml"))
+        }
     }
 }
 
@@ -271,7 +275,10 @@ fn wait<T>(command: impl Future<Output = Outcomes<T>>) -> Outcomes<T> {
 /// A single-threaded runtime.
 fn runtime() -> Outcomes<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|error| {
-        Failure::local(format!("cannot start the runtime: {error}"), "check the process limits (`ulimit -a`)")
+        Failure::local(
+            format!("cannot start the runtime: {error}"),
+            "check the process limits (`ulimit -a`)",
+        )
     })
 }
 
@@ -288,7 +295,8 @@ mod tests {
 
     #[test]
     fn debug_output_of_the_command_line_hides_message_contents() {
-        let words = ["swarmmq", "send", "a", "canary", "--key", "canary", "--header", "canary=canary"];
+        let words =
+            ["swarmmq", "send", "a", "canary", "--key", "canary", "--header", "canary=canary"];
         let shown = format!("{:?}", Cli::try_parse_from(words).unwrap());
         assert!(shown.contains("SendArgs") && !shown.contains("canary"), "{shown}");
     }
@@ -306,9 +314,12 @@ mod tests {
 
     #[test]
     fn contradictory_arguments_are_a_usage_error() {
-        for line in
-            ["swarmmq", "swarmmq recv", "swarmmq recv a --peek --group g", "swarmmq send a b --order fifo"]
-        {
+        for line in [
+            "swarmmq",
+            "swarmmq recv",
+            "swarmmq recv a --peek --group g",
+            "swarmmq send a b --order fifo",
+        ] {
             assert_eq!(Cli::try_parse_from(line.split(' ')).unwrap_err().exit_code(), 2, "{line}");
         }
     }

@@ -40,7 +40,11 @@ impl Bitmap {
     /// Count of numbers that are not in `other`.
     pub(crate) fn missing_in(&self, other: &Self) -> u64 {
         let there = other.words.iter().chain(std::iter::repeat(&0));
-        self.words.iter().zip(there).map(|(here, there)| u64::from((here & !there).count_ones())).sum()
+        self.words
+            .iter()
+            .zip(there)
+            .map(|(here, there)| u64::from((here & !there).count_ones()))
+            .sum()
     }
 
     /// Numbers that are not in `other`, in ascending order.
@@ -107,9 +111,10 @@ impl Latency {
             let step = edges.partition_point(|edge| *edge <= value.value_iterated_to());
             counts[step] += value.count_at_value();
         }
-        let (Some(first), Some(last)) =
-            (counts.iter().position(|count| *count > 0), counts.iter().rposition(|count| *count > 0))
-        else {
+        let (Some(first), Some(last)) = (
+            counts.iter().position(|count| *count > 0),
+            counts.iter().rposition(|count| *count > 0),
+        ) else {
             return Vec::new();
         };
         let most = counts.iter().copied().max().unwrap_or(1).max(1);
@@ -128,7 +133,8 @@ impl Latency {
 /// Formats the upper edge of a step.
 fn spell(nanoseconds: u64) -> String {
     let units = [(1_000_000_000, "s"), (1_000_000, "ms"), (1_000, "us")];
-    let (unit, name) = units.into_iter().find(|(unit, _)| nanoseconds >= *unit).unwrap_or((1, "ns"));
+    let (unit, name) =
+        units.into_iter().find(|(unit, _)| nanoseconds >= *unit).unwrap_or((1, "ns"));
     format!("{} {name}", nanoseconds / unit)
 }
 
@@ -187,9 +193,14 @@ mod tests {
         }
         assert!(delivered.insert(64) && !delivered.insert(64) && delivered.insert(5));
         assert_eq!((acknowledged.len(), delivered.len()), (4, 2));
-        assert_eq!((acknowledged.missing_in(&delivered), delivered.missing_in(&acknowledged)), (3, 1));
+        assert_eq!(
+            (acknowledged.missing_in(&delivered), delivered.missing_in(&acknowledged)),
+            (3, 1)
+        );
         assert!(
-            acknowledged.contains(1000) && !acknowledged.contains(1001) && !acknowledged.contains(1 << 30)
+            acknowledged.contains(1000)
+                && !acknowledged.contains(1001)
+                && !acknowledged.contains(1 << 30)
         );
     }
 
@@ -211,7 +222,8 @@ mod tests {
         (0..80).for_each(|_| latency.record_ns(1_500_000));
         (0..20).for_each(|_| latency.record_ns(7_000_000));
         let chart = latency.chart();
-        let shown: Vec<Vec<&str>> = chart.iter().map(|line| line.split_whitespace().collect()).collect();
+        let shown: Vec<Vec<&str>> =
+            chart.iter().map(|line| line.split_whitespace().collect()).collect();
         assert_eq!(shown.len(), 3);
         assert_eq!(shown[0], ["below", "2", "ms", &"#".repeat(40), "80", "80.00", "%"]);
         assert_eq!(shown[1], ["below", "5", "ms", "0", "0.00", "%"]);
@@ -223,7 +235,13 @@ mod tests {
         let mut latency = Latency::new();
         (1..=1000u64).for_each(|micros| latency.record_ns(micros * 1000));
         let report = latency.report();
-        assert!((report.mean - 500.5).abs() < 1.0 && (report.p50 - 500.0).abs() < 1.0, "{report:?}");
-        assert!((report.p99 - 990.0).abs() < 1.0 && (report.max - 1000.0).abs() < 1.0, "{report:?}");
+        assert!(
+            (report.mean - 500.5).abs() < 1.0 && (report.p50 - 500.0).abs() < 1.0,
+            "{report:?}"
+        );
+        assert!(
+            (report.p99 - 990.0).abs() < 1.0 && (report.max - 1000.0).abs() < 1.0,
+            "{report:?}"
+        );
     }
 }

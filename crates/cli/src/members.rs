@@ -92,8 +92,9 @@ pub(crate) enum MemberCommand {
 
 /// `node add`.
 pub(crate) fn add(dir: &Path, roles: &str, as_json: bool) -> Outcomes<u8> {
-    let roles = parse_roles(roles)
-        .map_err(|message| Failure::usage(message, "give a list such as --roles ingress,router,store"))?;
+    let roles = parse_roles(roles).map_err(|message| {
+        Failure::usage(message, "give a list such as --roles ingress,router,store")
+    })?;
     let (cluster, id) = dev::add(dir, &roles)?;
     let node = cluster.node(id)?;
     if as_json {
@@ -120,7 +121,9 @@ pub(crate) async fn run(command: &MemberCommand, target: &Target, as_json: bool)
                 format!("node {node} is empty; `swarmmq node remove {node}` removes it, `swarmmq node drain {node} --undo` keeps it")
             }))
         }
-        MemberCommand::Remove { node, dry_run: true, .. } => preview_removal(&client, *node, as_json).await,
+        MemberCommand::Remove { node, dry_run: true, .. } => {
+            preview_removal(&client, *node, as_json).await
+        }
         MemberCommand::Remove { node, force, timeout, .. } => {
             remove(&client, *node, *force, *timeout, as_json).await
         }
@@ -158,7 +161,12 @@ pub(crate) async fn join_token(
     Ok(token)
 }
 
-async fn token(client: &SwarmMq, expires: Duration, node: Option<u16>, as_json: bool) -> Outcomes<u8> {
+async fn token(
+    client: &SwarmMq,
+    expires: Duration,
+    node: Option<u16>,
+    as_json: bool,
+) -> Outcomes<u8> {
     let text = join_token(client, expires, node).await?.to_text();
     if as_json {
         print(&json!({ "token": *text, "node": node, "expires_s": expires.as_secs() }));
@@ -173,7 +181,8 @@ async fn token(client: &SwarmMq, expires: Duration, node: Option<u16>, as_json: 
 }
 
 async fn undo(client: &SwarmMq, node: u16, as_json: bool) -> Outcomes<u8> {
-    send_request(client, node, AdminRequest::NodeDrain { node: NodeId(node), draining: false }).await?;
+    send_request(client, node, AdminRequest::NodeDrain { node: NodeId(node), draining: false })
+        .await?;
     Ok(print_result(as_json, &json!({"node": node, "draining": false}), || {
         format!("node {node} can hold replicas again")
     }))
@@ -185,7 +194,8 @@ async fn drain(client: &SwarmMq, node: u16, force: bool, timeout: Duration) -> O
     if !force {
         plan.refuse_fewer_copies()?;
     }
-    send_request(client, node, AdminRequest::NodeDrain { node: NodeId(node), draining: true }).await?;
+    send_request(client, node, AdminRequest::NodeDrain { node: NodeId(node), draining: true })
+        .await?;
     let deadline = Instant::now() + timeout;
     let mut printed = usize::MAX;
     let mut missing_since = None;
@@ -246,7 +256,13 @@ async fn preview_removal(client: &SwarmMq, node: u16, as_json: bool) -> Outcomes
     }))
 }
 
-async fn remove(client: &SwarmMq, node: u16, force: bool, timeout: Duration, as_json: bool) -> Outcomes<u8> {
+async fn remove(
+    client: &SwarmMq,
+    node: u16,
+    force: bool,
+    timeout: Duration,
+    as_json: bool,
+) -> Outcomes<u8> {
     if force {
         Plan::of(&status(client).await?, node)?;
     } else {
@@ -270,7 +286,10 @@ async fn remove(client: &SwarmMq, node: u16, force: bool, timeout: Duration, as_
 async fn confirm_removal(client: &SwarmMq, node: u16, failure: Failure) -> Outcomes<()> {
     let deadline = Instant::now() + CONFIRM_TIME_MAX;
     while Instant::now() < deadline {
-        if status(client).await.is_ok_and(|report| report.nodes.iter().all(|known| known.id.0 != node)) {
+        if status(client)
+            .await
+            .is_ok_and(|report| report.nodes.iter().all(|known| known.id.0 != node))
+        {
             return Ok(());
         }
         tokio::time::sleep(POLL_PAUSE).await;
@@ -358,8 +377,12 @@ mod tests {
     use super::*;
 
     fn report(nodes: u16) -> StatusReport {
-        let node =
-            |id| NodeStatus { id: NodeId(id), state: NodeState::Alive, roles: 7, version: String::new() };
+        let node = |id| NodeStatus {
+            id: NodeId(id),
+            state: NodeState::Alive,
+            roles: 7,
+            version: String::new(),
+        };
         let shard = |id| ShardStatus {
             id: ShardId(id),
             leader: 1,

@@ -58,7 +58,9 @@ pub(crate) fn init(config: &Path, plan: NewCluster, as_json: bool) -> Outcomes<u
 pub(crate) fn run(config: &Path, token: Option<&Path>, own_session: bool) -> Outcomes<u8> {
     let token = token.map(read_token).transpose()?;
     if own_session && let Err(error) = rustix::process::setsid() {
-        note(format!("cannot start a process session for this node: {error}; it may end with its terminal"));
+        note(format!(
+            "cannot start a process session for this node: {error}; it may end with its terminal"
+        ));
     }
     swarmmq_server::run(config, token)?;
     Ok(0)

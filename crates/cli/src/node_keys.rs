@@ -71,10 +71,11 @@ pub(crate) enum NodeKeysCommand {
 /// Loads a node keyring.
 pub(crate) fn load(path: &Path) -> Outcomes<NodeKeyring> {
     let hint = "give the node.keyring that `swarmmq keys generate` wrote";
-    let text = std::fs::read_to_string(path)
-        .map(zeroize::Zeroizing::new)
-        .map_err(|error| Failure::usage(format!("cannot read {}: {error}", path.display()), hint))?;
-    NodeKeyring::parse(&text).map_err(|error| Failure::usage(format!("{}: {error}", path.display()), hint))
+    let text = std::fs::read_to_string(path).map(zeroize::Zeroizing::new).map_err(|error| {
+        Failure::usage(format!("cannot read {}: {error}", path.display()), hint)
+    })?;
+    NodeKeyring::parse(&text)
+        .map_err(|error| Failure::usage(format!("{}: {error}", path.display()), hint))
 }
 
 /// Runs `keys node`.
@@ -86,7 +87,9 @@ pub(crate) fn run(command: &NodeKeysCommand, as_json: bool) -> Outcomes<u8> {
         }),
         NodeKeysCommand::Promote { which, file } => step(file, as_json, |keyring| {
             let hint = match which {
-                Which::PeerSecret => "copy the file to every node, then run `swarmmq keys node retire`",
+                Which::PeerSecret => {
+                    "copy the file to every node, then run `swarmmq keys node retire`"
+                }
                 Which::AdmissionKey => {
                     "copy the file to every node, update every client keyring with `swarmmq keys sync`, then run `swarmmq keys node retire`"
                 }
@@ -96,9 +99,9 @@ pub(crate) fn run(command: &NodeKeysCommand, as_json: bool) -> Outcomes<u8> {
             };
             Ok((keyring.promoted(which.key())?, hint))
         }),
-        NodeKeysCommand::Retire { which, file } => {
-            step(file, as_json, |keyring| Ok((keyring.retired(which.key())?, "copy the file to every node")))
-        }
+        NodeKeysCommand::Retire { which, file } => step(file, as_json, |keyring| {
+            Ok((keyring.retired(which.key())?, "copy the file to every node"))
+        }),
         NodeKeysCommand::Show { file } => {
             shown(file, &load(file)?, as_json);
             Ok(0)
@@ -132,7 +135,9 @@ fn refused(error: StepError) -> Failure {
             message,
             "complete that change first with `swarmmq keys node promote` and `swarmmq keys node retire`",
         ),
-        StepError::NotStarted(_) => Failure::usage(message, "start the change with `swarmmq keys node add`"),
+        StepError::NotStarted(_) => {
+            Failure::usage(message, "start the change with `swarmmq keys node add`")
+        }
         StepError::BadRandomness => Failure::local(message, "try again"),
     }
 }
@@ -150,7 +155,11 @@ fn shown(file: &Path, keyring: &NodeKeyring, as_json: bool) {
         .iter()
         .map(|(key, prints)| {
             let mut prints = hex(prints).into_iter();
-            vec![key.field().to_owned(), prints.next().unwrap_or_default(), prints.next().unwrap_or_default()]
+            vec![
+                key.field().to_owned(),
+                prints.next().unwrap_or_default(),
+                prints.next().unwrap_or_default(),
+            ]
         })
         .collect();
     table(&["KEY", "IN USE", "ALSO ACCEPTED"], &rows);

@@ -54,7 +54,10 @@ impl Failure {
 
     /// The command was interrupted by a signal.
     pub(crate) fn interrupted(unknown: bool, message: impl Into<String>) -> Self {
-        Self { unknown, ..Self::new(130, "interrupted", message, "run the command again to continue") }
+        Self {
+            unknown,
+            ..Self::new(130, "interrupted", message, "run the command again to continue")
+        }
     }
 
     /// Adds a problem that the cluster reports, which may be the reason.
@@ -101,7 +104,8 @@ fn has_capacity() -> bool {
 /// Whether the reader of standard output has gone.
 pub(crate) fn is_closed() -> bool {
     let stdout = std::io::stdout();
-    poll(&mut [PollFd::new(&stdout, PollFlags::empty())], Some(&Timespec { tv_sec: 0, tv_nsec: 0 })) == Ok(1)
+    poll(&mut [PollFd::new(&stdout, PollFlags::empty())], Some(&Timespec { tv_sec: 0, tv_nsec: 0 }))
+        == Ok(1)
 }
 
 /// Prints a compact JSON object on one line. A closed pipe is not an error.

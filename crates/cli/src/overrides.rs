@@ -97,13 +97,15 @@ pub(crate) async fn run(command: &OverrideCommand, target: &Target, as_json: boo
         resolves: matches!(command, OverrideCommand::Resolve { .. }),
     });
     let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
-    let Some(AdminAnswer::Overrides(list)) = client.admin(AdminRequest::Override(change)).await? else {
+    let Some(AdminAnswer::Overrides(list)) = client.admin(AdminRequest::Override(change)).await?
+    else {
         return Err(unexpected());
     };
     let unreachable: Vec<u16> = list.unreachable.iter().map(|node| node.0).collect();
     if as_json {
         let in_force: Vec<String> = list.in_force.iter().map(|subject| subject.name()).collect();
-        let overrides: Value = list.overrides.iter().map(|version| json_of(&list, version)).collect();
+        let overrides: Value =
+            list.overrides.iter().map(|version| json_of(&list, version)).collect();
         print(
             &json!({ "overrides": overrides, "in_force": in_force, "unreachable": unreachable, "warnings": list.warnings }),
         );
@@ -120,7 +122,9 @@ pub(crate) async fn run(command: &OverrideCommand, target: &Target, as_json: boo
 }
 
 fn has_conflict(list: &OverrideList, version: &Override) -> bool {
-    list.overrides.iter().any(|other| other.subject == version.subject && other.state != version.state)
+    list.overrides
+        .iter()
+        .any(|other| other.subject == version.subject && other.state != version.state)
 }
 
 fn json_of(list: &OverrideList, version: &Override) -> Value {
@@ -144,7 +148,11 @@ fn show(list: &OverrideList) {
         vec![
             subject.to_string(),
             version.state.name().to_owned(),
-            if version.principal.is_empty() { "(a setting)".to_owned() } else { version.principal.clone() },
+            if version.principal.is_empty() {
+                "(a setting)".to_owned()
+            } else {
+                version.principal.clone()
+            },
             node,
             rfc3339(version.set_ms),
             end,

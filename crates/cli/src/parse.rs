@@ -14,8 +14,9 @@ use swarmmq_protocol::{
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     let split = text.find(|c: char| c.is_ascii_alphabetic()).unwrap_or(text.len());
     let (number, unit) = text.split_at(split);
-    let number: f64 =
-        number.parse().map_err(|_| format!("{text:?} is not a duration; examples: 5, 200ms, 1h"))?;
+    let number: f64 = number
+        .parse()
+        .map_err(|_| format!("{text:?} is not a duration; examples: 5, 200ms, 1h"))?;
     let seconds = match unit {
         "" | "s" => number,
         "ms" => number / 1000.0,
@@ -44,7 +45,8 @@ pub(crate) fn time_span(span: Duration) -> String {
 pub(crate) fn bytes(text: &str) -> Result<u64, String> {
     let split = text.find(|c: char| c.is_ascii_alphabetic()).unwrap_or(text.len());
     let (number, unit) = text.split_at(split);
-    let number: u64 = number.parse().map_err(|_| format!("{text:?} is not a size; examples: 1024, 16KiB"))?;
+    let number: u64 =
+        number.parse().map_err(|_| format!("{text:?} is not a size; examples: 1024, 16KiB"))?;
     let shift = match unit {
         "" | "B" => 0,
         "KiB" => 10,
@@ -52,13 +54,20 @@ pub(crate) fn bytes(text: &str) -> Result<u64, String> {
         "GiB" => 30,
         _ => return Err(format!("{unit:?} is not a unit of size; units are KiB, MiB, GiB")),
     };
-    number.checked_shl(shift).filter(|bytes| bytes >> shift == number).ok_or(format!("{text:?} is too large"))
+    number
+        .checked_shl(shift)
+        .filter(|bytes| bytes >> shift == number)
+        .ok_or(format!("{text:?} is too large"))
 }
 
 /// Parses a shell command. An empty one, usually from an unset variable, would acknowledge every
 /// message.
 pub(crate) fn command(text: &str) -> Result<String, String> {
-    if text.trim().is_empty() { Err("the command is empty".to_owned()) } else { Ok(text.to_owned()) }
+    if text.trim().is_empty() {
+        Err("the command is empty".to_owned())
+    } else {
+        Ok(text.to_owned())
+    }
 }
 
 /// Parses `name=value`.
@@ -75,7 +84,8 @@ pub(crate) fn header(text: &str) -> Result<(String, String), String> {
 /// text.
 pub(crate) fn is_text(bytes: &[u8]) -> bool {
     // The bytes may end within a character.
-    let is_utf8 = std::str::from_utf8(bytes).map_or_else(|error| error.error_len().is_none(), |_| true);
+    let is_utf8 =
+        std::str::from_utf8(bytes).map_or_else(|error| error.error_len().is_none(), |_| true);
     let is_foreign = |byte: &u8| match byte {
         0 => true,
         1..=6 | 14..=26 | 28..=31 => !is_utf8,
@@ -86,7 +96,8 @@ pub(crate) fn is_text(bytes: &[u8]) -> bool {
 
 /// Parses `total`, `key` or `none`.
 pub(crate) fn order(text: &str) -> Result<Order, String> {
-    Order::parse(text).ok_or_else(|| format!("{text:?} is not an order; orders are total, key, none"))
+    Order::parse(text)
+        .ok_or_else(|| format!("{text:?} is not an order; orders are total, key, none"))
 }
 
 /// Parses `start`, `end`, `-1h` (an hour ago), seconds since 1970, or an RFC 3339 time.
@@ -100,7 +111,8 @@ pub(crate) fn start(text: &str) -> Result<StartAt, String> {
         let ago = duration(ago)?;
         return Ok(StartAt::Time(WallTime(now().0.saturating_sub(ago.as_millis() as u64))));
     }
-    if let Some(seconds) = text.parse::<f64>().ok().filter(|seconds| (0.0..1e15).contains(seconds)) {
+    if let Some(seconds) = text.parse::<f64>().ok().filter(|seconds| (0.0..1e15).contains(seconds))
+    {
         return Ok(StartAt::Time(WallTime((seconds * 1000.0) as u64)));
     }
     parse_rfc3339(text).map(StartAt::Time).ok_or_else(|| {
@@ -119,42 +131,52 @@ pub(crate) fn time(text: &str) -> Result<WallTime, String> {
 /// Parses a time of the history: the formats of [`time`], `now`, `2h` (ago), a date, or the latest
 /// occurrence of a time of day. Without an offset it is UTC.
 pub(crate) fn past(text: &str) -> Result<WallTime, String> {
-    past_from(now(), text)
-        .ok_or_else(|| format!("{text:?} is not a time; examples: 2h, 03:15, 2026-01-31T12:00:00Z, now"))
+    past_from(now(), text).ok_or_else(|| {
+        format!("{text:?} is not a time; examples: 2h, 03:15, 2026-01-31T12:00:00Z, now")
+    })
 }
 
 fn past_from(now: WallTime, text: &str) -> Option<WallTime> {
     const DAY_MS: u64 = 86_400_000;
     let completed = |text: &str| {
-        ["", "Z", ":00Z", "T00:00:00Z"].iter().find_map(|end| parse_rfc3339(&format!("{text}{end}")))
+        ["", "Z", ":00Z", "T00:00:00Z"]
+            .iter()
+            .find_map(|end| parse_rfc3339(&format!("{text}{end}")))
     };
     if text == "now" {
         return Some(now);
     }
     // Plain numbers are seconds: ago if they are few, otherwise since 1970.
-    if let Some(ago) = duration(text.trim_start_matches('-')).ok().filter(|ago| ago.as_secs() < 1_000_000_000)
+    if let Some(ago) =
+        duration(text.trim_start_matches('-')).ok().filter(|ago| ago.as_secs() < 1_000_000_000)
     {
         return Some(WallTime(now.0.saturating_sub(ago.as_millis() as u64)));
     }
     let today = completed(&format!("{}{text}", &rfc3339(now)[..11]));
     let latest = today.map(|time| {
-        if time > now.plus(Duration::from_secs(60)) { WallTime(time.0.saturating_sub(DAY_MS)) } else { time }
+        if time > now.plus(Duration::from_secs(60)) {
+            WallTime(time.0.saturating_sub(DAY_MS))
+        } else {
+            time
+        }
     });
     latest.or_else(|| completed(text)).or_else(|| time(text).ok())
 }
 
 /// Current time of the wall clock.
 pub(crate) fn now() -> WallTime {
-    WallTime(SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64))
+    WallTime(
+        SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64),
+    )
 }
 
 /// Parses one or more HOST:PORT, separated by commas.
 pub(crate) fn servers(text: &str) -> Result<Vec<String>, String> {
     let servers: Vec<String> = text.split(',').map(|server| server.trim().to_owned()).collect();
     for server in &servers {
-        let valid = server
-            .rsplit_once(':')
-            .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0));
+        let valid = server.rsplit_once(':').is_some_and(|(host, port)| {
+            !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
+        });
         if !valid {
             return Err(format!(
                 "{server:?} is not a server address; write HOST:PORT, several separated by commas"
@@ -181,9 +203,16 @@ mod tests {
             ("2026-01-02 03:04", "02T03:04:00"),
             ("1767225600", "01T00:00:00"),
         ] {
-            assert_eq!(past_from(now, text).map(rfc3339), Some(format!("2026-01-{meant}.000Z")), "{text}");
+            assert_eq!(
+                past_from(now, text).map(rfc3339),
+                Some(format!("2026-01-{meant}.000Z")),
+                "{text}"
+            );
         }
-        assert_eq!([past_from(now, "25:00"), past_from(now, "soon"), past_from(now, "")], [None; 3]);
+        assert_eq!(
+            [past_from(now, "25:00"), past_from(now, "soon"), past_from(now, "")],
+            [None; 3]
+        );
     }
 
     #[test]
@@ -209,7 +238,10 @@ mod tests {
         }
         assert_eq!(start("2000-02-29T00:00:00Z"), Ok(StartAt::Time(WallTime(951_782_400_000))));
         assert_eq!(start("start"), Ok(StartAt::Oldest));
-        assert_eq!(start("2000-02-29T02:00:00+02:00"), Ok(StartAt::Time(WallTime(951_782_400_000))));
+        assert_eq!(
+            start("2000-02-29T02:00:00+02:00"),
+            Ok(StartAt::Time(WallTime(951_782_400_000)))
+        );
         assert_eq!(start("1795505445"), Ok(StartAt::Time(WallTime(1_795_505_445_000))));
         let Ok(StartAt::Time(ago)) = start("-1h") else { panic!("-1h is a time") };
         assert!((3_599_000..3_700_000).contains(&(now().0 - ago.0)));

@@ -36,9 +36,11 @@ impl Block {
     fn reserve(first: u16, nodes: u16) -> Option<Self> {
         // The reservation comes first. Testing a port binds it for a moment, and a node that starts
         // just then would fail.
-        let held = (0..nodes).map(|node| hold(first + node * PER_NODE)).collect::<Option<Vec<_>>>()?;
-        let are_free =
-            (0..nodes * PER_NODE).filter(|port| port % PER_NODE != LAST).all(|port| is_free(first + port));
+        let held =
+            (0..nodes).map(|node| hold(first + node * PER_NODE)).collect::<Option<Vec<_>>>()?;
+        let are_free = (0..nodes * PER_NODE)
+            .filter(|port| port % PER_NODE != LAST)
+            .all(|port| is_free(first + port));
         are_free.then_some(Self { first, _held: held })
     }
 }
@@ -55,7 +57,9 @@ pub(crate) fn block(nodes: u16, wanted: Option<u16>) -> Outcomes<Block> {
         return match first.checked_add(width - 1) {
             Some(_) if first > 0 => Ok(Block { first, _held: Vec::new() }),
             _ => Err(Failure::usage(
-                format!("--base-port {first} is too high or 0: {nodes} nodes need {width} ports from there"),
+                format!(
+                    "--base-port {first} is too high or 0: {nodes} nodes need {width} ports from there"
+                ),
                 format!("use a port from 1024 to {}", u16::MAX - width + 1),
             )),
         };
@@ -88,7 +92,8 @@ fn choose<T>(ephemeral: u16, width: u16, start: u16, take: impl Fn(u16) -> Optio
     let end = if ephemeral > 2048 + width { ephemeral } else { EPHEMERAL };
     let last = end.checked_sub(width)?;
     let first = start.min(last / PER_NODE * PER_NODE);
-    let candidates = (first..=last).step_by(width.into()).chain((LOWEST..first).step_by(width.into()));
+    let candidates =
+        (first..=last).step_by(width.into()).chain((LOWEST..first).step_by(width.into()));
     candidates.filter(|base| *base <= last).find_map(take)
 }
 
@@ -100,7 +105,12 @@ fn is_free(port: u16) -> bool {
 mod tests {
     use super::*;
 
-    fn chosen(ephemeral: u16, width: u16, start: u16, is_free: impl Fn(u16) -> bool) -> Option<u16> {
+    fn chosen(
+        ephemeral: u16,
+        width: u16,
+        start: u16,
+        is_free: impl Fn(u16) -> bool,
+    ) -> Option<u16> {
         choose(ephemeral, width, start, |base| (base..base + width).all(&is_free).then_some(base))
     }
 
@@ -136,7 +146,9 @@ mod tests {
         assert!(Block::reserve(one.first, 2).is_none());
         assert!(node_at(one.first + PER_NODE).is_none(), "nor a part of it");
         let another = block(3, None).unwrap();
-        assert!(another.first + 3 * PER_NODE <= one.first || one.first + 2 * PER_NODE <= another.first);
+        assert!(
+            another.first + 3 * PER_NODE <= one.first || one.first + 2 * PER_NODE <= another.first
+        );
         drop(one);
         drop(another);
     }

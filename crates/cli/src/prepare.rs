@@ -51,8 +51,8 @@ pub(crate) enum ClusterCommand {
     Prepare {
         #[command(flatten)]
         args: PrepareArgs,
-        /// For a restore: take keys and certificate authority from the operator's directory of the old
-        /// cluster, so that the keyrings of applications stay valid
+        /// For a restore: take keys and certificate authority from the operator's directory of the
+        /// old cluster, so that the keyrings of applications stay valid
         #[arg(long, value_name = "DIR")]
         keys_from: Option<PathBuf>,
     },
@@ -64,8 +64,8 @@ pub(crate) enum ClusterCommand {
 /// Options of `cluster prepare` and `cluster add`.
 #[derive(Args, Debug)]
 pub(crate) struct PrepareArgs {
-    /// Names or IP addresses of the machines, as clients and the other machines reach them; three or
-    /// more for replicated messages
+    /// Names or IP addresses of the machines, as clients and the other machines reach them; three
+    /// or more for replicated messages
     #[arg(long, value_name = "HOST,...", value_delimiter = ',', required = true)]
     hosts: Vec<String>,
     /// Output directory; for `add` the one of `prepare`
@@ -94,7 +94,10 @@ pub(crate) fn run(command: &ClusterCommand, as_json: bool) -> Outcomes<u8> {
 fn prepare(args: &PrepareArgs, keys_from: Option<&Path>, as_json: bool) -> Outcomes<u8> {
     let hosts = certs::parse_hosts(&args.hosts)?;
     if let Some(twice) = hosts.iter().enumerate().find(|(at, host)| hosts[..*at].contains(host)) {
-        return Err(Failure::usage(format!("{} is listed twice", twice.1), "name each machine once"));
+        return Err(Failure::usage(
+            format!("{} is listed twice", twice.1),
+            "name each machine once",
+        ));
     }
     if args.out.exists() {
         return Err(Failure::local(
@@ -104,7 +107,11 @@ fn prepare(args: &PrepareArgs, keys_from: Option<&Path>, as_json: bool) -> Outco
     }
     let machines: Vec<Machine> = (1..=u16::MAX)
         .zip(hosts)
-        .map(|(node, host)| Machine { node, host, directory: args.out.join(format!("node-{node}")) })
+        .map(|(node, host)| Machine {
+            node,
+            host,
+            directory: args.out.join(format!("node-{node}")),
+        })
         .collect();
     let operator = args.out.join("operator");
     // A partly written directory would block the next attempt, and its keys must not be used.
@@ -185,7 +192,8 @@ fn append_machines(list: &Path, machines: &[Machine]) -> Outcomes<()> {
     let lines: String =
         machines.iter().map(|machine| format!("{} {}\n", machine.node, machine.host)).collect();
     let file = fs::OpenOptions::new().append(true).create(true).open(list);
-    let written = file.and_then(|mut file| file.write_all(lines.as_bytes()).and_then(|()| file.sync_all()));
+    let written =
+        file.and_then(|mut file| file.write_all(lines.as_bytes()).and_then(|()| file.sync_all()));
     written.map_err(|error| unwritable(list, &error))
 }
 
@@ -198,14 +206,20 @@ fn write_keys(operator: &Path, old: Option<&Path>) -> Outcomes<Authority> {
     };
     let authority = certs::load_authority(old)?;
     for file in [certs::CA, "ca.key"] {
-        fs::copy(old.join(file), operator.join(file)).map_err(|error| unwritable(operator, &error))?;
+        fs::copy(old.join(file), operator.join(file))
+            .map_err(|error| unwritable(operator, &error))?;
     }
     let trust = Trust::Authorities(authority.certificate_pem().to_owned());
     keys::write_keyrings(operator, keys::of_root(old)?, trust)?;
     Ok(authority)
 }
 
-fn write_all(machines: &[Machine], operator: &Path, data: &Path, keys_from: Option<&Path>) -> Outcomes<()> {
+fn write_all(
+    machines: &[Machine],
+    operator: &Path,
+    data: &Path,
+    keys_from: Option<&Path>,
+) -> Outcomes<()> {
     make_private(operator)?;
     let authority = write_keys(operator, keys_from)?;
     let mut token = [0; TOKEN_BYTES];
@@ -215,7 +229,8 @@ fn write_all(machines: &[Machine], operator: &Path, data: &Path, keys_from: Opti
         text
     });
     keys::write(&operator.join("metrics.token"), token.as_bytes())?;
-    let servers: Vec<String> = machines.iter().map(|machine| at_port(&machine.host, 7420)).collect();
+    let servers: Vec<String> =
+        machines.iter().map(|machine| at_port(&machine.host, 7420)).collect();
     let keyring = operator.canonicalize().map_err(|error| unwritable(operator, &error))?;
     let environment = format!(
         "# For a shell of the operator: `. FILE`. After moving this directory, correct the path.\nexport SWARMMQ_SERVERS='{}'\nexport SWARMMQ_KEYRING='{}/client.keyring'\n",
@@ -299,7 +314,9 @@ fn print_steps(machines: &[Machine], operator: &Path, restores: bool) {
     print_line("Copy each directory to its machine and start the node there:");
     print_copies(machines);
     if restores || machines.len() == 1 {
-        print_line("  install -d -o swarmmq -m 700 /var/lib/swarmmq; chown -R swarmmq: /etc/swarmmq");
+        print_line(
+            "  install -d -o swarmmq -m 700 /var/lib/swarmmq; chown -R swarmmq: /etc/swarmmq",
+        );
     }
     if restores {
         print_line(
@@ -310,7 +327,9 @@ fn print_steps(machines: &[Machine], operator: &Path, restores: bool) {
             "  sudo -u swarmmq swarmmq init --config /etc/swarmmq/node.toml    # once, before the first start",
         );
     }
-    print_line("  systemctl enable --now swarmmq    # or: swarmmq node --config /etc/swarmmq/node.toml");
+    print_line(
+        "  systemctl enable --now swarmmq    # or: swarmmq node --config /etc/swarmmq/node.toml",
+    );
     print_line(format!(
         "Keep {} where no node is: without its client.keyring nobody can read the messages.",
         operator.display()

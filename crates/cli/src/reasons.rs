@@ -26,9 +26,8 @@ impl From<Error> for Failure {
 /// The library's message, or the meaning of the code if there is none.
 fn message(error: &Error) -> String {
     match error {
-        Error::Failed { code, message } if message.is_empty() => {
-            meaning(*code).map_or_else(|| error.to_string(), |meaning| format!("refused: {meaning}"))
-        }
+        Error::Failed { code, message } if message.is_empty() => meaning(*code)
+            .map_or_else(|| error.to_string(), |meaning| format!("refused: {meaning}")),
         _ => match error.to_string().split_once(NEXT) {
             Some((message, _)) => message.to_owned(),
             None => error.to_string(),
@@ -123,7 +122,9 @@ fn next_step(code: Code) -> &'static str {
             "connect to another node with --servers, or stop the client with the most connections, which `swarmmq status` names"
         }
         Code::TooManyProducers => "close producers when programs end, then wait a minute",
-        Code::DiskFull => "free disk space or let consumers catch up; `swarmmq status` names the node",
+        Code::DiskFull => {
+            "free disk space or let consumers catch up; `swarmmq status` names the node"
+        }
         Code::BacklogFull => {
             "let consumers catch up, or raise the limit: `swarmmq address set ADDRESS --backlog-bytes SIZE`"
         }
@@ -150,8 +151,12 @@ fn next_step(code: Code) -> &'static str {
         Code::Exists => {
             "use another name, or change the existing one with `swarmmq group seek` or `swarmmq address set`"
         }
-        Code::StaleSession => "check the clocks of this machine and the nodes, then run the command again",
-        Code::LogStopped | Code::Corrupt => "read the node's log, and follow docs/operate/damaged-disks.md",
+        Code::StaleSession => {
+            "check the clocks of this machine and the nodes, then run the command again"
+        }
+        Code::LogStopped | Code::Corrupt => {
+            "read the node's log, and follow docs/operate/damaged-disks.md"
+        }
         Code::NotLeader | Code::QuorumLost | Code::Draining | Code::Deadline => {
             "wait a moment and run the command again; `swarmmq status` shows the health of the cluster"
         }
@@ -166,9 +171,11 @@ mod tests {
 
     #[test]
     fn exit_code_and_outcome_come_from_the_library() {
-        let failure: Failure = Error::Unreachable { servers: "a:1".into(), last: "refused".into() }.into();
+        let failure: Failure =
+            Error::Unreachable { servers: "a:1".into(), last: "refused".into() }.into();
         assert_eq!((failure.exit, failure.code, failure.unknown), (3, "unreachable", false));
-        let failure: Failure = Error::Unknown { code: Code::Deadline, message: String::new() }.into();
+        let failure: Failure =
+            Error::Unknown { code: Code::Deadline, message: String::new() }.into();
         assert_eq!((failure.exit, failure.code, failure.unknown), (5, "deadline", true));
     }
 
@@ -177,9 +184,15 @@ mod tests {
         let failed = |message: &str| {
             Failure::from(Error::Failed { code: Code::DiskFull, message: message.into() }).message
         };
-        assert_eq!(failed(""), "refused: the node's free disk space is below its reserve (disk_full)");
+        assert_eq!(
+            failed(""),
+            "refused: the node's free disk space is below its reserve (disk_full)"
+        );
         assert_eq!(failed("no space"), "refused: no space");
-        let full = Failure::from(Error::Failed { code: Code::DiskFull, message: "full\nnext: do it".into() });
+        let full = Failure::from(Error::Failed {
+            code: Code::DiskFull,
+            message: "full\nnext: do it".into(),
+        });
         assert_eq!((full.message.as_str(), full.hint.as_str()), ("refused: full", "do it"));
     }
 
@@ -187,7 +200,10 @@ mod tests {
     fn every_error_code_has_a_meaning_and_a_next_step() {
         for code in Code::ALL {
             let failure = Failure::from(Error::Failed { code: *code, message: String::new() });
-            assert!(!failure.hint.is_empty() && failure.message.contains(code.text()), "{failure:?}");
+            assert!(
+                !failure.hint.is_empty() && failure.message.contains(code.text()),
+                "{failure:?}"
+            );
         }
     }
 }

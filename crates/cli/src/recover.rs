@@ -70,27 +70,16 @@ async fn recover(client: &SwarmMq, args: &RecoverArgs, as_json: bool) -> Outcome
     let lost: Vec<NodeId> = args.lost.iter().copied().map(NodeId).collect();
     let plan = plan_of(client, &lost).await?;
     if plan.is_empty() {
-        let report = status(client).await?;
-        if report.shards.iter().any(|shard| shard.leader == 0) {
-            return Err(Failure::new(
-                10,
-                "degraded",
-                "shards have no leader, but the node that answered does not know their replicas; it may have lost its disk",
-                "ask a node that still has its data with `--servers HOST:7420`; during an election, run the command again",
-            ));
-        }
-        note("nothing to recover: every shard has a majority of its replicas");
-        let members: Vec<NodeId> = report.nodes.iter().map(|node| node.id).collect();
-        for node in lost.iter().filter(|node| members.contains(node)) {
-            note(format!("  next: if its disk is lost, `swarmmq node remove {} --force`", node.0));
-        }
+        explain_empty_plan(client, &lost).await?;
     } else if !as_json || !args.dry_run {
         describe(&plan).into_iter().for_each(note);
     }
     if args.dry_run || plan.is_empty() {
         if as_json {
             let shards: Vec<_> = plan.iter().map(object).collect();
-            print(&json!({"lost": args.lost, "dry_run": args.dry_run, "recovered": false, "shards": shards}));
+            print(
+                &json!({"lost": args.lost, "dry_run": args.dry_run, "recovered": false, "shards": shards}),
+            );
         } else if args.dry_run {
             print_line("dry run: nothing was changed");
         }
@@ -118,7 +107,8 @@ async fn recover(client: &SwarmMq, args: &RecoverArgs, as_json: bool) -> Outcome
     }
     let after = status(client).await?;
     let replicas = after.shards.iter().map(|shard| shard.replicas.len()).min();
-    let stores = after.nodes.iter().filter(|node| node.roles & STORE != 0 && node.state != NodeState::Dead);
+    let stores =
+        after.nodes.iter().filter(|node| node.roles & STORE != 0 && node.state != NodeState::Dead);
     let is_small = stores.count() < 3;
     if as_json {
         let shards: Vec<_> = plan.iter().map(object).collect();
@@ -138,6 +128,24 @@ async fn recover(client: &SwarmMq, args: &RecoverArgs, as_json: bool) -> Outcome
     Ok(true)
 }
 
+async fn explain_empty_plan(client: &SwarmMq, lost: &[NodeId]) -> Outcomes<()> {
+    let report = status(client).await?;
+    if report.shards.iter().any(|shard| shard.leader == 0) {
+        return Err(Failure::new(
+            10,
+            "degraded",
+            "shards have no leader, but the node that answered does not know their replicas; it may have lost its disk",
+            "ask a node that still has its data with `--servers HOST:7420`; during an election, run the command again",
+        ));
+    }
+    note("nothing to recover: every shard has a majority of its replicas");
+    let members: Vec<NodeId> = report.nodes.iter().map(|node| node.id).collect();
+    for node in lost.iter().filter(|node| members.contains(node)) {
+        note(format!("  next: if its disk is lost, `swarmmq node remove {} --force`", node.0));
+    }
+    Ok(())
+}
+
 /// Describes the plan. Shards with the same outcome share a line.
 fn describe(plan: &[ShardRecovery]) -> Vec<String> {
     let mut lines: Vec<(String, Vec<ShardId>)> = Vec::new();
@@ -152,8 +160,11 @@ fn describe(plan: &[ShardRecovery]) -> Vec<String> {
         .into_iter()
         .map(|(expected_result, shards)| format!("{}: {expected_result}", names(&shards)))
         .collect();
-    let mut lost: Vec<u16> =
-        plan.iter().filter(|found| !found.is_complete).flat_map(|found| found.lost.clone()).collect();
+    let mut lost: Vec<u16> = plan
+        .iter()
+        .filter(|found| !found.is_complete)
+        .flat_map(|found| found.lost.clone())
+        .collect();
     lost.sort_unstable();
     lost.dedup();
     if !lost.is_empty() {
@@ -168,7 +179,9 @@ fn describe(plan: &[ShardRecovery]) -> Vec<String> {
 fn expected_result(found: &ShardRecovery) -> String {
     let node = found.node.0;
     if found.last.0 == 0 {
-        return format!("no replica is left: all its data is lost, and it starts empty on node {node}");
+        return format!(
+            "no replica is left: all its data is lost, and it starts empty on node {node}"
+        );
     }
     let written = match found.written_at.0 {
         0 => "never written to".to_owned(),
@@ -177,7 +190,9 @@ fn expected_result(found: &ShardRecovery) -> String {
     let loss = match (found.is_complete, found.missing) {
         (true, _) => "; no acknowledged message is lost".to_owned(),
         (false, 0) => String::new(),
-        (false, missing) => format!("; at least {missing} log entries with acknowledged changes are lost"),
+        (false, missing) => {
+            format!("; at least {missing} log entries with acknowledged changes are lost")
+        }
     };
     let what = match found.shard {
         ShardId::CLUSTER => "addresses, groups, settings and principals".to_owned(),
@@ -202,7 +217,11 @@ fn object(found: &ShardRecovery) -> serde_json::Value {
 }
 
 fn name(shard: ShardId) -> String {
-    if shard == ShardId::CLUSTER { "cluster metadata".to_owned() } else { format!("shard {}", shard.0) }
+    if shard == ShardId::CLUSTER {
+        "cluster metadata".to_owned()
+    } else {
+        format!("shard {}", shard.0)
+    }
 }
 
 /// Formats shard numbers, such as `shards 0-4, 7`. The cluster shard is named separately.
@@ -271,7 +290,12 @@ async fn plan_of(client: &SwarmMq, lost: &[NodeId]) -> Outcomes<Vec<ShardRecover
 
 /// Recovers the metadata shard, or all shards. Makes the plan again after a refusal: a leader that
 /// has just lost its majority still writes, so its replica changes.
-async fn resume_all(client: &SwarmMq, lost: &[NodeId], until: Instant, is_own: bool) -> Outcomes<()> {
+async fn resume_all(
+    client: &SwarmMq,
+    lost: &[NodeId],
+    until: Instant,
+    is_own: bool,
+) -> Outcomes<()> {
     retried(until, || async {
         let plan = plan_of(client, lost).await?;
         for found in plan.iter().filter(|found| !is_own || found.shard == ShardId::CLUSTER) {
@@ -376,18 +400,26 @@ mod tests {
         let text = |found: ShardRecovery| describe(&[found]).join("\n");
         let printed = text(found.clone());
         assert!(
-            printed.starts_with("shard 3: continues from node 1 with 12 messages, last written 2027-"),
+            printed
+                .starts_with("shard 3: continues from node 1 with 12 messages, last written 2027-"),
             "{printed}"
         );
         assert!(
-            printed.ends_with("after the times above may be lost. Only nodes 4, 5 have the record of them."),
+            printed.ends_with(
+                "after the times above may be lost. Only nodes 4, 5 have the record of them."
+            ),
             "{printed}"
         );
-        assert!(text(ShardRecovery { missing: 5, ..found.clone() }).contains("at least 5 log entries"));
+        assert!(
+            text(ShardRecovery { missing: 5, ..found.clone() }).contains("at least 5 log entries")
+        );
         let complete = text(ShardRecovery { is_complete: true, ..found });
         assert!(complete.ends_with("; no acknowledged message is lost"), "{complete}");
         let none = text(ShardRecovery::none(ShardId::CLUSTER, NodeId(2)));
-        assert!(none.starts_with("cluster metadata: no replica is left") && none.contains("empty on node 2"));
+        assert!(
+            none.starts_with("cluster metadata: no replica is left")
+                && none.contains("empty on node 2")
+        );
     }
 
     #[test]
@@ -395,6 +427,9 @@ mod tests {
         let of = |shard: u32| ShardRecovery::none(ShardId(shard), NodeId(2));
         let own = ShardRecovery::none(ShardId::CLUSTER, NodeId(2));
         let lines = describe(&[own, of(0), of(1), of(2), of(5)]);
-        assert!(lines[0].starts_with("cluster metadata and shards 0-2, 5: no replica is left"), "{lines:?}");
+        assert!(
+            lines[0].starts_with("cluster metadata and shards 0-2, 5: no replica is left"),
+            "{lines:?}"
+        );
     }
 }

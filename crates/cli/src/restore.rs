@@ -10,8 +10,8 @@ use clap::{ArgGroup, Args};
 use serde_json::{Value, json};
 use swarmmq_backup::{Gap, Repository, RestorePoint};
 use swarmmq_client::{
-    Address, AdminAnswer, AdminRequest, ClusterId, Code, Error, GroupName, Message, Order, ProducerOptions,
-    SwarmMq, WallTime, admin::Settings,
+    Address, AdminAnswer, AdminRequest, ClusterId, Code, Error, GroupName, Message, Order,
+    ProducerOptions, SwarmMq, WallTime, admin::Settings,
 };
 use swarmmq_protocol::group::size;
 use swarmmq_seal::{ClientKeyring, OpenError, Opened, Opener};
@@ -65,7 +65,9 @@ pub(crate) struct RestoreArgs {
 pub(crate) async fn run(args: &RestoreArgs, target: &Target, as_json: bool) -> Outcomes<u8> {
     let repository = Repository::open(&args.from, false)?;
     let point = match args.address.as_ref().filter(|_| args.before_deletion) {
-        Some(address) => repository.before_deletion(address, args.at.unwrap_or(WallTime(u64::MAX))).await?,
+        Some(address) => {
+            repository.before_deletion(address, args.at.unwrap_or(WallTime(u64::MAX))).await?
+        }
         None => repository.restore_point(args.backup, args.at).await?,
     };
     warn_of_gap(&point.gap);
@@ -123,7 +125,8 @@ async fn restore_all(
     let (messages, bytes) = point.size();
     let addresses = point.addresses();
     (result["messages"], result["bytes"]) = (messages.into(), bytes.into());
-    result["addresses"] = addresses.iter().map(|(address, count)| (address.as_str(), *count)).collect();
+    result["addresses"] =
+        addresses.iter().map(|(address, count)| (address.as_str(), *count)).collect();
     let mut plan = plan(&point);
     plan.admission_key.take_if(|_| args.rotated_keys);
     match &args.config {
@@ -176,7 +179,8 @@ pub(crate) async fn into_node(
     Ok(disk.finish()?)
 }
 
-/// Refuses the keyring of another cluster. After a rotation of the admission key, one message tells.
+/// Refuses the keyring of another cluster. After a rotation of the admission key, one message
+/// tells.
 pub(crate) async fn check_keys(point: &RestorePoint<'_>, keyring: &ClientKeyring) -> Outcomes<()> {
     if keyring.admission_key().fingerprint() == point.manifest.admission_key {
         return Ok(());
@@ -190,7 +194,8 @@ pub(crate) async fn check_keys(point: &RestorePoint<'_>, keyring: &ClientKeyring
 }
 
 fn undecryptable(error: OpenError) -> Failure {
-    let hint = "use a keyring with the payload keys that the cluster of this backup had at that time";
+    let hint =
+        "use a keyring with the payload keys that the cluster of this backup had at that time";
     Failure::new(4, "cannot_open", format!("cannot decrypt a message of the backup: {error}"), hint)
 }
 
@@ -210,7 +215,8 @@ impl Source<'_> {
         for mut payloads in self.point.messages(self.address, self.group) {
             let shard = payloads.shard();
             while let Some((_, sealed)) = payloads.next().await? {
-                take(self.opener.open_from(self.address, shard, sealed).map_err(undecryptable)?).await?;
+                take(self.opener.open_from(self.address, shard, sealed).map_err(undecryptable)?)
+                    .await?;
                 count += 1;
             }
         }
@@ -225,7 +231,9 @@ impl Source<'_> {
             progress(body.len() as u64);
             let headers = headers.into_iter().map(|header| (header.name, header.value)).collect();
             pending.push_back(
-                producer.enqueue(Message { key, headers, ..Message::new(name.as_str(), body) }).await?,
+                producer
+                    .enqueue(Message { key, headers, ..Message::new(name.as_str(), body) })
+                    .await?,
             );
             for oldest in pending.drain(..pending.len().saturating_sub(in_flight)) {
                 oldest.await?;
@@ -249,14 +257,20 @@ async fn restore_address(
     target: &Target,
 ) -> Outcomes<u64> {
     let Some((order, settings, groups)) = point.definition(address) else {
-        let hint = "`swarmmq restore --from LOCATION --at TIME --dry-run` lists the addresses of a time";
+        let hint =
+            "`swarmmq restore --from LOCATION --at TIME --dry-run` lists the addresses of a time";
         let message = format!("the backup has no messages of {address} at {}", rfc3339(point.time));
         return Err(Failure::new(1, "no_such_address", message, hint));
     };
     if let Some(group) = args.group.as_ref().filter(|group| !groups.contains(group)) {
         let groups: Vec<&str> = groups.into_iter().map(GroupName::as_str).collect();
         let hint = format!("omit --group, or choose one of [{}]", groups.join(", "));
-        return Err(Failure::new(1, "no_such_group", format!("{address} had no group {group}"), hint));
+        return Err(Failure::new(
+            1,
+            "no_such_group",
+            format!("{address} had no group {group}"),
+            hint,
+        ));
     }
     if name.is_dead_letter() {
         return Err(Failure::usage(
@@ -296,7 +310,11 @@ async fn claim(client: &SwarmMq, name: &Address, order: Order, settings: Setting
     let settings = Settings { backlog_bytes_max, ..settings };
     client.admin(AdminRequest::AddressCreate { address: name.clone(), order, settings }).await?;
     match client.admin(AdminRequest::AddressInfo { address: name.clone() }).await? {
-        Some(AdminAnswer::Address(info)) if info.settings.backlog_bytes_max == backlog_bytes_max => Ok(()),
+        Some(AdminAnswer::Address(info))
+            if info.settings.backlog_bytes_max == backlog_bytes_max =>
+        {
+            Ok(())
+        }
         _ => Err(exists(name)),
     }
 }
@@ -310,6 +328,7 @@ async fn refuse_existing(client: &SwarmMq, name: &Address) -> Outcomes<()> {
 }
 
 fn exists(name: &Address) -> Failure {
-    let hint = format!("choose another name with --as, or remove it first: `swarmmq address rm {name}`");
+    let hint =
+        format!("choose another name with --as, or remove it first: `swarmmq address rm {name}`");
     Failure::new(1, "exists", format!("{name} exists; nothing was changed"), hint)
 }

@@ -96,11 +96,18 @@ pub(crate) async fn run(command: &RouteCommand, target: &Target, as_json: bool) 
     }
 }
 
-async fn answer(command: &LiveCommand, target: &Target, timeout: Duration, as_json: bool) -> Outcomes<u8> {
+async fn answer(
+    command: &LiveCommand,
+    target: &Target,
+    timeout: Duration,
+    as_json: bool,
+) -> Outcomes<u8> {
     let client = target.connect_to_administrate(timeout.min(CONNECT_TIME_MAX)).await?;
     match command {
         LiveCommand::Ls { .. } => list(&routes(&client, timeout).await?, as_json),
-        LiveCommand::Explain { from, to, .. } => explain(&client, *from, *to, timeout, as_json).await?,
+        LiveCommand::Explain { from, to, .. } => {
+            explain(&client, *from, *to, timeout, as_json).await?
+        }
         LiveCommand::Watch { .. } => return watch(&client, timeout, as_json).await,
     }
     client.close().await;
@@ -108,7 +115,11 @@ async fn answer(command: &LiveCommand, target: &Target, timeout: Duration, as_js
 }
 
 /// Sends a request and waits for its response, at most `timeout`.
-async fn send_request(client: &SwarmMq, request: AdminRequest, timeout: Duration) -> Outcomes<AdminAnswer> {
+async fn send_request(
+    client: &SwarmMq,
+    request: AdminRequest,
+    timeout: Duration,
+) -> Outcomes<AdminAnswer> {
     match tokio::time::timeout(timeout, client.admin(request)).await {
         Ok(answer) => answer?.ok_or_else(unexpected),
         Err(_) => {
@@ -200,8 +211,9 @@ impl Line {
 fn list(all: &[NodeRoutes], as_json: bool) {
     let silent: Vec<u16> =
         all.iter().filter(|report| report.routes.is_none()).map(|report| report.from.0).collect();
-    let routes =
-        all.iter().flat_map(|report| report.routes.iter().flatten().map(|route| (report.from, route)));
+    let routes = all
+        .iter()
+        .flat_map(|report| report.routes.iter().flatten().map(|route| (report.from, route)));
     if as_json {
         let routes: Vec<Line> = routes.map(|(from, route)| Line::of(from, route)).collect();
         print(&json!({ "routes": routes, "unanswered": silent }));
@@ -224,7 +236,13 @@ fn list(all: &[NodeRoutes], as_json: bool) {
     silent.iter().for_each(|node| print_line(format!("node {node} did not respond")));
 }
 
-async fn explain(client: &SwarmMq, from: u16, to: u16, timeout: Duration, as_json: bool) -> Outcomes<()> {
+async fn explain(
+    client: &SwarmMq,
+    from: u16,
+    to: u16,
+    timeout: Duration,
+    as_json: bool,
+) -> Outcomes<()> {
     let request = AdminRequest::RouteExplain { from: NodeId(from), to: NodeId(to) };
     let explanation = match send_request(client, request, timeout).await? {
         AdminAnswer::RouteExplanation(Some(explanation)) => explanation,
@@ -357,9 +375,14 @@ fn link_row(link: &LinkView) -> Vec<String> {
         state.push(format!("for another {:.0} s", ms(link.until_ms.into()).ceil()));
     }
     let measurements = link.words.iter().map(|measurement| {
-        let kind = if link.is_own && measurement.by == link.from { "measured by" } else { "reported by" };
+        let kind =
+            if link.is_own && measurement.by == link.from { "measured by" } else { "reported by" };
         let loss = f64::from(measurement.loss_permille) / 10.0;
-        format!("{kind} {}: rtt {:.2} ms, loss {loss:.1} %", measurement.by.0, ms(measurement.rtt_us.into()))
+        format!(
+            "{kind} {}: rtt {:.2} ms, loss {loss:.1} %",
+            measurement.by.0,
+            ms(measurement.rtt_us.into())
+        )
     });
     vec![
         format!("{}-{}", link.from.0, link.to.0),
@@ -446,7 +469,12 @@ fn changes_since(
                 let changes = route.changes.saturating_sub(old_changes);
                 if route.path != old_path || changes > 0 {
                     let (old, route) = (old_path.to_vec(), route.clone());
-                    events.push(RouteEvent::Changed { from, old, route, unseen: changes.saturating_sub(1) });
+                    events.push(RouteEvent::Changed {
+                        from,
+                        old,
+                        route,
+                        unseen: changes.saturating_sub(1),
+                    });
                 }
             }
         }
@@ -459,18 +487,20 @@ fn print_event(event: &RouteEvent, as_json: bool) {
     let now = parse::now();
     match event {
         RouteEvent::Changed { from, old, route, unseen } => {
-            let time =
-                parse::rfc3339(swarmmq_protocol::time::WallTime(now.0.saturating_sub(route.changed_ms)));
+            let time = parse::rfc3339(swarmmq_protocol::time::WallTime(
+                now.0.saturating_sub(route.changed_ms),
+            ));
             if as_json {
-                let mut line =
-                    serde_json::to_value(Line::of(*from, route)).expect("plain fields can be written");
+                let mut line = serde_json::to_value(Line::of(*from, route))
+                    .expect("plain fields can be written");
                 line["time"] = json!(time);
                 line["old_path"] = json!(numbers(old));
                 line["unseen_changes"] = json!(unseen);
                 print(&line);
                 return;
             }
-            let unseen = if *unseen == 0 { String::new() } else { format!(" ({unseen} more in between)") };
+            let unseen =
+                if *unseen == 0 { String::new() } else { format!(" ({unseen} more in between)") };
             let (old, new) = (path_text(old), path_text(&route.path));
             print_line(format!(
                 "{time}  {} to {}  {old} -> {new}  {}{unseen}",
@@ -563,7 +593,10 @@ mod tests {
         let changed = RouteEvent::Changed { from, old: detour.path, route: back, unseen: 1 };
         assert_eq!(events, [RouteEvent::Responding(from, true), changed]);
         // After a restart: fewer changes, the same path.
-        assert_eq!(changes_since(&mut known, &mut silent, snapshot(Some(route(&[1, 3, 2], 1)))), []);
+        assert_eq!(
+            changes_since(&mut known, &mut silent, snapshot(Some(route(&[1, 3, 2], 1)))),
+            []
+        );
     }
 
     #[test]

@@ -117,8 +117,11 @@ pub(crate) async fn run(args: &SendArgs, target: &Target, as_json: bool) -> Outc
     };
     let in_flight_max = options.in_flight;
     let producer = client.producer(options);
-    let producer =
-        if args.reveal_trace_context { producer.reveal_trace_context(&args.address) } else { producer };
+    let producer = if args.reveal_trace_context {
+        producer.reveal_trace_context(&args.address)
+    } else {
+        producer
+    };
     let mut sending = Sending {
         args,
         as_json,
@@ -146,8 +149,11 @@ pub(crate) async fn run(args: &SendArgs, target: &Target, as_json: bool) -> Outc
     if let Some(failure) = sending.into_failure() {
         // The problem may be over by now, so only an unknown outcome is explained.
         let is_refused = failure.code == Code::NotAllowed.text();
-        let problem =
-            if failure.unknown && !is_refused { Some(status::problem(&client).await) } else { None };
+        let problem = if failure.unknown && !is_refused {
+            Some(status::problem(&client).await)
+        } else {
+            None
+        };
         return Err(failure.because(problem.as_deref()));
     }
     // All outcomes are known. Closing the session is optional.
@@ -272,12 +278,18 @@ impl Sending<'_> {
                 self.sent += 1;
                 let address = &self.args.address;
                 let line = if self.as_json {
-                    serde_json::to_string(&Sent::new(address, &receipt)).expect("plain fields can be written")
-                } else if self.is_told_singly && receipt.duplicate && self.args.dedup_key.is_some() {
+                    serde_json::to_string(&Sent::new(address, &receipt))
+                        .expect("plain fields can be written")
+                } else if self.is_told_singly && receipt.duplicate && self.args.dedup_key.is_some()
+                {
                     format!("not stored again: {address} has a message with this --dedup-key")
                 } else if self.is_told_singly {
-                    let offset = receipt.offset.map_or("unknown".to_owned(), |offset| offset.0.to_string());
-                    format!("sent {} to {address}, shard {}, offset {offset}", receipt.id, receipt.shard.0)
+                    let offset =
+                        receipt.offset.map_or("unknown".to_owned(), |offset| offset.0.to_string());
+                    format!(
+                        "sent {} to {address}, shard {}, offset {offset}",
+                        receipt.id, receipt.shard.0
+                    )
                 } else {
                     return;
                 };
@@ -316,8 +328,10 @@ impl Sending<'_> {
         let (place, mut failure) = self.failure?;
         if !is_single {
             let all = self.sent + self.failed;
-            failure.message =
-                format!("{} of {all} messages were not sent; {place}: {}", self.failed, failure.message);
+            failure.message = format!(
+                "{} of {all} messages were not sent; {place}: {}",
+                self.failed, failure.message
+            );
             if let Some(place) = self.stopped_at {
                 failure.message += &format!("; nothing after {place} was sent");
             }
@@ -348,7 +362,12 @@ mod tests {
     #[test]
     fn receipt_json_has_the_documented_fields() {
         let shard = ShardId(3);
-        let id = MessageId { producer: ProducerId(1), epoch: ProducerEpoch(1), shard, sequence: Sequence(9) };
+        let id = MessageId {
+            producer: ProducerId(1),
+            epoch: ProducerEpoch(1),
+            shard,
+            sequence: Sequence(9),
+        };
         let receipt = Receipt { id, shard, offset: Some(Offset(7)), duplicate: false };
         assert_eq!(
             serde_json::to_string(&Sent::new("a.b", &receipt)).unwrap(),

@@ -65,9 +65,10 @@ fn parsed(text: &str) -> Outcomes<(String, String)> {
     match Setting::parse(name, value) {
         Ok(_) => Ok((name.to_owned(), value.to_owned())),
         Err(error @ SettingError::Name(_)) => Err(Failure::usage(error.to_string(), hint)),
-        Err(error) => {
-            Err(Failure::usage(format!("{name}: {error}"), "`swarmmq settings ls` shows the current values"))
-        }
+        Err(error) => Err(Failure::usage(
+            format!("{name}: {error}"),
+            "`swarmmq settings ls` shows the current values",
+        )),
     }
 }
 
@@ -81,9 +82,13 @@ mod tests {
             parsed("routing.policy=p2c-ewma").unwrap(),
             ("routing.policy".to_owned(), "p2c-ewma".to_owned())
         );
-        for wrong in
-            ["routing.policy", "routing.policy=fast", "colour=red", "=", "routing.cohort=least-cost:2000"]
-        {
+        for wrong in [
+            "routing.policy",
+            "routing.policy=fast",
+            "colour=red",
+            "=",
+            "routing.cohort=least-cost:2000",
+        ] {
             assert_eq!(parsed(wrong).unwrap_err().code, "usage", "{wrong}");
         }
     }

@@ -99,7 +99,8 @@ impl Status {
         } else {
             "healthy"
         };
-        let roles = |bits: u8| ROLES.into_iter().enumerate().filter(move |(bit, _)| bits >> bit & 1 == 1);
+        let roles =
+            |bits: u8| ROLES.into_iter().enumerate().filter(move |(bit, _)| bits >> bit & 1 == 1);
         Self {
             healthy: state == "healthy",
             state,
@@ -188,7 +189,12 @@ impl Status {
                 .nodes
                 .iter()
                 .map(|node| {
-                    vec![node.id.to_string(), node.state.into(), node.roles.join(","), node.version.clone()]
+                    vec![
+                        node.id.to_string(),
+                        node.state.into(),
+                        node.roles.join(","),
+                        node.version.clone(),
+                    ]
                 })
                 .collect();
             table(&["NODE", "STATE", "ROLES", "VERSION"], &rows);
@@ -196,7 +202,11 @@ impl Status {
                 .shards
                 .iter()
                 .map(|shard| {
-                    let leader = if shard.leader == 0 { "none".to_owned() } else { shard.leader.to_string() };
+                    let leader = if shard.leader == 0 {
+                        "none".to_owned()
+                    } else {
+                        shard.leader.to_string()
+                    };
                     vec![
                         shard.id.to_string(),
                         leader,
@@ -264,7 +274,8 @@ async fn fetch_status(target: &Target) -> Outcomes<(StatusReport, Option<bool>)>
         return Err(unexpected());
     };
     // Settings need a leader. Without one, the status is printed without them.
-    let settings = tokio::time::timeout(SETTINGS_TIME_MAX, client.admin(AdminRequest::SettingList)).await;
+    let settings =
+        tokio::time::timeout(SETTINGS_TIME_MAX, client.admin(AdminRequest::SettingList)).await;
     let open_join = match settings {
         Ok(Ok(Some(AdminAnswer::Settings(all)))) => {
             all.iter().find(|(name, _)| name == OPEN_JOIN).map(|(_, value)| value == "true")

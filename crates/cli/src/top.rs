@@ -48,7 +48,9 @@ async fn watch(client: &SwarmMq, args: &TopArgs, as_json: bool) -> Outcomes<u8> 
     let is_screen = std::io::stdout().is_terminal() && !as_json && args.count != Some(1);
     let mut ticks = tokio::time::interval(PAUSE);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    for _ in (0..args.count.unwrap_or(if is_screen { u64::MAX } else { 1 })).take_while(|_| !is_closed()) {
+    for _ in
+        (0..args.count.unwrap_or(if is_screen { u64::MAX } else { 1 })).take_while(|_| !is_closed())
+    {
         ticks.tick().await;
         let mut result = fetch(client, &args.search).await;
         if result.as_ref().is_ok_and(|overview| !overview.is_complete) {
@@ -69,11 +71,18 @@ async fn watch(client: &SwarmMq, args: &TopArgs, as_json: bool) -> Outcomes<u8> 
 }
 
 async fn fetch(client: &SwarmMq, search: &str) -> Outcomes<Overview> {
-    let response =
-        tokio::time::timeout(RESPONSE_TIME_MAX, client.admin(AdminRequest::Overview(search.to_owned())))
-            .await;
+    let response = tokio::time::timeout(
+        RESPONSE_TIME_MAX,
+        client.admin(AdminRequest::Overview(search.to_owned())),
+    )
+    .await;
     match response.map_err(|_| {
-        Failure::new(3, "unreachable", "no node responds", "check the cluster with `swarmmq status`")
+        Failure::new(
+            3,
+            "unreachable",
+            "no node responds",
+            "check the cluster with `swarmmq status`",
+        )
     })?? {
         Some(AdminAnswer::Overview(overview)) => Ok(*overview),
         _ => Err(unexpected()),
@@ -86,7 +95,8 @@ fn draw(mut lines: Vec<String>) {
     let size = rustix::termios::tcgetwinsize(std::io::stdout())
         .ok()
         .filter(|size| size.ws_row > 1 && size.ws_col > 1);
-    let (rows, columns) = size.map_or((40, 160), |size| (usize::from(size.ws_row), usize::from(size.ws_col)));
+    let (rows, columns) =
+        size.map_or((40, 160), |size| (usize::from(size.ws_row), usize::from(size.ws_col)));
     let shown: Vec<String> =
         lines.iter().take(rows - 1).map(|line| line.chars().take(columns - 1).collect()).collect();
     print_line(format!("\x1b[H{}\x1b[J", shown.join("\x1b[K\n")));
@@ -108,15 +118,18 @@ fn lines(all: &Overview, search: &str) -> Vec<String> {
         lines.push("everything works".to_owned());
     }
     lines.extend(
-        all.findings
-            .iter()
-            .take(5)
-            .flat_map(|it| [format!("! {}: {}", it.what, it.meaning), format!("  do: {}", it.action)]),
+        all.findings.iter().take(5).flat_map(|it| {
+            [format!("! {}: {}", it.what, it.meaning), format!("  do: {}", it.action)]
+        }),
     );
     let (rates, per_second) = (&all.rates, |millihertz: u64| millihertz.div_ceil(1_000));
     lines.extend([
         String::new(),
-        format!("confirmed {}/s, p99 {}", per_second(rates.confirmed_millihertz), time(rates.confirm_p99_us)),
+        format!(
+            "confirmed {}/s, p99 {}",
+            per_second(rates.confirmed_millihertz),
+            time(rates.confirm_p99_us)
+        ),
         format!(
             "delivered {}/s, p99 {}; oldest waiting {}",
             per_second(rates.delivered_millihertz),
@@ -125,18 +138,27 @@ fn lines(all: &Overview, search: &str) -> Vec<String> {
         ),
         String::new(),
     ]);
-    let head =
-        ["NODE", "STATE", "LEADS", "IN/S", "OUT/S", "CONFIRM", "SETTLE", "FSYNC", "STALL", "CPU", "LINKS"];
-    lines.extend(table_lines(&head, &all.nodes.iter().map(|node| node_row(all, node)).collect::<Vec<_>>()));
+    let head = [
+        "NODE", "STATE", "LEADS", "IN/S", "OUT/S", "CONFIRM", "SETTLE", "FSYNC", "STALL", "CPU",
+        "LINKS",
+    ];
+    lines.extend(table_lines(
+        &head,
+        &all.nodes.iter().map(|node| node_row(all, node)).collect::<Vec<_>>(),
+    ));
     lines.push(String::new());
     let head = ["ADDRESS", "GROUP", "WAITING", "OLDEST", "HELD", "CONSUMERS", "DEAD LETTERS"];
-    lines.extend(table_lines(&head, &all.addresses.iter().flat_map(address_rows).collect::<Vec<_>>()));
+    lines.extend(table_lines(
+        &head,
+        &all.addresses.iter().flat_map(address_rows).collect::<Vec<_>>(),
+    ));
     lines
 }
 
 fn node_row(all: &Overview, node: &NodeOverview) -> Vec<String> {
     let leads = all.shards.iter().filter(|shard| shard.leader == node.status.id.0).count();
-    let mut row = vec![node.status.id.0.to_string(), node.status.state.text().to_owned(), leads.to_string()];
+    let mut row =
+        vec![node.status.id.0.to_string(), node.status.state.text().to_owned(), leads.to_string()];
     if node.age_ms.is_none_or(|ms| ms > 3_000) {
         return row;
     }
@@ -167,9 +189,14 @@ fn node_row(all: &Overview, node: &NodeOverview) -> Vec<String> {
 }
 
 fn address_rows(address: &AddressOverview) -> Vec<Vec<String>> {
-    let none = [GroupOverview { group: "-".to_owned(), lag: address.messages, ..GroupOverview::default() }];
+    let none = [GroupOverview {
+        group: "-".to_owned(),
+        lag: address.messages,
+        ..GroupOverview::default()
+    }];
     let row = |group: &GroupOverview| {
-        let lag = format!("{}{}", group.lag, if group.has_more || address.is_partial { "+" } else { "" });
+        let lag =
+            format!("{}{}", group.lag, if group.has_more || address.is_partial { "+" } else { "" });
         let counts = [group.held, group.consumers, address.dead_letters]
             .map(|count| format!("{count}{}", if address.is_partial { "+" } else { "" }));
         [address.address.clone(), group.group.clone(), lag, age(group.oldest_ms)]

@@ -49,7 +49,8 @@ const SLOWER_BY_MIN: Duration = Duration::from_millis(50);
 pub(crate) enum UpgradeCommand {
     /// Check whether the nodes can be replaced now, and show the steps; changes nothing
     Plan,
-    /// Replace the program of every node by this one, one after the other; stops if something gets worse
+    /// Replace the program of every node by this one, one after the other; stops if something gets
+    /// worse
     Start {
         /// Directory of a local cluster
         #[arg(long, default_value = LOCAL)]
@@ -78,7 +79,10 @@ pub(crate) fn run(command: &UpgradeCommand, target: &Target, as_json: bool) -> O
         UpgradeCommand::Finalize => wait(finalize(target, as_json)),
         UpgradeCommand::Start { dir } => {
             let program = std::env::current_exe().map_err(|error| {
-                Failure::local(format!("cannot find this program: {error}"), "run it by its full path")
+                Failure::local(
+                    format!("cannot find this program: {error}"),
+                    "run it by its full path",
+                )
             })?;
             replace_all(target, dir, &program, VERSION, as_json)
         }
@@ -100,11 +104,14 @@ impl View {
         let Some(AdminAnswer::Status(report)) = client.admin(AdminRequest::Status).await? else {
             return Err(unexpected());
         };
-        let Some(AdminAnswer::Settings(settings)) = client.admin(AdminRequest::SettingList).await? else {
+        let Some(AdminAnswer::Settings(settings)) = client.admin(AdminRequest::SettingList).await?
+        else {
             return Err(unexpected());
         };
-        let format =
-            settings.iter().find(|(name, _)| name == FORMAT).and_then(|(_, value)| value.parse().ok());
+        let format = settings
+            .iter()
+            .find(|(name, _)| name == FORMAT)
+            .and_then(|(_, value)| value.parse().ok());
         Ok(Self { report, format: format.ok_or_else(unexpected)? })
     }
 
@@ -163,10 +170,14 @@ async fn plan(target: &Target, as_json: bool) -> Outcomes<u8> {
     } else {
         print_versions(&view);
         if !view.survives_one() {
-            print_line("some shards have one replica only: their clients wait while its node restarts");
+            print_line(
+                "some shards have one replica only: their clients wait while its node restarts",
+            );
         }
         match &obstacle {
-            None if order.is_empty() => print_line(format!("nothing to do: all nodes run {VERSION}")),
+            None if order.is_empty() => {
+                print_line(format!("nothing to do: all nodes run {VERSION}"))
+            }
             None => print_line(format!(
                 "ready: `swarmmq upgrade start` replaces nodes {order:?} by {VERSION}, one after the other"
             )),
@@ -179,10 +190,16 @@ async fn plan(target: &Target, as_json: bool) -> Outcomes<u8> {
 async fn status(target: &Target, as_json: bool) -> Outcomes<u8> {
     let view = View::fetch(&connect(target).await?).await?;
     let newest = Formats::THIS_BUILD.newest;
-    let versions: std::collections::BTreeSet<&str> =
-        view.report.nodes.iter().map(|node| node.version.as_str()).filter(|text| !text.is_empty()).collect();
+    let versions: std::collections::BTreeSet<&str> = view
+        .report
+        .nodes
+        .iter()
+        .map(|node| node.version.as_str())
+        .filter(|text| !text.is_empty())
+        .collect();
     if as_json {
-        let nodes = view.report.nodes.iter().map(|node| json!({"id": node.id.0, "version": node.version}));
+        let nodes =
+            view.report.nodes.iter().map(|node| json!({"id": node.id.0, "version": node.version}));
         print(&json!({
             "nodes": nodes.collect::<Vec<_>>(),
             "format": view.format,
@@ -196,9 +213,9 @@ async fn status(target: &Target, as_json: bool) -> Outcomes<u8> {
         (0 | 1, false) => print_line(
             "all nodes run the same version; there is a way back to every release with this data format",
         ),
-        (0 | 1, true) => {
-            print_line("all nodes run the same version; there is a way back until `swarmmq upgrade finalize`")
-        }
+        (0 | 1, true) => print_line(
+            "all nodes run the same version; there is a way back until `swarmmq upgrade finalize`",
+        ),
         _ => print_line("the nodes run different versions: `swarmmq upgrade start` continues"),
     }
     Ok(0)
@@ -220,15 +237,16 @@ async fn finalize(target: &Target, as_json: bool) -> Outcomes<u8> {
     let view = View::fetch(&client).await?;
     let newest = Formats::THIS_BUILD.newest;
     if newest > view.format {
-        let request = AdminRequest::SettingSet { name: FORMAT.to_owned(), value: newest.to_string() };
+        let request =
+            AdminRequest::SettingSet { name: FORMAT.to_owned(), value: newest.to_string() };
         client.admin(request).await?;
     }
     let format = newest.max(view.format);
     match (as_json, newest > view.format) {
         (true, changed) => print(&json!({"format": format, "changed": changed})),
-        (false, true) => {
-            print_line(format!("the nodes write data format {format}; older releases cannot read it"))
-        }
+        (false, true) => print_line(format!(
+            "the nodes write data format {format}; older releases cannot read it"
+        )),
         (false, false) => {
             print_line(format!(
                 "nothing to do: the nodes write data format {format}, the newest of this release"
@@ -246,21 +264,36 @@ fn version_of(program: &Path) -> Outcomes<String> {
             "give the path of an earlier `swarmmq` with --program",
         )
     };
-    let output =
-        Command::new(program).arg("--version").output().map_err(|error| unusable(error.to_string()))?;
+    let output = Command::new(program)
+        .arg("--version")
+        .output()
+        .map_err(|error| unusable(error.to_string()))?;
     let text = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-    text.strip_prefix("swarmmq ").map(str::to_owned).ok_or_else(|| unusable("it is no `swarmmq`".to_owned()))
+    text.strip_prefix("swarmmq ")
+        .map(str::to_owned)
+        .ok_or_else(|| unusable("it is no `swarmmq`".to_owned()))
 }
 
 /// Replaces the program of one node after the other. Each one must be in service again, and the
 /// cluster as fast as before, before the next one follows.
-fn replace_all(target: &Target, dir: &Path, program: &Path, version: &str, as_json: bool) -> Outcomes<u8> {
+fn replace_all(
+    target: &Target,
+    dir: &Path,
+    program: &Path,
+    version: &str,
+    as_json: bool,
+) -> Outcomes<u8> {
     let is_local = target.is_local(dir);
     let (nodes, before) = wait(async {
         let client = connect(target).await?;
         let view = View::fetch_settled(&client).await?;
         if let Some((what, action)) = view.obstacle() {
-            return Err(Failure::new(10, "degraded", format!("nothing was changed: {what}"), action));
+            return Err(Failure::new(
+                10,
+                "degraded",
+                format!("nothing was changed: {what}"),
+                action,
+            ));
         }
         // In a local cluster another program can have the same version, as during development.
         let others = view.report.nodes.iter().filter(|node| is_local || node.version != version);
@@ -311,7 +344,8 @@ fn print_replaced(nodes: &[u16], version: &str, as_json: bool) -> u8 {
 /// Stops a node of the local cluster and lets `program` start it.
 fn replace_local(dir: &Path, node: u16, program: &Path) -> Outcomes<()> {
     dev::stop(dir, node)?;
-    let started = Command::new(program).args(["dev", "start", &node.to_string(), "--dir"]).arg(dir).output();
+    let started =
+        Command::new(program).args(["dev", "start", &node.to_string(), "--dir"]).arg(dir).output();
     let why = match started {
         Ok(output) if output.status.success() => return Ok(()),
         Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
@@ -322,13 +356,21 @@ fn replace_local(dir: &Path, node: u16, program: &Path) -> Outcomes<()> {
     Err(Failure::new(
         1,
         "not_started",
-        format!("{} does not start node {node}, which runs this program again: {why}", program.display()),
+        format!(
+            "{} does not start node {node}, which runs this program again: {why}",
+            program.display()
+        ),
         "read node.log in the directory of the node; the other nodes were not touched",
     ))
 }
 
 /// Waits until a node runs `version` and the cluster is healthy. Returns its response time.
-async fn await_node(target: &Target, node: u16, version: &str, limit: Duration) -> Outcomes<Duration> {
+async fn await_node(
+    target: &Target,
+    node: u16,
+    version: &str,
+    limit: Duration,
+) -> Outcomes<Duration> {
     let deadline = Instant::now() + limit;
     let mut said = String::new();
     loop {
@@ -343,7 +385,9 @@ async fn await_node(target: &Target, node: u16, version: &str, limit: Duration) 
                 match view {
                     Err(failure) => failure.message,
                     Ok(view) if runs(&view).is_empty() => format!("node {node} is down"),
-                    Ok(view) if runs(&view) != version => format!("node {node} runs {}", runs(&view)),
+                    Ok(view) if runs(&view) != version => {
+                        format!("node {node} runs {}", runs(&view))
+                    }
                     Ok(view) => match view.obstacle() {
                         None => return response_time(&client).await,
                         Some((what, _)) => what,

@@ -137,7 +137,10 @@ impl Writer {
             taken: 0,
             is_stopping: false,
         };
-        std::thread::Builder::new().name("output".into()).spawn(move || thread.run()).map_err(broken)?;
+        std::thread::Builder::new()
+            .name("output".into())
+            .spawn(move || thread.run())
+            .map_err(broken)?;
         let messages_at_once = if is_file { FILE_MESSAGES } else { 1 };
         let is_pipe = kind == FileType::Fifo;
         Ok(Self { orders, wake, progress, handed: 0, messages_at_once, is_pipe })

@@ -54,8 +54,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
 /// their order. A header contains the order's message id, which is the same in every delivery.
 fn invoice(order: &Received) -> Option<Message> {
     let text = std::str::from_utf8(&order.body).ok()?;
-    let message =
-        Message::new("shop.invoices", format!("invoice for {text}")).header("order", order.id.to_string());
+    let message = Message::new("shop.invoices", format!("invoice for {text}"))
+        .header("order", order.id.to_string());
     Some(match &order.key {
         Some(key) => message.key(key.clone()),
         None => message,

@@ -62,7 +62,8 @@ impl Ledger {
         file.set_len(bytes.len() as u64)?;
         file.sync_data()?;
         let text = String::from_utf8_lossy(&bytes);
-        let known = text.lines().filter_map(|line| line.split('\t').next()).map(str::to_owned).collect();
+        let known =
+            text.lines().filter_map(|line| line.split('\t').next()).map(str::to_owned).collect();
         Ok(Self { known, file })
     }
 

@@ -29,7 +29,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     // have no outcome.
     let mut pending = Vec::new();
     for number in 0..1000 {
-        pending.push(producer.enqueue(Message::new("shop.orders", format!("order {number}"))).await?);
+        pending
+            .push(producer.enqueue(Message::new("shop.orders", format!("order {number}"))).await?);
     }
     let mut stored = 0;
     for outcome in pending {

@@ -74,7 +74,9 @@ impl Access {
             Trust::Authorities(pem) => match keyring.certificate() {
                 None => {
                     let connector = Connector::new(pem.as_bytes(), None);
-                    Security::Tls(Arc::new(connector.map_err(|error| Error::Trust(error.to_string()))?))
+                    Security::Tls(Arc::new(
+                        connector.map_err(|error| Error::Trust(error.to_string()))?,
+                    ))
                 }
                 Some(certificate) => {
                     certified(pem, &certificate)?;
@@ -92,7 +94,9 @@ impl Access {
     fn check(&self, server: &str) -> Result<(), ConnectError> {
         let address = server.parse::<SocketAddr>().map(|address| address.ip());
         match (&self.security, address) {
-            (Security::InsecurePlaintext, Ok(ip)) if !ip.is_loopback() => Err(not_on_loopback(server)),
+            (Security::InsecurePlaintext, Ok(ip)) if !ip.is_loopback() => {
+                Err(not_on_loopback(server))
+            }
             _ => Ok(()),
         }
     }
@@ -139,7 +143,11 @@ async fn dial(server: &str) -> io::Result<TcpStream> {
     }
 }
 
-fn connect(connector: &Connector, server: &str, socket: TcpStream) -> Result<Stream<Socket>, ConnectError> {
+fn connect(
+    connector: &Connector,
+    server: &str,
+    socket: TcpStream,
+) -> Result<Stream<Socket>, ConnectError> {
     let host = server.rsplit_once(':').map_or(server, |(host, _)| host);
     connector.connect(Socket(socket), host).map_err(|error| untrusted(server, error))
 }
@@ -246,7 +254,8 @@ impl Connection {
             (Auth::Token, token)
         };
         let (nonce, out) = (crate::random(), &mut self.out);
-        let mut handshake = ClientHandshake::begin(access.purpose, auth, token, principal, nonce, out);
+        let mut handshake =
+            ClientHandshake::begin(access.purpose, auth, token, principal, nonce, out);
         loop {
             while self.has_output() {
                 self.stream.socket().0.writable().await?;
@@ -282,8 +291,11 @@ impl Connection {
         if self.stream.has_more() {
             return Ok(());
         }
-        let interest =
-            if self.has_output() { Interest::READABLE | Interest::WRITABLE } else { Interest::READABLE };
+        let interest = if self.has_output() {
+            Interest::READABLE | Interest::WRITABLE
+        } else {
+            Interest::READABLE
+        };
         self.stream.socket().0.ready(interest).await.map(|_| ())
     }
 
@@ -403,5 +415,8 @@ fn refusal(error: HandshakeError) -> ConnectError {
         HandshakeError::Refused { message, .. } => message.clone(),
         other => other.to_string(),
     };
-    ConnectError(ConnectFailure::of_handshake(code, message, |message| Error::Failed { code, message }))
+    ConnectError(ConnectFailure::of_handshake(code, message, |message| Error::Failed {
+        code,
+        message,
+    }))
 }

@@ -191,8 +191,17 @@ impl Consumer {
         commands.send(Command::OpenConsumer(Box::new(subscription))).map_err(|_| Error::Closed)?;
         // The consumer exists before the wait. If this future is dropped, the consumer is dropped
         // too and leaves the group.
-        let consumer =
-            Self { group, commands, number, inbox, taken_counter, end, waits: false, taken: 0, unopened };
+        let consumer = Self {
+            group,
+            commands,
+            number,
+            inbox,
+            taken_counter,
+            end,
+            waits: false,
+            taken: 0,
+            unopened,
+        };
         joined.await.unwrap_or(Err(Error::Closed)).map(|()| consumer)
     }
 
@@ -257,7 +266,9 @@ impl Consumer {
                 // key could dead-letter a whole backlog before an operator notices.
                 let reason = why_unopened(&error);
                 let action = match self.unopened {
-                    Unopened::DeadLetter if error != OpenError::Misplaced => SettleAction::DeadLetter,
+                    Unopened::DeadLetter if error != OpenError::Misplaced => {
+                        SettleAction::DeadLetter
+                    }
                     Unopened::DeadLetter | Unopened::Retry => SettleAction::Nack { delay: None },
                 };
                 // The result is ignored: if the settlement fails, the message comes again.
@@ -274,7 +285,11 @@ impl Consumer {
     /// Cancel safety: if this future is dropped, closing continues in the background.
     pub async fn close(self) {
         let (done, closed) = oneshot::channel();
-        if self.commands.send(Command::CloseConsumer { number: self.number, done: Some(done) }).is_ok() {
+        if self
+            .commands
+            .send(Command::CloseConsumer { number: self.number, done: Some(done) })
+            .is_ok()
+        {
             // An error means that the whole client ended first.
             let _ended: Result<(), _> = closed.await;
         }
@@ -284,7 +299,8 @@ impl Consumer {
 impl Drop for Consumer {
     fn drop(&mut self) {
         // Closing twice is harmless, and a driver that has ended needs no notification.
-        let _gone = self.commands.send(Command::CloseConsumer { number: self.number, done: None }).is_err();
+        let _gone =
+            self.commands.send(Command::CloseConsumer { number: self.number, done: None }).is_err();
     }
 }
 
@@ -364,7 +380,10 @@ impl Received {
             _ => "nack",
         };
         let span = spans::settle(self, name);
-        PendingAck { span, ..settle(&self.commands, self.consumer, self.handout, action, reason.to_owned()) }
+        PendingAck {
+            span,
+            ..settle(&self.commands, self.consumer, self.handout, action, reason.to_owned())
+        }
     }
 
     /// The span `process`, which ends when this value is dropped. Run your work within it.
@@ -439,8 +458,8 @@ impl Future for PendingAck {
     type Output = Result<(), SettleError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let result =
-            std::task::ready!(Pin::new(&mut self.answer).poll(context)).unwrap_or(Err(Error::cut_off()));
+        let result = std::task::ready!(Pin::new(&mut self.answer).poll(context))
+            .unwrap_or(Err(Error::cut_off()));
         Poll::Ready(result.inspect_err(|error| spans::fail(&self.span, error)))
     }
 }
@@ -545,8 +564,10 @@ impl Peeking {
                 messages_max: u16::try_from(self.left).unwrap_or(u16::MAX).min(PEEK_MESSAGES),
                 bytes_max: FRAME_BYTES_MAX as u32 / 4,
             };
-            let (mut messages, next, end) =
-                self.client.request(self.client.deadline, |reply| Request::Peek(peek, reply)).await?;
+            let (mut messages, next, end) = self
+                .client
+                .request(self.client.deadline, |reply| Request::Peek(peek, reply))
+                .await?;
             if end {
                 self.shards.pop_front();
                 self.from_offset = Offset(0);
@@ -612,8 +633,13 @@ mod tests {
 
     /// Answers the next peek request. `page`: number of messages (all undecryptable), next offset,
     /// and whether the shard ends there.
-    async fn answer(inbox: &mut mpsc::UnboundedReceiver<Command>, page: (usize, u64, bool)) -> Peek {
-        let Some(Command::Request(Request::Peek(peek, reply), _)) = inbox.recv().await else { panic!() };
+    async fn answer(
+        inbox: &mut mpsc::UnboundedReceiver<Command>,
+        page: (usize, u64, bool),
+    ) -> Peek {
+        let Some(Command::Request(Request::Peek(peek, reply), _)) = inbox.recv().await else {
+            panic!()
+        };
         let messages = vec![Err(Error::Open { id: "x".into(), error: OpenError::Forged }); page.0];
         reply.send(Ok((messages, Offset(page.1), page.2))).unwrap();
         peek
@@ -622,8 +648,12 @@ mod tests {
     #[tokio::test]
     async fn peeking_pages_through_all_shards_and_stops_at_the_message_limit() {
         let (commands, mut inbox) = mpsc::unbounded_channel();
-        let client =
-            SwarmMq { commands, cluster: ClusterId(1), shard_count: 3, deadline: Duration::from_secs(1) };
+        let client = SwarmMq {
+            commands,
+            cluster: ClusterId(1),
+            shard_count: 3,
+            deadline: Duration::from_secs(1),
+        };
         let mut peeking = Peeking {
             client,
             address: Address::parse("a").unwrap(),

@@ -28,19 +28,35 @@ impl SwarmMq {
     ///
     /// * [`Error::Failed`] with code `not_allowed`: listing needs `admin` on the address or
     ///   `consume` on its `.dlq`.
-    pub async fn dead_letters(&self, address: &str, filter: DeadLetterFilter) -> Result<DeadLetters, Error> {
+    pub async fn dead_letters(
+        &self,
+        address: &str,
+        filter: DeadLetterFilter,
+    ) -> Result<DeadLetters, Error> {
         let address = parse_address(address)?.base();
         // A principal may have rules for the dead letters alone.
-        let order =
-            self.resolve(&address.dead_letter().unwrap_or_else(|| address.clone()), false, None).await?;
+        let order = self
+            .resolve(&address.dead_letter().unwrap_or_else(|| address.clone()), false, None)
+            .await?;
         let shards = shards_of(&address, order, self.shard_count()).into();
-        Ok(DeadLetters { client: self.clone(), address, filter, shards, from_offset: Offset(0), end: None })
+        Ok(DeadLetters {
+            client: self.clone(),
+            address,
+            filter,
+            shards,
+            from_offset: Offset(0),
+            end: None,
+        })
     }
 
     /// Fetches and decrypts the payload of a dead letter. `None`: it is no longer a dead letter.
     ///
     /// [`Error::Open`]: this client's keyring cannot decrypt it.
-    pub async fn open_dead_letter(&self, address: &str, letter: &DeadLetter) -> Result<Option<Seen>, Error> {
+    pub async fn open_dead_letter(
+        &self,
+        address: &str,
+        letter: &DeadLetter,
+    ) -> Result<Option<Seen>, Error> {
         let Some(address) = parse_address(address)?.base().dead_letter() else { return Ok(None) };
         let peek = Peek {
             address,
@@ -50,7 +66,8 @@ impl SwarmMq {
             messages_max: 1,
             bytes_max: FRAME_BYTES_MAX as u32 / 4,
         };
-        let (messages, next, _) = self.request(self.deadline, |reply| Request::Peek(peek, reply)).await?;
+        let (messages, next, _) =
+            self.request(self.deadline, |reply| Request::Peek(peek, reply)).await?;
         let is_it = next.0 == letter.info.offset.0 + 1;
         messages.into_iter().next().filter(|_| is_it).transpose()
     }
@@ -77,7 +94,11 @@ impl SwarmMq {
     }
 
     /// Selects dead letters of `address` to remove for good. [`Moving::step`] removes them.
-    pub async fn purge_dead_letters(&self, address: &str, filter: DeadLetterFilter) -> Result<Moving, Error> {
+    pub async fn purge_dead_letters(
+        &self,
+        address: &str,
+        filter: DeadLetterFilter,
+    ) -> Result<Moving, Error> {
         Moving::select(self.dead_letters(address, filter).await?, Action::Purge).await
     }
 }
@@ -125,7 +146,9 @@ impl DeadLetters {
                 }
             }
             if !letters.is_empty() {
-                return Ok(Some(letters.into_iter().map(|info| DeadLetter { shard, info }).collect()));
+                return Ok(Some(
+                    letters.into_iter().map(|info| DeadLetter { shard, info }).collect(),
+                ));
             }
         }
         Ok(None)
@@ -177,7 +200,8 @@ impl Moving {
             }
         }
         selected.sort_unstable();
-        let left: VecDeque<_> = selected.into_iter().map(|(shard, _, offset)| (shard, offset)).collect();
+        let left: VecDeque<_> =
+            selected.into_iter().map(|(shard, _, offset)| (shard, offset)).collect();
         let selected = left.len() as u64;
         Ok(Self { client, address, action, left, unconfirmed: None, selected, held, orphaned })
     }
@@ -260,7 +284,8 @@ impl Moving {
         while let Some(page) = letters.next_page().await? {
             there.extend(page.into_iter().map(|letter| letter.info.offset));
         }
-        let still: Vec<Offset> = offsets.iter().filter(|offset| there.contains(offset)).copied().collect();
+        let still: Vec<Offset> =
+            offsets.iter().filter(|offset| there.contains(offset)).copied().collect();
         self.put_back(shard, &still);
         self.unconfirmed = None;
         Ok((offsets.len() - still.len()) as u64)
@@ -301,7 +326,9 @@ mod tests {
         inbox: &mut mpsc::UnboundedReceiver<Command>,
         answer: Result<Option<AdminAnswer>, Error>,
     ) -> DeadLetterRequest {
-        let Some(Command::Request(Request::Admin(request, reply), _)) = inbox.recv().await else { panic!() };
+        let Some(Command::Request(Request::Admin(request, reply), _)) = inbox.recv().await else {
+            panic!()
+        };
         let AdminRequest::DeadLetters(request) = request else { panic!("{request:?}") };
         reply.send(answer).unwrap();
         request
@@ -310,8 +337,12 @@ mod tests {
     #[tokio::test]
     async fn after_a_lost_response_only_remaining_dead_letters_move_in_their_original_order() {
         let (commands, mut inbox) = mpsc::unbounded_channel();
-        let client =
-            SwarmMq { commands, cluster: ClusterId(1), shard_count: 1, deadline: Duration::from_secs(1) };
+        let client = SwarmMq {
+            commands,
+            cluster: ClusterId(1),
+            shard_count: 1,
+            deadline: Duration::from_secs(1),
+        };
         let letters = DeadLetters {
             client,
             address: Address::parse("a").unwrap(),

@@ -152,10 +152,14 @@ impl Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unreachable { servers, last } => write!(f, "no server of {servers} can be reached: {last}"),
+            Self::Unreachable { servers, last } => {
+                write!(f, "no server of {servers} can be reached: {last}")
+            }
             Self::Untrusted { server, error } => write!(f, "{server} is not trusted: {error}"),
             Self::Trust(why) => write!(f, "cannot authenticate nodes with this keyring: {why}"),
-            Self::Failed { code: Code::Deadline, message } if !message.is_empty() => f.write_str(message),
+            Self::Failed { code: Code::Deadline, message } if !message.is_empty() => {
+                f.write_str(message)
+            }
             Self::Failed { code, message } if message.is_empty() => write!(f, "refused: {code}"),
             Self::Failed { message, .. } => write!(f, "refused: {message}"),
             Self::Unknown { code, message } if message.is_empty() => {
@@ -234,7 +238,8 @@ mod tests {
 
     #[test]
     fn an_error_text_says_what_happened_and_whether_anything_changed() {
-        let unknown = Error::Unknown { code: Code::Deadline, message: "the connection broke".into() };
+        let unknown =
+            Error::Unknown { code: Code::Deadline, message: "the connection broke".into() };
         assert_eq!(
             unknown.to_string(),
             "the outcome is unknown (deadline): the connection broke; it may have happened"

@@ -32,7 +32,9 @@ mod tests {
     use swarmmq_seal::ClientKeyring;
     use tokio::sync::mpsc;
 
-    use crate::{Error, Message, Options, Producer, ProducerOptions, Received, Seen, SubscribeOptions};
+    use crate::{
+        Error, Message, Options, Producer, ProducerOptions, Received, Seen, SubscribeOptions,
+    };
 
     /// Unlikely to occur by chance, and readable, so that the test finds it in every byte format.
     const CANARY: &str = "kanarienvogel";
@@ -45,7 +47,8 @@ mod tests {
     /// Everything public of this crate that holds a program's bytes, a key or a token.
     fn shown() -> Vec<String> {
         let headers = || vec![(CANARY.to_owned(), CANARY.into())];
-        let message = Message::new("a", CANARY).key(CANARY).header(CANARY, CANARY).dedup_key(CANARY);
+        let message =
+            Message::new("a", CANARY).key(CANARY).header(CANARY, CANARY).dedup_key(CANARY);
         let (commands, _inbox) = mpsc::unbounded_channel();
         let received = Received {
             span: tracing::Span::none(),
@@ -60,7 +63,10 @@ mod tests {
             redelivered: false,
             published_at: WallTime(0),
             dead_reason: String::new(),
-            handout: Handout { id: DeliveryId { shard: ShardId(0), offset: Offset(0) }, attempt: Attempt(1) },
+            handout: Handout {
+                id: DeliveryId { shard: ShardId(0), offset: Offset(0) },
+                attempt: Attempt(1),
+            },
             commands: commands.clone(),
             consumer: 1,
         };

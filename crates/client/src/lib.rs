@@ -64,12 +64,15 @@ pub use swarmmq_protocol::{
     error::{Code, Outcome},
     frame::StartAt,
     group::{self, Lifetime},
-    id::{Address, ClusterId, GroupName, KeyId, MessageId, NameError, Offset, ProducerName, ShardId},
+    id::{
+        Address, ClusterId, GroupName, KeyId, MessageId, NameError, Offset, ProducerName, ShardId,
+    },
     policy::{self, Policy},
     time::WallTime,
 };
 pub use swarmmq_seal::{
-    ClientKeyring, KeyLimits, KeyState, KeyringError, LoadError, OpenError, PayloadKeyInfo, SealError, Trust,
+    ClientKeyring, KeyLimits, KeyState, KeyringError, LoadError, OpenError, PayloadKeyInfo,
+    SealError, Trust,
 };
 pub use swarmmq_tls::TlsError;
 use tokio::sync::{mpsc, oneshot};
@@ -110,8 +113,8 @@ pub struct Options {
     /// least 100 ms.
     ///
     /// After half of this time the client sends a ping. If the client knows another node, it pings
-    /// sooner and tries that node as well. It switches after 0.6 s in all, if the other node accepts
-    /// it. It waits longer if a recent switch proved premature.
+    /// sooner and tries that node as well. It switches after 0.6 s in all, if the other node
+    /// accepts it. It waits longer if a recent switch proved premature.
     pub keepalive_timeout: Duration,
     /// Connect to shard leaders directly. Default true.
     ///
@@ -249,9 +252,13 @@ impl SwarmMq {
     /// * [`Error::Name`]: the name is invalid. The same rules apply as for group names.
     /// * [`Error::Failed`]: the cluster refused; no producer was fenced.
     /// * [`Error::Unknown`]: the new epoch may have started. Calling this again is safe.
-    pub async fn named_producer(&self, name: &str, options: ProducerOptions) -> Result<Producer, Error> {
-        let name =
-            ProducerName::parse(name).map_err(|error| Error::Name { given: name.to_owned(), error })?;
+    pub async fn named_producer(
+        &self,
+        name: &str,
+        options: ProducerOptions,
+    ) -> Result<Producer, Error> {
+        let name = ProducerName::parse(name)
+            .map_err(|error| Error::Name { given: name.to_owned(), error })?;
         match self.admin(AdminRequest::ProducerTakeOver { name }).await? {
             Some(AdminAnswer::Producer { producer, epoch }) => {
                 Ok(Producer::new(self.commands.clone(), options, Some((producer, epoch))))
@@ -270,23 +277,33 @@ impl SwarmMq {
     /// * [`Error::Failed`]: the cluster refused. Code `exists` means that the group exists with
     ///   another lifetime. After code `deadline` a new group may exist all the same.
     /// * Cancel safe: if this future is dropped, the consumer leaves the group by itself.
-    pub async fn subscribe(&self, address: &str, mut options: SubscribeOptions) -> Result<Consumer, Error> {
+    pub async fn subscribe(
+        &self,
+        address: &str,
+        mut options: SubscribeOptions,
+    ) -> Result<Consumer, Error> {
         if options.lifetime != Lifetime::Permanent {
             let name = options.group.as_str();
-            let group =
-                GroupName::parse(name).map_err(|error| Error::Name { given: name.to_owned(), error })?;
+            let group = GroupName::parse(name)
+                .map_err(|error| Error::Name { given: name.to_owned(), error })?;
             let (address, start, lifetime) =
                 (parse_address(address)?, options.start.take(), options.lifetime);
             let create = |start| {
                 let (address, group) = (address.clone(), group.clone());
-                let request =
-                    AdminRequest::Group(group::GroupRequest::Create { address, group, start, lifetime });
+                let request = AdminRequest::Group(group::GroupRequest::Create {
+                    address,
+                    group,
+                    start,
+                    lifetime,
+                });
                 self.request(options.deadline, |reply| Request::Admin(request, reply))
             };
             match create(start).await {
                 // The start is for a new group. This one exists, because the service was restarted
                 // for instance.
-                Err(Error::Failed { code: Code::Exists, .. }) if start.is_some() => create(None).await?,
+                Err(Error::Failed { code: Code::Exists, .. }) if start.is_some() => {
+                    create(None).await?
+                }
                 result => result?,
             };
         }
@@ -359,7 +376,9 @@ impl SwarmMq {
         request: impl FnOnce(Reply<T>) -> Request,
     ) -> Result<T, Error> {
         let (reply, answer) = oneshot::channel();
-        self.commands.send(Command::Request(request(reply), after(deadline))).map_err(|_| Error::Closed)?;
+        self.commands
+            .send(Command::Request(request(reply), after(deadline)))
+            .map_err(|_| Error::Closed)?;
         // The driver enforces the deadline, because only it knows whether the request was sent.
         answer.await.unwrap_or(Err(Error::cut_off()))
     }

@@ -158,7 +158,13 @@ pub struct ProducerOptions {
 
 impl Default for ProducerOptions {
     fn default() -> Self {
-        Self { in_flight: 256, deadline: Duration::from_secs(30), order: None, policy: None, compress: false }
+        Self {
+            in_flight: 256,
+            deadline: Duration::from_secs(30),
+            order: None,
+            policy: None,
+            compress: false,
+        }
     }
 }
 
@@ -210,8 +216,8 @@ impl Producer {
         Self { commands, number, window, options, revealed: Vec::new() }
     }
 
-    /// Lets nodes read the trace context of messages to `address`, so that their spans link to the sender's
-    /// and follow its sampling. They then also learn which messages belong to one trace.
+    /// Lets nodes read the trace context of messages to `address`, so that their spans link to the
+    /// sender's and follow its sampling. They then also learn which messages belong to one trace.
     #[must_use]
     pub fn reveal_trace_context(mut self, address: impl Into<String>) -> Self {
         self.revealed.push(address.into());
@@ -251,7 +257,9 @@ impl Producer {
         let until = after(self.options.deadline);
         let permit = match Arc::clone(&self.window).try_acquire_owned() {
             Ok(permit) => permit,
-            Err(_) => self.wait_for_permit(until).await.inspect_err(|error| spans::fail(&span, error))?,
+            Err(_) => {
+                self.wait_for_permit(until).await.inspect_err(|error| spans::fail(&span, error))?
+            }
         };
         let (reply, answer) = oneshot::channel();
         let submission =
@@ -260,7 +268,10 @@ impl Producer {
         Ok(Pending { answer, span })
     }
 
-    async fn wait_for_permit(&self, until: tokio::time::Instant) -> Result<OwnedSemaphorePermit, SendError> {
+    async fn wait_for_permit(
+        &self,
+        until: tokio::time::Instant,
+    ) -> Result<OwnedSemaphorePermit, SendError> {
         match timeout_at(until, Arc::clone(&self.window).acquire_owned()).await {
             Ok(permit) => permit.map_err(|_| Error::Closed),
             Err(_) => Err(Error::Failed {
@@ -290,7 +301,11 @@ impl Producer {
     /// Cancel safety: if this future is dropped, closing continues in the background.
     pub async fn close(self) {
         let (done, closed) = oneshot::channel();
-        if self.commands.send(Command::CloseProducer { number: self.number, done: Some(done) }).is_ok() {
+        if self
+            .commands
+            .send(Command::CloseProducer { number: self.number, done: Some(done) })
+            .is_ok()
+        {
             // An error means that the whole client ended first.
             let _ended: Result<(), _> = closed.await;
         }
@@ -300,7 +315,8 @@ impl Producer {
 impl Drop for Producer {
     fn drop(&mut self) {
         // Closing twice is harmless, and a driver that has ended needs no notification.
-        let _gone = self.commands.send(Command::CloseProducer { number: self.number, done: None }).is_err();
+        let _gone =
+            self.commands.send(Command::CloseProducer { number: self.number, done: None }).is_err();
     }
 }
 
@@ -320,8 +336,8 @@ impl Future for Pending {
     type Output = Result<Receipt, SendError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let result =
-            std::task::ready!(Pin::new(&mut self.answer).poll(context)).unwrap_or(Err(Error::cut_off()));
+        let result = std::task::ready!(Pin::new(&mut self.answer).poll(context))
+            .unwrap_or(Err(Error::cut_off()));
         match &result {
             Ok(receipt) => spans::identify(&self.span, receipt.id),
             Err(error) => spans::fail(&self.span, error),
@@ -336,7 +352,10 @@ mod tests {
 
     use super::*;
 
-    fn producer(in_flight: usize, deadline: Duration) -> (Producer, mpsc::UnboundedReceiver<Command>) {
+    fn producer(
+        in_flight: usize,
+        deadline: Duration,
+    ) -> (Producer, mpsc::UnboundedReceiver<Command>) {
         let (commands, inbox) = mpsc::unbounded_channel();
         let options = ProducerOptions { in_flight, deadline, ..ProducerOptions::default() };
         (Producer::new(commands, options, None), inbox)

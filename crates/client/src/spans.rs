@@ -1,8 +1,8 @@
-//! Spans for sending, receiving, processing and settling, as OpenTelemetry's conventions for messaging
-//! name them (version 1.44). They have no key, header or body.
+//! Spans for sending, receiving, processing and settling, as OpenTelemetry's conventions for
+//! messaging name them (version 1.44). They have no key, header or body.
 //!
-//! Without a `tracing` subscriber a span costs one comparison. With the feature `opentelemetry`, the
-//! W3C trace context travels in the encrypted headers `traceparent` and `tracestate`.
+//! Without a `tracing` subscriber a span costs one comparison. With the feature `opentelemetry`,
+//! the W3C trace context travels in the encrypted headers `traceparent` and `tracestate`.
 
 use bytes::Bytes;
 use swarmmq_protocol::id::MessageId;
@@ -85,16 +85,24 @@ fn header<'a>(headers: &'a Headers, name: &str) -> Option<&'a str> {
 /// Trace id, span id and flags of the header `traceparent` (W3C Trace Context, 3.2).
 fn parent(headers: &Headers) -> Option<(u128, u64, u8)> {
     let mut parts = header(headers, TRACEPARENT)?.split('-');
-    let mut next = |digits| u128::from_str_radix(parts.next().filter(|part| part.len() == digits)?, 16).ok();
+    let mut next =
+        |digits| u128::from_str_radix(parts.next().filter(|part| part.len() == digits)?, 16).ok();
     let (version, trace, span, flags) = (next(2)?, next(32)?, next(16)?, next(2)?);
     (version != 0xff && trace != 0 && span != 0).then_some((trace, span as u64, flags as u8))
 }
 
 /// The trace context that nodes can read.
-pub(crate) fn clear_context(headers: &Headers, is_revealed: bool, is_traced: bool) -> Option<[u8; 25]> {
+pub(crate) fn clear_context(
+    headers: &Headers,
+    is_revealed: bool,
+    is_traced: bool,
+) -> Option<[u8; 25]> {
     let (trace, span, flags) =
         is_revealed.then(|| parent(headers)).flatten().or(is_traced.then_some((0, 0, 0)))?;
-    [&trace.to_be_bytes()[..], &span.to_be_bytes(), &[flags | u8::from(is_traced)]].concat().try_into().ok()
+    [&trace.to_be_bytes()[..], &span.to_be_bytes(), &[flags | u8::from(is_traced)]]
+        .concat()
+        .try_into()
+        .ok()
 }
 
 #[cfg(feature = "opentelemetry")]
@@ -109,7 +117,8 @@ mod context {
     use super::{Headers, MessageId, Span, TRACEPARENT, header, parent};
 
     const TRACESTATE: &str = "tracestate";
-    /// More than both headers take beside the trace state, and than a key and the lengths of all headers.
+    /// More than both headers take beside the trace state, and than a key and the lengths of all
+    /// headers.
     const SPARE_BYTES: usize = 1_024;
 
     /// Keeps a context that the program has set. Tracing never makes a message too large.
@@ -126,7 +135,8 @@ mod context {
             && bytes <= USER_HEADERS_BYTES_MAX
             && bytes + message.body.len() <= PLAINTEXT_BYTES_MAX;
         if own.is_valid() && fits {
-            let value = format!("00-{}-{}-{:02x}", own.trace_id(), own.span_id(), own.trace_flags());
+            let value =
+                format!("00-{}-{}-{:02x}", own.trace_id(), own.span_id(), own.trace_flags());
             headers.push((TRACEPARENT.to_owned(), value.into()));
             headers.extend((!state.is_empty()).then(|| (TRACESTATE.to_owned(), state.into())));
         }
@@ -134,8 +144,11 @@ mod context {
 
     /// Links the sender's span. It is also the parent, unless the program is within a span.
     pub(super) fn link_sender(span: &Span, headers: &Headers) {
-        let Some((trace, id, flags)) = parent(headers).filter(|_| !span.is_disabled()) else { return };
-        let state = header(headers, TRACESTATE).and_then(|state| state.parse().ok()).unwrap_or_default();
+        let Some((trace, id, flags)) = parent(headers).filter(|_| !span.is_disabled()) else {
+            return;
+        };
+        let state =
+            header(headers, TRACESTATE).and_then(|state| state.parse().ok()).unwrap_or_default();
         let sender = SpanContext::new(trace.into(), id.into(), TraceFlags::new(flags), true, state);
         // An error means that the program has no OpenTelemetry layer.
         if !Span::current().is_none()
@@ -162,12 +175,18 @@ mod tests {
 
     #[test]
     fn nodes_see_the_ids_of_a_context_only_where_it_is_revealed() {
-        let headers =
-            vec![(TRACEPARENT.to_owned(), format!("00-{}-{}-00", "07".repeat(16), "07".repeat(8)).into())];
-        let context = |ids: u8, flags: u8| Some(std::array::from_fn(|at| if at < 24 { ids } else { flags }));
+        let headers = vec![(
+            TRACEPARENT.to_owned(),
+            format!("00-{}-{}-00", "07".repeat(16), "07".repeat(8)).into(),
+        )];
+        let context =
+            |ids: u8, flags: u8| Some(std::array::from_fn(|at| if at < 24 { ids } else { flags }));
         assert_eq!(clear_context(&headers, false, false), None);
         assert_eq!(clear_context(&headers, false, true), context(0, 1));
         assert_eq!(clear_context(&headers, true, false), context(7, 0));
-        assert_eq!(clear_context(&vec![(TRACEPARENT.to_owned(), "00-1-2-01".into())], true, false), None);
+        assert_eq!(
+            clear_context(&vec![(TRACEPARENT.to_owned(), "00-1-2-01".into())], true, false),
+            None
+        );
     }
 }

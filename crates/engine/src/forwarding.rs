@@ -119,7 +119,10 @@ pub(crate) struct Leaders {
 
 impl Leaders {
     pub(crate) fn new(shards: usize, now: Instant) -> Self {
-        Self { all: PerShard::new(Leader::Unknown { since: now }, shards), reports: BTreeMap::new() }
+        Self {
+            all: PerShard::new(Leader::Unknown { since: now }, shards),
+            reports: BTreeMap::new(),
+        }
     }
 
     /// Leader of a shard, with its term.
@@ -142,7 +145,8 @@ impl Leaders {
 
     /// Replaces the report of a shard, unless the known one is newer. Returns whether it did.
     pub(crate) fn store_report(&mut self, shard: ShardIndex, report: LeaderReport) -> bool {
-        let newer = |known: &LeaderReport| (known.term, known.applied) > (report.term, report.applied);
+        let newer =
+            |known: &LeaderReport| (known.term, known.applied) > (report.term, report.applied);
         if self.reports.get(&shard).is_some_and(newer) {
             return false;
         }
@@ -235,7 +239,12 @@ impl Forwarding {
 
     /// Handles the complete list of shards that `from` leads. A leader may step down without a
     /// successor, and would otherwise still get requests.
-    pub(crate) fn leaderships_reported(&mut self, cx: &mut Context, from: NodeId, reports: &[LeaderReport]) {
+    pub(crate) fn leaderships_reported(
+        &mut self,
+        cx: &mut Context,
+        from: NodeId,
+        reports: &[LeaderReport],
+    ) {
         for index in cx.shards.indices() {
             let shard = cx.shards[index].id();
             if cx.leaders.is(index, from) && reports.iter().all(|report| report.shard != shard) {
@@ -255,7 +264,13 @@ impl Forwarding {
     }
 
     /// Records a new leader and sends it the requests that are open for its shard.
-    pub(crate) fn leader_found(&mut self, cx: &mut Context, shard: ShardIndex, term: Term, node: NodeId) {
+    pub(crate) fn leader_found(
+        &mut self,
+        cx: &mut Context,
+        shard: ShardIndex,
+        term: Term,
+        node: NodeId,
+    ) {
         match cx.leaders.of(shard) {
             Some((known, of)) if known > term || (known == term && of == node) => return,
             _ => cx.leaders.all[shard] = Leader::Known { term, node },
@@ -308,8 +323,15 @@ impl Forwarding {
         }
     }
 
-    /// Takes a response. If the node no longer leads the shard, the request goes to the next leader.
-    pub(crate) fn responded(&mut self, cx: &mut Context, number: u64, from: NodeId, answer: Answer) {
+    /// Takes a response. If the node no longer leads the shard, the request goes to the next
+    /// leader.
+    pub(crate) fn responded(
+        &mut self,
+        cx: &mut Context,
+        number: u64,
+        from: NodeId,
+        answer: Answer,
+    ) {
         let Some(pending) = self.pending.get(&number) else { return };
         if pending.at != Some(from) {
             return;
@@ -338,7 +360,12 @@ impl Forwarding {
             answer => answer,
         };
         let from = pending.at.unwrap_or(cx.config.node);
-        cx.actions.push(Action::Complete(Completed { purpose: pending.purpose, from, answer, is_unsure }));
+        cx.actions.push(Action::Complete(Completed {
+            purpose: pending.purpose,
+            from,
+            answer,
+            is_unsure,
+        }));
     }
 
     /// Ends requests over the time limit: no leader is known, or it does not answer.
@@ -350,25 +377,28 @@ impl Forwarding {
         self.next_check = now + CHECK_PAUSE;
         for number in self.numbers(|pending| now.since(pending.since) >= REQUEST_TIME_MAX) {
             let was_sent = self.pending[&number].at.is_some();
-            let answer =
-                if was_sent { Answer::Unknown(Code::QuorumLost) } else { Answer::Refused(Code::QuorumLost) };
+            let answer = if was_sent {
+                Answer::Unknown(Code::QuorumLost)
+            } else {
+                Answer::Refused(Code::QuorumLost)
+            };
             self.finish(cx, number, answer);
         }
     }
 
     /// Cancels the requests of an operation, unless a leader may have received one.
     pub(crate) fn withdraw(&mut self, cx: &mut Context, operation: OperationId) {
-        let is_its =
-            |pending: &PendingRequest| matches!(pending.purpose, Purpose::Operation(id) if id == operation);
-        let was_sent = |pending: &PendingRequest| is_its(pending) && (pending.at.is_some() || pending.unsure);
+        let is_its = |pending: &PendingRequest| matches!(pending.purpose, Purpose::Operation(id) if id == operation);
+        let was_sent =
+            |pending: &PendingRequest| is_its(pending) && (pending.at.is_some() || pending.unsure);
         if !self.pending.values().any(was_sent) {
             self.pending.retain(|_, pending| !is_its(pending));
             cx.actions.push(Action::Withdrawn(operation));
         }
     }
 
-    /// Cancels the joins of a subscription that has ended. Leaders that may have received one remove
-    /// the consumer.
+    /// Cancels the joins of a subscription that has ended. Leaders that may have received one
+    /// remove the consumer.
     pub(crate) fn cancel_joins(&mut self, cx: &mut Context, of: SubscriberId, gives_back: bool) {
         let is_its = |pending: &PendingRequest| matches!(pending.purpose, Purpose::Join { subscriber, .. } if subscriber == of);
         for pending in self.pending.values().filter(|pending| is_its(pending)) {
@@ -381,7 +411,11 @@ impl Forwarding {
     }
 
     fn numbers(&self, is_meant: impl Fn(&PendingRequest) -> bool) -> Vec<u64> {
-        self.pending.iter().filter(|(_, pending)| is_meant(pending)).map(|(number, _)| *number).collect()
+        self.pending
+            .iter()
+            .filter(|(_, pending)| is_meant(pending))
+            .map(|(number, _)| *number)
+            .collect()
     }
 
     /// When [`Forwarding::expire`] is due.

@@ -83,7 +83,8 @@ impl Latency {
         traced: Option<(MessageId, WallTime)>,
     ) {
         self.all.add(time, 1, traced);
-        if let Some((_, own)) = self.by_address.iter_mut().find(|(known, _)| Some(known) == address) {
+        if let Some((_, own)) = self.by_address.iter_mut().find(|(known, _)| Some(known) == address)
+        {
             own.add(time, 1, traced);
         }
     }
@@ -93,7 +94,10 @@ impl Latency {
         let mut sum = parts.next().cloned().unwrap_or_default();
         for part in parts {
             sum.all.merge(&part.all);
-            sum.by_address.iter_mut().zip(&part.by_address).for_each(|((_, sum), (_, more))| sum.merge(more));
+            sum.by_address
+                .iter_mut()
+                .zip(&part.by_address)
+                .for_each(|((_, sum), (_, more))| sum.merge(more));
         }
         sum
     }

@@ -38,7 +38,8 @@ const FIRST_FORMAT: u8 = 2;
 
 #[derive(Debug)]
 pub(crate) struct Overrides {
-    /// By subject and id. Ended versions stay, so that a node that was away cannot revive older ones.
+    /// By subject and id. Ended versions stay, so that a node that was away cannot revive older
+    /// ones.
     versions: Vec<Override>,
     /// The versions that count, each on or off.
     active: Vec<Override>,
@@ -50,8 +51,8 @@ pub(crate) struct Overrides {
     was_serving: bool,
 }
 
-/// `version` as on or off, if it counts. One that became a setting counts again when a concurrent one
-/// contradicts it: otherwise the side with the quorum would hide the conflict.
+/// `version` as on or off, if it counts. One that became a setting counts again when a concurrent
+/// one contradicts it: otherwise the side with the quorum would hide the conflict.
 fn as_active(version: &Override, all: &[Override]) -> Option<Override> {
     let (state, opposite) = match version.state {
         OverrideState::On | OverrideState::Off => return Some(version.clone()),
@@ -119,7 +120,8 @@ impl Overrides {
         };
         let mut has_changed = false;
         for new in versions {
-            if self.versions.len() < VERSIONS_MAX && !self.versions.iter().any(|known| replaces(known, &new))
+            if self.versions.len() < VERSIONS_MAX
+                && !self.versions.iter().any(|known| replaces(known, &new))
             {
                 self.versions.retain(|known| !replaces(&new, known));
                 self.versions.push(new);
@@ -147,8 +149,11 @@ impl Overrides {
         duration_ms: Option<u64>,
     ) {
         let until_ms = duration_ms.map(|ms| cx.now.wall.plus(Duration::from_millis(ms)));
-        let version =
-            Override { principal: principal.to_owned(), until_ms, ..self.next_version(cx, subject, state) };
+        let version = Override {
+            principal: principal.to_owned(),
+            until_ms,
+            ..self.next_version(cx, subject, state)
+        };
         cx.actions.record(Body::Override { subject, old: self.state(subject), new: state });
         self.merge(cx, vec![version]);
     }
@@ -157,8 +162,8 @@ impl Overrides {
     fn next_version(&mut self, cx: &Context, subject: Subject, state: OverrideState) -> Override {
         self.latest.sequence += 1;
         let known = self.versions.iter().filter(|version| version.subject == subject);
-        let replaced =
-            known.flat_map(|version| version.replaces.entries().iter().copied().chain([version.id]));
+        let replaced = known
+            .flat_map(|version| version.replaces.entries().iter().copied().chain([version.id]));
         let replaces = VectorClock::default().with(replaced);
         Override {
             subject,
@@ -186,11 +191,17 @@ impl Overrides {
             let state = if change.is_on { OverrideState::On } else { OverrideState::Off };
             self.set(cx, change.subject, state, client.identity.as_str(), change.duration_ms);
             let verb = if change.resolves { "override resolve" } else { "override" };
-            cx.actions.audit(client, verb, format!("{} {}", change.subject.name(), state.name()), None);
+            cx.actions.audit(
+                client,
+                verb,
+                format!("{} {}", change.subject.name(), state.name()),
+                None,
+            );
         }
         let members = &cx.shards.cluster_shard().state().catalog.members.nodes;
-        let too_old =
-            members.iter().filter(|(node, member)| **node != cx.me() && member.format < FIRST_FORMAT);
+        let too_old = members
+            .iter()
+            .filter(|(node, member)| **node != cx.me() && member.format < FIRST_FORMAT);
         let list = OverrideList {
             overrides: self.active.clone(),
             in_force: self.in_force(cx).into_iter().collect(),
@@ -204,7 +215,8 @@ impl Overrides {
 
     fn check(&self, cx: &Context, change: OverrideChange) -> Result<(), (Code, String)> {
         let (subject, catalog) = (change.subject, &cx.shards.cluster_shard().state().catalog);
-        let unknown = subject.nodes().into_iter().find(|node| !catalog.members.nodes.contains_key(node));
+        let unknown =
+            subject.nodes().into_iter().find(|node| !catalog.members.nodes.contains_key(node));
         if let Some(node) = unknown.filter(|_| !self.in_force(cx).contains(&subject)) {
             return Err((Code::NoSuchNode, format!("node {} is not a member", node.0)));
         }
@@ -237,30 +249,38 @@ impl Overrides {
         if !cluster.is_serving() || cluster.pushed_to() != Some(cluster.state().applied) {
             return;
         }
-        for subject in self.subjects().into_iter().filter(|it| !self.has_conflict(*it)).collect::<Vec<_>>() {
+        for subject in
+            self.subjects().into_iter().filter(|it| !self.has_conflict(*it)).collect::<Vec<_>>()
+        {
             let catalog = &cx.shards.cluster_shard().state().catalog;
             let is_on = self.state(subject) == Some(OverrideState::On);
             if self.active(subject).all(|version| version.until_ms.is_some()) {
                 self.expire(cx, subject);
             } else if catalog.restricted.contains(&subject) == is_on {
                 let state = if is_on { OverrideState::Kept } else { OverrideState::Lifted };
-                let principal = self.active(subject).map(|version| version.principal.clone()).next();
+                let principal =
+                    self.active(subject).map(|version| version.principal.clone()).next();
                 self.set(cx, subject, state, &principal.unwrap_or_default(), None);
             } else if let Some(setting) =
                 catalog.restriction(subject, is_on).filter(|it| catalog.check_format(it).is_ok())
             {
-                let (cluster, event) = (cx.shards.cluster(), Event::Catalog(CatalogEvent::Set(setting)));
+                let (cluster, event) =
+                    (cx.shards.cluster(), Event::Catalog(CatalogEvent::Set(setting)));
                 return cx.actions.request(cluster, ShardRequest::Propose(event), Purpose::Ignore);
             }
         }
     }
 
     fn expire(&mut self, cx: &mut Context, subject: Subject) {
-        let Some(last) = self.active(subject).max_by_key(|version| version.until_ms).cloned() else { return };
+        let Some(last) = self.active(subject).max_by_key(|version| version.until_ms).cloned()
+        else {
+            return;
+        };
         if last.until_ms <= Some(cx.now.wall) {
             self.set(cx, subject, OverrideState::Expired, "", None);
         } else if last.set_ms.since(cx.now.wall) > CLOCK_ERROR_MAX {
-            let duration_ms = last.until_ms.map(|until| until.since(last.set_ms).as_millis() as u64);
+            let duration_ms =
+                last.until_ms.map(|until| until.since(last.set_ms).as_millis() as u64);
             self.set(cx, subject, last.state, &last.principal, duration_ms);
         }
     }
@@ -269,24 +289,36 @@ impl Overrides {
     /// version too, so that an override from the other side of a partition cannot silently undo it.
     pub(crate) fn follow_settings(&mut self, cx: &mut Context) {
         let cluster = cx.shards.cluster_shard();
-        let before = std::mem::replace(&mut self.restricted, cluster.state().catalog.restricted.clone());
-        // A new leader first applies entries of earlier terms, which may be older than the override.
+        let before =
+            std::mem::replace(&mut self.restricted, cluster.state().catalog.restricted.clone());
+        // A new leader first applies entries of earlier terms, which may be older than the
+        // override.
         if !self.was_serving || !cluster.is_serving() {
             return;
         }
         for subject in &before ^ &self.restricted {
-            if !self.has_conflict(subject) && self.active(subject).all(|version| version.until_ms.is_some()) {
+            if !self.has_conflict(subject)
+                && self.active(subject).all(|version| version.until_ms.is_some())
+            {
                 if let old @ Some(_) = self.state(subject) {
-                    cx.actions.record(Body::Override { subject, old, new: OverrideState::Replaced });
+                    cx.actions.record(Body::Override {
+                        subject,
+                        old,
+                        new: OverrideState::Replaced,
+                    });
                 }
                 let state = if self.restricted.contains(&subject) {
                     OverrideState::Kept
                 } else {
                     OverrideState::Lifted
                 };
-                // It stands for a change of its own, which an override must know in order to follow it.
+                // It stands for a change of its own, which an override must know in order to follow
+                // it.
                 let version = self.next_version(cx, subject, state);
-                self.merge(cx, vec![Override { replaces: version.replaces.with([version.id]), ..version }]);
+                self.merge(
+                    cx,
+                    vec![Override { replaces: version.replaces.with([version.id]), ..version }],
+                );
             }
         }
     }
@@ -300,7 +332,10 @@ impl Overrides {
             let (severity, what, action) = match self.has_conflict(subject) {
                 true => (
                     Severity::Degraded,
-                    format!("overrides of {subject} contradict each other, so {}", subject.text(true)),
+                    format!(
+                        "overrides of {subject} contradict each other, so {}",
+                        subject.text(true)
+                    ),
                     format!("decide: `swarmmq override resolve {name} on`, or `off`"),
                 ),
                 false if is_on == restricted.contains(&subject) => return None,
@@ -308,8 +343,12 @@ impl Overrides {
                     Severity::Warning,
                     format!("{} by an override", subject.text(is_on)),
                     match is_on {
-                        true => format!("when it is no longer needed: `swarmmq override clear {name}`"),
-                        false => format!("to change the setting too: `swarmmq override clear {name} --keep`"),
+                        true => {
+                            format!("when it is no longer needed: `swarmmq override clear {name}`")
+                        }
+                        false => format!(
+                            "to change the setting too: `swarmmq override clear {name} --keep`"
+                        ),
                     },
                 ),
             };
@@ -321,9 +360,10 @@ impl Overrides {
 
 /// Names no principal: observers can read problems.
 fn version_text(version: &Override) -> String {
-    let end = version
-        .until_ms
-        .map_or_else(|| "to become a setting".to_owned(), |until| format!("until {}", rfc3339(until)));
+    let end = version.until_ms.map_or_else(
+        || "to become a setting".to_owned(),
+        |until| format!("until {}", rfc3339(until)),
+    );
     let (state, node) = (version.state.name(), version.id.process.node.0);
     format!("{state}: set on node {node} at {}, {end}", rfc3339(version.set_ms))
 }

@@ -44,8 +44,11 @@ impl Peak {
         let mut sorted = self.last;
         sorted.sort_unstable();
         let middle = sorted[1];
-        self.value =
-            if middle >= self.value { middle } else { self.value - (self.value - middle).div_ceil(DECAY) };
+        self.value = if middle >= self.value {
+            middle
+        } else {
+            self.value - (self.value - middle).div_ceil(DECAY)
+        };
     }
 
     /// Smoothed value. `None`: there was no sample.
@@ -138,7 +141,10 @@ mod tests {
     fn a_penalty_halves_in_ten_seconds_and_three_failures_suppress() {
         let mut penalty = Penalty::default();
         penalty.add(at(0));
-        assert_eq!((penalty.at(at(0)), penalty.at(at(10_000)), penalty.at(at(5_000))), (1_000, 500, 750));
+        assert_eq!(
+            (penalty.at(at(0)), penalty.at(at(10_000)), penalty.at(at(5_000))),
+            (1_000, 500, 750)
+        );
         assert!(!penalty.is_suppressed(at(0)), "once is no pattern");
         penalty.add(at(100));
         assert!(!penalty.is_suppressed(at(100)));

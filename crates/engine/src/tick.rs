@@ -28,7 +28,8 @@ mod tests {
         let firsts: Vec<_> = (1..=5).map(|node| after(NodeId(node), Instant(0)).0).collect();
         for (node, first) in (1..).zip(&firsts) {
             assert!((1..=TICK).contains(first));
-            for (now, next) in [(first - 1, *first), (*first, first + TICK), (first + TICK - 1, first + TICK)]
+            for (now, next) in
+                [(first - 1, *first), (*first, first + TICK), (first + TICK - 1, first + TICK)]
             {
                 assert_eq!(after(NodeId(node), Instant(now)), Instant(next));
             }

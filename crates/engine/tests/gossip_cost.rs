@@ -30,11 +30,21 @@ fn a_round_of_gossip() {
         let mut nodes: Vec<Gossip> = (1..=count)
             .map(|node| {
                 let me = Me { node: NodeId(node), incarnation: 1, boot: 1 };
-                let mut gossip =
-                    Gossip::new(me, secret(node), ClusterId(1), MacKey::new([9; 32]).into(), 1, now);
+                let mut gossip = Gossip::new(
+                    me,
+                    secret(node),
+                    ClusterId(1),
+                    MacKey::new([9; 32]).into(),
+                    1,
+                    now,
+                );
                 gossip.set_known_peers(now, &known);
                 let (release, load) = ("0.1.0".to_owned(), Load::default());
-                gossip.set_report(now, ReportContent { roles: 7, release, load, links: Vec::new() }, false);
+                gossip.set_report(
+                    now,
+                    ReportContent { roles: 7, release, load, links: Vec::new() },
+                    false,
+                );
                 gossip
             })
             .collect();
@@ -50,7 +60,9 @@ fn a_round_of_gossip() {
                 nodes[from].poll(now, &mut out);
                 sent += out.len();
                 for (to, bytes) in out.drain(..) {
-                    nodes[usize::from(to.0) - 1].handle_datagram(now, &bytes).expect("they know each other");
+                    nodes[usize::from(to.0) - 1]
+                        .handle_datagram(now, &bytes)
+                        .expect("they know each other");
                 }
             }
         }
@@ -59,7 +71,8 @@ fn a_round_of_gossip() {
         eprintln!(
             "{count} nodes: {spent} ns per node and round, {datagrams:.1} datagrams out and as many in"
         );
-        let alive = |gossip: &Gossip| known.keys().all(|node| gossip.verdict(*node) == Verdict::Alive);
+        let alive =
+            |gossip: &Gossip| known.keys().all(|node| gossip.verdict(*node) == Verdict::Alive);
         assert!(nodes.iter().all(alive));
     }
 }

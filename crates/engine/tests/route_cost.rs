@@ -55,7 +55,10 @@ fn all_paths_of_a_node() {
         let mut paths = Vec::new();
         let took = shortest(times, || paths = mesh(count).cheapest_paths(NodeId(1)));
         assert_eq!(paths.len(), usize::from(count) - 1);
-        assert!(paths.iter().any(|path| path.nodes.len() > 2), "a mesh without a detour says little");
+        assert!(
+            paths.iter().any(|path| path.nodes.len() > 2),
+            "a mesh without a detour says little"
+        );
         let what = format!("topology and paths, {count} nodes");
         check(&what, took, Duration::from_micros(target_us));
     }
@@ -66,7 +69,9 @@ fn gossiped(count: u16) -> (Instant, BTreeMap<NodeId, Overlay>) {
     let mut now = Instant::from_millis(1_000);
     let secret = |node: NodeId| NodeSecret::new([node.0 as u8; 32]);
     let known: BTreeMap<NodeId, KnownPeer> = (1..=count)
-        .map(|node| (NodeId(node), KnownPeer { incarnation: 1, key: secret(NodeId(node)).public() }))
+        .map(|node| {
+            (NodeId(node), KnownPeer { incarnation: 1, key: secret(NodeId(node)).public() })
+        })
         .collect();
     let overlay = |node: NodeId| {
         let config = Config {
@@ -80,14 +85,17 @@ fn gossiped(count: u16) -> (Instant, BTreeMap<NodeId, Overlay>) {
         };
         let mut overlay = Overlay::new(config, now);
         overlay.set_known_peers(now, known.clone());
-        known.keys().filter(|other| **other != node).for_each(|other| overlay.link_opened(now, *other));
+        known
+            .keys()
+            .filter(|other| **other != node)
+            .for_each(|other| overlay.link_opened(now, *other));
         (node, overlay)
     };
     let mut overlays: BTreeMap<NodeId, Overlay> = known.keys().map(|node| overlay(*node)).collect();
     let has_all = |overlay: &Overlay| {
-        known
-            .keys()
-            .all(|node| overlay.report(*node).is_some_and(|report| report.links.len() + 1 == known.len()))
+        known.keys().all(|node| {
+            overlay.report(*node).is_some_and(|report| report.links.len() + 1 == known.len())
+        })
     };
     for _ in 0..100 {
         now = now + Duration::from_millis(100);
@@ -96,7 +104,9 @@ fn gossiped(count: u16) -> (Instant, BTreeMap<NodeId, Overlay>) {
             let mut out = Sending::default();
             overlay.poll(now, &mut out);
             under_way.append(&mut out.datagrams);
-            out.probes.into_iter().for_each(|to| overlay.probe_answered(now, to, Duration::from_millis(1)));
+            out.probes
+                .into_iter()
+                .for_each(|to| overlay.probe_answered(now, to, Duration::from_millis(1)));
         }
         for (to, bytes) in under_way {
             overlays
@@ -129,6 +139,10 @@ fn a_comparison_of_all_routes() {
             overlay.choices().filter(|(_, choice)| choice.path.is_some()).count(),
             usize::from(count) - 1
         );
-        check(&format!("a comparison of all routes, {count} nodes"), took, Duration::from_micros(target_us));
+        check(
+            &format!("a comparison of all routes, {count} nodes"),
+            took,
+            Duration::from_micros(target_us),
+        );
     }
 }

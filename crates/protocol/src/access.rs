@@ -68,7 +68,8 @@ pub enum Verb {
 
 impl Verb {
     /// All verbs.
-    pub const ALL: [Self; 5] = [Self::Publish, Self::Consume, Self::Settle, Self::Admin, Self::Observe];
+    pub const ALL: [Self; 5] =
+        [Self::Publish, Self::Consume, Self::Settle, Self::Admin, Self::Observe];
 
     /// Number on the wire and on disk.
     pub const fn to_u8(self) -> u8 {
@@ -154,7 +155,9 @@ pub enum RuleError {
     #[error("not of the form VERB:PREFIX")]
     Form,
     /// There is no verb with this name.
-    #[error("no verb {0:?}; there are publish, consume, settle, admin, observe, and use for the first three")]
+    #[error(
+        "no verb {0:?}; there are publish, consume, settle, admin, observe, and use for the first three"
+    )]
     Verb(String),
     /// The prefix is not a valid address.
     #[error("the prefix is neither * nor an address: {0}")]
@@ -184,7 +187,8 @@ impl Rules {
     pub fn allows(&self, verb: Verb, address: Option<&str>) -> bool {
         self.0.iter().any(|rule| {
             rule.verb == verb
-                && address.map_or(rule.pattern == Pattern::All, |address| rule.pattern.covers(address))
+                && address
+                    .map_or(rule.pattern == Pattern::All, |address| rule.pattern.covers(address))
         })
     }
 
@@ -449,7 +453,9 @@ impl AccessRequest {
                 granted: Rules::read(reader)?,
                 revoked: Rules::read(reader)?,
             },
-            20 => Self::Bound { name: read_principal(reader)?, quotas: QuotaChanges::read(reader)? },
+            20 => {
+                Self::Bound { name: read_principal(reader)?, quotas: QuotaChanges::read(reader)? }
+            }
             21 => Self::Rotate { name: read_principal(reader)?, overlap: millis(reader)? },
             22 => Self::Enable { name: read_principal(reader)?, enabled: reader.flag("enabled")? },
             23 => Self::Remove { name: read_principal(reader)? },
@@ -502,7 +508,8 @@ impl PrincipalInfo {
     }
 
     fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let (name, enabled, generation) = (read_principal(reader)?, reader.flag("enabled")?, reader.u64()?);
+        let (name, enabled, generation) =
+            (read_principal(reader)?, reader.flag("enabled")?, reader.u64()?);
         let has_previous = reader.flag("previous")?;
         let previous_until = has_previous.then(|| reader.u64().map(WallTime)).transpose()?;
         let rules = Rules::read(reader)?;
@@ -540,7 +547,8 @@ mod tests {
 
     #[test]
     fn a_rule_allows_its_verb_below_its_prefix_and_nothing_else() {
-        let addresses = ["shop", "shop.orders", "shop.orders.dlq", "shopping", "shop-2", "other.shop", "sho"];
+        let addresses =
+            ["shop", "shop.orders", "shop.orders.dlq", "shopping", "shop-2", "other.shop", "sho"];
         for verb in Verb::ALL {
             let rules = rules(&[&format!("{}:shop", verb.text())]);
             for asked in Verb::ALL {

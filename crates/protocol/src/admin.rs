@@ -13,7 +13,10 @@ use crate::{
     frame::StartAt,
     group::{Backlog, GroupConsumers, GroupRequest, Lifetime},
     history::{Page, Query, value::Value},
-    id::{Address, ClusterId, GroupName, NodeId, ProducerEpoch, ProducerId, ProducerName, ShardId, Term},
+    id::{
+        Address, ClusterId, GroupName, NodeId, ProducerEpoch, ProducerId, ProducerName, ShardId,
+        Term,
+    },
     limits::{ADDRESSES_MAX, GROUPS_PER_ADDRESS_MAX},
     overrides::{OverrideChange, OverrideList},
     overview::Overview,
@@ -85,7 +88,9 @@ impl Settings {
             self.lease.is_some(),
             self.backlog_bytes_max.is_some(),
         ];
-        out.put_u8(present.iter().enumerate().fold(0, |mask, (bit, set)| mask | u8::from(*set) << bit));
+        out.put_u8(
+            present.iter().enumerate().fold(0, |mask, (bit, set)| mask | u8::from(*set) << bit),
+        );
         if let Some(min_age) = self.min_age {
             out.put_u64(min_age.as_millis() as u64);
         }
@@ -106,7 +111,9 @@ impl Settings {
             return Err(DecodeError::Invalid("settings"));
         }
         Ok(Self {
-            min_age: (mask & 1 != 0).then(|| reader.u64().map(Duration::from_millis)).transpose()?,
+            min_age: (mask & 1 != 0)
+                .then(|| reader.u64().map(Duration::from_millis))
+                .transpose()?,
             attempts_max: (mask & 2 != 0).then(|| reader.u32()).transpose()?,
             lease: (mask & 4 != 0)
                 .then(|| reader.u32().map(|millis| Duration::from_millis(millis.into())))
@@ -249,8 +256,8 @@ pub enum AdminRequest {
     History(Box<Query>),
     /// Lists the overrides, after this change if there is one. Needs no quorum.
     Override(Option<OverrideChange>),
-    /// The cluster at a glance, with the addresses that contain this text; `=NAME` for exactly one. Needs
-    /// no quorum.
+    /// The cluster at a glance, with the addresses that contain this text; `=NAME` for exactly one.
+    /// Needs no quorum.
     Overview(String),
 }
 
@@ -352,8 +359,12 @@ impl AdminRequest {
             2 => Self::AddressList,
             3 => Self::AddressInfo { address: reader.address()? },
             4 => Self::AddressSet { address: reader.address()?, settings: Settings::read(reader)? },
-            5 => Self::AddressRemove { address: reader.address()?, dry_run: reader.flag("dry_run")? },
-            6 => Self::AddressPurge { address: reader.address()?, dry_run: reader.flag("dry_run")? },
+            5 => {
+                Self::AddressRemove { address: reader.address()?, dry_run: reader.flag("dry_run")? }
+            }
+            6 => {
+                Self::AddressPurge { address: reader.address()?, dry_run: reader.flag("dry_run")? }
+            }
             7 => Self::GroupList { address: reader.address()? },
             8 => Self::GroupSeek {
                 address: reader.address()?,
@@ -368,7 +379,9 @@ impl AdminRequest {
             },
             10 => Self::Status,
             11 => Self::ProducerTakeOver { name: reader.producer_name()? },
-            12 => Self::NodeDrain { node: NodeId(reader.u16()?), draining: reader.flag("draining")? },
+            12 => {
+                Self::NodeDrain { node: NodeId(reader.u16()?), draining: reader.flag("draining")? }
+            }
             13 => Self::NodeRemove { node: NodeId(reader.u16()?) },
             14 => Self::Routes,
             15 => Self::RouteExplain { from: NodeId(reader.u16()?), to: NodeId(reader.u16()?) },
@@ -385,11 +398,15 @@ impl AdminRequest {
             57 => Self::Override(Value::decode(reader)?),
             58 => Self::Overview(reader.name("search")?),
             ExportRequest::VERB => Self::Export(ExportRequest::read(reader)?),
-            verb if AccessRequest::VERBS.contains(&verb) => Self::Access(AccessRequest::read(verb, reader)?),
+            verb if AccessRequest::VERBS.contains(&verb) => {
+                Self::Access(AccessRequest::read(verb, reader)?)
+            }
             verb if DeadLetterRequest::VERBS.contains(&verb) => {
                 Self::DeadLetters(DeadLetterRequest::read(verb, reader)?)
             }
-            verb if GroupRequest::VERBS.contains(&verb) => Self::Group(GroupRequest::read(verb, reader)?),
+            verb if GroupRequest::VERBS.contains(&verb) => {
+                Self::Group(GroupRequest::read(verb, reader)?)
+            }
             _ => return Err(Self::UNKNOWN),
         })
     }
@@ -612,7 +629,9 @@ pub enum Severity {
 
 impl Severity {
     fn from_u8(number: u8) -> Option<Self> {
-        [Self::Critical, Self::Degraded, Self::Warning].into_iter().find(|known| *known as u8 == number)
+        [Self::Critical, Self::Degraded, Self::Warning]
+            .into_iter()
+            .find(|known| *known as u8 == number)
     }
 }
 
@@ -772,7 +791,10 @@ impl AdminAnswer {
             }
             Self::Settings(settings) => {
                 out.put_u16(settings.len() as u16);
-                settings.iter().flat_map(|(name, value)| [name, value]).for_each(|text| put_name(out, text));
+                settings
+                    .iter()
+                    .flat_map(|(name, value)| [name, value])
+                    .for_each(|text| put_name(out, text));
             }
             Self::Generation(generation) => out.put_u64(*generation),
             Self::Principals(principals) => put_principals(out, principals),
@@ -800,25 +822,31 @@ impl AdminAnswer {
                 if count > ADDRESSES_MAX * 2 {
                     return Err(DecodeError::TooLarge("addresses"));
                 }
-                Self::Addresses(
-                    reader
-                        .list(count, 3, "addresses", |reader| Ok((reader.address()?, read_order(reader)?)))?,
-                )
+                Self::Addresses(reader.list(count, 3, "addresses", |reader| {
+                    Ok((reader.address()?, read_order(reader)?))
+                })?)
             }
             3 => Self::Address(read_address(reader)?),
             5 => Self::Count { messages: reader.u64()? },
             7 => Self::Groups(read_groups(reader)?),
             10 => Self::Status(read_status(reader)?),
-            11 => {
-                Self::Producer { producer: ProducerId(reader.u128()?), epoch: ProducerEpoch(reader.u64()?) }
-            }
+            11 => Self::Producer {
+                producer: ProducerId(reader.u128()?),
+                epoch: ProducerEpoch(reader.u64()?),
+            },
             14 => {
                 let count = usize::from(reader.u16()?);
-                Self::Routes(reader.list(count, NodeRoutes::BYTES_MIN, "nodes", NodeRoutes::read)?)
+                Self::Routes(reader.list(
+                    count,
+                    NodeRoutes::BYTES_MIN,
+                    "nodes",
+                    NodeRoutes::read,
+                )?)
             }
             15 => {
                 let has_answered = reader.flag("has answered")?;
-                let explanation = has_answered.then(|| RouteExplanation::read(reader)).transpose()?;
+                let explanation =
+                    has_answered.then(|| RouteExplanation::read(reader)).transpose()?;
                 Self::RouteExplanation(explanation.map(Box::new))
             }
             17 => {

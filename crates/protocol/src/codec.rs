@@ -108,7 +108,12 @@ impl Reader {
 
     /// Checks that `count` items of at least `item_bytes` each fit into the remaining bytes, and
     /// returns `count`. Callers then never allocate more than the peer has sent.
-    pub fn count(&self, count: usize, item_bytes: usize, field: &'static str) -> Result<usize, DecodeError> {
+    pub fn count(
+        &self,
+        count: usize,
+        item_bytes: usize,
+        field: &'static str,
+    ) -> Result<usize, DecodeError> {
         if count.saturating_mul(item_bytes) > self.bytes.len() {
             return Err(DecodeError::TooLarge(field));
         }
@@ -146,7 +151,11 @@ impl Reader {
     }
 
     /// Reads a text of at most `bytes_max` bytes with its length (u16) before it.
-    pub fn text_within(&mut self, bytes_max: usize, field: &'static str) -> Result<String, DecodeError> {
+    pub fn text_within(
+        &mut self,
+        bytes_max: usize,
+        field: &'static str,
+    ) -> Result<String, DecodeError> {
         let length = usize::from(self.u16()?);
         if length > bytes_max {
             return Err(DecodeError::TooLarge(field));
@@ -190,7 +199,11 @@ impl Reader {
 
     /// Checks that no bytes are left.
     pub fn end(&self) -> Result<(), DecodeError> {
-        if self.bytes.is_empty() { Ok(()) } else { Err(DecodeError::TrailingBytes(self.bytes.len())) }
+        if self.bytes.is_empty() {
+            Ok(())
+        } else {
+            Err(DecodeError::TrailingBytes(self.bytes.len()))
+        }
     }
 }
 

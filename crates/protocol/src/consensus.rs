@@ -197,7 +197,14 @@ impl Message {
     /// The optional numbers in the order of their bits: first those before `reject`, then those
     /// after it.
     fn numbers(&self) -> [u64; 6] {
-        [self.log_term, self.index, self.commit, self.commit_term, self.reject_hint, self.request_snapshot]
+        [
+            self.log_term,
+            self.index,
+            self.commit,
+            self.commit_term,
+            self.reject_hint,
+            self.request_snapshot,
+        ]
     }
 
     /// Number of bytes that [`Message::encode`] writes, so that a sender can fill packets up to
@@ -205,7 +212,8 @@ impl Message {
     pub fn encoded_bytes(&self) -> usize {
         let numbers = self.numbers().iter().filter(|number| **number != 0).count() * 8;
         let context = if self.context.is_empty() { 0 } else { 2 + self.context.len() };
-        let entries = self.entries.iter().map(|entry| ENTRY_BYTES + entry.data.len()).sum::<usize>();
+        let entries =
+            self.entries.iter().map(|entry| ENTRY_BYTES + entry.data.len()).sum::<usize>();
         let entries = if self.entries.is_empty() { 0 } else { 4 + entries };
         let snapshot = self
             .snapshot
@@ -218,7 +226,9 @@ impl Message {
     pub fn goes_on_with(&self, next: &Self) -> bool {
         let is_append = self.kind == MessageKind::Append && next.kind == MessageKind::Append;
         let parties = |message: &Self| (message.from, message.to, message.term);
-        is_append && parties(self) == parties(next) && self.index + self.entries.len() as u64 == next.index
+        is_append
+            && parties(self) == parties(next)
+            && self.index + self.entries.len() as u64 == next.index
     }
 
     /// Appends the encoded message. Cost: one copy of the entries' data.
@@ -226,7 +236,10 @@ impl Message {
     /// The caller ensures that entries have no gaps, the context has at most 65,535 bytes, and
     /// there are at most [`REPLICAS_MAX`] voters and learners each.
     pub fn encode(&self, out: &mut BytesMut) {
-        debug_assert!(self.entries.windows(2).all(|pair| follows(&pair[0], &pair[1])), "a gap in {self:?}");
+        debug_assert!(
+            self.entries.windows(2).all(|pair| follows(&pair[0], &pair[1])),
+            "a gap in {self:?}"
+        );
         let start = out.len();
         out.reserve(self.encoded_bytes());
         out.put_u8(self.kind.to_u8());
@@ -234,9 +247,14 @@ impl Message {
         out.put_u64(self.from);
         out.put_u64(self.to);
         out.put_u64(self.term);
-        self.numbers().into_iter().filter(|number| *number != 0).for_each(|number| out.put_u64(number));
+        self.numbers()
+            .into_iter()
+            .filter(|number| *number != 0)
+            .for_each(|number| out.put_u64(number));
         if !self.context.is_empty() {
-            out.put_u16(u16::try_from(self.context.len()).expect("a context has at most 65,535 bytes"));
+            out.put_u16(
+                u16::try_from(self.context.len()).expect("a context has at most 65,535 bytes"),
+            );
             out.put_slice(&self.context);
         }
         if !self.entries.is_empty() {
@@ -261,7 +279,8 @@ impl Message {
     /// Decodes one message and leaves the following bytes in `reader`. Data and context are slices
     /// of the shared buffer: each of them keeps the whole buffer in memory.
     pub fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let kind = MessageKind::from_u8(reader.u8()?).ok_or(DecodeError::Invalid("message kind"))?;
+        let kind =
+            MessageKind::from_u8(reader.u8()?).ok_or(DecodeError::Invalid("message kind"))?;
         let presence = reader.u16()?;
         if presence & !presence::ALL != 0 {
             return Err(DecodeError::Invalid("presence"));
@@ -269,7 +288,9 @@ impl Message {
         let has = |bit: u16| presence & bit != 0;
         let number = |reader: &mut Reader, bit: u16, field: &'static str| match has(bit) {
             // A field that is present but zero would be a second encoding of the same message.
-            true => Some(reader.u64()?).filter(|number| *number != 0).ok_or(DecodeError::Invalid(field)),
+            true => {
+                Some(reader.u64()?).filter(|number| *number != 0).ok_or(DecodeError::Invalid(field))
+            }
             false => Ok(0),
         };
         // Rust evaluates the fields in the order in which they are written here.
@@ -380,7 +401,14 @@ mod tests {
     }
 
     fn heartbeat() -> Message {
-        Message { kind: MessageKind::Heartbeat, from: 1, to: 2, term: 3, commit: 4, ..Message::default() }
+        Message {
+            kind: MessageKind::Heartbeat,
+            from: 1,
+            to: 2,
+            term: 3,
+            commit: 4,
+            ..Message::default()
+        }
     }
 
     /// A message with every field.
@@ -399,7 +427,12 @@ mod tests {
             request_snapshot: 9,
             context: Bytes::from_static(b"context"),
             entries: vec![entry(6, b"one"), Entry { kind: EntryKind::Membership, ..entry(7, b"") }],
-            snapshot: Some(SnapshotMark { index: 10, term: 11, voters: vec![1, 2, 3], learners: vec![4] }),
+            snapshot: Some(SnapshotMark {
+                index: 10,
+                term: 11,
+                voters: vec![1, 2, 3],
+                learners: vec![4],
+            }),
         }
     }
 
@@ -544,8 +577,11 @@ mod tests {
 
     #[test]
     fn a_batch_carries_the_messages_of_many_shards() {
-        let messages =
-            vec![(ShardId(7), heartbeat()), (ShardId::CLUSTER, full()), (ShardId(7), Message::default())];
+        let messages = vec![
+            (ShardId(7), heartbeat()),
+            (ShardId::CLUSTER, full()),
+            (ShardId(7), Message::default()),
+        ];
         let bytes = batch(&messages);
         let bytes_expected =
             4 + messages.iter().map(|(_, message)| 4 + message.encoded_bytes()).sum::<usize>();

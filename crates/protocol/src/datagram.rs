@@ -37,7 +37,8 @@ pub const DATAGRAM_HEADER_BYTES: usize = 54;
 /// and the key stays secret.
 pub const DATAGRAM_MAC_BYTES: usize = 16;
 /// Largest body, in bytes.
-pub const DATAGRAM_BODY_BYTES_MAX: usize = DATAGRAM_BYTES_MAX - DATAGRAM_HEADER_BYTES - DATAGRAM_MAC_BYTES;
+pub const DATAGRAM_BODY_BYTES_MAX: usize =
+    DATAGRAM_BYTES_MAX - DATAGRAM_HEADER_BYTES - DATAGRAM_MAC_BYTES;
 /// Bytes of one entry of a gossip digest.
 pub const ENTRY_BYTES: usize = 42;
 /// Bytes of a gossip body without entries, wishes and documents: echo, delay, loss and four counts.
@@ -195,7 +196,8 @@ impl<'a> Unproven<'a> {
     /// Rejects datagrams that cannot be for this node. The cheapest checks come first. Does not
     /// allocate.
     pub fn read(bytes: &'a [u8], tag: u32, me: NodeId) -> Result<Self, DatagramError> {
-        if !(DATAGRAM_HEADER_BYTES + DATAGRAM_MAC_BYTES..=DATAGRAM_BYTES_MAX).contains(&bytes.len()) {
+        if !(DATAGRAM_HEADER_BYTES + DATAGRAM_MAC_BYTES..=DATAGRAM_BYTES_MAX).contains(&bytes.len())
+        {
             return Err(DatagramError::Size(bytes.len()));
         }
         let u16_at = |at: usize| u16::from_be_bytes([bytes[at], bytes[at + 1]]);
@@ -230,7 +232,8 @@ impl<'a> Unproven<'a> {
         if !keys.all().any(|key| key.verify_start(&[covered], mac)) {
             return Err(DatagramError::Forged);
         }
-        let u64_at = |at: usize| u64::from_be_bytes(covered[at..at + 8].try_into().expect("eight bytes"));
+        let u64_at =
+            |at: usize| u64::from_be_bytes(covered[at..at + 8].try_into().expect("eight bytes"));
         let process = |at: usize| ProcessId { incarnation: u64_at(at), boot: u64_at(at + 8) };
         let header = Header {
             kind: covered[5],
@@ -490,7 +493,10 @@ mod tests {
         assert_eq!(bytes[55..], key().sign(&[&bytes[..55]])[..16]);
         let hex: String = encoded(&body()).iter().map(|byte| format!("{byte:02x}")).collect();
         let entry = |node| {
-            format!("000{node}0000000000000003000000000000000400000000000000460000000000000008{:016}", 0)
+            format!(
+                "000{node}0000000000000003000000000000000400000000000000460000000000000008{:016}",
+                0
+            )
         };
         let expected = format!(
             "00000000000000090000000a000b02{}{}010003010006{}0200000001{}",
@@ -524,7 +530,9 @@ mod tests {
     #[test]
     fn datagrams_for_other_nodes_are_dropped_before_the_mac_check() {
         let bytes = seal(TAG, &header(), &[], &key());
-        let read = |bytes: &[u8], tag, me| Unproven::read(bytes, tag, NodeId(me)).map(|read| read.origin());
+        let read = |bytes: &[u8], tag, me| {
+            Unproven::read(bytes, tag, NodeId(me)).map(|read| read.origin())
+        };
         assert_eq!(read(&bytes, TAG, 2), Ok(NodeId(1)));
         assert_eq!(read(&bytes[1..], TAG, 2), Err(DatagramError::Size(69)));
         assert_eq!(read(&[0; DATAGRAM_BYTES_MAX + 1], TAG, 2), Err(DatagramError::Size(1201)));
@@ -546,7 +554,10 @@ mod tests {
         let bytes = seal(TAG, &header(), &encoded(&body()), &MacKey::new([8; 32]));
         assert_eq!(opened(&bytes).unwrap_err(), DatagramError::Forged);
         let odd = Header { kind: 9, ..header() };
-        assert_eq!(opened(&seal(TAG, &odd, &[], &key())).unwrap_err(), DecodeError::Invalid("kind").into());
+        assert_eq!(
+            opened(&seal(TAG, &odd, &[], &key())).unwrap_err(),
+            DecodeError::Invalid("kind").into()
+        );
     }
 
     #[test]

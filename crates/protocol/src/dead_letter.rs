@@ -23,7 +23,8 @@ pub struct DeadLetterFilter {
     pub since: Option<WallTime>,
 }
 
-/// Whether `text` is part of `reason` and no number or word of it is cut: `exit code 1` is no part of `exit code 137`.
+/// Whether `text` is part of `reason` and no number or word of it is cut: `exit code 1` is no part
+/// of `exit code 137`.
 fn contains_words(reason: &str, text: &str) -> bool {
     let is_inside = |a: Option<char>, b: Option<char>| {
         a.zip(b).is_some_and(|(a, b)| a.is_alphanumeric() && b.is_alphanumeric())
@@ -45,7 +46,9 @@ impl DeadLetterFilter {
 
     fn put(&self, out: &mut BytesMut) {
         let present = [self.group.is_some(), self.reason.is_some(), self.since.is_some()];
-        out.put_u8(present.iter().enumerate().fold(0, |mask, (bit, set)| mask | u8::from(*set) << bit));
+        out.put_u8(
+            present.iter().enumerate().fold(0, |mask, (bit, set)| mask | u8::from(*set) << bit),
+        );
         self.group.iter().for_each(|group| put_name(out, group.as_str()));
         self.reason.iter().for_each(|reason| put_text(out, reason));
         self.since.iter().for_each(|since| out.put_u64(since.0));
@@ -269,7 +272,8 @@ impl DeadLetterPage {
         if count > DEAD_LETTERS_MAX {
             return Err(DecodeError::TooLarge("dead letters"));
         }
-        let letters = reader.list(count, DeadLetterInfo::BYTES_MIN, "dead letters", DeadLetterInfo::read)?;
+        let letters =
+            reader.list(count, DeadLetterInfo::BYTES_MIN, "dead letters", DeadLetterInfo::read)?;
         Ok(Self { letters, next_offset, end_offset })
     }
 }
@@ -294,7 +298,8 @@ mod tests {
         assert!(!selects(DeadLetterFilter { group: Some(group("till-2")), ..all.clone() }));
         assert!(!selects(DeadLetterFilter { reason: Some("No stock".into()), ..all.clone() }));
         assert!(!selects(DeadLetterFilter { since: Some(WallTime(51)), ..all }));
-        let codes = |text| ["exit code 1", "exit code 137"].map(|reason| contains_words(reason, text));
+        let codes =
+            |text| ["exit code 1", "exit code 137"].map(|reason| contains_words(reason, text));
         assert_eq!(codes("exit code 1"), [true, false]);
         assert_eq!(codes("exit code"), [true, true]);
         assert_eq!(codes("code 137"), [false, true]);

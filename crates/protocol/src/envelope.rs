@@ -21,7 +21,8 @@ use bytes::{BufMut, Bytes};
 use crate::{
     codec::DecodeError,
     id::{
-        DedupHash, KeyHash, KeyId, KeyRenewal, MessageId, ProducerEpoch, ProducerId, Salt, Sequence, ShardId,
+        DedupHash, KeyHash, KeyId, KeyRenewal, MessageId, ProducerEpoch, ProducerId, Salt,
+        Sequence, ShardId,
     },
     limits::{CIPHERTEXT_BYTES_MAX, HEADER_BYTES_MAX, MAC_BYTES, TAG_BYTES},
     mac::MacKey,
@@ -48,7 +49,8 @@ const CRITICAL: u8 = 128;
 /// Largest options field, with its length.
 const OPTIONS_BYTES_MAX: usize = 1 + u8::MAX as usize;
 
-const _: () = assert!(FIXED_BYTES + TRACE_BYTES + DEDUP_BYTES + OPTIONS_BYTES_MAX + 255 <= HEADER_BYTES_MAX);
+const _: () =
+    assert!(FIXED_BYTES + TRACE_BYTES + DEDUP_BYTES + OPTIONS_BYTES_MAX + 255 <= HEADER_BYTES_MAX);
 
 /// Fields of a clear header to encode.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -282,7 +284,8 @@ impl<'a> SealedRef<'a> {
         self.bytes
     }
 
-    /// Whether the admission MAC matches. Compares in constant time. Cost: 0.4 us, whatever the size.
+    /// Whether the admission MAC matches. Compares in constant time. Cost: 0.4 us, whatever the
+    /// size.
     ///
     /// It covers the header and the cipher's tag. The tag stands for the ciphertext, which only
     /// consumers can check (docs/design/security.md).
@@ -363,8 +366,8 @@ pub fn split_sealed(bytes: &[u8]) -> Result<(SealedRef<'_>, &[u8]), DecodeError>
     Ok((SealedRef { bytes: message, header_bytes }, rest))
 }
 
-/// The id of a stored message, and whether its sender asked for a trace. Unlike [`split_sealed`], it
-/// checks only that the bytes are there.
+/// The id of a stored message, and whether its sender asked for a trace. Unlike [`split_sealed`],
+/// it checks only that the bytes are there.
 pub fn identify(sealed: &[u8]) -> Option<(MessageId, bool)> {
     let header = HeaderView { bytes: sealed.get(..FIXED_BYTES + TRACE_BYTES)? };
     Some((header.message_id(), header.wants_trace()))
@@ -421,7 +424,10 @@ mod tests {
             split_sealed(&bytes).map(|(sealed, rest)| {
                 let header = sealed.header();
                 assert!(rest.is_empty() && sealed.verify(&MacKey::new([1; 32])));
-                assert_eq!((header.address(), header.dedup()), ("shop.orders", Some(DedupHash([9; 16]))));
+                assert_eq!(
+                    (header.address(), header.dedup()),
+                    ("shop.orders", Some(DedupHash([9; 16])))
+                );
             })
         };
         assert_eq!(with(&[2, 0, 0]), Ok(()));

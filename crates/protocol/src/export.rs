@@ -92,7 +92,10 @@ impl ExportRequest {
                 out.put_u64(*export);
                 out.put_u32(*segment);
                 out.put_u16(ranges.len() as u16);
-                ranges.iter().flat_map(|range| [range.0, range.1]).for_each(|number| out.put_u32(number));
+                ranges
+                    .iter()
+                    .flat_map(|range| [range.0, range.1])
+                    .for_each(|number| out.put_u32(number));
             }
         }
     }
@@ -105,11 +108,13 @@ impl ExportRequest {
             1 => ExportStep::Begin { after: Some((reader.u64()?, Term(reader.u64()?))) },
             2 => ExportStep::Listing { export: reader.u64()?, from: reader.u64()? },
             3 => {
-                let (export, segment, count) = (reader.u64()?, reader.u32()?, usize::from(reader.u16()?));
+                let (export, segment, count) =
+                    (reader.u64()?, reader.u32()?, usize::from(reader.u16()?));
                 if count > EXPORT_RANGES_MAX {
                     return Err(DecodeError::TooLarge("ranges"));
                 }
-                let ranges = reader.list(count, 8, "ranges", |reader| Ok((reader.u32()?, reader.u32()?)))?;
+                let ranges =
+                    reader.list(count, 8, "ranges", |reader| Ok((reader.u32()?, reader.u32()?)))?;
                 ExportStep::Read { export, ranges: LogRanges { segment, ranges } }
             }
             _ => return Err(DecodeError::Invalid("export step")),

@@ -1,9 +1,9 @@
 //! The data format: one number for the versions of everything that nodes write to their disks and
 //! to each other.
 //!
-//! A cluster writes one format. Each build reads its own and that of the release before it, so nodes
-//! can be upgraded one by one, and go back. When none has to go back any more, an operator raises
-//! the cluster's format (`swarmmq upgrade finalize`).
+//! A cluster writes one format. Each build reads its own and that of the release before it, so
+//! nodes can be upgraded one by one, and go back. When none has to go back any more, an operator
+//! raises the cluster's format (`swarmmq upgrade finalize`).
 //!
 //! What changes with a format is documented where it is written. Recorded bytes of each format stay
 //! as tests (`testdata/`).
@@ -30,8 +30,8 @@ impl Formats {
         (self.oldest..=self.newest).contains(&format)
     }
 
-    /// Why a build with these formats cannot be a member of a cluster that writes `format`, with the
-    /// next step.
+    /// Why a build with these formats cannot be a member of a cluster that writes `format`, with
+    /// the next step.
     pub fn refusal(self, format: u8) -> String {
         let next = if self.newest < format {
             "install a newer release"

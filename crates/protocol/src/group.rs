@@ -182,7 +182,8 @@ impl GroupConsumers {
 
     pub(crate) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
         let count = reader.u32()? as usize;
-        let consumers = reader.list(count, ConsumerInfo::BYTES_MIN, "consumers", ConsumerInfo::read)?;
+        let consumers =
+            reader.list(count, ConsumerInfo::BYTES_MIN, "consumers", ConsumerInfo::read)?;
         let count = usize::from(reader.u16()?);
         let silent = reader.list(count, 2, "nodes", |reader| reader.u16().map(NodeId))?;
         Ok(Self { consumers, silent })
@@ -321,7 +322,9 @@ impl Backlog {
                 format!("check the consumers of {name}: `swarmmq group info {address} {name}`")
             }
         };
-        format!("{cure}; or raise the limit: `swarmmq address set {address} --backlog-bytes {more}`")
+        format!(
+            "{cure}; or raise the limit: `swarmmq address set {address} --backlog-bytes {more}`"
+        )
     }
 }
 
@@ -356,7 +359,8 @@ fn age(age: Duration) -> String {
     let seconds = age.as_secs();
     let units = [(86_400, "days"), (3_600, "hours"), (60, "minutes")];
     let found = units.into_iter().find(|(unit, _)| seconds >= 2 * unit);
-    found.map_or_else(|| format!("{seconds} s"), |(unit, name)| format!("{} {name}", seconds / unit))
+    found
+        .map_or_else(|| format!("{seconds} s"), |(unit, name)| format!("{} {name}", seconds / unit))
 }
 
 #[cfg(test)]
@@ -395,9 +399,14 @@ mod tests {
             "start the consumers of a-look, or `swarmmq group rm shop.orders a-look` if they are gone; or raise the limit: `swarmmq address set shop.orders --backlog-bytes 32GiB`"
         );
         let full = Backlog { bytes: 16 << 30, keeper: of("a-look", 2), ..backlog() };
-        assert!(full.what().contains("is full") && full.what().ends_with("group a-look consumes too slowly"));
+        assert!(
+            full.what().contains("is full")
+                && full.what().ends_with("group a-look consumes too slowly")
+        );
         let unread = Backlog { keeper: Keeper::NoGroup, ..backlog() };
-        assert!(unread.action().starts_with("delete the messages: `swarmmq address purge shop.orders`"));
+        assert!(
+            unread.action().starts_with("delete the messages: `swarmmq address purge shop.orders`")
+        );
         assert!(!Backlog { bytes: 12 << 30, ..backlog() }.is_nearly_full());
     }
 

@@ -1,4 +1,5 @@
-//! Histograms of latencies. All have the same buckets, so those of several nodes or intervals add up.
+//! Histograms of latencies. All have the same buckets, so those of several nodes or intervals add
+//! up.
 
 use std::time::Duration;
 
@@ -96,7 +97,8 @@ impl Histogram {
         Duration::from_micros(self.sum_us)
     }
 
-    /// Estimates a percentile as Prometheus does: linearly within its bucket. `None`: nothing was counted.
+    /// Estimates a percentile as Prometheus does: linearly within its bucket. `None`: nothing was
+    /// counted.
     pub fn percentile_us(&self, percent: u8) -> Option<u64> {
         let (mut rank, mut lower) = (u128::from(self.count()) * u128::from(percent), 0);
         for (bucket, upper) in BOUNDS_US.into_iter().enumerate() {
@@ -123,6 +125,9 @@ mod tests {
         all.add(Duration::from_millis(15), 2);
         let recent = all.since(&before);
         assert_eq!((recent.percentile_us(49), recent.percentile_us(99)), (Some(150), Some(15_000)));
-        assert_eq!((all.percentile_us(99), all.since(&all).percentile_us(99)), (Some(3_600_000_000), None));
+        assert_eq!(
+            (all.percentile_us(99), all.since(&all).percentile_us(99)),
+            (Some(3_600_000_000), None)
+        );
     }
 }

@@ -94,24 +94,29 @@ pub struct MessageId {
 impl MessageId {
     /// Parses an id as it is displayed. `None`: any other text.
     pub fn parse(text: &str) -> Option<Self> {
-        let [producer, epoch, shard, sequence] = text.split('-').collect::<Vec<_>>()[..] else { return None };
+        let [producer, epoch, shard, sequence] = text.split('-').collect::<Vec<_>>()[..] else {
+            return None;
+        };
         Some(Self {
-            producer: ProducerId(u128::from_str_radix(producer, 16).ok().filter(|_| producer.len() == 32)?),
+            producer: ProducerId(
+                u128::from_str_radix(producer, 16).ok().filter(|_| producer.len() == 32)?,
+            ),
             epoch: ProducerEpoch(epoch.parse().ok()?),
             shard: ShardId(shard.parse().ok()?),
             sequence: Sequence(sequence.parse().ok()?),
         })
     }
 
-    /// Whether the message belongs to a sample of one in `one_in`. Zero: no sample. Clients and nodes
-    /// get the same result.
+    /// Whether the message belongs to a sample of one in `one_in`. Zero: no sample. Clients and
+    /// nodes get the same result.
     pub fn is_sampled(self, one_in: u32) -> bool {
         one_in > 0 && self.hash().is_multiple_of(one_in.into())
     }
 
     fn hash(self) -> u64 {
-        let session =
-            self.producer.0 as u64 ^ self.epoch.0.rotate_left(48) ^ u64::from(self.shard.0).rotate_left(36);
+        let session = self.producer.0 as u64
+            ^ self.epoch.0.rotate_left(48)
+            ^ u64::from(self.shard.0).rotate_left(36);
         mix(session.wrapping_add(self.sequence.0))
     }
 
@@ -177,7 +182,9 @@ fn check_segment(segment: &str) -> Result<(), NameError> {
     if segment.is_empty() {
         return Err(NameError::EmptySegment);
     }
-    if let Some(c) = segment.chars().find(|c| !(c.is_ascii_alphanumeric() || *c == '_' || *c == '-')) {
+    if let Some(c) =
+        segment.chars().find(|c| !(c.is_ascii_alphanumeric() || *c == '_' || *c == '-'))
+    {
         return Err(NameError::Character(c));
     }
     if segment.len() > SEGMENT_BYTES_MAX {
@@ -222,7 +229,8 @@ impl Address {
         base.map_or_else(|| self.clone(), |base| Self(base.into()))
     }
 
-    /// The dead-letter queue of this address; itself if it is one. `None` where the name would be too long.
+    /// The dead-letter queue of this address; itself if it is one. `None` where the name would be
+    /// too long.
     pub fn dead_letter(&self) -> Option<Self> {
         if self.is_dead_letter() {
             return Some(self.clone());

@@ -67,8 +67,10 @@ impl JoinToken {
             return Err(TokenError::Form);
         }
         let cluster: [u8; 16] = unhex(cluster)?;
-        let token =
-            Self { cluster: ClusterId(u128::from_be_bytes(cluster)), secret: Zeroizing::new(unhex(secret)?) };
+        let token = Self {
+            cluster: ClusterId(u128::from_be_bytes(cluster)),
+            secret: Zeroizing::new(unhex(secret)?),
+        };
         if unhex::<4>(check)? == token.check() { Ok(token) } else { Err(TokenError::Check) }
     }
 
@@ -104,7 +106,8 @@ impl JoinToken {
     }
 
     fn check(&self) -> [u8; 4] {
-        let hash = sha256(&[b"swarmmq/join/check/v1", &self.cluster.0.to_be_bytes(), &self.secret[..]]);
+        let hash =
+            sha256(&[b"swarmmq/join/check/v1", &self.cluster.0.to_be_bytes(), &self.secret[..]]);
         hash[..4].try_into().expect("4 of 32 bytes")
     }
 }

@@ -4,7 +4,10 @@
 //! No sockets, clocks, files or random number generators: callers pass bytes, time and randomness
 //! in.
 
-#![cfg_attr(test, allow(clippy::too_many_lines, reason = "a list of examples has one for each kind"))]
+#![cfg_attr(
+    test,
+    allow(clippy::too_many_lines, reason = "a list of examples has one for each kind")
+)]
 
 pub mod access;
 pub mod admin;

@@ -24,7 +24,8 @@ pub const MAC_BYTES: usize = 32;
 /// Bytes that the plaintext format adds to body and user headers: counts, lengths and the key.
 pub const PLAINTEXT_FRAMING_BYTES_MAX: usize = KEY_BYTES_MAX + 2 + 1 + 2 + USER_HEADERS_MAX * 4;
 /// Ciphertext with tag, in bytes.
-pub const CIPHERTEXT_BYTES_MAX: usize = PLAINTEXT_BYTES_MAX + PLAINTEXT_FRAMING_BYTES_MAX + TAG_BYTES;
+pub const CIPHERTEXT_BYTES_MAX: usize =
+    PLAINTEXT_BYTES_MAX + PLAINTEXT_FRAMING_BYTES_MAX + TAG_BYTES;
 /// One sealed message: clear header, ciphertext with tag, admission MAC.
 pub const SEALED_BYTES_MAX: usize = HEADER_BYTES_MAX + CIPHERTEXT_BYTES_MAX + MAC_BYTES;
 /// Body of one frame, in bytes, after authentication.
@@ -75,7 +76,8 @@ pub const JOIN_TOKENS_MAX: usize = 256;
 pub const REASON_BYTES_MAX: usize = 256;
 /// Dead letters in one page, and dead letters that one request moves or removes.
 pub const DEAD_LETTERS_MAX: usize = 1024;
-/// Log that one read of a backup covers, in bytes. It holds the longest entry and fits into a frame.
+/// Log that one read of a backup covers, in bytes. It holds the longest entry and fits into a
+/// frame.
 pub const EXPORT_BYTES_MAX: usize = FRAME_BYTES_MAX - 512;
 /// Ranges in one read of a backup.
 pub const EXPORT_RANGES_MAX: usize = 8192;
@@ -126,7 +128,8 @@ const _: () = assert!(PUBLISH_BYTES_MAX < FRAME_BYTES_MAX);
 const _: () = assert!(FRAME_BYTES_MAX < PACKET_BYTES_MAX);
 const _: () = assert!(DATAGRAM_DOCUMENT_BYTES_MAX < DATAGRAM_BYTES_MAX);
 // All principals with all their rules fit into one response.
-const _: () = assert!(PRINCIPALS_MAX * (1024 + RULES_MAX * (ADDRESS_BYTES_MAX + 2)) < FRAME_BYTES_MAX);
+const _: () =
+    assert!(PRINCIPALS_MAX * (1024 + RULES_MAX * (ADDRESS_BYTES_MAX + 2)) < FRAME_BYTES_MAX);
 // A page of dead letters fits into one frame. The longest reason has 256 bytes and follows a text
 // of the cluster.
 const _: () = assert!(DEAD_LETTERS_MAX * (512 + ADDRESS_BYTES_MAX) < FRAME_BYTES_MAX);

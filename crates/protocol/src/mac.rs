@@ -169,7 +169,8 @@ pub fn ring(address: &Address, key: Option<&KeyHash>, shard_count: u32) -> Shard
 /// Producer id for a name in a cluster. It never changes, so that a later epoch fences an earlier
 /// one.
 pub fn producer_of(cluster: ClusterId, name: &ProducerName) -> ProducerId {
-    let hash = sha256(&[b"swarmmq/producer/v1", &cluster.0.to_be_bytes(), name.as_str().as_bytes()]);
+    let hash =
+        sha256(&[b"swarmmq/producer/v1", &cluster.0.to_be_bytes(), name.as_str().as_bytes()]);
     ProducerId(u128::from_be_bytes(hash[..16].try_into().expect("16 of 32 bytes")))
 }
 
@@ -235,18 +236,23 @@ mod tests {
         assert!(!key.verify(&[b"abd"], &mac));
         assert!(!MacKey::new([2; 32]).verify(&[b"abc"], &mac));
         assert!(!key.verify(&[b"abc"], &mac[..31]));
-        assert!(key.verify_start(&[b"abc"], &mac[..16]) && !key.verify_start(&[b"abc"], &mac[..15]));
         assert!(
-            !key.verify_start(&[b"abd"], &mac[..16]) && !key.verify_start(&[b"abc"], &[mac, mac].concat())
+            key.verify_start(&[b"abc"], &mac[..16]) && !key.verify_start(&[b"abc"], &mac[..15])
+        );
+        assert!(
+            !key.verify_start(&[b"abd"], &mac[..16])
+                && !key.verify_start(&[b"abc"], &[mac, mac].concat())
         );
     }
 
     #[test]
     fn tokens_differ_by_principal_generation_and_cluster() {
         let access = MacKey::new([1; 32]);
-        let token =
-            |cluster, name, generation| *principal_token(&access, ClusterId(cluster), name, generation);
-        let tokens = [token(5, "till", 1), token(5, "till", 2), token(6, "till", 1), token(5, "tills", 1)];
+        let token = |cluster, name, generation| {
+            *principal_token(&access, ClusterId(cluster), name, generation)
+        };
+        let tokens =
+            [token(5, "till", 1), token(5, "till", 2), token(6, "till", 1), token(5, "tills", 1)];
         for (at, one) in tokens.iter().enumerate() {
             assert!(tokens[..at].iter().all(|other| other != one));
         }
@@ -284,12 +290,19 @@ mod tests {
     fn messages_with_the_same_deduplication_key_go_to_the_same_shard() {
         let address = Address::parse("shop.orders").unwrap();
         let routing = MacKey::new([3; 32]);
-        let (key, dedup) = (key_hash(&routing, &address, b"7"), dedup_hash(&routing, &address, b"7"));
-        assert_ne!(key.0, dedup.0, "a key and a deduplication key of the same text have nothing in common");
+        let (key, dedup) =
+            (key_hash(&routing, &address, b"7"), dedup_hash(&routing, &address, b"7"));
+        assert_ne!(
+            key.0, dedup.0,
+            "a key and a deduplication key of the same text have nothing in common"
+        );
         let pinned = |order, key, dedup| pinned_shard(&address, order, key, dedup, 1000);
         let (by_key, by_dedup) =
             (Some(ring(&address, Some(&key), 1000)), pinned(Order::None, None, Some(&dedup)));
-        assert_eq!(pinned(Order::Total, Some(&key), Some(&dedup)), Some(ring(&address, None, 1000)));
+        assert_eq!(
+            pinned(Order::Total, Some(&key), Some(&dedup)),
+            Some(ring(&address, None, 1000))
+        );
         assert_eq!(pinned(Order::Key, Some(&key), Some(&dedup)), by_key);
         assert_eq!(pinned(Order::Key, None, Some(&dedup)), by_dedup);
         assert_eq!(pinned(Order::None, Some(&key), Some(&dedup)), by_dedup);

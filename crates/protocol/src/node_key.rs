@@ -69,14 +69,22 @@ impl NodeKey {
     /// * `parts` are concatenated. The signer must ensure that the result can be split in only one
     ///   way.
     #[must_use]
-    pub fn verify(&self, label: &'static str, parts: &[&[u8]], signature: &[u8; SIGNATURE_BYTES]) -> bool {
+    pub fn verify(
+        &self,
+        label: &'static str,
+        parts: &[&[u8]],
+        signature: &[u8; SIGNATURE_BYTES],
+    ) -> bool {
         !self.is_weak()
-            && SigningKey::new(&ED25519, self.sign).verify(&labelled(label, parts), signature).is_ok()
+            && SigningKey::new(&ED25519, self.sign)
+                .verify(&labelled(label, parts), signature)
+                .is_ok()
     }
 
     fn is_weak(&self) -> bool {
-        let half =
-            |at: usize| u128::from_le_bytes(self.sign[at..at + 16].try_into().expect("16 of 32 bytes"));
+        let half = |at: usize| {
+            u128::from_le_bytes(self.sign[at..at + 16].try_into().expect("16 of 32 bytes"))
+        };
         WEAK_KEYS.contains(&[half(16) & (u128::MAX >> 1), half(0)])
     }
 }
@@ -123,7 +131,11 @@ impl NodeSecret {
         let sign = signing(&sign);
         let agree = StaticSecret::from(root.sign(&[AGREE_LABEL]));
         let public = NodeKey {
-            sign: sign.public_key().as_ref().try_into().expect("a public key of Ed25519 has 32 bytes"),
+            sign: sign
+                .public_key()
+                .as_ref()
+                .try_into()
+                .expect("a public key of Ed25519 has 32 bytes"),
             agree: PublicKey::from(&agree).to_bytes(),
         };
         Self { inner: Arc::new(Inner { seed, sign, agree, public }) }
@@ -166,7 +178,8 @@ impl NodeSecret {
             return None;
         }
         let (mine, theirs) = ((me, &self.inner.public.agree), (other, &other_key.agree));
-        let ((low, low_key), (high, high_key)) = if me < other { (mine, theirs) } else { (theirs, mine) };
+        let ((low, low_key), (high, high_key)) =
+            if me < other { (mine, theirs) } else { (theirs, mine) };
         Some(MacKey::new(cluster_secret.sign(&[
             PAIR_LABEL,
             &cluster.0.to_be_bytes(),
@@ -190,7 +203,8 @@ fn signing(seed: &[u8; 32]) -> Ed25519KeyPair {
 }
 
 fn labelled(label: &str, parts: &[&[u8]]) -> Vec<u8> {
-    let mut text = Vec::with_capacity(1 + label.len() + parts.iter().map(|part| part.len()).sum::<usize>());
+    let mut text =
+        Vec::with_capacity(1 + label.len() + parts.iter().map(|part| part.len()).sum::<usize>());
     text.push(u8::try_from(label.len()).expect("labels are short constants"));
     text.extend_from_slice(label.as_bytes());
     parts.iter().for_each(|part| text.extend_from_slice(part));
@@ -217,7 +231,10 @@ mod tests {
     fn keys_match_a_second_implementation() {
         // Computed with Python's hmac and cryptography (OpenSSL).
         let (a, b) = (NodeSecret::new([1; 32]), NodeSecret::new([2; 32]));
-        assert_eq!(hex(&a.public().sign), "67dccef9f8759add64b832869a6b9a2a1a942839d6173409cb69581645ad6b05");
+        assert_eq!(
+            hex(&a.public().sign),
+            "67dccef9f8759add64b832869a6b9a2a1a942839d6173409cb69581645ad6b05"
+        );
         assert_eq!(
             hex(&a.public().agree),
             "bf783f7d4797ddc0a054ba1ff338ab25321fd5a8810d5b749a7a297868ca5e71"
@@ -234,13 +251,15 @@ mod tests {
 
     #[test]
     fn two_nodes_share_a_key_that_no_other_node_has() {
-        let (a, b, c) = (NodeSecret::new([1; 32]), NodeSecret::new([2; 32]), NodeSecret::new([3; 32]));
+        let (a, b, c) =
+            (NodeSecret::new([1; 32]), NodeSecret::new([2; 32]), NodeSecret::new([3; 32]));
         let key = pair(&a, 1, &b.public(), 2);
         assert!(key.is_some());
         assert_eq!(key, pair(&b, 2, &a.public(), 1));
         assert_ne!(key, pair(&a, 2, &b.public(), 1), "the numbers count");
         assert_ne!(key, pair(&c, 1, &b.public(), 2), "the keys count");
-        let other = a.pair_key(&b.public(), CLUSTER, &MacKey::new([4; 32]), NodeId(1), NodeId(2)).unwrap();
+        let other =
+            a.pair_key(&b.public(), CLUSTER, &MacKey::new([4; 32]), NodeId(1), NodeId(2)).unwrap();
         assert_ne!(key, Some(other.sign(&[b"probe"])), "the cluster's secret counts");
     }
 

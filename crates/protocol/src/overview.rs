@@ -1,5 +1,5 @@
-//! The cluster at a glance, as the dashboard and `swarmmq top` show it. Its size does not depend on the
-//! number of addresses.
+//! The cluster at a glance, as the dashboard and `swarmmq top` show it. Its size does not depend on
+//! the number of addresses.
 
 use crate::{
     admin::{NodeStatus, Problem, ShardStatus},
@@ -67,9 +67,12 @@ impl Rates {
         let (mut rates, mut all) = (Self::default(), Measurement::default());
         for one in nodes {
             let rate = |count: u64| count.saturating_mul(1_000_000) / one.interval_ms.max(1);
-            rates.confirmed_millihertz = rates.confirmed_millihertz.saturating_add(rate(one.confirmed));
-            rates.delivered_millihertz = rates.delivered_millihertz.saturating_add(rate(one.delivered));
-            rates.oldest_ms = one.groups.iter().map(|group| group.lag_ms).fold(rates.oldest_ms, u64::max);
+            rates.confirmed_millihertz =
+                rates.confirmed_millihertz.saturating_add(rate(one.confirmed));
+            rates.delivered_millihertz =
+                rates.delivered_millihertz.saturating_add(rate(one.delivered));
+            rates.oldest_ms =
+                one.groups.iter().map(|group| group.lag_ms).fold(rates.oldest_ms, u64::max);
             all.confirm.merge(&one.confirm);
             all.deliver.merge(&one.deliver);
         }

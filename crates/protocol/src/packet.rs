@@ -267,7 +267,8 @@ impl Packet {
         if nodes > HOPS_MAX + 1 {
             return Err(PacketError::TooLong);
         }
-        let session = SessionId { origin: reader.u32()?, destination: reader.u32()?, number: reader.u32()? };
+        let session =
+            SessionId { origin: reader.u32()?, destination: reader.u32()?, number: reader.u32()? };
         let mut path = Vec::with_capacity(nodes);
         for _ in 0..nodes {
             path.push(NodeId(reader.u16()?));
@@ -324,7 +325,10 @@ impl PacketReader {
 
     /// Takes the next whole packet without copying its body. `None`: more bytes are needed. After
     /// an error the link must be closed.
-    #[allow(clippy::should_implement_trait, reason = "an iterator would be over after the first `None`")]
+    #[allow(
+        clippy::should_implement_trait,
+        reason = "an iterator would be over after the first `None`"
+    )]
     pub fn next(&mut self) -> Result<Option<Packet>, PacketError> {
         let Some(length) = self.length() else { return Ok(None) };
         if length > LENGTH_MAX {
@@ -364,7 +368,8 @@ mod tests {
     }
 
     fn along(nodes: &[u16]) -> Packet {
-        Packet::along(Class::Publish, path(nodes), Bytes::from_static(b"body")).expect("a good path")
+        Packet::along(Class::Publish, path(nodes), Bytes::from_static(b"body"))
+            .expect("a good path")
     }
 
     fn encoded(packet: &Packet) -> BytesMut {
@@ -397,7 +402,8 @@ mod tests {
     #[test]
     fn the_encoding_matches_the_documented_layout() {
         let bytes = encoded(&hopped(along(&[1, 0x0203, 9]), 1));
-        let drawn = [&[0, 0, 0, 26, 1, 4, 1, 3], &[0; 12][..], &[0, 1, 2, 3, 0, 9], &b"body"[..]].concat();
+        let drawn =
+            [&[0, 0, 0, 26, 1, 4, 1, 3], &[0; 12][..], &[0, 1, 2, 3, 0, 9], &b"body"[..]].concat();
         assert_eq!(bytes, drawn);
         let session = SessionId { origin: 0x0102_0304, destination: 5, number: 0x0607_0809 };
         let bytes = encoded(&along(&[1, 2]).within(session));
@@ -410,7 +416,8 @@ mod tests {
         for class in Class::ALL {
             for nodes in 2..=HOPS_MAX as u16 + 1 {
                 let nodes: Vec<u16> = (1..=nodes).collect();
-                let packet = Packet::along(*class, path(&nodes), Bytes::from_static(b"body")).unwrap();
+                let packet =
+                    Packet::along(*class, path(&nodes), Bytes::from_static(b"body")).unwrap();
                 assert_eq!(received(&encoded(&packet)), Ok(Some(packet)));
             }
         }
@@ -423,7 +430,9 @@ mod tests {
     fn a_packet_is_relayed_along_its_path_to_the_destination() {
         let sent = along(&[5, 3, 8]);
         assert_eq!((sent.origin(), sent.destination()), (NodeId(5), NodeId(8)));
-        let Ok(Arrived::Onward { next, packet }) = sent.arrive(NodeId(3), NodeId(5)) else { panic!() };
+        let Ok(Arrived::Onward { next, packet }) = sent.arrive(NodeId(3), NodeId(5)) else {
+            panic!()
+        };
         assert_eq!((next, packet.hop), (NodeId(8), 1));
         let packet = received(&encoded(&packet)).unwrap().unwrap();
         let Ok(Arrived::Here(packet)) = packet.arrive(NodeId(8), NodeId(3)) else { panic!() };
@@ -440,7 +449,10 @@ mod tests {
         let named = NodeId(5);
         let wrong = PacketError::WrongNeighbour { named, from: NodeId(8) };
         assert_eq!(packet.arrive(NodeId(3), NodeId(8)), Err(wrong));
-        assert_eq!(hopped(along(&[5, 3]), 255).arrive(NodeId(3), NodeId(5)), Err(PacketError::NotForMe));
+        assert_eq!(
+            hopped(along(&[5, 3]), 255).arrive(NodeId(3), NodeId(5)),
+            Err(PacketError::NotForMe)
+        );
     }
 
     #[test]
@@ -480,7 +492,11 @@ mod tests {
         let header = FIXED_BYTES + 6;
         for length in 0..header {
             let cut = good.slice(LENGTH_BYTES..LENGTH_BYTES + length);
-            assert_eq!(Packet::decode(cut), Err(PacketError::Malformed(DecodeError::Truncated)), "{length}");
+            assert_eq!(
+                Packet::decode(cut),
+                Err(PacketError::Malformed(DecodeError::Truncated)),
+                "{length}"
+            );
         }
         let mut reader = PacketReader::new();
         for byte in &good[..good.len() - 1] {

@@ -97,7 +97,8 @@ impl Routing {
     pub fn of_flow(&self, producer: ProducerId) -> Policy {
         match self.cohort {
             Some(cohort)
-                if mix((producer.0 >> 64) as u64 ^ producer.0 as u64) % 1000 < u64::from(cohort.permille) =>
+                if mix((producer.0 >> 64) as u64 ^ producer.0 as u64) % 1000
+                    < u64::from(cohort.permille) =>
             {
                 cohort.policy
             }
@@ -137,7 +138,8 @@ pub enum Setting {
     /// `cluster.rebuild_after`: absence of a node after which its replicas are rebuilt on other
     /// nodes. Zero: never.
     RebuildAfter(Duration),
-    /// `cluster.format`: the data format that the nodes write (see [`crate::format`]). It only rises.
+    /// `cluster.format`: the data format that the nodes write (see [`crate::format`]). It only
+    /// rises.
     Format(u8),
     /// `backup.keep_log`: how long nodes keep log that only the next backup needs.
     KeepLog(Duration),
@@ -191,7 +193,9 @@ pub enum SettingError {
 impl fmt::Display for SettingError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Name(name) => write!(f, "no setting `{name}`; there are {}", Setting::NAMES.join(", ")),
+            Self::Name(name) => {
+                write!(f, "no setting `{name}`; there are {}", Setting::NAMES.join(", "))
+            }
             Self::Value(fits) => write!(f, "the value must be {fits}"),
         }
     }
@@ -219,7 +223,9 @@ fn parse_addresses(text: &str) -> Option<Vec<Address>> {
 
 /// Parses `224MiB` or `1GiB`.
 fn parse_mebibytes(text: &str) -> Option<u64> {
-    let of = |(unit, factor): (&str, u64)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(factor);
+    let of = |(unit, factor): (&str, u64)| {
+        text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(factor)
+    };
     [("MiB", 1), ("GiB", 1_024)].into_iter().find_map(of)
 }
 
@@ -247,7 +253,9 @@ impl Setting {
     pub fn parse(name: &str, value: &str) -> Result<Self, SettingError> {
         let flag = || value.parse().map_err(|_| SettingError::Value("true or false"));
         match name {
-            "routing.policy" => Policy::parse(value).map(Self::Policy).ok_or(SettingError::Value(POLICIES)),
+            "routing.policy" => {
+                Policy::parse(value).map(Self::Policy).ok_or(SettingError::Value(POLICIES))
+            }
             "routing.cohort" if value == "none" => Ok(Self::Cohort(None)),
             "routing.cohort" => {
                 let cohort = value.split_once(':').and_then(|(policy, permille)| {
@@ -296,9 +304,9 @@ impl Setting {
             "routing.avoid" => Avoided::parse(value)
                 .map(Self::Avoid)
                 .ok_or(SettingError::Value("none, or up to 8 nodes and links such as 3,1-2")),
-            "metrics.addresses" => parse_addresses(value)
-                .map(Self::Measured)
-                .ok_or(SettingError::Value("none, or up to 16 addresses with commas, in 255 bytes")),
+            "metrics.addresses" => parse_addresses(value).map(Self::Measured).ok_or(
+                SettingError::Value("none, or up to 16 addresses with commas, in 255 bytes"),
+            ),
             other => Err(SettingError::Name(other.to_owned())),
         }
     }
@@ -339,9 +347,13 @@ impl Setting {
             Self::HistoryBytes(bytes) => format!("{}MiB", bytes >> 20),
             Self::TraceSample(one_in) => one_in.to_string(),
             Self::Measured(addresses) if addresses.is_empty() => "none".into(),
-            Self::Measured(addresses) => addresses.iter().map(Address::as_str).collect::<Vec<_>>().join(","),
+            Self::Measured(addresses) => {
+                addresses.iter().map(Address::as_str).collect::<Vec<_>>().join(",")
+            }
             Self::Avoid(avoided) => avoided.to_string(),
-            Self::LeaseMax(time) | Self::KeepLog(time) | Self::HistoryAge(time) => format_duration(*time),
+            Self::LeaseMax(time) | Self::KeepLog(time) | Self::HistoryAge(time) => {
+                format_duration(*time)
+            }
             Self::RebuildAfter(Duration::ZERO) | Self::TraceSlow(Duration::ZERO) => "never".into(),
             Self::RebuildAfter(time) | Self::TraceSlow(time) => format_duration(*time),
             Self::Format(format) => format.to_string(),
@@ -382,20 +394,36 @@ mod tests {
         }
         assert_eq!(Setting::parse("routing.policy", "best"), Err(SettingError::Value(POLICIES)));
         for bad in ["p2c-ewma:1001", "p2c-ewma", "p2c-ewma:-1", ":5", "best:5", ""] {
-            assert_eq!(Setting::parse("routing.cohort", bad), Err(SettingError::Value(COHORTS)), "{bad}");
+            assert_eq!(
+                Setting::parse("routing.cohort", bad),
+                Err(SettingError::Value(COHORTS)),
+                "{bad}"
+            );
         }
         for bad in ["0", "31d", "long", "1.5h"] {
-            assert_eq!(Setting::parse("consumer.lease_max", bad), Err(SettingError::Value(LEASES)), "{bad}");
+            assert_eq!(
+                Setting::parse("consumer.lease_max", bad),
+                Err(SettingError::Value(LEASES)),
+                "{bad}"
+            );
         }
         for bad in ["4s", "0", "", "m", "10 m", "-5m", "99999999999999999999h"] {
             let refused = Err(SettingError::Value(REBUILDS));
             assert_eq!(Setting::parse("cluster.rebuild_after", bad), refused, "{bad}");
         }
         for bad in ["0", "256", "new", ""] {
-            assert_eq!(Setting::parse("cluster.format", bad), Err(SettingError::Value(FORMATS)), "{bad}");
+            assert_eq!(
+                Setting::parse("cluster.format", bad),
+                Err(SettingError::Value(FORMATS)),
+                "{bad}"
+            );
         }
         let unknown = Setting::parse("routing.colour", "red").unwrap_err();
-        assert!(unknown.to_string().starts_with("no setting `routing.colour`; there are routing.policy, "));
+        assert!(
+            unknown
+                .to_string()
+                .starts_with("no setting `routing.colour`; there are routing.policy, ")
+        );
         for bad in ["0", "2-2", "routes", "1,", "1,2,3,4,5,6,7,8,9"] {
             assert!(Setting::parse("routing.avoid", bad).is_err(), "{bad}");
         }
@@ -410,7 +438,8 @@ mod tests {
         let of_cohort = policies.iter().filter(|policy| **policy == Policy::StaticHash).count();
         assert!((900..1100).contains(&of_cohort), "{of_cohort}");
         assert_eq!(routing.of_flow(ProducerId(77)), routing.of_flow(ProducerId(77)));
-        let all = routing.with(Setting::Cohort(Some(Cohort { policy: Policy::RoundRobin, permille: 1000 })));
+        let all = routing
+            .with(Setting::Cohort(Some(Cohort { policy: Policy::RoundRobin, permille: 1000 })));
         assert_eq!(all.of_flow(ProducerId(5)), Policy::RoundRobin);
         assert_eq!(routing.with(Setting::Cohort(None)).of_flow(ProducerId(5)), Policy::LeastCost);
     }

@@ -61,7 +61,8 @@ impl RouteWhy {
     }
 
     fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Self::from_numbers((reader.u8()?, (reader.u64()?, reader.u64()?))).ok_or(DecodeError::Invalid("why"))
+        Self::from_numbers((reader.u8()?, (reader.u64()?, reader.u64()?)))
+            .ok_or(DecodeError::Invalid("why"))
     }
 }
 
@@ -312,7 +313,18 @@ impl LinkView {
         })?;
         let (penalty, until_ms) = (reader.u32()?, reader.u32()?);
         let faults = LinkFaults(faults);
-        Ok(Self { from, to, cost_us, half_rtt_us, loss_us, faults, is_own, words, penalty, until_ms })
+        Ok(Self {
+            from,
+            to,
+            cost_us,
+            half_rtt_us,
+            loss_us,
+            faults,
+            is_own,
+            words,
+            penalty,
+            until_ms,
+        })
     }
 }
 

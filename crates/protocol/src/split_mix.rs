@@ -1,4 +1,5 @@
-//! SplitMix64: spreads the bits of numbers, for placement, jitter and seeded draws. Not for secrets.
+//! SplitMix64: spreads the bits of numbers, for placement, jitter and seeded draws. Not for
+//! secrets.
 //!
 //! Placement of shards depends on the results, so they must never change.
 //!
@@ -30,6 +31,9 @@ mod tests {
     #[test]
     fn the_first_numbers_are_those_of_the_reference_implementation() {
         let mut state = 0;
-        assert_eq!([(); 2].map(|()| super::next(&mut state)), [0xe220_a839_7b1d_cdaf, 0x6e78_9e6a_a1b9_65f4]);
+        assert_eq!(
+            [(); 2].map(|()| super::next(&mut state)),
+            [0xe220_a839_7b1d_cdaf, 0x6e78_9e6a_a1b9_65f4]
+        );
     }
 }

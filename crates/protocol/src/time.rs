@@ -42,7 +42,8 @@ impl Sub<Duration> for Instant {
 pub fn parse_duration(text: &str) -> Option<Duration> {
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
-    let (_, millis) = UNITS.iter().find(|(name, _)| *name == if unit.is_empty() { "s" } else { unit })?;
+    let (_, millis) =
+        UNITS.iter().find(|(name, _)| *name == if unit.is_empty() { "s" } else { unit })?;
     number.parse::<u64>().ok()?.checked_mul(*millis).map(Duration::from_millis)
 }
 
@@ -50,13 +51,16 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
 /// it back.
 pub fn format_duration(duration: Duration) -> String {
     let all = duration.as_millis() as u64;
-    let (name, millis) =
-        UNITS.iter().find(|(_, millis)| all > 0 && all.is_multiple_of(*millis)).unwrap_or(&("s", 1000));
+    let (name, millis) = UNITS
+        .iter()
+        .find(|(_, millis)| all > 0 && all.is_multiple_of(*millis))
+        .unwrap_or(&("s", 1000));
     format!("{}{name}", all / millis)
 }
 
 /// Milliseconds per unit, largest unit first.
-const UNITS: [(&str, u64); 5] = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)];
+const UNITS: [(&str, u64); 5] =
+    [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)];
 
 /// Wall-clock time in milliseconds since 1970-01-01 UTC. For timestamps and display, never for
 /// correctness.

@@ -27,7 +27,10 @@ fn recorded() -> BTreeMap<&'static str, Bytes> {
         Bytes::from_iter((0..hex.len()).step_by(2).map(byte))
     };
     let lines = NODES.lines().filter(|line| !line.starts_with('#'));
-    lines.map(|line| line.split_once(' ').expect("a label and hex")).map(|(l, hex)| (l, unhex(hex))).collect()
+    lines
+        .map(|line| line.split_once(' ').expect("a label and hex"))
+        .map(|(l, hex)| (l, unhex(hex)))
+        .collect()
 }
 
 fn array(bytes: &Bytes) -> [u8; 32] {
@@ -65,10 +68,17 @@ fn the_handshake_between_nodes_matches_the_recorded_bytes() {
     let (mut up, mut down) = (BytesMut::new(), BytesMut::new());
     let expected = Some(NodeId(2));
     let dial_nonce = array(&recorded["dial_nonce"]);
-    let token = JoinToken::new(member.cluster.expect("a member has one"), array(&recorded["join_token"]));
+    let token =
+        JoinToken::new(member.cluster.expect("a member has one"), array(&recorded["join_token"]));
     let hash = token.hash();
-    let mut dialler =
-        PeerHandshake::dial(secret.clone(), joining.clone(), expected, dial_nonce, Some(token), &mut up);
+    let mut dialler = PeerHandshake::dial(
+        secret.clone(),
+        joining.clone(),
+        expected,
+        dial_nonce,
+        Some(token),
+        &mut up,
+    );
     let mut acceptor =
         PeerHandshake::accept(secret.clone(), member.clone(), array(&recorded["accept_nonce"]));
     assert_eq!(up, recorded["Hello"]);
@@ -91,14 +101,23 @@ fn the_handshake_between_nodes_matches_the_recorded_bytes() {
     assert_eq!(hash, array(&recorded["h"]));
     assert_eq!(secret.sign(&[b"swarmmq/peer/accept/v1", &hash]), array(&recorded["accept_proof"]));
     let masked = &recorded["Proof"][STEP_HEADER_BYTES + 32..];
-    assert_eq!(secret.sign(&[b"swarmmq/peer/dial/v1", &hash, masked]), array(&recorded["dial_proof"]));
+    assert_eq!(
+        secret.sign(&[b"swarmmq/peer/dial/v1", &hash, masked]),
+        array(&recorded["dial_proof"])
+    );
 }
 
 #[test]
 fn recorded_messages_and_their_packet_survive_a_round_trip() {
     let recorded = recorded();
-    let heartbeat =
-        Message { kind: MessageKind::Heartbeat, from: 1, to: 2, term: 3, commit: 4, ..Message::default() };
+    let heartbeat = Message {
+        kind: MessageKind::Heartbeat,
+        from: 1,
+        to: 2,
+        term: 3,
+        commit: 4,
+        ..Message::default()
+    };
     let everything = Message {
         kind: MessageKind::Append,
         from: 1,
@@ -131,7 +150,8 @@ fn recorded_messages_and_their_packet_survive_a_round_trip() {
     assert_eq!(batch, recorded["batch"]);
     let path = vec![NodeId(1), NodeId(4), NodeId(2)];
     let session = SessionId { origin: 0x0102_0304, destination: 0x0506_0708, number: 9 };
-    let sent = Packet::along(Class::Consensus, path, batch.freeze()).expect("a good path").within(session);
+    let sent =
+        Packet::along(Class::Consensus, path, batch.freeze()).expect("a good path").within(session);
     let Ok(Arrived::Onward { next: NodeId(2), packet }) = sent.arrive(NodeId(4), NodeId(1)) else {
         panic!("node 4 is on the way");
     };
@@ -188,7 +208,8 @@ impl Chance {
 #[test]
 fn altered_bytes_are_refused_or_decode_to_a_value_with_that_encoding() {
     let recorded = recorded();
-    let seeds = |labels: &[&str]| labels.iter().map(|label| recorded[label].clone()).collect::<Vec<_>>();
+    let seeds =
+        |labels: &[&str]| labels.iter().map(|label| recorded[label].clone()).collect::<Vec<_>>();
     let messages = seeds(&["heartbeat", "everything"]);
     let batches = seeds(&["batch"]);
     let packets = seeds(&["packet"]);
@@ -224,22 +245,27 @@ fn altered_bytes_are_refused_or_decode_to_a_value_with_that_encoding() {
             taken[2] += 1;
         }
     }
-    assert!(taken.iter().all(|count| *count > 1000), "too little got through to mean anything: {taken:?}");
+    assert!(
+        taken.iter().all(|count| *count > 1000),
+        "too little got through to mean anything: {taken:?}"
+    );
 }
 
 #[test]
 fn altered_bytes_never_complete_a_handshake() {
     let recorded = recorded();
     let (joining, member) = hellos(&recorded["cluster"]);
-    let seeds: Vec<Bytes> =
-        ["Hello", "Accept", "Proof", "Ready", "Refused"].map(|label| recorded[label].clone()).into();
+    let seeds: Vec<Bytes> = ["Hello", "Accept", "Proof", "Ready", "Refused"]
+        .map(|label| recorded[label].clone())
+        .into();
     // The recorded bytes were made with another secret, so none of their proofs is valid here.
     let secret = MacKey::new([9; 32]);
     let mut chance = Chance(0x5eed);
     let mut refused = 0;
     for _ in 0..20_000 {
         let mut out = BytesMut::new();
-        let dialler = PeerHandshake::dial(secret.clone(), joining.clone(), None, [1; 32], None, &mut out);
+        let dialler =
+            PeerHandshake::dial(secret.clone(), joining.clone(), None, [1; 32], None, &mut out);
         for mut end in [dialler, PeerHandshake::accept(secret.clone(), member.clone(), [2; 32])] {
             let mut buffer = BytesMut::new();
             for _ in 0..3 {

@@ -67,7 +67,11 @@ fn recorded() -> BTreeMap<FrameKind, Vec<u8>> {
 
 /// Feeds bytes to the reader in pieces, as client and node do with a socket. Returns the error, if
 /// any, and the largest buffer space reserved.
-fn receive(reader: &mut FrameReader, bytes: &[u8], piece: usize) -> (Result<(), FrameError>, usize) {
+fn receive(
+    reader: &mut FrameReader,
+    bytes: &[u8],
+    piece: usize,
+) -> (Result<(), FrameError>, usize) {
     let mut capacity = 0;
     for piece in bytes.chunks(piece) {
         reader.buffer().extend_from_slice(piece);
@@ -121,7 +125,8 @@ fn a_length_reserves_no_memory_before_its_bytes_arrive() {
             u32::MAX - 1,
             u32::MAX,
         ] {
-            for (mut reader, max) in [(FrameReader::new(), unauthenticated_max), (authenticated(), frame_max)]
+            for (mut reader, max) in
+                [(FrameReader::new(), unauthenticated_max), (authenticated(), frame_max)]
             {
                 let mut forged = head(kind, length).to_vec();
                 forged.extend(&bytes[FRAME_HEADER_BYTES..]);
@@ -226,8 +231,15 @@ fn sealed() -> Vec<u8> {
 /// Bodies that consist of one long list, as long as `bytes_max` and the count field allow. They are
 /// valid except for the bytes `behind`.
 fn lists(bytes_max: usize, behind: &[u8]) -> Vec<(&'static str, FrameKind, Bytes)> {
-    let make = |kind, what, prefix: &[&[u8]], count_bytes: usize, item: &[u8], most: usize, suffix: &[u8]| {
-        let around = prefix.iter().map(|part| part.len()).sum::<usize>() + count_bytes + suffix.len() + 1;
+    let make = |kind,
+                what,
+                prefix: &[&[u8]],
+                count_bytes: usize,
+                item: &[u8],
+                most: usize,
+                suffix: &[u8]| {
+        let around =
+            prefix.iter().map(|part| part.len()).sum::<usize>() + count_bytes + suffix.len() + 1;
         let count = ((bytes_max - around) / item.len()).min(most);
         let number = (count as u32).to_be_bytes();
         let suffix = [suffix, behind].concat();
@@ -243,7 +255,15 @@ fn lists(bytes_max: usize, behind: &[u8]) -> Vec<(&'static str, FrameKind, Bytes
     vec![
         make(Kind::Publish, "messages", &[&[0; 8], &[0, 1]], 0, &sealed, usize::MAX, &[]),
         make(Kind::Published, "runs", &[], 2, &[0; 14], u16_max, &[]),
-        make(Kind::Subscribe, "held", &[&[0; 20], b"\x01a\x01g", &[0; 27]], 4, &[0; 16], usize::MAX, &[]),
+        make(
+            Kind::Subscribe,
+            "held",
+            &[&[0; 20], b"\x01a\x01g", &[0; 27]],
+            4,
+            &[0; 16],
+            usize::MAX,
+            &[],
+        ),
         make(Kind::Subscribed, "shards", &[], 2, &[0; 12], u16_max, &[0; 4]),
         make(Kind::Subscribed, "lost", &[&[0; 2]], 4, &[0; 12], usize::MAX, &[]),
         make(Kind::Deliver, "items", &[&[0; 4]], 2, &delivery, u16_max, &[]),
@@ -253,7 +273,15 @@ fn lists(bytes_max: usize, behind: &[u8]) -> Vec<(&'static str, FrameKind, Bytes
         make(Kind::LeaseLost, "items", &[&[0; 4]], 2, &[0; 16], u16_max, &[]),
         make(Kind::Peeked, "items", &[&[0; 9]], 2, &peeked, u16_max, &[]),
         make(Kind::AdminReply, "addresses", &[&[2]], 4, b"\x01a\0", ADDRESSES_MAX * 2, &[]),
-        make(Kind::AdminReply, "shards of an address", &address_info, 2, &[0; 22], u16_max, &[0; 2]),
+        make(
+            Kind::AdminReply,
+            "shards of an address",
+            &address_info,
+            2,
+            &[0; 22],
+            u16_max,
+            &[0; 2],
+        ),
         make(Kind::AdminReply, "nodes", &[&[10], &[0; 16]], 2, &[0; 5], u16_max, &[0; 4]),
         make(Kind::AdminReply, "shards", &[&[10], &[0; 18]], 2, &[0; 16], u16_max, &[0; 2]),
         make(Kind::AdminReply, "problems", &[&[10], &[0; 20]], 2, &[0; 9], u16_max, &[]),
@@ -299,7 +327,9 @@ fn a_small_frame_grows_to_less_than_64_kib() {
     for (what, kind, body) in lists(2 << 10, &[]) {
         let before = status("VmRSS");
         let frames: Vec<Frame> = (0..COPIES)
-            .map(|_| Frame::decode(kind, body.clone()).unwrap_or_else(|error| panic!("{what}: {error}")))
+            .map(|_| {
+                Frame::decode(kind, body.clone()).unwrap_or_else(|error| panic!("{what}: {error}"))
+            })
             .collect();
         let grown = status("VmRSS").saturating_sub(before);
         assert!(grown <= COPIES * BESIDE_BYTES, "{kind:?} of {what}: {grown} for {COPIES} copies");

@@ -9,7 +9,9 @@ use swarmmq_protocol::{
     admin::AdminAnswer,
     codec::DecodeError,
     error::Code,
-    frame::{Admin, AdminReply, FRAME_HEADER_BYTES, Frame, FrameHeader, FrameKind, FrameReader, decode},
+    frame::{
+        Admin, AdminReply, FRAME_HEADER_BYTES, Frame, FrameHeader, FrameKind, FrameReader, decode,
+    },
     id::{ClusterId, NodeId, ProducerName},
     limits,
     mac::{MacKey, producer_of, sha256},
@@ -24,7 +26,10 @@ const ADMIN: &str = include_str!("../testdata/admin_v1.txt");
 
 fn unhex(hex: &str) -> Vec<u8> {
     assert!(hex.len().is_multiple_of(2), "odd number of hex digits");
-    (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).expect("hex")).collect()
+    (0..hex.len())
+        .step_by(2)
+        .map(|at| u8::from_str_radix(&hex[at..at + 2], 16).expect("hex"))
+        .collect()
 }
 
 /// Lines of a vector file as labels and bytes.
@@ -57,7 +62,8 @@ fn understood(bytes: &[u8]) -> Frame {
 
 /// Cells of the table below `heading`.
 fn table(heading: &str) -> Vec<Vec<&'static str>> {
-    let (_, section) = PAGE.split_once(&format!("\n## {heading}\n")).expect("the page has this section");
+    let (_, section) =
+        PAGE.split_once(&format!("\n## {heading}\n")).expect("the page has this section");
     section
         .lines()
         .take_while(|line| !line.starts_with("## "))
@@ -84,10 +90,12 @@ fn every_frame_kind_has_a_vector_and_a_row_on_the_page() {
 #[test]
 fn the_handshake_matches_the_recorded_bytes() {
     let recorded: BTreeMap<String, Vec<u8>> = vectors(HANDSHAKE).into_iter().collect();
-    let array = |label: &str| -> [u8; 32] { recorded[label].as_slice().try_into().expect("32 bytes") };
+    let array =
+        |label: &str| -> [u8; 32] { recorded[label].as_slice().try_into().expect("32 bytes") };
     let token = MacKey::new(array("token"));
-    let cluster =
-        ClusterId(u128::from_be_bytes(recorded["cluster"].as_slice().try_into().expect("16 bytes")));
+    let cluster = ClusterId(u128::from_be_bytes(
+        recorded["cluster"].as_slice().try_into().expect("16 bytes"),
+    ));
 
     let (mut up, mut down) = (BytesMut::new(), BytesMut::new());
     let mut client = ClientHandshake::start(token.clone(), "app", array("client_nonce"), &mut up);
@@ -105,8 +113,10 @@ fn the_handshake_matches_the_recorded_bytes() {
     let principal = server.frame(WallTime(1_700_000_000_000), header, body, &find, &mut down);
     assert_eq!(principal, Ok(Some(Proven { principal: "app".to_owned(), token: 0 })));
     let (header, body) = step(&mut down, "Welcome");
-    let ready =
-        client.frame(header, body, &mut up).expect("the proof is right").expect("the connection is open");
+    let ready = client
+        .frame(header, body, &mut up)
+        .expect("the proof is right")
+        .expect("the connection is open");
     assert_eq!((ready.cluster, ready.node, ready.welcome.shard_count), (cluster, NodeId(3), 16));
 
     // Intermediate values as documented on the page.
@@ -145,7 +155,9 @@ fn every_admin_request_and_response_has_a_vector_and_a_row_on_the_page() {
     // Finds the known verbs by trying all of them. An unknown verb is refused as unknown, a known
     // one for its missing fields.
     let known = |read: fn(Bytes) -> Option<DecodeError>, refusal: DecodeError| -> BTreeSet<u8> {
-        (0..=u8::MAX).filter(|verb| read(Bytes::copy_from_slice(&[*verb])) != Some(refusal.clone())).collect()
+        (0..=u8::MAX)
+            .filter(|verb| read(Bytes::copy_from_slice(&[*verb])) != Some(refusal.clone()))
+            .collect()
     };
     let query = |body| decode::<Admin>(body).err();
     let answer = |body| decode::<AdminReply>(body).err();
@@ -153,10 +165,16 @@ fn every_admin_request_and_response_has_a_vector_and_a_row_on_the_page() {
     assert_eq!(answers, known(answer, DecodeError::Invalid("admin answer")));
 
     let rows = table("Administration");
-    assert_eq!(rows.iter().map(|row| row[0].parse().expect("a verb")).collect::<BTreeSet<u8>>(), queries);
+    assert_eq!(
+        rows.iter().map(|row| row[0].parse().expect("a verb")).collect::<BTreeSet<u8>>(),
+        queries
+    );
     for row in rows {
         let answer = row[2].split([':', ';']).next().unwrap_or_default();
-        assert!(answer == "`Answer`" || answers.contains(&answer.parse().expect("a verb")), "{row:?}");
+        assert!(
+            answer == "`Answer`" || answers.contains(&answer.parse().expect("a verb")),
+            "{row:?}"
+        );
     }
 }
 
@@ -173,8 +191,10 @@ fn the_page_lists_every_code_and_which_of_them_are_transient() {
 
 #[test]
 fn the_page_lists_the_limits_of_the_code() {
-    let listed: Vec<(&str, u64)> =
-        table("Limits").into_iter().map(|row| (row[0], row[1].parse().expect("a number"))).collect();
+    let listed: Vec<(&str, u64)> = table("Limits")
+        .into_iter()
+        .map(|row| (row[0], row[1].parse().expect("a number")))
+        .collect();
     let millis = |duration: std::time::Duration| duration.as_millis() as u64;
     let kept: Vec<(&str, u64)> = vec![
         ("body of a frame, bytes", limits::FRAME_BYTES_MAX as u64),
@@ -187,8 +207,14 @@ fn the_page_lists_the_limits_of_the_code() {
         ("user headers of a message, bytes", limits::USER_HEADERS_BYTES_MAX as u64),
         ("key, bytes", limits::KEY_BYTES_MAX as u64),
         ("sequence", limits::SEQUENCE_MAX),
-        ("unanswered messages on a connection (as `Welcome` says)", limits::PUBLISH_WINDOW_MESSAGES.into()),
-        ("unanswered sealed bytes on a connection (as `Welcome` says)", limits::PUBLISH_WINDOW_BYTES),
+        (
+            "unanswered messages on a connection (as `Welcome` says)",
+            limits::PUBLISH_WINDOW_MESSAGES.into(),
+        ),
+        (
+            "unanswered sealed bytes on a connection (as `Welcome` says)",
+            limits::PUBLISH_WINDOW_BYTES,
+        ),
         ("subscriptions on a connection", limits::SUBSCRIPTIONS_PER_CONNECTION_MAX as u64),
         ("credit of a subscription, messages", limits::CREDIT_MESSAGES_MAX.into()),
         ("credit of a subscription, bytes", limits::CREDIT_BYTES_MAX),
@@ -215,7 +241,9 @@ fn the_page_lists_the_limits_of_the_code() {
 #[test]
 fn the_page_names_every_file_of_vectors() {
     let linked: Vec<&str> = table("Vectors").into_iter().map(|row| row[1]).collect();
-    for file in ["frames_v1.txt", "handshake_v1.txt", "admin_v1.txt", "nodes_v1.txt", "envelope_v1.toml"] {
+    for file in
+        ["frames_v1.txt", "handshake_v1.txt", "admin_v1.txt", "nodes_v1.txt", "envelope_v1.toml"]
+    {
         assert!(linked.iter().any(|link| link.contains(file)), "{file} is not linked");
     }
 }

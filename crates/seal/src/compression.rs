@@ -33,7 +33,8 @@ pub(crate) fn compress(body: &[u8]) -> Option<Vec<u8>> {
 /// Decompresses the output of [`compress`]. The claimed length is checked against `most` before
 /// anything is allocated.
 pub(crate) fn expand(stored: &[u8], most: usize) -> Result<Bytes, DecodeError> {
-    let (length, block) = stored.split_first_chunk::<LENGTH_BYTES>().ok_or(DecodeError::Truncated)?;
+    let (length, block) =
+        stored.split_first_chunk::<LENGTH_BYTES>().ok_or(DecodeError::Truncated)?;
     let bytes = u32::from_be_bytes(*length) as usize;
     if bytes > most {
         return Err(DecodeError::TooLarge("body"));
@@ -86,7 +87,11 @@ mod tests {
         assert_eq!(expand(&stored, MOST), Err(DecodeError::TooLarge("body")));
         for lie in [4095_u32, 4097, 0] {
             stored[..4].copy_from_slice(&lie.to_be_bytes());
-            assert_eq!(expand(&stored, MOST), Err(DecodeError::Invalid("compressed body")), "{lie}");
+            assert_eq!(
+                expand(&stored, MOST),
+                Err(DecodeError::Invalid("compressed body")),
+                "{lie}"
+            );
         }
         assert_eq!(expand(&stored[..3], MOST), Err(DecodeError::Truncated));
     }

@@ -187,7 +187,11 @@ impl SessionKeys {
     }
 
     /// Key with this name. If it is not cached, `derive` computes it, and it is cached.
-    pub(crate) fn find_or_insert(&mut self, name: &[u8], derive: impl FnOnce() -> SessionKey) -> &SessionKey {
+    pub(crate) fn find_or_insert(
+        &mut self,
+        name: &[u8],
+        derive: impl FnOnce() -> SessionKey,
+    ) -> &SessionKey {
         if self.find(name).is_none() {
             self.insert(name.into(), derive());
         }

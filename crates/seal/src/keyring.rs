@@ -65,7 +65,9 @@ const PATH_BYTES_MAX: usize = 1024;
 /// Buffer space for everything else.
 const OTHER_TEXT_BYTES: usize = 1024 + CA_BYTES_MAX + 2 * PATH_BYTES_MAX;
 const _: () = assert!(
-    OTHER_TEXT_BYTES + PAYLOAD_KEYS_MAX * PAYLOAD_KEY_TEXT_BYTES + RETIRED_KEYS_MAX * RETIRED_KEY_TEXT_BYTES
+    OTHER_TEXT_BYTES
+        + PAYLOAD_KEYS_MAX * PAYLOAD_KEY_TEXT_BYTES
+        + RETIRED_KEYS_MAX * RETIRED_KEY_TEXT_BYTES
         <= FILE_BYTES_MAX
 );
 
@@ -119,7 +121,8 @@ impl ClientCertificate {
 
     fn texts(&self) -> Result<[&str; 2], KeyringError> {
         let is_plain = |byte: u8| matches!(byte, b' '..=b'~') && byte != b'"' && byte != b'\\';
-        let fits = |text: &&str| (1..=PATH_BYTES_MAX).contains(&text.len()) && text.bytes().all(is_plain);
+        let fits =
+            |text: &&str| (1..=PATH_BYTES_MAX).contains(&text.len()) && text.bytes().all(is_plain);
         let certificate = self.certificate.to_str().filter(fits).ok_or(KeyringError::Path)?;
         let key = self.key.to_str().filter(fits).ok_or(KeyringError::Path)?;
         Ok([certificate, key])
@@ -152,7 +155,10 @@ impl ClientKeyring {
     /// * `random` fills its argument with unpredictable bytes. It is called once per secret.
     /// * Fails if a secret is zero or repeats another one, so that a broken random number generator
     ///   is detected.
-    pub fn generate(created_at: WallTime, random: &mut dyn FnMut(&mut [u8])) -> Result<Self, KeyringError> {
+    pub fn generate(
+        created_at: WallTime,
+        random: &mut dyn FnMut(&mut [u8]),
+    ) -> Result<Self, KeyringError> {
         let mut secret = || Secret::filled(|out| random(out));
         let keys = Keys {
             trust: Trust::NotConfigured,
@@ -206,8 +212,9 @@ impl ClientKeyring {
             key.map_or(Err(FieldError::Missing), HexKey::secret)
                 .map_err(|why| KeyringError::Field { field, why })
         };
-        let current =
-            raw.current_key.ok_or(KeyringError::Field { field: "current_key", why: FieldError::Missing })?;
+        let current = raw
+            .current_key
+            .ok_or(KeyringError::Field { field: "current_key", why: FieldError::Missing })?;
         let principal = raw.principal.filter(|name| name != ROOT);
         let principal = principal.as_deref().map(PrincipalName::parse).transpose();
         let principal = principal.map_err(|_| KeyringError::Principal)?;
@@ -246,7 +253,8 @@ impl ClientKeyring {
         match &keys.credential {
             Credential::Token(token) => push_hex(&mut text, "access_token", token),
             Credential::Certificate(paths) => {
-                let [certificate, key] = paths.texts().expect("checked when the keyring was created");
+                let [certificate, key] =
+                    paths.texts().expect("checked when the keyring was created");
                 writeln!(text, "certificate = \"{certificate}\"\ncertificate_key = \"{key}\"")
                     .expect("writing to a string cannot fail");
             }
@@ -407,7 +415,8 @@ impl Keys {
             check(secret, &mut seen).map_err(|why| KeyringError::Field { field, why })?;
         }
         for (id, key) in &self.payload {
-            check(&key.secret, &mut seen).map_err(|why| KeyringError::PayloadKey { id: *id, why })?;
+            check(&key.secret, &mut seen)
+                .map_err(|why| KeyringError::PayloadKey { id: *id, why })?;
         }
         if !self.payload.contains_key(&self.current) {
             return Err(KeyringError::NoCurrentKey(self.current));
@@ -481,7 +490,9 @@ impl fmt::Display for LoadError {
             Self::File { path, kind: io::ErrorKind::PermissionDenied } => {
                 write!(f, "this user may not read the keyring {}", path.display())
             }
-            Self::File { path, kind } => write!(f, "cannot read the keyring {}: {kind}", path.display()),
+            Self::File { path, kind } => {
+                write!(f, "cannot read the keyring {}: {kind}", path.display())
+            }
             Self::Keyring { path, error } => write!(f, "keyring {}: {error}", path.display()),
         }
     }

@@ -23,7 +23,8 @@ fn a_keyring_survives_a_round_trip() {
     let again = ClientKeyring::parse(&keyring.to_text()).unwrap();
     assert_eq!(again.to_text(), keyring.to_text());
     assert_eq!(again.current_key(), KeyId(1));
-    let keys: Vec<_> = again.payload_keys().map(|key| (key.id, key.created_at, key.activates_at)).collect();
+    let keys: Vec<_> =
+        again.payload_keys().map(|key| (key.id, key.created_at, key.activates_at)).collect();
     assert_eq!(keys, [(KeyId(1), WallTime(1_763_964_000_000), None)]);
     assert_eq!(again.payload_key(KeyId(1)).unwrap().bytes(), &[0xa3; 32]);
 }
@@ -33,7 +34,10 @@ fn a_principal_has_its_own_token_and_the_same_other_keys() {
     let (root, name) = (example(), PrincipalName::parse("till-7").unwrap());
     let till = root.for_principal(ClusterId(5), &name, 1).unwrap();
     let again = ClientKeyring::parse(&till.to_text()).unwrap();
-    assert_eq!((root.principal(), till.principal(), again.principal()), ("root", "till-7", "till-7"));
+    assert_eq!(
+        (root.principal(), till.principal(), again.principal()),
+        ("root", "till-7", "till-7")
+    );
     assert_eq!(again.to_text(), till.to_text());
     let token = principal_token(&root.access_token(), ClusterId(5), "till-7", 1);
     assert_eq!(again.access_token().sign(&[b"x"]), MacKey::new(*token).sign(&[b"x"]));
@@ -51,8 +55,10 @@ fn a_principal_has_its_own_token_and_the_same_other_keys() {
 #[test]
 fn a_principal_with_a_certificate_has_no_token_and_derives_none() {
     let (root, name) = (example(), PrincipalName::parse("till-7").unwrap());
-    let paths =
-        |certificate: &str, key: &str| ClientCertificate { certificate: certificate.into(), key: key.into() };
+    let paths = |certificate: &str, key: &str| ClientCertificate {
+        certificate: certificate.into(),
+        key: key.into(),
+    };
     let till = root.for_certificate(&name, paths("till.pem", "/keys/till.key")).unwrap();
     let again = ClientKeyring::parse(&till.to_text()).unwrap();
     assert_eq!((again.principal(), again.to_text()), ("till-7", till.to_text()));
@@ -71,11 +77,16 @@ fn a_principal_with_a_certificate_has_no_token_and_derives_none() {
     let without = |line: &str| ClientKeyring::parse(&till.to_text().replace(line, "")).unwrap_err();
     assert_eq!(without("principal = \"till-7\"\n"), KeyringError::Certificate, "root has none");
     assert_eq!(without("certificate_key = \"/keys/till.key\"\n"), KeyringError::Certificate);
-    let both =
-        till.to_text().replace("principal", &format!("access_token = \"{}\"\nprincipal", "b1".repeat(32)));
+    let both = till
+        .to_text()
+        .replace("principal", &format!("access_token = \"{}\"\nprincipal", "b1".repeat(32)));
     assert_eq!(ClientKeyring::parse(&both).unwrap_err(), KeyringError::Certificate);
     for bad in ["", "a\"b", "a\nb", "\u{e4}", &"x".repeat(PATH_BYTES_MAX + 1)] {
-        assert_eq!(root.for_certificate(&name, paths(bad, "b")).unwrap_err(), KeyringError::Path, "{bad:?}");
+        assert_eq!(
+            root.for_certificate(&name, paths(bad, "b")).unwrap_err(),
+            KeyringError::Path,
+            "{bad:?}"
+        );
     }
 }
 
@@ -94,8 +105,14 @@ fn the_largest_keyring_fits_into_the_file_limit() {
     let retired: Vec<u32> = (0..RETIRED_KEYS_MAX as u32).map(|n| u32::MAX / 2 - n).collect();
     text = text.replace("current_key", &format!("retired_keys = {retired:?}\ncurrent_key"));
     assert!(ClientKeyring::parse(&text).unwrap().to_text().len() <= FILE_BYTES_MAX);
-    text.push_str(&format!("\n[[payload_keys]]\nid = 9\ncreated_at_ms = 1\nkey = \"{:064x}\"\n", 9_999));
-    assert_eq!(ClientKeyring::parse(&text).unwrap_err(), KeyringError::TooManyKeys(PAYLOAD_KEYS_MAX + 1));
+    text.push_str(&format!(
+        "\n[[payload_keys]]\nid = 9\ncreated_at_ms = 1\nkey = \"{:064x}\"\n",
+        9_999
+    ));
+    assert_eq!(
+        ClientKeyring::parse(&text).unwrap_err(),
+        KeyringError::TooManyKeys(PAYLOAD_KEYS_MAX + 1)
+    );
 }
 
 #[test]
@@ -155,14 +172,19 @@ fn every_kind_of_invalid_keyring_has_its_own_error() {
 fn only_one_way_to_authenticate_nodes_is_allowed() {
     let pem = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
     assert_eq!(example().trust(), &Trust::NotConfigured);
-    for trust in [Trust::Authorities(pem.repeat(2)), Trust::InsecurePlaintext, Trust::NotConfigured] {
+    for trust in [Trust::Authorities(pem.repeat(2)), Trust::InsecurePlaintext, Trust::NotConfigured]
+    {
         let keyring = example().with_trust(trust.clone()).unwrap();
         let again = ClientKeyring::parse(&keyring.to_text()).unwrap();
         assert_eq!((again.trust(), again.to_text()), (&trust, keyring.to_text()));
-        assert!(!example().to_node_text(&mut |out| out.fill(0xb0)).unwrap().contains("CERTIFICATE"));
+        assert!(
+            !example().to_node_text(&mut |out| out.fill(0xb0)).unwrap().contains("CERTIFICATE")
+        );
     }
     let large = pem.repeat(CA_BYTES_MAX / pem.len() + 1);
-    for wrong in ["", "PEM", &large, &pem.replace("AAAA", "\"\"\""), &pem.replace("AAAA", "\\u0041")] {
+    for wrong in
+        ["", "PEM", &large, &pem.replace("AAAA", "\"\"\""), &pem.replace("AAAA", "\\u0041")]
+    {
         let error = example().with_trust(Trust::Authorities(wrong.to_owned())).unwrap_err();
         assert_eq!(error, KeyringError::Authorities, "{wrong}");
     }
@@ -196,7 +218,8 @@ fn debug_output_hides_the_secrets_of_a_keyring() {
 
 #[test]
 fn a_broken_random_number_generator_is_detected() {
-    let of = |byte: u8| ClientKeyring::generate(WallTime(0), &mut |out| out.fill(byte)).unwrap_err();
+    let of =
+        |byte: u8| ClientKeyring::generate(WallTime(0), &mut |out| out.fill(byte)).unwrap_err();
     assert_eq!(of(0), KeyringError::Field { field: "access_token", why: FieldError::Zero });
     assert_eq!(of(5), KeyringError::Field { field: "admission_key", why: FieldError::Repeated });
 }
@@ -215,13 +238,19 @@ fn loading_reports_what_is_wrong_with_the_file() {
 
     std::fs::write(&path, b"version = 1\n\xff").unwrap();
     let error = KeyringError::Malformed { line: 2 };
-    assert_eq!(ClientKeyring::load(&path).unwrap_err(), LoadError::Keyring { path: path.clone(), error });
+    assert_eq!(
+        ClientKeyring::load(&path).unwrap_err(),
+        LoadError::Keyring { path: path.clone(), error }
+    );
 
     std::fs::write(&path, vec![b'#'; FILE_BYTES_MAX + 1]).unwrap();
     assert_eq!(ClientKeyring::parse(&example().to_text()).unwrap().source(), None);
 
     let error = KeyringError::TooLarge;
-    assert_eq!(ClientKeyring::load(&path).unwrap_err(), LoadError::Keyring { path: path.clone(), error });
+    assert_eq!(
+        ClientKeyring::load(&path).unwrap_err(),
+        LoadError::Keyring { path: path.clone(), error }
+    );
 
     let denied = LoadError::File { path: path.clone(), kind: io::ErrorKind::PermissionDenied };
     assert!(denied.to_string().starts_with("this user may not read"), "{denied}");

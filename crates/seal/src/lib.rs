@@ -24,8 +24,8 @@ mod vectors;
 
 pub use key_schedule::KeyLimits;
 pub use keyring::{
-    CA_BYTES_MAX, ClientCertificate, ClientKeyring, FieldError, KeyringError, LoadError, PAYLOAD_KEYS_MAX,
-    Trust,
+    CA_BYTES_MAX, ClientCertificate, ClientKeyring, FieldError, KeyringError, LoadError,
+    PAYLOAD_KEYS_MAX, Trust,
 };
 pub use lifecycle::{ChangeError, Imported, KeyState, PayloadKeyInfo};
 pub use node_keyring::{NodeKey, NodeKeyring, StepError};

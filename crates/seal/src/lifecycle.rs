@@ -25,8 +25,8 @@ use crate::{
     NodeKey, NodeKeyring,
     derive::Secret,
     keyring::{
-        ClientKeyring, Credential, KeyringError, LoadError, PAYLOAD_KEYS_MAX, PayloadKey, RawPayloadKey,
-        VERSION, malformed, push_number, push_payload_key, read, text_with_capacity,
+        ClientKeyring, Credential, KeyringError, LoadError, PAYLOAD_KEYS_MAX, PayloadKey,
+        RawPayloadKey, VERSION, malformed, push_number, push_payload_key, read, text_with_capacity,
     },
 };
 
@@ -121,7 +121,8 @@ impl ClientKeyring {
         // A key that never encrypted by this rule may have encrypted before the rule existed.
         let own = active_at(&id, key).unwrap_or(key.created_at);
         let later = keys.payload.iter().filter(|(other, _)| **other != id);
-        let later = later.filter_map(|(id, key)| active_at(id, key)).filter(|at| *at >= own && *at <= now);
+        let later =
+            later.filter_map(|(id, key)| active_at(id, key)).filter(|at| *at >= own && *at <= now);
         Some(later.min().unwrap_or(own))
     }
 
@@ -152,7 +153,8 @@ impl ClientKeyring {
     /// access token.
     pub fn with_node_keys(&self, nodes: &NodeKeyring) -> Result<Self, KeyringError> {
         let mut keys = self.keys().clone();
-        let current = |key| nodes.current(key).cloned().expect("a keyring without it does not parse");
+        let current =
+            |key| nodes.current(key).cloned().expect("a keyring without it does not parse");
         if keys.root_token().is_ok() {
             keys.credential = Credential::Token(current(NodeKey::AccessToken));
         }
@@ -190,7 +192,8 @@ impl ClientKeyring {
             return Err(ChangeError::Keyring(KeyringError::TooManyKeys(keys.payload.len() + 1)));
         }
         let secret = Secret::filled(|out| random(out));
-        keys.payload.insert(id, PayloadKey { secret, created_at: now, activates_at: Some(activates_at) });
+        keys.payload
+            .insert(id, PayloadKey { secret, created_at: now, activates_at: Some(activates_at) });
         Ok((keys.checked().map_err(ChangeError::Keyring)?, id))
     }
 
@@ -246,9 +249,11 @@ impl ClientKeyring {
     /// Fails without adding any key if one of them has the number of a different key in this
     /// keyring.
     pub fn imported(&self, text: &str) -> Result<(Self, Imported), ChangeError> {
-        let malformed =
-            |error: toml::de::Error| malformed(text.as_bytes(), error.span().map_or(0, |span| span.start));
-        let raw = toml::from_str::<RawExport>(text).map_err(malformed).map_err(ChangeError::Export)?;
+        let malformed = |error: toml::de::Error| {
+            malformed(text.as_bytes(), error.span().map_or(0, |span| span.start))
+        };
+        let raw =
+            toml::from_str::<RawExport>(text).map_err(malformed).map_err(ChangeError::Export)?;
         if raw.version != VERSION {
             return Err(ChangeError::Export(KeyringError::Version(raw.version)));
         }
@@ -431,7 +436,8 @@ mod tests {
             (KeyId(1), KeyId(1))
         );
         assert_eq!(keyring.next_activation(at(0)), None);
-        let second = ClientKeyring::parse(&text.replace("current_key = 1", "current_key = 2")).unwrap();
+        let second =
+            ClientKeyring::parse(&text.replace("current_key = 1", "current_key = 2")).unwrap();
         assert_eq!(second.sealing_key(at(0)), KeyId(2));
     }
 
@@ -449,12 +455,16 @@ mod tests {
     #[test]
     fn a_changed_keyring_survives_a_round_trip_and_leaves_the_old_one_unchanged() {
         let before = example();
-        let after = rotated(&rotated(&before, 10, 20, 1), 30, 40, 2).retired(at(50), KeyId(1)).unwrap();
+        let after =
+            rotated(&rotated(&before, 10, 20, 1), 30, 40, 2).retired(at(50), KeyId(1)).unwrap();
         assert_eq!(ids(&before), [1]);
         assert_eq!(ids(&after), [2, 3]);
         let again = ClientKeyring::parse(&after.to_text()).unwrap();
         assert_eq!(again.to_text(), after.to_text());
-        assert_eq!(again.payload_keys().collect::<Vec<_>>(), after.payload_keys().collect::<Vec<_>>());
+        assert_eq!(
+            again.payload_keys().collect::<Vec<_>>(),
+            after.payload_keys().collect::<Vec<_>>()
+        );
         assert_eq!(again.retired_keys().collect::<Vec<_>>(), [KeyId(1)]);
         assert!(again.is_of_same_cluster(&before));
     }
@@ -473,8 +483,14 @@ mod tests {
     fn a_key_that_encrypts_or_is_going_to_cannot_be_retired() {
         let keyring = rotated(&example(), 10, 100, 1);
         assert_eq!(keyring.retired(at(50), KeyId(1)).unwrap_err(), ChangeError::InUse(KeyId(1)));
-        assert_eq!(keyring.retired(at(50), KeyId(2)).unwrap_err(), ChangeError::Pending(KeyId(2), at(100)));
-        assert_eq!(keyring.retired(at(50), KeyId(9)).unwrap_err(), ChangeError::NoSuchKey(KeyId(9)));
+        assert_eq!(
+            keyring.retired(at(50), KeyId(2)).unwrap_err(),
+            ChangeError::Pending(KeyId(2), at(100))
+        );
+        assert_eq!(
+            keyring.retired(at(50), KeyId(9)).unwrap_err(),
+            ChangeError::NoSuchKey(KeyId(9))
+        );
         assert_eq!(ids(&keyring.retired(at(100), KeyId(1)).unwrap()), [2]);
     }
 
@@ -512,7 +528,10 @@ mod tests {
             out.fill(next);
             next += 1;
         });
-        assert_eq!(other_cluster.unwrap().imported(&text).unwrap_err(), ChangeError::AnotherCluster);
+        assert_eq!(
+            other_cluster.unwrap().imported(&text).unwrap_err(),
+            ChangeError::AnotherCluster
+        );
         assert_eq!(first.export(&[KeyId(9)]).unwrap_err(), ChangeError::NoSuchKey(KeyId(9)));
     }
 

@@ -80,10 +80,16 @@ impl fmt::Display for StepError {
         match self {
             Self::Missing(key) => write!(f, "there is no {}", key.field()),
             Self::NotComplete(key) => {
-                write!(f, "the previous change of {} is not complete: two keys are accepted", key.field())
+                write!(
+                    f,
+                    "the previous change of {} is not complete: two keys are accepted",
+                    key.field()
+                )
             }
             Self::NotStarted(key) => write!(f, "only one {} is accepted", key.field()),
-            Self::BadRandomness => f.write_str("the random number generator returned zeros or an old key"),
+            Self::BadRandomness => {
+                f.write_str("the random number generator returned zeros or an old key")
+            }
         }
     }
 }
@@ -154,7 +160,8 @@ impl NodeKeyring {
     fn checked(self) -> Result<Self, KeyringError> {
         let mut seen = Vec::with_capacity(6);
         for (key, dual) in NodeKey::ALL.into_iter().zip(&self.keys) {
-            let secrets = dual.iter().flat_map(|dual| std::iter::once(&dual.current).chain(&dual.also));
+            let secrets =
+                dual.iter().flat_map(|dual| std::iter::once(&dual.current).chain(&dual.also));
             for (field, secret) in key.fields().into_iter().zip(secrets) {
                 check(secret, &mut seen).map_err(|why| KeyringError::Field { field, why })?;
             }
@@ -195,7 +202,11 @@ impl NodeKeyring {
     /// First step: adds a new `key`, which is accepted beside the current one.
     ///
     /// * `random` fills its argument with unpredictable bytes.
-    pub fn added(&self, key: NodeKey, random: &mut dyn FnMut(&mut [u8])) -> Result<Self, StepError> {
+    pub fn added(
+        &self,
+        key: NodeKey,
+        random: &mut dyn FnMut(&mut [u8]),
+    ) -> Result<Self, StepError> {
         let Dual { current, also } = self.dual(key).ok_or(StepError::Missing(key))?.clone();
         if also.is_some() {
             return Err(StepError::NotComplete(key));
@@ -222,7 +233,11 @@ impl NodeKeyring {
     pub fn fingerprints(&self) -> Vec<(NodeKey, Vec<u32>)> {
         let fingerprint = |key: NodeKey, secret: &Secret| {
             let mac = MacKey::new(*secret.bytes());
-            if key == NodeKey::PeerSecret { peer_secret(&mac).fingerprint() } else { mac.fingerprint() }
+            if key == NodeKey::PeerSecret {
+                peer_secret(&mac).fingerprint()
+            } else {
+                mac.fingerprint()
+            }
         };
         let of = |(key, dual): (NodeKey, &Option<Dual>)| {
             let dual = dual.as_ref()?;
@@ -240,11 +255,15 @@ impl ClientKeyring {
     /// Call it once per cluster, because all nodes need the same secret.
     ///
     /// * `random` as for [`ClientKeyring::generate`].
-    pub fn to_node_text(&self, random: &mut dyn FnMut(&mut [u8])) -> Result<Zeroizing<String>, KeyringError> {
+    pub fn to_node_text(
+        &self,
+        random: &mut dyn FnMut(&mut [u8]),
+    ) -> Result<Zeroizing<String>, KeyringError> {
         let keys = self.keys();
         let alone = |current: &Secret| Some(Dual { current: current.clone(), also: None });
         let peer = Secret::filled(|out| random(out));
-        let made = NodeKeyring { keys: [alone(keys.root_token()?), alone(&keys.admission), alone(&peer)] };
+        let made =
+            NodeKeyring { keys: [alone(keys.root_token()?), alone(&keys.admission), alone(&peer)] };
         let mut seen = vec![keys.root_token()?, &keys.admission, &keys.routing];
         seen.extend(keys.payload.values().map(|key| &key.secret));
         check(&peer, &mut seen)
@@ -273,10 +292,9 @@ mod tests {
     #[test]
     fn a_node_keyring_survives_a_round_trip() {
         let (_, node) = pair();
-        let all = NodeKey::ALL
-            .into_iter()
-            .enumerate()
-            .fold(node, |node, (at, key)| node.added(key, &mut |out| out.fill(1 + at as u8)).unwrap());
+        let all = NodeKey::ALL.into_iter().enumerate().fold(node, |node, (at, key)| {
+            node.added(key, &mut |out| out.fill(1 + at as u8)).unwrap()
+        });
         let again = NodeKeyring::parse(&all.to_text()).unwrap();
         assert_eq!(again.to_text(), all.to_text());
         assert_eq!(again.fingerprints(), all.fingerprints());
@@ -291,19 +309,32 @@ mod tests {
         assert_eq!(node.promoted(key).unwrap_err(), StepError::NotStarted(key));
         assert_eq!(node.retired(key).unwrap_err(), StepError::NotStarted(key));
         assert_eq!(node.added(key, &mut |out| out.fill(0)).unwrap_err(), StepError::BadRandomness);
-        assert_eq!(node.added(key, &mut |out| out.fill(0xa0)).unwrap_err(), StepError::BadRandomness);
+        assert_eq!(
+            node.added(key, &mut |out| out.fill(0xa0)).unwrap_err(),
+            StepError::BadRandomness
+        );
         let next = node.added(key, &mut |out| out.fill(1)).unwrap();
-        assert_eq!(next.added(key, &mut |out| out.fill(2)).unwrap_err(), StepError::NotComplete(key));
+        assert_eq!(
+            next.added(key, &mut |out| out.fill(2)).unwrap_err(),
+            StepError::NotComplete(key)
+        );
         let promoted = next.promoted(key).unwrap();
         let keys = |keyring: &NodeKeyring| keyring.fingerprints()[2].1.clone();
         assert_eq!(keys(&promoted), keys(&next).into_iter().rev().collect::<Vec<_>>());
-        assert_eq!(promoted.promoted(key).unwrap().to_text(), next.to_text(), "doing it again reverts it");
+        assert_eq!(
+            promoted.promoted(key).unwrap().to_text(),
+            next.to_text(),
+            "doing it again reverts it"
+        );
         let retired = promoted.retired(key).unwrap();
         assert_eq!(keys(&retired), keys(&promoted)[..1]);
         assert_eq!(retired.fingerprints()[..2], node.fingerprints()[..2], "the others stay");
         let text = node.to_text();
-        let without =
-            text.lines().filter(|line| !line.starts_with("peer_secret")).collect::<Vec<_>>().join("\n");
+        let without = text
+            .lines()
+            .filter(|line| !line.starts_with("peer_secret"))
+            .collect::<Vec<_>>()
+            .join("\n");
         let alone = NodeKeyring::parse(&without).unwrap();
         assert_eq!(alone.promoted(key).unwrap_err(), StepError::Missing(key));
     }

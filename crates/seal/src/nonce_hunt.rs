@@ -70,7 +70,8 @@ impl Log {
             renewal: header.renewal(),
         };
         let payload_key = keyring.payload_key(header.key_id()).expect("it sealed just now");
-        let secret = session_secret(&address_key(payload_key, header.address()), header.address(), &session);
+        let secret =
+            session_secret(&address_key(payload_key, header.address()), header.address(), &session);
         *self.session_keys.entry(*secret.bytes()).or_default() += 1;
         self.repeats += u64::from(!self.used.insert((*secret.bytes(), header.nonce())));
         // All bodies are equal, so a repeated ciphertext shows a repeated key and nonce.
@@ -104,8 +105,11 @@ fn no_nonce_repeats_in_a_thousand_restarts_clones_crashes_and_rotations() {
         };
         let copies = if epoch_run % 5 == 0 { 2 } else { 1 };
         for copy in 0..copies {
-            let mut own =
-                if copy == 0 { keyring.clone() } else { ClientKeyring::parse(&keyring.to_text()).unwrap() };
+            let mut own = if copy == 0 {
+                keyring.clone()
+            } else {
+                ClientKeyring::parse(&keyring.to_text()).unwrap()
+            };
             let mut sealer = Sealer::new(&own, producer, epoch, Salt(random())).with_limits(limits);
             let mut next = [1_u64; 3];
             // A crash ends the session after a random number of messages.
@@ -188,7 +192,8 @@ fn zero_swapped_and_wrong_keys_are_refused() {
     let swapped = text.replace(&key(1), "ONE").replace(&key(2), &key(1)).replace("ONE", &key(2));
     let swapped = ClientKeyring::parse(&swapped).unwrap();
     assert_eq!(Opener::new(&swapped).open(&sealed), Err(OpenError::Forged));
-    let wrong = ClientKeyring::parse(&text.replace(&key(2), &format!("\"{}\"", "5a".repeat(32)))).unwrap();
+    let wrong =
+        ClientKeyring::parse(&text.replace(&key(2), &format!("\"{}\"", "5a".repeat(32)))).unwrap();
     assert_eq!(Opener::new(&wrong).open(&sealed), Err(OpenError::Forged));
     let retired = keyring.retired(WallTime(5), KeyId(1)).unwrap();
     assert!(Opener::new(&retired).open(&sealed).is_ok());
@@ -212,7 +217,8 @@ fn a_session_changes_its_key_and_keeps_its_sequences() {
     let address = Address::parse("a").unwrap();
     let first = ClientKeyring::generate(WallTime(1), &mut fill).unwrap();
     let limits = KeyLimits { messages: 3, bytes: 1 << 20, age: Duration::from_secs(3600) };
-    let mut sealer = Sealer::new(&first, ProducerId(1), ProducerEpoch(1), Salt(random())).with_limits(limits);
+    let mut sealer =
+        Sealer::new(&first, ProducerId(1), ProducerEpoch(1), Salt(random())).with_limits(limits);
     let second = first.rotated(WallTime(1_000), WallTime(9_000), &mut fill).unwrap().0;
     let mut opener = Opener::new(&second);
     let mut sequence = 0;
@@ -271,5 +277,9 @@ fn an_opener_uses_added_keys_and_drops_removed_ones() {
     assert!(opener.open(&new).is_ok() && opener.open(&old).is_ok());
     opener.take_keyring(&second.retired(WallTime(5), KeyId(1)).unwrap());
     assert!(opener.open(&new).is_ok());
-    assert_eq!(opener.open(&old), Err(OpenError::UnknownKey(KeyId(1))), "though its session key was at hand");
+    assert_eq!(
+        opener.open(&old),
+        Err(OpenError::UnknownKey(KeyId(1))),
+        "though its session key was at hand"
+    );
 }

@@ -13,8 +13,8 @@ use bytes::{BufMut, Bytes};
 use swarmmq_protocol::{
     codec::{DecodeError, Reader},
     limits::{
-        CIPHERTEXT_BYTES_MAX, KEY_BYTES_MAX, PLAINTEXT_BYTES_MAX, TAG_BYTES, USER_HEADERS_BYTES_MAX,
-        USER_HEADERS_MAX,
+        CIPHERTEXT_BYTES_MAX, KEY_BYTES_MAX, PLAINTEXT_BYTES_MAX, TAG_BYTES,
+        USER_HEADERS_BYTES_MAX, USER_HEADERS_MAX,
     },
 };
 
@@ -157,7 +157,10 @@ impl Plaintext<'_> {
     fn headers_bytes(&self) -> Result<usize, ContentError> {
         let headers = self.headers;
         if headers.len() > USER_HEADERS_MAX {
-            return Err(ContentError::TooManyHeaders { count: headers.len(), max: USER_HEADERS_MAX });
+            return Err(ContentError::TooManyHeaders {
+                count: headers.len(),
+                max: USER_HEADERS_MAX,
+            });
         }
         let bytes = headers.iter().map(|header| header.name.len() + header.value.len()).sum();
         if bytes > USER_HEADERS_BYTES_MAX {
@@ -273,7 +276,9 @@ impl From<ContentError> for DecodeError {
     fn from(error: ContentError) -> Self {
         match error {
             ContentError::TooLarge { .. } => Self::TooLarge("body"),
-            ContentError::KeyTooLong { .. } | ContentError::DedupKey { .. } => Self::TooLarge("key"),
+            ContentError::KeyTooLong { .. } | ContentError::DedupKey { .. } => {
+                Self::TooLarge("key")
+            }
             ContentError::TooManyHeaders { .. } | ContentError::HeadersTooLarge { .. } => {
                 Self::TooLarge("user headers")
             }
@@ -297,15 +302,23 @@ mod tests {
     #[test]
     fn every_limit_of_the_content_has_its_own_error() {
         let refused = |key, headers: &[UserHeader], body: &[u8]| {
-            Plaintext { key, headers, body, is_compressed: false }.bytes().expect_err("must be refused")
+            Plaintext { key, headers, body, is_compressed: false }
+                .bytes()
+                .expect_err("must be refused")
         };
         let body = vec![0; PLAINTEXT_BYTES_MAX + 1];
         let many: Vec<UserHeader> = (0..33).map(|i| header(&format!("h{i}"), b"")).collect();
         let large = [header("h", &vec![0; USER_HEADERS_BYTES_MAX])];
         let (bytes, max) = (PLAINTEXT_BYTES_MAX + 1, PLAINTEXT_BYTES_MAX);
         assert_eq!(refused(None, &[], &body), ContentError::TooLarge { bytes, max });
-        assert_eq!(refused(None, &[header("h", b"")], &body[1..]), ContentError::TooLarge { bytes, max });
-        assert_eq!(refused(Some(&body[..257]), &[], b""), ContentError::KeyTooLong { bytes: 257, max: 256 });
+        assert_eq!(
+            refused(None, &[header("h", b"")], &body[1..]),
+            ContentError::TooLarge { bytes, max }
+        );
+        assert_eq!(
+            refused(Some(&body[..257]), &[], b""),
+            ContentError::KeyTooLong { bytes: 257, max: 256 }
+        );
         assert_eq!(refused(None, &many, b""), ContentError::TooManyHeaders { count: 33, max: 32 });
         let (bytes, max) = (USER_HEADERS_BYTES_MAX + 1, USER_HEADERS_BYTES_MAX);
         assert_eq!(refused(None, &large, b""), ContentError::HeadersTooLarge { bytes, max });
@@ -316,8 +329,9 @@ mod tests {
 
     #[test]
     fn authentic_bytes_without_a_valid_message_are_refused() {
-        let read =
-            |plaintext: &[u8], has_key_hash| Opened::read(Bytes::copy_from_slice(plaintext), has_key_hash);
+        let read = |plaintext: &[u8], has_key_hash| {
+            Opened::read(Bytes::copy_from_slice(plaintext), has_key_hash)
+        };
         let name = Err(DecodeError::Invalid("user header name"));
         assert_eq!(read(b"", false), Err(DecodeError::Truncated));
         assert_eq!(read(&[0, 0], false), Err(DecodeError::Truncated));
@@ -328,7 +342,10 @@ mod tests {
         assert_eq!(read(&[0, 2, 0, 1, b'h', 0, 0, 0, 1, b'h', 0, 0, 0], false), name);
         assert_eq!(read(&[0, 0, 4], false), Err(DecodeError::Invalid("form")));
         assert_eq!(read(&[0, 0, 2], false), Err(DecodeError::Truncated));
-        assert_eq!(read(&[0, 0, 2, 0, 0, 0, 9, 1], false), Err(DecodeError::Invalid("compressed body")));
+        assert_eq!(
+            read(&[0, 0, 2, 0, 0, 0, 9, 1], false),
+            Err(DecodeError::Invalid("compressed body"))
+        );
         assert_eq!(read(&[0, 0, 2, 0, 0x10, 0, 1], false), Err(DecodeError::TooLarge("body")));
         assert_eq!(read(&[0, 0, 2], true), Err(DecodeError::Invalid("key flag")));
         assert_eq!(read(&[0, 0, 0], true), Err(DecodeError::Invalid("key flag")));

@@ -13,7 +13,8 @@ use swarmmq_protocol::{
     codec::DecodeError,
     envelope::{self, Header},
     id::{
-        Address, DedupHash, KeyHash, KeyId, KeyRenewal, ProducerEpoch, ProducerId, Salt, Sequence, ShardId,
+        Address, DedupHash, KeyHash, KeyId, KeyRenewal, ProducerEpoch, ProducerId, Salt, Sequence,
+        ShardId,
     },
     limits::{KEY_BYTES_MAX, MAC_BYTES, TAG_BYTES},
     mac::{self, MacKey},
@@ -90,7 +91,12 @@ impl Sealer {
     /// at its time.
     ///
     /// * `salt`: 256 new random bits. Never use a salt for two sealers; their nonces would repeat.
-    pub fn new(keyring: &ClientKeyring, producer: ProducerId, epoch: ProducerEpoch, salt: Salt) -> Self {
+    pub fn new(
+        keyring: &ClientKeyring,
+        producer: ProducerId,
+        epoch: ProducerEpoch,
+        salt: Salt,
+    ) -> Self {
         Self {
             limits: KeyLimits::default(),
             key_schedule: KeySchedule::new(),
@@ -164,7 +170,9 @@ impl Sealer {
         if let Some(dedup_key) = draft.dedup_key
             && !(1..=KEY_BYTES_MAX).contains(&dedup_key.len())
         {
-            return Err(ContentError::DedupKey { bytes: dedup_key.len(), max: KEY_BYTES_MAX }.into());
+            return Err(
+                ContentError::DedupKey { bytes: dedup_key.len(), max: KEY_BYTES_MAX }.into()
+            );
         }
         let mut plaintext = draft.plaintext();
         let mut plaintext_bytes = plaintext.bytes()?;
@@ -201,7 +209,11 @@ impl Sealer {
         let mut sealed = Vec::with_capacity(total);
         header.encode(ciphertext_bytes as u32, &mut sealed);
         plaintext.write(&mut sealed);
-        assert_eq!(sealed.len(), header_bytes + plaintext_bytes, "lengths computed and written differ");
+        assert_eq!(
+            sealed.len(),
+            header_bytes + plaintext_bytes,
+            "lengths computed and written differ"
+        );
 
         let key_id = header.key_id;
         let (header, text) = sealed.split_at_mut(header_bytes);
@@ -242,7 +254,8 @@ impl Sealer {
     fn key(&mut self, key_id: KeyId, address: &str) -> &SessionKey {
         let Self { keyring, session, keys, .. } = self;
         keys.find_or_insert(address.as_bytes(), || {
-            let payload_key = keyring.payload_key(key_id).expect("a keyring has the key that it selects");
+            let payload_key =
+                keyring.payload_key(key_id).expect("a keyring has the key that it selects");
             SessionKey::derive(payload_key, address, session)
         })
     }
@@ -381,7 +394,9 @@ impl fmt::Display for SealError {
                     sequence.0, shard.0, last.0
                 )
             }
-            Self::TooManyShards { max } => write!(f, "a session can encrypt for at most {max} shards"),
+            Self::TooManyShards { max } => {
+                write!(f, "a session can encrypt for at most {max} shards")
+            }
             Self::Exhausted => {
                 write!(f, "the session has reached its message limit; open a new one")
             }
@@ -418,13 +433,18 @@ impl fmt::Display for OpenError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Forged => {
-                write!(f, "the message was altered, or encrypted with a different key of the same number")
+                write!(
+                    f,
+                    "the message was altered, or encrypted with a different key of the same number"
+                )
             }
             Self::UnknownKey(id) => {
                 write!(f, "encrypted with payload key {}, which the keyring does not have", id.0)
             }
             Self::Malformed(error) => write!(f, "malformed message: {error}"),
-            Self::Misplaced => write!(f, "the node delivered a message of another address or shard"),
+            Self::Misplaced => {
+                write!(f, "the node delivered a message of another address or shard")
+            }
         }
     }
 }
@@ -488,8 +508,9 @@ mod tests {
     }
 
     fn is_accepted(sealed: &[u8]) -> bool {
-        envelope::split_sealed(sealed)
-            .is_ok_and(|(message, rest)| rest.is_empty() && message.verify(&keyring(0xa0).admission_key()))
+        envelope::split_sealed(sealed).is_ok_and(|(message, rest)| {
+            rest.is_empty() && message.verify(&keyring(0xa0).admission_key())
+        })
     }
 
     #[test]
@@ -518,9 +539,14 @@ mod tests {
             match opener.open(&forged) {
                 // The receiver relies on the cipher. Only nodes verify the MAC.
                 Ok(opened) => {
-                    assert!(bit / 8 >= sealed.len() - MAC_BYTES && opened == whole, "bit {bit} opened")
+                    assert!(
+                        bit / 8 >= sealed.len() - MAC_BYTES && opened == whole,
+                        "bit {bit} opened"
+                    )
                 }
-                Err(_) => assert!(bit / 8 < sealed.len() - MAC_BYTES, "bit {bit} of the MAC mattered"),
+                Err(_) => {
+                    assert!(bit / 8 < sealed.len() - MAC_BYTES, "bit {bit} of the MAC mattered")
+                }
             }
         }
         assert_eq!(opener.open(&sealed), Ok(whole));
@@ -529,11 +555,14 @@ mod tests {
     #[test]
     fn a_message_delivered_for_another_address_or_shard_is_detected() {
         let sealed = sealer().seal(&draft(&address("shop.orders"), 1, b"body")).unwrap();
-        let from =
-            |name: &str, shard| opener().open_from(&address(name), ShardId(shard), &sealed).map(|_| ());
+        let from = |name: &str, shard| {
+            opener().open_from(&address(name), ShardId(shard), &sealed).map(|_| ())
+        };
         assert_eq!(from("shop.orders", 3), Ok(()));
         assert_eq!(from("shop.orders.dlq", 3), Ok(()), "its dead letters are sealed as it was");
-        for (name, shard) in [("shop.others", 3), ("shop.orders", 4), ("shop", 3), ("shop.others.dlq", 3)] {
+        for (name, shard) in
+            [("shop.others", 3), ("shop.orders", 4), ("shop", 3), ("shop.others.dlq", 3)]
+        {
             assert_eq!(from(name, shard), Err(OpenError::Misplaced), "{name} {shard}");
         }
     }
@@ -542,10 +571,16 @@ mod tests {
     fn a_shortened_or_extended_message_cannot_be_decrypted() {
         let sealed = sealer().seal(&draft(&address("a"), 1, b"body")).unwrap();
         for length in 0..sealed.len() {
-            assert_eq!(opener().open(&sealed[..length]), Err(OpenError::Malformed(DecodeError::Truncated)));
+            assert_eq!(
+                opener().open(&sealed[..length]),
+                Err(OpenError::Malformed(DecodeError::Truncated))
+            );
         }
         let longer = [&sealed[..], b"x"].concat();
-        assert_eq!(opener().open(&longer), Err(OpenError::Malformed(DecodeError::TrailingBytes(1))));
+        assert_eq!(
+            opener().open(&longer),
+            Err(OpenError::Malformed(DecodeError::TrailingBytes(1)))
+        );
     }
 
     #[test]
@@ -573,7 +608,11 @@ mod tests {
                 let mac = envelope::admission_mac(&admission, &joined);
                 joined.extend_from_slice(&mac);
                 assert!(is_accepted(&joined));
-                assert_eq!(opener.open(&joined).is_ok(), i == j, "header of {i} with ciphertext of {j}");
+                assert_eq!(
+                    opener.open(&joined).is_ok(),
+                    i == j,
+                    "header of {i} with ciphertext of {j}"
+                );
             }
         }
     }
@@ -582,8 +621,10 @@ mod tests {
     fn another_keyring_cannot_decrypt_the_message() {
         let sealed = sealer().seal(&draft(&address("a"), 1, b"body")).unwrap();
         assert_eq!(Opener::new(&keyring(0xb0)).open(&sealed), Err(OpenError::Forged));
-        let text =
-            keyring(0xa0).to_text().replace("id = 1", "id = 2").replace("current_key = 1", "current_key = 2");
+        let text = keyring(0xa0)
+            .to_text()
+            .replace("id = 1", "id = 2")
+            .replace("current_key = 1", "current_key = 2");
         let renumbered = ClientKeyring::parse(&text).unwrap();
         assert_eq!(Opener::new(&renumbered).open(&sealed), Err(OpenError::UnknownKey(KeyId(1))));
     }
@@ -656,8 +697,10 @@ mod tests {
             sealer.seal(&Draft { shard: ShardId(4), ..draft(&address, 1, &[0; 64]) }).unwrap(),
             fresh.seal(&draft(&address, 1, &[0; 64])).unwrap(),
         ];
-        let texts: Vec<&[u8]> =
-            sealed.iter().map(|sealed| envelope::split_sealed(sealed).unwrap().0.ciphertext()).collect();
+        let texts: Vec<&[u8]> = sealed
+            .iter()
+            .map(|sealed| envelope::split_sealed(sealed).unwrap().0.ciphertext())
+            .collect();
         for (i, text) in texts.iter().enumerate() {
             assert!(texts[..i].iter().all(|other| other[..16] != text[..16]), "{i}");
         }
@@ -667,7 +710,8 @@ mod tests {
     fn a_refused_draft_uses_no_sequence() {
         let address = address("a");
         let mut sealer = sealer();
-        let refused = sealer.seal(&Draft { headers: &[header("", b"")], ..draft(&address, 1, b"") });
+        let refused =
+            sealer.seal(&Draft { headers: &[header("", b"")], ..draft(&address, 1, b"") });
         assert_eq!(refused, Err(SealError::Content(ContentError::EmptyHeaderName)));
         assert!(sealer.seal(&draft(&address, 1, b"")).is_ok());
     }
@@ -676,7 +720,8 @@ mod tests {
     fn the_largest_messages_survive_a_round_trip() {
         let address = address("a");
         let body = vec![0x42; PLAINTEXT_BYTES_MAX];
-        let headers: Vec<UserHeader> = (10..42).map(|i| header(&format!("h{i}"), &[1; 253])).collect();
+        let headers: Vec<UserHeader> =
+            (10..42).map(|i| header(&format!("h{i}"), &[1; 253])).collect();
         let mut sealer = sealer();
         for draft in [
             Draft { key: Some(&[7; KEY_BYTES_MAX]), ..draft(&address, 1, &body) },
@@ -697,7 +742,8 @@ mod tests {
             "ee".repeat(32)
         ));
         let both = ClientKeyring::parse(&text).unwrap();
-        let second = ClientKeyring::parse(&text.replace("current_key = 1", "current_key = 2")).unwrap();
+        let second =
+            ClientKeyring::parse(&text.replace("current_key = 1", "current_key = 2")).unwrap();
         let mut opener = Opener::new(&both);
         for (keyring, to, producer, epoch, salt) in [
             (&both, "a", 7, 1, 1),
@@ -732,14 +778,17 @@ mod tests {
         let mut sealer = sealer();
         let mut opener = opener();
         let headers = [header("canary", b"canary")];
-        let sealed = sealer.seal(&Draft { headers: &headers, ..draft(&address("a"), 1, b"canary") }).unwrap();
+        let sealed = sealer
+            .seal(&Draft { headers: &headers, ..draft(&address("a"), 1, b"canary") })
+            .unwrap();
         let opened = opener.open(&sealed).unwrap();
         let (producer, epoch) = (ProducerId(7), ProducerEpoch(1));
         let session = Session { producer, epoch, salt: SALT, renewal: KeyRenewal(0) };
         let keyring = keyring(0xa0);
         let address_key = crate::derive::address_key(keyring.payload_key(KeyId(1)).unwrap(), "a");
         let session_key = crate::derive::session_secret(&address_key, "a", &session);
-        let printed = format!("{sealer:?} {opener:?} {opened:?} {headers:?} {keyring:?} {address_key:?}");
+        let printed =
+            format!("{sealer:?} {opener:?} {opened:?} {headers:?} {keyring:?} {address_key:?}");
         let secrets: [&[u8]; 7] = [
             &[0xa0; 32],
             &[0xa1; 32],
@@ -759,8 +808,11 @@ mod tests {
     }
 
     fn user_headers() -> impl Strategy<Value = Vec<UserHeader>> {
-        let values =
-            proptest::collection::btree_map(".{1,20}", proptest::collection::vec(any::<u8>(), 0..80), 0..8);
+        let values = proptest::collection::btree_map(
+            ".{1,20}",
+            proptest::collection::vec(any::<u8>(), 0..80),
+            0..8,
+        );
         values.prop_map(|map| map.iter().map(|(name, value)| header(name, value)).collect())
     }
 

@@ -86,7 +86,10 @@ impl Case {
 
 fn unhex(text: &str) -> Vec<u8> {
     assert!(text.len().is_multiple_of(2), "odd number of hex digits");
-    (0..text.len()).step_by(2).map(|i| u8::from_str_radix(&text[i..i + 2], 16).expect("hex digits")).collect()
+    (0..text.len())
+        .step_by(2)
+        .map(|i| u8::from_str_radix(&text[i..i + 2], 16).expect("hex digits"))
+        .collect()
 }
 
 fn array<const N: usize>(text: &str) -> [u8; N] {
@@ -119,6 +122,7 @@ fn vectors() -> Vectors {
 }
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "a test may be longer: each step needs the one before")]
 fn every_step_matches_the_second_implementation() {
     let vectors = vectors();
     for case in vectors.case.iter().filter(|case| !case.compressed) {
@@ -126,7 +130,8 @@ fn every_step_matches_the_second_implementation() {
         let keyring = case.keyring(&vectors);
         let session = case.session();
         let address = Address::parse(&case.address).unwrap();
-        let (shard, sequence) = (ShardId(case.shard), Sequence(u64::from_be_bytes(array(&case.sequence))));
+        let (shard, sequence) =
+            (ShardId(case.shard), Sequence(u64::from_be_bytes(array(&case.sequence))));
 
         let payload_key = Secret::filled(|out| *out = array(&case.payload_key));
         let address_key = address_key(&payload_key, &case.address);
@@ -139,9 +144,17 @@ fn every_step_matches_the_second_implementation() {
         sealer.begin_at(session.renewal);
         let key = case.key.as_deref().map(unhex);
         let key_hash = key.as_deref().map(|key| sealer.key_hash(&address, key));
-        assert_eq!(hex(&key_hash.map_or([0; 16], |KeyHash(bytes)| bytes)), case.key_hash, "{name}: key hash");
+        assert_eq!(
+            hex(&key_hash.map_or([0; 16], |KeyHash(bytes)| bytes)),
+            case.key_hash,
+            "{name}: key hash"
+        );
         for (i, count) in vectors.shard_counts.iter().enumerate() {
-            assert_eq!(ring(&address, None, *count).0, case.ring_by_address[i], "{name}: ring of {count}");
+            assert_eq!(
+                ring(&address, None, *count).0,
+                case.ring_by_address[i],
+                "{name}: ring of {count}"
+            );
             assert_eq!(
                 ring(&address, key_hash.as_ref(), *count).0,
                 case.ring_by_key[i],
@@ -151,7 +164,11 @@ fn every_step_matches_the_second_implementation() {
 
         let dedup_key = case.dedup_key.as_deref().map(unhex);
         let dedup_hash = dedup_key.as_deref().map(|key| sealer.dedup_hash(&address, key));
-        assert_eq!(dedup_hash.map(|hash| hex(&hash.0)), case.dedup_hash, "{name}: deduplication hash");
+        assert_eq!(
+            dedup_hash.map(|hash| hex(&hash.0)),
+            case.dedup_hash,
+            "{name}: deduplication hash"
+        );
         for (count, expected) in vectors.shard_counts.iter().zip(&case.ring_by_dedup) {
             let shard = pinned_shard(&address, Order::None, None, dedup_hash.as_ref(), *count);
             assert_eq!(shard, Some(ShardId(*expected)), "{name}: ring of {count}");
@@ -187,7 +204,11 @@ fn every_step_matches_the_second_implementation() {
         assert_eq!(hex(message.header().bytes()), case.header, "{name}: header");
         assert_eq!(hex(message.ciphertext()), case.ciphertext, "{name}: ciphertext");
         assert_eq!(hex(&sealed[sealed.len() - 32..]), case.mac, "{name}: mac");
-        assert_eq!(message.ciphertext().len(), case.plaintext.len() / 2 + 16, "{name}: plaintext length");
+        assert_eq!(
+            message.ciphertext().len(),
+            case.plaintext.len() / 2 + 16,
+            "{name}: plaintext length"
+        );
     }
 }
 

@@ -126,7 +126,13 @@ mod tests {
 
     fn record(principal: &str, code: Option<Code>) -> AuditRecord {
         let source = Some(Source::v4([127, 0, 0, 1]));
-        let seen = Seen { source, principal: principal.into(), verb: "publish", address: "a".into(), code };
+        let seen = Seen {
+            source,
+            principal: principal.into(),
+            verb: "publish",
+            address: "a".into(),
+            code,
+        };
         AuditRecord { at: WallTime(7), seen, count: 3 }
     }
 

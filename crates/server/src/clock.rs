@@ -66,7 +66,9 @@ pub(crate) fn retry_for<T, E>(
 /// The current wall-clock time.
 pub(crate) fn wall() -> WallTime {
     // A clock before 1970 was never set. Timestamps are zero then.
-    WallTime(SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64))
+    WallTime(
+        SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64),
+    )
 }
 
 /// Cryptographically secure random bytes.
@@ -78,7 +80,8 @@ pub(crate) fn random<const N: usize>() -> [u8; N] {
 
 /// Processor time of all threads of this process.
 pub(crate) fn processor_time() -> Duration {
-    Duration::try_from(rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime)).unwrap_or_default()
+    Duration::try_from(rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime))
+        .unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -97,7 +100,10 @@ mod tests {
             tries += 1;
             Err::<(), _>(error)
         };
-        assert!(retry_for(PREDECESSOR_TIME_MAX, |error| *error == "held", || attempt("broken")).is_err());
+        assert!(
+            retry_for(PREDECESSOR_TIME_MAX, |error| *error == "held", || attempt("broken"))
+                .is_err()
+        );
         assert!(retry_for(Duration::ZERO, |error| *error == "held", || attempt("held")).is_err());
         assert_eq!(tries, 2);
     }

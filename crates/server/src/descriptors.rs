@@ -79,7 +79,9 @@ pub(crate) fn raise_limit() -> Result<(), StartError> {
 pub(crate) fn is_shortage(error: &io::Error) -> bool {
     const PASSING: [Errno; 6] =
         [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::NOBUFS, Errno::AGAIN, Errno::INTR];
-    error.raw_os_error().is_some_and(|code| PASSING.iter().any(|errno| errno.raw_os_error() == code))
+    error
+        .raw_os_error()
+        .is_some_and(|code| PASSING.iter().any(|errno| errno.raw_os_error() == code))
 }
 
 /// Whether `path` cannot be opened because of a temporary shortage. A changed file is then read
@@ -98,7 +100,11 @@ mod tests {
             let Shares { clients, surplus, peers, admin } = Shares::of(files);
             let all = OTHERS + (clients + surplus + 2 * peers + admin) as u64;
             assert!(all <= files, "{all} of {files}");
-            assert!(clients >= 20 && surplus >= 8 && peers >= 8 && admin >= 4, "{:?}", Shares::of(files));
+            assert!(
+                clients >= 20 && surplus >= 8 && peers >= 8 && admin >= 4,
+                "{:?}",
+                Shares::of(files)
+            );
         }
         assert_eq!(Shares::of(u64::MAX).clients as u32, CLIENTS_MAX);
     }

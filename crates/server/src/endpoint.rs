@@ -52,7 +52,11 @@ impl FromStr for Endpoint {
 
     fn from_str(text: &str) -> Result<Self, EndpointError> {
         if let Ok(address) = text.parse::<SocketAddr>() {
-            return if address.port() == 0 { Err(EndpointError::NoPort) } else { Ok(address.into()) };
+            return if address.port() == 0 {
+                Err(EndpointError::NoPort)
+            } else {
+                Ok(address.into())
+            };
         }
         // An IPv6 address without brackets has no port.
         if Host::parse(text.trim_start_matches('[').trim_end_matches(']')).is_some() {
@@ -111,7 +115,8 @@ mod tests {
 
     #[test]
     fn a_missing_port_is_taken_from_the_listener() {
-        let parse = |text| Endpoint::parse_with_port(text, 7420).map(|endpoint| endpoint.to_string());
+        let parse =
+            |text| Endpoint::parse_with_port(text, 7420).map(|endpoint| endpoint.to_string());
         assert_eq!(parse("a.example").as_deref(), Ok("a.example:7420"));
         assert_eq!(parse("a.example:30420").as_deref(), Ok("a.example:30420"));
         assert_eq!(parse("::1").as_deref(), Ok("[::1]:7420"));

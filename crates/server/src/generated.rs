@@ -9,5 +9,8 @@ pub(crate) fn assert_current(path: &str, content: &str) {
         fs::write(&file, content).unwrap();
     }
     let is_current = fs::read_to_string(file).is_ok_and(|found| found == content);
-    assert!(is_current, "{path} is outdated: run `SWARMMQ_GENERATE=1 cargo test --workspace --lib current`");
+    assert!(
+        is_current,
+        "{path} is outdated: run `SWARMMQ_GENERATE=1 cargo test --workspace --lib current`"
+    );
 }

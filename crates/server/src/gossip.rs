@@ -56,8 +56,8 @@ impl Gossip {
         waker: Arc<Waker>,
     ) -> Result<Self, StartError> {
         let failed = |error: io::Error| port_error("gossip", address, &error);
-        let mut socket =
-            retry_for(PREDECESSOR_TIME_MAX, is_in_use, || UdpSocket::bind(address)).map_err(failed)?;
+        let mut socket = retry_for(PREDECESSOR_TIME_MAX, is_in_use, || UdpSocket::bind(address))
+            .map_err(failed)?;
         registry.register(&mut socket, token, Interest::READABLE).map_err(failed)?;
         Ok(Self {
             socket,
@@ -97,7 +97,8 @@ impl Gossip {
         }
         for (endpoint, resolved) in self.resolver.poll(now) {
             let addresses = resolved.unwrap_or_default();
-            let Some(address) = addresses.into_iter().find_map(|address| self.in_family(address)) else {
+            let Some(address) = addresses.into_iter().find_map(|address| self.in_family(address))
+            else {
                 continue;
             };
             let nodes = self.names.iter().filter(|(_, name)| **name == endpoint);
@@ -114,7 +115,9 @@ impl Gossip {
     /// The address in the form that the socket can send to, if there is one.
     fn in_family(&self, address: SocketAddr) -> Option<SocketAddr> {
         match (self.is_v6, address.ip()) {
-            (true, IpAddr::V4(ip)) => Some(SocketAddr::new(ip.to_ipv6_mapped().into(), address.port())),
+            (true, IpAddr::V4(ip)) => {
+                Some(SocketAddr::new(ip.to_ipv6_mapped().into(), address.port()))
+            }
             (false, IpAddr::V6(_)) => None,
             _ => Some(address),
         }

@@ -1,4 +1,5 @@
-//! The read-only HTTP endpoint, on its own thread: `/livez`, `/readyz`, `/metrics` and the dashboard.
+//! The read-only HTTP endpoint, on its own thread: `/livez`, `/readyz`, `/metrics` and the
+//! dashboard.
 
 use std::{
     collections::VecDeque,
@@ -158,7 +159,10 @@ pub(crate) fn port_error(what: &str, address: SocketAddr, error: &io::Error) -> 
             format!("stop the process that listens there, or change listen.{what}"),
         );
     }
-    StartError::local(format!("cannot listen on {address} ({what}): {error}"), format!("check listen.{what}"))
+    StartError::local(
+        format!("cannot listen on {address} ({what}): {error}"),
+        format!("check listen.{what}"),
+    )
 }
 
 /// The token that `/metrics` asks for. Only its MAC under a key of this process stays in memory.
@@ -193,11 +197,12 @@ impl MetricsToken {
         Ok(Self { mac: key.sign(&[token.as_bytes()]), key })
     }
 
-    /// Whether the request carries the token (RFC 6750, 2.1), or has it as a browser's password (RFC 7617).
-    /// Compares in constant time.
+    /// Whether the request carries the token (RFC 6750, 2.1), or has it as a browser's password
+    /// (RFC 7617). Compares in constant time.
     fn admits(&self, headers: &HeaderMap) -> bool {
         let given = headers.get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
-        let basic = given.and_then(|value| BASE64_STANDARD.decode(value.strip_prefix(b"Basic ")?).ok());
+        let basic =
+            given.and_then(|value| BASE64_STANDARD.decode(value.strip_prefix(b"Basic ")?).ok());
         let password = basic.as_ref().and_then(|both| both.splitn(2, |byte| *byte == b':').nth(1));
         let token = given.and_then(|value| value.strip_prefix(b"Bearer ")).or(password);
         token.is_some_and(|token| self.key.verify(&[token], &self.mac))
@@ -271,16 +276,21 @@ struct Bounded {
 }
 
 impl Bounded {
-    /// Idle connections need no token. If they could block `/livez`, they could get the node restarted.
+    /// Idle connections need no token. If they could block `/livez`, they could get the node
+    /// restarted.
     async fn free_slot(&mut self) -> OwnedSemaphorePermit {
         loop {
             self.unanswered.retain(|(_, connection)| !connection.is_closed());
-            let has_old =
-                self.unanswered.front().is_some_and(|(since, _)| since.elapsed() >= CROWDED_TIME_MAX);
+            let has_old = self
+                .unanswered
+                .front()
+                .is_some_and(|(since, _)| since.elapsed() >= CROWDED_TIME_MAX);
             if has_old && self.slots.available_permits() == 0 {
                 self.unanswered.pop_front();
             }
-            if let Ok(slot) = timeout(CROWDED_TIME_MAX, Arc::clone(&self.slots).acquire_owned()).await {
+            if let Ok(slot) =
+                timeout(CROWDED_TIME_MAX, Arc::clone(&self.slots).acquire_owned()).await
+            {
                 return slot.expect("the semaphore is never closed");
             }
         }
@@ -415,20 +425,24 @@ async fn readyz(State(shared): State<Shared>) -> Answer {
 
 type HttpRequest = axum::extract::Request;
 
-async fn check_token(token: Option<MetricsToken>, request: HttpRequest) -> Result<HttpRequest, Response> {
+async fn check_token(
+    token: Option<MetricsToken>,
+    request: HttpRequest,
+) -> Result<HttpRequest, Response> {
     if token.is_none_or(|token| token.admits(request.headers())) {
         return Ok(request);
     }
-    let scheme = if request.uri().path() == "/metrics" { "Bearer" } else { "Basic realm=\"SwarmMQ\"" };
-    let hint =
-        "the token in `listen.metrics_token_file` is missing or wrong; in a browser it is the password\n";
+    let scheme =
+        if request.uri().path() == "/metrics" { "Bearer" } else { "Basic realm=\"SwarmMQ\"" };
+    let hint = "the token in `listen.metrics_token_file` is missing or wrong; in a browser it is the password\n";
     Err((StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, scheme)], hint).into_response())
 }
 
 /// A web page could point its own name at 127.0.0.1 and then read a dashboard that only loopback
 /// protects (DNS rebinding).
 async fn check_host(is_private: bool, request: HttpRequest) -> Result<HttpRequest, Answer> {
-    let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
+    let host =
+        request.headers().get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     let name = host.split(':').next().unwrap_or_default();
     if !is_private
         || name == "localhost"
@@ -437,18 +451,23 @@ async fn check_host(is_private: bool, request: HttpRequest) -> Result<HttpReques
     {
         return Ok(request);
     }
-    Err((StatusCode::FORBIDDEN, "open it as localhost, or set `listen.metrics_token_file`\n".to_owned()))
+    Err((
+        StatusCode::FORBIDDEN,
+        "open it as localhost, or set `listen.metrics_token_file`\n".to_owned(),
+    ))
 }
 
 async fn serve_metrics(headers: HeaderMap, State(shared): State<Shared>) -> Response {
-    let accepted = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let accepted =
+        headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let format = if accepted.contains("application/openmetrics-text") {
         Format::OpenMetrics
     } else {
         Format::Prometheus
     };
     let reported = shared.with(|snapshot| Arc::clone(&snapshot.metrics)).unwrap_or_default();
-    let text = metrics::exposition(reported.iter().chain(&metrics::of_process()), clock::wall(), format);
+    let text =
+        metrics::exposition(reported.iter().chain(&metrics::of_process()), clock::wall(), format);
     ([(header::CONTENT_TYPE, format.content_type())], text).into_response()
 }
 
@@ -475,7 +494,8 @@ mod tests {
     /// Like [`get`], with more header lines.
     fn get_with(address: SocketAddr, path: &str, headers: &str) -> (String, String) {
         let mut stream = TcpStream::connect(address).unwrap();
-        write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\n{headers}Connection: close\r\n\r\n").unwrap();
+        write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\n{headers}Connection: close\r\n\r\n")
+            .unwrap();
         let mut answer = String::new();
         stream.read_to_string(&mut answer).unwrap();
         let (head, body) = answer.split_once("\r\n\r\n").unwrap();
@@ -535,7 +555,8 @@ mod tests {
                 .iter()
                 .all(|path| get(address, path).0.contains("401"))
         );
-        let basic = format!("Authorization: Basic {}\r\n", BASE64_STANDARD.encode("any:0123456789abcdef"));
+        let basic =
+            format!("Authorization: Basic {}\r\n", BASE64_STANDARD.encode("any:0123456789abcdef"));
         assert!(get_with(address, "/", &basic).1.contains("<title>SwarmMQ"));
         assert!(get(address, "/livez").0.contains("200"));
         admin.stop();

@@ -126,7 +126,8 @@ impl Identity {
     ) -> Result<Self, StartError> {
         refuse_orphaned_log(data)?;
         let created_at_ms = clock::wall().0;
-        let (founder, boot, begun, open_join, format) = (false, 0, false, false, Formats::THIS_BUILD.oldest);
+        let (founder, boot, begun, open_join, format) =
+            (false, 0, false, false, Formats::THIS_BUILD.oldest);
         let identity = Self {
             cluster,
             node,
@@ -270,13 +271,17 @@ impl Identity {
                 },
             ));
         }
-        let written: Written = toml::from_str(&text).map_err(|error| broken(error.message().to_owned()))?;
-        let cluster =
-            u128::from_str_radix(&written.cluster, 16).map_err(|error| broken(error.to_string()))?;
-        let incarnation =
-            u64::from_str_radix(&written.incarnation, 16).map_err(|error| broken(error.to_string()))?;
+        let written: Written =
+            toml::from_str(&text).map_err(|error| broken(error.message().to_owned()))?;
+        let cluster = u128::from_str_radix(&written.cluster, 16)
+            .map_err(|error| broken(error.to_string()))?;
+        let incarnation = u64::from_str_radix(&written.incarnation, 16)
+            .map_err(|error| broken(error.to_string()))?;
         if written.version != 1 || written.shard_count == 0 {
-            return Err(broken(format!("version {} with {} shards", written.version, written.shard_count)));
+            return Err(broken(format!(
+                "version {} with {} shards",
+                written.version, written.shard_count
+            )));
         }
         Ok(Some(Self {
             cluster: ClusterId(cluster),
@@ -350,12 +355,18 @@ pub(crate) struct Lock {
 /// `patience`.
 pub(crate) fn lock(data: &Path, patience: Duration) -> Result<Lock, StartError> {
     let path = data.join("lock");
-    let mut file =
-        OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path).map_err(
-            |error| {
-                StartError::local(format!("cannot open {}: {error}", path.display()), "check permissions")
-            },
-        )?;
+    let mut file = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(&path)
+        .map_err(|error| {
+            StartError::local(
+                format!("cannot open {}: {error}", path.display()),
+                "check permissions",
+            )
+        })?;
     let locked = clock::retry_for(
         patience,
         |error| *error == Errno::WOULDBLOCK,
@@ -370,7 +381,8 @@ pub(crate) fn lock(data: &Path, patience: Duration) -> Result<Lock, StartError> 
         }
         let mut holder = String::new();
         let known = file.read_to_string(&mut holder).is_ok() && !holder.trim().is_empty();
-        let who = if known { format!("process {}", holder.trim()) } else { "another process".to_owned() };
+        let who =
+            if known { format!("process {}", holder.trim()) } else { "another process".to_owned() };
         return Err(StartError::local(
             format!("{} is locked by {who}", data.display()),
             "a data directory belongs to one process: stop the other one, or use another directory",
@@ -460,7 +472,10 @@ mod tests {
         assert_eq!((joined.founder, joined.boot, joined.begun), (false, 0, false));
         assert_eq!((joined.incarnation, joined.cluster, joined.shard_count), (77, ClusterId(5), 4));
         assert_eq!(Identity::load(dir.path()), Ok(Some(joined)));
-        assert_eq!(Identity::make(dir.path(), NodeId(2), NewCluster::default()).unwrap_err().exit_code(), 7);
+        assert_eq!(
+            Identity::make(dir.path(), NodeId(2), NewCluster::default()).unwrap_err().exit_code(),
+            7
+        );
     }
 
     #[test]

@@ -77,8 +77,8 @@ struct Joiner {
 impl Joiner {
     /// The initial nodes that have not asked for a cluster lately.
     ///
-    /// What they asked during a disagreement does not count: they may have joined the cluster of the
-    /// disagreeing node since.
+    /// What they asked during a disagreement does not count: they may have joined the cluster of
+    /// the disagreeing node since.
     fn missing(&mut self, now: Instant) -> Vec<u16> {
         if !self.disagreeing.is_empty() {
             self.initial.values_mut().for_each(|at| *at = None);
@@ -148,8 +148,8 @@ fn hello(config: &NodeConfig) -> PeerHello {
 
 /// Asks the seeds until one answers. `None`: the process was asked to stop.
 ///
-/// * `is_empty`: whether the disk is empty, so that it may begin a new cluster. Otherwise its log is
-///   corrupt.
+/// * `is_empty`: whether the disk is empty, so that it may begin a new cluster. Otherwise its log
+///   is corrupt.
 pub(crate) fn find(
     config: &NodeConfig,
     secret: DualKey,
@@ -171,10 +171,16 @@ pub(crate) fn find(
     // The others ask this node until it has created the cluster.
     let listen = creates.then_some(config.ports.peer);
     let (security, now) = (certificates.security(), clock.now());
-    let mut peers = Peers::start(watch.handles()?, listen, &config.seeds, secret, security, &joiner, now)?;
+    let mut peers =
+        Peers::start(watch.handles()?, listen, &config.seeds, secret, security, &joiner, now)?;
     peers.set_token(config.token.clone());
     let seeds = peers.describe_seeds();
-    tracing::info!(event = "joining", node = config.node.0, seeds, "{reason}: joining through the seeds");
+    tracing::info!(
+        event = "joining",
+        node = config.node.0,
+        seeds,
+        "{reason}: joining through the seeds"
+    );
     let mut events = Events::with_capacity(64);
     let mut next_report = Instant(0);
     loop {
@@ -203,13 +209,18 @@ pub(crate) fn find(
         }
         if now.monotonic >= next_report {
             next_report = now.monotonic + REPORT_PAUSE;
+            let seeds = peers.describe_seeds();
             let reason = if let Some(node) = joiner.disagreeing.keys().next() {
-                format!("node {} has another cluster.initial_nodes than this one: make them the same", node.0)
+                format!(
+                    "node {} has another cluster.initial_nodes than this one: make them the same",
+                    node.0
+                )
             } else if creates {
-                let seeds = peers.describe_seeds();
-                format!("creating a cluster: waiting for nodes {missing:?} with empty disks ({seeds})")
+                format!(
+                    "creating a cluster: waiting for nodes {missing:?} with empty disks ({seeds})"
+                )
             } else {
-                format!("joining: {reason}, and no seed has responded yet ({})", peers.describe_seeds())
+                format!("joining: {reason}, and no seed has responded yet ({seeds})")
             };
             let report = Report { ready: false, reason, problems: Vec::new(), metrics: Vec::new() };
             shared.publish(report);
@@ -226,7 +237,8 @@ mod tests {
     #[test]
     fn a_node_that_was_last_seen_during_a_disagreement_is_missing() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let text = "[node]\nid = 1\ndata = \"d\"\nkeyring = \"k\"\n[listen]\ninsecure_plaintext = true\n";
+        let text =
+            "[node]\nid = 1\ndata = \"d\"\nkeyring = \"k\"\n[listen]\ninsecure_plaintext = true\n";
         std::fs::write(&file, text).unwrap();
         let at = |seconds| Instant(0) + Duration::from_secs(seconds);
         let mut joiner = Joiner {

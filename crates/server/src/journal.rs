@@ -51,7 +51,9 @@ fn failed(path: &Path) -> impl Fn(io::Error) -> String {
 
 impl Directory {
     fn open(&self, path: &Path, truncates: bool) -> io::Result<File> {
-        let open = || OpenOptions::new().write(true).create(true).truncate(truncates).mode(0o600).open(path);
+        let open = || {
+            OpenOptions::new().write(true).create(true).truncate(truncates).mode(0o600).open(path)
+        };
         match open() {
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 DirBuilder::new().mode(0o700).create(&self.path).and_then(|()| open())
@@ -85,10 +87,13 @@ impl Directory {
 
 impl Files for Directory {
     fn list(&mut self) -> Result<Vec<String>, String> {
-        let name = |entry: io::Result<fs::DirEntry>| Ok(entry?.file_name().to_string_lossy().into_owned());
+        let name =
+            |entry: io::Result<fs::DirEntry>| Ok(entry?.file_name().to_string_lossy().into_owned());
         match fs::read_dir(&self.path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
-            entries => entries.and_then(|entries| entries.map(name).collect()).map_err(failed(&self.path)),
+            entries => {
+                entries.and_then(|entries| entries.map(name).collect()).map_err(failed(&self.path))
+            }
         }
     }
 
@@ -109,7 +114,13 @@ impl Files for Directory {
         }
     }
 
-    fn write(&mut self, name: &str, offset: u64, bytes: &[u8], is_durable: bool) -> Result<u64, String> {
+    fn write(
+        &mut self,
+        name: &str,
+        offset: u64,
+        bytes: &[u8],
+        is_durable: bool,
+    ) -> Result<u64, String> {
         let path = self.path.join(name);
         let file = self.open(&path, false).map_err(failed(&path))?;
         let old_bytes = file.metadata().map_err(failed(&path))?.len();
@@ -131,7 +142,9 @@ impl Files for Directory {
         });
         written.and_then(|()| fs::rename(&new, &path)).map_err(failed(&path))?;
         if is_durable {
-            File::open(&self.path).and_then(|directory| directory.sync_data()).map_err(failed(&path))?;
+            File::open(&self.path)
+                .and_then(|directory| directory.sync_data())
+                .map_err(failed(&path))?;
         }
         Ok(())
     }
@@ -151,14 +164,15 @@ pub(crate) struct JournalThread {
     responses: Receiver<Response>,
     waiting: Vec<Command>,
     due: Option<Instant>,
-    /// Number of the latest query of the dashboard, and who waits for it. They count down from the top:
-    /// the numbers of the engine count up.
+    /// Number of the latest query of the dashboard, and who waits for it. They count down from the
+    /// top: the numbers of the engine count up.
     viewer: (u64, Option<oneshot::Sender<Page>>),
 }
 
 impl JournalThread {
     pub(crate) fn start(data: &Path, waker: Arc<Waker>) -> io::Result<Self> {
-        let ((commands, inbox), (outbox, responses)) = (mpsc::sync_channel(QUEUED_MAX), mpsc::channel());
+        let ((commands, inbox), (outbox, responses)) =
+            (mpsc::sync_channel(QUEUED_MAX), mpsc::channel());
         let journal = Journal::new(Directory { path: data.join(DIRECTORY), unsynced: None });
         std::thread::Builder::new()
             .name("journal".to_owned())
@@ -170,7 +184,9 @@ impl JournalThread {
     pub(crate) fn send(&mut self, now: Instant, commands: Vec<Command>) {
         for command in commands {
             let may_wait = match &command {
-                Command::Append(batches) => batches.iter().all(|batch| batch.stream.space > Space::Traces),
+                Command::Append(batches) => {
+                    batches.iter().all(|batch| batch.stream.space > Space::Traces)
+                }
                 command => matches!(command, Command::Maintain { .. }),
             };
             self.due = Some(if may_wait { self.due.unwrap_or(now + LINGER) } else { now });
@@ -197,7 +213,8 @@ impl JournalThread {
         loop {
             match self.responses.try_recv().ok()? {
                 Response::Page(number, page) if number == self.viewer.0 => {
-                    let _viewer_left = self.viewer.1.take().is_none_or(|reply| reply.send(page).is_err());
+                    let _viewer_left =
+                        self.viewer.1.take().is_none_or(|reply| reply.send(page).is_err());
                 }
                 response => return Some(response),
             }
@@ -219,10 +236,11 @@ fn serve(
     waker: &Waker,
 ) {
     loop {
-        let commands = match inbox.recv_timeout(journal.files().until_sync().unwrap_or(Duration::MAX)) {
-            Err(RecvTimeoutError::Disconnected) => return journal.files().sync(),
-            received => received.unwrap_or_default(),
-        };
+        let commands =
+            match inbox.recv_timeout(journal.files().until_sync().unwrap_or(Duration::MAX)) {
+                Err(RecvTimeoutError::Disconnected) => return journal.files().sync(),
+                received => received.unwrap_or_default(),
+            };
         let mut responses = Vec::new();
         commands.into_iter().for_each(|command| journal.handle(command, &mut responses));
         let sent = responses.into_iter().filter_map(|response| outbox.send(response).ok()).count();
@@ -242,18 +260,24 @@ fn serve(
 pub struct JournalReader(Journal<Directory>);
 
 impl JournalReader {
-    /// Reads the journal in `data`, or `data` itself if that is a copy of one. Also returns its damage
-    /// in words.
+    /// Reads the journal in `data`, or `data` itself if that is a copy of one. Also returns its
+    /// damage in words.
     pub fn open(data: &Path) -> Result<(Self, Vec<String>), StartError> {
-        let path = Some(data.join(DIRECTORY)).filter(|path| path.exists()).unwrap_or_else(|| data.to_owned());
+        let path = Some(data.join(DIRECTORY))
+            .filter(|path| path.exists())
+            .unwrap_or_else(|| data.to_owned());
         let mut directory = Directory { path, unsynced: None };
         let is_ours = |name: &String| {
-            Space::ALL.iter().any(|space| name.split_once('-').is_some_and(|it| it.0 == space.name()))
+            Space::ALL
+                .iter()
+                .any(|space| name.split_once('-').is_some_and(|it| it.0 == space.name()))
         };
         if !directory.list().map_err(unreadable)?.iter().any(is_ours) {
             return Err(unreadable(format!("{} has none", data.display())));
         }
-        Journal::read_only(directory).map(|(journal, damage)| (Self(journal), damage)).map_err(unreadable)
+        Journal::read_only(directory)
+            .map(|(journal, damage)| (Self(journal), damage))
+            .map_err(unreadable)
     }
 
     /// The next page of events.

@@ -65,7 +65,10 @@ impl NodeKeyring {
     /// * `path`: of the keyring.
     pub(crate) fn no_peer_secret(path: &Path) -> StartError {
         StartError::config(
-            format!("{} has no `peer_secret`; nodes need it to authenticate each other", path.display()),
+            format!(
+                "{} has no `peer_secret`; nodes need it to authenticate each other",
+                path.display()
+            ),
             "run `swarmmq keys generate --out DIR` and copy the line `peer_secret` from its node.keyring to the keyrings of all nodes",
         )
     }
@@ -112,17 +115,30 @@ impl NodeKeyring {
         let file: Raw = toml::from_str(&text).map_err(|_| no_keyring())?;
         if file.version != 1 {
             return Err(StartError::config(
-                format!("{} has version {}, but this program reads version 1", path.display(), file.version),
+                format!(
+                    "{} has version {}, but this program reads version 1",
+                    path.display(),
+                    file.version
+                ),
                 "use a keyring of this version",
             ));
         }
+        Self::of_file(path, &file)
+    }
+
+    fn of_file(path: &Path, file: &Raw) -> Result<Self, StartError> {
         let key = |field: &str, text: &str| {
-            let bytes = unhex(text).filter(|bytes| bytes.iter().any(|byte| *byte != 0)).ok_or_else(|| {
-                StartError::config(
-                    format!("{}: {field} must have 64 hex digits, not all zero", path.display()),
-                    "create a new keyring with `swarmmq keys generate --out DIR`",
-                )
-            })?;
+            let bytes = unhex(text)
+                .filter(|bytes| bytes.iter().any(|byte| *byte != 0))
+                .ok_or_else(|| {
+                    StartError::config(
+                        format!(
+                            "{}: {field} must have 64 hex digits, not all zero",
+                            path.display()
+                        ),
+                        "create a new keyring with `swarmmq keys generate --out DIR`",
+                    )
+                })?;
             Ok(MacKey::new(*bytes))
         };
         let dual = |field: &str, text: &str, also: &Option<Zeroizing<String>>| {
@@ -135,7 +151,8 @@ impl NodeKeyring {
                 "change the file only with `swarmmq keys node`, and copy the whole file",
             ));
         }
-        let peer = file.peer_secret.as_ref().map(|text| dual("peer_secret", text, &file.peer_secret_also));
+        let peer =
+            file.peer_secret.as_ref().map(|text| dual("peer_secret", text, &file.peer_secret_also));
         Ok(Self {
             access_token: dual("access_token", &file.access_token, &file.access_token_also)?,
             admission_key: dual("admission_key", &file.admission_key, &file.admission_key_also)?,
@@ -172,7 +189,8 @@ impl NodeKeyring {
     /// Describes which keys exist, without their values.
     fn in_words(&self) -> String {
         let word = |(name, dual): (&str, Option<&DualKey>)| {
-            let keys: Vec<String> = dual?.all().map(|key| format!("{:08x}", key.fingerprint())).collect();
+            let keys: Vec<String> =
+                dual?.all().map(|key| format!("{:08x}", key.fingerprint())).collect();
             Some(format!("{name} {}", keys.join(" and ")))
         };
         self.parts().into_iter().filter_map(word).collect::<Vec<_>>().join(", ")
@@ -230,7 +248,11 @@ impl KeyringFile {
         });
         match fits {
             Ok(keys) => {
-                tracing::info!(event = "keyring_reloaded", keys = keys.in_words(), "keyring reloaded");
+                tracing::info!(
+                    event = "keyring_reloaded",
+                    keys = keys.in_words(),
+                    "keyring reloaded"
+                );
                 self.reloads += 1;
                 self.keys = keys;
                 Some(&self.keys)
@@ -285,13 +307,20 @@ mod tests {
             assert!(file.poll(Instant(at - 2_500_000_000), false).is_none(), "not so soon");
             file.poll(Instant(at), false).is_some()
         };
-        assert!(!reload(&mut file, text("44", "33")), "clients with only the old token would be refused");
+        assert!(
+            !reload(&mut file, text("44", "33")),
+            "clients with only the old token would be refused"
+        );
         assert!(!reload(&mut file, text("11", "44")));
         assert!(!reload(&mut file, text("11", "33").replace("peer_secret", "some_secret")));
-        let also =
-            |text: String, name: &str, key: &str| format!("{text}{name}_also = \"{}\"\n", key.repeat(32));
+        let also = |text: String, name: &str, key: &str| {
+            format!("{text}{name}_also = \"{}\"\n", key.repeat(32))
+        };
         assert!(reload(&mut file, also(text("11", "33"), "peer_secret", "44")));
-        assert_eq!(file.keys().counts(), [("access_token", 1), ("admission_key", 1), ("peer_secret", 2)]);
+        assert_eq!(
+            file.keys().counts(),
+            [("access_token", 1), ("admission_key", 1), ("peer_secret", 2)]
+        );
         let next = file.keys().peer_secret.as_ref().unwrap().also.as_ref().unwrap().fingerprint();
         assert!(reload(&mut file, also(text("11", "44"), "peer_secret", "33")));
         assert!(reload(&mut file, text("11", "44")));
@@ -300,11 +329,16 @@ mod tests {
         assert!(reload(&mut file, also(text("44", "44"), "access_token", "11")));
         assert!(!reload(&mut file, "nonsense".to_owned()));
         assert_eq!(file.reload_counts(), (4, 4));
-        assert!(file.poll(Instant(at + 1), false).is_none() && file.poll(Instant(at + 1), true).is_none());
+        assert!(
+            file.poll(Instant(at + 1), false).is_none()
+                && file.poll(Instant(at + 1), true).is_none()
+        );
         assert_eq!(file.reload_counts(), (4, 5), "who asks hears again that it cannot be used");
         let words = file.keys().in_words();
         assert!(
-            words.starts_with("access_token ") && words.contains(" and ") && !words.contains("4444"),
+            words.starts_with("access_token ")
+                && words.contains(" and ")
+                && !words.contains("4444"),
             "{words}"
         );
     }
@@ -323,7 +357,11 @@ mod tests {
         let with_peer = format!("{good}peer_secret = \"{}\"\n", "44".repeat(32));
         fs::write(&path, &with_peer).unwrap();
         assert!(NodeKeyring::load(&path, false).unwrap().peer_secret.is_some());
-        assert_eq!(NodeKeyring::load(&path, true).unwrap_err().exit_code(), 2, "SWARMMQ_KEYRING is set");
+        assert_eq!(
+            NodeKeyring::load(&path, true).unwrap_err().exit_code(),
+            2,
+            "SWARMMQ_KEYRING is set"
+        );
         for bad in [
             format!("{good}routing_key = \"33\"\n"),
             format!("{good}[[payload_keys]]\nid = 1\n"),

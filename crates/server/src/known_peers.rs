@@ -72,7 +72,8 @@ mod tests {
     fn known_peers_are_read_back_and_a_damaged_file_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         assert!(load(dir.path()).is_empty());
-        let peers: Vec<Endpoint> = vec!["127.0.0.1:7".parse().unwrap(), "127.0.0.1:9".parse().unwrap()];
+        let peers: Vec<Endpoint> =
+            vec!["127.0.0.1:7".parse().unwrap(), "127.0.0.1:9".parse().unwrap()];
         save(dir.path(), &peers).unwrap();
         assert_eq!(load(dir.path()), peers);
         save(dir.path(), &peers[..1]).unwrap();

@@ -165,7 +165,11 @@ pub fn init(config_path: &Path, plan: NewCluster) -> Result<InitReport, StartErr
     identity::make_directory(&config.data)?;
     let _lock = identity::lock(&config.data, PREDECESSOR_TIME_MAX)?;
     let made = Identity::make(&config.data, config.node, plan)?;
-    Ok(InitReport { cluster: made.cluster.to_string(), node: made.node.0, shard_count: made.shard_count })
+    Ok(InitReport {
+        cluster: made.cluster.to_string(),
+        node: made.node.0,
+        shard_count: made.shard_count,
+    })
 }
 
 /// Reads the configuration of a node that creates a cluster.
@@ -206,7 +210,10 @@ pub fn run(config_path: &Path, token: Option<JoinToken>) -> Result<(), StartErro
         identity::refuse_orphaned_log(&config.data)?;
         if config.seeds.is_empty() && !config.is_founder() {
             return Err(StartError::local(
-                format!("{} is not part of a cluster: there is no identity.toml", config.data.display()),
+                format!(
+                    "{} is not part of a cluster: there is no identity.toml",
+                    config.data.display()
+                ),
                 "to create a cluster: `swarmmq init --config FILE`; to join one: set cluster.seeds; if this node had data: mount or restore its disk first",
             ));
         }
@@ -254,7 +261,10 @@ fn run_node(
     let clock = Clock::start();
     let mut watch = None;
     let secret = keyring.keys().peer_secret.clone();
-    let find = |config: &NodeConfig, certificates: &mut Certificates, watch: &mut Watch, is_empty: bool| {
+    let find = |config: &NodeConfig,
+                certificates: &mut Certificates,
+                watch: &mut Watch,
+                is_empty: bool| {
         let secret = secret.clone().ok_or_else(|| NodeKeyring::no_peer_secret(&config.keyring))?;
         join::find(config, secret, certificates, clock, watch, shared, is_empty)
     };
@@ -264,15 +274,7 @@ fn run_node(
             let watch = begin_watch(&mut watch)?;
             match find(config, certificates, watch, true)? {
                 None => return Ok(()),
-                Some(Search::AllEmpty) => {
-                    let made = Identity::make(&config.data, config.node, NewCluster::default())?;
-                    tracing::info!(
-                        event = "cluster_created",
-                        cluster = %made.cluster,
-                        "created a cluster: all initial nodes have empty disks"
-                    );
-                    made
-                }
+                Some(Search::AllEmpty) => create_cluster(config)?,
                 Some(Search::Found(Found { incarnation, cluster, shard_count })) => {
                     Identity::join(&config.data, config.node, incarnation, cluster, shard_count)?
                 }
@@ -305,7 +307,8 @@ fn run_node(
             }
         };
         identity.count_boot(&config.data)?;
-        let missing = (incarnation != identity.incarnation).then(|| "the log is missing".to_owned());
+        let missing =
+            (incarnation != identity.incarnation).then(|| "the log is missing".to_owned());
         if let Some(what) = damage.take().or(missing) {
             record_damage(&mut node, clock, format!("{what}; it rejoins with a new disk identity"));
         }
@@ -322,6 +325,16 @@ fn run_node(
             }
         }
     }
+}
+
+fn create_cluster(config: &NodeConfig) -> Result<Identity, StartError> {
+    let made = Identity::make(&config.data, config.node, NewCluster::default())?;
+    tracing::info!(
+        event = "cluster_created",
+        cluster = %made.cluster,
+        "created a cluster: all initial nodes have empty disks"
+    );
+    Ok(made)
 }
 
 /// Starts handling signals. From the first call on a signal requests a stop instead of ending the
@@ -373,7 +386,9 @@ fn renew(
     let before = *identity;
     identity.renew(&config.data, incarnation, failure)?;
     let what = match failure {
-        LogFailure::Lost => "the log is missing, or older than the state that other nodes have recorded",
+        LogFailure::Lost => {
+            "the log is missing, or older than the state that other nodes have recorded"
+        }
         LogFailure::Corrupt => "the log is corrupt",
     };
     tracing::error!(
@@ -391,7 +406,8 @@ fn renew(
 /// than three members.
 fn refuse_only_copy(config: &NodeConfig, what: &str) -> Result<(), StartError> {
     let others = known_peers::load(&config.data).len();
-    let may_be_only = if others == 0 { config.seeds.is_empty() } else { others + 1 < usize::from(REPLICAS) };
+    let may_be_only =
+        if others == 0 { config.seeds.is_empty() } else { others + 1 < usize::from(REPLICAS) };
     if !may_be_only {
         return Ok(());
     }
@@ -403,7 +419,10 @@ fn refuse_only_copy(config: &NodeConfig, what: &str) -> Result<(), StartError> {
 
 fn lost(config: &NodeConfig) -> StartError {
     StartError::local(
-        format!("{} has an identity, but no log: the disk was replaced or emptied", config.data.display()),
+        format!(
+            "{} has an identity, but no log: the disk was replaced or emptied",
+            config.data.display()
+        ),
         "restore the directory from a backup; to rejoin the cluster without the data, set cluster.seeds",
     )
 }
@@ -432,7 +451,10 @@ fn node_config(
         admission_key: keyring.admission_key.clone(),
         secret,
         // A node without peers shares the secret with no other node.
-        cluster_secret: keyring.peer_secret.clone().unwrap_or_else(|| MacKey::new(clock::random()).into()),
+        cluster_secret: keyring
+            .peer_secret
+            .clone()
+            .unwrap_or_else(|| MacKey::new(clock::random()).into()),
         segment_bytes: SEGMENT_BYTES,
         cache_bytes_max: config.limits.cache_bytes(),
         horizon_ahead: HORIZON_AHEAD,
@@ -468,9 +490,17 @@ impl Log {
         if sequences.is_empty() {
             return Ok(None);
         }
-        let config = node_config(config, identity, keyring, &files, node_secret::load_or_make(&config.data)?);
-        let log =
-            swarmmq_engine::log::Config { segment_bytes: config.segment_bytes, log_id: config.log_id() };
+        let config = node_config(
+            config,
+            identity,
+            keyring,
+            &files,
+            node_secret::load_or_make(&config.data)?,
+        );
+        let log = swarmmq_engine::log::Config {
+            segment_bytes: config.segment_bytes,
+            log_id: config.log_id(),
+        };
         let mut recovery = Recovery::new(log, sequences.clone());
         let mut restore = node::Node::restore(config);
         restore.segments(&sequences);
@@ -488,7 +518,9 @@ impl Log {
         }
         let verdict = recovery.finish();
         match &verdict {
-            Verdict::Clean { tail } => tracing::info!(event = "log_clean", ?tail, "the log is clean"),
+            Verdict::Clean { tail } => {
+                tracing::info!(event = "log_clean", ?tail, "the log is clean")
+            }
             Verdict::Torn { tail, cut_at } => {
                 tracing::warn!(
                     event = "log_torn",
@@ -560,11 +592,13 @@ mod tests {
             let directory = tempfile::tempdir().unwrap();
             let keys = ["access_token", "admission_key", "peer_secret"];
             let keys = keys.map(|key| format!("{key} = \"{}\"\n", "1f".repeat(32))).concat();
-            fs::write(directory.path().join("node.keyring"), format!("version = 1\n{keys}")).unwrap();
+            fs::write(directory.path().join("node.keyring"), format!("version = 1\n{keys}"))
+                .unwrap();
             let config = directory.path().join("node.toml");
             // These tests never use the ports: every start ends before the client port is opened.
             let text = "[node]\nid = 1\ndata = \"data\"\nkeyring = \"node.keyring\"\n[listen]\ninsecure_plaintext = true\nadmin = \"127.0.0.1:PORT\"\n";
-            let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+            let port =
+                std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
             fs::write(&config, text.replace("PORT", &port.to_string())).unwrap();
             Self { directory, config }
         }
@@ -601,11 +635,13 @@ mod tests {
     fn a_cluster_keeps_its_initial_number_of_shards() {
         let place = Place::new();
         for shard_count in [0, SHARDS_MAX + 1] {
-            let error = init(&place.config, NewCluster { shard_count, ..NewCluster::default() }).unwrap_err();
+            let error = init(&place.config, NewCluster { shard_count, ..NewCluster::default() })
+                .unwrap_err();
             assert!(error.exit_code() == 2 && error.hint().contains("1 to 256"), "{error}");
         }
         assert!(!place.data().exists());
-        let made = init(&place.config, NewCluster { shard_count: 3, ..NewCluster::default() }).unwrap();
+        let made =
+            init(&place.config, NewCluster { shard_count: 3, ..NewCluster::default() }).unwrap();
         assert_eq!(made.shard_count, 3);
         assert_eq!(shard_count_of(&place.data()), Ok(Some(3)));
     }
@@ -664,13 +700,16 @@ mod tests {
     fn open_with_a_seed(place: &Place) -> Identity {
         let text = fs::read_to_string(&place.config).unwrap();
         if !text.contains("seeds") {
-            fs::write(&place.config, format!("{text}[cluster]\nseeds = [\"127.0.0.1:9\"]\n")).unwrap();
+            fs::write(&place.config, format!("{text}[cluster]\nseeds = [\"127.0.0.1:9\"]\n"))
+                .unwrap();
         }
         let config = NodeConfig::load(&place.config).unwrap();
         let keyring = NodeKeyring::load(&config.keyring, false).unwrap();
         let identity = Identity::load(&config.data).unwrap().unwrap();
         let mut identity = identity;
-        let Opened::Ready(node, _) = open(&config, &mut identity, &keyring, Clock::start()).unwrap() else {
+        let Opened::Ready(node, _) =
+            open(&config, &mut identity, &keyring, Clock::start()).unwrap()
+        else {
             panic!("the log is corrupt");
         };
         identity.count_boot(&config.data).unwrap();
@@ -728,7 +767,8 @@ mod tests {
     fn the_first_node_must_have_the_store_role() {
         let place = Place::new();
         let text = fs::read_to_string(&place.config).unwrap();
-        fs::write(&place.config, text.replace("[listen]", "roles = [\"router\"]\n[listen]")).unwrap();
+        fs::write(&place.config, text.replace("[listen]", "roles = [\"router\"]\n[listen]"))
+            .unwrap();
         let error = init(&place.config, NewCluster::default()).unwrap_err();
         assert!(error.exit_code() == 2 && error.message().contains("store"), "{error}");
         assert!(!place.data().exists());
@@ -740,7 +780,10 @@ mod tests {
         init(&place.config, NewCluster::default()).unwrap();
         let _held = identity::lock(&place.data(), PREDECESSOR_TIME_MAX).unwrap();
         let (code, said) = place.run();
-        assert!(code == 7 && said.contains(&format!("process {}", std::process::id())), "{code} {said}");
+        assert!(
+            code == 7 && said.contains(&format!("process {}", std::process::id())),
+            "{code} {said}"
+        );
     }
 
     #[test]
@@ -771,8 +814,9 @@ mod tests {
         let segment = place.data().join("log").join(disk::segment_name(1));
         let (log, identity) = {
             let identity = Identity::load(&place.data()).unwrap().unwrap();
-            let log_id =
-                identity.cluster.0 ^ (u128::from(identity.node.0) << 64) ^ u128::from(identity.incarnation);
+            let log_id = identity.cluster.0
+                ^ (u128::from(identity.node.0) << 64)
+                ^ u128::from(identity.incarnation);
             (swarmmq_engine::log::Config { segment_bytes: 1 << 20, log_id }, identity)
         };
         assert_eq!(identity.node.0, 1);

@@ -151,7 +151,8 @@ impl<S: Read + Write> Link<S> {
 
     /// Reads available bytes via `scratch`. Returns how many.
     pub(crate) fn read(&mut self, scratch: &mut [u8]) -> (ReadState, usize) {
-        let budget = if self.authenticated { READ_BUDGET_BYTES } else { UNAUTHENTICATED_BUDGET_BYTES };
+        let budget =
+            if self.authenticated { READ_BUDGET_BYTES } else { UNAUTHENTICATED_BUDGET_BYTES };
         fill(&mut self.stream, self.reader.buffer(), &mut self.burst, scratch, budget, self.ended)
     }
 

@@ -43,7 +43,8 @@ impl Listener {
     ) -> Result<Self, StartError> {
         let failed = |error: io::Error| port_error(what, address, &error);
         let mut listener =
-            retry_for(PREDECESSOR_TIME_MAX, is_in_use, || TcpListener::bind(address)).map_err(failed)?;
+            retry_for(PREDECESSOR_TIME_MAX, is_in_use, || TcpListener::bind(address))
+                .map_err(failed)?;
         registry.register(&mut listener, token, Interest::READABLE).map_err(failed)?;
         Ok(Self { listener, retry_at: None, quiet_until: Instant(0) })
     }

@@ -1,5 +1,5 @@
-//! Meaning of each event in the log, and what to do. Makes the reference page from this table and from the
-//! calls in the source, and fails for a call without a known name.
+//! Meaning of each event in the log, and what to do. Makes the reference page from this table and
+//! from the calls in the source, and fails for a call without a known name.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,7 +11,11 @@ use crate::{generated::assert_current, logging::RECORDED};
 
 const EVENTS: &[(&str, &str, &str)] = &[
     ("accept_failed", "New connections wait", "Raise the limit of open files"),
-    ("admin_listener_failed", "Probes, metrics and the dashboard do not respond", "Restart the node"),
+    (
+        "admin_listener_failed",
+        "Probes, metrics and the dashboard do not respond",
+        "Restart the node",
+    ),
     (
         "audit_write_failed",
         "Lines of `audit.log` are lost; the history has them",
@@ -28,7 +32,11 @@ const EVENTS: &[(&str, &str, &str)] = &[
     ("client_too_slow", "A client does not read its responses", "Check that client"),
     ("cluster_created", "All initial nodes had empty disks", ""),
     ("cluster_found", "A seed has answered", ""),
-    ("config_reload_failed", "`node.toml` has a mistake; the previous values stay", "Correct the file"),
+    (
+        "config_reload_failed",
+        "`node.toml` has a mistake; the previous values stay",
+        "Correct the file",
+    ),
     ("config_reloaded", "Changes of `node.toml` apply", ""),
     (
         "direct_writes_failed",
@@ -36,7 +44,11 @@ const EVENTS: &[(&str, &str, &str)] = &[
         "Check the kernel's log",
     ),
     ("direct_writes_unsupported", "The log uses the page cache", ""),
-    ("disk_full", "The log uses its last reserved segment", "[Free space](../operate/full-disk.md)"),
+    (
+        "disk_full",
+        "The log uses its last reserved segment",
+        "[Free space](../operate/full-disk.md)",
+    ),
     (
         "disk_replaced",
         "The node starts empty and copies its replicas",
@@ -106,7 +118,11 @@ const EVENTS: &[(&str, &str, &str)] = &[
         "Something at the peer port is no member",
         "Find its source in `swarmmq events --kind refused`",
     ),
-    ("peer_unreachable", "Dialling failed, and is repeated", "If it lasts, check that node and the network"),
+    (
+        "peer_unreachable",
+        "Dialling failed, and is repeated",
+        "If it lasts, check that node and the network",
+    ),
     (
         "problem_reported",
         "A problem of this node began; an error if it is critical",
@@ -143,7 +159,11 @@ const EVENTS: &[(&str, &str, &str)] = &[
     ("systemd_notify_failed", "systemd may restart the node", "Check `NotifyAccess` in the unit"),
     ("thread_failed", "A thread of the node has ended", "Restart the node, and report it as a bug"),
     ("tls_failed", "A handshake failed", "Follow `hint`"),
-    ("wake_failed", "A thread could not wake the event loop", "Restart the node, and report it as a bug"),
+    (
+        "wake_failed",
+        "A thread could not wake the event loop",
+        "Restart the node, and report it as a bug",
+    ),
 ];
 
 const HEAD: &str = "# Log events
@@ -188,7 +208,8 @@ fn every_call_has_a_known_name_and_the_page_is_current() {
             .filter(|call| !call.starts_with("event,"))
         {
             let named = call.strip_prefix("event = \"").and_then(|rest| rest.split_once("\","));
-            let (name, rest) = named.unwrap_or_else(|| panic!("no `event` in: {:?}", call.lines().next()));
+            let (name, rest) =
+                named.unwrap_or_else(|| panic!("no `event` in: {:?}", call.lines().next()));
             let [levels, names] = calls.entry(name).or_default();
             levels.insert(level);
             names.extend(fields(rest));

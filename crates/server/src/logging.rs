@@ -1,4 +1,5 @@
-//! Log output of a node. Every line has a stable name in its field `event`; `log_events.rs` explains them.
+//! Log output of a node. Every line has a stable name in its field `event`; `log_events.rs`
+//! explains them.
 
 use std::{io, sync::OnceLock};
 
@@ -29,15 +30,20 @@ pub(crate) fn init() {
 /// Parses `LEVEL` and `MODULE=LEVEL`, separated by commas. The library alone would take a misspelt
 /// level for a module, and log nothing.
 pub(crate) fn parse_level(text: &str) -> Option<Targets> {
-    let is_valid = |part: &str| part.contains('=') || !part.is_empty() && part.parse::<LevelFilter>().is_ok();
+    let is_valid =
+        |part: &str| part.contains('=') || !part.is_empty() && part.parse::<LevelFilter>().is_ok();
     text.parse().ok().filter(|_| text.split(',').all(is_valid))
 }
 
 /// Sets what is logged. `None`: what `SWARMMQ_LOG` says, or `info`.
 pub(crate) fn set_level(level: Option<Targets>) {
-    let of_environment = || parse_level(&std::env::var("SWARMMQ_LOG").unwrap_or_else(|_| "info".to_owned()));
+    let of_environment =
+        || parse_level(&std::env::var("SWARMMQ_LOG").unwrap_or_else(|_| "info".to_owned()));
     let level = level.or_else(of_environment).unwrap_or_else(|| {
-        tracing::warn!(event = "log_filter_invalid", "SWARMMQ_LOG is not a valid filter; using info");
+        tracing::warn!(
+            event = "log_filter_invalid",
+            "SWARMMQ_LOG is not a valid filter; using info"
+        );
         Targets::new().with_default(LevelFilter::INFO)
     });
     if let Some(Err(error)) = FILTER.get().map(|filter| filter.reload(level)) {
@@ -51,7 +57,11 @@ struct OneLine<W>(W);
 impl<W: io::Write> io::Write for OneLine<W> {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         let mut line = event.to_vec();
-        line.iter_mut().rev().skip(1).filter(|byte| byte.is_ascii_control()).for_each(|byte| *byte = b' ');
+        line.iter_mut()
+            .rev()
+            .skip(1)
+            .filter(|byte| byte.is_ascii_control())
+            .for_each(|byte| *byte = b' ');
         self.0.write_all(&line).map(|()| event.len())
     }
 
@@ -75,7 +85,9 @@ pub(crate) const RECORDED: [(Kind, &str); 8] = [
 /// Logs events that this process has recorded.
 pub(crate) fn recorded(batch: &Batch) {
     for body in decode_events(batch.events.clone()).into_iter().flatten().map(|event| event.body) {
-        let Some((_, event)) = RECORDED.iter().find(|(kind, _)| *kind == body.kind()) else { continue };
+        let Some((_, event)) = RECORDED.iter().find(|(kind, _)| *kind == body.kind()) else {
+            continue;
+        };
         let (node, fields) = (body.peer().map(|node| node.0), json_object(&body.json_fields()));
         match body.level() {
             Level::Info => tracing::info!(event, node, %fields, "{body}"),

@@ -1,7 +1,7 @@
 //! Exports the steps of traced messages as spans, over OTLP/HTTP with protobuf.
 //!
-//! The event loop only puts them into a bounded queue. The admin thread encodes and sends them. What
-//! does not fit, or what the collector does not take, is counted and dropped.
+//! The event loop only puts them into a bounded queue. The admin thread encodes and sends them.
+//! What does not fit, or what the collector does not take, is counted and dropped.
 //!
 //! Field numbers: `opentelemetry/proto/trace/v1/trace.proto`, version 1.
 
@@ -39,7 +39,10 @@ const COMMITTED_MAX: usize = 1_024;
 pub(crate) fn endpoint(text: &str) -> Result<Url, StartError> {
     let url = Url::parse(text).ok().filter(|url| ["http", "https"].contains(&url.scheme()));
     let mut url = url.ok_or_else(|| {
-        StartError::config("tracing.endpoint is no HTTP address", "write it as http://localhost:4318")
+        StartError::config(
+            "tracing.endpoint is no HTTP address",
+            "write it as http://localhost:4318",
+        )
     })?;
     if url.path() == "/" {
         url.set_path("/v1/traces");
@@ -89,7 +92,8 @@ impl Exporter {
         swarmmq_tls::install_default_provider();
         let client = reqwest::Client::builder().timeout(REQUEST_TIME_MAX).no_proxy();
         // The container image has no authorities, and plain HTTP needs none.
-        let client = if endpoint.scheme() == "http" { client.tls_certs_only([]) } else { client }.build();
+        let client =
+            if endpoint.scheme() == "http" { client.tls_certs_only([]) } else { client }.build();
         let client = client.map_err(|error| {
             StartError::config(
                 format!("tracing.endpoint: {error:?}"),
@@ -116,7 +120,9 @@ impl Exporter {
             }
             let all = spans.len() as u64;
             let (failed, error) = match self.send(&spans).await {
-                Ok(rejected) => (rejected.min(all), format!("the collector rejected {rejected} spans")),
+                Ok(rejected) => {
+                    (rejected.min(all), format!("the collector rejected {rejected} spans"))
+                }
                 Err(error) => (all, root_cause(&error.without_url())),
             };
             self.counts[0].fetch_add(all - failed, Relaxed);
@@ -129,7 +135,8 @@ impl Exporter {
 
     /// Returns how many spans the collector rejected.
     async fn send(&self, spans: &[Message]) -> reqwest::Result<u64> {
-        let request = self.client.post(self.endpoint.clone()).header(CONTENT_TYPE, "application/x-protobuf");
+        let request =
+            self.client.post(self.endpoint.clone()).header(CONTENT_TYPE, "application/x-protobuf");
         let mut response = request.body(self.request(spans).0).send().await?.error_for_status()?;
         Ok(response.chunk().await?.and_then(rejected_spans).unwrap_or(0))
     }
@@ -166,7 +173,8 @@ impl Exporter {
 
     fn leader_spans(&mut self, now: WallTime, trace: &Trace, out: &mut Vec<Message>) {
         let Some(id) = trace.id else { return };
-        let (committed, address) = (span_id(id, "committed"), trace.address.trim_end_matches(".dlq"));
+        let (committed, address) =
+            (span_id(id, "committed"), trace.address.trim_end_matches(".dlq"));
         // The gateway has a span only for messages that are traced from the start.
         let is_from_start = matches!(trace.reason, TraceReason::Requested | TraceReason::Sampled);
         if (trace.step == TraceStep::Durable || !is_from_start) && !self.committed.contains(&id) {
@@ -181,13 +189,20 @@ impl Exporter {
                 parent: is_from_start.then(|| id.span_id()),
             };
             out.push(
-                span.encode(trace.accepted_ms.plus(took), took).with("swarmmq.offset", &trace.offset.json()),
+                span.encode(trace.accepted_ms.plus(took), took)
+                    .with("swarmmq.offset", &trace.offset.json()),
             );
         }
         if let Some(delivery) = trace.delivery.filter(|_| trace.step != TraceStep::Delivered) {
             let own = span_id(
                 id,
-                &format!("{} {} {} {}", trace.address, trace.group, delivery.attempt, trace.step.name()),
+                &format!(
+                    "{} {} {} {}",
+                    trace.address,
+                    trace.group,
+                    delivery.attempt,
+                    trace.step.name()
+                ),
             );
             let (name, held_ms) = if trace.step == TraceStep::DeadLettered {
                 ("dead-lettered", 0)
@@ -209,10 +224,12 @@ impl Exporter {
     }
 }
 
-/// `partial_success.rejected_spans`, with which an `ExportTraceServiceResponse` begins if it has it.
+/// `partial_success.rejected_spans`, with which an `ExportTraceServiceResponse` begins if it has
+/// it.
 fn rejected_spans(response: bytes::Bytes) -> Option<u64> {
     let mut reader = Reader::new(response);
-    let mut field = |key: u64| <(u64, u64)>::decode(&mut reader).ok().filter(|it| it.0 == key).map(|it| it.1);
+    let mut field =
+        |key: u64| <(u64, u64)>::decode(&mut reader).ok().filter(|it| it.0 == key).map(|it| it.1);
     field(1 << 3 | 2).and_then(|_length| field(1 << 3))
 }
 
@@ -225,8 +242,8 @@ fn gateway_spans(confirmed: &Confirmed, out: &mut Vec<Message>) {
     let mut accepted =
         Span { id, address, name: "accepted", own: id.span_id(), parent: None }.encode(at, took);
     if let Some(context) = context.filter(|context| context[..16] != [0; 16]) {
-        accepted =
-            accepted.bytes(13, Message::default().bytes(1, &context[..16]).bytes(2, &context[16..24]).0);
+        accepted = accepted
+            .bytes(13, Message::default().bytes(1, &context[..16]).bytes(2, &context[16..24]).0);
     }
     out.push(if let Some(code) = failure { accepted.failed(code.text()) } else { accepted });
     if !path.is_empty() {

@@ -1,8 +1,8 @@
 //! Checks whether the address that another node advertises to clients leads there.
 //!
-//! A wrong address goes unnoticed as long as that node connects to the others by itself: clients get
-//! the address, fail, and use other nodes. So each node tries the others' addresses when their links
-//! come up, and again while an attempt fails.
+//! A wrong address goes unnoticed as long as that node connects to the others by itself: clients
+//! get the address, fail, and use other nodes. So each node tries the others' addresses when their
+//! links come up, and again while an attempt fails.
 
 use std::{
     collections::BTreeMap,

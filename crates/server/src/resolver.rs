@@ -86,7 +86,8 @@ impl Resolver {
         while let Ok((endpoint, found)) = self.receiver.try_recv() {
             self.finish(endpoint, found);
         }
-        let late = self.pending.iter_mut().filter(|(_, until)| until.is_some_and(|until| until <= now));
+        let late =
+            self.pending.iter_mut().filter(|(_, until)| until.is_some_and(|until| until <= now));
         for (endpoint, until) in late {
             *until = None;
             let resolved = last_known(&self.known, endpoint, "the name servers do not answer");
@@ -129,7 +130,11 @@ impl Resolver {
     }
 }
 
-fn last_known(known: &BTreeMap<Endpoint, Vec<SocketAddr>>, endpoint: &Endpoint, why: &str) -> Resolved {
+fn last_known(
+    known: &BTreeMap<Endpoint, Vec<SocketAddr>>,
+    endpoint: &Endpoint,
+    why: &str,
+) -> Resolved {
     let failed = || format!("cannot resolve {}: {why}", endpoint.host);
     known.get(endpoint).cloned().ok_or_else(failed)
 }
@@ -180,10 +185,17 @@ mod tests {
 
     #[test]
     fn an_address_that_worked_stays_first_and_survives_an_outage_of_the_name_servers() {
-        let [one, two]: [SocketAddr; 2] = ["[::1]:7", "127.0.0.1:7"].map(|text| text.parse().unwrap());
+        let [one, two]: [SocketAddr; 2] =
+            ["[::1]:7", "127.0.0.1:7"].map(|text| text.parse().unwrap());
         let failed = || Err(io::Error::other("no name server"));
-        *ANSWERS.lock().unwrap() =
-            vec![failed(), Ok(vec![one, two]), Ok(vec![one, two]), failed(), Ok(vec![]), Ok(vec![one])];
+        *ANSWERS.lock().unwrap() = vec![
+            failed(),
+            Ok(vec![one, two]),
+            Ok(vec![one, two]),
+            failed(),
+            Ok(vec![]),
+            Ok(vec![one]),
+        ];
         let mut poll = Poll::new().unwrap();
         let waker = Arc::new(Waker::new(poll.registry(), Token(0)).unwrap());
         let mut resolver = Resolver::with_lookup(waker, scripted);
@@ -208,7 +220,10 @@ mod tests {
         resolver.start(at(500), &endpoint);
         assert_eq!((resolver.poll(at(999)).len(), resolver.next_at()), (0, Some(at(1000))));
         let results = resolver.poll(at(1000));
-        assert!(matches!(&results[..], [(_, Err(why))] if why.contains("do not answer")), "{results:?}");
+        assert!(
+            matches!(&results[..], [(_, Err(why))] if why.contains("do not answer")),
+            "{results:?}"
+        );
         assert_eq!(resolver.next_at(), None);
         resolver.start(at(2000), &endpoint);
         assert_eq!(resolver.next_at(), Some(at(3000)), "it waits for the same lookup again");
@@ -217,6 +232,9 @@ mod tests {
     #[test]
     fn the_system_knows_localhost() {
         let found = system_lookup(&"localhost:7".parse().unwrap()).unwrap();
-        assert!(!found.is_empty() && found.iter().all(|address| address.ip().is_loopback()), "{found:?}");
+        assert!(
+            !found.is_empty() && found.iter().all(|address| address.ip().is_loopback()),
+            "{found:?}"
+        );
     }
 }

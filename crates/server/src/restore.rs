@@ -71,7 +71,10 @@ impl RestorePlan {
         }
         refuse_data(&config.data)?;
         let keys = NodeKeyring::load(&config.keyring, false)?.admission_key;
-        if self.admission_key.is_some_and(|wanted| keys.all().all(|key| key.fingerprint() != wanted)) {
+        if self
+            .admission_key
+            .is_some_and(|wanted| keys.all().all(|key| key.fingerprint() != wanted))
+        {
             return Err(StartError::config(
                 format!(
                     "the backup is from a cluster with other keys than {}, so clients could not decrypt its messages; nothing was changed",
@@ -94,8 +97,9 @@ impl RestorePlan {
         let unfinished = data.join(UNFINISHED);
         empty(&data).map_err(|error| unwritable(&data, &error))?;
         let files = SegmentFiles::open(&unfinished, SEGMENT_BYTES)?;
-        let needed =
-            self.bytes + self.messages * MESSAGE_OVERHEAD_BYTES + limits.reserve_bytes(files.total_bytes());
+        let needed = self.bytes
+            + self.messages * MESSAGE_OVERHEAD_BYTES
+            + limits.reserve_bytes(files.total_bytes());
         if files.free_bytes() < needed {
             return Err(StartError::local(
                 format!(
@@ -119,7 +123,10 @@ impl RestoredDisk {
     /// A log whose batches belong on this disk.
     pub fn new_log(&self) -> NewLog {
         let Identity { cluster, node, incarnation, .. } = self.identity;
-        let config = log::Config { segment_bytes: SEGMENT_BYTES, log_id: log_id(cluster, node, incarnation) };
+        let config = log::Config {
+            segment_bytes: SEGMENT_BYTES,
+            log_id: log_id(cluster, node, incarnation),
+        };
         NewLog::new(config, replica_of(node, incarnation))
     }
 

@@ -55,11 +55,16 @@ impl Watch {
     }
 
     /// Waits for events, at most for `timeout`.
-    pub(crate) fn wait(&mut self, events: &mut Events, timeout: Duration) -> Result<(), StartError> {
+    pub(crate) fn wait(
+        &mut self,
+        events: &mut Events,
+        timeout: Duration,
+    ) -> Result<(), StartError> {
         match self.poll.poll(events, Some(timeout)) {
-            Err(error) if error.kind() != io::ErrorKind::Interrupted => {
-                Err(StartError::local(format!("waiting for events failed: {error}"), "restart the node"))
-            }
+            Err(error) if error.kind() != io::ErrorKind::Interrupted => Err(StartError::local(
+                format!("waiting for events failed: {error}"),
+                "restart the node",
+            )),
             _ => Ok(()),
         }
     }

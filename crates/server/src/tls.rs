@@ -48,7 +48,11 @@ impl TlsFiles {
 
     fn load(&self, node: NodeId) -> Result<Identity, CertificateError> {
         let identity = Identity::load(&self.certificate, &self.key, &self.ca)?;
-        if *identity.name() == Name::Node(node) { Ok(identity) } else { Err(CertificateError::NoName) }
+        if *identity.name() == Name::Node(node) {
+            Ok(identity)
+        } else {
+            Err(CertificateError::NoName)
+        }
     }
 }
 
@@ -74,8 +78,11 @@ pub(crate) struct Ports {
 impl Security {
     /// The settings for a node with this certificate and authority.
     pub(crate) fn of(identity: &Identity) -> Result<Self, CertificateError> {
-        let ports =
-            Ports { clients: identity.clients()?, peers: identity.peers()?, dialler: identity.dialler()? };
+        let ports = Ports {
+            clients: identity.clients()?,
+            peers: identity.peers()?,
+            dialler: identity.dialler()?,
+        };
         Ok(Self::Tls(Arc::new(ports)))
     }
 
@@ -96,7 +103,11 @@ impl Security {
     }
 
     /// Starts a session with a node that was dialled.
-    pub(crate) fn dial(&self, socket: TcpStream, address: SocketAddr) -> io::Result<Stream<TcpStream>> {
+    pub(crate) fn dial(
+        &self,
+        socket: TcpStream,
+        address: SocketAddr,
+    ) -> io::Result<Stream<TcpStream>> {
         match self {
             Self::Plain if !address.ip().is_loopback() => {
                 Err(io::Error::other("plain text works on loopback only"))
@@ -114,9 +125,10 @@ pub(crate) fn is_certified(stream: &Stream<TcpStream>, node: NodeId) -> Result<(
     }
     match stream.peer() {
         Some(Name::Node(certified)) if *certified == node => Ok(()),
-        Some(name) => {
-            Err(format!("the certificate belongs to {name}, but the peer claims to be node {}", node.0))
-        }
+        Some(name) => Err(format!(
+            "the certificate belongs to {name}, but the peer claims to be node {}",
+            node.0
+        )),
         None => Err(format!("the peer has no certificate and claims to be node {}", node.0)),
     }
 }
@@ -150,7 +162,8 @@ impl Certificates {
         };
         let Some(files) = &config.tls else { return Ok(certificates) };
         certificates.marks = files.marks();
-        let failed = |error: CertificateError| StartError::config(format!("[tls]: {error}"), error.hint());
+        let failed =
+            |error: CertificateError| StartError::config(format!("[tls]: {error}"), error.hint());
         let identity = Identity::load(&files.certificate, &files.key, &files.ca).map_err(failed)?;
         if *identity.name() != Name::Node(config.node) {
             return Err(StartError::config(
@@ -205,7 +218,11 @@ impl Certificates {
             }
             Err(error) => {
                 let error = if error == CertificateError::NoName {
-                    format!("{} does not belong to node {}", files.certificate.display(), self.node.0)
+                    format!(
+                        "{} does not belong to node {}",
+                        files.certificate.display(),
+                        self.node.0
+                    )
                 } else {
                     error.to_string()
                 };

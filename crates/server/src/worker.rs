@@ -124,10 +124,11 @@ pub(crate) fn run(
         .transpose()?;
     let now = clock.now();
     // Without a configured secret the node uses a random one, so that no other node can connect.
-    let secret = keyring.keys().peer_secret.clone().unwrap_or_else(|| MacKey::new(clock::random()).into());
-    let security = certificates.security();
+    let secret =
+        keyring.keys().peer_secret.clone().unwrap_or_else(|| MacKey::new(clock::random()).into());
+    let (security, listen) = (certificates.security(), Some(config.ports.peer));
     let mut peers =
-        Peers::start(watch.handles()?, Some(config.ports.peer), &config.seeds, secret, security, &node, now)?;
+        Peers::start(watch.handles()?, listen, &config.seeds, secret, security, &node, now)?;
     if identity.founder {
         // The founder is a member from the start and does not wait to join.
         peers.set_members(now, &[], &mut node);
@@ -190,7 +191,13 @@ impl Owner for Node {
         Self::admits(self, now, hello)
     }
 
-    fn peer_rejected(&mut self, now: Now, source: Option<Source>, node: Option<NodeId>, code: Code) {
+    fn peer_rejected(
+        &mut self,
+        now: Now,
+        source: Option<Source>,
+        node: Option<NodeId>,
+        code: Code,
+    ) {
         self.handle(now, Input::PeerRefused { source, node, code });
     }
 
@@ -294,8 +301,9 @@ impl Worker<'_> {
     fn export(&self, commands: &[Command], confirmed: Vec<Confirmed>) {
         for command in commands {
             let Command::Append(batches) = command else { continue };
-            for batch in
-                batches.iter().filter(|batch| batch.stream.process == self.node.latest_event().process)
+            for batch in batches
+                .iter()
+                .filter(|batch| batch.stream.process == self.node.latest_event().process)
             {
                 match (batch.stream.space, &self.shared.spans) {
                     (Space::Changes | Space::Incidents, _) => logging::recorded(batch),
@@ -307,7 +315,9 @@ impl Worker<'_> {
             }
         }
         if let Some(spans) = &self.shared.spans {
-            confirmed.into_iter().for_each(|confirmed| spans.push(Steps::Confirmed(Box::new(confirmed))));
+            confirmed
+                .into_iter()
+                .for_each(|confirmed| spans.push(Steps::Confirmed(Box::new(confirmed))));
         }
     }
 
@@ -322,7 +332,10 @@ impl Worker<'_> {
             ("limits.disk_reserve_mib", (limits.reserve_bytes(self.disk_bytes) >> 20).to_string()),
             (
                 "log.level",
-                self.config.log_level.as_ref().map_or_else(|| "default".to_owned(), ToString::to_string),
+                self.config
+                    .log_level
+                    .as_ref()
+                    .map_or_else(|| "default".to_owned(), ToString::to_string),
             ),
         ]
     }
@@ -378,8 +391,11 @@ impl Worker<'_> {
                 }
             }
             self.gossip.receive(|bytes| self.node.handle(now, Input::Datagram { bytes }));
-            let is_due =
-                self.listener.as_ref().and_then(Listener::retry_at).is_some_and(|at| at <= now.monotonic);
+            let is_due = self
+                .listener
+                .as_ref()
+                .and_then(Listener::retry_at)
+                .is_some_and(|at| at <= now.monotonic);
             if is_due || self.has_queue {
                 self.accept(now);
             }
@@ -402,7 +418,8 @@ impl Worker<'_> {
 
     fn is_done(&self, drained: bool) -> bool {
         let Some(until) = self.drain_until else { return false };
-        let quiet = drained && self.peers.is_quiet() && self.links.values().all(|link| !link.blocked);
+        let quiet =
+            drained && self.peers.is_quiet() && self.links.values().all(|link| !link.blocked);
         quiet || self.clock.now().monotonic >= until
     }
 
@@ -447,7 +464,8 @@ impl Worker<'_> {
                     .iter_mut()
                     .for_each(|listener| listener.rest(now.monotonic, SLOT_PAUSE));
             }
-            let Some(mut stream) = self.listener.as_mut().and_then(|listener| listener.accept(now.monotonic))
+            let Some(mut stream) =
+                self.listener.as_mut().and_then(|listener| listener.accept(now.monotonic))
             else {
                 self.has_queue = false;
                 return;
@@ -455,7 +473,11 @@ impl Worker<'_> {
             let connection = self.next_connection;
             self.next_connection += 1;
             let ready = stream.set_nodelay(true).and_then(|()| {
-                self.watch.poll.registry().register(&mut stream, Token(connection), Interest::READABLE)
+                self.watch.poll.registry().register(
+                    &mut stream,
+                    Token(connection),
+                    Interest::READABLE,
+                )
             });
             if let Err(error) = ready {
                 tracing::warn!(event = "socket_failed", %error, "cannot set up a client connection");
@@ -472,7 +494,8 @@ impl Worker<'_> {
             tracing::debug!(event = "client_connected", connection, %source, "client connected");
             self.unauthenticated.push_back((now.monotonic + UNAUTHENTICATED_TIME_MAX, connection));
             let id = ConnectionId(connection as u64);
-            self.node.handle(now, Input::Connected { connection: id, nonce: clock::random(), source });
+            self.node
+                .handle(now, Input::Connected { connection: id, nonce: clock::random(), source });
         }
     }
 
@@ -480,7 +503,8 @@ impl Worker<'_> {
     /// repeated their requests at other nodes, and a copy that arrives this late may not be
     /// recognized.
     fn end_stale_connections(&mut self, now: Now) {
-        let stopped = now.monotonic.since(std::mem::replace(&mut self.last_iteration, now.monotonic));
+        let stopped =
+            now.monotonic.since(std::mem::replace(&mut self.last_iteration, now.monotonic));
         if stopped < SUSPENDED_TIME_MIN || self.links.is_empty() {
             return;
         }
@@ -550,7 +574,8 @@ impl Worker<'_> {
             return;
         }
         let Some(link) = self.links.get_mut(&connection) else { return };
-        let (state, taken) = if *budget > 0 { link.read(&mut self.scratch) } else { (ReadState::More, 0) };
+        let (state, taken) =
+            if *budget > 0 { link.read(&mut self.scratch) } else { (ReadState::More, 0) };
         *budget = budget.saturating_sub(taken);
         if !self.take_frames(now, connection) {
             return;
@@ -610,8 +635,10 @@ impl Worker<'_> {
                 self.record_change(now, name, old, new);
             }
         }
-        let (limits, addresses, hello) = (self.config.limits, self.config.addresses(), self.node.hello());
-        let (cache_bytes_max, reserve_bytes) = (limits.cache_bytes(), limits.reserve_bytes(self.disk_bytes));
+        let (limits, addresses, hello) =
+            (self.config.limits, self.config.addresses(), self.node.hello());
+        let (cache_bytes_max, reserve_bytes) =
+            (limits.cache_bytes(), limits.reserve_bytes(self.disk_bytes));
         self.node.handle(now, Input::Configured { addresses, cache_bytes_max, reserve_bytes });
         self.share_files(self.shares);
         if self.node.hello() != hello {
@@ -715,7 +742,11 @@ impl Worker<'_> {
             }
             DiskEvent::Read { ticket, result } => {
                 if let Err(why) = &result {
-                    tracing::warn!(event = "log_read_failed", why, "cannot read a message from the log");
+                    tracing::warn!(
+                        event = "log_read_failed",
+                        why,
+                        "cannot read a message from the log"
+                    );
                 }
                 Input::Read { ticket, result }
             }
@@ -776,8 +807,9 @@ impl Worker<'_> {
             self.node.flush(now, &mut effects);
             let links = (self.links.len(), self.peers.lost());
             // Followers get their data before this thread waits for the disk.
-            let quick =
-                effects.append.take_if(|append| waits < WAITS_PER_ITERATION && self.disk.is_quick(append));
+            let quick = effects
+                .append
+                .take_if(|append| waits < WAITS_PER_ITERATION && self.disk.is_quick(append));
             let drained = self.carry_out(now, effects);
             if let Some(append) = quick {
                 waits += 1;
@@ -799,8 +831,11 @@ impl Worker<'_> {
         self.export(&effects.journal, effects.confirmed);
         self.journal.send(now.monotonic, effects.journal);
         if let Some(format) = effects.format
-            && let Err(error) =
-                retry_for(BEGIN_TIME_MAX, |_| true, || self.identity.set_format(&self.config.data, format))
+            && let Err(error) = retry_for(
+                BEGIN_TIME_MAX,
+                |_| true,
+                || self.identity.set_format(&self.config.data, format),
+            )
         {
             // An older build would take newer data for damage.
             self.fatal = Some(error);
@@ -948,7 +983,11 @@ impl Worker<'_> {
         }
         let shares = Shares::now();
         if shares != self.shares {
-            tracing::info!(event = "file_limit", clients = shares.clients, "open file limit changed");
+            tracing::info!(
+                event = "file_limit",
+                clients = shares.clients,
+                "open file limit changed"
+            );
             self.share_files(shares);
         }
         self.reachability.poll(now.monotonic, self.peers.linked());
@@ -965,7 +1004,9 @@ impl Worker<'_> {
             );
         }
         self.was_ready = report.ready;
-        for (severity, problem) in report.problems.iter().filter(|problem| !self.problems.contains(problem)) {
+        for (severity, problem) in
+            report.problems.iter().filter(|problem| !self.problems.contains(problem))
+        {
             match severity {
                 Severity::Critical => {
                     tracing::error!(event = "problem_reported", problem, "problem reported")
@@ -973,7 +1014,9 @@ impl Worker<'_> {
                 _ => tracing::warn!(event = "problem_reported", problem, "problem reported"),
             }
         }
-        for (_, problem) in self.problems.iter().filter(|problem| !report.problems.contains(problem)) {
+        for (_, problem) in
+            self.problems.iter().filter(|problem| !report.problems.contains(problem))
+        {
             tracing::info!(event = "problem_solved", problem, "problem solved");
         }
         self.problems.clone_from(&report.problems);
@@ -984,7 +1027,8 @@ impl Worker<'_> {
         self.timings.keyring = (self.keyring.keys().counts(), self.keyring.reload_counts());
         self.timings.tls_failures = self.failures.counts();
         self.timings.tls_failures.extend(self.peers.failures());
-        self.timings.spans = self.shared.spans.as_ref().map(|spans| spans.counts()).unwrap_or_default();
+        self.timings.spans =
+            self.shared.spans.as_ref().map(|spans| spans.counts()).unwrap_or_default();
         report.metrics.extend(self.timings.metrics());
         self.shared.publish(report);
     }

@@ -135,8 +135,11 @@ impl Disk {
     }
 
     fn land_some(&mut self, append: &Append, rng: &mut Rng, share_per_mille: u64) {
-        for write in
-            append.writes.iter().filter(|write| self.files.contains_key(&write.segment)).collect::<Vec<_>>()
+        for write in append
+            .writes
+            .iter()
+            .filter(|write| self.files.contains_key(&write.segment))
+            .collect::<Vec<_>>()
         {
             let (start, end) = (write.offset as usize, write.offset as usize + write.bytes.len());
             let mut at = start;
@@ -168,7 +171,8 @@ impl Disk {
             let start = write.offset as usize;
             let (low, high) = (start.max(from), (start + write.bytes.len()).min(to));
             if write.segment == position.segment && low < high {
-                bytes[low - from..high - from].copy_from_slice(&write.bytes[low - start..high - start]);
+                bytes[low - from..high - from]
+                    .copy_from_slice(&write.bytes[low - start..high - start]);
             }
         }
         Ok(bytes.into())
@@ -197,7 +201,11 @@ impl Disk {
             }
             here
         })?;
-        let flip = Flip { segment: extent.segment, offset: extent.offset + point, mask: 1 << rng.below(8) };
+        let flip = Flip {
+            segment: extent.segment,
+            offset: extent.offset + point,
+            mask: 1 << rng.below(8),
+        };
         self.turn(flip);
         Some(flip)
     }
@@ -216,10 +224,12 @@ impl Disk {
         let mut restore = Node::restore(config.clone());
         restore.segments(recovery.order());
         for sequence in recovery.order().to_vec() {
-            recovery.segment(sequence, &self.files[&sequence], &mut |record| restore.record(&record));
+            recovery
+                .segment(sequence, &self.files[&sequence], &mut |record| restore.record(&record));
         }
         let verdict = recovery.finish();
-        let node = restore.finish(&verdict, now, &mut |position, length| self.read(position, length))?;
+        let node =
+            restore.finish(&verdict, now, &mut |position, length| self.read(position, length))?;
         Ok((node, verdict))
     }
 }
@@ -230,7 +240,8 @@ mod tests {
     use crate::rng::Stream;
 
     fn append(batch: u64, offset: u32, bytes: &[u8], fresh: bool) -> Append {
-        let write = SegmentWrite { segment: 1, offset, bytes: Bytes::copy_from_slice(bytes), fresh };
+        let write =
+            SegmentWrite { segment: 1, offset, bytes: Bytes::copy_from_slice(bytes), fresh };
         Append { batch, writes: vec![write] }
     }
 
@@ -244,7 +255,10 @@ mod tests {
         for _ in 0..50 {
             let mut crashed = disk.clone();
             crashed.write(append(2, 512, &[2; 4096], false));
-            assert_eq!(crashed.read(Position { segment: 1, offset: 512 }, 4096).unwrap()[..], [2; 4096]);
+            assert_eq!(
+                crashed.read(Position { segment: 1, offset: 512 }, 4096).unwrap()[..],
+                [2; 4096]
+            );
             crashed.crash(Landing::Torn, &mut rng);
             let bytes = crashed.read(Position { segment: 1, offset: 0 }, 4608).unwrap();
             assert!(bytes[..512] == [1; 512], "what was synced stays");
@@ -261,6 +275,9 @@ mod tests {
         disk.sync();
         disk.release(1);
         disk.write(append(2, 0, &[1; 4], true));
-        assert_eq!(disk.read(Position { segment: 1, offset: 0 }, 6).unwrap()[..], [1, 1, 1, 1, 7, 7]);
+        assert_eq!(
+            disk.read(Position { segment: 1, offset: 0 }, 6).unwrap()[..],
+            [1, 1, 1, 1, 7, 7]
+        );
     }
 }

@@ -195,8 +195,8 @@ impl History {
         self.leader_terms.range(later).next().map(|(_, led_term)| *led_term)
     }
 
-    /// Whether the message of `delivered` waited for another delivery when `term` began: its lease had
-    /// expired or been returned before.
+    /// Whether the message of `delivered` waited for another delivery when `term` began: its lease
+    /// had expired or been returned before.
     pub fn had_returned(&self, delivered: &Delivered, term: Term) -> bool {
         let next = self.returned.get(&(delivered.shard, term, delivered.group, delivered.offset));
         next.is_some_and(|attempt| *attempt > delivered.attempt)

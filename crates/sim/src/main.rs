@@ -113,10 +113,14 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Options, String>
             "--bug" => {
                 let name = arguments.next().ok_or("--bug needs a name")?;
                 let known = bug::ALL.iter().find(|bug| format!("{bug:?}") == name);
-                let names = || bug::ALL.iter().map(|bug| format!("{bug:?}")).collect::<Vec<_>>().join(", ");
-                bug = Some(*known.ok_or_else(|| format!("no bug {name:?}; there are {}", names()))?);
+                let names =
+                    || bug::ALL.iter().map(|bug| format!("{bug:?}")).collect::<Vec<_>>().join(", ");
+                bug =
+                    Some(*known.ok_or_else(|| format!("no bug {name:?}; there are {}", names()))?);
             }
-            "--scenario" => scenario = Some(arguments.next().ok_or("--scenario needs words of its name")?),
+            "--scenario" => {
+                scenario = Some(arguments.next().ok_or("--scenario needs words of its name")?)
+            }
             "--standard" => standard = true,
             "--busy" => busy = true,
             "--trace" => trace = true,
@@ -273,7 +277,13 @@ fn processor_time(began: Instant) -> Duration {
     let fields: Vec<u64> = stat
         .rsplit(')')
         .next()
-        .map(|rest| rest.split_whitespace().skip(11).take(2).filter_map(|field| field.parse().ok()).collect())
+        .map(|rest| {
+            rest.split_whitespace()
+                .skip(11)
+                .take(2)
+                .filter_map(|field| field.parse().ok())
+                .collect()
+        })
         .unwrap_or_default();
     match fields.as_slice() {
         [user, system] => Duration::from_millis((user + system) * 10),
@@ -317,10 +327,14 @@ fn masks(options: &Options) -> ExitCode {
         None if options.one_way => {
             Directions::classes(options.first).into_iter().step_by(options.every).collect()
         }
-        None => (0..LINK_SETS).filter_map(Directions::of_links).step_by(options.every).collect::<Vec<_>>(),
+        None => (0..LINK_SETS)
+            .filter_map(Directions::of_links)
+            .step_by(options.every)
+            .collect::<Vec<_>>(),
     };
-    let outcomes =
-        spread(sets.len() as u64, options.jobs, |index| run_mask(sets[index as usize], options.settled));
+    let outcomes = spread(sets.len() as u64, options.jobs, |index| {
+        run_mask(sets[index as usize], options.settled)
+    });
     let (mut passed, mut failed, mut messages) = (0, 0, 0);
     let (mut waits, mut whole, mut steady) = (Vec::new(), 0, 0);
     for outcome in &outcomes {
@@ -341,11 +355,15 @@ fn masks(options: &Options) -> ExitCode {
         for violation in &outcome.violations {
             println!("  {}: {}", violation.checker, violation.what);
         }
-        println!("  again: cargo x masks --mask {mask}{}", if options.settled { " --settled" } else { "" });
+        println!(
+            "  again: cargo x masks --mask {mask}{}",
+            if options.settled { " --settled" } else { "" }
+        );
     }
     waits.sort_unstable();
-    let part =
-        |permille: usize| waits.get((waits.len() * permille / 1000).min(waits.len().saturating_sub(1)));
+    let part = |permille: usize| {
+        waits.get((waits.len() * permille / 1000).min(waits.len().saturating_sub(1)))
+    };
     println!(
         "{messages} messages through {} sets of {}; {} pairs of client and shard served",
         outcomes.len(),
@@ -368,16 +386,22 @@ fn masks(options: &Options) -> ExitCode {
 /// A failure is useful only if its seed repeats it.
 fn repeat(options: &Options, score: &mut Score) {
     for seed in options.first..options.first + 3 {
-        let hashes = spread(2, options.jobs, |_| run(Plan::new(seed, Bugs::NONE), false).trace_hash);
-        println!("seed {seed} twice, with traces that must be equal: {:016x}, {:016x}", hashes[0], hashes[1]);
+        let hashes =
+            spread(2, options.jobs, |_| run(Plan::new(seed, Bugs::NONE), false).trace_hash);
+        println!(
+            "seed {seed} twice, with traces that must be equal: {:016x}, {:016x}",
+            hashes[0], hashes[1]
+        );
         score.verdict(hashes[0] == hashes[1]);
     }
 }
 
 fn scenarios(words: &str, options: &Options, score: &mut Score) {
-    let wanted: Vec<_> = scenario::ALL.iter().filter(|scenario| scenario.name.contains(words)).collect();
-    let outcomes =
-        spread(wanted.len() as u64, options.jobs, |number| wanted[number as usize].run(options.trace));
+    let wanted: Vec<_> =
+        scenario::ALL.iter().filter(|scenario| scenario.name.contains(words)).collect();
+    let outcomes = spread(wanted.len() as u64, options.jobs, |number| {
+        wanted[number as usize].run(options.trace)
+    });
     for (scenario, outcome) in wanted.iter().zip(outcomes) {
         score.verdict(outcome.violations.is_empty());
         if options.trace {
@@ -396,8 +420,10 @@ fn find_bugs(jobs: usize, score: &mut Score) {
     let found = spread(bug::ALL.len() as u64, jobs, |number| {
         let bug = bug::ALL[number as usize];
         let found = find_bug(bug, 1)?;
-        // A violation that also occurs without the bug is a real one, and proves nothing about the bug.
-        let control = run(Plan { bugs: Bugs::NONE, ..scenario::plan_for_bug(bug, found.seed) }, false);
+        // A violation that also occurs without the bug is a real one, and proves nothing about the
+        // bug.
+        let control =
+            run(Plan { bugs: Bugs::NONE, ..scenario::plan_for_bug(bug, found.seed) }, false);
         Some((found, control))
     });
     for (bug, found) in bug::ALL.iter().zip(found) {
@@ -405,7 +431,12 @@ fn find_bugs(jobs: usize, score: &mut Score) {
         match found {
             Some((_, control)) if !control.violations.is_empty() => {
                 let again = format!("--bug {bug:?} --seed {}", control.seed);
-                report(&format!("the plan for {bug:?} also fails without that bug"), &again, &control, false);
+                report(
+                    &format!("the plan for {bug:?} also fails without that bug"),
+                    &again,
+                    &control,
+                    false,
+                );
             }
             Some((outcome, _)) => {
                 let first = &outcome.violations[0];
@@ -436,7 +467,9 @@ fn report(what: &str, again: &str, outcome: &Outcome, traced: bool) {
 fn commit() -> String {
     let output = Command::new("git").args(["describe", "--always", "--dirty"]).output();
     match output {
-        Ok(output) if output.status.success() => String::from_utf8_lossy(&output.stdout).trim().to_owned(),
+        Ok(output) if output.status.success() => {
+            String::from_utf8_lossy(&output.stdout).trim().to_owned()
+        }
         _ => "unknown".to_owned(),
     }
 }

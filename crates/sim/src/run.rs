@@ -72,8 +72,11 @@ pub fn run(plan: Plan, trace_everything: bool) -> Outcome {
         swarm.history.violation("assertion", words_of(&*panic));
     }
     let history = &swarm.history;
-    let stored =
-        history.sent.values().filter(|sent| matches!(sent.outcome, PublishOutcome::Stored(_))).count();
+    let stored = history
+        .sent
+        .values()
+        .filter(|sent| matches!(sent.outcome, PublishOutcome::Stored(_)))
+        .count();
     Outcome {
         seed,
         violations: checker::check_all(&swarm.plan, history),
@@ -97,7 +100,9 @@ pub fn run(plan: Plan, trace_everything: bool) -> Outcome {
 
 fn words_of(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
-    text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("a panic without a message").to_owned()
+    text.or_else(|| panic.downcast_ref::<&str>().copied())
+        .unwrap_or("a panic without a message")
+        .to_owned()
 }
 
 /// Result of a run with one set of open directions between nodes.

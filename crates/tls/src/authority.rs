@@ -6,8 +6,8 @@
 use std::{fmt, time::Duration};
 
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
-    KeyPair, KeyUsagePurpose, SanType, SerialNumber, date_time_ymd,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyPair, KeyUsagePurpose, SanType, SerialNumber, date_time_ymd,
 };
 use ring::rand::{SecureRandom, SystemRandom};
 use zeroize::Zeroizing;
@@ -70,7 +70,11 @@ impl Authority {
         let mut params = named(&subject);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        valid(&mut params, now.saturating_sub(CLOCK_SKEW_SECONDS), now + u64::from(days) * DAY_SECONDS);
+        valid(
+            &mut params,
+            now.saturating_sub(CLOCK_SKEW_SECONDS),
+            now + u64::from(days) * DAY_SECONDS,
+        );
         let key = KeyPair::generate().map_err(library)?;
         let certificate_pem = params.self_signed(&key).map_err(library)?.pem();
         Self::read(&certificate_pem, &Zeroizing::new(key.serialize_pem()))
@@ -84,10 +88,15 @@ impl Authority {
         let key = KeyPair::from_pem(key_pem).map_err(|_| CertificateError::NoKey)?;
         let key_pem = Zeroizing::new(key.serialize_pem());
         let issuer = Issuer::new(named(&facts.subject), key);
-        let authority = Self { issuer, certificate_pem: certificate_pem.to_owned(), key_pem, facts };
+        let authority =
+            Self { issuer, certificate_pem: certificate_pem.to_owned(), key_pem, facts };
         // Signs a test certificate and verifies it with the authority's certificate. That also
         // shows that the key belongs to it.
-        let trial = authority.sign(named("trial"), &KeyPair::generate().map_err(library)?, (0, u64::MAX))?;
+        let trial = authority.sign(
+            named("trial"),
+            &KeyPair::generate().map_err(library)?,
+            (0, u64::MAX),
+        )?;
         match verify(&pem_certificates(trial.as_bytes())?[0], &[der], authority.facts.not_before) {
             Ok(()) => Ok(authority),
             Err(CertificateError::WrongAuthority) => Err(CertificateError::WrongKey),
@@ -115,7 +124,12 @@ impl Authority {
     ///
     /// * `hosts`: addresses of a node, 1 to 16; none for clients. A node's certificate can serve
     ///   and dial, a client's only dial.
-    pub fn issue(&self, name: &Name, hosts: &[Host], days: u32) -> Result<Issued, CertificateError> {
+    pub fn issue(
+        &self,
+        name: &Name,
+        hosts: &[Host],
+        days: u32,
+    ) -> Result<Issued, CertificateError> {
         let now = now();
         self.issue_between(
             name,
@@ -228,7 +242,10 @@ mod tests {
         let issued = authority.issue(&NODE, &hosts(), 10).unwrap();
         let facts = facts(&issued.certificate_pem);
         assert_eq!((facts.name, facts.hosts), (Some(NODE), hosts()));
-        assert_eq!((facts.subject.as_str(), &facts.issuer), ("swarmmq node 3", &authority.facts().subject));
+        assert_eq!(
+            (facts.subject.as_str(), &facts.issuer),
+            ("swarmmq node 3", &authority.facts().subject)
+        );
         let days = (facts.not_after - facts.not_before) as f64 / DAY_SECONDS as f64;
         assert!((10.0..10.1).contains(&days), "{days}");
     }
@@ -268,7 +285,10 @@ mod tests {
             let old = facts(&first.certificate_pem);
             let renewed = authority.renew(&old, 20).unwrap();
             let new = facts(&renewed.certificate_pem);
-            assert_eq!((&new.name, &new.hosts, &new.subject), (&old.name, &old.hosts, &old.subject));
+            assert_eq!(
+                (&new.name, &new.hosts, &new.subject),
+                (&old.name, &old.hosts, &old.subject)
+            );
             assert!(new.not_after > old.not_after && *renewed.key_pem != *first.key_pem);
         }
         let error = authority.renew(authority.facts(), 1).unwrap_err();
@@ -279,8 +299,12 @@ mod tests {
     fn certificates_of_nodes_need_hosts_and_those_of_clients_must_have_none() {
         let authority = Authority::make(30).unwrap();
         let many = vec![Host::Dns("a".into()); HOSTS_MAX + 1];
-        for (name, hosts) in [(NODE, Vec::new()), (NODE, many), (Name::Client("a".into()), hosts())] {
-            assert_eq!(authority.issue(&name, &hosts, 1).unwrap_err(), CertificateError::Hosts(hosts.len()));
+        for (name, hosts) in [(NODE, Vec::new()), (NODE, many), (Name::Client("a".into()), hosts())]
+        {
+            assert_eq!(
+                authority.issue(&name, &hosts, 1).unwrap_err(),
+                CertificateError::Hosts(hosts.len())
+            );
         }
     }
 }

@@ -172,7 +172,8 @@ pub fn pem_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, Cert
 pub(crate) fn date(seconds: u64) -> String {
     let (days, rest) = ((seconds / 86_400) as i64 + 719_468, seconds % 86_400);
     let (era, day_of_era) = (days / 146_097, days % 146_097);
-    let year_of_era = (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
+    let year_of_era =
+        (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
     let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
     let shifted = (5 * day_of_year + 2) / 153;
     let day = day_of_year - (153 * shifted + 2) / 5 + 1;
@@ -256,7 +257,9 @@ fn read(der: &[u8]) -> Option<Certificate> {
 fn alternative_names(mut names: Der<'_>, certificate: &mut Certificate) -> Option<()> {
     while let Some((tag, value)) = names.next() {
         match tag {
-            DNS_NAME => certificate.hosts.push(Host::Dns(std::str::from_utf8(value.0).ok()?.to_owned())),
+            DNS_NAME => {
+                certificate.hosts.push(Host::Dns(std::str::from_utf8(value.0).ok()?.to_owned()))
+            }
             IP_ADDRESS => certificate.hosts.push(Host::Ip(ip(value.0)?)),
             URI => {
                 let name = std::str::from_utf8(value.0).ok().and_then(Name::from_uri);
@@ -317,7 +320,8 @@ fn time(from: &mut Der<'_>) -> Option<u64> {
     let day_of_year = (153 * (if month > 2 { month - 3 } else { month + 9 }) + 2) / 5 + day - 1;
     let day_of_era = year_of_era * 365 + year_of_era / 4 - year_of_era / 100 + day_of_year;
     let days = era * 146_097 + day_of_era - 719_468;
-    let seconds = days * 86_400 + number(rest + 4)? * 3600 + number(rest + 6)? * 60 + number(rest + 8)?;
+    let seconds =
+        days * 86_400 + number(rest + 4)? * 3600 + number(rest + 6)? * 60 + number(rest + 8)?;
     u64::try_from(seconds).ok()
 }
 

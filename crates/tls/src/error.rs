@@ -2,7 +2,9 @@
 
 use std::{fmt, io, path::PathBuf};
 
-use rustls::{AlertDescription, CertificateError as Certificate, Error, InvalidMessage, PeerIncompatible};
+use rustls::{
+    AlertDescription, CertificateError as Certificate, Error, InvalidMessage, PeerIncompatible,
+};
 
 use crate::certificate::date;
 
@@ -76,7 +78,9 @@ impl CertificateError {
             | Self::NoKey
             | Self::TooLarge
             | Self::NoName
-            | Self::NoAuthority => "use the files that `swarmmq certs` wrote: ca.pem, node-N.pem, node-N.key",
+            | Self::NoAuthority => {
+                "use the files that `swarmmq certs` wrote: ca.pem, node-N.pem, node-N.key"
+            }
             Self::TooMany(_) => "remove the authorities that are no longer in use",
             Self::WrongKey => "use a certificate and key from the same `swarmmq certs issue`",
             Self::WrongAuthority => {
@@ -84,7 +88,9 @@ impl CertificateError {
             }
             Self::Expired { .. } => "renew it: `swarmmq certs renew --ca DIR FILE`",
             Self::NotValidYet { .. } => "correct the clock of this machine, or wait",
-            Self::Hosts(_) => "list all hosts of the node, at most 16: --hosts 10.0.0.5,queue.example.com",
+            Self::Hosts(_) => {
+                "list all hosts of the node, at most 16: --hosts 10.0.0.5,queue.example.com"
+            }
             Self::Library(_) => "try again; if it fails again, report this bug",
         }
     }
@@ -102,14 +108,20 @@ impl fmt::Display for CertificateError {
             Self::NoKey => f.write_str("the file contains no private key"),
             Self::WrongKey => f.write_str("the private key does not belong to the certificate"),
             Self::WrongAuthority => f.write_str("this authority did not issue the certificate"),
-            Self::Expired { not_after } => write!(f, "the certificate expired at {}", date(*not_after)),
+            Self::Expired { not_after } => {
+                write!(f, "the certificate expired at {}", date(*not_after))
+            }
             Self::NotValidYet { not_before } => {
                 write!(f, "the certificate is not valid before {}", date(*not_before))
             }
-            Self::NoName => f.write_str("the certificate belongs neither to a node nor to a client"),
+            Self::NoName => {
+                f.write_str("the certificate belongs neither to a node nor to a client")
+            }
             Self::NoAuthority => f.write_str("the certificate does not belong to an authority"),
             Self::Hosts(0) => f.write_str("the certificate of a node needs at least one host"),
-            Self::Hosts(count) => write!(f, "{count} hosts are too many; a certificate can have 16"),
+            Self::Hosts(count) => {
+                write!(f, "{count} hosts are too many; a certificate can have 16")
+            }
             Self::Library(error) => write!(f, "cannot create the certificate: {error}"),
         }
     }
@@ -214,7 +226,9 @@ impl TlsError {
             Self::NoCertificate => {
                 "a node needs a certificate: set `[tls]` in its node.toml; a client must connect to the client port"
             }
-            Self::Refused(_) => "use a valid certificate from the cluster's authority: `swarmmq certs issue`",
+            Self::Refused(_) => {
+                "use a valid certificate from the cluster's authority: `swarmmq certs issue`"
+            }
             Self::PlainText => {
                 "use TLS on both sides, or set insecure_plaintext on both, which works on loopback only"
             }
@@ -222,10 +236,14 @@ impl TlsError {
                 "let the keyring trust the cluster's authority: `swarmmq keys trust --keyring FILE --ca ca.pem`"
             }
             Self::OldVersion => "use a client that supports TLS 1.3",
-            Self::OtherProtocol => "check the port: clients use a node's client port, nodes its peer port",
+            Self::OtherProtocol => {
+                "check the port: clients use a node's client port, nodes its peer port"
+            }
             Self::TooMuch => "check which program connects there",
             Self::BadHost(_) => "write HOST:PORT, where HOST is an IP address or a DNS name",
-            Self::Broken(_) => "check for a proxy on the path; if the error returns, report this bug",
+            Self::Broken(_) => {
+                "check for a proxy on the path; if the error returns, report this bug"
+            }
         }
     }
 
@@ -245,11 +263,19 @@ impl fmt::Display for TlsError {
             Self::NotValidYet { not_before: Some(at) } => {
                 write!(f, "the peer's certificate is not valid before {}", date(*at))
             }
-            Self::NotValidYet { not_before: None } => f.write_str("the peer's certificate is not valid yet"),
-            Self::WrongHost { host, presented } => {
-                write!(f, "the peer's certificate is not valid for {host}, only for {}", presented.join(", "))
+            Self::NotValidYet { not_before: None } => {
+                f.write_str("the peer's certificate is not valid yet")
             }
-            Self::UnknownAuthority => f.write_str("no trusted authority issued the peer's certificate"),
+            Self::WrongHost { host, presented } => {
+                write!(
+                    f,
+                    "the peer's certificate is not valid for {host}, only for {}",
+                    presented.join(", ")
+                )
+            }
+            Self::UnknownAuthority => {
+                f.write_str("no trusted authority issued the peer's certificate")
+            }
             Self::WrongUse => f.write_str("the peer's certificate does not belong to a node"),
             Self::NoCertificate => f.write_str("the peer sent no certificate"),
             Self::Refused(refusal) => {
@@ -262,7 +288,9 @@ impl fmt::Display for TlsError {
                 write!(f, "the peer refused this certificate: {why}")
             }
             Self::PlainText => f.write_str("the peer does not use TLS"),
-            Self::SpeaksTls => f.write_str("the peer uses TLS, but the keyring has insecure_plaintext"),
+            Self::SpeaksTls => {
+                f.write_str("the peer uses TLS, but the keyring has insecure_plaintext")
+            }
             Self::OldVersion => f.write_str("the peer does not support TLS 1.3"),
             Self::OtherProtocol => f.write_str("the peer uses TLS, but for another protocol"),
             Self::TooMuch => f.write_str("the peer sent too many bytes before authentication"),
@@ -287,9 +315,9 @@ impl From<Error> for TlsError {
             Error::NoCertificatesPresented => Self::NoCertificate,
             Error::NoApplicationProtocol => Self::OtherProtocol,
             Error::InvalidMessage(InvalidMessage::InvalidContentType) => Self::PlainText,
-            Error::PeerIncompatible(PeerIncompatible::NoCertificateRequestSignatureSchemesInCommon) => {
-                Self::Refused(Refusal::Other)
-            }
+            Error::PeerIncompatible(
+                PeerIncompatible::NoCertificateRequestSignatureSchemesInCommon,
+            ) => Self::Refused(Refusal::Other),
             Error::PeerIncompatible(_) => Self::OldVersion,
             Error::AlertReceived(alert) => match alert {
                 AlertDescription::UnknownCA => Self::Refused(Refusal::UnknownAuthority),
@@ -323,9 +351,10 @@ fn of_certificate(error: &Certificate) -> TlsError {
         Certificate::NotValidForName => {
             TlsError::WrongHost { host: "this host".into(), presented: Vec::new() }
         }
-        Certificate::NotValidForNameContext { expected, presented } => {
-            TlsError::WrongHost { host: expected.to_str().into_owned(), presented: presented.clone() }
-        }
+        Certificate::NotValidForNameContext { expected, presented } => TlsError::WrongHost {
+            host: expected.to_str().into_owned(),
+            presented: presented.clone(),
+        },
         // A wrong signature means that another authority with the same name signed the certificate.
         Certificate::UnknownIssuer | Certificate::BadSignature => TlsError::UnknownAuthority,
         Certificate::InvalidPurpose

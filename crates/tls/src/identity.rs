@@ -12,8 +12,8 @@
 use std::{fmt, fs::File, io::Read, net::IpAddr, path::Path, sync::Arc};
 
 use rustls::{
-    CertificateError as Refused, ClientConfig, DigitallySignedStruct, Error, RootCertStore, ServerConfig,
-    SignatureScheme,
+    CertificateError as Refused, ClientConfig, DigitallySignedStruct, Error, RootCertStore,
+    ServerConfig, SignatureScheme,
     client::{
         Resumption, UnbufferedClientConnection, WebPkiServerVerifier,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
@@ -21,8 +21,8 @@ use rustls::{
     },
     crypto::{CryptoProvider, verify_tls13_signature},
     server::{
-        NoServerSessionStorage, ParsedCertificate, UnbufferedServerConnection, WebPkiClientVerifier,
-        danger::ClientCertVerifier,
+        NoServerSessionStorage, ParsedCertificate, UnbufferedServerConnection,
+        WebPkiClientVerifier, danger::ClientCertVerifier,
     },
     sign::{CertifiedKey, SingleCertAndKey},
     version::TLS13,
@@ -64,7 +64,11 @@ impl Identity {
     ///
     /// * `authorities`: may contain several certificates, for the time in which one authority
     ///   replaces another.
-    pub fn load(certificate: &Path, key: &Path, authorities: &Path) -> Result<Self, CertificateError> {
+    pub fn load(
+        certificate: &Path,
+        key: &Path,
+        authorities: &Path,
+    ) -> Result<Self, CertificateError> {
         let roots = read(authorities)?;
         Self::load_for(certificate, key, &roots).map_err(|error| match error {
             CertificateError::NoAuthority => error.of(authorities),
@@ -73,7 +77,11 @@ impl Identity {
     }
 
     /// Like [`Identity::load`], with the authorities as PEM text.
-    pub fn load_for(certificate: &Path, key: &Path, authorities: &[u8]) -> Result<Self, CertificateError> {
+    pub fn load_for(
+        certificate: &Path,
+        key: &Path,
+        authorities: &[u8],
+    ) -> Result<Self, CertificateError> {
         let (chain, secret) = (read(certificate)?, read(key)?);
         Self::from_pem(&chain, &secret, authorities).map_err(|error| match error {
             CertificateError::NoKey | CertificateError::WrongKey => error.of(key),
@@ -83,14 +91,22 @@ impl Identity {
     }
 
     /// Like [`Identity::load`], with the contents of the files.
-    pub fn from_pem(certificate: &[u8], key: &[u8], authorities: &[u8]) -> Result<Self, CertificateError> {
+    pub fn from_pem(
+        certificate: &[u8],
+        key: &[u8],
+        authorities: &[u8],
+    ) -> Result<Self, CertificateError> {
         let chain = pem_certificates(certificate)?;
         let facts = Certificate::read(&chain[0])?;
         let name = verified_name(&chain[0]).ok_or(CertificateError::NoName)?;
-        let authorities = pem_certificates(authorities).map_err(|_| CertificateError::NoAuthority)?;
+        let authorities =
+            pem_certificates(authorities).map_err(|_| CertificateError::NoAuthority)?;
         let roots = Arc::new(roots(&authorities)?);
         let secret = PrivateKeyDer::from_pem_slice(key).map_err(|_| CertificateError::NoKey)?;
-        let key = provider().key_provider.load_private_key(secret).map_err(|_| CertificateError::NoKey)?;
+        let key = provider()
+            .key_provider
+            .load_private_key(secret)
+            .map_err(|_| CertificateError::NoKey)?;
         let key = CertifiedKey::new(chain, key);
         key.keys_match().map_err(|_| CertificateError::WrongKey)?;
         facts.check_time(now())?;
@@ -118,19 +134,22 @@ impl Identity {
             },
         };
         let certificate = webpki::EndEntityCert::try_from(&self.key.cert[0]);
-        certificate.is_ok_and(|certificate| certificate.verify_is_valid_for_subject_name(&name).is_ok())
+        certificate
+            .is_ok_and(|certificate| certificate.verify_is_valid_for_subject_name(&name).is_ok())
     }
 
     /// TLS configuration for the client port.
     pub fn clients(&self) -> Result<Acceptor, CertificateError> {
-        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&self.roots), provider());
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(Arc::clone(&self.roots), provider());
         let verifier = verifier.allow_unauthenticated().build().map_err(library)?;
         self.acceptor(verifier, ALPN_CLIENTS)
     }
 
     /// TLS configuration for the peer port. Peers without a node's certificate are rejected.
     pub fn peers(&self) -> Result<Acceptor, CertificateError> {
-        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&self.roots), provider());
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(Arc::clone(&self.roots), provider());
         self.acceptor(verifier.build().map_err(library)?, ALPN_NODES)
     }
 
@@ -142,8 +161,8 @@ impl Identity {
             .map_err(library)?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
-        let mut config =
-            builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(&self.key))));
+        let mut config = builder
+            .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(&self.key))));
         config.enable_sni = false;
         Ok(Dialler(Arc::new(plain(config, ALPN_NODES))))
     }
@@ -192,7 +211,8 @@ pub struct Dialler(Arc<ClientConfig>);
 impl Dialler {
     /// Starts a session over a socket that is connected, or is being connected, to `ip`.
     pub fn dial<S>(&self, socket: S, ip: IpAddr) -> Result<Stream<S>, TlsError> {
-        let session = UnbufferedClientConnection::new(Arc::clone(&self.0), ServerName::IpAddress(ip.into()))?;
+        let session =
+            UnbufferedClientConnection::new(Arc::clone(&self.0), ServerName::IpAddress(ip.into()))?;
         Ok(Stream::client(socket, session))
     }
 }
@@ -208,8 +228,9 @@ impl Connector {
     ///   in TLS.
     pub fn new(authorities: &[u8], identity: Option<&Identity>) -> Result<Self, CertificateError> {
         let roots = Arc::new(roots(&pem_certificates(authorities)?)?);
-        let verifier =
-            WebPkiServerVerifier::builder_with_provider(roots, provider()).build().map_err(library)?;
+        let verifier = WebPkiServerVerifier::builder_with_provider(roots, provider())
+            .build()
+            .map_err(library)?;
         let builder = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])
             .map_err(library)?
@@ -228,7 +249,8 @@ impl Connector {
     /// without a port.
     pub fn connect<S>(&self, socket: S, host: &str) -> Result<Stream<S>, TlsError> {
         let host = host.trim_start_matches('[').trim_end_matches(']');
-        let name = ServerName::try_from(host.to_owned()).map_err(|_| TlsError::BadHost(host.to_owned()))?;
+        let name = ServerName::try_from(host.to_owned())
+            .map_err(|_| TlsError::BadHost(host.to_owned()))?;
         Ok(Stream::client(socket, UnbufferedClientConnection::new(Arc::clone(&self.0), name)?))
     }
 }
@@ -254,9 +276,11 @@ pub(crate) fn verify(
     authorities: &[CertificateDer<'_>],
     at: u64,
 ) -> Result<(), CertificateError> {
-    let anchors: Result<Vec<_>, _> = authorities.iter().map(webpki::anchor_from_trusted_cert).collect();
+    let anchors: Result<Vec<_>, _> =
+        authorities.iter().map(webpki::anchor_from_trusted_cert).collect();
     let anchors = anchors.map_err(|_| CertificateError::NoAuthority)?;
-    let end = webpki::EndEntityCert::try_from(certificate).map_err(|_| CertificateError::Unreadable)?;
+    let end =
+        webpki::EndEntityCert::try_from(certificate).map_err(|_| CertificateError::Unreadable)?;
     let algorithms = provider().signature_verification_algorithms;
     let time = UnixTime::since_unix_epoch(std::time::Duration::from_secs(at));
     let usage = webpki::KeyUsage::client_auth();
@@ -300,7 +324,13 @@ impl ServerCertVerifier for NodesOnly {
     ) -> Result<ServerCertVerified, Error> {
         let certificate = ParsedCertificate::try_from(end_entity)?;
         let algorithms = self.provider.signature_verification_algorithms.all;
-        verify_server_cert_signed_by_trust_anchor(&certificate, &self.roots, intermediates, now, algorithms)?;
+        verify_server_cert_signed_by_trust_anchor(
+            &certificate,
+            &self.roots,
+            intermediates,
+            now,
+            algorithms,
+        )?;
         match verified_name(end_entity) {
             Some(Name::Node(_)) => Ok(ServerCertVerified::assertion()),
             _ => Err(Error::InvalidCertificate(Refused::ApplicationVerificationFailure)),
@@ -336,7 +366,8 @@ fn library(error: impl fmt::Display) -> CertificateError {
 }
 
 fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, CertificateError> {
-    let unreadable = |error: std::io::Error| CertificateError::File { path: path.into(), kind: error.kind() };
+    let unreadable =
+        |error: std::io::Error| CertificateError::File { path: path.into(), kind: error.kind() };
     // The buffer has its final size from the start. A growing buffer would leave copies of a key
     // behind.
     let mut bytes = Zeroizing::new(Vec::with_capacity(FILE_BYTES_MAX + 1));
@@ -369,14 +400,18 @@ fn clients_of(authority: &crate::Authority) -> Arc<dyn ClientCertVerifier> {
 #[cfg(test)]
 pub(crate) fn nameless(authority: &crate::Authority) -> Dialler {
     let roots = roots(&pem_certificates(authority.certificate_pem().as_bytes()).unwrap()).unwrap();
-    let builder = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]).unwrap();
+    let builder =
+        ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]).unwrap();
     let config = builder.with_root_certificates(roots).with_no_client_auth();
     Dialler(Arc::new(plain(config, ALPN_NODES)))
 }
 
 /// Client and server whose keys are used up after this many records.
 #[cfg(test)]
-pub(crate) fn with_short_lived_keys(authority: &crate::Authority, records: u64) -> (Connector, Acceptor) {
+pub(crate) fn with_short_lived_keys(
+    authority: &crate::Authority,
+    records: u64,
+) -> (Connector, Acceptor) {
     use rustls::{SupportedCipherSuite, Tls13CipherSuite, crypto::CipherSuiteCommon};
 
     let suite = crate::provider::AES_256_GCM.tls13().expect("a suite of TLS 1.3");
@@ -389,9 +424,11 @@ pub(crate) fn with_short_lived_keys(authority: &crate::Authority, records: u64) 
     let hosts = [Host::Ip([127, 0, 0, 1].into())];
     let name = Name::Node(swarmmq_protocol::id::NodeId(1));
     let key = unchecked(&authority.issue(&name, &hosts, 10).unwrap());
-    let acceptor = acceptor(Arc::clone(&provider), key, clients_of(authority), ALPN_CLIENTS).unwrap();
+    let acceptor =
+        acceptor(Arc::clone(&provider), key, clients_of(authority), ALPN_CLIENTS).unwrap();
     let roots = roots(&pem_certificates(authority.certificate_pem().as_bytes()).unwrap()).unwrap();
-    let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&TLS13]).unwrap();
+    let builder =
+        ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&TLS13]).unwrap();
     let config = builder.with_root_certificates(roots).with_no_client_auth();
     (Connector(Arc::new(plain(config, ALPN_CLIENTS))), acceptor)
 }

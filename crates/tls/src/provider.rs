@@ -16,15 +16,16 @@ use ring::{
     signature::{self, EcdsaKeyPair, Ed25519KeyPair, KeyPair, RsaKeyPair},
 };
 use rustls::{
-    CipherSuite, CipherSuiteCommon, ConnectionTrafficSecrets, ContentType, Error, NamedGroup, PeerMisbehaved,
-    ProtocolVersion, SignatureAlgorithm, SignatureScheme, SupportedCipherSuite, Tls13CipherSuite,
+    CipherSuite, CipherSuiteCommon, ConnectionTrafficSecrets, ContentType, Error, NamedGroup,
+    PeerMisbehaved, ProtocolVersion, SignatureAlgorithm, SignatureScheme, SupportedCipherSuite,
+    Tls13CipherSuite,
     crypto::{
-        ActiveKeyExchange, CryptoProvider, GetRandomFailed, KeyProvider, SecureRandom, SharedSecret,
-        SupportedKxGroup, WebPkiSupportedAlgorithms,
+        ActiveKeyExchange, CryptoProvider, GetRandomFailed, KeyProvider, SecureRandom,
+        SharedSecret, SupportedKxGroup, WebPkiSupportedAlgorithms,
         cipher::{
-            AeadKey, InboundOpaqueMessage, InboundPlainMessage, Iv, MessageDecrypter, MessageEncrypter,
-            Nonce, OutboundOpaqueMessage, OutboundPlainMessage, PrefixedPayload, Tls13AeadAlgorithm,
-            UnsupportedOperationError, make_tls13_aad,
+            AeadKey, InboundOpaqueMessage, InboundPlainMessage, Iv, MessageDecrypter,
+            MessageEncrypter, Nonce, OutboundOpaqueMessage, OutboundPlainMessage, PrefixedPayload,
+            Tls13AeadAlgorithm, UnsupportedOperationError, make_tls13_aad,
         },
         hash::{self, HashAlgorithm},
         hmac as hmacs,
@@ -57,16 +58,17 @@ pub fn install_default_provider() {
 /// Most records under one AES-GCM key: the limit of RFC 8446, 5.5, rounded down to a power of two.
 const AES_GCM_RECORDS_MAX: u64 = 1 << 24;
 
-pub(crate) const AES_256_GCM: SupportedCipherSuite = SupportedCipherSuite::Tls13(&Tls13CipherSuite {
-    common: CipherSuiteCommon {
-        suite: CipherSuite::TLS13_AES_256_GCM_SHA384,
-        hash_provider: &Hash(&digest::SHA384, HashAlgorithm::SHA384),
-        confidentiality_limit: AES_GCM_RECORDS_MAX,
-    },
-    hkdf_provider: &HkdfUsingHmac(&Hmac(&hmac::HMAC_SHA384)),
-    aead_alg: &Aead(&aead::AES_256_GCM),
-    quic: None,
-});
+pub(crate) const AES_256_GCM: SupportedCipherSuite =
+    SupportedCipherSuite::Tls13(&Tls13CipherSuite {
+        common: CipherSuiteCommon {
+            suite: CipherSuite::TLS13_AES_256_GCM_SHA384,
+            hash_provider: &Hash(&digest::SHA384, HashAlgorithm::SHA384),
+            confidentiality_limit: AES_GCM_RECORDS_MAX,
+        },
+        hkdf_provider: &HkdfUsingHmac(&Hmac(&hmac::HMAC_SHA384)),
+        aead_alg: &Aead(&aead::AES_256_GCM),
+        quic: None,
+    });
 
 const AES_128_GCM: SupportedCipherSuite = SupportedCipherSuite::Tls13(&Tls13CipherSuite {
     common: CipherSuiteCommon {
@@ -129,8 +131,9 @@ impl SecureRandom for Ring {
 impl KeyProvider for Ring {
     fn load_private_key(&self, der: PrivateKeyDer<'static>) -> Result<Arc<dyn SigningKey>, Error> {
         let der = Zeroizing::new(der);
-        let key = KeyOfCertificate::read(&der)
-            .ok_or_else(|| Error::General("the private key is neither ECDSA, Ed25519 nor RSA".into()))?;
+        let key = KeyOfCertificate::read(&der).ok_or_else(|| {
+            Error::General("the private key is neither ECDSA, Ed25519 nor RSA".into())
+        })?;
         Ok(Arc::new(key))
     }
 }
@@ -214,7 +217,9 @@ struct Aead(&'static aead::Algorithm);
 
 impl Aead {
     fn key(&self, key: &AeadKey) -> LessSafeKey {
-        LessSafeKey::new(UnboundKey::new(self.0, key.as_ref()).expect("rustls passes keys of `key_len`"))
+        LessSafeKey::new(
+            UnboundKey::new(self.0, key.as_ref()).expect("rustls passes keys of `key_len`"),
+        )
     }
 }
 
@@ -231,7 +236,11 @@ impl Tls13AeadAlgorithm for Aead {
         self.0.key_len()
     }
 
-    fn extract_keys(&self, _: AeadKey, _: Iv) -> Result<ConnectionTrafficSecrets, UnsupportedOperationError> {
+    fn extract_keys(
+        &self,
+        _: AeadKey,
+        _: Iv,
+    ) -> Result<ConnectionTrafficSecrets, UnsupportedOperationError> {
         // Only needed for encryption in the kernel. Keys must not leave the process.
         Err(UnsupportedOperationError)
     }
@@ -256,7 +265,8 @@ impl Drop for RecordKey {
         let algorithm = self.key.algorithm();
         let zeros = [0; 32];
         let blank = UnboundKey::new(algorithm, &zeros[..algorithm.key_len()]);
-        self.key = LessSafeKey::new(blank.expect("no supported algorithm has keys longer than 32 bytes"));
+        self.key =
+            LessSafeKey::new(blank.expect("no supported algorithm has keys longer than 32 bytes"));
         black_box(&self.key);
     }
 }
@@ -276,7 +286,11 @@ impl MessageEncrypter for RecordKey {
             .seal_in_place_append_tag(self.nonce(sequence), aad, &mut payload)
             .map_err(|_| Error::EncryptError)?;
         // Records of TLS 1.3 carry the version number of TLS 1.2 (RFC 8446, 5.1 and 5.2).
-        Ok(OutboundOpaqueMessage::new(ContentType::ApplicationData, ProtocolVersion::TLSv1_2, payload))
+        Ok(OutboundOpaqueMessage::new(
+            ContentType::ApplicationData,
+            ProtocolVersion::TLSv1_2,
+            payload,
+        ))
     }
 
     fn encrypted_payload_len(&self, payload_bytes: usize) -> usize {
@@ -364,7 +378,9 @@ impl KeyOfCertificate {
         let pkcs8 = match der {
             PrivateKeyDer::Pkcs8(key) => key.secret_pkcs8_der(),
             PrivateKeyDer::Pkcs1(key) => {
-                return RsaKeyPair::from_der(key.secret_pkcs1_der()).ok().map(|key| Self::Rsa(Arc::new(key)));
+                return RsaKeyPair::from_der(key.secret_pkcs1_der())
+                    .ok()
+                    .map(|key| Self::Rsa(Arc::new(key)));
             }
             PrivateKeyDer::Sec1(key) => {
                 let wrapped = |curve| sec1_in_pkcs8(curve, key.secret_sec1_der());
@@ -375,7 +391,9 @@ impl KeyOfCertificate {
         };
         Self::ecdsa(pkcs8)
             .or_else(|| {
-                Some(Self::Ed25519(Arc::new(Ed25519KeyPair::from_pkcs8_maybe_unchecked(pkcs8).ok()?)))
+                Some(Self::Ed25519(Arc::new(
+                    Ed25519KeyPair::from_pkcs8_maybe_unchecked(pkcs8).ok()?,
+                )))
             })
             .or_else(|| Some(Self::Rsa(Arc::new(RsaKeyPair::from_pkcs8(pkcs8).ok()?))))
     }
@@ -473,9 +491,10 @@ impl Signer for Signing {
         let random = SystemRandom::new();
         let failed = |_| Error::General("signing failed".into());
         match &self.key {
-            KeyOfCertificate::Ecdsa(key, ..) => {
-                key.sign(&random, message).map(|signature| signature.as_ref().to_vec()).map_err(failed)
-            }
+            KeyOfCertificate::Ecdsa(key, ..) => key
+                .sign(&random, message)
+                .map(|signature| signature.as_ref().to_vec())
+                .map_err(failed),
             KeyOfCertificate::Ed25519(key) => Ok(key.sign(message).as_ref().to_vec()),
             KeyOfCertificate::Rsa(key) => {
                 let padding: &dyn signature::RsaEncoding = match self.scheme {
@@ -504,7 +523,10 @@ mod tests {
     #[test]
     fn the_provider_is_not_installed_as_the_process_default() {
         provider();
-        assert!(CryptoProvider::get_default().is_none(), "a default was installed for all of the process");
+        assert!(
+            CryptoProvider::get_default().is_none(),
+            "a default was installed for all of the process"
+        );
     }
 
     /// RFC 5869, appendix A.1, through the adapter that derives TLS keys.
@@ -514,7 +536,8 @@ mod tests {
         let salt: Vec<u8> = (0..=0x0c).collect();
         let info: Vec<u8> = (0xf0..=0xf9).collect();
         let mut out = [0; 42];
-        let expander = rustls::crypto::tls13::Hkdf::extract_from_secret(&hkdf, Some(&salt), &[0x0b; 22]);
+        let expander =
+            rustls::crypto::tls13::Hkdf::extract_from_secret(&hkdf, Some(&salt), &[0x0b; 22]);
         expander.expand_slice(&[&info], &mut out).unwrap();
         let hex: String = out.iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(
@@ -535,7 +558,8 @@ mod tests {
                 let payload = OutboundChunks::Single(b"hello");
                 let (typ, version) = (ContentType::ApplicationData, ProtocolVersion::TLSv1_3);
                 let message = OutboundPlainMessage { typ, version, payload };
-                let sealed = suite.aead_alg.encrypter(key(), iv()).encrypt(message, sequence).unwrap();
+                let sealed =
+                    suite.aead_alg.encrypter(key(), iv()).encrypt(message, sequence).unwrap();
                 sealed.payload.as_ref().to_vec()
             };
             let open = |bytes: &[u8], sequence| {

@@ -236,14 +236,18 @@ impl<S: Read + Write> Stream<S> {
 impl<S: Read + Write> Read for Stream<S> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let Some(session) = &mut self.session else { return self.socket.read(buffer) };
-        SCRATCH.with_borrow_mut(|scratch| session.read(&mut self.socket, buffer, &mut scratch.incoming))
+        SCRATCH.with_borrow_mut(|scratch| {
+            session.read(&mut self.socket, buffer, &mut scratch.incoming)
+        })
     }
 }
 
 impl<S: Read + Write> Write for Stream<S> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let Some(session) = &mut self.session else { return self.socket.write(bytes) };
-        SCRATCH.with_borrow_mut(|scratch| session.write(&mut self.socket, &[IoSlice::new(bytes)], scratch))
+        SCRATCH.with_borrow_mut(|scratch| {
+            session.write(&mut self.socket, &[IoSlice::new(bytes)], scratch)
+        })
     }
 
     fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
@@ -456,7 +460,14 @@ impl Session {
         let written = match socket.write(records) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
             Ok(written) => written,
-            Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => 0,
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted
+                ) =>
+            {
+                0
+            }
             Err(error) => return Err(error),
         };
         // The bytes count as written, because the same data must not be encrypted twice.
@@ -590,7 +601,9 @@ fn seal<D>(
     let done = match status.state {
         Ok(ConnectionState::WriteTraffic(mut open)) => match open.encrypt(piece, into) {
             Ok(count) => Ok((count, true)),
-            Err(EncryptError::InsufficientSize(size)) => Err(SealError::NeedsSpace(size.required_size)),
+            Err(EncryptError::InsufficientSize(size)) => {
+                Err(SealError::NeedsSpace(size.required_size))
+            }
             Err(EncryptError::EncryptExhausted) => broken("the session keys are exhausted"),
         },
         Ok(ConnectionState::EncodeTlsData(mut message)) => match message.encode(into) {

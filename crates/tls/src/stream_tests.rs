@@ -11,7 +11,9 @@ use std::{
 
 use swarmmq_protocol::{id::NodeId, limits::UNAUTHENTICATED_BYTES_MAX};
 
-use crate::{Acceptor, Authority, Connector, Host, Identity, Issued, Name, Stream, TlsError, error::Refusal};
+use crate::{
+    Acceptor, Authority, Connector, Host, Identity, Issued, Name, Stream, TlsError, error::Refusal,
+};
 
 const LOCAL_HOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const DAY: u64 = 86_400;
@@ -37,14 +39,22 @@ struct Wire {
 }
 
 fn lane() -> Shared {
-    let lane =
-        Lane { bytes: VecDeque::new(), capacity: usize::MAX, portion: usize::MAX, closed: false, total: 0 };
+    let lane = Lane {
+        bytes: VecDeque::new(),
+        capacity: usize::MAX,
+        portion: usize::MAX,
+        closed: false,
+        total: 0,
+    };
     Rc::new(RefCell::new(lane))
 }
 
 fn wires() -> (Wire, Wire) {
     let (up, down) = (lane(), lane());
-    (Wire { incoming: Rc::clone(&down), outgoing: Rc::clone(&up) }, Wire { incoming: up, outgoing: down })
+    (
+        Wire { incoming: Rc::clone(&down), outgoing: Rc::clone(&up) },
+        Wire { incoming: up, outgoing: down },
+    )
 }
 
 impl Read for Wire {
@@ -138,7 +148,8 @@ fn established() -> Ends {
 /// Errors of the dialling and of the accepting end.
 fn failures(ends: &mut Ends) -> (Option<TlsError>, Option<TlsError>) {
     let (near, far) = shake(ends);
-    let why = |result: io::Result<bool>| result.err().and_then(|error| TlsError::of(&error).cloned());
+    let why =
+        |result: io::Result<bool>| result.err().and_then(|error| TlsError::of(&error).cloned());
     (why(near), why(far))
 }
 
@@ -201,11 +212,16 @@ fn small_slices_share_a_record_and_large_ones_are_not_copied() {
 #[test]
 fn data_arrives_unchanged_for_all_piece_and_buffer_sizes() {
     let bytes = pattern(200_000);
-    for (portion, buffer) in [(1, 4096), (7, 64), (16_384, 1), (usize::MAX, 100_000), (20_000, 8_193)] {
+    for (portion, buffer) in
+        [(1, 4096), (7, 64), (16_384, 1), (usize::MAX, 100_000), (20_000, 8_193)]
+    {
         let (mut near, mut far) = established();
         let small = &bytes[..if portion == 1 || buffer == 1 { 40_000 } else { bytes.len() }];
         near.socket().outgoing.borrow_mut().portion = portion;
-        assert!(carry(&mut near, &mut far, small, buffer) == small, "portions of {portion} into {buffer}");
+        assert!(
+            carry(&mut near, &mut far, small, buffer) == small,
+            "portions of {portion} into {buffer}"
+        );
         assert!(!far.has_more() && !near.has_unsent());
     }
 }
@@ -268,8 +284,10 @@ fn both_ends_learn_the_name_of_the_other_end() {
     let authority = Authority::make(30).unwrap();
     let (one, two) = (of(&authority, &node(1)), of(&authority, &node(2)));
     let (near, far) = wires();
-    let mut ends =
-        (one.dialler().unwrap().dial(near, LOCAL_HOST).unwrap(), two.peers().unwrap().accept(far).unwrap());
+    let mut ends = (
+        one.dialler().unwrap().dial(near, LOCAL_HOST).unwrap(),
+        two.peers().unwrap().accept(far).unwrap(),
+    );
     assert_eq!(failures(&mut ends), (None, None));
     assert_eq!((ends.0.peer(), ends.1.peer()), (Some(&node(2)), Some(&node(1))));
     assert!(ends.1.socket().incoming.borrow().total < UNAUTHENTICATED_BYTES_MAX);
@@ -279,8 +297,10 @@ fn both_ends_learn_the_name_of_the_other_end() {
     for (shown, expected) in [(Some(of(&authority, &billing)), Some(&billing)), (None, None)] {
         let (near, far) = wires();
         let connector = Connector::new(pem, shown.as_ref()).unwrap();
-        let mut ends =
-            (connector.connect(near, "127.0.0.1").unwrap(), two.clients().unwrap().accept(far).unwrap());
+        let mut ends = (
+            connector.connect(near, "127.0.0.1").unwrap(),
+            two.clients().unwrap().accept(far).unwrap(),
+        );
         assert_eq!(failures(&mut ends), (None, None));
         assert_eq!(ends.1.peer(), expected);
     }
@@ -299,7 +319,10 @@ fn a_client_accepts_only_the_dialled_host_and_known_authorities() {
     }
     let (near, far) = attempt(&connector(&authority), "127.0.0.2");
     let text = near.unwrap().to_string();
-    assert!(text.contains("not valid for 127.0.0.2") && text.contains("queue.example.com"), "{text}");
+    assert!(
+        text.contains("not valid for 127.0.0.2") && text.contains("queue.example.com"),
+        "{text}"
+    );
     assert!(matches!(far, Some(TlsError::Refused(_))), "{far:?}");
     let (near, far) = attempt(&connector(&other), "127.0.0.1");
     assert_eq!(near, Some(TlsError::UnknownAuthority));
@@ -338,7 +361,8 @@ fn a_certificate_is_accepted_only_during_its_validity() {
         assert_eq!(near, Some(expected));
         assert!(matches!(far, Some(TlsError::Refused(_))), "{far:?}");
         let (certificate, key) = (issued.certificate_pem.as_bytes(), issued.key_pem.as_bytes());
-        let error = Identity::from_pem(certificate, key, authority.certificate_pem().as_bytes()).unwrap_err();
+        let error = Identity::from_pem(certificate, key, authority.certificate_pem().as_bytes())
+            .unwrap_err();
         assert!(
             error.to_string().contains(if until < now { "expired" } else { "not valid before" }),
             "{error}"
@@ -352,7 +376,8 @@ fn a_client_certificate_cannot_be_used_by_a_server() {
     let issued = authority.issue(&Name::client("mallory").unwrap(), &[], 10).unwrap();
     let acceptor = serving(&authority, &issued);
     let (near, far) = wires();
-    let mut ends = (connector(&authority).connect(near, "127.0.0.1").unwrap(), acceptor.accept(far).unwrap());
+    let mut ends =
+        (connector(&authority).connect(near, "127.0.0.1").unwrap(), acceptor.accept(far).unwrap());
     assert_eq!(failures(&mut ends).0, Some(TlsError::WrongUse));
 }
 
@@ -361,20 +386,28 @@ fn the_peer_port_accepts_only_certificates_of_the_authority() {
     let (authority, other) = (Authority::make(30).unwrap(), Authority::make(30).unwrap());
     let served = of(&authority, &node(1)).peers().unwrap();
     // A peer that trusts this cluster but has a certificate of another authority.
-    let foreign = identity_that_trusts(&other.issue(&node(2), &hosts(), 10).unwrap(), &other, &authority);
+    let foreign =
+        identity_that_trusts(&other.issue(&node(2), &hosts(), 10).unwrap(), &other, &authority);
     let (near, far) = wires();
-    let mut ends = (foreign.dialler().unwrap().dial(near, LOCAL_HOST).unwrap(), served.accept(far).unwrap());
+    let mut ends =
+        (foreign.dialler().unwrap().dial(near, LOCAL_HOST).unwrap(), served.accept(far).unwrap());
     let (near, far) = failures(&mut ends);
     assert_eq!(far, Some(TlsError::UnknownAuthority));
     assert_eq!(near, Some(TlsError::Refused(Refusal::UnknownAuthority)));
     // A peer without a certificate, first with the protocol of nodes and then with that of clients.
     let (near, far) = wires();
-    let mut ends =
-        (crate::identity::nameless(&authority).dial(near, LOCAL_HOST).unwrap(), served.accept(far).unwrap());
+    let mut ends = (
+        crate::identity::nameless(&authority).dial(near, LOCAL_HOST).unwrap(),
+        served.accept(far).unwrap(),
+    );
     let (near, far) = failures(&mut ends);
-    assert_eq!((near, far), (Some(TlsError::Refused(Refusal::Missing)), Some(TlsError::NoCertificate)));
+    assert_eq!(
+        (near, far),
+        (Some(TlsError::Refused(Refusal::Missing)), Some(TlsError::NoCertificate))
+    );
     let (near, far) = wires();
-    let mut ends = (connector(&authority).connect(near, "127.0.0.1").unwrap(), served.accept(far).unwrap());
+    let mut ends =
+        (connector(&authority).connect(near, "127.0.0.1").unwrap(), served.accept(far).unwrap());
     assert_eq!(failures(&mut ends), (Some(TlsError::OtherProtocol), Some(TlsError::OtherProtocol)));
 }
 
@@ -437,7 +470,11 @@ fn an_unauthenticated_peer_may_send_at_most_eight_kibibytes() {
     assert!(one.unwrap() && other.unwrap());
     ends.0.write_all(&pattern(UNAUTHENTICATED_BYTES_MAX)).unwrap();
     let mut capacity = vec![0; 64 << 10];
-    let read = ends.1.read(&mut capacity).map(|_| ()).and_then(|()| ends.1.read(&mut capacity).map(|_| ()));
+    let read = ends
+        .1
+        .read(&mut capacity)
+        .map(|_| ())
+        .and_then(|()| ends.1.read(&mut capacity).map(|_| ()));
     assert_eq!(read.err().as_ref().and_then(TlsError::of), Some(&TlsError::TooMuch));
 }
 

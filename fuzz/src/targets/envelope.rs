@@ -76,7 +76,8 @@ pub(super) fn messages() -> Vec<Vec<u8>> {
 
 /// HMAC-SHA256 of the second library.
 fn hmac(key: &[u8], parts: &[&[u8]]) -> [u8; 32] {
-    let mut mac = <Hmac<Sha256> as KeyInit>::new_from_slice(key).expect("HMAC accepts keys of any length");
+    let mut mac =
+        <Hmac<Sha256> as KeyInit>::new_from_slice(key).expect("HMAC accepts keys of any length");
     parts.iter().for_each(|part| mac.update(part));
     mac.finalize().into_bytes().into()
 }
@@ -100,7 +101,9 @@ fn session_cipher(keys: &Keys, header: &[u8]) -> Option<(Aes256Gcm, [u8; 12])> {
     let address_len = usize::from(header[3]);
     let address = &header[header.len().checked_sub(address_len)?..];
     let mut address_key = [0; 32];
-    Hkdf::<Sha256>::new(Some(b"swarmmq/address/v1"), &keys.payload).expand(address, &mut address_key).ok()?;
+    Hkdf::<Sha256>::new(Some(b"swarmmq/address/v1"), &keys.payload)
+        .expand(address, &mut address_key)
+        .ok()?;
     // The first key of a session, or a renewed one.
     let (label, renewal): (&[u8], &[u8]) = match &header[20..24] {
         [0, 0, 0, 0] => (b"swarmmq/session/v1", &[]),
@@ -164,7 +167,8 @@ pub(super) fn open(input: &[u8]) -> u64 {
     match split_sealed(&bytes) {
         Ok((message, rest)) => {
             let is_accepted = message.verify(&MacKey::new(keys.admission));
-            let (header, ciphertext) = layout(&bytes).expect("the second implementation sees the same parts");
+            let (header, ciphertext) =
+                layout(&bytes).expect("the second implementation sees the same parts");
             assert_eq!(message.bytes().len(), header + ciphertext + 32, "both see the same end");
             let expected = admission_mac(&keys, &bytes, (header, ciphertext));
             assert_eq!(
@@ -178,9 +182,16 @@ pub(super) fn open(input: &[u8]) -> u64 {
                     Ok(opened) => {
                         if is_accepted {
                             let plain = second.expect("the second implementation decrypts it too");
-                            assert!(plain.ends_with(&opened.body), "both decrypt it to the same plaintext");
+                            assert!(
+                                plain.ends_with(&opened.body),
+                                "both decrypt it to the same plaintext"
+                            );
                         }
-                        mark.note((opened.key.is_some(), opened.headers.len(), magnitude(opened.body.len())));
+                        mark.note((
+                            opened.key.is_some(),
+                            opened.headers.len(),
+                            magnitude(opened.body.len()),
+                        ));
                     }
                     Err(error) => mark.error(&error),
                 }

@@ -12,7 +12,8 @@ pub(super) fn keyrings() -> Vec<Vec<u8>> {
     let keyring = ClientKeyring::generate(WallTime(1), &mut random).expect("the secrets differ");
     let node = keyring.to_node_text(&mut random).expect("the secrets differ");
     let changing = NodeKeyring::parse(&node).expect("written above");
-    let changing = changing.added(NodeKey::PeerSecret, &mut random).expect("only one key is accepted");
+    let changing =
+        changing.added(NodeKey::PeerSecret, &mut random).expect("only one key is accepted");
     [keyring.to_text(), node, changing.to_text()].map(|text| text.as_bytes().to_vec()).into()
 }
 
@@ -37,7 +38,10 @@ pub(super) fn keyring(input: &[u8]) -> u64 {
         Ok(keyring) => {
             let again = keyring.to_text();
             let second = NodeKeyring::parse(&again).expect("written above");
-            assert!(*second.to_text() == *again, "a node's keyring changes as it is written and read");
+            assert!(
+                *second.to_text() == *again,
+                "a node's keyring changes as it is written and read"
+            );
             mark.note(keyring.fingerprints().iter().map(|(_, keys)| keys.len()).sum::<usize>());
         }
         Err(error) => assert!(!quotes_a_key(&error), "an error quotes a key"),
@@ -71,7 +75,11 @@ pub(super) fn setting(input: &[u8]) -> u64 {
         match Setting::parse(name, value) {
             Ok(setting) => {
                 let again = Setting::parse(setting.name(), &setting.value());
-                assert_eq!(again.as_ref(), Ok(&setting), "a setting changes as it is written and read");
+                assert_eq!(
+                    again.as_ref(),
+                    Ok(&setting),
+                    "a setting changes as it is written and read"
+                );
                 mark.note(name);
             }
             Err(error) => mark.error(&error),

@@ -58,7 +58,9 @@ pub(super) fn client(input: &[u8]) -> u64 {
                 if first & 1 == 0 {
                     match server.frame(WallTime(1), header, body, &find, &mut out) {
                         Ok(None) => {}
-                        Ok(Some(principal)) => panic!("{principal:?} is accepted without the token"),
+                        Ok(Some(principal)) => {
+                            panic!("{principal:?} is accepted without the token")
+                        }
                         Err(error) => {
                             mark.error(&error);
                             break;

@@ -48,10 +48,17 @@ pub(super) fn parts() -> Vec<Vec<u8>> {
         let id = EventId { process: PROCESS, sequence };
         Batch::new(
             sequence,
-            &[Event { id, seen: Default::default(), time: Default::default(), clock_ahead_ms: 0, body }],
+            &[Event {
+                id,
+                seen: Default::default(),
+                time: Default::default(),
+                clock_ahead_ms: 0,
+                body,
+            }],
         )
     };
-    let part = |bodies: Vec<Body>| Part { batches: (0..).zip(bodies).map(batch).collect(), next: None };
+    let part =
+        |bodies: Vec<Body>| Part { batches: (0..).zip(bodies).map(batch).collect(), next: None };
     [vec![costs(1), costs(2)], others].map(|bodies| part(bodies).to_bytes().to_vec()).to_vec()
 }
 

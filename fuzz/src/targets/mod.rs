@@ -96,7 +96,13 @@ pub const TARGETS: &[Target] = &[
         bytes_max: 2048,
         allocated_per_byte: None,
     },
-    Target { name: "log", seeds: disk::logs, run: disk::log, bytes_max: 16 << 10, allocated_per_byte: None },
+    Target {
+        name: "log",
+        seeds: disk::logs,
+        run: disk::log,
+        bytes_max: 16 << 10,
+        allocated_per_byte: None,
+    },
     Target {
         name: "entry",
         seeds: disk::entries,
@@ -155,7 +161,8 @@ impl Mark {
 
     /// Adds an error message, without the digits in it.
     fn error(&mut self, error: &impl std::fmt::Display) {
-        let text: String = error.to_string().chars().filter(|letter| !letter.is_ascii_digit()).collect();
+        let text: String =
+            error.to_string().chars().filter(|letter| !letter.is_ascii_digit()).collect();
         self.note(text);
     }
 
@@ -181,5 +188,8 @@ pub(crate) fn from_hex(text: &str) -> Option<Vec<u8>> {
 /// tests.
 fn recorded(text: &str) -> Vec<Vec<u8>> {
     let lines = text.lines().filter(|line| !line.starts_with('#'));
-    lines.filter_map(|line| from_hex(line.rsplit(' ').next()?)).filter(|bytes| !bytes.is_empty()).collect()
+    lines
+        .filter_map(|line| from_hex(line.rsplit(' ').next()?))
+        .filter(|bytes| !bytes.is_empty())
+        .collect()
 }

@@ -155,7 +155,10 @@ fn peer_input(step: u8, steps: &mut Steps<'_>) -> Input {
             let class = Class::ALL[usize::from(steps.byte()) % Class::ALL.len()];
             let count = steps.byte().into();
             let body = Bytes::copy_from_slice(steps.bytes(count));
-            Input::Packet { from: NodeId(2), packet: Packet::direct(class, NodeId(2), NodeId(1), body) }
+            Input::Packet {
+                from: NodeId(2),
+                packet: Packet::direct(class, NodeId(2), NodeId(1), body),
+            }
         }
         _ => {
             let count = steps.byte().into();

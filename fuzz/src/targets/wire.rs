@@ -49,9 +49,14 @@ pub(super) fn frame(input: &[u8]) -> u64 {
                         let mut second = FrameReader::new();
                         second.set_authenticated();
                         second.buffer().extend_from_slice(&again);
-                        let (header, body) = second.next_frame().expect("written above").expect("all of it");
+                        let (header, body) =
+                            second.next_frame().expect("written above").expect("all of it");
                         let read = Frame::decode(header.kind, body.clone());
-                        assert_eq!(read.as_ref(), Ok(&frame), "a frame changes as it is written and read");
+                        assert_eq!(
+                            read.as_ref(),
+                            Ok(&frame),
+                            "a frame changes as it is written and read"
+                        );
                         mark.note(magnitude(body.len()));
                     }
                     Err(error) => mark.error(&error),
@@ -139,8 +144,14 @@ fn key() -> MacKey {
 /// The first byte says whether the MAC is corrected after mutation, so that the content is reached.
 pub(super) fn datagrams() -> Vec<Vec<u8>> {
     let process = ProcessId { incarnation: 3, boot: 1 };
-    let header =
-        Header { kind: 1, origin: NodeId(1), destination: NodeId(2), process, to: process, counter: 9 };
+    let header = Header {
+        kind: 1,
+        origin: NodeId(1),
+        destination: NodeId(2),
+        process,
+        to: process,
+        counter: 9,
+    };
     let entry = swarmmq_protocol::datagram::Entry {
         node: NodeId(1),
         process,
@@ -163,7 +174,10 @@ pub(super) fn datagrams() -> Vec<Vec<u8>> {
         seal(cluster_tag(CLUSTER), &header, &body, &key()).to_vec()
     };
     let whole = [of(&Gossiped::default()), of(&full)];
-    whole.iter().flat_map(|bytes| [[&[0], &bytes[..]].concat(), [&[1], &bytes[..]].concat()]).collect()
+    whole
+        .iter()
+        .flat_map(|bytes| [[&[0], &bytes[..]].concat(), [&[1], &bytes[..]].concat()])
+        .collect()
 }
 
 /// Decodes a datagram of any sender, as node 2 does.
@@ -176,8 +190,8 @@ pub(super) fn datagram(input: &[u8]) -> u64 {
         let mac = key().sign(&[&bytes[..covered]]);
         bytes[covered..].copy_from_slice(&mac[..16]);
     }
-    let proven =
-        Unproven::read(&bytes, cluster_tag(CLUSTER), NodeId(2)).and_then(|read| read.prove(&key().into()));
+    let proven = Unproven::read(&bytes, cluster_tag(CLUSTER), NodeId(2))
+        .and_then(|read| read.prove(&key().into()));
     match proven {
         Ok((header, body)) => {
             mark.note(header.kind);
@@ -219,7 +233,9 @@ fn documents(bytes: &Bytes, mark: &mut Mark) {
             mark.note(report.claim().0.0 == 0);
             // A verification costs 50 us. Checking few inputs is enough to see that no document is
             // accepted with a wrong key.
-            if bytes.first().is_some_and(|first| *first == 0) && bytes.remaining().is_multiple_of(64) {
+            if bytes.first().is_some_and(|first| *first == 0)
+                && bytes.remaining().is_multiple_of(64)
+            {
                 assert!(
                     report.verify(&NodeSecret::new([9; 32]).public()).is_err(),
                     "a report without a valid signature is accepted"

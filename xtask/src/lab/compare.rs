@@ -55,7 +55,13 @@ pub(super) const CASES: &[Fault] = &[
         None,
     ),
     fault("cut", "A and B cut from each other", Kind::Cut, None, None),
-    fault("slow-node", "one node without clients has 5 % of a processor", Kind::SlowCpu, None, None),
+    fault(
+        "slow-node",
+        "one node without clients has 5 % of a processor",
+        Kind::SlowCpu,
+        None,
+        None,
+    ),
     fault(
         "frozen",
         "one node without clients responds only every two seconds",
@@ -105,10 +111,16 @@ struct Measured {
 
 impl Measured {
     /// * `fault_us`: start and end of the fault, in microseconds since 1970.
-    fn of(samples: &[Sample], fault_us: [u64; 2], figures: Figures, detour_s: f64) -> Result<Self, String> {
+    fn of(
+        samples: &[Sample],
+        fault_us: [u64; 2],
+        figures: Figures,
+        detour_s: f64,
+    ) -> Result<Self, String> {
         let [begin, end] = fault_us;
-        let due =
-            |from: u64, to: u64| samples.iter().filter(move |sample| (from..to).contains(&sample.due_us));
+        let due = |from: u64, to: u64| {
+            samples.iter().filter(move |sample| (from..to).contains(&sample.due_us))
+        };
         let acknowledged = |from, to| due(from, to).map(|sample| sample.acknowledged_ms);
         let late = end.saturating_sub(LATE.as_micros() as u64).max(begin);
         Ok(Self {
@@ -179,7 +191,11 @@ impl Measured {
             figure(of.delivery_gap_ms),
             figure(self.before_ms),
             figure(self.late_ms),
-            if self.detour_s.is_finite() { format!("{:.1}", self.detour_s) } else { "-".to_owned() },
+            if self.detour_s.is_finite() {
+                format!("{:.1}", self.detour_s)
+            } else {
+                "-".to_owned()
+            },
             of.relayed,
             of.leader_terms,
             of.lost,
@@ -238,7 +254,10 @@ fn target(case: &str, first: &Measured, last: &Measured) -> Option<(bool, String
     Some(match case {
         "control" => {
             let worse = last_p99 / first_p99;
-            (worse <= 1.05, format!("p99 {worse:.2} times as long, at most 1.05 (1.01 to reach for)"))
+            (
+                worse <= 1.05,
+                format!("p99 {worse:.2} times as long, at most 1.05 (1.01 to reach for)"),
+            )
         }
         "slow-node" => {
             let better = first_p99 / last_p99;
@@ -288,7 +307,8 @@ impl Lab<'_> {
                 .map(|(result, policy)| {
                     let (measured, missed) = match result {
                         Ok(measured) => {
-                            let expected = u64::from(RATE) * arguments.seconds * arguments.rounds as u64;
+                            let expected =
+                                u64::from(RATE) * arguments.seconds * arguments.rounds as u64;
                             let missed = measured.missed(case, policy, expected as f64);
                             (measured, missed)
                         }
@@ -324,7 +344,8 @@ impl Lab<'_> {
     /// Runs one case with every policy in every round. Returns the median of each policy, or why a
     /// run failed.
     fn in_turn(&self, case: &Fault, arguments: &Arguments) -> Vec<Result<Measured, String>> {
-        let mut runs: Vec<Result<Vec<Measured>, String>> = vec![Ok(Vec::new()); arguments.compare.len()];
+        let mut runs: Vec<Result<Vec<Measured>, String>> =
+            vec![Ok(Vec::new()); arguments.compare.len()];
         for round in 1..=arguments.rounds {
             for (policy, runs) in arguments.compare.iter().zip(&mut runs) {
                 let Ok(of_policy) = runs else { continue };
@@ -349,8 +370,11 @@ impl Lab<'_> {
     /// Runs one case with one policy on a new cluster.
     fn once(&self, case: &Fault, policy: &str, seconds: u64) -> Result<Measured, String> {
         self.network.clear_all()?;
-        let nodes =
-            Nodes::up(&self.network, self.program, self.directory.join(format!("{}-{policy}", case.name)))?;
+        let nodes = Nodes::up(
+            &self.network,
+            self.program,
+            self.directory.join(format!("{}-{policy}", case.name)),
+        )?;
         nodes.set("routing.policy", policy)?;
         let result = self.measure(case, &nodes, seconds);
         if result.is_err() {
@@ -377,12 +401,13 @@ impl Lab<'_> {
         let detour_s = detour(nodes, began + warm_up(length) + case.kind.lasts(length))?;
         let end = microseconds();
         active.end(&self.network, nodes, victim)?;
-        let mut figures = Figures { direct_s: nodes.wait_direct([A, B], SETTLING)?, ..Figures::default() };
+        let mut figures =
+            Figures { direct_s: nodes.wait_direct([A, B], SETTLING)?, ..Figures::default() };
         finish(&mut figures, loads, nodes, before)?;
         let mut all = Vec::new();
         for file in &files {
-            let text =
-                std::fs::read_to_string(file).map_err(|error| format!("{}: {error}", file.display()))?;
+            let text = std::fs::read_to_string(file)
+                .map_err(|error| format!("{}: {error}", file.display()))?;
             all.extend(samples::parse(&text)?);
         }
         Measured::of(&all, [begin, end], figures, detour_s)
@@ -447,11 +472,13 @@ mod tests {
 
     #[test]
     fn only_messages_due_during_the_fault_count() {
-        let mut samples: Vec<Sample> = (0..20).map(|second| sample(second, 1000.0 + second as f64)).collect();
+        let mut samples: Vec<Sample> =
+            (0..20).map(|second| sample(second, 1000.0 + second as f64)).collect();
         samples[6].acknowledged_ms = 2.0;
         samples[7].acknowledged_ms = f64::INFINITY;
         let measured =
-            Measured::of(&samples, [5_000_000, 15_000_000], Figures::default(), f64::INFINITY).unwrap();
+            Measured::of(&samples, [5_000_000, 15_000_000], Figures::default(), f64::INFINITY)
+                .unwrap();
         assert_eq!((measured.acknowledged.max, measured.delivered.max), (f64::INFINITY, 1015.0));
         assert_eq!((measured.acknowledged.p50, measured.in_time), (1010.0, 10.0));
         assert_eq!((measured.before_ms, measured.late_ms), (1002.0, 1012.0));
@@ -462,7 +489,10 @@ mod tests {
     fn policies_that_consider_links_must_answer_and_none_may_lose_messages() {
         let unanswered = Figures { unanswered: 1.0, ..good().figures };
         let of = |figures: Figures| Measured { figures, ..good() };
-        assert_eq!(of(unanswered.clone()).missed(case("cut"), "static-hash", 20.0), [] as [&str; 0]);
+        assert_eq!(
+            of(unanswered.clone()).missed(case("cut"), "static-hash", 20.0),
+            [] as [&str; 0]
+        );
         assert_eq!(of(unanswered.clone()).missed(case("cut"), "least-cost", 20.0).len(), 1);
         assert_eq!(of(unanswered).missed(case("frozen"), "static-hash", 20.0).len(), 1);
         let lost = Figures { lost: 1.0, ..good().figures };
@@ -486,7 +516,11 @@ mod tests {
         let slow = Measured { acknowledged: Spread { p99: 100.0, ..Spread::default() }, ..good() };
         let targets = [
             ("control", target("control", &good(), &good()), target("control", &good(), &slow)),
-            ("slow-node", target("slow-node", &slow, &good()), target("slow-node", &good(), &good())),
+            (
+                "slow-node",
+                target("slow-node", &slow, &good()),
+                target("slow-node", &good(), &good()),
+            ),
             (
                 "slow-link",
                 target("slow-link", &good(), &good()),

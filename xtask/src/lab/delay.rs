@@ -52,9 +52,13 @@ pub(super) struct SlowLink {
 
 impl SlowLink {
     /// Routes the packets between two machines over a slow link.
-    pub(super) fn make(network: &Network, pair: [u16; 2], limits: LinkLimits) -> Result<Self, String> {
-        let socket =
-            UdpSocket::bind((hub_vxlan_address().as_str(), PORT)).map_err(|error| format!("UDP: {error}"))?;
+    pub(super) fn make(
+        network: &Network,
+        pair: [u16; 2],
+        limits: LinkLimits,
+    ) -> Result<Self, String> {
+        let socket = UdpSocket::bind((hub_vxlan_address().as_str(), PORT))
+            .map_err(|error| format!("UDP: {error}"))?;
         socket.set_read_timeout(Some(CHECK_PAUSE)).map_err(|error| format!("UDP: {error}"))?;
         let (carriers, stop) = (pair.map(vxlan_address), Arc::new(AtomicBool::new(false)));
         let mut threads = Vec::new();
@@ -95,7 +99,15 @@ impl SlowLink {
             network.ip_on(here, &["link", "set", DEVICE, "mtu", "1450", "up"])?;
             network.ip_on(
                 here,
-                &["route", "add", &format!("{}/32", address(there)), "dev", DEVICE, "src", &address(here)],
+                &[
+                    "route",
+                    "add",
+                    &format!("{}/32", address(there)),
+                    "dev",
+                    DEVICE,
+                    "src",
+                    &address(here),
+                ],
             )?;
         }
         Ok(link)
@@ -109,7 +121,9 @@ impl SlowLink {
         self.stop.store(true, Ordering::Relaxed);
         let mut packets = 0;
         for thread in self.threads.drain(..) {
-            packets += thread.join().map_err(|_| "the thread that delays packets panicked".to_owned())??;
+            packets += thread
+                .join()
+                .map_err(|_| "the thread that delays packets panicked".to_owned())??;
         }
         Ok(packets)
     }
@@ -133,7 +147,9 @@ fn take(
     while !stop.load(Ordering::Relaxed) {
         let (length, from) = match socket.recv_from(&mut buffer) {
             Ok(received) => received,
-            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => continue,
+            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
+                continue;
+            }
             Err(error) => return Err(format!("cannot delay packets: {error}")),
         };
         let (from, now) = (from.ip().to_string(), Instant::now());
@@ -179,7 +195,8 @@ fn complete(packet: &mut [u8]) {
         17 => start + 6,
         _ => return,
     };
-    let total = packet.get(2..4).map_or(0, |bytes| usize::from(u16::from_be_bytes([bytes[0], bytes[1]])));
+    let total =
+        packet.get(2..4).map_or(0, |bytes| usize::from(u16::from_be_bytes([bytes[0], bytes[1]])));
     // Another IP version, or a truncated packet. The receiver discards it.
     if first >> 4 != 4 || total > packet.len() || at + 2 > total {
         return;
@@ -204,8 +221,8 @@ mod tests {
 
     /// A datagram with a checksum that another program computed.
     const DATAGRAM: [u8; 31] = [
-        0x45, 0, 0, 31, 0, 1, 0x40, 0, 0x40, 17, 0, 0, 127, 77, 0, 1, 127, 77, 0, 2, 0x1b, 0x58, 0x1b, 0x59,
-        0, 11, 0x06, 0x27, b'a', b'b', b'c',
+        0x45, 0, 0, 31, 0, 1, 0x40, 0, 0x40, 17, 0, 0, 127, 77, 0, 1, 127, 77, 0, 2, 0x1b, 0x58,
+        0x1b, 0x59, 0, 11, 0x06, 0x27, b'a', b'b', b'c',
     ];
 
     #[test]

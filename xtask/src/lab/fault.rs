@@ -93,12 +93,36 @@ pub(super) const FAULTS: &[Fault] = &[
         Some(2000.0),
         Some(2000.0),
     ),
-    fault("loss10", "every link loses 10 % in each direction", Kind::Loss { percent: 10 }, None, None),
-    fault("loss30", "every link loses 30 % in each direction", Kind::Loss { percent: 30 }, None, None),
-    fault("delay", "20 ms more in each direction between A and B", Kind::Delay { ms: 20 }, None, None),
+    fault(
+        "loss10",
+        "every link loses 10 % in each direction",
+        Kind::Loss { percent: 10 },
+        None,
+        None,
+    ),
+    fault(
+        "loss30",
+        "every link loses 30 % in each direction",
+        Kind::Loss { percent: 30 },
+        None,
+        None,
+    ),
+    fault(
+        "delay",
+        "20 ms more in each direction between A and B",
+        Kind::Delay { ms: 20 },
+        None,
+        None,
+    ),
     fault("narrow", "100 kB a second between A and B", Kind::Narrow { kilobytes: 100 }, None, None),
     fault("slow-cpu", "one node without clients has 5 % of a processor", Kind::SlowCpu, None, None),
-    fault("isolated", "one node without clients cut from all others", Kind::Isolated, Some(2000.0), None),
+    fault(
+        "isolated",
+        "one node without clients cut from all others",
+        Kind::Isolated,
+        Some(2000.0),
+        None,
+    ),
     // From the page of benchmarks: SIGSTOP of a leader for 2 s.
     fault("freeze", "one node without clients stopped for 2 s", Kind::Freeze, Some(3000.0), None),
     fault(
@@ -143,8 +167,9 @@ impl Kind {
         match self {
             Self::Delay { .. } | Self::Narrow { .. } => {
                 let words = ["link", "add", "trial", "type", "vxlan", "id", "1", "dstport", "4790"];
-                let made =
-                    network.ip_on(A, &words).and_then(|()| network.ip_on(A, &["link", "del", "trial"]));
+                let made = network
+                    .ip_on(A, &words)
+                    .and_then(|()| network.ip_on(A, &["link", "del", "trial"]));
                 made.err().map(|error| format!("VXLAN: {error}"))
             }
             Self::SlowCpu => {
@@ -180,8 +205,9 @@ impl Kind {
             }
             Self::CutOneWay => network.drop_on(B, &[Drop::From(A)])?,
             Self::Loss { percent } => {
-                (1..=MACHINES)
-                    .try_for_each(|machine| network.drop_on(machine, &[Drop::Random { percent }]))?;
+                (1..=MACHINES).try_for_each(|machine| {
+                    network.drop_on(machine, &[Drop::Random { percent }])
+                })?;
             }
             Self::LossyLink { percent } => {
                 network.drop_on(A, &[Drop::RandomFrom { machine: B, percent }])?;
@@ -201,10 +227,14 @@ impl Kind {
                 return Ok(ActiveFault::Slow);
             }
             Self::Isolated => {
-                let others: Vec<u16> = (1..=MACHINES).filter(|machine| *machine != victim).collect();
-                let from_all: Vec<Drop> = others.iter().map(|machine| Drop::From(*machine)).collect();
+                let others: Vec<u16> =
+                    (1..=MACHINES).filter(|machine| *machine != victim).collect();
+                let from_all: Vec<Drop> =
+                    others.iter().map(|machine| Drop::From(*machine)).collect();
                 network.drop_on(victim, &from_all)?;
-                others.iter().try_for_each(|machine| network.drop_on(*machine, &[Drop::From(victim)]))?;
+                others
+                    .iter()
+                    .try_for_each(|machine| network.drop_on(*machine, &[Drop::From(victim)]))?;
             }
             Self::Freeze => {
                 signal("STOP", nodes.pid(victim))?;
@@ -222,7 +252,12 @@ impl Kind {
 impl ActiveFault {
     /// Repairs the fault. Also fails if the fault had no effect, because then the run proves
     /// nothing.
-    pub(super) fn end(self, network: &Network, nodes: &Nodes<'_>, victim: u16) -> Result<(), String> {
+    pub(super) fn end(
+        self,
+        network: &Network,
+        nodes: &Nodes<'_>,
+        victim: u16,
+    ) -> Result<(), String> {
         match self {
             Self::Nothing => Ok(()),
             Self::Net => {
@@ -385,13 +420,16 @@ mod tests {
         assert_eq!(throttled("nr_periods 12\nnr_throttled 9\nthrottled_time 1\n"), 9);
         assert_eq!(had_effect(1, "packet was dropped"), Ok(()));
         assert!(
-            had_effect(throttled(""), "packet was dropped").unwrap_err().contains("no packet was dropped")
+            had_effect(throttled(""), "packet was dropped")
+                .unwrap_err()
+                .contains("no packet was dropped")
         );
     }
 
     #[test]
     fn fault_names_are_unique_and_faults_end_before_the_load() {
-        let names: std::collections::BTreeSet<&str> = FAULTS.iter().map(|fault| fault.name).collect();
+        let names: std::collections::BTreeSet<&str> =
+            FAULTS.iter().map(|fault| fault.name).collect();
         assert_eq!(names.len(), FAULTS.len());
         for fault in FAULTS {
             let load = Duration::from_secs(super::super::SECONDS_MIN);

@@ -96,7 +96,10 @@ impl Network {
             let (name, port) = (self.namespace(machine), format!("p{machine}"));
             ip(&["netns", "add", &name])?;
             self.leave_loopback(machine)?;
-            ip(&["-n", &hub, "link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns", &name])?;
+            ip(&[
+                "-n", &hub, "link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns",
+                &name,
+            ])?;
             ip(&["-n", &hub, "link", "set", &port, "master", "br0", "up"])?;
             ip(&["-n", &name, "link", "set", "eth0", "up"])?;
             self.give_addresses(machine, "eth0")?;
@@ -260,7 +263,10 @@ impl std::ops::Drop for Cleaner {
 
 fn clean_up(network: &Network, directory: &Path) -> Command {
     let mut command = Command::new("sh");
-    command.args(["-c", CLEAN_UP, "clean-up", network.name()]).arg(directory).arg(network.slow_group());
+    command
+        .args(["-c", CLEAN_UP, "clean-up", network.name()])
+        .arg(directory)
+        .arg(network.slow_group());
     command.stdout(Stdio::null()).stderr(Stdio::null());
     command
 }
@@ -283,7 +289,8 @@ pub(super) fn remove_leftovers(place_of: impl Fn(u32) -> PathBuf) -> Result<(), 
 
 /// Ids of the processes that created the namespaces in a list, each once.
 fn makers(list: &str) -> impl Iterator<Item = u32> {
-    let maker = |line: &str| line.strip_prefix(NAME)?.strip_prefix('-')?.split('-').next()?.parse().ok();
+    let maker =
+        |line: &str| line.strip_prefix(NAME)?.strip_prefix('-')?.split('-').next()?.parse().ok();
     list.lines().filter_map(maker).collect::<std::collections::BTreeSet<u32>>().into_iter()
 }
 
@@ -320,10 +327,14 @@ mod tests {
         let rules = ruleset(&[Drop::From(3), Drop::Random { percent: 30 }]);
         assert!(rules.starts_with(&ruleset(&[])), "{rules}");
         let one = ruleset(&[Drop::RandomFrom { machine: 2, percent: 30 }]);
-        assert!(one.contains("ip saddr 127.77.0.2 numgen random mod 100 < 30 counter drop\n"), "{one}");
+        assert!(
+            one.contains("ip saddr 127.77.0.2 numgen random mod 100 < 30 counter drop\n"),
+            "{one}"
+        );
         assert!(rules.contains("iifname \"eth0\" ip saddr 127.77.0.3 counter drop\n"), "{rules}");
         assert!(
-            rules.contains("ip saddr 127.77.0.1-127.77.0.5 numgen random mod 100 < 30 counter drop"),
+            rules
+                .contains("ip saddr 127.77.0.1-127.77.0.5 numgen random mod 100 < 30 counter drop"),
             "random loss must not affect the bridge: {rules}"
         );
     }

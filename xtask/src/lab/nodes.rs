@@ -55,8 +55,13 @@ impl<'a> Nodes<'a> {
     /// are in sync.
     ///
     /// * `directory`: is created.
-    pub(super) fn up(network: &'a Network, program: &'a Path, directory: PathBuf) -> Result<Self, String> {
-        fs::create_dir_all(&directory).map_err(|error| format!("{}: {error}", directory.display()))?;
+    pub(super) fn up(
+        network: &'a Network,
+        program: &'a Path,
+        directory: PathBuf,
+    ) -> Result<Self, String> {
+        fs::create_dir_all(&directory)
+            .map_err(|error| format!("{}: {error}", directory.display()))?;
         let mut nodes = Self { network, program, directory, processes: Vec::new() };
         call(Command::new(program).args(["certs", "init", "--out"]).arg(&nodes.directory))?;
         let keys = ["keys", "generate", "--out"];
@@ -68,8 +73,8 @@ impl<'a> Nodes<'a> {
             issue.args(["--node", &node.to_string(), "--hosts", &address(node).to_string()]);
             call(&mut issue)?;
             let folder = nodes.folder(node);
-            let written =
-                fs::create_dir_all(&folder).and_then(|()| fs::write(nodes.config(node), config(node)));
+            let written = fs::create_dir_all(&folder)
+                .and_then(|()| fs::write(nodes.config(node), config(node)));
             written.map_err(|error| format!("{}: {error}", folder.display()))?;
         }
         call(Command::new(program).args(["init", "--open-join", "--config"]).arg(nodes.config(1)))?;
@@ -116,7 +121,8 @@ impl<'a> Nodes<'a> {
         let servers: Vec<String> = (1..=MACHINES).map(client).collect();
         let mut command = Command::new(self.program);
         command.args(["status", "--json", "--servers", &servers.join(","), "--keyring"]);
-        let output = command.arg(self.keyring()).output().map_err(|error| format!("status: {error}"))?;
+        let output =
+            command.arg(self.keyring()).output().map_err(|error| format!("status: {error}"))?;
         json::last_line(&String::from_utf8_lossy(&output.stdout))
     }
 
@@ -182,7 +188,9 @@ impl<'a> Nodes<'a> {
         let mut counters = Counters::default();
         for node in 1..=MACHINES {
             let text = self.metrics(node)?;
-            let count = |name| metric(&text, name).ok_or_else(|| format!("node {node} has no metric {name}"));
+            let count = |name| {
+                metric(&text, name).ok_or_else(|| format!("node {node} has no metric {name}"))
+            };
             counters.route_changes += count("swarmmq_route_changes_total")?;
             counters.relayed += count("swarmmq_packets_relayed_total")?;
         }
@@ -224,7 +232,13 @@ impl<'a> Nodes<'a> {
     pub(super) fn set(&self, name: &str, value: &str) -> Result<(), String> {
         let servers: Vec<String> = (1..=MACHINES).map(client).collect();
         let mut command = Command::new(self.program);
-        command.args(["settings", "set", &format!("{name}={value}"), "--servers", &servers.join(",")]);
+        command.args([
+            "settings",
+            "set",
+            &format!("{name}={value}"),
+            "--servers",
+            &servers.join(","),
+        ]);
         call(command.arg("--keyring").arg(self.keyring())).map(drop)
     }
 
@@ -242,8 +256,18 @@ impl<'a> Nodes<'a> {
     ) -> Result<Load, String> {
         let mut command = self.network.on(node, self.program);
         command.args(["bench", "e2e", "--producers", "2", "--consumers", "2", "--size", "256"]);
-        command.args(["--order", order, "--rate", &rate.to_string(), "--duration", &seconds.to_string()]);
-        command.args(more).args(["--json", "--servers", &client(node), "--keyring"]).arg(self.keyring());
+        command.args([
+            "--order",
+            order,
+            "--rate",
+            &rate.to_string(),
+            "--duration",
+            &seconds.to_string(),
+        ]);
+        command
+            .args(more)
+            .args(["--json", "--servers", &client(node), "--keyring"])
+            .arg(self.keyring());
         Load::start(command)
     }
 
@@ -267,7 +291,8 @@ impl Drop for Nodes<'_> {
         if let (Some(kept), Some(name)) =
             (std::env::var_os("SWARMMQ_KEEP_HISTORY"), self.directory.file_name())
         {
-            let (from, to) = (self.directory.join("node-1/data/journal"), Path::new(&kept).join(name));
+            let (from, to) =
+                (self.directory.join("node-1/data/journal"), Path::new(&kept).join(name));
             if let Err(error) = super::net::call(Command::new("cp").arg("-rT").args([from, to])) {
                 eprintln!("{error}");
             }
@@ -358,7 +383,10 @@ mod tests {
     #[test]
     fn a_node_listens_on_its_machine_and_has_all_others_as_seeds() {
         let text = config(2);
-        assert!(text.contains("client = \"127.77.0.2:7420\"\npeer = \"127.77.0.2:7421\"\n"), "{text}");
+        assert!(
+            text.contains("client = \"127.77.0.2:7420\"\npeer = \"127.77.0.2:7421\"\n"),
+            "{text}"
+        );
         assert!(text.contains("[\"127.77.0.1:7421\", \"127.77.0.3:7421\","), "{text}");
     }
 }

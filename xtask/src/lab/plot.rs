@@ -38,7 +38,9 @@ pub(super) fn svg(title: &str, policies: &[String], groups: &[Group]) -> String 
     let mut tick = low;
     while tick <= high * 1.001 {
         let at = y(tick);
-        text.push_str(&format!("<line x1=\"{LEFT}\" x2=\"{WIDTH}\" y1=\"{at:.1}\" y2=\"{at:.1}\"/>\n"));
+        text.push_str(&format!(
+            "<line x1=\"{LEFT}\" x2=\"{WIDTH}\" y1=\"{at:.1}\" y2=\"{at:.1}\"/>\n"
+        ));
         text.push_str(&label(LEFT - 6.0, at + 4.0, "end", &figure(tick)));
         tick *= 10.0;
     }
@@ -46,7 +48,8 @@ pub(super) fn svg(title: &str, policies: &[String], groups: &[Group]) -> String 
     let bar = space * (1.0 - GAP) / policies.len().max(1) as f64;
     for (number, group) in groups.iter().enumerate() {
         let left = LEFT + space * (number as f64 + GAP / 2.0);
-        for (place, (value, colour)) in group.values.iter().zip(COLOURS.iter().cycle()).enumerate() {
+        for (place, (value, colour)) in group.values.iter().zip(COLOURS.iter().cycle()).enumerate()
+        {
             let (x, top) = (left + bar * place as f64, y(*value));
             text.push_str(&format!(
                 "<rect x=\"{x:.1}\" y=\"{top:.1}\" width=\"{:.1}\" height=\"{:.1}\" fill=\"{colour}\"/>\n",
@@ -55,7 +58,12 @@ pub(super) fn svg(title: &str, policies: &[String], groups: &[Group]) -> String 
             ));
             text.push_str(&label(x + bar / 2.0, top - 4.0, "middle", &figure(*value)));
         }
-        text.push_str(&label(left + space * (1.0 - GAP) / 2.0, BOTTOM + 18.0, "middle", &group.name));
+        text.push_str(&label(
+            left + space * (1.0 - GAP) / 2.0,
+            BOTTOM + 18.0,
+            "middle",
+            &group.name,
+        ));
     }
     for (place, (policy, colour)) in policies.iter().zip(COLOURS.iter().cycle()).enumerate() {
         let x = LEFT + 140.0 * place as f64;
@@ -75,8 +83,12 @@ fn label(x: f64, y: f64, anchor: &str, words: &str) -> String {
 
 /// The powers of ten around all values. Values above the upper one are infinite.
 fn decades(groups: &[Group]) -> (f64, f64) {
-    let finite =
-        || groups.iter().flat_map(|group| &group.values).filter(|value| value.is_finite() && **value > 0.0);
+    let finite = || {
+        groups
+            .iter()
+            .flat_map(|group| &group.values)
+            .filter(|value| value.is_finite() && **value > 0.0)
+    };
     let low = finite().copied().fold(f64::INFINITY, f64::min).min(1e6);
     let high = finite().copied().fold(0.0, f64::max).max(low);
     let low = 10_f64.powf(low.log10().floor());
@@ -115,7 +127,8 @@ mod tests {
             .filter_map(|line| line.split("height=\"").nth(1)?.split('"').next()?.parse().ok())
             .collect();
         assert_eq!(heights, [140.0, 0.0, 280.0, 280.0]);
-        for word in [">static-hash<", ">least-cost<", ">control<", ">cut<", ">never<", ">p99, ms<"] {
+        for word in [">static-hash<", ">least-cost<", ">control<", ">cut<", ">never<", ">p99, ms<"]
+        {
             assert!(text.contains(word), "{word}: {text}");
         }
         assert_eq!(text.matches("<text").count(), text.matches("</text>").count());

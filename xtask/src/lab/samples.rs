@@ -44,7 +44,8 @@ impl Spread {
         values.sort_by(f64::total_cmp);
         let max = *values.last().ok_or("no message was due during the measurement")?;
         // The smallest value that is not below this share of all values, in thousandths.
-        let at = |thousandths: usize| values[(values.len() * thousandths).div_ceil(1000).max(1) - 1];
+        let at =
+            |thousandths: usize| values[(values.len() * thousandths).div_ceil(1000).max(1) - 1];
         Ok(Self { p50: at(500), p99: at(990), p99_9: at(999), max })
     }
 }
@@ -98,6 +99,9 @@ mod tests {
     #[test]
     fn percentages_and_medians_are_correct() {
         assert_eq!(percent_within([1.0, 1000.0, 1000.1, f64::INFINITY].into_iter(), 1000.0), 50.0);
-        assert_eq!((median(vec![3.0, 1.0, 2.0]), median(vec![4.0, 1.0]), median(vec![])), (2.0, 2.5, 0.0));
+        assert_eq!(
+            (median(vec![3.0, 1.0, 2.0]), median(vec![4.0, 1.0]), median(vec![])),
+            (2.0, 2.5, 0.0)
+        );
     }
 }

@@ -88,8 +88,10 @@ impl Figures {
 
     /// A table row under [`HEAD`].
     pub(super) fn row(&self, name: &str, verdict: &str) -> String {
-        let gaps =
-            format!("{:>11.0} {:>12.0} {:>10.1}", self.publish_gap_ms, self.delivery_gap_ms, self.ack_p99_ms);
+        let gaps = format!(
+            "{:>11.0} {:>12.0} {:>10.1}",
+            self.publish_gap_ms, self.delivery_gap_ms, self.ack_p99_ms
+        );
         let paths = format!(
             "{:>4} {:>7} {:>8} {:>6}",
             self.hops, self.route_changes, self.relayed, self.leader_terms
@@ -150,7 +152,12 @@ mod tests {
     }
 
     fn good() -> Figures {
-        Figures { published: 1000.0, publish_gap_ms: 400.0, delivery_gap_ms: 2000.0, ..Figures::default() }
+        Figures {
+            published: 1000.0,
+            publish_gap_ms: 400.0,
+            delivery_gap_ms: 2000.0,
+            ..Figures::default()
+        }
     }
 
     #[test]
@@ -203,6 +210,9 @@ mod tests {
         assert_eq!(row.find("passed"), HEAD.find("VERDICT"), "{HEAD}\n{row}");
         let value = json::parse(&good().json("cut", &["a \"b\"".into()])).unwrap();
         assert_eq!(value.number("longest_delivery_gap_ms"), Ok(2000.0));
-        assert_eq!((value.at("passed"), value.text("missed.0")), (Some(&Value::Bool(false)), Ok("a \"b\"")));
+        assert_eq!(
+            (value.at("passed"), value.text("missed.0")),
+            (Some(&Value::Bool(false)), Ok("a \"b\""))
+        );
     }
 }

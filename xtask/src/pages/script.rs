@@ -42,7 +42,9 @@ impl Script {
                 if language == "sh" {
                     script.add_block(number, &body, mark.take());
                 } else if !NOT_COMMANDS.contains(&language) {
-                    return Err(format!("{number}: mark this block as `sh`, or one of {NOT_COMMANDS:?}"));
+                    return Err(format!(
+                        "{number}: mark this block as `sh`, or one of {NOT_COMMANDS:?}"
+                    ));
                 }
             } else if let Some(start) = line.trim().strip_prefix("<!-- test") {
                 let comment = until(start, "-->")?;
@@ -51,7 +53,8 @@ impl Script {
                     Some(("-with", command)) => mark = Some(Mark::With(command.trim().to_owned())),
                     Some(("-skip", reason)) => mark = Some(Mark::Skip(reason.trim().to_owned())),
                     Some(("-nodes", count)) => {
-                        nodes = count.trim().parse().map_err(|error| format!("{number}: {error}"))?;
+                        nodes =
+                            count.trim().parse().map_err(|error| format!("{number}: {error}"))?;
                     }
                     _ => {
                         return Err(format!(
@@ -87,8 +90,7 @@ mod tests {
 
     #[test]
     fn blocks_and_comments_keep_their_line_numbers() {
-        let page =
-            "# Title\n<!-- test:\nbefore\n-->\n```sh\nshown\n```\n```text\noutput\n```\n<!-- test: after -->";
+        let page = "# Title\n<!-- test:\nbefore\n-->\n```sh\nshown\n```\n```text\noutput\n```\n<!-- test: after -->";
         let text = Script::of(page).unwrap().text;
         assert_eq!(
             text,
@@ -111,9 +113,13 @@ mod tests {
 
     #[test]
     fn mistakes_that_would_hide_commands_are_refused() {
-        for page in
-            ["```bash\na\n```", "```sh\na", "<!-- test-skip: -->", "<!-- tests: a -->", "<!-- test: a"]
-        {
+        for page in [
+            "```bash\na\n```",
+            "```sh\na",
+            "<!-- test-skip: -->",
+            "<!-- tests: a -->",
+            "<!-- test: a",
+        ] {
             assert!(Script::of(page).is_err_and(|error| error.starts_with("1: ")), "{page}");
         }
     }

@@ -41,7 +41,8 @@ pub(super) fn restart(setting: &Setting) -> Result<Vec<Verdict>, String> {
     cluster.feed(&["send", "targets.settled", "-"], MANY, MESSAGE_BYTES)?;
     let count = MANY.to_string();
     let mut taking = cluster.command(&["recv", "targets.settled", "-n", &count]);
-    let taken = taking.stdout(std::process::Stdio::null()).status().map_err(|error| error.to_string())?;
+    let taken =
+        taking.stdout(std::process::Stdio::null()).status().map_err(|error| error.to_string())?;
     if !taken.success() {
         return Err(format!("cannot receive all messages: {taken}"));
     }
@@ -57,8 +58,9 @@ pub(super) fn restart(setting: &Setting) -> Result<Vec<Verdict>, String> {
         Figure::new("kill -9 to serving", "s", seconds, Target::NeverAbove(3.0)),
         Figure::new("peak memory while starting", "MB", peaks, Target::None),
     ];
-    let what =
-        format!("restart with 1,000,000 settled and 100,000 live messages of 1 KiB, {repetitions} times");
+    let what = format!(
+        "restart with 1,000,000 settled and 100,000 live messages of 1 KiB, {repetitions} times"
+    );
     Ok(vec![Verdict::new("restart", what, figures)])
 }
 

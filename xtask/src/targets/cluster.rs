@@ -49,7 +49,8 @@ impl Cluster {
     /// Starts a new node with default settings.
     pub(super) fn up(setting: &Setting, name: &str) -> Result<Self, String> {
         let directory = setting.directory.join(name);
-        std::fs::create_dir_all(&directory).map_err(|error| format!("{}: {error}", directory.display()))?;
+        std::fs::create_dir_all(&directory)
+            .map_err(|error| format!("{}: {error}", directory.display()))?;
         let cleaner = Command::new("sh")
             .args(["-c", CLEAN_UP, "clean-up"])
             .args([&setting.program, &directory])
@@ -85,7 +86,11 @@ impl Cluster {
         if !output.status.success() {
             let printed = String::from_utf8_lossy(&output.stdout);
             let errors = String::from_utf8_lossy(&output.stderr);
-            return Err(format!("swarmmq {}: {}: {errors}{printed}", words.join(" "), output.status));
+            return Err(format!(
+                "swarmmq {}: {}: {errors}{printed}",
+                words.join(" "),
+                output.status
+            ));
         }
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
@@ -100,7 +105,8 @@ impl Cluster {
         let mut command = self.command(words);
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut child = command.spawn().map_err(|error| format!("{}: {error}", words.join(" ")))?;
-        let mut input = std::io::BufWriter::with_capacity(1 << 20, child.stdin.take().expect("piped above"));
+        let mut input =
+            std::io::BufWriter::with_capacity(1 << 20, child.stdin.take().expect("piped above"));
         // If the command ends early, its error is reported below.
         let padding = format!("{}\n", ".".repeat(bytes.saturating_sub(NUMBER_BYTES)));
         let mut line = |number| write!(input, "{number:0NUMBER_BYTES$}{padding}");
@@ -120,7 +126,8 @@ impl Cluster {
 
     fn node(&self) -> Result<Value, String> {
         let path = self.directory.join(".swarmmq/cluster.json");
-        let text = std::fs::read_to_string(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+        let text = std::fs::read_to_string(&path)
+            .map_err(|error| format!("{}: {error}", path.display()))?;
         let cluster = json::parse(&text)?;
         cluster.at("nodes.0").cloned().ok_or_else(|| format!("{} lists no node", path.display()))
     }
@@ -236,7 +243,10 @@ impl Load {
             let line = match self.progress.recv_timeout(left) {
                 Ok(line) => line,
                 Err(mpsc::RecvTimeoutError::Timeout) => {
-                    return Err(format!("the load is stalled; its last output: {}", self.last_lines()));
+                    return Err(format!(
+                        "the load is stalled; its last output: {}",
+                        self.last_lines()
+                    ));
                 }
                 Err(mpsc::RecvTimeoutError::Disconnected) => {
                     let printed = self.printed();
@@ -271,15 +281,16 @@ impl Load {
         self.output_lines.extend(self.progress.iter());
         let status = self.running.0.wait().map_err(|error| error.to_string())?;
         let printed = self.printed();
-        let result =
-            json::last_line(&printed).map_err(|error| format!("{status}: {error}: {}", self.last_lines()))?;
+        let result = json::last_line(&printed)
+            .map_err(|error| format!("{status}: {error}: {}", self.last_lines()))?;
         Ok((status.code(), result))
     }
 }
 
 /// The response to a GET request.
 pub(crate) fn get(address: &str, path: &str) -> Option<String> {
-    let mut stream = TcpStream::connect_timeout(&address.parse().ok()?, Duration::from_millis(500)).ok()?;
+    let mut stream =
+        TcpStream::connect_timeout(&address.parse().ok()?, Duration::from_millis(500)).ok()?;
     stream.set_read_timeout(Some(Duration::from_secs(5))).ok()?;
     write!(stream, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").ok()?;
     let mut answer = String::new();
@@ -325,7 +336,9 @@ mod tests {
 
     fn two_words() -> Load {
         let mut command = Command::new("sh");
-        command.args(["-c", "echo one >&2; echo two >&2; echo '{\"a\":1}'; exit 3"]).stdin(Stdio::null());
+        command
+            .args(["-c", "echo one >&2; echo two >&2; echo '{\"a\":1}'; exit 3"])
+            .stdin(Stdio::null());
         Load::start(command).unwrap()
     }
 }

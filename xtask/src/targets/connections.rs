@@ -56,8 +56,11 @@ pub(super) fn run(setting: &Setting) -> Result<Vec<Verdict>, String> {
             Target::None,
         ),
     ];
-    let mut verdict =
-        Verdict::new("connections", "10,000 idle authenticated connections and 100 active ones", figures);
+    let mut verdict = Verdict::new(
+        "connections",
+        "10,000 idle authenticated connections and 100 active ones",
+        figures,
+    );
     verdict.error = (code != Some(0)).then(|| describe(code, &report));
     Ok(vec![verdict])
 }

@@ -49,8 +49,9 @@ pub(super) fn run(setting: &Setting) -> Result<Vec<Verdict>, String> {
     let none = |what: &str, field: &str| {
         Ok::<_, String>(Figure::new(what, "", count(field)?, Target::NeverAbove(0.0)))
     };
-    let reported =
-        |what: &str, unit, field: &str| Ok::<_, String>(Figure::new(what, unit, count(field)?, Target::None));
+    let reported = |what: &str, unit, field: &str| {
+        Ok::<_, String>(Figure::new(what, unit, count(field)?, Target::None))
+    };
     let figures = vec![
         none("lost", "lost")?,
         none("duplicated", "duplicated")?,
@@ -75,8 +76,9 @@ pub(super) fn run(setting: &Setting) -> Result<Vec<Verdict>, String> {
 
 /// Requests an early end of the load. It still checks everything.
 fn interrupt(pid: u32) -> Result<(), String> {
-    let status =
-        Command::new("sh").args(["-c", "kill -s INT \"$1\"", "interrupt", &pid.to_string()]).status();
+    let status = Command::new("sh")
+        .args(["-c", "kill -s INT \"$1\"", "interrupt", &pid.to_string()])
+        .status();
     match status {
         Ok(status) if status.success() => Ok(()),
         other => Err(format!("cannot interrupt the load: {other:?}")),

@@ -11,13 +11,15 @@ pub(super) fn sequential_write(directory: &Path) -> Result<f64, String> {
     let path = directory.join("disk");
     let written = write(&path).map_err(|error| format!("cannot write {}: {error}", path.display()));
     // Remove the file even after a failure, so that a full disk does not stay full.
-    let removed = std::fs::remove_file(&path).map_err(|error| format!("{}: {error}", path.display()));
+    let removed =
+        std::fs::remove_file(&path).map_err(|error| format!("{}: {error}", path.display()));
     written.and_then(|rate| removed.map(|()| rate))
 }
 
 fn write(path: &Path) -> std::io::Result<f64> {
     // No zeros: some disks write them faster than encrypted data.
-    let step: Vec<u8> = (0..STEP_BYTES).map(|at| (at.wrapping_mul(2_654_435_761) >> 7) as u8).collect();
+    let step: Vec<u8> =
+        (0..STEP_BYTES).map(|at| (at.wrapping_mul(2_654_435_761) >> 7) as u8).collect();
     let mut file = File::create(path)?;
     let began = Instant::now();
     for _ in 0..STEPS {

@@ -15,7 +15,9 @@ impl Value {
     /// The value at a path such as `latency_us.p99` or `nodes.0.pid`.
     pub(crate) fn at(&self, path: &str) -> Option<&Self> {
         path.split('.').try_fold(self, |value, step| match value {
-            Self::Object(fields) => fields.iter().find(|(name, _)| name == step).map(|(_, value)| value),
+            Self::Object(fields) => {
+                fields.iter().find(|(name, _)| name == step).map(|(_, value)| value)
+            }
             Self::List(items) => items.get(step.parse::<usize>().ok()?),
             _ => None,
         })
@@ -47,7 +49,8 @@ pub(crate) fn parse(text: &str) -> Result<Value, String> {
 
 /// Parses the last line of a command's output, which is its result.
 pub(crate) fn last_line(text: &str) -> Result<Value, String> {
-    let line = text.lines().rfind(|line| !line.trim().is_empty()).ok_or("the command printed nothing")?;
+    let line =
+        text.lines().rfind(|line| !line.trim().is_empty()).ok_or("the command printed nothing")?;
     parse(line)
 }
 
@@ -134,8 +137,10 @@ impl Reader<'_> {
     }
 
     fn number(&mut self) -> Result<Value, String> {
-        let end =
-            self.rest.find(|c: char| !c.is_ascii_digit() && !"+-.eE".contains(c)).unwrap_or(self.rest.len());
+        let end = self
+            .rest
+            .find(|c: char| !c.is_ascii_digit() && !"+-.eE".contains(c))
+            .unwrap_or(self.rest.len());
         let (digits, rest) = self.rest.split_at(end);
         let number = digits.parse().map_err(|_| self.unexpected())?;
         self.rest = rest;
@@ -157,10 +162,14 @@ impl Reader<'_> {
                     Some((_, 't')) => text.push('\t'),
                     Some((_, 'r')) => text.push('\r'),
                     Some((at, 'u')) => {
-                        let code =
-                            self.rest.get(at + 1..at + 5).and_then(|hex| u32::from_str_radix(hex, 16).ok());
+                        let code = self
+                            .rest
+                            .get(at + 1..at + 5)
+                            .and_then(|hex| u32::from_str_radix(hex, 16).ok());
                         // Surrogate pairs are not decoded, because they do not matter here.
-                        text.push(code.and_then(char::from_u32).unwrap_or(char::REPLACEMENT_CHARACTER));
+                        text.push(
+                            code.and_then(char::from_u32).unwrap_or(char::REPLACEMENT_CHARACTER),
+                        );
                         chars.nth(3);
                     }
                     Some((_, c @ ('"' | '\\' | '/'))) => text.push(c),
@@ -185,7 +194,9 @@ mod tests {
         assert_eq!(value.text("c"), Ok("x \"y\" A\n"));
         assert_eq!(value.at("a.b.2"), Some(&Value::Null));
         assert_eq!(value.at("e"), Some(&Value::List(Vec::new())));
-        assert!(value.at("a.z").is_none() && value.number("c").is_err() && value.text("a.b.9").is_err());
+        assert!(
+            value.at("a.z").is_none() && value.number("c").is_err() && value.text("a.b.9").is_err()
+        );
     }
 
     #[test]

@@ -15,9 +15,20 @@ pub(super) fn run(setting: &Setting) -> Result<Vec<Verdict>, String> {
     let (mut p50, mut p99, mut ack, mut others) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for _ in 0..repetitions {
         let (machine, before) = (MachineTime::now()?, Cpu::of(pid)?);
-        let report =
-            cluster.json(&["bench", "e2e", "--rate", "1000", "--size", "1KiB", "--duration", seconds])?;
-        others.push(MachineTime::now()?.others_percent_since(&machine, Cpu::of(pid)?.since(&before).total()));
+        let report = cluster.json(&[
+            "bench",
+            "e2e",
+            "--rate",
+            "1000",
+            "--size",
+            "1KiB",
+            "--duration",
+            seconds,
+        ])?;
+        others.push(
+            MachineTime::now()?
+                .others_percent_since(&machine, Cpu::of(pid)?.since(&before).total()),
+        );
         p50.push(report.number("latency_us.p50")? / 1000.0);
         p99.push(report.number("latency_us.p99")? / 1000.0);
         ack.push(report.number("ack_latency_us.p50")? / 1000.0);

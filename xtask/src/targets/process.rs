@@ -102,7 +102,8 @@ fn parse_ticks(stat: &str) -> Option<[u64; 4]> {
 /// stolen by the host does.
 fn parse_machine(stat: &str) -> Option<(u64, u64)> {
     let line = stat.lines().find_map(|line| line.strip_prefix("cpu "))?;
-    let fields: Vec<u64> = line.split_whitespace().take(8).map_while(|field| field.parse().ok()).collect();
+    let fields: Vec<u64> =
+        line.split_whitespace().take(8).map_while(|field| field.parse().ok()).collect();
     let [_, _, _, idle, waiting, ..] = fields[..] else { return None };
     let total = fields.iter().sum();
     Some((total - idle - waiting, total))

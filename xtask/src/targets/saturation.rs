@@ -22,7 +22,8 @@ pub(super) fn run(setting: &Setting) -> Result<Vec<Verdict>, String> {
     let (repetitions, seconds) = if setting.quick { (2, "4") } else { (5, "8") };
     let cluster = Cluster::up(setting, "saturation")?;
     let pid = cluster.pid()?;
-    let (mut disk, mut rates, mut delivered, mut cpu) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let (mut disk, mut rates, mut delivered, mut cpu) =
+        (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     // Kernel time is mostly the copy into the page cache. Its cost depends more on the machine than
     // on the node.
     let (mut user, mut system) = (Vec::new(), Vec::new());

@@ -69,7 +69,8 @@ impl Figure {
     }
 
     fn json(&self) -> String {
-        let number = |value: Option<f64>| value.map_or("null".to_owned(), |value| format!("{value}"));
+        let number =
+            |value: Option<f64>| value.map_or("null".to_owned(), |value| format!("{value}"));
         format!(
             "{{\"what\":{},\"unit\":{},\"median\":{},\"min\":{},\"max\":{},\"samples\":{},\"target\":{},\"passed\":{}}}",
             quote(&self.what),
@@ -178,7 +179,8 @@ fn number(value: f64) -> String {
         _ => 2,
     };
     let text = format!("{value:.decimals$}");
-    let (whole, fraction) = text.split_once('.').map_or((text.as_str(), None), |(w, f)| (w, Some(f)));
+    let (whole, fraction) =
+        text.split_once('.').map_or((text.as_str(), None), |(w, f)| (w, Some(f)));
     let (sign, digits) = whole.strip_prefix('-').map_or(("", whole), |digits| ("-", digits));
     let mut grouped = String::from(sign);
     for (index, digit) in digits.chars().enumerate() {
@@ -227,13 +229,17 @@ mod tests {
         assert!(!Verdict::new("a", "", vec![good.clone(), bad]).passed());
         assert!(!Verdict::new("a", "", vec![shown]).passed());
         assert!(!Verdict::broken("a", "no disk").passed());
-        assert!(!Verdict { error: Some("late".into()), ..Verdict::new("a", "", vec![good]) }.passed());
+        assert!(
+            !Verdict { error: Some("late".into()), ..Verdict::new("a", "", vec![good]) }.passed()
+        );
     }
 
     #[test]
     fn a_missed_target_is_shown_beside_the_measured_value() {
-        let figures =
-            vec![figure(&[1234.5, 90.0, 5000.0], Target::AtLeast(150_000.0)), figure(&[0.25], Target::None)];
+        let figures = vec![
+            figure(&[1234.5, 90.0, 5000.0], Target::AtLeast(150_000.0)),
+            figure(&[0.25], Target::None),
+        ];
         let verdict = Verdict::new("throughput", "a load", figures);
         assert_eq!(
             verdict.show(),

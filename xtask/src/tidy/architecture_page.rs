@@ -17,7 +17,11 @@ pub(super) fn check(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
     let count = page.text.lines().count();
     if count > LINES_MAX {
-        findings.push(Finding::new(PAGE, 0, format!("{count} lines; at most {LINES_MAX} are allowed")));
+        findings.push(Finding::new(
+            PAGE,
+            0,
+            format!("{count} lines; at most {LINES_MAX} are allowed"),
+        ));
     }
     for (index, line) in page.text.lines().enumerate() {
         for name in line.split('`').skip(1).step_by(2) {
@@ -38,8 +42,9 @@ fn names_nothing(tree: &Tree, name: &str) -> bool {
     if ROOTS.iter().any(|root| name.starts_with(root)) {
         return tree.file(name).is_none() && !tree.is_folder(name);
     }
-    let is_end_of =
-        |path: &str| path.strip_suffix(name).is_some_and(|rest| rest.is_empty() || rest.ends_with('/'));
+    let is_end_of = |path: &str| {
+        path.strip_suffix(name).is_some_and(|rest| rest.is_empty() || rest.ends_with('/'))
+    };
     name.ends_with(".rs") && !tree.files().iter().any(|file| is_end_of(&file.path))
 }
 
@@ -77,6 +82,9 @@ mod tests {
     #[test]
     fn a_missing_or_overlong_page_is_found() {
         assert_eq!(lines(&check(&Tree::of(&[]))), ["ARCHITECTURE.md: the page is missing"]);
-        assert_eq!(findings(&"\n".repeat(121)), ["ARCHITECTURE.md: 121 lines; at most 120 are allowed"]);
+        assert_eq!(
+            findings(&"\n".repeat(121)),
+            ["ARCHITECTURE.md: 121 lines; at most 120 are allowed"]
+        );
     }
 }

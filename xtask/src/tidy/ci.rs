@@ -32,7 +32,11 @@ pub(super) fn check(tree: &Tree) -> Vec<Finding> {
         }
     }
     for (line, found) in has.iter().skip(step::CHECK.len()) {
-        findings.push(Finding::new(SCRIPT, *line, format!("has `{found}`, which `cargo x check` lacks")));
+        findings.push(Finding::new(
+            SCRIPT,
+            *line,
+            format!("has `{found}`, which `cargo x check` lacks"),
+        ));
     }
     let readme = tree.file(README).map_or("", |file| &file.text);
     for command in FIRST_COMMANDS.iter().filter(|command| !readme.contains(**command)) {
@@ -50,7 +54,8 @@ mod tests {
     }
 
     fn script() -> String {
-        let steps: Vec<String> = step::CHECK.iter().map(|step| format!("step {}", step.0)).collect();
+        let steps: Vec<String> =
+            step::CHECK.iter().map(|step| format!("step {}", step.0)).collect();
         format!("#!/usr/bin/env bash\nstep() {{\n  \"$@\"\n}}\n{}\n", steps.join("\n"))
     }
 
@@ -74,6 +79,9 @@ mod tests {
     #[test]
     fn a_readme_without_the_commands_is_found() {
         let found = lines(&check(&Tree::of(&[(SCRIPT, &script()), (README, "# SwarmMQ")])));
-        assert_eq!(found, FIRST_COMMANDS.map(|command| format!("{README}: does not name `{command}`")));
+        assert_eq!(
+            found,
+            FIRST_COMMANDS.map(|command| format!("{README}: does not name `{command}`"))
+        );
     }
 }

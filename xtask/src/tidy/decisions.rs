@@ -14,11 +14,19 @@ pub(super) fn check(tree: &Tree) -> Vec<Finding> {
     let index = tree.file(INDEX).map_or("", |file| &file.text);
     let mut numbers: BTreeMap<&str, &str> = BTreeMap::new();
     for file in tree.with_suffix(".md") {
-        let Some(name) = file.path.strip_prefix(FOLDER).filter(|name| *name != "README.md") else { continue };
-        let Some(number) =
-            name.split_once('-').map(|(number, _)| number).filter(|number| is_decision_number(number))
+        let Some(name) = file.path.strip_prefix(FOLDER).filter(|name| *name != "README.md") else {
+            continue;
+        };
+        let Some(number) = name
+            .split_once('-')
+            .map(|(number, _)| number)
+            .filter(|number| is_decision_number(number))
         else {
-            findings.push(Finding::new(&file.path, 0, "a decision page is named NNNN-what-was-decided.md"));
+            findings.push(Finding::new(
+                &file.path,
+                0,
+                "a decision page is named NNNN-what-was-decided.md",
+            ));
             continue;
         };
         if let Some(other) = numbers.insert(number, name) {

@@ -52,15 +52,33 @@ const ROWS: &[Row] = &[
             "tracing-subscriber",
         ],
     },
-    Row { folder: "tls", ours: &["protocol"], never: &["axum", "mio", "serde", "tokio", "tracing"] },
+    Row {
+        folder: "tls",
+        ours: &["protocol"],
+        never: &["axum", "mio", "serde", "tokio", "tracing"],
+    },
     Row { folder: "server", ours: &["engine", "protocol", "tls"], never: &[] },
     Row { folder: "client", ours: &["protocol", "seal", "tls"], never: &["raft"] },
     Row { folder: "backup", ours: &["client", "engine", "protocol", "tls"], never: &[] },
-    Row { folder: "cli", ours: &["backup", "client", "protocol", "seal", "server", "tls"], never: &[] },
+    Row {
+        folder: "cli",
+        ours: &["backup", "client", "protocol", "seal", "server", "tls"],
+        never: &[],
+    },
     Row {
         folder: "sim",
         ours: &["engine", "protocol", "seal"],
-        never: &["axum", "getrandom", "mio", "rand", "rustix", "signal-hook", "tempfile", "tokio", "tracing"],
+        never: &[
+            "axum",
+            "getrandom",
+            "mio",
+            "rand",
+            "rustix",
+            "signal-hook",
+            "tempfile",
+            "tokio",
+            "tracing",
+        ],
     },
     Row { folder: "fuzz", ours: &["engine", "protocol", "seal"], never: &["mio", "tokio"] },
     Row { folder: "bench", ours: &["client"], never: &["raft"] },
@@ -78,13 +96,15 @@ struct Manifest {
 /// Reports every dependency that the table does not allow.
 pub(super) fn check(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let real_names = tree.file("Cargo.toml").map(|root| workspace_renames(&root.text)).unwrap_or_default();
+    let real_names =
+        tree.file("Cargo.toml").map(|root| workspace_renames(&root.text)).unwrap_or_default();
     let mut manifests = BTreeMap::new();
     for file in tree.with_suffix("/Cargo.toml") {
         if file.path.matches('/').count() == if file.path.starts_with("crates/") { 2 } else { 1 }
             && let Some(folder) = file.crate_name()
         {
-            manifests.insert(folder.to_owned(), (file.path.clone(), manifest(&file.text, &real_names)));
+            manifests
+                .insert(folder.to_owned(), (file.path.clone(), manifest(&file.text, &real_names)));
         }
     }
     for (folder, (path, manifest)) in &manifests {
@@ -98,7 +118,8 @@ pub(super) fn check(tree: &Tree) -> Vec<Finding> {
             continue;
         }
         let Some(row) = ROWS.iter().find(|row| row.folder == folder) else {
-            let what = format!("add crate `{folder}` to the table in `xtask/src/tidy/dependencies.rs`");
+            let what =
+                format!("add crate `{folder}` to the table in `xtask/src/tidy/dependencies.rs`");
             findings.push(Finding::new(path, 0, what));
             continue;
         };
@@ -116,8 +137,10 @@ pub(super) fn check(tree: &Tree) -> Vec<Finding> {
 /// are two. In the lock file, `rustls` depends on a cryptographic library only if some crate
 /// enables such a feature.
 fn provider_of_rustls(lock: &str) -> Option<Finding> {
-    let package = lock.split("[[package]]").find(|package| package.contains("\nname = \"rustls\"\n"))?;
-    let library = ["ring", "aws-lc-rs"].into_iter().find(|name| package.contains(&format!("\"{name}\"")))?;
+    let package =
+        lock.split("[[package]]").find(|package| package.contains("\nname = \"rustls\"\n"))?;
+    let library =
+        ["ring", "aws-lc-rs"].into_iter().find(|name| package.contains(&format!("\"{name}\"")))?;
     let what = format!(
         "a feature of `rustls` selects `{library}`, which breaks programs with another provider; \
          `tls` passes its own (docs/decisions/0022-one-cryptographic-library.md)"
@@ -131,11 +154,16 @@ fn direct(row: &Row, path: &str, manifest: &Manifest, findings: &mut Vec<Finding
         if let Some(ours) = ours(name)
             && !row.ours.contains(&ours)
         {
-            findings.push(Finding::new(path, *line, format!("`{}` must not depend on `{ours}`", row.folder)));
+            findings.push(Finding::new(
+                path,
+                *line,
+                format!("`{}` must not depend on `{ours}`", row.folder),
+            ));
         }
     }
     for (name, line) in &manifest.tests {
-        let allowed = ours(name).map_or(!row.never.contains(&name.as_str()), |ours| row.ours.contains(&ours));
+        let allowed =
+            ours(name).map_or(!row.never.contains(&name.as_str()), |ours| row.ours.contains(&ours));
         if !allowed {
             let what = format!("`{}` must not depend on `{name}`, not even in tests", row.folder);
             findings.push(Finding::new(path, *line, what));
@@ -161,7 +189,11 @@ fn reached(
             match ours(name) {
                 Some(ours) => {
                     if chain.len() > 1 && !may_reach(row, ours) {
-                        let what = format!("`{}` depends on `{ours}` via {}", row.folder, chain.join(" -> "));
+                        let what = format!(
+                            "`{}` depends on `{ours}` via {}",
+                            row.folder,
+                            chain.join(" -> ")
+                        );
                         findings.push(Finding::new(path, line, what));
                     }
                     if seen.insert(ours.to_owned()) {
@@ -292,9 +324,14 @@ mod tests {
 
     #[test]
     fn a_server_that_depends_on_seal_is_found() {
-        let files =
-            [("crates/server/Cargo.toml", "[package]\n[dependencies]\nswarmmq-seal.workspace = true\n")];
-        assert_eq!(findings(&files), ["crates/server/Cargo.toml:3: `server` must not depend on `seal`"]);
+        let files = [(
+            "crates/server/Cargo.toml",
+            "[package]\n[dependencies]\nswarmmq-seal.workspace = true\n",
+        )];
+        assert_eq!(
+            findings(&files),
+            ["crates/server/Cargo.toml:3: `server` must not depend on `seal`"]
+        );
     }
 
     #[test]
@@ -362,9 +399,9 @@ mod tests {
 
     #[test]
     fn test_dependencies_follow_the_same_rules() {
-        let files = [("crates/client/Cargo.toml", "[dev-dependencies]\nswarmmq-server.workspace = true\n")];
-        let expected =
-            "crates/client/Cargo.toml:2: `client` must not depend on `swarmmq-server`, not even in tests";
+        let files =
+            [("crates/client/Cargo.toml", "[dev-dependencies]\nswarmmq-server.workspace = true\n")];
+        let expected = "crates/client/Cargo.toml:2: `client` must not depend on `swarmmq-server`, not even in tests";
         assert_eq!(findings(&files), [expected]);
     }
 
@@ -376,7 +413,10 @@ mod tests {
 
     #[test]
     fn undocumented_crates_and_tools_with_dependencies_are_found() {
-        let files = [("crates/extra/Cargo.toml", ""), ("xtask/Cargo.toml", "[dependencies]\nclap = \"4\"\n")];
+        let files = [
+            ("crates/extra/Cargo.toml", ""),
+            ("xtask/Cargo.toml", "[dependencies]\nclap = \"4\"\n"),
+        ];
         assert_eq!(
             findings(&files),
             [

@@ -16,7 +16,11 @@ pub(super) fn check(tree: &Tree) -> Vec<Finding> {
                     ));
                 }
             }
-            _ => findings.push(Finding::new(&file.path, 1, "the file must begin with `//!` and its purpose")),
+            _ => findings.push(Finding::new(
+                &file.path,
+                1,
+                "the file must begin with `//!` and its purpose",
+            )),
         }
     }
     findings
@@ -33,7 +37,10 @@ mod tests {
     #[test]
     fn a_file_with_a_description_passes() {
         assert_eq!(
-            findings(&[("crates/seal/src/lib.rs", "//! Seals.\n"), ("crates/cli/tests/demo.rs", "")]),
+            findings(&[
+                ("crates/seal/src/lib.rs", "//! Seals.\n"),
+                ("crates/cli/tests/demo.rs", "")
+            ]),
             [] as [&str; 0]
         );
     }

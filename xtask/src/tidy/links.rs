@@ -46,7 +46,8 @@ fn broken(tree: &Tree, from: &str, target: &str) -> Option<String> {
         return Some(format!("the target of link `{target}` does not exist"));
     }
     let (page, heading) = (tree.file(&path)?, heading?);
-    let known = !page.path.ends_with(".md") || headings(&page.text).iter().any(|known| known == heading);
+    let known =
+        !page.path.ends_with(".md") || headings(&page.text).iter().any(|known| known == heading);
     (!known).then(|| format!("link `{target}`: `{path}` does not have this heading"))
 }
 
@@ -114,7 +115,9 @@ fn prose(text: &str) -> Vec<(usize, String)> {
     let lines = text.lines().zip(fences(text)).enumerate();
     lines
         .filter(|(_, (_, fenced))| !fenced)
-        .map(|(index, (line, _))| (index + 1, line.split('`').step_by(2).collect::<Vec<_>>().join(" ")))
+        .map(|(index, (line, _))| {
+            (index + 1, line.split('`').step_by(2).collect::<Vec<_>>().join(" "))
+        })
         .collect()
 }
 
@@ -167,8 +170,12 @@ mod tests {
 
     #[test]
     fn pages_missing_in_the_contents_are_found() {
-        let files =
-            [("docs/SUMMARY.md", "[a](a.md)"), ("docs/a.md", ""), ("docs/b.md", ""), ("README.md", "")];
+        let files = [
+            ("docs/SUMMARY.md", "[a](a.md)"),
+            ("docs/a.md", ""),
+            ("docs/b.md", ""),
+            ("README.md", ""),
+        ];
         assert_eq!(
             lines(&check(&Tree::of(&files))),
             ["docs/b.md:1: `docs/SUMMARY.md` does not list this page"]
@@ -177,6 +184,9 @@ mod tests {
 
     #[test]
     fn repeated_headings_are_numbered() {
-        assert_eq!(headings("# A b\n## A b\n```\n# not one\n```\n## C: `d`!\n"), ["a-b", "a-b-1", "c-d"]);
+        assert_eq!(
+            headings("# A b\n## A b\n```\n# not one\n```\n## C: `d`!\n"),
+            ["a-b", "a-b-1", "c-d"]
+        );
     }
 }

@@ -37,7 +37,8 @@ const BANNED: &[(&str, &str)] = &[
 ];
 
 /// Modules that contain something forbidden. Importing them as a whole would hide what is used.
-const NAME_THE_ITEM: &[&str] = &["std", "std::collections", "std::hash", "std::sync", "std::time", "ring"];
+const NAME_THE_ITEM: &[&str] =
+    &["std", "std::collections", "std::hash", "std::sync", "std::time", "ring"];
 
 /// Names that reveal a forbidden type, however it was imported.
 const BANNED_WORDS: &[&str] =
@@ -65,7 +66,8 @@ pub(super) fn check(tree: &Tree) -> Vec<Finding> {
 
 /// Why a pure crate must not use `path`. `None`: it may.
 fn impurity(path: &str) -> Option<String> {
-    let path = path.strip_prefix("core::").map_or_else(|| path.to_owned(), |rest| format!("std::{rest}"));
+    let path =
+        path.strip_prefix("core::").map_or_else(|| path.to_owned(), |rest| format!("std::{rest}"));
     for (banned, why) in BANNED {
         // A single word may also be a local name. Only as the root of a path it is the crate.
         let below = path.strip_prefix(banned).is_some_and(|rest| rest.starts_with("::"));
@@ -73,7 +75,9 @@ fn impurity(path: &str) -> Option<String> {
             return Some(format!("`{path}` in a pure crate: {why}"));
         }
     }
-    if let Some(module) = NAME_THE_ITEM.iter().find(|module| path.strip_suffix("::*") == Some(module)) {
+    if let Some(module) =
+        NAME_THE_ITEM.iter().find(|module| path.strip_suffix("::*") == Some(module))
+    {
         return Some(format!(
             "`{module}::*` in a pure crate: name the items, so that a reader and this check can see them"
         ));
@@ -86,7 +90,8 @@ fn impurity(path: &str) -> Option<String> {
 }
 
 fn waiting(path: &str) -> Option<String> {
-    matches!(path, "async" | "await").then(|| format!("`{path}` outside server, client, cli and bench"))
+    matches!(path, "async" | "await")
+        .then(|| format!("`{path}` outside server, client, cli and bench"))
 }
 
 #[cfg(test)]
@@ -142,7 +147,9 @@ mod tests {
 
     #[test]
     fn server_and_simulator_command_line_may_read_clocks() {
-        for path in ["crates/server/src/clock.rs", "crates/sim/src/main.rs", "crates/cli/src/main.rs"] {
+        for path in
+            ["crates/server/src/clock.rs", "crates/sim/src/main.rs", "crates/cli/src/main.rs"]
+        {
             assert_eq!(findings(path, "use std::time::Instant;"), [] as [&str; 0]);
         }
         assert_eq!(findings("crates/sim/src/clock.rs", "use std::time::Instant;").len(), 1);

@@ -79,8 +79,9 @@ fn raw_string_end(chars: &[char], at: usize) -> Option<usize> {
     if chars.get(open) != Some(&'"') {
         return None;
     }
-    let closes =
-        |quote: usize| chars[quote + 1..].iter().take_while(|c| **c == '#').take(hashes).count() == hashes;
+    let closes = |quote: usize| {
+        chars[quote + 1..].iter().take_while(|c| **c == '#').take(hashes).count() == hashes
+    };
     (open + 1..chars.len())
         .find(|index| chars[*index] == '"' && closes(*index))
         .map(|quote| quote + 1 + hashes)
@@ -159,7 +160,9 @@ fn plain_path(tokens: &[(usize, Token)], start: usize, found: &mut Vec<CodePath>
     let (line, Token::Word(first)) = &tokens[start] else { return start + 1 };
     let mut path = first.clone();
     let mut at = start + 1;
-    while let (Some((_, Token::Sep)), Some((_, Token::Word(word)))) = (tokens.get(at), tokens.get(at + 1)) {
+    while let (Some((_, Token::Sep)), Some((_, Token::Word(word)))) =
+        (tokens.get(at), tokens.get(at + 1))
+    {
         path = format!("{path}::{word}");
         at += 2;
     }
@@ -168,7 +171,12 @@ fn plain_path(tokens: &[(usize, Token)], start: usize, found: &mut Vec<CodePath>
 }
 
 /// Reads one tree below `prefix`. Returns its end: the position of its `,`, `}` or `;`.
-fn use_tree(tokens: &[(usize, Token)], start: usize, prefix: &str, found: &mut Vec<CodePath>) -> usize {
+fn use_tree(
+    tokens: &[(usize, Token)],
+    start: usize,
+    prefix: &str,
+    found: &mut Vec<CodePath>,
+) -> usize {
     let mut path = prefix.to_owned();
     let mut at = start;
     let mut is_leaf = true;
@@ -177,7 +185,8 @@ fn use_tree(tokens: &[(usize, Token)], start: usize, prefix: &str, found: &mut V
             // The path stays the same under another name.
             Token::Word(word) if word == "as" => at += 1,
             Token::Word(word) if word == "self" && path == prefix && !prefix.is_empty() => {}
-            Token::Word(word) if !matches!(&tokens[at - 1].1, Token::Word(before) if before == "as") => {
+            Token::Word(word) if !matches!(&tokens[at - 1].1, Token::Word(before) if before == "as") =>
+            {
                 path = if path.is_empty() { word.clone() } else { format!("{path}::{word}") };
             }
             Token::Mark('*') => path = format!("{path}::*"),

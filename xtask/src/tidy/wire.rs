@@ -36,8 +36,10 @@ pub(super) fn check(tree: &Tree) -> Vec<Finding> {
     let mut users: BTreeMap<&str, &str> = BTreeMap::new();
     for kind in &kinds {
         if let Some(other) = users.insert(&kind.number, &kind.name) {
-            let what =
-                format!("{} is already used by `{other}`; give `{}` another number", kind.number, kind.name);
+            let what = format!(
+                "{} is already used by `{other}`; give `{}` another number",
+                kind.number, kind.name
+            );
             findings.push(Finding::new(&kind.path, kind.line, what));
         }
     }
@@ -49,10 +51,14 @@ pub(super) fn check(tree: &Tree) -> Vec<Finding> {
         let has = |line: &str, word: &str| {
             line.split(|c: char| !c.is_ascii_alphanumeric()).any(|found| found == word)
         };
-        let mut lines =
-            page.text.lines().enumerate().filter(|(_, line)| has(&line.replace("0X", "0x"), &kind.number));
+        let mut lines = page
+            .text
+            .lines()
+            .enumerate()
+            .filter(|(_, line)| has(&line.replace("0X", "0x"), &kind.number));
         if let Some((index, _)) = lines.clone().find(|(_, line)| has(line, "retired")) {
-            let what = format!("{} is retired, but used by `{}` in {}", kind.number, kind.name, kind.path);
+            let what =
+                format!("{} is retired, but used by `{}` in {}", kind.number, kind.name, kind.path);
             findings.push(Finding::new(PAGE, index + 1, what));
         } else if !lines.any(|(_, line)| has(line, &kind.name)) {
             findings.push(Finding::new(
@@ -81,7 +87,12 @@ fn kinds(path: &str, text: &str) -> Vec<Kind> {
             && let Some(digits) = number.strip_prefix("0x")
         {
             let number = format!("0x{}", digits.to_ascii_lowercase());
-            kinds.push(Kind { path: path.to_owned(), line: index + 1, name: name.to_owned(), number });
+            kinds.push(Kind {
+                path: path.to_owned(),
+                line: index + 1,
+                name: name.to_owned(),
+                number,
+            });
         }
     }
     kinds
@@ -92,8 +103,7 @@ mod tests {
     use super::{super::lines, *};
 
     const FRAME: &str = "crates/protocol/src/frame.rs";
-    const ENUM: &str =
-        "pub enum FrameKind {\n    /// Asks.\n    Ping = 0x40,\n    Pong = 0x41,\n}\nconst X: u8 = 0x40;\n";
+    const ENUM: &str = "pub enum FrameKind {\n    /// Asks.\n    Ping = 0x40,\n    Pong = 0x41,\n}\nconst X: u8 = 0x40;\n";
     const TABLE: &str = "| `0x40` | Ping |\n| `0x41` | Pong |\n| `0x42` | retired, was GoAway |\n";
 
     fn findings(code: &str, page: &str) -> Vec<String> {
@@ -110,7 +120,9 @@ mod tests {
         let code = ENUM.replace("0x41", "0x40");
         assert_eq!(
             findings(&code, "0x40 Ping Pong"),
-            ["crates/protocol/src/frame.rs:4: 0x40 is already used by `Ping`; give `Pong` another number"]
+            [
+                "crates/protocol/src/frame.rs:4: 0x40 is already used by `Ping`; give `Pong` another number"
+            ]
         );
     }
 

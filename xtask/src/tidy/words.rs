@@ -5,7 +5,8 @@ use super::{Finding, SourceFile, Tree, rust};
 
 /// Macros and attributes of unfinished code.
 const UNFINISHED: &[&str] = &["todo!", "unimplemented!", "dbg!", "#[ignore"];
-/// Marks tests that run in a step of their own, so that `cargo test` stays short. Nothing is left out.
+/// Marks tests that run in a step of their own, so that `cargo test` stays short. Nothing is left
+/// out.
 const LONG_TEST: &str = "#[ignore = \"long\"]";
 /// Names that fit any content and so describe none.
 const EMPTY_NAMES: &[&str] = &["common", "helper", "helpers", "misc", "types", "util", "utils"];
@@ -78,10 +79,16 @@ pub(super) fn check(tree: &Tree) -> Vec<Finding> {
 
 fn code(file: &SourceFile, findings: &mut Vec<Finding>) {
     let in_tests = file.path.split('/').any(|part| part == "tests");
-    for (index, (line, written)) in rust::code_only(&file.text).lines().zip(file.text.lines()).enumerate() {
+    for (index, (line, written)) in
+        rust::code_only(&file.text).lines().zip(file.text.lines()).enumerate()
+    {
         let is_long_test = written.trim() == LONG_TEST;
         for word in UNFINISHED.iter().filter(|word| stands_in(word, line) && !is_long_test) {
-            findings.push(Finding::new(&file.path, index + 1, format!("`{word}` marks unfinished code")));
+            findings.push(Finding::new(
+                &file.path,
+                index + 1,
+                format!("`{word}` marks unfinished code"),
+            ));
         }
         if in_tests && line.contains("thread::sleep") {
             let what = "a test waits for a condition with a deadline, it does not sleep";
@@ -121,14 +128,16 @@ fn camel_parts(word: &str) -> Vec<&str> {
 
 /// Whether `line` contains `word` at the start of a word and not inside a longer one.
 fn stands_in(word: &str, line: &str) -> bool {
-    line.match_indices(word).any(|(at, _)| !line[..at].ends_with(|c: char| c.is_alphanumeric() || c == '_'))
+    line.match_indices(word)
+        .any(|(at, _)| !line[..at].ends_with(|c: char| c.is_alphanumeric() || c == '_'))
 }
 
 fn machine_paths(file: &SourceFile, findings: &mut Vec<Finding>) {
     for (index, line) in file.text.lines().enumerate() {
         for root in MACHINE_ROOTS {
-            let is_absolute =
-                |at: usize| !line[..at].ends_with(|c: char| c.is_alphanumeric() || "._-~)}".contains(c));
+            let is_absolute = |at: usize| {
+                !line[..at].ends_with(|c: char| c.is_alphanumeric() || "._-~)}".contains(c))
+            };
             if line.match_indices(&format!("/{root}/")).any(|(at, _)| is_absolute(at)) {
                 findings.push(Finding::new(
                     &file.path,
@@ -215,10 +224,15 @@ mod tests {
     fn paths_of_a_single_machine_are_found() {
         // Composed here, so that this file passes its own check.
         for root in MACHINE_ROOTS {
-            for line in [format!("cd /{root}/x"), format!("PATH=/{root}/bin"), format!("(/{root}/y)")] {
+            for line in
+                [format!("cd /{root}/x"), format!("PATH=/{root}/bin"), format!("(/{root}/y)")]
+            {
                 assert_eq!(findings("docs/page.md", &line).len(), 1, "{line}");
             }
-            assert_eq!(findings("docs/page.md", &format!("at/{root}/x and ../{root}/y")), [] as [&str; 0]);
+            assert_eq!(
+                findings("docs/page.md", &format!("at/{root}/x and ../{root}/y")),
+                [] as [&str; 0]
+            );
         }
     }
 }

@@ -127,14 +127,17 @@ fn raise_file_limit(needed: u64) -> Outcomes<()> {
         return Ok(());
     }
     let raised = limit.maximum.is_none_or(|files| files >= needed)
-        && setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum }).is_ok();
+        && setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum })
+            .is_ok();
     if raised {
         return Ok(());
     }
     Err(Failure::new(
         6,
         "limit",
-        format!("this process needs {needed} open files, which its limit does not allow; nothing was opened"),
+        format!(
+            "this process needs {needed} open files, which its limit does not allow; nothing was opened"
+        ),
         "raise the hard limit (`ulimit -Hn`), or lower --connections",
     ))
 }
@@ -156,7 +159,8 @@ async fn all(args: &ConnectionsArgs, options: Options) -> Outcomes<(Report, bool
     let mut refusals = Vec::new();
     let idle_count = args.connections - args.active;
     let mut idle = open(&options, idle_count.saturating_sub(1), &stopped, &mut refusals).await;
-    let mut active = open(&options, args.active - u32::from(idle_count == 0), &stopped, &mut refusals).await;
+    let mut active =
+        open(&options, args.active - u32::from(idle_count == 0), &stopped, &mut refusals).await;
     if idle_count > 0 {
         idle.push(first)
     } else {
@@ -164,7 +168,8 @@ async fn all(args: &ConnectionsArgs, options: Options) -> Outcomes<(Report, bool
     }
     let open_seconds = began.elapsed().as_secs_f64();
     note(format!("{} connections are open after {open_seconds:.1} s", idle.len() + active.len()));
-    let tally = Rc::new(RefCell::new(Tally { latency: Latency::new(), messages: 0, first_error: None }));
+    let tally =
+        Rc::new(RefCell::new(Tally { latency: Latency::new(), messages: 0, first_error: None }));
     let failed = act(args, &active, &stopped, &tally).await?;
     note(format!("{} round trips", tally.borrow().messages));
     let interrupted = *stopped.borrow();
@@ -317,11 +322,13 @@ impl Active {
         while next < self.end && wait_until(next, stopped).await {
             let began = Instant::now();
             let round_trip = async {
-                let receipt =
-                    producer.send(Message::new(self.address.as_str(), vec![b'.'; BODY_BYTES])).await?;
+                let receipt = producer
+                    .send(Message::new(self.address.as_str(), vec![b'.'; BODY_BYTES]))
+                    .await?;
                 let received = consumer.next().await.ok_or(Error::Closed)??;
                 if received.id != receipt.id {
-                    let what = format!("received message {} instead of {}", received.id, receipt.id);
+                    let what =
+                        format!("received message {} instead of {}", received.id, receipt.id);
                     return Err(Failure::new(1, "bench", what, "please report this bug"));
                 }
                 let took = began.elapsed();
@@ -329,7 +336,10 @@ impl Active {
                 Ok(took)
             };
             let took = timeout(ROUND_TRIP_TIME_MAX, round_trip).await.map_err(|_| {
-                let what = format!("a message was not delivered within {} s", ROUND_TRIP_TIME_MAX.as_secs());
+                let what = format!(
+                    "a message was not delivered within {} s",
+                    ROUND_TRIP_TIME_MAX.as_secs()
+                );
                 Failure::new(1, "bench", what, "check the cluster with `swarmmq status`")
             })??;
             let mut tally = self.tally.borrow_mut();
@@ -339,7 +349,9 @@ impl Active {
         }
         // Closing is optional: all messages have returned.
         let _in_time =
-            timeout(CLOSE_TIME_MAX, async { tokio::join!(producer.close(), consumer.close()) }).await.is_ok();
+            timeout(CLOSE_TIME_MAX, async { tokio::join!(producer.close(), consumer.close()) })
+                .await
+                .is_ok();
         Ok(())
     }
 }
@@ -352,11 +364,14 @@ async fn silent(clients: &[SwarmMq]) -> usize {
             .iter()
             .map(|client| {
                 let client = client.clone();
-                tokio::task::spawn_local(async move { client.admin(AdminRequest::Status).await.is_err() })
+                tokio::task::spawn_local(async move {
+                    client.admin(AdminRequest::Status).await.is_err()
+                })
             })
             .collect();
         for answer in pending {
-            silent += usize::from(answer.await.expect("the task does not panic and is not cancelled"));
+            silent +=
+                usize::from(answer.await.expect("the task does not panic and is not cancelled"));
         }
     }
     silent
@@ -365,8 +380,11 @@ async fn silent(clients: &[SwarmMq]) -> usize {
 async fn close(clients: Vec<SwarmMq>) {
     let mut clients = clients.into_iter().peekable();
     while clients.peek().is_some() {
-        let closing: Vec<_> =
-            clients.by_ref().take(AT_ONCE).map(|client| tokio::task::spawn_local(client.close())).collect();
+        let closing: Vec<_> = clients
+            .by_ref()
+            .take(AT_ONCE)
+            .map(|client| tokio::task::spawn_local(client.close()))
+            .collect();
         for closed in closing {
             closed.await.expect("the task does not panic and is not cancelled");
         }

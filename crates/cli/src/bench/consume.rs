@@ -122,14 +122,19 @@ impl Delivered {
                 self.times.insert((stamp.producer, stamp.sequence), now);
             }
             let missing = self.missing.as_mut();
-            if let Some(missing) =
-                missing.filter(|m| m.acknowledged[usize::from(stamp.producer)].contains(stamp.sequence))
+            if let Some(missing) = missing
+                .filter(|m| m.acknowledged[usize::from(stamp.producer)].contains(stamp.sequence))
             {
                 missing.count -= 1;
             }
         } else {
             self.duplicated += 1;
-            self.first_duplicate.get_or_insert((received.shard, received.offset, received.attempt, now));
+            self.first_duplicate.get_or_insert((
+                received.shard,
+                received.offset,
+                received.attempt,
+                now,
+            ));
         }
         self.gaps.entry(received.shard).or_default().progress(stamp.scheduled, now);
         if let Some(line) = plan.line(&stamp) {
@@ -143,8 +148,12 @@ impl Delivered {
     /// Prints the first problem of each kind to standard error.
     fn note_problems(&self) {
         if self.unsettled > 0 {
-            let why = self.unsettled_why.as_ref().map_or_else(String::new, |error| format!(": {error}"));
-            note(format!("{} acknowledgements of deliveries failed or are unknown{why}", self.unsettled));
+            let why =
+                self.unsettled_why.as_ref().map_or_else(String::new, |error| format!(": {error}"));
+            note(format!(
+                "{} acknowledgements of deliveries failed or are unknown{why}",
+                self.unsettled
+            ));
         }
         if let Some((shard, offset, attempt, at)) = self.first_duplicate {
             let second = at as f64 / 1e9;
@@ -249,13 +258,15 @@ async fn run_here(
     let _closed = stop.send(true).is_err();
     let mut failure = None;
     for task in tasks {
-        let result: Outcomes<()> = task.await.expect("consumers' tasks do not panic and are not cancelled");
+        let result: Outcomes<()> =
+            task.await.expect("consumers' tasks do not panic and are not cancelled");
         failure = failure.or(result.err());
     }
     if let Some(failure) = failure {
         return Err(failure);
     }
-    let delivered = Rc::into_inner(delivered).expect("every task that shared it has ended").into_inner();
+    let delivered =
+        Rc::into_inner(delivered).expect("every task that shared it has ended").into_inner();
     delivered.note_problems();
     let clean = delivered.duplicated + delivered.out_of_order + delivered.undecryptable == 0;
     if plan.fresh && complete && clean {
@@ -274,7 +285,8 @@ async fn drain(delivered: &RefCell<Delivered>, progress: &Notify) -> bool {
     let mut last = (delivered.borrow().last_ns, Instant::now());
     while !delivered.borrow().is_complete() {
         // The timeout only matters if nothing arrives.
-        let _in_time = tokio::time::timeout(Duration::from_secs(1), progress.notified()).await.is_ok();
+        let _in_time =
+            tokio::time::timeout(Duration::from_secs(1), progress.notified()).await.is_ok();
         let now = delivered.borrow().last_ns;
         if now != last.0 {
             last = (now, Instant::now());
@@ -318,7 +330,11 @@ struct Worker {
 }
 
 impl Worker {
-    async fn run(mut self, mut consumer: Consumer, mut stopped: watch::Receiver<bool>) -> Outcomes<()> {
+    async fn run(
+        mut self,
+        mut consumer: Consumer,
+        mut stopped: watch::Receiver<bool>,
+    ) -> Outcomes<()> {
         let result = self.consume(&mut consumer, &mut stopped).await;
         self.acks.finish().await;
         {
@@ -359,7 +375,12 @@ impl Worker {
                     }
                     other => other?,
                 };
-                self.delivered.borrow_mut().take(&self.plan, &mut self.last, &Delivery::from(&received), now);
+                self.delivered.borrow_mut().take(
+                    &self.plan,
+                    &mut self.last,
+                    &Delivery::from(&received),
+                    now,
+                );
                 self.acks.push(received.ack_later());
                 burst += 1;
                 next = if burst < CREDIT_MESSAGES { consumer.try_next() } else { None };
@@ -396,8 +417,10 @@ mod tests {
 
         fn take(&mut self, producer: u16, sequence: u32, delivery: u32) {
             let redelivered = delivery > 1;
-            let body = self.plan.body(Stamp { run: self.plan.run, producer, sequence, scheduled: 0 });
-            let delivery = Delivery { body: &body, shard: ShardId(0), offset: 0, attempt: 1, redelivered };
+            let body =
+                self.plan.body(Stamp { run: self.plan.run, producer, sequence, scheduled: 0 });
+            let delivery =
+                Delivery { body: &body, shard: ShardId(0), offset: 0, attempt: 1, redelivered };
             self.delivered.take(&self.plan, &mut self.last, &delivery, 1000);
         }
 
@@ -427,7 +450,11 @@ mod tests {
     fn order_is_checked_for_each_key_separately() {
         let mut fixture = Fixture::new(Order::Key);
         [65, 0, 64, 1].into_iter().for_each(|sequence| fixture.take(0, sequence, 1));
-        assert_eq!(fixture.verdict(), (4, 0, 1), "1 after 65 is the same key, 0 and 64 are in order");
+        assert_eq!(
+            fixture.verdict(),
+            (4, 0, 1),
+            "1 after 65 is the same key, 0 and 64 are in order"
+        );
     }
 
     #[test]
@@ -448,8 +475,13 @@ mod tests {
     #[test]
     fn messages_that_are_not_from_this_test_are_not_counted() {
         let mut fixture = Fixture::new(Order::Total);
-        let delivery =
-            Delivery { body: b"hello", shard: ShardId(0), offset: 0, attempt: 1, redelivered: false };
+        let delivery = Delivery {
+            body: b"hello",
+            shard: ShardId(0),
+            offset: 0,
+            attempt: 1,
+            redelivered: false,
+        };
         fixture.delivered.take(&fixture.plan, &mut fixture.last, &delivery, 1000);
         assert_eq!((fixture.verdict(), fixture.delivered.foreign_messages), ((0, 0, 0), 1));
     }

@@ -146,9 +146,17 @@ impl Report {
         ));
         print_line(format!(
             "lost {}, duplicated {}, out of order {}, undecryptable {}, unknown {}, failed {}",
-            self.lost, self.duplicated, self.out_of_order, self.undecryptable, self.unknown, self.failed
+            self.lost,
+            self.duplicated,
+            self.out_of_order,
+            self.undecryptable,
+            self.unknown,
+            self.failed
         ));
-        print_line(format!("published {:.0}/s, delivered {:.0}/s", self.publish_per_s, self.deliver_per_s));
+        print_line(format!(
+            "published {:.0}/s, delivered {:.0}/s",
+            self.publish_per_s, self.deliver_per_s
+        ));
         for (name, latency) in [("delivery", &self.latency_us), ("ack", &self.ack_latency_us)] {
             print_line(format!(
                 "{name} latency: mean {} us, p50 {} us, p99 {} us, p99.9 {} us, max {} us",
@@ -157,7 +165,9 @@ impl Report {
         }
         print_line(format!(
             "longest gap: publish {} ms, delivery {} ms; client cpu {} us per message",
-            self.longest_publish_gap_ms, self.longest_delivery_gap_ms, self.client_cpu_us_per_message
+            self.longest_publish_gap_ms,
+            self.longest_delivery_gap_ms,
+            self.client_cpu_us_per_message
         ));
     }
 
@@ -216,7 +226,9 @@ fn carry_out(plan: &Arc<Plan>, target: &Target) -> Outcomes<Run> {
         let (plan, shared, options) = (Arc::clone(plan), Arc::clone(&shared), options.clone());
         std::thread::Builder::new()
             .name("consumers".into())
-            .spawn(move || runtime()?.block_on(consume::run(plan, options, shared, ready, expected)))
+            .spawn(move || {
+                runtime()?.block_on(consume::run(plan, options, shared, ready, expected))
+            })
             .map_err(|error| {
                 Failure::local(
                     format!("cannot start a thread: {error}"),
@@ -257,7 +269,12 @@ fn carry_out(plan: &Arc<Plan>, target: &Target) -> Outcomes<Run> {
     }
     let cpu = cpu_time().saturating_sub(cpu_before);
     let report = Report::new(&published, &delivered, plan.now() as f64 / 1e9, cpu);
-    Ok(Run { report, published, delivered, interrupted: shared.interrupted.load(Ordering::Relaxed) })
+    Ok(Run {
+        report,
+        published,
+        delivered,
+        interrupted: shared.interrupted.load(Ordering::Relaxed),
+    })
 }
 
 fn plan_of(args: &E2eArgs) -> Outcomes<Plan> {
@@ -332,7 +349,8 @@ fn report_progress(shared: &Shared) {
         if shared.ended.load(Ordering::Relaxed) {
             return;
         }
-        let now = (shared.acknowledged.load(Ordering::Relaxed), shared.delivered.load(Ordering::Relaxed));
+        let now =
+            (shared.acknowledged.load(Ordering::Relaxed), shared.delivered.load(Ordering::Relaxed));
         note(format!(
             "{:.0} s: {} acknowledged (+{}), {} delivered (+{})",
             began.elapsed().as_secs_f64(),

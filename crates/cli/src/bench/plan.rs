@@ -25,7 +25,11 @@ pub(super) fn check_size(size: u64, sizes: &RangeInclusive<u64>) -> Outcomes<()>
         return Ok(());
     }
     Err(Failure::usage(
-        format!("--size {size} is out of range: a message has {} to {} bytes", sizes.start(), sizes.end()),
+        format!(
+            "--size {size} is out of range: a message has {} to {} bytes",
+            sizes.start(),
+            sizes.end()
+        ),
         "the first 16 bytes identify the message",
     ))
 }
@@ -96,7 +100,8 @@ impl Plan {
             sequence: u32::from_be_bytes([header[4], header[5], header[6], header[7]]),
             scheduled: u64::from_be_bytes(header[8..].try_into().expect("eight bytes are left")),
         };
-        (stamp.run == self.run && stamp.producer < self.producers && body.len() == self.size).then_some(stamp)
+        (stamp.run == self.run && stamp.producer < self.producers && body.len() == self.size)
+            .then_some(stamp)
     }
 
     /// Keys of a producer's messages, by `sequence % KEYS`. Empty unless the order is by key.

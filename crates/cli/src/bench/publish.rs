@@ -12,10 +12,13 @@ use std::{
 
 use bytes::Bytes;
 use rustix::time::{
-    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
+    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
+    timerfd_settime,
 };
 use serde::Serialize;
-use swarmmq_client::{Error, Message, Options, Pending, Producer, ProducerOptions, Receipt, SwarmMq};
+use swarmmq_client::{
+    Error, Message, Options, Pending, Producer, ProducerOptions, Receipt, SwarmMq,
+};
 use swarmmq_protocol::{admin::Order, error::Outcome, id::ShardId, policy::Policy};
 use tokio::{io::unix::AsyncFd, task};
 
@@ -71,8 +74,12 @@ impl Published {
     /// Results of the producers with this policy.
     pub(super) fn of_policy(&self, plan: &Plan, policy: Policy) -> OfPolicy {
         let mut latency = Latency::new();
-        let mut of =
-            OfPolicy { policy: policy.name(), published: 0, acknowledged: 0, latency_us: latency.report() };
+        let mut of = OfPolicy {
+            policy: policy.name(),
+            published: 0,
+            acknowledged: 0,
+            latency_us: latency.report(),
+        };
         for (number, one) in (0..).zip(&self.producers) {
             if plan.policy(number) == Some(policy) {
                 of.published += one.handed;
@@ -88,9 +95,9 @@ impl Published {
     /// acknowledgement.
     pub(super) fn times(&self) -> impl Iterator<Item = (u16, u32, u64, Option<u64>)> {
         (0..).zip(&self.producers).flat_map(|(producer, one)| {
-            one.times
-                .iter()
-                .map(move |(sequence, (due, acknowledged))| (producer, *sequence, *due, *acknowledged))
+            one.times.iter().map(move |(sequence, (due, acknowledged))| {
+                (producer, *sequence, *due, *acknowledged)
+            })
         })
     }
 
@@ -106,8 +113,9 @@ impl Published {
     /// Number of messages without an outcome that were not delivered either. A delivery proves that
     /// a message was stored.
     pub(super) fn unknown(&self, seen: &[Bitmap]) -> u64 {
-        let of =
-            |(one, seen): (&One, &Bitmap)| one.unknown.iter().filter(|n| !seen.contains(**n)).count() as u64;
+        let of = |(one, seen): (&One, &Bitmap)| {
+            one.unknown.iter().filter(|n| !seen.contains(**n)).count() as u64
+        };
         self.producers.iter().zip(seen).map(of).sum()
     }
 }
@@ -138,7 +146,11 @@ struct InFlight {
 }
 
 /// Publishes all messages and waits for their outcomes.
-pub(super) async fn run(plan: Arc<Plan>, options: Options, shared: Arc<Shared>) -> Outcomes<Published> {
+pub(super) async fn run(
+    plan: Arc<Plan>,
+    options: Options,
+    shared: Arc<Shared>,
+) -> Outcomes<Published> {
     let client = SwarmMq::connect(options).await?;
     let mut tasks = Vec::new();
     for number in 0..plan.producers {
@@ -259,7 +271,12 @@ impl Worker {
         scheduled: u64,
         now: u64,
     ) -> Outcomes<()> {
-        let body = self.plan.body(Stamp { run: self.plan.run, producer: self.number, sequence, scheduled });
+        let body = self.plan.body(Stamp {
+            run: self.plan.run,
+            producer: self.number,
+            sequence,
+            scheduled,
+        });
         let mut message = Message::new(self.plan.address.as_str(), body);
         if !self.keys.is_empty() {
             message.key = Some(self.keys[(sequence % KEYS) as usize].clone());
@@ -278,7 +295,9 @@ impl Worker {
         let before = self.in_flight.len();
         if self.plan.order == Order::Total {
             while let Some(oldest) = self.in_flight.front_mut() {
-                let Poll::Ready(result) = Pin::new(&mut oldest.pending).poll(context) else { break };
+                let Poll::Ready(result) = Pin::new(&mut oldest.pending).poll(context) else {
+                    break;
+                };
                 let sent = self.in_flight.pop_front().expect("looked at above");
                 self.one.settle(&sent, result, now, &self.shared, &self.plan);
             }
@@ -340,9 +359,14 @@ struct Pacer(AsyncFd<OwnedFd>);
 
 impl Pacer {
     fn new() -> std::io::Result<Self> {
-        let timer =
-            timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC)?;
-        #[expect(deprecated, reason = "its replacement is unsafe; an `OwnedFd` meets all of its conditions")]
+        let timer = timerfd_create(
+            TimerfdClockId::Monotonic,
+            TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC,
+        )?;
+        #[expect(
+            deprecated,
+            reason = "its replacement is unsafe; an `OwnedFd` meets all of its conditions"
+        )]
         let timer = AsyncFd::new(timer)?;
         Ok(Self(timer))
     }

@@ -91,7 +91,13 @@ impl Comparison {
             let latency = &of.latency_us;
             print_line(format!(
                 "{:<12} {:>10} {:>14.3} % {:>9} {:>9} {:>9} {:>9}",
-                of.policy, of.published, share, latency.p50, latency.p99, latency.p99_9, latency.max
+                of.policy,
+                of.published,
+                share,
+                latency.p50,
+                latency.p99,
+                latency.p99_9,
+                latency.max
             ));
         }
         print_line(format!(

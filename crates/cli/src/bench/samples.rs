@@ -46,7 +46,10 @@ mod tests {
     #[test]
     fn a_line_has_a_date_and_two_durations_in_microseconds() {
         let started = Duration::from_secs(1_700_000_000);
-        assert_eq!(line(started, 2_000_000, Some(2_750_000), Some(4_000_900)), "1700000000002000 750 2000");
+        assert_eq!(
+            line(started, 2_000_000, Some(2_750_000), Some(4_000_900)),
+            "1700000000002000 750 2000"
+        );
         assert_eq!(line(started, 0, None, None), "1700000000000000 - -");
     }
 }

@@ -97,7 +97,11 @@ impl Checker {
         let last = self.windows.last().expect("there is always one");
         let (publish, deliver) =
             (last.publish.iter().map(Gap::restarted), last.deliver.iter().map(Gap::restarted));
-        self.windows.push(Window { since: now_ns, publish: publish.collect(), deliver: deliver.collect() });
+        self.windows.push(Window {
+            since: now_ns,
+            publish: publish.collect(),
+            deliver: deliver.collect(),
+        });
     }
 
     fn window(&mut self, now_ns: u64) -> &mut Window {
@@ -207,7 +211,13 @@ impl Checker {
     /// Longest pauses of the whole run, in milliseconds.
     pub(super) fn longest_gaps_ms(&self) -> (f64, f64) {
         let longest = |of: fn(&Window) -> &[Gap]| {
-            millis(self.windows.iter().map(|window| Window::longest(of(window))).max().unwrap_or_default())
+            millis(
+                self.windows
+                    .iter()
+                    .map(|window| Window::longest(of(window)))
+                    .max()
+                    .unwrap_or_default(),
+            )
         };
         (longest(|window| &window.publish), longest(|window| &window.deliver))
     }
@@ -226,7 +236,14 @@ mod tests {
     }
 
     fn delivered(sequence: u32, late: bool) -> WorkerEvent {
-        WorkerEvent::Delivered { producer: 1, sequence, handed_ns: 1, now_ns: 5000, late, again: false }
+        WorkerEvent::Delivered {
+            producer: 1,
+            sequence,
+            handed_ns: 1,
+            now_ns: 5000,
+            late,
+            again: false,
+        }
     }
 
     #[test]
@@ -236,7 +253,9 @@ mod tests {
         events.into_iter().for_each(|event| checker.record(event));
         assert_eq!((checker.lost(), checker.duplicated, checker.sent()), (1, 0, 2));
         assert_eq!(checker.lost_names(), ["1:1"]);
-        [delivered(1, false), delivered(0, false)].into_iter().for_each(|event| checker.record(event));
+        [delivered(1, false), delivered(0, false)]
+            .into_iter()
+            .for_each(|event| checker.record(event));
         assert_eq!((checker.lost(), checker.duplicated, checker.out_of_order), (0, 1, 0));
         checker.record(WorkerEvent::Delivered {
             producer: 1,
@@ -266,9 +285,18 @@ mod tests {
         assert_eq!(checker.verdict(), Verdict::Failed, "no producer has finished");
         (0..PRODUCERS).for_each(|_| checker.record(WorkerEvent::Done));
         assert_eq!(checker.verdict(), Verdict::Passed);
-        checker.record(WorkerEvent::Unknown { producer: 1, sequence: 7, handed_ns: 0, now_ns: 5_000_000 });
+        checker.record(WorkerEvent::Unknown {
+            producer: 1,
+            sequence: 7,
+            handed_ns: 0,
+            now_ns: 5_000_000,
+        });
         assert_eq!((checker.verdict(), checker.unknown()), (Verdict::Unknown, 1));
-        assert_eq!(checker.longest_gaps_ms().0, 5.0, "waiting for an unknown outcome is a pause too");
+        assert_eq!(
+            checker.longest_gaps_ms().0,
+            5.0,
+            "waiting for an unknown outcome is a pause too"
+        );
         checker.record(delivered(7, false));
         assert_eq!(checker.verdict(), Verdict::Passed, "it was stored, as its delivery shows");
         checker.record(delivered(7, false));

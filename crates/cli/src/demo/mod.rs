@@ -125,7 +125,11 @@ pub(crate) fn run(as_json: bool) -> Outcomes<u8> {
     Ok(report.verdict.exit_code())
 }
 
-fn run_demo(workspace: &mut Workspace, events: &Sender<Event>, inbox: &Receiver<Event>) -> Outcomes<Report> {
+fn run_demo(
+    workspace: &mut Workspace,
+    events: &Sender<Event>,
+    inbox: &Receiver<Event>,
+) -> Outcomes<Report> {
     note(format!(
         "{NODES} nodes, {PRODUCERS} producers and {CONSUMERS} consumers as separate processes; {} messages per second for {} s",
         u32::from(PRODUCERS) * RATE,
@@ -138,7 +142,8 @@ fn run_demo(workspace: &mut Workspace, events: &Sender<Event>, inbox: &Receiver<
     let cluster = dev::up(&workspace.directory, Some(NODES), None, &[], dev::Make::default())?;
     let made = starting.elapsed();
     let began = Instant::now();
-    let mut progress = Progress::new(format!("{NODES} nodes serve after {:.1} s", made.as_secs_f64()));
+    let mut progress =
+        Progress::new(format!("{NODES} nodes serve after {:.1} s", made.as_secs_f64()));
     let mut checker = Checker::new();
     start_consumers(workspace, &cluster, events)?;
     wait_subscribed(&mut checker, inbox)?;
@@ -188,7 +193,11 @@ fn run_demo(workspace: &mut Workspace, events: &Sender<Event>, inbox: &Receiver<
     })
 }
 
-fn start_consumers(workspace: &mut Workspace, cluster: &Cluster, events: &Sender<Event>) -> Outcomes<()> {
+fn start_consumers(
+    workspace: &mut Workspace,
+    cluster: &Cluster,
+    events: &Sender<Event>,
+) -> Outcomes<()> {
     for number in 0..CONSUMERS {
         let words = ["demo-consumer", "--address", ADDRESS];
         workspace.spawn(cluster, &words, &format!("consumer {number}"), events)?;
@@ -212,7 +221,11 @@ fn wait_subscribed(checker: &mut Checker, inbox: &Receiver<Event>) -> Outcomes<(
     Ok(())
 }
 
-fn start_producers(workspace: &mut Workspace, cluster: &Cluster, events: &Sender<Event>) -> Outcomes<()> {
+fn start_producers(
+    workspace: &mut Workspace,
+    cluster: &Cluster,
+    events: &Sender<Event>,
+) -> Outcomes<()> {
     let (rate, seconds) = (RATE.to_string(), DURATION.as_secs().to_string());
     for number in 0..PRODUCERS {
         let number = number.to_string();
@@ -260,7 +273,8 @@ impl FaultSchedule<'_> {
         let at_s = tenths(began.elapsed());
         let what = match action {
             FaultAction::KillLeader | FaultAction::KillFollower => {
-                let which = if action == FaultAction::KillLeader { "the leader" } else { "a follower" };
+                let which =
+                    if action == FaultAction::KillLeader { "the leader" } else { "a follower" };
                 dev::kill(&workspace.directory, victim)?;
                 self.down = Some(victim);
                 format!("kill -9 node {victim}, {which}")
@@ -287,15 +301,23 @@ impl FaultSchedule<'_> {
 
 /// Returns the leader and one follower of the measured shard.
 fn replicas(cluster: &Cluster) -> Outcomes<(u16, u16)> {
-    let broken =
-        || Failure::new(1, "demo", "the cluster did not report a leader in time", "run `swarmmq demo` again");
+    let broken = || {
+        Failure::new(
+            1,
+            "demo",
+            "the cluster did not report a leader in time",
+            "run `swarmmq demo` again",
+        )
+    };
     with_client(cluster, async |client| {
         let address = Address::parse(ADDRESS).expect("follows the grammar");
         let limit = Instant::now() + JOIN_TIME_MAX;
         loop {
             let info = client.admin(AdminRequest::AddressInfo { address: address.clone() }).await?;
             let status = client.admin(AdminRequest::Status).await?;
-            let (Some(AdminAnswer::Address(info)), Some(AdminAnswer::Status(status))) = (info, status) else {
+            let (Some(AdminAnswer::Address(info)), Some(AdminAnswer::Status(status))) =
+                (info, status)
+            else {
                 return Err(broken());
             };
             let shard = info.shards.first().ok_or_else(broken)?.id;
@@ -313,7 +335,10 @@ fn replicas(cluster: &Cluster) -> Outcomes<(u16, u16)> {
     })
 }
 
-fn with_client<T>(cluster: &Cluster, work: impl AsyncFnOnce(&SwarmMq) -> Outcomes<T>) -> Outcomes<T> {
+fn with_client<T>(
+    cluster: &Cluster,
+    work: impl AsyncFnOnce(&SwarmMq) -> Outcomes<T>,
+) -> Outcomes<T> {
     let keyring = load_keyring(&cluster.keyring.to_string_lossy())?;
     let servers = cluster.nodes.iter().map(|node| node.client.clone()).collect();
     runtime()?.block_on(async {
@@ -330,7 +355,11 @@ fn tenths(duration: Duration) -> f64 {
 
 /// Handles all events that have arrived, waiting at most `patience` for the first. Returns false if
 /// there was none.
-fn receive_events(checker: &mut Checker, inbox: &Receiver<Event>, patience: Duration) -> Outcomes<bool> {
+fn receive_events(
+    checker: &mut Checker,
+    inbox: &Receiver<Event>,
+    patience: Duration,
+) -> Outcomes<bool> {
     let mut next = inbox.recv_timeout(patience);
     let received = next.is_ok();
     let until = Instant::now() + patience;
@@ -367,7 +396,8 @@ fn settle(cluster: &Cluster, limit: Instant) -> Outcomes<()> {
     with_client(cluster, async |client| {
         let address = Address::parse(ADDRESS).expect("follows the grammar");
         while Instant::now() < limit {
-            let answer = client.admin(AdminRequest::AddressInfo { address: address.clone() }).await?;
+            let answer =
+                client.admin(AdminRequest::AddressInfo { address: address.clone() }).await?;
             let Some(AdminAnswer::Address(info)) = answer else { break };
             if info.groups.iter().all(|group| group.lag_messages == 0 && group.leased == 0) {
                 break;
@@ -438,8 +468,12 @@ mod tests {
 
     #[test]
     fn report_json_has_the_documented_fields() {
-        let fault =
-            Fault { what: "kill -9 node 1".into(), at_s: 4.0, publish_gap_ms: 40.0, delivery_gap_ms: 41.5 };
+        let fault = Fault {
+            what: "kill -9 node 1".into(),
+            at_s: 4.0,
+            publish_gap_ms: 40.0,
+            delivery_gap_ms: 41.5,
+        };
         let report = Report {
             verdict: Verdict::Passed,
             nodes: 5,

@@ -112,7 +112,8 @@ pub(crate) async fn produce(args: &ProducerArgs, target: &Target) -> Outcomes<u8
 
 async fn publish(args: &ProducerArgs, target: &Target) -> Outcomes<()> {
     let client = target.connect(CONNECT_TIME_MAX).await?;
-    let producer = client.producer(ProducerOptions { deadline: DEADLINE, ..ProducerOptions::default() });
+    let producer =
+        client.producer(ProducerOptions { deadline: DEADLINE, ..ProducerOptions::default() });
     let window = ProducerOptions::default().in_flight;
     let mut ticks = tokio::time::interval(Duration::from_secs(1) / args.rate);
     let mut in_flight: VecDeque<InFlight> = VecDeque::new();
@@ -174,7 +175,12 @@ async fn receive(args: &ConsumerArgs, target: &Target) -> Outcomes<()> {
     while let Some(received) = consumer.next().await {
         let received = received?;
         let (producer, sequence, handed_ns) = parts(&received.body).ok_or_else(|| {
-            Failure::new(1, "demo", "a received message differs from what was sent", "please report this bug")
+            Failure::new(
+                1,
+                "demo",
+                "a received message differs from what was sent",
+                "please report this bug",
+            )
         })?;
         let latest = latest.entry(producer).or_default();
         let late = !received.redelivered && sequence < *latest;

@@ -45,7 +45,10 @@ impl Workspace {
         events: &Sender<Event>,
     ) -> Outcomes<()> {
         let broken = |error: std::io::Error| {
-            Failure::local(format!("cannot start {who}: {error}"), "check the process limits (`ulimit -a`)")
+            Failure::local(
+                format!("cannot start {who}: {error}"),
+                "check the process limits (`ulimit -a`)",
+            )
         };
         let servers: Vec<&str> = cluster.nodes.iter().map(|node| node.client.as_str()).collect();
         let mut child = Command::new(std::env::current_exe().map_err(broken)?)
@@ -89,7 +92,10 @@ fn clean_up(directory: &Path) {
     if let Ok(cluster) = Cluster::load(directory) {
         for node in cluster.nodes.iter().filter(|node| node.pid.is_some()) {
             if let Err(failure) = dev::kill(directory, node.id) {
-                note(format!("cannot stop node {}: {}; stop its process yourself", node.id, failure.message));
+                note(format!(
+                    "cannot stop node {}: {}; stop its process yourself",
+                    node.id, failure.message
+                ));
             }
         }
     }

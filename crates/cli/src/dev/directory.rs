@@ -74,8 +74,8 @@ pub(crate) fn parse_roles(text: &str) -> Result<Vec<&'static str>, String> {
     let known = |word: &str| ROLES.into_iter().find(|role| *role == word);
     let mut roles = Vec::new();
     for word in text.split(',') {
-        let role =
-            known(word).ok_or_else(|| format!("{word:?} is not a role; roles are ingress, router, store"))?;
+        let role = known(word)
+            .ok_or_else(|| format!("{word:?} is not a role; roles are ingress, router, store"))?;
         if !roles.contains(&role) {
             roles.push(role);
         }
@@ -135,7 +135,11 @@ impl Cluster {
 
     /// Client addresses of the running nodes.
     pub(crate) fn servers(&self) -> Vec<String> {
-        self.nodes.iter().filter(|node| node.pid.is_some()).map(|node| node.client.clone()).collect()
+        self.nodes
+            .iter()
+            .filter(|node| node.pid.is_some())
+            .map(|node| node.client.clone())
+            .collect()
     }
 
     /// Creates keys, folders and files for `nodes` nodes, and the cluster on the first of them. The
@@ -148,11 +152,13 @@ impl Cluster {
         make: Make<'_>,
     ) -> Outcomes<(Self, ports::Block)> {
         let block = ports::block(nodes, base_port)?;
-        let write_files = |keyring| Self::write_files(directory, (nodes, &block), roles, make, keyring);
+        let write_files =
+            |keyring| Self::write_files(directory, (nodes, &block), roles, make, keyring);
         let (nodes, cluster) = match make.backup {
             None => {
                 let nodes = write_files(None)?;
-                let plan = NewCluster { shard_count: make.shards.unwrap_or(SHARDS), open_join: true };
+                let plan =
+                    NewCluster { shard_count: make.shards.unwrap_or(SHARDS), open_join: true };
                 let cluster = swarmmq_server::init(&nodes[0].config, plan)?.cluster;
                 (nodes, cluster)
             }
@@ -165,7 +171,8 @@ impl Cluster {
                 repository.verify(&point.manifest, &mut Default::default()).await?;
                 restore::warn_of_gap(&point.gap);
                 let nodes = write_files(Some(keyring))?;
-                let plan = RestorePlan { open_join: true, admission_key: None, ..restore::plan(&point) };
+                let plan =
+                    RestorePlan { open_join: true, admission_key: None, ..restore::plan(&point) };
                 let cluster = restore::into_node(point, plan, &nodes[0].config).await?;
                 Ok((nodes, cluster.to_string()))
             })?,
@@ -184,7 +191,8 @@ impl Cluster {
         make: Make<'_>,
         keyring: Option<ClientKeyring>,
     ) -> Outcomes<Vec<Node>> {
-        let authority = (!make.insecure_plaintext).then(|| certs::make_authority(directory, DAYS_AUTHORITY));
+        let authority =
+            (!make.insecure_plaintext).then(|| certs::make_authority(directory, DAYS_AUTHORITY));
         let authority = authority.transpose()?;
         let trusted = authority.as_ref().map(|authority| authority.certificate_pem().to_owned());
         let trust = trusted.map_or(Trust::InsecurePlaintext, Trust::Authorities);
@@ -192,10 +200,12 @@ impl Cluster {
             None => keys::generate(directory, trust)?,
             Some(keyring) => keys::write_keyrings(directory, keyring, trust)?,
         }
-        let all: Vec<Node> =
-            (1..=nodes).map(|id| describe(directory, id, block.first + ports::PER_NODE * (id - 1))).collect();
+        let all: Vec<Node> = (1..=nodes)
+            .map(|id| describe(directory, id, block.first + ports::PER_NODE * (id - 1)))
+            .collect();
         for node in &all {
-            let roles = roles.iter().find(|of| of.node == node.id).map_or(&ROLES[..], |of| &of.roles);
+            let roles =
+                roles.iter().find(|of| of.node == node.id).map_or(&ROLES[..], |of| &of.roles);
             write_config(node, &all, roles, authority.as_ref())?;
         }
         Ok(all)
@@ -208,7 +218,11 @@ impl Cluster {
 
     /// Creates the folder and files of a new node with the next number. The returned block reserves
     /// its ports until it has started.
-    pub(crate) fn extend(&mut self, directory: &Path, roles: &[&str]) -> Outcomes<(u16, ports::Block)> {
+    pub(crate) fn extend(
+        &mut self,
+        directory: &Path,
+        roles: &[&str],
+    ) -> Outcomes<(u16, ports::Block)> {
         let last = self.nodes.iter().map(|node| node.id).max().unwrap_or(0);
         // A removed node leaves its data directory, and its number is not reused.
         let is_free = |id: &u16| !directory.join(format!("node-{id}")).join("data").exists();
@@ -218,8 +232,8 @@ impl Cluster {
         })?;
         let first = self.nodes.first().and_then(|node| Some((node.id, port_of(&node.client)?)));
         // The ports after those of the other nodes, if they are free.
-        let regular =
-            first.and_then(|(first, port)| port.checked_add(ports::PER_NODE.checked_mul(id - first)?));
+        let regular = first
+            .and_then(|(first, port)| port.checked_add(ports::PER_NODE.checked_mul(id - first)?));
         let block = match regular.and_then(ports::node_at) {
             Some(block) => block,
             None => {
@@ -232,8 +246,11 @@ impl Cluster {
             }
         };
         let node = describe(directory, id, block.first);
-        let authority =
-            if self.is_encrypted(directory) { Some(certs::load_authority(directory)?) } else { None };
+        let authority = if self.is_encrypted(directory) {
+            Some(certs::load_authority(directory)?)
+        } else {
+            None
+        };
         write_config(&node, &self.nodes, roles, authority.as_ref())?;
         self.nodes.push(node);
         self.save(directory)?;
@@ -271,15 +288,24 @@ fn roles_line(roles: &[&str]) -> String {
 
 /// Writes `node.toml`. All other nodes are seeds, so that a node with a lost disk can rejoin
 /// through any of them.
-fn write_config(node: &Node, all: &[Node], roles: &[&str], authority: Option<&Authority>) -> Outcomes<()> {
+fn write_config(
+    node: &Node,
+    all: &[Node],
+    roles: &[&str],
+    authority: Option<&Authority>,
+) -> Outcomes<()> {
     let folder = node.config.parent().unwrap_or(Path::new("."));
     fs::create_dir_all(folder).map_err(|error| local(folder, &error))?;
     let seeds: Vec<&str> =
         all.iter().filter(|other| other.id != node.id).map(|other| other.peer.as_str()).collect();
     let mut text = format!("[node]\nid = {}\ndata = \"data\"\n{}", node.id, roles_line(roles));
     text.push_str("keyring = \"../node.keyring\"\n\n[listen]\n");
-    let listens =
-        [("client", &node.client), ("peer", &node.peer), ("gossip", &node.gossip), ("admin", &node.admin)];
+    let listens = [
+        ("client", &node.client),
+        ("peer", &node.peer),
+        ("gossip", &node.gossip),
+        ("admin", &node.admin),
+    ];
     for (name, address) in listens {
         writeln!(text, "{name} = \"{address}\"").expect("a string takes everything");
     }
@@ -294,7 +320,9 @@ fn write_config(node: &Node, all: &[Node], roles: &[&str], authority: Option<&Au
             let name = Name::Node(NodeId(node.id));
             let hosts = certs::parse_hosts(&HOSTS.map(str::to_owned))?;
             certs::issue(authority, &name, &hosts, DAYS_CERTIFICATE, &certificate, &key)?;
-            text.push_str("\n[tls]\ncertificate = \"node.pem\"\nkey = \"node.key\"\nca = \"../ca.pem\"\n");
+            text.push_str(
+                "\n[tls]\ncertificate = \"node.pem\"\nkey = \"node.key\"\nca = \"../ca.pem\"\n",
+            );
         }
     }
     writeln!(text, "\n[cluster]\nseeds = {seeds:?}").expect("a string takes everything");
@@ -331,7 +359,8 @@ pub(crate) fn existing(directory: &Path) -> Outcomes<PathBuf> {
 /// Fails if the directory contains keys or data without `cluster.json`. A new cluster would
 /// overwrite them.
 pub(crate) fn refuse_leftovers(directory: &Path) -> Outcomes<()> {
-    let left = ["client.keyring", "node.keyring", certs::CA, "node-1"].map(|name| directory.join(name));
+    let left =
+        ["client.keyring", "node.keyring", certs::CA, "node-1"].map(|name| directory.join(name));
     let Some(left) = left.iter().find(|path| path.exists()) else { return Ok(()) };
     Err(Failure::local(
         format!("{} exists without {CLUSTER}; nothing was changed", left.display()),
@@ -346,7 +375,8 @@ mod tests {
     #[test]
     fn cluster_json_has_the_documented_fields() {
         let node = describe(Path::new("d"), 1, 20_000);
-        let cluster = Cluster { cluster: "c".into(), keyring: "d/client.keyring".into(), nodes: vec![node] };
+        let cluster =
+            Cluster { cluster: "c".into(), keyring: "d/client.keyring".into(), nodes: vec![node] };
         assert_eq!(
             serde_json::to_string(&cluster).unwrap(),
             r#"{"cluster":"c","keyring":"d/client.keyring","nodes":[{"id":1,"pid":null,"client":"127.0.0.1:20000","peer":"127.0.0.1:20001","gossip":"127.0.0.1:20002","admin":"127.0.0.1:20003","config":"d/node-1/node.toml","data":"d/node-1/data"}]}"#
@@ -360,11 +390,23 @@ mod tests {
         let (mut cluster, _ports) =
             Cluster::make(place.path(), 3, Some(21_000), &roles, Make::default()).unwrap();
         assert_eq!(cluster.cluster.len(), 32);
-        let config = |id: u16| fs::read_to_string(&cluster.nodes[usize::from(id) - 1].config).unwrap();
-        assert!(config(1).contains("seeds = [\"127.0.0.1:21011\", \"127.0.0.1:21021\"]"), "{}", config(1));
-        assert!(config(3).contains("roles = [\"ingress\"]\n") && config(2).contains("\"store\"]\n"));
-        assert!(config(3).contains("client = \"127.0.0.1:21020\"") && config(3).contains("id = 3\n"));
-        assert!(has_roles(&cluster.nodes[2], &["ingress"]) && !has_roles(&cluster.nodes[1], &["ingress"]));
+        let config =
+            |id: u16| fs::read_to_string(&cluster.nodes[usize::from(id) - 1].config).unwrap();
+        assert!(
+            config(1).contains("seeds = [\"127.0.0.1:21011\", \"127.0.0.1:21021\"]"),
+            "{}",
+            config(1)
+        );
+        assert!(
+            config(3).contains("roles = [\"ingress\"]\n") && config(2).contains("\"store\"]\n")
+        );
+        assert!(
+            config(3).contains("client = \"127.0.0.1:21020\"") && config(3).contains("id = 3\n")
+        );
+        assert!(
+            has_roles(&cluster.nodes[2], &["ingress"])
+                && !has_roles(&cluster.nodes[1], &["ingress"])
+        );
         assert!(config(1).contains("[tls]"));
         assert_eq!(cluster.extend(place.path(), &ROLES).unwrap().0, 4);
         assert_eq!(Cluster::load(place.path()).unwrap().nodes.len(), 4);
@@ -378,8 +420,14 @@ mod tests {
             Make { backup: None, insecure_plaintext: true, shards: None },
         )
         .unwrap();
-        assert!(!cluster.is_encrypted(plain.path()) && !plain.path().join("node-1/node.key").exists());
-        assert!(fs::read_to_string(&cluster.nodes[0].config).unwrap().contains("insecure_plaintext = true"));
+        assert!(
+            !cluster.is_encrypted(plain.path()) && !plain.path().join("node-1/node.key").exists()
+        );
+        assert!(
+            fs::read_to_string(&cluster.nodes[0].config)
+                .unwrap()
+                .contains("insecure_plaintext = true")
+        );
     }
 
     #[test]

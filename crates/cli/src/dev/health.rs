@@ -40,7 +40,10 @@ const STORE: u8 = 4;
 ///
 /// * `started`: nodes that were just started. Watching them detects that one has ended and another
 ///   process responds on its port.
-pub(crate) fn wait_settled(cluster: &Cluster, started: &mut BTreeMap<u16, Starting>) -> Outcomes<()> {
+pub(crate) fn wait_settled(
+    cluster: &Cluster,
+    started: &mut BTreeMap<u16, Starting>,
+) -> Outcomes<()> {
     let running = cluster.nodes.iter().filter(|node| node.pid.is_some()).count();
     let servers: Vec<String> = cluster
         .nodes
@@ -69,8 +72,10 @@ pub(crate) fn wait_settled(cluster: &Cluster, started: &mut BTreeMap<u16, Starti
 
 /// Waits until the other nodes list `id` as a member. It cannot join without a majority of them.
 pub(crate) fn wait_member(cluster: &Cluster, id: u16) -> Outcomes<()> {
-    let others =
-        cluster.nodes.iter().filter(|node| node.pid.is_some() && node.id != id && takes_clients(node));
+    let others = cluster
+        .nodes
+        .iter()
+        .filter(|node| node.pid.is_some() && node.id != id && takes_clients(node));
     let servers: Vec<String> = others.map(|node| node.client.clone()).collect();
     if servers.is_empty() {
         return Ok(());
@@ -107,7 +112,11 @@ pub(crate) fn wait_member(cluster: &Cluster, id: u16) -> Outcomes<()> {
     })
 }
 
-async fn settled(cluster: &Cluster, started: &mut BTreeMap<u16, Starting>, client: &SwarmMq) -> Outcomes<()> {
+async fn settled(
+    cluster: &Cluster,
+    started: &mut BTreeMap<u16, Starting>,
+    client: &SwarmMq,
+) -> Outcomes<()> {
     let began = tokio::time::Instant::now();
     let mut is_reported = false;
     loop {
@@ -151,7 +160,8 @@ async fn settled(cluster: &Cluster, started: &mut BTreeMap<u16, Starting>, clien
 /// Slow nodes do not count: they serve, and a busy machine always has some. Warnings count only for
 /// stopping nodes, because a restarted node may still be listed as one.
 fn first_problem(report: &StatusReport) -> Option<&Problem> {
-    let state = |node: NodeId| report.nodes.iter().find(|known| known.id == node).map(|known| known.state);
+    let state =
+        |node: NodeId| report.nodes.iter().find(|known| known.id == node).map(|known| known.state);
     report.problems.iter().find(|problem| match problem.node.and_then(state) {
         Some(NodeState::Slow) => false,
         Some(NodeState::Draining) => true,
@@ -171,7 +181,8 @@ fn takes_clients(node: &Node) -> bool {
 
 /// Returns the first reason why the cluster has not settled yet.
 fn missing(cluster: &Cluster, report: &StatusReport) -> Option<String> {
-    let local: BTreeMap<u16, bool> = cluster.nodes.iter().map(|node| (node.id, node.pid.is_some())).collect();
+    let local: BTreeMap<u16, bool> =
+        cluster.nodes.iter().map(|node| (node.id, node.pid.is_some())).collect();
     let is_alive = |state: NodeState| !matches!(state, NodeState::Dead | NodeState::Suspect);
     let alive: BTreeSet<u16> =
         report.nodes.iter().filter(|node| is_alive(node.state)).map(|node| node.id.0).collect();
@@ -180,10 +191,9 @@ fn missing(cluster: &Cluster, report: &StatusReport) -> Option<String> {
     }
     // The cluster may also have nodes that are not in `cluster.json`.
     let is_up = |node: &u16| local.get(node).copied().unwrap_or_else(|| alive.contains(node));
-    let stores = report
-        .nodes
-        .iter()
-        .filter(|node| node.roles & STORE != 0 && node.state != NodeState::Draining && is_up(&node.id.0));
+    let stores = report.nodes.iter().filter(|node| {
+        node.roles & STORE != 0 && node.state != NodeState::Draining && is_up(&node.id.0)
+    });
     let copies = crate::status::copies(stores.count());
     let all_run = report.nodes.iter().all(|node| is_up(&node.id.0));
     for shard in &report.shards {
@@ -268,7 +278,10 @@ mod tests {
         let all = [1, 2, 3];
         let two = cluster([true, true, false]);
         assert_eq!(missing(&two, &report([true, true, false], 1, &all, &[1, 2])), None);
-        assert!(missing(&two, &report([true, true, false], 3, &all, &[])).is_some(), "the leader is stopped");
+        assert!(
+            missing(&two, &report([true, true, false], 3, &all, &[])).is_some(),
+            "the leader is stopped"
+        );
         let one = cluster([true, false, false]);
         assert_eq!(missing(&one, &report([true, false, false], 0, &all, &[])), None);
     }
@@ -279,8 +292,10 @@ mod tests {
         let mut report = report([true; 3], 1, &all, &all);
         let problem = |severity, node| Problem { severity, node, ..Problem::default() };
         report.nodes[1].state = NodeState::Slow;
-        report.problems =
-            vec![problem(Severity::Degraded, Some(NodeId(2))), problem(Severity::Warning, Some(NodeId(3)))];
+        report.problems = vec![
+            problem(Severity::Degraded, Some(NodeId(2))),
+            problem(Severity::Warning, Some(NodeId(3))),
+        ];
         assert_eq!(first_problem(&report), None);
         let critical = problem(Severity::Critical, None);
         report.problems.push(critical.clone());
@@ -291,7 +306,8 @@ mod tests {
     fn a_cluster_has_not_settled_while_a_node_is_listed_as_stopping() {
         let all = [1, 2, 3];
         let mut report = report([true; 3], 1, &all, &all);
-        let stopping = Problem { severity: Severity::Warning, node: Some(NodeId(2)), ..Problem::default() };
+        let stopping =
+            Problem { severity: Severity::Warning, node: Some(NodeId(2)), ..Problem::default() };
         report.nodes[1].state = NodeState::Draining;
         report.problems = vec![stopping.clone()];
         assert_eq!(first_problem(&report), Some(&stopping));

@@ -19,9 +19,13 @@ use swarmmq_protocol::{limits::SHARDS_MAX, time::WallTime};
 
 pub(crate) use self::directory::{Cluster, parse_roles};
 use self::{
-    directory::{RolesOf, STOP_TIME_MAX, existing, has_roles, local, lock, parse_roles_of, refuse_leftovers},
+    directory::{
+        RolesOf, STOP_TIME_MAX, existing, has_roles, local, lock, parse_roles_of, refuse_leftovers,
+    },
     health::{wait_member, wait_settled},
-    process::{POLL, Starting, is_node, not_ready, serves, signal, spawn, start_time_max, wait_gone},
+    process::{
+        POLL, Starting, is_node, not_ready, serves, signal, spawn, start_time_max, wait_gone,
+    },
 };
 use crate::{
     discover::LOCAL,
@@ -140,7 +144,8 @@ pub(crate) fn run(command: &DevCommand, as_json: bool) -> Outcomes<u8> {
             keys_from,
         } => {
             let backup = restore.as_ref().zip(keys_from.as_ref());
-            let backup = backup.map(|(location, keys_from)| Backup { location, at: *at, keys_from });
+            let backup =
+                backup.map(|(location, keys_from)| Backup { location, at: *at, keys_from });
             up(
                 dir,
                 *nodes,
@@ -171,7 +176,8 @@ pub(crate) fn up(
     roles: &[RolesOf],
     make: Make<'_>,
 ) -> Outcomes<Cluster> {
-    let there = if Cluster::path(directory).exists() { Some(Cluster::load(directory)?) } else { None };
+    let there =
+        if Cluster::path(directory).exists() { Some(Cluster::load(directory)?) } else { None };
     let nodes = nodes.unwrap_or_else(|| there.map_or(1, |cluster| cluster.nodes.len() as u16));
     if base_port.is_some() {
         ports::block(nodes, base_port)?;
@@ -229,7 +235,10 @@ fn refuse_another(
     let base = cluster.nodes.first().and_then(|node| directory::port_of(&node.client));
     if base_port.is_some() && base_port != base {
         return Err(Failure::usage(
-            format!("{} contains a cluster with other ports; nothing was changed", directory.display()),
+            format!(
+                "{} contains a cluster with other ports; nothing was changed",
+                directory.display()
+            ),
             "omit --base-port, or use another --dir",
         ));
     }
@@ -251,7 +260,10 @@ fn refuse_another(
         && there != wanted
     {
         return Err(Failure::usage(
-            format!("{} contains a cluster of {there} shards, which cannot be changed", directory.display()),
+            format!(
+                "{} contains a cluster of {there} shards, which cannot be changed",
+                directory.display()
+            ),
             "omit --shards, or use another --dir",
         ));
     }
@@ -290,7 +302,11 @@ fn start_nodes(directory: &Path, cluster: &mut Cluster, ids: &[u16]) -> Outcomes
 /// Starts nodes and waits until all of `ids` serve. Returns those that it started.
 ///
 /// A node that was killed a moment ago looks alive until its process ends. It is started then.
-fn serve_all(directory: &Path, cluster: &mut Cluster, ids: &[u16]) -> Outcomes<BTreeMap<u16, Starting>> {
+fn serve_all(
+    directory: &Path,
+    cluster: &mut Cluster,
+    ids: &[u16],
+) -> Outcomes<BTreeMap<u16, Starting>> {
     let patience = start_time_max(cluster);
     let deadline = Instant::now() + patience;
     let mut started: BTreeMap<u16, Starting> = BTreeMap::new();
@@ -311,7 +327,10 @@ fn serve_all(directory: &Path, cluster: &mut Cluster, ids: &[u16]) -> Outcomes<B
             let node = cluster.node(id)?;
             let is_up = match started.get_mut(&id) {
                 Some(starting) => starting.is_up(node, alone)?,
-                None => serves(&node.admin, alone) && node.pid.is_some_and(|pid| is_node(pid, &node.config)),
+                None => {
+                    serves(&node.admin, alone)
+                        && node.pid.is_some_and(|pid| is_node(pid, &node.config))
+                }
             };
             if !is_up {
                 left.push(id);
@@ -488,8 +507,14 @@ mod tests {
     #[test]
     fn impossible_roles_are_refused_before_anything_is_created() {
         let refused = |node, role| {
-            up(Path::new("unused"), Some(3), None, &[RolesOf { node, roles: vec![role] }], Make::default())
-                .unwrap_err()
+            up(
+                Path::new("unused"),
+                Some(3),
+                None,
+                &[RolesOf { node, roles: vec![role] }],
+                Make::default(),
+            )
+            .unwrap_err()
         };
         assert!(refused(4, "store").message.contains("nodes 1 to 3"));
         let failure = refused(1, "ingress");

@@ -77,8 +77,11 @@ pub(crate) fn spawn(directory: &Path, cluster: &mut Cluster, id: u16) -> Outcome
     let node = cluster.node(id)?.clone();
     let log = node.log();
     let written_before = fs::metadata(&log).map_or(0, |metadata| metadata.len()) as usize;
-    let output =
-        OpenOptions::new().create(true).append(true).open(&log).map_err(|error| local(directory, &error))?;
+    let output = OpenOptions::new()
+        .create(true)
+        .append(true)
+        .open(&log)
+        .map_err(|error| local(directory, &error))?;
     let errors = output.try_clone().map_err(|error| local(directory, &error))?;
     let program = std::env::current_exe().map_err(|error| local(directory, &error))?;
     let child = Command::new(program)
@@ -121,11 +124,14 @@ impl Starting {
 
     fn why_it_ended(&self, node: &Node, code: Option<i32>) -> Failure {
         let log = fs::read(node.log()).unwrap_or_default();
-        let log = String::from_utf8_lossy(log.get(self.written_before..).unwrap_or_default()).into_owned();
-        let line =
-            |mark: &str| log.lines().find_map(|line| line.trim().strip_prefix(mark).map(str::to_owned));
+        let log = String::from_utf8_lossy(log.get(self.written_before..).unwrap_or_default())
+            .into_owned();
+        let line = |mark: &str| {
+            log.lines().find_map(|line| line.trim().strip_prefix(mark).map(str::to_owned))
+        };
         let message = line("error: ").unwrap_or_else(|| format!("exit code {code:?}"));
-        let hint = line("next: ").unwrap_or_else(|| format!("read its log: {}", node.log().display()));
+        let hint =
+            line("next: ").unwrap_or_else(|| format!("read its log: {}", node.log().display()));
         let exit = code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1);
         Failure::new(
             exit.max(1),
@@ -140,7 +146,8 @@ impl Starting {
 pub(crate) fn start_time_max(cluster: &Cluster) -> Duration {
     let segments = |node: &Node| {
         let files = node.data.join("log").read_dir().into_iter().flatten().flatten();
-        files.filter(|file| file.path().extension().is_some_and(|ending| ending == "seg")).count() as u32
+        files.filter(|file| file.path().extension().is_some_and(|ending| ending == "seg")).count()
+            as u32
     };
     START_TIME_MAX
         + SEGMENT_TIME_MAX * cluster.nodes.iter().map(segments).max().unwrap_or(0).saturating_sub(1)

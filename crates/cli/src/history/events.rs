@@ -10,7 +10,10 @@ use clap::{
     builder::{PossibleValue, PossibleValuesParser, TypedValueParser},
 };
 use swarmmq_protocol::{
-    history::{Body, Cursor, Event, Filter, Kind, Level, Line, Query, time_text, timeline, value::json_text},
+    history::{
+        Body, Cursor, Event, Filter, Kind, Level, Line, Query, time_text, timeline,
+        value::json_text,
+    },
     id::NodeId,
     time::rfc3339,
 };
@@ -65,8 +68,11 @@ enum EventsCommand {
 
 fn kinds() -> impl TypedValueParser<Value = Vec<Kind>> {
     let names = Kind::ALL.iter().map(|kind| PossibleValue::new(kind.name()).help(kind.meaning()));
-    PossibleValuesParser::new(names.chain([PossibleValue::new("all").help("Every kind")]))
-        .map(|name| Kind::ALL.iter().copied().filter(|kind| name == "all" || kind.name() == name).collect())
+    PossibleValuesParser::new(names.chain([PossibleValue::new("all").help("Every kind")])).map(
+        |name| {
+            Kind::ALL.iter().copied().filter(|kind| name == "all" || kind.name() == name).collect()
+        },
+    )
 }
 
 /// Runs `events`.
@@ -77,8 +83,12 @@ pub(crate) async fn run(args: &EventsArgs, target: &Target, as_json: bool) -> Ou
     let kinds = if args.kind.is_empty() { Kind::timeline() } else { args.kind.concat() };
     let nodes = args.node.iter().copied().map(NodeId).collect();
     let since = if args.follow { parse::now() } else { Default::default() };
-    let filter =
-        args.span.limit(Filter { since, nodes, address: args.address.clone(), ..Filter::of(&kinds) })?;
+    let filter = args.span.limit(Filter {
+        since,
+        nodes,
+        address: args.address.clone(),
+        ..Filter::of(&kinds)
+    })?;
     let mut history = History::open(&args.source, target).await?;
     if args.summary {
         print_summary(&history.all(filter).await?, as_json);
@@ -139,16 +149,19 @@ fn print_summary(events: &[Event], as_json: bool) {
         let nodes = |of: fn(&Event) -> Option<NodeId>| -> BTreeSet<u16> {
             all.iter().filter_map(|event| Some(of(event)?.0)).collect()
         };
-        let (by, about, text) =
-            (nodes(|event| Some(event.node())), nodes(|event| event.body.peer()), all[0].body.to_string());
+        let (by, about, text) = (
+            nodes(|event| Some(event.node())),
+            nodes(|event| event.body.peer()),
+            all[0].body.to_string(),
+        );
         let [first, last] = [0, all.len() - 1].map(|at| rfc3339(all[at].time.wall()));
         if as_json {
             print(
                 &serde_json::json!({ "first": first, "last": last, "count": all.len(), "nodes": by, "about": about, "kind": all[0].body.kind().name(), "text": text }),
             );
         } else {
-            let [by, about] =
-                [by, about].map(|nodes| nodes.iter().map(u16::to_string).collect::<Vec<_>>().join(","));
+            let [by, about] = [by, about]
+                .map(|nodes| nodes.iter().map(u16::to_string).collect::<Vec<_>>().join(","));
             rows.push(vec![first, last, all.len().to_string(), by, about, text]);
         }
     }
@@ -194,7 +207,13 @@ impl Printer {
             print_line(format!("{time:<24} {marks:<2} {nodes:<9} {kind:<11} {text}"));
         };
         if self.previous.is_none() {
-            row("TIME", "", "NODE", "KIND", "EVENT  (! warning or error, ~ concurrent with the line above)");
+            row(
+                "TIME",
+                "",
+                "NODE",
+                "KIND",
+                "EVENT  (! warning or error, ~ concurrent with the line above)",
+            );
         }
         for event in &line.events {
             let shown_ms = self.clocks_ms.entry(event.node()).or_default();

@@ -90,39 +90,52 @@ impl History {
     async fn moment(&mut self, time: WallTime, args: &ViewArgs) -> Outcomes<Moment> {
         let mut all = self.views(time).await?;
         let stops = self
-            .all(Filter { since: before(time, SILENCE_MAX), until: time, ..Filter::of(&[Kind::Stop]) })
+            .all(Filter {
+                since: before(time, SILENCE_MAX),
+                until: time,
+                ..Filter::of(&[Kind::Stop])
+            })
             .await?;
         let ran_until =
             |past: &PastView| self.ran_until.get(&past.process).copied().unwrap_or(past.changed_at);
         let is_wanted = |past: &&PastView| args.node.is_none_or(|node| past.process.node.0 == node);
         let last = all.iter().filter(is_wanted).map(ran_until).max();
         // A process that was killed looks alive until its next measurement would have come.
-        let certain: Vec<PastView> = all.iter().filter(|past| ran_until(past) >= time).cloned().collect();
+        let certain: Vec<PastView> =
+            all.iter().filter(|past| ran_until(past) >= time).cloned().collect();
         all.retain(|past| {
-            let has_stopped =
-                stops.iter().any(|it| it.id.process == past.process && it.body.kind() == Kind::Stop);
-            let is_heard =
-                certain.is_empty() || certain.iter().any(|other| other.view.hears(past.process.node));
-            ran_until(past) >= time || !has_stopped && is_heard && time.since(ran_until(past)) <= SILENCE_MAX
+            let has_stopped = stops
+                .iter()
+                .any(|it| it.id.process == past.process && it.body.kind() == Kind::Stop);
+            let is_heard = certain.is_empty()
+                || certain.iter().any(|other| other.view.hears(past.process.node));
+            ran_until(past) >= time
+                || !has_stopped && is_heard && time.since(ran_until(past)) <= SILENCE_MAX
         });
         let uncertain = all
             .iter()
             .filter(|past| ran_until(past) < time)
             .map(|past| (past.process.node, ran_until(past)))
             .collect();
-        let heard_by =
-            |past: &PastView| all.iter().filter(|other| other.view.hears(past.process.node)).count();
+        let heard_by = |past: &PastView| {
+            all.iter().filter(|other| other.view.hears(past.process.node)).count()
+        };
         let shown = all
             .iter()
             .filter(is_wanted)
             .max_by_key(|past| (ran_until(past) >= time, heard_by(past), past.changed_at))
             .cloned();
         let Some(shown) = shown else {
-            let who = args.node.map_or_else(|| "any running node".to_owned(), |node| format!("node {node}"));
+            let who = args
+                .node
+                .map_or_else(|| "any running node".to_owned(), |node| format!("node {node}"));
             let why = match last {
                 _ if time > parse::now() => "that is in the future".to_owned(),
-                Some(last) => format!("the last sign of a running process is from {}", rfc3339(last)),
-                None => "no process ran, or that part of the history has expired or is missing".to_owned(),
+                Some(last) => {
+                    format!("the last sign of a running process is from {}", rfc3339(last))
+                }
+                None => "no process ran, or that part of the history has expired or is missing"
+                    .to_owned(),
             };
             let message = format!("the history has no view of {who} at {}: {why}", rfc3339(time));
             return Err(not_recorded(
@@ -162,7 +175,9 @@ impl Moment {
     }
 
     fn routes(&self) -> impl Iterator<Item = (NodeId, &swarmmq_protocol::history::RouteInUse)> {
-        self.all.iter().flat_map(|past| past.view.routes.iter().map(|route| (past.process.node, route)))
+        self.all
+            .iter()
+            .flat_map(|past| past.view.routes.iter().map(|route| (past.process.node, route)))
     }
 
     fn json(&self) -> Value {
@@ -215,8 +230,14 @@ impl Moment {
             table(&["FROM", "TO", "PATH", "WHY"], &rows);
             print_line("all other routes were direct");
         }
-        let rows: Vec<Vec<String>> =
-            self.shown.view.settings.iter().cloned().map(|(name, value)| vec![name, value]).collect();
+        let rows: Vec<Vec<String>> = self
+            .shown
+            .view
+            .settings
+            .iter()
+            .cloned()
+            .map(|(name, value)| vec![name, value])
+            .collect();
         table(&["SETTING", "VALUE"], &rows);
     }
 
@@ -236,9 +257,12 @@ impl Moment {
                 .iter()
                 .map(|problem| (((1, 0), format!("problem: {}", problem.what)), "yes".to_owned())),
         );
-        facts.extend(view.settings.iter().map(|(name, value)| (((2, 0), name.clone()), value.clone())));
+        facts.extend(
+            view.settings.iter().map(|(name, value)| (((2, 0), name.clone()), value.clone())),
+        );
         for shard in &view.status.shards {
-            let leader = if shard.leader == 0 { "none".to_owned() } else { shard.leader.to_string() };
+            let leader =
+                if shard.leader == 0 { "none".to_owned() } else { shard.leader.to_string() };
             facts.insert(((3, shard.id.0), format!("leader of shard {}", shard.id.0)), leader);
             facts.insert(
                 ((4, shard.id.0), format!("replicas of shard {}", shard.id.0)),
@@ -259,7 +283,9 @@ impl Moment {
 fn json_list(events: &[Event]) -> Value {
     events
         .iter()
-        .map(|event| serde_json::from_str::<Value>(&events::json(event)).expect("events are valid JSON"))
+        .map(|event| {
+            serde_json::from_str::<Value>(&events::json(event)).expect("events are valid JSON")
+        })
         .collect()
 }
 
@@ -297,12 +323,19 @@ pub(crate) async fn run(args: &ExplainArgs, target: &Target, as_json: bool) -> O
     moment.show();
     print_line("\nmeasured around that time, with the worst values:");
     measured.iter().for_each(|event| {
-        print_line(format!("node {} ({}): {}", event.node().0, event.body.kind().name(), event.body))
+        print_line(format!(
+            "node {} ({}): {}",
+            event.node().0,
+            event.body.kind().name(),
+            event.body
+        ))
     });
     print_line(match left_out {
         _ if recent.is_empty() => "\nno events in the minute before".to_owned(),
         0 => "\nevents in the minute before:".to_owned(),
-        _ => format!("\nthe latest events; `swarmmq events` has {left_out} more from the minute before:"),
+        _ => format!(
+            "\nthe latest events; `swarmmq events` has {left_out} more from the minute before:"
+        ),
     });
     Printer::new(false).print(recent);
     Ok(0)
@@ -337,10 +370,13 @@ pub(super) async fn diff(args: &DiffArgs, target: &Target, as_json: bool) -> Out
         history.moment(args.from, &args.view).await?.facts(),
         history.moment(args.to, &args.view).await?.facts(),
     );
-    let keys: BTreeSet<_> = old.keys().chain(new.keys()).filter(|key| old.get(key) != new.get(key)).collect();
-    let changes: Vec<_> = keys.into_iter().map(|key| (&key.1, old.get(key), new.get(key))).collect();
-    let mut between =
-        history.all(Filter { since: args.from, until: args.to, ..Filter::of(&Kind::timeline()) }).await?;
+    let keys: BTreeSet<_> =
+        old.keys().chain(new.keys()).filter(|key| old.get(key) != new.get(key)).collect();
+    let changes: Vec<_> =
+        keys.into_iter().map(|key| (&key.1, old.get(key), new.get(key))).collect();
+    let mut between = history
+        .all(Filter { since: args.from, until: args.to, ..Filter::of(&Kind::timeline()) })
+        .await?;
     let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
     between.iter().for_each(|event| *counts.entry(event.body.kind().name()).or_default() += 1);
     between.retain(|event| {
@@ -356,16 +392,20 @@ pub(super) async fn diff(args: &DiffArgs, target: &Target, as_json: bool) -> Out
     });
     let (from, to) = (rfc3339(args.from), rfc3339(args.to));
     if as_json {
-        let changes: Value =
-            changes.iter().map(|(what, old, new)| json!({ "what": what, "old": old, "new": new })).collect();
+        let changes: Value = changes
+            .iter()
+            .map(|(what, old, new)| json!({ "what": what, "old": old, "new": new }))
+            .collect();
         print(
             &json!({ "from": from, "to": to, "changes": changes, "events": json_list(&between), "event_counts": counts }),
         );
         return Ok(0);
     }
     let cell = |value: &Option<&String>| value.map_or_else(|| "-".to_owned(), String::clone);
-    let rows: Vec<Vec<String>> =
-        changes.iter().map(|(what, old, new)| vec![(*what).clone(), cell(old), cell(new)]).collect();
+    let rows: Vec<Vec<String>> = changes
+        .iter()
+        .map(|(what, old, new)| vec![(*what).clone(), cell(old), cell(new)])
+        .collect();
     if rows.is_empty() {
         print_line(format!(
             "members, leaders, routes, settings and problems are the same at {from} and {to}"
@@ -373,7 +413,8 @@ pub(super) async fn diff(args: &DiffArgs, target: &Target, as_json: bool) -> Out
     } else {
         table(&["WHAT", &from, &to], &rows);
     }
-    let counts: Vec<String> = counts.iter().map(|(kind, count)| format!("{count} {kind}")).collect();
+    let counts: Vec<String> =
+        counts.iter().map(|(kind, count)| format!("{count} {kind}")).collect();
     print_line(format!(
         "\nevents in between: {}",
         if counts.is_empty() { "none".to_owned() } else { counts.join(", ") }

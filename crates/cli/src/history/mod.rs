@@ -47,7 +47,8 @@ pub(crate) struct SpanArgs {
 
 impl SpanArgs {
     fn limit(self, filter: Filter) -> Outcomes<Filter> {
-        let (since, until) = (self.since.unwrap_or(filter.since), self.until.unwrap_or(filter.until));
+        let (since, until) =
+            (self.since.unwrap_or(filter.since), self.until.unwrap_or(filter.until));
         if since > until {
             return Err(Failure::usage("--since is later than --until", "exchange them"));
         }
@@ -72,14 +73,14 @@ struct History {
 impl History {
     async fn open(args: &SourceArgs, target: &Target) -> Outcomes<Self> {
         let source = match &args.data {
-            None => {
-                Source::Node(target.connect_to_administrate(CONNECT_TIME_MAX).await.map_err(or_directory)?)
-            }
+            None => Source::Node(
+                target.connect_to_administrate(CONNECT_TIME_MAX).await.map_err(or_directory)?,
+            ),
             Some(data) => {
                 let (reader, damage) = JournalReader::open(data)?;
-                damage
-                    .iter()
-                    .for_each(|what| note(format!("warning: {what}; another node may have these events")));
+                damage.iter().for_each(|what| {
+                    note(format!("warning: {what}; another node may have these events"))
+                });
                 Source::Directory(Box::new(reader))
             }
         };
@@ -89,11 +90,12 @@ impl History {
     async fn page(&mut self, query: &Query) -> Outcomes<Page> {
         match &mut self.source {
             Source::Directory(reader) => Ok(reader.query(query)?),
-            Source::Node(client) => match client.admin(AdminRequest::History(Box::new(query.clone()))).await?
-            {
-                Some(AdminAnswer::History(page)) => Ok(page),
-                _ => Err(unexpected()),
-            },
+            Source::Node(client) => {
+                match client.admin(AdminRequest::History(Box::new(query.clone()))).await? {
+                    Some(AdminAnswer::History(page)) => Ok(page),
+                    _ => Err(unexpected()),
+                }
+            }
         }
     }
 

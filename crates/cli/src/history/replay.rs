@@ -50,12 +50,15 @@ pub(crate) async fn run(args: &ReplayArgs, target: &Target, as_json: bool) -> Ou
         ..Filter::of(&[Kind::Costs])
     })?;
     // The replay of each node begins with its last step before the span.
-    let (since, earlier) =
-        (filter.since, WallTime(filter.since.0.saturating_sub(2 * RECORD_PAUSE_MAX.as_millis() as u64)));
+    let (since, earlier) = (
+        filter.since,
+        WallTime(filter.since.0.saturating_sub(2 * RECORD_PAUSE_MAX.as_millis() as u64)),
+    );
     let mut events =
         History::open(&args.source, target).await?.all(Filter { since: earlier, ..filter }).await?;
     let before = events.iter().filter(|event| event.time.wall() < since);
-    let last: std::collections::BTreeMap<_, _> = before.map(|event| (event.id.process, event.id)).collect();
+    let last: std::collections::BTreeMap<_, _> =
+        before.map(|event| (event.id.process, event.id)).collect();
     events.retain(|event| last.get(&event.id.process).is_none_or(|last| event.id >= *last));
     let (Some(first), Some(last)) = (events.first(), events.last()) else {
         return Err(not_recorded(
@@ -115,13 +118,18 @@ fn show(result: &Replay, total: &(Score, Score)) {
         ]
     };
     let row = |name: String, (ran, replayed): &(Score, Score)| {
-        let both = |(ran, replayed)| if ran == replayed { ran } else { format!("{ran} -> {replayed}") };
+        let both =
+            |(ran, replayed)| if ran == replayed { ran } else { format!("{ran} -> {replayed}") };
         [name].into_iter().chain(cells(ran).into_iter().zip(cells(replayed)).map(both)).collect()
     };
-    let differing = result.routes.iter().filter(|(_, (ran, replayed))| cells(ran) != cells(replayed));
+    let differing =
+        result.routes.iter().filter(|(_, (ran, replayed))| cells(ran) != cells(replayed));
     let rows = differing.map(|((from, to), scores)| row(format!("{} to {}", from.0, to.0), scores));
     let rows: Vec<Vec<String>> = rows.chain([row("all".to_owned(), total)]).collect();
-    table(&["ROUTE", "MEAN COST", "CHANGES", "ON DEGRADED LINKS", "ON BROKEN OR AVOIDED LINKS"], &rows);
+    table(
+        &["ROUTE", "MEAN COST", "CHANGES", "ON DEGRADED LINKS", "ON BROKEN OR AVOIDED LINKS"],
+        &rows,
+    );
     if result.gaps > 0 {
         print_line(format!(
             "steps are missing in {} places; there the replay began again from what ran",

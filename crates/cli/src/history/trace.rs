@@ -32,8 +32,9 @@ pub(crate) struct TraceArgs {
 }
 
 fn filter_of(text: &str) -> Result<Filter, String> {
-    let position =
-        |(shard, offset): (&str, &str)| Some((ShardId(shard.parse().ok()?), Offset(offset.parse().ok()?)));
+    let position = |(shard, offset): (&str, &str)| {
+        Some((ShardId(shard.parse().ok()?), Offset(offset.parse().ok()?)))
+    };
     let (message, position) = (MessageId::parse(text), text.split_once(':').and_then(position));
     if message.is_none() && position.is_none() {
         return Err("an id has 32 hexadecimal digits and three numbers, joined by -".to_owned());
@@ -54,15 +55,17 @@ struct Step {
 pub(crate) async fn run(args: &TraceArgs, target: &Target, as_json: bool) -> Outcomes<u8> {
     let mut history = History::open(&args.source, target).await?;
     let mut events = find(&mut history, &args.message).await?;
-    let is_settled =
-        events.last().is_some_and(|last| parse::now().since(last.time.wall()) > Duration::from_secs(60));
+    let is_settled = events
+        .last()
+        .is_some_and(|last| parse::now().since(last.time.wall()) > Duration::from_secs(60));
     if !is_settled && matches!(history.source, Source::Node(_)) {
         tokio::time::sleep(SPREAD_TIME).await;
         events = find(&mut history, &args.message).await?;
     }
     let traces: Vec<(&Event, &Trace)> =
         events.iter().filter_map(|event| Some((event, event.body.trace()?))).collect();
-    let Some((event, first)) = traces.iter().find(|(_, trace)| trace.gateway.is_some()).or(traces.first())
+    let Some((event, first)) =
+        traces.iter().find(|(_, trace)| trace.gateway.is_some()).or(traces.first())
     else {
         return Err(not_recorded(
             "the history has no trace of this message: it was quick, did not fail and is not in the sample; or it was dropped as a duplicate; or its trace has expired".to_owned(),
@@ -84,7 +87,8 @@ pub(crate) async fn run(args: &TraceArgs, target: &Target, as_json: bool) -> Out
     let id = traces.iter().find_map(|(_, trace)| trace.id);
     let (id, trace_id) = id.map(|id| (id.to_string(), format!("{:032x}", id.trace_id()))).unzip();
     let reason = traces.iter().map(|(_, trace)| trace.reason).min().unwrap_or(first.reason);
-    let (address, shard, offset) = (first.address.trim_end_matches(".dlq"), first.shard.0, first.offset.0);
+    let (address, shard, offset) =
+        (first.address.trim_end_matches(".dlq"), first.shard.0, first.offset.0);
     if as_json {
         let steps: Value = steps.into_iter().map(Step::json).collect();
         print(
@@ -110,7 +114,8 @@ pub(crate) async fn run(args: &TraceArgs, target: &Target, as_json: bool) -> Out
 impl Step {
     fn json(self) -> Value {
         let mut all = self.fields;
-        (all["time"], all["node"]) = (rfc3339(self.time).into(), self.node.map(|node| node.0).into());
+        (all["time"], all["node"]) =
+            (rfc3339(self.time).into(), self.node.map(|node| node.0).into());
         (all["step"], all["text"]) = (self.name.into(), self.text.into());
         all
     }
@@ -119,9 +124,15 @@ impl Step {
 /// All steps of a message, and the gaps after its acceptance. Some steps know only its position.
 async fn find(history: &mut History, wanted: &Filter) -> Outcomes<Vec<Event>> {
     let named = history.all(wanted.clone()).await?;
-    let Some(known) = named.iter().rev().find_map(|event| event.body.trace()) else { return Ok(Vec::new()) };
+    let Some(known) = named.iter().rev().find_map(|event| event.body.trace()) else {
+        return Ok(Vec::new());
+    };
     let mut all = history
-        .all(Filter { message: None, position: Some((known.shard, known.offset)), ..wanted.clone() })
+        .all(Filter {
+            message: None,
+            position: Some((known.shard, known.offset)),
+            ..wanted.clone()
+        })
         .await?;
     // After `recover`, an offset can belong to two messages.
     let is_it = |trace: &Trace| trace.id.is_none() || known.id.is_none() || trace.id == known.id;
@@ -132,7 +143,8 @@ async fn find(history: &mut History, wanted: &Filter) -> Outcomes<Vec<Event>> {
 /// The steps until the message was durable.
 async fn acceptance(history: &mut History, leader: NodeId, trace: &Trace) -> Outcomes<Vec<Step>> {
     let time = trace.accepted_ms;
-    let step = |node, name, text: &str, fields| Step { time, node, name, text: text.to_owned(), fields };
+    let step =
+        |node, name, text: &str, fields| Step { time, node, name, text: text.to_owned(), fields };
     let (Some(gateway), Some(within_ms)) = (trace.gateway, trace.durable_within_ms) else {
         let text = "details are not known: its first steps have expired, or it was traced only after a leader change or many other messages";
         return Ok(vec![step(None, "accepted", text, json!({}))]);
@@ -147,12 +159,16 @@ async fn acceptance(history: &mut History, leader: NodeId, trace: &Trace) -> Out
         ));
     } else {
         let views = history.views(time).await?;
-        let routes =
-            views.iter().filter(|past| past.process.node == gateway).flat_map(|past| &past.view.routes);
+        let routes = views
+            .iter()
+            .filter(|past| past.process.node == gateway)
+            .flat_map(|past| &past.view.routes);
         let route = routes.into_iter().find(|route| route.to == leader && !route.path.is_empty());
         let why = match route.map(|route| (route.reason, route.path.len())) {
             None => "the path is not in the history".to_owned(),
-            Some((reason @ RouteWhy::Cheaper { .. }, _)) => format!("it was {}", crate::route::why(reason)),
+            Some((reason @ RouteWhy::Cheaper { .. }, _)) => {
+                format!("it was {}", crate::route::why(reason))
+            }
             Some((_, 2)) => "no path was cheaper than the direct link".to_owned(),
             Some(_) => "the direct link was broken or avoided".to_owned(),
         };
@@ -183,8 +199,11 @@ fn deliveries(traces: &[(&Event, &Trace)]) -> Vec<Step> {
     for (event, trace) in traces.iter().filter(|(_, trace)| trace.step != TraceStep::Durable) {
         let (time, node) = (event.time.wall(), Some(event.node()));
         let mut fields = json!({ "address": trace.address, "group": trace.group });
-        let of =
-            if trace.address.ends_with(".dlq") { format!(" of {}", trace.address) } else { String::new() };
+        let of = if trace.address.ends_with(".dlq") {
+            format!(" of {}", trace.address)
+        } else {
+            String::new()
+        };
         let mut text = if trace.group.is_empty() {
             "by an operator".to_owned()
         } else {
@@ -193,7 +212,8 @@ fn deliveries(traces: &[(&Event, &Trace)]) -> Vec<Step> {
         if let Some(delivery) = trace.delivery {
             let consumer = format!("{:032x}", delivery.consumer.0);
             text += &format!(", attempt {}", delivery.attempt);
-            (fields["attempt"], fields["consumer"]) = (delivery.attempt.into(), consumer.as_str().into());
+            (fields["attempt"], fields["consumer"]) =
+                (delivery.attempt.into(), consumer.as_str().into());
             fields["gateway"] = delivery.gateway.0.into();
             if begun.insert((&trace.address, &trace.group, delivery.attempt, delivery.is_reclaimed))
                 || trace.step == TraceStep::Delivered
@@ -202,8 +222,11 @@ fn deliveries(traces: &[(&Event, &Trace)]) -> Vec<Step> {
                     true => ("reclaimed", "delivered by an earlier leader and still held by"),
                     false => (TraceStep::Delivered.name(), "to"),
                 };
-                let text =
-                    format!("{text}, {how} consumer {} at node {}", &consumer[..8], delivery.gateway.0);
+                let text = format!(
+                    "{text}, {how} consumer {} at node {}",
+                    &consumer[..8],
+                    delivery.gateway.0
+                );
                 let time = WallTime(time.0.saturating_sub(delivery.held_ms));
                 steps.push(Step { time, node, name, text, fields: fields.clone() });
             }
@@ -212,7 +235,9 @@ fn deliveries(traces: &[(&Event, &Trace)]) -> Vec<Step> {
         text += &match trace.step {
             TraceStep::Delivered => continue,
             TraceStep::Expired => "; the lease ran out, or the consumer was lost".to_owned(),
-            TraceStep::Released => "; given back unprocessed, which is no failed attempt".to_owned(),
+            TraceStep::Released => {
+                "; given back unprocessed, which is no failed attempt".to_owned()
+            }
             TraceStep::DeadLettered => format!("; the reason: `swarmmq dlq ls {}`", trace.address),
             _ => String::new(),
         };

@@ -94,9 +94,8 @@ pub(super) async fn run(
     tally: &mut Tally,
 ) -> Outcomes<End> {
     let as_json = format == Format::Json;
-    let (command, group) = (command.to_owned(), args.group.clone());
-    let work =
-        Arc::new(Work { command, group, as_json, has_run: AtomicBool::new(false), guard: Guard::start()? });
+    let (command, group, guard) = (command.to_owned(), args.group.clone(), Guard::start()?);
+    let work = Arc::new(Work { command, group, as_json, has_run: AtomicBool::new(false), guard });
     let phase = watch::Sender::new(Phase::Working);
     // Commands write to the same pipe, so all of them would fail once its reader has left.
     let mut output = Writer::for_text()?;
@@ -179,7 +178,8 @@ impl Tally {
         }
         self.done += u64::from(report.result != "given back");
         if let Some(output) = output {
-            let mut line = serde_json::to_vec(&report).expect("plain fields can be written to memory");
+            let mut line =
+                serde_json::to_vec(&report).expect("plain fields can be written to memory");
             line.push(b'\n');
             output.write(line);
         }
@@ -190,7 +190,11 @@ impl Tally {
 
 /// Runs the command for one message and settles the message by its exit code. The client extends
 /// the lease meanwhile.
-async fn work_on(message: Received, work: Arc<Work>, mut phase: watch::Receiver<Phase>) -> Outcomes<Report> {
+async fn work_on(
+    message: Received,
+    work: Arc<Work>,
+    mut phase: watch::Receiver<Phase>,
+) -> Outcomes<Report> {
     let begun = Instant::now();
     let status = match work.start(&message) {
         Ok(child) => wait(child, &mut phase, &work.guard).await,
@@ -202,7 +206,9 @@ async fn work_on(message: Received, work: Arc<Work>, mut phase: watch::Receiver<
         Failure::local(format!("cannot run the command: {error}"), hint)
     })?;
     let (exit_code, signal) = (status.code(), status.signal());
-    if exit_code.is_some_and(|code| NOT_RUN.contains(&code)) && !work.has_run.load(Ordering::Relaxed) {
+    if exit_code.is_some_and(|code| NOT_RUN.contains(&code))
+        && !work.has_run.load(Ordering::Relaxed)
+    {
         // A missing command would dead-letter the whole backlog.
         let message = format!("the command cannot be run: {}", how_it_ended(exit_code, signal));
         return Err(Failure::new(
@@ -312,7 +318,8 @@ fn sealed_variables(key: Option<&Bytes>, headers: &[(String, Bytes)]) -> Vec<(St
     };
     let upper = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
     let mut names = BTreeSet::new();
-    let headers = headers.iter().map(|(name, value)| (name.chars().map(upper).collect::<String>(), value));
+    let headers =
+        headers.iter().map(|(name, value)| (name.chars().map(upper).collect::<String>(), value));
     let headers = headers.filter(|(name, _)| names.insert(name.clone()));
     let headers = headers.map(|(name, value)| variable(format!("HEADER_{name}"), value));
     headers.chain(key.map(|key| variable("KEY".to_owned(), key))).collect()
@@ -346,7 +353,10 @@ async fn wait(
 /// A descriptor that becomes readable when the process ends.
 fn ends(process: Pid) -> std::io::Result<AsyncFd<OwnedFd>> {
     let process = pidfd_open(process, PidfdFlags::NONBLOCK)?;
-    #[expect(deprecated, reason = "its replacement is unsafe; an `OwnedFd` meets all of its conditions")]
+    #[expect(
+        deprecated,
+        reason = "its replacement is unsafe; an `OwnedFd` meets all of its conditions"
+    )]
     AsyncFd::new(process)
 }
 
@@ -356,7 +366,8 @@ mod tests {
 
     #[test]
     fn variables_have_exact_bytes_or_are_marked_as_base64() {
-        let header = |name: &str, value: &'static [u8]| (name.to_owned(), Bytes::from_static(value));
+        let header =
+            |name: &str, value: &'static [u8]| (name.to_owned(), Bytes::from_static(value));
         let headers = [
             header("content-type", b"text/plain"),
             header("Content_Type", b"the second of this name"),
@@ -370,7 +381,8 @@ mod tests {
             ("SWARMMQ_HEADER_LATIN", b"caf\xe9"),
             ("SWARMMQ_KEY", b"anna"),
         ];
-        let expected = expected.map(|(name, value)| (name.to_owned(), OsString::from_vec(value.to_vec())));
+        let expected =
+            expected.map(|(name, value)| (name.to_owned(), OsString::from_vec(value.to_vec())));
         assert_eq!(variables, expected);
         assert!(variables.iter().all(|(name, _)| describes_message(name)));
         assert!(!describes_message("SWARMMQ_KEYRING"), "commands may use the cluster themselves");

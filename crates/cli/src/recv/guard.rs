@@ -28,7 +28,10 @@ impl Guard {
     pub(super) fn start() -> Outcomes<Self> {
         let broken = |error: std::io::Error| {
             let message = format!("cannot start the guard process for commands: {error}");
-            Failure::local(message, "check the process limits (`ulimit -a`); no message was received")
+            Failure::local(
+                message,
+                "check the process limits (`ulimit -a`); no message was received",
+            )
         };
         let mut command = Command::new("/proc/self/exe");
         command.arg(COMMAND).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());

@@ -136,10 +136,16 @@ mod tests {
         let (key, body) = (Bytes::from("k"), Bytes::from_static(&[0xff, 0xfe]));
         let headers = [("h".to_owned(), Bytes::from("v"))];
         let value = serde_json::to_value(Line::texts(Some(&key), &headers, &body)).unwrap();
-        assert_eq!((&value["body"], &value["body_base64"]), (&serde_json::Value::Null, &"//4=".into()));
+        assert_eq!(
+            (&value["body"], &value["body_base64"]),
+            (&serde_json::Value::Null, &"//4=".into())
+        );
         assert_eq!((&value["key"], &value["headers"]["h"]), (&"k".into(), &"v".into()));
         let value = serde_json::to_value(Line::texts(Some(&body), &[], &key)).unwrap();
-        assert_eq!((&value["key"], &value["key_base64"]), (&serde_json::Value::Null, &"//4=".into()));
+        assert_eq!(
+            (&value["key"], &value["key_base64"]),
+            (&serde_json::Value::Null, &"//4=".into())
+        );
     }
 
     #[test]
@@ -154,7 +160,10 @@ mod tests {
             (Format::Raw, b"a", b"PK\0"),
             (Format::Single, b"a\n", b"PK\0"),
         ] {
-            assert_eq!((printed(format, b"a"), printed(format, b"PK\0")), (text.into(), binary.into()));
+            assert_eq!(
+                (printed(format, b"a"), printed(format, b"PK\0")),
+                (text.into(), binary.into())
+            );
         }
     }
 }

@@ -92,7 +92,9 @@ pub(crate) struct RecvArgs {
 impl RecvArgs {
     fn format(&self, as_json: bool) -> Outcomes<Format> {
         match (as_json, self.raw) {
-            (true, true) => Err(Failure::usage("--raw and --json cannot be combined", "omit one of them")),
+            (true, true) => {
+                Err(Failure::usage("--raw and --json cannot be combined", "omit one of them"))
+            }
             (true, false) => Ok(Format::Json),
             (false, true) => Ok(Format::Raw),
             (false, false) if self.number == Some(1) => Ok(Format::Single),
@@ -204,7 +206,9 @@ async fn receive(
     let ends = (until, &mut stops);
     let work = async {
         match &args.exec {
-            Some(command) => exec::run(args, command, &mut consumer, ends, format, &mut tally).await,
+            Some(command) => {
+                exec::run(args, command, &mut consumer, ends, format, &mut tally).await
+            }
             None => print::run(args, &mut consumer, ends, format, &mut tally).await,
         }
     };
@@ -236,7 +240,10 @@ fn conclude(args: &RecvArgs, end: End, tally: Tally) -> Outcomes<u8> {
         return Err(failure);
     }
     if let End::Signal = end {
-        return Err(Failure::interrupted(false, format!("interrupted after {}", address::messages(done))));
+        return Err(Failure::interrupted(
+            false,
+            format!("interrupted after {}", address::messages(done)),
+        ));
     }
     if let Some(first) = first_failed {
         return Err(Failure::new(
@@ -281,7 +288,9 @@ async fn watch_keyring(client: &SwarmMq, patience: Duration) -> Failure {
             None => rejected_since = None,
             Some(error) => {
                 if rejected_since.is_none() {
-                    note(format!("the cluster rejects this client: {error}; waiting for an updated keyring"));
+                    note(format!(
+                        "the cluster rejects this client: {error}; waiting for an updated keyring"
+                    ));
                 }
                 if rejected_since.get_or_insert_with(Instant::now).elapsed() >= REJECTED_TIME_MAX {
                     return error.into();
@@ -336,8 +345,10 @@ impl Unopened {
 
     fn into_failure(self, seen: u64) -> Option<Failure> {
         let failure = Failure::from(self.first?);
-        let message =
-            format!("{} of {seen} messages cannot be decrypted; the first: {}", self.count, failure.message);
+        let message = format!(
+            "{} of {seen} messages cannot be decrypted; the first: {}",
+            self.count, failure.message
+        );
         Some(Failure { message, ..failure })
     }
 }
@@ -348,8 +359,10 @@ fn closed(progress: Progress) -> Outcomes<bool> {
         None => Ok(false),
         Some(Ended::ReaderLeft | Ended::Stopped) => Ok(true),
         Some(Ended::Failed(error)) => {
-            let exit = if matches!(error, Errno::NOSPC | Errno::DQUOT | Errno::FBIG) { 6 } else { 7 };
-            let message = format!("cannot write to standard output: {}", std::io::Error::from(error));
+            let exit =
+                if matches!(error, Errno::NOSPC | Errno::DQUOT | Errno::FBIG) { 6 } else { 7 };
+            let message =
+                format!("cannot write to standard output: {}", std::io::Error::from(error));
             Err(Failure::new(
                 exit,
                 "output_failed",

@@ -19,7 +19,8 @@ pub(super) async fn run(
     format: Format,
 ) -> Outcomes<u8> {
     let client = target.connect(connect_time).await?;
-    let number = args.number.map_or(usize::MAX, |number| usize::try_from(number).unwrap_or(usize::MAX));
+    let number =
+        args.number.map_or(usize::MAX, |number| usize::try_from(number).unwrap_or(usize::MAX));
     let mut peeking = client.peek_pages(&args.address, args.from, number).await?;
     let mut output = Writer::for_text()?;
     let mut seen: u64 = 0;

@@ -31,7 +31,8 @@ fn add(dev: &Dev, name: &str, words: &[&str]) -> String {
 }
 
 fn audit(dev: &Dev) -> Vec<Value> {
-    let text = fs::read_to_string(dev.directory().join("node-1/data/audit.log")).unwrap_or_default();
+    let text =
+        fs::read_to_string(dev.directory().join("node-1/data/audit.log")).unwrap_or_default();
     text.lines()
         .map(|line| serde_json::from_str(line).unwrap_or_else(|_| panic!("no JSON: {line}")))
         .collect()
@@ -59,7 +60,10 @@ fn every_principal_can_do_what_its_rules_allow_and_nothing_else() {
         (&["address", "info", "shop.orders"], &["sender", "watcher", "worker", "keeper", "ops"]),
         (&["address", "set", "shop.orders", "--lease", "40s"], &["keeper", "ops"]),
         (&["address", "create", "shop.more"], &["keeper", "ops"]),
-        (&["group", "seek", "shop.orders", "default", "--to", "end", "--dry-run"], &["keeper", "ops"]),
+        (
+            &["group", "seek", "shop.orders", "default", "--to", "end", "--dry-run"],
+            &["keeper", "ops"],
+        ),
         (&["access", "ls"], &["ops"]),
         (&["settings", "ls"], &["ops"]),
     ];
@@ -69,9 +73,19 @@ fn every_principal_can_do_what_its_rules_allow_and_nothing_else() {
         for (request, allowed) in requests {
             let output = dev.run(&[request, &["--keyring", &keyring]].concat());
             if allowed.contains(&name) {
-                assert_eq!(output.status.code(), Some(0), "{name} {request:?}: {}", errors(&output));
+                assert_eq!(
+                    output.status.code(),
+                    Some(0),
+                    "{name} {request:?}: {}",
+                    errors(&output)
+                );
             } else {
-                assert_eq!(output.status.code(), Some(4), "{name} {request:?}: {}", errors(&output));
+                assert_eq!(
+                    output.status.code(),
+                    Some(4),
+                    "{name} {request:?}: {}",
+                    errors(&output)
+                );
                 refused += 1;
             }
         }
@@ -106,10 +120,12 @@ fn every_principal_can_do_what_its_rules_allow_and_nothing_else() {
         })
     };
     assert!(
-        line("nobody", "publish", "*", "not_allowed") || line("nobody", "look", "shop.orders", "not_allowed")
+        line("nobody", "publish", "*", "not_allowed")
+            || line("nobody", "look", "shop.orders", "not_allowed")
     );
     assert!(
-        line("root", "access add", "keeper", "ok") && line("keeper", "address create", "shop.more", "ok")
+        line("root", "access add", "keeper", "ok")
+            && line("keeper", "address create", "shop.more", "ok")
     );
     assert!(line("sender", "admin", "*", "not_allowed"));
     let metrics = cluster::get(&dev.node("admin"), "/metrics").1;
@@ -179,7 +195,10 @@ fn changed_rules_apply_to_connected_clients() {
     ok(&dev.run(&["access", "add", "worker", "--allow", "use:shop", "--out", &back]));
     exits(&dev.run(&["send", "shop.orders", "x", "--keyring", &again]), 4);
     ok(&dev.run(&["send", "shop.orders", "x", "--keyring", &back]));
-    assert_eq!(column(&dev.run(&["--json", "access", "ls"]), "principals")[0].as_array().unwrap().len(), 2);
+    assert_eq!(
+        column(&dev.run(&["--json", "access", "ls"]), "principals")[0].as_array().unwrap().len(),
+        2
+    );
 }
 
 async fn client(dev: &Dev, keyring: &str) -> SwarmMq {
@@ -271,7 +290,8 @@ fn token_guessing_is_throttled_and_connected_clients_continue() {
     // The guesses are raw frames.
     let dev = Dev::up_in_plain_text();
     ok(&dev.run(&["send", "shop.orders", "one"]));
-    let mut command = dev.command(&["--json", "recv", "shop.orders", "-n", "2", "--timeout", "120s"]);
+    let mut command =
+        dev.command(&["--json", "recv", "shop.orders", "-n", "2", "--timeout", "120s"]);
     let running = Running(command.stdout(Stdio::null()).spawn().unwrap());
     until("it is connected", PATIENCE, || {
         let info = dev.run(&["--json", "address", "info", "shop.orders"]);
@@ -350,14 +370,16 @@ impl Hand {
 fn a_node_joins_only_with_a_valid_token_which_works_once() {
     let place = tempfile::tempdir().unwrap();
     let root = place.path();
-    let run = |words: &[&str]| Command::new(SWARMMQ).args(words).stdin(Stdio::null()).output().unwrap();
+    let run =
+        |words: &[&str]| Command::new(SWARMMQ).args(words).stdin(Stdio::null()).output().unwrap();
     let keys = root.join("client.keyring").to_str().unwrap().to_owned();
     ok(&run(&["keys", "generate", "--insecure-plaintext", "--out", root.to_str().unwrap()]));
     let first = by_hand(root, "one", 1, &[]);
     ok(&run(&["init", "--config", &first.config()]));
     let _first = first.start(None);
-    let asks =
-        |words: &[&str]| run(&[words, &["--json", "--servers", &first.client, "--keyring", &keys]].concat());
+    let asks = |words: &[&str]| {
+        run(&[words, &["--json", "--servers", &first.client, "--keyring", &keys]].concat())
+    };
     until("the first node serves", PATIENCE, || asks(&["status"]).status.code() == Some(0));
     let status = asks(&["status"]);
     assert_eq!(last(&status)["open_join"], false);
@@ -417,9 +439,12 @@ fn a_node_joins_only_with_a_valid_token_which_works_once() {
 
     // A token of another cluster is invalid here.
     let elsewhere = Dev::up();
-    let foreign = last(&elsewhere.run(&["--json", "node", "token"]))["token"].as_str().unwrap().to_owned();
+    let foreign =
+        last(&elsewhere.run(&["--json", "node", "token"]))["token"].as_str().unwrap().to_owned();
     let running = three.start(Some(&foreign));
-    until("a foreign token is refused", PATIENCE, || three.log().contains("is not from this cluster"));
+    until("a foreign token is refused", PATIENCE, || {
+        three.log().contains("is not from this cluster")
+    });
     drop(running);
     assert_eq!(members(), 2);
 

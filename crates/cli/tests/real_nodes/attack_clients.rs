@@ -28,14 +28,20 @@ const FRAMES: &str = include_str!("../../../protocol/testdata/frames_v1.txt");
 const ADMIN: &str = include_str!("../../../protocol/testdata/admin_v1.txt");
 
 fn recorded() -> Vec<Vec<u8>> {
-    let lines = FRAMES.lines().chain(ADMIN.lines()).filter(|line| !line.starts_with('#') && !line.is_empty());
+    let lines = FRAMES
+        .lines()
+        .chain(ADMIN.lines())
+        .filter(|line| !line.starts_with('#') && !line.is_empty());
     let frames = lines.map(|line| unhex(line.rsplit(' ').next().unwrap()));
     // Includes responses, because a node must also survive frames that only nodes send.
     frames.collect()
 }
 
 fn unhex(text: &str) -> Vec<u8> {
-    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect()
+    (0..text.len())
+        .step_by(2)
+        .map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap())
+        .collect()
 }
 
 /// Asserts that the node is alive, never panicked, and delivers a message.
@@ -52,7 +58,8 @@ fn serves(dev: &Dev) {
 
 /// Number of messages that a new group of the address gets.
 fn count(dev: &Dev, address: &str) -> usize {
-    let words = ["recv", address, "--group", "counting", "--from", "start", "--timeout", "3s", "--json"];
+    let words =
+        ["recv", address, "--group", "counting", "--from", "start", "--timeout", "3s", "--json"];
     column(&dev.run(&words), "body").iter().filter(|body| body.is_string()).count()
 }
 
@@ -98,7 +105,11 @@ fn false_lengths_allocate_no_memory() {
     // length.
     let grown = resident_bytes(dev.pid()).saturating_sub(before);
     let most = sent + open.len() as u64 * (8 << 10) + (2 << 20);
-    assert!(grown <= most, "{grown} bytes for {sent} sent over {} connections; {most} may be", open.len());
+    assert!(
+        grown <= most,
+        "{grown} bytes for {sent} sent over {} connections; {most} may be",
+        open.len()
+    );
     drop(open);
     serves(&dev);
 }
@@ -110,7 +121,8 @@ fn text_of(sealed: &[u8]) -> std::ops::Range<usize> {
 }
 
 /// S6. No bit of a message can be changed in transit. The first node checks the header and the
-/// cipher's tag; an attacker with the nodes' key can correct the MAC. The receiver checks everything.
+/// cipher's tag; an attacker with the nodes' key can correct the MAC. The receiver checks
+/// everything.
 #[test]
 #[ignore = "long"]
 fn changing_any_bit_of_a_message_is_detected() {
@@ -145,7 +157,10 @@ fn changing_any_bit_of_a_message_is_detected() {
         if bit / 8 < covered {
             let mac = admission_mac(&admission, &forged[..covered]);
             forged[covered..].copy_from_slice(&mac);
-            assert!(opener.open(&forged).is_err(), "bit {bit} was changed by a node and the message opened");
+            assert!(
+                opener.open(&forged).is_err(),
+                "bit {bit} was changed by a node and the message opened"
+            );
             unopened += 1;
         }
     }
@@ -218,7 +233,11 @@ fn replayed_bytes_have_no_effect() {
     let again = |attacker: &mut Attacker, when: &str| {
         for sealed in messages.iter().rev() {
             let outcome = forger.publish(attacker, sealed);
-            assert_eq!(outcome, Some((Outcome::Ok, None, true)), "{when}: it is known as stored, once");
+            assert_eq!(
+                outcome,
+                Some((Outcome::Ok, None, true)),
+                "{when}: it is known as stored, once"
+            );
         }
     };
     again(&mut attacker, "on the same connection");
@@ -233,7 +252,11 @@ fn replayed_bytes_have_no_effect() {
                 outcome,
                 Some(
                     (Outcome::Ok, None, true)
-                        | (Outcome::Failed, Some(Code::WrongShard | Code::Forged | Code::NotOpen), _)
+                        | (
+                            Outcome::Failed,
+                            Some(Code::WrongShard | Code::Forged | Code::NotOpen),
+                            _
+                        )
                 )
             ),
             "{outcome:?}"
@@ -265,7 +288,9 @@ fn a_ciphertext_under_another_header_cannot_be_decrypted() {
         (message.header().bytes().to_vec(), message.ciphertext().to_vec())
     };
     let mut pasted_count = 0;
-    for (one, other) in messages.iter().flat_map(|one| messages.iter().map(move |other| (one, other))) {
+    for (one, other) in
+        messages.iter().flat_map(|one| messages.iter().map(move |other| (one, other)))
+    {
         if one == other {
             assert!(opener.open(one).is_ok());
             continue;
@@ -316,8 +341,12 @@ fn resources_of_one_client_are_limited() {
     let (mut made, mut refused) = (0, 0);
     for number in 0..2_000 {
         let address = Address::parse(&format!("greed.{number}")).unwrap();
-        let resolve =
-            Resolve { address, create: true, order: Some(Order::None), deadline: Duration::from_secs(10) };
+        let resolve = Resolve {
+            address,
+            create: true,
+            order: Some(Order::None),
+            deadline: Duration::from_secs(10),
+        };
         match attacker.request(&Frame::Resolve(resolve)) {
             Some(Frame::Resolved(_)) => made += 1,
             Some(Frame::Answer(answer)) => {
@@ -363,7 +392,10 @@ fn every_frame_in_every_state_gets_a_response_or_a_closed_connection() {
                     None => break false,
                 }
             };
-            assert!(known || !alive, "an unauthenticated client's ping is answered after {frame:02x?}");
+            assert!(
+                known || !alive,
+                "an unauthenticated client's ping is answered after {frame:02x?}"
+            );
             // Truncated, with a matching length: the response is at most an error code.
             let mut attacker = open();
             for cut in FRAME_HEADER_BYTES..frame.len() {
@@ -395,14 +427,20 @@ fn a_poisoned_sequence_harms_no_other_producer() {
     let mut honest = Forger::new(&mut attacker, &keyring, "numbers", 50);
     let first = honest.seal(b"one");
     assert_eq!(honest.publish(&mut attacker, &first), Some((Outcome::Ok, None, false)));
-    for (producer, sequence) in [(51, SEQUENCE_MAX), (52, SEQUENCE_MAX + 1), (53, u64::MAX), (54, 2)] {
+    for (producer, sequence) in
+        [(51, SEQUENCE_MAX), (52, SEQUENCE_MAX + 1), (53, u64::MAX), (54, 2)]
+    {
         let mut forger = Forger::new(&mut attacker, &keyring, "numbers", producer);
         let sealed = forger.seal_as(sequence, b"far ahead");
         let outcome = forger.publish(&mut attacker, &sealed);
         assert!(
             matches!(
                 outcome,
-                None | Some((Outcome::Failed, Some(Code::Gap | Code::Malformed | Code::Limit), false))
+                None | Some((
+                    Outcome::Failed,
+                    Some(Code::Gap | Code::Malformed | Code::Limit),
+                    false
+                ))
             ),
             "{sequence}: {outcome:?}"
         );
@@ -431,25 +469,37 @@ fn connection_exhaustion_stops_neither_the_log_nor_the_operator() {
         std::fs::read_to_string(&log).unwrap().contains("open file limit changed")
     });
     let mut crowd = Vec::new();
-    until("the node is full", Duration::from_secs(60), || match Attacker::try_client(&address, &keyring) {
-        Ok(client) => {
-            crowd.push(client);
-            false
+    until("the node is full", Duration::from_secs(60), || {
+        match Attacker::try_client(&address, &keyring) {
+            Ok(client) => {
+                crowd.push(client);
+                false
+            }
+            Err(error) => error.code() == Code::TooManyConnections,
         }
-        Err(error) => error.code() == Code::TooManyConnections,
     });
     let silent: Vec<Attacker> = (0..100).map(|_| Attacker::unauthenticated(&address)).collect();
 
     let status = dev.run(&["status", "--json"]);
     let problem = &last(&status)["problems"][0];
-    assert!(problem["what"].as_str().unwrap().contains("limit of client connections"), "{status:?}");
-    assert!(problem["meaning"].as_str().unwrap().contains("principal root at 127.0.0.1"), "{problem}");
+    assert!(
+        problem["what"].as_str().unwrap().contains("limit of client connections"),
+        "{status:?}"
+    );
+    assert!(
+        problem["meaning"].as_str().unwrap().contains("principal root at 127.0.0.1"),
+        "{problem}"
+    );
     // More than one segment, so that the log needs another file.
     for _ in 0..80 {
         let sealed = forger.seal(&[7; 900 << 10]);
         assert_eq!(forger.publish(&mut honest, &sealed), Some((Outcome::Ok, None, false)));
     }
-    figures(format_args!("{} clients accepted, {} silent ones beside them", crowd.len(), silent.len()));
+    figures(format_args!(
+        "{} clients accepted, {} silent ones beside them",
+        crowd.len(),
+        silent.len()
+    ));
     drop((crowd, silent));
     serves(&dev);
     ok(&dev.run(&["status"]));

@@ -112,7 +112,8 @@ fn slow_unauthenticated_connections_are_closed_and_cheap() {
     let slow = |address| SlowClients { address, most, open: VecDeque::new(), closed: 0 };
     let mut slow_clients = slow(dev.node("client"));
     let before = resident_bytes(dev.pid());
-    let (mut alone, mut beside, mut under_load, mut peak) = (Vec::new(), Vec::new(), Vec::new(), before);
+    let (mut alone, mut beside, mut under_load, mut peak) =
+        (Vec::new(), Vec::new(), Vec::new(), before);
     for _ in 0..rounds {
         alone.push(honest_p99(&dev, seconds, |_| {}));
         under_load.push(honest_p99(&dev, seconds, |until| {
@@ -128,7 +129,8 @@ fn slow_unauthenticated_connections_are_closed_and_cheap() {
     for runs in [&mut alone, &mut beside, &mut under_load] {
         runs.sort_by(f64::total_cmp);
     }
-    let (with, closed, each) = (under_load[rounds / 2], slow_clients.closed, (peak - before) / most as u64);
+    let (with, closed, each) =
+        (under_load[rounds / 2], slow_clients.closed, (peak - before) / most as u64);
     figures(format_args!(
         "{most} slow clients at a time, {closed} closed; p99 of others {under_load:?} us, {beside:?} us if they are elsewhere, {alone:?} us without; {each} bytes each"
     ));
@@ -174,7 +176,8 @@ fn view(dev: &Dev) -> (Vec<Value>, Vec<Value>) {
     let status = last(&dev.run(&["status", "--json"]));
     let nodes = status["nodes"].as_array().unwrap();
     let gone = |node: &&Value| !["alive", "slow"].contains(&node["state"].as_str().unwrap());
-    let ids = |nodes: &mut dyn Iterator<Item = &Value>| nodes.map(|node| node["id"].clone()).collect();
+    let ids =
+        |nodes: &mut dyn Iterator<Item = &Value>| nodes.map(|node| node["id"].clone()).collect();
     (ids(&mut nodes.iter()), ids(&mut nodes.iter().filter(gone)))
 }
 
@@ -234,9 +237,13 @@ fn payloads(capture: &[u8]) -> Vec<(u16, Vec<u8>)> {
 fn gossip_that_comes_again_is_not_taken() {
     let dev = Dev::up_with(3, &[]);
     let file = dev.path("capture");
-    let port = |node| dev.node_of(node, "gossip").rsplit(':').next().unwrap().parse::<u16>().unwrap();
+    let port =
+        |node| dev.node_of(node, "gossip").rsplit(':').next().unwrap().parse::<u16>().unwrap();
     let ports = [port(1), port(2), port(3)];
-    let filter = format!("udp and (dst port {} or dst port {} or dst port {})", ports[0], ports[1], ports[2]);
+    let filter = format!(
+        "udp and (dst port {} or dst port {} or dst port {})",
+        ports[0], ports[1], ports[2]
+    );
     let capturing = Command::new("tcpdump")
         .args(["-i", "lo", "-U", "-c", "120", "-w", file.to_str().unwrap(), &filter])
         .stderr(Stdio::null())

@@ -119,20 +119,36 @@ pub struct Forger {
 
 impl Forger {
     /// Creates the address and opens a session, as the protocol requires.
-    pub fn new(attacker: &mut Attacker, keyring: &ClientKeyring, address: &str, producer: u128) -> Self {
+    pub fn new(
+        attacker: &mut Attacker,
+        keyring: &ClientKeyring,
+        address: &str,
+        producer: u128,
+    ) -> Self {
         let address = Address::parse(address).unwrap();
-        let resolve =
-            Resolve { address: address.clone(), create: true, order: Some(Order::Total), deadline: DEADLINE };
+        let resolve = Resolve {
+            address: address.clone(),
+            create: true,
+            order: Some(Order::Total),
+            deadline: DEADLINE,
+        };
         let Some(Frame::Resolved(resolved)) = attacker.request(&Frame::Resolve(resolve)) else {
             panic!("the address is not there")
         };
         let shard = ring(&address, None, resolved.shard_count);
         let producer = ProducerId(producer);
         let (epoch, salt) = (ProducerEpoch(1), Salt([producer.0 as u8; 32]));
-        let open = OpenSession { shard, producer, epoch, salt, created_at: now(), deadline: DEADLINE };
+        let open =
+            OpenSession { shard, producer, epoch, salt, created_at: now(), deadline: DEADLINE };
         let answer = attacker.request(&Frame::OpenSession(open));
         assert!(matches!(&answer, Some(Frame::Answer(answer)) if answer.code == 0), "{answer:?}");
-        Self { address, shard, producer, sealer: Sealer::new(keyring, producer, epoch, salt), sequence: 0 }
+        Self {
+            address,
+            shard,
+            producer,
+            sealer: Sealer::new(keyring, producer, epoch, salt),
+            sequence: 0,
+        }
     }
 
     /// Encrypts the next message.
@@ -160,9 +176,14 @@ impl Forger {
 
     /// Sends one encrypted message. Returns its outcome, the error code, and whether it is a
     /// duplicate. `None`: the node closed the connection.
-    pub fn publish(&self, attacker: &mut Attacker, sealed: &[u8]) -> Option<(Outcome, Option<Code>, bool)> {
+    pub fn publish(
+        &self,
+        attacker: &mut Attacker,
+        sealed: &[u8],
+    ) -> Option<(Outcome, Option<Code>, bool)> {
         let messages = bytes::Bytes::copy_from_slice(sealed);
-        let frame = Frame::Publish(Publish { shard: self.shard, deadline: DEADLINE, count: 1, messages });
+        let frame =
+            Frame::Publish(Publish { shard: self.shard, deadline: DEADLINE, count: 1, messages });
         match attacker.request(&frame)? {
             Frame::Published(Published { runs }) => {
                 Some((runs[0].outcome, Code::from_number(runs[0].code), runs[0].duplicate))

@@ -90,7 +90,8 @@ fn a_new_cluster_has_the_messages_groups_and_principals_of_the_chosen_moment() {
     let new = restored(&old, 3, &["--at", &before, "--insecure-plaintext"]);
     ok(&run(&new, "dev kill 1"));
     let shop = old.path("shop.keyring");
-    let received = run(&new, &format!("recv orders -n 20 --timeout 30 --json --keyring {}", shop.display()));
+    let received =
+        run(&new, &format!("recv orders -n 20 --timeout 30 --json --keyring {}", shop.display()));
     assert_eq!(column(&received, "body"), bodies(990..1010));
     send(&new, 5..6);
     assert_eq!(stored(&new, "orders"), bodies(5..6));
@@ -114,8 +115,9 @@ fn a_purged_address_comes_back_under_another_name() {
     json(&dev, "address purge orders");
     json(&dev, "backup create --to backups --full");
 
-    let restore =
-        |at: &str, more: &str| format!("restore --from backups --at {at} --address orders --as {more}");
+    let restore = |at: &str, more: &str| {
+        format!("restore --from backups --at {at} --address orders --as {more}")
+    };
     assert_eq!(json(&dev, &restore(&before, "all"))["exact"], true);
     assert_eq!(stored(&dev, "all"), bodies(0..600));
     let first = json(&dev, "recv all -n 1");
@@ -159,7 +161,10 @@ fn damaged_and_half_written_backups_are_refused_and_a_full_one_replaces_them() {
     fails(&run(&dev, "restore --from backups --address orders --as copy"), 7, &["is missing"]);
     fails(&run(&dev, "backup create --to backups"), 7, &["is missing", "--full"]);
     json(&dev, "backup create --to backups --full");
-    assert_eq!(column(&run(&dev, "backup verify --from backups --json"), "intact")[..2], [false, true]);
+    assert_eq!(
+        column(&run(&dev, "backup verify --from backups --json"), "intact")[..2],
+        [false, true]
+    );
     assert_eq!(json(&dev, "restore --from backups --address orders --as copy")["messages"], 100);
 
     json(&dev, "backup create --to backups");
@@ -196,11 +201,16 @@ fn only_the_empty_first_node_with_the_same_keys_takes_a_backup() {
     let dev = Dev::up_with(1, &["--shards", "2"]);
     send(&dev, 0..100);
     json(&dev, "backup create --to backups");
-    let restore = |node: &str| run(&dev, &format!("restore --from backups --config {node}/node.toml"));
+    let restore =
+        |node: &str| run(&dev, &format!("restore --from backups --config {node}/node.toml"));
     fails(&restore(".swarmmq/node-1"), 7, &["is not empty", "nothing was changed"]);
     json(&dev, "cluster prepare --hosts a,b,c --data data --out other");
     fails(&restore("other/node-1"), 2, &["other keys", "--keys-from"]);
-    fails(&run(&dev, "dev up --dir x --restore backups --keys-from other/operator"), 4, &["cannot decrypt"]);
+    fails(
+        &run(&dev, "dev up --dir x --restore backups --keys-from other/operator"),
+        4,
+        &["cannot decrypt"],
+    );
     json(&dev, "cluster prepare --hosts a,b,c --data data --out same --keys-from .swarmmq");
     fails(&restore("same/node-2"), 2, &["only node 1 restores"]);
     assert!(!dev.path("other/node-1/data").exists() && !dev.path("same/node-2/data").exists());
@@ -217,8 +227,9 @@ fn only_the_empty_first_node_with_the_same_keys_takes_a_backup() {
 #[test]
 fn a_time_before_the_first_backup_has_only_its_own_deduplication_keys() {
     let old = Dev::up_with(1, &["--shards", "2"]);
-    let send =
-        |dev: &Dev, key: &str| json(dev, &format!("send orders x --dedup-key {key}"))["duplicate"].clone();
+    let send = |dev: &Dev, key: &str| {
+        json(dev, &format!("send orders x --dedup-key {key}"))["duplicate"].clone()
+    };
     send(&old, "early");
     let time = moment();
     send(&old, "late");
@@ -246,7 +257,8 @@ fn mistakes_in_the_settings_of_a_bucket_are_named() {
 /// Written by the first release. Every later build that reads data format 1 must restore it.
 #[test]
 fn a_backup_of_data_format_1_is_restored() {
-    let (dev, recorded) = (Dev::nothing(), concat!(env!("CARGO_MANIFEST_DIR"), "/../backup/testdata/v1"));
+    let (dev, recorded) =
+        (Dev::nothing(), concat!(env!("CARGO_MANIFEST_DIR"), "/../backup/testdata/v1"));
     ok(&dev.run(&["backup", "verify", "--from", recorded]));
     let content = last(&dev.run(&["restore", "--from", recorded, "--dry-run", "--json"]));
     assert_eq!(content["addresses"], serde_json::json!({"orders": 3, "orders.dlq": 1}));
@@ -272,8 +284,9 @@ fn backups_under_load_survive_dying_nodes_and_have_every_acknowledged_message() 
     assert_eq!(load.code(), Some(0));
     json(&old, "backup create --to backups");
     json(&old, "backup verify --from backups");
-    let content =
-        |dev: &Dev| ["load", "orders"].map(|of| lines(&run(dev, &format!("recv {of} --peek --json"))));
+    let content = |dev: &Dev| {
+        ["load", "orders"].map(|of| lines(&run(dev, &format!("recv {of} --peek --json"))))
+    };
     let expected = content(&old);
     assert_eq!(expected.each_ref().map(Vec::len), [4000, 6]);
     ok(&run(&old, "dev down"));
@@ -292,14 +305,14 @@ fn a_bucket_behind_tls_holds_backups() {
     // A node uses only the first four ports of its block.
     let port: u16 = dev.node("client").rsplit_once(':').unwrap().1.parse().unwrap();
     let address = format!("127.0.0.1:{}", port + 5);
-    let serve =
-        "serve s3 ../s3 --auth-key operator,secret-key --cert node-1/node.pem --key node-1/node.key --addr";
+    let serve = "serve s3 ../s3 --auth-key operator,secret-key --cert node-1/node.pem --key node-1/node.key --addr";
     let mut server = Command::new("rclone");
     server.current_dir(dev.directory()).args(serve.split(' ')).arg(&address).stderr(Stdio::null());
     let _server = Running(server.spawn().unwrap());
     until("the bucket", PATIENCE, || std::net::TcpStream::connect(&address).is_ok());
     let run = |secret: &str, line: &str| {
-        let mut command = dev.command(&line.split(' ').chain(["s3://bucket/a/b"]).collect::<Vec<_>>());
+        let mut command =
+            dev.command(&line.split(' ').chain(["s3://bucket/a/b"]).collect::<Vec<_>>());
         command.env_clear().env("AWS_ENDPOINT", format!("https://{address}"));
         command.envs([("AWS_ACCESS_KEY_ID", "operator"), ("AWS_SECRET_ACCESS_KEY", secret)]);
         command.env("SSL_CERT_FILE", dev.directory().join("ca.pem")).output().unwrap()

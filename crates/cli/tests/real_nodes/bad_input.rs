@@ -41,7 +41,8 @@ fn node_file(dev: &Dev, name: &str, extra: &str) -> String {
     let listen = if extra.contains("[listen]") {
         String::new()
     } else {
-        let free: Vec<TcpListener> = (0..3).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
+        let free: Vec<TcpListener> =
+            (0..3).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
         let port = |at: usize| free[at].local_addr().unwrap();
         let (client, admin, peer) = (port(0), port(1), port(2));
         format!(
@@ -174,7 +175,10 @@ fn a_cluster_without_its_cluster_json_is_not_overwritten() {
     fails(&dev.run(&["dev", "up"]), 7, &["without cluster.json", "restore cluster.json"]);
     fs::write(&description, text).unwrap();
     ok(&dev.run(&["dev", "up"]));
-    assert_eq!(last(&dev.run(&["recv", "a", "-n", "1", "--timeout", "20s", "--json"]))["body"], "kept");
+    assert_eq!(
+        last(&dev.run(&["recv", "a", "-n", "1", "--timeout", "20s", "--json"]))["body"],
+        "kept"
+    );
 }
 
 #[test]
@@ -225,7 +229,10 @@ fn a_wrong_token_is_refused_by_every_command() {
         ok(&dev.run(&["address", "ls"]));
     }
     assert!((1..=5).contains(&throttled), "{throttled} of 7");
-    assert_eq!(last(&dev.run(&["recv", "a", "-n", "1", "--timeout", "20s", "--json"]))["body"], "kept");
+    assert_eq!(
+        last(&dev.run(&["recv", "a", "-n", "1", "--timeout", "20s", "--json"]))["body"],
+        "kept"
+    );
 }
 
 #[test]
@@ -248,8 +255,13 @@ fn a_wrong_payload_key_stops_recv_at_the_first_message_and_keeps_the_message() {
     let keyring = altered(&dev, "key ");
     // Without `-n` and `--timeout` it would wait forever if it did not detect the error.
     let with = ["recv", "a", "--keyring", &keyring];
-    fails(&dev.run(&with), 4, &["cannot be opened", "a keyring with the key that encrypted the message"]);
-    let unopened = dev.run(&["recv", "a", "-n", "1", "--timeout", "20s", "--keyring", &keyring, "--json"]);
+    fails(
+        &dev.run(&with),
+        4,
+        &["cannot be opened", "a keyring with the key that encrypted the message"],
+    );
+    let unopened =
+        dev.run(&["recv", "a", "-n", "1", "--timeout", "20s", "--keyring", &keyring, "--json"]);
     fails_as_json(&unopened, 4, "cannot_open", &[]);
     assert_eq!(cluster::lines(&unopened).len(), 1, "nothing was printed as a message");
     fails(&dev.run(&["recv", "a", "--peek", "--keyring", &keyring]), 4, &["cannot be opened"]);
@@ -259,7 +271,11 @@ fn a_wrong_payload_key_stops_recv_at_the_first_message_and_keeps_the_message() {
     assert_eq!(last(&opened)["body"], json!("third"), "each run gave up one message, and no more");
     let dead = dev.run(&["recv", "a.dlq", "-n", "2", "--timeout", "20s", "--json"]);
     ok(&dead);
-    assert_eq!(column(&dead, "body"), ["first", "second"], "a client with the key still receives them");
+    assert_eq!(
+        column(&dead, "body"),
+        ["first", "second"],
+        "a client with the key still receives them"
+    );
     let reason = last(&dead)["dead_reason"].as_str().unwrap().to_owned();
     assert!(reason.contains("undecryptable: the seal does not match"), "{reason}");
 }
@@ -286,7 +302,8 @@ fn sizes_above_the_limit_are_refused_and_sizes_at_the_limit_accepted() {
     fails(&keyed(257), 6, &["257", "256"]);
     ok(&keyed(256));
     let headers = |count: usize, bytes: usize| {
-        let headers: Vec<String> = (0..count).map(|n| format!("h{n}={}", "v".repeat(bytes))).collect();
+        let headers: Vec<String> =
+            (0..count).map(|n| format!("h{n}={}", "v".repeat(bytes))).collect();
         let words: Vec<&str> = ["send", "c", "x"]
             .into_iter()
             .chain(headers.iter().flat_map(|header| ["--header", header.as_str()]))
@@ -305,11 +322,20 @@ fn a_data_directory_is_used_by_one_node_at_a_time() {
     let dev = Dev::up();
     let config = dev.node("config");
     let second = dev.run(&["node", "--config", &config, "--json"]);
-    fails_as_json(&second, 7, "local_data", &["is locked by", &dev.pid().to_string(), "stop the other"]);
+    fails_as_json(
+        &second,
+        7,
+        "local_data",
+        &["is locked by", &dev.pid().to_string(), "stop the other"],
+    );
     fails(&dev.run(&["init", "--config", &config]), 7, &["is locked by"]);
     ok(&dev.run(&["status"]));
     ok(&dev.run(&["dev", "down"]));
-    fails(&dev.run(&["init", "--config", &config]), 7, &["already part of a cluster", "swarmmq node"]);
+    fails(
+        &dev.run(&["init", "--config", &config]),
+        7,
+        &["already part of a cluster", "swarmmq node"],
+    );
 }
 
 #[test]
@@ -347,7 +373,10 @@ fn a_corrupt_log_stops_the_start_and_changes_nothing() {
     let config = dev.node("config");
     let output = dev.run(&["node", "--config", &config, "--json"]);
     fails_as_json(&output, 7, "local_data", &["the log is corrupt"]);
-    assert!(contents(&data.join("log")) == contents_of(&before, &data.join("log")), "the log was changed");
+    assert!(
+        contents(&data.join("log")) == contents_of(&before, &data.join("log")),
+        "the log was changed"
+    );
     assert_eq!(dev.cluster()["nodes"][0]["pid"], json!(null));
     fs::write(&segment, &good).unwrap();
     ok(&dev.run(&["dev", "up"]));
@@ -381,7 +410,10 @@ fn a_port_in_use_is_reported_with_its_setting() {
         drop(listener);
     }
     ok(&dev.run(&["dev", "up"]));
-    assert_eq!(last(&dev.run(&["recv", "a", "-n", "1", "--timeout", "20s", "--json"]))["body"], "kept");
+    assert_eq!(
+        last(&dev.run(&["recv", "a", "-n", "1", "--timeout", "20s", "--json"]))["body"],
+        "kept"
+    );
 }
 
 #[test]
@@ -389,16 +421,31 @@ fn an_error_in_node_toml_is_reported_with_its_line_and_a_suggestion() {
     let dev = Dev::nothing();
     for (name, extra, message, hint) in [
         ("key", "datta = \"x\"\n", "line 5: unknown field `datta`", "did you mean `data`?"),
-        ("place", "client = \"127.0.0.1:1\"\n", "unknown field `client`", "`client` belongs in [listen]"),
+        (
+            "place",
+            "client = \"127.0.0.1:1\"\n",
+            "unknown field `client`",
+            "`client` belongs in [listen]",
+        ),
         ("section", "[listn]\n", "unknown field `listn`", "did you mean `listen`?"),
-        ("nothing", "[metrics]\nport = 1\n", "unknown field `metrics`", "docs/reference/configuration.md"),
+        (
+            "nothing",
+            "[metrics]\nport = 1\n",
+            "unknown field `metrics`",
+            "docs/reference/configuration.md",
+        ),
         (
             "host",
             "[listen]\ninsecure_plaintext = true\nclient = \"0.0.0.0:1\"\n",
             "is not a loopback address",
             "plain text works on loopback only",
         ),
-        ("role", "roles = [\"boss\"]\n", "unknown role \"boss\"", "roles are ingress, router, store"),
+        (
+            "role",
+            "roles = [\"boss\"]\n",
+            "unknown role \"boss\"",
+            "roles are ingress, router, store",
+        ),
     ] {
         let config = node_file(&dev, name, extra);
         for command in ["init", "node"] {
@@ -418,15 +465,21 @@ fn a_node_refuses_a_keyring_with_payload_keys_from_any_source() {
     fs::write(&config, text.replace("node.keyring", "client.keyring")).unwrap();
     fails(&dev.run(&["node", "--config", &config]), 2, &[words[0], "client.keyring contains"]);
     fs::write(&config, &text).unwrap();
-    let named =
-        dev.command(&["node", "--config", &config]).env("SWARMMQ_KEYRING", "keys/client.keyring").output();
+    let named = dev
+        .command(&["node", "--config", &config])
+        .env("SWARMMQ_KEYRING", "keys/client.keyring")
+        .output();
     fails(&named.unwrap(), 2, &[words[0], "SWARMMQ_KEYRING"]);
     for command in ["node", "init"] {
         let given = dev.run(&[command, "--config", &config, "--keyring", "keys/client.keyring"]);
         fails(&given, 2, &[words[0], "--keyring"]);
     }
     fs::write(&config, text.replace("node.keyring", "missing.keyring")).unwrap();
-    fails(&dev.run(&["node", "--config", &config]), 2, &["missing.keyring", "swarmmq keys generate"]);
+    fails(
+        &dev.run(&["node", "--config", &config]),
+        2,
+        &["missing.keyring", "swarmmq keys generate"],
+    );
 }
 
 #[test]
@@ -473,8 +526,10 @@ impl SmallDisk {
     fn mount(megabytes: u32) -> Result<Self, String> {
         let disk = tempfile::tempdir().unwrap();
         let size = format!("size={megabytes}m");
-        let mounted =
-            Command::new("mount").args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(disk.path()).output();
+        let mounted = Command::new("mount")
+            .args(["-t", "tmpfs", "-o", &size, "tmpfs"])
+            .arg(disk.path())
+            .output();
         match mounted {
             Ok(output) if output.status.success() => Ok(Self(disk)),
             Ok(output) => Err(errors(&output).trim().to_owned()),
@@ -501,8 +556,7 @@ fn a_full_disk_refuses_messages_keeps_what_it_has_and_recovers_without_a_restart
         Err(why) => {
             // Prints directly to standard error, because the test harness hides the output of
             // passing tests.
-            let skipped =
-                "SKIPPED a_full_disk_refuses_messages...: it needs root to mount a small file system";
+            let skipped = "SKIPPED a_full_disk_refuses_messages...: it needs root to mount a small file system";
             writeln!(std::io::stderr(), "{skipped}: {why}").unwrap();
             return;
         }
@@ -527,11 +581,16 @@ fn a_full_disk_refuses_messages_keeps_what_it_has_and_recovers_without_a_restart
         let output = dev.run(&["status", "--json"]);
         status = last(&output);
         output.status.code() == Some(10)
-            && status["problems"][0]["what"].as_str().is_some_and(|what| what.contains("too little"))
+            && status["problems"][0]["what"]
+                .as_str()
+                .is_some_and(|what| what.contains("too little"))
     });
     assert_eq!(status["state"], "degraded");
     let advice = status["problems"][0]["do"].as_str().unwrap();
-    assert!(advice.contains("free space") && advice.contains("why a keeps the most data there"), "{status}");
+    assert!(
+        advice.contains("free space") && advice.contains("why a keeps the most data there"),
+        "{status}"
+    );
 
     let refused = dev.run(&["send", "a", "too much", "--deadline", "1s"]);
     assert_eq!(refused.status.code(), Some(6), "{refused:?}");

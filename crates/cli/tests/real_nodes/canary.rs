@@ -115,7 +115,10 @@ impl<'a> Search<'a> {
         while at < bytes.len() {
             let end = (at + BLOCK).min(bytes.len());
             if bytes[at..end] != [0; BLOCK][..end - at] {
-                self.piece(place, &bytes[at.saturating_sub(OVERLAP)..(end + OVERLAP).min(bytes.len())]);
+                self.piece(
+                    place,
+                    &bytes[at.saturating_sub(OVERLAP)..(end + OVERLAP).min(bytes.len())],
+                );
             }
             at = end;
         }
@@ -161,7 +164,8 @@ impl<'a> Search<'a> {
     /// does not permit it.
     fn memory(&mut self, pid: i32) -> Result<(), String> {
         let path = |name| format!("/proc/{pid}/{name}");
-        let memory = File::open(path("mem")).map_err(|error| format!("{}: {error}", path("mem")))?;
+        let memory =
+            File::open(path("mem")).map_err(|error| format!("{}: {error}", path("mem")))?;
         signal(pid, Signal::STOP);
         let result = fs::read_to_string(path("maps"))
             .map_err(|error| format!("{}: {error}", path("maps")))
@@ -208,7 +212,10 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 fn unhex(text: &str) -> Vec<u8> {
-    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect()
+    (0..text.len())
+        .step_by(2)
+        .map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap())
+        .collect()
 }
 
 fn random_hex() -> String {
@@ -264,9 +271,12 @@ fn check_secrets(dev: &Dev, is_encrypted: bool) {
     let address = format!("cage.{}", random_hex());
     let [body, header, header_name, key] = [(); 4].map(|()| random_hex());
     let mut needles = Needles::default();
-    for (name, canary) in
-        [("a body", &body), ("a header", &header), ("a header's name", &header_name), ("a key", &key)]
-    {
+    for (name, canary) in [
+        ("a body", &body),
+        ("a header", &header),
+        ("a header's name", &header_name),
+        ("a key", &key),
+    ] {
         needles.halves(name, canary.as_bytes());
         needles.halves(&format!("{name}, packed"), &unhex(canary));
     }
@@ -287,7 +297,11 @@ fn check_secrets(dev: &Dev, is_encrypted: bool) {
     let large = dev.path("large");
     fs::write(&large, body.repeat(8192)).unwrap();
     let mut sending = dev.command(&["send", &address, "-", "--servers", &relay.address]);
-    ok(&sending.args(["--keyring", &keyring_path]).stdin(File::open(&large).unwrap()).output().unwrap());
+    ok(&sending
+        .args(["--keyring", &keyring_path])
+        .stdin(File::open(&large).unwrap())
+        .output()
+        .unwrap());
     let received = run(&["recv", &address, "-n", "5", "--timeout", "20s", "--json"], &keyring_path);
     ok(&received);
     assert_eq!(column(&received, "body"), vec![body.as_str(); 5]);
@@ -296,7 +310,8 @@ fn check_secrets(dev: &Dev, is_encrypted: bool) {
     ok(&run(&["address", "set", &address, "--attempts", "1"], &keyring_path));
     let wrong = dev.path("wrong.keyring");
     fs::write(&wrong, keyring.replace(&hex(secret("key")), &"5a".repeat(32))).unwrap();
-    let unopened = run(&["recv", &address, "-n", "1", "--timeout", "20s", "--json"], wrong.to_str().unwrap());
+    let unopened =
+        run(&["recv", &address, "-n", "1", "--timeout", "20s", "--json"], wrong.to_str().unwrap());
     exits(&unopened, 4);
     let dead = format!("{address}.dlq");
     until("the message is a dead letter", Duration::from_secs(20), || {
@@ -306,20 +321,28 @@ fn check_secrets(dev: &Dev, is_encrypted: bool) {
     });
 
     // A client that waits for input and has everything in memory that the search must find.
-    let mut holding = dev.command(&["send", &address, "-", "--key", &key, "--header", &header_word]);
+    let mut holding =
+        dev.command(&["send", &address, "-", "--key", &key, "--header", &header_word]);
     holding.args(["--servers", &relay.address, "--keyring", &keyring_path]);
     let holding = Running(holding.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap());
 
     let mut wire = Search::new(&known);
     relay.inspect(|stream| wire.bytes("wire", stream));
     assert!(wire.bytes > 256 << 10, "{} bytes passed", wire.bytes);
-    assert_eq!(wire.found_whole("the address"), !is_encrypted, "TLS hides it, or the search does not work");
+    assert_eq!(
+        wire.found_whole("the address"),
+        !is_encrypted,
+        "TLS hides it, or the search does not work"
+    );
     // Not even the token and the admission key are sent.
     wire.hits.retain(|(name, _)| !name.ends_with("the address"));
     assert_eq!(wire.hits, [], "on the wire");
 
     let node = Path::new(&dev.node("data")).parent().unwrap().to_owned();
-    assert!(node.join("node.log").metadata().unwrap().len() > 0, "the log file lies beside the data");
+    assert!(
+        node.join("node.log").metadata().unwrap().len() > 0,
+        "the log file lies beside the data"
+    );
     let files = || {
         let mut files = Search::new(&known);
         files.files(&node);
@@ -332,7 +355,9 @@ fn check_secrets(dev: &Dev, is_encrypted: bool) {
     let mut of_clients = Search::new(&known);
     of_clients.files(Path::new(&keyring_path));
     of_clients.files(&large);
-    for name in ["the payload key in hex", "the routing key in hex", "the access token in hex", "a body"] {
+    for name in
+        ["the payload key in hex", "the routing key in hex", "the access token in hex", "a body"]
+    {
         assert!(of_clients.found_whole(name), "the search does not find {name}");
     }
 
@@ -384,7 +409,8 @@ fn a_needle_is_found_at_any_position() {
     let mut needles = Needles::default();
     let canary: Vec<u8> = (1..=32).map(|n| n * 7).collect();
     needles.halves("it", &canary);
-    for at in [0, 1, BLOCK - 1, BLOCK - 16, CHUNK - 31, CHUNK - 16, CHUNK - 1, CHUNK, 2 * CHUNK - 5] {
+    for at in [0, 1, BLOCK - 1, BLOCK - 16, CHUNK - 31, CHUNK - 16, CHUNK - 1, CHUNK, 2 * CHUNK - 5]
+    {
         let mut bytes = vec![0; 2 * CHUNK + BLOCK];
         bytes[at..at + canary.len()].copy_from_slice(&canary);
         for short in [CHUNK, BLOCK + 1] {

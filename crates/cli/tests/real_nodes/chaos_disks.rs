@@ -171,7 +171,9 @@ fn corruption_on_all_disks_at_once_is_repaired() {
         // The identifiers of the latest entries may not be logged yet
         // (docs/decisions/0021-repair.md).
         let ends = |at: &usize| end_of(&latest_segment(&nodes.members[*at].data));
-        until("every log is long enough", PATIENCE, || nodes.all().iter().map(ends).min() > Some(2 * LATEST));
+        until("every log is long enough", PATIENCE, || {
+            nodes.all().iter().map(ends).min() > Some(2 * LATEST)
+        });
         nodes.all().into_iter().for_each(|at| nodes.kill(at));
         for at in nodes.all() {
             let segment = latest_segment(&nodes.members[at].data);
@@ -216,7 +218,8 @@ fn a_full_disk_on_one_node_loses_nothing() {
     run.fault();
     until("the node sees it", PATIENCE, || {
         let number = |name: &str| nodes.members[1].metric(name);
-        let (free, reserve) = (number("swarmmq_disk_free_bytes"), number("swarmmq_disk_reserve_bytes"));
+        let (free, reserve) =
+            (number("swarmmq_disk_free_bytes"), number("swarmmq_disk_reserve_bytes"));
         free.zip(reserve).is_some_and(|(free, reserve)| free < reserve)
     });
     for _ in 0..3 {
@@ -235,7 +238,10 @@ fn a_failed_sync_on_one_node_loses_nothing() {
         return;
     }
     let name = "a failed sync";
-    let works = Command::new("strace").args(["-f", "-o", "/dev/null", "true"]).stderr(Stdio::null()).status();
+    let works = Command::new("strace")
+        .args(["-f", "-o", "/dev/null", "true"])
+        .stderr(Stdio::null())
+        .status();
     if !works.as_ref().is_ok_and(|status| status.success()) {
         return skip(name, "strace and the right to use it", &format!("{works:?}"));
     }

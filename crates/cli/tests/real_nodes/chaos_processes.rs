@@ -34,7 +34,13 @@ fn ms(report: &serde_json::Value, field: &str) -> Duration {
 
 /// Repeats a fault on the leader of an address, and measures the longest gap in publishing each
 /// time.
-fn leaders(name: &str, nodes: &mut Nodes, times: usize, seconds: &str, inject: impl Fn(&mut Nodes, usize)) {
+fn leaders(
+    name: &str,
+    nodes: &mut Nodes,
+    times: usize,
+    seconds: &str,
+    inject: impl Fn(&mut Nodes, usize),
+) {
     let mut run = ChaosRun::without_load(name);
     let (mut publish, mut deliver) = (Vec::new(), Vec::new());
     let mut address = format!("chaos.{}", name.replace(' ', "-"));
@@ -108,7 +114,12 @@ fn stop_shortly(nodes: &mut Nodes) {
         nodes.signal(at, Signal::CONT);
         run.fault();
         run.wait_progress();
-        assert_eq!(nodes.leaders((at + 1) % usize::from(NODES)), before, "after a pause of node {}", at + 1);
+        assert_eq!(
+            nodes.leaders((at + 1) % usize::from(NODES)),
+            before,
+            "after a pause of node {}",
+            at + 1
+        );
     }
     run.end(nodes);
 }
@@ -145,12 +156,19 @@ fn kill_followers(nodes: &mut Nodes) {
     }
     let report = load.finish();
     run.count(&report);
-    run.summary(format_args!("longest publish gap {} ms", ms(&report, "longest_publish_gap_ms").as_millis()));
+    run.summary(format_args!(
+        "longest publish gap {} ms",
+        ms(&report, "longest_publish_gap_ms").as_millis()
+    ));
 }
 
 /// Number of publish frames that each node received from clients.
 fn frames(nodes: &Nodes) -> Vec<f64> {
-    nodes.members.iter().map(|node| node.metric("swarmmq_publish_frames_total").unwrap_or_default()).collect()
+    nodes
+        .members
+        .iter()
+        .map(|node| node.metric("swarmmq_publish_frames_total").unwrap_or_default())
+        .collect()
 }
 
 fn kill_ingress(nodes: &mut Nodes) {
@@ -187,7 +205,8 @@ fn kill_all(nodes: &mut Nodes) {
     for n in 0..if is_long() { 10 } else { 1 } {
         let (shard, leader) = led(nodes, address);
         let shards = nodes.status(leader)["shards"].as_array().cloned().unwrap();
-        let replicas = shards.iter().find(|one| one["id"] == shard).unwrap()["replicas"].as_array().cloned();
+        let replicas =
+            shards.iter().find(|one| one["id"] == shard).unwrap()["replicas"].as_array().cloned();
         let three: Vec<usize> =
             replicas.unwrap().iter().map(|id| id.as_u64().unwrap() as usize - 1).collect();
         nodes.all().into_iter().for_each(|at| nodes.kill(at));
@@ -195,14 +214,20 @@ fn kill_all(nodes: &mut Nodes) {
         three.iter().for_each(|at| nodes.start(*at));
         let began = Instant::now();
         let body = format!("after kill {n}");
-        ok(&nodes.command(&three, &["send", address, &body, "--deadline", "60s"]).output().unwrap());
+        ok(&nodes
+            .command(&three, &["send", address, &body, "--deadline", "60s"])
+            .output()
+            .unwrap());
         times.push(began.elapsed());
         let rest = nodes.all().into_iter().filter(|at| !three.contains(at)).collect::<Vec<_>>();
         rest.into_iter().for_each(|at| nodes.start(at));
         run.wait_progress();
         nodes.wait_healthy();
     }
-    print_line(format_args!("kill of all five: writable after the third was started: {}", quantiles(times)));
+    print_line(format_args!(
+        "kill of all five: writable after the third was started: {}",
+        quantiles(times)
+    ));
     run.end(nodes);
 }
 
@@ -223,7 +248,8 @@ fn kill_at_random(nodes: &mut Nodes) {
     let mut chance = u64::from(std::process::id());
     let until = Instant::now() + Duration::from_secs(if is_long() { 600 } else { 30 });
     while Instant::now() < until {
-        chance = chance.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        chance =
+            chance.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         let at = (chance >> 33) as usize % nodes.members.len();
         nodes.kill(at);
         nodes.start(at);

@@ -64,7 +64,18 @@ impl ChaosRun {
     /// Starts the test and its load through the nodes `servers`.
     pub fn begin(name: &str, nodes: &Nodes, servers: &[usize]) -> Self {
         let words = |order: &'static str| {
-            ["--order", order, "--producers", "2", "--consumers", "2", "--rate", rate(), "--duration", "3600"]
+            [
+                "--order",
+                order,
+                "--producers",
+                "2",
+                "--consumers",
+                "2",
+                "--rate",
+                rate(),
+                "--duration",
+                "3600",
+            ]
         };
         let loads = ["total", "key"].map(|order| Load::start(nodes, servers, &words(order)));
         Self { loads: loads.into(), ..Self::without_load(name) }
@@ -102,8 +113,11 @@ impl ChaosRun {
         for load in std::mem::take(&mut self.loads) {
             let report = load.finish();
             self.count(&report);
-            for (gap, field) in gaps.iter_mut().zip(["longest_publish_gap_ms", "longest_delivery_gap_ms"]) {
-                *gap = (*gap).max(Duration::from_secs_f64(report[field].as_f64().unwrap() / 1000.0));
+            for (gap, field) in
+                gaps.iter_mut().zip(["longest_publish_gap_ms", "longest_delivery_gap_ms"])
+            {
+                *gap =
+                    (*gap).max(Duration::from_secs_f64(report[field].as_f64().unwrap() / 1000.0));
             }
         }
         nodes.wait_healthy();

@@ -217,7 +217,10 @@ pub fn get(address: &str, path: &str) -> (u16, String) {
 
 /// Reads JSON from a file. Null if the file is missing or invalid.
 pub fn read_json(path: &Path) -> Value {
-    std::fs::read_to_string(path).ok().and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
+    std::fs::read_to_string(path)
+        .ok()
+        .and_then(|text| serde_json::from_str(&text).ok())
+        .unwrap_or_default()
 }
 
 /// The printed lines, parsed as JSON.

@@ -30,7 +30,8 @@ fn load_through_crashes(order: &str) {
         order,
         "--json",
     ];
-    let mut bench = dev.command(&words).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut bench =
+        dev.command(&words).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut progress = BufReader::new(bench.stderr.take().unwrap()).lines();
     for _ in 0..CRASHES {
         // A progress line comes every second, so the load is running.
@@ -41,7 +42,12 @@ fn load_through_crashes(order: &str) {
     let rest = std::thread::spawn(move || progress.map_while(Result::ok).collect::<Vec<_>>());
     let output = bench.wait_with_output().unwrap();
     let stderr = rest.join().unwrap();
-    assert_eq!(output.status.code(), Some(0), "{:?}\n{stderr:#?}", String::from_utf8_lossy(&output.stdout));
+    assert_eq!(
+        output.status.code(),
+        Some(0),
+        "{:?}\n{stderr:#?}",
+        String::from_utf8_lossy(&output.stdout)
+    );
     let report = last(&output);
     for field in ["lost", "duplicated", "out_of_order", "unknown", "failed"] {
         assert_eq!(report[field], 0, "{field} in {report}");

@@ -39,8 +39,10 @@ fn the_demo_kills_nodes_and_delivers_every_message_exactly_once() {
     let mut running = demo(&dev, &["--json"]);
     let mut progress = BufReader::new(running.0.stderr.take().unwrap()).lines().map(Result::unwrap);
     let mut seen = Vec::new();
-    let loaded =
-        progress.by_ref().inspect(|line| seen.push(line.clone())).find(|line| line.contains(" stored"));
+    let loaded = progress
+        .by_ref()
+        .inspect(|line| seen.push(line.clone()))
+        .find(|line| line.contains(" stored"));
     assert!(loaded.is_some(), "{seen:?}");
     let during = processes(&dev).join("\n");
     for part in [" node ", "demo-producer", "demo-consumer"] {
@@ -77,10 +79,16 @@ fn the_demo_kills_nodes_and_delivers_every_message_exactly_once() {
         assert!(fault["what"].as_str().unwrap().contains(words), "{report}");
         for gap in ["publish_gap_ms", "delivery_gap_ms"] {
             let longest = report[format!("longest_{gap}")].as_f64().unwrap();
-            assert!((0.0..=longest).contains(&fault[gap].as_f64().unwrap()) && longest > 0.0, "{report}");
+            assert!(
+                (0.0..=longest).contains(&fault[gap].as_f64().unwrap()) && longest > 0.0,
+                "{report}"
+            );
         }
     }
-    assert!(report["latency_us"]["p99"].as_f64() >= report["latency_us"]["p50"].as_f64(), "{report}");
+    assert!(
+        report["latency_us"]["p99"].as_f64() >= report["latency_us"]["p50"].as_f64(),
+        "{report}"
+    );
     assert_eq!(processes(&dev), [""; 0], "every process has ended");
     assert_eq!(fs::read_dir(dev.path("")).unwrap().count(), 0, "its directory is gone");
 }

@@ -85,7 +85,10 @@ fn a_disk_comes_back_although_another_mount_namespace_has_it() {
         Err(why) => return eprintln!("SKIPPED a_disk_comes_back...: {why}"),
     };
     let mut other = Command::new("unshare");
-    other.args(["--mount", "sh", "-c", "echo && exec cat"]).stdin(Stdio::piped()).stdout(Stdio::piped());
+    other
+        .args(["--mount", "sh", "-c", "echo && exec cat"])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped());
     let mut other = Running(other.spawn().unwrap());
     other.0.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
     disk.cut_power();

@@ -86,7 +86,10 @@ fn a_lost_node_degrades_and_a_lost_majority_stops_only_its_own_shards() {
     assert_eq!((code, &healthy["healthy"]), (0, &json!(true)), "{healthy}");
     assert_eq!(healthy["nodes"].as_array().unwrap().len(), 5);
     let shards = healthy["shards"].as_array().unwrap();
-    assert!(shards.iter().all(|shard| shard["in_sync"].as_array().unwrap().len() == 3), "{healthy}");
+    assert!(
+        shards.iter().all(|shard| shard["in_sync"].as_array().unwrap().len() == 3),
+        "{healthy}"
+    );
     fails(&dev.run(&["dev", "up", "--nodes", "3"]), 2, &["5 nodes"]);
 
     let addresses = addresses(&dev);
@@ -132,7 +135,18 @@ fn a_lost_node_degrades_and_a_lost_majority_stops_only_its_own_shards() {
 #[test]
 fn planned_restarts_of_every_node_lose_no_message() {
     let dev = Dev::up_with(5, &[]);
-    let words = ["bench", "e2e", "--producers", "2", "--consumers", "2", "--rate", "400", "--duration", "10"];
+    let words = [
+        "bench",
+        "e2e",
+        "--producers",
+        "2",
+        "--consumers",
+        "2",
+        "--rate",
+        "400",
+        "--duration",
+        "10",
+    ];
     let mut bench = dev.command(&[&words[..], &["--json"]].concat());
     let mut bench = bench.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut progress = BufReader::new(bench.stderr.take().unwrap()).lines();
@@ -146,7 +160,12 @@ fn planned_restarts_of_every_node_lose_no_message() {
     let rest = std::thread::spawn(move || progress.map_while(Result::ok).collect::<Vec<_>>());
     let output = bench.wait_with_output().unwrap();
     let stderr = rest.join().unwrap();
-    assert_eq!(output.status.code(), Some(0), "{:?}\n{stderr:#?}", String::from_utf8_lossy(&output.stdout));
+    assert_eq!(
+        output.status.code(),
+        Some(0),
+        "{:?}\n{stderr:#?}",
+        String::from_utf8_lossy(&output.stdout)
+    );
     let report = last(&output);
     for field in ["lost", "duplicated", "out_of_order", "unknown", "failed"] {
         assert_eq!(report[field], 0, "{field} in {report}");
@@ -185,7 +204,18 @@ fn clients_with_one_configured_server_find_leaders_and_survive_their_loss() {
     let dev = Dev::up_with(5, &[]);
     let server = dev.node_of(1, "client");
     let keyring = dev.directory().join("client.keyring");
-    let words = ["bench", "e2e", "--producers", "2", "--consumers", "2", "--rate", "400", "--duration", "12"];
+    let words = [
+        "bench",
+        "e2e",
+        "--producers",
+        "2",
+        "--consumers",
+        "2",
+        "--rate",
+        "400",
+        "--duration",
+        "12",
+    ];
     let where_from =
         ["--order", "key", "--json", "--servers", &server, "--keyring", keyring.to_str().unwrap()];
     let mut bench = dev.command(&[&words[..], &where_from].concat());
@@ -199,7 +229,8 @@ fn clients_with_one_configured_server_find_leaders_and_survive_their_loss() {
         .map(|shard| shard["leader"].as_u64().unwrap())
         .collect();
     let victim =
-        leaders.into_iter().find(|node| *node > 1).expect("not everything is led by one node") as u16;
+        leaders.into_iter().find(|node| *node > 1).expect("not everything is led by one node")
+            as u16;
     ok(&dev.run(&["dev", "kill", &victim.to_string()]));
     let others: Vec<u16> = (1..=5).filter(|node| *node != victim).collect();
     goes_to_leaders(&dev, &others);
@@ -322,7 +353,10 @@ fn a_wiped_disk_rejoins_as_a_new_one_and_a_removed_node_does_not() {
     let config = dev.node_of(2, "config");
     let foretold = dev.run(&["node", "remove", "2", "--dry-run", "--json"]);
     ok(&foretold);
-    assert_eq!((&last(&foretold)["node"], &last(&foretold)["copies_after"]), (&json!(2), &json!(3)));
+    assert_eq!(
+        (&last(&foretold)["node"], &last(&foretold)["copies_after"]),
+        (&json!(2), &json!(3))
+    );
     let removed = dev.run(&["node", "remove", "2", "--timeout", "40s"]);
     ok(&removed);
     assert!(errors(&removed).contains("node 2 still holds"), "{}", errors(&removed));
@@ -373,7 +407,11 @@ fn a_shard_recovers_from_one_replica_after_losing_two_of_three_disks() {
     let foretold = dev.run(&[&recover[..], &["--dry-run", "--json"]].concat());
     ok(&foretold);
     let plan = last(&foretold);
-    assert_eq!((&plan["recovered"], &plan["shards"][0]["node"]), (&json!(false), &json!(1)), "{plan}");
+    assert_eq!(
+        (&plan["recovered"], &plan["shards"][0]["node"]),
+        (&json!(false), &json!(1)),
+        "{plan}"
+    );
     fails(&dev.run(&recover), 1, &["not a terminal", "nothing was changed"]);
     assert_eq!(status(&dev).0, 11, "a plan and a refusal change nothing");
 

@@ -11,7 +11,9 @@ use std::{
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::cluster::{Dev, column, ended, exits, fails, figures, last, lines, ok, read_lines, signal, until};
+use crate::cluster::{
+    Dev, column, ended, exits, fails, figures, last, lines, ok, read_lines, signal, until,
+};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -20,7 +22,9 @@ fn events(dev: &Dev, words: &[&str]) -> Vec<Value> {
 }
 
 fn wait_for(dev: &Dev, words: &str) -> Value {
-    let find = || events(dev, &[]).into_iter().find(|event| event["text"].as_str().unwrap().contains(words));
+    let find = || {
+        events(dev, &[]).into_iter().find(|event| event["text"].as_str().unwrap().contains(words))
+    };
     until(words, PATIENCE, || find().is_some());
     find().unwrap()
 }
@@ -34,7 +38,13 @@ fn kill(dev: &Dev, node: u16) {
 #[test]
 fn the_history_survives_the_death_of_all_nodes_and_the_loss_of_a_disk() {
     let dev = Dev::up_with(3, &["--shards", "2"]);
-    ok(&dev.run(&["settings", "set", "consumer.lease_max=1h", "--servers", &dev.node_of(3, "client")]));
+    ok(&dev.run(&[
+        "settings",
+        "set",
+        "consumer.lease_max=1h",
+        "--servers",
+        &dev.node_of(3, "client"),
+    ]));
     let changed = wait_for(&dev, "consumer.lease_max changed: 12h -> 1h");
     assert_eq!(wait_for(&dev, "setting set")["node"], 3);
     kill(&dev, 3);
@@ -43,16 +53,25 @@ fn the_history_survives_the_death_of_all_nodes_and_the_loss_of_a_disk() {
     assert!(changed["time_ms"].as_u64() <= before["time_ms"].as_u64());
     let past = dev.run(&["status", "--at", after, "--json"]);
     assert_eq!(read_lines(&past)[0]["nodes"][2]["state"], "dead");
-    let diff = lines(&dev.run(&["events", "diff", changed["time"].as_str().unwrap(), after, "--json"]));
+    let diff =
+        lines(&dev.run(&["events", "diff", changed["time"].as_str().unwrap(), after, "--json"]));
     assert!(diff[0]["changes"].to_string().contains("node 3"), "{diff:?}");
 
     kill(&dev, 2);
-    assert_eq!(last(&dev.run(&["override", "pause-placement", "--json"]))["in_force"][0], "placement");
-    let known = |words: &[&str]| events(&dev, words).iter().map(Value::to_string).collect::<BTreeSet<_>>();
+    assert_eq!(
+        last(&dev.run(&["override", "pause-placement", "--json"]))["in_force"][0],
+        "placement"
+    );
+    let known =
+        |words: &[&str]| events(&dev, words).iter().map(Value::to_string).collect::<BTreeSet<_>>();
     let all = known(&[]);
     kill(&dev, 1);
     let past = dev.run(&["status", "--at", "now", "--json", "--data", &dev.node_of(1, "data")]);
-    assert!(read_lines(&past).iter().all(|it| it["seen_by"].is_null() || it["uncertain_since"].is_string()));
+    assert!(
+        read_lines(&past)
+            .iter()
+            .all(|it| it["seen_by"].is_null() || it["uncertain_since"].is_string())
+    );
     fails(&dev.run(&["events", "--data", "/dev"]), 7, &["journal"]);
     assert!(known(&["--data", &dev.node_of(1, "data")]).is_superset(&all));
 
@@ -91,7 +110,8 @@ fn a_trace_outlives_its_message_and_has_none_of_its_content() {
     let (traced, plain) = (send(&["--trace"]), send(&[]));
     ok(&dev.run(&["recv", "a", "-n", "2"]));
     let trace = last(&dev.run(&["trace", traced.as_str().unwrap(), "--json"]));
-    let steps: Vec<&Value> = trace["steps"].as_array().unwrap().iter().map(|step| &step["step"]).collect();
+    let steps: Vec<&Value> =
+        trace["steps"].as_array().unwrap().iter().map(|step| &step["step"]).collect();
     assert_eq!(steps, ["accepted", "durable", "delivered", "acknowledged"]);
     fails(&dev.run(&["trace", plain.as_str().unwrap()]), 1, &["--trace"]);
     exits(&dev.run(&["trace", "nonsense"]), 2);
@@ -113,7 +133,8 @@ fn an_event_is_visible_from_another_node_within_two_seconds() {
         "--servers",
         &dev.node_of(3, "client"),
     ];
-    let mut follower = crate::cluster::Running(dev.command(&follow).stdout(Stdio::piped()).spawn().unwrap());
+    let mut follower =
+        crate::cluster::Running(dev.command(&follow).stdout(Stdio::piped()).spawn().unwrap());
     let mut output = BufReader::new(follower.0.stdout.take().unwrap()).lines();
     let mut delays: Vec<Duration> = (0..100)
         .map(|_| {

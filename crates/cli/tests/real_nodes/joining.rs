@@ -47,7 +47,8 @@ impl<'a> Node<'a> {
                 "127.0.0.1",
             ];
             ok(&dev.run(&issue));
-            let files = format!("certificate = \"node-{id}.pem\"\nkey = \"node-{id}.key\"\nca = {ca:?}\n");
+            let files =
+                format!("certificate = \"node-{id}.pem\"\nkey = \"node-{id}.key\"\nca = {ca:?}\n");
             (String::new(), format!("[tls]\n{files}"))
         } else {
             ("insecure_plaintext = true\n".to_owned(), String::new())
@@ -129,14 +130,18 @@ fn seeds_that_start_later_are_found_and_the_founder_never_waits() {
     let two = Node::new(&dev, "two", 2, KEYS, &[&one.peer]);
     let _two = two.start();
     two.wait_log("cannot connect to a peer");
-    let made: Value = cluster::last(&dev.run(&["init", "--open-join", "--config", &one.config(), "--json"]));
+    let made: Value =
+        cluster::last(&dev.run(&["init", "--open-join", "--config", &one.config(), "--json"]));
     let _one = one.start();
     two.wait_log("found the cluster");
     two.wait_log("peer connected");
     one.wait_log("peer connected");
     let identity = fs::read_to_string(two.path("data/identity.toml")).unwrap();
     assert!(identity.contains(made["cluster"].as_str().unwrap()), "{identity}");
-    assert!(identity.contains("founder = false") && identity.contains("shard_count = 16"), "{identity}");
+    assert!(
+        identity.contains("founder = false") && identity.contains("shard_count = 16"),
+        "{identity}"
+    );
 }
 
 #[test]

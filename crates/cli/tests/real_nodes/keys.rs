@@ -34,8 +34,18 @@ fn rotating_and_retiring_keys_under_load_loses_nothing() {
     fs::copy(dev.directory().join("client.keyring"), &old).unwrap();
     // Consumed messages stay, so that the test can peek at them.
     ok(&dev.run(&["address", "create", "my.load", "--min-age", "1h"]));
-    let words =
-        ["bench", "e2e", "--address", "my.load", "--producers", "2", "--consumers", "2", "--size", "64"];
+    let words = [
+        "bench",
+        "e2e",
+        "--address",
+        "my.load",
+        "--producers",
+        "2",
+        "--consumers",
+        "2",
+        "--size",
+        "64",
+    ];
     let words = [&words[..], &["--rate", "1000", "--duration", "20", "--json"]].concat();
     let command = &mut dev.command(&words);
     let mut bench = Running(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
@@ -75,8 +85,10 @@ fn rotating_and_retiring_keys_under_load_loses_nothing() {
 
     // Each keyring decrypts the messages of its keys. Together they decrypt everything, and each
     // has a share.
-    let peek = |keyring: &str| dev.run(&["recv", "my.load", "--peek", "--json", "--keyring", keyring]);
-    let (first, others) = (peek(old.to_str().unwrap()), peek(dev.cluster()["keyring"].as_str().unwrap()));
+    let peek =
+        |keyring: &str| dev.run(&["recv", "my.load", "--peek", "--json", "--keyring", keyring]);
+    let (first, others) =
+        (peek(old.to_str().unwrap()), peek(dev.cluster()["keyring"].as_str().unwrap()));
     let opened = |output| lines(output).iter().filter(|line| line["id"].is_string()).count();
     for (output, word) in
         [(&first, "encrypted with payload key 2"), (&others, "encrypted with payload key 1")]
@@ -99,8 +111,19 @@ fn a_message_waits_for_a_missing_key_and_is_then_dead_lettered_with_the_reason()
     ok(&dev.run(&["send", "a", "one"]));
     ok(&dev.run(&["keys", "rotate", "--activates-in", "0"]));
     ok(&dev.run(&["send", "a", "two", "--key", "anna", "--header", "tenant=7"]));
-    let words =
-        ["recv", "a", "-n", "2", "--timeout", "15s", "--key-patience", "2s", "--json", "--keyring", old];
+    let words = [
+        "recv",
+        "a",
+        "-n",
+        "2",
+        "--timeout",
+        "15s",
+        "--key-patience",
+        "2s",
+        "--json",
+        "--keyring",
+        old,
+    ];
     let received = dev.run(&words);
     fails_as_json(&received, 4, "cannot_open", &["payload key 2", "ADDRESS.dlq"]);
     assert_eq!(lines(&received)[0]["body"], json!("one"));
@@ -113,7 +136,8 @@ fn a_message_waits_for_a_missing_key_and_is_then_dead_lettered_with_the_reason()
     assert!(reason.contains("undecryptable: no key 2 in this keyring"), "{reason}");
 
     // If the key arrives in time, the waiting consumer gets the message.
-    let command = &mut dev.command(&["recv", "b", "-n", "1", "--timeout", "60s", "--json", "--keyring", old]);
+    let command =
+        &mut dev.command(&["recv", "b", "-n", "1", "--timeout", "60s", "--json", "--keyring", old]);
     let mut waiting = Running(command.stdout(Stdio::piped()).spawn().unwrap());
     ok(&dev.run(&["send", "b", "three"]));
     let retried = || {
@@ -131,9 +155,15 @@ fn a_message_waits_for_a_missing_key_and_is_then_dead_lettered_with_the_reason()
 
     // With the key, the group can redrive its dead letter. It gets the original message, once.
     let found = last(&dev.run(&["dlq", "ls", "a", "--json"]));
-    assert_eq!((&found["messages"], &found["dead_letters"][0]["group"]), (&json!(1), &json!("default")));
+    assert_eq!(
+        (&found["messages"], &found["dead_letters"][0]["group"]),
+        (&json!(1), &json!("default"))
+    );
     let shown = last(&dev.run(&["dlq", "show", "a", "--json"]));
-    assert_eq!((&shown["body"], &shown["reason"]), (&json!("two"), &found["dead_letters"][0]["reason"]));
+    assert_eq!(
+        (&shown["body"], &shown["reason"]),
+        (&json!("two"), &found["dead_letters"][0]["reason"])
+    );
     let redrive = ["address", "redrive", "a", "--reason", "undecryptable", "--json"];
     let counted = last(&dev.run(&[&redrive[..], &["--dry-run"]].concat()));
     assert_eq!((&counted["messages"], &counted["dry_run"]), (&json!(1), &json!(true)));
@@ -160,8 +190,9 @@ fn keyrings_change_atomically_and_refuse_steps_that_would_lose_messages() {
     let keys = |words: &[&str]| {
         dev.run(&[&["keys"], words, &["--json", "--keyring", "here/client.keyring"]].concat())
     };
-    let copy =
-        |words: &[&str]| dev.run(&[&["keys"], words, &["--json", "--keyring", "copy.keyring"]].concat());
+    let copy = |words: &[&str]| {
+        dev.run(&[&["keys"], words, &["--json", "--keyring", "copy.keyring"]].concat())
+    };
 
     let rotated = keys(&["rotate"]);
     assert_eq!(last(&rotated)["id"], json!(2));
@@ -175,10 +206,20 @@ fn keyrings_change_atomically_and_refuse_steps_that_would_lose_messages() {
     );
     assert_eq!(listed["keys"][1]["activates_at"], last(&rotated)["activates_at"]);
 
-    fails_as_json(&keys(&["retire", "--id", "1"]), 2, "usage", &["encrypts new messages", "keys rotate"]);
+    fails_as_json(
+        &keys(&["retire", "--id", "1"]),
+        2,
+        "usage",
+        &["encrypts new messages", "keys rotate"],
+    );
     fails_as_json(&keys(&["retire", "--id", "2", "--force"]), 2, "usage", &["is not active yet"]);
     fails_as_json(&keys(&["retire", "--id", "7"]), 2, "usage", &["no payload key 7", "keys ls"]);
-    fails_as_json(&keys(&["rotate", "--activates-in", "0"]), 2, "usage", &["payload key 2 becomes active"]);
+    fails_as_json(
+        &keys(&["rotate", "--activates-in", "0"]),
+        2,
+        "usage",
+        &["payload key 2 becomes active"],
+    );
     fails_as_json(&keys(&["retire"]), 2, "usage", &["--id"]);
 
     ok(&keys(&["export", "--id", "2", "--out", "two"]));
@@ -196,8 +237,10 @@ fn keyrings_change_atomically_and_refuse_steps_that_would_lose_messages() {
 
     // Makes the second key active, as if ten minutes had passed.
     let active = text("here/client.keyring");
-    let active: Vec<&str> = active.lines().filter(|line| !line.starts_with("activates_at_ms")).collect();
-    fs::write(&here, active.join("\n").replace("id = 2\n", "id = 2\nactivates_at_ms = 5\n")).unwrap();
+    let active: Vec<&str> =
+        active.lines().filter(|line| !line.starts_with("activates_at_ms")).collect();
+    fs::write(&here, active.join("\n").replace("id = 2\n", "id = 2\nactivates_at_ms = 5\n"))
+        .unwrap();
     assert_eq!(last(&keys(&["ls"]))["keys"][0]["replaced_at"], json!("1970-01-01T00:00:00.005Z"));
     assert_eq!(last(&keys(&["retire", "--older-than", "30d"])), json!({"retired": [1]}));
     assert_eq!(last(&keys(&["retire", "--older-than", "30d"])), json!({"retired": []}));
@@ -206,7 +249,11 @@ fn keyrings_change_atomically_and_refuse_steps_that_would_lose_messages() {
     assert!(listed["warning"].as_str().unwrap().contains("keys rotate"), "{listed}");
     let shown = dev.run(&["keys", "ls", "--keyring", "here/client.keyring"]);
     assert!(String::from_utf8(shown.stdout).unwrap().contains("retired"));
-    assert_eq!(last(&keys(&["rotate", "--activates-in", "0"]))["id"], json!(3), "no number is given twice");
+    assert_eq!(
+        last(&keys(&["rotate", "--activates-in", "0"]))["id"],
+        json!(3),
+        "no number is given twice"
+    );
 
     let missing = dev.run(&["keys", "rotate", "--json", "--keyring", "nowhere"]);
     fails_as_json(&missing, 2, "usage", &["nowhere"]);
@@ -214,7 +261,9 @@ fn keyrings_change_atomically_and_refuse_steps_that_would_lose_messages() {
 
 fn metric(dev: &Dev, node: u16, name: &str) -> f64 {
     let text = get(&dev.node_of(node, "admin"), "/metrics").1;
-    text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).expect("it is always there")
+    text.lines()
+        .find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
+        .expect("it is always there")
 }
 
 #[test]
@@ -263,7 +312,11 @@ fn rotating_all_shared_secrets_under_load_loses_nothing() {
         }
         ok(&dev.run(&["send", "shop", which, "--keyring", "till"]));
         step("retire", which);
-        fails(&dev.run(&["keys", "node", "promote", which, file]), 2, &["only one", "keys node add"]);
+        fails(
+            &dev.run(&["keys", "node", "promote", which, file]),
+            2,
+            &["only one", "keys node add"],
+        );
     }
     // Restarting a node closes its links. The new ones use the remaining keys.
     ok(&dev.run(&["dev", "stop", "2"]));

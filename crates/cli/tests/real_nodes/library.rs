@@ -37,7 +37,9 @@ fn start() -> Node {
     let mut seed = 1u64;
     let mut random = |bytes: &mut [u8]| {
         for byte in bytes {
-            seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            seed = seed
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1_442_695_040_888_963_407);
             *byte = (seed >> 56) as u8;
         }
     };
@@ -71,7 +73,8 @@ async fn messages_are_delivered_with_every_order_and_settled_once() {
     let client = connect(&node).await;
     for order in [Order::Total, Order::Key, Order::None] {
         let address = format!("shop.{}", order.text());
-        let producer = client.producer(ProducerOptions { order: Some(order), ..ProducerOptions::default() });
+        let producer =
+            client.producer(ProducerOptions { order: Some(order), ..ProducerOptions::default() });
         let mut pending = Vec::new();
         for n in 0..500u32 {
             let message = Message::new(&address, n.to_be_bytes().to_vec())
@@ -129,8 +132,11 @@ async fn a_compressed_body_is_stored_smaller_and_delivered_unchanged() {
         producer.send(message).await.unwrap();
         sealed.push(sealed_bytes(&client, &address).await);
         let mut consumer = client.subscribe(&address, SubscribeOptions::default()).await.unwrap();
-        let received =
-            tokio::time::timeout(Duration::from_secs(10), consumer.next()).await.unwrap().unwrap().unwrap();
+        let received = tokio::time::timeout(Duration::from_secs(10), consumer.next())
+            .await
+            .unwrap()
+            .unwrap()
+            .unwrap();
         assert_eq!(received.body, text);
         assert_eq!(received.key.as_deref(), Some(&b"k"[..]));
         received.ack().await.unwrap();
@@ -145,7 +151,8 @@ async fn a_compressed_body_is_stored_smaller_and_delivered_unchanged() {
 async fn throughput_is_plausible() {
     let node = start();
     let client = connect(&node).await;
-    let count: u64 = std::env::var("LOAD_MESSAGES").ok().and_then(|n| n.parse().ok()).unwrap_or(100_000);
+    let count: u64 =
+        std::env::var("LOAD_MESSAGES").ok().and_then(|n| n.parse().ok()).unwrap_or(100_000);
     let began = Instant::now();
     let receiver = {
         let client = client.clone();
@@ -174,10 +181,13 @@ async fn throughput_is_plausible() {
     for _ in 0..4 {
         let client = client.clone();
         senders.push(tokio::spawn(async move {
-            let producer = client.producer(ProducerOptions { in_flight: 256, ..ProducerOptions::default() });
+            let producer =
+                client.producer(ProducerOptions { in_flight: 256, ..ProducerOptions::default() });
             let mut pending = std::collections::VecDeque::new();
             for _ in 0..count / 4 {
-                pending.push_back(producer.enqueue(Message::new("load", vec![7u8; 1024])).await.unwrap());
+                pending.push_back(
+                    producer.enqueue(Message::new("load", vec![7u8; 1024])).await.unwrap(),
+                );
                 if pending.len() > 200 {
                     pending.pop_front().unwrap().await.unwrap();
                 }
@@ -250,7 +260,9 @@ async fn changed_and_exhausted_keys_keep_the_producer_epoch_and_the_order() {
             }
             for (who, producer) in [(b'n', &named), (b'u', &unnamed)] {
                 let body = [&[who][..], &n.to_be_bytes()].concat();
-                pending.push(producer.enqueue(Message::new(&address, body).key("anna")).await.unwrap());
+                pending.push(
+                    producer.enqueue(Message::new(&address, body).key("anna")).await.unwrap(),
+                );
             }
         }
         let mut producers = BTreeSet::new();
@@ -263,7 +275,8 @@ async fn changed_and_exhausted_keys_keep_the_producer_epoch_and_the_order() {
         let mut consumer = reader.subscribe(&address, SubscribeOptions::default()).await.unwrap();
         let mut next = BTreeMap::from([(b'n', 0), (b'u', 0)]);
         for _ in 0..1200 {
-            let received = tokio::time::timeout(Duration::from_secs(20), consumer.next()).await.unwrap();
+            let received =
+                tokio::time::timeout(Duration::from_secs(20), consumer.next()).await.unwrap();
             let received = received.unwrap().unwrap();
             let n = u32::from_be_bytes(received.body[1..].try_into().unwrap());
             let next = next.get_mut(&received.body[0]).unwrap();

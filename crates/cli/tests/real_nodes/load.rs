@@ -30,7 +30,9 @@ fn has_every_field(report: &Value) {
     }
     for latency in ["latency_us", "ack_latency_us"] {
         let at = |field: &str| {
-            report[latency][field].as_f64().unwrap_or_else(|| panic!("{latency}.{field} in {report}"))
+            report[latency][field]
+                .as_f64()
+                .unwrap_or_else(|| panic!("{latency}.{field} in {report}"))
         };
         assert!(0.0 < at("p50") && at("p50") <= at("p99") && at("p99") <= at("p99_9"), "{report}");
         assert!(at("p99_9") <= at("max") * 1.01 && at("mean") > 0.0, "{report}");
@@ -46,10 +48,29 @@ fn has_every_field(report: &Value) {
 fn every_order_is_measured_and_checked_and_its_address_removed() {
     let dev = Dev::up();
     for order in ["total", "key", "none"] {
-        let words =
-            ["bench", "e2e", "--producers", "2", "--consumers", "2", "--rate", "1000", "--size", "256"];
-        let more =
-            ["--duration", "1.2", "--order", order, "--in-flight", "64", "--json", "--samples", "times"];
+        let words = [
+            "bench",
+            "e2e",
+            "--producers",
+            "2",
+            "--consumers",
+            "2",
+            "--rate",
+            "1000",
+            "--size",
+            "256",
+        ];
+        let more = [
+            "--duration",
+            "1.2",
+            "--order",
+            order,
+            "--in-flight",
+            "64",
+            "--json",
+            "--samples",
+            "times",
+        ];
         let output = dev.run(&[&words[..], &more].concat());
         ok(&output);
         assert_eq!(lines(&output).len(), 1, "progress goes to standard error");
@@ -58,8 +79,13 @@ fn every_order_is_measured_and_checked_and_its_address_removed() {
         has_every_field(&report);
         assert_eq!(report["published"], json!(1200), "the rate is the total over producers");
         let times = std::fs::read_to_string(dev.path("times")).unwrap();
-        let numbers = |line: &str| line.split(' ').filter(|word| word.parse::<u64>().is_ok()).count();
-        assert_eq!(times.lines().filter(|line| numbers(line) == 3).count(), 1200, "all came: {times}");
+        let numbers =
+            |line: &str| line.split(' ').filter(|word| word.parse::<u64>().is_ok()).count();
+        assert_eq!(
+            times.lines().filter(|line| numbers(line) == 3).count(),
+            1200,
+            "all came: {times}"
+        );
     }
     assert_eq!(last(&dev.run(&["address", "ls", "--json"])), json!({"addresses": []}));
 }
@@ -67,7 +93,18 @@ fn every_order_is_measured_and_checked_and_its_address_removed() {
 #[test]
 fn rate_0_saturates_the_cluster_and_a_given_address_is_kept() {
     let dev = Dev::up();
-    let words = ["bench", "e2e", "--rate", "0", "--size", "1KiB", "--duration", "1s", "--address", "my.load"];
+    let words = [
+        "bench",
+        "e2e",
+        "--rate",
+        "0",
+        "--size",
+        "1KiB",
+        "--duration",
+        "1s",
+        "--address",
+        "my.load",
+    ];
     let output = dev.run(&[&words[..], &["--json"]].concat());
     ok(&output);
     has_every_field(&last(&output));
@@ -117,7 +154,8 @@ fn latency_is_measured_from_the_scheduled_send_time() {
 #[test]
 fn an_interrupted_load_is_still_checked() {
     let dev = Dev::up();
-    let command = &mut dev.command(&["bench", "e2e", "--rate", "500", "--duration", "60", "--json"]);
+    let command =
+        &mut dev.command(&["bench", "e2e", "--rate", "500", "--duration", "60", "--json"]);
     let mut bench = Running(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
     let mut progress = BufReader::new(bench.0.stderr.take().unwrap()).lines().map(Result::unwrap);
     assert!(progress.next().unwrap().contains("acknowledged"));
@@ -140,12 +178,14 @@ fn a_load_test_without_a_cluster_reports_that() {
 #[ignore = "long"]
 fn many_connections_are_opened_and_kept_and_the_address_removed() {
     let dev = Dev::up();
-    let words = ["bench", "connections", "--connections", "40", "--active", "8", "--duration", "1.5"];
+    let words =
+        ["bench", "connections", "--connections", "40", "--active", "8", "--duration", "1.5"];
     let output = dev.run(&[&words[..], &["--json"]].concat());
     ok(&output);
     assert_eq!(lines(&output).len(), 1, "progress goes to standard error");
     let report = last(&output);
-    let expected = [("opened", 40), ("refused", 0), ("active", 8), ("active_failed", 0), ("silent", 0)];
+    let expected =
+        [("opened", 40), ("refused", 0), ("active", 8), ("active_failed", 0), ("silent", 0)];
     for (field, value) in expected {
         assert_eq!(report[field], json!(value), "{field} in {report}");
     }
@@ -161,5 +201,9 @@ fn many_connections_are_opened_and_kept_and_the_address_removed() {
     let too_many = ["bench", "connections", "--connections", "2", "--active", "3"];
     fails(&dev.run(&too_many), 2, &["--active 3", "--connections"]);
     ok(&dev.run(&["dev", "down"]));
-    fails(&dev.run(&["bench", "connections", "--connections", "2", "--active", "1"]), 3, &["swarmmq dev up"]);
+    fails(
+        &dev.run(&["bench", "connections", "--connections", "2", "--active", "1"]),
+        3,
+        &["swarmmq dev up"],
+    );
 }

@@ -30,7 +30,10 @@ impl Numbers {
                 assert!(meaning.ends_with('.') && explained.insert(name), "{line}");
                 let kind_line = lines.next().unwrap().strip_prefix("# TYPE ").unwrap();
                 let (typed, is) = kind_line.split_once(' ').unwrap();
-                assert!(["counter", "gauge", "histogram"].contains(&is) && typed == name, "{kind_line}");
+                assert!(
+                    ["counter", "gauge", "histogram"].contains(&is) && typed == name,
+                    "{kind_line}"
+                );
                 assert_eq!(is == "counter", name.ends_with("_total"), "{kind_line}");
                 (family, kind) = (name, is);
                 continue;
@@ -38,7 +41,8 @@ impl Numbers {
             let (series, value) = line.rsplit_once(' ').unwrap();
             let name = series.split('{').next().unwrap();
             let parts = ["_bucket", "_sum", "_count"];
-            let is_part = kind == "histogram" && parts.iter().any(|part| name == format!("{family}{part}"));
+            let is_part =
+                kind == "histogram" && parts.iter().any(|part| name == format!("{family}{part}"));
             assert!(name == family || is_part, "{line} is not explained");
             let value: f64 = value.parse().unwrap();
             assert!(value.is_finite() && value >= 0.0, "{line}");
@@ -68,12 +72,24 @@ fn group_metrics_report_lag_dead_letters_and_the_age_of_the_backlog() {
     ok(&dev.run(&["address", "create", "shop.orders", "--attempts", "1"]));
     ok(&dev.run(&["send", "shop.orders", "x", "--count", "9"]));
     ok(&dev.run(&["recv", "shop.orders", "--group", "late", "-n", "1", "--timeout", "20s"]));
-    let words = ["recv", "shop.orders", "--group", "till", "-n", "2", "--timeout", "20s", "--from", "start"];
+    let words = [
+        "recv",
+        "shop.orders",
+        "--group",
+        "till",
+        "-n",
+        "2",
+        "--timeout",
+        "20s",
+        "--from",
+        "start",
+    ];
     ok(&dev.run(&words));
     // One message is dead-lettered by a consumer that cannot decrypt it.
     let keyring = fs::read_to_string(dev.directory().join("client.keyring")).unwrap();
     let key = keyring.lines().find(|line| line.starts_with("key = ")).unwrap();
-    fs::write(dev.path("other"), keyring.replace(key, &format!("key = \"{}\"", "5a".repeat(32)))).unwrap();
+    fs::write(dev.path("other"), keyring.replace(key, &format!("key = \"{}\"", "5a".repeat(32))))
+        .unwrap();
     let words = ["recv", "shop.orders", "--group", "till", "-n", "1", "--timeout", "20s"];
     exits(&dev.run(&[&words[..], &["--keyring", "other"]].concat()), 4);
 
@@ -99,7 +115,11 @@ fn group_metrics_report_lag_dead_letters_and_the_age_of_the_backlog() {
     let mut numbers = Numbers::now(&dev);
     let wrong = |numbers: &Numbers| -> Vec<_> {
         let value_of = |series: &str| numbers.get(series);
-        expected.iter().filter(|(series, value)| value_of(series) != Some(*value)).cloned().collect()
+        expected
+            .iter()
+            .filter(|(series, value)| value_of(series) != Some(*value))
+            .cloned()
+            .collect()
     };
     let deadline = std::time::Instant::now() + PATIENCE;
     while !wrong(&numbers).is_empty() {
@@ -123,7 +143,9 @@ fn group_metrics_report_lag_dead_letters_and_the_age_of_the_backlog() {
     ok(&dev.run(&["recv", "shop.orders", "--group", "till", "-n", "5", "--timeout", "20s"]));
     until("a group that has everything has no lag", PATIENCE, || {
         let numbers = Numbers::now(&dev);
-        ["lag_messages", "lag_seconds"].iter().all(|name| numbers.get(&of(name, "till")) == Some(0.0))
+        ["lag_messages", "lag_seconds"]
+            .iter()
+            .all(|name| numbers.get(&of(name, "till")) == Some(0.0))
     });
     // The number of dead letters survives a crash. Counters of the process start at zero.
     dev.crash_and_start();
@@ -154,14 +176,18 @@ fn groups_beyond_the_limit_are_only_counted() {
     let keyring = ClientKeyring::load(&dev.directory().join("client.keyring")).unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
-        let client = SwarmMq::connect(Options::new(vec![dev.node("client")], keyring)).await.unwrap();
+        let client =
+            SwarmMq::connect(Options::new(vec![dev.node("client")], keyring)).await.unwrap();
         for n in 0..203 {
-            let options = SubscribeOptions { group: format!("g{n}"), ..SubscribeOptions::default() };
+            let options =
+                SubscribeOptions { group: format!("g{n}"), ..SubscribeOptions::default() };
             client.subscribe(&format!("a{}", n / 100), options).await.unwrap().close().await;
         }
         client.close().await;
     });
-    until("the last group is counted", PATIENCE, || Numbers::now(&dev).get("swarmmq_groups") == Some(203.0));
+    until("the last group is counted", PATIENCE, || {
+        Numbers::now(&dev).get("swarmmq_groups") == Some(203.0)
+    });
     let numbers = Numbers::now(&dev);
     for name in ["lag_messages", "lag_seconds", "leased_messages", "dead_lettered_messages"] {
         assert_eq!(numbers.listed(&format!("swarmmq_group_{name}")), 200, "{name}");

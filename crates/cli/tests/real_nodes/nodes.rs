@@ -71,7 +71,8 @@ impl Member {
     pub fn memory(&self) -> u64 {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap_or_default();
         let line = status.lines().find(|line| line.starts_with("VmRSS:")).unwrap_or_default();
-        line.split_whitespace().nth(1).and_then(|word| word.parse::<u64>().ok()).unwrap_or_default() >> 10
+        line.split_whitespace().nth(1).and_then(|word| word.parse::<u64>().ok()).unwrap_or_default()
+            >> 10
     }
 }
 
@@ -88,7 +89,8 @@ impl Nodes {
         dev.reserve(count);
         ok(&dev.run(&["keys", "generate", "--out", "keys", "--insecure-plaintext"]));
         // All listeners are open at once, so that no port is assigned twice.
-        let free: Vec<_> = (0..3 * count).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
+        let free: Vec<_> =
+            (0..3 * count).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
         let port = |n: u16| free[usize::from(n)].local_addr().unwrap().to_string();
         let first_peer = port(1);
         let mut members = Vec::new();
@@ -163,7 +165,13 @@ impl Nodes {
     pub fn command(&self, servers: &[usize], words: &[&str]) -> Command {
         let servers: Vec<&str> = servers.iter().map(|at| &*self.members[*at].client).collect();
         let mut command = self.dev.command(words);
-        command.args(["--json", "--keyring", "keys/client.keyring", "--servers", &servers.join(",")]);
+        command.args([
+            "--json",
+            "--keyring",
+            "keys/client.keyring",
+            "--servers",
+            &servers.join(","),
+        ]);
         command
     }
 
@@ -189,7 +197,8 @@ impl Nodes {
                     break;
                 }
                 if began.elapsed() > PATIENCE {
-                    let logs: Vec<String> = self.members.iter().map(|node| tail(&node.log(), 15)).collect();
+                    let logs: Vec<String> =
+                        self.members.iter().map(|node| tail(&node.log(), 15)).collect();
                     panic!("not healthy within {PATIENCE:?}: {status}\n{}", logs.join("\n---\n"));
                 }
             }
@@ -203,7 +212,10 @@ impl Nodes {
             for at in self.all() {
                 let status = self.status(at);
                 let shards = status["shards"].as_array().cloned().unwrap_or_default();
-                found = shards.iter().find(|one| one["id"] == shard).and_then(|one| one["leader"].as_u64());
+                found = shards
+                    .iter()
+                    .find(|one| one["id"] == shard)
+                    .and_then(|one| one["leader"].as_u64());
                 found = found.filter(|id| *id > 0);
                 if found.is_some() {
                     return true;
@@ -219,7 +231,10 @@ impl Nodes {
         let status = self.status(at);
         let shards = status["shards"].as_array().cloned().unwrap_or_default();
         let number = |shard: &Value, field: &str| shard[field].as_u64().unwrap_or_default();
-        shards.iter().map(|one| (number(one, "id"), number(one, "leader"), number(one, "term"))).collect()
+        shards
+            .iter()
+            .map(|one| (number(one, "id"), number(one, "leader"), number(one, "term")))
+            .collect()
     }
 
     /// The shard of an address, which must exist and have only one.
@@ -227,10 +242,13 @@ impl Nodes {
         let mut found = None;
         until("where an address lies", PATIENCE, || {
             let output = self.command(&self.all(), &["address", "info", address]).output().unwrap();
-            let shards = read_lines(&output).pop().unwrap_or_default()["shards"].as_array().cloned();
-            let busy = |shard: &&Value| shard["messages"].as_u64().is_some_and(|messages| messages > 0);
+            let shards =
+                read_lines(&output).pop().unwrap_or_default()["shards"].as_array().cloned();
+            let busy =
+                |shard: &&Value| shard["messages"].as_u64().is_some_and(|messages| messages > 0);
             let shards = shards.unwrap_or_default();
-            found = shards.iter().find(busy).or(shards.first()).and_then(|shard| shard["id"].as_u64());
+            found =
+                shards.iter().find(busy).or(shards.first()).and_then(|shard| shard["id"].as_u64());
             found.is_some()
         });
         found.expect("found above")
@@ -240,18 +258,21 @@ impl Nodes {
 /// Whether all nodes serve and nothing is wrong, except that nodes are slow. On a busy machine some
 /// are.
 fn is_whole(status: &Value) -> bool {
-    let all =
-        |list: &Value, one: &dyn Fn(&Value) -> bool| list.as_array().is_some_and(|all| all.iter().all(one));
+    let all = |list: &Value, one: &dyn Fn(&Value) -> bool| {
+        list.as_array().is_some_and(|all| all.iter().all(one))
+    };
     let is_there = |node: &Value| node["state"] == "alive" || node["state"] == "slow";
     let is_slowness =
         |problem: &Value| problem["what"].as_str().is_some_and(|what| what.ends_with(" is slow"));
-    status["healthy"] == true || all(&status["nodes"], &is_there) && all(&status["problems"], &is_slowness)
+    status["healthy"] == true
+        || all(&status["nodes"], &is_there) && all(&status["problems"], &is_slowness)
 }
 
 fn is_replicated(status: &Value) -> bool {
     let shards = status["shards"].as_array().cloned().unwrap_or_default();
     let many = |shard: &Value, field: &str| shard[field].as_array().map_or(0, Vec::len);
-    !shards.is_empty() && shards.iter().all(|one| many(one, "replicas") >= 3 && many(one, "in_sync") >= 3)
+    !shards.is_empty()
+        && shards.iter().all(|one| many(one, "replicas") >= 3 && many(one, "in_sync") >= 3)
 }
 
 fn tail(text: &str, lines: usize) -> String {
@@ -288,8 +309,12 @@ impl Load {
             }
             log_lines
         });
-        let mut load =
-            Self { child, progress, reader: Some(reader), status: nodes.command(&nodes.all(), &["status"]) };
+        let mut load = Self {
+            child,
+            progress,
+            reader: Some(reader),
+            status: nodes.command(&nodes.all(), &["status"]),
+        };
         load.wait_progress();
         load
     }
@@ -312,10 +337,15 @@ impl Load {
                 panic!("the load ended with {status}: {:#?}", self.reader.take().unwrap().join());
             }
             if Instant::now() > deadline {
-                let status =
-                    self.status.output().map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
+                let status = self
+                    .status
+                    .output()
+                    .map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
                 let _gone = self.child.kill().is_err();
-                panic!("nothing flows: {now:?}: {status:?}: {:#?}", self.reader.take().unwrap().join());
+                panic!(
+                    "nothing flows: {now:?}: {status:?}: {:#?}",
+                    self.reader.take().unwrap().join()
+                );
             }
             std::thread::yield_now();
         }
@@ -353,7 +383,8 @@ impl Drop for Nodes {
     fn drop(&mut self) {
         let Some(kept) = std::env::var_os("SWARMMQ_KEEP_HISTORY") else { return };
         let to = PathBuf::from(kept).join(std::thread::current().name().unwrap_or("test"));
-        let copied = Command::new("cp").arg("-rT").args([self.members[0].data.join("journal"), to]).status();
+        let copied =
+            Command::new("cp").arg("-rT").args([self.members[0].data.join("journal"), to]).status();
         assert!(copied.is_ok_and(|status| status.success()) || std::thread::panicking());
     }
 }

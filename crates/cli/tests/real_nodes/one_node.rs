@@ -38,7 +38,10 @@ fn acknowledged_messages_are_delivered_exactly_once_after_a_kill() {
         let output = dev.run(&["send", "shop.orders", &format!("m{n}"), "--json"]);
         ok(&output);
         let receipt = last(&output);
-        assert_eq!((&receipt["address"], &receipt["duplicate"]), (&json!("shop.orders"), &json!(false)));
+        assert_eq!(
+            (&receipt["address"], &receipt["duplicate"]),
+            (&json!("shop.orders"), &json!(false))
+        );
         sent.insert(receipt["id"].as_str().unwrap().to_owned());
     }
     let first = dev.run(&["recv", "shop.orders", "-n", "4", "--timeout", "20s", "--json"]);
@@ -139,8 +142,9 @@ fn each_line_of_standard_input_is_a_message() {
 #[test]
 fn keys_headers_and_bytes_are_delivered_unchanged() {
     let dev = Dev::up();
-    ok(&dev
-        .run(&["send", "a", "hello", "--key", "k", "--header", "x=1", "--header", "y=a=b", "--count", "2"]));
+    ok(&dev.run(&[
+        "send", "a", "hello", "--key", "k", "--header", "x=1", "--header", "y=a=b", "--count", "2",
+    ]));
     let received = dev.run(&["recv", "a", "-n", "2", "--timeout", "20s", "--json"]);
     ok(&received);
     for line in lines(&received) {
@@ -185,9 +189,11 @@ fn the_exit_code_of_a_command_settles_its_message() {
     let dev = Dev::up();
     ok(&dev.run(&["send", "jobs", "once", "--key", "anna", "--header", "content-type=text/plain"]));
     ok(&dev.run(&["send", "jobs", "good"]));
-    let command = "read body; echo $body $SWARMMQ_ATTEMPT $SWARMMQ_KEY $SWARMMQ_HEADER_CONTENT_TYPE >>work
+    let command =
+        "read body; echo $body $SWARMMQ_ATTEMPT $SWARMMQ_KEY $SWARMMQ_HEADER_CONTENT_TYPE >>work
         test $body$SWARMMQ_ATTEMPT != once1 || exit 3";
-    let worked = dev.run(&["recv", "jobs", "-n", "3", "--timeout", "20s", "--json", "--exec", command]);
+    let worked =
+        dev.run(&["recv", "jobs", "-n", "3", "--timeout", "20s", "--json", "--exec", command]);
     fails_as_json(&worked, 1, "command_failed", &["1 of 3", "exit code 3"]);
     let results: Vec<_> = lines(&worked)[..3].iter().map(|line| line["result"].clone()).collect();
     assert_eq!(results, ["retried", "acknowledged", "acknowledged"]);
@@ -208,7 +214,9 @@ fn the_exit_code_of_a_command_settles_its_message() {
 #[test]
 fn groups_start_where_requested_and_peeking_consumes_nothing() {
     let dev = Dev::up();
-    let recv = |words: &[&str]| dev.run(&[&["recv", "a", "--json", "--timeout", "20s"][..], words].concat());
+    let recv = |words: &[&str]| {
+        dev.run(&[&["recv", "a", "--json", "--timeout", "20s"][..], words].concat())
+    };
     ok(&dev.run(&["send", "a", "old"]));
     assert_eq!(column(&recv(&["--peek"]), "body"), ["old"]);
     assert_eq!(
@@ -216,7 +224,8 @@ fn groups_start_where_requested_and_peeking_consumes_nothing() {
         ["old"],
         "the first begins at the oldest"
     );
-    let (late, mut late_output) = consumer(&dev, &["recv", "a", "--json", "--group", "late", "-n", "1"]);
+    let (late, mut late_output) =
+        consumer(&dev, &["recv", "a", "--json", "--group", "late", "-n", "1"]);
     cluster::until("the group is made", Duration::from_secs(20), || {
         last(&dev.run(&["group", "ls", "a", "--json"])).to_string().contains("\"late\"")
     });
@@ -249,7 +258,8 @@ fn messages_within_their_minimum_age_can_be_replayed() {
     ok(&dev.run(&["send", "a", "again", "--count", "3"]));
     let recv = ["recv", "a", "-n", "3", "--timeout", "20s", "--json"];
     assert_eq!(lines(&dev.run(&recv)).len(), 3);
-    let dry = last(&dev.run(&["group", "seek", "a", "default", "--to", "start", "--dry-run", "--json"]));
+    let dry =
+        last(&dev.run(&["group", "seek", "a", "default", "--to", "start", "--dry-run", "--json"]));
     assert_eq!((&dry["messages"], &dry["dry_run"]), (&json!(3), &json!(true)));
     ok(&dev.run(&["group", "seek", "a", "default", "--to", "-10m"]));
     assert_eq!(lines(&dev.run(&recv)).len(), 3, "sought to before they were sent");
@@ -272,7 +282,11 @@ fn an_interrupted_consumer_releases_its_messages() {
     assert_eq!(running.code(), Some(130));
     printed.extend(rest.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()));
     let error = printed.pop().unwrap()["error"].clone();
-    assert_eq!((&error["code"], &error["outcome"]), (&json!("interrupted"), &json!("failed")), "{error}");
+    assert_eq!(
+        (&error["code"], &error["outcome"]),
+        (&json!("interrupted"), &json!("failed")),
+        "{error}"
+    );
     let left = (400 - printed.len()).to_string();
     let received = dev.run(&["recv", "a", "-n", &left, "--timeout", "20s", "--json"]);
     ok(&received);
@@ -330,12 +344,18 @@ fn addresses_and_groups_can_be_created_listed_and_removed() {
     assert_eq!(info["groups"][0]["lag_messages"], json!(2));
     let list = last(&dev.run(&["address", "ls", "--json"]));
     assert!(
-        list["addresses"].as_array().unwrap().contains(&json!({"address": "shop.orders", "order": "key"}))
+        list["addresses"]
+            .as_array()
+            .unwrap()
+            .contains(&json!({"address": "shop.orders", "order": "key"}))
     );
 
     let rehearsal = dev.run(&["address", "purge", "shop.orders", "--dry-run", "--json"]);
     ok(&rehearsal);
-    assert_eq!((&last(&rehearsal)["messages"], &last(&rehearsal)["dry_run"]), (&json!(2), &json!(true)));
+    assert_eq!(
+        (&last(&rehearsal)["messages"], &last(&rehearsal)["dry_run"]),
+        (&json!(2), &json!(true))
+    );
     let real = dev.run(&["address", "purge", "shop.orders", "--json"]);
     ok(&real);
     assert_eq!(last(&real)["messages"], json!(2));
@@ -383,8 +403,9 @@ fn a_node_can_be_initialized_started_and_stopped_without_dev_up() {
     fs::write(dev.path("node.toml"), text).unwrap();
     let made = last(&dev.run(&["init", "--config", "node.toml", "--json"]));
     assert_eq!((&made["node"], &made["shards"]), (&json!(7), &json!(16)));
-    let node =
-        Running(dev.command(&["node", "--config", "node.toml"]).stderr(Stdio::null()).spawn().unwrap());
+    let node = Running(
+        dev.command(&["node", "--config", "node.toml"]).stderr(Stdio::null()).spawn().unwrap(),
+    );
     let with = ["--servers", &client, "--keyring", "keys/client.keyring", "--json"];
     let status = |dev: &Dev| dev.run(&[&["status"][..], &with].concat());
     cluster::until("the node serves", Duration::from_secs(20), || status(&dev).status.success());
@@ -483,7 +504,8 @@ fn recv_without_a_command_or_an_output_takes_nothing() {
     let line = format!("exec {} recv jobs --group work -n 2 >&-", env!("CARGO_BIN_EXE_swarmmq"));
     closed.args(["-c", &line]).current_dir(dev.path("."));
     fails(&closed.output().unwrap(), 7, &["standard output is closed"]);
-    let rest = dev.run(&["recv", "jobs", "--group", "work", "-n", "2", "--timeout", "20s", "--json"]);
+    let rest =
+        dev.run(&["recv", "jobs", "--group", "work", "-n", "2", "--timeout", "20s", "--json"]);
     assert_eq!(column(&rest, "body"), ["one", "two"]);
 }
 

@@ -18,7 +18,8 @@ fn page(name: &str) -> String {
     fs::read_to_string(format!("{folder}/{name}")).unwrap()
 }
 
-/// One table row for every metric: name, kind, meaning. Checks that `page` has the labels of its samples.
+/// One table row for every metric: name, kind, meaning. Checks that `page` has the labels of its
+/// samples.
 fn metric_rows(exposition: &str, page: &str) -> BTreeSet<String> {
     let mut rows = BTreeSet::new();
     let mut help = String::new();
@@ -77,15 +78,21 @@ fn every_key_of_node_toml_is_in_the_table() {
     for section in ["node", "listen", "cluster"] {
         let text = match section {
             "node" => "[node]\nwhat = 1\n".to_owned(),
-            other => format!("[node]\nid = 1\ndata = \"d\"\nkeyring = \"k\"\n[{other}]\nwhat = 1\n"),
+            other => {
+                format!("[node]\nid = 1\ndata = \"d\"\nkeyring = \"k\"\n[{other}]\nwhat = 1\n")
+            }
         };
         fs::write(dev.path("node.toml"), text).unwrap();
         let stderr = errors(&dev.run(&["init", "--config", "node.toml"]));
         let known = stderr.split("expected ").nth(1).expect("the message lists the keys");
-        let known: Vec<&str> = known.lines().next().unwrap().split('`').skip(1).step_by(2).collect();
+        let known: Vec<&str> =
+            known.lines().next().unwrap().split('`').skip(1).step_by(2).collect();
         assert!(!known.is_empty(), "{stderr}");
         for key in known {
-            assert!(page.contains(&format!("| `{section}.{key}` |")), "{section}.{key} is not on the page");
+            assert!(
+                page.contains(&format!("| `{section}.{key}` |")),
+                "{section}.{key} is not on the page"
+            );
         }
     }
 }
@@ -93,7 +100,8 @@ fn every_key_of_node_toml_is_in_the_table() {
 #[test]
 fn every_exit_code_of_the_help_is_in_the_table() {
     let help = String::from_utf8(Dev::nothing().run(&["--help"]).stdout).unwrap();
-    let list = help.split_once("Exit codes: ").unwrap().1.split_once("\n\n").unwrap().0.replace('\n', " ");
+    let list =
+        help.split_once("Exit codes: ").unwrap().1.split_once("\n\n").unwrap().0.replace('\n', " ");
     let codes: Vec<&str> = list.split(", ").filter_map(|item| item.split(' ').next()).collect();
     assert_eq!(codes, ["0", "1", "2", "3", "4", "5", "6", "7", "8", "10", "11", "130"]);
     let page = page("errors.md");
@@ -125,7 +133,9 @@ fn the_admin_port_answers_only_read_requests() {
     assert_eq!((get(&admin, "/").0, get(&admin, "/nothing").0), (200, 404));
     let mut stream = TcpStream::connect(&admin).unwrap();
     stream
-        .write_all(b"POST /readyz HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
+        .write_all(
+            b"POST /readyz HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\nConnection: close\r\n\r\n",
+        )
         .unwrap();
     let mut answer = String::new();
     stream.read_to_string(&mut answer).unwrap();
@@ -155,7 +165,10 @@ fn a_lost_node_keyring_can_be_restored_from_the_client_keyring() {
         .and_then(|mut file| file.write_all(lines.join("\n").as_bytes()))
         .unwrap();
     ok(&dev.run(&["dev", "up"]));
-    assert_eq!(column(&dev.run(&["recv", "a", "-n", "1", "--timeout", "20s", "--json"]), "body"), ["kept"]);
+    assert_eq!(
+        column(&dev.run(&["recv", "a", "-n", "1", "--timeout", "20s", "--json"]), "body"),
+        ["kept"]
+    );
 }
 
 #[test]

@@ -53,7 +53,10 @@ fn a_peek_reads_all_pages_of_all_shards_and_stops_at_its_limit() {
     for (number, expected) in [("699", 699), ("256", 256), ("257", 257), ("1000", 700)] {
         let seen = dev.run(&["recv", "a", "--peek", "-n", number, "--json"]);
         ok(&seen);
-        assert_eq!(column(&seen, "body"), (0..expected).map(|n| format!("m{n}")).collect::<Vec<_>>());
+        assert_eq!(
+            column(&seen, "body"),
+            (0..expected).map(|n| format!("m{n}")).collect::<Vec<_>>()
+        );
     }
     for n in 0..40 {
         ok(&dev.run(&["send", "b", "x", "--key", &n.to_string(), "--order", "key"]));
@@ -86,9 +89,13 @@ fn a_peek_reports_undecryptable_messages_and_still_shows_the_others() {
     }
     let seen = dev.run(&["recv", "a", "--peek", "--json"]);
     fails_as_json(&seen, 4, "cannot_open", &["12 of 24 messages", "cannot be opened", "keyring"]);
-    let opened: Vec<Value> = lines(&seen).into_iter().filter(|line| line["error"].is_null()).collect();
+    let opened: Vec<Value> =
+        lines(&seen).into_iter().filter(|line| line["error"].is_null()).collect();
     let bodies: Vec<&str> = opened.iter().map(|line| line["body"].as_str().unwrap()).collect();
-    assert_eq!(bodies, [0..5, 17..24].into_iter().flatten().map(|n| format!("m{n}")).collect::<Vec<_>>());
+    assert_eq!(
+        bodies,
+        [0..5, 17..24].into_iter().flatten().map(|n| format!("m{n}")).collect::<Vec<_>>()
+    );
     assert_eq!(errors(&seen).matches("skipped: message ").count(), 10, "{}", errors(&seen));
 
     // `-n` also counts undecryptable messages, so that a peek with the wrong keyring ends too.

@@ -38,8 +38,8 @@ impl Node {
         let mut dev = Dev::nothing();
         dev.reserve(1);
         ok(&dev.run(&["keys", "generate", "--out", "keys", "--insecure-plaintext"]));
-        // The node starts again and again. On 127.0.0.1 a connection of another test could take its port
-        // in between.
+        // The node starts again and again. On 127.0.0.1 a connection of another test could take its
+        // port in between.
         let [_, _, high, low] = std::process::id().to_be_bytes();
         let [client, peer, admin] =
             [7420, 7421, 7423].map(|port| format!("127.{}.{low}.1:{port}", 192 + high % 60));
@@ -55,7 +55,12 @@ impl Node {
         let log = self.dev.path("node.log");
         let mut process = Running(command.stderr(fs::File::create(&log).unwrap()).spawn().unwrap());
         until("the node serves", PATIENCE, || {
-            assert_eq!(process.0.try_wait().unwrap(), None, "{}", fs::read_to_string(&log).unwrap());
+            assert_eq!(
+                process.0.try_wait().unwrap(),
+                None,
+                "{}",
+                fs::read_to_string(&log).unwrap()
+            );
             self.status() == Some(0)
         });
         self.process = Some(process);
@@ -95,10 +100,21 @@ fn what_was_acknowledged_survives_power_cuts_under_load() {
     disk.bring_back();
     node.start();
 
-    let words =
-        ["bench", "e2e", "--producers", "2", "--consumers", "2", "--rate", "3000", "--duration", "20"];
+    let words = [
+        "bench",
+        "e2e",
+        "--producers",
+        "2",
+        "--consumers",
+        "2",
+        "--rate",
+        "3000",
+        "--duration",
+        "20",
+    ];
     let words = node.with(&words);
-    let mut bench = node.dev.command(&words).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut bench =
+        node.dev.command(&words).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let lines = BufReader::new(bench.stderr.take().unwrap()).lines();
     let (sender, progress) = std::sync::mpsc::channel();
     let reader = std::thread::spawn(move || {
@@ -123,7 +139,12 @@ fn what_was_acknowledged_survives_power_cuts_under_load() {
     let output = bench.wait_with_output().unwrap();
     reader.join().unwrap();
     let stderr: Vec<_> = progress.try_iter().collect();
-    assert_eq!(output.status.code(), Some(0), "{:?}\n{stderr:#?}", String::from_utf8_lossy(&output.stdout));
+    assert_eq!(
+        output.status.code(),
+        Some(0),
+        "{:?}\n{stderr:#?}",
+        String::from_utf8_lossy(&output.stdout)
+    );
     let report = last(&output);
     for field in ["lost", "duplicated", "out_of_order", "unknown", "failed"] {
         assert_eq!(report[field], 0, "{field} in {report}");

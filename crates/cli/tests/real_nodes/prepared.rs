@@ -20,7 +20,8 @@ const PATIENCE: Duration = Duration::from_secs(60);
 struct Machines {
     dev: Dev,
     network: String,
-    /// Whether the machines are known by names, which only a hosts file of these processes resolves.
+    /// Whether the machines are known by names, which only a hosts file of these processes
+    /// resolves.
     has_names: bool,
 }
 
@@ -33,7 +34,9 @@ impl Machines {
         let machines = Self { dev, network, has_names };
         let host = |node| if has_names { format!("node-{node}.test") } else { machines.host(node) };
         let hosts = [1, 2, 3].map(host).join(",");
-        ok(&machines.dev.run(&["cluster", "prepare", "--hosts", &hosts, "--out", "all", "--data", "data"]));
+        ok(&machines
+            .dev
+            .run(&["cluster", "prepare", "--hosts", &hosts, "--out", "all", "--data", "data"]));
         (1..=3).for_each(|node| machines.moves(node, node));
         machines
     }
@@ -46,12 +49,13 @@ impl Machines {
     fn moves(&self, node: u16, address: u16) {
         let config = self.directory(node).join("node.toml");
         let text = fs::read_to_string(&config).unwrap();
-        let lines = text.lines().map(|line| match line.split_once("= \"").zip(line.rsplit_once(":742")) {
-            Some(((key, _), (_, port))) if line.starts_with(['c', 'p', 'g', 'a']) => {
-                format!("{key}= \"{}:742{port}\n", self.host(address))
-            }
-            _ => format!("{line}\n"),
-        });
+        let lines =
+            text.lines().map(|line| match line.split_once("= \"").zip(line.rsplit_once(":742")) {
+                Some(((key, _), (_, port))) if line.starts_with(['c', 'p', 'g', 'a']) => {
+                    format!("{key}= \"{}:742{port}\n", self.host(address))
+                }
+                _ => format!("{line}\n"),
+            });
         fs::write(&config, lines.collect::<String>()).unwrap();
         let hosts = self.dev.path("hosts");
         let known = fs::read_to_string(&hosts).unwrap_or_default();
@@ -70,7 +74,10 @@ impl Machines {
         } else {
             command.args(["-c", script]);
         }
-        command.current_dir(self.dev.path("")).env_remove("SWARMMQ_SERVERS").env_remove("SWARMMQ_KEYRING");
+        command
+            .current_dir(self.dev.path(""))
+            .env_remove("SWARMMQ_SERVERS")
+            .env_remove("SWARMMQ_KEYRING");
         command
     }
 
@@ -79,7 +86,11 @@ impl Machines {
     }
 
     fn start(&self, node: u16) -> Running {
-        let log = File::options().append(true).create(true).open(self.directory(node).join("log")).unwrap();
+        let log = File::options()
+            .append(true)
+            .create(true)
+            .open(self.directory(node).join("log"))
+            .unwrap();
         let config = self.directory(node).join("node.toml");
         let mut command = self.shell(&format!("exec {SWARMMQ} node --config {}", config.display()));
         Running(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().unwrap())
@@ -106,7 +117,9 @@ impl Machines {
 fn copied_directories_are_a_cluster_and_a_lost_disk_is_no_first_start() {
     let machines = Machines::prepare(0, false);
     let one = machines.start(1);
-    until("what it waits for", PATIENCE, || machines.readiness(1).contains("waiting for nodes [2, 3]"));
+    until("what it waits for", PATIENCE, || {
+        machines.readiness(1).contains("waiting for nodes [2, 3]")
+    });
     // A list with a mistake must not lead to two clusters.
     let config = machines.directory(2).join("node.toml");
     let right = fs::read_to_string(&config).unwrap();
@@ -119,7 +132,9 @@ fn copied_directories_are_a_cluster_and_a_lost_disk_is_no_first_start() {
     drop((confused, also_there));
     fs::write(&config, right).unwrap();
     let _two = machines.start(2);
-    until("what it waits for", PATIENCE, || machines.readiness(1).contains("waiting for nodes [3]"));
+    until("what it waits for", PATIENCE, || {
+        machines.readiness(1).contains("waiting for nodes [3]")
+    });
     assert_eq!(machines.cluster_of(1), None);
     let _three = machines.start(3);
     let is_healthy = || machines.operate("status --json").status.success();
@@ -127,7 +142,9 @@ fn copied_directories_are_a_cluster_and_a_lost_disk_is_no_first_start() {
     ok(&machines.operate("send shop.orders hello"));
     assert_eq!(last(&machines.operate("recv shop.orders -n 1 --json"))["body"], "hello");
     let cluster = machines.cluster_of(1);
-    assert!(cluster.is_some() && cluster == machines.cluster_of(2) && cluster == machines.cluster_of(3));
+    assert!(
+        cluster.is_some() && cluster == machines.cluster_of(2) && cluster == machines.cluster_of(3)
+    );
 
     signal(one.pid(), Signal::KILL);
     one.code();
@@ -191,16 +208,22 @@ fn clients_and_nodes_follow_a_name_to_another_address() {
     let mut printed = String::new();
     load.0.stdout.take().unwrap().read_to_string(&mut printed).unwrap();
     let result: Value = serde_json::from_str(printed.lines().last().unwrap_or_default()).unwrap();
-    assert_eq!((load.code(), &result["lost"], &result["duplicated"]), (Some(0), &0.into(), &0.into()));
+    assert_eq!(
+        (load.code(), &result["lost"], &result["duplicated"]),
+        (Some(0), &0.into(), &0.into())
+    );
     let gap = result["longest_publish_gap_ms"].as_f64().unwrap();
-    figures(format_args!("two of three nodes killed and moved to other addresses: longest gap {gap} ms"));
+    figures(format_args!(
+        "two of three nodes killed and moved to other addresses: longest gap {gap} ms"
+    ));
     assert!(gap < 3000.0, "{result}");
 }
 
 #[test]
 fn prepared_directories_are_private_and_never_overwritten() {
     let dev = Dev::nothing();
-    let prepare = ["cluster", "prepare", "--hosts", "a.example,b.example,c.example", "--out", "all"];
+    let prepare =
+        ["cluster", "prepare", "--hosts", "a.example,b.example,c.example", "--out", "all"];
     ok(&dev.run(&prepare));
     fails(&dev.run(&prepare), 7, &["exists; nothing was changed"]);
     fails(&dev.run(&["cluster", "prepare", "--hosts", "a,a", "--out", "x"]), 2, &["listed twice"]);

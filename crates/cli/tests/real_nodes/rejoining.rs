@@ -12,7 +12,8 @@ use crate::{
     nodes::{Load, Nodes, PATIENCE},
 };
 
-const WORDS: &[&str] = &["--order", "key", "--producers", "2", "--rate", "200", "--duration", "300"];
+const WORDS: &[&str] =
+    &["--order", "key", "--producers", "2", "--rate", "200", "--duration", "300"];
 
 fn identity(data: &Path) -> String {
     fs::read_to_string(data.join("identity.toml")).unwrap()
@@ -42,7 +43,9 @@ fn ruin(file: &Path) {
     let begins_batch = |at: &usize| {
         let record = &bytes[*at..*at + BATCH_BYTES];
         let says_where = record[16..24] == (*at as u64).to_be_bytes();
-        says_where && record[..12] == [0, 0, 0, 8, 0, 0, 0, 0, 0, 0, 0, 0] && record[24..32] == [0; 8]
+        says_where
+            && record[..12] == [0, 0, 0, 8, 0, 0, 0, 0, 0, 0, 0, 0]
+            && record[24..32] == [0; 8]
     };
     let places = (SEGMENT_HEADER_BYTES..bytes.len() - BATCH_BYTES).step_by(8);
     let latest = places.rev().find(begins_batch).expect("the log has batches");
@@ -76,7 +79,9 @@ fn a_damaged_log_is_repaired_from_other_replicas_and_keeps_its_incarnation() {
     let incarnation =
         |text: &str| text.lines().find(|line| line.starts_with("incarnation")).unwrap().to_owned();
     assert_eq!(incarnation(&identity(&data)), incarnation(&before));
-    until("nothing is missing", PATIENCE, || nodes.members[0].metric("swarmmq_shards_damaged") == Some(0.0));
+    until("nothing is missing", PATIENCE, || {
+        nodes.members[0].metric("swarmmq_shards_damaged") == Some(0.0)
+    });
 }
 
 #[test]

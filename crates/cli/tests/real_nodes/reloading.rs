@@ -12,7 +12,8 @@ fn log_level_limits_and_advertised_addresses_change_without_a_restart() {
     let config = dev.node_of(2, "config");
     let original = fs::read_to_string(&config).unwrap();
     let set = |more: &str| fs::write(&config, format!("{original}{more}")).unwrap();
-    let reports = |words: &str| last(&dev.run(&["status", "--json"]))["problems"].to_string().contains(words);
+    let reports =
+        |words: &str| last(&dev.run(&["status", "--json"]))["problems"].to_string().contains(words);
     let log = || fs::read_to_string(Path::new(&config).with_file_name("node.log")).unwrap();
 
     set("[limits]\ncache_mb = 20\n");
@@ -31,7 +32,9 @@ fn log_level_limits_and_advertised_addresses_change_without_a_restart() {
 
     set("[log]\nlevel = \"debug\"\n[advertise]\nclient = \"127.0.0.9\"\n");
     until("the warning", PATIENCE, || reports("its certificate does not contain"));
-    until("a line for debugging", PATIENCE, || !reports("disk space") && log().contains("client connected"));
+    until("a line for debugging", PATIENCE, || {
+        !reports("disk space") && log().contains("client connected")
+    });
 
     set("");
     ok(&dev.run(&["status", "--wait", "healthy", "--timeout", "30s"]));

@@ -57,14 +57,23 @@ fn the_twenty_routes_of_five_nodes_can_be_listed_explained_and_watched() {
     let people = dev.run(&["route", "explain", "2", "5"]);
     ok(&people);
     let people = String::from_utf8(people.stdout).unwrap();
-    for word in
-        ["from node 2 to node 5: 2-5", "next change: at once", "measured by 2", "reported by 5", "available"]
-    {
+    for word in [
+        "from node 2 to node 5: 2-5",
+        "next change: at once",
+        "measured by 2",
+        "reported by 5",
+        "available",
+    ] {
         assert!(people.contains(word), "{word:?} is not in {people}");
     }
 
     fails(&dev.run(&["route", "explain", "1", "9"]), 1, &["no node 9", "swarmmq status"]);
-    fails_as_json(&dev.run(&["route", "explain", "9", "1", "--json"]), 1, "no_such_node", &["no node 9"]);
+    fails_as_json(
+        &dev.run(&["route", "explain", "9", "1", "--json"]),
+        1,
+        "no_such_node",
+        &["no node 9"],
+    );
     fails(&dev.run(&["route", "explain", "3", "3"]), 2, &["two different nodes"]);
 
     let mut watch = dev.command(&["route", "watch", "--json"]);
@@ -107,7 +116,11 @@ fn settings_apply_to_all_nodes_and_survive_restarts() {
     ok(&dev.run(&["settings", "set", "routing.cohort=p2c-ewma:100"]));
     ok(&dev.run(&["settings", "set", "routing.policy=static-hash", "--json"]));
     fails(&dev.run(&["settings", "set", "routing.policy=fast"]), 2, &["static-hash", "least-cost"]);
-    fails(&dev.run(&["settings", "set", "colour=red"]), 2, &["no setting `colour`", "routing.policy"]);
+    fails(
+        &dev.run(&["settings", "set", "colour=red"]),
+        2,
+        &["no setting `colour`", "routing.policy"],
+    );
     let set = json!({ "routing.policy": "static-hash", "routing.cohort": "p2c-ewma:100", "cluster.open_join": "true", "consumer.lease_max": "12h", "cluster.rebuild_after": "10m", "cluster.format": "2", "backup.keep_log": "0s", "history.max_bytes": "224MiB", "history.max_age": "90d", "history.trace_sample": "1000", "history.trace_slow": "5s", "routing.avoid": "none", "routing.frozen": "false", "placement.paused": "false", "metrics.addresses": "none" });
     for node in 1..=3 {
         let servers = dev.node_of(node, "client");
@@ -120,9 +133,16 @@ fn settings_apply_to_all_nodes_and_survive_restarts() {
     ok(&output);
     let compared = last(&output);
     let policies = compared["policies"].as_array().unwrap();
-    assert_eq!(policies.iter().map(|of| &of["policy"]).collect::<Vec<_>>(), ["static-hash", "least-cost"]);
+    assert_eq!(
+        policies.iter().map(|of| &of["policy"]).collect::<Vec<_>>(),
+        ["static-hash", "least-cost"]
+    );
     for of in policies {
-        assert_eq!((&of["published"], &of["acknowledged"]), (&json!(1000), &json!(1000)), "{compared}");
+        assert_eq!(
+            (&of["published"], &of["acknowledged"]),
+            (&json!(1000), &json!(1000)),
+            "{compared}"
+        );
         assert!(of["latency_us"]["p50"].as_f64().unwrap() > 0.0, "{compared}");
     }
     assert_eq!((&compared["lost"], &compared["duplicated"]), (&json!(0), &json!(0)));

@@ -53,10 +53,9 @@ async fn a_receiver_continues_the_trace_of_the_sender_and_links_that_of_the_node
     );
     let links: Vec<_> = process.links.iter().map(|link| link.span_context.trace_id()).collect();
     assert_eq!(links, [send.trace_id(), id.trace_id().into()]);
-    assert!(
-        all.iter()
-            .all(|span| span.attributes.contains(&KeyValue::new("messaging.message.id", id.to_string())))
-    );
+    assert!(all.iter().all(|span| {
+        span.attributes.contains(&KeyValue::new("messaging.message.id", id.to_string()))
+    }));
     assert!(!format!("{all:?}").contains("secret"));
     producer
         .send(Message::new("a", vec![0; 1 << 20]))

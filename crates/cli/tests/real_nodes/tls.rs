@@ -34,7 +34,10 @@ fn keyring(dev: &Dev, name: &str, words: &[&str]) -> String {
 fn a_local_cluster_accepts_tls_clients_that_trust_its_authority() {
     let dev = Dev::up_with(3, &[]);
     ok(&dev.run(&["send", "a", "hello"]));
-    assert_eq!(last(&dev.run(&["recv", "a", "-n", "1", "--timeout", "20s", "--json"]))["body"], "hello");
+    assert_eq!(
+        last(&dev.run(&["recv", "a", "-n", "1", "--timeout", "20s", "--json"]))["body"],
+        "hello"
+    );
     // The only response to plain text is a TLS alert (RFC 8446, 5.1).
     let mut stream = TcpStream::connect(dev.node("client")).unwrap();
     stream.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
@@ -42,7 +45,8 @@ fn a_local_cluster_accepts_tls_clients_that_trust_its_authority() {
     let _reset = stream.read_to_end(&mut answer).is_err();
     assert!(answer.is_empty() || answer.starts_with(&[21, 3]), "{answer:?}");
     until("the count", PATIENCE, || {
-        metric(&dev, 1, "swarmmq_tls_failures_total{port=\"client\",reason=\"plain_text\"}") == Some(1.0)
+        metric(&dev, 1, "swarmmq_tls_failures_total{port=\"client\",reason=\"plain_text\"}")
+            == Some(1.0)
     });
     assert!(metric(&dev, 1, "swarmmq_tls_certificate_expires_at_seconds").unwrap() > 1.7e9);
 
@@ -50,9 +54,18 @@ fn a_local_cluster_accepts_tls_clients_that_trust_its_authority() {
     let foreign = keyring(&dev, "foreign", &["--ca", "other/ca.pem"]);
     let with = ["send", "a", "x", "--keyring", &foreign];
     fails(&dev.run(&with), 4, &["no trusted authority", "keys trust"]);
-    fails_as_json(&dev.run(&[&with[..], &["--json"]].concat()), 4, "untrusted", &["no trusted authority"]);
+    fails_as_json(
+        &dev.run(&[&with[..], &["--json"]].concat()),
+        4,
+        "untrusted",
+        &["no trusted authority"],
+    );
     let plain = keyring(&dev, "plain", &["--insecure-plaintext"]);
-    fails(&dev.run(&["send", "a", "x", "--keyring", &plain]), 4, &["the peer uses TLS", "keys trust"]);
+    fails(
+        &dev.run(&["send", "a", "x", "--keyring", &plain]),
+        4,
+        &["the peer uses TLS", "keys trust"],
+    );
     let untrusted = dev.path("untrusted");
     let text = fs::read_to_string(&plain).unwrap().replace("insecure_plaintext = true\n", "");
     fs::write(&untrusted, text).unwrap();
@@ -93,8 +106,18 @@ fn a_node_starts_only_with_its_own_certificate() {
     ok(&dev.run(&["dev", "down"]));
     let config = dev.node("config");
     let good = fs::read_to_string(&config).unwrap();
-    let issue =
-        ["certs", "issue", "--ca", ".swarmmq", "--out", "three", "--node", "3", "--hosts", "127.0.0.1"];
+    let issue = [
+        "certs",
+        "issue",
+        "--ca",
+        ".swarmmq",
+        "--out",
+        "three",
+        "--node",
+        "3",
+        "--hosts",
+        "127.0.0.1",
+    ];
     ok(&dev.run(&issue));
     let three = |name: &str| format!("{:?}", dev.path(name));
     let start = |certificate: &str, key: &str, ca: &str| {
@@ -124,7 +147,8 @@ fn replacing_certificates_under_load_loses_nothing() {
     let bench = dev.command(&bench).stdout(Stdio::piped()).spawn().unwrap();
     let files: Vec<String> =
         (1..=3).map(|node| format!("{}/node-{node}/node.pem", dev.directory().display())).collect();
-    let shown = |file: &str| last(&dev.run(&["certs", "show", file, "--json"]))["certificates"][0].clone();
+    let shown =
+        |file: &str| last(&dev.run(&["certs", "show", file, "--json"]))["certificates"][0].clone();
     let before: Vec<Value> = files.iter().map(|file| shown(file)).collect();
     let renew: Vec<&str> = ["certs", "renew", "--ca", ".swarmmq", "--days", "700"]
         .into_iter()
@@ -159,7 +183,9 @@ fn replacing_certificates_under_load_loses_nothing() {
     assert_eq!(get(&dev.node("admin"), "/readyz").1, "ready\n");
     fs::write(&files[0], good).unwrap();
     let reloads = metric(&dev, 1, "swarmmq_tls_reloads_total{result=\"ok\"}");
-    until("the good one", PATIENCE, || metric(&dev, 1, "swarmmq_tls_reloads_total{result=\"ok\"}") > reloads);
+    until("the good one", PATIENCE, || {
+        metric(&dev, 1, "swarmmq_tls_reloads_total{result=\"ok\"}") > reloads
+    });
 }
 
 #[test]
@@ -173,7 +199,9 @@ fn a_certificate_that_expires_soon_causes_a_warning() {
     });
     assert_eq!(get(&dev.node("admin"), "/readyz").1, "ready\n");
     ok(&dev.run(&["certs", "renew", "--ca", ".swarmmq", &file]));
-    until("the end of it", PATIENCE, || last(&dev.run(&["status", "--json"]))["problems"] == json!([]));
+    until("the end of it", PATIENCE, || {
+        last(&dev.run(&["status", "--json"]))["problems"] == json!([])
+    });
 }
 
 #[test]
@@ -191,7 +219,11 @@ fn a_client_certificate_replaces_the_token_and_proves_the_principal() {
     };
     // Errors are reported before the principal is created.
     let out = "certs/billing.keyring";
-    fails(&with("billing", "client-shop.pem", "client-shop.key", out), 2, &["client shop", "not of billing"]);
+    fails(
+        &with("billing", "client-shop.pem", "client-shop.key", out),
+        2,
+        &["client shop", "not of billing"],
+    );
     fails(&with("billing", "client-billing.pem", "client-shop.key", out), 2, &["does not belong"]);
     fails(&with("billing", "missing.pem", "missing.key", out), 2, &["missing.pem", "certs issue"]);
     fails(
@@ -201,9 +233,12 @@ fn a_client_certificate_replaces_the_token_and_proves_the_principal() {
     );
     ok(&with("billing", "client-billing.pem", "client-billing.key", out));
     let text = fs::read_to_string(dev.path(out)).unwrap();
-    assert!(!text.contains("access_token") && text.contains("certificate = \"client-billing.pem\""));
+    assert!(
+        !text.contains("access_token") && text.contains("certificate = \"client-billing.pem\"")
+    );
 
-    let send = |keyring: &str, address: &str| dev.run(&["send", address, "x", "--keyring", keyring]);
+    let send =
+        |keyring: &str, address: &str| dev.run(&["send", address, "x", "--keyring", keyring]);
     ok(&send(out, "shop.orders"));
     fails(&send(out, "app.logs"), 4, &["billing", "app.logs"]);
     // The certificate of another principal is refused, whatever the keyring says.

@@ -20,7 +20,8 @@ fn five_nodes_are_replaced_and_go_back_under_load() {
     fs::create_dir(dev.path("next")).unwrap();
     fs::copy(SWARMMQ, &next).unwrap();
     let load = ["bench", "e2e", "--json", "--rate", "1000", "--duration", "60"];
-    let mut load = Running(dev.command(&load).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap());
+    let mut load =
+        Running(dev.command(&load).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap());
     let mut command = dev.command(&[]);
     let upgraded = std::process::Command::new(&next)
         .args(["upgrade", "start", "--json"])

@@ -10,7 +10,8 @@ const DIRECTORY: &str = ".swarmmq";
 
 /// Connects, or reports what is missing.
 pub(crate) async fn connect() -> Result<SwarmMq, Box<dyn Error>> {
-    let keyring = env::var("SWARMMQ_KEYRING").unwrap_or_else(|_| format!("{DIRECTORY}/client.keyring"));
+    let keyring =
+        env::var("SWARMMQ_KEYRING").unwrap_or_else(|_| format!("{DIRECTORY}/client.keyring"));
     let servers = match env::var("SWARMMQ_SERVERS") {
         Ok(servers) => servers.split(',').map(str::to_owned).collect(),
         Err(_) => local_servers().ok_or("no cluster here: `swarmmq dev up --nodes 1` makes one")?,

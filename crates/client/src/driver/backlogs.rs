@@ -67,7 +67,12 @@ impl Backlogs {
             let why = match answer.try_recv() {
                 Err(TryRecvError::Empty) => continue,
                 Ok(Ok(Some(AdminAnswer::Backlog(Some(backlog))))) => {
-                    format!("{}; {}\nnext: {}", backlog.what(), backlog.meaning(wall), backlog.action())
+                    format!(
+                        "{}; {}\nnext: {}",
+                        backlog.what(),
+                        backlog.meaning(wall),
+                        backlog.action()
+                    )
                 }
                 // An older node, missing permission, or no response in time.
                 _ => String::new(),
@@ -83,7 +88,8 @@ impl Backlogs {
 
     /// Reports all remaining refusals, because the client ends.
     pub(super) fn end(&mut self) {
-        let waiting = std::mem::take(&mut self.pending).into_values().flat_map(|(_, waiting)| waiting);
+        let waiting =
+            std::mem::take(&mut self.pending).into_values().flat_map(|(_, waiting)| waiting);
         waiting.for_each(|reply| respond(reply, Err(full(""))));
     }
 }

@@ -19,7 +19,9 @@ pub(crate) fn after(duration: Duration) -> tokio::time::Instant {
 /// This machine's wall clock, for display. [`Clock::wall`] is for timestamps that the cluster
 /// compares.
 pub(super) fn wall() -> WallTime {
-    WallTime(SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64))
+    WallTime(
+        SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64),
+    )
 }
 
 /// The clock of a driver, shared by its modules.

@@ -15,7 +15,8 @@ use swarmmq_protocol::{
     envelope,
     error::Code,
     frame::{
-        self, Answer, Deliver, LeaseLost, SettleAction, Settled, Subscribed, SubscriptionEnded, Unsubscribe,
+        self, Answer, Deliver, LeaseLost, SettleAction, Settled, Subscribed, SubscriptionEnded,
+        Unsubscribe,
     },
     id::{Address, Attempt, ConsumerId, GroupName, KeyId, ShardId},
     session::consumer::{self, ConsumerConfig, Delivery, Handout, SettleResolution, SettleResult},
@@ -190,8 +191,17 @@ impl Consumers {
     }
 
     pub(super) fn open(&mut self, tags: &mut Tags, subscription: Subscription) {
-        let Subscription { number, address, group, options, until, outbox, taken_counter, end, joined } =
-            subscription;
+        let Subscription {
+            number,
+            address,
+            group,
+            options,
+            until,
+            outbox,
+            taken_counter,
+            end,
+            joined,
+        } = subscription;
         let Some(tag) = tags.consumer(number) else {
             let message = "too many producers and consumers on one connection".into();
             respond(joined, Err(Error::Failed { code: Code::Limit, message }));
@@ -291,7 +301,10 @@ impl Consumers {
     /// Whether all consumers have joined, hold no message, and wait for no response.
     pub(super) fn can_move(&self) -> bool {
         self.unsubscribes.is_empty()
-            && self.states.values().all(|state| state.session.is_active() && state.session.held().len() == 0)
+            && self
+                .states
+                .values()
+                .all(|state| state.session.is_active() && state.session.held().len() == 0)
     }
 
     pub(super) fn delivered(&mut self, number: u64, deliver: Deliver) {
@@ -539,12 +552,17 @@ fn hand_out(
             OpenResult::Defer(delay) => {
                 // Deferring is not a failed attempt. Otherwise an address with few attempts would
                 // give up before `key_patience` ends.
-                session.settle(delivery.handout(), SettleAction::Defer { delay }, String::new(), NO_CALLER);
+                session.settle(
+                    delivery.handout(),
+                    SettleAction::Defer { delay },
+                    String::new(),
+                    NO_CALLER,
+                );
             }
             OpenResult::Unopened(error) => {
                 keys.undecryptable += u64::from(*unopened == Unopened::DeadLetter);
-                let (view, _) =
-                    envelope::split_sealed(&delivery.sealed).expect("checked when the frame was read");
+                let (view, _) = envelope::split_sealed(&delivery.sealed)
+                    .expect("checked when the frame was read");
                 let id = view.header().message_id();
                 outboxed.hand(now, delivery.handout());
                 place.send(Handed::Unopened { id, delivery: delivery.handout(), error });

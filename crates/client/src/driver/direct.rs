@@ -70,19 +70,26 @@ impl DirectConnections {
     }
 
     /// Opens and closes connections as needed. Returns whether messages may now take another route.
-    pub(super) fn steer(&mut self, clock: Clock, access: &Access, producers: &mut Producers) -> bool {
+    pub(super) fn steer(
+        &mut self,
+        clock: Clock,
+        access: &Access,
+        producers: &mut Producers,
+    ) -> bool {
         let now = clock.now();
         let mut can_reroute = false;
         producers.take_wanted_leaders(&mut self.wanted_nodes);
         while let Some(node) = self.wanted_nodes.pop_first() {
             self.pool.want(now, node);
         }
-        while let Some(action) = self.pool.poll(now, |node| producers.is_drained(Via::Direct(node))) {
+        while let Some(action) = self.pool.poll(now, |node| producers.is_drained(Via::Direct(node)))
+        {
             match action {
                 Action::Connect(node, attempt) => {
                     let access = access.clone();
-                    self.attempts
-                        .spawn(async move { (node, Connection::open(attempt, access, clock).await) });
+                    self.attempts.spawn(async move {
+                        (node, Connection::open(attempt, access, clock).await)
+                    });
                 }
                 Action::Drain(node) => {
                     producers.drain(Via::Direct(node));
@@ -198,7 +205,9 @@ impl DirectConnections {
                 return Poll::Ready(DirectEvent::Ready);
             }
             match self.attempts.poll_join_next(context) {
-                Poll::Ready(Some(Ok(attempt))) => Poll::Ready(DirectEvent::Attempted(Box::new(attempt))),
+                Poll::Ready(Some(Ok(attempt))) => {
+                    Poll::Ready(DirectEvent::Attempted(Box::new(attempt)))
+                }
                 // No attempt is pending, or the runtime dropped it.
                 Poll::Ready(_) | Poll::Pending => Poll::Pending,
             }

@@ -71,7 +71,8 @@ impl Keyring {
     pub(super) fn new(options: &Options) -> Self {
         let path = options.keyring.source().map(Path::to_path_buf);
         // The first check is due at once, because the program may have loaded the keyring long ago.
-        let next_check = options.keyring_check_interval.filter(|_| path.is_some()).map(|_| Instant::now());
+        let next_check =
+            options.keyring_check_interval.filter(|_| path.is_some()).map(|_| Instant::now());
         Self {
             keyring: options.keyring.clone(),
             purpose: options.purpose(),
@@ -174,7 +175,11 @@ impl Keyring {
 
     /// Replaces the keyring with one from the program. From now on only the file of the new keyring
     /// is checked, if it has one.
-    pub(super) fn replace(&mut self, keyring: ClientKeyring, reply: ReloadReply) -> Option<Adopted> {
+    pub(super) fn replace(
+        &mut self,
+        keyring: ClientKeyring,
+        reply: ReloadReply,
+    ) -> Option<Adopted> {
         let path = keyring.source().map(Path::to_path_buf);
         let adopted = self.adopt(keyring);
         if adopted.is_ok() {
@@ -264,7 +269,9 @@ impl Driver {
 fn check_file(path: &Path, known: Option<Stamp>) -> FileCheck {
     let stamp = match stamp(path) {
         Ok(stamp) => stamp,
-        Err(kind) => return FileCheck::Read(Box::new(Err(LoadError::File { path: path.into(), kind }))),
+        Err(kind) => {
+            return FileCheck::Read(Box::new(Err(LoadError::File { path: path.into(), kind })));
+        }
     };
     if known == Some(stamp) {
         return FileCheck::Unchanged;

@@ -243,7 +243,9 @@ impl Driver {
     fn report_failure(&mut self, reason: GiveUp<Error>) {
         let error = match reason {
             GiveUp::Refused(error) => error,
-            GiveUp::Full { cause } => Error::Failed { code: Code::TooManyConnections, message: cause },
+            GiveUp::Full { cause } => {
+                Error::Failed { code: Code::TooManyConnections, message: cause }
+            }
             GiveUp::Unreachable { cause } => {
                 Error::Unreachable { servers: self.options.servers.join(","), last: cause }
             }
@@ -379,7 +381,12 @@ impl Driver {
         if !self.options.direct || self.closing.is_some() {
             return None;
         }
-        self.gateway_selection.steer(self.clock, self.consumers.shards(), &self.reconnect, &self.access);
+        self.gateway_selection.steer(
+            self.clock,
+            self.consumers.shards(),
+            &self.reconnect,
+            &self.access,
+        );
         let can_move = self.gateway_selection.is_waiting()
             && self.consumers.can_move()
             && self.requests.is_idle()
@@ -442,7 +449,8 @@ impl Driver {
 
     fn receive_direct(&mut self, node: NodeId) {
         let (frames, is_open) = self.direct.read_frames(node);
-        let understood = frames.into_iter().all(|(header, body)| self.direct_frame(node, header, body));
+        let understood =
+            frames.into_iter().all(|(header, body)| self.direct_frame(node, header, body));
         if !(is_open && understood) {
             self.direct.disconnected(self.clock.now(), node, &mut self.producers);
         }
@@ -543,7 +551,9 @@ impl Driver {
             }
             Command::Submit(submission) => self.producers.submit(submission),
             Command::CloseProducer { number, done } => self.producers.close(number, done),
-            Command::OpenConsumer(subscription) => self.consumers.open(&mut self.tags, *subscription),
+            Command::OpenConsumer(subscription) => {
+                self.consumers.open(&mut self.tags, *subscription)
+            }
             Command::Settle(settlement) => self.consumers.settle(settlement),
             // The next loop iteration fills the free space of the outbox.
             Command::Taken => {}
@@ -581,7 +591,8 @@ impl Driver {
         let owner = self.tags.owner(tag);
         match frame {
             Frame::Deliver(deliver) => {
-                if let Some(Owner::Consumer(number)) = self.tags.owner(deliver.subscription.into()) {
+                if let Some(Owner::Consumer(number)) = self.tags.owner(deliver.subscription.into())
+                {
                     self.consumers.delivered(number, deliver);
                 }
             }
@@ -661,7 +672,9 @@ impl Driver {
         while let Ok(command) = self.inbox.try_recv() {
             match command {
                 Command::Submit(submission) => respond(submission.reply, Err(Error::Closed)),
-                Command::OpenConsumer(subscription) => respond(subscription.joined, Err(Error::Closed)),
+                Command::OpenConsumer(subscription) => {
+                    respond(subscription.joined, Err(Error::Closed))
+                }
                 Command::Settle(settlement) => respond(settlement.reply, Err(Error::Closed)),
                 Command::Request(request, _) => request.fail(Error::Closed),
                 Command::ReloadKeyring(reply) | Command::UseKeyring(_, reply) => {

@@ -283,14 +283,18 @@ impl Producers {
         let (mut session, sealer) = self.session(tag, options, None);
         let state = self.states.get_mut(&number).expect("looked up above");
         session.inherit_connections(&state.session);
-        debug_assert!(state.waiting.is_empty(), "a session ends when all of its outcomes are known");
+        debug_assert!(
+            state.waiting.is_empty(),
+            "a session ends when all of its outcomes are known"
+        );
         (state.tag, state.session, state.sealer) = (tag, session, sealer);
         state.seals_left = self.session_messages_max;
     }
 
     /// Accepts a message from the program.
     pub(super) fn submit(&mut self, submission: Submission) {
-        let Some(state) = self.states.get_mut(&submission.producer).filter(|state| !state.closing) else {
+        let Some(state) = self.states.get_mut(&submission.producer).filter(|state| !state.closing)
+        else {
             let error = if self.rejected.contains(&submission.producer) {
                 let message = "too many producers and consumers on one connection".into();
                 Error::Failed { code: Code::Limit, message }
@@ -346,7 +350,9 @@ impl Producers {
 
     /// The node refused to report the order of an address.
     pub(super) fn unresolved(&mut self, request: u64, answer: &Answer) {
-        let Some((address, error)) = self.orders.refused(self.clock.now(), request, answer) else { return };
+        let Some((address, error)) = self.orders.refused(self.clock.now(), request, answer) else {
+            return;
+        };
         for submission in self.unpark(&address) {
             respond(submission.reply, Err(error.clone()));
         }
@@ -416,7 +422,14 @@ impl Producers {
             {
                 let (submission, order) = state.backlog.pop_front().expect("looked at above");
                 self.next_ticket += 1;
-                submit_to_session(state, submission, order, self.next_ticket, self.shard_count, self.clock);
+                submit_to_session(
+                    state,
+                    submission,
+                    order,
+                    self.next_ticket,
+                    self.shard_count,
+                    self.clock,
+                );
             }
             if state.closing && state.unplaced == 0 && state.backlog.is_empty() {
                 state.session.close();
@@ -528,8 +541,10 @@ impl Producers {
         let now = self.clock.now();
         let late = Some(self.next_expiry).filter(|at| at.0 != u64::MAX);
         let orders = if self.has_gateway { self.orders.next_wake() } else { None };
-        let sessions =
-            self.states.values().flat_map(|state| [state.session.next_wake(now), state.close_deadline]);
+        let sessions = self
+            .states
+            .values()
+            .flat_map(|state| [state.session.next_wake(now), state.close_deadline]);
         sessions.chain([late, orders]).flatten().min()
     }
 
@@ -620,7 +635,9 @@ fn send_result(result: SendResult) -> Result<Receipt, SendError> {
 fn is_over(code: Code) -> Error {
     let message = match code {
         Code::Fenced | Code::StaleSession => "a newer epoch of this named producer took over",
-        Code::Gap => "the cluster has lost what it acknowledged to this named producer: take it over again",
+        Code::Gap => {
+            "the cluster has lost what it acknowledged to this named producer: take it over again"
+        }
         _ => "this epoch of the named producer can send no more messages: take it over again",
     };
     Error::Failed { code, message: message.into() }
@@ -628,14 +645,18 @@ fn is_over(code: Code) -> Error {
 
 fn not_sent() -> Error {
     let message =
-        "the send window stayed full, or the address was not resolved in time; nothing was sent".into();
+        "the send window stayed full, or the address was not resolved in time; nothing was sent"
+            .into();
     Error::Failed { code: Code::Deadline, message }
 }
 
 /// An upper bound of the encrypted size, so that the byte limit can be checked before encryption.
 fn sealed_bytes_max(message: &Message) -> usize {
     let headers: usize = message.headers.iter().map(|(name, value)| name.len() + value.len()).sum();
-    message.body.len() + headers + message.key.as_ref().map_or(0, bytes::Bytes::len) + SEALING_BYTES_MAX
+    message.body.len()
+        + headers
+        + message.key.as_ref().map_or(0, bytes::Bytes::len)
+        + SEALING_BYTES_MAX
 }
 
 #[cfg(test)]
@@ -730,7 +751,11 @@ mod tests {
                                 duplicate: false,
                                 first_offset: None,
                             };
-                            self.producers.published(NUMBER, request, &Published { runs: vec![run] });
+                            self.producers.published(
+                                NUMBER,
+                                request,
+                                &Published { runs: vec![run] },
+                            );
                         }
                         other => panic!("{other:?}"),
                     }
@@ -744,8 +769,10 @@ mod tests {
         let mut fixture = Fixture::new(ProducerOptions::default(), 2);
         let outcomes: Vec<_> = (0..5).map(|_| fixture.submit(1)).collect();
         assert_eq!(fixture.run(), [2, 2, 1]);
-        let ids: Vec<_> =
-            outcomes.into_iter().map(|mut outcome| outcome.try_recv().unwrap().unwrap().id).collect();
+        let ids: Vec<_> = outcomes
+            .into_iter()
+            .map(|mut outcome| outcome.try_recv().unwrap().unwrap().id)
+            .collect();
         assert_eq!(ids.iter().map(|id| id.sequence.0).collect::<Vec<_>>(), [1, 2, 1, 2, 1]);
         assert_ne!(ids[1].producer, ids[2].producer, "never two sessions under one key");
         assert_eq!(fixture.permits.available_permits(), 100);

@@ -56,7 +56,9 @@ impl Request {
                 | AdminRequest::NodeRemove { .. }
                 | AdminRequest::Recover { .. } => true,
                 AdminRequest::Access(request) => *request != AccessRequest::List,
-                AdminRequest::DeadLetters(request) => !matches!(request, DeadLetterRequest::List { .. }),
+                AdminRequest::DeadLetters(request) => {
+                    !matches!(request, DeadLetterRequest::List { .. })
+                }
                 AdminRequest::AddressRemove { dry_run, .. }
                 | AdminRequest::AddressPurge { dry_run, .. }
                 | AdminRequest::GroupSeek { dry_run, .. }
@@ -73,7 +75,9 @@ impl Request {
                 | AdminRequest::RouteExplain { .. }
                 | AdminRequest::SettingList
                 | AdminRequest::Status
-                | AdminRequest::Group(GroupRequest::Consumers { .. } | GroupRequest::Backlog { .. }) => false,
+                | AdminRequest::Group(
+                    GroupRequest::Consumers { .. } | GroupRequest::Backlog { .. },
+                ) => false,
             },
             Self::Resolve(resolve, _) => resolve.create,
             Self::Peek(..) => false,
@@ -127,7 +131,11 @@ impl Request {
     fn give_up(self, sent: bool, why: &str) {
         let (code, message) = (Code::Deadline, why.to_owned());
         let unknown = sent && self.changes();
-        self.fail(if unknown { Error::Unknown { code, message } } else { Error::Failed { code, message } });
+        self.fail(if unknown {
+            Error::Unknown { code, message }
+        } else {
+            Error::Failed { code, message }
+        });
     }
 }
 
@@ -175,7 +183,8 @@ impl Requests {
     }
 
     pub(super) fn submit(&mut self, request: Request, until: Instant) {
-        self.pending.insert(self.next_request, PendingRequest { request, until, sent: false, again: None });
+        self.pending
+            .insert(self.next_request, PendingRequest { request, until, sent: false, again: None });
         self.unsent.push_back(self.next_request);
         self.next_request += 1;
     }
@@ -216,8 +225,12 @@ impl Requests {
     }
 
     fn take_where(&mut self, which: impl Fn(&PendingRequest) -> bool) -> Vec<PendingRequest> {
-        let requests: Vec<u64> =
-            self.pending.iter().filter(|(_, pending)| which(pending)).map(|(request, _)| *request).collect();
+        let requests: Vec<u64> = self
+            .pending
+            .iter()
+            .filter(|(_, pending)| which(pending))
+            .map(|(request, _)| *request)
+            .collect();
         requests.iter().filter_map(|request| self.pending.remove(request)).collect()
     }
 
@@ -227,9 +240,10 @@ impl Requests {
             !pending.request.is_awaited() || pending.sent && !pending.request.may_repeat()
         };
         for pending in self.take_where(lost) {
-            pending
-                .request
-                .give_up(true, "the connection broke before the answer; the request was not repeated");
+            pending.request.give_up(
+                true,
+                "the connection broke before the answer; the request was not repeated",
+            );
         }
         self.pending.values_mut().for_each(|pending| pending.again = None);
         self.unsent = self.pending.keys().copied().collect();
@@ -238,13 +252,16 @@ impl Requests {
     /// A node closes the connection at a request that its release does not know, and does not say
     /// which. If only one is possible, it ends here instead of being repeated until its deadline.
     pub(super) fn refused(&mut self, refused: &frame::Refused) {
-        let is_possible =
-            |pending: &PendingRequest| pending.sent && matches!(pending.request, Request::Admin(..));
+        let is_possible = |pending: &PendingRequest| {
+            pending.sent && matches!(pending.request, Request::Admin(..))
+        };
         let is_certain = refused.message.ends_with(&AdminRequest::UNKNOWN.to_string())
             && self.pending.values().filter(|pending| is_possible(pending)).count() == 1;
         for pending in self.take_where(|pending| is_certain && is_possible(pending)) {
             let message = "the node runs an older release that does not know this request\nnext: ask another node with --servers; `swarmmq status` shows the versions";
-            pending.request.fail(Error::Failed { code: Code::Version, message: message.to_owned() });
+            pending
+                .request
+                .fail(Error::Failed { code: Code::Version, message: message.to_owned() });
         }
     }
 
@@ -288,14 +305,17 @@ impl Requests {
     /// Handles a response without data. A node that does not know the whole cluster state yet has
     /// changed nothing, so the request is repeated after a moment.
     pub(super) fn answered(&mut self, now: Instant, request: u64, answer: &Answer) {
-        let is_learning = answer.outcome == Outcome::Failed && answer.code == Code::NotLeader.number();
+        let is_learning =
+            answer.outcome == Outcome::Failed && answer.code == Code::NotLeader.number();
         if let Some(pending) = self.pending.get_mut(&request).filter(|_| is_learning) {
             pending.again = Some((now + LEARNING_PAUSE, answer.clone()));
             pending.sent = false;
             return;
         }
         match self.take(request) {
-            Some(Request::Admin(_, reply)) if answer.outcome == Outcome::Ok => respond(reply, Ok(None)),
+            Some(Request::Admin(_, reply)) if answer.outcome == Outcome::Ok => {
+                respond(reply, Ok(None))
+            }
             Some(request) => request.fail(refusal(answer)),
             None => {}
         }
@@ -309,7 +329,13 @@ impl Requests {
         self.pending.values().map(at).min()
     }
 
-    fn see(&mut self, peek: &Peek, offset: Offset, reason: String, sealed: &Bytes) -> Result<Seen, Error> {
+    fn see(
+        &mut self,
+        peek: &Peek,
+        offset: Offset,
+        reason: String,
+        sealed: &Bytes,
+    ) -> Result<Seen, Error> {
         let (view, _) = envelope::split_sealed(sealed).map_err(|_| Error::Failed {
             code: Code::Malformed,
             message: "the node sent no message".into(),

@@ -23,7 +23,10 @@ async fn a_missing_server_is_reported_as_unreachable_by_the_deadline() {
     options.connect_timeout = SHORT;
     let began = Instant::now();
     let error = refused(options).await;
-    assert!(matches!(&error, Error::Unreachable { servers, .. } if *servers == address), "{error:?}");
+    assert!(
+        matches!(&error, Error::Unreachable { servers, .. } if *servers == address),
+        "{error:?}"
+    );
     assert_eq!((error.outcome(), error.exit_code()), (Outcome::Failed, 3));
     assert!(began.elapsed() >= SHORT, "it may come up");
     assert!(began.elapsed() < LONG / 4);
@@ -136,7 +139,10 @@ async fn closing_the_client_ends_its_sessions_and_subscriptions() {
     peer.stored(request, 1).await;
     soon(pending).await.unwrap();
     let (consumer, _) = soon(async {
-        tokio::join!(client.subscribe("shop.orders", SubscribeOptions::default()), peer.subscribe(&[]))
+        tokio::join!(
+            client.subscribe("shop.orders", SubscribeOptions::default()),
+            peer.subscribe(&[])
+        )
     })
     .await;
     let mut consumer = consumer.unwrap();

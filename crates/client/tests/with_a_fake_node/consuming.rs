@@ -26,8 +26,15 @@ async fn start(options: SubscribeOptions) -> Fixture {
     let node = FakeNode::start().await;
     let (client, mut peer) = node.connect(node.options()).await;
     let (consumer, subscribe) =
-        soon(async { tokio::join!(client.subscribe("shop.orders", options), peer.subscribe(&[])) }).await;
-    Fixture { node, client, peer, consumer: consumer.unwrap(), subscription: subscribe.subscription }
+        soon(async { tokio::join!(client.subscribe("shop.orders", options), peer.subscribe(&[])) })
+            .await;
+    Fixture {
+        node,
+        client,
+        peer,
+        consumer: consumer.unwrap(),
+        subscription: subscribe.subscription,
+    }
 }
 
 impl Fixture {
@@ -53,7 +60,10 @@ async fn an_ack_of_a_lost_lease_returns_an_error() {
     let (late, in_time) = (lost.ack_later(), kept.ack_later());
     let (request, settle) = fixture.peer.expect_settle().await;
     assert_eq!(settle.items.len(), 2);
-    fixture.peer.settled(request, &[(Outcome::Failed, Some(Code::LeaseLost)), (Outcome::Ok, None)]).await;
+    fixture
+        .peer
+        .settled(request, &[(Outcome::Failed, Some(Code::LeaseLost)), (Outcome::Ok, None)])
+        .await;
     assert_eq!(soon(late).await, Err(Error::LeaseLost));
     assert_eq!(soon(in_time).await, Ok(()));
     assert_eq!(soon(kept.ack()).await, Err(Error::LeaseLost), "it is settled once");
@@ -188,7 +198,10 @@ async fn a_message_whose_lease_is_lost_before_the_program_takes_it_is_not_handed
     let mut fixture = start(SubscribeOptions::default()).await;
     fixture.deliver(0..200).await;
     let item = Held { shard: ShardId(0), offset: Offset(150), attempt: Attempt(1) };
-    fixture.peer.send(0, &LeaseLost { subscription: fixture.subscription, items: vec![item] }).await;
+    fixture
+        .peer
+        .send(0, &LeaseLost { subscription: fixture.subscription, items: vec![item] })
+        .await;
     fixture.peer.settle_down().await;
     let mut seen = Vec::new();
     while seen.len() < 199 {
@@ -223,10 +236,13 @@ async fn an_unanswered_subscription_fails_at_its_deadline_and_is_cancelled() {
     let node = FakeNode::start().await;
     let (client, mut peer) = node.connect(node.options()).await;
     let joining = client.subscribe("shop.orders", with_short_deadline());
-    let (result, (request, subscribe)) = soon(async { tokio::join!(joining, peer.expect_subscribe()) }).await;
+    let (result, (request, subscribe)) =
+        soon(async { tokio::join!(joining, peer.expect_subscribe()) }).await;
     assert!(matches!(result, Err(Error::Failed { code: Code::Deadline, .. })), "{result:?}");
     match peer.next().await.unwrap() {
-        (_, Frame::Unsubscribe(leaving)) => assert_eq!(leaving.subscription, subscribe.subscription),
+        (_, Frame::Unsubscribe(leaving)) => {
+            assert_eq!(leaving.subscription, subscribe.subscription)
+        }
         other => panic!("{request} {other:?}"),
     }
 }
@@ -236,7 +252,8 @@ async fn a_subscription_repeated_after_its_group_was_created_succeeds() {
     let node = FakeNode::start().await;
     let (client, mut peer) = node.connect(node.options()).await;
     let options = SubscribeOptions { start: Some(StartAt::End), ..SubscribeOptions::default() };
-    let joining = tokio::spawn(async move { client.subscribe("shop.orders", options).await.map(|_| ()) });
+    let joining =
+        tokio::spawn(async move { client.subscribe("shop.orders", options).await.map(|_| ()) });
     assert_eq!(peer.expect_subscribe().await.1.start, Some(StartAt::End));
     drop(peer);
     let mut peer = node.accept().await;
@@ -255,6 +272,7 @@ async fn a_start_position_for_an_existing_group_is_refused() {
         let (request, _) = peer.expect_subscribe().await;
         peer.refuse(request, Code::Exists).await;
     };
-    let (result, ()) = soon(async { tokio::join!(client.subscribe("shop.orders", options), refusing) }).await;
+    let (result, ()) =
+        soon(async { tokio::join!(client.subscribe("shop.orders", options), refusing) }).await;
     assert!(matches!(result, Err(Error::Failed { code: Code::Exists, .. })), "{result:?}");
 }

@@ -37,7 +37,8 @@ async fn informed(gateway: &FakeNode, leader: String) -> (SwarmMq, Producer, Pee
 #[tokio::test]
 async fn messages_go_to_the_leader_and_via_the_gateway_when_it_is_gone() {
     let (gateway, leader) = (FakeNode::start().await, FakeNode::start_as(NodeId(2)).await);
-    let (client, producer, mut at_gateway, request, first) = informed(&gateway, leader.address()).await;
+    let (client, producer, mut at_gateway, request, first) =
+        informed(&gateway, leader.address()).await;
     let mut direct = leader.accept().await;
     direct.settle_down().await;
     let second = producer.enqueue(message()).await.unwrap();
@@ -82,7 +83,8 @@ async fn an_unreachable_leader_does_not_delay_messages() {
 #[tokio::test]
 async fn a_direct_connection_that_reaches_another_node_is_closed_at_once() {
     let (gateway, other_node) = (FakeNode::start().await, FakeNode::start_as(NodeId(3)).await);
-    let (client, producer, mut at_gateway, request, first) = informed(&gateway, other_node.address()).await;
+    let (client, producer, mut at_gateway, request, first) =
+        informed(&gateway, other_node.address()).await;
     let mut direct = other_node.accept().await;
     assert!(direct.next().await.is_none(), "the client leaves without a word");
     at_gateway.stored(request, 1).await;
@@ -97,7 +99,8 @@ async fn a_direct_connection_that_reaches_another_node_is_closed_at_once() {
 #[tokio::test]
 async fn a_stopping_leader_gets_no_new_messages_and_may_still_answer() {
     let (gateway, leader) = (FakeNode::start().await, FakeNode::start_as(NodeId(2)).await);
-    let (client, producer, mut at_gateway, request, first) = informed(&gateway, leader.address()).await;
+    let (client, producer, mut at_gateway, request, first) =
+        informed(&gateway, leader.address()).await;
     let mut direct = leader.accept().await;
     direct.settle_down().await;
     at_gateway.stored(request, 1).await;

@@ -8,11 +8,12 @@ use swarmmq_protocol::{
     admin::Order,
     error::{Code, Outcome},
     frame::{
-        self, Answer, Body, Deliver, DeliverItem, Frame, FrameReader, Publish, Published, PublishedRun,
-        Resolved, Settle, Settled, SettledRun, Subscribe, Subscribed,
+        self, Answer, Body, Deliver, DeliverItem, Frame, FrameReader, Publish, Published,
+        PublishedRun, Resolved, Settle, Settled, SettledRun, Subscribe, Subscribed,
     },
     id::{
-        Address, Attempt, ClusterId, NodeId, Offset, ProducerEpoch, ProducerId, Salt, Sequence, ShardId, Term,
+        Address, Attempt, ClusterId, NodeId, Offset, ProducerEpoch, ProducerId, Salt, Sequence,
+        ShardId, Term,
     },
     session::handshake::{Candidates, ServerHandshake},
     time::WallTime,
@@ -73,7 +74,8 @@ impl FakeNode {
 
     /// Connects a client. Returns it with the node's end of the connection.
     pub(crate) async fn connect(&self, options: Options) -> (SwarmMq, Peer) {
-        let (client, peer) = soon(async { tokio::join!(SwarmMq::connect(options), self.accept()) }).await;
+        let (client, peer) =
+            soon(async { tokio::join!(SwarmMq::connect(options), self.accept()) }).await;
         (client.unwrap(), peer)
     }
 
@@ -87,8 +89,12 @@ impl FakeNode {
         soon(async {
             loop {
                 let (stream, _) = self.listener.accept().await.unwrap();
-                let mut peer =
-                    Peer { stream, reader: FrameReader::new(), watched: false, answers_pings: true };
+                let mut peer = Peer {
+                    stream,
+                    reader: FrameReader::new(),
+                    watched: false,
+                    answers_pings: true,
+                };
                 if peer.handshake(cluster, self.node).await.is_some() {
                     return peer;
                 }
@@ -149,7 +155,9 @@ impl Peer {
             let (header, body) = soon(self.read_frame()).await?;
             match Frame::decode(header.kind, body).unwrap() {
                 Frame::WatchLeaders(_) => self.watched = true,
-                Frame::Ping(_) if self.answers_pings => self.send(header.request, &frame::Pong).await,
+                Frame::Ping(_) if self.answers_pings => {
+                    self.send(header.request, &frame::Pong).await
+                }
                 Frame::Credit(_) | Frame::Begun(_) => {}
                 frame => return Some((header.request, frame)),
             }
@@ -226,7 +234,8 @@ impl Peer {
 
     pub(crate) async fn stored(&mut self, request: u64, count: u16) {
         let first_offset = Some(Offset(0));
-        let run = PublishedRun { count, outcome: Outcome::Ok, code: 0, duplicate: false, first_offset };
+        let run =
+            PublishedRun { count, outcome: Outcome::Ok, code: 0, duplicate: false, first_offset };
         self.send(request, &Published { runs: vec![run] }).await;
     }
 

@@ -10,7 +10,10 @@ use super::fake::{FakeNode, Peer, SHARDS, messages, soon};
 async fn consuming(gateway: &FakeNode) -> (SwarmMq, Consumer, Peer, u32) {
     let (client, mut peer) = gateway.connect(gateway.options()).await;
     let (consumer, subscribe) = soon(async {
-        tokio::join!(client.subscribe("shop.orders", SubscribeOptions::default()), peer.subscribe(&[]))
+        tokio::join!(
+            client.subscribe("shop.orders", SubscribeOptions::default()),
+            peer.subscribe(&[])
+        )
     })
     .await;
     (client, consumer.unwrap(), peer, subscribe.subscription)
@@ -20,7 +23,8 @@ async fn consuming(gateway: &FakeNode) -> (SwarmMq, Consumer, Peer, u32) {
 /// shards.
 async fn send_leaders(peer: &mut Peer, gateway: &FakeNode, leader: &FakeNode, leads: NodeId) {
     let nodes = vec![(NodeId(1), gateway.address()), (NodeId(2), leader.address())];
-    let leaders = Leaders { nodes, shards: vec![Some(leads); SHARDS as usize], routing: Routing::default() };
+    let leaders =
+        Leaders { nodes, shards: vec![Some(leads); SHARDS as usize], routing: Routing::default() };
     peer.send(0, &leaders).await;
 }
 

@@ -23,7 +23,11 @@ fn message() -> Message {
 /// Both nodes accept clients, and node `leader` leads all shards.
 fn led_by(leader: u16, gateway: &FakeNode, other: &FakeNode) -> Leaders {
     let nodes = vec![(NodeId(1), gateway.address()), (NodeId(2), other.address())];
-    Leaders { nodes, shards: vec![Some(NodeId(leader)); SHARDS as usize], routing: Routing::default() }
+    Leaders {
+        nodes,
+        shards: vec![Some(NodeId(leader)); SHARDS as usize],
+        routing: Routing::default(),
+    }
 }
 
 #[tokio::test]
@@ -32,7 +36,10 @@ async fn a_client_moves_all_its_sessions_away_from_a_stalled_gateway() {
     let (client, mut peer) = gateway.connect(gateway.options()).await;
     peer.send(0, &led_by(1, &gateway, &other)).await;
     let (consumer, _) = soon(async {
-        tokio::join!(client.subscribe("shop.orders", SubscribeOptions::default()), peer.subscribe(&[]))
+        tokio::join!(
+            client.subscribe("shop.orders", SubscribeOptions::default()),
+            peer.subscribe(&[])
+        )
     })
     .await;
     let producer = client.producer(ProducerOptions::default());

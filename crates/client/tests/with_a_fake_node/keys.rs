@@ -9,8 +9,8 @@ use std::{
 
 use bytes::Bytes;
 use swarmmq_client::{
-    ClientKeyring, Consumer, Error, KeyId, KeyLimits, Message, Options, Order, Producer, ProducerOptions,
-    SubscribeOptions, SwarmMq, WallTime,
+    ClientKeyring, Consumer, Error, KeyId, KeyLimits, Message, Options, Order, Producer,
+    ProducerOptions, SubscribeOptions, SwarmMq, WallTime,
 };
 use swarmmq_protocol::{
     envelope::split_sealed,
@@ -35,7 +35,8 @@ struct File(PathBuf);
 
 impl File {
     fn new(name: &str, keyring: &ClientKeyring) -> Self {
-        let path = std::env::temp_dir().join(format!("swarmmq-{name}-{}.keyring", std::process::id()));
+        let path =
+            std::env::temp_dir().join(format!("swarmmq-{name}-{}.keyring", std::process::id()));
         let file = Self(path);
         file.replace(&keyring.to_text());
         file
@@ -138,10 +139,15 @@ async fn an_exhausted_session_key_is_renewed_within_the_same_session() {
         pending.push(enqueue(&producer).await);
     }
     let (request, publish) = peer.first_publish().await;
-    let keys: Vec<_> =
-        headers(&publish).iter().map(|(key, renewal, sequence, _)| (*key, *renewal, *sequence)).collect();
+    let keys: Vec<_> = headers(&publish)
+        .iter()
+        .map(|(key, renewal, sequence, _)| (*key, *renewal, *sequence))
+        .collect();
     let renewals = [0, 0, 0, 1, 1, 1, 2, 2];
-    assert_eq!(keys, renewals.iter().zip(1..).map(|(renewal, n)| (1, *renewal, n)).collect::<Vec<_>>());
+    assert_eq!(
+        keys,
+        renewals.iter().zip(1..).map(|(renewal, n)| (1, *renewal, n)).collect::<Vec<_>>()
+    );
     peer.stored(request, 8).await;
     for one in pending {
         soon(one).await.unwrap();
@@ -192,10 +198,15 @@ async fn reloading_the_keyring_reports_the_result() {
     file.replace(&rotated().to_text());
     assert_eq!(client.reload_keyring().await, Ok(true));
     assert_eq!(send(&producer, &mut peer).await, (2, 1));
-    for (text, word) in [(String::new(), "version"), (keyring(99).to_text().to_string(), "another cluster")] {
+    for (text, word) in
+        [(String::new(), "version"), (keyring(99).to_text().to_string(), "another cluster")]
+    {
         file.replace(&text);
         let error = client.reload_keyring().await.unwrap_err();
-        assert!(matches!(error, Error::Keyring { .. }) && error.to_string().contains(word), "{error}");
+        assert!(
+            matches!(error, Error::Keyring { .. }) && error.to_string().contains(word),
+            "{error}"
+        );
         assert_eq!(send(&producer, &mut peer).await, (2, 1), "the keys from before go on");
     }
     let error = client.use_keyring(keyring(99)).await.unwrap_err();
@@ -212,11 +223,16 @@ async fn reloading_the_keyring_reports_the_result() {
     assert_eq!(client.reload_keyring().await, Err(Error::Closed));
 }
 
-async fn consume(options: Options, patience: Duration, node: &FakeNode) -> (SwarmMq, Peer, Consumer, u32) {
+async fn consume(
+    options: Options,
+    patience: Duration,
+    node: &FakeNode,
+) -> (SwarmMq, Peer, Consumer, u32) {
     let (client, mut peer) = node.connect(options).await;
     let with = SubscribeOptions { key_patience: patience, ..SubscribeOptions::default() };
     let (consumer, subscribe) =
-        soon(async { tokio::join!(client.subscribe("shop.orders", with), peer.subscribe(&[])) }).await;
+        soon(async { tokio::join!(client.subscribe("shop.orders", with), peer.subscribe(&[])) })
+            .await;
     (client, peer, consumer.unwrap(), subscribe.subscription)
 }
 
@@ -266,7 +282,8 @@ async fn a_message_is_dead_lettered_if_its_key_is_missing_after_key_patience() {
     let node = FakeNode::start().await;
     let file = File::new("missing", &keyring(1));
     let patience = Duration::from_millis(400);
-    let (client, mut peer, mut consumer, subscription) = consume(file.options(&node), patience, &node).await;
+    let (client, mut peer, mut consumer, subscription) =
+        consume(file.options(&node), patience, &node).await;
     // The fake node redelivers at once, whatever delay the client asks for. Only the patience ends
     // this loop.
     let mut rounds = 0;
@@ -309,7 +326,8 @@ async fn no_nonce_repeats_over_a_thousand_producers_of_real_clients() {
         let (client, mut peer) = node.connect(options).await;
         for number in 0..PRODUCERS {
             let producer = client.producer(ProducerOptions::default());
-            let pending = [enqueue(&producer).await, enqueue(&producer).await, enqueue(&producer).await];
+            let pending =
+                [enqueue(&producer).await, enqueue(&producer).await, enqueue(&producer).await];
             if number == 0 {
                 peer.send_order(Order::Total).await;
             }
@@ -318,7 +336,10 @@ async fn no_nonce_repeats_over_a_thousand_producers_of_real_clients() {
             for (key, renewal, sequence, salt) in headers(&publish) {
                 // Salt and renewal determine the key, shard and sequence the nonce. The producer id
                 // has no influence.
-                assert!(used.insert((key, renewal, salt, publish.shard, sequence)), "a nonce repeats");
+                assert!(
+                    used.insert((key, renewal, salt, publish.shard, sequence)),
+                    "a nonce repeats"
+                );
             }
             peer.stored(request, publish.count).await;
             for one in pending {

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use swarmmq_client::{Code, Error, Message, Order, Outcome, Pending, Producer, ProducerOptions, SwarmMq};
+use swarmmq_client::{
+    Code, Error, Message, Order, Outcome, Pending, Producer, ProducerOptions, SwarmMq,
+};
 use swarmmq_protocol::frame::{Frame, Published, PublishedRun};
 
 use super::fake::{FakeNode, Peer, soon};
@@ -48,7 +50,13 @@ async fn a_reconnect_repeats_the_same_bytes() {
     let (request, again) = peer.publish().await;
     assert_eq!((again.shard, again.count), (first.shard, first.count));
     assert_eq!(again.messages, first.messages);
-    let run = PublishedRun { count: 2, outcome: Outcome::Ok, code: 0, duplicate: true, first_offset: None };
+    let run = PublishedRun {
+        count: 2,
+        outcome: Outcome::Ok,
+        code: 0,
+        duplicate: true,
+        first_offset: None,
+    };
     peer.send(request, &Published { runs: vec![run] }).await;
     for one in pending {
         let receipt = soon(one).await.unwrap();
@@ -86,8 +94,11 @@ async fn an_unsent_message_has_failed_at_its_deadline() {
 #[tokio::test]
 async fn unsent_messages_do_not_accumulate_while_the_node_is_gone() {
     let (node, client, mut peer) = start().await;
-    let options =
-        ProducerOptions { in_flight: 2, deadline: Duration::from_millis(10), ..ProducerOptions::default() };
+    let options = ProducerOptions {
+        in_flight: 2,
+        deadline: Duration::from_millis(10),
+        ..ProducerOptions::default()
+    };
     let patient = ProducerOptions { deadline: Duration::from_secs(20), ..options };
     let producer = client.producer(options);
     let other = client.producer(patient);
@@ -125,7 +136,8 @@ async fn creating_an_address_is_retried_after_a_transient_refusal() {
 #[tokio::test]
 async fn producers_that_require_different_orders_are_checked_separately() {
     let (_node, client, mut peer) = start().await;
-    let by_key = client.producer(ProducerOptions { order: Some(Order::Key), ..ProducerOptions::default() });
+    let by_key =
+        client.producer(ProducerOptions { order: Some(Order::Key), ..ProducerOptions::default() });
     let any = client.producer(ProducerOptions::default());
     let (refused, taken) = (enqueue(&by_key).await, enqueue(&any).await);
     let request = peer.expect_order_request().await;
@@ -236,7 +248,8 @@ async fn closing_the_client_ends_even_if_the_node_has_stopped_reading() {
     let mut pending = Vec::new();
     for _ in 0..32 {
         // Far more than socket buffers hold.
-        pending.push(producer.enqueue(Message::new("shop.orders", vec![7; 1 << 20])).await.unwrap());
+        pending
+            .push(producer.enqueue(Message::new("shop.orders", vec![7; 1 << 20])).await.unwrap());
     }
     soon(client.close()).await;
     let mut pending = pending.into_iter();

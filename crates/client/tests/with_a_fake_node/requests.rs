@@ -96,11 +96,18 @@ async fn peeking_reads_page_by_page_and_stops_at_its_limit() {
             (request, Frame::Peek(peek)) => (request, peek),
             other => panic!("{other:?}"),
         };
-        assert_eq!((peek.from_offset, usize::from(peek.messages_max)), (Offset(next), 3 - next as usize));
+        assert_eq!(
+            (peek.from_offset, usize::from(peek.messages_max)),
+            (Offset(next), 3 - next as usize)
+        );
         assert!(peek.shard.0 < SHARDS);
         let items = messages(next..next + count)
             .into_iter()
-            .map(|(offset, sealed)| PeekedItem { offset: Offset(offset), reason: String::new(), sealed })
+            .map(|(offset, sealed)| PeekedItem {
+                offset: Offset(offset),
+                reason: String::new(),
+                sealed,
+            })
             .collect();
         next += count;
         peer.send(request, &Peeked { next_offset: Offset(next), end: false, items }).await;

@@ -113,13 +113,21 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         | AdminRequest::AddressRemove { address, .. }
         | AdminRequest::AddressPurge { address, .. }
         | AdminRequest::GroupSeek { address, .. }
-        | AdminRequest::GroupRemove { address, .. } => Need::Rule(Verb::Admin, Some(address.as_str())),
-        AdminRequest::Group(GroupRequest::Consumers { address, .. }) => Need::Observe(Some(address.as_str())),
-        AdminRequest::Group(GroupRequest::Create { address, .. } | GroupRequest::Backlog { address }) => {
-            Need::Any(address.as_str())
+        | AdminRequest::GroupRemove { address, .. } => {
+            Need::Rule(Verb::Admin, Some(address.as_str()))
         }
-        AdminRequest::DeadLetters(DeadLetterRequest::List { address, .. }) => Need::DeadLetters(address),
-        AdminRequest::DeadLetters(request) => Need::Rule(Verb::Admin, Some(request.about().0.as_str())),
+        AdminRequest::Group(GroupRequest::Consumers { address, .. }) => {
+            Need::Observe(Some(address.as_str()))
+        }
+        AdminRequest::Group(
+            GroupRequest::Create { address, .. } | GroupRequest::Backlog { address },
+        ) => Need::Any(address.as_str()),
+        AdminRequest::DeadLetters(DeadLetterRequest::List { address, .. }) => {
+            Need::DeadLetters(address)
+        }
+        AdminRequest::DeadLetters(request) => {
+            Need::Rule(Verb::Admin, Some(request.about().0.as_str()))
+        }
         AdminRequest::ProducerTakeOver { .. } => Need::Somewhere(Verb::Publish),
         AdminRequest::Status
         | AdminRequest::Routes
@@ -232,7 +240,9 @@ impl Clients {
     /// settle.
     fn need_of_settle(&self, connection: ConnectionId, settle: &Settle) -> Need<'_> {
         let subscriber = self.subscription(connection, settle.subscription);
-        let Some(address) = subscriber.and_then(|id| self.address_of(id)) else { return Need::Nothing };
+        let Some(address) = subscriber.and_then(|id| self.address_of(id)) else {
+            return Need::Nothing;
+        };
         let only_returns = settle.items.iter().all(|item| item.action == SettleAction::Release);
         Need::Rule(if only_returns { Verb::Consume } else { Verb::Settle }, Some(address))
     }
@@ -255,17 +265,21 @@ impl Clients {
         certificate: Option<&str>,
     ) -> Candidates {
         let parsed = PrincipalName::parse(name).ok();
-        let found = parsed.as_ref().and_then(|name| cx.shards.principal(name).map(|found| (name, found)));
+        let found =
+            parsed.as_ref().and_then(|name| cx.shards.principal(name).map(|found| (name, found)));
         // For an unknown name: generations that are never issued.
         let (mut current, mut before) = (0, u64::MAX);
         if let Some((_, principal)) = found {
             current = principal.generation;
-            before =
-                principal.previous.filter(|(_, until)| cx.now.wall < *until).map_or(before, |(old, _)| old);
+            before = principal
+                .previous
+                .filter(|(_, until)| cx.now.wall < *until)
+                .map_or(before, |(old, _)| old);
         }
         let tokens = cx.config.access_token.all().flat_map(|access| {
-            let token =
-                |generation| MacKey::new(*principal_token(access, cx.config.cluster, name, generation));
+            let token = |generation| {
+                MacKey::new(*principal_token(access, cx.config.cluster, name, generation))
+            };
             match auth {
                 Auth::Token if is_root(name) => [access.clone(), token(before)],
                 Auth::Token => [token(current), token(before)],
@@ -284,7 +298,8 @@ impl Clients {
             is_known: is_root(name) && auth == Auth::Token
                 || found.is_some_and(|(_, principal)| principal.enabled),
             is_learning: cx.shards.is_learning(),
-            not_now: is_full.then_some((Code::Quota, "the principal has reached its quota of connections")),
+            not_now: is_full
+                .then_some((Code::Quota, "the principal has reached its quota of connections")),
             publish_window_bytes: window.unwrap_or(PUBLISH_WINDOW_BYTES),
         }
     }
@@ -293,17 +308,25 @@ impl Clients {
     /// token is derived from.
     ///
     /// The client has used one of the tokens of [`Node::candidates`], or a certificate.
-    pub(crate) fn identity(&self, cx: &Context, proven: &Proven, auth: Auth) -> (Identity, Option<u32>) {
+    pub(crate) fn identity(
+        &self,
+        cx: &Context,
+        proven: &Proven,
+        auth: Auth,
+    ) -> (Identity, Option<u32>) {
         let access = cx.config.access_token.all().nth(proven.token / 2).map(MacKey::fingerprint);
-        let Ok(name) = PrincipalName::parse(&proven.principal) else { return (Identity::Root, access) };
+        let Ok(name) = PrincipalName::parse(&proven.principal) else {
+            return (Identity::Root, access);
+        };
         if auth == Auth::Certificate {
             return (Identity::Named(name, None), None);
         }
         let is_current = proven.token.is_multiple_of(2);
-        let generation = cx.shards.principal(&name).map_or(0, |principal| match principal.previous {
-            Some((before, _)) if !is_current => before,
-            _ => principal.generation,
-        });
+        let generation =
+            cx.shards.principal(&name).map_or(0, |principal| match principal.previous {
+                Some((before, _)) if !is_current => before,
+                _ => principal.generation,
+            });
         (Identity::Named(name, Some(generation)), access)
     }
 
@@ -318,8 +341,8 @@ impl Clients {
             .map(|(id, _)| *id)
             .collect();
         for id in ended {
-            let message =
-                "the access token from which this token is derived is no longer accepted".to_owned();
+            let message = "the access token from which this token is derived is no longer accepted"
+                .to_owned();
             self.send(id, 0, &Refused { code: Code::Unauthenticated.number(), message });
             self.close(id);
         }
@@ -332,7 +355,12 @@ impl Clients {
     }
 
     /// Whether `connection` may publish to `address`.
-    pub(crate) fn may_publish(&self, cx: &Context, connection: ConnectionId, address: &str) -> bool {
+    pub(crate) fn may_publish(
+        &self,
+        cx: &Context,
+        connection: ConnectionId,
+        address: &str,
+    ) -> bool {
         self.rules_of(cx, connection).is_none_or(|rules| rules.allows(Verb::Publish, Some(address)))
     }
 
@@ -362,8 +390,12 @@ impl Clients {
         }
         let need = match frame {
             Frame::Resolve(resolve) => Need::Any(resolve.address.as_str()),
-            Frame::OpenSession(_) | Frame::Skip(_) | Frame::CloseSession(_) => Need::Somewhere(Verb::Publish),
-            Frame::Subscribe(subscribe) => Need::Rule(Verb::Consume, Some(subscribe.address.as_str())),
+            Frame::OpenSession(_) | Frame::Skip(_) | Frame::CloseSession(_) => {
+                Need::Somewhere(Verb::Publish)
+            }
+            Frame::Subscribe(subscribe) => {
+                Need::Rule(Verb::Consume, Some(subscribe.address.as_str()))
+            }
             Frame::Peek(peek) => Need::Rule(Verb::Consume, Some(peek.address.as_str())),
             Frame::Settle(settle) => self.need_of_settle(connection, settle),
             Frame::Admin(request) => need_of_request(&request.0),
@@ -371,15 +403,19 @@ impl Clients {
         };
         let denied = match need {
             Need::Nothing => None,
-            Need::Rule(verb, address) => (!rules.allows(verb, address)).then(|| Denied::rule(verb, address)),
+            Need::Rule(verb, address) => {
+                (!rules.allows(verb, address)).then(|| Denied::rule(verb, address))
+            }
             Need::Observe(address) => {
-                let is_allowed = [Verb::Observe, Verb::Admin].iter().any(|verb| rules.allows(*verb, address));
+                let is_allowed =
+                    [Verb::Observe, Verb::Admin].iter().any(|verb| rules.allows(*verb, address));
                 (!is_allowed).then(|| Denied::rule(Verb::Observe, address))
             }
             Need::Somewhere(verb) => (!rules.have(verb)).then(|| Denied::rule(verb, None)),
             Need::DeadLetters(address) => {
                 let dead = address.dead_letter();
-                let consumes = dead.is_some_and(|dead| rules.allows(Verb::Consume, Some(dead.as_str())));
+                let consumes =
+                    dead.is_some_and(|dead| rules.allows(Verb::Consume, Some(dead.as_str())));
                 let is_allowed = consumes || rules.allows(Verb::Admin, Some(address.as_str()));
                 (!is_allowed).then(|| Denied::rule(Verb::Admin, Some(address.as_str())))
             }
@@ -412,7 +448,12 @@ impl Clients {
         self.fail(connection, request, denied.code, &what);
     }
 
-    pub(crate) fn audit_denied(&mut self, cx: &mut Context, connection: ConnectionId, denied: &Denied) {
+    pub(crate) fn audit_denied(
+        &mut self,
+        cx: &mut Context,
+        connection: ConnectionId,
+        denied: &Denied,
+    ) {
         let Some(state) = self.connections.get(&connection) else { return };
         let principal = state.identity.as_ref().map_or("", Identity::as_str).to_owned();
         let seen = Seen {
@@ -445,21 +486,28 @@ impl Clients {
             if let Some(generation) = generation
                 && *generation != principal.generation
             {
-                let until =
-                    principal.previous.filter(|(before, _)| before == generation).map(|(_, until)| until);
+                let until = principal
+                    .previous
+                    .filter(|(before, _)| before == generation)
+                    .map(|(_, until)| until);
                 let Some(until) = until.filter(|until| cx.now.wall < *until) else {
-                    ended.push((*id, Code::Unauthenticated, "the token of the principal was replaced"));
+                    ended.push((
+                        *id,
+                        Code::Unauthenticated,
+                        "the token of the principal was replaced",
+                    ));
                     continue;
                 };
                 let at = cx.now.monotonic + until.since(cx.now.wall);
                 next_check = Some(next_check.map_or(at, |other| at.min(other)));
             }
-            let consumes = state.subscriptions.values().filter_map(|id| Some((*id, self.address_of(*id)?)));
-            let denied =
-                consumes.filter(|(_, address)| !principal.rules.allows(Verb::Consume, Some(address)));
-            unsubscribed.extend(
-                denied.map(|(id, address)| (id, format!("principal {name} may no longer consume {address}"))),
-            );
+            let consumes =
+                state.subscriptions.values().filter_map(|id| Some((*id, self.address_of(*id)?)));
+            let denied = consumes
+                .filter(|(_, address)| !principal.rules.allows(Verb::Consume, Some(address)));
+            unsubscribed.extend(denied.map(|(id, address)| {
+                (id, format!("principal {name} may no longer consume {address}"))
+            }));
         }
         self.next_access_check = next_check;
         for (id, why) in unsubscribed {

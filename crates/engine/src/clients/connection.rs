@@ -6,8 +6,8 @@ use bytes::{Bytes, BytesMut};
 use swarmmq_protocol::{
     error::{Code, Outcome as MessageOutcome},
     frame::{
-        self, Answer as Reply, Body, Frame, FrameError, FrameHeader, FrameKind, GoAway, Pong, Publish,
-        Refused,
+        self, Answer as Reply, Body, Frame, FrameError, FrameHeader, FrameKind, GoAway, Pong,
+        Publish, Refused,
     },
     id::ShardId,
     limits::SEQUENCE_MAX,
@@ -64,8 +64,8 @@ pub(crate) struct Connection {
     /// Source address of the client.
     pub(crate) source: Source,
     /// Whether it counts as a client in
-    /// [`ConnectionSlots`](crate::clients::connection_slots::ConnectionSlots). False until it is accepted,
-    /// and for connections that only administrate.
+    /// [`ConnectionSlots`](crate::clients::connection_slots::ConnectionSlots). False until it is
+    /// accepted, and for connections that only administrate.
     pub(crate) takes_slot: bool,
     /// Principal named by the certificate that the client has shown. It has also proven to have the
     /// key.
@@ -114,7 +114,11 @@ impl Clients {
     }
 
     pub(crate) fn fail(&mut self, connection: ConnectionId, request: u64, code: Code, what: &str) {
-        let reply = Reply { outcome: MessageOutcome::Failed, code: code.number(), message: what.to_owned() };
+        let reply = Reply {
+            outcome: MessageOutcome::Failed,
+            code: code.number(),
+            message: what.to_owned(),
+        };
         self.send(connection, request, &reply);
     }
 
@@ -131,7 +135,11 @@ impl Clients {
             _ => (MessageOutcome::Ok, None),
         };
         let message = code.map_or_else(String::new, |code| code.text().to_owned());
-        self.send(connection, request, &Reply { outcome, code: code.map_or(0, Code::number), message });
+        self.send(
+            connection,
+            request,
+            &Reply { outcome, code: code.map_or(0, Code::number), message },
+        );
     }
 
     /// Refuses a frame that nodes never accept, or not at this stage, and closes. The client speaks
@@ -149,7 +157,8 @@ impl Clients {
         nonce: [u8; 32],
         source: Source,
     ) {
-        let handshake = ServerHandshake::new(cx.config.cluster, cx.config.node, cx.config.shard_count, nonce);
+        let handshake =
+            ServerHandshake::new(cx.config.cluster, cx.config.node, cx.config.shard_count, nonce);
         self.totals.connections += 1;
         self.connections.insert(
             connection,
@@ -172,7 +181,13 @@ impl Clients {
     }
 
     /// Rejects a connection during the handshake. It closes after the error frame is sent.
-    fn reject(&mut self, cx: &mut Context, connection: ConnectionId, claimed: &str, error: &HandshakeError) {
+    fn reject(
+        &mut self,
+        cx: &mut Context,
+        connection: ConnectionId,
+        claimed: &str,
+        error: &HandshakeError,
+    ) {
         self.totals.refused_connections += 1;
         let Some(state) = self.connections.get_mut(&connection) else { return };
         (state.stage, state.closing) = (Stage::Refused, true);
@@ -195,18 +210,21 @@ impl Clients {
         let Some(state) = self.connections.get_mut(&connection) else { return };
         let source = state.source;
         let certificate = state.certificate.clone();
-        let Stage::Handshake(mut handshake) = std::mem::replace(&mut state.stage, Stage::Refused) else {
+        let Stage::Handshake(mut handshake) = std::mem::replace(&mut state.stage, Stage::Refused)
+        else {
             return;
         };
         let mut out = BytesMut::new();
-        let (purpose, auth, certificate) = (handshake.purpose(), handshake.auth(), certificate.as_deref());
+        let (purpose, auth, certificate) =
+            (handshake.purpose(), handshake.auth(), certificate.as_deref());
         let find = |name: &str| {
             let mut known = self.candidates(cx, name, auth, certificate);
             known.not_now = known.not_now.or_else(|| self.connection_slots.refusal(purpose));
             known
         };
         let mut result = handshake.frame(cx.now.wall, header, body, &find, &mut out);
-        if result == Err(HandshakeError::WrongToken) && self.guard.failed(cx.now.monotonic, source) {
+        if result == Err(HandshakeError::WrongToken) && self.guard.failed(cx.now.monotonic, source)
+        {
             out.clear();
             let refused = Refused { code: Code::Throttled.number(), message: THROTTLED.to_owned() };
             frame::encode(&refused, 0, &mut out);
@@ -245,7 +263,13 @@ impl Clients {
             self.connection_slots.free();
         }
         if let Some(name) = gone.identity.as_ref().and_then(Identity::name) {
-            self.principal_disconnected(cx, connection, name, gone.publishing.bytes, &gone.sessions);
+            self.principal_disconnected(
+                cx,
+                connection,
+                name,
+                gone.publishing.bytes,
+                &gone.sessions,
+            );
         }
         gone.subscriptions.into_values().for_each(|id| self.unsubscribe(cx, id, Leaving::Closed));
         self.leader_watchers.unwatch(connection);
@@ -257,7 +281,8 @@ impl Clients {
     /// Tells all clients that the node is about to stop.
     pub(crate) fn drain(&mut self) {
         let is_ready = |(_, connection): &(&ConnectionId, &Connection)| connection.is_ready();
-        let ready: Vec<ConnectionId> = self.connections.iter().filter(is_ready).map(|(id, _)| *id).collect();
+        let ready: Vec<ConnectionId> =
+            self.connections.iter().filter(is_ready).map(|(id, _)| *id).collect();
         ready.into_iter().for_each(|id| self.go_away(id, STOPPING));
     }
 
@@ -304,7 +329,10 @@ impl Clients {
             self.stray(connection, header.request);
             return;
         }
-        if !matches!(header.kind, FrameKind::Ping | FrameKind::Pong | FrameKind::Credit | FrameKind::Begun) {
+        if !matches!(
+            header.kind,
+            FrameKind::Ping | FrameKind::Pong | FrameKind::Credit | FrameKind::Begun
+        ) {
             self.charge(cx, connection, 1, 0);
         }
         match Frame::decode(header.kind, body) {
@@ -323,8 +351,7 @@ impl Clients {
             }
             Frame::Publish(publish) => self.publish(cx, connection, request, &publish),
             Frame::OpenSession(open) if !self.was_issued(cx, open.producer, open.epoch) => {
-                let what =
-                    "the cluster has not given out this epoch of the producer, as far as this node knows";
+                let what = "the cluster has not given out this epoch of the producer, as far as this node knows";
                 self.fail(connection, request, Code::UnknownEpoch, what);
             }
             Frame::OpenSession(open) if !self.opens(cx, connection, open.producer, open.shard) => {

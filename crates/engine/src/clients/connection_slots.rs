@@ -20,8 +20,7 @@ use crate::{
 };
 
 /// Message for clients that are refused at the limit.
-const FULL: &str =
-    "the node has reached its limit of client connections: connect to another node, or try again later";
+const FULL: &str = "the node has reached its limit of client connections: connect to another node, or try again later";
 
 /// Slots for client connections, and how many are in use.
 #[derive(Debug)]
@@ -81,8 +80,13 @@ impl Clients {
         Some(Problem {
             severity: Severity::Critical,
             node: Some(cx.config.node),
-            what: format!("has reached its limit of client connections: {}", self.connection_slots.max),
-            meaning: format!("it refuses new clients; its log and other nodes are not affected{most}"),
+            what: format!(
+                "has reached its limit of client connections: {}",
+                self.connection_slots.max
+            ),
+            meaning: format!(
+                "it refuses new clients; its log and other nodes are not affected{most}"
+            ),
             action: format!(
                 "stop the client that leaks connections; or raise `limits.client_connections` of node {} if it is set, and its limit of open files: `prlimit --nofile=N --pid PID` while it runs, `LimitNOFILE=` or `ulimit -n` for its next start",
                 cx.config.node.0

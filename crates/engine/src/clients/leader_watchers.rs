@@ -55,7 +55,12 @@ impl LeaderWatchers {
 impl Clients {
     /// Responds with the list that all other watchers have. Changes follow as soon as the next list
     /// is due.
-    pub(crate) fn watch_leaders(&mut self, cx: &mut Context, connection: ConnectionId, request: u64) {
+    pub(crate) fn watch_leaders(
+        &mut self,
+        cx: &mut Context,
+        connection: ConnectionId,
+        request: u64,
+    ) {
         if self.leader_watchers.clients.is_empty() {
             self.renew_leaders(cx);
         }
@@ -87,8 +92,8 @@ impl Clients {
 
     fn list_leaders(&self, cx: &Context) -> Leaders {
         let members = cx.shards.cluster_shard().state().catalog.members.nodes.iter();
-        let gateways =
-            members.filter(|(_, member)| member.roles & ROLE_INGRESS != 0 && !member.client.is_empty());
+        let gateways = members
+            .filter(|(_, member)| member.roles & ROLE_INGRESS != 0 && !member.client.is_empty());
         let data = cx.shards.data().map(|index| cx.leaders.of(index));
         Leaders {
             nodes: gateways.map(|(node, member)| (*node, member.client.clone())).collect(),

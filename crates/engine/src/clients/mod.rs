@@ -95,8 +95,8 @@ impl Clients {
         }
     }
 
-    /// The cluster shard has applied more: enforces changed rules, and ends subscriptions to removed
-    /// addresses and groups.
+    /// The cluster shard has applied more: enforces changed rules, and ends subscriptions to
+    /// removed addresses and groups.
     pub(crate) fn cluster_changed(&mut self, cx: &mut Context) {
         let applied = cx.shards.cluster_shard().state().applied;
         self.leader_watchers.knows(applied);

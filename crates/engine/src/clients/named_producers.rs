@@ -35,8 +35,11 @@ impl Clients {
         let catalog = &cx.shards[cx.shards.cluster()].state().catalog;
         let named = &mut self.producers;
         if named.known.len() < catalog.producers.len() {
-            for name in
-                catalog.producers.keys().filter(|name| !named.known.contains(name)).collect::<Vec<_>>()
+            for name in catalog
+                .producers
+                .keys()
+                .filter(|name| !named.known.contains(name))
+                .collect::<Vec<_>>()
             {
                 let id = mac::producer_of(cx.config.cluster, name);
                 let owner = catalog.access.owners.get(&Owned::Producer(name.clone()));

@@ -38,11 +38,15 @@ impl Clients {
         match self.admit(cx, connection, frame) {
             Ok((index, received)) => {
                 self.count_in_flight(connection, bytes, 0);
-                let state =
-                    &mut self.connections.get_mut(&connection).expect("it sent this frame").publishing;
+                let state = &mut self
+                    .connections
+                    .get_mut(&connection)
+                    .expect("it sent this frame")
+                    .publishing;
                 state.messages += u32::from(frame.count);
                 state.bytes += bytes;
-                let purpose = Purpose::Publish { connection, request, count: frame.count, bytes, received };
+                let purpose =
+                    Purpose::Publish { connection, request, count: frame.count, bytes, received };
                 let shard_request =
                     ShardRequest::Publish { count: frame.count, messages: frame.messages.clone() };
                 cx.actions.request(index, shard_request, purpose);
@@ -51,7 +55,11 @@ impl Clients {
                 if matches!(code, Code::NotAllowed | Code::Quota) {
                     let address = first_address(&frame.messages);
                     let why = "no rule of this principal allows it, or the producer is another's";
-                    self.audit_denied(cx, connection, &Denied { verb: "publish", address, code, why });
+                    self.audit_denied(
+                        cx,
+                        connection,
+                        &Denied { verb: "publish", address, code, why },
+                    );
                 }
                 *self.totals.refused.entry(code.text()).or_default() += u64::from(frame.count);
                 let runs = vec![refused(frame.count, code)];
@@ -105,7 +113,12 @@ impl Clients {
     }
 
     /// The outcomes of the `count` messages of a frame, which are also added to the totals.
-    pub(crate) fn outcomes(&mut self, count: u16, unsure: bool, answer: &Answer) -> Vec<PublishedRun> {
+    pub(crate) fn outcomes(
+        &mut self,
+        count: u16,
+        unsure: bool,
+        answer: &Answer,
+    ) -> Vec<PublishedRun> {
         match answer {
             Answer::Committed(Outcome::Placed(runs)) => runs
                 .iter()
@@ -135,7 +148,8 @@ impl Clients {
                         // Another copy may have been stored although this one was refused.
                         Placed::Refused(code) if unsure => unknown(count, code),
                         Placed::Refused(code) => {
-                            *self.totals.refused.entry(code.text()).or_default() += u64::from(run.count);
+                            *self.totals.refused.entry(code.text()).or_default() +=
+                                u64::from(run.count);
                             refused(count, code)
                         }
                     }

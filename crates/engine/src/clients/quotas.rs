@@ -108,7 +108,12 @@ impl Clients {
     }
 
     /// Removes a closed session.
-    pub(crate) fn closes(&mut self, connection: ConnectionId, producer: ProducerId, shard: ShardId) {
+    pub(crate) fn closes(
+        &mut self,
+        connection: ConnectionId,
+        producer: ProducerId,
+        shard: ShardId,
+    ) {
         let Some(name) = self.name_of(connection).cloned() else { return };
         let Some(state) = self.connections.get_mut(&connection) else { return };
         let Some(shards) = state.sessions.get_mut(&producer) else { return };
@@ -124,8 +129,11 @@ impl Clients {
     /// Sends keepalives to clients that are paused, because the node does not read their pings.
     pub(crate) fn send_keepalives(&mut self, cx: &mut Context) {
         let mut waiting = Vec::new();
-        for usage in
-            self.principals.principals.values_mut().filter(|usage| usage.next_keepalive <= cx.now.monotonic)
+        for usage in self
+            .principals
+            .principals
+            .values_mut()
+            .filter(|usage| usage.next_keepalive <= cx.now.monotonic)
         {
             if usage.paused_until() > cx.now.monotonic {
                 usage.next_keepalive = cx.now.monotonic + ALIVE_PAUSE;
@@ -170,7 +178,13 @@ impl Clients {
 
     /// Counts a received frame of `messages` messages against the rates. The frame is accepted in
     /// any case.
-    pub(crate) fn charge(&mut self, cx: &mut Context, connection: ConnectionId, messages: u64, bytes: u64) {
+    pub(crate) fn charge(
+        &mut self,
+        cx: &mut Context,
+        connection: ConnectionId,
+        messages: u64,
+        bytes: u64,
+    ) {
         let Some(name) = self.name_of(connection).cloned() else { return };
         let quotas = cx.shards.quotas_of(&name);
         let Some(usage) = self.principals.principals.get_mut(&name) else { return };
@@ -190,7 +204,12 @@ impl Clients {
     }
 
     /// Whether a principal may have `bytes` more in flight here.
-    pub(crate) fn has_capacity_in_flight(&self, cx: &Context, connection: ConnectionId, bytes: u64) -> bool {
+    pub(crate) fn has_capacity_in_flight(
+        &self,
+        cx: &Context,
+        connection: ConnectionId,
+        bytes: u64,
+    ) -> bool {
         let Some(name) = self.name_of(connection) else { return true };
         let max = cx.shards.quotas_of(name).of(Quota::InFlight);
         let used = self.principals.principals.get(name).map_or(0, |usage| usage.in_flight_bytes);
@@ -255,7 +274,10 @@ mod tests {
         rate.charge(at(500), 1000, 100);
         assert_eq!(rate.paid_until, at(10_500), "however much came");
         rate.charge(at(60_000), 100, 100);
-        assert!(rate.paid_until <= at(60_000), "what was not used for long is no more than a second's worth");
+        assert!(
+            rate.paid_until <= at(60_000),
+            "what was not used for long is no more than a second's worth"
+        );
     }
 
     #[test]

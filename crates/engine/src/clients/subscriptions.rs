@@ -13,8 +13,9 @@ use bytes::Bytes;
 use swarmmq_protocol::{
     error::{Code, Outcome},
     frame::{
-        Answer as Reply, Begun, Body, Credit, DeliverHeader, DeliverWriter, Held, LeaseLost, Peek, Peeked,
-        Settle, SettleAction, SettleItem, Settled, SettledRun, Subscribe, Subscribed, SubscriptionEnded,
+        Answer as Reply, Begun, Body, Credit, DeliverHeader, DeliverWriter, Held, LeaseLost, Peek,
+        Peeked, Settle, SettleAction, SettleItem, Settled, SettledRun, Subscribe, Subscribed,
+        SubscriptionEnded,
     },
     id::{Address, Attempt, ConsumerId, GroupName, NodeId, Offset, ShardId, Term},
     limits::{BATCH_MESSAGES_MAX, SUBSCRIPTIONS_PER_CONNECTION_MAX},
@@ -215,7 +216,8 @@ impl Subscriber {
         for offset in lost {
             let held = self.held.remove(&(index, offset.0));
             revoked.extend(held.map(|held| Held { shard, offset: *offset, attempt: held.attempt }));
-            self.parked.retain(|parked| parked.index != index || parked.sealed_delivery.offset != *offset);
+            self.parked
+                .retain(|parked| parked.index != index || parked.sealed_delivery.offset != *offset);
         }
         revoked
     }
@@ -231,9 +233,15 @@ impl Subscriber {
 impl Shards {
     /// Request that creates a group in a shard that could not answer at `since`, when a consumer
     /// joined the group.
-    fn preparation(&self, address: &Address, group: &GroupName, since: WallTime) -> Option<ShardRequest> {
+    fn preparation(
+        &self,
+        address: &Address,
+        group: &GroupName,
+        since: WallTime,
+    ) -> Option<ShardRequest> {
         let catalog = &self.cluster_shard().state().catalog;
-        let (of, entry) = (catalog.addresses.get(&address.base())?, catalog.addresses.get(address)?);
+        let (of, entry) =
+            (catalog.addresses.get(&address.base())?, catalog.addresses.get(address)?);
         let known = catalog.group(address, group)?;
         Some(ShardRequest::Prepare {
             address: address.clone(),
@@ -268,7 +276,11 @@ impl Clients {
         self.subscribers.get(&id).map(|subscriber| subscriber.address.as_str())
     }
 
-    pub(crate) fn subscription(&self, connection: ConnectionId, number: u32) -> Option<SubscriberId> {
+    pub(crate) fn subscription(
+        &self,
+        connection: ConnectionId,
+        number: u32,
+    ) -> Option<SubscriberId> {
         self.connections.get(&connection)?.subscriptions.get(&number).copied()
     }
 
@@ -276,9 +288,10 @@ impl Clients {
         let Some(pending) = self.settlements.get_mut(&settlement) else { return };
         for (position, item) in items.iter().enumerate() {
             pending.results[usize::from(*item)] = match answer {
-                Answer::Settled(results) => {
-                    results.get(position).copied().unwrap_or((Outcome::Unknown, Some(Code::Malformed)))
-                }
+                Answer::Settled(results) => results
+                    .get(position)
+                    .copied()
+                    .unwrap_or((Outcome::Unknown, Some(Code::Malformed))),
                 Answer::Refused(code) => (Outcome::Failed, Some(*code)),
                 Answer::Unknown(code) => (Outcome::Unknown, Some(*code)),
                 _ => (Outcome::Unknown, Some(Code::Malformed)),
@@ -294,7 +307,9 @@ impl Clients {
         }
         let done = self.settlements.remove(&settlement).expect("looked at above");
         if let Some(subscriber) = self.subscribers.get_mut(&done.subscriber) {
-            for ((index, offset, attempt, ends), (outcome, code)) in done.items.iter().zip(&done.results) {
+            for ((index, offset, attempt, ends), (outcome, code)) in
+                done.items.iter().zip(&done.results)
+            {
                 let over = (*outcome == Outcome::Ok && *ends) || *code == Some(Code::LeaseLost);
                 if over {
                     subscriber.forget_held(*index, *offset, *attempt);
@@ -304,7 +319,12 @@ impl Clients {
         self.answer_settle(done.connection, done.request, &done.results);
     }
 
-    fn answer_settle(&mut self, connection: ConnectionId, request: u64, results: &[(Outcome, Option<Code>)]) {
+    fn answer_settle(
+        &mut self,
+        connection: ConnectionId,
+        request: u64,
+        results: &[(Outcome, Option<Code>)],
+    ) {
         let runs = results
             .chunk_by(|a, b| a == b)
             .map(|run| SettledRun {
@@ -322,13 +342,21 @@ impl Clients {
         match answer {
             Answer::Found(body) => match read_peeked(body) {
                 Some(peeked) => self.send(connection, request, &peeked),
-                None => self.fail(connection, request, Code::Malformed, "the leader's answer makes no sense"),
+                None => self.fail(
+                    connection,
+                    request,
+                    Code::Malformed,
+                    "the leader's answer makes no sense",
+                ),
             },
             Answer::Refused(code) => self.fail(connection, request, code, code.text()),
             _ => {
                 let code = Code::NotLeader;
-                let reply =
-                    Reply { outcome: Outcome::Unknown, code: code.number(), message: code.text().to_owned() };
+                let reply = Reply {
+                    outcome: Outcome::Unknown,
+                    code: code.number(),
+                    message: code.text().to_owned(),
+                };
                 self.send(connection, request, &reply);
             }
         }
@@ -348,7 +376,12 @@ impl Clients {
             return self.fail(connection, request, Code::Limit, why);
         }
         if subscriptions.contains_key(&frame.subscription) {
-            return self.fail(connection, request, Code::Exists, "this subscription number is in use");
+            return self.fail(
+                connection,
+                request,
+                Code::Exists,
+                "this subscription number is in use",
+            );
         }
         self.operate(cx, connection, request, OperationRequest::Subscribe(frame));
     }
@@ -377,7 +410,8 @@ impl Clients {
         }
         let catalog = &cx.shards.cluster_shard().state().catalog;
         let known = catalog.addresses.get(&frame.address);
-        let Some((entry, group)) = known.and_then(|entry| Some((entry, entry.groups.get(&frame.group)?)))
+        let Some((entry, group)) =
+            known.and_then(|entry| Some((entry, entry.groups.get(&frame.group)?)))
         else {
             self.fail(connection, request, Code::GroupRemoved, "the group was removed meanwhile");
             return;
@@ -434,7 +468,11 @@ impl Clients {
         if let Some(since) = feed.late_since {
             let (address, group) = (subscriber.address.clone(), subscriber.group.clone());
             if let Some(shard_request) = cx.shards.preparation(&address, &group, since) {
-                cx.actions.request(index, shard_request, Purpose::Join { subscriber: id, shard: index });
+                cx.actions.request(
+                    index,
+                    shard_request,
+                    Purpose::Join { subscriber: id, shard: index },
+                );
                 return;
             }
         }
@@ -457,8 +495,8 @@ impl Clients {
         cx.actions.request(index, shard_request, Purpose::Join { subscriber: id, shard: index });
     }
 
-    /// Adds to a join request what the consumer holds at the moment when it is sent. The consumer may
-    /// have lost leases while the request waited for a leader.
+    /// Adds to a join request what the consumer holds at the moment when it is sent. The consumer
+    /// may have lost leases while the request waited for a leader.
     pub(crate) fn complete_join(&self, shard: ShardIndex, request: &mut ShardRequest) {
         if let ShardRequest::Join { subscriber, held, observes, .. } = request
             && let Some(subscriber) = self.subscribers.get(&SubscriberId(*subscriber))
@@ -478,7 +516,11 @@ impl Clients {
     ) {
         let Some(subscriber) = self.subscribers.get_mut(&id) else {
             if matches!(answer, Answer::Joined { .. }) {
-                cx.actions.notify(from, index, ShardRequest::Leave { subscriber: id.0, gives_back: false });
+                cx.actions.notify(
+                    from,
+                    index,
+                    ShardRequest::Leave { subscriber: id.0, gives_back: false },
+                );
             }
             return;
         };
@@ -496,8 +538,8 @@ impl Clients {
         }
     }
 
-    /// A shard does not deliver. The subscription works with the other shards meanwhile, if there is
-    /// any that does.
+    /// A shard does not deliver. The subscription works with the other shards meanwhile, if there
+    /// is any that does.
     fn join_refused(&mut self, cx: &mut Context, id: SubscriberId, index: ShardIndex, code: Code) {
         let Some(subscriber) = self.subscribers.get_mut(&id) else { return };
         let is_fed = subscriber.feeds.values().any(|feed| feed.from.is_some());
@@ -572,7 +614,8 @@ impl Clients {
         let subscriber = self.subscribers.get_mut(&id).expect("the caller looked it up");
         let Some((request, lost)) = subscriber.opening.take() else { return };
         let connection = subscriber.connection;
-        let terms = subscriber.feeds.iter().filter_map(|(index, feed)| Some((*index, feed.from?.1)));
+        let terms =
+            subscriber.feeds.iter().filter_map(|(index, feed)| Some((*index, feed.from?.1)));
         let terms = terms.collect::<Vec<_>>();
         let shards = terms.into_iter().map(|(index, term)| (cx.shards[index].id(), term)).collect();
         self.send(connection, request, &Subscribed { shards, lost });
@@ -603,8 +646,12 @@ impl Clients {
                 None => !feed.joining,
             })
         };
-        let ids: Vec<SubscriberId> =
-            self.subscribers.iter().filter(|(_, subscriber)| stale(subscriber)).map(|(id, _)| *id).collect();
+        let ids: Vec<SubscriberId> = self
+            .subscribers
+            .iter()
+            .filter(|(_, subscriber)| stale(subscriber))
+            .map(|(id, _)| *id)
+            .collect();
         for id in ids {
             self.join(cx, id, index);
         }
@@ -661,7 +708,11 @@ impl Clients {
             }
         }
         for (node, index, messages, bytes) in grants {
-            cx.actions.notify(node, index, ShardRequest::Credit { subscriber: id.0, messages, bytes });
+            cx.actions.notify(
+                node,
+                index,
+                ShardRequest::Credit { subscriber: id.0, messages, bytes },
+            );
         }
     }
 
@@ -689,7 +740,8 @@ impl Clients {
             subscriber.capacity.bytes -= parked.sealed_delivery.sealed.len() as i64;
             // The consumer gets the remaining time of its lease.
             let waited = cx.now.monotonic.since(parked.since).as_millis() as u32;
-            parked.sealed_delivery.lease_millis = parked.sealed_delivery.lease_millis.saturating_sub(waited);
+            parked.sealed_delivery.lease_millis =
+                parked.sealed_delivery.lease_millis.saturating_sub(waited);
             ready.push(parked);
         }
         for sealed_deliveries in ready.chunk_by(|a, b| (a.index, a.term) == (b.index, b.term)) {
@@ -718,7 +770,8 @@ impl Clients {
                 let is_late = cx.now.monotonic.since(parked.since) >= PARKED_TIME_MAX;
                 // A join request that is under way has just told the new leader that the consumer
                 // holds this message. The message goes back to that leader once it delivers.
-                let feed = subscriber.feeds.get(&parked.index).filter(|feed| is_late && !feed.joining);
+                let feed =
+                    subscriber.feeds.get(&parked.index).filter(|feed| is_late && !feed.joining);
                 let Some((node, term)) = feed.and_then(|feed| feed.from) else {
                     oldest = Some(oldest.map_or(parked.since, |oldest| oldest.min(parked.since)));
                     subscriber.parked.push_back(parked);
@@ -743,10 +796,18 @@ impl Clients {
 
     /// Whether a message waits here until `consumer` has credit for it. For observers outside the
     /// engine.
-    pub fn parks(&self, cx: &Context, consumer: ConsumerId, shard: ShardId, offset: Offset) -> bool {
+    pub fn parks(
+        &self,
+        cx: &Context,
+        consumer: ConsumerId,
+        shard: ShardId,
+        offset: Offset,
+    ) -> bool {
         let mine = self.subscribers.values().filter(|subscriber| subscriber.consumer == consumer);
         let mut parked = mine.flat_map(|subscriber| &subscriber.parked);
-        parked.any(|parked| cx.shards[parked.index].id() == shard && parked.sealed_delivery.offset == offset)
+        parked.any(|parked| {
+            cx.shards[parked.index].id() == shard && parked.sealed_delivery.offset == offset
+        })
     }
 
     /// Handles messages from a leader for a consumer of this node.
@@ -759,8 +820,10 @@ impl Clients {
         sealed_deliveries: Vec<SealedDelivery>,
     ) {
         let Some(subscriber) = self.subscribers.get_mut(&id) else { return };
-        let bytes: i64 =
-            sealed_deliveries.iter().map(|sealed_delivery| sealed_delivery.sealed.len() as i64).sum();
+        let bytes: i64 = sealed_deliveries
+            .iter()
+            .map(|sealed_delivery| sealed_delivery.sealed.len() as i64)
+            .sum();
         // The sender counts all of them against its credit, whatever happens to them here.
         if let Some(share) = subscriber.shares.get_mut(&from.0) {
             share.messages -= sealed_deliveries.len() as i64;
@@ -781,11 +844,13 @@ impl Clients {
             let shard = cx.shards[index].id();
             lost.retain(|(of, offset)| {
                 *of != shard
-                    || !sealed_deliveries.iter().any(|sealed_delivery| sealed_delivery.offset == *offset)
+                    || !sealed_deliveries
+                        .iter()
+                        .any(|sealed_delivery| sealed_delivery.offset == *offset)
             });
         }
-        let fits =
-            subscriber.parked.is_empty() && subscriber.capacity.messages >= sealed_deliveries.len() as i64;
+        let fits = subscriber.parked.is_empty()
+            && subscriber.capacity.messages >= sealed_deliveries.len() as i64;
         if fits {
             subscriber.capacity.messages -= sealed_deliveries.len() as i64;
             subscriber.capacity.bytes -= bytes;
@@ -805,7 +870,10 @@ impl Clients {
         // The client reports credit in large steps. The rest of it goes to leaders that have used
         // up their share.
         let spent = |subscriber: &Subscriber| {
-            subscriber.shares.get(&from.0).is_some_and(|share| share.messages <= 0 || share.bytes <= 0)
+            subscriber
+                .shares
+                .get(&from.0)
+                .is_some_and(|share| share.messages <= 0 || share.bytes <= 0)
         };
         if self.subscribers.get(&id).is_some_and(spent) {
             self.share(cx, id);
@@ -865,7 +933,9 @@ impl Clients {
             subscriber.forget_held(index, *offset, *attempt);
             let parked = subscriber.parked.len();
             subscriber.parked.retain(|Parked { index: of, sealed_delivery, .. }| {
-                *of != index || sealed_delivery.offset != *offset || sealed_delivery.attempt != *attempt
+                *of != index
+                    || sealed_delivery.offset != *offset
+                    || sealed_delivery.attempt != *attempt
             });
             if subscriber.parked.len() == parked {
                 revoked.push(Held { shard, offset: *offset, attempt: *attempt });
@@ -887,14 +957,19 @@ impl Clients {
     ) {
         let count = frame.items.len();
         let Some(id) = self.subscription(connection, frame.subscription) else {
-            self.answer_settle(connection, request, &vec![(Outcome::Failed, Some(Code::LeaseLost)); count]);
+            self.answer_settle(
+                connection,
+                request,
+                &vec![(Outcome::Failed, Some(Code::LeaseLost)); count],
+            );
             return;
         };
         // No subscription is fed by the cluster's own shard.
         let no_feed = cx.shards.cluster();
         let shards = frame.items.iter().map(|item| cx.shards.find(item.shard).unwrap_or(no_feed));
         let shards: Vec<ShardIndex> = shards.collect();
-        let subscriber = self.subscribers.get_mut(&id).expect("a connection's subscriptions are known");
+        let subscriber =
+            self.subscribers.get_mut(&id).expect("a connection's subscriptions are known");
         let has_bug = cx.config.bugs.has(Bug::AckWithoutLease);
         let mut pending = PendingFrame {
             connection,
@@ -920,7 +995,8 @@ impl Clients {
                 pending.results[position] = (Outcome::Failed, Some(Code::NotLeader));
                 continue;
             };
-            let (_, items, positions) = lists.entry(index).or_insert_with(|| (node, Vec::new(), Vec::new()));
+            let (_, items, positions) =
+                lists.entry(index).or_insert_with(|| (node, Vec::new(), Vec::new()));
             // The lease was reclaimed in this term, whatever term the consumer has for it.
             items.push(SettleItem { term, ..item.clone() });
             positions.push(position as u16);
@@ -948,7 +1024,8 @@ impl Clients {
             let Some(index) = cx.shards.find(item.shard) else { continue };
             let Some(subscriber) = self.subscribers.get_mut(&id) else { return };
             let held = subscriber.held.get_mut(&(index, item.offset.0));
-            let waiting = |held: &&mut Holding| held.attempt == item.attempt && held.stage == Stage::Waiting;
+            let waiting =
+                |held: &&mut Holding| held.attempt == item.attempt && held.stage == Stage::Waiting;
             if let Some(held) = held.filter(waiting) {
                 held.stage = Stage::Begun;
                 lists.entry(index).or_default().push((item.offset, item.attempt));
@@ -957,7 +1034,8 @@ impl Clients {
         for (index, items) in lists {
             // Without a leader the report is dropped. The next leader gets it when the subscription
             // joins.
-            let feed = self.subscribers.get(&id).and_then(|subscriber| subscriber.feeds.get(&index));
+            let feed =
+                self.subscribers.get(&id).and_then(|subscriber| subscriber.feeds.get(&index));
             if let Some((node, _)) = feed.and_then(|feed| feed.from) {
                 let request = ShardRequest::Begun { subscriber: id.0, items, is_presumed: false };
                 cx.actions.notify(node, index, request);
@@ -1028,7 +1106,13 @@ impl Clients {
     }
 
     /// Ends a subscription and sends the reason to its consumer.
-    pub(crate) fn end_subscription(&mut self, cx: &mut Context, id: SubscriberId, code: Code, why: &str) {
+    pub(crate) fn end_subscription(
+        &mut self,
+        cx: &mut Context,
+        id: SubscriberId,
+        code: Code,
+        why: &str,
+    ) {
         let Some(subscriber) = self.subscribers.get(&id) else { return };
         let (connection, subscription) = (subscriber.connection, subscriber.number());
         let opening = subscriber.opening_request();
@@ -1057,14 +1141,25 @@ impl Clients {
     }
 
     /// Reads messages without leasing them, from any shard.
-    pub(crate) fn peek(&mut self, cx: &mut Context, connection: ConnectionId, request: u64, frame: Peek) {
+    pub(crate) fn peek(
+        &mut self,
+        cx: &mut Context,
+        connection: ConnectionId,
+        request: u64,
+        frame: Peek,
+    ) {
         let Some(index) = cx.shards.find(frame.shard) else {
             self.fail(connection, request, Code::WrongShard, "no such shard");
             return;
         };
         let Some(state) = self.connections.get_mut(&connection) else { return };
         if state.peeks >= OPEN_REQUESTS_MAX {
-            self.fail(connection, request, Code::Busy, "too many pending requests on this connection");
+            self.fail(
+                connection,
+                request,
+                Code::Busy,
+                "too many pending requests on this connection",
+            );
             return;
         }
         state.peeks += 1;

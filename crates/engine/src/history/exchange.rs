@@ -1,5 +1,5 @@
-//! Keeps the journals equal. A node pushes its new events to all others. It pulls what it has missed
-//! from one node at a time, by version vector. Both use the lowest priority.
+//! Keeps the journals equal. A node pushes its new events to all others. It pulls what it has
+//! missed from one node at a time, by version vector. Both use the lowest priority.
 //!
 //! Source: A. Demers and others, "Epidemic algorithms for replicated database maintenance", 1987.
 
@@ -48,7 +48,11 @@ impl Exchange {
 
     pub(super) fn offer(cx: &mut Context, part: &Part) {
         for node in cx.reach.nodes() {
-            cx.actions.send(node, Class::Bulk, PeerMessage::History(HistoryMessage::Pushed(part.clone())));
+            cx.actions.send(
+                node,
+                Class::Bulk,
+                PeerMessage::History(HistoryMessage::Pushed(part.clone())),
+            );
         }
     }
 

@@ -71,7 +71,10 @@ pub(crate) fn read(this: &Node, peaks: (Duration, Duration)) -> Reading {
         traces_dropped: this.shards().iter().map(|shard| shard.traces_dropped()).sum(),
         processor_ms: this.reports.processor_time.as_millis() as u64,
         connections: this.clients.connection_count() as u64,
-        queued: led.flat_map(|shard| shard.state().live_segments().values()).map(|live| live.messages).sum(),
+        queued: led
+            .flat_map(|shard| shard.state().live_segments().values())
+            .map(|live| live.messages)
+            .sum(),
         fsync_us: peaks.0.as_micros() as u64,
         lag_us: peaks.1.as_micros() as u64,
         free_bytes: this.storage.free_bytes(),
@@ -113,7 +116,9 @@ impl Measurements {
         for (is_disk, us) in [(false, measured.lag_us), (true, measured.fsync_us)] {
             // A process that does not run notices the end of a sync late.
             let own_us = if is_disk { us.saturating_sub(measured.lag_us) } else { us };
-            events.extend((own_us >= STALL_US).then_some(Body::Stall { is_disk, duration_ms: us / 1_000 }));
+            events.extend(
+                (own_us >= STALL_US).then_some(Body::Stall { is_disk, duration_ms: us / 1_000 }),
+            );
         }
         self.recent.truncate(RECENT_MAX - 1);
         self.recent.push_front(measured.clone());
@@ -128,7 +133,8 @@ impl Measurements {
         }
         for ((length_ms, event), (number, open)) in INTERVALS.into_iter().zip(&mut self.open) {
             open.merge(&measured);
-            if number.replace(time.0 / length_ms).is_some_and(|before| before != time.0 / length_ms) {
+            if number.replace(time.0 / length_ms).is_some_and(|before| before != time.0 / length_ms)
+            {
                 events.push(event(std::mem::take(open)));
             }
         }
@@ -205,16 +211,25 @@ impl Measurements {
 /// Adds the groups that are furthest behind, and by more than a second.
 fn add_groups(cx: &Context, measured: &mut Measurement) {
     let led = cx.shards.iter().filter(|shard| shard.is_serving());
-    let queues = led.flat_map(|shard| shard.state().queues.values().map(move |queue| (shard, queue)));
+    let queues =
+        led.flat_map(|shard| shard.state().queues.values().map(move |queue| (shard, queue)));
     let queues = queues.filter(|(_, queue)| !queue.messages.is_empty());
-    let groups =
-        queues.flat_map(|(shard, queue)| queue.groups.iter().map(move |group| (shard, queue, group)));
+    let groups = queues
+        .flat_map(|(shard, queue)| queue.groups.iter().map(move |group| (shard, queue, group)));
     for (shard, queue, (name, group)) in groups.take(GROUPS_EXAMINED_MAX) {
         let Some(oldest) = queue.oldest_wanted(group) else { continue };
         let lag_ms = cx.now.wall.since(oldest.published_at).as_millis() as u64;
-        if lag_ms > measured.groups.get(Measurement::GROUPS_MAX - 1).map_or(1_000, |least| least.lag_ms) {
-            let (address, consumers) = (queue.address.to_string(), shard.consumers(&queue.address, name));
-            measured.add_group(GroupMeasurement { address, group: name.to_string(), lag_ms, consumers });
+        if lag_ms
+            > measured.groups.get(Measurement::GROUPS_MAX - 1).map_or(1_000, |least| least.lag_ms)
+        {
+            let (address, consumers) =
+                (queue.address.to_string(), shard.consumers(&queue.address, name));
+            measured.add_group(GroupMeasurement {
+                address,
+                group: name.to_string(),
+                lag_ms,
+                consumers,
+            });
         }
     }
 }

@@ -17,7 +17,9 @@ use swarmmq_protocol::{
     admin::{AdminAnswer, Problem, Severity},
     error::Code,
     frame::AdminReply,
-    history::{Body, EventId, HybridTime, Kind, Level, LinkState, Measurement, Query, Space, VectorClock},
+    history::{
+        Body, EventId, HybridTime, Kind, Level, LinkState, Measurement, Query, Space, VectorClock,
+    },
     id::NodeId,
     overrides::{Override, OverrideList},
     packet::Class,
@@ -98,7 +100,10 @@ pub(crate) struct History {
 impl History {
     pub(crate) fn new(config: &Config, now: Now) -> Self {
         let mut recorder = Recorder::new(config, now);
-        recorder.record(now.monotonic, Body::Start { version: config.version.clone(), boot: config.boot });
+        recorder.record(
+            now.monotonic,
+            Body::Start { version: config.version.clone(), boot: config.boot },
+        );
         Self {
             commands: vec![Command::Open(config.cluster, recorder.latest().process)],
             recorder,
@@ -116,7 +121,8 @@ impl History {
         }
     }
 
-    /// Records an event that happens now. A warning about the cluster also saves the recent details.
+    /// Records an event that happens now. A warning about the cluster also saves the recent
+    /// details.
     pub(crate) fn record(&mut self, cx: &Context, body: Body) {
         let (now, space) = (cx.now.monotonic, body.kind().space());
         if space == Space::Incidents && body.level() > Level::Info {
@@ -225,8 +231,8 @@ impl History {
         if was_disk_full != self.is_disk_full
             || events.iter().any(|body| matches!(body, Body::Measurement { .. }))
         {
-            let settings =
-                (!cx.shards.is_learning()).then(|| cx.shards.cluster_shard().state().catalog.history);
+            let settings = (!cx.shards.is_learning())
+                .then(|| cx.shards.cluster_shard().state().catalog.history);
             self.commands.push(Command::Maintain {
                 now: cx.now,
                 settings,
@@ -240,7 +246,8 @@ impl History {
 
     fn expire_requests(&mut self, cx: &mut Context) {
         let now = cx.now.monotonic;
-        let late = self.saves.iter().filter(|(_, (_, since, _))| now.since(*since) >= SAVE_TIME_MAX);
+        let late =
+            self.saves.iter().filter(|(_, (_, since, _))| now.since(*since) >= SAVE_TIME_MAX);
         for number in late.map(|(number, _)| *number).collect::<Vec<_>>() {
             self.saved(cx, number, Some("its disk does not respond"));
         }
@@ -294,7 +301,9 @@ impl History {
             self.exchange.pulled(cx.now.monotonic, from);
         }
         match message {
-            HistoryMessage::Seen(clock, time) => self.recorder.merge(cx.now.monotonic, &clock, time),
+            HistoryMessage::Seen(clock, time) => {
+                self.recorder.merge(cx.now.monotonic, &clock, time)
+            }
             HistoryMessage::Pull(vector) => self.commands.push(Command::Serve(from, vector)),
             HistoryMessage::Pushed(part) | HistoryMessage::Pulled(part) => {
                 part.next.into_iter().for_each(|next| self.exchange.pull_soon(from, next));
@@ -313,7 +322,8 @@ impl History {
             );
         }
         let is_admin = cx.shards.is_admin(&client.identity);
-        let withheld = query.filter.kinds.extract_if(.., |kind| kind.needs_admin() && !is_admin).collect();
+        let withheld =
+            query.filter.kinds.extract_if(.., |kind| kind.needs_admin() && !is_admin).collect();
         self.seal(cx, true);
         let number = cx.numbers.next();
         self.queries.insert(number, (client, cx.now.monotonic, withheld));
@@ -326,7 +336,12 @@ impl History {
     }
 
     /// Responds with `list` when the overrides are on disk, or cannot be written.
-    pub(crate) fn confirm_overrides(&mut self, cx: &mut Context, client: Client, list: OverrideList) {
+    pub(crate) fn confirm_overrides(
+        &mut self,
+        cx: &mut Context,
+        client: Client,
+        list: OverrideList,
+    ) {
         let number = cx.numbers.next();
         self.saves.insert(number, (client, cx.now.monotonic, list));
         self.commands.push(Command::ConfirmOverrides(number));
@@ -338,8 +353,14 @@ impl History {
         cx.actions.answer(&client, &AdminReply(AdminAnswer::Overrides(list)));
     }
 
-    pub(crate) fn journal_responded(&mut self, cx: &mut Context, response: Response, unheard: &[NodeId]) {
-        let mut send = |node, message| cx.actions.send(node, Class::Bulk, PeerMessage::History(message));
+    pub(crate) fn journal_responded(
+        &mut self,
+        cx: &mut Context,
+        response: Response,
+        unheard: &[NodeId],
+    ) {
+        let mut send =
+            |node, message| cx.actions.send(node, Class::Bulk, PeerMessage::History(message));
         match response {
             Response::Compared(node, vector) => send(node, HistoryMessage::Pull(vector)),
             Response::Served(node, part) => send(node, HistoryMessage::Pulled(part)),
@@ -362,9 +383,11 @@ impl History {
                 page.warnings.extend(self.omissions(&withheld, unheard));
                 for (process, until) in &mut page.ran_until {
                     let runs = cx.reach.hello(process.node).is_some_and(|hello| {
-                        (recorder::disk_of(hello.incarnation), hello.boot) == (process.disk, process.boot)
+                        (recorder::disk_of(hello.incarnation), hello.boot)
+                            == (process.disk, process.boot)
                     });
-                    if runs && !unheard.contains(&process.node) || *process == self.latest().process {
+                    if runs && !unheard.contains(&process.node) || *process == self.latest().process
+                    {
                         // The clock of the reader may be a little ahead.
                         *until = self.time(cx.now.monotonic).plus(SAMPLE_PAUSE);
                     }

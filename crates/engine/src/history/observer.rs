@@ -60,8 +60,12 @@ pub(crate) fn observe(this: &Node) -> Observation {
         };
         (node, state, link.rtt_us(), overlay.gossip().loss_permille(node))
     };
-    let loads =
-        view.status.nodes.iter().filter_map(|node| Some((node.id, overlay.report(node.id)?.load))).collect();
+    let loads = view
+        .status
+        .nodes
+        .iter()
+        .filter_map(|node| Some((node.id, overlay.report(node.id)?.load)))
+        .collect();
     Observation { links: overlay.links().iter().map(link).collect(), loads, view }
 }
 
@@ -113,9 +117,11 @@ impl Observer {
         self.compare_problems(now, &seen.view.status.problems, &mut events);
         if now >= self.next_full_view {
             // A little earlier, because the next observation may come late.
-            (self.view, self.next_full_view) = (None, now + (FULL_VIEW_PAUSE - Duration::from_secs(60)));
+            (self.view, self.next_full_view) =
+                (None, now + (FULL_VIEW_PAUSE - Duration::from_secs(60)));
         }
-        events.extend(seen.view.change_since(self.view.as_ref()).map(|change| Body::View { change }));
+        events
+            .extend(seen.view.change_since(self.view.as_ref()).map(|change| Body::View { change }));
         self.view = Some(seen.view);
         events
     }
@@ -123,9 +129,13 @@ impl Observer {
     fn compare_links(&mut self, seen: &Observation, events: &mut Vec<Body>) {
         for (peer, state, rtt_us, loss_permille) in seen.links.iter().copied() {
             let known = self.links.entry(peer).or_insert(LinkState::Up);
-            let limit = if *known == LinkState::Lossy { LOSSY_PERMILLE / 2 } else { LOSSY_PERMILLE };
-            let state =
-                if state == LinkState::Up && loss_permille >= limit { LinkState::Lossy } else { state };
+            let limit =
+                if *known == LinkState::Lossy { LOSSY_PERMILLE / 2 } else { LOSSY_PERMILLE };
+            let state = if state == LinkState::Up && loss_permille >= limit {
+                LinkState::Lossy
+            } else {
+                state
+            };
             let old = std::mem::replace(known, state);
             if old != state && (old, state) != (LinkState::Ended, LinkState::Closed) {
                 events.push(Body::Link { peer, state, rtt_us, loss_permille });
@@ -138,8 +148,10 @@ impl Observer {
             let is_unheard = matches!(node.state, NodeState::Dead | NodeState::Suspect)
                 && !self.nodes.contains_key(&node.id);
             // Links come a moment after a start, and after a node has joined.
-            let is_known =
-                self.problems.values().any(|open| open.is_recorded && open.problem.node == Some(node.id));
+            let is_known = self
+                .problems
+                .values()
+                .any(|open| open.is_recorded && open.problem.node == Some(node.id));
             if is_unheard && (now.since(self.started) < STARTING || !is_known) {
                 continue;
             }
@@ -166,10 +178,15 @@ impl Observer {
                 what: format!("its disk is damaged: {} lacks {lacks}", shard_name(*shard)),
             });
         }
-        let before =
-            std::mem::replace(&mut self.damaged, damage.into_iter().map(|(shard, _)| shard).collect());
+        let before = std::mem::replace(
+            &mut self.damaged,
+            damage.into_iter().map(|(shard, _)| shard).collect(),
+        );
         events.extend(
-            before.into_iter().filter(|it| !self.damaged.contains(it)).map(|shard| Body::Repair { shard }),
+            before
+                .into_iter()
+                .filter(|it| !self.damaged.contains(it))
+                .map(|shard| Body::Repair { shard }),
         );
     }
 
@@ -199,7 +216,8 @@ impl Observer {
         }
         for ((what, _), open) in ended.into_iter().filter(|(_, open)| open.is_recorded) {
             if self.problems.keys().all(|(other, _)| *other != what) {
-                let problem = Problem { meaning: String::new(), action: String::new(), ..open.problem };
+                let problem =
+                    Problem { meaning: String::new(), action: String::new(), ..open.problem };
                 events.push(Body::Problem { problem, is_solved: true });
             }
         }

@@ -75,8 +75,12 @@ pub(super) struct Recorder {
 impl Recorder {
     pub(super) fn new(config: &Config, now: Now) -> Self {
         let nonce = mix(now.wall.0) as u16;
-        let process =
-            Origin { node: config.node, disk: disk_of(config.incarnation), boot: config.boot, nonce };
+        let process = Origin {
+            node: config.node,
+            disk: disk_of(config.incarnation),
+            boot: config.boot,
+            nonce,
+        };
         Self {
             latest: EventId { process, sequence: 0 },
             seen: VectorClock::default(),
@@ -102,10 +106,12 @@ impl Recorder {
 
     /// Returns whether the time jumped.
     pub(super) fn set_clock(&mut self, clock: ClockReading) -> bool {
-        let jump_ms = clock.used_ms().saturating_sub(std::mem::replace(&mut self.clock, clock).used_ms());
+        let jump_ms =
+            clock.used_ms().saturating_sub(std::mem::replace(&mut self.clock, clock).used_ms());
         if self.waits_until.take_if(|_| clock.agreed_ms.is_some()).is_some() {
-            let shift =
-                |time: &mut HybridTime| time.0 = time.0.saturating_add_signed(jump_ms.saturating_mul(1_000));
+            let shift = |time: &mut HybridTime| {
+                time.0 = time.0.saturating_add_signed(jump_ms.saturating_mul(1_000))
+            };
             shift(&mut self.time);
             for event in self.streams.iter_mut().flat_map(|stream| &mut stream.events) {
                 shift(&mut event.time);
@@ -148,7 +154,13 @@ impl Recorder {
         self.latest.sequence += 1;
         let clock_ahead_ms = self.clock.own_ms.saturating_sub(self.clock.used_ms());
         let stream = &mut self.streams[space as usize];
-        stream.events.push(Event { id: self.latest, seen: self.seen.clone(), time, clock_ahead_ms, body });
+        stream.events.push(Event {
+            id: self.latest,
+            seen: self.seen.clone(),
+            time,
+            clock_ahead_ms,
+            body,
+        });
         let due = *stream.due.get_or_insert(now + linger(space));
         self.due = Some(self.due.map_or(due, |other| other.min(due)));
     }
@@ -157,7 +169,10 @@ impl Recorder {
     pub(super) fn clocks(&self) -> (VectorClock, HybridTime) {
         let ahead = u64::from(self.bugs.has(Bug::AnnounceUnrecordedEvent));
         let latest = EventId { sequence: self.latest.sequence + ahead, ..self.latest };
-        (self.seen.with([latest]), if self.waits_until.is_none() { self.time } else { HybridTime(0) })
+        (
+            self.seen.with([latest]),
+            if self.waits_until.is_none() { self.time } else { HybridTime(0) },
+        )
     }
 
     pub(super) fn merge(&mut self, now: Instant, clock: &VectorClock, time: HybridTime) {

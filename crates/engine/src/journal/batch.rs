@@ -107,7 +107,9 @@ impl Ranges {
     /// The set with only its first gaps. The others are requested when these are filled.
     pub(super) fn first_ones(&self) -> Self {
         let mut short = self.clone();
-        if let (Some((start, _)), Some((_, end))) = (self.ranges.get(RANGES_MAX - 1), self.ranges.last()) {
+        if let (Some((start, _)), Some((_, end))) =
+            (self.ranges.get(RANGES_MAX - 1), self.ranges.last())
+        {
             short.insert(*start..*end);
         }
         short

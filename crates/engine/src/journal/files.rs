@@ -13,7 +13,13 @@ pub trait Files {
     /// Writes at `offset`, and creates the file if it is missing. Returns the length that it had.
     ///
     /// * `is_durable`: the bytes must be synced within a second.
-    fn write(&mut self, name: &str, offset: u64, bytes: &[u8], is_durable: bool) -> Result<u64, String>;
+    fn write(
+        &mut self,
+        name: &str,
+        offset: u64,
+        bytes: &[u8],
+        is_durable: bool,
+    ) -> Result<u64, String>;
 
     /// Replaces a file.
     ///

@@ -157,7 +157,8 @@ impl<F: Files> Journal<F> {
         }
     }
 
-    /// Opens a journal for [`Journal::query`], and changes no file. Also returns the damage in words.
+    /// Opens a journal for [`Journal::query`], and changes no file. Also returns the damage in
+    /// words.
     pub fn read_only(files: F) -> Result<(Self, Vec<String>), String> {
         let mut journal = Self::new(files);
         journal.load()?;
@@ -170,7 +171,8 @@ impl<F: Files> Journal<F> {
         &mut self.files
     }
 
-    /// Carries out a command. After an error of the disk, the next [`Command::Maintain`] tries again.
+    /// Carries out a command. After an error of the disk, the next [`Command::Maintain`] tries
+    /// again.
     pub fn handle(&mut self, command: Command, out: &mut Vec<Response>) {
         let retries = matches!(command, Command::Maintain { .. });
         let failure = self.carry_out(command, out).err();
@@ -206,7 +208,9 @@ impl<F: Files> Journal<F> {
             }
             // What cannot be stored would be requested again and again.
             Command::Compare(..) if self.failure.is_some() => {}
-            Command::Compare(node, from) => out.push(Response::Compared(node, self.version_vector(from))),
+            Command::Compare(node, from) => {
+                out.push(Response::Compared(node, self.version_vector(from)))
+            }
             Command::Serve(node, theirs) => out.push(Response::Served(node, self.serve(&theirs)?)),
             Command::Query(number, query) => {
                 self.find_deleted()?;
@@ -230,17 +234,24 @@ impl<F: Files> Journal<F> {
     fn open(&mut self, out: &mut Vec<Response>) -> Result<(), String> {
         self.load()?;
         let Some((cluster, me)) = self.owner else { return Ok(()) };
-        let stored: Option<(ClusterId, Vec<Override>)> = space::read_value(&mut self.files, OVERRIDES)?;
+        let stored: Option<(ClusterId, Vec<Override>)> =
+            space::read_value(&mut self.files, OVERRIDES)?;
         if stored.is_none() && self.had_overrides(me)? {
             out.push(damage_found("the saved overrides of this node are damaged or missing"));
             self.are_overrides_saved = false;
         }
-        out.extend(stored.filter(|(of, _)| *of == cluster).map(|(_, all)| Response::Overrides(all)));
+        out.extend(
+            stored.filter(|(of, _)| *of == cluster).map(|(_, all)| Response::Overrides(all)),
+        );
         if let Some((previous, last_event_ms)) =
             self.ran_until().into_iter().rfind(|(it, _)| is_earlier(*it, me))
         {
-            let stops = self.events(&Filter { since: last_event_ms, ..Filter::of(&[Kind::Stop]) })?;
-            if !stops.iter().any(|event| event.id.process == previous && event.body.kind() == Kind::Stop) {
+            let stops =
+                self.events(&Filter { since: last_event_ms, ..Filter::of(&[Kind::Stop]) })?;
+            if !stops
+                .iter()
+                .any(|event| event.id.process == previous && event.body.kind() == Kind::Stop)
+            {
                 out.push(Response::Found(Box::new(Body::Crash { last_event_ms })));
             }
         }
@@ -248,7 +259,8 @@ impl<F: Files> Journal<F> {
     }
 
     fn had_overrides(&mut self, me: Origin) -> Result<bool, String> {
-        let is_own = |event: &Event| event.body.kind() == Kind::Override && is_earlier(event.id.process, me);
+        let is_own =
+            |event: &Event| event.body.kind() == Kind::Override && is_earlier(event.id.process, me);
         Ok(self.files.list()?.iter().any(|name| name == OVERRIDES)
             || self.events(&Filter::of(&[Kind::Override]))?.iter().any(is_own))
     }
@@ -257,7 +269,9 @@ impl<F: Files> Journal<F> {
     fn find_deleted(&mut self) -> Result<(), String> {
         let names = BTreeSet::from_iter(self.files.list()?);
         self.are_overrides_saved &= self.overrides.is_empty() || names.contains(OVERRIDES);
-        self.spaces.iter_mut().try_for_each(|segments| segments.find_deleted(&mut self.files, &names))
+        self.spaces
+            .iter_mut()
+            .try_for_each(|segments| segments.find_deleted(&mut self.files, &names))
     }
 
     fn take_damage(&mut self) -> Vec<String> {
@@ -282,18 +296,27 @@ impl<F: Files> Journal<F> {
     }
 
     fn append(&mut self, mut batches: Vec<Batch>) -> Result<(), String> {
-        batches.retain(|batch| batch.is_valid() && (!self.is_disk_full || is_rare(batch.stream.space)));
+        batches.retain(|batch| {
+            batch.is_valid() && (!self.is_disk_full || is_rare(batch.stream.space))
+        });
         batches.sort_by_key(|batch| batch.stream.space);
         let me = self.owner.map(|(_, me)| me);
-        for batch in batches.iter().filter(|batch| me.is_some_and(|me| is_earlier(batch.stream.process, me)))
+        for batch in
+            batches.iter().filter(|batch| me.is_some_and(|me| is_earlier(batch.stream.process, me)))
         {
-            self.spaces.get_mut(batch.stream.space as usize).into_iter().for_each(Segments::expect_files);
+            self.spaces
+                .get_mut(batch.stream.space as usize)
+                .into_iter()
+                .for_each(Segments::expect_files);
         }
         let mut result = Ok(());
         for batches in batches.chunk_by(|a, b| a.stream.space == b.stream.space) {
             let space = batches[0].stream.space;
-            let segments = self.spaces.get_mut(space as usize).ok_or_else(|| "it is not open".to_owned());
-            if let Err(error) = segments.and_then(|segments| segments.append(&mut self.files, batches)) {
+            let segments =
+                self.spaces.get_mut(space as usize).ok_or_else(|| "it is not open".to_owned());
+            if let Err(error) =
+                segments.and_then(|segments| segments.append(&mut self.files, batches))
+            {
                 let waiting: usize = self.unwritten.iter().map(|batch| batch.events.len()).sum();
                 if is_rare(space) && waiting < UNWRITTEN_BYTES_MAX {
                     self.unwritten.extend_from_slice(batches);
@@ -306,7 +329,12 @@ impl<F: Files> Journal<F> {
 
     fn save_overrides(&mut self) -> Result<(), String> {
         if let Some((cluster, _)) = self.owner.filter(|_| !self.are_overrides_saved) {
-            space::write_value(&mut self.files, OVERRIDES, &(cluster, self.overrides.clone()), true)?;
+            space::write_value(
+                &mut self.files,
+                OVERRIDES,
+                &(cluster, self.overrides.clone()),
+                true,
+            )?;
             self.are_overrides_saved = true;
         }
         Ok(())
@@ -335,8 +363,11 @@ impl<F: Files> Journal<F> {
     pub fn version_vector(&self, from: Option<Stream>) -> VersionVector {
         let all = self.spaces.iter().flat_map(Segments::known);
         let mut all = all.filter(|(stream, _)| Some(*stream) >= from);
-        let streams =
-            all.by_ref().take(STREAMS_MAX).map(|(stream, ranges)| (stream, ranges.first_ones())).collect();
+        let streams = all
+            .by_ref()
+            .take(STREAMS_MAX)
+            .map(|(stream, ranges)| (stream, ranges.first_ones()))
+            .collect();
         VersionVector {
             from,
             until: all.next().map(|(stream, _)| stream),

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use swarmmq_protocol::history::{
-    Body, Cursor, Event, EventId, Filter, HybridTime, Kind, Page, Query, Space, VectorClock, decode_events,
-    encode_events, in_causal_order,
+    Body, Cursor, Event, EventId, Filter, HybridTime, Kind, Page, Query, Space, VectorClock,
+    decode_events, encode_events, in_causal_order,
 };
 
 use super::{Batch, Files, Journal};
@@ -21,23 +21,33 @@ impl<F: Files> Journal<F> {
         if self.spaces.is_empty() {
             return Err("it is not open".to_owned());
         }
-        let mut positions =
-            if query.cursor.journal == journal { query.cursor.positions.clone() } else { Vec::new() };
+        let mut positions = if query.cursor.journal == journal {
+            query.cursor.positions.clone()
+        } else {
+            Vec::new()
+        };
         positions.resize(Space::ALL.len(), (0, 0));
         let (mut events, mut viewers, mut read) = (Vec::new(), BTreeSet::new(), 0);
-        let is_full = |read: usize, events: &[u8]| read == SEGMENTS_MAX || events.len() >= PAGE_BYTES;
+        let is_full =
+            |read: usize, events: &[u8]| read == SEGMENTS_MAX || events.len() >= PAGE_BYTES;
         for space in Space::ALL.iter().filter(|space| filter.reads(**space)) {
-            let (segments, position) = (&mut self.spaces[*space as usize], &mut positions[*space as usize]);
+            let (segments, position) =
+                (&mut self.spaces[*space as usize], &mut positions[*space as usize]);
             while !is_full(read, &events)
-                && let Some((number, end)) = segments.next_segment(*position, filter.since..=filter.until)
+                && let Some((number, end)) =
+                    segments.next_segment(*position, filter.since..=filter.until)
             {
                 let from = *position;
                 let batches = segments.read(&mut self.files, number)?.into_iter();
-                let mut batches = batches.filter(|(offset, _)| (number, *offset) >= from).peekable();
+                let mut batches =
+                    batches.filter(|(offset, _)| (number, *offset) >= from).peekable();
                 while let Some((_, batch)) = batches.next_if(|_| events.len() < PAGE_BYTES) {
                     let found = matching(&batch, segments.gap_before(&batch), filter);
                     viewers.extend(
-                        found.iter().filter(|it| it.body.kind() == Kind::View).map(|it| it.id.process),
+                        found
+                            .iter()
+                            .filter(|it| it.body.kind() == Kind::View)
+                            .map(|it| it.id.process),
                     );
                     events.extend_from_slice(&encode_events(&found));
                 }
@@ -45,7 +55,8 @@ impl<F: Files> Journal<F> {
                 read += 1;
             }
         }
-        let mut ran_until = if viewers.is_empty() { Vec::new() } else { Vec::from_iter(self.ran_until()) };
+        let mut ran_until =
+            if viewers.is_empty() { Vec::new() } else { Vec::from_iter(self.ran_until()) };
         ran_until.retain(|(process, _)| viewers.contains(process));
         let is_last = !is_full(read, &events);
         Ok(Page {

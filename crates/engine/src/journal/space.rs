@@ -1,5 +1,5 @@
-//! The files of one space: segments `NAME-NUMBER` with one record per batch, and `NAME-index`, which
-//! says what has expired.
+//! The files of one space: segments `NAME-NUMBER` with one record per batch, and `NAME-index`,
+//! which says what has expired.
 //!
 //! Records have the layout of the log's (`log/record.rs`), without its hash chain: each one stands
 //! alone, so damage costs only the records that it touches.
@@ -39,7 +39,9 @@ fn read_records<T: Value>(segment: u32, bytes: &Bytes) -> (Vec<(u32, T)>, u64) {
     let (mut values, mut intact, mut at) = (Vec::new(), 0, 0);
     while at < bytes.len() {
         let found = record::read(SegmentId { log_id: JOURNAL_ID, segment }, &bytes[at..]);
-        match found.and_then(|found| Some((T::from_bytes(bytes.slice_ref(found.body)).ok()?, found.bytes))) {
+        match found
+            .and_then(|found| Some((T::from_bytes(bytes.slice_ref(found.body)).ok()?, found.bytes)))
+        {
             Some((value, length)) => {
                 values.push((at as u32, value));
                 (intact, at) = (intact + length as u64, at + length);
@@ -122,8 +124,13 @@ pub(super) struct Segments {
 }
 
 impl Segments {
-    pub(super) fn load(files: &mut dyn Files, space: Space, names: &[String]) -> Result<Self, String> {
-        let index: Index = read_value(files, &format!("{}-index", space.name()))?.unwrap_or_default();
+    pub(super) fn load(
+        files: &mut dyn Files,
+        space: Space,
+        names: &[String],
+    ) -> Result<Self, String> {
+        let index: Index =
+            read_value(files, &format!("{}-index", space.name()))?.unwrap_or_default();
         let mut this = Self {
             space,
             segments: BTreeMap::new(),
@@ -165,7 +172,11 @@ impl Segments {
 
     /// The intact batches of a segment, with their offsets. What is damaged counts as missing from
     /// now on.
-    pub(super) fn read(&mut self, files: &mut dyn Files, number: u32) -> Result<Vec<(u32, Batch)>, String> {
+    pub(super) fn read(
+        &mut self,
+        files: &mut dyn Files,
+        number: u32,
+    ) -> Result<Vec<(u32, Batch)>, String> {
         let (name, known) = (self.name(number), self.segments.get(&number));
         let mut bytes = files.read(&name)?;
         // Beyond it may be the rest of a write that failed.
@@ -208,7 +219,10 @@ impl Segments {
     pub(super) fn expect_files(&mut self) {
         // Measurements wait before they are written, so a crash explains their loss.
         if std::mem::take(&mut self.was_empty) && self.space <= Space::Traces {
-            self.damage.push(format!("the journal files {}-* were missing at the start", self.space.name()));
+            self.damage.push(format!(
+                "the journal files {}-* were missing at the start",
+                self.space.name()
+            ));
         }
     }
 
@@ -224,7 +238,9 @@ impl Segments {
             self.segments.iter().find_map(|(number, it)| it.is_damaged.then_some(*number))
         {
             let mut bytes = Vec::new();
-            self.read(files, number)?.iter().for_each(|(_, batch)| put_record(&mut bytes, number, batch));
+            self.read(files, number)?
+                .iter()
+                .for_each(|(_, batch)| put_record(&mut bytes, number, batch));
             self.rewrites += 1;
             if bytes.is_empty() {
                 self.remove(files, &[number])?;
@@ -238,18 +254,25 @@ impl Segments {
         Ok(())
     }
 
-    pub(super) fn append(&mut self, files: &mut dyn Files, batches: &[Batch]) -> Result<(), String> {
+    pub(super) fn append(
+        &mut self,
+        files: &mut dyn Files,
+        batches: &[Batch],
+    ) -> Result<(), String> {
         let mut rest = batches.iter().filter(|batch| !self.has(batch)).collect::<Vec<_>>();
         rest.sort_by_key(|batch| std::cmp::Reverse((batch.times.0, batch.stream, batch.first)));
         rest.dedup_by_key(|batch| (batch.stream, batch.first));
         while let Some(next) = rest.last() {
             let (number, offset) = self.end_for(next);
             let (mut bytes, mut written) = (Vec::new(), Vec::new());
-            while let Some(batch) = rest.pop_if(|_| offset + (bytes.len() as u64) < self.segment_bytes()) {
+            while let Some(batch) =
+                rest.pop_if(|_| offset + (bytes.len() as u64) < self.segment_bytes())
+            {
                 put_record(&mut bytes, number, batch);
                 written.push(batch);
             }
-            let old_bytes = files.write(&self.name(number), offset, &bytes, self.space <= Space::Clients)?;
+            let old_bytes =
+                files.write(&self.name(number), offset, &bytes, self.space <= Space::Clients)?;
             let segment = self.segments.entry(number).or_default();
             segment.bytes += bytes.len() as u64;
             segment.intact += bytes.len() as u64;
@@ -279,8 +302,9 @@ impl Segments {
     /// Segment and offset at which to write `batch`.
     fn end_for(&self, batch: &Batch) -> (u32, u64) {
         let takes = |(number, last): &(&u32, &Segment)| {
-            let is_young =
-                last.times.is_some_and(|(first, _)| batch.times.1.since(first) < self.age_max / SEGMENTS_MIN);
+            let is_young = last
+                .times
+                .is_some_and(|(first, _)| batch.times.1.since(first) < self.age_max / SEGMENTS_MIN);
             **number + 1 == self.next_number
                 && !last.is_damaged
                 && last.bytes < self.segment_bytes()
@@ -347,14 +371,16 @@ impl Segments {
         let is_lacked = |(process, (ranges, _)): (&Origin, &(Ranges, _))| {
             ranges.iter().any(|range| theirs.lacks(Stream { space, process: *process }, &range))
         };
-        let wanted = self.segments.iter().filter(|(_, segment)| segment.contents.iter().any(is_lacked));
+        let wanted =
+            self.segments.iter().filter(|(_, segment)| segment.contents.iter().any(is_lacked));
         for number in wanted.map(|(number, _)| *number).collect::<Vec<_>>() {
             if *bytes_left == 0 {
                 break;
             }
             for (_, batch) in self.read(files, number)? {
                 if *bytes_left > 0 && theirs.lacks(batch.stream, &batch.numbers()) {
-                    *bytes_left = bytes_left.saturating_sub(batch.events.len() + record::RECORD_HEADER_BYTES);
+                    *bytes_left =
+                        bytes_left.saturating_sub(batch.events.len() + record::RECORD_HEADER_BYTES);
                     out.push(batch);
                 }
             }
@@ -362,7 +388,8 @@ impl Segments {
         Ok(())
     }
 
-    /// The next segment with records at or after a position that may be within `times`, and its length.
+    /// The next segment with records at or after a position that may be within `times`, and its
+    /// length.
     pub(super) fn next_segment(
         &self,
         (number, offset): (u32, u32),
@@ -370,9 +397,14 @@ impl Segments {
     ) -> Option<(u32, u32)> {
         let is_wanted = |(at, segment): &(&u32, &Segment)| {
             (**at > number || segment.bytes > u64::from(offset))
-                && segment.times.is_some_and(|(first, last)| first <= *times.end() && last >= *times.start())
+                && segment
+                    .times
+                    .is_some_and(|(first, last)| first <= *times.end() && last >= *times.start())
         };
-        self.segments.range(number..).find(is_wanted).map(|(number, segment)| (*number, segment.bytes as u32))
+        self.segments
+            .range(number..)
+            .find(is_wanted)
+            .map(|(number, segment)| (*number, segment.bytes as u32))
     }
 
     /// How many events are missing just before `batch`.
@@ -381,7 +413,9 @@ impl Segments {
     }
 
     pub(super) fn known(&self) -> impl Iterator<Item = (Stream, &Ranges)> {
-        self.known.iter().map(|(process, ranges)| (Stream { space: self.space, process: *process }, ranges))
+        self.known
+            .iter()
+            .map(|(process, ranges)| (Stream { space: self.space, process: *process }, ranges))
     }
 
     /// Times at which processes are known to have run.

@@ -56,7 +56,11 @@ fn measured(numbers: std::ops::Range<u64>) -> Command {
     Command::Append(numbers.map(|number| batch(number, number * 10_000, body.clone())).collect())
 }
 
-fn maintain(journal: &mut Memory, (monotonic_ms, wall_ms): (u64, u64), bytes_max: u64) -> Vec<Response> {
+fn maintain(
+    journal: &mut Memory,
+    (monotonic_ms, wall_ms): (u64, u64),
+    bytes_max: u64,
+) -> Vec<Response> {
     let now = Now { monotonic: Instant::from_millis(monotonic_ms), wall: WallTime(wall_ms) };
     let settings = Some(HistorySettings { bytes_max, ..HistorySettings::default() });
     step(journal, Command::Maintain { now, settings, is_disk_full: false })
@@ -159,7 +163,10 @@ fn rare_events_wait_for_a_full_disk() {
     let mut journal = empty();
     step(&mut journal, rare(0..1));
     journal.files().is_full = true;
-    assert_eq!(step(&mut journal, rare(1..3)), [Response::Failure(Some("no space left".to_owned()))]);
+    assert_eq!(
+        step(&mut journal, rare(1..3)),
+        [Response::Failure(Some("no space left".to_owned()))]
+    );
     assert_eq!(maintain(&mut journal, (0, 0), 1 << 30), []);
     journal.files().is_full = false;
     assert_eq!(maintain(&mut journal, (0, 0), 1 << 30), [Response::Failure(None)]);
@@ -181,10 +188,14 @@ fn a_cursor_also_finds_old_events_that_arrive_late() {
     let mut journal = empty();
     step(&mut journal, rare(5..8));
     let filter = Filter::of(&[Kind::Damage]);
-    let cursor = journal.query(&Query { filter: filter.clone(), cursor: Cursor::default() }).unwrap().cursor;
+    let cursor =
+        journal.query(&Query { filter: filter.clone(), cursor: Cursor::default() }).unwrap().cursor;
     step(&mut journal, rare(0..9));
     let events = decode_events(journal.query(&Query { filter, cursor }).unwrap().events).unwrap();
-    assert_eq!(events.iter().map(|event| event.time.wall().0).collect::<Vec<_>>(), [0, 1, 2, 3, 4, 8]);
+    assert_eq!(
+        events.iter().map(|event| event.time.wall().0).collect::<Vec<_>>(),
+        [0, 1, 2, 3, 4, 8]
+    );
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! Consumers on any node that receive messages from shards led here: joining, leaving, deliveries, and
-//! expired leases.
+//! Consumers on any node that receive messages from shards led here: joining, leaving, deliveries,
+//! and expired leases.
 
 use std::collections::BTreeSet;
 
@@ -74,8 +74,10 @@ impl Leader {
                 self.consumer_ids.insert((gateway, subscriber), id);
                 let (address, group) = (address.clone(), group.clone());
                 let shards = BTreeSet::new();
-                self.remote_consumers
-                    .insert(id, RemoteConsumer { gateway, number: subscriber, address, group, shards });
+                self.remote_consumers.insert(
+                    id,
+                    RemoteConsumer { gateway, number: subscriber, address, group, shards },
+                );
                 id
             }
         };
@@ -112,7 +114,9 @@ impl Leader {
         subscriber: u64,
         gives_back: bool,
     ) {
-        let Some(id) = self.consumer_ids.remove(&(requester.node(cx.me()), subscriber)) else { return };
+        let Some(id) = self.consumer_ids.remove(&(requester.node(cx.me()), subscriber)) else {
+            return;
+        };
         self.credits.remove(id);
         let consumer = self.remote_consumers.remove(&id).expect("every id has its consumer");
         for index in consumer.shards {
@@ -158,13 +162,21 @@ impl Leader {
 
     /// Removes all consumers of an unreachable node.
     pub(super) fn drop_consumers_of(&mut self, cx: &mut Context, gateway: NodeId) {
-        let gone: Vec<SubscriberId> =
-            self.consumer_ids.range((gateway, 0)..=(gateway, u64::MAX)).map(|(_, id)| *id).collect();
+        let gone: Vec<SubscriberId> = self
+            .consumer_ids
+            .range((gateway, 0)..=(gateway, u64::MAX))
+            .map(|(_, id)| *id)
+            .collect();
         gone.into_iter().for_each(|id| self.drop_consumer(cx, id));
     }
 
     /// Sends deliveries to their consumers' nodes, grouped by consumer into peer messages.
-    pub(super) fn deliver(&mut self, cx: &mut Context, index: ShardIndex, mut delivered: Vec<Delivered>) {
+    pub(super) fn deliver(
+        &mut self,
+        cx: &mut Context,
+        index: ShardIndex,
+        mut delivered: Vec<Delivered>,
+    ) {
         let term = cx.shards[index].term();
         delivered.sort_by_key(|delivery| delivery.subscriber);
         for deliveries in delivered.chunk_by(|a, b| a.subscriber == b.subscriber) {

@@ -33,7 +33,8 @@ use crate::{
     operations::address_views,
     reports::backlogs,
     shard::{
-        Answer, Shard, Ticket, Work, credit::Credits, delivery::SubscriberId, event::Event, state::Outcome,
+        Answer, Shard, Ticket, Work, credit::Credits, delivery::SubscriberId, event::Event,
+        state::Outcome,
     },
 };
 
@@ -64,10 +65,11 @@ pub(crate) struct AnswerCounts {
 }
 
 impl AnswerCounts {
-    /// Counts a response. It is a failure if this node's disk or log is the cause, or if the outcome
-    /// is unknown.
+    /// Counts a response. It is a failure if this node's disk or log is the cause, or if the
+    /// outcome is unknown.
     fn count(&mut self, answer: &Answer) {
-        let is_own = |code: &Code| matches!(code, Code::DiskFull | Code::LogStopped | Code::Corrupt);
+        let is_own =
+            |code: &Code| matches!(code, Code::DiskFull | Code::LogStopped | Code::Corrupt);
         self.all += 1;
         self.failures += u32::from(match answer {
             Answer::Unknown(_) => true,
@@ -141,7 +143,9 @@ impl Leader {
                 self.settle(cx, shard, requester, subscriber, &items);
             }
             ShardRequest::Peek(frame) => self.peek(cx, shard, requester, frame),
-            ShardRequest::DeadLetters(request) => self.serve_dead_letters(cx, shard, requester, request),
+            ShardRequest::DeadLetters(request) => {
+                self.serve_dead_letters(cx, shard, requester, request)
+            }
             ShardRequest::Export(request) => {
                 cx.actions.push(Action::Export { shard, requester, step: request.step })
             }
@@ -155,7 +159,9 @@ impl Leader {
                 });
             }
             ShardRequest::Backlog { address } => {
-                self.inspect(cx, shard, requester, |shard| Answer::Found(backlogs::encoded(shard, &address)));
+                self.inspect(cx, shard, requester, |shard| {
+                    Answer::Found(backlogs::encoded(shard, &address))
+                });
             }
         }
     }
@@ -169,7 +175,8 @@ impl Leader {
         find: impl FnOnce(&Shard) -> Answer,
     ) {
         let shard = &cx.shards[shard];
-        let answer = if shard.is_serving() { find(shard) } else { Answer::Refused(Code::NotLeader) };
+        let answer =
+            if shard.is_serving() { find(shard) } else { Answer::Refused(Code::NotLeader) };
         self.reply(cx, requester, answer);
     }
 
@@ -188,7 +195,13 @@ impl Leader {
         ticket
     }
 
-    fn propose(&mut self, cx: &mut Context, shard: ShardIndex, requester: Requester, event: &Event) {
+    fn propose(
+        &mut self,
+        cx: &mut Context,
+        shard: ShardIndex,
+        requester: Requester,
+        event: &Event,
+    ) {
         let ticket = self.ticket_for(cx, requester);
         let mut work = Work::default();
         cx.shards.get_mut(shard).propose(event, Some(ticket), &mut work);
@@ -221,8 +234,14 @@ impl Leader {
     }
 
     /// Sends notices of expired leases, then deliveries.
-    pub(crate) fn notify_consumers(&mut self, cx: &mut Context, shard: ShardIndex, work: &mut Work) {
-        let (expired, delivered) = (std::mem::take(&mut work.expired), std::mem::take(&mut work.delivered));
+    pub(crate) fn notify_consumers(
+        &mut self,
+        cx: &mut Context,
+        shard: ShardIndex,
+        work: &mut Work,
+    ) {
+        let (expired, delivered) =
+            (std::mem::take(&mut work.expired), std::mem::take(&mut work.delivered));
         if !expired.is_empty() {
             self.announce_expired(cx, shard, expired);
         }
@@ -237,7 +256,9 @@ impl Leader {
         match self.waiting.remove(&ticket) {
             None => self.reply(cx, Requester::Local(ticket.0), answer),
             Some(Waiting::Reply(requester)) => self.reply(cx, requester, answer),
-            Some(Waiting::Settle { settlement, items }) => self.settled(cx, settlement, &items, &answer),
+            Some(Waiting::Settle { settlement, items }) => {
+                self.settled(cx, settlement, &items, &answer)
+            }
         }
     }
 

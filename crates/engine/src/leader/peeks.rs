@@ -27,7 +27,13 @@ pub(super) struct PendingPeek {
 
 impl Leader {
     /// Reads messages without leasing them. Waits for the disk if their bytes are not in memory.
-    pub(super) fn peek(&mut self, cx: &mut Context, index: ShardIndex, requester: Requester, frame: Peek) {
+    pub(super) fn peek(
+        &mut self,
+        cx: &mut Context,
+        index: ShardIndex,
+        requester: Requester,
+        frame: Peek,
+    ) {
         if !cx.shards[index].is_serving() {
             self.reply(cx, requester, Answer::Refused(Code::NotLeader));
             return;
@@ -58,8 +64,8 @@ impl Leader {
             }
         };
         for (offset, place, length, crc, reason) in found {
-            let full =
-                items.len() == count_max || (bytes > 0 && bytes + length > frame.bytes_max.min(2 << 20));
+            let full = items.len() == count_max
+                || (bytes > 0 && bytes + length > frame.bytes_max.min(2 << 20));
             if full {
                 end = false;
                 break;
@@ -101,8 +107,12 @@ impl Leader {
     /// Retries the peeks that wait for a shard's disk reads. Refuses them if the disk is not
     /// readable.
     pub(crate) fn retry_peeks(&mut self, cx: &mut Context, shard: ShardIndex, readable: bool) {
-        let waiting: Vec<u64> =
-            self.peeks.iter().filter(|(_, peek)| peek.shard == shard).map(|(number, _)| *number).collect();
+        let waiting: Vec<u64> = self
+            .peeks
+            .iter()
+            .filter(|(_, peek)| peek.shard == shard)
+            .map(|(number, _)| *number)
+            .collect();
         for number in waiting {
             let pending = self.peeks.remove(&number).expect("listed above");
             if readable {
@@ -115,6 +125,7 @@ impl Leader {
 
     /// Drops the waiting peeks of a node that is gone.
     pub(super) fn cancel_peeks_of(&mut self, node: NodeId) {
-        self.peeks.retain(|_, peek| !matches!(peek.requester, Requester::Remote(of, _) if of == node));
+        self.peeks
+            .retain(|_, peek| !matches!(peek.requester, Requester::Remote(of, _) if of == node));
     }
 }

@@ -102,7 +102,8 @@ impl Leader {
         let queue = cx.shards[index].state().queues.get(&address);
         let queue = queue.filter(|queue| queue.revision > catalog.address_gone(&address));
         let entry = catalog.addresses.get(&address);
-        let Some(order) = queue.map(|queue| queue.order).or_else(|| entry.map(|entry| entry.order)) else {
+        let Some(order) = queue.map(|queue| queue.order).or_else(|| entry.map(|entry| entry.order))
+        else {
             return Err(self.refuse_unknown(cx, &address));
         };
         let shard_count = cx.config.shard_count;
@@ -112,7 +113,9 @@ impl Leader {
         }
         match (queue, entry) {
             // Only the size limits the backlog. Messages may wait for any time (safety rule 9).
-            (Some(queue), _) if queue.bytes >= queue.settings.backlog_bytes_max => Err(Code::BacklogFull),
+            (Some(queue), _) if queue.bytes >= queue.settings.backlog_bytes_max => {
+                Err(Code::BacklogFull)
+            }
             (None, Some(entry)) => {
                 let made = (order, entry.settings.clone(), entry.revision);
                 self.make_queue(cx, index, &address, made)

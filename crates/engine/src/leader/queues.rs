@@ -1,7 +1,7 @@
 //! Creates queues and groups in the shards led here, when they are first used.
 //!
-//! The catalog says what exists. Its revisions distinguish an address or group from an earlier one of
-//! the same name, so a node with an outdated catalog never creates anything that was removed.
+//! The catalog says what exists. Its revisions distinguish an address or group from an earlier one
+//! of the same name, so a node with an outdated catalog never creates anything that was removed.
 
 use std::time::Duration;
 
@@ -56,8 +56,15 @@ impl Leader {
         index: ShardIndex,
         request: ShardRequest,
     ) -> Result<Option<Event>, Code> {
-        let ShardRequest::Prepare { address, order, settings, revision, group, start, group_revision } =
-            request
+        let ShardRequest::Prepare {
+            address,
+            order,
+            settings,
+            revision,
+            group,
+            start,
+            group_revision,
+        } = request
         else {
             return Err(Code::Malformed);
         };
@@ -106,9 +113,11 @@ impl Leader {
         }
         let dead = base.dead_letter();
         let earlier = [Some(base), dead].into_iter().flatten();
-        let earlier = earlier.filter(|name| queues.get(name).is_some_and(|queue| queue.revision < revision));
-        let mut events: Vec<Event> =
-            earlier.map(|address| Event::QueueRemoved { address, revision: revision - 1 }).collect();
+        let earlier =
+            earlier.filter(|name| queues.get(name).is_some_and(|queue| queue.revision < revision));
+        let mut events: Vec<Event> = earlier
+            .map(|address| Event::QueueRemoved { address, revision: revision - 1 })
+            .collect();
         events.push(Event::QueueMade { address: address.clone(), order, settings, revision });
         self.propose_all(cx, index, &events);
         Ok(())
@@ -126,6 +135,10 @@ impl Leader {
         }
         let since = *unknown.entry(address.clone()).or_insert(cx.now.monotonic);
         let is_old = cx.now.monotonic.since(since) >= NEWS_TIME_MAX;
-        if is_old && cx.shards.cluster_shard().is_current() { Code::NoSuchAddress } else { Code::Busy }
+        if is_old && cx.shards.cluster_shard().is_current() {
+            Code::NoSuchAddress
+        } else {
+            Code::Busy
+        }
     }
 }

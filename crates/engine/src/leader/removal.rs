@@ -1,7 +1,7 @@
 //! Drops from the shards led here what the catalog no longer has.
 //!
-//! Catalog revisions distinguish an address or group from an earlier one of the same name. So a node
-//! with an outdated catalog never removes anything that exists.
+//! Catalog revisions distinguish an address or group from an earlier one of the same name. So a
+//! node with an outdated catalog never removes anything that exists.
 
 use std::collections::BTreeMap;
 

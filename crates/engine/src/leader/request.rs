@@ -187,7 +187,11 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
             held: vec![(Offset(5), Attempt(6))],
         },
         ShardRequest::Leave { subscriber: 1, gives_back: true },
-        ShardRequest::Begun { subscriber: 1, items: vec![(Offset(5), Attempt(6))], is_presumed: true },
+        ShardRequest::Begun {
+            subscriber: 1,
+            items: vec![(Offset(5), Attempt(6))],
+            is_presumed: true,
+        },
         ShardRequest::Credit { subscriber: 1, messages: 2, bytes: 3 },
         ShardRequest::Settle {
             subscriber: 1,
@@ -209,6 +213,9 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
             shard: ShardId(3),
             offsets: vec![Offset(4)],
         }),
-        ShardRequest::Export(ExportRequest { shard: ShardId(3), step: ExportStep::Begin { after: None } }),
+        ShardRequest::Export(ExportRequest {
+            shard: ShardId(3),
+            step: ExportStep::Begin { after: None },
+        }),
     ]
 }

@@ -1,4 +1,5 @@
-//! Settlements of deliveries: checks them one by one, and responds when the shard has decided on all.
+//! Settlements of deliveries: checks them one by one, and responds when the shard has decided on
+//! all.
 
 use swarmmq_protocol::{
     error::{Code, Outcome as MessageOutcome},
@@ -54,7 +55,8 @@ impl Leader {
                 // the lease is kept.
                 Err(Code::NotLeader)
             } else if item.action == SettleAction::Ack {
-                let checked = cx.shards.get_mut(index).check_ack(cx.now, id, item.offset, item.attempt);
+                let checked =
+                    cx.shards.get_mut(index).check_ack(cx.now, id, item.offset, item.attempt);
                 checked.map(|()| acks.push((item.offset, position as u16)))
             } else {
                 let waiting = Waiting::Settle { settlement: number, items: vec![position as u16] };
@@ -75,8 +77,8 @@ impl Leader {
         }
     }
 
-    /// Passes one settlement to its shard. Returns whether the shard has decided already. `Err`: the
-    /// lease is lost.
+    /// Passes one settlement to its shard. Returns whether the shard has decided already. `Err`:
+    /// the lease is lost.
     fn settle_one(
         &mut self,
         cx: &mut Context,
@@ -86,7 +88,9 @@ impl Leader {
         waiting: Waiting,
     ) -> Result<bool, Code> {
         let settlement = match &item.action {
-            SettleAction::Nack { delay } => Settlement::Nack { delay: *delay, reason: item.reason.clone() },
+            SettleAction::Nack { delay } => {
+                Settlement::Nack { delay: *delay, reason: item.reason.clone() }
+            }
             SettleAction::Extend { duration } => Settlement::Extend(*duration),
             SettleAction::DeadLetter => Settlement::DeadLetter { reason: item.reason.clone() },
             SettleAction::Ack | SettleAction::Release => Settlement::Release,
@@ -95,7 +99,8 @@ impl Leader {
         let lease_max = cx.shards.cluster_shard().state().catalog.lease_max();
         let ticket = self.ticket(cx, waiting);
         let shard = cx.shards.get_mut(index);
-        let decided = shard.settle(cx.now, id, item.offset, item.attempt, &settlement, lease_max, ticket);
+        let decided =
+            shard.settle(cx.now, id, item.offset, item.attempt, &settlement, lease_max, ticket);
         if decided != Ok(false) {
             self.waiting.remove(&ticket);
         }
@@ -132,7 +137,13 @@ impl Leader {
 
     /// Records a shard's decision on some items of a list of settlements. Responds after the last
     /// one.
-    pub(super) fn settled(&mut self, cx: &mut Context, settlement: u64, items: &[u16], answer: &Answer) {
+    pub(super) fn settled(
+        &mut self,
+        cx: &mut Context,
+        settlement: u64,
+        items: &[u16],
+        answer: &Answer,
+    ) {
         let Some(pending) = self.settles.get_mut(&settlement) else { return };
         let outcome = match answer {
             Answer::Committed(Outcome::Refused(code)) | Answer::Refused(code) => {

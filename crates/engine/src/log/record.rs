@@ -90,7 +90,13 @@ pub(crate) struct Label {
 
 /// Appends a record to `out`, which must end at a record boundary. Returns the record's CRC, which
 /// continues the chain.
-pub(crate) fn put(out: &mut Vec<u8>, segment_id: SegmentId, chain: u64, label: Label, body: &[&[u8]]) -> u32 {
+pub(crate) fn put(
+    out: &mut Vec<u8>,
+    segment_id: SegmentId,
+    chain: u64,
+    label: Label,
+    body: &[&[u8]],
+) -> u32 {
     let start = out.len();
     let body_bytes: usize = body.iter().map(|part| part.len()).sum();
     out.extend_from_slice(&(body_bytes as u32).to_be_bytes());
@@ -122,7 +128,8 @@ pub(crate) struct Found<'a> {
 /// match.
 pub(crate) fn read(segment_id: SegmentId, bytes: &[u8]) -> Option<Found<'_>> {
     let head = bytes.get(..RECORD_HEADER_BYTES)?;
-    let number = |at: usize| u32::from_be_bytes(head[at..at + 4].try_into().expect("4 of 40 bytes"));
+    let number =
+        |at: usize| u32::from_be_bytes(head[at..at + 4].try_into().expect("4 of 40 bytes"));
     let long = |at: usize| u64::from_be_bytes(head[at..at + 8].try_into().expect("8 of 40 bytes"));
     let body_bytes = number(0) as usize;
     if body_bytes > MAX_BODY_BYTES || head[5..8] != [0; 3] {
@@ -169,8 +176,10 @@ impl<'a> Found<'a> {
 
 /// Whether a record that ends within `bytes` could start here. A cheap test before the checksum.
 pub(super) fn could_be_record(bytes: &[u8]) -> bool {
-    let length = bytes.get(..4).map(|length| u32::from_be_bytes(length.try_into().expect("4 bytes")));
-    length.is_some_and(|length| record_bytes(length as usize) <= bytes.len()) && bytes[5..8] == [0; 3]
+    let length =
+        bytes.get(..4).map(|length| u32::from_be_bytes(length.try_into().expect("4 bytes")));
+    length.is_some_and(|length| record_bytes(length as usize) <= bytes.len())
+        && bytes[5..8] == [0; 3]
 }
 
 /// Whether a batch record could start here. A cheap test before the checksum.

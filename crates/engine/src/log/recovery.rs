@@ -9,8 +9,8 @@
 use super::{
     Config, Position, Tail,
     record::{
-        self, ALIGN, BATCH_BODY_BYTES, KIND_BATCH, RECORD_HEADER_BYTES, RecordRef, SegmentId, could_be_batch,
-        could_be_record, next_chain, record_bytes,
+        self, ALIGN, BATCH_BODY_BYTES, KIND_BATCH, RECORD_HEADER_BYTES, RecordRef, SegmentId,
+        could_be_batch, could_be_record, next_chain, record_bytes,
     },
     segment::{SEGMENT_HEADER_BYTES, SegmentHeader},
 };
@@ -120,10 +120,12 @@ impl Recovery {
                 self.foreign = true;
                 return;
             }
-            let whole = find_link(self.segment_id(sequence), bytes, at.next_multiple_of(ALIGN), proof);
+            let whole =
+                find_link(self.segment_id(sequence), bytes, at.next_multiple_of(ALIGN), proof);
             let (damaged_from, _) = self.end.take().unwrap_or((here(at), true));
             self.corrupt.push((damaged_from, here(whole)));
-            let found = record::read(self.segment_id(sequence), &bytes[whole..]).expect("it was found whole");
+            let found = record::read(self.segment_id(sequence), &bytes[whole..])
+                .expect("it was found whole");
             self.started = true;
             self.tail.chain = found.chain;
             at = self.walk(sequence, bytes, whole, visit);
@@ -137,7 +139,9 @@ impl Recovery {
 
     /// Whether a segment continues the previous one. If so, its records start behind its header.
     fn enter(&mut self, sequence: u32, bytes: &[u8]) -> bool {
-        let Some(header) = SegmentHeader::read(bytes, self.config.log_id, sequence) else { return false };
+        let Some(header) = SegmentHeader::read(bytes, self.config.log_id, sequence) else {
+            return false;
+        };
         let follows = sequence == self.tail.position.segment + 1
             && header.previous_end == self.tail.position
             && header.chain == self.tail.chain;
@@ -207,8 +211,10 @@ fn find_link(segment_id: SegmentId, bytes: &[u8], mut from: usize, proof: usize)
             chain = Some(next_chain(found.chain, found.crc));
             at += found.bytes;
         }
-        let leads_on =
-            || record::read(segment_id, &bytes[proof..]).is_some_and(|batch| Some(batch.chain) == chain);
+        let leads_on = || {
+            record::read(segment_id, &bytes[proof..])
+                .is_some_and(|batch| Some(batch.chain) == chain)
+        };
         if at == proof && leads_on() {
             return from;
         }
@@ -222,7 +228,8 @@ fn find_link(segment_id: SegmentId, bytes: &[u8], mut from: usize, proof: usize)
 fn find_batch(segment_id: SegmentId, bytes: &[u8], from: usize) -> Option<usize> {
     (from..bytes.len().saturating_sub(RECORD_HEADER_BYTES)).step_by(ALIGN).find(|at| {
         could_be_batch(&bytes[*at..])
-            && record::read(segment_id, &bytes[*at..]).is_some_and(|found| found.label.kind == KIND_BATCH)
+            && record::read(segment_id, &bytes[*at..])
+                .is_some_and(|found| found.label.kind == KIND_BATCH)
     })
 }
 

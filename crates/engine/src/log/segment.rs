@@ -48,7 +48,8 @@ impl SegmentHeader {
     /// Reads the header of a segment. `None`: it is blank, damaged in any bit, or belongs to
     /// another log or number.
     pub(super) fn read(bytes: &[u8], log_id: u128, sequence: u32) -> Option<Self> {
-        Self::read_any(bytes).filter(|header| header.log_id == log_id && header.sequence == sequence)
+        Self::read_any(bytes)
+            .filter(|header| header.log_id == log_id && header.sequence == sequence)
     }
 
     /// Whether this is the first block of a segment of another log.

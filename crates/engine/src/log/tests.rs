@@ -23,7 +23,10 @@ impl Disk {
     }
 
     fn apply(&mut self, append: &Append) {
-        append.writes.iter().for_each(|write| self.write(write.segment, write.offset as usize, &write.bytes));
+        append
+            .writes
+            .iter()
+            .for_each(|write| self.write(write.segment, write.offset as usize, &write.bytes));
     }
 
     fn recover(&self) -> (Vec<(u64, Vec<u8>)>, Verdict) {
@@ -75,7 +78,8 @@ fn write(batches: &[Vec<usize>]) -> (Disk, Append, Vec<(u64, Vec<u8>)>, Writer) 
 
 #[test]
 fn written_records_are_read_back_in_order_and_writing_continues() {
-    let (mut disk, last, records, mut writer) = write(&[vec![10, 5000, 0], vec![8000, 9000], vec![1, 2, 3]]);
+    let (mut disk, last, records, mut writer) =
+        write(&[vec![10, 5000, 0], vec![8000, 9000], vec![1, 2, 3]]);
     disk.apply(&last);
     writer.synced(last.batch);
     let (found, verdict) = disk.recover();
@@ -151,7 +155,8 @@ fn any_subset_of_sectors_of_the_last_batch_may_reach_the_disk() {
         assert!(sectors.len() <= 14, "{} sectors", sectors.len());
         for subset in 0..1u32 << sectors.len() {
             let mut disk = before.clone();
-            for (_, (segment, at, bytes)) in sectors.iter().enumerate().filter(|(n, _)| subset >> n & 1 == 1)
+            for (_, (segment, at, bytes)) in
+                sectors.iter().enumerate().filter(|(n, _)| subset >> n & 1 == 1)
             {
                 disk.write(*segment, *at, bytes);
             }
@@ -171,7 +176,9 @@ fn writing_continues_after_a_torn_batch_and_its_remains_do_no_harm() {
         torn[hole..(hole + SECTOR).min(end)].fill(0);
         disk.write(write.segment, write.offset as usize, &torn);
         let (found, verdict) = disk.recover();
-        let (Verdict::Torn { tail, .. } | Verdict::Clean { tail }) = verdict else { panic!("{verdict:?}") };
+        let (Verdict::Torn { tail, .. } | Verdict::Clean { tail }) = verdict else {
+            panic!("{verdict:?}")
+        };
         let mut writer = Writer::new(CONFIG, tail);
         for round in 0..3 {
             writer.append(1, 3, 100 + round, 9, &[&body(round, 200)]);
@@ -179,7 +186,10 @@ fn writing_continues_after_a_torn_batch_and_its_remains_do_no_harm() {
             disk.apply(&append);
             writer.synced(append.batch);
             let (again, verdict) = disk.recover();
-            assert!(!matches!(verdict, Verdict::Corrupt { .. }), "hole {hole}, round {round}: {verdict:?}");
+            assert!(
+                !matches!(verdict, Verdict::Corrupt { .. }),
+                "hole {hole}, round {round}: {verdict:?}"
+            );
             assert_eq!(again[..found.len()], records[..found.len()]);
             assert_eq!(again.len(), found.len() + round as usize + 1, "hole {hole}, round {round}");
         }
@@ -190,7 +200,8 @@ fn writing_continues_after_a_torn_batch_and_its_remains_do_no_harm() {
 #[ignore = "long"]
 fn every_flipped_byte_below_the_watermark_is_reported_and_costs_at_most_one_record() {
     // More than 256 KiB of records over many segments, then a watermark as the only unsynced batch.
-    let batches: Vec<Vec<usize>> = (0..60).map(|n| vec![100 + n * 13, 3000, 17, 1500 + n]).collect();
+    let batches: Vec<Vec<usize>> =
+        (0..60).map(|n| vec![100 + n * 13, 3000, 17, 1500 + n]).collect();
     let (mut disk, last, records, mut writer) = write(&batches);
     disk.apply(&last);
     writer.synced(last.batch);
@@ -206,7 +217,8 @@ fn every_flipped_byte_below_the_watermark_is_reported_and_costs_at_most_one_reco
         // Each flip needs only this segment and its neighbours to be read again; earlier ones are
         // untouched.
         let first = segment.saturating_sub(1).max(1);
-        let mut window = Disk(disk.0.range(first..=segment + 1).map(|(n, f)| (*n, f.clone())).collect());
+        let mut window =
+            Disk(disk.0.range(first..=segment + 1).map(|(n, f)| (*n, f.clone())).collect());
         let used = used_bytes(&disk, *segment, end);
         assert!(used <= file.len());
         let (expected, undamaged) = window.recover();
@@ -227,10 +239,22 @@ fn every_flipped_byte_below_the_watermark_is_reported_and_costs_at_most_one_reco
             // the next segment.
             let named = ranges.iter().any(|(from, to)| *from <= flip && flip < *to);
             assert!(named && ranges.len() == 1, "segment {segment} byte {at}: {ranges:?}");
-            assert_eq!(tail, Some(end), "segment {segment} byte {at}: writing goes on behind everything");
+            assert_eq!(
+                tail,
+                Some(end),
+                "segment {segment} byte {at}: writing goes on behind everything"
+            );
             // All records except the one that contains the byte.
-            let same = found.iter().zip(&expected).take_while(|(found, expected)| found == expected).count();
-            assert!(found.len() + 1 >= expected.len(), "segment {segment} byte {at}: {}", found.len());
+            let same = found
+                .iter()
+                .zip(&expected)
+                .take_while(|(found, expected)| found == expected)
+                .count();
+            assert!(
+                found.len() + 1 >= expected.len(),
+                "segment {segment} byte {at}: {}",
+                found.len()
+            );
             assert_eq!(
                 found[same..],
                 expected[same + expected.len() - found.len()..],
@@ -250,7 +274,9 @@ fn used_bytes(disk: &Disk, segment: u32, end: Position) -> usize {
     }
     let file = &disk.0[&segment];
     let mut at = SEGMENT_HEADER_BYTES as usize;
-    while let Some(found) = record::read(record::SegmentId { log_id: CONFIG.log_id, segment }, &file[at..]) {
+    while let Some(found) =
+        record::read(record::SegmentId { log_id: CONFIG.log_id, segment }, &file[at..])
+    {
         at += found.bytes;
     }
     at
@@ -283,7 +309,13 @@ fn a_message_that_looks_like_a_batch_record_proves_nothing() {
     let forge = |log_id| {
         let mut forged = Vec::new();
         let label = record::Label { kind: record::KIND_BATCH, shard: 0, index: 0, epoch: 0 };
-        record::put(&mut forged, record::SegmentId { log_id, segment: 1 }, 0, label, &[&99u64.to_be_bytes()]);
+        record::put(
+            &mut forged,
+            record::SegmentId { log_id, segment: 1 },
+            0,
+            label,
+            &[&99u64.to_be_bytes()],
+        );
         let mut writer = Writer::new(CONFIG, Tail::fresh());
         let mut disk = Disk::default();
         for body in [&[7; 64][..], &forged] {
@@ -312,7 +344,9 @@ fn records_of_a_torn_batch_that_reappear_after_a_lost_write_are_ignored() {
     // The first record did not reach the disk; the others did.
     disk.write(write.segment, write.offset as usize + 3000, &write.bytes[3000..]);
     let (_, verdict) = disk.recover();
-    let (Verdict::Torn { tail, .. } | Verdict::Clean { tail }) = verdict else { panic!("{verdict:?}") };
+    let (Verdict::Torn { tail, .. } | Verdict::Clean { tail }) = verdict else {
+        panic!("{verdict:?}")
+    };
     let mut writer = Writer::new(CONFIG, tail);
     let mut later = Vec::new();
     for index in 10..13 {
@@ -361,7 +395,8 @@ fn missing_swapped_shortened_and_foreign_segments_are_corruption() {
         let (_, verdict) = disk.recover();
         assert!(matches!(verdict, Verdict::Corrupt { .. }), "{what}: {verdict:?}");
     }
-    let mut recovery = Recovery::new(Config { log_id: 8, ..CONFIG }, disk.0.keys().copied().collect());
+    let mut recovery =
+        Recovery::new(Config { log_id: 8, ..CONFIG }, disk.0.keys().copied().collect());
     let mut seen = 0;
     for sequence in recovery.order().to_vec() {
         recovery.segment(sequence, &disk.0[&sequence], &mut |_| seen += 1);

@@ -10,7 +10,8 @@ use swarmmq_protocol::time::WallTime;
 use super::{
     Append, Config, Position, SegmentWrite, Tail,
     record::{
-        self, KIND_BATCH, Label, MAX_BODY_BYTES, RECORD_HEADER_BYTES, SegmentId, next_chain, record_bytes,
+        self, KIND_BATCH, Label, MAX_BODY_BYTES, RECORD_HEADER_BYTES, SegmentId, next_chain,
+        record_bytes,
     },
     segment::{SEGMENT_HEADER_BYTES, SegmentHeader},
 };
@@ -79,7 +80,14 @@ impl Writer {
 
     /// Buffers a record for the next batch. Returns the future position of its body. Cost: one copy
     /// and one checksum.
-    pub fn append(&mut self, kind: u8, shard: u32, index: u64, epoch: u64, body: &[&[u8]]) -> Position {
+    pub fn append(
+        &mut self,
+        kind: u8,
+        shard: u32,
+        index: u64,
+        epoch: u64,
+        body: &[&[u8]],
+    ) -> Position {
         assert!(kind != KIND_BATCH, "kind 0 is the log's own");
         self.begin_batch();
         self.holds_data = true;
@@ -100,7 +108,8 @@ impl Writer {
         if self.tail.offset == 0 || self.tail.offset + bytes > self.config.segment_bytes {
             self.begin_segment();
         }
-        let joins = self.building.last().is_some_and(|building| building.segment == self.tail.segment);
+        let joins =
+            self.building.last().is_some_and(|building| building.segment == self.tail.segment);
         if !joins {
             self.building.push(Building {
                 segment: self.tail.segment,
@@ -110,7 +119,8 @@ impl Writer {
             });
         }
         // A batch record contains its own offset, so that recovery notices if it was moved.
-        let index = if label.kind == KIND_BATCH { u64::from(self.tail.offset) } else { label.index };
+        let index =
+            if label.kind == KIND_BATCH { u64::from(self.tail.offset) } else { label.index };
         let label = Label { index, ..label };
         let building = self.building.last_mut().expect("pushed above");
         let segment_id = SegmentId { log_id: self.config.log_id, segment: self.tail.segment };

@@ -162,8 +162,9 @@ impl Subject {
             return false;
         }
         let rise_max = |at| (now.since(at).as_nanos() / RISE_MIN.as_nanos()) as u64;
-        let highest =
-            self.reference.map(|(first, at)| first.saturating_add(JUMP_MAX).saturating_add(rise_max(at)));
+        let highest = self
+            .reference
+            .map(|(first, at)| first.saturating_add(JUMP_MAX).saturating_add(rise_max(at)));
         if highest.is_some_and(|highest| heartbeat <= highest) {
             return true;
         }
@@ -264,7 +265,8 @@ impl OtherAccusers {
             if now >= lasts_from {
                 others.lasting += 1;
             } else {
-                others.lasts_from = Some(others.lasts_from.map_or(lasts_from, |at| at.min(lasts_from)));
+                others.lasts_from =
+                    Some(others.lasts_from.map_or(lasts_from, |at| at.min(lasts_from)));
             }
         }
         others
@@ -318,7 +320,9 @@ impl FailureDetector {
     /// Records that a later boot of `node` is proven. If an earlier boot was known, the node has
     /// restarted; otherwise this may be old information.
     pub fn restarted(&mut self, now: Instant, node: NodeId, boot: u64) {
-        let Some(subject) = self.subjects.get_mut(&node).filter(|subject| subject.process.boot < boot) else {
+        let Some(subject) =
+            self.subjects.get_mut(&node).filter(|subject| subject.process.boot < boot)
+        else {
             return;
         };
         let has_restarted = subject.process.boot > 0;
@@ -351,7 +355,9 @@ impl FailureDetector {
         heartbeat: u64,
         source: Source,
     ) -> bool {
-        let Some(subject) = self.subjects.get_mut(&node).filter(|subject| subject.process == process) else {
+        let Some(subject) =
+            self.subjects.get_mut(&node).filter(|subject| subject.process == process)
+        else {
             return false;
         };
         // A relay that knows no heartbeat forwards 0, which says nothing.
@@ -361,7 +367,8 @@ impl FailureDetector {
         let is_late = match (subject.gone, subject.verdict) {
             (Some(gone), _) => heartbeat <= gone.saturating_add(GONE_SLACK),
             (None, Verdict::Dead) => {
-                source == Source::Another && heartbeat <= subject.dead_at.saturating_add(SILENT_SLACK)
+                source == Source::Another
+                    && heartbeat <= subject.dead_at.saturating_add(SILENT_SLACK)
             }
             _ => false,
         };
@@ -375,7 +382,8 @@ impl FailureDetector {
             (subject.reference, subject.was_heard_itself) = (Some((heartbeat, now)), true);
         }
         subject.record_arrival(now);
-        was_doubted || self.accusations_by.values().flatten().any(|(accusation, _)| accusation.node == node)
+        was_doubted
+            || self.accusations_by.values().flatten().any(|(accusation, _)| accusation.node == node)
     }
 
     /// Records this node's own evidence that the process of `node` ended: its host refuses
@@ -406,7 +414,8 @@ impl FailureDetector {
     /// Records that this node itself was stalled. What it missed meanwhile says nothing about
     /// others: every silence starts anew, and the timeouts are longer for a while.
     pub fn stalled(&mut self, now: Instant) {
-        for subject in self.subjects.values_mut().filter(|subject| subject.verdict != Verdict::Dead) {
+        for subject in self.subjects.values_mut().filter(|subject| subject.verdict != Verdict::Dead)
+        {
             subject.silent_since = now;
         }
         let factor = if now < self.distrusts_until { self.factor * 2 } else { STALLED_FACTOR };
@@ -433,16 +442,19 @@ impl FailureDetector {
         }
         self.deadline = if self.factor > 1 { self.distrusts_until } else { Instant(u64::MAX) };
         let (factor, deviations) = (self.factor, self.deviations());
-        let living = self.subjects.values().filter(|subject| subject.verdict != Verdict::Dead).count();
+        let living =
+            self.subjects.values().filter(|subject| subject.verdict != Verdict::Dead).count();
         // No other living node could confirm an accusation.
         let is_alone = living <= 1;
-        let accusers = self.accusations_by.iter().filter(|(by, _)| self.verdict(**by) != Verdict::Dead);
+        let accusers =
+            self.accusations_by.iter().filter(|(by, _)| self.verdict(**by) != Verdict::Dead);
         let accusers: Vec<(NodeId, &[(Accusation, Instant)])> =
             accusers.map(|(by, accusations)| (*by, accusations.as_slice())).collect();
         let mut has_changed = false;
         for (node, subject) in &mut self.subjects {
             let suspect_after = subject.suspect_after(deviations) * factor;
-            let dead_after = suspect_after + DEAD_AFTER_SUSPECT * factor * if is_alone { 2 } else { 1 };
+            let dead_after =
+                suspect_after + DEAD_AFTER_SUSPECT * factor * if is_alone { 2 } else { 1 };
             let timeouts = Timeouts { suspect_after, dead_after };
             subject.update_accusation(now, suspect_after);
             if subject.verdict == Verdict::Dead {
@@ -467,11 +479,13 @@ impl FailureDetector {
     /// suspect. With two other nodes both must be silent, because one may be missed briefly while
     /// the other crashed. With one other node no conclusion is possible.
     fn is_isolated(&self, now: Instant) -> bool {
-        let counts = |subject: &&Subject| subject.verdict != Verdict::Dead && subject.gone.is_none();
+        let counts =
+            |subject: &&Subject| subject.verdict != Verdict::Dead && subject.gone.is_none();
         let all = self.subjects.values().filter(counts).count();
         let tenths = if all > 2 { 7 } else { 10 };
         let is_silent = |subject: &&Subject| {
-            now.since(subject.silent_since) >= subject.suspect_after(self.deviations()) * tenths / 10
+            now.since(subject.silent_since)
+                >= subject.suspect_after(self.deviations()) * tenths / 10
         };
         let silent = self.subjects.values().filter(counts).filter(is_silent).count();
         all >= 2 && silent * 2 > all
@@ -527,7 +541,13 @@ mod tests {
     fn heartbeat_all_except(detector: &mut FailureDetector, silent: NodeId, millis: u64) {
         for node in [NodeId(1), NodeId(2), NodeId(3), X] {
             if node != silent {
-                detector.heartbeat_received(at(millis), node, PROCESS, millis / 100, Source::Itself);
+                detector.heartbeat_received(
+                    at(millis),
+                    node,
+                    PROCESS,
+                    millis / 100,
+                    Source::Itself,
+                );
             }
         }
         detector.update_verdicts(at(millis));
@@ -606,7 +626,13 @@ mod tests {
         detector.update_verdicts(at(2_500));
         assert_eq!(detector.verdict(X), Verdict::Dead);
         for heartbeat in 11..=12 {
-            detector.heartbeat_received(at(2_000 + heartbeat * 100), X, PROCESS, heartbeat, Source::Another);
+            detector.heartbeat_received(
+                at(2_000 + heartbeat * 100),
+                X,
+                PROCESS,
+                heartbeat,
+                Source::Another,
+            );
             assert_eq!(detector.verdict(X), Verdict::Dead, "perhaps its last ones");
         }
         assert!(detector.heartbeat_received(at(3_300), X, PROCESS, 13, Source::Another));
@@ -621,8 +647,10 @@ mod tests {
                 fresh.restarted(at(millis), node, 1);
                 fresh.heartbeat_received(at(millis), node, PROCESS, millis / 100, Source::Itself);
             }
-            let accused =
-                Accusation { process: ProcessId { incarnation: 1, boot: 0 }, ..accusation(0, false) };
+            let accused = Accusation {
+                process: ProcessId { incarnation: 1, boot: 0 },
+                ..accusation(0, false)
+            };
             fresh.set_accusations(at(millis), NodeId(1), &[accused]);
             fresh.update_verdicts(at(millis));
         }
@@ -649,7 +677,10 @@ mod tests {
         detector.add(at(1_000), X, 1);
         detector.restarted(at(1_000), X, 1);
         assert!(!detector.heartbeat_received(at(1_100), X, PROCESS, 0, Source::Another));
-        assert!(!detector.heartbeat_received(at(1_200), X, PROCESS, 478, Source::Another), "the first one");
+        assert!(
+            !detector.heartbeat_received(at(1_200), X, PROCESS, 478, Source::Another),
+            "the first one"
+        );
         detector.heartbeat_received(at(1_300), X, PROCESS, 479, Source::Another);
         assert_eq!((detector.heartbeat(X), detector.heard_at(X)), (479, Some(at(1_300))));
     }
@@ -755,7 +786,13 @@ mod tests {
         silent_until(&mut detector, 1_800);
         assert_eq!(detector.accusations().len(), 1);
         for millis in (1_900..3_000).step_by(100) {
-            detector.heartbeat_received(at(millis), NodeId(1), PROCESS, millis / 100, Source::Itself);
+            detector.heartbeat_received(
+                at(millis),
+                NodeId(1),
+                PROCESS,
+                millis / 100,
+                Source::Itself,
+            );
             detector.update_verdicts(at(millis));
         }
         assert_eq!((detector.factor(), detector.accusations()), (ISOLATED_FACTOR, vec![]));

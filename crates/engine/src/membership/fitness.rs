@@ -141,7 +141,11 @@ impl Fitness {
             let limit_us = is_enough.then(|| limit_us(others));
             self.subjects.entry(*node).or_default().add(now, *sample, limit_us);
         }
-        let slow = if is_enough { self.slow_minority(&times, slow_by_own_report) } else { BTreeSet::new() };
+        let slow = if is_enough {
+            self.slow_minority(&times, slow_by_own_report)
+        } else {
+            BTreeSet::new()
+        };
         for (node, subject) in &mut self.subjects {
             subject.set_slow(now, slow.contains(node));
         }
@@ -154,8 +158,9 @@ impl Fitness {
         times: &BTreeMap<NodeId, u32>,
         slow_by_own_report: &BTreeSet<NodeId>,
     ) -> BTreeSet<NodeId> {
-        let is_slow =
-            |node: &NodeId, subject: &Subject| subject.is_out_of_line || slow_by_own_report.contains(node);
+        let is_slow = |node: &NodeId, subject: &Subject| {
+            subject.is_out_of_line || slow_by_own_report.contains(node)
+        };
         let slow = self.subjects.iter().filter(|(node, subject)| is_slow(node, subject));
         let mut slow: Vec<(bool, u32, NodeId)> = slow
             .map(|(node, subject)| {
@@ -274,7 +279,11 @@ mod tests {
         let alone = |us: &[u32]| cluster().add_times(5, us);
         assert_eq!(alone(&[FLOOR_US, 1, 1, 1, 1]), [0; 0], "quick others do not make a node slow");
         assert_eq!(alone(&[FLOOR_US + 1, 1, 1, 1, 1]), [1]);
-        assert_eq!(alone(&[80_000, 20_000, 20_000, 20_000, 20_000]), [0; 0], "four times the median");
+        assert_eq!(
+            alone(&[80_000, 20_000, 20_000, 20_000, 20_000]),
+            [0; 0],
+            "four times the median"
+        );
         assert_eq!(alone(&[80_001, 20_000, 20_000, 20_000, 20_000]), [1]);
         // The others differ widely: their median is 10 ms, its deviations are 8, 0, 8 and 35 ms.
         assert_eq!(alone(&[50_000, 2_000, 10_000, 18_000, 45_000]), [0; 0]);

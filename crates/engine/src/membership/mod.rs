@@ -87,7 +87,11 @@ impl Membership {
     }
 
     /// Sets the nodes that this one may talk to. Returns whether that changes anything.
-    pub fn set_known_peers(&mut self, now: Instant, known_peers: BTreeMap<NodeId, KnownPeer>) -> bool {
+    pub fn set_known_peers(
+        &mut self,
+        now: Instant,
+        known_peers: BTreeMap<NodeId, KnownPeer>,
+    ) -> bool {
         if self.known_peers == known_peers {
             return false;
         }
@@ -135,14 +139,17 @@ impl Membership {
     /// Updates the report of this node about itself.
     pub fn update_report(&mut self, now: Instant, links: Vec<LinkReport>, is_urgent: bool) {
         let reported = self.report(self.me).map(|report| report.load);
-        let value = |current: u32, of: fn(&Load) -> u32| value_to_report(reported.as_ref().map(of), current);
+        let value = |current: u32, of: fn(&Load) -> u32| {
+            value_to_report(reported.as_ref().map(of), current)
+        };
         let load = Load {
             lag_us: value(self.load.lag_us, |load| load.lag_us),
             fsync_us: value(self.load.fsync_us, |load| load.fsync_us),
             queued: value(self.load.queued, |load| load.queued),
             ..self.load
         };
-        let content = ReportContent { roles: self.roles, release: self.release.clone(), load, links };
+        let content =
+            ReportContent { roles: self.roles, release: self.release.clone(), load, links };
         self.gossip.set_report(now, content, is_urgent);
     }
 
@@ -176,7 +183,8 @@ impl Membership {
             report.map_or(Sample::Unknown, |report| Sample::of(&report.load))
         };
         let others = self.known_peers.keys().filter(|node| **node != self.me);
-        let mut samples: BTreeMap<NodeId, Sample> = others.map(|node| (*node, sample(*node))).collect();
+        let mut samples: BTreeMap<NodeId, Sample> =
+            others.map(|node| (*node, sample(*node))).collect();
         samples.insert(self.me, Sample::of(&self.load));
         self.slow_by_own_report.retain(|node| samples.contains_key(node));
         self.fitness.add_samples(now, &samples, &self.slow_by_own_report);

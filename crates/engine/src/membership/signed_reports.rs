@@ -45,7 +45,8 @@ const ACCUSATION_BYTES: usize = 27;
 const OPENING_BYTES: usize = 26;
 const REPORT_BYTES_MAX: usize =
     OPENING_BYTES + 1 + 1 + RELEASE_BYTES_MAX + 15 + 1 + NODES_MAX * LINK_BYTES + SIGNATURE_BYTES;
-const ACCUSATIONS_BYTES_MAX: usize = OPENING_BYTES + 1 + ACCUSED_MAX * ACCUSATION_BYTES + SIGNATURE_BYTES;
+const ACCUSATIONS_BYTES_MAX: usize =
+    OPENING_BYTES + 1 + ACCUSED_MAX * ACCUSATION_BYTES + SIGNATURE_BYTES;
 
 const _: () = assert!(REPORT_BYTES_MAX <= DATAGRAM_DOCUMENT_BYTES_MAX);
 const _: () = assert!(ACCUSATIONS_BYTES_MAX <= DATAGRAM_DOCUMENT_BYTES_MAX);
@@ -126,7 +127,8 @@ impl Report {
     /// Whether the report says the same as `content`.
     pub fn has(&self, content: &ReportContent) -> bool {
         let Self { roles, release, load, links, .. } = self;
-        (*roles, release, load, links) == (content.roles, &content.release, &content.load, &content.links)
+        (*roles, release, load, links)
+            == (content.roles, &content.release, &content.load, &content.links)
     }
 
     /// Process that the report is about.
@@ -196,7 +198,8 @@ impl Report {
 /// Value to report for a quantity: the one reported before while the current one is close enough.
 /// Each new report costs every node a signature check, and often a new comparison of paths.
 pub fn value_to_report(reported: Option<u32>, current: u32) -> u32 {
-    let is_close = |reported: &u32| reported.abs_diff(current) <= CHANGE_MIN + reported / CHANGE_PART;
+    let is_close =
+        |reported: &u32| reported.abs_diff(current) <= CHANGE_MIN + reported / CHANGE_PART;
     reported.filter(is_close).unwrap_or(current)
 }
 
@@ -451,8 +454,14 @@ mod tests {
 
     fn accusations(count: u16) -> Accusations {
         let process = ProcessId { incarnation: 5, boot: 6 };
-        let accused = |node| Accusation { node: NodeId(node), process, heartbeat: 700, is_gone: node == 2 };
-        Accusations { node: NodeId(1), process, version: 9, accused: (1..=count).map(accused).collect() }
+        let accused =
+            |node| Accusation { node: NodeId(node), process, heartbeat: 700, is_gone: node == 2 };
+        Accusations {
+            node: NodeId(1),
+            process,
+            version: 9,
+            accused: (1..=count).map(accused).collect(),
+        }
     }
 
     fn known(bytes: &[u8]) -> Result<SignedReport, DocumentError> {

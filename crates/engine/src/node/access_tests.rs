@@ -2,7 +2,9 @@
 //! throttling, the audit log, join tokens and key rotation.
 
 use swarmmq_protocol::{
-    access::{AccessRequest, Pattern, PrincipalName, Quota, QuotaChanges, ROOT_BEFORE, Rules, Verb},
+    access::{
+        AccessRequest, Pattern, PrincipalName, Quota, QuotaChanges, ROOT_BEFORE, Rules, Verb,
+    },
     format::Formats,
     frame::{CloseSession, Peek, Refused},
     mac::{DualKey, principal_token},
@@ -71,7 +73,12 @@ fn token(who: &str, generation: u64) -> MacKey {
 }
 
 /// Connects and authenticates as `who`. `Err`: the refusal.
-fn enter(world: &mut World, who: &str, token: MacKey, source: Source) -> Result<ConnectionId, Refused> {
+fn enter(
+    world: &mut World,
+    who: &str,
+    token: MacKey,
+    source: Source,
+) -> Result<ConnectionId, Refused> {
     let connection = ConnectionId(world.next_connection);
     world.next_connection += 1;
     world.inboxes.insert(connection, (FrameReader::new(), VecDeque::new()));
@@ -191,8 +198,9 @@ fn each_verb_allows_only_its_own_requests_at_its_own_addresses() {
             let generation = add(&mut world, root, "p", &[&rule], &[]);
             let p = enter_as(&mut world, "p", generation);
             let covers = Pattern::parse(pattern).unwrap().covers("shop.a");
-            let refused =
-                |world: &mut World, frame: &Frame| code(&world.request(p, frame)) == Some(Code::NotAllowed);
+            let refused = |world: &mut World, frame: &Frame| {
+                code(&world.request(p, frame)) == Some(Code::NotAllowed)
+            };
             let here = |wanted: Verb| covers && verb == wanted;
 
             // Publishing: a session needs the verb for any address, a message needs it for its own.
@@ -209,7 +217,11 @@ fn each_verb_allows_only_its_own_requests_at_its_own_addresses() {
             assert_eq!(refused(&mut world, &peek("shop.a")), !here(Verb::Consume), "{rule}");
             let joined = refused(&mut world, &subscribe("shop.a", "g", 1, 10, vec![]));
             assert_eq!(joined, !here(Verb::Consume), "{rule}");
-            assert_eq!(refused(&mut world, &resolve("shop.a", false)), !covers, "{rule}: any verb will do");
+            assert_eq!(
+                refused(&mut world, &resolve("shop.a", false)),
+                !covers,
+                "{rule}: any verb will do"
+            );
             let info = AdminRequest::AddressInfo { address: Address::parse("shop.a").unwrap() };
             assert_eq!(refused(&mut world, &Frame::Admin(Admin(info))), !covers, "{rule}");
 
@@ -219,13 +231,16 @@ fn each_verb_allows_only_its_own_requests_at_its_own_addresses() {
             }
             for query in requests_about_all() {
                 let refused = refused(&mut world, &Frame::Admin(Admin(query.clone())));
-                let is_reading =
-                    matches!(query, AdminRequest::Status | AdminRequest::SettingList | AdminRequest::Routes);
+                let is_reading = matches!(
+                    query,
+                    AdminRequest::Status | AdminRequest::SettingList | AdminRequest::Routes
+                );
                 let is_allowed = verb == Verb::Admin || verb == Verb::Observe && is_reading;
                 assert_eq!(refused, !is_allowed || pattern != "*", "{rule}: {query:?}");
             }
             // The list contains only addresses that the rules cover.
-            let Frame::AdminReply(reply) = world.request(p, &Frame::Admin(Admin(AdminRequest::AddressList)))
+            let Frame::AdminReply(reply) =
+                world.request(p, &Frame::Admin(Admin(AdminRequest::AddressList)))
             else {
                 panic!()
             };
@@ -241,12 +256,15 @@ fn settling_needs_its_own_rule_and_releasing_does_not() {
     let generation = add(&mut world, root, "p", &["consume:shop"], &[]);
     let p = enter_as(&mut world, "p", generation);
     world.send(p, &subscribe("shop.a", "g", 1, 10, vec![]));
-    let items: Vec<DeliverItem> = world
-        .take(p)
-        .into_iter()
-        .filter_map(|(_, frame)| if let Frame::Deliver(deliver) = frame { Some(deliver.items) } else { None })
-        .flatten()
-        .collect();
+    let items: Vec<DeliverItem> =
+        world
+            .take(p)
+            .into_iter()
+            .filter_map(|(_, frame)| {
+                if let Frame::Deliver(deliver) = frame { Some(deliver.items) } else { None }
+            })
+            .flatten()
+            .collect();
     let [item] = &items[..] else { panic!("{items:?}") };
     let actions = [
         SettleAction::Ack,
@@ -256,19 +274,38 @@ fn settling_needs_its_own_rule_and_releasing_does_not() {
     ];
     let not_allowed = [(Outcome::Failed, Code::NotAllowed.number())];
     for action in actions {
-        assert_eq!(outcomes(world.request(p, &settle(1, &[item], action))), not_allowed, "{action:?}");
+        assert_eq!(
+            outcomes(world.request(p, &settle(1, &[item], action))),
+            not_allowed,
+            "{action:?}"
+        );
     }
     let granted = rules(&["settle:shop"]);
-    change(&mut world, root, AccessRequest::Change { name: name("p"), granted, revoked: Rules::default() });
+    change(
+        &mut world,
+        root,
+        AccessRequest::Change { name: name("p"), granted, revoked: Rules::default() },
+    );
     let items = world.deliveries(p);
     assert_eq!((items.len(), items[0].attempt), (1, Attempt(1)), "before it was only shown a copy");
-    assert_eq!(outcomes(world.request(p, &settle(1, &[&items[0]], SettleAction::Ack))), settled_ok(1));
+    assert_eq!(
+        outcomes(world.request(p, &settle(1, &[&items[0]], SettleAction::Ack))),
+        settled_ok(1)
+    );
     Sender::new(2).publish(&mut world, root, "shop.a", &[None], 10);
     let items = world.deliveries(p);
     let revoked = rules(&["settle:shop"]);
-    change(&mut world, root, AccessRequest::Change { name: name("p"), granted: Rules::default(), revoked });
+    change(
+        &mut world,
+        root,
+        AccessRequest::Change { name: name("p"), granted: Rules::default(), revoked },
+    );
     let release = outcomes(world.request(p, &settle(1, &[&items[0]], SettleAction::Release)));
-    assert_eq!(release, [(Outcome::Failed, Code::LeaseLost.number())], "it went back with the rule");
+    assert_eq!(
+        release,
+        [(Outcome::Failed, Code::LeaseLost.number())],
+        "it went back with the rule"
+    );
 }
 
 #[test]
@@ -279,7 +316,8 @@ fn one_message_for_a_forbidden_address_gets_the_whole_batch_refused() {
     let sender = Sender::of("p", 7);
     let shard = sender.shard("shop.a", None, false);
     world.request(p, &sender.open(shard));
-    let both = [sender.seal(shard, "shop.a", None, 1, 10), sender.seal(shard, "else", None, 2, 10)].concat();
+    let both = [sender.seal(shard, "shop.a", None, 1, 10), sender.seal(shard, "else", None, 2, 10)]
+        .concat();
     assert_eq!(code(&world.request(p, &sender.frame(shard, 2, both))), Some(Code::NotAllowed));
     assert_eq!(depth(&world), 1, "what root sent");
 }
@@ -290,21 +328,39 @@ fn first_use_creates_an_address_or_group_only_with_an_admin_rule_or_a_quota() {
     let generation = add(&mut world, root, "p", &["use:shop"], &[]);
     let p = enter_as(&mut world, "p", generation);
     assert_eq!(code(&world.request(p, &resolve("shop.new", true))), Some(Code::NotAllowed));
-    assert_eq!(code(&world.request(p, &subscribe("shop.a", "new", 1, 1, vec![]))), Some(Code::NotAllowed));
+    assert_eq!(
+        code(&world.request(p, &subscribe("shop.a", "new", 1, 1, vec![]))),
+        Some(Code::NotAllowed)
+    );
     let quotas = QuotaChanges(vec![(Quota::Addresses, 1), (Quota::Groups, 1)]);
     change(&mut world, root, AccessRequest::Bound { name: name("p"), quotas });
     assert!(matches!(world.request(p, &resolve("shop.new", true)), Frame::Resolved(_)));
-    assert!(matches!(world.request(p, &resolve("shop.new", true)), Frame::Resolved(_)), "it exists");
-    assert!(matches!(world.request(p, &subscribe("shop.a", "new", 1, 1, vec![])), Frame::Subscribed(_)));
+    assert!(
+        matches!(world.request(p, &resolve("shop.new", true)), Frame::Resolved(_)),
+        "it exists"
+    );
+    assert!(matches!(
+        world.request(p, &subscribe("shop.a", "new", 1, 1, vec![])),
+        Frame::Subscribed(_)
+    ));
     assert_eq!(code(&world.request(p, &resolve("shop.newer", true))), Some(Code::Quota));
-    assert_eq!(code(&world.request(p, &subscribe("shop.a", "newer", 2, 1, vec![]))), Some(Code::Quota));
+    assert_eq!(
+        code(&world.request(p, &subscribe("shop.a", "newer", 2, 1, vec![]))),
+        Some(Code::Quota)
+    );
     let (granted, revoked) = (rules(&["admin:shop"]), Rules::default());
     let quotas = QuotaChanges(vec![(Quota::Addresses, 0), (Quota::Groups, 0)]);
     change(&mut world, root, AccessRequest::Bound { name: name("p"), quotas });
     change(&mut world, root, AccessRequest::Change { name: name("p"), granted, revoked });
-    assert!(matches!(world.request(p, &resolve("shop.newer", true)), Frame::Resolved(_)), "it administrates");
+    assert!(
+        matches!(world.request(p, &resolve("shop.newer", true)), Frame::Resolved(_)),
+        "it administrates"
+    );
     // A dead-letter queue is created with its address, so using it needs no quota.
-    assert!(matches!(world.request(p, &subscribe("shop.a.dlq", "g", 3, 1, vec![])), Frame::Subscribed(_)));
+    assert!(matches!(
+        world.request(p, &subscribe("shop.a.dlq", "g", 3, 1, vec![])),
+        Frame::Subscribed(_)
+    ));
 }
 
 #[test]
@@ -372,7 +428,9 @@ fn a_rotated_token_stays_valid_until_its_overlap_ends() {
     assert!(world.closed.is_empty());
     world.pass(Duration::from_secs(2));
     assert!(
-        world.closed.contains(&before) && world.closed.contains(&between) && !world.closed.contains(&after)
+        world.closed.contains(&before)
+            && world.closed.contains(&between)
+            && !world.closed.contains(&after)
     );
     assert!(enter(&mut world, "p", token("p", old), ELSEWHERE).is_err());
     // Without an overlap the old token ends at once, for example because it was stolen.
@@ -387,7 +445,9 @@ fn principals_survive_a_crash_and_only_administrators_can_list_them() {
     let mut world = world.crash();
     let p = enter_as(&mut world, "p", generation);
     let root = world.connect();
-    let Frame::AdminReply(reply) = world.request(root, &admin(AccessRequest::List)) else { panic!() };
+    let Frame::AdminReply(reply) = world.request(root, &admin(AccessRequest::List)) else {
+        panic!()
+    };
     let AdminAnswer::Principals(all) = reply.0 else { panic!() };
     assert_eq!((all.len(), all[0].rules.clone()), (1, rules(&["use:shop"])));
     assert_eq!(code(&world.request(p, &admin(AccessRequest::List))), Some(Code::NotAllowed));
@@ -406,7 +466,11 @@ fn connections_and_producers_over_quota_are_refused_until_others_end() {
     let shard = first.shard("shop.a", None, false);
     let ok = Frame::Answer(Answer::ok());
     assert_eq!(world.request(one, &first.open(shard)), ok);
-    assert_eq!(world.request(two, &first.open(shard)), ok, "the same producer over another connection");
+    assert_eq!(
+        world.request(two, &first.open(shard)),
+        ok,
+        "the same producer over another connection"
+    );
     assert_eq!(code(&world.request(two, &second.open(shard))), Some(Code::Quota));
     let close = CloseSession { shard, producer: first.producer, epoch: ProducerEpoch(1) };
     assert_eq!(world.request(one, &Frame::CloseSession(close)), ok);
@@ -441,7 +505,9 @@ fn a_client_over_its_message_rate_is_paused_and_other_clients_are_not() {
     // The node sends heartbeats to a paused client, so that the client does not take it for dead.
     let shard = offender.shard("shop.a", None, false);
     let flood = |from: u64| -> Vec<u8> {
-        (from..from + 100).flat_map(|sequence| offender.seal(shard, "shop.a", None, sequence, 10)).collect()
+        (from..from + 100)
+            .flat_map(|sequence| offender.seal(shard, "shop.a", None, sequence, 10))
+            .collect()
     };
     world.pass(Duration::from_millis(20));
     world.take(p);
@@ -451,7 +517,8 @@ fn a_client_over_its_message_rate_is_paused_and_other_clients_are_not() {
         "what came is taken"
     );
     world.pass(Duration::from_millis(900));
-    let words = world.take(p).into_iter().filter(|(_, frame)| matches!(frame, Frame::Pong(_))).count();
+    let words =
+        world.take(p).into_iter().filter(|(_, frame)| matches!(frame, Frame::Pong(_))).count();
     assert!((3..=5).contains(&words), "{words}");
     // A new connection does not reset the quota.
     world.pass(Duration::from_millis(200));
@@ -471,7 +538,8 @@ fn publishes_over_the_in_flight_quota_are_refused_until_earlier_ones_are_answere
     let shard = sender.shard("shop.a", None, false);
     world.request(p, &sender.open(shard));
     world.hold_syncs = true;
-    let message = |sequence| sender.frame(shard, 1, sender.seal(shard, "shop.a", None, sequence, 800));
+    let message =
+        |sequence| sender.frame(shard, 1, sender.seal(shard, "shop.a", None, sequence, 800));
     let first = world.send(p, &message(1));
     assert_eq!(code(&world.request(p, &message(2))), Some(Code::Busy));
     world.hold_syncs = false;
@@ -538,7 +606,8 @@ fn the_audit_log_has_refusals_and_changes_with_principal_and_source_address() {
         world.request(p, &peek("shop.a"));
     }
     enter(&mut world, "p", token("p", 77), ELSEWHERE).unwrap_err();
-    let remove = AdminRequest::AddressRemove { address: Address::parse("else").unwrap(), dry_run: false };
+    let remove =
+        AdminRequest::AddressRemove { address: Address::parse("else").unwrap(), dry_run: false };
     world.request(root, &Frame::Admin(Admin(remove)));
     world.pass(Duration::from_secs(2));
     let lines: Vec<_> = world
@@ -591,7 +660,8 @@ fn a_node_joins_a_closed_cluster_with_a_token_once() {
     assert_eq!(verdict(&world, 2, Some([7; 32])), Err(Code::JoinUnknown));
     let issue = |world: &mut World, byte, node: Option<u16>, seconds| {
         let expires = Duration::from_secs(seconds);
-        let request = AccessRequest::JoinToken { hash: [byte; 32], node: node.map(NodeId), expires };
+        let request =
+            AccessRequest::JoinToken { hash: [byte; 32], node: node.map(NodeId), expires };
         change(world, root, request);
     };
     issue(&mut world, 7, None, 60);
@@ -638,7 +708,8 @@ fn an_expired_join_token_is_rejected_and_a_valid_one_admits_only_one_node() {
     assert_eq!(refused, Code::JoinExpired);
     // Two nodes use the same token before either is a member. One joins, the link of the other
     // closes.
-    let (a, b) = (unknown_sender(&world, 2, Some([8; 32])), unknown_sender(&world, 3, Some([8; 32])));
+    let (a, b) =
+        (unknown_sender(&world, 2, Some([8; 32])), unknown_sender(&world, 3, Some([8; 32])));
     assert!(world.node.admits(world.now, &a).is_ok() && world.node.admits(world.now, &b).is_ok());
     world.hold_syncs = true;
     world.node.handle(world.now, Input::PeerUp { hello: Box::new(a) });
@@ -664,7 +735,11 @@ fn a_member_with_a_new_disk_rejoins_without_a_token_and_a_removed_node_needs_one
     };
     let mut work = Work::default();
     let cluster = world.node.context.shards.len() - 1;
-    world.node.context.shards[cluster].propose(&Event::Catalog(CatalogEvent::Access(event)), None, &mut work);
+    world.node.context.shards[cluster].propose(
+        &Event::Catalog(CatalogEvent::Access(event)),
+        None,
+        &mut work,
+    );
     world.run();
     let hello = unknown_sender(&world, 2, Some([7; 32]));
     world.node.handle(world.now, Input::PeerUp { hello: Box::new(hello) });
@@ -684,7 +759,8 @@ fn a_member_with_a_new_disk_rejoins_without_a_token_and_a_removed_node_needs_one
 fn a_newer_data_format_needs_all_nodes_and_shuts_older_builds_out() {
     let (mut world, root) = closed();
     let set = |world: &mut World, format: &str| {
-        let request = AdminRequest::SettingSet { name: "cluster.format".into(), value: format.into() };
+        let request =
+            AdminRequest::SettingSet { name: "cluster.format".into(), value: format.into() };
         code(&world.request(root, &Frame::Admin(Admin(request))))
     };
     assert_eq!(set(&mut world, "2"), Some(Code::Version), "this node does not read it");
@@ -712,8 +788,9 @@ fn a_newer_data_format_needs_all_nodes_and_shuts_older_builds_out() {
 fn a_planned_node_joins_without_a_token_until_it_is_removed() {
     let (mut world, root) = closed();
     world.node.context.config.initial_nodes = vec![NodeId(1), NodeId(2)];
-    let verdict =
-        |world: &World, hello| world.node.admits(world.now, &hello).map_err(|(code, _): (Code, String)| code);
+    let verdict = |world: &World, hello| {
+        world.node.admits(world.now, &hello).map_err(|(code, _): (Code, String)| code)
+    };
     assert_eq!(verdict(&world, unknown_sender(&world, 3, None)), Err(Code::JoinRequired));
     let hello = unknown_sender(&world, 2, None);
     assert_eq!(verdict(&world, hello.clone()), Ok(()));
@@ -733,7 +810,8 @@ fn the_open_join_setting_allows_and_forbids_joining_without_a_token() {
     let open = AdminRequest::SettingSet { name: Setting::NAMES[2].into(), value: "true".into() };
     world.request(root, &Frame::Admin(Admin(open)));
     assert_eq!(world.node.admits(world.now, &unknown_sender(&world, 2, None)), Ok(()));
-    let Frame::AdminReply(reply) = world.request(root, &Frame::Admin(Admin(AdminRequest::SettingList)))
+    let Frame::AdminReply(reply) =
+        world.request(root, &Frame::Admin(Admin(AdminRequest::SettingList)))
     else {
         panic!()
     };
@@ -742,7 +820,11 @@ fn the_open_join_setting_allows_and_forbids_joining_without_a_token() {
 }
 
 /// Like [`enter`], with the certificate of `shown` instead of a token.
-fn enter_certified(world: &mut World, who: &str, shown: Option<&str>) -> Result<ConnectionId, Refused> {
+fn enter_certified(
+    world: &mut World,
+    who: &str,
+    shown: Option<&str>,
+) -> Result<ConnectionId, Refused> {
     let connection = ConnectionId(world.next_connection);
     world.next_connection += 1;
     world.inboxes.insert(connection, (FrameReader::new(), VecDeque::new()));
@@ -763,7 +845,8 @@ fn a_certificate_authenticates_only_the_principal_that_it_names() {
     for who in ["billing", "shop"] {
         add(&mut world, root, who, &["publish:shop"], &[]);
     }
-    let refused = |result: Result<ConnectionId, Refused>| Code::from_number(result.unwrap_err().code);
+    let refused =
+        |result: Result<ConnectionId, Refused>| Code::from_number(result.unwrap_err().code);
     let billing = enter_certified(&mut world, "billing", Some("billing")).unwrap();
     assert!(world.node.is_authenticated(billing));
     let unknown_clients = [
@@ -788,13 +871,17 @@ fn a_certificate_authenticates_only_the_principal_that_it_names() {
     change(&mut world, root, AccessRequest::Enable { name: name("billing"), enabled: false });
     assert!(world.closed.contains(&billing));
     world.pass(Duration::from_secs(700));
-    assert_eq!(refused(enter_certified(&mut world, "billing", Some("billing"))), Some(Code::Unauthenticated));
+    assert_eq!(
+        refused(enter_certified(&mut world, "billing", Some("billing"))),
+        Some(Code::Unauthenticated)
+    );
 }
 
 /// Replaces the node's keys. Each pair has the key in use and the additional valid key.
 fn keys(world: &mut World, access: (u8, Option<u8>), admission: (u8, Option<u8>)) {
     let key = |byte| MacKey::new([byte; 32]);
-    let dual = |(current, also): (u8, Option<u8>)| DualKey { current: key(current), also: also.map(key) };
+    let dual =
+        |(current, also): (u8, Option<u8>)| DualKey { current: key(current), also: also.map(key) };
     let (access_token, admission_key) = (dual(access), dual(admission));
     let input = Input::Keys { access_token, admission_key, cluster_secret: key(3).into() };
     world.node.handle(world.now, input);
@@ -816,7 +903,8 @@ fn replacing_the_access_token_closes_connections_that_depend_on_the_old_one() {
     let other_root = enter(&mut world, ROOT, MacKey::new([7; 32]), ELSEWHERE).unwrap();
     keys(&mut world, (7, Some(1)), (2, None));
     let late = enter(&mut world, "till", of(1), ELSEWHERE).unwrap();
-    let open = |world: &World| [root, till, early, other_root, late].map(|id| !world.closed.contains(&id));
+    let open =
+        |world: &World| [root, till, early, other_root, late].map(|id| !world.closed.contains(&id));
     assert_eq!(open(&world), [true; 5]);
     keys(&mut world, (7, None), (2, None));
     assert_eq!(open(&world), [false, false, true, true, false]);

@@ -44,7 +44,10 @@ impl Story {
     }
 
     fn purge(&mut self) {
-        self.admin(AdminRequest::AddressPurge { address: Address::parse("orders").unwrap(), dry_run: false });
+        self.admin(AdminRequest::AddressPurge {
+            address: Address::parse("orders").unwrap(),
+            dry_run: false,
+        });
     }
 
     /// Writes several segments of log that no shard needs.
@@ -85,7 +88,8 @@ impl Story {
         let continues = self.download.finish().unwrap();
         let (image, shard) = (self.image(), self.shard);
         let shards = &self.leader().context.shards;
-        let (mut copy, original) = (image.state().clone(), shards[shards.find(shard).unwrap()].state());
+        let (mut copy, original) =
+            (image.state().clone(), shards[shards.find(shard).unwrap()].state());
         copy.membership = original.membership.clone();
         assert_eq!(copy, *original);
         self.offsets(&image);
@@ -107,8 +111,9 @@ impl Story {
     /// Offsets of all messages, whose bytes must be in the files.
     fn offsets(&self, image: &Image) -> Vec<u64> {
         image.state().check();
-        let checked =
-            image.payloads().map(|one| one.cut_from(self.file(one.place.segment)).map(|_| one.offset));
+        let checked = image
+            .payloads()
+            .map(|one| one.cut_from(self.file(one.place.segment)).map(|_| one.offset));
         checked.collect::<Result<_, _>>().unwrap()
     }
 }
@@ -125,7 +130,10 @@ fn entries_restore_the_moment_before_a_purge() {
     assert!(story.back_up());
 
     let entries = story.files.last().unwrap();
-    assert_eq!(image.replay(entries.number, &entries.bytes.clone().into(), before, None), Ok(false));
+    assert_eq!(
+        image.replay(entries.number, &entries.bytes.clone().into(), before, None),
+        Ok(false)
+    );
     assert_eq!(story.offsets(&image), [0, 1, 2, 3, 4]);
     assert_eq!(story.offsets(&story.image()), [5]);
 }
@@ -163,7 +171,10 @@ fn a_new_leader_sends_only_the_messages_that_have_not_arrived() {
     assert_eq!(story.export(reads[1].clone()), Err(Code::State));
     story.back_up();
     let copied: usize = story.files.iter().map(|file| file.bytes.len()).sum();
-    assert_eq!(copied as u64, story.image().state().queues.values().map(|queue| queue.bytes).sum::<u64>());
+    assert_eq!(
+        copied as u64,
+        story.image().state().queues.values().map(|queue| queue.bytes).sum::<u64>()
+    );
 }
 
 #[test]
@@ -201,7 +212,10 @@ fn a_leader_without_a_majority_exports_nothing() {
     let mut story = Story::new(3);
     let leader = story.cluster.leader(story.shard);
     story.client = story.cluster.connect(leader);
-    (1..=3).map(NodeId).filter(|node| *node != leader).for_each(|node| story.cluster.cut(leader, node));
+    (1..=3)
+        .map(NodeId)
+        .filter(|node| *node != leader)
+        .for_each(|node| story.cluster.cut(leader, node));
     assert_eq!(story.export(ExportStep::Begin { after: None }), Err(Code::QuorumLost));
 }
 
@@ -280,7 +294,8 @@ fn a_rolled_back_disk_does_not_continue_the_entries_of_a_backup() {
         story.cluster.hosts.get_mut(&NodeId(1)).unwrap().disk = old_disk.clone();
         story.cluster.start(NodeId(1));
         story.cluster.pass(Duration::from_secs(2));
-        (story.client, story.sender) = (story.cluster.connect(NodeId(1)), Sender::new(count as u128));
+        (story.client, story.sender) =
+            (story.cluster.connect(NodeId(1)), Sender::new(count as u128));
         story.publish(count)
     };
     roll_back_and_publish(&mut story, 2);
@@ -319,7 +334,11 @@ fn a_restored_cluster_continues_its_groups_even_with_an_older_catalog() {
     let host = restored.hosts.get_mut(&NodeId(1)).unwrap();
     let mut log = NewLog::new(host.config.log(), host.config.replica());
     for payload in image.payloads() {
-        log.put_payload(story.shard, &payload, payload.cut_from(story.file(payload.place.segment)).unwrap());
+        log.put_payload(
+            story.shard,
+            &payload,
+            payload.cut_from(story.file(payload.place.segment)).unwrap(),
+        );
     }
     log.put_state(story.shard, image);
     log.put_state(ShardId::CLUSTER, catalog);

@@ -49,14 +49,20 @@ fn a_full_backlog_refuses_publishes_until_messages_are_settled() {
     let address = Address::parse("a").unwrap();
     let settings = Settings { backlog_bytes_max: Some(200), ..Settings::default() };
     let create = AdminRequest::AddressCreate { address, order: Order::Total, settings };
-    assert_eq!(world.request(connection, &Frame::Admin(Admin(create))), Frame::Answer(Answer::ok()));
+    assert_eq!(
+        world.request(connection, &Frame::Admin(Admin(create))),
+        Frame::Answer(Answer::ok())
+    );
     assert_eq!(try_publish(&mut world, connection, 1), (Outcome::Ok, 0));
     assert_eq!(
         try_publish(&mut world, connection, 2),
         (Outcome::Ok, 0),
         "the bound is where it stops, not before"
     );
-    assert_eq!(try_publish(&mut world, connection, 3), (Outcome::Failed, Code::BacklogFull.number()));
+    assert_eq!(
+        try_publish(&mut world, connection, 3),
+        (Outcome::Failed, Code::BacklogFull.number())
+    );
     world.request(connection, &subscribe("a", "g", 1, 10, vec![]));
     let items = world.deliveries(connection);
     world.request(connection, &settle(1, &items.iter().collect::<Vec<_>>(), SettleAction::Ack));
@@ -146,7 +152,10 @@ fn a_full_disk_refuses_publishes_and_still_accepts_settlements() {
     let shard = sender.shard("a", None, false);
     let frame = sender.frame(shard, 1, sender.seal(shard, "a", None, 2, 10));
     let Frame::Published(refused) = world.request(connection, &frame) else { panic!() };
-    assert_eq!((refused.runs[0].outcome, refused.runs[0].code), (Outcome::Failed, Code::DiskFull.number()));
+    assert_eq!(
+        (refused.runs[0].outcome, refused.runs[0].code),
+        (Outcome::Failed, Code::DiskFull.number())
+    );
     world.request(connection, &subscribe("a", "g", 1, 10, vec![]));
     let items = world.deliveries(connection);
     assert_eq!(

@@ -40,11 +40,9 @@ fn join_another(cluster: &mut Cluster, node: NodeId) {
 fn lost(cluster: &mut Cluster, client: (NodeId, ConnectionId)) -> Vec<Held> {
     let frames = cluster.take(client).into_iter();
     frames
-        .flat_map(
-            |(_, frame)| {
-                if let Frame::LeaseLost(LeaseLost { items, .. }) = frame { items } else { Vec::new() }
-            },
-        )
+        .flat_map(|(_, frame)| {
+            if let Frame::LeaseLost(LeaseLost { items, .. }) = frame { items } else { Vec::new() }
+        })
         .collect()
 }
 
@@ -53,7 +51,8 @@ fn lost(cluster: &mut Cluster, client: (NodeId, ConnectionId)) -> Vec<Held> {
 #[test]
 fn a_lease_that_cannot_be_reclaimed_is_reported_lost_with_its_attempt() {
     let Scene { mut cluster, leader, gateway, client, item, .. } = held_by_way_of_another();
-    let others: Vec<NodeId> = cluster.hosts.keys().copied().filter(|other| *other != gateway).collect();
+    let others: Vec<NodeId> =
+        cluster.hosts.keys().copied().filter(|other| *other != gateway).collect();
     others.iter().for_each(|other| cluster.cut(gateway, *other));
     cluster.pass(Duration::from_secs(31));
     assert_eq!(lost(&mut cluster, client), [], "the outcome is unknown");
@@ -87,7 +86,8 @@ fn a_former_leader_cannot_end_leases_of_its_successor() {
     expired(&mut cluster);
     cluster.run();
     assert_eq!(lost(&mut cluster, client), []);
-    let Frame::Settled(settled) = cluster.request(client, &settle(1, &[&item], SettleAction::Ack)) else {
+    let Frame::Settled(settled) = cluster.request(client, &settle(1, &[&item], SettleAction::Ack))
+    else {
         panic!()
     };
     assert_eq!(settled.runs[0].outcome, Outcome::Ok, "{settled:?}");
@@ -144,7 +144,8 @@ fn a_reclaim_lists_the_messages_held_when_it_is_sent() {
 fn an_expired_lease_is_lost_only_after_the_expiry_is_committed() {
     let Scene { mut cluster, leader, gateway, client, item } = held_by_way_of_another();
     let shard = &cluster.node(leader).context.shards[item.shard.0 as usize];
-    let voters: Vec<NodeId> = shard.state().membership.voters.iter().map(|voter| node_of(*voter)).collect();
+    let voters: Vec<NodeId> =
+        shard.state().membership.voters.iter().map(|voter| node_of(*voter)).collect();
     assert!(!voters.contains(&gateway), "the scene needs its node alive without a quorum");
     cluster.pass(Duration::from_millis(29_900));
     let followers = voters.iter().filter(|voter| **voter != leader);
@@ -155,7 +156,11 @@ fn an_expired_lease_is_lost_only_after_the_expiry_is_committed() {
         let Frame::Settled(settled) = answer else { panic!("{answer:?}") };
         (settled.runs[0].outcome, settled.runs[0].code)
     };
-    assert_eq!(settled(&mut cluster), (Outcome::Failed, Code::Busy.number()), "it may still be settled");
+    assert_eq!(
+        settled(&mut cluster),
+        (Outcome::Failed, Code::Busy.number()),
+        "it may still be settled"
+    );
     cluster.kill(leader);
     followers.for_each(|follower| cluster.start(*follower));
     cluster.pass(Duration::from_secs(1));
@@ -180,7 +185,8 @@ fn claimed_too_late() -> TooLate {
     cluster.kill(leader);
     cluster.pass(Duration::from_secs(4));
     let next = cluster.leader(item.shard);
-    let voters = &cluster.node(next).context.shards[item.shard.0 as usize].state().membership.voters;
+    let voters =
+        &cluster.node(next).context.shards[item.shard.0 as usize].state().membership.voters;
     let mut voters = voters.iter().map(|voter| node_of(*voter));
     let follower = voters.find(|voter| ![leader, next].contains(voter)).expect("three have votes");
     assert_ne!(follower, gateway, "the scene needs its node alive without a quorum");
@@ -190,7 +196,10 @@ fn claimed_too_late() -> TooLate {
     let client = cluster.connect(gateway);
     let held = Held { shard: item.shard, offset: item.offset, attempt: item.attempt };
     let answer = cluster.request(client, &subscribe("a", "g", 1, 10, vec![held]));
-    assert!(matches!(&answer, Frame::Subscribed(subscribed) if subscribed.lost.is_empty()), "{answer:?}");
+    assert!(
+        matches!(&answer, Frame::Subscribed(subscribed) if subscribed.lost.is_empty()),
+        "{answer:?}"
+    );
     TooLate { cluster, leaders: [leader, next], follower, client, other, item }
 }
 
@@ -235,7 +244,10 @@ fn a_message_reclaimed_only_by_an_older_subscription_waits_for_the_reclaim_windo
     let younger = cluster.connect(gateway);
     let held = Held { shard: item.shard, offset: item.offset, attempt: item.attempt };
     let answer = cluster.request(younger, &subscribe("a", "g", 1, 10, vec![held]));
-    assert!(matches!(&answer, Frame::Subscribed(subscribed) if subscribed.lost.is_empty()), "{answer:?}");
+    assert!(
+        matches!(&answer, Frame::Subscribed(subscribed) if subscribed.lost.is_empty()),
+        "{answer:?}"
+    );
     let (now, term) = (cluster.now, item.term);
     let subscriber = cluster.node(gateway).clients.subscription_ids().pop().unwrap();
     let items = vec![(item.offset, item.attempt)];
@@ -249,7 +261,10 @@ fn a_message_reclaimed_only_by_an_older_subscription_waits_for_the_reclaim_windo
     let other = cluster.connect(gateway);
     cluster.join(other, "a", "g", 2, 10);
     let given = |cluster: &mut Cluster| {
-        [client, younger, other].iter().map(|client| cluster.deliveries(*client).len()).sum::<usize>()
+        [client, younger, other]
+            .iter()
+            .map(|client| cluster.deliveries(*client).len())
+            .sum::<usize>()
     };
     assert_eq!(given(&mut cluster), 0, "within the time for claims");
     cluster.pass(Duration::from_secs(3));
@@ -268,20 +283,29 @@ fn a_consumer_that_moved_gets_no_messages_via_its_previous_gateway() {
     let held = Held { shard: item.shard, offset: item.offset, attempt: item.attempt };
     let client = cluster.connect(leader);
     let answer = cluster.request(client, &subscribe("a", "g", 1, 10, vec![held]));
-    assert!(matches!(&answer, Frame::Subscribed(subscribed) if subscribed.lost.is_empty()), "{answer:?}");
+    assert!(
+        matches!(&answer, Frame::Subscribed(subscribed) if subscribed.lost.is_empty()),
+        "{answer:?}"
+    );
     let given = |cluster: &mut Cluster, client| {
         let items = cluster.deliveries(client).into_iter();
         items.map(|item| item.offset.0 - held.offset.0).collect::<Vec<_>>()
     };
     (0..4).for_each(|_| assert!(!cluster.publish(client, &mut sender, "a"), "new"));
-    assert_eq!((given(&mut cluster, client), given(&mut cluster, left)), (vec![1, 2, 3, 4], vec![]));
+    assert_eq!(
+        (given(&mut cluster, client), given(&mut cluster, left)),
+        (vec![1, 2, 3, 4], vec![])
+    );
     // The previous gateway joins again, as after a lost link.
     cluster.cut(gateway, leader);
     cluster.pass(Duration::from_millis(300));
     cluster.link(gateway, leader);
     cluster.pass(Duration::from_millis(500));
     (0..4).for_each(|_| assert!(!cluster.publish(client, &mut sender, "a"), "new"));
-    assert_eq!((given(&mut cluster, client), given(&mut cluster, left)), (vec![5, 6, 7, 8], vec![]));
+    assert_eq!(
+        (given(&mut cluster, client), given(&mut cluster, left)),
+        (vec![5, 6, 7, 8], vec![])
+    );
 }
 
 /// Regression test: a consumer had moved to another gateway, and the leader was lost. The previous
@@ -293,7 +317,8 @@ fn a_consumer_that_moved_gets_no_messages_via_its_previous_gateway() {
 fn a_previous_gateway_cannot_reclaim_messages_that_its_former_consumer_does_not_hold() {
     let Scene { mut cluster, leader, gateway, item, .. } = held_by_way_of_another();
     join_another(&mut cluster, leader);
-    let others: Vec<NodeId> = cluster.hosts.keys().copied().filter(|other| *other != gateway).collect();
+    let others: Vec<NodeId> =
+        cluster.hosts.keys().copied().filter(|other| *other != gateway).collect();
     others.iter().for_each(|other| cluster.cut(gateway, *other));
     cluster.kill(leader);
     cluster.pass(Duration::from_secs(1));
@@ -305,7 +330,8 @@ fn a_previous_gateway_cannot_reclaim_messages_that_its_former_consumer_does_not_
     assert!(cluster.node(next).leader.has_consumers_at(gateway), "the elder one has joined");
     assert_eq!(cluster.deliveries(client), [], "within the time for claims");
     cluster.pass(Duration::from_secs(3));
-    let again: Vec<_> = cluster.deliveries(client).iter().map(|item| (item.offset, item.attempt)).collect();
+    let again: Vec<_> =
+        cluster.deliveries(client).iter().map(|item| (item.offset, item.attempt)).collect();
     assert_eq!(again, [(item.offset, Attempt(2))]);
 }
 
@@ -317,7 +343,8 @@ fn a_previous_gateway_cannot_reclaim_messages_that_its_former_consumer_does_not_
 #[test]
 fn a_reclaim_of_an_earlier_attempt_does_not_keep_the_later_one() {
     let Scene { mut cluster, leader, gateway, client, item } = held_by_way_of_another();
-    let others: Vec<NodeId> = cluster.hosts.keys().copied().filter(|other| *other != gateway).collect();
+    let others: Vec<NodeId> =
+        cluster.hosts.keys().copied().filter(|other| *other != gateway).collect();
     cluster.pass(Duration::from_millis(29_900));
     cluster.slow = Some((leader, gateway));
     others.iter().filter(|other| **other != leader).for_each(|other| cluster.cut(gateway, *other));
@@ -331,7 +358,8 @@ fn a_reclaim_of_an_earlier_attempt_does_not_keep_the_later_one() {
     cluster.pass(Duration::from_millis(300));
     others.iter().for_each(|other| cluster.link(gateway, *other));
     cluster.pass(Duration::from_secs(1));
-    let again: Vec<_> = cluster.deliveries(client).iter().map(|item| (item.offset, item.attempt)).collect();
+    let again: Vec<_> =
+        cluster.deliveries(client).iter().map(|item| (item.offset, item.attempt)).collect();
     assert_eq!(again, [(item.offset, Attempt(3))]);
 }
 
@@ -343,7 +371,8 @@ fn a_purged_group_still_delivers_to_the_youngest_subscription() {
     let mut sender = Sender::new(7);
     let client = cluster.connect(leader);
     cluster.join(client, "a", "g", 1, 10);
-    let purge = AdminRequest::AddressPurge { address: Address::parse("a").unwrap(), dry_run: false };
+    let purge =
+        AdminRequest::AddressPurge { address: Address::parse("a").unwrap(), dry_run: false };
     let answer = cluster.request(client, &Frame::Admin(Admin(purge)));
     assert!(matches!(answer, Frame::AdminReply(_)), "{answer:?}");
     cluster.deliveries(client);
@@ -402,7 +431,8 @@ fn messages_that_no_consumer_holds_are_redelivered_once_all_have_reclaimed() {
     let again: Vec<_> = again.iter().map(|item| (item.offset, item.attempt)).collect();
     assert_eq!(again, astray.iter().map(|item| (item.offset, Attempt(2))).collect::<Vec<_>>());
     let held = [&item, &mine[0], &mine[1]];
-    let Frame::Settled(settled) = cluster.request(client, &settle(1, &held, SettleAction::Ack)) else {
+    let Frame::Settled(settled) = cluster.request(client, &settle(1, &held, SettleAction::Ack))
+    else {
         panic!()
     };
     assert_eq!(
@@ -416,7 +446,10 @@ fn messages_that_no_consumer_holds_are_redelivered_once_all_have_reclaimed() {
 #[test]
 fn a_new_leader_does_not_wait_for_consumers_that_left_without_messages() {
     let Scene { mut cluster, leader, gateway, client, item } = held_by_way_of_another();
-    assert!(matches!(cluster.request(client, &settle(1, &[&item], SettleAction::Ack)), Frame::Settled(_)));
+    assert!(matches!(
+        cluster.request(client, &settle(1, &[&item], SettleAction::Ack)),
+        Frame::Settled(_)
+    ));
     let leave = Frame::Unsubscribe(Unsubscribe { subscription: 1, gives_back: false });
     cluster.request(client, &leave);
     cluster.pass(Duration::from_millis(300));

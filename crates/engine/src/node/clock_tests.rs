@@ -59,7 +59,8 @@ fn a_node_with_a_wrong_clock_loses_leadership_and_writes_no_wrong_timestamp() {
         cluster.set_clock(wrong, off_ms);
         let clients = [wrong, right].map(|node| cluster.connect(node));
         newcomers(&mut cluster, clients[0], 1);
-        cluster.until("it leads nothing", Duration::from_secs(5), |cluster| cluster.leads(wrong) == 0);
+        cluster
+            .until("it leads nothing", Duration::from_secs(5), |cluster| cluster.leads(wrong) == 0);
         newcomers(&mut cluster, clients[1], 11);
         assert!(cluster.latest_stamp() <= cluster.now.wall, "{:?}", cluster.latest_stamp());
         cluster.pass(Duration::from_secs(6));
@@ -67,7 +68,10 @@ fn a_node_with_a_wrong_clock_loses_leadership_and_writes_no_wrong_timestamp() {
         for node in [wrong, right] {
             let problems = cluster.node(node).status().problems;
             let named = format!("the clock of node {} is", wrong.0);
-            assert!(problems.iter().any(|problem| problem.what.starts_with(&named)), "{problems:?}");
+            assert!(
+                problems.iter().any(|problem| problem.what.starts_with(&named)),
+                "{problems:?}"
+            );
         }
         cluster.set_clock(wrong, 0);
         cluster.pass(Duration::from_secs(6));
@@ -85,7 +89,10 @@ fn a_log_with_timestamps_from_the_future_recovers_once_the_clocks_are_right() {
         cluster.pass(Duration::from_secs(6));
         newcomers(&mut cluster, client, 1);
         let future = cluster.now.wall.plus(Duration::from_secs(19 * 86_400));
-        assert!(cluster.latest_stamp() > future, "all clocks agree: this is how such a log is made");
+        assert!(
+            cluster.latest_stamp() > future,
+            "all clocks agree: this is how such a log is made"
+        );
         // The clocks are right again, and all nodes restart.
         for node in (1..=count).map(NodeId) {
             cluster.kill(node);

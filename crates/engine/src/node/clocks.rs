@@ -116,8 +116,8 @@ impl Clocks {
         if is_known { now } else { Now { wall: WallTime(0), ..now } }
     }
 
-    /// The clocks for the history. Unlike [`Self::correct`] it follows the agreed time closely, so that
-    /// the events of all nodes fit together.
+    /// The clocks for the history. Unlike [`Self::correct`] it follows the agreed time closely, so
+    /// that the events of all nodes fit together.
     pub(crate) fn reading(&self) -> ClockReading {
         self.reading
     }
@@ -158,13 +158,20 @@ impl Clocks {
     }
 
     /// Takes the response of `node`: its wall clock, for a request sent at `sent_at`.
-    pub(crate) fn answered(&mut self, now: Instant, node: NodeId, sent_at: Instant, wall: WallTime) {
+    pub(crate) fn answered(
+        &mut self,
+        now: Instant,
+        node: NodeId,
+        sent_at: Instant,
+        wall: WallTime,
+    ) {
         let round_trip = now.since(sent_at);
         if sent_at > now || round_trip > ROUND_TRIP_MAX {
             return;
         }
         self.others.insert(node, offset_of(sent_at + round_trip / 2, wall));
-        // A slow response shows the clock only roughly, which is no reason to move the times of events.
+        // A slow response shows the clock only roughly, which is no reason to move the times of
+        // events.
         let (offset, known) = (self.others[&node], self.heard.entry(node).or_insert(self.own));
         if u128::from(offset.abs_diff(*known)) > round_trip.as_millis() / 2 {
             *known = offset;
@@ -181,7 +188,8 @@ impl Clocks {
         let now = self.started;
         let is_set = |offset: &Offset| wall_at(now, *offset) >= PLAUSIBLE_FROM;
         let is_any_set = self.all().any(|(_, offset)| is_set(&offset)) || is_set(&self.logged);
-        let own = if is_any_set && !is_set(&self.own) { self.logged.max(self.own) } else { self.own };
+        let own =
+            if is_any_set && !is_set(&self.own) { self.logged.max(self.own) } else { self.own };
         let others = self.others.values().copied().filter(|offset| !is_any_set || is_set(offset));
         let mut known: Vec<Offset> = others.chain([own]).collect();
         known.sort_unstable_by(|a, b| b.cmp(a));

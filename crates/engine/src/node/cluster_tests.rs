@@ -196,21 +196,29 @@ impl Cluster {
                 if let Some(append) = effects.append {
                     quiet = false;
                     for write in &append.writes {
-                        let file =
-                            host.disk.entry(write.segment).or_insert_with(|| vec![0; SEGMENT as usize]);
+                        let file = host
+                            .disk
+                            .entry(write.segment)
+                            .or_insert_with(|| vec![0; SEGMENT as usize]);
                         file[write.offset as usize..write.offset as usize + write.bytes.len()]
                             .copy_from_slice(&write.bytes);
                     }
                     node.handle(now, Input::Synced { batch: append.batch });
                 }
                 let mut responses = Vec::new();
-                effects.journal.into_iter().for_each(|command| host.journal.handle(command, &mut responses));
+                effects
+                    .journal
+                    .into_iter()
+                    .for_each(|command| host.journal.handle(command, &mut responses));
                 quiet &= responses.is_empty();
-                responses.into_iter().for_each(|response| node.handle(now, Input::Journal(response)));
+                responses
+                    .into_iter()
+                    .for_each(|response| node.handle(now, Input::Journal(response)));
                 for read in effects.reads {
                     quiet = false;
                     let bytes = &host.disk[&read.position.segment][read.position.offset as usize..];
-                    let bytes = Bytes::copy_from_slice(&bytes[..(read.length as usize).min(bytes.len())]);
+                    let bytes =
+                        Bytes::copy_from_slice(&bytes[..(read.length as usize).min(bytes.len())]);
                     node.handle(now, Input::Read { ticket: read.ticket, result: Ok(bytes) });
                 }
                 for segment in effects.release {
@@ -221,7 +229,8 @@ impl Cluster {
                     reader.set_authenticated();
                     reader.buffer().extend_from_slice(&bytes);
                     while let Some((header, body)) = reader.next_frame().unwrap() {
-                        inbox.push_back((header.request, Frame::decode(header.kind, body).unwrap()));
+                        inbox
+                            .push_back((header.request, Frame::decode(header.kind, body).unwrap()));
                     }
                 }
             }
@@ -273,8 +282,12 @@ impl Cluster {
                 nodes.iter().any(|node| {
                     let shard = &node.context.shards[index];
                     let in_sync = shard.in_sync();
-                    let synced =
-                        shard.membership().voters.iter().filter(|voter| in_sync.contains(voter)).count();
+                    let synced = shard
+                        .membership()
+                        .voters
+                        .iter()
+                        .filter(|voter| in_sync.contains(voter))
+                        .count();
                     let whole = shard.membership().voters.len() == copies || shard.is_clusters();
                     shard.is_serving() && synced >= copies && whole
                 })
@@ -282,8 +295,9 @@ impl Cluster {
     }
 
     fn leader(&self, shard: ShardId) -> NodeId {
-        let serves =
-            |node: &Node| node.context.shards.iter().any(|one| one.id() == shard && one.is_serving());
+        let serves = |node: &Node| {
+            node.context.shards.iter().any(|one| one.id() == shard && one.is_serving())
+        };
         let leads = |host: &&Host| host.node.as_ref().is_some_and(serves);
         self.hosts.values().find(leads).expect("the shard has a leader").config.node
     }
@@ -291,7 +305,11 @@ impl Cluster {
     fn connect(&mut self, node: NodeId) -> (NodeId, ConnectionId) {
         let connection = ConnectionId(self.next);
         self.next += 1;
-        self.hosts.get_mut(&node).unwrap().inboxes.insert(connection, (FrameReader::new(), VecDeque::new()));
+        self.hosts
+            .get_mut(&node)
+            .unwrap()
+            .inboxes
+            .insert(connection, (FrameReader::new(), VecDeque::new()));
         self.input(node, Input::Connected { connection, nonce: [3; 32], source: HERE });
         let mut out = BytesMut::new();
         let mut handshake = ClientHandshake::start(MacKey::new([1; 32]), ROOT, [4; 32], &mut out);
@@ -320,7 +338,15 @@ impl Cluster {
     }
 
     fn take(&mut self, client: (NodeId, ConnectionId)) -> Vec<(u64, Frame)> {
-        self.hosts.get_mut(&client.0).unwrap().inboxes.get_mut(&client.1).unwrap().1.drain(..).collect()
+        self.hosts
+            .get_mut(&client.0)
+            .unwrap()
+            .inboxes
+            .get_mut(&client.1)
+            .unwrap()
+            .1
+            .drain(..)
+            .collect()
     }
 
     fn send(&mut self, client: (NodeId, ConnectionId), frame: &Frame) -> u64 {
@@ -333,7 +359,8 @@ impl Cluster {
     }
 
     fn answer(&mut self, client: (NodeId, ConnectionId), request: u64) -> Option<Frame> {
-        let inbox = &mut self.hosts.get_mut(&client.0).unwrap().inboxes.get_mut(&client.1).unwrap().1;
+        let inbox =
+            &mut self.hosts.get_mut(&client.0).unwrap().inboxes.get_mut(&client.1).unwrap().1;
         let at = inbox.iter().position(|(of, _)| *of == request)?;
         inbox.remove(at).map(|(_, frame)| frame)
     }
@@ -353,11 +380,9 @@ impl Cluster {
     fn deliveries(&mut self, client: (NodeId, ConnectionId)) -> Vec<DeliverItem> {
         let frames = self.take(client).into_iter();
         frames
-            .flat_map(
-                |(_, frame)| {
-                    if let Frame::Deliver(Deliver { items, .. }) = frame { items } else { Vec::new() }
-                },
-            )
+            .flat_map(|(_, frame)| {
+                if let Frame::Deliver(Deliver { items, .. }) = frame { items } else { Vec::new() }
+            })
             .collect()
     }
 
@@ -378,7 +403,12 @@ impl Cluster {
         assert!(matches!(answer, Frame::Subscribed(_)), "{answer:?}");
     }
 
-    fn publish(&mut self, client: (NodeId, ConnectionId), sender: &mut Sender, address: &str) -> bool {
+    fn publish(
+        &mut self,
+        client: (NodeId, ConnectionId),
+        sender: &mut Sender,
+        address: &str,
+    ) -> bool {
         let shard = sender.shard(address, None, false);
         let next = match sender.next.get(&shard) {
             Some(next) => *next,
@@ -395,7 +425,11 @@ impl Cluster {
     }
 }
 
-fn restore_as(config: Config, disk: &BTreeMap<u32, Vec<u8>>, now: Now) -> Result<Node, RestoreError> {
+fn restore_as(
+    config: Config,
+    disk: &BTreeMap<u32, Vec<u8>>,
+    now: Now,
+) -> Result<Node, RestoreError> {
     let mut recovery = Recovery::new(config.log(), disk.keys().copied().collect());
     let mut restore = Node::restore(config);
     restore.segments(recovery.order());
@@ -438,7 +472,8 @@ fn five_empty_nodes_form_a_cluster_with_three_replicas_of_each_shard() {
             .collect();
         assert_eq!(holders.len(), 3, "shard {shard} on {holders:?}");
         let leader = cluster.leader(ShardId(shard));
-        let voters = cluster.node(leader).context.shards[shard as usize].membership().voters.clone();
+        let voters =
+            cluster.node(leader).context.shards[shard as usize].membership().voters.clone();
         assert_eq!(voters.into_iter().map(node_of).collect::<Vec<_>>(), holders);
     }
 }
@@ -461,14 +496,20 @@ fn any_node_accepts_producers_and_consumers_of_any_shard() {
         let items = cluster.deliveries(client);
         let all: Vec<&DeliverItem> = items.iter().collect();
         if !all.is_empty() {
-            let Frame::Settled(settled) = cluster.request(client, &settle(1, &all, SettleAction::Ack)) else {
+            let Frame::Settled(settled) =
+                cluster.request(client, &settle(1, &all, SettleAction::Ack))
+            else {
                 panic!()
             };
             assert!(settled.runs.iter().all(|run| run.outcome == Outcome::Ok), "{settled:?}");
         }
         got.push(items.len());
     }
-    assert_eq!(got, [5, 0, 0, 0, 0], "the first group gets what there is, later ones begin at the end");
+    assert_eq!(
+        got,
+        [5, 0, 0, 0, 0],
+        "the first group gets what there is, later ones begin at the end"
+    );
 }
 
 #[test]
@@ -494,7 +535,8 @@ fn a_killed_leader_causes_neither_lost_nor_duplicate_messages() {
     // The consumer keeps its messages: it can settle them, and they are not redelivered.
     cluster.pass(Duration::from_millis(100));
     let all: Vec<&DeliverItem> = held.iter().collect();
-    let Frame::Settled(settled) = cluster.request(client, &settle(1, &all, SettleAction::Ack)) else {
+    let Frame::Settled(settled) = cluster.request(client, &settle(1, &all, SettleAction::Ack))
+    else {
         panic!()
     };
     assert!(settled.runs.iter().all(|run| run.outcome == Outcome::Ok), "{settled:?}");
@@ -570,7 +612,9 @@ fn an_isolated_leader_commits_nothing_and_the_majority_continues() {
     let lost = cluster.send(inside, &frame);
     cluster.publish(outside, &mut sender, "a");
     cluster.pass(Duration::from_secs(15));
-    let Some(Frame::Published(published)) = cluster.answer(inside, lost) else { panic!("it has to end") };
+    let Some(Frame::Published(published)) = cluster.answer(inside, lost) else {
+        panic!("it has to end")
+    };
     assert_eq!(published.runs[0].outcome, Outcome::Unknown, "{published:?}");
 }
 
@@ -631,7 +675,9 @@ fn new_nodes_receive_replicas_with_all_their_messages() {
     cluster.add(5, 7);
     let moved = |cluster: &mut Cluster| {
         let of = |node: u16| cluster.hosts[&NodeId(node)].node.as_ref().unwrap();
-        let holds = |node: u16| (0..SHARDS as usize).any(|index| of(node).context.shards[index].is_replica());
+        let holds = |node: u16| {
+            (0..SHARDS as usize).any(|index| of(node).context.shards[index].is_replica())
+        };
         cluster.is_healthy() && (holds(4) || holds(5))
     };
     cluster.until("shards have moved", Duration::from_secs(5), moved);
@@ -700,7 +746,8 @@ fn publishes_need_free_disk_space_on_a_majority_and_settlements_do_not() {
     let held = cluster.deliveries(client);
     let shard = sender.shard("a", None, false);
     let leader = cluster.leader(shard);
-    let followers: Vec<NodeId> = [1, 2, 3].map(NodeId).into_iter().filter(|node| *node != leader).collect();
+    let followers: Vec<NodeId> =
+        [1, 2, 3].map(NodeId).into_iter().filter(|node| *node != leader).collect();
     cluster.input(followers[0], Input::DiskSpace { free_bytes: 10 });
     cluster.publish(client, &mut sender, "a");
     cluster.input(followers[1], Input::DiskSpace { free_bytes: 10 });
@@ -713,7 +760,8 @@ fn publishes_need_free_disk_space_on_a_majority_and_settlements_do_not() {
         (Outcome::Failed, Code::DiskFull.number())
     );
     let all: Vec<&DeliverItem> = held.iter().collect();
-    let Frame::Settled(settled) = cluster.request(client, &settle(1, &all, SettleAction::Ack)) else {
+    let Frame::Settled(settled) = cluster.request(client, &settle(1, &all, SettleAction::Ack))
+    else {
         panic!()
     };
     assert_eq!(settled.runs[0].outcome, Outcome::Ok);
@@ -745,7 +793,9 @@ fn administrate(
     client: (NodeId, ConnectionId),
     request: AdminRequest,
 ) -> Option<Code> {
-    let Frame::Answer(answer) = cluster.request(client, &Frame::Admin(Admin(request))) else { panic!() };
+    let Frame::Answer(answer) = cluster.request(client, &Frame::Admin(Admin(request))) else {
+        panic!()
+    };
     Code::from_number(answer.code)
 }
 

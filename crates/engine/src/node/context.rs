@@ -87,12 +87,20 @@ impl Context {
 
     /// Whether the log of `node` has stopped, as far as known.
     pub(crate) fn has_stopped_log(&self, node: NodeId) -> bool {
-        if node == self.config.node { self.disk.has_stopped } else { self.reach.has_stopped_log(node) }
+        if node == self.config.node {
+            self.disk.has_stopped
+        } else {
+            self.reach.has_stopped_log(node)
+        }
     }
 
     /// Whether the disk of `node` accepts no new messages, as far as known.
     pub(crate) fn has_full_disk(&self, node: NodeId) -> bool {
-        if node == self.config.node { self.disk.is_below_reserve } else { self.reach.has_full_disk(node) }
+        if node == self.config.node {
+            self.disk.is_below_reserve
+        } else {
+            self.reach.has_full_disk(node)
+        }
     }
 }
 
@@ -194,8 +202,8 @@ pub(crate) enum Action {
     Export { shard: ShardIndex, requester: Requester, step: ExportStep },
     /// `storage`: read payloads that another node needs.
     ReadPayload(PayloadRead),
-    /// All: the session with a node has ended, and everything under way is lost. `gone`: its process
-    /// has ended.
+    /// All: the session with a node has ended, and everything under way is lost. `gone`: its
+    /// process has ended.
     SessionEnded { node: NodeId, gone: bool },
     /// `placement` and `reports`: a session has begun.
     SessionBegun(NodeId),
@@ -275,9 +283,21 @@ impl Actions {
     }
 
     /// Adds a refusal to the audit log.
-    pub(crate) fn audit(&mut self, client: &Client, verb: &'static str, address: String, code: Option<Code>) {
+    pub(crate) fn audit(
+        &mut self,
+        client: &Client,
+        verb: &'static str,
+        address: String,
+        code: Option<Code>,
+    ) {
         let principal = client.identity.as_str().to_owned();
-        self.push(Action::Audit(Seen { source: Some(client.source), principal, verb, address, code }));
+        self.push(Action::Audit(Seen {
+            source: Some(client.source),
+            principal,
+            verb,
+            address,
+            code,
+        }));
     }
 }
 

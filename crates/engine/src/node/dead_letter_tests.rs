@@ -22,7 +22,10 @@ impl Story {
         let mut world = World::new();
         let connection = world.connect();
         let create = AdminRequest::AddressCreate { address: address(), order, settings };
-        assert_eq!(world.request(connection, &Frame::Admin(Admin(create))), Frame::Answer(Answer::ok()));
+        assert_eq!(
+            world.request(connection, &Frame::Admin(Admin(create))),
+            Frame::Answer(Answer::ok())
+        );
         Self { world, connection, sender: Sender::new(1) }
     }
 
@@ -36,7 +39,13 @@ impl Story {
         self.subscribe_for(address, group, consumer, 100)
     }
 
-    fn subscribe_for(&mut self, of: &str, group: &str, consumer: u128, credit: u32) -> Vec<DeliverItem> {
+    fn subscribe_for(
+        &mut self,
+        of: &str,
+        group: &str,
+        consumer: u128,
+        credit: u32,
+    ) -> Vec<DeliverItem> {
         let frame = subscribe(of, group, consumer, credit, vec![]);
         let subscribed = self.world.request(self.connection, &frame);
         assert!(matches!(subscribed, Frame::Subscribed(_)), "{subscribed:?}");
@@ -58,7 +67,8 @@ impl Story {
     }
 
     fn leave(&mut self, consumer: u32) {
-        let unsubscribe = Frame::Unsubscribe(Unsubscribe { subscription: consumer, gives_back: false });
+        let unsubscribe =
+            Frame::Unsubscribe(Unsubscribe { subscription: consumer, gives_back: false });
         assert_eq!(self.world.request(self.connection, &unsubscribe), Frame::Answer(Answer::ok()));
     }
 
@@ -78,10 +88,16 @@ impl Story {
     }
 
     fn admin(&mut self, request: DeadLetterRequest) -> Frame {
-        self.world.request(self.connection, &Frame::Admin(Admin(AdminRequest::DeadLetters(request))))
+        self.world
+            .request(self.connection, &Frame::Admin(Admin(AdminRequest::DeadLetters(request))))
     }
 
-    fn page(&mut self, shard: ShardId, filter: DeadLetterFilter, from_offset: Offset) -> DeadLetterPage {
+    fn page(
+        &mut self,
+        shard: ShardId,
+        filter: DeadLetterFilter,
+        from_offset: Offset,
+    ) -> DeadLetterPage {
         let list = DeadLetterRequest::List { address: address(), shard, filter, from_offset };
         match self.admin(list) {
             Frame::AdminReply(AdminReply(AdminAnswer::DeadLetters(page))) => page,
@@ -241,10 +257,15 @@ fn after_a_restart_a_redriven_message_waits_for_the_held_one_of_its_key() {
 
     story.world = story.world.crash();
     story.connection = story.world.connect();
-    let claims =
-        held.iter().map(|item| Held { shard: item.shard, offset: item.offset, attempt: item.attempt });
+    let claims = held.iter().map(|item| Held {
+        shard: item.shard,
+        offset: item.offset,
+        attempt: item.attempt,
+    });
     let frame = subscribe("a", "g", 1, 100, claims.collect());
-    let Frame::Subscribed(subscribed) = story.world.request(story.connection, &frame) else { panic!() };
+    let Frame::Subscribed(subscribed) = story.world.request(story.connection, &frame) else {
+        panic!()
+    };
     assert_eq!(subscribed.lost, []);
     let leader_terms: BTreeMap<ShardId, Term> = subscribed.shards.into_iter().collect();
     held.iter_mut().for_each(|item| item.term = leader_terms[&item.shard]);
@@ -287,7 +308,11 @@ fn redriven_messages_survive_a_restart_from_a_snapshot_or_the_log() {
         assert_eq!(story.redrive(None, &offsets(&letters[1..])), 1);
         if with_snapshot {
             let index = story.shard().0 as usize;
-            story.world.node.storage.write_snapshot(&mut story.world.node.context.shards, index.into());
+            story
+                .world
+                .node
+                .storage
+                .write_snapshot(&mut story.world.node.context.shards, index.into());
             story.world.run();
         }
         let before = story.queues();
@@ -447,7 +472,9 @@ fn a_copy_of_a_redriven_message_is_still_a_duplicate() {
     assert_eq!(story.redrive(None, &of), 1);
     let shard = story.shard();
     let copy = story.sender.frame(shard, 1, story.sender.seal(shard, "a", None, 1, 10));
-    let Frame::Published(published) = story.world.request(story.connection, &copy) else { panic!() };
+    let Frame::Published(published) = story.world.request(story.connection, &copy) else {
+        panic!()
+    };
     assert_eq!((published.runs[0].outcome, published.runs[0].duplicate), (Outcome::Ok, true));
 }
 
@@ -468,7 +495,8 @@ fn dead_letters_are_listed_in_pages_and_by_filter() {
     let rest = story.page(shard, DeadLetterFilter::default(), first.next_offset.unwrap());
     assert_eq!((rest.letters.len(), rest.next_offset), (count - 1024, None));
     assert!(rest.letters.iter().all(|letter| letter.offset < rest.end_offset));
-    let none = DeadLetterFilter { reason: Some("something else".into()), ..DeadLetterFilter::default() };
+    let none =
+        DeadLetterFilter { reason: Some("something else".into()), ..DeadLetterFilter::default() };
     assert_eq!(story.page(shard, none, Offset(0)).letters, []);
 }
 
@@ -482,8 +510,12 @@ fn redriving_needs_admin_rights_and_listing_needs_only_consume_rights() {
         filter: DeadLetterFilter::default(),
         from_offset: Offset(0),
     };
-    let redrive =
-        || DeadLetterRequest::Redrive { address: address(), shard, to_group: None, offsets: vec![Offset(1)] };
+    let redrive = || DeadLetterRequest::Redrive {
+        address: address(),
+        shard,
+        to_group: None,
+        offsets: vec![Offset(1)],
+    };
     for (who, rule, may_list, may_redrive) in [
         ("sender", "publish:a", false, false),
         ("repair", "consume:a.dlq", true, false),

@@ -5,7 +5,13 @@ use super::*;
 const ROUTING: [u8; 32] = [8; 32];
 
 /// Sends message `sequence` of `sender` with a deduplication key.
-fn send(world: &mut World, connection: ConnectionId, sender: &Sender, sequence: u64, key: &str) -> u64 {
+fn send(
+    world: &mut World,
+    connection: ConnectionId,
+    sender: &Sender,
+    sequence: u64,
+    key: &str,
+) -> u64 {
     let shard = sender.shard("a", None, false);
     world.send(connection, &sender.frame(shard, 1, sealed(sender, shard, sequence, key)))
 }
@@ -21,8 +27,9 @@ fn outcomes_of(frame: Option<Frame>) -> Vec<(Outcome, bool, Option<Offset>)> {
     let Some(Frame::Published(published)) = frame else { panic!("{frame:?}") };
     let each = |run: &swarmmq_protocol::frame::PublishedRun| {
         let run = *run;
-        (0..u64::from(run.count))
-            .map(move |n| (run.outcome, run.duplicate, run.first_offset.map(|first| Offset(first.0 + n))))
+        (0..u64::from(run.count)).map(move |n| {
+            (run.outcome, run.duplicate, run.first_offset.map(|first| Offset(first.0 + n)))
+        })
     };
     published.runs.iter().flat_map(each).collect()
 }
@@ -45,16 +52,25 @@ fn two_processes() -> (World, ConnectionId, [Sender; 2]) {
 fn a_second_process_gets_the_offset_of_the_first_message_and_stores_nothing() {
     let (mut world, connection, [one, two]) = two_processes();
     let first = send(&mut world, connection, &one, 2, "order 7");
-    assert_eq!(outcomes_of(world.answer(connection, first)), [(Outcome::Ok, false, Some(Offset(2)))]);
+    assert_eq!(
+        outcomes_of(world.answer(connection, first)),
+        [(Outcome::Ok, false, Some(Offset(2)))]
+    );
     let second = send(&mut world, connection, &two, 2, "order 7");
-    assert_eq!(outcomes_of(world.answer(connection, second)), [(Outcome::Ok, true, Some(Offset(2)))]);
+    assert_eq!(
+        outcomes_of(world.answer(connection, second)),
+        [(Outcome::Ok, true, Some(Offset(2)))]
+    );
     assert_eq!(depth(&world), 3);
     // The duplicate used up its sequence. A copy gets the same response, and the next message
     // follows without a gap.
     let copy = send(&mut world, connection, &two, 2, "order 7");
     assert_eq!(outcomes_of(world.answer(connection, copy)), [(Outcome::Ok, true, Some(Offset(2)))]);
     let next = send(&mut world, connection, &two, 3, "order 8");
-    assert_eq!(outcomes_of(world.answer(connection, next)), [(Outcome::Ok, false, Some(Offset(3)))]);
+    assert_eq!(
+        outcomes_of(world.answer(connection, next)),
+        [(Outcome::Ok, false, Some(Offset(3)))]
+    );
 }
 
 #[test]
@@ -69,7 +85,10 @@ fn a_duplicate_is_acknowledged_only_after_the_first_message_is_synced() {
     // The first message was never acknowledged and is gone. The second process's message is
     // therefore new.
     let again = send(&mut world, connection, &two, 2, "order 7");
-    assert_eq!(outcomes_of(world.answer(connection, again)), [(Outcome::Ok, false, Some(Offset(2)))]);
+    assert_eq!(
+        outcomes_of(world.answer(connection, again)),
+        [(Outcome::Ok, false, Some(Offset(2)))]
+    );
 }
 
 #[test]
@@ -77,7 +96,8 @@ fn a_duplicate_within_one_batch_is_stored_once() {
     let (mut world, connection, [one, _]) = two_processes();
     let shard = one.shard("a", None, false);
     let keys = ["x", "x", "y"].into_iter().zip(2..);
-    let batch: Vec<u8> = keys.flat_map(|(key, sequence)| sealed(&one, shard, sequence, key)).collect();
+    let batch: Vec<u8> =
+        keys.flat_map(|(key, sequence)| sealed(&one, shard, sequence, key)).collect();
     let request = world.send(connection, &one.frame(shard, 3, batch));
     let expected = [
         (Outcome::Ok, false, Some(Offset(2))),
@@ -98,13 +118,19 @@ fn a_deduplication_key_survives_purges_and_restarts_but_not_its_address() {
     let mut world = world.crash();
     let connection = world.connect();
     let second = send(&mut world, connection, &two, 2, "order 7");
-    assert_eq!(outcomes_of(world.answer(connection, second)), [(Outcome::Ok, true, Some(Offset(2)))]);
+    assert_eq!(
+        outcomes_of(world.answer(connection, second)),
+        [(Outcome::Ok, true, Some(Offset(2)))]
+    );
 
     let remove = AdminRequest::AddressRemove { address: a(), dry_run: false };
     world.request(connection, &Frame::Admin(Admin(remove)));
     make(&mut world, connection, "a", Order::Total);
     let third = send(&mut world, connection, &two, 3, "order 7");
-    assert_eq!(outcomes_of(world.answer(connection, third)), [(Outcome::Ok, false, Some(Offset(3)))]);
+    assert_eq!(
+        outcomes_of(world.answer(connection, third)),
+        [(Outcome::Ok, false, Some(Offset(3)))]
+    );
 }
 
 #[test]
@@ -114,7 +140,8 @@ fn without_order_the_deduplication_key_determines_the_shard() {
     make(&mut world, connection, "a", Order::None);
     let sender = Sender::new(1);
     let dedup = mac::dedup_hash(&MacKey::new(ROUTING), &Address::parse("a").unwrap(), b"order 7");
-    let right = mac::pinned_shard(&Address::parse("a").unwrap(), Order::None, None, Some(&dedup), SHARDS);
+    let right =
+        mac::pinned_shard(&Address::parse("a").unwrap(), Order::None, None, Some(&dedup), SHARDS);
     for shard in (0..SHARDS).map(ShardId) {
         world.request(connection, &sender.open(shard));
         let frame = sender.frame(shard, 1, sealed(&sender, shard, 1, "order 7"));

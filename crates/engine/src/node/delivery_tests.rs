@@ -11,8 +11,11 @@ fn queue(messages: usize, lease: Duration) -> (World, ConnectionId) {
     let mut world = World::new();
     let root = world.connect();
     let settings = Settings { lease: Some(lease), attempts_max: Some(3), ..Settings::default() };
-    let create =
-        AdminRequest::AddressCreate { address: Address::parse("a").unwrap(), order: Order::Total, settings };
+    let create = AdminRequest::AddressCreate {
+        address: Address::parse("a").unwrap(),
+        order: Order::Total,
+        settings,
+    };
     assert_eq!(world.request(root, &Frame::Admin(Admin(create))), Frame::Answer(Answer::ok()));
     Sender::new(1).publish(&mut world, root, "a", &vec![None; messages], 10);
     (world, root)
@@ -20,7 +23,9 @@ fn queue(messages: usize, lease: Duration) -> (World, ConnectionId) {
 
 /// Subscribes a consumer whose client reports which messages its application has begun.
 fn reporting(consumer: u128, credit: u32) -> Frame {
-    let Frame::Subscribe(subscribe) = subscribe("a", "g", consumer, credit, vec![]) else { panic!() };
+    let Frame::Subscribe(subscribe) = subscribe("a", "g", consumer, credit, vec![]) else {
+        panic!()
+    };
     Frame::Subscribe(Subscribe { reports_begun: true, ..subscribe })
 }
 
@@ -32,7 +37,11 @@ fn join(world: &mut World, consumer: u128, credit: u32) -> ConnectionId {
 }
 
 fn begin(world: &mut World, client: ConnectionId, consumer: u128, items: &[&DeliverItem]) {
-    let held = |item: &&DeliverItem| Held { shard: item.shard, offset: item.offset, attempt: item.attempt };
+    let held = |item: &&DeliverItem| Held {
+        shard: item.shard,
+        offset: item.offset,
+        attempt: item.attempt,
+    };
     let items = items.iter().map(held).collect();
     world.send(client, &Frame::Begun(Begun { subscription: consumer as u32, items }));
 }
@@ -53,9 +62,12 @@ fn credit(world: &mut World, client: ConnectionId, consumer: u128, messages: u32
 
 fn dead_letters(world: &World) -> Vec<String> {
     let address = Address::parse("a.dlq").unwrap();
-    let queues = world.node.context.shards.iter().filter_map(|shard| shard.state().queues.get(&address));
+    let queues =
+        world.node.context.shards.iter().filter_map(|shard| shard.state().queues.get(&address));
     let messages = queues.flat_map(|queue| queue.messages.values());
-    messages.map(|message| message.dead.as_ref().expect("a dead letter").origin.0.to_string()).collect()
+    messages
+        .map(|message| message.dead.as_ref().expect("a dead letter").origin.0.to_string())
+        .collect()
 }
 
 #[test]
@@ -71,7 +83,11 @@ fn messages_of_a_crashed_consumer_are_redelivered_oldest_first_and_before_newer_
         world.pass(Duration::from_secs(5));
         world.request(
             client,
-            &settle(crash, &[&items[1]], SettleAction::Extend { duration: Duration::from_secs(60) }),
+            &settle(
+                crash,
+                &[&items[1]],
+                SettleAction::Extend { duration: Duration::from_secs(60) },
+            ),
         );
         kill(&mut world, client);
     }
@@ -96,10 +112,16 @@ fn a_consumer_that_reconnects_in_time_keeps_its_messages() {
     let other = join(&mut world, 2, 10);
     world.pass(Duration::from_secs(1));
     let back = world.connect();
-    let held =
-        items.iter().map(|item| Held { shard: item.shard, offset: item.offset, attempt: item.attempt });
+    let held = items.iter().map(|item| Held {
+        shard: item.shard,
+        offset: item.offset,
+        attempt: item.attempt,
+    });
     let answer = world.request(back, &subscribe("a", "g", 1, 0, held.collect()));
-    assert!(matches!(&answer, Frame::Subscribed(subscribed) if subscribed.lost.is_empty()), "{answer:?}");
+    assert!(
+        matches!(&answer, Frame::Subscribed(subscribed) if subscribed.lost.is_empty()),
+        "{answer:?}"
+    );
     assert_eq!(offsets(&world.deliveries(other)), [2, 3], "nothing is waited for any more");
     world.pass(Duration::from_secs(20));
     let items: Vec<&DeliverItem> = items.iter().collect();
@@ -145,8 +167,8 @@ fn only_begun_messages_count_a_failed_attempt() {
     assert_eq!(offsets(&world.deliveries(client)), (1..20).collect::<Vec<_>>());
 }
 
-/// Found by the simulator: a consumer died while it changed its gateway. It had two connections, and
-/// each gateway presumed that the application had begun a message.
+/// Found by the simulator: a consumer died while it changed its gateway. It had two connections,
+/// and each gateway presumed that the application had begun a message.
 #[test]
 fn a_dead_consumer_with_two_gateways_counts_one_failed_attempt() {
     let (mut world, _) = queue(3, Duration::from_secs(1));
@@ -188,15 +210,22 @@ fn a_lease_can_be_extended_up_to_the_configured_maximum() {
     let extend = |hours: u64| SettleAction::Extend { duration: Duration::from_secs(hours * 3600) };
     for _ in 0..5 {
         world.pass(Duration::from_secs(7100));
-        assert_eq!(outcomes(world.request(client, &settle(1, &[&items[0]], extend(2)))), settled_ok(1));
+        assert_eq!(
+            outcomes(world.request(client, &settle(1, &[&items[0]], extend(2)))),
+            settled_ok(1)
+        );
     }
-    assert_eq!(outcomes(world.request(client, &settle(1, &[&items[0]], extend(24)))), settled_ok(1));
+    assert_eq!(
+        outcomes(world.request(client, &settle(1, &[&items[0]], extend(24)))),
+        settled_ok(1)
+    );
     world.pass(Duration::from_secs(13 * 3600 - 5 * 7100));
     let [(_, Frame::LeaseLost(LeaseLost { .. }))] = &world.take(client)[..] else {
         panic!("12 hours are over")
     };
     let set = |world: &mut World, value: &str| {
-        let request = AdminRequest::SettingSet { name: "consumer.lease_max".into(), value: value.into() };
+        let request =
+            AdminRequest::SettingSet { name: "consumer.lease_max".into(), value: value.into() };
         assert_eq!(world.request(root, &Frame::Admin(Admin(request))), Frame::Answer(Answer::ok()));
     };
     let create = |world: &mut World, hours: u64| {
@@ -204,7 +233,9 @@ fn a_lease_can_be_extended_up_to_the_configured_maximum() {
         let settings = Settings { lease, ..Settings::default() };
         let address = Address::parse("b").unwrap();
         let create = AdminRequest::AddressCreate { address, order: Order::Total, settings };
-        let Frame::Answer(answer) = world.request(root, &Frame::Admin(Admin(create))) else { panic!() };
+        let Frame::Answer(answer) = world.request(root, &Frame::Admin(Admin(create))) else {
+            panic!()
+        };
         answer.code
     };
     assert_eq!(create(&mut world, 13), Code::Limit.number());
@@ -263,7 +294,10 @@ fn a_consumer_without_the_right_to_settle_does_not_affect_others() {
     let client = join(&mut world, 2, 10);
     let items = world.deliveries(client);
     assert_eq!(offsets(&items), [0, 1, 2, 3, 4]);
-    assert!(items.iter().all(|item| item.attempt == Attempt(1)), "unused deliveries count no failure");
+    assert!(
+        items.iter().all(|item| item.attempt == Attempt(1)),
+        "unused deliveries count no failure"
+    );
 }
 
 #[test]
@@ -275,10 +309,15 @@ fn a_stale_subscription_is_refused() {
     kill(&mut world, first);
     let second = world.connect();
     world.next_request = 1;
-    let Frame::Answer(answer) = world.request(second, &subscribe("a", "g", 1, 1, vec![])) else { panic!() };
+    let Frame::Answer(answer) = world.request(second, &subscribe("a", "g", 1, 1, vec![])) else {
+        panic!()
+    };
     assert_eq!(answer.code, Code::StaleSubscription.number());
     world.next_request = 501;
-    assert!(matches!(world.request(second, &subscribe("a", "g", 1, 1, vec![])), Frame::Subscribed(_)));
+    assert!(matches!(
+        world.request(second, &subscribe("a", "g", 1, 1, vec![])),
+        Frame::Subscribed(_)
+    ));
     assert_eq!(world.deliveries(second).len(), 1);
 }
 
@@ -306,7 +345,11 @@ fn only_refused_and_expired_deliveries_count_as_failures() {
         (SettleAction::Ack, 1),
     ] {
         let items = world.deliveries(client);
-        assert_eq!(items.iter().map(|item| item.failures).collect::<Vec<_>>(), [failures], "{action:?}");
+        assert_eq!(
+            items.iter().map(|item| item.failures).collect::<Vec<_>>(),
+            [failures],
+            "{action:?}"
+        );
         world.request(client, &settle(1, &[&items[0]], action));
         credit(&mut world, client, 1, 1);
         world.pass(Duration::from_millis(10));

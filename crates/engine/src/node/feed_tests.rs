@@ -75,7 +75,8 @@ fn the_response_to_an_earlier_copy_of_a_join_opens_no_feed() {
     cluster.publish(other, &mut sender, "a");
     cluster.join(other, "a", "g", 2, 10);
     join_again(&mut cluster);
-    let attempts = |items: Vec<DeliverItem>| items.iter().map(|item| item.attempt.0).collect::<Vec<_>>();
+    let attempts =
+        |items: Vec<DeliverItem>| items.iter().map(|item| item.attempt.0).collect::<Vec<_>>();
     assert_eq!(attempts(cluster.deliveries(other)), [2]);
     cluster.slow = None;
     cluster.packets.append(&mut cluster.late);
@@ -153,7 +154,9 @@ fn a_message_redelivered_while_joins_are_pending_is_not_reported_lost() {
     assert_eq!((deliver.items[0].offset, deliver.items[0].attempt), (first.offset, Attempt(3)));
     cluster.node(gateway).find_leader(now, waits, term, leader);
     cluster.run();
-    let Some(Frame::Subscribed(subscribed)) = cluster.answer(again, 900) else { panic!("not joined") };
+    let Some(Frame::Subscribed(subscribed)) = cluster.answer(again, 900) else {
+        panic!("not joined")
+    };
     assert_eq!(subscribed.lost, []);
 }
 
@@ -187,9 +190,11 @@ const LARGE: usize = 16 << 10;
 
 /// Deliveries that wait for the link: subscription and bytes.
 fn waiting(cluster: &Cluster) -> Vec<(u64, usize)> {
-    let peer_messages = cluster.late.iter().filter(|(_, _, packet)| packet.class == Class::Delivery);
-    let peer_messages = peer_messages
-        .map(|(_, _, packet)| (PeerMessage::from_bytes(packet.body.clone()).unwrap(), packet.body.len()));
+    let peer_messages =
+        cluster.late.iter().filter(|(_, _, packet)| packet.class == Class::Delivery);
+    let peer_messages = peer_messages.map(|(_, _, packet)| {
+        (PeerMessage::from_bytes(packet.body.clone()).unwrap(), packet.body.len())
+    });
     let deliver = |(peer_message, bytes)| {
         if let PeerMessage::Deliver { subscriber, .. } = peer_message {
             Some((subscriber, bytes))
@@ -225,7 +230,8 @@ fn deliveries_in_flight_to_one_node_are_limited() {
 fn groups_take_turns_when_they_share_a_delivery_window() {
     let (mut cluster, ..) = crowd();
     let mut subscribers = BTreeSet::new();
-    let before: BTreeSet<u64> = waiting(&cluster).iter().map(|(subscriber, _)| *subscriber).collect();
+    let before: BTreeSet<u64> =
+        waiting(&cluster).iter().map(|(subscriber, _)| *subscriber).collect();
     // Each round frees space for about 32 groups, while about fifty wait.
     for _ in 0..2 {
         let mut capacity = 3 << 20;

@@ -85,7 +85,11 @@ fn a_repeated_skip_is_still_a_skip() {
         assert_eq!(world.request(connection, &skip(2, 3)), Frame::Answer(Answer::ok()));
     }
     let Frame::Answer(answer) = world.request(connection, &skip(1, 5)) else { panic!() };
-    assert_eq!((answer.outcome, answer.code), (Outcome::Failed, Code::Exists.number()), "1 holds a message");
+    assert_eq!(
+        (answer.outcome, answer.code),
+        (Outcome::Failed, Code::Exists.number()),
+        "1 holds a message"
+    );
     assert_eq!(
         world.request(connection, &skip(4, 4)),
         Frame::Answer(Answer::ok()),
@@ -105,9 +109,15 @@ fn a_node_that_is_still_catching_up_does_not_report_addresses_as_missing() {
     world.inboxes.clear();
     world.hold_syncs = true;
     let connection = world.connect();
-    let resolve =
-        Resolve { address: Address::parse("a").unwrap(), create: false, order: None, deadline: DEADLINE };
-    let Frame::Answer(answer) = world.request(connection, &Frame::Resolve(resolve)) else { panic!() };
+    let resolve = Resolve {
+        address: Address::parse("a").unwrap(),
+        create: false,
+        order: None,
+        deadline: DEADLINE,
+    };
+    let Frame::Answer(answer) = world.request(connection, &Frame::Resolve(resolve)) else {
+        panic!()
+    };
     assert_eq!(answer.code, Code::NotLeader.number());
     let list = Frame::Admin(Admin(AdminRequest::AddressList));
     let Frame::Answer(answer) = world.request(connection, &list) else { panic!() };
@@ -131,9 +141,11 @@ fn a_repeated_nack_counts_one_failed_attempt() {
     world.send(connection, &settle(1, &[&items[0]], SettleAction::Nack { delay: None }));
     world.node.handle(world.now, Input::Disconnected { connection });
     let connection = world.connect();
-    let held = vec![Held { shard: items[0].shard, offset: items[0].offset, attempt: items[0].attempt }];
+    let held =
+        vec![Held { shard: items[0].shard, offset: items[0].offset, attempt: items[0].attempt }];
     world.request(connection, &subscribe("a", "g", 1, 10, held));
-    let request = world.send(connection, &settle(1, &[&items[0]], SettleAction::Nack { delay: None }));
+    let request =
+        world.send(connection, &settle(1, &[&items[0]], SettleAction::Nack { delay: None }));
     world.hold_syncs = false;
     world.run();
     assert_eq!(outcomes(world.answer(connection, request).unwrap()), settled_ok(1));
@@ -169,7 +181,10 @@ fn extending_a_lease_never_shortens_it() {
     world.request(connection, &subscribe("a", "g", 1, 10, vec![]));
     let items = world.deliveries(connection);
     let extend = SettleAction::Extend { duration: Duration::ZERO };
-    assert_eq!(outcomes(world.request(connection, &settle(1, &[&items[0]], extend))), settled_ok(1));
+    assert_eq!(
+        outcomes(world.request(connection, &settle(1, &[&items[0]], extend))),
+        settled_ok(1)
+    );
     world.pass(Duration::from_secs(29));
     assert_eq!(
         outcomes(world.request(connection, &settle(1, &[&items[0]], SettleAction::Ack))),
@@ -203,7 +218,8 @@ fn messages_that_a_reconnecting_consumer_does_not_reclaim_are_redelivered() {
     assert_eq!(items.len(), 3);
     world.node.handle(world.now, Input::Disconnected { connection });
     let connection = world.connect();
-    let held = vec![Held { shard: items[0].shard, offset: items[0].offset, attempt: items[0].attempt }];
+    let held =
+        vec![Held { shard: items[0].shard, offset: items[0].offset, attempt: items[0].attempt }];
     world.request(connection, &subscribe("a", "g", 1, 10, held));
     let again = world.deliveries(connection);
     assert_eq!(

@@ -19,7 +19,8 @@ fn is_there(world: &World) -> bool {
     let (address, group) = (Address::parse("a").unwrap(), GroupName::parse("g").unwrap());
     let is_defined =
         world.node.context.shards.cluster_shard().state().catalog.group(&address, &group).is_some();
-    let mut queues = world.node.context.shards.iter().filter_map(|shard| shard.state().queues.get(&address));
+    let mut queues =
+        world.node.context.shards.iter().filter_map(|shard| shard.state().queues.get(&address));
     assert_eq!(queues.any(|queue| queue.groups.contains_key(&group)), is_defined);
     is_defined
 }
@@ -41,9 +42,13 @@ fn a_group_created_before_its_first_consumer_gets_all_messages() {
         "it is there"
     );
     let other = create(&mut world, connection, Lifetime::Temporary);
-    assert!(matches!(&other, Frame::Answer(answer) if answer.code == Code::Exists.number()), "{other:?}");
+    assert!(
+        matches!(&other, Frame::Answer(answer) if answer.code == Code::Exists.number()),
+        "{other:?}"
+    );
     world.request(connection, &subscribe("a", "g", 1, 10, vec![]));
-    let attempts: Vec<u32> = world.deliveries(connection).iter().map(|item| item.attempt.0).collect();
+    let attempts: Vec<u32> =
+        world.deliveries(connection).iter().map(|item| item.attempt.0).collect();
     assert_eq!(attempts, [1, 1]);
 }
 
@@ -61,7 +66,10 @@ fn a_temporary_group_expires_after_its_last_consumer_and_not_before_its_first() 
     world.node.handle(world.now, Input::Disconnected { connection });
     world.pass(seconds(12));
     let connection = world.connect();
-    assert!(matches!(world.request(connection, &subscribe("a", "g", 1, 1, vec![])), Frame::Subscribed(_)));
+    assert!(matches!(
+        world.request(connection, &subscribe("a", "g", 1, 1, vec![])),
+        Frame::Subscribed(_)
+    ));
     world.pass(seconds(60));
     assert!(is_there(&world), "its consumer came back");
 
@@ -107,7 +115,9 @@ fn a_nearly_full_backlog_reports_the_group_that_causes_it() {
     let mut sender = Sender::new(1);
     let problems = |world: &mut World| {
         let answer = world.request(connection, &Frame::Admin(Admin(AdminRequest::Status)));
-        let Frame::AdminReply(AdminReply(AdminAnswer::Status(status))) = answer else { panic!("{answer:?}") };
+        let Frame::AdminReply(AdminReply(AdminAnswer::Status(status))) = answer else {
+            panic!("{answer:?}")
+        };
         status.problems
     };
     while problems(&mut world).is_empty() {
@@ -124,7 +134,10 @@ fn a_nearly_full_backlog_reports_the_group_that_causes_it() {
     let Backlog { bytes, messages, keeper, .. } = &backlog;
     assert!((2000..2500).contains(bytes), "{bytes}");
     assert_eq!((*messages, depth(&world)), (depth(&world) as u64, *messages as usize));
-    assert_eq!(*keeper, Keeper::Group { name: GroupName::parse("g").unwrap(), consumers: 0, is_only: false });
+    assert_eq!(
+        *keeper,
+        Keeper::Group { name: GroupName::parse("g").unwrap(), consumers: 0, is_only: false }
+    );
     let [problem] = &problems(&mut world)[..] else { panic!("one cause is one line") };
     assert_eq!((&problem.what, &problem.action), (&backlog.what(), &backlog.action()));
 }
@@ -137,8 +150,14 @@ fn a_group_lists_its_consumers_and_how_many_messages_they_hold() {
     world.request(consumer, &subscribe("a", "g", 1, 10, vec![]));
     Sender::new(1).publish(&mut world, root, "a", &[Some("x"), Some("y"), Some("z")], 10);
     let (address, group) = (Address::parse("a").unwrap(), GroupName::parse("g").unwrap());
-    let answer = group_request(&mut world, root, GroupRequest::Consumers { address: address.clone(), group });
-    let Frame::AdminReply(AdminReply(AdminAnswer::Consumers(all))) = answer else { panic!("{answer:?}") };
+    let answer = group_request(
+        &mut world,
+        root,
+        GroupRequest::Consumers { address: address.clone(), group },
+    );
+    let Frame::AdminReply(AdminReply(AdminAnswer::Consumers(all))) = answer else {
+        panic!("{answer:?}")
+    };
     let GroupConsumers { consumers, silent } = all;
     let [info] = &consumers[..] else { panic!("{consumers:?}") };
     assert_eq!((info.principal.as_str(), info.source, info.held), (ROOT, HERE, 3));
@@ -146,7 +165,9 @@ fn a_group_lists_its_consumers_and_how_many_messages_they_hold() {
 
     let list = AdminRequest::GroupList { address };
     let answer = world.request(root, &Frame::Admin(Admin(list)));
-    let Frame::AdminReply(AdminReply(AdminAnswer::Groups(groups))) = answer else { panic!("{answer:?}") };
+    let Frame::AdminReply(AdminReply(AdminAnswer::Groups(groups))) = answer else {
+        panic!("{answer:?}")
+    };
     assert_eq!((groups[0].consumers, groups[0].leased), (1, 3), "one consumer in several shards");
 }
 
@@ -160,7 +181,12 @@ fn a_start_is_ignored_by_consumers_of_an_existing_group_and_refused_when_creatin
     let from_end = |consumer| {
         let consumer = ConsumerId(consumer);
         let subscription = consumer.0 as u32;
-        Frame::Subscribe(Subscribe { consumer, subscription, start: Some(StartAt::End), ..frame.clone() })
+        Frame::Subscribe(Subscribe {
+            consumer,
+            subscription,
+            start: Some(StartAt::End),
+            ..frame.clone()
+        })
     };
     assert!(matches!(world.request(connection, &from_end(1)), Frame::Subscribed(_)));
     world.node.handle(world.now, Input::Disconnected { connection });
@@ -171,7 +197,13 @@ fn a_start_is_ignored_by_consumers_of_an_existing_group_and_refused_when_creatin
     assert_eq!(world.deliveries(connection).len(), 1, "it continues where the group is");
     let (address, group) = (Address::parse("a").unwrap(), GroupName::parse("g").unwrap());
     let (start, lifetime) = (Some(StartAt::End), Lifetime::Permanent);
-    let refused =
-        group_request(&mut world, connection, GroupRequest::Create { address, group, start, lifetime });
-    assert!(matches!(&refused, Frame::Answer(answer) if answer.code == Code::Exists.number()), "{refused:?}");
+    let refused = group_request(
+        &mut world,
+        connection,
+        GroupRequest::Create { address, group, start, lifetime },
+    );
+    assert!(
+        matches!(&refused, Frame::Answer(answer) if answer.code == Code::Exists.number()),
+        "{refused:?}"
+    );
 }

@@ -27,7 +27,11 @@ fn events_proposed_during_a_failed_leadership_transfer_are_not_lost() {
     let transfer_target = *cluster.hosts.keys().find(|node| **node != leader).unwrap();
     cluster.slow = Some((leader, transfer_target));
     let (now, replica) = (cluster.now, cluster.hosts[&transfer_target].config.replica());
-    assert!(cluster.node(leader).context.shards[index].hand_over(now, replica, TransferReason::Balance));
+    assert!(cluster.node(leader).context.shards[index].hand_over(
+        now,
+        replica,
+        TransferReason::Balance
+    ));
     // The consumer reconnects and reclaims nothing, because the message never reached it.
     cluster.input(leader, Input::Disconnected { connection: client.1 });
     let back = cluster.connect(leader);
@@ -71,14 +75,17 @@ fn nodes_that_stop_together_do_not_keep_transferring_leadership_to_each_other() 
     let mut cluster = healthy(3);
     cluster.pass(Duration::from_secs(5));
     let terms = |cluster: &Cluster| -> u64 {
-        let shards = cluster.hosts.values().flat_map(|host| &host.node.as_ref().unwrap().context.shards);
+        let shards =
+            cluster.hosts.values().flat_map(|host| &host.node.as_ref().unwrap().context.shards);
         shards.map(|shard| shard.term().0).sum()
     };
     let before = terms(&cluster);
     (1..=3).for_each(|node| cluster.input(NodeId(node), Input::Drain));
-    cluster.until("no node has a replica left to hand a shard to", Duration::from_secs(2), |cluster| {
-        (1..=3).all(|node| !cluster.node(NodeId(node)).can_transfer())
-    });
+    cluster.until(
+        "no node has a replica left to hand a shard to",
+        Duration::from_secs(2),
+        |cluster| (1..=3).all(|node| !cluster.node(NodeId(node)).can_transfer()),
+    );
     let shards = u64::from(SHARDS) + 1;
     let changes = terms(&cluster) - before;
     assert!(changes <= 2 * 3 * shards, "{changes} new terms in {shards} shards of three replicas");

@@ -36,12 +36,18 @@ impl Cluster {
     }
 
     fn set(&mut self, node: u16, name: &str, value: &str) -> Frame {
-        self.administrate(node, AdminRequest::SettingSet { name: name.to_owned(), value: value.to_owned() })
+        self.administrate(
+            node,
+            AdminRequest::SettingSet { name: name.to_owned(), value: value.to_owned() },
+        )
     }
 
     /// Returns whether the change was accepted.
     fn restrict(&mut self, node: u16, change: OverrideChange) -> bool {
-        matches!(self.administrate(node, AdminRequest::Override(Some(change))), Frame::AdminReply(_))
+        matches!(
+            self.administrate(node, AdminRequest::Override(Some(change))),
+            Frame::AdminReply(_)
+        )
     }
 
     /// On how many running nodes `subject` is restricted.
@@ -79,7 +85,8 @@ fn a_node_that_joins_later_has_the_history_of_one_that_is_gone() {
     cluster.pass(2 * SECOND);
     cluster.event(4, "consumer.lease_max changed: 12h -> 1h");
     let command = cluster.event(4, "setting set consumer.lease_max=1h");
-    let election = cluster.event(4, &format!("leads shard 0 after node {}: the leader's process", leader.0));
+    let election =
+        cluster.event(4, &format!("leads shard 0 after node {}: the leader's process", leader.0));
     assert!(command.node() == leader && command.happened_before(&election));
     assert!(cluster.events(4, &[Kind::Detail]).iter().any(|event| event.time < command.time));
 }
@@ -115,8 +122,12 @@ fn a_message_that_fails_is_traced_from_its_gateway_on() {
     cluster.pass(SECOND);
     let all = cluster.events(1, &[Kind::Trace, Kind::Sample]);
     let traces: Vec<_> = all.iter().filter_map(|event| event.body.trace()).collect();
-    let steps: Vec<_> = traces.iter().map(|trace| (trace.step, trace.delivery.unwrap().attempt)).collect();
-    assert_eq!(steps, [(TraceStep::Refused, 1), (TraceStep::Delivered, 2), (TraceStep::DeadLettered, 2)]);
+    let steps: Vec<_> =
+        traces.iter().map(|trace| (trace.step, trace.delivery.unwrap().attempt)).collect();
+    assert_eq!(
+        steps,
+        [(TraceStep::Refused, 1), (TraceStep::Delivered, 2), (TraceStep::DeadLettered, 2)]
+    );
     for trace in traces {
         assert_eq!(
             (trace.id.unwrap().sequence.0, trace.gateway, trace.delivery.unwrap().gateway),
@@ -147,7 +158,8 @@ fn an_avoided_node_leads_nothing_and_an_avoided_link_is_the_last_resort() {
     cluster.until("a detour", SECOND, |cluster| cluster.path_between(1, 2) == "1-3-2");
     let leader = cluster.leader(ShardId(0));
     assert!(
-        cluster.restrict(1, on(Subject::Placement, 3)) && cluster.restrict(1, on(Subject::Node(leader), 60))
+        cluster.restrict(1, on(Subject::Placement, 3))
+            && cluster.restrict(1, on(Subject::Node(leader), 60))
     );
     cluster.pass(2 * SECOND);
     assert_eq!(cluster.leader(ShardId(0)), leader, "placement is paused");
@@ -176,7 +188,8 @@ fn frozen_routes_change_only_when_they_break() {
 #[test]
 fn contradicting_overrides_stay_side_by_side_until_an_operator_decides() {
     let mut cluster = settled(3);
-    let (freeze, thaw) = (on(Subject::Routes, 3), OverrideChange { is_on: false, ..on(Subject::Routes, 3) });
+    let (freeze, thaw) =
+        (on(Subject::Routes, 3), OverrideChange { is_on: false, ..on(Subject::Routes, 3) });
     [2, 3].into_iter().for_each(|other| cluster.cut(NodeId(1), NodeId(other)));
     assert!(cluster.restrict(1, freeze) && cluster.restrict(2, thaw));
     assert_eq!(cluster.restricting(Subject::Routes), 1);
@@ -186,7 +199,10 @@ fn contradicting_overrides_stay_side_by_side_until_an_operator_decides() {
     let set = cluster.events(3, &[Kind::Override]);
     assert!(set.len() == 2 && !set[0].happened_before(&set[1]) && !set[1].happened_before(&set[0]));
     assert!(cluster.node(NodeId(3)).status().problems[0].what.contains("contradict"));
-    assert!(!cluster.restrict(3, thaw) && cluster.restrict(3, OverrideChange { resolves: true, ..thaw }));
+    assert!(
+        !cluster.restrict(3, thaw)
+            && cluster.restrict(3, OverrideChange { resolves: true, ..thaw })
+    );
     assert_eq!(
         (cluster.restricting(Subject::Routes), cluster.node(NodeId(1)).status().problems),
         (0, vec![])
@@ -200,10 +216,9 @@ fn overrides_survive_a_restart_and_end_only_with_a_quorum() {
     cluster.pass(3 * SECOND);
     let kept = [Subject::Node(NodeId(3)), Subject::link(NodeId(1), NodeId(3))];
     assert!(cluster.restrict(1, on(Subject::Placement, 1)));
-    assert!(
-        kept.iter()
-            .all(|subject| cluster.restrict(1, OverrideChange { duration_ms: None, ..on(*subject, 0) }))
-    );
+    assert!(kept.iter().all(|subject| {
+        cluster.restrict(1, OverrideChange { duration_ms: None, ..on(*subject, 0) })
+    }));
     cluster.kill(NodeId(1));
     cluster.start(NodeId(1));
     cluster.pass(3 * SECOND);
@@ -240,7 +255,8 @@ fn only_a_later_change_of_the_setting_ends_an_override() {
         4
     );
     assert!(format!("{:?}", cluster.set(1, "routing.avoid", "77")).contains("not a member"));
-    cluster.until("the setting decides", SECOND, |cluster| cluster.restricting(Subject::Routes) == 0);
+    cluster
+        .until("the setting decides", SECOND, |cluster| cluster.restricting(Subject::Routes) == 0);
 }
 
 #[test]
@@ -268,7 +284,10 @@ fn the_minority_neither_undoes_a_setting_nor_claims_to_know_all_events() {
     [2, 3].into_iter().for_each(|other| cluster.cut(NodeId(1), NodeId(other)));
     cluster.pass(3 * SECOND);
     assert!(
-        cluster.restrict(1, OverrideChange { is_on: false, duration_ms: None, ..on(Subject::Routes, 0) })
+        cluster.restrict(
+            1,
+            OverrideChange { is_on: false, duration_ms: None, ..on(Subject::Routes, 0) }
+        )
     );
     cluster.set(2, "routing.frozen", "true");
     let query = events::Query { filter: Filter::of(&[Kind::Setting]), cursor: Default::default() };
@@ -310,7 +329,8 @@ fn overrides_that_cannot_be_saved_or_read_are_reported() {
     let mut cluster = settled(3);
     let mut warns = |is_full, change| {
         cluster.hosts.get_mut(&NodeId(1)).unwrap().journal.files().is_full = is_full;
-        format!("{:?}", cluster.administrate(1, AdminRequest::Override(change))).contains("cannot save")
+        format!("{:?}", cluster.administrate(1, AdminRequest::Override(change)))
+            .contains("cannot save")
     };
     assert!(warns(true, Some(on(Subject::Routes, 60))) && !warns(false, None));
     cluster.kill(NodeId(1));
@@ -365,7 +385,11 @@ fn thirty_days_with_a_daily_incident_fit_and_keep_all_rare_events() {
         let since = cluster.now.wall;
         what(&mut cluster);
         cluster.pass(60 * SECOND);
-        cluster.events(1, Kind::ALL).into_iter().filter(|event| event.time.wall() > since).collect::<Vec<_>>()
+        cluster
+            .events(1, Kind::ALL)
+            .into_iter()
+            .filter(|event| event.time.wall() > since)
+            .collect::<Vec<_>>()
     };
     let incident = during(&|cluster| {
         cluster.kill(NodeId(3));
@@ -376,7 +400,10 @@ fn thirty_days_with_a_daily_incident_fit_and_keep_all_rare_events() {
     let (mut journal, mut numbers) = (Journal::new(MemoryFiles::default()), BTreeMap::new());
     journal.handle(Command::Open(config().cluster, incident[0].id.process), &mut Vec::new());
     for minute in 0..30 * 24 * 60 {
-        let now = Now { monotonic: Instant::from_millis(minute * 60_000), wall: WallTime(minute * 60_000) };
+        let now = Now {
+            monotonic: Instant::from_millis(minute * 60_000),
+            wall: WallTime(minute * 60_000),
+        };
         let copy = |event: &Recorded| {
             let number = numbers.entry((event.id.process, event.body.kind().space())).or_insert(0);
             *number += 1;
@@ -386,17 +413,23 @@ fn thirty_days_with_a_daily_incident_fit_and_keep_all_rare_events() {
                 &[Recorded { id, time: events::HybridTime::at(now.wall), ..event.clone() }],
             )
         };
-        let batches = if minute % (24 * 60) == 0 { &incident } else { &quiet }.iter().map(copy).collect();
+        let batches =
+            if minute % (24 * 60) == 0 { &incident } else { &quiet }.iter().map(copy).collect();
         journal.handle(Command::Append(batches), &mut Vec::new());
         if minute % 600 == 0 {
             journal.handle(
-                Command::Maintain { now, settings: Some(HistorySettings::default()), is_disk_full: false },
+                Command::Maintain {
+                    now,
+                    settings: Some(HistorySettings::default()),
+                    is_disk_full: false,
+                },
                 &mut Vec::new(),
             );
         }
     }
     let bytes: usize = journal.files().files.values().map(Vec::len).sum();
-    let rare = incident.iter().filter(|event| event.body.kind().space() <= Space::Incidents).count();
+    let rare =
+        incident.iter().filter(|event| event.body.kind().space() <= Space::Incidents).count();
     eprintln!("30 days: {} MB, {rare} rare events per incident", bytes / 1_000_000);
     assert!(bytes < 256_000_000 && rare > 20);
     assert_eq!(journal.events(&Filter::of(&Kind::timeline())).unwrap().len(), 30 * rare);
@@ -406,8 +439,12 @@ fn thirty_days_with_a_daily_incident_fit_and_keep_all_rare_events() {
 fn a_setting_that_the_previous_release_cannot_apply_waits_for_the_new_format() {
     let mut world = World::new();
     let client = world.connect();
-    let set = AdminRequest::SettingSet { name: "history.max_age".to_owned(), value: "7d".to_owned() };
-    let keep = AdminRequest::Override(Some(OverrideChange { duration_ms: None, ..on(Subject::Routes, 0) }));
+    let set =
+        AdminRequest::SettingSet { name: "history.max_age".to_owned(), value: "7d".to_owned() };
+    let keep = AdminRequest::Override(Some(OverrideChange {
+        duration_ms: None,
+        ..on(Subject::Routes, 0)
+    }));
     for request in [set, keep] {
         let answer = world.request(client, &Frame::Admin(swarmmq_protocol::frame::Admin(request)));
         assert!(format!("{answer:?}").contains("upgrade finalize"), "{answer:?}");

@@ -101,7 +101,8 @@ impl Siege {
     }
 
     fn subscribe(&mut self) {
-        let joined = self.world.request(self.liar, &subscribe("shop.orders", "billing", 1, 100, vec![]));
+        let joined =
+            self.world.request(self.liar, &subscribe("shop.orders", "billing", 1, 100, vec![]));
         assert!(matches!(joined, Frame::Subscribed(_)), "{joined:?}");
     }
 
@@ -124,7 +125,8 @@ impl Siege {
             }
         }
         world.run();
-        let mut frames: Vec<Frame> = world.take(connection).into_iter().map(|(_, frame)| frame).collect();
+        let mut frames: Vec<Frame> =
+            world.take(connection).into_iter().map(|(_, frame)| frame).collect();
         let is_closed = world.closed.contains(&connection);
         assert_eq!(is_closed, !world.node.clients.connection_ids().contains(&connection));
         if !is_closed {
@@ -186,7 +188,9 @@ fn expected(bytes: &[u8]) -> Option<Taken> {
         Ok(Some((header, _))) if !is_for_node(header.kind) => Some(Taken::Closed(Code::State)),
         Ok(Some((header, body))) => match Frame::decode(header.kind, body) {
             Err(_) => Some(Taken::Closed(Code::Malformed)),
-            Ok(Frame::Pong(_) | Frame::Credit(_) | Frame::Begun(_)) => Some(Taken::Open(Vec::new())),
+            Ok(Frame::Pong(_) | Frame::Credit(_) | Frame::Begun(_)) => {
+                Some(Taken::Open(Vec::new()))
+            }
             Ok(
                 Frame::Resolve(_)
                 | Frame::OpenSession(_)
@@ -274,7 +278,9 @@ fn no_forged_frame_authenticates_a_client() {
                 world.next_connection += 1;
                 world.inboxes.insert(connection, (FrameReader::new(), VecDeque::new()));
                 let source = Source(u128::from(connection.0).to_be_bytes());
-                world.node.handle(world.now, Input::Connected { connection, nonce: [3; 32], source });
+                world
+                    .node
+                    .handle(world.now, Input::Connected { connection, nonce: [3; 32], source });
                 let mut reader = FrameReader::new();
                 reader.buffer().extend_from_slice(before);
                 reader.buffer().extend_from_slice(&forged);
@@ -318,7 +324,8 @@ fn a_principal_without_rules_cannot_change_anything() {
     let remembered = |world: &World| {
         let shards = world.node.context.shards.iter().map(|shard| {
             let state = shard.state();
-            let queues: Vec<usize> = state.queues.values().map(|queue| queue.messages.len()).collect();
+            let queues: Vec<usize> =
+                state.queues.values().map(|queue| queue.messages.len()).collect();
             (state.catalog.clone(), queues, state.producers.clone())
         });
         shards.collect::<Vec<_>>()
@@ -327,15 +334,19 @@ fn a_principal_without_rules_cannot_change_anything() {
     siege.liar = access_rules::enter_as(&mut siege.world, "liar", generation);
     let mut refused = 0;
     for (kind, bytes) in recorded() {
-        for forged in [vec![bytes.clone()], cuts(&bytes), selected(forgeries(&bytes), 7).collect()].concat() {
+        for forged in
+            [vec![bytes.clone()], cuts(&bytes), selected(forgeries(&bytes), 7).collect()].concat()
+        {
             match siege.send(&forged) {
                 Taken::Closed(_) => {
                     siege.liar = access_rules::enter_as(&mut siege.world, "liar", generation);
                 }
                 Taken::Open(frames) => {
-                    let is_told = |frame: &Frame| access_rules::code(frame) == Some(Code::NotAllowed);
+                    let is_told =
+                        |frame: &Frame| access_rules::code(frame) == Some(Code::NotAllowed);
                     refused += frames.iter().filter(|frame| is_told(frame)).count();
-                    let deliveries = frames.iter().filter(|frame| matches!(frame, Frame::Deliver(_)));
+                    let deliveries =
+                        frames.iter().filter(|frame| matches!(frame, Frame::Deliver(_)));
                     assert_eq!(deliveries.count(), 0, "{kind:?} {forged:02x?}");
                 }
             }
@@ -393,8 +404,10 @@ fn settlements_with_boundary_values_in_any_field_lose_no_message() {
                 }
                 (Taken::Open(frames), Ok(asked)) => {
                     // A released message may be redelivered together with the response.
-                    let answer = frames.into_iter().find(|frame| matches!(frame, Frame::Settled(_)));
-                    let outcomes = outcomes(answer.unwrap_or_else(|| panic!("no answer to {asked:?}")));
+                    let answer =
+                        frames.into_iter().find(|frame| matches!(frame, Frame::Settled(_)));
+                    let outcomes =
+                        outcomes(answer.unwrap_or_else(|| panic!("no answer to {asked:?}")));
                     assert_eq!(outcomes.len(), asked.items.len());
                     for outcome in &outcomes {
                         *outcomes_seen.entry(outcome.1).or_insert(0) += 1;
@@ -407,11 +420,18 @@ fn settlements_with_boundary_values_in_any_field_lose_no_message() {
                 }
                 other => panic!("{other:?}"),
             };
-            assert_eq!(depth(&siege.world), 2 - acknowledged, "what is not acknowledged is still there");
+            assert_eq!(
+                depth(&siege.world),
+                2 - acknowledged,
+                "what is not acknowledged is still there"
+            );
             siege.is_served();
         }
     }
-    assert!(outcomes_seen[&0] > 100 && outcomes_seen[&Code::LeaseLost.number()] > 100, "{outcomes_seen:?}");
+    assert!(
+        outcomes_seen[&0] > 100 && outcomes_seen[&Code::LeaseLost.number()] > 100,
+        "{outcomes_seen:?}"
+    );
 }
 
 #[test]
@@ -472,14 +492,22 @@ fn a_publish_with_a_wrong_count_or_mixed_producers_is_refused_as_a_whole() {
     let two = [seal(&insider, 1), seal(&insider, 2)].concat();
     let mixed = [seal(&insider, 1), seal(&other, 1)].concat();
     let jumping = [seal(&insider, 1), seal(&insider, 3)].concat();
-    for (count, messages) in [(1, &two), (3, &two), (4096, &two), (2, &mixed), (2, &jumping), (1, &vec![])] {
+    for (count, messages) in
+        [(1, &two), (3, &two), (4096, &two), (2, &mixed), (2, &jumping), (1, &vec![])]
+    {
         let answer = world.request(siege.liar, &insider.frame(shard, count, messages.clone()));
         let Frame::Published(Published { runs }) = answer else { panic!("{answer:?}") };
         let [run] = runs[..] else { panic!("{runs:?}") };
-        assert_eq!((run.count, run.outcome, run.code), (count, Outcome::Failed, Code::Malformed.number()));
+        assert_eq!(
+            (run.count, run.outcome, run.code),
+            (count, Outcome::Failed, Code::Malformed.number())
+        );
         assert_eq!(depth(world), 0);
     }
-    assert!(matches!(world.request(siege.liar, &insider.frame(shard, 2, two)), Frame::Published(_)));
+    assert!(matches!(
+        world.request(siege.liar, &insider.frame(shard, 2, two)),
+        Frame::Published(_)
+    ));
     assert_eq!(depth(world), 2);
 }
 
@@ -509,10 +537,17 @@ fn requests_with_extreme_values_get_a_response_and_harm_no_other_client() {
     };
     let seek = |time| {
         let (group, start) = (GroupName::parse("billing").unwrap(), StartAt::Time(WallTime(time)));
-        Frame::Admin(Admin(AdminRequest::GroupSeek { address: address(), group, start, dry_run: false }))
+        Frame::Admin(Admin(AdminRequest::GroupSeek {
+            address: address(),
+            group,
+            start,
+            dry_run: false,
+        }))
     };
-    let held = Held { shard: ShardId(u32::MAX), offset: Offset(u64::MAX), attempt: Attempt(u32::MAX) };
-    let Frame::Subscribe(greedy) = subscribe("shop.orders", "billing", 2, u32::MAX, vec![held; 200_000])
+    let held =
+        Held { shard: ShardId(u32::MAX), offset: Offset(u64::MAX), attempt: Attempt(u32::MAX) };
+    let Frame::Subscribe(greedy) =
+        subscribe("shop.orders", "billing", 2, u32::MAX, vec![held; 200_000])
     else {
         panic!()
     };
@@ -546,5 +581,8 @@ fn requests_with_extreme_values_get_a_response_and_harm_no_other_client() {
     let mut siege = Siege { world: siege.world.crash(), ..siege };
     siege.honest = siege.world.connect();
     let world = &mut siege.world;
-    assert!(matches!(world.request(siege.honest, &skip(1, 1)), Frame::Answer(_)), "and after a restart");
+    assert!(
+        matches!(world.request(siege.honest, &skip(1, 1)), Frame::Answer(_)),
+        "and after a restart"
+    );
 }

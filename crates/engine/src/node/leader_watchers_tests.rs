@@ -14,10 +14,15 @@ fn lists(cluster: &mut Cluster, client: (NodeId, ConnectionId)) -> Vec<Leaders> 
 fn watching_clients_get_the_list_of_leaders_and_every_change_of_it() {
     let mut cluster = healthy(5);
     let (client, other) = (cluster.connect(NodeId(1)), cluster.connect(NodeId(1)));
-    let Frame::Leaders(first) = cluster.request(client, &Frame::WatchLeaders(WatchLeaders)) else { panic!() };
-    let leads = |cluster: &Cluster| (0..SHARDS).map(|n| Some(cluster.leader(ShardId(n)))).collect::<Vec<_>>();
+    let Frame::Leaders(first) = cluster.request(client, &Frame::WatchLeaders(WatchLeaders)) else {
+        panic!()
+    };
+    let leads = |cluster: &Cluster| {
+        (0..SHARDS).map(|n| Some(cluster.leader(ShardId(n)))).collect::<Vec<_>>()
+    };
     assert_eq!(first.shards, leads(&cluster));
-    let listeners: Vec<(NodeId, String)> = (1..=5).map(|n| (NodeId(n), format!("client{n}"))).collect();
+    let listeners: Vec<(NodeId, String)> =
+        (1..=5).map(|n| (NodeId(n), format!("client{n}"))).collect();
     assert_eq!(first.nodes, listeners);
     cluster.pass(Duration::from_secs(1));
     assert_eq!(lists(&mut cluster, client), [], "nothing changed");
@@ -26,7 +31,10 @@ fn watching_clients_get_the_list_of_leaders_and_every_change_of_it() {
     cluster.kill(victim);
     cluster.until("others lead", Duration::from_secs(10), |cluster| {
         let known = &cluster.hosts[&NodeId(1)].node.as_ref().unwrap().context;
-        known.shards.indices().all(|shard| known.leaders.of(shard).is_some_and(|(_, node)| node != victim))
+        known
+            .shards
+            .indices()
+            .all(|shard| known.leaders.of(shard).is_some_and(|(_, node)| node != victim))
     });
     cluster.pass(Duration::from_millis(200));
     let told = lists(&mut cluster, client);

@@ -35,7 +35,9 @@ impl World {
 
     fn migration(&mut self, path: &[NodeId]) {
         let now = self.cluster.now.monotonic;
-        assert!(self.cluster.node(EDGE).context.reach.sessions_mut().migrate(now, LEADER, path, COST));
+        assert!(
+            self.cluster.node(EDGE).context.reach.sessions_mut().migrate(now, LEADER, path, COST)
+        );
     }
 
     fn publish(&mut self, sequence: u64) -> u64 {
@@ -47,7 +49,9 @@ impl World {
     /// Outcomes of a publish request, once the response has arrived.
     fn told(&mut self, request: u64) -> Option<Vec<Outcome>> {
         match self.cluster.answer(self.client, request)? {
-            Frame::Published(Published { runs }) => Some(runs.iter().map(|run| run.outcome).collect()),
+            Frame::Published(Published { runs }) => {
+                Some(runs.iter().map(|run| run.outcome).collect())
+            }
             other => panic!("{other:?}"),
         }
     }
@@ -63,7 +67,8 @@ impl World {
     /// Number of the session with the leader, completed migrations, and aborted ones.
     fn ends(&mut self) -> (u32, u64, u64) {
         let peer_sessions = &mut self.cluster.node(EDGE).context.reach.sessions_mut();
-        let (_, packet) = peer_sessions.wrap_at_once(LEADER, Class::Heartbeat, Bytes::new()).unwrap();
+        let (_, packet) =
+            peer_sessions.wrap_at_once(LEADER, Class::Heartbeat, Bytes::new()).unwrap();
         (packet.session.number, peer_sessions.migrated, peer_sessions.aborted)
     }
 }

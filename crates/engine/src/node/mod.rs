@@ -1,8 +1,9 @@
 //! One node: client connections on one side, shards and their log on the other.
 //!
-//! [`Node`] owns the components and connects them. [`Node::handle`] passes an input to the component
-//! that it concerns. [`Node::flush`] lets every changed shard decide, and collects what to send,
-//! write and read. In between, [`Node::run`] passes the [`Action`]s of the components to each other.
+//! [`Node`] owns the components and connects them. [`Node::handle`] passes an input to the
+//! component that it concerns. [`Node::flush`] lets every changed shard decide, and collects what
+//! to send, write and read. In between, [`Node::run`] passes the [`Action`]s of the components to
+//! each other.
 
 pub(crate) mod clocks;
 pub(crate) mod context;
@@ -41,7 +42,7 @@ use crate::{
     leader::Leader,
     log::Writer,
     membership::failure_detector::Verdict,
-    operations::Operations,
+    operations::{Operations, survey::Wanted},
     overlay::Overlay,
     overrides::Overrides,
     peers::{
@@ -96,7 +97,13 @@ impl Node {
         Restore::new(config)
     }
 
-    fn assemble(config: Config, now: Now, writer: Writer, shards: Vec<Shard>, segments: Vec<u32>) -> Self {
+    fn assemble(
+        config: Config,
+        now: Now,
+        writer: Writer,
+        shards: Vec<Shard>,
+        segments: Vec<u32>,
+    ) -> Self {
         let logged = shards.iter().map(|shard| shard.state().time).max().unwrap_or_default();
         let storage = Storage::new(&config, now.monotonic, writer, segments);
         let history = History::new(&config, now);
@@ -148,7 +155,8 @@ impl Node {
                 self.clients.keys_changed(cx);
             }
             Input::Configured { addresses, cache_bytes_max, reserve_bytes } => {
-                cx.config = Config { addresses, cache_bytes_max, reserve_bytes, ..cx.config.clone() };
+                cx.config =
+                    Config { addresses, cache_bytes_max, reserve_bytes, ..cx.config.clone() };
                 self.storage.set_reserve_bytes(reserve_bytes);
                 cx.disk = self.storage.health();
                 // The leader of the cluster shard updates its own addresses.
@@ -158,7 +166,9 @@ impl Node {
             Input::PeerRefused { source, node, code } => {
                 self.reports.audit.note(cx.now, Seen::refused_peer(source, node, code));
             }
-            Input::Frame { connection, header, body } => self.clients.frame(cx, connection, header, body),
+            Input::Frame { connection, header, body } => {
+                self.clients.frame(cx, connection, header, body)
+            }
             Input::Malformed { connection, error } => self.clients.malformed(connection, &error),
             Input::Disconnected { connection } => self.clients.disconnected(cx, connection),
             Input::Synced { batch } => self.synced(batch),
@@ -216,10 +226,13 @@ impl Node {
                     self.leader.serve(cx, shard, Requester::Local(number), request);
                 } else {
                     let (class, shard) = (request.class(), cx.shards[shard].id());
-                    self.peers.send(cx, to, class, PeerMessage::Request { ticket: number, shard, request });
+                    let message = PeerMessage::Request { ticket: number, shard, request };
+                    self.peers.send(cx, to, class, message);
                 }
             }
-            Action::Respond { number, from, answer } => self.forwarding.responded(cx, number, from, answer),
+            Action::Respond { number, from, answer } => {
+                self.forwarding.responded(cx, number, from, answer)
+            }
             Action::Complete(Completed { purpose: Purpose::Operation(id), answer, .. }) => {
                 self.operations.answered(cx, id, answer);
             }
@@ -244,16 +257,14 @@ impl Node {
             Action::Abandon(connection) => self.operations.abandon(cx, connection),
             Action::Withdraw(operation) => self.forwarding.withdraw(cx, operation),
             Action::Withdrawn(operation) => self.operations.withdrawn(operation),
-            Action::Survey { ticket, wanted } => {
-                let response = status::survey(self, &wanted);
-                let cx = &mut self.context;
-                self.operations.surveyed(cx, ticket, cx.config.node, response);
-            }
+            Action::Survey { ticket, wanted } => self.survey_itself(ticket, &wanted),
             Action::Recover { ticket, query } => {
                 let response = self.operations.answer_query(cx, &mut self.storage.writer, &query);
                 self.operations.query_answered(cx, ticket, cx.config.node, response);
             }
-            Action::Export { shard, requester, step } => self.storage.export(cx, shard, requester, step),
+            Action::Export { shard, requester, step } => {
+                self.storage.export(cx, shard, requester, step)
+            }
             Action::ReadPayload(read) => {
                 let extent = read.extent;
                 self.storage.read(Reading::Payload(read), extent.place, extent.length);
@@ -273,6 +284,12 @@ impl Node {
         }
     }
 
+    fn survey_itself(&mut self, ticket: u64, wanted: &Wanted) {
+        let response = status::survey(self, wanted);
+        let cx = &mut self.context;
+        self.operations.surveyed(cx, ticket, cx.config.node, response);
+    }
+
     fn operate(&mut self, client: Client, request: OperationRequest) {
         let cx = &mut self.context;
         match request {
@@ -280,12 +297,15 @@ impl Node {
                 let status = AdminAnswer::Status(self.status());
                 self.context.actions.answer(&client, &AdminReply(status));
             }
-            OperationRequest::Admin(AdminRequest::History(query)) => self.history.query(cx, client, query),
+            OperationRequest::Admin(AdminRequest::History(query)) => {
+                self.history.query(cx, client, query)
+            }
             OperationRequest::Admin(AdminRequest::Override(change)) => {
                 let unheard = status::unheard(self);
                 self.overrides.request(&mut self.context, &client, change, unheard);
             }
-            OperationRequest::Admin(AdminRequest::Overview(search)) => match self.overview(&search) {
+            OperationRequest::Admin(AdminRequest::Overview(search)) => match self.overview(&search)
+            {
                 Some(overview) => self
                     .context
                     .actions
@@ -374,34 +394,44 @@ impl Node {
                     self.leader.serve(cx, index, Requester::Remote(from, ticket), request);
                 }
             }
-            PeerMessage::Response { ticket, answer } => self.forwarding.responded(cx, ticket, from, answer),
+            PeerMessage::Response { ticket, answer } => {
+                self.forwarding.responded(cx, ticket, from, answer)
+            }
             PeerMessage::Deliver { subscriber, shard, term, sealed_deliveries } => {
                 let Some(index) = cx.shards.find(shard) else { return };
                 self.peers.deliveries_arrived(cx, from, &sealed_deliveries);
-                self.clients.deliver(cx, SubscriberId(subscriber), index, (from, term), sealed_deliveries);
+                let subscriber = SubscriberId(subscriber);
+                self.clients.deliver(cx, subscriber, index, (from, term), sealed_deliveries);
             }
             PeerMessage::Arrived(bytes) => self.leader.window_moves(cx, from, bytes),
             PeerMessage::Confirmed(bytes) => self.peers.confirmed(from, bytes),
             PeerMessage::Expired { subscriber, shard, term, items } => {
                 let Some(index) = cx.shards.find(shard) else { return };
-                self.clients.leases_expired(cx, SubscriberId(subscriber), index, (from, term), &items);
+                let subscriber = SubscriberId(subscriber);
+                self.clients.leases_expired(cx, subscriber, index, (from, term), &items);
             }
             PeerMessage::LeaderReports { reports, is_all } => {
                 if is_all {
                     self.forwarding.leaderships_reported(cx, from, &reports);
                 }
-                reports.into_iter().for_each(|report| self.forwarding.leader_reported(cx, from, report));
+                reports
+                    .into_iter()
+                    .for_each(|report| self.forwarding.leader_reported(cx, from, report));
             }
             PeerMessage::History(message) => self.history.peer_message(cx, from, message),
             PeerMessage::Overrides(versions) => self.overrides.merge(cx, versions),
-            PeerMessage::Problems(problems) => self.reports.problems_received(cx.now, from, problems),
+            PeerMessage::Problems(problems) => {
+                self.reports.problems_received(cx.now, from, problems)
+            }
             PeerMessage::SnapshotWanted { .. }
             | PeerMessage::PartsCame { .. }
             | PeerMessage::SnapshotPart { .. }
             | PeerMessage::PayloadsWanted { .. }
             | PeerMessage::Payloads { .. } => self.transfer(from, message),
             PeerMessage::Health(health) => self.health_reported(from, health),
-            PeerMessage::Slow(is_slow) => self.peers.overlay_mut().set_slow_by_own_report(from, is_slow),
+            PeerMessage::Slow(is_slow) => {
+                self.peers.overlay_mut().set_slow_by_own_report(from, is_slow)
+            }
             PeerMessage::RecoveryQuery { .. }
             | PeerMessage::SurveyWanted { .. }
             | PeerMessage::OverviewWanted(_)
@@ -412,6 +442,15 @@ impl Node {
             | PeerMessage::Overview(..) => self.peer_response(from, message),
             PeerMessage::Backlogs(backlogs) => self.reports.backlogs_reported(cx, from, backlogs),
             PeerMessage::Consuming(groups) => self.operations.consumers_reported(cx, groups),
+            PeerMessage::Broken { .. }
+            | PeerMessage::Barrier { .. }
+            | PeerMessage::BarrierReached { .. } => self.path_message(from, message),
+        }
+    }
+
+    fn path_message(&mut self, from: NodeId, message: PeerMessage) {
+        let cx = &mut self.context;
+        match message {
             PeerMessage::Broken { destination, next } => {
                 self.peers.path_broken(cx, (from, next), destination);
             }
@@ -422,6 +461,7 @@ impl Node {
             PeerMessage::BarrierReached { migration, class } => {
                 self.peers.class_migrated(cx, from, migration, class);
             }
+            _ => {}
         }
     }
 
@@ -501,7 +541,8 @@ impl Node {
             }
             PeerMessage::PartsCame { shard, index: of, term, come } => {
                 let Some(index) = cx.shards.find(shard) else { return };
-                let parts = cx.shards.quiet_mut(index).send_more_parts(cx.now, from, (of, term), come);
+                let parts =
+                    cx.shards.quiet_mut(index).send_more_parts(cx.now, from, (of, term), come);
                 self.peers.send_snapshot(cx, from, shard, parts);
             }
             PeerMessage::SnapshotPart { shard, part } => {
@@ -590,7 +631,11 @@ impl Node {
         self.reports.load.tick(cx.now.monotonic, self.leader.take_answer_counts());
         let load = self.reports.load.report(self.leader.waiting_count(), cx.is_draining);
         self.peers.poll_overlay(cx, load, out);
-        self.peers.overlay_mut().take_events().into_iter().for_each(|body| self.history.record(cx, body));
+        self.peers
+            .overlay_mut()
+            .take_events()
+            .into_iter()
+            .for_each(|body| self.history.record(cx, body));
         self.run();
         self.rebalance();
         let cx = &mut self.context;
@@ -685,7 +730,11 @@ impl Node {
             self.storage.mark_changed();
         }
         cx.shards.flushed(index);
-        cx.shards.quiet_mut(index).take_events().into_iter().for_each(|body| self.history.record(cx, body));
+        cx.shards
+            .quiet_mut(index)
+            .take_events()
+            .into_iter()
+            .for_each(|body| self.history.record(cx, body));
         if !work.rounds.is_empty() && cx.shards[index].is_leader() {
             self.leader.has_written();
         }
@@ -703,7 +752,9 @@ impl Node {
         self.leader.carry_out(cx, index, work);
         if cx.shards[index].has_lost_state() && !cx.disk.has_stopped {
             self.lost_disk = true;
-            self.disk_failed("the disk has lost what it had stored: it can only come back as a new one");
+            self.disk_failed(
+                "the disk has lost what it had stored: it can only come back as a new one",
+            );
         }
         if index == self.context.shards.cluster() {
             if self.context.shards[index].state().applied != applied {
@@ -789,7 +840,8 @@ impl Node {
         self.storage.stop(what);
         self.reports.load.lost_disk();
         self.reports.fault(format!("the log stopped: {what}"));
-        self.history.record(&self.context, Body::Damage { what: format!("its log stopped: {what}") });
+        self.history
+            .record(&self.context, Body::Damage { what: format!("its log stopped: {what}") });
         let cx = &mut self.context;
         cx.disk = self.storage.health();
         for shard in cx.shards.indices() {
@@ -822,7 +874,10 @@ impl Node {
         let cx = &self.context;
         // A node without a log still gossips, relays packets and reports routes.
         if cx.disk.has_stopped {
-            return [self.operations.survey_wake(), self.peers.overlay_wake()].into_iter().flatten().min();
+            return [self.operations.survey_wake(), self.peers.overlay_wake()]
+                .into_iter()
+                .flatten()
+                .min();
         }
         let all = [
             cx.shards.next_wake(),
@@ -869,18 +924,23 @@ impl Node {
         status::status(self)
     }
 
-    /// Members, leaders, routes, settings and problems as this node sees them now, and the time that
-    /// the history has for this moment.
+    /// Members, leaders, routes, settings and problems as this node sees them now, and the time
+    /// that the history has for this moment.
     pub fn view(&self) -> (WallTime, View) {
         (self.history.time(self.context.now.monotonic), observer::view(self))
     }
 
-    /// The cluster at a glance, with the addresses that match. Call [`Node::flush`] afterwards: it asks the
-    /// other nodes for new reports. `None`: there are too many different searches.
+    /// The cluster at a glance, with the addresses that match. Call [`Node::flush`] afterwards: it
+    /// asks the other nodes for new reports. `None`: there are too many different searches.
     pub fn overview(&mut self, search: &str) -> Option<Overview> {
         if self.reports.overviews.request(&mut self.context, search)? {
             let part = overview::part(self, search);
-            self.reports.overviews.reported(self.context.now.monotonic, self.context.me(), search, part);
+            self.reports.overviews.reported(
+                self.context.now.monotonic,
+                self.context.me(),
+                search,
+                part,
+            );
         }
         Some(overview::overview(self, search))
     }
@@ -897,7 +957,10 @@ impl Node {
 
     /// The hello that this node sends to others.
     pub fn hello(&self) -> PeerHello {
-        join::hello(&self.context.config, self.context.shards.cluster_shard().state().catalog.members.format)
+        join::hello(
+            &self.context.config,
+            self.context.shards.cluster_shard().state().catalog.members.format,
+        )
     }
 
     /// Whether to accept a link with the node that sent `hello`. `Err`: the reason, as a code and

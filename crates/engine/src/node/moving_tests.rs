@@ -21,7 +21,10 @@ fn a_drained_node_holds_no_replicas_and_a_removed_node_cannot_rejoin() {
     assert_eq!(state(&mut cluster), NodeState::Draining);
 
     let hello = cluster.node(NodeId(4)).hello();
-    assert_eq!(administrate(&mut cluster, client, AdminRequest::NodeRemove { node: NodeId(4) }), None);
+    assert_eq!(
+        administrate(&mut cluster, client, AdminRequest::NodeRemove { node: NodeId(4) }),
+        None
+    );
     cluster.pass(Duration::from_millis(100));
     let now = cluster.now;
     assert_eq!(cluster.node(NodeId(1)).admits(now, &hello).unwrap_err().0, Code::Removed);
@@ -52,7 +55,11 @@ fn a_removed_replica_keeps_its_log_until_most_others_have_stored_the_removal() {
     let voters = cluster.node(leader).context.shards[0].membership().voters.clone();
     let leaver = voters.into_iter().map(node_of).find(|node| *node != leader).unwrap();
     assert_eq!(
-        administrate(&mut cluster, client, AdminRequest::NodeDrain { node: leaver, draining: true }),
+        administrate(
+            &mut cluster,
+            client,
+            AdminRequest::NodeDrain { node: leaver, draining: true }
+        ),
         None
     );
     cluster.until("it has left and forgotten", Duration::from_secs(20), |cluster| {
@@ -66,7 +73,10 @@ fn a_removed_replica_keeps_its_log_until_most_others_have_stored_the_removal() {
         let known = &restarted.context.shards[0].membership().voters;
         !known.is_empty() && known.iter().all(|voter| node_of(*voter) != leaver)
     };
-    assert!(voters.iter().filter(knows).count() * 2 > voters.len(), "who restarts now counts on its vote");
+    assert!(
+        voters.iter().filter(knows).count() * 2 > voters.len(),
+        "who restarts now counts on its vote"
+    );
 }
 
 /// Found bug: a removed replica was added again as a learner and confirmed the first entries that
@@ -84,10 +94,21 @@ fn a_late_removal_notice_does_not_make_a_readded_replica_delete_its_log() {
     let (follower, now) = (node_of(to), cluster.now);
     let has = cluster.node(follower).context.shards[index].state().applied;
     let term = cluster.node(follower).context.shards[index].term().0;
-    let append =
-        Message { kind: MessageKind::Append, from, to, term, commit: has + 20, ..Message::default() };
+    let append = Message {
+        kind: MessageKind::Append,
+        from,
+        to,
+        term,
+        commit: has + 20,
+        ..Message::default()
+    };
     let notify = |cluster: &mut Cluster, applied| {
-        cluster.node(follower).context.shards[index].membership_announced(&others, &[], applied, true);
+        cluster.node(follower).context.shards[index].membership_announced(
+            &others,
+            &[],
+            applied,
+            true,
+        );
         cluster.run();
         cluster.node(follower).context.shards[index].membership().is_empty()
     };
@@ -114,7 +135,11 @@ fn a_shard_demotes_no_voter_that_it_needs_while_another_is_lost() {
     let before = voters(&mut cluster);
     cluster.kill(lost);
     assert_eq!(
-        administrate(&mut cluster, client, AdminRequest::NodeDrain { node: drained, draining: true }),
+        administrate(
+            &mut cluster,
+            client,
+            AdminRequest::NodeDrain { node: drained, draining: true }
+        ),
         None
     );
     cluster.pass(Duration::from_secs(10));
@@ -136,8 +161,12 @@ fn a_voter_is_demoted_only_when_its_replacement_has_a_vote() {
     let leader = cluster.leader(ShardId::CLUSTER);
     cluster.add(4, 7);
     let shard = |cluster: &mut Cluster| {
-        let shard = cluster.node(leader).context.shards.iter().find(|shard| shard.is_clusters()).unwrap();
-        (shard.membership().voters.clone(), shard.state().catalog.members.placement(ShardId::CLUSTER))
+        let shard =
+            cluster.node(leader).context.shards.iter().find(|shard| shard.is_clusters()).unwrap();
+        (
+            shard.membership().voters.clone(),
+            shard.state().catalog.members.placement(ShardId::CLUSTER),
+        )
     };
     cluster.until("it is a member", Duration::from_secs(5), |cluster| {
         shard(cluster).1.voters.iter().any(|voter| node_of(*voter) == NodeId(4))
@@ -170,7 +199,8 @@ fn a_large_snapshot_is_sent_a_few_parts_at_a_time() {
     cluster.kill(lost);
     let (frames, per_frame) = (107, 250);
     for first in (0..frames).map(|frame| 1 + frame * per_frame) {
-        let sealed = (first..first + per_frame).flat_map(|n| sender.seal(shard, "a", None, n, 0)).collect();
+        let sealed =
+            (first..first + per_frame).flat_map(|n| sender.seal(shard, "a", None, n, 0)).collect();
         let Frame::Published(Published { runs }) =
             cluster.request(client, &sender.frame(shard, per_frame as u16, sealed))
         else {
@@ -185,15 +215,31 @@ fn a_large_snapshot_is_sent_a_few_parts_at_a_time() {
     assert!((9..=12).contains(&parts), "{parts} parts");
     let numbers = |parts: Vec<SnapshotPart>| parts.iter().map(|part| part.part).collect::<Vec<_>>();
     assert_eq!(numbers(given), [0, 1, 2, 3]);
-    assert_eq!(numbers(shards[index].send_more_parts(now, lost, of, u32::MAX)), [4, 5, 6, 7], "a lie");
-    assert_eq!(numbers(shards[index].send_more_parts(now, lost, of, 4)), [], "so many are under way");
+    assert_eq!(
+        numbers(shards[index].send_more_parts(now, lost, of, u32::MAX)),
+        [4, 5, 6, 7],
+        "a lie"
+    );
+    assert_eq!(
+        numbers(shards[index].send_more_parts(now, lost, of, 4)),
+        [],
+        "so many are under way"
+    );
     assert_eq!(numbers(shards[index].send_more_parts(now, lost, of, 5)), [8]);
-    assert_eq!(numbers(shards[index].send_more_parts(now, lost, (of.0, of.1 + 1), 9)), [], "another one");
-    assert_eq!(numbers(shards[index].send_more_parts(now, lost, of, 9)), (9..parts).collect::<Vec<_>>());
+    assert_eq!(
+        numbers(shards[index].send_more_parts(now, lost, (of.0, of.1 + 1), 9)),
+        [],
+        "another one"
+    );
+    assert_eq!(
+        numbers(shards[index].send_more_parts(now, lost, of, 9)),
+        (9..parts).collect::<Vec<_>>()
+    );
     cluster.start(lost);
     cluster.until("it has all of it", Duration::from_secs(10), |cluster| {
-        let applied =
-            |node: NodeId| cluster.hosts[&node].node.as_ref().unwrap().context.shards[index].state().applied;
+        let applied = |node: NodeId| {
+            cluster.hosts[&node].node.as_ref().unwrap().context.shards[index].state().applied
+        };
         applied(lost) == applied(leader)
     });
     let queues = &cluster.node(lost).context.shards[index].state().queues;

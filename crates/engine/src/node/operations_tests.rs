@@ -27,7 +27,9 @@ fn requests_of_a_disconnected_client_are_not_started() {
 /// Backlog problems in `status`.
 fn backlogs(cluster: &mut Cluster, client: (NodeId, ConnectionId)) -> Vec<String> {
     let answer = cluster.request(client, &Frame::Admin(Admin(AdminRequest::Status)));
-    let Frame::AdminReply(AdminReply(AdminAnswer::Status(status))) = answer else { panic!("{answer:?}") };
+    let Frame::AdminReply(AdminReply(AdminAnswer::Status(status))) = answer else {
+        panic!("{answer:?}")
+    };
     let told = status.problems.into_iter().map(|problem| problem.what);
     told.filter(|what| what.starts_with("backlog")).collect()
 }
@@ -38,7 +40,8 @@ fn every_node_reports_a_full_backlog_and_notifies_its_consumers_of_a_removal() {
     let clients = [1, 2, 3].map(|node| cluster.connect(NodeId(node)));
     let (address, group) = (Address::parse("a").unwrap(), GroupName::parse("g").unwrap());
     let settings = Settings { backlog_bytes_max: Some(200), ..Settings::default() };
-    let make = AdminRequest::AddressCreate { address: address.clone(), order: Order::Total, settings };
+    let make =
+        AdminRequest::AddressCreate { address: address.clone(), order: Order::Total, settings };
     assert_eq!(administrate(&mut cluster, clients[0], make), None);
     let (of, lifetime) = (address.clone(), Lifetime::Permanent);
     let create = GroupRequest::Create { address: of, group, start: None, lifetime };
@@ -55,7 +58,10 @@ fn every_node_reports_a_full_backlog_and_notifies_its_consumers_of_a_removal() {
 
     (1..).zip(clients).for_each(|(consumer, client)| cluster.join(client, "a", "g", consumer, 0));
     let remove = AdminRequest::AddressRemove { address, dry_run: false };
-    assert!(matches!(cluster.request(clients[0], &Frame::Admin(Admin(remove))), Frame::AdminReply(_)));
+    assert!(matches!(
+        cluster.request(clients[0], &Frame::Admin(Admin(remove))),
+        Frame::AdminReply(_)
+    ));
     cluster.pass(Duration::from_secs(3));
     for client in clients {
         let frames = cluster.take(client);
@@ -79,7 +85,15 @@ fn a_temporary_group_with_a_consumer_outlives_the_leader_that_watched_it() {
     cluster.pass(Duration::from_secs(5));
     cluster.kill(watcher);
     let exists = |cluster: &mut Cluster| {
-        cluster.node(other).context.shards.cluster_shard().state().catalog.group(&address, &group).is_some()
+        cluster
+            .node(other)
+            .context
+            .shards
+            .cluster_shard()
+            .state()
+            .catalog
+            .group(&address, &group)
+            .is_some()
     };
     cluster.pass(Duration::from_secs(60));
     assert!(exists(&mut cluster));
@@ -93,7 +107,9 @@ fn the_only_node_that_holds_data_is_neither_drained_nor_removed() {
     let mut cluster = healthy(1);
     let client = cluster.connect(NodeId(1));
     let node = NodeId(1);
-    for request in [AdminRequest::NodeDrain { node, draining: true }, AdminRequest::NodeRemove { node }] {
+    for request in
+        [AdminRequest::NodeDrain { node, draining: true }, AdminRequest::NodeRemove { node }]
+    {
         assert_eq!(administrate(&mut cluster, client, request), Some(Code::NotAllowed));
     }
 }

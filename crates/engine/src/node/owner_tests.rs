@@ -8,7 +8,8 @@ use super::*;
 #[test]
 fn a_principal_cannot_act_for_the_producer_of_another() {
     let (mut world, root) = shop();
-    let generations = ["till", "thief"].map(|who| add(&mut world, root, who, &["publish:shop"], &[]));
+    let generations =
+        ["till", "thief"].map(|who| add(&mut world, root, who, &["publish:shop"], &[]));
     let till = enter_as(&mut world, "till", generations[0]);
     let thief = enter_as(&mut world, "thief", generations[1]);
     let mut sender = Sender::of("till", 7);
@@ -40,7 +41,8 @@ fn the_same_producer_name_means_a_separate_producer_for_each_principal() {
     let till = enter_as(&mut world, "till", generation);
     let mut taken = |who, name| {
         let name = ProducerName::parse(name).unwrap();
-        let asked = world.request(who, &Frame::Admin(Admin(AdminRequest::ProducerTakeOver { name })));
+        let asked =
+            world.request(who, &Frame::Admin(Admin(AdminRequest::ProducerTakeOver { name })));
         let Frame::AdminReply(reply) = asked else { panic!("{asked:?}") };
         let AdminAnswer::Producer { producer, epoch } = reply.0 else { panic!("{reply:?}") };
         (producer, epoch.0)
@@ -77,7 +79,11 @@ fn an_epoch_that_was_never_issued_opens_no_session() {
         assert_eq!(code(&refused), Some(Code::UnknownEpoch), "{epoch}");
     }
     let invented = world.request(root, &open((ProducerId(77), ProducerEpoch(2))));
-    assert_eq!(code(&invented), Some(Code::UnknownEpoch), "a producer without a name has one epoch");
+    assert_eq!(
+        code(&invented),
+        Some(Code::UnknownEpoch),
+        "a producer without a name has one epoch"
+    );
     for _ in 0..2 {
         let of = taken(&mut world);
         assert_eq!(code(&world.request(root, &open(of))), None, "{of:?}");

@@ -15,8 +15,12 @@ fn what(cluster: &mut Cluster, node: NodeId) -> Vec<String> {
 /// Runs until all running nodes report exactly these problems.
 fn until_all_say(cluster: &mut Cluster, expected: &[&str]) {
     cluster.until(&format!("all nodes say {expected:?}"), KNOWN_WITHIN, |cluster| {
-        let running: Vec<NodeId> =
-            cluster.hosts.iter().filter(|(_, host)| host.node.is_some()).map(|(node, _)| *node).collect();
+        let running: Vec<NodeId> = cluster
+            .hosts
+            .iter()
+            .filter(|(_, host)| host.node.is_some())
+            .map(|(node, _)| *node)
+            .collect();
         running.into_iter().all(|node| what(cluster, node) == expected)
     });
 }
@@ -33,8 +37,10 @@ fn a_problem_of_one_node_is_reported_by_all_and_the_worst_comes_first() {
     };
     cluster.input(NodeId(1), Input::Host { problems: vec![ends] });
     cluster.input(NodeId(3), Input::DiskSpace { free_bytes: 10 });
-    let expected =
-        ["node 3 has too little free disk space", "node 1 has a certificate that expires in 12 days"];
+    let expected = [
+        "node 3 has too little free disk space",
+        "node 1 has a certificate that expires in 12 days",
+    ];
     until_all_say(&mut cluster, &expected);
     cluster.input(NodeId(1), Input::Host { problems: Vec::new() });
     cluster.input(NodeId(3), Input::DiskSpace { free_bytes: u64::MAX });
@@ -62,8 +68,10 @@ fn a_leader_that_stepped_down_without_a_successor_is_named_by_no_node() {
     let shard = ShardId(0);
     let leader = cluster.leader(shard);
     let voters = cluster.node(leader).context.shards[0].membership().voters.clone();
-    let others: Vec<NodeId> = voters.into_iter().map(node_of).filter(|node| *node != leader).collect();
-    let observer = (1..=5).map(NodeId).find(|node| *node != leader && !others.contains(node)).unwrap();
+    let others: Vec<NodeId> =
+        voters.into_iter().map(node_of).filter(|node| *node != leader).collect();
+    let observer =
+        (1..=5).map(NodeId).find(|node| *node != leader && !others.contains(node)).unwrap();
     let named = |cluster: &mut Cluster| cluster.node(observer).status().shards[0].leader;
     cluster.until("it is known", KNOWN_WITHIN, |cluster| named(cluster) == leader.0);
     others.iter().for_each(|node| cluster.kill(*node));
@@ -93,10 +101,12 @@ fn the_only_node_that_runs_names_a_frozen_majority_and_knows_no_leader() {
     assert_eq!(what(&mut cluster, NodeId(3)), ["nodes 1, 2 cannot be reached"]);
     let status = cluster.node(NodeId(3)).status();
     assert!(
-        status.problems[0].severity == Severity::Critical && status.shards.iter().all(|it| it.leader == 0)
+        status.problems[0].severity == Severity::Critical
+            && status.shards.iter().all(|it| it.leader == 0)
     );
     let metrics = cluster.node(NodeId(3)).report().metrics;
-    let leaderless = metrics.iter().find(|metric| metric.name == "swarmmq_shards_leaderless").unwrap();
+    let leaderless =
+        metrics.iter().find(|metric| metric.name == "swarmmq_shards_leaderless").unwrap();
     assert_eq!(leaderless.samples[0].1 as usize, status.shards.len() + 1);
 }
 
@@ -114,7 +124,12 @@ fn a_group_that_is_behind_has_metrics_however_many_groups_there_are() {
     let listed = [1, 60].map(|seconds| {
         cluster.pass(Duration::from_secs(seconds));
         let metrics = cluster.node(NodeId(1)).report().metrics;
-        metrics.iter().find(|metric| metric.name == "swarmmq_group_lag_seconds").unwrap().samples.len()
+        metrics
+            .iter()
+            .find(|metric| metric.name == "swarmmq_group_lag_seconds")
+            .unwrap()
+            .samples
+            .len()
     });
     assert_eq!(listed, [200, 201]);
 }

@@ -18,8 +18,11 @@ fn patient(count: u16) -> Cluster {
 fn voters(cluster: &Cluster) -> Vec<Vec<NodeId>> {
     let nodes = || cluster.hosts.values().filter_map(|host| host.node.as_ref());
     let of = |index: usize| {
-        let leader = nodes().map(|node| &node.context.shards[index]).find(|shard| shard.is_serving());
-        leader.map_or(Vec::new(), |shard| shard.membership().voters.iter().copied().map(node_of).collect())
+        let leader =
+            nodes().map(|node| &node.context.shards[index]).find(|shard| shard.is_serving());
+        leader.map_or(Vec::new(), |shard| {
+            shard.membership().voters.iter().copied().map(node_of).collect()
+        })
     };
     (0..SHARDS as usize).map(of).collect()
 }
@@ -51,7 +54,10 @@ fn replicas_of_a_lost_node_are_rebuilt_on_others_and_move_back_when_it_returns()
     assert_eq!(what(&mut cluster), None);
     let is_rebuilt = |cluster: &mut Cluster| {
         let now = voters(cluster);
-        assert!(now.iter().all(|voters| voters.is_empty() || voters.len() >= 3), "never fewer: {now:?}");
+        assert!(
+            now.iter().all(|voters| voters.is_empty() || voters.len() >= 3),
+            "never fewer: {now:?}"
+        );
         now.iter().all(|voters| voters.len() == 3 && !voters.contains(&lost))
     };
     cluster.until("others hold its replicas", Duration::from_secs(30), is_rebuilt);
@@ -60,7 +66,9 @@ fn replicas_of_a_lost_node_are_rebuilt_on_others_and_move_back_when_it_returns()
     assert!(said.ends_with(&format!("its {its} replicas were rebuilt on other nodes")), "{said}");
 
     cluster.start(lost);
-    cluster.until("it holds what it held", Duration::from_secs(40), |cluster| voters(cluster) == before);
+    cluster.until("it holds what it held", Duration::from_secs(40), |cluster| {
+        voters(cluster) == before
+    });
     cluster.until("healthy", HEALTHY_WITHIN, |cluster| cluster.is_healthy());
     assert_eq!(what(&mut cluster), None);
     for address in ["a", "b", "c", "d"] {
@@ -92,6 +100,17 @@ fn a_restart_a_lost_link_and_a_lost_majority_move_no_replica() {
     }
     cluster.pass(PATIENCE * 2);
     for node in [1, 2].map(NodeId) {
-        assert!(cluster.node(node).context.shards.cluster_shard().state().catalog.members.lost.is_empty());
+        assert!(
+            cluster
+                .node(node)
+                .context
+                .shards
+                .cluster_shard()
+                .state()
+                .catalog
+                .members
+                .lost
+                .is_empty()
+        );
     }
 }

@@ -49,8 +49,11 @@ fn text_of(disk: &BTreeMap<u32, Vec<u8>>) -> String {
 fn disk_of(text: &str) -> BTreeMap<u32, Vec<u8>> {
     let mut disk: BTreeMap<u32, Vec<u8>> = BTreeMap::new();
     for line in text.lines().filter(|line| !line.starts_with('#')) {
-        let [segment, offset, hex] = line.split(' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
-        let file = disk.entry(segment.parse().unwrap()).or_insert_with(|| vec![0; SEGMENT as usize]);
+        let [segment, offset, hex] = line.split(' ').collect::<Vec<_>>()[..] else {
+            panic!("{line}")
+        };
+        let file =
+            disk.entry(segment.parse().unwrap()).or_insert_with(|| vec![0; SEGMENT as usize]);
         let at: usize = offset.parse().unwrap();
         for (place, digits) in hex.as_bytes().chunks(2).enumerate() {
             let digits = std::str::from_utf8(digits).unwrap();
@@ -62,8 +65,11 @@ fn disk_of(text: &str) -> BTreeMap<u32, Vec<u8>> {
 
 #[test]
 fn this_build_writes_data_format_1_byte_for_byte() {
-    let recorded: String =
-        RECORDED.lines().filter(|line| !line.starts_with('#')).map(|line| format!("{line}\n")).collect();
+    let recorded: String = RECORDED
+        .lines()
+        .filter(|line| !line.starts_with('#'))
+        .map(|line| format!("{line}\n"))
+        .collect();
     let written = text_of(&written().disk);
     assert!(
         written == recorded,

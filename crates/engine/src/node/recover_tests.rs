@@ -13,7 +13,11 @@ const SERVES_WITHIN: Duration = Duration::from_secs(20);
 
 type Client = (NodeId, ConnectionId);
 
-fn plan(cluster: &mut Cluster, client: Client, lost: &[NodeId]) -> Result<Vec<ShardRecovery>, Option<Code>> {
+fn plan(
+    cluster: &mut Cluster,
+    client: Client,
+    lost: &[NodeId],
+) -> Result<Vec<ShardRecovery>, Option<Code>> {
     let request = AdminRequest::RecoveryPlan { lost: lost.to_vec() };
     match cluster.request(client, &Frame::Admin(Admin(request))) {
         Frame::AdminReply(AdminReply(AdminAnswer::RecoveryPlan(plan))) => Ok(plan),
@@ -22,7 +26,12 @@ fn plan(cluster: &mut Cluster, client: Client, lost: &[NodeId]) -> Result<Vec<Sh
     }
 }
 
-fn resume(cluster: &mut Cluster, client: Client, lost: &[NodeId], found: &ShardRecovery) -> Option<Code> {
+fn resume(
+    cluster: &mut Cluster,
+    client: Client,
+    lost: &[NodeId],
+    found: &ShardRecovery,
+) -> Option<Code> {
     let ShardRecovery { shard, node, last, .. } = *found;
     administrate(cluster, client, AdminRequest::Recover { lost: lost.to_vec(), shard, node, last })
 }
@@ -70,7 +79,8 @@ fn received(cluster: &mut Cluster, client: Client) -> usize {
 fn partners(cluster: &mut Cluster) -> Vec<NodeId> {
     let leaders: Vec<NodeId> = (0..SHARDS).map(|shard| cluster.leader(ShardId(shard))).collect();
     let of = |(index, leader): (usize, &NodeId)| -> Vec<NodeId> {
-        let membership = cluster.hosts[leader].node.as_ref().unwrap().context.shards[index].membership();
+        let membership =
+            cluster.hosts[leader].node.as_ref().unwrap().context.shards[index].membership();
         membership.voters.iter().copied().map(node_of).collect()
     };
     let voters: Vec<Vec<NodeId>> = leaders.iter().enumerate().map(of).collect();
@@ -96,13 +106,19 @@ fn shards_that_lost_two_of_three_replicas_continue_from_the_third() {
     let found = plan(&mut cluster, client, &lost).unwrap();
     assert!(!found.is_empty());
     for found in &found {
-        assert!(found.last.0 > 1 && found.missing == 0 && !found.is_complete && found.lost.len() == 2);
+        assert!(
+            found.last.0 > 1 && found.missing == 0 && !found.is_complete && found.lost.len() == 2
+        );
         let other = ShardRecovery { last: (found.last.0 - 1, found.last.1), ..found.clone() };
         assert_eq!(resume(&mut cluster, client, &lost, &other), Some(Code::State), "another copy");
     }
     assert_eq!(recover(&mut cluster, client, &lost), found.len());
     assert_eq!(plan(&mut cluster, client, &lost), Ok(Vec::new()));
-    assert_eq!(received(&mut cluster, client), 3 * ADDRESSES.len(), "all of it was on the third, too");
+    assert_eq!(
+        received(&mut cluster, client),
+        3 * ADDRESSES.len(),
+        "all of it was on the third, too"
+    );
     for address in ADDRESSES {
         cluster.publish(client, &mut sender, address);
     }
@@ -129,7 +145,8 @@ fn one_of_three_nodes_continues_with_all_data_also_after_a_restart() {
     }
     cluster.kill(NodeId(1));
     cluster.start(NodeId(1));
-    cluster.until("it serves again", SERVES_WITHIN, |cluster| cluster.node(NodeId(1)).report().ready);
+    cluster
+        .until("it serves again", SERVES_WITHIN, |cluster| cluster.node(NodeId(1)).report().ready);
     let client = cluster.connect(NodeId(1));
     assert_eq!(received(&mut cluster, client), 4 * ADDRESSES.len());
     // Empty nodes join and get replicas.
@@ -154,7 +171,10 @@ fn shards_without_any_copy_are_named_and_deliver_new_messages_after_a_fresh_star
     let client = cluster.connect(left);
     let found = plan(&mut cluster, client, &lost).unwrap();
     let found = found.iter().find(|found| found.shard == shard);
-    assert!(found.is_some_and(|found| found.last.0 == 0 && !lost.contains(&found.node)), "{found:?}");
+    assert!(
+        found.is_some_and(|found| found.last.0 == 0 && !lost.contains(&found.node)),
+        "{found:?}"
+    );
     recover(&mut cluster, client, &lost);
     cluster.publish(client, &mut Sender::new(2), "a");
     cluster.join(client, "a", "g", 1, 100);
@@ -176,7 +196,9 @@ fn a_new_group_first_reads_the_shards_with_a_majority_and_the_others_later() {
             assert_eq!(cluster.request(client, &sender.open(shard)), Frame::Answer(Answer::ok()));
         }
         let frame = sender.frame(shard, 1, sender.seal(shard, "k", Some(key), next, 10));
-        let Frame::Published(Published { runs }) = cluster.request(client, &frame) else { panic!() };
+        let Frame::Published(Published { runs }) = cluster.request(client, &frame) else {
+            panic!()
+        };
         assert_eq!(runs[0].outcome, Outcome::Ok);
         sender.next.insert(shard, next);
     }
@@ -227,7 +249,8 @@ fn shards_whose_disks_were_replaced_are_found_without_naming_a_node() {
     cluster.until("three copies again", SERVES_WITHIN, |cluster| cluster.is_healthy());
 }
 
-/// The same where the metadata has lost its majority too: nothing says that the disks are new but the nodes themselves.
+/// The same where the metadata has lost its majority too: nothing says that the disks are new but
+/// the nodes themselves.
 #[test]
 fn two_of_three_replaced_disks_are_recovered_from_the_third() {
     let mut cluster = healthy(3);

@@ -6,8 +6,13 @@ use super::*;
 fn along(cluster: &mut Cluster, class: Class, path: &[u16], message: &PeerMessage) -> Packet {
     let path: Vec<NodeId> = path.iter().map(|node| NodeId(*node)).collect();
     let (origin, destination) = (path[0], *path.last().unwrap());
-    let (_, usual) =
-        cluster.node(origin).context.reach.sessions_mut().wrap(destination, class, Bytes::new()).unwrap();
+    let (_, usual) = cluster
+        .node(origin)
+        .context
+        .reach
+        .sessions_mut()
+        .wrap(destination, class, Bytes::new())
+        .unwrap();
     Packet::along(class, path, message.to_bytes()).unwrap().within(usual.session)
 }
 
@@ -29,8 +34,14 @@ fn a_relay_forwards_packets_unchanged_and_only_the_destination_opens_them() {
     let passed = passes(&mut cluster, 2, 1, sent.clone());
     assert_eq!(passed.len(), 1, "{passed:?}");
     let (next, packet) = &passed[0];
-    assert_eq!((*next, packet.hop, &packet.path, &packet.body), (NodeId(3), 1, &sent.path, &sent.body));
-    assert!(!cluster.node(NodeId(2)).context.reach.has_full_disk(NodeId(1)), "it was not for the relay");
+    assert_eq!(
+        (*next, packet.hop, &packet.path, &packet.body),
+        (NodeId(3), 1, &sent.path, &sent.body)
+    );
+    assert!(
+        !cluster.node(NodeId(2)).context.reach.has_full_disk(NodeId(1)),
+        "it was not for the relay"
+    );
     assert_eq!(passes(&mut cluster, 3, 2, packet.clone()), []);
     assert!(
         cluster.node(NodeId(3)).context.reach.has_full_disk(NodeId(1)),
@@ -45,12 +56,15 @@ fn a_relay_without_a_link_to_the_next_hop_notifies_the_origin_and_stores_nothing
     let message = PeerMessage::Health(Health::default());
     let sent = along(&mut cluster, Class::Publish, &[1, 2, 3], &message);
     let passed = passes(&mut cluster, 2, 1, sent);
-    let broken: Vec<_> = passed.iter().filter(|(_, packet)| packet.class == Class::Heartbeat).collect();
-    let found = broken.iter().find_map(|(next, packet)| match PeerMessage::from_bytes(packet.body.clone()) {
-        Ok(PeerMessage::Broken { destination, next: behind }) => {
-            Some((*next, packet.path.clone(), destination, behind))
+    let broken: Vec<_> =
+        passed.iter().filter(|(_, packet)| packet.class == Class::Heartbeat).collect();
+    let found = broken.iter().find_map(|(next, packet)| {
+        match PeerMessage::from_bytes(packet.body.clone()) {
+            Ok(PeerMessage::Broken { destination, next: behind }) => {
+                Some((*next, packet.path.clone(), destination, behind))
+            }
+            _ => None,
         }
-        _ => None,
     });
     let three = NodeId(3);
     assert_eq!(found, Some((NodeId(1), vec![NodeId(2), NodeId(1)], three, three)), "{passed:?}");
@@ -102,10 +116,12 @@ fn a_new_session_that_one_end_starts_is_adopted_by_the_other() {
     let mut cluster = healthy(3);
     let (one, two) = (NodeId(1), NodeId(2));
     let hello = cluster.node(two).hello();
-    let before = along(&mut cluster, Class::Publish, &[2, 1], &PeerMessage::Health(Health::default()));
+    let before =
+        along(&mut cluster, Class::Publish, &[2, 1], &PeerMessage::Health(Health::default()));
     cluster.input(one, Input::PeerUp { hello: Box::new(hello) });
     cluster.run();
-    let after = along(&mut cluster, Class::Publish, &[2, 1], &PeerMessage::Health(Health::default()));
+    let after =
+        along(&mut cluster, Class::Publish, &[2, 1], &PeerMessage::Health(Health::default()));
     assert_eq!(after.session.number, before.session.number + 1);
     cluster.until("healthy", HEALTHY_WITHIN, |cluster| cluster.is_healthy());
 }

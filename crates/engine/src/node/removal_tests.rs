@@ -77,7 +77,10 @@ fn a_consumer_of_a_removed_group_is_notified_even_if_the_group_is_created_again(
     assert_eq!(ends(&mut world, consumer), [Code::GroupRemoved]);
     assert_eq!(refusal(world.request(consumer, &resume("a", vec![]))), Some(Code::GroupRemoved));
 
-    assert!(matches!(world.request(root, &subscribe("a", "g", 2, 0, vec![])), Frame::Subscribed(_)));
+    assert!(matches!(
+        world.request(root, &subscribe("a", "g", 2, 0, vec![])),
+        Frame::Subscribed(_)
+    ));
     assert!(
         matches!(world.request(consumer, &resume("a", vec![])), Frame::Subscribed(_)),
         "it is there again"
@@ -88,10 +91,14 @@ fn a_consumer_of_a_removed_group_is_notified_even_if_the_group_is_created_again(
 #[test]
 fn a_purged_address_stays_usable_and_held_messages_are_lost() {
     let (mut world, root, consumer, mut sender) = at_work(Order::Total);
-    let purge = AdminRequest::AddressPurge { address: Address::parse("a").unwrap(), dry_run: false };
+    let purge =
+        AdminRequest::AddressPurge { address: Address::parse("a").unwrap(), dry_run: false };
     assert!(matches!(admin(&mut world, root, purge), Frame::AdminReply(_)));
     let lost = world.take(consumer);
-    assert!(matches!(&lost[..], [(_, Frame::LeaseLost(lost))] if lost.items.len() == 1), "{lost:?}");
+    assert!(
+        matches!(&lost[..], [(_, Frame::LeaseLost(lost))] if lost.items.len() == 1),
+        "{lost:?}"
+    );
     world.send(consumer, &Frame::Credit(Credit { subscription: 1, messages: 1, bytes: 1000 }));
     sender.publish(&mut world, root, "a", &[None], 10);
     assert_eq!(world.deliveries(consumer).len(), 1);
@@ -108,7 +115,11 @@ fn an_address_can_be_created_again_with_another_order_and_starts_empty() {
     world.request(root, &sender.open(shard));
     let frame = sender.frame(shard, 1, sender.seal(shard, "a", None, 1, 10));
     let Frame::Published(published) = world.request(root, &frame) else { panic!() };
-    assert_eq!(published.runs[0].code, Code::NoSuchAddress.number(), "a producer that goes on is told");
+    assert_eq!(
+        published.runs[0].code,
+        Code::NoSuchAddress.number(),
+        "a producer that goes on is told"
+    );
 
     make(&mut world, root, "a", Order::Key);
     let Frame::Published(published) = world.request(root, &frame) else { panic!() };
@@ -128,6 +139,7 @@ fn a_shard_without_a_leader_drops_a_removed_address_later() {
     world.run();
     assert_eq!(ends(&mut world, consumer), [Code::AddressRemoved]);
     world.pass(Duration::from_secs(1));
-    let queues: usize = world.node.context.shards.iter().map(|shard| shard.state().queues.len()).sum();
+    let queues: usize =
+        world.node.context.shards.iter().map(|shard| shard.state().queues.len()).sum();
     assert_eq!((depth(&world), queues), (0, 0));
 }

@@ -13,7 +13,8 @@ const NAMED_WITHIN: Duration = Duration::from_secs(2);
 
 /// Number of written bytes in each segment of the log.
 fn written(cluster: &Cluster, node: NodeId) -> Vec<(u32, usize)> {
-    let end = |bytes: &Vec<u8>| bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+    let end =
+        |bytes: &Vec<u8>| bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
     cluster.hosts[&node].disk.iter().map(|(segment, bytes)| (*segment, end(bytes))).collect()
 }
 
@@ -34,7 +35,11 @@ fn flip(cluster: &mut Cluster, node: NodeId, permille: usize) {
 
 /// Flips a bit in every matching record of a stopped node's log. Returns the number of these
 /// records.
-fn damage_records(cluster: &mut Cluster, node: NodeId, is_one: impl Fn(&RecordRef<'_>) -> bool) -> usize {
+fn damage_records(
+    cluster: &mut Cluster,
+    node: NodeId,
+    is_one: impl Fn(&RecordRef<'_>) -> bool,
+) -> usize {
     let host = cluster.hosts.get_mut(&node).unwrap();
     let mut recovery = Recovery::new(host.config.log(), host.disk.keys().copied().collect());
     let mut positions = Vec::new();
@@ -51,8 +56,11 @@ fn damage_records(cluster: &mut Cluster, node: NodeId, is_one: impl Fn(&RecordRe
 
 /// What the nodes lack because of damage.
 fn lacking(cluster: &Cluster) -> Vec<String> {
-    let shards =
-        cluster.hosts.values().filter_map(|host| host.node.as_ref()).flat_map(|node| &node.context.shards);
+    let shards = cluster
+        .hosts
+        .values()
+        .filter_map(|host| host.node.as_ref())
+        .flat_map(|node| &node.context.shards);
     shards.filter_map(Shard::lacks).collect()
 }
 
@@ -91,11 +99,23 @@ fn laden(nodes: u16) -> (Cluster, usize) {
 }
 
 fn stop_all(cluster: &mut Cluster) {
-    cluster.hosts.keys().copied().collect::<Vec<_>>().into_iter().for_each(|node| cluster.kill(node));
+    cluster
+        .hosts
+        .keys()
+        .copied()
+        .collect::<Vec<_>>()
+        .into_iter()
+        .for_each(|node| cluster.kill(node));
 }
 
 fn start_all(cluster: &mut Cluster) {
-    cluster.hosts.keys().copied().collect::<Vec<_>>().into_iter().for_each(|node| cluster.start(node));
+    cluster
+        .hosts
+        .keys()
+        .copied()
+        .collect::<Vec<_>>()
+        .into_iter()
+        .for_each(|node| cluster.start(node));
 }
 
 /// Fetches all messages as a new group. Returns their number.
@@ -104,7 +124,8 @@ fn fetch_all(cluster: &mut Cluster, group: &str) -> usize {
     let client = cluster.connect(last);
     for (number, address) in ADDRESSES.iter().enumerate() {
         let start = Some(StartAt::Oldest);
-        let Frame::Subscribe(mut join) = subscribe(address, group, number as u128 + 1, 100, vec![]) else {
+        let Frame::Subscribe(mut join) = subscribe(address, group, number as u128 + 1, 100, vec![])
+        else {
             unreachable!()
         };
         join.start = start;
@@ -165,9 +186,13 @@ fn damage_messages(cluster: &mut Cluster, node: NodeId) {
 /// Damages the first `count` messages of `a` on a node's disk. Returns their positions.
 fn damage_first(cluster: &mut Cluster, node: NodeId, count: usize) -> Vec<Position> {
     let address = Address::parse("a").unwrap();
-    let queues = cluster.node(node).shards().iter().filter_map(|shard| shard.state().queues.get(&address));
-    let positions: Vec<Position> =
-        queues.flat_map(|queue| queue.messages.values()).map(|message| message.place).take(count).collect();
+    let queues =
+        cluster.node(node).shards().iter().filter_map(|shard| shard.state().queues.get(&address));
+    let positions: Vec<Position> = queues
+        .flat_map(|queue| queue.messages.values())
+        .map(|message| message.place)
+        .take(count)
+        .collect();
     flip_byte(cluster, node, &positions);
     positions
 }
@@ -183,7 +208,8 @@ fn flip_byte(cluster: &mut Cluster, node: NodeId, positions: &[Position]) {
 /// Empties the payload caches of all nodes.
 fn forget_payloads(cluster: &mut Cluster) {
     let all = cluster.hosts.values_mut().filter_map(|host| host.node.as_mut());
-    all.flat_map(|node| node.context.shards.all_quiet_mut()).for_each(|shard| shard.shrink_cache(0));
+    all.flat_map(|node| node.context.shards.all_quiet_mut())
+        .for_each(|shard| shard.shrink_cache(0));
 }
 
 #[test]
@@ -213,7 +239,8 @@ fn a_message_damaged_everywhere_is_reported_and_stops_its_queue_until_an_operato
     let problems = cluster.node(leader).status().problems;
     assert!(problems.iter().any(|problem| problem.what.contains(&lacks)), "{problems:?}");
     let client = cluster.connect(NodeId(1));
-    let purge = AdminRequest::AddressPurge { address: Address::parse("a").unwrap(), dry_run: false };
+    let purge =
+        AdminRequest::AddressPurge { address: Address::parse("a").unwrap(), dry_run: false };
     let answer = cluster.request(client, &Frame::Admin(Admin(purge)));
     assert!(matches!(answer, Frame::AdminReply(_)), "{answer:?}");
     cluster.publish(client, &mut Sender::new(2), "a");
@@ -267,7 +294,8 @@ fn a_damaged_only_copy_is_noticed_although_the_state_refers_to_an_older_position
         if first(&alone) > 1 {
             break;
         }
-        let purge = AdminRequest::AddressPurge { address: Address::parse("b").unwrap(), dry_run: false };
+        let purge =
+            AdminRequest::AddressPurge { address: Address::parse("b").unwrap(), dry_run: false };
         alone.request(client, &Frame::Admin(Admin(purge)));
     }
     assert!(first(&alone) > 1, "the segment that the message was in is still there");
@@ -276,7 +304,10 @@ fn a_damaged_only_copy_is_noticed_although_the_state_refers_to_an_older_position
     alone.kill(NodeId(1));
     let host = &alone.hosts[&NodeId(1)];
     let error = restore_as(host.config.clone(), &host.disk, alone.now).map(|_| ()).unwrap_err();
-    assert!(error.to_string().contains("1 messages lost, and there is no other replica"), "{error}");
+    assert!(
+        error.to_string().contains("1 messages lost, and there is no other replica"),
+        "{error}"
+    );
 }
 
 /// Found bug: the node restarted as if it were still the only replica, as it had been when it
@@ -322,7 +353,10 @@ fn a_last_remaining_node_starts_without_messages_that_are_known_to_be_lost() {
     assert_eq!(answer, Frame::Answer(Answer::ok()));
     cluster.kill(NodeId(3));
     cluster.until("alone", Duration::from_secs(60), |cluster| {
-        cluster.node(cluster.leader(shard)).context.shards[shard.0 as usize].membership().members().count()
+        cluster.node(cluster.leader(shard)).context.shards[shard.0 as usize]
+            .membership()
+            .members()
+            .count()
             == 1
     });
     cluster.pass(NAMED_WITHIN);
@@ -344,7 +378,10 @@ fn a_replica_that_became_the_only_one_after_the_names_were_written_waits_for_no_
     assert_eq!(cluster.request(client, &Frame::Admin(Admin(remove))), Frame::Answer(Answer::ok()));
     cluster.kill(NodeId(3));
     cluster.until("alone", Duration::from_secs(60), |cluster| {
-        cluster.node(cluster.leader(shard)).context.shards[shard.0 as usize].membership().members().count()
+        cluster.node(cluster.leader(shard)).context.shards[shard.0 as usize]
+            .membership()
+            .members()
+            .count()
             == 1
     });
     let leader = cluster.leader(shard);
@@ -363,7 +400,10 @@ fn a_message_that_all_replicas_misread_once_is_read_again() {
     forget_payloads(&mut cluster);
     assert_eq!(fetch_all(&mut cluster, "g"), sent - 10, "its queue waits there");
     assert!(!lacking(&cluster).is_empty());
-    nodes.iter().zip(&positions).for_each(|(node, positions)| flip_byte(&mut cluster, *node, positions));
+    nodes
+        .iter()
+        .zip(&positions)
+        .for_each(|(node, positions)| flip_byte(&mut cluster, *node, positions));
     forget_payloads(&mut cluster);
     cluster.until("whole", Duration::from_secs(30), |cluster| lacking(cluster).is_empty());
     assert_eq!(fetch_all(&mut cluster, "h"), sent);

@@ -49,7 +49,8 @@ impl Restore {
             return;
         }
         if record.shard != ShardId::CLUSTER.0 && record.shard >= self.config.shard_count {
-            self.error = Some(format!("a record of shard {}, of {}", record.shard, self.config.shard_count));
+            self.error =
+                Some(format!("a record of shard {}, of {}", record.shard, self.config.shard_count));
             return;
         }
         if let Err(what) = self.shard(record.shard).record(record) {
@@ -88,9 +89,12 @@ impl Restore {
         let ranges = if let Verdict::Corrupt { ranges, .. } = verdict { &ranges[..] } else { &[] };
         // The new place of a copied message may be damaged as well. Then the state refers to a
         // place before the start of the log.
-        let oldest = self.segments.iter().min().map(|segment| Position { segment: *segment, offset: 0 });
-        let before = oldest.filter(|_| !ranges.is_empty()).map(|oldest| (Position::default(), oldest));
-        let damage: Vec<(Position, Position)> = before.into_iter().chain(ranges.iter().copied()).collect();
+        let oldest =
+            self.segments.iter().min().map(|segment| Position { segment: *segment, offset: 0 });
+        let before =
+            oldest.filter(|_| !ranges.is_empty()).map(|oldest| (Position::default(), oldest));
+        let damage: Vec<(Position, Position)> =
+            before.into_iter().chain(ranges.iter().copied()).collect();
         let writer = Writer::new(self.config.log(), tail);
         let replica = self.config.replica();
         let ids = (0..self.config.shard_count).map(ShardId).chain([ShardId::CLUSTER]);

@@ -56,7 +56,8 @@ impl Tape {
 }
 
 fn delivered(frames: Vec<Frame>) -> Vec<DeliverItem> {
-    let items = |frame| if let Frame::Deliver(Deliver { items, .. }) = frame { items } else { Vec::new() };
+    let items =
+        |frame| if let Frame::Deliver(Deliver { items, .. }) = frame { items } else { Vec::new() };
     frames.into_iter().flat_map(items).collect()
 }
 
@@ -73,15 +74,27 @@ fn a_session_with_a_reconnect_matches_its_recording() {
     tape.note("Connection 1, after the handshake. The client resolves the address, then opens a session and publishes");
     tape.note("without waiting in between.");
     let address = Address::parse("shop.orders").unwrap();
-    tape.send(&[Frame::Resolve(Resolve { address, create: true, order: None, deadline: DEADLINE })]);
+    tape.send(&[Frame::Resolve(Resolve {
+        address,
+        create: true,
+        order: None,
+        deadline: DEADLINE,
+    })]);
     tape.send(&[sender.open(shard), sender.frame(shard, 1, message(1))]);
     tape.note("A consumer in a new group gets messages 1 to 3.");
     let mut items = delivered(tape.send(&[subscribe(Vec::new())]));
-    items.extend(delivered(tape.send(&[sender.frame(shard, 2, [message(2), message(3)].concat())])));
+    items.extend(delivered(tape.send(&[sender.frame(
+        shard,
+        2,
+        [message(2), message(3)].concat(),
+    )])));
     assert_eq!(items.len(), 3);
 
     tape.note("It acknowledges message 1, and publishes message 4. The connection breaks before any answer is read.");
-    tape.break_after(&[settle(7, &[&items[0]], SettleAction::Ack), sender.frame(shard, 1, message(4))]);
+    tape.break_after(&[
+        settle(7, &[&items[0]], SettleAction::Ack),
+        sender.frame(shard, 1, message(4)),
+    ]);
 
     tape.note("Connection 2, after the handshake. The client sends the same bytes of message 4 again: it was stored.");
     tape.send(&[sender.frame(shard, 1, message(4))]);

@@ -29,8 +29,8 @@ impl ShardIndex {
 pub(crate) struct Shards {
     all: Vec<Shard>,
     changed: Vec<bool>,
-    /// Time at which each shard has to do something by itself, as of its latest flush. To find it out costs as much as the
-    /// shard has groups.
+    /// Time at which each shard has to do something by itself, as of its latest flush. To find it
+    /// out costs as much as the shard has groups.
     wakes: Vec<Option<Instant>>,
     /// The data shard that comes first in this round.
     first: usize,
@@ -79,7 +79,9 @@ impl Shards {
     }
 
     /// Positions of the shards that hold messages.
-    pub(crate) fn data(&self) -> impl DoubleEndedIterator<Item = ShardIndex> + ExactSizeIterator + use<> {
+    pub(crate) fn data(
+        &self,
+    ) -> impl DoubleEndedIterator<Item = ShardIndex> + ExactSizeIterator + use<> {
         (0..self.all.len() - 1).map(ShardIndex)
     }
 
@@ -138,7 +140,8 @@ impl Shards {
         &mut self.all[index.0]
     }
 
-    /// The next flush looks at this shard: something outside of it has changed, for instance the credit of a consumer.
+    /// The next flush looks at this shard: something outside of it has changed, for instance the
+    /// credit of a consumer.
     pub(crate) fn mark(&mut self, index: ShardIndex) {
         self.changed[index.0] = true;
     }
@@ -166,8 +169,9 @@ impl Shards {
         self.wakes[index.0] = self.all[index.0].next_wake();
     }
 
-    /// The order in which this round looks at shards; `None`: none has changed. Consumers' credit goes to the shard that comes
-    /// first, so each data shard is the first one in its turn. The cluster's own shard is always the last.
+    /// The order in which this round looks at shards; `None`: none has changed. Consumers' credit
+    /// goes to the shard that comes first, so each data shard is the first one in its turn. The
+    /// cluster's own shard is always the last.
     pub(crate) fn next_round(&mut self) -> Option<impl Iterator<Item = ShardIndex> + use<>> {
         if !self.changed.contains(&true) {
             return None;
@@ -202,7 +206,12 @@ impl Index<ShardIndex> for Shards {
 
 /// Shrinks the shard that uses most by half, until all use at most `bytes_max` together or nothing
 /// shrinks further.
-fn trim(shards: &mut [Shard], bytes_max: usize, bytes: fn(&Shard) -> usize, shrink: fn(&mut Shard, usize)) {
+fn trim(
+    shards: &mut [Shard],
+    bytes_max: usize,
+    bytes: fn(&Shard) -> usize,
+    shrink: fn(&mut Shard, usize),
+) {
     let mut total: usize = shards.iter().map(bytes).sum();
     while total > bytes_max {
         let largest = shards.iter_mut().max_by_key(|shard| bytes(shard)).expect("there are shards");

@@ -80,7 +80,8 @@ fn a_slow_node_loses_its_leaderships_and_gets_them_back_one_by_one() {
     let metrics = |cluster: &mut Cluster, of: NodeId| {
         let metrics = cluster.node(of).report().metrics;
         let found = metrics.into_iter().find(|metric| metric.name == "swarmmq_node_slow").unwrap();
-        let of_slow = found.samples.into_iter().find(|(labels, _)| labels[0].1 == slow.0.to_string());
+        let of_slow =
+            found.samples.into_iter().find(|(labels, _)| labels[0].1 == slow.0.to_string());
         of_slow.expect("everybody is listed").1
     };
     for node in (1..=5).map(NodeId) {
@@ -88,9 +89,14 @@ fn a_slow_node_loses_its_leaderships_and_gets_them_back_one_by_one() {
         let status = cluster.node(node).status();
         let state = status.nodes.iter().find(|known| known.id == slow).unwrap().state;
         assert_eq!(state, swarmmq_protocol::admin::NodeState::Slow);
-        assert!(status.problems.iter().any(|problem| problem.what.contains("slow")), "{:?}", status.problems);
+        assert!(
+            status.problems.iter().any(|problem| problem.what.contains("slow")),
+            "{:?}",
+            status.problems
+        );
     }
-    let (severities, said): (Vec<_>, Vec<_>) = cluster.node(slow).report().problems.into_iter().unzip();
+    let (severities, said): (Vec<_>, Vec<_>) =
+        cluster.node(slow).report().problems.into_iter().unzip();
     assert_eq!(severities, [swarmmq_protocol::admin::Severity::Degraded], "logged as a warning");
     assert!(said.iter().any(|problem| problem.contains("slow")), "{said:?}");
     // No leadership returns while the node is slow.
@@ -99,7 +105,10 @@ fn a_slow_node_loses_its_leaderships_and_gets_them_back_one_by_one() {
     let changes = cluster.watch(slow, RETURNS_WITHIN);
     assert_eq!(cluster.led_shards(slow), leads, "{changes:?}");
     assert!(changes.iter().all(|(_, comes, count)| *comes && *count == 1), "{changes:?}");
-    assert!(changes[0].0 > Duration::from_secs(5), "not before it has been fit for long: {changes:?}");
+    assert!(
+        changes[0].0 > Duration::from_secs(5),
+        "not before it has been fit for long: {changes:?}"
+    );
     let pauses = changes.windows(2).map(|pair| pair[1].0 - pair[0].0);
     pauses.for_each(|pause| assert!(pause >= Duration::from_millis(200), "{changes:?}"));
     assert_eq!(metrics(&mut cluster, slow), 0.0);
@@ -120,7 +129,10 @@ fn of_three_slow_nodes_among_five_two_are_relieved_and_the_third_keeps_leading()
     for _ in 0..100 {
         cluster.pass(Duration::from_millis(200));
         assert!(agree(&mut cluster), "a third would be most");
-        assert!(cluster.led_shards(most) == leads, "no node was reported as slow, so all leaders stay");
+        assert!(
+            cluster.led_shards(most) == leads,
+            "no node was reported as slow, so all leaders stay"
+        );
     }
     assert_eq!(others.iter().map(|node| cluster.led_shards(*node)).sum::<usize>(), 0);
 }
@@ -149,7 +161,9 @@ fn a_slow_node_keeps_leading_where_no_other_node_can() {
     cluster.add(3, PeerHello::INGRESS);
     cluster.until("healthy", HEALTHY_WITHIN, |cluster| cluster.is_healthy());
     cluster.slow_down(NodeId(1), SLOW);
-    cluster.until("it is slow", LEAVES_WITHIN, |cluster| cluster.slow_nodes() == BTreeSet::from([NodeId(1)]));
+    cluster.until("it is slow", LEAVES_WITHIN, |cluster| {
+        cluster.slow_nodes() == BTreeSet::from([NodeId(1)])
+    });
     assert_eq!(cluster.watch(NodeId(1), Duration::from_secs(10)), []);
     assert_eq!(cluster.led_shards(NodeId(1)), SHARDS as usize + 1);
 }
@@ -190,11 +204,14 @@ fn a_slow_node_that_is_drained_or_stops_transfers_its_leaderships_to_fast_nodes(
     };
     cluster.until("it is empty", Duration::from_secs(30), is_empty);
     // Now each shard has at most one slow replica.
-    cluster.until("the other leads nothing", LEAVES_WITHIN, |cluster| cluster.led_shards(other) == 0);
+    cluster
+        .until("the other leads nothing", LEAVES_WITHIN, |cluster| cluster.led_shards(other) == 0);
     assert!(groups(&cluster).iter().all(|voters| voters.len() >= usize::from(REPLICAS)));
     // A fast node stops. It transfers all leaderships, and none to the slow nodes.
     let stops = (1..=5).map(NodeId).find(|node| cluster.led_shards(*node) > 0).unwrap();
     cluster.input(stops, Input::Drain);
-    cluster.until("it leads nothing", Duration::from_secs(2), |cluster| cluster.led_shards(stops) == 0);
+    cluster.until("it leads nothing", Duration::from_secs(2), |cluster| {
+        cluster.led_shards(stops) == 0
+    });
     assert_eq!(cluster.led_shards(slow) + cluster.led_shards(other), 0);
 }

@@ -11,7 +11,9 @@ use crate::operations::survey::Wanted;
 
 fn routes(cluster: &mut Cluster, client: (NodeId, ConnectionId)) -> BTreeMap<u16, NodeRoutes> {
     let answer = cluster.request(client, &Frame::Admin(Admin(AdminRequest::Routes)));
-    let Frame::AdminReply(AdminReply(AdminAnswer::Routes(all))) = answer else { panic!("{answer:?}") };
+    let Frame::AdminReply(AdminReply(AdminAnswer::Routes(all))) = answer else {
+        panic!("{answer:?}")
+    };
     all.into_iter().map(|of_node| (of_node.from.0, of_node)).collect()
 }
 
@@ -64,7 +66,11 @@ fn a_cut_link_shows_the_detour_and_its_reason() {
     let all = routes(&mut cluster, client);
     let of_one = all[&1].routes.as_ref().unwrap();
     let route = of_one.iter().find(|route| route.to == NodeId(2)).unwrap();
-    assert_eq!((route.path.len(), route.before.as_slice()), (3, &[NodeId(1), NodeId(2)][..]), "{route:?}");
+    assert_eq!(
+        (route.path.len(), route.before.as_slice()),
+        (3, &[NodeId(1), NodeId(2)][..]),
+        "{route:?}"
+    );
     assert!(route.why == RouteWhy::Broken && route.changes == 2, "{route:?}");
     assert!((400..600).contains(&route.changed_ms), "{route:?}");
     let response = explain(&mut cluster, client, 1, 2).unwrap();
@@ -91,8 +97,11 @@ fn a_node_that_does_not_respond_is_named() {
     let all = routes(&mut cluster, client);
     let took = cluster.now.monotonic.since(began);
     assert!(took < Duration::from_millis(1_200), "{took:?}");
-    let silent: Vec<u16> =
-        all.iter().filter(|(_, response)| response.routes.is_none()).map(|(node, _)| *node).collect();
+    let silent: Vec<u16> = all
+        .iter()
+        .filter(|(_, response)| response.routes.is_none())
+        .map(|(node, _)| *node)
+        .collect();
     assert_eq!((all.len(), silent), (5, vec![4]));
     assert_eq!(explain(&mut cluster, client, 4, 1), None);
     assert!(explain(&mut cluster, client, 1, 4).is_some(), "the way to it can be explained");
@@ -109,13 +118,19 @@ fn a_node_without_a_log_returns_its_routes_like_others() {
     let now = cluster.now;
     cluster.node(NodeId(1)).survey_routes(now, client.1, 1);
     let node = cluster.node(NodeId(1));
-    assert!(node.next_wake().unwrap() <= node.operations.survey_wake().unwrap(), "it asks again in time");
+    assert!(
+        node.next_wake().unwrap() <= node.operations.survey_wake().unwrap(),
+        "it asks again in time"
+    );
     let began = cluster.now.monotonic;
     let all = routes(&mut cluster, client);
     let took = cluster.now.monotonic.since(began);
     assert!(took < Duration::from_millis(1_200), "{took:?}");
-    let answered: Vec<u16> =
-        all.iter().filter(|(_, response)| response.routes.is_some()).map(|(node, _)| *node).collect();
+    let answered: Vec<u16> = all
+        .iter()
+        .filter(|(_, response)| response.routes.is_some())
+        .map(|(node, _)| *node)
+        .collect();
     assert_eq!(answered, [1, 2, 3, 5]);
 }
 
@@ -123,7 +138,8 @@ fn a_node_without_a_log_returns_its_routes_like_others() {
 fn unknown_nodes_and_routes_from_a_node_to_itself_are_refused() {
     let mut cluster = healthy(3);
     let client = cluster.connect(NodeId(1));
-    for (from, to, expected) in [(9, 1, Code::NoSuchNode), (1, 9, Code::NoSuchNode), (2, 2, Code::NotAllowed)]
+    for (from, to, expected) in
+        [(9, 1, Code::NoSuchNode), (1, 9, Code::NoSuchNode), (2, 2, Code::NotAllowed)]
     {
         let Frame::Answer(answer) = cluster.request(client, &query(from, to)) else { panic!() };
         assert_eq!(Code::from_number(answer.code), Some(expected), "{answer:?}");
@@ -141,9 +157,17 @@ fn a_survey_ends_with_its_connection_and_unexpected_responses_are_ignored() {
     let response = status::survey(cluster.node(NodeId(3)), &Wanted::Routes);
     let malformed = cluster.node(NodeId(1)).peers.malformed_total();
     for (from, response) in [(2, response), (2, Bytes::from_static(b"junk"))] {
-        cluster.node(NodeId(1)).receive(now, NodeId(from), PeerMessage::Surveyed { ticket, response });
+        cluster.node(NodeId(1)).receive(
+            now,
+            NodeId(from),
+            PeerMessage::Surveyed { ticket, response },
+        );
     }
-    assert_eq!(cluster.node(NodeId(1)).peers.malformed_total(), malformed + 2, "another's word, and no word");
+    assert_eq!(
+        cluster.node(NodeId(1)).peers.malformed_total(),
+        malformed + 2,
+        "another's word, and no word"
+    );
     let response = status::survey(cluster.node(NodeId(2)), &Wanted::Routes);
     let unexpected = PeerMessage::Surveyed { ticket: ticket + 1, response };
     cluster.node(NodeId(1)).receive(now, NodeId(2), unexpected);

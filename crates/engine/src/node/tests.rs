@@ -13,12 +13,13 @@ use swarmmq_protocol::{
     envelope::{self, Header},
     error::{Code, Outcome},
     frame::{
-        Admin, AdminReply, Answer, Credit, Deliver, DeliverItem, Frame, FrameReader, Held, OpenSession,
-        Publish, Published, Resolve, Settle, SettleAction, SettleItem, Skip, StartAt, Subscribe, Subscribed,
+        Admin, AdminReply, Answer, Credit, Deliver, DeliverItem, Frame, FrameReader, Held,
+        OpenSession, Publish, Published, Resolve, Settle, SettleAction, SettleItem, Skip, StartAt,
+        Subscribe, Subscribed,
     },
     id::{
-        Address, Attempt, ClusterId, ConsumerId, DedupHash, GroupName, KeyId, KeyRenewal, NodeId, Offset,
-        ProducerEpoch, ProducerId, Salt, Sequence, ShardId, Term,
+        Address, Attempt, ClusterId, ConsumerId, DedupHash, GroupName, KeyId, KeyRenewal, NodeId,
+        Offset, ProducerEpoch, ProducerId, Salt, Sequence, ShardId, Term,
     },
     mac::{self, MacKey},
     node_key::NodeSecret,
@@ -94,7 +95,11 @@ impl Internals for Node {
     fn survey_routes(&mut self, now: Now, connection: ConnectionId, request: u64) {
         self.context.now = now;
         let client = self.clients.begin_operation(connection, request);
-        self.operations.begin(&mut self.context, client, OperationRequest::Admin(AdminRequest::Routes));
+        self.operations.begin(
+            &mut self.context,
+            client,
+            OperationRequest::Admin(AdminRequest::Routes),
+        );
         self.run();
     }
 
@@ -120,7 +125,8 @@ fn config() -> Config {
         replicas: 3,
         open_join: true,
         initial_nodes: Vec::new(),
-        // A cluster whose upgrade is not finalized. Those of `cluster_tests` have the newest format.
+        // A cluster whose upgrade is not finalized. Those of `cluster_tests` have the newest
+        // format.
         formats: swarmmq_protocol::format::Formats { oldest: 1, newest: 1 },
         roles: 7,
         addresses: Addresses::default(),
@@ -149,7 +155,10 @@ struct World {
 
 impl World {
     fn new() -> Self {
-        Self::on(BTreeMap::new(), Now { monotonic: Instant(1_000_000_000), wall: WallTime(1_000_000) })
+        Self::on(
+            BTreeMap::new(),
+            Now { monotonic: Instant(1_000_000_000), wall: WallTime(1_000_000) },
+        )
     }
 
     fn on(disk: BTreeMap<u32, Vec<u8>>, now: Now) -> Self {
@@ -196,7 +205,8 @@ impl World {
         for _ in 0..1000 {
             let mut effects = Effects::default();
             self.node.flush(self.now, &mut effects);
-            let idle = effects.append.is_none() && effects.reads.is_empty() && self.in_flight.is_none();
+            let idle =
+                effects.append.is_none() && effects.reads.is_empty() && self.in_flight.is_none();
             if let Some(append) = effects.append {
                 self.in_flight = Some(append);
             }
@@ -353,7 +363,14 @@ impl Sender {
         })
     }
 
-    fn seal(&self, shard: ShardId, address: &str, key: Option<&str>, sequence: u64, body: usize) -> Vec<u8> {
+    fn seal(
+        &self,
+        shard: ShardId,
+        address: &str,
+        key: Option<&str>,
+        sequence: u64,
+        body: usize,
+    ) -> Vec<u8> {
         self.seal_as(shard, address, key, None, sequence, body)
     }
 
@@ -403,12 +420,17 @@ impl Sender {
             let next = match self.next.get(&shard) {
                 Some(next) => *next,
                 None => {
-                    assert_eq!(world.request(connection, &self.open(shard)), Frame::Answer(Answer::ok()));
+                    assert_eq!(
+                        world.request(connection, &self.open(shard)),
+                        Frame::Answer(Answer::ok())
+                    );
                     1
                 }
             };
             let frame = self.frame(shard, 1, self.seal(shard, address, *key, next, body));
-            let Frame::Published(Published { runs }) = world.request(connection, &frame) else { panic!() };
+            let Frame::Published(Published { runs }) = world.request(connection, &frame) else {
+                panic!()
+            };
             assert_eq!((runs[0].outcome, runs[0].duplicate), (Outcome::Ok, false), "{runs:?}");
             self.next.insert(shard, next + 1);
         }
@@ -420,8 +442,9 @@ impl Sender {
 
     fn shard(&self, address: &str, key: Option<&str>, by_key: bool) -> ShardId {
         let address = Address::parse(address).unwrap();
-        let hash =
-            key.filter(|_| by_key).map(|key| mac::key_hash(&MacKey::new([8; 32]), &address, key.as_bytes()));
+        let hash = key
+            .filter(|_| by_key)
+            .map(|key| mac::key_hash(&MacKey::new([8; 32]), &address, key.as_bytes()));
         mac::ring(&address, hash.as_ref(), SHARDS)
     }
 }
@@ -496,7 +519,8 @@ fn a_publish_is_answered_only_after_it_is_synced() {
     sender.publish(&mut world, connection, "a", &[None], 10);
     world.hold_syncs = true;
     let shard = sender.shard("a", None, false);
-    let request = world.send(connection, &sender.frame(shard, 1, sender.seal(shard, "a", None, 2, 10)));
+    let request =
+        world.send(connection, &sender.frame(shard, 1, sender.seal(shard, "a", None, 2, 10)));
     assert_eq!(world.answer(connection, request), None);
     world.hold_syncs = false;
     world.run();
@@ -512,20 +536,28 @@ fn copies_gaps_forgeries_and_wrong_shards_get_distinct_outcomes() {
     sender.publish(&mut world, connection, "a", &[None, None], 10);
     let shard = sender.shard("a", None, false);
     let run = |world: &mut World, messages: Vec<u8>, shard: ShardId| {
-        let Frame::Published(published) = world.request(connection, &sender.frame(shard, 1, messages)) else {
+        let Frame::Published(published) =
+            world.request(connection, &sender.frame(shard, 1, messages))
+        else {
             panic!()
         };
         published.runs[0]
     };
     let copy = run(&mut world, sender.seal(shard, "a", None, 1, 10), shard);
-    assert_eq!((copy.outcome, copy.duplicate, copy.first_offset), (Outcome::Ok, true, Some(Offset(0))));
+    assert_eq!(
+        (copy.outcome, copy.duplicate, copy.first_offset),
+        (Outcome::Ok, true, Some(Offset(0)))
+    );
     let gap = run(&mut world, sender.seal(shard, "a", None, 9, 10), shard);
     assert_eq!((gap.outcome, gap.code), (Outcome::Failed, Code::Gap.number()));
     let mut forged = sender.seal(shard, "a", None, 3, 10);
     forged[90] ^= 1;
     assert_eq!(run(&mut world, forged, shard).code, Code::Forged.number());
     let other = ShardId((shard.0 + 1) % SHARDS);
-    assert_eq!(run(&mut world, sender.seal(other, "a", None, 3, 10), other).code, Code::WrongShard.number());
+    assert_eq!(
+        run(&mut world, sender.seal(other, "a", None, 3, 10), other).code,
+        Code::WrongShard.number()
+    );
     assert_eq!(
         run(&mut world, sender.seal(shard, "zz", None, 3, 10), shard).code,
         Code::NoSuchAddress.number()
@@ -568,7 +600,11 @@ fn an_acknowledged_message_is_gone_and_an_ack_without_a_lease_fails() {
             other => panic!("{other:?}"),
         })
         .collect();
-    assert_eq!(items.iter().map(|item| item.offset.0).collect::<Vec<_>>(), [0, 1, 2], "credit is for three");
+    assert_eq!(
+        items.iter().map(|item| item.offset.0).collect::<Vec<_>>(),
+        [0, 1, 2],
+        "credit is for three"
+    );
     let answer = world.request(connection, &settle(1, &[&items[0], &items[1]], SettleAction::Ack));
     assert_eq!(outcomes(answer), settled_ok(2));
     assert_eq!(depth(&world), 3);
@@ -583,7 +619,8 @@ fn an_acknowledged_message_is_gone_and_an_ack_without_a_lease_fails() {
     world.send(connection, &Frame::Credit(Credit { subscription: 1, messages: 10, bytes: 1000 }));
     world.pass(Duration::from_secs(2));
     let items = world.deliveries(connection);
-    let mut seen: Vec<(u64, u32)> = items.iter().map(|item| (item.offset.0, item.attempt.0)).collect();
+    let mut seen: Vec<(u64, u32)> =
+        items.iter().map(|item| (item.offset.0, item.attempt.0)).collect();
     seen.sort_unstable();
     assert_eq!(seen, [(2, 2), (3, 1), (4, 1)]);
 }
@@ -600,7 +637,10 @@ fn a_message_refused_ten_times_becomes_a_dead_letter_with_its_reason() {
         assert_eq!(items.len(), 1, "attempt {attempt}");
         assert_eq!(items[0].attempt, Attempt(attempt));
         let nack = SettleAction::Nack { delay: Some(Duration::from_millis(10)) };
-        assert_eq!(outcomes(world.request(connection, &settle(1, &[&items[0]], nack))), settled_ok(1));
+        assert_eq!(
+            outcomes(world.request(connection, &settle(1, &[&items[0]], nack))),
+            settled_ok(1)
+        );
         world.pass(Duration::from_millis(20));
     }
     assert_eq!(world.deliveries(connection), []);
@@ -608,9 +648,13 @@ fn a_message_refused_ten_times_becomes_a_dead_letter_with_its_reason() {
     let dead = world.deliveries(connection);
     assert_eq!(dead.len(), 1);
     let reason = &dead[0].reason;
-    assert!(reason.contains("group g: 10 failed attempts, the last: said the consumer"), "{reason}");
+    assert!(
+        reason.contains("group g: 10 failed attempts, the last: said the consumer"),
+        "{reason}"
+    );
     // Dead letters do not dead-letter again.
-    let dead_letter_message = world.request(connection, &settle(2, &[&dead[0]], SettleAction::DeadLetter));
+    let dead_letter_message =
+        world.request(connection, &settle(2, &[&dead[0]], SettleAction::DeadLetter));
     assert_eq!(outcomes(dead_letter_message), settled_ok(1));
     assert_eq!(depth(&world), 1);
 }
@@ -644,10 +688,17 @@ fn after_a_restart_held_messages_are_reclaimed_and_doubtful_ones_are_redelivered
     };
     assert_eq!(lost, [(items[0].shard, Offset(0))], "it was settled");
     assert!(shards[0].1 > items[0].term, "a new term");
-    assert_eq!(world.deliveries(connection), [], "nothing below the horizon goes out within the window");
+    assert_eq!(
+        world.deliveries(connection),
+        [],
+        "nothing below the horizon goes out within the window"
+    );
     sender.publish(&mut world, connection, "a", &[None], 10);
     let fresh = world.deliveries(connection);
-    assert_eq!(fresh.iter().map(|item| (item.offset.0, item.attempt.0)).collect::<Vec<_>>(), [(6, 1)]);
+    assert_eq!(
+        fresh.iter().map(|item| (item.offset.0, item.attempt.0)).collect::<Vec<_>>(),
+        [(6, 1)]
+    );
     let reclaimed = DeliverItem { term: shards[0].1, ..items[1].clone() };
     assert_eq!(
         outcomes(world.request(connection, &settle(1, &[&reclaimed], SettleAction::Ack))),
@@ -695,7 +746,10 @@ fn a_deferred_message_returns_after_its_delay_and_uses_no_attempt() {
     let mut items = world.deliveries(connection);
     let defer = SettleAction::Defer { delay: Duration::from_secs(1) };
     for _ in 0..12 {
-        assert_eq!(outcomes(world.request(connection, &settle(1, &[&items[0]], defer))), settled_ok(1));
+        assert_eq!(
+            outcomes(world.request(connection, &settle(1, &[&items[0]], defer))),
+            settled_ok(1)
+        );
         assert_eq!(world.deliveries(connection), [], "not before its delay has passed");
         world.pass(Duration::from_millis(1100));
         items = world.deliveries(connection);
@@ -750,7 +804,9 @@ fn a_message_is_deleted_when_every_group_has_settled_it() {
         frames
             .iter()
             .flat_map(|(_, frame)| match frame {
-                Frame::Deliver(deliver) if deliver.subscription == subscription => deliver.items.clone(),
+                Frame::Deliver(deliver) if deliver.subscription == subscription => {
+                    deliver.items.clone()
+                }
                 _ => Vec::new(),
             })
             .collect()
@@ -812,7 +868,8 @@ fn a_failed_sync_stops_the_log_and_waiting_publishes_end_as_unknown() {
     sender.publish(&mut world, connection, "a", &[None], 10);
     world.hold_syncs = true;
     let shard = sender.shard("a", None, false);
-    let request = world.send(connection, &sender.frame(shard, 1, sender.seal(shard, "a", None, 2, 10)));
+    let request =
+        world.send(connection, &sender.frame(shard, 1, sender.seal(shard, "a", None, 2, 10)));
     world.node.handle(world.now, Input::DiskFailed { what: "EIO".into() });
     world.in_flight = None;
     world.run();
@@ -820,7 +877,10 @@ fn a_failed_sync_stops_the_log_and_waiting_publishes_end_as_unknown() {
     assert_eq!(unknown.runs[0].outcome, Outcome::Unknown);
     let frame = sender.frame(shard, 1, sender.seal(shard, "a", None, 2, 10));
     let Frame::Published(refused) = world.request(connection, &frame) else { panic!() };
-    assert_eq!((refused.runs[0].outcome, refused.runs[0].code), (Outcome::Failed, Code::LogStopped.number()));
+    assert_eq!(
+        (refused.runs[0].outcome, refused.runs[0].code),
+        (Outcome::Failed, Code::LogStopped.number())
+    );
     let report = world.node.report();
     assert!(!report.ready && report.reason.contains("EIO"), "{}", report.reason);
 }
@@ -864,7 +924,8 @@ fn a_backlog_is_read_from_disk_and_the_log_shrinks_when_it_is_settled() {
     let connection = world.connect();
     let keep = keep.unwrap();
     let held = Held { shard: keep.shard, offset: keep.offset, attempt: keep.attempt };
-    let Frame::Subscribed(subscribed) = world.request(connection, &subscribe("a", "g", 1, 1, vec![held]))
+    let Frame::Subscribed(subscribed) =
+        world.request(connection, &subscribe("a", "g", 1, 1, vec![held]))
     else {
         panic!()
     };

@@ -38,8 +38,14 @@ record! { View { shard, leader, messages, bytes, ahead, groups } }
 record! { Figures { lag, oldest, leased, dead_lettered, consumers } }
 
 /// Encoded view of `address` in a shard that node `leader` leads.
-pub(crate) fn encoded(shard: &Shard, leader: NodeId, address: &Address, start: Option<Start>) -> Bytes {
-    let mut view = View { shard: shard.id(), leader, messages: 0, bytes: 0, ahead: 0, groups: Vec::new() };
+pub(crate) fn encoded(
+    shard: &Shard,
+    leader: NodeId,
+    address: &Address,
+    start: Option<Start>,
+) -> Bytes {
+    let mut view =
+        View { shard: shard.id(), leader, messages: 0, bytes: 0, ahead: 0, groups: Vec::new() };
     if let Some(queue) = shard.state().queues.get(address) {
         view.messages = queue.messages.len() as u64;
         view.bytes = queue.bytes;
@@ -57,10 +63,15 @@ pub(crate) fn encoded(shard: &Shard, leader: NodeId, address: &Address, start: O
 }
 
 /// Combines the views of all shards of an address into one response.
-pub(crate) fn combine(cx: &Context, request: &AdminRequest, views: Vec<Bytes>) -> Result<AdminAnswer, Code> {
+pub(crate) fn combine(
+    cx: &Context,
+    request: &AdminRequest,
+    views: Vec<Bytes>,
+) -> Result<AdminAnswer, Code> {
     let catalog = &cx.shards.cluster_shard().state().catalog;
     if matches!(request, AdminRequest::AddressList) {
-        let addresses = catalog.addresses.iter().map(|(a, entry)| (a.clone(), entry.order)).collect();
+        let addresses =
+            catalog.addresses.iter().map(|(a, entry)| (a.clone(), entry.order)).collect();
         return Ok(AdminAnswer::Addresses(addresses));
     }
     if matches!(request, AdminRequest::SettingList) {
@@ -80,7 +91,9 @@ pub(crate) fn combine(cx: &Context, request: &AdminRequest, views: Vec<Bytes>) -
     let ahead = all.iter().map(|view| view.ahead).sum();
     let messages = all.iter().map(|view| view.messages).sum();
     match request {
-        AdminRequest::AddressInfo { address } => address_info(cx, address, all).map(AdminAnswer::Address),
+        AdminRequest::AddressInfo { address } => {
+            address_info(cx, address, all).map(AdminAnswer::Address)
+        }
         AdminRequest::GroupList { address } => {
             address_info(cx, address, all).map(|info| AdminAnswer::Groups(info.groups))
         }
@@ -89,11 +102,15 @@ pub(crate) fn combine(cx: &Context, request: &AdminRequest, views: Vec<Bytes>) -
         }
         AdminRequest::GroupRemove { address, group, .. } => {
             let info = address_info(cx, address, all)?;
-            let found = info.groups.iter().find(|info| info.name == *group).ok_or(Code::NoSuchGroup)?;
+            let found =
+                info.groups.iter().find(|info| info.name == *group).ok_or(Code::NoSuchGroup)?;
             Ok(AdminAnswer::Count { messages: found.lag_messages })
         }
         AdminRequest::GroupSeek { address, group, .. } => {
-            let known = catalog.addresses.get(address).is_some_and(|entry| entry.groups.contains_key(group));
+            let known = catalog
+                .addresses
+                .get(address)
+                .is_some_and(|entry| entry.groups.contains_key(group));
             if known { Ok(AdminAnswer::Count { messages: ahead }) } else { Err(Code::NoSuchGroup) }
         }
         _ => Err(Code::State),
@@ -103,8 +120,10 @@ pub(crate) fn combine(cx: &Context, request: &AdminRequest, views: Vec<Bytes>) -
 fn address_info(cx: &Context, address: &Address, views: Vec<View>) -> Result<AddressInfo, Code> {
     let catalog = &cx.shards.cluster_shard().state().catalog;
     let addresses = &catalog.addresses;
-    let entry =
-        addresses.get(address).or_else(|| addresses.get(&address.base())).ok_or(Code::NoSuchAddress)?;
+    let entry = addresses
+        .get(address)
+        .or_else(|| addresses.get(&address.base()))
+        .ok_or(Code::NoSuchAddress)?;
     let mut groups: BTreeMap<GroupName, Figures> = BTreeMap::new();
     let mut shards = Vec::new();
     let answered: Vec<ShardId> = views.iter().map(|view| view.shard).collect();
@@ -162,7 +181,8 @@ mod tests {
     fn an_address_can_have_more_than_255_groups() {
         let group = |number| (GroupName::parse(&format!("g{number}")).unwrap(), Figures::default());
         let groups = (0..300).map(group).collect();
-        let view = View { shard: ShardId(1), leader: NodeId(2), messages: 3, bytes: 4, ahead: 5, groups };
+        let view =
+            View { shard: ShardId(1), leader: NodeId(2), messages: 3, bytes: 4, ahead: 5, groups };
         assert_eq!(decode::<View>(encode(&view)).unwrap().groups.len(), 300);
     }
 }

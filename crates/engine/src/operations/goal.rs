@@ -100,7 +100,9 @@ impl Step {
     fn propose_in(shards: Vec<ShardIndex>, event: &Event) -> Self {
         match shards.is_empty() {
             true => Self::Done,
-            false => Self::Propose(shards.into_iter().map(|shard| (shard, event.clone())).collect()),
+            false => {
+                Self::Propose(shards.into_iter().map(|shard| (shard, event.clone())).collect())
+            }
         }
     }
 }
@@ -181,7 +183,12 @@ fn order_conflict() -> Step {
 }
 
 /// Creates an address in the catalog.
-pub(super) fn make_address(cx: &Context, address: &Address, order: Order, settings: Settings) -> Step {
+pub(super) fn make_address(
+    cx: &Context,
+    address: &Address,
+    order: Order,
+    settings: Settings,
+) -> Step {
     commit_in_catalog(cx, CatalogEvent::AddressMade { address: address.clone(), order, settings })
 }
 
@@ -202,9 +209,12 @@ fn resolve(cx: &Context, frame: &Resolve, is_fresh: bool) -> Step {
         None if !frame.create => Step::no_such_address(),
         None => match cx.refuses_writes() {
             Some(code) => Step::Fail(code, NO_CHANGES),
-            None => {
-                make_address(cx, &frame.address, frame.order.unwrap_or(Order::Total), Settings::default())
-            }
+            None => make_address(
+                cx,
+                &frame.address,
+                frame.order.unwrap_or(Order::Total),
+                Settings::default(),
+            ),
         },
     }
 }
@@ -283,7 +293,9 @@ fn change(cx: &Context, address: &Address, settings: &Settings, phase: &mut Phas
             *phase = Phase::InCatalog(cx.shards.holding(&address));
             commit_in_catalog(cx, CatalogEvent::AddressChanged { address, settings })
         }
-        Phase::InCatalog(shards) => Step::propose_in(shards, &Event::QueueChanged { address, settings }),
+        Phase::InCatalog(shards) => {
+            Step::propose_in(shards, &Event::QueueChanged { address, settings })
+        }
         Phase::Confirmed | Phase::Sent => Step::Done,
     }
 }
@@ -294,11 +306,20 @@ fn purge(cx: &Context, address: &Address, phase: &mut Phase) -> Step {
     }
     match std::mem::replace(phase, Phase::Sent) {
         Phase::Sent => Step::Done,
-        _ => Step::propose_in(cx.shards.holding(address), &Event::QueuePurged { address: address.clone() }),
+        _ => Step::propose_in(
+            cx.shards.holding(address),
+            &Event::QueuePurged { address: address.clone() },
+        ),
     }
 }
 
-fn seek(cx: &Context, address: &Address, group: &GroupName, start: Start, phase: &mut Phase) -> Step {
+fn seek(
+    cx: &Context,
+    address: &Address,
+    group: &GroupName,
+    start: Start,
+    phase: &mut Phase,
+) -> Step {
     let addresses = &cx.shards.cluster_shard().state().catalog.addresses;
     if !addresses.get(address).is_some_and(|entry| entry.groups.contains_key(group)) {
         return Step::no_such_group();
@@ -306,7 +327,8 @@ fn seek(cx: &Context, address: &Address, group: &GroupName, start: Start, phase:
     match std::mem::replace(phase, Phase::Sent) {
         Phase::Sent => Step::Done,
         _ => {
-            let event = Event::GroupSought { address: address.clone(), group: group.clone(), start };
+            let event =
+                Event::GroupSought { address: address.clone(), group: group.clone(), start };
             Step::propose_in(cx.shards.holding(address), &event)
         }
     }
@@ -332,7 +354,8 @@ fn remove(cx: &Context, address: &Address, phase: &mut Phase) -> Step {
             let queues = [Some(address.clone()), address.dead_letter()].into_iter().flatten();
             let removed: Vec<Event> =
                 queues.map(|address| Event::QueueRemoved { address, revision }).collect();
-            let events = |shard: ShardIndex| removed.iter().map(move |event| (shard, event.clone()));
+            let events =
+                |shard: ShardIndex| removed.iter().map(move |event| (shard, event.clone()));
             Step::Propose(shards.into_iter().flat_map(events).collect())
         }
         Phase::Confirmed | Phase::Sent => Step::Done,

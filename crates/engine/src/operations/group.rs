@@ -65,7 +65,15 @@ impl GroupGoal {
         start: Option<Start>,
         lifetime: Lifetime,
     ) -> Self {
-        Self { address, name, start, lifetime, reason: Reason::Operator, is_new: false, prepared: None }
+        Self {
+            address,
+            name,
+            start,
+            lifetime,
+            reason: Reason::Operator,
+            is_new: false,
+            prepared: None,
+        }
     }
 
     pub(super) fn address(&self) -> &Address {
@@ -84,9 +92,9 @@ impl GroupGoal {
 
     /// Whether some shards of the address can answer although one of them cannot.
     pub(super) fn may_skip_shard(&self, cx: &Context) -> bool {
-        self.prepared
-            .as_ref()
-            .is_none_or(|(_, shards)| cx.leaders.answering(cx.now.monotonic, shards).len() < shards.len())
+        self.prepared.as_ref().is_none_or(|(_, shards)| {
+            cx.leaders.answering(cx.now.monotonic, shards).len() < shards.len()
+        })
     }
 
     /// Finds out what is missing.
@@ -105,7 +113,10 @@ impl GroupGoal {
             let order = match of {
                 Some(of) => of.order,
                 None if address.is_dead_letter() => {
-                    return Step::Fail(Code::NoSuchAddress, "no such address, and therefore no dead letters");
+                    return Step::Fail(
+                        Code::NoSuchAddress,
+                        "no such address, and therefore no dead letters",
+                    );
                 }
                 None => Order::Total,
             };
@@ -115,7 +126,10 @@ impl GroupGoal {
             let (start, lifetime) = (self.start.take(), self.lifetime);
             let (address, group) = (address.clone(), name.clone());
             self.is_new = true;
-            return commit_in_catalog(cx, CatalogEvent::GroupDefined { address, group, start, lifetime });
+            return commit_in_catalog(
+                cx,
+                CatalogEvent::GroupDefined { address, group, start, lifetime },
+            );
         };
         if let Some(step) = self.check_existing(cx) {
             return step;
@@ -162,7 +176,10 @@ impl GroupGoal {
         // A consumer may name a start although the group exists, because its service may have
         // restarted. An explicit creation may not.
         if self.start.is_some() {
-            return Some(Step::Fail(Code::Exists, "the group exists: move it with `swarmmq group seek`"));
+            return Some(Step::Fail(
+                Code::Exists,
+                "the group exists: move it with `swarmmq group seek`",
+            ));
         }
         if !self.is_new && catalog.lifetime(address, name) != self.lifetime {
             return Some(Step::Fail(

@@ -69,7 +69,9 @@ impl Operations {
     /// Checks groups as the leader of the cluster shard.
     pub(crate) fn expire_groups(&mut self, cx: &mut Context) {
         let cluster = cx.shards.cluster_shard();
-        if cluster.state().catalog.expiring.is_empty() || cx.now.monotonic < self.expiries.next_check {
+        if cluster.state().catalog.expiring.is_empty()
+            || cx.now.monotonic < self.expiries.next_check
+        {
             return;
         }
         self.expiries.next_check = cx.now.monotonic + CHECK_PAUSE;
@@ -89,7 +91,8 @@ impl Operations {
     /// Takes a report: a node has consumers in these groups.
     pub(crate) fn consumers_reported(&mut self, cx: &Context, used: Vec<GroupKey>) {
         let expiring = &cx.shards.cluster_shard().state().catalog.expiring;
-        let known: Vec<GroupKey> = used.into_iter().filter(|key| expiring.contains_key(key)).collect();
+        let known: Vec<GroupKey> =
+            used.into_iter().filter(|key| expiring.contains_key(key)).collect();
         self.expiries.reported_at.extend(known.into_iter().map(|key| (key, cx.now.monotonic)));
     }
 
@@ -105,7 +108,8 @@ impl Operations {
             *leading_since = Some((shard.term(), cx.now.monotonic));
             reported_at.clear();
         }
-        let is_new = leading_since.is_some_and(|(_, since)| cx.now.monotonic.since(since) < SILENCE_MAX);
+        let is_new =
+            leading_since.is_some_and(|(_, since)| cx.now.monotonic.since(since) < SILENCE_MAX);
         let expiring = &shard.state().catalog.expiring;
         reported_at.retain(|key, _| expiring.contains_key(key));
         let mut events = Vec::new();
@@ -123,7 +127,9 @@ impl Operations {
                 }
                 (Usage::Used, Some(_)) => {}
                 (_, Some(_)) if is_silent => drop(reported_at.remove(key)),
-                (_, Some(_)) => events.push(CatalogEvent::GroupUsed { address, group, is_used: true }),
+                (_, Some(_)) => {
+                    events.push(CatalogEvent::GroupUsed { address, group, is_used: true })
+                }
                 (_, None) if !is_new && expiry.is_over(cx.now.wall) => {
                     events.push(CatalogEvent::GroupExpired { address, group });
                 }

@@ -115,7 +115,8 @@ impl Operations {
                     return self.recover(cx, client, query);
                 }
                 AdminRequest::Recover { lost, shard, node, last } => {
-                    let action = RecoveryAction::Continue { shard: *shard, node: *node, last: *last };
+                    let action =
+                        RecoveryAction::Continue { shard: *shard, node: *node, last: *last };
                     return self.recover(cx, client, Query { lost: lost.clone(), action });
                 }
                 _ => {}
@@ -127,7 +128,10 @@ impl Operations {
         let (goal, change) = match request {
             OperationRequest::Resolve(frame) => (Goal::Resolve(frame), None),
             OperationRequest::Subscribe(frame) => (Goal::subscribe(frame), None),
-            OperationRequest::Admin(AdminRequest::Group(GroupRequest::Consumers { address, group })) => {
+            OperationRequest::Admin(AdminRequest::Group(GroupRequest::Consumers {
+                address,
+                group,
+            })) => {
                 return self.survey_consumers(cx, client, (address, group));
             }
             OperationRequest::Admin(request) => {
@@ -186,8 +190,12 @@ impl Operations {
     /// Continues operations that waited for the cluster shard to apply more.
     pub(crate) fn resume(&mut self, cx: &mut Context) {
         let applied = cx.shards.cluster_shard().state().applied;
-        let ready: Vec<OperationId> =
-            self.catching_up.iter().filter(|(_, mark)| *mark <= applied).map(|(id, _)| *id).collect();
+        let ready: Vec<OperationId> = self
+            .catching_up
+            .iter()
+            .filter(|(_, mark)| *mark <= applied)
+            .map(|(id, _)| *id)
+            .collect();
         self.catching_up.retain(|(_, mark)| *mark > applied);
         ready.into_iter().for_each(|id| self.advance(cx, id));
     }
@@ -238,7 +246,8 @@ impl Operations {
             }
         };
         let cluster = cx.shards.cluster();
-        operation.awaits_cluster = !operation.marking && requests.iter().any(|(shard, _)| *shard == cluster);
+        operation.awaits_cluster =
+            !operation.marking && requests.iter().any(|(shard, _)| *shard == cluster);
         operation.outstanding = requests.len();
         self.running.insert(id, operation);
         for (shard, request) in requests {
@@ -271,12 +280,14 @@ impl Operations {
 impl Operation {
     /// Whether an operation over several shards continues although one of them has no majority.
     fn may_skip_shard(&self, cx: &Context, answer: &Answer) -> bool {
-        let is_lost = matches!(answer, Answer::Refused(Code::QuorumLost) | Answer::Unknown(Code::QuorumLost));
+        let is_lost =
+            matches!(answer, Answer::Refused(Code::QuorumLost) | Answer::Unknown(Code::QuorumLost));
         is_lost
             && match &self.goal {
                 Goal::Subscribe { group, .. } => group.may_skip_shard(cx),
                 Goal::Inspect(request) => {
-                    !requests::counts_messages(request) && (self.outstanding > 1 || !self.views.is_empty())
+                    !requests::counts_messages(request)
+                        && (self.outstanding > 1 || !self.views.is_empty())
                 }
                 _ => false,
             }
@@ -305,7 +316,9 @@ impl Operation {
             }
             Answer::Unknown(code) => self.refused = Some((MessageOutcome::Unknown, code)),
             Answer::Found(view) => self.views.push(view),
-            Answer::Committed(_) | Answer::Joined { .. } | Answer::Settled(_) => self.committed = true,
+            Answer::Committed(_) | Answer::Joined { .. } | Answer::Settled(_) => {
+                self.committed = true
+            }
         }
     }
 
@@ -349,14 +362,19 @@ impl Operation {
             let (verb, address) = self.change.unwrap_or(("use", "*".to_owned()));
             cx.actions.audit(&self.client, verb, address, Some(code));
         }
-        cx.actions.answer(&self.client, &Reply { outcome, code: code.number(), message: message.into() });
+        cx.actions
+            .answer(&self.client, &Reply { outcome, code: code.number(), message: message.into() });
     }
 
     /// Responds to the client with what one leader has found.
     fn forward<T: Field>(mut self, cx: &mut Context, answer: fn(T) -> AdminAnswer) {
         match self.views.pop().map(decode) {
             Some(Ok(found)) => cx.actions.answer(&self.client, &AdminReply(answer(found))),
-            _ => cx.actions.fail(&self.client, Code::Malformed, "the leader's response cannot be read"),
+            _ => cx.actions.fail(
+                &self.client,
+                Code::Malformed,
+                "the leader's response cannot be read",
+            ),
         }
     }
 
@@ -371,13 +389,16 @@ impl Operation {
                 return cx.actions.push(Action::OpenSubscription { client, frame, prepared });
             }
             Goal::Resolve(frame) => {
-                let entry = &cx.shards.cluster_shard().state().catalog.addresses[&frame.address.base()];
+                let entry =
+                    &cx.shards.cluster_shard().state().catalog.addresses[&frame.address.base()];
                 let resolved = Resolved { order: entry.order, shard_count: cx.config.shard_count };
                 return cx.actions.answer(&self.client, &resolved);
             }
             Goal::Inspect(request) => match address_views::combine(cx, &request, self.views) {
                 Ok(answer) => cx.shards.visible(&self.client.identity, answer),
-                Err(code) => return cx.actions.fail(&self.client, code, "no such address or group"),
+                Err(code) => {
+                    return cx.actions.fail(&self.client, code, "no such address or group");
+                }
             },
             Goal::DeadLetters(_) if !self.views.is_empty() => {
                 return self.forward(cx, AdminAnswer::DeadLetters);
@@ -388,15 +409,17 @@ impl Operation {
                 // Root takes over the producer of a principal under that principal's id. With
                 // another id it would fence nothing.
                 let owners = &cx.shards.cluster_shard().state().catalog.access.owners;
-                let owner = self.client.identity.name().or_else(|| owners.get(&Owned::Producer(name)));
+                let owner =
+                    self.client.identity.name().or_else(|| owners.get(&Owned::Producer(name)));
                 AdminAnswer::Producer {
-                    producer: owner.map_or(producer, |owner| mac::owned_by(owner.as_str(), producer)),
+                    producer: owner
+                        .map_or(producer, |owner| mac::owned_by(owner.as_str(), producer)),
                     epoch: ProducerEpoch(self.count),
                 }
             }
-            Goal::Catalog(CatalogEvent::Access(AccessEvent::Added { .. } | AccessEvent::Rotated { .. })) => {
-                AdminAnswer::Generation(self.count)
-            }
+            Goal::Catalog(CatalogEvent::Access(
+                AccessEvent::Added { .. } | AccessEvent::Rotated { .. },
+            )) => AdminAnswer::Generation(self.count),
             Goal::CreateGroup(_) | Goal::Create { .. } | Goal::Change { .. } | Goal::Catalog(_) => {
                 return cx.actions.answer(&self.client, &Reply::ok());
             }

@@ -107,7 +107,9 @@ fn refuse(cx: &mut Context, client: &Client, code: Code, node: NodeId) {
         ),
         Code::Busy => format!("node {node} is still writing: run the command again"),
         _ => {
-            format!("the replica on node {node} has changed since the plan was made: run the command again")
+            format!(
+                "the replica on node {node} has changed since the plan was made: run the command again"
+            )
         }
     };
     cx.actions.fail(client, code, &what);
@@ -123,12 +125,16 @@ impl Operations {
     pub(super) fn recover(&mut self, cx: &mut Context, client: Client, query: Query) {
         let members = &cx.shards.cluster_shard().state().catalog.members;
         let is_known = |node: &NodeId| {
-            members.nodes.contains_key(node) || members.removed.iter().any(|(removed, _)| removed == node)
+            members.nodes.contains_key(node)
+                || members.removed.iter().any(|(removed, _)| removed == node)
         };
         if let Some(node) = query.lost.iter().find(|node| !is_known(node)) {
             // A node that has just joined knows no members yet.
             let (code, why) = match members.nodes.is_empty() {
-                true => (Code::NotLeader, "this node has not received the cluster's metadata yet".to_owned()),
+                true => (
+                    Code::NotLeader,
+                    "this node has not received the cluster's metadata yet".to_owned(),
+                ),
                 false => (Code::NoSuchNode, format!("the cluster has no node {}", node.0)),
             };
             return cx.actions.fail(&client, code, &why);
@@ -152,7 +158,11 @@ impl Operations {
             if *node == cx.me() {
                 cx.actions.push(Action::Recover { ticket, query });
             } else {
-                cx.actions.send(*node, Class::Settlement, PeerMessage::RecoveryQuery { ticket, query });
+                cx.actions.send(
+                    *node,
+                    Class::Settlement,
+                    PeerMessage::RecoveryQuery { ticket, query },
+                );
             }
         }
         let since = cx.now.monotonic;
@@ -161,7 +171,12 @@ impl Operations {
 
     /// Response of this node to a query. If the query names this node's copy, the node continues
     /// with it.
-    pub(crate) fn answer_query(&mut self, cx: &mut Context, log: &mut Writer, query: &Query) -> Bytes {
+    pub(crate) fn answer_query(
+        &mut self,
+        cx: &mut Context,
+        log: &mut Writer,
+        query: &Query,
+    ) -> Bytes {
         if let Some(node) = query.lost.iter().find(|node| is_there(cx, **node)) {
             return encode::<Response>(&Err((Code::NodeAnswers, *node)));
         }
@@ -173,9 +188,11 @@ impl Operations {
         // Until the cluster has committed the removal of these disks, every node refuses them by
         // itself.
         let members = &cx.shards.cluster_shard().state().catalog.members.nodes;
-        let disks = query.lost.iter().filter_map(|node| Some((*node, members.get(node)?.incarnation)));
+        let disks =
+            query.lost.iter().filter_map(|node| Some((*node, members.get(node)?.incarnation)));
         self.expelled.extend(disks);
-        let done = if node == me { continue_alone(cx, log, shard, last, &query.lost) } else { Ok(()) };
+        let done =
+            if node == me { continue_alone(cx, log, shard, last, &query.lost) } else { Ok(()) };
         encode::<Response>(&done.map(|()| Vec::new()).map_err(|code| (code, me)))
     }
 
@@ -282,7 +299,11 @@ fn continue_alone(
 }
 
 /// Every shard that cannot have a majority, with its best copy.
-fn recovery_plan(cx: &Context, lost: &[NodeId], copies: &[(NodeId, StoredCopy)]) -> Vec<ShardRecovery> {
+fn recovery_plan(
+    cx: &Context,
+    lost: &[NodeId],
+    copies: &[(NodeId, StoredCopy)],
+) -> Vec<ShardRecovery> {
     let cluster = cx.shards.cluster();
     let members = &cx.shards.cluster_shard().state().catalog.members;
     let is_left = |node: &NodeId| members.nodes.contains_key(node) && !lost.contains(node);
@@ -291,7 +312,11 @@ fn recovery_plan(cx: &Context, lost: &[NodeId], copies: &[(NodeId, StoredCopy)])
         let node = node_of(*voter);
         members.replica(node) == Some(*voter)
             && !lost.contains(&node)
-            && cx.reach.links().get(&node).is_none_or(|link| replica_of(node, link.incarnation) == *voter)
+            && cx
+                .reach
+                .links()
+                .get(&node)
+                .is_none_or(|link| replica_of(node, link.incarnation) == *voter)
     };
     let of_shard = |index: ShardIndex| {
         let shard = cx.shards[index].id();
@@ -305,7 +330,8 @@ fn recovery_plan(cx: &Context, lost: &[NodeId], copies: &[(NodeId, StoredCopy)])
         }
         let whole = copies().filter(|(_, copy)| copy.is_whole);
         // Of equal copies, take the one on the lowest node, so that every query finds the same.
-        let best = whole.max_by_key(|(node, copy)| (copy.last.1, copy.last.0, std::cmp::Reverse(*node)));
+        let best =
+            whole.max_by_key(|(node, copy)| (copy.last.1, copy.last.0, std::cmp::Reverse(*node)));
         let Some((node, copy)) = best else {
             let mut left = members.clone();
             left.nodes.retain(|node, _| is_left(node));

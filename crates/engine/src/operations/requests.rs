@@ -39,7 +39,10 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
         AdminRequest::AddressCreate { address, order, settings } => {
             check_settings(cx, &settings).map_err(|why| (Code::Limit, why))?;
             if address.is_dead_letter() {
-                return Err((Code::NotAllowed, "no such address, and therefore no dead letters".to_owned()));
+                return Err((
+                    Code::NotAllowed,
+                    "no such address, and therefore no dead letters".to_owned(),
+                ));
             }
             Goal::Create { address, order, settings: changed(&Settings::default(), &settings) }
         }
@@ -51,19 +54,25 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
         }
         AdminRequest::AddressRemove { address, dry_run: false } => Goal::Remove { address },
         AdminRequest::AddressPurge { address, dry_run: false } => Goal::Purge { address },
-        AdminRequest::GroupRemove { address, group, dry_run: false } => Goal::RemoveGroup { address, group },
+        AdminRequest::GroupRemove { address, group, dry_run: false } => {
+            Goal::RemoveGroup { address, group }
+        }
         AdminRequest::GroupSeek { address, group, start, dry_run: false } => {
             Goal::Seek { address, group, start: start_of(start) }
         }
         AdminRequest::Group(GroupRequest::Create { address, group, start, lifetime }) => {
             Goal::CreateGroup(GroupGoal::of_operator(address, group, start.map(start_of), lifetime))
         }
-        AdminRequest::ProducerTakeOver { name } => Goal::Catalog(CatalogEvent::ProducerTaken { name }),
-        AdminRequest::NodeDrain { node: of, draining } => node(NodeEvent::Drained { node: of, draining }),
+        AdminRequest::ProducerTakeOver { name } => {
+            Goal::Catalog(CatalogEvent::ProducerTaken { name })
+        }
+        AdminRequest::NodeDrain { node: of, draining } => {
+            node(NodeEvent::Drained { node: of, draining })
+        }
         AdminRequest::NodeRemove { node: of } => node(NodeEvent::Removed { node: of }),
         AdminRequest::SettingSet { name, value } => {
-            let setting =
-                Setting::parse(&name, &value).map_err(|error| (Code::Malformed, error.to_string()))?;
+            let setting = Setting::parse(&name, &value)
+                .map_err(|error| (Code::Malformed, error.to_string()))?;
             check_setting(cx, &setting)?;
             Goal::Catalog(CatalogEvent::Set(setting))
         }
@@ -83,7 +92,9 @@ fn check_setting(cx: &Context, setting: &Setting) -> Result<(), (Code, String)> 
             let unknown = added
                 .flat_map(|subject| subject.nodes())
                 .find(|node| !catalog.members.nodes.contains_key(node));
-            unknown.map_or(Ok(()), |node| Err((Code::NoSuchNode, format!("node {} is not a member", node.0))))
+            unknown.map_or(Ok(()), |node| {
+                Err((Code::NoSuchNode, format!("node {} is not a member", node.0)))
+            })
         }
         _ => Ok(()),
     }
@@ -99,7 +110,9 @@ fn check_format(cx: &Context, format: u8) -> Result<(), String> {
         ));
     }
     match members.behind(format) {
-        Some(node) => Err(format!("node {} does not read data format {format}: upgrade it first", node.0)),
+        Some(node) => {
+            Err(format!("node {} does not read data format {format}: upgrade it first", node.0))
+        }
         None => Ok(()),
     }
 }
@@ -116,7 +129,9 @@ fn check_settings(cx: &Context, settings: &admin::Settings) -> Result<(), String
         return Ok(());
     }
     let max = format_duration(max);
-    Err(format!("a lease lasts at most {max} here; `swarmmq settings set consumer.lease_max=…` changes that"))
+    Err(format!(
+        "a lease lasts at most {max} here; `swarmmq settings set consumer.lease_max=…` changes that"
+    ))
 }
 
 /// Event for a requested change of principals or tokens. `Ok(None)`: a list request changes
@@ -131,11 +146,14 @@ fn access_event(cx: &Context, request: AccessRequest) -> Result<Option<AccessEve
             quotas.0.iter().for_each(|(quota, value)| bounds.set(*quota, *value));
             AccessEvent::Added { name, rules, quotas: bounds }
         }
-        AccessRequest::Change { name, granted, revoked } => AccessEvent::Changed { name, granted, revoked },
-        AccessRequest::Bound { name, quotas } => AccessEvent::Bounded { name, quotas: quotas.0 },
-        AccessRequest::Rotate { name, overlap } => {
-            AccessEvent::Rotated { name, previous_until: cx.now.wall.plus(overlap.min(TOKEN_TIME_MAX)) }
+        AccessRequest::Change { name, granted, revoked } => {
+            AccessEvent::Changed { name, granted, revoked }
         }
+        AccessRequest::Bound { name, quotas } => AccessEvent::Bounded { name, quotas: quotas.0 },
+        AccessRequest::Rotate { name, overlap } => AccessEvent::Rotated {
+            name,
+            previous_until: cx.now.wall.plus(overlap.min(TOKEN_TIME_MAX)),
+        },
         AccessRequest::Enable { name, enabled } => AccessEvent::Enabled { name, enabled },
         AccessRequest::Remove { name } => AccessEvent::Removed { name },
         AccessRequest::JoinToken { hash, node, expires } => {
@@ -155,8 +173,12 @@ pub(super) fn change_of(request: &AdminRequest) -> Option<(&'static str, String)
     Some(match request {
         AdminRequest::AddressCreate { address, .. } => ("address create", address.to_string()),
         AdminRequest::AddressSet { address, .. } => ("address set", address.to_string()),
-        AdminRequest::AddressRemove { address, dry_run: false } => ("address remove", address.to_string()),
-        AdminRequest::AddressPurge { address, dry_run: false } => ("address purge", address.to_string()),
+        AdminRequest::AddressRemove { address, dry_run: false } => {
+            ("address remove", address.to_string())
+        }
+        AdminRequest::AddressPurge { address, dry_run: false } => {
+            ("address purge", address.to_string())
+        }
         AdminRequest::GroupSeek { address, group, dry_run: false, .. } => {
             ("group seek", format!("{address} {group}"))
         }
@@ -165,7 +187,9 @@ pub(super) fn change_of(request: &AdminRequest) -> Option<(&'static str, String)
         }
         AdminRequest::DeadLetters(request) => match request {
             DeadLetterRequest::List { .. } => return None,
-            DeadLetterRequest::Redrive { address, .. } => ("dead letters redrive", address.to_string()),
+            DeadLetterRequest::Redrive { address, .. } => {
+                ("dead letters redrive", address.to_string())
+            }
             DeadLetterRequest::Purge { address, .. } => ("dead letters purge", address.to_string()),
         },
         AdminRequest::Group(GroupRequest::Create { address, group, .. }) => {
@@ -205,7 +229,9 @@ pub(super) fn inspected(request: &AdminRequest) -> Option<(Address, Option<Start
         | AdminRequest::AddressPurge { address, .. }
         | AdminRequest::GroupRemove { address, .. }
         | AdminRequest::Group(GroupRequest::Backlog { address }) => Some((address.clone(), None)),
-        AdminRequest::GroupSeek { address, start, .. } => Some((address.clone(), Some(start_of(*start)))),
+        AdminRequest::GroupSeek { address, start, .. } => {
+            Some((address.clone(), Some(start_of(*start))))
+        }
         _ => None,
     }
 }

@@ -113,7 +113,13 @@ impl Operations {
         self.survey(cx, client, Wanted::Routes, nodes);
     }
 
-    pub(super) fn explain_route(&mut self, cx: &mut Context, client: Client, from: NodeId, to: NodeId) {
+    pub(super) fn explain_route(
+        &mut self,
+        cx: &mut Context,
+        client: Client,
+        from: NodeId,
+        to: NodeId,
+    ) {
         let nodes = nodes(cx);
         let (code, why) = match [from, to].into_iter().find(|node| !nodes.contains(node)) {
             None if from != to => {
@@ -135,8 +141,11 @@ impl Operations {
     ) {
         let cluster = cx.shards.cluster_shard();
         if cluster.state().catalog.group(&address, &group).is_none() {
-            let why =
-                if cluster.is_serving() { "no such group" } else { "no such group is known to this node" };
+            let why = if cluster.is_serving() {
+                "no such group"
+            } else {
+                "no such group is known to this node"
+            };
             return cx.actions.fail(&client, Code::NoSuchGroup, why);
         }
         let nodes = nodes(cx);
@@ -171,15 +180,27 @@ impl Operations {
             if *node == cx.me() {
                 cx.actions.push(Action::Survey { ticket, wanted });
             } else {
-                cx.actions.send(*node, Class::Settlement, PeerMessage::SurveyWanted { ticket, wanted });
+                cx.actions.send(
+                    *node,
+                    Class::Settlement,
+                    PeerMessage::SurveyWanted { ticket, wanted },
+                );
             }
         }
         self.conclude(cx, ticket);
     }
 
     /// Handles the response of `from`. Returns false if it is malformed.
-    pub(crate) fn surveyed(&mut self, cx: &mut Context, ticket: u64, from: NodeId, response: Bytes) -> bool {
-        let Some(survey) = self.surveys.get_mut(&ticket).filter(|survey| survey.open.contains(&from)) else {
+    pub(crate) fn surveyed(
+        &mut self,
+        cx: &mut Context,
+        ticket: u64,
+        from: NodeId,
+        response: Bytes,
+    ) -> bool {
+        let Some(survey) =
+            self.surveys.get_mut(&ticket).filter(|survey| survey.open.contains(&from))
+        else {
             return true;
         };
         let is_valid = survey.take(from, response).is_ok();
@@ -200,12 +221,14 @@ impl Operations {
             Wanted::Routes => {
                 let silent = |from| NodeRoutes { from, routes: None };
                 let all = nodes(cx).into_iter();
-                let all = all.map(|node| survey.routes.remove(&node).unwrap_or_else(|| silent(node)));
+                let all =
+                    all.map(|node| survey.routes.remove(&node).unwrap_or_else(|| silent(node)));
                 AdminAnswer::Routes(all.collect())
             }
             Wanted::Explanation(_) => AdminAnswer::RouteExplanation(survey.explanation),
             Wanted::Consumers(..) => {
-                let members = cx.shards.cluster_shard().state().catalog.members.nodes.keys().copied();
+                let members =
+                    cx.shards.cluster_shard().state().catalog.members.nodes.keys().copied();
                 let silent = members.filter(|node| !survey.consumers.contains_key(node)).collect();
                 let consumers = survey.consumers.into_values().flatten().collect();
                 AdminAnswer::Consumers(GroupConsumers { consumers, silent })
@@ -218,8 +241,12 @@ impl Operations {
     pub(crate) fn continue_surveys(&mut self, cx: &mut Context) {
         let now = cx.now.monotonic;
         let due = |survey: &Survey| survey.wakes_at() <= now;
-        let due: Vec<u64> =
-            self.surveys.iter().filter(|(_, survey)| due(survey)).map(|(ticket, _)| *ticket).collect();
+        let due: Vec<u64> = self
+            .surveys
+            .iter()
+            .filter(|(_, survey)| due(survey))
+            .map(|(ticket, _)| *ticket)
+            .collect();
         for ticket in due {
             if now.since(self.surveys[&ticket].since) >= ANSWER_TIME_MAX {
                 self.end_survey(cx, ticket);

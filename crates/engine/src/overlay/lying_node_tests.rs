@@ -35,7 +35,9 @@ fn world(far_us: u64) -> World {
 fn captured(world: &World) -> usize {
     let passes = |from: &NodeId, overlay: &Overlay| {
         let others = world.overlays.keys().filter(|to| *to != from && **to != node(LIAR));
-        others.filter(|to| overlay.path(**to).is_some_and(|path| path.contains(&node(LIAR)))).count()
+        others
+            .filter(|to| overlay.path(**to).is_some_and(|path| path.contains(&node(LIAR))))
+            .count()
     };
     let honest = world.overlays.iter().filter(|(node, _)| node.0 != LIAR);
     honest.map(|(node, overlay)| passes(node, overlay)).sum()
@@ -44,8 +46,9 @@ fn captured(world: &World) -> usize {
 /// Nodes that honest nodes consider dead.
 fn declared_dead(world: &World) -> Vec<(NodeId, NodeId)> {
     let honest = world.overlays.iter().filter(|(node, _)| node.0 != LIAR);
-    let pairs =
-        honest.flat_map(|(by, overlay)| world.overlays.keys().map(move |subject| (*by, overlay, *subject)));
+    let pairs = honest.flat_map(|(by, overlay)| {
+        world.overlays.keys().map(move |subject| (*by, overlay, *subject))
+    });
     let dead = pairs.filter(|(_, overlay, subject)| overlay.verdict(*subject) == Verdict::Dead);
     dead.map(|(by, _, subject)| (by, subject)).collect()
 }
@@ -74,7 +77,9 @@ fn a_node_that_claims_to_be_near_captures_no_path_where_links_are_good() {
         let is_shortcut = far_us == 200;
         let before = captured(&world);
         let (most, lasted) = run_with_liar(&mut world);
-        eprintln!("liar {far_us} us away: {before} paths through it before, {most} at most, for {lasted} ms");
+        eprintln!(
+            "liar {far_us} us away: {before} paths through it before, {most} at most, for {lasted} ms"
+        );
         if is_shortcut {
             assert_eq!((before, most), (12, 12), "it really is near, and was a relay before");
         } else {

@@ -143,7 +143,12 @@ impl Overlay {
 
     /// Records that a packet to `destination` could not be forwarded over `link`, as reported by
     /// the node at its start. Returns whether the path in use contains that link.
-    pub fn path_broken(&mut self, now: Instant, link: (NodeId, NodeId), destination: NodeId) -> bool {
+    pub fn path_broken(
+        &mut self,
+        now: Instant,
+        link: (NodeId, NodeId),
+        destination: NodeId,
+    ) -> bool {
         self.routing.path_broken(now, link, destination)
     }
 
@@ -161,7 +166,8 @@ impl Overlay {
     /// each burst of inputs.
     pub fn poll(&mut self, now: Instant, out: &mut Sending) {
         let gossip = self.membership.gossip();
-        self.has_urgent_report |= self.routing.poll_links(now, |node| gossip.heard_at(node), &mut out.probes);
+        self.has_urgent_report |=
+            self.routing.poll_links(now, |node| gossip.heard_at(node), &mut out.probes);
         if self.has_urgent_report || self.next_sample <= now {
             let links = self.routing.link_reports(now, &self.membership.peer_states());
             self.membership.update_report(now, links, std::mem::take(&mut self.has_urgent_report));
@@ -203,7 +209,8 @@ impl Overlay {
     /// Notes whether liveness or fitness of any node differ from the last time.
     fn compare_states(&mut self) {
         let nodes = self.membership.known_peers().keys().copied().chain([self.me]);
-        let states = nodes.map(|node| (self.liveness(node), self.fitness().is_slow(node))).collect();
+        let states =
+            nodes.map(|node| (self.liveness(node), self.fitness().is_slow(node))).collect();
         self.has_state_changed |= std::mem::replace(&mut self.states, states) != self.states;
     }
 
@@ -250,7 +257,11 @@ impl Overlay {
 
     /// Whether a node seems alive. A working link with it outweighs gossip.
     pub fn liveness(&self, node: NodeId) -> Verdict {
-        if self.routing.has_working_link(node) { Verdict::Alive } else { self.membership.verdict(node) }
+        if self.routing.has_working_link(node) {
+            Verdict::Alive
+        } else {
+            self.membership.verdict(node)
+        }
     }
 
     /// Known incarnation of `node`'s disk. `None`: the node is not known.
@@ -275,7 +286,8 @@ impl Overlay {
 
     /// Whether there is any other node to talk to.
     pub fn has_peers(&self) -> bool {
-        !self.membership.known_peers().is_empty() || self.links().iter().any(|(_, link)| link.is_open())
+        !self.membership.known_peers().is_empty()
+            || self.links().iter().any(|(_, link)| link.is_open())
     }
 
     /// When [`Overlay::poll`] is due again without new input.

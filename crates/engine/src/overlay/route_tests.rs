@@ -138,7 +138,9 @@ impl World {
     /// Whether the path in use from one node to the other works.
     pub fn works(&self, from: NodeId, to: NodeId) -> bool {
         let path = self.overlays[&from].path(to);
-        path.is_some_and(|path| path.windows(2).all(|hop| !self.holes.contains(&pair(hop[0], hop[1]))))
+        path.is_some_and(|path| {
+            path.windows(2).all(|hop| !self.holes.contains(&pair(hop[0], hop[1])))
+        })
     }
 
     fn one_way(&mut self, from: NodeId, to: NodeId) -> Duration {
@@ -153,7 +155,8 @@ impl World {
     fn send(&mut self, from: NodeId, to: NodeId, item: Item) {
         if !self.holes.contains(&pair(from, to)) {
             let at = self.now + self.one_way(from, to);
-            let is_risky = matches!(item, Item::Datagram(_)) && self.lossy.contains(&pair(from, to));
+            let is_risky =
+                matches!(item, Item::Datagram(_)) && self.lossy.contains(&pair(from, to));
             if !is_risky || self.random_state % 10 >= 3 {
                 self.under_way.push((at, from, to, item));
             }
@@ -199,7 +202,9 @@ impl World {
             liar.map_or(Overlay::poll as Poll, |(_, lie)| lie)(self.overlay(id), now, &mut out);
             let changed = self.overlay(id).reroute(now);
             self.changes.extend(changed.into_iter().map(|change| (now, id, change)));
-            out.datagrams.into_iter().for_each(|(to, bytes)| self.send(id, to, Item::Datagram(bytes)));
+            out.datagrams
+                .into_iter()
+                .for_each(|(to, bytes)| self.send(id, to, Item::Datagram(bytes)));
             out.probes.into_iter().for_each(|to| self.send(id, to, Item::Probe(now)));
         }
     }
@@ -231,19 +236,27 @@ fn flapped() -> World {
 fn a_cut_link_is_replaced_by_a_detour_until_it_works_again() {
     let mut world = World::new(5);
     world.hole(1, 2);
-    let took = world.until(600, |world| world.works(node(1), node(2)) && world.works(node(2), node(1)));
+    let took =
+        world.until(600, |world| world.works(node(1), node(2)) && world.works(node(2), node(1)));
     assert!(took > 200, "detected after {took} ms, earlier than possible");
-    let others =
-        world.changes.iter().filter(|(_, from, change)| pair(*from, change.node) != pair(node(1), node(2)));
+    let others = world
+        .changes
+        .iter()
+        .filter(|(_, from, change)| pair(*from, change.node) != pair(node(1), node(2)));
     assert_eq!(others.count(), 0, "only that pair is concerned");
     world.holes.clear();
     // The failure counts against the link until its penalty has decayed.
     world.until(20_000, |world| world.is_direct(node(1), node(2)));
     assert!(matches!(world.why(1, 2), RouteWhy::Cheaper { .. }));
-    let between = |(_, from, change): &&(Instant, NodeId, Change)| (*from, change.node) == (node(1), node(2));
+    let between =
+        |(_, from, change): &&(Instant, NodeId, Change)| (*from, change.node) == (node(1), node(2));
     let works: Vec<bool> =
         world.changes.iter().filter(between).map(|(.., change)| change.earlier.is_some()).collect();
-    assert_eq!(works, [false, true], "what went into the hole is lost, what takes the detour arrives");
+    assert_eq!(
+        works,
+        [false, true],
+        "what went into the hole is lost, what takes the detour arrives"
+    );
     world.changes.clear();
     world.pass(20_000);
     assert_eq!(world.changes, [], "and then all is quiet");
@@ -260,11 +273,18 @@ fn the_explanation_of_a_detour_shows_the_figures_that_decided_it() {
         (explanation.route.why, explanation.route.before.as_slice()),
         (RouteWhy::Broken, &[node(1), node(2)][..])
     );
-    assert_eq!((&explanation.candidates[0].path, explanation.candidates.len()), (&explanation.route.path, 5));
+    assert_eq!(
+        (&explanation.candidates[0].path, explanation.candidates.len()),
+        (&explanation.route.path, 5)
+    );
     assert_eq!(explanation.route.cost_us, Some(explanation.candidates[0].cost_us()));
     assert!(explanation.candidates.is_sorted_by_key(RouteCandidate::cost_us));
     let link = |from: u16, to: u16| {
-        explanation.links.iter().find(|link| (link.from, link.to) == (node(from), node(to))).unwrap()
+        explanation
+            .links
+            .iter()
+            .find(|link| (link.from, link.to) == (node(from), node(to)))
+            .unwrap()
     };
     let relay = explanation.route.path[1];
     let (first, second) = (link(1, relay.0), link(relay.0, 2));
@@ -279,7 +299,11 @@ fn the_explanation_of_a_detour_shows_the_figures_that_decided_it() {
     assert_eq!((direct.to, direct.cost_us), (node(2), Some(AVOIDED_US)));
     assert!(direct.faults.iter().any(|fault| fault == LinkFault::Silent), "{direct:?}");
     assert!(direct.penalty > 900 && direct.until_ms == 0, "once is no pattern: {direct:?}");
-    assert!(explanation.next.starts_with("at once if a link or relay on it fails"), "{}", explanation.next);
+    assert!(
+        explanation.next.starts_with("at once if a link or relay on it fails"),
+        "{}",
+        explanation.next
+    );
 }
 
 #[test]
@@ -294,7 +318,10 @@ fn the_explanation_of_a_suppressed_link_shows_for_how_long() {
     assert_eq!(routes.iter().map(|route| route.to).collect::<Vec<_>>(), [node(2), node(3)]);
     world.pass(u64::from(direct.until_ms));
     let later = &world.overlays[&node(1)].explain(world.now, node(2)).links[0];
-    assert!(later.faults.iter().all(|fault| fault != LinkFault::Suppressed), "{direct:?}, {later:?}");
+    assert!(
+        later.faults.iter().all(|fault| fault != LinkFault::Suppressed),
+        "{direct:?}, {later:?}"
+    );
 }
 
 #[test]
@@ -305,7 +332,9 @@ fn a_chain_of_links_connects_all_nodes() {
             world.hole(a.0, b.0);
         }
     }
-    world.until(1_000, |world| world.pairs().iter().all(|(a, b)| world.works(*a, *b) && world.works(*b, *a)));
+    world.until(1_000, |world| {
+        world.pairs().iter().all(|(a, b)| world.works(*a, *b) && world.works(*b, *a))
+    });
     assert_eq!(world.path(1, 5), Some(vec![1, 2, 3, 4, 5]));
     world.changes.clear();
     world.pass(60_000);
@@ -321,7 +350,9 @@ fn a_faster_detour_is_taken_and_left_again() {
         let explanation = world.overlays[&node(1)].explain(world.now, node(2));
         let used = explanation.route.cost_us.unwrap();
         let best = explanation.candidates[0].cost_us();
-        eprintln!("{direct_ms} ms or a detour: taken after {taken} ms, costs {used} us of {best} us at best");
+        eprintln!(
+            "{direct_ms} ms or a detour: taken after {taken} ms, costs {used} us of {best} us at best"
+        );
         assert!(used * 10 <= best * 11);
         world.rtt.clear();
         world.until(60_000, |world| world.is_direct(node(1), node(2)));
@@ -337,7 +368,8 @@ fn a_lossy_path_is_not_drained_and_the_detour_is() {
     world.until(30_000, |world| world.path(1, 2) == Some(vec![1, 3, 2]));
     world.lossy.clear();
     world.until(60_000, |world| world.is_direct(node(1), node(2)));
-    let between = |(_, from, change): &&(Instant, NodeId, Change)| (*from, change.node) == (node(1), node(2));
+    let between =
+        |(_, from, change): &&(Instant, NodeId, Change)| (*from, change.node) == (node(1), node(2));
     let drained: Vec<bool> =
         world.changes.iter().filter(between).map(|(.., change)| change.earlier.is_some()).collect();
     assert_eq!(drained, [false, true]);
@@ -394,7 +426,9 @@ fn a_node_that_pauses_or_ends_causes_no_detours() {
     }
     world.pass(100);
     assert_eq!(world.changes.len(), 4, "{:?}", world.changes);
-    assert!(world.changes.iter().all(|(.., change)| change.node == node(5) && change.path.is_none()));
+    assert!(
+        world.changes.iter().all(|(.., change)| change.node == node(5) && change.path.is_none())
+    );
 }
 
 #[test]
@@ -403,7 +437,9 @@ fn a_closed_connection_is_replaced_by_a_detour_at_once() {
     let now = world.now;
     world.overlay(node(1)).link_closed(now, node(2), false);
     let changed = world.overlay(node(1)).reroute(now);
-    let [Change { node: to, path: Some(path), earlier }] = &changed[..] else { panic!("{changed:?}") };
+    let [Change { node: to, path: Some(path), earlier }] = &changed[..] else {
+        panic!("{changed:?}")
+    };
     assert_eq!((*to, path.len(), *earlier), (node(2), 3, None), "what it held is lost");
 }
 
@@ -458,7 +494,8 @@ fn the_last_path_is_never_given_up() {
 #[test]
 fn a_node_without_the_router_role_does_not_relay() {
     let all = PeerHello::INGRESS | PeerHello::ROUTER | PeerHello::STORE;
-    let mut world = World::with_roles(3, |id| if id == node(3) { all - PeerHello::ROUTER } else { all });
+    let mut world =
+        World::with_roles(3, |id| if id == node(3) { all - PeerHello::ROUTER } else { all });
     world.hole(1, 2);
     world.pass(3_000);
     assert!(world.is_direct(node(1), node(2)), "there is no other path");
@@ -479,8 +516,14 @@ fn a_relay_that_reports_a_broken_link_is_left() {
     assert!(world.overlay(node(1)).reroute(now).is_empty());
     assert!(world.overlay(node(1)).path_broken(now, (relay, node(2)), node(2)));
     let changed = world.overlay(node(1)).reroute(now);
-    assert!(matches!(&changed[..], [Change { path: Some(path), .. }] if path[1] != relay), "{changed:?}");
-    assert!(!world.overlay(node(1)).path_broken(now, (relay, node(2)), node(2)), "that path is not in use");
+    assert!(
+        matches!(&changed[..], [Change { path: Some(path), .. }] if path[1] != relay),
+        "{changed:?}"
+    );
+    assert!(
+        !world.overlay(node(1)).path_broken(now, (relay, node(2)), node(2)),
+        "that path is not in use"
+    );
 }
 
 /// Five nodes can have 1,024 different sets of links. Each set is cut out of a healthy cluster;
@@ -496,7 +539,8 @@ fn any_remaining_set_of_links_connects_all_nodes_that_it_can() {
         let mut world = World::new(5);
         let cut = pairs.iter().enumerate().filter(|(bit, _)| mask & 1 << bit == 0);
         world.holes = cut.map(|(_, pair)| *pair).collect();
-        let mut side: BTreeMap<NodeId, NodeId> = world.overlays.keys().map(|node| (*node, *node)).collect();
+        let mut side: BTreeMap<NodeId, NodeId> =
+            world.overlays.keys().map(|node| (*node, *node)).collect();
         for _ in 0..5 {
             for (a, b) in pairs.iter().filter(|pair| !world.holes.contains(pair)) {
                 let low = side[a].min(side[b]);
@@ -504,10 +548,11 @@ fn any_remaining_set_of_links_connects_all_nodes_that_it_can() {
                 side.insert(*b, low);
             }
         }
-        let ends: Vec<(NodeId, NodeId)> = pairs.iter().copied().filter(|(a, b)| side[a] == side[b]).collect();
-        took.push(
-            world.until(2_000, |world| ends.iter().all(|(a, b)| world.works(*a, *b) && world.works(*b, *a))),
-        );
+        let ends: Vec<(NodeId, NodeId)> =
+            pairs.iter().copied().filter(|(a, b)| side[a] == side[b]).collect();
+        took.push(world.until(2_000, |world| {
+            ends.iter().all(|(a, b)| world.works(*a, *b) && world.works(*b, *a))
+        }));
     }
     took.sort_unstable();
     let p99 = took[took.len() * 99 / 100];

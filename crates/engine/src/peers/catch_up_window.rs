@@ -65,8 +65,10 @@ impl CatchUpWindows {
 
     /// Returns the next waiting message whose window has space.
     pub(crate) fn release(&mut self) -> Option<(NodeId, PeerMessage)> {
-        let (node, flow) =
-            self.to.iter_mut().find(|(_, flow)| flow.bytes < CATCH_UP_BYTES && !flow.waiting.is_empty())?;
+        let (node, flow) = self
+            .to
+            .iter_mut()
+            .find(|(_, flow)| flow.bytes < CATCH_UP_BYTES && !flow.waiting.is_empty())?;
         Some((*node, flow.waiting.pop_front()?))
     }
 
@@ -142,10 +144,11 @@ mod tests {
         catch_up.tick(at(2999));
         assert!(catch_up.release().is_none());
         catch_up.tick(at(3000));
-        let released = std::iter::from_fn(|| catch_up.release()).map(|(_, message)| match message {
-            PeerMessage::Arrived(bytes) => bytes,
-            other => panic!("{other:?}"),
-        });
+        let released =
+            std::iter::from_fn(|| catch_up.release()).map(|(_, message)| match message {
+                PeerMessage::Arrived(bytes) => bytes,
+                other => panic!("{other:?}"),
+            });
         assert_eq!(released.collect::<Vec<_>>(), [1, 2]);
     }
 }

@@ -131,7 +131,12 @@ impl Peers {
 
     /// Event that makes the node that sent `hello` a member, or updates its addresses. `None`: it
     /// was rejected.
-    fn joining(&mut self, cx: &mut Context, hello: &PeerHello, member: Member) -> Option<CatalogEvent> {
+    fn joining(
+        &mut self,
+        cx: &mut Context,
+        hello: &PeerHello,
+        member: Member,
+    ) -> Option<CatalogEvent> {
         if let Err(code) = cx.shards.may_join(&cx.config, cx.now, hello) {
             cx.actions.push(Action::Audit(Seen::refused_peer(None, Some(hello.node), code)));
             self.unwanted.insert(hello.node);
@@ -139,7 +144,8 @@ impl Peers {
         }
         let catalog = &cx.shards.cluster_shard().state().catalog;
         let is_known = catalog.members.nodes.contains_key(&hello.node);
-        let needs_token = !is_known && !catalog.access.open_join && !catalog.members.nodes.is_empty();
+        let needs_token =
+            !is_known && !catalog.access.open_join && !catalog.members.nodes.is_empty();
         let node = hello.node;
         Some(match hello.join.filter(|_| needs_token) {
             Some(hash) => CatalogEvent::Access(AccessEvent::JoinedWith { hash, node, member }),
@@ -174,7 +180,11 @@ pub(crate) fn keep_own_entry(cx: &mut Context) {
         let member = Member { draining: known.draining, ..member };
         if *known != member {
             let joined = CatalogEvent::Node(NodeEvent::Joined { node: cx.me(), member });
-            cx.actions.request(cluster, ShardRequest::Propose(Event::Catalog(joined)), Purpose::Ignore);
+            cx.actions.request(
+                cluster,
+                ShardRequest::Propose(Event::Catalog(joined)),
+                Purpose::Ignore,
+            );
         }
         return;
     }

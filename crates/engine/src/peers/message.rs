@@ -263,7 +263,8 @@ variants! { PeerMessage {
 impl PeerMessage {
     /// Encodes the message.
     pub(crate) fn to_bytes(&self) -> Bytes {
-        let capacity = if let Self::Consensus(messages) = self { batch_bytes(&messages.0) } else { 64 };
+        let capacity =
+            if let Self::Consensus(messages) = self { batch_bytes(&messages.0) } else { 64 };
         let mut out = BytesMut::with_capacity(1 + capacity);
         self.put(&mut out);
         out.freeze()
@@ -313,7 +314,8 @@ mod tests {
 
     fn messages() -> Vec<PeerMessage> {
         let (shard, address) = (ShardId(3), Address::parse("a").unwrap());
-        let message = Message { kind: MessageKind::Heartbeat, from: 1, to: 2, term: 3, ..Message::default() };
+        let message =
+            Message { kind: MessageKind::Heartbeat, from: 1, to: 2, term: 3, ..Message::default() };
         let sealed_delivery = SealedDelivery {
             offset: Offset(1),
             attempt: Attempt(2),
@@ -331,7 +333,13 @@ mod tests {
             is_settled: true,
             in_sync: Vec::new(),
         };
-        let part = SnapshotPart { index: 1, term: 2, part: 0, parts: 1, bytes: Bytes::from_static(b"state") };
+        let part = SnapshotPart {
+            index: 1,
+            term: 2,
+            part: 0,
+            parts: 1,
+            bytes: Bytes::from_static(b"state"),
+        };
         let name = |text| GroupName::parse(text).unwrap();
         let payload = |sealed| Payload { address: address.clone(), offset: 1, sealed };
         let resume = RecoveryAction::Continue { shard, node: NodeId(4), last: (5, Term(6)) };
@@ -339,7 +347,9 @@ mod tests {
             .into_iter()
             .map(|request| PeerMessage::Request { ticket: 1, shard, request })
             .collect();
-        messages.extend(answers().into_iter().map(|answer| PeerMessage::Response { ticket: 1, answer }));
+        messages.extend(
+            answers().into_iter().map(|answer| PeerMessage::Response { ticket: 1, answer }),
+        );
         messages.extend([
             PeerMessage::Consensus(ConsensusBatch(vec![(shard, message)])),
             PeerMessage::Deliver {
@@ -363,7 +373,11 @@ mod tests {
             PeerMessage::SnapshotPart { shard, part },
             PeerMessage::PayloadsWanted {
                 shard,
-                items: vec![MessageName { address: address.clone(), offset: 1, accepted_as: Offset(0) }],
+                items: vec![MessageName {
+                    address: address.clone(),
+                    offset: 1,
+                    accepted_as: Offset(0),
+                }],
             },
             PeerMessage::Payloads {
                 shard,
@@ -376,13 +390,19 @@ mod tests {
                 ticket: 1,
                 query: Query { lost: vec![NodeId(4)], action: RecoveryAction::Copies },
             },
-            PeerMessage::RecoveryQuery { ticket: 1, query: Query { lost: Vec::new(), action: resume } },
+            PeerMessage::RecoveryQuery {
+                ticket: 1,
+                query: Query { lost: Vec::new(), action: resume },
+            },
             PeerMessage::RecoveryReply { ticket: 1, response: Bytes::from_static(b"said") },
             PeerMessage::ClockWanted { sent_at: Instant(7) },
             PeerMessage::Clock { sent_at: Instant(7), wall: WallTime(8) },
             PeerMessage::SurveyWanted { ticket: 1, wanted: Wanted::Routes },
             PeerMessage::SurveyWanted { ticket: 1, wanted: Wanted::Explanation(NodeId(2)) },
-            PeerMessage::SurveyWanted { ticket: 1, wanted: Wanted::Consumers(address.clone(), name("g")) },
+            PeerMessage::SurveyWanted {
+                ticket: 1,
+                wanted: Wanted::Consumers(address.clone(), name("g")),
+            },
             PeerMessage::Backlogs(vec![Backlog {
                 address: address.clone(),
                 bytes: 1,
@@ -403,11 +423,14 @@ mod tests {
     fn every_peer_message_decodes_to_itself_and_every_truncated_one_is_refused() {
         for message in messages() {
             let bytes = message.to_bytes();
-            let read =
-                PeerMessage::from_bytes(bytes.clone()).unwrap_or_else(|error| panic!("{message:?}: {error}"));
+            let read = PeerMessage::from_bytes(bytes.clone())
+                .unwrap_or_else(|error| panic!("{message:?}: {error}"));
             assert_eq!(read.to_bytes(), bytes, "{message:?}");
             for end in 0..bytes.len() {
-                assert!(PeerMessage::from_bytes(bytes.slice(..end)).is_err(), "{message:?} cut at {end}");
+                assert!(
+                    PeerMessage::from_bytes(bytes.slice(..end)).is_err(),
+                    "{message:?} cut at {end}"
+                );
             }
         }
     }
@@ -441,6 +464,9 @@ mod tests {
         bytes.put_u8(0);
         bytes.put_u32(u32::MAX);
         bytes.put_slice(&[0; 64]);
-        assert_eq!(PeerMessage::from_bytes(bytes.freeze()).unwrap_err(), DecodeError::TooLarge("list"));
+        assert_eq!(
+            PeerMessage::from_bytes(bytes.freeze()).unwrap_err(),
+            DecodeError::TooLarge("list")
+        );
     }
 }

@@ -41,7 +41,10 @@ use crate::{
         shards::ShardIndex,
     },
     overlay::Overlay,
-    shard::{Shard, Work, credit::WINDOW_BYTES, member::Member, member::node_of, snapshot_receiver::Wanted},
+    shard::{
+        Shard, Work, credit::WINDOW_BYTES, member::Member, member::node_of,
+        snapshot_receiver::Wanted,
+    },
 };
 
 /// Pause between two announcements of a leader.
@@ -265,8 +268,8 @@ impl Peers {
         cx.actions.push(Action::SessionBegun(node));
     }
 
-    /// Takes a packet from a neighbour. Returns the message if the packet is for this node, with the
-    /// node that has sent it.
+    /// Takes a packet from a neighbour. Returns the message if the packet is for this node, with
+    /// the node that has sent it.
     pub(crate) fn packet(
         &mut self,
         cx: &mut Context,
@@ -296,7 +299,9 @@ impl Peers {
             self.malformed += 1;
             return None;
         };
-        if is_heavy(&message) || matches!(&message, PeerMessage::Consensus(all) if has_entries(&all.0)) {
+        if is_heavy(&message)
+            || matches!(&message, PeerMessage::Consensus(all) if has_entries(&all.0))
+        {
             self.heavy_arrived(cx, origin, bytes);
         }
         Some((origin, message))
@@ -308,7 +313,8 @@ impl Peers {
         match cx.reach.sessions.classify(cx.now.monotonic, origin, packet.session) {
             SessionMatch::Current => true,
             SessionMatch::Renewed => {
-                let path = cx.reach.sessions.path(origin).map(<[NodeId]>::to_vec).unwrap_or_default();
+                let path =
+                    cx.reach.sessions.path(origin).map(<[NodeId]>::to_vec).unwrap_or_default();
                 self.end_session(cx, origin, false);
                 cx.reach.sessions.follow(origin, path);
                 self.introduce(cx, origin);
@@ -326,7 +332,12 @@ impl Peers {
     }
 
     /// Confirms received deliveries to the leader, a quarter of its window at a time.
-    pub(crate) fn deliveries_arrived(&mut self, cx: &Context, from: NodeId, deliveries: &[SealedDelivery]) {
+    pub(crate) fn deliveries_arrived(
+        &mut self,
+        cx: &Context,
+        from: NodeId,
+        deliveries: &[SealedDelivery],
+    ) {
         let arrived = self.arrived.entry(from).or_default();
         *arrived += deliveries.iter().map(|delivery| delivery.sealed.len() as u64).sum::<u64>();
         if *arrived >= WINDOW_BYTES / 4 {
@@ -361,7 +372,9 @@ impl Peers {
                 continue;
             }
             let class = match message.kind {
-                MessageKind::Append | MessageKind::Snapshot | MessageKind::AppendResponse => Class::Consensus,
+                MessageKind::Append | MessageKind::Snapshot | MessageKind::AppendResponse => {
+                    Class::Consensus
+                }
                 _ => Class::Heartbeat,
             };
             self.outbox.consensus.entry((to, class)).or_default().push((shard, message));
@@ -369,7 +382,9 @@ impl Peers {
         for (to, wanted) in work.wanted.drain(..) {
             let message = match wanted {
                 Wanted::State => PeerMessage::SnapshotWanted { shard },
-                Wanted::Parts { index, term, come } => PeerMessage::PartsCame { shard, index, term, come },
+                Wanted::Parts { index, term, come } => {
+                    PeerMessage::PartsCame { shard, index, term, come }
+                }
                 Wanted::Payloads(items) => PeerMessage::PayloadsWanted { shard, items },
             };
             self.send(cx, to, Class::Bulk, message);
@@ -405,9 +420,11 @@ impl Peers {
             return;
         }
         let news = std::mem::take(&mut self.news);
-        let is_due = |index: &ShardIndex| (all || news.contains(index)) && cx.shards[*index].is_serving();
+        let is_due =
+            |index: &ShardIndex| (all || news.contains(index)) && cx.shards[*index].is_serving();
         let led: Vec<ShardIndex> = cx.shards.indices().filter(is_due).collect();
-        let reports: Vec<LeaderReport> = led.iter().map(|index| leader_report(&cx.shards[*index])).collect();
+        let reports: Vec<LeaderReport> =
+            led.iter().map(|index| leader_report(&cx.shards[*index])).collect();
         for (index, report) in led.iter().zip(&reports) {
             cx.leaders.store_report(*index, report.clone());
         }
@@ -434,7 +451,10 @@ impl Peers {
     /// Time of the next announcement, barrier, gossip or probe response.
     pub(crate) fn next_wake(&self, cx: &Context) -> Option<Instant> {
         let announcement = (!cx.reach.links.is_empty()).then_some(self.next_announcement);
-        [announcement, cx.reach.sessions.next_wake(), self.overlay_wake()].into_iter().flatten().min()
+        [announcement, cx.reach.sessions.next_wake(), self.overlay_wake()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 }
 

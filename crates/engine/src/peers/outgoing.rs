@@ -51,7 +51,8 @@ impl Peers {
             while !messages.is_empty() {
                 if !catch_up.is_open(*to) {
                     let all = std::mem::take(messages).into_iter();
-                    let (entries, others) = all.partition(|(_, message)| !message.entries.is_empty());
+                    let (entries, others) =
+                        all.partition(|(_, message)| !message.entries.is_empty());
                     let entries: Vec<_> = entries;
                     *messages = others;
                     if !entries.is_empty() {
@@ -82,7 +83,8 @@ impl Peers {
         if too_long {
             cx.actions.push(Action::Problem(TOO_LONG.to_owned()));
         }
-        out.packets.extend(self.outbox.relayed.drain(..).filter(|(next, _)| links.contains_key(next)));
+        out.packets
+            .extend(self.outbox.relayed.drain(..).filter(|(next, _)| links.contains_key(next)));
         out.peers = self.links_changed.take();
         out.unwanted.extend(std::mem::take(&mut self.unwanted));
     }

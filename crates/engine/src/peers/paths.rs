@@ -100,7 +100,9 @@ impl Peers {
         });
         let mut known: BTreeMap<NodeId, KnownPeer> = known.collect();
         // The key that a neighbour has just proven is newer than the one in the catalog.
-        for (node, hello) in cx.reach.links.iter().filter(|(_, hello)| hello.key != PeerHello::NO_KEY) {
+        for (node, hello) in
+            cx.reach.links.iter().filter(|(_, hello)| hello.key != PeerHello::NO_KEY)
+        {
             known.insert(*node, KnownPeer { incarnation: hello.incarnation, key: hello.key });
         }
         known.remove(&cx.config.node);
@@ -134,7 +136,9 @@ impl Peers {
 
     fn notify_neighbour(&mut self, cx: &Context, node: NodeId, kind: u8, stamp: Instant) {
         let body = to_neighbour(kind, stamp);
-        self.outbox.relayed.push((node, Packet::direct(Class::Heartbeat, cx.config.node, node, body)));
+        self.outbox
+            .relayed
+            .push((node, Packet::direct(Class::Heartbeat, cx.config.node, node, body)));
     }
 
     pub(crate) fn reroute(&mut self, cx: &mut Context) {
@@ -157,7 +161,12 @@ impl Peers {
     }
 
     /// A relay has no link to the next hop of a path that it was asked to use.
-    pub(crate) fn path_broken(&mut self, cx: &mut Context, link: (NodeId, NodeId), destination: NodeId) {
+    pub(crate) fn path_broken(
+        &mut self,
+        cx: &mut Context,
+        link: (NodeId, NodeId),
+        destination: NodeId,
+    ) {
         if self.overlay.path_broken(cx.now.monotonic, link, destination) {
             self.reroute(cx);
         }
@@ -165,7 +174,13 @@ impl Peers {
     }
 
     /// The other end has received everything of `class` that was sent before a migration.
-    pub(crate) fn class_migrated(&mut self, cx: &mut Context, node: NodeId, migration: u32, class: Class) {
+    pub(crate) fn class_migrated(
+        &mut self,
+        cx: &mut Context,
+        node: NodeId,
+        migration: u32,
+        class: Class,
+    ) {
         cx.reach.sessions.class_migrated(node, migration, class);
     }
 
@@ -269,7 +284,12 @@ impl Peers {
         let is_router = cx.config.roles & PeerHello::ROUTER != 0;
         let (origin, destination) = (packet.origin(), packet.destination());
         if !is_router || !cx.reach.links.contains_key(&next) {
-            return self.send(cx, origin, Class::Heartbeat, PeerMessage::Broken { destination, next });
+            return self.send(
+                cx,
+                origin,
+                Class::Heartbeat,
+                PeerMessage::Broken { destination, next },
+            );
         }
         self.relaying.forwarded += 1;
         let recent = self.relaying.recent.entry(next).or_default();
@@ -291,7 +311,8 @@ impl Peers {
         let refused: u64 = counters.refused.iter().sum();
         let (links, sessions) = (self.overlay.links(), &cx.reach.sessions);
         let open = links.iter().filter(|(_, link)| link.is_open());
-        let hops = |path: &Option<Vec<NodeId>>| path.as_ref().map_or(0, |path| path.len() - 1) as f64;
+        let hops =
+            |path: &Option<Vec<NodeId>>| path.as_ref().map_or(0, |path| path.len() - 1) as f64;
         let hop_times = self.hops.iter().map(|(node, times)| (node.0, times.clone().into()));
         vec![
             Metric::of("swarmmq_gossip_sent_total", counters.sent),

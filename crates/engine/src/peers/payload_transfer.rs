@@ -60,7 +60,9 @@ impl PayloadRead {
     fn extend(&mut self, payload: OnDisk) -> bool {
         let (Extent { place, length }, next) = (self.extent, payload.extent);
         let gap = next.place.offset.checked_sub(place.offset + length);
-        let Some(gap) = gap.filter(|gap| next.place.segment == place.segment && *gap <= GAP_BYTES_MAX) else {
+        let Some(gap) =
+            gap.filter(|gap| next.place.segment == place.segment && *gap <= GAP_BYTES_MAX)
+        else {
             return false;
         };
         self.extent.length += gap + next.length;
@@ -146,9 +148,12 @@ impl Peers {
                 // A bad sector must cost only its own payloads.
                 Err(_) if payload_read.payloads.len() > 1 => {
                     fetch.outstanding += 1;
-                    cx.actions.push(Action::ReadPayload(PayloadRead::of(payload_read.fetch, payload)));
+                    cx.actions
+                        .push(Action::ReadPayload(PayloadRead::of(payload_read.fetch, payload)));
                 }
-                Err(_) => cx.shards.get_mut(fetch.shard).lose_at(extent.place, DamageKind::Unreadable),
+                Err(_) => {
+                    cx.shards.get_mut(fetch.shard).lose_at(extent.place, DamageKind::Unreadable)
+                }
             }
         }
         self.finish_fetch(cx, payload_read.fetch);
@@ -156,7 +161,8 @@ impl Peers {
 
     fn finish_fetch(&mut self, cx: &mut Context, number: u64) {
         if self.fetches.get(&number).is_some_and(|fetch| fetch.outstanding == 0) {
-            let Fetch { to, shard, items, .. } = self.fetches.remove(&number).expect("looked at above");
+            let Fetch { to, shard, items, .. } =
+                self.fetches.remove(&number).expect("looked at above");
             let shard = cx.shards[shard].id();
             self.send(cx, to, Class::Bulk, PeerMessage::Payloads { shard, items });
         }
@@ -176,7 +182,8 @@ mod tests {
             crc: 0,
         };
         let mut read = PayloadRead::of(1, at(1, 1000));
-        let shares = [at(1, 1140), at(1, 1140), at(2, 1240), at(1, 9000)].map(|next| read.extend(next));
+        let shares =
+            [at(1, 1140), at(1, 1140), at(2, 1240), at(1, 9000)].map(|next| read.extend(next));
         assert_eq!((shares, read.extent.length), ([true, false, false, false], 240));
     }
 }

@@ -72,7 +72,13 @@ struct Migration {
 
 impl PeerSession {
     /// A packet along `path` in the current session. `None`: the path is too long for a packet.
-    fn packet(&self, process: u32, path: &[NodeId], class: Class, body: Bytes) -> Option<(NodeId, Packet)> {
+    fn packet(
+        &self,
+        process: u32,
+        path: &[NodeId],
+        class: Class,
+        body: Bytes,
+    ) -> Option<(NodeId, Packet)> {
         let session = SessionId { origin: process, destination: self.process, number: self.number };
         let packet = Packet::along(class, path.to_vec(), body).ok()?;
         Some((*path.get(1)?, packet.within(session)))
@@ -132,7 +138,10 @@ impl PeerSessions {
 
     /// The hello of `node`, if it can be reached.
     pub(crate) fn hello(&self, node: NodeId) -> Option<&PeerHello> {
-        self.peer_sessions.get(&node).filter(|session| !session.path.is_empty()).map(|session| &session.hello)
+        self.peer_sessions
+            .get(&node)
+            .filter(|session| !session.path.is_empty())
+            .map(|session| &session.hello)
     }
 
     /// Whether there is a path to exactly the process that sent `hello`.
@@ -145,7 +154,10 @@ impl PeerSessions {
 
     /// Path to `node`, with both ends.
     pub(crate) fn path(&self, node: NodeId) -> Option<&[NodeId]> {
-        self.peer_sessions.get(&node).map(|session| session.path.as_slice()).filter(|path| !path.is_empty())
+        self.peer_sessions
+            .get(&node)
+            .map(|session| session.path.as_slice())
+            .filter(|path| !path.is_empty())
     }
 
     /// Starts a session along `path` with the process that sent `hello`.
@@ -153,12 +165,22 @@ impl PeerSessions {
         debug_assert_eq!(path.last(), Some(&hello.node));
         self.close(hello.node);
         let process = process_tag(hello.incarnation, hello.boot);
-        let known = self.peer_sessions.get(&hello.node).filter(|session| session.process == process);
-        let (number, migrations) = known.map_or((0, 0), |session| (session.number, session.migrations));
+        let known =
+            self.peer_sessions.get(&hello.node).filter(|session| session.process == process);
+        let (number, migrations) =
+            known.map_or((0, 0), |session| (session.number, session.migrations));
         let number = number + 1;
         self.peer_sessions.insert(
             hello.node,
-            PeerSession { hello, process, number, path, reminded_at: None, migration: None, migrations },
+            PeerSession {
+                hello,
+                process,
+                number,
+                path,
+                reminded_at: None,
+                migration: None,
+                migrations,
+            },
         );
     }
 
@@ -175,18 +197,27 @@ impl PeerSessions {
     ///
     /// Returns false if there is no old path, if a migration is already running, or if the old path
     /// is too slow for a response in time. Nothing has changed then.
-    pub(crate) fn migrate(&mut self, now: Instant, node: NodeId, path: &[NodeId], cost: Duration) -> bool {
+    pub(crate) fn migrate(
+        &mut self,
+        now: Instant,
+        node: NodeId,
+        path: &[NodeId],
+        cost: Duration,
+    ) -> bool {
         let Some(session) = self.peer_sessions.get_mut(&node) else { return false };
-        if session.path.is_empty() || session.migration.is_some() || 2 * cost >= MIGRATION_TIME_MAX {
+        if session.path.is_empty() || session.migration.is_some() || 2 * cost >= MIGRATION_TIME_MAX
+        {
             return false;
         }
         session.migrations = session.migrations.wrapping_add(1);
-        let (number, from) = (session.migrations, std::mem::replace(&mut session.path, path.to_vec()));
+        let (number, from) =
+            (session.migrations, std::mem::replace(&mut session.path, path.to_vec()));
         for class in Class::ALL {
             let barrier = PeerMessage::Barrier { migration: number, class: *class }.to_bytes();
             self.ready.extend(session.packet(self.process, &from, *class, barrier));
         }
-        let until = now + (cost * MIGRATION_TIME_FACTOR).clamp(MIGRATION_TIME_MIN, MIGRATION_TIME_MAX);
+        let until =
+            now + (cost * MIGRATION_TIME_FACTOR).clamp(MIGRATION_TIME_MIN, MIGRATION_TIME_MAX);
         let held = Class::ALL.iter().map(|class| (*class, Vec::new())).collect();
         session.migration = Some(Migration { number, from, until, held, held_bytes: 0 });
         true
@@ -196,7 +227,8 @@ impl PeerSessions {
     /// old path before migration `number`.
     pub(crate) fn class_migrated(&mut self, node: NodeId, number: u32, class: Class) {
         let Some(session) = self.peer_sessions.get_mut(&node) else { return };
-        let Some(migration) = session.migration.as_mut().filter(|migration| migration.number == number)
+        let Some(migration) =
+            session.migration.as_mut().filter(|migration| migration.number == number)
         else {
             return;
         };
@@ -233,7 +265,10 @@ impl PeerSessions {
 
     /// Earliest time limit of a migration.
     pub(crate) fn next_wake(&self) -> Option<Instant> {
-        self.peer_sessions.values().filter_map(|session| Some(session.migration.as_ref()?.until)).min()
+        self.peer_sessions
+            .values()
+            .filter_map(|session| Some(session.migration.as_ref()?.until))
+            .min()
     }
 
     /// Removes the path to `node`. Returns false if there was none.
@@ -250,7 +285,12 @@ impl PeerSessions {
 
     /// A packet of `class` for `to`, with its next hop. `None`: there is no path, or a migration
     /// holds the packet here.
-    pub(crate) fn wrap(&mut self, to: NodeId, class: Class, body: Bytes) -> Option<(NodeId, Packet)> {
+    pub(crate) fn wrap(
+        &mut self,
+        to: NodeId,
+        class: Class,
+        body: Bytes,
+    ) -> Option<(NodeId, Packet)> {
         let session = self.peer_sessions.get_mut(&to).filter(|session| !session.path.is_empty())?;
         if let Some(migration) = &mut session.migration
             && let Some(held) = migration.held.get_mut(&class)
@@ -263,14 +303,26 @@ impl PeerSessions {
     }
 
     /// Like [`PeerSessions::wrap`], for packets that may overtake others. No migration holds them.
-    pub(crate) fn wrap_at_once(&self, to: NodeId, class: Class, body: Bytes) -> Option<(NodeId, Packet)> {
+    pub(crate) fn wrap_at_once(
+        &self,
+        to: NodeId,
+        class: Class,
+        body: Bytes,
+    ) -> Option<(NodeId, Packet)> {
         let session = self.peer_sessions.get(&to).filter(|session| !session.path.is_empty())?;
         session.packet(self.process, &session.path, class, body)
     }
 
     /// Compares the session of a packet with the one known for its `origin`.
-    pub(crate) fn classify(&mut self, now: Instant, origin: NodeId, received: SessionId) -> SessionMatch {
-        let Some(session) = self.peer_sessions.get_mut(&origin) else { return SessionMatch::Unknown };
+    pub(crate) fn classify(
+        &mut self,
+        now: Instant,
+        origin: NodeId,
+        received: SessionId,
+    ) -> SessionMatch {
+        let Some(session) = self.peer_sessions.get_mut(&origin) else {
+            return SessionMatch::Unknown;
+        };
         if received.destination != self.process || received.origin != session.process {
             return SessionMatch::Unknown;
         }
@@ -278,7 +330,11 @@ impl PeerSessions {
             session.number = received.number;
             // Without a path back there is no session to renew. Whichever end finds a path starts a
             // new session, and the other end follows.
-            return if session.path.is_empty() { SessionMatch::Unknown } else { SessionMatch::Renewed };
+            return if session.path.is_empty() {
+                SessionMatch::Unknown
+            } else {
+                SessionMatch::Renewed
+            };
         }
         if session.path.is_empty() {
             return SessionMatch::Unknown;
@@ -338,7 +394,10 @@ mod tests {
     #[test]
     fn two_nodes_that_connect_share_one_session() {
         let (mut here, mut there) = pair();
-        assert_eq!(there.classify(NOW, HERE, next_session(&mut here, THERE)), SessionMatch::Current);
+        assert_eq!(
+            there.classify(NOW, HERE, next_session(&mut here, THERE)),
+            SessionMatch::Current
+        );
         assert_eq!(here.path(THERE), Some(&[HERE, THERE][..]));
     }
 
@@ -347,12 +406,25 @@ mod tests {
         let (mut here, mut there) = pair();
         let (late, answer) = (next_session(&mut here, THERE), next_session(&mut there, HERE));
         here.open(hello(THERE, 2), vec![HERE, NodeId(3), THERE]);
-        assert_eq!(there.classify(NOW, HERE, next_session(&mut here, THERE)), SessionMatch::Renewed);
+        assert_eq!(
+            there.classify(NOW, HERE, next_session(&mut here, THERE)),
+            SessionMatch::Renewed
+        );
         assert_eq!(there.classify(NOW, HERE, late), SessionMatch::Stale { remind: true });
-        assert_eq!(there.classify(NOW, HERE, late), SessionMatch::Stale { remind: false }, "once is enough");
+        assert_eq!(
+            there.classify(NOW, HERE, late),
+            SessionMatch::Stale { remind: false },
+            "once is enough"
+        );
         assert_eq!(here.classify(NOW, THERE, answer), SessionMatch::Stale { remind: true });
-        assert_eq!(there.classify(NOW, HERE, next_session(&mut here, THERE)), SessionMatch::Current);
-        assert_eq!(here.classify(NOW, THERE, next_session(&mut there, HERE)), SessionMatch::Current);
+        assert_eq!(
+            there.classify(NOW, HERE, next_session(&mut here, THERE)),
+            SessionMatch::Current
+        );
+        assert_eq!(
+            here.classify(NOW, THERE, next_session(&mut there, HERE)),
+            SessionMatch::Current
+        );
     }
 
     #[test]
@@ -360,8 +432,14 @@ mod tests {
         let (mut here, mut there) = pair();
         here.open(hello(THERE, 2), vec![HERE, THERE]);
         there.open(hello(HERE, 1), vec![THERE, HERE]);
-        assert_eq!(there.classify(NOW, HERE, next_session(&mut here, THERE)), SessionMatch::Current);
-        assert_eq!(here.classify(NOW, THERE, next_session(&mut there, HERE)), SessionMatch::Current);
+        assert_eq!(
+            there.classify(NOW, HERE, next_session(&mut here, THERE)),
+            SessionMatch::Current
+        );
+        assert_eq!(
+            here.classify(NOW, THERE, next_session(&mut there, HERE)),
+            SessionMatch::Current
+        );
     }
 
     #[test]
@@ -370,7 +448,10 @@ mod tests {
         assert!(there.close(HERE));
         assert!(!there.close(HERE));
         here.open(hello(THERE, 2), vec![HERE, NodeId(3), THERE]);
-        assert_eq!(there.classify(NOW, HERE, next_session(&mut here, THERE)), SessionMatch::Unknown);
+        assert_eq!(
+            there.classify(NOW, HERE, next_session(&mut here, THERE)),
+            SessionMatch::Unknown
+        );
         there.open(hello(HERE, 1), vec![THERE, NodeId(3), HERE]);
         assert_eq!(
             here.classify(NOW, THERE, next_session(&mut there, HERE)),
@@ -405,7 +486,11 @@ mod tests {
     }
 
     /// Path that a packet of `class` takes. `None`: it is held.
-    fn goes(peer_sessions: &mut PeerSessions, class: Class, body: &'static [u8]) -> Option<Vec<NodeId>> {
+    fn goes(
+        peer_sessions: &mut PeerSessions,
+        class: Class,
+        body: &'static [u8],
+    ) -> Option<Vec<NodeId>> {
         peer_sessions.wrap(THERE, class, Bytes::from_static(body)).map(|(_, packet)| packet.path)
     }
 
@@ -424,7 +509,9 @@ mod tests {
                 "the earlier path"
             );
             match PeerMessage::from_bytes(packet.body) {
-                Ok(PeerMessage::Barrier { migration, class: of }) if of == *class => number = migration,
+                Ok(PeerMessage::Barrier { migration, class: of }) if of == *class => {
+                    number = migration
+                }
                 other => panic!("no marker: {other:?}"),
             }
         }
@@ -440,7 +527,8 @@ mod tests {
         here.class_migrated(THERE, number + 1, Class::Publish);
         assert_eq!(here.ready().count(), 0, "that was another turn");
         here.class_migrated(THERE, number, Class::Publish);
-        let bodies: Vec<_> = here.ready().map(|(next, packet)| (next, packet.class, packet.body)).collect();
+        let bodies: Vec<_> =
+            here.ready().map(|(next, packet)| (next, packet.class, packet.body)).collect();
         let of = |body: &'static [u8]| (NodeId(3), Class::Publish, Bytes::from_static(body));
         assert_eq!(bodies, [of(b"one"), of(b"two")]);
         assert_eq!(goes(&mut here, Class::Publish, b"three"), Some(ROUND.to_vec()));
@@ -470,7 +558,10 @@ mod tests {
         assert_eq!(here.overdue_migrations(NOW), [THERE]);
         here.class_migrated(THERE, number, Class::Heartbeat);
         assert!(here.close(THERE));
-        assert_eq!((here.migrated, here.aborted, here.overdue_migrations(later(80))), (0, 1, vec![]));
+        assert_eq!(
+            (here.migrated, here.aborted, here.overdue_migrations(later(80))),
+            (0, 1, vec![])
+        );
     }
 
     #[test]
@@ -494,14 +585,21 @@ mod tests {
         assert_eq!(here.ready().count(), 0);
         assert_eq!((here.migrated, here.aborted), (0, 1));
         assert!(goes(&mut here, Class::Publish, b"two").is_some());
-        assert!(!here.migrate(NOW, THERE, &ROUND, MIGRATION_TIME_MAX / 2), "no answer could come in time");
-        assert!(!PeerSessions::new(5, 1).migrate(NOW, THERE, &ROUND, COST), "there is nothing to turn from");
+        assert!(
+            !here.migrate(NOW, THERE, &ROUND, MIGRATION_TIME_MAX / 2),
+            "no answer could come in time"
+        );
+        assert!(
+            !PeerSessions::new(5, 1).migrate(NOW, THERE, &ROUND, COST),
+            "there is nothing to turn from"
+        );
     }
 
     #[test]
     fn packets_sent_at_once_overtake_held_ones() {
         let (here, _) = begin_migration();
-        let packet = here.wrap_at_once(THERE, Class::Heartbeat, Bytes::new()).map(|(_, packet)| packet.path);
+        let packet =
+            here.wrap_at_once(THERE, Class::Heartbeat, Bytes::new()).map(|(_, packet)| packet.path);
         assert_eq!(packet, Some(ROUND.to_vec()));
     }
 }

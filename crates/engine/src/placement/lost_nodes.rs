@@ -48,9 +48,13 @@ impl LostNodes {
         let cluster = cx.shards.cluster_shard();
         let members = &cluster.state().catalog.members;
         let is_here = |node: &NodeId| nodes.get(node).is_some_and(|state| state.is_up);
-        let here: BTreeMap<NodeId, bool> = members.nodes.keys().map(|node| (*node, is_here(node))).collect();
+        let here: BTreeMap<NodeId, bool> =
+            members.nodes.keys().map(|node| (*node, is_here(node))).collect();
         self.note(now, &here);
-        if !cluster.is_serving() || now < self.next_proposal || cx.restricted.contains(&Subject::Placement) {
+        if !cluster.is_serving()
+            || now < self.next_proposal
+            || cx.restricted.contains(&Subject::Placement)
+        {
             return;
         }
         let most_are_here = here.values().filter(|is_here| **is_here).count() * 2 > here.len();
@@ -88,8 +92,9 @@ impl Shards {
     fn rebuilds(&self, index: ShardIndex, placement: &Placement) -> (bool, bool) {
         let members = &self.cluster_shard().state().catalog.members;
         let membership = self[index].membership();
-        let is_lost =
-            |voter: &u64| members.lost.contains(&node_of(*voter)) && !placement.voters.contains(voter);
+        let is_lost = |voter: &u64| {
+            members.lost.contains(&node_of(*voter)) && !placement.voters.contains(voter)
+        };
         let has_begun = placement.voters.iter().all(|voter| membership.contains(*voter));
         (membership.voters.iter().any(is_lost), has_begun)
     }

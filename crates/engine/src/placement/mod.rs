@@ -1,5 +1,5 @@
-//! Where replicas and leaders of shards belong. Moves the shards led here step by step towards their
-//! intended replicas and their best leader.
+//! Where replicas and leaders of shards belong. Moves the shards led here step by step towards
+//! their intended replicas and their best leader.
 //!
 //! Which nodes should hold a shard is decided by the catalog alone (`replicas`). Who should lead
 //! it also depends on the state of the nodes: see [`decide`].
@@ -83,14 +83,21 @@ struct Led<'a> {
 /// Decides who should lead a shard.
 ///
 /// * `is_slow`: this node is too slow to lead, or its clock is wrong.
-fn decide(now: Instant, me: NodeId, nodes: &NodeStates, is_slow: bool, led: &Led<'_>) -> Leadership {
+fn decide(
+    now: Instant,
+    me: NodeId,
+    nodes: &NodeStates,
+    is_slow: bool,
+    led: &Led<'_>,
+) -> Leadership {
     let state = |replica: u64| nodes.get(&node_of(replica)).copied().unwrap_or_default();
     let can_take = |replica: &u64| {
         let state = state(*replica);
         node_of(*replica) != me && state.is_up && !state.has_full_disk && !state.is_stopping
     };
     let targets: Vec<u64> = led.intended.iter().copied().filter(can_take).collect();
-    let swift: Vec<u64> = targets.iter().copied().filter(|replica| state(*replica).may_lead).collect();
+    let swift: Vec<u64> =
+        targets.iter().copied().filter(|replica| state(*replica).may_lead).collect();
     if nodes.get(&me).is_some_and(|state| state.has_full_disk)
         && let Some(target) = swift.first().or(targets.first())
     {
@@ -129,7 +136,8 @@ impl Evacuation {
     /// Records a transfer and schedules the next one. A late event loop can catch up on missed
     /// transfers, up to [`TRANSFERS_AT_ONCE_MAX`].
     fn begun(&mut self, now: Instant, shard: ShardIndex) {
-        let earliest = now.0.saturating_sub((TRANSFER_PAUSE * TRANSFERS_AT_ONCE_MAX).as_nanos() as u64);
+        let earliest =
+            now.0.saturating_sub((TRANSFER_PAUSE * TRANSFERS_AT_ONCE_MAX).as_nanos() as u64);
         self.next = self.next.max(Instant(earliest)) + TRANSFER_PAUSE;
         self.shards.insert(shard);
     }
@@ -201,11 +209,16 @@ impl Placement {
         }
     }
 
-    /// Moves every shard led here one step towards its intended replicas and its best leader. A slow
-    /// node keeps only shards that no other node can lead.
+    /// Moves every shard led here one step towards its intended replicas and its best leader. A
+    /// slow node keeps only shards that no other node can lead.
     ///
     /// * `unfit`: why this node should not lead, if there is a reason.
-    pub(crate) fn rebalance(&mut self, cx: &mut Context, nodes: &NodeStates, unfit: Option<TransferReason>) {
+    pub(crate) fn rebalance(
+        &mut self,
+        cx: &mut Context,
+        nodes: &NodeStates,
+        unfit: Option<TransferReason>,
+    ) {
         let now = cx.now.monotonic;
         self.next_check = now + CHECK_PAUSE;
         let cluster = cx.shards.cluster_shard();
@@ -216,8 +229,9 @@ impl Placement {
         self.lost_nodes.track(cx, nodes);
         let rebuilt_later = cx.shards.rebuilt_later();
         let is_up = |node: NodeId| nodes.get(&node).is_some_and(|state| state.is_up);
-        let may_lead =
-            |node: NodeId| nodes.get(&node).is_some_and(|state| state.may_lead && !state.is_stopping);
+        let may_lead = |node: NodeId| {
+            nodes.get(&node).is_some_and(|state| state.may_lead && !state.is_stopping)
+        };
         let (mut is_steady, mut has_moved) = (rebuilt_later.is_empty() || is_paused, false);
         for shard in cx.shards.indices() {
             // A node cannot join without a replica of the cluster shard.
@@ -251,8 +265,11 @@ impl Placement {
                 Leadership::Return(target) => {
                     let since = self.led_since.get(&shard).copied().unwrap_or(now);
                     if !has_moved && now.since(since) > SETTLE_TIME {
-                        has_moved =
-                            cx.shards.get_mut(shard).hand_over(cx.now, target, TransferReason::Balance);
+                        has_moved = cx.shards.get_mut(shard).hand_over(
+                            cx.now,
+                            target,
+                            TransferReason::Balance,
+                        );
                     }
                 }
             }
@@ -262,7 +279,13 @@ impl Placement {
         }
     }
 
-    fn evacuate(&mut self, cx: &mut Context, index: ShardIndex, targets: &[u64], reason: TransferReason) {
+    fn evacuate(
+        &mut self,
+        cx: &mut Context,
+        index: ShardIndex,
+        targets: &[u64],
+        reason: TransferReason,
+    ) {
         if self.evacuation.next > cx.now.monotonic || cx.shards[index].is_handing_over() {
             return;
         }
@@ -278,9 +301,14 @@ impl Placement {
 pub(crate) fn hand_over_all(cx: &mut Context, nodes: &NodeStates) {
     for index in cx.shards.indices() {
         let mut targets = transfer_targets(cx, nodes, index);
-        targets.sort_by_key(|replica| !nodes.get(&node_of(*replica)).is_some_and(|state| state.may_lead));
+        targets.sort_by_key(|replica| {
+            !nodes.get(&node_of(*replica)).is_some_and(|state| state.may_lead)
+        });
         let shard = cx.shards.quiet_mut(index);
-        if targets.into_iter().any(|replica| shard.hand_over(cx.now, replica, TransferReason::Stopping)) {
+        if targets
+            .into_iter()
+            .any(|replica| shard.hand_over(cx.now, replica, TransferReason::Stopping))
+        {
             cx.shards.mark(index);
         }
     }
@@ -288,19 +316,26 @@ pub(crate) fn hand_over_all(cx: &mut Context, nodes: &NodeStates) {
 
 /// Whether another replica could still take over a shard that this node leads.
 pub(crate) fn has_transfer_targets(cx: &Context, nodes: &NodeStates) -> bool {
-    let can_move =
-        |index: ShardIndex| cx.shards[index].is_leader() && !transfer_targets(cx, nodes, index).is_empty();
+    let can_move = |index: ShardIndex| {
+        cx.shards[index].is_leader() && !transfer_targets(cx, nodes, index).is_empty()
+    };
     cx.shards.indices().any(can_move)
 }
 
-/// The other voters of a shard whose nodes are not about to stop. Two nodes that stop would otherwise
-/// transfer their shards back and forth.
+/// The other voters of a shard whose nodes are not about to stop. Two nodes that stop would
+/// otherwise transfer their shards back and forth.
 fn transfer_targets(cx: &Context, nodes: &NodeStates, index: ShardIndex) -> Vec<u64> {
     let is_stopping = |replica: &u64| {
         let node = node_of(*replica);
         node == cx.me() || nodes.get(&node).is_some_and(|state| state.is_stopping)
     };
-    cx.shards[index].membership().voters.iter().copied().filter(|replica| !is_stopping(replica)).collect()
+    cx.shards[index]
+        .membership()
+        .voters
+        .iter()
+        .copied()
+        .filter(|replica| !is_stopping(replica))
+        .collect()
 }
 
 #[cfg(test)]
@@ -326,7 +361,8 @@ mod tests {
         nodes
     }
 
-    /// Decision of node 1 for shard 2. `intended`: nodes that should hold it, the best leader first.
+    /// Decision of node 1 for shard 2. `intended`: nodes that should hold it, the best leader
+    /// first.
     fn decision(intended: [u16; 3], nodes: &NodeStates, is_slow: bool) -> Leadership {
         let (intended, voters) = (intended.map(replica), [1, 2, 3].map(replica));
         let led = Led { shard: ShardIndex::from(2), intended: &intended, voters: &voters };
@@ -337,7 +373,8 @@ mod tests {
     fn the_best_placed_node_leads_unless_it_cannot() {
         assert_eq!(decision([1, 2, 3], &nodes(|_| {}), false), Leadership::Keep);
         assert_eq!(decision([2, 1, 3], &nodes(|_| {}), false), Leadership::Return(replica(2)));
-        let state = |change: fn(&mut NodeState)| nodes(|all| change(all.get_mut(&NodeId(2)).unwrap()));
+        let state =
+            |change: fn(&mut NodeState)| nodes(|all| change(all.get_mut(&NodeId(2)).unwrap()));
         let reasons: [fn(&mut NodeState); 5] = [
             |node| node.is_up = false,
             |node| node.may_lead = false,

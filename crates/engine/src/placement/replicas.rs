@@ -33,10 +33,12 @@ impl Members {
             .collect();
         let score = |node: NodeId| mix(mix(u64::from(shard.0) + 1) ^ mix(u64::from(node.0) << 32));
         let is_lost = |node: &NodeId| self.lost.contains(node);
-        stores
-            .sort_by_key(|(node, member)| (member.draining, is_lost(node), std::cmp::Reverse(score(*node))));
+        stores.sort_by_key(|(node, member)| {
+            (member.draining, is_lost(node), std::cmp::Reverse(score(*node)))
+        });
         let fit = stores.iter().filter(|(_, member)| !member.draining).count();
-        let most = if shard == ShardId::CLUSTER { CLUSTER_VOTERS_MAX } else { usize::from(self.replicas) };
+        let most =
+            if shard == ShardId::CLUSTER { CLUSTER_VOTERS_MAX } else { usize::from(self.replicas) };
         let count = odd(most.min(fit.max(1))).min(stores.len());
         let name = |(node, member): &(NodeId, &Member)| replica_of(*node, member.incarnation);
         let voters: Vec<u64> = stores.iter().take(count).map(name).collect();

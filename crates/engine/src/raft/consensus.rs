@@ -196,7 +196,8 @@ impl Consensus {
             ..Config::default()
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        let raw = RawNode::new(&config, memory, &logger).expect("a constant configuration and a checked log");
+        let raw = RawNode::new(&config, memory, &logger)
+            .expect("a constant configuration and a checked log");
         let mut consensus = Self {
             raw,
             membership,
@@ -325,10 +326,13 @@ impl Consensus {
             self.lost_state |= message.term >= self.raw.raft.term && !self.membership().is_empty();
             return;
         }
-        if message.kind == MessageKind::TimeoutNow && (self.installing.is_some() || self.only_follows) {
+        if message.kind == MessageKind::TimeoutNow
+            && (self.installing.is_some() || self.only_follows)
+        {
             return;
         }
-        self.at_rest = message.kind == MessageKind::Heartbeat && [message.index, message.commit] == [held; 2];
+        self.at_rest =
+            message.kind == MessageKind::Heartbeat && [message.index, message.commit] == [held; 2];
         // The crate can add entries to an empty append that it has not sent yet. If its view of the
         // follower was reset in between, they start before the append's index. Such an append
         // counts as lost and is sent again.
@@ -401,7 +405,8 @@ impl Consensus {
     pub fn progress(&self, replica: u64) -> Option<Progress> {
         let raft = &self.raw.raft;
         let progress = raft.prs().get(replica)?;
-        let was_active = self.active_at.get(&replica).is_some_and(|at| self.ticks - at < ANSWER_TICKS);
+        let was_active =
+            self.active_at.get(&replica).is_some_and(|at| self.ticks - at < ANSWER_TICKS);
         Some(Progress {
             matched: progress.matched,
             is_active: progress.recent_active || replica == raft.id || was_active,
@@ -460,8 +465,11 @@ impl Consensus {
         for message in ready.take_messages().into_iter().filter_map(translate::message_from_raft) {
             self.say(message);
         }
-        let promises: Vec<Message> =
-            ready.take_persisted_messages().into_iter().filter_map(translate::message_from_raft).collect();
+        let promises: Vec<Message> = ready
+            .take_persisted_messages()
+            .into_iter()
+            .filter_map(translate::message_from_raft)
+            .collect();
         if self.bugs.has(Bug::AckEntriesBeforeSync) {
             self.outbox.extend(promises);
         } else if !promises.is_empty() {
@@ -552,7 +560,8 @@ impl Consensus {
 
     fn update_membership(&mut self) {
         let membership = self.raw.store().membership.clone();
-        self.membership = Membership { voters: membership.voters, learners: membership.learners }.sorted();
+        self.membership =
+            Membership { voters: membership.voters, learners: membership.learners }.sorted();
     }
 
     /// Membership as of the latest applied change.
@@ -618,7 +627,10 @@ impl Consensus {
 
 impl std::fmt::Debug for Consensus {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Consensus").field("term", &self.term()).field("leader", &self.leader()).finish()
+        f.debug_struct("Consensus")
+            .field("term", &self.term())
+            .field("leader", &self.leader())
+            .finish()
     }
 }
 

@@ -6,7 +6,12 @@ use swarmmq_protocol::consensus::EntryKind;
 use super::*;
 
 fn founded() -> Restored {
-    Restored { snapshot_index: 1, snapshot_term: 1, membership: Membership::alone(1), ..Restored::default() }
+    Restored {
+        snapshot_index: 1,
+        snapshot_term: 1,
+        membership: Membership::alone(1),
+        ..Restored::default()
+    }
 }
 
 fn entry(index: u64, term: u64, data: &'static str) -> LogEntry {
@@ -71,7 +76,8 @@ fn a_leader_removed_by_a_change_steps_down_and_tolerates_a_late_disk_write() {
 
 #[test]
 fn a_replica_starts_no_election_before_its_received_snapshot_is_stored() {
-    let restored = Restored { membership: Membership { voters: vec![1, 2], learners: vec![3] }, ..founded() };
+    let restored =
+        Restored { membership: Membership { voters: vec![1, 2], learners: vec![3] }, ..founded() };
     let mut consensus = Consensus::new(1, restored, 0, Bugs::NONE);
     let mark = SnapshotMark { index: 50, term: 2, voters: vec![1, 2], learners: vec![3] };
     let from_leader = |kind| Message { kind, from: 2, to: 1, term: 2, ..Message::default() };
@@ -93,8 +99,14 @@ fn an_append_whose_entries_do_not_follow_its_index_is_ignored() {
     let entries = vec![entry(6, 2, "a"), entry(7, 2, "b")];
     let hard = Hard { term: 2, vote: 2, commit: 6 };
     let membership = Membership { voters: vec![1, 2], learners: Vec::new() };
-    let restored =
-        Restored { hard, snapshot_index: 5, snapshot_term: 1, membership, entries, ..Restored::default() };
+    let restored = Restored {
+        hard,
+        snapshot_index: 5,
+        snapshot_term: 1,
+        membership,
+        entries,
+        ..Restored::default()
+    };
     let mut consensus = Consensus::new(1, restored, 0, Bugs::NONE);
     let append = |index, entries| Message {
         kind: MessageKind::Append,
@@ -118,8 +130,14 @@ fn a_restarted_voter_commits_its_stored_entries_in_a_higher_term() {
     let entries = vec![entry(6, 2, "a"), entry(7, 2, "b")];
     let hard = Hard { term: 2, vote: 1, commit: 5 };
     let membership = Membership::alone(1);
-    let restored =
-        Restored { hard, snapshot_index: 5, snapshot_term: 1, membership, entries, ..Restored::default() };
+    let restored = Restored {
+        hard,
+        snapshot_index: 5,
+        snapshot_term: 1,
+        membership,
+        entries,
+        ..Restored::default()
+    };
     let mut consensus = Consensus::new(1, restored, 0, Bugs::NONE);
     consensus.tick();
     let (stored, committed) = run(&mut consensus, true);
@@ -163,7 +181,15 @@ fn accepts(consensus: &mut Consensus, append: &Message) {
     let index = append.index + append.entries.len() as u64;
     let kind = MessageKind::AppendResponse;
     let commit = append.commit;
-    consensus.step(Message { kind, from: 2, to: 1, term: append.term, index, commit, ..Message::default() });
+    consensus.step(Message {
+        kind,
+        from: 2,
+        to: 1,
+        term: append.term,
+        index,
+        commit,
+        ..Message::default()
+    });
 }
 
 /// Replica 1 after replica 2 has accepted its first append. From now on it sends appends without
@@ -191,7 +217,13 @@ fn a_lagging_follower_receives_appends_that_fit_into_packets() {
     for append in appends(&mut consensus) {
         assert!(append.encoded_bytes() <= 2 << 20, "{} bytes", append.encoded_bytes());
         assert_eq!(append.index + 1, next);
-        assert!(append.entries.iter().map(|entry| entry.index).eq(next..next + append.entries.len() as u64));
+        assert!(
+            append
+                .entries
+                .iter()
+                .map(|entry| entry.index)
+                .eq(next..next + append.entries.len() as u64)
+        );
         next += append.entries.len() as u64;
     }
     assert_eq!(next, last + 1, "all of it is under way");
@@ -232,7 +264,8 @@ fn a_heartbeat_carries_the_length_of_the_log() {
     says(&mut consensus);
     consensus.tick();
     let said = says(&mut consensus);
-    let heartbeats: Vec<_> = said.iter().filter(|(kind, _)| *kind == MessageKind::Heartbeat).collect();
+    let heartbeats: Vec<_> =
+        said.iter().filter(|(kind, _)| *kind == MessageKind::Heartbeat).collect();
     assert_eq!(heartbeats, [&(MessageKind::Heartbeat, length); 2], "{said:?}");
 }
 
@@ -241,8 +274,14 @@ fn a_heartbeat_response_waits_for_the_next_tick_if_nothing_depends_on_it() {
     let membership = Membership { voters: vec![1, 2], learners: Vec::new() };
     let hard = Hard { term: 2, vote: 2, commit: 7 };
     let entries = vec![entry(6, 2, "a"), entry(7, 2, "b")];
-    let restored =
-        Restored { hard, snapshot_index: 5, snapshot_term: 1, membership, entries, ..Restored::default() };
+    let restored = Restored {
+        hard,
+        snapshot_index: 5,
+        snapshot_term: 1,
+        membership,
+        entries,
+        ..Restored::default()
+    };
     let mut consensus = Consensus::new(1, restored, 0, Bugs::NONE);
     let heartbeat = |index, commit| Message {
         kind: MessageKind::Heartbeat,
@@ -321,8 +360,15 @@ fn a_replica_with_lost_entries_votes_by_their_terms_follows_and_never_leads() {
         only_follows: true,
     };
     let mut consensus = Consensus::new(1, restored, 0, Bugs::NONE);
-    let message =
-        |kind, term, index| Message { kind, from: 3, to: 1, term, index, log_term: 2, ..Message::default() };
+    let message = |kind, term, index| Message {
+        kind,
+        from: 3,
+        to: 1,
+        term,
+        index,
+        log_term: 2,
+        ..Message::default()
+    };
     for _ in 0..10 * ELECTION_TICKS {
         consensus.tick();
         assert_eq!(says(&mut consensus), [], "it requests no votes");

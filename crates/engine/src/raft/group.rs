@@ -113,8 +113,15 @@ impl Group {
     ///
     /// * `seed` decides election timeouts. Equal seeds and inputs give equal behaviour.
     /// * `announces_commits`: see [`Consensus::announcing_commits`].
-    pub fn new(replica: u64, restored: Restored, seed: u64, announces_commits: bool, bugs: Bugs) -> Self {
-        let consensus = Consensus::new(replica, restored, seed, bugs).announcing_commits(announces_commits);
+    pub fn new(
+        replica: u64,
+        restored: Restored,
+        seed: u64,
+        announces_commits: bool,
+        bugs: Bugs,
+    ) -> Self {
+        let consensus =
+            Consensus::new(replica, restored, seed, bugs).announcing_commits(announces_commits);
         Self {
             replica,
             seed,
@@ -304,7 +311,8 @@ impl Group {
             self.fed_as_of = self.fed_as_of.max(as_of);
             self.is_removed = false;
         }
-        let lags = message.snapshot.as_ref().is_some_and(|mark| mark.index > self.consensus.committed());
+        let lags =
+            message.snapshot.as_ref().is_some_and(|mark| mark.index > self.consensus.committed());
         if message.kind != MessageKind::Snapshot || !lags {
             self.consensus.step(message);
             return None;
@@ -335,7 +343,13 @@ impl Group {
     /// * `applied`: index of the leader's state. The announcement counts only if that is newer than
     ///   ours.
     /// * `may_leave`: the announcement can prove that this replica was removed.
-    pub fn membership_announced(&mut self, voters: &[u64], learners: &[u64], applied: u64, may_leave: bool) {
+    pub fn membership_announced(
+        &mut self,
+        voters: &[u64],
+        learners: &[u64],
+        applied: u64,
+        may_leave: bool,
+    ) {
         let belongs = voters.contains(&self.replica) || learners.contains(&self.replica);
         // Appends and announcements can overtake each other. A replica that receives entries was a
         // member then, even before it has the entry that says so, and may have confirmed some. Only
@@ -358,7 +372,8 @@ impl Group {
         if self.consensus.is_voter() {
             let voters = &self.membership().voters;
             let rank = voters.iter().position(|voter| *voter == self.replica).unwrap_or(0) as u64;
-            let turn = (rank + mix(self.seed ^ self.consensus.term().0)) % voters.len().max(1) as u64;
+            let turn =
+                (rank + mix(self.seed ^ self.consensus.term().0)) % voters.len().max(1) as u64;
             self.campaign_at = Some(now + Duration::from_millis(turn * STAGGER_MILLIS));
         }
     }
@@ -445,8 +460,9 @@ impl Group {
     pub fn is_membership_settled(&self) -> bool {
         let Some(index) = self.notes.membership_marked_at else { return false };
         let voters = &self.membership().voters;
-        let has_mark =
-            |voter: &&u64| self.consensus.progress(**voter).is_some_and(|progress| progress.matched >= index);
+        let has_mark = |voter: &&u64| {
+            self.consensus.progress(**voter).is_some_and(|progress| progress.matched >= index)
+        };
         voters.iter().filter(has_mark).count() * 2 > voters.len()
     }
 
@@ -479,8 +495,9 @@ impl Group {
     /// otherwise need a voter that is lost.
     fn can_spare(&self, voter: u64, is_up: &dyn Fn(NodeId) -> bool) -> bool {
         let rest = || self.membership().voters.iter().copied().filter(|other| *other != voter);
-        let is_here =
-            |other: &u64| *other == self.replica || is_up(node_of(*other)) && self.is_caught_up(*other);
+        let is_here = |other: &u64| {
+            *other == self.replica || is_up(node_of(*other)) && self.is_caught_up(*other)
+        };
         let here = rest().filter(is_here).count();
         here * 2 > rest().count()
     }
@@ -508,10 +525,12 @@ impl Group {
             return Step::Wait;
         }
         // Only this replica itself is left to remove. Another one has to become leader first.
-        let has_all =
-            |replica: &u64| self.membership().voters.contains(replica) && self.is_caught_up(*replica);
+        let has_all = |replica: &u64| {
+            self.membership().voters.contains(replica) && self.is_caught_up(*replica)
+        };
         let targets = || placement.voters.iter().copied().filter(has_all);
-        let target = targets().find(|replica| may_lead(node_of(*replica))).or_else(|| targets().next());
+        let target =
+            targets().find(|replica| may_lead(node_of(*replica))).or_else(|| targets().next());
         target.map_or(Step::Wait, Step::Transfer)
     }
 
@@ -538,7 +557,8 @@ impl Group {
                 && (self.is_caught_up(*replica) || self.bugs.has(Bug::PromoteEmptyReplica))
         };
         // A replaced disk never returns, so its vote is removed before the new one is added.
-        let is_replaced = |old: &u64| !is_wanted(old) && wanted().any(|new| node_of(new) == node_of(*old));
+        let is_replaced =
+            |old: &u64| !is_wanted(old) && wanted().any(|new| node_of(new) == node_of(*old));
         let next = placement.voters.iter().copied().find(is_ready);
         match (next, voters.iter().copied().find(is_replaced)) {
             (Some(_), Some(old)) if self.can_spare(old, is_up) => return Some(Change::Remove(old)),
@@ -561,7 +581,9 @@ impl Group {
         let voters = &self.membership().voters;
         let is_complete = placement.voters.iter().all(|replica| voters.contains(replica));
         let is_surplus = |replica: &u64| {
-            !placement.voters.contains(replica) && *replica != self.replica && self.can_spare(*replica, is_up)
+            !placement.voters.contains(replica)
+                && *replica != self.replica
+                && self.can_spare(*replica, is_up)
         };
         voters.iter().copied().find(is_surplus).filter(|_| is_complete)
     }
@@ -585,13 +607,18 @@ impl Group {
         }
         // A replica under repair refuses leadership, and nothing can be written during the attempt.
         let has_refused = |replica: u64| {
-            self.notes.transfer.is_some_and(|(target, at)| target == replica && now.since(at) < REFUSAL_TIME)
+            self.notes
+                .transfer
+                .is_some_and(|(target, at)| target == replica && now.since(at) < REFUSAL_TIME)
         };
-        let fits =
-            |replica: &u64| *replica != self.replica && self.is_caught_up(*replica) && !has_refused(*replica);
+        let fits = |replica: &u64| {
+            *replica != self.replica && self.is_caught_up(*replica) && !has_refused(*replica)
+        };
         let voters = &self.membership().voters;
         let target = match preferred {
-            Some(replica) => Some(replica).filter(|replica| voters.contains(replica) && fits(replica)),
+            Some(replica) => {
+                Some(replica).filter(|replica| voters.contains(replica) && fits(replica))
+            }
             None => voters.iter().copied().find(fits),
         };
         if let Some(target) = target {

@@ -37,7 +37,8 @@ impl Membership {
     /// The membership after `change`. Applying a series of changes again, in order, gives the same
     /// result.
     pub fn after(mut self, change: Change) -> Self {
-        let (Change::AddLearner(replica) | Change::Promote(replica) | Change::Remove(replica)) = change;
+        let (Change::AddLearner(replica) | Change::Promote(replica) | Change::Remove(replica)) =
+            change;
         self.voters.retain(|other| *other != replica);
         self.learners.retain(|other| *other != replica);
         match change {
@@ -107,7 +108,8 @@ pub struct Placement {
 impl Placement {
     /// Whether `membership` matches the placement.
     pub fn is_met(&self, membership: &Membership) -> bool {
-        let same = |a: &[u64], b: &[u64]| a.len() == b.len() && a.iter().all(|each| b.contains(each));
+        let same =
+            |a: &[u64], b: &[u64]| a.len() == b.len() && a.iter().all(|each| b.contains(each));
         same(&self.voters, &membership.voters) && same(&self.learners, &membership.learners)
     }
 }

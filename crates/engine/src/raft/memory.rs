@@ -36,7 +36,10 @@ impl Memory {
 
     pub(super) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
-        assert!(first.index > self.floor.0 && first.index <= self.last() + 1, "entries follow without a gap");
+        assert!(
+            first.index > self.floor.0 && first.index <= self.last() + 1,
+            "entries follow without a gap"
+        );
         while self.last() >= first.index {
             let gone = self.entries.pop_back().expect("the last is above the floor");
             self.entry_bytes -= cost(&gone);
@@ -82,7 +85,11 @@ impl Storage for Memory {
         if low <= self.floor.0 {
             return Err(raft::Error::Store(StorageError::Compacted));
         }
-        assert!(high <= self.last() + 1, "asked for entries below {high}, the last is {}", self.last());
+        assert!(
+            high <= self.last() + 1,
+            "asked for entries below {high}, the last is {}",
+            self.last()
+        );
         let max_size = max_size.into().unwrap_or(u64::MAX);
         let mut size = 0u64;
         let mut found = Vec::new();

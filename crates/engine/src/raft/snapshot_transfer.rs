@@ -67,7 +67,8 @@ impl SnapshotSenders {
         (index, term): (u64, u64),
         received: u32,
     ) -> Vec<SnapshotPart> {
-        let sender = self.0.get_mut(&to).filter(|sender| (sender.index, sender.term) == (index, term));
+        let sender =
+            self.0.get_mut(&to).filter(|sender| (sender.index, sender.term) == (index, term));
         let Some(sender) = sender else { return Vec::new() };
         sender.requested_at = now;
         self.next_parts(to, received)
@@ -77,7 +78,8 @@ impl SnapshotSenders {
         let Some(sender) = self.0.get_mut(&to) else { return Vec::new() };
         let parts = sender.bytes.len().div_ceil(PART_BYTES) as u32;
         // Parts that were not sent cannot have arrived.
-        let until = (received.min(sender.parts_sent) + PARTS_AHEAD).min(parts).max(sender.parts_sent);
+        let until =
+            (received.min(sender.parts_sent) + PARTS_AHEAD).min(parts).max(sender.parts_sent);
         let next = std::mem::replace(&mut sender.parts_sent, until)..until;
         let SnapshotSender { index, term, .. } = *sender;
         let part = |part: u32| {

@@ -3,7 +3,8 @@
 
 use bytes::Bytes;
 use raft::eraftpb::{
-    self, ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType, MessageType, Snapshot,
+    self, ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType, MessageType,
+    Snapshot,
 };
 use swarmmq_protocol::consensus::{EntryKind, Message, MessageKind, SnapshotMark};
 
@@ -16,7 +17,8 @@ pub(super) fn change_to_raft(change: Change) -> ConfChangeV2 {
         Change::Promote(replica) => (ConfChangeType::AddNode, replica),
         Change::Remove(replica) => (ConfChangeType::RemoveNode, replica),
     };
-    let single = ConfChangeSingle { change_type: kind, node_id: replica, ..ConfChangeSingle::default() };
+    let single =
+        ConfChangeSingle { change_type: kind, node_id: replica, ..ConfChangeSingle::default() };
     ConfChangeV2 { changes: vec![single].into(), ..ConfChangeV2::default() }
 }
 
@@ -28,9 +30,13 @@ pub(super) fn to_raft(entry: LogEntry) -> Entry {
         EntryKind::Normal => {
             Entry { entry_type: EntryType::EntryNormal, index, term, data, ..Entry::default() }
         }
-        EntryKind::Membership => {
-            Entry { entry_type: EntryType::EntryConfChangeV2, index, term, context: data, ..Entry::default() }
-        }
+        EntryKind::Membership => Entry {
+            entry_type: EntryType::EntryConfChangeV2,
+            index,
+            term,
+            context: data,
+            ..Entry::default()
+        },
     }
 }
 
@@ -87,7 +93,8 @@ const KINDS: [(MessageKind, MessageType); 11] = [
 /// Converts a received message and copies its entries. They stay in memory for long, and slices of
 /// a socket buffer would keep the whole buffer, which mostly holds unrelated deliveries.
 pub(super) fn message_to_raft(message: Message) -> eraftpb::Message {
-    let kind = KINDS.iter().find(|(ours, _)| *ours == message.kind).expect("only these kinds travel").1;
+    let kind =
+        KINDS.iter().find(|(ours, _)| *ours == message.kind).expect("only these kinds travel").1;
     let mut raft = eraftpb::Message {
         msg_type: kind,
         from: message.from,
@@ -101,7 +108,12 @@ pub(super) fn message_to_raft(message: Message) -> eraftpb::Message {
         reject_hint: message.reject_hint,
         request_snapshot: message.request_snapshot,
         context: message.context,
-        entries: message.entries.into_iter().map(|entry| to_raft(apart(entry))).collect::<Vec<_>>().into(),
+        entries: message
+            .entries
+            .into_iter()
+            .map(|entry| to_raft(apart(entry)))
+            .collect::<Vec<_>>()
+            .into(),
         ..eraftpb::Message::default()
     };
     if let Some(mark) = message.snapshot {
@@ -142,8 +154,10 @@ mod tests {
     #[test]
     fn a_received_entry_does_not_keep_the_socket_buffer_in_memory() {
         let mut read = Bytes::from(vec![7; 1 << 20]);
-        let entry = LogEntry { index: 1, term: 1, kind: EntryKind::Normal, data: read.split_to(100) };
-        let message = Message { kind: MessageKind::Append, entries: vec![entry], ..Message::default() };
+        let entry =
+            LogEntry { index: 1, term: 1, kind: EntryKind::Normal, data: read.split_to(100) };
+        let message =
+            Message { kind: MessageKind::Append, entries: vec![entry], ..Message::default() };
         let raft = message_to_raft(message);
         assert_eq!(raft.get_entries()[0].data, [7; 100][..]);
         assert!(read.is_unique(), "what was read can be given back");

@@ -122,8 +122,13 @@ impl Audit {
         }
         for (code, count) in std::mem::take(&mut self.others) {
             let all = "*".to_owned();
-            let seen =
-                Seen { source: None, principal: all.clone(), verb: "*", address: all, code: Some(code) };
+            let seen = Seen {
+                source: None,
+                principal: all.clone(),
+                verb: "*",
+                address: all,
+                code: Some(code),
+            };
             self.lines.push(AuditRecord { at, seen, count });
         }
     }
@@ -159,7 +164,10 @@ mod tests {
         (1..=500).for_each(|ms| audit.note(at(ms), refused("till")));
         assert_eq!((audit.take(at(500)), audit.wake()), (vec![], Some(at(1000).monotonic)));
         let lines = audit.take(at(1000));
-        assert_eq!(lines, [AuditRecord { at: WallTime(51_000), seen: refused("till"), count: 500 }]);
+        assert_eq!(
+            lines,
+            [AuditRecord { at: WallTime(51_000), seen: refused("till"), count: 500 }]
+        );
         assert_eq!((audit.take(at(2000)), audit.wake()), (vec![], None));
         assert_eq!(audit.refusals["not_allowed"], 501);
     }

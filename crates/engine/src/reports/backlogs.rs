@@ -111,7 +111,9 @@ impl Shards {
             for queue in shard.state().queues.values() {
                 // Most queues are far from their limit and cost only this check. Dead letters are
                 // never refused.
-                if queue.bytes < queue.settings.backlog_bytes_max / 2 || queue.address.is_dead_letter() {
+                if queue.bytes < queue.settings.backlog_bytes_max / 2
+                    || queue.address.is_dead_letter()
+                {
                     continue;
                 }
                 found.extend(backlog_of(shard, queue).filter(Backlog::is_nearly_full));
@@ -125,7 +127,12 @@ impl Shards {
 
 impl Reports {
     /// Stores the report of another node.
-    pub(crate) fn backlogs_reported(&mut self, cx: &mut Context, from: NodeId, backlogs: Vec<Backlog>) {
+    pub(crate) fn backlogs_reported(
+        &mut self,
+        cx: &mut Context,
+        from: NodeId,
+        backlogs: Vec<Backlog>,
+    ) {
         self.backlogs.received.insert(from, (cx.now.monotonic, backlogs));
     }
 
@@ -162,7 +169,11 @@ impl Reports {
             }
         }
         let problem = |backlog: Backlog| Problem {
-            severity: if backlog.bytes >= backlog.bytes_max { Severity::Critical } else { Severity::Warning },
+            severity: if backlog.bytes >= backlog.bytes_max {
+                Severity::Critical
+            } else {
+                Severity::Warning
+            },
             node: None,
             what: backlog.what(),
             meaning: backlog.meaning(cx.now.wall),

@@ -1,13 +1,13 @@
-//! Load of this node, as it measures it itself: how late its event loop runs, how long its disk takes,
-//! and how many requests fail.
+//! Load of this node, as it measures it itself: how late its event loop runs, how long its disk
+//! takes, and how many requests fail.
 
 use std::time::Duration;
 
 use swarmmq_protocol::{histogram::Histogram, time::Instant};
 
 use crate::{
-    leader::AnswerCounts, membership::signed_reports::Load, routing::link_measurements::PROBE_INTERVAL,
-    smoothing::Peak,
+    leader::AnswerCounts, membership::signed_reports::Load,
+    routing::link_measurements::PROBE_INTERVAL, smoothing::Peak,
 };
 
 /// Time without writes after which older disk measurements are gradually forgotten, because only
@@ -27,8 +27,8 @@ pub(crate) struct OwnLoad {
     sampled_syncs: [Duration; 3],
     /// Longest sync since the last sample.
     longest_sync: Option<Duration>,
-    /// Set while nothing is written. The peak cannot fall then, so one burst of slow syncs would count
-    /// in sample after sample. Only what several samples have measured is reported.
+    /// Set while nothing is written. The peak cannot fall then, so one burst of slow syncs would
+    /// count in sample after sample. Only what several samples have measured is reported.
     idle_limit_us: Option<u32>,
     /// Since when a batch is being written.
     writing_since: Option<Instant>,
@@ -123,7 +123,8 @@ impl OwnLoad {
     /// Counts the time of an unfinished write as a lower bound, because a stalled disk reports
     /// nothing.
     fn sample_disk(&mut self, now: Instant) {
-        let measured = self.longest_sync.take().max(self.writing_since.map(|since| now.since(since)));
+        let measured =
+            self.longest_sync.take().max(self.writing_since.map(|since| now.since(since)));
         if let Some(time) = measured {
             self.sampled_syncs = [time, self.sampled_syncs[0], self.sampled_syncs[1]];
         }

@@ -42,7 +42,8 @@ pub type Labels = Vec<(&'static str, String)>;
 pub struct Metric {
     /// Name, with the unit.
     pub name: &'static str,
-    /// One for each combination of labels. An age is given as its start, in milliseconds since 1970.
+    /// One for each combination of labels. An age is given as its start, in milliseconds
+    /// since 1970.
     pub samples: Vec<(Labels, f64)>,
     /// In place of `samples`, if it is a histogram.
     pub histograms: Vec<(Labels, Distribution)>,
@@ -61,7 +62,10 @@ impl Metric {
 
     /// A metric without labels, whose value may be unknown.
     pub fn known(name: &'static str, value: Option<f64>) -> Self {
-        Self { samples: Vec::from_iter(value.map(|value| (Labels::new(), value))), ..Self::new(name) }
+        Self {
+            samples: Vec::from_iter(value.map(|value| (Labels::new(), value))),
+            ..Self::new(name)
+        }
     }
 
     /// A metric with one label.
@@ -96,7 +100,8 @@ fn labelled<T>(
 
 /// Until the confirmation, the first delivery and the settlement.
 pub(crate) fn latencies(this: &Node) -> [Latency; 3] {
-    let of_shards = |which: usize| Latency::sum(this.shards().iter().map(|shard| shard.latencies()[which]));
+    let of_shards =
+        |which: usize| Latency::sum(this.shards().iter().map(|shard| shard.latencies()[which]));
     [this.clients.confirmations.latency.clone(), of_shards(0), of_shards(1)]
 }
 
@@ -107,9 +112,15 @@ fn latency_metrics(this: &Node) -> Vec<Metric> {
         ("swarmmq_settle_seconds", "swarmmq_address_settle_seconds"),
     ];
     let both = |((all, each), latency): (_, Latency)| {
-        [Metric::histogram(all, latency.all), Metric::histograms(each, "address", latency.by_address)]
+        [
+            Metric::histogram(all, latency.all),
+            Metric::histograms(each, "address", latency.by_address),
+        ]
     };
-    let lag = Metric::histogram("swarmmq_loop_lag_seconds", this.reports.load.lag_histogram.clone().into());
+    let lag = Metric::histogram(
+        "swarmmq_loop_lag_seconds",
+        this.reports.load.lag_histogram.clone().into(),
+    );
     names.into_iter().zip(latencies(this)).flat_map(both).chain([lag]).collect()
 }
 
@@ -159,9 +170,12 @@ impl Shards {
         let mut dead = Metric::new("swarmmq_group_dead_lettered_messages");
         let addresses = &self.cluster_shard().state().catalog.addresses;
         let count: usize = addresses.values().map(|entry| entry.groups.len()).sum();
-        let groups = addresses.iter().flat_map(|(a, entry)| entry.groups.keys().map(move |group| (a, group)));
+        let groups = addresses
+            .iter()
+            .flat_map(|(a, entry)| entry.groups.keys().map(move |group| (a, group)));
         let mut counted_max = COUNTED_MAX;
-        let mut listed = if count > GROUPS_LISTED_MAX { self.groups_behind(now) } else { BTreeSet::new() };
+        let mut listed =
+            if count > GROUPS_LISTED_MAX { self.groups_behind(now) } else { BTreeSet::new() };
         listed.extend(groups.take(GROUPS_LISTED_MAX));
         for (address, group) in listed {
             let figures = self.figures(address, group, &mut counted_max);
@@ -186,18 +200,26 @@ impl Shards {
 
     fn groups_behind(&self, now: WallTime) -> BTreeSet<(&Address, &GroupName)> {
         let is_old = |message: &&Message| now.since(message.published_at) >= BEHIND;
+        let queues = self
+            .iter()
+            .filter(|shard| shard.is_serving())
+            .flat_map(|shard| shard.state().queues.values());
         let queues =
-            self.iter().filter(|shard| shard.is_serving()).flat_map(|shard| shard.state().queues.values());
-        let queues = queues.filter(|queue| queue.messages.values().next().as_ref().is_some_and(is_old));
+            queues.filter(|queue| queue.messages.values().next().as_ref().is_some_and(is_old));
         let groups = queues.flat_map(|queue| queue.groups.iter().map(move |group| (queue, group)));
         let mut behind: BinaryHeap<_> = groups
             .take(COUNTED_MAX)
             .filter_map(|(queue, (name, group))| {
-                Some(Reverse((queue.oldest_wanted(group).filter(is_old)?.published_at, &queue.address, name)))
+                Some(Reverse((
+                    queue.oldest_wanted(group).filter(is_old)?.published_at,
+                    &queue.address,
+                    name,
+                )))
             })
             .collect();
         let mut worst = BTreeSet::new();
-        while let Some(Reverse((_, address, name))) = behind.pop().filter(|_| worst.len() < GROUPS_BEHIND_MAX)
+        while let Some(Reverse((_, address, name))) =
+            behind.pop().filter(|_| worst.len() < GROUPS_BEHIND_MAX)
         {
             worst.insert((address, name));
         }
@@ -208,7 +230,8 @@ impl Shards {
     fn figures(&self, address: &Address, group: &GroupName, budget: &mut usize) -> Figures {
         let mut figures = Figures::default();
         for shard in self.iter().filter(|shard| shard.is_serving()) {
-            if let Some(queue) = shard.state().queues.get(address).filter(|it| it.groups.contains_key(group))
+            if let Some(queue) =
+                shard.state().queues.get(address).filter(|it| it.groups.contains_key(group))
             {
                 figures.add_within(shard, queue, group, budget);
             }
@@ -230,24 +253,36 @@ pub fn report(this: &Node) -> Report {
     if this.storage.is_below_reserve() {
         problems.push("the disk is below its reserve: publishes are refused".to_owned());
     }
-    let mut problems: Vec<_> = problems.into_iter().map(|what| (Severity::Critical, what)).collect();
-    problems.extend(clock_problems(this).into_iter().map(|problem| (problem.severity, problem.what)));
+    let mut problems: Vec<_> =
+        problems.into_iter().map(|what| (Severity::Critical, what)).collect();
+    problems
+        .extend(clock_problems(this).into_iter().map(|problem| (problem.severity, problem.what)));
     if this.peers.overlay().fitness().is_slow(this.context.config.node) {
         problems.push((
             Severity::Degraded,
             "this node is slow: others lead in its place where they can".to_owned(),
         ));
     }
-    let own = [this.clients.connection_problem(&this.context), this.history.problem(this.context.me())];
+    let own =
+        [this.clients.connection_problem(&this.context), this.history.problem(this.context.me())];
     let own = this.reports.host.iter().chain(own.iter().flatten());
     problems.extend(own.map(|problem| (problem.severity, format!("this node {}", problem.what))));
     let unready = unready(this);
-    Report { ready: unready.is_none(), reason: unready.unwrap_or_default(), problems, metrics: metrics(this) }
+    Report {
+        ready: unready.is_none(),
+        reason: unready.unwrap_or_default(),
+        problems,
+        metrics: metrics(this),
+    }
 }
 
 fn metrics(this: &Node) -> Vec<Metric> {
     let mut metrics = message_counters(this);
-    metrics.push(by_reason("swarmmq_messages_rejected_total", "code", &this.clients.totals.refused));
+    metrics.push(by_reason(
+        "swarmmq_messages_rejected_total",
+        "code",
+        &this.clients.totals.refused,
+    ));
     metrics.extend(other_counters(this));
     metrics.push(by_reason("swarmmq_refusals_total", "reason", &this.reports.audit.refusals));
     metrics.extend(this.peers.metrics(&this.context));
@@ -259,7 +294,11 @@ fn metrics(this: &Node) -> Vec<Metric> {
 }
 
 /// A counter with one series for each reason.
-fn by_reason(name: &'static str, label: &'static str, counts: &BTreeMap<&'static str, u64>) -> Metric {
+fn by_reason(
+    name: &'static str,
+    label: &'static str,
+    counts: &BTreeMap<&'static str, u64>,
+) -> Metric {
     Metric::by(name, label, counts.iter().map(|(reason, count)| (reason, *count as f64)))
 }
 
@@ -284,7 +323,10 @@ fn other_counters(this: &Node) -> Vec<Metric> {
         Metric::of("swarmmq_connections_accepted_total", clients.connections),
         Metric::of("swarmmq_connections_refused_total", clients.refused_connections),
         Metric::of("swarmmq_frames_malformed_total", clients.malformed),
-        Metric::of("swarmmq_traces_dropped_total", this.shards().iter().map(Shard::traces_dropped).sum()),
+        Metric::of(
+            "swarmmq_traces_dropped_total",
+            this.shards().iter().map(Shard::traces_dropped).sum(),
+        ),
         Metric::of("swarmmq_pauses_total", clients.pauses),
         Metric::of("swarmmq_log_snapshots_total", this.storage.snapshots_total),
         Metric::of("swarmmq_log_messages_copied_total", this.storage.copies_total),
@@ -310,7 +352,11 @@ fn gauges(this: &Node) -> Vec<Metric> {
         Metric::of("swarmmq_shards", this.context.shards.len() as u64),
         Metric::of(
             "swarmmq_shards_leaderless",
-            this.context.shards.indices().filter(|shard| heard_leader(this, *shard).is_none()).count() as u64,
+            this.context
+                .shards
+                .indices()
+                .filter(|shard| heard_leader(this, *shard).is_none())
+                .count() as u64,
         ),
         Metric::of("swarmmq_shards_serving", serving as u64),
         Metric::of("swarmmq_peers", this.context.reach.links().len() as u64),
@@ -334,7 +380,8 @@ pub(crate) struct Figures {
 }
 
 impl Figures {
-    /// Adds the figures of one shard. Panics if the group does not exist there. Cost: [`Queue::lag`].
+    /// Adds the figures of one shard. Panics if the group does not exist there. Cost:
+    /// [`Queue::lag`].
     pub(crate) fn add(&mut self, shard: &Shard, queue: &Queue, name: &GroupName) {
         self.add_within(shard, queue, name, &mut { usize::MAX });
     }
@@ -342,7 +389,8 @@ impl Figures {
     fn add_within(&mut self, shard: &Shard, queue: &Queue, name: &GroupName, budget: &mut usize) {
         let group = &queue.groups[name];
         self.lag += queue.bounded_lag(group, budget).0;
-        self.oldest = earlier(self.oldest, queue.oldest_wanted(group).map(|oldest| oldest.published_at));
+        self.oldest =
+            earlier(self.oldest, queue.oldest_wanted(group).map(|oldest| oldest.published_at));
         self.leased += shard.leased(&queue.address, name);
         self.dead_lettered += group.dead_lettered;
         self.consumers = self.consumers.max(shard.consumers(&queue.address, name));
@@ -380,7 +428,10 @@ mod tests {
             accepted_as: swarmmq_protocol::id::Offset(0),
         };
         let messages = offsets.map(|offset| (offset, message.clone())).collect();
-        Queue { messages, ..Queue::new(Address::parse("a").unwrap(), Order::Total, Settings::default(), 1) }
+        Queue {
+            messages,
+            ..Queue::new(Address::parse("a").unwrap(), Order::Total, Settings::default(), 1)
+        }
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Collects the overview for the dashboard and `swarmmq top`.
 //!
-//! A request is answered at once from the latest reports of the nodes, and asks them for new ones at
-//! most once a second. So it needs no quorum, and without viewers nothing is done.
+//! A request is answered at once from the latest reports of the nodes, and asks them for new ones
+//! at most once a second. So it needs no quorum, and without viewers nothing is done.
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
@@ -11,8 +11,8 @@ use swarmmq_protocol::{
     id::{Address, GroupName, NodeId, ShardId},
     overrides::Subject,
     overview::{
-        ADDRESSES_MAX, AddressOverview, GroupOverview, NodeOverview, NodeReport, Overview, PeerOverview,
-        Rates,
+        ADDRESSES_MAX, AddressOverview, GroupOverview, NodeOverview, NodeReport, Overview,
+        PeerOverview, Rates,
     },
     packet::Class,
     route::Route,
@@ -39,7 +39,8 @@ const SEARCHES_MAX: usize = 6;
 const GROUPS_MAX: usize = 3;
 /// Messages that are counted for one report: about 0.3 ms. Each group may count a few more.
 const COUNTED_MAX: usize = 1 << 15;
-/// A group is a finding when its oldest message has waited this long, or a third of it without a consumer.
+/// A group is a finding when its oldest message has waited this long, or a third of it without a
+/// consumer.
 const BEHIND_MS: u64 = 30_000;
 
 /// The report of one node, with the addresses in the shards that it leads.
@@ -63,7 +64,8 @@ struct Search {
 pub(crate) struct Overviews(BTreeMap<String, Search>);
 
 impl Overviews {
-    /// Asks the other nodes if that is due, and returns whether it was. `None`: there are too many searches.
+    /// Asks the other nodes if that is due, and returns whether it was. `None`: there are too many
+    /// searches.
     pub(crate) fn request(&mut self, cx: &mut Context, search: &str) -> Option<bool> {
         let now = cx.now.monotonic;
         self.0.retain(|text, known| {
@@ -80,12 +82,22 @@ impl Overviews {
             }
         }
         for node in cx.reach.nodes() {
-            cx.actions.send(node, Class::Settlement, PeerMessage::OverviewWanted(search.to_owned()));
+            cx.actions.send(
+                node,
+                Class::Settlement,
+                PeerMessage::OverviewWanted(search.to_owned()),
+            );
         }
         Some(true)
     }
 
-    pub(crate) fn reported(&mut self, now: Instant, from: NodeId, search: &str, part: OverviewPart) {
+    pub(crate) fn reported(
+        &mut self,
+        now: Instant,
+        from: NodeId,
+        search: &str,
+        part: OverviewPart,
+    ) {
         if let Some(known) = self.0.get_mut(search) {
             known.parts.insert(from, (now, part));
         }
@@ -120,7 +132,8 @@ pub(crate) fn part(this: &Node, search: &str) -> OverviewPart {
     let led: Vec<&Shard> = cx.shards.iter().filter(|shard| shard.is_serving()).collect();
     let mut counted_left = COUNTED_MAX;
     let row = |address: Address| {
-        let mut row = AddressOverview { address: address.to_string(), ..AddressOverview::default() };
+        let mut row =
+            AddressOverview { address: address.to_string(), ..AddressOverview::default() };
         let dead = address.dead_letter();
         for (shard, queue) in
             led.iter().filter_map(|shard| Some((shard, shard.state().queues.get(&address)?)))
@@ -135,7 +148,13 @@ pub(crate) fn part(this: &Node, search: &str) -> OverviewPart {
                 (queue.messages.len() as u64, dead.map_or(0, |dead| dead.messages.len() as u64));
             add(
                 &mut row,
-                &AddressOverview { messages, bytes: queue.bytes, dead_letters, groups, ..Default::default() },
+                &AddressOverview {
+                    messages,
+                    bytes: queue.bytes,
+                    dead_letters,
+                    groups,
+                    ..Default::default()
+                },
             );
         }
         // More than are shown, because another leader may rank them differently.
@@ -152,9 +171,14 @@ pub(crate) fn part(this: &Node, search: &str) -> OverviewPart {
 /// The addresses that have waited longest here, and the first ones by name.
 fn important_addresses(cx: &Context, led: &[&Shard], search: &str) -> Vec<Address> {
     let queues = led.iter().flat_map(|shard| shard.state().queues.values());
-    let filled = queues.filter(|queue| !queue.messages.is_empty() && matches(search, &queue.address));
+    let filled =
+        queues.filter(|queue| !queue.messages.is_empty() && matches(search, &queue.address));
     let oldest = |queue: &Queue| {
-        queue.groups.values().filter_map(|group| Some(queue.oldest_wanted(group)?.published_at.0)).min()
+        queue
+            .groups
+            .values()
+            .filter_map(|group| Some(queue.oldest_wanted(group)?.published_at.0))
+            .min()
     };
     let mut ranked: std::collections::BinaryHeap<_> =
         filled.map(|queue| Reverse((oldest(queue).unwrap_or(u64::MAX), &queue.address))).collect();
@@ -216,8 +240,9 @@ fn add(sum: &mut AddressOverview, more: &AddressOverview) {
 
 /// Ranks by whole seconds, so that rows without a backlog keep their places.
 fn keep_worst_groups(row: &mut AddressOverview, most: usize) {
-    let rank =
-        |group: &GroupOverview| (group.oldest_ms >= 1_000).then_some((group.oldest_ms / 1_000, group.lag));
+    let rank = |group: &GroupOverview| {
+        (group.oldest_ms >= 1_000).then_some((group.oldest_ms / 1_000, group.lag))
+    };
     row.groups.sort_unstable_by(|a, b| rank(b).cmp(&rank(a)).then(a.group.cmp(&b.group)));
     row.groups.truncate(most);
 }
@@ -233,7 +258,12 @@ pub(crate) fn overview(this: &Node, search: &str) -> Overview {
     let recent: Vec<&OverviewPart> =
         cx.reach.nodes().into_iter().chain([cx.me()]).filter_map(|node| of(node, RECENT)).collect();
     let node = |status: NodeStatus| NodeOverview {
-        client: catalog.members.nodes.get(&status.id).map(|member| member.client.clone()).unwrap_or_default(),
+        client: catalog
+            .members
+            .nodes
+            .get(&status.id)
+            .map(|member| member.client.clone())
+            .unwrap_or_default(),
         age_ms: parts.get(&status.id).map(|(at, _)| now.since(*at).as_millis() as u64),
         report: of(status.id, Duration::MAX).map(|part| part.report.clone()).unwrap_or_default(),
         status,
@@ -269,15 +299,19 @@ fn addresses(cx: &Context, parts: &[&OverviewPart], search: &str) -> Vec<Address
         let address = Address::parse(name).ok()?;
         let entry = cx.shards.cluster_shard().state().catalog.addresses.get(&address)?;
         keep_worst_groups(&mut row, groups_max(search));
-        let is_partial =
-            !missing.is_empty() && cx.shards.holding(&address).iter().any(|shard| missing.contains(shard));
+        let is_partial = !missing.is_empty()
+            && cx.shards.holding(&address).iter().any(|shard| missing.contains(shard));
         let (order, group_count) = (entry.order.text().to_owned(), entry.groups.len() as u64);
         Some(AddressOverview { address: name.to_owned(), order, is_partial, group_count, ..row })
     };
     let mut rows: Vec<(&str, AddressOverview)> = sums.into_iter().collect();
     rows.sort_unstable_by_key(|(name, row)| {
         (
-            Reverse((row.oldest_ms / 1_000, row.dead_letters > 0, row.groups.is_empty() && row.messages > 0)),
+            Reverse((
+                row.oldest_ms / 1_000,
+                row.dead_letters > 0,
+                row.groups.is_empty() && row.messages > 0,
+            )),
             *name,
         )
     });
@@ -288,24 +322,33 @@ fn warning(what: String, meaning: String, action: String) -> Problem {
     Problem { severity: Severity::Warning, node: None, what, meaning, action }
 }
 
-/// Links between running nodes that do not work well. `status` does not list them, because routes avoid them.
+/// Links between running nodes that do not work well. `status` does not list them, because routes
+/// avoid them.
 fn link_findings(nodes: &[NodeOverview]) -> Vec<Problem> {
     let runs = |node: &&NodeOverview| {
         !matches!(node.status.state, NodeState::Dead | NodeState::Suspect)
             && node.age_ms.is_some_and(|age| u128::from(age) < RECENT.as_millis())
     };
     // A slow node answers probes late, which says nothing about its links.
-    let is_slow = |id| nodes.iter().any(|node| node.status.id == id && node.status.state == NodeState::Slow);
+    let is_slow =
+        |id| nodes.iter().any(|node| node.status.id == id && node.status.state == NodeState::Slow);
     let mut found = BTreeMap::new();
-    for (from, to) in
-        nodes.iter().filter(runs).flat_map(|node| node.report.peers.iter().map(|to| (node.status.id, to)))
+    for (from, to) in nodes
+        .iter()
+        .filter(runs)
+        .flat_map(|node| node.report.peers.iter().map(|to| (node.status.id, to)))
     {
         let state = match to.link {
-            _ if to.is_avoided || !nodes.iter().filter(runs).any(|node| node.status.id == to.peer) => {
+            _ if to.is_avoided
+                || !nodes.iter().filter(runs).any(|node| node.status.id == to.peer) =>
+            {
                 continue;
             }
             LinkState::Up
-                if to.path.len() > 2 && to.since_ms > 5_000 && !is_slow(from) && !is_slow(to.peer) =>
+                if to.path.len() > 2
+                    && to.since_ms > 5_000
+                    && !is_slow(from)
+                    && !is_slow(to.peer) =>
             {
                 "is slower than a detour"
             }
@@ -331,9 +374,11 @@ fn link_findings(nodes: &[NodeOverview]) -> Vec<Problem> {
 
 /// The three groups that are furthest behind, if they are far.
 fn group_findings(addresses: &[AddressOverview]) -> Vec<Problem> {
-    let groups = addresses.iter().flat_map(|row| row.groups.iter().map(|group| (&row.address, group)));
-    let behind = groups
-        .filter(|(_, group)| group.oldest_ms >= if group.consumers == 0 { BEHIND_MS / 3 } else { BEHIND_MS });
+    let groups =
+        addresses.iter().flat_map(|row| row.groups.iter().map(|group| (&row.address, group)));
+    let behind = groups.filter(|(_, group)| {
+        group.oldest_ms >= if group.consumers == 0 { BEHIND_MS / 3 } else { BEHIND_MS }
+    });
     let finding = |(address, group): (&String, &GroupOverview)| {
         let (name, age) = (&group.group, time_text(group.oldest_ms.saturating_mul(1_000)));
         let waiting = format!(

@@ -89,7 +89,11 @@ impl Reports {
 }
 
 /// All problems of the cluster, the worst first.
-pub(crate) fn problems(this: &Node, nodes: &[NodeStatus], troubles: Vec<ShardTrouble>) -> Vec<Problem> {
+pub(crate) fn problems(
+    this: &Node,
+    nodes: &[NodeStatus],
+    troubles: Vec<ShardTrouble>,
+) -> Vec<Problem> {
     let mut all = own_problems(this);
     for node in nodes.iter().filter(|node| node.id != this.context.config.node) {
         let Some((at, problems)) = this.reports.problems.received.get(&node.id) else { continue };
@@ -103,15 +107,17 @@ pub(crate) fn problems(this: &Node, nodes: &[NodeStatus], troubles: Vec<ShardTro
     }
     all.extend(clock_problems(this));
     // A wrong clock already explains why a node does not lead.
-    let is_only_slow =
-        |node: &&NodeStatus| node.state == NodeState::Slow && this.clocks.error_ms(node.id).is_none();
+    let is_only_slow = |node: &&NodeStatus| {
+        node.state == NodeState::Slow && this.clocks.error_ms(node.id).is_none()
+    };
     all.extend(nodes.iter().filter(is_only_slow).map(|node| slow(node.id)));
     let dead = nodes
         .iter()
         .filter(|node| matches!(node.state, NodeState::Dead | NodeState::Suspect))
         .map(|node| node.id);
     let members = &this.context.shards.cluster_shard().state().catalog.members;
-    let (lost, absent): (Vec<NodeId>, Vec<NodeId>) = dead.partition(|node| members.lost.contains(node));
+    let (lost, absent): (Vec<NodeId>, Vec<NodeId>) =
+        dead.partition(|node| members.lost.contains(node));
     all.extend(lost.iter().map(|node| rebuilding(&this.context, *node)));
     // If replicas are missing only because a node is gone, the problem belongs to that node.
     let is_explained = |trouble: &ShardTrouble| {
@@ -120,10 +126,14 @@ pub(crate) fn problems(this: &Node, nodes: &[NodeStatus], troubles: Vec<ShardTro
             || trouble.missing.iter().any(|node| absent.contains(node));
         !trouble.missing.is_empty() && trouble.missing.iter().all(is_gone) && is_known
     };
-    let (mut explained, mut others): (Vec<_>, Vec<_>) = troubles.into_iter().partition(is_explained);
+    let (mut explained, mut others): (Vec<_>, Vec<_>) =
+        troubles.into_iter().partition(is_explained);
     explained.retain(|trouble| trouble.missing.iter().any(|node| absent.contains(node)));
     let is_here = |(node, member): &(&NodeId, &Member)| {
-        member.is_store() && !member.draining && !absent.contains(node) && !members.lost.contains(node)
+        member.is_store()
+            && !member.draining
+            && !absent.contains(node)
+            && !members.lost.contains(node)
     };
     let has_spare = members.nodes.iter().filter(is_here).count() >= usize::from(members.replicas);
     let rebuild_after = if has_spare { members.rebuild_after } else { Duration::ZERO };
@@ -144,6 +154,11 @@ pub(crate) fn problems(this: &Node, nodes: &[NodeStatus], troubles: Vec<ShardTro
         trouble.kind != ShardTroubleKind::Behind || !trouble.missing.iter().all(has_stopped)
     });
     all.extend(in_words(others));
+    in_order(all)
+}
+
+/// Each cause once, the worst first, with the name of its node.
+fn in_order(mut all: Vec<Problem>) -> Vec<Problem> {
     let mut seen: Vec<(Option<NodeId>, String)> = Vec::new();
     all.retain(|problem| {
         let cause = (problem.node, problem.what.clone());
@@ -199,9 +214,13 @@ pub(crate) fn clock_problems(this: &Node) -> Vec<Problem> {
 /// Whether the disk is full or nearly full.
 fn disk_problem(this: &Node) -> Option<Problem> {
     let reserve = this.context.config.reserve_bytes;
-    let free = this.storage.free_bytes().filter(|free| *free < reserve.saturating_mul(FILLING_RESERVES))?;
+    let free = this
+        .storage
+        .free_bytes()
+        .filter(|free| *free < reserve.saturating_mul(FILLING_RESERVES))?;
     let (severity, what, then) = if this.storage.is_below_reserve() {
-        let then = "shards refuse publishes if most of their replicas lack space; consuming continues";
+        let then =
+            "shards refuse publishes if most of their replicas lack space; consuming continues";
         (Severity::Critical, "has too little free disk space", then)
     } else {
         let then = "shards refuse publishes when most of their replicas are below the reserve";
@@ -253,7 +272,8 @@ pub(crate) fn own_problems(this: &Node) -> Vec<Problem> {
     problems.extend(this.clients.connection_problem(&this.context));
     let damage = this.context.shards.damage();
     if !damage.is_empty() {
-        let lacks = damage.iter().map(|(shard, lacks)| format!("{} lacks {lacks}", shard_name(*shard)));
+        let lacks =
+            damage.iter().map(|(shard, lacks)| format!("{} lacks {lacks}", shard_name(*shard)));
         problems.push(Problem {
             severity: Severity::Degraded,
             node: me,
@@ -274,9 +294,11 @@ pub(crate) fn own_problems(this: &Node) -> Vec<Problem> {
 fn not_joined(this: &Node) -> Option<Problem> {
     let members = &this.context.shards.cluster_shard().state().catalog.members;
     let is_missing = |node: &&NodeId| {
-        !members.nodes.contains_key(node) && !members.removed.iter().any(|(removed, _)| removed == *node)
+        !members.nodes.contains_key(node)
+            && !members.removed.iter().any(|(removed, _)| removed == *node)
     };
-    let missing: Vec<NodeId> = this.context.config.initial_nodes.iter().filter(is_missing).copied().collect();
+    let missing: Vec<NodeId> =
+        this.context.config.initial_nodes.iter().filter(is_missing).copied().collect();
     // This node does not know the members yet.
     if missing.is_empty() || members.nodes.is_empty() {
         return None;
@@ -305,7 +327,10 @@ fn rebuilding(cx: &Context, node: NodeId) -> Problem {
             left => format!("is lost: rebuilding {left} of {all} replicas on other nodes"),
         },
         meaning: "its replicas return to it when it responds again".to_owned(),
-        action: format!("start it, or remove it if it is lost for good: `swarmmq node remove {}`", node.0),
+        action: format!(
+            "start it, or remove it if it is lost for good: `swarmmq node remove {}`",
+            node.0
+        ),
     }
 }
 
@@ -391,7 +416,11 @@ fn draining(node: NodeId, member: Option<&Member>) -> Problem {
             "remove it when it is empty: `swarmmq node remove {0}`; or keep it: `swarmmq node drain {0} --undo`",
             node.0
         );
-        ("is draining", "its replicas move to other nodes; publishing and consuming continue", action)
+        (
+            "is draining",
+            "its replicas move to other nodes; publishing and consuming continue",
+            action,
+        )
     } else {
         (
             "is stopping",
@@ -449,8 +478,11 @@ fn in_words(troubles: Vec<ShardTrouble>) -> Vec<Problem> {
 /// Formats the shards of one kind as `shard 3`, `shards 3, 4` or `17 shards`. `None`: there are
 /// none.
 fn shards(troubles: &[ShardTrouble], is_of: impl Fn(ShardTroubleKind) -> bool) -> Option<String> {
-    let of_kind: Vec<ShardId> =
-        troubles.iter().filter(|trouble| is_of(trouble.kind)).map(|trouble| trouble.shard).collect();
+    let of_kind: Vec<ShardId> = troubles
+        .iter()
+        .filter(|trouble| is_of(trouble.kind))
+        .map(|trouble| trouble.shard)
+        .collect();
     Some(match of_kind.as_slice() {
         [] => return None,
         [one] => shard_name(*one),
@@ -463,5 +495,9 @@ fn shards(troubles: &[ShardTrouble], is_of: impl Fn(ShardTroubleKind) -> bool) -
 }
 
 pub(crate) fn shard_name(shard: ShardId) -> String {
-    if shard == ShardId::CLUSTER { "the cluster shard".to_owned() } else { format!("shard {}", shard.0) }
+    if shard == ShardId::CLUSTER {
+        "the cluster shard".to_owned()
+    } else {
+        format!("shard {}", shard.0)
+    }
 }

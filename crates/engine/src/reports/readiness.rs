@@ -23,8 +23,12 @@ pub(crate) fn unready(this: &Node) -> Option<String> {
     }
     match replicas_behind(this) {
         Some((0, _)) => None,
-        Some((behind, all)) => Some(format!("{behind} of {all} replicas of this node are not in sync yet")),
-        None => Some("the members of the cluster are not known yet: their metadata has no leader".to_owned()),
+        Some((behind, all)) => {
+            Some(format!("{behind} of {all} replicas of this node are not in sync yet"))
+        }
+        None => Some(
+            "the members of the cluster are not known yet: their metadata has no leader".to_owned(),
+        ),
     }
 }
 

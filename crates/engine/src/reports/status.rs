@@ -25,17 +25,22 @@ pub(crate) fn status(this: &Node) -> StatusReport {
         .map(|(node, member)| {
             let link = this.context.reach.hello(*node);
             let state = match () {
-                () if *node == me && this.context.is_draining || member.draining => NodeState::Draining,
+                () if *node == me && this.context.is_draining || member.draining => {
+                    NodeState::Draining
+                }
                 () if *node == me => NodeState::Alive,
                 () if link.is_none() => NodeState::Dead,
                 () => this.peers.state_of(*node),
             };
-            let is_slow =
-                this.peers.overlay().fitness().is_slow(*node) || this.clocks.error_ms(*node).is_some();
+            let is_slow = this.peers.overlay().fitness().is_slow(*node)
+                || this.clocks.error_ms(*node).is_some();
             let is_slow = state == NodeState::Alive && is_slow;
             let state = if is_slow { NodeState::Slow } else { state };
-            let version =
-                if *node == me { Some(&this.context.config.version) } else { link.map(|link| &link.version) };
+            let version = if *node == me {
+                Some(&this.context.config.version)
+            } else {
+                link.map(|link| &link.version)
+            };
             NodeStatus {
                 id: *node,
                 state,
@@ -72,7 +77,9 @@ pub(crate) fn survey(this: &Node, wanted: &Wanted) -> Bytes {
             let routes = Some(this.peers.overlay().routes(cx.now.monotonic));
             NodeRoutes { from: cx.me(), routes }.put(&mut out);
         }
-        Wanted::Explanation(to) => this.peers.overlay().explain(cx.now.monotonic, *to).put(&mut out),
+        Wanted::Explanation(to) => {
+            this.peers.overlay().explain(cx.now.monotonic, *to).put(&mut out)
+        }
         Wanted::Consumers(address, group) => {
             let consumers = this.clients.consumers_of(cx, address, group);
             out.put_u32(consumers.len() as u32);
@@ -112,13 +119,16 @@ fn shard_status(this: &Node, index: ShardIndex) -> (ShardStatus, Option<ShardTro
     let (voters, in_sync) = if shard.is_serving() {
         (names(&shard.membership().voters), names(&shard.in_sync()))
     } else {
-        let voters = view.map_or_else(|| names(&shard.membership().voters), |view| names(&view.voters));
+        let voters =
+            view.map_or_else(|| names(&shard.membership().voters), |view| names(&view.voters));
         // The report of a lost leader is outdated.
-        let in_sync = view.filter(|_| leader.is_some()).map_or_else(Vec::new, |view| names(&view.in_sync));
+        let in_sync =
+            view.filter(|_| leader.is_some()).map_or_else(Vec::new, |view| names(&view.in_sync));
         (voters, in_sync)
     };
     let in_sync: Vec<u16> = in_sync.into_iter().filter(|node| voters.contains(node)).collect();
-    let placement = &this.context.shards.cluster_shard().state().catalog.members.placement(shard.id()).voters;
+    let placement =
+        &this.context.shards.cluster_shard().state().catalog.members.placement(shard.id()).voters;
     let without = |has: &[u16], wanted: &[u16]| -> Vec<NodeId> {
         wanted.iter().filter(|node| !has.contains(node)).map(|node| NodeId(*node)).collect()
     };

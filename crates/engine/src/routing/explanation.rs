@@ -25,7 +25,8 @@ impl Routing {
     /// Path in use to every other known node, ordered by node.
     pub fn routes(&self, now: Instant, peers: &PeerStates<'_>) -> Vec<Route> {
         let topology = self.topology(now, peers);
-        let nodes: BTreeSet<NodeId> = peers.nodes().chain(self.selection.choices().keys().copied()).collect();
+        let nodes: BTreeSet<NodeId> =
+            peers.nodes().chain(self.selection.choices().keys().copied()).collect();
         let others = nodes.into_iter().filter(|node| *node != self.me);
         others.map(|node| self.route(now, &topology, node)).collect()
     }
@@ -56,8 +57,9 @@ impl Routing {
         let links = self.links_to_show(to, &candidates, &relays);
         let choice = self.selection.choices().get(&to);
         let streak = choice.map_or(0, |choice| choice.streak);
-        let streak_needed =
-            choice.map_or(Damping::DEFAULT.samples, |choice| choice.samples_needed(now, Damping::DEFAULT));
+        let streak_needed = choice.map_or(Damping::DEFAULT.samples, |choice| {
+            choice.samples_needed(now, Damping::DEFAULT)
+        });
         let next = match self.selection.is_frozen && !route.path.is_empty() {
             true => "only if it breaks: an operator has frozen the routes".to_owned(),
             false => next_change(&route, candidates.first(), (streak, streak_needed)),
@@ -67,8 +69,14 @@ impl Routing {
             worth_us: route.cost_us.and_then(|us| Damping::DEFAULT.worth_us(us)),
             streak,
             streak_needed,
-            links: links.into_iter().map(|(from, to)| self.link_view(now, peers, from, to)).collect(),
-            relays: relays.into_iter().filter_map(|node| self.relay_view(now, peers, node)).collect(),
+            links: links
+                .into_iter()
+                .map(|(from, to)| self.link_view(now, peers, from, to))
+                .collect(),
+            relays: relays
+                .into_iter()
+                .filter_map(|node| self.relay_view(now, peers, node))
+                .collect(),
             route,
             candidates,
             next,
@@ -84,7 +92,9 @@ impl Routing {
         relays: &[NodeId],
     ) -> Vec<(NodeId, NodeId)> {
         let mut links = vec![(self.me, to)];
-        links.extend(candidates.iter().flat_map(|candidate| candidate.path.windows(2)).map(|p| (p[0], p[1])));
+        links.extend(
+            candidates.iter().flat_map(|candidate| candidate.path.windows(2)).map(|p| (p[0], p[1])),
+        );
         links.extend(self.links.iter().map(|(node, _)| (self.me, node)));
         links.extend(relays.iter().map(|node| (*node, to)));
         let mut shown = BTreeSet::new();
@@ -92,7 +102,13 @@ impl Routing {
         links
     }
 
-    fn link_view(&self, now: Instant, peers: &PeerStates<'_>, from: NodeId, to: NodeId) -> LinkView {
+    fn link_view(
+        &self,
+        now: Instant,
+        peers: &PeerStates<'_>,
+        from: NodeId,
+        to: NodeId,
+    ) -> LinkView {
         let word = |by: NodeId, link: &LinkReport| LinkWord {
             by,
             rtt_us: link.rtt_us,
@@ -169,7 +185,8 @@ fn next_change(route: &Route, best: Option<&RouteCandidate>, (streak, needed): (
                 path_text(&best.path),
                 ms(best.cost_us())
             ),
-            _ => "a link on every path is avoided: the first path without one is taken at once".to_owned(),
+            _ => "a link on every path is avoided: the first path without one is taken at once"
+                .to_owned(),
         };
     }
     let failure = "at once if a link or relay on it fails or is to be avoided";
@@ -215,8 +232,11 @@ mod tests {
             changed_ms: 0,
             changes: 1,
         };
-        let best =
-            best.map(|(path, cost)| RouteCandidate { path: nodes(path), links_us: cost, relays_us: 0 });
+        let best = best.map(|(path, cost)| RouteCandidate {
+            path: nodes(path),
+            links_us: cost,
+            relays_us: 0,
+        });
         next_change(&route, best.as_ref(), (streak, Damping::DEFAULT.samples))
     }
 
@@ -225,15 +245,28 @@ mod tests {
         let detour: Option<(&[u16], u64)> = Some((&[1, 3, 2], 1_900));
         assert!(next(&[], None, None, 0).starts_with("the first path"));
         assert!(next(&[1, 2], None, detour, 0).contains("does not lead there any more"));
-        assert!(next(&[1, 2], Some(1_000_000), detour, 0).contains("1-3-2 is taken at once, for 1.90 ms"));
-        assert!(next(&[1, 2], Some(1_000_000), Some((&[1, 2], 1_000_000)), 0).contains("every path"));
-        assert!(next(&[1, 2], Some(200), Some((&[1, 2], 200)), 0).contains("no other can save enough"));
+        assert!(
+            next(&[1, 2], Some(1_000_000), detour, 0)
+                .contains("1-3-2 is taken at once, for 1.90 ms")
+        );
+        assert!(
+            next(&[1, 2], Some(1_000_000), Some((&[1, 2], 1_000_000)), 0).contains("every path")
+        );
+        assert!(
+            next(&[1, 2], Some(200), Some((&[1, 2], 200)), 0).contains("no other can save enough")
+        );
         let far = next(&[1, 2], Some(10_000), Some((&[1, 2], 10_000)), 0);
-        assert!(far.contains("costs 8.00 ms or less in 3 samples in a row, one every 200 ms"), "{far}");
+        assert!(
+            far.contains("costs 8.00 ms or less in 3 samples in a row, one every 200 ms"),
+            "{far}"
+        );
         let near = next(&[1, 2], Some(10_000), Some((&[1, 3, 2], 9_000)), 0);
         assert!(near.contains("costs 8.00 ms or less"), "a tenth is not enough: {near}");
         let better = next(&[1, 2], Some(10_000), detour, 1);
-        assert!(better.contains("1-3-2 costs 1.90 ms") && better.contains("after 2 more of 3"), "{better}");
+        assert!(
+            better.contains("1-3-2 costs 1.90 ms") && better.contains("after 2 more of 3"),
+            "{better}"
+        );
         let held = next(&[1, 2], Some(10_000), detour, 3);
         assert!(held.contains("with one of the next samples"), "{held}");
     }

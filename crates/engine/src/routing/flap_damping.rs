@@ -190,10 +190,19 @@ mod tests {
         let better = path(&[1, 3, 2], 7_000);
         let mut choice = chosen();
         assert!(!choice.update(at(200), RULES, Some(&better), Some(10_000), Some(&mut 1)));
-        assert!(!choice.update(at(210), RULES, Some(&better), Some(10_000), None), "no new measurement");
+        assert!(
+            !choice.update(at(210), RULES, Some(&better), Some(10_000), None),
+            "no new measurement"
+        );
         assert!(!choice.update(at(400), RULES, Some(&better), Some(10_000), Some(&mut 1)));
         assert!(
-            !choice.update(at(600), RULES, Some(&path(&[1, 3, 2], 9_000)), Some(10_000), Some(&mut 1)),
+            !choice.update(
+                at(600),
+                RULES,
+                Some(&path(&[1, 3, 2], 9_000)),
+                Some(10_000),
+                Some(&mut 1)
+            ),
             "a tenth"
         );
         assert!(!choice.update(at(800), RULES, Some(&better), Some(10_000), Some(&mut 1)));
@@ -208,11 +217,26 @@ mod tests {
         let better = path(&[1, 3, 2], 7_000);
         let mut choice = chosen();
         for sample in 1..=5 {
-            assert!(!choice.update(at(sample * 200), RULES, Some(&better), Some(10_000), Some(&mut 0)));
+            assert!(!choice.update(
+                at(sample * 200),
+                RULES,
+                Some(&better),
+                Some(10_000),
+                Some(&mut 0)
+            ));
         }
-        assert!(!choice.update(at(1_100), RULES, Some(&better), Some(10_000), None), "it is no sample");
+        assert!(
+            !choice.update(at(1_100), RULES, Some(&better), Some(10_000), None),
+            "it is no sample"
+        );
         let mut changes_left = 2;
-        assert!(choice.update(at(1_200), RULES, Some(&better), Some(10_000), Some(&mut changes_left)));
+        assert!(choice.update(
+            at(1_200),
+            RULES,
+            Some(&better),
+            Some(10_000),
+            Some(&mut changes_left)
+        ));
         assert_eq!(changes_left, 1);
         assert!(choice.update(at(1_300), RULES, Some(&path(&[1, 2], 9_000)), None, Some(&mut 0)));
     }
@@ -246,7 +270,13 @@ mod tests {
         choice.update(at(0), RULES, Some(&path(&[1, 2], 1_000)), None, Some(&mut 1));
         for step in 1..100 {
             let better = path(&[1, 3, 2], 10);
-            assert!(!choice.update(at(step * 200), RULES, Some(&better), Some(1_000), Some(&mut 1)));
+            assert!(!choice.update(
+                at(step * 200),
+                RULES,
+                Some(&better),
+                Some(1_000),
+                Some(&mut 1)
+            ));
         }
     }
 }

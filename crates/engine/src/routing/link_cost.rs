@@ -113,7 +113,8 @@ impl Routing {
         faults.note(LinkFault::Overridden, self.restricted.contains(&Subject::link(self.me, node)));
         faults.note(LinkFault::Unheard, !is_new && theirs.is_some_and(|theirs| !theirs.is_up));
         faults.note(LinkFault::Suppressed, link.failures.clone().is_suppressed(now));
-        let loss_permille = peers.loss_permille(node).max(theirs.map_or(0, |theirs| theirs.loss_permille));
+        let loss_permille =
+            peers.loss_permille(node).max(theirs.map_or(0, |theirs| theirs.loss_permille));
         LinkCost::new(link.message_rtt_us(now), loss_permille, faults)
     }
 
@@ -130,12 +131,19 @@ impl Routing {
         faults.note(LinkFault::Doubted, self.broken_links.contains_key(&(report.node, link.to)));
         faults.note(LinkFault::Gone, self.ended_processes.contains_key(&link.to));
         faults.note(LinkFault::DownByFrom, !link.is_up);
-        faults.note(LinkFault::Overridden, self.restricted.contains(&Subject::link(report.node, link.to)));
+        faults.note(
+            LinkFault::Overridden,
+            self.restricted.contains(&Subject::link(report.node, link.to)),
+        );
         faults.note(LinkFault::DownByTo, back.is_some_and(|back| !back.is_up));
         faults.note(LinkFault::Unreported, back.is_none());
         let rtt_us = link.rtt_us.max(back.map_or(0, |back| back.rtt_us));
         faults.note(LinkFault::Suppressed, rtt_us >= RTT_SUPPRESSED_US);
-        LinkCost::new(rtt_us, link.loss_permille.max(back.map_or(0, |back| back.loss_permille)), faults)
+        LinkCost::new(
+            rtt_us,
+            link.loss_permille.max(back.map_or(0, |back| back.loss_permille)),
+            faults,
+        )
     }
 
     /// Cost of the link between any two nodes.
@@ -160,16 +168,23 @@ impl Routing {
         path.windows(2).any(|pair| self.link_cost(now, peers, pair[0], pair[1]).loss_us > 0)
     }
 
-    /// What a link costs in the topology. While operators avoid anything, a link that carries nothing
-    /// costs more than any path that is only avoided: an override must not cut a node off.
+    /// What a link costs in the topology. While operators avoid anything, a link that carries
+    /// nothing costs more than any path that is only avoided: an override must not cut a node off.
     pub(super) fn ranked_us(&self, cost: LinkCost) -> Option<u32> {
-        let is_dead =
-            || cost.faults.iter().any(|fault| matches!(fault, LinkFault::Silent | LinkFault::Unheard));
-        cost.us().map(|us| if !self.restricted.is_empty() && is_dead() { us.max(DEAD_US) } else { us })
+        let is_dead = || {
+            cost.faults.iter().any(|fault| matches!(fault, LinkFault::Silent | LinkFault::Unheard))
+        };
+        cost.us()
+            .map(|us| if !self.restricted.is_empty() && is_dead() { us.max(DEAD_US) } else { us })
     }
 
     /// Cost of passing through the node that sent `report`.
-    pub(super) fn relay_cost(&self, now: Instant, peers: &PeerStates<'_>, report: &Report) -> RelayCost {
+    pub(super) fn relay_cost(
+        &self,
+        now: Instant,
+        peers: &PeerStates<'_>,
+        report: &Report,
+    ) -> RelayCost {
         RelayCost {
             lag_us: report.load.lag_us.min(LAG_US_MAX),
             is_router: report.roles & PeerHello::ROUTER != 0,

@@ -149,7 +149,8 @@ impl Link {
         self.heard_at = now;
         // A gap without an open probe says nothing.
         if self.unanswered > 0 && gap <= LATE_MAX {
-            self.gap_us = (self.gap_us - self.gap_us.div_ceil(GAP_DECAY)).max(gap.as_micros() as u64);
+            self.gap_us =
+                (self.gap_us - self.gap_us.div_ceil(GAP_DECAY)).max(gap.as_micros() as u64);
         }
     }
 
@@ -166,7 +167,8 @@ impl Link {
     /// Whether to probe the other end now. Plans the next probe.
     fn poll_probe(&mut self, now: Instant, me: NodeId) -> bool {
         let is_late = now.since(self.heard_at) >= PROBE_AFTER;
-        let is_due = self.next_probe <= now || (is_late && self.next_probe > now + PROBE_INTERVAL_QUIET);
+        let is_due =
+            self.next_probe <= now || (is_late && self.next_probe > now + PROBE_INTERVAL_QUIET);
         if is_due {
             // A silent link must answer probes before it is used again.
             self.next_probe = if is_late || self.is_silent() {
@@ -183,7 +185,8 @@ impl Link {
     ///
     /// * `heard_at`: when its other end was last heard over any path.
     fn update_state(&mut self, now: Instant, heard_at: impl Fn() -> Option<Instant>) -> bool {
-        let is_heard_elsewhere = || heard_at().is_some_and(|at| at >= self.heard_at + HEARD_ELSEWHERE_AFTER);
+        let is_heard_elsewhere =
+            || heard_at().is_some_and(|at| at >= self.heard_at + HEARD_ELSEWHERE_AFTER);
         match self.state {
             LinkState::Silent { answers } if answers >= ANSWERS_TO_RETURN => {
                 self.state = LinkState::Working;
@@ -318,7 +321,8 @@ impl Links {
     pub fn next_wake(&self) -> Option<Instant> {
         let open = self.links.values().filter(|link| link.is_open());
         open.map(|link| {
-            link.next_probe.min((link.heard_at + PROBE_AFTER).max(self.polled_at + PROBE_INTERVAL_QUIET))
+            link.next_probe
+                .min((link.heard_at + PROBE_AFTER).max(self.polled_at + PROBE_INTERVAL_QUIET))
         })
         .min()
     }

@@ -22,7 +22,8 @@ use std::{
 };
 
 use swarmmq_protocol::{
-    datagram::ProcessId, history::Body, id::NodeId, overrides::Subject, route::RouteWhy, time::Instant,
+    datagram::ProcessId, history::Body, id::NodeId, overrides::Subject, route::RouteWhy,
+    time::Instant,
 };
 
 use self::{
@@ -152,7 +153,12 @@ impl Routing {
     /// Records that a packet to `destination` could not be forwarded over `link`. Returns whether
     /// the path in use contains that link. A report about an earlier path says nothing about the
     /// current one, even where both pass the same relay.
-    pub fn path_broken(&mut self, now: Instant, link: (NodeId, NodeId), destination: NodeId) -> bool {
+    pub fn path_broken(
+        &mut self,
+        now: Instant,
+        link: (NodeId, NodeId),
+        destination: NodeId,
+    ) -> bool {
         let path = self.path(destination).unwrap_or_default();
         let is_in_use = path.windows(2).any(|pair| (pair[0], pair[1]) == link);
         if is_in_use {
@@ -206,7 +212,12 @@ impl Routing {
     ///
     /// * `is_sample`: there are new measurements, so that a path may change to a cheaper one.
     ///   Broken paths are replaced at any time.
-    pub fn reroute(&mut self, now: Instant, peers: &PeerStates<'_>, is_sample: bool) -> Vec<Change> {
+    pub fn reroute(
+        &mut self,
+        now: Instant,
+        peers: &PeerStates<'_>,
+        is_sample: bool,
+    ) -> Vec<Change> {
         self.is_outdated = false;
         self.forget_old(now, peers);
         let topology = self.topology(now, peers);
@@ -216,7 +227,8 @@ impl Routing {
             let choice = &self.selection.choices()[&node];
             self.events.extend(has_moved.then(|| route_event(node, choice, &topology)));
             let path = choice.path.clone();
-            let sessions = path.as_deref().map(|path| sessions_along(path, peers)).unwrap_or_default();
+            let sessions =
+                path.as_deref().map(|path| sessions_along(path, peers)).unwrap_or_default();
             let before = self.sessions.insert(node, sessions);
             // A later link on the path has a new connection: what the old one carried may be lost.
             let is_reconnected = before.is_some_and(|before| before != self.sessions[&node]);
@@ -251,7 +263,12 @@ impl Routing {
     }
 
     /// One-way latency of the earlier path, if packets already on it will still arrive in time.
-    fn drain_time(&self, now: Instant, peers: &PeerStates<'_>, choice: &Choice) -> Option<Duration> {
+    fn drain_time(
+        &self,
+        now: Instant,
+        peers: &PeerStates<'_>,
+        choice: &Choice,
+    ) -> Option<Duration> {
         let RouteWhy::Cheaper { from_us, .. } = choice.why else { return None };
         let is_lossy = self.is_lossy(now, peers, choice.before.as_deref()?);
         (!is_lossy).then(|| Duration::from_micros(from_us))
@@ -259,13 +276,15 @@ impl Routing {
 
     fn forget_old(&mut self, now: Instant, peers: &PeerStates<'_>) {
         self.broken_links.retain(|_, until| *until > now);
-        self.ended_processes.retain(|node, process| peers.report(*node).map(Report::process) == *process);
+        self.ended_processes
+            .retain(|node, process| peers.report(*node).map(Report::process) == *process);
     }
 
     /// Combines all links. For its own links this node uses its measurements; for others, the
     /// reports of both ends.
     fn topology(&self, now: Instant, peers: &PeerStates<'_>) -> Topology {
-        let nodes: BTreeSet<NodeId> = peers.nodes().chain(self.links.iter().map(|(node, _)| node)).collect();
+        let nodes: BTreeSet<NodeId> =
+            peers.nodes().chain(self.links.iter().map(|(node, _)| node)).collect();
         let mut topology = Topology::new(nodes.into_iter().collect());
         for (node, link) in self.links.iter() {
             if let Some(cost_us) = self.ranked_us(self.own_link_cost(now, peers, node, link)) {
@@ -309,7 +328,8 @@ impl Routing {
 
 /// Connection numbers of the links after the first one on `path`; 0 where none is reported.
 fn sessions_along(path: &[NodeId], peers: &PeerStates<'_>) -> Vec<u32> {
-    let session = |pair: &[NodeId]| peers.link_report(pair[0], pair[1]).map_or(0, |link| link.session);
+    let session =
+        |pair: &[NodeId]| peers.link_report(pair[0], pair[1]).map_or(0, |link| link.session);
     path.windows(2).skip(1).map(session).collect()
 }
 

@@ -2,7 +2,8 @@
 //!
 //! Every step that changes anything is recorded, so a replay with the rules that ran repeats each
 //! decision. Of the other steps only those with clearly different costs are recorded. A replay with
-//! other rules therefore does not see changes below 0.5 ms or 20 %, nor those shorter than a second.
+//! other rules therefore does not see changes below 0.5 ms or 20 %, nor those shorter than a
+//! second.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -30,7 +31,8 @@ const SKIPPED_MAX: u32 = 1_000;
 /// Decides which steps are recorded.
 #[derive(Debug, Default)]
 pub(super) struct Recording {
-    /// The latest recorded step, if it was settled: time, topology, policy and whether it was frozen.
+    /// The latest recorded step, if it was settled: time, topology, policy and whether it was
+    /// frozen.
     settled: Option<(Instant, Topology, PathPolicy, bool)>,
     count: u64,
     samples_skipped: u32,
@@ -118,7 +120,9 @@ impl Score {
     }
 
     fn spend(&mut self, time: Duration, cost_us: Option<u64>, best_us: u64) {
-        let Some(cost_us) = cost_us.filter(|us| *us < AVOIDED_US.into()) else { return self.broken += time };
+        let Some(cost_us) = cost_us.filter(|us| *us < AVOIDED_US.into()) else {
+            return self.broken += time;
+        };
         self.working += time;
         self.cost_sum += u128::from(cost_us) * time.as_micros();
         if cost_us > 2 * best_us + 1_000 {
@@ -218,8 +222,11 @@ impl Replay {
     }
 
     fn spend(&mut self, me: NodeId, run: &Run<'_>, time: Duration) {
-        for best in
-            run.topology.cheapest_paths(me).into_iter().filter(|best| best.cost_us < AVOIDED_US.into())
+        for best in run
+            .topology
+            .cheapest_paths(me)
+            .into_iter()
+            .filter(|best| best.cost_us < AVOIDED_US.into())
         {
             let to = *best.nodes.last().expect("a path has an end");
             let (ran, replayed) = self.routes.entry((me, to)).or_default();

@@ -35,7 +35,13 @@ impl Selection {
     /// Continues from recorded states, of which there may be none.
     pub(super) fn new(me: NodeId, now: Instant, states: &[RouteState]) -> Self {
         let choices = states.iter().map(|state| (state.to, Choice::restored(now, state))).collect();
-        Self { me, policy: PathPolicy::Cheapest, is_frozen: false, damping: Damping::DEFAULT, choices }
+        Self {
+            me,
+            policy: PathPolicy::Cheapest,
+            is_frozen: false,
+            damping: Damping::DEFAULT,
+            choices,
+        }
     }
 
     pub(super) fn choices(&self) -> &BTreeMap<NodeId, Choice> {
@@ -53,8 +59,10 @@ impl Selection {
     /// Compares all paths. A cheaper one is taken only with a sample.
     pub(super) fn step(&mut self, now: Instant, topology: &Topology, is_sample: bool) -> Selected {
         let count = self.choices.len();
-        self.choices.retain(|node, choice| choice.path.is_some() || topology.nodes().contains(node));
-        let mut selected = Selected { is_settled: self.choices.len() == count, ..Selected::default() };
+        self.choices
+            .retain(|node, choice| choice.path.is_some() || topology.nodes().contains(node));
+        let mut selected =
+            Selected { is_settled: self.choices.len() == count, ..Selected::default() };
         let best = self.best_paths(topology);
         let costs = self.costs_in_use(topology, &best);
         let mut changes_left = costs.len().div_ceil(ROUTE_CHANGES_PART);
@@ -68,7 +76,8 @@ impl Selection {
             let has_moved = choice.update(now, self.damping, best, current_us, changes_left);
             let is_tempted =
                 best.zip(current_us).is_some_and(|(best, us)| choice.gains(self.damping, best, us));
-            selected.is_settled &= !has_moved && streak == choice.streak && (is_held || !is_tempted);
+            selected.is_settled &=
+                !has_moved && streak == choice.streak && (is_held || !is_tempted);
             selected.destinations.push((node, has_moved));
         }
         selected
@@ -80,17 +89,26 @@ impl Selection {
             PathPolicy::Cheapest => topology.cheapest_paths(self.me),
             PathPolicy::DirectOnly => self.direct_paths(topology),
         };
-        paths.into_iter().map(|path| (*path.nodes.last().expect("a path has an end"), path)).collect()
+        paths
+            .into_iter()
+            .map(|path| (*path.nodes.last().expect("a path has an end"), path))
+            .collect()
     }
 
     /// A path over every open link, however bad the link is.
     fn direct_paths(&self, topology: &Topology) -> Vec<Path> {
         let direct = topology.nodes().iter().map(|node| vec![self.me, *node]);
-        direct.filter_map(|nodes| Some(Path { cost_us: topology.cost_us(&nodes)?, nodes })).collect()
+        direct
+            .filter_map(|nodes| Some(Path { cost_us: topology.cost_us(&nodes)?, nodes }))
+            .collect()
     }
 
     /// All destinations and the cost of the path in use, those with the largest gain first.
-    fn costs_in_use(&self, topology: &Topology, best: &BTreeMap<NodeId, Path>) -> Vec<(NodeId, Option<u64>)> {
+    fn costs_in_use(
+        &self,
+        topology: &Topology,
+        best: &BTreeMap<NodeId, Path>,
+    ) -> Vec<(NodeId, Option<u64>)> {
         let nodes: BTreeSet<NodeId> = self.choices.keys().chain(best.keys()).copied().collect();
         let cost_us = |node| self.cost_in_use_us(topology, self.path(node)?, best.get(&node));
         let mut costs: Vec<_> = nodes.into_iter().map(|node| (node, cost_us(node))).collect();
@@ -103,7 +121,12 @@ impl Selection {
 
     /// Cost of the path in use. `None`: it no longer leads to the destination, or it contains an
     /// avoided link and another path does not.
-    fn cost_in_use_us(&self, topology: &Topology, path: &[NodeId], best: Option<&Path>) -> Option<u64> {
+    fn cost_in_use_us(
+        &self,
+        topology: &Topology,
+        path: &[NodeId],
+        best: Option<&Path>,
+    ) -> Option<u64> {
         let is_allowed = self.policy == PathPolicy::Cheapest || path.len() <= 2;
         let current_us = topology.cost_us(path).filter(|_| is_allowed)?;
         let avoided = u64::from(AVOIDED_US);

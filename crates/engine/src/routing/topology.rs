@@ -70,7 +70,8 @@ impl Topology {
         (costs(&self.relays), costs(&self.links))
     }
 
-    /// Whether each link is within 0.5 ms or 20 % of that in `other`, and each relay within a factor of 2.
+    /// Whether each link is within 0.5 ms or 20 % of that in `other`, and each relay within a
+    /// factor of 2.
     pub(super) fn resembles(&self, other: &Self) -> bool {
         let are_near = |a: &[u32], b: &[u32], part: u32| {
             a.iter().zip(b).all(|(a, b)| a.abs_diff(*b) <= (a.min(b) / part).max(500))
@@ -130,7 +131,9 @@ impl Topology {
     /// cost paths", 1968. The estimate of the remaining cost is exact here except for nodes that
     /// were passed already, so few partial paths are examined in vain.
     pub fn candidates(&self, from: NodeId, to: NodeId, most: usize) -> Vec<Path> {
-        let (Some(start), Some(end)) = (self.index(from), self.index(to)) else { return Vec::new() };
+        let (Some(start), Some(end)) = (self.index(from), self.index(to)) else {
+            return Vec::new();
+        };
         if start == end {
             return Vec::new();
         }
@@ -161,7 +164,12 @@ impl Topology {
                 let next_relay = if next == end { 0 } else { self.relays[next] };
                 let cost = cost + u64::from(relay) + u64::from(link);
                 let expected = cost + remaining[next].saturating_add(next_relay.into());
-                partial.push(Reverse((expected, length + 1, [path.as_slice(), &[next]].concat(), cost)));
+                partial.push(Reverse((
+                    expected,
+                    length + 1,
+                    [path.as_slice(), &[next]].concat(),
+                    cost,
+                )));
             }
         }
         found
@@ -175,7 +183,8 @@ impl Topology {
         let mut has_changed = true;
         while std::mem::take(&mut has_changed) {
             for at in (0..count).filter(|at| *at != end) {
-                let least = (0..count).filter_map(|next| self.cost_through(&costs, at, next, end)).min();
+                let least =
+                    (0..count).filter_map(|next| self.cost_through(&costs, at, next, end)).min();
                 if let Some(least) = least.filter(|least| *least < costs[at]) {
                     costs[at] = least;
                     has_changed = true;
@@ -281,7 +290,10 @@ mod tests {
     }
 
     fn to(topology: &Topology, from: u16, to: u16) -> Option<Path> {
-        topology.cheapest_paths(NodeId(from)).into_iter().find(|path| path.nodes.last() == Some(&NodeId(to)))
+        topology
+            .cheapest_paths(NodeId(from))
+            .into_iter()
+            .find(|path| path.nodes.last() == Some(&NodeId(to)))
     }
 
     #[test]

@@ -294,8 +294,12 @@ impl Access {
         self.disown(&Owned::Address(address.clone()));
         let of_address = |owned: &Owned| matches!(owned, Owned::Group(of, _) if of == address);
         let first = Owned::Group(address.clone(), GroupName::parse("-").expect("a name"));
-        let groups: Vec<Owned> =
-            self.owners.range(first..).map(|(owned, _)| owned.clone()).take_while(of_address).collect();
+        let groups: Vec<Owned> = self
+            .owners
+            .range(first..)
+            .map(|(owned, _)| owned.clone())
+            .take_while(of_address)
+            .collect();
         groups.iter().for_each(|owned| self.disown(owned));
     }
 
@@ -331,17 +335,21 @@ impl Access {
     }
 
     pub(super) fn read(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
-        let mut access = Self { generations: reader.u64()?, open_join: reader.u8()? != 0, ..Self::default() };
+        let mut access =
+            Self { generations: reader.u64()?, open_join: reader.u8()? != 0, ..Self::default() };
         for _ in 0..reader.u16()? {
             let name = read_principal(reader)?;
             let generation = reader.u64()?;
             let flags = reader.u8()?;
-            let previous = if flags & 2 != 0 { Some((reader.u64()?, WallTime(reader.u64()?))) } else { None };
+            let previous =
+                if flags & 2 != 0 { Some((reader.u64()?, WallTime(reader.u64()?))) } else { None };
             let rules = read_rules(reader)?;
             let mut quotas = Quotas::default();
             read_quotas(reader)?.into_iter().for_each(|(quota, value)| quotas.set(quota, value));
             let enabled = flags & 1 != 0;
-            access.principals.insert(name, Principal { generation, previous, enabled, rules, quotas });
+            access
+                .principals
+                .insert(name, Principal { generation, previous, enabled, rules, quotas });
         }
         for _ in 0..reader.u32()? {
             let owned = match Quota::from_u8(reader.u8()?) {
@@ -435,7 +443,11 @@ pub(super) fn read_access(kind: u8, reader: &mut Reader<'_>) -> Result<AccessEve
             read_quotas(reader)?.into_iter().for_each(|(quota, value)| quotas.set(quota, value));
             AccessEvent::Added { name, rules, quotas }
         }
-        73 => AccessEvent::Changed { name, granted: read_rules(reader)?, revoked: read_rules(reader)? },
+        73 => AccessEvent::Changed {
+            name,
+            granted: read_rules(reader)?,
+            revoked: read_rules(reader)?,
+        },
         74 => AccessEvent::Bounded { name, quotas: read_quotas(reader)? },
         75 => AccessEvent::Rotated { name, previous_until: WallTime(reader.u64()?) },
         76 => AccessEvent::Enabled { name, enabled: reader.u8()? != 0 },
@@ -461,7 +473,9 @@ fn read_ticket_event(reader: &mut Reader<'_>) -> Result<AccessEvent, Malformed> 
         }
         2 => {
             let hash = reader.array()?;
-            let NodeEvent::Joined { node, member } = NodeEvent::read(reader)? else { return Err(Malformed) };
+            let NodeEvent::Joined { node, member } = NodeEvent::read(reader)? else {
+                return Err(Malformed);
+            };
             Ok(AccessEvent::JoinedWith { hash, node, member })
         }
         _ => Err(Malformed),
@@ -500,7 +514,9 @@ fn put_quotas(out: &mut Vec<u8>, quotas: &[(Quota, u64)]) {
 
 fn read_quotas(reader: &mut Reader<'_>) -> Result<Vec<(Quota, u64)>, Malformed> {
     let count = reader.u8()?;
-    (0..count).map(|_| Ok((Quota::from_u8(reader.u8()?).ok_or(Malformed)?, reader.u64()?))).collect()
+    (0..count)
+        .map(|_| Ok((Quota::from_u8(reader.u8()?).ok_or(Malformed)?, reader.u64()?)))
+        .collect()
 }
 
 fn put_ticket(out: &mut Vec<u8>, hash: &[u8; 32], ticket: Ticket) {

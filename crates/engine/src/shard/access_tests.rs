@@ -52,7 +52,11 @@ pub(in crate::shard) fn every_event() -> Vec<AccessEvent> {
             rules: rules(&["use:shop", "admin:*"]),
             quotas: quotas(&[(Quota::Groups, 3)]),
         },
-        AccessEvent::Changed { name: till(), granted: rules(&["admin:a"]), revoked: rules(&["publish:b"]) },
+        AccessEvent::Changed {
+            name: till(),
+            granted: rules(&["admin:a"]),
+            revoked: rules(&["publish:b"]),
+        },
         AccessEvent::Bounded { name: till(), quotas: vec![(Quota::Bytes, 5), (Quota::Groups, 0)] },
         AccessEvent::Rotated { name: till(), previous_until: WallTime(77) },
         AccessEvent::Enabled { name: till(), enabled: false },
@@ -67,12 +71,21 @@ pub(in crate::shard) fn every_event() -> Vec<AccessEvent> {
 }
 
 fn made(text: &str) -> CatalogEvent {
-    CatalogEvent::AddressMade { address: address(text), order: Order::Total, settings: Settings::default() }
+    CatalogEvent::AddressMade {
+        address: address(text),
+        order: Order::Total,
+        settings: Settings::default(),
+    }
 }
 
 fn group(text: &str, group: &str) -> CatalogEvent {
     let group = GroupName::parse(group).unwrap();
-    CatalogEvent::GroupDefined { address: address(text), group, start: None, lifetime: Lifetime::Permanent }
+    CatalogEvent::GroupDefined {
+        address: address(text),
+        group,
+        start: None,
+        lifetime: Lifetime::Permanent,
+    }
 }
 
 fn taken(text: &str) -> CatalogEvent {
@@ -93,7 +106,11 @@ impl World {
     }
 
     fn add(&mut self, who: &str, of: &[(Quota, u64)]) -> Outcome {
-        self.does(AccessEvent::Added { name: name(who), rules: Rules::default(), quotas: quotas(of) })
+        self.does(AccessEvent::Added {
+            name: name(who),
+            rules: Rules::default(),
+            quotas: quotas(of),
+        })
     }
 
     fn by(&mut self, who: &str, event: CatalogEvent) -> Outcome {
@@ -112,7 +129,11 @@ fn no_token_generation_is_issued_twice() {
     let principal = &world.0.access.principals[&name("a")];
     assert_eq!((principal.generation, principal.previous), (3, Some((1, WallTime(50)))));
     assert_eq!(world.does(AccessEvent::Removed { name: name("a") }), Outcome::Done);
-    assert_eq!(world.add("a", &[]), Outcome::Count(4), "the tokens of before do not come back with the name");
+    assert_eq!(
+        world.add("a", &[]),
+        Outcome::Count(4),
+        "the tokens of before do not come back with the name"
+    );
     assert_eq!(world.does(rotated("c")), Outcome::Refused(Code::NoSuchPrincipal));
 }
 
@@ -127,7 +148,10 @@ fn a_new_principal_has_no_rules_and_rules_change_one_by_one() {
         revoked: rules(revoked),
     };
     assert_eq!(world.does(change(&["use:shop"], &[])), Outcome::Done);
-    assert_eq!(world.does(change(&["admin:shop"], &["publish:shop", "settle:else"])), Outcome::Done);
+    assert_eq!(
+        world.does(change(&["admin:shop"], &["publish:shop", "settle:else"])),
+        Outcome::Done
+    );
     let expected = rules(&["consume:shop", "settle:shop", "admin:shop"]);
     assert_eq!(world.0.access.principals[&name("a")].rules, expected);
     let many: Vec<String> = (0..RULES_MAX).map(|at| format!("admin:a{at}")).collect();
@@ -176,7 +200,11 @@ fn only_owned_things_count_and_only_the_owner_can_take_a_producer_name() {
     assert_eq!(world.by("a", made("x")), Outcome::Done);
     assert_eq!(world.0.access.made(&name("a")), [0, 0, 0]);
     assert_eq!(world.by("a", taken("till")), Outcome::Count(1));
-    assert_eq!(world.by("b", taken("till")), Outcome::Refused(Code::NotAllowed), "it would fence a");
+    assert_eq!(
+        world.by("b", taken("till")),
+        Outcome::Refused(Code::NotAllowed),
+        "it would fence a"
+    );
     assert_eq!(world.0.apply(WallTime(1), &taken("root-s")), Outcome::Count(1));
     assert_eq!(world.by("a", taken("root-s")), Outcome::Refused(Code::NotAllowed));
     assert_eq!(world.0.apply(WallTime(1), &taken("till")), Outcome::Count(2), "root may");
@@ -208,7 +236,11 @@ fn a_join_token_lets_one_node_join_once() {
     assert_eq!(world.does(join(6, 1)), Outcome::Refused(Code::JoinOtherNode));
     world.0.apply(WallTime(1), &CatalogEvent::Node(NodeEvent::Removed { node: NodeId(4) }));
     world.does(issue(None, 100));
-    assert_eq!(world.does(join(4, 1)), Outcome::Refused(Code::Removed), "that disk never comes back");
+    assert_eq!(
+        world.does(join(4, 1)),
+        Outcome::Refused(Code::Removed),
+        "that disk never comes back"
+    );
     assert_eq!(world.does(join(4, 2)), Outcome::Done, "and the token was not spent by it");
 }
 

@@ -56,8 +56,8 @@ impl AppliedEntries {
         }
     }
 
-    /// The last entry with a stamp up to this one, and all after it. `None`: some are forgotten, or the
-    /// log has another entry there.
+    /// The last entry with a stamp up to this one, and all after it. `None`: some are forgotten, or
+    /// the log has another entry there.
     pub(super) fn since(&self, index: u64, term: u64) -> Option<Vec<Extent>> {
         self.identifiers.term(index).filter(|known| *known == term)?;
         let mut known = self.bodies.range(..(index - self.identifiers.base().0) as usize);
@@ -90,7 +90,10 @@ mod tests {
     fn entries_follow_only_an_entry_of_the_same_log() {
         assert_eq!(example().since(6, 2), Some(vec![body(2), body(3)]));
         assert_eq!(example().since(7, 3), Some(vec![body(3)]));
-        assert_eq!([(3, 2), (7, 2), (8, 3)].map(|(at, term)| example().since(at, term)), [None, None, None]);
+        assert_eq!(
+            [(3, 2), (7, 2), (8, 3)].map(|(at, term)| example().since(at, term)),
+            [None, None, None]
+        );
     }
 
     #[test]

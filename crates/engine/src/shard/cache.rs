@@ -109,7 +109,8 @@ impl Cache {
     /// The payload at `place`. Cost: O(log entries).
     pub fn get(&self, place: Position, length: u32) -> Fetched {
         let after = self.written.partition_point(|chunk| chunk.at <= place);
-        if let Some(sealed) = after.checked_sub(1).and_then(|index| self.written[index].slice(place, length))
+        if let Some(sealed) =
+            after.checked_sub(1).and_then(|index| self.written[index].slice(place, length))
         {
             return Fetched::Written(sealed);
         }

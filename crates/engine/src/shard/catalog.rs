@@ -126,8 +126,10 @@ impl Catalog {
         let keep_log = (!self.keep_log.is_zero()).then_some(Setting::KeepLog(self.keep_log));
         // A build that reads only format 1 must not find the others, unless they were set.
         let defaults = Self::default().settings();
-        let newer =
-            self.settings().into_iter().filter(|setting| setting.format() > 1 && !defaults.contains(setting));
+        let newer = self
+            .settings()
+            .into_iter()
+            .filter(|setting| setting.format() > 1 && !defaults.contains(setting));
         self.routing.settings().into_iter().chain(lease).chain(keep_log).chain(newer).collect()
     }
 
@@ -159,16 +161,24 @@ impl Catalog {
     }
 
     fn restricted_with(&self, subject: Subject, is_on: bool) -> impl Iterator<Item = Subject> {
-        self.restricted.iter().copied().filter(move |other| *other != subject).chain(is_on.then_some(subject))
+        self.restricted
+            .iter()
+            .copied()
+            .filter(move |other| *other != subject)
+            .chain(is_on.then_some(subject))
     }
 
-    /// The setting that restricts `subject` or lifts that. `None`: too many nodes and links are avoided.
+    /// The setting that restricts `subject` or lifts that. `None`: too many nodes and links are
+    /// avoided.
     pub(crate) fn restriction(&self, subject: Subject, is_on: bool) -> Option<Setting> {
-        let avoided = self.restricted_with(subject, is_on).filter(|subject| !subject.nodes().is_empty());
+        let avoided =
+            self.restricted_with(subject, is_on).filter(|subject| !subject.nodes().is_empty());
         match subject {
             Subject::Routes => Some(Setting::Frozen(is_on)),
             Subject::Placement => Some(Setting::Paused(is_on)),
-            Subject::Node(_) | Subject::Link(..) => Avoided::of(avoided.collect()).map(Setting::Avoid),
+            Subject::Node(_) | Subject::Link(..) => {
+                Avoided::of(avoided.collect()).map(Setting::Avoid)
+            }
         }
     }
 
@@ -188,7 +198,9 @@ impl Catalog {
     pub(super) fn apply(&mut self, time: WallTime, event: &CatalogEvent) -> Outcome {
         match event {
             CatalogEvent::Node(event) => self.members.apply(event),
-            CatalogEvent::Access(AccessEvent::MadeBy { name, event }) => self.made_by(time, name, event),
+            CatalogEvent::Access(AccessEvent::MadeBy { name, event }) => {
+                self.made_by(time, name, event)
+            }
             CatalogEvent::Access(AccessEvent::JoinedWith { hash, node, member }) => {
                 if let Err(code) = self.access.check(time, hash, *node) {
                     return Outcome::Refused(code);
@@ -206,13 +218,15 @@ impl Catalog {
             CatalogEvent::AddressMade { address, order, settings } => {
                 self.make_address(address, *order, settings)
             }
-            CatalogEvent::AddressChanged { address, settings } => match self.addresses.get_mut(address) {
-                Some(entry) => {
-                    entry.settings = settings.clone();
-                    Outcome::Done
+            CatalogEvent::AddressChanged { address, settings } => {
+                match self.addresses.get_mut(address) {
+                    Some(entry) => {
+                        entry.settings = settings.clone();
+                        Outcome::Done
+                    }
+                    None => Outcome::Refused(Code::NoSuchAddress),
                 }
-                None => Outcome::Refused(Code::NoSuchAddress),
-            },
+            }
             CatalogEvent::AddressRemoved { address } => self.remove_address(address),
             CatalogEvent::GroupDefined { address, group, start, lifetime } => {
                 self.define_group(time, (address, group), *start, *lifetime)
@@ -300,7 +314,8 @@ impl Catalog {
             return Outcome::Refused(Code::Limit);
         }
         // By default the first group starts at the oldest message and later ones at the end.
-        let start = start.unwrap_or(if entry.groups.is_empty() { Start::Oldest } else { Start::End });
+        let start =
+            start.unwrap_or(if entry.groups.is_empty() { Start::Oldest } else { Start::End });
         self.revision += 1;
         entry.groups.insert(group.clone(), Definition { revision: self.revision, start });
         if lifetime != Lifetime::Permanent {
@@ -361,7 +376,10 @@ impl Catalog {
                 (Owned::Address(address.clone()), self.addresses.contains_key(address))
             }
             CatalogEvent::GroupDefined { address, group, .. } => {
-                let known = self.addresses.get(address).is_some_and(|entry| entry.groups.contains_key(group));
+                let known = self
+                    .addresses
+                    .get(address)
+                    .is_some_and(|entry| entry.groups.contains_key(group));
                 (Owned::Group(address.clone(), group.clone()), known)
             }
             CatalogEvent::ProducerTaken { name: producer } => {
@@ -449,12 +467,13 @@ pub(super) fn read_catalog(kind: u8, reader: &mut Reader<'_>) -> Result<CatalogE
             order: Order::from_u8(reader.u8()?).ok_or(Malformed)?,
             settings: Settings::read(reader)?,
         },
-        65 => {
-            CatalogEvent::AddressChanged { address: read_address(reader)?, settings: Settings::read(reader)? }
-        }
-        69 => {
-            CatalogEvent::ProducerTaken { name: ProducerName::parse(reader.text()?).map_err(|_| Malformed)? }
-        }
+        65 => CatalogEvent::AddressChanged {
+            address: read_address(reader)?,
+            settings: Settings::read(reader)?,
+        },
+        69 => CatalogEvent::ProducerTaken {
+            name: ProducerName::parse(reader.text()?).map_err(|_| Malformed)?,
+        },
         70 => CatalogEvent::Node(NodeEvent::read(reader)?),
         71 => CatalogEvent::Set(read_setting(reader)?),
         kind if access::KINDS.contains(&kind) => CatalogEvent::Access(read_access(kind, reader)?),
@@ -513,15 +532,24 @@ mod tests {
         let mut catalog = Catalog::default();
         assert_eq!(catalog.apply(WallTime(1), &made(Order::Key)), Outcome::Done);
         assert_eq!(catalog.apply(WallTime(1), &made(Order::Key)), Outcome::Done);
-        assert_eq!(catalog.apply(WallTime(1), &made(Order::Total)), Outcome::Refused(Code::OrderConflict));
+        assert_eq!(
+            catalog.apply(WallTime(1), &made(Order::Total)),
+            Outcome::Refused(Code::OrderConflict)
+        );
     }
 
     #[test]
     fn each_setting_changes_on_its_own() {
         let mut catalog = Catalog::default();
         let set = |name, value| CatalogEvent::Set(Setting::parse(name, value).unwrap());
-        assert_eq!(catalog.apply(WallTime(1), &set("routing.policy", "round-robin")), Outcome::Done);
-        assert_eq!(catalog.apply(WallTime(1), &set("routing.cohort", "p2c-ewma:50")), Outcome::Done);
+        assert_eq!(
+            catalog.apply(WallTime(1), &set("routing.policy", "round-robin")),
+            Outcome::Done
+        );
+        assert_eq!(
+            catalog.apply(WallTime(1), &set("routing.cohort", "p2c-ewma:50")),
+            Outcome::Done
+        );
         let values = catalog.routing.settings().map(|setting| setting.value());
         assert_eq!(values, ["round-robin", "p2c-ewma:50"]);
     }
@@ -577,7 +605,8 @@ mod tests {
     fn a_group_expires_only_after_its_whole_idle_time_without_consumers() {
         let (address, group) = (address("a"), GroupName::parse("g").unwrap());
         let mut catalog = Catalog::default();
-        let mut at = |seconds: u64, event: &CatalogEvent| catalog.apply(WallTime(seconds * 1000), event);
+        let mut at =
+            |seconds: u64, event: &CatalogEvent| catalog.apply(WallTime(seconds * 1000), event);
         let lifetime = Lifetime::Idle(Duration::from_secs(60));
         let (a, g) = (|| address.clone(), || group.clone());
         let expired = CatalogEvent::GroupExpired { address: a(), group: g() };
@@ -590,7 +619,11 @@ mod tests {
         at(500, &used(false));
         at(530, &used(false));
         assert_eq!(at(559, &expired), Outcome::Refused(Code::Exists));
-        assert_eq!(at(560, &expired), Outcome::Done, "said twice, it has no consumer since the first time");
+        assert_eq!(
+            at(560, &expired),
+            Outcome::Done,
+            "said twice, it has no consumer since the first time"
+        );
         assert_eq!((catalog.group(&address, &group), catalog.expiring.len()), (None, 0));
     }
 }

@@ -1,5 +1,5 @@
-//! What a leader records in the history about its shard: elections, transfers, replicas, and changes
-//! of the catalog with their old and new values.
+//! What a leader records in the history about its shard: elections, transfers, replicas, and
+//! changes of the catalog with their old and new values.
 
 use swarmmq_protocol::{
     access::PrincipalName,
@@ -58,7 +58,11 @@ impl Succession {
         transfer: (Term, NodeId, TransferReason),
     ) -> Option<Body> {
         let (_, peer, reason) = transfer;
-        (self.transfer.replace(transfer) != Some(transfer)).then_some(Body::Transfer { shard, peer, reason })
+        (self.transfer.replace(transfer) != Some(transfer)).then_some(Body::Transfer {
+            shard,
+            peer,
+            reason,
+        })
     }
 }
 
@@ -78,11 +82,20 @@ pub(super) struct OldValues<'a>(Vec<(Item<'a>, String)>);
 
 impl<'a> OldValues<'a> {
     pub(super) fn of(catalog: &Catalog, event: &'a CatalogEvent) -> Self {
-        Self(items(event).into_iter().map(|item| (item, value(catalog, item).unwrap_or_default())).collect())
+        Self(
+            items(event)
+                .into_iter()
+                .map(|item| (item, value(catalog, item).unwrap_or_default()))
+                .collect(),
+        )
     }
 
     /// One event for each value that differs now.
-    pub(super) fn changes(self, catalog: &Catalog, entry: (u64, WallTime)) -> impl Iterator<Item = Body> {
+    pub(super) fn changes(
+        self,
+        catalog: &Catalog,
+        entry: (u64, WallTime),
+    ) -> impl Iterator<Item = Body> {
         self.0.into_iter().filter_map(move |(item, old)| {
             let new = Some(value(catalog, item).unwrap_or_default()).filter(|new| *new != old)?;
             Some(match item {
@@ -90,10 +103,16 @@ impl<'a> OldValues<'a> {
                 Item::Setting(name) => {
                     Body::Setting { name: name.to_owned(), address: String::new(), old, new, entry }
                 }
-                Item::Principal(name) => Body::Access { principal: name.to_string(), old, new, entry },
-                Item::Address(address) => {
-                    Body::Address { address: address.to_string(), group: String::new(), old, new, entry }
+                Item::Principal(name) => {
+                    Body::Access { principal: name.to_string(), old, new, entry }
                 }
+                Item::Address(address) => Body::Address {
+                    address: address.to_string(),
+                    group: String::new(),
+                    old,
+                    new,
+                    entry,
+                },
                 Item::AddressSetting(address, which) => Body::Setting {
                     name: ADDRESS_SETTINGS[which].0.to_owned(),
                     address: address.to_string(),
@@ -101,9 +120,13 @@ impl<'a> OldValues<'a> {
                     new,
                     entry,
                 },
-                Item::Group(address, group) => {
-                    Body::Address { address: address.to_string(), group: group.to_string(), old, new, entry }
-                }
+                Item::Group(address, group) => Body::Address {
+                    address: address.to_string(),
+                    group: group.to_string(),
+                    old,
+                    new,
+                    entry,
+                },
             })
         })
     }
@@ -158,8 +181,10 @@ fn value(catalog: &Catalog, item: Item<'_>) -> Option<String> {
     let parts: Vec<String> = match item {
         Item::Member(node) => {
             let member = catalog.members.nodes.get(&node)?;
-            let flags =
-                [flag(member.draining, "draining"), flag(catalog.members.lost.contains(&node), "lost")];
+            let flags = [
+                flag(member.draining, "draining"),
+                flag(catalog.members.lost.contains(&node), "lost"),
+            ];
             [member.peer.clone(), format!("disk {:016x}", member.incarnation)]
                 .into_iter()
                 .chain(flags.into_iter().flatten())
@@ -170,14 +195,16 @@ fn value(catalog: &Catalog, item: Item<'_>) -> Option<String> {
         }
         Item::Principal(name) => {
             let principal = catalog.access.principals.get(name)?;
-            let quotas = principal.quotas.iter().map(|(quota, value)| format!("{}={value}", quota.text()));
+            let quotas =
+                principal.quotas.iter().map(|(quota, value)| format!("{}={value}", quota.text()));
             let rules = principal.rules.0.iter().map(ToString::to_string);
             let token = format!("token generation {}", principal.generation);
             rules.chain(quotas).chain([token]).chain(flag(!principal.enabled, "disabled")).collect()
         }
         Item::Address(address) => {
             let entry = catalog.addresses.get(address)?;
-            let settings = ADDRESS_SETTINGS.map(|(name, value)| format!("{name} {}", value(&entry.settings)));
+            let settings =
+                ADDRESS_SETTINGS.map(|(name, value)| format!("{name} {}", value(&entry.settings)));
             [format!("order {}", entry.order.text())].into_iter().chain(settings).collect()
         }
         Item::AddressSetting(address, which) => {

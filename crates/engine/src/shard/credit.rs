@@ -55,7 +55,13 @@ impl Credits {
     /// Adds credit to `subscriber`, up to the limits.
     ///
     /// * `at`: node with its connection; `None` for this node.
-    pub fn grant(&mut self, subscriber: SubscriberId, at: Option<NodeId>, messages: u32, bytes: u64) {
+    pub fn grant(
+        &mut self,
+        subscriber: SubscriberId,
+        at: Option<NodeId>,
+        messages: u32,
+        bytes: u64,
+    ) {
         use swarmmq_protocol::limits::{CREDIT_BYTES_MAX, CREDIT_MESSAGES_MAX};
         let credit = self.credits.entry(subscriber).or_default();
         credit.at = at;
@@ -124,7 +130,8 @@ impl Credits {
     }
 
     pub(super) fn spend(&mut self, subscriber: SubscriberId, bytes: u32) {
-        let credit = self.credits.get_mut(&subscriber).expect("only who has credit is delivered to");
+        let credit =
+            self.credits.get_mut(&subscriber).expect("only who has credit is delivered to");
         credit.messages -= 1;
         credit.bytes -= i64::from(bytes);
         if let Some(node) = credit.at {

@@ -46,7 +46,9 @@ impl State {
         to_group: Option<&GroupName>,
         offsets: &[Offset],
     ) -> Outcome {
-        let Some(queue) = self.queues.get(address) else { return Outcome::Refused(Code::NoSuchAddress) };
+        let Some(queue) = self.queues.get(address) else {
+            return Outcome::Refused(Code::NoSuchAddress);
+        };
         if to_group.is_some_and(|group| !queue.groups.contains_key(group)) {
             return Outcome::Refused(Code::NoSuchGroup);
         }
@@ -107,7 +109,9 @@ impl State {
         let queue = self.queues.get(address)?;
         let renumbered = self.renumbered.range((accepted_as.0, 0)..=(accepted_as.0, u64::MAX));
         let redriven = renumbered.filter(|(_, of)| *of == address).map(|((_, offset), _)| *offset);
-        std::iter::once(accepted_as.0).chain(redriven).find(|offset| queue.messages.contains_key(offset))
+        std::iter::once(accepted_as.0)
+            .chain(redriven)
+            .find(|offset| queue.messages.contains_key(offset))
     }
 
     /// Deletes dead letters. Returns how many there were.
@@ -116,7 +120,8 @@ impl State {
             return Outcome::Count(0);
         };
         let queue = self.queues.get(&dead_address);
-        let there = |offset: &&Offset| queue.is_some_and(|queue| queue.messages.contains_key(&offset.0));
+        let there =
+            |offset: &&Offset| queue.is_some_and(|queue| queue.messages.contains_key(&offset.0));
         let there: Vec<u64> = offsets.iter().filter(there).map(|offset| offset.0).collect();
         there.iter().for_each(|offset| self.drop_message(&dead_address, *offset));
         Outcome::Count(there.len() as u64)
@@ -125,7 +130,9 @@ impl State {
     /// The dead letters that `event` will remove from their queue, for the leader's deliveries.
     pub(super) fn leaving(&self, event: &Event) -> Vec<Leaving> {
         let (address, to_group, offsets, goes_back) = match event {
-            Event::Redriven { address, to_group, offsets } => (address, to_group.as_ref(), offsets, true),
+            Event::Redriven { address, to_group, offsets } => {
+                (address, to_group.as_ref(), offsets, true)
+            }
             Event::DeadLettersPurged { address, offsets } => (address, None, offsets, false),
             _ => return Vec::new(),
         };
@@ -162,7 +169,8 @@ impl Shard {
             next_offset: None,
             end_offset: Offset(self.state.next_offset),
         };
-        let Some(queue) = address.dead_letter().and_then(|dead| self.state.queues.get(&dead)) else {
+        let Some(queue) = address.dead_letter().and_then(|dead| self.state.queues.get(&dead))
+        else {
             return page;
         };
         let origin = self.state.queues.get(address);
@@ -183,7 +191,8 @@ impl Shard {
                     published_at: message.published_at,
                     bytes: message.length,
                     is_held: self.delivery.may_be_held(&queue.address, *offset),
-                    is_orphaned: origin.is_none_or(|origin| !origin.groups.contains_key(&dead.group)),
+                    is_orphaned: origin
+                        .is_none_or(|origin| !origin.groups.contains_key(&dead.group)),
                 });
             }
         }

@@ -178,7 +178,12 @@ impl Producers {
     }
 
     /// Checks a sequence without changing anything.
-    pub fn classify(&self, producer: ProducerId, epoch: ProducerEpoch, sequence: Sequence) -> Verdict {
+    pub fn classify(
+        &self,
+        producer: ProducerId,
+        epoch: ProducerEpoch,
+        sequence: Sequence,
+    ) -> Verdict {
         let Some(known) = self.known.get(&producer) else { return Verdict::NotOpen };
         if epoch < known.epoch {
             return Verdict::Fenced;
@@ -231,7 +236,8 @@ impl Producers {
         }
         let is_new = !self.known.contains_key(&producer);
         let of_principal = self.counts.get(&principal_of(producer)).copied().unwrap_or_default();
-        if is_new && of_principal >= PRODUCERS_PER_PRINCIPAL_MAX && !self.drop_ended(time, producer) {
+        if is_new && of_principal >= PRODUCERS_PER_PRINCIPAL_MAX && !self.drop_ended(time, producer)
+        {
             return Err(OpenRefusal::PrincipalFull);
         }
         if is_new && self.known.len() >= PRODUCERS_PER_SHARD_MAX {
@@ -259,7 +265,13 @@ impl Producers {
     }
 
     /// Records a message that [`Producers::classify`] has found to be new.
-    pub(super) fn take(&mut self, time: WallTime, producer: ProducerId, sequence: Sequence, offset: Offset) {
+    pub(super) fn take(
+        &mut self,
+        time: WallTime,
+        producer: ProducerId,
+        sequence: Sequence,
+        offset: Offset,
+    ) {
         let known = self.known.get_mut(&producer).expect("checked new, so a session is open");
         debug_assert_eq!(sequence.0, known.last.0 + 1, "only the next sequence is new");
         known.last = sequence;
@@ -315,7 +327,9 @@ impl Producers {
     /// Adjusts the producers after the clocks were set ahead by `ahead` or back to `time`. Their
     /// time of silence stays the same.
     pub(super) fn set_clock(&mut self, time: WallTime, ahead: Duration) {
-        self.known.values_mut().for_each(|known| known.seen_at = known.seen_at.plus(ahead).min(time));
+        self.known
+            .values_mut()
+            .for_each(|known| known.seen_at = known.seen_at.plus(ahead).min(time));
     }
 
     /// Forgets producers that were silent for [`FORGET_AFTER`].
@@ -351,8 +365,11 @@ impl Producers {
             known.epoch <= ProducerEpoch(1) && time.since(known.seen_at) >= kept
         };
         let others = self.known.range(newcomer..=last).chain(self.known.range(first..newcomer));
-        let ended: Vec<ProducerId> =
-            others.take(LOOKED_AT).filter(|(_, known)| has_ended(known)).map(|(id, _)| *id).collect();
+        let ended: Vec<ProducerId> = others
+            .take(LOOKED_AT)
+            .filter(|(_, known)| has_ended(known))
+            .map(|(id, _)| *id)
+            .collect();
         let has_freed = !ended.is_empty();
         ended.into_iter().for_each(|id| self.remove(id));
         has_freed
@@ -432,7 +449,10 @@ mod tests {
         let late = T.plus(FORGET_AFTER + Duration::from_secs(1));
         producers.forget(late);
         assert_eq!(producers.classify(P, E, Sequence(1)), Verdict::NotOpen);
-        assert_eq!(producers.open(late, P, E, Salt([1; 32]), late.since(T)), Err(OpenRefusal::Stale));
+        assert_eq!(
+            producers.open(late, P, E, Salt([1; 32]), late.since(T)),
+            Err(OpenRefusal::Stale)
+        );
     }
 
     #[test]
@@ -451,8 +471,9 @@ mod tests {
     #[test]
     fn a_principal_at_its_session_limit_blocks_no_others_and_reuses_its_ended_sessions() {
         let of = |principal: u128, n: usize| ProducerId(principal << OWNER_SHIFT | n as u128);
-        let open =
-            |producers: &mut Producers, time: WallTime, id| producers.open(time, id, E, Salt([1; 32]), NEW);
+        let open = |producers: &mut Producers, time: WallTime, id| {
+            producers.open(time, id, E, Salt([1; 32]), NEW)
+        };
         let mut producers = Producers::default();
         for n in 0..PRODUCERS_PER_PRINCIPAL_MAX {
             open(&mut producers, T, of(1, n)).unwrap();
@@ -484,7 +505,8 @@ mod tests {
             producers.open(T, ProducerId(n), ProducerEpoch(2), Salt([1; 32]), NEW).unwrap();
         }
         let late = T.plus(SILENT_KEPT);
-        let newcomer = producers.open(late, ProducerId(u128::from(u32::MAX)), E, Salt([1; 32]), NEW);
+        let newcomer =
+            producers.open(late, ProducerId(u128::from(u32::MAX)), E, Salt([1; 32]), NEW);
         assert_eq!(newcomer, Err(OpenRefusal::PrincipalFull));
     }
 
@@ -498,7 +520,10 @@ mod tests {
         assert_eq!(producers.open(T, newcomer, E, Salt([1; 32]), NEW), Err(OpenRefusal::Full));
         producers.close(ProducerId(7 << OWNER_SHIFT), E);
         assert_eq!(producers.open(T, newcomer, E, Salt([1; 32]), NEW), Ok(()));
-        assert_eq!(producers.classify(ProducerId(7 << OWNER_SHIFT), E, Sequence(1)), Verdict::NotOpen);
+        assert_eq!(
+            producers.classify(ProducerId(7 << OWNER_SHIFT), E, Sequence(1)),
+            Verdict::NotOpen
+        );
         let late = T.plus(FORGET_AFTER + Duration::from_secs(1));
         assert_eq!(
             producers.open(late, ProducerId(7), E, Salt([1; 32]), NEW),
@@ -532,7 +557,10 @@ mod tests {
         let mut producers = opened();
         producers.take(T, P, Sequence(1), Offset(9));
         let before = producers.clone();
-        assert_eq!(producers.skip(T, P, E, Sequence(1), Sequence(4)), Verdict::Seen(Some(Offset(9))));
+        assert_eq!(
+            producers.skip(T, P, E, Sequence(1), Sequence(4)),
+            Verdict::Seen(Some(Offset(9)))
+        );
         assert_eq!(producers, before);
         producers.skip(T, P, E, Sequence(2), Sequence(2));
         producers.take(T, P, Sequence(3), Offset(10));

@@ -52,7 +52,9 @@ impl DedupKeys {
 
     /// Forgets expired keys. Cost: O(forgotten keys).
     pub(super) fn forget(&mut self, time: WallTime) {
-        while let Some(oldest) = self.taken.front().filter(|oldest| time.since(oldest.at) > FORGET_AFTER) {
+        while let Some(oldest) =
+            self.taken.front().filter(|oldest| time.since(oldest.at) > FORGET_AFTER)
+        {
             // After its address was removed, a later message may have taken the key again.
             if self.offsets.get(&oldest.key) == Some(&oldest.offset) {
                 self.offsets.remove(&oldest.key);

@@ -13,7 +13,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use swarmmq_protocol::{
     group::Lifetime,
-    id::{Address, Attempt, GroupName, Offset, ProducerEpoch, ProducerId, ProducerName, Salt, Sequence},
+    id::{
+        Address, Attempt, GroupName, Offset, ProducerEpoch, ProducerId, ProducerName, Salt,
+        Sequence,
+    },
     limits::{ATTEMPTS_MAX, LEASE},
     policy::Setting,
     time::WallTime,
@@ -461,7 +464,8 @@ impl Event {
     pub fn put(&self, out: &mut Vec<u8>) {
         if let Some((kind, address, group)) = self.head() {
             out.push(kind);
-            let names = address.map(Address::as_str).into_iter().chain(group.map(GroupName::as_str));
+            let names =
+                address.map(Address::as_str).into_iter().chain(group.map(GroupName::as_str));
             names.for_each(|name| put_text(out, name));
         }
         match self {
@@ -564,7 +568,10 @@ impl Event {
                 settings: Settings::read(reader)?,
                 revision: reader.u64()?,
             },
-            6 => Self::QueueChanged { address: read_address(reader)?, settings: Settings::read(reader)? },
+            6 => Self::QueueChanged {
+                address: read_address(reader)?,
+                settings: Settings::read(reader)?,
+            },
             7 => Self::QueueRemoved { address: read_address(reader)?, revision: reader.u64()? },
             8 => Self::QueuePurged { address: read_address(reader)? },
             9..=15 | 17 => Self::read_of_group(kind, reader)?,
@@ -578,7 +585,10 @@ impl Event {
                 };
                 Self::Redriven { address, to_group, offsets: read_offsets(reader)? }
             }
-            39 => Self::DeadLettersPurged { address: read_address(reader)?, offsets: read_offsets(reader)? },
+            39 => Self::DeadLettersPurged {
+                address: read_address(reader)?,
+                offsets: read_offsets(reader)?,
+            },
             _ => Self::Catalog(read_catalog(kind, reader)?),
         })
     }
@@ -601,7 +611,8 @@ impl Event {
             }
             14 => {
                 let count = reader.u16()?;
-                let items = (0..count).map(|_| read_returned(reader)).collect::<Result<_, Malformed>>()?;
+                let items =
+                    (0..count).map(|_| read_returned(reader)).collect::<Result<_, Malformed>>()?;
                 Self::Returned { address, group, items }
             }
             15 => {
@@ -633,7 +644,8 @@ impl Entry {
         }
         let time = WallTime(reader.u64()?);
         let count = reader.u16()?;
-        let events = (0..count).map(|_| Event::read(&mut reader, data)).collect::<Result<_, Malformed>>()?;
+        let events =
+            (0..count).map(|_| Event::read(&mut reader, data)).collect::<Result<_, Malformed>>()?;
         reader.end()?;
         Ok(Self { time, events })
     }
@@ -794,16 +806,30 @@ pub(super) mod tests {
             Event::Opened { producer, epoch, salt: Salt([3; 32]), age: Duration::from_millis(9) },
             Event::Closed { producer, epoch },
             Event::Skipped { producer, epoch, first: Sequence(1), last: Sequence(4) },
-            Event::QueueMade { address: a(), order: Order::Key, settings: settings.clone(), revision: 7 },
+            Event::QueueMade {
+                address: a(),
+                order: Order::Key,
+                settings: settings.clone(),
+                revision: 7,
+            },
             Event::QueueChanged { address: a(), settings: settings.clone() },
             Event::QueueRemoved { address: a(), revision: 8 },
             Event::QueuePurged { address: a() },
-            Event::GroupMade { address: a(), group: g(), start: Start::Time(WallTime(77)), revision: 9 },
+            Event::GroupMade {
+                address: a(),
+                group: g(),
+                start: Start::Time(WallTime(77)),
+                revision: 9,
+            },
             Event::GroupRemoved { address: a(), group: g(), revision: 10 },
             Event::GroupSought { address: a(), group: g(), start: Start::End },
             Event::Horizon { address: a(), group: g(), upto: Offset(1024) },
             Event::LeaseHolders { address: a(), group: g(), lease_holders: LeaseHolders::open() },
-            Event::Settled { address: a(), group: g(), ranges: vec![(Offset(1), 2), (Offset(9), 1)] },
+            Event::Settled {
+                address: a(),
+                group: g(),
+                ranges: vec![(Offset(1), 2), (Offset(9), 1)],
+            },
             Event::Returned {
                 address: a(),
                 group: g(),
@@ -815,7 +841,12 @@ pub(super) mod tests {
                     returned(Cause::Refused { delay: Some(Duration::from_secs(5)) }),
                 ],
             },
-            Event::DeadLettered { address: a(), group: g(), offset: Offset(8), reason: "poison".into() },
+            Event::DeadLettered {
+                address: a(),
+                group: g(),
+                offset: Offset(8),
+                reason: "poison".into(),
+            },
             Event::Redriven { address: a(), to_group: None, offsets: vec![Offset(9), Offset(8)] },
             Event::Redriven { address: a(), to_group: Some(g()), offsets: vec![Offset(9)] },
             Event::DeadLettersPurged { address: a(), offsets: vec![Offset(9)] },
@@ -828,7 +859,9 @@ pub(super) mod tests {
             }),
             Event::Catalog(CatalogEvent::AddressChanged { address: a(), settings }),
             Event::Catalog(CatalogEvent::AddressRemoved { address: a() }),
-            Event::Catalog(CatalogEvent::ProducerTaken { name: ProducerName::parse("till-7").unwrap() }),
+            Event::Catalog(CatalogEvent::ProducerTaken {
+                name: ProducerName::parse("till-7").unwrap(),
+            }),
             Event::Catalog(CatalogEvent::GroupDefined {
                 address: a(),
                 group: g(),
@@ -838,7 +871,9 @@ pub(super) mod tests {
             Event::Catalog(CatalogEvent::GroupUsed { address: a(), group: g(), is_used: true }),
             Event::Catalog(CatalogEvent::GroupExpired { address: a(), group: g() }),
             Event::Catalog(CatalogEvent::GroupDropped { address: a(), group: g() }),
-            Event::Catalog(CatalogEvent::Set(Setting::Policy(swarmmq_protocol::policy::Policy::StaticHash))),
+            Event::Catalog(CatalogEvent::Set(Setting::Policy(
+                swarmmq_protocol::policy::Policy::StaticHash,
+            ))),
             Event::Catalog(CatalogEvent::Set(Setting::Cohort(None))),
             Event::Catalog(CatalogEvent::Set(Setting::OpenJoin(true))),
             Event::Catalog(CatalogEvent::Set(Setting::LeaseMax(Duration::from_secs(7200)))),
@@ -861,7 +896,9 @@ pub(super) mod tests {
         writer.push(&Event::Published { messages: Bytes::from_static(b"sealed"), at: 0 }, 100);
         let data = Bytes::from(writer.finish(WallTime(1)));
         let entry = Entry::read(&data).unwrap();
-        let Event::Published { messages, at } = &entry.events[1] else { panic!("a publish was written") };
+        let Event::Published { messages, at } = &entry.events[1] else {
+            panic!("a publish was written")
+        };
         assert_eq!(messages, "sealed");
         assert_eq!(&data[*at as usize..*at as usize + 6], b"sealed");
     }

@@ -106,7 +106,12 @@ impl Reclaim {
 
     /// Whether subscription `order` of `consumer` can receive messages. Both `lease_holders` and
     /// the proposed ones must include it.
-    pub(super) fn admits(&self, lease_holders: &LeaseHolders, consumer: ConsumerId, order: u64) -> bool {
+    pub(super) fn admits(
+        &self,
+        lease_holders: &LeaseHolders,
+        consumer: ConsumerId,
+        order: u64,
+    ) -> bool {
         lease_holders.names(consumer, order)
             && self.proposed.as_ref().is_none_or(|next| next.names(consumer, order))
     }
@@ -132,7 +137,10 @@ impl Reclaim {
         self.is_stale = false;
         let mut next = self.absent.clone();
         for (consumer, order) in present {
-            next.add(*consumer, lease_holders.consumers.get(consumer).copied().unwrap_or(0).max(*order));
+            next.add(
+                *consumer,
+                lease_holders.consumers.get(consumer).copied().unwrap_or(0).max(*order),
+            );
         }
         self.proposed = (next != *lease_holders).then_some(next);
         self.proposed.clone()
@@ -178,7 +186,9 @@ mod tests {
         log = call.renew(&log, &[(ANN, 1)]).unwrap();
         assert!(!call.is_due());
         call.committed();
-        assert!(call.admits(&log, ANN, 1) && !call.admits(&log, ANN, 2) && !call.admits(&log, BEN, 1));
+        assert!(
+            call.admits(&log, ANN, 1) && !call.admits(&log, ANN, 2) && !call.admits(&log, BEN, 1)
+        );
         call.changed();
         assert!(call.is_due());
         assert_eq!(call.renew(&log, &[(ANN, 1)]), None, "nothing is new");

@@ -311,13 +311,15 @@ impl Members {
     pub(super) fn read_lost(&mut self, reader: &mut Reader<'_>) -> Result<(), Malformed> {
         self.rebuild_after = Duration::from_millis(reader.u64()?);
         let count = reader.u16()?;
-        self.lost = (0..count).map(|_| Ok(NodeId(reader.u16()?))).collect::<Result<_, Malformed>>()?;
+        self.lost =
+            (0..count).map(|_| Ok(NodeId(reader.u16()?))).collect::<Result<_, Malformed>>()?;
         Ok(())
     }
 
     /// Whether `event` leaves at least one node that can hold data.
     pub fn may_go(&self, event: &NodeEvent) -> bool {
-        let (NodeEvent::Removed { node } | NodeEvent::Drained { node, draining: true }) = event else {
+        let (NodeEvent::Removed { node } | NodeEvent::Drained { node, draining: true }) = event
+        else {
             return true;
         };
         let is_store = self.nodes.get(node).is_some_and(Member::is_store);
@@ -354,7 +356,8 @@ mod tests {
     fn members(count: u16) -> Members {
         let mut members = Members::default();
         for node in 1..=count {
-            members.apply(&NodeEvent::Joined { node: NodeId(node), member: member(u64::from(node)) });
+            members
+                .apply(&NodeEvent::Joined { node: NodeId(node), member: member(u64::from(node)) });
         }
         members
     }

@@ -43,14 +43,17 @@ use swarmmq_protocol::{
     consensus::Message,
     error::{Code, Outcome as MessageOutcome},
     history::Body,
-    id::{Address, Attempt, GroupName, NodeId, Offset, ProducerEpoch, ProducerId, Sequence, ShardId, Term},
+    id::{
+        Address, Attempt, GroupName, NodeId, Offset, ProducerEpoch, ProducerId, Sequence, ShardId,
+        Term,
+    },
     policy::HistorySettings,
     time::Instant,
 };
 
 pub use self::replica_log::{
-    RECORD_ENTRY, RECORD_HARD, RECORD_IDENTIFIERS, RECORD_INSTALLED, RECORD_MEMBERSHIP, RECORD_MOVED,
-    RECORD_SNAPSHOT,
+    RECORD_ENTRY, RECORD_HARD, RECORD_IDENTIFIERS, RECORD_INSTALLED, RECORD_MEMBERSHIP,
+    RECORD_MOVED, RECORD_SNAPSHOT,
 };
 use self::{
     aging::Aging,
@@ -279,7 +282,8 @@ impl Shard {
         self.tracer.settle.follow(measured);
     }
 
-    /// Latencies while this replica led: until the first delivery, and from a delivery to its settlement.
+    /// Latencies while this replica led: until the first delivery, and from a delivery to its
+    /// settlement.
     pub(crate) fn latencies(&self) -> [&Latency; 2] {
         [&self.tracer.deliver, &self.tracer.settle]
     }
@@ -318,7 +322,8 @@ impl Shard {
         }
         let durable = self.state.producers.last(batch.producer, batch.epoch);
         let known = durable.max(self.proposals.last_sequence(batch.producer, batch.epoch));
-        if known.is_some_and(|known| batch.first.0 > known.0 + 1) && !self.bugs.has(Bug::AcceptGaps) {
+        if known.is_some_and(|known| batch.first.0 > known.0 + 1) && !self.bugs.has(Bug::AcceptGaps)
+        {
             work.answers.push((ticket, Answer::Refused(Code::Gap)));
             return;
         }
@@ -396,7 +401,14 @@ impl Shard {
         if !self.is_serving() {
             return Err(Code::LeaseLost);
         }
-        match self.delivery.settle(now.monotonic, subscriber, offset, attempt, settlement, lease_max)? {
+        match self.delivery.settle(
+            now.monotonic,
+            subscriber,
+            offset,
+            attempt,
+            settlement,
+            lease_max,
+        )? {
             None => Ok(true),
             Some(event) if self.bugs.has(Bug::SettleBeforeCommit) => {
                 self.proposals.push(&event, None);
@@ -427,7 +439,8 @@ impl Shard {
         let event = Event::Settled { address: address.clone(), group: group.clone(), ranges };
         let ticket = (!self.settles_early()).then_some(ticket);
         self.proposals.push(&event, ticket);
-        let waits = may_wait && alone && self.delivery.is_drained(address, group, self.state.next_offset);
+        let waits =
+            may_wait && alone && self.delivery.is_drained(address, group, self.state.next_offset);
         self.proposals.linger(waits);
         waits
     }
@@ -449,7 +462,9 @@ impl Shard {
             return Err(Code::LeaseLost);
         }
         let ack = Settlement::Ack;
-        self.delivery.settle(now.monotonic, subscriber, offset, attempt, &ack, Duration::ZERO).map(|_| ())
+        self.delivery
+            .settle(now.monotonic, subscriber, offset, attempt, &ack, Duration::ZERO)
+            .map(|_| ())
     }
 
     /// Whether acknowledgements are confirmed before they are committed: a planted bug.

@@ -93,7 +93,12 @@ impl Proposals {
 
     /// Proposes all complete entries. Returns the tickets of events that the group refused, because
     /// this replica lost leadership after it had accepted them.
-    pub(super) fn propose(&mut self, now: Now, clock: &mut LogClock, group: &mut Group) -> Vec<Ticket> {
+    pub(super) fn propose(
+        &mut self,
+        now: Now,
+        clock: &mut LogClock,
+        group: &mut Group,
+    ) -> Vec<Ticket> {
         let mut refused = Vec::new();
         while let Some(Draft { entry, tickets }) = self.complete.pop_front() {
             match group.propose(entry.finish(clock.stamp(now))) {
@@ -107,7 +112,9 @@ impl Proposals {
     /// The entry at `index` is committed. Returns its tickets; none if another replica proposed it.
     pub(super) fn committed(&mut self, index: u64) -> Tickets {
         match self.uncommitted.front() {
-            Some((first, _)) if *first == index => self.uncommitted.pop_front().expect("looked at above").1,
+            Some((first, _)) if *first == index => {
+                self.uncommitted.pop_front().expect("looked at above").1
+            }
             _ => Vec::new(),
         }
     }
@@ -119,19 +126,29 @@ impl Proposals {
         let open = std::mem::take(&mut self.open);
         let unproposed = self.complete.drain(..).chain([open]).flat_map(|draft| draft.tickets);
         let unproposed = unproposed.flatten().collect();
-        let unknown = self.uncommitted.drain(..).flat_map(|(_, tickets)| tickets).flatten().collect();
+        let unknown =
+            self.uncommitted.drain(..).flat_map(|(_, tickets)| tickets).flatten().collect();
         self.sequences.clear();
         (unproposed, unknown)
     }
 
     /// Highest sequence that `producer` has proposed in the current term.
-    pub(super) fn last_sequence(&self, producer: ProducerId, epoch: ProducerEpoch) -> Option<Sequence> {
+    pub(super) fn last_sequence(
+        &self,
+        producer: ProducerId,
+        epoch: ProducerEpoch,
+    ) -> Option<Sequence> {
         let proposed = self.sequences.get(&producer).filter(|(known, _)| *known == epoch);
         proposed.map(|(_, last)| *last)
     }
 
     /// `producer` has proposed all messages up to `last`.
-    pub(super) fn set_last_sequence(&mut self, producer: ProducerId, epoch: ProducerEpoch, last: Sequence) {
+    pub(super) fn set_last_sequence(
+        &mut self,
+        producer: ProducerId,
+        epoch: ProducerEpoch,
+        last: Sequence,
+    ) {
         self.sequences.insert(producer, (epoch, last));
     }
 
@@ -139,7 +156,9 @@ impl Proposals {
     pub(super) fn applied(&mut self, event: &Event, producers: &Producers) {
         match event {
             Event::Closed { producer, .. } => drop(self.sequences.remove(producer)),
-            Event::Ticked => self.sequences.retain(|producer, _| producers.known.contains_key(producer)),
+            Event::Ticked => {
+                self.sequences.retain(|producer, _| producers.known.contains_key(producer))
+            }
             _ => {}
         }
     }

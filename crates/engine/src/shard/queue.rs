@@ -60,7 +60,9 @@ pub struct Message {
 impl Message {
     /// Group and reason of a dead letter, for people. Empty for other messages.
     pub fn dead_reason(&self) -> String {
-        self.dead.as_ref().map_or_else(String::new, |dead| format!("group {}: {}", dead.group, dead.reason))
+        self.dead
+            .as_ref()
+            .map_or_else(String::new, |dead| format!("group {}: {}", dead.group, dead.reason))
     }
 }
 
@@ -98,7 +100,8 @@ pub struct Group {
 impl Group {
     /// Whether the group still wants the existing message at `offset`.
     pub fn wants(&self, offset: u64) -> bool {
-        (offset >= self.floor && !self.settled.contains(&offset)) || self.retries.contains_key(&offset)
+        (offset >= self.floor && !self.settled.contains(&offset))
+            || self.retries.contains_key(&offset)
     }
 
     /// Number of the next delivery of `offset`.
@@ -172,8 +175,8 @@ impl Queue {
         self.bounded_lag(group, &mut { usize::MAX }).0
     }
 
-    /// Like [`Queue::lag`], but visits at most half of `budget` messages and a few more, and subtracts
-    /// them. Also returns whether the result is only a lower limit.
+    /// Like [`Queue::lag`], but visits at most half of `budget` messages and a few more, and
+    /// subtracts them. Also returns whether the result is only a lower limit.
     pub(crate) fn bounded_lag(&self, group: &Group, budget: &mut usize) -> (u64, bool) {
         let first = self.messages.first_key_value().map_or(u64::MAX, |(first, _)| *first);
         let (most, mut from_floor, mut is_cut) = (*budget / 2 + 16, self.messages.len(), false);
@@ -184,16 +187,25 @@ impl Queue {
             from_floor = counted.max(from_floor.saturating_sub((group.floor - first) as usize));
         }
         let redriven = group.retries.range(..group.floor).take(most).count();
-        ((from_floor.saturating_sub(group.settled.len()) + redriven) as u64, is_cut || redriven == most)
+        (
+            (from_floor.saturating_sub(group.settled.len()) + redriven) as u64,
+            is_cut || redriven == most,
+        )
     }
 
     /// The oldest message that `group` still wants.
     pub fn oldest_wanted(&self, group: &Group) -> Option<&Message> {
-        let redriven =
-            group.retries.range(..group.floor).next().and_then(|(offset, _)| self.messages.get(offset));
+        let redriven = group
+            .retries
+            .range(..group.floor)
+            .next()
+            .and_then(|(offset, _)| self.messages.get(offset));
         redriven.or_else(|| {
             let from_floor = self.messages.range(group.floor..);
-            from_floor.into_iter().find(|(offset, _)| !group.settled.contains(offset)).map(|(_, m)| m)
+            from_floor
+                .into_iter()
+                .find(|(offset, _)| !group.settled.contains(offset))
+                .map(|(_, m)| m)
         })
     }
 
@@ -250,10 +262,16 @@ impl Queue {
         assert!(self.messages.last_key_value().is_none_or(|(last, _)| *last < next_offset));
         for (name, group) in &self.groups {
             for offset in group.settled.iter().chain(group.retries.keys()) {
-                assert!(self.messages.contains_key(offset), "{name} remembers {offset}, which is gone");
+                assert!(
+                    self.messages.contains_key(offset),
+                    "{name} remembers {offset}, which is gone"
+                );
             }
             for offset in group.retries.keys() {
-                assert!(!group.settled.contains(offset), "{name} retries {offset}, which it settled");
+                assert!(
+                    !group.settled.contains(offset),
+                    "{name} retries {offset}, which it settled"
+                );
             }
             assert!(group.settled.iter().all(|offset| *offset >= group.floor));
         }

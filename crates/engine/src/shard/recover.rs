@@ -57,12 +57,14 @@ impl Shard {
         if self.group.has_unsynced_rounds() || self.status == Status::Recovering {
             return Err(Code::Busy);
         }
-        let above = self.group.consensus().entries_above(self.state.applied, self.records.applied_term());
+        let above =
+            self.group.consensus().entries_above(self.state.applied, self.records.applied_term());
         for entry in above.ok_or(Code::State)? {
             let place = self.records.place(entry.index);
             let place = place.expect("every entry that is not applied has its place");
             if entry.kind == EntryKind::Normal && !entry.data.is_empty() {
-                let read = Entry::read(&entry.data).expect("this shard proposed it and its checksum holds");
+                let read = Entry::read(&entry.data)
+                    .expect("this shard proposed it and its checksum holds");
                 for event in &read.events {
                     self.state.apply(read.time, place, event);
                 }

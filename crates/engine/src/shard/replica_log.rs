@@ -180,7 +180,13 @@ impl ReplicaLog {
     /// Appends a snapshot of `state`. Returns the oldest segment needed once it is synced.
     ///
     /// * `kind`: [`RECORD_SNAPSHOT`] or [`RECORD_INSTALLED`].
-    pub(super) fn append_snapshot(&mut self, kind: u8, state: &State, hard: Hard, log: &mut Writer) -> u32 {
+    pub(super) fn append_snapshot(
+        &mut self,
+        kind: u8,
+        state: &State,
+        hard: Hard,
+        log: &mut Writer,
+    ) -> u32 {
         let bytes = state.to_bytes();
         let part_bytes = SNAPSHOT_PART_BYTES.min(log.body_bytes_max() - SNAPSHOT_HEAD_BYTES);
         let parts: Vec<&[u8]> = bytes.chunks(part_bytes).collect();
@@ -240,7 +246,13 @@ impl ReplicaLog {
         put_membership(&mut body, membership);
         // With extremely many terms the record would be too long. The previous one has to suffice.
         if body.len() <= log.body_bytes_max() {
-            log.append(RECORD_IDENTIFIERS, self.shard.0, self.identifiers.last(), hard.term, &[&body]);
+            log.append(
+                RECORD_IDENTIFIERS,
+                self.shard.0,
+                self.identifiers.last(),
+                hard.term,
+                &[&body],
+            );
         }
     }
 

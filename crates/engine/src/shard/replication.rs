@@ -56,8 +56,10 @@ impl Shard {
     /// exists.
     pub fn is_current(&self) -> bool {
         let (consensus, leader) = (self.group.consensus(), self.group.consensus().leader());
-        let follows = leader != 0 && leader != self.group.replica() && !self.state.membership.is_empty();
-        self.is_serving() || follows && !self.is_damaged() && self.state.applied >= consensus.committed()
+        let follows =
+            leader != 0 && leader != self.group.replica() && !self.state.membership.is_empty();
+        self.is_serving()
+            || follows && !self.is_damaged() && self.state.applied >= consensus.committed()
     }
 
     /// Whether the current membership would survive a restart of all replicas.
@@ -83,7 +85,13 @@ impl Shard {
     ///   ours.
     /// * `is_settled`: see [`Shard::is_group_settled`]. Before that, a restarted replica can still
     ///   believe in the old membership and need this replica's vote.
-    pub fn membership_announced(&mut self, voters: &[u64], learners: &[u64], applied: u64, is_settled: bool) {
+    pub fn membership_announced(
+        &mut self,
+        voters: &[u64],
+        learners: &[u64],
+        applied: u64,
+        is_settled: bool,
+    ) {
         let may_leave = is_settled && self.snapshot_receiver.is_none();
         self.group.membership_announced(voters, learners, applied, may_leave);
     }
@@ -249,7 +257,8 @@ impl Shard {
         if entry.kind == EntryKind::Membership {
             self.apply_membership(now, &entry.data, work);
         } else if !entry.data.is_empty() {
-            let read = Entry::read(&entry.data).expect("this shard proposed it and its checksum holds");
+            let read =
+                Entry::read(&entry.data).expect("this shard proposed it and its checksum holds");
             let mut tickets = tickets.into_iter().chain(std::iter::repeat(None));
             for event in &read.events {
                 self.apply_event(now, (read.time, place), (event, tickets.next().flatten()), work);
@@ -257,7 +266,8 @@ impl Shard {
         }
         self.state.applied_to(entry.index);
         self.group.applied(entry.index);
-        let own = entry.term == self.group.consensus().term().0 || self.bugs.has(Bug::ServeBeforeOwnTerm);
+        let own =
+            entry.term == self.group.consensus().term().0 || self.bugs.has(Bug::ServeBeforeOwnTerm);
         if self.is_leader() && own && !self.delivery.is_serving() {
             self.proposals.forget_sequences();
             self.clock = LogClock::new(self.state.time);
@@ -284,7 +294,9 @@ impl Shard {
         let leaving = if serves { self.state.leaving(event) } else { Vec::new() };
         // Also before it serves: the previous leader may have ended before it applied the event.
         let old_values = match event {
-            Event::Catalog(event) if self.is_leader() => Some(OldValues::of(&self.state.catalog, event)),
+            Event::Catalog(event) if self.is_leader() => {
+                Some(OldValues::of(&self.state.catalog, event))
+            }
             _ => None,
         };
         if serves {
@@ -340,7 +352,9 @@ impl Shard {
                 .flat_map(|(first, count)| first.0..first.0 + u64::from(*count))
                 .map(|offset| (offset, key_of(address, offset)))
                 .collect(),
-            Event::DeadLettered { address, offset, .. } => vec![(offset.0, key_of(address, offset.0))],
+            Event::DeadLettered { address, offset, .. } => {
+                vec![(offset.0, key_of(address, offset.0))]
+            }
             Event::Returned { address, items, .. } => {
                 items.iter().map(|item| (item.offset.0, key_of(address, item.offset.0))).collect()
             }
@@ -352,9 +366,14 @@ impl Shard {
     /// already.
     fn install(&mut self, now: Now, mark: &SnapshotMark, log: &mut Writer, work: &mut Work) {
         let receiver = self.snapshot_receiver.take();
-        let receiver = receiver.expect("consensus is told of a snapshot only when its state is here");
+        let receiver =
+            receiver.expect("consensus is told of a snapshot only when its state is here");
         let (state, term) = receiver.finish();
-        assert_eq!((state.applied, term), (mark.index, mark.term), "the state that consensus was told of");
+        assert_eq!(
+            (state.applied, term),
+            (mark.index, mark.term),
+            "the state that consensus was told of"
+        );
         self.repair.installed(now.monotonic, &state);
         self.state = state;
         self.records.replace_state(term, None);

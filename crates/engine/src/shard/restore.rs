@@ -27,8 +27,8 @@ use super::{
     proposals::Proposals,
     repair::{LogDamage, Repair},
     replica_log::{
-        ENTRY_OVERHEAD_BYTES, Found, RECORD_ENTRY, RECORD_HARD, RECORD_IDENTIFIERS, RECORD_INSTALLED,
-        RECORD_MEMBERSHIP, RECORD_MOVED, RECORD_SNAPSHOT, ReplicaLog, Unapplied,
+        ENTRY_OVERHEAD_BYTES, Found, RECORD_ENTRY, RECORD_HARD, RECORD_IDENTIFIERS,
+        RECORD_INSTALLED, RECORD_MEMBERSHIP, RECORD_MOVED, RECORD_SNAPSHOT, ReplicaLog, Unapplied,
     },
     snapshot::read_membership,
     state::{NOWHERE, State},
@@ -144,19 +144,24 @@ impl Restore {
     pub fn record(&mut self, record: &RecordRef<'_>) -> Result<(), String> {
         self.first_segment.get_or_insert(record.position.segment);
         let mut reader = Reader::new(record.body);
-        let malformed = |_| format!("record of kind {} at {:?} is malformed", record.kind, record.position);
+        let malformed =
+            |_| format!("record of kind {} at {:?} is malformed", record.kind, record.position);
         match record.kind {
             RECORD_HARD => self.hard = Hard::read(&mut reader).map_err(malformed)?,
             RECORD_ENTRY | RECORD_MEMBERSHIP => {
-                let kind =
-                    if record.kind == RECORD_ENTRY { EntryKind::Normal } else { EntryKind::Membership };
+                let kind = if record.kind == RECORD_ENTRY {
+                    EntryKind::Normal
+                } else {
+                    EntryKind::Membership
+                };
                 self.entries.split_off(&record.index);
                 let entry = (record.epoch, kind, record.position, record.body.len() as u32);
                 self.entries.insert(record.index, entry);
                 self.identifiers.appended(record.index, record.epoch);
             }
             RECORD_IDENTIFIERS => {
-                let (hard, identifiers, membership) = read_identifiers(&mut reader).map_err(malformed)?;
+                let (hard, identifiers, membership) =
+                    read_identifiers(&mut reader).map_err(malformed)?;
                 self.hard = hard;
                 self.identifiers = identifiers;
                 self.named = Some((record.position, membership));
@@ -180,7 +185,14 @@ impl Restore {
         Ok(())
     }
 
-    fn snapshot_part(&mut self, record: &RecordRef<'_>, part: u32, parts: u32, hard: Hard, bytes: &[u8]) {
+    fn snapshot_part(
+        &mut self,
+        record: &RecordRef<'_>,
+        part: u32,
+        parts: u32,
+        hard: Hard,
+        bytes: &[u8],
+    ) {
         if part == 0 {
             let snapshot = Snapshot {
                 index: record.index,
@@ -249,8 +261,9 @@ impl Restore {
     ) -> Result<Base, RestoreError> {
         let bugs = replica.bugs;
         let cuts = bugs.has(Bug::TruncateCorruption);
-        let is_named =
-            |(_, to): &(Position, Position)| self.named.as_ref().is_some_and(|(place, _)| place > to);
+        let is_named = |(_, to): &(Position, Position)| {
+            self.named.as_ref().is_some_and(|(place, _)| place > to)
+        };
         if !cuts && !damage.last().is_none_or(is_named) {
             let what = "what it had stored is not known: no later record tells it".to_owned();
             return Err(RestoreError::Damaged { shard: id, what });
@@ -285,7 +298,11 @@ impl Restore {
     }
 
     /// State, index and term of the latest snapshot, or of the start of the shard.
-    fn read_snapshot(&self, id: ShardId, replica: &Replica) -> Result<(State, u64, u64), RestoreError> {
+    fn read_snapshot(
+        &self,
+        id: ShardId,
+        replica: &Replica,
+    ) -> Result<(State, u64, u64), RestoreError> {
         let bugs = replica.bugs;
         let Some(Snapshot { index, term, bytes, .. }) = &self.snapshot else {
             return Ok(if replica.is_founder {
@@ -323,7 +340,10 @@ impl Restore {
                 }
                 let term = known.ok_or_else(|| fail(format!("entry {index} is missing")))?;
                 replayed.lost.insert(index);
-                replayed.add(LogEntry { index, term, kind: EntryKind::Normal, data: Bytes::new() }, NOWHERE);
+                replayed.add(
+                    LogEntry { index, term, kind: EntryKind::Normal, data: Bytes::new() },
+                    NOWHERE,
+                );
                 continue;
             };
             let data = read(place, length)
@@ -348,12 +368,15 @@ impl Restore {
         // A member at the time of that record may have left since. Later membership entries show
         // that.
         let is_known = |entry: &&LogEntry| {
-            let is_committed = entry.kind == EntryKind::Membership && entry.index <= self.hard.commit;
+            let is_committed =
+                entry.kind == EntryKind::Membership && entry.index <= self.hard.commit;
             is_committed && lost.last().is_none_or(|last| entry.index > *last)
         };
-        let changes = entries.iter().filter(is_known).filter_map(|entry| Change::read(&entry.data).ok());
+        let changes =
+            entries.iter().filter(is_known).filter_map(|entry| Change::read(&entry.data).ok());
         let membership = changes.fold(base.membership.clone(), Membership::after);
-        let others: Vec<u64> = membership.members().filter(|member| *member != replica.id).collect();
+        let others: Vec<u64> =
+            membership.members().filter(|member| *member != replica.id).collect();
         // A planted bug: lost entries are skipped as if they had been empty.
         let skips = replica.bugs.has(Bug::SkipLostEntries);
         let lost = if skips { BTreeSet::new() } else { lost.clone() };
@@ -385,7 +408,8 @@ impl Restore {
         let Base { state, index, term, before_damage, .. } = base;
         let first_entry = replayed.unapplied.front().map(|entry| entry.place.segment);
         let snapshot = self.snapshot.as_ref();
-        let first_needed = first_entry.into_iter().chain(snapshot.map(|snapshot| snapshot.segment)).min();
+        let first_needed =
+            first_entry.into_iter().chain(snapshot.map(|snapshot| snapshot.segment)).min();
         let records = ReplicaLog::new(
             id,
             Found {
@@ -484,7 +508,8 @@ impl Replayed {
         let mut state = state.clone();
         for (entry, Unapplied { place, .. }) in self.entries.iter().zip(&self.unapplied) {
             if entry.kind == EntryKind::Normal && !entry.data.is_empty() {
-                let read = Entry::read(&entry.data).expect("this shard proposed it and its checksum holds");
+                let read = Entry::read(&entry.data)
+                    .expect("this shard proposed it and its checksum holds");
                 for event in &read.events {
                     state.apply(read.time, *place, event);
                 }

@@ -7,7 +7,9 @@ use swarmmq_protocol::{
     id::{Address, Offset},
 };
 
-use super::{Shard, Status, Work, cache, repair::DamageKind, replica_log::RECORD_SNAPSHOT, state::NOWHERE};
+use super::{
+    Shard, Status, Work, cache, repair::DamageKind, replica_log::RECORD_SNAPSHOT, state::NOWHERE,
+};
 use crate::log::{Position, Writer};
 
 impl Shard {
@@ -107,7 +109,8 @@ impl Shard {
 
     /// Whether the message exists and its payload is at `place`.
     pub fn lies_at(&self, address: &Address, offset: Offset, place: Position) -> bool {
-        let message = self.state.queues.get(address).and_then(|queue| queue.messages.get(&offset.0));
+        let message =
+            self.state.queues.get(address).and_then(|queue| queue.messages.get(&offset.0));
         message.is_some_and(|message| message.place == place)
     }
 

@@ -167,7 +167,9 @@ fn read_producers(r: &mut Reader<'_>) -> Result<Producers, Malformed> {
         let closed = r.u8()? != 0;
         let runs = r.u8()?;
         let recent: VecDeque<Run> = (0..runs)
-            .map(|_| Ok(Run { first: Sequence(r.u64()?), offset: Offset(r.u64()?), count: r.u64()? }))
+            .map(|_| {
+                Ok(Run { first: Sequence(r.u64()?), offset: Offset(r.u64()?), count: r.u64()? })
+            })
             .collect::<Result<_, Malformed>>()?;
         let ranges = r.u16()?;
         let skipped = (0..ranges)
@@ -240,8 +242,15 @@ fn read_catalog(r: &mut Reader<'_>) -> Result<Catalog, Malformed> {
         producers.insert(name, ProducerEpoch(r.u64()?));
     }
     let members = Members::read(r)?;
-    let mut catalog =
-        Catalog { revision, removed_at, addresses, expiring, producers, members, ..Catalog::default() };
+    let mut catalog = Catalog {
+        revision,
+        removed_at,
+        addresses,
+        expiring,
+        producers,
+        members,
+        ..Catalog::default()
+    };
     for _ in 0..r.u8()? {
         catalog.set(read_setting(r)?);
     }
@@ -272,7 +281,9 @@ fn put_queue(out: &mut Vec<u8>, queue: &Queue, places: bool) {
         out.extend_from_slice(&message.published_at.0.to_be_bytes());
         let moved = message.accepted_as.0 != *offset;
         let present = [message.key.is_some(), message.dead.is_some(), moved];
-        out.push(present.iter().enumerate().fold(0, |flags, (bit, set)| flags | u8::from(*set) << bit));
+        out.push(
+            present.iter().enumerate().fold(0, |flags, (bit, set)| flags | u8::from(*set) << bit),
+        );
         if let Some(key) = message.key {
             out.extend_from_slice(&key.0);
         }
@@ -327,14 +338,19 @@ fn read_queue(r: &mut Reader<'_>, places: bool) -> Result<Queue, Malformed> {
         let revision = r.u64()?;
         let (floor, horizon, dead_lettered) = (r.u64()?, r.u64()?, r.u64()?);
         let lease_holders = LeaseHolders::read(r)?;
-        let settled = (0..r.u32()?).map(|_| r.u64()).collect::<Result<BTreeSet<u64>, Malformed>>()?;
+        let settled =
+            (0..r.u32()?).map(|_| r.u64()).collect::<Result<BTreeSet<u64>, Malformed>>()?;
         let retries = (0..r.u32()?)
             .map(|_| {
                 let offset = r.u64()?;
-                Ok((offset, Retry { attempt: r.u32()?, failures: r.u32()?, not_before: WallTime(r.u64()?) }))
+                Ok((
+                    offset,
+                    Retry { attempt: r.u32()?, failures: r.u32()?, not_before: WallTime(r.u64()?) },
+                ))
             })
             .collect::<Result<BTreeMap<u64, Retry>, Malformed>>()?;
-        let group = Group { revision, floor, settled, horizon, lease_holders, retries, dead_lettered };
+        let group =
+            Group { revision, floor, settled, horizon, lease_holders, retries, dead_lettered };
         queue.groups.insert(name, group);
     }
     Ok(queue)
@@ -372,8 +388,9 @@ mod tests {
         let mut state = State::default();
         // Twice, so that after each removal the removed things are created again.
         for event in every_event().iter().chain(&every_event()) {
-            let is_removal = matches!(event, Event::QueueRemoved { .. } | Event::GroupRemoved { .. })
-                || matches!(event, Event::Catalog(CatalogEvent::AddressRemoved { .. }));
+            let is_removal =
+                matches!(event, Event::QueueRemoved { .. } | Event::GroupRemoved { .. })
+                    || matches!(event, Event::Catalog(CatalogEvent::AddressRemoved { .. }));
             if !is_removal {
                 state.apply(WallTime(5), NOWHERE, event);
             }

@@ -155,7 +155,9 @@ impl SnapshotReceiver {
     /// outdated.
     pub fn announced_again(&mut self, message: Message) -> Option<Message> {
         match &mut self.purpose {
-            Purpose::CatchUp { announcement } if node_of(announcement.from) == node_of(message.from) => {
+            Purpose::CatchUp { announcement }
+                if node_of(announcement.from) == node_of(message.from) =>
+            {
                 if message.term >= announcement.term && message.from == announcement.from {
                     *announcement = message;
                 }
@@ -222,7 +224,9 @@ impl SnapshotReceiver {
     pub fn is_whole(&self) -> bool {
         match &self.progress {
             Progress::State(_) => false,
-            Progress::Payloads(payloads) => payloads.missing.is_empty() && payloads.requested.is_empty(),
+            Progress::Payloads(payloads) => {
+                payloads.missing.is_empty() && payloads.requested.is_empty()
+            }
         }
     }
 

@@ -136,10 +136,8 @@ impl State {
         self.removed_revision = self.removed_revision.max(event.removed_revision());
         match event {
             Event::Opened { producer, epoch, salt, age } => {
-                match self.producers.open(self.time, *producer, *epoch, *salt, *age) {
-                    Ok(()) => Outcome::Done,
-                    Err(refusal) => Outcome::Refused(refusal.code()),
-                }
+                let opened = self.producers.open(self.time, *producer, *epoch, *salt, *age);
+                opened.map_or_else(|refusal| Outcome::Refused(refusal.code()), |()| Outcome::Done)
             }
             Event::Closed { producer, epoch } => {
                 self.producers.close(*producer, *epoch);
@@ -169,7 +167,9 @@ impl State {
             Event::GroupMade { address, group, start, revision } => {
                 self.make_group(address, group, *start, *revision)
             }
-            Event::GroupRemoved { address, group, revision } => self.remove_group(address, group, *revision),
+            Event::GroupRemoved { address, group, revision } => {
+                self.remove_group(address, group, *revision)
+            }
             Event::GroupSought { address, group, start } => self.seek(address, group, *start),
             Event::Horizon { address, group, upto } => self.raise_horizon(address, group, upto.0),
             Event::LeaseHolders { address, group, lease_holders } => {
@@ -192,7 +192,9 @@ impl State {
             Event::Redriven { address, to_group, offsets } => {
                 self.redrive(address, to_group.as_ref(), offsets)
             }
-            Event::DeadLettersPurged { address, offsets } => self.purge_dead_letters(address, offsets),
+            Event::DeadLettersPurged { address, offsets } => {
+                self.purge_dead_letters(address, offsets)
+            }
             Event::Ticked => self.forget_old(),
             Event::ClockSet { ahead } => {
                 self.set_clock(time, *ahead);
@@ -203,7 +205,9 @@ impl State {
     }
 
     fn change_queue(&mut self, address: &Address, settings: &Settings) -> Outcome {
-        let Some(queue) = self.queues.get_mut(address) else { return Outcome::Refused(Code::NoSuchAddress) };
+        let Some(queue) = self.queues.get_mut(address) else {
+            return Outcome::Refused(Code::NoSuchAddress);
+        };
         queue.settings = settings.clone();
         self.sweep(address);
         Outcome::Done
@@ -216,9 +220,17 @@ impl State {
         self.empty(address, true)
     }
 
-    fn make_group(&mut self, address: &Address, group: &GroupName, start: Start, revision: u64) -> Outcome {
+    fn make_group(
+        &mut self,
+        address: &Address,
+        group: &GroupName,
+        start: Start,
+        revision: u64,
+    ) -> Outcome {
         let next_offset = self.next_offset;
-        let Some(queue) = self.queues.get_mut(address) else { return Outcome::Refused(Code::NoSuchAddress) };
+        let Some(queue) = self.queues.get_mut(address) else {
+            return Outcome::Refused(Code::NoSuchAddress);
+        };
         let floor = queue.start_offset(start, next_offset);
         let made = || Group { floor, revision, ..Group::default() };
         queue.groups.entry(group.clone()).or_insert_with(made);
@@ -227,7 +239,9 @@ impl State {
     }
 
     fn remove_group(&mut self, address: &Address, group: &GroupName, revision: u64) -> Outcome {
-        let Some(queue) = self.queues.get_mut(address) else { return Outcome::Refused(Code::NoSuchAddress) };
+        let Some(queue) = self.queues.get_mut(address) else {
+            return Outcome::Refused(Code::NoSuchAddress);
+        };
         if queue.groups.get(group).is_none_or(|known| known.revision > revision) {
             return Outcome::Refused(Code::NoSuchGroup);
         }
@@ -248,7 +262,12 @@ impl State {
         Outcome::Done
     }
 
-    fn settle_ranges(&mut self, address: &Address, group: &GroupName, ranges: &[(Offset, u32)]) -> Outcome {
+    fn settle_ranges(
+        &mut self,
+        address: &Address,
+        group: &GroupName,
+        ranges: &[(Offset, u32)],
+    ) -> Outcome {
         for (first, count) in ranges {
             for offset in first.0..first.0.saturating_add(u64::from(*count)) {
                 self.settle(address, group, offset);
@@ -299,7 +318,12 @@ impl State {
 
     /// The initial state of a consensus group with one replica.
     pub fn founded(replica: u64, bugs: Bugs) -> Self {
-        Self { applied: FOUNDING_INDEX, membership: Membership::alone(replica), bugs, ..Self::default() }
+        Self {
+            applied: FOUNDING_INDEX,
+            membership: Membership::alone(replica),
+            bugs,
+            ..Self::default()
+        }
     }
 
     /// Applies a committed membership change.
@@ -326,7 +350,10 @@ impl State {
     /// Messages for whose payload position and length `is_there` returns true.
     fn lying(&self, is_there: &dyn Fn(Position, u32) -> bool) -> Vec<(Address, u64)> {
         let of = |queue: &Queue| {
-            let there = queue.messages.iter().filter(|(_, message)| is_there(message.place, message.length));
+            let there = queue
+                .messages
+                .iter()
+                .filter(|(_, message)| is_there(message.place, message.length));
             there.map(|(offset, _)| (queue.address.clone(), *offset)).collect::<Vec<_>>()
         };
         self.queues.values().flat_map(of).collect()
@@ -355,10 +382,12 @@ impl State {
             let header = sealed.header();
             let known = address.as_ref().is_some_and(|known| known.as_str() == header.address());
             if !known {
-                address =
-                    Address::parse(header.address()).ok().filter(|found| self.queues.contains_key(found));
+                address = Address::parse(header.address())
+                    .ok()
+                    .filter(|found| self.queues.contains_key(found));
             }
-            let mut verdict = self.producers.classify(header.producer(), header.epoch(), header.sequence());
+            let mut verdict =
+                self.producers.classify(header.producer(), header.epoch(), header.sequence());
             if verdict == Verdict::Gap && self.bugs.has(Bug::AcceptGaps) {
                 self.accept_gap(header.producer(), header.sequence());
                 verdict = Verdict::New;
@@ -458,7 +487,8 @@ impl State {
     }
 
     pub(super) fn drop_message(&mut self, address: &Address, offset: u64) {
-        let Some(message) = self.queues.get_mut(address).and_then(|queue| queue.remove(offset)) else {
+        let Some(message) = self.queues.get_mut(address).and_then(|queue| queue.remove(offset))
+        else {
             return;
         };
         self.renumbered.remove(&(message.accepted_as.0, offset));
@@ -474,13 +504,16 @@ impl State {
         let find = |address: &Address, offset: u64| self.queues.get(address)?.messages.get(&offset);
         let original = find(&address.base(), accepted_as.0);
         let renumbered = self.renumbered.range((accepted_as.0, 0)..=(accepted_as.0, u64::MAX));
-        let renumbered = renumbered.filter_map(move |((_, offset), address)| find(address, *offset));
+        let renumbered =
+            renumbered.filter_map(move |((_, offset), address)| find(address, *offset));
         find(address, *offset).into_iter().chain(original).chain(renumbered)
     }
 
     fn release(&mut self, message: &Message) {
-        let live =
-            self.live.get_mut(&message.place.segment).expect("every message is counted in its segment");
+        let live = self
+            .live
+            .get_mut(&message.place.segment)
+            .expect("every message is counted in its segment");
         live.messages -= 1;
         live.bytes -= u64::from(message.length);
         if live.messages == 0 {
@@ -500,7 +533,8 @@ impl State {
             return;
         }
         let all = queue.settled_by_all(offset) || bugs.has(Bug::DeleteAtFirstSettle);
-        let aged = queue.messages.get(&offset).is_some_and(|m| is_aged(time, m, queue.settings.min_age));
+        let aged =
+            queue.messages.get(&offset).is_some_and(|m| is_aged(time, m, queue.settings.min_age));
         if all && aged {
             self.drop_message(address, offset);
         }
@@ -517,14 +551,18 @@ impl State {
         let gone: Vec<u64> = queue
             .messages
             .iter()
-            .filter(|(offset, message)| is_aged(time, message, min_age) && queue.settled_by_all(**offset))
+            .filter(|(offset, message)| {
+                is_aged(time, message, min_age) && queue.settled_by_all(**offset)
+            })
             .map(|(offset, _)| *offset)
             .collect();
         gone.into_iter().for_each(|offset| self.drop_message(address, offset));
     }
 
     fn empty(&mut self, address: &Address, remove: bool) -> Outcome {
-        let Some(queue) = self.queues.get_mut(address) else { return Outcome::Refused(Code::NoSuchAddress) };
+        let Some(queue) = self.queues.get_mut(address) else {
+            return Outcome::Refused(Code::NoSuchAddress);
+        };
         let count = queue.messages.len() as u64;
         let offsets: Vec<u64> = queue.messages.keys().copied().collect();
         offsets.into_iter().for_each(|offset| self.drop_message(address, offset));
@@ -536,9 +574,13 @@ impl State {
 
     fn seek(&mut self, address: &Address, name: &GroupName, start: super::event::Start) -> Outcome {
         let next_offset = self.next_offset;
-        let Some(queue) = self.queues.get_mut(address) else { return Outcome::Refused(Code::NoSuchAddress) };
+        let Some(queue) = self.queues.get_mut(address) else {
+            return Outcome::Refused(Code::NoSuchAddress);
+        };
         let floor = queue.start_offset(start, next_offset);
-        let Some(group) = queue.groups.get_mut(name) else { return Outcome::Refused(Code::NoSuchGroup) };
+        let Some(group) = queue.groups.get_mut(name) else {
+            return Outcome::Refused(Code::NoSuchGroup);
+        };
         group.floor = floor;
         group.settled.clear();
         // Messages below the horizon can have been delivered before, so they count as redelivered.
@@ -580,11 +622,15 @@ impl State {
         }
         let failures = retry.failures;
         retry.not_before = match item.cause {
-            Cause::Released | Cause::Expired if one_by_one => time.plus(back_off(failures + 1, offset)),
+            Cause::Released | Cause::Expired if one_by_one => {
+                time.plus(back_off(failures + 1, offset))
+            }
             Cause::Released => time,
             Cause::Expired if keeps_order => time,
             Cause::Refused { delay: Some(delay) } | Cause::Deferred { delay } => time.plus(delay),
-            Cause::Refused { delay: None } | Cause::Expired => time.plus(back_off(failures, offset)),
+            Cause::Refused { delay: None } | Cause::Expired => {
+                time.plus(back_off(failures, offset))
+            }
         };
         if is_failure && queue.is_last_failure(failures) {
             let last = match item.cause {
@@ -636,7 +682,8 @@ impl State {
     /// Points a message at another copy of its payload in the log, so that the old segment can be
     /// reused. Local.
     pub(super) fn moved(&mut self, address: &Address, offset: u64, place: Position) {
-        let Some(message) = self.queues.get_mut(address).and_then(|queue| queue.messages.get_mut(&offset))
+        let Some(message) =
+            self.queues.get_mut(address).and_then(|queue| queue.messages.get_mut(&offset))
         else {
             return;
         };
@@ -679,8 +726,10 @@ impl State {
 /// Computes [`State::renumbered`] from the queues. Cost: O(messages).
 pub(super) fn renumbered(queues: &BTreeMap<Address, Queue>) -> BTreeMap<(u64, u64), Address> {
     let of_queue = |queue: &'_ Queue| {
-        let moved = queue.messages.iter().filter(|(offset, message)| message.accepted_as.0 != **offset);
-        let named = moved.map(|(offset, message)| ((message.accepted_as.0, *offset), queue.address.clone()));
+        let moved =
+            queue.messages.iter().filter(|(offset, message)| message.accepted_as.0 != **offset);
+        let named = moved
+            .map(|(offset, message)| ((message.accepted_as.0, *offset), queue.address.clone()));
         named.collect::<Vec<_>>()
     };
     queues.values().flat_map(of_queue).collect()
@@ -693,7 +742,8 @@ fn is_aged(time: WallTime, message: &Message, min_age: Duration) -> bool {
 /// Pause before the next delivery after `failures` failures. It doubles from 1 s to 60 s and varies
 /// by 20 % with the offset.
 fn back_off(failures: u32, offset: u64) -> Duration {
-    let doubled = BACKOFF_FIRST.saturating_mul(1 << failures.saturating_sub(1).min(16)).min(BACKOFF_MAX);
+    let doubled =
+        BACKOFF_FIRST.saturating_mul(1 << failures.saturating_sub(1).min(16)).min(BACKOFF_MAX);
     let spread = offset.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(u64::from(failures)) % 401;
     doubled.mul_f64(0.8 + spread as f64 / 1000.0)
 }

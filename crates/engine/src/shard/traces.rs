@@ -129,8 +129,8 @@ impl Tracer {
         self.proposed.push_back((ticket, gateway, has_traced));
     }
 
-    /// The events since the last call. A message that the previous leader delivered gets its id from
-    /// `cache`: a trace is not worth a read from disk.
+    /// The events since the last call. A message that the previous leader delivered gets its id
+    /// from `cache`: a trace is not worth a read from disk.
     pub(super) fn take_events(&mut self, cache: &Cache) -> Vec<Body> {
         while let Some((at, place, length)) = self.unnamed.pop() {
             if let Body::Trace { message } | Body::Sample { message } = &mut self.events[at]
@@ -155,7 +155,8 @@ impl Tracer {
         (messages, runs): (&[u8], &[PlacedRun]),
     ) {
         // Tickets before it were refused.
-        let found = std::iter::from_fn(|| self.proposed.pop_front()).find(|(known, ..)| *known == ticket);
+        let found =
+            std::iter::from_fn(|| self.proposed.pop_front()).find(|(known, ..)| *known == ticket);
         let Some((_, gateway, has_traced)) = found else { return };
         let took = now.wall.since(state.time);
         for run in runs {
@@ -163,7 +164,12 @@ impl Tracer {
                 // Both times are cut to milliseconds.
                 let durable_within_ms = (took.as_millis() as u32).saturating_add(1);
                 self.arrived(
-                    Arrival { first, end: first + u64::from(run.count), gateway, durable_within_ms },
+                    Arrival {
+                        first,
+                        end: first + u64::from(run.count),
+                        gateway,
+                        durable_within_ms,
+                    },
                     has_traced,
                 );
             }
@@ -173,13 +179,15 @@ impl Tracer {
             return;
         }
         let mut rest = messages;
-        for (placed, number) in runs.iter().flat_map(|run| (0..u64::from(run.count)).map(|n| (run.placed, n)))
+        for (placed, number) in
+            runs.iter().flat_map(|run| (0..u64::from(run.count)).map(|n| (run.placed, n)))
         {
             let Ok((sealed, after)) = envelope::split_sealed(rest) else { return };
             rest = after;
             let (header, id) = (sealed.header(), sealed.header().message_id());
             if let Placed::New(first) = placed
-                && let Some(reason) = reason_to_trace(id, header.wants_trace(), &self.settings).or(slow)
+                && let Some(reason) =
+                    reason_to_trace(id, header.wants_trace(), &self.settings).or(slow)
                 && let Ok(address) = &Address::parse(header.address())
                 && let Some(message) = find(state, address, first.0 + number)
             {
@@ -205,7 +213,8 @@ impl Tracer {
                 && last.durable_within_ms.max(new.durable_within_ms) <= QUICK_MS
         };
         if let Some(last) = self.arrivals.back_mut().filter(continues).filter(|_| !is_exact) {
-            (last.end, last.durable_within_ms) = (new.end, last.durable_within_ms.max(new.durable_within_ms));
+            (last.end, last.durable_within_ms) =
+                (new.end, last.durable_within_ms.max(new.durable_within_ms));
             return;
         }
         if self.arrivals.len() == ARRIVALS_MAX {
@@ -229,9 +238,12 @@ impl Tracer {
     pub(super) fn applying(&mut self, now: Now, state: &State, delivery: &Delivery, event: &Event) {
         match event {
             Event::Settled { address, group, ranges } => {
-                let ranges =
-                    ranges.iter().map(|(first, count)| first.0..first.0.saturating_add((*count).into()));
-                for lease in ranges.flat_map(|offsets| delivery.lease_traces((address, group), offsets)) {
+                let ranges = ranges
+                    .iter()
+                    .map(|(first, count)| first.0..first.0.saturating_add((*count).into()));
+                for lease in
+                    ranges.flat_map(|offsets| delivery.lease_traces((address, group), offsets))
+                {
                     self.settled(now, address, &lease);
                     let slow = slow(now.monotonic.since(lease.since), &self.settings);
                     self.of_group(
@@ -246,7 +258,8 @@ impl Tracer {
             Event::Returned { address, group, items } => {
                 let Some(queue) = state.queues.get(address) else { return };
                 let Some(known) = queue.groups.get(group) else { return };
-                for item in items.iter().filter(|item| known.attempt(item.offset.0) == item.attempt) {
+                for item in items.iter().filter(|item| known.attempt(item.offset.0) == item.attempt)
+                {
                     let step = match item.cause {
                         Cause::Released | Cause::Deferred { .. } => TraceStep::Released,
                         Cause::Expired => TraceStep::Expired,
@@ -270,7 +283,13 @@ impl Tracer {
                 delivery
                     .lease_traces((address, group), offset.0..offset.0.saturating_add(1))
                     .for_each(|lease| self.settled(now, address, &lease));
-                self.failed(now, state, delivery, (address, group), (*offset, TraceStep::DeadLettered));
+                self.failed(
+                    now,
+                    state,
+                    delivery,
+                    (address, group),
+                    (*offset, TraceStep::DeadLettered),
+                );
             }
             Event::Redriven { address, offsets, .. } => {
                 self.left_dead_letters(now, state, address, (offsets, TraceStep::Redriven))
@@ -352,7 +371,10 @@ impl Tracer {
             && let Some(message) = find(state, address, offset)
         {
             let id = lease.and_then(|lease| lease.id);
-            self.record(now, &Step { step, reason, address, group: Some(group), message, id, lease });
+            self.record(
+                now,
+                &Step { step, reason, address, group: Some(group), message, id, lease },
+            );
         }
     }
 
@@ -361,7 +383,8 @@ impl Tracer {
             return self.dropped += 1;
         }
         let offset = step.message.accepted_as;
-        let arrival = self.arrivals.get(self.arrivals.partition_point(|arrival| arrival.end <= offset.0));
+        let arrival =
+            self.arrivals.get(self.arrivals.partition_point(|arrival| arrival.end <= offset.0));
         let arrival = arrival.filter(|arrival| arrival.first <= offset.0);
         let message = Trace {
             id: step.id,

@@ -18,7 +18,12 @@ use crate::{
 
 impl Shard {
     /// Requests what a snapshot still lacks, and uses it once it is complete.
-    pub(super) fn advance_snapshot_receiver(&mut self, now: Now, log: &mut Writer, work: &mut Work) {
+    pub(super) fn advance_snapshot_receiver(
+        &mut self,
+        now: Now,
+        log: &mut Writer,
+        work: &mut Work,
+    ) {
         // A source that cannot help is dropped, because others may be able to.
         self.snapshot_receiver.take_if(|receiver| receiver.is_vain(now.monotonic));
         let Some(receiver) = &mut self.snapshot_receiver else { return };
@@ -54,7 +59,13 @@ impl Shard {
     }
 
     /// Handles requested payloads. They are written to the log with the next batch.
-    pub fn receive_payloads(&mut self, now: Now, from: NodeId, payloads: Vec<Payload>, log: &mut Writer) {
+    pub fn receive_payloads(
+        &mut self,
+        now: Now,
+        from: NodeId,
+        payloads: Vec<Payload>,
+        log: &mut Writer,
+    ) {
         let receiver = self.snapshot_receiver.as_mut().filter(|receiver| receiver.source() == from);
         let Some(receiver) = receiver else {
             self.missing_payloads_received(now, from, payloads, log);

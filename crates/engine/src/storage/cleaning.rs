@@ -45,7 +45,10 @@ impl Space {
     }
 
     pub(crate) fn oldest_written_within(&self, now: Instant, time: Duration) -> Option<u32> {
-        self.segments.iter().find(|(_, written)| now.since(**written) < time).map(|(segment, _)| *segment)
+        self.segments
+            .iter()
+            .find(|(_, written)| now.since(**written) < time)
+            .map(|(segment, _)| *segment)
     }
 
     /// Removes the segments below `kept` that no shard needs and returns them, oldest first.
@@ -120,16 +123,23 @@ mod tests {
     #[test]
     fn a_replica_that_receives_a_snapshot_is_not_rewritten_again_and_again() {
         let bugs = Bugs::NONE;
-        let replica =
-            Replica { id: 1, is_founder: false, seed: 0, horizon_ahead: 1, entry_bytes_max: 1 << 20, bugs };
-        let restored =
-            Restore::default().finish(ShardId(0), &replica, &[], &mut |_, _| unreachable!("no entries"));
+        let replica = Replica {
+            id: 1,
+            is_founder: false,
+            seed: 0,
+            horizon_ahead: 1,
+            entry_bytes_max: 1 << 20,
+            bugs,
+        };
+        let restored = Restore::default()
+            .finish(ShardId(0), &replica, &[], &mut |_, _| unreachable!("no entries"));
         let mut shards = Shards::new(vec![restored.unwrap()]);
         let space = Space { segments: (1..=5).map(|segment| (segment, Instant(0))).collect() };
         assert_eq!(space.cleaning(&shards, 5, 1 << 20), Cleaning::Snapshot(vec![0.into()]));
         let mark = SnapshotMark { index: 9, term: 1, voters: vec![2], learners: vec![1] };
         let kind = MessageKind::Snapshot;
-        let message = Message { kind, from: 2, to: 1, term: 1, snapshot: Some(mark), ..Message::default() };
+        let message =
+            Message { kind, from: 2, to: 1, term: 1, snapshot: Some(mark), ..Message::default() };
         shards[0].step(Now { monotonic: Instant(1), wall: WallTime(1) }, message);
         assert_eq!(space.cleaning(&shards, 5, 1 << 20), Cleaning::Nothing);
     }

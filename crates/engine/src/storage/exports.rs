@@ -58,7 +58,8 @@ impl ExportRead {
         let (first, _) = self.ranges.span()?;
         let mut bytes = BytesMut::with_capacity(read.len());
         for (offset, length) in &self.ranges.ranges {
-            bytes.extend_from_slice(read.get((offset - first) as usize..)?.get(..*length as usize)?);
+            bytes
+                .extend_from_slice(read.get((offset - first) as usize..)?.get(..*length as usize)?);
         }
         Some(ExportPart { export: self.export, has_more: false, bytes: bytes.freeze() })
     }
@@ -88,7 +89,8 @@ impl Storage {
             }
             ExportStep::Listing { export, from } => self.listing_part(now, export, from),
             ExportStep::Read { export, ranges } => {
-                let Err(code) = self.read_export(now, ExportRead { requester, export, ranges }) else {
+                let Err(code) = self.read_export(now, ExportRead { requester, export, ranges })
+                else {
                     return;
                 };
                 Err(code)
@@ -97,7 +99,12 @@ impl Storage {
         respond(cx, requester, part);
     }
 
-    fn begin_export(&mut self, cx: &mut Context, shard: ShardIndex, after: Option<(u64, Term)>) -> u64 {
+    fn begin_export(
+        &mut self,
+        cx: &mut Context,
+        shard: ShardIndex,
+        after: Option<(u64, Term)>,
+    ) -> u64 {
         let of_shard = || self.exports.iter().filter(|(_, export)| export.shard == shard);
         if of_shard().count() >= PER_SHARD_MAX
             && let Some((&idle, _)) = of_shard().min_by_key(|(_, export)| export.used_at)
@@ -107,7 +114,8 @@ impl Storage {
         let (listing, oldest) = cx.shards[shard].listing(cx.config.log_id(), after);
         let oldest_segment = oldest.unwrap_or(self.writer.active_segment());
         let number = cx.numbers.next();
-        self.exports.insert(number, Export { shard, listing, oldest_segment, used_at: cx.now.monotonic });
+        self.exports
+            .insert(number, Export { shard, listing, oldest_segment, used_at: cx.now.monotonic });
         self.mark_changed();
         number
     }
@@ -120,7 +128,10 @@ impl Storage {
 
     fn listing_part(&mut self, now: Instant, export: u64, from: u64) -> Result<ExportPart, Code> {
         let listing = &self.use_export(now, export)?.listing;
-        let from = usize::try_from(from).ok().filter(|from| *from <= listing.len()).ok_or(Code::Malformed)?;
+        let from = usize::try_from(from)
+            .ok()
+            .filter(|from| *from <= listing.len())
+            .ok_or(Code::Malformed)?;
         let to = listing.len().min(from + PART_BYTES);
         Ok(ExportPart { export, has_more: to < listing.len(), bytes: listing.slice(from..to) })
     }
@@ -133,7 +144,8 @@ impl Storage {
         if !is_kept || self.writer.readable(place, length) < length {
             return Err(Code::State);
         }
-        let waiting = self.readings.values().filter(|reading| matches!(reading, Reading::Export(_)));
+        let waiting =
+            self.readings.values().filter(|reading| matches!(reading, Reading::Export(_)));
         if waiting.count() >= READS_MAX {
             return Err(Code::Busy);
         }

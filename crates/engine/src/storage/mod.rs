@@ -1,8 +1,9 @@
-//! The log of a node: what is written when, what holds once it is synced, and which segments can go.
+//! The log of a node: what is written when, what holds once it is synced, and which segments can
+//! go.
 //!
 //! Everything that shards write until the disk is free again becomes one batch (group commit). With
-//! each batch go its promises: consensus rounds, snapshots and copies that count once the batch is on
-//! stable storage.
+//! each batch go its promises: consensus rounds, snapshots and copies that count once the batch is
+//! on stable storage.
 
 mod cleaning;
 mod exports;
@@ -284,13 +285,16 @@ impl Storage {
             self.writer.idle_watermark();
         }
         let append = self.writer.take(now.wall)?;
-        self.space.segments.extend(append.writes.iter().map(|write| (write.segment, now.monotonic)));
+        self.space
+            .segments
+            .extend(append.writes.iter().map(|write| (write.segment, now.monotonic)));
         self.in_flight = Some((append.batch, std::mem::take(&mut self.promises)));
         self.last_write = now.monotonic;
         Some(append)
     }
 
-    /// A batch is on stable storage: what was promised holds. Returns whether a batch was in flight.
+    /// A batch is on stable storage: what was promised holds. Returns whether a batch was in
+    /// flight.
     pub(crate) fn synced(&mut self, now: Instant, batch: u64, shards: &mut Shards) -> bool {
         let Some((expected, promises)) = self.in_flight.take() else { return false };
         assert_eq!(expected, batch, "batches are synced one after the other");
@@ -314,8 +318,8 @@ impl Storage {
     /// corrupt, it tells which entries are lost. Only in the part after the latest list does
     /// corruption cost the whole disk (safety rule 15).
     fn list_entries(&mut self, now: Instant, shards: &Shards) {
-        let is_much =
-            self.unlisted_bytes() >= LIST_INTERVAL_BYTES || now.since(self.listed.1) >= LIST_INTERVAL;
+        let is_much = self.unlisted_bytes() >= LIST_INTERVAL_BYTES
+            || now.since(self.listed.1) >= LIST_INTERVAL;
         let is_quiet = self.list_wake().is_some_and(|at| at <= now);
         if is_quiet || is_much && self.writer.buffered_bytes() > 0 {
             shards.iter().for_each(|shard| shard.write_identifiers(&mut self.writer));
@@ -332,12 +336,14 @@ impl Storage {
     /// Bytes of log since the latest list of entries.
     fn unlisted_bytes(&self) -> u64 {
         let segment_bytes = u64::from(self.segment_bytes);
-        let at = |place: Position| u64::from(place.segment) * segment_bytes + u64::from(place.offset);
+        let at =
+            |place: Position| u64::from(place.segment) * segment_bytes + u64::from(place.offset);
         at(self.writer.tail().position) - at(self.listed.0)
     }
 
-    /// Returns segments that hold nothing needed, oldest first. Copies the live messages of segments
-    /// that are mostly dead. `is_last`: the node ends soon, and its shards write their last snapshots.
+    /// Returns segments that hold nothing needed, oldest first. Copies the live messages of
+    /// segments that are mostly dead. `is_last`: the node ends soon, and its shards write their
+    /// last snapshots.
     pub(crate) fn clean(&mut self, now: Instant, shards: &mut Shards, is_last: bool) -> Vec<u32> {
         let kept = self.oldest_kept(now, shards.cluster_shard().state().catalog.keep_log);
         let released = self.space.release(shards, kept);
@@ -382,7 +388,8 @@ impl Storage {
         }
         self.expire_exports(now);
         self.kept_until = Some(now + KEPT_PAUSE);
-        let has_space = self.free_bytes.is_none_or(|free| free / KEEP_LOG_RESERVES >= self.reserve_bytes);
+        let has_space =
+            self.free_bytes.is_none_or(|free| free / KEEP_LOG_RESERVES >= self.reserve_bytes);
         let recent = self.space.oldest_written_within(now, keep_log).filter(|_| has_space);
         let exported = self.exports.values().map(|export| export.oldest_segment);
         exported.filter(|_| !self.is_below_reserve()).chain(recent).fold(active, u32::min)
@@ -393,7 +400,11 @@ impl Storage {
         self.has_last_snapshots
     }
 
-    fn write_snapshots(&mut self, shards: &mut Shards, wants: impl Fn(&crate::shard::Shard) -> bool) {
+    fn write_snapshots(
+        &mut self,
+        shards: &mut Shards,
+        wants: impl Fn(&crate::shard::Shard) -> bool,
+    ) {
         for index in shards.indices() {
             if wants(&shards[index]) {
                 self.write_snapshot(shards, index);
@@ -443,7 +454,12 @@ impl Storage {
     }
 
     /// Writes a message that was read from an old segment to the end of the log.
-    pub(crate) fn write_copy(&mut self, shards: &mut Shards, copied: Copied, result: Result<Bytes, String>) {
+    pub(crate) fn write_copy(
+        &mut self,
+        shards: &mut Shards,
+        copied: Copied,
+        result: Result<Bytes, String>,
+    ) {
         self.copies_reading -= 1;
         shards.mark(copied.shard);
         let shard = shards.quiet_mut(copied.shard);

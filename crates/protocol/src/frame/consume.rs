@@ -5,7 +5,8 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::{
-    FRAME_HEADER_BYTES, FrameKind, begin, finish, millis, put_millis, read_millis, read_outcome, read_sealed,
+    FRAME_HEADER_BYTES, FrameKind, begin, finish, millis, put_millis, read_millis, read_outcome,
+    read_sealed,
 };
 use crate::{
     admin::PutStart,
@@ -155,11 +156,13 @@ impl Subscribed {
 
     pub(super) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
         let count = usize::from(reader.u16()?);
-        let shards =
-            reader.list(count, 12, "shards", |reader| Ok((ShardId(reader.u32()?), Term(reader.u64()?))))?;
+        let shards = reader.list(count, 12, "shards", |reader| {
+            Ok((ShardId(reader.u32()?), Term(reader.u64()?)))
+        })?;
         let count = reader.u32()? as usize;
-        let lost =
-            reader.list(count, 12, "lost", |reader| Ok((ShardId(reader.u32()?), Offset(reader.u64()?))))?;
+        let lost = reader.list(count, 12, "lost", |reader| {
+            Ok((ShardId(reader.u32()?), Offset(reader.u64()?)))
+        })?;
         Ok(Self { shards, lost })
     }
 }
@@ -515,7 +518,11 @@ impl Settled {
     pub(super) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
         let count = usize::from(reader.u16()?);
         let runs = reader.list(count, 5, "runs", |reader| {
-            Ok(SettledRun { count: reader.u16()?, outcome: read_outcome(reader)?, code: reader.u16()? })
+            Ok(SettledRun {
+                count: reader.u16()?,
+                outcome: read_outcome(reader)?,
+                code: reader.u16()?,
+            })
         })?;
         Ok(Self { runs })
     }
@@ -564,7 +571,11 @@ impl SubscriptionEnded {
     }
 
     pub(super) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self { subscription: reader.u32()?, code: reader.u16()?, message: reader.text("message")? })
+        Ok(Self {
+            subscription: reader.u32()?,
+            code: reader.u16()?,
+            message: reader.text("message")?,
+        })
     }
 }
 

@@ -43,11 +43,13 @@ impl Leaders {
         if count > NODES_MAX {
             return Err(DecodeError::TooLarge("nodes"));
         }
-        let nodes =
-            reader.list(count, 3, "nodes", |reader| Ok((NodeId(reader.u16()?), reader.name("client")?)))?;
+        let nodes = reader.list(count, 3, "nodes", |reader| {
+            Ok((NodeId(reader.u16()?), reader.name("client")?))
+        })?;
         let count = reader.u32()? as usize;
-        let shards = reader
-            .list(count, 2, "shards", |reader| Ok(Some(NodeId(reader.u16()?)).filter(|node| node.0 > 0)))?;
+        let shards = reader.list(count, 2, "shards", |reader| {
+            Ok(Some(NodeId(reader.u16()?)).filter(|node| node.0 > 0))
+        })?;
         let policy = Policy::from_number(reader.u8()?).unwrap_or_default();
         let of_cohort = Policy::from_number(reader.u8()?);
         let permille = reader.u16()?.min(1000);

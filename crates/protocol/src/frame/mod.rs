@@ -20,13 +20,16 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 pub use self::{
     consume::{
-        Begun, Credit, Deliver, DeliverHeader, DeliverItem, DeliverWriter, Held, LeaseLost, Peek, Peeked,
-        PeekedItem, Settle, SettleAction, SettleItem, Settled, SettledRun, StartAt, Subscribe, Subscribed,
-        SubscriptionEnded, Unsubscribe,
+        Begun, Credit, Deliver, DeliverHeader, DeliverItem, DeliverWriter, Held, LeaseLost, Peek,
+        Peeked, PeekedItem, Settle, SettleAction, SettleItem, Settled, SettledRun, StartAt,
+        Subscribe, Subscribed, SubscriptionEnded, Unsubscribe,
     },
     hello::{ClientHello, ClientProof, Refused, ServerHello, Welcome},
     leaders::Leaders,
-    publish::{Answer, CloseSession, OpenSession, Publish, Published, PublishedRun, Resolve, Resolved, Skip},
+    publish::{
+        Answer, CloseSession, OpenSession, Publish, Published, PublishedRun, Resolve, Resolved,
+        Skip,
+    },
 };
 use crate::{
     admin::{AdminAnswer, AdminRequest},
@@ -284,7 +287,8 @@ impl FrameReader {
         let max = if self.authenticated {
             FRAME_BYTES_MAX
         } else {
-            UNAUTHENTICATED_BYTES_MAX.saturating_sub(self.unauthenticated_bytes + FRAME_HEADER_BYTES)
+            UNAUTHENTICATED_BYTES_MAX
+                .saturating_sub(self.unauthenticated_bytes + FRAME_HEADER_BYTES)
         };
         if length as usize > max {
             return Err(FrameError::TooLarge { length: length.into(), max: max as u64 });

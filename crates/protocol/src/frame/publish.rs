@@ -133,7 +133,11 @@ impl Answer {
     }
 
     pub(super) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self { outcome: read_outcome(reader)?, code: reader.u16()?, message: reader.text("message")? })
+        Ok(Self {
+            outcome: read_outcome(reader)?,
+            code: reader.u16()?,
+            message: reader.text("message")?,
+        })
     }
 }
 

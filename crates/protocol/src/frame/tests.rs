@@ -8,16 +8,16 @@ use proptest::prelude::*;
 use super::*;
 use crate::{
     admin::{
-        AddressInfo, GroupInfo, NodeState, NodeStatus, Order, Problem, Settings, Severity, ShardInfo,
-        ShardStatus, StatusReport,
+        AddressInfo, GroupInfo, NodeState, NodeStatus, Order, Problem, Settings, Severity,
+        ShardInfo, ShardStatus, StatusReport,
     },
     dead_letter::{DeadLetterFilter, DeadLetterInfo, DeadLetterPage, DeadLetterRequest},
     envelope::Header,
     export::{ExportPart, ExportRequest, ExportStep, LogRanges},
     group::{Backlog, ConsumerInfo, GroupConsumers, GroupRequest, Keeper, Lifetime},
     id::{
-        Address, Attempt, ClusterId, ConsumerId, GroupName, KeyHash, KeyId, KeyRenewal, NodeId, Offset,
-        ProducerEpoch, ProducerId, ProducerName, Salt, Sequence, ShardId, Term,
+        Address, Attempt, ClusterId, ConsumerId, GroupName, KeyHash, KeyId, KeyRenewal, NodeId,
+        Offset, ProducerEpoch, ProducerId, ProducerName, Salt, Sequence, ShardId, Term,
     },
     policy::{Cohort, Policy, Routing},
     route::{
@@ -86,7 +86,12 @@ fn examples() -> Vec<(u64, Frame)> {
             server_time: WallTime(1_700_000_000_000),
         }),
         Frame::Refused(Refused { code: 1, message: "the access token does not match".into() }),
-        Frame::Resolve(Resolve { address: address(), create: true, order: Some(Order::Key), deadline }),
+        Frame::Resolve(Resolve {
+            address: address(),
+            create: true,
+            order: Some(Order::Key),
+            deadline,
+        }),
         Frame::Resolved(Resolved { order: Order::Key, shard_count: 16 }),
         Frame::OpenSession(OpenSession {
             shard,
@@ -96,7 +101,11 @@ fn examples() -> Vec<(u64, Frame)> {
             created_at: WallTime(1_700_000_000_000),
             deadline,
         }),
-        Frame::Answer(Answer { outcome: Outcome::Failed, code: 11, message: "stale_session".into() }),
+        Frame::Answer(Answer {
+            outcome: Outcome::Failed,
+            code: 11,
+            message: "stale_session".into(),
+        }),
         Frame::Publish(Publish {
             shard,
             deadline,
@@ -121,7 +130,14 @@ fn examples() -> Vec<(u64, Frame)> {
                 },
             ],
         }),
-        Frame::Skip(Skip { shard, producer, epoch, first: Sequence(3), last: Sequence(4), deadline }),
+        Frame::Skip(Skip {
+            shard,
+            producer,
+            epoch,
+            first: Sequence(3),
+            last: Sequence(4),
+            deadline,
+        }),
         Frame::CloseSession(CloseSession { shard, producer, epoch }),
         Frame::Subscribe(Subscribe {
             subscription: 1,
@@ -136,7 +152,10 @@ fn examples() -> Vec<(u64, Frame)> {
             reports_begun: true,
             held: vec![Held { shard, offset: Offset(4), attempt: Attempt(2) }],
         }),
-        Frame::Subscribed(Subscribed { shards: vec![(shard, Term(2))], lost: vec![(shard, Offset(4))] }),
+        Frame::Subscribed(Subscribed {
+            shards: vec![(shard, Term(2))],
+            lost: vec![(shard, Offset(4))],
+        }),
         Frame::Unsubscribe(Unsubscribe { subscription: 1, gives_back: true }),
         Frame::Credit(Credit { subscription: 1, messages: 128, bytes: 1 << 20 }),
         Frame::Deliver(Deliver {
@@ -165,7 +184,9 @@ fn examples() -> Vec<(u64, Frame)> {
                 settle(SettleAction::Defer { delay: Duration::from_secs(2) }, ""),
             ],
         }),
-        Frame::Settled(Settled { runs: vec![SettledRun { count: 6, outcome: Outcome::Ok, code: 0 }] }),
+        Frame::Settled(Settled {
+            runs: vec![SettledRun { count: 6, outcome: Outcome::Ok, code: 0 }],
+        }),
         Frame::LeaseLost(LeaseLost {
             subscription: 1,
             items: vec![Held { shard, offset: Offset(4), attempt: Attempt(2) }],
@@ -243,7 +264,11 @@ fn other_admin() -> Vec<Frame> {
         backlog_bytes_max: Some(9),
     };
     let requests = vec![
-        AdminRequest::AddressCreate { address: address(), order: Order::None, settings: settings.clone() },
+        AdminRequest::AddressCreate {
+            address: address(),
+            order: Order::None,
+            settings: settings.clone(),
+        },
         AdminRequest::AddressList,
         AdminRequest::AddressInfo { address: address() },
         AdminRequest::AddressSet { address: address(), settings },
@@ -262,7 +287,10 @@ fn other_admin() -> Vec<Frame> {
         AdminRequest::DeadLetters(DeadLetterRequest::List {
             address: address(),
             shard: ShardId(3),
-            filter: DeadLetterFilter { reason: Some("no stock".into()), ..DeadLetterFilter::default() },
+            filter: DeadLetterFilter {
+                reason: Some("no stock".into()),
+                ..DeadLetterFilter::default()
+            },
             from_offset: Offset(7),
         }),
         AdminRequest::DeadLetters(DeadLetterRequest::Redrive {
@@ -282,7 +310,10 @@ fn other_admin() -> Vec<Frame> {
         export(ExportStep::Begin { after: None }),
         export(ExportStep::Begin { after: Some((7, Term(2))) }),
         export(ExportStep::Listing { export: 9, from: 1024 }),
-        export(ExportStep::Read { export: 9, ranges: LogRanges { segment: 1, ranges: vec![(64, 8)] } }),
+        export(ExportStep::Read {
+            export: 9,
+            ranges: LogRanges { segment: 1, ranges: vec![(64, 8)] },
+        }),
     ];
     let status = StatusReport {
         cluster: ClusterId(5),
@@ -334,7 +365,11 @@ fn other_admin() -> Vec<Frame> {
             }],
             silent: vec![NodeId(4)],
         }),
-        AdminAnswer::Export(ExportPart { export: 9, has_more: true, bytes: Bytes::from_static(b"part") }),
+        AdminAnswer::Export(ExportPart {
+            export: 9,
+            has_more: true,
+            bytes: Bytes::from_static(b"part"),
+        }),
         AdminAnswer::Backlog(None),
         AdminAnswer::Backlog(Some(Backlog {
             address: address(),
@@ -348,7 +383,9 @@ fn other_admin() -> Vec<Frame> {
         AdminAnswer::RouteExplanation(Some(Box::new(explanation()))),
     ];
     let requests = requests.into_iter().map(|request| Frame::Admin(Admin(request)));
-    requests.chain(answers.into_iter().map(|answer| Frame::AdminReply(AdminReply(answer)))).collect()
+    requests
+        .chain(answers.into_iter().map(|answer| Frame::AdminReply(AdminReply(answer))))
+        .collect()
 }
 
 fn export(step: ExportStep) -> AdminRequest {
@@ -405,7 +442,8 @@ fn explanation() -> RouteExplanation {
         is_router: true,
         heard_ms: None,
     };
-    let candidate = RouteCandidate { path: vec![NodeId(1), NodeId(2)], links_us: 500, relays_us: 0 };
+    let candidate =
+        RouteCandidate { path: vec![NodeId(1), NodeId(2)], links_us: 500, relays_us: 0 };
     RouteExplanation {
         from: NodeId(1),
         route: Route { path: Vec::new(), cost_us: None, why: RouteWhy::Lost, ..route() },
@@ -435,7 +473,8 @@ fn read(bytes: &[u8]) -> Result<Option<(u64, Frame)>, FrameError> {
     reader.set_authenticated();
     reader.buffer().extend_from_slice(bytes);
     let Some((header, body)) = reader.next_frame()? else { return Ok(None) };
-    let frame = Frame::decode(header.kind, body).map_err(|error| FrameError::Body(header.kind, error))?;
+    let frame =
+        Frame::decode(header.kind, body).map_err(|error| FrameError::Body(header.kind, error))?;
     Ok(Some((header.request, frame)))
 }
 
@@ -443,7 +482,8 @@ fn read(bytes: &[u8]) -> Result<Option<(u64, Frame)>, FrameError> {
 fn every_frame_kind_has_an_example() {
     // Examples of new kinds go to the end, so that the request numbers of recorded frames do not
     // change.
-    let mut kinds: Vec<u8> = examples().iter().map(|(request, frame)| encoded(*request, frame)[4]).collect();
+    let mut kinds: Vec<u8> =
+        examples().iter().map(|(request, frame)| encoded(*request, frame)[4]).collect();
     kinds.sort_unstable();
     assert_eq!(kinds, FrameKind::ALL.iter().map(|kind| *kind as u8).collect::<Vec<_>>());
 }
@@ -509,7 +549,9 @@ fn boundary_values_in_any_field_never_cause_a_panic() {
                 real[8 - width..].copy_from_slice(&bytes[at..at + width]);
                 let real = u64::from_be_bytes(real);
                 let max = u64::MAX >> (64 - 8 * width);
-                for value in [0, 1, real.wrapping_sub(1), real.wrapping_add(1), max / 2, max - 1, max] {
+                for value in
+                    [0, 1, real.wrapping_sub(1), real.wrapping_add(1), max / 2, max - 1, max]
+                {
                     let mut forged = bytes.to_vec();
                     forged[at..at + width].copy_from_slice(&value.to_be_bytes()[8 - width..]);
                     match read(&forged) {
@@ -568,7 +610,11 @@ fn unknown_kinds_and_reserved_bytes_are_refused() {
         let mut bytes = ping.clone();
         bytes[4] = number;
         let known = FrameKind::from_u8(number).is_some();
-        assert_eq!(matches!(read(&bytes), Err(FrameError::UnknownKind(_))), !known, "0x{number:02x}");
+        assert_eq!(
+            matches!(read(&bytes), Err(FrameError::UnknownKind(_))),
+            !known,
+            "0x{number:02x}"
+        );
     }
     for at in 5..8 {
         let mut bytes = ping.clone();
@@ -584,16 +630,25 @@ fn large_bodies_are_decoded_the_same_after_their_check() {
         items.iter().cycle().take(400).cloned().collect()
     }
     let many = |frame: &Frame| match frame.clone() {
-        Frame::Deliver(frame) => Some(Frame::Deliver(Deliver { items: often(&frame.items), ..frame })),
+        Frame::Deliver(frame) => {
+            Some(Frame::Deliver(Deliver { items: often(&frame.items), ..frame }))
+        }
         Frame::Settle(frame) => Some(Frame::Settle(Settle { items: often(&frame.items), ..frame })),
-        Frame::Subscribe(frame) => Some(Frame::Subscribe(Subscribe { held: often(&frame.held), ..frame })),
-        Frame::Answer(frame) => Some(Frame::Answer(Answer { message: frame.message.repeat(400), ..frame })),
+        Frame::Subscribe(frame) => {
+            Some(Frame::Subscribe(Subscribe { held: often(&frame.held), ..frame }))
+        }
+        Frame::Answer(frame) => {
+            Some(Frame::Answer(Answer { message: frame.message.repeat(400), ..frame }))
+        }
         Frame::Leaders(frame) => {
             Some(Frame::Leaders(Leaders { shards: often(&frame.shards).repeat(4), ..frame }))
         }
         Frame::AdminReply(AdminReply(AdminAnswer::Status(report))) => {
             let problems = often(&report.problems);
-            Some(Frame::AdminReply(AdminReply(AdminAnswer::Status(StatusReport { problems, ..report }))))
+            Some(Frame::AdminReply(AdminReply(AdminAnswer::Status(StatusReport {
+                problems,
+                ..report
+            }))))
         }
         _ => None,
     };
@@ -635,10 +690,15 @@ fn reasons_above_the_limit_are_refused() {
         action: SettleAction::DeadLetter,
         reason,
     };
-    let settle = |reason| Settle { subscription: 1, deadline: Duration::ZERO, items: vec![item(reason)] };
+    let settle =
+        |reason| Settle { subscription: 1, deadline: Duration::ZERO, items: vec![item(reason)] };
     let longest = "x".repeat(crate::limits::REASON_BYTES_MAX);
     let bytes = encoded(1, &Frame::Settle(settle(format!("{longest}more"))));
-    assert_eq!(read(&bytes), Ok(Some((1, Frame::Settle(settle(longest))))), "cut where it is written");
+    assert_eq!(
+        read(&bytes),
+        Ok(Some((1, Frame::Settle(settle(longest))))),
+        "cut where it is written"
+    );
     let mut forged = bytes.to_vec();
     let at = forged.len() - crate::limits::REASON_BYTES_MAX - 2;
     forged[at..at + 2].copy_from_slice(&257u16.to_be_bytes());

@@ -19,7 +19,8 @@ use crate::{
 };
 
 names! {
-    /// A part of the journal with its own limits. A flood in one space displaces nothing in another.
+    /// A part of the journal with its own limits. A flood in one space displaces nothing in
+    /// another.
     Space {
         Changes = 0, "changes", "starts, stops, members, settings, access, commands, overrides, damage";
         Incidents = 1, "incidents", "states of nodes and links, leaders, routes, problems";
@@ -321,8 +322,9 @@ events! {
 impl Kind {
     /// The kinds that a timeline shows unless others are asked for.
     pub fn timeline() -> Vec<Self> {
-        let is_shown =
-            |kind: &Self| matches!(kind.space(), Space::Changes | Space::Incidents | Space::Clients);
+        let is_shown = |kind: &Self| {
+            matches!(kind.space(), Space::Changes | Space::Incidents | Space::Clients)
+        };
         Self::ALL.iter().copied().filter(is_shown).collect()
     }
 
@@ -403,7 +405,11 @@ impl Event {
 
     /// Whether the node of `other` knew of this event. If neither knew, they are concurrent.
     pub fn happened_before(&self, other: &Self) -> bool {
-        if self.id.writer() == other.id.writer() { self.id < other.id } else { other.seen.includes(self.id) }
+        if self.id.writer() == other.id.writer() {
+            self.id < other.id
+        } else {
+            other.seen.includes(self.id)
+        }
     }
 
     /// The event as one JSON object, after the fields `first`.
@@ -424,12 +430,14 @@ impl Event {
     }
 }
 
-/// Encodes events. Process and vector clock are left out where they equal those of the event before.
+/// Encodes events. Process and vector clock are left out where they equal those of the event
+/// before.
 pub fn encode_events(events: &[Event]) -> Bytes {
     let (mut out, mut body) = (BytesMut::new(), BytesMut::new());
     let mut before: Option<&Event> = None;
     for event in events {
-        let is_same = before.is_some_and(|it| it.id.process == event.id.process && it.seen == event.seen);
+        let is_same =
+            before.is_some_and(|it| it.id.process == event.id.process && it.seen == event.seen);
         (!is_same).then(|| (event.id.process, event.seen.clone())).encode(&mut out);
         (event.id.sequence, (event.time, event.clock_ahead_ms)).encode(&mut out);
         out.put_u8(event.body.kind() as u8);
@@ -449,8 +457,8 @@ pub fn decode_events(bytes: Bytes) -> Result<Vec<Event>, DecodeError> {
             Option::decode(&mut reader)?.or_else(before).ok_or(DecodeError::Invalid("process"))?;
         let (sequence, (time, clock_ahead_ms)) = Value::decode(&mut reader)?;
         let (kind, body) = (reader.u8()?, Bytes::decode(&mut reader)?);
-        let body =
-            Body::decode(kind, &mut Reader::new(body)).unwrap_or(Body::Gap { space: None, missing: 1 });
+        let body = Body::decode(kind, &mut Reader::new(body))
+            .unwrap_or(Body::Gap { space: None, missing: 1 });
         events.push(Event { id: EventId { process, sequence }, seen, time, clock_ahead_ms, body });
     }
     Ok(events)

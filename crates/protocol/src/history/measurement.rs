@@ -113,7 +113,11 @@ impl Measurement {
 
     /// Adds a group if it is among those that are furthest behind.
     pub fn add_group(&mut self, new: GroupMeasurement) {
-        match self.groups.iter_mut().find(|known| known.address == new.address && known.group == new.group) {
+        match self
+            .groups
+            .iter_mut()
+            .find(|known| known.address == new.address && known.group == new.group)
+        {
             Some(known) if known.lag_ms < new.lag_ms => *known = new,
             Some(_) => {}
             None => self.groups.push(new),

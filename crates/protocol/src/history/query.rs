@@ -64,7 +64,9 @@ impl Filter {
             || self.kinds.contains(&body.kind())
                 && self.address.as_ref().is_none_or(|address| is_about_address(body, address))
                 && self.message.is_none_or(|id| trace.is_some_and(|trace| trace.id == Some(id)))
-                && self.position.is_none_or(|at| trace.is_some_and(|trace| (trace.shard, trace.offset) == at))
+                && self
+                    .position
+                    .is_none_or(|at| trace.is_some_and(|trace| (trace.shard, trace.offset) == at))
     }
 }
 
@@ -77,23 +79,26 @@ fn is_about_node(body: &Body, node: NodeId) -> bool {
 }
 
 fn is_about_address(body: &Body, wanted: &str) -> bool {
-    let names =
-        |text: &str| text.split(' ').any(|word| word == wanted || word.strip_suffix(".dlq") == Some(wanted));
+    let names = |text: &str| {
+        text.split(' ').any(|word| word == wanted || word.strip_suffix(".dlq") == Some(wanted))
+    };
     match body {
-        Body::Setting { address, .. } | Body::Address { address, .. } | Body::Returned { address, .. } => {
-            names(address)
-        }
-        Body::Command { object, .. } | Body::Routine { object, .. } | Body::Refused { object, .. } => {
-            names(object)
-        }
+        Body::Setting { address, .. }
+        | Body::Address { address, .. }
+        | Body::Returned { address, .. } => names(address),
+        Body::Command { object, .. }
+        | Body::Routine { object, .. }
+        | Body::Refused { object, .. } => names(object),
         Body::Trace { message } | Body::Sample { message } => names(&message.address),
         Body::Problem { problem, .. } => problem.node.is_none() && names(&problem.what),
-        _ => body.measurement().is_some_and(|all| all.groups.iter().any(|group| names(&group.address))),
+        _ => body
+            .measurement()
+            .is_some_and(|all| all.groups.iter().any(|group| names(&group.address))),
     }
 }
 
-/// Where a query continues. With the cursor of another process it starts again, so readers must drop
-/// events that they have.
+/// Where a query continues. With the cursor of another process it starts again, so readers must
+/// drop events that they have.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cursor {
     /// Identifies the files that the positions refer to.

@@ -14,7 +14,8 @@ fn id(node: u16, sequence: u64) -> EventId {
 }
 
 fn event(id: EventId, time_ms: u64, seen: &[EventId]) -> Event {
-    let (seen, time) = (VectorClock::default().with(seen.iter().copied()), HybridTime::at(WallTime(time_ms)));
+    let (seen, time) =
+        (VectorClock::default().with(seen.iter().copied()), HybridTime::at(WallTime(time_ms)));
     Event { id, seen, time, clock_ahead_ms: -3, body: Body::Stop { why: "a".to_owned() } }
 }
 
@@ -33,7 +34,8 @@ fn a_cause_comes_before_its_effect_although_its_clock_is_ahead() {
 #[test]
 fn clocks_that_form_a_circle_lose_no_event() {
     assert_eq!(
-        in_causal_order(vec![event(id(1, 1), 0, &[id(2, 1)]), event(id(2, 1), 0, &[id(1, 1)])]).len(),
+        in_causal_order(vec![event(id(1, 1), 0, &[id(2, 1)]), event(id(2, 1), 0, &[id(1, 1)])])
+            .len(),
         2
     );
 }
@@ -45,17 +47,28 @@ fn recorded_events_stay_readable_and_those_of_a_later_release_are_skipped() {
     assert_eq!(encode_events(std::slice::from_ref(&expected))[..], first);
     let (new_field, new_kind) = ([0, 8, 0, 0, 2, 3, 1, b'a', 77], [0, 9, 0, 0, 200, 1, 77]);
     let events = decode_events([&first[..], &new_field, &new_kind].concat().into()).unwrap();
-    assert_eq!((&events[0], &events[1].body, events[2].body.kind()), (&expected, &expected.body, Kind::Gap));
+    assert_eq!(
+        (&events[0], &events[1].body, events[2].body.kind()),
+        (&expected, &expected.body, Kind::Gap)
+    );
 }
 
 #[test]
 fn names_that_clients_choose_forge_no_line() {
     let (principal, empty) = ("x\n\u{1b}[2J\"".to_owned(), String::new);
-    let body =
-        Body::Refused { principal, source: empty(), verb: empty(), object: empty(), code: empty(), count: 1 };
+    let body = Body::Refused {
+        principal,
+        source: empty(),
+        verb: empty(),
+        object: empty(),
+        code: empty(),
+        count: 1,
+    };
     assert!(!body.to_string().contains(char::is_control));
     assert!(
-        Event { body, ..event(id(1, 1), 0, &[]) }.json(&[]).contains(r#""principal":"x\u000a\u001b[2J\"""#)
+        Event { body, ..event(id(1, 1), 0, &[]) }
+            .json(&[])
+            .contains(r#""principal":"x\u000a\u001b[2J\"""#)
     );
 }
 
@@ -75,12 +88,23 @@ fn a_timeline_joins_observers_and_shards_but_no_repetitions() {
         peer: None,
         reason: LeaderReason::Start,
     };
-    let events =
-        [(1, dead.clone()), (1, leads(4)), (2, dead.clone()), (2, leads(5)), (1, leads(0)), (1, dead)];
+    let events = [
+        (1, dead.clone()),
+        (1, leads(4)),
+        (2, dead.clone()),
+        (2, leads(5)),
+        (1, leads(0)),
+        (1, dead),
+    ];
     let events = events.map(|(node, body)| Event { body, ..event(id(node, 1), 0, &[]) });
-    let lines: Vec<String> =
-        timeline(&events).iter().map(|line| format!("{} {}", line.nodes(), &line.text()[..14])).collect();
-    assert_eq!(lines, ["1,2 node 3 is dead", "1 leads shards 0", "2 leads shard 5:", "1 node 3 is dead"]);
+    let lines: Vec<String> = timeline(&events)
+        .iter()
+        .map(|line| format!("{} {}", line.nodes(), &line.text()[..14]))
+        .collect();
+    assert_eq!(
+        lines,
+        ["1,2 node 3 is dead", "1 leads shards 0", "2 leads shard 5:", "1 node 3 is dead"]
+    );
 }
 
 #[test]
@@ -91,7 +115,8 @@ fn joining_puts_no_election_above_the_transfer_that_caused_it() {
         peer: None,
         reason: LeaderReason::Transfer,
     };
-    let transfers = Body::Transfer { shard: ShardId(1), peer: NodeId(2), reason: TransferReason::Slow };
+    let transfers =
+        Body::Transfer { shard: ShardId(1), peer: NodeId(2), reason: TransferReason::Slow };
     let events = [(2, leads(0)), (1, transfers), (2, leads(1))]
         .map(|(node, body)| Event { body, ..event(id(node, 1), 0, &[]) });
     assert_eq!(timeline(&events).len(), 3);

@@ -93,8 +93,8 @@ impl Body {
         }
     }
 
-    /// The sentence, about `shards` in place of the event's own shard. It has no control characters,
-    /// because clients choose some of the names in it.
+    /// The sentence, about `shards` in place of the event's own shard. It has no control
+    /// characters, because clients choose some of the names in it.
     pub fn text_for(&self, shards: &[ShardId]) -> String {
         let name = |shard: &ShardId| {
             if *shard == ShardId::CLUSTER { "cluster".to_owned() } else { shard.0.to_string() }
@@ -115,14 +115,21 @@ impl Body {
     fn change_text(&self, shards: &str) -> Option<String> {
         let created = ("was created", "was removed");
         Some(match self {
-            Self::Gap { space: None, .. } => "an event that only a later release can read".to_owned(),
+            Self::Gap { space: None, .. } => {
+                "an event that only a later release can read".to_owned()
+            }
             Self::Gap { space: Some(space), missing } => {
-                format!("{missing} of its events are missing before this point ({})", space.meaning())
+                format!(
+                    "{missing} of its events are missing before this point ({})",
+                    space.meaning()
+                )
             }
             Self::Start { version, boot: 1 } => {
                 format!("started version {version} for the first time with this disk identity")
             }
-            Self::Start { version, boot } => format!("started version {version}, start {boot} on this disk"),
+            Self::Start { version, boot } => {
+                format!("started version {version}, start {boot} on this disk")
+            }
             Self::Stop { why } => format!("stopped: {why}"),
             Self::Crash { last_event_ms } => format!(
                 "its previous process was killed, crashed or lost power, after {}",
@@ -144,10 +151,14 @@ impl Body {
             | Self::Routine { principal, source, verb, object } => {
                 format!("{}: {verb} {object}", requester(principal, source))
             }
-            Self::Override { subject, new: new @ (OverrideState::On | OverrideState::Off), .. } => {
+            Self::Override {
+                subject, new: new @ (OverrideState::On | OverrideState::Off), ..
+            } => {
                 format!("override: {}", subject.text(*new == OverrideState::On))
             }
-            Self::Override { subject, new, .. } => format!("the override of {subject} {}", new.meaning()),
+            Self::Override { subject, new, .. } => {
+                format!("the override of {subject} {}", new.meaning())
+            }
             Self::Damage { what } => what.clone(),
             Self::Repair { .. } => format!("repaired {shards} from other replicas"),
             Self::Refused { principal, source, verb, object, code, count } => {
@@ -170,7 +181,9 @@ impl Body {
     fn incident_text(&self, shards: &str) -> Option<String> {
         let us = |us: &u32| time_text((*us).into());
         Some(match self {
-            Self::Node { peer, new: NodeState::Slow, fsync_us, lag_us, failed_permille, .. } => {
+            Self::Node {
+                peer, new: NodeState::Slow, fsync_us, lag_us, failed_permille, ..
+            } => {
                 let failed = if *failed_permille > 0 {
                     format!(", {failed_permille} of 1,000 requests failed")
                 } else {
@@ -187,9 +200,15 @@ impl Body {
                 format!("node {} is {}, was {}", peer.0, new.text(), old.text())
             }
             Self::Link { peer, state: LinkState::Lossy, loss_permille, .. } => {
-                format!("the link with node {} loses {} % of its packets", peer.0, loss_permille / 10)
+                format!(
+                    "the link with node {} loses {} % of its packets",
+                    peer.0,
+                    loss_permille / 10
+                )
             }
-            Self::Link { peer, state, .. } => format!("the link with node {} {}", peer.0, state.meaning()),
+            Self::Link { peer, state, .. } => {
+                format!("the link with node {} {}", peer.0, state.meaning())
+            }
             Self::Leader { peer: Some(peer), reason, .. } => {
                 format!("leads {shards} after node {}: {}", peer.0, reason.meaning())
             }
@@ -200,15 +219,38 @@ impl Body {
             Self::Replicas { old, new, .. } => {
                 format!("replicas of {shards}: {} -> {}", joined(old, ","), joined(new, ","))
             }
-            Self::Route { peer, reason: RouteWhy::Lost, .. } => format!("no path leads to node {}", peer.0),
+            Self::Route { .. } => self.route_text()?,
+            Self::Problem { problem, is_solved: true } => format!("solved: {}", problem.what),
+            Self::Problem { problem, .. } => format!("{}: {}", problem.what, problem.meaning),
+            Self::Stall { is_disk: true, duration_ms } => {
+                format!("a sync of its disk took {}", millis(*duration_ms))
+            }
+            Self::Stall { duration_ms, .. } => {
+                format!("its process did not run for {}", millis(*duration_ms))
+            }
+            _ => return None,
+        })
+    }
+
+    fn route_text(&self) -> Option<String> {
+        Some(match self {
+            Self::Route { peer, reason: RouteWhy::Lost, .. } => {
+                format!("no path leads to node {}", peer.0)
+            }
             Self::Route { peer, new, reason: RouteWhy::Found, .. } if new.len() == 2 => {
                 format!("reaches node {} directly", peer.0)
             }
             Self::Route { peer, old, new, reason, old_cost_us, new_cost_us } => {
                 let cost = |us: &Option<u64>| {
-                    us.filter(|us| *us < AVOIDED_US).map_or_else(|| "a last resort".to_owned(), time_text)
+                    us.filter(|us| *us < AVOIDED_US)
+                        .map_or_else(|| "a last resort".to_owned(), time_text)
                 };
-                let taken = format!("reaches node {} via {} ({})", peer.0, path_text(new), cost(new_cost_us));
+                let taken = format!(
+                    "reaches node {} via {} ({})",
+                    peer.0,
+                    path_text(new),
+                    cost(new_cost_us)
+                );
                 match reason {
                     RouteWhy::Cheaper { from_us, .. } if *from_us < AVOIDED_US => {
                         format!("{taken}: {} costs {}", path_text(old), cost(old_cost_us))
@@ -218,14 +260,6 @@ impl Body {
                     }
                     RouteWhy::Found | RouteWhy::Lost => taken,
                 }
-            }
-            Self::Problem { problem, is_solved: true } => format!("solved: {}", problem.what),
-            Self::Problem { problem, .. } => format!("{}: {}", problem.what, problem.meaning),
-            Self::Stall { is_disk: true, duration_ms } => {
-                format!("a sync of its disk took {}", millis(*duration_ms))
-            }
-            Self::Stall { duration_ms, .. } => {
-                format!("its process did not run for {}", millis(*duration_ms))
             }
             _ => return None,
         })
@@ -239,8 +273,11 @@ impl fmt::Display for Body {
 }
 
 fn trace_text(trace: &Trace) -> String {
-    let name = trace.id.map_or_else(|| format!("{}:{}", trace.shard.0, trace.offset.0), |id| id.to_string());
-    let group = if trace.group.is_empty() { String::new() } else { format!(", group {}", trace.group) };
+    let name = trace
+        .id
+        .map_or_else(|| format!("{}:{}", trace.shard.0, trace.offset.0), |id| id.to_string());
+    let group =
+        if trace.group.is_empty() { String::new() } else { format!(", group {}", trace.group) };
     let attempt = trace.delivery.map(|it| format!(", attempt {}", it.attempt)).unwrap_or_default();
     format!("{name} of {} {}{group}{attempt}", trace.address, trace.step.meaning())
 }
@@ -256,13 +293,16 @@ fn measurement_text(all: &Measurement) -> String {
         format!("sync {}", time_text(all.fsync_us)),
         format!("loop lag {}", time_text(all.lag_us)),
     ];
-    parts.extend(all.confirm.percentile_us(99).map(|us| format!("p99 to confirm {}", time_text(us))));
+    parts.extend(
+        all.confirm.percentile_us(99).map(|us| format!("p99 to confirm {}", time_text(us))),
+    );
     parts.extend(all.free_bytes.map(|bytes| format!("free {} MiB", bytes >> 20)));
     for (name, count) in [("refused", all.refused), ("traces dropped", all.traces_dropped)] {
         parts.extend((count > 0).then(|| format!("{name} {count}")));
     }
     for link in &all.links {
-        let loss = (link.loss_permille >= 10).then(|| format!(" loss {} %", link.loss_permille / 10));
+        let loss =
+            (link.loss_permille >= 10).then(|| format!(" loss {} %", link.loss_permille / 10));
         parts.push(format!(
             "to {}: {}{}",
             link.peer.0,

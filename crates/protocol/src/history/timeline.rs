@@ -33,11 +33,13 @@ impl Line<'_> {
 
     /// One sentence for all events.
     pub fn text(&self) -> String {
-        let shards: BTreeSet<ShardId> = self.events.iter().filter_map(|event| event.body.shard()).collect();
+        let shards: BTreeSet<ShardId> =
+            self.events.iter().filter_map(|event| event.body.shard()).collect();
         self.first().body.text_for(&Vec::from_iter(shards))
     }
 
-    /// Whether `event` must stay below this line, because it continues the story of the same subject.
+    /// Whether `event` must stay below this line, because it continues the story of the same
+    /// subject.
     fn precedes(&self, event: &Event) -> bool {
         self.events.iter().any(|it| match event.body.shard() {
             Some(shard) => it.body.shard() == Some(shard),
@@ -50,8 +52,10 @@ impl Line<'_> {
 
     fn takes(&self, event: &Event) -> bool {
         let (first, is_of_shard) = (self.first(), event.body.shard().is_some());
-        let is_repeated =
-            self.events.iter().any(|it| (it.node(), it.body.shard()) == (event.node(), event.body.shard()));
+        let is_repeated = self
+            .events
+            .iter()
+            .any(|it| (it.node(), it.body.shard()) == (event.node(), event.body.shard()));
         let is_same_subject =
             !is_of_shard || first.node() == event.node() || event.body.kind() == Kind::Replicas;
         !is_repeated && is_same_subject && event.time.wall().since(first.time.wall()) <= JOIN_TIME

@@ -9,7 +9,8 @@ use crate::{
     admin::{NodeState, NodeStatus, Problem, Severity, ShardStatus},
     codec::{DecodeError, Reader},
     id::{
-        ClusterId, ConsumerId, MessageId, NodeId, Offset, ProducerEpoch, ProducerId, Sequence, ShardId, Term,
+        ClusterId, ConsumerId, MessageId, NodeId, Offset, ProducerEpoch, ProducerId, Sequence,
+        ShardId, Term,
     },
     route::RouteWhy,
     time::{Instant, WallTime},
@@ -43,7 +44,8 @@ pub trait Value: Sized {
 
 /// A JSON object. The names need no escaping, and the values are JSON already.
 pub fn json_object(fields: &[(&str, String)]) -> String {
-    let fields: Vec<String> = fields.iter().map(|(name, value)| format!("\"{name}\":{value}")).collect();
+    let fields: Vec<String> =
+        fields.iter().map(|(name, value)| format!("\"{name}\":{value}")).collect();
     format!("{{{}}}", fields.join(","))
 }
 
@@ -147,7 +149,9 @@ macro_rules! encoded_as {
                 $crate::history::value::Value::encode(&to(self), out);
             }
 
-            fn decode(reader: &mut $crate::codec::Reader) -> Result<Self, $crate::codec::DecodeError> {
+            fn decode(
+                reader: &mut $crate::codec::Reader,
+            ) -> Result<Self, $crate::codec::DecodeError> {
                 let from: fn($other) -> Option<Self> = $from;
                 from($crate::history::value::Value::decode(reader)?)
                     .ok_or($crate::codec::DecodeError::Invalid(stringify!($type)))
@@ -272,7 +276,13 @@ impl<A: Value, B: Value> Value for (A, B) {
 encoded_as!(u32, u64, |this| (*this).into(), |number| number.try_into().ok());
 encoded_as!(u16, u64, |this| (*this).into(), |number| number.try_into().ok());
 encoded_as!(u8, u64, |this| (*this).into(), |number| number.try_into().ok());
-encoded_as!(bool, u64, |this| (*this).into(), |number| (number < 2).then_some(number == 1), bool::to_string);
+encoded_as!(
+    bool,
+    u64,
+    |this| (*this).into(),
+    |number| (number < 2).then_some(number == 1),
+    bool::to_string
+);
 encoded_as!(
     i64,
     u64,
@@ -305,9 +315,9 @@ encoded_as!(
     },
     |this| json_text(&this.to_string())
 );
-encoded_as!(RouteWhy, (u8, (u64, u64)), |this| this.to_numbers(), Self::from_numbers, |this| json_text(
-    this.text()
-));
+encoded_as!(RouteWhy, (u8, (u64, u64)), |this| this.to_numbers(), Self::from_numbers, |this| {
+    json_text(this.text())
+});
 
 numbered! { NodeState {
     Alive = 0, "alive";

@@ -1,5 +1,5 @@
-//! The cluster as one node saw it: members, leaders, routes, settings and problems. Nodes record what
-//! changes, and readers rebuild the view of any moment.
+//! The cluster as one node saw it: members, leaders, routes, settings and problems. Nodes record
+//! what changes, and readers rebuild the view of any moment.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -132,9 +132,13 @@ pub fn views_at(events: &[Event], time: WallTime) -> Vec<PastView> {
             (Body::Gap { .. }, Some((_, false))) => drop(views.remove(&node)),
             (Body::View { .. }, Some((_, is_final))) if changed_at > time => *is_final = true,
             (Body::View { change }, _) if changed_at <= time => {
-                let old = views.remove(&node).filter(|(old, is_final)| old.process == process && !is_final);
+                let old = views
+                    .remove(&node)
+                    .filter(|(old, is_final)| old.process == process && !is_final);
                 let view = View::after(old.map(|(old, _)| old.view), change.clone());
-                views.extend(view.map(|view| (node, (PastView { process, changed_at, view }, false))));
+                views.extend(
+                    view.map(|view| (node, (PastView { process, changed_at, view }, false))),
+                );
             }
             _ => {}
         }

@@ -66,7 +66,8 @@ impl CongestionWindow {
                 self.cut_at = Some(now);
             }
         } else if was_reached {
-            let growth = if self.cut_at.is_none() { bytes } else { GROWTH_BYTES * bytes / self.limit_bytes };
+            let growth =
+                if self.cut_at.is_none() { bytes } else { GROWTH_BYTES * bytes / self.limit_bytes };
             self.limit_bytes += growth;
         }
     }
@@ -132,7 +133,11 @@ mod tests {
             while queue.front().is_some_and(|(_, _, done)| *done <= ms) {
                 let (producer, sent, _) = queue.pop_front().expect("looked at above");
                 let window: &mut CongestionWindow = &mut windows[producer];
-                window.on_response(Instant(ms * 1_000_000), FRAME, Duration::from_millis(ms - sent));
+                window.on_response(
+                    Instant(ms * 1_000_000),
+                    FRAME,
+                    Duration::from_millis(ms - sent),
+                );
                 taken[producer] += usize::from(ms > 60_000);
             }
             for producer in (0..4).filter(|producer| ms >= *producer as u64 * 5_000) {

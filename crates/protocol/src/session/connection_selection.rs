@@ -89,7 +89,8 @@ impl ConnectionSelector {
         // next trial.
         let Some(trial) = &mut self.trial else { return false };
         let usual = median(self.recent);
-        let is_better = if via_gateway { saves(response_time, usual) } else { !saves(usual, response_time) };
+        let is_better =
+            if via_gateway { saves(response_time, usual) } else { !saves(usual, response_time) };
         if !is_better {
             self.trial = None;
             self.pause = (self.pause * 2).min(TRIAL_PAUSE_MAX);
@@ -112,8 +113,9 @@ impl ConnectionSelector {
         let usual = median(self.recent);
         let pause = now.since(self.tried_at);
         // Responses are much slower than at the last trial, so its result is outdated.
-        let is_outdated =
-            !self.prefers_gateway && pause >= TRIAL_PAUSE_FIRST && usual >= 2 * self.tried_response_time;
+        let is_outdated = !self.prefers_gateway
+            && pause >= TRIAL_PAUSE_FIRST
+            && usual >= 2 * self.tried_response_time;
         let is_due = pause >= self.pause || is_outdated;
         if self.trial.is_some()
             || self.recent_known < SAMPLES
@@ -122,7 +124,8 @@ impl ConnectionSelector {
         {
             return;
         }
-        self.trial = Some(Trial { good: 0, since: None, shard: self.prefers_gateway.then_some(shard) });
+        self.trial =
+            Some(Trial { good: 0, since: None, shard: self.prefers_gateway.then_some(shard) });
         (self.tried_at, self.tried_response_time) = (now, usual);
     }
 }
@@ -171,8 +174,11 @@ mod tests {
                 let shard = if number % 2 == 0 { ONE } else { TWO };
                 let via_gateway = self.selector.uses_gateway(shard);
                 counts[number as usize % 2] += u64::from(via_gateway);
-                let response_time =
-                    Duration::from_millis(if via_gateway { self.gateway_ms } else { self.direct_ms });
+                let response_time = Duration::from_millis(if via_gateway {
+                    self.gateway_ms
+                } else {
+                    self.direct_ms
+                });
                 self.selector.on_response(
                     Instant::from_millis(self.at_ms),
                     shard,

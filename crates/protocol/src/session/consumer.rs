@@ -16,8 +16,8 @@ use super::prefetch::Prefetch;
 use crate::{
     error::{Code, Outcome},
     frame::{
-        self, Answer, Begun, Credit, Deliver, Held, LeaseLost, Settle, SettleAction, SettleItem, Settled,
-        StartAt, Subscribe, Subscribed, SubscriptionEnded, Unsubscribe,
+        self, Answer, Begun, Credit, Deliver, Held, LeaseLost, Settle, SettleAction, SettleItem,
+        Settled, StartAt, Subscribe, Subscribed, SubscriptionEnded, Unsubscribe,
     },
     id::{Address, Attempt, ConsumerId, GroupName, Offset, ShardId, Term},
     limits::{BATCH_MESSAGES_MAX, LEASE_MIN},
@@ -400,7 +400,8 @@ impl Consumer {
         let id = handout.id;
         match self.held.get_mut(&id) {
             Some(message)
-                if message.stage == Stage::WithApplication && message.handed_as == handout.attempt =>
+                if message.stage == Stage::WithApplication
+                    && message.handed_as == handout.attempt =>
             {
                 message.stage = Stage::settling(ticket, action, reason);
                 self.untaken -= u32::from(std::mem::take(&mut message.is_untaken));
@@ -408,7 +409,9 @@ impl Consumer {
                 self.to_settle.push_back(id);
                 self.credit_early(id);
             }
-            _ => self.resolutions.push(SettleResolution { ticket, result: SettleResult::LeaseLost }),
+            _ => {
+                self.resolutions.push(SettleResolution { ticket, result: SettleResult::LeaseLost })
+            }
         }
     }
 
@@ -433,7 +436,9 @@ impl Consumer {
     pub fn is_closed(&self) -> bool {
         self.state == SubscriptionState::Ended
             || self.refusal.is_some()
-            || (self.closing && self.state == SubscriptionState::Disconnected && self.held.is_empty())
+            || (self.closing
+                && self.state == SubscriptionState::Disconnected
+                && self.held.is_empty())
     }
 
     /// Appends the outcomes of settlements that became known since the last call.
@@ -491,12 +496,20 @@ impl Consumer {
         let held = self
             .held
             .iter()
-            .map(|(id, message)| Held { shard: id.shard, offset: id.offset, attempt: message.attempt })
+            .map(|(id, message)| Held {
+                shard: id.shard,
+                offset: id.offset,
+                attempt: message.attempt,
+            })
             .collect();
         let held_messages = self.held.len() as u32 - self.credited_early_messages;
-        let held_bytes =
-            self.held.values().map(|message| message.bytes).sum::<u64>() - self.credited_early_bytes;
-        let free = if self.closing { 0 } else { self.config.credit_messages.saturating_sub(held_messages) };
+        let held_bytes = self.held.values().map(|message| message.bytes).sum::<u64>()
+            - self.credited_early_bytes;
+        let free = if self.closing {
+            0
+        } else {
+            self.config.credit_messages.saturating_sub(held_messages)
+        };
         self.granted = free.min(self.prefetch.window().saturating_sub(self.untaken));
         self.may_receive = self.granted > 0;
         let subscribe = Subscribe {
@@ -507,7 +520,11 @@ impl Consumer {
             start,
             resumes: self.has_joined,
             credit_messages: self.granted,
-            credit_bytes: if self.closing { 0 } else { self.config.credit_bytes.saturating_sub(held_bytes) },
+            credit_bytes: if self.closing {
+                0
+            } else {
+                self.config.credit_bytes.saturating_sub(held_bytes)
+            },
             deadline: DEADLINE,
             reports_begun: true,
             held,
@@ -533,7 +550,8 @@ impl Consumer {
         self.next_extension_check = now + self.lease / EXTEND_CHECK_SHARE;
         let soon = now + self.lease / 2;
         for (id, message) in &mut self.held {
-            if message.expires_at <= soon && matches!(message.stage, Stage::Buffered | Stage::WithApplication)
+            if message.expires_at <= soon
+                && matches!(message.stage, Stage::Buffered | Stage::WithApplication)
             {
                 self.to_extend.push(*id);
             }
@@ -554,7 +572,12 @@ impl Consumer {
                     continue;
                 };
                 *is_in_flight = true;
-                which.push(PendingItem { id, attempt: message.attempt, extension: None, overtaken: None });
+                which.push(PendingItem {
+                    id,
+                    attempt: message.attempt,
+                    extension: None,
+                    overtaken: None,
+                });
                 items.push(SettleItem {
                     shard: id.shard,
                     offset: id.offset,
@@ -590,7 +613,8 @@ impl Consumer {
                 return;
             }
             let request = self.request(PendingRequest::Settle(which));
-            let settle = Settle { subscription: self.config.subscription, deadline: DEADLINE, items };
+            let settle =
+                Settle { subscription: self.config.subscription, deadline: DEADLINE, items };
             frame::encode(&settle, request, out);
         }
     }
@@ -610,7 +634,11 @@ impl Consumer {
         };
         let begun = self.begun.drain(..).map(|(_, handout)| handout).filter(is_at_work);
         let items: Vec<Held> = begun
-            .map(|Handout { id, .. }| Held { shard: id.shard, offset: id.offset, attempt: held[&id].attempt })
+            .map(|Handout { id, .. }| Held {
+                shard: id.shard,
+                offset: id.offset,
+                attempt: held[&id].attempt,
+            })
             .collect();
         for items in items.chunks(BATCH_MESSAGES_MAX) {
             let begun = Begun { subscription: self.config.subscription, items: items.to_vec() };
@@ -627,10 +655,12 @@ impl Consumer {
     /// Returns credit in large steps: when at least a quarter of it is free.
     fn replenish(&mut self, out: &mut BytesMut) {
         let capacity = self.prefetch.window();
-        let messages = capacity.saturating_sub(self.granted + self.untaken).min(self.unsent_credit_messages);
+        let messages =
+            capacity.saturating_sub(self.granted + self.untaken).min(self.unsent_credit_messages);
         let is_large =
             messages > 0 && messages.saturating_mul(4) >= capacity.min(self.config.credit_messages);
-        let due = !self.closing && (is_large || self.unsent_credit_bytes * 4 >= self.config.credit_bytes);
+        let due =
+            !self.closing && (is_large || self.unsent_credit_bytes * 4 >= self.config.credit_bytes);
         if due {
             self.unsent_credit_messages -= messages;
             self.granted += messages;
@@ -655,7 +685,8 @@ impl Consumer {
     /// Almost the full credit can be returned ahead in this way. A consumer with credit for one
     /// message gets the next one only after the previous settlement is committed.
     fn credit_early(&mut self, id: DeliveryId) {
-        let Some(message) = self.held.get_mut(&id).filter(|message| !message.is_credited_early) else {
+        let Some(message) = self.held.get_mut(&id).filter(|message| !message.is_credited_early)
+        else {
             return;
         };
         let bytes = message.bytes;
@@ -691,7 +722,8 @@ impl Consumer {
             let expires_at = now + item.lease;
             self.lease = self.lease.max(item.lease);
             // The current pause may have been computed from a longer lease.
-            self.next_extension_check = self.next_extension_check.min(now + item.lease / EXTEND_CHECK_SHARE);
+            self.next_extension_check =
+                self.next_extension_check.min(now + item.lease / EXTEND_CHECK_SHARE);
             let known = self.held.get(&id);
             let (is_held, is_credited_early) =
                 (known.is_some(), known.is_some_and(|message| message.is_credited_early));
@@ -749,10 +781,15 @@ impl Consumer {
         let Some(message) = self.held.get(&id).filter(|message| message.attempt < attempt) else {
             return false;
         };
-        let Stage::Settling { ticket, action, is_in_flight: true, may_be_settled, .. } = message.stage else {
+        let Stage::Settling { ticket, action, is_in_flight: true, may_be_settled, .. } =
+            message.stage
+        else {
             return false;
         };
-        if !matches!(action, SettleAction::Nack { .. } | SettleAction::Release | SettleAction::Defer { .. }) {
+        if !matches!(
+            action,
+            SettleAction::Nack { .. } | SettleAction::Release | SettleAction::Defer { .. }
+        ) {
             return false;
         }
         let pending = |item: &&mut PendingItem| {
@@ -771,7 +808,8 @@ impl Consumer {
 
     /// Handles the response to a subscribe frame.
     pub fn on_subscribed(&mut self, request: u64, frame: &Subscribed) {
-        if !matches!(self.pending_requests.remove(&request), Some(PendingRequest::Subscribe { .. })) {
+        if !matches!(self.pending_requests.remove(&request), Some(PendingRequest::Subscribe { .. }))
+        {
             return;
         }
         self.state = SubscriptionState::Active;
@@ -790,7 +828,8 @@ impl Consumer {
             match message.stage {
                 Stage::Settling { is_in_flight: false, .. } => self.to_settle.push_back(*id),
                 Stage::WithApplication if !message.is_untaken => {
-                    self.begun.push_back((Instant(0), Handout { id: *id, attempt: message.handed_as }));
+                    self.begun
+                        .push_back((Instant(0), Handout { id: *id, attempt: message.handed_as }));
                 }
                 _ => {}
             }
@@ -844,9 +883,13 @@ impl Consumer {
 
     /// Handles the response to settlements.
     pub fn on_settled(&mut self, now: Instant, request: u64, frame: &Settled) {
-        let Some(PendingRequest::Settle(which)) = self.pending_requests.remove(&request) else { return };
-        let outcomes =
-            frame.runs.iter().flat_map(|run| std::iter::repeat_n((run.outcome, run.code), run.count.into()));
+        let Some(PendingRequest::Settle(which)) = self.pending_requests.remove(&request) else {
+            return;
+        };
+        let outcomes = frame
+            .runs
+            .iter()
+            .flat_map(|run| std::iter::repeat_n((run.outcome, run.code), run.count.into()));
         self.apply_outcomes(now, which.into_iter().zip(outcomes));
     }
 
@@ -879,7 +922,8 @@ impl Consumer {
                 }
                 continue;
             }
-            let Stage::Settling { ticket, is_in_flight, may_be_settled, .. } = &mut message.stage else {
+            let Stage::Settling { ticket, is_in_flight, may_be_settled, .. } = &mut message.stage
+            else {
                 continue;
             };
             if outcome == Outcome::Ok || lost {
@@ -891,7 +935,10 @@ impl Consumer {
                 let ticket = *ticket;
                 self.forget(id);
                 self.resolve(ticket, result);
-            } else if outcome == Outcome::Failed && code == Code::NotAllowed.number() && !*may_be_settled {
+            } else if outcome == Outcome::Failed
+                && code == Code::NotAllowed.number()
+                && !*may_be_settled
+            {
                 let ticket = *ticket;
                 message.stage = Stage::WithApplication;
                 self.resolve(ticket, SettleResult::NotAllowed);
@@ -911,7 +958,9 @@ impl Consumer {
         let code = Code::from_number(answer.code).unwrap_or(Code::Malformed);
         let failed = answer.outcome == Outcome::Failed;
         match self.pending_requests.remove(&request) {
-            Some(PendingRequest::Subscribe { start_again: true }) if failed && code == Code::Exists => {
+            Some(PendingRequest::Subscribe { start_again: true })
+                if failed && code == Code::Exists =>
+            {
                 // An earlier subscribe frame may have created the group. The group then starts
                 // where that frame said.
                 self.start_confirmed = true;
@@ -945,8 +994,8 @@ impl Consumer {
         match self.state {
             SubscriptionState::Idle(at) => Some(at).filter(|_| !self.only_awaits_responses()),
             SubscriptionState::Active => {
-                let extension =
-                    (self.config.extend && !self.held.is_empty()).then_some(self.next_extension_check);
+                let extension = (self.config.extend && !self.held.is_empty())
+                    .then_some(self.next_extension_check);
                 let retry = (!self.to_settle.is_empty()).then_some(self.retry_at);
                 let begun = self.begun.front().map(|(at, _)| *at + self.begun_linger());
                 [extension, retry, begun].into_iter().flatten().min()

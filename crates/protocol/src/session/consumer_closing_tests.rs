@@ -9,7 +9,8 @@ fn closing_releases_everything_and_leaves_the_group() {
     rig.step(Input::Deliver(&[(3, 1)]));
     let ack = rig.step(Input::Settle(2, Ack, 70));
     let out = rig.step(Input::Close);
-    let [Out::Settle { request: release, items }, Out::Unsubscribe { request: leave }] = &out[..] else {
+    let [Out::Settle { request: release, items }, Out::Unsubscribe { request: leave }] = &out[..]
+    else {
         panic!("nothing may come while it is given back: {out:?}")
     };
     assert_eq!(items, &[(1, 5, 1, Release), (3, 5, 1, Release)]);
@@ -18,7 +19,11 @@ fn closing_releases_everything_and_leaves_the_group() {
     assert_eq!(rig.step(Input::Answer(*leave, Done, None)), []);
     assert!(!rig.session.is_closed(), "the settlement of 2 is not reported yet");
     assert_eq!(rig.session.next_wake(), None, "it has only to listen");
-    assert_eq!(rig.step(Input::Outcomes(*release, &[(2, Done, None)])), [], "no caller waits for a release");
+    assert_eq!(
+        rig.step(Input::Outcomes(*release, &[(2, Done, None)])),
+        [],
+        "no caller waits for a release"
+    );
     let reported = rig.step(Input::Outcomes(request(&ack), &[(1, Done, None)]));
     assert_eq!(reported, [Out::Reported(70, SettleResult::Done)]);
     assert!(rig.session.is_closed());
@@ -28,7 +33,8 @@ fn closing_releases_everything_and_leaves_the_group() {
 fn messages_that_arrive_while_closing_are_released_without_new_credit() {
     let mut rig = Rig::holding(&[1]);
     let out = rig.step(Input::Close);
-    let [Out::Settle { request: release, .. }, Out::Unsubscribe { request: leave }] = out[..] else {
+    let [Out::Settle { request: release, .. }, Out::Unsubscribe { request: leave }] = out[..]
+    else {
         panic!("{out:?}")
     };
     assert_eq!(rig.step(Input::Deliver(&[(2, 1)])), [], "it was on its way");
@@ -50,7 +56,8 @@ fn messages_that_arrive_while_closing_are_released_without_new_credit() {
 fn a_release_that_fails_while_closing_is_retried() {
     let mut rig = Rig::holding(&[1]);
     let out = rig.step(Input::Close);
-    let [Out::Settle { request: release, .. }, Out::Unsubscribe { request: leave }] = out[..] else {
+    let [Out::Settle { request: release, .. }, Out::Unsubscribe { request: leave }] = out[..]
+    else {
         panic!("{out:?}")
     };
     rig.step(Input::Answer(leave, Done, None));
@@ -74,7 +81,9 @@ fn a_connection_lost_while_closing_is_reopened_to_release_messages() {
         }
         assert!(!rig.session.is_closed());
         let out = rig.step(Input::Connect);
-        let [Out::Subscribe { request: join, held, credit: 0, .. }] = &out[..] else { panic!("{out:?}") };
+        let [Out::Subscribe { request: join, held, credit: 0, .. }] = &out[..] else {
+            panic!("{out:?}")
+        };
         assert_eq!(held, &[(1, 1)]);
         // Released by the first attempt if there was one, otherwise now.
         let leave = if leaving {

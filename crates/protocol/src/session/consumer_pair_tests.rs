@@ -53,7 +53,8 @@ impl Group {
                 let ours = |(offset, attempt): &&(u64, u32)| {
                     self.leased.contains(offset) && self.wanted.get(offset) == Some(attempt)
                 };
-                let lost = held.iter().filter(|held| !ours(held)).map(|(offset, _)| *offset).collect();
+                let lost =
+                    held.iter().filter(|held| !ours(held)).map(|(offset, _)| *offset).collect();
                 Some(Down::Subscribed(*request, self.term, lost))
             }
             Out::Settle { request, items } => {
@@ -96,7 +97,11 @@ impl Group {
             Release => self.give_back(offset),
             other => panic!("unexpected: {other:?}"),
         }
-        if mode == LeaderMode::LosesLog { (1, Unknown, Some(Code::LogStopped)) } else { (1, Done, None) }
+        if mode == LeaderMode::LosesLog {
+            (1, Unknown, Some(Code::LogStopped))
+        } else {
+            (1, Done, None)
+        }
     }
 
     fn give_back(&mut self, offset: u64) {
@@ -151,7 +156,13 @@ impl Pair {
             rig: Rig::with(|config| {
                 (config.credit_messages, config.credit_bytes) = (4, 4 * BYTES as u64);
             }),
-            group: Group { term: 5, wanted, leased: BTreeSet::new(), credit: None, acked: Vec::new() },
+            group: Group {
+                term: 5,
+                wanted,
+                leased: BTreeSet::new(),
+                credit: None,
+                acked: Vec::new(),
+            },
             connected: false,
             up: VecDeque::new(),
             down: VecDeque::new(),
@@ -171,7 +182,10 @@ impl Pair {
                 }
                 Out::Handed(offset, attempt) => {
                     let before = self.seen.insert(offset, attempt);
-                    assert!(before < Some(attempt), "{offset} at attempt {attempt} after {before:?}");
+                    assert!(
+                        before < Some(attempt),
+                        "{offset} at attempt {attempt} after {before:?}"
+                    );
                     // A later attempt replaces an earlier one whose lease was lost.
                     self.holding.retain(|held| *held != offset);
                     self.holding.push_back(offset);
@@ -213,8 +227,11 @@ impl Pair {
             self.down.extend(self.group.take(&frame, mode));
         }
         for offset in &self.group.acked[acked..] {
-            let ticket =
-                self.tickets.iter().rposition(|(of, _)| of == offset).expect("a caller waits for the offset");
+            let ticket = self
+                .tickets
+                .iter()
+                .rposition(|(of, _)| of == offset)
+                .expect("a caller waits for the offset");
             assert!(self.applied.insert(ticket), "settled once");
         }
         self.down.extend(self.group.deliver());
@@ -229,8 +246,12 @@ impl Pair {
             Some(Down::Deliver(term, items)) => {
                 self.step(Input::DeliverAs { term, lease: LEASE, items: &items });
             }
-            Some(Down::Outcomes(request, outcomes)) => self.step(Input::Outcomes(request, &outcomes)),
-            Some(Down::Answer(request, outcome, code)) => self.step(Input::Answer(request, outcome, code)),
+            Some(Down::Outcomes(request, outcomes)) => {
+                self.step(Input::Outcomes(request, &outcomes))
+            }
+            Some(Down::Answer(request, outcome, code)) => {
+                self.step(Input::Answer(request, outcome, code))
+            }
             Some(Down::Lost(offsets)) => self.step(Input::Lose(&offsets)),
         }
     }

@@ -94,8 +94,11 @@ impl Rig {
             extend: false,
         };
         change(&mut config);
-        let mut rig =
-            Self { session: Consumer::new(config), now: Instant::from_millis(1000), handed: BTreeMap::new() };
+        let mut rig = Self {
+            session: Consumer::new(config),
+            now: Instant::from_millis(1000),
+            handed: BTreeMap::new(),
+        };
         rig.session.wait(rig.now);
         rig
     }
@@ -156,7 +159,8 @@ impl Rig {
                 self.session.settle(handout(offset, attempt), action, String::new(), ticket);
             }
             Input::Lose(offsets) => {
-                let held = |offset: &u64| Held { shard: S, offset: Offset(*offset), attempt: Attempt(1) };
+                let held =
+                    |offset: &u64| Held { shard: S, offset: Offset(*offset), attempt: Attempt(1) };
                 let items = offsets.iter().map(held).collect();
                 self.session.on_lease_lost(&LeaseLost { subscription: 40, items });
             }
@@ -182,7 +186,9 @@ impl Rig {
         let mut resolutions = Vec::new();
         self.session.take_resolutions(&mut resolutions);
         out.extend(
-            resolutions.into_iter().map(|resolution| Out::Reported(resolution.ticket, resolution.result)),
+            resolutions
+                .into_iter()
+                .map(|resolution| Out::Reported(resolution.ticket, resolution.result)),
         );
         out
     }
@@ -196,16 +202,27 @@ impl Rig {
             out.push(match Frame::decode(header.kind, body).unwrap() {
                 Frame::Subscribe(frame) => {
                     assert_eq!((frame.subscription, frame.consumer), (40, ConsumerId(9)));
-                    assert_eq!((frame.address.as_str(), frame.group.as_str()), ("shop.orders", "billing"));
+                    assert_eq!(
+                        (frame.address.as_str(), frame.group.as_str()),
+                        ("shop.orders", "billing")
+                    );
                     let bytes = u64::from(frame.credit_messages) * BYTES as u64;
                     assert_eq!(frame.credit_bytes, bytes, "every message has the same size here");
-                    let held = frame.held.iter().map(|held| (held.offset.0, held.attempt.0)).collect();
-                    Out::Subscribe { request, held, credit: frame.credit_messages, start: frame.start }
+                    let held =
+                        frame.held.iter().map(|held| (held.offset.0, held.attempt.0)).collect();
+                    Out::Subscribe {
+                        request,
+                        held,
+                        credit: frame.credit_messages,
+                        start: frame.start,
+                    }
                 }
                 Frame::Settle(frame) => {
                     assert_eq!(frame.subscription, 40);
                     assert!(frame.items.len() <= BATCH_MESSAGES_MAX);
-                    let item = |item: &SettleItem| (item.offset.0, item.term.0, item.attempt.0, item.action);
+                    let item = |item: &SettleItem| {
+                        (item.offset.0, item.term.0, item.attempt.0, item.action)
+                    };
                     Out::Settle { request, items: frame.items.iter().map(item).collect() }
                 }
                 Frame::Credit(frame) => {
@@ -256,9 +273,9 @@ fn deliver(term: u64, lease: Duration, items: &[(u64, u32)]) -> Deliver {
 /// Request number of the only request in `out`.
 fn request(out: &[Out]) -> u64 {
     let of = |out: &Out| match out {
-        Out::Subscribe { request, .. } | Out::Settle { request, .. } | Out::Unsubscribe { request } => {
-            Some(*request)
-        }
+        Out::Subscribe { request, .. }
+        | Out::Settle { request, .. }
+        | Out::Unsubscribe { request } => Some(*request),
         Out::Credit(..) | Out::Handed(..) | Out::Reported(..) => None,
     };
     let requests: Vec<u64> = out.iter().filter_map(of).collect();
@@ -341,7 +358,8 @@ fn a_subscription_with_a_final_refusal_reports_it_and_does_not_retry() {
 
 #[test]
 fn a_subscription_with_a_transient_refusal_is_retried() {
-    for (outcome, code) in [(Failed, Code::NotLeader), (Failed, Code::Draining), (Unknown, Code::LogStopped)]
+    for (outcome, code) in
+        [(Failed, Code::NotLeader), (Failed, Code::Draining), (Unknown, Code::LogStopped)]
     {
         let mut rig = Rig::new();
         let out = rig.step(Input::Connect);
@@ -374,7 +392,11 @@ fn a_held_message_is_not_handed_out_again_and_is_settled_under_its_newest_lease(
     assert_eq!(rig.step(Input::Take), [Out::Handed(2, 1)]);
     assert_eq!(rig.session.held().len(), 2);
     let mut out = rig.step(Input::Settle(1, Ack, 70));
-    assert_eq!(out.pop(), Some(Out::Credit(3, 300)), "of two that came again, and of one that is done");
+    assert_eq!(
+        out.pop(),
+        Some(Out::Credit(3, 300)),
+        "of two that came again, and of one that is done"
+    );
     assert_settles(&out, &[(1, 6, 2, Ack)]);
 }
 
@@ -406,7 +428,8 @@ fn pending_settlements_share_bounded_frames_in_their_order() {
         rig.session.settle(handout(offset, Attempt(1)), Ack, String::new(), ticket);
     }
     let out = rig.step(Input::Wait(millis(0)));
-    let [Out::Settle { items, .. }, Out::Settle { items: rest, .. }, Out::Credit(..)] = &out[..] else {
+    let [Out::Settle { items, .. }, Out::Settle { items: rest, .. }, Out::Credit(..)] = &out[..]
+    else {
         panic!("{} frames", out.len());
     };
     assert!(items.iter().map(|(offset, ..)| *offset).eq((1..count).rev()));
@@ -431,10 +454,18 @@ fn a_settlement_of_a_lost_handout_does_not_apply_to_the_next_one() {
     rig.step(Input::Lose(&[1]));
     rig.step(Input::Deliver(&[(1, 2)]));
     assert_eq!(rig.step(Input::Take), [Out::Handed(1, 2)]);
-    rig.session.settle(handout(1, Attempt(1)), SettleAction::Nack { delay: None }, String::new(), 70);
+    rig.session.settle(
+        handout(1, Attempt(1)),
+        SettleAction::Nack { delay: None },
+        String::new(),
+        70,
+    );
     assert_eq!(rig.step(Input::Wait(millis(0))), [Out::Reported(70, SettleResult::LeaseLost)]);
     let settle = rig.step(Input::Settle(1, Ack, 71));
-    assert!(matches!(&settle[..], [Out::Settle { items, .. }] if items == &[(1, 5, 2, Ack)]), "{settle:?}");
+    assert!(
+        matches!(&settle[..], [Out::Settle { items, .. }] if items == &[(1, 5, 2, Ack)]),
+        "{settle:?}"
+    );
 }
 
 #[test]
@@ -462,7 +493,10 @@ fn a_general_response_to_settlements_applies_to_all_of_them() {
     assert_eq!(rig.step(Input::Answer(request(&ack), Failed, Some(Code::LogStopped))), []);
     let again = rig.wake();
     assert_settles(&again, &[(1, 5, 1, Ack)]);
-    assert_eq!(rig.step(Input::Answer(request(&again), Done, None)), [Out::Reported(70, SettleResult::Done)]);
+    assert_eq!(
+        rig.step(Input::Answer(request(&again), Done, None)),
+        [Out::Reported(70, SettleResult::Done)]
+    );
 }
 
 #[test]
@@ -533,7 +567,9 @@ fn after_a_reconnect_held_messages_are_reclaimed_in_the_new_term() {
     assert_eq!((rig.session.is_active(), rig.session.held().len()), (false, 3));
     let out = rig.step(Input::Connect);
     // Settled messages use no credit, so two of ten are in use.
-    let [Out::Subscribe { request, held, credit: 8, start: None }] = &out[..] else { panic!("{out:?}") };
+    let [Out::Subscribe { request, held, credit: 8, start: None }] = &out[..] else {
+        panic!("{out:?}")
+    };
     assert_eq!(held, &[(1, 1), (2, 1), (3, 2)]);
     assert_settles(&rig.step(Input::Subscribed(*request, 6, &[])), &[(2, 6, 1, Ack)]);
     assert_eq!(rig.step(Input::Take), [Out::Handed(3, 2)], "what waited is handed out as before");
@@ -550,7 +586,8 @@ fn leases_lost_during_a_reconnect_are_reported_and_free_their_credit() {
     let subscribe = rig.step(Input::Connect);
     assert!(matches!(subscribe[..], [Out::Subscribe { credit: 7, .. }]), "{subscribe:?}");
     let out = rig.step(Input::Subscribed(request(&subscribe), 6, &[1, 2, 3, 4, 5]));
-    let reported = [Out::Reported(70, SettleResult::Unknown), Out::Reported(71, SettleResult::LeaseLost)];
+    let reported =
+        [Out::Reported(70, SettleResult::Unknown), Out::Reported(71, SettleResult::LeaseLost)];
     assert_eq!(out, [vec![Out::Credit(3, 300)], reported.to_vec()].concat());
     assert_eq!(rig.step(Input::Take), []);
 }
@@ -621,7 +658,10 @@ fn a_released_message_that_returns_before_the_response_is_handed_out_again() {
             let old = rig.step(Input::Settle(1, action, 70));
             assert_eq!(rig.step(Input::Deliver(&[(1, 2)])), []);
             assert_eq!(rig.step(Input::Take), [Out::Handed(1, 2)]);
-            assert_eq!(rig.step(Input::Outcomes(request(&old), &[end])), [Out::Reported(70, reported)]);
+            assert_eq!(
+                rig.step(Input::Outcomes(request(&old), &[end])),
+                [Out::Reported(70, reported)]
+            );
             assert_settles(&rig.step(Input::Settle(1, Ack, 71)), &[(1, 5, 2, Ack)]);
         }
         let mut rig = Rig::holding(&[1]);
@@ -761,7 +801,8 @@ fn credit_is_returned_in_large_steps() {
         });
         rig.session.connected(rig.now);
         rig.session.pump(rig.now, &mut BytesMut::new());
-        rig.session.on_subscribed(u64::from(TAG) << 48 | 1, &Subscribed { shards: vec![], lost: vec![] });
+        rig.session
+            .on_subscribed(u64::from(TAG) << 48 | 1, &Subscribed { shards: vec![], lost: vec![] });
         rig.step(Input::Deliver(&[(0, 1), (1, 1), (2, 1), (3, 1), (4, 1), (5, 1), (6, 1)]));
         rig.step(Input::Take);
         let mut credit = Vec::new();
@@ -778,21 +819,29 @@ fn credit_is_returned_in_large_steps() {
     let quarters = [(2, "sent", Out::Credit(3, 300)), (5, "sent", Out::Credit(3, 300))];
     assert_eq!(settle_all(10, 1 << 20), quarters, "a quarter of the messages");
     assert_eq!(settle_all(1000, 1200), quarters, "a quarter of the bytes");
-    let one_by_one: Vec<_> = (0..7).map(|offset| (offset, "settled", Out::Credit(1, 100))).collect();
-    assert_eq!(settle_all(1, 100), one_by_one, "the next only when the one before is settled for good");
+    let one_by_one: Vec<_> =
+        (0..7).map(|offset| (offset, "settled", Out::Credit(1, 100))).collect();
+    assert_eq!(
+        settle_all(1, 100),
+        one_by_one,
+        "the next only when the one before is settled for good"
+    );
 }
 
 #[test]
 fn unanswered_settlements_free_less_than_the_full_credit_in_advance() {
     let mut rig = Rig::holding(&[1, 2, 3, 4, 5, 6, 7, 8, 9, 10]);
-    let given =
-        |out: Vec<Out>| out.iter().map(|out| if let Out::Credit(n, _) = out { *n } else { 0 }).sum::<u32>();
-    let first: u32 = (1..=10).map(|offset| given(rig.step(Input::Settle(offset, Ack, offset)))).sum();
+    let given = |out: Vec<Out>| {
+        out.iter().map(|out| if let Out::Credit(n, _) = out { *n } else { 0 }).sum::<u32>()
+    };
+    let first: u32 =
+        (1..=10).map(|offset| given(rig.step(Input::Settle(offset, Ack, offset)))).sum();
     assert_eq!(first, 9);
     let more: Vec<(u64, u32)> = (11..20).map(|offset| (offset, 1)).collect();
     rig.step(Input::Deliver(&more));
     rig.step(Input::Take);
-    let second: u32 = (11..20).map(|offset| given(rig.step(Input::Settle(offset, Ack, offset)))).sum();
+    let second: u32 =
+        (11..20).map(|offset| given(rig.step(Input::Settle(offset, Ack, offset)))).sum();
     assert_eq!((second, rig.session.held().len()), (0, 19));
 }
 

@@ -92,10 +92,14 @@ impl DirectPool {
 
     /// Notes that frames are being sent for which a direct connection to `node` would be best.
     pub fn want(&mut self, now: Instant, node: NodeId) {
-        let Some(address) = self.addresses.get(&node).filter(|_| self.gateway != Some(node)) else { return };
+        let Some(address) = self.addresses.get(&node).filter(|_| self.gateway != Some(node)) else {
+            return;
+        };
         if !self.nodes.contains_key(&node) && self.nodes.len() >= CONNECTIONS_MAX {
-            let can_forget = |known: &Node| matches!(known.state, State::Paused { until } if until <= now);
-            let Some(other) = self.nodes.iter().find(|(_, known)| can_forget(known)).map(|(other, _)| *other)
+            let can_forget =
+                |known: &Node| matches!(known.state, State::Paused { until } if until <= now);
+            let Some(other) =
+                self.nodes.iter().find(|(_, known)| can_forget(known)).map(|(other, _)| *other)
             else {
                 return;
             };
@@ -123,8 +127,10 @@ impl DirectPool {
 
     /// Notes that the connection failed or is lost.
     pub fn disconnected(&mut self, now: Instant, node: NodeId) {
-        self.jitter =
-            self.jitter.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.jitter = self
+            .jitter
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         let spread = 0.5 + (self.jitter >> 40) as f64 / (1u64 << 24) as f64;
         if let Some(known) = self.nodes.get_mut(&node) {
             if matches!(known.state, State::Open { since } if now.since(since) >= STABLE_FOR) {
@@ -292,7 +298,8 @@ mod tests {
     #[test]
     fn the_number_of_direct_connections_is_limited() {
         let mut pool = DirectPool::new(1);
-        let many: Vec<_> = (1..=CONNECTIONS_MAX as u16 + 5).map(|n| (NodeId(n), "x".to_owned())).collect();
+        let many: Vec<_> =
+            (1..=CONNECTIONS_MAX as u16 + 5).map(|n| (NodeId(n), "x".to_owned())).collect();
         pool.update_addresses(&many);
         many.iter().for_each(|(node, _)| pool.want(at(0), *node));
         assert_eq!(actions(&mut pool, at(0)).len(), CONNECTIONS_MAX);

@@ -55,7 +55,11 @@ impl GatewaySelector {
     ///
     /// Returns the node that the gateway connection should move to now, if any. The caller then
     /// reports the result with [`GatewaySelector::moved`] or [`GatewaySelector::failed`].
-    pub fn poll(&mut self, now: Instant, leaders: impl Iterator<Item = Option<NodeId>>) -> Option<NodeId> {
+    pub fn poll(
+        &mut self,
+        now: Instant,
+        leaders: impl Iterator<Item = Option<NodeId>>,
+    ) -> Option<NodeId> {
         let mut shares = BTreeMap::<NodeId, usize>::new();
         let mut shards = 0;
         for leader in leaders {
@@ -64,9 +68,11 @@ impl GatewaySelector {
                 *shares.entry(node).or_default() += 1;
             }
         }
-        let most = shares.into_iter().max_by_key(|(_, led)| *led).filter(|(_, led)| led * 2 > shards);
-        let best =
-            most.map(|(node, _)| node).filter(|node| self.gateway.is_some() && self.gateway != Some(*node));
+        let most =
+            shares.into_iter().max_by_key(|(_, led)| *led).filter(|(_, led)| led * 2 > shards);
+        let best = most
+            .map(|(node, _)| node)
+            .filter(|node| self.gateway.is_some() && self.gateway != Some(*node));
         if best != self.best() {
             self.candidate = best.map(|node| (node, now));
         }

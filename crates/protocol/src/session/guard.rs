@@ -189,7 +189,9 @@ mod tests {
         (0..5).for_each(|last| assert!(!guard.failed(at(0), of(last))));
         assert!(guard.failed(at(1), of(77)));
         assert!(!guard.failed(at(1), HERE) && !guard.failed(at(1), Source::v4([10, 0, 0, 2])));
-        assert!(!guard.failed(at(1), Source([0x20, 1, 0xd, 0xb8, 0, 0, 0, 8, 0, 0, 0, 0, 0, 0, 0, 1])));
+        assert!(
+            !guard.failed(at(1), Source([0x20, 1, 0xd, 0xb8, 0, 0, 0, 8, 0, 0, 0, 0, 0, 0, 0, 1]))
+        );
     }
 
     #[test]
@@ -210,6 +212,9 @@ mod tests {
     #[test]
     fn sources_are_displayed_as_ip_addresses() {
         assert_eq!(HERE.to_string(), "10.0.0.1");
-        assert_eq!(Source([0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1]).to_string(), "0:0:0:0:0:0:0:1");
+        assert_eq!(
+            Source([0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1]).to_string(),
+            "0:0:0:0:0:0:0:1"
+        );
     }
 }

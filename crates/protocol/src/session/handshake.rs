@@ -22,8 +22,8 @@ use bytes::{Bytes, BytesMut};
 use crate::{
     error::Code,
     frame::{
-        self, Body, ClientHello, ClientProof, FrameHeader, FrameKind, PROTOCOL_VERSION, Refused, ServerHello,
-        Welcome,
+        self, Body, ClientHello, ClientProof, FrameHeader, FrameKind, PROTOCOL_VERSION, Refused,
+        ServerHello, Welcome,
     },
     id::{ClusterId, NodeId},
     limits::{PUBLISH_WINDOW_BYTES, PUBLISH_WINDOW_MESSAGES},
@@ -75,7 +75,8 @@ impl Purpose {
     }
 
     fn split(byte: u8) -> (Self, u8) {
-        let purpose = if byte & Self::ADMINISTRATION == 0 { Self::All } else { Self::Administration };
+        let purpose =
+            if byte & Self::ADMINISTRATION == 0 { Self::All } else { Self::Administration };
         (purpose, byte & !Self::ADMINISTRATION)
     }
 }
@@ -129,8 +130,12 @@ impl HandshakeError {
 impl fmt::Display for HandshakeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Malformed(kind) => write!(f, "unexpected or malformed {kind:?} during the handshake"),
-            Self::Version => write!(f, "no protocol version in common (this side speaks {PROTOCOL_VERSION})"),
+            Self::Malformed(kind) => {
+                write!(f, "unexpected or malformed {kind:?} during the handshake")
+            }
+            Self::Version => {
+                write!(f, "no protocol version in common (this side speaks {PROTOCOL_VERSION})")
+            }
             Self::WrongToken | Self::Disabled => {
                 write!(f, "no enabled principal of this name has this token, or this certificate")
             }
@@ -189,7 +194,14 @@ impl ClientHandshake {
     /// Starts a handshake for a client that authenticated with the certificate of `principal` in
     /// the TLS session.
     pub fn start_certified(principal: &str, nonce: [u8; 32], out: &mut BytesMut) -> Self {
-        Self::begin(Purpose::All, Auth::Certificate, certified_key(principal), principal, nonce, out)
+        Self::begin(
+            Purpose::All,
+            Auth::Certificate,
+            certified_key(principal),
+            principal,
+            nonce,
+            out,
+        )
     }
 
     /// Starts a handshake with every option. With [`Auth::Certificate`], `token` is
@@ -231,7 +243,11 @@ impl ClientHandshake {
                 return Err(HandshakeError::Version);
             }
             let hellos = sha256(&[&self.hello, &bytes]);
-            frame::encode(&ClientProof { proof: proof(&self.token, CLIENT_LABEL, &hellos) }, 0, out);
+            frame::encode(
+                &ClientProof { proof: proof(&self.token, CLIENT_LABEL, &hellos) },
+                0,
+                out,
+            );
             self.hellos = Some(hellos);
             self.server = Some((hello.cluster, hello.node));
             return Ok(None);
@@ -342,7 +358,11 @@ impl ServerHandshake {
     ) -> Result<Option<Proven>, HandshakeError> {
         let result = self.step(time, header, body, find, out);
         if let Err(error) = &result {
-            frame::encode(&Refused { code: error.code().number(), message: error.to_string() }, 0, out);
+            frame::encode(
+                &Refused { code: error.code().number(), message: error.to_string() },
+                0,
+                out,
+            );
         }
         result
     }
@@ -430,13 +450,15 @@ mod tests {
         find: &dyn Fn(&str) -> Candidates,
     ) -> (Result<Option<ClientReady>, HandshakeError>, Option<Proven>) {
         let (mut up, mut down) = (BytesMut::new(), BytesMut::new());
-        let mut client = ClientHandshake::start(MacKey::new([client_token; 32]), name, [1; 32], &mut up);
+        let mut client =
+            ClientHandshake::start(MacKey::new([client_token; 32]), name, [1; 32], &mut up);
         let mut server = server(2);
         let mut principal = None;
         let mut last = Ok(None);
         for _ in 0..2 {
             for (header, body) in frames(&mut up) {
-                principal = server.frame(WallTime(0), header, body, find, &mut down).unwrap_or_default();
+                principal =
+                    server.frame(WallTime(0), header, body, find, &mut down).unwrap_or_default();
             }
             for (header, body) in frames(&mut down) {
                 last = client.frame(header, body, &mut up);
@@ -506,7 +528,10 @@ mod tests {
             Ok(Some(_)) => None,
             other => panic!("{other:?}"),
         };
-        assert_eq!((code("nobody", 7), code("app", 6)), (Some(Code::NotLeader), Some(Code::NotLeader)));
+        assert_eq!(
+            (code("nobody", 7), code("app", 6)),
+            (Some(Code::NotLeader), Some(Code::NotLeader))
+        );
         assert_eq!(code("app", 7), None, "who is known is known");
     }
 
@@ -574,7 +599,8 @@ mod tests {
         for kind in FrameKind::ALL.iter().filter(|kind| **kind != FrameKind::ClientHello) {
             let mut down = BytesMut::new();
             let header = FrameHeader { length: 0, kind: *kind, request: 0 };
-            let result = server(2).frame(WallTime(0), header, Bytes::new(), &knows([7, 8]), &mut down);
+            let result =
+                server(2).frame(WallTime(0), header, Bytes::new(), &knows([7, 8]), &mut down);
             assert_eq!(result, Err(HandshakeError::Malformed(*kind)));
         }
     }

@@ -112,7 +112,9 @@ impl Keepalive {
         ping.polled_at = now;
         match ping.waited {
             waited if waited >= timeouts.dead => Some(Action::Close),
-            waited if timeouts.failover.is_some_and(|time| waited >= time) => Some(Action::FailOver),
+            waited if timeouts.failover.is_some_and(|time| waited >= time) => {
+                Some(Action::FailOver)
+            }
             _ => None,
         }
     }
@@ -124,7 +126,9 @@ impl Keepalive {
 
     /// Next time at which [`Keepalive::poll`] may return something new.
     pub fn next_poll(&self, now: Instant, timeouts: Timeouts) -> Instant {
-        let Some(ping) = &self.ping else { return self.quiet_since + self.pause_before_ping(now, timeouts) };
+        let Some(ping) = &self.ping else {
+            return self.quiet_since + self.pause_before_ping(now, timeouts);
+        };
         let ends = [Some(timeouts.dead), timeouts.failover].into_iter().flatten();
         let left = ends.filter(|end| *end > ping.waited).map(|end| end - ping.waited).min();
         ping.polled_at + left.map_or(POLL_GAP_MAX, |left| left.min(POLL_GAP_MAX))
@@ -228,7 +232,10 @@ mod tests {
         keepalive.on_bytes(at(90));
         keepalive.on_send(at(100));
         let actions = without_input(&mut keepalive, 100, 6000, TIMEOUTS);
-        assert_eq!(actions, [(300, Action::SendPing), (700, Action::FailOver), (5300, Action::Close)]);
+        assert_eq!(
+            actions,
+            [(300, Action::SendPing), (700, Action::FailOver), (5300, Action::Close)]
+        );
     }
 
     #[test]

@@ -95,8 +95,8 @@ pub struct PeerHello {
     pub formats: Formats,
     /// Data format that its cluster writes. 0: it knows none.
     pub format: u8,
-    /// Checksum of the list of nodes with which this node would create a cluster. 0: it has no list,
-    /// or knows a cluster.
+    /// Checksum of the list of nodes with which this node would create a cluster. 0: it has no
+    /// list, or knows a cluster.
     pub planned: u32,
     /// Public keys of the node. All zero: it has none yet.
     pub key: NodeKey,
@@ -372,7 +372,11 @@ impl PeerHandshake {
         result
     }
 
-    fn steps(&mut self, buffer: &mut BytesMut, out: &mut BytesMut) -> Result<Option<PeerHello>, PeerError> {
+    fn steps(
+        &mut self,
+        buffer: &mut BytesMut,
+        out: &mut BytesMut,
+    ) -> Result<Option<PeerHello>, PeerError> {
         while let Some((step, body)) = self.next_message(buffer)? {
             match (std::mem::replace(&mut self.state, State::Over), step) {
                 (State::Dialled { hello, expected }, ACCEPT) => {
@@ -384,7 +388,11 @@ impl PeerHandshake {
                     let claimed = PeerHello::read(body.clone())?;
                     let hello = self.me.bytes(&nonce);
                     let hellos = sha256(&[&body, &hello]);
-                    put(ACCEPT, &[&hello, &self.secret.current.sign(&[ACCEPT_LABEL, &hellos])], out);
+                    put(
+                        ACCEPT,
+                        &[&hello, &self.secret.current.sign(&[ACCEPT_LABEL, &hellos])],
+                        out,
+                    );
                     self.state = State::Challenged { claimed, hellos };
                 }
                 (State::Challenged { claimed, hellos }, PROOF) => {
@@ -416,7 +424,8 @@ impl PeerHandshake {
         let proof = body.split_off(hello_bytes);
         let claimed = PeerHello::read(body.clone())?;
         let hellos = sha256(&[hello, &body]);
-        let secret = self.secret.of_mac(&[ACCEPT_LABEL, &hellos], &proof).ok_or(PeerError::WrongSecret)?;
+        let secret =
+            self.secret.of_mac(&[ACCEPT_LABEL, &hellos], &proof).ok_or(PeerError::WrongSecret)?;
         self.check(&claimed)?;
         if let Some(wanted) = expected.filter(|wanted| *wanted != claimed.node) {
             return Err(PeerError::Unexpected { wanted, found: claimed.node });

@@ -44,10 +44,15 @@ impl Pair {
         Self::with(dial, accept, None)
     }
 
-    fn with(dial: (u8, PeerHello, Option<u16>), accept: (u8, PeerHello), token: Option<JoinToken>) -> Self {
+    fn with(
+        dial: (u8, PeerHello, Option<u16>),
+        accept: (u8, PeerHello),
+        token: Option<JoinToken>,
+    ) -> Self {
         let mut up = BytesMut::new();
         let expected = dial.2.map(NodeId);
-        let dialler = PeerHandshake::dial(secret(dial.0), dial.1, expected, [1; 32], token, &mut up);
+        let dialler =
+            PeerHandshake::dial(secret(dial.0), dial.1, expected, [1; 32], token, &mut up);
         let acceptor = PeerHandshake::accept(secret(accept.0), accept.1, [2; 32]);
         Self { dialler, acceptor, up, down: BytesMut::new() }
     }
@@ -111,12 +116,14 @@ fn a_node_without_a_cluster_connects_to_a_member() {
 /// also with a join token.
 #[test]
 fn two_nodes_connect_while_their_secret_is_replaced() {
-    let dual = |current, also: Option<u8>| DualKey { current: secret(current), also: also.map(secret) };
+    let dual =
+        |current, also: Option<u8>| DualKey { current: secret(current), also: also.map(secret) };
     let steps = [dual(7, None), dual(7, Some(8)), dual(8, Some(7)), dual(8, None)];
     for (i, one) in steps.iter().enumerate() {
         for (j, other) in steps.iter().enumerate() {
             let (mut up, down) = (BytesMut::new(), BytesMut::new());
-            let dialler = PeerHandshake::dial(one.clone(), hello(1), None, [1; 32], Some(token()), &mut up);
+            let dialler =
+                PeerHandshake::dial(one.clone(), hello(1), None, [1; 32], Some(token()), &mut up);
             let acceptor = PeerHandshake::accept(other.clone(), hello(2), [2; 32]);
             let (dialled, accepted) = Pair { dialler, acceptor, up, down }.run(untouched);
             if i.abs_diff(j) > 1 {
@@ -142,7 +149,11 @@ fn a_join_token_is_readable_only_for_an_authenticated_acceptor() {
     assert_eq!(dialled, Ok(Some(hello(2))));
     let hash = join_token::hash(token().secret());
     assert_eq!(accepted, Ok(Some(PeerHello { join: Some(hash), ..hello(1) })));
-    assert!(!heard.windows(8).any(|bytes| token().secret().starts_with(bytes) || hash.starts_with(bytes)));
+    assert!(
+        !heard
+            .windows(8)
+            .any(|bytes| token().secret().starts_with(bytes) || hash.starts_with(bytes))
+    );
 
     // An acceptor that does not know the secret between nodes gets neither a proof nor a token.
     let mut sent = 0;
@@ -169,7 +180,8 @@ fn a_flipped_bit_of_a_join_token_is_a_wrong_proof() {
 fn packets_follow_directly_after_the_handshake() {
     let mut pair = Pair::example();
     assert_eq!((pair.accept(), pair.dial()), (Ok(None), Ok(None)));
-    let packet = |from, to| Packet::direct(Class::Bulk, NodeId(from), NodeId(to), Bytes::from_static(b"x"));
+    let packet =
+        |from, to| Packet::direct(Class::Bulk, NodeId(from), NodeId(to), Bytes::from_static(b"x"));
     assert!(pair.accept().unwrap().is_some());
     packet(2, 1).encode(&mut pair.down);
     assert!(pair.dial().unwrap().is_some());
@@ -240,7 +252,11 @@ fn an_acceptor_checks_the_dialler_independently() {
         let (mut up, mut down) = (BytesMut::new(), BytesMut::new());
         let mine = claimed.bytes(&[1; 32]);
         put(HELLO, &[&mine], &mut up);
-        assert_eq!(acceptor.advance(&mut up, &mut down), Ok(None), "nothing is said before the proof");
+        assert_eq!(
+            acceptor.advance(&mut up, &mut down),
+            Ok(None),
+            "nothing is said before the proof"
+        );
         let theirs = down.split().freeze().slice(LENGTH_BYTES + 1..);
         let hellos = sha256(&[&mine, &theirs[..theirs.len() - PROOF_BYTES]]);
         put(PROOF, &[&secret(7).sign(&[DIAL_LABEL, &hellos])], &mut up);
@@ -265,7 +281,8 @@ fn an_acceptor_can_refuse_an_authenticated_peer() {
 fn a_flipped_bit_in_any_message_makes_its_receiver_refuse() {
     for step in [HELLO, ACCEPT, PROOF, READY] {
         let mut bits = 0;
-        let met = Pair::example().run(|at, bytes| bits = if at == step { bytes.len() * 8 } else { bits });
+        let met =
+            Pair::example().run(|at, bytes| bits = if at == step { bytes.len() * 8 } else { bits });
         assert!(met.0.is_ok() && bits > 0);
         for bit in 0..bits {
             let (dialled, accepted) = Pair::example().run(|at, bytes| {

@@ -97,7 +97,8 @@ mod tests {
         let mut round_trips = 0;
         while prefetch.window() < 256 {
             prefetch.on_wait(at(2 * round_trips));
-            (0..prefetch.window()).for_each(|_| prefetch.on_taken(at(2 * round_trips + 1), Duration::ZERO));
+            (0..prefetch.window())
+                .for_each(|_| prefetch.on_taken(at(2 * round_trips + 1), Duration::ZERO));
             round_trips += 1;
             assert!(round_trips < 12);
         }

@@ -113,7 +113,10 @@ enum PendingRequest {
 impl PendingRequest {
     fn shard(&self) -> ShardId {
         match *self {
-            Self::Open(shard) | Self::Publish { shard, .. } | Self::Skip(shard) | Self::Close(shard) => shard,
+            Self::Open(shard)
+            | Self::Publish { shard, .. }
+            | Self::Skip(shard)
+            | Self::Close(shard) => shard,
         }
     }
 }
@@ -318,7 +321,8 @@ impl Producer {
         self.connections.disconnected(via);
         let lanes = &self.lanes;
         self.pending_requests.retain(|_, pending| lanes[&pending.shard()].via != via);
-        let forgets = self.config.planted_bug == Some(PlantedBug::ForgetLostCopies) && via != Via::Gateway;
+        let forgets =
+            self.config.planted_bug == Some(PlantedBug::ForgetLostCopies) && via != Via::Gateway;
         for lane in self.lanes.values_mut().filter(|lane| lane.via == via) {
             lane.retry_at = Instant(0);
             lane.requeue_unanswered(!forgets);
@@ -335,7 +339,8 @@ impl Producer {
         self.closing
             && self.open_messages == 0
             && self.lanes.values().all(|lane| {
-                lane.items.is_empty() && matches!(lane.session, SessionState::Closed | SessionState::Unopened)
+                lane.items.is_empty()
+                    && matches!(lane.session, SessionState::Closed | SessionState::Unopened)
                     || self.fenced.is_some()
             })
     }
@@ -422,7 +427,9 @@ impl Producer {
             SessionState::Open => {}
             _ => return,
         }
-        if !lane.skipping && matches!(lane.items.front().map(|item| item.stage), Some(Stage::NeedsSkip(_))) {
+        if !lane.skipping
+            && matches!(lane.items.front().map(|item| item.stage), Some(Stage::NeedsSkip(_)))
+        {
             self.send_skip(shard, deadline, out);
         }
         while self.publish(now, shard, out) {}
@@ -456,10 +463,12 @@ impl Producer {
         }
         let mut end = lane.items.len();
         if lane.to_skip > 0 {
-            let closed = |item: &Item| matches!(item.stage, Stage::NeedsSkip(_) | Stage::Skipping(_));
+            let closed =
+                |item: &Item| matches!(item.stage, Stage::NeedsSkip(_) | Stage::Skipping(_));
             end = lane.items.iter().position(closed).unwrap_or(end);
         }
-        let Some(from) = (lane.search_from..end).find(|n| lane.items[*n].stage == Stage::Pending) else {
+        let Some(from) = (lane.search_from..end).find(|n| lane.items[*n].stage == Stage::Pending)
+        else {
             return false;
         };
         let mut count = 0usize;
@@ -486,7 +495,8 @@ impl Producer {
         for item in lane.items.iter_mut().skip(from).take(count) {
             messages.extend_from_slice(&item.sealed);
             if !item.ever_sent {
-                self.retry_budget_thousandths = (self.retry_budget_thousandths + RETRY_SHARE_THOUSANDTHS)
+                self.retry_budget_thousandths = (self.retry_budget_thousandths
+                    + RETRY_SHARE_THOUSANDTHS)
                     .min(RETRY_FLOOR_THOUSANDTHS * 64);
             }
             item.ever_sent = true;
@@ -505,8 +515,13 @@ impl Producer {
         };
         let first = lane.first + from as u64;
         self.connections.want_leader(shard);
-        let request =
-            self.request(PendingRequest::Publish { shard, first, count: count as u16, bytes, at: now });
+        let request = self.request(PendingRequest::Publish {
+            shard,
+            first,
+            count: count as u16,
+            bytes,
+            at: now,
+        });
         frame::encode(&publish, request, out);
         true
     }
@@ -518,10 +533,14 @@ impl Producer {
 
     /// Handles the response to a publish frame.
     pub fn on_published(&mut self, now: Instant, request: u64, answer: &Published) {
-        if let Some(PendingRequest::Publish { shard, first, count, bytes, at }) = self.take_pending(request) {
+        if let Some(PendingRequest::Publish { shard, first, count, bytes, at }) =
+            self.take_pending(request)
+        {
             let lane = self.lanes.get_mut(&shard).expect("lanes are never removed");
             lane.congestion.on_response(now, bytes, now.since(at));
-            if self.shard_selector.is_adaptive() && answer.runs.iter().all(|run| run.outcome == Outcome::Ok) {
+            if self.shard_selector.is_adaptive()
+                && answer.runs.iter().all(|run| run.outcome == Outcome::Ok)
+            {
                 let via = self.lanes[&shard].via;
                 for shard in self.connections.on_response(now, shard, via, now.since(at)) {
                     self.shard_selector.reset(shard);
@@ -532,7 +551,14 @@ impl Producer {
     }
 
     /// Applies the outcomes of one publish frame to `count` messages of a lane.
-    fn apply_runs(&mut self, now: Instant, shard: ShardId, first: u64, count: u16, answer: &Published) {
+    fn apply_runs(
+        &mut self,
+        now: Instant,
+        shard: ShardId,
+        first: u64,
+        count: u16,
+        answer: &Published,
+    ) {
         let mut effects = RunEffects::default();
         let (mut sequence, end) = (first, first + u64::from(count));
         for run in &answer.runs {
@@ -621,12 +647,15 @@ impl Producer {
         let lane = self.lanes.get_mut(&shard).expect("lanes are never removed");
         lane.search_from = 0;
         let is_affordable = self.retry_budget_thousandths >= retries * 1000;
-        self.retry_budget_thousandths = self.retry_budget_thousandths.saturating_sub(retries * 1000);
+        self.retry_budget_thousandths =
+            self.retry_budget_thousandths.saturating_sub(retries * 1000);
         if !is_affordable {
             lane.backoff = BACKOFF_MAX;
         }
-        self.jitter =
-            self.jitter.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.jitter = self
+            .jitter
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         let jitter = 0.5 + (self.jitter >> 40) as f64 / (1u64 << 24) as f64;
         lane.retry_at = now + lane.backoff.mul_f64(jitter);
         lane.backoff = (lane.backoff * 2).min(BACKOFF_MAX);
@@ -708,7 +737,8 @@ impl Producer {
     fn finish_skip(&mut self, shard: ShardId, is_skipped: bool, is_stored: bool) {
         let lane = self.lanes.get_mut(&shard).expect("lanes are never removed");
         lane.skipping = false;
-        let count = lane.items.iter().filter(|item| matches!(item.stage, Stage::Skipping(_))).count();
+        let count =
+            lane.items.iter().filter(|item| matches!(item.stage, Stage::Skipping(_))).count();
         // For a range, the response does not say which message is stored.
         let is_only_one = is_stored && count == 1;
         lane.skip_one_by_one = is_stored && count > 1 || lane.skip_one_by_one && lane.to_skip > 1;
@@ -762,8 +792,9 @@ impl Producer {
                 }
                 if !item.is_reported {
                     // If every copy was refused, nothing is stored.
-                    let is_refused =
-                        item.stage == Stage::Pending && !item.may_be_stored && item.refusal.is_some();
+                    let is_refused = item.stage == Stage::Pending
+                        && !item.may_be_stored
+                        && item.refusal.is_some();
                     let result = if item.ever_sent && !is_refused {
                         SendResult::Unknown(code)
                     } else {
@@ -836,8 +867,9 @@ impl Producer {
             .values()
             .flat_map(|lane| {
                 let deadline = Some(lane.next_deadline).filter(|at| at.0 != u64::MAX);
-                let retry = (!self.connections.is_empty() && lane.retry_at > now && !lane.items.is_empty())
-                    .then_some(lane.retry_at);
+                let retry =
+                    (!self.connections.is_empty() && lane.retry_at > now && !lane.items.is_empty())
+                        .then_some(lane.retry_at);
                 [deadline, retry]
             })
             .flatten()

@@ -94,7 +94,8 @@ impl Connections {
         response_time: Duration,
     ) -> Vec<ShardId> {
         let Some(leader) = self.leaders.get(&shard).copied() else { return Vec::new() };
-        let has_choice = self.accepts_frames(Via::Gateway) && self.accepts_frames(Via::Direct(leader));
+        let has_choice =
+            self.accepts_frames(Via::Gateway) && self.accepts_frames(Via::Direct(leader));
         if !has_choice || via != Via::Gateway && via != Via::Direct(leader) {
             return Vec::new();
         }
@@ -110,9 +111,12 @@ impl Connections {
     /// Where the leader is unknown, the previous one is kept. Changing the connection and back
     /// would only cost time.
     pub fn update_leaders(&mut self, leaders: &[Option<NodeId>]) -> Vec<ShardId> {
-        let known = (0..).zip(leaders).filter_map(|(shard, leader)| Some((ShardId(shard), (*leader)?)));
+        let known =
+            (0..).zip(leaders).filter_map(|(shard, leader)| Some((ShardId(shard), (*leader)?)));
         known
-            .filter(|(shard, leader)| self.leaders.insert(*shard, *leader).is_some_and(|old| old != *leader))
+            .filter(|(shard, leader)| {
+                self.leaders.insert(*shard, *leader).is_some_and(|old| old != *leader)
+            })
             .map(|(shard, _)| shard)
             .collect()
     }
@@ -143,10 +147,12 @@ impl Connections {
     pub(super) fn best(&self, shard: ShardId) -> Option<Via> {
         let prefers_gateway = |leader: &NodeId| {
             let selector = self.selectors.get(leader);
-            selector.is_some_and(|selector| selector.uses_gateway(shard)) && self.accepts_frames(Via::Gateway)
+            selector.is_some_and(|selector| selector.uses_gateway(shard))
+                && self.accepts_frames(Via::Gateway)
         };
         let direct = self.leaders.get(&shard).filter(|leader| !prefers_gateway(leader));
-        let direct = direct.map(|leader| Via::Direct(*leader)).filter(|via| self.accepts_frames(*via));
+        let direct =
+            direct.map(|leader| Via::Direct(*leader)).filter(|via| self.accepts_frames(*via));
         direct.or_else(|| self.open.keys().copied().find(|via| self.accepts_frames(*via)))
     }
 
@@ -175,7 +181,11 @@ mod tests {
         let mut connections = Connections::default();
         assert_eq!(connections.best(SHARD), None);
         connections.connected(Via::Direct(NodeId(3)), 1, 1);
-        assert_eq!(connections.best(SHARD), Some(Via::Direct(NodeId(3))), "any node is better than none");
+        assert_eq!(
+            connections.best(SHARD),
+            Some(Via::Direct(NodeId(3))),
+            "any node is better than none"
+        );
         connections.connected(Via::Gateway, 1, 1);
         assert_eq!(connections.best(SHARD), Some(Via::Gateway));
         connections.update_leaders(&[Some(NodeId(3)), Some(NodeId(4))]);

@@ -22,8 +22,10 @@ impl Rig {
 
     /// Publish frames that are sent without further input, with their connections.
     fn published_frames(&mut self) -> Vec<(Via, u64, u64)> {
-        let gateway = self.step(Input::Wait(Duration::ZERO)).into_iter().map(|out| (Via::Gateway, out));
-        let all: Vec<_> = gateway.collect::<Vec<_>>().into_iter().chain(self.pump_direct()).collect();
+        let gateway =
+            self.step(Input::Wait(Duration::ZERO)).into_iter().map(|out| (Via::Gateway, out));
+        let all: Vec<_> =
+            gateway.collect::<Vec<_>>().into_iter().chain(self.pump_direct()).collect();
         let publish = |(via, out)| match out {
             Out::Publish { first, last, .. } => Some((via, first, last)),
             Out::Reported(..) => None,
@@ -49,7 +51,13 @@ impl Rig {
     /// Responds to the latest frame with success.
     fn stored(&mut self) {
         let request = self.session.next_request - 1;
-        let run = PublishedRun { count: 1, outcome: Taken, code: 0, duplicate: false, first_offset: None };
+        let run = PublishedRun {
+            count: 1,
+            outcome: Taken,
+            code: 0,
+            duplicate: false,
+            first_offset: None,
+        };
         self.session.on_published(self.now, request, &Published { runs: vec![run] });
     }
 }
@@ -108,7 +116,10 @@ fn unanswered_messages_of_a_lost_connection_move_to_the_gateway_and_do_not_fail(
     let refused = rig.session.next_request - 1;
     rig.step(Input::Outcomes(refused, &[(1, Failed, Some(Code::NotLeader))]));
     let out = rig.step(Input::Wait(DEADLINE));
-    assert!(out.contains(&unknown_result(1, Code::Deadline)), "the other copy may have arrived: {out:?}");
+    assert!(
+        out.contains(&unknown_result(1, Code::Deadline)),
+        "the other copy may have arrived: {out:?}"
+    );
 }
 
 #[test]
@@ -191,8 +202,15 @@ fn free_messages_avoid_a_slow_shard_and_try_its_next_leader() {
     rig.submit(2, other, BYTES, DEADLINE);
     rig.step(Input::Wait(Duration::from_millis(1)));
     let chosen: Vec<ShardId> = (0..40).map(|_| rig.session.choose_shard(rig.now)).collect();
-    assert!(chosen.iter().all(|shard| *shard == other), "A has let a message wait for 51 ms: {chosen:?}");
+    assert!(
+        chosen.iter().all(|shard| *shard == other),
+        "A has let a message wait for 51 ms: {chosen:?}"
+    );
     rig.session.set_routing(&Routing { policy: Policy::RoundRobin, cohort: None });
     let chosen: Vec<ShardId> = (0..64).map(|_| rig.session.choose_shard(rig.now)).collect();
-    assert_eq!(chosen.iter().filter(|shard| **shard == A).count(), 32, "in turn, whatever they are like");
+    assert_eq!(
+        chosen.iter().filter(|shard| **shard == A).count(),
+        32,
+        "in turn, whatever they are like"
+    );
 }

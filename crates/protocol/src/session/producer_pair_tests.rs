@@ -38,8 +38,12 @@ impl Shard {
         let verdict = match *frame {
             Out::Publish { first, last, .. } => match mode {
                 ShardMode::Busy => vec![((last - first + 1) as u16, Failed, Some(Code::Busy))],
-                ShardMode::Refuses => vec![((last - first + 1) as u16, Failed, Some(Code::NoSuchAddress))],
-                ShardMode::Normal => (first..=last).map(|sequence| self.publish(sequence)).collect(),
+                ShardMode::Refuses => {
+                    vec![((last - first + 1) as u16, Failed, Some(Code::NoSuchAddress))]
+                }
+                ShardMode::Normal => {
+                    (first..=last).map(|sequence| self.publish(sequence)).collect()
+                }
                 ShardMode::LosesLog => {
                     let unknown = |sequence| {
                         self.publish(sequence);
@@ -128,16 +132,26 @@ impl Pair {
         for out in self.rig.step(input) {
             match out {
                 Out::Reported(ticket, result) => {
-                    assert_eq!(self.reported.insert(ticket, result), None, "an outcome is reported once");
+                    assert_eq!(
+                        self.reported.insert(ticket, result),
+                        None,
+                        "an outcome is reported once"
+                    );
                 }
-                frame => self.connections.get_mut(&Via::Gateway).expect("it is open").up.push_back(frame),
+                frame => {
+                    self.connections.get_mut(&Via::Gateway).expect("it is open").up.push_back(frame)
+                }
             }
         }
         for (via, frame) in self.rig.pump_direct() {
             self.connections.get_mut(&via).expect("it is open").up.push_back(frame);
         }
-        let busy = |connection: &&Connection| !(connection.up.is_empty() && connection.down.is_empty());
-        assert!(self.connections.values().filter(busy).count() <= 1, "two connections are in use at a time");
+        let busy =
+            |connection: &&Connection| !(connection.up.is_empty() && connection.down.is_empty());
+        assert!(
+            self.connections.values().filter(busy).count() <= 1,
+            "two connections are in use at a time"
+        );
     }
 
     fn send(&mut self, count: u64, deadline: Duration) {
@@ -186,8 +200,12 @@ impl Pair {
     fn receive(&mut self, via: Via) {
         match self.connections.get_mut(&via).and_then(|connection| connection.down.pop_front()) {
             None => {}
-            Some((Out::Publish { .. }, request, outcomes)) => self.step(Input::Outcomes(request, &outcomes)),
-            Some((_, request, outcomes)) => self.step(Input::Answer(request, outcomes[0].1, outcomes[0].2)),
+            Some((Out::Publish { .. }, request, outcomes)) => {
+                self.step(Input::Outcomes(request, &outcomes))
+            }
+            Some((_, request, outcomes)) => {
+                self.step(Input::Answer(request, outcomes[0].1, outcomes[0].2))
+            }
         }
     }
 
@@ -205,7 +223,11 @@ impl Pair {
                 if self.rig.session.is_closed() {
                     break;
                 }
-                let at = self.rig.session.next_wake(self.rig.now).expect("something is still to be done");
+                let at = self
+                    .rig
+                    .session
+                    .next_wake(self.rig.now)
+                    .expect("something is still to be done");
                 self.step(Input::Wait(at.since(self.rig.now)));
             }
             for via in CONNECTIONS {
@@ -260,15 +282,25 @@ fn a_session_ends_when_its_producer_belongs_to_another_principal() {
     let out = rig.step(Input::Outcomes(request(&sent), &[(1, Failed, Some(Code::NotAllowed))]));
     assert!(matches!(out[..], [Out::Skip { .. }]), "{out:?}");
     let out = rig.step(Input::Answer(request(&out), Failed, Some(Code::NotAllowed)));
-    assert_eq!(rig.session.fenced(), Some(Code::NotAllowed), "the next session begins under its own number");
-    assert_eq!(out, [Out::Reported(1, SendResult::Unknown(Code::NotAllowed))], "its skip was not committed");
+    assert_eq!(
+        rig.session.fenced(),
+        Some(Code::NotAllowed),
+        "the next session begins under its own number"
+    );
+    assert_eq!(
+        out,
+        [Out::Reported(1, SendResult::Unknown(Code::NotAllowed))],
+        "its skip was not committed"
+    );
 }
 
 #[test]
 fn each_message_is_stored_once_wherever_the_connection_breaks() {
     // Nine messages with four per frame need one open frame and three publish frames, and as many
     // responses. The connection breaks after each possible number of both.
-    for (taken, received) in (0..=4).flat_map(|taken| (0..=taken).map(move |received| (taken, received))) {
+    for (taken, received) in
+        (0..=4).flat_map(|taken| (0..=taken).map(move |received| (taken, received)))
+    {
         for waits in [Duration::ZERO, DEADLINE, DEADLINE + RETRY_AFTER_UNKNOWN] {
             let mut pair = Pair::new();
             pair.connect(Via::Gateway);
@@ -336,7 +368,9 @@ fn act(connections: usize) -> impl Strategy<Value = Act> {
 fn run(pair: &mut Pair, acts: Vec<Act>) {
     for act in acts {
         match act {
-            Act::Send { count, hurried } => pair.send(count, if hurried { millis(50) } else { DEADLINE }),
+            Act::Send { count, hurried } => {
+                pair.send(count, if hurried { millis(50) } else { DEADLINE })
+            }
             Act::Take(via, mode) => pair.take(via, mode),
             Act::Receive(via) => pair.receive(via),
             Act::Cut(via, late_frames) => pair.cut(via, late_frames),

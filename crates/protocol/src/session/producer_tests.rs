@@ -100,7 +100,8 @@ impl Rig {
     fn open() -> Self {
         let mut rig = Self::new();
         rig.step(Input::Connect);
-        let open = rig.step(Input::SendTo { ticket: 0, shard: A, bytes: BYTES, deadline: DEADLINE });
+        let open =
+            rig.step(Input::SendTo { ticket: 0, shard: A, bytes: BYTES, deadline: DEADLINE });
         let published = rig.step(Input::Answer(request(&open), Taken, None));
         assert_eq!(rig.step(stored(&published)), [stored_result(0, 1)]);
         rig
@@ -108,16 +109,17 @@ impl Rig {
 
     fn submit(&mut self, ticket: u64, shard: ShardId, bytes: usize, deadline: Duration) {
         let sealed = &mut self.sealed;
-        let sequence = self.session.submit(ticket, shard, (self.now, self.now + deadline), |sequence| {
-            let mut message = sequence.0.to_be_bytes().to_vec();
-            message.extend((bytes as u64).to_be_bytes());
-            message.extend(ticket.to_be_bytes());
-            message.resize(bytes, ticket as u8);
-            let message = Bytes::from(message);
-            let before = sealed.insert((shard, sequence.0), message.clone());
-            assert_eq!(before, None, "a sequence is sealed once");
-            Ok::<_, ()>(message)
-        });
+        let sequence =
+            self.session.submit(ticket, shard, (self.now, self.now + deadline), |sequence| {
+                let mut message = sequence.0.to_be_bytes().to_vec();
+                message.extend((bytes as u64).to_be_bytes());
+                message.extend(ticket.to_be_bytes());
+                message.resize(bytes, ticket as u8);
+                let message = Bytes::from(message);
+                let before = sealed.insert((shard, sequence.0), message.clone());
+                assert_eq!(before, None, "a sequence is sealed once");
+                Ok::<_, ()>(message)
+            });
         assert!(sequence.is_ok());
     }
 
@@ -125,12 +127,16 @@ impl Rig {
     fn step(&mut self, input: Input<'_>) -> Vec<Out> {
         match input {
             Input::Connect => self.session.connected(Via::Gateway, 65_536, 64 << 20),
-            Input::ConnectWith { messages, bytes } => self.session.connected(Via::Gateway, messages, bytes),
+            Input::ConnectWith { messages, bytes } => {
+                self.session.connected(Via::Gateway, messages, bytes)
+            }
             Input::Disconnect => self.session.disconnected(Via::Gateway),
             Input::Send(tickets) => {
                 tickets.iter().for_each(|ticket| self.submit(*ticket, A, BYTES, DEADLINE));
             }
-            Input::SendTo { ticket, shard, bytes, deadline } => self.submit(ticket, shard, bytes, deadline),
+            Input::SendTo { ticket, shard, bytes, deadline } => {
+                self.submit(ticket, shard, bytes, deadline)
+            }
             Input::Outcomes(request, outcomes) => {
                 let runs = outcomes.iter().map(|(count, outcome, code)| PublishedRun {
                     count: *count,
@@ -155,7 +161,9 @@ impl Rig {
         let mut resolutions = Vec::new();
         self.session.take_resolutions(&mut resolutions);
         out.extend(
-            resolutions.into_iter().map(|resolution| Out::Reported(resolution.ticket, resolution.result)),
+            resolutions
+                .into_iter()
+                .map(|resolution| Out::Reported(resolution.ticket, resolution.result)),
         );
         out
     }
@@ -198,7 +206,11 @@ impl Rig {
         let mut at = 0;
         for sequence in first..first + u64::from(publish.count) {
             let sealed = &self.sealed[&(shard, sequence)];
-            assert_eq!(&publish.messages[at..at + sealed.len()], sealed, "bytes of sequence {sequence}");
+            assert_eq!(
+                &publish.messages[at..at + sealed.len()],
+                sealed,
+                "bytes of sequence {sequence}"
+            );
             at += sealed.len();
         }
         assert_eq!(at, publish.messages.len());
@@ -207,7 +219,11 @@ impl Rig {
     }
 
     /// Sends messages in an open session and responds to the first frame with `outcomes`.
-    fn send_and_answer(&mut self, tickets: &[u64], outcomes: &[(u16, Outcome, Option<Code>)]) -> Vec<Out> {
+    fn send_and_answer(
+        &mut self,
+        tickets: &[u64],
+        outcomes: &[(u16, Outcome, Option<Code>)],
+    ) -> Vec<Out> {
         let published = self.step(Input::Send(tickets));
         self.step(Input::Outcomes(request(&published), outcomes))
     }
@@ -251,7 +267,12 @@ fn stored(out: &[Out]) -> Input<'static> {
 }
 
 fn id(sequence: u64) -> MessageId {
-    MessageId { producer: ProducerId(9), epoch: ProducerEpoch(3), shard: A, sequence: Sequence(sequence) }
+    MessageId {
+        producer: ProducerId(9),
+        epoch: ProducerEpoch(3),
+        shard: A,
+        sequence: Sequence(sequence),
+    }
 }
 
 fn stored_result(ticket: u64, sequence: u64) -> Out {
@@ -279,7 +300,10 @@ fn a_session_is_opened_first_and_all_waiting_messages_share_one_frame() {
     assert_eq!(rig.step(Input::Send(&[12])), [], "the session is not open yet");
     let all = rig.step(Input::Answer(request(&open), Taken, None));
     assert_eq!(published(&all), [(1, 3)]);
-    assert_eq!(rig.step(stored(&all)), [stored_result(10, 1), stored_result(11, 2), stored_result(12, 3)]);
+    assert_eq!(
+        rig.step(stored(&all)),
+        [stored_result(10, 1), stored_result(11, 2), stored_result(12, 3)]
+    );
     assert_eq!(rig.session.open_messages(), 0);
 }
 
@@ -288,7 +312,11 @@ fn each_shard_has_its_own_session_and_sequences() {
     let mut rig = Rig::open();
     let other = rig.step(Input::SendTo { ticket: 20, shard: B, bytes: BYTES, deadline: DEADLINE });
     assert!(matches!(other[..], [Out::Open { shard: B, .. }]), "{other:?}");
-    assert_eq!(published(&rig.step(Input::Send(&[21]))), [(2, 2)], "shard A does not wait for shard B");
+    assert_eq!(
+        published(&rig.step(Input::Send(&[21]))),
+        [(2, 2)],
+        "shard A does not wait for shard B"
+    );
     let first = rig.step(Input::Answer(request(&other), Taken, None));
     assert!(matches!(first[..], [Out::Publish { shard: B, first: 1, last: 1, .. }]), "{first:?}");
 }
@@ -373,7 +401,11 @@ fn a_session_whose_open_frame_was_lost_is_opened_again() {
     rig.step(Input::Disconnect);
     let open = rig.step(Input::Connect);
     assert!(matches!(open[..], [Out::Open { .. }]), "{open:?}");
-    assert_eq!(rig.step(Input::Answer(request(&lost), Taken, None)), [], "a stale answer opens nothing");
+    assert_eq!(
+        rig.step(Input::Answer(request(&lost), Taken, None)),
+        [],
+        "a stale answer opens nothing"
+    );
     assert_eq!(published(&rig.step(Input::Answer(request(&open), Taken, None))), [(1, 1)]);
 }
 
@@ -433,7 +465,11 @@ fn a_finally_refused_message_fails_only_when_its_skip_is_committed() {
     assert!(matches!(skip[..], [Out::Skip { shard: A, first: 2, last: 2, .. }]), "{skip:?}");
     assert_eq!(rig.step(Input::Wait(millis(1000))), [], "nothing is known before the skip is");
     assert_eq!(rig.step(stored(&skip)), [failed_result(1, Code::NotAllowed)]);
-    assert_eq!(published(&rig.step(Input::Send(&[2]))), [(3, 3)], "its sequence is never used again");
+    assert_eq!(
+        published(&rig.step(Input::Send(&[2]))),
+        [(3, 3)],
+        "its sequence is never used again"
+    );
 }
 
 #[test]
@@ -468,7 +504,10 @@ fn sequences_are_skipped_one_by_one_if_one_of_them_is_stored() {
     let skip = rig.send_and_answer(&[1, 2, 3], &[(3, Failed, Some(Code::NoSuchAddress))]);
     assert!(matches!(skip[..], [Out::Skip { first: 2, last: 4, .. }]), "{skip:?}");
     let single = rig.step(Input::Answer(request(&skip), Failed, Some(Code::Exists)));
-    assert!(matches!(single[..], [Out::Skip { first: 2, last: 2, .. }]), "nothing reported yet: {single:?}");
+    assert!(
+        matches!(single[..], [Out::Skip { first: 2, last: 2, .. }]),
+        "nothing reported yet: {single:?}"
+    );
     let next = rig.step(Input::Answer(request(&single), Failed, Some(Code::Exists)));
     let stored = SendResult::Stored { id: id(2), offset: None, duplicate: true };
     assert_eq!(next.last(), Some(&Out::Reported(1, stored)));
@@ -484,8 +523,11 @@ fn sequences_are_skipped_one_by_one_if_one_of_them_is_stored() {
 #[test]
 fn a_message_that_is_given_up_holds_back_later_but_not_earlier_ones() {
     let mut rig = Rig::open();
-    let outcomes =
-        [(1, Failed, Some(Code::Busy)), (1, Failed, Some(Code::Forged)), (1, Failed, Some(Code::Gap))];
+    let outcomes = [
+        (1, Failed, Some(Code::Busy)),
+        (1, Failed, Some(Code::Forged)),
+        (1, Failed, Some(Code::Gap)),
+    ];
     assert_eq!(rig.send_and_answer(&[1, 2, 3], &outcomes), []);
     let before = rig.wake();
     assert_eq!(published(&before), [(2, 2)]);
@@ -528,7 +570,8 @@ fn a_message_that_was_sent_is_unknown_at_its_deadline_and_still_retried() {
 fn a_refused_message_fails_at_its_deadline_unless_a_copy_is_unanswered() {
     for lose_an_answer in [false, true] {
         let mut rig = Rig::open();
-        let mut sent = rig.step(Input::SendTo { ticket: 1, shard: A, bytes: BYTES, deadline: millis(50) });
+        let mut sent =
+            rig.step(Input::SendTo { ticket: 1, shard: A, bytes: BYTES, deadline: millis(50) });
         if lose_an_answer {
             rig.step(Input::Disconnect);
             sent = rig.step(Input::Connect);
@@ -570,7 +613,8 @@ fn a_message_with_an_unknown_outcome_is_given_up_after_two_minutes() {
 fn a_message_in_flight_at_the_end_of_its_retry_time_is_given_up_on_return() {
     for comes_back_by_refusal in [true, false] {
         let mut rig = Rig::open();
-        let sent = rig.step(Input::SendTo { ticket: 1, shard: A, bytes: BYTES, deadline: millis(50) });
+        let sent =
+            rig.step(Input::SendTo { ticket: 1, shard: A, bytes: BYTES, deadline: millis(50) });
         assert_eq!(rig.wake(), [unknown_result(1, Code::Deadline)]);
         rig.step(Input::Wait(RETRY_AFTER_UNKNOWN));
         let skip = if comes_back_by_refusal {
@@ -588,13 +632,19 @@ fn a_message_in_flight_at_the_end_of_its_retry_time_is_given_up_on_return() {
 
 #[test]
 fn after_transient_refusals_the_same_bytes_are_resent_with_growing_pauses() {
-    for (outcome, code) in [(Failed, Code::BacklogFull), (Failed, Code::Gap), (Unknown, Code::LogStopped)] {
+    for (outcome, code) in
+        [(Failed, Code::BacklogFull), (Failed, Code::Gap), (Unknown, Code::LogStopped)]
+    {
         let mut rig = Rig::open();
         let mut out = rig.step(Input::Send(&[1]));
         let mut pause = BACKOFF_FIRST;
         for _ in 0..12 {
             assert_eq!(rig.step(Input::Answer(request(&out), outcome, Some(code))), []);
-            assert_eq!(rig.step(Input::Wait(pause / 2 - millis(1))), [], "not before half the pause");
+            assert_eq!(
+                rig.step(Input::Wait(pause / 2 - millis(1))),
+                [],
+                "not before half the pause"
+            );
             let before = rig.now;
             out = rig.wake();
             assert_eq!(published(&out), [(2, 2)]);
@@ -625,7 +675,8 @@ fn retries_beyond_the_budget_get_the_longest_pause() {
 #[test]
 fn messages_of_one_frame_can_have_different_outcomes() {
     let mut rig = Rig::open();
-    let outcomes = [(2, Taken, None), (1, Failed, Some(Code::TooLarge)), (2, Failed, Some(Code::Gap))];
+    let outcomes =
+        [(2, Taken, None), (1, Failed, Some(Code::TooLarge)), (2, Failed, Some(Code::Gap))];
     let out = rig.send_and_answer(&[1, 2, 3, 4, 5], &outcomes);
     assert_eq!(out, [stored_result(1, 2), stored_result(2, 3)]);
     let skip = rig.wake();
@@ -640,7 +691,10 @@ fn outcomes_for_messages_outside_the_frame_are_ignored() {
     let mut rig = Rig::open();
     let out = rig.step(Input::Send(&[1]));
     rig.step(Input::Send(&[2]));
-    assert_eq!(rig.step(Input::Outcomes(request(&out), &[(9, Taken, None)])), [stored_result(1, 2)]);
+    assert_eq!(
+        rig.step(Input::Outcomes(request(&out), &[(9, Taken, None)])),
+        [stored_result(1, 2)]
+    );
     assert_eq!(rig.session.open_messages(), 1);
 }
 
@@ -677,7 +731,8 @@ fn no_more_is_in_flight_than_the_connection_allows() {
     let first = rig.step(Input::Send(&[1, 2, 3, 4, 5]));
     assert_eq!(published(&first), [(2, 4)]);
     assert_eq!(rig.step(Input::Send(&[6])), []);
-    let rest = rig.step(Input::Outcomes(request(&first), &[(2, Taken, None), (1, Failed, Some(Code::Busy))]));
+    let rest = rig
+        .step(Input::Outcomes(request(&first), &[(2, Taken, None), (1, Failed, Some(Code::Busy))]));
     assert_eq!(rest, [stored_result(1, 2), stored_result(2, 3)], "after a refusal it waits");
     assert_eq!(published(&rig.wake()), [(4, 6)]);
 
@@ -691,7 +746,10 @@ fn no_more_is_in_flight_than_the_connection_allows() {
 #[test]
 fn the_window_limits_messages_and_bytes_but_always_allows_one_message() {
     let mut rig = Rig::with_window(3, 250);
-    assert!(rig.session.has_capacity(1000), "one that is larger than the window must still be possible");
+    assert!(
+        rig.session.has_capacity(1000),
+        "one that is larger than the window must still be possible"
+    );
     rig.step(Input::Send(&[1]));
     assert!(rig.session.has_capacity(150));
     assert!(!rig.session.has_capacity(151));
@@ -715,7 +773,8 @@ fn a_frame_has_the_latest_deadline_of_its_messages() {
     rig.submit(3, A, BYTES, millis(300));
     let mut bytes = BytesMut::new();
     rig.session.pump(rig.now, Via::Gateway, &mut bytes);
-    let publish: Publish = frame::decode(bytes.freeze().slice(frame::FRAME_HEADER_BYTES..)).unwrap();
+    let publish: Publish =
+        frame::decode(bytes.freeze().slice(frame::FRAME_HEADER_BYTES..)).unwrap();
     assert_eq!(publish.deadline, millis(700));
 }
 
@@ -727,8 +786,12 @@ fn a_fenced_session_reports_unknown_or_failed_outcomes_and_sends_nothing_more() 
         rig.step(Input::ConnectWith { messages: 2, bytes: 1 << 20 });
         let out = rig.step(Input::Send(&[1, 2, 3]));
         assert_eq!(published(&out), [(2, 3)]);
-        let reported = rig.step(Input::Outcomes(request(&out), &[(1, Taken, None), (1, Failed, Some(code))]));
-        assert_eq!(reported, [stored_result(1, 2), unknown_result(2, code), failed_result(3, code)]);
+        let reported =
+            rig.step(Input::Outcomes(request(&out), &[(1, Taken, None), (1, Failed, Some(code))]));
+        assert_eq!(
+            reported,
+            [stored_result(1, 2), unknown_result(2, code), failed_result(3, code)]
+        );
         assert_eq!(rig.session.fenced(), Some(code));
         assert!(!rig.session.has_capacity(1));
         assert_eq!(rig.session.next_wake(rig.now), None);
@@ -799,7 +862,11 @@ fn a_session_that_never_opened_or_was_fenced_is_closed_at_once() {
     rig.step(Input::Close);
     assert!(!rig.session.is_closed());
     let reported = rig.step(Input::Answer(request(&out), Failed, Some(Code::Fenced)));
-    assert_eq!(reported, [unknown_result(1, Code::Fenced)], "there is no session left to be closed");
+    assert_eq!(
+        reported,
+        [unknown_result(1, Code::Fenced)],
+        "there is no session left to be closed"
+    );
     assert!(rig.session.is_closed());
 }
 

@@ -104,7 +104,9 @@ impl<E> ConnectFailure<E> {
     pub fn of_handshake(code: Code, message: String, error: impl FnOnce(String) -> E) -> Self {
         match code {
             // The node is stopping, overloaded, or sends malformed bytes. Another one may work.
-            Code::Draining | Code::Busy | Code::NotLeader | Code::Malformed => Self::Transient(message),
+            Code::Draining | Code::Busy | Code::NotLeader | Code::Malformed => {
+                Self::Transient(message)
+            }
             Code::TooManyConnections => Self::Full(message),
             _ => Self::Refused { error: error(message), code: Some(code) },
         }
@@ -194,7 +196,9 @@ impl<E: Clone> Reconnect<E> {
             cause: String::new(),
             failover: Failover { next_server, is_connecting: false, paused_until: None },
             failover_timeout: FailoverTimeout::default(),
-            keepalive_timeout: config.keepalive_timeout.clamp(KEEPALIVE_TIMEOUT_MIN, KEEPALIVE_TIMEOUT_MAX),
+            keepalive_timeout: config
+                .keepalive_timeout
+                .clamp(KEEPALIVE_TIMEOUT_MIN, KEEPALIVE_TIMEOUT_MAX),
             random,
         }
     }
@@ -316,7 +320,8 @@ impl<E: Clone> Reconnect<E> {
     /// Sets the client addresses of the nodes. They are tried after the configured servers.
     pub fn update_nodes(&mut self, nodes: &[(NodeId, String)]) {
         self.nodes.retain(|node| nodes.contains(node));
-        let mut new: Vec<_> = nodes.iter().filter(|node| !self.nodes.contains(node)).cloned().collect();
+        let mut new: Vec<_> =
+            nodes.iter().filter(|node| !self.nodes.contains(node)).cloned().collect();
         shuffle(&mut new, &mut self.random);
         self.nodes.extend(new);
     }
@@ -383,7 +388,8 @@ impl<E: Clone> Reconnect<E> {
 
     fn is_gateway(&self, server: &String) -> bool {
         self.gateway.as_ref().is_some_and(|(node, address)| {
-            address == server || self.nodes.iter().any(|known| (&known.0, &known.1) == (node, server))
+            address == server
+                || self.nodes.iter().any(|known| (&known.0, &known.1) == (node, server))
         })
     }
 

@@ -40,7 +40,11 @@ fn connected(servers: &[&str]) -> Reconnect<&'static str> {
 }
 
 /// Handles the input, then returns the next step.
-fn step(client: &mut Reconnect<&'static str>, millis: u64, input: Input) -> Option<Step<&'static str>> {
+fn step(
+    client: &mut Reconnect<&'static str>,
+    millis: u64,
+    input: Input,
+) -> Option<Step<&'static str>> {
     match input {
         Input::Wake => {}
         Input::Fail(failure) => client.on_failed(at(millis), failure),
@@ -228,7 +232,10 @@ fn the_gateway_is_replaced_only_by_another_node_and_only_while_it_does_not_respo
     assert_eq!(timeout(&client, 1), Some(800), "it was premature");
 
     client.fail_over(at(1_000)).unwrap();
-    assert!(!client.on_failover_result(at(1_001), Some(GATEWAY)), "the same node at another address");
+    assert!(
+        !client.on_failover_result(at(1_001), Some(GATEWAY)),
+        "the same node at another address"
+    );
     assert_eq!(timeout(&client, 1_001), Some(800));
     client.fail_over(at(3_000)).unwrap();
     assert!(client.on_failover_result(at(3_001), Some(OTHER)));

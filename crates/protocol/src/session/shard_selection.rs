@@ -70,8 +70,8 @@ impl ShardStats {
                 let gain = estimate - sample_us;
                 estimate
                     - (gain / 4).max(
-                        (u128::from(gain) * u128::from(elapsed_us) / u128::from(elapsed_us + MEMORY_US))
-                            as u64,
+                        (u128::from(gain) * u128::from(elapsed_us)
+                            / u128::from(elapsed_us + MEMORY_US)) as u64,
                     )
             }
         });
@@ -168,9 +168,12 @@ impl ShardSelector {
         }
         self.since_probe = self.since_probe.saturating_add(1);
         let of = |shard: usize| queued(ShardId(shard as u32));
-        let is_on =
-            self.run_left > RUN_MAX - RUN || (self.run_left > 0 && now.since(self.run_since) < RUN_TIME);
-        if is_on && self.cost_us(now, self.current, of(self.current)).is_some_and(|us| us <= self.cost_max_us)
+        let is_on = self.run_left > RUN_MAX - RUN
+            || (self.run_left > 0 && now.since(self.run_since) < RUN_TIME);
+        if is_on
+            && self
+                .cost_us(now, self.current, of(self.current))
+                .is_some_and(|us| us <= self.cost_max_us)
         {
             self.run_left -= 1;
             return ShardId(self.current as u32);
@@ -181,8 +184,9 @@ impl ShardSelector {
         let at = self.current;
         let in_turn = |step: usize| (at + step) % count;
         // Shards without a measurement get one message each...
-        let unmeasured =
-            (1..=count).map(in_turn).find(|shard| costs[*shard].is_none() && queued[*shard].messages == 0);
+        let unmeasured = (1..=count)
+            .map(in_turn)
+            .find(|shard| costs[*shard].is_none() && queued[*shard].messages == 0);
         let best = costs.iter().flatten().min().copied();
         let limit = best.map_or(u64::MAX, |best| match self.policy {
             Policy::P2cEwma => OUTLIER_FACTOR * (best + SAME_US),
@@ -223,14 +227,20 @@ impl ShardSelector {
         ShardId(chosen as u32)
     }
 
-    fn better_of_two(&mut self, among: &[usize], costs: &[Option<u64>], queued: &[Queued]) -> Option<usize> {
+    fn better_of_two(
+        &mut self,
+        among: &[usize],
+        costs: &[Option<u64>],
+        queued: &[Queued],
+    ) -> Option<usize> {
         let mut drawn = || {
             self.random = mix(self.random.wrapping_add(1));
             among.get((self.random % among.len().max(1) as u64) as usize).copied()
         };
         let (one, other) = (drawn()?, drawn()?);
         let weight = |shard: usize| {
-            costs[shard].unwrap_or(0) as u128 * (queued[shard].messages as u128 / u128::from(RUN) + 1)
+            costs[shard].unwrap_or(0) as u128
+                * (queued[shard].messages as u128 / u128::from(RUN) + 1)
         };
         Some(if weight(one) <= weight(other) { one } else { other })
     }
@@ -281,7 +291,11 @@ mod tests {
                 let selector = &mut self.selector;
                 self.open.retain(|(shard, since, until)| {
                     if *until <= self.now {
-                        selector.on_response(self.now, ShardId(*shard as u32), self.now.since(*since));
+                        selector.on_response(
+                            self.now,
+                            ShardId(*shard as u32),
+                            self.now.since(*since),
+                        );
                     }
                     *until > self.now
                 });
@@ -332,7 +346,11 @@ mod tests {
             if is_adaptive {
                 assert!(simulation.late <= 30, "{policy}: {} of 30,000", simulation.late);
             } else {
-                assert!((4_500..6_800).contains(&simulation.late), "{policy}: {} of 30,000", simulation.late);
+                assert!(
+                    (4_500..6_800).contains(&simulation.late),
+                    "{policy}: {} of 30,000",
+                    simulation.late
+                );
             }
             simulation.response_times_us = [800; SHARDS];
             simulation.run(20_000);
@@ -358,12 +376,16 @@ mod tests {
             let mut runs = [(usize::MAX, 0); 6];
             while runs[5].1 == 0 {
                 simulation.now = simulation.now + Duration::from_micros(pause_us);
-                let shard = simulation.selector.choose(simulation.now, |_| Queued::default()).0 as usize;
+                let shard =
+                    simulation.selector.choose(simulation.now, |_| Queued::default()).0 as usize;
                 let last = runs.iter().rposition(|(_, count)| *count > 0).unwrap_or(0);
                 let at = if runs[last].0 == shard || runs[last].1 == 0 { last } else { last + 1 };
                 runs[at] = (shard, runs[at].1 + 1);
             }
-            assert!(runs[1..5].iter().all(|(_, count)| *count == in_a_row), "{pause_us} us: {runs:?}");
+            assert!(
+                runs[1..5].iter().all(|(_, count)| *count == in_a_row),
+                "{pause_us} us: {runs:?}"
+            );
         }
     }
 
@@ -404,7 +426,11 @@ mod tests {
         simulation.open.retain(|(shard, ..)| *shard != 5);
         simulation.selector.reset(ShardId(5));
         simulation.run(40);
-        assert!((1..=2).contains(&simulation.sent[5]) || simulation.sent[5] == 33, "{:?}", simulation.sent);
+        assert!(
+            (1..=2).contains(&simulation.sent[5]) || simulation.sent[5] == 33,
+            "{:?}",
+            simulation.sent
+        );
         simulation.run(2_000);
         assert!(simulation.sent[5] > 60, "{:?}", simulation.sent);
     }

@@ -145,11 +145,18 @@ impl NodeConfig {
         let file: File = toml::from_str(&text).map_err(|error| {
             let message = error.message().lines().next().unwrap_or_default().to_owned();
             let line = error.span().map_or(1, |span| text[..span.start].matches('\n').count() + 1);
-            StartError::config(format!("{}, line {line}: {message}", path.display()), suggestion(&message))
+            StartError::config(
+                format!("{}, line {line}: {message}", path.display()),
+                suggestion(&message),
+            )
         })?;
-        let folder = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let folder =
+            path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let id = u16::try_from(file.node.id).ok().filter(|id| *id > 0).ok_or_else(|| {
-            StartError::config(format!("node.id is {}", file.node.id), "use a number from 1 to 65535")
+            StartError::config(
+                format!("node.id is {}", file.node.id),
+                "use a number from 1 to 65535",
+            )
         })?;
         let roles = roles(file.node.roles.as_deref())?;
         check_protection(file.tls.is_some(), file.listen.insecure_plaintext)?;
@@ -174,12 +181,19 @@ impl NodeConfig {
             limits: file.limits.checked()?,
             log_level: file.log.level.as_deref().map(log_level).transpose()?,
             path: path.to_owned(),
-            tracing_endpoint: file.tracing.endpoint.as_deref().map(crate::otlp::endpoint).transpose()?,
+            tracing_endpoint: file
+                .tracing
+                .endpoint
+                .as_deref()
+                .map(crate::otlp::endpoint)
+                .transpose()?,
             fixed: fixed_values(&text),
         };
         if config.is_founder() && config.roles & PeerHello::STORE == 0 {
             return Err(StartError::config(
-                format!("node {id} is the first of cluster.initial_nodes, but lacks the role store"),
+                format!(
+                    "node {id} is the first of cluster.initial_nodes, but lacks the role store"
+                ),
                 "give this node the role store, or a number above that of a node which has it",
             ));
         }
@@ -198,7 +212,10 @@ impl NodeConfig {
             .and_then(|file| file.take(TEXT_BYTES_MAX as u64 + 1).read_to_string(&mut text));
         match read {
             Ok(_) => {}
-            Err(error) if error.kind() == ErrorKind::NotFound && self.data.join("identity.toml").exists() => {
+            Err(error)
+                if error.kind() == ErrorKind::NotFound
+                    && self.data.join("identity.toml").exists() =>
+            {
                 return Ok(None);
             }
             Err(error) => {
@@ -260,7 +277,9 @@ fn initial_nodes(numbers: &[u16]) -> Result<Vec<NodeId>, StartError> {
 /// The bits of the named roles; all of them if `names` is `None`.
 fn roles(names: Option<&[String]>) -> Result<u8, StartError> {
     let hint = "roles are ingress, router, store; without node.roles a node has all three";
-    let Some(names) = names else { return Ok(PeerHello::INGRESS | PeerHello::ROUTER | PeerHello::STORE) };
+    let Some(names) = names else {
+        return Ok(PeerHello::INGRESS | PeerHello::ROUTER | PeerHello::STORE);
+    };
     if names.is_empty() {
         return Err(StartError::config("node.roles is empty", hint));
     }
@@ -292,14 +311,18 @@ fn check_protection(has_tls: bool, insecure_plaintext: bool) -> Result<(), Start
 fn suggestion(message: &str) -> String {
     let everything = "docs/reference/configuration.md lists all keys".to_owned();
     let mut quoted = message.split('`').skip(1).step_by(2);
-    let (true, Some(word)) = (message.starts_with("unknown field"), quoted.next()) else { return everything };
+    let (true, Some(word)) = (message.starts_with("unknown field"), quoted.next()) else {
+        return everything;
+    };
     let here: Vec<&str> = quoted.collect();
     if let Some((section, _)) = KNOWN_KEYS.iter().find(|(_, keys)| keys.contains(&word)) {
         return format!("`{word}` belongs in [{section}]");
     }
     let nearest = here.into_iter().min_by_key(|known| distance(word, known));
     match nearest {
-        Some(known) if distance(word, known) <= TYPO_EDITS_MAX => format!("did you mean `{known}`?"),
+        Some(known) if distance(word, known) <= TYPO_EDITS_MAX => {
+            format!("did you mean `{known}`?")
+        }
         _ => everything,
     }
 }
@@ -398,7 +421,8 @@ mod tests {
 
     #[test]
     fn seeds_exclude_the_node_itself_and_duplicates() {
-        let seeds = |list: &str| load(&format!("{GOOD}[cluster]\nseeds = [{list}]\n")).unwrap().seeds;
+        let seeds =
+            |list: &str| load(&format!("{GOOD}[cluster]\nseeds = [{list}]\n")).unwrap().seeds;
         assert!(seeds("\"127.0.0.1:7421\"").is_empty(), "this node itself");
         let other: Endpoint = "127.0.0.1:9".parse().unwrap();
         assert_eq!(seeds("\"127.0.0.1:9\", \"127.0.0.1:7421\", \"127.0.0.1:9\""), [other]);
@@ -416,7 +440,10 @@ mod tests {
             (format!("{GOOD}[advertise]\nclient = \"192.0.2.1\"\n"), "not a loopback address"),
             (format!("{GOOD}[listen]\npeer = \"[2001:db8::1]:1\"\n"), "not a loopback address"),
             (format!("{GOOD}[listen]\nadmin = \"127.0.0.1:0\"\n"), "no port"),
-            (format!("{GOOD}[listen]\nadmin = \"127.0.0.1:7420\"\n"), "listen.client and listen.admin"),
+            (
+                format!("{GOOD}[listen]\nadmin = \"127.0.0.1:7420\"\n"),
+                "listen.client and listen.admin",
+            ),
             (format!("{GOOD}[cluster]\nseeds = [\"192.0.2.1:1\"]\n"), "not a loopback address"),
             ("[node]\nid = 65536\ndata = \"d\"\nkeyring = \"k\"\n".to_owned(), "node.id is 65536"),
             ("[node]\nid = 1\ndata = \"d\"\n".to_owned(), "missing field `keyring`"),
@@ -450,16 +477,20 @@ mod tests {
     fn plain_text_is_explicit_and_only_on_loopback() {
         let error = load_as_it_is(GOOD).unwrap_err();
         assert!(
-            error.message().contains("[tls] is missing") && error.hint().contains("insecure_plaintext"),
+            error.message().contains("[tls] is missing")
+                && error.hint().contains("insecure_plaintext"),
             "{error}"
         );
         let both = format!("{GOOD}{TLS}[listen]\ninsecure_plaintext = true\n");
         assert!(load_as_it_is(&both).unwrap_err().message().contains("cannot be combined"));
-        let wide =
-            "[listen]\nclient = \"10.0.0.5:7420\"\npeer = \"10.0.0.5:7421\"\ngossip = \"10.0.0.5:7422\"\n";
+        let wide = "[listen]\nclient = \"10.0.0.5:7420\"\npeer = \"10.0.0.5:7421\"\ngossip = \"10.0.0.5:7422\"\n";
         let config =
-            load_as_it_is(&format!("{GOOD}{TLS}{wide}[cluster]\nseeds = [\"10.0.0.6:7421\"]\n")).unwrap();
-        assert_eq!((config.ports.client, config.seeds.len()), ("10.0.0.5:7420".parse().unwrap(), 1));
+            load_as_it_is(&format!("{GOOD}{TLS}{wide}[cluster]\nseeds = [\"10.0.0.6:7421\"]\n"))
+                .unwrap();
+        assert_eq!(
+            (config.ports.client, config.seeds.len()),
+            ("10.0.0.5:7420".parse().unwrap(), 1)
+        );
         assert!(config.tls.unwrap().ca.ends_with("../ca.pem"));
     }
 

@@ -99,7 +99,8 @@ impl Ports {
             (("client", client), ("admin", admin)),
             (("peer", peer), ("admin", admin)),
         ] {
-            let same_interface = a.ip() == b.ip() || a.ip().is_unspecified() || b.ip().is_unspecified();
+            let same_interface =
+                a.ip() == b.ip() || a.ip().is_unspecified() || b.ip().is_unspecified();
             if a.port() == b.port() && same_interface {
                 return Err(StartError::config(
                     format!("listen.{one} and listen.{other} are both {a}"),
@@ -108,16 +109,18 @@ impl Ports {
             }
         }
         // Without `[advertise]`, others dial what is written in `[listen]`.
-        let reached_at = |name: &str, text: Option<&String>, written: &str, address: SocketAddr| match text {
-            Some(text) => advertised(name, text, address.port(), is_open),
-            None if address.ip().is_unspecified() => {
-                Ok(Endpoint { host: certified_host(name, tls)?, port: address.port() })
-            }
-            None => Ok(written.parse().unwrap_or_else(|_| address.into())),
-        };
+        let reached_at =
+            |name: &str, text: Option<&String>, written: &str, address: SocketAddr| match text {
+                Some(text) => advertised(name, text, address.port(), is_open),
+                None if address.ip().is_unspecified() => {
+                    Ok(Endpoint { host: certified_host(name, tls)?, port: address.port() })
+                }
+                None => Ok(written.parse().unwrap_or_else(|_| address.into())),
+            };
         let peers = reached_at("peer", advertise.peer.as_ref(), &listen.peer, peer)?;
         // The other ports are on the same machine, so one name is enough.
-        let beside_peers = |port: SocketAddr| Endpoint { host: peers.host.clone(), port: port.port() };
+        let beside_peers =
+            |port: SocketAddr| Endpoint { host: peers.host.clone(), port: port.port() };
         let is_named = |port: SocketAddr| port.ip().is_unspecified() || advertise.peer.is_some();
         let advertised = Advertised {
             client: reached_at("client", advertise.client.as_ref(), &listen.client, client)?,
@@ -134,12 +137,13 @@ impl Ports {
 
 /// The address of a listener. `is_open`: it may be outside of loopback.
 fn listener(key: &str, value: &str, is_open: bool) -> Result<SocketAddr, StartError> {
-    let parsed = value.to_socket_addrs().ok().and_then(|mut found| found.next()).ok_or_else(|| {
-        StartError::config(
-            format!("{key} = {value:?} is not an address of this machine"),
-            "write HOST:PORT, e.g. 127.0.0.1:7420, or 0.0.0.0:7420 for all interfaces",
-        )
-    })?;
+    let parsed =
+        value.to_socket_addrs().ok().and_then(|mut found| found.next()).ok_or_else(|| {
+            StartError::config(
+                format!("{key} = {value:?} is not an address of this machine"),
+                "write HOST:PORT, e.g. 127.0.0.1:7420, or 0.0.0.0:7420 for all interfaces",
+            )
+        })?;
     if !is_open && !parsed.ip().is_loopback() {
         return Err(outside_of_loopback(key, value));
     }
@@ -152,7 +156,8 @@ fn listener(key: &str, value: &str, is_open: bool) -> Result<SocketAddr, StartEr
 /// An address that others dial. `port`: of the listener, if `text` has none.
 fn advertised(name: &str, text: &str, port: u16, is_open: bool) -> Result<Endpoint, StartError> {
     let key = format!("advertise.{name}");
-    let endpoint = Endpoint::parse_with_port(text, port).map_err(|_| not_an_endpoint(&key, text))?;
+    let endpoint =
+        Endpoint::parse_with_port(text, port).map_err(|_| not_an_endpoint(&key, text))?;
     match endpoint.host {
         Host::Ip(ip) if ip.is_unspecified() => Err(StartError::config(
             format!("{key} = {text:?} is no address that others could dial"),
@@ -176,7 +181,8 @@ pub(crate) fn seed(text: &str, is_open: bool) -> Result<Endpoint, StartError> {
     }
 }
 
-/// The host that clients find in this node's certificate: the first name, or else the first address.
+/// The host that clients find in this node's certificate: the first name, or else the first
+/// address.
 fn certified_host(name: &str, tls: Option<&TlsFiles>) -> Result<Host, StartError> {
     let key = format!("advertise.{name}");
     let missing = |why: String| {
@@ -187,7 +193,8 @@ fn certified_host(name: &str, tls: Option<&TlsFiles>) -> Result<Host, StartError
     };
     let files = tls.ok_or_else(|| missing("there is no certificate that names the host".into()))?;
     let path = files.certificate.display();
-    let bytes = fs::read(&files.certificate).map_err(|error| missing(format!("{path}: {error}")))?;
+    let bytes =
+        fs::read(&files.certificate).map_err(|error| missing(format!("{path}: {error}")))?;
     let certificate = pem_certificates(&bytes).and_then(|all| Certificate::read(&all[0]));
     let hosts = certificate.map_err(|error| missing(format!("{path}: {error}")))?.hosts;
     // A wildcard is no name to dial.
@@ -234,12 +241,14 @@ mod tests {
     ) -> Result<Advertised, StartError> {
         let directory = tempfile::tempdir().unwrap();
         let hosts: Vec<Host> = certified.iter().map(|host| Host::parse(host).unwrap()).collect();
-        let holder = if hosts.is_empty() { Name::client("no-host").unwrap() } else { Name::Node(NodeId(1)) };
+        let holder =
+            if hosts.is_empty() { Name::client("no-host").unwrap() } else { Name::Node(NodeId(1)) };
         let issued = Authority::make(10).unwrap().issue(&holder, &hosts, 5).unwrap();
         let certificate = directory.path().join("node.pem");
         fs::write(&certificate, issued.certificate_pem).unwrap();
         let files = TlsFiles { certificate, key: "key".into(), ca: "ca".into() };
-        let ports = Ports::read(&listen(listens), &toml::from_str(advertises).unwrap(), Some(&files))?;
+        let ports =
+            Ports::read(&listen(listens), &toml::from_str(advertises).unwrap(), Some(&files))?;
         Ok(ports.advertised)
     }
 
@@ -248,12 +257,16 @@ mod tests {
     #[test]
     fn a_node_on_all_interfaces_is_reached_under_the_name_in_its_certificate() {
         let found = advertised_with(ALL, "", &["10.0.0.5", "a.example"]).unwrap();
-        let all = [found.client, found.peer, found.gossip, found.admin].map(|endpoint| endpoint.to_string());
+        let all = [found.client, found.peer, found.gossip, found.admin]
+            .map(|endpoint| endpoint.to_string());
         assert_eq!(all, ["a.example:7420", "a.example:7421", "a.example:7422", "a.example:7423"]);
         let found = advertised_with(ALL, "", &["10.0.0.5"]).unwrap();
         assert_eq!(found.client.to_string(), "10.0.0.5:7420");
         let error = advertised_with(ALL, "", &[]).unwrap_err();
-        assert!(error.message().contains("names no host") && error.hint().contains("advertise."), "{error}");
+        assert!(
+            error.message().contains("names no host") && error.hint().contains("advertise."),
+            "{error}"
+        );
     }
 
     #[test]
@@ -266,14 +279,16 @@ mod tests {
             ("pod-1.queue:7421".into(), "pod-1.queue:7422".into())
         );
         for (wrong, says) in [("0.0.0.0:7420", "others could dial"), ("a b", "not an address")] {
-            let error = advertised_with(ALL, &format!("client = {wrong:?}"), &["a.example"]).unwrap_err();
+            let error =
+                advertised_with(ALL, &format!("client = {wrong:?}"), &["a.example"]).unwrap_err();
             assert!(error.exit_code() == 2 && error.message().contains(says), "{error}");
         }
     }
 
     #[test]
     fn a_single_interface_is_advertised_as_written() {
-        let found = advertised_with("client = \"localhost:1\"\npeer = \"127.0.0.1:2\"", "", &[]).unwrap();
+        let found =
+            advertised_with("client = \"localhost:1\"\npeer = \"127.0.0.1:2\"", "", &[]).unwrap();
         assert_eq!(
             (found.client.to_string(), found.peer.to_string()),
             ("localhost:1".into(), "127.0.0.1:2".into())

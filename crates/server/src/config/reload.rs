@@ -48,7 +48,12 @@ impl ConfigFile {
 
     /// Copies the changes that need no restart into `config`, and sets the log level. Returns
     /// whether there were any.
-    pub(crate) fn poll(&mut self, now: Instant, is_requested: bool, config: &mut NodeConfig) -> bool {
+    pub(crate) fn poll(
+        &mut self,
+        now: Instant,
+        is_requested: bool,
+        config: &mut NodeConfig,
+    ) -> bool {
         if now < self.next_check && !is_requested {
             return false;
         }
@@ -60,8 +65,9 @@ impl ConfigFile {
             return false;
         }
         self.stamp = stamp;
-        let no_file =
-            || StartError::config(format!("{} is no file", self.path.display()), "put the file back");
+        let no_file = || {
+            StartError::config(format!("{} is no file", self.path.display()), "put the file back")
+        };
         match if is_file { NodeConfig::load(&self.path) } else { Err(no_file()) } {
             Ok(new) => self.apply(new, config),
             Err(error) => {
@@ -70,7 +76,8 @@ impl ConfigFile {
                     %error,
                     "cannot reload the configuration; the previous one stays in use"
                 );
-                let meaning = "it runs with its previous configuration, but would not start with this one";
+                let meaning =
+                    "it runs with its previous configuration, but would not start with this one";
                 let what = format!("cannot use its changed configuration: {error}");
                 self.problem = Some(warning(config.node, what, meaning, error.hint()));
                 false
@@ -80,10 +87,12 @@ impl ConfigFile {
 
     fn apply(&mut self, new: NodeConfig, config: &mut NodeConfig) -> bool {
         let added = new.fixed.keys().filter(|key| !config.fixed.contains_key(*key));
-        let changed = config.fixed.keys().filter(|key| new.fixed.get(*key) != config.fixed.get(*key));
+        let changed =
+            config.fixed.keys().filter(|key| new.fixed.get(*key) != config.fixed.get(*key));
         let waiting: Vec<&str> = changed.chain(added).map(String::as_str).collect();
         self.problem = (!waiting.is_empty()).then(|| {
-            let what = format!("needs a restart for its changed configuration: {}", waiting.join(", "));
+            let what =
+                format!("needs a restart for its changed configuration: {}", waiting.join(", "));
             warning(
                 config.node,
                 what,
@@ -93,13 +102,15 @@ impl ConfigFile {
         });
         // Advertised addresses default to those in `[listen]`, where the node does not listen yet.
         let listens_there = !waiting.iter().any(|key| key.starts_with("listen."));
-        let advertised = if listens_there { new.ports.advertised } else { config.ports.advertised.clone() };
+        let advertised =
+            if listens_there { new.ports.advertised } else { config.ports.advertised.clone() };
         if (&advertised, new.limits, &new.log_level)
             == (&config.ports.advertised, config.limits, &config.log_level)
         {
             return false;
         }
-        (config.ports.advertised, config.limits, config.log_level) = (advertised, new.limits, new.log_level);
+        (config.ports.advertised, config.limits, config.log_level) =
+            (advertised, new.limits, new.log_level);
         logging::set_level(config.log_level.clone());
         let (client, peer) = (&config.ports.advertised.client, &config.ports.advertised.peer);
         let log_level = config.log_level.as_ref().map(ToString::to_string);
@@ -129,7 +140,8 @@ mod tests {
 
     /// The configuration after `more` was appended to its file, and the reported problem.
     fn reloaded(more: &str) -> (NodeConfig, String) {
-        let text = "[node]\nid = 1\ndata = \"d\"\nkeyring = \"k\"\n[listen]\ninsecure_plaintext = true\n";
+        let text =
+            "[node]\nid = 1\ndata = \"d\"\nkeyring = \"k\"\n[listen]\ninsecure_plaintext = true\n";
         let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();
         std::fs::write(&path, text).unwrap();
         let (mut config, mut file) = (NodeConfig::load(&path).unwrap(), ConfigFile::new(&path));
@@ -149,8 +161,11 @@ mod tests {
 
     #[test]
     fn a_file_with_a_mistake_changes_nothing() {
-        for (mistake, named) in [("cache_mib = 0", "cache_mib is 0"), ("[log]\nlevel = \"loud\"", "loud")] {
-            let (config, problem) = reloaded(&format!("[limits]\nclient_connections = 5\n{mistake}"));
+        for (mistake, named) in
+            [("cache_mib = 0", "cache_mib is 0"), ("[log]\nlevel = \"loud\"", "loud")]
+        {
+            let (config, problem) =
+                reloaded(&format!("[limits]\nclient_connections = 5\n{mistake}"));
             assert!(config.limits == Limits::default() && problem.contains(named), "{problem}");
         }
     }
@@ -158,7 +173,10 @@ mod tests {
     #[test]
     fn a_new_port_is_not_advertised_before_the_restart() {
         let (config, problem) = reloaded("client = \"127.0.0.1:9\"");
-        assert!(problem.ends_with("restart for its changed configuration: listen.client"), "{problem}");
+        assert!(
+            problem.ends_with("restart for its changed configuration: listen.client"),
+            "{problem}"
+        );
         assert_eq!(config.addresses().client, "127.0.0.1:7420");
     }
 }

@@ -1,5 +1,5 @@
-//! The dashboard: its files (`crates/server/dashboard/`), and the data that they show. All of it runs on
-//! the admin thread and only reads.
+//! The dashboard: its files (`crates/server/dashboard/`), and the data that they show. All of it
+//! runs on the admin thread and only reads.
 //!
 //! One task makes a snapshot each second while there are viewers. All viewers get the same bytes.
 
@@ -79,7 +79,8 @@ impl Dashboard {
     }
 
     pub(crate) fn routes(&self) -> Router<Shared> {
-        let data = Router::new().route("/api/stream", get(stream)).route("/api/overview", get(search));
+        let data =
+            Router::new().route("/api/stream", get(stream)).route("/api/overview", get(search));
         let add = |router: Router<Self>, (path, kind, text)| {
             router.route(path, get(([(header::CONTENT_TYPE, kind)], text)))
         };
@@ -157,24 +158,31 @@ impl Dashboard {
 async fn stream(State(dashboard): State<Dashboard>) -> Response {
     // The other connections stay free for probes and metrics.
     if dashboard.snapshots.receiver_count() >= Shares::now().admin / 2 {
-        return (StatusCode::SERVICE_UNAVAILABLE, "too many open dashboards on this node\n").into_response();
+        return (StatusCode::SERVICE_UNAVAILABLE, "too many open dashboards on this node\n")
+            .into_response();
     }
     let viewer = (dashboard.snapshots.subscribe(), Snapshot::default(), 0);
     dashboard.viewer_came.notify_one();
     // A slow viewer skips snapshots. Nothing queues up for it.
-    let events = futures_util::stream::unfold(viewer, |(mut snapshots, mut sent, last)| async move {
-        loop {
-            let latest = snapshots.borrow_and_update().clone();
-            if let Some(at) =
-                (last..last + sent.len()).rev().map(|at| at % sent.len()).find(|at| latest[*at] != sent[*at])
-            {
-                sent[at] = latest[at].clone();
-                return Some((Ok::<_, Infallible>(latest[at].clone()), (snapshots, sent, at)));
+    let events =
+        futures_util::stream::unfold(viewer, |(mut snapshots, mut sent, last)| async move {
+            loop {
+                let latest = snapshots.borrow_and_update().clone();
+                if let Some(at) = (last..last + sent.len())
+                    .rev()
+                    .map(|at| at % sent.len())
+                    .find(|at| latest[*at] != sent[*at])
+                {
+                    sent[at] = latest[at].clone();
+                    return Some((Ok::<_, Infallible>(latest[at].clone()), (snapshots, sent, at)));
+                }
+                snapshots.changed().await.ok()?;
             }
-            snapshots.changed().await.ok()?;
-        }
-    });
-    ([("content-type", "text/event-stream"), ("x-accel-buffering", "no")], Body::from_stream(events))
+        });
+    (
+        [("content-type", "text/event-stream"), ("x-accel-buffering", "no")],
+        Body::from_stream(events),
+    )
         .into_response()
 }
 
@@ -183,13 +191,20 @@ async fn search(State(dashboard): State<Dashboard>, uri: Uri) -> Response {
     let search = match uri.query().map_or(Some(("search", "")), |query| query.split_once('=')) {
         Some(("search", text)) if text.len() < SEARCH_BYTES_MAX => text.to_owned(),
         Some(("address", name)) if name.len() < SEARCH_BYTES_MAX => format!("={name}"),
-        _ => return (StatusCode::BAD_REQUEST, "use ?search=TEXT or ?address=NAME\n").into_response(),
+        _ => {
+            return (StatusCode::BAD_REQUEST, "use ?search=TEXT or ?address=NAME\n")
+                .into_response();
+        }
     };
     // One at a time, with a pause: each costs the event loop some work.
     drop((dashboard.searching.lock().await, sleep(SEARCH_PAUSE).await));
     match dashboard.overview(&search).await {
-        Some(overview) => ([(header::CONTENT_TYPE, "application/json")], overview.json()).into_response(),
-        None => (StatusCode::SERVICE_UNAVAILABLE, "the node is starting or has too many searches\n")
-            .into_response(),
+        Some(overview) => {
+            ([(header::CONTENT_TYPE, "application/json")], overview.json()).into_response()
+        }
+        None => {
+            (StatusCode::SERVICE_UNAVAILABLE, "the node is starting or has too many searches\n")
+                .into_response()
+        }
     }
 }

@@ -1,11 +1,12 @@
-//! What the dashboard shows from the history: the main figures of 15 minutes, and the events of a day.
+//! What the dashboard shows from the history: the main figures of 15 minutes, and the events of a
+//! day.
 
 use std::collections::BTreeMap;
 
 use swarmmq_protocol::{
     history::{
-        Cursor, Event, Filter, Kind, Line, Measurement, Page, Query, decode_events, in_causal_order,
-        timeline,
+        Cursor, Event, Filter, Kind, Line, Measurement, Page, Query, decode_events,
+        in_causal_order, timeline,
         value::{Value, json_object},
     },
     id::NodeId,
@@ -37,7 +38,8 @@ impl Past {
         let mut kinds = if which == 0 { vec![Kind::Measurement] } else { Kind::timeline() };
         // A viewer is no administrator.
         kinds.retain(|kind| !kind.needs_admin());
-        let filter = Filter { since: WallTime(now.0.saturating_sub(SPANS_MS[which])), ..Filter::of(&kinds) };
+        let filter =
+            Filter { since: WallTime(now.0.saturating_sub(SPANS_MS[which])), ..Filter::of(&kinds) };
         Box::new(Query { filter, cursor: self.0[which].cursor.clone() })
     }
 
@@ -55,21 +57,35 @@ impl Past {
     }
 
     /// Name and JSON of a part, if it has changed.
-    pub(super) fn changed(&mut self, which: usize, now: WallTime) -> Option<(&'static str, String)> {
+    pub(super) fn changed(
+        &mut self,
+        which: usize,
+        now: WallTime,
+    ) -> Option<(&'static str, String)> {
         let part = &mut self.0[which];
         if std::mem::replace(&mut part.is_published, true) {
             return None;
         }
         part.events.retain(|event| event.time.wall().0 + SPANS_MS[which] >= now.0);
-        Some(if which == 0 { ("series", series(&part.events)) } else { ("events", lines(&part.events)) })
+        Some(if which == 0 {
+            ("series", series(&part.events))
+        } else {
+            ("events", lines(&part.events))
+        })
     }
 }
 
 fn series(events: &[Event]) -> String {
     let mut intervals: BTreeMap<u64, BTreeMap<NodeId, &Measurement>> = BTreeMap::new();
-    for (event, measured) in events.iter().filter_map(|event| Some((event, event.body.measurement()?))) {
-        let middle_ms = event.time.wall().0.saturating_sub(measured.interval_ms.min(INTERVAL_MS) / 2);
-        intervals.entry(middle_ms.next_multiple_of(INTERVAL_MS)).or_default().insert(event.node(), measured);
+    for (event, measured) in
+        events.iter().filter_map(|event| Some((event, event.body.measurement()?)))
+    {
+        let middle_ms =
+            event.time.wall().0.saturating_sub(measured.interval_ms.min(INTERVAL_MS) / 2);
+        intervals
+            .entry(middle_ms.next_multiple_of(INTERVAL_MS))
+            .or_default()
+            .insert(event.node(), measured);
     }
     intervals
         .into_iter()
@@ -91,5 +107,8 @@ fn lines(events: &[Event]) -> String {
             ("text", line.text().json()),
         ])
     };
-    format!("[{}]", timeline(events).iter().rev().take(LINES_MAX).map(json).collect::<Vec<_>>().join(","))
+    format!(
+        "[{}]",
+        timeline(events).iter().rev().take(LINES_MAX).map(json).collect::<Vec<_>>().join(",")
+    )
 }

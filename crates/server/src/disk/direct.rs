@@ -134,7 +134,8 @@ mod tests {
         };
         let mut direct = Direct::new();
         let mut expected = Vec::new();
-        let sizes = [1, 4095, 4096, 100, 3996, 10_000, STEP, 1, STEP - 1, STEP + 1, 3 * STEP / 2, 5];
+        let sizes =
+            [1, 4095, 4096, 100, 3996, 10_000, STEP, 1, STEP - 1, STEP + 1, 3 * STEP / 2, 5];
         for (round, size) in sizes.into_iter().enumerate() {
             let bytes: Vec<u8> = (0..size).map(|n| (n * 31 + round) as u8).collect();
             direct.write(&file, &cached, 1, expected.len() as u32, &bytes).unwrap();
@@ -150,7 +151,10 @@ mod tests {
         let whole = std::fs::read(&path).unwrap();
         let end = expected.len().next_multiple_of(BLOCK);
         assert_eq!(whole.len(), length);
-        assert!(whole[expected.len()..end].iter().all(|byte| *byte == 0), "zeros to the end of the block");
+        assert!(
+            whole[expected.len()..end].iter().all(|byte| *byte == 0),
+            "zeros to the end of the block"
+        );
         assert!(whole[end..].iter().all(|byte| *byte == 7), "and nothing beyond");
     }
 
@@ -166,7 +170,9 @@ mod tests {
         for (text, at) in [("ab", 0), ("cd", 2), ("ef", 4)] {
             for (segment, (file, cached)) in (1..).zip(&files) {
                 let Some(file) = file else {
-                    eprintln!("SKIPPED: the file system of the temporary directory knows no direct writes");
+                    eprintln!(
+                        "SKIPPED: the file system of the temporary directory knows no direct writes"
+                    );
                     return;
                 };
                 let text = if segment == 1 { text.to_owned() } else { text.to_uppercase() };

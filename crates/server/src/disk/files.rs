@@ -139,7 +139,8 @@ impl SegmentFiles {
     /// Whether the directory or the newest segment was deleted: what is written then is gone with
     /// the process.
     pub(crate) fn is_deleted(&self) -> bool {
-        let newest = self.sequences.last().map(|sequence| self.directory.join(segment_name(*sequence)));
+        let newest =
+            self.sequences.last().map(|sequence| self.directory.join(segment_name(*sequence)));
         newest.is_some_and(|path| matches!(path.try_exists(), Ok(false)))
     }
 
@@ -157,7 +158,11 @@ impl SegmentFiles {
     ///
     /// It reads from the disk and not from the page cache. After a failed sync the two differ, and
     /// only the disk survives a power cut.
-    pub(crate) fn read_whole(&mut self, sequence: u32, into: &mut Vec<u8>) -> Result<(), StartError> {
+    pub(crate) fn read_whole(
+        &mut self,
+        sequence: u32,
+        into: &mut Vec<u8>,
+    ) -> Result<(), StartError> {
         into.clear();
         let path = self.directory.join(segment_name(sequence));
         let read = File::open(&path).and_then(|mut file| {
@@ -250,7 +255,10 @@ impl SegmentFiles {
         // A sync may report success although the file system shut down during it (XFS on Linux
         // 6.18: one in forty). The data it waited for was dropped. Reads already fail at that
         // point, so read a byte of each file.
-        append.writes.iter().try_for_each(|write| self.file(write.segment)?.read_exact_at(&mut [0], 0))
+        append
+            .writes
+            .iter()
+            .try_for_each(|write| self.file(write.segment)?.read_exact_at(&mut [0], 0))
     }
 
     fn write(&mut self, write: &SegmentWrite) -> io::Result<()> {
@@ -276,7 +284,9 @@ impl SegmentFiles {
 
     /// Opens `segment` for direct writes, if the file system supports them.
     fn open_past_cache(&mut self, segment: u32) -> io::Result<()> {
-        if self.direct.is_none() || self.past_cache.as_ref().is_some_and(|(open, _)| *open == segment) {
+        if self.direct.is_none()
+            || self.past_cache.as_ref().is_some_and(|(open, _)| *open == segment)
+        {
             return Ok(());
         }
         self.past_cache =
@@ -317,7 +327,8 @@ impl SegmentFiles {
     }
 
     fn create(&self, path: &Path) -> io::Result<File> {
-        let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
+        let file =
+            OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
         if file.metadata()?.len() < u64::from(self.segment_bytes) {
             #[cfg(test)]
             if self.full {
@@ -383,7 +394,11 @@ impl SegmentFiles {
         }
         let number = self.next_spare;
         self.next_spare += 1;
-        Some(Preparation { directory: self.directory.clone(), number, segment_bytes: self.segment_bytes })
+        Some(Preparation {
+            directory: self.directory.clone(),
+            number,
+            segment_bytes: self.segment_bytes,
+        })
     }
 
     /// Adds a prepared file to the spares.
@@ -396,7 +411,8 @@ impl SegmentFiles {
 /// settlements can still fill one more segment.
 fn usable_bytes(unused_bytes: u64, spares: usize, segment_bytes: u32) -> u64 {
     let segment_bytes = u64::from(segment_bytes);
-    (unused_bytes + spares as u64 * segment_bytes).saturating_sub(SPARES_RESERVED as u64 * segment_bytes)
+    (unused_bytes + spares as u64 * segment_bytes)
+        .saturating_sub(SPARES_RESERVED as u64 * segment_bytes)
 }
 
 fn is_full(error: &io::Error) -> bool {
@@ -502,7 +518,10 @@ mod tests {
         files.append(&write(1, 5, b"through ", false)).unwrap();
         let mut files = open(&dir);
         files.append(&write(1, 13, b"past", false)).unwrap();
-        assert_eq!(files.read_at(Position { segment: 1, offset: 0 }, 18).unwrap(), "past through past\0");
+        assert_eq!(
+            files.read_at(Position { segment: 1, offset: 0 }, 18).unwrap(),
+            "past through past\0"
+        );
         // Too short by half a block for a whole last block.
         let odd = SegmentFiles::open(dir.path(), SEGMENT - 2048).unwrap();
         assert!(odd.direct.is_none());
@@ -555,7 +574,11 @@ mod tests {
         assert_eq!(files.spares.len(), 2);
         files.append(&write(4, 8, b"next", true)).unwrap();
         assert_eq!(files.spares.len(), SPARES_RESERVED, "one is held back");
-        assert_eq!(files.read_at(Position { segment: 4, offset: 0 }, 3).unwrap(), "old", "stale bytes stay");
+        assert_eq!(
+            files.read_at(Position { segment: 4, offset: 0 }, 3).unwrap(),
+            "old",
+            "stale bytes stay"
+        );
         assert_eq!(open(&dir).sequences(), [3, 4]);
     }
 

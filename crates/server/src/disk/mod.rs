@@ -20,7 +20,9 @@ use std::{
     sync::{
         Arc, Mutex, MutexGuard,
         atomic::{AtomicBool, Ordering},
-        mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, TryRecvError, channel, sync_channel},
+        mpsc::{
+            Receiver, RecvTimeoutError, Sender, SyncSender, TryRecvError, channel, sync_channel,
+        },
     },
     thread::JoinHandle,
     time::Duration,
@@ -244,7 +246,8 @@ impl DiskThread {
             };
             let command = inbox.recv_timeout(pause);
             let idle = command.is_err() && self.reads.is_empty();
-            if let Some((append, _)) = self.postponed.take_if(|(_, tried)| tried.elapsed() >= SHORTAGE_PAUSE)
+            if let Some((append, _)) =
+                self.postponed.take_if(|(_, tried)| tried.elapsed() >= SHORTAGE_PAUSE)
             {
                 self.append(append, true);
             }
@@ -270,7 +273,10 @@ impl DiskThread {
         if let Some(preparer) = self.preparer.take()
             && preparer.join().is_err()
         {
-            tracing::error!(event = "thread_failed", "the thread that prepares log segments panicked");
+            tracing::error!(
+                event = "thread_failed",
+                "the thread that prepares log segments panicked"
+            );
         }
     }
 
@@ -357,7 +363,8 @@ impl DiskThread {
     }
 
     fn prepare(&mut self, idle: bool) {
-        let is_pausing = self.prepare_failed.is_some_and(|since| since.elapsed() < PREPARE_RETRY_PAUSE);
+        let is_pausing =
+            self.prepare_failed.is_some_and(|since| since.elapsed() < PREPARE_RETRY_PAUSE);
         if self.preparer.is_some() || is_pausing {
             return;
         }
@@ -377,7 +384,10 @@ impl DiskThread {
             let result = preparation.make(&stop);
             // The receiver is gone only while the process ends. The next start finds the file.
             if back.send(Command::Prepared(result)).is_err() {
-                tracing::debug!(event = "spare_segment_failed", "a spare segment was prepared too late");
+                tracing::debug!(
+                    event = "spare_segment_failed",
+                    "a spare segment was prepared too late"
+                );
             }
         })
     }
@@ -430,7 +440,11 @@ mod tests {
         }
 
         fn read(&self, ticket: u64, segment: u32) {
-            self.disk.read(ReadRequest { ticket, position: Position { segment, offset: 0 }, length: 5 });
+            self.disk.read(ReadRequest {
+                ticket,
+                position: Position { segment, offset: 0 },
+                length: 5,
+            });
         }
 
         /// The next report other than free space, as short text.
@@ -441,7 +455,10 @@ mod tests {
                     DiskEvent::Failed(_) => return "failed".into(),
                     DiskEvent::Paused(_) => return "waits".into(),
                     DiskEvent::Read { ticket, result } => {
-                        return format!("read {ticket} {}", if result.is_ok() { "ok" } else { "failed" });
+                        return format!(
+                            "read {ticket} {}",
+                            if result.is_ok() { "ok" } else { "failed" }
+                        );
                     }
                     DiskEvent::Space { .. } => {}
                 }
@@ -516,7 +533,11 @@ mod tests {
         bench.disk.release(1);
         assert_eq!(bench.next_event_text(), "synced 1");
         assert_eq!(bench.next_event_text(), "failed", "segment 5 has no file");
-        assert_eq!(bench.next_event_text(), "read 7 failed", "batch 3 was neither written nor reported");
+        assert_eq!(
+            bench.next_event_text(),
+            "read 7 failed",
+            "batch 3 was neither written nor reported"
+        );
         bench.read(8, 1);
         assert_eq!(bench.next_event_text(), "read 8 failed");
         assert!(bench.directory.path().join(segment_name(1)).exists());

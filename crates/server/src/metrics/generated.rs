@@ -23,11 +23,16 @@ fn the_reference_page_is_current() {
             section.title, section.note
         );
         for it in section.metrics {
-            page += &format!("| `{}` | {} | {} | {} |\n", it.name, it.labels, it.kind.name(), it.meaning);
+            page += &format!(
+                "| `{}` | {} | {} | {} |\n",
+                it.name,
+                it.labels,
+                it.kind.name(),
+                it.meaning
+            );
         }
     }
-    page +=
-        "\n## Alerts\n\n| alert | severity | when | for | what to do |\n| --- | --- | --- | --- | --- |\n";
+    page += "\n## Alerts\n\n| alert | severity | when | for | what to do |\n| --- | --- | --- | --- | --- |\n";
     for (it, alert) in definitions().filter_map(|it| Some((it, it.alert?))) {
         let (name, severity, lasts, condition, summary, link) = alert;
         page += &format!(
@@ -59,19 +64,27 @@ fn the_alert_rules_are_current() {
 }
 
 fn panel(it: &Definition) -> Value {
-    let labels: Vec<&str> = ["instance"].into_iter().chain(it.labels.split_terminator(", ")).collect();
-    let legend = labels.iter().map(|label| format!("{{{{{label}}}}}")).collect::<Vec<_>>().join(" ");
-    let series = |suffix: &str| format!("{}{suffix}{{job=\"$job\",instance=~\"$instance\"}}", it.name);
+    let labels: Vec<&str> =
+        ["instance"].into_iter().chain(it.labels.split_terminator(", ")).collect();
+    let legend =
+        labels.iter().map(|label| format!("{{{{{label}}}}}")).collect::<Vec<_>>().join(" ");
+    let series =
+        |suffix: &str| format!("{}{suffix}{{job=\"$job\",instance=~\"$instance\"}}", it.name);
     let percentile = |percent: u8| {
-        let rate =
-            format!("sum by (le, {}) (rate({}[$__rate_interval]))", labels.join(", "), series("_bucket"));
+        let rate = format!(
+            "sum by (le, {}) (rate({}[$__rate_interval]))",
+            labels.join(", "),
+            series("_bucket")
+        );
         (format!("histogram_quantile(0.{percent}, {rate})"), format!("p{percent} {legend}"))
     };
     let is_time = it.meaning.contains("since 1970");
     let queries = match it.kind {
         Kind::Histogram => vec![percentile(99), percentile(50)],
         Kind::Counter => vec![(format!("rate({}[$__rate_interval])", series("")), legend.clone())],
-        Kind::Gauge | Kind::Age => vec![(series("") + if is_time { " * 1000" } else { "" }, legend.clone())],
+        Kind::Gauge | Kind::Age => {
+            vec![(series("") + if is_time { " * 1000" } else { "" }, legend.clone())]
+        }
     };
     let unit = match (it.kind, it.unit()) {
         _ if is_time => "dateTimeFromNow",

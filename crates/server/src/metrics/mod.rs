@@ -62,13 +62,20 @@ impl Timings {
             Metric::of("swarmmq_connections_shed_total", self.connections_shed),
             Metric::of("swarmmq_gossip_unsent_total", self.datagrams_lost),
             Metric::known("swarmmq_start_time_seconds", Some(self.started.0 as f64 / 1e3)),
-            Metric::known("swarmmq_tls_certificate_expires_at_seconds", not_after.map(|at| at as f64)),
+            Metric::known(
+                "swarmmq_tls_certificate_expires_at_seconds",
+                not_after.map(|at| at as f64),
+            ),
             results("swarmmq_tls_reloads_total", (reloads, failures)),
             Metric {
                 samples: self.tls_failures.iter().map(tls_failure).collect(),
                 ..Metric::new("swarmmq_tls_failures_total")
             },
-            Metric::by("swarmmq_keyring_keys", "key", self.keyring.0.map(|(key, count)| (key, count as f64))),
+            Metric::by(
+                "swarmmq_keyring_keys",
+                "key",
+                self.keyring.0.map(|(key, count)| (key, count as f64)),
+            ),
             results("swarmmq_keyring_reloads_total", self.keyring.1),
             results("swarmmq_spans_exported_total", self.spans),
             Metric::histogram("swarmmq_log_fsync_seconds", self.syncs.clone().into()),
@@ -79,16 +86,23 @@ impl Timings {
 
 /// Read when they are asked for, because listing 10,000 descriptors takes milliseconds.
 pub(crate) fn of_process() -> Vec<Metric> {
-    let kibibytes =
-        |status: String| status.split_once("VmRSS:")?.1.split_whitespace().next()?.parse::<f64>().ok();
+    let kibibytes = |status: String| {
+        status.split_once("VmRSS:")?.1.split_whitespace().next()?.parse::<f64>().ok()
+    };
     let files_max = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     vec![
         Metric::known("process_cpu_seconds_total", Some(clock::processor_time().as_secs_f64())),
         Metric::known(
             "process_resident_memory_bytes",
-            fs::read_to_string("/proc/self/status").ok().and_then(kibibytes).map(|kib| kib * 1024.0),
+            fs::read_to_string("/proc/self/status")
+                .ok()
+                .and_then(kibibytes)
+                .map(|kib| kib * 1024.0),
         ),
-        Metric::known("process_open_fds", fs::read_dir("/proc/self/fd").ok().map(|all| all.count() as f64)),
+        Metric::known(
+            "process_open_fds",
+            fs::read_dir("/proc/self/fd").ok().map(|all| all.count() as f64),
+        ),
         Metric::known("process_max_fds", files_max.map(|files| files as f64)),
     ]
 }
@@ -118,12 +132,16 @@ pub(crate) fn exposition<'a>(
 ) -> String {
     let mut text = String::new();
     for metric in metrics {
-        let definition =
-            definitions().find(|known| known.name == metric.name).expect("the table has every metric");
+        let definition = definitions()
+            .find(|known| known.name == metric.name)
+            .expect("the table has every metric");
         text += &head(definition, format);
         for (labels, value) in &metric.samples {
-            let value =
-                if definition.kind == Kind::Age { ((now.0 as f64 - value) / 1e3).max(0.0) } else { *value };
+            let value = if definition.kind == Kind::Age {
+                ((now.0 as f64 - value) / 1e3).max(0.0)
+            } else {
+                *value
+            };
             text += &format!("{}{} {value}\n", metric.name, braces(labels));
         }
         for (labels, distribution) in &metric.histograms {
@@ -135,18 +153,26 @@ pub(crate) fn exposition<'a>(
 
 fn head(definition: &Definition, format: Format) -> String {
     let is_open = format == Format::OpenMetrics;
-    let name = definition.name.strip_suffix("_total").filter(|_| is_open).unwrap_or(definition.name);
+    let name =
+        definition.name.strip_suffix("_total").filter(|_| is_open).unwrap_or(definition.name);
     let unit = definition
         .unit()
         .filter(|_| is_open)
         .map(|unit| format!("# UNIT {name} {unit}\n"))
         .unwrap_or_default();
-    format!("# HELP {name} {}.\n# TYPE {name} {}\n{unit}", definition.meaning, definition.kind.name())
+    format!(
+        "# HELP {name} {}.\n# TYPE {name} {}\n{unit}",
+        definition.meaning,
+        definition.kind.name()
+    )
 }
 
 fn braces(labels: &[(&str, String)]) -> String {
     let pair = |(name, value): &(&str, String)| {
-        format!("{name}=\"{}\"", value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"))
+        format!(
+            "{name}=\"{}\"",
+            value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
+        )
     };
     if labels.is_empty() {
         String::new()
@@ -172,7 +198,9 @@ fn put_histogram(
             None => "+Inf".to_owned(),
         };
         *text += &format!("{name}_bucket{} {count}", braces(&[labels, &[("le", bound)]].concat()));
-        if let Some(exemplar) = values.exemplars.get(&bucket).filter(|_| format == Format::OpenMetrics) {
+        if let Some(exemplar) =
+            values.exemplars.get(&bucket).filter(|_| format == Format::OpenMetrics)
+        {
             let mut ids = vec![
                 ("trace_id", format!("{:032x}", exemplar.id.trace_id())),
                 ("message_id", exemplar.id.to_string()),
@@ -229,7 +257,11 @@ mod tests {
         for us in [50, 150, 150, 9_000_000] {
             timings.syncs.add(Duration::from_micros(us), 1);
         }
-        let text = exposition(timings.metrics().iter().chain(&of_process()), WallTime(0), Format::Prometheus);
+        let text = exposition(
+            timings.metrics().iter().chain(&of_process()),
+            WallTime(0),
+            Format::Prometheus,
+        );
         for line in [
             "bucket{le=\"0.0001\"} 1",
             "bucket{le=\"0.0002\"} 3",
@@ -237,7 +269,10 @@ mod tests {
             "bucket{le=\"+Inf\"} 4",
             "count 4",
         ] {
-            assert!(text.contains(&format!("swarmmq_log_fsync_seconds_{line}\n")), "{line} is not in {text}");
+            assert!(
+                text.contains(&format!("swarmmq_log_fsync_seconds_{line}\n")),
+                "{line} is not in {text}"
+            );
         }
     }
 

@@ -1,7 +1,10 @@
-//! Name, type, unit and meaning of every metric, and the alerts on them. `/metrics`, its reference page, the
-//! Grafana dashboard and the alert rules all come from this table.
+//! Name, type, unit and meaning of every metric, and the alerts on them. `/metrics`, its reference
+//! page, the Grafana dashboard and the alert rules all come from this table.
 
-#![cfg_attr(not(test), expect(dead_code, reason = "only the generated files have labels, notes and alerts"))]
+#![cfg_attr(
+    not(test),
+    expect(dead_code, reason = "only the generated files have labels, notes and alerts")
+)]
 
 use Kind::{Age, Counter, Gauge, Histogram};
 

@@ -199,7 +199,13 @@ impl DialSchedule {
     /// Records a failed attempt. Returns whether the reason differs from the last one.
     ///
     /// * `chance`: a random number, so that nodes do not dial in lockstep.
-    pub(crate) fn failed(&mut self, now: Instant, target: Target, why: String, chance: u64) -> bool {
+    pub(crate) fn failed(
+        &mut self,
+        now: Instant,
+        target: Target,
+        why: String,
+        chance: u64,
+    ) -> bool {
         self.entry(target).is_some_and(|entry| entry.failed(now, why, chance))
     }
 
@@ -332,7 +338,11 @@ mod tests {
         }
         schedule.linked(NodeId(2), Some(address(2)));
         schedule.unlinked(now, NodeId(2), Duration::from_millis(3));
-        assert_eq!(schedule.next_at(), Some(now + PAUSE_MAX), "a link that does not last is no success");
+        assert_eq!(
+            schedule.next_at(),
+            Some(now + PAUSE_MAX),
+            "a link that does not last is no success"
+        );
         schedule.linked(NodeId(2), Some(address(2)));
         schedule.unlinked(now, NodeId(2), LONG);
         assert_eq!(schedule.next_at(), Some(now));
@@ -340,7 +350,8 @@ mod tests {
 
     #[test]
     fn pauses_are_randomized_within_a_quarter() {
-        let pauses: BTreeSet<Duration> = (0..1024).map(|chance| jittered(PAUSE_MAX, chance)).collect();
+        let pauses: BTreeSet<Duration> =
+            (0..1024).map(|chance| jittered(PAUSE_MAX, chance)).collect();
         assert!(pauses.len() > 1000);
         assert!(*pauses.first().unwrap() >= Duration::from_millis(750));
         assert!(*pauses.last().unwrap() <= Duration::from_millis(1250));
@@ -371,7 +382,8 @@ mod tests {
 
     #[test]
     fn a_joining_node_links_to_every_seed_once() {
-        let mut schedule = DialSchedule::new(NodeId(2), &[address(7), address(8), address(9)], at(0));
+        let mut schedule =
+            DialSchedule::new(NodeId(2), &[address(7), address(8), address(9)], at(0));
         assert_eq!(schedule.due(at(0)), seed(0, 7));
         // Reached under another address than the node announces.
         schedule.linked(NodeId(5), Some(address(55)));

@@ -80,7 +80,9 @@ impl Peers {
                 match (first, &resolved) {
                     (Some(address), _) => self.dial(now, target, address, owner),
                     (None, Err(why)) => self.unresolvable(now, target, why, owner),
-                    (None, Ok(_)) => self.unresolvable(now, target, "the name has no address", owner),
+                    (None, Ok(_)) => {
+                        self.unresolvable(now, target, "the name has no address", owner)
+                    }
                 }
             }
         }
@@ -95,7 +97,13 @@ impl Peers {
         }
     }
 
-    pub(super) fn dial(&mut self, now: Now, target: Target, address: SocketAddr, owner: &mut dyn Owner) {
+    pub(super) fn dial(
+        &mut self,
+        now: Now,
+        target: Target,
+        address: SocketAddr,
+        owner: &mut dyn Owner,
+    ) {
         let expected = if let Target::Node(node) = target { Some(node) } else { None };
         let mut first = BytesMut::new();
         let nonce = clock::random();

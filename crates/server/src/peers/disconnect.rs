@@ -73,7 +73,13 @@ impl DialError {
 
 impl Peers {
     /// Handles a connection that broke, was refused, or timed out.
-    pub(super) fn broken(&mut self, now: Now, token: usize, error: &io::Error, owner: &mut dyn Owner) {
+    pub(super) fn broken(
+        &mut self,
+        now: Now,
+        token: usize,
+        error: &io::Error,
+        owner: &mut dyn Owner,
+    ) {
         let Some(entry) = self.close(token) else { return };
         match (entry.peer, entry.origin) {
             (Some(peer), _) => {
@@ -133,12 +139,19 @@ impl Peers {
     ///
     /// It does so at most once per [`PROCESS_CHECK_PAUSE`]. Otherwise it would dial a peer that
     /// breaks every link without pause.
-    fn check_process(&mut self, now: Now, peer: &PeerHello, lasted: Duration, owner: &mut dyn Owner) {
+    fn check_process(
+        &mut self,
+        now: Now,
+        peer: &PeerHello,
+        lasted: Duration,
+        owner: &mut dyn Owner,
+    ) {
         let node = peer.node;
         self.up.remove(&node);
         self.schedule.unlinked(now.monotonic, node, lasted);
         let is_recent = |at: &Instant| now.monotonic.since(*at) < PROCESS_CHECK_PAUSE;
-        let endpoint = peer.peer.parse().ok().filter(|_| !self.checked_at.get(&node).is_some_and(is_recent));
+        let endpoint =
+            peer.peer.parse().ok().filter(|_| !self.checked_at.get(&node).is_some_and(is_recent));
         let Some(endpoint) = endpoint else { return self.down(now, node, false, owner) };
         let until = now.monotonic + PROCESS_CHECK_TIME_MAX;
         self.checked_at.insert(node, now.monotonic);
@@ -147,7 +160,13 @@ impl Peers {
         self.begin_dial(now, Target::Node(node), &endpoint, owner);
     }
 
-    pub(super) fn finish_process_check(&mut self, now: Now, node: NodeId, gone: bool, owner: &mut dyn Owner) {
+    pub(super) fn finish_process_check(
+        &mut self,
+        now: Now,
+        node: NodeId,
+        gone: bool,
+        owner: &mut dyn Owner,
+    ) {
         if self.process_checks.remove(&node).is_some() {
             self.down(now, node, gone, owner);
         }
@@ -205,8 +224,9 @@ impl Peers {
         }
         let Target::Node(node) = target else { return };
         let Some(check) = self.process_checks.get_mut(&node) else { return };
-        let again =
-            failure.is_reset() && check.dials < PROCESS_CHECK_DIALS_MAX && now.monotonic < check.until;
+        let again = failure.is_reset()
+            && check.dials < PROCESS_CHECK_DIALS_MAX
+            && now.monotonic < check.until;
         if again {
             check.dials += 1;
             self.schedule.begun(target);
@@ -218,7 +238,8 @@ impl Peers {
 
     /// Checks whether a peer's refusal means that this node cannot continue.
     fn check_conflict(&mut self, now: Now, target: Target, address: SocketAddr, error: &PeerError) {
-        let is_removed = matches!(error, PeerError::Refused { code, .. } if *code == Code::Removed.number());
+        let is_removed =
+            matches!(error, PeerError::Refused { code, .. } if *code == Code::Removed.number());
         let is_conflict = match error {
             PeerError::SameNode(_) => matches!(target, Target::Seed(_)),
             PeerError::Refused { code, .. } => *code == Code::NodeConflict.number() || is_removed,
@@ -250,7 +271,9 @@ impl Peers {
                 )
             } else {
                 StartError::config(
-                    format!("the node at {address} reports that another process uses this node.id: {error}"),
+                    format!(
+                        "the node at {address} reports that another process uses this node.id: {error}"
+                    ),
                     "give every node its own node.id, and run only one process for each data directory",
                 )
             });

@@ -119,7 +119,8 @@ impl<S: Read + Write> PeerLink<S> {
 
     /// Reads available bytes via `scratch`. Returns how many.
     pub(crate) fn read(&mut self, scratch: &mut [u8]) -> (ReadState, usize) {
-        let budget = if self.is_authenticated() { READ_BUDGET_BYTES } else { UNAUTHENTICATED_BUDGET_BYTES };
+        let budget =
+            if self.is_authenticated() { READ_BUDGET_BYTES } else { UNAUTHENTICATED_BUDGET_BYTES };
         fill(&mut self.stream, self.reader.buffer(), &mut self.burst, scratch, budget, self.ended)
     }
 
@@ -168,8 +169,11 @@ impl<S: Read + Write> PeerLink<S> {
             self.wire.push(std::mem::take(&mut self.handshake_output).freeze());
             let is_all = self.wire.is_empty() && !self.fill_wire();
             // The TLS session may still hold accepted bytes as records.
-            let written =
-                if is_all { self.stream.flush().map(|()| 0) } else { self.wire.write(&mut self.stream) };
+            let written = if is_all {
+                self.stream.flush().map(|()| 0)
+            } else {
+                self.wire.write(&mut self.stream)
+            };
             match written {
                 Ok(count) => {
                     self.blocked_since = None;
@@ -340,7 +344,11 @@ mod tests {
         assert!(link.write(NOW).unwrap());
         assert_eq!(marks(&mut link), [10, 11, 40, 50, 51, 1, 52]);
         assert!(!link.is_blocked() && !link.has_output());
-        assert_eq!((link.queued_bytes, link.wire.capacity()), (0, 0), "an idle link holds no buffer");
+        assert_eq!(
+            (link.queued_bytes, link.wire.capacity()),
+            (0, 0),
+            "an idle link holds no buffer"
+        );
     }
 
     #[test]

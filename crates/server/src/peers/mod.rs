@@ -261,7 +261,13 @@ impl Peers {
     }
 
     /// Handles an event of one of the tokens from [`FIRST_TOKEN`] on.
-    pub(crate) fn serve(&mut self, now: Now, event: &Event, budget: &mut usize, owner: &mut dyn Owner) {
+    pub(crate) fn serve(
+        &mut self,
+        now: Now,
+        event: &Event,
+        budget: &mut usize,
+        owner: &mut dyn Owner,
+    ) {
         let token = event.token().0;
         if token == FIRST_TOKEN {
             self.accept(now, owner);
@@ -292,7 +298,8 @@ impl Peers {
                 self.read(now, token, budget, owner);
             }
         }
-        if self.listener.as_ref().and_then(Listener::retry_at).is_some_and(|at| at <= now.monotonic) {
+        if self.listener.as_ref().and_then(Listener::retry_at).is_some_and(|at| at <= now.monotonic)
+        {
             self.accept(now, owner);
         }
         while let Some((at, token)) = self.unauthenticated.front().copied()
@@ -333,8 +340,10 @@ impl Peers {
 
     /// Sends queued packets, the most urgent first.
     pub(crate) fn flush(&mut self, now: Now, owner: &mut dyn Owner) {
-        let ready =
-            self.links.iter().filter(|(_, entry)| entry.link.has_output() && !entry.link.is_blocked());
+        let ready = self
+            .links
+            .iter()
+            .filter(|(_, entry)| entry.link.has_output() && !entry.link.is_blocked());
         for token in ready.map(|(token, _)| *token).collect::<Vec<_>>() {
             self.write(now, token, owner);
         }
@@ -342,7 +351,12 @@ impl Peers {
 
     /// Replaces the list of nodes to keep a link with. Closes the links to nodes that are no longer
     /// on it.
-    pub(crate) fn set_members(&mut self, now: Now, list: &[(NodeId, String)], owner: &mut dyn Owner) {
+    pub(crate) fn set_members(
+        &mut self,
+        now: Now,
+        list: &[(NodeId, String)],
+        owner: &mut dyn Owner,
+    ) {
         for node in self.schedule.set_members(now.monotonic, list) {
             let Some(token) = self.up.get(&node).copied() else { continue };
             // Pending packets may contain the message that the node was removed.
@@ -386,9 +400,9 @@ impl Peers {
 
     /// Whether the sockets have accepted all output.
     pub(crate) fn is_quiet(&self) -> bool {
-        self.links
-            .values()
-            .all(|entry| entry.peer.is_none() || !(entry.link.has_output() || entry.link.is_blocked()))
+        self.links.values().all(|entry| {
+            entry.peer.is_none() || !(entry.link.has_output() || entry.link.is_blocked())
+        })
     }
 
     /// Number of links that went down since the start.
@@ -422,8 +436,11 @@ impl Peers {
     }
 
     fn accept(&mut self, now: Now, owner: &mut dyn Owner) {
-        while let Some(stream) = self.listener.as_mut().and_then(|listener| listener.accept(now.monotonic)) {
-            let handshake = PeerHandshake::accept(self.secret.clone(), owner.hello(), clock::random());
+        while let Some(stream) =
+            self.listener.as_mut().and_then(|listener| listener.accept(now.monotonic))
+        {
+            let handshake =
+                PeerHandshake::accept(self.secret.clone(), owner.hello(), clock::random());
             let secured = self.security.accept_peer(stream);
             let accepted = secured.and_then(|stream| {
                 self.admit(now, PeerLink::new(stream, handshake, BytesMut::new()), Origin::Accepted)
@@ -435,7 +452,8 @@ impl Peers {
         let waiting = |entry: &&Entry| entry.origin == Origin::Accepted && entry.peer.is_none();
         let unauthenticated = self.links.values().filter(waiting).count();
         let surplus: Vec<usize> = {
-            let oldest = self.links.iter().filter(|(_, entry)| waiting(entry)).map(|(token, _)| *token);
+            let oldest =
+                self.links.iter().filter(|(_, entry)| waiting(entry)).map(|(token, _)| *token);
             oldest.take(unauthenticated.saturating_sub(self.unauthenticated_max)).collect()
         };
         for token in surplus {
@@ -476,7 +494,9 @@ impl Peers {
         match socket.peer_addr() {
             // The kernel chose the dialled port as the local one, so the socket is connected to
             // itself.
-            Ok(peer) if socket.local_addr()? == peer => Err(io::ErrorKind::ConnectionRefused.into()),
+            Ok(peer) if socket.local_addr()? == peer => {
+                Err(io::ErrorKind::ConnectionRefused.into())
+            }
             Ok(_) => {
                 *connected = true;
                 Ok(true)
@@ -521,7 +541,8 @@ impl Peers {
             }
             ReadState::Closed => {
                 let failure = entry.link.stream.failure().cloned();
-                let error = failure.map_or_else(|| io::ErrorKind::UnexpectedEof.into(), io::Error::from);
+                let error =
+                    failure.map_or_else(|| io::ErrorKind::UnexpectedEof.into(), io::Error::from);
                 self.broken(now, token, &error, owner);
             }
         }
@@ -548,13 +569,16 @@ impl Peers {
         let Some(entry) = self.links.get(&token) else { return };
         let origin = entry.origin;
         let verdict = self.certified(token, &hello);
-        let verdict = verdict.and_then(|()| self.check(now, token, &me, &hello)).and_then(|replaced| {
-            owner.admits(now, &hello)?;
-            Ok(replaced)
-        });
+        let verdict =
+            verdict.and_then(|()| self.check(now, token, &me, &hello)).and_then(|replaced| {
+                owner.admits(now, &hello)?;
+                Ok(replaced)
+            });
         let replaced = match verdict {
             Ok(replaced) => replaced,
-            Err((code, message)) => return self.reject_hello(now, token, &hello, code, &message, owner),
+            Err((code, message)) => {
+                return self.reject_hello(now, token, &hello, code, &message, owner);
+            }
         };
         // One end has no cluster yet and only asks for one. It reconnects after joining.
         if hello.cluster.is_none() || me.cluster.is_none() {
@@ -566,10 +590,8 @@ impl Peers {
                     self.dial_failed(now, target, address, &why, owner);
                 }
                 (Origin::Accepted, None) => {
-                    owner.on_peer_event(
-                        now,
-                        PeerEvent::Searching { node: hello.node, planned: hello.planned },
-                    );
+                    let event = PeerEvent::Searching { node: hello.node, planned: hello.planned };
+                    owner.on_peer_event(now, event);
                 }
                 (origin, Some(_)) => {
                     if let Origin::Dialled { target, .. } = origin {
@@ -653,7 +675,11 @@ impl Peers {
                 && crossed
                 && entry.is_ours() != ours
                 && entry.is_ours() == (me.node < hello.node);
-            return if stays { Err((Code::Busy, "already connected".into())) } else { Ok(Some(old)) };
+            return if stays {
+                Err((Code::Busy, "already connected".into()))
+            } else {
+                Ok(Some(old))
+            };
         }
         // The connection dialled by this node is about to become the link. Two at the same time
         // would only disturb each other.
@@ -710,13 +736,20 @@ impl Peers {
                 "closing a duplicate peer connection"
             );
         } else {
-            let why = format!("node {} at {} was refused ({code}): {message}", hello.node.0, hello.peer);
+            let why =
+                format!("node {} at {} was refused ({code}): {message}", hello.node.0, hello.peer);
             self.log_rejection(now, &why);
         }
     }
 
     /// Handles a failed handshake.
-    fn handshake_failed(&mut self, now: Now, token: usize, error: &PeerError, owner: &mut dyn Owner) {
+    fn handshake_failed(
+        &mut self,
+        now: Now,
+        token: usize,
+        error: &PeerError,
+        owner: &mut dyn Owner,
+    ) {
         // Send the reason to the peer, if its socket accepts it.
         self.write(now, token, owner);
         let Some(entry) = self.close(token) else { return };
@@ -741,7 +774,12 @@ impl Peers {
             if self.schedule.endpoint(target).is_some_and(|endpoint| endpoint.address().is_some()) {
                 self.schedule.is_own_address(seed);
             } else {
-                self.schedule.failed(now.monotonic, target, "the name leads to this node".into(), 0);
+                self.schedule.failed(
+                    now.monotonic,
+                    target,
+                    "the name leads to this node".into(),
+                    0,
+                );
             }
             return;
         }
@@ -792,7 +830,12 @@ impl Peers {
         let (quiet_until, count) = &mut self.rejections;
         *count += 1;
         if *quiet_until <= now.monotonic {
-            tracing::warn!(event = "peer_rejected", why, count = *count, "peer connection rejected");
+            tracing::warn!(
+                event = "peer_rejected",
+                why,
+                count = *count,
+                "peer connection rejected"
+            );
             self.rejections = (now.monotonic + LOG_PAUSE, 0);
         }
     }

@@ -103,9 +103,16 @@ impl Place {
         let waker = Arc::new(Waker::new(&registry, Token(0)).unwrap());
         let (secret, now) = (MacKey::new(SECRET).into(), clock.now());
         let seeds: Vec<Endpoint> = seeds.iter().map(|seed| (*seed).into()).collect();
-        let peers =
-            Peers::start((registry, waker), Some(address), &seeds, secret, Security::Plain, &owner, now)
-                .unwrap();
+        let peers = Peers::start(
+            (registry, waker),
+            Some(address),
+            &seeds,
+            secret,
+            Security::Plain,
+            &owner,
+            now,
+        )
+        .unwrap();
         Self { poll, peers, owner, clock, ahead: Duration::ZERO, address }
     }
 
@@ -128,13 +135,16 @@ impl Place {
     }
 
     fn knows(&mut self, others: &[&Place]) {
-        let list: Vec<_> =
-            others.iter().map(|other| (other.owner.hello.node, other.address.to_string())).collect();
+        let list: Vec<_> = others
+            .iter()
+            .map(|other| (other.owner.hello.node, other.address.to_string()))
+            .collect();
         self.peers.set_members(self.now(), &list, &mut self.owner);
     }
 
     fn send(&mut self, to: u16, class: Class, body: &'static [u8]) {
-        let packet = Packet::direct(class, self.owner.hello.node, NodeId(to), Bytes::from_static(body));
+        let packet =
+            Packet::direct(class, self.owner.hello.node, NodeId(to), Bytes::from_static(body));
         let now = self.now();
         self.peers.send(now, NodeId(to), packet, &mut self.owner);
     }
@@ -197,7 +207,8 @@ impl ScriptedPeer {
     fn dial(to: SocketAddr, me: PeerHello) -> Result<Self, PeerError> {
         let mut peer = Self::of(net::TcpStream::connect(to).unwrap());
         let mut first = BytesMut::new();
-        let handshake = PeerHandshake::dial(MacKey::new(SECRET), me, None, [3; 32], None, &mut first);
+        let handshake =
+            PeerHandshake::dial(MacKey::new(SECRET), me, None, [3; 32], None, &mut first);
         peer.handshake(handshake, first).map(|_| peer)
     }
 
@@ -207,7 +218,11 @@ impl ScriptedPeer {
         peer.handshake(handshake, BytesMut::new()).map(|_| peer)
     }
 
-    fn handshake(&mut self, mut handshake: PeerHandshake, first: BytesMut) -> Result<PeerHello, PeerError> {
+    fn handshake(
+        &mut self,
+        mut handshake: PeerHandshake,
+        first: BytesMut,
+    ) -> Result<PeerHello, PeerError> {
         let mut out = first;
         loop {
             let met = handshake.advance(&mut self.buffer, &mut out);
@@ -272,13 +287,16 @@ fn two_nodes_keep_one_link_and_use_it_in_both_directions() {
 #[test]
 fn a_node_is_found_under_its_name_and_missed_when_all_its_addresses_refuse() {
     let mut one = Place::new(1);
-    let mut two = Place::with(2, &[], |hello| hello.peer = hello.peer.replace("127.0.0.1", "localhost"));
+    let mut two =
+        Place::with(2, &[], |hello| hello.peer = hello.peer.replace("127.0.0.1", "localhost"));
     let list = vec![(NodeId(2), two.owner.hello.peer.clone())];
     let now = one.now();
     one.peers.set_members(now, &list, &mut one.owner);
     until(&mut [&mut one, &mut two], "a link", |all| all[0].is_linked(2) && all[1].is_linked(1));
     drop(two);
-    until(&mut [&mut one], "the end of node 2", |all| !all[0].is_linked(2) && all[0].owner.events.len() > 1);
+    until(&mut [&mut one], "the end of node 2", |all| {
+        !all[0].is_linked(2) && all[0].owner.events.len() > 1
+    });
     assert_eq!(one.heard(), ["up 2.1", "down 2 gone=true"]);
 }
 
@@ -292,7 +310,10 @@ fn both_ends_of_a_link_time_out_on_unacknowledged_data() {
     until(&mut [&mut one, &mut two], "a link", |all| all[0].is_linked(2) && all[1].is_linked(1));
     for place in [&one, &two] {
         for entry in place.peers.links.values() {
-            assert_eq!(sockopt::tcp_user_timeout(entry.link.stream.socket()).unwrap(), UNCONFIRMED_MS_MAX);
+            assert_eq!(
+                sockopt::tcp_user_timeout(entry.link.stream.socket()).unwrap(),
+                UNCONFIRMED_MS_MAX
+            );
         }
     }
 }
@@ -315,7 +336,8 @@ fn one_link_remains_when_both_nodes_dial_at_once() {
         two.knows(&[&one]);
         two.ahead = Duration::from_secs(1);
         until(&mut [&mut one, &mut two], "one link", |all| {
-            let settled = |place: &Place, other| place.peers.links.len() == 1 && place.is_linked(other);
+            let settled =
+                |place: &Place, other| place.peers.links.len() == 1 && place.is_linked(other);
             settled(all[0], 2) && settled(all[1], 1)
         });
         let last = |heard: Vec<String>| heard.last().cloned();
@@ -395,7 +417,10 @@ fn a_node_ends_after_repeated_reports_that_its_number_is_taken() {
     });
     let fatal = fatal.unwrap();
     assert_eq!(fatal.exit_code(), 2);
-    assert!(fatal.message().contains("uses this node.id") && fatal.hint().contains("node.id"), "{fatal}");
+    assert!(
+        fatal.message().contains("uses this node.id") && fatal.hint().contains("node.id"),
+        "{fatal}"
+    );
     assert_eq!(impostor.heard(), [""; 0]);
     assert_eq!(one.heard(), ["up 2.1"]);
 }
@@ -482,7 +507,9 @@ fn a_joining_node_asks_its_seeds_in_turn_without_becoming_a_link() {
     let seeds = [free_address(), one.address];
     let mut joiner = Place::with(2, &seeds, |hello| (hello.cluster, hello.shard_count) = (None, 0));
     until(&mut [&mut one, &mut joiner], "an answer", |all| !all[1].owner.events.is_empty());
-    let [PeerEvent::Up(member)] = &joiner.owner.events[..] else { panic!("{:?}", joiner.owner.events) };
+    let [PeerEvent::Up(member)] = &joiner.owner.events[..] else {
+        panic!("{:?}", joiner.owner.events)
+    };
     assert_eq!((member.cluster, member.shard_count), (Some(ClusterId(5)), 16));
     assert!(joiner.peers.describe_seeds().contains("refused"), "{}", joiner.peers.describe_seeds());
     until(&mut [&mut one, &mut joiner], "the end of it", |all| all[0].peers.links.is_empty());
@@ -530,8 +557,10 @@ fn certified(authority: &Authority, node: u16) -> Security {
     let hosts = [Host::parse("127.0.0.1").unwrap()];
     let issued = authority.issue(&Name::Node(NodeId(node)), &hosts, 10).unwrap();
     let (certificate, key) = (issued.certificate_pem.as_bytes(), issued.key_pem.as_bytes());
-    Security::of(&Identity::from_pem(certificate, key, authority.certificate_pem().as_bytes()).unwrap())
-        .unwrap()
+    Security::of(
+        &Identity::from_pem(certificate, key, authority.certificate_pem().as_bytes()).unwrap(),
+    )
+    .unwrap()
 }
 
 #[test]
@@ -567,7 +596,9 @@ fn a_node_with_another_nodes_certificate_is_refused_by_either_end() {
         let mut two = Place::with(2, &[one.address], |_| {});
         one.peers.set_security(certified(&authority, accepting));
         two.peers.set_security(certified(&authority, dialling));
-        until(&mut [&mut one, &mut two], "words", |all| all[1].peers.describe_seeds().contains(says));
+        until(&mut [&mut one, &mut two], "words", |all| {
+            all[1].peers.describe_seeds().contains(says)
+        });
         // The node with the wrong certificate may consider the link up until it gets the refusal.
         let honest = if accepting == 1 { &mut one } else { &mut two };
         assert!(honest.heard().is_empty());
@@ -586,7 +617,11 @@ fn failed_tls_sessions_are_counted_by_reason() {
     });
     until(&mut [&mut one, &mut two], "the count", |all| {
         all[1].peers.failures().contains_key(&("out", "unknown_authority"))
-            && all[0].peers.failures().keys().any(|(port, reason)| (*port, *reason) == ("peer", "refused"))
+            && all[0]
+                .peers
+                .failures()
+                .keys()
+                .any(|(port, reason)| (*port, *reason) == ("peer", "refused"))
     });
     // A node without certificates sends plain text.
     two.peers.set_security(Security::Plain);
@@ -667,7 +702,8 @@ fn a_link_to_a_peer_that_never_reads_is_closed() {
 fn malformed_packets_close_the_link() {
     let mut one = Place::new(1);
     let address = one.address;
-    let mut node = beside(&mut one, || ScriptedPeer::dial(address, hello(2, free_address())).unwrap());
+    let mut node =
+        beside(&mut one, || ScriptedPeer::dial(address, hello(2, free_address())).unwrap());
     node.stream.write_all(&[0, 0, 0, 1, 9]).unwrap();
     until(&mut [&mut one], "the end", |all| !all[0].is_linked(2) && all[0].owner.events.len() == 2);
     assert_eq!(one.heard(), ["up 2.1", "down 2 gone=false"]);

@@ -150,7 +150,13 @@ pub(crate) mod tests {
                 changes: others().map(|other| (other, 1)).collect(),
                 dead: Vec::new(),
             };
-            let seen = HostState { process: Some((1, 1)), since: 0, awake: Some(0), is_router: true, view };
+            let seen = HostState {
+                process: Some((1, 1)),
+                since: 0,
+                awake: Some(0),
+                is_router: true,
+                view,
+            };
             cluster.hosts.push(seen);
             cluster.clean.extend(others().map(|other| ((host, other), 0)));
         }

@@ -30,10 +30,12 @@ pub(super) fn check(case: &Case<'_>) -> Vec<String> {
             continue;
         }
         let prefix = format!("group {}:", group.name);
-        let dead_letters =
-            case.dead_letter_reader(group.address).and_then(|of| case.delivered.get(&(of, delivered.id)));
-        let there = dead_letters
-            .is_some_and(|dead_letters| dead_letters.iter().any(|one| one.dead_reason.starts_with(&prefix)));
+        let dead_letters = case
+            .dead_letter_reader(group.address)
+            .and_then(|of| case.delivered.get(&(of, delivered.id)));
+        let there = dead_letters.is_some_and(|dead_letters| {
+            dead_letters.iter().any(|one| one.dead_reason.starts_with(&prefix))
+        });
         if !there {
             wrong.push(format!(
                 "{} was dead-lettered by group {} but is no dead letter",

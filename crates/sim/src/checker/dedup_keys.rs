@@ -7,7 +7,8 @@ pub(super) fn check(case: &Case<'_>) -> Vec<String> {
     let mut duplicated = Vec::new();
     for ((_, _, key), messages) in &case.same {
         for group in 0..case.history.groups.len() {
-            let mut delivered = messages.iter().filter(|id| case.delivered.contains_key(&(group, **id)));
+            let mut delivered =
+                messages.iter().filter(|id| case.delivered.contains_key(&(group, **id)));
             if let (Some(first), Some(second)) = (delivered.next(), delivered.next()) {
                 duplicated.push(format!(
                     "{first} and {second} have deduplication key {key}; group {group} got both"

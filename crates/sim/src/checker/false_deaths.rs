@@ -14,7 +14,8 @@ pub(crate) fn check(cluster: &ClusterView) -> Vec<Finding> {
             else {
                 continue;
             };
-            let age = cluster.age(&[informed_since, awake, seen.awake.unwrap_or(cluster.at), seen.since]);
+            let age =
+                cluster.age(&[informed_since, awake, seen.awake.unwrap_or(cluster.at), seen.since]);
             found.push((age, format!("node {} considers node {} dead", host + 1, subject + 1)));
         }
     }

@@ -10,12 +10,17 @@ pub(super) fn check(case: &Case<'_>) -> Vec<String> {
         let address = case.history.groups[delivered.group].address;
         match case.history.sent.get(&id) {
             None => invalid.push(format!("{id} was delivered but never sent")),
-            Some(_) if delivered.hash.is_none() => invalid.push(format!("{id} cannot be decrypted")),
+            Some(_) if delivered.hash.is_none() => {
+                invalid.push(format!("{id} cannot be decrypted"))
+            }
             Some(sent) if delivered.hash != Some(sent.hash) => {
                 invalid.push(format!("{id} differs from what was sent"));
             }
             Some(sent) if sent.address != address => {
-                invalid.push(format!("{id} was sent to address {} and delivered at {address}", sent.address));
+                invalid.push(format!(
+                    "{id} was sent to address {} and delivered at {address}",
+                    sent.address
+                ));
             }
             Some(_) => {}
         }

@@ -10,7 +10,9 @@ pub(crate) fn check(cluster: &ClusterView) -> Vec<Finding> {
     for (host, seen) in cluster.running() {
         let Some(awake) = seen.awake else { continue };
         for (of, other) in cluster.running().filter(|(of, _)| *of != host) {
-            let Some(informed_since) = cluster.informed_since(&connected, host, of) else { continue };
+            let Some(informed_since) = cluster.informed_since(&connected, host, of) else {
+                continue;
+            };
             let links = other.view.links.values().map(|own| own.since);
             let age = cluster.age(&[informed_since, awake, seen.since, links.max().unwrap_or(0)]);
             let is_up = |to: usize| other.view.links.get(&to).is_some_and(|own| own.is_usable);
@@ -20,7 +22,10 @@ pub(crate) fn check(cluster: &ClusterView) -> Vec<Finding> {
                     let said = |to: usize| up.get(&to).copied().unwrap_or(false);
                     targets.find(|to| said(*to) != is_up(*to)).map(|to| {
                         let (says, is) = (said(to), is_up(to));
-                        format!("believes its link with node {} to be up: {says}, and it is {is}", to + 1)
+                        format!(
+                            "believes its link with node {} to be up: {says}, and it is {is}",
+                            to + 1
+                        )
                     })
                 }
                 _ => Some("has no report of its links".to_owned()),

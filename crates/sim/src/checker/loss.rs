@@ -12,7 +12,8 @@ pub(super) fn check(case: &Case<'_>) -> Vec<String> {
         }
         for group in &case.history.required_groups {
             let reached = || {
-                case.reached(*group, *id) || case.same_as(id).iter().any(|other| case.reached(*group, *other))
+                case.reached(*group, *id)
+                    || case.same_as(id).iter().any(|other| case.reached(*group, *other))
             };
             if case.history.groups[*group].address == sent.address && !reached() {
                 lost.push(format!("{id} was stored, and never given to group {group}"));

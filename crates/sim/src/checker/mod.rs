@@ -65,8 +65,10 @@ impl<'a> Case<'a> {
             PublishOutcome::Stored(Some(offset)) => Some(((id.shard, offset), *id)),
             _ => None,
         });
-        let seen =
-            history.delivered.iter().map(|delivered| ((delivered.shard, delivered.offset), delivered.id));
+        let seen = history
+            .delivered
+            .iter()
+            .map(|delivered| ((delivered.shard, delivered.offset), delivered.id));
         let places = told.chain(seen).collect();
         let mut case = Self { plan, history, delivered, same, places, redriven: BTreeSet::new() };
         let redriven = history.redrives.iter();
@@ -129,7 +131,8 @@ pub fn check_all(plan: &Plan, history: &History) -> Vec<Violation> {
     for (checker, find) in CHECKERS {
         let found = find(&case);
         let more = found.len().saturating_sub(SHOWN_MAX);
-        violations.extend(found.into_iter().take(SHOWN_MAX).map(|what| Violation { checker, what }));
+        violations
+            .extend(found.into_iter().take(SHOWN_MAX).map(|what| Violation { checker, what }));
         if more > 0 {
             violations.push(Violation { checker, what: format!("and {more} more") });
         }
@@ -199,9 +202,10 @@ pub(crate) mod tests {
         let mut history = History::default();
         for n in 1..=3 {
             let outcome = PublishOutcome::Stored(Some(Offset(n)));
-            history
-                .sent
-                .insert(id(n), Sent { address, key: Some(1), dedup_key: None, hash: n, at: 0, outcome });
+            history.sent.insert(
+                id(n),
+                Sent { address, key: Some(1), dedup_key: None, hash: n, at: 0, outcome },
+            );
             history.delivered.push(acked(n));
         }
         history.groups.push(Group { address, dead: false, name: "alpha".into() });

@@ -26,8 +26,9 @@ pub(super) fn check(case: &Case<'_>) -> Vec<String> {
         let is_same = (how == "reported" || by == "reported") && case.same_as(&id).contains(&first);
         if first != id && !is_same {
             let (offset, shard) = (offset.0, shard.0);
-            contradictions
-                .push(format!("offset {offset} of shard {shard} is {first}, {by}, and {id}, {how}"));
+            contradictions.push(format!(
+                "offset {offset} of shard {shard} is {first}, {by}, and {id}, {how}"
+            ));
         }
     }
     contradictions

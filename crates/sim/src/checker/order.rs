@@ -20,8 +20,9 @@ pub(super) fn check(case: &Case<'_>) -> Vec<String> {
         }
         match case.plan.addresses[group.address].order {
             Order::Total if delivered.attempt == Attempt(1) => {
-                let last =
-                    last_first.entry((delivered.group, delivered.consumer, delivered.shard)).or_default();
+                let last = last_first
+                    .entry((delivered.group, delivered.consumer, delivered.shard))
+                    .or_default();
                 if delivered.offset.0 < *last {
                     out_of_order.push(format!(
                         "consumer {} got {} at offset {} after offset {last}",
@@ -44,7 +45,12 @@ pub(super) fn check(case: &Case<'_>) -> Vec<String> {
     out_of_order
 }
 
-fn check_key(case: &Case<'_>, (group, key): (usize, u64), deliveries: &[&Delivered], out: &mut Vec<String>) {
+fn check_key(
+    case: &Case<'_>,
+    (group, key): (usize, u64),
+    deliveries: &[&Delivered],
+    out: &mut Vec<String>,
+) {
     // A confirmed acknowledgement proves that the consumer had the lease from the delivery until it
     // acknowledged.
     let mut held: Option<(&Delivered, u64)> = None;

@@ -13,12 +13,15 @@ pub(super) fn check(case: &Case<'_>) -> Vec<String> {
             .find(|group| case.delivered.contains_key(&(*group, *id)));
         let Some(somewhere) = somewhere else { continue };
         if sent.outcome == PublishOutcome::Failed {
-            untrue
-                .push(format!("{id} was delivered to group {somewhere}; its sender was told that it failed"));
+            untrue.push(format!(
+                "{id} was delivered to group {somewhere}; its sender was told that it failed"
+            ));
         }
         for group in case.history.required_groups.iter().filter(|group| of_it(group)) {
             if !case.reached(*group, *id) {
-                untrue.push(format!("{id} was delivered to group {somewhere} but not to group {group}"));
+                untrue.push(format!(
+                    "{id} was delivered to group {somewhere} but not to group {group}"
+                ));
             }
         }
     }

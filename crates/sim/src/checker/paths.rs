@@ -17,7 +17,8 @@ pub(crate) fn packet(nodes: usize, from: NodeId, to: NodeId, packet: &Packet) ->
     // Each link advances the packet by one step, so the path up to `hop` is what it has passed.
     let is_step = path.get(hop) == Some(&from) && path.get(hop + 1) == Some(&to);
     let is_good = !twice && path.len() <= nodes && is_step;
-    (!is_good).then(|| format!("node {} sends node {} a packet at step {hop} of {path:?}", from.0, to.0))
+    (!is_good)
+        .then(|| format!("node {} sends node {} a packet at step {hop} of {path:?}", from.0, to.0))
 }
 
 /// Paths in use that are known to be broken.
@@ -28,11 +29,15 @@ pub(crate) fn check(cluster: &ClusterView) -> Vec<Finding> {
         let Some(awake) = seen.awake else { continue };
         for (to, path) in &seen.view.paths {
             for link in path.windows(2) {
-                let Some((since, witness, what)) = dead_since(cluster, host, link[0], link[1]) else {
+                let Some((since, witness, what)) = dead_since(cluster, host, link[0], link[1])
+                else {
                     continue;
                 };
-                let informed =
-                    if witness == host { Some(0) } else { cluster.informed_since(&connected, host, witness) };
+                let informed = if witness == host {
+                    Some(0)
+                } else {
+                    cluster.informed_since(&connected, host, witness)
+                };
                 let Some(informed) = informed else { continue };
                 let age = cluster.age(&[since, informed, awake, seen.since]);
                 let nodes: Vec<usize> = path.iter().map(|node| node + 1).collect();
@@ -48,14 +53,20 @@ pub(crate) fn check(cluster: &ClusterView) -> Vec<Finding> {
 
 /// Since when the link from `x` to `y` on a path of `host` has been broken, the host that can
 /// report it, and the reason.
-fn dead_since(cluster: &ClusterView, host: usize, x: usize, y: usize) -> Option<(u64, usize, String)> {
+fn dead_since(
+    cluster: &ClusterView,
+    host: usize,
+    x: usize,
+    y: usize,
+) -> Option<(u64, usize, String)> {
     let (near, far) = (cluster.hosts.get(x)?, cluster.hosts.get(y)?);
     // If `x` has ended, the previous link on the path is reported instead.
     near.process?;
     let own = near.view.links.get(&y).copied();
     let own = own.unwrap_or(LinkState { is_open: false, is_usable: false, since: near.since });
     if far.process.is_none() {
-        let heard = if own.is_open { far.since + BREAK_NOTICED_MAX } else { far.since.max(own.since) };
+        let heard =
+            if own.is_open { far.since + BREAK_NOTICED_MAX } else { far.since.max(own.since) };
         let awake = near.awake?.max(near.since);
         return Some((heard.max(awake), x, format!("though node {} does not run", y + 1)));
     }
@@ -63,7 +74,8 @@ fn dead_since(cluster: &ClusterView, host: usize, x: usize, y: usize) -> Option<
     let back = back.unwrap_or(LinkState { is_open: false, is_usable: false, since: far.since });
     // A host may use its own link while it is only silent, as the last resort where no other leads
     // to the destination.
-    let is_down = if x == host { !own.is_open && !back.is_open } else { !own.is_usable && !back.is_usable };
+    let is_down =
+        if x == host { !own.is_open && !back.is_open } else { !own.is_usable && !back.is_usable };
     let since = own.since.max(back.since).max(near.since).max(far.since);
     is_down.then(|| {
         (

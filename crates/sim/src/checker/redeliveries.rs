@@ -21,7 +21,9 @@ type Deliveries<'a> = BTreeMap<(usize, ShardId, Offset, Attempt), &'a Delivered>
 pub(super) fn check(case: &Case<'_>) -> Vec<String> {
     let delivered = case.history.delivered.iter();
     let delivered: Deliveries<'_> = delivered
-        .map(|delivered| ((delivered.group, delivered.shard, delivered.offset, delivered.attempt), delivered))
+        .map(|delivered| {
+            ((delivered.group, delivered.shard, delivered.offset, delivered.attempt), delivered)
+        })
         .collect();
     let mut wrong = Vec::new();
     for lost in case.history.lost.iter().filter(|lost| !case.history.groups[lost.group].dead) {
@@ -37,7 +39,8 @@ fn check_attempts(lost: &Lost, delivered: &Deliveries<'_>, out: &mut Vec<String>
     let counted = lost.messages.iter().filter(|(offset, attempt, failures)| {
         let key = |attempt| (lost.group, lost.shard, *offset, attempt);
         let next = delivered.get(&key(Attempt(attempt.0 + 1)));
-        !delivered.contains_key(&key(*attempt)) && next.is_some_and(|next| next.failures > *failures)
+        !delivered.contains_key(&key(*attempt))
+            && next.is_some_and(|next| next.failures > *failures)
     });
     let counted: Vec<u64> = counted.map(|(offset, ..)| offset.0).collect();
     if counted.len() > 1 {
@@ -60,7 +63,8 @@ fn check_order(lost: &Lost, delivered: &Deliveries<'_>, out: &mut Vec<String>) {
         let was_settled =
             delivered.get(&key(*attempt)).is_some_and(|delivered| delivered.settlement.is_some());
         let next = delivered.get(&key(Attempt(attempt.0 + 1)));
-        let Some(next) = next.filter(|next| !was_settled && next.term == lost.term && next.at >= together)
+        let Some(next) =
+            next.filter(|next| !was_settled && next.term == lost.term && next.at >= together)
         else {
             continue;
         };
@@ -92,7 +96,13 @@ mod tests {
             (delivered.attempt, delivered.at) = (Attempt(2), 5 * SECOND);
         }
         let messages = (1..=3).map(|n| (Offset(n), Attempt(1), 0)).collect();
-        history.lost.push(Lost { group: 0, shard: ShardId(0), term: Term(1), at: SECOND, messages });
+        history.lost.push(Lost {
+            group: 0,
+            shard: ShardId(0),
+            term: Term(1),
+            at: SECOND,
+            messages,
+        });
         history
     }
 

@@ -9,13 +9,16 @@ pub(super) fn check(case: &Case<'_>) -> Vec<String> {
     let mut wrong = Vec::new();
     for redrive in &case.history.redrives {
         let Some(id) = message(case, redrive) else { continue };
-        let Some(reader) = case.dead_letter_reader(case.history.groups[redrive.group].address) else {
+        let Some(reader) = case.dead_letter_reader(case.history.groups[redrive.group].address)
+        else {
             continue;
         };
         let letters = case.delivered.get(&(reader, id)).map_or(&[][..], Vec::as_slice);
         let is_it = |delivered: &&&crate::history::Delivered| delivered.offset == redrive.letter;
-        let is_settled =
-            letters.iter().filter(is_it).any(|letter| matches!(letter.result, Some((_, SettleResult::Done))));
+        let is_settled = letters
+            .iter()
+            .filter(is_it)
+            .any(|letter| matches!(letter.result, Some((_, SettleResult::Done))));
         let deliveries = case.delivered.get(&(redrive.group, id)).map_or(&[][..], Vec::as_slice);
         let came_back = deliveries.iter().any(|delivered| delivered.attempt.0 > redrive.attempts);
         // It may have failed again before its consumer received it.

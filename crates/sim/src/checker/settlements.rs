@@ -29,7 +29,9 @@ pub(super) fn check(case: &Case<'_>) -> Vec<String> {
                     undone.push(format!("{id} was settled in group {group}, and given again"));
                 }
                 if held_by_another(case, *group, other, delivered, settled_step) {
-                    undone.push(format!("{id} was settled in group {group} while another consumer had it"));
+                    undone.push(format!(
+                        "{id} was settled in group {group} while another consumer had it"
+                    ));
                 }
             }
         }
@@ -51,8 +53,8 @@ fn confirmed(delivered: &Delivered) -> Option<(u64, u64)> {
 /// Whether `other` certainly had the lease when the consumer of `delivered` settled. Before that
 /// settlement was confirmed, `other` had received the message within half a lease and within the
 /// reclaim window. It had requested no settlement yet, and no new term of the shard had begun.
-/// Later the consumer of `delivered` may have got a newer lease for a message that it still held; then
-/// no other consumer has one.
+/// Later the consumer of `delivered` may have got a newer lease for a message that it still held;
+/// then no other consumer has one.
 fn held_by_another(
     case: &Case<'_>,
     group: usize,
@@ -61,14 +63,18 @@ fn held_by_another(
     settled_step: u64,
 ) -> bool {
     let address = case.history.groups[group].address;
-    let lease = case.plan.addresses[address].settings.lease.map_or(0, |lease| lease.as_nanos() as u64);
+    let lease =
+        case.plan.addresses[address].settings.lease.map_or(0, |lease| lease.as_nanos() as u64);
     !other.late
         && other.consumer != delivered.consumer
         && delivered.step < other.step
         && other.step < settled_step
         && other.settlement.is_none_or(|(step, _)| step > settled_step)
         && delivered.result_at < other.at + (lease / 2).min(RECLAIM_WINDOW.as_nanos() as u64)
-        && case.history.next_term(other.shard, other.term).is_none_or(|next| next.at > delivered.result_at)
+        && case
+            .history
+            .next_term(other.shard, other.term)
+            .is_none_or(|next| next.at > delivered.result_at)
 }
 
 #[cfg(test)]

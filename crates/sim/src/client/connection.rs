@@ -98,7 +98,8 @@ impl Connection {
                     return Ok(Some(Received::Opened(ready)));
                 }
                 Err(error) => {
-                    let failure = ConnectFailure::of_handshake(error.code(), error.to_string(), |why| why);
+                    let failure =
+                        ConnectFailure::of_handshake(error.code(), error.to_string(), |why| why);
                     self.refusal = Some(failure);
                     return Err(Broken);
                 }

@@ -9,7 +9,9 @@ use swarmmq_protocol::{
     error::Code,
     frame::{DeliverItem, Frame, SettleAction, StartAt},
     id::{Address, ConsumerId, GroupName, Term},
-    session::consumer::{Consumer, ConsumerConfig, Delivery, DeliveryId, Handout, SettleResolution},
+    session::consumer::{
+        Consumer, ConsumerConfig, Delivery, DeliveryId, Handout, SettleResolution,
+    },
     time::Instant,
 };
 
@@ -100,7 +102,8 @@ impl ConsumerProcess {
 
     /// Whether it holds a message of the group with this index, as far as it knows.
     pub fn holds(&self, group: usize, id: DeliveryId) -> bool {
-        let mut of = self.subscriptions.iter().filter(|subscription| subscription.wanted.number == group);
+        let mut of =
+            self.subscriptions.iter().filter(|subscription| subscription.wanted.number == group);
         of.any(|subscription| subscription.session.held().any(|held| *held == id))
     }
 
@@ -112,7 +115,8 @@ impl ConsumerProcess {
     /// Whether a message is leased to this consumer, whose subscription is active, but not held by
     /// it.
     pub fn lacks(&self, leased: &Leased<'_>, id: DeliveryId) -> bool {
-        let mut fed = self.subscriptions.iter().filter(|subscription| subscription.session.is_active());
+        let mut fed =
+            self.subscriptions.iter().filter(|subscription| subscription.session.is_active());
         self.consumer == leased.consumer
             && fed.any(|Subscription { wanted, session, .. }| {
                 (&wanted.address, &wanted.group) == (leased.address, leased.group)
@@ -126,7 +130,10 @@ impl ConsumerProcess {
             let refusal = subscription.session.refusal()?;
             Some(format!(
                 "{} {}: {} {}",
-                subscription.wanted.address, subscription.wanted.group, refusal.code, refusal.message
+                subscription.wanted.address,
+                subscription.wanted.group,
+                refusal.code,
+                refusal.message
             ))
         })
     }
@@ -156,8 +163,9 @@ impl ConsumerProcess {
                     lease: item.lease,
                     arrival: Arrival::default(),
                 };
-                let origins =
-                    items.map(|item| (DeliveryId { shard: item.shard, offset: item.offset }, origin(item)));
+                let origins = items.map(|item| {
+                    (DeliveryId { shard: item.shard, offset: item.offset }, origin(item))
+                });
                 subscription.origins.extend(origins);
                 session.on_deliver(now, deliver);
             }
@@ -194,8 +202,10 @@ impl ConsumerProcess {
         now: Instant,
         arrival: Arrival,
     ) -> Option<(usize, usize, Origin, Delivery)> {
-        let origins =
-            self.subscriptions.iter_mut().flat_map(|subscription| subscription.origins.values_mut());
+        let origins = self
+            .subscriptions
+            .iter_mut()
+            .flat_map(|subscription| subscription.origins.values_mut());
         origins.filter(|origin| origin.arrival.at == 0).for_each(|origin| origin.arrival = arrival);
         if self.free == 0 {
             return None;
@@ -215,7 +225,13 @@ impl ConsumerProcess {
     }
 
     /// Settles a message for the application.
-    pub fn settle(&mut self, subscription: usize, handout: Handout, action: SettleAction, ticket: u64) {
+    pub fn settle(
+        &mut self,
+        subscription: usize,
+        handout: Handout,
+        action: SettleAction,
+        ticket: u64,
+    ) {
         self.free = self.free.saturating_add(1);
         let reason = if action == SettleAction::Ack { String::new() } else { "because".to_owned() };
         self.subscriptions[subscription].session.settle(handout, action, reason, ticket);
@@ -223,7 +239,9 @@ impl ConsumerProcess {
 
     /// Results of settlements since the last call.
     pub fn take_resolutions(&mut self, into: &mut Vec<SettleResolution>) {
-        self.subscriptions.iter_mut().for_each(|subscription| subscription.session.take_resolutions(into));
+        self.subscriptions
+            .iter_mut()
+            .for_each(|subscription| subscription.session.take_resolutions(into));
     }
 }
 

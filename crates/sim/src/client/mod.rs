@@ -113,7 +113,13 @@ pub struct Broken;
 
 impl Client {
     /// Creates a process that connects at `start`.
-    pub fn new(role: Role, clock: Clock, generation: u64, start: Instant, config: ReconnectConfig) -> Self {
+    pub fn new(
+        role: Role,
+        clock: Clock,
+        generation: u64,
+        start: Instant,
+        config: ReconnectConfig,
+    ) -> Self {
         Self {
             generation,
             clock,
@@ -131,7 +137,8 @@ impl Client {
 
     /// Makes the process connect to leaders directly.
     pub fn go_direct(&mut self, seed: u64) {
-        self.direct = Some(DirectConnections { pool: DirectPool::new(seed), open: BTreeMap::new() });
+        self.direct =
+            Some(DirectConnections { pool: DirectPool::new(seed), open: BTreeMap::new() });
     }
 
     /// Whether it still waits for a connection with this purpose.
@@ -167,7 +174,8 @@ impl Client {
     pub fn refused(&mut self, now: Instant, purpose: Purpose) {
         match (purpose, &mut self.direct) {
             (Purpose::Gateway, _) => {
-                self.reconnect.on_failed(now, ConnectFailure::Transient("connection refused".to_owned()));
+                self.reconnect
+                    .on_failed(now, ConnectFailure::Transient("connection refused".to_owned()));
             }
             (Purpose::Failover, _) => {
                 self.reconnect.on_failover_result(now, None);
@@ -187,7 +195,9 @@ impl Client {
             return Some(Purpose::Failover);
         }
         let mut direct = self.direct.iter().flat_map(|direct| &direct.open);
-        direct.find(|(_, connection)| has_number(connection)).map(|(node, _)| Purpose::Direct(*node))
+        direct
+            .find(|(_, connection)| has_number(connection))
+            .map(|(node, _)| Purpose::Direct(*node))
     }
 
     fn connection(&mut self, purpose: Purpose) -> Option<&mut Connection> {
@@ -258,7 +268,9 @@ impl Client {
     /// Whether it has this connection, and the handshake is not finished.
     pub fn is_in_handshake(&mut self, number: u64) -> bool {
         let purpose = self.purpose(number);
-        purpose.and_then(|purpose| self.connection(purpose)).is_some_and(|connection| !connection.is_open())
+        purpose
+            .and_then(|purpose| self.connection(purpose))
+            .is_some_and(|connection| !connection.is_open())
     }
 
     /// Handles received bytes and passes the frames to the sessions.
@@ -277,7 +289,9 @@ impl Client {
                     self.fail_over(now, &ready);
                     return Ok(());
                 }
-                (Received::Opened(ready), Purpose::Gateway) => self.opened(now, Via::Gateway, &ready),
+                (Received::Opened(ready), Purpose::Gateway) => {
+                    self.opened(now, Via::Gateway, &ready)
+                }
                 (Received::Opened(ready), Purpose::Direct(node)) => {
                     self.opened(now, Via::Direct(node), &ready);
                 }
@@ -381,14 +395,19 @@ impl Client {
 
     /// The next action on its connections.
     pub fn next_step(&mut self, now: Instant) -> Option<Step> {
-        self.steps.pop_front().or_else(|| self.reconnect(now)).or_else(|| self.next_direct_step(now))
+        self.steps
+            .pop_front()
+            .or_else(|| self.reconnect(now))
+            .or_else(|| self.next_direct_step(now))
     }
 
     /// The next attempt to connect to a gateway, if one is due.
     fn reconnect(&mut self, now: Instant) -> Option<Step> {
         self.retry_at = None;
         match self.reconnect.poll(now)? {
-            reconnect::Step::Connect(attempt) => return Some(Step::Connect(Purpose::Gateway, attempt)),
+            reconnect::Step::Connect(attempt) => {
+                return Some(Step::Connect(Purpose::Gateway, attempt));
+            }
             reconnect::Step::Wait { until } => self.retry_at = Some(until),
             reconnect::Step::GiveUp(_) => {
                 let start = now + RESTART_PAUSE;
@@ -433,7 +452,8 @@ impl Client {
         match &mut self.role {
             Role::Producer(producer) => {
                 producer.pump(now, is_open, out);
-                for (node, connection) in self.direct.iter_mut().flat_map(|direct| &mut direct.open) {
+                for (node, connection) in self.direct.iter_mut().flat_map(|direct| &mut direct.open)
+                {
                     producer.session.pump(now, Via::Direct(*node), &mut connection.out);
                 }
             }
@@ -463,7 +483,10 @@ impl Client {
         }
         let timeouts = self.reconnect.direct_timeouts(now);
         for connection in self.direct.iter_mut().flat_map(|direct| direct.open.values_mut()) {
-            if matches!(connection.poll_keepalive(now, timeouts), Some(Action::FailOver | Action::Close)) {
+            if matches!(
+                connection.poll_keepalive(now, timeouts),
+                Some(Action::FailOver | Action::Close)
+            ) {
                 self.reconnect.on_direct_timeout(now);
                 self.steps.push_back(Step::GiveUp(connection.number));
             }
@@ -479,7 +502,8 @@ impl Client {
         };
         let pool = self.direct.as_ref().and_then(|direct| direct.pool.next_wake());
         let timeouts = self.reconnect.gateway_timeouts(now);
-        let gateway = self.gateway.as_ref().and_then(|gateway| gateway.next_keepalive(now, timeouts));
+        let gateway =
+            self.gateway.as_ref().and_then(|gateway| gateway.next_keepalive(now, timeouts));
         let timeouts = self.reconnect.direct_timeouts(now);
         let direct = self.direct.iter().flat_map(|direct| direct.open.values());
         let direct = direct.filter_map(|connection| connection.next_keepalive(now, timeouts));

@@ -51,7 +51,9 @@ impl Operator {
     /// Does what `swarmmq recover` does: recovers the cluster shard first, then removes the lost
     /// nodes, then recovers the other shards.
     fn recover(&mut self, plan: &[ShardRecovery]) {
-        let Some(AdminRequest::RecoveryPlan { lost }) = self.requests.front().cloned() else { return };
+        let Some(AdminRequest::RecoveryPlan { lost }) = self.requests.front().cloned() else {
+            return;
+        };
         let request = |found: &ShardRecovery| {
             let ShardRecovery { shard, node, last, .. } = *found;
             AdminRequest::Recover { lost: lost.clone(), shard, node, last }
@@ -77,8 +79,10 @@ impl Operator {
                 AdminAnswer::RecoveryPlan(plan) => self.recover(plan),
                 answer => {
                     let answered = self.requests.pop_front();
-                    if let (Some(AdminRequest::DeadLetters(listed)), AdminAnswer::DeadLetters(page)) =
-                        (answered, answer)
+                    if let (
+                        Some(AdminRequest::DeadLetters(listed)),
+                        AdminAnswer::DeadLetters(page),
+                    ) = (answered, answer)
                     {
                         self.redrive(&listed, &page.letters);
                     }
@@ -91,14 +95,17 @@ impl Operator {
             // on it, so a new plan is requested.
             let is_outdated = matches!(self.requests.front(), Some(AdminRequest::Recover { .. }));
             if is_outdated && answer.code == Code::State.number() {
-                let plan = |request: &AdminRequest| matches!(request, AdminRequest::RecoveryPlan { .. });
-                let at = self.requests.iter().position(plan).expect("its steps stand before the plan");
+                let plan =
+                    |request: &AdminRequest| matches!(request, AdminRequest::RecoveryPlan { .. });
+                let at =
+                    self.requests.iter().position(plan).expect("its steps stand before the plan");
                 self.requests.drain(..at);
             }
             // A node that does not exist was removed before, and that response was lost. A node to
             // be drained may still be joining.
             let removes = matches!(self.requests.front(), Some(AdminRequest::NodeRemove { .. }));
-            if answer.outcome == Outcome::Ok || removes && answer.code == Code::NoSuchNode.number() {
+            if answer.outcome == Outcome::Ok || removes && answer.code == Code::NoSuchNode.number()
+            {
                 self.requests.pop_front();
             }
             self.send_next(out);
@@ -113,7 +120,8 @@ impl Operator {
         }
         let offsets = free.iter().map(|letter| letter.offset).collect();
         let address = address.clone();
-        self.redriven.extend(free.into_iter().map(|letter| (address.clone(), shard, letter.clone())));
+        self.redriven
+            .extend(free.into_iter().map(|letter| (address.clone(), shard, letter.clone())));
         let redrive = DeadLetterRequest::Redrive { address, shard, to_group: None, offsets };
         self.requests.push_front(AdminRequest::DeadLetters(redrive));
     }

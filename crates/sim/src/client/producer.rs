@@ -160,7 +160,8 @@ impl ProducerProcess {
         let dedup_key = dedup_key.as_ref().map(|key| &key[..]);
         let hash = key.map(|key| self.sealer.key_hash(address, key));
         let dedup = dedup_key.map(|key| self.sealer.dedup_hash(address, key));
-        let pinned = mac::pinned_shard(address, order, hash.as_ref(), dedup.as_ref(), self.shard_count);
+        let pinned =
+            mac::pinned_shard(address, order, hash.as_ref(), dedup.as_ref(), self.shard_count);
         let shard = pinned.unwrap_or_else(|| match item.spread {
             Some(spread) => ShardId((spread % u64::from(self.shard_count)) as u32),
             None => self.session.choose_shard(item.now),

@@ -26,7 +26,10 @@ impl Directions {
     /// Creates a set of links that are open in both directions, by its number. `None`: there is no
     /// such set.
     pub fn of_links(number: u64) -> Option<Self> {
-        u32::try_from(number).ok().filter(|_| number < LINK_SETS).map(|links| Self(links | links << LINKS))
+        u32::try_from(number)
+            .ok()
+            .filter(|_| number < LINK_SETS)
+            .map(|links| Self(links | links << LINKS))
     }
 
     /// Number of the set.
@@ -94,8 +97,9 @@ fn renamings() -> Vec<Renaming> {
         };
         names = names.iter().flat_map(longer).collect();
     }
-    let bit_of =
-        |direction| directions().position(|known| known == direction).expect("both are among the nodes");
+    let bit_of = |direction| {
+        directions().position(|known| known == direction).expect("both are among the nodes")
+    };
     let renaming = |names: &Vec<usize>| {
         let mut renaming = [0; 2 * LINKS];
         for (new, (from, to)) in renaming.iter_mut().zip(directions()) {
@@ -122,7 +126,10 @@ mod tests {
         let there = Directions::new(0b1000).expect("there is one");
         assert_eq!(there.links(), None);
         assert!(!there.closed().contains(&(0, 4)) && there.closed().contains(&(4, 0)));
-        assert_eq!((Directions::of_links(LINK_SETS), Directions::new(DIRECTION_SETS)), (None, None));
+        assert_eq!(
+            (Directions::of_links(LINK_SETS), Directions::new(DIRECTION_SETS)),
+            (None, None)
+        );
     }
 
     #[test]
@@ -131,7 +138,8 @@ mod tests {
         assert_eq!(classes.len(), DIRECTION_CLASSES);
         let renamings = renamings();
         assert_eq!(renamings.len(), 120);
-        let lowest = |set: &Directions| renamings.iter().map(|renaming| set.renamed(renaming)).min();
+        let lowest =
+            |set: &Directions| renamings.iter().map(|renaming| set.renamed(renaming)).min();
         let distinct: BTreeSet<_> = classes.iter().map(lowest).collect();
         assert_eq!(distinct.len(), DIRECTION_CLASSES);
         // Among them are the undirected graphs: 34 (OEIS A000088).

@@ -144,21 +144,24 @@ impl Plan {
         let mut rng = Rng::new(seed, Stream::Workload);
         let hosts = draw_hosts(&mut faults);
         let many = hosts.len() > 1;
-        let addresses =
-            [("bank.transfers", Order::Total), ("shop.orders", Order::Key), ("app.logs", Order::None)].map(
-                |(name, order)| PlannedAddress {
-                    address: Address::parse(name).expect("a good name"),
-                    order,
-                    settings: Settings {
-                        lease: Some(Duration::from_millis(rng.between(2500, 8000))),
-                        attempts_max: Some(rng.between(3, 8) as u32),
-                        ..Settings::default()
-                    },
-                },
-            );
+        let addresses = [
+            ("bank.transfers", Order::Total),
+            ("shop.orders", Order::Key),
+            ("app.logs", Order::None),
+        ]
+        .map(|(name, order)| PlannedAddress {
+            address: Address::parse(name).expect("a good name"),
+            order,
+            settings: Settings {
+                lease: Some(Duration::from_millis(rng.between(2500, 8000))),
+                attempts_max: Some(rng.between(3, 8) as u32),
+                ..Settings::default()
+            },
+        });
         let consumers = (0..4u64)
             .map(|n| PlannedConsumer {
-                group: GroupName::parse(if n % 2 == 0 { "alpha" } else { "beta" }).expect("a good name"),
+                group: GroupName::parse(if n % 2 == 0 { "alpha" } else { "beta" })
+                    .expect("a good name"),
                 extend: rng.chance(700),
                 credit: rng.between(5, 60) as u32,
                 handling: rng.between(2, 60) * MILLISECOND,
@@ -198,8 +201,14 @@ impl Plan {
     /// The standard mix, which the speed of the simulator is measured with (safety rule 28).
     pub fn standard(seed: u64, bugs: Bugs) -> Self {
         let plan = Self::new(seed, bugs);
-        Self { hosts: vec![host(ROLES_ALL); 5], shards: 16, settles_first: true, loses_one: false, ..plan }
-            .refaulted()
+        Self {
+            hosts: vec![host(ROLES_ALL); 5],
+            shards: 16,
+            settles_first: true,
+            loses_one: false,
+            ..plan
+        }
+        .refaulted()
     }
 
     /// Five machines and four shards with producers and consumers, without faults. Used for
@@ -217,7 +226,11 @@ impl Plan {
             shards: 4,
             settles_first: true,
             loses_one: false,
-            addresses: plan.addresses.into_iter().filter(|planned| planned.order == Order::None).collect(),
+            addresses: plan
+                .addresses
+                .into_iter()
+                .filter(|planned| planned.order == Order::None)
+                .collect(),
             producers: 0,
             consumers: Vec::new(),
             datagram_loss_permille: 1,

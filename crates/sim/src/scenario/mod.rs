@@ -31,8 +31,8 @@ impl Scenario {
             .into_iter()
             .filter(|kind| outcome.faults.get(kind).is_none_or(|times| *times == 0))
             .map(Fault::text);
-        let missing =
-            missing.map(|kind| Violation { checker: "scenario", what: format!("no {kind} happened") });
+        let missing = missing
+            .map(|kind| Violation { checker: "scenario", what: format!("no {kind} happened") });
         outcome.violations.extend(missing.collect::<Vec<_>>());
         outcome
     }
@@ -53,7 +53,10 @@ pub const ALL: &[Scenario] = &[
         name: "a log that is recycled under dead letters, with restarts",
         plan: recycled_under_dead_letters,
     },
-    Scenario { name: "connections that break before anything is settled", plan: cuts_before_settlements },
+    Scenario {
+        name: "connections that break before anything is settled",
+        plan: cuts_before_settlements,
+    },
     Scenario { name: "failed syncs with partly written batches", plan: failed_syncs },
     Scenario { name: "corruption at every restart", plan: corruption_at_every_restart },
     Scenario { name: "leaders killed while publishes are in flight", plan: leaders_killed },
@@ -61,17 +64,29 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "power cuts of all nodes at once", plan: power_cuts },
     Scenario { name: "a node that loses its disk and comes back", plan: wiped_disks },
     Scenario { name: "a leader is paused and replaced, then resumes", plan: leaders_stopped },
-    Scenario { name: "a black hole in one direction between leader and follower", plan: black_holes },
+    Scenario {
+        name: "a black hole in one direction between leader and follower",
+        plan: black_holes,
+    },
     Scenario {
         name: "a node joins under load, and another is lost for good",
         plan: one_joins_and_one_is_lost,
     },
-    Scenario { name: "a node is drained and another removed, under load", plan: drained_and_removed },
-    Scenario { name: "two gateways and three nodes that hold the shards", plan: gateways_and_stores },
+    Scenario {
+        name: "a node is drained and another removed, under load",
+        plan: drained_and_removed,
+    },
+    Scenario {
+        name: "two gateways and three nodes that hold the shards",
+        plan: gateways_and_stores,
+    },
     Scenario { name: "a node whose turns take two seconds for half a minute", plan: one_slow },
     Scenario { name: "a node that is a little slow for half a minute", plan: one_a_little_slow },
     Scenario { name: "voters restart and receive a second vote request", plan: voters_killed },
-    Scenario { name: "corruption on all disks at once, in different places", plan: corruption_on_all_disks },
+    Scenario {
+        name: "corruption on all disks at once, in different places",
+        plan: corruption_on_all_disks,
+    },
     Scenario { name: "one clock is three weeks ahead, then correct again", plan: a_clock_ahead },
     Scenario {
         name: "a node is lost for good and its replicas are rebuilt without an operator",
@@ -79,7 +94,10 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario { name: "two of five nodes are lost for good", plan: two_of_five_lost },
     Scenario { name: "two of three nodes are lost for good", plan: two_of_three_lost },
-    Scenario { name: "dead letters are redriven while leaders crash", plan: redriven_under_crashes },
+    Scenario {
+        name: "dead letters are redriven while leaders crash",
+        plan: redriven_under_crashes,
+    },
 ];
 
 /// A plan for one node with only these faults, each repeated at its own interval.
@@ -152,8 +170,11 @@ fn corruption(seed: u64, at_once: usize) -> Plan {
 }
 
 fn a_clock_ahead() -> Plan {
-    let faults =
-        [(Fault::ClockJump, 7 * SECOND), (Fault::CrashLeader, 9 * SECOND), (Fault::Crash, 11 * SECOND)];
+    let faults = [
+        (Fault::ClockJump, 7 * SECOND),
+        (Fault::CrashLeader, 9 * SECOND),
+        (Fault::Crash, 11 * SECOND),
+    ];
     let mut plan = among(3, 214, &faults);
     plan.wrong_clock_ms = 21 * 24 * 3_600_000;
     plan
@@ -213,7 +234,11 @@ fn one_joins_and_one_is_lost() -> Plan {
 }
 
 fn drained_and_removed() -> Plan {
-    among(5, 209, &[(Fault::Drain, 9 * SECOND), (Fault::Remove, 20 * SECOND), (Fault::LinkCut, 7 * SECOND)])
+    among(
+        5,
+        209,
+        &[(Fault::Drain, 9 * SECOND), (Fault::Remove, 20 * SECOND), (Fault::LinkCut, 7 * SECOND)],
+    )
 }
 
 fn gateways_and_stores() -> Plan {
@@ -238,7 +263,8 @@ fn voters_killed() -> Plan {
 
 /// Leaders die, and the candidates for their place cannot reach each other.
 fn killed_voters(seed: u64) -> Plan {
-    let mut plan = among(3, seed, &[(Fault::CrashLeader, 4 * SECOND), (Fault::LinkCut, 2 * SECOND)]);
+    let mut plan =
+        among(3, seed, &[(Fault::CrashLeader, 4 * SECOND), (Fault::LinkCut, 2 * SECOND)]);
     plan.kills_voters = true;
     plan
 }
@@ -280,10 +306,14 @@ pub fn plan_for_bug(bug: Bug, seed: u64) -> Plan {
         Bug::ForgetVoteOnRestart => killed_voters(seed),
         Bug::SkipLostEntries => corruption(seed, 1),
         Bug::RedriveToAll => redriven(seed),
-        Bug::AnnounceUnrecordedEvent | Bug::OnlyPushEvents => among(3, seed, &[(Fault::Crash, 9 * SECOND)]),
+        Bug::AnnounceUnrecordedEvent | Bug::OnlyPushEvents => {
+            among(3, seed, &[(Fault::Crash, 9 * SECOND)])
+        }
         // Links that are slow for a while are left, and become the better path again while much is
         // still on the other one.
-        Bug::MigrateUndrained => among(5, seed, &[(Fault::LinkSlow, SECOND), (Fault::CutAll, 11 * SECOND)]),
+        Bug::MigrateUndrained => {
+            among(5, seed, &[(Fault::LinkSlow, SECOND), (Fault::CutAll, 11 * SECOND)])
+        }
         // Needs a leader that is lost between accepting a copy and responding, and a disk that is
         // too full for the next copy. Direct connections are off, because then no node in between
         // can be unsure about the outcome.
@@ -304,7 +334,8 @@ pub fn plan_for_bug(bug: Bug, seed: u64) -> Plan {
         // before there is another connection. Clients connect again at once if any node runs, so
         // all nodes lose power.
         Bug::ForgetLostCopies => {
-            let mut plan = among(5, seed, &[(Fault::PowerCut, 4 * SECOND), (Fault::SlowLink, SECOND / 2)]);
+            let mut plan =
+                among(5, seed, &[(Fault::PowerCut, 4 * SECOND), (Fault::SlowLink, SECOND / 2)]);
             (plan.direct, plan.short_deadlines) = (plan.producers, true);
             plan.quiet.clear();
             plan

@@ -43,8 +43,9 @@ impl Swarm {
             let process = self.consumer_process(index, true);
             self.join(Role::Consumer(process), self.servers());
         }
-        self.history.required_groups =
-            (0..self.history.groups.len()).filter(|group| !self.history.groups[*group].dead).collect();
+        self.history.required_groups = (0..self.history.groups.len())
+            .filter(|group| !self.history.groups[*group].dead)
+            .collect();
         for _ in 0..self.plan.producers {
             let process = self.producer_process(Clock::default());
             self.join(Role::Producer(Box::new(process)), self.servers());
@@ -97,7 +98,8 @@ impl Swarm {
             (Bug::MoveUndrained, PlantedBug::MoveUndrained),
             (Bug::ForgetLostCopies, PlantedBug::ForgetLostCopies),
         ];
-        let bug = bugs.into_iter().find(|(bug, _)| self.plan.bugs.has(*bug)).map(|(_, planted)| planted);
+        let bug =
+            bugs.into_iter().find(|(bug, _)| self.plan.bugs.has(*bug)).map(|(_, planted)| planted);
         ProducerProcess::new(&self.keyring, addresses, entropy, clock.wall(self.at), bug)
     }
 
@@ -129,7 +131,8 @@ impl Swarm {
             });
             if planned.dead_letters {
                 let group = GroupName::parse("dlq-reader").expect("a good name");
-                let number = self.history.group(Group { address, dead: true, name: group.to_string() });
+                let number =
+                    self.history.group(Group { address, dead: true, name: group.to_string() });
                 wanted.push(Wanted {
                     address: of.address.dead_letter().expect("a short name"),
                     group,
@@ -220,7 +223,9 @@ impl Swarm {
                 let mut resolutions = Vec::new();
                 consumer.take_resolutions(&mut resolutions);
                 for resolution in resolutions {
-                    if let Some(delivered) = self.history.delivered.get_mut(resolution.ticket as usize) {
+                    if let Some(delivered) =
+                        self.history.delivered.get_mut(resolution.ticket as usize)
+                    {
                         delivered.result = Some((step, resolution.result));
                         delivered.result_at = self.at;
                     }
@@ -238,7 +243,8 @@ impl Swarm {
     fn note_redriven(&mut self, address: &Address, shard: ShardId, letter: &DeadLetterInfo) {
         let address = self.plan.addresses.iter().position(|planned| planned.address == *address);
         let address = address.expect("the operator uses addresses of the plan");
-        let group = self.history.group(Group { address, dead: false, name: letter.group.to_string() });
+        let group =
+            self.history.group(Group { address, dead: false, name: letter.group.to_string() });
         let (origin, attempts, letter) = (letter.origin, letter.attempts, letter.offset);
         self.trace.step(self.at, "redrives", [shard.0.into(), letter.0, origin.0]);
         self.history.redrives.push(Redrive { shard, letter, origin, group, attempts });
@@ -305,12 +311,15 @@ impl Swarm {
         // A message that no consumer reclaims from a new leader is lost to its holder too, however
         // long the lease was.
         let lease = self.lease_of(group).min(RECLAIM_WINDOW.as_nanos() as u64);
-        let holds = |name: u64| {
-            let others = self.clients.iter().enumerate().filter(|(other, _)| *other != client);
-            others
-                .filter_map(|(_, other)| if let Role::Consumer(one) = &other.role { Some(one) } else { None })
-                .any(|other| other.name == name && other.holds(group, id))
-        };
+        let holds =
+            |name: u64| {
+                let others = self.clients.iter().enumerate().filter(|(other, _)| *other != client);
+                others
+                    .filter_map(|(_, other)| {
+                        if let Role::Consumer(one) = &other.role { Some(one) } else { None }
+                    })
+                    .any(|other| other.name == name && other.holds(group, id))
+            };
         let earlier = self.history.delivered.iter_mut().filter(|delivered| {
             delivered.group == group
                 && delivered.id == message
@@ -335,13 +344,15 @@ impl Swarm {
     /// forwards it does not know how long it travelled before, so the announced lease is too long.
     fn is_late(&self, group: usize, shard: ShardId, origin: Origin) -> bool {
         let next = self.history.next_term(shard, origin.term);
-        let reclaimed = next.is_some_and(|next| self.at - next.at >= RECLAIM_WINDOW.as_nanos() as u64);
+        let reclaimed =
+            next.is_some_and(|next| self.at - next.at >= RECLAIM_WINDOW.as_nanos() as u64);
         let (lease, left) = (self.lease_of(group), origin.lease.as_nanos() as u64);
         let Arrival { at, sent_at, handed: (host, handed_at) } = origin.arrival;
         let came_at = handed_at.saturating_sub(lease.saturating_sub(left));
         // Leases are sent in whole milliseconds.
         let same = |(at, _): &&(u64, u64)| (*at..=at + MILLISECOND).contains(&came_at);
-        let slow = self.hosts[host].slow_turns.iter().filter(same).map(|(_, sent_at)| *sent_at).min();
+        let slow =
+            self.hosts[host].slow_turns.iter().filter(same).map(|(_, sent_at)| *sent_at).min();
         let travelled = slow.is_some_and(|sent_at| self.at - sent_at >= lease);
         // While it waited for its application, its connection may have been closed for so long that
         // other consumers received the message.
@@ -432,7 +443,8 @@ impl Swarm {
         // Some messages are sent by several processes with the same deduplication key and different
         // bodies.
         let window = self.at / SAME_MESSAGE_TIME;
-        let dedup_key = (bits >> 8).is_multiple_of(12).then(|| window.saturating_sub(bits >> 16 & 1));
+        let dedup_key =
+            (bits >> 8).is_multiple_of(12).then(|| window.saturating_sub(bits >> 16 & 1));
         let key = key.map(|key| dedup_key.map_or(key, |same| same % KEYS));
         let item = Item {
             address,
@@ -472,7 +484,9 @@ impl Swarm {
     pub(super) fn client_dies(&mut self, client: usize) {
         let is_late_joiner = client + 1 == self.clients.len();
         let role = match &self.clients[client].role {
-            Role::Producer(_) => Role::Producer(Box::new(self.producer_process(self.clients[client].clock))),
+            Role::Producer(_) => {
+                Role::Producer(Box::new(self.producer_process(self.clients[client].clock)))
+            }
             Role::Consumer(_) if is_late_joiner => Role::Consumer(self.consumer_name()),
             Role::Consumer(_) => Role::Consumer(self.consumer_process(client - 1, false)),
             Role::Operator(_) => return,
@@ -484,7 +498,8 @@ impl Swarm {
     fn failures(&self, group: usize, id: DeliveryId) -> u32 {
         let Some(host) = self.leader_of(id.shard.0 as usize) else { return 0 };
         let name = GroupName::parse(&self.history.groups[group].name).expect("a good name");
-        let state = self.hosts[host].node.as_ref().map(|node| node.shards()[id.shard.0 as usize].state());
+        let state =
+            self.hosts[host].node.as_ref().map(|node| node.shards()[id.shard.0 as usize].state());
         let queue = state.and_then(|state| state.queues.get(&self.address_of(group)));
         let retries = queue.and_then(|queue| queue.groups.get(&name)).map(|group| &group.retries);
         retries.and_then(|retries| retries.get(&id.offset.0)).map_or(0, |retry| retry.failures)
@@ -509,7 +524,8 @@ impl Swarm {
             lost.extend(by_group.into_iter().map(|(group, held)| {
                 let (shard, term) = (shard.id(), shard.term());
                 let failures = |offset| self.failures(group, DeliveryId { shard, offset });
-                let messages = held.into_iter().map(|(offset, attempt)| (offset, attempt, failures(offset)));
+                let messages =
+                    held.into_iter().map(|(offset, attempt)| (offset, attempt, failures(offset)));
                 Lost { group, shard, term, at: self.at, messages: messages.collect() }
             }));
         }
@@ -540,7 +556,8 @@ impl Swarm {
         let clock = before.clock;
         let pause = self.scheduling.between(10 * MILLISECOND, 500 * MILLISECOND);
         let config = self.reconnect_config(self.servers());
-        self.clients[client] = Client::new(role, clock, generation, instant(self.at + pause), config);
+        self.clients[client] =
+            Client::new(role, clock, generation, instant(self.at + pause), config);
         self.go_direct(client);
         self.note("client restart", client as u64, generation, 0);
         self.pump(client);

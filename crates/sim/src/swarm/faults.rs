@@ -86,7 +86,8 @@ impl Swarm {
                 self.hosts[host].kill_at_write |= self.chaos.chance(300);
             }
             Fault::DiskStall => {
-                self.hosts[host].stalled_until = self.at + self.chaos.between(SECOND / 2, 10 * SECOND);
+                self.hosts[host].stalled_until =
+                    self.at + self.chaos.between(SECOND / 2, 10 * SECOND);
             }
             Fault::FullDisk => self.fill_disk(host),
             Fault::SyncError => self.hosts[host].fail_sync = true,
@@ -187,7 +188,8 @@ impl Swarm {
     /// Lets the operator compare the members' state with the intended one. A request whose response
     /// was lost is repeated, and the first copy may arrive last, after a request that reverted it.
     pub(super) fn check_members(&mut self) {
-        let is_free = matches!(&self.clients[0].role, Role::Operator(operator) if operator.is_done());
+        let is_free =
+            matches!(&self.clients[0].role, Role::Operator(operator) if operator.is_done());
         let Ok(leaders) = self.leaders() else { return };
         let Some((_, cluster)) = leaders.last().filter(|_| is_free) else { return };
         let nodes = &cluster.state().catalog.members.nodes;
@@ -205,11 +207,9 @@ impl Swarm {
     /// because nodes with empty disks join through it.
     fn remove_one(&mut self, host: usize) -> bool {
         let few = self.wiped < (self.hosts.len() - 1) / 2 && self.stores() > COPIES;
-        let has_gateway = self
-            .hosts
-            .iter()
-            .enumerate()
-            .any(|(other, state)| other != host && state.is_ingress() && state.boot > 0 && !state.gone);
+        let has_gateway = self.hosts.iter().enumerate().any(|(other, state)| {
+            other != host && state.is_ingress() && state.boot > 0 && !state.gone
+        });
         let safe = host > 0 && few && has_gateway && self.missing_replica().is_none();
         if safe {
             self.wiped += 1;
@@ -225,7 +225,8 @@ impl Swarm {
     /// Redrives dead letters of one address in one shard, if the operator has no other request
     /// open.
     fn redrive(&mut self) -> bool {
-        let is_free = matches!(&self.clients[0].role, Role::Operator(operator) if operator.is_done());
+        let is_free =
+            matches!(&self.clients[0].role, Role::Operator(operator) if operator.is_done());
         let Ok(leaders) = self.leaders() else { return false };
         let of = |address: &Address, shard: &Shard| {
             let dead = address.dead_letter()?;
@@ -325,7 +326,8 @@ impl Swarm {
 
     /// A random host whose node runs.
     fn some_host(&mut self) -> Option<usize> {
-        let up: Vec<usize> = (0..self.hosts.len()).filter(|host| self.hosts[*host].is_up()).collect();
+        let up: Vec<usize> =
+            (0..self.hosts.len()).filter(|host| self.hosts[*host].is_up()).collect();
         (!up.is_empty()).then(|| up[self.chaos.below(up.len() as u64) as usize])
     }
 
@@ -421,7 +423,8 @@ impl Swarm {
         self.gather_late_groups();
         if std::mem::take(&mut self.holds_dead_letters) {
             let reader = self.plan.consumers.iter().position(|planned| planned.dead_letters);
-            let reader = reader.map(|index| 1 + index).filter(|client| *client < self.clients.len());
+            let reader =
+                reader.map(|index| 1 + index).filter(|client| *client < self.clients.len());
             reader.into_iter().for_each(|client| self.client_dies(client));
         }
     }

@@ -241,7 +241,8 @@ impl Swarm {
         // Forwarded deliveries were sent earlier.
         let mut since = self.at;
         for arrival in arrivals.drain(..) {
-            if let Arrival::Packet { since: sent_at, input: Input::Packet { packet, .. } } = &arrival
+            if let Arrival::Packet { since: sent_at, input: Input::Packet { packet, .. } } =
+                &arrival
                 && packet.class == Class::Delivery
             {
                 since = since.min(*sent_at);
@@ -448,7 +449,13 @@ impl Swarm {
         }
     }
 
-    pub(super) fn read_back(&mut self, host: usize, boot: u64, ticket: u64, result: Result<Bytes, String>) {
+    pub(super) fn read_back(
+        &mut self,
+        host: usize,
+        boot: u64,
+        ticket: u64,
+        result: Result<Bytes, String>,
+    ) {
         if boot == self.hosts[host].boot {
             self.arrive(host, Arrival::Input(Input::Read { ticket, result }));
         }
@@ -555,7 +562,9 @@ mod tests {
         assert_eq!(swarm.history.violations, [], "no node is checked before the fault phase");
         swarm.phase = Phase::Chaos { since: swarm.at };
         swarm.check_slow_leader(0, until);
-        assert!(swarm.history.violations.iter().all(|violation| violation.checker == "slow_leader"));
+        assert!(
+            swarm.history.violations.iter().all(|violation| violation.checker == "slow_leader")
+        );
         assert_eq!(swarm.history.violations.len(), swarm.plan.shards as usize + 1);
     }
 }

@@ -1,5 +1,5 @@
-//! The journals of the nodes, and the checks of their history: causal order, convergence, past views
-//! and replayed routes. The simulator keeps its own record to compare them with.
+//! The journals of the nodes, and the checks of their history: causal order, convergence, past
+//! views and replayed routes. The simulator keeps its own record to compare them with.
 
 use std::collections::BTreeMap;
 
@@ -95,18 +95,32 @@ impl Journals {
     fn check_order(&self, events: &[Event]) -> Result<(), String> {
         let mut later: BTreeMap<_, &Event> = BTreeMap::new();
         for event in events.iter().rev().filter(|event| event.body.kind() != Kind::Gap) {
-            let at = self.recorded_at(event.id).ok_or_else(|| format!("{event:?} was never recorded"))?;
-            if let Some(seen) =
-                event.seen.entries().iter().find(|seen| self.recorded_at(**seen).is_none_or(|then| then > at))
+            let at = self
+                .recorded_at(event.id)
+                .ok_or_else(|| format!("{event:?} was never recorded"))?;
+            if let Some(seen) = event
+                .seen
+                .entries()
+                .iter()
+                .find(|seen| self.recorded_at(**seen).is_none_or(|then| then > at))
             {
-                return Err(format!("{:?} claims to follow {seen:?}, which had not happened", event.id));
+                return Err(format!(
+                    "{:?} claims to follow {seen:?}, which had not happened",
+                    event.id
+                ));
             }
             if let Some(cause) = later.values().find(|other| other.happened_before(event)) {
-                return Err(format!("the timeline shows {:?} before its cause {:?}", event.id, cause.id));
+                return Err(format!(
+                    "the timeline shows {:?} before its cause {:?}",
+                    event.id, cause.id
+                ));
             }
-            let next =
-                later.insert(event.id.writer(), event).filter(|next| next.id.process == event.id.process);
-            if next.is_some_and(|next| !event.seen.entries().iter().all(|seen| next.seen.includes(*seen))) {
+            let next = later
+                .insert(event.id.writer(), event)
+                .filter(|next| next.id.process == event.id.process);
+            if next.is_some_and(|next| {
+                !event.seen.entries().iter().all(|seen| next.seen.includes(*seen))
+            }) {
                 return Err(format!("the vector clock shrinks after {:?}", event.id));
             }
         }
@@ -128,7 +142,11 @@ impl Moment {
         }
         let Some(past) = views_at(&own, self.time).pop() else {
             let has_gap = own.iter().any(|event| event.body.kind() == Kind::Gap);
-            return if has_gap { Ok(false) } else { Err(format!("no view after {:?}", self.latest)) };
+            return if has_gap {
+                Ok(false)
+            } else {
+                Err(format!("no view after {:?}", self.latest))
+            };
         };
         let (rebuilt, real) = (&past.view, self.views.last().expect("a moment has a view"));
         let at_once = |view: &View| {
@@ -186,15 +204,17 @@ impl Swarm {
 
     pub(super) fn run_journal(&mut self, host: usize, commands: Vec<Command>) {
         let mut responses = Vec::new();
-        commands.into_iter().for_each(|command| self.journals.journals[host].handle(command, &mut responses));
+        commands
+            .into_iter()
+            .for_each(|command| self.journals.journals[host].handle(command, &mut responses));
         responses
             .into_iter()
             .for_each(|response| self.arrive(host, Arrival::Input(Input::Journal(response))));
     }
 
     fn version_vectors(&self) -> impl Iterator<Item = (usize, VersionVector)> {
-        let running =
-            (0..self.hosts.len()).filter(|host| self.hosts[*host].is_up() && !self.hosts[*host].gone);
+        let running = (0..self.hosts.len())
+            .filter(|host| self.hosts[*host].is_up() && !self.hosts[*host].gone);
         running.map(|host| (host, self.journals.journals[host].version_vector(None)))
     }
 
@@ -207,8 +227,8 @@ impl Swarm {
     pub(super) fn journal_difference(&self) -> Option<String> {
         self.version_vectors().find_map(|(host, has)| {
             let mut expected = self.journals.expected.iter().flat_map(|vector| &vector.streams);
-            let (stream, _) =
-                expected.find(|(stream, ranges)| ranges.iter().any(|range| has.lacks(*stream, &range)))?;
+            let (stream, _) = expected
+                .find(|(stream, ranges)| ranges.iter().any(|range| has.lacks(*stream, &range)))?;
             Some(format!("the journal of node {} lacks events of {stream:?}", host + 1))
         })
     }
@@ -216,8 +236,9 @@ impl Swarm {
     /// Checks the history of all nodes, as the journal of one has it.
     pub(super) fn check_history(&mut self) {
         let Some((host, _)) = self.version_vectors().last() else { return };
-        let mut read =
-            |kinds| self.journals.journals[host].events(&Filter::of(kinds)).expect("memory can be read");
+        let mut read = |kinds| {
+            self.journals.journals[host].events(&Filter::of(kinds)).expect("memory can be read")
+        };
         let (events, views) = (read(Kind::ALL), read(&[Kind::View]));
         if let Err(what) = self.journals.check_order(&events) {
             self.history.violation("causal order", what);
@@ -232,9 +253,14 @@ impl Swarm {
         if replayed.differences > 0
             || replayed.routes.values().any(|(ran, again)| ran.changes != again.changes)
         {
-            self.history.violation("route replay", format!("the replay differs from what ran: {replayed:?}"));
+            self.history.violation(
+                "route replay",
+                format!("the replay differs from what ran: {replayed:?}"),
+            );
         }
-        if let Some(event) = events.iter().find(|event| matches!(event.body, Body::Gap { space: None, .. })) {
+        if let Some(event) =
+            events.iter().find(|event| matches!(event.body, Body::Gap { space: None, .. }))
+        {
             self.history.violation("causal order", format!("{:?} cannot be read back", event.id));
         }
         (self.compared.events, self.compared.route_steps) = (events.len() as u64, replayed.steps);

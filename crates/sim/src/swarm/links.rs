@@ -121,12 +121,15 @@ impl Swarm {
 
     /// Handles a node's new list of wanted links.
     pub(super) fn want(&mut self, host: usize, peers: &[Neighbour]) {
-        let wanted = peers.iter().map(|peer| usize::from(peer.node.0) - 1).filter(|other| *other != host);
+        let wanted =
+            peers.iter().map(|peer| usize::from(peer.node.0) - 1).filter(|other| *other != host);
         self.hosts[host].wanted = wanted.collect();
         self.connect_all(host);
         let unwanted: Vec<usize> = (0..self.hosts.len())
             .filter(|other| {
-                *other != host && self.is_linked(host, *other) && !self.is_wanted(pair(host, *other))
+                *other != host
+                    && self.is_linked(host, *other)
+                    && !self.is_wanted(pair(host, *other))
             })
             .collect();
         unwanted.into_iter().for_each(|other| self.break_link(pair(host, other)));
@@ -172,7 +175,9 @@ impl Swarm {
             self.retry_connect(pair);
             return;
         }
-        let (Some(node_a), Some(node_b)) = (&self.hosts[a].node, &self.hosts[b].node) else { return };
+        let (Some(node_a), Some(node_b)) = (&self.hosts[a].node, &self.hosts[b].node) else {
+            return;
+        };
         let (hello_a, hello_b) = (node_a.hello(), node_b.hello());
         let (now_a, now_b) = (self.hosts[a].clock.now(self.at), self.hosts[b].clock.now(self.at));
         if node_a.admits(now_a, &hello_b).is_err() || node_b.admits(now_b, &hello_a).is_err() {
@@ -245,7 +250,8 @@ impl Swarm {
         let session = link.session;
         let confirmed_from = link.directions[1 - me].waits_until(self.at, UNCONFIRMED);
         let direction = &mut link.directions[me];
-        let mut at = self.at + latency + direction.slow.at(self.at) + packet.body.len() as u64 * BYTE_TIME;
+        let mut at =
+            self.at + latency + direction.slow.at(self.at) + packet.body.len() as u64 * BYTE_TIME;
         if let Some(opens) = direction.waits_until(self.at, 0).max(confirmed_from) {
             at = at.max(opens + back);
         }
@@ -300,8 +306,9 @@ impl Swarm {
     /// Breaks the connection between two hosts. Packets on their way may be lost, and each end
     /// notices at its own time.
     pub(super) fn break_link(&mut self, pair: Pair) {
-        let delays =
-            [0, 1].map(|_| if self.chaos.chance(800) { self.chaos.below(2) } else { self.chaos.below(3000) });
+        let delays = [0, 1].map(|_| {
+            if self.chaos.chance(800) { self.chaos.below(2) } else { self.chaos.below(3000) }
+        });
         self.break_after(pair, delays.map(|delay| delay * MILLISECOND));
     }
 
@@ -326,7 +333,8 @@ impl Swarm {
     pub(super) fn link_down(&mut self, (host, boot): (usize, u64), other: usize, session: u64) {
         let pair = pair(host, other);
         let link = self.links.get_mut(&pair).expect("it was made when they met");
-        let current = link.session == session && self.hosts[host].boot == boot && self.hosts[host].is_up();
+        let current =
+            link.session == session && self.hosts[host].boot == boot && self.hosts[host].is_up();
         if current && std::mem::take(&mut link.up[end(pair, host)]) {
             let reachable = link.cut_until <= self.at && !link.is_hole(self.at);
             let gone = reachable && !self.hosts[other].is_up();
@@ -472,7 +480,8 @@ mod tests {
         until(&mut swarm, |swarm| arrived(swarm).len() == 100);
         let all = arrived(&swarm);
         for class in [Class::Heartbeat, Class::Delivery] {
-            let of: Vec<u8> = all.iter().filter(|(of, _)| *of == class).map(|(_, number)| *number).collect();
+            let of: Vec<u8> =
+                all.iter().filter(|(of, _)| *of == class).map(|(_, number)| *number).collect();
             assert!(of.is_sorted() && of.len() == 50, "{of:?}");
         }
         assert!(!all.iter().map(|(_, number)| *number).is_sorted());

@@ -76,7 +76,9 @@ impl Mask {
     /// For each host, the lowest host that it is connected with by links that work in both
     /// directions.
     pub fn sides(&self, hosts: usize) -> Vec<usize> {
-        together(hosts, |from, to| !self.cut.contains(&(from, to)) && !self.cut.contains(&(to, from)))
+        together(hosts, |from, to| {
+            !self.cut.contains(&(from, to)) && !self.cut.contains(&(to, from))
+        })
     }
 
     /// For each host, the lowest host that it can reach and that can reach it.
@@ -88,8 +90,9 @@ impl Mask {
 /// For each host, the lowest host such that both reach each other over directions that `passes`
 /// allows.
 fn together(hosts: usize, passes: impl Fn(usize, usize) -> bool) -> Vec<usize> {
-    let mut reaches: Vec<Vec<bool>> =
-        (0..hosts).map(|from| (0..hosts).map(|to| from == to || passes(from, to)).collect()).collect();
+    let mut reaches: Vec<Vec<bool>> = (0..hosts)
+        .map(|from| (0..hosts).map(|to| from == to || passes(from, to)).collect())
+        .collect();
     for via in 0..hosts {
         for from in 0..hosts {
             for to in 0..hosts {
@@ -97,7 +100,8 @@ fn together(hosts: usize, passes: impl Fn(usize, usize) -> bool) -> Vec<usize> {
             }
         }
     }
-    let lowest = |host: usize| (0..=host).find(|other| reaches[host][*other] && reaches[*other][host]);
+    let lowest =
+        |host: usize| (0..=host).find(|other| reaches[host][*other] && reaches[*other][host]);
     (0..hosts).map(|host| lowest(host).expect("every host reaches itself")).collect()
 }
 
@@ -107,7 +111,10 @@ impl Swarm {
         for host in 0..self.hosts.len() {
             let process = self.producer_process(Clock::default());
             // It knows no other node, so it stays at this one.
-            self.join(Role::Producer(Box::new(process)), vec![self.hosts[host].client_address().to_owned()]);
+            self.join(
+                Role::Producer(Box::new(process)),
+                vec![self.hosts[host].client_address().to_owned()],
+            );
             let client = self.clients.len() - 1;
             self.mask_mut().gateways.insert(client, host);
         }
@@ -119,7 +126,9 @@ impl Swarm {
 
     /// Sends a message of `client` to every shard that still responds.
     pub(super) fn send_everywhere(&mut self, client: usize, generation: u64) {
-        if !matches!(self.phase, Phase::Chaos { .. }) || self.clients[client].generation != generation {
+        if !matches!(self.phase, Phase::Chaos { .. })
+            || self.clients[client].generation != generation
+        {
             return;
         }
         for shard in 0..self.plan.shards {
@@ -208,9 +217,11 @@ impl Swarm {
     fn leader_terms(&self) -> Vec<(Option<Term>, Vec<usize>)> {
         let nodes = || self.hosts.iter().filter_map(|host| host.node.as_ref());
         let led_term = |shard: usize| {
-            let serving = nodes().map(|node| &node.shards()[shard]).filter(|shard| shard.is_serving());
+            let serving =
+                nodes().map(|node| &node.shards()[shard]).filter(|shard| shard.is_serving());
             let leader = serving.max_by_key(|shard| shard.term());
-            let voters = leader.map(|shard| shard.membership().voters.iter().map(|voter| node_of(*voter)));
+            let voters =
+                leader.map(|shard| shard.membership().voters.iter().map(|voter| node_of(*voter)));
             let voters = voters.into_iter().flatten().map(|node| usize::from(node.0) - 1).collect();
             (leader.map(|shard| shard.term()), voters)
         };
@@ -242,8 +253,9 @@ impl Swarm {
                 };
                 let name = node_id(host).0;
                 let replicas: Vec<usize> = voters.iter().map(|voter| voter + 1).collect();
-                let text =
-                    format!("a client at node {name} was served by shard {shard} ({replicas:?}) {what}");
+                let text = format!(
+                    "a client at node {name} was served by shard {shard} ({replicas:?}) {what}"
+                );
                 self.history.violation("masks", text);
             }
         }
@@ -259,8 +271,10 @@ mod tests {
         // Open: 1-2 in both directions, and 2 to 3, 3 to 4, 4 to 1. Node 5 is isolated.
         let open = [(0, 1), (1, 0), (1, 2), (2, 3), (3, 0)];
         let all = (0..5).flat_map(|from| (0..5).map(move |to| (from, to)));
-        let mask =
-            Mask::new(all.filter(|(from, to)| from != to && !open.contains(&(*from, *to))).collect(), false);
+        let mask = Mask::new(
+            all.filter(|(from, to)| from != to && !open.contains(&(*from, *to))).collect(),
+            false,
+        );
         assert_eq!(mask.sides(5), [0, 0, 2, 3, 4]);
         assert_eq!(mask.circles(5), [0, 0, 0, 0, 4]);
     }

@@ -3,8 +3,8 @@
 //!
 //! Only the event queue moves time. `host` runs a node, `process` ends and starts its process,
 //! `network` carries the bytes of clients, `links` carries packets between nodes. `apps` contains
-//! the applications that use the client sessions, `faults` breaks things, `node_checks` and `monitor`
-//! check invariants during the run.
+//! the applications that use the client sessions, `faults` breaks things, `node_checks` and
+//! `monitor` check invariants during the run.
 
 mod apps;
 mod faults;
@@ -44,7 +44,9 @@ use crate::{
     client::{Client, Purpose, Role, operator::Operator},
     clock::{Clock, MILLISECOND, SECOND, instant},
     history::History,
-    plan::{CHAOS_TIME_MAX, CHAOS_TIME_MIN, DRAIN_TIME_MAX, Fault, MESSAGES_MIN, Plan, PlannedAddress},
+    plan::{
+        CHAOS_TIME_MAX, CHAOS_TIME_MIN, DRAIN_TIME_MAX, Fault, MESSAGES_MIN, Plan, PlannedAddress,
+    },
     rng::{Rng, Stream},
     trace::Trace,
 };
@@ -337,7 +339,13 @@ impl Swarm {
         let requests = swarm.plan.addresses.iter().map(create).chain(rebuilds).collect();
         let config = swarm.reconnect_config(swarm.servers());
         let operator = Role::Operator(Operator::new(requests));
-        swarm.clients.push(Client::new(operator, Clock::default(), 1, instant(MILLISECOND), config));
+        swarm.clients.push(Client::new(
+            operator,
+            Clock::default(),
+            1,
+            instant(MILLISECOND),
+            config,
+        ));
         swarm.pump(0);
         swarm.push(PHASE_CHECK_PAUSE, Event::CheckPhase);
         swarm
@@ -383,7 +391,9 @@ impl Swarm {
             Event::TurnEnds { host, boot, decided } => self.turn_ends(host, boot, decided),
             Event::SlowLeader { host, until } => self.check_slow_leader(host, until),
             Event::Synced { host, boot } => self.synced(host, boot),
-            Event::ReadBack { host, boot, ticket, result } => self.read_back(host, boot, ticket, result),
+            Event::ReadBack { host, boot, ticket, result } => {
+                self.read_back(host, boot, ticket, result)
+            }
             Event::Kill { host, boot } => {
                 if self.hosts[host].boot == boot {
                     self.kill(host);
@@ -420,14 +430,18 @@ impl Swarm {
             Event::LinkUp { host, boot, other, session, hello } => {
                 self.link_up((host, boot), other, session, *hello);
             }
-            Event::LinkDown { host, boot, other, session } => self.link_down((host, boot), other, session),
+            Event::LinkDown { host, boot, other, session } => {
+                self.link_down((host, boot), other, session)
+            }
             Event::LinkCut { pair, time } => {
                 if matches!(self.phase, Phase::Chaos { .. }) {
                     self.cut_link(pair, time);
                 }
             }
             Event::GiveUp { pair, session } => self.give_up(pair, session),
-            Event::Datagram { host, bytes } => self.arrive(host, Arrival::Input(Input::Datagram { bytes })),
+            Event::Datagram { host, bytes } => {
+                self.arrive(host, Arrival::Input(Input::Datagram { bytes }))
+            }
             Event::Packet { host, from, session, since, packet } => {
                 self.packet_arrives(host, from, session, since, packet);
             }
@@ -446,9 +460,14 @@ impl Swarm {
         self.check_invariants();
         match self.phase {
             Phase::Setup => {
-                let created = matches!(&self.clients[0].role, Role::Operator(operator) if operator.is_done());
+                let created =
+                    matches!(&self.clients[0].role, Role::Operator(operator) if operator.is_done());
                 if created && self.clients.len() == 1 {
-                    if self.mask.is_some() { self.start_masked_clients() } else { self.start_clients() }
+                    if self.mask.is_some() {
+                        self.start_masked_clients()
+                    } else {
+                        self.start_clients()
+                    }
                 } else if created
                     && self.consumers_active()
                     && (!self.plan.settles_first || self.missing_replica().is_none())
@@ -469,27 +488,7 @@ impl Swarm {
                     self.phase = Phase::Drain { since: self.at, empty_since: None };
                 }
             }
-            Phase::Drain { since, empty_since } => {
-                self.lose_one();
-                if self.at - since > LATE_TIME {
-                    self.check_members();
-                }
-                let unfinished = self.unfinished();
-                let late = self.at - since > DRAIN_TIME_MAX;
-                let empty_since = if unfinished.is_none() { empty_since.or(Some(self.at)) } else { None };
-                self.phase = Phase::Drain { since, empty_since };
-                if let Some(what) = unfinished.filter(|_| late) {
-                    self.history.violation("liveness", what);
-                    self.phase = Phase::Over;
-                } else if empty_since.is_some_and(|empty| self.at - empty >= QUIET_TIME) {
-                    if std::mem::take(&mut self.plan.loses_majority) {
-                        self.lose_majority();
-                        self.phase = Phase::Drain { since: self.at, empty_since: None };
-                    } else {
-                        self.finish();
-                    }
-                }
-            }
+            Phase::Drain { since, empty_since } => self.check_drain(since, empty_since),
             Phase::Disconnect { since } => {
                 // The states of the leaders are compared next, so every shard needs one; a
                 // leadership transfer may be under way.
@@ -497,7 +496,8 @@ impl Swarm {
                 if missing.is_none() && self.at - since >= DISCONNECT_TIME {
                     self.cut_all_power();
                 } else if let Some(what) = missing.filter(|_| self.at - since > RESTART_TIME_MAX) {
-                    self.history.violation("liveness", format!("after clients disconnected: {what}"));
+                    self.history
+                        .violation("liveness", format!("after clients disconnected: {what}"));
                     self.phase = Phase::Over;
                 }
             }
@@ -507,13 +507,36 @@ impl Swarm {
                     self.check_restarted_states();
                     self.phase = Phase::Over;
                 } else if let Some(what) = missing.filter(|_| self.at - since > RESTART_TIME_MAX) {
-                    self.history.violation("liveness", format!("after a power cut of all nodes: {what}"));
+                    self.history
+                        .violation("liveness", format!("after a power cut of all nodes: {what}"));
                     self.phase = Phase::Over;
                 }
             }
             Phase::Over => {}
         }
         self.after(PHASE_CHECK_PAUSE, Event::CheckPhase);
+    }
+
+    fn check_drain(&mut self, since: u64, empty_since: Option<u64>) {
+        self.lose_one();
+        if self.at - since > LATE_TIME {
+            self.check_members();
+        }
+        let unfinished = self.unfinished();
+        let late = self.at - since > DRAIN_TIME_MAX;
+        let empty_since = if unfinished.is_none() { empty_since.or(Some(self.at)) } else { None };
+        self.phase = Phase::Drain { since, empty_since };
+        if let Some(what) = unfinished.filter(|_| late) {
+            self.history.violation("liveness", what);
+            self.phase = Phase::Over;
+        } else if empty_since.is_some_and(|empty| self.at - empty >= QUIET_TIME) {
+            if std::mem::take(&mut self.plan.loses_majority) {
+                self.lose_majority();
+                self.phase = Phase::Drain { since: self.at, empty_since: None };
+            } else {
+                self.finish();
+            }
+        }
     }
 
     fn consumers_active(&self) -> bool {
@@ -542,7 +565,10 @@ impl Swarm {
         for client in 0..self.clients.len() {
             if matches!(self.clients[client].role, Role::Producer(_)) {
                 let generation = self.clients[client].generation;
-                self.after(client as u64 * MILLISECOND, Event::Send { client, generation, burst: 0 });
+                self.after(
+                    client as u64 * MILLISECOND,
+                    Event::Send { client, generation, burst: 0 },
+                );
             }
         }
     }
@@ -562,9 +588,11 @@ impl Swarm {
     /// Loses two nodes for good that hold replicas of the same shards. The operator then recovers
     /// with the remaining nodes.
     fn lose_majority(&mut self) {
-        let voters =
-            self.leaders().map_or_else(|_| Vec::new(), |leaders| leaders[0].1.membership().voters.clone());
-        let hosts = voters.into_iter().map(|voter| (voter >> 48) as usize - 1).filter(|host| *host > 0);
+        let voters = self
+            .leaders()
+            .map_or_else(|_| Vec::new(), |leaders| leaders[0].1.membership().voters.clone());
+        let hosts =
+            voters.into_iter().map(|voter| (voter >> 48) as usize - 1).filter(|host| *host > 0);
         let lost: Vec<usize> = hosts.take(2).collect();
         for host in &lost {
             self.note("lost for good", *host as u64, 0, 0);
@@ -574,7 +602,8 @@ impl Swarm {
         }
         let lost: Vec<NodeId> = lost.into_iter().map(host::node_id).collect();
         self.clients[0].instruct(AdminRequest::RecoveryPlan { lost: lost.clone() });
-        lost.into_iter().for_each(|node| self.clients[0].instruct(AdminRequest::NodeRemove { node }));
+        lost.into_iter()
+            .for_each(|node| self.clients[0].instruct(AdminRequest::NodeRemove { node }));
         self.pump(0);
     }
 
@@ -638,7 +667,10 @@ impl Swarm {
             ));
         }
         if self.plan.loses_one && self.lost.is_none() {
-            return Some(format!("no node could be removed: {}", self.missing_replica().unwrap_or_default()));
+            return Some(format!(
+                "no node could be removed: {}",
+                self.missing_replica().unwrap_or_default()
+            ));
         }
         let is_whole = self.lost.is_none() || self.plan.rebuilds;
         let missing_replica = if is_whole { self.missing_replica() } else { None };

@@ -144,8 +144,11 @@ impl Swarm {
         *reported += 1;
         if *reported <= REPORTED_MAX {
             let at = self.at / MILLISECOND;
-            let how =
-                if checker == "changes" { String::new() } else { format!(" for {} ms", value / MILLISECOND) };
+            let how = if checker == "changes" {
+                String::new()
+            } else {
+                format!(" for {} ms", value / MILLISECOND)
+            };
             self.history.violation(checker, format!("{what}{how}, at {at} ms"));
         }
     }
@@ -220,7 +223,8 @@ impl Swarm {
         }
         let HostTimes { since, awake, .. } = *times;
         let is_router = state.planned.roles & ROLE_ROUTER != 0;
-        let view = state.node.as_ref().map(|node| self.monitor.view(at, host, self.hosts.len(), node));
+        let view =
+            state.node.as_ref().map(|node| self.monitor.view(at, host, self.hosts.len(), node));
         HostState { process, since, awake, is_router, view: view.unwrap_or_default() }
     }
 
@@ -232,7 +236,8 @@ impl Swarm {
         if let Some(link) = self.links.get(&pair(a, b)) {
             let marks = link.marks();
             let is_disturbed = link.disturbed_until(NORMAL_DELAY_MAX) > at;
-            let happened = between.marks != marks || is_disturbed && at >= between.disturbed_at + SECOND;
+            let happened =
+                between.marks != marks || is_disturbed && at >= between.disturbed_at + SECOND;
             between.marks = marks;
             if happened {
                 self.monitor.changes.happened(at, Place::Link(a, b));
@@ -289,7 +294,8 @@ impl InvariantMonitor {
                 self.known.remove(&(host, other));
             }
             let link = swarm.links().get(id);
-            let (is_open, is_usable) = link.map_or((false, false), |link| (link.is_open(), link.is_usable()));
+            let (is_open, is_usable) =
+                link.map_or((false, false), |link| (link.is_open(), link.is_usable()));
             let session = link.map_or(0, |link| link.session);
             let now = (LinkState { is_open, is_usable, since: at }, session);
             let (own, of) = self.links.entry((host, other)).or_insert(now);
@@ -351,9 +357,15 @@ mod tests {
         let mut swarm = grown(20);
         let cluster = swarm.observe();
         assert_eq!(cluster.clean.len(), 6);
-        assert!(cluster.clean.values().all(|since| *since + 10 * SECOND < swarm.at), "{:?}", cluster.clean);
         assert!(
-            cluster.running().all(|(_, seen)| seen.view.paths.len() == 2 && seen.view.reports.len() == 2)
+            cluster.clean.values().all(|since| *since + 10 * SECOND < swarm.at),
+            "{:?}",
+            cluster.clean
+        );
+        assert!(
+            cluster
+                .running()
+                .all(|(_, seen)| seen.view.paths.len() == 2 && seen.view.reports.len() == 2)
         );
         assert!(swarm.history.violations.is_empty(), "{:?}", swarm.history.violations);
     }

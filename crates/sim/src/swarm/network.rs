@@ -51,7 +51,9 @@ impl Slowness {
 impl Swarm {
     /// Whether bytes are on their way to a client.
     pub(super) fn awaits_bytes(&self, client: usize) -> bool {
-        self.connections.values().any(|state| state.client == client && state.to_client_at > self.at)
+        self.connections
+            .values()
+            .any(|state| state.client == client && state.to_client_at > self.at)
     }
 
     pub(super) fn latency(&mut self) -> u64 {
@@ -71,7 +73,9 @@ impl Swarm {
         purpose: Purpose,
         attempt: Attempt,
     ) {
-        if self.clients[client].generation != generation || !self.clients[client].is_connecting(purpose) {
+        if self.clients[client].generation != generation
+            || !self.clients[client].is_connecting(purpose)
+        {
             return;
         }
         let mut hosts = self.hosts.iter();
@@ -265,7 +269,10 @@ impl Swarm {
 
     /// Numbers of the connections that carry bytes, in order.
     pub(super) fn live_connections(&self) -> Vec<u64> {
-        let live = self.connections.iter().filter(|(_, state)| !state.to_node_lost && !state.to_client_lost);
+        let live = self
+            .connections
+            .iter()
+            .filter(|(_, state)| !state.to_node_lost && !state.to_client_lost);
         live.map(|(number, _)| *number).collect()
     }
 }

@@ -44,7 +44,8 @@ const LAG_MAX: u64 = 50;
 impl Swarm {
     /// Checks a node after its turn: the shards that it reports as changed.
     pub(super) fn check_node(&mut self, host: usize, node: &Node, touched: &[usize]) {
-        let progress = |shard: &Shard| (shard.is_serving().then(|| shard.term()), shard.state().applied);
+        let progress =
+            |shard: &Shard| (shard.is_serving().then(|| shard.term()), shard.state().applied);
         let mut serving = std::mem::take(&mut self.hosts[host].serving);
         serving.resize(node.shards().len(), (None, 0, 0));
         for index in touched {
@@ -89,7 +90,11 @@ impl Swarm {
             let same = |(shard, before): (&Shard, &(Option<Term>, u64, u64))| {
                 progress(shard) == (before.0, before.1)
             };
-            assert!(node.shards().iter().zip(&serving).all(same), "node {} hides a change", host + 1);
+            assert!(
+                node.shards().iter().zip(&serving).all(same),
+                "node {} hides a change",
+                host + 1
+            );
         }
         self.hosts[host].serving = serving;
     }
@@ -120,7 +125,9 @@ impl Swarm {
         for queue in leader.state().queues.values() {
             let dead = queue.address.is_dead_letter();
             let of = |planned: &PlannedAddress| match dead {
-                true => planned.address.dead_letter().is_some_and(|letters| letters == queue.address),
+                true => {
+                    planned.address.dead_letter().is_some_and(|letters| letters == queue.address)
+                }
                 false => planned.address == queue.address,
             };
             let Some(address) = self.plan.addresses.iter().position(of) else { continue };
@@ -149,7 +156,8 @@ impl Swarm {
             replica.state().membership.is_empty().then_some(host)
         });
         if let Some(host) = empty {
-            let what = format!("node {} votes in shard {} but holds no state", host + 1, leader.id().0);
+            let what =
+                format!("node {} votes in shard {} but holds no state", host + 1, leader.id().0);
             self.history.violation("replicas", what);
         }
     }
@@ -164,8 +172,10 @@ impl Swarm {
             leader.queues.get(address).is_some_and(|queue| queue.messages.contains_key(offset))
         };
         if let Some((address, offset)) = holes.iter().find(is_there) {
-            let what =
-                format!("node {} installed message {offset} of {address} without its payload", host + 1);
+            let what = format!(
+                "node {} installed message {offset} of {address} without its payload",
+                host + 1
+            );
             self.history.violation("replicas", what);
         }
     }
@@ -177,7 +187,11 @@ impl Swarm {
         let timestamp = shard.state().time;
         if timestamp > latest {
             let ahead = timestamp.since(latest).as_secs();
-            let what = format!("node {} has a timestamp {ahead} s ahead in shard {}", host + 1, shard.id().0);
+            let what = format!(
+                "node {} has a timestamp {ahead} s ahead in shard {}",
+                host + 1,
+                shard.id().0
+            );
             self.history.violation("timestamps", what);
         }
     }
@@ -189,8 +203,12 @@ impl Swarm {
         self.note("compared", host as u64, u64::from(id.0), applied);
         let (first, of) = *self.digests.entry((id, applied)).or_insert((digest, host));
         if first != digest {
-            let what =
-                format!("nodes {} and {} differ at entry {applied} of shard {}", of + 1, host + 1, id.0);
+            let what = format!(
+                "nodes {} and {} differ at entry {applied} of shard {}",
+                of + 1,
+                host + 1,
+                id.0
+            );
             self.history.violation("replicas", what);
         }
     }
@@ -217,7 +235,8 @@ impl Swarm {
     /// The host that leads `shard` now: of all that consider themselves leader, the one with the
     /// latest term.
     pub(super) fn leader_of(&self, shard: usize) -> Option<usize> {
-        let term = |host: usize| self.hosts[host].node.as_ref().map(|node| node.shards()[shard].term());
+        let term =
+            |host: usize| self.hosts[host].node.as_ref().map(|node| node.shards()[shard].term());
         let serves = |host: &usize| {
             self.hosts[*host].node.as_ref().is_some_and(|node| node.shards()[shard].is_serving())
         };
@@ -251,7 +270,9 @@ impl Swarm {
         let count = self.plan.shards as usize + 1;
         (0..count)
             .map(|index| {
-                let Some(host) = self.leader_of(index) else { return Err(self.why_no_leader(index)) };
+                let Some(host) = self.leader_of(index) else {
+                    return Err(self.why_no_leader(index));
+                };
                 let node = self.hosts[host].node.as_ref().expect("a leader runs");
                 Ok((host, &node.shards()[index]))
             })
@@ -315,7 +336,10 @@ impl Swarm {
                     let has = replica.state().applied;
                     (has + LAG_MAX < applied).then(|| {
                         let why = describe_leadership(replica);
-                        format!("node {} has {has} of {applied} entries of shard {shard}: {why}", host + 1)
+                        format!(
+                            "node {} has {has} of {applied} entries of shard {shard}: {why}",
+                            host + 1
+                        )
                     })
                 }
             })
@@ -336,13 +360,21 @@ impl Swarm {
             let membership = &leader.state().membership;
             let intended = members.placement(leader.id());
             let is_running = |name: &u64| self.replica(*name, leader).is_some();
-            let possible =
-                intended.voters.iter().all(|name| membership.voters.contains(name) || is_running(name))
-                    && intended.learners.iter().all(|name| membership.contains(*name) || is_running(name));
+            let possible = intended
+                .voters
+                .iter()
+                .all(|name| membership.voters.contains(name) || is_running(name))
+                && intended
+                    .learners
+                    .iter()
+                    .all(|name| membership.contains(*name) || is_running(name));
             (possible && !intended.is_met(membership)).then(|| {
                 let (shard, has) = (leader.id().0, group_code(leader));
                 let wanted: Vec<u64> = intended.voters.iter().map(|voter| voter >> 48).collect();
-                format!("shard {shard}, led by node {}, has group {has:x}, not voters {wanted:?}", host + 1)
+                format!(
+                    "shard {shard}, led by node {}, has group {has:x}, not voters {wanted:?}",
+                    host + 1
+                )
             })
         })
     }
@@ -351,7 +383,8 @@ impl Swarm {
     fn replica(&self, name: u64, leader: &Shard) -> Option<(usize, &Shard)> {
         let host = ((name >> 48) as usize).checked_sub(1)?;
         let state = self.hosts.get(host)?;
-        let node = state.node.as_ref().filter(|_| state.config.incarnation == name & 0xffff_ffff_ffff)?;
+        let node =
+            state.node.as_ref().filter(|_| state.config.incarnation == name & 0xffff_ffff_ffff)?;
         node.shards().iter().find(|shard| shard.id() == leader.id()).map(|shard| (host, shard))
     }
 
@@ -366,11 +399,15 @@ impl Swarm {
             let state = leader.state();
             let members = state.membership.voters.iter().chain(&state.membership.learners);
             let replicas: Vec<_> = members.filter_map(|name| self.replica(*name, leader)).collect();
-            let behind = replicas.iter().find(|(_, replica)| replica.state().applied != state.applied);
+            let behind =
+                replicas.iter().find(|(_, replica)| replica.state().applied != state.applied);
             if let Some((host, replica)) = behind {
                 let (has, of, shard) = (replica.state().applied, state.applied, leader.id().0);
                 let why = describe_leadership(replica);
-                return Some(format!("node {} is at entry {has} of {of} of shard {shard}: {why}", host + 1));
+                return Some(format!(
+                    "node {} is at entry {has} of {of} of shard {shard}: {why}",
+                    host + 1
+                ));
             }
             let digest = state.digest();
             let other = replicas.iter().find(|(_, replica)| replica.state().digest() != digest);
@@ -393,7 +430,8 @@ impl Swarm {
         self.replays += 1;
         let different = self.states_before.iter().zip(&states).filter(|(a, b)| a != b).count();
         if different > 0 || states.len() != self.states_before.len() {
-            let what = format!("after a power cut of all nodes, {different} shards differ from before");
+            let what =
+                format!("after a power cut of all nodes, {different} shards differ from before");
             self.history.violation("replay", what);
         }
     }
@@ -414,7 +452,8 @@ impl Swarm {
         let mut rebuilt = match disk.restore(&state.config, state.clock.now(self.at)) {
             Ok((node, _)) => node,
             Err(error) => {
-                self.history.violation("replay", format!("{when}, the log cannot be read: {error}"));
+                self.history
+                    .violation("replay", format!("{when}, the log cannot be read: {error}"));
                 return;
             }
         };
@@ -449,7 +488,9 @@ fn run_alone(node: &mut Node, disk: &mut Disk, clock: Clock, from: u64) {
             let batch = disk.sync().expect("just written");
             node.handle(now, Input::Synced { batch });
         } else {
-            at = node.next_wake().map_or(at + MILLISECOND, |wake| virtual_time(wake).max(at + MILLISECOND));
+            at = node
+                .next_wake()
+                .map_or(at + MILLISECOND, |wake| virtual_time(wake).max(at + MILLISECOND));
         }
     }
 }
@@ -460,12 +501,15 @@ fn describe_leadership(shard: &Shard) -> String {
         (Some(why), _) => why.to_owned(),
         (None, Some(leader)) => format!("node {} leads in term {}", leader.0, shard.term().0),
         (None, None) => {
-            let nodes =
-                |replicas: &[u64]| -> Vec<u64> { replicas.iter().map(|replica| replica >> 48).collect() };
+            let nodes = |replicas: &[u64]| -> Vec<u64> {
+                replicas.iter().map(|replica| replica >> 48).collect()
+            };
             let membership = &shard.state().membership;
             let (voters, learners) = (nodes(&membership.voters), nodes(&membership.learners));
             let (term, applied) = (shard.term().0, shard.state().applied);
-            format!("no leader in term {term} (applied {applied}, voters {voters:?}, learners {learners:?})")
+            format!(
+                "no leader in term {term} (applied {applied}, voters {voters:?}, learners {learners:?})"
+            )
         }
     }
 }

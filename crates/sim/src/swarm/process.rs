@@ -55,11 +55,18 @@ impl Swarm {
     pub(super) fn kill_voters(&mut self, host: usize, node: &Node, touched: &[usize]) {
         for index in touched {
             let shard = &node.shards()[*index];
-            let Some(candidate) = shard.vote().map(|node| usize::from(node.0) - 1) else { continue };
-            if candidate != host && self.hosts[host].killed_after_vote.insert((*index, shard.term())) {
+            let Some(candidate) = shard.vote().map(|node| usize::from(node.0) - 1) else {
+                continue;
+            };
+            if candidate != host
+                && self.hosts[host].killed_after_vote.insert((*index, shard.term()))
+            {
                 let boot = self.hosts[host].boot;
                 self.after(VOTE_KNOWN, Event::Kill { host, boot });
-                self.after(VOTE_KNOWN, Event::LinkCut { pair: pair(host, candidate), time: 2 * SECOND });
+                self.after(
+                    VOTE_KNOWN,
+                    Event::LinkCut { pair: pair(host, candidate), time: 2 * SECOND },
+                );
             }
         }
     }
@@ -158,7 +165,8 @@ impl Swarm {
                     self.history.violation("recovery", what);
                 }
                 state.node = Some(Box::new(node));
-                let (boot, segments, free_bytes) = (state.boot, state.disk.segments(), state.free_bytes);
+                let (boot, segments, free_bytes) =
+                    (state.boot, state.disk.segments(), state.free_bytes);
                 self.note("start", host as u64, boot, segments as u64);
                 self.history.boots += 1;
                 self.forget_connections();
@@ -174,7 +182,8 @@ impl Swarm {
                 self.after(100 * MILLISECOND, Event::Start { host });
             }
             Err(error) => {
-                self.history.violation("recovery", format!("node {} does not start: {error}", host + 1));
+                self.history
+                    .violation("recovery", format!("node {} does not start: {error}", host + 1));
                 self.phase = Phase::Over;
             }
         }

@@ -76,7 +76,9 @@ impl Gossip {
             (self.needs_check, self.has_changed) = (true, true);
             self.burst(now);
         }
-        if self.is_missing_documents(now, from) || (self.fans_out() && self.requests(from).next().is_some()) {
+        if self.is_missing_documents(now, from)
+            || (self.fans_out() && self.requests(from).next().is_some())
+        {
             self.reply(now, from);
         }
         Ok(())
@@ -87,7 +89,8 @@ impl Gossip {
     fn accept_header(&mut self, now: Instant, header: &Header) -> Result<bool, DatagramError> {
         let from = header.origin;
         let peer = self.peers.get_mut(&from).ok_or(DatagramError::UnknownNode(from))?;
-        let known = self.detector.process(from).expect("the failure detector knows every gossip peer");
+        let known =
+            self.detector.process(from).expect("the failure detector knows every gossip peer");
         if header.process.incarnation != peer.incarnation || header.process.boot < known.boot {
             return Err(DatagramError::OtherProcess);
         }
@@ -128,7 +131,8 @@ impl Gossip {
             }
             return false;
         }
-        if self.detector.process(node).is_none_or(|known| known.incarnation != process.incarnation) {
+        if self.detector.process(node).is_none_or(|known| known.incarnation != process.incarnation)
+        {
             return false;
         }
         peer.record_versions(now, node, versions);
@@ -211,11 +215,13 @@ impl Gossip {
 
     /// If this node is accused, raises its heartbeat counter and replies at once.
     fn refute(&mut self, now: Instant, accuser: NodeId, accused: &[Accusation]) {
-        let is_against_this =
-            |accusation: &&Accusation| accusation.node == self.me && accusation.process == self.process;
+        let is_against_this = |accusation: &&Accusation| {
+            accusation.node == self.me && accusation.process == self.process
+        };
         let Some(accusation) = accused.iter().find(is_against_this) else { return };
-        let highest =
-            self.heartbeat.max(accusation.heartbeat.min(self.heartbeat.saturating_add(u64::from(u32::MAX))));
+        let highest = self
+            .heartbeat
+            .max(accusation.heartbeat.min(self.heartbeat.saturating_add(u64::from(u32::MAX))));
         self.heartbeat = highest + REFUTING;
         self.burst(now);
         self.reply(now, accuser);

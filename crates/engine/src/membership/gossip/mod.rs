@@ -139,7 +139,9 @@ impl Documents {
         let accusations = self.accusations.as_ref().map(|(accusations, _)| accusations.content());
         Versions {
             boot: process.boot,
-            report: report.filter(|report| report.process() == process).map_or(0, |report| report.version),
+            report: report
+                .filter(|report| report.process() == process)
+                .map_or(0, |report| report.version),
             accusations: accusations
                 .filter(|accusations| accusations.process == process)
                 .map_or(0, |accusations| accusations.version),
@@ -224,7 +226,9 @@ impl Gossip {
             cluster,
             cluster_secret,
             tag: datagram::cluster_tag(cluster),
-            random_state: split_mix::finalize(seed ^ u64::from(me.node.0).rotate_left(32) ^ me.boot),
+            random_state: split_mix::finalize(
+                seed ^ u64::from(me.node.0).rotate_left(32) ^ me.boot,
+            ),
             now,
             heartbeat: 1,
             own_documents: Documents::default(),
@@ -259,7 +263,8 @@ impl Gossip {
         self.now = now;
         let is_known = |node: &NodeId, peer: &GossipPeer| {
             let known = known_peers.get(node);
-            known.is_some_and(|known| known.incarnation == peer.incarnation && known.key == peer.key)
+            known
+                .is_some_and(|known| known.incarnation == peer.incarnation && known.key == peer.key)
         };
         let unknown = self.peers.iter().filter(|(node, peer)| !is_known(node, peer));
         let unknown: Vec<NodeId> = unknown.map(|(node, _)| *node).collect();
@@ -296,8 +301,11 @@ impl Gossip {
     /// other node.
     pub fn set_secret(&mut self, secret: DualKey) {
         self.cluster_secret = secret;
-        let pairs: Vec<(NodeId, Option<DualKey>)> =
-            self.peers.iter().map(|(node, peer)| (*node, self.pair_key(*node, &peer.key))).collect();
+        let pairs: Vec<(NodeId, Option<DualKey>)> = self
+            .peers
+            .iter()
+            .map(|(node, peer)| (*node, self.pair_key(*node, &peer.key)))
+            .collect();
         for (node, pair) in pairs {
             let peer = self.peers.get_mut(&node).expect("listed just now");
             peer.pair = pair.expect("its key agreed before, whatever the secret");
@@ -412,8 +420,11 @@ impl Gossip {
             Vec::new()
         };
         let replies = std::mem::take(&mut self.replies);
-        let due: Vec<(NodeId, bool)> =
-            due.into_iter().filter(|node| !replies.contains(node)).map(|node| (node, false)).collect();
+        let due: Vec<(NodeId, bool)> = due
+            .into_iter()
+            .filter(|node| !replies.contains(node))
+            .map(|node| (node, false))
+            .collect();
         due.into_iter().chain(replies.into_iter().map(|node| (node, true))).collect()
     }
 
@@ -438,9 +449,14 @@ impl Gossip {
             return;
         }
         self.accusations_version += 1;
-        let accusations =
-            Accusations { node: self.me, process: self.process, version: self.accusations_version, accused };
-        self.own_documents.accusations = Some((SignedAccusations::new(accusations, &self.secret), now));
+        let accusations = Accusations {
+            node: self.me,
+            process: self.process,
+            version: self.accusations_version,
+            accused,
+        };
+        self.own_documents.accusations =
+            Some((SignedAccusations::new(accusations, &self.secret), now));
         self.counters.signed += 1;
         self.urgent_versions.accusations = self.accusations_version;
         self.sends_to_all = true;
@@ -460,8 +476,11 @@ impl Gossip {
             let index = self.random_below(rest.len());
             receivers.push(rest.swap_remove(index));
         }
-        let unheard: Vec<NodeId> =
-            rest.iter().copied().filter(|node| self.detector.verdict(*node) != Verdict::Alive).collect();
+        let unheard: Vec<NodeId> = rest
+            .iter()
+            .copied()
+            .filter(|node| self.detector.verdict(*node) != Verdict::Alive)
+            .collect();
         if !unheard.is_empty() {
             receivers.push(unheard[self.random_below(unheard.len())]);
         }
@@ -510,7 +529,8 @@ impl Gossip {
 
     /// Latest proven report of `node`, or this node's own.
     pub fn report(&self, node: NodeId) -> Option<&Report> {
-        let documents = if node == self.me { &self.own_documents } else { self.documents.get(&node)? };
+        let documents =
+            if node == self.me { &self.own_documents } else { self.documents.get(&node)? };
         documents.report.as_ref().map(|(report, _)| report.content())
     }
 

@@ -6,8 +6,8 @@ use std::{cmp::Reverse, ops::Bound};
 use bytes::Bytes;
 use swarmmq_protocol::{
     datagram::{
-        DATAGRAM_BODY_BYTES_MAX, DOCUMENT_FRAMING_BYTES, ENTRY_BYTES, Entry, GOSSIP_FIXED_BYTES, Gossiped,
-        Header, KIND_GOSSIP,
+        DATAGRAM_BODY_BYTES_MAX, DOCUMENT_FRAMING_BYTES, ENTRY_BYTES, Entry, GOSSIP_FIXED_BYTES,
+        Gossiped, Header, KIND_GOSSIP,
     },
     id::NodeId,
     time::Instant,
@@ -30,19 +30,21 @@ impl Gossip {
     /// All documents of the latest known processes, this node's own first.
     fn known_documents(&self) -> impl Iterator<Item = Known<'_>> {
         let own = std::iter::once((self.me, self.process, &self.own_documents));
-        let others = self
-            .documents
-            .iter()
-            .filter_map(|(node, documents)| Some((*node, self.detector.process(*node)?, documents)));
+        let others = self.documents.iter().filter_map(|(node, documents)| {
+            Some((*node, self.detector.process(*node)?, documents))
+        });
         own.chain(others).flat_map(|(node, process, documents)| {
             let id = move |kind, version| DocumentId { node, boot: process.boot, kind, version };
-            let report =
-                documents.report.iter().filter(move |(report, _)| report.content().process() == process);
+            let report = documents
+                .report
+                .iter()
+                .filter(move |(report, _)| report.content().process() == process);
             let report = report.map(move |(report, at)| {
                 (id(DocumentKind::Report, report.content().version), *at, report.bytes())
             });
             let accusations = documents.accusations.iter();
-            let accusations = accusations.filter(move |(signed, _)| signed.content().process == process);
+            let accusations =
+                accusations.filter(move |(signed, _)| signed.content().process == process);
             report.chain(accusations.map(move |(signed, at)| {
                 (id(DocumentKind::Accusations, signed.content().version), *at, signed.bytes())
             }))
@@ -82,10 +84,16 @@ impl Gossip {
     /// digest as fits.
     ///
     /// * `is_reply`: the digest of `to` has just arrived.
-    pub(super) fn compose(&mut self, now: Instant, to: NodeId, is_reply: bool) -> Option<(Header, Gossiped)> {
+    pub(super) fn compose(
+        &mut self,
+        now: Instant,
+        to: NodeId,
+        is_reply: bool,
+    ) -> Option<(Header, Gossiped)> {
         let peer = self.peers.get(&to)?;
         let (echo, held_us) = peer.echo(now);
-        let mut body = Gossiped { echo, held_us, loss_permille: peer.loss_permille(), ..Gossiped::default() };
+        let mut body =
+            Gossiped { echo, held_us, loss_permille: peer.loss_permille(), ..Gossiped::default() };
         let mut space = DATAGRAM_BODY_BYTES_MAX - GOSSIP_FIXED_BYTES;
         let sent = self.add_documents(now, to, is_reply, &mut space, &mut body);
         let requests_max = REQUESTS_MAX.min((space - 2 * ENTRY_BYTES) / REQUEST_BYTES);
@@ -158,7 +166,8 @@ impl Gossip {
             documents.report.iter().any(|(_, at)| is_new(at))
                 || documents.accusations.iter().any(|(_, at)| is_new(at))
         };
-        let changed = self.documents.iter().filter(|(node, known)| **node != to && has_changed(known));
+        let changed =
+            self.documents.iter().filter(|(node, known)| **node != to && has_changed(known));
         let changed: Vec<NodeId> = changed.map(|(node, _)| *node).take(most / 3).collect();
         let after = self.peers.range((Bound::Excluded(self.digest_cursor), Bound::Unbounded));
         let rotation = after.chain(self.peers.range(..=self.digest_cursor)).map(|(node, _)| *node);

@@ -248,7 +248,8 @@ impl GossipPeer {
         let (counter, at) = self.sent[(body.echo % SENT as u64) as usize];
         if counter == body.echo && counter > 0 {
             let sample = now.since(at).saturating_sub(Duration::from_micros(body.held_us.into()));
-            self.round_trip = Some(self.round_trip.map_or(sample, |before| (before * 7 + sample) / 8));
+            self.round_trip =
+                Some(self.round_trip.map_or(sample, |before| (before * 7 + sample) / 8));
         }
     }
 
@@ -316,7 +317,8 @@ impl GossipPeer {
         let Some(mut exchange) = self.exchanges.get(&node).copied() else { return is_new };
         let is_same = |sent: &SentDocument| (sent.boot, sent.version) == (boot, version);
         if let Some(SentDocument { at, .. }) = exchange.sent(kind).filter(is_same) {
-            let is_shown_since = is_own || exchange.shown_at > at || now.since(at) >= REPEAT_UNSHOWN_AFTER;
+            let is_shown_since =
+                is_own || exchange.shown_at > at || now.since(at) >= REPEAT_UNSHOWN_AFTER;
             if now.since(at) < REPEAT_AFTER || !is_shown_since {
                 return false;
             }

@@ -15,7 +15,8 @@ use crate::{
     membership::{
         failure_detector::Verdict,
         signed_reports::{
-            Accusation, Accusations, LinkReport, Load, Report, ReportContent, SignedAccusations, SignedReport,
+            Accusation, Accusations, LinkReport, Load, Report, ReportContent, SignedAccusations,
+            SignedReport,
         },
     },
     shard::member::NODES_MAX,
@@ -134,7 +135,10 @@ fn a_stalled_node_is_not_declared_dead_and_declares_no_other_dead() {
             bed.run_for(ms(3_000 + wait));
             assert!(bed.all_alive(), "seed {seed}");
         }
-        assert!(bed.verdicts.iter().all(|(_, _, _, verdict)| *verdict != Verdict::Dead), "seed {seed}");
+        assert!(
+            bed.verdicts.iter().all(|(_, _, _, verdict)| *verdict != Verdict::Dead),
+            "seed {seed}"
+        );
     }
 }
 
@@ -220,7 +224,9 @@ fn a_node_that_hears_no_other_distrusts_itself_and_declares_none_dead() {
     let alone = &bed.machines[3].gossip;
     assert!(alone.distrusts_itself());
     assert!((0..5).all(|other| alone.verdict(node(other)) == Verdict::Alive));
-    assert!([0, 1, 2, 4].iter().all(|by| bed.machines[*by].gossip.verdict(node(3)) == Verdict::Dead));
+    assert!(
+        [0, 1, 2, 4].iter().all(|by| bed.machines[*by].gossip.verdict(node(3)) == Verdict::Dead)
+    );
     bed.run_for(Duration::from_secs(60));
     let alone = &bed.machines[3].gossip;
     assert!((0..5).all(|other| alone.verdict(node(other)) != Verdict::Dead));
@@ -301,7 +307,9 @@ fn with_a_small_fan_out_a_report_reaches_all_nodes_in_a_few_rounds() {
     let load = Load { queued: 9, ..Load::default() };
     bed.machines[0].gossip.set_report(now, report_with(load), false);
     bed.run_for(ms(500));
-    assert!(bed.machines.iter().all(|machine| machine.gossip.report(node(0)).unwrap().load == load));
+    assert!(
+        bed.machines.iter().all(|machine| machine.gossip.report(node(0)).unwrap().load == load)
+    );
 }
 
 #[test]
@@ -393,7 +401,11 @@ fn a_lying_node_can_neither_silence_another_nor_invent_its_next_boot() {
         let heartbeat = bed.machines[1].gossip.heartbeat();
         let step = if round % 2 == 0 { 60 } else { 1 << 50 };
         lie(&mut bed, |body| {
-            body.entries.extend([entry(1, 1, heartbeat + step), entry(2, 77, 1), entry(0, 1, 1 << 60)])
+            body.entries.extend([
+                entry(1, 1, heartbeat + step),
+                entry(2, 77, 1),
+                entry(0, 1, 1 << 60),
+            ])
         })
         .unwrap();
         bed.run_for(ms(100));
@@ -427,7 +439,10 @@ fn recorded_datagrams_change_nothing() {
     bed.start(1);
     bed.run_for(ms(500));
     let now = bed.now;
-    assert_eq!(bed.machines[0].gossip.handle_datagram(now, &bytes), Err(DatagramError::OtherProcess));
+    assert_eq!(
+        bed.machines[0].gossip.handle_datagram(now, &bytes),
+        Err(DatagramError::OtherProcess)
+    );
 }
 
 #[test]
@@ -554,8 +569,11 @@ fn sixty_four_nodes_with_full_reports_know_all_of_each_other() {
             rtt_us: 1,
             loss_permille: 0,
         });
-        let content =
-            ReportContent { release: "x".repeat(64), links: links.collect(), ..report_with(Load::default()) };
+        let content = ReportContent {
+            release: "x".repeat(64),
+            links: links.collect(),
+            ..report_with(Load::default())
+        };
         bed.machines[index].gossip.set_report(now, content, false);
     }
     bed.run_for(Duration::from_secs(8));

@@ -168,7 +168,8 @@ impl Testbed {
         self.random_state ^= self.random_state << 13;
         self.random_state ^= self.random_state >> 7;
         self.random_state ^= self.random_state << 17;
-        ((u128::from(self.random_state.wrapping_mul(0x2545_f491_4f6c_dd1d)) * u128::from(below)) >> 64) as u64
+        ((u128::from(self.random_state.wrapping_mul(0x2545_f491_4f6c_dd1d)) * u128::from(below))
+            >> 64) as u64
     }
 
     fn schedule(&mut self, at: u64, event: Event) {
@@ -215,7 +216,8 @@ impl Testbed {
             gossip.limit_fan_out(peers);
         }
         let machine = &mut self.machines[index];
-        (machine.gossip, machine.is_up, machine.boot, machine.wakes_at) = (gossip, true, boot, u64::MAX);
+        (machine.gossip, machine.is_up, machine.boot, machine.wakes_at) =
+            (gossip, true, boot, u64::MAX);
         self.last[index].fill(Verdict::Alive);
         self.poll(index);
     }
@@ -228,7 +230,8 @@ impl Testbed {
                 continue;
             }
             let mut at = self.now.0 + 1_000_000 + self.random_below(4_000_000);
-            while self.random_below(1000) < self.loss_permille || self.random_below(1000) < self.loss_permille
+            while self.random_below(1000) < self.loss_permille
+                || self.random_below(1000) < self.loss_permille
             {
                 at += 1_000_000_000;
             }
@@ -355,7 +358,9 @@ impl Testbed {
     /// Whether all running machines have this verdict about `subject`.
     pub fn all_believe(&self, subject: usize, verdict: Verdict) -> bool {
         let mut running = self.machines.iter().enumerate().filter(|(_, machine)| machine.is_up);
-        running.all(|(index, machine)| index == subject || machine.gossip.verdict(node(subject)) == verdict)
+        running.all(|(index, machine)| {
+            index == subject || machine.gossip.verdict(node(subject)) == verdict
+        })
     }
 
     /// Whether all running machines consider every machine alive.
@@ -369,7 +374,9 @@ impl Machine {
         // Refused datagrams are counted, and tests read the counters.
         match datagram {
             Datagram::Sealed(bytes) => drop(self.gossip.handle_datagram(now, &bytes)),
-            Datagram::Decoded(decoded) => drop(self.gossip.handle_proven(now, decoded.0, &decoded.1)),
+            Datagram::Decoded(decoded) => {
+                drop(self.gossip.handle_proven(now, decoded.0, &decoded.1))
+            }
         }
     }
 }

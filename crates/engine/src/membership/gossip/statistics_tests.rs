@@ -68,7 +68,8 @@ fn all_survivors_notice_a_crash_in_time() {
         (5, 300, true, 1_500_000),
     ] {
         let times = crashes(count, loss, refused, 25 * length());
-        let what = format!("crash, us: {count} nodes, loss {loss} permille, host refuses: {refused}");
+        let what =
+            format!("crash, us: {count} nodes, loss {loss} permille, host refuses: {refused}");
         let times = summary(&what, times);
         assert!(quantile(&times, 100) <= p99_max, "{what}");
     }
@@ -76,7 +77,8 @@ fn all_survivors_notice_a_crash_in_time() {
 
 /// Number of times that a running node was considered suspect, and dead.
 fn wrongs(bed: &mut Testbed) -> (usize, usize) {
-    let count = |wanted| bed.verdicts.iter().filter(|(_, _, _, verdict)| *verdict == wanted).count();
+    let count =
+        |wanted| bed.verdicts.iter().filter(|(_, _, _, verdict)| *verdict == wanted).count();
     let wrongs = (count(Verdict::Suspect), count(Verdict::Dead));
     bed.verdicts.clear();
     wrongs
@@ -135,7 +137,9 @@ fn stalls_of_a_second_make_no_node_dead() {
             let (more, deaths) = wrongs(&mut bed);
             (suspects, dead) = (suspects + more, dead + deaths);
         }
-        eprintln!("stalls of 1 s: loss {loss} permille, {stalls} stalls: {suspects} suspect, {dead} dead");
+        eprintln!(
+            "stalls of 1 s: loss {loss} permille, {stalls} stalls: {suspects} suspect, {dead} dead"
+        );
         assert_eq!(dead, 0);
     }
 }
@@ -156,7 +160,10 @@ fn news(count: usize, loss_permille: u64, fan_out: Option<usize>, trials: u64) -
         bed.machines[reporter].gossip.set_report(begin, report_with(load), false);
         bed.poll(reporter);
         let knows = |bed: &Testbed, index: usize| {
-            bed.machines[index].gossip.report(node(reporter)).is_some_and(|report| report.load == load)
+            bed.machines[index]
+                .gossip
+                .report(node(reporter))
+                .is_some_and(|report| report.load == load)
         };
         let mut missing = 0;
         bed.run_while(begin + ms(20_000), |bed| {
@@ -173,9 +180,12 @@ fn news(count: usize, loss_permille: u64, fan_out: Option<usize>, trials: u64) -
 #[test]
 #[ignore = "long"]
 fn a_report_reaches_all_nodes_in_a_few_rounds() {
-    for (count, loss, fan_out, trials, rounds_max) in
-        [(5, 0, Some(2), 20, 2), (5, 100, Some(2), 20, 3), (5, 300, Some(2), 20, 5), (50, 300, None, 1, 7)]
-    {
+    for (count, loss, fan_out, trials, rounds_max) in [
+        (5, 0, Some(2), 20, 2),
+        (5, 100, Some(2), 20, 3),
+        (5, 300, Some(2), 20, 5),
+        (50, 300, None, 1, 7),
+    ] {
         let times = news(count, loss, fan_out, trials * length());
         let what = format!("news, us: {count} nodes, loss {loss} permille, fan-out {fan_out:?}");
         let times = summary(&what, times);
@@ -247,16 +257,19 @@ fn cost_of_changing_reports(count: usize) -> (u64, u64, u64) {
                 loss_permille: 0,
             };
             let links = (0..count).filter(|to| *to != index).map(link).collect();
-            let content = ReportContent { release: "x".repeat(64), links, ..report_with(Load::default()) };
+            let content =
+                ReportContent { release: "x".repeat(64), links, ..report_with(Load::default()) };
             let now = bed.now;
             bed.machines[index].gossip.set_report(now, content, false);
         }
         bed.run_for(ms(200));
     }
-    let version =
-        |at: usize, of: usize| bed.machines[at].gossip.report(node(of)).map_or(0, |report| report.version);
+    let version = |at: usize, of: usize| {
+        bed.machines[at].gossip.report(node(of)).map_or(0, |report| report.version)
+    };
     let pairs = (0..count).flat_map(|at| (0..count).map(move |of| (at, of)));
-    let lag = pairs.map(|(at, of)| version(of, of) - version(at, of)).max().expect("there are nodes");
+    let lag =
+        pairs.map(|(at, of)| version(of, of) - version(at, of)).max().expect("there are nodes");
     let (datagrams, bytes) = totals(&bed);
     let node_seconds = 10 * count as u64;
     ((datagrams - before.0) / node_seconds, (bytes - before.1) / node_seconds, lag)

@@ -87,7 +87,8 @@ impl Download {
         match decode(listing).map_err(|_| CopyError::Malformed)? {
             Listing::Entries { .. } if self.image.is_none() => Err(CopyError::Malformed),
             Listing::Entries { log_id, bodies } => {
-                let records: Option<VecDeque<Extent>> = bodies.into_iter().map(record::around).collect();
+                let records: Option<VecDeque<Extent>> =
+                    bodies.into_iter().map(record::around).collect();
                 let records = records.ok_or(CopyError::Malformed)?;
                 let reads = reads(records.iter().copied());
                 self.missing = Missing::Entries { log_id, records };
@@ -111,8 +112,10 @@ impl Download {
         if let Some((_, address)) = missing.get(&NOWHERE) {
             return Err(CopyError::Payload(address.clone()));
         }
-        let reads = reads(missing.iter().map(|(place, (id, _))| Extent { place: *place, length: id.1 }));
-        self.missing = Missing::Payloads { of: Box::new(of), payloads: missing.into_values().collect() };
+        let reads =
+            reads(missing.iter().map(|(place, (id, _))| Extent { place: *place, length: id.1 }));
+        self.missing =
+            Missing::Payloads { of: Box::new(of), payloads: missing.into_values().collect() };
         Ok(reads)
     }
 
@@ -122,7 +125,8 @@ impl Download {
             let length = match &mut self.missing {
                 Missing::Nothing => return Err(CopyError::Malformed),
                 Missing::Entries { log_id, records } => {
-                    let (log_id, extent) = (*log_id, records.pop_front().ok_or(CopyError::Malformed)?);
+                    let (log_id, extent) =
+                        (*log_id, records.pop_front().ok_or(CopyError::Malformed)?);
                     self.receive_entry(log_id, extent, &bytes)?
                 }
                 Missing::Payloads { payloads, .. } => {
@@ -135,7 +139,12 @@ impl Download {
         Ok(())
     }
 
-    fn receive_entry(&mut self, log_id: u128, extent: Extent, bytes: &Bytes) -> Result<usize, CopyError> {
+    fn receive_entry(
+        &mut self,
+        log_id: u128,
+        extent: Extent,
+        bytes: &Bytes,
+    ) -> Result<usize, CopyError> {
         let whole = bytes.get(..extent.length as usize).ok_or(CopyError::Malformed)?;
         let record = record::verify(log_id, extent.place, whole).ok_or(CopyError::Malformed)?;
         let data = match record.kind {
@@ -179,7 +188,9 @@ impl Download {
         let continues = match std::mem::replace(&mut self.missing, Missing::Nothing) {
             Missing::Entries { records, .. } if records.is_empty() => !self.has_turned_back,
             Missing::Payloads { mut of, .. }
-                if of.messages().all(|(_, _, message)| self.stored.contains_key(&id_of(message))) =>
+                if of
+                    .messages()
+                    .all(|(_, _, message)| self.stored.contains_key(&id_of(message))) =>
             {
                 of.relocate(|message| self.stored[&id_of(message)]);
                 self.image = Some(*of);

@@ -28,7 +28,8 @@ impl Image {
             Self { state, term: later.term }
         });
         let (first_new, since) = (image.state.next_offset, image.state.time);
-        let is_new = |offset: Offset, at: WallTime| (offset.0 >= first_new || at > since) && at <= time;
+        let is_new =
+            |offset: Offset, at: WallTime| (offset.0 >= first_new || at > since) && at <= time;
         let added: BTreeMap<u64, (Address, Message)> = later
             .messages()
             .filter(|(_, _, message)| is_new(message.accepted_as, message.published_at))
@@ -53,7 +54,8 @@ impl Image {
                 state.add(address, offset + shift, message);
             }
         }
-        for (at, key, offset) in later.state.dedup_keys.iter().filter(|(at, _, offset)| is_new(*offset, *at))
+        for (at, key, offset) in
+            later.state.dedup_keys.iter().filter(|(at, _, offset)| is_new(*offset, *at))
         {
             state.dedup_keys.take(at, key, Offset(offset.0 + shift));
         }
@@ -65,14 +67,22 @@ impl Image {
     /// Number of offsets from `first` on that may have been used by `time`, and have no message.
     fn missing_max(&self, first: u64, time: WallTime) -> u64 {
         let newer = self.messages().filter(|(_, _, message)| message.published_at > time);
-        let end = newer.map(|(_, _, message)| message.accepted_as.0).fold(self.state.next_offset, u64::min);
-        let present = self.messages().filter(|(_, offset, _)| (first..end).contains(offset)).count();
+        let end = newer
+            .map(|(_, _, message)| message.accepted_as.0)
+            .fold(self.state.next_offset, u64::min);
+        let present =
+            self.messages().filter(|(_, offset, _)| (first..end).contains(offset)).count();
         end.saturating_sub(first).saturating_sub(present as u64)
     }
 }
 
 /// Offset and queue of a message at `time`. Unless it was a dead letter then, they are its first.
-fn as_of(time: WallTime, address: &Address, offset: u64, message: &Message) -> (u64, (Address, Message)) {
+fn as_of(
+    time: WallTime,
+    address: &Address,
+    offset: u64,
+    message: &Message,
+) -> (u64, (Address, Message)) {
     match &message.dead {
         Some(dead) if dead.at <= time => (offset, (address.clone(), message.clone())),
         _ => (message.accepted_as.0, (address.base(), Message { dead: None, ..message.clone() })),
@@ -82,10 +92,15 @@ fn as_of(time: WallTime, address: &Address, offset: u64, message: &Message) -> (
 /// Creates the queue and the groups of `later` that `state` lacks. They have settled nothing.
 fn add_groups(state: &mut State, later: &Queue) {
     let Queue { address, order, settings, revision, made_at, .. } = later;
-    let empty =
-        || Queue { made_at: *made_at, ..Queue::new(address.clone(), *order, settings.clone(), *revision) };
+    let empty = || Queue {
+        made_at: *made_at,
+        ..Queue::new(address.clone(), *order, settings.clone(), *revision)
+    };
     let queue = state.queues.entry(address.clone()).or_insert_with(empty);
     for (name, group) in later.groups.iter().filter(|_| queue.revision == *revision) {
-        queue.groups.entry(name.clone()).or_insert(Group { revision: group.revision, ..Group::default() });
+        queue
+            .groups
+            .entry(name.clone())
+            .or_insert(Group { revision: group.revision, ..Group::default() });
     }
 }

@@ -57,8 +57,10 @@ impl Deletion<'_> {
         };
         if deletes {
             let queues = [(self.address.clone(), queue.clone())].into();
-            self.found =
-                Some((time, Image { state: State { queues, ..State::default() }, term: image.term }));
+            self.found = Some((
+                time,
+                Image { state: State { queues, ..State::default() }, term: image.term },
+            ));
         }
     }
 }
@@ -80,7 +82,8 @@ impl Payload {
     /// The sealed message, if the content of its file has it intact.
     pub fn cut_from<'a>(&self, file: &'a [u8]) -> Result<&'a [u8], CopyError> {
         let from = self.place.offset as usize;
-        let sealed = file.get(from..from + self.length as usize).filter(|sealed| crc32c(sealed) == self.crc);
+        let sealed =
+            file.get(from..from + self.length as usize).filter(|sealed| crc32c(sealed) == self.crc);
         sealed.ok_or_else(|| CopyError::Payload(self.address.clone()))
     }
 }
@@ -152,8 +155,8 @@ impl Image {
 
     /// Applies an entry and appends it to file `number`. After an error both are unchanged.
     ///
-    /// An entry that was applied before is only compared. After disks were rolled back, a log can have
-    /// another entry with the same index and term, but not with the same stamp.
+    /// An entry that was applied before is only compared. After disks were rolled back, a log can
+    /// have another entry with the same index and term, but not with the same stamp.
     pub(super) fn append(
         &mut self,
         (index, term): (u64, u64),

@@ -44,7 +44,8 @@ impl From<crate::codec::Malformed> for CopyError {
 /// What a leader offers to copy. Positions are those of its log.
 #[derive(Debug)]
 enum Listing {
-    /// The last stamped entry of the copy, and all after it. The checksums of their records cover `log_id`.
+    /// The last stamped entry of the copy, and all after it. The checksums of their records cover
+    /// `log_id`.
     Entries { log_id: u128, bodies: Vec<Extent> },
     /// The whole state, and the term of its last entry.
     State { term: u64, state: Bytes },
@@ -61,7 +62,9 @@ impl Shard {
     /// Lists what a copy lacks that ends with the entry `after`. Also returns the oldest segment
     /// that the listing names. Cost: O(entries), or O(state) if they are gone.
     pub fn listing(&self, log_id: u128, after: Option<(u64, Term)>) -> (Bytes, Option<u32>) {
-        if let Some(bodies) = after.and_then(|(index, term)| self.records.applied_since(index, term.0)) {
+        if let Some(bodies) =
+            after.and_then(|(index, term)| self.records.applied_since(index, term.0))
+        {
             let oldest = bodies.first().map(|body| body.place.segment);
             return (encode(&Listing::Entries { log_id, bodies }), oldest);
         }

@@ -28,9 +28,14 @@ use crate::{
 const HARD: Hard = Hard { term: FOUNDING_INDEX + 1, vote: 0, commit: FOUNDING_INDEX + 1 };
 
 /// Removes the old nodes from the cluster shard, and adds what only the data shards know.
-pub fn prepare_cluster<'a>(cluster: &mut Image, shards: impl Iterator<Item = &'a Image>, now: WallTime) {
+pub fn prepare_cluster<'a>(
+    cluster: &mut Image,
+    shards: impl Iterator<Item = &'a Image>,
+    now: WallTime,
+) {
     let catalog = &mut cluster.state.catalog;
-    catalog.members = Members { rebuild_after: catalog.members.rebuild_after, ..Members::default() };
+    catalog.members =
+        Members { rebuild_after: catalog.members.rebuild_after, ..Members::default() };
     catalog.access.tickets.clear();
     // Tokens that were issued after the backup, and perhaps revoked, must not become valid again.
     catalog.access.generations = catalog.access.generations.max(now.0);
@@ -47,16 +52,23 @@ pub fn prepare_cluster<'a>(cluster: &mut Image, shards: impl Iterator<Item = &'a
 /// otherwise delete them as removed.
 fn define(catalog: &mut Catalog, known: u64, queue: &Queue) {
     let Queue { revision, order, .. } = *queue;
-    let entry = || Entry { revision, order, settings: queue.settings.clone(), groups: BTreeMap::new() };
+    let entry =
+        || Entry { revision, order, settings: queue.settings.clone(), groups: BTreeMap::new() };
     let base = queue.address.base();
-    if revision > known && catalog.addresses.get(&base).is_none_or(|entry| entry.revision < revision) {
+    if revision > known
+        && catalog.addresses.get(&base).is_none_or(|entry| entry.revision < revision)
+    {
         catalog.addresses.insert(base, entry());
     }
     catalog.revision = catalog.revision.max(revision);
     for (name, group) in queue.groups.iter().filter(|(_, group)| group.revision > known) {
-        let groups = &mut catalog.addresses.entry(queue.address.clone()).or_insert_with(entry).groups;
+        let groups =
+            &mut catalog.addresses.entry(queue.address.clone()).or_insert_with(entry).groups;
         if groups.get(name).is_none_or(|defined| defined.revision < group.revision) {
-            groups.insert(name.clone(), Definition { revision: group.revision, start: Start::Oldest });
+            groups.insert(
+                name.clone(),
+                Definition { revision: group.revision, start: Start::Oldest },
+            );
         }
         catalog.revision = catalog.revision.max(group.revision);
     }
@@ -82,7 +94,8 @@ impl NewLog {
     /// Appends the sealed bytes of a message.
     pub fn put_payload(&mut self, shard: ShardId, payload: &Payload, sealed: &[u8]) {
         let records = records_of(&mut self.shards, shard);
-        let write = || records.append_moved(&payload.address, payload.offset, sealed, &mut self.writer);
+        let write =
+            || records.append_moved(&payload.address, payload.offset, sealed, &mut self.writer);
         self.places.entry(payload.place).or_insert_with(write);
     }
 
@@ -95,7 +108,12 @@ impl NewLog {
         state.applied_to(HARD.commit);
         // Clients of the old cluster refuse the new one, so no session continues.
         state.producers = Producers::default();
-        records_of(&mut self.shards, shard).append_snapshot(RECORD_INSTALLED, &state, HARD, &mut self.writer);
+        records_of(&mut self.shards, shard).append_snapshot(
+            RECORD_INSTALLED,
+            &state,
+            HARD,
+            &mut self.writer,
+        );
     }
 
     /// The next batch, if it has more than this many bytes. The caller writes and syncs it.

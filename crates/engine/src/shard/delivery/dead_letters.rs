@@ -21,7 +21,11 @@ impl Delivery {
     /// Handles dead letters that were removed from their queue; `state` already reflects that.
     /// Returns the leases that ended, for consumers that received a message between proposal and
     /// commit.
-    pub(in crate::shard) fn dead_letters_left(&mut self, state: &State, left: &[Leaving]) -> Vec<Expired> {
+    pub(in crate::shard) fn dead_letters_left(
+        &mut self,
+        state: &State,
+        left: &[Leaving],
+    ) -> Vec<Expired> {
         let mut expired = Vec::new();
         for Leaving { queue, offset, key, again } in left {
             if state.queues.get(queue).is_some_and(|queue| queue.messages.contains_key(offset)) {

@@ -11,7 +11,9 @@ use swarmmq_protocol::{
     time::{Instant, WallTime},
 };
 
-use super::{Delivered, Lease, Member, Needs, Run, SubscriberId, WAITING_FOR_KEY_MAX, observer::COPY_TIME};
+use super::{
+    Delivered, Lease, Member, Needs, Run, SubscriberId, WAITING_FOR_KEY_MAX, observer::COPY_TIME,
+};
 use crate::{
     bug::{Bug, Bugs},
     shard::{
@@ -63,7 +65,8 @@ impl Round<'_> {
         needs: &mut Needs,
     ) -> Looked {
         if run.lease_holders.is_due()
-            && let Some(group) = self.state.queues.get(&key.0).and_then(|queue| queue.groups.get(&key.1))
+            && let Some(group) =
+                self.state.queues.get(&key.0).and_then(|queue| queue.groups.get(&key.1))
         {
             let present: Vec<_> = run.present(self.members).collect();
             let lease_holders = run.lease_holders.renew(&group.lease_holders, &present);
@@ -153,7 +156,9 @@ impl Deliverer<'_> {
         let awaited = if self.queue.order == Order::Total { run.awaited() } else { None };
         let must_wait = |offset: u64| awaited.is_some_and(|oldest| offset > oldest);
         loop {
-            let Some(subscriber) = self.round.next_subscriber(run, credits) else { return Looked::Waits };
+            let Some(subscriber) = self.round.next_subscriber(run, credits) else {
+                return Looked::Waits;
+            };
             let Some(offset) = run.ready.first().copied() else { break };
             if !self.queue.messages.contains_key(&offset) || !self.group.wants(offset) {
                 run.ready.remove(&offset);
@@ -183,7 +188,9 @@ impl Deliverer<'_> {
                 break;
             }
             let Some(subscriber) = self.round.next_subscriber(run, credits) else { break };
-            if must_wait(offset) || offset >= self.group.horizon && !self.round.bugs.has(Bug::SkipHorizon) {
+            if must_wait(offset)
+                || offset >= self.group.horizon && !self.round.bugs.has(Bug::SkipHorizon)
+            {
                 break;
             }
             if run.waiting_for_key >= WAITING_FOR_KEY_MAX {
@@ -220,7 +227,8 @@ impl Deliverer<'_> {
         let last = self.queue.messages.last_key_value().map_or(0, |(offset, _)| *offset + 1);
         // Offsets in between belong to other addresses or were skipped by a shard that restarted
         // empty. Usually no message lies ahead.
-        let ahead = if run.next < last { self.queue.messages.range(run.next..).next() } else { None };
+        let ahead =
+            if run.next < last { self.queue.messages.range(run.next..).next() } else { None };
         let next = ahead.map_or(run.next, |(offset, _)| *offset);
         if last > requested
             || (next + self.round.ahead / 2 > requested && next + self.round.ahead > requested)
@@ -249,7 +257,9 @@ impl Deliverer<'_> {
             }
             Fetched::Written(sealed) => Some(sealed),
             Fetched::Read(sealed) => {
-                if crate::log::crc32c(&sealed) != message.crc && !self.round.bugs.has(Bug::SkipReadCheck) {
+                if crate::log::crc32c(&sealed) != message.crc
+                    && !self.round.bugs.has(Bug::SkipReadCheck)
+                {
                     needs.corrupt.push((self.queue.address.clone(), Offset(offset)));
                     return None;
                 }
@@ -259,7 +269,13 @@ impl Deliverer<'_> {
     }
 
     /// Sends copies to observers as far as their credit allows.
-    fn show(&mut self, run: &mut Run, credits: &mut Credits, out: &mut Vec<Delivered>, needs: &mut Needs) {
+    fn show(
+        &mut self,
+        run: &mut Run,
+        credits: &mut Credits,
+        out: &mut Vec<Delivered>,
+        needs: &mut Needs,
+    ) {
         for (subscriber, next) in run.observers.all() {
             for (offset, message) in self.queue.messages.range(next.max(self.group.floor)..) {
                 if !self.group.wants(*offset) {
@@ -305,17 +321,22 @@ impl Deliverer<'_> {
         let attempt = self.group.attempt(offset);
         let Member { consumer, route, reports_begun, .. } = self.round.members[&subscriber];
         let (named, tracing) = (envelope::identify(&sealed), self.round.tracing);
-        let chosen = named.and_then(|(id, is_requested)| traces::reason_to_trace(id, is_requested, tracing));
+        let chosen =
+            named.and_then(|(id, is_requested)| traces::reason_to_trace(id, is_requested, tracing));
         let has_failed = attempt.0 > 1 || message.accepted_as.0 != offset;
         let traced = match chosen {
             Some(TraceReason::Sampled) | None if has_failed => Some(TraceReason::Failed),
-            _ => chosen.or_else(|| traces::slow(self.round.wall.since(message.published_at), tracing)),
+            _ => chosen
+                .or_else(|| traces::slow(self.round.wall.since(message.published_at), tracing)),
         };
         if !has_failed {
             let exemplar = chosen.and(named).map(|(id, _)| (id, self.round.wall));
             // Both times are cut to milliseconds. Zero would claim less than 0.1 ms.
-            let waited =
-                self.round.wall.since(message.published_at).max(std::time::Duration::from_micros(501));
+            let waited = self
+                .round
+                .wall
+                .since(message.published_at)
+                .max(std::time::Duration::from_micros(501));
             needs.waits.add(Some(&self.queue.address), waited, exemplar);
         }
         let before = run.leases.insert(

@@ -30,7 +30,12 @@ impl Run {
 
     /// Sets the expiry of all leases of `consumer` for which `which` returns true. Returns whether
     /// there are any.
-    fn end_together(&mut self, consumer: ConsumerId, until: Instant, which: impl Fn(&Lease) -> bool) -> bool {
+    fn end_together(
+        &mut self,
+        consumer: ConsumerId,
+        until: Instant,
+        which: impl Fn(&Lease) -> bool,
+    ) -> bool {
         let Self { leases, deadlines, .. } = self;
         let its = leases.iter_mut().filter(|(_, lease)| lease.consumer == consumer);
         let mut any = false;
@@ -57,7 +62,9 @@ impl Run {
             self.deadlines.remove(&(lease.expires_at, *offset));
             self.leaving.insert(*offset);
         }
-        its.into_iter().map(|(offset, lease)| Returned::unprocessed(offset, lease.attempt)).collect()
+        its.into_iter()
+            .map(|(offset, lease)| Returned::unprocessed(offset, lease.attempt))
+            .collect()
     }
 
     /// The oldest message held by a disconnected consumer. Newer ones wait until it has returned or
@@ -67,7 +74,8 @@ impl Run {
             return None;
         }
         let mut its = self.leases.iter().filter(|(_, lease)| {
-            self.lost.contains(&lease.consumer) && !matches!(lease.ending, Some(Ending::Settlement(_)))
+            self.lost.contains(&lease.consumer)
+                && !matches!(lease.ending, Some(Ending::Settlement(_)))
         });
         let oldest = its.next().map(|(offset, _)| *offset);
         if oldest.is_none() {
@@ -101,7 +109,8 @@ impl Run {
                 continue;
             }
             self.deadlines.pop_first();
-            self.leases.get_mut(&offset).expect("a deadline goes with its lease").ending = Some(Ending::Time);
+            self.leases.get_mut(&offset).expect("a deadline goes with its lease").ending =
+                Some(Ending::Time);
             if !one.begun {
                 self.paces.expired(one.consumer);
             }
@@ -130,7 +139,8 @@ impl Run {
         if !self.paces.is_silent(now, consumer, lease / 4) {
             return false;
         }
-        let its = self.leases.values().filter(|one| one.consumer == consumer && one.ending.is_none());
+        let its =
+            self.leases.values().filter(|one| one.consumer == consumer && one.ending.is_none());
         let ends = its.map(|one| one.expires_at).filter(|at| *at <= now + lease);
         let Some(latest) = ends.max().filter(|latest| *latest > now) else { return false };
         self.end_together(consumer, latest, |one| one.expires_at <= latest)
@@ -157,7 +167,8 @@ impl Run {
                 continue;
             }
             if let Some(known) = oldest.get_mut(&lease.consumer) {
-                *known = known.filter(|_| !lease.begun).map(|known| known.min((lease.since, *offset)));
+                *known =
+                    known.filter(|_| !lease.begun).map(|known| known.min((lease.since, *offset)));
             }
         }
         for (_, offset) in oldest.into_values().flatten() {

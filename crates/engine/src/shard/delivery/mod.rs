@@ -83,7 +83,10 @@ pub(super) struct LeaseTrace {
 
 impl LeaseTrace {
     /// The message as an exemplar, if its trace is certainly recorded. Those of slow ones are few.
-    pub(super) fn exemplar(&self, now: Now) -> Option<(MessageId, swarmmq_protocol::time::WallTime)> {
+    pub(super) fn exemplar(
+        &self,
+        now: Now,
+    ) -> Option<(MessageId, swarmmq_protocol::time::WallTime)> {
         self.id
             .filter(|_| self.reason.is_some_and(|reason| reason != TraceReason::Slow))
             .map(|id| (id, now.wall))
@@ -234,7 +237,14 @@ struct Member {
 impl Member {
     fn new(joining: &Joining<'_>) -> Self {
         let Joining { address, group, consumer, order, route, reports_begun, .. } = *joining;
-        Self { address: address.clone(), group: group.clone(), consumer, order, route, reports_begun }
+        Self {
+            address: address.clone(),
+            group: group.clone(),
+            consumer,
+            order,
+            route,
+            reports_begun,
+        }
     }
 }
 
@@ -272,7 +282,8 @@ impl Delivery {
         (address, group): (&Address, &GroupName),
         offsets: Range<u64>,
     ) -> impl Iterator<Item = LeaseTrace> {
-        let leases = self.runs.get(&(address.clone(), group.clone())).map(|run| run.leases.range(offsets));
+        let leases =
+            self.runs.get(&(address.clone(), group.clone())).map(|run| run.leases.range(offsets));
         leases.unwrap_or_default().map(|(offset, lease)| lease.trace(*offset))
     }
 
@@ -317,7 +328,9 @@ impl Delivery {
         needs: &mut Needs,
     ) -> Vec<Offset> {
         let Joining { subscriber, route, consumer, order, address, group, held, .. } = *joining;
-        let Some(queue) = state.queues.get(address).filter(|queue| queue.groups.contains_key(group)) else {
+        let Some(queue) =
+            state.queues.get(address).filter(|queue| queue.groups.contains_key(group))
+        else {
             return held.iter().map(|(offset, _)| *offset).collect();
         };
         let name = (address.clone(), group.clone());
@@ -329,7 +342,8 @@ impl Delivery {
         if joining.observes {
             self.subscribers.insert(subscriber, Member::new(joining));
             run.lease_holders.consumer_reported(consumer, order);
-            run.observers.join(subscriber, held.iter().map(|(offset, _)| offset.0 + 1).max().unwrap_or(0));
+            run.observers
+                .join(subscriber, held.iter().map(|(offset, _)| offset.0 + 1).max().unwrap_or(0));
             // It can have held leases before its rule for settling was removed.
             needs.give_back(address, group, &run.give_back(consumer));
             return held.iter().map(|(offset, _)| *offset).collect();
@@ -395,7 +409,8 @@ impl Delivery {
     /// Removes a subscription whose node is unreachable. Its messages stay leased until they are
     /// settled, reclaimed or expire.
     pub fn unsubscribe(&mut self, subscriber: SubscriberId) {
-        let Some(Member { address, group, consumer, .. }) = self.subscribers.remove(&subscriber) else {
+        let Some(Member { address, group, consumer, .. }) = self.subscribers.remove(&subscriber)
+        else {
             return;
         };
         if let Some(run) = self.runs.get_mut(&(address, group)) {
@@ -423,12 +438,16 @@ impl Delivery {
         gives_back: bool,
         needs: &mut Needs,
     ) {
-        let Some(Member { address, group, consumer, .. }) = self.subscribers.get(&subscriber).cloned() else {
+        let Some(Member { address, group, consumer, .. }) =
+            self.subscribers.get(&subscriber).cloned()
+        else {
             return;
         };
         self.unsubscribe(subscriber);
         let name = (address, group);
-        let (Some(run), Some(queue)) = (self.runs.get_mut(&name), state.queues.get(&name.0)) else { return };
+        let (Some(run), Some(queue)) = (self.runs.get_mut(&name), state.queues.get(&name.0)) else {
+            return;
+        };
         if run.is_present(&self.subscribers, consumer) {
             return;
         }
@@ -449,13 +468,16 @@ impl Delivery {
         items: &[(Offset, Attempt)],
         is_presumed: bool,
     ) {
-        let Some(Member { address, group, consumer, .. }) = self.subscribers.get(&subscriber).cloned() else {
+        let Some(Member { address, group, consumer, .. }) =
+            self.subscribers.get(&subscriber).cloned()
+        else {
             return;
         };
         let Some(run) = self.runs.get_mut(&(address, group)) else { return };
         // A consumer that was changing its gateway had two connections, and each gateway presumes
         // one message.
-        if is_presumed && run.leases.values().any(|lease| lease.consumer == consumer && lease.begun) {
+        if is_presumed && run.leases.values().any(|lease| lease.consumer == consumer && lease.begun)
+        {
             return;
         }
         for (offset, attempt) in items {
@@ -484,7 +506,9 @@ impl Delivery {
         settlement: &Settlement,
         lease_max: Duration,
     ) -> Result<Option<Event>, Code> {
-        let Some(Member { address, group, consumer, .. }) = self.subscribers.get(&subscriber).cloned() else {
+        let Some(Member { address, group, consumer, .. }) =
+            self.subscribers.get(&subscriber).cloned()
+        else {
             return Err(Code::LeaseLost);
         };
         let run = self.runs.get_mut(&(address.clone(), group.clone())).ok_or(Code::LeaseLost)?;
@@ -529,7 +553,9 @@ impl Delivery {
         };
         Ok(Some(match settlement {
             Settlement::Ack => Event::Settled { address, group, ranges: vec![(offset, 1)] },
-            Settlement::Nack { delay, reason } => returned(Cause::Refused { delay: *delay }, reason),
+            Settlement::Nack { delay, reason } => {
+                returned(Cause::Refused { delay: *delay }, reason)
+            }
             Settlement::Release => returned(Cause::Released, ""),
             Settlement::Defer(delay) => returned(Cause::Deferred { delay: *delay }, ""),
             // Dead letters cannot be dead-lettered again. Neither can messages whose address is too
@@ -559,7 +585,9 @@ impl Delivery {
         let mut expired = Vec::new();
         match event {
             Event::Settled { address, group, .. } | Event::DeadLettered { address, group, .. } => {
-                let Some(run) = self.runs.get_mut(&(address.clone(), group.clone())) else { return expired };
+                let Some(run) = self.runs.get_mut(&(address.clone(), group.clone())) else {
+                    return expired;
+                };
                 for (offset, key) in keys {
                     run.forget(*offset, *key);
                 }
@@ -568,7 +596,9 @@ impl Delivery {
                 return self.returned(now, state, (address, group), items, keys);
             }
             Event::LeaseHolders { address, group, lease_holders } => {
-                let Some(run) = self.runs.get_mut(&(address.clone(), group.clone())) else { return expired };
+                let Some(run) = self.runs.get_mut(&(address.clone(), group.clone())) else {
+                    return expired;
+                };
                 run.lease_holders.committed();
                 run.seat(&self.subscribers, lease_holders);
             }
@@ -576,15 +606,18 @@ impl Delivery {
                 // The event can name an earlier queue or group. A later one of the same name keeps
                 // its leases.
                 let queue = state.queues.get(address);
-                let stays = |group: &GroupName| queue.is_some_and(|queue| queue.groups.contains_key(group));
+                let stays =
+                    |group: &GroupName| queue.is_some_and(|queue| queue.groups.contains_key(group));
                 self.runs.retain(|(of, group), _| of != address || stays(group));
             }
             Event::QueuePurged { address } => {
                 let purged = self.runs.iter().filter(|((of, _), _)| of == address);
-                expired.extend(purged.flat_map(|(_, run)| &run.leases).map(|(offset, lease)| Expired {
-                    subscriber: lease.subscriber,
-                    offset: Offset(*offset),
-                    attempt: lease.attempt,
+                expired.extend(purged.flat_map(|(_, run)| &run.leases).map(|(offset, lease)| {
+                    Expired {
+                        subscriber: lease.subscriber,
+                        offset: Offset(*offset),
+                        attempt: lease.attempt,
+                    }
                 }));
                 self.restart(now, state, |(of, _)| of == address);
             }
@@ -606,7 +639,9 @@ impl Delivery {
         keys: &[(u64, Option<KeyHash>)],
     ) -> Vec<Expired> {
         let mut expired = Vec::new();
-        let Some(run) = self.runs.get_mut(&(address.clone(), group.clone())) else { return expired };
+        let Some(run) = self.runs.get_mut(&(address.clone(), group.clone())) else {
+            return expired;
+        };
         let durable = state.queues.get(address).and_then(|queue| queue.groups.get(group));
         for (item, (_, key)) in items.iter().zip(keys) {
             let offset = item.offset.0;
@@ -647,7 +682,12 @@ impl Delivery {
 
     /// Restarts the groups for which `which` returns true. Their leases are void and no message is
     /// doubtful.
-    fn restart(&mut self, now: Instant, state: &State, which: impl Fn(&(Address, GroupName)) -> bool) {
+    fn restart(
+        &mut self,
+        now: Instant,
+        state: &State,
+        which: impl Fn(&(Address, GroupName)) -> bool,
+    ) {
         let names: Vec<_> = self.runs.keys().filter(|name| which(name)).cloned().collect();
         for name in names {
             let old = self.runs.remove(&name).expect("listed above");
@@ -675,7 +715,8 @@ impl Delivery {
             run.youngest = old.youngest;
             run.observers = old.observers;
             run.observers.begin_anew();
-            let present = run.present(&self.subscribers).map(|(consumer, _)| consumer).collect::<Vec<_>>();
+            let present =
+                run.present(&self.subscribers).map(|(consumer, _)| consumer).collect::<Vec<_>>();
             present.into_iter().for_each(|consumer| run.paces.consumer_active(now, consumer));
             self.runs.insert(name, run);
         }
@@ -713,7 +754,16 @@ impl Delivery {
         needs: &mut Needs,
     ) {
         let (bugs, ahead, members) = (self.bugs, self.horizon_ahead, &self.subscribers);
-        let round = Round { now: now.monotonic, wall: now.wall, tracing, state, cache, ahead, bugs, members };
+        let round = Round {
+            now: now.monotonic,
+            wall: now.wall,
+            tracing,
+            state,
+            cache,
+            ahead,
+            bugs,
+            members,
+        };
         let last = self.served_last.take();
         let served = &mut self.served_last;
         // Groups that can send more get further turns, without checking the other groups again.
@@ -731,9 +781,12 @@ impl Delivery {
             }
         };
         if let Some(last) = &last {
-            let behind = self.runs.range_mut::<(Address, GroupName), _>((Excluded(last), Unbounded));
+            let behind =
+                self.runs.range_mut::<(Address, GroupName), _>((Excluded(last), Unbounded));
             behind.for_each(&mut first);
-            self.runs.range_mut::<(Address, GroupName), _>((Unbounded, Included(last))).for_each(&mut first);
+            self.runs
+                .range_mut::<(Address, GroupName), _>((Unbounded, Included(last)))
+                .for_each(&mut first);
         } else {
             self.runs.iter_mut().for_each(&mut first);
         }

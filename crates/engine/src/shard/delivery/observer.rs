@@ -49,7 +49,13 @@ impl Observers {
         self.next.iter().map(|(subscriber, next)| (*subscriber, *next)).collect()
     }
 
-    pub(super) fn shown(&mut self, now: Instant, subscriber: SubscriberId, offset: u64, attempt: Attempt) {
+    pub(super) fn shown(
+        &mut self,
+        now: Instant,
+        subscriber: SubscriberId,
+        offset: u64,
+        attempt: Attempt,
+    ) {
         self.next.insert(subscriber, offset + 1);
         self.copies.insert((now + COPY_TIME, subscriber, offset, attempt));
     }

@@ -41,7 +41,8 @@ pub(super) struct Paces {
 impl Paces {
     /// `consumer` joined the group or sent something.
     pub(super) fn consumer_active(&mut self, now: Instant, consumer: ConsumerId) {
-        let new = Pace { waiting: 0, expired: 0, window: FIRST_WINDOW, progress_at: now, heard_at: now };
+        let new =
+            Pace { waiting: 0, expired: 0, window: FIRST_WINDOW, progress_at: now, heard_at: now };
         self.by_consumer.entry(consumer).or_insert(new).heard_at = now;
     }
 

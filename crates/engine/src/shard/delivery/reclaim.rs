@@ -89,8 +89,12 @@ impl Run {
             let is_known = known.contains(&(**offset, lease.attempt));
             lease.consumer == consumer && mine && lease.ending.is_none() && !is_known
         };
-        let unreported: Vec<(u64, Lease)> =
-            self.leases.iter().filter(is_unreported).map(|(offset, lease)| (*offset, *lease)).collect();
+        let unreported: Vec<(u64, Lease)> = self
+            .leases
+            .iter()
+            .filter(is_unreported)
+            .map(|(offset, lease)| (*offset, *lease))
+            .collect();
         let mut items = Vec::new();
         for (offset, lease) in unreported {
             self.leases.remove(&offset);

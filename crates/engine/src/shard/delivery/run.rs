@@ -13,8 +13,8 @@ use swarmmq_protocol::{
 };
 
 use super::{
-    Expired, LeaseTrace, Member, RETURNED_AT_ONCE_MAX, Route, Settlement, SubscriberId, observer::Observers,
-    pace::Paces,
+    Expired, LeaseTrace, Member, RETURNED_AT_ONCE_MAX, Route, Settlement, SubscriberId,
+    observer::Observers, pace::Paces,
 };
 use crate::{
     bug::Bugs,
@@ -129,7 +129,12 @@ impl Run {
     ///
     /// * `next`: the first message that no earlier leader can have delivered.
     /// * `reclaim_until`: end of the time in which consumers can reclaim their messages.
-    pub(super) fn new(lease_holders: Reclaim, next: u64, reclaim_until: Instant, horizon: u64) -> Self {
+    pub(super) fn new(
+        lease_holders: Reclaim,
+        next: u64,
+        reclaim_until: Instant,
+        horizon: u64,
+    ) -> Self {
         Self {
             subscribers: VecDeque::new(),
             unnamed: Vec::new(),
@@ -211,7 +216,8 @@ impl Run {
         if self.youngest.len() >= CONSUMERS_RANKED_MAX {
             // A late join cannot harm a consumer without subscription and leases. For one with a
             // subscription it would stop the deliveries.
-            let concerned: BTreeSet<ConsumerId> = self.present(members).map(|(known, _)| known).collect();
+            let concerned: BTreeSet<ConsumerId> =
+                self.present(members).map(|(known, _)| known).collect();
             self.youngest.retain(|known, _| concerned.contains(known));
         }
         self.youngest.insert(consumer, (order, route));
@@ -231,13 +237,21 @@ impl Run {
     }
 
     /// Whether `consumer` has a subscription that receives messages now or later.
-    pub(super) fn is_present(&self, members: &BTreeMap<SubscriberId, Member>, consumer: ConsumerId) -> bool {
+    pub(super) fn is_present(
+        &self,
+        members: &BTreeMap<SubscriberId, Member>,
+        consumer: ConsumerId,
+    ) -> bool {
         let mut fed = self.subscribers.iter().chain(&self.unnamed);
         fed.any(|subscriber| members[subscriber].consumer == consumer)
     }
 
     /// Starts deliveries to the subscriptions whose consumers are logged as lease holders.
-    pub(super) fn seat(&mut self, members: &BTreeMap<SubscriberId, Member>, lease_holders: &LeaseHolders) {
+    pub(super) fn seat(
+        &mut self,
+        members: &BTreeMap<SubscriberId, Member>,
+        lease_holders: &LeaseHolders,
+    ) {
         for subscriber in std::mem::take(&mut self.unnamed) {
             let Member { consumer, order, .. } = members[&subscriber];
             if self.lease_holders.admits(lease_holders, consumer, order) {
@@ -355,8 +369,8 @@ mod tests {
         }
     }
 
-    /// Found by the simulator: after a change of leaders, a redriven message was delivered although a
-    /// consumer had reclaimed a newer one of the same key.
+    /// Found by the simulator: after a change of leaders, a redriven message was delivered although
+    /// a consumer had reclaimed a newer one of the same key.
     #[test]
     fn an_older_message_waits_for_the_claimed_one_of_its_key() {
         let (mut run, key) = three_of_a_key();
@@ -370,9 +384,9 @@ mod tests {
         assert_eq!((&run.ready, run.waiting_for_key), (&[3].into(), 0));
     }
 
-    /// Found by the simulator: after a change of leaders, a consumer reclaimed a message that waited
-    /// behind a redriven one of the same key. When that one was settled, the other was delivered
-    /// although it was leased.
+    /// Found by the simulator: after a change of leaders, a consumer reclaimed a message that
+    /// waited behind a redriven one of the same key. When that one was settled, the other was
+    /// delivered although it was leased.
     #[test]
     fn a_message_that_a_consumer_holds_is_not_ready_when_its_key_is_free() {
         let (mut run, key) = three_of_a_key();

@@ -49,7 +49,11 @@ impl LogDamage {
         match (self.is_stateless, self.entries.first()) {
             (true, _) => "the state".to_owned(),
             (false, first) => {
-                format!("{} entries from {} on", self.entries.len(), first.copied().unwrap_or_default())
+                format!(
+                    "{} entries from {} on",
+                    self.entries.len(),
+                    first.copied().unwrap_or_default()
+                )
             }
         }
     }
@@ -105,7 +109,12 @@ impl LogDamage {
     /// The replica to ask for a snapshot now, if it is time.
     ///
     /// * `leader` is asked first: it is reachable and has the latest state.
-    pub(super) fn next_source(&mut self, now: Instant, leader: Option<u64>, others: &[u64]) -> Option<u64> {
+    pub(super) fn next_source(
+        &mut self,
+        now: Instant,
+        leader: Option<u64>,
+        others: &[u64],
+    ) -> Option<u64> {
         if self.retry_at == Instant(0) {
             self.retry_at = now + LEADER_WITHIN;
         }

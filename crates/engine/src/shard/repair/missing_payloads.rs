@@ -43,7 +43,8 @@ pub(super) struct MissingPayloads {
 impl MissingPayloads {
     /// Collects all missing payloads of `state`.
     pub(super) fn new(state: &State) -> Self {
-        let missing = state.holes().into_iter().map(|(address, offset)| (address, offset, Without::new()));
+        let missing =
+            state.holes().into_iter().map(|(address, offset)| (address, offset, Without::new()));
         Self { missing: missing.collect(), ..Self::default() }
     }
 
@@ -77,7 +78,8 @@ impl MissingPayloads {
 
     /// Whether all of `others` reported that they have none of these payloads.
     pub(super) fn is_hopeless(&self, others: &[NodeId]) -> bool {
-        let mut all = self.missing.iter().map(|(.., without)| without).chain(self.requested.values());
+        let mut all =
+            self.missing.iter().map(|(.., without)| without).chain(self.requested.values());
         self.count() > 0 && all.all(|without| others.iter().all(|other| without.contains(other)))
     }
 
@@ -94,7 +96,8 @@ impl MissingPayloads {
     /// Returns unanswered requests to the list, for another replica.
     fn requeue(&mut self) {
         let requested = std::mem::take(&mut self.requested).into_iter();
-        self.missing.extend(requested.map(|((address, offset), without)| (address, offset, without)));
+        self.missing
+            .extend(requested.map(|((address, offset), without)| (address, offset, without)));
         self.source = None;
         self.in_vain += 1;
         self.attempts += 1;
@@ -146,7 +149,9 @@ impl MissingPayloads {
 
     /// Node `from` lacks the payload too.
     pub(super) fn lacked_by(&mut self, key: &Key, from: NodeId) {
-        if let Some(without) = self.requested.get_mut(key).filter(|without| !without.contains(&from)) {
+        if let Some(without) =
+            self.requested.get_mut(key).filter(|without| !without.contains(&from))
+        {
             without.push(from);
         }
     }
@@ -220,7 +225,8 @@ impl Misread {
         }
         for ((address, offset), place) in std::mem::take(&mut self.places) {
             let dead = address.dead_letter().filter(|dead| *dead != address);
-            let of = dead.map(|dead| (dead.clone(), letters.remove(&(dead, offset)).unwrap_or_default()));
+            let of = dead
+                .map(|dead| (dead.clone(), letters.remove(&(dead, offset)).unwrap_or_default()));
             let of = of
                 .into_iter()
                 .flat_map(|(dead, offsets)| offsets.into_iter().map(move |at| (dead.clone(), at)));

@@ -89,7 +89,8 @@ impl Shard {
     pub fn lacks(&self) -> Option<String> {
         let messages = self.state.hole_count();
         let messages = (messages > 0).then(|| {
-            let whose = if self.is_hopeless() { ", which no replica that answers has either" } else { "" };
+            let whose =
+                if self.is_hopeless() { ", which no replica that answers has either" } else { "" };
             let first = self.repair.missing.first();
             let such = first.map(|(address, offset)| format!(" (first {offset} of {address})"));
             format!("{messages} messages{}{whose}", such.unwrap_or_default())
@@ -109,10 +110,12 @@ impl Shard {
         if self.state.hole_count() == 0 {
             return true;
         }
-        let is_wanted =
-            |replica: &u64| placement.voters.contains(replica) || placement.learners.contains(replica);
+        let is_wanted = |replica: &u64| {
+            placement.voters.contains(replica) || placement.learners.contains(replica)
+        };
         let others = self.others().into_iter();
-        let counted = others.filter(|other| is_wanted(other) || is_up(node_of(*other))).map(node_of);
+        let counted =
+            others.filter(|other| is_wanted(other) || is_up(node_of(*other))).map(node_of);
         self.repair.missing.is_hopeless(&counted.collect::<Vec<_>>())
     }
 
@@ -206,7 +209,8 @@ impl Shard {
             && self.snapshot_receiver.is_none()
             && let Some(source) = damage.next_source(now.monotonic, leader, &others)
         {
-            self.snapshot_receiver = Some(SnapshotReceiver::repairing(now.monotonic, node_of(source)));
+            self.snapshot_receiver =
+                Some(SnapshotReceiver::repairing(now.monotonic, node_of(source)));
         }
         if self.repair.missing.next_wake().is_some_and(|at| at <= now.monotonic) {
             self.request_payloads(now, &others, work);
@@ -260,7 +264,8 @@ impl Shard {
     /// read again. If no replica has it, the queue waits at this message until an operator decides.
     pub(super) fn lose(&mut self, address: &Address, offset: Offset, damage_kind: DamageKind) {
         self.cache.distrust();
-        let message = self.state.queues.get(address).and_then(|queue| queue.messages.get(&offset.0));
+        let message =
+            self.state.queues.get(address).and_then(|queue| queue.messages.get(&offset.0));
         let place = message.map(|message| message.place).filter(|place| *place != NOWHERE);
         self.repair.misread.add((address.clone(), offset.0), place, damage_kind);
         self.state.moved(address, offset.0, NOWHERE);
