@@ -414,12 +414,28 @@ fn scenarios(words: &str, options: &Options, score: &mut Score) {
     }
 }
 
+/// The seed that last found a rare bug. It only saves time: if it no longer does, the search
+/// continues.
+fn first_seed(bug: Bug) -> u64 {
+    match bug {
+        Bug::AcceptGaps => 14,
+        Bug::SkipHorizon => 14,
+        Bug::InstallSnapshotWithoutPayloads => 9,
+        Bug::ReportUnknownAsFailed => 66,
+        Bug::MoveUndrained => 16,
+        Bug::ForgetLostCopies => 10,
+        Bug::AcceptOldGateways => 10,
+        Bug::MigrateUndrained => 17,
+        _ => 1,
+    }
+}
+
 /// Searches for every planted bug. A simulator that finds no bugs proves nothing, so each must be
 /// found.
 fn find_bugs(jobs: usize, score: &mut Score) {
     let found = spread(bug::ALL.len() as u64, jobs, |number| {
         let bug = bug::ALL[number as usize];
-        let found = find_bug(bug, 1)?;
+        let found = find_bug(bug, first_seed(bug))?;
         // A violation that also occurs without the bug is a real one, and proves nothing about the
         // bug.
         let control =
