@@ -67,7 +67,12 @@ pub(super) fn part(input: &[u8]) -> u64 {
     let Ok(part) = Part::from_bytes(Bytes::copy_from_slice(input)) else { return mark.done() };
     let (mut journal, mut responses) = (Journal::new(MemoryFiles::default()), Vec::new());
     journal.handle(Command::Open(ClusterId(1), PROCESS), &mut responses);
+    let mut processes = part.batches.iter().map(|batch| batch.stream.process);
+    let has_earlier =
+        processes.any(|it| (it.node, it.disk) == (PROCESS.node, PROCESS.disk) && it != PROCESS);
     journal.handle(Command::Append(part.batches), &mut responses);
+    // Events of an earlier process of this disk rightly make an empty journal report its loss.
+    responses.retain(|it| !(has_earlier && format!("{it:?}").contains("missing at the start")));
     assert_eq!(responses, [], "no batch damages a journal");
     let events = journal.events(&Filter::of(Kind::ALL)).expect("what was stored can be read");
     for line in timeline(&events) {
