@@ -242,7 +242,7 @@ fn every_flipped_byte_below_the_watermark_is_reported_and_costs_at_most_one_reco
             assert_eq!(
                 tail,
                 Some(end),
-                "segment {segment} byte {at}: writing goes on behind everything"
+                "segment {segment} byte {at}: writing resumes after all records"
             );
             // All records except the one that contains the byte.
             let same = found

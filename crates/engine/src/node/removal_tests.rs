@@ -118,7 +118,7 @@ fn an_address_can_be_created_again_with_another_order_and_starts_empty() {
     assert_eq!(
         published.runs[0].code,
         Code::NoSuchAddress.number(),
-        "a producer that goes on is told"
+        "a producer that resumes is told"
     );
 
     make(&mut world, root, "a", Order::Key);
