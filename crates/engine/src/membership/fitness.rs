@@ -1,5 +1,5 @@
-//! Finds slow nodes: nodes that should not lead shards while others can. The result influences
-//! leadership only.
+//! Finds slow nodes: nodes that should not lead shards while others can. The result moves
+//! leadership at once. People hear of it only if it lasts.
 //!
 //! Each node has one figure, its service time: event loop delay, disk latency and failed requests.
 //! A node becomes slow when its service time is high in itself and out of line with the others, in
@@ -33,6 +33,9 @@ const SAMPLES_SLOW: u8 = 3;
 const SAMPLES_FIT: u8 = 25;
 /// Becoming slow adds the penalty of this many link failures, so that it lasts at least about 20 s.
 const FAILURES_SLOW: usize = 3;
+/// Sum of the service times above the limit, in microseconds, at which a slow node is reported: the
+/// worse, the sooner. 25 ms need 16 s, 200 ms need 2 s.
+const LASTING_US: u32 = 2_000_000;
 /// Number of known service times below which no node is slow.
 const KNOWN_MIN: usize = 3;
 /// Cost of a failed request in microseconds, averaged over all requests: the client has to repeat
@@ -80,6 +83,8 @@ struct Subject {
     is_out_of_line: bool,
     /// Out of line or slow by its own report, and within the allowed minority.
     is_slow: bool,
+    /// Sum of its service times above the limit since it became slow, in microseconds.
+    slow_sum_us: u32,
     penalty: Penalty,
     not_heard_at: Option<Instant>,
     /// When it last recovered.
@@ -99,6 +104,9 @@ impl Subject {
         let (is_above, is_below) = (us > limit, us < limit / 2);
         self.above = if is_above { self.above.saturating_add(1) } else { 0 };
         self.below = if is_below { self.below.saturating_add(1) } else { 0 };
+        if is_above && self.is_slow {
+            self.slow_sum_us = self.slow_sum_us.saturating_add(us);
+        }
         self.is_out_of_line |= self.above >= SAMPLES_SLOW;
         self.is_out_of_line &= self.below < SAMPLES_FIT || self.penalty.is_suppressed(now);
     }
@@ -112,6 +120,7 @@ impl Subject {
         (0..failures).for_each(|_| self.penalty.add(now));
         self.fit_since = (!is_slow).then_some(now);
         self.is_slow = is_slow;
+        self.slow_sum_us = 0;
     }
 }
 
@@ -178,6 +187,12 @@ impl Fitness {
     /// Whether `node` is slow. An unknown node is not.
     pub fn is_slow(&self, node: NodeId) -> bool {
         self.subjects.get(&node).is_some_and(|subject| subject.is_slow)
+    }
+
+    /// Whether `node` has been slow for so long that people should know. A brief delay, as at the
+    /// start of a cluster, moves leadership and needs no action.
+    pub fn stays_slow(&self, node: NodeId) -> bool {
+        self.subjects.get(&node).is_some_and(|subject| subject.slow_sum_us >= LASTING_US)
     }
 
     /// Whether `node` should be given leadership. It must not be slow or out of line, not even in
@@ -272,6 +287,21 @@ mod tests {
         assert_eq!(cluster.add_times(3, &[BAD, FINE, FINE, FINE, FINE]), [1]);
         assert!(!cluster.fitness.may_lead(cluster.now(), NodeId(1)));
         assert!(cluster.fitness.may_lead(cluster.now(), NodeId(2)));
+    }
+
+    #[test]
+    fn the_slower_a_node_is_the_sooner_it_is_reported_until_it_recovers() {
+        for (us, samples) in [(25_000, 80), (BAD, 10), (2_000_000, 1)] {
+            let mut cluster = cluster();
+            assert_eq!(cluster.add_times(2 + samples, &[us, FINE, FINE]), [1]);
+            assert!(!cluster.fitness.stays_slow(NodeId(1)));
+            cluster.add_times(1, &[us, FINE, FINE]);
+            assert!(cluster.fitness.stays_slow(NodeId(1)));
+            while cluster.add_times(1, &[FINE; 3]) == [1] {
+                assert!(cluster.fitness.stays_slow(NodeId(1)));
+            }
+            assert!(!cluster.fitness.stays_slow(NodeId(1)));
+        }
     }
 
     #[test]

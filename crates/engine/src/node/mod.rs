@@ -693,10 +693,10 @@ impl Node {
         nodes.map(|node| (node, state(node))).collect()
     }
 
-    /// Whether leadership should move away from this node: it is too slow, or its clock is wrong.
+    /// Whether `status` calls this node slow: it stays slow, or its clock is wrong.
     pub(crate) fn is_slow(&self) -> bool {
         let me = self.context.me();
-        self.peers.overlay().fitness().is_slow(me) || self.clocks.error_ms(me).is_some()
+        self.peers.overlay().fitness().stays_slow(me) || self.clocks.error_ms(me).is_some()
     }
 
     /// Nodes of the cluster, as the cluster shard lists them.

@@ -77,6 +77,7 @@ fn a_slow_node_loses_its_leaderships_and_gets_them_back_one_by_one() {
     assert_eq!(cluster.leadership_transfers(), leads as u64, "by itself, not by elections");
     assert_eq!(groups(&cluster), before, "it holds what it held");
     assert_eq!(cluster.slow_nodes(), BTreeSet::from([slow]));
+    cluster.pass(LEAVES_WITHIN);
     let metrics = |cluster: &mut Cluster, of: NodeId| {
         let metrics = cluster.node(of).report().metrics;
         let found = metrics.into_iter().find(|metric| metric.name == "swarmmq_node_slow").unwrap();
@@ -112,6 +113,19 @@ fn a_slow_node_loses_its_leaderships_and_gets_them_back_one_by_one() {
     let pauses = changes.windows(2).map(|pair| pair[1].0 - pair[0].0);
     pauses.for_each(|pause| assert!(pause >= Duration::from_millis(200), "{changes:?}"));
     assert_eq!(metrics(&mut cluster, slow), 0.0);
+}
+
+#[test]
+fn a_brief_delay_moves_leadership_and_is_no_problem() {
+    let (mut cluster, slow, _) = at_rest();
+    cluster.slow_down(slow, Duration::from_millis(80));
+    cluster.until("a transfer", LEAVES_WITHIN, |cluster| cluster.leadership_transfers() > 0);
+    cluster.slow_down(slow, Duration::ZERO);
+    cluster.pass(LEAVES_WITHIN);
+    assert_eq!(cluster.slow_nodes(), BTreeSet::from([slow]));
+    for node in (1..=5).map(NodeId) {
+        assert_eq!(cluster.node(node).status().problems, []);
+    }
 }
 
 #[test]

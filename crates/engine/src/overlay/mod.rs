@@ -210,7 +210,7 @@ impl Overlay {
     fn compare_states(&mut self) {
         let nodes = self.membership.known_peers().keys().copied().chain([self.me]);
         let states =
-            nodes.map(|node| (self.liveness(node), self.fitness().is_slow(node))).collect();
+            nodes.map(|node| (self.liveness(node), self.fitness().stays_slow(node))).collect();
         self.has_state_changed |= std::mem::replace(&mut self.states, states) != self.states;
     }
 

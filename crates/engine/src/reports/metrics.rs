@@ -257,7 +257,7 @@ pub fn report(this: &Node) -> Report {
         problems.into_iter().map(|what| (Severity::Critical, what)).collect();
     problems
         .extend(clock_problems(this).into_iter().map(|problem| (problem.severity, problem.what)));
-    if this.peers.overlay().fitness().is_slow(this.context.config.node) {
+    if this.peers.overlay().fitness().stays_slow(this.context.config.node) {
         problems.push((
             Severity::Degraded,
             "this node is slow: others lead in its place where they can".to_owned(),

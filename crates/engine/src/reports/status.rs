@@ -32,7 +32,7 @@ pub(crate) fn status(this: &Node) -> StatusReport {
                 () if link.is_none() => NodeState::Dead,
                 () => this.peers.state_of(*node),
             };
-            let is_slow = this.peers.overlay().fitness().is_slow(*node)
+            let is_slow = this.peers.overlay().fitness().stays_slow(*node)
                 || this.clocks.error_ms(*node).is_some();
             let is_slow = state == NodeState::Alive && is_slow;
             let state = if is_slow { NodeState::Slow } else { state };
