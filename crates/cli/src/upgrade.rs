@@ -34,7 +34,7 @@ const FORMAT: &str = "cluster.format";
 const OPERATOR_TIME_MAX: Duration = Duration::from_secs(3600);
 /// Longest wait for the cluster to be healthy after a node was replaced.
 const HEALTHY_TIME_MAX: Duration = Duration::from_secs(300);
-/// Longest wait for a problem to pass before the first node is replaced. A slow node needs 20 s.
+/// Longest wait for a problem to pass by itself. A slow node needs 20 s.
 const PASSING_TIME_MAX: Duration = Duration::from_secs(45);
 const POLL_PAUSE: Duration = Duration::from_millis(500);
 /// Requests whose median is the response time before and after each node.
@@ -313,8 +313,12 @@ fn replace_all(
             ));
         }
         let limit = if is_local { HEALTHY_TIME_MAX } else { OPERATOR_TIME_MAX };
-        let after = wait(await_node(target, *node, version, limit))?;
-        if after > before * SLOWER_FACTOR && after > before + SLOWER_BY_MIN {
+        let acceptable = (before * SLOWER_FACTOR).max(before + SLOWER_BY_MIN);
+        let after = wait(async {
+            let client = await_node(target, *node, version, limit).await?;
+            settled_time(acceptable, async || response_time(&client).await).await
+        })?;
+        if after > acceptable {
             return Err(Failure::new(
                 10,
                 "slower",
@@ -364,13 +368,13 @@ fn replace_local(dir: &Path, node: u16, program: &Path) -> Outcomes<()> {
     ))
 }
 
-/// Waits until a node runs `version` and the cluster is healthy. Returns its response time.
+/// Waits until a node runs `version` and the cluster is healthy. Returns the connection.
 async fn await_node(
     target: &Target,
     node: u16,
     version: &str,
     limit: Duration,
-) -> Outcomes<Duration> {
+) -> Outcomes<SwarmMq> {
     let deadline = Instant::now() + limit;
     let mut said = String::new();
     loop {
@@ -389,7 +393,7 @@ async fn await_node(
                         format!("node {node} runs {}", runs(&view))
                     }
                     Ok(view) => match view.obstacle() {
-                        None => return response_time(&client).await,
+                        None => return Ok(client),
                         Some((what, _)) => what,
                     },
                 }
@@ -421,4 +425,35 @@ async fn response_time(client: &SwarmMq) -> Outcomes<Duration> {
     }
     times.sort_unstable();
     Ok(times[PROBES / 2])
+}
+
+/// Measures until a time is acceptable or [`PASSING_TIME_MAX`] is over, and returns the last one. A
+/// node that has just started is busy for a moment, whatever its version.
+async fn settled_time(
+    acceptable: Duration,
+    mut measure: impl AsyncFnMut() -> Outcomes<Duration>,
+) -> Outcomes<Duration> {
+    let deadline = Instant::now() + PASSING_TIME_MAX;
+    loop {
+        let time = measure().await?;
+        if time <= acceptable || Instant::now() >= deadline {
+            return Ok(time);
+        }
+        sleep(POLL_PAUSE).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_lasting_delay_counts_as_slower() {
+        let (quick, slow) = (Duration::from_millis(1), Duration::from_secs(1));
+        for (lasts, expected) in [(PASSING_TIME_MAX / 2, quick), (PASSING_TIME_MAX * 2, slow)] {
+            let end = Instant::now() + lasts;
+            let measure = async || Ok(if Instant::now() < end { slow } else { quick });
+            assert_eq!(settled_time(quick, measure).await.unwrap(), expected);
+        }
+    }
 }
