@@ -3,13 +3,16 @@
 
 use std::{
     fs,
-    net::{TcpListener, TcpStream},
+    net::TcpStream,
     path::{Path, PathBuf},
     process::{Command, Stdio},
     time::{Duration, Instant},
 };
 
-use crate::cluster::{self, Dev, Running, SWARMMQ, column, errors, exits, fails, last, ok, until};
+use crate::{
+    cluster::{self, Dev, Running, SWARMMQ, column, errors, exits, fails, last, ok, until},
+    machine::free_address,
+};
 use bytes::BytesMut;
 use serde_json::Value;
 use swarmmq_client::{ClientKeyring, Message, Options, ProducerOptions, SwarmMq};
@@ -328,15 +331,10 @@ struct Hand {
     admin: String,
 }
 
-fn port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
-}
-
 fn by_hand(root: &Path, name: &str, id: u16, seeds: &[&str]) -> Hand {
     let directory = root.join(name);
     fs::create_dir_all(&directory).unwrap();
-    let [client, peer, gossip, admin] =
-        [port(), port(), port(), port()].map(|port| format!("127.0.0.1:{port}"));
+    let [client, peer, gossip, admin] = [(); 4].map(|()| free_address());
     let text = format!(
         "[node]\nid = {id}\ndata = \"data\"\nkeyring = \"../node.keyring\"\n[listen]\ninsecure_plaintext = true\nclient = \"{client}\"\npeer = \"{peer}\"\ngossip = \"{gossip}\"\nadmin = \"{admin}\"\n[cluster]\nseeds = {seeds:?}\n"
     );

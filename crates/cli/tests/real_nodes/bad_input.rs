@@ -15,7 +15,10 @@ use std::{
 
 use serde_json::json;
 
-use crate::cluster::{self, Dev, column, errors, exits, fails, fails_as_json, last, ok, until};
+use crate::{
+    cluster::{self, Dev, column, errors, exits, fails, fails_as_json, last, ok, until},
+    machine::free_address,
+};
 
 /// The value of a field in a keyring file.
 fn field<'a>(text: &'a str, name: &str) -> &'a str {
@@ -41,10 +44,7 @@ fn node_file(dev: &Dev, name: &str, extra: &str) -> String {
     let listen = if extra.contains("[listen]") {
         String::new()
     } else {
-        let free: Vec<TcpListener> =
-            (0..3).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
-        let port = |at: usize| free[at].local_addr().unwrap();
-        let (client, admin, peer) = (port(0), port(1), port(2));
+        let [client, admin, peer] = [(); 3].map(|()| free_address());
         format!(
             "[listen]\ninsecure_plaintext = true\nclient = \"{client}\"\nadmin = \"{admin}\"\npeer = \"{peer}\"\ngossip = \"{peer}\"\n"
         )
@@ -497,7 +497,7 @@ fn keyrings_are_never_overwritten() {
 #[test]
 fn a_missing_node_is_reported_as_unreachable() {
     let dev = Dev::up();
-    let closed_port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let closed_port = free_address();
     let status = dev.run(&["status", "--servers", &closed_port, "--json"]);
     exits(&status, 3);
     assert_eq!(

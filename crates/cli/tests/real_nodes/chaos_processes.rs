@@ -9,17 +9,18 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 
 use crate::{
-    chaos_run::{ChaosRun, is_long, is_requested, print_line, quantiles, rate, sleep_during_fault},
+    chaos_run::{ChaosRun, is_long, is_requested, print_line, quantiles, rate},
     cluster::{ok, until},
-    nodes::{Load, Nodes, PATIENCE},
+    load::Load,
+    machine::pause,
+    nodes::{Nodes, PATIENCE},
 };
 
 const NODES: u16 = 5;
 
 /// Starts a load with total order at its own address, through the nodes `servers`.
-fn line(nodes: &Nodes, servers: &[usize], address: &str, seconds: &str) -> Load {
-    let words = ["--address", address, "--rate", rate(), "--producers", "2", "--duration", seconds];
-    Load::start(nodes, servers, &words)
+fn line(nodes: &Nodes, servers: &[usize], address: &str) -> Load {
+    nodes.load(servers, &format!("--address {address} --rate {} --producers 2", rate()))
 }
 
 /// The shard of an address, and the position of its leader.
@@ -34,13 +35,7 @@ fn ms(report: &serde_json::Value, field: &str) -> Duration {
 
 /// Repeats a fault on the leader of an address, and measures the longest gap in publishing each
 /// time.
-fn leaders(
-    name: &str,
-    nodes: &mut Nodes,
-    times: usize,
-    seconds: &str,
-    inject: impl Fn(&mut Nodes, usize),
-) {
+fn leaders(name: &str, nodes: &mut Nodes, times: usize, inject: impl Fn(&mut Nodes, usize)) {
     let mut run = ChaosRun::without_load(name);
     let (mut publish, mut deliver) = (Vec::new(), Vec::new());
     let mut address = format!("chaos.{}", name.replace(' ', "-"));
@@ -51,11 +46,11 @@ fn leaders(
         // The clients use another node, so that they stay connected. Another test covers the loss
         // of their node.
         let ingress = (leader + 1 + n % (usize::from(NODES) - 1)) % usize::from(NODES);
-        let mut load = line(nodes, &[ingress], &address, seconds);
+        let mut load = line(nodes, &[ingress], &address);
         inject(nodes, led(nodes, &address).1);
         run.fault();
         load.wait_progress();
-        let report = load.result();
+        let report = load.finish();
         run.count(&report);
         publish.push(ms(&report, "longest_publish_gap_ms"));
         deliver.push(ms(&report, "longest_delivery_gap_ms"));
@@ -77,18 +72,18 @@ fn leaders(
 
 fn kill_leaders(nodes: &mut Nodes) {
     let times = if is_long() { 50 } else { 2 };
-    leaders("kill of the leader", nodes, times, "4", |nodes, leader| {
+    leaders("kill of the leader", nodes, times, |nodes, leader| {
         nodes.kill(leader);
-        sleep_during_fault(Duration::from_secs(1));
+        pause(Duration::from_secs(1));
         nodes.start(leader);
     });
 }
 
 fn stop_leaders(nodes: &mut Nodes) {
     let times = if is_long() { 20 } else { 1 };
-    leaders("stop of the leader for 2 s", nodes, times, "6", |nodes, leader| {
+    leaders("stop of the leader for 2 s", nodes, times, |nodes, leader| {
         nodes.signal(leader, Signal::STOP);
-        sleep_during_fault(Duration::from_secs(2));
+        pause(Duration::from_secs(2));
         nodes.signal(leader, Signal::CONT);
     });
 }
@@ -98,7 +93,7 @@ fn stop_leaders(nodes: &mut Nodes) {
 fn leaders_stay(nodes: &Nodes) {
     until("leaders that stay", PATIENCE, || {
         let before = nodes.leaders(0);
-        sleep_during_fault(Duration::from_secs(3));
+        pause(Duration::from_secs(3));
         nodes.leaders(0) == before
     });
 }
@@ -110,7 +105,7 @@ fn stop_shortly(nodes: &mut Nodes) {
     for at in nodes.all() {
         let before = nodes.leaders((at + 1) % usize::from(NODES));
         nodes.signal(at, Signal::STOP);
-        sleep_during_fault(Duration::from_millis(300));
+        pause(Duration::from_millis(300));
         nodes.signal(at, Signal::CONT);
         run.fault();
         run.wait_progress();
@@ -128,7 +123,7 @@ fn stop_long(nodes: &mut Nodes) {
     let mut run = ChaosRun::begin("stop for 30 s", nodes, &[0, 1]);
     for at in [3, 0] {
         nodes.signal(at, Signal::STOP);
-        sleep_during_fault(Duration::from_secs(30));
+        pause(Duration::from_secs(30));
         nodes.signal(at, Signal::CONT);
         run.fault();
         run.wait_progress();
@@ -140,7 +135,7 @@ fn stop_long(nodes: &mut Nodes) {
 fn kill_followers(nodes: &mut Nodes) {
     let mut run = ChaosRun::without_load("kill of a follower");
     let address = "chaos.follower";
-    let mut load = line(nodes, &nodes.all(), address, "3600");
+    let mut load = line(nodes, &nodes.all(), address);
     for _ in 0..if is_long() { 10 } else { 2 } {
         let (shard, leader) = led(nodes, address);
         let status = nodes.status(leader);
@@ -176,7 +171,7 @@ fn kill_ingress(nodes: &mut Nodes) {
     let mut gaps = Vec::new();
     for n in 0..if is_long() { 20 } else { 2 } {
         let before = frames(nodes);
-        let mut load = line(nodes, &nodes.all(), &format!("chaos.ingress-{n}"), "6");
+        let mut load = line(nodes, &nodes.all(), &format!("chaos.ingress-{n}"));
         let mut ingress = 0;
         // Metrics are at most a second old.
         until("the producers' node is seen", PATIENCE, || {
@@ -189,7 +184,7 @@ fn kill_ingress(nodes: &mut Nodes) {
         run.fault();
         load.wait_progress();
         nodes.start(ingress);
-        let report = load.result();
+        let report = load.finish();
         run.count(&report);
         gaps.push(ms(&report, "longest_publish_gap_ms"));
         nodes.wait_healthy();
@@ -254,7 +249,7 @@ fn kill_at_random(nodes: &mut Nodes) {
         nodes.kill(at);
         nodes.start(at);
         run.fault();
-        sleep_during_fault(Duration::from_secs(5));
+        pause(Duration::from_secs(5));
     }
     run.end(nodes);
 }

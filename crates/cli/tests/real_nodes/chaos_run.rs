@@ -7,10 +7,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rustix::event::{Timespec, poll};
 use serde_json::Value;
 
-use crate::nodes::{Load, Nodes};
+use crate::{load::Load, nodes::Nodes};
 
 /// Set by `cargo x chaos`; its value selects the length of the tests.
 const VARIABLE: &str = "SWARMMQ_CHAOS";
@@ -38,12 +37,6 @@ pub fn print_line(line: Arguments<'_>) {
     writeln!(errors, "{line}").unwrap();
 }
 
-/// Sleeps for the duration of a fault. Everything else must wait for a condition instead.
-pub fn sleep_during_fault(time: Duration) {
-    let time = Timespec { tv_sec: time.as_secs() as i64, tv_nsec: time.subsec_nanos().into() };
-    assert_eq!(poll(&mut [], Some(&time)).unwrap(), 0);
-}
-
 /// Reports that a test cannot run on this machine.
 pub fn skip(name: &str, needs: &str, why: &str) {
     print_line(format_args!("SKIPPED {name}: it needs {needs}: {why}"));
@@ -63,21 +56,9 @@ pub struct ChaosRun {
 impl ChaosRun {
     /// Starts the test and its load through the nodes `servers`.
     pub fn begin(name: &str, nodes: &Nodes, servers: &[usize]) -> Self {
-        let words = |order: &'static str| {
-            [
-                "--order",
-                order,
-                "--producers",
-                "2",
-                "--consumers",
-                "2",
-                "--rate",
-                rate(),
-                "--duration",
-                "3600",
-            ]
-        };
-        let loads = ["total", "key"].map(|order| Load::start(nodes, servers, &words(order)));
+        let options = format!("--producers 2 --consumers 2 --rate {} --order", rate());
+        let loads =
+            ["total", "key"].map(|order| nodes.load(servers, &format!("{options} {order}")));
         Self { loads: loads.into(), ..Self::without_load(name) }
     }
 
@@ -99,7 +80,9 @@ impl ChaosRun {
 
     /// Waits until more messages have been delivered in every load.
     pub fn wait_progress(&mut self) {
-        self.loads.iter_mut().for_each(Load::wait_progress);
+        for load in &mut self.loads {
+            load.wait_progress();
+        }
     }
 
     /// Waits until the cluster is healthy and messages flow. Then checks that all acknowledged
@@ -107,7 +90,6 @@ impl ChaosRun {
     /// delivering.
     pub fn end(mut self, nodes: &mut Nodes) -> (Duration, Duration) {
         nodes.wait_healthy();
-        self.wait_progress();
         let memory = nodes.members.iter().map(|node| node.memory()).max().unwrap_or_default();
         let mut gaps = [Duration::ZERO; 2];
         for load in std::mem::take(&mut self.loads) {

@@ -2,10 +2,12 @@
 //! that read its output.
 
 use std::{
+    cell::Cell,
     io::{Read, Write},
     net::TcpStream,
     path::{Path, PathBuf},
     process::{Child, Command, Output, Stdio},
+    sync::Once,
     time::{Duration, Instant},
 };
 
@@ -15,7 +17,11 @@ use rustix::{
 };
 use serde_json::Value;
 
-use crate::machine::Reservation;
+use crate::{
+    load::Load,
+    machine::{POLL_PAUSE, Reservation, pause},
+    nodes::PATIENCE,
+};
 
 /// The executable under test.
 pub const SWARMMQ: &str = env!("CARGO_BIN_EXE_swarmmq");
@@ -25,6 +31,30 @@ pub const SWARMMQ: &str = env!("CARGO_BIN_EXE_swarmmq");
 pub fn figures(words: std::fmt::Arguments<'_>) {
     let mut out = std::io::stderr();
     writeln!(out, "attack: {words}").unwrap();
+}
+
+thread_local! {
+    /// Place and message of the latest panic on this thread.
+    static FAILURE: Cell<Option<String>> = const { Cell::new(None) };
+}
+
+fn remember_failures() {
+    static HOOK: Once = Once::new();
+    HOOK.call_once(|| {
+        let print = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |failure| {
+            FAILURE.set(Some(failure.to_string().chars().take(1200).collect()));
+            print(failure);
+        }));
+    });
+}
+
+/// Prints the last lines of a node's log, if there is one.
+pub fn print_log(path: &Path) {
+    let Ok(text) = std::fs::read_to_string(path) else { return };
+    let last: Vec<&str> = text.lines().rev().take(20).collect();
+    eprintln!("{}:", path.display());
+    last.iter().rev().for_each(|line| eprintln!("  {}", line.split(" fields=").next().unwrap()));
 }
 
 /// Directory of a cluster. Dropping it ends all processes in it and removes its files.
@@ -51,25 +81,37 @@ impl Dev {
         dev.reserve(nodes);
         let nodes = nodes.to_string();
         let up = dev.run(&[&["dev", "up", "--nodes", &nodes], words].concat());
-        if !up.status.success() {
-            dev.print_logs();
-        }
         ok(&up);
         dev
     }
 
-    /// Prints the last lines of every node's log.
-    fn print_logs(&self) {
-        for node in std::fs::read_dir(self.directory()).into_iter().flatten().flatten() {
-            let Ok(text) = std::fs::read_to_string(node.path().join("node.log")) else { continue };
-            let last: Vec<&str> = text.lines().rev().take(30).collect();
-            eprintln!("{}:", node.path().display());
-            last.iter().rev().for_each(|line| eprintln!("  {line}"));
-        }
+    /// Starts a load with these options.
+    pub fn load(&self, options: &str) -> Load {
+        Load::start(self.command(&Load::words(options)).arg("--json"))
+    }
+
+    /// Waits for an exit code and a report of `status` that meet `condition`, and returns the
+    /// report. One look proves little: nodes learn news at different times, and leadership moves.
+    #[track_caller]
+    pub fn wait_status(&self, what: &str, condition: impl Fn(i32, &Value) -> bool) -> Value {
+        let mut report = Value::Null;
+        until(what, PATIENCE, || {
+            let output = self.run(&["status", "--json"]);
+            report = last(&output);
+            condition(output.status.code().unwrap(), &report)
+        });
+        report
+    }
+
+    /// Waits until the cluster [`is_whole`], and returns its status.
+    #[track_caller]
+    pub fn wait_whole(&self) -> Value {
+        self.wait_status("all nodes and replicas", |_, report| is_whole(report))
     }
 
     /// An empty directory.
     pub fn nothing() -> Self {
+        remember_failures();
         Self { root: tempfile::tempdir().unwrap(), reservation: None }
     }
 
@@ -158,7 +200,13 @@ impl Drop for Dev {
         if std::thread::panicking() && self.directory().exists() {
             let status = self.run(&["status"]);
             eprintln!("{}", String::from_utf8_lossy(&status.stdout));
-            self.print_logs();
+            for node in std::fs::read_dir(self.directory()).into_iter().flatten().flatten() {
+                print_log(&node.path().join("node.log"));
+            }
+        }
+        // Again at the end, which is all that a cut-off log shows.
+        if let Some(failure) = FAILURE.take().filter(|_| std::thread::panicking()) {
+            eprintln!("the test {failure}");
         }
         let cluster = self.cluster();
         for node in cluster["nodes"].as_array().into_iter().flatten() {
@@ -238,6 +286,7 @@ pub fn read_lines(output: &Output) -> Vec<Value> {
 }
 
 /// The result of a command: its last line.
+#[track_caller]
 pub fn last(output: &Output) -> Value {
     lines(output).pop().unwrap_or_else(|| panic!("nothing printed: {}", errors(output)))
 }
@@ -253,11 +302,13 @@ pub fn errors(output: &Output) -> String {
 }
 
 /// Asserts that a command succeeded.
+#[track_caller]
 pub fn ok(output: &Output) {
     exits(output, 0);
 }
 
 /// Asserts the exit code of a command.
+#[track_caller]
 pub fn exits(output: &Output, code: i32) {
     assert_eq!(
         output.status.code(),
@@ -270,6 +321,7 @@ pub fn exits(output: &Output, code: i32) {
 
 /// Asserts that a command failed with this exit code and one error message with these words and a
 /// next step.
+#[track_caller]
 pub fn fails(output: &Output, code: i32, words: &[&str]) {
     exits(output, code);
     let stderr = errors(output);
@@ -280,6 +332,7 @@ pub fn fails(output: &Output, code: i32, words: &[&str]) {
 
 /// Asserts that a command failed with this exit code and one JSON object with this code and these
 /// words as its last line.
+#[track_caller]
 pub fn fails_as_json(output: &Output, exit: i32, code: &str, words: &[&str]) {
     exits(output, exit);
     let error = &last(output)["error"];
@@ -289,12 +342,13 @@ pub fn fails_as_json(output: &Output, exit: i32, code: &str, words: &[&str]) {
     words.iter().for_each(|word| assert!(stderr.contains(word), "{word:?} is not in {stderr}"));
 }
 
-/// Waits until `condition` holds, for conditions that take time to check.
+/// Waits until `condition` holds.
+#[track_caller]
 pub fn until(what: &str, limit: Duration, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + limit;
     while !condition() {
         assert!(Instant::now() < deadline, "{what}: not within {limit:?}");
-        std::thread::yield_now();
+        pause(POLL_PAUSE);
     }
 }
 
@@ -303,4 +357,27 @@ pub fn resident_bytes(pid: i32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status.lines().find(|line| line.starts_with("VmRSS:")).unwrap();
     line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() << 10
+}
+
+/// Whether all nodes serve and nothing is wrong, except that nodes are slow. On a busy machine some
+/// are.
+pub fn is_whole(status: &Value) -> bool {
+    let all = |list: &Value, one: &dyn Fn(&Value) -> bool| {
+        list.as_array().is_some_and(|all| all.iter().all(one))
+    };
+    let is_there = |node: &Value| node["state"] == "alive" || node["state"] == "slow";
+    let is_slowness =
+        |problem: &Value| problem["what"].as_str().is_some_and(|what| what.ends_with(" is slow"));
+    status["healthy"] == true
+        || status["state"] == "degraded"
+            && all(&status["nodes"], &is_there)
+            && all(&status["problems"], &is_slowness)
+}
+
+/// The value of a metric of a node. `name` includes the labels.
+pub fn metric(dev: &Dev, node: u16, name: &str) -> f64 {
+    let text = get(&dev.node_of(node, "admin"), "/metrics").1;
+    text.lines()
+        .find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
+        .expect("it is always there")
 }

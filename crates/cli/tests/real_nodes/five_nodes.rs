@@ -4,8 +4,7 @@
 use std::{
     collections::BTreeSet,
     fs,
-    io::{BufRead, BufReader},
-    process::{Output, Stdio},
+    process::Output,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -19,14 +18,11 @@ use swarmmq_client::{
     ClientKeyring, Message, MessageId, Options, ProducerOptions, SubscribeOptions, SwarmMq,
 };
 
-use crate::cluster::{self, Dev, column, errors, exits, fails, last, ok, signal, until};
+use crate::cluster::{
+    Dev, column, errors, exits, fails, is_whole, last, metric, ok, signal, until,
+};
 
 const PATIENCE: Duration = Duration::from_secs(30);
-
-fn status(dev: &Dev) -> (i32, Value) {
-    let output = dev.run(&["status", "--json"]);
-    (output.status.code().unwrap(), last(&output))
-}
 
 fn numbers(value: &Value) -> Vec<u16> {
     value.as_array().unwrap().iter().map(|number| number.as_u64().unwrap() as u16).collect()
@@ -82,8 +78,7 @@ fn addresses(dev: &Dev) -> Vec<(String, u64)> {
 #[test]
 fn a_lost_node_degrades_and_a_lost_majority_stops_only_its_own_shards() {
     let dev = Dev::up_with(5, &[]);
-    let (code, healthy) = status(&dev);
-    assert_eq!((code, &healthy["healthy"]), (0, &json!(true)), "{healthy}");
+    let healthy = dev.wait_whole();
     assert_eq!(healthy["nodes"].as_array().unwrap().len(), 5);
     let shards = healthy["shards"].as_array().unwrap();
     assert!(
@@ -99,15 +94,15 @@ fn a_lost_node_degrades_and_a_lost_majority_stops_only_its_own_shards() {
     let victims = numbers(&shards[*shard as usize]["replicas"])[..2].to_vec();
     ok(&dev.run(&["dev", "kill", &victims[0].to_string()]));
     // Until a new leader is elected, the killed leaders' shards have none.
-    until("the cluster is degraded", PATIENCE, || status(&dev).0 == 10);
-    assert_eq!(status(&dev).1["state"], "degraded");
+    dev.wait_status("degraded", |code, report| {
+        code == 10 && report["state"] == "degraded" && !is_whole(report)
+    });
     let others: Vec<u16> = (1..=5).filter(|node| !victims.contains(node)).collect();
     ok(&send(&dev, others[0], address, "second", "20s"));
     assert_eq!(receive(&dev, others[1], address, 1), ["second"]);
 
     ok(&dev.run(&["dev", "kill", &victims[1].to_string()]));
-    let (code, report) = status(&dev);
-    assert_eq!((code, &report["state"]), (11, &json!("critical")), "{report}");
+    dev.wait_status("critical", |code, report| code == 11 && report["state"] == "critical");
     let began = Instant::now();
     let output = send(&dev, others[0], address, "third", "1500ms");
     assert!(began.elapsed() < Duration::from_secs(10), "{:?}", began.elapsed());
@@ -123,8 +118,8 @@ fn a_lost_node_degrades_and_a_lost_majority_stops_only_its_own_shards() {
     for victim in &victims {
         ok(&dev.run(&["dev", "start", &victim.to_string()]));
     }
-    // Leadership may still be moving back to its preferred nodes.
-    until("the cluster is healthy again", PATIENCE, || status(&dev).0 == 0);
+
+    dev.wait_whole();
     ok(&send(&dev, victims[0], address, "fifth", "20s"));
     // The third message had an unknown outcome, so it may have been stored.
     let bodies = receive(&dev, victims[1], address, 1);
@@ -135,54 +130,20 @@ fn a_lost_node_degrades_and_a_lost_majority_stops_only_its_own_shards() {
 #[test]
 fn planned_restarts_of_every_node_lose_no_message() {
     let dev = Dev::up_with(5, &[]);
-    let words = [
-        "bench",
-        "e2e",
-        "--producers",
-        "2",
-        "--consumers",
-        "2",
-        "--rate",
-        "400",
-        "--duration",
-        "10",
-    ];
-    let mut bench = dev.command(&[&words[..], &["--json"]].concat());
-    let mut bench = bench.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    let mut progress = BufReader::new(bench.stderr.take().unwrap()).lines();
-    let line = progress.next().unwrap().unwrap();
-    assert!(line.contains("acknowledged"), "{line}");
+    let load = dev.load("--producers 2 --consumers 2 --rate 400");
     for node in 1..=5_u16 {
         let node = node.to_string();
         ok(&dev.run(&["dev", "stop", &node]));
         ok(&dev.run(&["dev", "start", &node]));
     }
-    let rest = std::thread::spawn(move || progress.map_while(Result::ok).collect::<Vec<_>>());
-    let output = bench.wait_with_output().unwrap();
-    let stderr = rest.join().unwrap();
-    assert_eq!(
-        output.status.code(),
-        Some(0),
-        "{:?}\n{stderr:#?}",
-        String::from_utf8_lossy(&output.stdout)
-    );
-    let report = last(&output);
-    for field in ["lost", "duplicated", "out_of_order", "unknown", "failed"] {
-        assert_eq!(report[field], 0, "{field} in {report}");
-    }
-    assert_eq!(report["published"], 4000, "{report}");
-    until("the cluster is healthy", PATIENCE, || status(&dev).0 == 0);
+    load.finish();
+    dev.wait_whole();
 }
 
 /// Number of messages that these nodes received from clients, and how many of them they forwarded
 /// to a leader.
 fn accepted_and_forwarded(dev: &Dev, nodes: &[u16]) -> (f64, f64) {
-    let count = |node: u16, name: &str| {
-        let text = cluster::get(&dev.node_of(node, "admin"), "/metrics").1;
-        let line = text.lines().find(|line| line.split(' ').next() == Some(name));
-        line.and_then(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok()).expect("a number")
-    };
-    let sum = |name: &str| nodes.iter().map(|node| count(*node, name)).sum();
+    let sum = |name: &str| nodes.iter().map(|node| metric(dev, *node, name)).sum();
     (sum("swarmmq_messages_accepted_total"), sum("swarmmq_messages_forwarded_total"))
 }
 
@@ -203,26 +164,11 @@ fn goes_to_leaders(dev: &Dev, nodes: &[u16]) {
 fn clients_with_one_configured_server_find_leaders_and_survive_their_loss() {
     let dev = Dev::up_with(5, &[]);
     let server = dev.node_of(1, "client");
-    let keyring = dev.directory().join("client.keyring");
-    let words = [
-        "bench",
-        "e2e",
-        "--producers",
-        "2",
-        "--consumers",
-        "2",
-        "--rate",
-        "400",
-        "--duration",
-        "12",
-    ];
-    let where_from =
-        ["--order", "key", "--json", "--servers", &server, "--keyring", keyring.to_str().unwrap()];
-    let mut bench = dev.command(&[&words[..], &where_from].concat());
-    let bench = bench.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    let options = "--producers 2 --consumers 2 --rate 400 --order key";
+    let load = dev.load(&format!("{options} --servers {server}"));
     goes_to_leaders(&dev, &[1, 2, 3, 4, 5]);
 
-    let leaders: BTreeSet<u64> = status(&dev).1["shards"]
+    let leaders: BTreeSet<u64> = dev.wait_whole()["shards"]
         .as_array()
         .unwrap()
         .iter()
@@ -235,13 +181,7 @@ fn clients_with_one_configured_server_find_leaders_and_survive_their_loss() {
     let others: Vec<u16> = (1..=5).filter(|node| *node != victim).collect();
     goes_to_leaders(&dev, &others);
 
-    let output = bench.wait_with_output().unwrap();
-    assert_eq!(output.status.code(), Some(0), "{:?}", String::from_utf8_lossy(&output.stdout));
-    let report = last(&output);
-    for field in ["lost", "duplicated", "out_of_order", "unknown", "failed"] {
-        assert_eq!(report[field], 0, "{field} in {report}");
-    }
-    assert_eq!(report["published"], 4800, "{report}");
+    load.finish();
 }
 
 /// The longest time between two consecutive instants.
@@ -294,7 +234,7 @@ async fn publish_while_the_gateway_is_paused(dev: &Dev) {
     until("they use another node", PATIENCE, || taken(other) >= before + 200.0);
     signal(dev.pid_of(entry), Signal::CONT);
     // Messages that were waiting in the stalled node still arrive, and are detected as copies.
-    until("it is well again", PATIENCE, || status(dev).0 == 0);
+    dev.wait_whole();
     let before = taken(other);
     until("messages still come in", PATIENCE, || taken(other) >= before + 200.0);
     stop.store(true, Ordering::Relaxed);
@@ -329,7 +269,7 @@ fn nothing_is_lost_when_all_nodes_are_killed_at_once() {
     ok(&received);
     let ids: BTreeSet<String> = column(&received, "id").iter().map(Value::to_string).collect();
     assert_eq!(ids.len(), 200);
-    until("the cluster is healthy", PATIENCE, || status(&dev).0 == 0);
+    dev.wait_whole();
     ok(&dev.run(&["dev", "down"]));
 }
 
@@ -342,13 +282,13 @@ fn a_wiped_disk_rejoins_as_a_new_one_and_a_removed_node_does_not() {
     ok(&dev.run(&["dev", "kill", "1"]));
     fs::remove_dir_all(dev.node_of(1, "data")).unwrap();
     ok(&dev.run(&["dev", "start", "1"]));
-    until("the cluster is healthy again", PATIENCE, || status(&dev).0 == 0);
+    dev.wait_whole();
 
     let added = dev.run(&["node", "add", "--json"]);
     ok(&added);
     assert_eq!(last(&added)["id"], 5);
-    until("it is healthy with five", PATIENCE, || status(&dev).0 == 0);
-    assert_eq!(status(&dev).1["nodes"].as_array().unwrap().len(), 5);
+
+    assert_eq!(dev.wait_whole()["nodes"].as_array().unwrap().len(), 5);
 
     let config = dev.node_of(2, "config");
     let foretold = dev.run(&["node", "remove", "2", "--dry-run", "--json"]);
@@ -363,13 +303,13 @@ fn a_wiped_disk_rejoins_as_a_new_one_and_a_removed_node_does_not() {
     let ids: Vec<Value> =
         dev.cluster()["nodes"].as_array().unwrap().iter().map(|n| n["id"].clone()).collect();
     assert_eq!(ids, [1, 3, 4, 5], "it is off the list");
-    until("the rest is healthy", PATIENCE, || status(&dev).0 == 0);
+    dev.wait_whole();
     fails(&dev.run(&["node", "drain", "2"]), 1, &["no node 2"]);
 
     let back = dev.run(&["node", "--config", &config]);
     exits(&back, 7);
     assert!(errors(&back).contains("was removed from the cluster"), "{}", errors(&back));
-    until("the cluster is healthy", PATIENCE, || status(&dev).0 == 0);
+    dev.wait_whole();
     let received = dev.run(&["recv", "a", "-n", "20", "--timeout", "40s", "--json"]);
     ok(&received);
     // After the next removal three nodes are left. From then on a removal must be forced.
@@ -382,8 +322,7 @@ fn a_wiped_disk_rejoins_as_a_new_one_and_a_removed_node_does_not() {
 fn nodes_without_replicas_serve_clients_for_the_others() {
     let roles = ["--roles", "4=ingress,router", "--roles", "5=ingress"];
     let dev = Dev::up_with(5, &roles);
-    let (code, report) = status(&dev);
-    assert_eq!(code, 0, "{report}");
+    let report = dev.wait_whole();
     for shard in report["shards"].as_array().unwrap() {
         assert_eq!(numbers(&shard["replicas"]), [1, 2, 3]);
     }
@@ -399,6 +338,8 @@ fn nodes_without_replicas_serve_clients_for_the_others() {
 fn a_shard_recovers_from_one_replica_after_losing_two_of_three_disks() {
     let dev = Dev::up_with(3, &[]);
     ok(&dev.run(&["send", "kept", "x", "--count", "50"]));
+    // A majority has acknowledged them, and node 1 need not have been part of it.
+    until("node 1 has all messages", PATIENCE, || metric(&dev, 1, "swarmmq_queue_depth") == 50.0);
     for node in [2, 3] {
         ok(&dev.run(&["dev", "kill", &node.to_string()]));
         fs::remove_dir_all(dev.node_of(node, "data")).unwrap();
@@ -413,7 +354,7 @@ fn a_shard_recovers_from_one_replica_after_losing_two_of_three_disks() {
         "{plan}"
     );
     fails(&dev.run(&recover), 1, &["not a terminal", "nothing was changed"]);
-    assert_eq!(status(&dev).0, 11, "a plan and a refusal change nothing");
+    dev.wait_status("a plan and a refusal change nothing", |code, _| code == 11);
 
     let recovered = dev.run(&[&recover[..], &["--yes", "--json"]].concat());
     ok(&recovered);

@@ -3,7 +3,6 @@
 
 use std::{
     fs::{self, File},
-    net::TcpListener,
     path::PathBuf,
     process::Stdio,
     time::Duration,
@@ -12,7 +11,10 @@ use std::{
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::cluster::{self, Dev, Running, get, ok, signal, until};
+use crate::{
+    cluster::{self, Dev, Running, get, ok, signal, until},
+    machine::free_address,
+};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -26,8 +28,7 @@ struct Node<'a> {
 
 impl<'a> Node<'a> {
     fn new(dev: &'a Dev, name: &'a str, id: u16, keys: &str, seeds: &[&str]) -> Self {
-        let free = [0; 3].map(|_| TcpListener::bind("127.0.0.1:0").unwrap());
-        let [client, admin, peer] = free.map(|listener| listener.local_addr().unwrap().to_string());
+        let [client, admin, peer] = [(); 3].map(|()| free_address());
         fs::create_dir_all(dev.path(name)).unwrap();
         let ca = dev.directory().join("ca.pem");
         // If the cluster of `dev` uses TLS, this node does too, with a certificate of the same
@@ -111,7 +112,7 @@ const KEYS_OF_DEV: &str = "../.swarmmq/node.keyring";
 #[test]
 fn an_empty_disk_reports_that_it_waits_for_seeds_and_can_be_stopped() {
     let dev = with_keys();
-    let closed_port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let closed_port = free_address();
     let node = Node::new(&dev, "two", 2, KEYS, &[&closed_port]);
     let process = node.start();
     until("the reason", PATIENCE, || node.readiness().contains("refused"));

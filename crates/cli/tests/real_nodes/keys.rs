@@ -1,30 +1,18 @@
 //! Payload keys and shared node secrets as operators use them: rotation under load, export,
 //! retirement, and missing keys.
 
-use std::{
-    fs,
-    io::{BufRead, BufReader, Read},
-    os::unix::fs::PermissionsExt,
-    process::Stdio,
-    time::Duration,
-};
+use std::{fs, io::Read, os::unix::fs::PermissionsExt, process::Stdio, time::Duration};
 
 use serde_json::{Value, json};
 
 use crate::cluster::{
-    Dev, Running, column, errors, exits, fails, fails_as_json, get, last, lines, ok, until,
+    Dev, Running, column, errors, exits, fails, fails_as_json, last, lines, metric, ok, until,
 };
 
 const SOON: Duration = Duration::from_secs(60);
 
 fn encrypting_key(dev: &Dev) -> Value {
     last(&dev.run(&["keys", "ls", "--json"]))["encrypts"].clone()
-}
-
-/// The numbers of acknowledged and delivered messages in a progress line.
-fn progress(line: &str) -> Option<(u64, u64)> {
-    let number = |before: &str| line.split(before).next()?.rsplit(' ').next()?.parse().ok();
-    Some((number(" acknowledged")?, number(" delivered")?))
 }
 
 #[test]
@@ -34,31 +22,8 @@ fn rotating_and_retiring_keys_under_load_loses_nothing() {
     fs::copy(dev.directory().join("client.keyring"), &old).unwrap();
     // Consumed messages stay, so that the test can peek at them.
     ok(&dev.run(&["address", "create", "my.load", "--min-age", "1h"]));
-    let words = [
-        "bench",
-        "e2e",
-        "--address",
-        "my.load",
-        "--producers",
-        "2",
-        "--consumers",
-        "2",
-        "--size",
-        "64",
-    ];
-    let words = [&words[..], &["--rate", "1000", "--duration", "20", "--json"]].concat();
-    let command = &mut dev.command(&words);
-    let mut bench = Running(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
-    let mut stderr = BufReader::new(bench.0.stderr.take().unwrap()).lines().map(Result::unwrap);
-    let mut wait_for = |enough: &dyn Fn((u64, u64)) -> bool| {
-        loop {
-            let line = stderr.next().expect("the load continues");
-            if let Some(now) = progress(&line).filter(|now| enough(*now)) {
-                return now;
-            }
-        }
-    };
-    wait_for(&|(_, delivered)| delivered > 0);
+    let mut load = dev.load("--address my.load --producers 2 --consumers 2 --size 64 --rate 1000");
+    until("messages with the first key", SOON, || load.wait_progress().0 > 1000);
     for key in [2, 3] {
         let rotated = dev.run(&["keys", "rotate", "--activates-in", "2s", "--json"]);
         assert_eq!(last(&rotated)["id"], json!(key), "{}", errors(&rotated));
@@ -66,22 +31,15 @@ fn rotating_and_retiring_keys_under_load_loses_nothing() {
     }
     // From here on messages are encrypted with the second or third key. Once all earlier messages
     // are delivered, the first key is no longer needed.
-    let (acknowledged, _) = wait_for(&|_| true);
-    wait_for(&|(_, delivered)| delivered > acknowledged + 1000);
+    let (acknowledged, _) = load.wait_progress();
+    until("deliveries", SOON, || load.wait_progress().1 > acknowledged + 1000);
     let kept = dev.run(&["keys", "retire", "--id", "1"]);
     fails(&kept, 2, &["key 1", "--older-than", "--force"]);
     ok(&dev.run(&["keys", "retire", "--id", "1", "--force"]));
 
-    let rest: Vec<String> = stderr.collect();
-    let mut output = String::new();
-    bench.0.stdout.take().unwrap().read_to_string(&mut output).unwrap();
-    assert_eq!(bench.code(), Some(0), "{output}{rest:?}");
-    let report: Value = serde_json::from_str(&output).unwrap();
-    for field in ["lost", "duplicated", "out_of_order", "undecryptable", "unknown", "failed"] {
-        assert_eq!(report[field], json!(0), "{field} in {report}");
-    }
-    assert_eq!(report["published"], json!(20_000));
-    assert_eq!(report["delivered"], json!(20_000));
+    // Clients reload their keyring every second.
+    load.wait_progress();
+    let report = load.finish();
 
     // Each keyring decrypts the messages of its keys. Together they decrypt everything, and each
     // has a share.
@@ -97,7 +55,7 @@ fn rotating_and_retiring_keys_under_load_loses_nothing() {
         assert!(errors(output).contains(word), "{}", errors(output));
         assert!(opened(output) > 1000, "{}", opened(output));
     }
-    assert_eq!(opened(&first) + opened(&others), 20_000);
+    assert_eq!(opened(&first) + opened(&others), report["published"]);
 }
 
 #[test]
@@ -259,13 +217,6 @@ fn keyrings_change_atomically_and_refuse_steps_that_would_lose_messages() {
     fails_as_json(&missing, 2, "usage", &["nowhere"]);
 }
 
-fn metric(dev: &Dev, node: u16, name: &str) -> f64 {
-    let text = get(&dev.node_of(node, "admin"), "/metrics").1;
-    text.lines()
-        .find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
-        .expect("it is always there")
-}
-
 #[test]
 #[ignore = "long"]
 fn rotating_all_shared_secrets_under_load_loses_nothing() {
@@ -283,8 +234,7 @@ fn rotating_all_shared_secrets_under_load_loses_nothing() {
         "--out",
         "till",
     ]));
-    let bench = ["bench", "e2e", "--rate", "300", "--duration", "20s", "--json"];
-    let bench = dev.command(&bench).stdout(Stdio::piped()).spawn().unwrap();
+    let load = dev.load("--rate 300");
     let file = ".swarmmq/node.keyring";
     let of_all = |name: &str, value: f64| {
         until(name, SOON, || (1..=3).all(|node| metric(&dev, node, name) == value));
@@ -321,9 +271,7 @@ fn rotating_all_shared_secrets_under_load_loses_nothing() {
     // Restarting a node closes its links. The new ones use the remaining keys.
     ok(&dev.run(&["dev", "stop", "2"]));
     ok(&dev.run(&["dev", "start", "2"]));
-    let verdict = last(&bench.wait_with_output().unwrap());
-    assert_eq!((&verdict["lost"], &verdict["duplicated"]), (&json!(0), &json!(0)), "{verdict}");
-    assert_eq!((&verdict["failed"], &verdict["unknown"]), (&json!(0), &json!(0)), "{verdict}");
+    load.finish();
     let with = |keyring: &str| dev.run(&["send", "shop", "late", "--keyring", keyring]);
     fails(&with(old.to_str().unwrap()), 4, &["this token"]);
     fails(&with("till"), 4, &["this token"]);

@@ -3,8 +3,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::TcpListener,
-    path::{Path, PathBuf},
     time::{Duration, Instant},
 };
 
@@ -14,53 +12,20 @@ use swarmmq_protocol::{
     id::Address,
     time::WallTime,
 };
-use swarmmq_seal::{ClientKeyring, Trust};
+use swarmmq_seal::ClientKeyring;
+
+use crate::cluster::Dev;
 
 struct Node {
-    _directory: tempfile::TempDir,
+    _dev: Dev,
     keyring: ClientKeyring,
     client: String,
 }
 
-fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
-}
-
-fn write(path: &Path, text: &str) -> PathBuf {
-    std::fs::write(path, text).unwrap();
-    path.to_owned()
-}
-
-/// Starts a node on a thread of this process. It ends with the process.
 fn start() -> Node {
-    let directory = tempfile::tempdir().unwrap();
-    let mut seed = 1u64;
-    let mut random = |bytes: &mut [u8]| {
-        for byte in bytes {
-            seed = seed
-                .wrapping_mul(6_364_136_223_846_793_005)
-                .wrapping_add(1_442_695_040_888_963_407);
-            *byte = (seed >> 56) as u8;
-        }
-    };
-    let keyring = ClientKeyring::generate(WallTime(1), &mut random).unwrap();
-    let keyring = keyring.with_trust(Trust::InsecurePlaintext).unwrap();
-    write(&directory.path().join("node.keyring"), &keyring.to_node_text(&mut random).unwrap());
-    let client = format!("127.0.0.1:{}", free_port());
-    let admin = format!("127.0.0.1:{}", free_port());
-    let peer = format!("127.0.0.1:{}", free_port());
-    let config = write(
-        &directory.path().join("node.toml"),
-        &format!(
-            "[node]\nid = 1\ndata = \"data\"\nkeyring = \"node.keyring\"\n[listen]\ninsecure_plaintext = true\nclient = \"{client}\"\nadmin = \"{admin}\"\npeer = \"{peer}\"\ngossip = \"{peer}\"\n"
-        ),
-    );
-    swarmmq_server::init(&config, swarmmq_server::NewCluster::default()).unwrap();
-    std::thread::Builder::new()
-        .name("node".into())
-        .spawn(move || swarmmq_server::run(&config, None).unwrap())
-        .unwrap();
-    Node { _directory: directory, keyring, client }
+    let dev = Dev::up_in_plain_text();
+    let keyring = ClientKeyring::load(&dev.directory().join("client.keyring")).unwrap();
+    Node { keyring, client: dev.node("client"), _dev: dev }
 }
 
 async fn connect(node: &Node) -> SwarmMq {

@@ -3,8 +3,15 @@
 
 use std::{
     cell::Cell,
-    sync::{Condvar, Mutex, PoisonError},
+    net::TcpStream,
+    sync::{
+        Condvar, Mutex, PoisonError,
+        atomic::{AtomicU32, Ordering},
+    },
+    time::Duration,
 };
+
+use rustix::event::{Timespec, poll};
 
 /// Nodes of all tests that run at the same time. Five processes are enough for a small machine.
 const NODES_MAX: u16 = 5;
@@ -57,4 +64,24 @@ impl Drop for Reservation {
             CHANGED.notify_all();
         }
     }
+}
+
+/// Pause between two looks at a condition. Without it, looking takes a processor from the nodes.
+pub const POLL_PAUSE: Duration = Duration::from_millis(20);
+
+/// Lets time pass: the length of a fault, or [`POLL_PAUSE`]. All else waits for a condition.
+pub fn pause(time: Duration) {
+    let time = Timespec { tv_sec: time.as_secs() as i64, tv_nsec: time.subsec_nanos().into() };
+    assert_eq!(poll(&mut [], Some(&time)).unwrap(), 0);
+}
+
+/// A loopback address that no other test gets. Its port is below those of `dev up` and of outgoing
+/// connections, so it stays free while its node is down.
+pub fn free_address() -> String {
+    static TAKEN: AtomicU32 = AtomicU32::new(0);
+    let first = 10_000 + std::process::id() % 18 * 500;
+    let mut addresses =
+        (0..500).map(|_| format!("127.0.0.1:{}", first + TAKEN.fetch_add(1, Ordering::Relaxed)));
+    // Not by listening: a child that another test starts just then would hold the port.
+    addresses.find(|address| TcpStream::connect(address).is_err()).expect("a free port")
 }

@@ -2,8 +2,8 @@
 //!
 //! They are one program, because linking each file on its own took longer than most of its tests.
 //! `cluster` starts and ends the nodes, and `machine` limits how many run at once. `nodes` gives
-//! each of them its own directory and checks the load. `chaos_run` measures the tests of `cargo x
-//! chaos`.
+//! each of them its own directory, and `load` checks messages. `chaos_run` measures the tests of
+//! `cargo x chaos`.
 
 #![allow(clippy::too_many_lines, reason = "a test tells a whole story")]
 
@@ -13,6 +13,7 @@ mod attack_network;
 mod attacker;
 mod backup;
 mod bad_input;
+mod bench;
 mod canary;
 mod chaos_disks;
 mod chaos_processes;

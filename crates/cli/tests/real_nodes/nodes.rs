@@ -1,23 +1,23 @@
-//! A cluster of several real nodes with separate directories, and checked load through all of them.
+//! A cluster of several real nodes with separate directories.
 //!
 //! The nodes are not created with `dev up`. These tests put them on separate disks, run them under
 //! other programs, and end them in every possible way.
 
 use std::{
     fs::{self, File},
-    io::{BufRead, BufReader},
-    net::TcpListener,
     path::PathBuf,
-    process::{Child, Command, Stdio},
-    sync::{Arc, Mutex},
-    thread::JoinHandle,
+    process::{Command, Stdio},
     time::{Duration, Instant},
 };
 
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::cluster::{self, Dev, Running, SWARMMQ, ok, read_lines, signal, until};
+use crate::{
+    cluster::{self, Dev, Running, SWARMMQ, is_whole, ok, print_log, read_lines, signal, until},
+    load::Load,
+    machine::{POLL_PAUSE, free_address, pause},
+};
 
 /// Time limit for anything that a cluster does by itself.
 pub const PATIENCE: Duration = Duration::from_secs(60);
@@ -88,10 +88,8 @@ impl Nodes {
         let mut dev = Dev::nothing();
         dev.reserve(count);
         ok(&dev.run(&["keys", "generate", "--out", "keys", "--insecure-plaintext"]));
-        // All listeners are open at once, so that no port is assigned twice.
-        let free: Vec<_> =
-            (0..3 * count).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
-        let port = |n: u16| free[usize::from(n)].local_addr().unwrap().to_string();
+        let free: Vec<String> = (0..3 * count).map(|_| free_address()).collect();
+        let port = |n: u16| free[usize::from(n)].clone();
         let first_peer = port(1);
         let mut members = Vec::new();
         for id in 1..=count {
@@ -108,7 +106,7 @@ impl Nodes {
             fs::write(folder.join("node.toml"), text).unwrap();
             members.push(Member { id, client, admin, data, folder, process: None });
         }
-        drop(free);
+
         let mut nodes = Self { members, dev };
         let config = nodes.members[0].folder.join("node.toml");
         ok(&nodes.dev.run(&["init", "--open-join", "--config", config.to_str().unwrap()]));
@@ -175,6 +173,11 @@ impl Nodes {
         command
     }
 
+    /// Starts a load with these options through the nodes `servers`.
+    pub fn load(&self, servers: &[usize], options: &str) -> Load {
+        Load::start(&mut self.command(servers, &Load::words(options)))
+    }
+
     /// The positions of all nodes.
     pub fn all(&self) -> Vec<usize> {
         (0..self.members.len()).collect()
@@ -196,11 +199,8 @@ impl Nodes {
                 if is_whole(&status) && nodes == self.members.len() && is_replicated(&status) {
                     break;
                 }
-                if began.elapsed() > PATIENCE {
-                    let logs: Vec<String> =
-                        self.members.iter().map(|node| tail(&node.log(), 15)).collect();
-                    panic!("not healthy within {PATIENCE:?}: {status}\n{}", logs.join("\n---\n"));
-                }
+                assert!(began.elapsed() < PATIENCE, "not healthy within {PATIENCE:?}: {status}");
+                pause(POLL_PAUSE);
             }
         }
     }
@@ -255,19 +255,6 @@ impl Nodes {
     }
 }
 
-/// Whether all nodes serve and nothing is wrong, except that nodes are slow. On a busy machine some
-/// are.
-fn is_whole(status: &Value) -> bool {
-    let all = |list: &Value, one: &dyn Fn(&Value) -> bool| {
-        list.as_array().is_some_and(|all| all.iter().all(one))
-    };
-    let is_there = |node: &Value| node["state"] == "alive" || node["state"] == "slow";
-    let is_slowness =
-        |problem: &Value| problem["what"].as_str().is_some_and(|what| what.ends_with(" is slow"));
-    status["healthy"] == true
-        || all(&status["nodes"], &is_there) && all(&status["problems"], &is_slowness)
-}
-
 fn is_replicated(status: &Value) -> bool {
     let shards = status["shards"].as_array().cloned().unwrap_or_default();
     let many = |shard: &Value, field: &str| shard[field].as_array().map_or(0, Vec::len);
@@ -275,133 +262,16 @@ fn is_replicated(status: &Value) -> bool {
         && shards.iter().all(|one| many(one, "replicas") >= 3 && many(one, "in_sync") >= 3)
 }
 
-fn tail(text: &str, lines: usize) -> String {
-    let all: Vec<&str> = text.lines().collect();
-    all[all.len().saturating_sub(lines)..].join("\n")
-}
-
-/// A load test that runs while faults happen.
-pub struct Load {
-    child: Child,
-    progress: Arc<Mutex<(u64, u64)>>,
-    reader: Option<JoinHandle<Vec<String>>>,
-    /// Prints the cluster status when no progress comes.
-    status: Command,
-}
-
-impl Load {
-    /// Starts `bench e2e` with these arguments through the nodes `servers`, and waits until
-    /// messages flow.
-    pub fn start(nodes: &Nodes, servers: &[usize], words: &[&str]) -> Self {
-        let words = [&["bench", "e2e"], words].concat();
-        let mut command = nodes.command(servers, &words);
-        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-        let progress = Arc::new(Mutex::new((0, 0)));
-        let lines = BufReader::new(child.stderr.take().unwrap()).lines();
-        let shared = Arc::clone(&progress);
-        let reader = std::thread::spawn(move || {
-            let mut log_lines = Vec::new();
-            for line in lines.map_while(Result::ok) {
-                if let Some(now) = counts(&line) {
-                    *shared.lock().unwrap() = now;
-                }
-                log_lines.push(line);
-            }
-            log_lines
-        });
-        let mut load = Self {
-            child,
-            progress,
-            reader: Some(reader),
-            status: nodes.command(&nodes.all(), &["status"]),
-        };
-        load.wait_progress();
-        load
-    }
-
-    /// Number of acknowledged and delivered messages, at most a second old.
-    pub fn progress(&self) -> (u64, u64) {
-        *self.progress.lock().unwrap()
-    }
-
-    /// Waits until more messages have been acknowledged and delivered.
-    pub fn wait_progress(&mut self) {
-        let before = self.progress();
-        let deadline = Instant::now() + PATIENCE;
-        loop {
-            let now = self.progress();
-            if now.0 > before.0 && now.1 > before.1 {
-                return;
-            }
-            if let Some(status) = self.child.try_wait().unwrap() {
-                panic!("the load ended with {status}: {:#?}", self.reader.take().unwrap().join());
-            }
-            if Instant::now() > deadline {
-                let status = self
-                    .status
-                    .output()
-                    .map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
-                let _gone = self.child.kill().is_err();
-                panic!(
-                    "nothing flows: {now:?}: {status:?}: {:#?}",
-                    self.reader.take().unwrap().join()
-                );
-            }
-            std::thread::yield_now();
-        }
-    }
-
-    /// Stops the load and returns its report. Asserts that no message was lost, duplicated, out of
-    /// order or left with an unknown outcome.
-    pub fn finish(self) -> Value {
-        signal(self.child.id() as i32, Signal::INT);
-        self.result()
-    }
-
-    /// Waits for the end of the load and returns its report, with the same checks as
-    /// [`Load::finish`].
-    pub fn result(mut self) -> Value {
-        let output = {
-            let stdout = self.child.stdout.take().unwrap();
-            let mut lines = BufReader::new(stdout).lines();
-            let line = lines.by_ref().map_while(Result::ok).last().unwrap_or_default();
-            (line, self.child.wait().unwrap())
-        };
-        let log_lines = self.reader.take().unwrap().join().unwrap();
-        let end: Vec<&String> = log_lines.iter().rev().take(8).collect();
-        let report: Value = serde_json::from_str(&output.0).unwrap_or_default();
-        for field in ["lost", "duplicated", "out_of_order", "unknown", "failed"] {
-            assert_eq!(report[field], 0, "{field} in {} ({}): {end:#?}", output.0, output.1);
-        }
-        assert_eq!(report["delivered"], report["acknowledged"], "{report}");
-        assert!(matches!(output.1.code(), Some(0 | 130)), "{}: {end:#?}", output.1);
-        report
-    }
-}
-
 impl Drop for Nodes {
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("{}", self.status(0));
+            self.members.iter().for_each(|node| print_log(&node.folder.join("log")));
+        }
         let Some(kept) = std::env::var_os("SWARMMQ_KEEP_HISTORY") else { return };
         let to = PathBuf::from(kept).join(std::thread::current().name().unwrap_or("test"));
         let copied =
             Command::new("cp").arg("-rT").args([self.members[0].data.join("journal"), to]).status();
         assert!(copied.is_ok_and(|status| status.success()) || std::thread::panicking());
     }
-}
-
-impl Drop for Load {
-    fn drop(&mut self) {
-        // The process may have ended by itself.
-        let _ended = self.child.kill().and_then(|()| self.child.wait().map(drop)).is_err();
-    }
-}
-
-/// The counts in a progress line such as "3 s: 12 acknowledged (+4), 12 delivered (+4)".
-fn counts(line: &str) -> Option<(u64, u64)> {
-    let words: Vec<&str> = line.split_whitespace().collect();
-    let before = |word: &str| {
-        let at = words.iter().position(|one| *one == word)?;
-        words.get(at.checked_sub(1)?)?.parse().ok()
-    };
-    Some((before("acknowledged")?, before("delivered")?))
 }

@@ -12,8 +12,12 @@ use std::{
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::cluster::{
-    self, Dev, Running, column, ended, errors, exits, fails, fails_as_json, last, lines, ok, signal,
+use crate::{
+    cluster::{
+        self, Dev, Running, column, ended, errors, exits, fails, fails_as_json, last, lines, ok,
+        signal,
+    },
+    machine::free_address,
 };
 
 /// Starts a consumer. Returns its process and its output.
@@ -395,8 +399,7 @@ fn sigterm_drains_the_node_and_clients_resume_after_its_restart() {
 fn a_node_can_be_initialized_started_and_stopped_without_dev_up() {
     let dev = Dev::nothing();
     ok(&dev.run(&["keys", "generate", "--out", "keys", "--insecure-plaintext"]));
-    let free = [0; 3].map(|_| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
-    let [client, admin, peer] = free.map(|listener| listener.local_addr().unwrap().to_string());
+    let [client, admin, peer] = [(); 3].map(|()| free_address());
     let text = format!(
         "[node]\nid = 7\ndata = \"data\"\nkeyring = \"keys/node.keyring\"\n[listen]\ninsecure_plaintext = true\nclient = \"{client}\"\nadmin = \"{admin}\"\npeer = \"{peer}\"\ngossip = \"{peer}\"\n"
     );

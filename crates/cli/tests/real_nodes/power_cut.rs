@@ -5,19 +5,15 @@
 //! nothing reaches the disk, and unsynced data is lost as in a power failure. This needs root, a
 //! loop device and xfsprogs. Without them the test prints that it was skipped.
 
-use std::{
-    fs,
-    io::{BufRead, BufReader, Write},
-    path::PathBuf,
-    process::Stdio,
-    time::Duration,
-};
+use std::{fs, io::Write, path::PathBuf, time::Duration};
 
 use rustix::process::Signal;
 
 use crate::{
-    cluster::{Dev, Running, last, ok, signal, until},
+    cluster::{Dev, Running, ok, signal, until},
     disk::Disk,
+    load::Load,
+    machine::free_address,
 };
 
 /// Number of power cuts.
@@ -38,11 +34,7 @@ impl Node {
         let mut dev = Dev::nothing();
         dev.reserve(1);
         ok(&dev.run(&["keys", "generate", "--out", "keys", "--insecure-plaintext"]));
-        // The node starts again and again. On 127.0.0.1 a connection of another test could take its
-        // port in between.
-        let [_, _, high, low] = std::process::id().to_be_bytes();
-        let [client, peer, admin] =
-            [7420, 7421, 7423].map(|port| format!("127.{}.{low}.1:{port}", 192 + high % 60));
+        let [client, peer, admin] = [(); 3].map(|()| free_address());
         let text = format!(
             "[node]\nid = 1\ndata = {data:?}\nkeyring = \"keys/node.keyring\"\n[listen]\ninsecure_plaintext = true\nclient = \"{client}\"\nadmin = \"{admin}\"\npeer = \"{peer}\"\ngossip = \"{peer}\"\n"
         );
@@ -100,57 +92,20 @@ fn what_was_acknowledged_survives_power_cuts_under_load() {
     disk.bring_back();
     node.start();
 
-    let words = [
-        "bench",
-        "e2e",
-        "--producers",
-        "2",
-        "--consumers",
-        "2",
-        "--rate",
-        "3000",
-        "--duration",
-        "20",
-    ];
-    let words = node.with(&words);
-    let mut bench =
-        node.dev.command(&words).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    let lines = BufReader::new(bench.stderr.take().unwrap()).lines();
-    let (sender, progress) = std::sync::mpsc::channel();
-    let reader = std::thread::spawn(move || {
-        lines.map_while(Result::ok).for_each(|line| sender.send(line).unwrap());
-    });
+    let words = node.with(&Load::words("--producers 2 --consumers 2 --rate 3000"));
+    let mut load = Load::start(&mut node.dev.command(&words));
     for _ in 0..CUTS {
         // The power fails under load. A node that lost acknowledged messages would refuse all later
         // ones. The next progress line may describe the time before the last cut, so skip it.
-        while progress.try_recv().is_ok() {}
-        progress.recv_timeout(PATIENCE).unwrap();
-        until("more is acknowledged", PATIENCE, || {
-            let line = progress.recv_timeout(PATIENCE).unwrap();
-            assert!(line.contains("acknowledged"), "{line}");
-            !line.contains("acknowledged (+0)")
-        });
+        load.wait_progress();
+        load.wait_progress();
         disk.cut_power();
         until("the node notices that its log stopped", PATIENCE, || node.status() == Some(11));
         node.kill();
         disk.bring_back();
         node.start();
     }
-    let output = bench.wait_with_output().unwrap();
-    reader.join().unwrap();
-    let stderr: Vec<_> = progress.try_iter().collect();
-    assert_eq!(
-        output.status.code(),
-        Some(0),
-        "{:?}\n{stderr:#?}",
-        String::from_utf8_lossy(&output.stdout)
-    );
-    let report = last(&output);
-    for field in ["lost", "duplicated", "out_of_order", "unknown", "failed"] {
-        assert_eq!(report[field], 0, "{field} in {report}");
-    }
-    assert_eq!(report["published"], 60_000, "{report}");
-    assert_eq!(report["delivered"], report["acknowledged"]);
+    load.finish();
     node.kill();
     disk.bring_back();
 }

@@ -3,16 +3,17 @@
 
 use std::{
     fs::{self, File},
-    io::Read,
     path::PathBuf,
     process::{Command, Output, Stdio},
     time::{Duration, Instant},
 };
 
 use rustix::process::Signal;
-use serde_json::Value;
 
-use crate::cluster::{Dev, Running, SWARMMQ, fails, figures, get, last, ok, signal, until};
+use crate::{
+    cluster::{Dev, Running, SWARMMQ, fails, figures, get, is_whole, last, ok, signal, until},
+    load::Load,
+};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -101,6 +102,12 @@ impl Machines {
         self.shell(&format!(". all/operator/env.sh && {SWARMMQ} {line}")).output().unwrap()
     }
 
+    fn wait_whole(&self) {
+        until("all nodes and replicas", PATIENCE, || {
+            is_whole(&last(&self.operate("status --json")))
+        });
+    }
+
     fn readiness(&self, node: u16) -> String {
         let admin = format!("{}:7423", self.host(node));
         until("the admin port", PATIENCE, || std::net::TcpStream::connect(&admin).is_ok());
@@ -137,8 +144,8 @@ fn copied_directories_are_a_cluster_and_a_lost_disk_is_no_first_start() {
     });
     assert_eq!(machines.cluster_of(1), None);
     let _three = machines.start(3);
-    let is_healthy = || machines.operate("status --json").status.success();
-    until("a healthy cluster", PATIENCE, is_healthy);
+
+    machines.wait_whole();
     ok(&machines.operate("send shop.orders hello"));
     assert_eq!(last(&machines.operate("recv shop.orders -n 1 --json"))["body"], "hello");
     let cluster = machines.cluster_of(1);
@@ -152,7 +159,7 @@ fn copied_directories_are_a_cluster_and_a_lost_disk_is_no_first_start() {
     let _one = machines.start(1);
     until("node 1 in the same cluster", PATIENCE, || machines.cluster_of(1).is_some());
     assert_eq!(machines.cluster_of(1), cluster);
-    until("a healthy cluster", PATIENCE, is_healthy);
+    machines.wait_whole();
 
     let hosts = format!("cluster add --hosts {} --out all --data data --json", machines.host(4));
     assert_eq!(last(&machines.operate(&hosts))["nodes"][0]["id"], 4);
@@ -176,14 +183,13 @@ fn clients_and_nodes_follow_a_name_to_another_address() {
         );
     }
     let [one, two, three] = [1, 2, 3].map(|node| machines.start(node));
-    ok(&machines.operate("status --wait healthy --timeout 60s"));
+    machines.wait_whole();
 
     // A client that knows one name only goes on when that node dies, and when its name moves.
-    let bench = format!(
-        ". all/operator/env.sh && {SWARMMQ} bench e2e --json --servers node-1.test:7420 --rate 200 --duration 12"
+    let words = Load::words("--json --servers node-1.test:7420 --rate 200").join(" ");
+    let load = Load::start(
+        &mut machines.shell(&format!(". all/operator/env.sh && exec {SWARMMQ} {words}")),
     );
-    let mut load = Running(machines.shell(&bench).stdout(Stdio::piped()).spawn().unwrap());
-    until("the load", PATIENCE, || machines.operate("address ls --json").stdout.len() > 40);
     signal(one.pid(), Signal::KILL);
     one.code();
     machines.moves(1, 101);
@@ -195,23 +201,17 @@ fn clients_and_nodes_follow_a_name_to_another_address() {
         starts.len() > 2 && starts[2].matches("peer connected").count() == 2
     });
     assert!(moved.elapsed() < Duration::from_secs(5), "{:?}", moved.elapsed());
-    ok(&machines.operate("status --wait healthy --timeout 60s"));
+    machines.wait_whole();
     signal(two.pid(), Signal::KILL);
     two.code();
     machines.moves(2, 102);
     let _two = machines.start(2);
-    ok(&machines.operate("status --wait healthy --timeout 60s"));
+    machines.wait_whole();
     drop(three);
     // Only the moved nodes are left: they find each other, and the client finds them.
     ok(&machines.operate("send names.moved hello"));
 
-    let mut printed = String::new();
-    load.0.stdout.take().unwrap().read_to_string(&mut printed).unwrap();
-    let result: Value = serde_json::from_str(printed.lines().last().unwrap_or_default()).unwrap();
-    assert_eq!(
-        (load.code(), &result["lost"], &result["duplicated"]),
-        (Some(0), &0.into(), &0.into())
-    );
+    let result = load.finish();
     let gap = result["longest_publish_gap_ms"].as_f64().unwrap();
     figures(format_args!(
         "two of three nodes killed and moved to other addresses: longest gap {gap} ms"

@@ -9,11 +9,10 @@ use std::{
 
 use crate::{
     cluster::{self, ok, until},
-    nodes::{Load, Nodes, PATIENCE},
+    nodes::{Nodes, PATIENCE},
 };
 
-const WORDS: &[&str] =
-    &["--order", "key", "--producers", "2", "--rate", "200", "--duration", "300"];
+const LOAD: &str = "--order key --producers 2 --rate 200";
 
 fn identity(data: &Path) -> String {
     fs::read_to_string(data.join("identity.toml")).unwrap()
@@ -58,7 +57,7 @@ fn ruin(file: &Path) {
 fn a_damaged_log_is_repaired_from_other_replicas_and_keeps_its_incarnation() {
     const MIB: usize = 1 << 20;
     let mut nodes = Nodes::up(3);
-    let mut load = Load::start(&nodes, &[1, 2], WORDS);
+    let load = nodes.load(&[1, 2], LOAD);
     let data = nodes.members[0].data.clone();
     let segment = data.join("log/00000001.seg");
     until("there is some log", PATIENCE, || {
@@ -72,7 +71,6 @@ fn a_damaged_log_is_repaired_from_other_replicas_and_keeps_its_incarnation() {
     let before = identity(&data);
     nodes.start(0);
     nodes.wait_healthy();
-    load.wait_progress();
     load.finish();
     assert!(nodes.members[0].log().contains("the log is damaged"), "{}", nodes.members[0].log());
     assert!(aside(&data, "log.corrupt-").is_empty());
@@ -88,7 +86,7 @@ fn a_damaged_log_is_repaired_from_other_replicas_and_keeps_its_incarnation() {
 #[ignore = "long"]
 fn a_node_with_a_ruined_log_rejoins_as_a_new_disk() {
     let mut nodes = Nodes::up(3);
-    let mut load = Load::start(&nodes, &[1, 2], WORDS);
+    let load = nodes.load(&[1, 2], LOAD);
     // The founder: its only seed is itself, so it must find the others through its known peers.
     nodes.kill(0);
     let data = nodes.members[0].data.clone();
@@ -98,7 +96,6 @@ fn a_node_with_a_ruined_log_rejoins_as_a_new_disk() {
     let before = identity(&data);
     nodes.start(0);
     nodes.wait_healthy();
-    load.wait_progress();
     load.finish();
     let log = nodes.members[0].log();
     for words in ["the log is corrupt", "with a new disk identity", "log.corrupt-"] {
@@ -143,7 +140,7 @@ fn a_ruined_log_is_left_unchanged_until_a_member_answers() {
 #[test]
 fn a_disk_restored_to_an_older_state_rejoins_as_a_new_one() {
     let mut nodes = Nodes::up(3);
-    let mut load = Load::start(&nodes, &[0, 1], WORDS);
+    let mut load = nodes.load(&[0, 1], LOAD);
     nodes.stop(2);
     let data = nodes.members[2].data.clone();
     let copy = data.with_file_name("copy");
@@ -158,7 +155,6 @@ fn a_disk_restored_to_an_older_state_rejoins_as_a_new_one() {
     nodes.start(2);
     until("it notices", PATIENCE, || !aside(&data, "log.lost-").is_empty());
     nodes.wait_healthy();
-    load.wait_progress();
     load.finish();
     assert!(nodes.members[2].runs(), "{}", nodes.members[2].log());
     assert!(nodes.members[2].log().contains("the log is missing"));

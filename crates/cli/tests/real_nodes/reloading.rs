@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path, time::Duration};
 
-use crate::cluster::{Dev, last, ok, until};
+use crate::cluster::{Dev, last, until};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -37,6 +37,6 @@ fn log_level_limits_and_advertised_addresses_change_without_a_restart() {
     });
 
     set("");
-    ok(&dev.run(&["status", "--wait", "healthy", "--timeout", "30s"]));
+    dev.wait_whole();
     assert_eq!(log().matches(" listening ").count(), 1);
 }

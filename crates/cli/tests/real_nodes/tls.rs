@@ -143,8 +143,7 @@ fn a_node_starts_only_with_its_own_certificate() {
 #[test]
 fn replacing_certificates_under_load_loses_nothing() {
     let dev = Dev::up_with(3, &[]);
-    let bench = ["bench", "e2e", "--rate", "300", "--duration", "8s", "--json"];
-    let bench = dev.command(&bench).stdout(Stdio::piped()).spawn().unwrap();
+    let load = dev.load("--rate 300");
     let files: Vec<String> =
         (1..=3).map(|node| format!("{}/node-{node}/node.pem", dev.directory().display())).collect();
     let shown =
@@ -168,9 +167,7 @@ fn replacing_certificates_under_load_loses_nothing() {
     // Restarting a node closes its links. The new ones use the new certificates.
     ok(&dev.run(&["dev", "stop", "2"]));
     ok(&dev.run(&["dev", "start", "2"]));
-    let output = bench.wait_with_output().unwrap();
-    let verdict = last(&output);
-    assert_eq!((&verdict["lost"], &verdict["duplicated"]), (&json!(0), &json!(0)), "{verdict}");
+    load.finish();
 
     // An unusable file is reported and changes nothing.
     let good = fs::read(&files[0]).unwrap();
@@ -181,8 +178,9 @@ fn replacing_certificates_under_load_loses_nothing() {
     });
     ok(&dev.run(&["send", "a", "still there", "--servers", &dev.node("client")]));
     assert_eq!(get(&dev.node("admin"), "/readyz").1, "ready\n");
-    fs::write(&files[0], good).unwrap();
+
     let reloads = metric(&dev, 1, "swarmmq_tls_reloads_total{result=\"ok\"}");
+    fs::write(&files[0], good).unwrap();
     until("the good one", PATIENCE, || {
         metric(&dev, 1, "swarmmq_tls_reloads_total{result=\"ok\"}") > reloads
     });

@@ -1,10 +1,8 @@
 //! Replacing the program of all nodes under load, and going back.
 
-use std::{fs, process::Stdio};
+use std::fs;
 
-use serde_json::Value;
-
-use crate::cluster::{Dev, Running, SWARMMQ, fails, figures, last, ok};
+use crate::cluster::{Dev, SWARMMQ, fails, figures, last, ok};
 
 /// The program that a node runs.
 fn program_of(dev: &Dev, node: u16) -> String {
@@ -19,9 +17,7 @@ fn five_nodes_are_replaced_and_go_back_under_load() {
     let next = dev.path("next/swarmmq");
     fs::create_dir(dev.path("next")).unwrap();
     fs::copy(SWARMMQ, &next).unwrap();
-    let load = ["bench", "e2e", "--json", "--rate", "1000", "--duration", "60"];
-    let mut load =
-        Running(dev.command(&load).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap());
+    let load = dev.load("--rate 1000");
     let mut command = dev.command(&[]);
     let upgraded = std::process::Command::new(&next)
         .args(["upgrade", "start", "--json"])
@@ -37,11 +33,7 @@ fn five_nodes_are_replaced_and_go_back_under_load() {
     ok(&command.output().unwrap());
     assert!((1..=5).all(|node| program_of(&dev, node) != next));
 
-    let mut printed = String::new();
-    std::io::Read::read_to_string(&mut load.0.stdout.take().unwrap(), &mut printed).unwrap();
-    assert_eq!(load.code(), Some(0), "{printed}");
-    let result: Value = serde_json::from_str(printed.lines().last().unwrap()).unwrap();
-    assert_eq!((&result["lost"], &result["duplicated"]), (&0.into(), &0.into()), "{result}");
+    let result = load.finish();
     figures(format_args!(
         "ten restarts at 1,000 msg/s: longest gap {} ms for publishes, {} ms for deliveries",
         result["longest_publish_gap_ms"], result["longest_delivery_gap_ms"]
