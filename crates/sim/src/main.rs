@@ -176,6 +176,8 @@ struct Score {
     faults: BTreeMap<Fault, u64>,
     margins: BTreeMap<&'static str, u64>,
     virtual_seconds: f64,
+    /// Of all steps of all seeds. A change that only renames or moves code leaves it as it is.
+    trace_hash: u64,
     /// Processor time of the runs that count for the speed.
     busy: Duration,
 }
@@ -200,6 +202,7 @@ impl Score {
             *of_all = (*longest).max(*of_all);
         }
         self.virtual_seconds += outcome.seconds;
+        self.trace_hash = self.trace_hash.rotate_left(1) ^ outcome.trace_hash;
     }
 
     fn verdict(&mut self, good: bool) {
@@ -241,6 +244,7 @@ impl Score {
             elapsed.as_secs_f64(),
             self.virtual_seconds / self.busy.as_secs_f64().max(0.001)
         );
+        println!("trace hash of all seeds: {:016x}", self.trace_hash);
     }
 }
 
