@@ -49,9 +49,9 @@ const PULLS_MAX: usize = 16;
 const RETRY_PAUSE: Duration = Duration::from_millis(25);
 /// Time without a response after which a message is sent again in a failover. Its id prevents
 /// duplicates.
-const ANSWER_TIME_MAX: Duration = Duration::from_millis(500);
+const RESPONSE_TIME_MAX: Duration = Duration::from_millis(500);
 /// The same without a failover: long enough for a full queue.
-const ANSWER_TIME_MAX_QUIET: Duration = Duration::from_secs(30);
+const RESPONSE_TIME_MAX_QUIET: Duration = Duration::from_secs(30);
 
 /// A cluster of three servers.
 pub(crate) struct Nats {
@@ -287,7 +287,7 @@ impl NatsConnector {
         servers.rotate_left(offset);
         servers.truncate(1);
         let mut context = jetstream::new(connect(&servers).await?);
-        context.set_timeout(if self.fails_over { ANSWER_TIME_MAX } else { ANSWER_TIME_MAX_QUIET });
+        context.set_timeout(if self.fails_over { RESPONSE_TIME_MAX } else { RESPONSE_TIME_MAX_QUIET });
         Ok(context)
     }
 }
@@ -321,7 +321,7 @@ impl Connector for NatsConnector {
 }
 
 /// A message and the result of publishing it.
-type Answer = (u32, Bytes, Result<(), PublishError>);
+type Response = (u32, Bytes, Result<(), PublishError>);
 
 /// A message to send.
 struct Waiting {
@@ -336,7 +336,7 @@ pub(crate) struct NatsProducer {
     subject: String,
     /// Number of this producer, if messages have ids, which make repetitions safe.
     ids: Option<u16>,
-    open: FuturesUnordered<Pin<Box<dyn Future<Output = Answer>>>>,
+    open: FuturesUnordered<Pin<Box<dyn Future<Output = Response>>>>,
     /// Messages to send again, and those after them.
     refused: BTreeMap<u32, Waiting>,
     /// Sequence of the refused message that is used as a probe.
@@ -355,24 +355,24 @@ impl NatsProducer {
     }
 
     /// Waits for the response together with the others.
-    fn await_answer(
+    fn await_response(
         &mut self,
         sequence: u32,
         body: Bytes,
         sent: Result<PublishAckFuture, PublishError>,
     ) {
         self.open.push(Box::pin(async move {
-            let answer = match sent {
+            let response = match sent {
                 Ok(sent) => sent.await.map(|_| ()),
                 Err(error) => Err(error),
             };
-            (sequence, body, answer)
+            (sequence, body, response)
         }));
     }
 
-    fn take(&mut self, (sequence, body, answer): Answer, sequences: &mut Vec<u32>) {
+    fn take(&mut self, (sequence, body, response): Response, sequences: &mut Vec<u32>) {
         let was_probe = self.probe.take_if(|probe| *probe == sequence).is_some();
-        match answer {
+        match response {
             Ok(()) => {
                 sequences.push(sequence);
                 if !self.refused.is_empty() && (was_probe || self.probe.is_none()) {
@@ -404,7 +404,7 @@ impl NatsProducer {
                 break;
             };
             self.retried += u64::from(waiting.was_sent);
-            self.await_answer(sequence, waiting.body, sent);
+            self.await_response(sequence, waiting.body, sent);
             if !all {
                 self.probe = Some(sequence);
                 break;
@@ -418,7 +418,7 @@ impl Producer for NatsProducer {
         if self.refused.is_empty() && self.probe.is_none() {
             let message = self.message(sequence, &body);
             let sent = self.context.send_publish(self.subject.clone(), message).await;
-            self.await_answer(sequence, body, sent);
+            self.await_response(sequence, body, sent);
         } else {
             // Keep the order of earlier messages.
             self.refused.insert(sequence, Waiting { body, was_sent: false });
@@ -437,10 +437,10 @@ impl Producer for NatsProducer {
             };
             tokio::select! {
                 biased;
-                Some(answer) = self.open.next() => {
-                    self.take(answer, sequences);
-                    while let Some(Some(answer)) = self.open.next().now_or_never() {
-                        self.take(answer, sequences);
+                Some(response) = self.open.next() => {
+                    self.take(response, sequences);
+                    while let Some(Some(response)) = self.open.next().now_or_never() {
+                        self.take(response, sequences);
                     }
                     if !sequences.is_empty() && self.retry_at.is_none_or(|at| at > Instant::now()) {
                         return Ok(());

@@ -290,9 +290,9 @@ impl Connection {
     }
 
     /// Calls a method and waits for its response.
-    async fn call(&mut self, method: Method, answer: (u16, u16)) -> Outcome<()> {
+    async fn call(&mut self, method: Method, response: (u16, u16)) -> Outcome<()> {
         method.put(&mut self.wire.out, CHANNEL);
-        self.await_done(answer).await
+        self.await_done(response).await
     }
 
     async fn await_done(&mut self, (class, number): (u16, u16)) -> Outcome<()> {

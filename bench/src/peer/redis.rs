@@ -298,7 +298,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_are_found_in_an_answer() {
+    fn entries_are_found_in_a_response() {
         let mut input = BytesMut::from(
             &b"*1\r\n*2\r\n$1\r\ns\r\n*2\r\n*2\r\n$3\r\n1-0\r\n*2\r\n$1\r\nb\r\n$2\r\nhi\r\n*2\r\n$3\r\n1-1\r\n*2\r\n$1\r\nb\r\n$0\r\n\r\n"[..],
         );

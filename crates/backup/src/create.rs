@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use futures_util::{StreamExt, stream};
-use swarmmq_client::{AdminAnswer, AdminRequest, Code, Error as ClientError, SwarmMq};
+use swarmmq_client::{AdminRequest, AdminResponse, Code, Error as ClientError, SwarmMq};
 use swarmmq_engine::shard::backup::{CopyError, Download, Image};
 use swarmmq_protocol::{
     export::{ExportPart, ExportRequest, ExportStep},
@@ -251,7 +251,7 @@ impl<'a> ShardCopy<'a> {
 
 async fn request(client: &SwarmMq, shard: ShardId, step: ExportStep) -> Result<ExportPart, Error> {
     match client.admin(AdminRequest::Export(ExportRequest { shard, step })).await {
-        Ok(Some(AdminAnswer::Export(part))) => Ok(part),
+        Ok(Some(AdminResponse::Export(part))) => Ok(part),
         Ok(_) => Err(Error::Leader(shard, CopyError::Malformed)),
         Err(error) => Err(Error::Cluster(shard, error)),
     }

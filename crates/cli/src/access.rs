@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use swarmmq_client::SwarmMq;
 use swarmmq_protocol::{
     access::{AccessRequest, PrincipalInfo, PrincipalName, Quota, QuotaChanges, ROOT, Rule, Rules},
-    admin::{AdminAnswer, AdminRequest},
+    admin::{AdminRequest, AdminResponse},
     id::NameError,
     limits::RULES_MAX,
 };
@@ -250,8 +250,8 @@ async fn carry_out(
 ) -> Outcomes<u8> {
     match plan {
         Plan::Make { name, request, certificate, out } => {
-            let answer = client.admin(AdminRequest::Access(request)).await?;
-            let Some(AdminAnswer::Generation(generation)) = answer else {
+            let response = client.admin(AdminRequest::Access(request)).await?;
+            let Some(AdminResponse::Generation(generation)) = response else {
                 return Err(unexpected());
             };
             let made = match certificate {
@@ -306,7 +306,7 @@ async fn carry_out(
 
 async fn list(client: &SwarmMq) -> Outcomes<Vec<PrincipalInfo>> {
     match client.admin(AdminRequest::Access(AccessRequest::List)).await? {
-        Some(AdminAnswer::Principals(principals)) => Ok(principals),
+        Some(AdminResponse::Principals(principals)) => Ok(principals),
         _ => Err(unexpected()),
     }
 }

@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde_json::json;
 use swarmmq_client::SwarmMq;
 use swarmmq_protocol::{
-    admin::{AddressInfo, AdminAnswer, AdminRequest, GroupInfo, Order, Settings},
+    admin::{AddressInfo, AdminRequest, AdminResponse, GroupInfo, Order, Settings},
     error::Code,
     group::Lifetime,
     id::Address,
@@ -154,7 +154,7 @@ pub(crate) fn unexpected() -> Failure {
 /// Sends a request whose response is a number of messages.
 pub(crate) async fn count(client: &SwarmMq, request: AdminRequest) -> Outcomes<u64> {
     match client.admin(request).await? {
-        Some(AdminAnswer::Count { messages }) => Ok(messages),
+        Some(AdminResponse::Count { messages }) => Ok(messages),
         _ => Err(unexpected()),
     }
 }
@@ -197,8 +197,8 @@ async fn check_settings(client: &SwarmMq, address: &Address, wanted: &Settings) 
     if *wanted == Settings::default() {
         return Ok(());
     }
-    let answer = client.admin(AdminRequest::AddressInfo { address: address.clone() }).await?;
-    let Some(AdminAnswer::Address(info)) = answer else { return Err(unexpected()) };
+    let response = client.admin(AdminRequest::AddressInfo { address: address.clone() }).await?;
+    let Some(AdminResponse::Address(info)) = response else { return Err(unexpected()) };
     let has = &info.settings;
     let differs = wanted.min_age.is_some() && wanted.min_age != has.min_age
         || wanted.attempts_max.is_some() && wanted.attempts_max != has.attempts_max
@@ -392,9 +392,9 @@ async fn sizes(client: &SwarmMq, addresses: Vec<Address>, sort: SortBy) -> Outco
             let client = client.clone();
             open.spawn(async move { client.admin(AdminRequest::AddressInfo { address }).await });
         }
-        while let Some(answer) = open.join_next().await {
-            let info = match answer.expect("no request task is cancelled") {
-                Ok(Some(AdminAnswer::Address(info))) => info,
+        while let Some(response) = open.join_next().await {
+            let info = match response.expect("no request task is cancelled") {
+                Ok(Some(AdminResponse::Address(info))) => info,
                 Err(swarmmq_client::Error::Failed { code: Code::NoSuchAddress, .. }) => continue,
                 Ok(_) => return Err(unexpected()),
                 Err(error) => return Err(error.into()),
@@ -450,8 +450,8 @@ async fn create(
 }
 
 async fn list(client: &SwarmMq, sort: Option<SortBy>, as_json: bool) -> Outcomes<()> {
-    let answer = client.admin(AdminRequest::AddressList).await?;
-    let Some(AdminAnswer::Addresses(addresses)) = answer else { return Err(unexpected()) };
+    let response = client.admin(AdminRequest::AddressList).await?;
+    let Some(AdminResponse::Addresses(addresses)) = response else { return Err(unexpected()) };
     if let Some(sort) = sort {
         let names = addresses.into_iter().map(|(address, _)| address).collect();
         show_sizes(sizes(client, names, sort).await?, as_json);
@@ -496,8 +496,8 @@ pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool
             create(&client, &address, *order, settings.settings(), as_json).await?;
         }
         (AddressCommand::Info { .. }, Some(address)) => {
-            let answer = client.admin(AdminRequest::AddressInfo { address }).await?;
-            let Some(AdminAnswer::Address(info)) = answer else { return Err(unexpected()) };
+            let response = client.admin(AdminRequest::AddressInfo { address }).await?;
+            let Some(AdminResponse::Address(info)) = response else { return Err(unexpected()) };
             if as_json {
                 print(&Info::from(&info));
             } else {

@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde_json::json;
 use swarmmq_client::{Error, SwarmMq};
 use swarmmq_protocol::{
-    admin::{AdminAnswer, AdminRequest},
+    admin::{AdminRequest, AdminResponse},
     error::Code,
     frame::StartAt,
     group::{ConsumerInfo, GroupRequest, Lifetime},
@@ -134,7 +134,7 @@ pub(crate) enum Missing {
 pub(crate) async fn missing(client: &SwarmMq, address: &str, group: &str) -> Option<Missing> {
     let address = Address::parse(address).ok()?;
     match client.admin(AdminRequest::GroupList { address }).await {
-        Ok(Some(AdminAnswer::Groups(groups))) => {
+        Ok(Some(AdminResponse::Groups(groups))) => {
             groups.iter().all(|known| known.name.as_str() != group).then_some(Missing::Group)
         }
         Err(Error::Failed { code: Code::NoSuchAddress, .. }) => Some(Missing::Address),
@@ -186,13 +186,13 @@ async fn info(
     group: &GroupName,
     as_json: bool,
 ) -> Outcomes<()> {
-    let answer = client.admin(AdminRequest::GroupList { address: address.clone() }).await?;
-    let Some(AdminAnswer::Groups(groups)) = answer else { return Err(unexpected()) };
+    let response = client.admin(AdminRequest::GroupList { address: address.clone() }).await?;
+    let Some(AdminResponse::Groups(groups)) = response else { return Err(unexpected()) };
     let Some(found) = groups.into_iter().find(|info| info.name == *group) else {
         return Err(Error::Failed { code: Code::NoSuchGroup, message: String::new() }.into());
     };
     let request = GroupRequest::Consumers { address: address.clone(), group: group.clone() };
-    let Some(AdminAnswer::Consumers(all)) = client.admin(AdminRequest::Group(request)).await?
+    let Some(AdminResponse::Consumers(all)) = client.admin(AdminRequest::Group(request)).await?
     else {
         return Err(unexpected());
     };
@@ -231,15 +231,15 @@ async fn waits_for(
     address: &Address,
     group: &GroupName,
 ) -> Outcomes<Option<u64>> {
-    let answer = client.admin(AdminRequest::GroupList { address: address.clone() }).await?;
-    let Some(AdminAnswer::Groups(groups)) = answer else { return Err(unexpected()) };
+    let response = client.admin(AdminRequest::GroupList { address: address.clone() }).await?;
+    let Some(AdminResponse::Groups(groups)) = response else { return Err(unexpected()) };
     Ok(groups.iter().find(|info| info.name == *group).map(|info| info.lag_messages))
 }
 
 /// Prints a note if the removed group was the last one. Its messages then stay for the next group.
 async fn note_if_last(client: &SwarmMq, address: &Address) -> Outcomes<()> {
-    let answer = client.admin(AdminRequest::GroupList { address: address.clone() }).await?;
-    if matches!(answer, Some(AdminAnswer::Groups(groups)) if groups.is_empty()) {
+    let response = client.admin(AdminRequest::GroupList { address: address.clone() }).await?;
+    if matches!(response, Some(AdminResponse::Groups(groups)) if groups.is_empty()) {
         note(format!(
             "this was the last group: {address} keeps its messages for the next one\n  next: `swarmmq address purge {address}` deletes them"
         ));
@@ -290,8 +290,9 @@ pub(crate) async fn run(command: &GroupCommand, target: &Target, as_json: bool) 
         GroupCommand::Ls { address: of } => {
             let address = address(of)?;
             let client = target.connect(CONNECT_TIME_MAX).await?;
-            let answer = client.admin(AdminRequest::GroupList { address: address.clone() }).await?;
-            let Some(AdminAnswer::Groups(groups)) = answer else { return Err(unexpected()) };
+            let response =
+                client.admin(AdminRequest::GroupList { address: address.clone() }).await?;
+            let Some(AdminResponse::Groups(groups)) = response else { return Err(unexpected()) };
             if as_json {
                 let list: Vec<Group<'_>> = groups.iter().map(Group::from).collect();
                 print(&json!({"address": address.as_str(), "groups": list}));

@@ -10,7 +10,7 @@ use serde_json::json;
 use swarmmq_client::{Code, Error, SwarmMq};
 use swarmmq_protocol::{
     access::AccessRequest,
-    admin::{AdminAnswer, AdminRequest, NodeState, StatusReport},
+    admin::{AdminRequest, AdminResponse, NodeState, StatusReport},
     id::NodeId,
     join_token::JoinToken,
 };
@@ -348,7 +348,7 @@ fn no_such_node(node: u16) -> Failure {
 
 async fn status(client: &SwarmMq) -> Outcomes<StatusReport> {
     match client.admin(AdminRequest::Status).await? {
-        Some(AdminAnswer::Status(report)) => Ok(report),
+        Some(AdminResponse::Status(report)) => Ok(report),
         _ => Err(unexpected()),
     }
 }

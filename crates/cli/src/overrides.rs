@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use swarmmq_protocol::{
-    admin::{AdminAnswer, AdminRequest},
+    admin::{AdminRequest, AdminResponse},
     overrides::{Override, OverrideChange, OverrideList, Subject},
     time::rfc3339,
 };
@@ -97,7 +97,7 @@ pub(crate) async fn run(command: &OverrideCommand, target: &Target, as_json: boo
         resolves: matches!(command, OverrideCommand::Resolve { .. }),
     });
     let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
-    let Some(AdminAnswer::Overrides(list)) = client.admin(AdminRequest::Override(change)).await?
+    let Some(AdminResponse::Overrides(list)) = client.admin(AdminRequest::Override(change)).await?
     else {
         return Err(unexpected());
     };

@@ -15,7 +15,7 @@ use clap::Args;
 use serde_json::json;
 use swarmmq_client::{Error, SwarmMq};
 use swarmmq_protocol::{
-    admin::{AdminAnswer, AdminRequest, NodeState, ShardRecovery, StatusReport},
+    admin::{AdminRequest, AdminResponse, NodeState, ShardRecovery, StatusReport},
     id::{NodeId, ShardId},
 };
 use tokio::time::Instant;
@@ -268,9 +268,9 @@ fn confirm(lost: &[u16]) -> Outcomes<()> {
         ));
     }
     note("Type yes to continue:");
-    let mut answer = String::new();
-    let read = std::io::stdin().lock().read_line(&mut answer);
-    if read.is_ok() && answer.trim() == "yes" {
+    let mut response = String::new();
+    let read = std::io::stdin().lock().read_line(&mut response);
+    if read.is_ok() && response.trim() == "yes" {
         return Ok(());
     }
     Err(Failure::new(
@@ -283,7 +283,7 @@ fn confirm(lost: &[u16]) -> Outcomes<()> {
 
 async fn plan_of(client: &SwarmMq, lost: &[NodeId]) -> Outcomes<Vec<ShardRecovery>> {
     match client.admin(AdminRequest::RecoveryPlan { lost: lost.to_vec() }).await? {
-        Some(AdminAnswer::RecoveryPlan(plan)) => Ok(plan),
+        Some(AdminResponse::RecoveryPlan(plan)) => Ok(plan),
         _ => Err(unexpected()),
     }
 }
@@ -360,7 +360,7 @@ async fn serve_again(client: &SwarmMq, plan: &[ShardRecovery], until: Instant) -
 
 async fn status(client: &SwarmMq) -> Outcomes<StatusReport> {
     match client.admin(AdminRequest::Status).await.map_err(|error: Error| Failure::from(error))? {
-        Some(AdminAnswer::Status(report)) => Ok(report),
+        Some(AdminResponse::Status(report)) => Ok(report),
         _ => Err(unexpected()),
     }
 }

@@ -10,7 +10,7 @@ use clap::{ArgGroup, Args};
 use serde_json::{Value, json};
 use swarmmq_backup::{Gap, Repository, RestorePoint};
 use swarmmq_client::{
-    Address, AdminAnswer, AdminRequest, ClusterId, Code, Error, GroupName, Message, Order,
+    Address, AdminRequest, AdminResponse, ClusterId, Code, Error, GroupName, Message, Order,
     ProducerOptions, SwarmMq, WallTime, admin::Settings,
 };
 use swarmmq_protocol::group::size;
@@ -310,7 +310,7 @@ async fn claim(client: &SwarmMq, name: &Address, order: Order, settings: Setting
     let settings = Settings { backlog_bytes_max, ..settings };
     client.admin(AdminRequest::AddressCreate { address: name.clone(), order, settings }).await?;
     match client.admin(AdminRequest::AddressInfo { address: name.clone() }).await? {
-        Some(AdminAnswer::Address(info))
+        Some(AdminResponse::Address(info))
             if info.settings.backlog_bytes_max == backlog_bytes_max =>
         {
             Ok(())

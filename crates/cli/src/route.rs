@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde_json::json;
 use swarmmq_client::SwarmMq;
 use swarmmq_protocol::{
-    admin::{AdminAnswer, AdminRequest},
+    admin::{AdminRequest, AdminResponse},
     history::path_text,
     id::NodeId,
     route::{LinkFault, LinkView, NodeRoutes, RelayView, Route, RouteExplanation, RouteWhy},
@@ -88,7 +88,7 @@ pub(crate) async fn run(command: &RouteCommand, target: &Target, as_json: bool) 
     }
     tokio::select! {
         biased;
-        result = answer(command, target, timeout, as_json) => result,
+        result = response(command, target, timeout, as_json) => result,
         signal = signals::wait() => {
             signal?;
             Err(Failure::interrupted(false, "interrupted"))
@@ -96,7 +96,7 @@ pub(crate) async fn run(command: &RouteCommand, target: &Target, as_json: bool) 
     }
 }
 
-async fn answer(
+async fn response(
     command: &LiveCommand,
     target: &Target,
     timeout: Duration,
@@ -119,9 +119,9 @@ async fn send_request(
     client: &SwarmMq,
     request: AdminRequest,
     timeout: Duration,
-) -> Outcomes<AdminAnswer> {
+) -> Outcomes<AdminResponse> {
     match tokio::time::timeout(timeout, client.admin(request)).await {
-        Ok(answer) => answer?.ok_or_else(unexpected),
+        Ok(response) => response?.ok_or_else(unexpected),
         Err(_) => {
             let what = format!("no response within {} s", timeout.as_secs_f64());
             Err(Failure::new(
@@ -136,7 +136,7 @@ async fn send_request(
 
 async fn routes(client: &SwarmMq, timeout: Duration) -> Outcomes<Vec<NodeRoutes>> {
     match send_request(client, AdminRequest::Routes, timeout).await? {
-        AdminAnswer::Routes(all) => Ok(all),
+        AdminResponse::Routes(all) => Ok(all),
         _ => Err(unexpected()),
     }
 }
@@ -245,8 +245,8 @@ async fn explain(
 ) -> Outcomes<()> {
     let request = AdminRequest::RouteExplain { from: NodeId(from), to: NodeId(to) };
     let explanation = match send_request(client, request, timeout).await? {
-        AdminAnswer::RouteExplanation(Some(explanation)) => explanation,
-        AdminAnswer::RouteExplanation(None) => {
+        AdminResponse::RouteExplanation(Some(explanation)) => explanation,
+        AdminResponse::RouteExplanation(None) => {
             return Err(Failure::new(
                 3,
                 "unreachable",
@@ -509,13 +509,13 @@ fn print_event(event: &RouteEvent, as_json: bool) {
                 why(route.why)
             ));
         }
-        RouteEvent::Responding(node, answers) => {
+        RouteEvent::Responding(node, responses) => {
             let time = parse::rfc3339(now);
             if as_json {
-                print(&json!({ "time": time, "node": node.0, "answers": answers }));
+                print(&json!({ "time": time, "node": node.0, "answers": responses }));
                 return;
             }
-            let what = if *answers { "responds again" } else { "does not respond" };
+            let what = if *responses { "responds again" } else { "does not respond" };
             print_line(format!("{time}  node {} {what}", node.0));
         }
     }

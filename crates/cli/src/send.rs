@@ -125,14 +125,14 @@ pub(crate) async fn run(args: &SendArgs, target: &Target, as_json: bool) -> Outc
     let mut sending = Sending {
         args,
         as_json,
-        is_told_singly: bodies.are_given(),
+        prints_each: bodies.are_given(),
         output: Writer::for_text()?,
         pending: VecDeque::new(),
         sent: 0,
         failed: 0,
         failure: None,
         stopped_at: None,
-        has_asked: false,
+        has_queried: false,
     };
     tokio::select! {
         biased;
@@ -142,7 +142,7 @@ pub(crate) async fn run(args: &SendArgs, target: &Target, as_json: bool) -> Outc
         }
         () = sending.all(&client, &producer, &mut bodies, in_flight_max) => {}
     }
-    if !as_json && !sending.is_told_singly && (sending.sent > 0 || sending.failure.is_none()) {
+    if !as_json && !sending.prints_each && (sending.sent > 0 || sending.failure.is_none()) {
         let plural = if sending.sent == 1 { "" } else { "s" };
         print_line(format!("sent {} message{plural} to {}", sending.sent, args.address));
     }
@@ -166,7 +166,7 @@ struct Sending<'a> {
     args: &'a SendArgs,
     as_json: bool,
     /// Whether each message gets its own line of output.
-    is_told_singly: bool,
+    prints_each: bool,
     output: Writer,
     pending: VecDeque<(Place, Pending)>,
     sent: u64,
@@ -175,7 +175,7 @@ struct Sending<'a> {
     /// First message whose error would also affect later ones. Sending stopped there.
     stopped_at: Option<Place>,
     /// Whether the cluster was asked why no acknowledgements arrive.
-    has_asked: bool,
+    has_queried: bool,
 }
 
 impl Sending<'_> {
@@ -204,7 +204,7 @@ impl Sending<'_> {
                 }
                 _ = self.output.changed(), if !is_read => continue,
                 body = bodies.next(), if more && is_read && self.pending.len() < in_flight_max => body,
-                () = &mut patience, if !self.pending.is_empty() && !self.has_asked => {
+                () = &mut patience, if !self.pending.is_empty() && !self.has_queried => {
                     self.explain_delay(client).await;
                     patience.as_mut().reset(Instant::now() + PATIENCE);
                     continue;
@@ -239,7 +239,7 @@ impl Sending<'_> {
     async fn explain_delay(&mut self, client: &SwarmMq) {
         let problem = status::problem(client).await;
         note(format!("waiting: no acknowledgement for {} s; {problem}", PATIENCE.as_secs()));
-        self.has_asked = true;
+        self.has_queried = true;
     }
 
     /// Collects the outcomes that arrive within [`INTERRUPTED_TIME_MAX`].
@@ -280,10 +280,9 @@ impl Sending<'_> {
                 let line = if self.as_json {
                     serde_json::to_string(&Sent::new(address, &receipt))
                         .expect("plain fields can be written")
-                } else if self.is_told_singly && receipt.duplicate && self.args.dedup_key.is_some()
-                {
+                } else if self.prints_each && receipt.duplicate && self.args.dedup_key.is_some() {
                     format!("not stored again: {address} has a message with this --dedup-key")
-                } else if self.is_told_singly {
+                } else if self.prints_each {
                     let offset =
                         receipt.offset.map_or("unknown".to_owned(), |offset| offset.0.to_string());
                     format!(

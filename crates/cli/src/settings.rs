@@ -3,7 +3,7 @@
 use clap::Subcommand;
 use serde_json::json;
 use swarmmq_client::{
-    AdminAnswer, AdminRequest,
+    AdminRequest, AdminResponse,
     policy::{Setting, SettingError},
 };
 
@@ -31,8 +31,10 @@ pub(crate) async fn run(command: &SettingsCommand, target: &Target, as_json: boo
     match command {
         SettingsCommand::Ls => {
             let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
-            let answer = client.admin(AdminRequest::SettingList).await?;
-            let Some(AdminAnswer::Settings(settings)) = answer else { return Err(unexpected()) };
+            let response = client.admin(AdminRequest::SettingList).await?;
+            let Some(AdminResponse::Settings(settings)) = response else {
+                return Err(unexpected());
+            };
             if as_json {
                 let map: serde_json::Map<String, serde_json::Value> =
                     settings.into_iter().map(|(name, value)| (name, value.into())).collect();

@@ -7,7 +7,7 @@ use clap::Args;
 use serde::Serialize;
 use swarmmq_client::{Error, SwarmMq};
 use swarmmq_protocol::{
-    admin::{AdminAnswer, AdminRequest, NodeState, StatusReport},
+    admin::{AdminRequest, AdminResponse, NodeState, StatusReport},
     error::Code,
     time::WallTime,
 };
@@ -270,14 +270,14 @@ async fn current_status(target: &Target) -> Outcomes<Status> {
 
 async fn fetch_status(target: &Target) -> Outcomes<(StatusReport, Option<bool>)> {
     let client = target.connect_to_administrate(TIME_MAX).await?;
-    let Some(AdminAnswer::Status(report)) = client.admin(AdminRequest::Status).await? else {
+    let Some(AdminResponse::Status(report)) = client.admin(AdminRequest::Status).await? else {
         return Err(unexpected());
     };
     // Settings need a leader. Without one, the status is printed without them.
     let settings =
         tokio::time::timeout(SETTINGS_TIME_MAX, client.admin(AdminRequest::SettingList)).await;
     let open_join = match settings {
-        Ok(Ok(Some(AdminAnswer::Settings(all)))) => {
+        Ok(Ok(Some(AdminResponse::Settings(all)))) => {
             all.iter().find(|(name, _)| name == OPEN_JOIN).map(|(_, value)| value == "true")
         }
         _ => None,
@@ -291,7 +291,7 @@ pub(crate) async fn problem(client: &SwarmMq) -> String {
         return format!("the cluster rejects this client: {error}");
     }
     match client.admin(AdminRequest::Status).await {
-        Ok(Some(AdminAnswer::Status(report))) => match report.problems.first() {
+        Ok(Some(AdminResponse::Status(report))) => match report.problems.first() {
             Some(problem) => format!("the cluster reports: {}", problem.what),
             None => "the cluster reports no problem".to_owned(),
         },

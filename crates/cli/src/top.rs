@@ -5,7 +5,7 @@ use std::{io::IsTerminal as _, time::Duration};
 use clap::Args;
 use swarmmq_client::SwarmMq;
 use swarmmq_protocol::{
-    admin::{AdminAnswer, AdminRequest},
+    admin::{AdminRequest, AdminResponse},
     histogram::Histogram,
     history::{LinkState, path_text, time_text, value::Value as _},
     overview::{AddressOverview, GroupOverview, NodeOverview, Overview},
@@ -84,7 +84,7 @@ async fn fetch(client: &SwarmMq, search: &str) -> Outcomes<Overview> {
             "check the cluster with `swarmmq status`",
         )
     })?? {
-        Some(AdminAnswer::Overview(overview)) => Ok(*overview),
+        Some(AdminResponse::Overview(overview)) => Ok(*overview),
         _ => Err(unexpected()),
     }
 }

@@ -12,7 +12,7 @@ use std::{
 
 use clap::Subcommand;
 use serde_json::json;
-use swarmmq_client::{AdminAnswer, AdminRequest, SwarmMq};
+use swarmmq_client::{AdminRequest, AdminResponse, SwarmMq};
 use swarmmq_protocol::{
     admin::{NodeState, StatusReport},
     format::Formats,
@@ -101,10 +101,11 @@ struct View {
 
 impl View {
     async fn fetch(client: &SwarmMq) -> Outcomes<Self> {
-        let Some(AdminAnswer::Status(report)) = client.admin(AdminRequest::Status).await? else {
+        let Some(AdminResponse::Status(report)) = client.admin(AdminRequest::Status).await? else {
             return Err(unexpected());
         };
-        let Some(AdminAnswer::Settings(settings)) = client.admin(AdminRequest::SettingList).await?
+        let Some(AdminResponse::Settings(settings)) =
+            client.admin(AdminRequest::SettingList).await?
         else {
             return Err(unexpected());
         };

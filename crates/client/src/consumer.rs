@@ -434,13 +434,13 @@ fn settle(
     action: SettleAction,
     reason: String,
 ) -> PendingAck {
-    let (reply, answer) = oneshot::channel();
+    let (reply, response) = oneshot::channel();
     let settlement = Settlement { consumer, handout, action, reason, reply };
     if let Err(NotSent(Command::Settle(settlement))) = commands.send(Command::Settle(settlement)) {
         // The client has ended. The receiver is still held below, so this send succeeds.
         let _dropped = settlement.reply.send(Err(Error::Closed)).is_err();
     }
-    PendingAck { answer, span: tracing::Span::none() }
+    PendingAck { response, span: tracing::Span::none() }
 }
 
 /// A pending settlement. Await it for the result, which is described at [`Received`].
@@ -451,14 +451,14 @@ fn settle(
 #[must_use = "a message is known to be settled only when this was awaited"]
 pub struct PendingAck {
     span: tracing::Span,
-    answer: oneshot::Receiver<Result<(), SettleError>>,
+    response: oneshot::Receiver<Result<(), SettleError>>,
 }
 
 impl Future for PendingAck {
     type Output = Result<(), SettleError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let result = std::task::ready!(Pin::new(&mut self.answer).poll(context))
+        let result = std::task::ready!(Pin::new(&mut self.response).poll(context))
             .unwrap_or(Err(Error::cut_off()));
         Poll::Ready(result.inspect_err(|error| spans::fail(&self.span, error)))
     }
@@ -633,7 +633,7 @@ mod tests {
 
     /// Answers the next peek request. `page`: number of messages (all undecryptable), next offset,
     /// and whether the shard ends there.
-    async fn answer(
+    async fn respond(
         inbox: &mut mpsc::UnboundedReceiver<Command>,
         page: (usize, u64, bool),
     ) -> Peek {
@@ -663,28 +663,28 @@ mod tests {
             left: 302,
         };
         // Shard 1 is empty; shard 2 returns more messages than requested.
-        let looking = async {
+        let reading = async {
             let mut sizes = Vec::new();
             while let Some(page) = peeking.next_page().await.unwrap() {
                 sizes.push(page.len());
             }
             sizes
         };
-        let answering = async {
+        let responding = async {
             let mut requested = Vec::new();
             for page in [(256, 300, false), (44, 400, true), (0, 0, true), (5, 9, false)] {
-                let peek = answer(&mut inbox, page).await;
+                let peek = respond(&mut inbox, page).await;
                 requested.push((peek.shard.0, peek.from_offset.0, peek.messages_max));
             }
             requested
         };
-        let (sizes, requested) = tokio::join!(looking, answering);
+        let (sizes, requested) = tokio::join!(reading, responding);
         assert_eq!(requested, [(0, 0, 256), (0, 300, 46), (1, 0, 2), (2, 0, 2)]);
         assert_eq!(sizes, [256, 44, 2]);
 
         // A node that returns the same offset again causes an error instead of an endless loop.
         peeking.left = 1;
-        let (page, _) = tokio::join!(peeking.next_page(), answer(&mut inbox, (0, 9, false)));
+        let (page, _) = tokio::join!(peeking.next_page(), respond(&mut inbox, (0, 9, false)));
         assert_eq!(page.unwrap_err().code(), "malformed");
     }
 

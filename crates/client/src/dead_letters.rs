@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use swarmmq_protocol::{
-    admin::{AdminAnswer, AdminRequest},
+    admin::{AdminRequest, AdminResponse},
     dead_letter::{DeadLetterFilter, DeadLetterInfo, DeadLetterPage, DeadLetterRequest},
     error::Code,
     frame::Peek,
@@ -131,7 +131,7 @@ impl DeadLetters {
                 from_offset: self.from_offset,
             };
             let page = match self.client.admin(AdminRequest::DeadLetters(list)).await? {
-                Some(AdminAnswer::DeadLetters(page)) => page,
+                Some(AdminResponse::DeadLetters(page)) => page,
                 _ => return Err(unexpected()),
             };
             let DeadLetterPage { mut letters, next_offset, end_offset } = page;
@@ -252,7 +252,7 @@ impl Moving {
             Action::Purge => DeadLetterRequest::Purge { address, shard, offsets: offsets.clone() },
         };
         match self.client.admin(AdminRequest::DeadLetters(request)).await {
-            Ok(Some(AdminAnswer::Count { messages })) => {
+            Ok(Some(AdminResponse::Count { messages })) => {
                 self.unconfirmed = None;
                 Ok(Some(messages))
             }
@@ -317,20 +317,20 @@ mod tests {
         }
     }
 
-    fn page(letters: Vec<DeadLetterInfo>) -> Result<Option<AdminAnswer>, Error> {
+    fn page(letters: Vec<DeadLetterInfo>) -> Result<Option<AdminResponse>, Error> {
         let page = DeadLetterPage { letters, next_offset: None, end_offset: Offset(100) };
-        Ok(Some(AdminAnswer::DeadLetters(page)))
+        Ok(Some(AdminResponse::DeadLetters(page)))
     }
 
-    async fn answer(
+    async fn respond(
         inbox: &mut mpsc::UnboundedReceiver<Command>,
-        answer: Result<Option<AdminAnswer>, Error>,
+        response: Result<Option<AdminResponse>, Error>,
     ) -> DeadLetterRequest {
         let Some(Command::Request(Request::Admin(request, reply), _)) = inbox.recv().await else {
             panic!()
         };
         let AdminRequest::DeadLetters(request) = request else { panic!("{request:?}") };
-        reply.send(answer).unwrap();
+        reply.send(response).unwrap();
         request
     }
 
@@ -355,7 +355,7 @@ mod tests {
         let orphaned = DeadLetterInfo { is_orphaned: true, ..letter(14, 5) };
         let found = page(vec![letter(10, 3), letter(11, 1), letter(12, 2), held, orphaned]);
         let selecting = Moving::select(letters, Action::Redrive(None));
-        let (moving, _) = tokio::join!(selecting, answer(&mut inbox, found));
+        let (moving, _) = tokio::join!(selecting, respond(&mut inbox, found));
         let mut moving = moving.unwrap();
         assert_eq!((moving.selected(), moving.held(), moving.orphaned()), (3, 1, 1));
 
@@ -363,17 +363,17 @@ mod tests {
             DeadLetterRequest::Redrive { offsets, .. } => offsets,
             other => panic!("{other:?}"),
         };
-        let answering = async {
+        let responding = async {
             let lost = Error::Unknown { code: Code::NotLeader, message: String::new() };
-            let first = requested(answer(&mut inbox, Err(lost)).await);
+            let first = requested(respond(&mut inbox, Err(lost)).await);
             // One of the two has moved.
-            answer(&mut inbox, page(vec![letter(10, 3), letter(12, 2)])).await;
+            respond(&mut inbox, page(vec![letter(10, 3), letter(12, 2)])).await;
             first
         };
-        let (moved, first) = tokio::join!(moving.step(2), answering);
+        let (moved, first) = tokio::join!(moving.step(2), responding);
         assert_eq!((moved.unwrap(), first), (Some(1), vec![Offset(11), Offset(12)]));
-        let all = Ok(Some(AdminAnswer::Count { messages: 2 }));
-        let (moved, rest) = tokio::join!(moving.step(9), answer(&mut inbox, all));
+        let all = Ok(Some(AdminResponse::Count { messages: 2 }));
+        let (moved, rest) = tokio::join!(moving.step(9), respond(&mut inbox, all));
         assert_eq!((moved.unwrap(), requested(rest)), (Some(2), vec![Offset(12), Offset(10)]));
         assert_eq!(moving.step(9).await.unwrap(), None);
     }

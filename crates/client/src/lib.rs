@@ -59,7 +59,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use swarmmq_protocol::session::handshake::Purpose;
 pub use swarmmq_protocol::{
     access,
-    admin::{self, AdminAnswer, AdminRequest, Order},
+    admin::{self, AdminRequest, AdminResponse, Order},
     dead_letter::{DeadLetterFilter, DeadLetterInfo},
     error::{Code, Outcome},
     frame::StartAt,
@@ -260,7 +260,7 @@ impl SwarmMq {
         let name = ProducerName::parse(name)
             .map_err(|error| Error::Name { given: name.to_owned(), error })?;
         match self.admin(AdminRequest::ProducerTakeOver { name }).await? {
-            Some(AdminAnswer::Producer { producer, epoch }) => {
+            Some(AdminResponse::Producer { producer, epoch }) => {
                 Ok(Producer::new(self.commands.clone(), options, Some((producer, epoch))))
             }
             _ => {
@@ -319,7 +319,7 @@ impl SwarmMq {
     ///   could remove more than intended.
     /// * Cancel safety: a request that was already sent may still take effect; an unsent one does
     ///   not.
-    pub async fn admin(&self, request: AdminRequest) -> Result<Option<AdminAnswer>, Error> {
+    pub async fn admin(&self, request: AdminRequest) -> Result<Option<AdminResponse>, Error> {
         let deadline = match request {
             AdminRequest::Status => self.deadline.min(STATUS_DEADLINE),
             _ => self.deadline,
@@ -375,12 +375,12 @@ impl SwarmMq {
         deadline: Duration,
         request: impl FnOnce(Reply<T>) -> Request,
     ) -> Result<T, Error> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.commands
             .send(Command::Request(request(reply), after(deadline)))
             .map_err(|_| Error::Closed)?;
         // The driver enforces the deadline, because only it knows whether the request was sent.
-        answer.await.unwrap_or(Err(Error::cut_off()))
+        response.await.unwrap_or(Err(Error::cut_off()))
     }
 
     /// Checks the keyring file now. True: the client uses new keys from now on.
@@ -406,25 +406,26 @@ impl SwarmMq {
         &self,
         command: impl FnOnce(oneshot::Sender<Result<bool, Error>>) -> Command,
     ) -> Result<bool, Error> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.commands.send(command(reply)).map_err(|_| Error::Closed)?;
-        answer.await.unwrap_or(Err(Error::Closed))
+        response.await.unwrap_or(Err(Error::Closed))
     }
 
     /// Returns the keys in use and the result of the last keyring check. [`Error::Closed`] if the
     /// client has ended.
     pub async fn keyring_state(&self) -> Result<KeyringState, Error> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.commands.send(Command::KeyringState(reply)).map_err(|_| Error::Closed)?;
-        answer.await.map_err(|_| Error::Closed)
+        response.await.map_err(|_| Error::Closed)
     }
 
     /// Closes the client and all its sessions, even if other handles still exist. Producers finish
     /// their unanswered messages, consumers release what they hold.
     ///
-    /// Takes at most [`Options::close_timeout`]. Messages that were sent and have no answer by then
-    /// end as unknown. To wait longer for them, call [`Producer::close`] or [`Producer::flush`]
-    /// first. Cancel safety: if this future is dropped, closing continues in the background.
+    /// Takes at most [`Options::close_timeout`]. Messages that were sent and have no response by
+    /// then end as unknown. To wait longer for them, call [`Producer::close`] or
+    /// [`Producer::flush`] first. Cancel safety: if this future is dropped, closing continues in
+    /// the background.
     pub async fn close(self) {
         let (done, ended) = oneshot::channel();
         if self.commands.send(Command::Close { done }).is_ok() {

@@ -261,11 +261,11 @@ impl Producer {
                 self.wait_for_permit(until).await.inspect_err(|error| spans::fail(&span, error))?
             }
         };
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let submission =
             Submission { producer: self.number, address, message, context, until, reply, permit };
         self.commands.send(Command::Submit(submission)).map_err(|_| Error::Closed)?;
-        Ok(Pending { answer, span })
+        Ok(Pending { response, span })
     }
 
     async fn wait_for_permit(
@@ -329,14 +329,14 @@ impl Drop for Producer {
 #[must_use = "a message is known to be stored only when this was awaited"]
 pub struct Pending {
     span: tracing::Span,
-    answer: oneshot::Receiver<Result<Receipt, SendError>>,
+    response: oneshot::Receiver<Result<Receipt, SendError>>,
 }
 
 impl Future for Pending {
     type Output = Result<Receipt, SendError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let result = std::task::ready!(Pin::new(&mut self.answer).poll(context))
+        let result = std::task::ready!(Pin::new(&mut self.response).poll(context))
             .unwrap_or(Err(Error::cut_off()));
         match &result {
             Ok(receipt) => spans::identify(&self.span, receipt.id),

@@ -26,7 +26,7 @@ use crate::{
     operations::OperationId,
     peers::message::LeaderReport,
     shard::{
-        Answer,
+        Response,
         delivery::SubscriberId,
         event::{CatalogEvent, Event},
     },
@@ -156,13 +156,13 @@ impl Leaders {
 
     /// Those of `shards` that can answer, or all of them if none can. Operations over several
     /// shards continue without the rest.
-    pub(crate) fn answering(&self, now: Instant, shards: &[ShardIndex]) -> Vec<ShardIndex> {
-        let can_answer = |shard: &ShardIndex| match self.all[*shard] {
+    pub(crate) fn responding(&self, now: Instant, shards: &[ShardIndex]) -> Vec<ShardIndex> {
+        let can_respond = |shard: &ShardIndex| match self.all[*shard] {
             Leader::Known { .. } => true,
             Leader::Unknown { since } => now.since(since) < ELECTED_WITHIN,
         };
-        let answering: Vec<ShardIndex> = shards.iter().copied().filter(can_answer).collect();
-        if answering.is_empty() { shards.to_vec() } else { answering }
+        let responding: Vec<ShardIndex> = shards.iter().copied().filter(can_respond).collect();
+        if responding.is_empty() { shards.to_vec() } else { responding }
     }
 }
 
@@ -296,7 +296,7 @@ impl Forwarding {
         if pending.at.take().is_some() {
             pending.unsure |= perhaps;
             if perhaps && !pending.request.is_repeatable() {
-                self.finish(cx, number, Answer::Unknown(Code::NotLeader));
+                self.finish(cx, number, Response::Unknown(Code::NotLeader));
                 return;
             }
         }
@@ -330,18 +330,18 @@ impl Forwarding {
         cx: &mut Context,
         number: u64,
         from: NodeId,
-        answer: Answer,
+        response: Response,
     ) {
         let Some(pending) = self.pending.get(&number) else { return };
         if pending.at != Some(from) {
             return;
         }
         let shard = pending.shard;
-        let perhaps = match answer {
-            Answer::Refused(Code::NotLeader) => false,
-            Answer::Unknown(Code::NotLeader) => true,
-            answer => {
-                self.finish(cx, number, answer);
+        let perhaps = match response {
+            Response::Refused(Code::NotLeader) => false,
+            Response::Unknown(Code::NotLeader) => true,
+            response => {
+                self.finish(cx, number, response);
                 return;
             }
         };
@@ -351,19 +351,19 @@ impl Forwarding {
         self.retry(cx, number, perhaps);
     }
 
-    fn finish(&mut self, cx: &mut Context, number: u64, answer: Answer) {
+    fn finish(&mut self, cx: &mut Context, number: u64, response: Response) {
         let Some(pending) = self.pending.remove(&number) else { return };
         let is_unsure = pending.unsure && !cx.config.bugs.has(Bug::ReportUnknownAsFailed);
-        let answer = match answer {
+        let response = match response {
             // This copy was refused, but an earlier one may have been committed.
-            Answer::Refused(code) if is_unsure => Answer::Unknown(code),
-            answer => answer,
+            Response::Refused(code) if is_unsure => Response::Unknown(code),
+            response => response,
         };
         let from = pending.at.unwrap_or(cx.config.node);
         cx.actions.push(Action::Complete(Completed {
             purpose: pending.purpose,
             from,
-            answer,
+            response,
             is_unsure,
         }));
     }
@@ -377,12 +377,12 @@ impl Forwarding {
         self.next_check = now + CHECK_PAUSE;
         for number in self.numbers(|pending| now.since(pending.since) >= REQUEST_TIME_MAX) {
             let was_sent = self.pending[&number].at.is_some();
-            let answer = if was_sent {
-                Answer::Unknown(Code::QuorumLost)
+            let response = if was_sent {
+                Response::Unknown(Code::QuorumLost)
             } else {
-                Answer::Refused(Code::QuorumLost)
+                Response::Refused(Code::QuorumLost)
             };
-            self.finish(cx, number, answer);
+            self.finish(cx, number, response);
         }
     }
 

@@ -106,7 +106,7 @@ fn gossiped(count: u16) -> (Instant, BTreeMap<NodeId, Overlay>) {
             under_way.append(&mut out.datagrams);
             out.probes
                 .into_iter()
-                .for_each(|to| overlay.probe_answered(now, to, Duration::from_millis(1)));
+                .for_each(|to| overlay.on_probe_response(now, to, Duration::from_millis(1)));
         }
         for (to, bytes) in under_way {
             overlays

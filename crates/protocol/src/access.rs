@@ -551,12 +551,16 @@ mod tests {
             ["shop", "shop.orders", "shop.orders.dlq", "shopping", "shop-2", "other.shop", "sho"];
         for verb in Verb::ALL {
             let rules = rules(&[&format!("{}:shop", verb.text())]);
-            for asked in Verb::ALL {
+            for requested in Verb::ALL {
                 for (at, address) in addresses.iter().enumerate() {
-                    let expected = asked == verb && at < 3;
-                    assert_eq!(rules.allows(asked, Some(address)), expected, "{asked:?} {address}");
+                    let expected = requested == verb && at < 3;
+                    assert_eq!(
+                        rules.allows(requested, Some(address)),
+                        expected,
+                        "{requested:?} {address}"
+                    );
                 }
-                assert!(!rules.allows(asked, None), "a prefix says nothing of the cluster");
+                assert!(!rules.allows(requested, None), "a prefix says nothing of the cluster");
             }
         }
     }
@@ -565,9 +569,9 @@ mod tests {
     fn a_star_allows_its_verb_for_every_address_and_the_cluster() {
         for verb in Verb::ALL {
             let rules = rules(&[&format!("{}:*", verb.text())]);
-            for asked in Verb::ALL {
-                assert_eq!(rules.allows(asked, Some("any.thing")), asked == verb);
-                assert_eq!(rules.allows(asked, None), asked == verb);
+            for requested in Verb::ALL {
+                assert_eq!(rules.allows(requested, Some("any.thing")), requested == verb);
+                assert_eq!(rules.allows(requested, None), requested == verb);
             }
         }
     }

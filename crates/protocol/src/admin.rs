@@ -690,9 +690,9 @@ pub struct StatusReport {
     pub problems: Vec<Problem>,
 }
 
-/// Response to an [`AdminRequest`]. Errors come as a general `Answer` instead.
+/// Response to an [`AdminRequest`]. Errors come as a general `Response` instead.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum AdminAnswer {
+pub enum AdminResponse {
     /// Response to `AddressList`.
     Addresses(Vec<(Address, Order)>),
     /// Response to `AddressInfo`.
@@ -743,7 +743,7 @@ pub enum AdminAnswer {
     Overview(Box<Overview>),
 }
 
-impl AdminAnswer {
+impl AdminResponse {
     /// First byte on the wire.
     fn number(&self) -> u8 {
         match self {

@@ -223,7 +223,7 @@ impl Message {
     }
 
     /// Whether `next` is an append that continues directly after this one, in the same term.
-    pub fn goes_on_with(&self, next: &Self) -> bool {
+    pub fn is_continued_by(&self, next: &Self) -> bool {
         let is_append = self.kind == MessageKind::Append && next.kind == MessageKind::Append;
         let parties = |message: &Self| (message.from, message.to, message.term);
         is_append

@@ -136,7 +136,7 @@ def admin():
         ("Overview", b"\x3a" + leb128(TIME_MS) + CLUSTER + leb128(3, 1, 0) + rates + leb128(0, 0, 0, 12, 0)),
     ]
 
-    print("# Every question of an operator and every answer, whole frames in hex: Q or A, its name in the code, bytes. The producer is \"till-7\"")
+    print("# Every request of an operator and every response, whole frames in hex: Q or A, its name in the code, bytes. The producer is \"till-7\"")
     print("# of the cluster in the answer to Status. Made by make_vectors.py. Written once; never changed without a new version.")
     for request, (label, body) in enumerate(questions, 1):
         print("Q", label, frame(0x30, request, body).hex())

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Bytes, BytesMut};
 use swarmmq_protocol::{
-    admin::AdminAnswer,
+    admin::AdminResponse,
     codec::DecodeError,
     error::Code,
     frame::{
@@ -129,20 +129,20 @@ fn the_handshake_matches_the_recorded_bytes() {
 
 #[test]
 fn every_admin_request_and_response_has_a_vector_and_a_row_on_the_page() {
-    let (mut queries, mut answers) = (BTreeSet::new(), BTreeSet::new());
+    let (mut queries, mut responses) = (BTreeSet::new(), BTreeSet::new());
     let mut cluster = None;
     let mut producer = None;
     for (labels, bytes) in vectors(ADMIN) {
         let verb = bytes[FRAME_HEADER_BYTES];
         let (found, seen) = match understood(&bytes) {
             Frame::Admin(Admin(query)) => (format!("Q {query:?}"), queries.insert(verb)),
-            Frame::AdminReply(AdminReply(answer)) => {
-                match &answer {
-                    AdminAnswer::Status(report) => cluster = Some(report.cluster),
-                    AdminAnswer::Producer { producer: id, .. } => producer = Some(*id),
+            Frame::AdminReply(AdminReply(response)) => {
+                match &response {
+                    AdminResponse::Status(report) => cluster = Some(report.cluster),
+                    AdminResponse::Producer { producer: id, .. } => producer = Some(*id),
                     _ => {}
                 }
-                (format!("A {answer:?}"), answers.insert(verb))
+                (format!("A {response:?}"), responses.insert(verb))
             }
             other => panic!("{labels}: {other:?}"),
         };
@@ -160,9 +160,9 @@ fn every_admin_request_and_response_has_a_vector_and_a_row_on_the_page() {
             .collect()
     };
     let query = |body| decode::<Admin>(body).err();
-    let answer = |body| decode::<AdminReply>(body).err();
+    let response = |body| decode::<AdminReply>(body).err();
     assert_eq!(queries, known(query, DecodeError::Invalid("admin verb")));
-    assert_eq!(answers, known(answer, DecodeError::Invalid("admin answer")));
+    assert_eq!(responses, known(response, DecodeError::Invalid("admin answer")));
 
     let rows = table("Administration");
     assert_eq!(
@@ -170,9 +170,9 @@ fn every_admin_request_and_response_has_a_vector_and_a_row_on_the_page() {
         queries
     );
     for row in rows {
-        let answer = row[2].split([':', ';']).next().unwrap_or_default();
+        let response = row[2].split([':', ';']).next().unwrap_or_default();
         assert!(
-            answer == "`Answer`" || answers.contains(&answer.parse().expect("a verb")),
+            response == "`Answer`" || responses.contains(&response.parse().expect("a verb")),
             "{row:?}"
         );
     }

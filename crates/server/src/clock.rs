@@ -90,9 +90,9 @@ mod tests {
 
     #[test]
     fn only_temporary_errors_are_retried_and_only_for_a_limited_time() {
-        let mut answers = [Err("held"), Err("held"), Ok(3)].into_iter();
+        let mut responses = [Err("held"), Err("held"), Ok(3)].into_iter();
         assert_eq!(
-            retry_for(PREDECESSOR_TIME_MAX, |error| *error == "held", || answers.next().unwrap()),
+            retry_for(PREDECESSOR_TIME_MAX, |error| *error == "held", || responses.next().unwrap()),
             Ok(3)
         );
         let mut tries = 0;

@@ -393,18 +393,18 @@ async fn with_headers(mut response: Response) -> Response {
     response
 }
 
-async fn livez(State(shared): State<Shared>) -> Answer {
+async fn livez(State(shared): State<Shared>) -> PlainResponse {
     liveness(shared.with(|snapshot| snapshot.at.elapsed()))
 }
 
 /// A status and one line of text.
-type Answer = (StatusCode, String);
+type PlainResponse = (StatusCode, String);
 
 /// Whether the node is alive.
 ///
 /// * `age`: time since the worker's last report. `None` while the log is read: this may take long
 ///   and is no reason to restart the node.
-fn liveness(age: Option<Duration>) -> Answer {
+fn liveness(age: Option<Duration>) -> PlainResponse {
     match age {
         Some(age) if age < STUCK_AFTER => (StatusCode::OK, "ok\n".to_owned()),
         Some(age) => (
@@ -415,7 +415,7 @@ fn liveness(age: Option<Duration>) -> Answer {
     }
 }
 
-async fn readyz(State(shared): State<Shared>) -> Answer {
+async fn readyz(State(shared): State<Shared>) -> PlainResponse {
     match shared.with(|snapshot| (snapshot.ready, snapshot.reason.clone())) {
         Some((true, _)) => (StatusCode::OK, "ready\n".to_owned()),
         Some((false, reason)) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
@@ -440,7 +440,7 @@ async fn check_token(
 
 /// A web page could point its own name at 127.0.0.1 and then read a dashboard that only loopback
 /// protects (DNS rebinding).
-async fn check_host(is_private: bool, request: HttpRequest) -> Result<HttpRequest, Answer> {
+async fn check_host(is_private: bool, request: HttpRequest) -> Result<HttpRequest, PlainResponse> {
     let host =
         request.headers().get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     let name = host.split(':').next().unwrap_or_default();
@@ -496,9 +496,9 @@ mod tests {
         let mut stream = TcpStream::connect(address).unwrap();
         write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\n{headers}Connection: close\r\n\r\n")
             .unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
         (head.lines().next().unwrap().to_owned(), body.to_owned())
     }
 

@@ -159,10 +159,10 @@ mod tests {
     use super::*;
 
     /// What the lookups in the test below find, in order.
-    static ANSWERS: Mutex<Vec<Found>> = Mutex::new(Vec::new());
+    static RESPONSES: Mutex<Vec<Found>> = Mutex::new(Vec::new());
 
     fn scripted(_: &Endpoint) -> Found {
-        ANSWERS.lock().unwrap().remove(0)
+        RESPONSES.lock().unwrap().remove(0)
     }
 
     fn stuck(_: &Endpoint) -> Found {
@@ -188,7 +188,7 @@ mod tests {
         let [one, two]: [SocketAddr; 2] =
             ["[::1]:7", "127.0.0.1:7"].map(|text| text.parse().unwrap());
         let failed = || Err(io::Error::other("no name server"));
-        *ANSWERS.lock().unwrap() = vec![
+        *RESPONSES.lock().unwrap() = vec![
             failed(),
             Ok(vec![one, two]),
             Ok(vec![one, two]),
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lookup_without_an_answer_ends_after_a_second() {
+    fn a_lookup_without_a_response_ends_after_a_second() {
         let poll = Poll::new().unwrap();
         let waker = Arc::new(Waker::new(poll.registry(), Token(0)).unwrap());
         let mut resolver = Resolver::with_lookup(waker, stuck);

@@ -206,12 +206,12 @@ impl Disk {
             offset: extent.offset + point,
             mask: 1 << rng.below(8),
         };
-        self.turn(flip);
+        self.toggle(flip);
         Some(flip)
     }
 
     /// Flips a bit, or flips it back.
-    pub fn turn(&mut self, flip: Flip) {
+    pub fn toggle(&mut self, flip: Flip) {
         if let Some(file) = self.files.get_mut(&flip.segment) {
             file[flip.offset] ^= flip.mask;
         }

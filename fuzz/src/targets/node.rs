@@ -90,11 +90,11 @@ impl History {
                 let client = self.hostile[usize::from(steps.byte()) % 3];
                 let frame = steps.frame();
                 world.bytes(client, &frame);
-                for (_, answer) in world.take(client) {
-                    if let Frame::Answer(answer) = &answer {
-                        mark.note(answer.code);
+                for (_, response) in world.take(client) {
+                    if let Frame::Response(response) = &response {
+                        mark.note(response.code);
                     }
-                    mark.note(std::mem::discriminant(&answer));
+                    mark.note(std::mem::discriminant(&response));
                 }
             }
             4 => {

@@ -152,7 +152,7 @@ impl Cluster {
         let mut starting =
             Running(starting.stdout(Stdio::null()).spawn().map_err(|error| error.to_string())?);
         let seconds = loop {
-            if get(&admin, "/readyz").is_some_and(|answer| answer.starts_with("HTTP/1.1 200")) {
+            if get(&admin, "/readyz").is_some_and(|response| response.starts_with("HTTP/1.1 200")) {
                 break began.elapsed().as_secs_f64();
             }
             if began.elapsed() > PATIENCE {
@@ -293,9 +293,9 @@ pub(crate) fn get(address: &str, path: &str) -> Option<String> {
         TcpStream::connect_timeout(&address.parse().ok()?, Duration::from_millis(500)).ok()?;
     stream.set_read_timeout(Some(Duration::from_secs(5))).ok()?;
     write!(stream, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").ok()?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).ok()?;
-    Some(answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response).ok()?;
+    Some(response)
 }
 
 /// The sum of all values of a metric in Prometheus text format.

@@ -13,9 +13,13 @@ const EMPTY_NAMES: &[&str] = &["common", "helper", "helpers", "misc", "types", "
 /// First directories of absolute paths that exist on one machine only.
 const MACHINE_ROOTS: &[&str] = &["home", "root", "work"];
 
-/// Private terms and their replacement. They are forbidden as identifiers and as parts of them, in
-/// the plural too. Words with an ordinary meaning elsewhere in the code are not listed.
-const PRIVATE_TERMS: &[(&str, &str)] = &[
+/// A forbidden word and its replacement.
+type Term = (&'static str, &'static str);
+type Split = fn(&str) -> Vec<&str>;
+
+/// Private terms. They are forbidden everywhere: in identifiers, comments,
+/// messages and pages, in the plural too.
+const PRIVATE_TERMS: &[Term] = &[
     ("reign", "term"),
     ("heir", "transfer target"),
     ("lookout", "invariant monitor"),
@@ -24,8 +28,6 @@ const PRIVATE_TERMS: &[(&str, &str)] = &[
     ("attendee", "remote consumer"),
     ("wound", "damage"),
     ("mend", "repair"),
-    ("judge", "checker"),
-    ("company", "ack batching"),
     ("homing", "gateway selection"),
     ("asker", "requester"),
     ("acquaintance", "known peer"),
@@ -36,24 +38,52 @@ const PRIVATE_TERMS: &[(&str, &str)] = &[
     ("elder", "previous gateway"),
     ("crown", "record leader"),
     ("rebirth", "restart"),
-    ("rot", "corruption"),
     ("stutter", "repeated stop"),
     ("rotten", "corrupt"),
     ("flaw", "damage"),
     ("buried", "dead-lettered"),
     ("parcel", "delivery"),
-    ("question", "request"),
     ("audience", "leader watchers"),
     ("guest", "principal usage"),
     ("door", "listener"),
-    ("room", "capacity"),
-    ("home", "gateway"),
     ("fate", "outcome"),
     ("stranger", "unauthenticated client"),
+    ("whoever", "the name of the component"),
+    ("roll call", "reclaim"),
+    ("passed on", "forwarded"),
+    ("by way of", "via"),
+    ("turned away", "rejected"),
+    ("stands still", "is stalled"),
+    ("goes on", "resumes"),
+];
+/// Ordinary words that are forbidden in identifiers, also as a part of them.
+const PRIVATE_PARTS: &[Term] = &[
+    ("judge", "checker"),
+    ("company", "ack batching"),
+    ("rot", "corruption"),
+    ("question", "request"),
+    ("room", "capacity"),
+    ("home", "gateway"),
     ("beat", "heartbeat"),
 ];
-/// This file, which contains the list.
-const LISTS_THEM: &str = "xtask/src/tidy/words.rs";
+/// Ordinary words that are forbidden as a whole identifier. The sentence of a test may have them.
+const PRIVATE_NAMES: &[Term] = &[
+    ("answer", "response"),
+    ("ask", "request"),
+    ("asked", "requested"),
+    ("hear", "on_…"),
+    ("life", "incarnation, boot or epoch"),
+    ("look", "poll or inspect"),
+    ("roll", "lease holders"),
+    ("tell", "notify"),
+    ("told", "reported"),
+    ("turn", "tick"),
+    ("way", "route"),
+];
+/// Files other than Rust in which people read words.
+const PROSE: &[&str] = &[".md", ".js", ".html", ".py", ".sh", ".toml", ".yaml"];
+/// Files that must name the old terms.
+const LISTS_THEM: &[&str] = &["xtask/src/tidy/words.rs", "CHANGELOG.md"];
 
 /// Reports forbidden words.
 pub(super) fn check(tree: &Tree) -> Vec<Finding> {
@@ -61,9 +91,9 @@ pub(super) fn check(tree: &Tree) -> Vec<Finding> {
     for file in tree.files() {
         if file.path.ends_with(".rs") {
             code(file, &mut findings);
-            if file.path != LISTS_THEM {
-                private_terms(file, &mut findings);
-            }
+        }
+        if !LISTS_THEM.contains(&file.path.as_str()) {
+            private_terms(file, &mut findings);
         }
         machine_paths(file, &mut findings);
         if let Some(name) = empty_name(&file.path) {
@@ -98,20 +128,43 @@ fn code(file: &SourceFile, findings: &mut Vec<Finding>) {
 }
 
 fn private_terms(file: &SourceFile, findings: &mut Vec<Finding>) {
-    for (index, line) in rust::code_only(&file.text).lines().enumerate() {
-        // `end_reign` and `EndReign` contain the part `reign`, `foreign` does not.
-        let parts = line.split(|c: char| !c.is_alphanumeric()).flat_map(camel_parts);
-        for part in parts {
-            let is_it = |word: &str| {
-                let singular = part.strip_suffix('s').unwrap_or(part);
-                part.eq_ignore_ascii_case(word) || singular.eq_ignore_ascii_case(word)
-            };
-            if let Some((word, term)) = PRIVATE_TERMS.iter().find(|(word, _)| is_it(word)) {
+    let is_rust = file.path.ends_with(".rs");
+    if !is_rust && !PROSE.iter().any(|suffix| file.path.ends_with(suffix)) {
+        return;
+    }
+    let code = if is_rust { rust::code_only(&file.text) } else { String::new() };
+    let searches: [(_, _, Split); 3] = [
+        (PRIVATE_TERMS, &file.text, parts),
+        (PRIVATE_PARTS, &code, parts),
+        (PRIVATE_NAMES, &code, names),
+    ];
+    for (list, text, split) in searches {
+        // Nearly every file has none, which one search over the whole text shows.
+        let found = listed(list, &split(text));
+        for (index, line) in text.lines().enumerate().take_while(|_| !found.is_empty()) {
+            findings.extend(listed(&found, &split(line)).into_iter().map(|(word, term)| {
                 let what = format!("`{word}` is not a common term; use `{term}`");
-                findings.push(Finding::new(&file.path, index + 1, what));
-            }
+                Finding::new(&file.path, index + 1, what)
+            }));
         }
     }
+}
+
+/// The entries of `list` that are among `words`, in any case and in the plural too.
+fn listed(list: &[Term], words: &[&str]) -> Vec<Term> {
+    let text = format!(" {} ", words.join(" ").to_ascii_lowercase());
+    let has = |term: &str| ["", "s"].iter().any(|end| text.contains(&format!(" {term}{end} ")));
+    list.iter().copied().filter(|(term, _)| has(term)).collect()
+}
+
+/// The identifiers of code.
+fn names(code: &str) -> Vec<&str> {
+    code.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|name| !name.is_empty()).collect()
+}
+
+/// The words of a line. `end_reign` and `EndReign` contain `reign`, `foreign` does not.
+fn parts(line: &str) -> Vec<&str> {
+    line.split(|c: char| !c.is_alphanumeric()).flat_map(camel_parts).collect()
 }
 
 /// Splits `EndReign` into `End` and `Reign`.
@@ -196,8 +249,23 @@ mod tests {
             let found = findings("crates/engine/src/lib.rs", bad);
             assert!(found.len() == 1 && found[0].contains("use `"), "{bad}: {found:?}");
         }
-        let fine = "let foreign = their.amend(); // a reign\nlet text = \"judge\";";
+        let fine = "let foreign = their.amend(); // at home\nlet text = \"judge\";";
         assert_eq!(findings("crates/engine/src/lib.rs", fine), [] as [&str; 0]);
+    }
+
+    #[test]
+    fn private_terms_are_found_in_comments_messages_and_pages() {
+        assert_eq!(findings("a.rs", "// Two reigns.\nlog(\"it was passed on\");").len(), 2);
+        assert_eq!(
+            findings("docs/page.md", "A way home.\nWhoever leads."),
+            ["docs/page.md:2: `whoever` is not a common term; use `the name of the component`"]
+        );
+    }
+
+    #[test]
+    fn ordinary_words_are_forbidden_only_as_whole_names() {
+        assert_eq!(findings("a.rs", "fn look() {}\nenum Answer {}").len(), 2);
+        assert_eq!(findings("a.rs", "fn cut_one_way() {} // in turn"), [""; 0]);
     }
 
     #[test]

@@ -369,9 +369,9 @@ async fn silent(clients: &[SwarmMq]) -> usize {
                 })
             })
             .collect();
-        for answer in pending {
+        for response in pending {
             silent +=
-                usize::from(answer.await.expect("the task does not panic and is not cancelled"));
+                usize::from(response.await.expect("the task does not panic and is not cancelled"));
         }
     }
     silent

@@ -11,7 +11,7 @@ use std::{
 
 use swarmmq_client::{Consumer, Error, Options, Received, SubscribeOptions, SwarmMq};
 use swarmmq_protocol::{
-    admin::{AdminAnswer, AdminRequest},
+    admin::{AdminRequest, AdminResponse},
     id::ShardId,
 };
 use tokio::{
@@ -303,7 +303,7 @@ async fn settle(client: &SwarmMq, plan: &Plan) -> bool {
     loop {
         let request = AdminRequest::AddressInfo { address: plan.address.clone() };
         match client.admin(request).await {
-            Ok(Some(AdminAnswer::Address(info))) => {
+            Ok(Some(AdminResponse::Address(info))) => {
                 let group = info.groups.iter().find(|group| group.name.as_str() == GROUP);
                 if group.is_none_or(|group| group.lag_messages == 0 && group.leased == 0) {
                     return true;

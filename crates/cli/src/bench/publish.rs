@@ -252,7 +252,7 @@ impl Worker {
             let pause = due.saturating_sub(now).clamp(pause_min, PAUSE_NS_MAX.max(pause_min));
             tokio::select! {
                 biased;
-                () = poll_fn(|context| self.take_answers(context)) => {}
+                () = poll_fn(|context| self.take_responses(context)) => {}
                 result = pacer.pause(pause), if has_capacity => result.map_err(|error| {
                     Failure::local(format!("a timer failed: {error}"), "check the process limits (`ulimit -a`)")
                 })?,
@@ -290,7 +290,7 @@ impl Worker {
     /// Takes the acknowledgements that have arrived. Ready if there was one.
     ///
     /// With total order they arrive in order, so the first pending message ends the search.
-    fn take_answers(&mut self, context: &mut Context<'_>) -> Poll<()> {
+    fn take_responses(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let now = self.plan.now();
         let before = self.in_flight.len();
         if self.plan.order == Order::Total {

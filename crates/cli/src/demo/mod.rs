@@ -14,7 +14,7 @@ use rustix::process::Signal;
 use serde::Serialize;
 use swarmmq_client::{Options, SwarmMq};
 use swarmmq_protocol::{
-    admin::{AdminAnswer, AdminRequest},
+    admin::{AdminRequest, AdminResponse},
     id::Address,
 };
 
@@ -315,7 +315,7 @@ fn replicas(cluster: &Cluster) -> Outcomes<(u16, u16)> {
         loop {
             let info = client.admin(AdminRequest::AddressInfo { address: address.clone() }).await?;
             let status = client.admin(AdminRequest::Status).await?;
-            let (Some(AdminAnswer::Address(info)), Some(AdminAnswer::Status(status))) =
+            let (Some(AdminResponse::Address(info)), Some(AdminResponse::Status(status))) =
                 (info, status)
             else {
                 return Err(broken());
@@ -396,9 +396,9 @@ fn settle(cluster: &Cluster, limit: Instant) -> Outcomes<()> {
     with_client(cluster, async |client| {
         let address = Address::parse(ADDRESS).expect("follows the grammar");
         while Instant::now() < limit {
-            let answer =
+            let response =
                 client.admin(AdminRequest::AddressInfo { address: address.clone() }).await?;
-            let Some(AdminAnswer::Address(info)) = answer else { break };
+            let Some(AdminResponse::Address(info)) = response else { break };
             if info.groups.iter().all(|group| group.lag_messages == 0 && group.leased == 0) {
                 break;
             }

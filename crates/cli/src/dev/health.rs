@@ -8,7 +8,7 @@ use std::{
 
 use swarmmq_client::{Options, SwarmMq};
 use swarmmq_protocol::{
-    admin::{AdminAnswer, AdminRequest, NodeState, Problem, Severity, StatusReport},
+    admin::{AdminRequest, AdminResponse, NodeState, Problem, Severity, StatusReport},
     id::NodeId,
 };
 
@@ -87,7 +87,7 @@ pub(crate) fn wait_member(cluster: &Cluster, id: u16) -> Outcomes<()> {
         let client = SwarmMq::connect(options).await?;
         let deadline = tokio::time::Instant::now() + START_TIME_MAX;
         let is_member = loop {
-            if let Ok(Some(AdminAnswer::Status(report))) = client.admin(AdminRequest::Status).await
+            if let Ok(Some(AdminResponse::Status(report))) = client.admin(AdminRequest::Status).await
                 && report.nodes.iter().any(|node| node.id.0 == id)
             {
                 break true;
@@ -124,7 +124,7 @@ async fn settled(
             starting.has_not_ended(cluster.node(*id)?)?;
         }
         let missing = match client.admin(AdminRequest::Status).await {
-            Ok(Some(AdminAnswer::Status(report))) => match missing(cluster, &report) {
+            Ok(Some(AdminResponse::Status(report))) => match missing(cluster, &report) {
                 Some(missing) => missing,
                 None => match first_problem(&report) {
                     // With stopped nodes, problems are expected and not waited for.

@@ -164,9 +164,9 @@ pub(crate) fn not_ready(node: &Node, waited: Duration) -> Failure {
 
 /// Whether a node is ready. With `alone`, replicas that wait for other nodes do not count.
 pub(crate) fn serves(admin: &str, alone: bool) -> bool {
-    let Some(answer) = http_get(admin, "/readyz") else { return false };
-    answer.starts_with("HTTP/1.1 200")
-        || alone && (answer.contains("not in sync yet") || answer.contains("no leader"))
+    let Some(response) = http_get(admin, "/readyz") else { return false };
+    response.starts_with("HTTP/1.1 200")
+        || alone && (response.contains("not in sync yet") || response.contains("no leader"))
 }
 
 /// Sends a GET request on loopback and returns the response with its head.
@@ -175,9 +175,9 @@ fn http_get(address: &str, path: &str) -> Option<String> {
     let mut stream = TcpStream::connect_timeout(&address, Duration::from_millis(500)).ok()?;
     stream.set_read_timeout(Some(Duration::from_secs(2))).ok()?;
     write!(stream, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").ok()?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).ok()?;
-    Some(answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response).ok()?;
+    Some(response)
 }
 
 #[cfg(test)]

@@ -108,7 +108,7 @@ impl History {
                 .iter()
                 .any(|it| it.id.process == past.process && it.body.kind() == Kind::Stop);
             let is_heard = certain.is_empty()
-                || certain.iter().any(|other| other.view.hears(past.process.node));
+                || certain.iter().any(|other| other.view.reaches(past.process.node));
             ran_until(past) >= time
                 || !has_stopped && is_heard && time.since(ran_until(past)) <= SILENCE_MAX
         });
@@ -118,7 +118,7 @@ impl History {
             .map(|past| (past.process.node, ran_until(past)))
             .collect();
         let heard_by = |past: &PastView| {
-            all.iter().filter(|other| other.view.hears(past.process.node)).count()
+            all.iter().filter(|other| other.view.reaches(past.process.node)).count()
         };
         let shown = all
             .iter()
@@ -164,7 +164,7 @@ impl Moment {
                 .status
                 .nodes
                 .iter()
-                .filter(|node| past.view.hears(node.id))
+                .filter(|node| past.view.reaches(node.id))
                 .map(|node| node.id.0)
                 .collect()
         };

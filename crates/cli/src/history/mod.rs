@@ -13,7 +13,7 @@ use std::{
 use clap::Args;
 use swarmmq_client::SwarmMq;
 use swarmmq_protocol::{
-    admin::{AdminAnswer, AdminRequest},
+    admin::{AdminRequest, AdminResponse},
     history::{Cursor, Event, Filter, Origin, Page, Query, decode_events, in_causal_order},
     time::WallTime,
 };
@@ -92,7 +92,7 @@ impl History {
             Source::Directory(reader) => Ok(reader.query(query)?),
             Source::Node(client) => {
                 match client.admin(AdminRequest::History(Box::new(query.clone()))).await? {
-                    Some(AdminAnswer::History(page)) => Ok(page),
+                    Some(AdminResponse::History(page)) => Ok(page),
                     _ => Err(unexpected()),
                 }
             }

@@ -375,15 +375,15 @@ fn a_node_joins_only_with_a_valid_token_which_works_once() {
     let first = by_hand(root, "one", 1, &[]);
     ok(&run(&["init", "--config", &first.config()]));
     let _first = first.start(None);
-    let asks = |words: &[&str]| {
+    let operate = |words: &[&str]| {
         run(&[words, &["--json", "--servers", &first.client, "--keyring", &keys]].concat())
     };
-    until("the first node serves", PATIENCE, || asks(&["status"]).status.code() == Some(0));
-    let status = asks(&["status"]);
+    until("the first node serves", PATIENCE, || operate(&["status"]).status.code() == Some(0));
+    let status = operate(&["status"]);
     assert_eq!(last(&status)["open_join"], false);
-    let members = || last(&asks(&["status"]))["nodes"].as_array().unwrap().len();
+    let members = || last(&operate(&["status"]))["nodes"].as_array().unwrap().len();
     let token = |words: &[&str]| {
-        let made = asks(&[&["node", "token"], words].concat());
+        let made = operate(&[&["node", "token"], words].concat());
         ok(&made);
         last(&made)["token"].as_str().unwrap().to_owned()
     };
@@ -447,7 +447,7 @@ fn a_node_joins_only_with_a_valid_token_which_works_once() {
     assert_eq!(members(), 2);
 
     // With `cluster.open_join` no token is needed.
-    ok(&asks(&["settings", "set", "cluster.open_join=true"]));
+    ok(&operate(&["settings", "set", "cluster.open_join=true"]));
     let _three = three.start(None);
     until("the third node is a member", PATIENCE, || members() == 3);
 }

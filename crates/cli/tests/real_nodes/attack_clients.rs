@@ -349,8 +349,8 @@ fn resources_of_one_client_are_limited() {
         };
         match attacker.request(&Frame::Resolve(resolve)) {
             Some(Frame::Resolved(_)) => made += 1,
-            Some(Frame::Answer(answer)) => {
-                assert_eq!(Code::from_number(answer.code), Some(Code::Limit), "{answer:?}");
+            Some(Frame::Response(response)) => {
+                assert_eq!(Code::from_number(response.code), Some(Code::Limit), "{response:?}");
                 refused += 1;
             }
             other => panic!("{other:?}"),

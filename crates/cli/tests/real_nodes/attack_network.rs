@@ -208,8 +208,8 @@ fn datagrams_without_keys_are_neither_answered_nor_trusted() {
         });
     }
     socket.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
-    let answer = socket.recv_from(&mut [0; 2048]);
-    assert!(answer.is_err(), "an unauthenticated client was answered: {answer:?}");
+    let response = socket.recv_from(&mut [0; 2048]);
+    assert!(response.is_err(), "an unauthenticated client was answered: {response:?}");
     assert_eq!(view(&dev), before, "the datagrams changed nothing");
     figures(format_args!("{sent} unauthenticated datagrams, 0 bytes answered"));
     ok(&dev.run(&["send", "honest", "x"]));

@@ -100,9 +100,9 @@ impl Attacker {
             return None;
         }
         loop {
-            let (of, answer) = self.next()?;
+            let (of, response) = self.next()?;
             if of == request {
-                return Some(answer);
+                return Some(response);
             }
         }
     }
@@ -140,8 +140,11 @@ impl Forger {
         let (epoch, salt) = (ProducerEpoch(1), Salt([producer.0 as u8; 32]));
         let open =
             OpenSession { shard, producer, epoch, salt, created_at: now(), deadline: DEADLINE };
-        let answer = attacker.request(&Frame::OpenSession(open));
-        assert!(matches!(&answer, Some(Frame::Answer(answer)) if answer.code == 0), "{answer:?}");
+        let response = attacker.request(&Frame::OpenSession(open));
+        assert!(
+            matches!(&response, Some(Frame::Response(response)) if response.code == 0),
+            "{response:?}"
+        );
         Self {
             address,
             shard,
@@ -188,7 +191,9 @@ impl Forger {
             Frame::Published(Published { runs }) => {
                 Some((runs[0].outcome, Code::from_number(runs[0].code), runs[0].duplicate))
             }
-            Frame::Answer(answer) => Some((answer.outcome, Code::from_number(answer.code), false)),
+            Frame::Response(response) => {
+                Some((response.outcome, Code::from_number(response.code), false))
+            }
             other => panic!("{other:?}"),
         }
     }

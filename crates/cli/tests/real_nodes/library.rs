@@ -8,7 +8,7 @@ use std::{
 
 use swarmmq_client::{KeyLimits, Message, Options, ProducerOptions, SubscribeOptions, SwarmMq};
 use swarmmq_protocol::{
-    admin::{AdminAnswer, AdminRequest, Order},
+    admin::{AdminRequest, AdminResponse, Order},
     id::Address,
     time::WallTime,
 };
@@ -79,8 +79,8 @@ async fn messages_are_delivered_with_every_order_and_settled_once() {
 /// Size of the stored encrypted messages of an address in bytes.
 async fn sealed_bytes(client: &SwarmMq, address: &str) -> u64 {
     let address = Address::parse(address).unwrap();
-    let answer = client.admin(AdminRequest::AddressInfo { address }).await.unwrap();
-    let Some(AdminAnswer::Address(info)) = answer else { panic!("{answer:?}") };
+    let response = client.admin(AdminRequest::AddressInfo { address }).await.unwrap();
+    let Some(AdminResponse::Address(info)) = response else { panic!("{response:?}") };
     info.shards.iter().map(|shard| shard.bytes).sum()
 }
 

@@ -62,8 +62,8 @@ impl Member {
 
     /// The value of a metric.
     pub fn metric(&self, name: &str) -> Option<f64> {
-        let answer = std::panic::catch_unwind(|| cluster::get(&self.admin, "/metrics")).ok()?.1;
-        let line = answer.lines().find(|line| line.split(['{', ' ']).next() == Some(name))?;
+        let response = std::panic::catch_unwind(|| cluster::get(&self.admin, "/metrics")).ok()?.1;
+        let line = response.lines().find(|line| line.split(['{', ' ']).next() == Some(name))?;
         line.rsplit_once(' ')?.1.parse().ok()
     }
 

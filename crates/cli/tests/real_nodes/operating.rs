@@ -137,9 +137,9 @@ fn the_admin_port_answers_only_read_requests() {
             b"POST /readyz HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\nConnection: close\r\n\r\n",
         )
         .unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    assert!(answer.starts_with("HTTP/1.1 405"), "{answer}");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    assert!(response.starts_with("HTTP/1.1 405"), "{response}");
     // The gossip port is UDP, so the TCP port of the same number is free.
     drop(TcpListener::bind(dev.node("gossip")).unwrap());
 }

@@ -36,12 +36,12 @@ fn peeking_at_a_few_messages_does_not_fetch_them_all() {
 
     // Without `-n` it prints while it reads, and stops when the reader closes the pipe.
     let words = [&["recv", "a", "--peek"][..], &through].concat();
-    let mut looking = dev.command(&words).stdout(Stdio::piped()).spawn().unwrap();
-    let mut output = BufReader::new(looking.stdout.take().unwrap());
+    let mut peeking = dev.command(&words).stdout(Stdio::piped()).spawn().unwrap();
+    let mut output = BufReader::new(peeking.stdout.take().unwrap());
     let mut first = String::new();
     output.read_line(&mut first).unwrap();
     drop(output);
-    assert_eq!((first.trim_end(), Running(looking).code()), (body.as_str(), Some(0)));
+    assert_eq!((first.trim_end(), Running(peeking).code()), (body.as_str(), Some(0)));
     assert!(passed(&relay) < 10_000_000, "{} bytes for one message", passed(&relay));
 }
 

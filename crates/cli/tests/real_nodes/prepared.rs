@@ -185,7 +185,7 @@ fn clients_and_nodes_follow_a_name_to_another_address() {
     let [one, two, three] = [1, 2, 3].map(|node| machines.start(node));
     machines.wait_whole();
 
-    // A client that knows one name only goes on when that node dies, and when its name moves.
+    // A client that knows one name only continues when that node dies, and when its name moves.
     let words = Load::words("--json --servers node-1.test:7420 --rate 200").join(" ");
     let load = Load::start(
         &mut machines.shell(&format!(". all/operator/env.sh && exec {SWARMMQ} {words}")),

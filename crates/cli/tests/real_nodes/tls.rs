@@ -41,9 +41,9 @@ fn a_local_cluster_accepts_tls_clients_that_trust_its_authority() {
     // The only response to plain text is a TLS alert (RFC 8446, 5.1).
     let mut stream = TcpStream::connect(dev.node("client")).unwrap();
     stream.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
-    let mut answer = Vec::new();
-    let _reset = stream.read_to_end(&mut answer).is_err();
-    assert!(answer.is_empty() || answer.starts_with(&[21, 3]), "{answer:?}");
+    let mut response = Vec::new();
+    let _reset = stream.read_to_end(&mut response).is_err();
+    assert!(response.is_empty() || response.starts_with(&[21, 3]), "{response:?}");
     until("the count", PATIENCE, || {
         metric(&dev, 1, "swarmmq_tls_failures_total{port=\"client\",reason=\"plain_text\"}")
             == Some(1.0)

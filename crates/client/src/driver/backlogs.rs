@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_protocol::{
-    admin::{AdminAnswer, AdminRequest},
+    admin::{AdminRequest, AdminResponse},
     error::Code,
     group::GroupRequest,
     id::Address,
@@ -22,16 +22,16 @@ use super::{
 use crate::{Error, producer::SendReply};
 
 /// Timeout of the request. The program has already waited for its own deadline.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
+const RESPONSE_TIME_MAX: Duration = Duration::from_secs(1);
 /// How long a response is reused.
-const ANSWER_AGE_MAX: Duration = Duration::from_secs(2);
+const RESPONSE_AGE_MAX: Duration = Duration::from_secs(2);
 
-type Answer = oneshot::Receiver<Result<Option<AdminAnswer>, Error>>;
+type PendingResponse = oneshot::Receiver<Result<Option<AdminResponse>, Error>>;
 
 /// Refused messages that wait for an explanation, by address.
 #[derive(Default)]
 pub(super) struct Backlogs {
-    pending: BTreeMap<Address, (Answer, Vec<SendReply>)>,
+    pending: BTreeMap<Address, (PendingResponse, Vec<SendReply>)>,
     known: BTreeMap<Address, (Instant, String)>,
 }
 
@@ -43,17 +43,17 @@ impl Backlogs {
         refusals: impl Iterator<Item = (Address, SendReply)>,
         requests: &mut Requests,
     ) {
-        self.known.retain(|_, (at, _)| now.since(*at) < ANSWER_AGE_MAX);
+        self.known.retain(|_, (at, _)| now.since(*at) < RESPONSE_AGE_MAX);
         for (address, reply) in refusals {
             if let Some((_, why)) = self.known.get(&address) {
                 respond(reply, Err(full(why)));
                 continue;
             }
             let (_, waiting) = self.pending.entry(address).or_insert_with_key(|address| {
-                let (answer, response) = oneshot::channel();
+                let (reply, response) = oneshot::channel();
                 let backlog = GroupRequest::Backlog { address: address.clone() };
-                let request = Request::Admin(AdminRequest::Group(backlog), answer);
-                requests.submit(request, now + ANSWER_TIME_MAX);
+                let request = Request::Admin(AdminRequest::Group(backlog), reply);
+                requests.submit(request, now + RESPONSE_TIME_MAX);
                 (response, Vec::new())
             });
             waiting.push(reply);
@@ -63,10 +63,10 @@ impl Backlogs {
     /// Reports the refusals whose explanation has arrived.
     pub(super) fn report(&mut self, now: Instant, wall: WallTime) {
         let mut over = Vec::new();
-        for (address, (answer, _)) in &mut self.pending {
-            let why = match answer.try_recv() {
+        for (address, (response, _)) in &mut self.pending {
+            let why = match response.try_recv() {
                 Err(TryRecvError::Empty) => continue,
-                Ok(Ok(Some(AdminAnswer::Backlog(Some(backlog))))) => {
+                Ok(Ok(Some(AdminResponse::Backlog(Some(backlog))))) => {
                     format!(
                         "{}; {}\nnext: {}",
                         backlog.what(),

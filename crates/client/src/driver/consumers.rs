@@ -15,7 +15,7 @@ use swarmmq_protocol::{
     envelope,
     error::Code,
     frame::{
-        self, Answer, Deliver, LeaseLost, SettleAction, Settled, Subscribed, SubscriptionEnded,
+        self, Deliver, LeaseLost, Response, SettleAction, Settled, Subscribed, SubscriptionEnded,
         Unsubscribe,
     },
     id::{Address, Attempt, ConsumerId, GroupName, KeyId, ShardId},
@@ -338,9 +338,9 @@ impl Consumers {
         }
     }
 
-    pub(super) fn answered(&mut self, number: u64, request: u64, answer: &Answer) {
+    pub(super) fn responded(&mut self, number: u64, request: u64, response: &Response) {
         if let Some(state) = self.states.get_mut(&number) {
-            state.session.on_answer(self.clock.now(), request, answer);
+            state.session.on_response(self.clock.now(), request, response);
         }
     }
 

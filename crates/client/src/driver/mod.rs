@@ -23,7 +23,7 @@ use std::{pin::pin, time::Duration};
 use bytes::{Bytes, BytesMut};
 use swarmmq_protocol::{
     error::{Code, Outcome},
-    frame::{self, Answer, Frame, FrameHeader, FrameKind, Leaders, WatchLeaders},
+    frame::{self, Frame, FrameHeader, FrameKind, Leaders, Response, WatchLeaders},
     id::{ClusterId, NodeId},
     session::{
         handshake::ClientReady,
@@ -465,11 +465,11 @@ impl Driver {
             (Frame::Published(published), Some(Owner::Producer(number))) => {
                 self.producers.published(number, header.request, &published);
             }
-            (Frame::Answer(answer), Some(Owner::Producer(number))) => {
-                self.producers.answered(number, header.request, &answer);
+            (Frame::Response(response), Some(Owner::Producer(number))) => {
+                self.producers.responded(number, header.request, &response);
             }
             // Belongs to a session that has ended.
-            (Frame::Published(_) | Frame::Answer(_) | Frame::Pong(_), _) => {}
+            (Frame::Published(_) | Frame::Response(_) | Frame::Pong(_), _) => {}
             (Frame::GoAway(_), _) => self.direct.going_away(node),
             (Frame::Ping(_), _) => self.direct.pong(node, header.request),
             _ => return false,
@@ -621,11 +621,15 @@ impl Driver {
                     self.consumers.settled(number, request, &settled);
                 }
             }
-            Frame::Answer(answer) => match owner {
-                Some(Owner::Producer(number)) => self.producers.answered(number, request, &answer),
-                Some(Owner::Consumer(number)) => self.consumers.answered(number, request, &answer),
-                None if tag == tags::ORDERS => self.producers.unresolved(request, &answer),
-                None => self.requests.answered(self.clock.now(), request, &answer),
+            Frame::Response(response) => match owner {
+                Some(Owner::Producer(number)) => {
+                    self.producers.responded(number, request, &response)
+                }
+                Some(Owner::Consumer(number)) => {
+                    self.consumers.responded(number, request, &response)
+                }
+                None if tag == tags::ORDERS => self.producers.unresolved(request, &response),
+                None => self.requests.responded(self.clock.now(), request, &response),
             },
             Frame::Resolved(resolved) if tag == tags::ORDERS => {
                 self.producers.resolved(request, resolved.order);
@@ -709,10 +713,10 @@ fn respond<T>(reply: oneshot::Sender<T>, result: T) {
 }
 
 /// The error for a response other than ok.
-fn refusal(answer: &Answer) -> Error {
-    let code = Code::from_number(answer.code).unwrap_or(Code::Malformed);
-    let message = answer.message.clone();
-    match answer.outcome {
+fn refusal(response: &Response) -> Error {
+    let code = Code::from_number(response.code).unwrap_or(Code::Malformed);
+    let message = response.message.clone();
+    match response.outcome {
         Outcome::Unknown => Error::Unknown { code, message },
         _ => Error::Failed { code, message },
     }

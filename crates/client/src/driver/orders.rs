@@ -10,7 +10,7 @@ use bytes::BytesMut;
 use swarmmq_protocol::{
     admin::Order,
     error::{Code, Outcome},
-    frame::{self, Answer, Resolve},
+    frame::{self, Resolve, Response},
     id::Address,
     time::Instant,
 };
@@ -117,11 +117,11 @@ impl Orders {
         &mut self,
         now: Instant,
         request: u64,
-        answer: &Answer,
+        response: &Response,
     ) -> Option<(Address, Error)> {
         let address = self.pending.remove(&request)?;
         let wanted = self.wanted.get_mut(&address)?;
-        let code = Code::from_number(answer.code).unwrap_or(Code::Malformed);
+        let code = Code::from_number(response.code).unwrap_or(Code::Malformed);
         if code == Code::OrderConflict && wanted.order.is_some() {
             // Other messages may wait for this address and accept any order. Each is checked once
             // the order is known.
@@ -129,13 +129,13 @@ impl Orders {
             wanted.send_at = Some(now);
             return None;
         }
-        if code.is_transient() || answer.outcome == Outcome::Unknown {
+        if code.is_transient() || response.outcome == Outcome::Unknown {
             wanted.send_at = Some(now + wanted.pause);
             wanted.pause = (wanted.pause * 2).min(PAUSE_MAX);
             return None;
         }
         self.wanted.remove(&address);
-        Some((address, refusal(answer)))
+        Some((address, refusal(response)))
     }
 
     /// When [`Orders::pump`] has something to write.
@@ -169,8 +169,8 @@ mod tests {
             .collect()
     }
 
-    fn no(code: Code) -> Answer {
-        Answer { outcome: Outcome::Failed, code: code.number(), message: String::new() }
+    fn no(code: Code) -> Response {
+        Response { outcome: Outcome::Failed, code: code.number(), message: String::new() }
     }
 
     #[test]

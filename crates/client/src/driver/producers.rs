@@ -16,7 +16,7 @@ use swarmmq_protocol::{
     admin::Order,
     envelope,
     error::Code,
-    frame::{Answer, Published},
+    frame::{Published, Response},
     id::{Address, NodeId, ProducerEpoch, ProducerId, Salt},
     limits::{ADDRESS_BYTES_MAX, MAC_BYTES, PLAINTEXT_FRAMING_BYTES_MAX, TAG_BYTES},
     mac,
@@ -349,8 +349,9 @@ impl Producers {
     }
 
     /// The node refused to report the order of an address.
-    pub(super) fn unresolved(&mut self, request: u64, answer: &Answer) {
-        let Some((address, error)) = self.orders.refused(self.clock.now(), request, answer) else {
+    pub(super) fn unresolved(&mut self, request: u64, response: &Response) {
+        let Some((address, error)) = self.orders.refused(self.clock.now(), request, response)
+        else {
             return;
         };
         for submission in self.unpark(&address) {
@@ -374,9 +375,9 @@ impl Producers {
         }
     }
 
-    pub(super) fn answered(&mut self, number: u64, request: u64, answer: &Answer) {
+    pub(super) fn responded(&mut self, number: u64, request: u64, response: &Response) {
         if let Some(state) = self.states.get_mut(&number) {
-            state.session.on_answer(self.clock.now(), request, answer);
+            state.session.on_response(self.clock.now(), request, response);
         }
     }
 
@@ -740,7 +741,7 @@ mod tests {
                         Frame::Resolve(_) => self.producers.resolved(request, Order::Total),
                         Frame::OpenSession(_) => {
                             sent.push(0);
-                            self.producers.answered(NUMBER, request, &Answer::ok());
+                            self.producers.responded(NUMBER, request, &Response::ok());
                         }
                         Frame::Publish(publish) => {
                             *sent.last_mut().unwrap() += publish.count;

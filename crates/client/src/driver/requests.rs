@@ -12,11 +12,11 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use swarmmq_protocol::{
     access::AccessRequest,
-    admin::{AdminAnswer, AdminRequest, Order},
+    admin::{AdminRequest, AdminResponse, Order},
     dead_letter::DeadLetterRequest,
     envelope,
     error::{Code, Outcome},
-    frame::{self, Admin, Answer, Peek, Peeked, Resolve},
+    frame::{self, Admin, Peek, Peeked, Resolve, Response},
     group::GroupRequest,
     id::Offset,
     time::Instant,
@@ -36,7 +36,7 @@ pub(crate) type Page = (Vec<Result<Seen, Error>>, Offset, bool);
 
 /// A pending request with the receiver of its result.
 pub(crate) enum Request {
-    Admin(AdminRequest, Reply<Option<AdminAnswer>>),
+    Admin(AdminRequest, Reply<Option<AdminResponse>>),
     Resolve(Resolve, Reply<Order>),
     Peek(Peek, Reply<Page>),
 }
@@ -149,7 +149,7 @@ struct PendingRequest {
     sent: bool,
     /// Set while the node does not know the whole cluster state yet, as after a start. When to
     /// repeat the request, and the node's response.
-    again: Option<(Instant, Answer)>,
+    again: Option<(Instant, Response)>,
 }
 
 /// Pending requests. The program's waiting calls bound their number: a request whose caller has
@@ -286,9 +286,9 @@ impl Requests {
         }
     }
 
-    pub(super) fn admin(&mut self, request: u64, answer: AdminAnswer) {
+    pub(super) fn admin(&mut self, request: u64, response: AdminResponse) {
         if let Some(Request::Admin(_, reply)) = self.take(request) {
-            respond(reply, Ok(Some(answer)));
+            respond(reply, Ok(Some(response)));
         }
     }
 
@@ -304,19 +304,19 @@ impl Requests {
 
     /// Handles a response without data. A node that does not know the whole cluster state yet has
     /// changed nothing, so the request is repeated after a moment.
-    pub(super) fn answered(&mut self, now: Instant, request: u64, answer: &Answer) {
+    pub(super) fn responded(&mut self, now: Instant, request: u64, response: &Response) {
         let is_learning =
-            answer.outcome == Outcome::Failed && answer.code == Code::NotLeader.number();
+            response.outcome == Outcome::Failed && response.code == Code::NotLeader.number();
         if let Some(pending) = self.pending.get_mut(&request).filter(|_| is_learning) {
-            pending.again = Some((now + LEARNING_PAUSE, answer.clone()));
+            pending.again = Some((now + LEARNING_PAUSE, response.clone()));
             pending.sent = false;
             return;
         }
         match self.take(request) {
-            Some(Request::Admin(_, reply)) if answer.outcome == Outcome::Ok => {
+            Some(Request::Admin(_, reply)) if response.outcome == Outcome::Ok => {
                 respond(reply, Ok(None))
             }
-            Some(request) => request.fail(refusal(answer)),
+            Some(request) => request.fail(refusal(response)),
             None => {}
         }
     }
@@ -392,10 +392,10 @@ mod tests {
     fn admin(
         requests: &mut Requests,
         request: AdminRequest,
-    ) -> oneshot::Receiver<Result<Option<AdminAnswer>, Error>> {
-        let (reply, answer) = oneshot::channel();
+    ) -> oneshot::Receiver<Result<Option<AdminResponse>, Error>> {
+        let (reply, response) = oneshot::channel();
         requests.submit(Request::Admin(request, reply), UNTIL);
-        answer
+        response
     }
 
     fn purge() -> AdminRequest {
@@ -410,10 +410,10 @@ mod tests {
     #[test]
     fn an_unsent_request_fails_at_its_deadline_and_is_never_sent() {
         let mut requests = requests();
-        let mut answer = admin(&mut requests, purge());
+        let mut response = admin(&mut requests, purge());
         assert_eq!(requests.next_wake(), Some(UNTIL));
         requests.expire(UNTIL);
-        assert_eq!(code_and_outcome(answer.try_recv().unwrap()), ("deadline", Outcome::Failed));
+        assert_eq!(code_and_outcome(response.try_recv().unwrap()), ("deadline", Outcome::Failed));
         assert_eq!(sent(&mut requests, UNTIL), []);
     }
 
@@ -449,17 +449,17 @@ mod tests {
         let mut change = admin(&mut requests, purge());
         assert_eq!(sent(&mut requests, Instant(1)), [FrameKind::Admin]);
         let request = *requests.pending.keys().next().unwrap();
-        let learning = Answer {
+        let learning = Response {
             outcome: Outcome::Failed,
             code: Code::NotLeader.number(),
             message: "the node does not know everything yet".into(),
         };
-        requests.answered(Instant(1), request, &learning);
+        requests.responded(Instant(1), request, &learning);
         assert!(change.try_recv().is_err(), "still open");
         let again = Instant(1) + LEARNING_PAUSE;
         assert_eq!((requests.next_wake(), sent(&mut requests, Instant(2))), (Some(again), vec![]));
         assert_eq!(sent(&mut requests, again), [FrameKind::Admin]);
-        requests.answered(again, request, &learning);
+        requests.responded(again, request, &learning);
         requests.expire(UNTIL);
         assert_eq!(
             code_and_outcome(change.try_recv().unwrap()),

@@ -143,13 +143,13 @@ async fn a_client_watches_leaders_only_with_direct_connections_enabled() {
         options.direct = direct;
         let (client, mut peer) = gateway.connect(options).await;
         let address = Address::parse("shop.orders").unwrap();
-        let asking = client.resolve(&address, false, None);
-        let answering = async {
+        let requesting = client.resolve(&address, false, None);
+        let responding = async {
             let (request, frame) = peer.next().await.unwrap();
             assert!(matches!(frame, Frame::Resolve(_)), "{frame:?}");
             peer.refuse(request, Code::NoSuchAddress).await;
         };
-        let (refused, ()) = soon(async { tokio::join!(asking, answering) }).await;
+        let (refused, ()) = soon(async { tokio::join!(requesting, responding) }).await;
         assert!(refused.is_err());
         assert_eq!(peer.watched(), direct);
     }

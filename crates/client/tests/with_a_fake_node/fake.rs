@@ -8,8 +8,8 @@ use swarmmq_protocol::{
     admin::Order,
     error::{Code, Outcome},
     frame::{
-        self, Answer, Body, Deliver, DeliverItem, Frame, FrameReader, Publish, Published,
-        PublishedRun, Resolved, Settle, Settled, SettledRun, Subscribe, Subscribed,
+        self, Body, Deliver, DeliverItem, Frame, FrameReader, Publish, Published, PublishedRun,
+        Resolved, Response, Settle, Settled, SettledRun, Subscribe, Subscribed,
     },
     id::{
         Address, Attempt, ClusterId, NodeId, Offset, ProducerEpoch, ProducerId, Salt, Sequence,
@@ -93,7 +93,7 @@ impl FakeNode {
                     stream,
                     reader: FrameReader::new(),
                     watched: false,
-                    answers_pings: true,
+                    responds_to_pings: true,
                 };
                 if peer.handshake(cluster, self.node).await.is_some() {
                     return peer;
@@ -115,7 +115,7 @@ pub(crate) struct Peer {
     reader: FrameReader,
     /// The client has subscribed to changes of the leaders.
     watched: bool,
-    answers_pings: bool,
+    responds_to_pings: bool,
 }
 
 impl Peer {
@@ -155,7 +155,7 @@ impl Peer {
             let (header, body) = soon(self.read_frame()).await?;
             match Frame::decode(header.kind, body).unwrap() {
                 Frame::WatchLeaders(_) => self.watched = true,
-                Frame::Ping(_) if self.answers_pings => {
+                Frame::Ping(_) if self.responds_to_pings => {
                     self.send(header.request, &frame::Pong).await
                 }
                 Frame::Credit(_) | Frame::Begun(_) => {}
@@ -166,7 +166,7 @@ impl Peer {
 
     /// Stops answering pings automatically, so that the test sees them.
     pub(crate) fn leave_pings(&mut self) {
-        self.answers_pings = false;
+        self.responds_to_pings = false;
     }
 
     /// Whether the client has subscribed to changes of the leaders.
@@ -188,12 +188,13 @@ impl Peer {
     }
 
     pub(crate) async fn ok(&mut self, request: u64) {
-        self.send(request, &Answer::ok()).await;
+        self.send(request, &Response::ok()).await;
     }
 
     pub(crate) async fn refuse(&mut self, request: u64, code: Code) {
-        let answer = Answer { outcome: Outcome::Failed, code: code.number(), message: "no".into() };
-        self.send(request, &answer).await;
+        let response =
+            Response { outcome: Outcome::Failed, code: code.number(), message: "no".into() };
+        self.send(request, &response).await;
     }
 
     /// Expects a request for the order of an address.

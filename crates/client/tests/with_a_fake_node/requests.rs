@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use swarmmq_client::{Address, AdminAnswer, AdminRequest, Code, Error, Order, Outcome, SwarmMq};
+use swarmmq_client::{Address, AdminRequest, AdminResponse, Code, Error, Order, Outcome, SwarmMq};
 use swarmmq_protocol::{
     frame::{AdminReply, Frame, Peeked, PeekedItem},
     id::Offset,
@@ -50,14 +50,14 @@ async fn requests_end_at_their_deadline_when_the_node_is_gone() {
 #[tokio::test]
 async fn a_read_is_repeated_on_the_next_connection() {
     let (node, client, mut peer) = start(Duration::from_secs(20)).await;
-    let looking = tokio::spawn(async move { client.admin(AdminRequest::AddressList).await });
+    let peeking = tokio::spawn(async move { client.admin(AdminRequest::AddressList).await });
     expect_request(&mut peer).await;
     drop(peer);
     let mut peer = node.accept().await;
     let request = expect_request(&mut peer).await;
-    peer.send(request, &AdminReply(AdminAnswer::Addresses(vec![(address(), Order::Key)]))).await;
-    let answer = soon(looking).await.unwrap().unwrap();
-    assert_eq!(answer, Some(AdminAnswer::Addresses(vec![(address(), Order::Key)])));
+    peer.send(request, &AdminReply(AdminResponse::Addresses(vec![(address(), Order::Key)]))).await;
+    let response = soon(peeking).await.unwrap().unwrap();
+    assert_eq!(response, Some(AdminResponse::Addresses(vec![(address(), Order::Key)])));
 }
 
 #[tokio::test]
@@ -74,7 +74,7 @@ async fn a_removal_is_not_repeated_and_its_outcome_is_unknown() {
     assert_eq!(error.outcome(), Outcome::Unknown, "{error:?}");
     let mut peer = node.accept().await;
     // The next request is the first one on the new connection.
-    let looking = tokio::spawn(async move { client.admin(AdminRequest::AddressList).await });
+    let peeking = tokio::spawn(async move { client.admin(AdminRequest::AddressList).await });
     match peer.next().await.unwrap() {
         (request, Frame::Admin(admin)) => {
             assert_eq!(admin.0, AdminRequest::AddressList);
@@ -82,13 +82,13 @@ async fn a_removal_is_not_repeated_and_its_outcome_is_unknown() {
         }
         other => panic!("{other:?}"),
     }
-    assert_eq!(soon(looking).await.unwrap().unwrap_err().code(), "not_allowed");
+    assert_eq!(soon(peeking).await.unwrap().unwrap_err().code(), "not_allowed");
 }
 
 #[tokio::test]
 async fn peeking_reads_page_by_page_and_stops_at_its_limit() {
     let (_node, client, mut peer) = start(Duration::from_secs(20)).await;
-    let looking = tokio::spawn(async move { client.peek_first("shop.orders", None, 3).await });
+    let peeking = tokio::spawn(async move { client.peek_first("shop.orders", None, 3).await });
     peer.send_order(Order::Total).await;
     let mut next = 0;
     for count in [2, 1] {
@@ -112,7 +112,7 @@ async fn peeking_reads_page_by_page_and_stops_at_its_limit() {
         next += count;
         peer.send(request, &Peeked { next_offset: Offset(next), end: false, items }).await;
     }
-    let seen = soon(looking).await.unwrap().unwrap();
+    let seen = soon(peeking).await.unwrap().unwrap();
     assert_eq!(seen.iter().map(|seen| seen.offset.0).collect::<Vec<_>>(), [0, 1, 2]);
 }
 
@@ -120,9 +120,12 @@ async fn peeking_reads_page_by_page_and_stops_at_its_limit() {
 async fn a_request_that_an_older_node_does_not_know_fails_at_once() {
     use swarmmq_protocol::frame::{FrameError, FrameKind, Refused};
     let (_node, client, mut peer) = start(Duration::from_secs(600)).await;
-    let asking = tokio::spawn(async move { client.admin(AdminRequest::Override(None)).await });
+    let requesting = tokio::spawn(async move { client.admin(AdminRequest::Override(None)).await });
     expect_request(&mut peer).await;
     let error = FrameError::Body(FrameKind::Admin, AdminRequest::UNKNOWN);
     peer.send(0, &Refused { code: error.code().number(), message: error.to_string() }).await;
-    assert!(matches!(soon(asking).await.unwrap(), Err(Error::Failed { code: Code::Version, .. })));
+    assert!(matches!(
+        soon(requesting).await.unwrap(),
+        Err(Error::Failed { code: Code::Version, .. })
+    ));
 }

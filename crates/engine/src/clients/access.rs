@@ -9,7 +9,7 @@
 
 use swarmmq_protocol::{
     access::{PrincipalInfo, PrincipalName, Quota, ROOT, Rules, Verb, is_root},
-    admin::{AdminAnswer, AdminRequest},
+    admin::{AdminRequest, AdminResponse},
     dead_letter::DeadLetterRequest,
     error::{Code, Outcome},
     frame::{Frame, Refused, Settle, SettleAction, SettledRun},
@@ -162,13 +162,13 @@ impl Shards {
     }
 
     /// Removes addresses from a response that the client's rules do not cover.
-    pub(crate) fn visible(&self, identity: &Identity, answer: AdminAnswer) -> AdminAnswer {
-        match (answer, self.rules_of(identity)) {
-            (AdminAnswer::Addresses(mut addresses), Some(rules)) => {
+    pub(crate) fn visible(&self, identity: &Identity, response: AdminResponse) -> AdminResponse {
+        match (response, self.rules_of(identity)) {
+            (AdminResponse::Addresses(mut addresses), Some(rules)) => {
                 addresses.retain(|(address, _)| rules.touch(address.as_str()));
-                AdminAnswer::Addresses(addresses)
+                AdminResponse::Addresses(addresses)
             }
-            (answer, _) => answer,
+            (response, _) => response,
         }
     }
 
@@ -209,7 +209,7 @@ impl Shards {
     }
 
     /// All principals, for administrators.
-    pub(crate) fn principals(&self) -> AdminAnswer {
+    pub(crate) fn principals(&self) -> AdminResponse {
         let access = &self.cluster_shard().state().catalog.access;
         let one = |(name, principal): (&PrincipalName, &Principal)| PrincipalInfo {
             name: name.clone(),
@@ -220,7 +220,7 @@ impl Shards {
             quotas: principal.quotas,
             made: access.made(name),
         };
-        AdminAnswer::Principals(access.principals.iter().map(one).collect())
+        AdminResponse::Principals(access.principals.iter().map(one).collect())
     }
 }
 

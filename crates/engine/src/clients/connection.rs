@@ -6,8 +6,8 @@ use bytes::{Bytes, BytesMut};
 use swarmmq_protocol::{
     error::{Code, Outcome as MessageOutcome},
     frame::{
-        self, Answer as Reply, Body, Frame, FrameError, FrameHeader, FrameKind, GoAway, Pong,
-        Publish, Refused,
+        self, Body, Frame, FrameError, FrameHeader, FrameKind, GoAway, Pong, Publish, Refused,
+        Response as Reply,
     },
     id::ShardId,
     limits::SEQUENCE_MAX,
@@ -30,7 +30,7 @@ use crate::{
         ConnectionId, Seen,
         context::{Action, Client, Context, OperationRequest},
     },
-    shard::{Answer, delivery::SubscriberId, event::Event, state::Outcome},
+    shard::{Response, delivery::SubscriberId, event::Event, state::Outcome},
 };
 
 /// Limit for the open operations of one connection, and separately for its peeks that wait for the
@@ -126,12 +126,12 @@ impl Clients {
         self.send(connection, 0, &GoAway { reason: reason.to_owned() });
     }
 
-    pub(crate) fn plain(&mut self, connection: ConnectionId, request: u64, answer: &Answer) {
-        let (outcome, code) = match answer {
-            Answer::Committed(Outcome::Refused(code)) | Answer::Refused(code) => {
+    pub(crate) fn plain(&mut self, connection: ConnectionId, request: u64, response: &Response) {
+        let (outcome, code) = match response {
+            Response::Committed(Outcome::Refused(code)) | Response::Refused(code) => {
                 (MessageOutcome::Failed, Some(*code))
             }
-            Answer::Unknown(code) => (MessageOutcome::Unknown, Some(*code)),
+            Response::Unknown(code) => (MessageOutcome::Unknown, Some(*code)),
             _ => (MessageOutcome::Ok, None),
         };
         let message = code.map_or_else(String::new, |code| code.text().to_owned());

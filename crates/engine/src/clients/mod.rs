@@ -80,17 +80,19 @@ pub(crate) struct Clients {
 impl Clients {
     /// Handles the response to a request of a client.
     pub(crate) fn completed(&mut self, cx: &mut Context, completed: Completed) {
-        let Completed { purpose, from, answer, is_unsure } = completed;
+        let Completed { purpose, from, response, is_unsure } = completed;
         match purpose {
             Purpose::Publish { connection, request, count, bytes, received } => {
-                let runs = self.outcomes(count, is_unsure, &answer);
+                let runs = self.outcomes(count, is_unsure, &response);
                 self.confirmations.responded(cx, from, received, &runs);
                 self.published(connection, request, (count, bytes), runs);
             }
-            Purpose::Plain { connection, request } => self.plain(connection, request, &answer),
-            Purpose::Join { subscriber, shard } => self.joined(cx, subscriber, shard, from, answer),
-            Purpose::Settle { settlement, items } => self.settled(settlement, &items, &answer),
-            Purpose::Peek { connection, request } => self.peeked(connection, request, answer),
+            Purpose::Plain { connection, request } => self.plain(connection, request, &response),
+            Purpose::Join { subscriber, shard } => {
+                self.joined(cx, subscriber, shard, from, response)
+            }
+            Purpose::Settle { settlement, items } => self.settled(settlement, &items, &response),
+            Purpose::Peek { connection, request } => self.peeked(connection, request, response),
             Purpose::Operation(_) | Purpose::Ignore => {}
         }
     }

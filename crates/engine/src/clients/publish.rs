@@ -18,7 +18,7 @@ use crate::{
     leader::request::ShardRequest,
     node::{ConnectionId, context::Context, shards::ShardIndex},
     shard::{
-        Answer,
+        Response,
         state::{Outcome, Placed},
     },
 };
@@ -117,10 +117,10 @@ impl Clients {
         &mut self,
         count: u16,
         unsure: bool,
-        answer: &Answer,
+        response: &Response,
     ) -> Vec<PublishedRun> {
-        match answer {
-            Answer::Committed(Outcome::Placed(runs)) => runs
+        match response {
+            Response::Committed(Outcome::Placed(runs)) => runs
                 .iter()
                 .map(|run| {
                     let count = run.count as u16;
@@ -155,12 +155,12 @@ impl Clients {
                     }
                 })
                 .collect(),
-            Answer::Refused(code) => {
+            Response::Refused(code) => {
                 *self.totals.refused.entry(code.text()).or_default() += u64::from(count);
                 vec![refused(count, *code)]
             }
             other => {
-                let code = if let Answer::Unknown(code) = other { *code } else { Code::State };
+                let code = if let Response::Unknown(code) = other { *code } else { Code::State };
                 vec![unknown(count, code)]
             }
         }

@@ -13,9 +13,9 @@ use bytes::Bytes;
 use swarmmq_protocol::{
     error::{Code, Outcome},
     frame::{
-        Answer as Reply, Begun, Body, Credit, DeliverHeader, DeliverWriter, Held, LeaseLost, Peek,
-        Peeked, Settle, SettleAction, SettleItem, Settled, SettledRun, Subscribe, Subscribed,
-        SubscriptionEnded,
+        Begun, Body, Credit, DeliverHeader, DeliverWriter, Held, LeaseLost, Peek, Peeked,
+        Response as Reply, Settle, SettleAction, SettleItem, Settled, SettledRun, Subscribe,
+        Subscribed, SubscriptionEnded,
     },
     id::{Address, Attempt, ConsumerId, GroupName, NodeId, Offset, ShardId, Term},
     limits::{BATCH_MESSAGES_MAX, SUBSCRIPTIONS_PER_CONNECTION_MAX},
@@ -34,7 +34,7 @@ use crate::{
     },
     operations::group_expiry::GroupKey,
     peers::message::SealedDelivery,
-    shard::{Answer, delivery::SubscriberId, event::Start},
+    shard::{Response, delivery::SubscriberId, event::Start},
 };
 
 /// Size of a deliver frame in bytes after which a new one begins.
@@ -284,16 +284,16 @@ impl Clients {
         self.connections.get(&connection)?.subscriptions.get(&number).copied()
     }
 
-    pub(crate) fn settled(&mut self, settlement: u64, items: &[u16], answer: &Answer) {
+    pub(crate) fn settled(&mut self, settlement: u64, items: &[u16], response: &Response) {
         let Some(pending) = self.settlements.get_mut(&settlement) else { return };
         for (position, item) in items.iter().enumerate() {
-            pending.results[usize::from(*item)] = match answer {
-                Answer::Settled(results) => results
+            pending.results[usize::from(*item)] = match response {
+                Response::Settled(results) => results
                     .get(position)
                     .copied()
                     .unwrap_or((Outcome::Unknown, Some(Code::Malformed))),
-                Answer::Refused(code) => (Outcome::Failed, Some(*code)),
-                Answer::Unknown(code) => (Outcome::Unknown, Some(*code)),
+                Response::Refused(code) => (Outcome::Failed, Some(*code)),
+                Response::Unknown(code) => (Outcome::Unknown, Some(*code)),
                 _ => (Outcome::Unknown, Some(Code::Malformed)),
             };
         }
@@ -316,10 +316,10 @@ impl Clients {
                 }
             }
         }
-        self.answer_settle(done.connection, done.request, &done.results);
+        self.respond_to_settle(done.connection, done.request, &done.results);
     }
 
-    fn answer_settle(
+    fn respond_to_settle(
         &mut self,
         connection: ConnectionId,
         request: u64,
@@ -336,11 +336,11 @@ impl Clients {
         self.send(connection, request, &Settled { runs });
     }
 
-    pub(crate) fn peeked(&mut self, connection: ConnectionId, request: u64, answer: Answer) {
+    pub(crate) fn peeked(&mut self, connection: ConnectionId, request: u64, response: Response) {
         let Some(state) = self.connections.get_mut(&connection) else { return };
         state.peeks -= 1;
-        match answer {
-            Answer::Found(body) => match read_peeked(body) {
+        match response {
+            Response::Found(body) => match read_peeked(body) {
                 Some(peeked) => self.send(connection, request, &peeked),
                 None => self.fail(
                     connection,
@@ -349,7 +349,7 @@ impl Clients {
                     "the leader's answer makes no sense",
                 ),
             },
-            Answer::Refused(code) => self.fail(connection, request, code, code.text()),
+            Response::Refused(code) => self.fail(connection, request, code, code.text()),
             _ => {
                 let code = Code::NotLeader;
                 let reply = Reply {
@@ -512,10 +512,10 @@ impl Clients {
         id: SubscriberId,
         index: ShardIndex,
         from: NodeId,
-        answer: Answer,
+        response: Response,
     ) {
         let Some(subscriber) = self.subscribers.get_mut(&id) else {
-            if matches!(answer, Answer::Joined { .. }) {
+            if matches!(response, Response::Joined { .. }) {
                 cx.actions.notify(
                     from,
                     index,
@@ -526,15 +526,17 @@ impl Clients {
         };
         let feed = subscriber.feeds.get_mut(&index).expect("a subscription's shards do not change");
         feed.joining = false;
-        match answer {
-            Answer::Joined { term, lost } => self.feed_opened(cx, id, index, (from, term), &lost),
-            Answer::Committed(_) => {
+        match response {
+            Response::Joined { term, lost } => self.feed_opened(cx, id, index, (from, term), &lost),
+            Response::Committed(_) => {
                 // The group exists there now.
                 feed.late_since = None;
                 self.join(cx, id, index);
             }
-            Answer::Settled(_) | Answer::Found(_) => {}
-            Answer::Refused(code) | Answer::Unknown(code) => self.join_refused(cx, id, index, code),
+            Response::Settled(_) | Response::Found(_) => {}
+            Response::Refused(code) | Response::Unknown(code) => {
+                self.join_refused(cx, id, index, code)
+            }
         }
     }
 
@@ -957,7 +959,7 @@ impl Clients {
     ) {
         let count = frame.items.len();
         let Some(id) = self.subscription(connection, frame.subscription) else {
-            self.answer_settle(
+            self.respond_to_settle(
                 connection,
                 request,
                 &vec![(Outcome::Failed, Some(Code::LeaseLost)); count],

@@ -14,7 +14,7 @@ mod recorder;
 use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_protocol::{
-    admin::{AdminAnswer, Problem, Severity},
+    admin::{AdminResponse, Problem, Severity},
     error::Code,
     frame::AdminReply,
     history::{
@@ -350,7 +350,7 @@ impl History {
     fn saved(&mut self, cx: &mut Context, number: u64, failure: Option<&str>) {
         let Some((client, _, mut list)) = self.saves.remove(&number) else { return };
         list.warnings.extend(failure.map(|why| format!("this node cannot save the overrides: {why}; they are in force, but after a restart it knows only those that other nodes have")));
-        cx.actions.answer(&client, &AdminReply(AdminAnswer::Overrides(list)));
+        cx.actions.respond(&client, &AdminReply(AdminResponse::Overrides(list)));
     }
 
     pub(crate) fn journal_responded(
@@ -395,7 +395,7 @@ impl History {
                         *until = self.written_until.min(*until);
                     }
                 }
-                cx.actions.answer(&client, &AdminReply(AdminAnswer::History(page)));
+                cx.actions.respond(&client, &AdminReply(AdminResponse::History(page)));
             }
         }
     }

@@ -18,7 +18,7 @@ use crate::{
     },
     peers::message::{PeerMessage, SealedDelivery},
     shard::{
-        Answer,
+        Response,
         delivery::{Delivered, Expired, Joining, SubscriberId},
     },
 };
@@ -63,7 +63,7 @@ impl Leader {
             return;
         };
         if !cx.shards[index].is_serving() {
-            self.reply(cx, requester, Answer::Refused(Code::NotLeader));
+            self.reply(cx, requester, Response::Refused(Code::NotLeader));
             return;
         }
         let gateway = requester.node(cx.me());
@@ -99,11 +99,11 @@ impl Leader {
             observes,
             held,
         };
-        let answer = match shard.subscribe(cx.now, &joining) {
-            Ok(lost) => Answer::Joined { term: shard.term(), lost },
-            Err(code) => Answer::Refused(code),
+        let response = match shard.subscribe(cx.now, &joining) {
+            Ok(lost) => Response::Joined { term: shard.term(), lost },
+            Err(code) => Response::Refused(code),
         };
-        self.reply(cx, requester, answer);
+        self.reply(cx, requester, response);
     }
 
     /// Removes a consumer that left or whose connection closed.

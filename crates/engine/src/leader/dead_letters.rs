@@ -8,7 +8,7 @@ use crate::{
     forwarding::Requester,
     leader::Leader,
     node::{context::Context, shards::ShardIndex},
-    shard::{Answer, event::Event, state::Outcome},
+    shard::{Response, event::Event, state::Outcome},
 };
 
 impl Leader {
@@ -22,18 +22,18 @@ impl Leader {
     ) {
         let shard = &cx.shards[index];
         if !shard.is_serving() {
-            return self.reply(cx, requester, Answer::Refused(Code::NotLeader));
+            return self.reply(cx, requester, Response::Refused(Code::NotLeader));
         }
         let (event, count) = match request {
             DeadLetterRequest::List { address, filter, from_offset, .. } => {
                 let mut page = BytesMut::new();
                 shard.dead_letters(&address, &filter, from_offset).put(&mut page);
-                return self.reply(cx, requester, Answer::Found(page.freeze()));
+                return self.reply(cx, requester, Response::Found(page.freeze()));
             }
             DeadLetterRequest::Redrive { address, to_group, offsets, .. } => {
                 let queue = shard.state().queues.get(&address);
                 if queue.is_some_and(|queue| queue.bytes >= queue.settings.backlog_bytes_max) {
-                    return self.reply(cx, requester, Answer::Refused(Code::BacklogFull));
+                    return self.reply(cx, requester, Response::Refused(Code::BacklogFull));
                 }
                 let offsets = shard.free_dead_letters(&address, &offsets);
                 let count = offsets.len();
@@ -46,7 +46,7 @@ impl Leader {
             }
         };
         if count == 0 {
-            return self.reply(cx, requester, Answer::Committed(Outcome::Count(0)));
+            return self.reply(cx, requester, Response::Committed(Outcome::Count(0)));
         }
         self.propose(cx, index, requester, &event);
     }

@@ -33,7 +33,7 @@ use crate::{
     operations::address_views,
     reports::backlogs,
     shard::{
-        Answer, Shard, Ticket, Work, credit::Credits, delivery::SubscriberId, event::Event,
+        Response, Shard, Ticket, Work, credit::Credits, delivery::SubscriberId, event::Event,
         state::Outcome,
     },
 };
@@ -58,22 +58,22 @@ pub(crate) struct Totals {
 
 /// Responses since the last sample, for the load of this node.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct AnswerCounts {
+pub(crate) struct ResponseCounts {
     pub(crate) all: u32,
     /// Responses that report a failure of this node.
     pub(crate) failures: u32,
 }
 
-impl AnswerCounts {
+impl ResponseCounts {
     /// Counts a response. It is a failure if this node's disk or log is the cause, or if the
     /// outcome is unknown.
-    fn count(&mut self, answer: &Answer) {
+    fn count(&mut self, response: &Response) {
         let is_own =
             |code: &Code| matches!(code, Code::DiskFull | Code::LogStopped | Code::Corrupt);
         self.all += 1;
-        self.failures += u32::from(match answer {
-            Answer::Unknown(_) => true,
-            Answer::Refused(code) => is_own(code),
+        self.failures += u32::from(match response {
+            Response::Unknown(_) => true,
+            Response::Refused(code) => is_own(code),
             _ => false,
         });
     }
@@ -99,7 +99,7 @@ pub(crate) struct Leader {
     /// Addresses that producers have used and the local catalog lacks, with the time of the first
     /// attempt.
     unknown: BTreeMap<Address, Instant>,
-    answers: AnswerCounts,
+    responses: ResponseCounts,
     pub(crate) totals: Totals,
 }
 
@@ -118,14 +118,14 @@ impl Leader {
                 let ticket = self.ticket_for(cx, requester);
                 match self.publish(cx, shard, (ticket, requester.node(cx.me())), count, &messages) {
                     Ok(()) => self.ack_batcher.message_accepted(cx.now.monotonic),
-                    Err(code) => self.answered(cx, ticket, Answer::Refused(code)),
+                    Err(code) => self.responded(cx, ticket, Response::Refused(code)),
                 }
             }
             ShardRequest::Propose(event) => self.propose(cx, shard, requester, &event),
             ShardRequest::Prepare { .. } => match self.prepare(cx, shard, request) {
                 Ok(Some(event)) => self.propose(cx, shard, requester, &event),
-                Ok(None) => self.reply(cx, requester, Answer::Committed(Outcome::Done)),
-                Err(code) => self.reply(cx, requester, Answer::Refused(code)),
+                Ok(None) => self.reply(cx, requester, Response::Committed(Outcome::Done)),
+                Err(code) => self.reply(cx, requester, Response::Refused(code)),
             },
             ShardRequest::Join { .. } => self.join(cx, shard, requester, request),
             ShardRequest::Leave { subscriber, gives_back } => {
@@ -150,17 +150,17 @@ impl Leader {
                 cx.actions.push(Action::Export { shard, requester, step: request.step })
             }
             ShardRequest::Mark => self.inspect(cx, shard, requester, |shard| {
-                Answer::Committed(Outcome::Count(shard.state().applied))
+                Response::Committed(Outcome::Count(shard.state().applied))
             }),
             ShardRequest::Inspect { address, start } => {
                 let leader = cx.me();
                 self.inspect(cx, shard, requester, |shard| {
-                    Answer::Found(address_views::encoded(shard, leader, &address, start))
+                    Response::Found(address_views::encoded(shard, leader, &address, start))
                 });
             }
             ShardRequest::Backlog { address } => {
                 self.inspect(cx, shard, requester, |shard| {
-                    Answer::Found(backlogs::encoded(shard, &address))
+                    Response::Found(backlogs::encoded(shard, &address))
                 });
             }
         }
@@ -172,12 +172,12 @@ impl Leader {
         cx: &mut Context,
         shard: ShardIndex,
         requester: Requester,
-        find: impl FnOnce(&Shard) -> Answer,
+        find: impl FnOnce(&Shard) -> Response,
     ) {
         let shard = &cx.shards[shard];
-        let answer =
-            if shard.is_serving() { find(shard) } else { Answer::Refused(Code::NotLeader) };
-        self.reply(cx, requester, answer);
+        let response =
+            if shard.is_serving() { find(shard) } else { Response::Refused(Code::NotLeader) };
+        self.reply(cx, requester, response);
     }
 
     /// Ticket under which a shard answers `requester`.
@@ -219,12 +219,12 @@ impl Leader {
     /// rest.
     pub(crate) fn carry_out(&mut self, cx: &mut Context, shard: ShardIndex, mut work: Work) {
         self.notify_consumers(cx, shard, &mut work);
-        let answers = std::mem::take(&mut work.answers);
+        let responses = std::mem::take(&mut work.responses);
         if !work.rounds.is_empty() || !work.reads.is_empty() || work.snapshot.is_some() {
             cx.actions.push(Action::Store { shard, work: Box::new(work) });
         }
-        for (ticket, answer) in answers {
-            self.answered(cx, ticket, answer);
+        for (ticket, response) in responses {
+            self.responded(cx, ticket, response);
         }
         if let Some(why) = cx.shards[shard].stopped()
             && !cx.disk.has_stopped
@@ -251,22 +251,22 @@ impl Leader {
     }
 
     /// Passes the response of a shard to its requester.
-    fn answered(&mut self, cx: &mut Context, ticket: Ticket, answer: Answer) {
-        self.answers.count(&answer);
+    fn responded(&mut self, cx: &mut Context, ticket: Ticket, response: Response) {
+        self.responses.count(&response);
         match self.waiting.remove(&ticket) {
-            None => self.reply(cx, Requester::Local(ticket.0), answer),
-            Some(Waiting::Reply(requester)) => self.reply(cx, requester, answer),
+            None => self.reply(cx, Requester::Local(ticket.0), response),
+            Some(Waiting::Reply(requester)) => self.reply(cx, requester, response),
             Some(Waiting::Settle { settlement, items }) => {
-                self.settled(cx, settlement, &items, &answer)
+                self.settled(cx, settlement, &items, &response)
             }
         }
     }
 
-    fn reply(&mut self, cx: &mut Context, requester: Requester, answer: Answer) {
+    fn reply(&mut self, cx: &mut Context, requester: Requester, response: Response) {
         // Same class as the deliveries, so that they cannot overtake the response that announces
         // them.
-        let joined = matches!(answer, Answer::Joined { .. });
-        cx.respond(requester, if joined { Class::Delivery } else { Class::Settlement }, answer);
+        let joined = matches!(response, Response::Joined { .. });
+        cx.respond(requester, if joined { Class::Delivery } else { Class::Settlement }, response);
     }
 
     /// Removes everything that an unreachable node waited for.
@@ -305,8 +305,8 @@ impl Leader {
     }
 
     /// Responses since the last call.
-    pub(crate) fn take_answer_counts(&mut self) -> AnswerCounts {
-        std::mem::take(&mut self.answers)
+    pub(crate) fn take_response_counts(&mut self) -> ResponseCounts {
+        std::mem::take(&mut self.responses)
     }
 
     /// When [`Leader::release_acks`] or [`Leader::sweep_removed`] is due.

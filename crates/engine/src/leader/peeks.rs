@@ -11,7 +11,7 @@ use crate::{
     forwarding::Requester,
     leader::Leader,
     node::{context::Context, shards::ShardIndex},
-    shard::{Answer, Work, event::Start},
+    shard::{Response, Work, event::Start},
 };
 
 /// Limit for peeks that wait for the disk.
@@ -35,11 +35,11 @@ impl Leader {
         frame: Peek,
     ) {
         if !cx.shards[index].is_serving() {
-            self.reply(cx, requester, Answer::Refused(Code::NotLeader));
+            self.reply(cx, requester, Response::Refused(Code::NotLeader));
             return;
         }
         if self.peeks.len() >= PEEKS_MAX {
-            self.reply(cx, requester, Answer::Refused(Code::Busy));
+            self.reply(cx, requester, Response::Refused(Code::Busy));
             return;
         }
         let next_offset = cx.shards[index].state().next_offset;
@@ -93,15 +93,15 @@ impl Leader {
             }
         }
         self.carry_out(cx, index, work);
-        let answer = match failed {
-            Some(code) => Answer::Refused(code),
+        let response = match failed {
+            Some(code) => Response::Refused(code),
             None => {
                 let mut body = BytesMut::new();
                 Peeked { next_offset: Offset(next), end, items }.put(&mut body);
-                Answer::Found(body.freeze())
+                Response::Found(body.freeze())
             }
         };
-        self.reply(cx, requester, answer);
+        self.reply(cx, requester, response);
     }
 
     /// Retries the peeks that wait for a shard's disk reads. Refuses them if the disk is not
@@ -118,7 +118,7 @@ impl Leader {
             if readable {
                 self.peek(cx, shard, pending.requester, pending.frame);
             } else {
-                self.reply(cx, pending.requester, Answer::Refused(Code::LogStopped));
+                self.reply(cx, pending.requester, Response::Refused(Code::LogStopped));
             }
         }
     }

@@ -12,7 +12,7 @@ use crate::{
     leader::{Leader, Waiting},
     node::{context::Context, shards::ShardIndex},
     shard::{
-        Answer,
+        Response,
         delivery::{Settlement, SubscriberId},
         state::Outcome,
     },
@@ -43,7 +43,7 @@ impl Leader {
             // the consumer yet.
             let code = if cx.disk.has_stopped { Code::LogStopped } else { Code::NotLeader };
             let results = vec![(MessageOutcome::Failed, Some(code)); items.len()];
-            return self.reply(cx, requester, Answer::Settled(results));
+            return self.reply(cx, requester, Response::Settled(results));
         };
         let number = cx.numbers.next();
         let results = vec![(MessageOutcome::Ok, None); items.len()];
@@ -71,7 +71,7 @@ impl Leader {
             pending.outstanding += 1;
         }
         if pending.outstanding == 0 {
-            self.reply(cx, requester, Answer::Settled(pending.results));
+            self.reply(cx, requester, Response::Settled(pending.results));
         } else {
             self.settles.insert(number, pending);
         }
@@ -142,14 +142,14 @@ impl Leader {
         cx: &mut Context,
         settlement: u64,
         items: &[u16],
-        answer: &Answer,
+        response: &Response,
     ) {
         let Some(pending) = self.settles.get_mut(&settlement) else { return };
-        let outcome = match answer {
-            Answer::Committed(Outcome::Refused(code)) | Answer::Refused(code) => {
+        let outcome = match response {
+            Response::Committed(Outcome::Refused(code)) | Response::Refused(code) => {
                 (MessageOutcome::Failed, Some(*code))
             }
-            Answer::Unknown(code) => (MessageOutcome::Unknown, Some(*code)),
+            Response::Unknown(code) => (MessageOutcome::Unknown, Some(*code)),
             _ => (MessageOutcome::Ok, None),
         };
         if outcome.0 == MessageOutcome::Ok {
@@ -161,7 +161,7 @@ impl Leader {
         pending.outstanding -= 1;
         if pending.outstanding == 0 {
             let done = self.settles.remove(&settlement).expect("found above");
-            self.reply(cx, done.requester, Answer::Settled(done.results));
+            self.reply(cx, done.requester, Response::Settled(done.results));
         }
     }
 }

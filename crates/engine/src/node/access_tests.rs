@@ -57,7 +57,7 @@ pub(super) fn add(
     let (name, rules, quotas) = (name(who), rules(allow), QuotaChanges(quotas.to_vec()));
     match world.request(root, &admin(AccessRequest::Add { name, rules, quotas })) {
         Frame::AdminReply(reply) => match reply.0 {
-            AdminAnswer::Generation(generation) => generation,
+            AdminResponse::Generation(generation) => generation,
             other => panic!("{other:?}"),
         },
         other => panic!("{other:?}"),
@@ -65,7 +65,7 @@ pub(super) fn add(
 }
 
 fn change(world: &mut World, root: ConnectionId, request: AccessRequest) {
-    assert_eq!(world.request(root, &admin(request)), Frame::Answer(Answer::ok()));
+    assert_eq!(world.request(root, &admin(request)), Frame::Response(Response::ok()));
 }
 
 fn token(who: &str, generation: u64) -> MacKey {
@@ -120,7 +120,7 @@ pub(super) fn enter_as(world: &mut World, who: &str, generation: u64) -> Connect
 
 pub(super) fn code(frame: &Frame) -> Option<Code> {
     let number = match frame {
-        Frame::Answer(answer) => answer.code,
+        Frame::Response(response) => response.code,
         Frame::Published(published) => published.runs[0].code,
         Frame::Settled(settled) => settled.runs[0].code,
         Frame::Refused(refused) => refused.code,
@@ -244,7 +244,7 @@ fn each_verb_allows_only_its_own_requests_at_its_own_addresses() {
             else {
                 panic!()
             };
-            let AdminAnswer::Addresses(listed) = reply.0 else { panic!() };
+            let AdminResponse::Addresses(listed) = reply.0 else { panic!() };
             assert_eq!(listed.len(), if pattern == "*" { 2 } else { 1 }, "{rule}: {listed:?}");
         }
     }
@@ -419,9 +419,9 @@ fn a_rotated_token_stays_valid_until_its_overlap_ends() {
     let old = add(&mut world, root, "p", &[], &[]);
     let before = enter_as(&mut world, "p", old);
     let overlap = Duration::from_secs(60);
-    let answer = world.request(root, &admin(AccessRequest::Rotate { name: name("p"), overlap }));
-    let Frame::AdminReply(reply) = answer else { panic!("{answer:?}") };
-    assert_eq!(reply.0, AdminAnswer::Generation(old + 1));
+    let response = world.request(root, &admin(AccessRequest::Rotate { name: name("p"), overlap }));
+    let Frame::AdminReply(reply) = response else { panic!("{response:?}") };
+    assert_eq!(reply.0, AdminResponse::Generation(old + 1));
     let between = enter_as(&mut world, "p", old);
     let after = enter_as(&mut world, "p", old + 1);
     world.pass(Duration::from_secs(59));
@@ -448,7 +448,7 @@ fn principals_survive_a_crash_and_only_administrators_can_list_them() {
     let Frame::AdminReply(reply) = world.request(root, &admin(AccessRequest::List)) else {
         panic!()
     };
-    let AdminAnswer::Principals(all) = reply.0 else { panic!() };
+    let AdminResponse::Principals(all) = reply.0 else { panic!() };
     assert_eq!((all.len(), all[0].rules.clone()), (1, rules(&["use:shop"])));
     assert_eq!(code(&world.request(p, &admin(AccessRequest::List))), Some(Code::NotAllowed));
 }
@@ -464,7 +464,7 @@ fn connections_and_producers_over_quota_are_refused_until_others_end() {
 
     let (first, second) = (Sender::of("p", 7), Sender::of("p", 8));
     let shard = first.shard("shop.a", None, false);
-    let ok = Frame::Answer(Answer::ok());
+    let ok = Frame::Response(Response::ok());
     assert_eq!(world.request(one, &first.open(shard)), ok);
     assert_eq!(
         world.request(two, &first.open(shard)),
@@ -544,7 +544,7 @@ fn publishes_over_the_in_flight_quota_are_refused_until_earlier_ones_are_answere
     assert_eq!(code(&world.request(p, &message(2))), Some(Code::Busy));
     world.hold_syncs = false;
     world.run();
-    assert!(world.answer(p, first).is_some());
+    assert!(world.response(p, first).is_some());
     assert_eq!(code(&world.request(p, &message(2))), None);
     let usage = world.node.clients.in_flight_bytes(p);
     assert_eq!(usage, 0);
@@ -570,7 +570,7 @@ fn wrong_tokens_are_throttled_and_a_valid_one_from_the_same_address_is_accepted(
 
     // Connections that were opened earlier do not avoid the limit: only five of them get the exact
     // error.
-    let mut answered = 0;
+    let mut responded = 0;
     let source = Source([5; 16]);
     let open: Vec<ConnectionId> = (0..1000)
         .map(|_| {
@@ -590,10 +590,10 @@ fn wrong_tokens_are_throttled_and_a_valid_one_from_the_same_address_is_accepted(
         swarmmq_protocol::frame::encode(&frame, 0, &mut proof);
         world.deliver_bytes(connection, &mut proof);
         let last = world.take(connection).pop().unwrap().1;
-        answered += usize::from(code(&last) == Some(Code::Unauthenticated));
+        responded += usize::from(code(&last) == Some(Code::Unauthenticated));
         assert!(!world.node.is_authenticated(connection));
     }
-    assert_eq!(answered, 5);
+    assert_eq!(responded, 5);
 }
 
 #[test]
@@ -640,7 +640,7 @@ fn closed() -> (World, ConnectionId) {
     let mut world = World::new();
     let root = world.connect();
     let closed = AdminRequest::SettingSet { name: Setting::NAMES[2].into(), value: "false".into() };
-    assert_eq!(world.request(root, &Frame::Admin(Admin(closed))), Frame::Answer(Answer::ok()));
+    assert_eq!(world.request(root, &Frame::Admin(Admin(closed))), Frame::Response(Response::ok()));
     (world, root)
 }
 
@@ -749,7 +749,7 @@ fn a_member_with_a_new_disk_rejoins_without_a_token_and_a_removed_node_needs_one
     renewed.incarnation = 77;
     assert_eq!(world.node.admits(world.now, &renewed), Ok(()));
     let remove = Frame::Admin(Admin(AdminRequest::NodeRemove { node: NodeId(2) }));
-    assert_eq!(world.request(root, &remove), Frame::Answer(Answer::ok()));
+    assert_eq!(world.request(root, &remove), Frame::Response(Response::ok()));
     let code = |world: &World, hello| world.node.admits(world.now, hello).unwrap_err().0;
     assert_eq!(code(&world, &renewed), Code::JoinRequired);
     assert_eq!(code(&world, &unknown_sender(&world, 2, Some([7; 32]))), Code::Removed);
@@ -798,7 +798,7 @@ fn a_planned_node_joins_without_a_token_until_it_is_removed() {
     world.run();
     world.node.handle(world.now, Input::PeerDown { node: NodeId(2), gone: false });
     let remove = Frame::Admin(Admin(AdminRequest::NodeRemove { node: NodeId(2) }));
-    assert_eq!(world.request(root, &remove), Frame::Answer(Answer::ok()));
+    assert_eq!(world.request(root, &remove), Frame::Response(Response::ok()));
     let renewed = PeerHello { incarnation: 77, ..unknown_sender(&world, 2, None) };
     assert_eq!(verdict(&world, renewed), Err(Code::JoinRequired));
 }
@@ -815,7 +815,7 @@ fn the_open_join_setting_allows_and_forbids_joining_without_a_token() {
     else {
         panic!()
     };
-    let AdminAnswer::Settings(all) = reply.0 else { panic!() };
+    let AdminResponse::Settings(all) = reply.0 else { panic!() };
     assert!(all.contains(&("cluster.open_join".to_owned(), "true".to_owned())));
 }
 

@@ -60,8 +60,8 @@ impl Story {
 
     fn export(&mut self, step: ExportStep) -> Result<ExportPart, Code> {
         match self.admin(AdminRequest::Export(ExportRequest { shard: self.shard, step })) {
-            Frame::AdminReply(AdminReply(AdminAnswer::Export(part))) => Ok(part),
-            Frame::Answer(answer) => Err(Code::from_number(answer.code).unwrap()),
+            Frame::AdminReply(AdminReply(AdminResponse::Export(part))) => Ok(part),
+            Frame::Response(response) => Err(Code::from_number(response.code).unwrap()),
             frame => panic!("{frame:?}"),
         }
     }

@@ -11,7 +11,7 @@ fn try_publish(world: &mut World, connection: ConnectionId, number: u128) -> (Ou
     if let Frame::OpenSession(open) = &mut open {
         open.created_at = world.now.wall;
     }
-    assert_eq!(world.request(connection, &open), Frame::Answer(Answer::ok()));
+    assert_eq!(world.request(connection, &open), Frame::Response(Response::ok()));
     let frame = sender.frame(shard, 1, sender.seal(shard, "a", None, 1, 10));
     let Frame::Published(published) = world.request(connection, &frame) else { panic!() };
     (published.runs[0].outcome, published.runs[0].code)
@@ -51,7 +51,7 @@ fn a_full_backlog_refuses_publishes_until_messages_are_settled() {
     let create = AdminRequest::AddressCreate { address, order: Order::Total, settings };
     assert_eq!(
         world.request(connection, &Frame::Admin(Admin(create))),
-        Frame::Answer(Answer::ok())
+        Frame::Response(Response::ok())
     );
     assert_eq!(try_publish(&mut world, connection, 1), (Outcome::Ok, 0));
     assert_eq!(
@@ -131,11 +131,16 @@ fn a_copy_is_acknowledged_only_after_the_original_is_synced() {
     world.hold_syncs = true;
     let frame = sender.frame(shard, 1, sender.seal(shard, "a", None, 2, 10));
     let (original, copy) = (world.send(connection, &frame), world.send(connection, &frame));
-    assert_eq!((world.answer(connection, original), world.answer(connection, copy)), (None, None));
+    assert_eq!(
+        (world.response(connection, original), world.response(connection, copy)),
+        (None, None)
+    );
     world.hold_syncs = false;
     world.run();
     let runs = [original, copy].map(|request| {
-        let Some(Frame::Published(published)) = world.answer(connection, request) else { panic!() };
+        let Some(Frame::Published(published)) = world.response(connection, request) else {
+            panic!()
+        };
         (published.runs[0].outcome, published.runs[0].duplicate)
     });
     assert_eq!(runs, [(Outcome::Ok, false), (Outcome::Ok, true)]);
@@ -185,7 +190,7 @@ fn an_ack_that_nothing_depends_on_shares_a_write_with_the_next_message() {
     let (mut world, connection, sender) = stream();
     let items = world.deliveries(connection);
     let settled = world.send(connection, &settle(1, &[&items[0], &items[1]], SettleAction::Ack));
-    assert_eq!(world.answer(connection, settled), None);
+    assert_eq!(world.response(connection, settled), None);
     assert_eq!(depth(&world), 2);
     world.now.monotonic = world.now.monotonic + Duration::from_millis(1);
     let shard = sender.shard("a", None, false);
@@ -194,7 +199,7 @@ fn an_ack_that_nothing_depends_on_shares_a_write_with_the_next_message() {
     let batch = world.in_flight.clone().unwrap().batch;
     world.sync();
     world.run();
-    assert_eq!(outcomes(world.answer(connection, settled).unwrap()), settled_ok(2));
+    assert_eq!(outcomes(world.response(connection, settled).unwrap()), settled_ok(2));
     assert_eq!((depth(&world), world.in_flight.as_ref()), (1, None), "batch {batch} had both");
 }
 
@@ -204,9 +209,9 @@ fn an_ack_waits_only_briefly_for_a_message_and_not_twice_in_a_row() {
     let items = world.deliveries(connection);
     let settled = world.send(connection, &settle(1, &[&items[0], &items[1]], SettleAction::Ack));
     world.pass(Duration::from_millis(1));
-    assert_eq!(world.answer(connection, settled), None);
+    assert_eq!(world.response(connection, settled), None);
     world.pass(Duration::from_millis(1));
-    assert_eq!(outcomes(world.answer(connection, settled).unwrap()), settled_ok(2));
+    assert_eq!(outcomes(world.response(connection, settled).unwrap()), settled_ok(2));
     sender.publish(&mut world, connection, "a", &[None], 10);
     let items = world.deliveries(connection);
     assert_eq!(

@@ -14,7 +14,7 @@ struct Scene {
     item: DeliverItem,
 }
 
-fn held_by_way_of_another() -> Scene {
+fn held_via_another_node() -> Scene {
     let mut cluster = healthy(5);
     let mut sender = Sender::new(1);
     let shard = sender.shard("a", None, false);
@@ -50,7 +50,7 @@ fn lost(cluster: &mut Cluster, client: (NodeId, ConnectionId)) -> Vec<Held> {
 /// consumer continued its work in vain.
 #[test]
 fn a_lease_that_cannot_be_reclaimed_is_reported_lost_with_its_attempt() {
-    let Scene { mut cluster, leader, gateway, client, item, .. } = held_by_way_of_another();
+    let Scene { mut cluster, leader, gateway, client, item, .. } = held_via_another_node();
     let others: Vec<NodeId> =
         cluster.hosts.keys().copied().filter(|other| *other != gateway).collect();
     others.iter().for_each(|other| cluster.cut(gateway, *other));
@@ -68,7 +68,7 @@ fn a_lease_that_cannot_be_reclaimed_is_reported_lost_with_its_attempt() {
 /// messages much too early.
 #[test]
 fn a_former_leader_cannot_end_leases_of_its_successor() {
-    let Scene { mut cluster, leader, gateway, client, item, .. } = held_by_way_of_another();
+    let Scene { mut cluster, leader, gateway, client, item, .. } = held_via_another_node();
     let subscriber = cluster.node(gateway).clients.subscription_ids()[0];
     let peer_message = PeerMessage::Expired {
         subscriber,
@@ -96,7 +96,7 @@ fn a_former_leader_cannot_end_leases_of_its_successor() {
 /// The current leader can still end leases.
 #[test]
 fn the_current_leader_reports_expired_leases() {
-    let Scene { mut cluster, client, item, .. } = held_by_way_of_another();
+    let Scene { mut cluster, client, item, .. } = held_via_another_node();
     cluster.pass(Duration::from_secs(31));
     let held = Held { shard: item.shard, offset: item.offset, attempt: item.attempt };
     assert_eq!(lost(&mut cluster, client), [held]);
@@ -109,7 +109,7 @@ fn the_current_leader_reports_expired_leases() {
 /// until that lease expired.
 #[test]
 fn a_reclaim_lists_the_messages_held_when_it_is_sent() {
-    let Scene { mut cluster, leader, gateway, client, item, .. } = held_by_way_of_another();
+    let Scene { mut cluster, leader, gateway, client, item, .. } = held_via_another_node();
     join_another(&mut cluster, leader);
     let (now, index) = (cluster.now, item.shard.0 as usize);
     let mut bytes = BytesMut::new();
@@ -126,7 +126,7 @@ fn a_reclaim_lists_the_messages_held_when_it_is_sent() {
         now,
         settling,
         leader,
-        crate::shard::Answer::Settled(vec![(Outcome::Failed, Some(Code::LeaseLost))]),
+        crate::shard::Response::Settled(vec![(Outcome::Failed, Some(Code::LeaseLost))]),
     );
     cluster.kill(leader);
     cluster.pass(Duration::from_secs(1));
@@ -142,7 +142,7 @@ fn a_reclaim_lists_the_messages_held_when_it_is_sent() {
 /// window.
 #[test]
 fn an_expired_lease_is_lost_only_after_the_expiry_is_committed() {
-    let Scene { mut cluster, leader, gateway, client, item } = held_by_way_of_another();
+    let Scene { mut cluster, leader, gateway, client, item } = held_via_another_node();
     let shard = &cluster.node(leader).context.shards[item.shard.0 as usize];
     let voters: Vec<NodeId> =
         shard.state().membership.voters.iter().map(|voter| node_of(*voter)).collect();
@@ -152,8 +152,8 @@ fn an_expired_lease_is_lost_only_after_the_expiry_is_committed() {
     followers.clone().for_each(|follower| cluster.kill(*follower));
     cluster.pass(Duration::from_millis(200));
     let settled = |cluster: &mut Cluster| {
-        let answer = cluster.request(client, &settle(1, &[&item], SettleAction::Ack));
-        let Frame::Settled(settled) = answer else { panic!("{answer:?}") };
+        let response = cluster.request(client, &settle(1, &[&item], SettleAction::Ack));
+        let Frame::Settled(settled) = response else { panic!("{response:?}") };
         (settled.runs[0].outcome, settled.runs[0].code)
     };
     assert_eq!(
@@ -180,7 +180,7 @@ struct TooLate {
 }
 
 fn claimed_too_late() -> TooLate {
-    let Scene { mut cluster, leader, gateway, client: left, item } = held_by_way_of_another();
+    let Scene { mut cluster, leader, gateway, client: left, item } = held_via_another_node();
     cluster.input(gateway, Input::Disconnected { connection: left.1 });
     cluster.kill(leader);
     cluster.pass(Duration::from_secs(4));
@@ -195,10 +195,10 @@ fn claimed_too_late() -> TooLate {
     cluster.join(other, "a", "g", 2, 10);
     let client = cluster.connect(gateway);
     let held = Held { shard: item.shard, offset: item.offset, attempt: item.attempt };
-    let answer = cluster.request(client, &subscribe("a", "g", 1, 10, vec![held]));
+    let response = cluster.request(client, &subscribe("a", "g", 1, 10, vec![held]));
     assert!(
-        matches!(&answer, Frame::Subscribed(subscribed) if subscribed.lost.is_empty()),
-        "{answer:?}"
+        matches!(&response, Frame::Subscribed(subscribed) if subscribed.lost.is_empty()),
+        "{response:?}"
     );
     TooLate { cluster, leaders: [leader, next], follower, client, other, item }
 }
@@ -214,10 +214,10 @@ fn a_late_reclaim_loses_its_message_only_after_the_loss_is_committed() {
     cluster.kill(leader);
     [before, follower].into_iter().for_each(|node| cluster.start(node));
     cluster.pass(Duration::from_secs(1));
-    let answer = cluster.request(client, &settle(1, &[&item], SettleAction::Ack));
+    let response = cluster.request(client, &settle(1, &[&item], SettleAction::Ack));
     assert!(
-        matches!(&answer, Frame::Settled(settled) if settled.runs[0].outcome == Outcome::Ok),
-        "{answer:?}"
+        matches!(&response, Frame::Settled(settled) if settled.runs[0].outcome == Outcome::Ok),
+        "{response:?}"
     );
     assert_eq!(cluster.deliveries(other), []);
 }
@@ -240,13 +240,13 @@ fn a_late_reclaim_is_reported_lost_once_the_loss_is_committed() {
 /// reclaim window.
 #[test]
 fn a_message_reclaimed_only_by_an_older_subscription_waits_for_the_reclaim_window() {
-    let Scene { mut cluster, leader, gateway, client, item } = held_by_way_of_another();
+    let Scene { mut cluster, leader, gateway, client, item } = held_via_another_node();
     let younger = cluster.connect(gateway);
     let held = Held { shard: item.shard, offset: item.offset, attempt: item.attempt };
-    let answer = cluster.request(younger, &subscribe("a", "g", 1, 10, vec![held]));
+    let response = cluster.request(younger, &subscribe("a", "g", 1, 10, vec![held]));
     assert!(
-        matches!(&answer, Frame::Subscribed(subscribed) if subscribed.lost.is_empty()),
-        "{answer:?}"
+        matches!(&response, Frame::Subscribed(subscribed) if subscribed.lost.is_empty()),
+        "{response:?}"
     );
     let (now, term) = (cluster.now, item.term);
     let subscriber = cluster.node(gateway).clients.subscription_ids().pop().unwrap();
@@ -278,14 +278,14 @@ fn a_message_reclaimed_only_by_an_older_subscription_waits_for_the_reclaim_windo
 /// their leases expired.
 #[test]
 fn a_consumer_that_moved_gets_no_messages_via_its_previous_gateway() {
-    let Scene { mut cluster, leader, gateway, client: left, item } = held_by_way_of_another();
+    let Scene { mut cluster, leader, gateway, client: left, item } = held_via_another_node();
     let mut sender = Sender::new(7);
     let held = Held { shard: item.shard, offset: item.offset, attempt: item.attempt };
     let client = cluster.connect(leader);
-    let answer = cluster.request(client, &subscribe("a", "g", 1, 10, vec![held]));
+    let response = cluster.request(client, &subscribe("a", "g", 1, 10, vec![held]));
     assert!(
-        matches!(&answer, Frame::Subscribed(subscribed) if subscribed.lost.is_empty()),
-        "{answer:?}"
+        matches!(&response, Frame::Subscribed(subscribed) if subscribed.lost.is_empty()),
+        "{response:?}"
     );
     let given = |cluster: &mut Cluster, client| {
         let items = cluster.deliveries(client).into_iter();
@@ -315,7 +315,7 @@ fn a_consumer_that_moved_gets_no_messages_via_its_previous_gateway() {
 /// until their leases expired.
 #[test]
 fn a_previous_gateway_cannot_reclaim_messages_that_its_former_consumer_does_not_hold() {
-    let Scene { mut cluster, leader, gateway, item, .. } = held_by_way_of_another();
+    let Scene { mut cluster, leader, gateway, item, .. } = held_via_another_node();
     join_another(&mut cluster, leader);
     let others: Vec<NodeId> =
         cluster.hosts.keys().copied().filter(|other| *other != gateway).collect();
@@ -327,7 +327,7 @@ fn a_previous_gateway_cannot_reclaim_messages_that_its_former_consumer_does_not_
     cluster.join(client, "a", "g", 1, 10);
     others.iter().filter(|other| **other != leader).for_each(|other| cluster.link(gateway, *other));
     cluster.pass(Duration::from_secs(1));
-    assert!(cluster.node(next).leader.has_consumers_at(gateway), "the elder one has joined");
+    assert!(cluster.node(next).leader.has_consumers_at(gateway), "the previous one has joined");
     assert_eq!(cluster.deliveries(client), [], "within the time for claims");
     cluster.pass(Duration::from_secs(3));
     let again: Vec<_> =
@@ -342,7 +342,7 @@ fn a_previous_gateway_cannot_reclaim_messages_that_its_former_consumer_does_not_
 /// second one. No consumer got the message until that lease expired, too.
 #[test]
 fn a_reclaim_of_an_earlier_attempt_does_not_keep_the_later_one() {
-    let Scene { mut cluster, leader, gateway, client, item } = held_by_way_of_another();
+    let Scene { mut cluster, leader, gateway, client, item } = held_via_another_node();
     let others: Vec<NodeId> =
         cluster.hosts.keys().copied().filter(|other| *other != gateway).collect();
     cluster.pass(Duration::from_millis(29_900));
@@ -367,14 +367,14 @@ fn a_reclaim_of_an_earlier_attempt_does_not_keep_the_later_one() {
 /// of each consumer. Otherwise an older one that rejoins would get its messages.
 #[test]
 fn a_purged_group_still_delivers_to_the_youngest_subscription() {
-    let Scene { mut cluster, leader, gateway, client: left, .. } = held_by_way_of_another();
+    let Scene { mut cluster, leader, gateway, client: left, .. } = held_via_another_node();
     let mut sender = Sender::new(7);
     let client = cluster.connect(leader);
     cluster.join(client, "a", "g", 1, 10);
     let purge =
         AdminRequest::AddressPurge { address: Address::parse("a").unwrap(), dry_run: false };
-    let answer = cluster.request(client, &Frame::Admin(Admin(purge)));
-    assert!(matches!(answer, Frame::AdminReply(_)), "{answer:?}");
+    let response = cluster.request(client, &Frame::Admin(Admin(purge)));
+    assert!(matches!(response, Frame::AdminReply(_)), "{response:?}");
     cluster.deliveries(client);
     cluster.cut(gateway, leader);
     cluster.pass(Duration::from_millis(300));
@@ -388,7 +388,7 @@ fn a_purged_group_still_delivers_to_the_youngest_subscription() {
 /// consumers.
 #[test]
 fn thousands_of_other_consumers_do_not_revive_an_older_subscription() {
-    let Scene { mut cluster, leader, gateway, client: left, .. } = held_by_way_of_another();
+    let Scene { mut cluster, leader, gateway, client: left, .. } = held_via_another_node();
     let mut sender = Sender::new(7);
     let client = cluster.connect(leader);
     cluster.join(client, "a", "g", 1, 10);
@@ -411,7 +411,7 @@ fn thousands_of_other_consumers_do_not_revive_an_older_subscription() {
 /// all consumers had already reclaimed.
 #[test]
 fn messages_that_no_consumer_holds_are_redelivered_once_all_have_reclaimed() {
-    let Scene { mut cluster, leader, client, item, .. } = held_by_way_of_another();
+    let Scene { mut cluster, leader, client, item, .. } = held_via_another_node();
     let mut sender = Sender::new(7);
     let second = cluster.connect(leader);
     cluster.join(second, "a", "g", 2, 10);
@@ -445,7 +445,7 @@ fn messages_that_no_consumer_holds_are_redelivered_once_all_have_reclaimed() {
 /// without holding messages.
 #[test]
 fn a_new_leader_does_not_wait_for_consumers_that_left_without_messages() {
-    let Scene { mut cluster, leader, gateway, client, item } = held_by_way_of_another();
+    let Scene { mut cluster, leader, gateway, client, item } = held_via_another_node();
     assert!(matches!(
         cluster.request(client, &settle(1, &[&item], SettleAction::Ack)),
         Frame::Settled(_)
@@ -470,7 +470,7 @@ fn a_new_leader_does_not_wait_for_consumers_that_left_without_messages() {
 /// term had already delivered.
 #[test]
 fn a_leader_that_hears_of_a_later_term_stops_delivering_in_its_own() {
-    let Scene { mut cluster, leader, gateway, item, .. } = held_by_way_of_another();
+    let Scene { mut cluster, leader, gateway, item, .. } = held_via_another_node();
     let client = cluster.connect(leader);
     cluster.join(client, "a", "g", 2, 10);
     let index = item.shard.0 as usize;

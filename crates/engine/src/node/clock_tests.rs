@@ -31,7 +31,7 @@ impl Cluster {
         let now = self.hosts[&client.0].clocks(self.now);
         let created_at = self.node(client.0).clocks.corrected(now).wall;
         let open = Frame::OpenSession(OpenSession { created_at, ..open });
-        assert_eq!(self.request(client, &open), Frame::Answer(Answer::ok()));
+        assert_eq!(self.request(client, &open), Frame::Response(Response::ok()));
         sender.next.insert(shard, 1);
         self.publish(client, &mut sender, address);
     }

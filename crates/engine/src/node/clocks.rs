@@ -158,7 +158,7 @@ impl Clocks {
     }
 
     /// Takes the response of `node`: its wall clock, for a request sent at `sent_at`.
-    pub(crate) fn answered(
+    pub(crate) fn responded(
         &mut self,
         now: Instant,
         node: NodeId,
@@ -261,7 +261,7 @@ mod tests {
         clocks.know(&nodes(others.len() as u16 + 1));
         for (node, off) in (2..).zip(others) {
             let now = at(0, *off);
-            clocks.answered(now.monotonic, NodeId(node), now.monotonic, now.wall);
+            clocks.responded(now.monotonic, NodeId(node), now.monotonic, now.wall);
         }
         clocks
     }
@@ -291,13 +291,13 @@ mod tests {
     fn timestamps_wait_for_the_clocks_of_a_majority_for_at_most_ten_seconds() {
         let mut early = Clocks::new(NodeId(1), at(0, 20 * DAY), NOON);
         early.know(&nodes(5));
-        let answer = |clocks: &mut Clocks, node, off| {
+        let respond = |clocks: &mut Clocks, node, off| {
             let now = at(0, off);
-            clocks.answered(now.monotonic, NodeId(node), now.monotonic, now.wall);
+            clocks.responded(now.monotonic, NodeId(node), now.monotonic, now.wall);
         };
-        answer(&mut early, 2, 20 * DAY);
+        respond(&mut early, 2, 20 * DAY);
         assert_eq!(early.stamp(at(1, 0)).wall, WallTime(0));
-        answer(&mut early, 3, 0);
+        respond(&mut early, 3, 0);
         let now = early.correct(at(1, 20 * DAY));
         assert_eq!(early.stamp(now), at(1, 0), "two that are wrong together are no majority");
         let mut alone = Clocks::new(NodeId(1), at(0, 0), NOON);
@@ -327,7 +327,7 @@ mod tests {
     fn a_clock_response_that_took_too_long_is_ignored() {
         let mut clocks = clocks(0, &[0, 0]);
         let (sent_at, now) = (at(10, 0), at(600, 0));
-        clocks.answered(now.monotonic, NodeId(2), sent_at.monotonic, sent_at.wall);
+        clocks.responded(now.monotonic, NodeId(2), sent_at.monotonic, sent_at.wall);
         assert_eq!(clocks.error_ms(NodeId(2)), None);
     }
 }

@@ -358,7 +358,7 @@ impl Cluster {
         request
     }
 
-    fn answer(&mut self, client: (NodeId, ConnectionId), request: u64) -> Option<Frame> {
+    fn response(&mut self, client: (NodeId, ConnectionId), request: u64) -> Option<Frame> {
         let inbox =
             &mut self.hosts.get_mut(&client.0).unwrap().inboxes.get_mut(&client.1).unwrap().1;
         let at = inbox.iter().position(|(of, _)| *of == request)?;
@@ -369,8 +369,8 @@ impl Cluster {
     fn request(&mut self, client: (NodeId, ConnectionId), frame: &Frame) -> Frame {
         let request = self.send(client, frame);
         for _ in 0..1_500 {
-            if let Some(answer) = self.answer(client, request) {
-                return answer;
+            if let Some(response) = self.response(client, request) {
+                return response;
             }
             self.pass(Duration::from_millis(10));
         }
@@ -387,8 +387,8 @@ impl Cluster {
     }
 
     fn make(&mut self, client: (NodeId, ConnectionId), address: &str) {
-        let answer = self.request(client, &resolve(address, Order::Total));
-        assert!(matches!(answer, Frame::Resolved(_)), "{answer:?}");
+        let response = self.request(client, &resolve(address, Order::Total));
+        assert!(matches!(response, Frame::Resolved(_)), "{response:?}");
     }
 
     fn join(
@@ -399,8 +399,8 @@ impl Cluster {
         consumer: u128,
         credit: u32,
     ) {
-        let answer = self.request(client, &subscribe(address, group, consumer, credit, vec![]));
-        assert!(matches!(answer, Frame::Subscribed(_)), "{answer:?}");
+        let response = self.request(client, &subscribe(address, group, consumer, credit, vec![]));
+        assert!(matches!(response, Frame::Subscribed(_)), "{response:?}");
     }
 
     fn publish(
@@ -413,7 +413,10 @@ impl Cluster {
         let next = match sender.next.get(&shard) {
             Some(next) => *next,
             None => {
-                assert_eq!(self.request(client, &sender.open(shard)), Frame::Answer(Answer::ok()));
+                assert_eq!(
+                    self.request(client, &sender.open(shard)),
+                    Frame::Response(Response::ok())
+                );
                 1
             }
         };
@@ -612,7 +615,7 @@ fn an_isolated_leader_commits_nothing_and_the_majority_continues() {
     let lost = cluster.send(inside, &frame);
     cluster.publish(outside, &mut sender, "a");
     cluster.pass(Duration::from_secs(15));
-    let Some(Frame::Published(published)) = cluster.answer(inside, lost) else {
+    let Some(Frame::Published(published)) = cluster.response(inside, lost) else {
         panic!("it has to end")
     };
     assert_eq!(published.runs[0].outcome, Outcome::Unknown, "{published:?}");
@@ -793,10 +796,10 @@ fn administrate(
     client: (NodeId, ConnectionId),
     request: AdminRequest,
 ) -> Option<Code> {
-    let Frame::Answer(answer) = cluster.request(client, &Frame::Admin(Admin(request))) else {
+    let Frame::Response(response) = cluster.request(client, &Frame::Admin(Admin(request))) else {
         panic!()
     };
-    Code::from_number(answer.code)
+    Code::from_number(response.code)
 }
 
 #[test]

@@ -19,7 +19,7 @@ fn at_the_client_limit_a_node_refuses_clients_reports_it_and_accepts_operators()
     assert_eq!(refused.code, Code::TooManyConnections.number());
 
     let operator = operate(&mut world);
-    let Frame::AdminReply(AdminReply(AdminAnswer::Status(status))) =
+    let Frame::AdminReply(AdminReply(AdminResponse::Status(status))) =
         world.request(operator, &Frame::Admin(Admin(AdminRequest::Status)))
     else {
         panic!("no status")
@@ -30,7 +30,7 @@ fn at_the_client_limit_a_node_refuses_clients_reports_it_and_accepts_operators()
     // A connection for administration cannot be used for anything else.
     let sender = Sender::new(99);
     let request = world.send(operator, &sender.open(ShardId(0)));
-    assert!(matches!(world.answer(operator, request), Some(Frame::Refused(_))));
+    assert!(matches!(world.response(operator, request), Some(Frame::Refused(_))));
 
     for connection in &clients[..3] {
         world.node.handle(world.now, Input::Disconnected { connection: *connection });

@@ -10,7 +10,7 @@ use bytes::BytesMut;
 use swarmmq_protocol::{
     error::{Code, Outcome},
     export::ExportStep,
-    frame::{self, Answer as Reply, Body, Resolve, Subscribe},
+    frame::{self, Body, Resolve, Response as Reply, Subscribe},
     history,
     id::{Attempt, NodeId, Offset, Term},
     overrides::{Override, OverrideList, Subject},
@@ -30,7 +30,7 @@ use crate::{
         message::{Health, PeerMessage, SealedDelivery},
         payload_transfer::PayloadRead,
     },
-    shard::{Answer, Work, delivery::SubscriberId},
+    shard::{Response, Work, delivery::SubscriberId},
 };
 
 /// The time, the shards, and what all components may know. Each field has one component that
@@ -64,14 +64,14 @@ impl Context {
     }
 
     /// Sends the response to a request for a shard. `class`: of its packet, if it needs one.
-    pub(crate) fn respond(&mut self, requester: Requester, class: Class, answer: Answer) {
+    pub(crate) fn respond(&mut self, requester: Requester, class: Class, response: Response) {
         match requester {
             Requester::Local(0) | Requester::Remote(_, 0) => {}
             Requester::Local(number) => {
-                self.actions.push(Action::Respond { number, from: self.me(), answer })
+                self.actions.push(Action::Respond { number, from: self.me(), response })
             }
             Requester::Remote(node, ticket) => {
-                self.actions.send(node, class, PeerMessage::Response { ticket, answer });
+                self.actions.send(node, class, PeerMessage::Response { ticket, response });
             }
         }
     }
@@ -153,7 +153,7 @@ pub(crate) enum Action {
     /// has no response.
     Dispatch { to: NodeId, shard: ShardIndex, number: u64, request: ShardRequest },
     /// `forwarding`: a leader has responded to the request with this number.
-    Respond { number: u64, from: NodeId, answer: Answer },
+    Respond { number: u64, from: NodeId, response: Response },
     /// `clients` or `operations`: a request has ended.
     Complete(Completed),
     /// `forwarding`: cancel the joins of a subscription that has ended.
@@ -180,10 +180,10 @@ pub(crate) enum Action {
         items: Vec<(Offset, Attempt)>,
     },
 
-    /// `operations`: start an operation. It ends with exactly one `Answer` or `OpenSubscription`.
+    /// `operations`: start an operation. It ends with exactly one `Response` or `OpenSubscription`.
     Operate { client: Client, request: OperationRequest },
     /// `clients`: send the response to an operation.
-    Answer { connection: ConnectionId, frame: BytesMut },
+    Reply { connection: ConnectionId, frame: BytesMut },
     /// `clients`: address and group exist. The operation ends, and the subscription joins its
     /// shards. `prepared`: shards that have the group.
     OpenSubscription { client: Client, frame: Subscribe, prepared: Vec<ShardIndex> },
@@ -229,7 +229,7 @@ pub(crate) struct Completed {
     pub(crate) purpose: Purpose,
     /// Node that responded, or this node if none did.
     pub(crate) from: NodeId,
-    pub(crate) answer: Answer,
+    pub(crate) response: Response,
     /// An earlier copy of the request may have been committed, although this one was refused.
     pub(crate) is_unsure: bool,
 }
@@ -268,15 +268,15 @@ impl Actions {
     }
 
     /// Ends an operation with this response.
-    pub(crate) fn answer<B: Body>(&mut self, client: &Client, body: &B) {
+    pub(crate) fn respond<B: Body>(&mut self, client: &Client, body: &B) {
         let mut frame = BytesMut::new();
         frame::encode(body, client.request, &mut frame);
-        self.push(Action::Answer { connection: client.connection, frame });
+        self.push(Action::Reply { connection: client.connection, frame });
     }
 
     /// Ends an operation with an error.
     pub(crate) fn fail(&mut self, client: &Client, code: Code, what: &str) {
-        self.answer(
+        self.respond(
             client,
             &Reply { outcome: Outcome::Failed, code: code.number(), message: what.to_owned() },
         );

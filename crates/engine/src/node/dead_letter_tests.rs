@@ -24,7 +24,7 @@ impl Story {
         let create = AdminRequest::AddressCreate { address: address(), order, settings };
         assert_eq!(
             world.request(connection, &Frame::Admin(Admin(create))),
-            Frame::Answer(Answer::ok())
+            Frame::Response(Response::ok())
         );
         Self { world, connection, sender: Sender::new(1) }
     }
@@ -69,7 +69,10 @@ impl Story {
     fn leave(&mut self, consumer: u32) {
         let unsubscribe =
             Frame::Unsubscribe(Unsubscribe { subscription: consumer, gives_back: false });
-        assert_eq!(self.world.request(self.connection, &unsubscribe), Frame::Answer(Answer::ok()));
+        assert_eq!(
+            self.world.request(self.connection, &unsubscribe),
+            Frame::Response(Response::ok())
+        );
     }
 
     fn grant(&mut self, consumer: u32, messages: u32) {
@@ -79,8 +82,8 @@ impl Story {
 
     fn settle(&mut self, consumer: u128, items: &[DeliverItem], action: SettleAction) {
         let items: Vec<&DeliverItem> = items.iter().collect();
-        let answer = self.world.request(self.connection, &settle(consumer, &items, action));
-        assert_eq!(outcomes(answer), settled_ok(items.len()));
+        let response = self.world.request(self.connection, &settle(consumer, &items, action));
+        assert_eq!(outcomes(response), settled_ok(items.len()));
     }
 
     fn shard(&self) -> ShardId {
@@ -100,7 +103,7 @@ impl Story {
     ) -> DeadLetterPage {
         let list = DeadLetterRequest::List { address: address(), shard, filter, from_offset };
         match self.admin(list) {
-            Frame::AdminReply(AdminReply(AdminAnswer::DeadLetters(page))) => page,
+            Frame::AdminReply(AdminReply(AdminResponse::DeadLetters(page))) => page,
             other => panic!("{other:?}"),
         }
     }
@@ -131,9 +134,9 @@ fn address() -> Address {
     Address::parse("a").unwrap()
 }
 
-fn count(answer: &Frame) -> u64 {
-    match answer {
-        Frame::AdminReply(AdminReply(AdminAnswer::Count { messages })) => *messages,
+fn count(response: &Frame) -> u64 {
+    match response {
+        Frame::AdminReply(AdminReply(AdminResponse::Count { messages })) => *messages,
         other => panic!("{other:?}"),
     }
 }
@@ -337,7 +340,7 @@ fn dead_letters_of_a_removed_group_can_only_be_redriven_to_another_group() {
     assert!(letters[0].is_orphaned);
     let of = offsets(&letters);
     assert_eq!(story.redrive(None, &of), 0);
-    let Frame::Answer(refused) = story.try_redrive(Some("nobody"), &of) else { panic!() };
+    let Frame::Response(refused) = story.try_redrive(Some("nobody"), &of) else { panic!() };
     assert_eq!((refused.outcome, refused.code), (Outcome::Failed, Code::NoSuchGroup.number()));
     assert_eq!(story.letters(), letters);
     assert_eq!(story.redrive(Some("h"), &of), 1);
@@ -390,7 +393,7 @@ fn a_consumer_that_gets_a_dead_letter_during_its_redrive_loses_the_lease() {
     story.world.hold_syncs = false;
     story.world.sync();
     story.world.run();
-    assert_eq!(count(&story.world.answer(story.connection, request).unwrap()), 1);
+    assert_eq!(count(&story.world.response(story.connection, request).unwrap()), 1);
     let frames = story.world.take(story.connection);
     assert!(frames.iter().any(|(_, frame)| matches!(frame, Frame::LeaseLost(_))), "{frames:?}");
     let late = story.world.request(story.connection, &settle(2, &[&sent[0]], SettleAction::Ack));
@@ -455,7 +458,7 @@ fn a_full_backlog_refuses_to_redrive_dead_letters() {
     story.settle(1, &items, SettleAction::DeadLetter);
     story.publish(&[None; 2]);
     let of = offsets(&story.letters());
-    let Frame::Answer(refused) = story.try_redrive(None, &of) else { panic!() };
+    let Frame::Response(refused) = story.try_redrive(None, &of) else { panic!() };
     assert_eq!((refused.outcome, refused.code), (Outcome::Failed, Code::BacklogFull.number()));
     let waiting = story.deliveries(1);
     story.settle(1, &waiting, SettleAction::Ack);
@@ -523,7 +526,7 @@ fn redriving_needs_admin_rights_and_listing_needs_only_consume_rights() {
     ] {
         let generation = access_rules::add(&mut story.world, root, who, &[rule], &[]);
         story.connection = access_rules::enter_as(&mut story.world, who, generation);
-        let not_allowed = |answer: Frame| access_rules::code(&answer) == Some(Code::NotAllowed);
+        let not_allowed = |response: Frame| access_rules::code(&response) == Some(Code::NotAllowed);
         assert_eq!(!not_allowed(story.admin(list())), may_list, "{who}");
         assert_eq!(!not_allowed(story.admin(redrive())), may_redrive, "{who}");
     }

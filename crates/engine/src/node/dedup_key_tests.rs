@@ -53,22 +53,25 @@ fn a_second_process_gets_the_offset_of_the_first_message_and_stores_nothing() {
     let (mut world, connection, [one, two]) = two_processes();
     let first = send(&mut world, connection, &one, 2, "order 7");
     assert_eq!(
-        outcomes_of(world.answer(connection, first)),
+        outcomes_of(world.response(connection, first)),
         [(Outcome::Ok, false, Some(Offset(2)))]
     );
     let second = send(&mut world, connection, &two, 2, "order 7");
     assert_eq!(
-        outcomes_of(world.answer(connection, second)),
+        outcomes_of(world.response(connection, second)),
         [(Outcome::Ok, true, Some(Offset(2)))]
     );
     assert_eq!(depth(&world), 3);
     // The duplicate used up its sequence. A copy gets the same response, and the next message
     // follows without a gap.
     let copy = send(&mut world, connection, &two, 2, "order 7");
-    assert_eq!(outcomes_of(world.answer(connection, copy)), [(Outcome::Ok, true, Some(Offset(2)))]);
+    assert_eq!(
+        outcomes_of(world.response(connection, copy)),
+        [(Outcome::Ok, true, Some(Offset(2)))]
+    );
     let next = send(&mut world, connection, &two, 3, "order 8");
     assert_eq!(
-        outcomes_of(world.answer(connection, next)),
+        outcomes_of(world.response(connection, next)),
         [(Outcome::Ok, false, Some(Offset(3)))]
     );
 }
@@ -79,14 +82,17 @@ fn a_duplicate_is_acknowledged_only_after_the_first_message_is_synced() {
     world.hold_syncs = true;
     let first = send(&mut world, connection, &one, 2, "order 7");
     let second = send(&mut world, connection, &two, 2, "order 7");
-    assert_eq!((world.answer(connection, first), world.answer(connection, second)), (None, None));
+    assert_eq!(
+        (world.response(connection, first), world.response(connection, second)),
+        (None, None)
+    );
     let mut world = world.crash();
     let connection = world.connect();
     // The first message was never acknowledged and is gone. The second process's message is
     // therefore new.
     let again = send(&mut world, connection, &two, 2, "order 7");
     assert_eq!(
-        outcomes_of(world.answer(connection, again)),
+        outcomes_of(world.response(connection, again)),
         [(Outcome::Ok, false, Some(Offset(2)))]
     );
 }
@@ -104,7 +110,7 @@ fn a_duplicate_within_one_batch_is_stored_once() {
         (Outcome::Ok, true, Some(Offset(2))),
         (Outcome::Ok, false, Some(Offset(3))),
     ];
-    assert_eq!(outcomes_of(world.answer(connection, request)), expected);
+    assert_eq!(outcomes_of(world.response(connection, request)), expected);
 }
 
 #[test]
@@ -119,7 +125,7 @@ fn a_deduplication_key_survives_purges_and_restarts_but_not_its_address() {
     let connection = world.connect();
     let second = send(&mut world, connection, &two, 2, "order 7");
     assert_eq!(
-        outcomes_of(world.answer(connection, second)),
+        outcomes_of(world.response(connection, second)),
         [(Outcome::Ok, true, Some(Offset(2)))]
     );
 
@@ -128,7 +134,7 @@ fn a_deduplication_key_survives_purges_and_restarts_but_not_its_address() {
     make(&mut world, connection, "a", Order::Total);
     let third = send(&mut world, connection, &two, 3, "order 7");
     assert_eq!(
-        outcomes_of(world.answer(connection, third)),
+        outcomes_of(world.response(connection, third)),
         [(Outcome::Ok, false, Some(Offset(3)))]
     );
 }

@@ -16,7 +16,7 @@ fn queue(messages: usize, lease: Duration) -> (World, ConnectionId) {
         order: Order::Total,
         settings,
     };
-    assert_eq!(world.request(root, &Frame::Admin(Admin(create))), Frame::Answer(Answer::ok()));
+    assert_eq!(world.request(root, &Frame::Admin(Admin(create))), Frame::Response(Response::ok()));
     Sender::new(1).publish(&mut world, root, "a", &vec![None; messages], 10);
     (world, root)
 }
@@ -31,8 +31,8 @@ fn reporting(consumer: u128, credit: u32) -> Frame {
 
 fn join(world: &mut World, consumer: u128, credit: u32) -> ConnectionId {
     let client = world.connect();
-    let answer = world.request(client, &reporting(consumer, credit));
-    assert!(matches!(answer, Frame::Subscribed(_)), "{answer:?}");
+    let response = world.request(client, &reporting(consumer, credit));
+    assert!(matches!(response, Frame::Subscribed(_)), "{response:?}");
     client
 }
 
@@ -117,10 +117,10 @@ fn a_consumer_that_reconnects_in_time_keeps_its_messages() {
         offset: item.offset,
         attempt: item.attempt,
     });
-    let answer = world.request(back, &subscribe("a", "g", 1, 0, held.collect()));
+    let response = world.request(back, &subscribe("a", "g", 1, 0, held.collect()));
     assert!(
-        matches!(&answer, Frame::Subscribed(subscribed) if subscribed.lost.is_empty()),
-        "{answer:?}"
+        matches!(&response, Frame::Subscribed(subscribed) if subscribed.lost.is_empty()),
+        "{response:?}"
     );
     assert_eq!(offsets(&world.deliveries(other)), [2, 3], "nothing is waited for any more");
     world.pass(Duration::from_secs(20));
@@ -226,17 +226,20 @@ fn a_lease_can_be_extended_up_to_the_configured_maximum() {
     let set = |world: &mut World, value: &str| {
         let request =
             AdminRequest::SettingSet { name: "consumer.lease_max".into(), value: value.into() };
-        assert_eq!(world.request(root, &Frame::Admin(Admin(request))), Frame::Answer(Answer::ok()));
+        assert_eq!(
+            world.request(root, &Frame::Admin(Admin(request))),
+            Frame::Response(Response::ok())
+        );
     };
     let create = |world: &mut World, hours: u64| {
         let lease = Some(Duration::from_secs(hours * 3600));
         let settings = Settings { lease, ..Settings::default() };
         let address = Address::parse("b").unwrap();
         let create = AdminRequest::AddressCreate { address, order: Order::Total, settings };
-        let Frame::Answer(answer) = world.request(root, &Frame::Admin(Admin(create))) else {
+        let Frame::Response(response) = world.request(root, &Frame::Admin(Admin(create))) else {
             panic!()
         };
-        answer.code
+        response.code
     };
     assert_eq!(create(&mut world, 13), Code::Limit.number());
     set(&mut world, "1d");
@@ -309,10 +312,11 @@ fn a_stale_subscription_is_refused() {
     kill(&mut world, first);
     let second = world.connect();
     world.next_request = 1;
-    let Frame::Answer(answer) = world.request(second, &subscribe("a", "g", 1, 1, vec![])) else {
+    let Frame::Response(response) = world.request(second, &subscribe("a", "g", 1, 1, vec![]))
+    else {
         panic!()
     };
-    assert_eq!(answer.code, Code::StaleSubscription.number());
+    assert_eq!(response.code, Code::StaleSubscription.number());
     world.next_request = 501;
     assert!(matches!(
         world.request(second, &subscribe("a", "g", 1, 1, vec![])),

@@ -11,8 +11,8 @@ fn fed() -> (Cluster, NodeId, (NodeId, ConnectionId)) {
     cluster.until("healthy", HEALTHY_WITHIN, |cluster| cluster.is_healthy());
     cluster.pass(Duration::from_secs(1));
     let client = cluster.connect(gateway);
-    let answer = cluster.request(client, &resolve("a", Order::Key));
-    assert!(matches!(answer, Frame::Resolved(_)), "{answer:?}");
+    let response = cluster.request(client, &resolve("a", Order::Key));
+    assert!(matches!(response, Frame::Resolved(_)), "{response:?}");
     cluster.join(client, "a", "g", 1, 10);
     (cluster, gateway, client)
 }
@@ -119,8 +119,8 @@ fn a_consumer_whose_joins_all_time_out_is_refused() {
     let Frame::Subscribe(frame) = subscribe("a", "g", 2, 10, vec![]) else { panic!() };
     cluster.node(gateway).open_subscription(now, client.1, &frame);
     cluster.pass(Duration::from_secs(12));
-    let answer = cluster.answer(client, 900);
-    let Some(Frame::Answer(Answer { code, .. })) = answer else { panic!("{answer:?}") };
+    let response = cluster.response(client, 900);
+    let Some(Frame::Response(Response { code, .. })) = response else { panic!("{response:?}") };
     assert_eq!(Code::from_number(code), Some(Code::QuorumLost));
 }
 
@@ -154,7 +154,7 @@ fn a_message_redelivered_while_joins_are_pending_is_not_reported_lost() {
     assert_eq!((deliver.items[0].offset, deliver.items[0].attempt), (first.offset, Attempt(3)));
     cluster.node(gateway).find_leader(now, waits, term, leader);
     cluster.run();
-    let Some(Frame::Subscribed(subscribed)) = cluster.answer(again, 900) else {
+    let Some(Frame::Subscribed(subscribed)) = cluster.response(again, 900) else {
         panic!("not joined")
     };
     assert_eq!(subscribed.lost, []);
@@ -173,7 +173,7 @@ fn crowd() -> (Cluster, NodeId, (NodeId, ConnectionId)) {
     let other = cluster.connect(leader);
     let sender = Sender::new(1);
     let shard = sender.shard("a", None, false);
-    assert_eq!(cluster.request(other, &sender.open(shard)), Frame::Answer(Answer::ok()));
+    assert_eq!(cluster.request(other, &sender.open(shard)), Frame::Response(Response::ok()));
     for sequence in 1..=60 {
         let frame = sender.frame(shard, 1, sender.seal(shard, "a", None, sequence, LARGE));
         let Frame::Published(Published { runs }) = cluster.request(other, &frame) else { panic!() };

@@ -36,13 +36,13 @@ fn a_commit_does_not_acknowledge_batches_that_are_not_synced() {
     // Processes everything that follows from the first sync. The second write starts but is not
     // synced.
     world.run();
-    assert!(world.answer(connection, first).is_some());
-    assert_eq!(world.answer(connection, second), None, "its batch is not on stable storage");
+    assert!(world.response(connection, first).is_some());
+    assert_eq!(world.response(connection, second), None, "its batch is not on stable storage");
     let mut world = world.crash();
     let connection = world.connect();
     assert_eq!(depth(&world), 2);
     let again = publish_one(&mut world, connection, &sender, 3, 10);
-    let Some(Frame::Published(published)) = world.answer(connection, again) else { panic!() };
+    let Some(Frame::Published(published)) = world.response(connection, again) else { panic!() };
     assert!(!published.runs[0].duplicate);
 }
 
@@ -82,17 +82,17 @@ fn a_repeated_skip_is_still_a_skip() {
         })
     };
     for _ in 0..2 {
-        assert_eq!(world.request(connection, &skip(2, 3)), Frame::Answer(Answer::ok()));
+        assert_eq!(world.request(connection, &skip(2, 3)), Frame::Response(Response::ok()));
     }
-    let Frame::Answer(answer) = world.request(connection, &skip(1, 5)) else { panic!() };
+    let Frame::Response(response) = world.request(connection, &skip(1, 5)) else { panic!() };
     assert_eq!(
-        (answer.outcome, answer.code),
+        (response.outcome, response.code),
         (Outcome::Failed, Code::Exists.number()),
         "1 holds a message"
     );
     assert_eq!(
         world.request(connection, &skip(4, 4)),
-        Frame::Answer(Answer::ok()),
+        Frame::Response(Response::ok()),
         "the refused range closed nothing"
     );
 }
@@ -115,18 +115,18 @@ fn a_node_that_is_still_catching_up_does_not_report_addresses_as_missing() {
         order: None,
         deadline: DEADLINE,
     };
-    let Frame::Answer(answer) = world.request(connection, &Frame::Resolve(resolve)) else {
+    let Frame::Response(response) = world.request(connection, &Frame::Resolve(resolve)) else {
         panic!()
     };
-    assert_eq!(answer.code, Code::NotLeader.number());
+    assert_eq!(response.code, Code::NotLeader.number());
     let list = Frame::Admin(Admin(AdminRequest::AddressList));
-    let Frame::Answer(answer) = world.request(connection, &list) else { panic!() };
-    assert_eq!(answer.code, Code::NotLeader.number());
+    let Frame::Response(response) = world.request(connection, &list) else { panic!() };
+    assert_eq!(response.code, Code::NotLeader.number());
     let request = publish_one(&mut world, connection, &sender, 2, 10);
-    assert!(world.answer(connection, request).is_none(), "it waits for a leader");
+    assert!(world.response(connection, request).is_none(), "it waits for a leader");
     world.hold_syncs = false;
     world.run();
-    let Some(Frame::Published(published)) = world.answer(connection, request) else { panic!() };
+    let Some(Frame::Published(published)) = world.response(connection, request) else { panic!() };
     assert_eq!(published.runs[0].outcome, Outcome::Ok);
 }
 
@@ -148,7 +148,7 @@ fn a_repeated_nack_counts_one_failed_attempt() {
         world.send(connection, &settle(1, &[&items[0]], SettleAction::Nack { delay: None }));
     world.hold_syncs = false;
     world.run();
-    assert_eq!(outcomes(world.answer(connection, request).unwrap()), settled_ok(1));
+    assert_eq!(outcomes(world.response(connection, request).unwrap()), settled_ok(1));
     world.take(connection);
     world.pass(Duration::from_secs(3));
     let again = world.deliveries(connection);
@@ -166,7 +166,7 @@ fn a_second_different_settlement_of_a_message_is_refused() {
     let request = world.send(connection, &settle(1, &[&items[0]], SettleAction::Ack));
     world.hold_syncs = false;
     world.run();
-    let late = outcomes(world.answer(connection, request).unwrap());
+    let late = outcomes(world.response(connection, request).unwrap());
     assert_eq!(late, [(Outcome::Failed, Code::LeaseLost.number())]);
     assert_eq!(depth(&world), 1);
 }
@@ -286,8 +286,8 @@ fn an_unreadable_message_fails_the_peek_and_is_read_again_later() {
     let ticket = effects.reads[0].ticket;
     world.node.handle(world.now, Input::Read { ticket, result: Err("the disk says no".into()) });
     world.run();
-    let Some(Frame::Answer(answer)) = world.answer(connection, 77) else { panic!() };
-    assert_eq!(answer.code, Code::Corrupt.number());
+    let Some(Frame::Response(response)) = world.response(connection, 77) else { panic!() };
+    assert_eq!(response.code, Code::Corrupt.number());
     let index = world.node.context.shards.find(shard).unwrap();
     let lacks = |world: &World| world.node.context.shards[index].lacks();
     assert!(lacks(&world).unwrap().starts_with("1 messages (first 0 of a)"), "{:?}", lacks(&world));
@@ -308,9 +308,9 @@ fn a_subscription_number_can_be_used_only_once() {
     subscribe("a", "new", 1, 0, vec![]).encode(70, &mut bytes);
     subscribe("a", "new", 1, 10, vec![]).encode(71, &mut bytes);
     world.deliver_bytes(connection, &mut bytes);
-    assert!(matches!(world.answer(connection, 70), Some(Frame::Subscribed(_))));
-    let Some(Frame::Answer(answer)) = world.answer(connection, 71) else { panic!() };
-    assert_eq!(answer.code, Code::Exists.number());
+    assert!(matches!(world.response(connection, 70), Some(Frame::Subscribed(_))));
+    let Some(Frame::Response(response)) = world.response(connection, 71) else { panic!() };
+    assert_eq!(response.code, Code::Exists.number());
     world.node.handle(world.now, Input::Disconnected { connection });
     assert!(world.node.clients.subscription_ids().is_empty());
     let connection = world.connect();

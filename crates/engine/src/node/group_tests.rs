@@ -35,15 +35,18 @@ fn a_group_created_before_its_first_consumer_gets_all_messages() {
     let connection = world.connect();
     make(&mut world, connection, "a", Order::Total);
     Sender::new(1).publish(&mut world, connection, "a", &[None, None], 10);
-    assert_eq!(create(&mut world, connection, Lifetime::Permanent), Frame::Answer(Answer::ok()));
     assert_eq!(
         create(&mut world, connection, Lifetime::Permanent),
-        Frame::Answer(Answer::ok()),
+        Frame::Response(Response::ok())
+    );
+    assert_eq!(
+        create(&mut world, connection, Lifetime::Permanent),
+        Frame::Response(Response::ok()),
         "it is there"
     );
     let other = create(&mut world, connection, Lifetime::Temporary);
     assert!(
-        matches!(&other, Frame::Answer(answer) if answer.code == Code::Exists.number()),
+        matches!(&other, Frame::Response(response) if response.code == Code::Exists.number()),
         "{other:?}"
     );
     world.request(connection, &subscribe("a", "g", 1, 10, vec![]));
@@ -114,9 +117,9 @@ fn a_nearly_full_backlog_reports_the_group_that_causes_it() {
     world.request(connection, &subscribe("a", "busy", 1, 100, vec![]));
     let mut sender = Sender::new(1);
     let problems = |world: &mut World| {
-        let answer = world.request(connection, &Frame::Admin(Admin(AdminRequest::Status)));
-        let Frame::AdminReply(AdminReply(AdminAnswer::Status(status))) = answer else {
-            panic!("{answer:?}")
+        let response = world.request(connection, &Frame::Admin(Admin(AdminRequest::Status)));
+        let Frame::AdminReply(AdminReply(AdminResponse::Status(status))) = response else {
+            panic!("{response:?}")
         };
         status.problems
     };
@@ -127,9 +130,9 @@ fn a_nearly_full_backlog_reports_the_group_that_causes_it() {
         world.pass(Duration::from_millis(10));
     }
     let request = GroupRequest::Backlog { address };
-    let answer = group_request(&mut world, connection, request);
-    let Frame::AdminReply(AdminReply(AdminAnswer::Backlog(Some(backlog)))) = answer else {
-        panic!("{answer:?}")
+    let response = group_request(&mut world, connection, request);
+    let Frame::AdminReply(AdminReply(AdminResponse::Backlog(Some(backlog)))) = response else {
+        panic!("{response:?}")
     };
     let Backlog { bytes, messages, keeper, .. } = &backlog;
     assert!((2000..2500).contains(bytes), "{bytes}");
@@ -150,13 +153,13 @@ fn a_group_lists_its_consumers_and_how_many_messages_they_hold() {
     world.request(consumer, &subscribe("a", "g", 1, 10, vec![]));
     Sender::new(1).publish(&mut world, root, "a", &[Some("x"), Some("y"), Some("z")], 10);
     let (address, group) = (Address::parse("a").unwrap(), GroupName::parse("g").unwrap());
-    let answer = group_request(
+    let response = group_request(
         &mut world,
         root,
         GroupRequest::Consumers { address: address.clone(), group },
     );
-    let Frame::AdminReply(AdminReply(AdminAnswer::Consumers(all))) = answer else {
-        panic!("{answer:?}")
+    let Frame::AdminReply(AdminReply(AdminResponse::Consumers(all))) = response else {
+        panic!("{response:?}")
     };
     let GroupConsumers { consumers, silent } = all;
     let [info] = &consumers[..] else { panic!("{consumers:?}") };
@@ -164,9 +167,9 @@ fn a_group_lists_its_consumers_and_how_many_messages_they_hold() {
     assert!(info.rate_thousandths > 0 && silent.is_empty());
 
     let list = AdminRequest::GroupList { address };
-    let answer = world.request(root, &Frame::Admin(Admin(list)));
-    let Frame::AdminReply(AdminReply(AdminAnswer::Groups(groups))) = answer else {
-        panic!("{answer:?}")
+    let response = world.request(root, &Frame::Admin(Admin(list)));
+    let Frame::AdminReply(AdminReply(AdminResponse::Groups(groups))) = response else {
+        panic!("{response:?}")
     };
     assert_eq!((groups[0].consumers, groups[0].leased), (1, 3), "one consumer in several shards");
 }
@@ -203,7 +206,7 @@ fn a_start_is_ignored_by_consumers_of_an_existing_group_and_refused_when_creatin
         GroupRequest::Create { address, group, start, lifetime },
     );
     assert!(
-        matches!(&refused, Frame::Answer(answer) if answer.code == Code::Exists.number()),
+        matches!(&refused, Frame::Response(response) if response.code == Code::Exists.number()),
         "{refused:?}"
     );
 }

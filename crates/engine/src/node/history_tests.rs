@@ -446,7 +446,8 @@ fn a_setting_that_the_previous_release_cannot_apply_waits_for_the_new_format() {
         ..on(Subject::Routes, 0)
     }));
     for request in [set, keep] {
-        let answer = world.request(client, &Frame::Admin(swarmmq_protocol::frame::Admin(request)));
-        assert!(format!("{answer:?}").contains("upgrade finalize"), "{answer:?}");
+        let response =
+            world.request(client, &Frame::Admin(swarmmq_protocol::frame::Admin(request)));
+        assert!(format!("{response:?}").contains("upgrade finalize"), "{response:?}");
     }
 }

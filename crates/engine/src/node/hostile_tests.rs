@@ -96,7 +96,7 @@ impl Siege {
             created_at: world.now.wall,
             deadline: DEADLINE,
         };
-        assert_eq!(world.request(liar, &Frame::OpenSession(open)), Frame::Answer(Answer::ok()));
+        assert_eq!(world.request(liar, &Frame::OpenSession(open)), Frame::Response(Response::ok()));
         self.subscribe();
     }
 
@@ -342,9 +342,9 @@ fn a_principal_without_rules_cannot_change_anything() {
                     siege.liar = access_rules::enter_as(&mut siege.world, "liar", generation);
                 }
                 Taken::Open(frames) => {
-                    let is_told =
+                    let is_refusal =
                         |frame: &Frame| access_rules::code(frame) == Some(Code::NotAllowed);
-                    refused += frames.iter().filter(|frame| is_told(frame)).count();
+                    refused += frames.iter().filter(|frame| is_refusal(frame)).count();
                     let deliveries =
                         frames.iter().filter(|frame| matches!(frame, Frame::Deliver(_)));
                     assert_eq!(deliveries.count(), 0, "{kind:?} {forged:02x?}");
@@ -402,18 +402,18 @@ fn settlements_with_boundary_values_in_any_field_lose_no_message() {
                     assert_eq!(code, Code::Malformed);
                     0
                 }
-                (Taken::Open(frames), Ok(asked)) => {
+                (Taken::Open(frames), Ok(requested)) => {
                     // A released message may be redelivered together with the response.
-                    let answer =
+                    let response =
                         frames.into_iter().find(|frame| matches!(frame, Frame::Settled(_)));
                     let outcomes =
-                        outcomes(answer.unwrap_or_else(|| panic!("no answer to {asked:?}")));
-                    assert_eq!(outcomes.len(), asked.items.len());
+                        outcomes(response.unwrap_or_else(|| panic!("no answer to {requested:?}")));
+                    assert_eq!(outcomes.len(), requested.items.len());
                     for outcome in &outcomes {
                         *outcomes_seen.entry(outcome.1).or_insert(0) += 1;
                     }
                     // Both items may name the same message.
-                    let acks = asked.items.iter().zip(outcomes).filter(|(item, outcome)| {
+                    let acks = requested.items.iter().zip(outcomes).filter(|(item, outcome)| {
                         item.action == SettleAction::Ack && outcome.0 == Outcome::Ok
                     });
                     acks.map(|(item, _)| (item.shard, item.offset)).collect::<BTreeSet<_>>().len()
@@ -449,7 +449,7 @@ fn signed_messages_with_boundary_values_in_any_field_do_not_harm_the_node() {
     for few in numbers.chunks(100) {
         let mut siege = Siege::new();
         let opened = siege.world.request(siege.liar, &insider.open(shard));
-        assert_eq!(opened, Frame::Answer(Answer::ok()));
+        assert_eq!(opened, Frame::Response(Response::ok()));
         let mut next = 1;
         for number in few {
             let mut message = forgeries(&seal(next)).swap_remove(*number);
@@ -486,7 +486,10 @@ fn a_publish_with_a_wrong_count_or_mixed_producers_is_refused_as_a_whole() {
     let shard = insider.shard("shop.orders", Some("k"), true);
     let world = &mut siege.world;
     for producer in [&insider, &other] {
-        assert_eq!(world.request(siege.liar, &producer.open(shard)), Frame::Answer(Answer::ok()));
+        assert_eq!(
+            world.request(siege.liar, &producer.open(shard)),
+            Frame::Response(Response::ok())
+        );
     }
     let seal = |from: &Sender, sequence| from.seal(shard, "shop.orders", Some("k"), sequence, 10);
     let two = [seal(&insider, 1), seal(&insider, 2)].concat();
@@ -495,8 +498,8 @@ fn a_publish_with_a_wrong_count_or_mixed_producers_is_refused_as_a_whole() {
     for (count, messages) in
         [(1, &two), (3, &two), (4096, &two), (2, &mixed), (2, &jumping), (1, &vec![])]
     {
-        let answer = world.request(siege.liar, &insider.frame(shard, count, messages.clone()));
-        let Frame::Published(Published { runs }) = answer else { panic!("{answer:?}") };
+        let response = world.request(siege.liar, &insider.frame(shard, count, messages.clone()));
+        let Frame::Published(Published { runs }) = response else { panic!("{response:?}") };
         let [run] = runs[..] else { panic!("{runs:?}") };
         assert_eq!(
             (run.count, run.outcome, run.code),
@@ -568,8 +571,8 @@ fn requests_with_extreme_values_get_a_response_and_harm_no_other_client() {
         Frame::Settle(Settle { subscription: u32::MAX, deadline: Duration::MAX, items: vec![] }),
     ];
     for placement in wishes {
-        let answer = siege.world.request(siege.liar, &placement);
-        assert!(!matches!(answer, Frame::Refused(_)), "{placement:?}: {answer:?}");
+        let response = siege.world.request(siege.liar, &placement);
+        assert!(!matches!(response, Frame::Refused(_)), "{placement:?}: {response:?}");
         for _ in 0..3 {
             let credit = Credit { subscription: 2, messages: u32::MAX, bytes: u64::MAX };
             siege.world.send(siege.liar, &Frame::Credit(credit));
@@ -582,7 +585,7 @@ fn requests_with_extreme_values_get_a_response_and_harm_no_other_client() {
     siege.honest = siege.world.connect();
     let world = &mut siege.world;
     assert!(
-        matches!(world.request(siege.honest, &skip(1, 1)), Frame::Answer(_)),
+        matches!(world.request(siege.honest, &skip(1, 1)), Frame::Response(_)),
         "and after a restart"
     );
 }

@@ -37,9 +37,9 @@ fn watching_clients_get_the_list_of_leaders_and_every_change_of_it() {
             .all(|shard| known.leaders.of(shard).is_some_and(|(_, node)| node != victim))
     });
     cluster.pass(Duration::from_millis(200));
-    let told = lists(&mut cluster, client);
-    assert_eq!(told.last().unwrap().shards, leads(&cluster));
-    assert!(told.len() <= 20, "as seldom as was said: {}", told.len());
+    let reported = lists(&mut cluster, client);
+    assert_eq!(reported.last().unwrap().shards, leads(&cluster));
+    assert!(reported.len() <= 20, "as seldom as was said: {}", reported.len());
     assert_eq!(lists(&mut cluster, other), [], "who does not ask is not told");
 }
 

@@ -47,8 +47,8 @@ impl World {
     }
 
     /// Outcomes of a publish request, once the response has arrived.
-    fn told(&mut self, request: u64) -> Option<Vec<Outcome>> {
-        match self.cluster.answer(self.client, request)? {
+    fn outcomes(&mut self, request: u64) -> Option<Vec<Outcome>> {
+        match self.cluster.response(self.client, request)? {
             Frame::Published(Published { runs }) => {
                 Some(runs.iter().map(|run| run.outcome).collect())
             }
@@ -82,14 +82,14 @@ fn a_migration_to_a_better_path_neither_loses_nor_reorders_messages() {
     world.migration(&ROUND);
     let second = world.publish(3);
     world.cluster.pass(Duration::from_millis(50));
-    assert!(world.told(second).is_none(), "it waits for the one before");
+    assert!(world.outcomes(second).is_none(), "it waits for the one before");
     world.release();
     for request in [first, second] {
-        assert_eq!(world.told(request), Some(vec![Outcome::Ok]));
+        assert_eq!(world.outcomes(request), Some(vec![Outcome::Ok]));
     }
-    assert_eq!(world.ends(), (number, 1, 0), "it is the same conversation");
+    assert_eq!(world.ends(), (number, 1, 0), "it is the same session");
     let third = world.publish(4);
-    assert_eq!(world.told(third), Some(vec![Outcome::Ok]));
+    assert_eq!(world.outcomes(third), Some(vec![Outcome::Ok]));
     assert!(world.cluster.node(RELAY).peers.relayed_total() > 0, "the relay forwards packets");
 }
 
@@ -106,7 +106,7 @@ fn both_ends_can_migrate_at_the_same_time() {
         COST
     ));
     let request = world.publish(2);
-    assert_eq!(world.told(request), Some(vec![Outcome::Ok]));
+    assert_eq!(world.outcomes(request), Some(vec![Outcome::Ok]));
     assert_eq!(world.ends(), (number, 1, 0));
     assert_eq!(world.cluster.node(LEADER).context.reach.sessions_mut().migrated, 1);
 }
@@ -125,7 +125,7 @@ fn a_migration_is_aborted_when_the_old_path_stalls_and_requests_are_sent_again()
     world.release();
     world.cluster.pass(Duration::from_millis(100));
     for request in [first, second] {
-        assert_eq!(world.told(request), Some(vec![Outcome::Ok]));
+        assert_eq!(world.outcomes(request), Some(vec![Outcome::Ok]));
     }
 }
 

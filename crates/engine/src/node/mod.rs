@@ -16,7 +16,7 @@ mod tests;
 
 use bytes::Bytes;
 use swarmmq_protocol::{
-    admin::{AdminAnswer, AdminRequest, StatusReport},
+    admin::{AdminRequest, AdminResponse, StatusReport},
     error::Code,
     frame::AdminReply,
     history::{Body, TransferReason, View},
@@ -230,11 +230,11 @@ impl Node {
                     self.peers.send(cx, to, class, message);
                 }
             }
-            Action::Respond { number, from, answer } => {
-                self.forwarding.responded(cx, number, from, answer)
+            Action::Respond { number, from, response } => {
+                self.forwarding.responded(cx, number, from, response)
             }
-            Action::Complete(Completed { purpose: Purpose::Operation(id), answer, .. }) => {
-                self.operations.answered(cx, id, answer);
+            Action::Complete(Completed { purpose: Purpose::Operation(id), response, .. }) => {
+                self.operations.responded(cx, id, response);
             }
             Action::Complete(completed) => self.clients.completed(cx, completed),
             Action::CancelJoins { subscriber, gives_back } => {
@@ -250,7 +250,7 @@ impl Node {
                 self.clients.leases_expired(cx, subscriber, shard, from, &items);
             }
             Action::Operate { client, request } => self.operate(client, request),
-            Action::Answer { connection, frame } => self.clients.operated(connection, &frame),
+            Action::Reply { connection, frame } => self.clients.operated(connection, &frame),
             Action::OpenSubscription { client, frame, prepared } => {
                 self.clients.open_subscription(cx, &client, &frame, &prepared);
             }
@@ -259,8 +259,9 @@ impl Node {
             Action::Withdrawn(operation) => self.operations.withdrawn(operation),
             Action::Survey { ticket, wanted } => self.survey_itself(ticket, &wanted),
             Action::Recover { ticket, query } => {
-                let response = self.operations.answer_query(cx, &mut self.storage.writer, &query);
-                self.operations.query_answered(cx, ticket, cx.config.node, response);
+                let response =
+                    self.operations.respond_to_query(cx, &mut self.storage.writer, &query);
+                self.operations.on_query_response(cx, ticket, cx.config.node, response);
             }
             Action::Export { shard, requester, step } => {
                 self.storage.export(cx, shard, requester, step)
@@ -294,8 +295,8 @@ impl Node {
         let cx = &mut self.context;
         match request {
             OperationRequest::Admin(AdminRequest::Status) => {
-                let status = AdminAnswer::Status(self.status());
-                self.context.actions.answer(&client, &AdminReply(status));
+                let status = AdminResponse::Status(self.status());
+                self.context.actions.respond(&client, &AdminReply(status));
             }
             OperationRequest::Admin(AdminRequest::History(query)) => {
                 self.history.query(cx, client, query)
@@ -309,7 +310,7 @@ impl Node {
                 Some(overview) => self
                     .context
                     .actions
-                    .answer(&client, &AdminReply(AdminAnswer::Overview(Box::new(overview)))),
+                    .respond(&client, &AdminReply(AdminResponse::Overview(Box::new(overview)))),
                 None => self.context.actions.fail(
                     &client,
                     Code::Busy,
@@ -394,8 +395,8 @@ impl Node {
                     self.leader.serve(cx, index, Requester::Remote(from, ticket), request);
                 }
             }
-            PeerMessage::Response { ticket, answer } => {
-                self.forwarding.responded(cx, ticket, from, answer)
+            PeerMessage::Response { ticket, response } => {
+                self.forwarding.responded(cx, ticket, from, response)
             }
             PeerMessage::Deliver { subscriber, shard, term, sealed_deliveries } => {
                 let Some(index) = cx.shards.find(shard) else { return };
@@ -480,9 +481,10 @@ impl Node {
     /// Responds to the request of another node.
     fn peer_request(&mut self, from: NodeId, message: PeerMessage) {
         let cx = &mut self.context;
-        let answer = match message {
+        let response = match message {
             PeerMessage::RecoveryQuery { ticket, query } => {
-                let response = self.operations.answer_query(cx, &mut self.storage.writer, &query);
+                let response =
+                    self.operations.respond_to_query(cx, &mut self.storage.writer, &query);
                 Some((Class::Settlement, PeerMessage::RecoveryReply { ticket, response }))
             }
             PeerMessage::SurveyWanted { ticket, wanted } => {
@@ -499,8 +501,8 @@ impl Node {
             }
             _ => None,
         };
-        if let Some((class, answer)) = answer {
-            self.peers.send(&self.context, from, class, answer);
+        if let Some((class, response)) = response {
+            self.peers.send(&self.context, from, class, response);
         }
     }
 
@@ -509,7 +511,7 @@ impl Node {
         let cx = &mut self.context;
         let was_requested = match message {
             PeerMessage::RecoveryReply { ticket, response } => {
-                self.operations.query_answered(cx, ticket, from, response)
+                self.operations.on_query_response(cx, ticket, from, response)
             }
             PeerMessage::Surveyed { ticket, response } => {
                 self.operations.surveyed(cx, ticket, from, response)
@@ -519,7 +521,7 @@ impl Node {
                 true
             }
             PeerMessage::Clock { sent_at, wall } => {
-                self.clocks.answered(cx.now.monotonic, from, sent_at, wall);
+                self.clocks.responded(cx.now.monotonic, from, sent_at, wall);
                 self.history.outdate_view();
                 true
             }
@@ -628,7 +630,7 @@ impl Node {
         self.clients.tick(cx);
         self.operations.continue_surveys(cx);
         self.operations.expire_recoveries(cx);
-        self.reports.load.tick(cx.now.monotonic, self.leader.take_answer_counts());
+        self.reports.load.tick(cx.now.monotonic, self.leader.take_response_counts());
         let load = self.reports.load.report(self.leader.waiting_count(), cx.is_draining);
         self.peers.poll_overlay(cx, load, out);
         self.peers

@@ -195,7 +195,7 @@ fn a_large_snapshot_is_sent_a_few_parts_at_a_time() {
     let lost = (1..=3).map(NodeId).find(|node| *node != leader).unwrap();
     let client = cluster.connect(leader);
     cluster.make(client, "a");
-    assert_eq!(cluster.request(client, &sender.open(shard)), Frame::Answer(Answer::ok()));
+    assert_eq!(cluster.request(client, &sender.open(shard)), Frame::Response(Response::ok()));
     cluster.kill(lost);
     let (frames, per_frame) = (107, 250);
     for first in (0..frames).map(|frame| 1 + frame * per_frame) {

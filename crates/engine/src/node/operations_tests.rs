@@ -26,12 +26,12 @@ fn requests_of_a_disconnected_client_are_not_started() {
 
 /// Backlog problems in `status`.
 fn backlogs(cluster: &mut Cluster, client: (NodeId, ConnectionId)) -> Vec<String> {
-    let answer = cluster.request(client, &Frame::Admin(Admin(AdminRequest::Status)));
-    let Frame::AdminReply(AdminReply(AdminAnswer::Status(status))) = answer else {
-        panic!("{answer:?}")
+    let response = cluster.request(client, &Frame::Admin(Admin(AdminRequest::Status)));
+    let Frame::AdminReply(AdminReply(AdminResponse::Status(status))) = response else {
+        panic!("{response:?}")
     };
-    let told = status.problems.into_iter().map(|problem| problem.what);
-    told.filter(|what| what.starts_with("backlog")).collect()
+    let reported = status.problems.into_iter().map(|problem| problem.what);
+    reported.filter(|what| what.starts_with("backlog")).collect()
 }
 
 #[test]

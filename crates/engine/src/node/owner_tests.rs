@@ -41,10 +41,10 @@ fn the_same_producer_name_means_a_separate_producer_for_each_principal() {
     let till = enter_as(&mut world, "till", generation);
     let mut taken = |who, name| {
         let name = ProducerName::parse(name).unwrap();
-        let asked =
+        let requested =
             world.request(who, &Frame::Admin(Admin(AdminRequest::ProducerTakeOver { name })));
-        let Frame::AdminReply(reply) = asked else { panic!("{asked:?}") };
-        let AdminAnswer::Producer { producer, epoch } = reply.0 else { panic!("{reply:?}") };
+        let Frame::AdminReply(reply) = requested else { panic!("{requested:?}") };
+        let AdminResponse::Producer { producer, epoch } = reply.0 else { panic!("{reply:?}") };
         (producer, epoch.0)
     };
     let (first, epoch) = taken(till, "one");
@@ -62,7 +62,7 @@ fn an_epoch_that_was_never_issued_opens_no_session() {
     let name = ProducerName::parse("till").unwrap();
     let take = Frame::Admin(Admin(AdminRequest::ProducerTakeOver { name }));
     let taken = |world: &mut World| {
-        let Frame::AdminReply(AdminReply(AdminAnswer::Producer { producer, epoch })) =
+        let Frame::AdminReply(AdminReply(AdminResponse::Producer { producer, epoch })) =
             world.request(root, &take)
         else {
             panic!("not taken")

@@ -2,7 +2,7 @@
 //! continue, and which disks stay excluded.
 
 use swarmmq_protocol::{
-    admin::{AdminAnswer, ShardRecovery},
+    admin::{AdminResponse, ShardRecovery},
     frame::AdminReply,
 };
 
@@ -20,8 +20,8 @@ fn plan(
 ) -> Result<Vec<ShardRecovery>, Option<Code>> {
     let request = AdminRequest::RecoveryPlan { lost: lost.to_vec() };
     match cluster.request(client, &Frame::Admin(Admin(request))) {
-        Frame::AdminReply(AdminReply(AdminAnswer::RecoveryPlan(plan))) => Ok(plan),
-        Frame::Answer(answer) => Err(Code::from_number(answer.code)),
+        Frame::AdminReply(AdminReply(AdminResponse::RecoveryPlan(plan))) => Ok(plan),
+        Frame::Response(response) => Err(Code::from_number(response.code)),
         other => panic!("{other:?}"),
     }
 }
@@ -186,14 +186,17 @@ fn shards_without_any_copy_are_named_and_deliver_new_messages_after_a_fresh_star
 fn a_new_group_first_reads_the_shards_with_a_majority_and_the_others_later() {
     let mut cluster = healthy(5);
     let (client, mut sender) = (cluster.connect(NodeId(1)), Sender::new(1));
-    let answer = cluster.request(client, &resolve("k", Order::Key));
-    assert!(matches!(answer, Frame::Resolved(_)), "{answer:?}");
+    let response = cluster.request(client, &resolve("k", Order::Key));
+    assert!(matches!(response, Frame::Resolved(_)), "{response:?}");
     let keys: Vec<String> = (0..40).map(|number| format!("key{number}")).collect();
     for key in &keys {
         let shard = sender.shard("k", Some(key), true);
         let next = *sender.next.entry(shard).or_insert(0) + 1;
         if next == 1 {
-            assert_eq!(cluster.request(client, &sender.open(shard)), Frame::Answer(Answer::ok()));
+            assert_eq!(
+                cluster.request(client, &sender.open(shard)),
+                Frame::Response(Response::ok())
+            );
         }
         let frame = sender.frame(shard, 1, sender.seal(shard, "k", Some(key), next, 10));
         let Frame::Published(Published { runs }) = cluster.request(client, &frame) else {

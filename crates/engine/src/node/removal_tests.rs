@@ -18,7 +18,7 @@ fn remove_group(world: &mut World, connection: ConnectionId) -> Frame {
 }
 
 fn addresses(world: &mut World, connection: ConnectionId) -> usize {
-    let Frame::AdminReply(AdminReply(AdminAnswer::Addresses(all))) =
+    let Frame::AdminReply(AdminReply(AdminResponse::Addresses(all))) =
         admin(world, connection, AdminRequest::AddressList)
     else {
         panic!()
@@ -42,8 +42,8 @@ fn resume(address: &str, held: Vec<Held>) -> Frame {
 }
 
 fn refusal(frame: Frame) -> Option<Code> {
-    let Frame::Answer(answer) = frame else { return None };
-    Code::from_number(answer.code)
+    let Frame::Response(response) = frame else { return None };
+    Code::from_number(response.code)
 }
 
 /// An operator, a consumer of `a` that holds one message, and a producer.
@@ -61,7 +61,7 @@ fn at_work(order: Order) -> (World, ConnectionId, ConnectionId, Sender) {
 #[test]
 fn a_consumer_of_a_removed_address_is_notified_and_the_address_stays_removed() {
     let (mut world, root, consumer, _) = at_work(Order::Total);
-    let removed = Frame::AdminReply(AdminReply(AdminAnswer::Count { messages: 2 }));
+    let removed = Frame::AdminReply(AdminReply(AdminResponse::Count { messages: 2 }));
     assert_eq!(remove(&mut world, root, "a"), removed);
     assert_eq!(ends(&mut world, consumer), [Code::AddressRemoved]);
     // As after a broken connection, when the consumer has missed the notification.

@@ -241,8 +241,8 @@ fn a_message_damaged_everywhere_is_reported_and_stops_its_queue_until_an_operato
     let client = cluster.connect(NodeId(1));
     let purge =
         AdminRequest::AddressPurge { address: Address::parse("a").unwrap(), dry_run: false };
-    let answer = cluster.request(client, &Frame::Admin(Admin(purge)));
-    assert!(matches!(answer, Frame::AdminReply(_)), "{answer:?}");
+    let response = cluster.request(client, &Frame::Admin(Admin(purge)));
+    assert!(matches!(response, Frame::AdminReply(_)), "{response:?}");
     cluster.publish(client, &mut Sender::new(2), "a");
     cluster.pass(Duration::from_secs(6));
     assert_eq!(lacking(&cluster), Vec::<String>::new());
@@ -349,8 +349,8 @@ fn a_last_remaining_node_starts_without_messages_that_are_known_to_be_lost() {
     cluster.pass(Duration::from_secs(2));
     let client = cluster.connect(NodeId(1));
     let remove = AdminRequest::NodeRemove { node: NodeId(3) };
-    let answer = cluster.request(client, &Frame::Admin(Admin(remove)));
-    assert_eq!(answer, Frame::Answer(Answer::ok()));
+    let response = cluster.request(client, &Frame::Admin(Admin(remove)));
+    assert_eq!(response, Frame::Response(Response::ok()));
     cluster.kill(NodeId(3));
     cluster.until("alone", Duration::from_secs(60), |cluster| {
         cluster.node(cluster.leader(shard)).context.shards[shard.0 as usize]
@@ -375,7 +375,10 @@ fn a_replica_that_became_the_only_one_after_the_names_were_written_waits_for_no_
     let shard = Sender::new(1).shard("a", None, false);
     let client = cluster.connect(NodeId(1));
     let remove = AdminRequest::NodeRemove { node: NodeId(3) };
-    assert_eq!(cluster.request(client, &Frame::Admin(Admin(remove))), Frame::Answer(Answer::ok()));
+    assert_eq!(
+        cluster.request(client, &Frame::Admin(Admin(remove))),
+        Frame::Response(Response::ok())
+    );
     cluster.kill(NodeId(3));
     cluster.until("alone", Duration::from_secs(60), |cluster| {
         cluster.node(cluster.leader(shard)).context.shards[shard.0 as usize]

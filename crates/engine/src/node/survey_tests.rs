@@ -1,7 +1,7 @@
 //! Route surveys: requested from any node, with broken links, silent nodes and invalid responses.
 
 use swarmmq_protocol::{
-    admin::{AdminAnswer, AdminRequest},
+    admin::{AdminRequest, AdminResponse},
     frame::AdminReply,
     route::{LinkFault, NodeRoutes, RouteExplanation, RouteWhy},
 };
@@ -10,9 +10,9 @@ use super::*;
 use crate::operations::survey::Wanted;
 
 fn routes(cluster: &mut Cluster, client: (NodeId, ConnectionId)) -> BTreeMap<u16, NodeRoutes> {
-    let answer = cluster.request(client, &Frame::Admin(Admin(AdminRequest::Routes)));
-    let Frame::AdminReply(AdminReply(AdminAnswer::Routes(all))) = answer else {
-        panic!("{answer:?}")
+    let explained = cluster.request(client, &Frame::Admin(Admin(AdminRequest::Routes)));
+    let Frame::AdminReply(AdminReply(AdminResponse::Routes(all))) = explained else {
+        panic!("{explained:?}")
     };
     all.into_iter().map(|of_node| (of_node.from.0, of_node)).collect()
 }
@@ -27,9 +27,9 @@ fn explain(
     from: u16,
     to: u16,
 ) -> Option<RouteExplanation> {
-    let answer = cluster.request(client, &query(from, to));
-    let Frame::AdminReply(AdminReply(AdminAnswer::RouteExplanation(response))) = answer else {
-        panic!("{answer:?}")
+    let explained = cluster.request(client, &query(from, to));
+    let Frame::AdminReply(AdminReply(AdminResponse::RouteExplanation(response))) = explained else {
+        panic!("{explained:?}")
     };
     response.map(|response| *response)
 }
@@ -126,12 +126,12 @@ fn a_node_without_a_log_returns_its_routes_like_others() {
     let all = routes(&mut cluster, client);
     let took = cluster.now.monotonic.since(began);
     assert!(took < Duration::from_millis(1_200), "{took:?}");
-    let answered: Vec<u16> = all
+    let responded: Vec<u16> = all
         .iter()
         .filter(|(_, response)| response.routes.is_some())
         .map(|(node, _)| *node)
         .collect();
-    assert_eq!(answered, [1, 2, 3, 5]);
+    assert_eq!(responded, [1, 2, 3, 5]);
 }
 
 #[test]
@@ -141,8 +141,10 @@ fn unknown_nodes_and_routes_from_a_node_to_itself_are_refused() {
     for (from, to, expected) in
         [(9, 1, Code::NoSuchNode), (1, 9, Code::NoSuchNode), (2, 2, Code::NotAllowed)]
     {
-        let Frame::Answer(answer) = cluster.request(client, &query(from, to)) else { panic!() };
-        assert_eq!(Code::from_number(answer.code), Some(expected), "{answer:?}");
+        let Frame::Response(explained) = cluster.request(client, &query(from, to)) else {
+            panic!()
+        };
+        assert_eq!(Code::from_number(explained.code), Some(expected), "{explained:?}");
     }
     assert_eq!(cluster.node(NodeId(1)).clients.operation_count(client.1), 0);
 }

@@ -9,12 +9,12 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use swarmmq_protocol::{
     access::ROOT,
-    admin::{AdminAnswer, AdminRequest, Order, Settings},
+    admin::{AdminRequest, AdminResponse, Order, Settings},
     envelope::{self, Header},
     error::{Code, Outcome},
     frame::{
-        Admin, AdminReply, Answer, Credit, Deliver, DeliverItem, Frame, FrameReader, Held,
-        OpenSession, Publish, Published, Resolve, Settle, SettleAction, SettleItem, Skip, StartAt,
+        Admin, AdminReply, Credit, Deliver, DeliverItem, Frame, FrameReader, Held, OpenSession,
+        Publish, Published, Resolve, Response, Settle, SettleAction, SettleItem, Skip, StartAt,
         Subscribe, Subscribed,
     },
     id::{
@@ -32,7 +32,7 @@ use crate::{
     clients::is_for_node,
     leader::request::ShardRequest,
     log::{Append, Recovery, Verdict},
-    shard::Answer as Answered,
+    shard::Response as ShardResponse,
 };
 
 const HERE: Source = Source([7; 16]);
@@ -45,7 +45,7 @@ trait Internals {
     fn lose_leader(&mut self, now: Now, shard: usize);
     fn find_leader(&mut self, now: Now, shard: usize, term: Term, leader: NodeId);
     fn receive(&mut self, now: Now, from: NodeId, message: PeerMessage);
-    fn respond(&mut self, now: Now, number: u64, from: NodeId, answer: Answered);
+    fn respond(&mut self, now: Now, number: u64, from: NodeId, response: ShardResponse);
     fn serve(&mut self, now: Now, shard: usize, requester: Requester, request: ShardRequest);
     /// Subscribes with request 900, as if all shards had the group.
     fn open_subscription(&mut self, now: Now, connection: ConnectionId, frame: &Subscribe);
@@ -72,9 +72,9 @@ impl Internals for Node {
         self.run();
     }
 
-    fn respond(&mut self, now: Now, number: u64, from: NodeId, answer: Answered) {
+    fn respond(&mut self, now: Now, number: u64, from: NodeId, response: ShardResponse) {
         self.context.now = now;
-        self.forwarding.responded(&mut self.context, number, from, answer);
+        self.forwarding.responded(&mut self.context, number, from, response);
         self.run();
     }
 
@@ -300,10 +300,10 @@ impl World {
     /// Sends a request and returns its response. All other frames stay in the inbox.
     fn request(&mut self, connection: ConnectionId, frame: &Frame) -> Frame {
         let request = self.send(connection, frame);
-        self.answer(connection, request).unwrap_or_else(|| panic!("no answer to {frame:?}"))
+        self.response(connection, request).unwrap_or_else(|| panic!("no answer to {frame:?}"))
     }
 
-    fn answer(&mut self, connection: ConnectionId, request: u64) -> Option<Frame> {
+    fn response(&mut self, connection: ConnectionId, request: u64) -> Option<Frame> {
         let inbox = &mut self.inboxes.get_mut(&connection).unwrap().1;
         let at = inbox.iter().position(|(of, _)| *of == request)?;
         inbox.remove(at).map(|(_, frame)| frame)
@@ -422,7 +422,7 @@ impl Sender {
                 None => {
                     assert_eq!(
                         world.request(connection, &self.open(shard)),
-                        Frame::Answer(Answer::ok())
+                        Frame::Response(Response::ok())
                     );
                     1
                 }
@@ -521,10 +521,10 @@ fn a_publish_is_answered_only_after_it_is_synced() {
     let shard = sender.shard("a", None, false);
     let request =
         world.send(connection, &sender.frame(shard, 1, sender.seal(shard, "a", None, 2, 10)));
-    assert_eq!(world.answer(connection, request), None);
+    assert_eq!(world.response(connection, request), None);
     world.hold_syncs = false;
     world.run();
-    assert!(matches!(world.answer(connection, request), Some(Frame::Published(_))));
+    assert!(matches!(world.response(connection, request), Some(Frame::Published(_))));
 }
 
 #[test]
@@ -577,7 +577,7 @@ fn copies_gaps_forgeries_and_wrong_shards_get_distinct_outcomes() {
         last: Sequence(3),
         deadline: DEADLINE,
     };
-    assert_eq!(world.request(connection, &Frame::Skip(skip)), Frame::Answer(Answer::ok()));
+    assert_eq!(world.request(connection, &Frame::Skip(skip)), Frame::Response(Response::ok()));
     assert!(
         run(&mut world, sender.seal(shard, "a", None, 3, 10), shard).duplicate,
         "a skipped sequence counts as seen"
@@ -605,8 +605,9 @@ fn an_acknowledged_message_is_gone_and_an_ack_without_a_lease_fails() {
         [0, 1, 2],
         "credit is for three"
     );
-    let answer = world.request(connection, &settle(1, &[&items[0], &items[1]], SettleAction::Ack));
-    assert_eq!(outcomes(answer), settled_ok(2));
+    let response =
+        world.request(connection, &settle(1, &[&items[0], &items[1]], SettleAction::Ack));
+    assert_eq!(outcomes(response), settled_ok(2));
     assert_eq!(depth(&world), 3);
     let again = world.request(connection, &settle(1, &[&items[0]], SettleAction::Ack));
     assert_eq!(outcomes(again), [(Outcome::Failed, Code::LeaseLost.number())]);
@@ -833,7 +834,10 @@ fn a_minimum_age_keeps_messages_for_replay() {
         address: Address::parse("a").unwrap(),
         settings: Settings { min_age: Some(Duration::from_secs(60)), ..Settings::default() },
     };
-    assert_eq!(world.request(connection, &Frame::Admin(Admin(set))), Frame::Answer(Answer::ok()));
+    assert_eq!(
+        world.request(connection, &Frame::Admin(Admin(set))),
+        Frame::Response(Response::ok())
+    );
     let mut sender = Sender::new(1);
     world.request(connection, &subscribe("a", "g", 1, 100, vec![]));
     sender.publish(&mut world, connection, "a", &[None; 3], 10);
@@ -847,10 +851,10 @@ fn a_minimum_age_keeps_messages_for_replay() {
         dry_run: false,
     };
     let request = world.send(connection, &Frame::Admin(Admin(seek)));
-    let answer = world.answer(connection, request).unwrap();
+    let response = world.response(connection, request).unwrap();
     assert!(
-        matches!(&answer, Frame::AdminReply(reply) if reply.0 == AdminAnswer::Count { messages: 3 }),
-        "{answer:?}"
+        matches!(&response, Frame::AdminReply(reply) if reply.0 == AdminResponse::Count { messages: 3 }),
+        "{response:?}"
     );
     let again = world.deliveries(connection);
     assert_eq!(again.iter().map(|item| item.attempt.0).collect::<Vec<_>>(), [2, 2, 2]);
@@ -873,7 +877,7 @@ fn a_failed_sync_stops_the_log_and_waiting_publishes_end_as_unknown() {
     world.node.handle(world.now, Input::DiskFailed { what: "EIO".into() });
     world.in_flight = None;
     world.run();
-    let Some(Frame::Published(unknown)) = world.answer(connection, request) else { panic!() };
+    let Some(Frame::Published(unknown)) = world.response(connection, request) else { panic!() };
     assert_eq!(unknown.runs[0].outcome, Outcome::Unknown);
     let frame = sender.frame(shard, 1, sender.seal(shard, "a", None, 2, 10));
     let Frame::Published(refused) = world.request(connection, &frame) else { panic!() };

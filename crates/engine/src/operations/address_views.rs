@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use swarmmq_protocol::{
-    admin::{self, AddressInfo, AdminAnswer, AdminRequest, GroupInfo, ShardInfo},
+    admin::{self, AddressInfo, AdminRequest, AdminResponse, GroupInfo, ShardInfo},
     error::Code,
     id::{Address, GroupName, NodeId, ShardId},
 };
@@ -67,15 +67,15 @@ pub(crate) fn combine(
     cx: &Context,
     request: &AdminRequest,
     views: Vec<Bytes>,
-) -> Result<AdminAnswer, Code> {
+) -> Result<AdminResponse, Code> {
     let catalog = &cx.shards.cluster_shard().state().catalog;
     if matches!(request, AdminRequest::AddressList) {
         let addresses =
             catalog.addresses.iter().map(|(a, entry)| (a.clone(), entry.order)).collect();
-        return Ok(AdminAnswer::Addresses(addresses));
+        return Ok(AdminResponse::Addresses(addresses));
     }
     if matches!(request, AdminRequest::SettingList) {
-        return Ok(AdminAnswer::Settings(catalog.settings_as_text()));
+        return Ok(AdminResponse::Settings(catalog.settings_as_text()));
     }
     if matches!(request, AdminRequest::Access(_)) {
         return Ok(cx.shards.principals());
@@ -92,26 +92,30 @@ pub(crate) fn combine(
     let messages = all.iter().map(|view| view.messages).sum();
     match request {
         AdminRequest::AddressInfo { address } => {
-            address_info(cx, address, all).map(AdminAnswer::Address)
+            address_info(cx, address, all).map(AdminResponse::Address)
         }
         AdminRequest::GroupList { address } => {
-            address_info(cx, address, all).map(|info| AdminAnswer::Groups(info.groups))
+            address_info(cx, address, all).map(|info| AdminResponse::Groups(info.groups))
         }
         AdminRequest::AddressRemove { .. } | AdminRequest::AddressPurge { .. } => {
-            Ok(AdminAnswer::Count { messages })
+            Ok(AdminResponse::Count { messages })
         }
         AdminRequest::GroupRemove { address, group, .. } => {
             let info = address_info(cx, address, all)?;
             let found =
                 info.groups.iter().find(|info| info.name == *group).ok_or(Code::NoSuchGroup)?;
-            Ok(AdminAnswer::Count { messages: found.lag_messages })
+            Ok(AdminResponse::Count { messages: found.lag_messages })
         }
         AdminRequest::GroupSeek { address, group, .. } => {
             let known = catalog
                 .addresses
                 .get(address)
                 .is_some_and(|entry| entry.groups.contains_key(group));
-            if known { Ok(AdminAnswer::Count { messages: ahead }) } else { Err(Code::NoSuchGroup) }
+            if known {
+                Ok(AdminResponse::Count { messages: ahead })
+            } else {
+                Err(Code::NoSuchGroup)
+            }
         }
         _ => Err(Code::State),
     }
@@ -126,7 +130,7 @@ fn address_info(cx: &Context, address: &Address, views: Vec<View>) -> Result<Add
         .ok_or(Code::NoSuchAddress)?;
     let mut groups: BTreeMap<GroupName, Figures> = BTreeMap::new();
     let mut shards = Vec::new();
-    let answered: Vec<ShardId> = views.iter().map(|view| view.shard).collect();
+    let responded: Vec<ShardId> = views.iter().map(|view| view.shard).collect();
     let is_one = views.len() == 1;
     for view in views {
         if is_one || view.messages > 0 || !view.groups.is_empty() {
@@ -145,7 +149,7 @@ fn address_info(cx: &Context, address: &Address, views: Vec<View>) -> Result<Add
     }
     // Shards that cannot answer now are listed as well.
     let silent = cx.shards.holding(address).into_iter().map(|index| cx.shards[index].id());
-    let silent = silent.filter(|id| !answered.contains(id));
+    let silent = silent.filter(|id| !responded.contains(id));
     shards.extend(silent.map(|id| ShardInfo { id, leader: 0, messages: 0, bytes: 0 }));
     let groups = groups
         .into_iter()

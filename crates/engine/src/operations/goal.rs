@@ -234,7 +234,7 @@ fn inspect(cx: &Context, request: &AdminRequest, phase: &mut Phase) -> Step {
         true => (shard, ShardRequest::Backlog { address: address.clone() }),
         false => (shard, ShardRequest::Inspect { address: address.clone(), start }),
     };
-    let shards = cx.leaders.answering(cx.now.monotonic, &cx.shards.holding(&address));
+    let shards = cx.leaders.responding(cx.now.monotonic, &cx.shards.holding(&address));
     Step::Send(shards.into_iter().map(request_for).collect())
 }
 

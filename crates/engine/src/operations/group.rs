@@ -93,7 +93,7 @@ impl GroupGoal {
     /// Whether some shards of the address can answer although one of them cannot.
     pub(super) fn may_skip_shard(&self, cx: &Context) -> bool {
         self.prepared.as_ref().is_none_or(|(_, shards)| {
-            cx.leaders.answering(cx.now.monotonic, shards).len() < shards.len()
+            cx.leaders.responding(cx.now.monotonic, shards).len() < shards.len()
         })
     }
 
@@ -153,7 +153,7 @@ impl GroupGoal {
         // A consumer starts with the shards that can answer. An explicitly created group is
         // confirmed when all shards have it.
         let shards = match self.reason {
-            Reason::Consumer { .. } => cx.leaders.answering(cx.now.monotonic, &all),
+            Reason::Consumer { .. } => cx.leaders.responding(cx.now.monotonic, &all),
             Reason::Operator => all,
         };
         let requests = shards.iter().copied().map(prepare).collect();

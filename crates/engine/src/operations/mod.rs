@@ -17,9 +17,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use swarmmq_protocol::{
-    admin::{AdminAnswer, AdminRequest},
+    admin::{AdminRequest, AdminResponse},
     error::{Code, Outcome as MessageOutcome},
-    frame::{AdminReply, Answer as Reply, Resolved},
+    frame::{AdminReply, Resolved, Response as Reply},
     group::GroupRequest,
     id::{NodeId, ProducerEpoch},
     mac,
@@ -43,7 +43,7 @@ use crate::{
     },
     peers::encoding::{Field, decode},
     shard::{
-        Answer,
+        Response,
         access::{AccessEvent, Owned},
         event::{CatalogEvent, Event},
         state::Outcome,
@@ -166,13 +166,13 @@ impl Operations {
     }
 
     /// Handles the response to one request of an operation.
-    pub(crate) fn answered(&mut self, cx: &mut Context, id: OperationId, answer: Answer) {
+    pub(crate) fn responded(&mut self, cx: &mut Context, id: OperationId, response: Response) {
         let applied = cx.shards.cluster_shard().state().applied;
         let Some(operation) = self.running.get_mut(&id) else { return };
-        let goes_on = operation.may_skip_shard(cx, &answer);
+        let may_skip = operation.may_skip_shard(cx, &response);
         operation.outstanding -= 1;
-        match answer {
-            Answer::Committed(Outcome::Count(mark)) if operation.marking => {
+        match response {
+            Response::Committed(Outcome::Count(mark)) if operation.marking => {
                 operation.marking = false;
                 operation.fresh = true;
                 if mark > applied {
@@ -180,7 +180,7 @@ impl Operations {
                     return;
                 }
             }
-            answer => operation.take(answer, goes_on),
+            response => operation.take(response, may_skip),
         }
         if operation.outstanding == 0 {
             self.advance(cx, id);
@@ -279,9 +279,11 @@ impl Operations {
 
 impl Operation {
     /// Whether an operation over several shards continues although one of them has no majority.
-    fn may_skip_shard(&self, cx: &Context, answer: &Answer) -> bool {
-        let is_lost =
-            matches!(answer, Answer::Refused(Code::QuorumLost) | Answer::Unknown(Code::QuorumLost));
+    fn may_skip_shard(&self, cx: &Context, response: &Response) -> bool {
+        let is_lost = matches!(
+            response,
+            Response::Refused(Code::QuorumLost) | Response::Unknown(Code::QuorumLost)
+        );
         is_lost
             && match &self.goal {
                 Goal::Subscribe { group, .. } => group.may_skip_shard(cx),
@@ -293,30 +295,30 @@ impl Operation {
             }
     }
 
-    /// Records the response of one shard. `goes_on`: the operation continues without this shard.
-    fn take(&mut self, answer: Answer, goes_on: bool) {
-        match answer {
-            Answer::Committed(Outcome::Count(count)) => {
+    /// Records the response of one shard. `may_skip`: the operation continues without this shard.
+    fn take(&mut self, response: Response, may_skip: bool) {
+        match response {
+            Response::Committed(Outcome::Count(count)) => {
                 self.count += count;
                 self.committed = true;
             }
-            Answer::Committed(Outcome::Refused(Code::NoSuchAddress | Code::NoSuchGroup))
+            Response::Committed(Outcome::Refused(Code::NoSuchAddress | Code::NoSuchGroup))
                 if self.goal.may_be_missing() => {}
-            _ if goes_on => {
+            _ if may_skip => {
                 // Repeats the request to the shards that can answer, without this one.
                 if let Goal::Subscribe { group, .. } = &mut self.goal {
                     group.prepare_again();
                 }
             }
             // A shard that cannot be reached now removes it when it has a leader again.
-            Answer::Refused(_) | Answer::Unknown(_)
+            Response::Refused(_) | Response::Unknown(_)
                 if self.goal.is_removal() && self.phase == Phase::Sent => {}
-            Answer::Committed(Outcome::Refused(code)) | Answer::Refused(code) => {
+            Response::Committed(Outcome::Refused(code)) | Response::Refused(code) => {
                 self.refused = Some((MessageOutcome::Failed, code));
             }
-            Answer::Unknown(code) => self.refused = Some((MessageOutcome::Unknown, code)),
-            Answer::Found(view) => self.views.push(view),
-            Answer::Committed(_) | Answer::Joined { .. } | Answer::Settled(_) => {
+            Response::Unknown(code) => self.refused = Some((MessageOutcome::Unknown, code)),
+            Response::Found(view) => self.views.push(view),
+            Response::Committed(_) | Response::Joined { .. } | Response::Settled(_) => {
                 self.committed = true
             }
         }
@@ -362,14 +364,16 @@ impl Operation {
             let (verb, address) = self.change.unwrap_or(("use", "*".to_owned()));
             cx.actions.audit(&self.client, verb, address, Some(code));
         }
-        cx.actions
-            .answer(&self.client, &Reply { outcome, code: code.number(), message: message.into() });
+        cx.actions.respond(
+            &self.client,
+            &Reply { outcome, code: code.number(), message: message.into() },
+        );
     }
 
     /// Responds to the client with what one leader has found.
-    fn forward<T: Field>(mut self, cx: &mut Context, answer: fn(T) -> AdminAnswer) {
+    fn forward<T: Field>(mut self, cx: &mut Context, response: fn(T) -> AdminResponse) {
         match self.views.pop().map(decode) {
-            Some(Ok(found)) => cx.actions.answer(&self.client, &AdminReply(answer(found))),
+            Some(Ok(found)) => cx.actions.respond(&self.client, &AdminReply(response(found))),
             _ => cx.actions.fail(
                 &self.client,
                 Code::Malformed,
@@ -383,7 +387,7 @@ impl Operation {
         if let Some((verb, address)) = self.change.take() {
             cx.actions.audit(&self.client, verb, address, None);
         }
-        let answer = match self.goal {
+        let response = match self.goal {
             Goal::Subscribe { frame, group } => {
                 let (client, prepared) = (self.client, group.into_prepared());
                 return cx.actions.push(Action::OpenSubscription { client, frame, prepared });
@@ -392,18 +396,18 @@ impl Operation {
                 let entry =
                     &cx.shards.cluster_shard().state().catalog.addresses[&frame.address.base()];
                 let resolved = Resolved { order: entry.order, shard_count: cx.config.shard_count };
-                return cx.actions.answer(&self.client, &resolved);
+                return cx.actions.respond(&self.client, &resolved);
             }
             Goal::Inspect(request) => match address_views::combine(cx, &request, self.views) {
-                Ok(answer) => cx.shards.visible(&self.client.identity, answer),
+                Ok(response) => cx.shards.visible(&self.client.identity, response),
                 Err(code) => {
                     return cx.actions.fail(&self.client, code, "no such address or group");
                 }
             },
             Goal::DeadLetters(_) if !self.views.is_empty() => {
-                return self.forward(cx, AdminAnswer::DeadLetters);
+                return self.forward(cx, AdminResponse::DeadLetters);
             }
-            Goal::Export(_) => return self.forward(cx, AdminAnswer::Export),
+            Goal::Export(_) => return self.forward(cx, AdminResponse::Export),
             Goal::Catalog(CatalogEvent::ProducerTaken { name }) => {
                 let producer = mac::producer_of(cx.config.cluster, &name);
                 // Root takes over the producer of a principal under that principal's id. With
@@ -411,7 +415,7 @@ impl Operation {
                 let owners = &cx.shards.cluster_shard().state().catalog.access.owners;
                 let owner =
                     self.client.identity.name().or_else(|| owners.get(&Owned::Producer(name)));
-                AdminAnswer::Producer {
+                AdminResponse::Producer {
                     producer: owner
                         .map_or(producer, |owner| mac::owned_by(owner.as_str(), producer)),
                     epoch: ProducerEpoch(self.count),
@@ -419,16 +423,16 @@ impl Operation {
             }
             Goal::Catalog(CatalogEvent::Access(
                 AccessEvent::Added { .. } | AccessEvent::Rotated { .. },
-            )) => AdminAnswer::Generation(self.count),
+            )) => AdminResponse::Generation(self.count),
             Goal::CreateGroup(_) | Goal::Create { .. } | Goal::Change { .. } | Goal::Catalog(_) => {
-                return cx.actions.answer(&self.client, &Reply::ok());
+                return cx.actions.respond(&self.client, &Reply::ok());
             }
             Goal::Remove { .. }
             | Goal::Purge { .. }
             | Goal::Seek { .. }
             | Goal::RemoveGroup { .. }
-            | Goal::DeadLetters(_) => AdminAnswer::Count { messages: self.count },
+            | Goal::DeadLetters(_) => AdminResponse::Count { messages: self.count },
         };
-        cx.actions.answer(&self.client, &AdminReply(answer));
+        cx.actions.respond(&self.client, &AdminReply(response));
     }
 }

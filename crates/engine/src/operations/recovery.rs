@@ -14,9 +14,9 @@ use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use swarmmq_protocol::{
-    admin::{AdminAnswer, ShardRecovery},
+    admin::{AdminResponse, ShardRecovery},
     error::Code,
-    frame::{AdminReply, Answer as Reply},
+    frame::{AdminReply, Response as Reply},
     id::{NodeId, ShardId, Term},
     packet::Class,
     time::{Instant, WallTime},
@@ -40,7 +40,7 @@ use crate::{
 };
 
 /// Time in which every member must respond. The response needs no disk access.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(3);
+const RESPONSE_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// Request to the members.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -84,7 +84,7 @@ struct StoredCopy {
 record! { StoredCopy { shard, leads, is_whole, last, written_at, messages, announced, voters } }
 
 /// Response of one member: its copies, or a refusal with the node that caused it.
-type Response = Result<Vec<StoredCopy>, (Code, NodeId)>;
+type Copies = Result<Vec<StoredCopy>, (Code, NodeId)>;
 
 /// A running query.
 #[derive(Debug)]
@@ -118,7 +118,7 @@ fn refuse(cx: &mut Context, client: &Client, code: Code, node: NodeId) {
 impl Operations {
     /// When [`Operations::expire_recoveries`] is due.
     pub(super) fn recovery_wake(&self) -> Option<Instant> {
-        self.recoveries.values().map(|recovery| recovery.since + ANSWER_TIME_MAX).min()
+        self.recoveries.values().map(|recovery| recovery.since + RESPONSE_TIME_MAX).min()
     }
 
     /// Sends a recovery query to all members, on behalf of an administrator.
@@ -171,19 +171,19 @@ impl Operations {
 
     /// Response of this node to a query. If the query names this node's copy, the node continues
     /// with it.
-    pub(crate) fn answer_query(
+    pub(crate) fn respond_to_query(
         &mut self,
         cx: &mut Context,
         log: &mut Writer,
         query: &Query,
     ) -> Bytes {
         if let Some(node) = query.lost.iter().find(|node| is_there(cx, **node)) {
-            return encode::<Response>(&Err((Code::NodeAnswers, *node)));
+            return encode::<Copies>(&Err((Code::NodeAnswers, *node)));
         }
         let me = cx.me();
         let RecoveryAction::Continue { shard, node, last } = query.action else {
             let copies = cx.shards.indices().filter_map(|index| copy_of(cx, index)).collect();
-            return encode::<Response>(&Ok(copies));
+            return encode::<Copies>(&Ok(copies));
         };
         // Until the cluster has committed the removal of these disks, every node refuses them by
         // itself.
@@ -193,11 +193,11 @@ impl Operations {
         self.expelled.extend(disks);
         let done =
             if node == me { continue_alone(cx, log, shard, last, &query.lost) } else { Ok(()) };
-        encode::<Response>(&done.map(|()| Vec::new()).map_err(|code| (code, me)))
+        encode::<Copies>(&done.map(|()| Vec::new()).map_err(|code| (code, me)))
     }
 
     /// Handles the response of `from`. Returns false if it is malformed.
-    pub(crate) fn query_answered(
+    pub(crate) fn on_query_response(
         &mut self,
         cx: &mut Context,
         ticket: u64,
@@ -208,7 +208,7 @@ impl Operations {
         if !recovery.open.remove(&from) {
             return true;
         }
-        let response = decode::<Response>(response);
+        let response = decode::<Copies>(response);
         let is_valid = response.is_ok();
         match response {
             Ok(Ok(copies)) => recovery.copies.extend(copies.into_iter().map(|copy| (from, copy))),
@@ -229,7 +229,7 @@ impl Operations {
     /// Ends queries that some member did not answer in time.
     pub(crate) fn expire_recoveries(&mut self, cx: &mut Context) {
         let now = cx.now.monotonic;
-        let late = |recovery: &Recovery| now.since(recovery.since) >= ANSWER_TIME_MAX;
+        let late = |recovery: &Recovery| now.since(recovery.since) >= RESPONSE_TIME_MAX;
         let due: Vec<u64> = self
             .recoveries
             .iter()
@@ -251,10 +251,10 @@ impl Recovery {
             let lost: Vec<String> = self.query.lost.iter().map(|node| node.0.to_string()).collect();
             let what = format!("shard {} node {} lost {}", shard.0, node.0, lost.join(","));
             cx.actions.audit(&self.client, "recover", what, None);
-            return cx.actions.answer(&self.client, &Reply::ok());
+            return cx.actions.respond(&self.client, &Reply::ok());
         }
         let plan = recovery_plan(cx, &self.query.lost, &self.copies);
-        cx.actions.answer(&self.client, &AdminReply(AdminAnswer::RecoveryPlan(plan)));
+        cx.actions.respond(&self.client, &AdminReply(AdminResponse::RecoveryPlan(plan)));
     }
 }
 

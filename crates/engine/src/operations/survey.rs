@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use swarmmq_protocol::{
-    admin::AdminAnswer,
+    admin::AdminResponse,
     codec::{DecodeError, Reader},
     error::Code,
     frame::AdminReply,
@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// Time in which a node must respond. The response needs no disk access, so a later one is lost.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
+const RESPONSE_TIME_MAX: Duration = Duration::from_secs(1);
 /// Pause before the request is repeated to nodes that have not responded. A change of path may have
 /// lost it.
 const REQUEST_PAUSE: Duration = Duration::from_millis(300);
@@ -98,7 +98,7 @@ impl Survey {
     }
 
     fn wakes_at(&self) -> Instant {
-        (self.sent_at + REQUEST_PAUSE).min(self.since + ANSWER_TIME_MAX)
+        (self.sent_at + REQUEST_PAUSE).min(self.since + RESPONSE_TIME_MAX)
     }
 }
 
@@ -217,24 +217,24 @@ impl Operations {
 
     fn end_survey(&mut self, cx: &mut Context, ticket: u64) {
         let Some(mut survey) = self.surveys.remove(&ticket) else { return };
-        let answer = match survey.wanted {
+        let response = match survey.wanted {
             Wanted::Routes => {
                 let silent = |from| NodeRoutes { from, routes: None };
                 let all = nodes(cx).into_iter();
                 let all =
                     all.map(|node| survey.routes.remove(&node).unwrap_or_else(|| silent(node)));
-                AdminAnswer::Routes(all.collect())
+                AdminResponse::Routes(all.collect())
             }
-            Wanted::Explanation(_) => AdminAnswer::RouteExplanation(survey.explanation),
+            Wanted::Explanation(_) => AdminResponse::RouteExplanation(survey.explanation),
             Wanted::Consumers(..) => {
                 let members =
                     cx.shards.cluster_shard().state().catalog.members.nodes.keys().copied();
                 let silent = members.filter(|node| !survey.consumers.contains_key(node)).collect();
                 let consumers = survey.consumers.into_values().flatten().collect();
-                AdminAnswer::Consumers(GroupConsumers { consumers, silent })
+                AdminResponse::Consumers(GroupConsumers { consumers, silent })
             }
         };
-        cx.actions.answer(&survey.client, &AdminReply(answer));
+        cx.actions.respond(&survey.client, &AdminReply(response));
     }
 
     /// Repeats requests, and ends surveys whose time is over.
@@ -248,7 +248,7 @@ impl Operations {
             .map(|(ticket, _)| *ticket)
             .collect();
         for ticket in due {
-            if now.since(self.surveys[&ticket].since) >= ANSWER_TIME_MAX {
+            if now.since(self.surveys[&ticket].since) >= RESPONSE_TIME_MAX {
                 self.end_survey(cx, ticket);
             } else {
                 self.request_missing(cx, ticket);

@@ -129,9 +129,9 @@ impl Overlay {
         self.routing.packet_received(now, node);
     }
 
-    /// Records the answer to a probe and its round trip.
-    pub fn probe_answered(&mut self, now: Instant, node: NodeId, rtt: Duration) {
-        self.routing.probe_answered(now, node, rtt);
+    /// Records the response to a probe and its round trip.
+    pub fn on_probe_response(&mut self, now: Instant, node: NodeId, rtt: Duration) {
+        self.routing.on_probe_response(now, node, rtt);
         self.compare_states();
     }
 

@@ -188,7 +188,9 @@ impl World {
                     self.overlay(to).packet_received(now, from);
                     self.send(to, from, Item::Echo(stamp));
                 }
-                Item::Echo(stamp) => self.overlay(to).probe_answered(now, from, now.since(stamp)),
+                Item::Echo(stamp) => {
+                    self.overlay(to).on_probe_response(now, from, now.since(stamp))
+                }
             }
         }
         self.now = end;

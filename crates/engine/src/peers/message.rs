@@ -26,7 +26,7 @@ use crate::{
     operations::{group_expiry::GroupKey, recovery::Query, survey::Wanted},
     reports::overview::OverviewPart,
     shard::{
-        Answer,
+        Response,
         snapshot_receiver::{MessageName, Payload, SnapshotPart},
         state::{Outcome, Placed, PlacedRun},
     },
@@ -77,7 +77,7 @@ pub(crate) enum PeerMessage {
     },
     Response {
         ticket: u64,
-        answer: Answer,
+        response: Response,
     },
     Deliver {
         subscriber: u64,
@@ -211,7 +211,7 @@ variants! { Outcome {
     4 => Refused(code);
 } }
 
-variants! { Answer {
+variants! { Response {
     1 => Committed(outcome);
     2 => Refused(code);
     3 => Unknown(code);
@@ -229,7 +229,7 @@ variants! { Wanted {
 variants! { PeerMessage {
     1 => Consensus(messages);
     2 => Request { ticket, shard, request };
-    3 => Response { ticket, answer };
+    3 => Response { ticket, response };
     4 => Deliver { subscriber, shard, term, sealed_deliveries };
     5 => Expired { subscriber, shard, term, items };
     6 => LeaderReports { is_all, reports };
@@ -289,26 +289,26 @@ mod tests {
     use super::*;
     use crate::{leader::request::examples, operations::recovery::RecoveryAction};
 
-    fn answers() -> Vec<Answer> {
+    fn responses() -> Vec<Response> {
         let run = |placed| PlacedRun { count: 1, placed };
         vec![
-            Answer::Committed(Outcome::Done),
-            Answer::Committed(Outcome::Count(1)),
-            Answer::Committed(Outcome::Placed(vec![
+            Response::Committed(Outcome::Done),
+            Response::Committed(Outcome::Count(1)),
+            Response::Committed(Outcome::Placed(vec![
                 run(Placed::New(Offset(1))),
                 run(Placed::Seen(None)),
                 run(Placed::Seen(Some(Offset(2)))),
                 run(Placed::Refused(Code::Gap)),
             ])),
-            Answer::Committed(Outcome::Refused(Code::Limit)),
-            Answer::Refused(Code::NotLeader),
-            Answer::Unknown(Code::QuorumLost),
-            Answer::Joined { term: Term(1), lost: vec![Offset(2)] },
-            Answer::Settled(vec![
+            Response::Committed(Outcome::Refused(Code::Limit)),
+            Response::Refused(Code::NotLeader),
+            Response::Unknown(Code::QuorumLost),
+            Response::Joined { term: Term(1), lost: vec![Offset(2)] },
+            Response::Settled(vec![
                 (MessageOutcome::Ok, None),
                 (MessageOutcome::Failed, Some(Code::LeaseLost)),
             ]),
-            Answer::Found(Bytes::from_static(b"view")),
+            Response::Found(Bytes::from_static(b"view")),
         ]
     }
 
@@ -348,7 +348,7 @@ mod tests {
             .map(|request| PeerMessage::Request { ticket: 1, shard, request })
             .collect();
         messages.extend(
-            answers().into_iter().map(|answer| PeerMessage::Response { ticket: 1, answer }),
+            responses().into_iter().map(|response| PeerMessage::Response { ticket: 1, response }),
         );
         messages.extend([
             PeerMessage::Consensus(ConsensusBatch(vec![(shard, message)])),

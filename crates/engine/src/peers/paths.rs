@@ -272,7 +272,11 @@ impl Peers {
             PROBE => {}
             ECHO if stamp <= cx.now.monotonic => {
                 self.hops.entry(from).or_default().add(cx.now.monotonic.since(stamp) / 2, 1);
-                self.overlay.probe_answered(cx.now.monotonic, from, cx.now.monotonic.since(stamp));
+                self.overlay.on_probe_response(
+                    cx.now.monotonic,
+                    from,
+                    cx.now.monotonic.since(stamp),
+                );
             }
             _ => self.malformed += 1,
         }

@@ -404,7 +404,7 @@ mod tests {
     #[test]
     fn a_new_session_is_adopted_and_late_packets_of_the_old_one_are_dropped() {
         let (mut here, mut there) = pair();
-        let (late, answer) = (next_session(&mut here, THERE), next_session(&mut there, HERE));
+        let (late, response) = (next_session(&mut here, THERE), next_session(&mut there, HERE));
         here.open(hello(THERE, 2), vec![HERE, NodeId(3), THERE]);
         assert_eq!(
             there.classify(NOW, HERE, next_session(&mut here, THERE)),
@@ -416,7 +416,7 @@ mod tests {
             SessionMatch::Stale { remind: false },
             "once is enough"
         );
-        assert_eq!(here.classify(NOW, THERE, answer), SessionMatch::Stale { remind: true });
+        assert_eq!(here.classify(NOW, THERE, response), SessionMatch::Stale { remind: true });
         assert_eq!(
             there.classify(NOW, HERE, next_session(&mut here, THERE)),
             SessionMatch::Current

@@ -38,7 +38,7 @@ const HEARTBEAT_TICKS: usize = 1;
 const ELECTION_TICKS: usize = 6;
 /// Ticks within which a heartbeat response arrives if nothing is lost. The response can be delayed
 /// by one tick.
-const ANSWER_TICKS: u64 = 3;
+const RESPONSE_TICKS: u64 = 3;
 /// Bytes of entries in one append message.
 const APPEND_BYTES_MAX: u64 = 1 << 20;
 /// Append messages in flight to one follower. Together they are smaller than what a link can queue.
@@ -148,7 +148,7 @@ pub struct Consensus {
     /// it.
     at_rest: bool,
     /// The response that waits.
-    answer: Option<Message>,
+    response: Option<Message>,
     /// Number of ticks so far. `active_at`: for each replica, the tick at which this leader last
     /// counted it as active.
     ticks: u64,
@@ -206,7 +206,7 @@ impl Consensus {
             held: VecDeque::new(),
             outbox: Vec::new(),
             at_rest: false,
-            answer: None,
+            response: None,
             ticks: 0,
             active_at: BTreeMap::new(),
             rounds: (0, 0),
@@ -233,7 +233,7 @@ impl Consensus {
     /// Advances time by one tick. A single voter elects itself at its first tick.
     pub fn tick(&mut self) {
         self.at_rest = false;
-        self.outbox.extend(self.answer.take());
+        self.outbox.extend(self.response.take());
         self.note_active();
         if self.installing.is_some() {
             // Before an election the crate searches for unapplied entries. The snapshot being
@@ -406,7 +406,7 @@ impl Consensus {
         let raft = &self.raw.raft;
         let progress = raft.prs().get(replica)?;
         let was_active =
-            self.active_at.get(&replica).is_some_and(|at| self.ticks - at < ANSWER_TICKS);
+            self.active_at.get(&replica).is_some_and(|at| self.ticks - at < RESPONSE_TICKS);
         Some(Progress {
             matched: progress.matched,
             is_active: progress.recent_active || replica == raft.id || was_active,
@@ -512,7 +512,7 @@ impl Consensus {
         let before = self.outbox.iter_mut().rev().find(|before| before.to == message.to);
         if let Some(before) = before
             && message.kind == MessageKind::Append
-            && before.goes_on_with(&message)
+            && before.is_continued_by(&message)
             && before.encoded_bytes() + message.encoded_bytes() <= APPEND_BYTES_MAX as usize
         {
             before.commit = before.commit.max(message.commit);
@@ -532,7 +532,7 @@ impl Consensus {
         for mut message in self.outbox.drain(..) {
             match message.kind {
                 MessageKind::HeartbeatResponse if self.at_rest => {
-                    self.answer = Some(message);
+                    self.response = Some(message);
                     continue;
                 }
                 MessageKind::Heartbeat => message.index = last,

@@ -154,8 +154,8 @@ fn leading() -> Consensus {
         run(&mut consensus, true);
         let mut said = Vec::new();
         consensus.take_messages(&mut said);
-        let asked = said.into_iter().filter(|message| message.to == 2);
-        for Message { kind, term, .. } in asked.collect::<Vec<_>>() {
+        let requested = said.into_iter().filter(|message| message.to == 2);
+        for Message { kind, term, .. } in requested.collect::<Vec<_>>() {
             let kind = match kind {
                 MessageKind::RequestPreVote => MessageKind::RequestPreVoteResponse,
                 MessageKind::RequestVote => MessageKind::RequestVoteResponse,
@@ -292,13 +292,13 @@ fn a_heartbeat_response_waits_for_the_next_tick_if_nothing_depends_on_it() {
         commit,
         ..Message::default()
     };
-    let answer = (MessageKind::HeartbeatResponse, 0);
+    let response = (MessageKind::HeartbeatResponse, 0);
     says(&mut consensus);
     for (index, commit) in [(8, 7), (7, 6), (0, 7)] {
         consensus.step(heartbeat(index, commit));
         assert_eq!(
             says(&mut consensus),
-            [answer],
+            [response],
             "it lacks something, or its leader does not say: {index}, {commit}"
         );
     }
@@ -307,12 +307,12 @@ fn a_heartbeat_response_waits_for_the_next_tick_if_nothing_depends_on_it() {
         assert_eq!(says(&mut consensus), []);
     }
     consensus.tick();
-    assert_eq!(says(&mut consensus), [answer], "one for both");
+    assert_eq!(says(&mut consensus), [response], "one for both");
     consensus.step(heartbeat(7, 7));
     consensus.step(heartbeat(8, 7));
     assert_eq!(
         says(&mut consensus),
-        [answer, answer],
+        [response, response],
         "who is in a hurry later does not wait for what waits"
     );
 }
@@ -322,7 +322,7 @@ fn a_heartbeat_response_waits_for_the_next_tick_if_nothing_depends_on_it() {
 #[test]
 fn a_follower_that_responds_one_tick_later_stays_active_and_a_silent_one_does_not() {
     let mut consensus = replicating();
-    let answer = Message {
+    let response = Message {
         kind: MessageKind::HeartbeatResponse,
         from: 2,
         to: 1,
@@ -333,11 +333,11 @@ fn a_follower_that_responds_one_tick_later_stays_active_and_a_silent_one_does_no
         consensus.tick();
         says(&mut consensus);
         assert!(consensus.progress(2).unwrap().is_active, "before the answer of tick {tick}");
-        consensus.step(answer.clone());
+        consensus.step(response.clone());
     }
     assert!(consensus.is_leader());
     assert!(!consensus.progress(3).unwrap().is_active, "it never said anything");
-    let is_known = (0..ELECTION_TICKS + ANSWER_TICKS as usize).any(|_| {
+    let is_known = (0..ELECTION_TICKS + RESPONSE_TICKS as usize).any(|_| {
         consensus.tick();
         says(&mut consensus);
         !consensus.progress(2).unwrap().is_active

@@ -301,8 +301,9 @@ impl Group {
         // A replica without state must not vote. It may have been removed and have forgotten its
         // entries. If a candidate still counts it as a voter, its vote could elect a leader without
         // these entries.
-        let asks = matches!(message.kind, MessageKind::RequestVote | MessageKind::RequestPreVote);
-        if asks && self.membership().is_empty() {
+        let is_vote_request =
+            matches!(message.kind, MessageKind::RequestVote | MessageKind::RequestPreVote);
+        if is_vote_request && self.membership().is_empty() {
             return None;
         }
         let feeds = matches!(message.kind, MessageKind::Append | MessageKind::Snapshot);
@@ -372,9 +373,9 @@ impl Group {
         if self.consensus.is_voter() {
             let voters = &self.membership().voters;
             let rank = voters.iter().position(|voter| *voter == self.replica).unwrap_or(0) as u64;
-            let turn =
+            let slot =
                 (rank + mix(self.seed ^ self.consensus.term().0)) % voters.len().max(1) as u64;
-            self.campaign_at = Some(now + Duration::from_millis(turn * STAGGER_MILLIS));
+            self.campaign_at = Some(now + Duration::from_millis(slot * STAGGER_MILLIS));
         }
     }
 

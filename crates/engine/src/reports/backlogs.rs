@@ -1,12 +1,12 @@
 //! Nearly full backlogs, and why their messages are kept.
 //!
-//! Leaders report them to all nodes, so that `status` gives the same answer on every node.
+//! Leaders report them to all nodes, so that `status` gives the same response on every node.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use swarmmq_protocol::{
-    admin::{AdminAnswer, Problem, Severity},
+    admin::{AdminResponse, Problem, Severity},
     codec::Reader,
     error::Code,
     group::{Backlog, Keeper, size},
@@ -77,12 +77,12 @@ pub(crate) fn encoded(shard: &Shard, address: &Address) -> Bytes {
 }
 
 /// Fullest of the backlogs that the leaders of an address returned.
-pub(crate) fn fullest(responses: Vec<Bytes>) -> Result<AdminAnswer, Code> {
+pub(crate) fn fullest(responses: Vec<Bytes>) -> Result<AdminResponse, Code> {
     let mut all = Vec::new();
     for bytes in responses.into_iter().filter(|bytes| !bytes.is_empty()) {
         all.push(Backlog::read(&mut Reader::new(bytes)).map_err(|_| Code::Malformed)?);
     }
-    Ok(AdminAnswer::Backlog(all.into_iter().max_by_key(|backlog| backlog.bytes)))
+    Ok(AdminResponse::Backlog(all.into_iter().max_by_key(|backlog| backlog.bytes)))
 }
 
 impl Shards {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use swarmmq_protocol::{histogram::Histogram, time::Instant};
 
 use crate::{
-    leader::AnswerCounts, membership::signed_reports::Load,
+    leader::ResponseCounts, membership::signed_reports::Load,
     routing::link_measurements::PROBE_INTERVAL, smoothing::Peak,
 };
 
@@ -34,8 +34,8 @@ pub(crate) struct OwnLoad {
     writing_since: Option<Instant>,
     synced_at: Option<Instant>,
     /// Responses since the last sample.
-    answers: AnswerCounts,
-    answered_at: Option<Instant>,
+    responses: ResponseCounts,
+    responded_at: Option<Instant>,
     /// Failures in 1,000 responses.
     errors: Peak,
     next_sample: Option<Instant>,
@@ -95,9 +95,9 @@ impl OwnLoad {
     /// Records the start of an event loop iteration.
     ///
     /// * `answers`: responses of shards led here since the last iteration.
-    pub(crate) fn tick(&mut self, now: Instant, answers: AnswerCounts) {
-        self.answers.all += answers.all;
-        self.answers.failures += answers.failures;
+    pub(crate) fn tick(&mut self, now: Instant, responses: ResponseCounts) {
+        self.responses.all += responses.all;
+        self.responses.failures += responses.failures;
         let late = self.planned.take().map_or(Duration::ZERO, |planned| now.since(planned));
         self.lag = self.lag.max(late);
         self.peaks.1 = self.peaks.1.max(late);
@@ -106,16 +106,16 @@ impl OwnLoad {
             self.lag_histogram.add(self.lag, 1);
             self.lags.add(std::mem::take(&mut self.lag).as_micros() as u64);
             self.sample_disk(now);
-            self.sample_answers(now);
+            self.sample_responses(now);
         }
     }
 
-    fn sample_answers(&mut self, now: Instant) {
-        let AnswerCounts { all, failures } = std::mem::take(&mut self.answers);
+    fn sample_responses(&mut self, now: Instant) {
+        let ResponseCounts { all, failures } = std::mem::take(&mut self.responses);
         if all > 0 {
-            self.answered_at = Some(now);
+            self.responded_at = Some(now);
             self.errors.add(u64::from(failures) * 1_000 / u64::from(all));
-        } else if self.answered_at.is_some_and(|at| now.since(at) >= IDLE) {
+        } else if self.responded_at.is_some_and(|at| now.since(at) >= IDLE) {
             self.errors.add(0);
         }
     }
@@ -151,7 +151,7 @@ mod tests {
     /// Runs an iteration every 50 ms, each on time.
     fn run(own_load: &mut OwnLoad, millis: std::ops::Range<u64>) {
         for now in millis.step_by(50) {
-            own_load.tick(at(now), AnswerCounts::default());
+            own_load.tick(at(now), ResponseCounts::default());
             own_load.plan(Some(at(now + 50)));
         }
     }
@@ -205,15 +205,15 @@ mod tests {
     #[test]
     fn a_single_burst_of_failures_is_ignored_and_repeated_failures_count() {
         let mut own_load = OwnLoad::default();
-        let answer = |own_load: &mut OwnLoad, good: u32, bad: u32, at_ms: u64| {
-            own_load.tick(at(at_ms), AnswerCounts { all: good + bad, failures: bad });
+        let respond = |own_load: &mut OwnLoad, good: u32, bad: u32, at_ms: u64| {
+            own_load.tick(at(at_ms), ResponseCounts { all: good + bad, failures: bad });
             run(own_load, at_ms..at_ms + 200);
         };
-        (0..5).for_each(|n| answer(&mut own_load, 10, 0, n * 200));
-        answer(&mut own_load, 0, 50, 1_000);
-        answer(&mut own_load, 10, 0, 1_200);
+        (0..5).for_each(|n| respond(&mut own_load, 10, 0, n * 200));
+        respond(&mut own_load, 0, 50, 1_000);
+        respond(&mut own_load, 10, 0, 1_200);
         assert_eq!(own_load.errors.value(), Some(0), "a lead that was lost");
-        (7..12).for_each(|n| answer(&mut own_load, 9, 1, n * 200));
+        (7..12).for_each(|n| respond(&mut own_load, 9, 1, n * 200));
         assert_eq!(own_load.errors.value(), Some(100));
         run(&mut own_load, 2_400..20_000);
         assert_eq!(own_load.errors.value(), Some(0), "the errors are too old to count");

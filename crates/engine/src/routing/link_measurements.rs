@@ -35,7 +35,7 @@ const HEARD_ELSEWHERE_AFTER: Duration = Duration::from_millis(200);
 const ANSWERS_TO_RETURN: u32 = 3;
 /// If a poll of the links is this late, the node itself was stalled, and silence means nothing.
 const STALL: Duration = Duration::from_millis(150);
-/// Assumed round trip before the first answer, in microseconds.
+/// Assumed round trip before the first response, in microseconds.
 const RTT_UNKNOWN_US: u32 = 1_000;
 /// A link with less throughput, in bytes per second, is narrow. Above it other things limit the
 /// throughput, mostly a busy node.
@@ -59,7 +59,7 @@ pub enum LinkState {
     /// The connection carries nothing although its other end is alive.
     Silent {
         /// Quick answers to probes since it became silent.
-        answers: u32,
+        responses: u32,
     },
 }
 
@@ -188,12 +188,12 @@ impl Link {
         let is_heard_elsewhere =
             || heard_at().is_some_and(|at| at >= self.heard_at + HEARD_ELSEWHERE_AFTER);
         match self.state {
-            LinkState::Silent { answers } if answers >= ANSWERS_TO_RETURN => {
+            LinkState::Silent { responses } if responses >= ANSWERS_TO_RETURN => {
                 self.state = LinkState::Working;
                 true
             }
             LinkState::Working if self.is_quiet(now) && is_heard_elsewhere() => {
-                self.state = LinkState::Silent { answers: 0 };
+                self.state = LinkState::Silent { responses: 0 };
                 self.failures.add(now);
                 true
             }
@@ -270,16 +270,16 @@ impl Links {
         }
     }
 
-    /// Records the answer to a probe of `node`.
-    pub fn probe_answered(&mut self, now: Instant, node: NodeId, rtt: Duration) {
+    /// Records the response to a probe of `node`.
+    pub fn on_probe_response(&mut self, now: Instant, node: NodeId, rtt: Duration) {
         let Some(link) = self.open_link(node) else { return };
         link.record_arrival(now);
         link.rtt.add(rtt.as_micros() as u64);
         link.unanswered = 0;
-        if let LinkState::Silent { answers } = &mut link.state
+        if let LinkState::Silent { responses } = &mut link.state
             && rtt < QUIET_MIN
         {
-            *answers += 1;
+            *responses += 1;
         }
     }
 
@@ -350,7 +350,7 @@ mod tests {
         links: &mut Links,
         from: u64,
         to: u64,
-        answers: impl Fn(u64) -> bool,
+        responses: impl Fn(u64) -> bool,
         heard_at: impl Fn(u64) -> Option<u64>,
     ) -> Vec<u64> {
         let mut changes = Vec::new();
@@ -359,8 +359,8 @@ mod tests {
             if links.poll(at(now), |_| heard_at(now).map(at), &mut probes) {
                 changes.push(now);
             }
-            if probes.contains(&B) && answers(now) {
-                links.probe_answered(at(now), B, Duration::from_micros(300));
+            if probes.contains(&B) && responses(now) {
+                links.on_probe_response(at(now), B, Duration::from_micros(300));
             }
         }
         changes
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_link_to_a_running_node_is_used_again_after_three_answers() {
+    fn a_silent_link_to_a_running_node_is_used_again_after_three_responses() {
         let mut links = open();
         let cut = |now| !(1_000..3_000).contains(&now);
         let changes = pass(&mut links, 0, 5_000, cut, Some);
@@ -412,7 +412,7 @@ mod tests {
     #[test]
     fn a_narrow_link_costs_the_time_of_a_burst_and_is_tried_again_later() {
         let mut links = open();
-        links.probe_answered(at(0), B, Duration::from_micros(300));
+        links.on_probe_response(at(0), B, Duration::from_micros(300));
         let trip = |links: &Links, now| links.get(B).unwrap().message_rtt_us(at(now));
         links.throughput_measured(at(0), B, 50 << 20);
         assert_eq!(trip(&links, 0), 300, "this one is not narrow");

@@ -140,9 +140,9 @@ impl Routing {
         self.links.packet_received(now, node);
     }
 
-    /// Records the answer to a probe and its round trip.
-    pub fn probe_answered(&mut self, now: Instant, node: NodeId, rtt: Duration) {
-        self.links.probe_answered(now, node, rtt);
+    /// Records the response to a probe and its round trip.
+    pub fn on_probe_response(&mut self, now: Instant, node: NodeId, rtt: Duration) {
+        self.links.on_probe_response(now, node, rtt);
     }
 
     /// Records the throughput of a link, in bytes per second.

@@ -92,12 +92,12 @@ impl Cache {
 
     /// How many bytes to read at `place` if `length` bytes are needed there.
     fn read_ahead(&self, place: Position, length: u32) -> u32 {
-        let goes_on = self.read.iter().any(|chunk| {
+        let is_sequential = self.read.iter().any(|chunk| {
             let end = chunk.at.offset.saturating_add(chunk.bytes.len() as u32);
             chunk.at.segment == place.segment
                 && (chunk.at.offset..=end.saturating_add(READ_GAP_BYTES)).contains(&place.offset)
         });
-        length.max(if goes_on { READ_AHEAD_BYTES } else { READ_AHEAD_FIRST_BYTES })
+        length.max(if is_sequential { READ_AHEAD_BYTES } else { READ_AHEAD_FIRST_BYTES })
     }
 
     /// Drops all data read from disk, for example after a wrong checksum.

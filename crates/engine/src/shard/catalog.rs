@@ -480,9 +480,9 @@ pub(super) fn read_catalog(kind: u8, reader: &mut Reader<'_>) -> Result<CatalogE
         66 => CatalogEvent::AddressRemoved { address: read_address(reader)? },
         67 => {
             let (address, group) = read_group(reader)?;
-            let told = reader.u8()? != 0;
+            let has_start = reader.u8()? != 0;
             let start = Start::read(reader)?;
-            let start = told.then_some(start);
+            let start = has_start.then_some(start);
             CatalogEvent::GroupDefined { address, group, start, lifetime: read_lifetime(reader)? }
         }
         68 => {

@@ -160,9 +160,9 @@ mod tests {
     #[test]
     fn the_subscriptions_of_one_node_share_its_window() {
         let mut credits = credits();
-        for turn in 0..8 {
-            assert!(credits.allows(THERE[turn % 2]), "{turn}");
-            credits.spend(THERE[turn % 2], MIB);
+        for round in 0..8 {
+            assert!(credits.allows(THERE[round % 2]), "{round}");
+            credits.spend(THERE[round % 2], MIB);
         }
         assert!(THERE.iter().all(|there| !credits.allows(*there)), "what is only chosen counts");
         assert!(credits.allows(HERE), "who is here needs no link");

@@ -87,7 +87,7 @@ pub struct Ticket(pub u64);
 
 /// Result of a request to a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum Response {
     /// Committed, with this outcome.
     Committed(Outcome),
     /// Certainly not done.
@@ -111,7 +111,7 @@ pub enum Answer {
 #[derive(Debug, Default)]
 pub struct Work {
     /// Responses to requests.
-    pub answers: Vec<(Ticket, Answer)>,
+    pub responses: Vec<(Ticket, Response)>,
     /// Messages to send to consumers.
     pub delivered: Vec<Delivered>,
     /// Leases that expired, for the subscriptions that held them.
@@ -317,14 +317,14 @@ impl Shard {
                     PlacedRun { count: 1, placed: Placed::Seen(offset) }
                 })
                 .collect();
-            work.answers.push((ticket, Answer::Committed(Outcome::Placed(runs))));
+            work.responses.push((ticket, Response::Committed(Outcome::Placed(runs))));
             return;
         }
         let durable = self.state.producers.last(batch.producer, batch.epoch);
         let known = durable.max(self.proposals.last_sequence(batch.producer, batch.epoch));
         if known.is_some_and(|known| batch.first.0 > known.0 + 1) && !self.bugs.has(Bug::AcceptGaps)
         {
-            work.answers.push((ticket, Answer::Refused(Code::Gap)));
+            work.responses.push((ticket, Response::Refused(Code::Gap)));
             return;
         }
         let highest = known.unwrap_or(Sequence(0)).max(last);
@@ -336,7 +336,7 @@ impl Shard {
     fn refuse(&self, ticket: Option<Ticket>, work: &mut Work) {
         let Some(ticket) = ticket else { return };
         let code = if self.is_stopped() { Code::LogStopped } else { Code::NotLeader };
-        work.answers.push((ticket, Answer::Refused(code)));
+        work.responses.push((ticket, Response::Refused(code)));
     }
 
     /// Adds a consumer to its group and returns which of its `held` messages are lost.

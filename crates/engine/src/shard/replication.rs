@@ -12,7 +12,7 @@ use swarmmq_protocol::{
 };
 
 use super::{
-    Answer, Shard, Status, Ticket, Work,
+    Response, Shard, Status, Ticket, Work,
     changes::OldValues,
     clock::LogClock,
     event::{Entry, Event, Order},
@@ -150,8 +150,9 @@ impl Shard {
     pub(super) fn end_term(&mut self, code: Code, work: &mut Work) {
         let (unproposed, unknown) = self.proposals.end_term();
         self.tracer.end_term();
-        work.answers.extend(unproposed.into_iter().map(|ticket| (ticket, Answer::Refused(code))));
-        work.answers.extend(unknown.into_iter().map(|ticket| (ticket, Answer::Unknown(code))));
+        work.responses
+            .extend(unproposed.into_iter().map(|ticket| (ticket, Response::Refused(code))));
+        work.responses.extend(unknown.into_iter().map(|ticket| (ticket, Response::Unknown(code))));
         if !self.bugs.has(Bug::KeepLeasesOverTerms) {
             self.delivery.end();
         }
@@ -214,8 +215,8 @@ impl Shard {
             return;
         }
         let refused = self.proposals.propose(now, &mut self.clock, &mut self.group);
-        let refusal = Answer::Refused(Code::NotLeader);
-        work.answers.extend(refused.into_iter().map(|ticket| (ticket, refusal.clone())));
+        let refusal = Response::Refused(Code::NotLeader);
+        work.responses.extend(refused.into_iter().map(|ticket| (ticket, refusal.clone())));
     }
 
     /// Writes and applies what the consensus group has for this replica.
@@ -318,7 +319,7 @@ impl Shard {
         if let (Event::Published { messages, .. }, Outcome::Placed(runs)) = (event, &outcome) {
             self.tracer.published(now, &self.state, ticket, (messages, runs));
         }
-        work.answers.push((ticket, Answer::Committed(outcome)));
+        work.responses.push((ticket, Response::Committed(outcome)));
     }
 
     fn apply_membership(&mut self, now: Now, data: &[u8], work: &mut Work) {

@@ -17,7 +17,7 @@ use crate::{
     log::Position,
     node::{context::Context, shards::ShardIndex},
     peers::encoding::encode,
-    shard::Answer,
+    shard::Response,
 };
 
 /// An export ends when it was not used for this long.
@@ -66,9 +66,9 @@ impl ExportRead {
 }
 
 fn respond(cx: &mut Context, requester: Requester, part: Result<ExportPart, Code>) {
-    let answer = part.map_or_else(Answer::Refused, |part| Answer::Found(encode(&part)));
+    let response = part.map_or_else(Response::Refused, |part| Response::Found(encode(&part)));
     // Settlements and deliveries go first.
-    cx.respond(requester, Class::Publish, answer);
+    cx.respond(requester, Class::Publish, response);
 }
 
 impl Storage {

@@ -27,12 +27,12 @@ pub use self::{
     hello::{ClientHello, ClientProof, Refused, ServerHello, Welcome},
     leaders::Leaders,
     publish::{
-        Answer, CloseSession, OpenSession, Publish, Published, PublishedRun, Resolve, Resolved,
+        CloseSession, OpenSession, Publish, Published, PublishedRun, Resolve, Resolved, Response,
         Skip,
     },
 };
 use crate::{
-    admin::{AdminAnswer, AdminRequest},
+    admin::{AdminRequest, AdminResponse},
     codec::{DecodeError, Reader, put_text},
     envelope,
     error::{Code, Outcome},
@@ -110,7 +110,7 @@ kinds! {
     /// Opens a producer session in a shard.
     OpenSession = 0x12;
     /// General response with the outcome of a request.
-    Answer = 0x13;
+    Response = 0x13;
     /// Sealed messages for one shard.
     Publish = 0x14;
     /// Response to `Publish`: outcome of each message.
@@ -338,7 +338,7 @@ impl Admin {
 
 /// Response to [`Admin`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AdminReply(pub AdminAnswer);
+pub struct AdminReply(pub AdminResponse);
 
 impl AdminReply {
     fn put(&self, out: &mut BytesMut) {
@@ -346,7 +346,7 @@ impl AdminReply {
     }
 
     fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        AdminAnswer::read(reader).map(Self)
+        AdminResponse::read(reader).map(Self)
     }
 }
 

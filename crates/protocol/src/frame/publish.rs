@@ -1,5 +1,5 @@
-//! Frames of producers: sessions, sealed messages and skipped sequences. Also `Answer`, the general
-//! response to any request.
+//! Frames of producers: sessions, sealed messages and skipped sequences. Also `Response`, the
+//! general response to any request.
 
 use std::time::Duration;
 
@@ -111,7 +111,7 @@ impl OpenSession {
 
 /// General response with the outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct Response {
     /// Whether the request took effect.
     pub outcome: Outcome,
     /// Number of the error code; 0 for success.
@@ -120,7 +120,7 @@ pub struct Answer {
     pub message: String,
 }
 
-impl Answer {
+impl Response {
     /// Response for a request that succeeded.
     pub fn ok() -> Self {
         Self { outcome: Outcome::Ok, code: 0, message: String::new() }

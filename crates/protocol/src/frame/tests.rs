@@ -101,7 +101,7 @@ fn examples() -> Vec<(u64, Frame)> {
             created_at: WallTime(1_700_000_000_000),
             deadline,
         }),
-        Frame::Answer(Answer {
+        Frame::Response(Response {
             outcome: Outcome::Failed,
             code: 11,
             message: "stale_session".into(),
@@ -214,7 +214,7 @@ fn examples() -> Vec<(u64, Frame)> {
             start: StartAt::Oldest,
             dry_run: true,
         })),
-        Frame::AdminReply(AdminReply(AdminAnswer::Address(AddressInfo {
+        Frame::AdminReply(AdminReply(AdminResponse::Address(AddressInfo {
             address: address(),
             order: Order::Total,
             settings: Settings { min_age: Some(Duration::from_secs(1)), ..Settings::default() },
@@ -338,23 +338,23 @@ fn other_admin() -> Vec<Frame> {
             action: "a".into(),
         }],
     };
-    let answers = vec![
-        AdminAnswer::Addresses(vec![(address(), Order::Total)]),
-        AdminAnswer::Groups(Vec::new()),
-        AdminAnswer::Count { messages: 12 },
-        AdminAnswer::Producer { producer: ProducerId(9), epoch: ProducerEpoch(2) },
-        AdminAnswer::Status(status),
-        AdminAnswer::Routes(vec![
+    let responses = vec![
+        AdminResponse::Addresses(vec![(address(), Order::Total)]),
+        AdminResponse::Groups(Vec::new()),
+        AdminResponse::Count { messages: 12 },
+        AdminResponse::Producer { producer: ProducerId(9), epoch: ProducerEpoch(2) },
+        AdminResponse::Status(status),
+        AdminResponse::Routes(vec![
             NodeRoutes { from: NodeId(1), routes: Some(vec![route()]) },
             NodeRoutes { from: NodeId(4), routes: None },
         ]),
-        AdminAnswer::Settings(vec![("routing.cohort".into(), "none".into())]),
-        AdminAnswer::DeadLetters(DeadLetterPage {
+        AdminResponse::Settings(vec![("routing.cohort".into(), "none".into())]),
+        AdminResponse::DeadLetters(DeadLetterPage {
             letters: vec![dead_letter()],
             next_offset: None,
             end_offset: Offset(12),
         }),
-        AdminAnswer::Consumers(GroupConsumers {
+        AdminResponse::Consumers(GroupConsumers {
             consumers: vec![ConsumerInfo {
                 principal: "till-7".into(),
                 source: Source([1; 16]),
@@ -365,13 +365,13 @@ fn other_admin() -> Vec<Frame> {
             }],
             silent: vec![NodeId(4)],
         }),
-        AdminAnswer::Export(ExportPart {
+        AdminResponse::Export(ExportPart {
             export: 9,
             has_more: true,
             bytes: Bytes::from_static(b"part"),
         }),
-        AdminAnswer::Backlog(None),
-        AdminAnswer::Backlog(Some(Backlog {
+        AdminResponse::Backlog(None),
+        AdminResponse::Backlog(Some(Backlog {
             address: address(),
             bytes: 1,
             bytes_max: 2,
@@ -379,12 +379,12 @@ fn other_admin() -> Vec<Frame> {
             messages: 3,
             oldest: WallTime(4),
         })),
-        AdminAnswer::RouteExplanation(None),
-        AdminAnswer::RouteExplanation(Some(Box::new(explanation()))),
+        AdminResponse::RouteExplanation(None),
+        AdminResponse::RouteExplanation(Some(Box::new(explanation()))),
     ];
     let requests = requests.into_iter().map(|request| Frame::Admin(Admin(request)));
     requests
-        .chain(answers.into_iter().map(|answer| Frame::AdminReply(AdminReply(answer))))
+        .chain(responses.into_iter().map(|response| Frame::AdminReply(AdminReply(response))))
         .collect()
 }
 
@@ -637,15 +637,15 @@ fn large_bodies_are_decoded_the_same_after_their_check() {
         Frame::Subscribe(frame) => {
             Some(Frame::Subscribe(Subscribe { held: often(&frame.held), ..frame }))
         }
-        Frame::Answer(frame) => {
-            Some(Frame::Answer(Answer { message: frame.message.repeat(400), ..frame }))
+        Frame::Response(frame) => {
+            Some(Frame::Response(Response { message: frame.message.repeat(400), ..frame }))
         }
         Frame::Leaders(frame) => {
             Some(Frame::Leaders(Leaders { shards: often(&frame.shards).repeat(4), ..frame }))
         }
-        Frame::AdminReply(AdminReply(AdminAnswer::Status(report))) => {
+        Frame::AdminReply(AdminReply(AdminResponse::Status(report))) => {
             let problems = often(&report.problems);
-            Some(Frame::AdminReply(AdminReply(AdminAnswer::Status(StatusReport {
+            Some(Frame::AdminReply(AdminReply(AdminResponse::Status(StatusReport {
                 problems,
                 ..report
             }))))

@@ -102,7 +102,7 @@ impl View {
     }
 
     /// Whether this view shows `node` as running.
-    pub fn hears(&self, node: NodeId) -> bool {
+    pub fn reaches(&self, node: NodeId) -> bool {
         let runs = |state| !matches!(state, NodeState::Dead | NodeState::Suspect);
         self.status.nodes.iter().any(|known| known.id == node && runs(known.state))
     }

@@ -16,7 +16,7 @@ use super::prefetch::Prefetch;
 use crate::{
     error::{Code, Outcome},
     frame::{
-        self, Answer, Begun, Credit, Deliver, Held, LeaseLost, Settle, SettleAction, SettleItem,
+        self, Begun, Credit, Deliver, Held, LeaseLost, Response, Settle, SettleAction, SettleItem,
         Settled, StartAt, Subscribe, Subscribed, SubscriptionEnded, Unsubscribe,
     },
     id::{Address, Attempt, ConsumerId, GroupName, Offset, ShardId, Term},
@@ -954,9 +954,9 @@ impl Consumer {
     }
 
     /// Handles a general response.
-    pub fn on_answer(&mut self, now: Instant, request: u64, answer: &Answer) {
-        let code = Code::from_number(answer.code).unwrap_or(Code::Malformed);
-        let failed = answer.outcome == Outcome::Failed;
+    pub fn on_response(&mut self, now: Instant, request: u64, response: &Response) {
+        let code = Code::from_number(response.code).unwrap_or(Code::Malformed);
+        let failed = response.outcome == Outcome::Failed;
         match self.pending_requests.remove(&request) {
             Some(PendingRequest::Subscribe { start_again: true })
                 if failed && code == Code::Exists =>
@@ -967,7 +967,7 @@ impl Consumer {
                 self.state = SubscriptionState::Idle(now);
             }
             Some(PendingRequest::Subscribe { .. }) if failed && !code.is_transient() => {
-                self.refusal = Some(Refusal { code, message: answer.message.clone() });
+                self.refusal = Some(Refusal { code, message: response.message.clone() });
                 self.state = SubscriptionState::Ended;
             }
             Some(PendingRequest::Subscribe { .. }) => {
@@ -982,7 +982,7 @@ impl Consumer {
             }
             Some(PendingRequest::Settle(which)) => {
                 // A general response to settlements applies to all of them.
-                let outcome = (answer.outcome, answer.code);
+                let outcome = (response.outcome, response.code);
                 self.apply_outcomes(now, which.into_iter().zip(std::iter::repeat(outcome)));
             }
             None => {}

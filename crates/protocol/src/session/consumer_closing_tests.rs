@@ -16,7 +16,7 @@ fn closing_releases_everything_and_leaves_the_group() {
     assert_eq!(items, &[(1, 5, 1, Release), (3, 5, 1, Release)]);
     assert_eq!(rig.step(Input::Take), [], "what was not handed out is not handed out any more");
     assert_eq!(rig.step(Input::Settle(1, Ack, 71)), [Out::Reported(71, SettleResult::LeaseLost)]);
-    assert_eq!(rig.step(Input::Answer(*leave, Done, None)), []);
+    assert_eq!(rig.step(Input::Response(*leave, Done, None)), []);
     assert!(!rig.session.is_closed(), "the settlement of 2 is not reported yet");
     assert_eq!(rig.session.next_wake(), None, "it has only to listen");
     assert_eq!(
@@ -39,7 +39,7 @@ fn messages_that_arrive_while_closing_are_released_without_new_credit() {
     };
     assert_eq!(rig.step(Input::Deliver(&[(2, 1)])), [], "it was on its way");
     assert_eq!(rig.step(Input::Outcomes(release, &[(1, Done, None)])), []);
-    let out = rig.step(Input::Answer(leave, Done, None));
+    let out = rig.step(Input::Response(leave, Done, None));
     let [Out::Subscribe { request: join, held, credit: 0, start: None }] = &out[..] else {
         panic!("{out:?}")
     };
@@ -48,7 +48,7 @@ fn messages_that_arrive_while_closing_are_released_without_new_credit() {
     assert_settles(&release, &[(2, 5, 1, Release)]);
     let leave = rig.step(Input::Outcomes(request(&release), &[(1, Done, None)]));
     assert!(matches!(leave[..], [Out::Unsubscribe { .. }]), "{leave:?}");
-    rig.step(Input::Answer(request(&leave), Done, None));
+    rig.step(Input::Response(request(&leave), Done, None));
     assert!(rig.session.is_closed());
 }
 
@@ -60,7 +60,7 @@ fn a_release_that_fails_while_closing_is_retried() {
     else {
         panic!("{out:?}")
     };
-    rig.step(Input::Answer(leave, Done, None));
+    rig.step(Input::Response(leave, Done, None));
     let join = rig.step(Input::Outcomes(release, &[(1, Failed, Some(Code::NotLeader))]));
     assert!(matches!(join[..], [Out::Subscribe { credit: 0, .. }]), "{join:?}");
     assert_eq!(rig.step(Input::Subscribed(request(&join), 6, &[])), [], "after a pause");
@@ -94,7 +94,7 @@ fn a_connection_lost_while_closing_is_reopened_to_release_messages() {
             rig.step(Input::Outcomes(request(&release), &[(1, Done, None)]))
         };
         assert!(matches!(leave[..], [Out::Unsubscribe { .. }]), "{leave:?}");
-        rig.step(Input::Answer(request(&leave), Done, None));
+        rig.step(Input::Response(request(&leave), Done, None));
         assert!(rig.session.is_closed());
     }
 }
@@ -117,7 +117,7 @@ fn a_consumer_that_holds_nothing_leaves_at_once() {
     let leave = rig.step(Input::Close);
     assert!(matches!(leave[..], [Out::Unsubscribe { .. }]), "{leave:?}");
     assert!(!rig.session.is_closed());
-    rig.step(Input::Answer(request(&leave), Done, None));
+    rig.step(Input::Response(request(&leave), Done, None));
     assert!(rig.session.is_closed());
 
     let mut rig = Rig::active();

@@ -26,7 +26,7 @@ enum Down {
     Subscribed(u64, u64, Vec<u64>),
     Deliver(u64, Vec<(u64, u32)>),
     Outcomes(u64, Vec<(u16, Outcome, Option<Code>)>),
-    Answer(u64, Outcome, Option<Code>),
+    Response(u64, Outcome, Option<Code>),
     Lost(Vec<u64>),
 }
 
@@ -46,7 +46,7 @@ impl Group {
     fn take(&mut self, frame: &Out, mode: LeaderMode) -> Option<Down> {
         match frame {
             Out::Subscribe { request, .. } if mode == LeaderMode::Busy => {
-                Some(Down::Answer(*request, Failed, Some(Code::NotLeader)))
+                Some(Down::Response(*request, Failed, Some(Code::NotLeader)))
             }
             Out::Subscribe { request, held, credit, .. } => {
                 self.credit = Some(*credit);
@@ -67,7 +67,7 @@ impl Group {
             }
             Out::Unsubscribe { request } => {
                 self.credit = None;
-                Some(Down::Answer(*request, Done, None))
+                Some(Down::Response(*request, Done, None))
             }
             Out::Handed(..) | Out::Reported(..) => unreachable!("only frames travel"),
         }
@@ -249,8 +249,8 @@ impl Pair {
             Some(Down::Outcomes(request, outcomes)) => {
                 self.step(Input::Outcomes(request, &outcomes))
             }
-            Some(Down::Answer(request, outcome, code)) => {
-                self.step(Input::Answer(request, outcome, code))
+            Some(Down::Response(request, outcome, code)) => {
+                self.step(Input::Response(request, outcome, code))
             }
             Some(Down::Lost(offsets)) => self.step(Input::Lose(&offsets)),
         }

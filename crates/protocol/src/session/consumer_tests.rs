@@ -38,7 +38,7 @@ enum Input<'a> {
     /// The node reports that these leases ended.
     Lose(&'a [u64]),
     Outcomes(u64, &'a [(u16, Outcome, Option<Code>)]),
-    Answer(u64, Outcome, Option<Code>),
+    Response(u64, Outcome, Option<Code>),
     Close,
     Wait(Duration),
 }
@@ -172,10 +172,10 @@ impl Rig {
                 });
                 self.session.on_settled(self.now, request, &Settled { runs: runs.collect() });
             }
-            Input::Answer(request, outcome, code) => {
+            Input::Response(request, outcome, code) => {
                 let code = code.map_or(0, Code::number);
-                let answer = Answer { outcome, code, message: "why".into() };
-                self.session.on_answer(self.now, request, &answer);
+                let response = Response { outcome, code, message: "why".into() };
+                self.session.on_response(self.now, request, &response);
             }
             Input::Close => self.session.close(),
             Input::Wait(duration) => self.now = self.now + duration,
@@ -319,24 +319,24 @@ fn the_start_position_is_sent_only_until_the_group_exists() {
 fn a_group_created_by_an_earlier_unanswered_request_is_joined() {
     // The response was lost with the connection, was *unknown*, or came too late from a shard that
     // has no leader now.
-    for answer in [None, Some((Unknown, Code::LogStopped)), Some((Failed, Code::NotLeader))] {
+    for response in [None, Some((Unknown, Code::LogStopped)), Some((Failed, Code::NotLeader))] {
         let mut rig = Rig::new();
         let first = rig.step(Input::Connect);
-        let again = match answer {
+        let again = match response {
             None => {
                 rig.step(Input::Disconnect);
                 rig.step(Input::Connect)
             }
             Some((outcome, code)) => {
-                assert_eq!(rig.step(Input::Answer(request(&first), outcome, Some(code))), []);
+                assert_eq!(rig.step(Input::Response(request(&first), outcome, Some(code))), []);
                 rig.wake()
             }
         };
         assert!(matches!(again[..], [Out::Subscribe { start: Some(START), .. }]), "{again:?}");
-        let joins = rig.step(Input::Answer(request(&again), Failed, Some(Code::Exists)));
+        let joins = rig.step(Input::Response(request(&again), Failed, Some(Code::Exists)));
         assert!(matches!(joins[..], [Out::Subscribe { start: None, .. }]), "{joins:?}");
         // A second refusal is final.
-        rig.step(Input::Answer(request(&joins), Failed, Some(Code::Exists)));
+        rig.step(Input::Response(request(&joins), Failed, Some(Code::Exists)));
         assert_eq!(rig.session.refusal().map(|refusal| refusal.code), Some(Code::Exists));
     }
 }
@@ -346,7 +346,7 @@ fn a_subscription_with_a_final_refusal_reports_it_and_does_not_retry() {
     for code in [Code::Exists, Code::NoSuchAddress, Code::Limit] {
         let mut rig = Rig::new();
         let out = rig.step(Input::Connect);
-        assert_eq!(rig.step(Input::Answer(request(&out), Failed, Some(code))), []);
+        assert_eq!(rig.step(Input::Response(request(&out), Failed, Some(code))), []);
         assert_eq!(rig.session.refusal(), Some(&Refusal { code, message: "why".into() }));
         assert!(rig.session.is_closed());
         assert_eq!(rig.session.next_wake(), None);
@@ -363,7 +363,7 @@ fn a_subscription_with_a_transient_refusal_is_retried() {
     {
         let mut rig = Rig::new();
         let out = rig.step(Input::Connect);
-        assert_eq!(rig.step(Input::Answer(request(&out), outcome, Some(code))), []);
+        assert_eq!(rig.step(Input::Response(request(&out), outcome, Some(code))), []);
         assert_eq!((rig.session.refusal(), rig.session.is_closed()), (None, false));
         let before = rig.now;
         let again = rig.wake();
@@ -490,11 +490,11 @@ fn only_settlements_with_transient_refusals_are_retried() {
 fn a_general_response_to_settlements_applies_to_all_of_them() {
     let mut rig = Rig::holding(&[1]);
     let ack = rig.step(Input::Settle(1, Ack, 70));
-    assert_eq!(rig.step(Input::Answer(request(&ack), Failed, Some(Code::LogStopped))), []);
+    assert_eq!(rig.step(Input::Response(request(&ack), Failed, Some(Code::LogStopped))), []);
     let again = rig.wake();
     assert_settles(&again, &[(1, 5, 1, Ack)]);
     assert_eq!(
-        rig.step(Input::Answer(request(&again), Done, None)),
+        rig.step(Input::Response(request(&again), Done, None)),
         [Out::Reported(70, SettleResult::Done)]
     );
 }
@@ -607,7 +607,7 @@ fn stale_responses_and_responses_to_other_sessions_are_ignored() {
     let old = request(&rig.step(Input::Settle(1, Ack, 70)));
     let new = request(&rig.reconnect(6, &[]));
     assert_eq!(rig.step(Input::Outcomes(old, &[(1, Failed, LOST)])), []);
-    assert_eq!(rig.step(Input::Answer(old, Failed, Some(Code::NotLeader))), []);
+    assert_eq!(rig.step(Input::Response(old, Failed, Some(Code::NotLeader))), []);
     assert!(rig.session.owns(new));
     let others = new & 0xffff_ffff_ffff | u64::from(TAG + 1) << 48;
     assert!(!rig.session.owns(others));

@@ -157,9 +157,9 @@ mod tests {
 
     #[test]
     fn ten_thousand_answered_guesses_take_almost_a_week() {
-        let (mut guard, mut now, mut answered) = (Guard::default(), 0, 0);
-        while answered < 10_000 {
-            answered += u32::from(!guard.failed(at(now), HERE));
+        let (mut guard, mut now, mut responded) = (Guard::default(), 0, 0);
+        while responded < 10_000 {
+            responded += u32::from(!guard.failed(at(now), HERE));
             now += 100;
         }
         assert!(now > 6 * 24 * 3_600_000, "{now} ms");

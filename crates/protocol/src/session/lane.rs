@@ -35,7 +35,7 @@ pub(super) struct Item {
     pub(super) deadline: Instant,
     pub(super) stage: Stage,
     pub(super) ever_sent: bool,
-    /// A copy has no certain outcome: its connection broke, or the answer was *unknown*.
+    /// A copy has no certain outcome: its connection broke, or the response was *unknown*.
     pub(super) may_be_stored: bool,
     /// Reason why the latest copy was refused.
     pub(super) refusal: Option<Code>,
@@ -101,8 +101,8 @@ impl Lane {
         }
     }
 
-    /// Handles the answer that the shard does not know the session. Returns whether the session may
-    /// be opened again, and prepares that.
+    /// Handles the response that the shard does not know the session. Returns whether the session
+    /// may be opened again, and prepares that.
     ///
     /// A session may not be opened again if the shard may have stored a message under it. The shard
     /// has forgotten that message and would store it a second time.

@@ -227,12 +227,12 @@ fn unsuitable_peers_are_refused_with_the_reason() {
     let other = PeerHello { cluster: Some(ClusterId(6)), ..hello(2) };
     let wrong_cluster = PeerError::WrongCluster { ours: ClusterId(5), theirs: ClusterId(6) };
     let unexpected = PeerError::Unexpected { wanted: NodeId(3), found: NodeId(2) };
-    for (expected, answering, why) in [
+    for (expected, responding, why) in [
         (None, other, wrong_cluster),
         (None, hello(1), PeerError::SameNode(NodeId(1))),
         (Some(3), hello(2), unexpected),
     ] {
-        let (dialled, accepted) = Pair::of((7, hello(1), expected), (7, answering)).run(untouched);
+        let (dialled, accepted) = Pair::of((7, hello(1), expected), (7, responding)).run(untouched);
         assert_eq!(refused(&accepted), Some(why.code()));
         assert_eq!(dialled, Err(why));
     }

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     error::{Code, Outcome},
-    frame::{self, Answer, CloseSession, OpenSession, Publish, Published, PublishedRun, Skip},
+    frame::{self, CloseSession, OpenSession, Publish, Published, PublishedRun, Response, Skip},
     id::{MessageId, NodeId, Offset, ProducerEpoch, ProducerId, Salt, Sequence, ShardId},
     limits::{BATCH_MESSAGES_MAX, PUBLISH_BYTES_MAX},
     policy::{Policy, Routing},
@@ -532,21 +532,21 @@ impl Producer {
     }
 
     /// Handles the response to a publish frame.
-    pub fn on_published(&mut self, now: Instant, request: u64, answer: &Published) {
+    pub fn on_published(&mut self, now: Instant, request: u64, response: &Published) {
         if let Some(PendingRequest::Publish { shard, first, count, bytes, at }) =
             self.take_pending(request)
         {
             let lane = self.lanes.get_mut(&shard).expect("lanes are never removed");
             lane.congestion.on_response(now, bytes, now.since(at));
             if self.shard_selector.is_adaptive()
-                && answer.runs.iter().all(|run| run.outcome == Outcome::Ok)
+                && response.runs.iter().all(|run| run.outcome == Outcome::Ok)
             {
                 let via = self.lanes[&shard].via;
                 for shard in self.connections.on_response(now, shard, via, now.since(at)) {
                     self.shard_selector.reset(shard);
                 }
             }
-            self.apply_runs(now, shard, first, count, answer);
+            self.apply_runs(now, shard, first, count, response);
         }
     }
 
@@ -557,11 +557,11 @@ impl Producer {
         shard: ShardId,
         first: u64,
         count: u16,
-        answer: &Published,
+        response: &Published,
     ) {
         let mut effects = RunEffects::default();
         let (mut sequence, end) = (first, first + u64::from(count));
-        for run in &answer.runs {
+        for run in &response.runs {
             for n in 0..u64::from(run.count).min(end - sequence) {
                 let offset = run.first_offset.map(|offset| Offset(offset.0 + n));
                 self.apply_outcome(now, (shard, sequence), run, offset, &mut effects);
@@ -663,12 +663,16 @@ impl Producer {
     }
 
     /// Handles a general response.
-    pub fn on_answer(&mut self, now: Instant, request: u64, answer: &Answer) {
+    pub fn on_response(&mut self, now: Instant, request: u64, response: &Response) {
         let Some(pending) = self.take_pending(request) else { return };
-        let code = Code::from_number(answer.code).unwrap_or(Code::Malformed);
+        let code = Code::from_number(response.code).unwrap_or(Code::Malformed);
         match pending {
-            PendingRequest::Open(shard) => self.on_open_answer(now, shard, answer.outcome, code),
-            PendingRequest::Skip(shard) => self.on_skip_answer(now, shard, answer.outcome, code),
+            PendingRequest::Open(shard) => {
+                self.on_open_response(now, shard, response.outcome, code)
+            }
+            PendingRequest::Skip(shard) => {
+                self.on_skip_response(now, shard, response.outcome, code)
+            }
             PendingRequest::Close(shard) => {
                 let lane = self.lanes.get_mut(&shard).expect("lanes are never removed");
                 // The outcome does not matter: after a failure the shard forgets the session by
@@ -681,8 +685,8 @@ impl Producer {
                 // A general response to a publish frame applies to all of its messages.
                 let run = PublishedRun {
                     count,
-                    outcome: answer.outcome,
-                    code: answer.code,
+                    outcome: response.outcome,
+                    code: response.code,
                     duplicate: false,
                     first_offset: None,
                 };
@@ -691,7 +695,7 @@ impl Producer {
         }
     }
 
-    fn on_open_answer(&mut self, now: Instant, shard: ShardId, outcome: Outcome, code: Code) {
+    fn on_open_response(&mut self, now: Instant, shard: ShardId, outcome: Outcome, code: Code) {
         let lane = self.lanes.get_mut(&shard).expect("lanes are never removed");
         match outcome {
             Outcome::Ok => lane.session = SessionState::Open,
@@ -706,7 +710,7 @@ impl Producer {
         }
     }
 
-    fn on_skip_answer(&mut self, now: Instant, shard: ShardId, outcome: Outcome, code: Code) {
+    fn on_skip_response(&mut self, now: Instant, shard: ShardId, outcome: Outcome, code: Code) {
         let is_skipped = outcome == Outcome::Ok;
         // The message is already in the log: the shard had stored a copy that was thought refused.
         let is_stored = outcome == Outcome::Failed && code == Code::Exists;

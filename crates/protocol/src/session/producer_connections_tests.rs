@@ -151,7 +151,7 @@ fn each_connection_has_its_own_window() {
     rig.step(Input::Wait(Duration::ZERO));
     assert!(opened(&rig.pump_direct()));
     let request = rig.session.next_request - 1;
-    rig.step(Input::Answer(request, Taken, None));
+    rig.step(Input::Response(request, Taken, None));
     assert!(matches!(rig.pump_direct()[..], [(ONE, Out::Publish { shard: B, .. })]));
     assert_eq!(rig.send_one(2), [(Via::Gateway, 2, 2)]);
     assert_eq!(rig.send_one(3), [], "the gateway allows no more");

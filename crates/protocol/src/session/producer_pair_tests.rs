@@ -204,7 +204,7 @@ impl Pair {
                 self.step(Input::Outcomes(request, &outcomes))
             }
             Some((_, request, outcomes)) => {
-                self.step(Input::Answer(request, outcomes[0].1, outcomes[0].2))
+                self.step(Input::Response(request, outcomes[0].1, outcomes[0].2))
             }
         }
     }
@@ -270,7 +270,7 @@ fn a_session_ends_when_its_shard_has_lost_acknowledged_messages() {
     let [Out::Skip { .. }, Out::Reported(1, SendResult::Failed(Code::Gap))] = out[..] else {
         panic!("{out:?}")
     };
-    let out = rig.step(Input::Answer(request(&out[..1]), Failed, Some(Code::Gap)));
+    let out = rig.step(Input::Response(request(&out[..1]), Failed, Some(Code::Gap)));
     assert_eq!(rig.session.fenced(), Some(Code::Gap), "the next session begins anew");
     assert_eq!(out, [Out::Reported(2, SendResult::Failed(Code::Gap))], "it was never sent");
 }
@@ -281,7 +281,7 @@ fn a_session_ends_when_its_producer_belongs_to_another_principal() {
     let sent = rig.step(Input::Send(&[1]));
     let out = rig.step(Input::Outcomes(request(&sent), &[(1, Failed, Some(Code::NotAllowed))]));
     assert!(matches!(out[..], [Out::Skip { .. }]), "{out:?}");
-    let out = rig.step(Input::Answer(request(&out), Failed, Some(Code::NotAllowed)));
+    let out = rig.step(Input::Response(request(&out), Failed, Some(Code::NotAllowed)));
     assert_eq!(
         rig.session.fenced(),
         Some(Code::NotAllowed),

@@ -36,7 +36,7 @@ enum Input<'a> {
     },
     /// Response to a publish frame: numbers of messages with their outcomes.
     Outcomes(u64, &'a [(u16, Outcome, Option<Code>)]),
-    Answer(u64, Outcome, Option<Code>),
+    Response(u64, Outcome, Option<Code>),
     Close,
     Wait(Duration),
 }
@@ -102,7 +102,7 @@ impl Rig {
         rig.step(Input::Connect);
         let open =
             rig.step(Input::SendTo { ticket: 0, shard: A, bytes: BYTES, deadline: DEADLINE });
-        let published = rig.step(Input::Answer(request(&open), Taken, None));
+        let published = rig.step(Input::Response(request(&open), Taken, None));
         assert_eq!(rig.step(stored(&published)), [stored_result(0, 1)]);
         rig
     }
@@ -147,10 +147,10 @@ impl Rig {
                 });
                 self.session.on_published(self.now, request, &Published { runs: runs.collect() });
             }
-            Input::Answer(request, outcome, code) => {
+            Input::Response(request, outcome, code) => {
                 let code = code.map_or(0, Code::number);
-                let answer = Answer { outcome, code, message: String::new() };
-                self.session.on_answer(self.now, request, &answer);
+                let response = Response { outcome, code, message: String::new() };
+                self.session.on_response(self.now, request, &response);
             }
             Input::Close => self.session.close(),
             Input::Wait(duration) => self.now = self.now + duration,
@@ -219,7 +219,7 @@ impl Rig {
     }
 
     /// Sends messages in an open session and responds to the first frame with `outcomes`.
-    fn send_and_answer(
+    fn send_and_respond(
         &mut self,
         tickets: &[u64],
         outcomes: &[(u16, Outcome, Option<Code>)],
@@ -263,7 +263,7 @@ fn published(out: &[Out]) -> Vec<(u64, u64)> {
 
 /// Response that the only frame in `out` was stored.
 fn stored(out: &[Out]) -> Input<'static> {
-    Input::Answer(request(out), Taken, None)
+    Input::Response(request(out), Taken, None)
 }
 
 fn id(sequence: u64) -> MessageId {
@@ -298,7 +298,7 @@ fn a_session_is_opened_first_and_all_waiting_messages_share_one_frame() {
     let open = rig.step(Input::Connect);
     assert!(matches!(open[..], [Out::Open { shard: A, .. }]), "{open:?}");
     assert_eq!(rig.step(Input::Send(&[12])), [], "the session is not open yet");
-    let all = rig.step(Input::Answer(request(&open), Taken, None));
+    let all = rig.step(Input::Response(request(&open), Taken, None));
     assert_eq!(published(&all), [(1, 3)]);
     assert_eq!(
         rig.step(stored(&all)),
@@ -317,7 +317,7 @@ fn each_shard_has_its_own_session_and_sequences() {
         [(2, 2)],
         "shard A does not wait for shard B"
     );
-    let first = rig.step(Input::Answer(request(&other), Taken, None));
+    let first = rig.step(Input::Response(request(&other), Taken, None));
     assert!(matches!(first[..], [Out::Publish { shard: B, first: 1, last: 1, .. }]), "{first:?}");
 }
 
@@ -363,7 +363,7 @@ fn a_new_connection_resends_exactly_the_unanswered_messages() {
 #[test]
 fn a_new_connection_does_not_wait_for_the_pauses_of_the_old_one() {
     let mut rig = Rig::open();
-    rig.send_and_answer(&[1], &[(1, Failed, Some(Code::Busy))]);
+    rig.send_and_respond(&[1], &[(1, Failed, Some(Code::Busy))]);
     rig.step(Input::Disconnect);
     assert_eq!(published(&rig.step(Input::Connect)), [(2, 2)]);
 }
@@ -374,9 +374,9 @@ fn responses_of_earlier_connections_and_second_responses_are_ignored() {
     let old = rig.step(Input::Send(&[1]));
     rig.step(Input::Disconnect);
     let new = rig.step(Input::Connect);
-    assert_eq!(rig.step(Input::Answer(request(&old), Failed, Some(Code::Malformed))), []);
+    assert_eq!(rig.step(Input::Response(request(&old), Failed, Some(Code::Malformed))), []);
     assert_eq!(rig.step(stored(&new)), [stored_result(1, 2)]);
-    assert_eq!(rig.step(Input::Answer(request(&new), Failed, Some(Code::Fenced))), []);
+    assert_eq!(rig.step(Input::Response(request(&new), Failed, Some(Code::Fenced))), []);
     assert_eq!(rig.step(Input::Outcomes(request(&new), &[(1, Failed, Some(Code::Gap))])), []);
     assert_eq!(rig.session.fenced(), None);
 }
@@ -388,7 +388,7 @@ fn responses_to_other_sessions_are_ignored() {
     assert!(rig.session.owns(ours));
     let others = ours & 0xffff_ffff_ffff | u64::from(TAG + 1) << 48;
     assert!(!rig.session.owns(others));
-    assert_eq!(rig.step(Input::Answer(others, Taken, None)), []);
+    assert_eq!(rig.step(Input::Response(others, Taken, None)), []);
     assert_eq!(rig.step(Input::Outcomes(others, &[(1, Taken, None)])), []);
     assert_eq!(rig.session.open_messages(), 1);
 }
@@ -402,11 +402,11 @@ fn a_session_whose_open_frame_was_lost_is_opened_again() {
     let open = rig.step(Input::Connect);
     assert!(matches!(open[..], [Out::Open { .. }]), "{open:?}");
     assert_eq!(
-        rig.step(Input::Answer(request(&lost), Taken, None)),
+        rig.step(Input::Response(request(&lost), Taken, None)),
         [],
         "a stale answer opens nothing"
     );
-    assert_eq!(published(&rig.step(Input::Answer(request(&open), Taken, None))), [(1, 1)]);
+    assert_eq!(published(&rig.step(Input::Response(request(&open), Taken, None))), [(1, 1)]);
 }
 
 #[test]
@@ -428,7 +428,7 @@ fn a_session_with_a_transient_refusal_is_opened_later() {
         let mut rig = Rig::new();
         rig.step(Input::Send(&[1]));
         let open = rig.step(Input::Connect);
-        assert_eq!(rig.step(Input::Answer(request(&open), outcome, Some(code))), []);
+        assert_eq!(rig.step(Input::Response(request(&open), outcome, Some(code))), []);
         let again = rig.wake();
         assert!(matches!(again[..], [Out::Open { .. }]), "{again:?}");
         assert_ne!(request(&again), request(&open));
@@ -440,11 +440,11 @@ fn an_unknown_session_is_opened_again_and_the_same_bytes_are_resent() {
     let mut rig = Rig::new();
     rig.step(Input::Connect);
     let open = rig.step(Input::Send(&[1, 2]));
-    let sent = rig.step(Input::Answer(request(&open), Taken, None));
+    let sent = rig.step(Input::Response(request(&open), Taken, None));
     rig.step(Input::Outcomes(request(&sent), &[(2, Failed, Some(Code::NotOpen))]));
     let open = rig.wake();
     assert!(matches!(open[..], [Out::Open { .. }]), "{open:?}");
-    let again = rig.step(Input::Answer(request(&open), Taken, None));
+    let again = rig.step(Input::Response(request(&open), Taken, None));
     assert_eq!(published(&again), [(1, 2)]);
 }
 
@@ -453,7 +453,7 @@ fn an_unknown_session_is_opened_again_and_the_same_bytes_are_resent() {
 #[test]
 fn a_session_ends_if_the_shard_forgot_it_after_storing_a_message() {
     let mut rig = Rig::open();
-    let reported = rig.send_and_answer(&[1, 2], &[(2, Failed, Some(Code::NotOpen))]);
+    let reported = rig.send_and_respond(&[1, 2], &[(2, Failed, Some(Code::NotOpen))]);
     assert_eq!(reported, [failed_result(1, Code::NotOpen), failed_result(2, Code::NotOpen)]);
     assert_eq!(rig.session.fenced(), Some(Code::NotOpen));
 }
@@ -461,7 +461,7 @@ fn a_session_ends_if_the_shard_forgot_it_after_storing_a_message() {
 #[test]
 fn a_finally_refused_message_fails_only_when_its_skip_is_committed() {
     let mut rig = Rig::open();
-    let skip = rig.send_and_answer(&[1], &[(1, Failed, Some(Code::NotAllowed))]);
+    let skip = rig.send_and_respond(&[1], &[(1, Failed, Some(Code::NotAllowed))]);
     assert!(matches!(skip[..], [Out::Skip { shard: A, first: 2, last: 2, .. }]), "{skip:?}");
     assert_eq!(rig.step(Input::Wait(millis(1000))), [], "nothing is known before the skip is");
     assert_eq!(rig.step(stored(&skip)), [failed_result(1, Code::NotAllowed)]);
@@ -475,11 +475,11 @@ fn a_finally_refused_message_fails_only_when_its_skip_is_committed() {
 #[test]
 fn a_skip_is_repeated_until_it_is_answered() {
     let mut rig = Rig::open();
-    let skip = rig.send_and_answer(&[1], &[(1, Failed, Some(Code::Forged))]);
-    rig.step(Input::Answer(request(&skip), Failed, Some(Code::NotLeader)));
+    let skip = rig.send_and_respond(&[1], &[(1, Failed, Some(Code::Forged))]);
+    rig.step(Input::Response(request(&skip), Failed, Some(Code::NotLeader)));
     let skip = rig.wake();
     assert!(matches!(skip[..], [Out::Skip { first: 2, last: 2, .. }]), "{skip:?}");
-    rig.step(Input::Answer(request(&skip), Unknown, Some(Code::LogStopped)));
+    rig.step(Input::Response(request(&skip), Unknown, Some(Code::LogStopped)));
     let lost = rig.wake();
     rig.step(Input::Disconnect);
     let skip = rig.step(Input::Connect);
@@ -491,8 +491,8 @@ fn a_skip_is_repeated_until_it_is_answered() {
 #[test]
 fn a_skip_that_is_too_late_shows_that_the_message_is_stored() {
     let mut rig = Rig::open();
-    let skip = rig.send_and_answer(&[1], &[(1, Failed, Some(Code::NoSuchAddress))]);
-    let reported = rig.step(Input::Answer(request(&skip), Failed, Some(Code::Exists)));
+    let skip = rig.send_and_respond(&[1], &[(1, Failed, Some(Code::NoSuchAddress))]);
+    let reported = rig.step(Input::Response(request(&skip), Failed, Some(Code::Exists)));
     let stored = SendResult::Stored { id: id(2), offset: None, duplicate: true };
     assert_eq!(reported, [Out::Reported(1, stored)]);
     assert_eq!(rig.session.open_messages(), 0);
@@ -501,22 +501,22 @@ fn a_skip_that_is_too_late_shows_that_the_message_is_stored() {
 #[test]
 fn sequences_are_skipped_one_by_one_if_one_of_them_is_stored() {
     let mut rig = Rig::open();
-    let skip = rig.send_and_answer(&[1, 2, 3], &[(3, Failed, Some(Code::NoSuchAddress))]);
+    let skip = rig.send_and_respond(&[1, 2, 3], &[(3, Failed, Some(Code::NoSuchAddress))]);
     assert!(matches!(skip[..], [Out::Skip { first: 2, last: 4, .. }]), "{skip:?}");
-    let single = rig.step(Input::Answer(request(&skip), Failed, Some(Code::Exists)));
+    let single = rig.step(Input::Response(request(&skip), Failed, Some(Code::Exists)));
     assert!(
         matches!(single[..], [Out::Skip { first: 2, last: 2, .. }]),
         "nothing reported yet: {single:?}"
     );
-    let next = rig.step(Input::Answer(request(&single), Failed, Some(Code::Exists)));
+    let next = rig.step(Input::Response(request(&single), Failed, Some(Code::Exists)));
     let stored = SendResult::Stored { id: id(2), offset: None, duplicate: true };
     assert_eq!(next.last(), Some(&Out::Reported(1, stored)));
-    let next = rig.step(Input::Answer(request(&next), Taken, None));
+    let next = rig.step(Input::Response(request(&next), Taken, None));
     assert_eq!(next.last(), Some(&failed_result(2, Code::NoSuchAddress)));
-    let last = rig.step(Input::Answer(request(&next), Taken, None));
+    let last = rig.step(Input::Response(request(&next), Taken, None));
     assert_eq!(last, [failed_result(3, Code::NoSuchAddress)]);
     // The next sequences that are given up share one skip again.
-    let skip = rig.send_and_answer(&[4, 5], &[(2, Failed, Some(Code::NoSuchAddress))]);
+    let skip = rig.send_and_respond(&[4, 5], &[(2, Failed, Some(Code::NoSuchAddress))]);
     assert!(matches!(skip[..], [Out::Skip { first: 5, last: 6, .. }]), "{skip:?}");
 }
 
@@ -528,7 +528,7 @@ fn a_message_that_is_given_up_holds_back_later_but_not_earlier_ones() {
         (1, Failed, Some(Code::Forged)),
         (1, Failed, Some(Code::Gap)),
     ];
-    assert_eq!(rig.send_and_answer(&[1, 2, 3], &outcomes), []);
+    assert_eq!(rig.send_and_respond(&[1, 2, 3], &outcomes), []);
     let before = rig.wake();
     assert_eq!(published(&before), [(2, 2)]);
     assert_eq!(rig.step(Input::Send(&[4])), [], "it would only be a gap");
@@ -547,7 +547,7 @@ fn a_message_never_sent_fails_at_its_deadline_and_is_not_sent_later() {
     assert_eq!(rig.step(Input::Wait(millis(49))), []);
     assert_eq!(rig.wake(), [failed_result(1, Code::Deadline)]);
     let open = rig.step(Input::Connect);
-    let skip = rig.step(Input::Answer(request(&open), Taken, None));
+    let skip = rig.step(Input::Response(request(&open), Taken, None));
     assert!(matches!(skip[..], [Out::Skip { first: 1, last: 1, .. }]), "no gap may stay: {skip:?}");
     let rest = rig.step(stored(&skip));
     assert_eq!(published(&rest), [(2, 2)]);
@@ -568,16 +568,16 @@ fn a_message_that_was_sent_is_unknown_at_its_deadline_and_still_retried() {
 
 #[test]
 fn a_refused_message_fails_at_its_deadline_unless_a_copy_is_unanswered() {
-    for lose_an_answer in [false, true] {
+    for lose_a_response in [false, true] {
         let mut rig = Rig::open();
         let mut sent =
             rig.step(Input::SendTo { ticket: 1, shard: A, bytes: BYTES, deadline: millis(50) });
-        if lose_an_answer {
+        if lose_a_response {
             rig.step(Input::Disconnect);
             sent = rig.step(Input::Connect);
         }
         rig.step(Input::Outcomes(request(&sent), &[(1, Failed, Some(Code::DiskFull))]));
-        let result = if lose_an_answer {
+        let result = if lose_a_response {
             SendResult::Unknown(Code::Deadline)
         } else {
             SendResult::Failed(Code::DiskFull)
@@ -592,7 +592,7 @@ fn a_refusal_after_the_deadline_does_not_turn_unknown_into_failed() {
     let mut rig = Rig::open();
     let sent = rig.step(Input::SendTo { ticket: 1, shard: A, bytes: BYTES, deadline: millis(50) });
     assert_eq!(rig.wake(), [unknown_result(1, Code::Deadline)]);
-    let skip = rig.step(Input::Answer(request(&sent), Failed, Some(Code::NotAllowed)));
+    let skip = rig.step(Input::Response(request(&sent), Failed, Some(Code::NotAllowed)));
     assert!(matches!(skip[..], [Out::Skip { first: 2, last: 2, .. }]), "{skip:?}");
     assert_eq!(rig.step(stored(&skip)), []);
 }
@@ -618,7 +618,7 @@ fn a_message_in_flight_at_the_end_of_its_retry_time_is_given_up_on_return() {
         assert_eq!(rig.wake(), [unknown_result(1, Code::Deadline)]);
         rig.step(Input::Wait(RETRY_AFTER_UNKNOWN));
         let skip = if comes_back_by_refusal {
-            rig.step(Input::Answer(request(&sent), Failed, Some(Code::Busy)));
+            rig.step(Input::Response(request(&sent), Failed, Some(Code::Busy)));
             rig.wake()
         } else {
             rig.step(Input::Disconnect);
@@ -639,7 +639,7 @@ fn after_transient_refusals_the_same_bytes_are_resent_with_growing_pauses() {
         let mut out = rig.step(Input::Send(&[1]));
         let mut pause = BACKOFF_FIRST;
         for _ in 0..12 {
-            assert_eq!(rig.step(Input::Answer(request(&out), outcome, Some(code))), []);
+            assert_eq!(rig.step(Input::Response(request(&out), outcome, Some(code))), []);
             assert_eq!(
                 rig.step(Input::Wait(pause / 2 - millis(1))),
                 [],
@@ -653,7 +653,7 @@ fn after_transient_refusals_the_same_bytes_are_resent_with_growing_pauses() {
         }
         assert_eq!(rig.step(stored(&out)), [stored_result(1, 2)]);
         // After a success, pauses are short again.
-        assert_eq!(rig.send_and_answer(&[2], &[(1, outcome, Some(code))]), []);
+        assert_eq!(rig.send_and_respond(&[2], &[(1, outcome, Some(code))]), []);
         let wait = rig.session.next_wake(rig.now).unwrap().since(rig.now);
         assert!(wait <= BACKOFF_FIRST * 3 / 2, "{wait:?}");
     }
@@ -664,7 +664,7 @@ fn retries_beyond_the_budget_get_the_longest_pause() {
     let first_pause = |count: u64| {
         let mut rig = Rig::open();
         let tickets: Vec<u64> = (1..=count).collect();
-        rig.send_and_answer(&tickets, &[(count as u16, Failed, Some(Code::Busy))]);
+        rig.send_and_respond(&tickets, &[(count as u16, Failed, Some(Code::Busy))]);
         rig.session.next_wake(rig.now).unwrap().since(rig.now)
     };
     // The budget starts at 256 retries and grows by one per ten first transmissions.
@@ -677,7 +677,7 @@ fn messages_of_one_frame_can_have_different_outcomes() {
     let mut rig = Rig::open();
     let outcomes =
         [(2, Taken, None), (1, Failed, Some(Code::TooLarge)), (2, Failed, Some(Code::Gap))];
-    let out = rig.send_and_answer(&[1, 2, 3, 4, 5], &outcomes);
+    let out = rig.send_and_respond(&[1, 2, 3, 4, 5], &outcomes);
     assert_eq!(out, [stored_result(1, 2), stored_result(2, 3)]);
     let skip = rig.wake();
     assert!(matches!(skip[..], [Out::Skip { first: 4, last: 4, .. }]), "{skip:?}");
@@ -806,13 +806,13 @@ fn a_refused_open_frame_or_a_fenced_skip_ends_the_session() {
     let mut rig = Rig::new();
     rig.step(Input::Send(&[1]));
     let open = rig.step(Input::Connect);
-    let reported = rig.step(Input::Answer(request(&open), Failed, Some(Code::StaleSession)));
+    let reported = rig.step(Input::Response(request(&open), Failed, Some(Code::StaleSession)));
     assert_eq!(reported, [failed_result(1, Code::StaleSession)]);
     assert_eq!(rig.session.fenced(), Some(Code::StaleSession));
 
     let mut rig = Rig::open();
-    let skip = rig.send_and_answer(&[1], &[(1, Failed, Some(Code::Forged))]);
-    let reported = rig.step(Input::Answer(request(&skip), Failed, Some(Code::Fenced)));
+    let skip = rig.send_and_respond(&[1], &[(1, Failed, Some(Code::Forged))]);
+    let reported = rig.step(Input::Response(request(&skip), Failed, Some(Code::Fenced)));
     assert_eq!(reported, [unknown_result(1, Code::Fenced)], "its skip was not committed");
     assert_eq!(rig.session.fenced(), Some(Code::Fenced));
 }
@@ -824,7 +824,7 @@ fn the_session_after_a_fenced_one_has_the_whole_window_of_the_connection() {
     rig.step(Input::ConnectWith { messages: 2, bytes: 2 * BYTES as u64 });
     let first = rig.step(Input::Send(&[1]));
     rig.step(Input::Send(&[2]));
-    rig.step(Input::Answer(request(&first), Failed, Some(Code::Fenced)));
+    rig.step(Input::Response(request(&first), Failed, Some(Code::Fenced)));
     let mut fresh = Rig::new();
     fresh.session.inherit_connections(&rig.session);
     assert!(fresh.session.is_connected());
@@ -845,7 +845,7 @@ fn closing_waits_for_all_outcomes_and_then_closes_the_session_in_every_shard() {
     assert!(!rig.session.is_closed());
     assert_eq!(rig.step(stored(&close)), []);
     // A refusal has the same effect, because the shard forgets the session by itself later.
-    assert_eq!(rig.step(Input::Answer(request(&close_b), Failed, Some(Code::Fenced))), []);
+    assert_eq!(rig.step(Input::Response(request(&close_b), Failed, Some(Code::Fenced))), []);
     assert!(rig.session.is_closed());
     assert_eq!(rig.step(Input::Wait(RETRY_AFTER_UNKNOWN)), [], "once is enough");
 }
@@ -861,7 +861,7 @@ fn a_session_that_never_opened_or_was_fenced_is_closed_at_once() {
     let out = rig.step(Input::Send(&[1]));
     rig.step(Input::Close);
     assert!(!rig.session.is_closed());
-    let reported = rig.step(Input::Answer(request(&out), Failed, Some(Code::Fenced)));
+    let reported = rig.step(Input::Response(request(&out), Failed, Some(Code::Fenced)));
     assert_eq!(
         reported,
         [unknown_result(1, Code::Fenced)],

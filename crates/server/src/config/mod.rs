@@ -385,13 +385,13 @@ mod tests {
 
     /// Loads a configuration, in plain text unless `text` has its own `[listen]` section.
     fn load(text: &str) -> Result<NodeConfig, StartError> {
-        let asks = "[listen]\ninsecure_plaintext = true\n";
+        let plain = "[listen]\ninsecure_plaintext = true\n";
         if text.contains("[listen]") {
-            load_as_it_is(&text.replacen("[listen]\n", asks, 1))
+            load_as_it_is(&text.replacen("[listen]\n", plain, 1))
         } else if text.contains("[tls]") {
             load_as_it_is(text)
         } else {
-            load_as_it_is(&format!("{text}\n{asks}"))
+            load_as_it_is(&format!("{text}\n{plain}"))
         }
     }
 

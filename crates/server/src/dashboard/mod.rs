@@ -88,7 +88,7 @@ impl Dashboard {
     }
 
     /// `None`: the event loop does not run, or does not respond.
-    async fn ask<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> Request) -> Option<T> {
+    async fn request<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> Request) -> Option<T> {
         let (reply, response) = oneshot::channel();
         self.shared.send(request(reply))?;
         timeout(RESPONSE_TIME_MAX, response).await.ok()?.ok()
@@ -97,7 +97,8 @@ impl Dashboard {
     async fn overview(&self, search: &str) -> Option<Overview> {
         let mut waits = REPORT_WAITS_MS.into_iter();
         loop {
-            let overview = self.ask(|reply| Request::Overview(search.to_owned(), reply)).await??;
+            let overview =
+                self.request(|reply| Request::Overview(search.to_owned(), reply)).await??;
             match waits.next().filter(|_| !overview.is_complete) {
                 Some(ms) => sleep(Duration::from_millis(ms)).await,
                 None => return Some(overview),
@@ -140,7 +141,7 @@ impl Dashboard {
         for which in 0..Past::PARTS {
             while let Ok(Some(page)) = tokio::time::timeout_at(
                 until,
-                self.ask(|reply| Request::Events(past.query(which, overview.time_ms), reply)),
+                self.request(|reply| Request::Events(past.query(which, overview.time_ms), reply)),
             )
             .await
             {

@@ -573,12 +573,12 @@ mod tests {
         let mut bench = Bench::new();
         let spare = bench.directory.path().join("spare-0");
         let began = Stopwatch::start();
-        let mut told = 0;
-        while !spare.exists() || told < 2 {
-            assert!(began.elapsed() < PATIENCE, "no spare after {told} reports");
+        let mut reported = 0;
+        while !spare.exists() || reported < 2 {
+            assert!(began.elapsed() < PATIENCE, "no spare after {reported} reports");
             if let DiskEvent::Space { free_bytes } = bench.next_event() {
                 assert!(free_bytes > 0);
-                told += 1;
+                reported += 1;
             }
         }
     }

@@ -385,13 +385,13 @@ mod tests {
         // 100 ms.
         link.stream.free_bytes = 500_000;
         assert!(!link.write(NOW).unwrap());
-        let mut told = Vec::new();
+        let mut reported = Vec::new();
         for step in 1..=10 {
             link.stream.free_bytes = 10_000;
             assert!(!link.write(NOW + Duration::from_millis(100 * step)).unwrap());
-            told.extend(link.take_throughput());
+            reported.extend(link.take_throughput());
         }
-        assert_eq!(told, [100_000; 3]);
+        assert_eq!(reported, [100_000; 3]);
         link.stream.free_bytes = usize::MAX;
         assert!(link.write(NOW + Duration::from_millis(1_010)).unwrap());
         assert_eq!(link.take_throughput(), None, "too short a time to tell");

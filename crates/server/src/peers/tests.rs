@@ -187,7 +187,7 @@ fn until(places: &mut [&mut Place], what: &str, mut done: impl FnMut(&mut [&mut 
 fn beside<T: Send>(place: &mut Place, talk: impl FnOnce() -> T + Send) -> T {
     std::thread::scope(|scope| {
         let talk = scope.spawn(talk);
-        until(&mut [place], "the conversation", |_| talk.is_finished());
+        until(&mut [place], "the session", |_| talk.is_finished());
         talk.join().unwrap()
     })
 }

@@ -61,7 +61,7 @@ impl<'a> Case<'a> {
         for (id, key) in history.sent.keys().filter_map(|id| Some((id, same_key(history, id)?))) {
             same.entry(key).or_default().push(*id);
         }
-        let told = history.sent.iter().filter_map(|(id, sent)| match sent.outcome {
+        let reported = history.sent.iter().filter_map(|(id, sent)| match sent.outcome {
             PublishOutcome::Stored(Some(offset)) => Some(((id.shard, offset), *id)),
             _ => None,
         });
@@ -69,7 +69,7 @@ impl<'a> Case<'a> {
             .delivered
             .iter()
             .map(|delivered| ((delivered.shard, delivered.offset), delivered.id));
-        let places = told.chain(seen).collect();
+        let places = reported.chain(seen).collect();
         let mut case = Self { plan, history, delivered, same, places, redriven: BTreeSet::new() };
         let redriven = history.redrives.iter();
         case.redriven =

@@ -10,7 +10,7 @@ use crate::history::PublishOutcome;
 pub(super) fn check(case: &Case<'_>) -> Vec<String> {
     let mut contradictions = Vec::new();
     let mut places: BTreeMap<(ShardId, Offset), (MessageId, &str)> = BTreeMap::new();
-    let told = case.history.sent.iter().filter_map(|(id, sent)| match sent.outcome {
+    let reported = case.history.sent.iter().filter_map(|(id, sent)| match sent.outcome {
         PublishOutcome::Stored(Some(offset)) => Some((id.shard, offset, (*id, "reported"))),
         _ => None,
     });
@@ -19,7 +19,7 @@ pub(super) fn check(case: &Case<'_>) -> Vec<String> {
         .delivered
         .iter()
         .map(|delivered| (delivered.shard, delivered.offset, (delivered.id, "delivered")));
-    for (shard, offset, (id, how)) in told.chain(delivered) {
+    for (shard, offset, (id, how)) in reported.chain(delivered) {
         let (first, by) = *places.entry((shard, offset)).or_insert((id, how));
         // The producer of a second message with the same deduplication key is told the offset of
         // the first one.

@@ -172,7 +172,7 @@ impl ConsumerProcess {
             Frame::LeaseLost(lost) => session.on_lease_lost(&lost),
             Frame::Subscribed(subscribed) => session.on_subscribed(request, &subscribed),
             Frame::Settled(settled) => session.on_settled(now, request, &settled),
-            Frame::Answer(answer) => session.on_answer(now, request, &answer),
+            Frame::Response(response) => session.on_response(now, request, &response),
             _ => {}
         }
         // Another consumer created the group first, or the response to our own first request was

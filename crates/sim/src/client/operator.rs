@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use bytes::BytesMut;
 use swarmmq_protocol::{
-    admin::{AdminAnswer, AdminRequest, ShardRecovery},
+    admin::{AdminRequest, AdminResponse, ShardRecovery},
     dead_letter::{DeadLetterInfo, DeadLetterRequest},
     error::{Code, Outcome},
     frame::{self, Admin, Frame},
@@ -76,13 +76,13 @@ impl Operator {
     pub fn frame(&mut self, frame: &Frame, out: &mut BytesMut) {
         if let Frame::AdminReply(reply) = frame {
             match &reply.0 {
-                AdminAnswer::RecoveryPlan(plan) => self.recover(plan),
-                answer => {
-                    let answered = self.requests.pop_front();
+                AdminResponse::RecoveryPlan(plan) => self.recover(plan),
+                response => {
+                    let responded = self.requests.pop_front();
                     if let (
                         Some(AdminRequest::DeadLetters(listed)),
-                        AdminAnswer::DeadLetters(page),
-                    ) = (answered, answer)
+                        AdminResponse::DeadLetters(page),
+                    ) = (responded, response)
                     {
                         self.redrive(&listed, &page.letters);
                     }
@@ -90,11 +90,11 @@ impl Operator {
             }
             self.send_next(out);
         }
-        if let Frame::Answer(answer) = frame {
+        if let Frame::Response(response) = frame {
             // The copy differs from the one in the recovery plan. The steps after this one depend
             // on it, so a new plan is requested.
             let is_outdated = matches!(self.requests.front(), Some(AdminRequest::Recover { .. }));
-            if is_outdated && answer.code == Code::State.number() {
+            if is_outdated && response.code == Code::State.number() {
                 let plan =
                     |request: &AdminRequest| matches!(request, AdminRequest::RecoveryPlan { .. });
                 let at =
@@ -104,7 +104,8 @@ impl Operator {
             // A node that does not exist was removed before, and that response was lost. A node to
             // be drained may still be joining.
             let removes = matches!(self.requests.front(), Some(AdminRequest::NodeRemove { .. }));
-            if answer.outcome == Outcome::Ok || removes && answer.code == Code::NoSuchNode.number()
+            if response.outcome == Outcome::Ok
+                || removes && response.code == Code::NoSuchNode.number()
             {
                 self.requests.pop_front();
             }

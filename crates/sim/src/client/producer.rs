@@ -127,8 +127,8 @@ impl ProducerProcess {
             Frame::Resolved(resolved) if control => {
                 self.orders.insert((request & 0xffff) as usize, resolved.order);
             }
-            Frame::Answer(_) if control => self.resolve_at = Some(now + RESOLVE_PAUSE),
-            Frame::Answer(answer) => self.session.on_answer(now, request, &answer),
+            Frame::Response(_) if control => self.resolve_at = Some(now + RESOLVE_PAUSE),
+            Frame::Response(response) => self.session.on_response(now, request, &response),
             Frame::Published(published) => self.session.on_published(now, request, &published),
             _ => {}
         }

@@ -61,7 +61,7 @@ pub enum Fault {
     Drain,
     /// A node is lost for good, and the operator removes it from the cluster.
     Remove,
-    /// Each turn of a node takes long for a while: its effects come late, and its next turn starts
+    /// Each tick of a node takes long for a while: its effects come late, and its next tick starts
     /// only after them.
     SlowNode,
     /// The operator redrives dead letters. Their reader waits until all faults are repaired.

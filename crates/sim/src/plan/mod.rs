@@ -130,7 +130,7 @@ pub struct Plan {
     pub datagram_loss_permille: u64,
     /// Time and kind of all faults, in order.
     pub faults: Vec<(u64, Fault)>,
-    /// How long a turn of a slow node takes, and for how long it is slow, in nanoseconds. There are
+    /// How long a tick of a slow node takes, and for how long it is slow, in nanoseconds. There are
     /// no other faults then, and leadership is checked.
     pub slowness: Option<(u64, u64)>,
     /// Periods in which no producer sends: from, to.

@@ -80,7 +80,7 @@ pub const ALL: &[Scenario] = &[
         name: "two gateways and three nodes that hold the shards",
         plan: gateways_and_stores,
     },
-    Scenario { name: "a node whose turns take two seconds for half a minute", plan: one_slow },
+    Scenario { name: "a node whose ticks take two seconds for half a minute", plan: one_slow },
     Scenario { name: "a node that is a little slow for half a minute", plan: one_a_little_slow },
     Scenario { name: "voters restart and receive a second vote request", plan: voters_killed },
     Scenario {

@@ -352,7 +352,7 @@ impl Swarm {
         // Leases are sent in whole milliseconds.
         let same = |(at, _): &&(u64, u64)| (*at..=at + MILLISECOND).contains(&came_at);
         let slow =
-            self.hosts[host].slow_turns.iter().filter(same).map(|(_, sent_at)| *sent_at).min();
+            self.hosts[host].slow_ticks.iter().filter(same).map(|(_, sent_at)| *sent_at).min();
         let travelled = slow.is_some_and(|sent_at| self.at - sent_at >= lease);
         // While it waited for its application, its connection may have been closed for so long that
         // other consumers received the message.

@@ -366,14 +366,14 @@ impl Swarm {
         self.pause(host, time);
     }
 
-    /// Makes the turns of a node take longer. Usually slightly, as on busy machines; sometimes so
+    /// Makes the ticks of a node take longer. Usually slightly, as on busy machines; sometimes so
     /// much that others stop waiting for it.
     fn slow_down(&mut self, host: usize) {
         if let Some((by, time)) = self.plan.slowness {
             let host = self.leads_most();
             let until = self.at + time;
             self.note("slow", host as u64, by, time);
-            self.hosts[host].turn_delay = Slowness { until, by };
+            self.hosts[host].tick_delay = Slowness { until, by };
             self.after(LEAVES_WITHIN, Event::SlowLeader { host, until });
             return;
         }
@@ -381,7 +381,7 @@ impl Swarm {
         let by = self.chaos.between(5, longest) * MILLISECOND;
         let time = self.chaos.between(SECOND, 12 * SECOND);
         self.note("slow", host as u64, by, time);
-        self.hosts[host].turn_delay = Slowness { until: self.at + time, by };
+        self.hosts[host].tick_delay = Slowness { until: self.at + time, by };
     }
 
     fn leads_most(&self) -> usize {
@@ -415,8 +415,8 @@ impl Swarm {
             state.kill_at_write = false;
             state.flip_next = false;
             state.paused_until = 0;
-            state.turn_delay = Slowness::default();
-            self.turn_by(host, self.at);
+            state.tick_delay = Slowness::default();
+            self.tick_by(host, self.at);
             self.after(6 * SECOND, Event::Space { host, free: true });
         }
         self.repair_links();

@@ -28,13 +28,13 @@ use crate::{
 /// Free bytes below which a node refuses publishes.
 pub(super) const RESERVE_BYTES: u64 = 1 << 20;
 
-/// How long turns with late deliveries are remembered, in virtual time: longer than any lease.
-const SLOW_TURN_KEPT: u64 = 60 * SECOND;
+/// How long ticks with late deliveries are remembered, in virtual time: longer than any lease.
+const SLOW_TICK_KEPT: u64 = 60 * SECOND;
 
-/// How often a node that is paused within a turn checks whether it may resume.
+/// How often a node that is paused within a tick checks whether it may resume.
 const PAUSED_CHECK: u64 = 100 * MILLISECOND;
 
-/// An input that waits for the node's next turn.
+/// An input that waits for the node's next tick.
 #[derive(Debug)]
 pub(super) enum Arrival {
     Connected {
@@ -56,11 +56,11 @@ pub(super) enum Arrival {
     },
 }
 
-/// Effects of one turn, until they take place.
+/// Effects of one tick, until they take place.
 #[derive(Debug)]
 pub(super) struct Decided {
     effects: Effects,
-    /// When the turn was.
+    /// When the tick was.
     at: u64,
     /// When the oldest delivery in it was sent.
     since: u64,
@@ -81,9 +81,9 @@ pub(super) struct Host {
     pub(super) draining: bool,
     /// The process is paused until then, without noticing.
     pub(super) paused_until: u64,
-    /// How long its turns take.
-    pub(super) turn_delay: Slowness,
-    /// End of its latest turn, whose effects have not taken place yet.
+    /// How long its ticks take.
+    pub(super) tick_delay: Slowness,
+    /// End of its latest tick, whose effects have not taken place yet.
     pub(super) busy_until: Option<u64>,
     /// Syncs are slow until then.
     pub(super) slow_until: u64,
@@ -103,19 +103,19 @@ pub(super) struct Host {
     pub(super) is_damaged: bool,
     /// Free space for the log.
     pub(super) free_bytes: u64,
-    /// Boxed, because a node is large, and it is taken out and put back for each turn.
+    /// Boxed, because a node is large, and it is taken out and put back for each tick.
     pub(super) node: Option<Box<Node>>,
     /// Hosts that its node wants links with.
     pub(super) wanted: BTreeSet<usize>,
-    /// For each shard as of the latest turn: the term in which it leads the shard, the last applied
+    /// For each shard as of the latest tick: the term in which it leads the shard, the last applied
     /// entry, and the shard's replicas.
     pub(super) serving: Vec<(Option<Term>, u64, u64)>,
     /// Shards and terms in which its process was killed after it had voted.
     pub(super) killed_after_vote: BTreeSet<(usize, Term)>,
     pub(super) rng: Rng,
     pub(super) inbox: Vec<Arrival>,
-    /// Turns that contained late deliveries, and when those were sent.
-    pub(super) slow_turns: VecDeque<(u64, u64)>,
+    /// Ticks that contained late deliveries, and when those were sent.
+    pub(super) slow_ticks: VecDeque<(u64, u64)>,
 }
 
 impl Host {
@@ -163,7 +163,7 @@ impl Host {
             gone: false,
             draining: false,
             paused_until: 0,
-            turn_delay: Slowness::default(),
+            tick_delay: Slowness::default(),
             busy_until: None,
             slow_until: 0,
             stalled_until: 0,
@@ -180,11 +180,11 @@ impl Host {
             killed_after_vote: BTreeSet::new(),
             rng: Rng::new(plan.seed ^ (index as u64) << 32, Stream::Disk),
             inbox: Vec::new(),
-            slow_turns: VecDeque::new(),
+            slow_ticks: VecDeque::new(),
         }
     }
 
-    /// Earliest time of its next turn. While effects of the latest turn are pending, that is just
+    /// Earliest time of its next tick. While effects of the latest tick are pending, that is just
     /// after them.
     fn free_at(&self) -> u64 {
         self.paused_until.max(self.busy_until.map_or(0, |until| until + 1))
@@ -215,26 +215,26 @@ impl Swarm {
         if self.hosts[host].node.is_some() {
             self.hosts[host].inbox.push(arrival);
             let pause = self.scheduling.between(5_000, 100_000);
-            self.turn_by(host, self.at + pause);
+            self.tick_by(host, self.at + pause);
         }
     }
 
-    pub(super) fn turn_by(&mut self, host: usize, at: u64) {
-        self.queue.plan_turn(host, at.max(self.hosts[host].free_at()));
+    pub(super) fn tick_by(&mut self, host: usize, at: u64) {
+        self.queue.plan_tick(host, at.max(self.hosts[host].free_at()));
     }
 
-    /// Runs one turn of a node: it handles all waiting inputs, then returns its effects.
-    pub(super) fn turn(&mut self, host: usize) {
+    /// Runs one tick of a node: it handles all waiting inputs, then returns its effects.
+    pub(super) fn tick(&mut self, host: usize) {
         let state = &mut self.hosts[host];
         if state.free_at() > self.at {
             let until = state.free_at();
-            self.turn_by(host, until);
+            self.tick_by(host, until);
             return;
         }
         let Some(mut node) = state.node.take() else { return };
         let now = state.clock.now(self.at);
         let mut arrivals = std::mem::take(&mut state.inbox);
-        self.note("turn", host as u64, arrivals.len() as u64, now.wall.0);
+        self.note("tick", host as u64, arrivals.len() as u64, now.wall.0);
         if arrivals.is_empty() {
             node.handle(now, Input::Woken);
         }
@@ -250,9 +250,9 @@ impl Swarm {
             self.pass_input(&mut node, now, arrival);
         }
         if since + MILLISECOND < self.at {
-            let turns = &mut self.hosts[host].slow_turns;
-            turns.push_back((self.at, since));
-            turns.retain(|(at, _)| at + SLOW_TURN_KEPT > self.at);
+            let ticks = &mut self.hosts[host].slow_ticks;
+            ticks.push_back((self.at, since));
+            ticks.retain(|(at, _)| at + SLOW_TICK_KEPT > self.at);
         }
         let mut effects = Effects::default();
         node.flush(now, &mut effects);
@@ -266,14 +266,14 @@ impl Swarm {
         let state = &mut self.hosts[host];
         state.is_damaged = state.is_damaged && lacks_something(&node);
         state.node = Some(node);
-        // Nothing arrives during a turn: the inbox keeps its allocation.
+        // Nothing arrives during a tick: the inbox keeps its allocation.
         state.inbox = arrivals;
         if declares_dead {
             self.check_invariants();
         }
         let state = &mut self.hosts[host];
         let decided = Decided { effects, at: self.at, since, wake };
-        let takes = state.turn_delay.at(self.at);
+        let takes = state.tick_delay.at(self.at);
         if takes == 0 {
             self.apply_effects(host, decided);
             return;
@@ -281,12 +281,12 @@ impl Swarm {
         let until = self.at + takes;
         state.busy_until = Some(until);
         let boot = state.boot;
-        self.push(until, Event::TurnEnds { host, boot, decided: Box::new(decided) });
+        self.push(until, Event::TickEnds { host, boot, decided: Box::new(decided) });
     }
 
-    /// Ends a turn that took long, unless its process died before. The effects of a paused process
+    /// Ends a tick that took long, unless its process died before. The effects of a paused process
     /// are postponed.
-    pub(super) fn turn_ends(&mut self, host: usize, boot: u64, decided: Box<Decided>) {
+    pub(super) fn tick_ends(&mut self, host: usize, boot: u64, decided: Box<Decided>) {
         let state = &mut self.hosts[host];
         if state.boot != boot || !state.is_up() {
             return;
@@ -295,13 +295,13 @@ impl Swarm {
             // Checked repeatedly, because the pause may be ended early.
             let until = state.paused_until.min(self.at + PAUSED_CHECK);
             state.busy_until = Some(until);
-            self.push(until, Event::TurnEnds { host, boot, decided });
+            self.push(until, Event::TickEnds { host, boot, decided });
             return;
         }
         state.busy_until = None;
         self.apply_effects(host, *decided);
         if !self.hosts[host].inbox.is_empty() {
-            self.turn_by(host, self.at);
+            self.tick_by(host, self.at);
         }
     }
 
@@ -309,7 +309,7 @@ impl Swarm {
         let (drained, wake) = (decided.effects.drained, decided.wake);
         self.carry_out(host, decided);
         if let Some(wake) = wake {
-            self.turn_by(host, wake.max(self.at + 10_000));
+            self.tick_by(host, wake.max(self.at + 10_000));
         }
         if drained {
             self.drained(host);
@@ -476,19 +476,19 @@ mod tests {
     use super::*;
     use crate::swarm::Phase;
 
-    const TURN: u64 = 100 * MILLISECOND;
+    const TICK: u64 = 100 * MILLISECOND;
 
-    /// Two nodes; the turns of the first take long. There are no other events.
+    /// Two nodes; the ticks of the first take long. There are no other events.
     fn slow() -> Swarm {
         let mut swarm = Swarm::new(Plan::new(12, Bugs::NONE).with_hosts(2), false);
         swarm.queue.clear();
         swarm.start(0);
         swarm.start(1);
-        swarm.hosts[0].turn_delay = Slowness { until: u64::MAX, by: TURN };
+        swarm.hosts[0].tick_delay = Slowness { until: u64::MAX, by: TICK };
         swarm
     }
 
-    /// Runs the next event. Returns whether a turn of the first node began, and whether one ended.
+    /// Runs the next event. Returns whether a tick of the first node began, and whether one ended.
     fn step(swarm: &mut Swarm) -> (bool, bool) {
         let before = swarm.hosts[0].busy_until;
         let (at, event) = swarm.queue.pop().expect("two nodes always have something to do");
@@ -499,22 +499,22 @@ mod tests {
     }
 
     #[test]
-    fn effects_of_a_slow_node_take_place_at_the_end_of_its_turn_and_before_the_next_one() {
+    fn effects_of_a_slow_node_take_place_at_the_end_of_its_tick_and_before_the_next_one() {
         let mut swarm = slow();
-        let (mut began_at, mut turns, mut writes) = (0, 0, 0);
-        while turns < 50 {
+        let (mut began_at, mut ticks, mut writes) = (0, 0, 0);
+        while ticks < 50 {
             let (wrote, waiting) = (swarm.hosts[0].disk.is_writing(), swarm.hosts[0].inbox.len());
             let (began, ended) = step(&mut swarm);
             if !wrote && swarm.hosts[0].disk.is_writing() {
-                assert!(ended, "a write before the end of the turn");
+                assert!(ended, "a write before the end of the tick");
                 writes += 1;
             }
-            assert!(began || swarm.hosts[0].inbox.len() >= waiting, "another turn within one");
+            assert!(began || swarm.hosts[0].inbox.len() >= waiting, "another tick within one");
             if began {
                 began_at = swarm.at;
-                turns += 1;
+                ticks += 1;
             }
-            assert!(!ended || swarm.at == began_at + TURN);
+            assert!(!ended || swarm.at == began_at + TICK);
         }
         assert!(writes > 0);
     }
@@ -522,7 +522,7 @@ mod tests {
     /// The node stayed paused for the full time although all faults were repaired, and its shards
     /// had no leader (`--standard` 9001581).
     #[test]
-    fn a_slow_node_that_was_paused_within_a_turn_resumes_after_the_repair() {
+    fn a_slow_node_that_was_paused_within_a_tick_resumes_after_the_repair() {
         let mut swarm = slow();
         while !step(&mut swarm).0 {}
         swarm.pause(0, 30 * SECOND);
@@ -538,11 +538,11 @@ mod tests {
     }
 
     #[test]
-    fn the_effects_of_an_interrupted_turn_never_take_place() {
+    fn the_effects_of_an_interrupted_tick_never_take_place() {
         let mut swarm = slow();
         while !step(&mut swarm).0 {}
         let boot = swarm.hosts[0].boot;
-        assert!(!swarm.hosts[0].disk.is_writing(), "its first turn");
+        assert!(!swarm.hosts[0].disk.is_writing(), "its first tick");
         swarm.kill_for(0, SECOND);
         while swarm.hosts[0].boot == boot {
             step(&mut swarm);
@@ -553,7 +553,7 @@ mod tests {
     #[test]
     fn a_slow_node_that_keeps_leadership_is_a_violation() {
         let mut swarm = slow();
-        swarm.hosts[0].turn_delay = Slowness::default();
+        swarm.hosts[0].tick_delay = Slowness::default();
         while (0..=swarm.plan.shards as usize).any(|shard| swarm.leader_of(shard) != Some(0)) {
             step(&mut swarm);
         }

@@ -440,7 +440,7 @@ mod tests {
         while !done(swarm) {
             let (at, event) = swarm.queue.pop().expect("something is still to happen");
             swarm.at = at;
-            if !matches!(event, Event::Turn { .. } | Event::Synced { .. } | Event::Start { .. }) {
+            if !matches!(event, Event::Tick { .. } | Event::Synced { .. } | Event::Start { .. }) {
                 swarm.handle_event(event);
             }
         }

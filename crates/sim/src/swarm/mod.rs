@@ -70,11 +70,11 @@ const STEPS_MAX: u64 = 5_000_000;
 #[derive(Debug)]
 enum Event {
     /// A node processes what has arrived.
-    Turn {
+    Tick {
         host: usize,
     },
     /// The effects of a slow node's decisions take place.
-    TurnEnds {
+    TickEnds {
         host: usize,
         boot: u64,
         decided: Box<Decided>,
@@ -387,8 +387,8 @@ impl Swarm {
 
     fn handle_event(&mut self, event: Event) {
         match event {
-            Event::Turn { host } => self.turn(host),
-            Event::TurnEnds { host, boot, decided } => self.turn_ends(host, boot, decided),
+            Event::Tick { host } => self.tick(host),
+            Event::TickEnds { host, boot, decided } => self.tick_ends(host, boot, decided),
             Event::SlowLeader { host, until } => self.check_slow_leader(host, until),
             Event::Synced { host, boot } => self.synced(host, boot),
             Event::ReadBack { host, boot, ticket, result } => {

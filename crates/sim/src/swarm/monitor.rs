@@ -102,7 +102,7 @@ pub(super) struct InvariantMonitor {
 }
 
 impl Swarm {
-    /// Whether a node considers another dead since its latest turn.
+    /// Whether a node considers another dead since its latest tick.
     pub(super) fn declares_dead(&mut self, host: usize, node: &Node) -> bool {
         let is_dead = |other: &usize| node.overlay().verdict(node_id(*other)) == Verdict::Dead;
         let others = (0..self.hosts.len()).filter(|other| *other != host);
@@ -215,7 +215,7 @@ impl Swarm {
             self.monitor.changes.happened(at, Place::Host(host));
         }
         // A slow node may receive everything late.
-        let is_slow = state.turn_delay.at(at) > 0 || state.busy_until.is_some();
+        let is_slow = state.tick_delay.at(at) > 0 || state.busy_until.is_some();
         let is_awake = state.paused_until <= at && !is_slow;
         if times.awake.is_some() != is_awake {
             times.awake = is_awake.then_some(at);

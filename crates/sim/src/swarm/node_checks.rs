@@ -1,4 +1,4 @@
-//! Checkers that examine nodes during a run, after each of their turns.
+//! Checkers that examine nodes during a run, after each of their ticks.
 //!
 //! * `leaders`: one host serves a shard in a term.
 //! * `replicas`: applied entries stay applied, replicas with the same index have the same state,
@@ -42,7 +42,7 @@ const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(60);
 const LAG_MAX: u64 = 50;
 
 impl Swarm {
-    /// Checks a node after its turn: the shards that it reports as changed.
+    /// Checks a node after its tick: the shards that it reports as changed.
     pub(super) fn check_node(&mut self, host: usize, node: &Node, touched: &[usize]) {
         let progress =
             |shard: &Shard| (shard.is_serving().then(|| shard.term()), shard.state().applied);

@@ -101,7 +101,7 @@ impl Swarm {
         let of_it = self.connections.iter().filter(|(_, connection)| connection.host == host);
         let open: Vec<u64> = of_it.map(|(number, _)| *number).collect();
         open.into_iter().for_each(|connection| self.close_by_node(connection));
-        self.queue.cancel_turn(host);
+        self.queue.cancel_tick(host);
         self.reset_links(host);
     }
 
@@ -171,14 +171,14 @@ impl Swarm {
                 self.history.boots += 1;
                 self.forget_connections();
                 self.arrive(host, Arrival::Input(Input::DiskSpace { free_bytes }));
-                self.turn_by(host, self.at);
+                self.tick_by(host, self.at);
                 self.connect_all(host);
             }
             Err(RestoreError::Corrupt { .. }) if flip.is_some() => {
                 self.note("log refused", host as u64, 0, 0);
                 self.refused_logs += 1;
                 // The operator restores the undamaged copy of the log.
-                flip.into_iter().for_each(|flip| self.hosts[host].disk.turn(flip));
+                flip.into_iter().for_each(|flip| self.hosts[host].disk.toggle(flip));
                 self.after(100 * MILLISECOND, Event::Start { host });
             }
             Err(error) => {

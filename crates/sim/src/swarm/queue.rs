@@ -1,8 +1,8 @@
 //! The event queue, ordered by time. Events with the same time happen in the order in which they
 //! were added.
 //!
-//! The heap holds only times and positions; the events themselves do not move. Turns of hosts are
-//! stored separately. Each host has at most one scheduled turn, and nearly every packet moves it
+//! The heap holds only times and positions; the events themselves do not move. Ticks of hosts are
+//! stored separately. Each host has at most one scheduled tick, and nearly every packet moves it
 //! forward, which would add an event to a heap.
 
 use std::{cmp::Reverse, collections::BinaryHeap};
@@ -17,9 +17,9 @@ pub(super) struct Queue {
     events: Vec<Option<Event>>,
     free: Vec<usize>,
     next: u64,
-    /// Time and number of the scheduled turn of each host, and the first of them with its host.
-    turns: Vec<Option<(u64, u64)>>,
-    first_turn: Option<((u64, u64), usize)>,
+    /// Time and number of the scheduled tick of each host, and the first of them with its host.
+    ticks: Vec<Option<(u64, u64)>>,
+    first_tick: Option<((u64, u64), usize)>,
 }
 
 impl Queue {
@@ -33,38 +33,38 @@ impl Queue {
         self.order.push(Reverse((at, self.next, place)));
     }
 
-    /// Schedules a turn of a host at `at`, unless it has an earlier one.
-    pub(super) fn plan_turn(&mut self, host: usize, at: u64) {
-        if self.turns.len() <= host {
-            self.turns.resize(host + 1, None);
+    /// Schedules a tick of a host at `at`, unless it has an earlier one.
+    pub(super) fn plan_tick(&mut self, host: usize, at: u64) {
+        if self.ticks.len() <= host {
+            self.ticks.resize(host + 1, None);
         }
-        if self.turns[host].is_none_or(|(planned, _)| planned > at) {
+        if self.ticks[host].is_none_or(|(planned, _)| planned > at) {
             self.next += 1;
-            self.turns[host] = Some((at, self.next));
-            self.find_first_turn();
+            self.ticks[host] = Some((at, self.next));
+            self.find_first_tick();
         }
     }
 
-    /// Cancels the scheduled turn of a host.
-    pub(super) fn cancel_turn(&mut self, host: usize) {
-        if let Some(turn) = self.turns.get_mut(host) {
-            *turn = None;
-            self.find_first_turn();
+    /// Cancels the scheduled tick of a host.
+    pub(super) fn cancel_tick(&mut self, host: usize) {
+        if let Some(tick) = self.ticks.get_mut(host) {
+            *tick = None;
+            self.find_first_tick();
         }
     }
 
-    fn find_first_turn(&mut self) {
-        let turns = self.turns.iter().enumerate();
-        self.first_turn = turns.filter_map(|(host, turn)| turn.map(|turn| (turn, host))).min();
+    fn find_first_tick(&mut self) {
+        let ticks = self.ticks.iter().enumerate();
+        self.first_tick = ticks.filter_map(|(host, tick)| tick.map(|tick| (tick, host))).min();
     }
 
     /// Removes the next event and returns it with its time.
     pub(super) fn pop(&mut self) -> Option<(u64, Event)> {
-        if let Some((turn, host)) = self.first_turn
-            && self.order.peek().is_none_or(|Reverse((at, number, _))| turn < (*at, *number))
+        if let Some((tick, host)) = self.first_tick
+            && self.order.peek().is_none_or(|Reverse((at, number, _))| tick < (*at, *number))
         {
-            self.cancel_turn(host);
-            return Some((turn.0, Event::Turn { host }));
+            self.cancel_tick(host);
+            return Some((tick.0, Event::Tick { host }));
         }
         let Reverse((at, _, place)) = self.order.pop()?;
         self.free.push(place);
@@ -99,16 +99,16 @@ mod tests {
     }
 
     #[test]
-    fn a_host_has_one_turn_at_its_earliest_scheduled_time() {
+    fn a_host_has_one_tick_at_its_earliest_scheduled_time() {
         let mut queue = Queue::default();
         queue.push(5, Event::CheckPhase);
         for (host, at) in [(0, 9), (2, 5), (0, 4), (0, 7), (1, 1)] {
-            queue.plan_turn(host, at);
+            queue.plan_tick(host, at);
         }
-        queue.cancel_turn(1);
+        queue.cancel_tick(1);
         let mut order = Vec::new();
         while let Some((at, event)) = queue.pop() {
-            order.push((at, if let Event::Turn { host } = event { Some(host) } else { None }));
+            order.push((at, if let Event::Tick { host } = event { Some(host) } else { None }));
         }
         assert_eq!(order, [(4, Some(0)), (5, None), (5, Some(2))]);
     }

@@ -56,7 +56,7 @@ pub(super) struct Round<'a> {
 
 impl Round<'_> {
     /// Gives a group one turn.
-    pub(super) fn turn(
+    pub(super) fn serve(
         &self,
         key: &(Address, GroupName),
         run: &mut Run,
@@ -92,9 +92,9 @@ impl Round<'_> {
         let Some(queue) = self.state.queues.get(&key.0) else { return Looked::Nothing };
         let Some(group) = queue.groups.get(&key.1) else { return Looked::Nothing };
         let mut deliverer = Deliverer { round: self, queue, group, name: &key.1, sent_bytes: 0 };
-        let looked = deliverer.run(run, credits, out, needs);
-        run.looked_to = (looked == Looked::All).then_some(self.state.next_offset);
-        looked
+        let inspected = deliverer.run(run, credits, out, needs);
+        run.looked_to = (inspected == Looked::All).then_some(self.state.next_offset);
+        inspected
     }
 
     fn show(

@@ -769,11 +769,11 @@ impl Delivery {
         // Groups that can send more get further turns, without checking the other groups again.
         let mut again: VecDeque<(Address, GroupName)> = VecDeque::new();
         let mut serve = |key: &(Address, GroupName), run: &mut Run| {
-            let looked = round.turn(key, run, credits, out, needs);
-            if looked != Looked::Nothing && credits.has_full_window() {
+            let inspected = round.serve(key, run, credits, out, needs);
+            if inspected != Looked::Nothing && credits.has_full_window() {
                 *served = Some(key.clone());
             }
-            looked == Looked::TurnOver
+            inspected == Looked::TurnOver
         };
         let mut first = |(key, run): (&(Address, GroupName), &mut Run)| {
             if serve(key, run) {

@@ -165,7 +165,7 @@ impl MissingPayloads {
     ///
     /// * `is_any`: it brought a payload.
     /// * `others`: number of other replicas.
-    pub(super) fn answered(&mut self, now: Instant, is_any: bool, others: usize) {
+    pub(super) fn responded(&mut self, now: Instant, is_any: bool, others: usize) {
         self.requeue();
         if is_any {
             self.in_vain = 0;

@@ -257,7 +257,7 @@ impl Shard {
             }
         }
         let others = self.others().len();
-        self.repair.missing.answered(now.monotonic, is_any, others);
+        self.repair.missing.responded(now.monotonic, is_any, others);
     }
 
     /// Marks the payload of a message as missing. Other replicas are asked for it, then the disk is
