@@ -29,24 +29,15 @@ pub struct JoinToken {
 
 /// Reason why a text is not a valid join token. It never contains a part of the text. Nothing
 /// changed, and no node was contacted. Blame: the person who copied the token.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// The text does not have the form of a join token.
+    #[error("this is no join token: one begins with swarmmq-join-1.")]
     Form,
     /// The form is right, but the check digits do not match.
+    #[error("the join token is mistyped or cut short: its check digits do not match")]
     Check,
 }
-
-impl fmt::Display for TokenError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Form => "this is no join token: one begins with swarmmq-join-1.",
-            Self::Check => "the join token is mistyped or cut short: its check digits do not match",
-        })
-    }
-}
-
-impl std::error::Error for TokenError {}
 
 impl JoinToken {
     /// Token for this cluster. `secret`: 32 new random bytes.

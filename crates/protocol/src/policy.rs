@@ -182,26 +182,15 @@ impl Default for HistorySettings {
 }
 
 /// Reason why a setting is not valid. Nothing changed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SettingError {
     /// There is no setting with this name.
+    #[error("no setting `{0}`; there are {names}", names = Setting::NAMES.join(", "))]
     Name(String),
     /// The value is not allowed. Contains a description of the allowed values.
+    #[error("the value must be {0}")]
     Value(&'static str),
 }
-
-impl fmt::Display for SettingError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Name(name) => {
-                write!(f, "no setting `{name}`; there are {}", Setting::NAMES.join(", "))
-            }
-            Self::Value(fits) => write!(f, "the value must be {fits}"),
-        }
-    }
-}
-
-impl std::error::Error for SettingError {}
 
 const POLICIES: &str = "static-hash, round-robin, least-cost or p2c-ewma";
 const LEASES: &str = "a time between 100ms and 30d, such as 12h";

@@ -13,7 +13,6 @@
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
-    fmt,
     path::Path,
 };
 
@@ -317,56 +316,40 @@ pub(crate) fn retired_from(
 }
 
 /// Reason why a keyring cannot be changed. Nothing changed. Blame: caller, or the files.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
     /// There is no payload key with this number.
+    #[error("there is no payload key {}", .0.0)]
     NoSuchKey(KeyId),
     /// The key encrypts new messages. Another one must replace it first.
+    #[error("payload key {} encrypts new messages", .0.0)]
     InUse(KeyId),
     /// The key will become active at this time.
+    #[error("payload key {} is not active yet", .0.0)]
     Pending(KeyId, WallTime),
     /// An earlier rotation takes effect at the same time or later.
+    #[error("payload key {} becomes active at that time or later", .0.0)]
     AnotherPending(KeyId),
     /// All numbers up to 2^32 - 1 are used.
+    #[error("all key numbers are used")]
     NumbersExhausted,
     /// The keys belong to another cluster.
+    #[error("the keys belong to another cluster")]
     AnotherCluster,
     /// This keyring has a different key with the same number. Two keyrings were rotated
     /// independently.
+    #[error("this keyring has a different payload key {}: two keyrings were rotated independently", .0.0)]
     Conflict(KeyId),
     /// The result would not be a valid keyring.
+    #[error("{0}")]
     Keyring(KeyringError),
     /// The file with the keys to import is not valid.
+    #[error("{0}")]
     Export(KeyringError),
     /// The file with the keys to import cannot be read.
+    #[error("{0}")]
     File(LoadError),
 }
-
-impl fmt::Display for ChangeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NoSuchKey(id) => write!(f, "there is no payload key {}", id.0),
-            Self::InUse(id) => write!(f, "payload key {} encrypts new messages", id.0),
-            Self::Pending(id, _) => write!(f, "payload key {} is not active yet", id.0),
-            Self::AnotherPending(id) => {
-                write!(f, "payload key {} becomes active at that time or later", id.0)
-            }
-            Self::NumbersExhausted => write!(f, "all key numbers are used"),
-            Self::AnotherCluster => write!(f, "the keys belong to another cluster"),
-            Self::Conflict(id) => {
-                write!(
-                    f,
-                    "this keyring has a different payload key {}: two keyrings were rotated independently",
-                    id.0
-                )
-            }
-            Self::Keyring(error) | Self::Export(error) => error.fmt(f),
-            Self::File(error) => error.fmt(f),
-        }
-    }
-}
-
-impl std::error::Error for ChangeError {}
 
 #[cfg(test)]
 mod tests {

@@ -63,38 +63,21 @@ impl NodeKey {
 }
 
 /// Reason why a step of a key change is not possible. Nothing changed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StepError {
     /// The file does not have this key.
+    #[error("there is no {}", .0.field())]
     Missing(NodeKey),
     /// Two keys are already accepted, because the previous change is not complete.
+    #[error("the previous change of {} is not complete: two keys are accepted", .0.field())]
     NotComplete(NodeKey),
     /// Only one key is accepted, so there is no key to promote or to retire.
+    #[error("only one {} is accepted", .0.field())]
     NotStarted(NodeKey),
     /// The new key is zero or already in use. The random number generator is broken.
+    #[error("the random number generator returned zeros or an old key")]
     BadRandomness,
 }
-
-impl fmt::Display for StepError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Missing(key) => write!(f, "there is no {}", key.field()),
-            Self::NotComplete(key) => {
-                write!(
-                    f,
-                    "the previous change of {} is not complete: two keys are accepted",
-                    key.field()
-                )
-            }
-            Self::NotStarted(key) => write!(f, "only one {} is accepted", key.field()),
-            Self::BadRandomness => {
-                f.write_str("the random number generator returned zeros or an old key")
-            }
-        }
-    }
-}
-
-impl std::error::Error for StepError {}
 
 #[derive(Clone)]
 struct Dual {

@@ -197,9 +197,10 @@ impl Plaintext<'_> {
 }
 
 /// Reason why the content of a message is not allowed. Blame: the sender.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ContentError {
     /// Body and headers together are too large.
+    #[error("body and headers take {bytes} bytes where at most {max} are allowed")]
     TooLarge {
         /// Actual size, in bytes.
         bytes: usize,
@@ -207,6 +208,7 @@ pub enum ContentError {
         max: usize,
     },
     /// The key is too long.
+    #[error("the key has {bytes} bytes where at most {max} are allowed")]
     KeyTooLong {
         /// Actual length, in bytes.
         bytes: usize,
@@ -214,6 +216,7 @@ pub enum ContentError {
         max: usize,
     },
     /// The deduplication key is empty or too long.
+    #[error("the deduplication key has {bytes} bytes where 1 to {max} are allowed")]
     DedupKey {
         /// Actual length, in bytes.
         bytes: usize,
@@ -221,6 +224,7 @@ pub enum ContentError {
         max: usize,
     },
     /// The message has too many headers.
+    #[error("{count} headers where at most {max} are allowed")]
     TooManyHeaders {
         /// Actual number of headers.
         count: usize,
@@ -228,6 +232,7 @@ pub enum ContentError {
         max: usize,
     },
     /// Names and values of all headers together are too large.
+    #[error("the headers take {bytes} bytes where at most {max} are allowed")]
     HeadersTooLarge {
         /// Actual size, in bytes.
         bytes: usize,
@@ -235,42 +240,16 @@ pub enum ContentError {
         max: usize,
     },
     /// A header has an empty name.
+    #[error("a header has an empty name")]
     EmptyHeaderName,
     /// A header has the same name as an earlier one. Names are encrypted too, so the error does not
     /// quote them.
+    #[error("header {} has the name of an earlier one", .index + 1)]
     RepeatedHeader {
         /// Index of the header, from 0.
         index: usize,
     },
 }
-
-impl fmt::Display for ContentError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::TooLarge { bytes, max } => {
-                write!(f, "body and headers take {bytes} bytes where at most {max} are allowed")
-            }
-            Self::KeyTooLong { bytes, max } => {
-                write!(f, "the key has {bytes} bytes where at most {max} are allowed")
-            }
-            Self::DedupKey { bytes, max } => {
-                write!(f, "the deduplication key has {bytes} bytes where 1 to {max} are allowed")
-            }
-            Self::TooManyHeaders { count, max } => {
-                write!(f, "{count} headers where at most {max} are allowed")
-            }
-            Self::HeadersTooLarge { bytes, max } => {
-                write!(f, "the headers take {bytes} bytes where at most {max} are allowed")
-            }
-            Self::EmptyHeaderName => write!(f, "a header has an empty name"),
-            Self::RepeatedHeader { index } => {
-                write!(f, "header {} has the name of an earlier one", index + 1)
-            }
-        }
-    }
-}
-
-impl std::error::Error for ContentError {}
 
 impl From<ContentError> for DecodeError {
     fn from(error: ContentError) -> Self {

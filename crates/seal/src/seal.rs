@@ -359,12 +359,14 @@ impl fmt::Debug for Opener {
 }
 
 /// Reason why a draft was not encrypted. Its sequence is still unused. Blame: caller.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SealError {
     /// Key, headers or body are not allowed.
+    #[error("{0}")]
     Content(ContentError),
     /// The sequence is zero, or not higher than the last one for this shard. Encrypting would use a
     /// nonce twice.
+    #[error("sequence {} of shard {} must be higher than {}, the last one used", .sequence.0, .shard.0, .last.0)]
     SequenceSpent {
         /// Shard of the draft.
         shard: ShardId,
@@ -374,37 +376,16 @@ pub enum SealError {
         last: Sequence,
     },
     /// The session has used more shards than any cluster has. Blame: the node that named the shard.
+    #[error("a session can encrypt for at most {max} shards")]
     TooManyShards {
         /// Most allowed shards.
         max: usize,
     },
     /// The session has encrypted [`SESSION_MESSAGES_MAX`] messages or used 2^32 keys. Open a new
     /// session with a new salt.
+    #[error("the session has reached its message limit; open a new one")]
     Exhausted,
 }
-
-impl fmt::Display for SealError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Content(error) => error.fmt(f),
-            Self::SequenceSpent { shard, sequence, last } => {
-                write!(
-                    f,
-                    "sequence {} of shard {} must be higher than {}, the last one used",
-                    sequence.0, shard.0, last.0
-                )
-            }
-            Self::TooManyShards { max } => {
-                write!(f, "a session can encrypt for at most {max} shards")
-            }
-            Self::Exhausted => {
-                write!(f, "the session has reached its message limit; open a new one")
-            }
-        }
-    }
-}
-
-impl std::error::Error for SealError {}
 
 impl From<ContentError> for SealError {
     fn from(error: ContentError) -> Self {
@@ -413,49 +394,24 @@ impl From<ContentError> for SealError {
 }
 
 /// Reason why a message could not be decrypted. No plaintext was released.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
     /// The tag does not match: wrong key, or altered header or ciphertext. Blame: sender, node or
     /// network.
+    #[error("the message was altered, or encrypted with a different key of the same number")]
     Forged,
     /// The keyring has no payload key with this number. Retrying helps only after a keyring update.
     /// Blame: configuration.
+    #[error("encrypted with payload key {}, which the keyring does not have", .0.0)]
     UnknownKey(KeyId),
     /// The bytes are not a sealed message (blame: node or network), or the authentic plaintext is
     /// invalid (blame: sender).
-    Malformed(DecodeError),
+    #[error("malformed message: {0}")]
+    Malformed(#[source] DecodeError),
     /// The message is authentic but belongs to another address or shard. Blame: the node, which may
     /// be hostile.
+    #[error("the node delivered a message of another address or shard")]
     Misplaced,
-}
-
-impl fmt::Display for OpenError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Forged => {
-                write!(
-                    f,
-                    "the message was altered, or encrypted with a different key of the same number"
-                )
-            }
-            Self::UnknownKey(id) => {
-                write!(f, "encrypted with payload key {}, which the keyring does not have", id.0)
-            }
-            Self::Malformed(error) => write!(f, "malformed message: {error}"),
-            Self::Misplaced => {
-                write!(f, "the node delivered a message of another address or shard")
-            }
-        }
-    }
-}
-
-impl std::error::Error for OpenError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Self::Malformed(error) => Some(error),
-            Self::Forged | Self::UnknownKey(_) | Self::Misplaced => None,
-        }
-    }
 }
 
 #[cfg(test)]

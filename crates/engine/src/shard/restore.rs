@@ -47,9 +47,10 @@ use crate::{
 };
 
 /// Why a shard could not be rebuilt. Nothing on disk changed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RestoreError {
     /// Data is lost and no other replica has it. Blame: disk.
+    #[error("shard {}: {what}", .shard.0)]
     Damaged {
         /// The damaged shard.
         shard: ShardId,
@@ -58,6 +59,7 @@ pub enum RestoreError {
     },
     /// All records are readable but contradict each other. Blame: another version, or a program
     /// error.
+    #[error("shard {}: {what}", .shard.0)]
     Inconsistent {
         /// The inconsistent shard.
         shard: ShardId,
@@ -65,15 +67,6 @@ pub enum RestoreError {
         what: String,
     },
 }
-
-impl std::fmt::Display for RestoreError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (Self::Damaged { shard, what } | Self::Inconsistent { shard, what }) = self;
-        write!(f, "shard {}: {what}", shard.0)
-    }
-}
-
-impl std::error::Error for RestoreError {}
 
 /// Damaged ranges of the log, in order. Each one ends at the next readable record.
 pub type Damage = [(Position, Position)];

@@ -15,8 +15,6 @@
 //! certificate has already authenticated there. Its hello says so, and [`certified_key`] replaces
 //! the token.
 
-use std::fmt;
-
 use bytes::{Bytes, BytesMut};
 
 use crate::{
@@ -88,24 +86,31 @@ const SERVER_LABEL: &[u8] = b"swarmmq/auth/server/v1";
 const LEARNING: &str = "the node does not know every principal yet";
 
 /// Reason why a handshake failed. The connection cannot be used; nothing else changed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HandshakeError {
     /// A frame that does not belong here or cannot be decoded. Blame: peer.
+    #[error("unexpected or malformed {0:?} during the handshake")]
     Malformed(FrameKind),
     /// No protocol version in common. Blame: the older end.
+    #[error("no protocol version in common (this side speaks {PROTOCOL_VERSION})")]
     Version,
     /// The client does not know the token of its principal, or there is no such principal. The node
     /// does not reveal which. Blame: the client's configuration, or an attacker.
+    #[error("no enabled principal of this name has this token, or this certificate")]
     WrongToken,
     /// The principal authenticated but is disabled. The client gets the same error as for a wrong
     /// token.
+    #[error("no enabled principal of this name has this token, or this certificate")]
     Disabled,
     /// The node does not know the token, so it does not belong to this cluster. Blame: the address,
     /// or an attacker.
+    #[error("the node does not know our access token")]
     WrongServer,
     /// The principal authenticated but cannot connect now. Blame: depends on the code.
+    #[error("{1}")]
     NotNow(Code, &'static str),
     /// The node refused the connection.
+    #[error("refused ({code}): {message}")]
     Refused {
         /// Number of the error code.
         code: u16,
@@ -126,27 +131,6 @@ impl HandshakeError {
         }
     }
 }
-
-impl fmt::Display for HandshakeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Malformed(kind) => {
-                write!(f, "unexpected or malformed {kind:?} during the handshake")
-            }
-            Self::Version => {
-                write!(f, "no protocol version in common (this side speaks {PROTOCOL_VERSION})")
-            }
-            Self::WrongToken | Self::Disabled => {
-                write!(f, "no enabled principal of this name has this token, or this certificate")
-            }
-            Self::WrongServer => write!(f, "the node does not know our access token"),
-            Self::NotNow(_, why) => f.write_str(why),
-            Self::Refused { code, message } => write!(f, "refused ({code}): {message}"),
-        }
-    }
-}
-
-impl std::error::Error for HandshakeError {}
 
 fn proof(token: &MacKey, label: &[u8], hellos: &[u8; 32]) -> [u8; 32] {
     token.sign(&[label, hellos])
