@@ -17,6 +17,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use swarmmq_measure::Bitmap;
 use tokio::{
     runtime::Runtime,
     sync::Notify,
@@ -25,7 +26,7 @@ use tokio::{
 
 use crate::{
     failure::{During, Failure, Outcome},
-    measure::{Bitmap, Gap, Latency},
+    measure::{Gap, Latency},
     pacer::Pacer,
     peer::{Broker, Connector, Consumer, Producer, Received},
     plan::{IN_FLIGHT, InOrder, KEYS, Load, Plan, Stamp},

@@ -11,7 +11,6 @@ mod measure;
 mod pacer;
 mod peer;
 mod plan;
-mod plot;
 mod process;
 mod report;
 mod results;

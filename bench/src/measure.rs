@@ -1,48 +1,15 @@
-//! Measurements: sets of seen messages, latencies, longest gaps, and medians of several runs.
+//! Measurements: latencies, longest gaps, and medians of several runs.
 
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
+use swarmmq_measure::chart::Bar;
+
+use crate::targets::figure;
 
 /// Longest measurable latency in nanoseconds: one hour.
 const LATENCY_NS_MAX: u64 = 3_600_000_000_000;
-
-/// A set of small numbers.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Bitmap {
-    words: Vec<u64>,
-    ones: u64,
-}
-
-impl Bitmap {
-    /// Adds a number. Returns whether it is new.
-    pub(crate) fn insert(&mut self, number: u32) -> bool {
-        let (word, bit) = (number as usize / 64, 1u64 << (number % 64));
-        if word >= self.words.len() {
-            self.words.resize((word + 1).next_power_of_two(), 0);
-        }
-        let fresh = self.words[word] & bit == 0;
-        self.words[word] |= bit;
-        self.ones += u64::from(fresh);
-        fresh
-    }
-
-    /// Number of elements.
-    pub(crate) fn len(&self) -> u64 {
-        self.ones
-    }
-
-    /// Number of elements that are not in `other`.
-    pub(crate) fn missing_in(&self, other: &Self) -> u64 {
-        let there = other.words.iter().chain(std::iter::repeat(&0));
-        self.words
-            .iter()
-            .zip(there)
-            .map(|(here, there)| u64::from((here & !there).count_ones()))
-            .sum()
-    }
-}
 
 /// Histogram of latencies.
 #[derive(Clone, Debug)]
@@ -130,21 +97,17 @@ impl Spread {
         let (low, high) = (figures[(figures.len() - 1) / 2], figures[figures.len() / 2]);
         Some(Self { median: low.midpoint(high), min, max })
     }
+
+    /// The median as a bar of a chart.
+    pub(crate) fn bar(self, name: String, colour: usize) -> Bar {
+        let Self { median, min, max } = self;
+        Bar { name, colour, value: median, range: (min, max), text: figure(median) }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_number_is_new_once_and_missing_until_it_is_there() {
-        let (mut sent, mut seen) = (Bitmap::default(), Bitmap::default());
-        assert!([0, 63, 64, 1000].into_iter().all(|number| sent.insert(number)));
-        assert!(!sent.insert(64));
-        seen.insert(64);
-        seen.insert(5000);
-        assert_eq!((sent.len(), sent.missing_in(&seen), seen.missing_in(&sent)), (4, 3, 1));
-    }
 
     #[test]
     fn quantiles_are_those_of_the_times() {

@@ -3,11 +3,12 @@
 
 use std::{fmt::Write as _, fs, path::Path};
 
+use swarmmq_measure::chart::{self, Group, Scale};
+
 use crate::{
     failure::{During, Failure, Outcome},
     measure::Spread,
     plan::{Load, bytes, thousands},
-    plot::{self, Group, Scale},
     results::{Figures, Machine, Results, Traffic},
     targets::{self, figure},
 };
@@ -359,13 +360,13 @@ fn plots(results: &Results) -> Vec<(&'static str, &'static str, String)> {
                 .iter()
                 .enumerate()
                 .filter_map(|(place, row)| {
-                    Some(((*row).to_owned(), place, results.traffic(row, load, of)?))
+                    Some(results.traffic(row, load, of)?.bar((*row).to_owned(), place))
                 })
                 .collect(),
         };
         let groups: Vec<Group> =
             results.loads().into_iter().filter(|load| wanted(*load)).map(group).collect();
-        plot::draw(title, &groups, scale)
+        chart::draw(title, &groups, scale)
     };
     let saturation: Wanted = |load| matches!(load, Load::Saturation { .. });
     let rates: Wanted = |load| matches!(load, Load::Rate { .. });

@@ -14,6 +14,8 @@ use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use swarmmq_client::Order;
 
+use swarmmq_measure::chart::{self, Group, Scale};
+
 use crate::{
     failure::{During, Failure, Outcome},
     load,
@@ -23,7 +25,6 @@ use crate::{
         swarmmq::{Setup, Swarm},
     },
     plan::{Load, PRODUCERS, Plan, bytes, thousands},
-    plot::{self, Group, Scale},
     process::{adopt_orphans, check_interrupted, end_all},
     report::{cell, measured_on, replace, table},
     results::{Figures, Machine, Traffic},
@@ -318,13 +319,13 @@ pub(crate) fn write_into(file: &Path, curves: &Curves) -> Outcome<()> {
             bars: (0..)
                 .zip(curves.values(curve))
                 .filter_map(|(index, value)| {
-                    Some((curve.name_of(value), index, curves.cost(curve, value)?))
+                    Some(curves.cost(curve, value)?.bar(curve.name_of(value), index))
                 })
                 .collect(),
         })
         .collect();
     let title = "CPU time of the nodes per delivery, us";
-    let svg = plot::draw(title, &groups, Scale::Linear);
+    let svg = chart::draw(title, &groups, Scale::Linear);
     let folder = file.with_extension("");
     fs::create_dir_all(&folder).during(folder.display())?;
     let picture = folder.join("cost.svg");

@@ -10,7 +10,6 @@ mod delay;
 mod fault;
 pub(crate) mod net;
 mod nodes;
-mod plot;
 mod samples;
 mod verdict;
 

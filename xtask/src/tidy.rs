@@ -10,7 +10,6 @@ mod decisions;
 mod dependencies;
 mod file_header;
 mod links;
-mod purity;
 mod rust;
 mod width;
 mod wire;
@@ -138,7 +137,6 @@ impl SourceFile {
 pub(crate) fn check_all(tree: &Tree) -> Vec<Finding> {
     let checks: &[fn(&Tree) -> Vec<Finding>] = &[
         dependencies::check,
-        purity::check,
         file_header::check,
         width::check,
         architecture_page::check,

@@ -287,7 +287,11 @@ impl NatsConnector {
         servers.rotate_left(offset);
         servers.truncate(1);
         let mut context = jetstream::new(connect(&servers).await?);
-        context.set_timeout(if self.fails_over { RESPONSE_TIME_MAX } else { RESPONSE_TIME_MAX_QUIET });
+        context.set_timeout(if self.fails_over {
+            RESPONSE_TIME_MAX
+        } else {
+            RESPONSE_TIME_MAX_QUIET
+        });
         Ok(context)
     }
 }

@@ -1,4 +1,4 @@
-//! Tools of the load tests: sets of message numbers, latency histograms, and gaps without progress.
+//! Tools of the load tests: latency histograms, and gaps without progress.
 
 use std::time::Duration;
 
@@ -7,52 +7,6 @@ use serde::Serialize;
 
 /// Largest latency that the histogram resolves, in nanoseconds: an hour.
 const LATENCY_NS_MAX: u64 = 3_600_000_000_000;
-
-/// A set of small numbers.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Bitmap {
-    words: Vec<u64>,
-    ones: u64,
-}
-
-impl Bitmap {
-    /// Adds a number. Returns false if it was in the set already.
-    pub(crate) fn insert(&mut self, number: u32) -> bool {
-        let (word, bit) = (number as usize / 64, 1u64 << (number % 64));
-        if word >= self.words.len() {
-            self.words.resize((word + 1).next_power_of_two(), 0);
-        }
-        let fresh = self.words[word] & bit == 0;
-        self.words[word] |= bit;
-        self.ones += u64::from(fresh);
-        fresh
-    }
-
-    pub(crate) fn contains(&self, number: u32) -> bool {
-        self.words.get(number as usize / 64).is_some_and(|word| word >> (number % 64) & 1 == 1)
-    }
-
-    /// Count of numbers in the set.
-    pub(crate) fn len(&self) -> u64 {
-        self.ones
-    }
-
-    /// Count of numbers that are not in `other`.
-    pub(crate) fn missing_in(&self, other: &Self) -> u64 {
-        let there = other.words.iter().chain(std::iter::repeat(&0));
-        self.words
-            .iter()
-            .zip(there)
-            .map(|(here, there)| u64::from((here & !there).count_ones()))
-            .sum()
-    }
-
-    /// Numbers that are not in `other`, in ascending order.
-    pub(crate) fn without(&self, other: &Self) -> impl Iterator<Item = u32> {
-        let numbers = 0..self.words.len() as u32 * u64::BITS;
-        numbers.filter(|number| self.contains(*number) && !other.contains(*number))
-    }
-}
 
 /// Latency histogram.
 #[derive(Clone, Debug)]
@@ -184,25 +138,6 @@ pub(crate) fn millis(duration: Duration) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_bitmap_counts_its_numbers_and_those_missing_in_another() {
-        let (mut acknowledged, mut delivered) = (Bitmap::default(), Bitmap::default());
-        for number in [0, 63, 64, 1000] {
-            assert!(acknowledged.insert(number));
-        }
-        assert!(delivered.insert(64) && !delivered.insert(64) && delivered.insert(5));
-        assert_eq!((acknowledged.len(), delivered.len()), (4, 2));
-        assert_eq!(
-            (acknowledged.missing_in(&delivered), delivered.missing_in(&acknowledged)),
-            (3, 1)
-        );
-        assert!(
-            acknowledged.contains(1000)
-                && !acknowledged.contains(1001)
-                && !acknowledged.contains(1 << 30)
-        );
-    }
 
     #[test]
     fn a_gap_counts_only_while_work_is_pending() {

@@ -3,6 +3,7 @@
 //! Each module takes the time and an input and returns effects. Nothing here owns a socket, a file,
 //! a clock or a thread. Production, simulator and fuzzer therefore run the same code.
 
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 #![cfg_attr(
     test,
     allow(clippy::too_many_lines, reason = "a list of examples has one for each kind")

@@ -3,6 +3,7 @@
 
 /// How many times as much as usual is measured; 10 tries every case of the tests that go through
 /// many.
+#[expect(clippy::disallowed_methods, reason = "only tests read their environment")]
 pub(crate) fn length() -> u64 {
     match std::env::var("SWARMMQ_TEST_LENGTH") {
         Ok(text) => text.parse().expect("SWARMMQ_TEST_LENGTH is a number"),

@@ -4,6 +4,7 @@
 //! No sockets, clocks, files or random number generators: callers pass bytes, time and randomness
 //! in.
 
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 #![cfg_attr(
     test,
     allow(clippy::too_many_lines, reason = "a list of examples has one for each kind")

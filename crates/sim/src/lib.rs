@@ -5,6 +5,8 @@
 //! everything takes. The code under test is the product's own: `engine` for the nodes, `protocol`
 //! and `seal` for the clients. Not here: real time, real files, real sockets.
 
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
 pub mod checker;
 mod client;
 mod clock;

@@ -8,17 +8,18 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
+use serde_json::{Value, json};
+use swarmmq_measure::chart::{self, Bar, Group, Scale};
+
 use super::{
     Arguments, Lab, RATE, SETTLING, begun,
     fault::{A, B, Fault, Kind, fault},
     finish,
     nodes::Nodes,
-    plot::{self, Group, figure},
     samples::{self, Sample, Spread, median},
     verdict::Figures,
     wait_until, warm_up,
 };
-use crate::targets::json::quote;
 
 /// Policies that are compared by default.
 pub(super) const POLICIES: &str = "static-hash,least-cost";
@@ -205,8 +206,9 @@ impl Measured {
     }
 
     /// JSON for programs. Infinite values are null.
-    fn json(&self, case: &str, policy: &str, missed: &[String]) -> String {
-        let fields: String = [
+    fn json(&self, case: &str, policy: &str, missed: &[String]) -> Value {
+        let mut object = json!({ "case": case, "policy": policy, "passed": missed.is_empty(), "missed": missed });
+        let fields = [
             ("ack_p50_ms", self.acknowledged.p50),
             ("ack_p99_ms", self.acknowledged.p99),
             ("ack_p99_9_ms", self.acknowledged.p99_9),
@@ -227,22 +229,31 @@ impl Measured {
             ("unanswered", self.figures.unanswered),
             ("relayed", self.figures.relayed),
             ("terms", self.figures.leader_terms),
-        ]
-        .iter()
-        .map(|(name, value)| match value.is_finite() {
-            true => format!(",\"{name}\":{}", (value * 1000.0).round() / 1000.0),
-            false => format!(",\"{name}\":null"),
-        })
-        .collect();
-        let missed: Vec<String> = missed.iter().map(|text| quote(text)).collect();
-        format!(
-            "{{\"case\":{},\"policy\":{},\"passed\":{}{fields},\"missed\":[{}]}}",
-            quote(case),
-            quote(policy),
-            missed.is_empty(),
-            missed.join(",")
-        )
+        ];
+        for (name, value) in fields {
+            object[name] = json!((value * 1000.0).round() / 1000.0);
+        }
+        object
     }
+}
+
+/// Formats a value with the digits that matter. Infinite: never.
+fn figure(value: f64) -> String {
+    match value {
+        value if value.is_infinite() => "never".to_owned(),
+        value if value < 10.0 && value.fract() != 0.0 => format!("{value:.1}"),
+        value => format!("{value:.0}"),
+    }
+}
+
+/// The 99th percentile of each policy in one case.
+fn bars(case: &Fault, policies: &[String], measured: &[Measured]) -> Group {
+    let bar = |(colour, (policy, measured)): (usize, (&String, &Measured))| {
+        let value = measured.acknowledged.p99;
+        Bar { name: policy.clone(), colour, value, range: (value, value), text: figure(value) }
+    };
+    let bars = (0..).step_by(2).zip(policies.iter().zip(measured)).map(bar).collect();
+    Group { name: case.name.to_owned(), bars }
 }
 
 /// The table header. Units: milliseconds, a percentage, seconds until the detour, and counts.
@@ -328,12 +339,11 @@ impl Lab<'_> {
             if !arguments.json {
                 print_ratios(case, &arguments.compare, &of_policies);
             }
-            let values = of_policies.iter().map(|measured| measured.acknowledged.p99).collect();
-            groups.push(Group { name: case.name.to_owned(), values });
+            groups.push(bars(case, &arguments.compare, &of_policies));
             // Written after each case, so that an interrupted run still has a plot.
             if let Some(file) = &arguments.plot {
                 let title = "99th percentile of publish acknowledgements during the fault, ms";
-                std::fs::write(file, plot::svg(title, &arguments.compare, &groups))
+                std::fs::write(file, chart::draw(title, &groups, Scale::Logarithmic))
                     .map_err(|error| format!("{}: {error}", file.display()))?;
             }
         }
@@ -455,6 +465,7 @@ fn print_ratios(case: &Fault, policies: &[String], measured: &[Measured]) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::targets::json::Fields;
 
     fn case(name: &str) -> &'static Fault {
         CASES.iter().find(|case| case.name == name).unwrap()
@@ -543,9 +554,9 @@ mod tests {
         let row = good().row("lossy-link", "static-hash", "passed");
         assert_eq!(row.find("passed"), HEAD.find("VERDICT"), "{HEAD}\n{row}");
         let never = Measured { detour_s: f64::INFINITY, ..good() };
-        let value = crate::targets::json::parse(&never.json("cut", "least-cost", &[])).unwrap();
+        let value = never.json("cut", "least-cost", &[]);
         assert_eq!(value.number("ack_p99_ms"), Ok(10.0));
-        assert_eq!(value.at("detour_seconds"), Some(&crate::targets::json::Value::Null));
+        assert_eq!(value.at("detour_seconds"), Some(&Value::Null));
     }
 
     #[test]

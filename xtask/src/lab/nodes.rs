@@ -10,7 +10,7 @@ use std::{
 use super::net::{MACHINES, Network, address, call};
 use crate::targets::{
     cluster::{Load, Running, get, metric},
-    json::{self, Value},
+    json::{self, Fields, Value},
 };
 
 /// Ports of every node.
@@ -325,7 +325,7 @@ fn config(node: u16) -> String {
 
 fn items<'a>(value: &'a Value, path: &str) -> &'a [Value] {
     match value.at(path) {
-        Some(Value::List(items)) => items,
+        Some(Value::Array(items)) => items,
         _ => &[],
     }
 }

@@ -1,8 +1,10 @@
 //! Measures the effect of a fault on producers and consumers against its targets. Output: a table
 //! row for people, JSON for programs.
 
+use serde_json::{Value, json};
+
 use super::{fault::Fault, nodes::Counters};
-use crate::targets::json::{Value, quote};
+use crate::targets::json::Fields;
 
 /// Figures of one run with one fault.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -109,9 +111,9 @@ impl Figures {
     }
 
     /// JSON for programs.
-    pub(super) fn json(&self, name: &str, missed: &[String]) -> String {
-        let missed_json: Vec<String> = missed.iter().map(|text| quote(text)).collect();
-        let fields: String = [
+    pub(super) fn json(&self, name: &str, missed: &[String]) -> Value {
+        let mut object = json!({ "fault": name, "passed": missed.is_empty(), "missed": missed });
+        let fields = [
             ("published", self.published),
             ("lost", self.lost),
             ("duplicated", self.twice),
@@ -126,16 +128,11 @@ impl Figures {
             ("terms", self.leader_terms),
             ("direct_seconds", self.direct_s),
             ("settled_seconds", self.settled_s),
-        ]
-        .iter()
-        .map(|(field, value)| format!(",\"{field}\":{}", (value * 10.0).round() / 10.0))
-        .collect();
-        format!(
-            "{{\"fault\":{},\"passed\":{}{fields},\"missed\":[{}]}}",
-            quote(name),
-            missed.is_empty(),
-            missed_json.join(",")
-        )
+        ];
+        for (field, value) in fields {
+            object[field] = json!((value * 10.0).round() / 10.0);
+        }
+        object
     }
 }
 
@@ -208,7 +205,7 @@ mod tests {
     fn rows_align_with_the_header_and_the_json_is_valid() {
         let row = good().row("cut", "passed");
         assert_eq!(row.find("passed"), HEAD.find("VERDICT"), "{HEAD}\n{row}");
-        let value = json::parse(&good().json("cut", &["a \"b\"".into()])).unwrap();
+        let value = good().json("cut", &["a \"b\"".into()]);
         assert_eq!(value.number("longest_delivery_gap_ms"), Ok(2000.0));
         assert_eq!(
             (value.at("passed"), value.text("missed.0")),

@@ -14,7 +14,7 @@ use std::{
 
 use super::{
     Setting,
-    json::{self, Value},
+    json::{self, Fields, Value},
 };
 
 /// Waits until standard input ends, because this process closed it or is gone. Then it ends the

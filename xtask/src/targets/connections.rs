@@ -3,7 +3,7 @@
 use super::{
     Setting,
     cluster::{Cluster, Load},
-    json::Value,
+    json::{Fields, Value},
     process,
     verdict::{Figure, Target, Verdict},
 };

@@ -6,6 +6,7 @@ use std::process::Command;
 use super::{
     Setting,
     cluster::{Cluster, Load},
+    json::Fields,
     verdict::{Figure, Target, Verdict},
 };
 

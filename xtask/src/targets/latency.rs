@@ -3,6 +3,7 @@
 use super::{
     Setting,
     cluster::Cluster,
+    json::Fields,
     process::{Cpu, MachineTime},
     verdict::{Figure, Target, Verdict},
 };

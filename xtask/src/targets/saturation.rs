@@ -5,6 +5,7 @@ use super::{
     Setting,
     cluster::Cluster,
     disk,
+    json::Fields,
     process::{Cpu, MachineTime},
     verdict::{Figure, Target, Verdict, median},
 };

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use super::json::quote;
+use serde_json::{Value, json};
 
 /// The target of a figure.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -68,20 +68,17 @@ impl Figure {
         text
     }
 
-    fn json(&self) -> String {
-        let number =
-            |value: Option<f64>| value.map_or("null".to_owned(), |value| format!("{value}"));
-        format!(
-            "{{\"what\":{},\"unit\":{},\"median\":{},\"min\":{},\"max\":{},\"samples\":{},\"target\":{},\"passed\":{}}}",
-            quote(&self.what),
-            quote(self.unit),
-            number(median(&self.samples)),
-            number(lowest(&self.samples)),
-            number(highest(&self.samples)),
-            self.samples.len(),
-            self.target_in_words().map_or("null".to_owned(), |words| quote(&words)),
-            self.passed()
-        )
+    fn json(&self) -> Value {
+        json!({
+            "what": self.what,
+            "unit": self.unit,
+            "median": median(&self.samples),
+            "min": lowest(&self.samples),
+            "max": highest(&self.samples),
+            "samples": self.samples.len(),
+            "target": self.target_in_words(),
+            "passed": self.passed(),
+        })
     }
 }
 
@@ -134,15 +131,14 @@ impl Verdict {
 
     /// JSON for programs.
     pub(super) fn json(&self) -> String {
-        let figures: Vec<String> = self.figures.iter().map(Figure::json).collect();
-        format!(
-            "{{\"target\":{},\"what\":{},\"passed\":{},\"figures\":[{}],\"error\":{}}}",
-            quote(self.name),
-            quote(&self.what),
-            self.passed(),
-            figures.join(","),
-            self.error.as_deref().map_or("null".to_owned(), quote)
-        )
+        let object = json!({
+            "target": self.name,
+            "what": self.what,
+            "passed": self.passed(),
+            "figures": self.figures.iter().map(Figure::json).collect::<Value>(),
+            "error": self.error,
+        });
+        object.to_string()
     }
 }
 
@@ -194,7 +190,10 @@ fn number(value: f64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::json, *};
+    use super::{
+        super::json::{self, Fields},
+        *,
+    };
 
     fn figure(samples: &[f64], target: Target) -> Figure {
         Figure::new("speed", "msg/s", samples.to_vec(), target)
@@ -247,7 +246,7 @@ mod tests {
         );
         let value = json::parse(&verdict.json()).unwrap();
         assert_eq!(value.number("figures.0.median"), Ok(1234.5));
-        assert_eq!(value.at("passed"), Some(&json::Value::Bool(false)));
+        assert_eq!(value.at("passed"), Some(&Value::Bool(false)));
         assert_eq!(value.text("figures.0.target"), Ok("at least 150,000 msg/s"));
         assert!(Verdict::broken("a", "no \"disk\"").show().contains("a: failed"));
         assert!(json::parse(&Verdict::broken("a", "no \"disk\"").json()).is_ok());

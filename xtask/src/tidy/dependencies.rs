@@ -62,7 +62,7 @@ const ROWS: &[Row] = &[
     Row { folder: "backup", ours: &["client", "engine", "protocol", "tls"], never: &[] },
     Row {
         folder: "cli",
-        ours: &["backup", "client", "protocol", "seal", "server", "tls"],
+        ours: &["backup", "client", "measure", "protocol", "seal", "server", "tls"],
         never: &[],
     },
     Row {
@@ -81,7 +81,10 @@ const ROWS: &[Row] = &[
         ],
     },
     Row { folder: "fuzz", ours: &["engine", "protocol", "seal"], never: &["mio", "tokio"] },
-    Row { folder: "bench", ours: &["client"], never: &["raft"] },
+    Row { folder: "measure", ours: &[], never: &[] },
+    Row { folder: "bench", ours: &["client", "measure"], never: &["raft"] },
+    // It is built before every `cargo x`, also when the product does not compile.
+    Row { folder: "xtask", ours: &["measure"], never: &["clap", "tokio"] },
 ];
 
 /// The dependencies in the manifest of one crate.
@@ -108,15 +111,6 @@ pub(super) fn check(tree: &Tree) -> Vec<Finding> {
         }
     }
     for (folder, (path, manifest)) in &manifests {
-        if folder == "xtask" {
-            // This tool is built first, so it must not wait for dependencies.
-            let all = manifest.product.iter().chain(&manifest.tests);
-            findings.extend(all.map(|(name, line)| {
-                let what = format!("`xtask` must not have dependencies, but needs `{name}`");
-                Finding::new(path, *line, what)
-            }));
-            continue;
-        }
         let Some(row) = ROWS.iter().find(|row| row.folder == folder) else {
             let what =
                 format!("add crate `{folder}` to the table in `xtask/src/tidy/dependencies.rs`");
@@ -412,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn undocumented_crates_and_tools_with_dependencies_are_found() {
+    fn undocumented_crates_and_tools_with_large_dependencies_are_found() {
         let files = [
             ("crates/extra/Cargo.toml", ""),
             ("xtask/Cargo.toml", "[dependencies]\nclap = \"4\"\n"),
@@ -421,7 +415,7 @@ mod tests {
             findings(&files),
             [
                 "crates/extra/Cargo.toml: add crate `extra` to the table in `xtask/src/tidy/dependencies.rs`",
-                "xtask/Cargo.toml:2: `xtask` must not have dependencies, but needs `clap`",
+                "xtask/Cargo.toml:2: `xtask` must not depend on `clap`, but does via xtask",
             ]
         );
     }

@@ -10,6 +10,7 @@ use std::{
 };
 
 use swarmmq_client::{Consumer, Error, Options, Received, SubscribeOptions, SwarmMq};
+use swarmmq_measure::Bitmap;
 use swarmmq_protocol::{
     admin::{AdminRequest, AdminResponse},
     id::ShardId,
@@ -24,7 +25,7 @@ use super::{Shared, plan::Plan};
 use crate::{
     acks::Acks,
     discover::CLOSE_TIME_MAX,
-    measure::{Bitmap, Gap, Latency},
+    measure::{Gap, Latency},
     output::{Failure, Outcomes, note},
 };
 

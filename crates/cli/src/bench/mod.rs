@@ -319,7 +319,7 @@ fn publish_all(
     plan: &Arc<Plan>,
     options: Options,
     shared: &Arc<Shared>,
-    expected_sender: oneshot::Sender<Vec<crate::measure::Bitmap>>,
+    expected_sender: oneshot::Sender<Vec<swarmmq_measure::Bitmap>>,
 ) -> Outcomes<(Published, Duration)> {
     let cpu_before = cpu_time();
     plan.started.set(Instant::now()).expect("started once");

@@ -19,6 +19,7 @@ use serde::Serialize;
 use swarmmq_client::{
     Error, Message, Options, Pending, Producer, ProducerOptions, Receipt, SwarmMq,
 };
+use swarmmq_measure::Bitmap;
 use swarmmq_protocol::{admin::Order, error::Outcome, id::ShardId, policy::Policy};
 use tokio::{io::unix::AsyncFd, task};
 
@@ -28,7 +29,7 @@ use super::{
 };
 use crate::{
     discover::CLOSE_TIME_MAX,
-    measure::{Bitmap, Gap, Latency, LatencyReport},
+    measure::{Gap, Latency, LatencyReport},
     output::{Failure, Outcomes},
 };
 

@@ -6,7 +6,8 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::{CONSUMERS, PRODUCERS, worker::WorkerEvent};
-use crate::measure::{Bitmap, Gap, Latency, LatencyReport, millis};
+use crate::measure::{Gap, Latency, LatencyReport, millis};
+use swarmmq_measure::Bitmap;
 
 /// Most lost messages that the report lists.
 const NAMED_MAX: usize = 10;
