@@ -58,8 +58,8 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match arguments.as_slice() {
-        ["check"] => step::run_all(step::CHECK),
-        ["fix"] => step::run_all(step::FIX),
+        ["check"] => step::check(),
+        ["fix"] => step::fix(),
         ["tidy"] => step::tidy(),
         ["sim", rest @ ..] => step::simulate(rest),
         ["masks", rest @ ..] => step::masks(rest),

@@ -1,76 +1,24 @@
-//! The steps of `check` and `fix` as data, so that `tidy` can compare them with `.ci/run`.
+//! Commands of `cargo x` that start other programs: the checks, the simulator, the fuzzer.
 
 use std::{
-    ffi::OsString,
+    ffi::{OsStr, OsString},
     path::PathBuf,
     process::{Command, ExitCode, ExitStatus},
-    time::Instant,
 };
 
-use crate::{instructions, lab, observe, package, pages, root, tidy};
+use crate::{root, tidy};
 
-/// One command line, as typed in a shell.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Step(pub(crate) &'static str);
-
-/// The steps of continuous integration, in order.
-pub(crate) const CHECK: &[Step] = &[
-    Step("cargo fmt --all --check"),
-    Step("cargo clippy --locked --workspace --all-targets -- -D warnings"),
-    Step("cargo build --release"),
-    Step("cargo test --workspace"),
-    Step("cargo test --workspace --tests -- --ignored"),
-    Step("cargo x tidy"),
-    Step("cargo x book"),
-    Step("cargo x sim --seeds 150"),
-    Step("cargo x masks"),
-    Step("cargo x masks --one-way --every 20"),
-    Step("cargo x instructions"),
-    Step("cargo x fuzz --seconds 1"),
-    Step("cargo x lab --fault cut --seconds 12"),
-    Step("cargo x pages"),
-    Step("cargo x observe"),
-    Step("cargo x package --quick"),
-];
-
-/// Automatic repairs. Formatting comes last, because the suggestions of lints are not formatted.
-pub(crate) const FIX: &[Step] = &[
-    Step("cargo clippy --fix --allow-dirty --allow-staged --workspace --all-targets"),
-    Step("cargo fmt --all"),
-];
-
-/// Runs the steps until one fails. Returns its exit code.
-pub(crate) fn run_all(steps: &[Step]) -> ExitCode {
-    for step in steps {
-        println!("==> {}", step.0);
-        let started = Instant::now();
-        let code = run(*step);
-        if code != ExitCode::SUCCESS {
-            println!("==> failed: {}", step.0);
-            return code;
-        }
-        println!("==> ok, {} s", started.elapsed().as_secs());
-    }
-    ExitCode::SUCCESS
+/// Runs the steps of continuous integration.
+pub(crate) fn check() -> ExitCode {
+    exit_code_of(from_shell(root().join(".ci/run")).arg("--local"))
 }
 
-/// Runs one step. Commands of `cargo x` run in this process.
-fn run(step: Step) -> ExitCode {
-    let words: Vec<&str> = step.0.split_whitespace().collect();
-    match words.as_slice() {
-        ["cargo", "x", "tidy"] => tidy(),
-        ["cargo", "x", "sim", rest @ ..] => simulate(rest),
-        ["cargo", "x", "masks", rest @ ..] => masks(rest),
-        ["cargo", "x", "instructions", rest @ ..] => instructions::run(rest),
-        ["cargo", "x", "fuzz", rest @ ..] => fuzz(rest),
-        ["cargo", "x", "lab", rest @ ..] => lab::run(rest),
-        ["cargo", "x", "observe"] => observe::run(&[]),
-        ["cargo", "x", "book"] => book(),
-        ["cargo", "x", "pages", rest @ ..] => pages::run(rest),
-        ["cargo", "x", "package", rest @ ..] => package::run(rest),
-        ["cargo", rest @ ..] => cargo(rest),
-        _ => unreachable!("every step is a cargo command: {step:?}"),
-    }
+/// Applies the suggestions of lints, then formats, because those are not formatted.
+pub(crate) fn fix() -> ExitCode {
+    let lints =
+        ["clippy", "--fix", "--allow-dirty", "--allow-staged", "--workspace", "--all-targets"];
+    let code = cargo(&lints);
+    if code == ExitCode::SUCCESS { cargo(&["fmt", "--all"]) } else { code }
 }
 
 /// Checks the source tree and prints the findings.
@@ -160,7 +108,11 @@ pub(crate) fn cargo(words: &[&str]) -> ExitCode {
 pub(crate) fn cargo_command() -> Command {
     // Uses the cargo that started this process, so that a pinned or overridden toolchain applies to
     // all steps.
-    let program = std::env::var_os("CARGO").unwrap_or_else(|| OsString::from("cargo"));
+    from_shell(std::env::var_os("CARGO").unwrap_or_else(|| OsString::from("cargo")))
+}
+
+/// A program with the environment of the shell that started `cargo x`.
+fn from_shell(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     // `cargo run` describes this package in the environment. The build script of `ring` watches
     // those variables, so inheriting them would compile it and all that depends on it a second

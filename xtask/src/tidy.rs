@@ -5,7 +5,6 @@
 //! show it failing. No check changes a file: a person decides about each finding.
 
 mod architecture_page;
-mod ci;
 mod decisions;
 mod dependencies;
 mod file_header;
@@ -144,7 +143,6 @@ pub(crate) fn check_all(tree: &Tree) -> Vec<Finding> {
         decisions::check,
         wire::check,
         words::check,
-        ci::check,
     ];
     checks.iter().flat_map(|check| check(tree)).collect()
 }
