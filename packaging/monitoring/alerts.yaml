@@ -1,4 +1,4 @@
-# Generated from crates/server/src/metrics/table.rs. One job is one cluster.
+# Generated from crates/server/src/metrics/definitions.rs. One job is one cluster.
 groups:
   - name: swarmmq
     rules:

@@ -16,7 +16,7 @@ use swarmmq_protocol::{
 
 use crate::{
     node::{Node, context::Context},
-    reports::metrics::latencies,
+    reports::metric_values::latencies,
     routing::link_measurements::Link,
     shard::traces::Failures,
 };

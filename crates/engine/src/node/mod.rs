@@ -50,7 +50,7 @@ use crate::{
         message::{Health, PeerMessage},
     },
     placement::{self, NodeStates, Placement},
-    reports::{Reports, metrics, overview, problems, readiness, status},
+    reports::{Reports, metric_values, overview, problems, readiness, status},
     shard::{Shard, Work, delivery::SubscriberId, member::node_of},
     storage::{Reading, Storage},
 };
@@ -64,7 +64,7 @@ pub use crate::{
     latency::{Distribution, Exemplar},
     reports::{
         audit::{AuditRecord, Seen},
-        metrics::{Metric, Report},
+        metric_values::{Metric, Report},
     },
 };
 
@@ -974,7 +974,7 @@ impl Node {
     /// Metrics and readiness. Cost: O(queues), plus up to 32,768 messages where groups differ in
     /// progress.
     pub fn report(&self) -> Report {
-        metrics::report(self)
+        metric_values::report(self)
     }
 
     /// What is missing from the shards here because of disk damage, as text.

@@ -14,7 +14,7 @@ use crate::{
     peers::encoding::{decode, encode, record},
     reports::{
         backlogs,
-        metrics::{Figures, earlier},
+        metric_values::{Figures, earlier},
     },
     shard::{
         Shard,

@@ -26,7 +26,7 @@ use crate::{
     node::{Config, Effects, Now, bug::Bug, context::Context},
     overlay::{Overlay, Sending},
     peers::{Peers, message::PeerMessage},
-    reports::metrics::Metric,
+    reports::metric_values::Metric,
     routing::Change,
     tick,
 };

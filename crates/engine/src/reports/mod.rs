@@ -5,7 +5,7 @@
 pub(crate) mod audit;
 pub(crate) mod backlogs;
 pub(crate) mod load;
-pub(crate) mod metrics;
+pub(crate) mod metric_values;
 pub(crate) mod overview;
 pub(crate) mod problems;
 pub(crate) mod readiness;

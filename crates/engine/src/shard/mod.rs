@@ -25,6 +25,7 @@ pub mod member;
 mod proposals;
 pub mod queue;
 mod recover;
+mod redelivery;
 pub mod repair;
 mod replica_log;
 mod replication;

@@ -5,7 +5,7 @@
 //! each batch go its promises: consensus rounds, snapshots and copies that count once the batch is
 //! on stable storage.
 
-mod cleaning;
+mod log_compaction;
 mod exports;
 
 use std::{
@@ -28,7 +28,7 @@ use crate::{
     peers::{message::Health, payload_transfer::PayloadRead},
     shard::{Work, repair::DamageKind},
     storage::{
-        cleaning::{Cleaning, SNAPSHOT_INTERVAL_BYTES, Space},
+        log_compaction::{Cleaning, SNAPSHOT_INTERVAL_BYTES, Space},
         exports::{Export, ExportRead},
     },
 };

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::table::{Definition, Kind, SECTIONS, definitions};
+use super::definitions::{Definition, Kind, SECTIONS, definitions};
 use crate::generated::assert_current;
 
 const HEAD: &str = "# Metrics
@@ -11,7 +11,7 @@ Each node serves its metrics at `http://127.0.0.1:7423/metrics` (`listen.admin`)
 old. A client that accepts OpenMetrics gets that, with exemplars. Counters start at 0 with the process.
 [Monitoring](../operate/monitoring.md#alerts) has the alert rules and a Grafana dashboard.
 
-This page is generated from `crates/server/src/metrics/table.rs`.
+This page is generated from `crates/server/src/metrics/definitions.rs`.
 ";
 
 #[test]
@@ -45,7 +45,7 @@ fn the_reference_page_is_current() {
 
 #[test]
 fn the_alert_rules_are_current() {
-    let mut rules = "# Generated from crates/server/src/metrics/table.rs. One job is one cluster.\ngroups:\n  - name: swarmmq\n    rules:\n".to_owned();
+    let mut rules = "# Generated from crates/server/src/metrics/definitions.rs. One job is one cluster.\ngroups:\n  - name: swarmmq\n    rules:\n".to_owned();
     for (it, alert) in definitions().filter_map(|it| Some((it, it.alert?))) {
         let (name, severity, lasts, condition, summary, link) = alert;
         let subject = ["instance", "address", "group"]

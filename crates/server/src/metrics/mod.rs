@@ -2,7 +2,7 @@
 
 #[cfg(test)]
 mod generated;
-mod table;
+mod definitions;
 
 use std::{collections::BTreeMap, fs};
 
@@ -12,7 +12,7 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 
-use self::table::{Definition, Kind, definitions};
+use self::definitions::{Definition, Kind, definitions};
 use crate::{VERSION, clock, tls::Numbers};
 
 /// Measurements from outside the engine.

@@ -37,7 +37,8 @@ const COUNTED_MAX: usize = 1 << 15;
 /// Names and values of the labels of one sample.
 pub type Labels = Vec<(&'static str, String)>;
 
-/// The current values of one metric. Its type and meaning are in `server/src/metrics/table.rs`.
+/// The current values of one metric. Its type and meaning are in
+/// `server/src/metrics/definitions.rs`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Metric {
     /// Name, with the unit.
