@@ -172,7 +172,7 @@ fn every_admin_request_and_response_has_a_vector_and_a_row_on_the_page() {
     for row in rows {
         let response = row[2].split([':', ';']).next().unwrap_or_default();
         assert!(
-            response == "`Answer`" || responses.contains(&response.parse().expect("a verb")),
+            response == "`Response`" || responses.contains(&response.parse().expect("a verb")),
             "{row:?}"
         );
     }

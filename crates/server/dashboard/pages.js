@@ -1,6 +1,6 @@
 // The pages. Each is a function from the state, and the parts of its path, to elements.
 
-import { EVENT_LEVELS, FIGURES, NODE_LEVELS, circle, timeline } from './charts.js';
+import { EVENT_LEVELS, FIGURES, NODE_LEVELS, SPAN_MS, circle, timeline } from './charts.js';
 import {
   badge, bytes, clock, command, count, details, element, figures, link, micros, millis, note, prose, section,
   sentence, table,
@@ -99,7 +99,8 @@ function cluster(overview, showsAll) {
   return section('Nodes and links', element('div', { class: 'beside' },
     element('div', {}, circle(overview.nodes, links), note('Thicker links carry more. Dashed ones have a problem.')),
     element('div', {}, nodeTable(overview),
-      showsAll ? all : [linkTable('Links with a problem', odd), details(`All ${links.length} links`, all)])));
+      showsAll ? all : [linkTable('Links with a problem', odd), details(`All ${links.length} links`, all)],
+      note('Leads: its number of shards as leader. Sync: a write to its disk. Loop lag: a delay of its process.'))));
 }
 
 const shardTable = shards => table('Shards', ['Shard', 'Leader', '#Term', 'Replicas', 'In sync'],
@@ -110,6 +111,13 @@ const shardTable = shards => table('Shards', ['Shard', 'Leader', '#Term', 'Repli
 
 const eventTable = events => table('Events', ['Time (UTC)', 'Level', 'Seen by node', '*Event'],
   events.map(({ time_ms, level, nodes, text }) => [clock(time_ms), badge(EVENT_LEVELS[level], level), nodes, prose(text)]));
+
+/** Five events. Warnings on the timeline have priority, because each causes many other events. */
+function latestEvents({ time_ms }, events) {
+  const warnings = events.filter(event => event.level !== 'info' && event.time_ms > time_ms - SPAN_MS);
+  const shown = [...new Set([...warnings.slice(0, 4), ...events])].slice(0, 5);
+  return events.filter(event => shown.includes(event));
+}
 
 const eventsAbout = ({ events }, ...words) => section('Events', eventTable(
   events.filter(event => words.every(word => event.text.split(/[ :;,]/).includes(word))).slice(0, 30)));
@@ -159,8 +167,9 @@ function nextSteps({ findings, address_count }) {
     const named = action.split('`').filter((_, at) => at % 2);
     const events = `swarmmq events --since 15m${node ? ` --node ${node}` : ''}`;
     // Commands that remove or overwrite need the sentence around them.
-    return [element('p', {}, element('strong', {}, sentence(what)), ' ', prose(sentence(action))),
-      command(named.find(text => / (ls|info|explain|status|clear|renew)\b|--dry-run/.test(text)) ?? events)];
+    const next = named.find(text => / (ls|info|explain|status|clear|renew)\b|--dry-run/.test(text)) ?? events;
+    const advice = sentence(action).replace(`: \`${next}\`.`, ':');
+    return [element('p', {}, element('strong', {}, sentence(what)), ' ', prose(advice)), command(next)];
   };
   const idle = address_count ? 'swarmmq events --since 24h --warnings' : "swarmmq send shop.orders 'two apples'";
   return section('Next step', findings.length ? findings.map(step) : command(idle));
@@ -183,10 +192,10 @@ export const PAGES = {
     summary(overview),
     figures(FIGURES.map(([title, field, format]) => [title, format(overview.rates[field])])),
     cluster(overview, false),
-    section('Timeline', timeline(overview.time_ms, points, events), eventTable(events.slice(0, 5)),
+    section('Timeline', timeline(overview.time_ms, points, events), eventTable(latestEvents(overview, events)),
       note(link('events', 'All events'))),
     section('Addresses, the longest wait first', addressTable(overview.addresses.slice(0, 10)),
-      note(link('addresses', 'All addresses'))),
+      note(link('addresses', 'All addresses'), '. Held: delivered, and not settled yet.')),
     nextSteps(overview),
   ],
 

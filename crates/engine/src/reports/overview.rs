@@ -391,7 +391,7 @@ fn group_findings(addresses: &[AddressOverview]) -> Vec<Problem> {
                 format!("group {name} of {address} is stuck: it has no consumer"),
                 waiting,
                 format!(
-                    "start its consumers, or see what removing it would drop: `swarmmq group rm {address} {name} --dry-run`"
+                    "start its consumers, or remove it if it is unused; details: `swarmmq group info {address} {name}`"
                 ),
             ),
             _ => warning(
