@@ -190,7 +190,7 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => return usage(&error),
     };
-    match run(&cli) {
+    match run(&cli).and_then(|code| output::write_failure().map_or(Ok(code), Err)) {
         Ok(code) => ExitCode::from(code),
         Err(failure) => failure.report(cli.json),
     }

@@ -1,10 +1,20 @@
 //! Prints results as text or JSON, and failures with their cause and the next step.
 
-use std::{io::Write, process::ExitCode};
+use std::{
+    io::{self, Write},
+    process::ExitCode,
+    sync::OnceLock,
+};
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::{
+    event::{PollFd, PollFlags, Timespec, poll},
+    io::Errno,
+};
 use serde::Serialize;
 use swarmmq_server::StartError;
+
+/// The first error of a write to standard output, other than a closed pipe.
+static WRITE_ERROR: OnceLock<Errno> = OnceLock::new();
 
 /// Error of a command, with its exit code (docs/reference/errors.md).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,6 +62,13 @@ impl Failure {
         Self::new(7, "local_data", message, hint)
     }
 
+    /// Standard output cannot be written.
+    pub(crate) fn output(error: Errno, hint: &str) -> Self {
+        let exit = if matches!(error, Errno::NOSPC | Errno::DQUOT | Errno::FBIG) { 6 } else { 7 };
+        let message = format!("cannot write to standard output: {}", io::Error::from(error));
+        Self::new(exit, "output_failed", message, hint)
+    }
+
     /// The command was interrupted by a signal.
     pub(crate) fn interrupted(unknown: bool, message: impl Into<String>) -> Self {
         Self {
@@ -73,7 +90,8 @@ impl Failure {
     ///
     /// An interrupted command ends at once and does not wait for a slow reader of standard output.
     pub(crate) fn report(&self, as_json: bool) -> ExitCode {
-        if as_json && (self.exit != 130 || has_capacity()) {
+        let can_print = self.code != "output_failed" && write_failure().is_none();
+        if as_json && can_print && (self.exit != 130 || has_capacity()) {
             let outcome = if self.unknown { "unknown" } else { "failed" };
             let (code, message, hint) = (self.code, &self.message, &self.hint);
             print(&ErrorLine { error: ErrorObject { code, outcome, message, hint } });
@@ -96,16 +114,25 @@ impl From<StartError> for Failure {
 
 /// Whether standard output accepts a line without blocking.
 fn has_capacity() -> bool {
-    let stdout = std::io::stdout();
+    let stdout = io::stdout();
     let now = Timespec { tv_sec: 0, tv_nsec: 0 };
     poll(&mut [PollFd::new(&stdout, PollFlags::OUT)], Some(&now)) == Ok(1)
 }
 
-/// Whether the reader of standard output has gone.
+/// Set if printed lines were lost, so that a truncated file does not pass for a whole one.
+pub(crate) fn write_failure() -> Option<Failure> {
+    let hint = "free disk space or redirect the output; what the command changed stays changed";
+    WRITE_ERROR.get().map(|error| Failure::output(*error, hint))
+}
+
+/// Whether the reader of standard output has gone, or writing has failed.
 pub(crate) fn is_closed() -> bool {
-    let stdout = std::io::stdout();
-    poll(&mut [PollFd::new(&stdout, PollFlags::empty())], Some(&Timespec { tv_sec: 0, tv_nsec: 0 }))
-        == Ok(1)
+    let stdout = io::stdout();
+    WRITE_ERROR.get().is_some()
+        || poll(
+            &mut [PollFd::new(&stdout, PollFlags::empty())],
+            Some(&Timespec { tv_sec: 0, tv_nsec: 0 }),
+        ) == Ok(1)
 }
 
 /// Prints a compact JSON object on one line. A closed pipe is not an error.
@@ -114,14 +141,18 @@ pub(crate) fn print(value: &impl Serialize) {
     print_line(line);
 }
 
-/// Prints a line of text to standard output.
+/// Prints a line of text to standard output. An error becomes the [`write_failure`].
 pub(crate) fn print_line(line: impl AsRef<str>) {
-    let _closed = writeln!(std::io::stdout().lock(), "{}", line.as_ref()).is_err();
+    if let Err(error) = writeln!(io::stdout().lock(), "{}", line.as_ref())
+        && error.kind() != io::ErrorKind::BrokenPipe
+    {
+        WRITE_ERROR.get_or_init(|| Errno::from_io_error(&error).unwrap_or(Errno::IO));
+    }
 }
 
 /// Prints a line about progress or problems to standard error.
 pub(crate) fn note(line: impl AsRef<str>) {
-    let _closed = writeln!(std::io::stderr().lock(), "{}", line.as_ref()).is_err();
+    let _closed = writeln!(io::stderr().lock(), "{}", line.as_ref()).is_err();
 }
 
 /// `1 shard`, `2 shards`.

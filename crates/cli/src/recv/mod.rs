@@ -10,7 +10,6 @@ mod print;
 use std::time::Duration;
 
 use clap::Args;
-use rustix::io::Errno;
 use swarmmq_client::{Consumer, Error, KeyId, SubscribeOptions, SwarmMq};
 use swarmmq_protocol::frame::StartAt;
 use tokio::time::Instant;
@@ -358,18 +357,10 @@ fn closed(progress: Progress) -> Outcomes<bool> {
     match progress.ended {
         None => Ok(false),
         Some(Ended::ReaderLeft | Ended::Stopped) => Ok(true),
-        Some(Ended::Failed(error)) => {
-            let exit =
-                if matches!(error, Errno::NOSPC | Errno::DQUOT | Errno::FBIG) { 6 } else { 7 };
-            let message =
-                format!("cannot write to standard output: {}", std::io::Error::from(error));
-            Err(Failure::new(
-                exit,
-                "output_failed",
-                message,
-                "free disk space or redirect the output, then run the command again; messages that were not written return to the group",
-            ))
-        }
+        Some(Ended::Failed(error)) => Err(Failure::output(
+            error,
+            "free disk space or redirect the output, then run the command again; messages that were not written return to the group",
+        )),
     }
 }
 
