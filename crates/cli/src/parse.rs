@@ -100,43 +100,35 @@ pub(crate) fn order(text: &str) -> Result<Order, String> {
         .ok_or_else(|| format!("{text:?} is not an order; orders are total, key, none"))
 }
 
-/// Parses `start`, `end`, `-1h` (an hour ago), seconds since 1970, or an RFC 3339 time.
+/// Parses `start`, `end`, or a [`time`].
 pub(crate) fn start(text: &str) -> Result<StartAt, String> {
     match text {
-        "start" => return Ok(StartAt::Oldest),
-        "end" => return Ok(StartAt::End),
-        _ => {}
+        "start" => Ok(StartAt::Oldest),
+        "end" => Ok(StartAt::End),
+        _ => time_from(now(), text).map(StartAt::Time).ok_or_else(|| {
+            format!("{text:?} is not a start position; use start, end, or a time like {TIMES}")
+        }),
     }
-    if let Some(ago) = text.strip_prefix('-') {
-        let ago = duration(ago)?;
-        return Ok(StartAt::Time(WallTime(now().0.saturating_sub(ago.as_millis() as u64))));
-    }
-    if let Some(seconds) = text.parse::<f64>().ok().filter(|seconds| (0.0..1e15).contains(seconds))
-    {
-        return Ok(StartAt::Time(WallTime((seconds * 1000.0) as u64)));
-    }
-    parse_rfc3339(text).map(StartAt::Time).ok_or_else(|| {
-        format!("{text:?} is not a start position; use start, end, -1h, or a time like 2026-01-31T12:00:00Z")
-    })
 }
 
-/// Parses a time in the formats of [`start`].
+const TIMES: &str = "2h (ago), 03:15 (UTC), 2026-01-31T12:00:00Z";
+
+/// Parses `now`, `2h` or `-2h` (ago), the latest occurrence of a time of day, a date, an RFC 3339
+/// time, or seconds since 1970. Without an offset it is UTC.
 pub(crate) fn time(text: &str) -> Result<WallTime, String> {
-    match start(text) {
-        Ok(StartAt::Time(time)) => Ok(time),
-        _ => Err(format!("{text:?} is not a time; examples: -1h, 2026-01-31T12:00:00Z")),
+    time_from(now(), text).ok_or_else(|| format!("{text:?} is not a time; examples: {TIMES}"))
+}
+
+/// Parses a [`time`] of the history, which does not reach back to 1970: a small plain number is
+/// seconds ago. As a position it is not, so that `--to 0` cannot skip all messages.
+pub(crate) fn past(text: &str) -> Result<WallTime, String> {
+    match text.parse::<f64>() {
+        Ok(seconds) if (0.0..1e9).contains(&seconds) => time(&format!("{text}s")),
+        _ => time(text),
     }
 }
 
-/// Parses a time of the history: the formats of [`time`], `now`, `2h` (ago), a date, or the latest
-/// occurrence of a time of day. Without an offset it is UTC.
-pub(crate) fn past(text: &str) -> Result<WallTime, String> {
-    past_from(now(), text).ok_or_else(|| {
-        format!("{text:?} is not a time; examples: 2h, 03:15, 2026-01-31T12:00:00Z, now")
-    })
-}
-
-fn past_from(now: WallTime, text: &str) -> Option<WallTime> {
+fn time_from(now: WallTime, text: &str) -> Option<WallTime> {
     const DAY_MS: u64 = 86_400_000;
     let completed = |text: &str| {
         ["", "Z", ":00Z", "T00:00:00Z"]
@@ -146,11 +138,11 @@ fn past_from(now: WallTime, text: &str) -> Option<WallTime> {
     if text == "now" {
         return Some(now);
     }
-    // Plain numbers are seconds: ago if they are few, otherwise since 1970.
-    if let Some(ago) =
-        duration(text.trim_start_matches('-')).ok().filter(|ago| ago.as_secs() < 1_000_000_000)
-    {
-        return Some(WallTime(now.0.saturating_sub(ago.as_millis() as u64)));
+    if let Some(seconds) = text.parse::<f64>().ok().filter(|_| !text.starts_with('-')) {
+        return (0.0..1e15).contains(&seconds).then_some(WallTime((seconds * 1000.0) as u64));
+    }
+    if let Ok(ago) = duration(text.strip_prefix('-').unwrap_or(text)) {
+        return Some(WallTime(now.0.saturating_sub(ago.as_millis().try_into().ok()?)));
     }
     let today = completed(&format!("{}{text}", &rfc3339(now)[..11]));
     let latest = today.map(|time| {
@@ -160,7 +152,7 @@ fn past_from(now: WallTime, text: &str) -> Option<WallTime> {
             time
         }
     });
-    latest.or_else(|| completed(text)).or_else(|| time(text).ok())
+    latest.or_else(|| completed(text))
 }
 
 /// Current time of the wall clock.
@@ -191,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_of_the_history_is_never_meant_to_be_in_the_future() {
+    fn a_time_is_never_meant_to_be_in_the_future() {
         let now = time("2026-01-31T12:00:00Z").unwrap();
         for (text, meant) in [
             ("now", "31T12:00:00"),
@@ -204,15 +196,24 @@ mod tests {
             ("1767225600", "01T00:00:00"),
         ] {
             assert_eq!(
-                past_from(now, text).map(rfc3339),
+                time_from(now, text).map(rfc3339),
                 Some(format!("2026-01-{meant}.000Z")),
                 "{text}"
             );
         }
         assert_eq!(
-            [past_from(now, "25:00"), past_from(now, "soon"), past_from(now, "")],
+            [time_from(now, "25:00"), time_from(now, "soon"), time_from(now, "")],
             [None; 3]
         );
+    }
+
+    #[test]
+    fn all_commands_take_the_same_times_but_for_small_plain_numbers() {
+        for text in ["12h", "-12h", "03:15", "2026-01-31", "now"] {
+            assert!(start(text).is_ok() && time(text).is_ok() && past(text).is_ok(), "{text}");
+        }
+        assert_eq!(start("0"), Ok(StartAt::Time(WallTime(0))));
+        assert!(now().since(past("90").unwrap()).as_secs().abs_diff(90) < 60);
     }
 
     #[test]
@@ -245,15 +246,7 @@ mod tests {
         assert_eq!(start("1795505445"), Ok(StartAt::Time(WallTime(1_795_505_445_000))));
         let Ok(StartAt::Time(ago)) = start("-1h") else { panic!("-1h is a time") };
         assert!((3_599_000..3_700_000).contains(&(now().0 - ago.0)));
-        let bad = [
-            "yesterday",
-            "nan",
-            "2000-13-01T00:00:00Z",
-            "2001-02-29T00:00:00Z",
-            "2000-02-29T00:00:00",
-            "-",
-            "",
-        ];
+        let bad = ["yesterday", "nan", "2000-13-01T00:00:00Z", "2001-02-29T00:00:00Z", "-", ""];
         for bad in bad {
             assert!(start(bad).is_err(), "{bad}");
         }
