@@ -147,7 +147,7 @@ fn lines(all: &Overview, search: &str) -> Vec<String> {
         &all.nodes.iter().map(|node| node_row(all, node)).collect::<Vec<_>>(),
     ));
     lines.push(String::new());
-    let head = ["ADDRESS", "GROUP", "WAITING", "OLDEST", "HELD", "CONSUMERS", "DEAD LETTERS"];
+    let head = ["ADDRESS", "DEAD LETTERS", "GROUP", "WAITING", "OLDEST", "HELD", "CONSUMERS"];
     lines.extend(table_lines(
         &head,
         &all.addresses.iter().flat_map(address_rows).collect::<Vec<_>>(),
@@ -188,21 +188,46 @@ fn node_row(all: &Overview, node: &NodeOverview) -> Vec<String> {
     row
 }
 
+/// One row for each group. The dead letters of all groups share a queue, so they appear once.
 fn address_rows(address: &AddressOverview) -> Vec<Vec<String>> {
     let none = [GroupOverview {
         group: "-".to_owned(),
         lag: address.messages,
         ..GroupOverview::default()
     }];
-    let row = |group: &GroupOverview| {
-        let lag =
-            format!("{}{}", group.lag, if group.has_more || address.is_partial { "+" } else { "" });
-        let counts = [group.held, group.consumers, address.dead_letters]
-            .map(|count| format!("{count}{}", if address.is_partial { "+" } else { "" }));
-        [address.address.clone(), group.group.clone(), lag, age(group.oldest_ms)]
-            .into_iter()
-            .chain(counts)
-            .collect()
+    let total = |count: u64| format!("{count}{}", if address.is_partial { "+" } else { "" });
+    let row = |(at, group): (usize, &GroupOverview)| {
+        vec![
+            address.address.clone(),
+            if at == 0 { total(address.dead_letters) } else { String::new() },
+            group.group.clone(),
+            if group.has_more { format!("{}+", group.lag) } else { total(group.lag) },
+            age(group.oldest_ms),
+            total(group.held),
+            total(group.consumers),
+        ]
     };
-    if address.groups.is_empty() { &none[..] } else { &address.groups }.iter().map(row).collect()
+    let groups = if address.groups.is_empty() { &none[..] } else { &address.groups };
+    groups.iter().enumerate().map(row).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_dead_letters_of_an_address_appear_once_and_before_its_groups() {
+        let group = |name: &str| GroupOverview { group: name.to_owned(), ..Default::default() };
+        let (address, groups) = ("shop".to_owned(), vec![group("mail"), group("billing")]);
+        let rows = address_rows(&AddressOverview {
+            address,
+            groups,
+            dead_letters: 9,
+            ..Default::default()
+        });
+        assert_eq!(
+            [&rows[0][..3], &rows[1][..3]],
+            [["shop", "9", "mail"], ["shop", "", "billing"]]
+        );
+    }
 }

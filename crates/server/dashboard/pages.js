@@ -137,20 +137,21 @@ function addressRows(row) {
   const name = () => link(`address/${row.address}`, row.address);
   const dead = () => (row.dead_letters ? badge('warning', total(row, row.dead_letters)) : total(row, 0));
   if (row.groups.length === 0) {
-    if (row.is_partial) return [[name(), null, groupState(row, {})]];
-    return [[name(), null, badge('faint', 'no group'), count(row.messages), null, null, null, dead()]];
+    if (row.is_partial) return [[name(), null, null, groupState(row, {})]];
+    return [[name(), dead(), null, badge('faint', 'no group'), count(row.messages)]];
   }
   const hidden = row.group_count - row.groups.length;
   return row.groups.map((group, at) => [
     name(),
+    // The dead letters of all groups share a queue.
+    at === 0 ? dead() : '',
     [link(`group/${row.address}/${group.group}`, group.group), hidden > 0 && at === row.groups.length - 1 && ` and ${hidden} more`],
     groupState(row, group), waiting(row, group), millis(group.oldest_ms), total(row, group.held), group.consumers,
-    at === 0 ? dead() : '',
   ]);
 }
 
 const addressTable = addresses => table('Addresses',
-  ['Address', 'Group', 'State', '#Waiting', '#Oldest', '#Held', '#Consumers', '#Dead letters'],
+  ['Address', '#Dead letters', 'Group', 'State', '#Waiting', '#Oldest', '#Held', '#Consumers'],
   addresses.flatMap(addressRows));
 
 function summary(overview) {
