@@ -58,11 +58,12 @@ pub(crate) fn wait_settled(
     runtime()?.block_on(async {
         // A node's view of shards with other leaders may be 500 ms old. Each node is asked, so that
         // a later `status` at any of them gives the same result.
+        let problems_until = tokio::time::Instant::now() + PROBLEM_TIME_MAX;
         for server in servers {
             let mut options = Options::new(vec![server], keyring.clone());
             options.connect_timeout = START_TIME_MAX;
             let client = SwarmMq::connect(options).await?;
-            let result = settled(cluster, started, &client).await;
+            let result = settled(cluster, started, &client, problems_until).await;
             client.close().await;
             result?;
         }
@@ -116,6 +117,7 @@ async fn settled(
     cluster: &Cluster,
     started: &mut BTreeMap<u16, Starting>,
     client: &SwarmMq,
+    problems_until: tokio::time::Instant,
 ) -> Outcomes<()> {
     let began = tokio::time::Instant::now();
     let mut is_reported = false;
@@ -128,7 +130,9 @@ async fn settled(
                 Some(missing) => missing,
                 None => match first_problem(&report) {
                     // With stopped nodes, problems are expected and not waited for.
-                    Some(problem) if is_whole(cluster) && began.elapsed() < PROBLEM_TIME_MAX => {
+                    Some(problem)
+                        if is_whole(cluster) && tokio::time::Instant::now() < problems_until =>
+                    {
                         problem.what.clone()
                     }
                     _ => return Ok(()),
