@@ -1,0 +1,84 @@
+#!/usr/bin/env python3
+"""Compares builds of swarmmq by turns: by_turns.py [--rate N] [--turns N] OLD NEW...
+
+Each build gets a cluster of three nodes, and short loads alternate between them, because a shared
+machine drifts by more than most changes. A result is the median, and the median ratio to the first
+build with its 95 % interval.
+"""
+
+import argparse
+import contextlib
+import json
+import math
+import statistics
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+
+IDLE_S = 1
+
+
+class Cluster:
+    def __init__(self, program, directory):
+        self.program, self.directory = Path(program).resolve(), directory
+        self.run("dev up --nodes 3")
+        nodes = json.loads(Path(directory, ".swarmmq/cluster.json").read_text())["nodes"]
+        self.pids = [node["pid"] for node in nodes]
+
+    def run(self, words):
+        command = [self.program, *words.split()]
+        done = subprocess.run(command, cwd=self.directory, capture_output=True, text=True)
+        assert done.returncode == 0, f"{words}: {done.stdout}{done.stderr}"
+        return done.stdout
+
+    def used(self):
+        """Nanoseconds on a processor, and how often a thread got one."""
+        threads = [it for pid in self.pids for it in Path(f"/proc/{pid}/task").iterdir()]
+        stats = [(it / "schedstat").read_text().split() for it in threads]
+        return sum(int(it[0]) for it in stats), sum(int(it[2]) for it in stats)
+
+    def measure(self, rate):
+        before = self.used()
+        report = json.loads(self.run(f"bench e2e --rate {rate} --duration 3 --json"))
+        loaded = self.used()
+        time.sleep(IDLE_S)
+        return {
+            "us of the nodes per message": (loaded[0] - before[0]) / 1e3 / report["published"],
+            "confirmed per second": report["publish_per_s"],
+            "p50 of delivery, us": report["latency_us"]["p50"],
+            "p99 of delivery, us": report["latency_us"]["p99"],
+            "wake-ups per second and node after the load": (self.used()[1] - loaded[1]) / IDLE_S / 3,
+        }
+
+
+def summary(values, first):
+    ratios = sorted(100 * (value / base - 1) for value, base in zip(values, first))
+    low = max(0, math.floor(len(ratios) / 2 - 0.98 * math.sqrt(len(ratios))))
+    change = f"{statistics.median(ratios):+.1f} % ({ratios[low]:+.1f} to {ratios[-1 - low]:+.1f})"
+    return f"{statistics.median(values):10.1f}  {'' if values == first else change}"
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--rate", type=int, default=10_000, help="0 saturates")
+    parser.add_argument("--turns", type=int, default=25)
+    parser.add_argument("programs", nargs="+")
+    arguments = parser.parse_args()
+    with contextlib.ExitStack() as stack:
+        results = {}
+        for program in arguments.programs:
+            cluster = Cluster(program, stack.enter_context(tempfile.TemporaryDirectory()))
+            stack.callback(cluster.run, "dev down")
+            results[cluster] = []
+        for turn in range(arguments.turns):
+            for cluster in list(results)[:: 1 if turn % 2 else -1]:
+                results[cluster].append(cluster.measure(arguments.rate))
+    first = next(iter(results.values()))
+    for name in first[0]:
+        print(name)
+        for cluster, turns in results.items():
+            print(f"  {cluster.program.name:<20}", summary(*([it[name] for it in of] for of in (turns, first))))
+
+
+main()
