@@ -202,8 +202,14 @@ impl Overrides {
         let too_old = members
             .iter()
             .filter(|(node, member)| **node != cx.me() && member.format < FIRST_FORMAT);
+        let mut overrides = self.active.clone();
+        // As in the history, only administrators see the names of principals.
+        if !cx.shards.is_admin(&client.identity) {
+            let named = overrides.iter_mut().filter(|version| !version.principal.is_empty());
+            named.for_each(|version| version.principal = "(hidden)".to_owned());
+        }
         let list = OverrideList {
-            overrides: self.active.clone(),
+            overrides,
             in_force: self.in_force(cx).into_iter().collect(),
             warnings: too_old
                 .map(|(node, _)| format!("node {} runs a release that ignores overrides", node.0))
@@ -323,9 +329,13 @@ impl Overrides {
         }
     }
 
-    /// Conflicts, and overrides that differ from the settings.
+    /// Conflicts, and overrides that differ from the settings, unless their node was removed.
     pub(crate) fn problems(&self, cx: &Context) -> Vec<Problem> {
-        let restricted = &cx.shards.cluster_shard().state().catalog.restricted;
+        let catalog = &cx.shards.cluster_shard().state().catalog;
+        let restricted = &catalog.restricted;
+        let has_effect = |subject: &Subject| {
+            subject.nodes().iter().all(|node| catalog.members.nodes.contains_key(node))
+        };
         let problem = |subject: Subject| {
             let (name, is_on) = (subject.name(), self.state(subject) == Some(OverrideState::On));
             let versions: Vec<String> = self.active(subject).map(version_text).collect();
@@ -354,7 +364,7 @@ impl Overrides {
             };
             Some(Problem { severity, node: None, what, meaning: versions.join("; "), action })
         };
-        self.subjects().into_iter().filter_map(problem).collect()
+        self.subjects().into_iter().filter(has_effect).filter_map(problem).collect()
     }
 }
 

@@ -72,7 +72,7 @@ pub(super) fn part(input: &[u8]) -> u64 {
         processes.any(|it| (it.node, it.disk) == (PROCESS.node, PROCESS.disk) && it != PROCESS);
     journal.handle(Command::Append(part.batches), &mut responses);
     // Events of an earlier process of this disk rightly make an empty journal report its loss.
-    responses.retain(|it| !(has_earlier && format!("{it:?}").contains("missing at the start")));
+    responses.retain(|it| !(has_earlier && format!("{it:?}").contains("were missing")));
     assert_eq!(responses, [], "no batch damages a journal");
     let events = journal.events(&Filter::of(Kind::ALL)).expect("what was stored can be read");
     for line in timeline(&events) {

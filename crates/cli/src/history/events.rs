@@ -18,10 +18,10 @@ use swarmmq_protocol::{
     time::rfc3339,
 };
 
-use super::{History, SourceArgs, SpanArgs, explain};
+use super::{History, SourceArgs, SpanArgs, explain, summary};
 use crate::{
     discover::Target,
-    output::{Failure, Outcomes, is_closed, note, print, print_line, table},
+    output::{Failure, Outcomes, is_closed, note, print_line},
     parse, signals,
 };
 
@@ -45,10 +45,10 @@ pub(crate) struct EventsArgs {
     /// Only events about this address
     #[arg(long)]
     address: Option<String>,
-    /// Only warnings and errors
+    /// Only warnings and errors, and the ends of problems
     #[arg(long)]
     warnings: bool,
-    /// Each kind of warning or error once, with its count and its first and last time
+    /// Each kind of trouble once, with its count and its first and last time; also lagging groups
     #[arg(long, conflicts_with = "follow")]
     summary: bool,
     /// Keep printing new events until interrupted. Begins now, unless --since is given
@@ -91,7 +91,11 @@ pub(crate) async fn run(args: &EventsArgs, target: &Target, as_json: bool) -> Ou
     })?;
     let mut history = History::open(&args.source, target).await?;
     if args.summary {
-        print_summary(&history.all(filter).await?, as_json);
+        let mut filter = filter;
+        if args.kind.is_empty() {
+            filter.kinds.push(Kind::Minute);
+        }
+        summary::print(&history.all(filter).await?, args.address.as_deref(), as_json);
         return Ok(0);
     }
     let level = if args.warnings { Level::Warning } else { Level::Info };
@@ -125,53 +129,6 @@ async fn follow(history: &mut History, filter: Filter, printer: &mut Printer) ->
     Ok(0)
 }
 
-fn print_summary(events: &[Event], as_json: bool) {
-    let mut groups: Vec<Vec<&Event>> = Vec::new();
-    let mut places = BTreeMap::new();
-    for event in events.iter().filter(|event| event.body.level() > Level::Info) {
-        // Sentences that differ only in numbers tell of the same kind of trouble.
-        let text = if let Body::Problem { problem, .. } = &event.body {
-            problem.what.clone()
-        } else {
-            event.body.text_for(&[])
-        };
-        let words = if event.body.kind() == Kind::Route {
-            String::new()
-        } else {
-            text.replace(|c: char| !c.is_alphabetic(), "")
-        };
-        let place = *places.entry((event.body.kind(), words)).or_insert(groups.len());
-        groups.resize(groups.len().max(place + 1), Vec::new());
-        groups[place].push(event);
-    }
-    let mut rows = Vec::new();
-    for all in groups {
-        let nodes = |of: fn(&Event) -> Option<NodeId>| -> BTreeSet<u16> {
-            all.iter().filter_map(|event| Some(of(event)?.0)).collect()
-        };
-        let (by, about, text) = (
-            nodes(|event| Some(event.node())),
-            nodes(|event| event.body.peer()),
-            all[0].body.to_string(),
-        );
-        let [first, last] = [0, all.len() - 1].map(|at| rfc3339(all[at].time.wall()));
-        if as_json {
-            print(
-                &serde_json::json!({ "first": first, "last": last, "count": all.len(), "nodes": by, "about": about, "kind": all[0].body.kind().name(), "text": text }),
-            );
-        } else {
-            let [by, about] = [by, about]
-                .map(|nodes| nodes.iter().map(u16::to_string).collect::<Vec<_>>().join(","));
-            rows.push(vec![first, last, all.len().to_string(), by, about, text]);
-        }
-    }
-    if !rows.is_empty() {
-        table(&["FIRST", "LAST", "COUNT", "SEEN BY", "ABOUT", "THE FIRST OF THEM"], &rows);
-    } else if places.is_empty() {
-        note("no warning and no error");
-    }
-}
-
 pub(super) fn json(event: &Event) -> String {
     event.json(&[("time", json_text(&rfc3339(event.time.wall())))])
 }
@@ -192,7 +149,8 @@ impl Printer {
 
     /// Returns how many events were printed.
     pub(super) fn print(&mut self, mut events: Vec<Event>) -> usize {
-        events.retain(|event| event.body.level() >= self.level);
+        let is_end = |body: &Body| matches!(body, Body::Problem { is_solved: true, .. });
+        events.retain(|event| event.body.level() >= self.level || is_end(&event.body));
         if self.as_json {
             events.iter().for_each(|event| print_line(json(event)));
         } else {

@@ -8,7 +8,9 @@ use std::{
 use clap::Args;
 use serde_json::{Value, json};
 use swarmmq_protocol::{
-    history::{Body, Event, FULL_VIEW_PAUSE, Filter, Kind, PastView, path_text, views_at},
+    history::{
+        Body, Event, FULL_VIEW_PAUSE, Filter, Kind, PastView, path_text, time_text, views_at,
+    },
     id::NodeId,
     time::{WallTime, rfc3339},
 };
@@ -16,13 +18,15 @@ use swarmmq_protocol::{
 use super::{History, SourceArgs, events, events::Printer, not_recorded};
 use crate::{
     discover::Target,
-    output::{Failure, Outcomes, print, print_line, table},
+    output::{Failure, Outcomes, note, print, print_line, table},
     parse,
     status::Status,
 };
 
 /// A running node records something at least this often.
 const SILENCE_MAX: Duration = Duration::from_secs(12);
+/// Time until a view has reached all journals.
+const VIEW_LINGER: Duration = Duration::from_millis(500);
 /// `explain` shows the events of this time before its moment.
 const RECENT: Duration = Duration::from_secs(60);
 const RECENT_EVENTS_MAX: usize = 60;
@@ -38,6 +42,10 @@ pub(crate) struct ViewArgs {
 }
 
 impl ViewArgs {
+    fn wants(&self, past: &PastView) -> bool {
+        self.node.is_none_or(|node| past.process.node.0 == node)
+    }
+
     pub(crate) fn are_given(&self) -> bool {
         self.node.is_some() || self.source.data.is_some()
     }
@@ -87,8 +95,38 @@ impl History {
         Ok(views_at(&self.all(Filter { since, until, ..Filter::of(&[Kind::View]) }).await?, time))
     }
 
+    /// Like [`History::views`], without those whose later changes are lost.
+    async fn current_views(&mut self, time: WallTime, args: &ViewArgs) -> Outcomes<Vec<PastView>> {
+        let views = self.views(time).await?;
+        // The view that belongs to an event can be a little later, and leaves its node later.
+        let until = before(time, Duration::from_millis(1)).min(before(parse::now(), VIEW_LINGER));
+        let since = before(time, FULL_VIEW_PAUSE);
+        let events =
+            self.all(Filter { since, until, ..Filter::of(&[Kind::Node, Kind::Problem]) }).await?;
+        let (lost, current): (Vec<_>, Vec<_>) = views
+            .into_iter()
+            .partition(|past| events.iter().any(|event| past.is_outdated_by(event)));
+        let is_usable = |past: &PastView| {
+            args.wants(past)
+                && self.ran_until.get(&past.process).is_some_and(|until| *until >= time)
+        };
+        for past in lost.iter().filter(|past| args.wants(past)) {
+            let what = format!(
+                "this journal lacks the views of node {} after {}",
+                past.process.node.0,
+                rfc3339(past.changed_at)
+            );
+            if !current.iter().any(is_usable) {
+                let hint = "ask another node, or read the timeline: `swarmmq events --warnings`";
+                return Err(not_recorded(what, hint));
+            }
+            note(format!("warning: {what}"));
+        }
+        Ok(current)
+    }
+
     async fn moment(&mut self, time: WallTime, args: &ViewArgs) -> Outcomes<Moment> {
-        let mut all = self.views(time).await?;
+        let mut all = self.current_views(time, args).await?;
         let stops = self
             .all(Filter {
                 since: before(time, SILENCE_MAX),
@@ -98,7 +136,7 @@ impl History {
             .await?;
         let ran_until =
             |past: &PastView| self.ran_until.get(&past.process).copied().unwrap_or(past.changed_at);
-        let is_wanted = |past: &&PastView| args.node.is_none_or(|node| past.process.node.0 == node);
+        let is_wanted = |past: &&PastView| args.wants(past);
         let last = all.iter().filter(is_wanted).map(ran_until).max();
         // A process that was killed looks alive until its next measurement would have come.
         let certain: Vec<PastView> =
@@ -324,9 +362,12 @@ pub(crate) async fn run(args: &ExplainArgs, target: &Target, as_json: bool) -> O
     print_line("\nmeasured around that time, with the worst values:");
     measured.iter().for_each(|event| {
         print_line(format!(
-            "node {} ({}): {}",
+            "node {}, in the {} until {}: {}",
             event.node().0,
-            event.body.kind().name(),
+            time_text(
+                event.body.measurement().map_or(0, |it| it.interval_ms.saturating_mul(1_000))
+            ),
+            rfc3339(event.time.wall()),
             event.body
         ))
     });

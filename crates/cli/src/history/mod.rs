@@ -3,6 +3,7 @@
 pub(crate) mod events;
 pub(crate) mod explain;
 pub(crate) mod replay;
+mod summary;
 pub(crate) mod trace;
 
 use std::{

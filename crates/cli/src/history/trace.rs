@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use clap::Args;
 use serde_json::{Value, json};
 use swarmmq_protocol::{
-    history::{Event, Filter, Kind, Trace, TraceStep, path_text},
+    history::{Event, Filter, Kind, Trace, TraceStep, path_text, time_text},
     id::{MessageId, NodeId, Offset, ShardId},
     route::RouteWhy,
     time::{WallTime, rfc3339},
@@ -166,9 +166,11 @@ async fn acceptance(history: &mut History, leader: NodeId, trace: &Trace) -> Out
         let route = routes.into_iter().find(|route| route.to == leader && !route.path.is_empty());
         let why = match route.map(|route| (route.reason, route.path.len())) {
             None => "the path is not in the history".to_owned(),
-            Some((reason @ RouteWhy::Cheaper { .. }, _)) => {
-                format!("it was {}", crate::route::why(reason))
-            }
+            Some((RouteWhy::Cheaper { from_us, to_us }, _)) => format!(
+                "when it was chosen it cost {}, and the previous path {}",
+                time_text(to_us),
+                time_text(from_us)
+            ),
             Some((_, 2)) => "no path was cheaper than the direct link".to_owned(),
             Some(_) => "the direct link was broken or avoided".to_owned(),
         };

@@ -4,6 +4,7 @@ use std::{
     collections::BTreeSet,
     fs,
     io::{BufRead, BufReader},
+    path::Path,
     process::Stdio,
     time::{Duration, Instant},
 };
@@ -47,6 +48,8 @@ fn the_history_survives_the_death_of_all_nodes_and_the_loss_of_a_disk() {
     ]));
     let changed = wait_for(&dev, "consumer.lease_max changed: 12h -> 1h");
     assert_eq!(wait_for(&dev, "setting set")["node"], 3);
+    let journal = Path::new(&dev.node_of(1, "data")).join("journal");
+    let early_views = fs::read(journal.join("views-00000001")).unwrap();
     kill(&dev, 3);
     let lost = wait_for(&dev, "node 3 cannot be reached");
     let (before, after) = (wait_for(&dev, "node 3 is dead"), lost["time"].as_str().unwrap());
@@ -56,6 +59,23 @@ fn the_history_survives_the_death_of_all_nodes_and_the_loss_of_a_disk() {
     let diff =
         lines(&dev.run(&["events", "diff", changed["time"].as_str().unwrap(), after, "--json"]));
     assert!(diff[0]["changes"].to_string().contains("node 3"), "{diff:?}");
+
+    // A journal whose views end before the outage must not show it as healthy.
+    let mut problems = Vec::new();
+    until("the problem of both nodes", PATIENCE, || {
+        problems = events(&dev, &["--kind", "problem", "--data", journal.to_str().unwrap()]);
+        problems.retain(|it| it["text"].as_str().unwrap().starts_with("node 3 cannot be"));
+        problems.len() >= 2
+    });
+    let copy = dev.path("copy");
+    fs::create_dir(&copy).unwrap();
+    for file in fs::read_dir(&journal).unwrap().flatten() {
+        fs::write(copy.join(file.file_name()), fs::read(file.path()).unwrap_or_default()).unwrap();
+    }
+    fs::write(copy.join("views-00000001"), early_views).unwrap();
+    let later = format!("{:.3}", (problems[1]["time_ms"].as_f64().unwrap() + 2.0) / 1e3);
+    let past = dev.run(&["status", "--at", &later, "--data", copy.to_str().unwrap()]);
+    fails(&past, 1, &["lacks the views of node"]);
 
     kill(&dev, 2);
     assert_eq!(
@@ -116,6 +136,16 @@ fn a_trace_outlives_its_message_and_has_none_of_its_content() {
     fails(&dev.run(&["trace", plain.as_str().unwrap()]), 1, &["--trace"]);
     exits(&dev.run(&["trace", "nonsense"]), 2);
     assert!(!format!("{:?}", events(&dev, &["--kind", "all"])).contains("top-secret"));
+}
+
+#[test]
+fn output_that_cannot_be_written_is_a_failure() {
+    let dev = Dev::up();
+    for words in [&["events", "--json"][..], &["events", "--follow", "--since", "1h"], &["status"]]
+    {
+        let full = fs::File::options().write(true).open("/dev/full").unwrap();
+        fails(&dev.command(words).stdout(full).output().unwrap(), 6, &["standard output"]);
+    }
 }
 
 #[test]

@@ -23,6 +23,8 @@ const STARTING: Duration = Duration::from_secs(3);
 const PROBLEM_TIME_MIN: Duration = Duration::from_secs(1);
 /// A link is lossy from this loss on, until it is below half of it.
 const LOSSY_PERMILLE: u16 = 50;
+/// After an outage, the loss of a link is that of the outage until datagrams arrive again.
+const LOSS_KNOWN_AFTER: Duration = Duration::from_secs(3);
 
 /// The state of a node at one moment.
 #[derive(Debug)]
@@ -84,6 +86,8 @@ pub(super) struct Observer {
     next_full_view: Instant,
     nodes: BTreeMap<NodeId, NodeState>,
     links: BTreeMap<NodeId, LinkState>,
+    /// When each link was last seen out of order.
+    outages: BTreeMap<NodeId, Instant>,
     problems: BTreeMap<(String, Severity), OpenProblem>,
     damaged: Vec<ShardId>,
 }
@@ -96,6 +100,7 @@ impl Observer {
             next_full_view: now,
             nodes: BTreeMap::new(),
             links: BTreeMap::new(),
+            outages: BTreeMap::new(),
             problems: BTreeMap::new(),
             damaged: Vec::new(),
         }
@@ -111,7 +116,7 @@ impl Observer {
 
     pub(super) fn compare(&mut self, cx: &Context, seen: Observation) -> Vec<Body> {
         let (now, mut events) = (cx.now.monotonic, Vec::new());
-        self.compare_links(&seen, &mut events);
+        self.compare_links(now, &seen, &mut events);
         self.compare_nodes(now, &seen, &mut events);
         self.compare_damage(cx, &mut events);
         self.compare_problems(now, &seen.view.status.problems, &mut events);
@@ -126,16 +131,17 @@ impl Observer {
         events
     }
 
-    fn compare_links(&mut self, seen: &Observation, events: &mut Vec<Body>) {
+    fn compare_links(&mut self, now: Instant, seen: &Observation, events: &mut Vec<Body>) {
         for (peer, state, rtt_us, loss_permille) in seen.links.iter().copied() {
             let known = self.links.entry(peer).or_insert(LinkState::Up);
             let limit =
                 if *known == LinkState::Lossy { LOSSY_PERMILLE / 2 } else { LOSSY_PERMILLE };
-            let state = if state == LinkState::Up && loss_permille >= limit {
-                LinkState::Lossy
-            } else {
-                state
-            };
+            if state != LinkState::Up {
+                self.outages.insert(peer, now);
+            }
+            let is_known =
+                self.outages.get(&peer).is_none_or(|at| now.since(*at) >= LOSS_KNOWN_AFTER);
+            let state = if is_known && loss_permille >= limit { LinkState::Lossy } else { state };
             let old = std::mem::replace(known, state);
             if old != state && (old, state) != (LinkState::Ended, LinkState::Closed) {
                 events.push(Body::Link { peer, state, rtt_us, loss_permille });

@@ -162,6 +162,12 @@ impl<F: Files> Journal<F> {
     pub fn read_only(files: F) -> Result<(Self, Vec<String>), String> {
         let mut journal = Self::new(files);
         journal.load()?;
+        // A process has recorded all of these before its first measurement.
+        if journal.spaces[Space::Seconds as usize].known().next().is_some() {
+            for space in [Space::Changes, Space::Views] {
+                journal.spaces[space as usize].expect_files();
+            }
+        }
         let damage = journal.take_damage();
         Ok((journal, damage))
     }

@@ -34,13 +34,18 @@ fn put_record(out: &mut Vec<u8>, segment: u32, value: &impl Value) {
     record::put(out, SegmentId { log_id: JOURNAL_ID, segment }, 0, label, &[&value.to_bytes()]);
 }
 
-/// The intact records of a file with their offsets, and the bytes that they take.
-fn read_records<T: Value>(segment: u32, bytes: &Bytes) -> (Vec<(u32, T)>, u64) {
+/// The intact records that belong in a file, with their offsets, and the bytes that they take.
+fn read_records<T: Value>(
+    segment: u32,
+    bytes: &Bytes,
+    belongs: impl Fn(&T) -> bool,
+) -> (Vec<(u32, T)>, u64) {
     let (mut values, mut intact, mut at) = (Vec::new(), 0, 0);
     while at < bytes.len() {
         let found = record::read(SegmentId { log_id: JOURNAL_ID, segment }, &bytes[at..]);
         match found
             .and_then(|found| Some((T::from_bytes(bytes.slice_ref(found.body)).ok()?, found.bytes)))
+            .filter(|(value, _)| belongs(value))
         {
             Some((value, length)) => {
                 values.push((at as u32, value));
@@ -54,7 +59,7 @@ fn read_records<T: Value>(segment: u32, bytes: &Bytes) -> (Vec<(u32, T)>, u64) {
 
 /// Reads a file with one record. `None`: it is missing or damaged.
 pub(super) fn read_value<T: Value>(files: &mut dyn Files, name: &str) -> Result<Option<T>, String> {
-    Ok(read_records(0, &files.read(name)?.into()).0.pop().map(|(_, value)| value))
+    Ok(read_records(0, &files.read(name)?.into(), |_| true).0.pop().map(|(_, value)| value))
 }
 
 pub(super) fn write_value(
@@ -182,8 +187,8 @@ impl Segments {
         // Beyond it may be the rest of a write that failed.
         bytes.truncate(known.map_or(usize::MAX, |known| known.bytes as usize));
         let length = known.map_or(bytes.len() as u64, |known| known.bytes);
-        let (mut batches, intact) = read_records::<Batch>(number, &bytes.into());
-        batches.retain(|(_, batch)| batch.stream.space == self.space && batch.is_valid());
+        let belongs = |batch: &Batch| batch.stream.space == self.space && batch.is_valid();
+        let (batches, intact) = read_records(number, &bytes.into(), belongs);
         if known.is_some_and(|known| known.intact == intact) {
             return Ok(batches);
         }
@@ -219,10 +224,7 @@ impl Segments {
     pub(super) fn expect_files(&mut self) {
         // Measurements wait before they are written, so a crash explains their loss.
         if std::mem::take(&mut self.was_empty) && self.space <= Space::Traces {
-            self.damage.push(format!(
-                "the journal files {}-* were missing at the start",
-                self.space.name()
-            ));
+            self.damage.push(format!("the journal files {}-* were missing", self.space.name()));
         }
     }
 

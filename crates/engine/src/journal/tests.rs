@@ -131,6 +131,20 @@ fn a_missing_segment_is_reported_once_and_filled_in() {
 }
 
 #[test]
+fn a_reader_reports_files_that_are_misplaced_or_gone() {
+    let mut journal = empty();
+    step(&mut journal, rare(0..3));
+    step(&mut journal, measured(0..3));
+    let damage = |files: &MemoryFiles| Journal::read_only(files.clone()).unwrap().1.join("; ");
+    let files = journal.files();
+    assert!(!damage(files).contains("changes"));
+    files.files.insert("changes-00000001".to_owned(), files.files["seconds-00000001"].clone());
+    assert!(damage(files).contains("changes-00000001 is lost"), "{}", damage(files));
+    files.files.retain(|name, _| !name.starts_with("changes"));
+    assert!(damage(files).contains("changes-* were missing"), "{}", damage(files));
+}
+
+#[test]
 fn measurements_displace_no_rare_event_and_do_not_come_back() {
     let (mut large, mut small) = (empty(), empty());
     maintain(&mut small, (0, 0), 1 << 20);

@@ -8,6 +8,7 @@ use swarmmq_protocol::{
     format::Formats,
     frame::{CloseSession, Peek, Refused},
     mac::{DualKey, principal_token},
+    overrides::{OverrideChange, Subject},
     policy::Setting,
     session::peer::PeerHello,
 };
@@ -187,6 +188,28 @@ fn shop() -> (World, ConnectionId) {
     world.request(root, &subscribe("else", "g", 51, 0, vec![]));
     Sender::new(1).publish(&mut world, root, "shop.a", &[None], 10);
     (world, root)
+}
+
+#[test]
+fn an_observer_does_not_learn_who_set_an_override() {
+    let (mut world, root) = shop();
+    let change = OverrideChange {
+        subject: Subject::Routes,
+        is_on: true,
+        duration_ms: Some(60_000),
+        resolves: false,
+    };
+    let generation = add(&mut world, root, "monitor", &["observe:*"], &[]);
+    let monitor = enter_as(&mut world, "monitor", generation);
+    let mut request = |client, change| {
+        let number = world.send(client, &Frame::Admin(Admin(AdminRequest::Override(change))));
+        // This node has no journal, so it responds when it gives up saving.
+        world.pass(Duration::from_secs(3));
+        format!("{:?}", world.response(client, number))
+    };
+    assert!(request(root, Some(change)).contains("root"));
+    let list = request(monitor, None);
+    assert!(list.contains("Routes") && !list.contains("root"), "{list}");
 }
 
 #[test]

@@ -92,6 +92,21 @@ fn a_node_that_joins_later_has_the_history_of_one_that_is_gone() {
 }
 
 #[test]
+fn a_node_that_returns_after_a_long_outage_has_no_lossy_link() {
+    let mut cluster = settled(3);
+    cluster.kill(NodeId(3));
+    cluster.pass(22 * SECOND);
+    cluster.start(NodeId(3));
+    cluster.pass(5 * SECOND);
+    let links = cluster.events(1, &[Kind::Link]);
+    let texts: Vec<String> = links.iter().map(|event| event.body.to_string()).collect();
+    assert!(
+        texts.last().unwrap().ends_with("works") && !texts.concat().contains("loses"),
+        "{texts:#?}"
+    );
+}
+
+#[test]
 fn a_wrong_clock_is_shown_and_spoils_no_time() {
     let mut cluster = settled(3);
     cluster.kill(NodeId(3));
@@ -170,6 +185,18 @@ fn an_avoided_node_leads_nothing_and_an_avoided_link_is_the_last_resort() {
     cluster.kill(NodeId(3));
     cluster.until("the avoided link", SECOND, |cluster| cluster.path_between(1, 2) == "1-2");
     assert!(!cluster.restrict(1, on(Subject::Node(NodeId(9)), 60)));
+}
+
+#[test]
+fn the_override_of_a_removed_node_is_no_problem() {
+    let mut cluster = settled(4);
+    assert!(cluster.restrict(1, on(Subject::Node(NodeId(4)), 3_600)));
+    let is_listed = |cluster: &mut Cluster| {
+        format!("{:?}", cluster.node(NodeId(1)).status()).contains("avoided")
+    };
+    assert!(is_listed(&mut cluster));
+    cluster.administrate(1, AdminRequest::NodeRemove { node: NodeId(4) });
+    cluster.until("it is not listed", 10 * SECOND, |cluster| !is_listed(cluster));
 }
 
 #[test]

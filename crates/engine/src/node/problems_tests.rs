@@ -61,6 +61,18 @@ fn a_dead_node_is_one_problem() {
     cluster.until("it is back", HEALTHY_WITHIN, |cluster| what(cluster, NodeId(1)).is_empty());
 }
 
+#[test]
+fn a_dead_node_is_not_called_harmless_while_its_shards_elect() {
+    let mut cluster = healthy(3);
+    until_all_say(&mut cluster, &[]);
+    // A node that leads nothing learns of missing replicas only from the leaders.
+    let (now, observer) = (cluster.now, NodeId(3));
+    assert_eq!(cluster.leader(ShardId(0)), NodeId(1));
+    cluster.node(observer).handle(now, Input::PeerDown { node: NodeId(1), gone: true });
+    let problems = format!("{:?}", cluster.node(observer).status().problems);
+    assert!(problems.contains("its shards lack a replica"), "{problems}");
+}
+
 /// Found bug: other nodes named the previous leader for as long as its process ran.
 #[test]
 fn a_leader_that_stepped_down_without_a_successor_is_named_by_no_node() {

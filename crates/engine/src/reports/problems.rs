@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_protocol::{
-    admin::{NodeState, NodeStatus, Problem, Severity},
+    admin::{NodeState, NodeStatus, Problem, Severity, ShardStatus},
     id::{NodeId, ShardId},
     packet::Class,
     time::{Instant, format_duration},
@@ -92,6 +92,7 @@ impl Reports {
 pub(crate) fn problems(
     this: &Node,
     nodes: &[NodeStatus],
+    shards: &[ShardStatus],
     troubles: Vec<ShardTrouble>,
 ) -> Vec<Problem> {
     let mut all = own_problems(this);
@@ -137,7 +138,7 @@ pub(crate) fn problems(
     };
     let has_spare = members.nodes.iter().filter(is_here).count() >= usize::from(members.replicas);
     let rebuild_after = if has_spare { members.rebuild_after } else { Duration::ZERO };
-    all.extend(absent_nodes(&absent, &explained, rebuild_after, has_spare).map(|mut problem| {
+    all.extend(absent_nodes(&absent, shards, &explained, rebuild_after, has_spare).map(|mut problem| {
         if nodes.iter().any(|node| node.state == NodeState::Suspect) {
             problem.action.insert_str(
                 0,
@@ -353,6 +354,7 @@ pub(crate) fn slow(node: NodeId) -> Problem {
 /// * `has_spare`: enough nodes are left to hold all replicas.
 fn absent_nodes(
     dead: &[NodeId],
+    all: &[ShardStatus],
     explained: &[ShardTrouble],
     rebuild_after: Duration,
     has_spare: bool,
@@ -377,7 +379,14 @@ fn absent_nodes(
         follows.push(format!("{weak} with a missing replica{then}"));
     }
     if follows.is_empty() {
-        follows.push("no shard is affected".to_owned());
+        // Their shards may be electing, or have not reported the missing replica yet.
+        let holds = |node: &NodeId| all.iter().any(|shard| shard.replicas.contains(&node.0));
+        follows.push(match dead.iter().any(holds) {
+            true => {
+                "its shards lack a replica, and those that it led elect a new leader".to_owned()
+            }
+            false => "no shard is affected".to_owned(),
+        });
     }
     Some(Problem {
         severity: if headless.is_some() { Severity::Critical } else { Severity::Degraded },

@@ -62,7 +62,7 @@ pub(crate) fn status(this: &Node) -> StatusReport {
             shards.push(status);
         }
     }
-    let mut problems = problems(this, &nodes, troubles);
+    let mut problems = problems(this, &nodes, &shards, troubles);
     problems.extend(this.reports.backlog_problems(&this.context));
     problems.extend(this.overrides.problems(&this.context));
     problems.sort_by_key(|problem| problem.severity);

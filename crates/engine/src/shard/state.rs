@@ -17,7 +17,7 @@ use super::{
     catalog::Catalog,
     dedup::{Producers, Verdict},
     dedup_keys::DedupKeys,
-    event::{Cause, Event, Order, Returned, Settings, Start},
+    event::{Event, Settings, Start},
     lease_holders::LeaseHolders,
     queue::{DeadLetter, Group, Message, Queue, Retry},
     snapshot_receiver::MessageName,

@@ -5,8 +5,8 @@
 //! each batch go its promises: consensus rounds, snapshots and copies that count once the batch is
 //! on stable storage.
 
-mod log_compaction;
 mod exports;
+mod log_compaction;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -28,8 +28,8 @@ use crate::{
     peers::{message::Health, payload_transfer::PayloadRead},
     shard::{Work, repair::DamageKind},
     storage::{
-        log_compaction::{Cleaning, SNAPSHOT_INTERVAL_BYTES, Space},
         exports::{Export, ExportRead},
+        log_compaction::{Cleaning, SNAPSHOT_INTERVAL_BYTES, Space},
     },
 };
 

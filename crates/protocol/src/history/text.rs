@@ -301,14 +301,12 @@ fn measurement_text(all: &Measurement) -> String {
         parts.extend((count > 0).then(|| format!("{name} {count}")));
     }
     for link in &all.links {
-        let loss =
-            (link.loss_permille >= 10).then(|| format!(" loss {} %", link.loss_permille / 10));
-        parts.push(format!(
-            "to {}: {}{}",
-            link.peer.0,
-            time_text(link.rtt_us.into()),
-            loss.unwrap_or_default()
-        ));
+        let loss = match link.loss_permille {
+            0..10 => String::new(),
+            1_000 => " with an outage".to_owned(),
+            permille => format!(" loss {} %", permille / 10),
+        };
+        parts.push(format!("to {}: {}{loss}", link.peer.0, time_text(link.rtt_us.into())));
     }
     for group in &all.groups {
         let (lag, consumers) = (millis(group.lag_ms), group.consumers);

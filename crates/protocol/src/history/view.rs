@@ -119,6 +119,24 @@ pub struct PastView {
     pub view: View,
 }
 
+impl PastView {
+    /// Whether `event` shows that later views of this process are missing. No gap marks the lost
+    /// end of a stream, but a node derives these events from its view.
+    pub fn is_outdated_by(&self, event: &Event) -> bool {
+        let status = &self.view.status;
+        let differs = match &event.body {
+            Body::Node { peer, new, .. } => {
+                !status.nodes.iter().any(|node| (node.id, node.state) == (*peer, *new))
+            }
+            Body::Problem { problem, is_solved } => {
+                status.problems.iter().any(|known| known.what == problem.what) == *is_solved
+            }
+            _ => false,
+        };
+        differs && event.id.process == self.process && event.time.wall() > self.changed_at
+    }
+}
+
 /// Rebuilds the view of each node at `time`. A node is left out if a gap makes its view uncertain.
 ///
 /// * `events`: of the kind `view`, with their gaps, in causal order. They must reach back for

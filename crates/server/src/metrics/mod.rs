@@ -1,8 +1,8 @@
 //! `/metrics`: the values of the engine and of the process, as Prometheus text or OpenMetrics.
 
+mod definitions;
 #[cfg(test)]
 mod generated;
-mod definitions;
 
 use std::{collections::BTreeMap, fs};
 

@@ -130,7 +130,7 @@ impl Journals {
 
 impl Moment {
     /// Compares the rebuilt view with the real one. `Ok(false)`: the history cannot know it.
-    fn check(&self, views: &[Event]) -> Result<bool, String> {
+    fn check(&self, views: &[Event], all: &[Event]) -> Result<bool, String> {
         let own: Vec<Event> =
             views.iter().filter(|event| event.id.process == self.latest.process).cloned().collect();
         // The same millisecond, or a clock that was set back, can have two views.
@@ -148,6 +148,9 @@ impl Moment {
                 Err(format!("no view after {:?}", self.latest))
             };
         };
+        if let Some(event) = all.iter().find(|it| it.id <= self.latest && past.is_outdated_by(it)) {
+            return Err(format!("{event:?} makes a current view look outdated"));
+        }
         let (rebuilt, real) = (&past.view, self.views.last().expect("a moment has a view"));
         let at_once = |view: &View| {
             let leaders: Vec<_> = view
@@ -244,7 +247,7 @@ impl Swarm {
             self.history.violation("causal order", what);
         }
         for moment in &self.journals.moments {
-            match moment.check(&views) {
+            match moment.check(&views, &events) {
                 Ok(is_compared) => self.compared.moments += u64::from(is_compared),
                 Err(what) => self.history.violation("past view", what),
             }
