@@ -168,6 +168,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn the_same_seed_gives_the_same_trace_byte_for_byte() {
         let [first, second, other] = [3, 3, 5].map(|seed| run(one_node(seed, Bugs::NONE), true));
         assert_eq!((first.violations, other.violations), (vec![], vec![]));

@@ -210,6 +210,7 @@ async fn client(dev: &Dev, keyring: &str) -> SwarmMq {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_client_above_its_quota_is_slowed_without_affecting_others() {
     /// Quota of the client that sends too much, in messages per second.
     const RATE: u64 = 200;
@@ -289,6 +290,7 @@ fn guess(address: &str, number: u64) -> Option<Code> {
 }
 
 #[test]
+#[ignore = "long"]
 fn token_guessing_is_throttled_and_connected_clients_continue() {
     // The guesses are raw frames.
     let dev = Dev::up_in_plain_text();

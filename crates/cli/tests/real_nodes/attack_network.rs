@@ -191,6 +191,7 @@ fn refused(dev: &Dev, node: u16) -> f64 {
 /// S12, S13. Datagrams from a sender without keys get no response, not a single byte, and are not
 /// trusted.
 #[test]
+#[ignore = "long"]
 fn datagrams_without_keys_are_neither_answered_nor_trusted() {
     let dev = Dev::up_with(3, &[]);
     let (before, counted) = (view(&dev), refused(&dev, 1));

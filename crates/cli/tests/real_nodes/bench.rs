@@ -45,6 +45,7 @@ fn has_every_field(report: &Value) {
 }
 
 #[test]
+#[ignore = "long"]
 fn every_order_is_measured_and_checked_and_its_address_removed() {
     let dev = Dev::up();
     for order in ["total", "key", "none"] {

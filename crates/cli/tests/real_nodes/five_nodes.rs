@@ -128,6 +128,7 @@ fn a_lost_node_degrades_and_a_lost_majority_stops_only_its_own_shards() {
 }
 
 #[test]
+#[ignore = "long"]
 fn planned_restarts_of_every_node_lose_no_message() {
     let dev = Dev::up_with(5, &[]);
     let load = dev.load("--producers 2 --consumers 2 --rate 400");

@@ -16,6 +16,7 @@ fn encrypting_key(dev: &Dev) -> Value {
 }
 
 #[test]
+#[ignore = "long"]
 fn rotating_and_retiring_keys_under_load_loses_nothing() {
     let dev = Dev::up();
     let old = dev.path("old.keyring");

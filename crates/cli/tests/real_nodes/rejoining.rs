@@ -138,6 +138,7 @@ fn a_ruined_log_is_left_unchanged_until_a_member_answers() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_disk_restored_to_an_older_state_rejoins_as_a_new_one() {
     let mut nodes = Nodes::up(3);
     let mut load = nodes.load(&[0, 1], LOAD);

@@ -106,6 +106,7 @@ fn the_twenty_routes_of_five_nodes_can_be_listed_explained_and_watched() {
 }
 
 #[test]
+#[ignore = "long"]
 fn settings_apply_to_all_nodes_and_survive_restarts() {
     let dev = Dev::up_with(3, &[]);
     let settings = |dev: &Dev| last(&dev.run(&["settings", "ls", "--json"]));

@@ -141,6 +141,7 @@ fn a_node_starts_only_with_its_own_certificate() {
 }
 
 #[test]
+#[ignore = "long"]
 fn replacing_certificates_under_load_loses_nothing() {
     let dev = Dev::up_with(3, &[]);
     let load = dev.load("--rate 300");

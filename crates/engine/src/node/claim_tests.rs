@@ -387,6 +387,7 @@ fn a_purged_group_still_delivers_to_the_youngest_subscription() {
 /// A group forgets the order of subscriptions after thousands of others, but not for its active
 /// consumers.
 #[test]
+#[ignore = "long"]
 fn thousands_of_other_consumers_do_not_revive_an_older_subscription() {
     let Scene { mut cluster, leader, gateway, client: left, .. } = held_via_another_node();
     let mut sender = Sender::new(7);

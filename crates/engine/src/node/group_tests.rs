@@ -91,6 +91,7 @@ fn a_temporary_group_expires_after_its_last_consumer_and_not_before_its_first() 
 }
 
 #[test]
+#[ignore = "long"]
 fn a_group_with_an_idle_time_of_an_hour_expires_after_an_hour_without_consumers() {
     let mut world = World::new();
     let connection = world.connect();

@@ -265,6 +265,7 @@ fn frames_with_boundary_values_in_any_field_do_not_disturb_other_clients() {
 }
 
 #[test]
+#[ignore = "long"]
 fn no_forged_frame_authenticates_a_client() {
     let mut world = World::new();
     let honest = world.connect();

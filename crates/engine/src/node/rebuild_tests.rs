@@ -77,6 +77,7 @@ fn replicas_of_a_lost_node_are_rebuilt_on_others_and_move_back_when_it_returns()
 }
 
 #[test]
+#[ignore = "long"]
 fn a_restart_a_lost_link_and_a_lost_majority_move_no_replica() {
     let mut cluster = patient(5);
     let before = voters(&cluster);

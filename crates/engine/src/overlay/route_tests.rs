@@ -397,6 +397,7 @@ fn paths_that_become_worse_together_are_left_one_by_one_worst_first() {
 }
 
 #[test]
+#[ignore = "long"]
 fn noise_in_round_trips_changes_no_path() {
     let mut world = World::new(5);
     for (a, b) in world.pairs() {

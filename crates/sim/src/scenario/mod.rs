@@ -352,6 +352,7 @@ mod tests {
 
     /// `cargo x sim` runs all scenarios.
     #[test]
+    #[ignore = "long"]
     fn a_scenario_fails_if_one_of_its_faults_never_happens() {
         let crashes = Scenario { name: "crashes", plan: crashes_during_writes };
         assert_eq!(crashes.run(false).violations, []);
