@@ -423,9 +423,9 @@ fn scenarios(words: &str, options: &Options, score: &mut Score) {
 fn first_seed(bug: Bug) -> u64 {
     match bug {
         Bug::AcceptGaps => 14,
-        Bug::SkipHorizon => 14,
+        Bug::SkipHorizon => 18,
         Bug::InstallSnapshotWithoutPayloads => 9,
-        Bug::ReportUnknownAsFailed => 66,
+        Bug::ReportUnknownAsFailed => 8,
         Bug::MoveUndrained => 16,
         Bug::ForgetLostCopies => 10,
         Bug::AcceptOldGateways => 10,
