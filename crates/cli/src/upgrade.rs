@@ -135,7 +135,13 @@ impl View {
 
     /// What speaks against replacing a node now, with the next step.
     fn obstacle(&self) -> Option<(String, String)> {
-        if let Some(problem) = self.report.problems.first() {
+        // A dead node is the cause of elections that may be listed before it, and outlasts them.
+        let is_dead = |id| {
+            self.report.nodes.iter().any(|node| node.id == id && node.state == NodeState::Dead)
+        };
+        let problems = &self.report.problems;
+        let of_dead_node = problems.iter().find(|problem| problem.node.is_some_and(is_dead));
+        if let Some(problem) = of_dead_node.or(problems.first()) {
             return Some((problem.what.clone(), problem.action.clone()));
         }
         let node = self.report.nodes.iter().find(|node| node.state != NodeState::Alive)?;
