@@ -8,6 +8,8 @@ const UNFINISHED: &[&str] = &["todo!", "unimplemented!", "dbg!", "#[ignore"];
 /// Marks tests that run in a step of their own, so that `cargo test` stays short. Nothing is left
 /// out.
 const LONG_TEST: &str = "#[ignore = \"long\"]";
+/// Crates that may contain async code.
+const MAY_BE_ASYNC: &[&str] = &["server", "client", "backup", "cli", "bench"];
 /// Names that fit any content and so describe none.
 const EMPTY_NAMES: &[&str] = &["common", "helper", "helpers", "misc", "types", "util", "utils"];
 /// First directories of absolute paths that exist on one machine only.
@@ -109,6 +111,8 @@ pub(super) fn check(tree: &Tree) -> Vec<Finding> {
 
 fn code(file: &SourceFile, findings: &mut Vec<Finding>) {
     let in_tests = file.path.split('/').any(|part| part == "tests");
+    let must_not_wait =
+        file.is_in_src() && file.crate_name().is_some_and(|name| !MAY_BE_ASYNC.contains(&name));
     for (index, (line, written)) in
         rust::code_only(&file.text).lines().zip(file.text.lines()).enumerate()
     {
@@ -119,6 +123,14 @@ fn code(file: &SourceFile, findings: &mut Vec<Finding>) {
                 index + 1,
                 format!("`{word}` marks unfinished code"),
             ));
+        }
+        if must_not_wait && names(line).iter().any(|name| ["async", "await"].contains(name)) {
+            let what = format!("only these crates may be async: {}", MAY_BE_ASYNC.join(", "));
+            findings.push(Finding::new(&file.path, index + 1, what));
+        }
+        if file.path.starts_with("crates/") && line.contains("DefaultHasher") {
+            let what = "the result of `DefaultHasher` may change with every release";
+            findings.push(Finding::new(&file.path, index + 1, what));
         }
         if in_tests && line.contains("thread::sleep") {
             let what = "a test waits for a condition with a deadline, it does not sleep";
@@ -266,6 +278,14 @@ mod tests {
     fn ordinary_words_are_forbidden_only_as_whole_names() {
         assert_eq!(findings("a.rs", "fn look() {}\nenum Answer {}").len(), 2);
         assert_eq!(findings("a.rs", "fn cut_one_way() {} // in turn"), [""; 0]);
+    }
+
+    #[test]
+    fn async_code_in_the_wrong_crate_and_unstable_hashes_are_found() {
+        let waits = "async fn send() {\nx().await }";
+        assert_eq!(findings("crates/seal/src/seal.rs", waits).len(), 2);
+        assert_eq!(findings("crates/client/src/lib.rs", waits), [""; 0]);
+        assert_eq!(findings("crates/client/src/lib.rs", "DefaultHasher::new()").len(), 1);
     }
 
     #[test]
