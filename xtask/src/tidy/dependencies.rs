@@ -62,12 +62,12 @@ const ROWS: &[Row] = &[
     Row { folder: "backup", ours: &["client", "engine", "protocol", "tls"], never: &[] },
     Row {
         folder: "cli",
-        ours: &["backup", "client", "measure", "protocol", "seal", "server", "tls"],
+        ours: &["backup", "client", "measure", "model", "protocol", "seal", "server", "tls"],
         never: &[],
     },
     Row {
         folder: "sim",
-        ours: &["engine", "protocol", "seal"],
+        ours: &["engine", "model", "protocol", "seal"],
         never: &[
             "axum",
             "getrandom",
@@ -81,6 +81,7 @@ const ROWS: &[Row] = &[
         ],
     },
     Row { folder: "fuzz", ours: &["engine", "protocol", "seal"], never: &["mio", "tokio"] },
+    Row { folder: "model", ours: &[], never: &[] },
     Row { folder: "measure", ours: &[], never: &[] },
     Row { folder: "bench", ours: &["client", "measure"], never: &["raft"] },
     // It is built before every `cargo x`, also when the product does not compile.

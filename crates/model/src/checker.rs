@@ -1,0 +1,334 @@
+//! Splits a history into the steps of each message in each group, and reports those that the
+//! specification cannot explain.
+//!
+//! Messages are explained one by one, so a purge may reach them at different instants of its
+//! interval. That is what the product promises too: an address can have several shards.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::{self, Write},
+    time::Duration,
+};
+
+use crate::{
+    history::{
+        Call, Delivery, DeliveryId, History, MessageId, Operation, Order, Outcome, Settings,
+    },
+    queue::{Lease, Stage, State, Step},
+    search::{self, Pending, Stuck},
+};
+
+/// A part of a history that no correct queue can produce.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Violation {
+    /// What could not be explained: `delivery`, `settlement`, `order`, `progress`, `dead letters`,
+    /// `count` or `group`. `history`: the checker cannot use its input.
+    pub rule: &'static str,
+    /// One line for people.
+    pub what: String,
+    /// The steps of that message, one per line.
+    pub steps: String,
+}
+
+impl fmt::Display for Violation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}{}", self.rule, self.what, self.steps)
+    }
+}
+
+/// Returns what is wrong in `history`: at most one violation for each message and group.
+///
+/// Cost: O(messages × groups × operations), times the orders of the steps that overlap. Keep an
+/// address to some thousand operations, and to few unknown outcomes of operators.
+pub fn check(history: &History) -> Vec<Violation> {
+    let mut violations = Vec::new();
+    let names: BTreeSet<&String> = history.operations.iter().map(|one| &one.address).collect();
+    for name in names {
+        let Some(settings) = history.addresses.get(name) else {
+            violations.push(violation("history", format!("{name} has no settings")));
+            continue;
+        };
+        let address = Address::new(history, name, *settings);
+        address.check_references(&mut violations);
+        let groups = address.operations.iter().filter_map(|one| group_of(&one.call));
+        for group in groups.collect::<BTreeSet<_>>() {
+            address.check_group(group, &mut violations);
+        }
+    }
+    violations
+}
+
+fn violation(rule: &'static str, what: String) -> Violation {
+    Violation { rule, what, steps: String::new() }
+}
+
+fn group_of(call: &Call) -> Option<&str> {
+    match call {
+        Call::Deliver(Delivery { group, .. })
+        | Call::CreateGroup(group, _)
+        | Call::Seek(group, _)
+        | Call::Count(group, _)
+        | Call::Idle(group) => Some(group),
+        _ => None,
+    }
+}
+
+/// The publishes with one deduplication key, or a single one without.
+#[derive(Debug, Default)]
+struct Message<'a> {
+    bodies: Vec<MessageId>,
+    key: Option<&'a str>,
+    /// When the first of them was invoked.
+    invoked: Duration,
+}
+
+/// The operations of one address.
+struct Address<'a> {
+    name: &'a str,
+    settings: Settings,
+    operations: Vec<&'a Operation>,
+    messages: Vec<Message<'a>>,
+    /// Index in `messages`, by body.
+    indexes: BTreeMap<MessageId, usize>,
+    deliveries: BTreeMap<DeliveryId, &'a Delivery>,
+    /// Deliveries whose settlement was confirmed.
+    settled: BTreeSet<DeliveryId>,
+}
+
+/// The states that one message can have had during each count and each wait, by operation.
+type Watched = BTreeMap<usize, BTreeSet<State>>;
+
+impl<'a> Address<'a> {
+    fn new(history: &'a History, name: &'a str, settings: Settings) -> Self {
+        let operations: Vec<_> =
+            history.operations.iter().filter(|one| one.address == name).collect();
+        let mut messages: Vec<Message<'_>> = Vec::new();
+        let (mut indexes, mut by_dedup_key) = (BTreeMap::new(), BTreeMap::new());
+        let (mut deliveries, mut settled) = (BTreeMap::new(), BTreeSet::new());
+        for operation in &operations {
+            match &operation.call {
+                Call::Publish { message, key, dedup_key, .. } => {
+                    let new = messages.len();
+                    let index = dedup_key
+                        .as_ref()
+                        .map_or(new, |key| *by_dedup_key.entry(key).or_insert(new));
+                    if index == new {
+                        let (key, invoked) = (key.as_deref(), operation.invoked);
+                        messages.push(Message { bodies: Vec::new(), key, invoked });
+                    }
+                    let known = &mut messages[index];
+                    known.bodies.push(*message);
+                    known.invoked = known.invoked.min(operation.invoked);
+                    indexes.insert(*message, index);
+                }
+                Call::Deliver(delivery) => {
+                    deliveries.insert(delivery.id, delivery);
+                }
+                Call::Settle(delivery, _) if operation.outcome == Outcome::Done => {
+                    settled.insert(*delivery);
+                }
+                _ => {}
+            }
+        }
+        Self { name, settings, operations, messages, indexes, deliveries, settled }
+    }
+
+    /// Reports messages that were never published here, and settlements without a delivery.
+    fn check_references(&self, violations: &mut Vec<Violation>) {
+        let is_known = |message| self.indexes.contains_key(message);
+        for operation in &self.operations {
+            let rule = match &operation.call {
+                Call::Deliver(delivery) if !is_known(&delivery.message) => "delivery",
+                Call::ListDeadLetters(all) if !all.iter().all(|(_, one)| is_known(one)) => {
+                    "dead letters"
+                }
+                Call::Settle(delivery, _) if !self.deliveries.contains_key(delivery) => "history",
+                _ => continue,
+            };
+            violations.push(violation(rule, format!("{operation:?} names something unknown")));
+        }
+    }
+
+    fn check_group(&self, group: &str, violations: &mut Vec<Violation>) {
+        let explain = |message: &Message<'_>, is_key_paused| {
+            let steps = self.steps(message, group, is_key_paused);
+            search::explain(&steps, self.settings)
+                .map_err(|stuck| self.describe(message, group, &steps, &stuck))
+        };
+        let mut results: Vec<_> = self.messages.iter().map(|one| explain(one, false)).collect();
+        // A message may wait for ever behind one of its key that pauses.
+        let pauses = |result: &Result<Watched, Violation>| {
+            let mut watched = result.iter().flatten();
+            watched.any(|(operation, states)| {
+                let Operation { call, invoked, .. } = self.operations[*operation];
+                let pauses = |state: &State| matches!(state.stage, Stage::Ready(t) if t > *invoked);
+                matches!(call, Call::Idle(_)) && states.iter().any(pauses)
+            })
+        };
+        let paused = self.messages.iter().zip(&results).filter(|(_, result)| pauses(result));
+        let paused_keys: BTreeSet<&str> = paused.filter_map(|(message, _)| message.key).collect();
+        for (message, result) in self.messages.iter().zip(&mut results) {
+            let is_key_paused = message.key.is_some_and(|key| paused_keys.contains(key));
+            if result.is_err() && is_key_paused && self.settings.order == Order::Key {
+                *result = explain(message, true);
+            }
+        }
+        violations.extend(results.iter().filter_map(|result| result.as_ref().err().cloned()));
+        if let Ok(watched) = results.into_iter().collect::<Result<Vec<_>, _>>() {
+            self.check_counts(group, &watched, violations);
+        }
+    }
+
+    /// A count lies between the messages that must be wanted and those that can be (P1).
+    fn check_counts(&self, group: &str, watched: &[Watched], violations: &mut Vec<Violation>) {
+        for (index, operation) in self.operations.iter().enumerate() {
+            let Call::Count(of, count) = &operation.call else { continue };
+            if of != group || operation.outcome != Outcome::Done {
+                continue;
+            }
+            let states = || watched.iter().filter_map(|watched| watched.get(&index));
+            let least = states().filter(|all| all.iter().all(|one| one.is_wanted())).count();
+            let most = states().filter(|all| all.iter().any(|one| one.is_wanted())).count();
+            if !(least as u64..=most as u64).contains(count) {
+                let (name, at) = (self.name, operation.completed);
+                let what = format!("{name} {group} at {at:?}: {count}, not {least} to {most}");
+                violations.push(violation("count", what));
+            }
+        }
+    }
+
+    /// Everything that concerns `message` in `group`.
+    fn steps(&self, message: &Message<'_>, group: &str, is_key_paused: bool) -> Vec<Pending> {
+        let mut steps = Vec::new();
+        for (index, operation) in self.operations.iter().enumerate() {
+            if group_of(&operation.call).is_some_and(|of| of != group) {
+                continue;
+            }
+            let pending = Pending {
+                operation: index,
+                step: None,
+                from: operation.invoked,
+                until: operation.completed,
+                is_optional: operation.outcome == Outcome::Unknown,
+                sequence: None,
+            };
+            let mut push = |step| steps.push(Pending { step, ..pending });
+            let is_own =
+                |(of, body): &&(String, MessageId)| of == group && message.bodies.contains(body);
+            match (&operation.call, operation.outcome) {
+                (Call::Settle(id, settlement), outcome) => {
+                    let is_own = |one: &&&Delivery| {
+                        one.group == group && message.bodies.contains(&one.message)
+                    };
+                    if self.deliveries.get(id).filter(is_own).is_some() {
+                        push(Some(match outcome {
+                            Outcome::Failed => Step::LeaseLost(*id),
+                            _ => Step::Settle(*id, *settlement, operation.invoked),
+                        }));
+                    }
+                }
+                (_, Outcome::Failed) => {}
+                (Call::Publish { message: body, position, .. }, _) => {
+                    if message.bodies.contains(body) {
+                        push(Some(Step::Publish(*body, *position)));
+                    }
+                }
+                (Call::Deliver(delivery), _) => {
+                    steps.extend(self.delivery_step(message, delivery, pending));
+                }
+                (Call::CreateGroup(_, start), _) => push(Some(Step::CreateGroup(*start))),
+                (Call::Seek(_, start), _) => push(Some(Step::Seek(*start))),
+                (Call::RemoveGroup(of), _) if of == group => push(Some(Step::RemoveGroup)),
+                (Call::RemoveGroup(_), _) => {}
+                (Call::Purge, _) => push(Some(Step::Purge)),
+                (Call::RemoveAddress, _) => push(Some(Step::RemoveAddress)),
+                (Call::Redrive(letters), _) => {
+                    for (of, _) in letters.iter().filter(|(_, body)| message.bodies.contains(body))
+                    {
+                        push(Some(if of == group { Step::Redrive } else { Step::RedriveToOther }));
+                    }
+                }
+                (Call::PurgeDeadLetters(letters), _) => {
+                    letters.iter().filter(is_own).for_each(|_| push(Some(Step::PurgeDeadLetter)));
+                }
+                (_, Outcome::Unknown) => {}
+                (Call::ListDeadLetters(letters), _) => {
+                    push(Some(Step::Listed(letters.iter().filter(is_own).count() as u32)));
+                }
+                (Call::Count(..), _) => push(None),
+                (Call::Idle(_), _) => {
+                    push(Some(Step::Idle { since: operation.invoked, is_key_paused }));
+                    push(None);
+                }
+            }
+        }
+        steps
+    }
+
+    /// What `delivery` means for `message`, which may be another one.
+    fn delivery_step(
+        &self,
+        message: &Message<'_>,
+        delivery: &Delivery,
+        mut pending: Pending,
+    ) -> Option<Pending> {
+        pending.sequence = delivery.is_only_consumer.then_some(delivery.consumer);
+        if message.bodies.contains(&delivery.message) {
+            let Delivery { id, is_begun, is_only_suspect, .. } = *delivery;
+            // A lease that was settled has not expired. Saying so keeps the search small.
+            let holds_until =
+                if self.settled.contains(&id) { Duration::MAX } else { delivery.holds_until };
+            let lease = Lease { delivery: id, holds_until, is_begun, is_only_suspect };
+            let step = Step::Lease(delivery.message, delivery.attempt, lease);
+            return Some(Pending { step: Some(step), ..pending });
+        }
+        let other = &self.messages[*self.indexes.get(&delivery.message)?];
+        let is_related = match self.settings.order {
+            Order::Total => delivery.is_only_consumer,
+            Order::Key => message.key.is_some() && message.key == other.key,
+            Order::None => false,
+        };
+        // A message cannot be leased before it is published.
+        pending.from = pending.from.max(other.invoked).min(pending.until);
+        let step = Step::OtherLeased(delivery.position);
+        is_related.then_some(Pending { step: Some(step), ..pending })
+    }
+
+    fn describe(
+        &self,
+        message: &Message<'_>,
+        group: &str,
+        steps: &[Pending],
+        stuck: &Stuck,
+    ) -> Violation {
+        let subject = format!("message {:?} of {} in {group}", message.bodies, self.name);
+        let Stuck::Impossible(stuck, states) = stuck else {
+            return violation("history", format!("{subject}: too many steps overlap"));
+        };
+        let step = stuck.step.expect("only steps can be impossible");
+        let rule = match step {
+            Step::Lease(..) => "delivery",
+            Step::Settle(..) | Step::LeaseLost(_) => "settlement",
+            Step::OtherLeased(_) => "order",
+            Step::Idle { .. } => "progress",
+            Step::Redrive | Step::PurgeDeadLetter | Step::Listed(_) => "dead letters",
+            _ => "group",
+        };
+        let mut lines = String::new();
+        let mut shown: Vec<&Pending> = steps.iter().filter(|one| one.from <= stuck.until).collect();
+        shown.sort_by_key(|one| if one.is_optional { one.from } else { one.until });
+        for Pending { step, from, until, is_optional, operation, .. } in shown {
+            let is_noise = matches!(step, None | Some(Step::OtherLeased(_)));
+            if let Some(step) = step.filter(|_| !is_noise || *operation == stuck.operation) {
+                let until =
+                    if *is_optional { "unknown".to_owned() } else { format!("{until:.3?}") };
+                write!(lines, "\n    {from:.3?} to {until}: {step:.3?}").expect("a string grows");
+            }
+        }
+        for state in states.iter().take(4) {
+            write!(lines, "\n    possible: {state:.3?}").expect("a string grows");
+        }
+        let what = format!("{subject}: {step:.3?} is impossible at {:.3?}", stuck.until);
+        Violation { rule, what, steps: lines }
+    }
+}

@@ -1,0 +1,171 @@
+//! The input of the checker: what clients and operators requested and were told, and when.
+//!
+//! It contains only what can be seen from outside. All times are on one monotonic clock, counted
+//! from any moment. When in doubt a driver reports wider intervals and [`Outcome::Unknown`]: that
+//! can hide a violation, but never invents one.
+
+use std::{collections::BTreeMap, time::Duration};
+
+/// Names a message. The driver chooses it, puts it into the body, and never repeats it.
+pub type MessageId = u64;
+/// Names one delivery to an application. The driver chooses it and never repeats it.
+pub type DeliveryId = u64;
+
+/// Everything that happened in one run.
+#[derive(Clone, Debug, Default)]
+pub struct History {
+    /// Settings by address. An address that is removed and created again keeps them.
+    pub addresses: BTreeMap<String, Settings>,
+    /// All operations, in any order; deliveries to one consumer in the order of their arrival.
+    pub operations: Vec<Operation>,
+}
+
+/// Settings of an address. Its deduplication window must be longer than the run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Settings {
+    /// Order that the address promises.
+    pub order: Order,
+    /// Failures at which a message becomes a dead letter.
+    pub attempts_max: u32,
+    /// Whether the minimum age of messages is longer than the run, so that settled ones are kept.
+    pub keeps_settled: bool,
+}
+
+/// Order that an address promises.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Order {
+    /// Ready messages are leased lowest offset first.
+    Total,
+    /// The messages of one key are leased one at a time, lowest offset first.
+    Key,
+    /// No order.
+    None,
+}
+
+/// One request with its response.
+#[derive(Clone, Debug)]
+pub struct Operation {
+    /// Address that it concerns.
+    pub address: String,
+    /// What was requested, and what the response said.
+    pub call: Call,
+    /// Earliest time at which it can have taken effect.
+    pub invoked: Duration,
+    /// Latest time at which it can have taken effect. With an unknown outcome that is usually
+    /// [`Duration::MAX`], because the request may still be in a log or a buffer.
+    pub completed: Duration,
+    /// Whether it took effect.
+    pub outcome: Outcome,
+}
+
+/// What the caller was told.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// It took effect.
+    Done,
+    /// It had no effect, and never will. For a settlement: the lease had ended.
+    Failed,
+    /// It may take effect for each message, once.
+    Unknown,
+}
+
+/// Place of a message in the log of a shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Position {
+    /// Number of the shard. Offsets of different shards cannot be compared.
+    pub shard: u32,
+    /// Offset in that shard.
+    pub offset: u64,
+}
+
+/// Where a group starts reading.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Start {
+    /// At the oldest message that is kept.
+    Oldest,
+    /// At the next message that is published.
+    End,
+}
+
+/// How an application ends a lease. A delay is the least that the caller may expect: the driver
+/// subtracts jitter and the error of clocks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Settlement {
+    /// The message is processed.
+    Ack,
+    /// Processing failed; the message returns after this delay.
+    Nack(Duration),
+    /// The message returns after this delay, and no failure counts. A release has no delay.
+    Defer(Duration),
+    /// The group gives the message up.
+    DeadLetter,
+}
+
+/// A message that an application received. The operation is invoked when the lease can have begun
+/// at the earliest, which with prefetching is long before the application waited for it.
+#[derive(Clone, Debug)]
+pub struct Delivery {
+    /// Name of this delivery.
+    pub id: DeliveryId,
+    /// Group of the consumer.
+    pub group: String,
+    /// Names the subscription. A restarted process has a new one.
+    pub consumer: u64,
+    /// The message, as its body says.
+    pub message: MessageId,
+    /// Its place, if the consumer was told.
+    pub position: Option<Position>,
+    /// The attempt that the application saw, from 1.
+    pub attempt: u32,
+    /// Until then the lease must not expire: it was long enough, or the consumer was alive,
+    /// connected and extending it. Zero promises nothing.
+    pub holds_until: Duration,
+    /// Whether the cluster must know that the application began the message, because the consumer
+    /// had time to report that.
+    pub is_begun: bool,
+    /// Whether the application began nothing else that it left unsettled with this message.
+    pub is_only_suspect: bool,
+    /// Whether no other consumer of the group can have held messages, and this one lost none.
+    pub is_only_consumer: bool,
+}
+
+/// The verbs of clients and operators.
+#[derive(Clone, Debug)]
+pub enum Call {
+    /// Publishes a message. `Done` includes the response that it is a duplicate.
+    Publish {
+        /// The message.
+        message: MessageId,
+        /// Its key. Messages with the same deduplication key must have the same one.
+        key: Option<String>,
+        /// Its deduplication key.
+        dedup_key: Option<String>,
+        /// Its place, or that of the message that it duplicates, if the producer was told.
+        position: Option<Position>,
+    },
+    /// An application receives a message.
+    Deliver(Delivery),
+    /// An application settles a delivery.
+    Settle(DeliveryId, Settlement),
+    /// Creates this group, unless it exists. A subscription that may create it counts too.
+    CreateGroup(String, Start),
+    /// Moves this group.
+    Seek(String, Start),
+    /// Removes this group.
+    RemoveGroup(String),
+    /// Deletes the messages of the address, but not its dead letters.
+    Purge,
+    /// Removes the address with its groups, messages, dead letters and deduplication keys.
+    RemoveAddress,
+    /// Returns these dead letters to the groups that gave them up. `Done`: all of them.
+    Redrive(Vec<(String, MessageId)>),
+    /// Deletes these dead letters. `Done`: all of them.
+    PurgeDeadLetters(Vec<(String, MessageId)>),
+    /// Lists all dead letters of the address, each with its group.
+    ListDeadLetters(Vec<(String, MessageId)>),
+    /// Counts the messages that this group has not settled.
+    Count(String, u64),
+    /// A consumer of this group waited in a healthy cluster and received nothing. No application
+    /// held a message, and all leases and all pauses but those far in the future had time to end.
+    Idle(String),
+}

@@ -1,0 +1,20 @@
+//! The reference model: what a queue may do, and a checker of what a real one did.
+//!
+//! [`queue`] is the specification, a sequential program without shards, replicas or connections.
+//! A driver records a [`History`] of what clients and operators requested and were told, in the
+//! simulator or beside real processes. [`check`] accepts it if the specification can explain it.
+//! This crate shares no code with the product (docs/design/promises.md).
+
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
+mod checker;
+pub mod history;
+pub mod queue;
+mod search;
+#[cfg(test)]
+mod tests;
+
+pub use self::{
+    checker::{Violation, check},
+    history::History,
+};

@@ -1,0 +1,244 @@
+//! The specification: everything that can happen to one message in one group, step by step.
+//!
+//! A queue is this program, once for each pair of message and group. Messages affect each other
+//! only through order, which is the step [`Step::OtherLeased`]. Groups do not affect each other,
+//! and neither do addresses (promise P4). There is no step for a restart, a new leader or a wrong
+//! clock, because those change nothing (P2, P7).
+
+use std::time::Duration;
+
+use crate::history::{DeliveryId, MessageId, Order, Position, Settings, Settlement, Start};
+
+/// Where a message is for a group. It is always in exactly one stage (P1).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Stage {
+    /// Not published.
+    #[default]
+    Absent,
+    /// Stored, but the group has settled it, has skipped it, or does not exist.
+    Kept,
+    /// Waits for a consumer, but not before this time: until then it pauses.
+    Ready(Duration),
+    /// One consumer holds it.
+    Leased(Lease),
+    /// Purged, or deleted after all groups had settled it. Its deduplication key is still taken.
+    Deleted,
+}
+
+/// What is known about a lease; see [`Delivery`](crate::history::Delivery).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Lease {
+    /// The delivery that it belongs to.
+    pub delivery: DeliveryId,
+    /// It does not expire before this time.
+    pub holds_until: Duration,
+    /// The cluster knows that the application has begun the message. Otherwise it may know.
+    pub is_begun: bool,
+    /// No other message can be the reason if its consumer is lost.
+    pub is_only_suspect: bool,
+}
+
+/// One message, as one group sees it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct State {
+    /// Where the message is.
+    pub stage: Stage,
+    /// Whether the group exists.
+    pub has_group: bool,
+    /// Which of the publishes with its deduplication key was stored.
+    pub body: Option<MessageId>,
+    /// Its place in the order. `None`: unknown, or changed by a redrive.
+    pub position: Option<Position>,
+    /// Failed attempts since the group began to want it.
+    pub failures: u32,
+    /// Its dead letters from this group. A seek can lead to more than one.
+    pub dead_letters: u32,
+}
+
+/// Something that happens at one instant, with the response that it got.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// The message, or another one with its deduplication key, is published.
+    Publish(MessageId, Option<Position>),
+    /// This body is leased to an application, as this attempt.
+    Lease(MessageId, u32, Lease),
+    /// The holder settles it. The time is that of its request.
+    Settle(DeliveryId, Settlement, Duration),
+    /// The group is created, unless it exists.
+    CreateGroup(Start),
+    /// The group is moved.
+    Seek(Start),
+    /// The group is removed.
+    RemoveGroup,
+    /// The address is purged.
+    Purge,
+    /// The address is removed.
+    RemoveAddress,
+    /// Its dead letter returns to the group.
+    Redrive,
+    /// Its dead letter from another group returns to that group.
+    RedriveToOther,
+    /// Its dead letter is deleted.
+    PurgeDeadLetter,
+    /// A settlement is refused, because this lease has ended.
+    LeaseLost(DeliveryId),
+    /// Another message is leased, from this place: one of the same key, or any with total order.
+    OtherLeased(Option<Position>),
+    /// A list shows this number of its dead letters.
+    Listed(u32),
+    /// A consumer has waited since this time, in vain.
+    Idle {
+        /// When it began to wait.
+        since: Duration,
+        /// Whether another message of the key pauses.
+        is_key_paused: bool,
+    },
+}
+
+impl Step {
+    /// Whether it only shows the state, and never changes it.
+    pub fn is_read(self) -> bool {
+        matches!(
+            self,
+            Self::LeaseLost(_) | Self::OtherLeased(_) | Self::Listed(_) | Self::Idle { .. }
+        )
+    }
+}
+
+impl State {
+    /// The state after `step` at time `now`. `None`: the step cannot happen in this state.
+    pub fn after(self, step: Step, now: Duration, settings: Settings) -> Option<Self> {
+        let only_if = |is_possible: bool| is_possible.then_some(self);
+        match step {
+            Step::Publish(body, position) if self.stage == Stage::Absent => {
+                Some(Self { body: Some(body), position, ..self }.wanted(self.has_group))
+            }
+            // A duplicate is confirmed, and stores nothing.
+            Step::Publish(..) => Some(self),
+
+            // One holder at a time, never early, and the attempt counts exactly the failures (P2).
+            Step::Lease(body, attempt, lease) => {
+                let is_due = matches!(self.stage, Stage::Ready(from) if from <= now);
+                (is_due && self.body == Some(body) && attempt == 1 + self.failures)
+                    .then_some(Self { stage: Stage::Leased(lease), ..self })
+            }
+            Step::Settle(delivery, settlement, at) => {
+                self.is_leased_as(delivery).then(|| self.settled(settlement, at, settings))
+            }
+            Step::LeaseLost(delivery) => only_if(!self.is_leased_as(delivery)),
+
+            Step::CreateGroup(_) if self.has_group => Some(self),
+            Step::CreateGroup(start) => Some(Self { has_group: true, ..self }.moved_to(start)),
+            Step::Seek(start) => self.has_group.then(|| self.moved_to(start)),
+            Step::RemoveGroup => Some(Self { has_group: false, ..self }.moved_to(Start::End)),
+            Step::Purge if self.stage == Stage::Absent => Some(self),
+            Step::Purge => Some(Self { stage: Stage::Deleted, failures: 0, ..self }),
+            Step::RemoveAddress => Some(Self::default()),
+
+            Step::Redrive => {
+                let dead_letters = self.dead_letters.checked_sub(1).filter(|_| self.has_group)?;
+                let state = Self { dead_letters, position: None, ..self };
+                Some(if self.is_wanted() { state } else { state.wanted(true) })
+            }
+            // The address has the message again, so a seek finds it.
+            Step::RedriveToOther if self.stage == Stage::Deleted => {
+                Some(Self { position: None, ..self }.wanted(false))
+            }
+            Step::RedriveToOther => Some(Self { position: None, ..self }),
+            Step::PurgeDeadLetter => {
+                Some(Self { dead_letters: self.dead_letters.checked_sub(1)?, ..self })
+            }
+            Step::Listed(count) => only_if(self.dead_letters == count),
+
+            Step::OtherLeased(other) => only_if(self.lets_pass(other, settings.order)),
+            // Nothing is lost or stuck (P1), and no key holds up another (P3).
+            Step::Idle { since, is_key_paused } => only_if(match self.stage {
+                Stage::Ready(from) => from > since || is_key_paused,
+                Stage::Leased(_) => false,
+                Stage::Absent | Stage::Kept | Stage::Deleted => true,
+            }),
+        }
+    }
+
+    /// The states that can follow at `now` without any request.
+    pub fn by_itself(self, now: Duration, settings: Settings) -> Vec<Self> {
+        match self.stage {
+            // The lease expires, or its consumer is lost. That is a failure if the message was
+            // begun. One of several suspects is not given up for what another may have done.
+            Stage::Leased(lease) if lease.holds_until <= now => {
+                let returned = Self { stage: Stage::Ready(Duration::ZERO), ..self };
+                let mut next = vec![self.failed(Duration::ZERO, settings)];
+                if !lease.is_begun || !lease.is_only_suspect {
+                    next.push(returned);
+                }
+                if !lease.is_only_suspect {
+                    next.push(Self { failures: self.failures + 1, ..returned });
+                }
+                next
+            }
+            // All other groups may have settled it too.
+            Stage::Kept if !settings.keeps_settled => vec![Self { stage: Stage::Deleted, ..self }],
+            _ => Vec::new(),
+        }
+    }
+
+    /// Whether the group still has to settle the message.
+    pub fn is_wanted(self) -> bool {
+        matches!(self.stage, Stage::Ready(_) | Stage::Leased(_))
+    }
+
+    fn is_leased_as(self, delivery: DeliveryId) -> bool {
+        matches!(self.stage, Stage::Leased(lease) if lease.delivery == delivery)
+    }
+
+    /// The group wants the stored message from now on, with fresh counts, or does not want it.
+    fn wanted(self, is_wanted: bool) -> Self {
+        let stage = if is_wanted { Stage::Ready(Duration::ZERO) } else { Stage::Kept };
+        Self { stage, failures: 0, ..self }
+    }
+
+    /// Moving a group ends its leases and pauses. It cannot bring back what is deleted.
+    fn moved_to(self, start: Start) -> Self {
+        match self.stage {
+            Stage::Absent | Stage::Deleted => self,
+            _ => self.wanted(start == Start::Oldest),
+        }
+    }
+
+    fn settled(self, settlement: Settlement, at: Duration, settings: Settings) -> Self {
+        match settlement {
+            Settlement::Ack => self.wanted(false),
+            Settlement::Nack(delay) => self.failed(at + delay, settings),
+            Settlement::Defer(delay) => Self { stage: Stage::Ready(at + delay), ..self },
+            Settlement::DeadLetter => self.given_up(),
+        }
+    }
+
+    fn failed(self, retry_at: Duration, settings: Settings) -> Self {
+        let failures = self.failures + 1;
+        if failures >= settings.attempts_max {
+            return self.given_up();
+        }
+        Self { stage: Stage::Ready(retry_at), failures, ..self }
+    }
+
+    fn given_up(self) -> Self {
+        Self { dead_letters: self.dead_letters + 1, ..self.wanted(false) }
+    }
+
+    /// Whether the message at `other` may be leased while this one is in its present state (P3).
+    fn lets_pass(self, other: Option<Position>, order: Order) -> bool {
+        let is_earlier = self
+            .position
+            .zip(other)
+            .is_some_and(|(own, other)| own.shard == other.shard && own.offset < other.offset);
+        match (order, self.stage) {
+            _ if !self.has_group => false,
+            (Order::Key, Stage::Leased(_)) => false,
+            (Order::Key, Stage::Ready(_)) => !is_earlier,
+            // A message that was given back may be overtaken during its pause.
+            (Order::Total, Stage::Ready(from)) => !is_earlier || !from.is_zero(),
+            _ => true,
+        }
+    }
+}

@@ -1,0 +1,230 @@
+//! For each rule, a history that is accepted and a similar one that is rejected.
+
+use std::time::Duration;
+
+use crate::{History, check, history::*};
+
+const HOUR: Duration = Duration::from_secs(3600);
+const NOW: Duration = Duration::ZERO;
+const ACCEPTED: [&str; 0] = [];
+
+/// A history of one address with the group `g`, in which each operation takes one second.
+#[derive(Clone)]
+struct Story(History);
+
+impl Story {
+    fn new(order: Order) -> Self {
+        let settings = Settings { order, attempts_max: 2, keeps_settled: true };
+        let addresses = [("a".to_owned(), settings)].into();
+        Self(History { addresses, operations: Vec::new() })
+            .then(Call::CreateGroup("g".into(), Start::Oldest))
+    }
+
+    /// Message 1 is published and delivered, as delivery 1.
+    fn delivered() -> Self {
+        Self::new(Order::None).publish(1).deliver(1, 1, 1)
+    }
+
+    fn then(mut self, call: Call) -> Self {
+        let invoked = Duration::from_secs(2 * self.0.operations.len() as u64);
+        let completed = invoked + Duration::from_secs(1);
+        let (address, outcome) = ("a".to_owned(), Outcome::Done);
+        self.0.operations.push(Operation { address, call, invoked, completed, outcome });
+        self
+    }
+
+    fn last(mut self, change: impl FnOnce(&mut Operation)) -> Self {
+        change(self.0.operations.last_mut().unwrap());
+        self
+    }
+
+    fn failed(self) -> Self {
+        self.last(|last| last.outcome = Outcome::Failed)
+    }
+
+    fn unknown(self) -> Self {
+        self.last(|last| (last.outcome, last.completed) = (Outcome::Unknown, Duration::MAX))
+    }
+
+    fn publish_with(self, message: u64, key: &str, dedup_key: Option<&str>) -> Self {
+        let position = Some(Position { shard: 0, offset: message });
+        let (key, dedup_key) = (Some(key.to_owned()), dedup_key.map(str::to_owned));
+        self.then(Call::Publish { message, key, dedup_key, position })
+    }
+
+    fn publish(self, message: u64) -> Self {
+        self.publish_with(message, "k", None)
+    }
+
+    fn deliver(self, id: u64, message: u64, attempt: u32) -> Self {
+        self.then(Call::Deliver(Delivery {
+            id,
+            group: "g".into(),
+            consumer: 1,
+            message,
+            position: Some(Position { shard: 0, offset: message }),
+            attempt,
+            holds_until: HOUR,
+            is_begun: true,
+            is_only_suspect: true,
+            is_only_consumer: true,
+        }))
+    }
+
+    fn lease(self, change: impl FnOnce(&mut Delivery)) -> Self {
+        self.last(|last| match &mut last.call {
+            Call::Deliver(delivery) => change(delivery),
+            other => panic!("{other:?} is no delivery"),
+        })
+    }
+
+    fn crash(self) -> Self {
+        self.lease(|delivery| delivery.holds_until = NOW)
+    }
+
+    fn settle(self, id: u64, settlement: Settlement) -> Self {
+        self.then(Call::Settle(id, settlement))
+    }
+
+    fn idle(self) -> Self {
+        self.then(Call::Idle("g".into()))
+    }
+
+    fn rules(self) -> Vec<&'static str> {
+        check(&self.0).into_iter().map(|violation| violation.rule).collect()
+    }
+}
+
+fn letter() -> Vec<(String, MessageId)> {
+    vec![("g".to_owned(), 1)]
+}
+
+#[test]
+fn a_confirmed_message_must_be_delivered_and_a_refused_one_must_not() {
+    let published = || Story::new(Order::None).publish(1);
+    assert_eq!(Story::delivered().settle(1, Settlement::Ack).idle().rules(), ACCEPTED);
+    assert_eq!(published().idle().rules(), ["progress"]);
+    assert_eq!(published().failed().deliver(1, 1, 1).rules(), ["delivery"]);
+    assert_eq!(published().deliver(1, 9, 1).rules(), ["delivery"]);
+}
+
+#[test]
+fn an_unknown_outcome_allows_both_but_only_once() {
+    let published = || Story::new(Order::None).publish(1).unknown();
+    assert_eq!(published().idle().rules(), ACCEPTED);
+    let acked = published().idle().deliver(1, 1, 1).settle(1, Settlement::Ack);
+    assert_eq!(acked.clone().rules(), ACCEPTED);
+    assert_eq!(acked.deliver(2, 1, 1).rules(), ["delivery"]);
+}
+
+#[test]
+fn a_message_has_one_holder_and_its_lease_does_not_end_early() {
+    assert_eq!(Story::delivered().deliver(2, 1, 2).rules(), ["delivery"]);
+    assert_eq!(Story::delivered().settle(1, Settlement::Ack).failed().rules(), ["settlement"]);
+    let second = Story::delivered().crash().deliver(2, 1, 2);
+    assert_eq!(second.clone().settle(1, Settlement::Ack).failed().rules(), ACCEPTED);
+    assert_eq!(second.settle(1, Settlement::Ack).rules(), ["delivery"]);
+}
+
+#[test]
+fn the_attempt_counts_exactly_the_failures() {
+    let after =
+        |settlement, attempt| Story::delivered().settle(1, settlement).deliver(2, 1, attempt);
+    assert_eq!(after(Settlement::Nack(NOW), 2).rules(), ACCEPTED);
+    assert_eq!(after(Settlement::Nack(NOW), 1).rules(), ["delivery"]);
+    assert_eq!(after(Settlement::Defer(NOW), 1).rules(), ACCEPTED);
+    assert_eq!(after(Settlement::Defer(NOW), 2).rules(), ["delivery"]);
+    assert_eq!(Story::delivered().crash().deliver(2, 1, 1).rules(), ["delivery"]);
+    assert_eq!(Story::delivered().crash().deliver(2, 1, 3).rules(), ["delivery"]);
+    let unreported = Story::delivered().crash().lease(|delivery| delivery.is_begun = false);
+    assert_eq!(unreported.deliver(2, 1, 1).rules(), ACCEPTED);
+}
+
+#[test]
+fn a_pause_does_not_end_early_but_it_ends() {
+    let paused = |delay| Story::delivered().settle(1, Settlement::Nack(delay));
+    assert_eq!(paused(HOUR).idle().rules(), ACCEPTED);
+    assert_eq!(paused(HOUR).deliver(2, 1, 2).rules(), ["delivery"]);
+    assert_eq!(paused(Duration::from_secs(1)).idle().rules(), ["progress"]);
+}
+
+#[test]
+fn the_last_failure_creates_a_dead_letter_and_no_earlier_one_does() {
+    let once = Story::delivered().settle(1, Settlement::Nack(NOW));
+    assert_eq!(once.clone().then(Call::ListDeadLetters(letter())).rules(), ["dead letters"]);
+    let twice = once.deliver(2, 1, 2).settle(2, Settlement::Nack(NOW));
+    assert_eq!(twice.clone().then(Call::ListDeadLetters(letter())).idle().rules(), ACCEPTED);
+    assert_eq!(twice.clone().then(Call::ListDeadLetters(vec![])).rules(), ["dead letters"]);
+    assert_eq!(twice.deliver(3, 1, 3).rules(), ["delivery"]);
+}
+
+#[test]
+fn a_redriven_message_returns_with_fresh_counts_and_a_purged_dead_letter_does_not() {
+    let dead = || Story::delivered().settle(1, Settlement::DeadLetter);
+    assert_eq!(dead().then(Call::Redrive(letter())).deliver(2, 1, 1).rules(), ACCEPTED);
+    assert_eq!(dead().then(Call::Redrive(letter())).idle().rules(), ["progress"]);
+    let purged = dead().then(Call::PurgeDeadLetters(letter()));
+    assert_eq!(purged.then(Call::Redrive(letter())).rules(), ["dead letters"]);
+}
+
+#[test]
+fn a_seek_ends_leases_and_pauses_and_brings_back_what_is_kept() {
+    let seek = |start| Call::Seek("g".into(), start);
+    let paused = || Story::delivered().settle(1, Settlement::Nack(HOUR));
+    assert_eq!(paused().then(seek(Start::Oldest)).deliver(2, 1, 1).rules(), ACCEPTED);
+    assert_eq!(paused().then(seek(Start::Oldest)).idle().rules(), ["progress"]);
+    let held = Story::delivered().then(seek(Start::Oldest));
+    assert_eq!(held.settle(1, Settlement::Ack).rules(), ["settlement"]);
+    let skipped = Story::new(Order::None).publish(1).then(seek(Start::End));
+    assert_eq!(skipped.deliver(1, 1, 1).rules(), ["delivery"]);
+}
+
+#[test]
+fn deleting_affects_earlier_messages_and_no_later_ones() {
+    for call in [Call::Purge, Call::RemoveAddress, Call::RemoveGroup("g".into())] {
+        let create = Call::CreateGroup("g".into(), Start::End);
+        let deleted = Story::new(Order::None).publish(1).then(call).then(create);
+        assert_eq!(deleted.clone().idle().rules(), ACCEPTED);
+        assert_eq!(deleted.clone().deliver(1, 1, 1).rules(), ["delivery"]);
+        assert_eq!(deleted.publish(2).idle().rules(), ["progress"]);
+    }
+}
+
+#[test]
+fn exactly_one_message_of_a_deduplication_key_is_stored() {
+    let both =
+        Story::new(Order::None).publish_with(1, "k", Some("d")).publish_with(2, "k", Some("d"));
+    let acked = both.clone().deliver(1, 1, 1).settle(1, Settlement::Ack);
+    assert_eq!(acked.clone().idle().rules(), ACCEPTED);
+    assert_eq!(acked.deliver(2, 2, 1).rules(), ["delivery"]);
+    assert_eq!(both.idle().rules(), ["progress"]);
+}
+
+#[test]
+fn a_key_waits_for_its_own_messages_and_for_no_others() {
+    let first = || Story::new(Order::Key).publish(1).publish(2).deliver(1, 1, 1);
+    assert_eq!(first().settle(1, Settlement::Ack).deliver(2, 2, 1).rules(), ACCEPTED);
+    assert_eq!(first().deliver(2, 2, 1).rules(), ["order"]);
+    let paused = first().settle(1, Settlement::Nack(HOUR));
+    assert_eq!(paused.clone().deliver(2, 2, 1).rules(), ["order"]);
+    assert_eq!(paused.clone().idle().rules(), ACCEPTED);
+    assert_eq!(paused.publish_with(3, "other", None).idle().rules(), ["progress"]);
+}
+
+#[test]
+fn with_total_order_a_single_consumer_receives_the_lowest_offset_first() {
+    let early = |last: &mut Operation| last.invoked = Duration::from_secs(6);
+    let both = || Story::new(Order::Total).publish(1).publish(2);
+    assert_eq!(both().deliver(1, 1, 1).deliver(2, 2, 1).last(early).rules(), ACCEPTED);
+    assert_eq!(both().deliver(1, 2, 1).deliver(2, 1, 1).last(early).rules(), ["order"]);
+}
+
+#[test]
+fn a_count_includes_paused_messages_and_no_settled_ones() {
+    let count = |settlement, count| {
+        Story::delivered().settle(1, settlement).then(Call::Count("g".into(), count)).rules()
+    };
+    assert_eq!(count(Settlement::Nack(HOUR), 1), ACCEPTED);
+    assert_eq!(count(Settlement::Nack(HOUR), 0), ["count"]);
+    assert_eq!(count(Settlement::Ack, 1), ["count"]);
+}
