@@ -23,3 +23,36 @@ tests:
             exp_annotations:
               summary: A group is ten minutes behind, address x, group g
               runbook: docs/operate/lagging-consumers.md
+  # A node that stays down, one that was never scraped, and a whole job that was never scraped.
+  - interval: 5m
+    input_series:
+      - {series: 'up{job="mq", instance="a"}', values: 1 0x320}
+      - {series: 'up{job="mq", instance="never"}', values: 0x321}
+      - {series: 'swarmmq_build_info{job="mq", instance="a"}', values: 1 stale}
+      - {series: 'up{job="swarmmq", instance="c"}', values: 0x321}
+      - {series: 'up{job="other", instance="b"}', values: 0x321}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 26h
+        exp_samples:
+          - {labels: '{alertname="SwarmMQNodeDown", job="mq"}', value: 2}
+          - {labels: '{alertname="SwarmMQNodeDown", job="swarmmq"}', value: 1}
+  # Node 3 is cut off, and an address has no group. Only the majority's word about nodes counts.
+  - interval: 1m
+    input_series:
+      - {series: 'swarmmq_quorum{job="mq", instance="a"}', values: 1x20}
+      - {series: 'swarmmq_quorum{job="mq", instance="c"}', values: 0x20}
+      - {series: 'swarmmq_node_unreachable{job="mq", instance="a", node="3"}', values: 1x20}
+      - {series: 'swarmmq_node_unreachable{job="mq", instance="c", node="1"}', values: 1x20}
+      - {series: 'swarmmq_status{job="mq", instance="a"}', values: 1x20}
+      - {series: 'swarmmq_shards_without_redundancy{job="mq", instance="a"}', values: 9x20}
+      - {series: 'swarmmq_address_without_group_bytes{job="mq", address="x"}', values: 9+9x20}
+    promql_expr_test:
+      - expr: count by (alertname, node, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="SwarmMQNodeWithoutQuorum", instance="c"}', value: 1}
+          - {labels: '{alertname="SwarmMQNodeUnreachable", node="3"}', value: 1}
+          - {labels: '{alertname="SwarmMQClusterDegraded"}', value: 1}
+          - {labels: '{alertname="SwarmMQRedundancyLost"}', value: 1}
+          - {labels: '{alertname="SwarmMQAddressWithoutGroup"}', value: 1}

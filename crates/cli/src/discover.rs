@@ -105,7 +105,8 @@ impl Target {
         self.connect_with(options).await
     }
 
-    async fn connect_with(&self, options: Options) -> Outcomes<SwarmMq> {
+    /// Connects with options that the caller has changed.
+    pub(crate) async fn connect_with(&self, options: Options) -> Outcomes<SwarmMq> {
         let timeout = options.connect_timeout;
         let patience =
             format!("waiting for {}, at most {} s", options.servers.join(","), timeout.as_secs());

@@ -24,6 +24,7 @@ mod overrides;
 mod parse;
 mod ports;
 mod prepare;
+mod probe;
 mod reasons;
 mod recover;
 mod recv;

@@ -1,9 +1,11 @@
 //! `recover`: continues shards that have permanently lost most of their replicas, from the best
 //! replica that is left.
 //!
-//! The order matters. The metadata shard is recovered first. Then the lost nodes are removed, so
-//! that their disks can never rejoin a data shard. The data shards follow. Every step is
-//! idempotent: a second run resumes where the first one stopped.
+//! The command first dials the named nodes itself: the survivors may be the ones that are cut off.
+//!
+//! The order matters. One shard is recovered first, the metadata if it needs that. This starts a
+//! generation that expels the lost disks. Then the lost nodes are removed, and the other shards
+//! follow. Every step is idempotent: a second run resumes where the first one stopped.
 
 use std::{
     io::{BufRead, IsTerminal},
@@ -13,9 +15,10 @@ use std::{
 
 use clap::Args;
 use serde_json::json;
-use swarmmq_client::{Error, SwarmMq};
+use swarmmq_client::{Error, Options, SwarmMq};
 use swarmmq_protocol::{
     admin::{AdminRequest, AdminResponse, NodeState, ShardRecovery, StatusReport},
+    error::Code,
     id::{NodeId, ShardId},
 };
 use tokio::time::Instant;
@@ -25,12 +28,16 @@ use crate::{
     dev,
     discover::{CONNECT_TIME_MAX, LOCAL, Target},
     output::{Failure, Outcomes, note, print, print_line},
-    parse, signals,
+    parse,
+    probe::{self, Probe},
+    signals,
 };
 
 /// Role bit of `store` in [`NodeStatus::roles`](swarmmq_protocol::admin::NodeStatus): the node
 /// holds replicas.
 const STORE: u8 = 4;
+/// A node that does not answer in this time counts as not running.
+const PROBE_TIME_MAX: Duration = Duration::from_secs(3);
 /// Pause between retries.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
@@ -40,6 +47,9 @@ pub(crate) struct RecoverArgs {
     /// Numbers of all nodes that are permanently lost
     #[arg(value_name = "NODE", value_parser = clap::value_parser!(u16).range(1..))]
     lost: Vec<u16>,
+    /// After a recovery on both sides of a partition: keep the side of this node
+    #[arg(long, value_name = "NODE", conflicts_with_all = ["lost", "dry_run"])]
+    choose: Option<u16>,
     /// Only show what would be done and what may be lost; change nothing
     #[arg(long)]
     dry_run: bool,
@@ -53,8 +63,14 @@ pub(crate) struct RecoverArgs {
 
 /// Runs `recover`.
 pub(crate) async fn run(args: &RecoverArgs, target: &Target, as_json: bool) -> Outcomes<u8> {
-    let client = target.connect(CONNECT_TIME_MAX).await?;
-    let result = recover(&client, args, as_json).await;
+    let options = target.options(CONNECT_TIME_MAX)?;
+    if let Some(node) = args.choose {
+        return choose(target, &options, NodeId(node), args.yes, as_json).await;
+    }
+    let lost: Vec<NodeId> = args.lost.iter().copied().map(NodeId).collect();
+    let survivor = find_survivor(target, &options, &lost).await?;
+    let client = target.connect_with(probe::only(&options, &survivor)).await?;
+    let result = recover(&client, (target, &options), args, as_json).await;
     client.close().await;
     let has_recovered = result?;
     let local = Path::new(LOCAL);
@@ -65,8 +81,114 @@ pub(crate) async fn run(args: &RecoverArgs, target: &Target, as_json: bool) -> O
     Ok(0)
 }
 
+/// Dials the listed servers, and all members that the first of them knows.
+async fn probe_cluster(
+    target: &Target,
+    options: &Options,
+) -> Outcomes<Vec<(String, Outcomes<Probe>)>> {
+    let any = Options { administration: true, direct: false, ..options.clone() };
+    let first = Probe::of(&target.connect_with(any).await?).await?;
+    let members = first.identity.members.iter().map(|member| member.client.clone());
+    let mut probes =
+        probe::all(options, members.chain(options.servers.clone()), PROBE_TIME_MAX).await;
+    probes.retain(|(_, it)| !it.as_ref().is_ok_and(|it| it.report.cluster != first.report.cluster));
+    Ok(probes)
+}
+
+/// Address of the node that is to carry out the recovery. Fails if a `lost` node answers this
+/// command with its disk, or serves.
+async fn find_survivor(target: &Target, options: &Options, lost: &[NodeId]) -> Outcomes<String> {
+    let probes = probe_cluster(target, options).await?;
+    let answered = || probes.iter().filter_map(|(server, it)| Some((server, it.as_ref().ok()?)));
+    let survivor = answered().filter(|(_, it)| !lost.contains(&it.identity.node)).min_by_key(
+        |(server, Probe { identity, .. })| {
+            let is_listed = options.servers.contains(server);
+            (identity.availability.is_fenced, identity.members.is_empty(), !is_listed)
+        },
+    );
+    let members = survivor.map_or(&[][..], |(_, probe)| &probe.identity.members);
+    for (server, Probe { identity, .. }) in answered() {
+        let known = members.iter().find(|member| member.node == identity.node);
+        let has_new_disk = identity.members.is_empty()
+            || known.is_some_and(|known| known.incarnation != identity.incarnation)
+                && !identity.availability.serves(ShardId::CLUSTER);
+        if lost.contains(&identity.node) && !has_new_disk && !identity.availability.is_fenced {
+            return Err(still_runs(identity.node, &format!("answers at {server} with its disk")));
+        }
+    }
+    let is_unchecked = |node: NodeId| {
+        let sees = |(_, it): (_, &Probe)| {
+            it.report.nodes.iter().any(|it| it.id == node && it.state == NodeState::Alive)
+        };
+        // The survivors check the disk of a node that they reach.
+        lost.contains(&node) && !survivor.is_some_and(sees)
+    };
+    for member in members.iter().filter(|member| is_unchecked(member.node)) {
+        let refusal = probes.iter().find(|(server, _)| *server == member.client);
+        if let Some((server, Err(refusal))) = refusal {
+            let how = format!("may run: {server} answers, though with `{}`", refusal.message);
+            return Err(still_runs(member.node, &how));
+        }
+        if member.client.is_empty() && probe::listens(&member.peer, PROBE_TIME_MAX).await {
+            return Err(still_runs(member.node, &format!("listens at {}", member.peer)));
+        }
+    }
+    survivor.map(|(server, _)| server.clone()).ok_or_else(|| {
+        let message = "no node answers but those that are named as lost; nothing was changed";
+        Failure::new(3, "unreachable", message, "name a node that kept its disk with --servers")
+    })
+}
+
+fn still_runs(node: NodeId, how: &str) -> Failure {
+    Failure::new(
+        1,
+        Code::NodeAnswers.text(),
+        format!("node {} {how}, so it is not lost; nothing was changed", node.0),
+        "if the nodes cannot reach each other, repair the network; if its disk is lost, stop its process first",
+    )
+}
+
+/// Ends a conflict between two recoveries in favour of the side of `node`.
+async fn choose(
+    target: &Target,
+    options: &Options,
+    node: NodeId,
+    is_confirmed: bool,
+    as_json: bool,
+) -> Outcomes<u8> {
+    let probes = probe_cluster(target, options).await?;
+    let found = probes.iter().find(|(_, it)| it.as_ref().is_ok_and(|it| it.identity.node == node));
+    let Some((server, _)) = found else {
+        let message = format!("node {} does not answer; nothing was changed", node.0);
+        return Err(Failure::new(3, "unreachable", message, "name its address with --servers"));
+    };
+    note(format!(
+        "The side of node {} is kept. The other side is expelled, with all messages that only it has.",
+        node.0
+    ));
+    if !is_confirmed {
+        confirm(&[])?;
+    }
+    let client = target.connect_with(probe::only(options, server)).await?;
+    client.admin(AdminRequest::ChooseGeneration).await?;
+    if as_json {
+        print(&json!({"chosen": node.0}));
+    } else {
+        print_line(format!(
+            "the side of node {} is the cluster; stop the nodes of the other",
+            node.0
+        ));
+    }
+    Ok(0)
+}
+
 /// Returns whether it changed the cluster.
-async fn recover(client: &SwarmMq, args: &RecoverArgs, as_json: bool) -> Outcomes<bool> {
+async fn recover(
+    client: &SwarmMq,
+    (target, options): (&Target, &Options),
+    args: &RecoverArgs,
+    as_json: bool,
+) -> Outcomes<bool> {
     let lost: Vec<NodeId> = args.lost.iter().copied().map(NodeId).collect();
     let plan = plan_of(client, &lost).await?;
     if plan.is_empty() {
@@ -87,13 +209,15 @@ async fn recover(client: &SwarmMq, args: &RecoverArgs, as_json: bool) -> Outcome
     }
     if !args.yes {
         confirm(&args.lost)?;
+        // A node may have come back while the operator was reading.
+        find_survivor(target, options, &lost).await?;
     }
     let until = Instant::now() + args.timeout;
     let steps = async {
-        resume_all(client, &lost, until, true).await?;
+        resume_all(client, &lost, until, 1).await?;
         // A node that responds again has a new disk, and is a member with it.
         let lost = remove(client, &lost, until).await?;
-        resume_all(client, &lost, until, false).await?;
+        resume_all(client, &lost, until, usize::MAX).await?;
         serve_again(client, &plan, until).await
     };
     tokio::select! {
@@ -119,7 +243,9 @@ async fn recover(client: &SwarmMq, args: &RecoverArgs, as_json: bool) -> Outcome
         } else {
             format!("{} shards serve", plan.len())
         };
-        print_line(format!("{shards} again; missing replicas are rebuilt on the remaining nodes"));
+        let rebuilt =
+            if is_small { "" } else { "; missing replicas are rebuilt on the remaining nodes" };
+        print_line(format!("{shards} again{rebuilt}"));
     }
     if replicas == Some(1) && is_small {
         note("some shards have only one replica: losing another disk loses their messages");
@@ -288,17 +414,17 @@ async fn plan_of(client: &SwarmMq, lost: &[NodeId]) -> Outcomes<Vec<ShardRecover
     }
 }
 
-/// Recovers the metadata shard, or all shards. Makes the plan again after a refusal: a leader that
+/// Recovers the first shards of the plan. Makes the plan again after a refusal: a leader that
 /// has just lost its majority still writes, so its replica changes.
 async fn resume_all(
     client: &SwarmMq,
     lost: &[NodeId],
     until: Instant,
-    is_own: bool,
+    shards_max: usize,
 ) -> Outcomes<()> {
     retried(until, || async {
         let plan = plan_of(client, lost).await?;
-        for found in plan.iter().filter(|found| !is_own || found.shard == ShardId::CLUSTER) {
+        for found in plan.iter().take(shards_max) {
             resume(client, lost, found).await?;
         }
         Ok(())

@@ -5,26 +5,29 @@ use std::time::Duration;
 
 use clap::Args;
 use serde::Serialize;
-use swarmmq_client::{Error, SwarmMq};
+use swarmmq_client::{Error, Options, SwarmMq};
 use swarmmq_protocol::{
-    admin::{AdminRequest, AdminResponse, NodeState, StatusReport},
+    admin::{self, AdminRequest, AdminResponse, ClusterState, NodeState, Severity, StatusReport},
     error::Code,
+    id::{NodeId, ShardId},
     time::WallTime,
 };
 use tokio::time::{Instant, sleep_until};
 
 use crate::{
-    address::unexpected,
     discover::Target,
     history::explain,
     output::{Failure, Outcomes, print, print_line, table},
     parse,
+    probe::{self, Probe},
 };
 
 /// Longest wait for a connection and the status.
 const TIME_MAX: Duration = Duration::from_secs(3);
 /// Longest additional wait for the settings.
 const SETTINGS_TIME_MAX: Duration = Duration::from_millis(500);
+/// Longest additional wait for nodes that the answering one cannot reach.
+const PROBE_TIME_MAX: Duration = Duration::from_secs(1);
 /// Interval between looks with `--wait`.
 const POLL_PAUSE: Duration = Duration::from_millis(500);
 /// Setting that allows nodes to join without a token.
@@ -37,6 +40,9 @@ pub(crate) struct Status {
     healthy: bool,
     state: &'static str,
     cluster: Option<String>,
+    /// Node whose view this is. `None`: no node answered, or the caller says it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    seen_by: Option<u16>,
     /// Whether nodes may join without a token. `None`: unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     open_join: Option<bool>,
@@ -79,25 +85,10 @@ pub(crate) fn copies(stores: usize) -> usize {
 
 impl Status {
     pub(crate) fn of(report: StatusReport) -> Self {
-        let is_dead = |node: &u16| {
-            let known = report.nodes.iter().find(|known| known.id.0 == *node);
-            known.is_none_or(|known| known.state == NodeState::Dead)
-        };
-        // A leader serves even if followers lag behind, but without a majority it must soon step
-        // down.
-        let headless = |shard: &swarmmq_protocol::admin::ShardStatus| {
-            let dead = shard.replicas.iter().filter(|node| is_dead(node)).count();
-            shard.leader == 0 || dead * 2 >= shard.replicas.len()
-        };
-        let state = if report.shards.iter().any(headless) {
-            "critical"
-        } else if report.nodes.iter().any(|node| node.state != NodeState::Alive)
-            || report.shards.iter().any(|shard| shard.in_sync.len() < shard.replicas.len())
-            || !report.problems.is_empty()
-        {
-            "degraded"
-        } else {
-            "healthy"
+        let state = match report.state() {
+            ClusterState::Healthy => "healthy",
+            ClusterState::Degraded => "degraded",
+            ClusterState::Critical => "critical",
         };
         let roles =
             |bits: u8| ROLES.into_iter().enumerate().filter(move |(bit, _)| bits >> bit & 1 == 1);
@@ -105,6 +96,7 @@ impl Status {
             healthy: state == "healthy",
             state,
             cluster: Some(report.cluster.to_string()),
+            seen_by: None,
             open_join: None,
             nodes: report
                 .nodes
@@ -149,6 +141,7 @@ impl Status {
             healthy: false,
             state: "unreachable",
             cluster: None,
+            seen_by: None,
             open_join: None,
             nodes: Vec::new(),
             shards: Vec::new(),
@@ -175,9 +168,11 @@ impl Status {
         }
         let ids = |ids: &[u16]| ids.iter().map(u16::to_string).collect::<Vec<_>>().join(",");
         if let Some(cluster) = &self.cluster {
-            print_line(format!("cluster {cluster}"));
+            let view = self.seen_by.map(|node| format!(", as node {node} sees it"));
+            print_line(format!("cluster {cluster}{}", view.unwrap_or_default()));
             let replicas = self.shards.iter().map(|shard| shard.replicas.len()).min();
-            if self.nodes.len() > 1 && replicas == Some(1) {
+            let is_listed = self.problems.iter().any(|it| it.what == admin::Problem::ONE_COPY);
+            if self.nodes.len() > 1 && replicas == Some(1) && !is_listed {
                 print_line(
                     "each message is stored on one node only: losing its disk loses messages; with three nodes there are three replicas",
                 );
@@ -261,28 +256,109 @@ pub(crate) async fn run(args: &StatusArgs, target: &Target, as_json: bool) -> Ou
 
 async fn current_status(target: &Target) -> Outcomes<Status> {
     match fetch_status(target).await {
-        Ok((report, open_join)) => Ok(Status { open_join, ..Status::of(report) }),
+        Ok(status) => Ok(status),
         // A node that does not respond in time counts as unreachable.
         Err(failure) if failure.exit == 3 || failure.exit == 5 => Ok(Status::unreachable(&failure)),
         Err(failure) => Err(failure),
     }
 }
 
-async fn fetch_status(target: &Target) -> Outcomes<(StatusReport, Option<bool>)> {
-    let client = target.connect_to_administrate(TIME_MAX).await?;
-    let Some(AdminResponse::Status(report)) = client.admin(AdminRequest::Status).await? else {
-        return Err(unexpected());
-    };
+async fn fetch_status(target: &Target) -> Outcomes<Status> {
+    // The library prefers a server that reaches a majority.
+    let options = Options { administration: true, direct: false, ..target.options(TIME_MAX)? };
+    let client = target.connect_with(options.clone()).await?;
+    let mut view = Probe::of(&client).await?;
     // Settings need a leader. Without one, the status is printed without them.
-    let settings =
-        tokio::time::timeout(SETTINGS_TIME_MAX, client.admin(AdminRequest::SettingList)).await;
+    let settings = tokio::time::timeout(SETTINGS_TIME_MAX, client.admin(AdminRequest::SettingList));
+    let (settings, running) = tokio::join!(settings, dial_unreachable(&options, &view));
+    name_running(&mut view, &running);
     let open_join = match settings {
         Ok(Ok(Some(AdminResponse::Settings(all)))) => {
             all.iter().find(|(name, _)| name == OPEN_JOIN).map(|(_, value)| value == "true")
         }
         _ => None,
     };
-    Ok((report, open_join))
+    Ok(Status { open_join, seen_by: Some(view.identity.node.0), ..Status::of(view.report) })
+}
+
+fn unreachable_nodes(report: &StatusReport) -> Vec<NodeId> {
+    let is_away = |state| matches!(state, NodeState::Dead | NodeState::Suspect);
+    report.nodes.iter().filter(|node| is_away(node.state)).map(|node| node.id).collect()
+}
+
+/// The nodes that `view` calls unreachable and that answer this command, with their addresses.
+async fn dial_unreachable(options: &Options, view: &Probe) -> Vec<(String, Probe)> {
+    let away = unreachable_nodes(&view.report);
+    if away.is_empty() || view.identity.availability.is_fenced {
+        return Vec::new();
+    }
+    let members = view.identity.members.iter().filter(|member| away.contains(&member.node));
+    let servers = members.map(|member| member.client.clone()).chain(options.servers.clone());
+    let mut running: Vec<(String, Probe)> = probe::all(options, servers, PROBE_TIME_MAX)
+        .await
+        .into_iter()
+        .filter_map(|(server, probe)| Some((server, probe.ok()?)))
+        .filter(|(_, it)| {
+            it.report.cluster == view.report.cluster && away.contains(&it.identity.node)
+        })
+        .collect();
+    running.sort_by_key(|(_, probe)| probe.identity.node);
+    running.dedup_by_key(|(_, probe)| probe.identity.node);
+    running
+}
+
+/// Says which unreachable nodes run, and takes back the advice to start or to give up those.
+fn name_running(view: &mut Probe, running: &[(String, Probe)]) {
+    let me = view.identity.node;
+    let runs = |node: NodeId| running.iter().any(|(_, probe)| probe.identity.node == node);
+    let stopped: Vec<NodeId> =
+        unreachable_nodes(&view.report).into_iter().filter(|node| !runs(*node)).collect();
+    let problems = &mut view.report.problems;
+    for (server, Probe { identity, report }) in running {
+        let (node, availability) = (identity.node, &identity.availability);
+        let mut unreached = unreachable_nodes(report);
+        if !unreached.contains(&me) {
+            unreached = vec![me];
+        }
+        let repair =
+            format!("repair the network between node {} and {}", node.0, names(&unreached));
+        let (meaning, action) = if availability.serves(ShardId::CLUSTER) {
+            let action = format!("{repair}; for its view: `swarmmq status --servers {server}`");
+            ("it reaches a majority and serves, so it is not lost".to_owned(), action)
+        } else {
+            (format!("{}; it sends its clients on", availability.reason), repair)
+        };
+        let what = format!("node {} runs, but cannot reach {}", node.0, names(&unreached));
+        let mut problem = admin::Problem {
+            severity: Severity::Degraded,
+            node: Some(node),
+            what,
+            meaning,
+            action,
+        };
+        if let Some(fenced) = report.problems.first().filter(|_| availability.is_fenced) {
+            problem = fenced.clone();
+        }
+        let is_absence = |known: &&mut admin::Problem| {
+            known.what.ends_with(" cannot be reached") && known.node.is_none_or(|it| it == node)
+                || known.node == Some(node) && known.what.contains(" is lost")
+        };
+        for known in problems.iter_mut().filter(is_absence) {
+            known.action = match known.node {
+                None if !stopped.is_empty() => {
+                    format!("start {}; the others run, and must not be given up", names(&stopped))
+                }
+                _ => problem.action.clone(),
+            };
+        }
+        problems.push(problem);
+    }
+    problems.sort_by_key(|problem| problem.severity);
+}
+
+fn names(nodes: &[NodeId]) -> String {
+    let numbers: Vec<String> = nodes.iter().map(|node| node.0.to_string()).collect();
+    format!("{} {}", if nodes.len() == 1 { "node" } else { "nodes" }, numbers.join(", "))
 }
 
 /// Asks the cluster why an operation takes so long, and returns the reason as a clause.
@@ -306,7 +382,7 @@ pub(crate) async fn problem(client: &SwarmMq) -> String {
 mod tests {
     use swarmmq_protocol::{
         admin::{NodeStatus, ShardStatus},
-        id::{ClusterId, NodeId, ShardId, Term},
+        id::{ClusterId, Term},
     };
 
     use super::*;

@@ -141,7 +141,10 @@ impl View {
         };
         let problems = &self.report.problems;
         let of_dead_node = problems.iter().find(|problem| problem.node.is_some_and(is_dead));
-        if let Some(problem) = of_dead_node.or(problems.first()) {
+        // Waiting does not end this one, and a small cluster must be able to upgrade.
+        let first =
+            problems.iter().find(|it| it.what != swarmmq_protocol::admin::Problem::ONE_COPY);
+        if let Some(problem) = of_dead_node.or(first) {
             return Some((problem.what.clone(), problem.action.clone()));
         }
         let node = self.report.nodes.iter().find(|node| node.state != NodeState::Alive)?;

@@ -12,6 +12,7 @@ use std::{
 use bytes::{Buf, Bytes, BytesMut};
 use swarmmq_protocol::{
     frame::{self, FrameError, FrameHeader, FrameReader, Ping},
+    generation::Generation,
     mac::certified_key,
     session::{
         handshake::{Auth, ClientHandshake, ClientReady, HandshakeError, Purpose},
@@ -44,6 +45,8 @@ pub(crate) struct Access {
     keyring: ClientKeyring,
     purpose: Purpose,
     security: Security,
+    /// Generations that nodes have announced. Every handshake carries them on.
+    pub(crate) generations: Vec<Generation>,
 }
 
 #[derive(Clone, Debug)]
@@ -87,7 +90,7 @@ impl Access {
                 return Err(Error::Trust("it names no authority".into()));
             }
         };
-        Ok(Self { keyring: keyring.clone(), purpose, security })
+        Ok(Self { keyring: keyring.clone(), purpose, security, generations: Vec::new() })
     }
 
     /// Whether this address may be tried. Plain text is allowed only on loopback.
@@ -256,6 +259,7 @@ impl Connection {
         let (nonce, out) = (crate::random(), &mut self.out);
         let mut handshake =
             ClientHandshake::begin(access.purpose, auth, token, principal, nonce, out);
+        handshake.carry(&access.generations);
         loop {
             while self.has_output() {
                 self.stream.socket().0.writable().await?;

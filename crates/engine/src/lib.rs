@@ -13,6 +13,7 @@ pub mod bug;
 mod clients;
 mod codec;
 mod forwarding;
+mod generations;
 mod history;
 pub mod journal;
 mod latency;

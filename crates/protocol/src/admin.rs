@@ -10,7 +10,7 @@ use crate::{
     codec::{DecodeError, Reader, put_name, put_text},
     dead_letter::{DeadLetterPage, DeadLetterRequest},
     export::{ExportPart, ExportRequest},
-    frame::StartAt,
+    frame::{Availability, StartAt},
     group::{Backlog, GroupConsumers, GroupRequest, Lifetime},
     history::{Page, Query, value::Value},
     id::{
@@ -259,6 +259,11 @@ pub enum AdminRequest {
     /// The cluster at a glance, with the addresses that contain this text; `=NAME` for exactly one.
     /// Needs no quorum.
     Overview(String),
+    /// Asks which node answers, what it can serve, and which members it knows. Needs no quorum.
+    Identify,
+    /// Ends a conflict between two forced recoveries in favour of the generation of the node that
+    /// answers. The nodes of the other one are expelled.
+    ChooseGeneration,
 }
 
 /// Writes the number of a request and the names that follow it.
@@ -331,16 +336,14 @@ impl AdminRequest {
                 put_nodes(out, lost);
             }
             Self::Recover { lost, shard, node, last } => {
-                out.put_u8(54);
-                put_nodes(out, lost);
-                out.put_u32(shard.0);
-                out.put_u16(node.0);
-                [last.0, last.1.0].into_iter().for_each(|number| out.put_u64(number));
+                put_recover(out, lost, *shard, *node, *last)
             }
             Self::DeadLetters(request) => request.put(out),
             Self::History(query) => put_value(out, 56, &**query),
             Self::Override(change) => put_value(out, 57, change),
             Self::Overview(search) => begin(out, 58, &[search]),
+            Self::Identify => out.put_u8(59),
+            Self::ChooseGeneration => out.put_u8(60),
             Self::Group(request) => request.put(out),
             Self::Export(request) => {
                 out.put_u8(ExportRequest::VERB);
@@ -397,6 +400,8 @@ impl AdminRequest {
             56 => Self::History(Box::new(Value::decode(reader)?)),
             57 => Self::Override(Value::decode(reader)?),
             58 => Self::Overview(reader.name("search")?),
+            59 => Self::Identify,
+            60 => Self::ChooseGeneration,
             ExportRequest::VERB => Self::Export(ExportRequest::read(reader)?),
             verb if AccessRequest::VERBS.contains(&verb) => {
                 Self::Access(AccessRequest::read(verb, reader)?)
@@ -450,6 +455,14 @@ fn read_order(reader: &mut Reader) -> Result<Order, DecodeError> {
 fn put_nodes(out: &mut BytesMut, nodes: &[NodeId]) {
     out.put_u8(nodes.len() as u8);
     nodes.iter().for_each(|node| out.put_u16(node.0));
+}
+
+fn put_recover(out: &mut BytesMut, lost: &[NodeId], shard: ShardId, on: NodeId, last: (u64, Term)) {
+    out.put_u8(54);
+    put_nodes(out, lost);
+    out.put_u32(shard.0);
+    out.put_u16(on.0);
+    [last.0, last.1.0].into_iter().for_each(|number| out.put_u64(number));
 }
 
 fn read_lost(reader: &mut Reader) -> Result<Vec<NodeId>, DecodeError> {
@@ -655,6 +668,8 @@ pub struct Problem {
 impl Problem {
     /// Fewest bytes of an encoded problem.
     pub const BYTES_MIN: usize = 9;
+    /// [`Problem::what`] of a cluster that had three nodes, and has too few for three replicas.
+    pub const ONE_COPY: &str = "only one copy of each message is left";
 
     /// Appends the encoded problem.
     pub fn put(&self, out: &mut BytesMut) {
@@ -688,6 +703,99 @@ pub struct StatusReport {
     pub shards: Vec<ShardStatus>,
     /// Current problems.
     pub problems: Vec<Problem>,
+}
+
+/// Summary of a [`StatusReport`], the best first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ClusterState {
+    /// Any one node can be lost, unless the cluster never had three.
+    Healthy,
+    /// Everything is served, but there is a problem.
+    Degraded,
+    /// A shard has no leader, or is about to lose it.
+    Critical,
+}
+
+impl StatusReport {
+    /// The state that `status` prints.
+    pub fn state(&self) -> ClusterState {
+        let is_dead = |node: &&u16| {
+            let known = self.nodes.iter().find(|known| known.id.0 == **node);
+            known.is_none_or(|known| known.state == NodeState::Dead)
+        };
+        // A leader serves even if followers lag behind, but without a majority it must soon step
+        // down.
+        let is_leaderless = |shard: &ShardStatus| {
+            shard.leader == 0
+                || shard.replicas.iter().filter(is_dead).count() * 2 >= shard.replicas.len()
+        };
+        if self.shards.iter().any(is_leaderless) {
+            ClusterState::Critical
+        } else if self.nodes.iter().any(|node| node.state != NodeState::Alive)
+            || self.shards.iter().any(|shard| shard.in_sync.len() < shard.replicas.len())
+            || !self.problems.is_empty()
+        {
+            ClusterState::Degraded
+        } else {
+            ClusterState::Healthy
+        }
+    }
+}
+
+/// A member of the cluster, and where it can be dialled.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MemberAddress {
+    /// Number of the node.
+    pub node: NodeId,
+    /// Incarnation of its disk.
+    pub incarnation: u64,
+    /// Address for clients. Empty: it takes none.
+    pub client: String,
+    /// Address for other nodes.
+    pub peer: String,
+}
+
+/// What a node says about itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeIdentity {
+    /// Number of the node.
+    pub node: NodeId,
+    /// Incarnation of its disk.
+    pub incarnation: u64,
+    /// What it cannot serve.
+    pub availability: Availability,
+    /// Members as far as it knows. Empty: it has not received the cluster's metadata.
+    pub members: Vec<MemberAddress>,
+}
+
+impl NodeIdentity {
+    fn put(&self, out: &mut BytesMut) {
+        out.put_u16(self.node.0);
+        out.put_u64(self.incarnation);
+        self.availability.put(out);
+        out.put_u16(self.members.len() as u16);
+        for member in &self.members {
+            out.put_u16(member.node.0);
+            out.put_u64(member.incarnation);
+            put_name(out, &member.client);
+            put_name(out, &member.peer);
+        }
+    }
+
+    fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let (node, incarnation) = (NodeId(reader.u16()?), reader.u64()?);
+        let availability = Availability::read(reader)?;
+        let count = usize::from(reader.u16()?);
+        let members = reader.list(count, 12, "members", |reader| {
+            Ok(MemberAddress {
+                node: NodeId(reader.u16()?),
+                incarnation: reader.u64()?,
+                client: reader.name("client")?,
+                peer: reader.name("peer")?,
+            })
+        })?;
+        Ok(Self { node, incarnation, availability, members })
+    }
 }
 
 /// Response to an [`AdminRequest`]. Errors come as a general `Response` instead.
@@ -741,6 +849,8 @@ pub enum AdminResponse {
     Overrides(OverrideList),
     /// Response to [`AdminRequest::Overview`].
     Overview(Box<Overview>),
+    /// Response to [`AdminRequest::Identify`].
+    Identity(NodeIdentity),
 }
 
 impl AdminResponse {
@@ -766,6 +876,7 @@ impl AdminResponse {
             Self::History(_) => 56,
             Self::Overrides(_) => 57,
             Self::Overview(_) => 58,
+            Self::Identity(_) => 59,
         }
     }
 
@@ -807,6 +918,7 @@ impl AdminResponse {
             Self::History(page) => page.encode(out),
             Self::Overrides(list) => list.encode(out),
             Self::Overview(overview) => overview.encode(out),
+            Self::Identity(identity) => identity.put(out),
             Self::Consumers(consumers) => consumers.put(out),
             Self::Backlog(backlog) => {
                 out.put_u8(backlog.is_some().into());
@@ -865,6 +977,7 @@ impl AdminResponse {
             56 => Self::History(Value::decode(reader)?),
             57 => Self::Overrides(Value::decode(reader)?),
             58 => Self::Overview(Box::new(Value::decode(reader)?)),
+            59 => Self::Identity(NodeIdentity::read(reader)?),
             43 => Self::Consumers(GroupConsumers::read(reader)?),
             44 => {
                 let waits = reader.flag("waits")?;

@@ -21,6 +21,7 @@ pub mod error;
 pub mod export;
 pub mod format;
 pub mod frame;
+pub mod generation;
 pub mod group;
 pub mod histogram;
 pub mod history;

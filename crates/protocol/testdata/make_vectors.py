@@ -39,7 +39,7 @@ def handshake():
     h = hashlib.sha256(client_hello + server_hello).digest()
     client_proof = hmac.new(token, b"swarmmq/auth/client/v1" + h, hashlib.sha256).digest()
     server_proof = hmac.new(token, b"swarmmq/auth/server/v1" + h, hashlib.sha256).digest()
-    welcome = server_proof + pack(">IIQQ", 16, 65536, 64 << 20, TIME_MS)
+    welcome = server_proof + pack(">IIQQ", 16, 65536, 64 << 20, TIME_MS) + bytes(6)
 
     print("# One handshake: what is given, what follows, and the four frames, header and body, in hex. Principal \"app\", node 3, 16 shards.")
     print("# Made by make_vectors.py. Written once; never changed without a new version.")
@@ -47,7 +47,7 @@ def handshake():
         ("token", token), ("client_nonce", client_nonce), ("server_nonce", server_nonce), ("cluster", CLUSTER), ("h", h),
         ("client_proof", client_proof), ("server_proof", server_proof),
         ("ClientHello", frame(0x01, 0, client_hello)), ("ServerHello", frame(0x02, 0, server_hello)),
-        ("ClientProof", frame(0x03, 0, client_proof)), ("Welcome", frame(0x04, 0, welcome)),
+        ("ClientProof", frame(0x03, 0, client_proof + b"\0")), ("Welcome", frame(0x04, 0, welcome)),
     ]:
         print(label, value.hex())
 
@@ -110,6 +110,8 @@ def admin():
         ("History", b"\x38" + leb128(0, TIME_MS, 0, 1, 3, 1) + address + leb128(0, 0) + cursor),
         ("Override", b"\x39\0"),
         ("Overview", b"\x3a" + address),
+        ("Identify", b"\x3b"),
+        ("ChooseGeneration", b"\x3c"),
     ]
     answers = [
         ("Addresses", b"\2" + pack(">I", 2) + name("a") + b"\0" + address + b"\2"),
@@ -134,6 +136,7 @@ def admin():
         ("History", b"\x38" + leb128(0, 0) + cursor + leb128(1, 0)),
         ("Overrides", b"\x39" + leb128(0, 0, 2, 2, 3, 0)),
         ("Overview", b"\x3a" + leb128(TIME_MS) + CLUSTER + leb128(3, 1, 0) + rates + leb128(0, 0, 0, 12, 0)),
+        ("Identity", b"\x3b" + pack(">HQ", 3, 7) + bytes(6) + pack(">HHQ", 1, 3, 7) + name("c:7420") + name("c:7421")),
     ]
 
     print("# Every request of an operator and every response, whole frames in hex: Q or A, its name in the code, bytes. The producer is \"till-7\"")
@@ -150,7 +153,7 @@ def nodes():
         listens = [name(f"10.0.0.{node}:{port}") for port in (7400, 7401, 7402, 7403)]
         body = b"SWMP" + pack(">HHHQQB", 1, 1, node, 2, 9, 7) + known + b"".join(listens) + name("0.1.0")
         body += b"\1\1\1" + pack(">I", 0)
-        return body + bytes([node]) * 64 + nonce
+        return body + bytes([node]) * 64 + b"\0" + nonce
 
     def message(step, body):
         return pack(">IB", 1 + len(body), step) + body

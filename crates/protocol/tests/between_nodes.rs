@@ -55,6 +55,7 @@ fn hellos(cluster: &Bytes) -> (PeerHello, PeerHello) {
         formats: swarmmq_protocol::format::Formats { oldest: 1, newest: 1 },
         format: 1,
         planned: 0,
+        generations: Vec::new(),
         join: None,
     };
     (hello(1, None), hello(2, Some(ClusterId(cluster.clone().get_u128()))))

@@ -142,6 +142,7 @@ fn hello(config: &NodeConfig) -> PeerHello {
         formats: swarmmq_protocol::format::Formats::THIS_BUILD,
         format: 0,
         planned: checksum(&config.initial_nodes),
+        generations: Vec::new(),
         join: None,
     }
 }

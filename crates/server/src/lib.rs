@@ -10,6 +10,7 @@ mod disk;
 mod endpoint;
 #[cfg(test)]
 mod generated;
+mod generations;
 mod gossip;
 mod http;
 mod identity;

@@ -161,6 +161,7 @@ mod tests {
             formats: swarmmq_protocol::format::Formats::THIS_BUILD,
             format: 1,
             planned: 0,
+            generations: Vec::new(),
             key: PeerHello::NO_KEY,
             join: None,
         }

@@ -37,6 +37,7 @@ use crate::{
     descriptors::Shares,
     disk::{Disk, DiskEvent, SegmentFiles},
     endpoint::Endpoint,
+    generations,
     gossip::Gossip,
     http::Shared,
     identity::Identity,
@@ -60,7 +61,7 @@ const GOSSIP: Token = Token(2);
 const FIRST_CONNECTION: usize = 3;
 /// Interval between reports.
 const REPORT_PAUSE: Duration = Duration::from_secs(1);
-/// Interval between readiness checks while the node is not ready.
+/// Interval between readiness checks until the node is ready for the first time.
 const READY_PAUSE: Duration = Duration::from_millis(20);
 /// Time in which a closing connection must accept its remaining output.
 const CLOSING_TIME_MAX: Duration = Duration::from_secs(5);
@@ -117,6 +118,7 @@ pub(crate) fn run(
         StartError::local(format!("cannot start: {error}"), "check the limits of the process")
     };
     let Ready { mut node, files, identity, clock } = ready;
+    generations::restore(&config.data, &mut node)?;
     let registry = watch.poll.registry();
     let listener = config
         .takes_clients()
@@ -170,6 +172,7 @@ pub(crate) fn run(
         next_report: Instant(0),
         timings: Timings::default(),
         was_ready: false,
+        is_starting: true,
         problems: Vec::new(),
         last_iteration: now.monotonic,
         shares: Shares::now(),
@@ -189,6 +192,14 @@ impl Owner for Node {
 
     fn admits(&self, now: Now, hello: &PeerHello) -> Result<(), (Code, String)> {
         Self::admits(self, now, hello)
+    }
+
+    fn peer_proven(&mut self, now: Now, hello: &PeerHello) {
+        self.handle(now, Input::PeerProven { hello: Box::new(hello.clone()) });
+    }
+
+    fn is_fenced(&self) -> bool {
+        Self::is_fenced(self)
     }
 
     fn peer_rejected(
@@ -259,6 +270,8 @@ struct Worker<'a> {
     next_report: Instant,
     timings: Timings,
     was_ready: bool,
+    /// The node has been neither ready nor fenced yet.
+    is_starting: bool,
     /// Problems in the latest report.
     problems: Vec<(Severity, String)>,
     requests: std::sync::mpsc::Receiver<Request>,
@@ -841,6 +854,14 @@ impl Worker<'_> {
             self.fatal = Some(error);
             return false;
         }
+        if let Some(bytes) = effects.generations
+            && let Err(error) =
+                retry_for(BEGIN_TIME_MAX, |_| true, || generations::save(&self.config.data, &bytes))
+        {
+            // After a restart the node would take part in a cluster that has expelled it.
+            self.fatal = Some(error);
+            return false;
+        }
         if let Some(append) = effects.append {
             self.disk.append(append);
         }
@@ -1020,7 +1041,8 @@ impl Worker<'_> {
             tracing::info!(event = "problem_solved", problem, "problem solved");
         }
         self.problems.clone_from(&report.problems);
-        let unsettled = !report.ready && self.drain_until.is_none();
+        self.is_starting &= !report.ready && !self.node.is_fenced();
+        let unsettled = self.is_starting && self.drain_until.is_none();
         self.next_report = now.monotonic + if unsettled { READY_PAUSE } else { REPORT_PAUSE };
         self.timings.datagrams_lost = self.gossip.lost();
         self.timings.certificates = self.certificates.numbers();

@@ -109,6 +109,7 @@ fn hello(node: u16) -> PeerHello {
         formats: swarmmq_protocol::format::Formats::THIS_BUILD,
         format: 1,
         planned: 0,
+        generations: Vec::new(),
         join: None,
     }
 }

@@ -202,6 +202,7 @@ fn hello(byte: u8) -> PeerHello {
         formats: swarmmq_protocol::format::Formats::THIS_BUILD,
         format: 1,
         planned: 0,
+        generations: Vec::new(),
         join: None,
     }
 }

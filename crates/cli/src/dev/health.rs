@@ -169,7 +169,7 @@ fn first_problem(report: &StatusReport) -> Option<&Problem> {
     report.problems.iter().find(|problem| match problem.node.and_then(state) {
         Some(NodeState::Slow) => false,
         Some(NodeState::Draining) => true,
-        _ => problem.severity != Severity::Warning,
+        _ => problem.severity != Severity::Warning && problem.what != Problem::ONE_COPY,
     })
 }
 

@@ -166,7 +166,8 @@ pub(crate) fn not_ready(node: &Node, waited: Duration) -> Failure {
 pub(crate) fn serves(admin: &str, alone: bool) -> bool {
     let Some(response) = http_get(admin, "/readyz") else { return false };
     response.starts_with("HTTP/1.1 200")
-        || alone && (response.contains("not in sync yet") || response.contains("no leader"))
+        || alone
+            && ["not in sync yet", "no leader", "majority"].iter().any(|it| response.contains(it))
 }
 
 /// Sends a GET request on loopback and returns the response with its head.

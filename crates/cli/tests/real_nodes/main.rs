@@ -33,6 +33,7 @@ mod metrics;
 mod nodes;
 mod one_node;
 mod operating;
+mod partition;
 mod peek;
 mod power_cut;
 mod prepared;

@@ -104,6 +104,8 @@ struct State {
 }
 
 pub(super) struct Consumers {
+    /// What the gateway cannot serve, for errors.
+    pub(super) outage: Option<String>,
     clock: Clock,
     /// For handles given to the program; does not keep the driver alive.
     commands: mpsc::WeakUnboundedSender<Command>,
@@ -137,6 +139,7 @@ impl Consumers {
                 undecryptable: 0,
             },
             close_timeout,
+            outage: None,
             connected: false,
             states: BTreeMap::new(),
             next_ticket: 1,
@@ -380,7 +383,9 @@ impl Consumers {
                 if state.session.is_active() {
                     respond(joined, Ok(()));
                 } else if until <= now {
-                    let message = "no answer in time; a new group may have been made".into();
+                    let message =
+                        super::quorum::during(self.outage.as_deref(), "no answer in time");
+                    let message = format!("{message}; a new group may have been made");
                     respond(joined, Err(Error::Failed { code: Code::Deadline, message }));
                     state.session.close();
                     state.closing_until.get_or_insert(now + self.close_timeout);

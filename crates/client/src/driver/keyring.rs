@@ -240,7 +240,9 @@ impl Driver {
         self.producers.take_keyring(&keyring);
         self.consumers.take_keyring(&keyring);
         self.requests.take_keyring(&keyring);
+        let generations = std::mem::take(&mut self.access.generations);
         self.access = access;
+        self.access.generations = generations;
         self.options.keyring = keyring;
     }
 

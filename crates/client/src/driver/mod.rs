@@ -15,6 +15,7 @@ mod keyring;
 mod orders;
 mod outbox;
 mod producers;
+mod quorum;
 mod requests;
 mod tags;
 
@@ -24,15 +25,19 @@ use bytes::{Bytes, BytesMut};
 use swarmmq_protocol::{
     error::{Code, Outcome},
     frame::{self, Frame, FrameHeader, FrameKind, Leaders, Response, WatchLeaders},
-    id::{ClusterId, NodeId},
+    id::{ClusterId, NodeId, ShardId},
     session::{
         handshake::ClientReady,
         keepalive::Action,
         producer_connections::Via,
+        quorum_search::QuorumSearch,
         reconnect::{Attempt, GiveUp, Reconnect, ReconnectConfig, Step},
     },
 };
-use tokio::sync::{mpsc, oneshot};
+use tokio::{
+    sync::{mpsc, oneshot},
+    task::JoinSet,
+};
 
 use self::{
     background_attempt::{BackgroundAttempt, ConnectResult},
@@ -124,11 +129,18 @@ pub(crate) struct Driver {
     /// All handles of the program are gone, so no more commands come.
     abandoned: bool,
     first: Option<First>,
+    /// Until when `first` may wait for a gateway with a majority, and what it gets then.
+    unreported: Option<(tokio::time::Instant, (ClusterId, u32))>,
     cluster: Option<ClusterId>,
     reconnect: Reconnect<Error>,
     direct: DirectConnections,
     /// Attempt to replace a gateway that does not respond.
     failover: BackgroundAttempt,
+    quorum_search: QuorumSearch,
+    /// Attempt to replace a gateway without a majority.
+    quorum_attempt: BackgroundAttempt,
+    /// Connections that only carry a new generation to other servers.
+    visits: JoinSet<ConnectResult>,
     gateway_selection: GatewaySelection,
     clock: Clock,
     tags: Tags,
@@ -164,6 +176,10 @@ impl Driver {
             reconnect: Reconnect::new(clock.now(), reconnect),
             direct: DirectConnections::new(),
             failover: BackgroundAttempt::default(),
+            quorum_search: QuorumSearch::default(),
+            quorum_attempt: BackgroundAttempt::default(),
+            unreported: None,
+            visits: JoinSet::new(),
             gateway_selection: GatewaySelection::new(),
             tags: Tags::default(),
             producers: Producers::new(clock, &options, tags::ORDERS),
@@ -207,7 +223,7 @@ impl Driver {
     async fn connect(&mut self, attempt: Attempt) -> bool {
         let connecting = Connection::open(attempt, self.access.clone(), self.clock);
         let Some(connected) = self.detached(connecting).await else { return false };
-        match connected.and_then(|gateway| self.same_cluster(gateway)) {
+        match connected.and_then(|gateway| self.admit(gateway)) {
             Ok(gateway) => self.serve_gateways(gateway).await,
             Err(ConnectError(failure)) => {
                 self.reconnect.on_failed(self.clock.now(), failure);
@@ -222,11 +238,11 @@ impl Driver {
         let mut next = Some(Box::new(gateway));
         while let Some(gateway) = next.take() {
             let (connection, ready) = *gateway;
-            if !self.connected(&connection, &ready) {
-                return false;
-            }
+            self.connected(&connection, &ready);
             let served = self.serve(connection).await;
             self.failover.cancel();
+            self.quorum_attempt.cancel();
+            self.quorum_search = QuorumSearch::default();
             self.gateway_selection.disconnected();
             next = match served {
                 Served::Done => return false,
@@ -236,7 +252,7 @@ impl Driver {
             self.disconnected();
         }
         self.reconnect.on_disconnected(self.clock.now());
-        true
+        self.report_connected()
     }
 
     /// Reports why there is no first connection.
@@ -266,23 +282,23 @@ impl Driver {
         }
     }
 
-    /// Starts or resumes sessions. False: the program stopped waiting for the first connection.
-    fn connected(&mut self, connection: &Connection, ready: &ClientReady) -> bool {
+    /// Starts or resumes sessions.
+    fn connected(&mut self, connection: &Connection, ready: &ClientReady) {
         self.cluster = Some(ready.cluster);
         self.reconnect.on_connected(self.clock.now(), ready.node, connection.server());
         let welcome = &ready.welcome;
-        if let Some(first) = self.first.take()
-            && first.send(Ok((ready.cluster, welcome.shard_count))).is_err()
-        {
-            return false;
+        if self.first.is_some() {
+            let until = after(quorum::FIRST_SEARCH_TIME_MAX.min(self.options.connect_timeout));
+            self.unreported.get_or_insert((until, (ready.cluster, welcome.shard_count)));
         }
+        self.set_outage(&welcome.availability);
+        self.quorum_search.on_connected(welcome.availability.clone());
         let window = (welcome.publish_window_messages, welcome.publish_window_bytes);
         self.direct.set_gateway(Some(ready.node));
         self.gateway_selection.connected(ready.node);
         self.producers.welcomed(welcome.shard_count, welcome.server_time);
         self.producers.connected(Via::Gateway, window);
         self.consumers.connected();
-        true
     }
 
     fn disconnected(&mut self) {
@@ -336,6 +352,10 @@ impl Driver {
             self.requests.pump(self.clock.now(), &mut connection.out);
             self.consumers.pump(&mut connection.out);
             self.notify_consumers();
+            self.search_quorum();
+            if !self.holds_first_connection() && !self.report_connected() {
+                return Served::Done;
+            }
             if connection.out.len() > before {
                 connection.record_send();
             }
@@ -363,8 +383,16 @@ impl Driver {
                         return Served::Moved(gateway);
                     }
                 }
+                Some(visited) = self.visits.join_next() => {
+                    visited.into_iter().for_each(|result| self.on_visited(result));
+                }
+                result = self.quorum_attempt.result() => {
+                    if let Some(gateway) = self.on_search_result(result) {
+                        return Served::Moved(gateway);
+                    }
+                }
                 result = self.gateway_selection.connect_result() => {
-                    let result = result.and_then(|gateway| self.same_cluster(gateway));
+                    let result = result.and_then(|gateway| self.admit(gateway)).and_then(with_quorum);
                     self.gateway_selection.keep(self.clock.now(), result);
                 }
                 event = self.direct.next_event() => self.on_direct_event(event),
@@ -431,7 +459,13 @@ impl Driver {
         let now = self.clock.now();
         match event {
             DirectEvent::Attempted(attempt) => {
-                self.direct.on_attempt(now, *attempt, self.cluster, &mut self.producers)
+                let (node, result) = *attempt;
+                self.direct.on_attempt(
+                    now,
+                    (node, result.and_then(with_quorum)),
+                    self.cluster,
+                    &mut self.producers,
+                )
             }
             DirectEvent::Ready => self.poll_direct(),
         }
@@ -441,7 +475,8 @@ impl Driver {
     /// Handles all pending events on direct connections. The gateway connection may never pause,
     /// and they must not wait for that.
     fn poll_direct(&mut self) {
-        while let Some(attempt) = self.direct.finished_attempt() {
+        while let Some((node, result)) = self.direct.finished_attempt() {
+            let attempt = (node, result.and_then(with_quorum));
             self.direct.on_attempt(self.clock.now(), attempt, self.cluster, &mut self.producers);
         }
         self.direct.nodes().into_iter().for_each(|node| self.receive_direct(node));
@@ -470,6 +505,8 @@ impl Driver {
             }
             // Belongs to a session that has ended.
             (Frame::Published(_) | Frame::Response(_) | Frame::Pong(_), _) => {}
+            // Messages that wait there for a majority go via the gateway instead.
+            (Frame::Availability(availability), _) => return availability.is_complete(),
             (Frame::GoAway(_), _) => self.direct.going_away(node),
             (Frame::Ping(_), _) => self.direct.pong(node, header.request),
             _ => return false,
@@ -501,7 +538,7 @@ impl Driver {
 
     /// Returns the new connection if it replaces the gateway connection.
     fn on_failover_result(&mut self, result: ConnectResult) -> Option<Box<Gateway>> {
-        let gateway = result.and_then(|gateway| self.same_cluster(gateway)).ok();
+        let gateway = result.and_then(|gateway| self.admit(gateway)).ok();
         let node = gateway.as_ref().map(|(_, ready)| ready.node);
         let is_replaced = self.reconnect.on_failover_result(self.clock.now(), node);
         gateway.filter(|_| is_replaced).map(Box::new)
@@ -514,10 +551,11 @@ impl Driver {
             self.requests.next_wake(),
             self.direct.next_step(),
             self.gateway_selection.next_wake(),
+            self.quorum_search.next_wake(),
         ];
         let next = wakes.into_iter().flatten().min().map(|at| self.clock.at(at));
         let direct = self.direct.next_wake(self.reconnect.direct_timeouts(self.clock.now()));
-        let others = [direct, self.keyring.next_wake()];
+        let others = [direct, self.keyring.next_wake(), self.unreported.map(|(until, _)| until)];
         let next = others.into_iter().chain([next]).flatten().min();
         let next = next.unwrap_or_else(|| tokio::time::Instant::now() + SLEEP_MAX);
         self.closing.as_ref().map_or(next, |closing| next.min(closing.until))
@@ -641,6 +679,7 @@ impl Driver {
             // The node is stopping. Unanswered requests are repeated at another node, or here when
             // it is back.
             Frame::GoAway(_) => return !self.reconnect.has_other_node(),
+            Frame::Availability(availability) => self.on_availability(availability),
             Frame::Leaders(leaders) => self.update_leaders(&leaders),
             Frame::Refused(refused) => {
                 self.requests.refused(&refused);
@@ -705,6 +744,15 @@ impl Driver {
             let _dropped = done.send(()).is_err();
         }
     }
+}
+
+/// Rejects a connection that was opened only to be faster, if its node has no majority.
+fn with_quorum(gateway: Gateway) -> ConnectResult {
+    let availability = &gateway.1.welcome.availability;
+    if !availability.serves(ShardId::CLUSTER) {
+        return Err(ConnectError::transient(availability.reason.clone()));
+    }
+    Ok(gateway)
 }
 
 /// Sends a result to the program, which may have stopped waiting.

@@ -17,7 +17,7 @@ use swarmmq_protocol::{
     envelope,
     error::Code,
     frame::{Published, Response},
-    id::{Address, NodeId, ProducerEpoch, ProducerId, Salt},
+    id::{Address, NodeId, ProducerEpoch, ProducerId, Salt, ShardId},
     limits::{ADDRESS_BYTES_MAX, MAC_BYTES, PLAINTEXT_FRAMING_BYTES_MAX, TAG_BYTES},
     mac,
     policy::Routing,
@@ -30,7 +30,7 @@ use swarmmq_protocol::{
 use swarmmq_seal::{ClientKeyring, Draft, KeyLimits, SESSION_MESSAGES_MAX, Sealer, UserHeader};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
-use super::{Tags, clock::Clock, orders::Orders, respond};
+use super::{Tags, clock::Clock, orders::Orders, quorum::during, respond};
 use crate::{
     Error, Message, Options, ProducerOptions, Receipt, SendError,
     connection::Connection,
@@ -124,6 +124,8 @@ pub(super) struct Producers {
     /// Messages refused for good because their address is full. `backlogs` adds the reason and
     /// reports them.
     full: Vec<(Address, SendReply)>,
+    /// What the gateway cannot serve, for errors.
+    pub(super) outage: Option<String>,
 }
 
 impl Producers {
@@ -147,7 +149,18 @@ impl Producers {
             next_ticket: 1,
             resolutions: Vec::new(),
             full: Vec::new(),
+            outage: None,
         }
+    }
+
+    /// Shards that have messages without an outcome.
+    pub(super) fn busy_shards(&self) -> impl Iterator<Item = ShardId> + '_ {
+        self.states.values().flat_map(|state| state.session.busy_shards())
+    }
+
+    /// Whether messages wait for the order of their address.
+    pub(super) fn is_resolving(&self) -> bool {
+        !self.parked.is_empty()
     }
 
     /// Takes the messages that were refused because their address is full.
@@ -466,7 +479,7 @@ impl Producers {
                 if let Some(state) = self.states.get_mut(&submission.producer) {
                     state.unplaced -= 1;
                 }
-                respond(submission.reply, Err(not_sent()));
+                respond(submission.reply, Err(not_sent(self.outage.as_deref())));
             }
             if submissions.is_empty() {
                 self.orders.cancel(address);
@@ -480,7 +493,7 @@ impl Producers {
                     self.next_expiry = self.next_expiry.min(late);
                     state.backlog.push_back((submission, order));
                 } else {
-                    respond(submission.reply, Err(not_sent()));
+                    respond(submission.reply, Err(not_sent(self.outage.as_deref())));
                 }
             }
         }
@@ -501,7 +514,7 @@ impl Producers {
                 if result == SendResult::Failed(Code::BacklogFull) {
                     self.full.push((waiting.address, waiting.reply));
                 } else {
-                    respond(waiting.reply, send_result(result));
+                    respond(waiting.reply, send_result(result, self.outage.as_deref()));
                 }
             }
             if state.closing && state.is_quiet() {
@@ -566,7 +579,7 @@ impl Producers {
                         code,
                         message: "the client was closed before the answer".into(),
                     }),
-                    known => send_result(known),
+                    known => send_result(known, None),
                 };
                 respond(waiting.reply, result);
             }
@@ -622,13 +635,20 @@ fn submit_to_session(
     }
 }
 
-fn send_result(result: SendResult) -> Result<Receipt, SendError> {
+/// * `outage`: what the gateway cannot serve.
+fn send_result(result: SendResult, outage: Option<&str>) -> Result<Receipt, SendError> {
+    let message = |code| match code {
+        Code::Deadline | Code::QuorumLost | Code::NotLeader if outage.is_some() => {
+            during(outage, "no confirmation in time")
+        }
+        _ => String::new(),
+    };
     match result {
         SendResult::Stored { id, offset, duplicate } => {
             Ok(Receipt { id, shard: id.shard, offset, duplicate })
         }
-        SendResult::Failed(code) => Err(Error::Failed { code, message: String::new() }),
-        SendResult::Unknown(code) => Err(Error::Unknown { code, message: String::new() }),
+        SendResult::Failed(code) => Err(Error::Failed { code, message: message(code) }),
+        SendResult::Unknown(code) => Err(Error::Unknown { code, message: message(code) }),
     }
 }
 
@@ -644,10 +664,14 @@ fn is_over(code: Code) -> Error {
     Error::Failed { code, message: message.into() }
 }
 
-fn not_sent() -> Error {
-    let message =
-        "the send window stayed full, or the address was not resolved in time; nothing was sent"
-            .into();
+fn not_sent(outage: Option<&str>) -> Error {
+    let message = match outage {
+        Some(_) => during(outage, "nothing was sent"),
+        None => {
+            "the send window stayed full, or the address was not resolved in time; nothing was sent"
+                .into()
+        }
+    };
     Error::Failed { code: Code::Deadline, message }
 }
 

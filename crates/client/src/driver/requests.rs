@@ -24,7 +24,7 @@ use swarmmq_protocol::{
 use swarmmq_seal::{ClientKeyring, Opener};
 use tokio::sync::oneshot;
 
-use super::{refusal, respond};
+use super::{quorum::during, refusal, respond};
 use crate::{Error, Seen};
 
 /// Receives the result of a request.
@@ -54,6 +54,7 @@ impl Request {
                 | AdminRequest::SettingSet { .. }
                 | AdminRequest::Group(GroupRequest::Create { .. })
                 | AdminRequest::NodeRemove { .. }
+                | AdminRequest::ChooseGeneration
                 | AdminRequest::Recover { .. } => true,
                 AdminRequest::Access(request) => *request != AccessRequest::List,
                 AdminRequest::DeadLetters(request) => {
@@ -67,6 +68,7 @@ impl Request {
                 | AdminRequest::Export(_)
                 | AdminRequest::History(_)
                 | AdminRequest::Overview(_)
+                | AdminRequest::Identify
                 | AdminRequest::Override(None)
                 | AdminRequest::RecoveryPlan { .. }
                 | AdminRequest::AddressInfo { .. }
@@ -159,6 +161,8 @@ pub(super) struct Requests {
     unsent: VecDeque<u64>,
     next_request: u64,
     opener: Opener,
+    /// What the gateway cannot serve, for errors.
+    pub(super) outage: Option<String>,
 }
 
 impl Requests {
@@ -169,6 +173,7 @@ impl Requests {
             unsent: VecDeque::new(),
             next_request: (tag << 48) + 1,
             opener: Opener::new(keyring),
+            outage: None,
         }
     }
 
@@ -219,7 +224,10 @@ impl Requests {
         for pending in self.take_where(|pending| pending.until <= now) {
             match pending.again {
                 Some((_, refused)) => pending.request.fail(refusal(&refused)),
-                None => pending.request.give_up(pending.sent, "no answer in time"),
+                None => {
+                    let why = during(self.outage.as_deref(), "no answer in time");
+                    pending.request.give_up(pending.sent, &why);
+                }
             }
         }
     }

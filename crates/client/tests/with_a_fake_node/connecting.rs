@@ -5,7 +5,10 @@ use std::time::{Duration, Instant};
 use swarmmq_client::{
     ClusterId, Code, Error, Message, Options, Outcome, ProducerOptions, SubscribeOptions, SwarmMq,
 };
-use swarmmq_protocol::frame::{Frame, GoAway, Pong};
+use swarmmq_protocol::{
+    frame::{Availability, Frame, GoAway, Leaders, Pong},
+    id::{NodeId, ShardId},
+};
 use tokio::io::AsyncReadExt;
 
 use super::fake::{FakeNode, LONG, keyring, soon};
@@ -199,4 +202,21 @@ async fn the_client_moves_to_another_node_when_its_node_stops_or_dies() {
         assert_eq!(again.messages, first.messages, "what had no answer is repeated there");
     }
     drop((pending, client));
+}
+
+#[tokio::test]
+async fn a_running_client_leaves_a_node_that_loses_its_majority_and_repeats_its_messages() {
+    let nodes = (FakeNode::start().await, FakeNode::start_as(NodeId(2)).await);
+    let (client, mut peer) = nodes.0.connect(nodes.0.options()).await;
+    let producer = client.producer(ProducerOptions::default());
+    let _pending = producer.enqueue(Message::new("shop.orders", "x")).await.unwrap();
+    let (_, first) = peer.first_publish().await;
+    let named = vec![(NodeId(2), nodes.1.address())];
+    peer.send(0, &Leaders { nodes: named, ..Default::default() }).await;
+
+    let without_quorum = vec![first.shard, ShardId::CLUSTER];
+    peer.send(0, &Availability { without_quorum, ..Availability::default() }).await;
+
+    let (_, again) = nodes.1.accept().await.publish().await;
+    assert_eq!(again.messages, first.messages);
 }

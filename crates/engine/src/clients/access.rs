@@ -133,6 +133,7 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         | AdminRequest::Routes
         | AdminRequest::History(_)
         | AdminRequest::Overview(_)
+        | AdminRequest::Identify
         | AdminRequest::Override(None)
         | AdminRequest::RouteExplain { .. }
         | AdminRequest::SettingList => Need::Observe(None),
@@ -143,6 +144,7 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         | AdminRequest::Override(Some(_))
         | AdminRequest::RecoveryPlan { .. }
         | AdminRequest::Recover { .. }
+        | AdminRequest::ChooseGeneration
         | AdminRequest::Access(_) => Need::Rule(Verb::Admin, None),
     }
 }

@@ -6,8 +6,8 @@ use bytes::{Bytes, BytesMut};
 use swarmmq_protocol::{
     error::{Code, Outcome as MessageOutcome},
     frame::{
-        self, Body, Frame, FrameError, FrameHeader, FrameKind, GoAway, Pong, Publish, Refused,
-        Response as Reply,
+        self, Availability, Body, Frame, FrameError, FrameHeader, FrameKind, GoAway, Pong, Publish,
+        Refused, Response as Reply,
     },
     id::ShardId,
     limits::SEQUENCE_MAX,
@@ -109,6 +109,9 @@ impl Clients {
 
     pub(crate) fn send<B: Body>(&mut self, connection: ConnectionId, request: u64, body: &B) {
         let Some(state) = self.connections.get_mut(&connection) else { return };
+        if matches!(state.stage, Stage::Refused) {
+            return;
+        }
         frame::encode(body, request, &mut state.out);
         self.unflushed.insert(connection);
     }
@@ -222,6 +225,7 @@ impl Clients {
             known.not_now = known.not_now.or_else(|| self.connection_slots.refusal(purpose));
             known
         };
+        handshake.set_availability(cx.availability.clone());
         let mut result = handshake.frame(cx.now.wall, header, body, &find, &mut out);
         if result == Err(HandshakeError::WrongToken) && self.guard.failed(cx.now.monotonic, source)
         {
@@ -244,6 +248,11 @@ impl Clients {
                 }
                 let state = self.connections.get_mut(&connection).expect("looked up above");
                 (state.identity, state.access) = (Some(identity), access);
+                // The welcome has told the client why.
+                state.closing |= state.takes_slot && cx.generations.is_fenced();
+                if !handshake.carried().is_empty() {
+                    cx.actions.push(Action::LearnGenerations(handshake.carried().to_vec()));
+                }
                 if cx.is_draining {
                     self.go_away(connection, STOPPING);
                 }
@@ -284,6 +293,18 @@ impl Clients {
         let ready: Vec<ConnectionId> =
             self.connections.iter().filter(is_ready).map(|(id, _)| *id).collect();
         ready.into_iter().for_each(|id| self.go_away(id, STOPPING));
+    }
+
+    /// Tells all clients what the node cannot serve. A fenced node then closes their connections,
+    /// so that it confirms none of their open requests.
+    pub(crate) fn announce_availability(&mut self, availability: &Availability) {
+        for (id, state) in self.connections.iter_mut().filter(|(_, state)| state.is_ready()) {
+            frame::encode(availability, 0, &mut state.out);
+            if availability.is_fenced {
+                (state.stage, state.closing) = (Stage::Refused, true);
+            }
+            self.unflushed.insert(*id);
+        }
     }
 
     /// Sends the error to the client and closes the connection.
@@ -431,7 +452,9 @@ impl Clients {
     pub(crate) fn operated(&mut self, connection: ConnectionId, frame: &[u8]) {
         let Some(state) = self.connections.get_mut(&connection) else { return };
         state.operations -= 1;
-        state.out.extend_from_slice(frame);
+        if state.is_ready() {
+            state.out.extend_from_slice(frame);
+        }
         self.unflushed.insert(connection);
     }
 

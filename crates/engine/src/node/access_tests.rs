@@ -609,7 +609,8 @@ fn wrong_tokens_are_throttled_and_a_valid_one_from_the_same_address_is_accepted(
         .collect();
     for connection in open {
         let mut proof = BytesMut::new();
-        let frame = swarmmq_protocol::frame::ClientProof { proof: [0; 32] };
+        let frame =
+            swarmmq_protocol::frame::ClientProof { proof: [0; 32], generations: Vec::new() };
         swarmmq_protocol::frame::encode(&frame, 0, &mut proof);
         world.deliver_bytes(connection, &mut proof);
         let last = world.take(connection).pop().unwrap().1;

@@ -1,7 +1,13 @@
 //! Tests of several nodes over a simulated network without random faults: membership, elections,
 //! crashes and shard moves.
 
-use swarmmq_protocol::{admin::NodeState, packet::Class, session::peer::PeerHello};
+use swarmmq_protocol::{
+    admin::NodeState,
+    frame::Availability,
+    generation::Generation,
+    packet::Class,
+    session::{handshake, peer::PeerHello},
+};
 
 use super::*;
 use crate::{
@@ -15,6 +21,7 @@ struct Host {
     node: Option<Node>,
     journal: Journal<MemoryFiles>,
     disk: BTreeMap<u32, Vec<u8>>,
+    generations: Option<Bytes>,
     inboxes: BTreeMap<ConnectionId, (FrameReader, VecDeque<(u64, Frame)>)>,
     /// Duration of each event loop turn, the earliest time of the next one, and the inputs that
     /// wait for it.
@@ -92,6 +99,7 @@ impl Cluster {
                 node: None,
                 journal: Journal::new(MemoryFiles::default()),
                 disk,
+                generations: None,
                 inboxes,
                 iteration_time,
                 next_iteration,
@@ -102,12 +110,20 @@ impl Cluster {
         self.start(node);
     }
 
-    fn start(&mut self, node: NodeId) {
+    /// Starts the process of a node, without links.
+    fn start_alone(&mut self, node: NodeId) {
         let host = self.hosts.get_mut(&node).unwrap();
         host.config.boot += 1;
         host.journal = Journal::new(std::mem::take(host.journal.files()));
         let now = host.clocks(self.now);
         host.node = Some(restore_as(host.config.clone(), &host.disk, now).unwrap());
+        if let Some(stored) = host.generations.clone() {
+            self.node(node).restore_generations(stored).unwrap();
+        }
+    }
+
+    fn start(&mut self, node: NodeId) {
+        self.start_alone(node);
         let others: Vec<NodeId> = self
             .hosts
             .iter()
@@ -184,6 +200,7 @@ impl Cluster {
                 host.waiting.drain(..).for_each(|input| node.handle(now, input));
                 let mut effects = Effects::default();
                 node.flush(now, &mut effects);
+                host.generations = effects.generations.or(host.generations.take());
                 for (to, packet) in effects.packets {
                     assert!(
                         self.links.contains(&pair(*id, to)),
@@ -303,6 +320,16 @@ impl Cluster {
     }
 
     fn connect(&mut self, node: NodeId) -> (NodeId, ConnectionId) {
+        self.connect_as(node, handshake::Purpose::All, &[]).0
+    }
+
+    /// Connects a client that carries `generations`. Also returns what the welcome announced.
+    fn connect_as(
+        &mut self,
+        node: NodeId,
+        purpose: handshake::Purpose,
+        generations: &[Generation],
+    ) -> ((NodeId, ConnectionId), Availability) {
         let connection = ConnectionId(self.next);
         self.next += 1;
         self.hosts
@@ -312,8 +339,10 @@ impl Cluster {
             .insert(connection, (FrameReader::new(), VecDeque::new()));
         self.input(node, Input::Connected { connection, nonce: [3; 32], source: HERE });
         let mut out = BytesMut::new();
-        let mut handshake = ClientHandshake::start(MacKey::new([1; 32]), ROOT, [4; 32], &mut out);
-        while !self.node(node).is_authenticated(connection) {
+        let (auth, token) = (handshake::Auth::Token, MacKey::new([1; 32]));
+        let mut handshake = ClientHandshake::begin(purpose, auth, token, ROOT, [4; 32], &mut out);
+        handshake.carry(generations);
+        loop {
             self.bytes(node, connection, &mut out);
             for (request, frame) in self.take((node, connection)) {
                 let mut bytes = BytesMut::new();
@@ -321,10 +350,11 @@ impl Cluster {
                 let mut reader = FrameReader::new();
                 reader.buffer().extend_from_slice(&bytes);
                 let (header, body) = reader.next_frame().unwrap().unwrap();
-                handshake.frame(header, body, &mut out).unwrap();
+                if let Some(ready) = handshake.frame(header, body, &mut out).unwrap() {
+                    return ((node, connection), ready.welcome.availability);
+                }
             }
         }
-        (node, connection)
     }
 
     fn bytes(&mut self, node: NodeId, connection: ConnectionId, bytes: &mut BytesMut) {

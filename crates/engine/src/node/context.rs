@@ -10,7 +10,8 @@ use bytes::BytesMut;
 use swarmmq_protocol::{
     error::{Code, Outcome},
     export::ExportStep,
-    frame::{self, Body, Resolve, Response as Reply, Subscribe},
+    frame::{self, Availability, Body, Resolve, Response as Reply, Subscribe},
+    generation::Generation,
     history,
     id::{Attempt, NodeId, Offset, Term},
     overrides::{Override, OverrideList, Subject},
@@ -22,6 +23,7 @@ use swarmmq_protocol::{
 use crate::{
     clients::access::Identity,
     forwarding::{Leaders, Purpose, Requester},
+    generations::{Expelled, Generations},
     leader::request::ShardRequest,
     node::{Config, ConnectionId, Now, Seen, shards::ShardIndex, shards::Shards},
     operations::{OperationId, recovery::Query, survey::Wanted},
@@ -53,6 +55,10 @@ pub(crate) struct Context {
     pub(crate) is_draining: bool,
     /// What overrides and settings restrict. Changed by `Node`, as `overrides` reports it.
     pub(crate) restricted: BTreeSet<Subject>,
+    /// What this node knows about forced recoveries. Changed by `Node`.
+    pub(crate) generations: Generations,
+    /// What this node cannot serve. Changed by `Node`, as `reports` finds it.
+    pub(crate) availability: Availability,
     pub(crate) numbers: Numbers,
     pub(crate) actions: Actions,
 }
@@ -67,6 +73,7 @@ impl Context {
     pub(crate) fn respond(&mut self, requester: Requester, class: Class, response: Response) {
         match requester {
             Requester::Local(0) | Requester::Remote(_, 0) => {}
+            Requester::Remote(..) if self.generations.is_fenced() => {}
             Requester::Local(number) => {
                 self.actions.push(Action::Respond { number, from: self.me(), response })
             }
@@ -197,6 +204,10 @@ pub(crate) enum Action {
     Survey { ticket: u64, wanted: Wanted },
     /// `operations`: add the response of this node to a recovery query.
     Recover { ticket: u64, query: Query },
+    /// `generations`: a shard here continues without these disks.
+    Expel(Expelled),
+    /// `generations`: a client carries these.
+    LearnGenerations(Vec<Generation>),
 
     /// `storage`: serve a backup.
     Export { shard: ShardIndex, requester: Requester, step: ExportStep },

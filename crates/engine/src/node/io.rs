@@ -218,6 +218,11 @@ pub enum Input {
         /// Limit for connections, not counting those that only administrate.
         clients_max: usize,
     },
+    /// Another node has proven itself in a handshake, whether or not a link comes of it.
+    PeerProven {
+        /// Authenticated introduction of the other node.
+        hello: Box<PeerHello>,
+    },
     /// A link to another node is up, in both directions.
     PeerUp {
         /// Authenticated introduction of the other node.
@@ -290,6 +295,10 @@ pub struct Effects {
     /// The data format that the cluster writes from now on. It must be recorded durably before
     /// anything else in these effects is written: an older build must not read the disk.
     pub format: Option<u8>,
+    /// What the node knows about forced recoveries from now on. It must be stored durably before
+    /// anything else in these effects, and passed to [`super::Node::restore_generations`] after
+    /// every start.
+    pub generations: Option<Bytes>,
     /// At most one batch: write all of it, call `fdatasync`, then report [`Input::Synced`].
     pub append: Option<Append>,
     /// Disk reads. [`Input::Read`] may answer them in any order.

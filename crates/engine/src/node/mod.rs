@@ -7,6 +7,7 @@
 
 pub(crate) mod clocks;
 pub(crate) mod context;
+mod fencing;
 mod io;
 mod restore;
 pub(crate) mod shards;
@@ -50,7 +51,7 @@ use crate::{
         message::{Health, PeerMessage},
     },
     placement::{self, NodeStates, Placement},
-    reports::{Reports, metric_values, overview, problems, readiness, status},
+    reports::{Reports, availability, metric_values, overview, problems, readiness, status},
     shard::{Shard, Work, delivery::SubscriberId, member::node_of},
     storage::{Reading, Storage},
 };
@@ -89,6 +90,8 @@ pub struct Node {
     pub(crate) overrides: Overrides,
     /// Other nodes know of entries that this node's disk no longer has.
     lost_disk: bool,
+    /// The generations have changed since the last flush.
+    has_new_generations: bool,
 }
 
 impl Node {
@@ -125,6 +128,8 @@ impl Node {
                 disk: storage.health(),
                 is_draining: false,
                 restricted: Default::default(),
+                generations: Default::default(),
+                availability: Default::default(),
                 numbers: Numbers::new(&config),
                 actions: Actions::default(),
                 shards: Shards::new(shards),
@@ -132,6 +137,7 @@ impl Node {
             },
             storage,
             lost_disk: false,
+            has_new_generations: false,
         };
         node.clocks.know(&node.members());
         node.follow_settings();
@@ -179,6 +185,9 @@ impl Node {
                 cx.disk = self.storage.health();
             }
             Input::Host { problems } => self.reports.host = problems,
+            Input::PeerProven { hello } => {
+                self.learn_generations(Some((hello.node, hello.incarnation)), &hello.generations);
+            }
             Input::PeerUp { hello } => {
                 // What this node sends may arrive before the setting does.
                 self.storage.raise_format(hello.format);
@@ -263,6 +272,8 @@ impl Node {
                     self.operations.respond_to_query(cx, &mut self.storage.writer, &query);
                 self.operations.on_query_response(cx, ticket, cx.config.node, response);
             }
+            Action::Expel(disks) => self.expel(disks),
+            Action::LearnGenerations(generations) => self.learn_generations(None, &generations),
             Action::Export { shard, requester, step } => {
                 self.storage.export(cx, shard, requester, step)
             }
@@ -294,6 +305,16 @@ impl Node {
     fn operate(&mut self, client: Client, request: OperationRequest) {
         let cx = &mut self.context;
         match request {
+            request if cx.generations.is_fenced() && !fencing::is_allowed(&request) => {
+                cx.actions.fail(&client, Code::Removed, &cx.availability.reason);
+            }
+            OperationRequest::Admin(AdminRequest::Identify) => {
+                let identity = AdminResponse::Identity(availability::identity(cx));
+                cx.actions.respond(&client, &AdminReply(identity));
+            }
+            OperationRequest::Admin(AdminRequest::ChooseGeneration) => {
+                self.choose_generation(&client);
+            }
             OperationRequest::Admin(AdminRequest::Status) => {
                 let status = AdminResponse::Status(self.status());
                 self.context.actions.respond(&client, &AdminReply(status));
@@ -345,6 +366,7 @@ impl Node {
         self.placement.session_begun(cx, node);
         self.history.session_begun(cx, node);
         self.overrides.session_begun(cx, node);
+        self.send_generations(node);
     }
 
     fn leader_changed(&mut self, shard: ShardIndex) {
@@ -373,7 +395,7 @@ impl Node {
         let message = self.peers.packet(&mut self.context, from, packet);
         // The packet may have begun a new session. What that has ended must be over before.
         self.run();
-        if let Some((from, message)) = message {
+        if let Some((from, message)) = message.filter(|(_, it)| self.accepts(it)) {
             self.peer_message(from, message);
         }
     }
@@ -382,6 +404,7 @@ impl Node {
     fn peer_message(&mut self, from: NodeId, message: PeerMessage) {
         let cx = &mut self.context;
         match message {
+            PeerMessage::Generations(shown) => self.generations_received(from, &shown),
             PeerMessage::Consensus(messages) => {
                 for (shard, message) in messages.0 {
                     let Some(index) = cx.shards.find(shard) else { continue };
@@ -580,6 +603,9 @@ impl Node {
         self.run();
 
         self.reports.load.plan(self.next_wake());
+        if std::mem::take(&mut self.has_new_generations) {
+            out.generations = Some(self.context.generations.to_bytes());
+        }
         out.lost_disk = self.lost_disk;
         out.drained = self.context.is_draining && self.is_drained();
     }
@@ -784,6 +810,9 @@ impl Node {
             let own = problems::own_problems(self);
             self.reports.announce_problems(&mut self.context, own);
         }
+        if self.reports.availability.begin(&self.context) {
+            self.announce_availability();
+        }
         self.clients.announce_leaders(&mut self.context);
         self.run();
     }
@@ -959,16 +988,15 @@ impl Node {
 
     /// The hello that this node sends to others.
     pub fn hello(&self) -> PeerHello {
-        join::hello(
-            &self.context.config,
-            self.context.shards.cluster_shard().state().catalog.members.format,
-        )
+        let cx = &self.context;
+        let format = cx.shards.cluster_shard().state().catalog.members.format;
+        PeerHello { generations: cx.generations.all(), ..join::hello(&cx.config, format) }
     }
 
     /// Whether to accept a link with the node that sent `hello`. `Err`: the reason, as a code and
     /// as text.
     pub fn admits(&self, now: Now, hello: &PeerHello) -> Result<(), (Code, String)> {
-        join::check_link(&self.context, &self.operations, self.clocks.corrected(now), hello)
+        join::check_link(&self.context, self.clocks.corrected(now), hello)
     }
 
     /// Metrics and readiness. Cost: O(queues), plus up to 32,768 messages where groups differ in

@@ -115,3 +115,13 @@ fn a_restart_a_lost_link_and_a_lost_majority_move_no_replica() {
         );
     }
 }
+
+#[test]
+fn nothing_is_called_rebuilding_without_a_node_to_rebuild_on() {
+    let mut cluster = patient(3);
+    cluster.kill(NodeId(3));
+    cluster.pass(PATIENCE + Duration::from_secs(5));
+    let problems = cluster.node(NodeId(1)).status().problems;
+    let said: Vec<&str> = problems.iter().map(|problem| problem.what.as_str()).collect();
+    assert_eq!(said, ["node 3 is lost, and there is no other node for its replicas"]);
+}

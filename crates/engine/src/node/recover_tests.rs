@@ -8,6 +8,9 @@ use swarmmq_protocol::{
 
 use super::*;
 
+#[path = "partition_tests.rs"]
+mod partition;
+
 const ADDRESSES: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
 const SERVES_WITHIN: Duration = Duration::from_secs(20);
 
@@ -52,7 +55,9 @@ fn recover(cluster: &mut Cluster, client: Client, lost: &[NodeId]) -> usize {
         assert_eq!(resume(cluster, client, lost, &found), None);
         assert_eq!(resume(cluster, client, lost, &found), None, "a second operator does no harm");
     }
-    let is_led = |cluster: &mut Cluster| cluster.node(client.0).report().ready;
+    let is_led = |cluster: &mut Cluster| {
+        cluster.node(client.0).status().shards.iter().all(|it| it.leader != 0)
+    };
     cluster.until("every shard serves", SERVES_WITHIN, is_led);
     found.len()
 }

@@ -13,7 +13,7 @@ pub(crate) mod recovery;
 mod requests;
 pub(crate) mod survey;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use swarmmq_protocol::{
@@ -21,7 +21,7 @@ use swarmmq_protocol::{
     error::{Code, Outcome as MessageOutcome},
     frame::{AdminReply, Resolved, Response as Reply},
     group::GroupRequest,
-    id::{NodeId, ProducerEpoch},
+    id::{ProducerEpoch, ShardId},
     mac,
     time::Instant,
 };
@@ -94,8 +94,6 @@ pub(crate) struct Operations {
     catching_up: Vec<(OperationId, u64)>,
     expiries: Expiries,
     recoveries: BTreeMap<u64, Recovery>,
-    /// Disks that an operator declared lost, until the cluster shard has logged it.
-    expelled: BTreeSet<(NodeId, u64)>,
     /// Surveys that are still collecting responses.
     surveys: BTreeMap<u64, Survey>,
 }
@@ -123,7 +121,9 @@ impl Operations {
             }
         }
         if cx.shards.is_learning() {
-            return cx.actions.fail(&client, Code::NotLeader, NOT_CAUGHT_UP);
+            let is_available = cx.availability.serves(ShardId::CLUSTER);
+            let why = if is_available { NOT_CAUGHT_UP } else { &cx.availability.reason };
+            return cx.actions.fail(&client, Code::NotLeader, why);
         }
         let (goal, change) = match request {
             OperationRequest::Resolve(frame) => (Goal::Resolve(frame), None),
@@ -253,11 +253,6 @@ impl Operations {
         for (shard, request) in requests {
             cx.actions.request(shard, request, Purpose::Operation(id));
         }
-    }
-
-    /// Whether the cluster removed this disk, or an operator declared it lost.
-    pub(crate) fn has_expelled(&self, node: NodeId, incarnation: u64) -> bool {
-        self.expelled.contains(&(node, incarnation))
     }
 
     /// When surveys, recoveries or group expiry are due.

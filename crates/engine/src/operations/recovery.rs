@@ -23,6 +23,7 @@ use swarmmq_protocol::{
 };
 
 use crate::{
+    generations::Expelled,
     log::Writer,
     node::{
         context::{Action, Client, Context},
@@ -33,6 +34,7 @@ use crate::{
         encoding::{decode, encode, record, variants},
         message::PeerMessage,
     },
+    reports::problems::shard_name,
     shard::{
         Work,
         member::{node_of, replica_of},
@@ -47,7 +49,7 @@ const RESPONSE_TIME_MAX: Duration = Duration::from_secs(3);
 pub(crate) enum RecoveryAction {
     /// List your copies.
     Copies,
-    /// The named node continues with its copy. All nodes refuse the lost disks from now on.
+    /// The named node continues with its copy, and starts a generation without the lost disks.
     Continue { shard: ShardId, node: NodeId, last: (u64, Term) },
 }
 
@@ -172,7 +174,7 @@ impl Operations {
     /// Response of this node to a query. If the query names this node's copy, the node continues
     /// with it.
     pub(crate) fn respond_to_query(
-        &mut self,
+        &self,
         cx: &mut Context,
         log: &mut Writer,
         query: &Query,
@@ -185,12 +187,6 @@ impl Operations {
             let copies = cx.shards.indices().filter_map(|index| copy_of(cx, index)).collect();
             return encode::<Copies>(&Ok(copies));
         };
-        // Until the cluster has committed the removal of these disks, every node refuses them by
-        // itself.
-        let members = &cx.shards.cluster_shard().state().catalog.members.nodes;
-        let disks =
-            query.lost.iter().filter_map(|node| Some((*node, members.get(node)?.incarnation)));
-        self.expelled.extend(disks);
         let done =
             if node == me { continue_alone(cx, log, shard, last, &query.lost) } else { Ok(()) };
         encode::<Copies>(&done.map(|()| Vec::new()).map_err(|code| (code, me)))
@@ -249,7 +245,8 @@ impl Recovery {
     fn finish(self, cx: &mut Context) {
         if let RecoveryAction::Continue { shard, node, .. } = self.query.action {
             let lost: Vec<String> = self.query.lost.iter().map(|node| node.0.to_string()).collect();
-            let what = format!("shard {} node {} lost {}", shard.0, node.0, lost.join(","));
+            let lost = if lost.is_empty() { "none".to_owned() } else { lost.join(", ") };
+            let what = format!("{} from node {}, lost nodes: {lost}", shard_name(shard), node.0);
             cx.actions.audit(&self.client, "recover", what, None);
             return cx.actions.respond(&self.client, &Reply::ok());
         }
@@ -293,9 +290,28 @@ fn continue_alone(
     let left = members.nodes.keys().filter(|node| !lost.contains(node));
     let left: Vec<u64> = left.filter_map(|node| members.replica(*node)).collect();
     let mut work = Work::default();
+    let disks = lost_disks(cx, index, lost);
     cx.shards.get_mut(index).continue_alone(last, &left, log, &mut work)?;
+    cx.actions.push(Action::Expel(disks));
     cx.actions.push(Action::Work { shard: index, work: Box::new(work) });
     Ok(())
+}
+
+/// Disks that the shard at `index` continues without: those of `lost` nodes, those that were
+/// replaced, and those of its voters that were removed.
+fn lost_disks(cx: &Context, index: ShardIndex, lost: &[NodeId]) -> Expelled {
+    let members = &cx.shards.cluster_shard().state().catalog.members;
+    let gone = members.nodes.iter().filter(|(node, member)| {
+        lost.contains(node) || cx.reach.disk_of(**node).is_some_and(|it| it != member.incarnation)
+    });
+    let gone = gone.map(|(node, member)| {
+        ((*node, member.incarnation), member.key.map_or([0; 32], |it| it.sign))
+    });
+    let voters = &cx.shards[index].membership().voters;
+    let removed = members.removed.iter().filter(|disk| {
+        voters.contains(&replica_of(disk.0, disk.1)) && !cx.generations.has_expelled(**disk)
+    });
+    removed.map(|disk| (*disk, [0; 32])).chain(gone).collect()
 }
 
 /// Every shard that cannot have a majority, with its best copy.

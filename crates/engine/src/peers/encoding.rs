@@ -15,6 +15,7 @@ use swarmmq_protocol::{
     error::{Code, Outcome as MessageOutcome},
     export::{ExportPart, ExportRequest},
     frame::{Body, Peek},
+    generation::Generation,
     group::Backlog,
     history::{HybridTime, VectorClock, value},
     id::{Address, Attempt, ConsumerId, GroupName, NodeId, Offset, ShardId, Term},
@@ -192,7 +193,7 @@ macro_rules! of_protocol {
     )*};
 }
 
-of_protocol! { Backlog DeadLetterPage ExportPart ExportRequest Problem }
+of_protocol! { Backlog DeadLetterPage ExportPart ExportRequest Generation Problem }
 
 /// Types that the journal stores too, in the same encoding.
 macro_rules! of_journal {

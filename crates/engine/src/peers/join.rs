@@ -14,7 +14,6 @@ use crate::{
         context::{Action, Context},
         shards::Shards,
     },
-    operations::Operations,
     peers::Peers,
     shard::{
         access::AccessEvent,
@@ -43,6 +42,7 @@ pub(crate) fn hello(config: &Config, format: u8) -> PeerHello {
         formats: config.formats,
         format,
         planned: 0,
+        generations: Vec::new(),
         key: config.secret.public(),
         join: None,
     }
@@ -67,18 +67,18 @@ fn member_of(hello: &PeerHello, draining: bool) -> Member {
 /// text.
 ///
 /// * `now`: with the wall clock that the nodes agree on.
-pub(crate) fn check_link(
-    cx: &Context,
-    operations: &Operations,
-    now: Now,
-    hello: &PeerHello,
-) -> Result<(), (Code, String)> {
+pub(crate) fn check_link(cx: &Context, now: Now, hello: &PeerHello) -> Result<(), (Code, String)> {
     let members = &cx.shards.cluster_shard().state().catalog.members;
     if hello.node == cx.config.node {
         return Err((Code::NodeConflict, format!("node {} is running already", hello.node.0)));
     }
     let disk = (hello.node, hello.incarnation);
-    if members.removed.contains(&disk) || operations.has_expelled(hello.node, hello.incarnation) {
+    // Members must hear of it. Anyone else would join a side that serves nothing.
+    let is_member = members.nodes.get(&hello.node).is_some_and(|it| it.incarnation == disk.1);
+    if cx.generations.is_fenced() && !is_member {
+        return Err((Code::NotLeader, cx.availability.reason.clone()));
+    }
+    if members.removed.contains(&disk) || cx.generations.has_expelled(disk) {
         let why = format!("node {} with this disk was removed from the cluster", hello.node.0);
         return Err((Code::Removed, why));
     }
@@ -112,6 +112,13 @@ impl Shards {
 }
 
 impl Peers {
+    /// Ends the links with disks that a forced recovery has expelled.
+    pub(crate) fn end_expelled_links(&mut self, cx: &Context) {
+        let is_expelled =
+            |hello: &&PeerHello| cx.generations.has_expelled((hello.node, hello.incarnation));
+        self.unwanted.extend(cx.reach.links.values().filter(is_expelled).map(|hello| hello.node));
+    }
+
     /// Makes each linked node a member with its current addresses.
     pub(super) fn ensure_member(&mut self, cx: &mut Context, node: NodeId) {
         let Some(hello) = cx.reach.links.get(&node) else { return };

@@ -12,6 +12,7 @@ use swarmmq_protocol::{
     admin::Problem,
     codec::DecodeError,
     consensus::batch_bytes,
+    generation::Generation,
     group::Backlog,
     id::{Attempt, NodeId, Offset, ShardId, Term},
     overrides::Override,
@@ -69,6 +70,8 @@ pub(crate) enum PeerMessage {
     History(HistoryMessage),
     /// All versions of overrides that the sender knows.
     Overrides(Vec<Override>),
+    /// Generation of the sender, and one that fences it.
+    Generations(Vec<Generation>),
     Consensus(ConsensusBatch),
     Request {
         ticket: u64,
@@ -258,6 +261,7 @@ variants! { PeerMessage {
     51 => Overrides(versions);
     52 => OverviewWanted(search);
     53 => Overview(search, part);
+    54 => Generations(generations);
 } }
 
 impl PeerMessage {

@@ -368,7 +368,7 @@ impl Peers {
         let shard = cx.shards[index].id();
         for message in work.messages.drain(..) {
             let to = node_of(message.to);
-            if !cx.reach.reaches(to) {
+            if !cx.reach.reaches(to) || cx.generations.is_fenced() {
                 continue;
             }
             let class = match message.kind {

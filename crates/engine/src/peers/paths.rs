@@ -252,6 +252,7 @@ impl Peers {
             formats: swarmmq_protocol::format::Formats::THIS_BUILD,
             format: 1,
             planned: 0,
+            generations: Vec::new(),
             join: None,
         })
     }

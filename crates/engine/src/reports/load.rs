@@ -70,6 +70,11 @@ impl OwnLoad {
         self.writing_since = Some(now);
     }
 
+    /// For how long the disk has been writing its current batch. Zero without one.
+    pub(crate) fn writing_for(&self, now: Instant) -> Duration {
+        self.writing_since.map_or(Duration::ZERO, |since| now.since(since))
+    }
+
     /// Records that the batch is durable.
     pub(crate) fn synced(&mut self, now: Instant) {
         if let Some(since) = self.writing_since.take() {

@@ -8,17 +8,22 @@ use std::{
 };
 
 use swarmmq_protocol::{
-    admin::Severity,
-    id::{Address, GroupName},
+    admin::{NodeState, NodeStatus, Severity},
+    id::{Address, GroupName, ShardId},
     time::WallTime,
 };
 
 use crate::{
     latency::{Distribution, Latency},
     node::{Node, shards::Shards},
-    reports::{problems::clock_problems, readiness::unready, status::heard_leader},
+    reports::{
+        problems::{clock_problems, expects_redundancy},
+        readiness::unready,
+        status::{heard_leader, is_heard, status},
+    },
     shard::{
         Shard,
+        member::node_of,
         queue::{Message, Queue},
     },
 };
@@ -29,6 +34,8 @@ const GROUPS_LISTED_MAX: usize = 200;
 /// Further groups that are listed because they are furthest behind, and by at least [`BEHIND`].
 const GROUPS_BEHIND_MAX: usize = 100;
 const BEHIND: Duration = Duration::from_secs(60);
+/// Largest number of addresses without a group that have their own series: the fullest.
+const WITHOUT_GROUP_LISTED_MAX: usize = 100;
 /// Messages visited for these numbers in one report, over all groups. This takes about a
 /// millisecond each second. The event loop does nothing else meanwhile, so a higher limit would add
 /// latency for every client.
@@ -128,7 +135,7 @@ fn latency_metrics(this: &Node) -> Vec<Metric> {
 /// Readiness, problems and metrics of one node.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Report {
-    /// Whether the log works, the node is not draining, and every shard has a known leader.
+    /// Whether the node serves, and another one may stop as far as this one is concerned.
     pub ready: bool,
     /// Why the node is not ready, as text for operators. Empty if it is ready.
     pub reason: String,
@@ -143,7 +150,11 @@ impl Shards {
         let serving = || self.iter().filter(|shard| shard.is_serving());
         let queues = || serving().flat_map(|shard| shard.state().queues.values());
         let (mut depth, mut bytes, mut dead, mut oldest) = (0, 0, 0, None);
+        let mut unread: BTreeMap<&Address, u64> = BTreeMap::new();
         for queue in queues() {
+            if queue.groups.is_empty() && queue.bytes > 0 && !queue.address.is_dead_letter() {
+                *unread.entry(&queue.address).or_default() += queue.bytes;
+            }
             depth += queue.messages.len() as u64;
             bytes += queue.bytes;
             if queue.address.is_dead_letter() {
@@ -152,8 +163,16 @@ impl Shards {
                 oldest = earlier(oldest, Some(message.published_at));
             }
         }
+        let mut unread = Vec::from_iter(unread);
+        unread.sort_by_key(|(_, bytes)| Reverse(*bytes));
+        let unread = unread.into_iter().take(WITHOUT_GROUP_LISTED_MAX);
 
         vec![
+            Metric::by(
+                "swarmmq_address_without_group_bytes",
+                "address",
+                unread.map(|(address, bytes)| (address, bytes as f64)),
+            ),
             Metric::of("swarmmq_queue_depth", depth),
             Metric::of("swarmmq_queue_bytes", bytes),
             Metric::of("swarmmq_queue_dead_letters", dead),
@@ -251,6 +270,8 @@ pub fn report(this: &Node) -> Report {
                 .to_owned(),
         );
     }
+    let fenced = this.context.generations.problem(this.context.me());
+    problems.extend(fenced.map(|problem| format!("this node {}", problem.what)));
     if this.storage.is_below_reserve() {
         problems.push("the disk is below its reserve: publishes are refused".to_owned());
     }
@@ -290,6 +311,7 @@ fn metrics(this: &Node) -> Vec<Metric> {
     metrics.extend(this.context.shards.queue_metrics());
     metrics.extend(this.context.shards.group_metrics(this.context.now.wall));
     metrics.extend(gauges(this));
+    metrics.extend(cluster_metrics(this));
     metrics.extend(latency_metrics(this));
     metrics
 }
@@ -332,6 +354,29 @@ fn other_counters(this: &Node) -> Vec<Metric> {
         Metric::of("swarmmq_log_snapshots_total", this.storage.snapshots_total),
         Metric::of("swarmmq_log_messages_copied_total", this.storage.copies_total),
         Metric::of("swarmmq_leader_transfers_total", this.placement.transfers_total),
+    ]
+}
+
+/// The state of `status`, and what is missing for the loss of a node to be harmless.
+fn cluster_metrics(this: &Node) -> Vec<Metric> {
+    let (cx, report) = (&this.context, status(this));
+    let is_down = |node: &NodeStatus| matches!(node.state, NodeState::Dead | NodeState::Suspect);
+    let is_exposed = |shard: &&Shard| {
+        let (voters, in_sync) = (&shard.membership().voters, shard.in_sync());
+        let is_there = |voter: &&u64| in_sync.contains(voter) && is_heard(this, node_of(**voter));
+        voters.iter().filter(is_there).count().saturating_sub(1) * 2 <= voters.len()
+    };
+    let is_expected = expects_redundancy(&cx.shards.cluster_shard().state().catalog.members);
+    let exposed = cx.shards.iter().filter(|it| is_expected && it.is_serving()).filter(is_exposed);
+    vec![
+        Metric::of("swarmmq_status", report.state() as u64),
+        Metric::of("swarmmq_quorum", cx.availability.serves(ShardId::CLUSTER).into()),
+        Metric::of("swarmmq_shards_without_redundancy", exposed.count() as u64),
+        Metric::by(
+            "swarmmq_node_unreachable",
+            "node",
+            report.nodes.iter().map(|node| (node.id.0, f64::from(is_down(node)))),
+        ),
     ]
 }
 

@@ -3,6 +3,7 @@
 //! The functions in `metrics`, `problems` and `status` read all components and change nothing.
 
 pub(crate) mod audit;
+pub(crate) mod availability;
 pub(crate) mod backlogs;
 pub(crate) mod load;
 pub(crate) mod metric_values;
@@ -27,6 +28,7 @@ pub(crate) struct Reports {
     pub(crate) processor_time: std::time::Duration,
     /// Whether all replicas of this node have been in sync since the process started.
     pub(crate) was_in_sync: bool,
+    pub(crate) availability: availability::AvailabilityChecks,
     problems: SharedProblems,
     backlogs: Backlogs,
     pub(crate) overviews: overview::Overviews,

@@ -4,7 +4,10 @@
 //!
 //! A new kind of problem needs one entry in [`own_problems`]. Sending and sorting follow from that.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use swarmmq_protocol::{
     admin::{NodeState, NodeStatus, Problem, Severity, ShardStatus},
@@ -18,7 +21,7 @@ use crate::{
     peers::message::PeerMessage,
     placement::left_to_rebuild,
     reports::Reports,
-    shard::member::Member,
+    shard::member::{Member, Members, REPLICAS},
 };
 
 /// Pause between checks for changed problems.
@@ -95,6 +98,10 @@ pub(crate) fn problems(
     shards: &[ShardStatus],
     troubles: Vec<ShardTrouble>,
 ) -> Vec<Problem> {
+    // Whatever else a fenced node sees follows from that, and its advice would be wrong.
+    if let Some(fenced) = this.context.generations.problem(this.context.me()) {
+        return in_order(vec![fenced]);
+    }
     let mut all = own_problems(this);
     for node in nodes.iter().filter(|node| node.id != this.context.config.node) {
         let Some((at, problems)) = this.reports.problems.received.get(&node.id) else { continue };
@@ -119,7 +126,6 @@ pub(crate) fn problems(
     let members = &this.context.shards.cluster_shard().state().catalog.members;
     let (lost, absent): (Vec<NodeId>, Vec<NodeId>) =
         dead.partition(|node| members.lost.contains(node));
-    all.extend(lost.iter().map(|node| rebuilding(&this.context, *node)));
     // If replicas are missing only because a node is gone, the problem belongs to that node.
     let is_explained = |trouble: &ShardTrouble| {
         let is_gone = |node: &NodeId| lost.contains(node) || absent.contains(node);
@@ -138,15 +144,23 @@ pub(crate) fn problems(
     };
     let has_spare = members.nodes.iter().filter(is_here).count() >= usize::from(members.replicas);
     let rebuild_after = if has_spare { members.rebuild_after } else { Duration::ZERO };
-    all.extend(absent_nodes(&absent, shards, &explained, rebuild_after, has_spare).map(|mut problem| {
-        if nodes.iter().any(|node| node.state == NodeState::Suspect) {
-            problem.action.insert_str(
-                0,
-                "ask another node with --servers: this one may be cut off, or a process is frozen; else ",
-            );
-        }
-        problem
-    }));
+    all.extend(lost.iter().map(|node| rebuilding(&this.context, *node, has_spare)));
+    let has_ended = |node: &NodeId| this.overlay().has_process_ended(*node);
+    let action = |is_critical| match (absent.iter().all(has_ended), is_critical) {
+        (true, _) => start_advice(&absent, is_critical, has_spare),
+        (false, true) => format!(
+            "{0} may be running and serving, with node {1} cut off: `swarmmq status` with all --servers finds out; start {0} if stopped; for disks that are lost for good see docs/operate/lost-majority.md",
+            name_nodes(&absent),
+            this.context.me().0
+        ),
+        (false, false) => format!(
+            "check the machine and the network of {}; if no process runs there, {}",
+            name_nodes(&absent),
+            start_advice(&absent, false, has_spare)
+        ),
+    };
+    all.extend(absent_nodes(&absent, shards, &explained, rebuild_after, action));
+    all.extend(one_copy(members));
     let leaving = nodes.iter().filter(|node| node.state == NodeState::Draining);
     all.extend(leaving.map(|node| draining(node.id, members.nodes.get(&node.id))));
     // A node whose log has stopped reports that itself, and its replicas do not catch up.
@@ -267,6 +281,7 @@ pub(crate) fn own_problems(this: &Node) -> Vec<Problem> {
             action: "read the node's log, repair the disk, then restart the node".to_owned(),
         }
     }));
+    problems.extend(this.context.generations.problem(this.context.me()));
     problems.extend(disk_problem(this));
     problems.extend(not_joined(this));
     problems.extend(this.history.problem(this.context.me()));
@@ -318,8 +333,19 @@ fn not_joined(this: &Node) -> Option<Problem> {
 }
 
 /// Progress of the replacement of the replicas of `node`, which is lost.
-fn rebuilding(cx: &Context, node: NodeId) -> Problem {
+///
+/// * `has_spare`: enough nodes are left to hold all replicas.
+fn rebuilding(cx: &Context, node: NodeId, has_spare: bool) -> Problem {
     let (left, all) = left_to_rebuild(cx, node);
+    if left > 0 && !has_spare {
+        return Problem {
+            severity: Severity::Degraded,
+            node: Some(node),
+            what: "is lost, and there is no other node for its replicas".to_owned(),
+            meaning: format!("{left} shards lack a replica; losing another node may stop them"),
+            action: format!("start node {} or repair its network, or add a node", node.0),
+        };
+    }
     Problem {
         severity: Severity::Degraded,
         node: Some(node),
@@ -351,13 +377,13 @@ pub(crate) fn slow(node: NodeId) -> Problem {
 
 /// One line for all nodes that cannot be reached, with the consequences for the cluster.
 ///
-/// * `has_spare`: enough nodes are left to hold all replicas.
+/// * `action`: gives the advice, from whether shards are without a leader.
 fn absent_nodes(
     dead: &[NodeId],
     all: &[ShardStatus],
     explained: &[ShardTrouble],
     rebuild_after: Duration,
-    has_spare: bool,
+    action: impl FnOnce(bool) -> String,
 ) -> Option<Problem> {
     let (first, others) = dead.split_first()?;
     let headless = shards(explained, |kind| kind == ShardTroubleKind::NoLeader);
@@ -393,27 +419,57 @@ fn absent_nodes(
         node,
         what,
         meaning: follows.join("; "),
-        action: match &headless {
-            None if has_spare => format!(
-                "start the process on {}, or `swarmmq node remove {}` if the machine is gone for good",
-                name_nodes(dead),
-                first.0
-            ),
-            None => format!(
-                "start the process on {}; if the disk is lost, start it with an empty data directory, and its replicas are copied from other nodes",
-                name_nodes(dead)
-            ),
-            Some(_) => format!(
-                "start the process on {}; if most replicas of a shard are lost for good: `swarmmq recover {}`",
-                name_nodes(dead),
-                dead.iter().map(|node| node.0.to_string()).collect::<Vec<_>>().join(" ")
-            ),
-        },
+        action: action(headless.is_some()),
+    })
+}
+
+/// What to do about nodes whose processes have ended. `dead` is not empty.
+///
+/// * `has_spare`: enough nodes are left to hold all replicas.
+fn start_advice(dead: &[NodeId], is_critical: bool, has_spare: bool) -> String {
+    let start = format!("start the process on {}", name_nodes(dead));
+    if is_critical {
+        let numbers: Vec<String> = dead.iter().map(|node| node.0.to_string()).collect();
+        format!(
+            "{start}; if most replicas of a shard are lost for good: `swarmmq recover {}`",
+            numbers.join(" ")
+        )
+    } else if has_spare {
+        format!("{start}, or `swarmmq node remove {}` if the machine is gone for good", dead[0].0)
+    } else {
+        format!(
+            "{start}; if the disk is lost, start it with an empty data directory, and its replicas are copied from other nodes"
+        )
+    }
+}
+
+/// Whether the cluster should survive the loss of any node: it has had three that hold replicas.
+/// Removed nodes count as such.
+pub(super) fn expects_redundancy(members: &Members) -> bool {
+    let stores = members.nodes.iter().filter(|(_, member)| member.is_store());
+    let removed = members.removed.iter().map(|(node, _)| node);
+    let removed = removed.filter(|node| !members.nodes.contains_key(node));
+    let ever: BTreeSet<&NodeId> = stores.map(|(node, _)| node).chain(removed).collect();
+    members.replicas >= REPLICAS && ever.len() >= usize::from(REPLICAS)
+}
+
+/// A cluster that has shrunk to fewer nodes than three replicas need.
+fn one_copy(members: &Members) -> Option<Problem> {
+    let stores = members.nodes.values().filter(|it| it.is_store() && !it.draining).count();
+    (stores < usize::from(REPLICAS) && expects_redundancy(members)).then(|| Problem {
+        severity: Severity::Degraded,
+        node: None,
+        what: Problem::ONE_COPY.to_owned(),
+        meaning: format!(
+            "three replicas need three nodes, and the cluster is down to {stores}; losing a disk loses its messages"
+        ),
+        action: "add nodes until three have the role store: `swarmmq cluster add`, or `swarmmq node add` in a local cluster"
+            .to_owned(),
     })
 }
 
 /// Formats nodes as `node 3` or `nodes 3, 4`.
-fn name_nodes(nodes: &[NodeId]) -> String {
+pub(crate) fn name_nodes(nodes: &[NodeId]) -> String {
     let numbers: Vec<String> = nodes.iter().map(|node| node.0.to_string()).collect();
     format!("{} {}", if nodes.len() == 1 { "node" } else { "nodes" }, numbers.join(", "))
 }

@@ -1,14 +1,23 @@
-//! When a node is ready. Orchestrators stop the next node on this signal, so it means: stopping
-//! another node is safe now, as far as this one is concerned.
+//! When a node is ready. Load balancers send clients on this signal, and orchestrators stop the
+//! next node. So it means: this node serves, and as far as it is concerned another one may stop.
 //!
-//! A node becomes ready when all its own replicas have been in sync, once since its process
-//! started. Not more often, and not for replicas of others: one lost node would otherwise take all
-//! the others out of service.
+//! It needs a quorum, a disk that answers, and a link of its own to each other replica that is
+//! alive: a relay may be the next node to stop. All its own replicas must have been in sync, once
+//! since its process started. Not more often, and not for replicas of others: one lost node would
+//! otherwise take all the others out of service.
+
+use std::time::Duration;
+
+use swarmmq_protocol::id::{NodeId, ShardId};
 
 use crate::{
     node::{Node, shards::ShardIndex},
+    reports::{problems::name_nodes, status::is_heard},
     shard::member::node_of,
 };
+
+/// A disk that has not finished a write in this time does not answer.
+const WRITE_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Why this node is not ready. `None`: it is.
 pub(crate) fn unready(this: &Node) -> Option<String> {
@@ -18,6 +27,39 @@ pub(crate) fn unready(this: &Node) -> Option<String> {
     if this.context.is_draining {
         return Some("draining".to_owned());
     }
+    let cx = &this.context;
+    if this.is_fenced() {
+        return Some(cx.availability.reason.clone());
+    }
+    if this.reports.load.writing_for(cx.now.monotonic) >= WRITE_TIME_MAX {
+        return Some("the disk does not answer: a write has not finished".to_owned());
+    }
+    if let Some(why) = not_in_sync_yet(this) {
+        return Some(why);
+    }
+    if !cx.availability.serves(ShardId::CLUSTER) {
+        return Some(cx.availability.reason.clone());
+    }
+    let relayed = relayed_replicas(this);
+    (!relayed.is_empty()).then(|| format!("no link of its own to {}", name_nodes(&relayed)))
+}
+
+/// Nodes that share a shard with this one, and that it reaches only via others.
+fn relayed_replicas(this: &Node) -> Vec<NodeId> {
+    let (shards, me) = (&this.context.shards, this.context.me());
+    let members = &shards.cluster_shard().state().catalog.members;
+    let has_link = |node| this.overlay().links().get(node).is_some_and(|link| link.is_usable());
+    let shares_shard = |node| {
+        shards.iter().any(|shard| {
+            let holds = |node| shard.membership().voters.iter().any(|it| node_of(*it) == node);
+            holds(me) && holds(node)
+        })
+    };
+    let others = members.nodes.keys().copied().filter(|node| *node != me);
+    others.filter(|node| !has_link(*node) && is_heard(this, *node) && shares_shard(*node)).collect()
+}
+
+fn not_in_sync_yet(this: &Node) -> Option<String> {
     if this.reports.was_in_sync {
         return None;
     }

@@ -90,7 +90,7 @@ pub(crate) fn survey(this: &Node, wanted: &Wanted) -> Bytes {
 }
 
 /// Without a second observer, a silent node stays suspect and its session stays open.
-fn is_heard(this: &Node, node: NodeId) -> bool {
+pub(super) fn is_heard(this: &Node, node: NodeId) -> bool {
     node == this.context.me()
         || this.context.reach.hello(node).is_some() && this.peers.state_of(node) == NodeState::Alive
 }
@@ -103,7 +103,7 @@ pub(crate) fn unheard(this: &Node) -> Vec<NodeId> {
 
 /// The leader of a shard, unless it is silent.
 pub(super) fn heard_leader(this: &Node, index: ShardIndex) -> Option<(Term, NodeId)> {
-    this.context.leaders.of(index).filter(|(_, node)| is_heard(this, *node))
+    this.context.leaders.of(index).filter(|(_, node)| is_heard(this, *node) && !this.is_fenced())
 }
 
 fn shard_status(this: &Node, index: ShardIndex) -> (ShardStatus, Option<ShardTrouble>) {

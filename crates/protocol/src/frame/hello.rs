@@ -2,9 +2,10 @@
 
 use bytes::{BufMut, BytesMut};
 
-use super::MAGIC;
+use super::{Availability, MAGIC};
 use crate::{
     codec::{DecodeError, Reader, put_name, put_text},
+    generation::{self, Generation},
     id::{ClusterId, NodeId},
     time::WallTime,
 };
@@ -85,15 +86,18 @@ impl ServerHello {
 pub struct ClientProof {
     /// HMAC over both hellos.
     pub proof: [u8; 32],
+    /// Generations that other nodes have announced to the client.
+    pub generations: Vec<Generation>,
 }
 
 impl ClientProof {
     pub(super) fn put(&self, out: &mut BytesMut) {
         out.put_slice(&self.proof);
+        generation::put_all(out, &self.generations);
     }
 
     pub(super) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self { proof: reader.array()? })
+        Ok(Self { proof: reader.array()?, generations: generation::read_all(reader)? })
     }
 }
 
@@ -110,6 +114,8 @@ pub struct Welcome {
     pub publish_window_bytes: u64,
     /// Wall clock of the node.
     pub server_time: WallTime,
+    /// What the node cannot serve. Changes follow in frames of their own.
+    pub availability: Availability,
 }
 
 impl Welcome {
@@ -119,6 +125,7 @@ impl Welcome {
         out.put_u32(self.publish_window_messages);
         out.put_u64(self.publish_window_bytes);
         out.put_u64(self.server_time.0);
+        self.availability.put(out);
     }
 
     pub(super) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
@@ -128,6 +135,7 @@ impl Welcome {
             publish_window_messages: reader.u32()?,
             publish_window_bytes: reader.u64()?,
             server_time: WallTime(reader.u64()?),
+            availability: Availability::read(reader)?,
         })
     }
 }

@@ -6,6 +6,7 @@
 //! ```
 //! A response carries the request number of its request. Frames that answer no request carry 0.
 
+mod availability;
 mod consume;
 mod hello;
 mod leaders;
@@ -19,6 +20,7 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes, BytesMut};
 
 pub use self::{
+    availability::Availability,
     consume::{
         Begun, Credit, Deliver, DeliverHeader, DeliverItem, DeliverWriter, Held, LeaseLost, Peek,
         Peeked, PeekedItem, Settle, SettleAction, SettleItem, Settled, SettledRun, StartAt,
@@ -157,6 +159,8 @@ kinds! {
     WatchLeaders = 0x43;
     /// Leaders of all shards.
     Leaders = 0x44;
+    /// What the node cannot serve has changed.
+    Availability = 0x45;
 }
 
 /// Body of a frame, with the number of its kind.

@@ -77,13 +77,14 @@ fn examples() -> Vec<(u64, Frame)> {
             node: NodeId(1),
             nonce: [2; 32],
         }),
-        Frame::ClientProof(ClientProof { proof: [3; 32] }),
+        Frame::ClientProof(ClientProof { proof: [3; 32], generations: Vec::new() }),
         Frame::Welcome(Welcome {
             proof: [4; 32],
             shard_count: 16,
             publish_window_messages: 65_536,
             publish_window_bytes: 64 << 20,
             server_time: WallTime(1_700_000_000_000),
+            availability: Availability::default(),
         }),
         Frame::Refused(Refused { code: 1, message: "the access token does not match".into() }),
         Frame::Resolve(Resolve {
@@ -249,6 +250,18 @@ fn examples() -> Vec<(u64, Frame)> {
             subscription: 1,
             code: Code::AddressRemoved.number(),
             message: "address shop.orders was removed".into(),
+        }),
+        Frame::Availability(Availability {
+            is_fenced: false,
+            without_quorum: vec![ShardId(3), ShardId::CLUSTER],
+            reason: "cut off".into(),
+            generations: vec![crate::generation::Generation {
+                number: 1,
+                expelled: [((NodeId(2), 7), [1; 32])].into(),
+                overruled: [9].into(),
+                signer: (NodeId(1), 8),
+                signature: [2; 64],
+            }],
         }),
     ];
     frames.into_iter().zip(1..).map(|(frame, request)| (request, frame)).collect()

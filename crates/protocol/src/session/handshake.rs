@@ -20,9 +20,10 @@ use bytes::{Bytes, BytesMut};
 use crate::{
     error::Code,
     frame::{
-        self, Body, ClientHello, ClientProof, FrameHeader, FrameKind, PROTOCOL_VERSION, Refused,
-        ServerHello, Welcome,
+        self, Availability, Body, ClientHello, ClientProof, FrameHeader, FrameKind,
+        PROTOCOL_VERSION, Refused, ServerHello, Welcome,
     },
+    generation::Generation,
     id::{ClusterId, NodeId},
     limits::{PUBLISH_WINDOW_BYTES, PUBLISH_WINDOW_MESSAGES},
     mac::{MacKey, certified_key, sha256},
@@ -156,6 +157,7 @@ pub struct ClientHandshake {
     hello: BytesMut,
     hellos: Option<[u8; 32]>,
     server: Option<(ClusterId, NodeId)>,
+    generations: Vec<Generation>,
 }
 
 /// Result of a successful handshake for the client.
@@ -206,7 +208,18 @@ impl ClientHandshake {
             nonce,
         };
         frame::encode(&hello, 0, out);
-        Self { token, hello: body_bytes(&hello), hellos: None, server: None }
+        Self {
+            token,
+            hello: body_bytes(&hello),
+            hellos: None,
+            server: None,
+            generations: Vec::new(),
+        }
+    }
+
+    /// Shows the node these generations, which other nodes have announced.
+    pub fn carry(&mut self, generations: &[Generation]) {
+        self.generations = generations.to_vec();
     }
 
     /// Handles the node's next frame. `Some`: the connection is open.
@@ -228,7 +241,10 @@ impl ClientHandshake {
             }
             let hellos = sha256(&[&self.hello, &bytes]);
             frame::encode(
-                &ClientProof { proof: proof(&self.token, CLIENT_LABEL, &hellos) },
+                &ClientProof {
+                    proof: proof(&self.token, CLIENT_LABEL, &hellos),
+                    generations: std::mem::take(&mut self.generations),
+                },
                 0,
                 out,
             );
@@ -296,6 +312,8 @@ pub struct ServerHandshake {
     client: Option<(String, [u8; 32])>,
     auth: Auth,
     purpose: Purpose,
+    availability: Availability,
+    carried: Vec<Generation>,
 }
 
 impl ServerHandshake {
@@ -307,7 +325,19 @@ impl ServerHandshake {
             client: None,
             auth: Auth::Token,
             purpose: Purpose::All,
+            availability: Availability::default(),
+            carried: Vec::new(),
         }
+    }
+
+    /// Sets what the `Welcome` says about the node.
+    pub fn set_availability(&mut self, availability: Availability) {
+        self.availability = availability;
+    }
+
+    /// Generations that the client carries, once it has authenticated. They are not verified.
+    pub fn carried(&self) -> &[Generation] {
+        &self.carried
     }
 
     /// How the client authenticates, according to its hello. [`Auth::Token`] before the hello.
@@ -396,8 +426,10 @@ impl ServerHandshake {
             publish_window_messages: PUBLISH_WINDOW_MESSAGES,
             publish_window_bytes: known.publish_window_bytes.min(PUBLISH_WINDOW_BYTES),
             server_time: time,
+            availability: std::mem::take(&mut self.availability),
         };
         frame::encode(&welcome, 0, out);
+        self.carried = shown.generations;
         Ok(Some(Proven { principal: principal.clone(), token }))
     }
 }
@@ -572,6 +604,7 @@ mod tests {
             publish_window_messages: 1,
             publish_window_bytes: 1,
             server_time: WallTime(0),
+            availability: Availability::default(),
         };
         frame::encode(&welcome, 0, &mut down);
         let (header, body) = frames(&mut down).remove(0);

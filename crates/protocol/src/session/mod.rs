@@ -14,5 +14,6 @@ pub mod peer;
 mod prefetch;
 pub mod producer;
 pub mod producer_connections;
+pub mod quorum_search;
 pub mod reconnect;
 mod shard_selection;

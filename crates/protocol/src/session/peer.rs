@@ -13,7 +13,7 @@
 //!  hello    | "SWMP" | version_min u16 | version_max u16 | node u16 | incarnation u64 | boot u64
 //!           | roles u8 | cluster known u8 | cluster u128 and shards u32 if known
 //!           | client name | peer name | admin name | gossip name | version name
-//!           | key [64] | nonce [32] |                          name: length u8 and bytes
+//!           | key [64] | generations | nonce [32] |             name: length u8 and bytes
 //!  h = SHA-256(dialler's hello, acceptor's hello)
 //! ```
 //! Both proofs cover the bytes of both hellos with their nonces under different labels, so neither
@@ -33,6 +33,7 @@ use crate::{
     codec::{DecodeError, Reader, cut_at, put_name, put_text},
     error::Code,
     format::Formats,
+    generation::{self, Generation},
     id::{ClusterId, NodeId},
     join_token::{self, JoinToken},
     limits::UNAUTHENTICATED_BYTES_MAX,
@@ -100,6 +101,8 @@ pub struct PeerHello {
     pub planned: u32,
     /// Public keys of the node. All zero: it has none yet.
     pub key: NodeKey,
+    /// Generation of the node, and one that fences it.
+    pub generations: Vec<Generation>,
     /// SHA-256 of the secret of the node's join token. It is not part of the encoded hello; it
     /// comes with the proof.
     pub join: Option<[u8; 32]>,
@@ -137,6 +140,7 @@ impl PeerHello {
         out.put_u8(self.format);
         out.put_u32(self.planned);
         out.put_slice(&self.key.to_bytes());
+        generation::put_all(&mut out, &self.generations);
         out.put_slice(nonce);
         out.freeze()
     }
@@ -178,6 +182,7 @@ impl PeerHello {
             format: reader.u8()?,
             planned: reader.u32()?,
             key: NodeKey::from_bytes(&reader.array()?),
+            generations: generation::read_all(&mut reader)?,
             join: None,
         };
         if hello.version.len() > VERSION_BYTES_MAX {
@@ -301,6 +306,8 @@ pub struct PeerHandshake {
     /// Join token of this node, if it has one.
     token: Option<JoinToken>,
     state: State,
+    /// Hello of an acceptor that proved itself and then refused.
+    refused_by: Option<Box<PeerHello>>,
     taken_bytes: usize,
 }
 
@@ -335,13 +342,27 @@ impl PeerHandshake {
         let hello = me.bytes(&nonce);
         put(HELLO, &[&hello], out);
         let secret = secret.into();
-        Self { secret, me, token, state: State::Dialled { hello, expected }, taken_bytes: 0 }
+        Self {
+            secret,
+            me,
+            token,
+            state: State::Dialled { hello, expected },
+            refused_by: None,
+            taken_bytes: 0,
+        }
     }
 
     /// Starts a handshake as the acceptor. `nonce`: new random bytes.
     pub fn accept(secret: impl Into<DualKey>, me: PeerHello, nonce: [u8; 32]) -> Self {
         let secret = secret.into();
-        Self { secret, me, token: None, state: State::Waiting { nonce }, taken_bytes: 0 }
+        Self {
+            secret,
+            me,
+            token: None,
+            state: State::Waiting { nonce },
+            refused_by: None,
+            taken_bytes: 0,
+        }
     }
 
     /// Takes received bytes from `buffer` and writes responses to `out`.
@@ -370,6 +391,12 @@ impl PeerHandshake {
             }
         }
         result
+    }
+
+    /// Hello of the acceptor, if it proved itself before it refused this node. Unlike the refusal,
+    /// the hello is authenticated.
+    pub fn refused_by(&self) -> Option<&PeerHello> {
+        self.refused_by.as_deref()
     }
 
     fn steps(
@@ -404,6 +431,10 @@ impl PeerHandshake {
                     let join = join?;
                     out.put_slice(&READY_MESSAGE);
                     return Ok(Some(PeerHello { join, ..claimed }));
+                }
+                (State::Proven { peer }, REFUSED) => {
+                    self.refused_by = Some(Box::new(peer));
+                    return Err(refusal(body));
                 }
                 (_, REFUSED) => return Err(refusal(body)),
                 _ => return Err(PeerError::Malformed),

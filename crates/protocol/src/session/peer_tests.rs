@@ -23,6 +23,7 @@ fn hello(node: u16) -> PeerHello {
         formats: crate::format::Formats::THIS_BUILD,
         format: 1,
         planned: 0,
+        generations: Vec::new(),
         join: None,
     }
 }

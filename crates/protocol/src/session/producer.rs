@@ -209,6 +209,11 @@ impl Producer {
         self.open_messages
     }
 
+    /// Shards that have messages of this session without an outcome.
+    pub fn busy_shards(&self) -> impl Iterator<Item = ShardId> + '_ {
+        self.lanes.iter().filter(|(_, lane)| !lane.items.is_empty()).map(|(shard, _)| *shard)
+    }
+
     /// Shard for the next message that any shard may take. Cost: O(shards) for one message of 32,
     /// else O(1).
     pub fn choose_shard(&mut self, now: Instant) -> ShardId {

@@ -375,8 +375,7 @@ impl<E: Clone> Reconnect<E> {
         if self.failover.is_connecting || is_paused {
             return None;
         }
-        let mut others = self.candidates();
-        others.retain(|server| !self.is_gateway(server));
+        let others = self.other_servers(false);
         let server = others.get(self.failover.next_server % others.len().max(1))?.clone();
         let deadline = now + ATTEMPT_TIMEOUT;
         let next_server = self.failover.next_server.wrapping_add(1);
@@ -384,6 +383,14 @@ impl<E: Clone> Reconnect<E> {
         let paused_until = were_all_tried.then(|| deadline + PAUSE_MAX);
         self.failover = Failover { next_server, is_connecting: true, paused_until };
         Some(Attempt { server, deadline })
+    }
+
+    /// Addresses that do not lead to the present gateway. With `only_configured`, those that only
+    /// the cluster named are left out.
+    pub fn other_servers(&self, only_configured: bool) -> Vec<String> {
+        let mut others = if only_configured { self.servers.clone() } else { self.candidates() };
+        others.retain(|server| !self.is_gateway(server));
+        others
     }
 
     fn is_gateway(&self, server: &String) -> bool {

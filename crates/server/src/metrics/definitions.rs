@@ -206,6 +206,20 @@ except for `swarmmq_addresses` and `swarmmq_groups`: these are the same on all n
                 "swarmmq_queue_oldest_age_seconds",
                 "Age of the oldest message in shards that this node leads, without dead letters",
             ),
+            metric(
+                Gauge,
+                "swarmmq_address_without_group_bytes",
+                "Encrypted bytes of an address that no group reads; the 100 fullest are listed",
+            )
+            .by("address")
+            .alert((
+                "AddressWithoutGroup",
+                "warning",
+                "15m",
+                "sum by (job, address) (@) > 0",
+                "An address keeps messages that no group reads",
+                "operate/lagging-consumers.md",
+            )),
             metric(Gauge, "swarmmq_addresses", "Addresses"),
             metric(Gauge, "swarmmq_groups", "Groups of all addresses"),
             metric(Gauge, "swarmmq_cache_bytes", "Message bytes cached in memory"),
@@ -381,6 +395,59 @@ did not arrive in time and were requested again.",
         ],
     },
     Section {
+        title: "State of the cluster",
+        note: "\
+Each node reports its own view. One that is cut off sees all others as unreachable, so the alerts
+take the best view, or that of nodes with a quorum.",
+        metrics: &[
+            metric(Gauge, "swarmmq_status", "State that `status` prints: 0 healthy, 1 degraded, 2 critical")
+                .alert((
+                    "ClusterDegraded",
+                    "warning",
+                    "15m",
+                    "min by (job) (@) > 0",
+                    "The cluster is not healthy",
+                    "operate/monitoring.md#status",
+                )),
+            metric(
+                Gauge,
+                "swarmmq_quorum",
+                "1 if this node reaches a majority of the cluster, and no recovery has expelled it",
+            )
+            .alert((
+                "NodeWithoutQuorum",
+                "critical",
+                "2m",
+                "@ == 0",
+                "A node runs, but is cut off or expelled",
+                "operate/lost-majority.md#a-node-is-cut-off",
+            )),
+            metric(Gauge, "swarmmq_node_unreachable", "1 if this node does not hear the member")
+                .by("node")
+                .alert((
+                    "NodeUnreachable",
+                    "warning",
+                    "5m",
+                    "max by (job, node) (@ and on (job, instance) swarmmq_quorum == 1) > 0",
+                    "The majority cannot reach a member",
+                    "operate/monitoring.md#status",
+                )),
+            metric(
+                Gauge,
+                "swarmmq_shards_without_redundancy",
+                "Shards led here that the loss of one node would stop. 0 in a cluster that never had three nodes",
+            )
+            .alert((
+                "RedundancyLost",
+                "critical",
+                "5m",
+                "sum by (job) (@) > 0",
+                "The loss of one more node would stop shards",
+                "operate/add-and-replace-nodes.md#replace-a-machine-or-a-disk",
+            )),
+        ],
+    },
+    Section {
         title: "Log, disk and process",
         note: "\
 The reserve is 5 % of the disk, at least 64 MiB.",
@@ -450,7 +517,7 @@ The reserve is 5 % of the disk, at least 64 MiB.",
                 "NodeDown",
                 "critical",
                 "2m",
-                "up == 0 and on (job, instance) last_over_time(@[1d])",
+                "up == 0 and on (job) (last_over_time(@[1d]) or up{job=~\".*swarmmq.*\"} or ALERTS{alertname=\"SwarmMQNodeDown\"})",
                 "A node does not respond",
                 "operate/restart.md",
             )),

@@ -48,7 +48,7 @@ fn the_alert_rules_are_current() {
     let mut rules = "# Generated from crates/server/src/metrics/definitions.rs. One job is one cluster.\ngroups:\n  - name: swarmmq\n    rules:\n".to_owned();
     for (it, alert) in definitions().filter_map(|it| Some((it, it.alert?))) {
         let (name, severity, lasts, condition, summary, link) = alert;
-        let subject = ["instance", "address", "group"]
+        let subject = ["instance", "node", "address", "group"]
             .map(|label| format!("{{{{with $labels.{label}}}}}, {label} {{{{.}}}}{{{{end}}}}"));
         let summary = summary.to_owned() + &subject.concat();
         let lines = [

@@ -219,7 +219,10 @@ impl Peers {
                 if error.code() == Code::WrongCluster && matches!(target, Target::Node(_)) {
                     self.cluster_mismatch = Some(format!("the node at {address}: {error}"));
                 }
-                self.check_conflict(now, target, address, error);
+                // A fenced node keeps running: it tells operators, and nodes that have not heard.
+                if !owner.is_fenced() {
+                    self.check_conflict(now, target, address, error);
+                }
             }
         }
         let Target::Node(node) = target else { return };

@@ -135,6 +135,11 @@ impl<S: Read + Write> PeerLink<S> {
         Ok(met)
     }
 
+    /// The authenticated hello of a peer that has refused this node.
+    pub(crate) fn refused_by(&self) -> Option<&PeerHello> {
+        self.handshake.as_ref()?.refused_by()
+    }
+
     /// Replaces the queued welcome with a refusal. Call only right after
     /// [`PeerLink::advance_handshake`], before anything is written.
     pub(crate) fn refuse(&mut self, code: swarmmq_protocol::error::Code, message: &str) {
@@ -296,6 +301,7 @@ mod tests {
             formats: swarmmq_protocol::format::Formats::THIS_BUILD,
             format: 1,
             planned: 0,
+            generations: Vec::new(),
             join: None,
         }
     }

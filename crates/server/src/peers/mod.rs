@@ -116,6 +116,13 @@ pub(crate) trait Owner {
     fn hello(&self) -> PeerHello;
     /// Whether a link to this authenticated node is accepted.
     fn admits(&self, now: Now, hello: &PeerHello) -> Result<(), (Code, String)>;
+    /// Another node has proven itself. This comes before [`Owner::admits`], and also if that node
+    /// refuses this one.
+    fn peer_proven(&mut self, _now: Now, _hello: &PeerHello) {}
+    /// Whether this node knows that a forced recovery went on without it.
+    fn is_fenced(&self) -> bool {
+        false
+    }
     /// A connection was refused.
     fn peer_rejected(&mut self, now: Now, source: Option<Source>, node: Option<NodeId>, code: Code);
     /// Handles an event.
@@ -515,6 +522,7 @@ impl Peers {
             match entry.link.advance_handshake() {
                 Ok(met) => {
                     if let Some(hello) = met {
+                        self.report_proven(now, token, &hello, owner);
                         self.handshake_done(now, token, hello, owner);
                     }
                     self.write(now, token, owner);
@@ -560,6 +568,13 @@ impl Peers {
             && let Some(peer) = &entry.peer
         {
             owner.on_peer_event(now, PeerEvent::Throughput { node: peer.node, bytes });
+        }
+    }
+
+    /// Shows the owner a hello whose sender has proven itself, if its certificate agrees.
+    fn report_proven(&self, now: Now, token: usize, hello: &PeerHello, owner: &mut dyn Owner) {
+        if self.certified(token, hello).is_ok() {
+            owner.peer_proven(now, hello);
         }
     }
 
@@ -750,6 +765,9 @@ impl Peers {
         error: &PeerError,
         owner: &mut dyn Owner,
     ) {
+        if let Some(hello) = self.links.get(&token).and_then(|entry| entry.link.refused_by()) {
+            self.report_proven(now, token, hello, owner);
+        }
         // Send the reason to the peer, if its socket accepts it.
         self.write(now, token, owner);
         let Some(entry) = self.close(token) else { return };

@@ -26,6 +26,7 @@ use swarmmq_protocol::{
         handshake::ClientReady,
         keepalive::Action,
         producer_connections::Via,
+        quorum_search::{Needs, QuorumSearch},
         reconnect::{self, Attempt, ConnectFailure, Reconnect, ReconnectConfig},
     },
     time::Instant,
@@ -68,6 +69,8 @@ pub enum Purpose {
     /// The next gateway connection, if the present one does not respond until this one is
     /// authenticated.
     Failover,
+    /// The next gateway connection, if its node reaches a majority that the present one lacks.
+    Search,
     /// A direct connection to this node, which leads shards.
     Direct(NodeId),
 }
@@ -101,6 +104,9 @@ pub struct Client {
     gateway: Option<Connection>,
     /// Connection that may become the gateway connection.
     failover: Option<Connection>,
+    quorum_search: QuorumSearch,
+    /// Connection that `quorum_search` has asked for.
+    search: Option<Connection>,
     /// `None`: it sends everything to the gateway.
     direct: Option<DirectConnections>,
     /// Actions that are due.
@@ -130,6 +136,8 @@ impl Client {
             retry_at: None,
             gateway: None,
             failover: None,
+            quorum_search: QuorumSearch::default(),
+            search: None,
             direct: None,
             steps: VecDeque::new(),
         }
@@ -146,6 +154,7 @@ impl Client {
         match purpose {
             Purpose::Gateway => self.gateway.is_none(),
             Purpose::Failover => self.reconnect.is_failing_over(),
+            Purpose::Search => self.quorum_search.is_connecting() && self.search.is_none(),
             Purpose::Direct(_) => self.direct.is_some(),
         }
     }
@@ -163,6 +172,7 @@ impl Client {
         match (purpose, &mut self.direct) {
             (Purpose::Gateway, _) => self.gateway = Some(connection),
             (Purpose::Failover, _) => self.failover = Some(connection),
+            (Purpose::Search, _) => self.search = Some(connection),
             (Purpose::Direct(node), Some(direct)) => {
                 direct.open.insert(node, connection);
             }
@@ -180,6 +190,7 @@ impl Client {
             (Purpose::Failover, _) => {
                 self.reconnect.on_failover_result(now, None);
             }
+            (Purpose::Search, _) => self.searched(now, None),
             (Purpose::Direct(node), Some(direct)) => direct.pool.disconnected(now, node),
             (Purpose::Direct(_), None) => unreachable!("it never asked for one"),
         }
@@ -194,6 +205,9 @@ impl Client {
         if self.failover.as_ref().is_some_and(has_number) {
             return Some(Purpose::Failover);
         }
+        if self.search.as_ref().is_some_and(has_number) {
+            return Some(Purpose::Search);
+        }
         let mut direct = self.direct.iter().flat_map(|direct| &direct.open);
         direct
             .find(|(_, connection)| has_number(connection))
@@ -204,6 +218,7 @@ impl Client {
         match purpose {
             Purpose::Gateway => self.gateway.as_mut(),
             Purpose::Failover => self.failover.as_mut(),
+            Purpose::Search => self.search.as_mut(),
             Purpose::Direct(node) => self.direct.as_mut()?.open.get_mut(&node),
         }
     }
@@ -225,6 +240,10 @@ impl Client {
                 self.failover = None;
                 self.reconnect.on_failover_result(now, None);
             }
+            (Purpose::Search, _) => {
+                self.search = None;
+                self.searched(now, None);
+            }
             (Purpose::Direct(node), direct) => {
                 if let Some(direct) = direct {
                     direct.open.remove(&node);
@@ -239,6 +258,8 @@ impl Client {
 
     /// Tells the sessions that there is no gateway connection.
     fn gateway_lost(&mut self) {
+        self.quorum_search = QuorumSearch::default();
+        self.steps.extend(self.search.take().map(|connection| Step::Closed(connection.number)));
         if let Some(direct) = &mut self.direct {
             direct.pool.set_gateway(None);
         }
@@ -256,7 +277,8 @@ impl Client {
     /// Drops all connections without telling the sessions. Returns their numbers.
     pub fn leave(&mut self) -> Vec<u64> {
         let direct = self.direct.take().into_iter().flat_map(|direct| direct.open.into_values());
-        let gateways = self.gateway.take().into_iter().chain(self.failover.take());
+        let gateways =
+            self.gateway.take().into_iter().chain(self.failover.take()).chain(self.search.take());
         gateways.chain(direct).map(|connection| connection.number).collect()
     }
 
@@ -289,6 +311,10 @@ impl Client {
                     self.fail_over(now, &ready);
                     return Ok(());
                 }
+                (Received::Opened(ready), Purpose::Search) => {
+                    self.searched(now, Some(&ready));
+                    return Ok(());
+                }
                 (Received::Opened(ready), Purpose::Gateway) => {
                     self.opened(now, Via::Gateway, &ready)
                 }
@@ -308,6 +334,41 @@ impl Client {
             return;
         }
         let next = self.failover.take();
+        self.replace_gateway(now, next, ready);
+    }
+
+    /// What the sessions wait for. Consumers and operators are content with the cluster shard.
+    fn needs(&self) -> Needs {
+        let shards = match &self.role {
+            Role::Producer(producer) => producer.session.busy_shards().collect(),
+            Role::Consumer(_) | Role::Operator(_) => BTreeSet::new(),
+        };
+        Needs { shards, has_subscriptions: matches!(self.role, Role::Consumer(_)) }
+    }
+
+    /// Ends an attempt to find a gateway with a majority. `ready`: the node that accepted it.
+    fn searched(&mut self, now: Instant, ready: Option<&ClientReady>) {
+        let (needs, next) = (self.needs(), self.search.take());
+        let found = ready.map(|ready| &ready.welcome.availability);
+        let is_better = self.quorum_search.on_result(now, &needs, found);
+        match ready.filter(|_| is_better) {
+            Some(ready) => {
+                self.close_failover();
+                self.replace_gateway(now, next, ready);
+            }
+            None => self.steps.extend(next.map(|connection| Step::Closed(connection.number))),
+        }
+    }
+
+    fn next_search_step(&mut self, now: Instant) -> Option<Step> {
+        if self.quorum_search.is_idle() {
+            return None;
+        }
+        let (needs, others) = (self.needs(), self.reconnect.other_servers(false));
+        Some(Step::Connect(Purpose::Search, self.quorum_search.poll(now, &needs, &others)?))
+    }
+
+    fn replace_gateway(&mut self, now: Instant, next: Option<Connection>, ready: &ClientReady) {
         let before = std::mem::replace(&mut self.gateway, next);
         self.steps.extend(before.map(|connection| Step::Closed(connection.number)));
         self.gateway_lost();
@@ -339,6 +400,7 @@ impl Client {
         if via == Via::Gateway {
             let server = connection.server.clone();
             self.reconnect.on_connected(now, ready.node, &server);
+            self.quorum_search.on_connected(ready.welcome.availability.clone());
         }
     }
 
@@ -356,6 +418,12 @@ impl Client {
                 self.direct.iter_mut().for_each(|direct| direct.pool.going_away(node));
             }
             (Frame::GoAway(_), _) if self.reconnect.has_other_node() => return Err(Broken),
+            (Frame::Availability(it), Purpose::Direct(_)) if !it.is_complete() => {
+                return Err(Broken);
+            }
+            (Frame::Availability(it), Purpose::Gateway) => {
+                self.quorum_search.on_availability(it.clone());
+            }
             (Frame::Leaders(leaders), _) => self.update_leaders(leaders),
             _ => {}
         }
@@ -398,6 +466,7 @@ impl Client {
         self.steps
             .pop_front()
             .or_else(|| self.reconnect(now))
+            .or_else(|| self.next_search_step(now))
             .or_else(|| self.next_direct_step(now))
     }
 
@@ -462,7 +531,8 @@ impl Client {
         }
         self.poll_keepalive(now);
         let direct = self.direct.iter_mut().flat_map(|direct| direct.open.values_mut());
-        let connections = self.gateway.iter_mut().chain(&mut self.failover).chain(direct);
+        let connections =
+            self.gateway.iter_mut().chain(&mut self.failover).chain(&mut self.search).chain(direct);
         let connections = connections.filter(|connection| !connection.out.is_empty());
         connections.map(|connection| (connection.number, connection.out.split())).collect()
     }
@@ -507,6 +577,12 @@ impl Client {
         let timeouts = self.reconnect.direct_timeouts(now);
         let direct = self.direct.iter().flat_map(|direct| direct.open.values());
         let direct = direct.filter_map(|connection| connection.next_keepalive(now, timeouts));
-        direct.chain([role, pool, gateway, self.retry_at].into_iter().flatten()).min()
+        direct
+            .chain(
+                [role, pool, gateway, self.retry_at, self.quorum_search.next_wake()]
+                    .into_iter()
+                    .flatten(),
+            )
+            .min()
     }
 }

@@ -72,6 +72,8 @@ pub(super) struct Host {
     pub(super) config: Config,
     pub(super) planned: PlannedHost,
     pub(super) disk: Disk,
+    /// What the node has stored about forced recoveries.
+    pub(super) generations: Option<bytes::Bytes>,
     pub(super) clock: Clock,
     /// Number of process starts.
     pub(super) boot: u64,
@@ -158,6 +160,7 @@ impl Host {
             config,
             planned,
             disk: Disk::new(plan.segment_bytes),
+            generations: None,
             clock: Clock::skewed(planned.skew_ms),
             boot: 0,
             gone: false,
@@ -360,6 +363,9 @@ impl Swarm {
     fn carry_out(&mut self, host: usize, decided: Decided) {
         let Decided { effects, at: decided_at, since, .. } = decided;
         let boot = self.hosts[host].boot;
+        if effects.generations.is_some() {
+            self.hosts[host].generations = effects.generations;
+        }
         if let Some(append) = effects.append {
             for write in &append.writes {
                 self.trace.bytes(self.at, "write", u64::from(write.segment), &write.bytes);

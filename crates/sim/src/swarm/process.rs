@@ -119,6 +119,7 @@ impl Swarm {
         }
         let state = &mut self.hosts[host];
         state.disk = Disk::new(segment_bytes);
+        state.generations = None;
         state.flip = None;
         state.flip_next = false;
         state.is_damaged = false;
@@ -150,7 +151,10 @@ impl Swarm {
         let seed = usize::from(host == 0);
         state.wanted = if many { BTreeSet::from([seed]) } else { BTreeSet::new() };
         match state.disk.restore(&state.config, now) {
-            Ok((node, verdict)) => {
+            Ok((mut node, verdict)) => {
+                if let Some(stored) = state.generations.clone() {
+                    node.restore_generations(stored).expect("the node wrote these bytes");
+                }
                 self.torn += u64::from(matches!(verdict, Verdict::Torn { .. }));
                 state.is_damaged = lacks_something(&node);
                 self.damaged += u64::from(state.is_damaged);
