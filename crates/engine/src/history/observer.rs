@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_protocol::{
-    admin::{NodeState, Problem, Severity},
+    admin::{NodeState, Problem, Severity, StatusReport},
     history::{Body, FULL_VIEW_PAUSE, LinkState, RouteInUse, View},
     id::{NodeId, ShardId},
     time::Instant,
@@ -76,6 +76,8 @@ struct OpenProblem {
     problem: Problem,
     since: Instant,
     is_recorded: bool,
+    /// Since when `status` has not listed it, while something as bad stands in its place.
+    replaced_at: Option<Instant>,
 }
 
 /// What the events have told so far.
@@ -119,7 +121,7 @@ impl Observer {
         self.compare_links(now, &seen, &mut events);
         self.compare_nodes(now, &seen, &mut events);
         self.compare_damage(cx, &mut events);
-        self.compare_problems(now, &seen.view.status.problems, &mut events);
+        self.compare_problems(now, &seen.view.status, &mut events);
         if now >= self.next_full_view {
             // A little earlier, because the next observation may come late.
             (self.view, self.next_full_view) =
@@ -196,7 +198,7 @@ impl Observer {
         );
     }
 
-    fn compare_problems(&mut self, now: Instant, problems: &[Problem], events: &mut Vec<Body>) {
+    fn compare_problems(&mut self, now: Instant, status: &StatusReport, events: &mut Vec<Body>) {
         // A list of shards that grows or shrinks is still the same problem.
         let key = |problem: &Problem| {
             let of_shards = problem
@@ -206,12 +208,18 @@ impl Observer {
             (of_shards.map_or(problem.what.as_str(), |(_, what)| what).to_owned(), problem.severity)
         };
         let mut ended = std::mem::take(&mut self.problems);
-        for problem in problems {
-            let new = || OpenProblem { problem: problem.clone(), since: now, is_recorded: false };
+        for problem in &status.problems {
+            let new = || OpenProblem {
+                problem: problem.clone(),
+                since: now,
+                is_recorded: false,
+                replaced_at: None,
+            };
             let open = self
                 .problems
                 .entry(key(problem))
                 .or_insert_with_key(|key| ended.remove(key).unwrap_or_else(new));
+            open.replaced_at = None;
             if !open.is_recorded
                 && now.since(open.since) >= PROBLEM_TIME_MIN
                 && now.since(self.started) >= STARTING
@@ -220,12 +228,33 @@ impl Observer {
                 events.push(Body::Problem { problem: problem.clone(), is_solved: false });
             }
         }
-        for ((what, _), open) in ended.into_iter().filter(|(_, open)| open.is_recorded) {
-            if self.problems.keys().all(|(other, _)| *other != what) {
+        let mut replaced = Vec::new();
+        for (key, mut open) in ended.into_iter().filter(|(_, open)| open.is_recorded) {
+            if self.problems.keys().any(|(what, _)| *what == key.0) {
+                continue;
+            }
+            let ended_at = *open.replaced_at.get_or_insert(now);
+            if self.is_replaced(&open.problem, ended_at, status) {
+                replaced.push((key, open));
+            } else {
                 let problem =
                     Problem { meaning: String::new(), action: String::new(), ..open.problem };
                 events.push(Body::Problem { problem, is_solved: true });
             }
         }
+        self.problems.extend(replaced);
+    }
+
+    /// Whether a problem that `status` no longer lists has only given way to one that is as bad or
+    /// worse: its node is gone, or a problem of that node or of the cluster has taken its place.
+    fn is_replaced(&self, old: &Problem, ended_at: Instant, status: &StatusReport) -> bool {
+        let is_gone = status.nodes.iter().any(|node| {
+            Some(node.id) == old.node && matches!(node.state, NodeState::Dead | NodeState::Suspect)
+        });
+        let follows = |new: &OpenProblem| {
+            let is_related = old.node.zip(new.problem.node).is_none_or(|(old, new)| old == new);
+            is_related && new.since >= ended_at && new.problem.severity <= old.severity
+        };
+        is_gone || self.problems.values().any(follows)
     }
 }

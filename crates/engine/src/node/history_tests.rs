@@ -478,3 +478,22 @@ fn a_setting_that_the_previous_release_cannot_apply_waits_for_the_new_format() {
         assert!(format!("{response:?}").contains("upgrade finalize"), "{response:?}");
     }
 }
+
+#[test]
+fn a_problem_that_gives_way_to_a_worse_one_is_solved_only_when_that_one_is() {
+    let solved = |cluster: &mut Cluster| -> Vec<String> {
+        let events = cluster.events(1, &[Kind::Problem]).into_iter();
+        let own = events.filter(|event| event.node() == NodeId(1));
+        own.map(|event| event.body.to_string()).filter(|it| it.starts_with("solved")).collect()
+    };
+    let mut cluster = settled(3);
+    for node in [3, 2] {
+        cluster.kill(NodeId(node));
+        cluster.pass(5 * SECOND);
+    }
+    cluster.event(1, "nodes 2, 3 cannot be reached");
+    assert_eq!(solved(&mut cluster), [""; 0]);
+    [2, 3].into_iter().for_each(|node| cluster.start(NodeId(node)));
+    cluster.pass(8 * SECOND);
+    assert!(solved(&mut cluster).contains(&"solved: node 3 cannot be reached".to_owned()));
+}
