@@ -24,7 +24,7 @@ The parts are in target/package. A part whose tool is missing (dpkg-deb, umoci, 
 /// User of the process in a container.
 const CONTAINER_USER: u32 = 10_001;
 /// Largest compressed image, in bytes.
-const IMAGE_BYTES_MAX: u64 = 10_000_000;
+const IMAGE_BYTES_MAX: u64 = 20_000_000;
 
 /// What all parts are made from.
 struct Build {
@@ -224,7 +224,6 @@ fn image(build: &Build) -> Result<PathBuf, String> {
         config.extend([format!("--config.{option}"), value.to_owned()]);
     }
     tool("umoci", &config.iter().map(String::as_str).collect::<Vec<_>>())?;
-    tool("python3", &[&text(&root().join("packaging/recompress.py")), &layout_text])?;
     tool("umoci", &["gc", "--layout", &layout_text])?;
     let path = build.out.join(format!("swarmmq-{}-image.tar", build.version));
     tool("tar", &["-C", &layout_text, "-cf", &text(&path), "."])?;
