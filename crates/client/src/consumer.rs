@@ -29,7 +29,7 @@ use tokio::sync::{
 };
 
 use crate::{
-    Error, SettleError, SwarmMq,
+    Error, Lease, SettleError, SwarmMq,
     driver::{Command, OUTBOX_MESSAGES, Request, Settlement, Subscription, TakenCounter, after},
     hidden::{Hidden, HiddenHeaders},
     parse_address, spans,
@@ -389,6 +389,17 @@ impl Received {
     /// The span `process`, which ends when this value is dropped. Run your work within it.
     pub fn span(&self) -> &tracing::Span {
         &self.span
+    }
+
+    /// Starts to follow the lease, for work that must stop when it is lost: see [`Lease::lost`].
+    ///
+    /// Needs no connection. Cost: one comparison for each step of the client, until the lease ends.
+    pub async fn lease(&self) -> Lease {
+        let (reply, lease) = oneshot::channel();
+        let watch = Command::WatchLease { number: self.consumer, handout: self.handout, reply };
+        // The reply is dropped if the client, the consumer or the lease has ended.
+        let _gone = self.commands.send(watch).is_err();
+        lease.await.unwrap_or_else(|_| Lease::ended())
     }
 
     /// Acknowledges the message. Returns when the settlement is committed.

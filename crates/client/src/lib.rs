@@ -50,6 +50,7 @@ mod dead_letters;
 mod driver;
 mod error;
 mod hidden;
+mod lease;
 mod producer;
 mod spans;
 
@@ -85,6 +86,7 @@ pub use self::{
     consumer::{Consumer, Peeking, PendingAck, Received, Seen, SubscribeOptions, Unopened},
     dead_letters::{DeadLetter, DeadLetters, Moving},
     error::{Error, SendError, SettleError},
+    lease::Lease,
     producer::{Message, Pending, Producer, ProducerOptions, Receipt},
 };
 

@@ -23,7 +23,7 @@ use swarmmq_protocol::{
     time::Instant,
 };
 use swarmmq_seal::{ClientKeyring, OpenError, Opened, Opener};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use super::{
     Command, Tags,
@@ -32,7 +32,7 @@ use super::{
     respond,
 };
 use crate::{
-    Error, Received, SettleError, SubscribeOptions, Unopened,
+    Error, Lease, Received, SettleError, SubscribeOptions, Unopened,
     consumer::{Handed, SettleReply},
 };
 
@@ -99,6 +99,8 @@ struct State {
     /// Settlements without a result, with their deadlines. All have the same timeout, so the first
     /// one expires first.
     waiting: BTreeMap<u64, (Instant, SettleReply)>,
+    /// Leases that the program follows, with the end that it knows.
+    watched: Vec<(Handout, watch::Sender<tokio::time::Instant>)>,
     closing_until: Option<Instant>,
     done: Vec<oneshot::Sender<()>>,
 }
@@ -239,6 +241,7 @@ impl Consumers {
             end,
             joined: Some((self.clock.of(until), joined)),
             waiting: BTreeMap::new(),
+            watched: Vec::new(),
             closing_until: None,
             done: Vec::new(),
         };
@@ -257,6 +260,21 @@ impl Consumers {
         state.waiting.insert(self.next_ticket, (until, reply));
         state.outboxed.poll(self.clock.now(), &mut state.session);
         state.session.settle(handout, action, reason, self.next_ticket);
+    }
+
+    /// Lets the program follow a lease. Drops `reply` if the lease has ended.
+    pub(super) fn watch_lease(
+        &mut self,
+        number: u64,
+        handout: Handout,
+        reply: oneshot::Sender<Lease>,
+    ) {
+        let Some(state) = self.states.get_mut(&number) else { return };
+        let Some(end) = state.session.lease_end(handout) else { return };
+        let (sender, end) = watch::channel(self.clock.at(end));
+        if reply.send(Lease { end }).is_ok() {
+            state.watched.push((handout, sender));
+        }
     }
 
     /// A program waits for a message.
@@ -368,6 +386,7 @@ impl Consumers {
         let commands = self.commands.upgrade();
         let mut over = Vec::new();
         for (number, state) in &mut self.states {
+            state.report_leases(self.clock);
             state.session.take_resolutions(&mut self.settlements);
             for SettleResolution { ticket, result } in self.settlements.drain(..) {
                 if let Some((_, reply)) = state.waiting.remove(&ticket) {
@@ -429,6 +448,16 @@ impl Consumers {
 }
 
 impl State {
+    /// Reports extended and ended leases to the program.
+    fn report_leases(&mut self, clock: Clock) {
+        self.watched.retain(|(handout, sender)| {
+            let Some(end) = self.session.lease_end(*handout) else { return false };
+            let end = clock.at(end);
+            sender.send_if_modified(|known| std::mem::replace(known, end) != end);
+            !sender.is_closed()
+        });
+    }
+
     /// Ends the program's pending calls with what is certain about them.
     fn finish(self) {
         let refusal = self

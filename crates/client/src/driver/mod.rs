@@ -87,6 +87,12 @@ pub(crate) enum Command {
     Taken,
     /// The program waits for a message of this consumer, and none is ready.
     Wait(u64),
+    /// The program wants to follow the lease of a message of this consumer.
+    WatchLease {
+        number: u64,
+        handout: swarmmq_protocol::session::consumer::Handout,
+        reply: oneshot::Sender<crate::Lease>,
+    },
     CloseConsumer {
         number: u64,
         done: Option<oneshot::Sender<()>>,
@@ -596,6 +602,9 @@ impl Driver {
             // The next loop iteration fills the free space of the outbox.
             Command::Taken => {}
             Command::Wait(number) => self.consumers.wait(number),
+            Command::WatchLease { number, handout, reply } => {
+                self.consumers.watch_lease(number, handout, reply)
+            }
             Command::CloseConsumer { number, done } => self.consumers.close(number, done),
             Command::Request(request, until) => self.requests.submit(request, self.clock.of(until)),
             Command::ReloadKeyring(reply) => self.keyring.reload(reply),
@@ -728,6 +737,7 @@ impl Driver {
                 | Command::CloseProducer { .. }
                 | Command::Taken
                 | Command::Wait(_)
+                | Command::WatchLease { .. }
                 | Command::KeyringState(_)
                 | Command::CloseConsumer { .. }
                 | Command::Close { .. } => {}

@@ -70,6 +70,20 @@ async fn an_ack_of_a_lost_lease_returns_an_error() {
 }
 
 #[tokio::test]
+async fn a_program_learns_which_of_its_leases_is_lost() {
+    let mut fixture = start(SubscribeOptions::default()).await;
+    fixture.deliver([0, 1]).await;
+    let (lost, kept) = (fixture.next().await, fixture.next().await);
+    let (mut lease, other) = (lost.lease().await, kept.lease().await);
+    assert!(lease.end().is_some());
+    let items = vec![Held { shard: lost.shard, offset: lost.offset, attempt: Attempt(1) }];
+    fixture.peer.send(0, &LeaseLost { subscription: fixture.subscription, items }).await;
+    soon(lease.lost()).await;
+    assert_eq!((lease.end(), lost.lease().await.end()), (None, None));
+    assert!(other.end().is_some());
+}
+
+#[tokio::test]
 async fn an_ack_returns_an_error_if_the_lease_was_lost_during_a_reconnect() {
     let mut fixture = start(SubscribeOptions::default()).await;
     fixture.deliver([0]).await;

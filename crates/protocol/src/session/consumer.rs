@@ -338,6 +338,12 @@ impl Consumer {
         self.held.keys()
     }
 
+    /// When the lease of a handout ends unless it is extended. `None`: it has ended.
+    pub fn lease_end(&self, handout: Handout) -> Option<Instant> {
+        let message = self.held.get(&handout.id)?;
+        (message.handed_as == handout.attempt).then_some(message.expires_at)
+    }
+
     /// Handles a new connection.
     pub fn connected(&mut self, now: Instant) {
         if self.state == SubscriptionState::Disconnected {

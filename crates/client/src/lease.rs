@@ -1,0 +1,43 @@
+//! Follows the lease of a received message, so that a program can stop work that is no longer its
+//! own.
+
+use tokio::{sync::watch, time::Instant};
+
+/// The lease of one message, from [`Received::lease`](crate::Received::lease).
+#[derive(Clone, Debug)]
+pub struct Lease {
+    /// The driver drops the sender when the lease has ended.
+    pub(crate) end: watch::Receiver<Instant>,
+}
+
+impl Lease {
+    /// A lease that has ended.
+    pub(crate) fn ended() -> Self {
+        Self { end: watch::channel(Instant::now()).1 }
+    }
+
+    /// When the lease ends unless the cluster confirms an extension, by this machine's monotonic
+    /// clock. `None`: it has ended, or the message is settled.
+    ///
+    /// The cluster may end it sooner: at `consumer.lease_max`, when the group is removed or moved,
+    /// or after the connection has closed.
+    pub fn end(&self) -> Option<Instant> {
+        self.end.has_changed().ok().map(|_| *self.end.borrow())
+    }
+
+    /// Waits until [`Lease::end`] changes. Returns at once if the lease has ended. Cancel safe.
+    pub async fn changed(&mut self) {
+        let _has_ended = self.end.changed().await.is_err();
+    }
+
+    /// Waits until the lease has ended, or has run out without a confirmed extension. The second
+    /// needs no connection. Cancel safe.
+    ///
+    /// Another consumer may have the message then. Stop working on it, and
+    /// [`release`](crate::Received::release) it in case the cluster still counts it as yours.
+    pub async fn lost(&mut self) {
+        while let Some(end) = self.end().filter(|end| *end > Instant::now()) {
+            let _ran_out = tokio::time::timeout_at(end, self.changed()).await.is_err();
+        }
+    }
+}
