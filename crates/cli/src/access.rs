@@ -22,6 +22,7 @@ use swarmmq_tls::{Identity, Name};
 
 use crate::{
     address::unexpected,
+    consent::Consent,
     discover::{CONNECT_TIME_MAX, Target},
     keys,
     output::{Failure, Outcomes, print, print_line, table},
@@ -103,6 +104,8 @@ pub(crate) enum AccessCommand {
     Remove {
         /// Name of the principal
         name: String,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// List principals
     Ls,
@@ -132,6 +135,11 @@ pub(crate) async fn run(command: &AccessCommand, target: &Target, as_json: bool)
         certificate
             .iter()
             .try_for_each(|certificate| check(&keyring, name, &certificate.beside(out)))?;
+    }
+    if let AccessCommand::Remove { name, consent } = command {
+        consent
+            .confirm(format!("remove principal {name} with its rules, quotas and token"))
+            .await?;
     }
     let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
     let result = carry_out(&client, &keyring, plan, as_json).await;
@@ -197,7 +205,7 @@ impl Plan {
             AccessCommand::Enable { name } => {
                 Self::change(name, |name| Ok(AccessRequest::Enable { name, enabled: true }))?
             }
-            AccessCommand::Remove { name } => {
+            AccessCommand::Remove { name, .. } => {
                 Self::change(name, |name| Ok(AccessRequest::Remove { name }))?
             }
             AccessCommand::Ls => Self::List,

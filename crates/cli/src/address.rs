@@ -9,15 +9,18 @@ use swarmmq_client::SwarmMq;
 use swarmmq_protocol::{
     admin::{AddressInfo, AdminRequest, AdminResponse, GroupInfo, Order, Settings},
     error::Code,
+    frame::StartAt,
     group::Lifetime,
     id::Address,
     limits::LEASE_TOTAL_LIMIT,
+    time::WallTime,
 };
 
 use crate::{
+    consent::{Consent, Discard},
     dead_letters::{RedriveArgs, redrive},
     discover::{CONNECT_TIME_MAX, Target},
-    output::{Failure, Outcomes, print, print_line, table},
+    output::{Failure, Outcomes, counted, print, print_line, table},
     parse,
 };
 
@@ -38,6 +41,7 @@ pub(crate) enum AddressCommand {
         settings: SettingArgs,
     },
     /// List addresses
+    #[command(alias = "list")]
     Ls {
         /// Show the backlog of each address, the largest first: bytes or messages
         #[arg(long, value_name = "BY")]
@@ -54,6 +58,8 @@ pub(crate) enum AddressCommand {
         address: String,
         #[command(flatten)]
         settings: SettingArgs,
+        #[command(flatten)]
+        discard: Discard,
     },
     /// Delete an address with its messages, groups and dead letters
     Rm {
@@ -62,6 +68,8 @@ pub(crate) enum AddressCommand {
         /// Only count the messages; change nothing
         #[arg(long)]
         dry_run: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Same as `dlq redrive`
     Redrive(RedriveArgs),
@@ -72,6 +80,8 @@ pub(crate) enum AddressCommand {
         /// Only count the messages; change nothing
         #[arg(long)]
         dry_run: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -86,7 +96,7 @@ pub(crate) enum SortBy {
 #[derive(Args, Clone, Debug)]
 pub(crate) struct SettingArgs {
     /// Keep messages at least this long, even when all groups have settled them
-    #[arg(long, value_parser = parse::duration)]
+    #[arg(long, value_parser = parse::retention)]
     min_age: Option<Duration>,
     /// Failed attempts before a message is dead-lettered
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
@@ -161,19 +171,49 @@ pub(crate) async fn count(client: &SwarmMq, request: AdminRequest) -> Outcomes<u
 
 /// `1 message`, `2 messages`.
 pub(crate) fn messages(count: u64) -> String {
-    crate::output::counted(count, "message")
+    counted(count, "message")
 }
 
-/// Counts the affected messages, makes the change unless `dry_run` is set, and prints both. Returns
-/// the count.
-pub(crate) async fn destroy(
+/// Describes an address. Fails if one of its shards does not respond, because counts that lack a
+/// shard must not decide about a deletion.
+pub(crate) async fn whole_info(client: &SwarmMq, address: &Address) -> Outcomes<AddressInfo> {
+    let response = client.admin(AdminRequest::AddressInfo { address: address.clone() }).await?;
+    let Some(AdminResponse::Address(info)) = response else { return Err(unexpected()) };
+    match info.shards.iter().find(|shard| shard.leader == 0) {
+        None => Ok(info),
+        Some(shard) => Err(Failure::new(
+            3,
+            Code::QuorumLost.text(),
+            format!(
+                "cannot count the messages of {address}: shard {} does not respond; nothing was changed",
+                shard.id.0
+            ),
+            "run the command again when `swarmmq status` shows a leader for every shard",
+        )),
+    }
+}
+
+/// Number of messages that an address stores.
+pub(crate) fn stored(info: &AddressInfo) -> u64 {
+    info.shards.iter().map(|shard| shard.messages).sum()
+}
+
+/// Counts the affected messages, asks, removes them unless `dry_run` is set, and prints the count,
+/// which it returns.
+///
+/// * `target`: what is removed, with `{}` in place of the messages.
+pub(crate) async fn remove(
     client: &SwarmMq,
     as_json: bool,
-    what: serde_json::Value,
-    (would, done): (&str, &str),
+    mut line: serde_json::Value,
+    target: &str,
     request: impl Fn(bool) -> AdminRequest,
-    dry_run: bool,
+    (dry_run, consent): (bool, Consent),
 ) -> Outcomes<u64> {
+    let with = |count| target.replace("{}", &messages(count));
+    if !dry_run && consent.is_needed() {
+        consent.confirm(format!("remove {}", with(count(client, request(true)).await?))).await?;
+    }
     // The count comes first. A leader may start a removal as soon as the catalog has it, and would
     // then count nothing.
     let count = count(client, request(true)).await?;
@@ -181,15 +221,52 @@ pub(crate) async fn destroy(
         client.admin(request(false)).await?;
     }
     if as_json {
-        let mut line = what;
         line["messages"] = count.into();
         line["dry_run"] = dry_run.into();
         print(&line);
     } else {
-        let sentence = if dry_run { would } else { done };
-        print_line(sentence.replace("{}", &messages(count)));
+        let verb = if dry_run { "dry run: would remove" } else { "removed" };
+        print_line(format!("{verb} {}", with(count)));
     }
     Ok(count)
+}
+
+/// Number of dead letters that are removed together with `address`.
+async fn dead_letter_count(client: &SwarmMq, address: &Address) -> Outcomes<u64> {
+    match address.dead_letter() {
+        Some(queue) if !address.is_dead_letter() => Ok(stored(&whole_info(client, &queue).await?)),
+        _ => Ok(0),
+    }
+}
+
+/// Fails if a lower minimum age would delete kept messages, unless the user allows that.
+async fn check_min_age(
+    client: &SwarmMq,
+    address: &Address,
+    min_age: Duration,
+    discard: Discard,
+) -> Outcomes<()> {
+    let info = whole_info(client, address).await?;
+    let behind = info.groups.iter().max_by_key(|group| group.lag_messages);
+    let Some(behind) = behind.filter(|_| Some(min_age) < info.settings.min_age) else {
+        return Ok(());
+    };
+    let start = if min_age.is_zero() {
+        StartAt::End
+    } else {
+        StartAt::Time(WallTime(parse::now().0.saturating_sub(min_age.as_millis() as u64)))
+    };
+    let (address, group) = (address.clone(), behind.name.clone());
+    let seek = AdminRequest::GroupSeek { address, group, start, dry_run: true };
+    let younger = count(client, seek).await?;
+    // Messages stay if they are younger or unread. How the two overlap is not known here.
+    match stored(&info).saturating_sub(younger.max(behind.lag_messages)) {
+        0 => Ok(()),
+        lost => {
+            let (lost, address) = (messages(lost), &info.address);
+            discard.allow(format!("delete up to {lost} that {address} keeps for replay")).await
+        }
+    }
 }
 
 /// An existing address keeps its settings. Fails if other ones were requested.
@@ -504,8 +581,11 @@ pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool
                 show(&info);
             }
         }
-        (AddressCommand::Set { settings, .. }, Some(address)) => {
+        (AddressCommand::Set { settings, discard, .. }, Some(address)) => {
             let settings = settings.settings();
+            if let Some(min_age) = settings.min_age {
+                check_min_age(&client, &address, min_age, *discard).await?;
+            }
             client.admin(AdminRequest::AddressSet { address: address.clone(), settings }).await?;
             if as_json {
                 print(&json!({"address": address.as_str()}));
@@ -513,23 +593,21 @@ pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool
                 print_line(format!("{address}: settings changed"));
             }
         }
-        (AddressCommand::Rm { dry_run, .. }, Some(address)) => {
-            let would = format!(
-                "dry run: would remove {address} with {{}}, its groups and its dead letters"
-            );
-            let done = format!("removed {address} with {{}}, its groups and its dead letters");
+        (AddressCommand::Rm { dry_run, consent, .. }, Some(address)) => {
+            let dead = dead_letter_count(&client, &address).await?;
+            let target =
+                format!("{address} with {{}}, its groups and {}", counted(dead, "dead letter"));
             let request =
                 |dry_run| AdminRequest::AddressRemove { address: address.clone(), dry_run };
-            let what = json!({"address": address.as_str()});
-            destroy(&client, as_json, what, (&would, &done), request, *dry_run).await?;
+            let line = json!({"address": address.as_str(), "dead_letters": dead});
+            remove(&client, as_json, line, &target, request, (*dry_run, *consent)).await?;
         }
-        (AddressCommand::Purge { dry_run, .. }, Some(address)) => {
-            let would = format!("dry run: would remove {{}} of {address}");
-            let done = format!("removed {{}} of {address}");
+        (AddressCommand::Purge { dry_run, consent, .. }, Some(address)) => {
             let request =
                 |dry_run| AdminRequest::AddressPurge { address: address.clone(), dry_run };
-            let what = json!({"address": address.as_str()});
-            destroy(&client, as_json, what, (&would, &done), request, *dry_run).await?;
+            let (line, target) =
+                (json!({"address": address.as_str()}), format!("{{}} of {address}"));
+            remove(&client, as_json, line, &target, request, (*dry_run, *consent)).await?;
         }
         (command, _) => {
             let sort = if let AddressCommand::Ls { sort } = command { *sort } else { None };

@@ -12,6 +12,7 @@ use swarmmq_backup::{CopyError, Error, Manifest, Options, Repository};
 use swarmmq_protocol::{group::size, time::WallTime};
 
 use crate::{
+    consent::Consent,
     discover::{CONNECT_TIME_MAX, Target, load_keyring},
     output::{Failure, Outcomes, counted, note, print, print_line, table},
     parse::{self, rfc3339},
@@ -53,11 +54,13 @@ pub(crate) enum BackupCommand {
         #[arg(long, value_name = "LOCATION")]
         from: String,
         /// Keep the backups of this much time, e.g. 14d
-        #[arg(long, value_name = "TIME", value_parser = parse::duration)]
+        #[arg(long, value_name = "TIME", value_parser = parse::long_retention)]
         keep: Duration,
         /// Only say what would be removed
         #[arg(long)]
         dry_run: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -69,9 +72,18 @@ pub(crate) async fn run(command: &BackupCommand, target: &Target, as_json: bool)
         BackupCommand::Verify { from, backup } => {
             verify(&Repository::open(from, false)?, *backup, as_json).await?
         }
-        BackupCommand::Prune { from, keep, dry_run } => {
+        BackupCommand::Prune { from, keep, dry_run, consent } => {
             let before = WallTime(parse::now().0.saturating_sub(keep.as_millis() as u64));
-            let pruned = Repository::open(from, false)?.prune(before, *dry_run).await?;
+            let repository = Repository::open(from, false)?;
+            if !dry_run && consent.is_needed() {
+                let (all, old) =
+                    (repository.numbers().await?, repository.prune(before, true).await?);
+                let (all, bytes) = (counted(all.len() as u64, "backup"), size(old.bytes));
+                consent
+                    .confirm(format!("remove {} of {all}, and {bytes}", old.backups.len()))
+                    .await?;
+            }
+            let pruned = repository.prune(before, *dry_run).await?;
             if as_json {
                 print(
                     &json!({"removed": pruned.backups, "bytes": pruned.bytes, "dry_run": dry_run}),

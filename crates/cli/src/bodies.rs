@@ -25,8 +25,8 @@ const FIRST_BYTES: usize = 64 << 10;
 /// Source of a message, for errors.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Place {
-    /// The command line.
-    Given,
+    /// Copy of the message on the command line, from 1.
+    Given(u64),
     /// Line of standard input, from 1.
     Line(u64),
     Input,
@@ -36,11 +36,43 @@ pub(crate) enum Place {
 impl fmt::Display for Place {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Given => f.write_str("the message"),
+            Self::Given(number) => write!(f, "message {number}"),
             Self::Line(number) => write!(f, "line {number}"),
             Self::Input => f.write_str("standard input"),
             Self::File(path) => write!(f, "{}", path.display()),
         }
+    }
+}
+
+/// Some of the messages of one command, as ranges such as `line 3, line 7 to line 9`.
+#[derive(Debug, Default)]
+pub(crate) struct Places {
+    ranges: Vec<(Place, Place)>,
+    pub(crate) count: u64,
+}
+
+impl Places {
+    pub(crate) fn push(&mut self, place: Place) {
+        self.count += 1;
+        let follows = |last: &Place| match (last, &place) {
+            (Place::Line(last), Place::Line(next)) | (Place::Given(last), Place::Given(next)) => {
+                last + 1 == *next
+            }
+            _ => false,
+        };
+        match self.ranges.last_mut() {
+            Some((_, last)) if follows(last) => *last = place,
+            _ => self.ranges.push((place.clone(), place)),
+        }
+    }
+}
+
+impl fmt::Display for Places {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let range = |(first, last): &(Place, Place)| {
+            if first == last { first.to_string() } else { format!("{first} to {last}") }
+        };
+        f.write_str(&self.ranges.iter().map(range).collect::<Vec<_>>().join(", "))
     }
 }
 
@@ -49,8 +81,8 @@ type Body = (Place, Outcomes<Bytes>);
 
 /// Messages to send, in order.
 pub(crate) enum Bodies {
-    /// One message and how often to send it.
-    Same(Bytes, u64),
+    /// One message, and how often it is and was sent.
+    Same { body: Bytes, count: u64, sent: u64 },
     /// Messages that a thread reads.
     Read { bodies: mpsc::Receiver<Body>, from_files: bool },
 }
@@ -63,7 +95,7 @@ impl Bodies {
         }
         match body {
             Some(body) if body != "-" => {
-                Ok(Self::Same(Bytes::copy_from_slice(body.as_bytes()), count))
+                Ok(Self::Same { body: Bytes::copy_from_slice(body.as_bytes()), count, sent: 0 })
             }
             _ if count != 1 => Err(Failure::usage(
                 "--count repeats one BODY and cannot be combined with standard input",
@@ -92,16 +124,16 @@ impl Bodies {
 
     /// Whether the user named each message, rather than streaming them.
     pub(crate) fn are_given(&self) -> bool {
-        matches!(self, Self::Same(_, 1) | Self::Read { from_files: true, .. })
+        matches!(self, Self::Same { count: 1, .. } | Self::Read { from_files: true, .. })
     }
 
     /// Returns the next message. Cancel safe.
     pub(crate) async fn next(&mut self) -> Option<Body> {
         match self {
-            Self::Same(_, 0) => None,
-            Self::Same(body, left) => {
-                *left -= 1;
-                Some((Place::Given, Ok(body.clone())))
+            Self::Same { count, sent, .. } if sent == count => None,
+            Self::Same { body, sent, .. } => {
+                *sent += 1;
+                Some((Place::Given(*sent), Ok(body.clone())))
             }
             Self::Read { bodies, .. } => bodies.recv().await,
         }
@@ -187,10 +219,7 @@ fn read_whole(input: &mut impl Read) -> Outcomes<Bytes> {
 }
 
 fn unreadable(error: &std::io::Error) -> Failure {
-    Failure::local(
-        format!("cannot be read: {error}"),
-        "check the path and its permissions; everything that could be read was sent",
-    )
+    Failure::local(format!("cannot be read: {error}"), "check the path and its permissions")
 }
 
 fn too_large(what: &str) -> Failure {

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use crate::{
     address,
+    consent::Consent,
     discover::{CONNECT_TIME_MAX, Target},
     group,
     output::{Failure, Outcomes, note, print, print_line, table},
@@ -35,6 +36,7 @@ const BODY_CHARS_MAX: usize = 300;
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum DeadLetterCommand {
     /// Count dead letters by group and reason
+    #[command(alias = "list")]
     Ls(Selection),
     /// Show dead letters with their decrypted content
     Show {
@@ -53,6 +55,8 @@ pub(crate) enum DeadLetterCommand {
         /// Only count the messages; change nothing
         #[arg(long)]
         dry_run: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -123,12 +127,16 @@ pub(crate) async fn run(
             show(selection, *number, target, as_json).await?
         }
         DeadLetterCommand::Redrive(args) => redrive(args, target, as_json).await?,
-        DeadLetterCommand::Purge { selection, dry_run } => {
+        DeadLetterCommand::Purge { selection, dry_run, consent } => {
             let filter = selection.filter()?;
             let client = target.connect(CONNECT_TIME_MAX).await?;
             let moving = client.purge_dead_letters(&selection.address, filter).await?;
             if moving.is_empty() {
                 explain_none(&client, selection).await?;
+            }
+            if !dry_run && moving.selected() > 0 {
+                let selected = dead_letters(moving.selected());
+                consent.confirm(format!("remove {selected} of {}", selection.address)).await?;
             }
             let verbs = Verbs { would: "would remove", done: "removed" };
             carry_out(moving, &selection.address, &verbs, None, *dry_run, as_json).await?;

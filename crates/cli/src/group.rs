@@ -16,7 +16,10 @@ use swarmmq_protocol::{
 };
 
 use crate::{
-    address::{Group, address, destroy, group_table, unexpected},
+    address::{
+        Group, address, count, group_table, messages, remove, stored, unexpected, whole_info,
+    },
+    consent::{Consent, Discard},
     discover::{CONNECT_TIME_MAX, Target},
     output::{Failure, Outcomes, note, print, print_line, table},
     parse,
@@ -44,6 +47,8 @@ pub(crate) enum GroupCommand {
         from: Option<StartAt>,
         #[command(flatten)]
         lifetime: LifetimeArgs,
+        #[command(flatten)]
+        discard: Discard,
     },
     /// Show the lag of a group and its consumers: principal, source address, connected since
     Info {
@@ -53,6 +58,7 @@ pub(crate) enum GroupCommand {
         group: String,
     },
     /// List the groups of an address and their lag
+    #[command(alias = "list")]
     Ls {
         /// Name of the address
         address: String,
@@ -69,6 +75,8 @@ pub(crate) enum GroupCommand {
         /// Only count the messages; change nothing
         #[arg(long)]
         dry_run: bool,
+        #[command(flatten)]
+        discard: Discard,
     },
     /// Remove a group
     Rm {
@@ -79,6 +87,8 @@ pub(crate) enum GroupCommand {
         /// Only count the messages; change nothing
         #[arg(long)]
         dry_run: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -144,7 +154,7 @@ pub(crate) async fn missing(client: &SwarmMq, address: &str, group: &str) -> Opt
 
 /// Parses `--expire-after`.
 pub(crate) fn expire_after(text: &str) -> Result<Duration, String> {
-    let idle = parse::duration(text)?;
+    let idle = parse::retention(text)?;
     if idle < EXPIRE_AFTER_MIN {
         return Err(format!(
             "the shortest time is {} s; or use --temporary",
@@ -272,12 +282,104 @@ async fn create(
     Ok(())
 }
 
+/// Fails if the first group of an address would begin behind stored messages, unless the user
+/// allows that. No group would want these messages, so they would be deleted.
+pub(crate) async fn check_start(
+    client: &SwarmMq,
+    address: &Address,
+    group: &GroupName,
+    start: Option<StartAt>,
+    discard: Discard,
+) -> Outcomes<()> {
+    let Some(start) = start.filter(|start| *start != StartAt::Oldest) else { return Ok(()) };
+    match client.admin(AdminRequest::GroupList { address: address.clone() }).await {
+        Ok(Some(AdminResponse::Groups(groups))) if groups.is_empty() => {}
+        Ok(_) | Err(Error::Failed { code: Code::NoSuchAddress, .. }) => return Ok(()),
+        Err(error) => return Err(error.into()),
+    }
+    let stored = stored(&whole_info(client, address).await?);
+    let (bound, skipped) = match count(client, seek_request(address, group, start, true)).await {
+        Ok(ahead) => ("", stored.saturating_sub(ahead)),
+        // Counting from a position needs the right to administer the address.
+        Err(failure) if failure.code == Code::NotAllowed.text() => ("up to ", stored),
+        // Another process has created the first group meanwhile.
+        Err(failure) if failure.code == Code::NoSuchGroup.text() => return Ok(()),
+        Err(failure) => return Err(failure),
+    };
+    if skipped == 0 {
+        return Ok(());
+    }
+    let skipped = messages(skipped);
+    discard.allow(format!("skip {bound}{skipped} that {address} keeps for its first group")).await
+}
+
+fn seek_request(
+    address: &Address,
+    group: &GroupName,
+    start: StartAt,
+    dry_run: bool,
+) -> AdminRequest {
+    AdminRequest::GroupSeek { address: address.clone(), group: group.clone(), start, dry_run }
+}
+
+/// Moves a group, unless that skips unread messages without the user's permission.
+async fn seek(
+    client: &SwarmMq,
+    (address, group): (&Address, &GroupName),
+    to: StartAt,
+    (dry_run, discard): (bool, Discard),
+    as_json: bool,
+) -> Outcomes<()> {
+    let (asked_at, info) = (parse::now(), whole_info(client, address).await?);
+    // Second, so that messages which arrive between the two counts do not count as skipped.
+    let ahead = count(client, seek_request(address, group, to, true)).await?;
+    let Some(before) = info.groups.iter().find(|info| info.name == *group) else {
+        return Err(Error::Failed { code: Code::NoSuchGroup, message: String::new() }.into());
+    };
+    let oldest_unread = asked_at.0.saturating_sub(before.lag_ms);
+    let at_most = before.lag_messages.min(stored(&info).saturating_sub(ahead));
+    let at_least = before.lag_messages.saturating_sub(ahead);
+    let skipped = match to {
+        StartAt::Oldest => 0,
+        // The group has settled the stored messages before that time.
+        StartAt::Time(time) if time.0 <= oldest_unread && at_least == 0 => 0,
+        _ => at_most,
+    };
+    let bound = if skipped > at_least { "up to " } else { "" };
+    let skip = format!("skip {bound}{} that group {group} has not settled", messages(skipped));
+    if !dry_run {
+        if skipped > 0 {
+            discard.allow(skip.clone()).await?;
+        }
+        client.admin(seek_request(address, group, to, false)).await?;
+    }
+    if as_json {
+        print(&json!({
+            "address": address.as_str(), "group": group.as_str(), "messages": ahead,
+            "skipped": skipped, "dry_run": dry_run,
+        }));
+    } else if dry_run {
+        let skip = if skipped > 0 { format!("; this would {skip}") } else { String::new() };
+        let ahead = messages(ahead);
+        print_line(format!(
+            "dry run: group {group} of {address} would have {ahead} to receive{skip}"
+        ));
+    } else {
+        print_line(format!(
+            "moved group {group} of {address}: it has {} to receive",
+            messages(ahead)
+        ));
+    }
+    Ok(())
+}
+
 /// Runs `group`.
 pub(crate) async fn run(command: &GroupCommand, target: &Target, as_json: bool) -> Outcomes<u8> {
     match command {
-        GroupCommand::Create { address: of, group, from, lifetime } => {
+        GroupCommand::Create { address: of, group, from, lifetime, discard } => {
             let (address, group) = (address(of)?, name(group)?);
             let client = target.connect(CONNECT_TIME_MAX).await?;
+            check_start(&client, &address, &group, *from, *discard).await?;
             create(&client, &address, &group, *from, lifetime.lifetime(), as_json).await?;
             client.close().await;
         }
@@ -291,8 +393,14 @@ pub(crate) async fn run(command: &GroupCommand, target: &Target, as_json: bool) 
             let address = address(of)?;
             let client = target.connect(CONNECT_TIME_MAX).await?;
             let response =
-                client.admin(AdminRequest::GroupList { address: address.clone() }).await?;
-            let Some(AdminResponse::Groups(groups)) = response else { return Err(unexpected()) };
+                client.admin(AdminRequest::AddressInfo { address: address.clone() }).await?;
+            let Some(AdminResponse::Address(info)) = response else { return Err(unexpected()) };
+            let silent = info.shards.iter().filter(|shard| shard.leader == 0);
+            let (silent, groups) =
+                (silent.map(|shard| shard.id.0).collect::<Vec<_>>(), info.groups);
+            if !silent.is_empty() {
+                note(format!("shards {silent:?} did not respond; their messages are not counted"));
+            }
             if as_json {
                 let list: Vec<Group<'_>> = groups.iter().map(Group::from).collect();
                 print(&json!({"address": address.as_str(), "groups": list}));
@@ -301,28 +409,16 @@ pub(crate) async fn run(command: &GroupCommand, target: &Target, as_json: bool) 
             }
             client.close().await;
         }
-        GroupCommand::Seek { address: of, group, to, dry_run } => {
+        GroupCommand::Seek { address: of, group, to, dry_run, discard } => {
             let (address, group) = (address(of)?, name(group)?);
             let client = target.connect(CONNECT_TIME_MAX).await?;
-            let would = format!("dry run: group {group} of {address} would have {{}} to receive");
-            let done = format!("moved group {group} of {address}: it has {{}} to receive");
-            let what = json!({"address": address.as_str(), "group": group.as_str()});
-            let request = |dry_run| AdminRequest::GroupSeek {
-                address: address.clone(),
-                group: group.clone(),
-                start: *to,
-                dry_run,
-            };
-            destroy(&client, as_json, what, (&would, &done), request, *dry_run).await?;
+            seek(&client, (&address, &group), *to, (*dry_run, *discard), as_json).await?;
             client.close().await;
         }
-        GroupCommand::Rm { address: of, group, dry_run } => {
+        GroupCommand::Rm { address: of, group, dry_run, consent } => {
             let (address, group) = (address(of)?, name(group)?);
             let client = target.connect(CONNECT_TIME_MAX).await?;
-            let would = format!(
-                "dry run: would remove group {group} of {address}, which has {{}} to receive"
-            );
-            let done = format!("removed group {group} of {address}, which had {{}} to receive");
+            let target = format!("group {group} of {address}, with {{}} to receive");
             let what = json!({"address": address.as_str(), "group": group.as_str()});
             let request = |dry_run| AdminRequest::GroupRemove {
                 address: address.clone(),
@@ -330,7 +426,7 @@ pub(crate) async fn run(command: &GroupCommand, target: &Target, as_json: bool) 
                 dry_run,
             };
             let waited =
-                destroy(&client, as_json, what, (&would, &done), request, *dry_run).await?;
+                remove(&client, as_json, what, &target, request, (*dry_run, *consent)).await?;
             if waited > 0 && !dry_run {
                 note_if_last(&client, &address).await?;
             }

@@ -19,6 +19,7 @@ use swarmmq_protocol::{id::KeyId, time::WallTime};
 use swarmmq_seal::{ChangeError, ClientKeyring, Imported, KeyState, KeyringError, Trust};
 
 use crate::{
+    consent::Consent,
     discover::{Target, load_keyring},
     node_keys::{self, NodeKeysCommand},
     output::{Failure, Outcomes, note, print, print_line, table},
@@ -86,11 +87,13 @@ pub(crate) enum KeysCommand {
         id: Option<u32>,
         /// Longest time that messages stay in the cluster [default: 30d]; a key that encrypted
         /// within it is kept
-        #[arg(long, value_name = "TIME", value_parser = parse::duration)]
+        #[arg(long, value_name = "TIME", value_parser = parse::long_retention)]
         older_than: Option<Duration>,
         /// Remove the key even if messages may still need it
         #[arg(long, requires = "id")]
         force: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Write payload keys to a file for `keys import`; never overwrites files
     Export {
@@ -210,8 +213,8 @@ pub(crate) fn run(command: &KeysCommand, target: &Target, as_json: bool) -> Outc
         KeysCommand::Trust { trust } => trust_nodes(target, trust, as_json),
         KeysCommand::Ls => list(target, as_json),
         KeysCommand::Rotate { activates_in } => rotate(target, *activates_in, as_json),
-        KeysCommand::Retire { id, older_than, force } => {
-            retire(target, id.map(KeyId), *older_than, *force, as_json)
+        KeysCommand::Retire { id, older_than, force, consent } => {
+            retire(target, id.map(KeyId), *older_than, (*force, *consent), as_json)
         }
         KeysCommand::Export { id, out } => export(target, id, out, as_json),
         KeysCommand::Import { file } => import(target, file, as_json),
@@ -370,7 +373,7 @@ fn retire(
     target: &Target,
     id: Option<KeyId>,
     older_than: Option<Duration>,
-    force: bool,
+    (force, consent): (bool, Consent),
     as_json: bool,
 ) -> Outcomes<u8> {
     let edit = Edit::of_client(&target.keyring_path()?)?;
@@ -402,6 +405,12 @@ fn retire(
         keyring = keyring.retired(now, *id).map_err(refused)?;
     }
     if !ids.is_empty() {
+        let numbers: Vec<String> = ids.iter().map(|id| id.0.to_string()).collect();
+        consent.confirm_blocking(&format!(
+            "remove {} ({}); this keyring cannot decrypt their messages and backups afterwards",
+            crate::output::counted(ids.len() as u64, "payload key"),
+            numbers.join(", ")
+        ))?;
         edit.finish(&keyring.to_text())?;
     }
     let ids: Vec<u32> = ids.iter().map(|id| id.0).collect();

@@ -8,6 +8,7 @@ mod backup;
 mod bench;
 mod bodies;
 mod certs;
+mod consent;
 mod dead_letters;
 mod demo;
 mod dev;
@@ -76,8 +77,10 @@ enum Command {
     #[command(subcommand)]
     Dev(dev::DevCommand),
     /// Send messages
+    #[command(alias = "publish")]
     Send(send::SendArgs),
     /// Receive messages
+    #[command(alias = "consume")]
     Recv(recv::RecvArgs),
     /// Manage addresses
     #[command(subcommand)]

@@ -19,6 +19,7 @@ use zeroize::Zeroizing;
 
 use crate::{
     address::unexpected,
+    consent::Consent,
     dev::{self, parse_roles},
     discover::{CONNECT_TIME_MAX, LOCAL, Target},
     keys,
@@ -87,6 +88,8 @@ pub(crate) enum MemberCommand {
         /// Local cluster whose `cluster.json` also lists the node
         #[arg(long, default_value = LOCAL)]
         dir: PathBuf,
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -124,8 +127,8 @@ pub(crate) async fn run(command: &MemberCommand, target: &Target, as_json: bool)
         MemberCommand::Remove { node, dry_run: true, .. } => {
             preview_removal(&client, *node, as_json).await
         }
-        MemberCommand::Remove { node, force, timeout, .. } => {
-            remove(&client, *node, *force, *timeout, as_json).await
+        MemberCommand::Remove { node, force, timeout, consent, .. } => {
+            remove(&client, *node, (*force, *consent), *timeout, as_json).await
         }
     };
     client.close().await;
@@ -259,13 +262,15 @@ async fn preview_removal(client: &SwarmMq, node: u16, as_json: bool) -> Outcomes
 async fn remove(
     client: &SwarmMq,
     node: u16,
-    force: bool,
+    (force, consent): (bool, Consent),
     timeout: Duration,
     as_json: bool,
 ) -> Outcomes<u8> {
-    if force {
-        Plan::of(&status(client).await?, node)?;
-    } else {
+    let shards = Plan::of(&status(client).await?, node)?.shards;
+    let replicas = crate::output::counted(shards as u64, "replica");
+    let verb = if force { "give up" } else { "first move" };
+    consent.confirm(format!("remove node {node} permanently, and {verb} its {replicas}")).await?;
+    if !force {
         drain(client, node, false, timeout).await?;
     }
     match send_request(client, node, AdminRequest::NodeRemove { node: NodeId(node) }).await {

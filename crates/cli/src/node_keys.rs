@@ -11,6 +11,7 @@ use serde_json::json;
 use swarmmq_seal::{NodeKey, NodeKeyring, StepError};
 
 use crate::{
+    consent::Consent,
     keys::{Edit, random},
     output::{Failure, Outcomes, note, print, table},
 };
@@ -60,6 +61,8 @@ pub(crate) enum NodeKeysCommand {
         which: Which,
         /// Path of the node keyring
         file: PathBuf,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Show fingerprints of the accepted keys; nodes log the same ones
     Show {
@@ -99,9 +102,13 @@ pub(crate) fn run(command: &NodeKeysCommand, as_json: bool) -> Outcomes<u8> {
             };
             Ok((keyring.promoted(which.key())?, hint))
         }),
-        NodeKeysCommand::Retire { which, file } => step(file, as_json, |keyring| {
-            Ok((keyring.retired(which.key())?, "copy the file to every node"))
-        }),
+        NodeKeysCommand::Retire { which, file, consent } => {
+            let (key, path) = (which.key().field(), file.display());
+            consent.confirm_blocking(&format!("remove the old {key} from {path}"))?;
+            step(file, as_json, |keyring| {
+                Ok((keyring.retired(which.key())?, "copy the file to every node"))
+            })
+        }
         NodeKeysCommand::Show { file } => {
             shown(file, &load(file)?, as_json);
             Ok(0)

@@ -1,32 +1,50 @@
 //! Parses durations, sizes, times and other values of the command line, and formats durations and
 //! times.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{
+    ops::Range,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 pub(crate) use swarmmq_protocol::time::rfc3339;
 use swarmmq_protocol::{
     admin::Order,
     frame::StartAt,
-    time::{WallTime, parse_rfc3339},
+    size::parse_size,
+    time::{WallTime, parse_duration, parse_rfc3339},
 };
 
-/// Parses `5`, `1.5s`, `200ms`, `2m`, `1h` or `7d`. Plain numbers are seconds.
+/// Plain numbers that are points in time: seconds since 1970, from 2001 to 2286. Smaller ones may
+/// mean an offset, a date or seconds ago; larger ones are probably milliseconds.
+const EPOCH_SECONDS: Range<f64> = 1e9..1e10;
+/// How far the clock of the user may be ahead of this machine's.
+const AHEAD_MAX: Duration = Duration::from_secs(60);
+
+/// Parses a time to wait or to work: `1.5s`, `200ms`, `2m`, `1h`, `7d`, or a number of seconds.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    let split = text.find(|c: char| c.is_ascii_alphabetic()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(split);
-    let number: f64 = number
-        .parse()
-        .map_err(|_| format!("{text:?} is not a duration; examples: 5, 200ms, 1h"))?;
-    let seconds = match unit {
-        "" | "s" => number,
-        "ms" => number / 1000.0,
-        "m" => number * 60.0,
-        "h" => number * 3600.0,
-        "d" => number * 86_400.0,
-        _ => return Err(format!("{unit:?} is not a unit of time; units are ms, s, m, h, d")),
-    };
-    Duration::try_from_secs_f64(seconds)
-        .map_err(|_| format!("{text:?} is negative or too long for a duration"))
+    let seconds = || text.parse::<f64>().ok().and_then(|_| parse_duration(&format!("{text}s")));
+    parse_duration(text)
+        .or_else(seconds)
+        .ok_or_else(|| format!("{text:?} is not a duration; examples: 200ms, 30s, 10min, 1h, 7d"))
+}
+
+/// Parses a time after which something is deleted. It needs its unit.
+pub(crate) fn retention(text: &str) -> Result<Duration, String> {
+    duration(text)?;
+    parse_duration(text).ok_or_else(|| {
+        format!("{text:?} needs a unit, such as {text}d for days or {text}h for hours")
+    })
+}
+
+/// Parses a [`retention`] of backups or keys, where `6m` may mean six months.
+pub(crate) fn long_retention(text: &str) -> Result<Duration, String> {
+    let time = retention(text)?;
+    if text.ends_with('m') {
+        return Err(format!(
+            "{text:?} may mean minutes or months; write {text}in, or days as in 30d"
+        ));
+    }
+    Ok(time)
 }
 
 /// Formats a duration, such as `7 d`, `90 min` or `1.5 s`, in the largest unit that gives a whole
@@ -43,21 +61,8 @@ pub(crate) fn time_span(span: Duration) -> String {
 
 /// Parses `1024`, `1KiB` or `8MiB`. Plain numbers are bytes.
 pub(crate) fn bytes(text: &str) -> Result<u64, String> {
-    let split = text.find(|c: char| c.is_ascii_alphabetic()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(split);
-    let number: u64 =
-        number.parse().map_err(|_| format!("{text:?} is not a size; examples: 1024, 16KiB"))?;
-    let shift = match unit {
-        "" | "B" => 0,
-        "KiB" => 10,
-        "MiB" => 20,
-        "GiB" => 30,
-        _ => return Err(format!("{unit:?} is not a unit of size; units are KiB, MiB, GiB")),
-    };
-    number
-        .checked_shl(shift)
-        .filter(|bytes| bytes >> shift == number)
-        .ok_or(format!("{text:?} is too large"))
+    parse_size(text)
+        .ok_or_else(|| format!("{text:?} is not a size; examples: 1024, 16KiB, 8MiB, 2GiB"))
 }
 
 /// Parses a shell command. An empty one, usually from an unset variable, would acknowledge every
@@ -100,30 +105,37 @@ pub(crate) fn order(text: &str) -> Result<Order, String> {
         .ok_or_else(|| format!("{text:?} is not an order; orders are total, key, none"))
 }
 
-/// Parses `start`, `end`, or a [`time`].
+/// Parses `start`, `end`, or a [`time`] that is not in the future, where it would mean `end`.
 pub(crate) fn start(text: &str) -> Result<StartAt, String> {
     match text {
         "start" => Ok(StartAt::Oldest),
         "end" => Ok(StartAt::End),
-        _ => time_from(now(), text).map(StartAt::Time).ok_or_else(|| {
-            format!("{text:?} is not a start position; use start, end, or a time like {TIMES}")
-        }),
+        _ => match time(text).map_err(|why| format!("{why}; or start, or end"))? {
+            time if time > now().plus(AHEAD_MAX) => {
+                Err(format!("{} is in the future; times without an offset are UTC", rfc3339(time)))
+            }
+            time => Ok(StartAt::Time(time)),
+        },
     }
 }
 
 const TIMES: &str = "2h (ago), 03:15 (UTC), 2026-01-31T12:00:00Z";
 
 /// Parses `now`, `2h` or `-2h` (ago), the latest occurrence of a time of day, a date, an RFC 3339
-/// time, or seconds since 1970. Without an offset it is UTC.
+/// time, or [`EPOCH_SECONDS`]. Without an offset it is UTC.
 pub(crate) fn time(text: &str) -> Result<WallTime, String> {
-    time_from(now(), text).ok_or_else(|| format!("{text:?} is not a time; examples: {TIMES}"))
+    time_from(now(), text).ok_or_else(|| match text.parse::<f64>() {
+        Ok(_) => format!(
+            "{text:?} is ambiguous: a plain number must be seconds since 1970, with 10 digits; other examples: {TIMES}"
+        ),
+        Err(_) => format!("{text:?} is not a time; examples: {TIMES}"),
+    })
 }
 
-/// Parses a [`time`] of the history, which does not reach back to 1970: a small plain number is
-/// seconds ago. As a position it is not, so that `--to 0` cannot skip all messages.
+/// Parses a [`time`] of the history, which is only read: a small plain number is seconds ago.
 pub(crate) fn past(text: &str) -> Result<WallTime, String> {
     match text.parse::<f64>() {
-        Ok(seconds) if (0.0..1e9).contains(&seconds) => time(&format!("{text}s")),
+        Ok(seconds) if seconds.abs() < EPOCH_SECONDS.start => time(&format!("{text}s")),
         _ => time(text),
     }
 }
@@ -138,19 +150,15 @@ fn time_from(now: WallTime, text: &str) -> Option<WallTime> {
     if text == "now" {
         return Some(now);
     }
-    if let Some(seconds) = text.parse::<f64>().ok().filter(|_| !text.starts_with('-')) {
-        return (0.0..1e15).contains(&seconds).then_some(WallTime((seconds * 1000.0) as u64));
+    if let Ok(seconds) = text.parse::<f64>() {
+        return EPOCH_SECONDS.contains(&seconds).then_some(WallTime((seconds * 1000.0) as u64));
     }
-    if let Ok(ago) = duration(text.strip_prefix('-').unwrap_or(text)) {
+    if let Some(ago) = parse_duration(text.strip_prefix('-').unwrap_or(text)) {
         return Some(WallTime(now.0.saturating_sub(ago.as_millis().try_into().ok()?)));
     }
     let today = completed(&format!("{}{text}", &rfc3339(now)[..11]));
     let latest = today.map(|time| {
-        if time > now.plus(Duration::from_secs(60)) {
-            WallTime(time.0.saturating_sub(DAY_MS))
-        } else {
-            time
-        }
+        if time > now.plus(AHEAD_MAX) { WallTime(time.0.saturating_sub(DAY_MS)) } else { time }
     });
     latest.or_else(|| completed(text))
 }
@@ -188,7 +196,7 @@ mod tests {
         for (text, meant) in [
             ("now", "31T12:00:00"),
             ("2h", "31T10:00:00"),
-            ("-90", "31T11:58:30"),
+            ("-90s", "31T11:58:30"),
             ("03:15", "31T03:15:00"),
             ("23:15:07", "30T23:15:07"),
             ("2026-01-02", "02T00:00:00"),
@@ -212,7 +220,10 @@ mod tests {
         for text in ["12h", "-12h", "03:15", "2026-01-31", "now"] {
             assert!(start(text).is_ok() && time(text).is_ok() && past(text).is_ok(), "{text}");
         }
-        assert_eq!(start("0"), Ok(StartAt::Time(WallTime(0))));
+        for ambiguous in ["0", "90", "-90", "20260131", "1767225600000", "1767225600000000"] {
+            assert!(start(ambiguous).is_err() && time(ambiguous).is_err(), "{ambiguous}");
+        }
+        assert!(start("2200-01-01").unwrap_err().contains("future"));
         assert!(now().since(past("90").unwrap()).as_secs().abs_diff(90) < 60);
     }
 
@@ -222,6 +233,10 @@ mod tests {
         assert_eq!(duration("200ms"), Ok(Duration::from_millis(200)));
         assert_eq!(duration("1.5h"), Ok(Duration::from_secs(5400)));
         assert!(duration("5 parsecs").is_err() && duration("").is_err() && duration("-1").is_err());
+        assert!(retention("7").is_err() && long_retention("7").is_err());
+        assert_eq!(retention("0"), Ok(Duration::ZERO));
+        assert!(long_retention("6m").is_err());
+        assert_eq!(long_retention("6min"), retention("6m"));
         assert_eq!(bytes("16KiB"), Ok(16_384));
         assert_eq!(bytes("7"), Ok(7));
         assert!(bytes("1kb").is_err() && bytes("99999999999GiB").is_err());
@@ -232,7 +247,7 @@ mod tests {
         for (millis, text) in [
             (0, "1970-01-01T00:00:00.000Z"),
             (951_782_400_000, "2000-02-29T00:00:00.000Z"),
-            (1_795_505_445_678, "2026-11-24T07:30:45.678Z"),
+            (1_763_969_445_678, "2025-11-24T07:30:45.678Z"),
         ] {
             assert_eq!(rfc3339(WallTime(millis)), text);
             assert_eq!(start(text), Ok(StartAt::Time(WallTime(millis))));
@@ -243,7 +258,7 @@ mod tests {
             start("2000-02-29T02:00:00+02:00"),
             Ok(StartAt::Time(WallTime(951_782_400_000)))
         );
-        assert_eq!(start("1795505445"), Ok(StartAt::Time(WallTime(1_795_505_445_000))));
+        assert_eq!(start("1763969445"), Ok(StartAt::Time(WallTime(1_763_969_445_000))));
         let Ok(StartAt::Time(ago)) = start("-1h") else { panic!("-1h is a time") };
         assert!((3_599_000..3_700_000).contains(&(now().0 - ago.0)));
         let bad = ["yesterday", "nan", "2000-13-01T00:00:00Z", "2001-02-29T00:00:00Z", "-", ""];

@@ -39,9 +39,7 @@ fn message(error: &Error) -> String {
 fn meaning(code: Code) -> Option<&'static str> {
     Some(match code {
         Code::Forged => "the admission key of the keyring does not belong to this cluster (forged)",
-        Code::NotAllowed => {
-            "this principal has no rule that allows it, or the address is a dead-letter queue (not_allowed)"
-        }
+        Code::NotAllowed => "this principal has no rule that allows it (not_allowed)",
         Code::Quota => "this principal has reached one of its quotas (quota)",
         Code::NoSuchPrincipal => "there is no such principal (no_such_principal)",
         Code::DiskFull => "the node's free disk space is below its reserve (disk_full)",
@@ -96,7 +94,7 @@ fn hint(error: &Error) -> String {
         }
         Error::Keyring { .. } => "use the client.keyring of this cluster; `swarmmq keys ls` lists the keys of a keyring",
         Error::LeaseLost => {
-            "if the work takes longer than the lease, raise it: `swarmmq address set ADDRESS --lease TIME`"
+            "if this client was paused or cut off for longer than the lease, raise it: `swarmmq address set ADDRESS --lease TIME`; for very long work, raise the setting consumer.lease_max"
         }
         Error::Closed => "run the command again",
     }
@@ -106,17 +104,15 @@ fn hint(error: &Error) -> String {
 fn next_step(code: Code) -> &'static str {
     match code {
         Code::Unauthenticated | Code::Forged => {
-            "use the client.keyring of this cluster, with --keyring or SWARMMQ_KEYRING"
+            "use a current keyring of this cluster, with --keyring or SWARMMQ_KEYRING; an administrator can enable its principal or renew its token (`swarmmq access`)"
         }
-        Code::NotAllowed => {
-            "an administrator can allow it: `swarmmq access allow NAME RULE`; dead-letter queues accept no messages from clients"
-        }
+        Code::NotAllowed => "an administrator can allow it: `swarmmq access allow NAME RULE`",
         Code::Quota => {
             "use less, or ask an administrator to raise the quota: `swarmmq access quota NAME QUOTA=NUMBER`"
         }
         Code::NoSuchPrincipal => "`swarmmq access ls` lists the principals",
         Code::Throttled => {
-            "wait a moment, then use the client.keyring of this cluster; the token of this one is wrong"
+            "wait a moment, then use a current keyring of this cluster; the token of this one is wrong"
         }
         Code::TooManyConnections => {
             "connect to another node with --servers, or stop the client with the most connections, which `swarmmq status` names"

@@ -11,11 +11,11 @@ use tokio::time::Instant;
 
 use crate::{
     address,
-    bodies::{Bodies, Place},
+    bodies::{Bodies, Place, Places},
     discover::{CLOSE_TIME_MAX, CONNECT_TIME_MAX, Target},
     output::{Failure, Outcomes, note, print_line},
     parse, signals, status,
-    writer::Writer,
+    writer::{Ended, Writer},
 };
 
 /// Time without an acknowledgement after which the command asks the cluster for the reason.
@@ -129,9 +129,11 @@ pub(crate) async fn run(args: &SendArgs, target: &Target, as_json: bool) -> Outc
         output: Writer::for_text()?,
         pending: VecDeque::new(),
         sent: 0,
-        failed: 0,
+        failed: Places::default(),
+        unknown: Places::default(),
         failure: None,
-        stopped_at: None,
+        last: None,
+        is_stopped: false,
         has_queried: false,
     };
     tokio::select! {
@@ -170,10 +172,16 @@ struct Sending<'a> {
     output: Writer,
     pending: VecDeque<(Place, Pending)>,
     sent: u64,
-    failed: u64,
+    /// Messages that are certainly not stored.
+    failed: Places,
+    /// Messages that may be stored.
+    unknown: Places,
     failure: Option<(Place, Failure)>,
-    /// First message whose error would also affect later ones. Sending stopped there.
-    stopped_at: Option<Place>,
+    /// The last message that was sent or has failed. Many are in flight at a time, so later ones
+    /// than a refused one may be stored.
+    last: Option<Place>,
+    /// An error would also affect later messages, so no more are read.
+    is_stopped: bool,
     /// Whether the cluster was asked why no acknowledgements arrive.
     has_queried: bool,
 }
@@ -189,7 +197,7 @@ impl Sending<'_> {
         let mut more = true;
         let mut patience = std::pin::pin!(tokio::time::sleep(PATIENCE));
         loop {
-            more &= self.stopped_at.is_none();
+            more &= !self.is_stopped;
             if !more && self.pending.is_empty() {
                 self.output.finish().await;
                 return;
@@ -213,14 +221,18 @@ impl Sending<'_> {
             if self.pending.is_empty() {
                 patience.as_mut().reset(Instant::now() + PATIENCE);
             }
+            let Some((place, body)) = body else {
+                more = false;
+                continue;
+            };
             match body {
-                None => more = false,
-                Some((place, Err(failure))) => self.failed(place, failure),
-                Some((place, Ok(body))) => match producer.enqueue(self.message(body)).await {
-                    Ok(pending) => self.pending.push_back((place, pending)),
-                    Err(error) => self.refused(place, error),
+                Err(failure) => self.failed(place.clone(), failure),
+                Ok(body) => match producer.enqueue(self.message(body)).await {
+                    Ok(pending) => self.pending.push_back((place.clone(), pending)),
+                    Err(error) => self.refused(place.clone(), error),
                 },
             }
+            self.last = Some(place);
         }
     }
 
@@ -252,24 +264,38 @@ impl Sending<'_> {
             self.output.finish().await;
         };
         let _in_time = tokio::time::timeout(INTERRUPTED_TIME_MAX, rest).await.is_ok();
-        let open = self.pending.len();
-        let sent = self.sent;
-        let mut failure = Failure::interrupted(
-            open > 0,
-            format!("interrupted: {sent} messages are stored, the outcome of {open} is unknown"),
-        );
-        failure.hint = match self.pending.front() {
-            // Every message before the oldest pending one has its outcome.
-            Some((place, _)) => {
-                format!(
-                    "check whether {place} is stored (`swarmmq recv ADDRESS --peek`), then send only the messages after the last stored one"
-                )
-            }
-            None => format!(
-                "to continue, send only the messages after the first {sent}; sending all again stores those twice"
-            ),
-        };
-        failure
+        self.pending.drain(..).for_each(|(place, _)| self.unknown.push(place));
+        self.is_stopped = true;
+        let message = format!("interrupted: {}", self.account());
+        Failure { hint: self.resume(), ..Failure::interrupted(self.unknown.count > 0, message) }
+    }
+
+    /// Says which messages are stored. All statements hold for every message of the input.
+    fn account(&self) -> String {
+        let mut parts = vec![format!("{} stored", address::messages(self.sent))];
+        if self.failed.count > 0 {
+            parts.push(format!("not stored: {}", self.failed));
+        }
+        if self.unknown.count > 0 {
+            parts.push(format!("perhaps stored: {}", self.unknown));
+        }
+        match &self.last {
+            Some(last) if self.is_stopped => parts.push(format!("nothing after {last} was sent")),
+            _ => {}
+        }
+        parts.join("; ")
+    }
+
+    /// Says how to continue without losing or repeating a message.
+    fn resume(&self) -> String {
+        let mut hint = "send only what is not stored or was not sent".to_owned();
+        if self.unknown.count > 0 {
+            hint += &format!(
+                ", and what is perhaps stored if a repetition does no harm (`swarmmq recv {} --peek` shows unread messages)",
+                self.args.address
+            );
+        }
+        hint
     }
 
     fn settle(&mut self, place: Place, result: Result<Receipt, Error>) {
@@ -299,17 +325,16 @@ impl Sending<'_> {
     }
 
     fn refused(&mut self, place: Place, error: Error) {
-        if !is_about_message(&error) {
-            self.stopped_at.get_or_insert_with(|| place.clone());
-        }
+        self.is_stopped |= !is_about_message(&error);
         self.failed(place, Failure::from(error));
     }
 
     /// Records a failure. The command ends with the first one, but an unknown outcome takes
     /// precedence over a definite failure.
     fn failed(&mut self, place: Place, failure: Failure) {
-        self.failed += 1;
-        if !self.is_single() && self.failed <= FAILED_PRINTED_MAX {
+        let places = if failure.unknown { &mut self.unknown } else { &mut self.failed };
+        places.push(place.clone());
+        if !self.is_single() && self.failed.count + self.unknown.count <= FAILED_PRINTED_MAX {
             note(format!("{place}: {}", failure.message));
         }
         if self.failure.as_ref().is_none_or(|(_, known)| failure.unknown && !known.unknown) {
@@ -323,16 +348,18 @@ impl Sending<'_> {
 
     /// The failure that the command reports at the end.
     fn into_failure(self) -> Option<Failure> {
-        let is_single = self.is_single();
-        let (place, mut failure) = self.failure?;
-        if !is_single {
-            let all = self.sent + self.failed;
-            failure.message = format!(
-                "{} of {all} messages were not sent; {place}: {}",
-                self.failed, failure.message
-            );
-            if let Some(place) = self.stopped_at {
-                failure.message += &format!("; nothing after {place} was sent");
+        let Some((place, mut failure)) = self.failure.clone() else {
+            let Some(Ended::Failed(error)) = self.output.progress().ended else { return None };
+            return Some(Failure::output(error, "all messages are stored; do not send them again"));
+        };
+        if !self.is_single() {
+            failure.message = format!("{}; {place}: {}", self.account(), failure.message);
+            // The advice of an error may be to run the command again, which repeats messages.
+            let is_repeatable = self.sent + self.unknown.count == 0;
+            if failure.unknown || failure.exit == 3 && !is_repeatable {
+                failure.hint = format!("see `swarmmq status`; then {}", self.resume());
+            } else if !is_repeatable {
+                failure.hint = format!("{}; then {}", failure.hint, self.resume());
             }
         }
         Some(failure)

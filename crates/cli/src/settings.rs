@@ -3,12 +3,13 @@
 use clap::Subcommand;
 use serde_json::json;
 use swarmmq_client::{
-    AdminRequest, AdminResponse,
+    AdminRequest, AdminResponse, SwarmMq,
     policy::{Setting, SettingError},
 };
 
 use crate::{
     address::unexpected,
+    consent::Consent,
     discover::{CONNECT_TIME_MAX, Target},
     output::{Failure, Outcomes, print, print_line},
 };
@@ -17,12 +18,15 @@ use crate::{
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum SettingsCommand {
     /// List all settings and their values
+    #[command(alias = "list")]
     Ls,
     /// Change a setting, e.g. routing.policy=least-cost, routing.cohort=p2c-ewma:100 (of 1,000
     /// producer sessions), routing.cohort=none, cluster.open_join=false
     Set {
         /// NAME=VALUE
         setting: String,
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -43,9 +47,12 @@ pub(crate) async fn run(command: &SettingsCommand, target: &Target, as_json: boo
                 settings.iter().for_each(|(name, value)| print_line(format!("{name}={value}")));
             }
         }
-        SettingsCommand::Set { setting } => {
+        SettingsCommand::Set { setting, consent } => {
             let (name, value) = parsed(setting)?;
             let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
+            if consent.is_needed() && shortens_retention(&client, &name, &value).await? {
+                consent.confirm(format!("delete the oldest records that exceed {setting}")).await?;
+            }
             let request = AdminRequest::SettingSet { name: name.clone(), value: value.clone() };
             client.admin(request).await?;
             if as_json {
@@ -56,6 +63,21 @@ pub(crate) async fn run(command: &SettingsCommand, target: &Target, as_json: boo
         }
     }
     Ok(0)
+}
+
+/// Whether a new value makes the nodes keep less of their history or log.
+async fn shortens_retention(client: &SwarmMq, name: &str, value: &str) -> Outcomes<bool> {
+    let kept = |value: &str| match Setting::parse(name, value) {
+        Ok(Setting::HistoryAge(time) | Setting::KeepLog(time)) => Some(time.as_millis()),
+        Ok(Setting::HistoryBytes(bytes)) => Some(bytes.into()),
+        _ => None,
+    };
+    if kept(value).is_none() {
+        return Ok(false);
+    }
+    let response = client.admin(AdminRequest::SettingList).await?;
+    let Some(AdminResponse::Settings(settings)) = response else { return Err(unexpected()) };
+    Ok(settings.iter().any(|(known, old)| known == name && kept(value) < kept(old)))
 }
 
 /// Parses NAME=VALUE. A mistake is reported before the command connects.

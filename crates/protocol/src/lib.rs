@@ -36,5 +36,6 @@ pub mod packet;
 pub mod policy;
 pub mod route;
 pub mod session;
+pub mod size;
 pub mod split_mix;
 pub mod time;

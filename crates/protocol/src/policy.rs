@@ -7,6 +7,7 @@ use crate::{
     id::{Address, ProducerId},
     limits::{LEASE_MIN, LEASE_TOTAL_LIMIT},
     overrides::Avoided,
+    size::parse_size,
     split_mix::mix,
     time::{format_duration, parse_duration},
 };
@@ -210,14 +211,6 @@ fn parse_addresses(text: &str) -> Option<Vec<Address>> {
     (all.len() <= 16 && text.len() <= 255).then_some(all)
 }
 
-/// Parses `224MiB` or `1GiB`.
-fn parse_mebibytes(text: &str) -> Option<u64> {
-    let of = |(unit, factor): (&str, u64)| {
-        text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(factor)
-    };
-    [("MiB", 1), ("GiB", 1_024)].into_iter().find_map(of)
-}
-
 impl Setting {
     /// Names of all settings.
     pub const NAMES: [&'static str; 15] = [
@@ -273,10 +266,10 @@ impl Setting {
                 .filter(|time| *time <= KEEP_LOG_MAX)
                 .map(Self::KeepLog)
                 .ok_or(SettingError::Value(KEEPS)),
-            "history.max_bytes" => parse_mebibytes(value)
-                .filter(|mib| (8..=65_536).contains(mib))
-                .map(|mib| Self::HistoryBytes(mib << 20))
-                .ok_or(SettingError::Value("a size from 8MiB to 64GiB")),
+            "history.max_bytes" => parse_size(value)
+                .filter(|bytes| (8 << 20..=64 << 30).contains(bytes) && bytes % (1 << 20) == 0)
+                .map(Self::HistoryBytes)
+                .ok_or(SettingError::Value("a size in whole MiB, from 8MiB to 64GiB")),
             "history.max_age" => parse_duration(value)
                 .filter(|time| time.as_secs() >= 3_600)
                 .map(Self::HistoryAge)
@@ -389,7 +382,7 @@ mod tests {
                 "{bad}"
             );
         }
-        for bad in ["0", "31d", "long", "1.5h"] {
+        for bad in ["0", "31d", "long", "12"] {
             assert_eq!(
                 Setting::parse("consumer.lease_max", bad),
                 Err(SettingError::Value(LEASES)),

@@ -6,6 +6,8 @@ use std::{
     time::Duration,
 };
 
+use crate::size::scaled;
+
 /// A point on the monotonic clock of one process, in nanoseconds since an arbitrary start. Instants
 /// of different processes cannot be compared.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -37,14 +39,19 @@ impl Sub<Duration> for Instant {
     }
 }
 
-/// Parses `200ms`, `30s`, `10m`, `12h` or `7d`. A plain number is in seconds. `None`: any other
-/// text.
+/// Parses `200ms`, `1.5s`, `10m` or `10min`, `12h` or `7d`, for the command line and for settings.
+///
+/// `None`: any other text, or not a whole number of milliseconds. Only `0` needs no unit, because
+/// `7` may mean seconds, days, or a count.
 pub fn parse_duration(text: &str) -> Option<Duration> {
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let (_, millis) =
-        UNITS.iter().find(|(name, _)| *name == if unit.is_empty() { "s" } else { unit })?;
-    number.parse::<u64>().ok()?.checked_mul(*millis).map(Duration::from_millis)
+    let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
+    let unit = match unit {
+        "" if number == "0" => "s",
+        "min" => "m",
+        unit => unit,
+    };
+    let (_, millis) = UNITS.iter().find(|(name, _)| *name == unit)?;
+    scaled(number, *millis).map(Duration::from_millis)
 }
 
 /// Writes a duration in whole milliseconds in the largest unit that fits. [`parse_duration`] reads

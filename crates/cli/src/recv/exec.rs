@@ -1,90 +1,91 @@
-//! `recv --exec`: runs one process per message and acknowledges the message if it exits with code
-//! 0.
+//! `recv --exec`: runs one job per message, and settles the message by how the job ended.
 //!
-//! The body is the standard input, as a file in memory, so a command need not read it. Each command
-//! has its own process group: Ctrl-C reaches only `recv`, and running commands can finish.
+//! Invariant: a message is acknowledged only if its job exited by itself with code 0.
 
-use std::{
-    collections::BTreeSet,
-    ffi::OsString,
-    fs::File,
-    io::{Seek, Write},
-    os::{
-        fd::{AsFd, OwnedFd},
-        unix::{
-            ffi::OsStringExt,
-            process::{CommandExt, ExitStatusExt},
-        },
-    },
-    process::{Child, Command, ExitStatus, Stdio},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{os::unix::process::ExitStatusExt, sync::Arc, time::Duration};
 
-use bytes::Bytes;
-use rustix::{
-    fs::{MemfdFlags, memfd_create},
-    process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open},
-};
 use serde::Serialize;
 use swarmmq_client::{Consumer, Error, Received, SettleError};
-use tokio::{io::unix::AsyncFd, sync::watch, task::JoinSet, time::Instant};
+use tokio::{sync::watch, task::JoinSet, time::Instant};
 
-use super::{End, RecvArgs, Tally, guard::Guard, line::Format, sleep_until};
+use super::{
+    End, RecvArgs, Tally,
+    guard::Guard,
+    job::{self, Exit, Phase, Stop, Work},
+    line::Format,
+    sleep_until,
+};
 use crate::{
-    output::{Failure, Outcomes, base64, note},
+    output::{self, Failure, Outcomes, note},
     parse,
     signals::Stops,
     writer::Writer,
 };
 
-/// Time between SIGTERM and SIGKILL for a command that is stopped.
-const TERMINATE_TIME_MAX: Duration = Duration::from_secs(2);
 /// Longest time between the signals that a service manager sends to all processes of a service.
 const TOGETHER_TIME_MAX: Duration = Duration::from_millis(100);
 /// Exit codes of a shell that cannot run or cannot find a command.
 const NOT_RUN: [i32; 2] = [126, 127];
+/// Messages for which the command must end with [`NOT_RUN`] before it counts as missing.
+pub(super) const NOT_RUN_MAX: u16 = 16;
+/// Longest wait for the next of these messages.
+const NOT_RUN_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// What happens to running commands.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
-    Working,
-    /// No new commands start; running ones may finish. One that is killed from outside now is not
-    /// at fault.
-    Finishing,
-    /// Running commands are stopped.
-    Stopping,
+/// What happens to the message of a job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+enum Outcome {
+    #[serde(rename = "acknowledged")]
+    Acknowledged,
+    #[serde(rename = "retried")]
+    Retried,
+    #[serde(rename = "given back")]
+    GivenBack,
+    #[serde(rename = "lease lost")]
+    LeaseLost,
+    /// The cluster did not confirm the settlement.
+    #[serde(rename = "unknown")]
+    Unknown,
 }
 
-/// State that all commands share.
-struct Work {
-    command: String,
-    group: String,
-    /// Standard output is for JSON, so the output of commands goes to standard error.
-    as_json: bool,
-    /// Set once a command has run, which proves that the shell can find it.
-    has_run: AtomicBool,
-    guard: Guard,
-}
-
-/// How a command ended, and the outcome of its message.
+/// How a job ended, and the outcome of its message.
 #[derive(Serialize)]
 struct Report {
     id: String,
     address: String,
     attempt: u32,
-    result: &'static str,
+    result: Outcome,
     exit_code: Option<i32>,
     signal: Option<i32>,
     seconds: f64,
+    /// How the job failed. `None`: it succeeded, or the worker stopped it.
     #[serde(skip)]
-    settled: Result<(), SettleError>,
+    failure: Option<String>,
+    /// Result of the acknowledgement, if the job succeeded.
+    #[serde(skip)]
+    acknowledged: Option<Result<(), SettleError>>,
 }
 
-/// Runs commands until there is a reason to end, then waits for the running ones.
+/// A finished step of a job.
+enum Step {
+    Exited(Box<Received>, std::io::Result<Exit>),
+    Settled(Report),
+}
+
+/// The jobs of a worker, each from its start until its message is settled.
+struct Jobs<'a> {
+    work: Arc<Work>,
+    phase: watch::Sender<Phase>,
+    steps: JoinSet<Step>,
+    /// Jobs that ended with [`NOT_RUN`] before any other ended. Either their messages are at fault,
+    /// or the command is missing and would dead-letter the whole backlog. The next messages decide.
+    undecided: Vec<(Box<Received>, Exit)>,
+    /// A job has ended otherwise, which proves that the shell can run the command.
+    has_run: bool,
+    output: Writer,
+    tally: &'a mut Tally,
+}
+
+/// Runs jobs until there is a reason to end, then waits for the running ones.
 pub(super) async fn run(
     args: &RecvArgs,
     command: &str,
@@ -93,155 +94,203 @@ pub(super) async fn run(
     format: Format,
     tally: &mut Tally,
 ) -> Outcomes<End> {
-    let as_json = format == Format::Json;
-    let (command, group, guard) = (command.to_owned(), args.group.clone(), Guard::start()?);
-    let work = Arc::new(Work { command, group, as_json, has_run: AtomicBool::new(false), guard });
-    let phase = watch::Sender::new(Phase::Working);
-    // Commands write to the same pipe, so all of them would fail once its reader has left.
-    let mut output = Writer::for_text()?;
-    let is_pipe = output.is_pipe();
-    let mut jobs = JoinSet::new();
-    let mut started = 0;
-    let mut quiet_since = Instant::now();
-    let mut end = loop {
-        if args.left(started) == 0 && jobs.is_empty() {
-            break Ok(End::Enough);
-        }
-        tokio::select! {
-            biased;
-            () = stops.next() => break Ok(End::Signal),
-            () = sleep_until(until) => break Ok(End::TimeOut),
-            progress = output.changed(), if is_pipe => {
-                if progress.ended.is_some() {
-                    break Ok(End::ReaderLeft);
-                }
-            }
-            Some(ended) = jobs.join_next() => {
-                quiet_since = Instant::now();
-                if let Err(failure) = tally.report(ended, as_json.then_some(&mut output)) {
-                    break Err(failure);
-                }
-            }
-            () = sleep_until(args.idle_timeout.map(|idle| quiet_since + idle)), if jobs.is_empty() => {
-                break Ok(End::Idle);
-            }
-            next = consumer.next(), if args.left(started) > 0 && jobs.len() < args.parallel.into() => {
-                let message = match next.unwrap_or(Err(Error::Closed)) {
-                    Ok(message) => message,
-                    Err(error) => match tally.unopened.take(error, started > 0) {
-                        Ok(()) => continue,
-                        Err(failure) => break Err(failure),
-                    },
-                };
-                started += 1;
-                jobs.spawn(work_on(message, Arc::clone(&work), phase.subscribe()));
-            }
-        }
+    let work = Work {
+        command: command.to_owned(),
+        group: args.group.clone(),
+        as_json: format == Format::Json,
+        timeout: args.job_timeout,
+        guard: Guard::start()?,
     };
-    phase.send_replace(Phase::Finishing);
+    let mut jobs = Jobs {
+        work: Arc::new(work),
+        phase: watch::Sender::new(Phase::Working),
+        steps: JoinSet::new(),
+        undecided: Vec::new(),
+        has_run: false,
+        output: Writer::for_text()?,
+        tally,
+    };
+    let mut end = jobs.take_messages(args, consumer, until, stops).await;
+    jobs.phase.send_replace(Phase::Finishing);
     let mut grace = std::pin::pin!(tokio::time::sleep(args.grace));
-    while !jobs.is_empty() {
-        let may_finish = *phase.borrow() == Phase::Finishing;
+    while !jobs.steps.is_empty() {
+        let may_finish = *jobs.phase.borrow() == Phase::Finishing;
         tokio::select! {
             biased;
-            Some(ended) = jobs.join_next() => {
-                let reported = tally.report(ended, as_json.then_some(&mut output));
-                end = end.and_then(|end| reported.map(|()| end));
+            Some(step) = jobs.steps.join_next() => {
+                let advanced = jobs.advance(step);
+                end = end.and_then(|end| advanced.map(|()| end));
             }
-            () = stops.next(), if may_finish => { phase.send_replace(Phase::Stopping); }
-            () = &mut grace, if may_finish => { phase.send_replace(Phase::Stopping); }
+            () = stops.next(), if may_finish => { jobs.phase.send_replace(Phase::Stopping); }
+            () = &mut grace, if may_finish => { jobs.phase.send_replace(Phase::Stopping); }
         }
     }
     tokio::select! {
-        _ = output.finish() => {}
+        progress = jobs.output.finish() => { super::closed(progress)?; }
         () = stops.next() => {}
     }
-    end
+    match (end?, jobs.undecided.first()) {
+        (End::Signal, _) => Ok(End::Signal),
+        (_, Some((_, exit))) => Err(Failure::new(
+            2,
+            "command_not_run",
+            format!("the command cannot be run: {}", describe(exit)),
+            "correct --exec; the messages stay in the group",
+        )),
+        (end, None) => Ok(end),
+    }
 }
 
-impl Tally {
-    /// Records the end of a command. Fails if commands cannot be run at all.
-    fn report(
+impl Jobs<'_> {
+    /// Starts a job for each message until there is a reason to end.
+    async fn take_messages(
         &mut self,
-        ended: Result<Outcomes<Report>, tokio::task::JoinError>,
-        output: Option<&mut Writer>,
-    ) -> Outcomes<()> {
-        let report = ended.expect("command tasks do not panic and are not cancelled")?;
-        let Report { id, attempt, .. } = &report;
-        if report.result == "retried" {
-            let how = how_it_ended(report.exit_code, report.signal);
-            note(format!(
-                "message {id}, attempt {attempt}: {how}; it is redelivered, unless this was its last attempt"
-            ));
-            self.failed += 1;
-            self.first_failed.get_or_insert(how);
+        args: &RecvArgs,
+        consumer: &mut Consumer,
+        until: Option<Instant>,
+        stops: &mut Stops,
+    ) -> Outcomes<End> {
+        // Commands write to the same pipe, so all of them would fail once its reader has left.
+        let is_pipe = self.output.is_pipe();
+        let mut started = 0;
+        let mut quiet_since = Instant::now();
+        loop {
+            let wants_more = args.left(started) > 0 && self.undecided.len() < NOT_RUN_MAX.into();
+            if !wants_more && self.steps.is_empty() {
+                return Ok(End::Enough);
+            }
+            let idle =
+                if self.undecided.is_empty() { args.idle_timeout } else { Some(NOT_RUN_TIME_MAX) };
+            tokio::select! {
+                biased;
+                () = stops.next() => return Ok(End::Signal),
+                () = sleep_until(until) => return Ok(End::TimeOut),
+                progress = self.output.changed(), if is_pipe => {
+                    if progress.ended.is_some() {
+                        return Ok(End::ReaderLeft);
+                    }
+                }
+                Some(step) = self.steps.join_next() => {
+                    quiet_since = Instant::now();
+                    let is_settled = matches!(step, Ok(Step::Settled(_)));
+                    self.advance(step)?;
+                    if is_settled && self.work.guard.is_gone() {
+                        let message = "the process that guards the commands was killed";
+                        return Err(Failure::local(message, "start the worker again"));
+                    }
+                }
+                () = sleep_until(idle.and_then(|idle| quiet_since.checked_add(idle))), if self.steps.is_empty() => {
+                    return Ok(End::Idle);
+                }
+                next = consumer.next(), if wants_more && self.steps.len() < args.parallel.into() => {
+                    match next.unwrap_or(Err(Error::Closed)) {
+                        Ok(message) => {
+                            started += 1;
+                            self.start(Box::new(message));
+                        }
+                        Err(error) => self.tally.unopened.take(error, started > 0)?,
+                    }
+                }
+            }
         }
-        self.done += u64::from(report.result != "given back");
-        if let Some(output) = output {
+    }
+
+    fn start(&mut self, message: Box<Received>) {
+        let (work, mut phase) = (Arc::clone(&self.work), self.phase.subscribe());
+        self.steps.spawn(async move {
+            let exit = job::run(&work, &message, &mut phase).await;
+            Step::Exited(message, exit)
+        });
+    }
+
+    /// Starts the next step of a job. Fails if commands cannot be started at all.
+    fn advance(&mut self, step: Result<Step, tokio::task::JoinError>) -> Outcomes<()> {
+        match step.expect("job tasks do not panic and are not cancelled") {
+            Step::Exited(_, Err(error)) => {
+                return Err(Failure::local(
+                    format!("cannot run the command: {error}"),
+                    "check the process limits (`ulimit -a`); messages that were not processed return to the group",
+                ));
+            }
+            Step::Exited(message, Ok(exit)) => {
+                let is_not_run = exit.status.code().is_some_and(|code| NOT_RUN.contains(&code));
+                self.has_run |= !is_not_run || exit.stop.is_some();
+                self.undecided.push((message, exit));
+                if self.has_run {
+                    for (message, exit) in self.undecided.drain(..) {
+                        self.steps.spawn(settle(message, exit, self.phase.subscribe()));
+                    }
+                }
+            }
+            Step::Settled(report) => self.report(report),
+        }
+        Ok(())
+    }
+
+    fn report(&mut self, report: Report) {
+        if self.work.as_json {
             let mut line =
                 serde_json::to_vec(&report).expect("plain fields can be written to memory");
             line.push(b'\n');
-            output.write(line);
+            self.output.write(line);
         }
-        self.acks.settled(report.settled);
-        Ok(())
+        let Report { id, attempt, failure, acknowledged, .. } = report;
+        self.tally.done += u64::from(failure.is_some() || acknowledged.is_some());
+        if let Some(how) = failure {
+            note(format!(
+                "message {id}, attempt {attempt}: {how}; it is redelivered, unless it was deleted or this was its last attempt"
+            ));
+            self.tally.failed += 1;
+            self.tally.first_failed.get_or_insert(how);
+        }
+        if let Some(result) = acknowledged {
+            if let Err(error) = &result {
+                note(format!("message {id}: its job is done, but is not acknowledged: {error}"));
+            }
+            self.tally.acks.settled(result);
+        }
     }
 }
 
-/// Runs the command for one message and settles the message by its exit code. The client extends
-/// the lease meanwhile.
-async fn work_on(
-    message: Received,
-    work: Arc<Work>,
-    mut phase: watch::Receiver<Phase>,
-) -> Outcomes<Report> {
-    let begun = Instant::now();
-    let status = match work.start(&message) {
-        Ok(child) => wait(child, &mut phase, &work.guard).await,
-        Err(error) => Err(error),
+/// Settles a message by how its job ended.
+async fn settle(message: Box<Received>, exit: Exit, mut phase: watch::Receiver<Phase>) -> Step {
+    let (exit_code, signal) = (exit.status.code(), exit.status.signal());
+    let may_be_innocent = || killed_by(exit_code, signal).is_some() || output::is_closed();
+    let (intended, settled) = match exit.stop {
+        None if exit.status.success() => (Outcome::Acknowledged, message.ack().await),
+        // The cluster may still count the lease as ours, for instance after it was down.
+        Some(Stop::LeaseLost) => (Outcome::LeaseLost, message.release().await),
+        Some(Stop::Shutdown) => (Outcome::GivenBack, message.release().await),
+        None if may_be_innocent() && is_ending(&mut phase).await => {
+            (Outcome::GivenBack, message.release().await)
+        }
+        // A timeout counts. Otherwise a job that always hangs would occupy a worker forever.
+        None | Some(Stop::Timeout(_)) => {
+            (Outcome::Retried, message.retry_in(None, &describe(&exit)).await)
+        }
     };
-    let status = status.map_err(|error| {
-        let hint =
-            "check the process limits (`ulimit -a`); messages that were not processed return to the group";
-        Failure::local(format!("cannot run the command: {error}"), hint)
-    })?;
-    let (exit_code, signal) = (status.code(), status.signal());
-    if exit_code.is_some_and(|code| NOT_RUN.contains(&code))
-        && !work.has_run.load(Ordering::Relaxed)
-    {
-        // A missing command would dead-letter the whole backlog.
-        let message = format!("the command cannot be run: {}", how_it_ended(exit_code, signal));
-        return Err(Failure::new(
-            2,
-            "command_not_run",
-            message,
-            "correct --exec; the message stays in the group",
-        ));
-    }
-    work.has_run.store(true, Ordering::Relaxed);
-    let (result, settled) = if exit_code == Some(0) {
-        ("acknowledged", message.ack().await)
-    } else if killed_by(exit_code, signal).is_some() && is_ending(&mut phase).await {
-        ("given back", message.release().await)
-    } else {
-        ("retried", message.retry_in(None, &how_it_ended(exit_code, signal)).await)
+    let result = match &settled {
+        Err(Error::LeaseLost) => Outcome::LeaseLost,
+        Err(_) if intended != Outcome::LeaseLost => Outcome::Unknown,
+        _ => intended,
     };
-    Ok(Report {
+    Step::Settled(Report {
         id: message.id.to_string(),
         address: message.address,
         attempt: message.attempt,
         result,
         exit_code,
         signal,
-        seconds: begun.elapsed().as_secs_f64(),
-        settled,
+        seconds: exit.duration.as_secs_f64(),
+        failure: matches!(intended, Outcome::Retried | Outcome::LeaseLost).then(|| describe(&exit)),
+        acknowledged: (intended == Outcome::Acknowledged).then_some(settled),
     })
 }
 
 /// Whether `recv` is stopping.
 ///
-/// A service manager stops all processes of a service at once, so the command may end before `recv`
-/// gets its own signal. This waits [`TOGETHER_TIME_MAX`] for it.
+/// Whatever stops `recv` may reach the command first, as the exit of the reader of their output
+/// does. This waits [`TOGETHER_TIME_MAX`] for it.
 async fn is_ending(phase: &mut watch::Receiver<Phase>) -> bool {
     let ending = async { phase.wait_for(|phase| *phase != Phase::Working).await.is_ok() };
     tokio::time::timeout(TOGETHER_TIME_MAX, ending).await.unwrap_or(false)
@@ -252,139 +301,15 @@ fn killed_by(exit_code: Option<i32>, signal: Option<i32>) -> Option<i32> {
     signal.or_else(|| exit_code.map(|code| code - 128).filter(|signal| (1..=64).contains(signal)))
 }
 
-/// Describes the end of a command. Dead letters carry this text as their reason.
-fn how_it_ended(exit_code: Option<i32>, signal: Option<i32>) -> String {
-    match (exit_code, signal) {
-        (Some(code), _) => match killed_by(exit_code, None) {
-            Some(signal) => format!("exit code {code}, killed by signal {signal}"),
-            None => format!("exit code {code}"),
-        },
-        (None, Some(signal)) => format!("killed by signal {signal}"),
-        (None, None) => "ended without an exit code".to_owned(),
-    }
-}
-
-impl Work {
-    fn start(&self, message: &Received) -> std::io::Result<Child> {
-        let mut body = File::from(memfd_create("message", MemfdFlags::CLOEXEC)?);
-        body.write_all(&message.body)?;
-        body.rewind()?;
-        let mut command = Command::new("/bin/sh");
-        command.arg("-c").arg(&self.command).stdin(body).process_group(0);
-        if self.as_json {
-            command.stdout(Stdio::from(std::io::stderr().as_fd().try_clone_to_owned()?));
-        }
-        // If another `recv --exec` started this one, the variables of its message must not leak
-        // into commands.
-        for (name, _) in std::env::vars_os() {
-            if name.to_str().is_some_and(describes_message) {
-                command.env_remove(name);
-            }
-        }
-        command
-            .env("SWARMMQ_ID", message.id.to_string())
-            .env("SWARMMQ_ADDRESS", &message.address)
-            .env("SWARMMQ_GROUP", &self.group)
-            .env("SWARMMQ_ATTEMPT", message.attempt.to_string())
-            .env("SWARMMQ_SHARD", message.shard.0.to_string())
-            .env("SWARMMQ_OFFSET", message.offset.0.to_string())
-            .env("SWARMMQ_PUBLISHED_AT", parse::rfc3339(message.published_at))
-            .envs(sealed_variables(message.key.as_ref(), &message.headers));
-        if !message.dead_reason.is_empty() {
-            command.env("SWARMMQ_DEAD_REASON", &message.dead_reason);
-        }
-        command.spawn()
-    }
-}
-
-/// Whether a variable describes a message, and so may come from another `recv --exec`.
-fn describes_message(name: &str) -> bool {
-    matches!(name, "SWARMMQ_KEY" | "SWARMMQ_DEAD_REASON" | "SWARMMQ_BASE64_KEY")
-        || name.starts_with("SWARMMQ_HEADER_")
-        || name.starts_with("SWARMMQ_BASE64_HEADER_")
-}
-
-/// Returns key and headers as variables with their exact bytes.
-///
-/// A value with a zero byte, which a variable cannot hold, is base64 in `SWARMMQ_BASE64_…`. If
-/// several header names map to the same variable, the first header wins.
-fn sealed_variables(key: Option<&Bytes>, headers: &[(String, Bytes)]) -> Vec<(String, OsString)> {
-    let variable = |name: String, value: &Bytes| {
-        if value.contains(&0) {
-            (format!("SWARMMQ_BASE64_{name}"), base64(value).into())
-        } else {
-            (format!("SWARMMQ_{name}"), OsString::from_vec(value.to_vec()))
-        }
-    };
-    let upper = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
-    let mut names = BTreeSet::new();
-    let headers =
-        headers.iter().map(|(name, value)| (name.chars().map(upper).collect::<String>(), value));
-    let headers = headers.filter(|(name, _)| names.insert(name.clone()));
-    let headers = headers.map(|(name, value)| variable(format!("HEADER_{name}"), value));
-    headers.chain(key.map(|key| variable("KEY".to_owned(), key))).collect()
-}
-
-/// Waits for a command to end. Stops it in [`Phase::Stopping`].
-async fn wait(
-    mut child: Child,
-    phase: &mut watch::Receiver<Phase>,
-    guard: &Guard,
-) -> std::io::Result<ExitStatus> {
-    let group = Pid::from_child(&child);
-    guard.began(group);
-    let ended = ends(group)?;
-    tokio::select! {
-        biased;
-        ready = ended.readable() => { drop(ready?); }
-        true = async { phase.wait_for(|phase| *phase == Phase::Stopping).await.is_ok() } => {
-            // Fails only if the whole process group has ended already.
-            let _gone = kill_process_group(group, Signal::TERM).is_err();
-            if tokio::time::timeout(TERMINATE_TIME_MAX, ended.readable()).await.is_err() {
-                let _gone = kill_process_group(group, Signal::KILL).is_err();
-                drop(ended.readable().await?);
-            }
-        }
-    }
-    guard.ended(group);
-    child.wait()
-}
-
-/// A descriptor that becomes readable when the process ends.
-fn ends(process: Pid) -> std::io::Result<AsyncFd<OwnedFd>> {
-    let process = pidfd_open(process, PidfdFlags::NONBLOCK)?;
-    #[expect(
-        deprecated,
-        reason = "its replacement is unsafe; an `OwnedFd` meets all of its conditions"
-    )]
-    AsyncFd::new(process)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn variables_have_exact_bytes_or_are_marked_as_base64() {
-        let header =
-            |name: &str, value: &'static [u8]| (name.to_owned(), Bytes::from_static(value));
-        let headers = [
-            header("content-type", b"text/plain"),
-            header("Content_Type", b"the second of this name"),
-            header("blob", b"a\0b"),
-            header("latin", b"caf\xe9"),
-        ];
-        let variables = sealed_variables(Some(&Bytes::from("anna")), &headers);
-        let expected: [(&str, &[u8]); 4] = [
-            ("SWARMMQ_HEADER_CONTENT_TYPE", b"text/plain"),
-            ("SWARMMQ_BASE64_HEADER_BLOB", b"YQBi"),
-            ("SWARMMQ_HEADER_LATIN", b"caf\xe9"),
-            ("SWARMMQ_KEY", b"anna"),
-        ];
-        let expected =
-            expected.map(|(name, value)| (name.to_owned(), OsString::from_vec(value.to_vec())));
-        assert_eq!(variables, expected);
-        assert!(variables.iter().all(|(name, _)| describes_message(name)));
-        assert!(!describes_message("SWARMMQ_KEYRING"), "commands may use the cluster themselves");
+/// Describes the end of a job. Dead letters carry this text as their reason.
+fn describe(exit: &Exit) -> String {
+    let (exit_code, signal) = (exit.status.code(), exit.status.signal());
+    match (exit.stop, exit_code, killed_by(exit_code, signal)) {
+        (Some(Stop::Timeout(time)), ..) => format!("timed out after {}", parse::time_span(time)),
+        (Some(Stop::LeaseLost), ..) => "stopped, because its lease was lost".to_owned(),
+        (_, Some(code), Some(signal)) => format!("exit code {code}, killed by signal {signal}"),
+        (_, Some(code), None) => format!("exit code {code}"),
+        (_, None, Some(signal)) => format!("killed by signal {signal}"),
+        (_, None, None) => "ended without an exit code".to_owned(),
     }
 }

@@ -3,9 +3,11 @@
 
 mod exec;
 pub(crate) mod guard;
+mod job;
 mod line;
 mod peek;
 mod print;
+mod processes;
 
 use std::time::Duration;
 
@@ -19,6 +21,7 @@ pub(crate) use self::line::Line;
 use crate::{
     acks::Acks,
     address,
+    consent::Discard,
     discover::{CLOSE_TIME_MAX, CONNECT_TIME_MAX, Target},
     group,
     output::{Failure, Outcomes, note},
@@ -57,6 +60,8 @@ pub(crate) struct RecvArgs {
     from: Option<StartAt>,
     #[command(flatten)]
     lifetime: group::LifetimeArgs,
+    #[command(flatten)]
+    discard: Discard,
     /// Print messages without taking them, in no group; ends with the last stored message, or after
     /// N
     #[arg(long)]
@@ -77,6 +82,9 @@ pub(crate) struct RecvArgs {
     /// stopped and their messages are released
     #[arg(long, value_name = "TIME", default_value = "10s", requires = "exec", value_parser = parse::duration)]
     grace: Duration,
+    /// Stop a command that runs for longer than this; it counts as a failed attempt
+    #[arg(long, value_name = "TIME", requires = "exec", value_parser = job_timeout)]
+    job_timeout: Option<Duration>,
     /// How long to wait for a missing payload key before messages that need it are dead-lettered
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse::duration)]
     key_patience: Duration,
@@ -86,6 +94,14 @@ pub(crate) struct RecvArgs {
     /// End when no message has arrived for this time, e.g. after the backlog
     #[arg(long, value_name = "TIME", conflicts_with = "peek", value_parser = parse::duration)]
     idle_timeout: Option<Duration>,
+}
+
+fn job_timeout(text: &str) -> Result<Duration, String> {
+    let timeout = parse::duration(text)?;
+    if timeout.is_zero() {
+        return Err("0 would stop every command; for no limit, omit --job-timeout".to_owned());
+    }
+    Ok(timeout)
 }
 
 impl RecvArgs {
@@ -134,7 +150,7 @@ pub(crate) async fn run(args: &RecvArgs, target: &Target, as_json: bool) -> Outc
     address::address(&args.address)?;
     group::name(&args.group)?;
     let format = args.format(as_json)?;
-    let until = args.timeout.map(|timeout| Instant::now() + timeout);
+    let until = args.timeout.and_then(|timeout| Instant::now().checked_add(timeout));
     let connect_time = args.timeout.unwrap_or(CONNECT_TIME_MAX).min(CONNECT_TIME_MAX);
     let stopped = |what: &str| Err(Failure::interrupted(false, format!("interrupted {what}")));
     let mut stops = Stops::watch()?;
@@ -163,7 +179,10 @@ async fn prepare(
     until: Option<Instant>,
 ) -> Outcomes<(SwarmMq, Consumer)> {
     let client = target.connect(connect_time).await?;
-    let credit_max = if args.exec.is_some() { args.parallel.into() } else { CREDIT_MAX };
+    let (address, name) = (address::address(&args.address)?, group::name(&args.group)?);
+    group::check_start(&client, &address, &name, args.from, args.discard).await?;
+    let credit_max =
+        if args.exec.is_some() { (args.parallel + exec::NOT_RUN_MAX).into() } else { CREDIT_MAX };
     let credit = args.left(0).clamp(1, credit_max) as u32;
     let options = SubscribeOptions {
         group: args.group.clone(),
@@ -259,7 +278,7 @@ fn conclude(args: &RecvArgs, end: End, tally: Tally) -> Outcomes<u8> {
         (End::TimeOut | End::Idle, Some(number)) if done < number => Err(Failure::new(
             8,
             "timeout",
-            format!("{done} of {number} messages arrived in time"),
+            format!("{done} of {number} messages were processed in time"),
             "use a longer --timeout, or check the backlog with `swarmmq address ls --sort messages`",
         )),
         (End::ReaderLeft, Some(number)) if done < number => Err(Failure::new(

@@ -217,14 +217,14 @@ fn a_wrong_token_is_refused_by_every_command() {
         &["bench", "e2e", "--duration", "1"],
     ] {
         let with: Vec<&str> = words.iter().copied().chain(["--keyring", &keyring]).collect();
-        fails(&dev.run(&with), 4, &["client.keyring"]);
+        fails(&dev.run(&with), 4, &["a current keyring"]);
         let with: Vec<&str> = with.into_iter().chain(["--json"]).collect();
         let output = dev.run(&with);
         // After five wrong tokens the node throttles this source address and no longer checks the
         // others.
         let is_throttled = last(&output)["error"]["code"] == "throttled";
         let code = if is_throttled { "throttled" } else { "unauthenticated" };
-        fails_as_json(&output, 4, code, &["client.keyring"]);
+        fails_as_json(&output, 4, code, &["a current keyring"]);
         throttled += u32::from(is_throttled);
         ok(&dev.run(&["address", "ls"]));
     }
@@ -239,7 +239,7 @@ fn a_wrong_token_is_refused_by_every_command() {
 fn a_message_with_a_wrong_admission_key_is_refused_as_forged() {
     let dev = Dev::up();
     let keyring = altered(&dev, "admission_key");
-    fails(&dev.run(&["send", "a", "x", "--keyring", &keyring]), 4, &["forge", "client.keyring"]);
+    fails(&dev.run(&["send", "a", "x", "--keyring", &keyring]), 4, &["forge", "a current keyring"]);
     fails_as_json(&dev.run(&["send", "a", "x", "--keyring", &keyring, "--json"]), 4, "forged", &[]);
     ok(&dev.run(&["send", "a", "genuine"]));
     let peeked = dev.run(&["recv", "a", "--peek", "--json"]);

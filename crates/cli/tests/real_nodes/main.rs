@@ -8,6 +8,7 @@
 #![allow(clippy::too_many_lines, reason = "a test tells a whole story")]
 
 mod access;
+mod accidents;
 mod attack_clients;
 mod attack_network;
 mod attacker;
@@ -44,3 +45,4 @@ mod routes;
 mod spans;
 mod tls;
 mod upgrading;
+mod workers;

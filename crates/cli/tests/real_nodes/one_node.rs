@@ -183,7 +183,11 @@ fn a_file_is_one_message_and_a_refused_line_does_not_stop_the_others() {
     let lines = [b"one\n".as_slice(), &vec![b'x'; 2 << 20], b"\nthree\n"].concat();
     let sent = dev.pipe(&["send", "b", "-"], &lines);
     exits(&sent, 6);
-    assert!(errors(&sent).contains("1 of 3 messages were not sent; line 2: "), "{}", errors(&sent));
+    assert!(
+        errors(&sent).contains("2 messages stored; not stored: line 2; line 2: "),
+        "{}",
+        errors(&sent)
+    );
     let received = dev.run(&["recv", "b", "-n", "2", "--timeout", "20s"]);
     assert_eq!(String::from_utf8(received.stdout).unwrap(), "one\nthree\n");
 }
@@ -528,18 +532,4 @@ fn a_worker_whose_reader_leaves_ends_and_keeps_the_messages() {
     assert_eq!((first.as_str(), worker.code()), ("0\n", Some(0)));
     let dead = last(&dev.run(&["dlq", "ls", "jobs", "--json"]));
     assert_eq!(dead["messages"], 0, "{dead}");
-}
-
-/// The next worker ran the same message beside the command of the killed one.
-#[test]
-fn commands_end_with_a_killed_worker() {
-    let dev = Dev::up();
-    ok(&dev.run(&["send", "jobs", "one"]));
-    let command = "echo $$ > pid.new; mv pid.new pid; sleep 600; echo late > late";
-    let mut worker = dev.command(&["recv", "jobs", "--from", "start", "--exec", command]);
-    let worker = Running(worker.spawn().unwrap());
-    cluster::until("the command runs", Duration::from_secs(20), || dev.path("pid").exists());
-    let pid = fs::read_to_string(dev.path("pid")).unwrap().trim().parse().unwrap();
-    signal(worker.pid(), Signal::KILL);
-    ended(pid, Duration::from_secs(10));
 }

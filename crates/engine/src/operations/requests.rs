@@ -244,6 +244,7 @@ pub(super) fn counts_messages(request: &AdminRequest) -> bool {
         AdminRequest::AddressRemove { .. }
             | AdminRequest::AddressPurge { .. }
             | AdminRequest::GroupRemove { .. }
+            | AdminRequest::GroupSeek { .. }
     )
 }
 

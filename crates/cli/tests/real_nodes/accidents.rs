@@ -1,0 +1,133 @@
+//! Commands delete nothing by accident, and `send` says truthfully what it has stored.
+
+use std::{collections::BTreeSet, fs::File, io::Write, process::Output};
+
+use crate::cluster::{Dev, errors, exits, fails, fails_as_json, last, ok};
+
+fn run(dev: &Dev, line: &str) -> Output {
+    dev.run(&line.split(' ').collect::<Vec<_>>())
+}
+
+/// Runs a command whose standard input is a terminal with the line `typed`.
+fn on_terminal(dev: &Dev, line: &str, typed: &str) -> Output {
+    // A new terminal echoes, so what is written to it can be read from it.
+    let mut terminal = File::options().read(true).write(true).open("/dev/ptmx").unwrap();
+    writeln!(terminal, "{typed}").unwrap();
+    dev.command(&line.split(' ').collect::<Vec<_>>()).stdin(terminal).output().unwrap()
+}
+
+fn stored(dev: &Dev, address: &str) -> u64 {
+    let counted = run(dev, &format!("address purge {address} --dry-run --json"));
+    last(&counted)["messages"].as_u64().unwrap()
+}
+
+#[test]
+fn commands_that_delete_say_how_much_and_ask_on_a_terminal() {
+    let dev = Dev::up();
+    ok(&run(&dev, "address create a --attempts 1"));
+    ok(&run(&dev, "send a x --count 5"));
+    exits(&run(&dev, "recv a -n 2 --exec false"), 1);
+    ok(&run(&dev, "access add eve --out eve.keyring"));
+    ok(&run(&dev, "backup create --to backups"));
+    ok(&run(&dev, "backup create --to backups"));
+    for (line, prompt) in [
+        ("address purge a", "3 messages"),
+        ("address rm a", "3 messages, its groups and 2 dead letters"),
+        ("group rm a default", "3 messages"),
+        ("group seek a default --to end --discard", "skip 3 messages"),
+        ("dlq purge a", "2 dead letters"),
+        ("backup prune --from backups --keep 0s", "1 of 2 backups"),
+        ("access remove eve", "principal eve"),
+        ("node remove 1 --force", "node 1"),
+        ("settings set history.max_age=1h", "oldest records"),
+    ] {
+        for typed in ["no", ""] {
+            fails(&on_terminal(&dev, line, typed), 1, &[prompt, "not confirmed"]);
+        }
+    }
+    assert_eq!((stored(&dev, "a"), stored(&dev, "a.dlq")), (3, 2));
+    ok(&on_terminal(&dev, "dlq purge a", "yes"));
+    ok(&on_terminal(&dev, "address purge a --yes", "no"));
+    assert_eq!((stored(&dev, "a"), stored(&dev, "a.dlq")), (0, 0));
+}
+
+#[test]
+fn commands_with_another_purpose_delete_only_with_a_flag() {
+    let dev = Dev::up();
+    ok(&run(&dev, "address create a --min-age 1h"));
+    ok(&run(&dev, "send a x --count 5"));
+    let refused = |line: &str, count: &str| {
+        fails_as_json(&run(&dev, &format!("{line} --json")), 1, "would_discard", &[count]);
+    };
+    refused("group create a default --from end", "5 messages");
+    refused("recv a --from now --timeout 20s", "5 messages");
+    fails(&run(&dev, "group seek a default --to start --dry-run"), 1, &["no such group"]);
+    ok(&run(&dev, "recv a --from -1h -n 2"));
+    refused("group seek a default --to end", "skip 3 messages");
+    refused("group seek a default --to now", "skip 3 messages");
+    refused("address set a --min-age 0", "2 messages");
+    ok(&run(&dev, "address set a --min-age 30min"));
+    ok(&run(&dev, "group create a late --from end"));
+    assert_eq!(stored(&dev, "a"), 5);
+    ok(&run(&dev, "address set a --min-age 0 --discard"));
+    ok(&run(&dev, "group seek a default --to end --discard"));
+    assert_eq!(last(&run(&dev, "group ls a --json"))["groups"][0]["lag_messages"], 0);
+}
+
+#[test]
+fn values_that_could_mean_two_things_are_refused() {
+    let dev = Dev::nothing();
+    for (line, why) in [
+        ("backup prune --from b --keep 7", "needs a unit"),
+        ("backup prune --from b --keep 6m", "minutes or months"),
+        ("keys retire --older-than 30", "needs a unit"),
+        ("address set a --min-age 7", "needs a unit"),
+        ("address set a --backlog-bytes 1GB", "not a size"),
+        ("group create a g --expire-after 7", "needs a unit"),
+        ("group seek a g --to 1767225600000", "ambiguous"),
+        ("group seek a g --to 500", "ambiguous"),
+        ("group seek a g --to 2200-01-01", "in the future"),
+        ("dlq purge a --since 3600", "ambiguous"),
+        ("settings set history.max_age=7200", "such as 90d"),
+    ] {
+        let refused = run(&dev, line);
+        exits(&refused, 2);
+        assert!(errors(&refused).contains(why), "{line}: {}", errors(&refused));
+    }
+}
+
+/// Many lines are in flight when one is refused, and shorter ones behind it may still fit.
+#[test]
+fn send_accounts_for_every_line_when_the_cluster_refuses_some() {
+    let dev = Dev::up();
+    ok(&run(&dev, "address create a --order none --backlog-bytes 2KiB"));
+    let input: String = (1..=5000).map(|line| format!("{line}\n")).collect();
+    let sent = dev.pipe(&["send", "a", "-", "--deadline", "3s", "--json"], input.as_bytes());
+    let message = last(&sent)["error"]["message"].as_str().unwrap().to_owned();
+    let part = |start: &str| message.split("; ").find_map(|part| part.strip_prefix(start));
+    let listed = |start: &str| -> BTreeSet<u32> {
+        let ranges = part(start).into_iter().flat_map(|ranges| ranges.split(", "));
+        let lines = ranges.flat_map(|range| {
+            let ends: Vec<u32> = range.split(' ').filter_map(|word| word.parse().ok()).collect();
+            ends[0]..=ends[ends.len() - 1]
+        });
+        lines.collect()
+    };
+    let (failed, unknown) = (listed("not stored: "), listed("perhaps stored: "));
+    let last_sent = *listed("nothing after ").first().expect(&message);
+    let stored = String::from_utf8(run(&dev, "recv a --peek").stdout).unwrap();
+    let stored: BTreeSet<u32> = stored.lines().map(|line| line.parse().unwrap()).collect();
+    assert!(!stored.is_empty());
+    for line in (1..=5000).filter(|line| !unknown.contains(line)) {
+        let is_said_stored = line <= last_sent && !failed.contains(&line);
+        assert_eq!(stored.contains(&line), is_said_stored, "line {line}: {message}");
+    }
+}
+
+#[test]
+fn send_fails_if_it_cannot_write_its_receipts() {
+    let dev = Dev::up();
+    let full = File::options().write(true).open("/dev/full").unwrap();
+    let sent = dev.command(&["send", "a", "x"]).stdout(full).output().unwrap();
+    fails(&sent, 6, &["standard output", "do not send them again"]);
+}

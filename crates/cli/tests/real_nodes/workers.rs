@@ -1,0 +1,193 @@
+//! The promises of `recv --exec`, tried with generated programs.
+
+use std::{
+    fs::{self, File},
+    process::Stdio,
+    time::Duration,
+};
+
+use rustix::process::Signal;
+use serde_json::Value;
+
+use crate::cluster::{Dev, Running, exits, fails_as_json, last, lines, ok, signal, until};
+
+const LONG: Duration = Duration::from_secs(60);
+/// Each message is the program that its job runs.
+const RUN_BODY: &str = r#"eval "$(cat)""#;
+
+/// What a program does with SIGTERM.
+const TRAPS: [&str; 4] = [":", "trap '' TERM", "trap 'exit 0' TERM", "trap 'exit 1' TERM"];
+/// How a program hangs. `./hang` writes its process id to `pids`, and never exits.
+const HANGS: [&str; 7] = [
+    "exec ./hang",
+    "exec <&- >&- 2>&-; ./hang & wait",
+    "cat | ./hang & wait",
+    "(trap '' TERM; ./hang &); sleep 600 & wait",
+    "(setsid ./hang &); sleep 600 & wait",
+    "(trap '' TERM; exec setsid env -i ./hang) & wait",
+    "./hang & kill -STOP $$",
+];
+
+/// A node, and the address `jobs` with these options.
+fn start(options: &[&str]) -> Dev {
+    let dev = Dev::up();
+    ok(&dev.run(&[&["address", "create", "jobs"], options].concat()));
+    ok(&dev.run(&["group", "create", "jobs", "default"]));
+    fs::write(dev.path("hang"), "#!/bin/sh\necho $$ >>pids\nexec sleep 600\n").unwrap();
+    let executable = std::os::unix::fs::PermissionsExt::from_mode(0o755);
+    fs::set_permissions(dev.path("hang"), executable).unwrap();
+    dev
+}
+
+fn send(dev: &Dev, programs: &[String]) {
+    ok(&dev.pipe(&["send", "jobs", "-"], programs.join("\n").as_bytes()));
+}
+
+/// Sends every combination of trap and hang, and starts a worker that runs all of them at once.
+fn hanging_worker(dev: &Dev, options: &[&str]) -> (Running, usize) {
+    let programs: Vec<String> =
+        TRAPS.iter().flat_map(|trap| HANGS.map(|hang| format!("{trap}; {hang}"))).collect();
+    send(dev, &programs);
+    let count = programs.len().to_string();
+    let words = ["recv", "jobs", "--json", "--exec", RUN_BODY, "--parallel", &count, "-n", &count];
+    let mut worker = dev.command(&[&words, options].concat());
+    // Not the test's own output, which a process that survives would keep open.
+    worker.stdout(File::create(dev.path("reports")).unwrap()).stderr(Stdio::null());
+    let worker = Running(worker.spawn().unwrap());
+    until("all jobs hang", LONG, || pids(dev).len() == programs.len());
+    (worker, programs.len())
+}
+
+fn pids(dev: &Dev) -> Vec<String> {
+    fs::read_to_string(dev.path("pids")).unwrap_or_default().lines().map(str::to_owned).collect()
+}
+
+/// Number of `./hang` processes that have not exited.
+fn running(dev: &Dev) -> usize {
+    let runs = |pid: &&String| {
+        fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
+    };
+    pids(dev).iter().filter(runs).count()
+}
+
+fn results(dev: &Dev) -> Vec<String> {
+    let reports = fs::read_to_string(dev.path("reports")).unwrap();
+    let reports = reports.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    reports.filter_map(|report| Some(report["result"].as_str()?.to_owned())).collect()
+}
+
+/// Receives `count` messages and returns their attempts.
+fn attempts(dev: &Dev, count: usize) -> Vec<Value> {
+    let again = dev.run(&["recv", "jobs", "--json", "--timeout", "60s", "-n", &count.to_string()]);
+    ok(&again);
+    crate::cluster::column(&again, "attempt")
+}
+
+#[test]
+fn jobs_that_a_stopping_worker_ends_are_gone_and_come_again_without_a_failure() {
+    let dev = start(&[]);
+    let (worker, count) = hanging_worker(&dev, &["--grace", "0"]);
+    signal(worker.pid(), Signal::TERM);
+    assert_eq!(worker.code(), Some(130));
+    assert_eq!(running(&dev), 0);
+    assert_eq!(results(&dev), vec!["given back"; count]);
+    assert_eq!(attempts(&dev, count), vec![1; count]);
+}
+
+#[test]
+fn jobs_end_with_a_killed_worker() {
+    let dev = start(&[]);
+    let (worker, _) = hanging_worker(&dev, &[]);
+    signal(worker.pid(), Signal::KILL);
+    until("all jobs have ended", LONG, || running(&dev) == 0);
+}
+
+#[test]
+fn jobs_that_time_out_are_gone_and_count_a_failure() {
+    let dev = start(&["--attempts", "1"]);
+    let (worker, count) = hanging_worker(&dev, &["--job-timeout", "3s"]);
+    assert_eq!(worker.code(), Some(1));
+    assert_eq!(running(&dev), 0);
+    let dead = dev.run(&["dlq", "ls", "jobs", "--reason", "timed out after 3 s", "--json"]);
+    assert_eq!(last(&dead)["messages"], count);
+}
+
+#[test]
+fn jobs_end_with_the_longest_lease() {
+    let dev = start(&["--lease", "3s"]);
+    ok(&dev.run(&["settings", "set", "consumer.lease_max=4s"]));
+    let (worker, count) = hanging_worker(&dev, &[]);
+    assert_eq!(worker.code(), Some(1));
+    assert_eq!(running(&dev), 0);
+    assert_eq!(results(&dev), vec!["lease lost"; count]);
+    assert_eq!(attempts(&dev, count), vec![2; count]);
+}
+
+#[test]
+fn jobs_end_with_their_lease_while_the_node_or_the_worker_is_frozen() {
+    for freezes_node in [true, false] {
+        let dev = start(&["--lease", "3s"]);
+        let (worker, count) = hanging_worker(&dev, &[]);
+        let frozen = if freezes_node { dev.pid() } else { worker.pid() };
+        signal(frozen, Signal::STOP);
+        until("all jobs have ended", LONG, || running(&dev) == 0);
+        signal(frozen, Signal::CONT);
+        assert_eq!(worker.code(), Some(1));
+        assert_eq!(results(&dev), vec!["lease lost"; count]);
+        assert_eq!(attempts(&dev, count).len(), count);
+    }
+}
+
+/// A service manager signals every process of a service. `trap 'exit 0' TERM` looks like success.
+#[test]
+fn a_job_that_is_signalled_together_with_its_worker_is_not_acknowledged() {
+    let dev = start(&[]);
+    send(&dev, &["trap 'exit 0' TERM; ./hang & wait".to_owned()]);
+    let mut worker = dev.command(&["recv", "jobs", "--exec", RUN_BODY]);
+    let worker = Running(worker.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
+    until("the job hangs", LONG, || running(&dev) == 1);
+    let parent = format!("PPid:\t{}\n", worker.pid());
+    let status = |pid: &i32| fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let all = fs::read_dir("/proc").unwrap().flatten();
+    let all = all.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    let mut children: Vec<i32> = all.filter(|pid| status(pid).contains(&parent)).collect();
+    // The order in which they were started: the guard, then the job.
+    children.sort_by_key(|pid| status(pid).starts_with("Name:\tsh\n"));
+    [worker.pid()].into_iter().chain(children).for_each(|pid| signal(pid, Signal::TERM));
+    assert_eq!(worker.code(), Some(130));
+    assert_eq!(running(&dev), 0);
+    assert_eq!(attempts(&dev, 1), [1]);
+}
+
+#[test]
+fn only_exit_code_zero_acknowledges_and_no_other_blocks_the_queue() {
+    let dev = start(&["--attempts", "1"]);
+    // The codes of a missing command come first.
+    let codes: Vec<u32> = (126..=255).chain(0..126).collect();
+    send(&dev, &codes.iter().map(|code| format!("exit {code}")).collect::<Vec<_>>());
+    let worked = dev.run(&["recv", "jobs", "--json", "-n", "256", "--exec", RUN_BODY]);
+    fails_as_json(&worked, 1, "command_failed", &["255 of 256"]);
+    for report in &lines(&worked)[..256] {
+        let expected = if report["exit_code"] == 0 { "acknowledged" } else { "retried" };
+        assert_eq!(report["result"], expected, "{report}");
+    }
+    assert_eq!(last(&dev.run(&["dlq", "ls", "jobs", "--json"]))["messages"], 255);
+}
+
+#[test]
+fn a_missing_command_counts_no_failure() {
+    let dev = start(&["--attempts", "1"]);
+    for count in [1, 40] {
+        send(&dev, &vec!["a".to_owned(); count]);
+        exits(&dev.run(&["recv", "jobs", "--exec", "./missing"]), 2);
+        assert_eq!(attempts(&dev, count), vec![1; count]);
+    }
+}
+
+#[test]
+fn what_a_failed_job_leaves_behind_is_stopped_before_its_retry() {
+    let dev = start(&[]);
+    send(&dev, &["(setsid ./hang &); until test -s pids; do :; done; exit 1".to_owned()]);
+    exits(&dev.run(&["recv", "jobs", "-n", "1", "--exec", RUN_BODY]), 1);
+    assert_eq!((pids(&dev).len(), running(&dev)), (1, 0));
+}
