@@ -40,6 +40,8 @@ impl AvailabilityChecks {
     /// input may end that.
     pub(crate) fn begin(&mut self, cx: &Context) -> bool {
         let now = cx.now.monotonic;
+        // A node that follows a busy cluster shard is often behind, but never for long.
+        self.learning_since.take_if(|_| !cx.shards.is_learning());
         if now < self.next && cx.availability.is_complete() {
             return false;
         }
