@@ -73,6 +73,11 @@ fn hint(error: &Error) -> String {
         Error::Unreachable { last, .. } if last.contains("limit of client connections") => {
             next_step(Code::TooManyConnections)
         }
+        Error::Unreachable { last, .. }
+            if last.contains("was expelled") || last.contains("is in conflict") =>
+        {
+            "list the nodes that the recovery kept in --servers; `swarmmq status` says what to do"
+        }
         Error::Unreachable { .. } => {
             "start the nodes (`swarmmq dev up` for a local cluster), or correct --servers"
         }

@@ -367,5 +367,6 @@ fn a_shard_recovers_from_one_replica_after_losing_two_of_three_disks() {
     ok(&dev.run(&["send", "kept", "after"]));
     // The lost nodes cannot come back, but new ones can join.
     ok(&dev.run(&["node", "add"]));
-    fails(&dev.run(&["recover", "2", "77", "--yes"]), 1, &["no node 77"]);
+    fails(&dev.run(&["recover", "77", "--yes"]), 1, &["no node 77"]);
+    fails(&dev.run(&["recover", "2", "--yes"]), 1, &["node 2 answers"]);
 }
