@@ -246,6 +246,7 @@ impl RestorePoint<'_> {
             attempts_max: Some(queue.settings.attempts_max),
             lease: Some(queue.settings.lease),
             backlog_bytes_max: Some(queue.settings.backlog_bytes_max),
+            dedup_window: Some(queue.settings.dedup_window),
         };
         Some((queue.order, settings, queues().flat_map(|queue| queue.groups.keys()).collect()))
     }

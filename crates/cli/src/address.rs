@@ -108,6 +108,9 @@ pub(crate) struct SettingArgs {
     /// Backlog of one shard, in bytes, above which publishes are refused
     #[arg(long, value_parser = parse::bytes)]
     backlog_bytes: Option<u64>,
+    /// Time for which a deduplication key is remembered: 1s to 30d, at first 24h
+    #[arg(long, value_parser = parse::duration)]
+    dedup_window: Option<Duration>,
 }
 
 fn lease(text: &str) -> Result<Duration, String> {
@@ -128,6 +131,7 @@ impl SettingArgs {
             attempts_max: self.attempts,
             lease: self.lease,
             backlog_bytes_max: self.backlog_bytes,
+            dedup_window: self.dedup_window,
         }
     }
 }
@@ -279,6 +283,7 @@ async fn check_settings(client: &SwarmMq, address: &Address, wanted: &Settings) 
     let has = &info.settings;
     let differs = wanted.min_age.is_some() && wanted.min_age != has.min_age
         || wanted.attempts_max.is_some() && wanted.attempts_max != has.attempts_max
+        || wanted.dedup_window.is_some() && wanted.dedup_window != has.dedup_window
         || wanted.lease.is_some() && wanted.lease != has.lease
         || wanted.backlog_bytes_max.is_some() && wanted.backlog_bytes_max != has.backlog_bytes_max;
     if !differs {
@@ -302,6 +307,7 @@ struct Info<'a> {
     attempts: Option<u32>,
     lease_seconds: Option<f64>,
     backlog_bytes: Option<u64>,
+    dedup_window_seconds: Option<f64>,
     shards: Vec<Shard>,
     groups: Vec<Group<'a>>,
 }
@@ -367,6 +373,7 @@ impl<'a> From<&'a AddressInfo> for Info<'a> {
             attempts: info.settings.attempts_max,
             lease_seconds: info.settings.lease.map(|lease| lease.as_secs_f64()),
             backlog_bytes: info.settings.backlog_bytes_max,
+            dedup_window_seconds: info.settings.dedup_window.map(|window| window.as_secs_f64()),
             shards: info.shards.iter().map(shard).collect(),
             groups: info.groups.iter().map(Group::from).collect(),
         }
@@ -403,12 +410,13 @@ pub(crate) fn group_table(groups: &[GroupInfo]) {
 
 /// The given settings as text, such as `, attempts 3, lease 30 s`.
 fn format_settings(settings: &Settings) -> String {
-    let Settings { min_age, attempts_max, lease, backlog_bytes_max } = settings;
+    let Settings { min_age, attempts_max, lease, backlog_bytes_max, dedup_window } = settings;
     let given = [
         min_age.map(|age| format!("min-age {}", parse::time_span(age))),
         attempts_max.map(|attempts| format!("attempts {attempts}")),
         lease.map(|lease| format!("lease {}", parse::time_span(lease))),
         backlog_bytes_max.map(|bytes| format!("backlog-bytes {bytes}")),
+        dedup_window.map(|window| format!("dedup-window {}", parse::time_span(window))),
     ];
     given.into_iter().flatten().map(|setting| format!(", {setting}")).collect()
 }
@@ -422,11 +430,12 @@ fn show(info: &AddressInfo) {
     let number =
         |number: Option<u64>| number.map_or("default".to_owned(), |number| number.to_string());
     print_line(format!(
-        "settings: min-age {}, attempts {}, lease {}, backlog-bytes {}",
+        "settings: min-age {}, attempts {}, lease {}, backlog-bytes {}, dedup-window {}",
         seconds(settings.min_age),
         number(settings.attempts_max.map(u64::from)),
         seconds(settings.lease),
-        number(settings.backlog_bytes_max)
+        number(settings.backlog_bytes_max),
+        seconds(settings.dedup_window)
     ));
     let rows: Vec<Vec<String>> = info
         .shards
@@ -646,7 +655,7 @@ mod tests {
         };
         assert_eq!(
             serde_json::to_string(&Info::from(&info)).unwrap(),
-            r#"{"address":"a.b","order":"total","min_age_seconds":null,"attempts":null,"lease_seconds":null,"backlog_bytes":null,"shards":[{"id":3,"leader":2,"messages":10,"bytes":10240}],"groups":[{"name":"default","lag_messages":10,"lag_seconds":1.5,"leased":2,"dead_lettered":0,"consumers":3,"lifetime":"permanent"}]}"#
+            r#"{"address":"a.b","order":"total","min_age_seconds":null,"attempts":null,"lease_seconds":null,"backlog_bytes":null,"dedup_window_seconds":null,"shards":[{"id":3,"leader":2,"messages":10,"bytes":10240}],"groups":[{"name":"default","lag_messages":10,"lag_seconds":1.5,"leased":2,"dead_lettered":0,"consumers":3,"lifetime":"permanent"}]}"#
         );
     }
 }

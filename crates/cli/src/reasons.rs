@@ -130,7 +130,13 @@ fn next_step(code: Code) -> &'static str {
             "let consumers catch up, or raise the limit: `swarmmq address set ADDRESS --backlog-bytes SIZE`"
         }
         Code::DedupFull => {
-            "send without a deduplication key, or wait: a shard remembers 1,000,000 of them, each for 7 days"
+            "wait until keys expire, shorten `swarmmq address set ADDRESS --dedup-window TIME`, or raise `swarmmq settings set dedup.max_keys=NUMBER`"
+        }
+        Code::MemoryFull => {
+            "let consumers catch up, or give the node more memory; `swarmmq status` names the node"
+        }
+        Code::StorageQuota => {
+            "let consumers catch up, delete dead letters, or raise the quota: `swarmmq access quota NAME stored-bytes=SIZE`"
         }
         Code::TooLarge => "make it smaller",
         Code::Limit | Code::Busy => {

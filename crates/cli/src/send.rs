@@ -45,8 +45,8 @@ pub(crate) struct SendArgs {
     /// Header, encrypted together with the message; may be repeated
     #[arg(long = "header", value_name = "NAME=VALUE", value_parser = parse::header)]
     headers: Vec<(String, String)>,
-    /// Store the message only if none with this ID was sent to the address in the last 7 days. With
-    /// order `key`, IDs are compared among messages of the same --key
+    /// Store the message only if none with this ID was sent to the address in its --dedup-window.
+    /// With order `key`, IDs are compared among messages of the same --key
     #[arg(long, value_name = "ID")]
     dedup_key: Option<String>,
     /// Let the nodes record each step of the message, for `swarmmq trace`

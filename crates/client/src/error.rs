@@ -139,6 +139,8 @@ impl Error {
                 | Code::TooLarge
                 | Code::BacklogFull
                 | Code::DedupFull
+                | Code::MemoryFull
+                | Code::StorageQuota
                 | Code::DiskFull
                 | Code::Busy => 6,
                 Code::NotLeader | Code::QuorumLost | Code::Draining | Code::Deadline => 3,

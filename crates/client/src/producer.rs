@@ -74,7 +74,8 @@ impl Message {
 
     /// Sets a deduplication key, an id that the application gives the message.
     ///
-    /// For 7 days the address stores only the first message with this key, whichever process sends
+    /// Within its deduplication window, 24 hours unless the address has another one,
+    /// the address stores only the first message with this key, whichever process sends
     /// it. Sending another one stores nothing and succeeds with [`Receipt::duplicate`].
     ///
     /// This makes an outbox safe. A process that crashed after sending, but before recording that,

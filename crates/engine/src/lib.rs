@@ -30,6 +30,7 @@ pub mod raft;
 mod reports;
 pub mod routing;
 pub mod shard;
+mod share;
 pub mod smoothing;
 mod storage;
 #[cfg(test)]

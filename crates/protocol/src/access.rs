@@ -229,7 +229,7 @@ impl Rules {
 pub enum Quota {
     /// Concurrent connections to one node.
     Connections = 1,
-    /// Messages and other requests per second at one node.
+    /// Messages published per second at one node.
     Messages = 2,
     /// Sealed bytes published per second at one node.
     Bytes = 3,
@@ -243,11 +243,13 @@ pub enum Quota {
     Groups = 6,
     /// Producers with open sessions at one node, and producer names.
     Producers = 7,
+    /// Sealed bytes of the principal's messages that the cluster stores, dead letters included.
+    StoredBytes = 8,
 }
 
 impl Quota {
     /// All quotas.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Connections,
         Self::Messages,
         Self::Bytes,
@@ -255,6 +257,7 @@ impl Quota {
         Self::Addresses,
         Self::Groups,
         Self::Producers,
+        Self::StoredBytes,
     ];
 
     /// Number on the wire and on disk.
@@ -277,6 +280,7 @@ impl Quota {
             Self::Addresses => "addresses",
             Self::Groups => "groups",
             Self::Producers => "producers",
+            Self::StoredBytes => "stored_bytes",
         }
     }
 
@@ -288,7 +292,7 @@ impl Quota {
 
 /// Quotas of one principal. They apply in addition to the general [`limits`](crate::limits).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Quotas([u64; 7]);
+pub struct Quotas([u64; Quota::ALL.len()]);
 
 impl Quotas {
     /// Value of a quota. 0: the principal has no quota of its own.
@@ -619,7 +623,7 @@ mod tests {
             assert_eq!(Quota::parse(quota.text()), Some(quota));
             quotas.set(quota, at as u64);
         }
-        assert_eq!(quotas.iter().count(), 6, "0 is no bound");
+        assert_eq!(quotas.iter().count(), 7, "0 is no bound");
         assert_eq!(quotas.of(Quota::Producers), 6);
     }
 }

@@ -78,6 +78,8 @@ pub struct Settings {
     pub lease: Option<Duration>,
     /// Largest backlog of one shard, in sealed bytes. Publishing beyond it is refused.
     pub backlog_bytes_max: Option<u64>,
+    /// Time for which a deduplication key is remembered.
+    pub dedup_window: Option<Duration>,
 }
 
 impl Settings {
@@ -87,6 +89,7 @@ impl Settings {
             self.attempts_max.is_some(),
             self.lease.is_some(),
             self.backlog_bytes_max.is_some(),
+            self.dedup_window.is_some(),
         ];
         out.put_u8(
             present.iter().enumerate().fold(0, |mask, (bit, set)| mask | u8::from(*set) << bit),
@@ -103,11 +106,14 @@ impl Settings {
         if let Some(bytes) = self.backlog_bytes_max {
             out.put_u64(bytes);
         }
+        if let Some(window) = self.dedup_window {
+            out.put_u64(window.as_millis() as u64);
+        }
     }
 
     fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
         let mask = reader.u8()?;
-        if mask & !0x0f != 0 {
+        if mask & !0x1f != 0 {
             return Err(DecodeError::Invalid("settings"));
         }
         Ok(Self {
@@ -119,6 +125,9 @@ impl Settings {
                 .then(|| reader.u32().map(|millis| Duration::from_millis(millis.into())))
                 .transpose()?,
             backlog_bytes_max: (mask & 8 != 0).then(|| reader.u64()).transpose()?,
+            dedup_window: (mask & 16 != 0)
+                .then(|| reader.u64().map(Duration::from_millis))
+                .transpose()?,
         })
     }
 }

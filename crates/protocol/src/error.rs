@@ -151,8 +151,13 @@ codes! {
     NodeAnswers = 72, "node_answers";
     /// A node that was not reported as lost does not respond.
     NodeSilent = 73, "node_silent";
-    /// The shard remembers the maximum number of deduplication keys.
+    /// The shard remembers as many deduplication keys as `dedup.max_keys` allows, of all
+    /// principals or of this one.
     DedupFull = 75, "dedup_full";
+    /// A replica of the shard has no memory for more messages, of any principal or of this one.
+    MemoryFull = 76, "memory_full";
+    /// The messages of the principal have reached its quota `stored_bytes`.
+    StorageQuota = 77, "storage_quota";
 }
 
 impl Code {
@@ -170,6 +175,8 @@ impl Code {
                 | Self::Gap
                 | Self::BacklogFull
                 | Self::DiskFull
+                | Self::MemoryFull
+                | Self::StorageQuota
                 | Self::Draining
                 | Self::QuorumLost
                 | Self::Busy

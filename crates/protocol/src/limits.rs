@@ -63,9 +63,14 @@ pub const PRODUCERS_PER_SHARD_MAX: usize = 100_000;
 /// Producers of one principal that one shard remembers. The limit keeps one principal from using up
 /// the shard's memory.
 pub const PRODUCERS_PER_PRINCIPAL_MAX: usize = 20_000;
-/// Deduplication keys that one shard remembers, each for [`FORGET_AFTER`]. All of them take
-/// about 60 MiB of memory on each replica.
-pub const DEDUP_KEYS_PER_SHARD_MAX: usize = 1_000_000;
+/// Deduplication keys that one shard remembers. The setting `dedup.max_keys` overrides it.
+pub const DEDUP_KEYS_PER_SHARD_MAX: u32 = 2_000_000;
+/// Time for which an address remembers a deduplication key, unless it has a window of its own.
+pub const DEDUP_WINDOW: Duration = Duration::from_secs(24 * 3600);
+/// Shortest deduplication window.
+pub const DEDUP_WINDOW_MIN: Duration = Duration::from_secs(1);
+/// Longest deduplication window.
+pub const DEDUP_WINDOW_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Principals of a cluster, without the built-in one.
 pub const PRINCIPALS_MAX: usize = 256;
 /// Rules of one principal.
@@ -98,6 +103,8 @@ pub const CREDIT_MESSAGES_MAX: u32 = 65_536;
 pub const CREDIT_BYTES_MAX: u64 = 256 << 20;
 /// Subscriptions on one connection.
 pub const SUBSCRIPTIONS_PER_CONNECTION_MAX: usize = 1024;
+/// Subscriptions of one principal at one node.
+pub const SUBSCRIPTIONS_PER_PRINCIPAL_MAX: usize = 16_384;
 /// Highest sequence of a session in one shard. It is far above what one session key may encrypt and
 /// far below the end of `u64`.
 pub const SEQUENCE_MAX: u64 = 1 << 48;

@@ -160,6 +160,8 @@ pub enum Setting {
     Paused(bool),
     /// `metrics.addresses`: addresses with latency histograms of their own.
     Measured(Vec<Address>),
+    /// `dedup.max_keys`: deduplication keys that one shard remembers.
+    DedupKeys(u32),
 }
 
 /// The settings that limit the history.
@@ -213,7 +215,7 @@ fn parse_addresses(text: &str) -> Option<Vec<Address>> {
 
 impl Setting {
     /// Names of all settings.
-    pub const NAMES: [&'static str; 15] = [
+    pub const NAMES: [&'static str; 16] = [
         "routing.policy",
         "routing.cohort",
         "cluster.open_join",
@@ -229,6 +231,7 @@ impl Setting {
         "routing.frozen",
         "placement.paused",
         "metrics.addresses",
+        "dedup.max_keys",
     ];
 
     /// Parses a setting from its name and value.
@@ -289,6 +292,10 @@ impl Setting {
             "metrics.addresses" => parse_addresses(value).map(Self::Measured).ok_or(
                 SettingError::Value("none, or up to 16 addresses with commas, in 255 bytes"),
             ),
+            "dedup.max_keys" => {
+                let keys = value.parse().ok().filter(|keys| (2..=100_000_000).contains(keys));
+                keys.map(Self::DedupKeys).ok_or(SettingError::Value("a number from 2 to 100000000"))
+            }
             other => Err(SettingError::Name(other.to_owned())),
         }
     }
@@ -316,6 +323,7 @@ impl Setting {
             Self::Frozen(_) => Self::NAMES[12],
             Self::Paused(_) => Self::NAMES[13],
             Self::Measured(_) => Self::NAMES[14],
+            Self::DedupKeys(_) => Self::NAMES[15],
         }
     }
 
@@ -327,7 +335,7 @@ impl Setting {
             Self::Cohort(Some(cohort)) => format!("{}:{}", cohort.policy, cohort.permille),
             Self::OpenJoin(flag) | Self::Frozen(flag) | Self::Paused(flag) => flag.to_string(),
             Self::HistoryBytes(bytes) => format!("{}MiB", bytes >> 20),
-            Self::TraceSample(one_in) => one_in.to_string(),
+            Self::TraceSample(number) | Self::DedupKeys(number) => number.to_string(),
             Self::Measured(addresses) if addresses.is_empty() => "none".into(),
             Self::Measured(addresses) => {
                 addresses.iter().map(Address::as_str).collect::<Vec<_>>().join(",")
@@ -369,6 +377,7 @@ mod tests {
             ("routing.avoid", "3,1-2"),
             ("routing.avoid", "none"),
             ("routing.frozen", "true"),
+            ("dedup.max_keys", "5000000"),
             ("placement.paused", "false"),
         ] {
             let setting = Setting::parse(name, value).unwrap();

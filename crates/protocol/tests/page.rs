@@ -221,7 +221,10 @@ fn the_page_lists_the_limits_of_the_code() {
         ("reason of a settlement, bytes", limits::REASON_BYTES_MAX as u64),
         ("addresses in a cluster", limits::ADDRESSES_MAX as u64),
         ("groups of an address", limits::GROUPS_PER_ADDRESS_MAX as u64),
-        ("deduplication keys a shard remembers", limits::DEDUP_KEYS_PER_SHARD_MAX as u64),
+        (
+            "deduplication keys a shard remembers, unless set",
+            limits::DEDUP_KEYS_PER_SHARD_MAX.into(),
+        ),
         ("names of producers in a cluster", limits::PRODUCER_NAMES_MAX as u64),
         ("producers a shard remembers", limits::PRODUCERS_PER_SHARD_MAX as u64),
         ("of these, producers of one principal", limits::PRODUCERS_PER_PRINCIPAL_MAX as u64),

@@ -23,6 +23,7 @@ mod listener;
 #[cfg(test)]
 mod log_events;
 mod logging;
+mod memory;
 mod metrics;
 mod node_secret;
 mod otlp;

@@ -112,8 +112,6 @@ pub(crate) struct Link<S> {
     pub(crate) ended: bool,
     /// Queued for another read.
     pub(crate) unread: bool,
-    /// Reading is paused, because the principal exceeds its quota.
-    pub(crate) paused: bool,
 }
 
 impl<S: Read + Write> Link<S> {
@@ -128,7 +126,6 @@ impl<S: Read + Write> Link<S> {
             closing: false,
             ended: false,
             unread: false,
-            paused: false,
         }
     }
 

@@ -5,7 +5,7 @@
 //! small batch on a fast disk.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, VecDeque},
     io,
     sync::Arc,
     time::Duration,
@@ -162,7 +162,6 @@ pub(crate) fn run(
         unauthenticated: VecDeque::new(),
         closing: VecDeque::new(),
         unread: VecDeque::new(),
-        paused: BTreeSet::new(),
         scratch: vec![0; SCRATCH_BYTES],
         clock,
         drain_until: None,
@@ -255,8 +254,6 @@ struct Worker<'a> {
     closing: VecDeque<(Instant, usize)>,
     /// Connections with unread bytes, because the read budget was used up.
     unread: VecDeque<usize>,
-    /// Connections that are not read until the given time, because of quotas. Each is listed once.
-    paused: BTreeSet<(Instant, usize)>,
     audit: AuditLog,
     /// See [`Self::live_values`].
     recorded_values: Vec<(&'static str, String)>,
@@ -342,6 +339,7 @@ impl Worker<'_> {
             ("advertise.peer", advertised.peer.to_string()),
             ("limits.client_connections", limits.client_connections.to_string()),
             ("limits.cache_mib", (limits.cache_bytes() >> 20).to_string()),
+            ("limits.memory_mib", (limits.memory_bytes() >> 20).to_string()),
             ("limits.disk_reserve_mib", (limits.reserve_bytes(self.disk_bytes) >> 20).to_string()),
             (
                 "log.level",
@@ -384,7 +382,6 @@ impl Worker<'_> {
             self.poll_disk(now);
             self.begin_drain(now);
             let mut budget = BURST_BYTES_MAX;
-            self.end_pauses(now);
             for _ in 0..self.unread.len() {
                 let Some(connection) = self.unread.pop_front() else { break };
                 if let Some(link) = self.links.get_mut(&connection) {
@@ -446,7 +443,6 @@ impl Worker<'_> {
             self.gossip.next_at(),
             Some(self.next_report),
             self.unauthenticated.front().map(|(at, _)| *at),
-            self.paused.first().map(|(at, _)| *at),
             self.certificates.next_at(),
             Some(self.keyring.next_at()),
             self.closing.front().map(|(at, _)| *at),
@@ -582,11 +578,6 @@ impl Worker<'_> {
             }
             return;
         }
-        // Frames that arrived before a pause are handled before anything else is read.
-        if link.paused || !self.take_frames(now, connection) {
-            return;
-        }
-        let Some(link) = self.links.get_mut(&connection) else { return };
         let (state, taken) =
             if *budget > 0 { link.read(&mut self.scratch) } else { (ReadState::More, 0) };
         *budget = budget.saturating_sub(taken);
@@ -664,12 +655,6 @@ impl Worker<'_> {
         let Some(link) = self.links.get_mut(&connection) else { return false };
         let id = ConnectionId(connection as u64);
         loop {
-            // Unread data fills the socket, which slows the sender down.
-            if let Some(until) = self.node.paused_until(now.monotonic, id) {
-                link.paused = true;
-                self.paused.insert((until, connection));
-                return false;
-            }
             match link.next_frame() {
                 Ok(Some((header, body))) => {
                     if !link.is_authenticated()
@@ -690,20 +675,6 @@ impl Worker<'_> {
                     self.node.handle(now, Input::Malformed { connection: id, error });
                     return false;
                 }
-            }
-        }
-    }
-
-    /// Resumes reading from connections whose pause has ended.
-    fn end_pauses(&mut self, now: Now) {
-        while let Some((until, connection)) = self.paused.first().copied()
-            && until <= now.monotonic
-        {
-            self.paused.pop_first();
-            let Some(link) = self.links.get_mut(&connection) else { continue };
-            link.paused = false;
-            if !std::mem::replace(&mut link.unread, true) {
-                self.unread.push_back(connection);
             }
         }
     }
@@ -1011,6 +982,8 @@ impl Worker<'_> {
             );
             self.share_files(shares);
         }
+        // A container or `prlimit` can change the limit while the node runs.
+        self.node.handle(now, Input::Memory { budget_bytes: self.config.limits.index_bytes() });
         self.reachability.poll(now.monotonic, self.peers.linked());
         let problems = self.host_problems(now);
         self.node.handle(now, Input::Host { problems });

@@ -647,9 +647,26 @@ fn send_result(result: SendResult, outage: Option<&str>) -> Result<Receipt, Send
         SendResult::Stored { id, offset, duplicate } => {
             Ok(Receipt { id, shard: id.shard, offset, duplicate })
         }
-        SendResult::Failed(code) => Err(Error::Failed { code, message: message(code) }),
+        SendResult::Failed(code) => Err(Error::Failed {
+            code,
+            message: limit_of(code).map_or_else(|| message(code), str::to_owned),
+        }),
         SendResult::Unknown(code) => Err(Error::Unknown { code, message: message(code) }),
     }
+}
+
+/// The limit behind a refusal, with the setting that changes it. `None` for other codes.
+fn limit_of(code: Code) -> Option<&'static str> {
+    Some(match code {
+        Code::DedupFull => {
+            "the shard remembers as many deduplication keys as the setting dedup.max_keys allows, in all or for this principal"
+        }
+        Code::MemoryFull => {
+            "waiting messages fill the memory of a node (limits.memory_mib), or this principal's share of it"
+        }
+        Code::StorageQuota => "the messages of this principal have reached its quota stored-bytes",
+        _ => return None,
+    })
 }
 
 /// The error for messages of a named producer that can send nothing more.

@@ -293,15 +293,20 @@ impl Clients {
         });
         let quota = |quota| found.map_or(0, |(_, principal)| principal.quotas.of(quota));
         let connections = found.map_or(0, |(name, _)| self.principals.connections(name));
-        let is_full = quota(Quota::Connections) > 0 && connections >= quota(Quota::Connections);
+        let not_now = match quota(Quota::Connections) {
+            0 => self.connection_slots.is_share_used(connections).then_some((
+                Code::TooManyConnections,
+                "the principal has its share of the node's limit of client connections; a quota `connections` replaces the share",
+            )),
+            max => (connections >= max).then_some((Code::Quota, "the principal has reached its quota of connections")),
+        };
         let window = Some(quota(Quota::InFlight)).filter(|bytes| *bytes > 0);
         Candidates {
             tokens: tokens.collect(),
             is_known: is_root(name) && auth == Auth::Token
                 || found.is_some_and(|(_, principal)| principal.enabled),
             is_learning: cx.shards.is_learning(),
-            not_now: is_full
-                .then_some((Code::Quota, "the principal has reached its quota of connections")),
+            not_now,
             publish_window_bytes: window.unwrap_or(PUBLISH_WINDOW_BYTES),
         }
     }

@@ -41,6 +41,12 @@ pub(super) const OPEN_REQUESTS_MAX: usize = 256;
 const THROTTLED: &str =
     "the token is wrong, and too many such attempts came from this address: use the right keyring";
 
+/// Limit for the open requests of one connection that open, skip in or close a session.
+const SESSION_REQUESTS_MAX: usize = 4096;
+
+const TOO_MANY_SUBSCRIPTIONS: &str =
+    "this principal has as many subscriptions at this node as it may";
+
 const STOPPING: &str = "the node is stopping";
 
 #[derive(Debug)]
@@ -79,6 +85,8 @@ pub(crate) struct Connection {
     pub(crate) publishing: Publishing,
     /// Requests in progress that need more than one step.
     pub(crate) operations: usize,
+    /// Requests in progress that open, skip in or close a session.
+    pub(crate) session_requests: usize,
     /// Peeks in progress.
     pub(crate) peeks: usize,
     pub(crate) subscriptions: BTreeMap<u32, SubscriberId>,
@@ -176,6 +184,7 @@ impl Clients {
                 closing: false,
                 publishing: Publishing::default(),
                 operations: 0,
+                session_requests: 0,
                 peeks: 0,
                 subscriptions: BTreeMap::new(),
                 sessions: Sessions::new(),
@@ -336,11 +345,7 @@ impl Clients {
         // Hot path: most frames are publishes, and these skip the large `Frame` enum.
         if header.kind == FrameKind::Publish {
             match frame::decode::<Publish>(body) {
-                Ok(publish) => {
-                    let (messages, bytes) = (publish.count.into(), publish.messages.len() as u64);
-                    self.charge(cx, connection, messages, bytes);
-                    self.publish(cx, connection, header.request, &publish);
-                }
+                Ok(publish) => self.throttle(cx, connection, header.request, publish),
                 Err(error) => self.malformed(connection, &FrameError::Body(header.kind, error)),
             }
             return;
@@ -349,12 +354,6 @@ impl Clients {
             // Closes without decoding: a decoded list could need far more memory than its bytes.
             self.stray(connection, header.request);
             return;
-        }
-        if !matches!(
-            header.kind,
-            FrameKind::Ping | FrameKind::Pong | FrameKind::Credit | FrameKind::Begun
-        ) {
-            self.charge(cx, connection, 1, 0);
         }
         match Frame::decode(header.kind, body) {
             Ok(frame) => self.dispatch(cx, connection, header.request, frame),
@@ -370,7 +369,7 @@ impl Clients {
             Frame::Resolve(resolve) => {
                 self.operate(cx, connection, request, OperationRequest::Resolve(resolve));
             }
-            Frame::Publish(publish) => self.publish(cx, connection, request, &publish),
+            Frame::Publish(publish) => self.throttle(cx, connection, request, publish),
             Frame::OpenSession(open) if !self.was_issued(cx, open.producer, open.epoch) => {
                 let what = "the cluster has not given out this epoch of the producer, as far as this node knows";
                 self.fail(connection, request, Code::UnknownEpoch, what);
@@ -387,6 +386,7 @@ impl Clients {
                     epoch: open.epoch,
                     salt: open.salt,
                     age: cx.now.wall.since(open.created_at),
+                    producers_max: cx.producers_max(),
                 };
                 self.propose_plain(cx, connection, request, open.shard, &event);
             }
@@ -406,6 +406,9 @@ impl Clients {
                 self.closes(connection, close.producer, close.shard);
                 let event = Event::Closed { producer: close.producer, epoch: close.epoch };
                 self.propose_plain(cx, connection, request, close.shard, &event);
+            }
+            Frame::Subscribe(_) if !self.may_subscribe(connection) => {
+                self.fail(connection, request, Code::Limit, TOO_MANY_SUBSCRIPTIONS);
             }
             Frame::Subscribe(subscribe) => self.subscribe(cx, connection, request, subscribe),
             Frame::Unsubscribe(frame) => {
@@ -479,6 +482,12 @@ impl Clients {
             self.fail(connection, request, Code::WrongShard, "no such shard");
             return;
         };
+        let state = self.connections.get_mut(&connection).expect("it sent this frame");
+        if state.session_requests >= SESSION_REQUESTS_MAX {
+            let why = "too many pending requests on this connection";
+            return self.fail(connection, request, Code::Busy, why);
+        }
+        state.session_requests += 1;
         cx.actions.request(
             index,
             ShardRequest::Propose(event.clone()),

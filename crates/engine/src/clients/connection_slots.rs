@@ -17,10 +17,14 @@ use swarmmq_protocol::{
 use crate::{
     clients::{Clients, access::Identity},
     node::context::Context,
+    share::Share,
 };
 
 /// Message for clients that are refused at the limit.
 const FULL: &str = "the node has reached its limit of client connections: connect to another node, or try again later";
+
+/// Connections that are never beyond the share of a principal, so that an administrator gets in.
+const SHARE_MIN: u64 = 4;
 
 /// Slots for client connections, and how many are in use.
 #[derive(Debug)]
@@ -42,6 +46,12 @@ impl ConnectionSlots {
     pub(crate) fn refusal(&self, purpose: Purpose) -> Option<(Code, &'static str)> {
         let is_full = purpose == Purpose::All && self.taken >= self.max;
         is_full.then_some((Code::TooManyConnections, FULL))
+    }
+
+    /// Whether a principal with `own` connections of any purpose has used up its share.
+    pub(crate) fn is_share_used(&self, own: u64) -> bool {
+        let used = own.max(self.taken as u64);
+        own >= SHARE_MIN && !Share { max: self.max as u64, used, own: Some(own) }.has_capacity()
     }
 
     pub(crate) fn refused(&mut self) {

@@ -87,7 +87,12 @@ impl Clients {
                 self.confirmations.responded(cx, from, received, &runs);
                 self.published(connection, request, (count, bytes), runs);
             }
-            Purpose::Plain { connection, request } => self.plain(connection, request, &response),
+            Purpose::Plain { connection, request } => {
+                if let Some(state) = self.connections.get_mut(&connection) {
+                    state.session_requests -= 1;
+                }
+                self.plain(connection, request, &response);
+            }
             Purpose::Join { subscriber, shard } => {
                 self.joined(cx, subscriber, shard, from, response)
             }
@@ -121,7 +126,7 @@ impl Clients {
         if self.next_access_check.is_some_and(|at| at <= cx.now.monotonic) {
             self.enforce_access(cx);
         }
-        self.send_keepalives(cx);
+        self.release_delayed(cx);
     }
 
     /// When [`Clients::tick`] has something to do.
@@ -130,7 +135,7 @@ impl Clients {
             self.next_parked_check,
             self.leader_watchers.next_wake(),
             self.next_access_check,
-            self.keepalive_wake(),
+            self.delayed_wake(),
         ];
         all.into_iter().flatten().min()
     }

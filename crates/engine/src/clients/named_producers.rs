@@ -7,17 +7,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use swarmmq_protocol::{
+    access::PrincipalName,
     id::{ProducerEpoch, ProducerId, ProducerName},
     mac,
 };
 
-use crate::{clients::Clients, node::context::Context, shard::access::Owned};
+use crate::{clients::Clients, node::context::Context};
+
+/// A name among those of a principal; `None`: root.
+type Name = (Option<PrincipalName>, ProducerName);
 
 /// Named producers by their id. Grows with the catalog, which limits their number.
 #[derive(Debug, Default)]
 pub(crate) struct NamedProducers {
-    known: BTreeSet<ProducerName>,
-    names: BTreeMap<ProducerId, ProducerName>,
+    known: BTreeSet<Name>,
+    names: BTreeMap<ProducerId, Name>,
 }
 
 impl Clients {
@@ -41,9 +45,8 @@ impl Clients {
                 .filter(|name| !named.known.contains(name))
                 .collect::<Vec<_>>()
             {
-                let id = mac::producer_of(cx.config.cluster, name);
-                let owner = catalog.access.owners.get(&Owned::Producer(name.clone()));
-                let id = owner.map_or(id, |owner| mac::owned_by(owner.as_str(), id));
+                let id = mac::producer_of(cx.config.cluster, &name.1);
+                let id = name.0.as_ref().map_or(id, |owner| mac::owned_by(owner.as_str(), id));
                 named.names.insert(id, name.clone());
                 named.known.insert(name.clone());
             }

@@ -37,6 +37,7 @@ impl Clients {
         let bytes = frame.messages.len() as u64;
         match self.admit(cx, connection, frame) {
             Ok((index, received)) => {
+                self.charge(cx, connection, frame.count.into(), bytes);
                 self.count_in_flight(connection, bytes, 0);
                 let state = &mut self
                     .connections
@@ -61,11 +62,21 @@ impl Clients {
                         &Denied { verb: "publish", address, code, why },
                     );
                 }
-                *self.totals.refused.entry(code.text()).or_default() += u64::from(frame.count);
-                let runs = vec![refused(frame.count, code)];
-                self.send(connection, request, &Published { runs });
+                self.refuse_publish(connection, request, frame.count, code);
             }
         }
+    }
+
+    /// Refuses all `count` messages of a frame that no shard has seen.
+    pub(crate) fn refuse_publish(
+        &mut self,
+        connection: ConnectionId,
+        request: u64,
+        count: u16,
+        code: Code,
+    ) {
+        *self.totals.refused.entry(code.text()).or_default() += u64::from(count);
+        self.send(connection, request, &Published { runs: vec![refused(count, code)] });
     }
 
     /// Checks what does not depend on a shard: limits, rules, and the admission MAC of every
@@ -173,10 +184,10 @@ impl Clients {
         (count, bytes): (u16, u64),
         runs: Vec<PublishedRun>,
     ) {
+        self.count_in_flight(connection, 0, bytes);
         let Some(state) = self.connections.get_mut(&connection) else { return };
         state.publishing.messages -= u32::from(count);
         state.publishing.bytes -= bytes;
-        self.count_in_flight(connection, 0, bytes);
         self.send(connection, request, &Published { runs });
     }
 }

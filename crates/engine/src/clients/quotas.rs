@@ -1,32 +1,50 @@
 //! What a principal uses of this node, and how its quotas are enforced.
 //!
-//! Rates are enforced without a queue. The node accepts what has arrived, then stops reading the
-//! connections of that principal until its rate allows more. TCP then slows down that sender and no
-//! other. Meanwhile the node sends keepalives to the waiting clients. Requests beyond the limits
-//! for connections, producers and bytes in flight are refused.
+//! A rate delays publishes and nothing else. Those beyond it wait here, in the order of their
+//! arrival, while the node still reads the connections: settlements, extensions and pings pass
+//! them. Requests beyond the limits for connections, producers and bytes in flight are refused.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
 };
 
+use bytes::Bytes;
 use swarmmq_protocol::{
     access::{PrincipalName, Quota, Quotas},
-    frame::Pong,
+    error::Code,
+    frame::Publish,
     id::{ProducerId, ShardId},
+    limits::SUBSCRIPTIONS_PER_PRINCIPAL_MAX,
     time::Instant,
 };
 
 use crate::{
     clients::Clients,
     node::{ConnectionId, context::Context, shards::Shards},
+    share::Share,
 };
 
 /// Burst after a pause: as much as the rate allows in this time.
 const BURST: Duration = Duration::from_secs(1);
-/// Pause between keepalives to clients that are not being read. Clients disconnect from a node that
-/// is silent for longer.
-const ALIVE_PAUSE: Duration = Duration::from_millis(200);
+/// Memory from which on no more publishes of one principal wait for its rate, in bytes.
+const DELAYED_BYTES_MAX: usize = 4 << 20;
+
+/// A publish that waits until the rate of its principal allows it. Nothing of it is checked yet.
+#[derive(Debug)]
+struct Delayed {
+    connection: ConnectionId,
+    request: u64,
+    /// Its client does not wait longer.
+    until: Instant,
+    frame: Publish,
+}
+
+impl Delayed {
+    fn bytes(&self) -> usize {
+        size_of::<Self>() + self.frame.messages.len()
+    }
+}
 
 /// One rate limit: the time until which the received amount is paid for.
 ///
@@ -59,13 +77,33 @@ struct Usage {
     producers: BTreeMap<ProducerId, u32>,
     messages: Rate,
     bytes: Rate,
-    /// Time of the next keepalive to its clients.
-    next_keepalive: Instant,
+    /// The quotas for messages and bytes that `messages` and `bytes` were charged with.
+    rates: [u64; 2],
+    delayed: VecDeque<Delayed>,
+    delayed_bytes: usize,
 }
 
 impl Usage {
     fn paused_until(&self) -> Instant {
         self.messages.paid_until.max(self.bytes.paid_until)
+    }
+
+    /// Drops a debt that was made under other quotas, so that a raised quota helps at once.
+    fn follow(&mut self, quotas: &Quotas) {
+        let rates = [Quota::Messages, Quota::Bytes].map(|quota| quotas.of(quota));
+        if std::mem::replace(&mut self.rates, rates) != rates {
+            (self.messages, self.bytes) = Default::default();
+        }
+    }
+
+    /// Takes the oldest delayed publish if the rate allows it or its time is over.
+    fn next_due(&mut self, now: Instant) -> Option<Delayed> {
+        self.wake().filter(|at| *at <= now)?;
+        self.delayed.pop_front().inspect(|delayed| self.delayed_bytes -= delayed.bytes())
+    }
+
+    fn wake(&self) -> Option<Instant> {
+        self.delayed.front().map(|oldest| oldest.until.min(self.paused_until()))
     }
 }
 
@@ -74,6 +112,11 @@ impl Usage {
 #[derive(Debug, Default)]
 pub(crate) struct PrincipalUsage {
     principals: BTreeMap<PrincipalName, Usage>,
+    /// Sealed bytes in flight of all clients, root included.
+    in_flight_bytes: u64,
+    /// Bytes in flight of closed connections. They take memory until a shard responds, so a new
+    /// connection must not clear them.
+    orphans: BTreeMap<ConnectionId, (PrincipalName, u64)>,
 }
 
 impl PrincipalUsage {
@@ -101,7 +144,16 @@ impl Clients {
 
     /// Adds `more` to the bytes in flight and subtracts `less`.
     pub(crate) fn count_in_flight(&mut self, connection: ConnectionId, more: u64, less: u64) {
-        let Some(name) = self.name_of(connection).cloned() else { return };
+        self.principals.in_flight_bytes = self.principals.in_flight_bytes + more - less;
+        let name = match self.principals.orphans.remove(&connection) {
+            Some((name, bytes)) if bytes > less => {
+                self.principals.orphans.insert(connection, (name.clone(), bytes - less));
+                Some(name)
+            }
+            Some((name, _)) => Some(name),
+            None => self.name_of(connection).cloned(),
+        };
+        let Some(name) = name else { return };
         if let Some(usage) = self.principals.principals.get_mut(&name) {
             usage.in_flight_bytes = usage.in_flight_bytes + more - less;
         }
@@ -126,35 +178,71 @@ impl Clients {
         }
     }
 
-    /// Sends keepalives to clients that are paused, because the node does not read their pings.
-    pub(crate) fn send_keepalives(&mut self, cx: &mut Context) {
-        let mut waiting = Vec::new();
-        for usage in self
-            .principals
-            .principals
-            .values_mut()
-            .filter(|usage| usage.next_keepalive <= cx.now.monotonic)
-        {
-            if usage.paused_until() > cx.now.monotonic {
-                usage.next_keepalive = cx.now.monotonic + ALIVE_PAUSE;
-                waiting.extend(usage.connections.iter().copied());
-            } else {
-                usage.next_keepalive = Instant(u64::MAX);
-            }
+    /// Publishes `frame` at once if the rate of its principal allows it, and later if not.
+    pub(crate) fn throttle(
+        &mut self,
+        cx: &mut Context,
+        connection: ConnectionId,
+        request: u64,
+        mut frame: Publish,
+    ) {
+        let now = cx.now.monotonic;
+        let name = self.name_of(connection).cloned();
+        let usage = name.and_then(|name| self.principals.principals.get_mut(&name));
+        let waits = |usage: &&mut Usage| !usage.delayed.is_empty() || usage.paused_until() > now;
+        let Some(usage) = usage.filter(waits) else {
+            return self.publish(cx, connection, request, &frame);
+        };
+        if usage.delayed_bytes >= DELAYED_BYTES_MAX {
+            return self.refuse_publish(connection, request, frame.count, Code::Busy);
         }
-        waiting.into_iter().for_each(|connection| self.send(connection, 0, &Pong));
+        self.totals.pauses += u64::from(usage.delayed.is_empty());
+        // A slice would keep the whole buffer of the connection alive.
+        frame.messages = Bytes::copy_from_slice(&frame.messages);
+        let delayed = Delayed { connection, request, until: now + frame.deadline, frame };
+        usage.delayed_bytes += delayed.bytes();
+        usage.delayed.push_back(delayed);
     }
 
-    /// Time of the next call of [`Node::send_keepalives`].
-    pub(crate) fn keepalive_wake(&self) -> Option<Instant> {
-        let principals = self.principals.principals.values();
-        let waiting = principals.filter(|usage| usage.next_keepalive < usage.paused_until());
-        waiting.map(|usage| usage.next_keepalive).min()
+    /// Publishes the delayed frames that the rates allow now, and refuses those that are too late.
+    pub(crate) fn release_delayed(&mut self, cx: &mut Context) {
+        let now = cx.now.monotonic;
+        let waiting = self.principals.principals.iter().filter(|(_, usage)| usage.wake().is_some());
+        for name in waiting.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
+            let quotas = cx.shards.quotas_of(&name);
+            while let Some(usage) = self.principals.principals.get_mut(&name) {
+                usage.follow(&quotas);
+                let Some(Delayed { connection, request, frame, .. }) = usage.next_due(now) else {
+                    break;
+                };
+                if usage.paused_until() > now {
+                    self.refuse_publish(connection, request, frame.count, Code::Busy);
+                } else {
+                    self.publish(cx, connection, request, &frame);
+                }
+            }
+        }
+    }
+
+    /// When [`Clients::release_delayed`] has something to do.
+    pub(crate) fn delayed_wake(&self) -> Option<Instant> {
+        self.principals.principals.values().filter_map(Usage::wake).min()
+    }
+
+    /// Whether the principal of a connection may have one more subscription here.
+    pub(crate) fn may_subscribe(&self, connection: ConnectionId) -> bool {
+        let usage = self.name_of(connection).and_then(|name| self.principals.principals.get(name));
+        let count = |usage: &Usage| -> usize {
+            let connections = usage.connections.iter().filter_map(|id| self.connections.get(id));
+            connections.map(|state| state.subscriptions.len() + state.operations).sum()
+        };
+        self.subscribers.len() < SUBSCRIPTIONS_PER_PRINCIPAL_MAX
+            || usage.is_none_or(|usage| count(usage) < SUBSCRIPTIONS_PER_PRINCIPAL_MAX)
     }
 }
 
 impl Clients {
-    /// Removes a closed connection and its bytes in flight.
+    /// Removes a closed connection and its delayed publishes.
     pub(crate) fn principal_disconnected(
         &mut self,
         cx: &Context,
@@ -165,7 +253,11 @@ impl Clients {
     ) {
         let Some(usage) = self.principals.principals.get_mut(name) else { return };
         usage.connections.remove(&connection);
-        usage.in_flight_bytes -= bytes;
+        usage.delayed.retain(|delayed| delayed.connection != connection);
+        usage.delayed_bytes = usage.delayed.iter().map(Delayed::bytes).sum();
+        if bytes > 0 {
+            self.principals.orphans.insert(connection, (name.clone(), bytes));
+        }
         for producer in sessions.keys() {
             release(&mut usage.producers, *producer);
         }
@@ -176,44 +268,35 @@ impl Clients {
         }
     }
 
-    /// Counts a received frame of `messages` messages against the rates. The frame is accepted in
-    /// any case.
+    /// Counts an accepted frame of `messages` messages against the rates. Later frames wait for it.
     pub(crate) fn charge(
         &mut self,
-        cx: &mut Context,
+        cx: &Context,
         connection: ConnectionId,
         messages: u64,
         bytes: u64,
     ) {
         let Some(name) = self.name_of(connection).cloned() else { return };
-        let quotas = cx.shards.quotas_of(&name);
         let Some(usage) = self.principals.principals.get_mut(&name) else { return };
-        let was_paused = usage.paused_until() > cx.now.monotonic;
-        usage.messages.charge(cx.now.monotonic, messages, quotas.of(Quota::Messages));
-        usage.bytes.charge(cx.now.monotonic, bytes, quotas.of(Quota::Bytes));
-        if !was_paused && usage.paused_until() > cx.now.monotonic {
-            self.totals.pauses += 1;
-            usage.next_keepalive = cx.now.monotonic + ALIVE_PAUSE;
-        }
+        usage.follow(&cx.shards.quotas_of(&name));
+        usage.messages.charge(cx.now.monotonic, messages, usage.rates[0]);
+        usage.bytes.charge(cx.now.monotonic, bytes, usage.rates[1]);
     }
 
-    /// Time until which a connection must not be read. `None`: it may be read.
-    pub fn paused_until(&self, now: Instant, connection: ConnectionId) -> Option<Instant> {
-        let usage = self.principals.principals.get(self.name_of(connection)?)?;
-        Some(usage.paused_until()).filter(|until| *until > now)
-    }
-
-    /// Whether a principal may have `bytes` more in flight here.
+    /// Whether a client may have `bytes` more in flight here: within its quota, and within its
+    /// share of the node's memory for that.
     pub(crate) fn has_capacity_in_flight(
         &self,
         cx: &Context,
         connection: ConnectionId,
         bytes: u64,
     ) -> bool {
-        let Some(name) = self.name_of(connection) else { return true };
-        let max = cx.shards.quotas_of(name).of(Quota::InFlight);
-        let used = self.principals.principals.get(name).map_or(0, |usage| usage.in_flight_bytes);
-        max == 0 || used + bytes <= max
+        let name = self.name_of(connection);
+        let usage = name.and_then(|name| self.principals.principals.get(name));
+        let own = usage.map(|usage| usage.in_flight_bytes);
+        let quota = name.map_or(0, |name| cx.shards.quotas_of(name).of(Quota::InFlight));
+        let (max, used) = (cx.capacity.in_flight_bytes_max(), self.principals.in_flight_bytes);
+        Share { max, used, own }.has_capacity() && (quota == 0 || own.unwrap_or(0) + bytes <= quota)
     }
 
     /// Whether a connection may open a session of `producer`. If so, the session is counted.
@@ -244,7 +327,7 @@ impl Clients {
 }
 
 fn is_unused(usage: &Usage) -> bool {
-    usage.connections.is_empty()
+    usage.connections.is_empty() && usage.in_flight_bytes == 0
 }
 
 fn release(producers: &mut BTreeMap<ProducerId, u32>, producer: ProducerId) {

@@ -33,8 +33,12 @@ use crate::{
     operations::address_views,
     reports::backlogs,
     shard::{
-        Response, Shard, Ticket, Work, credit::Credits, delivery::SubscriberId, event::Event,
+        Response, Shard, Ticket, Work,
+        credit::Credits,
+        delivery::SubscriberId,
+        event::Event,
         state::Outcome,
+        usage::{Owner, Usage, Usages},
     },
 };
 
@@ -92,6 +96,9 @@ pub(crate) struct Leader {
     has_written: bool,
     /// Who gets the responses of shards.
     waiting: BTreeMap<Ticket, Waiting>,
+    /// Publishes that are proposed and not applied yet, and what they will take together.
+    admitted: BTreeMap<Ticket, (Owner, Usage)>,
+    promised: Usages,
     settles: BTreeMap<u64, PendingSettle>,
     /// Peeks that wait for the disk.
     peeks: BTreeMap<u64, PendingPeek>,
@@ -253,6 +260,9 @@ impl Leader {
     /// Passes the response of a shard to its requester.
     fn responded(&mut self, cx: &mut Context, ticket: Ticket, response: Response) {
         self.responses.count(&response);
+        if let Some((owner, usage)) = self.admitted.remove(&ticket) {
+            self.promised.remove(owner, usage);
+        }
         match self.waiting.remove(&ticket) {
             None => self.reply(cx, Requester::Local(ticket.0), response),
             Some(Waiting::Reply(requester)) => self.reply(cx, requester, response),

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use swarmmq_protocol::{
+    access::Quota,
     envelope,
     error::Code,
     id::{Address, DedupHash, KeyHash, NodeId},
@@ -12,7 +13,14 @@ use swarmmq_protocol::{
 use crate::{
     leader::Leader,
     node::{context::Context, shards::ShardIndex},
-    shard::{Batch, Ticket, Work, member::node_of, traces::reason_to_trace},
+    shard::{
+        Batch, Ticket, Work,
+        dedup_keys::DedupLimit,
+        member::node_of,
+        traces::reason_to_trace,
+        usage::{DEDUP_KEY_MEMORY_BYTES, MESSAGE_MEMORY_BYTES, Owner, Usage},
+    },
+    share::Share,
 };
 
 impl Leader {
@@ -32,7 +40,9 @@ impl Leader {
         if !cx.shards[index].is_serving() {
             return Err(Code::NotLeader);
         }
-        let tracing = cx.shards.cluster_shard().state().catalog.history;
+        let catalog = &cx.shards.cluster_shard().state().catalog;
+        let (tracing, keys_max) = (catalog.history, catalog.dedup_keys_max());
+        let mut usage = Usage { memory_bytes: 0, stored_bytes: messages.len() as u64 };
         let mut rest: &[u8] = messages;
         let mut batch: Option<Batch> = None;
         let mut checked: Option<(String, Option<KeyHash>, Option<DedupHash>)> = None;
@@ -54,6 +64,7 @@ impl Leader {
                 messages: Bytes::new(),
                 gateway,
                 has_traced: false,
+                dedup: DedupLimit { keys_max, has_share: false },
             });
             let follows = header.producer() == batch.producer
                 && header.epoch() == batch.epoch
@@ -65,6 +76,8 @@ impl Leader {
             batch.has_traced |=
                 reason_to_trace(header.message_id(), header.wants_trace(), &tracing).is_some();
             let (key, dedup) = (header.key_hash(), header.dedup());
+            usage.memory_bytes +=
+                MESSAGE_MEMORY_BYTES + dedup.map_or(0, |_| DEDUP_KEY_MEMORY_BYTES);
             let is_like = |(address, of, id): &(String, _, _)| {
                 address == header.address() && *of == key && *id == dedup
             };
@@ -77,11 +90,45 @@ impl Leader {
         if batch.count != u32::from(count) {
             return Err(Code::Malformed);
         }
+        let owner = Owner::of(batch.producer);
+        let names = cx.shards.cluster_shard().state().catalog.access.names();
+        batch.dedup.has_share = names.contains_key(&owner);
+        // A copy of stored messages takes no capacity, and its producer must learn that they are
+        // stored.
+        if !cx.shards[index].has_stored(&batch) {
+            self.check_capacity(cx, index, batch.dedup.has_share.then_some(owner))?;
+            self.admitted.insert(ticket, (owner, usage));
+            self.promised.add(owner, usage);
+        }
         batch.messages = messages.clone();
         let mut work = Work::default();
         cx.shards.get_mut(index).publish(batch, ticket, &mut work);
         self.carry_out(cx, index, work);
         Ok(())
+    }
+
+    /// Whether every replica of the shard has memory for one more batch of a principal, and its
+    /// quota allows one. `None`: of root.
+    fn check_capacity(
+        &self,
+        cx: &Context,
+        index: ShardIndex,
+        owner: Option<Owner>,
+    ) -> Result<(), Code> {
+        let (all, own) = (self.promised.of(None), self.promised.of(owner));
+        if let Some(owner) = owner {
+            let access = &cx.shards.cluster_shard().state().catalog.access;
+            let max = access.quota(owner, Quota::StoredBytes);
+            if max > 0 && cx.stored_bytes(owner).saturating_add(own.stored_bytes) >= max {
+                return Err(Code::StorageQuota);
+            }
+        }
+        let has_capacity = cx.shards[index].membership().members().all(|replica| {
+            let Share { max, used, own: held } = cx.memory_of(node_of(replica), owner);
+            let own = held.map(|held| held.saturating_add(own.memory_bytes));
+            Share { max, used: used.saturating_add(all.memory_bytes), own }.has_capacity()
+        });
+        if has_capacity { Ok(()) } else { Err(Code::MemoryFull) }
     }
 
     /// Whether messages of `address` with `key` and `dedup` belong to this shard and can be

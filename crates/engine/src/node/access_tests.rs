@@ -23,6 +23,8 @@ use crate::shard::{
 mod connection_slots;
 #[path = "owner_tests.rs"]
 mod owners;
+#[path = "tenant_tests.rs"]
+mod tenants;
 
 const ELSEWHERE: Source = Source([9; 16]);
 
@@ -500,56 +502,6 @@ fn connections_and_producers_over_quota_are_refused_until_others_end() {
     world.node.handle(world.now, Input::Disconnected { connection: two });
     assert_eq!(world.request(one, &second.open(shard)), ok);
     enter_as(&mut world, "p", generation);
-}
-
-#[test]
-fn a_client_over_its_message_rate_is_paused_and_other_clients_are_not() {
-    let (mut world, root) = shop();
-    let generation = add(&mut world, root, "p", &["publish:shop"], &[(Quota::Messages, 100)]);
-    let p = enter_as(&mut world, "p", generation);
-    let mut offender = Sender::of("p", 7);
-    let mut honest = Sender::new(8);
-    honest.publish(&mut world, root, "shop.a", &[None], 10);
-    let begun = world.now.monotonic;
-    let mut sent = 0;
-    while world.now.monotonic.since(begun) < Duration::from_secs(10) {
-        // The offender sends at full speed whenever the node reads from it. The honest client must
-        // never be paused.
-        while world.node.paused_until(world.now.monotonic, p).is_none() {
-            offender.publish(&mut world, p, "shop.a", &[None], 10);
-            sent += 1;
-        }
-        assert!(world.node.paused_until(world.now.monotonic, root).is_none());
-        honest.publish(&mut world, root, "shop.a", &[None; 5], 10);
-        world.pass(Duration::from_millis(100));
-    }
-    // The burst of one second, then the rate. Opening the session also counts.
-    assert!((1_050..=1_120).contains(&sent), "{sent}");
-    // The node sends heartbeats to a paused client, so that the client does not take it for dead.
-    let shard = offender.shard("shop.a", None, false);
-    let flood = |from: u64| -> Vec<u8> {
-        (from..from + 100)
-            .flat_map(|sequence| offender.seal(shard, "shop.a", None, sequence, 10))
-            .collect()
-    };
-    world.pass(Duration::from_millis(20));
-    world.take(p);
-    assert_eq!(
-        code(&world.request(p, &offender.frame(shard, 100, flood(sent + 1)))),
-        None,
-        "what came is taken"
-    );
-    world.pass(Duration::from_millis(900));
-    let words =
-        world.take(p).into_iter().filter(|(_, frame)| matches!(frame, Frame::Pong(_))).count();
-    assert!((3..=5).contains(&words), "{words}");
-    // A new connection does not reset the quota.
-    world.pass(Duration::from_millis(200));
-    world.request(p, &offender.frame(shard, 100, flood(sent + 101)));
-    world.node.handle(world.now, Input::Disconnected { connection: p });
-    let p = enter_as(&mut world, "p", generation);
-    assert!(world.node.paused_until(world.now.monotonic, p).is_some());
-    assert_eq!(world.node.clients.connection_count(), 2);
 }
 
 #[test]

@@ -769,6 +769,29 @@ fn ingress_nodes_hold_no_data_replica_and_serve_every_shard() {
 }
 
 #[test]
+fn publishes_stop_at_the_memory_of_the_smallest_replica_and_go_on_after_settlements() {
+    let mut cluster = healthy(3);
+    let mut sender = Sender::new(1);
+    let client = cluster.connect(NodeId(1));
+    cluster.make(client, "a");
+    cluster.join(client, "a", "g", 1, 10);
+    let shard = sender.shard("a", None, false);
+    let follower = [1, 2].map(NodeId).into_iter().find(|node| *node != cluster.leader(shard));
+    let budget_bytes = 2 * crate::shard::usage::MESSAGE_MEMORY_BYTES;
+    cluster.input(follower.unwrap(), Input::Memory { budget_bytes });
+    cluster.pass(Duration::from_millis(1500));
+    cluster.publish(client, &mut sender, "a");
+    cluster.publish(client, &mut sender, "a");
+    let frame = sender.frame(shard, 1, sender.seal(shard, "a", None, sender.next[&shard], 10));
+    let Frame::Published(published) = cluster.request(client, &frame) else { panic!() };
+    assert_eq!(published.runs[0].code, Code::MemoryFull.number());
+    let held = cluster.deliveries(client);
+    cluster.request(client, &settle(1, &held.iter().collect::<Vec<_>>(), SettleAction::Ack));
+    cluster.pass(Duration::from_millis(1500));
+    cluster.publish(client, &mut sender, "a");
+}
+
+#[test]
 fn publishes_need_free_disk_space_on_a_majority_and_settlements_do_not() {
     let mut cluster = healthy(3);
     let mut sender = Sender::new(1);

@@ -32,6 +32,7 @@ use crate::{
         message::{Health, PeerMessage, SealedDelivery},
         payload_transfer::PayloadRead,
     },
+    reports::capacity::Capacity,
     shard::{Response, Work, delivery::SubscriberId},
 };
 
@@ -51,6 +52,8 @@ pub(crate) struct Context {
     pub(crate) reach: Reach,
     /// State of the disk of this node. Changed by `Node`, as `storage` reports it.
     pub(crate) disk: Health,
+    /// Memory of this node and of the others. Changed by `reports`.
+    pub(crate) capacity: Capacity,
     /// The node is about to stop and takes no new work.
     pub(crate) is_draining: bool,
     /// What overrides and settings restrict. Changed by `Node`, as `overrides` reports it.

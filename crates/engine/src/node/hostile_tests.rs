@@ -531,6 +531,7 @@ fn requests_with_extreme_values_get_a_response_and_harm_no_other_client() {
             attempts_max: Some(attempts_max),
             lease: Some(lease),
             backlog_bytes_max: Some(backlog_bytes_max),
+            dedup_window: None,
         };
         Frame::Admin(Admin(AdminRequest::AddressSet { address: address(), settings }))
     };

@@ -207,6 +207,11 @@ pub enum Input {
         /// Bytes that the node may still use.
         free_bytes: u64,
     },
+    /// Changes the memory for the index of messages. Without this input there is no limit.
+    Memory {
+        /// What is left of the process's memory beside caches and buffers, in bytes.
+        budget_bytes: u64,
+    },
     /// Problems of this node's machine and files, as the shell sees them. Replaces the previous
     /// list.
     Host {

@@ -51,7 +51,9 @@ use crate::{
         message::{Health, PeerMessage},
     },
     placement::{self, NodeStates, Placement},
-    reports::{Reports, availability, metric_values, overview, problems, readiness, status},
+    reports::{
+        Reports, availability, capacity, metric_values, overview, problems, readiness, status,
+    },
     shard::{Shard, Work, delivery::SubscriberId, member::node_of},
     storage::{Reading, Storage},
 };
@@ -126,6 +128,7 @@ impl Node {
                 leaders: Leaders::new(shards.len(), now.monotonic),
                 reach: Reach::new(&config),
                 disk: storage.health(),
+                capacity: Default::default(),
                 is_draining: false,
                 restricted: Default::default(),
                 generations: Default::default(),
@@ -184,6 +187,7 @@ impl Node {
                 self.storage.set_free_bytes(free_bytes);
                 cx.disk = self.storage.health();
             }
+            Input::Memory { budget_bytes } => cx.capacity.budget_bytes = Some(budget_bytes),
             Input::Host { problems } => self.reports.host = problems,
             Input::PeerProven { hello } => {
                 self.learn_generations(Some((hello.node, hello.incarnation)), &hello.generations);
@@ -361,6 +365,7 @@ impl Node {
     }
 
     fn session_begun(&mut self, node: NodeId) {
+        capacity::session_begun(&mut self.context, node);
         let cx = &mut self.context;
         self.reports.session_begun(cx, node);
         self.placement.session_begun(cx, node);
@@ -381,6 +386,7 @@ impl Node {
 
     /// Everything under way between this node and another one is lost.
     fn session_ended(&mut self, node: NodeId, gone: bool) {
+        self.context.capacity.node_lost(node);
         let cx = &mut self.context;
         for shard in cx.shards.indices() {
             cx.shards.get_mut(shard).lost_node(cx.now, node, gone);
@@ -465,6 +471,7 @@ impl Node {
             | PeerMessage::Clock { .. }
             | PeerMessage::Overview(..) => self.peer_response(from, message),
             PeerMessage::Backlogs(backlogs) => self.reports.backlogs_reported(cx, from, backlogs),
+            PeerMessage::Usage(report) => cx.capacity.reported(from, report),
             PeerMessage::Consuming(groups) => self.operations.consumers_reported(cx, groups),
             PeerMessage::Broken { .. }
             | PeerMessage::Barrier { .. }
@@ -809,6 +816,7 @@ impl Node {
             self.reports.was_in_sync = self.reports.was_in_sync || readiness::is_in_sync(self);
             let own = problems::own_problems(self);
             self.reports.announce_problems(&mut self.context, own);
+            capacity::announce(&mut self.context);
         }
         if self.reports.availability.begin(&self.context) {
             self.announce_availability();
@@ -937,11 +945,6 @@ impl Node {
     /// Whether the client of `connection` has authenticated.
     pub fn is_authenticated(&self, connection: ConnectionId) -> bool {
         self.clients.is_authenticated(connection)
-    }
-
-    /// Time until which a connection must not be read. `None`: it may be read.
-    pub fn paused_until(&self, now: Instant, connection: ConnectionId) -> Option<Instant> {
-        self.clients.paused_until(now, connection)
     }
 
     /// Whether a message waits here until `consumer` has credit for it. For observers outside the

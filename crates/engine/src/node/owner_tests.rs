@@ -49,8 +49,9 @@ fn the_same_producer_name_means_a_separate_producer_for_each_principal() {
     };
     let (first, epoch) = taken(till, "one");
     assert_eq!((mac::owned_by("till", first), epoch), (first, 1));
-    assert_eq!(taken(root, "one"), (first, 2), "to fence it, root has to be it");
-    let (other, _) = taken(root, "two");
+    // Otherwise a principal could take a name first, and later speak for its real user.
+    let (other, epoch) = taken(root, "one");
+    assert_eq!((epoch, taken(till, "one")), (1, (first, 2)));
     assert_ne!(mac::owned_by("till", other), other);
 }
 

@@ -174,6 +174,7 @@ fn wire_settings(settings: &Settings) -> admin::Settings {
         attempts_max: Some(settings.attempts_max),
         lease: Some(settings.lease),
         backlog_bytes_max: Some(settings.backlog_bytes_max),
+        dedup_window: Some(settings.dedup_window),
     }
 }
 

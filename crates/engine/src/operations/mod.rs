@@ -44,7 +44,7 @@ use crate::{
     peers::encoding::{Field, decode},
     shard::{
         Response,
-        access::{AccessEvent, Owned},
+        access::AccessEvent,
         event::{CatalogEvent, Event},
         state::Outcome,
     },
@@ -405,11 +405,7 @@ impl Operation {
             Goal::Export(_) => return self.forward(cx, AdminResponse::Export),
             Goal::Catalog(CatalogEvent::ProducerTaken { name }) => {
                 let producer = mac::producer_of(cx.config.cluster, &name);
-                // Root takes over the producer of a principal under that principal's id. With
-                // another id it would fence nothing.
-                let owners = &cx.shards.cluster_shard().state().catalog.access.owners;
-                let owner =
-                    self.client.identity.name().or_else(|| owners.get(&Owned::Producer(name)));
+                let owner = self.client.identity.name();
                 AdminResponse::Producer {
                     producer: owner
                         .map_or(producer, |owner| mac::owned_by(owner.as_str(), producer)),

@@ -9,7 +9,7 @@ use swarmmq_protocol::{
     frame::StartAt,
     group::GroupRequest,
     id::Address,
-    limits::{LEASE_MIN, LEASE_TOTAL_LIMIT, RULES_MAX},
+    limits::{DEDUP_WINDOW_MAX, DEDUP_WINDOW_MIN, LEASE_MIN, LEASE_TOTAL_LIMIT, RULES_MAX},
     policy::Setting,
     time::format_duration,
 };
@@ -120,6 +120,11 @@ fn check_format(cx: &Context, format: u8) -> Result<(), String> {
 fn check_settings(cx: &Context, settings: &admin::Settings) -> Result<(), String> {
     if settings.backlog_bytes_max == Some(0) {
         return Err("a backlog limit of 0 bytes would refuse every message".to_owned());
+    }
+    let windows = DEDUP_WINDOW_MIN..=DEDUP_WINDOW_MAX;
+    if settings.dedup_window.is_some_and(|window| !windows.contains(&window)) {
+        let [min, max] = [DEDUP_WINDOW_MIN, DEDUP_WINDOW_MAX].map(format_duration);
+        return Err(format!("a deduplication window lasts from {min} to {max}"));
     }
     if settings.lease.is_some_and(|lease| lease < LEASE_MIN) {
         return Err(format!("a lease lasts at least {}", format_duration(LEASE_MIN)));
@@ -262,5 +267,6 @@ fn changed(base: &Settings, changes: &admin::Settings) -> Settings {
         attempts_max: changes.attempts_max.unwrap_or(base.attempts_max).max(1),
         lease: changes.lease.unwrap_or(base.lease).clamp(LEASE_MIN, LEASE_TOTAL_LIMIT),
         backlog_bytes_max: changes.backlog_bytes_max.unwrap_or(base.backlog_bytes_max),
+        dedup_window: changes.dedup_window.unwrap_or(base.dedup_window),
     }
 }

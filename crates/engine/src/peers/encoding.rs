@@ -27,7 +27,10 @@ use swarmmq_protocol::{
 use crate::{
     journal::{Part, VersionVector},
     reports::overview::OverviewPart,
-    shard::event::{Event, Settings},
+    shard::{
+        event::{Event, Settings},
+        usage::Owner,
+    },
 };
 
 /// A value in a message between nodes.
@@ -237,6 +240,16 @@ impl Field for bool {
 
     fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
         reader.flag("flag")
+    }
+}
+
+impl Field for Owner {
+    fn put(&self, out: &mut BytesMut) {
+        out.put_slice(&self.0);
+    }
+
+    fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+        reader.array().map(Self)
     }
 }
 

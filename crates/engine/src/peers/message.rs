@@ -25,7 +25,7 @@ use crate::{
     history::HistoryMessage,
     leader::request::ShardRequest,
     operations::{group_expiry::GroupKey, recovery::Query, survey::Wanted},
-    reports::overview::OverviewPart,
+    reports::{capacity::UsageReport, overview::OverviewPart},
     shard::{
         Response,
         snapshot_receiver::{MessageName, Payload, SnapshotPart},
@@ -136,6 +136,8 @@ pub(crate) enum PeerMessage {
     },
     /// Disk state of the sender.
     Health(Health),
+    /// Memory of the sender, and what principals use.
+    Usage(UsageReport),
     /// Request for what is left of shards that have lost their majority.
     RecoveryQuery {
         ticket: u64,
@@ -262,6 +264,7 @@ variants! { PeerMessage {
     52 => OverviewWanted(search);
     53 => Overview(search, part);
     54 => Generations(generations);
+    56 => Usage(report);
 } }
 
 impl PeerMessage {
@@ -370,6 +373,7 @@ mod tests {
             },
             PeerMessage::Arrived(1),
             PeerMessage::Confirmed(1),
+            PeerMessage::Usage(UsageReport::default()),
             PeerMessage::PartsCame { shard, index: 1, term: 2, come: 3 },
             PeerMessage::LeaderReports { reports: vec![report], is_all: true },
             PeerMessage::Problems(vec![Problem { what: "is slow".into(), ..Problem::default() }]),

@@ -470,6 +470,7 @@ mod tests {
             crc: 0,
             published_at: WallTime(1),
             key: None,
+            owner: Default::default(),
             dead: None,
             accepted_as: swarmmq_protocol::id::Offset(0),
         };

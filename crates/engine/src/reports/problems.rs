@@ -283,6 +283,7 @@ pub(crate) fn own_problems(this: &Node) -> Vec<Problem> {
     }));
     problems.extend(this.context.generations.problem(this.context.me()));
     problems.extend(disk_problem(this));
+    problems.extend(super::capacity::problems(&this.context));
     problems.extend(not_joined(this));
     problems.extend(this.history.problem(this.context.me()));
     problems.extend(this.clients.connection_problem(&this.context));

@@ -21,8 +21,12 @@ use super::{
     event::{CatalogEvent, put_group, read_address, read_group},
     member::{Member, NodeEvent},
     state::Outcome,
+    usage::Owner,
 };
-use crate::codec::{Malformed, Reader, put_text};
+use crate::{
+    codec::{Malformed, Reader, put_text},
+    share::Share,
+};
 
 /// What the cluster knows about one principal.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,8 +50,8 @@ pub enum Owned {
     Address(Address),
     /// A group of an address.
     Group(Address, GroupName),
-    /// The name of a named producer.
-    Producer(ProducerName),
+    /// The name of a named producer, among the names of this principal.
+    Producer(PrincipalName, ProducerName),
 }
 
 impl Owned {
@@ -55,7 +59,7 @@ impl Owned {
         match self {
             Self::Address(_) => Quota::Addresses,
             Self::Group(..) => Quota::Groups,
-            Self::Producer(_) => Quota::Producers,
+            Self::Producer(..) => Quota::Producers,
         }
     }
 
@@ -172,12 +176,25 @@ pub struct Access {
     pub open_join: bool,
     /// Number of addresses, groups and producer names per principal, counted from `owners`.
     made: BTreeMap<PrincipalName, [u32; 3]>,
+    /// Principals by the owner of their producers; follows from `principals`.
+    names: BTreeMap<Owner, PrincipalName>,
 }
 
 impl Access {
     /// Number of addresses, groups and producer names that belong to a principal.
     pub fn made(&self, name: &PrincipalName) -> [u32; 3] {
         self.made.get(name).copied().unwrap_or_default()
+    }
+
+    /// All principals by the owner of their producers. Other producers count as those of root.
+    pub fn names(&self) -> &BTreeMap<Owner, PrincipalName> {
+        &self.names
+    }
+
+    /// A quota of the principal behind `owner`. 0: it has none.
+    pub fn quota(&self, owner: Owner, quota: Quota) -> u64 {
+        let principal = self.names.get(&owner).and_then(|name| self.principals.get(name));
+        principal.map_or(0, |principal| principal.quotas.of(quota))
     }
 
     /// Checks whether a token lets `node` join at `time`.
@@ -206,6 +223,7 @@ impl Access {
                 let (rules, quotas) = (rules.clone(), *quotas);
                 let made = Principal { generation, previous: None, enabled: true, rules, quotas };
                 self.principals.insert(name.clone(), made);
+                self.names.insert(Owner::named(name), name.clone());
                 Outcome::Count(generation)
             }
             AccessEvent::Changed { name, granted, revoked } => {
@@ -242,6 +260,7 @@ impl Access {
                 }
                 self.owners.retain(|_, owner| owner != name);
                 self.made.remove(name);
+                self.names.remove(&Owner::named(name));
                 Outcome::Done
             }
             AccessEvent::TicketMade { hash, ticket } => {
@@ -267,12 +286,21 @@ impl Access {
         self.generations
     }
 
-    /// Checks whether the quota of `name` allows one more thing like `owned`.
-    pub(super) fn may_own(&self, name: &PrincipalName, owned: &Owned) -> Result<(), Code> {
+    /// Checks whether the quota of `name` allows one more thing like `owned`. Without a quota it
+    /// gets its share of the cluster's `table`: the number of such things, and their limit.
+    pub(super) fn may_own(
+        &self,
+        name: &PrincipalName,
+        owned: &Owned,
+        table: Option<(usize, usize)>,
+    ) -> Result<(), Code> {
         let principal = self.principals.get(name).ok_or(Code::NotAllowed)?;
         let quota = principal.quotas.of(owned.quota());
         let has = u64::from(self.made(name)[owned.place()]);
-        if quota > 0 && has >= quota { Err(Code::Quota) } else { Ok(()) }
+        let share = |(used, max)| Share { max: max as u64, used: used as u64, own: Some(has) };
+        let has_capacity =
+            if quota > 0 { has < quota } else { table.map(share).is_none_or(Share::has_capacity) };
+        if has_capacity { Ok(()) } else { Err(Code::Quota) }
     }
 
     /// Makes `name` the owner of `owned`.
@@ -324,7 +352,10 @@ impl Access {
             match owned {
                 Owned::Address(address) => put_text(out, address.as_str()),
                 Owned::Group(address, group) => put_group(out, address, group),
-                Owned::Producer(name) => put_text(out, name.as_str()),
+                Owned::Producer(principal, name) => {
+                    put_text(out, principal.as_str());
+                    put_text(out, name.as_str());
+                }
             }
             put_text(out, owner.as_str());
         }
@@ -347,6 +378,7 @@ impl Access {
             let mut quotas = Quotas::default();
             read_quotas(reader)?.into_iter().for_each(|(quota, value)| quotas.set(quota, value));
             let enabled = flags & 1 != 0;
+            access.names.insert(Owner::named(&name), name.clone());
             access
                 .principals
                 .insert(name, Principal { generation, previous, enabled, rules, quotas });
@@ -358,9 +390,10 @@ impl Access {
                     let (address, group) = read_group(reader)?;
                     Owned::Group(address, group)
                 }
-                Some(Quota::Producers) => {
-                    Owned::Producer(ProducerName::parse(reader.text()?).map_err(|_| Malformed)?)
-                }
+                Some(Quota::Producers) => Owned::Producer(
+                    read_principal(reader)?,
+                    ProducerName::parse(reader.text()?).map_err(|_| Malformed)?,
+                ),
                 _ => return Err(Malformed),
             };
             let owner = read_principal(reader)?;

@@ -192,7 +192,7 @@ fn created_things_count_against_the_quota_of_their_owner_until_deleted() {
 }
 
 #[test]
-fn only_owned_things_count_and_only_the_owner_can_take_a_producer_name() {
+fn only_owned_things_count_and_each_principal_has_producer_names_of_its_own() {
     let mut world = World::default();
     world.add("a", &[(Quota::Addresses, 1)]);
     world.add("b", &[(Quota::Addresses, 1)]);
@@ -200,14 +200,10 @@ fn only_owned_things_count_and_only_the_owner_can_take_a_producer_name() {
     assert_eq!(world.by("a", made("x")), Outcome::Done);
     assert_eq!(world.0.access.made(&name("a")), [0, 0, 0]);
     assert_eq!(world.by("a", taken("till")), Outcome::Count(1));
-    assert_eq!(
-        world.by("b", taken("till")),
-        Outcome::Refused(Code::NotAllowed),
-        "it would fence a"
-    );
-    assert_eq!(world.0.apply(WallTime(1), &taken("root-s")), Outcome::Count(1));
-    assert_eq!(world.by("a", taken("root-s")), Outcome::Refused(Code::NotAllowed));
-    assert_eq!(world.0.apply(WallTime(1), &taken("till")), Outcome::Count(2), "root may");
+    assert_eq!(world.by("b", taken("till")), Outcome::Count(1), "it does not fence a");
+    assert_eq!(world.0.apply(WallTime(1), &taken("till")), Outcome::Count(1), "nor does root");
+    assert_eq!(world.by("a", taken("till")), Outcome::Count(2));
+    world.does(AccessEvent::Removed { name: name("b") });
     world.does(AccessEvent::Removed { name: name("a") });
     assert!(world.0.access.owners.is_empty());
 }
@@ -285,5 +281,19 @@ fn access_control_survives_encoding_and_truncated_bytes_are_malformed() {
     assert_eq!(world.0.members.replicas, REPLICAS);
     for length in 0..bytes.len() {
         assert!(Access::read(&mut Reader::new(&bytes[..length])).is_err(), "{length} bytes");
+    }
+}
+
+#[test]
+fn a_principal_without_a_quota_gets_half_of_the_addresses_and_producer_names() {
+    let mut world = World::default();
+    world.add("greedy", &[]);
+    world.add("other", &[]);
+    for new in [made, taken] {
+        let refused = (0..).find(|n| {
+            world.by("greedy", new(&format!("n{n}"))) == Outcome::Refused(Code::Quota) || *n > 5000
+        });
+        assert_eq!(refused, Some(5000));
+        assert!(!matches!(world.by("other", new("mine")), Outcome::Refused(_)));
     }
 }

@@ -15,7 +15,10 @@ use swarmmq_protocol::{
     error::Code,
     group::Lifetime,
     id::{Address, GroupName, ProducerEpoch, ProducerName},
-    limits::{ADDRESSES_MAX, GROUPS_PER_ADDRESS_MAX, LEASE_TOTAL_MAX, PRODUCER_NAMES_MAX},
+    limits::{
+        ADDRESSES_MAX, DEDUP_KEYS_PER_SHARD_MAX, GROUPS_PER_ADDRESS_MAX, LEASE_TOTAL_MAX,
+        PRODUCER_NAMES_MAX,
+    },
     overrides::{Avoided, Subject},
     policy::{HistorySettings, Routing, Setting},
     time::WallTime,
@@ -65,8 +68,8 @@ pub struct Catalog {
     pub addresses: BTreeMap<Address, Entry>,
     /// Groups that end by themselves.
     pub expiring: BTreeMap<(Address, GroupName), Expiry>,
-    /// Latest epoch of each named producer.
-    pub producers: BTreeMap<ProducerName, ProducerEpoch>,
+    /// Latest epoch of each named producer. Each principal has names of its own; `None`: root.
+    pub producers: BTreeMap<(Option<PrincipalName>, ProducerName), ProducerEpoch>,
     /// The nodes of the cluster.
     pub members: Members,
     /// Policies for choosing paths and shards.
@@ -84,6 +87,8 @@ pub struct Catalog {
     pub restricted: BTreeSet<Subject>,
     /// Addresses with latency histograms of their own.
     pub measured: Vec<Address>,
+    /// Deduplication keys that one shard remembers. `None`: [`DEDUP_KEYS_PER_SHARD_MAX`].
+    pub dedup_keys_max: Option<u32>,
 }
 
 impl Catalog {
@@ -92,11 +97,17 @@ impl Catalog {
         self.lease_max.unwrap_or(LEASE_TOTAL_MAX)
     }
 
+    /// Deduplication keys that one shard remembers.
+    pub fn dedup_keys_max(&self) -> u32 {
+        self.dedup_keys_max.unwrap_or(DEDUP_KEYS_PER_SHARD_MAX)
+    }
+
     pub(super) fn set(&mut self, setting: Setting) -> Outcome {
         match setting {
             Setting::Format(format) => return self.members.set_format(format),
             Setting::OpenJoin(open) => self.access.open_join = open,
             Setting::LeaseMax(time) => self.lease_max = Some(time),
+            Setting::DedupKeys(keys) => self.dedup_keys_max = Some(keys),
             Setting::KeepLog(time) => self.keep_log = time,
             Setting::Measured(addresses) => self.measured = addresses,
             Setting::HistoryBytes(bytes) => self.history.bytes_max = bytes,
@@ -152,6 +163,7 @@ impl Catalog {
             Setting::Frozen(self.restricted.contains(&Subject::Routes)),
             Setting::Paused(self.restricted.contains(&Subject::Placement)),
             Setting::Measured(self.measured.clone()),
+            Setting::DedupKeys(self.dedup_keys_max()),
         ]
     }
 
@@ -214,7 +226,7 @@ impl Catalog {
             }
             CatalogEvent::Access(event) => self.access.apply(time, event),
             CatalogEvent::Set(setting) => self.set(setting.clone()),
-            CatalogEvent::ProducerTaken { name } => self.take_producer(name),
+            CatalogEvent::ProducerTaken { name } => self.take_producer(None, name),
             CatalogEvent::AddressMade { address, order, settings } => {
                 self.make_address(address, *order, settings)
             }
@@ -256,11 +268,12 @@ impl Catalog {
         }
     }
 
-    fn take_producer(&mut self, name: &ProducerName) -> Outcome {
-        if !self.producers.contains_key(name) && self.producers.len() >= PRODUCER_NAMES_MAX {
+    fn take_producer(&mut self, owner: Option<&PrincipalName>, name: &ProducerName) -> Outcome {
+        let key = (owner.cloned(), name.clone());
+        if !self.producers.contains_key(&key) && self.producers.len() >= PRODUCER_NAMES_MAX {
             return Outcome::Refused(Code::Limit);
         }
-        let epoch = self.producers.entry(name.clone()).or_insert(ProducerEpoch(0));
+        let epoch = self.producers.entry(key).or_insert(ProducerEpoch(0));
         epoch.0 += 1;
         Outcome::Count(epoch.0)
     }
@@ -383,24 +396,27 @@ impl Catalog {
                 (Owned::Group(address.clone(), group.clone()), known)
             }
             CatalogEvent::ProducerTaken { name: producer } => {
-                let owned = Owned::Producer(producer.clone());
-                let exists = self.producers.contains_key(producer);
-                // A new epoch fences the previous one, so only the owner of the name can start it.
-                if exists && self.access.owners.get(&owned) != Some(name) {
-                    return Outcome::Refused(Code::NotAllowed);
-                }
+                let owned = Owned::Producer(name.clone(), producer.clone());
+                let exists = self.access.owners.contains_key(&owned);
                 (owned, exists)
             }
             _ => return Outcome::Refused(Code::NotAllowed),
         };
-        if exists {
-            return self.apply(time, event);
-        }
-        if let Err(code) = self.access.may_own(name, &owned) {
+        let table = match owned {
+            Owned::Address(_) => Some((self.addresses.len(), ADDRESSES_MAX)),
+            Owned::Producer(..) => Some((self.producers.len(), PRODUCER_NAMES_MAX)),
+            Owned::Group(..) => None,
+        };
+        if !exists && let Err(code) = self.access.may_own(name, &owned, table) {
             return Outcome::Refused(code);
         }
-        let outcome = self.apply(time, event);
-        if matches!(outcome, Outcome::Done | Outcome::Count(_)) {
+        let outcome = match event {
+            CatalogEvent::ProducerTaken { name: producer } => {
+                self.take_producer(Some(name), producer)
+            }
+            _ => self.apply(time, event),
+        };
+        if !exists && matches!(outcome, Outcome::Done | Outcome::Count(_)) {
             self.access.own(name, owned);
         }
         outcome

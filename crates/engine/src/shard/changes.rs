@@ -133,11 +133,12 @@ impl<'a> OldValues<'a> {
 }
 
 type AddressSetting = (&'static str, fn(&Settings) -> String);
-const ADDRESS_SETTINGS: [AddressSetting; 4] = [
+const ADDRESS_SETTINGS: [AddressSetting; 5] = [
     ("lease", |settings| format_duration(settings.lease)),
     ("attempts", |settings| settings.attempts_max.to_string()),
     ("min-age", |settings| format_duration(settings.min_age)),
     ("backlog-bytes", |settings| size(settings.backlog_bytes_max)),
+    ("dedup-window", |settings| format_duration(settings.dedup_window)),
 ];
 
 fn items(event: &CatalogEvent) -> Vec<Item<'_>> {

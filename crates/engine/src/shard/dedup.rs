@@ -8,7 +8,7 @@
 //! Not here: access control and message contents.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
 };
 
@@ -20,14 +20,17 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 
+use super::usage::Owner;
+use crate::share::Share;
+
 /// Runs of recent messages kept per producer, so that a repeated publish gets its offset.
 const RUNS_MAX: usize = 32;
 /// Ranges of skipped sequences kept per producer: far more than a window of unconfirmed messages
 /// can hold. Older ones count as taken, so a skip that is repeated later than that is refused.
 const SKIPPED_MAX: usize = 1024;
 
-/// Closed sessions removed at once when the table is full.
-const DROPPED_AT_ONCE: usize = 1024;
+/// One principal has at most one in this many places of the table.
+const PRINCIPAL_PARTS: usize = PRODUCERS_PER_SHARD_MAX / PRODUCERS_PER_PRINCIPAL_MAX;
 /// Sessions checked for each new one of a principal at its limit, to find some that have ended.
 const LOOKED_AT: usize = 256;
 /// Time for which a session without messages is kept after it was opened.
@@ -127,10 +130,8 @@ pub enum Verdict {
 pub enum OpenRefusal {
     /// Created too long ago, or its epoch is not above the known one. Blame: client, or a replay.
     Stale,
-    /// The shard's limit on producers is reached. Blame: load.
-    Full,
-    /// The principal's limit on producers is reached. Blame: client, which opens more sessions than
-    /// it closes.
+    /// The principal has its share of the table. Blame: client, which opens more sessions than it
+    /// closes.
     PrincipalFull,
 }
 
@@ -139,7 +140,6 @@ impl OpenRefusal {
     pub fn code(self) -> Code {
         match self {
             Self::Stale => Code::StaleSession,
-            Self::Full => Code::Limit,
             Self::PrincipalFull => Code::TooManyProducers,
         }
     }
@@ -149,31 +149,72 @@ impl OpenRefusal {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Producers {
     pub(super) known: BTreeMap<ProducerId, Producer>,
-    /// Number of producers per principal; see [`principal_of`].
-    counts: BTreeMap<u64, usize>,
+    counts: BTreeMap<Owner, usize>,
+    /// Producers by [`expiry_of`] their last activity.
+    expiries: BTreeSet<(WallTime, ProducerId)>,
 }
 
-/// The part of a producer's id that is derived from the name of its principal.
-fn principal_of(producer: ProducerId) -> u64 {
-    (producer.0 >> OWNER_SHIFT) as u64
+/// When a producer is forgotten that is silent since `seen_at`. Whole seconds, so that a busy
+/// producer moves in [`Producers::expiries`] once a second and not with every message.
+fn expiry_of(seen_at: WallTime) -> WallTime {
+    WallTime(seen_at.0 / 1000 * 1000).plus(FORGET_AFTER + Duration::from_secs(1))
+}
+
+impl Producer {
+    fn see(
+        &mut self,
+        id: ProducerId,
+        time: WallTime,
+        expiries: &mut BTreeSet<(WallTime, ProducerId)>,
+    ) {
+        if time.0 / 1000 != self.seen_at.0 / 1000 {
+            expiries.remove(&(expiry_of(self.seen_at), id));
+            expiries.insert((expiry_of(time), id));
+        }
+        self.seen_at = time;
+    }
+
+    /// Whether the session can be forgotten early, at `time`.
+    ///
+    /// No forgotten session can lead to messages stored twice:
+    /// * A session without messages has nothing to repeat.
+    /// * A client closes a session only when all its requests have a response.
+    /// * A client whose session was forgotten after it had stored messages does not open it again.
+    ///   It starts another and reports the outcome of unconfirmed messages as unknown.
+    ///
+    /// Sessions of named producers stay, because only this table fences their earlier epochs.
+    fn has_ended(&self, time: WallTime) -> bool {
+        let kept = match () {
+            () if self.last == Sequence(0) => EMPTY_KEPT,
+            () if self.closed => CLOSED_KEPT,
+            () => SILENT_KEPT,
+        };
+        self.epoch <= ProducerEpoch(1) && time.since(self.seen_at) >= kept
+    }
 }
 
 impl Producers {
     /// Builds the table from the producers in a snapshot.
     pub(super) fn of(known: BTreeMap<ProducerId, Producer>) -> Self {
-        let mut counts = BTreeMap::new();
-        known.keys().for_each(|id| *counts.entry(principal_of(*id)).or_default() += 1);
-        Self { known, counts }
+        let mut producers = Self::default();
+        known.into_iter().for_each(|(id, producer)| producers.insert(id, producer));
+        producers
     }
 
-    fn remove(&mut self, producer: ProducerId) {
-        self.known.remove(&producer);
-        let principal = principal_of(producer);
-        if let Some(count) = self.counts.get_mut(&principal) {
-            *count -= 1;
-            if *count == 0 {
-                self.counts.remove(&principal);
-            }
+    fn insert(&mut self, id: ProducerId, producer: Producer) {
+        self.remove(id);
+        *self.counts.entry(Owner::of(id)).or_default() += 1;
+        self.expiries.insert((expiry_of(producer.seen_at), id));
+        self.known.insert(id, producer);
+    }
+
+    fn remove(&mut self, id: ProducerId) {
+        let Some(producer) = self.known.remove(&id) else { return };
+        self.expiries.remove(&(expiry_of(producer.seen_at), id));
+        let count = self.counts.get_mut(&Owner::of(id)).expect("every producer is counted");
+        *count -= 1;
+        if *count == 0 {
+            self.counts.remove(&Owner::of(id));
         }
     }
 
@@ -215,13 +256,14 @@ impl Producers {
     }
 
     /// Opens a session. Succeeds too if it is open already.
+    ///
+    /// * `max`: size of the table.
     pub(super) fn open(
         &mut self,
         time: WallTime,
-        producer: ProducerId,
-        epoch: ProducerEpoch,
-        salt: Salt,
+        (producer, epoch, salt): (ProducerId, ProducerEpoch, Salt),
         age: Duration,
+        max: usize,
     ) -> Result<(), OpenRefusal> {
         if let Some(known) = self.known.get(&producer) {
             if known.epoch == epoch && known.salt == salt && !known.closed {
@@ -234,22 +276,10 @@ impl Producers {
         if age > OPEN_AGE_MAX {
             return Err(OpenRefusal::Stale);
         }
-        let is_new = !self.known.contains_key(&producer);
-        let of_principal = self.counts.get(&principal_of(producer)).copied().unwrap_or_default();
-        if is_new && of_principal >= PRODUCERS_PER_PRINCIPAL_MAX && !self.drop_ended(time, producer)
-        {
+        if !self.known.contains_key(&producer) && !self.find_place(time, producer, max) {
             return Err(OpenRefusal::PrincipalFull);
         }
-        if is_new && self.known.len() >= PRODUCERS_PER_SHARD_MAX {
-            self.forget(time);
-            if self.known.len() >= PRODUCERS_PER_SHARD_MAX && !self.drop_closed() {
-                return Err(OpenRefusal::Full);
-            }
-        }
-        if is_new {
-            *self.counts.entry(principal_of(producer)).or_default() += 1;
-        }
-        self.known.insert(
+        self.insert(
             producer,
             Producer {
                 epoch,
@@ -275,7 +305,7 @@ impl Producers {
         let known = self.known.get_mut(&producer).expect("checked new, so a session is open");
         debug_assert_eq!(sequence.0, known.last.0 + 1, "only the next sequence is new");
         known.last = sequence;
-        known.seen_at = time;
+        known.see(producer, time, &mut self.expiries);
         known.remember(sequence, offset);
     }
 
@@ -304,7 +334,7 @@ impl Producers {
         if known.closed && fresh <= last {
             return Verdict::Fenced;
         }
-        known.seen_at = time;
+        known.see(producer, time, &mut self.expiries);
         if fresh <= last {
             known.remember_skipped(fresh, last);
             known.last = last;
@@ -319,71 +349,61 @@ impl Producers {
             && known.epoch == epoch
         {
             known.closed = true;
-            known.recent.clear();
-            known.skipped.clear();
+            known.recent = VecDeque::new();
+            known.skipped = VecDeque::new();
         }
     }
 
     /// Adjusts the producers after the clocks were set ahead by `ahead` or back to `time`. Their
     /// time of silence stays the same.
     pub(super) fn set_clock(&mut self, time: WallTime, ahead: Duration) {
-        self.known
-            .values_mut()
-            .for_each(|known| known.seen_at = known.seen_at.plus(ahead).min(time));
+        for (id, known) in &mut self.known {
+            known.see(*id, known.seen_at.plus(ahead).min(time), &mut self.expiries);
+        }
     }
 
-    /// Forgets producers that were silent for [`FORGET_AFTER`].
+    /// The earliest time at which [`Producers::forget`] forgets a producer.
+    pub fn next_expiry(&self) -> Option<WallTime> {
+        self.expiries.first().map(|(at, _)| *at)
+    }
+
+    /// Forgets producers that were silent for [`FORGET_AFTER`]. Cost: O(forgotten producers).
     pub(super) fn forget(&mut self, time: WallTime) {
-        let silent = |known: &Producer| time.since(known.seen_at) > FORGET_AFTER;
-        let silent: Vec<ProducerId> =
-            self.known.iter().filter(|(_, known)| silent(known)).map(|(id, _)| *id).collect();
-        silent.into_iter().for_each(|id| self.remove(id));
+        while let Some((_, id)) = self.expiries.first().copied().filter(|(at, _)| *at <= time) {
+            self.remove(id);
+        }
     }
 
-    /// Frees a place for a new producer of a principal by forgetting some of its ended sessions.
-    /// Returns whether it found any.
+    /// Finds a place for a new producer in a table of `max` places. Returns whether there is one.
     ///
-    /// The search covers only a few sessions, starting at the new producer's id. Ids are random,
-    /// and a principal that opens thousands of sessions must not make each of them expensive.
+    /// A principal that has its share frees a place with its own ended sessions. Of other
+    /// principals only closed sessions can go, which their clients never use again.
     ///
-    /// No forgotten session can lead to messages stored twice:
-    /// * A session without messages has nothing to repeat.
-    /// * A client closes a session only when all its requests have a response.
-    /// * A client whose session was forgotten after it had stored messages does not open it again.
-    ///   It starts another and reports the outcome of unconfirmed messages as unknown.
-    ///
-    /// Sessions of named producers stay, because only this table fences their earlier epochs.
-    fn drop_ended(&mut self, time: WallTime, newcomer: ProducerId) -> bool {
+    /// A search covers only a few sessions, starting at a place that the new id gives. Ids are
+    /// random, and a principal that opens thousands of sessions must not make each of them
+    /// expensive.
+    fn find_place(&mut self, time: WallTime, newcomer: ProducerId, max: usize) -> bool {
+        let own = self.counts.get(&Owner::of(newcomer)).copied().unwrap_or_default();
+        let is_greedy = own >= max / PRINCIPAL_PARTS;
+        let share = Share { max: max as u64, used: self.known.len() as u64, own: Some(own as u64) };
+        if !is_greedy && share.has_capacity() {
+            return true;
+        }
+        if self.next_expiry().is_some_and(|at| at <= time) {
+            self.forget(time);
+            return self.find_place(time, newcomer, max);
+        }
         let first = ProducerId(newcomer.0 >> OWNER_SHIFT << OWNER_SHIFT);
         let last = ProducerId(first.0 | ((1 << OWNER_SHIFT) - 1));
-        let has_ended = |known: &Producer| {
-            let kept = match () {
-                () if known.last == Sequence(0) => EMPTY_KEPT,
-                () if known.closed => CLOSED_KEPT,
-                () => SILENT_KEPT,
-            };
-            known.epoch <= ProducerEpoch(1) && time.since(known.seen_at) >= kept
-        };
-        let others = self.known.range(newcomer..=last).chain(self.known.range(first..newcomer));
-        let ended: Vec<ProducerId> = others
-            .take(LOOKED_AT)
-            .filter(|(_, known)| has_ended(known))
-            .map(|(id, _)| *id)
-            .collect();
-        let has_freed = !ended.is_empty();
-        ended.into_iter().for_each(|id| self.remove(id));
-        has_freed
-    }
-
-    /// Removes closed sessions, those with the longest silence first. Many are removed at once,
-    /// because the search costs O(producers). Returns false if no session is closed.
-    fn drop_closed(&mut self) -> bool {
-        let closed = self.known.iter().filter(|(_, known)| known.closed);
-        let mut closed: Vec<_> = closed.map(|(id, known)| (known.seen_at, *id)).collect();
-        closed.sort_unstable();
-        closed.truncate(DROPPED_AT_ONCE);
-        closed.iter().for_each(|(_, id)| self.remove(*id));
-        !closed.is_empty()
+        let own = self.known.range(newcomer..=last).chain(self.known.range(first..newcomer));
+        let start = ProducerId(newcomer.0.reverse_bits());
+        let all = self.known.range(start..).chain(self.known.range(..start));
+        let closed =
+            all.take(if is_greedy { 0 } else { LOOKED_AT }).filter(|(_, known)| known.closed);
+        let ended = own.take(LOOKED_AT).chain(closed).filter(|(_, known)| known.has_ended(time));
+        let ended: Vec<ProducerId> = ended.map(|(id, _)| *id).collect();
+        ended.iter().for_each(|id| self.remove(*id));
+        !ended.is_empty()
     }
 }
 
@@ -394,11 +414,12 @@ mod tests {
     const P: ProducerId = ProducerId(7);
     const E: ProducerEpoch = ProducerEpoch(1);
     const T: WallTime = WallTime(1_000_000_000);
+    const MAX: usize = PRODUCERS_PER_SHARD_MAX;
     const NEW: Duration = Duration::ZERO;
 
     fn opened() -> Producers {
         let mut producers = Producers::default();
-        producers.open(T, P, E, Salt([1; 32]), NEW).unwrap();
+        producers.open(T, (P, E, Salt([1; 32])), NEW, MAX).unwrap();
         producers
     }
 
@@ -416,20 +437,20 @@ mod tests {
     fn a_higher_epoch_fences_the_lower_one_and_starts_at_sequence_one() {
         let mut producers = opened();
         producers.take(T, P, Sequence(1), Offset(0));
-        producers.open(T, P, ProducerEpoch(2), Salt([2; 32]), NEW).unwrap();
+        producers.open(T, (P, ProducerEpoch(2), Salt([2; 32])), NEW, MAX).unwrap();
         assert_eq!(producers.classify(P, E, Sequence(2)), Verdict::Fenced);
         assert_eq!(producers.classify(P, ProducerEpoch(2), Sequence(1)), Verdict::New);
-        assert_eq!(producers.open(T, P, E, Salt([1; 32]), NEW), Err(OpenRefusal::Stale));
+        assert_eq!(producers.open(T, (P, E, Salt([1; 32])), NEW, MAX), Err(OpenRefusal::Stale));
     }
 
     #[test]
     fn opening_the_same_session_again_changes_nothing() {
         let mut producers = opened();
         producers.take(T, P, Sequence(1), Offset(0));
-        producers.open(T, P, E, Salt([1; 32]), NEW).unwrap();
+        producers.open(T, (P, E, Salt([1; 32])), NEW, MAX).unwrap();
         assert_eq!(producers.classify(P, E, Sequence(2)), Verdict::New);
         assert_eq!(
-            producers.open(T, P, E, Salt([9; 32]), NEW),
+            producers.open(T, (P, E, Salt([9; 32])), NEW, MAX),
             Err(OpenRefusal::Stale),
             "same epoch, other salt"
         );
@@ -439,7 +460,7 @@ mod tests {
     fn a_session_created_too_long_ago_is_refused() {
         let mut producers = Producers::default();
         let old = OPEN_AGE_MAX + Duration::from_secs(1);
-        assert_eq!(producers.open(T, P, E, Salt([1; 32]), old), Err(OpenRefusal::Stale));
+        assert_eq!(producers.open(T, (P, E, Salt([1; 32])), old, MAX), Err(OpenRefusal::Stale));
     }
 
     #[test]
@@ -450,7 +471,7 @@ mod tests {
         producers.forget(late);
         assert_eq!(producers.classify(P, E, Sequence(1)), Verdict::NotOpen);
         assert_eq!(
-            producers.open(late, P, E, Salt([1; 32]), late.since(T)),
+            producers.open(late, (P, E, Salt([1; 32])), late.since(T), MAX),
             Err(OpenRefusal::Stale)
         );
     }
@@ -472,7 +493,7 @@ mod tests {
     fn a_principal_at_its_session_limit_blocks_no_others_and_reuses_its_ended_sessions() {
         let of = |principal: u128, n: usize| ProducerId(principal << OWNER_SHIFT | n as u128);
         let open = |producers: &mut Producers, time: WallTime, id| {
-            producers.open(time, id, E, Salt([1; 32]), NEW)
+            producers.open(time, (id, E, Salt([1; 32])), NEW, MAX)
         };
         let mut producers = Producers::default();
         for n in 0..PRODUCERS_PER_PRINCIPAL_MAX {
@@ -502,35 +523,44 @@ mod tests {
     fn the_epoch_of_a_named_producer_is_not_forgotten_early() {
         let mut producers = Producers::default();
         for n in 0..PRODUCERS_PER_PRINCIPAL_MAX as u128 {
-            producers.open(T, ProducerId(n), ProducerEpoch(2), Salt([1; 32]), NEW).unwrap();
+            producers.open(T, (ProducerId(n), ProducerEpoch(2), Salt([1; 32])), NEW, MAX).unwrap();
         }
         let late = T.plus(SILENT_KEPT);
         let newcomer =
-            producers.open(late, ProducerId(u128::from(u32::MAX)), E, Salt([1; 32]), NEW);
+            producers.open(late, (ProducerId(u128::from(u32::MAX)), E, Salt([1; 32])), NEW, MAX);
         assert_eq!(newcomer, Err(OpenRefusal::PrincipalFull));
     }
 
     #[test]
-    fn a_full_table_drops_closed_sessions_and_refuses_new_ones_if_all_are_open() {
+    fn in_a_full_table_only_closed_sessions_without_an_earlier_epoch_give_way_to_others() {
+        let of = |principal: u128| ProducerId(principal << OWNER_SHIFT);
+        let open = |producers: &mut Producers, time, principal, epoch| {
+            producers.open(time, (of(principal), ProducerEpoch(epoch), Salt([1; 32])), NEW, 10)
+        };
         let mut producers = Producers::default();
-        for n in 0..PRODUCERS_PER_SHARD_MAX as u128 {
-            producers.open(T, ProducerId(n << OWNER_SHIFT), E, Salt([1; 32]), NEW).unwrap();
+        for principal in 0..10 {
+            open(&mut producers, T, principal, 1 + u64::from(principal == 3)).unwrap();
         }
-        let newcomer = ProducerId(u128::MAX);
-        assert_eq!(producers.open(T, newcomer, E, Salt([1; 32]), NEW), Err(OpenRefusal::Full));
-        producers.close(ProducerId(7 << OWNER_SHIFT), E);
-        assert_eq!(producers.open(T, newcomer, E, Salt([1; 32]), NEW), Ok(()));
-        assert_eq!(
-            producers.classify(ProducerId(7 << OWNER_SHIFT), E, Sequence(1)),
-            Verdict::NotOpen
-        );
-        let late = T.plus(FORGET_AFTER + Duration::from_secs(1));
-        assert_eq!(
-            producers.open(late, ProducerId(7), E, Salt([1; 32]), NEW),
-            Ok(()),
-            "the silent are forgotten"
-        );
-        assert_eq!(producers.known.len(), 1);
+        let later = T.plus(SILENT_KEPT);
+        producers.close(of(3), ProducerEpoch(2));
+        assert_eq!(open(&mut producers, later, 10, 1), Err(OpenRefusal::PrincipalFull));
+        producers.close(of(7), E);
+        assert_eq!(open(&mut producers, later, 10, 1), Ok(()));
+        assert_eq!(producers.classify(of(7), E, Sequence(1)), Verdict::NotOpen);
+        assert_eq!(producers.classify(of(3), E, Sequence(1)), Verdict::Fenced);
+        let late = producers.next_expiry().unwrap();
+        assert_eq!(open(&mut producers, late, 11, 1), Ok(()), "the silent are forgotten");
+        assert_eq!(producers.known.len(), 2);
+    }
+
+    #[test]
+    fn five_greedy_principals_leave_capacity_for_another() {
+        let mut producers = Producers::default();
+        let taken = [1, 2, 3, 4, 5, 6].map(|principal: u128| {
+            let session = |n: u128| (ProducerId(principal << OWNER_SHIFT | n), E, Salt([1; 32]));
+            (0..).take_while(|n| producers.open(T, session(*n), NEW, 100).is_ok()).count()
+        });
+        assert_eq!(taken, [20, 20, 20, 20, 10, 5]);
     }
 
     #[test]
@@ -587,7 +617,7 @@ mod tests {
         producers.close(P, E);
         assert!(matches!(producers.classify(P, E, Sequence(1)), Verdict::Seen(_)));
         assert_eq!(producers.classify(P, E, Sequence(2)), Verdict::Fenced);
-        assert_eq!(producers.open(T, P, E, Salt([1; 32]), NEW), Err(OpenRefusal::Stale));
+        assert_eq!(producers.open(T, (P, E, Salt([1; 32])), NEW, MAX), Err(OpenRefusal::Stale));
     }
 
     #[test]

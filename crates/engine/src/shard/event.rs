@@ -17,7 +17,7 @@ use swarmmq_protocol::{
         Address, Attempt, GroupName, Offset, ProducerEpoch, ProducerId, ProducerName, Salt,
         Sequence,
     },
-    limits::{ATTEMPTS_MAX, LEASE},
+    limits::{ATTEMPTS_MAX, DEDUP_WINDOW, LEASE},
     policy::Setting,
     time::WallTime,
 };
@@ -25,6 +25,7 @@ use swarmmq_protocol::{
 use super::{
     access::AccessEvent,
     catalog::{put_catalog, read_catalog},
+    dedup_keys::DedupLimit,
     lease_holders::LeaseHolders,
     member::NodeEvent,
 };
@@ -48,6 +49,8 @@ pub struct Settings {
     pub lease: Duration,
     /// Largest backlog of one shard, in sealed bytes. Beyond it publishing is refused.
     pub backlog_bytes_max: u64,
+    /// Time for which a deduplication key is remembered.
+    pub dedup_window: Duration,
 }
 
 impl Default for Settings {
@@ -57,6 +60,7 @@ impl Default for Settings {
             attempts_max: ATTEMPTS_MAX,
             lease: LEASE,
             backlog_bytes_max: 16 << 30,
+            dedup_window: DEDUP_WINDOW,
         }
     }
 }
@@ -70,7 +74,7 @@ impl Settings {
 
     /// Encodes the settings.
     pub fn to_bytes(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(24);
+        let mut out = Vec::with_capacity(32);
         self.put(&mut out);
         out
     }
@@ -88,6 +92,7 @@ impl Settings {
         out.extend_from_slice(&self.attempts_max.to_be_bytes());
         out.extend_from_slice(&(self.lease.as_millis() as u32).to_be_bytes());
         out.extend_from_slice(&self.backlog_bytes_max.to_be_bytes());
+        out.extend_from_slice(&(self.dedup_window.as_millis() as u64).to_be_bytes());
     }
 
     pub(super) fn read(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
@@ -96,6 +101,7 @@ impl Settings {
             attempts_max: reader.u32()?,
             lease: Duration::from_millis(u64::from(reader.u32()?)),
             backlog_bytes_max: reader.u64()?,
+            dedup_window: Duration::from_millis(reader.u64()?),
         })
     }
 }
@@ -262,6 +268,8 @@ pub enum Event {
         /// Age of the session when this shard opened it. The node with the producer's connection
         /// measures it, because clocks of different machines are never compared.
         age: Duration,
+        /// Producers that the shard may remember. The memory of the nodes can lower it.
+        producers_max: u32,
     },
     /// A producer closed its session.
     Closed {
@@ -287,6 +295,8 @@ pub enum Event {
         messages: Bytes,
         /// Position of the bytes within the entry.
         at: u32,
+        /// Limit for their deduplication keys.
+        dedup: DedupLimit,
     },
     /// The shard created a queue for an address.
     QueueMade {
@@ -469,10 +479,11 @@ impl Event {
             names.for_each(|name| put_text(out, name));
         }
         match self {
-            Self::Opened { producer, epoch, salt, age } => {
+            Self::Opened { producer, epoch, salt, age, producers_max } => {
                 put_producer(out, *producer, *epoch);
                 out.extend_from_slice(&salt.0);
                 put_u64(out, age.as_millis() as u64);
+                out.extend_from_slice(&producers_max.to_be_bytes());
             }
             Self::Closed { producer, epoch } => put_producer(out, *producer, *epoch),
             Self::Skipped { producer, epoch, first, last } => {
@@ -480,7 +491,9 @@ impl Event {
                 put_u64(out, first.0);
                 put_u64(out, last.0);
             }
-            Self::Published { messages, .. } => {
+            Self::Published { messages, dedup, .. } => {
+                out.extend_from_slice(&dedup.keys_max.to_be_bytes());
+                out.push(dedup.has_share.into());
                 out.extend_from_slice(&(messages.len() as u32).to_be_bytes());
                 out.extend_from_slice(messages);
             }
@@ -545,6 +558,7 @@ impl Event {
                     epoch,
                     salt: Salt(reader.array()?),
                     age: Duration::from_millis(reader.u64()?),
+                    producers_max: reader.u32()?,
                 }
             }
             2 => {
@@ -557,10 +571,11 @@ impl Event {
                 Self::Skipped { producer, epoch, first, last }
             }
             4 => {
+                let dedup = DedupLimit { keys_max: reader.u32()?, has_share: reader.u8()? != 0 };
                 let length = reader.u32()? as usize;
                 let at = reader.position();
                 reader.take(length)?;
-                Self::Published { messages: entry.slice(at..at + length), at: at as u32 }
+                Self::Published { messages: entry.slice(at..at + length), at: at as u32, dedup }
             }
             5 => Self::QueueMade {
                 address: read_address(reader)?,
@@ -803,7 +818,13 @@ pub(super) mod tests {
         let returned =
             |cause| Returned { offset: Offset(5), attempt: Attempt(3), cause, reason: "no".into() };
         vec![
-            Event::Opened { producer, epoch, salt: Salt([3; 32]), age: Duration::from_millis(9) },
+            Event::Opened {
+                producer,
+                epoch,
+                salt: Salt([3; 32]),
+                age: Duration::from_millis(9),
+                producers_max: 8,
+            },
             Event::Closed { producer, epoch },
             Event::Skipped { producer, epoch, first: Sequence(1), last: Sequence(4) },
             Event::QueueMade {
@@ -893,13 +914,15 @@ pub(super) mod tests {
     fn a_published_event_knows_the_position_of_its_messages_in_the_entry() {
         let mut writer = EntryWriter::default();
         writer.push(&Event::Ticked, 100);
-        writer.push(&Event::Published { messages: Bytes::from_static(b"sealed"), at: 0 }, 100);
+        let dedup = DedupLimit { keys_max: 9, has_share: true };
+        writer
+            .push(&Event::Published { messages: Bytes::from_static(b"sealed"), at: 0, dedup }, 100);
         let data = Bytes::from(writer.finish(WallTime(1)));
         let entry = Entry::read(&data).unwrap();
-        let Event::Published { messages, at } = &entry.events[1] else {
+        let Event::Published { messages, at, dedup: limit } = &entry.events[1] else {
             panic!("a publish was written")
         };
-        assert_eq!(messages, "sealed");
+        assert_eq!((&messages[..], *limit), (&b"sealed"[..], dedup));
         assert_eq!(&data[*at as usize..*at as usize + 6], b"sealed");
     }
 

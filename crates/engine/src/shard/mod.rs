@@ -36,6 +36,7 @@ pub mod snapshot_receiver;
 pub mod state;
 pub(crate) mod traces;
 mod transfer;
+pub mod usage;
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -63,6 +64,7 @@ use self::{
     clock::LogClock,
     credit::Credits,
     dedup::Verdict,
+    dedup_keys::DedupLimit,
     delivery::{Delivered, Delivery, Expired, Joining, Leased, Needs, Settlement, SubscriberId},
     event::Event,
     proposals::Proposals,
@@ -149,6 +151,8 @@ pub struct Batch {
     pub gateway: NodeId,
     /// One of the messages is traced.
     pub has_traced: bool,
+    /// Limit for their deduplication keys.
+    pub dedup: DedupLimit,
 }
 
 /// Whether a replica works.
@@ -298,6 +302,12 @@ impl Shard {
         self.proposals.push(event, ticket);
     }
 
+    /// Whether all sequences of `batch` are committed already.
+    pub fn has_stored(&self, batch: &Batch) -> bool {
+        let last = Sequence(batch.first.0 + u64::from(batch.count) - 1);
+        matches!(self.state.producers.classify(batch.producer, batch.epoch, last), Verdict::Seen(_))
+    }
+
     /// Accepts a batch of messages. Responds at once where the result does not depend on the log.
     pub fn publish(&mut self, batch: Batch, ticket: Ticket, work: &mut Work) {
         if !self.is_serving() {
@@ -305,7 +315,7 @@ impl Shard {
             return;
         }
         let last = Sequence(batch.first.0 + u64::from(batch.count) - 1);
-        if let Verdict::Seen(_) = self.state.producers.classify(batch.producer, batch.epoch, last) {
+        if self.has_stored(&batch) {
             // All of it is committed already: `apply` would return the same for every message.
             let runs = (0..u64::from(batch.count))
                 .map(|n| {
@@ -329,9 +339,10 @@ impl Shard {
             return;
         }
         let highest = known.unwrap_or(Sequence(0)).max(last);
-        self.proposals.set_last_sequence(batch.producer, batch.epoch, highest);
+        self.proposals.batch_proposed(batch.producer, batch.epoch, highest);
         self.tracer.proposed(ticket, batch.gateway, batch.has_traced);
-        self.proposals.push(&Event::Published { messages: batch.messages, at: 0 }, Some(ticket));
+        let event = Event::Published { messages: batch.messages, at: 0, dedup: batch.dedup };
+        self.proposals.push(&event, Some(ticket));
     }
 
     fn refuse(&self, ticket: Option<Ticket>, work: &mut Work) {

@@ -1,14 +1,16 @@
 //! Events on their way into the log: collected into entries, proposed, and answered after their
 //! commit.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque, btree_map::Entry};
 
-use swarmmq_protocol::id::{ProducerEpoch, ProducerId, Sequence};
+use swarmmq_protocol::{
+    envelope,
+    id::{ProducerEpoch, ProducerId, Sequence},
+};
 
 use super::{
     Ticket,
     clock::LogClock,
-    dedup::Producers,
     event::{EntryWriter, Event},
 };
 use crate::{raft::group::Group, time::Now};
@@ -20,6 +22,14 @@ type Tickets = Vec<Option<Ticket>>;
 struct Draft {
     entry: EntryWriter,
     tickets: Tickets,
+}
+
+/// The batches of one producer that are not applied yet.
+#[derive(Debug)]
+struct Proposed {
+    epoch: ProducerEpoch,
+    last: Sequence,
+    batches: u32,
 }
 
 /// Events that this replica has accepted and not applied yet.
@@ -34,8 +44,8 @@ pub(super) struct Proposals {
     complete: VecDeque<Draft>,
     /// Tickets of proposed entries, by index.
     uncommitted: VecDeque<(u64, Tickets)>,
-    /// Highest sequence proposed per producer in the current term.
-    sequences: BTreeMap<ProducerId, (ProducerEpoch, Sequence)>,
+    /// Producers with batches that are not applied yet.
+    sequences: BTreeMap<ProducerId, Proposed>,
     /// Catalog revision of the latest removal that was proposed.
     removed_revision: u64,
 }
@@ -132,34 +142,39 @@ impl Proposals {
         (unproposed, unknown)
     }
 
-    /// Highest sequence that `producer` has proposed in the current term.
+    /// Highest sequence that `producer` has proposed, while some of its batches are not applied.
     pub(super) fn last_sequence(
         &self,
         producer: ProducerId,
         epoch: ProducerEpoch,
     ) -> Option<Sequence> {
-        let proposed = self.sequences.get(&producer).filter(|(known, _)| *known == epoch);
-        proposed.map(|(_, last)| *last)
+        let proposed = self.sequences.get(&producer).filter(|proposed| proposed.epoch == epoch);
+        proposed.map(|proposed| proposed.last)
     }
 
-    /// `producer` has proposed all messages up to `last`.
-    pub(super) fn set_last_sequence(
+    /// `producer` has proposed one more batch, and all messages up to `last`.
+    pub(super) fn batch_proposed(
         &mut self,
         producer: ProducerId,
         epoch: ProducerEpoch,
         last: Sequence,
     ) {
-        self.sequences.insert(producer, (epoch, last));
+        let batches = self.sequences.get(&producer).map_or(0, |proposed| proposed.batches) + 1;
+        self.sequences.insert(producer, Proposed { epoch, last, batches });
     }
 
-    /// Forgets the sequences of producers that `event` has removed from the state.
-    pub(super) fn applied(&mut self, event: &Event, producers: &Producers) {
-        match event {
-            Event::Closed { producer, .. } => drop(self.sequences.remove(producer)),
-            Event::Ticked => {
-                self.sequences.retain(|producer, _| producers.known.contains_key(producer))
+    /// Forgets a producer once all its batches are applied. Clients choose the ids, so nothing may
+    /// stay here for an id that has no place in the state.
+    pub(super) fn applied(&mut self, event: &Event) {
+        if let Event::Published { messages, .. } = event
+            && !self.sequences.is_empty()
+            && let Ok((first, _)) = envelope::split_sealed(messages)
+            && let Entry::Occupied(mut proposed) = self.sequences.entry(first.header().producer())
+        {
+            proposed.get_mut().batches -= 1;
+            if proposed.get().batches == 0 {
+                proposed.remove();
             }
-            _ => {}
         }
     }
 

@@ -18,6 +18,7 @@ use swarmmq_protocol::{
 use super::{
     event::{Order, Settings, Start},
     lease_holders::LeaseHolders,
+    usage::Owner,
 };
 use crate::log::Position;
 
@@ -50,6 +51,8 @@ pub struct Message {
     pub published_at: WallTime,
     /// Hash of its key. A message without key blocks no other.
     pub key: Option<KeyHash>,
+    /// Principal that published it.
+    pub owner: Owner,
     /// Details of a dead letter; set only in dead-letter queues.
     pub dead: Option<Box<DeadLetter>>,
     /// Offset at which the shard accepted it. Dead letters and redriven messages have a new offset.
@@ -132,9 +135,6 @@ pub struct Queue {
     pub bytes: u64,
     /// Groups by name.
     pub groups: BTreeMap<GroupName, Group>,
-    /// Next offset of the shard when the queue was created. Lower offsets belonged to an earlier
-    /// queue of this name.
-    pub made_at: Offset,
 }
 
 impl Queue {
@@ -153,7 +153,6 @@ impl Queue {
             messages: BTreeMap::new(),
             bytes: 0,
             groups: BTreeMap::new(),
-            made_at: Offset(0),
         }
     }
 

@@ -304,7 +304,7 @@ impl Shard {
             self.tracer.applying(now, &self.state, &self.delivery, event);
         }
         let outcome = self.state.apply(time, place, event);
-        self.proposals.applied(event, &self.state.producers);
+        self.proposals.applied(event);
         if let Some(old_values) = old_values {
             self.tracer
                 .events

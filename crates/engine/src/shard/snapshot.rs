@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use swarmmq_protocol::{
+    access::PrincipalName,
     id::{GroupName, KeyHash, Offset, ProducerEpoch, ProducerId, ProducerName, Salt, Sequence},
     time::WallTime,
 };
@@ -22,6 +23,7 @@ use super::{
     member::Members,
     queue::{DeadLetter, Group, Message, Queue, Retry},
     state::{NOWHERE, State, live_segments, renumbered},
+    usage::{Owner, Usages},
 };
 use crate::{
     bug::Bugs,
@@ -91,6 +93,7 @@ impl State {
             membership,
             producers,
             dedup_keys,
+            usages: Usages::count(&queues),
             queues,
             catalog,
             live,
@@ -102,7 +105,7 @@ impl State {
 
     fn put(&self, places: bool) -> Vec<u8> {
         let messages: usize = self.queues.values().map(|queue| queue.messages.len()).sum();
-        let mut out = Vec::with_capacity(256 + messages * 48);
+        let mut out = Vec::with_capacity(256 + messages * 56);
         out.push(VERSION);
         for number in [self.time.0, self.applied, self.next_offset, self.removed_revision] {
             out.extend_from_slice(&number.to_be_bytes());
@@ -203,7 +206,8 @@ fn put_catalog(out: &mut Vec<u8>, catalog: &Catalog) {
         expiry.put(out);
     }
     out.extend_from_slice(&(catalog.producers.len() as u32).to_be_bytes());
-    for (name, epoch) in &catalog.producers {
+    for ((owner, name), epoch) in &catalog.producers {
+        put_text(out, owner.as_ref().map_or("", PrincipalName::as_str));
         put_text(out, name.as_str());
         out.extend_from_slice(&epoch.0.to_be_bytes());
     }
@@ -238,8 +242,10 @@ fn read_catalog(r: &mut Reader<'_>) -> Result<Catalog, Malformed> {
     let count = r.u32()?;
     let mut producers = BTreeMap::new();
     for _ in 0..count {
+        let owner = Some(r.text()?).filter(|text| !text.is_empty()).map(PrincipalName::parse);
+        let owner = owner.transpose().map_err(|_| Malformed)?;
         let name = ProducerName::parse(r.text()?).map_err(|_| Malformed)?;
-        producers.insert(name, ProducerEpoch(r.u64()?));
+        producers.insert((owner, name), ProducerEpoch(r.u64()?));
     }
     let members = Members::read(r)?;
     let mut catalog = Catalog {
@@ -268,7 +274,6 @@ fn put_queue(out: &mut Vec<u8>, queue: &Queue, places: bool) {
     out.extend_from_slice(&queue.revision.to_be_bytes());
     out.push(queue.order.to_u8());
     queue.settings.put(out);
-    out.extend_from_slice(&queue.made_at.0.to_be_bytes());
     out.extend_from_slice(&(queue.messages.len() as u32).to_be_bytes());
     for (offset, message) in &queue.messages {
         out.extend_from_slice(&offset.to_be_bytes());
@@ -279,6 +284,7 @@ fn put_queue(out: &mut Vec<u8>, queue: &Queue, places: bool) {
         out.extend_from_slice(&message.length.to_be_bytes());
         out.extend_from_slice(&message.crc.to_be_bytes());
         out.extend_from_slice(&message.published_at.0.to_be_bytes());
+        out.extend_from_slice(&message.owner.0);
         let moved = message.accepted_as.0 != *offset;
         let present = [message.key.is_some(), message.dead.is_some(), moved];
         out.push(
@@ -321,8 +327,7 @@ fn read_queue(r: &mut Reader<'_>, places: bool) -> Result<Queue, Malformed> {
     let (address, revision) = (read_address(r)?, r.u64()?);
     let order = Order::from_u8(r.u8()?).ok_or(Malformed)?;
     let settings = Settings::read(r)?;
-    let made_at = Offset(r.u64()?);
-    let mut queue = Queue { made_at, ..Queue::new(address, order, settings, revision) };
+    let mut queue = Queue::new(address, order, settings, revision);
     let count = r.u32()?;
     let mut messages = Vec::new();
     for _ in 0..count {
@@ -361,6 +366,7 @@ fn read_message(r: &mut Reader<'_>, offset: u64, places: bool) -> Result<Message
     let length = r.u32()?;
     let crc = r.u32()?;
     let published_at = WallTime(r.u64()?);
+    let owner = Owner(r.array()?);
     let flags = r.u8()?;
     let key = if flags & 1 != 0 { Some(KeyHash(r.array()?)) } else { None };
     let dead = if flags & 2 != 0 {
@@ -373,15 +379,18 @@ fn read_message(r: &mut Reader<'_>, offset: u64, places: bool) -> Result<Message
         None
     };
     let accepted_as = Offset(if flags & 4 != 0 { r.u64()? } else { offset });
-    Ok(Message { place, length, crc, published_at, key, dead, accepted_as })
+    Ok(Message { place, length, crc, published_at, key, owner, dead, accepted_as })
 }
 
 #[cfg(test)]
 mod tests {
-    use swarmmq_protocol::id::DedupHash;
+    use swarmmq_protocol::{id::DedupHash, limits::DEDUP_WINDOW};
 
     use super::*;
-    use crate::shard::event::{CatalogEvent, Event, tests::every_event};
+    use crate::shard::{
+        dedup_keys::Taken,
+        event::{CatalogEvent, Event, tests::every_event},
+    };
 
     #[test]
     fn a_state_survives_encoding_and_another_version_is_not_read() {
@@ -395,7 +404,9 @@ mod tests {
                 state.apply(WallTime(5), NOWHERE, event);
             }
         }
-        state.dedup_keys.take(WallTime(5), DedupHash([7; 16]), Offset(3));
+        let (key, owner) = (DedupHash([7; 16]), Owner([8; 6]));
+        let taken = Taken { at: WallTime(5), key, offset: Offset(3), owner };
+        state.dedup_keys.take(state.queues.keys().next().unwrap(), DEDUP_WINDOW, taken);
         assert!(!state.queues.is_empty() && !state.catalog.addresses.is_empty());
         let bytes = state.to_bytes();
         assert_eq!(State::read(&bytes, Bugs::NONE).unwrap().to_bytes(), bytes);

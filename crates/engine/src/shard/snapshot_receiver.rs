@@ -371,6 +371,7 @@ mod tests {
             crc: 77,
             published_at: WallTime(4),
             key: None,
+            owner: Default::default(),
             dead: None,
             accepted_as: Offset(0),
         };

@@ -16,11 +16,12 @@ use swarmmq_protocol::{
 use super::{
     catalog::Catalog,
     dedup::{Producers, Verdict},
-    dedup_keys::DedupKeys,
+    dedup_keys::{DedupKeys, DedupLimit, Taken},
     event::{Event, Settings, Start},
     lease_holders::LeaseHolders,
     queue::{DeadLetter, Group, Message, Queue, Retry},
     snapshot_receiver::MessageName,
+    usage::{Owner, Usage, Usages},
 };
 use crate::{
     bug::{Bug, Bugs},
@@ -106,6 +107,8 @@ pub struct State {
     pub queues: BTreeMap<Address, Queue>,
     /// The cluster's catalog; empty outside the cluster shard.
     pub catalog: Catalog,
+    /// What the messages of each principal take; follows from the queues.
+    pub(super) usages: Usages,
     /// Local: segments with payloads of existing messages.
     pub(super) live: BTreeMap<u32, Live>,
     /// Local: addresses of dead letters and redriven messages. The key is the offset at which the
@@ -134,8 +137,9 @@ impl State {
         self.time = self.time.max(time);
         self.removed_revision = self.removed_revision.max(event.removed_revision());
         match event {
-            Event::Opened { producer, epoch, salt, age } => {
-                let opened = self.producers.open(self.time, *producer, *epoch, *salt, *age);
+            Event::Opened { producer, epoch, salt, age, producers_max } => {
+                let session = (*producer, *epoch, *salt);
+                let opened = self.producers.open(self.time, session, *age, *producers_max as usize);
                 opened.map_or_else(|refusal| Outcome::Refused(refusal.code()), |()| Outcome::Done)
             }
             Event::Closed { producer, epoch } => {
@@ -151,13 +155,12 @@ impl State {
                     Verdict::NotOpen => Outcome::Refused(Code::NotOpen),
                 }
             }
-            Event::Published { messages, at } => Outcome::Placed(self.publish(body, messages, *at)),
+            Event::Published { messages, at, dedup } => {
+                Outcome::Placed(self.publish(body, messages, *at, *dedup))
+            }
             Event::QueueMade { address, order, settings, revision } => {
-                let made_at = Offset(self.next_offset);
-                self.queues.entry(address.clone()).or_insert_with(|| Queue {
-                    made_at,
-                    ..Queue::new(address.clone(), *order, settings.clone(), *revision)
-                });
+                let made = || Queue::new(address.clone(), *order, settings.clone(), *revision);
+                self.queues.entry(address.clone()).or_insert_with(made);
                 Outcome::Done
             }
             Event::QueueChanged { address, settings } => self.change_queue(address, settings),
@@ -208,6 +211,7 @@ impl State {
             return Outcome::Refused(Code::NoSuchAddress);
         };
         queue.settings = settings.clone();
+        self.dedup_keys.set_window(self.time, address, settings.dedup_window);
         self.sweep(address);
         Outcome::Done
     }
@@ -216,6 +220,7 @@ impl State {
         if self.queues.get(address).is_none_or(|queue| queue.revision > revision) {
             return Outcome::Refused(Code::NoSuchAddress);
         }
+        self.dedup_keys.remove(address);
         self.empty(address, true)
     }
 
@@ -297,6 +302,7 @@ impl State {
         let back = self.time.since(time);
         self.time = time;
         self.producers.set_clock(time, ahead);
+        self.dedup_keys.set_clock(time, ahead);
         for queue in self.queues.values_mut() {
             for retry in queue.groups.values_mut().flat_map(|group| group.retries.values_mut()) {
                 let not_before = retry.not_before.plus(ahead).0;
@@ -365,7 +371,13 @@ impl State {
         }
     }
 
-    fn publish(&mut self, body: Position, messages: &[u8], at: u32) -> Vec<PlacedRun> {
+    fn publish(
+        &mut self,
+        body: Position,
+        messages: &[u8],
+        at: u32,
+        dedup: DedupLimit,
+    ) -> Vec<PlacedRun> {
         let mut runs: Vec<PlacedRun> = Vec::new();
         let mut rest = messages;
         let mut address: Option<Address> = None;
@@ -408,10 +420,11 @@ impl State {
                             crc: crate::log::crc32c(bytes),
                             published_at: self.time,
                             key: header.key_hash(),
+                            owner: Owner::of(header.producer()),
                             dead: None,
                             accepted_as: Offset(self.next_offset),
                         };
-                        self.place(address, &header, message)
+                        self.place(address, &header, message, dedup)
                     }
                 },
             };
@@ -421,10 +434,16 @@ impl State {
     }
 
     /// Gives a message the next offset, unless an earlier one has its deduplication key.
-    fn place(&mut self, address: &Address, header: &HeaderView<'_>, message: Message) -> Placed {
+    fn place(
+        &mut self,
+        address: &Address,
+        header: &HeaderView<'_>,
+        message: Message,
+        dedup: DedupLimit,
+    ) -> Placed {
         let (producer, sequence) = (header.producer(), header.sequence());
         let offset = Offset(self.next_offset);
-        match header.dedup().map(|key| self.take_dedup_key(address, key, offset)) {
+        match header.dedup().map(|key| self.take_dedup_key(address, key, message.owner, dedup)) {
             Some(Err(code)) => return Placed::Refused(code),
             Some(Ok(Some(first))) => {
                 // The sequence still counts as used: the next one is no gap, and copies get the
@@ -440,25 +459,27 @@ impl State {
         Placed::New(offset)
     }
 
-    /// Reserves `key` for the message at `offset`, or returns the offset of the message that has
+    /// Reserves `key` for the next message, or returns the offset of the message that has
     /// it.
     fn take_dedup_key(
         &mut self,
         address: &Address,
         key: DedupHash,
-        offset: Offset,
+        owner: Owner,
+        limit: DedupLimit,
     ) -> Result<Option<Offset>, Code> {
         self.dedup_keys.forget(self.time);
-        let made_at = self.queues.get(address).expect("the caller looked the queue up").made_at;
-        if let Some(first) = self.dedup_keys.find(&key, made_at)
+        if let Some(first) = self.dedup_keys.find(address, &key)
             && !self.bugs.has(Bug::IgnoreDedupKeys)
         {
             return Ok(Some(first));
         }
-        if self.dedup_keys.is_full() {
+        if !self.dedup_keys.share(limit.keys_max, limit.has_share.then_some(owner)).has_capacity() {
             return Err(Code::DedupFull);
         }
-        self.dedup_keys.take(self.time, key, offset);
+        let queue = self.queues.get(address).expect("the caller looked the queue up");
+        let taken = Taken { at: self.time, key, offset: Offset(self.next_offset), owner };
+        self.dedup_keys.take(address, queue.settings.dedup_window, taken);
         Ok(None)
     }
 
@@ -482,6 +503,7 @@ impl State {
         }
         let queue = self.queues.get_mut(&address).expect("the caller looked the queue up");
         queue.bytes += u64::from(message.length);
+        self.usages.add(message.owner, Usage::of(&message));
         queue.messages.insert(offset, message);
     }
 
@@ -491,6 +513,7 @@ impl State {
             return;
         };
         self.renumbered.remove(&(message.accepted_as.0, offset));
+        self.usages.remove(message.owner, Usage::of(&message));
         self.release(&message);
     }
 
@@ -677,6 +700,7 @@ impl State {
         self.queues.values().for_each(|queue| queue.check(self.next_offset));
         let live = live_segments(&self.queues);
         assert_eq!(live, self.live, "bytes counted per segment");
+        assert_eq!(Usages::count(&self.queues), self.usages, "usage counted per owner");
     }
 }
 

@@ -275,6 +275,7 @@ fn other_admin() -> Vec<Frame> {
         attempts_max: Some(3),
         lease: Some(Duration::from_secs(1)),
         backlog_bytes_max: Some(9),
+        dedup_window: Some(Duration::from_secs(60)),
     };
     let requests = vec![
         AdminRequest::AddressCreate {

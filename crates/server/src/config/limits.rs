@@ -2,12 +2,19 @@
 
 use serde::Deserialize;
 
-use crate::{StartError, descriptors::CLIENTS_MAX};
+use crate::{StartError, descriptors::CLIENTS_MAX, memory};
 
 /// One part in this many of the disk is reserved for settlements, unless a reserve is configured.
 const RESERVE_FRACTION: u64 = 20;
 /// Smallest reserve: one segment.
 const RESERVE_MIB_MIN: u32 = 64;
+
+/// Size of the cache, unless it is configured or the memory is small.
+const CACHE_MIB: u32 = 48;
+const CACHE_MIB_MIN: u32 = 16;
+/// Memory of a node without messages: threads, buffers, the history.
+const BASE_BYTES: u64 = 48 << 20;
+const MEMORY_MIB_MIN: u32 = 64;
 
 /// The section `[limits]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
@@ -15,13 +22,19 @@ const RESERVE_MIB_MIN: u32 = 64;
 pub(crate) struct Limits {
     /// The limit of open files can allow fewer.
     pub(crate) client_connections: u32,
-    cache_mib: u32,
+    cache_mib: Option<u32>,
+    memory_mib: Option<u32>,
     disk_reserve_mib: Option<u32>,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { client_connections: CLIENTS_MAX, cache_mib: 48, disk_reserve_mib: None }
+        Self {
+            client_connections: CLIENTS_MAX,
+            cache_mib: None,
+            memory_mib: None,
+            disk_reserve_mib: None,
+        }
     }
 }
 
@@ -30,7 +43,8 @@ impl Limits {
         let reserve = self.disk_reserve_mib.unwrap_or(RESERVE_MIB_MIN);
         for (key, value, range) in [
             ("client_connections", self.client_connections, 1..=CLIENTS_MAX),
-            ("cache_mib", self.cache_mib, 16..=65_536),
+            ("cache_mib", self.cache_mib.unwrap_or(CACHE_MIB), CACHE_MIB_MIN..=65_536),
+            ("memory_mib", self.memory_mib.unwrap_or(MEMORY_MIB_MIN), MEMORY_MIB_MIN..=1 << 30),
             ("disk_reserve_mib", reserve, RESERVE_MIB_MIN..=1 << 30),
         ] {
             if !range.contains(&value) {
@@ -43,7 +57,24 @@ impl Limits {
 
     /// Largest amount of payload in memory.
     pub(crate) fn cache_bytes(self) -> usize {
-        (self.cache_mib as usize) << 20
+        self.cache_within(self.memory_bytes()) as usize
+    }
+
+    fn cache_within(self, memory_bytes: u64) -> u64 {
+        let default = ((memory_bytes / 8) >> 20).clamp(CACHE_MIB_MIN.into(), CACHE_MIB.into());
+        self.cache_mib.map_or(default, u64::from) << 20
+    }
+
+    /// Memory that the process may use. Unless it is configured, the system is asked each time.
+    pub(crate) fn memory_bytes(self) -> u64 {
+        let configured = self.memory_mib.map(|mib| u64::from(mib) << 20);
+        configured.or_else(memory::limit_bytes).unwrap_or(u64::MAX)
+    }
+
+    /// Memory for the index of messages. Replicas that lag can take as much as the cache.
+    pub(crate) fn index_bytes(self) -> u64 {
+        let memory = self.memory_bytes();
+        memory.saturating_sub(BASE_BYTES + 2 * self.cache_within(memory)).max(memory / 16)
     }
 
     /// Free space below which publishes are refused, on a disk of this size.

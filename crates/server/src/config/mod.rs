@@ -34,7 +34,7 @@ const KNOWN_KEYS: &[(&str, &[&str])] = &[
     ("node", &["id", "data", "roles", "keyring"]),
     ("listen", &["client", "peer", "gossip", "admin", "insecure_plaintext", "metrics_token_file"]),
     ("advertise", &["client", "peer", "gossip"]),
-    ("limits", &["client_connections", "cache_mib", "disk_reserve_mib"]),
+    ("limits", &["client_connections", "cache_mib", "disk_reserve_mib", "memory_mib"]),
     ("log", &["level"]),
     ("tracing", &["endpoint"]),
     ("tls", &["certificate", "key", "ca"]),

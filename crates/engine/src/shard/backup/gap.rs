@@ -12,6 +12,7 @@ use swarmmq_protocol::{
 
 use super::Image;
 use crate::shard::{
+    dedup_keys::Taken,
     queue::{Group, Message, Queue},
     recover::TERMS_AHEAD,
     state::State,
@@ -54,10 +55,12 @@ impl Image {
                 state.add(address, offset + shift, message);
             }
         }
-        for (at, key, offset) in
-            later.state.dedup_keys.iter().filter(|(at, _, offset)| is_new(*offset, *at))
-        {
-            state.dedup_keys.take(at, key, Offset(offset.0 + shift));
+        let keys = later.state.dedup_keys.iter();
+        for (address, taken) in keys.filter(|(_, taken)| is_new(taken.offset, taken.at)) {
+            if let Some(queue) = state.queues.get(address) {
+                let taken = Taken { offset: Offset(taken.offset.0 + shift), ..*taken };
+                state.dedup_keys.take(address, queue.settings.dedup_window, taken);
+            }
         }
         state.next_offset = first_new.max(later.state.next_offset + shift);
         state.time = time;
@@ -91,11 +94,8 @@ fn as_of(
 
 /// Creates the queue and the groups of `later` that `state` lacks. They have settled nothing.
 fn add_groups(state: &mut State, later: &Queue) {
-    let Queue { address, order, settings, revision, made_at, .. } = later;
-    let empty = || Queue {
-        made_at: *made_at,
-        ..Queue::new(address.clone(), *order, settings.clone(), *revision)
-    };
+    let Queue { address, order, settings, revision, .. } = later;
+    let empty = || Queue::new(address.clone(), *order, settings.clone(), *revision);
     let queue = state.queues.entry(address.clone()).or_insert_with(empty);
     for (name, group) in later.groups.iter().filter(|_| queue.revision == *revision) {
         queue

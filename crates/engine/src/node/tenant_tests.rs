@@ -1,0 +1,241 @@
+//! Tests of what one principal can do to another: deduplication keys, rates, memory, stored bytes
+//! and connections.
+
+use swarmmq_protocol::id::DedupHash;
+
+use super::*;
+use crate::shard::usage::MESSAGE_MEMORY_BYTES;
+
+/// A principal with an address of the same name, and one producer with a session in shard 0.
+struct Tenant {
+    name: &'static str,
+    connection: ConnectionId,
+    generation: u64,
+    sender: Sender,
+    stored: u64,
+}
+
+const SHARD: ShardId = ShardId(0);
+
+impl Tenant {
+    fn new(
+        world: &mut World,
+        root: ConnectionId,
+        name: &'static str,
+        quotas: &[(Quota, u64)],
+    ) -> Self {
+        make(world, root, name, Order::None);
+        let generation =
+            add(world, root, name, &[&format!("use:{name}"), &format!("admin:{name}")], quotas);
+        let (connection, sender) = (enter_as(world, name, generation), Sender::of(name, 7));
+        assert_eq!(code(&world.request(connection, &sender.open(SHARD))), None);
+        Self { name, connection, generation, sender, stored: 0 }
+    }
+
+    /// A frame with `count` messages that follow `after` others.
+    fn frame(&self, after: u64, count: u16) -> Frame {
+        let sequences = after + 1..=after + u64::from(count);
+        let sealed = sequences.flat_map(|n| self.sender.seal(SHARD, self.name, None, n, 10));
+        self.sender.frame(SHARD, count, sealed.collect())
+    }
+
+    fn send(&mut self, world: &mut World) -> Option<Code> {
+        let refusal = code(&world.request(self.connection, &self.frame(self.stored, 1)));
+        self.stored += u64::from(refusal.is_none());
+        refusal
+    }
+
+    /// Sends until it is refused.
+    fn flood(&mut self, world: &mut World) -> Code {
+        (0..1000).find_map(|_| self.send(world)).expect("there is a limit")
+    }
+
+    /// Sends a message with the `n`th hash that both addresses have in shard 0. `Ok(true)`: it is
+    /// a duplicate.
+    fn send_key(&mut self, world: &mut World, n: usize) -> Result<bool, Code> {
+        let is_here = |hash: &DedupHash| {
+            ["eve", "bob"].map(|name| Address::parse(name).unwrap()).iter().all(|address| {
+                mac::pinned_shard(address, Order::None, None, Some(hash), SHARDS) == Some(SHARD)
+            })
+        };
+        let hash = (0u128..).map(|n| DedupHash(n.to_be_bytes())).filter(is_here).nth(n);
+        let sealed = self.sender.seal_as(SHARD, self.name, None, hash, self.stored + 1, 10);
+        let response = world.request(self.connection, &self.sender.frame(SHARD, 1, sealed));
+        code(&response).map_or(Ok(()), Err)?;
+        self.stored += 1;
+        let Frame::Published(published) = response else { panic!("{response:?}") };
+        Ok(published.runs[0].duplicate)
+    }
+
+    fn address(&self) -> Address {
+        Address::parse(self.name).unwrap()
+    }
+}
+
+fn eve_and_bob(quotas_of_eve: &[(Quota, u64)]) -> (World, ConnectionId, Tenant, Tenant) {
+    let mut world = World::new();
+    let root = world.connect();
+    let eve = Tenant::new(&mut world, root, "eve", quotas_of_eve);
+    let bob = Tenant::new(&mut world, root, "bob", &[]);
+    (world, root, eve, bob)
+}
+
+fn request_admin(
+    world: &mut World,
+    connection: ConnectionId,
+    request: AdminRequest,
+) -> Option<Code> {
+    code(&world.request(connection, &Frame::Admin(Admin(request))))
+}
+
+fn problems(world: &World) -> Vec<String> {
+    world.node.status().problems.into_iter().map(|problem| problem.what).collect()
+}
+
+#[test]
+fn a_forged_deduplication_hash_does_not_touch_another_address() {
+    let (mut world, _, mut eve, mut bob) = eve_and_bob(&[]);
+    assert_eq!(eve.send_key(&mut world, 0), Ok(false));
+    assert_eq!(bob.send_key(&mut world, 0), Ok(false));
+    assert_eq!(bob.send_key(&mut world, 0), Ok(true));
+}
+
+#[test]
+fn a_principal_fills_only_its_share_of_the_deduplication_keys_until_its_address_is_removed() {
+    let (mut world, root, mut eve, mut bob) = eve_and_bob(&[]);
+    let set = ShardRequest::Propose(Event::Catalog(CatalogEvent::Set(Setting::DedupKeys(8))));
+    world.node.serve(world.now, SHARDS as usize, Requester::Local(0), set);
+    world.run();
+    (0..3).for_each(|n| assert_eq!(eve.send_key(&mut world, n), Ok(false)));
+    let warning = "shard 0 has little capacity left for the deduplication keys of principal eve";
+    assert_eq!(problems(&world), [warning]);
+    assert_eq!(
+        [3, 4, 0].map(|n| eve.send_key(&mut world, n)),
+        [Ok(false), Err(Code::DedupFull), Ok(true)]
+    );
+    assert_eq!(bob.send_key(&mut world, 0), Ok(false));
+    request_admin(
+        &mut world,
+        root,
+        AdminRequest::AddressRemove { address: eve.address(), dry_run: false },
+    );
+    assert_eq!(world.node.shards()[0].state().dedup_keys.count(None), 1);
+}
+
+#[test]
+fn each_address_has_its_own_deduplication_window() {
+    let (mut world, root, mut eve, mut bob) = eve_and_bob(&[]);
+    let mut set = |seconds| {
+        let settings =
+            Settings { dedup_window: Some(Duration::from_secs(seconds)), ..Settings::default() };
+        request_admin(
+            &mut world,
+            root,
+            AdminRequest::AddressSet { address: eve.address(), settings },
+        )
+    };
+    assert_eq!([0, 31 * 86_400, 2].map(&mut set), [Some(Code::Limit), Some(Code::Limit), None]);
+    for (seconds, duplicates) in [(0, [false, false]), (1, [true, true]), (2, [false, true])] {
+        world.pass(Duration::from_secs(seconds));
+        assert_eq!([eve.send_key(&mut world, 0), bob.send_key(&mut world, 0)], duplicates.map(Ok));
+    }
+}
+
+#[test]
+fn a_rate_delays_publishes_and_nothing_else() {
+    let (mut world, root, eve, mut bob) = eve_and_bob(&[(Quota::Messages, 10)]);
+    world.pass(Duration::from_secs(1));
+    assert_eq!(code(&world.request(eve.connection, &eve.frame(0, 15))), None);
+    let second = world.send(eve.connection, &eve.frame(15, 5));
+    assert_eq!(world.response(eve.connection, second), None);
+
+    assert_eq!(
+        code(&world.request(eve.connection, &subscribe("eve", "g", 7, 1, Vec::new()))),
+        None
+    );
+    let items = world.deliveries(eve.connection);
+    for action in [SettleAction::Extend { duration: Duration::from_secs(9) }, SettleAction::Ack] {
+        let settled = world.request(eve.connection, &settle(7, &[&items[0]], action));
+        assert_eq!(outcomes(settled), settled_ok(1));
+    }
+    assert_eq!(bob.send(&mut world), None);
+    assert_eq!(world.response(eve.connection, second), None);
+    world.pass(Duration::from_millis(600));
+    assert_eq!(code(&world.response(eve.connection, second).unwrap()), None);
+
+    // A new connection does not clear the debt; a new quota does.
+    world.node.handle(world.now, Input::Disconnected { connection: eve.connection });
+    let again = enter_as(&mut world, "eve", eve.generation);
+    let third = world.send(again, &eve.frame(20, 1));
+    assert_eq!(world.response(again, third), None);
+    let quotas = QuotaChanges(vec![(Quota::Messages, 0)]);
+    change(&mut world, root, AccessRequest::Bound { name: name("eve"), quotas });
+    world.pass(Duration::from_millis(20));
+    assert_eq!(code(&world.response(again, third).unwrap()), None);
+}
+
+#[test]
+fn a_publish_that_its_rate_delays_beyond_its_deadline_is_refused_and_never_stored() {
+    let (mut world, _, eve, _) = eve_and_bob(&[(Quota::Messages, 1)]);
+    world.request(eve.connection, &eve.frame(0, 10));
+    let Frame::Publish(frame) = eve.frame(10, 1) else { panic!() };
+    let frame = Frame::Publish(Publish { deadline: Duration::from_secs(1), ..frame });
+    let late = world.send(eve.connection, &frame);
+    world.pass(Duration::from_secs(12));
+    assert_eq!(code(&world.response(eve.connection, late).unwrap()), Some(Code::Busy));
+    assert_eq!(depth(&world), 10);
+}
+
+#[test]
+fn a_principal_fills_only_its_share_of_the_memory_and_deleting_frees_it() {
+    let (mut world, root, mut eve, mut bob) = eve_and_bob(&[]);
+    world.node.handle(world.now, Input::Memory { budget_bytes: 16 * MESSAGE_MEMORY_BYTES });
+    (0..6).for_each(|_| assert_eq!(eve.send(&mut world), None));
+    assert_eq!(
+        problems(&world),
+        ["node 1 has little memory left for the messages of principal eve"]
+    );
+    assert_eq!((eve.flood(&mut world), eve.stored), (Code::MemoryFull, 8));
+    assert_eq!(code(&world.request(eve.connection, &eve.frame(7, 1))), None, "a copy is confirmed");
+    assert_eq!((bob.flood(&mut world), bob.stored), (Code::MemoryFull, 4));
+    request_admin(
+        &mut world,
+        root,
+        AdminRequest::AddressPurge { address: eve.address(), dry_run: false },
+    );
+    assert_eq!((problems(&world), eve.send(&mut world)), (Vec::new(), None));
+}
+
+#[test]
+fn publishes_count_against_the_memory_before_they_are_committed() {
+    let (mut world, _, eve, _) = eve_and_bob(&[]);
+    world.node.handle(world.now, Input::Memory { budget_bytes: 16 * MESSAGE_MEMORY_BYTES });
+    world.hold_syncs = true;
+    world.send(eve.connection, &eve.frame(0, 8));
+    assert_eq!(code(&world.request(eve.connection, &eve.frame(8, 1))), Some(Code::MemoryFull));
+}
+
+#[test]
+fn stored_bytes_count_over_all_shards_and_restarts_until_the_messages_are_gone() {
+    let (mut world, _, mut eve, mut bob) = eve_and_bob(&[(Quota::StoredBytes, 1000)]);
+    assert_eq!((eve.flood(&mut world), bob.send(&mut world)), (Code::StorageQuota, None));
+    assert_eq!(problems(&world), ["principal eve has nothing left of its quota stored-bytes"]);
+    let mut world = world.crash();
+    eve.connection = enter_as(&mut world, "eve", eve.generation);
+    let other = ShardId(1);
+    world.request(eve.connection, &eve.sender.open(other));
+    let elsewhere = eve.sender.frame(other, 1, eve.sender.seal(other, "eve", None, 1, 10));
+    assert_eq!(code(&world.request(eve.connection, &elsewhere)), Some(Code::StorageQuota));
+    let purge = AdminRequest::AddressPurge { address: eve.address(), dry_run: false };
+    request_admin(&mut world, eve.connection, purge);
+    assert_eq!(eve.send(&mut world), None);
+}
+
+#[test]
+fn a_principal_without_a_quota_leaves_connections_for_the_others() {
+    let (mut world, _, eve, bob) = eve_and_bob(&[]);
+    world.node.handle(world.now, Input::ConnectionSlots { clients_max: 22 });
+    let mut connect = || enter(&mut world, "eve", token("eve", eve.generation), ELSEWHERE);
+    assert_eq!((0..22).take_while(|_| connect().is_ok()).count(), 9, "10 of the 20 that were free");
+    enter_as(&mut world, "bob", bob.generation);
+}

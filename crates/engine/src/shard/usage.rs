@@ -1,0 +1,118 @@
+//! What each principal keeps in a shard, and what that costs in memory.
+//!
+//! The costs are those of the peak, not of the steady state: while a snapshot is written, received
+//! or read at a restart, an item exists as encoded bytes and in a list beside its place in a map.
+
+use std::{collections::BTreeMap, ops::AddAssign};
+
+use swarmmq_protocol::{
+    access::PrincipalName,
+    id::{Address, ProducerId},
+    mac::{self, OWNER_SHIFT},
+};
+
+use super::{
+    queue::{Message, Queue},
+    state::State,
+};
+
+/// Memory for one stored message, in bytes.
+pub const MESSAGE_MEMORY_BYTES: u64 = 512;
+/// Memory for one dead letter with the longest reason, in bytes.
+const DEAD_LETTER_MEMORY_BYTES: u64 = 4 * MESSAGE_MEMORY_BYTES;
+/// Memory for one deduplication key, in bytes.
+pub const DEDUP_KEY_MEMORY_BYTES: u64 = 256;
+
+/// The principal that a producer belongs to: the first 48 bits of its id. Nodes have checked them
+/// (see [`mac::owned_by`]), so no principal can use those of another. Root can use any.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Owner(pub [u8; 6]);
+
+const _: () = assert!(u128::BITS - OWNER_SHIFT == 8 * size_of::<Owner>() as u32);
+
+impl Owner {
+    /// Owner of `producer`.
+    pub fn of(producer: ProducerId) -> Self {
+        let [a, b, c, d, e, f, ..] = producer.0.to_be_bytes();
+        Self([a, b, c, d, e, f])
+    }
+
+    /// Owner of all producers of a principal. Cost: one hash.
+    pub fn named(name: &PrincipalName) -> Self {
+        Self::of(mac::owned_by(name.as_str(), ProducerId(0)))
+    }
+}
+
+/// What messages and deduplication keys take.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// Memory of the index on one replica.
+    pub memory_bytes: u64,
+    /// Sealed bytes of the messages.
+    pub stored_bytes: u64,
+}
+
+impl Usage {
+    pub(super) fn of(message: &Message) -> Self {
+        let memory_bytes =
+            if message.dead.is_some() { DEAD_LETTER_MEMORY_BYTES } else { MESSAGE_MEMORY_BYTES };
+        Self { memory_bytes, stored_bytes: message.length.into() }
+    }
+}
+
+impl AddAssign for Usage {
+    /// Saturates, because other nodes report some of the numbers.
+    fn add_assign(&mut self, other: Self) {
+        self.memory_bytes = self.memory_bytes.saturating_add(other.memory_bytes);
+        self.stored_bytes = self.stored_bytes.saturating_add(other.stored_bytes);
+    }
+}
+
+/// Usage by owner, and its sum. Owners that use nothing are not listed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Usages {
+    total: Usage,
+    owners: BTreeMap<Owner, Usage>,
+}
+
+impl Usages {
+    /// Counts the messages of `queues`. Cost: O(messages).
+    pub(super) fn count(queues: &BTreeMap<Address, Queue>) -> Self {
+        let mut usages = Self::default();
+        for message in queues.values().flat_map(|queue| queue.messages.values()) {
+            usages.add(message.owner, Usage::of(message));
+        }
+        usages
+    }
+
+    /// Usage of one owner. `None`: of all.
+    pub(crate) fn of(&self, owner: Option<Owner>) -> Usage {
+        owner.map_or(self.total, |owner| self.owners.get(&owner).copied().unwrap_or_default())
+    }
+
+    pub(crate) fn add(&mut self, owner: Owner, usage: Usage) {
+        self.total += usage;
+        *self.owners.entry(owner).or_default() += usage;
+    }
+
+    /// Takes back what [`Usages::add`] has counted.
+    pub(crate) fn remove(&mut self, owner: Owner, usage: Usage) {
+        let own = self.owners.get_mut(&owner).expect("it was added");
+        for sum in [&mut self.total, &mut *own] {
+            sum.memory_bytes -= usage.memory_bytes;
+            sum.stored_bytes -= usage.stored_bytes;
+        }
+        if *own == Usage::default() {
+            self.owners.remove(&owner);
+        }
+    }
+}
+
+impl State {
+    /// What the messages and deduplication keys of one owner take here. `None`: those of all.
+    pub fn usage(&self, owner: Option<Owner>) -> Usage {
+        let mut usage = self.usages.of(owner);
+        usage.memory_bytes += self.dedup_keys.count(owner) * DEDUP_KEY_MEMORY_BYTES;
+        usage
+    }
+}

@@ -1,0 +1,87 @@
+//! Finds out how much memory the process may use: the least of what its control groups, its
+//! resource limits and the machine allow. Swap does not count.
+
+use std::{fs, path::Path};
+
+use rustix::process::{Resource, getrlimit};
+
+/// The limit in bytes. `None`: the system tells of none. Cost: reads a few small files.
+pub(crate) fn limit_bytes() -> Option<u64> {
+    // A system that lacks one of the files has no such limit.
+    let read = |path: &Path| fs::read_to_string(path).ok();
+    least(&read, getrlimit(Resource::Data).current, getrlimit(Resource::As).current)
+}
+
+type Read<'a> = &'a dyn Fn(&Path) -> Option<String>;
+
+fn least(read: Read<'_>, data: Option<u64>, address_space: Option<u64>) -> Option<u64> {
+    let field = |path: &str, name: &str| {
+        let text = read(Path::new(path))?;
+        let value = text.lines().find_map(|line| line.strip_prefix(name))?;
+        value.trim().strip_suffix(" kB")?.parse::<u64>().ok().map(|kib| kib << 10)
+    };
+    // Code, and what the allocator has reserved for threads, use addresses without holding data.
+    let usable = |limit: u64| {
+        let [all, data] = ["VmSize:", "VmData:"].map(|name| field("/proc/self/status", name));
+        limit.saturating_sub(all.unwrap_or(0).saturating_sub(data.unwrap_or(0)))
+    };
+    let machine = field("/proc/meminfo", "MemTotal:");
+    [of_control_groups(read), data, address_space.map(usable), machine].into_iter().flatten().min()
+}
+
+/// The least limit of the process's control group and those above it, in version 1 or 2.
+///
+/// In a container the path of the group may not exist. Its limit is then at the root, where the
+/// walk ends.
+fn of_control_groups(read: Read<'_>) -> Option<u64> {
+    let of_line = |line: &str| {
+        let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
+        let (root, files): (_, &[&str]) = match controllers {
+            "" => ("/sys/fs/cgroup", &["memory.max", "memory.high"]),
+            _ if controllers.split(',').any(|name| name == "memory") => {
+                ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
+            }
+            _ => return None,
+        };
+        let groups = Path::new(group.trim_start_matches('/')).ancestors();
+        let paths = groups
+            .flat_map(|group| files.iter().map(move |file| Path::new(root).join(group).join(file)));
+        paths.filter_map(|path| read(&path)?.trim().parse::<u64>().ok()).min()
+    };
+    read(Path::new("/proc/self/cgroup"))?.lines().filter_map(of_line).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn limit(files: &[(&str, &str)], data: Option<u64>, address_space: Option<u64>) -> Option<u64> {
+        let find = |path: &Path| files.iter().find(|(name, _)| Path::new(name) == path);
+        least(&|path| find(path).map(|(_, text)| (*text).to_owned()), data, address_space)
+    }
+
+    #[test]
+    fn the_least_of_all_limits_counts() {
+        let machine = ("/proc/meminfo", "MemTotal:   8 kB\nMemFree: 1 kB\n");
+        assert_eq!(limit(&[], None, None), None);
+        assert_eq!(limit(&[machine], Some(9000), None), Some(8192));
+        assert_eq!(limit(&[machine], Some(7000), None), Some(7000));
+        let status = ("/proc/self/status", "VmSize:\t 5 kB\nVmData:\t 1 kB\n");
+        assert_eq!(limit(&[machine, status], None, Some(9000)), Some(9000 - 4096));
+    }
+
+    #[test]
+    fn a_control_group_is_limited_by_those_above_it() {
+        let second = [
+            ("/proc/self/cgroup", "0::/a/b\n"),
+            ("/sys/fs/cgroup/a/b/memory.max", "max\n"),
+            ("/sys/fs/cgroup/a/memory.max", "500\n"),
+        ];
+        assert_eq!(limit(&second, None, None), Some(500));
+        let first = [
+            ("/proc/self/cgroup", "5:cpu:/x\n4:memory:/docker/abc\n0::/\n"),
+            ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "600\n"),
+        ];
+        assert_eq!(limit(&first, None, None), Some(600));
+    }
+}
