@@ -71,6 +71,8 @@ pub(super) struct Lane {
     pub(super) to_skip: usize,
     pub(super) retry_at: Instant,
     pub(super) backoff: Duration,
+    /// Why the shard last refused a message, unless it has accepted one since.
+    pub(super) refusal: Option<Code>,
     pub(super) skipping: bool,
     /// The shard refused to skip a range, because it had stored a message under one of the
     /// sequences. The sequences are now skipped one by one.
@@ -94,6 +96,7 @@ impl Lane {
             to_skip: 0,
             retry_at: Instant(0),
             backoff: BACKOFF_FIRST,
+            refusal: None,
             skipping: false,
             skip_one_by_one: false,
             next_deadline: Instant(u64::MAX),

@@ -616,7 +616,7 @@ impl Producer {
                     item.is_reported = true;
                 }
                 item.stage = Stage::Done;
-                lane.backoff = BACKOFF_FIRST;
+                (lane.backoff, lane.refusal) = (BACKOFF_FIRST, None);
                 effects.slowest = effects.slowest.max(Some(now.since(item.submitted_at)));
             }
             Outcome::Failed if code == Code::Fenced || code == Code::StaleSession => {
@@ -631,7 +631,8 @@ impl Producer {
             Outcome::Failed | Outcome::Unknown => {
                 item.stage = Stage::Pending;
                 match run.outcome {
-                    Outcome::Failed => item.refusal = Some(code),
+                    Outcome::Failed if code == Code::Gap => item.refusal = Some(code),
+                    Outcome::Failed => (item.refusal, lane.refusal) = (Some(code), Some(code)),
                     _ => item.may_be_stored = true,
                 }
                 lane.pending += 1;
@@ -845,9 +846,11 @@ impl Producer {
                 }
                 item.is_reported = true;
                 let result = match item.stage {
-                    // Never sent, or every copy was refused. The last refusal is the reason.
+                    // Never sent, or every copy was refused. The last refusal is the reason: its
+                    // own, or that of the message that it waited behind.
                     Stage::Pending if !item.may_be_stored => {
-                        let code = item.refusal.unwrap_or(Code::Deadline);
+                        let own = item.refusal.filter(|code| *code != Code::Gap);
+                        let code = own.or(lane.refusal).or(item.refusal).unwrap_or(Code::Deadline);
                         item.stage = Stage::NeedsSkip(code);
                         lane.pending -= 1;
                         lane.to_skip += 1;

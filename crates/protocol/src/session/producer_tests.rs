@@ -588,6 +588,15 @@ fn a_refused_message_fails_at_its_deadline_unless_a_copy_is_unanswered() {
 }
 
 #[test]
+fn a_message_that_waits_behind_a_refused_one_fails_for_the_same_reason() {
+    let mut rig = Rig::open();
+    let sent = rig.step(Input::Send(&[1]));
+    rig.step(Input::Outcomes(request(&sent), &[(1, Failed, Some(Code::BacklogFull))]));
+    rig.step(Input::SendTo { ticket: 2, shard: A, bytes: BYTES, deadline: millis(1) });
+    assert_eq!(rig.step(Input::Wait(millis(2))), [failed_result(2, Code::BacklogFull)]);
+}
+
+#[test]
 fn a_refusal_after_the_deadline_does_not_turn_unknown_into_failed() {
     let mut rig = Rig::open();
     let sent = rig.step(Input::SendTo { ticket: 1, shard: A, bytes: BYTES, deadline: millis(50) });
