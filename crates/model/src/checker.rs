@@ -274,11 +274,11 @@ impl<'a> Address<'a> {
     ) -> Option<Pending> {
         pending.sequence = delivery.is_only_consumer.then_some(delivery.consumer);
         if message.bodies.contains(&delivery.message) {
-            let Delivery { id, is_begun, is_only_suspect, .. } = *delivery;
+            let Delivery { id, is_begun, suspects, .. } = *delivery;
             // A lease that was settled has not expired. Saying so keeps the search small.
             let holds_until =
                 if self.settled.contains(&id) { Duration::MAX } else { delivery.holds_until };
-            let lease = Lease { delivery: id, holds_until, is_begun, is_only_suspect };
+            let lease = Lease { delivery: id, holds_until, is_begun, suspects };
             let step = Step::Lease(delivery.message, delivery.attempt, lease);
             return Some(Pending { step: Some(step), ..pending });
         }
@@ -322,13 +322,13 @@ impl<'a> Address<'a> {
             if let Some(step) = step.filter(|_| !is_noise || *operation == stuck.operation) {
                 let until =
                     if *is_optional { "unknown".to_owned() } else { format!("{until:.3?}") };
-                write!(lines, "\n    {from:.3?} to {until}: {step:.3?}").expect("a string grows");
+                write!(lines, "\n    {from:.3?} to {until}: {step:?}").expect("a string grows");
             }
         }
         for state in states.iter().take(4) {
-            write!(lines, "\n    possible: {state:.3?}").expect("a string grows");
+            write!(lines, "\n    possible: {state:?}").expect("a string grows");
         }
-        let what = format!("{subject}: {step:.3?} is impossible at {:.3?}", stuck.until);
+        let what = format!("{subject}: {step:?} is impossible at {:.3?}", stuck.until);
         Violation { rule, what, steps: lines }
     }
 }

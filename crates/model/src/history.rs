@@ -101,6 +101,17 @@ pub enum Settlement {
     DeadLetter,
 }
 
+/// The begun messages of a lost consumer. Each may be the reason for its crash.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Suspects {
+    /// The application began nothing else that it left unsettled with this message.
+    One,
+    /// It died while the cluster knew of this begun message and of another one.
+    Several,
+    /// Neither is certain.
+    Unknown,
+}
+
 /// A message that an application received. The operation is invoked when the lease can have begun
 /// at the earliest, which with prefetching is long before the application waited for it.
 #[derive(Clone, Debug)]
@@ -123,8 +134,8 @@ pub struct Delivery {
     /// Whether the cluster must know that the application began the message, because the consumer
     /// had time to report that.
     pub is_begun: bool,
-    /// Whether the application began nothing else that it left unsettled with this message.
-    pub is_only_suspect: bool,
+    /// What else the consumer was working on, in case it was lost.
+    pub suspects: Suspects,
     /// Whether no other consumer of the group can have held messages, and this one lost none.
     pub is_only_consumer: bool,
 }

@@ -7,7 +7,9 @@
 
 use std::time::Duration;
 
-use crate::history::{DeliveryId, MessageId, Order, Position, Settings, Settlement, Start};
+use crate::history::{
+    DeliveryId, MessageId, Order, Position, Settings, Settlement, Start, Suspects,
+};
 
 /// Where a message is for a group. It is always in exactly one stage (P1).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,8 +36,8 @@ pub struct Lease {
     pub holds_until: Duration,
     /// The cluster knows that the application has begun the message. Otherwise it may know.
     pub is_begun: bool,
-    /// No other message can be the reason if its consumer is lost.
-    pub is_only_suspect: bool,
+    /// Whether another message can be the reason if its consumer is lost.
+    pub suspects: Suspects,
 }
 
 /// One message, as one group sees it.
@@ -167,14 +169,14 @@ impl State {
             // begun. One of several suspects is not given up for what another may have done.
             Stage::Leased(lease) if lease.holds_until <= now => {
                 let returned = Self { stage: Stage::Ready(Duration::ZERO), ..self };
-                let mut next = vec![self.failed(Duration::ZERO, settings)];
-                if !lease.is_begun || !lease.is_only_suspect {
-                    next.push(returned);
+                let suspected = Self { failures: self.failures + 1, ..returned };
+                let failed = self.failed(Duration::ZERO, settings);
+                match lease.suspects {
+                    Suspects::One if lease.is_begun => vec![failed],
+                    Suspects::One => vec![failed, returned],
+                    Suspects::Several => vec![suspected, returned],
+                    Suspects::Unknown => vec![failed, suspected, returned],
                 }
-                if !lease.is_only_suspect {
-                    next.push(Self { failures: self.failures + 1, ..returned });
-                }
-                next
             }
             // All other groups may have settled it too.
             Stage::Kept if !settings.keeps_settled => vec![Self { stage: Stage::Deleted, ..self }],

@@ -66,7 +66,7 @@ impl Story {
             attempt,
             holds_until: HOUR,
             is_begun: true,
-            is_only_suspect: true,
+            suspects: Suspects::One,
             is_only_consumer: true,
         }))
     }
@@ -156,6 +156,14 @@ fn the_last_failure_creates_a_dead_letter_and_no_earlier_one_does() {
     assert_eq!(twice.clone().then(Call::ListDeadLetters(letter())).idle().rules(), ACCEPTED);
     assert_eq!(twice.clone().then(Call::ListDeadLetters(vec![])).rules(), ["dead letters"]);
     assert_eq!(twice.deliver(3, 1, 3).rules(), ["delivery"]);
+}
+
+#[test]
+fn a_crash_with_several_suspects_gives_none_of_them_up() {
+    let last = Story::delivered().settle(1, Settlement::Nack(NOW)).deliver(2, 1, 2).crash();
+    assert_eq!(last.clone().then(Call::ListDeadLetters(letter())).rules(), ACCEPTED);
+    let shared = last.lease(|delivery| delivery.suspects = Suspects::Several);
+    assert_eq!(shared.then(Call::ListDeadLetters(letter())).rules(), ["dead letters"]);
 }
 
 #[test]

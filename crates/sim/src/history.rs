@@ -149,6 +149,8 @@ pub struct LeaderTerm {
 /// Everything recorded in one run.
 #[derive(Debug, Default)]
 pub struct History {
+    /// What the clients of a run with verbs observed.
+    pub observed: crate::checker::model::Observed,
     /// Publishes by message id.
     pub sent: BTreeMap<MessageId, Sent>,
     /// Existing groups, in the order of their creation.

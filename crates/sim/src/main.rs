@@ -15,6 +15,7 @@ use swarmmq_sim::{
     plan::{
         Fault, Plan,
         directions::{Directions, LINK_SETS},
+        verbs::Verb,
     },
     run::{BUG_SEEDS_MAX, Outcome, find_bug, run, run_mask},
     scenario,
@@ -22,6 +23,7 @@ use swarmmq_sim::{
 
 const USAGE: &str = "\
 usage: sim [--seeds N] [--seed S] [--jobs J] [--bug NAME] [--standard|--busy] [--trace]
+       sim --verbs [--seeds N] [--seed S] [--without VERBS] [--bug NAME] [--trace]
        sim --scenario WORDS [--trace]
        sim --masks [--mask M] [--settled] [--jobs J]
        sim --masks --one-way [--mask M | [--seed S] [--every N]] [--settled] [--jobs J]
@@ -32,6 +34,8 @@ usage: sim [--seeds N] [--seed S] [--jobs J] [--bug NAME] [--standard|--busy] [-
   --bug NAME   plant this bug in every seed; the run then should fail
   --standard   only the standard mix, for comparable speeds: 5 nodes, 16 shards, 50 messages a second, faults on
   --busy       only a calm network with producers and consumers, for counting instructions
+  --verbs      only the short runs that the reference model checks
+  --without V  switch off these verbs, separated by commas, to see which ones a failure needs
   --trace      print every step; for a single seed or scenario
   --scenario W only the scenarios whose name contains these words
   --masks      cut every set of links of five nodes; only clients with a majority may be served
@@ -41,6 +45,9 @@ usage: sim [--seeds N] [--seed S] [--jobs J] [--bug NAME] [--standard|--busy] [-
                node numbers; the seed selects it. A mask has 20 bits then: from the lower to the higher node, 1-2, 1-3, .. 4-5, and back
   --every N    only every Nth class
 ";
+
+/// Number of runs with verbs from which every situation must have been reached.
+const SITUATIONS_FROM: u64 = 500;
 
 /// Parsed command line.
 struct Options {
@@ -54,6 +61,8 @@ struct Options {
     trace: bool,
     /// Words in the names of the scenarios to run; nothing else runs then.
     scenario: Option<String>,
+    /// Verbs to draw from; only runs with verbs take place then.
+    verbs: Option<Vec<Verb>>,
     masks: bool,
     settled: bool,
     one_way: bool,
@@ -85,6 +94,11 @@ fn main() -> ExitCode {
         let is_good = score.passed > 0 && score.failed == 0;
         return if is_good { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
+    if let Some(verbs) = &options.verbs {
+        with_verbs(verbs, options.count, &options, &mut score);
+        println!("{} passed, {} failed", score.passed, score.failed);
+        return if score.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE };
+    }
     seeds(&options, &mut score);
     if !options.single && options.bug.is_none() && !options.standard && !options.busy {
         repeat(&options, &mut score);
@@ -100,6 +114,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Options, String>
     let (mut seed, mut seeds, mut bug, mut standard, mut trace) = (None, None, None, false, false);
     let (mut masks, mut mask, mut settled, mut busy) = (false, None, false, false);
     let (mut one_way, mut every, mut scenario) = (false, 1, None);
+    let mut verbs = None;
     let mut jobs = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     while let Some(argument) = arguments.next() {
         let mut number = || -> Result<u64, String> {
@@ -120,6 +135,10 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Options, String>
             }
             "--scenario" => {
                 scenario = Some(arguments.next().ok_or("--scenario needs words of its name")?)
+            }
+            "--verbs" => verbs = verbs.or(Some(Verb::ALL.to_vec())),
+            "--without" => {
+                verbs = Some(without(&arguments.next().ok_or("--without needs verbs")?)?)
             }
             "--standard" => standard = true,
             "--busy" => busy = true,
@@ -152,12 +171,23 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Options, String>
         busy,
         trace,
         scenario,
+        verbs,
         masks,
         settled,
         one_way,
         every,
         mask,
     })
+}
+
+/// All verbs but those in `names`.
+fn without(names: &str) -> Result<Vec<Verb>, String> {
+    let mut verbs = Verb::ALL.to_vec();
+    for name in names.split(',') {
+        let at = verbs.iter().position(|verb| format!("{verb:?}") == name);
+        verbs.remove(at.ok_or_else(|| format!("no verb {name:?}; there are {:?}", Verb::ALL))?);
+    }
+    Ok(verbs)
 }
 
 /// Totals over all runs.
@@ -319,6 +349,47 @@ fn seeds(options: &Options, score: &mut Score) {
         if !outcome.violations.is_empty() {
             let again = format!("--seed {}", outcome.seed);
             report(&format!("seed {}", outcome.seed), &again, outcome, options.trace);
+        }
+    }
+}
+
+/// Runs `count` seeds with verbs. A search that never reaches a situation says nothing about it, so
+/// that fails too.
+fn with_verbs(verbs: &[Verb], count: u64, options: &Options, score: &mut Score) {
+    let plan = |seed| Plan::with_verbs(seed, options.bug.map_or(Bugs::NONE, Bugs::only), verbs);
+    let began = Instant::now();
+    let before = processor_time(began);
+    let outcomes = spread(count, options.jobs, |n| run(plan(options.first + n), options.trace));
+    let mut situations: BTreeMap<&str, u64> = BTreeMap::new();
+    for outcome in &outcomes {
+        score.verdict(outcome.violations.is_empty());
+        for (situation, times) in &outcome.situations {
+            *situations.entry(situation).or_default() += u64::from(*times > 0);
+        }
+        if options.trace {
+            outcome.lines.iter().for_each(|line| println!("{line}"));
+        }
+        if !outcome.violations.is_empty() {
+            let Plan { seed, hosts, shards, addresses, faults, mix, .. } = plan(outcome.seed);
+            let again = format!("--verbs --seed {seed}");
+            report(&format!("seed {seed} with verbs"), &again, outcome, options.trace);
+            println!("  {} nodes, {shards} shards, {mix:?}", hosts.len());
+            println!("  {addresses:?}\n  faults: {faults:?}");
+        }
+    }
+    println!(
+        "{count} runs with verbs: {} messages and {} deliveries in {:.1} s of one core",
+        outcomes.iter().map(|outcome| outcome.sent).sum::<u64>(),
+        outcomes.iter().map(|outcome| outcome.delivered).sum::<u64>(),
+        (processor_time(began) - before).as_secs_f64()
+    );
+    if count >= SITUATIONS_FROM && verbs == Verb::ALL {
+        for (situation, runs) in situations {
+            println!(
+                "  {situation}: {}",
+                if runs > 0 { format!("{runs} runs") } else { "NEVER".into() }
+            );
+            score.verdict(runs > 0);
         }
     }
 }

@@ -18,6 +18,8 @@ pub enum Stream {
     Disk,
     /// Damage of journals, and the moments whose views are compared.
     Journal,
+    /// Which verbs and faults a run with verbs uses.
+    Verbs,
 }
 
 /// xoshiro256**, seeded through SplitMix64.

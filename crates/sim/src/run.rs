@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     panic::{AssertUnwindSafe, catch_unwind},
+    time::Duration,
 };
 
 use swarmmq_engine::node::bug::Bug;
@@ -38,6 +39,8 @@ pub struct Outcome {
     pub delivered: u64,
     /// Number of faults by kind.
     pub faults: BTreeMap<Fault, u64>,
+    /// How often a run with verbs reached each situation that it looks for.
+    pub situations: Vec<(&'static str, u64)>,
     /// Number of node starts.
     pub boots: u64,
     /// Starts that found a torn batch.
@@ -77,12 +80,16 @@ pub fn run(plan: Plan, trace_everything: bool) -> Outcome {
         .values()
         .filter(|sent| matches!(sent.outcome, PublishOutcome::Stored(_)))
         .count();
+    let elections = history.leader_terms.iter();
+    let elections = elections.map(|((shard, _), term)| (shard.0, Duration::from_nanos(term.at)));
+    let (publishes, jobs) = history.observed.totals();
     Outcome {
         seed,
+        situations: history.observed.situations(&elections.collect::<Vec<_>>()),
         violations: checker::check_all(&swarm.plan, history),
-        sent: history.sent.len() as u64,
+        sent: history.sent.len() as u64 + publishes,
         stored: stored as u64,
-        delivered: history.delivered.len() as u64,
+        delivered: history.delivered.len() as u64 + jobs,
         boots: history.boots,
         faults: swarm.faults.clone(),
         torn: swarm.torn,

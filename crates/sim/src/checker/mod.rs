@@ -14,6 +14,7 @@ pub(crate) mod false_deaths;
 mod integrity;
 pub(crate) mod link_state;
 mod loss;
+pub(crate) mod model;
 mod offsets;
 mod order;
 mod outcomes;
@@ -127,6 +128,10 @@ const CHECKERS: &[Checker] = &[
 /// All violations in `history`, including those recorded during the run.
 pub fn check_all(plan: &Plan, history: &History) -> Vec<Violation> {
     let mut violations = history.violations.clone();
+    if plan.mix.is_some() {
+        violations.extend(history.observed.check(plan).into_iter().take(SHOWN_MAX));
+        return violations;
+    }
     let case = Case::new(plan, history);
     for (checker, find) in CHECKERS {
         let found = find(&case);

@@ -2,9 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 use swarmmq_protocol::{
-    access::ROOT,
     frame::{self, FrameHeader, FrameReader, Ping},
-    mac::MacKey,
     session::{
         handshake::{ClientHandshake, ClientReady},
         keepalive::{Action, Keepalive, Timeouts},
@@ -12,6 +10,7 @@ use swarmmq_protocol::{
     },
     time::Instant,
 };
+use swarmmq_seal::ClientKeyring;
 
 use super::Broken;
 
@@ -39,9 +38,15 @@ pub(super) enum Received {
 
 impl Connection {
     /// Starts the handshake.
-    pub(super) fn start(server: String, number: u64, token: MacKey, nonce: [u8; 32]) -> Self {
+    pub(super) fn start(
+        server: String,
+        number: u64,
+        keyring: &ClientKeyring,
+        nonce: [u8; 32],
+    ) -> Self {
+        let (token, principal) = (keyring.access_token(), keyring.principal());
         let mut out = BytesMut::new();
-        let handshake = Some(ClientHandshake::start(token, ROOT, nonce, &mut out));
+        let handshake = Some(ClientHandshake::start(token, principal, nonce, &mut out));
         let mut reader = FrameReader::new();
         reader.set_authenticated();
         let keepalive = Keepalive::new(Instant(0));

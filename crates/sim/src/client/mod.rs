@@ -5,6 +5,7 @@
 //! [`Reconnect`] decides when it connects, and to which node. Not here: when bytes arrive, which
 //! `swarm/network` decides.
 
+pub mod actor;
 mod connection;
 pub mod consumer;
 pub mod operator;
@@ -20,7 +21,6 @@ use swarmmq_protocol::{
     admin::AdminRequest,
     frame::{self, Frame, FrameHeader, Leaders, WatchLeaders},
     id::NodeId,
-    mac::MacKey,
     session::{
         direct_pool::{self, DirectPool},
         handshake::ClientReady,
@@ -31,8 +31,10 @@ use swarmmq_protocol::{
     },
     time::Instant,
 };
+use swarmmq_seal::ClientKeyring;
 
 use self::{
+    actor::Actor,
     connection::{Connection, Received},
     consumer::ConsumerProcess,
     operator::Operator,
@@ -52,6 +54,8 @@ pub enum Role {
     Consumer(ConsumerProcess),
     /// Creates addresses, drains and removes nodes.
     Operator(Operator),
+    /// Chooses its own verbs, in a run that the reference model checks.
+    Actor(Actor),
 }
 
 /// Direct connections of a producer.
@@ -97,6 +101,8 @@ pub struct Client {
     pub wake_at: Option<u64>,
     /// What the process does.
     pub role: Role,
+    /// Keyring of its principal. `None`: it is root.
+    pub keyring: Option<ClientKeyring>,
     config: ReconnectConfig,
     reconnect: Reconnect<String>,
     /// End of the pause before the next attempt to connect.
@@ -131,6 +137,7 @@ impl Client {
             clock,
             wake_at: None,
             role,
+            keyring: None,
             reconnect: Reconnect::new(start, config.clone()),
             config,
             retry_at: None,
@@ -165,10 +172,11 @@ impl Client {
         purpose: Purpose,
         server: String,
         number: u64,
-        token: MacKey,
+        root: &ClientKeyring,
         nonce: [u8; 32],
     ) {
-        let connection = Connection::start(server, number, token, nonce);
+        let keyring = self.keyring.as_ref().unwrap_or(root);
+        let connection = Connection::start(server, number, keyring, nonce);
         match (purpose, &mut self.direct) {
             (Purpose::Gateway, _) => self.gateway = Some(connection),
             (Purpose::Failover, _) => self.failover = Some(connection),
@@ -266,6 +274,7 @@ impl Client {
         match &mut self.role {
             Role::Producer(producer) => producer.session.disconnected(Via::Gateway),
             Role::Consumer(consumer) => consumer.disconnected(),
+            Role::Actor(actor) => actor.disconnected(),
             Role::Operator(_) => {}
         }
     }
@@ -341,9 +350,18 @@ impl Client {
     fn needs(&self) -> Needs {
         let shards = match &self.role {
             Role::Producer(producer) => producer.session.busy_shards().collect(),
-            Role::Consumer(_) | Role::Operator(_) => BTreeSet::new(),
+            Role::Actor(Actor::Publisher(publisher)) => {
+                publisher.process.session.busy_shards().collect()
+            }
+            Role::Consumer(_) | Role::Operator(_) | Role::Actor(_) => BTreeSet::new(),
         };
-        Needs { shards, has_subscriptions: matches!(self.role, Role::Consumer(_)) }
+        Needs {
+            shards,
+            has_subscriptions: matches!(
+                self.role,
+                Role::Consumer(_) | Role::Actor(Actor::Worker(_))
+            ),
+        }
     }
 
     /// Ends an attempt to find a gateway with a majority. `ready`: the node that accepted it.
@@ -390,6 +408,7 @@ impl Client {
             Role::Producer(producer) => producer.opened(via, &ready.welcome, &mut out),
             Role::Consumer(consumer) => consumer.opened(now),
             Role::Operator(operator) => operator.send_next(&mut out),
+            Role::Actor(actor) => actor.opened(now, &ready.welcome, &mut out),
         }
         let purpose = match via {
             Via::Gateway => Purpose::Gateway,
@@ -430,6 +449,7 @@ impl Client {
         match &mut self.role {
             Role::Producer(producer) => producer.frame(now, header.request, frame),
             Role::Consumer(consumer) => consumer.frame(now, header.request, frame),
+            Role::Actor(actor) => actor.frame(now, header.request, frame),
             Role::Operator(operator) => {
                 if let Some(gateway) = &mut self.gateway {
                     operator.frame(&frame, &mut gateway.out);
@@ -527,6 +547,7 @@ impl Client {
                 }
             }
             Role::Consumer(consumer) if is_open => consumer.pump(now, out),
+            Role::Actor(actor) => actor.pump(now, is_open, out),
             Role::Consumer(_) | Role::Operator(_) => {}
         }
         self.poll_keepalive(now);
@@ -568,6 +589,7 @@ impl Client {
         let role = match &self.role {
             Role::Producer(producer) => producer.next_wake(now),
             Role::Consumer(consumer) if self.is_open() => consumer.next_wake(),
+            Role::Actor(actor) => actor.next_wake(now, self.is_open()),
             Role::Consumer(_) | Role::Operator(_) => None,
         };
         let pool = self.direct.as_ref().and_then(|direct| direct.pool.next_wake());

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use swarmmq_protocol::{
     admin::Order,
     frame::{self, Frame, Resolve, Welcome},
@@ -152,6 +152,15 @@ impl ProducerProcess {
 
     /// Encrypts one message and fixes its shard and sequence. Returns its id.
     pub fn send(&mut self, item: &Item<'_>) -> MessageId {
+        self.send_altered(item, |sealed| sealed)
+    }
+
+    /// The same, but sends what `alter` makes of the sealed message.
+    pub fn send_altered(
+        &mut self,
+        item: &Item<'_>,
+        alter: impl FnOnce(Bytes) -> Bytes,
+    ) -> MessageId {
         let address = &self.addresses[item.address];
         let key = item.key.map(|key| format!("key-{key}"));
         let key = key.as_deref().map(str::as_bytes);
@@ -172,18 +181,20 @@ impl ProducerProcess {
         let sequence = self
             .session
             .submit(ticket, shard, (item.now, item.deadline), |sequence| {
-                sealer.seal(&Draft {
-                    address,
-                    shard,
-                    sequence,
-                    key,
-                    headers: &[],
-                    body: item.body,
-                    published_at: item.wall,
-                    trace: None,
-                    compress: false,
-                    dedup_key,
-                })
+                sealer
+                    .seal(&Draft {
+                        address,
+                        shard,
+                        sequence,
+                        key,
+                        headers: &[],
+                        body: item.body,
+                        published_at: item.wall,
+                        trace: None,
+                        compress: false,
+                        dedup_key,
+                    })
+                    .map(alter)
             })
             .expect("the session never repeats a sequence");
         let (producer, epoch, _) = self.session.identity();

@@ -3,6 +3,7 @@
 
 pub mod directions;
 mod fault;
+pub mod verbs;
 
 use std::time::Duration;
 
@@ -135,6 +136,8 @@ pub struct Plan {
     pub slowness: Option<(u64, u64)>,
     /// Periods in which no producer sends: from, to.
     pub quiet: Vec<(u64, u64)>,
+    /// Verbs of a run that the reference model checks. Such a run has its own clients.
+    pub mix: Option<verbs::Mix>,
 }
 
 impl Plan {
@@ -195,6 +198,7 @@ impl Plan {
             slowness: None,
             hosts,
             quiet: draw_quiet(&mut rng),
+            mix: None,
         }
     }
 

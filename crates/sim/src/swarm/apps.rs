@@ -190,6 +190,7 @@ impl Swarm {
     pub(super) fn process_results(&mut self, client: usize) {
         let step = self.trace.steps();
         match &mut self.clients[client].role {
+            Role::Actor(_) => {}
             Role::Operator(operator) => {
                 let redriven = operator.take_redriven();
                 redriven.into_iter().for_each(|(address, shard, letter)| {
@@ -489,7 +490,7 @@ impl Swarm {
             }
             Role::Consumer(_) if is_late_joiner => Role::Consumer(self.consumer_name()),
             Role::Consumer(_) => Role::Consumer(self.consumer_process(client - 1, false)),
-            Role::Operator(_) => return,
+            Role::Operator(_) | Role::Actor(_) => return,
         };
         self.replace(client, role);
     }

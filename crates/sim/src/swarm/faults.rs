@@ -70,7 +70,7 @@ impl Swarm {
             .filter(|client| match self.clients[*client].role {
                 Role::Consumer(_) => consumer,
                 Role::Producer(_) => !consumer,
-                Role::Operator(_) => false,
+                Role::Operator(_) | Role::Actor(_) => false,
             })
             .collect();
         let client = which[self.chaos.below(which.len() as u64) as usize];
@@ -403,8 +403,8 @@ impl Swarm {
         }
     }
 
-    /// Ends all faults and repairs their effects.
-    pub(super) fn repair_all(&mut self) {
+    /// Ends the faults of machines and of the links between them.
+    pub(super) fn repair_cluster(&mut self) {
         self.note("repair", 0, 0, 0);
         for host in 0..self.hosts.len() {
             let state = &mut self.hosts[host];
@@ -420,6 +420,11 @@ impl Swarm {
             self.after(6 * SECOND, Event::Space { host, free: true });
         }
         self.repair_links();
+    }
+
+    /// Ends all faults and repairs their effects.
+    pub(super) fn repair_all(&mut self) {
+        self.repair_cluster();
         self.gather_late_groups();
         if std::mem::take(&mut self.holds_dead_letters) {
             let reader = self.plan.consumers.iter().position(|planned| planned.dead_letters);

@@ -4,7 +4,7 @@
 //! Only the event queue moves time. `host` runs a node, `process` ends and starts its process,
 //! `network` carries the bytes of clients, `links` carries packets between nodes. `apps` contains
 //! the applications that use the client sessions, `faults` breaks things, `node_checks` and
-//! `monitor` check invariants during the run.
+//! `monitor` check invariants during the run. `verbs` directs the runs for the reference model.
 
 mod apps;
 mod faults;
@@ -17,6 +17,7 @@ mod network;
 mod node_checks;
 mod process;
 mod queue;
+mod verbs;
 
 use std::collections::BTreeMap;
 
@@ -39,6 +40,7 @@ use self::{
     monitor::InvariantMonitor,
     network::Connection,
     queue::Queue,
+    verbs::Director,
 };
 use crate::{
     client::{Client, Purpose, Role, operator::Operator},
@@ -215,6 +217,8 @@ enum Phase {
     Restart {
         since: u64,
     },
+    /// The whole of a run with verbs, which has stages of its own.
+    Verbs,
     Over,
 }
 
@@ -275,6 +279,7 @@ pub struct Swarm {
     holds_dead_letters: bool,
     /// Links to cut; such a run has no other faults and its own clients.
     pub mask: Option<Mask>,
+    director: Option<Box<Director>>,
 }
 
 impl Swarm {
@@ -322,6 +327,7 @@ impl Swarm {
             late_groups: 0,
             holds_dead_letters: plan.redrives(),
             mask: None,
+            director: None,
             plan,
         };
         for host in 0..swarm.hosts.len() {
@@ -329,14 +335,7 @@ impl Swarm {
                 swarm.push(5 * host as u64 * MILLISECOND, Event::Start { host });
             }
         }
-        let create = |planned: &PlannedAddress| AdminRequest::AddressCreate {
-            address: planned.address.clone(),
-            order: planned.order,
-            settings: planned.settings.clone(),
-        };
-        let (name, value) = ("cluster.rebuild_after".to_owned(), "10s".to_owned());
-        let rebuilds = swarm.plan.rebuilds.then_some(AdminRequest::SettingSet { name, value });
-        let requests = swarm.plan.addresses.iter().map(create).chain(rebuilds).collect();
+        let requests = swarm.setup_requests();
         let config = swarm.reconnect_config(swarm.servers());
         let operator = Role::Operator(Operator::new(requests));
         swarm.clients.push(Client::new(
@@ -349,6 +348,20 @@ impl Swarm {
         swarm.pump(0);
         swarm.push(PHASE_CHECK_PAUSE, Event::CheckPhase);
         swarm
+    }
+
+    /// What the operator creates before the clients start.
+    fn setup_requests(&mut self) -> Vec<AdminRequest> {
+        let create = |planned: &PlannedAddress| AdminRequest::AddressCreate {
+            address: planned.address.clone(),
+            order: planned.order,
+            settings: planned.settings.clone(),
+        };
+        let (name, value) = ("cluster.rebuild_after".to_owned(), "10s".to_owned());
+        let rebuilds = self.plan.rebuilds.then_some(AdminRequest::SettingSet { name, value });
+        let for_verbs = self.plan.mix.clone().map(|mix| self.direct(mix)).unwrap_or_default();
+        let addresses = self.plan.addresses.iter().map(create);
+        addresses.chain(rebuilds).chain(for_verbs).collect()
     }
 
     /// Runs until the last phase ends, or until a violation makes that impossible.
@@ -446,7 +459,7 @@ impl Swarm {
                 self.packet_arrives(host, from, session, since, packet);
             }
             Event::Fault(fault) => {
-                if matches!(self.phase, Phase::Chaos { .. }) {
+                if matches!(self.phase, Phase::Chaos { .. } | Phase::Verbs) {
                     self.fault(fault);
                 }
             }
@@ -512,6 +525,7 @@ impl Swarm {
                     self.phase = Phase::Over;
                 }
             }
+            Phase::Verbs => return self.step_verbs(),
             Phase::Over => {}
         }
         self.after(PHASE_CHECK_PAUSE, Event::CheckPhase);
@@ -543,7 +557,7 @@ impl Swarm {
         self.clients.iter().all(|client| match &client.role {
             Role::Consumer(consumer) => consumer.is_active(),
             Role::Producer(_) => client.is_open(),
-            Role::Operator(_) => true,
+            Role::Operator(_) | Role::Actor(_) => true,
         })
     }
 
@@ -651,7 +665,7 @@ impl Swarm {
                         return Some(format!("a subscription ended: {refusal}"));
                     }
                 }
-                Role::Operator(_) => {}
+                Role::Operator(_) | Role::Actor(_) => {}
             }
         }
         let (depth, left) = match self.depth() {

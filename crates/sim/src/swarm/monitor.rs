@@ -113,6 +113,10 @@ impl Swarm {
 
     /// Examines the cluster and runs the checkers.
     pub(super) fn check_invariants(&mut self) {
+        // Runs with verbs are many and short, and routes are not their subject.
+        if self.phase == Phase::Verbs {
+            return;
+        }
         let cluster = self.observe();
         let bound = bound(self.plan.datagram_loss_permille);
         let link_state = self.monitor.lasting(cluster.at, link_state::check(&cluster));

@@ -117,8 +117,7 @@ impl Swarm {
         let nonce = self.entropy.bytes();
         self.arrive(host, Arrival::Connected { connection: number, nonce });
         let nonce = self.entropy.bytes();
-        let token = self.keyring.access_token();
-        self.clients[client].start_handshake(purpose, attempt.server, number, token, nonce);
+        self.clients[client].start_handshake(purpose, attempt.server, number, &self.keyring, nonce);
         self.pump(client);
         let deadline = virtual_time(attempt.deadline).max(self.at);
         self.push(deadline, Event::HandshakeTimeout { connection: number });

@@ -1,0 +1,325 @@
+//! Turns what the clients of a run with verbs observed into a history for the reference model, and
+//! counts the situations that the run reached.
+//!
+//! The model needs bounds: when a lease can have begun, and until when it must have held. They are
+//! tight while the cluster is healthy, and promise nothing while it is disturbed.
+
+use std::{collections::BTreeMap, ops::Range, time::Duration};
+
+use swarmmq_model::history::{
+    Call, Delivery, History, MessageId, Operation, Order, Outcome, Position, Settings, Settlement,
+    Suspects,
+};
+use swarmmq_protocol::{admin, error::Code};
+
+use crate::{
+    client::{
+        Role,
+        actor::{
+            Actor,
+            administrator::Record,
+            worker::{Behaviour, Job, LONG_PAUSE},
+        },
+    },
+    history::Violation,
+    plan::{Plan, verbs::Verb},
+};
+
+/// Time in which a healthy cluster and its clients react to anything.
+const REACTION_TIME: Duration = Duration::from_millis(300);
+
+/// One consumer process, after its end.
+#[derive(Debug)]
+struct Consumer {
+    name: u64,
+    behaviour: Behaviour,
+    jobs: Vec<Job>,
+    ended: Duration,
+}
+
+/// What the clients of one run observed.
+#[derive(Debug, Default)]
+pub struct Observed {
+    /// When faults, or their consequences, were present.
+    pub(crate) disturbed: Option<Range<Duration>>,
+    /// When all consumers had waited long enough in vain.
+    pub(crate) idle_at: Option<Duration>,
+    /// Processes that started while a node was cut off.
+    pub(crate) starts_beside_isolated: u64,
+    publishes: Vec<Operation>,
+    refusals: Vec<(Operation, Code)>,
+    consumers: Vec<Consumer>,
+    records: Vec<Record>,
+}
+
+impl Observed {
+    /// Takes what a process observed that ends at virtual time `at`.
+    pub(crate) fn add(&mut self, role: Role, at: u64) {
+        let Role::Actor(actor) = role else { return };
+        match actor {
+            Actor::Publisher(publisher) => {
+                let refusals = publisher.refusals.iter();
+                let refusals =
+                    refusals.map(|(at, code)| (publisher.operations[*at].clone(), *code));
+                self.refusals.extend(refusals);
+                self.publishes.extend(publisher.operations);
+            }
+            Actor::Worker(worker) => self.consumers.push(Consumer {
+                name: worker.name,
+                behaviour: worker.behaviour,
+                jobs: worker.jobs,
+                ended: Duration::from_nanos(at),
+            }),
+            Actor::Administrator(administrator) => self.records = administrator.records,
+        }
+    }
+
+    /// Numbers of publishes and of deliveries.
+    pub(crate) fn totals(&self) -> (u64, u64) {
+        (self.publishes.len() as u64, self.jobs().count() as u64)
+    }
+
+    fn jobs(&self) -> impl Iterator<Item = &Job> {
+        self.consumers.iter().flat_map(|consumer| &consumer.jobs)
+    }
+
+    /// The start of the disturbance, if it overlaps this time.
+    fn disturbed_from(&self, from: Duration, until: Duration) -> Option<Duration> {
+        let overlapping = self.disturbed.as_ref().filter(|it| it.start <= until && from <= it.end);
+        overlapping.map(|disturbed| disturbed.start)
+    }
+
+    /// What the model finds, and refusals that have no reason.
+    pub(super) fn check(&self, plan: &Plan) -> Vec<Violation> {
+        let found = swarmmq_model::check(&self.history(plan)).into_iter();
+        let mut violations: Vec<Violation> =
+            found.map(|one| Violation { checker: "model", what: one.to_string() }).collect();
+        let has = |verb| plan.mix.as_ref().is_some_and(|mix| mix.has(verb));
+        for (publish, code) in self.refusals.iter().filter(|(one, _)| is_planned(plan, one)) {
+            let has_reason = has(Verb::Quota)
+                || self.disturbed_from(publish.invoked, publish.completed).is_some()
+                || has(Verb::RemoveAddress) && *code == Code::NoSuchAddress
+                || has(Verb::TinyBacklog) && *code == Code::BacklogFull;
+            if !has_reason {
+                let what = format!("a healthy cluster refused with {code}: {publish:?}");
+                violations.push(Violation { checker: "service", what });
+            }
+        }
+        violations
+    }
+
+    fn history(&self, plan: &Plan) -> History {
+        let mut history = History::default();
+        for planned in &plan.addresses {
+            let order = match planned.order {
+                admin::Order::Total => Order::Total,
+                admin::Order::Key => Order::Key,
+                admin::Order::None => Order::None,
+            };
+            let attempts_max = planned.settings.attempts_max.expect("the plan sets it");
+            let keeps_settled = planned.settings.min_age.is_some();
+            let settings = Settings { order, attempts_max, keeps_settled };
+            history.addresses.insert(planned.address.to_string(), settings);
+        }
+        let operations = &mut history.operations;
+        operations.extend(self.publishes.iter().filter(|one| is_planned(plan, one)).cloned());
+        self.consumers.iter().for_each(|consumer| self.add_jobs(consumer, operations));
+        let messages = self.jobs().map(|job| (job.position, job.message)).collect();
+        operations.extend(self.records.iter().map(|record| self.operation(record, &messages)));
+        let idle = self.consumers.iter().filter_map(|consumer| {
+            let at = self.idle_at.filter(|at| consumer.ended >= *at)?;
+            let Behaviour { address, group, .. } = &consumer.behaviour;
+            let (address, call) = (address.to_string(), Call::Idle(group.to_string()));
+            let invoked = at - REACTION_TIME;
+            Some(Operation { address, call, invoked, completed: at, outcome: Outcome::Done })
+        });
+        operations.extend(idle);
+        history
+    }
+
+    fn operation(&self, record: &Record, messages: &BTreeMap<Position, MessageId>) -> Operation {
+        let Record { invoked, outcome, .. } = *record;
+        let mut call = record.call.clone();
+        if let Call::Redrive(letters)
+        | Call::PurgeDeadLetters(letters)
+        | Call::ListDeadLetters(letters) = &mut call
+        {
+            // No message has the number 0: the model reports a dead letter that was never begun.
+            let message = |origin| messages.get(origin).copied().unwrap_or(0);
+            letters.extend(record.letters.iter().map(|(group, at)| (group.clone(), message(at))));
+        }
+        let completed = match (outcome, &self.disturbed) {
+            (Outcome::Unknown, Some(disturbed)) if disturbed.end > record.completed => {
+                disturbed.end
+            }
+            (Outcome::Unknown, _) => Duration::MAX,
+            _ => record.completed,
+        };
+        Operation { address: record.address.clone(), call, invoked, completed, outcome }
+    }
+
+    fn add_jobs(&self, consumer: &Consumer, operations: &mut Vec<Operation>) {
+        for (index, job) in consumer.jobs.iter().enumerate() {
+            let id = consumer.name * 1000 + index as u64;
+            let mut push = |call, invoked, completed, outcome| {
+                let address = consumer.behaviour.address.to_string();
+                operations.push(Operation { address, call, invoked, completed, outcome });
+            };
+            let delivery = self.delivery(consumer, job, id);
+            push(Call::Deliver(delivery), self.leased(job), job.begun, Outcome::Done);
+            if let Some((settlement, at)) = job.settled {
+                let known = job.resolved.filter(|(outcome, _)| *outcome != Outcome::Unknown);
+                let (outcome, completed) = known.unwrap_or((Outcome::Unknown, Duration::MAX));
+                push(Call::Settle(id, settlement), at, completed, outcome);
+            }
+        }
+    }
+
+    /// The earliest time at which the lease of a job can have begun.
+    fn leased(&self, job: &Job) -> Duration {
+        let sent = self.disturbed_from(job.arrived, job.arrived).unwrap_or(job.arrived);
+        sent.saturating_sub(REACTION_TIME)
+    }
+
+    /// Until when nothing had a reason to end the lease of a job.
+    fn holds_until(&self, consumer: &Consumer, job: &Job) -> Duration {
+        let (behaviour, leased) = (&consumer.behaviour, self.leased(job));
+        // A removal ends the subscription first, and reaches the shards later.
+        let removals = self.records.iter().filter(|record| {
+            matches!(record.call, Call::RemoveGroup(_) | Call::RemoveAddress)
+                && record.address == behaviour.address.as_str()
+                && record.completed >= leased
+        });
+        let expiry = (!behaviour.extends).then(|| leased + behaviour.lease);
+        let ends = removals.map(|removal| removal.invoked).chain(expiry);
+        ends.chain(self.disturbed_from(leased, Duration::MAX)).fold(consumer.ended, Duration::min)
+    }
+
+    /// Whether the consumer had time to report that it began a job.
+    fn is_begun(&self, consumer: &Consumer, job: &Job) -> bool {
+        let settled = job.settled.map_or(Duration::MAX, |(_, at)| at);
+        job.begun + REACTION_TIME <= self.holds_until(consumer, job).min(settled)
+    }
+
+    fn suspects(&self, consumer: &Consumer, job: &Job) -> Suspects {
+        let end = |job: &Job| match job.resolved {
+            Some((Outcome::Done, at)) => at,
+            _ => Duration::MAX,
+        };
+        let overlaps = |other: &&Job| other.begun <= end(job) && job.begun <= end(other);
+        let Consumer { jobs, ended, behaviour, .. } = consumer;
+        let died_with = |one: &Job| {
+            let ends_leases = |record: &Record| {
+                matches!(record.call, Call::Seek(..) | Call::Purge)
+                    && record.completed >= self.leased(one)
+            };
+            one.settled.is_none()
+                && one.position.shard == job.position.shard
+                && self.is_begun(consumer, one)
+                && self.holds_until(consumer, one) == *ended
+                && !self.records.iter().any(ends_leases)
+        };
+        let is_noticed =
+            behaviour.extends && self.disturbed_from(*ended, *ended + behaviour.lease).is_none();
+        if jobs.iter().filter(overlaps).count() == 1 {
+            Suspects::One
+        } else if is_noticed
+            && died_with(job)
+            && jobs.iter().filter(|one| died_with(one)).count() > 1
+        {
+            Suspects::Several
+        } else {
+            Suspects::Unknown
+        }
+    }
+
+    fn delivery(&self, consumer: &Consumer, job: &Job, id: u64) -> Delivery {
+        let Behaviour { address, group, lease, extends, mix, .. } = &consumer.behaviour;
+        // Messages that a lost consumer held return within a lease.
+        let is_rival = |other: &Consumer| {
+            other.name < consumer.name
+                && (&other.behaviour.address, &other.behaviour.group) == (address, group)
+                && other.ended + *lease >= self.leased(job)
+        };
+        Delivery {
+            id,
+            group: group.to_string(),
+            consumer: consumer.name,
+            message: job.message,
+            position: Some(job.position),
+            attempt: job.attempt,
+            holds_until: self.holds_until(consumer, job),
+            is_begun: self.is_begun(consumer, job),
+            suspects: self.suspects(consumer, job),
+            is_only_consumer: *extends
+                && mix.consumers == 1
+                && self.disturbed_from(self.leased(job), job.begun).is_none()
+                && !self.consumers.iter().any(is_rival),
+        }
+    }
+
+    /// How often the run reached each situation that the search exists for.
+    ///
+    /// * `elections`: shard and time of each new leader.
+    pub(crate) fn situations(&self, elections: &[(u32, Duration)]) -> Vec<(&'static str, u64)> {
+        let jobs = |is: &dyn Fn(&Job) -> bool| self.jobs().filter(|job| is(job)).count() as u64;
+        let records = |outcome, is: fn(&Call) -> bool| {
+            self.records.iter().filter(|one| one.outcome == outcome && is(&one.call)).count() as u64
+        };
+        let confirmed = |job: &Job| job.resolved.filter(|it| it.0 == Outcome::Done).map(|it| it.1);
+        let elected = |job: &Job, from, until| {
+            let within = |(shard, at): &(u32, Duration)| {
+                *shard == job.position.shard && (from..until).contains(at)
+            };
+            elections.iter().any(within)
+        };
+        let pauses_long = |job: &Job| match job.settled {
+            Some((Settlement::Nack(delay) | Settlement::Defer(delay), _)) => delay > LONG_PAUSE / 2,
+            _ => false,
+        };
+        let is_sought = |job: &Job| {
+            let running = job.begun..job.settled.map_or(job.begun, |(_, at)| at);
+            let is_seek = |one: &&Record| matches!(one.call, Call::Seek(..));
+            self.records.iter().filter(is_seek).any(|seek| running.contains(&seek.completed))
+        };
+        let stored = self.publishes.iter().filter_map(|publish| match publish.call {
+            Call::Publish { position, .. } => position,
+            _ => None,
+        });
+        let mut stored: Vec<Position> = stored.collect();
+        stored.sort_unstable();
+        let duplicates = stored.windows(2).filter(|pair| pair[0] == pair[1]).count() as u64;
+        let is_full = |(_, code): &&(Operation, Code)| *code == Code::BacklogFull;
+        vec![
+            (
+                "a pause crossed a new leader",
+                jobs(&|job| {
+                    pauses_long(job)
+                        && confirmed(job).is_some_and(|at| elected(job, at, Duration::MAX))
+                }),
+            ),
+            (
+                "a lease crossed a new leader",
+                jobs(&|job| confirmed(job).is_some_and(|at| elected(job, job.begun, at))),
+            ),
+            ("a consumer died during a job", jobs(&|job| job.settled.is_none())),
+            ("a lease was lost", jobs(&|job| matches!(job.resolved, Some((Outcome::Failed, _))))),
+            ("a third attempt", jobs(&|job| job.attempt == 3)),
+            ("a seek during a job", jobs(&is_sought)),
+            ("a duplicate was confirmed", duplicates),
+            ("a backlog was full", self.refusals.iter().filter(is_full).count() as u64),
+            ("a redrive", records(Outcome::Done, |call| matches!(call, Call::Redrive(_)))),
+            (
+                "an address was removed",
+                records(Outcome::Done, |call| matches!(call, Call::RemoveAddress)),
+            ),
+            ("an operator's outcome was unknown", records(Outcome::Unknown, |_| true)),
+            ("a client started beside a cut-off node", self.starts_beside_isolated),
+        ]
+    }
+}
+
+/// Whether an operation concerns an address of the applications, and not the hostile one.
+fn is_planned(plan: &Plan, operation: &Operation) -> bool {
+    plan.addresses.iter().any(|planned| planned.address.as_str() == operation.address)
+}

@@ -1,0 +1,334 @@
+//! An operator who seeks, purges, removes, creates and redrives at random, one request at a time.
+//! After an unknown outcome only requests that create something are sent again.
+
+use std::{collections::VecDeque, time::Duration};
+
+use bytes::BytesMut;
+use swarmmq_model::history::{Call, Outcome, Position, Start};
+use swarmmq_protocol::{
+    admin::{AdminRequest, AdminResponse},
+    dead_letter::{DeadLetterFilter, DeadLetterInfo, DeadLetterRequest},
+    error::{self, Code},
+    frame::{self, Admin, Frame, StartAt},
+    group::{GroupRequest, Lifetime},
+    id::{GroupName, Offset, ShardId},
+    time::Instant,
+};
+
+use super::{position, time_of};
+use crate::{
+    plan::{
+        Plan, PlannedAddress,
+        verbs::{GROUPS, Mix, Verb},
+    },
+    rng::Rng,
+};
+
+/// Pause before a request is sent again.
+const RETRY_PAUSE: Duration = Duration::from_millis(300);
+
+/// One request with its response.
+#[derive(Debug)]
+pub struct Record {
+    /// Address that it concerns.
+    pub address: String,
+    /// The request. A list of dead letters in it is still empty.
+    pub call: Call,
+    /// Its dead letters: the group, and where the message was. Nodes do not know message bodies.
+    pub letters: Vec<(String, Position)>,
+    /// When it was sent.
+    pub invoked: Duration,
+    /// When the response arrived. Without meaning if the outcome is unknown.
+    pub completed: Duration,
+    /// What the response said.
+    pub outcome: Outcome,
+}
+
+/// One request to send.
+#[derive(Clone, Debug)]
+enum Task {
+    CreateAddress,
+    CreateGroup(GroupName, Start),
+    Seek(GroupName, Start),
+    RemoveGroup(GroupName),
+    Purge,
+    RemoveAddress,
+    /// Lists the dead letters of a shard, to redrive or purge some.
+    Select(ShardId, Verb),
+    Redrive(ShardId, Vec<DeadLetterInfo>),
+    PurgeDeadLetters(ShardId, Vec<DeadLetterInfo>),
+    /// Lists the dead letters of this shard and all later ones, after those found so far.
+    Audit(ShardId, Vec<(String, Position)>),
+    Count,
+}
+
+/// The operator's process.
+#[derive(Debug)]
+pub struct Administrator {
+    /// What it requested and was told.
+    pub records: Vec<Record>,
+    addresses: Vec<PlannedAddress>,
+    shards: u32,
+    mix: Mix,
+    rng: Rng,
+    /// Tasks with the index of their address.
+    tasks: VecDeque<(usize, Task)>,
+    /// When the first task was sent.
+    sent_at: Option<Instant>,
+    next_at: Instant,
+    /// It chooses tasks of its own until then.
+    until: Instant,
+    /// No request is under way in the cluster from then on, unless it is waited for.
+    calm_from: Instant,
+}
+
+impl Administrator {
+    /// Creates the process, which first creates all groups.
+    pub fn new(plan: &Plan, mix: Mix, rng: Rng) -> Self {
+        let mut administrator = Self {
+            records: Vec::new(),
+            addresses: plan.addresses.clone(),
+            shards: plan.shards,
+            mix,
+            rng,
+            tasks: VecDeque::new(),
+            sent_at: None,
+            next_at: Instant(0),
+            until: Instant(0),
+            calm_from: Instant(0),
+        };
+        administrator.create_all();
+        administrator
+    }
+
+    /// Lets it use the verbs of its run until `until`.
+    pub fn begin(&mut self, until: Instant, calm_from: Instant) {
+        (self.until, self.calm_from) = (until, calm_from);
+    }
+
+    /// Whether it has nothing to send or to wait for.
+    pub fn is_done(&self) -> bool {
+        self.tasks.is_empty()
+    }
+
+    /// Creates the addresses and groups that are missing.
+    pub fn create_all(&mut self) {
+        (0..self.addresses.len()).for_each(|address| self.create(address));
+    }
+
+    /// Counts the messages of all groups, and lists all dead letters.
+    pub fn audit(&mut self) {
+        for address in 0..self.addresses.len() {
+            let list = Task::Audit(ShardId(0), Vec::new());
+            self.tasks.extend([(address, Task::Count), (address, list)]);
+        }
+    }
+
+    fn create(&mut self, address: usize) {
+        self.tasks.push_back((address, Task::CreateAddress));
+        for name in &GROUPS[..self.mix.groups] {
+            let task = Task::CreateGroup(group(name), self.draw_start());
+            self.tasks.push_back((address, task));
+        }
+    }
+
+    fn draw_start(&mut self) -> Start {
+        if self.rng.chance(700) { Start::Oldest } else { Start::End }
+    }
+
+    fn draw_task(&mut self) {
+        let address = self.rng.below(self.addresses.len() as u64) as usize;
+        let name = group(GROUPS[self.rng.below(self.mix.groups as u64) as usize]);
+        let shard = ShardId(self.rng.below(self.shards.into()) as u32);
+        let start = self.draw_start();
+        let has = |verb| self.mix.has(verb);
+        let task = match self.rng.below(16) {
+            0..5 if has(Verb::Redrive) => Task::Select(shard, Verb::Redrive),
+            5..7 if has(Verb::PurgeDeadLetters) => Task::Select(shard, Verb::PurgeDeadLetters),
+            7..10 if has(Verb::Seek) => Task::Seek(name, start),
+            10 if has(Verb::Purge) => Task::Purge,
+            11 if has(Verb::RemoveGroup) => Task::RemoveGroup(name),
+            12 if has(Verb::RemoveAddress) => Task::RemoveAddress,
+            _ => return,
+        };
+        let removes = matches!(task, Task::RemoveGroup(_) | Task::RemoveAddress);
+        self.tasks.push_back((address, task));
+        if removes {
+            self.create(address);
+        }
+    }
+
+    pub(super) fn pump(&mut self, now: Instant, out: &mut BytesMut) {
+        if self.sent_at.is_some() || now < self.next_at {
+            return;
+        }
+        if self.tasks.is_empty() && now < self.until {
+            self.draw_task();
+            self.next_at = now + Duration::from_millis(self.rng.between(1, 600));
+        }
+        if let Some((address, task)) = self.tasks.front() {
+            frame::encode(&Admin(request(&self.addresses[*address], task)), 1, out);
+            self.sent_at = Some(now);
+        }
+    }
+
+    pub(super) fn next_wake(&self) -> Option<Instant> {
+        let has_work = !self.tasks.is_empty() || self.next_at < self.until;
+        (has_work && self.sent_at.is_none()).then_some(self.next_at)
+    }
+
+    pub(super) fn disconnected(&mut self) {
+        if let Some(sent_at) = self.sent_at {
+            self.finish(sent_at, Outcome::Unknown, None, None);
+        }
+    }
+
+    pub(super) fn frame(&mut self, now: Instant, frame: Frame) {
+        match frame {
+            Frame::AdminReply(reply) => self.finish(now, Outcome::Done, Some(reply.0), None),
+            Frame::Response(response) => {
+                let outcome = match response.outcome {
+                    error::Outcome::Ok => Outcome::Done,
+                    error::Outcome::Failed => Outcome::Failed,
+                    error::Outcome::Unknown => Outcome::Unknown,
+                };
+                self.finish(now, outcome, None, Code::from_number(response.code));
+            }
+            _ => {}
+        }
+    }
+
+    /// Records the end of the first task, and adds those that follow from it.
+    fn finish(
+        &mut self,
+        now: Instant,
+        outcome: Outcome,
+        response: Option<AdminResponse>,
+        code: Option<Code>,
+    ) {
+        let sent_at = self.sent_at.take().expect("a response follows a request");
+        let (address, task) = self.tasks.pop_front().expect("the request was the first task");
+        let must_succeed = matches!(
+            task,
+            Task::CreateAddress | Task::CreateGroup(..) | Task::Audit(..) | Task::Count
+        );
+        if must_succeed && outcome != Outcome::Done && code != Some(Code::Exists) {
+            self.tasks.push_front((address, task.clone()));
+            self.next_at = now + RETRY_PAUSE;
+        }
+        // A late removal would make the next `CreateGroup` create the address, with other settings.
+        if matches!(task, Task::RemoveAddress) && outcome == Outcome::Unknown {
+            self.next_at = self.calm_from.max(now + RETRY_PAUSE);
+        }
+        let mut record = |call, letters, outcome| {
+            let address = self.addresses[address].address.to_string();
+            let (invoked, completed) = (time_of(sent_at), time_of(now));
+            self.records.push(Record { address, call, letters, invoked, completed, outcome });
+        };
+        // The response does not say which dead letters were left out.
+        let of_all = |letters: &[DeadLetterInfo]| match &response {
+            Some(AdminResponse::Count { messages }) if *messages < letters.len() as u64 => {
+                Outcome::Unknown
+            }
+            _ => outcome,
+        };
+        match (task, &response) {
+            (Task::CreateGroup(name, start), _) => {
+                record(Call::CreateGroup(name.to_string(), start), vec![], outcome);
+            }
+            (Task::Seek(name, start), _) => {
+                record(Call::Seek(name.to_string(), start), vec![], outcome);
+            }
+            (Task::RemoveGroup(name), _) => {
+                record(Call::RemoveGroup(name.to_string()), vec![], outcome);
+            }
+            (Task::Purge, _) => record(Call::Purge, vec![], outcome),
+            (Task::RemoveAddress, _) => record(Call::RemoveAddress, vec![], outcome),
+            (Task::Redrive(shard, letters), _) => {
+                record(Call::Redrive(vec![]), origins(shard, &letters), of_all(&letters));
+            }
+            (Task::PurgeDeadLetters(shard, letters), _) => {
+                record(Call::PurgeDeadLetters(vec![]), origins(shard, &letters), of_all(&letters));
+            }
+            (Task::Count, Some(AdminResponse::Groups(groups))) => {
+                for info in groups {
+                    record(Call::Count(info.name.to_string(), info.lag_messages), vec![], outcome);
+                }
+            }
+            (Task::Audit(shard, mut found), Some(AdminResponse::DeadLetters(page))) => {
+                found.extend(origins(shard, &page.letters));
+                if shard.0 + 1 < self.shards {
+                    self.tasks.push_front((address, Task::Audit(ShardId(shard.0 + 1), found)));
+                } else {
+                    record(Call::ListDeadLetters(vec![]), found, outcome);
+                }
+            }
+            (Task::Select(shard, verb), Some(AdminResponse::DeadLetters(page))) => {
+                let some = page.letters.iter().filter(|_| self.rng.chance(700)).cloned();
+                let some: Vec<_> = some.collect();
+                match verb {
+                    _ if some.is_empty() => {}
+                    Verb::Redrive => self.tasks.push_front((address, Task::Redrive(shard, some))),
+                    _ => self.tasks.push_front((address, Task::PurgeDeadLetters(shard, some))),
+                }
+            }
+            (Task::CreateAddress | Task::Count | Task::Audit(..) | Task::Select(..), _) => {}
+        }
+    }
+}
+
+fn group(name: &str) -> GroupName {
+    GroupName::parse(name).expect("a good name")
+}
+
+fn origins(shard: ShardId, letters: &[DeadLetterInfo]) -> Vec<(String, Position)> {
+    letters.iter().map(|one| (one.group.to_string(), position(shard, one.origin))).collect()
+}
+
+fn request(planned: &PlannedAddress, task: &Task) -> AdminRequest {
+    let (address, dry_run) = (planned.address.clone(), false);
+    let start_at = |start| match start {
+        Start::Oldest => StartAt::Oldest,
+        Start::End => StartAt::End,
+    };
+    let offsets = |letters: Vec<DeadLetterInfo>| letters.iter().map(|one| one.offset).collect();
+    match task.clone() {
+        Task::CreateAddress => {
+            let (order, settings) = (planned.order, planned.settings.clone());
+            AdminRequest::AddressCreate { address, order, settings }
+        }
+        Task::CreateGroup(group, start) => {
+            let (start, lifetime) = (Some(start_at(start)), Lifetime::Permanent);
+            AdminRequest::Group(GroupRequest::Create { address, group, start, lifetime })
+        }
+        Task::Seek(group, start) => {
+            AdminRequest::GroupSeek { address, group, start: start_at(start), dry_run }
+        }
+        Task::RemoveGroup(group) => AdminRequest::GroupRemove { address, group, dry_run },
+        Task::Purge => AdminRequest::AddressPurge { address, dry_run },
+        Task::RemoveAddress => AdminRequest::AddressRemove { address, dry_run },
+        Task::Select(shard, _) | Task::Audit(shard, _) => {
+            let (filter, from_offset) = (DeadLetterFilter::default(), Offset(0));
+            AdminRequest::DeadLetters(DeadLetterRequest::List {
+                address,
+                shard,
+                filter,
+                from_offset,
+            })
+        }
+        Task::Redrive(shard, letters) => {
+            let (to_group, offsets) = (None, offsets(letters));
+            AdminRequest::DeadLetters(DeadLetterRequest::Redrive {
+                address,
+                shard,
+                to_group,
+                offsets,
+            })
+        }
+        Task::PurgeDeadLetters(shard, letters) => {
+            let offsets = offsets(letters);
+            AdminRequest::DeadLetters(DeadLetterRequest::Purge { address, shard, offsets })
+        }
+        Task::Count => AdminRequest::GroupList { address },
+    }
+}

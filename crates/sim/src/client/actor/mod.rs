@@ -1,0 +1,86 @@
+//! Client processes that choose their own verbs, and record what they requested and were told for
+//! the reference model.
+//!
+//! They use only the public side of the sessions, and see nothing of the nodes. Not here: when they
+//! start and die, which `swarm/verbs` decides.
+
+pub mod administrator;
+pub mod publisher;
+pub mod worker;
+
+use std::time::Duration;
+
+use bytes::BytesMut;
+use swarmmq_model::history::Position;
+use swarmmq_protocol::{
+    frame::{Frame, Welcome},
+    id::{Offset, ShardId},
+    session::producer_connections::Via,
+    time::Instant,
+};
+
+use self::{administrator::Administrator, publisher::Publisher, worker::Worker};
+use crate::clock::virtual_time;
+
+/// One such process.
+#[derive(Debug)]
+pub enum Actor {
+    /// Publishes.
+    Publisher(Box<Publisher>),
+    /// Receives and settles.
+    Worker(Box<Worker>),
+    /// Does what operators do to addresses, groups and dead letters.
+    Administrator(Box<Administrator>),
+}
+
+impl Actor {
+    pub(super) fn opened(&mut self, now: Instant, welcome: &Welcome, out: &mut BytesMut) {
+        match self {
+            Self::Publisher(publisher) => publisher.process.opened(Via::Gateway, welcome, out),
+            Self::Worker(worker) => worker.session.connected(now),
+            Self::Administrator(_) => {}
+        }
+    }
+
+    pub(super) fn disconnected(&mut self) {
+        match self {
+            Self::Publisher(publisher) => publisher.process.session.disconnected(Via::Gateway),
+            Self::Worker(worker) => worker.session.disconnected(),
+            Self::Administrator(administrator) => administrator.disconnected(),
+        }
+    }
+
+    pub(super) fn frame(&mut self, now: Instant, request: u64, frame: Frame) {
+        match self {
+            Self::Publisher(publisher) => publisher.process.frame(now, request, frame),
+            Self::Worker(worker) => worker.frame(now, request, frame),
+            Self::Administrator(administrator) => administrator.frame(now, frame),
+        }
+    }
+
+    pub(super) fn pump(&mut self, now: Instant, is_open: bool, out: &mut BytesMut) {
+        match self {
+            Self::Publisher(publisher) => publisher.pump(now, is_open, out),
+            Self::Worker(worker) => worker.pump(now, is_open, out),
+            Self::Administrator(administrator) if is_open => administrator.pump(now, out),
+            Self::Administrator(_) => {}
+        }
+    }
+
+    pub(super) fn next_wake(&self, now: Instant, is_open: bool) -> Option<Instant> {
+        match self {
+            Self::Publisher(publisher) => publisher.next_wake(now),
+            Self::Worker(worker) => worker.next_wake(is_open),
+            Self::Administrator(administrator) => administrator.next_wake().filter(|_| is_open),
+        }
+    }
+}
+
+/// The time of histories: virtual time.
+pub fn time_of(instant: Instant) -> Duration {
+    Duration::from_nanos(virtual_time(instant))
+}
+
+fn position(shard: ShardId, offset: Offset) -> Position {
+    Position { shard: shard.0, offset: offset.0 }
+}

@@ -1,0 +1,175 @@
+//! An application that publishes a few messages a second: an honest one, or one that puts the
+//! hashes of another address into its headers.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::{Bytes, BytesMut};
+use swarmmq_model::history::{Call, Operation, Outcome};
+use swarmmq_protocol::{
+    envelope,
+    error::Code,
+    id::{Address, MessageId},
+    limits::MAC_BYTES,
+    mac,
+    session::producer::SendResult,
+    time::Instant,
+};
+use swarmmq_seal::ClientKeyring;
+
+use super::{position, time_of};
+use crate::{
+    client::producer::{Item, ProducerProcess},
+    clock::{Clock, virtual_time},
+    rng::Rng,
+};
+
+const KEYS: u64 = 4;
+const DEDUP_KEYS: u64 = 8;
+
+/// What a publisher does.
+#[derive(Debug)]
+pub struct Behaviour {
+    /// Addresses that it publishes to, as its process knows them.
+    pub addresses: Vec<Address>,
+    /// Whether some messages have a deduplication key.
+    pub deduplicates: bool,
+    /// The address whose hashes it uses instead of its own, and the keyring to compute them.
+    pub victim: Option<(Address, ClientKeyring)>,
+    /// When it stops.
+    pub until: Instant,
+}
+
+/// One publishing process.
+#[derive(Debug)]
+pub struct Publisher {
+    /// Its publishes. Those without a response have an unknown outcome.
+    pub operations: Vec<Operation>,
+    /// Index in `operations` and reason of each refused publish.
+    pub refusals: Vec<(usize, Code)>,
+    /// Since when it has a message to send, and no publish was confirmed.
+    pub waits_since: Option<Instant>,
+    pub(in crate::client) process: ProducerProcess,
+    name: u64,
+    behaviour: Behaviour,
+    rng: Rng,
+    send_at: Instant,
+    open: BTreeMap<MessageId, usize>,
+}
+
+impl Publisher {
+    /// Creates a process that starts at `now`. `name` must differ for every process.
+    pub fn new(
+        name: u64,
+        process: ProducerProcess,
+        behaviour: Behaviour,
+        rng: Rng,
+        now: Instant,
+    ) -> Self {
+        let (operations, refusals, open) = (Vec::new(), Vec::new(), BTreeMap::new());
+        let (waits_since, send_at) = (None, now);
+        Self { operations, refusals, waits_since, process, name, behaviour, rng, send_at, open }
+    }
+
+    /// Whether every publish has an outcome.
+    pub fn is_done(&self) -> bool {
+        self.open.is_empty()
+    }
+
+    pub(super) fn pump(&mut self, now: Instant, is_open: bool, out: &mut BytesMut) {
+        if now >= self.behaviour.until {
+            self.waits_since = None;
+        } else if self.send_at <= now {
+            let longest = if self.rng.chance(300) { 5 } else { 900 };
+            self.send_at = now + Duration::from_millis(self.rng.between(1, longest));
+            self.waits_since.get_or_insert(now);
+            self.publish(now);
+        }
+        self.process.pump(now, is_open, out);
+        for (id, resolution) in self.process.take_outcomes() {
+            let index = self.open.remove(&id).expect("each message has one outcome");
+            let operation = &mut self.operations[index];
+            match (resolution.result, &mut operation.call) {
+                (SendResult::Stored { offset, .. }, Call::Publish { position: place, .. }) => {
+                    *place = offset.map(|offset| position(id.shard, offset));
+                    (operation.outcome, operation.completed) = (Outcome::Done, time_of(now));
+                    self.waits_since = None;
+                }
+                (SendResult::Failed(code), _) => {
+                    (operation.outcome, operation.completed) = (Outcome::Failed, time_of(now));
+                    self.refusals.push((index, code));
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn publish(&mut self, now: Instant) {
+        let address = self.rng.below(self.behaviour.addresses.len() as u64) as usize;
+        let message = self.name * 1000 + self.operations.len() as u64;
+        let body = message.to_be_bytes();
+        if !self.process.can_send(address, body.len()) {
+            return;
+        }
+        let is_hostile = self.behaviour.victim.is_some();
+        let has_dedup_key = is_hostile || self.behaviour.deduplicates && self.rng.chance(400);
+        let dedup_key = has_dedup_key.then(|| self.rng.below(DEDUP_KEYS));
+        let any_key = self.rng.chance(850).then(|| self.rng.below(KEYS));
+        let key = dedup_key.map(|same| same % KEYS).or(any_key);
+        let patience = if self.rng.chance(200) { self.rng.between(300, 1000) } else { 10_000 };
+        let item = Item {
+            address,
+            key,
+            dedup_key,
+            body: &body,
+            spread: Some(self.rng.bits()),
+            now,
+            deadline: now + Duration::from_millis(patience),
+            wall: Clock::default().wall(virtual_time(now)),
+        };
+        let (address, victim) = (&self.behaviour.addresses[address], &self.behaviour.victim);
+        let id = self.process.send_altered(&item, |sealed| match victim {
+            Some((victim, keyring)) => forge(&sealed, &item, victim, keyring),
+            None => sealed,
+        });
+        self.open.insert(id, self.operations.len());
+        let text = |number: Option<u64>| number.map(|number| number.to_string());
+        self.operations.push(Operation {
+            address: address.to_string(),
+            call: Call::Publish {
+                message,
+                key: text(key),
+                dedup_key: text(dedup_key),
+                position: None,
+            },
+            invoked: time_of(now),
+            completed: Duration::MAX,
+            outcome: Outcome::Unknown,
+        });
+    }
+
+    pub(super) fn next_wake(&self, now: Instant) -> Option<Instant> {
+        let send = Some(self.send_at).filter(|at| now.max(*at) < self.behaviour.until);
+        [send, self.process.next_wake(now)].into_iter().flatten().min()
+    }
+}
+
+/// Replaces the hashes of key and deduplication key by those that `victim` has for the same keys.
+/// Every principal can do that: routing key and admission key are common to all.
+fn forge(sealed: &[u8], item: &Item<'_>, victim: &Address, keyring: &ClientKeyring) -> Bytes {
+    let (parsed, _) = envelope::split_sealed(sealed).expect("it was sealed here");
+    let (header, routing) = (parsed.header(), keyring.routing_key());
+    let key = item.key.map(|key| mac::key_hash(&routing, victim, format!("key-{key}").as_bytes()));
+    let dedup = item.dedup_key.map(|key| mac::dedup_hash(&routing, victim, &key.to_be_bytes()));
+    let pairs = [
+        header.key_hash().zip(key).map(|(own, forged)| (own.0, forged.0)),
+        header.dedup().zip(dedup).map(|(own, forged)| (own.0, forged.0)),
+    ];
+    let mut bytes = sealed[..sealed.len() - MAC_BYTES].to_vec();
+    for (own, forged) in pairs.into_iter().flatten() {
+        let at = bytes.windows(own.len()).position(|window| window == own);
+        bytes[at.expect("the header contains it")..][..own.len()].copy_from_slice(&forged);
+    }
+    let admission = envelope::admission_mac(&keyring.admission_key(), &bytes);
+    bytes.extend_from_slice(&admission);
+    bytes.into()
+}

@@ -1,0 +1,182 @@
+//! The plan of a short run that the reference model checks: which verbs and faults are switched
+//! on, and when the cluster is disturbed.
+//!
+//! Each seed uses a random subset, because a mix of everything hides rare orders: a purge keeps
+//! backlogs short, and a seek ends pauses. Source: "Swarm testing", Groce and others, ISSTA 2012.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use swarmmq_engine::node::bug::Bugs;
+
+use super::{Fault, Plan};
+use crate::{
+    clock::{MILLISECOND, SECOND},
+    rng::{Rng, Stream},
+};
+
+/// Something that clients, operators or clocks do. Publishing and acknowledging always happen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Verb {
+    /// Publish with one of a few deduplication keys.
+    Deduplicate,
+    /// Nack with the default back-off, or a delay of up to two seconds.
+    Retry,
+    /// Nack or defer for an hour.
+    RetryLate,
+    /// Release, or defer for a short time.
+    Release,
+    /// Give a message up.
+    DeadLetter,
+    /// Work longer than the lease, with or without extending it.
+    Overrun,
+    /// A consumer process dies, and another starts.
+    ConsumerCrash,
+    /// A producer process dies, and another starts.
+    ProducerCrash,
+    /// Redrive dead letters.
+    Redrive,
+    /// Delete dead letters.
+    PurgeDeadLetters,
+    /// Move a group to the oldest message or to the end.
+    Seek,
+    /// Purge an address.
+    Purge,
+    /// Remove a group and create it again.
+    RemoveGroup,
+    /// Remove an address and create it again.
+    RemoveAddress,
+    /// A backlog holds only a few messages.
+    TinyBacklog,
+    /// The applications' principal may send only a few requests per second.
+    Quota,
+    /// Another principal publishes to its own address, with the hashes of the applications' keys.
+    Forge,
+    /// Each client knows only some nodes.
+    FewServers,
+    /// One node is cut off from the others, but not from the clients.
+    Isolate,
+    /// Wall clocks jump by months, and return.
+    ClockJump,
+}
+
+impl Verb {
+    /// All verbs.
+    pub const ALL: &'static [Self] = &[
+        Self::Deduplicate,
+        Self::Retry,
+        Self::RetryLate,
+        Self::Release,
+        Self::DeadLetter,
+        Self::Overrun,
+        Self::ConsumerCrash,
+        Self::ProducerCrash,
+        Self::Redrive,
+        Self::PurgeDeadLetters,
+        Self::Seek,
+        Self::Purge,
+        Self::RemoveGroup,
+        Self::RemoveAddress,
+        Self::TinyBacklog,
+        Self::Quota,
+        Self::Forge,
+        Self::FewServers,
+        Self::Isolate,
+        Self::ClockJump,
+    ];
+}
+
+/// The faults of these runs, and for how many seconds each can act after everything is repaired.
+const FAULTS: &[(Fault, u64)] = &[
+    (Fault::Crash, 0),
+    (Fault::GracefulRestart, 2),
+    (Fault::CrashLeader, 0),
+    (Fault::PowerCut, 0),
+    (Fault::Cut, 3),
+    (Fault::CutAll, 3),
+    (Fault::SlowLink, 11),
+    (Fault::SlowDisk, 0),
+    (Fault::FullDisk, 8),
+    (Fault::PauseLeader, 0),
+    (Fault::BlackHole, 0),
+    (Fault::PartitionLeader, 0),
+    (Fault::Wipe, 4),
+];
+/// Time in which the cluster and its clients recover from the last fault.
+const RECOVERY_TIME: u64 = 5 * SECOND;
+
+/// The groups of each address.
+pub const GROUPS: [&str; 2] = ["alpha", "beta"];
+
+/// Verbs and times of one run. Times are nanoseconds from the start of the load.
+#[derive(Clone, Debug)]
+pub struct Mix {
+    /// Verbs that are switched on.
+    pub verbs: BTreeSet<Verb>,
+    /// Number of groups of each address.
+    pub groups: usize,
+    /// Number of consumer processes of each group.
+    pub consumers: usize,
+    /// When faults begin.
+    pub faults_from: u64,
+    /// When all faults are repaired.
+    pub repair_at: u64,
+    /// From when on the cluster must work as if nothing had happened. `None`: there are no faults.
+    pub calm_from: Option<u64>,
+    /// When producers and the operator stop, and consumers begin to acknowledge everything.
+    pub load_until: u64,
+}
+
+impl Mix {
+    /// Whether `verb` is switched on.
+    pub fn has(&self, verb: Verb) -> bool {
+        self.verbs.contains(&verb)
+    }
+}
+
+impl Plan {
+    /// Draws a short run of one or three nodes, with a subset of `verbs`.
+    pub fn with_verbs(seed: u64, bugs: Bugs, verbs: &[Verb]) -> Self {
+        let mut rng = Rng::new(seed, Stream::Verbs);
+        let mut plan = Self::new(seed, bugs).with_hosts(if rng.chance(500) { 1 } else { 3 });
+        let many = plan.hosts.len() > 1;
+        let share = [200, 350, 600][rng.below(3) as usize];
+        let drawn = Verb::ALL.iter().filter(|verb| rng.chance(share) && verbs.contains(verb));
+        let verbs: BTreeSet<Verb> =
+            drawn.copied().filter(|verb| many || *verb != Verb::Isolate).collect();
+
+        let faults_from = rng.between(2 * SECOND, 4 * SECOND);
+        let is_isolated = verbs.contains(&Verb::Isolate);
+        let repair_at = faults_from + rng.between(if is_isolated { 5 } else { 1 }, 7) * SECOND;
+        let mut tail = (is_isolated || verbs.contains(&Verb::ClockJump)).then_some(0);
+        plan.faults.clear();
+        // Clients beside an isolated node must be served, so nothing else fails then.
+        for (fault, seconds) in FAULTS.iter().filter(|_| !is_isolated) {
+            if rng.chance(200) && (many || !fault.needs_many()) {
+                let times = (0..rng.between(1, 4)).map(|_| rng.between(faults_from, repair_at));
+                plan.faults.extend(times.map(|at| (at, *fault)));
+                tail = tail.max(Some(seconds * SECOND));
+            }
+        }
+        plan.faults.sort_unstable();
+
+        plan.addresses.rotate_left(rng.below(3) as usize);
+        plan.addresses.truncate(if rng.chance(250) { 2 } else { 1 });
+        for planned in &mut plan.addresses {
+            let settings = &mut planned.settings;
+            settings.lease = Some(Duration::from_millis(rng.between(1500, 3000)));
+            settings.attempts_max = Some(rng.between(1, 4) as u32);
+            settings.min_age = rng.chance(500).then_some(Duration::from_secs(24 * 3600));
+            settings.backlog_bytes_max = verbs.contains(&Verb::TinyBacklog).then_some(2000);
+        }
+        let mix = Mix {
+            verbs,
+            groups: rng.between(1, 3) as usize,
+            consumers: rng.between(1, 3) as usize,
+            faults_from,
+            repair_at,
+            calm_from: tail.map(|tail| repair_at + tail + RECOVERY_TIME),
+            load_until: repair_at + rng.between(500, 4000) * MILLISECOND,
+        };
+        Self { mix: Some(mix), shards: rng.between(1, 3) as u32, datagram_loss_permille: 0, ..plan }
+    }
+}

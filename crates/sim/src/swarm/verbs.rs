@@ -1,0 +1,372 @@
+//! Directs a run with verbs: starts and kills its clients, disturbs the cluster for a while, and
+//! waits until nothing happens any more. It checks that clients are served meanwhile (promise P6).
+//!
+//! Not here: what clients do (`client/actor/`), and the verdict on that (`checker/model.rs`).
+
+use std::time::Duration;
+
+use swarmmq_protocol::{
+    access::{AccessRequest, PrincipalName, Quota, QuotaChanges, Rules},
+    admin::{AdminRequest, Order, Settings},
+    id::{Address, GroupName, ProducerId},
+    mac,
+};
+use swarmmq_seal::{ClientKeyring, Opener};
+
+use super::{Event, Phase, Swarm, links::pair};
+use crate::{
+    checker::model::Observed,
+    client::{
+        Client, Role,
+        actor::{
+            Actor,
+            administrator::Administrator,
+            publisher::{self, Publisher},
+            worker::{self, Worker},
+        },
+        producer::ProducerProcess,
+    },
+    clock::{Clock, MILLISECOND, SECOND, instant, virtual_time},
+    plan::verbs::{GROUPS, Mix, Verb},
+    rng::{Rng, Stream},
+};
+
+/// Time between two steps of the director.
+const STEP_PAUSE: u64 = 100 * MILLISECOND;
+/// Longer than a lease and a back-off together: after it, nothing is still to come.
+const QUIET_TIME: u64 = 6 * SECOND;
+/// Time within which a client that reaches a majority is served, once faults stop changing.
+const SERVED_WITHIN: u64 = 2 * SECOND;
+/// Time in which the others notice that a node is cut off, and elect leaders.
+const FAILOVER_TIME: u64 = 2 * SECOND;
+/// No run takes longer, unless something is stuck.
+const RUN_TIME_MAX: u64 = 120 * SECOND;
+/// The principal of the applications, and the hostile one with its address.
+const HONEST: &str = "app";
+const HOSTILE: &str = "eve";
+/// Index of the administrator among the clients.
+const ADMINISTRATOR: usize = 1;
+
+/// Progress of a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    /// Addresses and principals are created.
+    Setup,
+    /// Groups are created.
+    Groups,
+    Load,
+    /// Consumers acknowledge what is left. The last change from outside was at this time.
+    Drain(u64),
+    Audit,
+}
+
+/// What a client process is started as.
+#[derive(Clone, Copy, Debug)]
+enum Part {
+    Publisher,
+    Forger,
+    Worker { address: usize, group: usize },
+}
+
+/// State of the director.
+pub(super) struct Director {
+    mix: Mix,
+    stage: Stage,
+    /// When the load began.
+    began: u64,
+    /// The clients after the administrator: their parts, and the hosts that they know.
+    parts: Vec<(Part, Vec<usize>)>,
+    /// Number of processes started so far.
+    processes: u64,
+    isolated: Option<usize>,
+    /// Hosts whose clocks are wrong, and by how many milliseconds.
+    jumped: Vec<(usize, i64)>,
+    observed: Observed,
+}
+
+impl Swarm {
+    /// Makes this a run with verbs. Returns what the first operator has to create for it.
+    pub(super) fn direct(&mut self, mix: Mix) -> Vec<AdminRequest> {
+        let add = |name, rule: &str, quotas| {
+            let mut rules = Rules::default();
+            rules.add(rule).expect("a good rule");
+            let (name, quotas) = (principal(name), QuotaChanges(quotas));
+            AdminRequest::Access(AccessRequest::Add { name, rules, quotas })
+        };
+        let quota = mix.has(Verb::Quota).then_some((Quota::Messages, 5));
+        let (order, settings) = (Order::Total, Settings::default());
+        let requests = vec![
+            add(HONEST, "use:*", quota.into_iter().collect()),
+            add(HOSTILE, &format!("publish:{HOSTILE}"), Vec::new()),
+            AdminRequest::AddressCreate { address: hostile_address(), order, settings },
+        ];
+        self.phase = Phase::Verbs;
+        self.director = Some(Box::new(Director {
+            mix,
+            stage: Stage::Setup,
+            began: 0,
+            parts: Vec::new(),
+            processes: 0,
+            isolated: None,
+            jumped: Vec::new(),
+            observed: Observed::default(),
+        }));
+        requests
+    }
+
+    /// One step of the director.
+    pub(super) fn step_verbs(&mut self) {
+        let mut director = self.director.take().expect("the phase has one");
+        let is_set_up = matches!(&self.clients[0].role, Role::Operator(first) if first.is_done());
+        match director.stage {
+            Stage::Setup if is_set_up && self.missing_replica().is_none() => {
+                let rng = Rng::new(self.plan.seed, Stream::Workload);
+                let administrator = Administrator::new(&self.plan, director.mix.clone(), rng);
+                let actor = Actor::Administrator(Box::new(administrator));
+                self.start_actor(ADMINISTRATOR, actor, None, self.servers());
+                director.stage = Stage::Groups;
+            }
+            Stage::Groups if self.administrator().is_done() => self.begin_load(&mut director),
+            Stage::Load => self.step_load(&mut director),
+            Stage::Drain(since) => self.step_drain(&mut director, since),
+            Stage::Audit if self.administrator().is_done() => self.phase = Phase::Over,
+            Stage::Setup | Stage::Groups | Stage::Audit => {}
+        }
+        if self.at > RUN_TIME_MAX {
+            let what = format!("the run is stuck in stage {:?}", director.stage);
+            self.history.violation("liveness", what);
+            self.phase = Phase::Over;
+        }
+        if self.phase == Phase::Over {
+            let clients = std::mem::take(&mut self.clients);
+            clients.into_iter().for_each(|client| director.observed.add(client.role, self.at));
+            self.history.observed = std::mem::take(&mut director.observed);
+        }
+        self.director = Some(director);
+        self.after(STEP_PAUSE, Event::CheckPhase);
+    }
+
+    fn administrator(&mut self) -> &mut Administrator {
+        match &mut self.clients[ADMINISTRATOR].role {
+            Role::Actor(Actor::Administrator(administrator)) => administrator,
+            _ => unreachable!("it is started first, and never replaced"),
+        }
+    }
+
+    fn begin_load(&mut self, director: &mut Director) {
+        let (mix, began) = (director.mix.clone(), self.at);
+        (director.stage, director.began) = (Stage::Load, began);
+        let time = |at| Duration::from_nanos(began + at);
+        director.observed.disturbed = mix.calm_from.map(|calm| time(mix.faults_from)..time(calm));
+        let calm_from = instant(began + mix.calm_from.unwrap_or(0));
+        self.administrator().begin(instant(began + mix.load_until), calm_from);
+        self.pump(ADMINISTRATOR);
+        let mut parts = vec![Part::Publisher; 2];
+        parts.extend(mix.has(Verb::Forge).then_some(Part::Forger));
+        for address in 0..self.plan.addresses.len() {
+            for group in 0..mix.groups {
+                parts.extend(vec![Part::Worker { address, group }; mix.consumers]);
+            }
+        }
+        director.parts = parts.into_iter().map(|part| (part, Vec::new())).collect();
+        (0..director.parts.len()).for_each(|index| self.start_part(director, index));
+        for (at, fault) in self.plan.faults.clone() {
+            self.after(at, Event::Fault(fault));
+        }
+    }
+
+    fn step_load(&mut self, director: &mut Director) {
+        let (mix, now) = (director.mix.clone(), self.at - director.began);
+        let is_due = |at: u64| (at..at + STEP_PAUSE).contains(&now);
+        if is_due(mix.faults_from) {
+            self.disturb(director);
+        }
+        if is_due(mix.repair_at) {
+            director.jumped.drain(..).for_each(|(host, by)| self.hosts[host].clock.jump(-by));
+            self.repair_cluster();
+            (0..self.hosts.len()).for_each(|host| self.start(host));
+        }
+        self.check_service(director, now);
+        for index in 0..director.parts.len() {
+            let verb = match director.parts[index].0 {
+                Part::Worker { .. } => Verb::ConsumerCrash,
+                Part::Publisher | Part::Forger => Verb::ProducerCrash,
+            };
+            if now < mix.load_until && mix.has(verb) && self.chaos.chance(25) {
+                self.start_part(director, index);
+            }
+        }
+        self.restart_refused(director);
+        if now >= mix.load_until.max(mix.calm_from.unwrap_or(0)) {
+            self.administrator().create_all();
+            self.pump(ADMINISTRATOR);
+            director.stage = Stage::Drain(self.at);
+        }
+    }
+
+    /// Begins the faults that last until the repair.
+    fn disturb(&mut self, director: &mut Director) {
+        let (mix, hosts) = (&director.mix, self.hosts.len());
+        let one = self.chaos.below(hosts as u64) as usize;
+        if mix.has(Verb::Isolate) {
+            director.isolated = Some(one);
+            for other in (0..hosts).filter(|other| *other != one) {
+                self.cut_link(pair(one, other), mix.repair_at - mix.faults_from);
+            }
+        }
+        if mix.has(Verb::ClockJump) {
+            let days = self.chaos.between(30, 200) as i64;
+            let by = days * 24 * 3_600_000 * if self.chaos.chance(750) { 1 } else { -1 };
+            let wrong = if self.chaos.chance(700) { 0..hosts } else { one..one + 1 };
+            director.jumped = wrong.map(|host| (host, by)).collect();
+            director.jumped.iter().for_each(|(host, by)| self.hosts[*host].clock.jump(*by));
+        }
+    }
+
+    /// Checks that no publisher waits long in a healthy cluster, or beside an isolated node.
+    fn check_service(&mut self, director: &mut Director, now: u64) {
+        let mix = &director.mix;
+        if [Verb::RemoveAddress, Verb::TinyBacklog, Verb::Quota].iter().any(|verb| mix.has(*verb)) {
+            return;
+        }
+        let isolated = director.isolated.filter(|_| now < mix.repair_at);
+        let steady_from = match mix.calm_from {
+            _ if isolated.is_some() => mix.faults_from + FAILOVER_TIME,
+            Some(calm_from) if now >= mix.faults_from => calm_from,
+            _ => 0,
+        };
+        for (client, (_, hosts)) in self.clients[ADMINISTRATOR + 1..].iter().zip(&director.parts) {
+            let Role::Actor(Actor::Publisher(publisher)) = &client.role else { continue };
+            let Some(since) = publisher.waits_since.map(virtual_time) else { continue };
+            let due = since.max(director.began + steady_from) + SERVED_WITHIN;
+            let reaches_majority = hosts.iter().any(|host| Some(*host) != isolated);
+            if reaches_majority && (due..due + STEP_PAUSE).contains(&self.at) {
+                let since = since / MILLISECOND;
+                let what = format!(
+                    "a client of hosts {hosts:?} waits since {since} ms; cut off: {isolated:?}"
+                );
+                self.history.violation("service", what);
+            }
+        }
+    }
+
+    fn step_drain(&mut self, director: &mut Director, since: u64) {
+        let is_changing = self.restart_refused(director) || !self.administrator().is_done();
+        let quiet_since = Duration::from_nanos(self.at.saturating_sub(QUIET_TIME));
+        let is_quiet = |client: &Client| match &client.role {
+            Role::Actor(Actor::Worker(worker)) => worker.is_idle_since(quiet_since),
+            Role::Actor(Actor::Publisher(publisher)) => publisher.is_done(),
+            _ => true,
+        };
+        if is_changing {
+            director.stage = Stage::Drain(self.at);
+        } else if self.at >= since + QUIET_TIME && self.clients.iter().all(is_quiet) {
+            director.observed.idle_at = Some(Duration::from_nanos(self.at));
+            self.administrator().audit();
+            self.pump(ADMINISTRATOR);
+            director.stage = Stage::Audit;
+        }
+    }
+
+    /// Restarts workers whose group or address was removed. Returns whether there were any.
+    fn restart_refused(&mut self, director: &mut Director) -> bool {
+        let is_refused = |index: &usize| match &self.clients[ADMINISTRATOR + 1 + index].role {
+            Role::Actor(Actor::Worker(worker)) => worker.session.refusal().is_some(),
+            _ => false,
+        };
+        let refused: Vec<usize> = (0..director.parts.len()).filter(is_refused).collect();
+        refused.iter().for_each(|index| self.start_part(director, *index));
+        !refused.is_empty()
+    }
+
+    /// Starts a process for a part, and kills the previous one.
+    fn start_part(&mut self, director: &mut Director, index: usize) {
+        director.processes += 1;
+        let (name, mix, part) = (director.processes, &director.mix, director.parts[index].0);
+        let until = instant(director.began + mix.load_until);
+        let mut rng = Rng::new(self.plan.seed ^ name << 40, Stream::Workload);
+        let is_hostile = matches!(part, Part::Forger);
+        // Generations of tokens count up over all principals.
+        let (owner, generation) = if is_hostile { (HOSTILE, 2) } else { (HONEST, 1) };
+        let keyring =
+            self.keyring.for_principal(self.hosts[0].config.cluster, &principal(owner), generation);
+        let keyring = keyring.expect("the keyring of root derives all others");
+        let actor = if let Part::Worker { address, group } = part {
+            let planned = &self.plan.addresses[address];
+            let behaviour = worker::Behaviour {
+                address: planned.address.clone(),
+                group: GroupName::parse(GROUPS[group]).expect("a good name"),
+                lease: planned.settings.lease.expect("the plan sets it"),
+                extends: rng.chance(700),
+                parallel: if rng.chance(500) { 1 } else { 3 },
+                credit: [1, 4, 20][rng.below(3) as usize],
+                mix: mix.clone(),
+                until,
+            };
+            Actor::Worker(Box::new(Worker::new(name, behaviour, Opener::new(&keyring), rng)))
+        } else {
+            let honest: Vec<_> =
+                self.plan.addresses.iter().map(|one| one.address.clone()).collect();
+            let victim = is_hostile.then(|| (honest[0].clone(), keyring.clone()));
+            let addresses = if is_hostile { vec![hostile_address()] } else { honest };
+            let process = self.owned_producer(&keyring, addresses.clone());
+            let deduplicates = mix.has(Verb::Deduplicate);
+            let behaviour = publisher::Behaviour { addresses, deduplicates, victim, until };
+            let now = instant(self.at);
+            Actor::Publisher(Box::new(Publisher::new(name, process, behaviour, rng, now)))
+        };
+        let mut hosts: Vec<usize> = (0..self.hosts.len()).collect();
+        hosts.rotate_left(self.workload.below(self.hosts.len() as u64) as usize);
+        if mix.has(Verb::FewServers) {
+            hosts.truncate(self.workload.between(1, 3) as usize);
+        }
+        let is_cut_off = director.isolated.is_some() && self.at < director.began + mix.repair_at;
+        director.observed.starts_beside_isolated += u64::from(is_cut_off);
+        let servers = hosts.iter().map(|host| self.hosts[*host].client_address().to_owned());
+        let (client, servers) = (ADMINISTRATOR + 1 + index, servers.collect());
+        director.parts[index].1 = hosts;
+        if let Some(killed) = self.start_actor(client, actor, Some(keyring), servers) {
+            director.observed.add(killed, self.at);
+        }
+    }
+
+    fn owned_producer(&mut self, keyring: &ClientKeyring, to: Vec<Address>) -> ProducerProcess {
+        let mut entropy: [u8; 56] = self.entropy.bytes();
+        let producer = ProducerId(u128::from_be_bytes(self.entropy.bytes()));
+        entropy[..16]
+            .copy_from_slice(&mac::owned_by(keyring.principal(), producer).0.to_be_bytes());
+        ProducerProcess::new(keyring, to, entropy, Clock::default().wall(self.at), None)
+    }
+
+    /// Starts a process as the client with this index. Returns the one that it replaces.
+    fn start_actor(
+        &mut self,
+        index: usize,
+        actor: Actor,
+        keyring: Option<ClientKeyring>,
+        servers: Vec<String>,
+    ) -> Option<Role> {
+        let generation = self.clients.get(index).map_or(1, |before| before.generation + 1);
+        let start = instant(self.at + self.scheduling.between(1, 200) * MILLISECOND);
+        let config = self.reconnect_config(servers);
+        let mut client =
+            Client::new(Role::Actor(actor), Clock::default(), generation, start, config);
+        client.keyring = keyring;
+        self.note("client start", index as u64, generation, 0);
+        self.clients.push(client);
+        let mut killed = (index + 1 < self.clients.len()).then(|| self.clients.swap_remove(index));
+        for connection in killed.iter_mut().flat_map(Client::leave) {
+            self.close_by_client(connection);
+        }
+        self.pump(index);
+        killed.map(|killed| killed.role)
+    }
+}
+
+fn principal(name: &str) -> PrincipalName {
+    PrincipalName::parse(name).expect("a good name")
+}
+
+fn hostile_address() -> Address {
+    Address::parse(HOSTILE).expect("a good name")
+}
