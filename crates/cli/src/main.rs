@@ -9,6 +9,7 @@ mod bench;
 mod bodies;
 mod certs;
 mod consent;
+mod clock;
 mod dead_letters;
 mod demo;
 mod dev;
@@ -116,6 +117,9 @@ enum Command {
     /// Show and change cluster settings
     #[command(subcommand)]
     Settings(settings::SettingsCommand),
+    /// Confirm the clocks of the nodes after they jumped
+    #[command(subcommand)]
+    Clock(clock::ClockCommand),
     /// Manage principals, their rules and quotas
     #[command(subcommand)]
     Access(access::AccessCommand),
@@ -233,6 +237,7 @@ fn run(cli: &Cli) -> Outcomes<u8> {
         Command::Recover(args) => wait(recover::run(args, target, json)),
         Command::Route(command) => wait(route::run(command, target, json)),
         Command::Settings(command) => wait(settings::run(command, target, json)),
+        Command::Clock(command) => wait(clock::run(command, target, json)),
         Command::Access(command) => wait(access::run(command, target, json)),
         Command::Bench(BenchCommand::Routing(args)) => bench::routing::run(args, target, json),
         Command::Bench(BenchCommand::E2e(args)) => bench::run(args, target, json),

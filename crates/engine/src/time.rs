@@ -7,6 +7,7 @@ use swarmmq_protocol::time::{Instant, WallTime};
 pub struct Now {
     /// Monotonic clock, for deadlines, leases and timeouts.
     pub monotonic: Instant,
-    /// Wall clock, only for timestamps.
+    /// From the shell: the wall clock. Inside a node: the cluster's time, which no wrong clock
+    /// moves at once (`node/cluster_time`).
     pub wall: WallTime,
 }

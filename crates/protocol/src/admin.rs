@@ -273,6 +273,21 @@ pub enum AdminRequest {
     /// Ends a conflict between two forced recoveries in favour of the generation of the node that
     /// answers. The nodes of the other one are expelled.
     ChooseGeneration,
+    /// The wall clocks are right: a jump or a downtime counts now, not after `clock.grace`.
+    ClockAccept,
+    /// A backup is complete. The cluster remembers when, for its metrics.
+    BackupCompleted,
+    /// Messages were restored from a backup. Only leaves an event in the history.
+    Restored {
+        /// Address that got them.
+        address: Address,
+        /// Number of the backup.
+        backup: u64,
+        /// The moment that was restored.
+        time: WallTime,
+        /// Number of messages.
+        count: u64,
+    },
 }
 
 /// Writes the number of a request and the names that follow it.
@@ -353,6 +368,12 @@ impl AdminRequest {
             Self::Overview(search) => begin(out, 58, &[search]),
             Self::Identify => out.put_u8(59),
             Self::ChooseGeneration => out.put_u8(60),
+            Self::ClockAccept => out.put_u8(62),
+            Self::BackupCompleted => out.put_u8(63),
+            Self::Restored { address, backup, time, count } => {
+                begin(out, 64, &[address.as_str()]);
+                [*backup, time.0, *count].into_iter().for_each(|number| out.put_u64(number));
+            }
             Self::Group(request) => request.put(out),
             Self::Export(request) => {
                 out.put_u8(ExportRequest::VERB);
@@ -411,6 +432,14 @@ impl AdminRequest {
             58 => Self::Overview(reader.name("search")?),
             59 => Self::Identify,
             60 => Self::ChooseGeneration,
+            62 => Self::ClockAccept,
+            63 => Self::BackupCompleted,
+            64 => Self::Restored {
+                address: reader.address()?,
+                backup: reader.u64()?,
+                time: WallTime(reader.u64()?),
+                count: reader.u64()?,
+            },
             ExportRequest::VERB => Self::Export(ExportRequest::read(reader)?),
             verb if AccessRequest::VERBS.contains(&verb) => {
                 Self::Access(AccessRequest::read(verb, reader)?)

@@ -162,6 +162,8 @@ pub enum Setting {
     Measured(Vec<Address>),
     /// `dedup.max_keys`: deduplication keys that one shard remembers.
     DedupKeys(u32),
+    /// `clock.grace`: how long a jump of the wall clocks must last before it counts.
+    ClockGrace(Duration),
 }
 
 /// The settings that limit the history.
@@ -215,7 +217,7 @@ fn parse_addresses(text: &str) -> Option<Vec<Address>> {
 
 impl Setting {
     /// Names of all settings.
-    pub const NAMES: [&'static str; 16] = [
+    pub const NAMES: [&'static str; 17] = [
         "routing.policy",
         "routing.cohort",
         "cluster.open_join",
@@ -232,6 +234,7 @@ impl Setting {
         "placement.paused",
         "metrics.addresses",
         "dedup.max_keys",
+        "clock.grace",
     ];
 
     /// Parses a setting from its name and value.
@@ -273,6 +276,10 @@ impl Setting {
                 .filter(|bytes| (8 << 20..=64 << 30).contains(bytes) && bytes % (1 << 20) == 0)
                 .map(Self::HistoryBytes)
                 .ok_or(SettingError::Value("a size in whole MiB, from 8MiB to 64GiB")),
+            "clock.grace" => parse_duration(value)
+                .filter(|time| (1..=30 * 86_400).contains(&time.as_secs()))
+                .map(Self::ClockGrace)
+                .ok_or(SettingError::Value("a time between 1s and 30d, such as 1h")),
             "history.max_age" => parse_duration(value)
                 .filter(|time| time.as_secs() >= 3_600)
                 .map(Self::HistoryAge)
@@ -308,6 +315,7 @@ impl Setting {
     /// Name of the setting.
     pub fn name(&self) -> &'static str {
         match self {
+            Self::ClockGrace(_) => "clock.grace",
             Self::Policy(_) => Self::NAMES[0],
             Self::Cohort(_) => Self::NAMES[1],
             Self::OpenJoin(_) => Self::NAMES[2],
@@ -341,6 +349,7 @@ impl Setting {
                 addresses.iter().map(Address::as_str).collect::<Vec<_>>().join(",")
             }
             Self::Avoid(avoided) => avoided.to_string(),
+            Self::ClockGrace(time) => format_duration(*time),
             Self::LeaseMax(time) | Self::KeepLog(time) | Self::HistoryAge(time) => {
                 format_duration(*time)
             }
@@ -370,6 +379,7 @@ mod tests {
             ("cluster.rebuild_after", "10m"),
             ("cluster.rebuild_after", "2h"),
             ("cluster.format", "2"),
+            ("clock.grace", "90s"),
             ("history.max_bytes", "64MiB"),
             ("history.max_age", "30d"),
             ("history.trace_sample", "0"),

@@ -55,6 +55,9 @@ impl Request {
                 | AdminRequest::Group(GroupRequest::Create { .. })
                 | AdminRequest::NodeRemove { .. }
                 | AdminRequest::ChooseGeneration
+                | AdminRequest::ClockAccept
+                | AdminRequest::BackupCompleted
+                | AdminRequest::Restored { .. }
                 | AdminRequest::Recover { .. } => true,
                 AdminRequest::Access(request) => *request != AccessRequest::List,
                 AdminRequest::DeadLetters(request) => {
@@ -99,6 +102,8 @@ impl Request {
                             | AdminRequest::AddressSet { .. }
                             | AdminRequest::NodeDrain { .. }
                             | AdminRequest::Group(_)
+                            | AdminRequest::BackupCompleted
+                            | AdminRequest::Restored { .. }
                             | AdminRequest::Access(
                                 AccessRequest::Change { .. }
                                     | AccessRequest::Bound { .. }

@@ -128,6 +128,7 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         AdminRequest::DeadLetters(request) => {
             Need::Rule(Verb::Admin, Some(request.about().0.as_str()))
         }
+        AdminRequest::Restored { address, .. } => Need::Rule(Verb::Admin, Some(address.as_str())),
         AdminRequest::ProducerTakeOver { .. } => Need::Somewhere(Verb::Publish),
         AdminRequest::Status
         | AdminRequest::Routes
@@ -139,6 +140,8 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         | AdminRequest::SettingList => Need::Observe(None),
         AdminRequest::NodeDrain { .. }
         | AdminRequest::NodeRemove { .. }
+        | AdminRequest::ClockAccept
+        | AdminRequest::BackupCompleted
         | AdminRequest::SettingSet { .. }
         | AdminRequest::Export(_)
         | AdminRequest::Override(Some(_))

@@ -298,10 +298,20 @@ impl Clients {
 
     /// Tells all clients that the node is about to stop.
     pub(crate) fn drain(&mut self) {
+        self.send_all_away(STOPPING);
+    }
+
+    /// Makes all clients connect again. They learn the cluster's time only then, and date their
+    /// producer sessions by it.
+    pub(crate) fn time_stepped(&mut self) {
+        self.send_all_away("the time of the cluster was set");
+    }
+
+    fn send_all_away(&mut self, why: &str) {
         let is_ready = |(_, connection): &(&ConnectionId, &Connection)| connection.is_ready();
         let ready: Vec<ConnectionId> =
             self.connections.iter().filter(is_ready).map(|(id, _)| *id).collect();
-        ready.into_iter().for_each(|id| self.go_away(id, STOPPING));
+        ready.into_iter().for_each(|id| self.go_away(id, why));
     }
 
     /// Tells all clients what the node cannot serve. A fenced node then closes their connections,

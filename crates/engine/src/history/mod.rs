@@ -234,7 +234,7 @@ impl History {
             let settings = (!cx.shards.is_learning())
                 .then(|| cx.shards.cluster_shard().state().catalog.history);
             self.commands.push(Command::Maintain {
-                now: cx.now,
+                time: cx.doubt.deletion_time(cx.now.wall),
                 settings,
                 is_disk_full: cx.disk.is_below_reserve,
             });

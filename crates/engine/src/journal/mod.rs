@@ -32,7 +32,6 @@ pub use self::{
     batch::{Batch, Part, Ranges, Stream, VersionVector},
     files::{Files, MemoryFiles},
 };
-use crate::time::Now;
 
 /// Bytes of events in one response to another node. Small, because they share a link with messages.
 const PART_BYTES: usize = 64 << 10;
@@ -55,8 +54,8 @@ pub enum Command {
     ConfirmOverrides(u64),
     /// Deletes what is too old or too much, and checks one segment for damage.
     Maintain {
-        /// Current time.
-        now: Now,
+        /// The time up to which deletions may act.
+        time: WallTime,
         /// Size and age. `None`: the node does not know them yet.
         settings: Option<HistorySettings>,
         /// The rest of the disk is needed for the log: only rare events are stored.
@@ -130,8 +129,6 @@ pub struct Journal<F> {
     /// In the order of [`Space::ALL`].
     spaces: Vec<Segments>,
     is_disk_full: bool,
-    /// The time that ages count from. It follows a clock that jumps ahead only slowly.
-    now: Option<Now>,
     /// Counts the segments that were checked.
     scrubbed: usize,
     unwritten: Vec<Batch>,
@@ -148,7 +145,6 @@ impl<F: Files> Journal<F> {
             owner: None,
             spaces: Vec::new(),
             is_disk_full: false,
-            now: None,
             scrubbed: 0,
             unwritten: Vec::new(),
             overrides: Vec::new(),
@@ -204,13 +200,15 @@ impl<F: Files> Journal<F> {
             Command::ConfirmOverrides(number) => {
                 out.push(Response::Saved(number, self.save_overrides().err()))
             }
-            Command::Maintain { now, settings, is_disk_full } => {
+            Command::Maintain { time, settings, is_disk_full } => {
                 self.is_disk_full = is_disk_full;
                 if self.spaces.is_empty() {
                     self.open(out)?;
                 }
                 // Each is tried, whatever happens to the others.
-                self.find_deleted().and(self.maintain(now, settings)).and(self.save_overrides())?;
+                self.find_deleted()
+                    .and(self.maintain(time, settings))
+                    .and(self.save_overrides())?;
             }
             // What cannot be stored would be requested again and again.
             Command::Compare(..) if self.failure.is_some() => {}
@@ -346,16 +344,16 @@ impl<F: Files> Journal<F> {
         Ok(())
     }
 
-    fn maintain(&mut self, mut now: Now, settings: Option<HistorySettings>) -> Result<(), String> {
-        if let Some(before) = self.now {
-            now.wall = now.wall.min(before.wall.plus(2 * now.monotonic.since(before.monotonic)));
-        }
-        self.now = Some(now);
+    fn maintain(
+        &mut self,
+        time: WallTime,
+        settings: Option<HistorySettings>,
+    ) -> Result<(), String> {
         for (space, segments) in Space::ALL.iter().zip(&mut self.spaces) {
             let Some(settings) = settings else { break };
             let (percent, age_max) = limits(*space);
             segments.set_limits(settings.bytes_max / 100 * percent, age_max.min(settings.age_max));
-            segments.expire(&mut self.files, now.wall)?;
+            segments.expire(&mut self.files, time)?;
         }
         self.scrubbed += 1;
         let (round, space) = (self.scrubbed / Space::ALL.len(), self.scrubbed % Space::ALL.len());

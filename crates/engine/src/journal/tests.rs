@@ -1,9 +1,8 @@
 //! Tests of the journal on files in memory: exchange, damage, limits and queries.
 
 use proptest::prelude::*;
-use swarmmq_protocol::{
-    history::{Cursor, Event, EventId, HybridTime, Measurement, VectorClock, decode_events},
-    time::Instant,
+use swarmmq_protocol::history::{
+    Cursor, Event, EventId, HybridTime, Measurement, VectorClock, decode_events,
 };
 
 use super::*;
@@ -56,14 +55,9 @@ fn measured(numbers: std::ops::Range<u64>) -> Command {
     Command::Append(numbers.map(|number| batch(number, number * 10_000, body.clone())).collect())
 }
 
-fn maintain(
-    journal: &mut Memory,
-    (monotonic_ms, wall_ms): (u64, u64),
-    bytes_max: u64,
-) -> Vec<Response> {
-    let now = Now { monotonic: Instant::from_millis(monotonic_ms), wall: WallTime(wall_ms) };
+fn maintain(journal: &mut Memory, time_ms: u64, bytes_max: u64) -> Vec<Response> {
     let settings = Some(HistorySettings { bytes_max, ..HistorySettings::default() });
-    step(journal, Command::Maintain { now, settings, is_disk_full: false })
+    step(journal, Command::Maintain { time: WallTime(time_ms), settings, is_disk_full: false })
 }
 
 /// Events of a kind, and the events that gaps among them stand for.
@@ -125,7 +119,7 @@ fn a_missing_segment_is_reported_once_and_filled_in() {
     let (there, missing) = count(&mut journal, Kind::Damage);
     assert!(there + missing == 2_000 && (1..800).contains(&missing), "{there} {missing}");
     assert_eq!(pull(&mut journal, &mut whole) as u64, missing);
-    maintain(&mut journal, (0, 0), 1 << 30);
+    maintain(&mut journal, 0, 1 << 30);
     let (mut journal, found) = restart(journal);
     assert_eq!((found, count(&mut journal, Kind::Damage)), (vec![], (2_000, 0)));
 }
@@ -147,7 +141,7 @@ fn a_reader_reports_files_that_are_misplaced_or_gone() {
 #[test]
 fn measurements_displace_no_rare_event_and_do_not_come_back() {
     let (mut large, mut small) = (empty(), empty());
-    maintain(&mut small, (0, 0), 1 << 20);
+    maintain(&mut small, 0, 1 << 20);
     step(&mut large, rare(0..100));
     step(&mut large, measured(0..20_000));
     pull(&mut small, &mut large);
@@ -158,18 +152,18 @@ fn measurements_displace_no_rare_event_and_do_not_come_back() {
 }
 
 #[test]
-fn events_expire_by_age_but_not_because_a_clock_jumps() {
+fn events_expire_by_age() {
     let mut journal = empty();
-    maintain(&mut journal, (0, 0), 1 << 30);
+    maintain(&mut journal, 0, 1 << 30);
     step(&mut journal, rare(0..1));
     step(&mut journal, measured(0..1));
-    let mut left_at = |times| {
-        maintain(&mut journal, times, 1 << 30);
+    let mut left_at = |time_ms| {
+        maintain(&mut journal, time_ms, 1 << 30);
         (count(&mut journal, Kind::Damage).0, count(&mut journal, Kind::Measurement).0)
     };
-    assert_eq!(left_at((10_000, 400 * DAY_MS)), (1, 1));
-    assert_eq!(left_at((2 * DAY_MS, 2 * DAY_MS)), (1, 0));
-    assert_eq!(left_at((91 * DAY_MS, 91 * DAY_MS)), (0, 0));
+    assert_eq!(left_at(10_000), (1, 1));
+    assert_eq!(left_at(2 * DAY_MS), (1, 0));
+    assert_eq!(left_at(91 * DAY_MS), (0, 0));
 }
 
 #[test]
@@ -181,9 +175,9 @@ fn rare_events_wait_for_a_full_disk() {
         step(&mut journal, rare(1..3)),
         [Response::Failure(Some("no space left".to_owned()))]
     );
-    assert_eq!(maintain(&mut journal, (0, 0), 1 << 30), []);
+    assert_eq!(maintain(&mut journal, 0, 1 << 30), []);
     journal.files().is_full = false;
-    assert_eq!(maintain(&mut journal, (0, 0), 1 << 30), [Response::Failure(None)]);
+    assert_eq!(maintain(&mut journal, 0, 1 << 30), [Response::Failure(None)]);
     assert_eq!(count(&mut journal, Kind::Damage), (3, 0));
 }
 
@@ -219,7 +213,7 @@ fn files_that_are_deleted_under_a_running_node_are_reported_and_filled_in() {
     pull(&mut journal, &mut whole);
     journal.files().files.clear();
     assert_eq!(step(&mut journal, rare(2_000..2_001)).len(), 1, "the segment that is written");
-    assert!(!maintain(&mut journal, (0, 0), 1 << 30).is_empty());
+    assert!(!maintain(&mut journal, 0, 1 << 30).is_empty());
     assert_eq!(pull(&mut journal, &mut whole), 2_000);
     journal.files().files.clear();
     let query = Query { filter: Filter::of(&[Kind::Damage]), cursor: Cursor::default() };
@@ -236,7 +230,7 @@ proptest! {
         let file = journal.files().files.get_mut("changes-00000001").unwrap();
         let at = at % file.len();
         file[at] ^= 1u8 << bit;
-        let found: Vec<_> = Space::ALL.iter().flat_map(|_| maintain(&mut journal, (0, 0), 1 << 30)).collect();
+        let found: Vec<_> = Space::ALL.iter().flat_map(|_| maintain(&mut journal, 0, 1 << 30)).collect();
         prop_assert_eq!((found.len(), count(&mut journal, Kind::Damage).0), (1, 9));
         prop_assert_eq!((pull(&mut journal, &mut whole), count(&mut journal, Kind::Damage)), (1, (10, 0)));
     }

@@ -25,14 +25,14 @@ fn messages_are_kept_for_any_time_while_the_backlog_has_space() {
     let connection = world.connect();
     make(&mut world, connection, "a", Order::Total);
     assert_eq!(try_publish(&mut world, connection, 1), taken);
-    world.now.wall = world.now.wall.plus(month);
+    world.sleep(month);
     assert_eq!(try_publish(&mut world, connection, 2), taken, "no group ever came");
 
     world.request(connection, &subscribe("a", "g", 1, 1, vec![]));
     let items = world.deliveries(connection);
     world.request(connection, &settle(1, &[&items[0]], SettleAction::DeadLetter));
     world.node.handle(world.now, Input::Disconnected { connection });
-    world.now.wall = world.now.wall.plus(month);
+    world.sleep(month);
     let connection = world.connect();
     assert_eq!(try_publish(&mut world, connection, 3), taken, "the group has no consumer");
     world.pass(Duration::from_secs(2 * 3600));
@@ -117,7 +117,7 @@ fn a_wall_clock_that_is_set_back_never_decreases_log_timestamps() {
     let before = world.node.context.shards[index].state().time;
     world.now.wall = WallTime(before.0 - 200_000);
     sender.publish(&mut world, connection, "a", &[None], 10);
-    assert_eq!(world.node.context.shards[index].state().time, before);
+    assert!(world.node.context.shards[index].state().time >= before);
 }
 
 #[test]

@@ -1,6 +1,13 @@
 //! Tests of nodes whose wall clocks are weeks off: log timestamps, leadership, publishing and
 //! recovery.
 
+use swarmmq_protocol::{
+    admin,
+    frame::StartAt,
+    group::{GroupRequest, Lifetime},
+    id::GroupName,
+};
+
 use super::*;
 
 const DAYS_20: i64 = 20 * 86_400_000;
@@ -28,8 +35,7 @@ impl Cluster {
         let mut sender = Sender::new(number);
         let shard = sender.shard(address, None, false);
         let Frame::OpenSession(open) = sender.open(shard) else { unreachable!() };
-        let now = self.hosts[&client.0].clocks(self.now);
-        let created_at = self.node(client.0).clocks.corrected(now).wall;
+        let created_at = self.node(client.0).context.now.wall;
         let open = Frame::OpenSession(OpenSession { created_at, ..open });
         assert_eq!(self.request(client, &open), Frame::Response(Response::ok()));
         sender.next.insert(shard, 1);
@@ -49,13 +55,11 @@ fn newcomers(cluster: &mut Cluster, client: (NodeId, ConnectionId), first: u128)
 
 #[test]
 fn a_node_with_a_wrong_clock_loses_leadership_and_writes_no_wrong_timestamp() {
-    for off_ms in [DAYS_20, -1_000_000] {
+    for off_ms in [DAYS_20, -900_000] {
         let mut cluster = healthy(3);
         cluster.pass(Duration::from_secs(12));
         let wrong = (1..=3).map(NodeId).max_by_key(|node| cluster.leads(*node)).unwrap();
         let right = NodeId(if wrong == NodeId(1) { 2 } else { 1 });
-        cluster.now.wall = cluster.now.wall.plus(Duration::from_secs(1_000));
-        cluster.pass(Duration::from_secs(6));
         cluster.set_clock(wrong, off_ms);
         let clients = [wrong, right].map(|node| cluster.connect(node));
         newcomers(&mut cluster, clients[0], 1);
@@ -80,31 +84,167 @@ fn a_node_with_a_wrong_clock_loses_leadership_and_writes_no_wrong_timestamp() {
     }
 }
 
-#[test]
-fn a_log_with_timestamps_from_the_future_recovers_once_the_clocks_are_right() {
-    for count in [1, 3] {
+/// A cluster with one of everything that ends by age, none of it older than a minute.
+struct Aging {
+    cluster: Cluster,
+    count: u16,
+}
+
+impl Aging {
+    fn new(count: u16) -> Self {
         let mut cluster = healthy(count);
-        let client = cluster.connect(NodeId(1));
-        (1..=count).for_each(|node| cluster.set_clock(NodeId(node), DAYS_20));
+        // So that the clocks can go back by weeks.
+        cluster.now.wall = cluster.now.wall.plus(Duration::from_secs(100 * 86_400));
         cluster.pass(Duration::from_secs(6));
-        newcomers(&mut cluster, client, 1);
-        let future = cluster.now.wall.plus(Duration::from_secs(19 * 86_400));
-        assert!(
-            cluster.latest_stamp() > future,
-            "all clocks agree: this is how such a log is made"
-        );
-        // The clocks are right again, and all nodes restart.
-        for node in (1..=count).map(NodeId) {
-            cluster.kill(node);
-            cluster.set_clock(node, 0);
-        }
-        (1..=count).for_each(|node| cluster.start(NodeId(node)));
-        cluster.until("healthy again", Duration::from_secs(5), |cluster| cluster.is_healthy());
-        let client = cluster.connect(NodeId(1));
-        newcomers(&mut cluster, client, 11);
-        cluster.until("no stamp is of the future", Duration::from_secs(15), |cluster| {
-            cluster.latest_stamp() <= cluster.now.wall
+        let mut this = Self { cluster, count };
+        this.admin(AdminRequest::ClockAccept);
+        let (address, week) = (Address::parse("a").unwrap(), Duration::from_secs(7 * 86_400));
+        let settings = admin::Settings { min_age: Some(week), ..Default::default() };
+        this.admin(AdminRequest::AddressCreate {
+            address: address.clone(),
+            order: Order::Total,
+            settings,
         });
+        let (group, lifetime) = (GroupName::parse("g").unwrap(), Lifetime::Idle(week));
+        this.admin(AdminRequest::Group(GroupRequest::Create {
+            address: address.clone(),
+            group: group.clone(),
+            start: None,
+            lifetime,
+        }));
+        this.publish(1);
+        // The message is settled, and only its minimum age keeps it.
+        this.admin(AdminRequest::GroupSeek { address, group, start: StartAt::End, dry_run: false });
+        assert_eq!(this.kept(), (1, 1));
+        this
+    }
+
+    fn admin(&mut self, request: AdminRequest) {
+        let client = self.cluster.connect(NodeId(1));
+        let response = self.cluster.request(client, &Frame::Admin(Admin(request)));
+        assert!(!matches!(&response, Frame::Response(it) if *it != Response::ok()), "{response:?}");
+        self.cluster.pass(Duration::from_millis(500));
+    }
+
+    fn publish(&mut self, producer: u128) {
+        let client = self.cluster.connect(NodeId(1));
+        self.cluster.newcomer_publishes(client, producer, "a");
+        self.cluster.pass(Duration::from_secs(1));
+    }
+
+    /// Sets all clocks, and waits for longer than anything takes that is due by them.
+    fn set_clocks(&mut self, off_ms: i64) {
+        (1..=self.count).for_each(|node| self.cluster.set_clock(NodeId(node), off_ms));
+        self.cluster.pass(Duration::from_secs(10));
+    }
+
+    fn restart(&mut self, nodes: std::ops::RangeInclusive<u16>, off_ms: i64) {
+        nodes.clone().for_each(|node| self.cluster.kill(NodeId(node)));
+        nodes.clone().for_each(|node| self.cluster.set_clock(NodeId(node), off_ms));
+        nodes.for_each(|node| self.cluster.start(NodeId(node)));
+        self.cluster.until("healthy", Duration::from_secs(10), |cluster| cluster.is_healthy());
+        self.cluster.pass(Duration::from_secs(10));
+    }
+
+    /// Messages, and groups that can expire.
+    fn kept(&mut self) -> (usize, usize) {
+        let shards = &self.cluster.node(NodeId(1)).context.shards;
+        let queues = shards.iter().flat_map(|shard| shard.state().queues.values());
+        let messages = queues.map(|queue| queue.messages.len()).sum();
+        (messages, shards.cluster_shard().state().catalog.expiring.len())
+    }
+
+    /// Days by which the time of each node is ahead. It must be the same on all.
+    fn days_ahead(&mut self) -> i64 {
+        let now = self.cluster.now.wall.0 as i64;
+        let mut ahead = |node| self.cluster.node(NodeId(node)).context.now.wall.0 as i64 - now;
+        let first = ahead(1);
+        let days = (first as f64 / 86_400_000.0).round() as i64;
+        assert!(first.abs_diff(days * 86_400_000) < 60_000);
+        (1..=self.count).for_each(|node| assert!(ahead(node).abs_diff(first) < 100));
+        days
+    }
+
+    fn problems(&mut self) -> Vec<String> {
+        let problems = self.cluster.node(NodeId(1)).status().problems.into_iter();
+        problems.map(|problem| problem.what).filter(|what| what.contains("clock")).collect()
+    }
+}
+
+#[test]
+fn a_jump_of_all_clocks_changes_nothing_until_it_has_lasted_also_across_restarts() {
+    for (count, off_ms, side) in
+        [(1, DAYS_20, "ahead"), (3, DAYS_20, "ahead"), (3, -DAYS_20, "back")]
+    {
+        let mut story = Aging::new(count);
+        story.set_clocks(off_ms);
+        for nodes in [1..=1, count..=count, 1..=count] {
+            story.restart(nodes, off_ms);
+            assert_eq!((story.kept(), story.days_ahead()), ((1, 1), 0));
+            let problems = story.problems();
+            let jumped = format!("the clocks have jumped {side} by");
+            assert!(matches!(&problems[..], [one] if one.starts_with(&jumped)), "{problems:?}");
+        }
+        story.publish(2);
+        story.set_clocks(0);
+        assert_eq!((story.kept(), story.days_ahead(), story.problems()), ((2, 1), 0, vec![]));
+        assert!(
+            story.cluster.latest_stamp() <= story.cluster.now.wall.plus(Duration::from_secs(1))
+        );
+    }
+}
+
+#[test]
+fn a_jump_counts_after_the_grace_time_or_when_an_operator_accepts_it() {
+    let grace = AdminRequest::SettingSet { name: "clock.grace".into(), value: "15s".into() };
+    for request in [grace, AdminRequest::ClockAccept] {
+        let mut story = Aging::new(3);
+        story.set_clocks(DAYS_20);
+        story.admin(request);
+        story.cluster.pass(Duration::from_secs(12));
+        assert_eq!((story.kept().1, story.days_ahead(), story.problems()), (0, 20, vec![]));
+        story.publish(2);
+    }
+}
+
+#[test]
+fn an_accepted_jump_back_keeps_the_age_of_messages() {
+    let mut story = Aging::new(3);
+    story.set_clocks(-DAYS_20);
+    story.admin(AdminRequest::ClockAccept);
+    story.publish(2);
+    assert_eq!((story.kept(), story.days_ahead(), story.problems()), ((2, 1), -20, vec![]));
+    let node = story.cluster.node(NodeId(1));
+    let queues = node.shards().iter().flat_map(|shard| shard.state().queues.values());
+    let first = queues.flat_map(|queue| queue.messages.values()).next().unwrap();
+    assert!((10..20).contains(&node.context.now.wall.since(first.published_at).as_secs()));
+}
+
+#[test]
+fn after_downtime_deletions_wait_and_a_clock_that_returns_leaves_no_trace() {
+    for count in [1, 3] {
+        let mut story = Aging::new(count);
+        for _ in 0..2 {
+            story.restart(1..=count, DAYS_20);
+            assert_eq!((story.kept(), story.days_ahead()), ((1, 1), 20));
+        }
+        assert_eq!(
+            story.problems(),
+            ["by the clocks, 20 days passed between the last write and the start"]
+        );
+        let published = story.cluster.now.wall;
+        story.publish(2);
+        story.set_clocks(0);
+        assert_eq!((story.kept(), story.days_ahead(), story.problems()), ((2, 1), 0, vec![]));
+        let shards = story.cluster.node(NodeId(1)).shards();
+        let queues = shards.iter().flat_map(|shard| shard.state().queues.values());
+        let last = queues.flat_map(|queue| queue.messages.values()).last().unwrap();
+        assert!(last.published_at.0.abs_diff(published.0) < 1_000);
+
+        story.restart(1..=count, DAYS_20);
+        story.admin(AdminRequest::ClockAccept);
+        story.cluster.pass(Duration::from_secs(3));
+        assert_eq!((story.kept().1, story.problems()), (0, vec![]), "the downtime was real");
     }
 }
 

@@ -1,12 +1,11 @@
-//! Time that the nodes agree on: a single wrong wall clock changes no timestamp in any log.
+//! The wall clocks of all nodes: a single wrong one changes no timestamp in any log.
 //!
 //! Every node asks the others for their wall clocks. It stores each as an offset from its own
 //! monotonic clock, so it notices at once when its own wall clock is set.
 //!
 //! The agreed time is the latest that the clocks of a majority of the members have reached (safety
-//! rule 12). A node uses its own clock as long as it is close to that.
-//!
-//! Not here: how a shard handles a log with timestamps from the future (`shard/clock`).
+//! rule 12). The cluster's time follows it with care (`cluster_time`). A node that starts takes the
+//! cluster's time from one that runs; only if none does, it resumes from its logs.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -15,13 +14,19 @@ use swarmmq_protocol::{
     time::{Instant, WallTime},
 };
 
-use super::Now;
-use crate::history::ClockReading;
+use super::{
+    Now,
+    cluster_time::{ClusterTime, JUMP_MIN_MS, Offset, PLAUSIBLE_FROM, TimeReport, offset_of, wall_at},
+};
+use crate::{
+    history::ClockReading,
+    shard::{catalog::CLOCK_GRACE, clock::Logged},
+};
 
 /// A clock is wrong if a majority differs from it by more than this.
-pub(crate) const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(60);
-/// A node uses its own clock while it differs from the agreed time by at most this.
-const OWN_DRIFT_MAX_MS: u64 = 30_000;
+pub(crate) const CLOCK_DRIFT_MAX: Duration = Duration::from_millis(JUMP_MIN_MS);
+/// Both clocks are not read at the same instant. A smaller change is no news.
+const READING_ERROR_MS: u64 = 20;
 /// Smaller differences between clocks may come from measuring them.
 const MEASURING_ERROR_MS: u64 = 500;
 /// Pause between two requests for the clocks of the other nodes.
@@ -31,20 +36,6 @@ const ROUND_TRIP_MAX: Duration = Duration::from_secs(5);
 /// Time after the start for which a node waits for the clocks of a majority. After it, the node's
 /// own clock counts.
 const ALONE_AFTER: Duration = Duration::from_secs(10);
-/// 2025-01-01. An earlier time means that the clock was never set: machines without a battery start
-/// in 1970.
-const PLAUSIBLE_FROM: WallTime = WallTime(1_735_689_600_000);
-
-/// A wall clock, as the milliseconds by which it is ahead of this node's monotonic clock.
-type Offset = i64;
-
-fn offset_of(monotonic: Instant, wall: WallTime) -> Offset {
-    wall.0 as i64 - (monotonic.0 / 1_000_000) as i64
-}
-
-fn wall_at(monotonic: Instant, offset: Offset) -> WallTime {
-    WallTime(offset.saturating_add((monotonic.0 / 1_000_000) as i64).max(0) as u64)
-}
 
 /// Wall clocks of all members, as this node knows them.
 #[derive(Debug)]
@@ -52,94 +43,110 @@ pub(crate) struct Clocks {
     me: NodeId,
     started: Instant,
     next_request: Instant,
-    /// Latest timestamp in this node's logs when it started.
-    logged: Offset,
+    logged: Logged,
     own: Offset,
     others: BTreeMap<NodeId, Offset>,
-    /// Number of members, this node included.
-    members: usize,
+    /// Number of members, this node included. `None`: this node has not learned them yet.
+    members: Option<usize>,
     /// Agreed time. `None`: too few clocks are known.
     agreed: Option<Offset>,
-    /// Like `others`, but also before the members are known.
-    heard: BTreeMap<NodeId, Offset>,
-    reading: ClockReading,
+    time: ClusterTime,
+    /// Whether `time` is that of the cluster. Until then it is a guess from logs and wall clocks.
+    is_established: bool,
+    grace: Duration,
+    /// The latest confirmation by an operator. `None`: the catalog was not read yet.
+    accepted: Option<WallTime>,
+    /// The latest monotonic time.
+    now: Instant,
 }
 
 impl Clocks {
     /// Creates the clocks without an agreed time. [`Self::know`] supplies the members.
-    ///
-    /// * `logged`: latest timestamp in any log of this node.
-    pub(crate) fn new(me: NodeId, now: Now, logged: WallTime) -> Self {
+    pub(crate) fn new(me: NodeId, now: Now, logged: Logged) -> Self {
         let own = offset_of(now.monotonic, now.wall);
-        let logged = offset_of(now.monotonic, logged);
-        let (started, next_request) = (now.monotonic, now.monotonic);
-        let others = BTreeMap::new();
         Self {
             me,
-            started,
-            next_request,
+            started: now.monotonic,
+            next_request: now.monotonic,
             logged,
             own,
-            others,
-            members: 1,
+            others: BTreeMap::new(),
+            members: None,
             agreed: None,
-            heard: BTreeMap::new(),
-            reading: ClockReading { own_ms: own, agreed_ms: None },
+            time: ClusterTime::resume(now.monotonic, logged, own),
+            is_established: false,
+            grace: CLOCK_GRACE,
+            accepted: None,
+            now: now.monotonic,
         }
     }
 
-    /// Converts the shell's time to the time that the node uses. Cheap unless the wall clock was
-    /// set.
+    /// Converts the shell's time to the cluster's. Cheap unless the wall clock was set.
     pub(crate) fn correct(&mut self, now: Now) -> Now {
+        self.now = now.monotonic;
         let own = offset_of(now.monotonic, now.wall);
-        if own.abs_diff(self.own) > 1_000 {
+        if own.abs_diff(self.own) > READING_ERROR_MS {
             self.own = own;
             self.agree();
         }
+        self.time.advance(now.monotonic, self.believed(), self.grace);
         self.corrected(now)
     }
 
     /// Like [`Self::correct`], but without checking whether the wall clock was set.
     pub(crate) fn corrected(&self, now: Now) -> Now {
-        let own = offset_of(now.monotonic, now.wall);
-        let offset = match self.agreed {
-            Some(agreed) if own.abs_diff(agreed) > OWN_DRIFT_MAX_MS => agreed,
-            _ => own,
-        };
-        Now { wall: wall_at(now.monotonic, offset), ..now }
+        Now { wall: wall_at(now.monotonic, self.time.offset()), ..now }
+    }
+
+    /// The wall clock that the cluster's time follows. The own one is measured best.
+    fn believed(&self) -> Offset {
+        self.agreed
+            .filter(|agreed| agreed.abs_diff(self.own) > MEASURING_ERROR_MS)
+            .unwrap_or(self.own)
+    }
+
+    /// What the wall clocks of a majority show.
+    pub(crate) fn majority(&self, now: Instant) -> WallTime {
+        wall_at(now, self.believed())
+    }
+
+    /// The cluster's time, and what it does not believe yet.
+    pub(crate) fn time(&self) -> &ClusterTime {
+        &self.time
+    }
+
+    /// Takes `clock.grace`, and what the wall clocks showed when an operator last confirmed them.
+    pub(crate) fn follow(&mut self, grace: Duration, accepted: WallTime) {
+        self.grace = grace;
+        let is_new = self.accepted.replace(accepted).is_some_and(|before| before != accepted);
+        // A node that catches up also finds the confirmations of earlier jumps.
+        if is_new && self.majority(self.now).0.abs_diff(accepted.0) <= JUMP_MIN_MS {
+            self.time.accept(self.believed());
+        }
     }
 
     /// Time for timestamps in logs. The wall time is 0 while too few clocks are known; nothing is
     /// logged until then.
     pub(crate) fn stamp(&self, now: Now) -> Now {
-        let is_known = self.agreed.is_some() || now.monotonic.since(self.started) >= ALONE_AFTER;
+        let is_known = self.is_established
+            || self.agreed.is_some()
+            || now.monotonic.since(self.started) >= ALONE_AFTER;
         if is_known { now } else { Now { wall: WallTime(0), ..now } }
     }
 
-    /// The clocks for the history. Unlike [`Self::correct`] it follows the agreed time closely, so
-    /// that the events of all nodes fit together.
+    /// The clocks for the history.
     pub(crate) fn reading(&self) -> ClockReading {
-        self.reading
-    }
-
-    /// The median of the clocks that were heard. Of two that differ, either may be wrong.
-    fn read(&self) -> ClockReading {
-        let mut all: Vec<Offset> = self.heard.values().copied().chain([self.own]).collect();
-        all.sort_unstable();
-        let is_near = |clock: Offset| clock.abs_diff(self.own) <= MEASURING_ERROR_MS;
-        let is_known = all.len() > 2 || self.heard.values().copied().any(is_near);
-        let median = all[(all.len() - 1) / 2];
         ClockReading {
             own_ms: self.own,
-            agreed_ms: is_known.then_some(if is_near(median) { self.own } else { median }),
+            agreed_ms: self.is_established.then(|| self.time.offset()),
         }
     }
 
     /// Sets the members of the cluster. Only their clocks count.
     pub(crate) fn know(&mut self, members: &[NodeId]) {
-        self.members = members.iter().filter(|node| **node != self.me).count() + 1;
+        let count = members.iter().filter(|node| **node != self.me).count() + 1;
+        self.members = (!members.is_empty()).then_some(count);
         self.others.retain(|node, _| members.contains(node));
-        self.heard.retain(|node, _| members.is_empty() || members.contains(node));
         self.agree();
     }
 
@@ -152,51 +159,62 @@ impl Clocks {
         is_due
     }
 
-    /// This node's own wall clock, right or wrong.
-    pub(crate) fn own(&self, now: Instant) -> WallTime {
-        wall_at(now, self.own)
+    /// This node's own wall clock, right or wrong, and the cluster's time if it knows that.
+    pub(crate) fn response(&self, now: Instant) -> (WallTime, Option<TimeReport>) {
+        (wall_at(now, self.own), self.is_established.then(|| self.time.report(now)))
     }
 
-    /// Takes the response of `node`: its wall clock, for a request sent at `sent_at`.
+    /// Takes the response of `node` to a request sent at `sent_at`.
+    ///
+    /// * `time`: with whether that node leads the cluster shard.
     pub(crate) fn responded(
         &mut self,
         now: Instant,
         node: NodeId,
         sent_at: Instant,
-        wall: WallTime,
+        (wall, time): (WallTime, Option<(TimeReport, bool)>),
     ) {
         let round_trip = now.since(sent_at);
         if sent_at > now || round_trip > ROUND_TRIP_MAX {
             return;
         }
-        self.others.insert(node, offset_of(sent_at + round_trip / 2, wall));
-        // A slow response shows the clock only roughly, which is no reason to move the times of
-        // events.
-        let (offset, known) = (self.others[&node], self.heard.entry(node).or_insert(self.own));
-        if u128::from(offset.abs_diff(*known)) > round_trip.as_millis() / 2 {
-            *known = offset;
-        }
+        let (made_at, error) = (sent_at + round_trip / 2, round_trip / 2);
+        let better =
+            time.filter(|(time, leads)| !self.is_established || self.time.yields_to(time, *leads));
+        self.is_established |= better.is_some();
+        self.others.insert(node, offset_of(made_at, wall));
         self.agree();
+        if let Some((time, _)) = better {
+            self.time.adopt(&time, (made_at, error), self.believed());
+        }
     }
 
     /// Computes the agreed time. Clocks that were never set are ignored.
     ///
-    /// If the own clock was never set, the latest timestamp in the logs replaces it. If too few
-    /// clocks are known, the previous agreed time stays valid, so a new member does not make the
-    /// time unknown.
+    /// If too few clocks are known, the previous agreed time stays valid, so a new member does not
+    /// make the time unknown.
     fn agree(&mut self) {
         let now = self.started;
         let is_set = |offset: &Offset| wall_at(now, *offset) >= PLAUSIBLE_FROM;
-        let is_any_set = self.all().any(|(_, offset)| is_set(&offset)) || is_set(&self.logged);
-        let own =
-            if is_any_set && !is_set(&self.own) { self.logged.max(self.own) } else { self.own };
-        let others = self.others.values().copied().filter(|offset| !is_any_set || is_set(offset));
-        let mut known: Vec<Offset> = others.chain([own]).collect();
+        let is_any_set = self.all().any(|(_, offset)| is_set(&offset));
+        let all = self.all().map(|(_, offset)| offset);
+        let mut known: Vec<Offset> = all.filter(|offset| !is_any_set || is_set(offset)).collect();
         known.sort_unstable_by(|a, b| b.cmp(a));
         // The clocks of a majority have reached this time.
-        let majority = self.members / 2 + 1;
-        self.agreed = known.get(majority - 1).copied().or(self.agreed);
-        self.reading = self.read();
+        let majority = self.members.unwrap_or(1) / 2 + 1;
+        let has_majority = self.others.len() + 1 >= majority;
+        let reached = known.get(majority - 1).or(known.last()).filter(|_| has_majority);
+        self.agreed = reached.copied().or(self.agreed);
+        if self.is_established {
+            return self.time.compare(self.believed());
+        }
+        self.time = ClusterTime::resume(self.started, self.logged, self.believed());
+        let (Some(members), Some(agreed)) = (self.members, self.agreed) else { return };
+        // Of two clocks that differ, either may be wrong: a third one is worth waiting for.
+        let alike = known.iter().filter(|clock| clock.abs_diff(agreed) <= MEASURING_ERROR_MS);
+        self.is_established = alike.count() >= majority
+            || self.others.len() + 1 >= members
+            || self.now.since(self.started) >= ALONE_AFTER;
     }
 
     fn all(&self) -> impl Iterator<Item = (NodeId, Offset)> + '_ {
@@ -210,7 +228,7 @@ impl Clocks {
         let (_, offset) = self.all().find(|(known, _)| *known == node)?;
         let limit = CLOCK_DRIFT_MAX.as_millis() as u64;
         let against = self.all().filter(|(_, other)| other.abs_diff(offset) > limit).count();
-        let agreed = self.agreed.filter(|_| against * 2 > self.members)?;
+        let agreed = self.agreed.filter(|_| against * 2 > self.members.unwrap_or(1))?;
         Some(offset - agreed)
     }
 
@@ -245,6 +263,11 @@ mod tests {
     const DAY: i64 = 86_400_000;
     const NOON: WallTime = WallTime(1_800_000_000_000);
 
+    const LOGGED: Logged = Logged {
+        time: NOON,
+        doubt: crate::shard::clock::Doubt { downtime: Duration::ZERO, jump_ahead: Duration::ZERO },
+    };
+
     fn at(seconds: u64, off_ms: i64) -> Now {
         let wall = (NOON.0 + seconds * 1_000).saturating_add_signed(off_ms);
         Now { monotonic: Instant::from_millis(500_000 + seconds * 1_000), wall: WallTime(wall) }
@@ -257,11 +280,11 @@ mod tests {
     /// Clocks of node 1, which is `own` ms ahead. The clocks of the other nodes are ahead by
     /// `others`.
     fn clocks(own: i64, others: &[i64]) -> Clocks {
-        let mut clocks = Clocks::new(NodeId(1), at(0, own), NOON);
+        let mut clocks = Clocks::new(NodeId(1), at(0, own), LOGGED);
         clocks.know(&nodes(others.len() as u16 + 1));
         for (node, off) in (2..).zip(others) {
             let now = at(0, *off);
-            clocks.responded(now.monotonic, NodeId(node), now.monotonic, now.wall);
+            clocks.responded(now.monotonic, NodeId(node), now.monotonic, (now.wall, None));
         }
         clocks
     }
@@ -289,18 +312,18 @@ mod tests {
 
     #[test]
     fn timestamps_wait_for_the_clocks_of_a_majority_for_at_most_ten_seconds() {
-        let mut early = Clocks::new(NodeId(1), at(0, 20 * DAY), NOON);
+        let mut early = Clocks::new(NodeId(1), at(0, 20 * DAY), LOGGED);
         early.know(&nodes(5));
         let respond = |clocks: &mut Clocks, node, off| {
             let now = at(0, off);
-            clocks.responded(now.monotonic, NodeId(node), now.monotonic, now.wall);
+            clocks.responded(now.monotonic, NodeId(node), now.monotonic, (now.wall, None));
         };
         respond(&mut early, 2, 20 * DAY);
         assert_eq!(early.stamp(at(1, 0)).wall, WallTime(0));
         respond(&mut early, 3, 0);
         let now = early.correct(at(1, 20 * DAY));
         assert_eq!(early.stamp(now), at(1, 0), "two that are wrong together are no majority");
-        let mut alone = Clocks::new(NodeId(1), at(0, 0), NOON);
+        let mut alone = Clocks::new(NodeId(1), at(0, 0), LOGGED);
         alone.know(&nodes(3));
         assert_eq!(alone.stamp(at(9, 0)).wall, WallTime(0));
         assert_eq!(alone.stamp(at(10, 0)), at(10, 0));
@@ -309,7 +332,7 @@ mod tests {
     #[test]
     fn small_differences_are_ignored_and_two_clocks_in_dispute_are_both_reported() {
         let mut near = clocks(20_000, &[0, -20_000]);
-        assert_eq!(near.correct(at(1, 20_000)), at(1, 20_000));
+        assert_eq!(near.correct(at(1, 20_000)), at(1, 0));
         assert_eq!((near.error_ms(NodeId(1)), near.dispute()), (None, None));
         let mut two = clocks(0, &[20 * DAY]);
         assert_eq!(two.correct(at(1, 0)), at(1, 0), "the earlier one harms less");
@@ -327,7 +350,7 @@ mod tests {
     fn a_clock_response_that_took_too_long_is_ignored() {
         let mut clocks = clocks(0, &[0, 0]);
         let (sent_at, now) = (at(10, 0), at(600, 0));
-        clocks.responded(now.monotonic, NodeId(2), sent_at.monotonic, sent_at.wall);
+        clocks.responded(now.monotonic, NodeId(2), sent_at.monotonic, (sent_at.wall, None));
         assert_eq!(clocks.error_ms(NodeId(2)), None);
     }
 }

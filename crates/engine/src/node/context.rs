@@ -18,6 +18,7 @@ use swarmmq_protocol::{
     packet::Class,
     session::guard::Source,
     split_mix::mix,
+    time::WallTime,
 };
 
 use crate::{
@@ -33,7 +34,7 @@ use crate::{
         payload_transfer::PayloadRead,
     },
     reports::capacity::Capacity,
-    shard::{Response, Work, delivery::SubscriberId},
+    shard::{Response, Work, clock::Doubt, delivery::SubscriberId},
 };
 
 /// The time, the shards, and what all components may know. Each field has one component that
@@ -42,6 +43,10 @@ use crate::{
 pub(crate) struct Context {
     /// Time of the input that is being handled.
     pub(crate) now: Now,
+    /// What the wall clocks of a majority show, right or wrong.
+    pub(crate) wall_clocks: WallTime,
+    /// What of that the cluster does not believe yet.
+    pub(crate) doubt: Doubt,
     /// Changes only when the operator replaces keys, addresses or limits.
     pub(crate) config: Config,
     /// Changed by `leader`, `storage`, `placement`, and `Node` itself.

@@ -77,8 +77,8 @@ fn a_temporary_group_expires_after_its_last_consumer_and_not_before_its_first() 
     assert!(is_there(&world), "its consumer came back");
 
     // All nodes are down for an hour. The consumer reconnects soon after the restart.
+    world.sleep(seconds(3600));
     let mut world = world.crash();
-    world.now.wall = world.now.wall.plus(seconds(3600));
     world.pass(seconds(5));
     let connection = world.connect();
     world.request(connection, &subscribe("a", "g", 1, 1, vec![]));
@@ -87,6 +87,10 @@ fn a_temporary_group_expires_after_its_last_consumer_and_not_before_its_first() 
 
     world.node.handle(world.now, Input::Disconnected { connection });
     world.pass(seconds(30));
+    assert!(is_there(&world), "after downtime, deletions wait");
+    let connection = world.connect();
+    world.request(connection, &Frame::Admin(Admin(AdminRequest::ClockAccept)));
+    world.pass(seconds(2));
     assert!(!is_there(&world));
 }
 

@@ -427,17 +427,14 @@ fn thirty_days_with_a_daily_incident_fit_and_keep_all_rare_events() {
     let (mut journal, mut numbers) = (Journal::new(MemoryFiles::default()), BTreeMap::new());
     journal.handle(Command::Open(config().cluster, incident[0].id.process), &mut Vec::new());
     for minute in 0..30 * 24 * 60 {
-        let now = Now {
-            monotonic: Instant::from_millis(minute * 60_000),
-            wall: WallTime(minute * 60_000),
-        };
+        let time = WallTime(minute * 60_000);
         let copy = |event: &Recorded| {
             let number = numbers.entry((event.id.process, event.body.kind().space())).or_insert(0);
             *number += 1;
             let id = events::EventId { sequence: minute << 20 | event.id.sequence, ..event.id };
             Batch::new(
                 *number - 1,
-                &[Recorded { id, time: events::HybridTime::at(now.wall), ..event.clone() }],
+                &[Recorded { id, time: events::HybridTime::at(time), ..event.clone() }],
             )
         };
         let batches =
@@ -446,7 +443,7 @@ fn thirty_days_with_a_daily_incident_fit_and_keep_all_rare_events() {
         if minute % 600 == 0 {
             journal.handle(
                 Command::Maintain {
-                    now,
+                    time,
                     settings: Some(HistorySettings::default()),
                     is_disk_full: false,
                 },

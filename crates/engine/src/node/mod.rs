@@ -6,6 +6,7 @@
 //! each other.
 
 pub(crate) mod clocks;
+pub(crate) mod cluster_time;
 pub(crate) mod context;
 mod fencing;
 mod io;
@@ -30,7 +31,7 @@ use swarmmq_protocol::{
 };
 
 use self::{
-    clocks::Clocks,
+    clocks::{CLOCK_DRIFT_MAX, Clocks},
     context::{Action, Actions, Client, Completed, Context, Numbers, OperationRequest},
     shards::{ShardIndex, Shards},
 };
@@ -109,13 +110,13 @@ impl Node {
         shards: Vec<Shard>,
         segments: Vec<u32>,
     ) -> Self {
-        let logged = shards.iter().map(|shard| shard.state().time).max().unwrap_or_default();
+        let logged = shards.iter().map(Shard::logged).max_by_key(|logged| logged.time);
         let storage = Storage::new(&config, now.monotonic, writer, segments);
         let history = History::new(&config, now);
         let mut node = Self {
             overrides: Overrides::new(history.latest().process),
             history,
-            clocks: Clocks::new(config.node, now, logged),
+            clocks: Clocks::new(config.node, now, logged.unwrap_or_default()),
             clients: Clients::default(),
             forwarding: Forwarding::default(),
             leader: Leader::default(),
@@ -125,6 +126,8 @@ impl Node {
             reports: Reports::default(),
             context: Context {
                 now,
+                wall_clocks: now.wall,
+                doubt: Default::default(),
                 leaders: Leaders::new(shards.len(), now.monotonic),
                 reach: Reach::new(&config),
                 disk: storage.health(),
@@ -144,12 +147,31 @@ impl Node {
         };
         node.clocks.know(&node.members());
         node.follow_settings();
+        node.keep_time(now);
         node
+    }
+
+    /// Turns the shell's time into that of the components.
+    fn keep_time(&mut self, now: Now) {
+        let cx = &mut self.context;
+        let expected = cx.now.wall.plus(now.monotonic.since(cx.now.monotonic));
+        cx.now = self.clocks.correct(now);
+        cx.wall_clocks = self.clocks.majority(now.monotonic);
+        let doubt = self.clocks.time().doubt();
+        let has_stepped = cx.now.wall.0.abs_diff(expected.0) > CLOCK_DRIFT_MAX.as_millis() as u64;
+        if has_stepped || doubt.differs_from(cx.doubt) {
+            cx.doubt = doubt;
+            cx.shards.indices().for_each(|shard| cx.shards.get_mut(shard).set_doubt(doubt));
+            self.history.outdate_view();
+        }
+        if has_stepped {
+            self.clients.time_stepped();
+        }
     }
 
     /// Takes one input. Cheap; [`Node::flush`] collects the effects.
     pub fn handle(&mut self, now: Now, input: Input) {
-        self.context.now = self.clocks.correct(now);
+        self.keep_time(now);
         let cx = &mut self.context;
         match input {
             Input::Connected { connection, nonce, source } => {
@@ -350,6 +372,7 @@ impl Node {
     fn follow_settings(&mut self) {
         let cx = &mut self.context;
         let catalog = &cx.shards.cluster_shard().state().catalog;
+        self.clocks.follow(catalog.clock_grace(), catalog.clock_accepted);
         let (settings, measured) = (catalog.history, catalog.measured.clone());
         self.clients.confirmations.latency.follow(&measured);
         cx.shards
@@ -526,8 +549,8 @@ impl Node {
                 Some((Class::Settlement, PeerMessage::Overview(search, part)))
             }
             PeerMessage::ClockWanted { sent_at } => {
-                let wall = self.clocks.own(cx.now.monotonic);
-                Some((Class::Heartbeat, PeerMessage::Clock { sent_at, wall }))
+                let (wall, time) = self.clocks.response(cx.now.monotonic);
+                Some((Class::Heartbeat, PeerMessage::Clock { sent_at, wall, time }))
             }
             _ => None,
         };
@@ -550,8 +573,10 @@ impl Node {
                 self.reports.overviews.reported(cx.now.monotonic, from, &search, *part);
                 true
             }
-            PeerMessage::Clock { sent_at, wall } => {
-                self.clocks.responded(cx.now.monotonic, from, sent_at, wall);
+            PeerMessage::Clock { sent_at, wall, time } => {
+                let leads = cx.leaders.is(cx.shards.cluster(), from);
+                let time = time.map(|time| (time, leads));
+                self.clocks.responded(cx.now.monotonic, from, sent_at, (wall, time));
                 self.history.outdate_view();
                 true
             }
@@ -597,7 +622,7 @@ impl Node {
     /// Collects the effects of a burst of inputs. All log records share one batch, all frames of a
     /// connection one write.
     pub fn flush(&mut self, now: Now, out: &mut Effects) {
-        self.context.now = self.clocks.correct(now);
+        self.keep_time(now);
         self.context.shards.mark_due(self.context.now.monotonic);
         self.tick(out);
         self.flush_shards(out);

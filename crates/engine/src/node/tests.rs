@@ -181,6 +181,11 @@ impl World {
     }
 
     /// Crashes the process. Synced data stays, and written data without a sync is lost.
+    fn sleep(&mut self, duration: Duration) {
+        self.now =
+            Now { monotonic: self.now.monotonic + duration, wall: self.now.wall.plus(duration) };
+    }
+
     fn crash(self) -> Self {
         Self::on(self.disk, Now { monotonic: Instant(1_000_000_000), wall: self.now.wall })
     }

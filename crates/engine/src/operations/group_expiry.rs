@@ -130,7 +130,9 @@ impl Operations {
                 (_, Some(_)) => {
                     events.push(CatalogEvent::GroupUsed { address, group, is_used: true })
                 }
-                (_, None) if !is_new && expiry.is_over(cx.now.wall) => {
+                (_, None)
+                    if !is_new && expiry.is_over(shard.state().deletion_time_at(cx.now.wall)) =>
+                {
                     events.push(CatalogEvent::GroupExpired { address, group });
                 }
                 (_, None) => {}

@@ -19,6 +19,7 @@ use crate::{
     operations::{goal::Goal, group::GroupGoal},
     shard::{
         access::{AccessEvent, Ticket},
+        backup::restored,
         event::{CatalogEvent, Settings, Start},
         member::NodeEvent,
     },
@@ -76,6 +77,11 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
             check_setting(cx, &setting)?;
             Goal::Catalog(CatalogEvent::Set(setting))
         }
+        AdminRequest::ClockAccept => {
+            Goal::Catalog(CatalogEvent::ClockAccepted { wall: cx.wall_clocks })
+        }
+        AdminRequest::BackupCompleted => Goal::Catalog(CatalogEvent::BackupCompleted),
+        AdminRequest::Restored { .. } => Goal::Catalog(CatalogEvent::AddressRestored),
         AdminRequest::DeadLetters(request) => Goal::DeadLetters(request),
         AdminRequest::Export(request) => Goal::Export(request),
         request => Goal::Inspect(request),
@@ -207,6 +213,10 @@ pub(super) fn change_of(request: &AdminRequest) -> Option<(&'static str, String)
         AdminRequest::ProducerTakeOver { name } => ("producer take-over", name.to_string()),
         AdminRequest::NodeDrain { node, .. } => ("node drain", node.0.to_string()),
         AdminRequest::NodeRemove { node } => ("node remove", node.0.to_string()),
+        AdminRequest::ClockAccept => ("clock accept", "*".to_owned()),
+        AdminRequest::Restored { address, backup, time, count } => {
+            ("restore", format!("{address}: {count} messages of {}", restored(*backup, *time)))
+        }
         AdminRequest::SettingSet { name, value } => ("setting set", format!("{name}={value}")),
         AdminRequest::Access(request) => match request {
             AccessRequest::Add { name, .. } => ("access add", name.to_string()),

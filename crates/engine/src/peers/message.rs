@@ -24,6 +24,7 @@ use super::encoding::{ConsensusBatch, Field, decode, record, variants};
 use crate::{
     history::HistoryMessage,
     leader::request::ShardRequest,
+    node::cluster_time::TimeReport,
     operations::{group_expiry::GroupKey, recovery::Query, survey::Wanted},
     reports::{capacity::UsageReport, overview::OverviewPart},
     shard::{
@@ -157,6 +158,8 @@ pub(crate) enum PeerMessage {
     Clock {
         sent_at: Instant,
         wall: WallTime,
+        /// `None`: the sender does not know the cluster's time yet.
+        time: Option<TimeReport>,
     },
     /// Whether the sender considers itself too slow to lead.
     Slow(bool),
@@ -256,7 +259,7 @@ variants! { PeerMessage {
     42 => Problems(problems);
     43 => Confirmed(bytes);
     46 => ClockWanted { sent_at };
-    47 => Clock { sent_at, wall };
+    47 => Clock { sent_at, wall, time };
     48 => RecoveryQuery { ticket, query };
     49 => RecoveryReply { ticket, response };
     50 => History(message);
@@ -404,7 +407,11 @@ mod tests {
             },
             PeerMessage::RecoveryReply { ticket: 1, response: Bytes::from_static(b"said") },
             PeerMessage::ClockWanted { sent_at: Instant(7) },
-            PeerMessage::Clock { sent_at: Instant(7), wall: WallTime(8) },
+            PeerMessage::Clock {
+                sent_at: Instant(7),
+                wall: WallTime(8),
+                time: Some(TimeReport::default()),
+            },
             PeerMessage::SurveyWanted { ticket: 1, wanted: Wanted::Routes },
             PeerMessage::SurveyWanted { ticket: 1, wanted: Wanted::Explanation(NodeId(2)) },
             PeerMessage::SurveyWanted {

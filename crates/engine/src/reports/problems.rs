@@ -223,7 +223,37 @@ pub(crate) fn clock_problems(this: &Node) -> Vec<Problem> {
             action: action.to_owned(),
         });
     }
+    problems.extend(time_in_doubt(this));
     problems
+}
+
+/// A jump of the wall clocks, or a downtime, that does not count yet.
+fn time_in_doubt(this: &Node) -> Option<Problem> {
+    let time = this.clocks.time();
+    let pending = time.jump().or(time.downtime())?;
+    let grace = this.context.shards.cluster_shard().state().catalog.clock_grace();
+    let left = clocks::in_words(grace.saturating_sub(pending.age).as_millis() as u64);
+    let apart = clocks::in_words(pending.ahead_ms.unsigned_abs());
+    let (severity, what, meaning) = if time.jump().is_some() {
+        let side = if pending.ahead_ms > 0 { "ahead" } else { "back" };
+        (
+            Severity::Degraded,
+            format!("the clocks have jumped {side} by {apart}"),
+            format!(
+                "the cluster keeps its own time, so the jump deletes nothing and makes nothing due; it counts if it lasts another {left}"
+            ),
+        )
+    } else {
+        (
+            Severity::Warning,
+            format!("by the clocks, {apart} passed between the last write and the start"),
+            format!(
+                "what became due is delivered; in case the clocks are wrong, deletions by age wait another {left}"
+            ),
+        )
+    };
+    let action = "check `date` on the nodes: if it is wrong, correct it; if it is right, wait or run `swarmmq clock accept`".to_owned();
+    Some(Problem { severity, node: None, what, meaning, action })
 }
 
 /// Whether the disk is full or nearly full.

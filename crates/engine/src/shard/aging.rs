@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use swarmmq_protocol::time::{Instant, WallTime};
+use swarmmq_protocol::time::Instant;
 
 use super::state::State;
 use crate::time::Now;
@@ -11,12 +11,12 @@ use crate::time::Now;
 /// Interval between checks for messages that have reached their minimum age.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between checks for producers and deduplication keys to forget.
-const FORGETTING_MILLIS: u64 = 3_600_000;
+const FORGETTING_INTERVAL: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Default)]
 pub(super) struct Aging {
     next_check: Instant,
-    forget_at: WallTime,
+    forget_at: Instant,
 }
 
 impl Aging {
@@ -30,13 +30,14 @@ impl Aging {
             !queue.settings.min_age.is_zero()
                 && queue.messages.first_key_value().is_some_and(|(offset, message)| {
                     queue.settled_by_all(*offset)
-                        && now.wall.since(message.published_at) >= queue.settings.min_age
+                        && state.deletion_time_at(now.wall).since(message.published_at)
+                            >= queue.settings.min_age
                 })
         });
         let remembers = !state.producers.known.is_empty() || !state.dedup_keys.is_empty();
-        let is_due = has_old_message || now.wall >= self.forget_at && remembers;
+        let is_due = has_old_message || now.monotonic >= self.forget_at && remembers;
         if is_due {
-            self.forget_at = WallTime(now.wall.0 + FORGETTING_MILLIS);
+            self.forget_at = now.monotonic + FORGETTING_INTERVAL;
         }
         is_due
     }
@@ -48,10 +49,5 @@ impl Aging {
             .values()
             .any(|queue| !queue.settings.min_age.is_zero() && !queue.messages.is_empty());
         ages.then_some(self.next_check)
-    }
-
-    /// The clocks were set, so the time of the next check means nothing any more.
-    pub(super) fn clock_set(&mut self) {
-        self.forget_at = WallTime(0);
     }
 }

@@ -33,6 +33,9 @@ use super::{
 };
 use crate::codec::{Malformed, Reader, put_text};
 
+/// Default of `clock.grace`.
+pub const CLOCK_GRACE: Duration = Duration::from_secs(3600);
+
 /// What the cluster knows about one address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
@@ -89,6 +92,14 @@ pub struct Catalog {
     pub measured: Vec<Address>,
     /// Deduplication keys that one shard remembers. `None`: [`DEDUP_KEYS_PER_SHARD_MAX`].
     pub dedup_keys_max: Option<u32>,
+    /// How long a jump of the wall clocks must last. `None`: [`CLOCK_GRACE`].
+    pub clock_grace: Option<Duration>,
+    /// What the wall clocks showed when an operator last confirmed them.
+    pub clock_accepted: WallTime,
+    /// When the latest backup was completed. 0: never.
+    pub backup_at: WallTime,
+    /// The backup that this cluster was restored from, in words. Empty: none.
+    pub restored_from: String,
 }
 
 impl Catalog {
@@ -102,6 +113,11 @@ impl Catalog {
         self.dedup_keys_max.unwrap_or(DEDUP_KEYS_PER_SHARD_MAX)
     }
 
+    /// How long a jump of the wall clocks must last before it counts.
+    pub fn clock_grace(&self) -> Duration {
+        self.clock_grace.unwrap_or(CLOCK_GRACE)
+    }
+
     pub(super) fn set(&mut self, setting: Setting) -> Outcome {
         match setting {
             Setting::Format(format) => return self.members.set_format(format),
@@ -109,6 +125,7 @@ impl Catalog {
             Setting::LeaseMax(time) => self.lease_max = Some(time),
             Setting::DedupKeys(keys) => self.dedup_keys_max = Some(keys),
             Setting::KeepLog(time) => self.keep_log = time,
+            Setting::ClockGrace(time) => self.clock_grace = (time != CLOCK_GRACE).then_some(time),
             Setting::Measured(addresses) => self.measured = addresses,
             Setting::HistoryBytes(bytes) => self.history.bytes_max = bytes,
             Setting::HistoryAge(time) => self.history.age_max = time,
@@ -164,6 +181,7 @@ impl Catalog {
             Setting::Paused(self.restricted.contains(&Subject::Placement)),
             Setting::Measured(self.measured.clone()),
             Setting::DedupKeys(self.dedup_keys_max()),
+            Setting::ClockGrace(self.clock_grace()),
         ]
     }
 
@@ -206,7 +224,7 @@ impl Catalog {
         ))
     }
 
-    /// * `time`: stamp of the entry.
+    /// * `time`: stamp of the entry; for an event that deletes by age, the time of deletions.
     pub(super) fn apply(&mut self, time: WallTime, event: &CatalogEvent) -> Outcome {
         match event {
             CatalogEvent::Node(event) => self.members.apply(event),
@@ -226,6 +244,15 @@ impl Catalog {
             }
             CatalogEvent::Access(event) => self.access.apply(time, event),
             CatalogEvent::Set(setting) => self.set(setting.clone()),
+            CatalogEvent::ClockAccepted { wall } => {
+                self.clock_accepted = *wall;
+                Outcome::Done
+            }
+            CatalogEvent::BackupCompleted => {
+                self.backup_at = time;
+                Outcome::Done
+            }
+            CatalogEvent::AddressRestored => Outcome::Done,
             CatalogEvent::ProducerTaken { name } => self.take_producer(None, name),
             CatalogEvent::AddressMade { address, order, settings } => {
                 self.make_address(address, *order, settings)
@@ -426,6 +453,12 @@ impl Catalog {
 pub(super) fn put_catalog(out: &mut Vec<u8>, event: &CatalogEvent) {
     match event {
         CatalogEvent::Access(event) => put_access(out, event),
+        CatalogEvent::ClockAccepted { wall } => {
+            out.push(90);
+            out.extend_from_slice(&wall.0.to_be_bytes());
+        }
+        CatalogEvent::BackupCompleted => out.push(91),
+        CatalogEvent::AddressRestored => out.push(92),
         CatalogEvent::Set(setting) => {
             out.push(71);
             put_setting(out, setting);
@@ -492,6 +525,9 @@ pub(super) fn read_catalog(kind: u8, reader: &mut Reader<'_>) -> Result<CatalogE
         },
         70 => CatalogEvent::Node(NodeEvent::read(reader)?),
         71 => CatalogEvent::Set(read_setting(reader)?),
+        90 => CatalogEvent::ClockAccepted { wall: WallTime(reader.u64()?) },
+        91 => CatalogEvent::BackupCompleted,
+        92 => CatalogEvent::AddressRestored,
         kind if access::KINDS.contains(&kind) => CatalogEvent::Access(read_access(kind, reader)?),
         66 => CatalogEvent::AddressRemoved { address: read_address(reader)? },
         67 => {

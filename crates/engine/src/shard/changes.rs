@@ -172,6 +172,9 @@ fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
         CatalogEvent::Access(AccessEvent::TicketMade { .. })
         | CatalogEvent::Node(NodeEvent::Copies { .. })
         | CatalogEvent::GroupUsed { .. }
+        | CatalogEvent::ClockAccepted { .. }
+        | CatalogEvent::BackupCompleted
+        | CatalogEvent::AddressRestored
         | CatalogEvent::ProducerTaken { .. } => Vec::new(),
     }
 }

@@ -1,33 +1,197 @@
-//! Time stamps of a shard's log. They never decrease within a term unless the log holds a stamp
-//! from the future.
+//! Time in a shard: the stamps of its entries, and the time up to which deletions may act.
 //!
-//! An earlier leader's clock may have been wrong, or the clocks of a whole cluster may be set at
-//! once. The leader detects both and logs an event, so that producers are remembered for their full
-//! time.
+//! Stamps are in the cluster's time (`node/cluster_time`), which rarely steps. When it does, or
+//! when its doubts change, the leader logs [`Event::ClockSet`] before any entry with the new time.
+//! Stamps decrease only there.
 
 use std::time::Duration;
 
-use swarmmq_protocol::time::{Instant, WallTime};
+use swarmmq_protocol::{
+    consensus::EntryKind,
+    time::{Instant, WallTime},
+};
 
-use super::event::Event;
-use crate::time::Now;
+use super::{
+    event::{Entry, Event},
+    expiry::Usage,
+    state::State,
+};
+use crate::{
+    codec::{Malformed, Reader},
+    raft::consensus::LogEntry,
+    time::Now,
+};
 
-/// Smaller differences are not logged. The log's time pauses until the clock has caught up.
-const CLOCK_SET_MIN: Duration = Duration::from_secs(300);
+/// After a smaller step back, the stamps stand still until the time has caught up.
+const STEP_BACK_MIN: Duration = Duration::from_secs(2);
+/// Smaller steps ahead, and smaller changes of a doubt, are not logged.
+const CHANGE_MIN: Duration = Duration::from_secs(60);
+
+/// What the wall clocks claim, and the cluster does not believe yet.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Doubt {
+    /// Time for which no node ran. Stamps include it, and deletions do not count it.
+    pub downtime: Duration,
+    /// A jump of the wall clocks. Stamps do not include it, also after a restart.
+    pub jump_ahead: Duration,
+}
+
+impl Doubt {
+    /// Whether the difference is more than one of measuring.
+    pub(crate) fn differs_from(self, other: Self) -> bool {
+        self.downtime.abs_diff(other.downtime) > CHANGE_MIN
+            || self.jump_ahead.abs_diff(other.jump_ahead) > CHANGE_MIN
+    }
+
+    /// The time up to which deletions may act at `time`.
+    pub(crate) fn deletion_time(self, time: WallTime) -> WallTime {
+        earlier(time, self.downtime)
+    }
+
+    pub(super) fn put(self, out: &mut Vec<u8>) {
+        for duration in [self.downtime, self.jump_ahead] {
+            out.extend_from_slice(&(duration.as_millis() as u64).to_be_bytes());
+        }
+    }
+
+    pub(super) fn read(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
+        let mut duration = || reader.u64().map(Duration::from_millis);
+        Ok(Self { downtime: duration()?, jump_ahead: duration()? })
+    }
+}
+
+/// What a log says about the time at its end.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Logged {
+    /// The latest stamp.
+    pub(crate) time: WallTime,
+    /// What was in doubt then.
+    pub(crate) doubt: Doubt,
+}
+
+fn earlier(time: WallTime, by: Duration) -> WallTime {
+    WallTime(time.0.saturating_sub(by.as_millis() as u64))
+}
+
+/// How stored times change when the cluster's time steps back, so that ages and remaining
+/// durations stay the same.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct StepBack {
+    /// Earlier times were stored before the clocks went wrong.
+    from: WallTime,
+    by: Duration,
+    /// The time after the step.
+    now: WallTime,
+}
+
+impl StepBack {
+    /// Moves a time at which something will happen.
+    pub(super) fn deadline(self, time: &mut WallTime) {
+        if *time >= self.from {
+            *time = earlier(*time, self.by);
+        }
+    }
+
+    /// Moves a time at which something has happened.
+    pub(super) fn stamp(self, time: &mut WallTime) {
+        self.deadline(time);
+        *time = self.now.min(*time);
+    }
+}
+
+impl State {
+    /// The time up to which deletions may act. Everything that deletes by age compares with this,
+    /// never with [`State::time`] (promise P7).
+    pub fn deletion_time(&self) -> WallTime {
+        self.deletion_time_at(self.time)
+    }
+
+    /// What [`State::deletion_time`] will be after an entry that is stamped `time`.
+    pub fn deletion_time_at(&self, time: WallTime) -> WallTime {
+        self.doubt.deletion_time(time)
+    }
+
+    /// Applies [`Event::ClockSet`] of an entry stamped `time`. Cost: O(state) for a step back.
+    pub fn set_clock(&mut self, time: WallTime, step_ms: i64, doubt: Doubt) {
+        let by = Duration::from_millis(step_ms.unsigned_abs());
+        if step_ms < 0 {
+            let is_taken_back =
+                !self.doubt.downtime.is_zero() && by <= self.doubt.downtime + CHANGE_MIN;
+            let from = if is_taken_back { self.down_since.plus(by) } else { time };
+            self.time = time;
+            self.step_back(StepBack { from, by, now: time });
+        } else if step_ms > 0 {
+            // Producers that are at work must not count as silent.
+            let keep_age = |at: &mut WallTime| *at = at.plus(by).min(time);
+            self.producers.move_times(keep_age);
+        }
+        if self.doubt.downtime.is_zero() || doubt.downtime.is_zero() {
+            let is_down = !doubt.downtime.is_zero();
+            self.down_since = if is_down { self.time } else { WallTime(0) };
+        }
+        self.time = self.time.max(time);
+        self.doubt = doubt;
+    }
+
+    /// Moves every time that the state stores. A new field with a time must be added here.
+    fn step_back(&mut self, step: StepBack) {
+        self.producers.move_times(|time| step.stamp(time));
+        self.dedup_keys.move_times(|time| step.stamp(time));
+        for queue in self.queues.values_mut() {
+            for retry in queue.groups.values_mut().flat_map(|group| group.retries.values_mut()) {
+                step.deadline(&mut retry.not_before);
+            }
+            for message in queue.messages.values_mut() {
+                step.stamp(&mut message.published_at);
+                message.dead.iter_mut().for_each(|dead| step.stamp(&mut dead.at));
+            }
+        }
+        let catalog = &mut self.catalog;
+        for expiry in catalog.expiring.values_mut() {
+            if let Usage::Unused(since) | Usage::Idle(since) = &mut expiry.usage {
+                step.stamp(since);
+            }
+        }
+        step.stamp(&mut catalog.backup_at);
+        let access = &mut catalog.access;
+        access.tickets.values_mut().for_each(|ticket| step.deadline(&mut ticket.expires_at));
+        let overlaps = access.principals.values_mut().flat_map(|known| &mut known.previous);
+        overlaps.for_each(|(_, until)| step.deadline(until));
+    }
+}
 
 /// Clock for the stamps of a leader's entries.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct LogClock {
     /// Stamp of the latest entry.
     stamp: WallTime,
+    /// The doubt as of the latest entry.
+    logged: Doubt,
+    /// The doubt of the node.
+    pub(super) doubt: Doubt,
     /// Latest reading of both clocks in this term.
     seen: Option<(Instant, WallTime)>,
 }
 
 impl LogClock {
-    /// * `stamp`: the latest stamp in the log.
-    pub(super) fn new(stamp: WallTime) -> Self {
-        Self { stamp, seen: None }
+    /// The clock at a start, when `entries` after `state` are in the log but not applied yet.
+    pub(super) fn of_log(state: &State, entries: &[LogEntry]) -> Self {
+        let mut clock = Self::default();
+        clock.begin(state);
+        let stamped = entries.iter().filter(|entry| entry.kind == EntryKind::Normal);
+        for (time, doubt) in stamped.filter_map(|entry| Entry::read_clock(&entry.data)) {
+            (clock.stamp, clock.logged) = (time, doubt.unwrap_or(clock.logged));
+        }
+        clock
+    }
+
+    pub(super) fn logged(&self) -> Logged {
+        Logged { time: self.stamp, doubt: self.logged }
+    }
+
+    /// Begins a term, after all earlier entries are applied to `state`.
+    pub(super) fn begin(&mut self, state: &State) {
+        (self.stamp, self.logged, self.seen) = (state.time, state.doubt, None);
     }
 
     /// Whether the time is known. After a start, a node learns it from other nodes.
@@ -42,20 +206,24 @@ impl LogClock {
         self.stamp
     }
 
-    /// Compares the wall clock with the log and with the elapsed time. Returns an event to log if
-    /// the clocks were set.
+    /// The event that must be logged before anything else is stamped. The time must be known.
     pub(super) fn notice(&mut self, now: Now) -> Option<Event> {
-        if !Self::is_known(now) {
-            return None;
-        }
-        let expected = self.seen.map(|(at, wall)| wall.plus(now.monotonic.since(at)));
-        self.seen = Some((now.monotonic, now.wall));
-        if self.stamp.since(now.wall) > CLOCK_SET_MIN {
+        let seen = self.seen.replace((now.monotonic, now.wall));
+        let expected = seen.map(|(at, wall)| wall.plus(now.monotonic.since(at)));
+        let back = self.stamp.max(expected.unwrap_or_default()).since(now.wall);
+        let ahead = expected.map_or(Duration::ZERO, |expected| now.wall.since(expected));
+        let step_ms = if back > STEP_BACK_MIN {
             self.stamp = now.wall;
-            return Some(Event::ClockSet { ahead: Duration::ZERO });
-        }
-        let ahead = now.wall.since(expected?);
-        (ahead > CLOCK_SET_MIN).then_some(Event::ClockSet { ahead })
+            -(back.as_millis() as i64)
+        } else if ahead > CHANGE_MIN {
+            ahead.as_millis() as i64
+        } else if self.doubt.differs_from(self.logged) {
+            0
+        } else {
+            return None;
+        };
+        self.logged = self.doubt;
+        Some(Event::ClockSet { step_ms, doubt: self.doubt })
     }
 }
 
@@ -67,23 +235,46 @@ mod tests {
         Now { monotonic: Instant::from_millis(seconds * 1_000), wall: WallTime(wall_s * 1_000) }
     }
 
-    #[test]
-    fn a_stamp_from_the_future_is_corrected_once_and_a_small_difference_pauses_time() {
-        let mut clock = LogClock::new(WallTime(9_000_000));
-        assert_eq!(clock.notice(at(1, 0)), None, "not known yet");
-        assert_eq!(clock.notice(at(2, 2_000)), Some(Event::ClockSet { ahead: Duration::ZERO }));
-        assert_eq!(clock.stamp(at(2, 2_000)), WallTime(2_000_000));
-        assert_eq!(clock.notice(at(3, 1_900)), None);
-        assert_eq!(clock.stamp(at(3, 1_900)), WallTime(2_000_000));
+    fn step(seconds: i64) -> Option<Event> {
+        Some(Event::ClockSet { step_ms: seconds * 1_000, doubt: Doubt::default() })
     }
 
     #[test]
-    fn a_clock_set_ahead_is_distinguished_from_elapsed_time() {
-        let mut clock = LogClock::new(WallTime(0));
+    fn a_stamp_from_the_future_is_corrected_once_and_a_small_difference_pauses_time() {
+        let mut clock = LogClock { stamp: WallTime(9_000_000), ..LogClock::default() };
+        assert_eq!(clock.notice(at(2, 2_000)), step(-7_000));
+        assert_eq!(clock.stamp(at(2, 2_000)), WallTime(2_000_000));
+        assert_eq!(clock.notice(at(2, 1_999)), None);
+        assert_eq!(clock.stamp(at(2, 1_999)), WallTime(2_000_000));
+    }
+
+    #[test]
+    fn a_step_is_distinguished_from_elapsed_time() {
+        let mut clock = LogClock::default();
         assert_eq!(clock.notice(at(1, 1_000)), None);
         assert_eq!(clock.notice(at(80_001, 81_000)), None, "an idle day");
-        let ahead = Duration::from_secs(500_000);
-        assert_eq!(clock.notice(at(80_002, 581_001)), Some(Event::ClockSet { ahead }));
+        assert_eq!(clock.notice(at(80_002, 581_001)), step(500_000));
         assert_eq!(clock.notice(at(80_003, 581_002)), None);
+        assert_eq!(clock.notice(at(90_003, 590_002)), step(-1_000));
+    }
+
+    #[test]
+    fn taking_a_downtime_back_moves_only_the_times_that_were_stored_since() {
+        let (hour, month) = (3_600_000, 30 * 86_400_000);
+        let stop = WallTime(100 * month);
+        let mut state = State { time: stop, ..State::default() };
+        let expires = |state: &mut State, name, at| {
+            let ticket = crate::shard::access::Ticket { node: None, expires_at: WallTime(at) };
+            state.catalog.access.tickets.insert([name; 32], ticket);
+        };
+        expires(&mut state, 1, stop.0 + hour);
+        let doubt = Doubt { downtime: Duration::from_millis(month), ..Doubt::default() };
+        state.set_clock(WallTime(stop.0 + month), 0, doubt);
+        assert_eq!(state.deletion_time(), stop);
+        expires(&mut state, 2, stop.0 + month + 2 * hour);
+        state.set_clock(WallTime(stop.0 + 9), -(month as i64), Doubt::default());
+        let tickets = state.catalog.access.tickets.values();
+        let left: Vec<u64> = tickets.map(|ticket| ticket.expires_at.0 - stop.0).collect();
+        assert_eq!((state.deletion_time().0 - stop.0, left), (9, vec![hour, 2 * hour]));
     }
 }

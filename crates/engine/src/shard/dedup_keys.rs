@@ -140,12 +140,11 @@ impl DedupKeys {
         taken.for_each(|taken| self.uncount(taken.owner));
     }
 
-    /// Adjusts the keys after the clocks were set ahead by `ahead` or back to `time`. None of them
-    /// becomes older. Cost: O(keys).
-    pub(super) fn set_clock(&mut self, time: WallTime, ahead: Duration) {
+    /// Follows a step of the time: `change` moves the time at which each key was taken.
+    pub(super) fn move_times(&mut self, change: impl Fn(&mut WallTime)) {
         self.expiries.clear();
         for (address, mut table) in std::mem::take(&mut self.tables) {
-            table.taken.iter_mut().for_each(|taken| taken.at = taken.at.plus(ahead).min(time));
+            table.taken.iter_mut().for_each(|taken| change(&mut taken.at));
             self.attach(address, table);
         }
     }
@@ -271,7 +270,7 @@ mod tests {
     #[test]
     fn a_jump_of_the_clocks_makes_no_key_older() {
         let mut keys = two_addresses();
-        keys.set_clock(at(9_010), Duration::from_secs(9_000));
+        keys.move_times(|time| *time = time.plus(Duration::from_secs(9_000)).min(at(9_010)));
         assert_eq!(keys.next_expiry(), Some(at(9_070)));
     }
 

@@ -26,6 +26,7 @@ use super::{
     access::AccessEvent,
     catalog::{put_catalog, read_catalog},
     dedup_keys::DedupLimit,
+    clock::Doubt,
     lease_holders::LeaseHolders,
     member::NodeEvent,
 };
@@ -184,6 +185,15 @@ impl Returned {
 /// An event of the cluster shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CatalogEvent {
+    /// An operator has confirmed the wall clocks.
+    ClockAccepted {
+        /// What they showed.
+        wall: WallTime,
+    },
+    /// A backup is complete.
+    BackupCompleted,
+    /// Messages were restored into an address. It changes nothing here.
+    AddressRestored,
     /// A change of the cluster's nodes.
     Node(NodeEvent),
     /// A named producer starts its next epoch.
@@ -423,11 +433,13 @@ pub enum Event {
     },
     /// Time passed: messages, producers or deduplication keys can be old enough to remove.
     Ticked,
-    /// The clocks were set. The stamp of this entry becomes the shard's time, even if it is earlier
-    /// than before.
+    /// The cluster's time stepped, or its doubts changed. After a step back, the stamp of this entry
+    /// becomes the shard's time although it is earlier.
     ClockSet {
-        /// How far the clocks were set ahead; zero if they were set back.
-        ahead: Duration,
+        /// Milliseconds by which it stepped ahead; negative: back.
+        step_ms: i64,
+        /// What is in doubt from here on.
+        doubt: Doubt,
     },
     /// Of the cluster's own shard.
     Catalog(CatalogEvent),
@@ -521,7 +533,10 @@ impl Event {
                 put_u64(out, offset.0);
                 put_text(out, reason);
             }
-            Self::ClockSet { ahead } => put_u64(out, ahead.as_millis() as u64),
+            Self::ClockSet { step_ms, doubt } => {
+                put_u64(out, *step_ms as u64);
+                doubt.put(out);
+            }
             Self::LeaseHolders { lease_holders, .. } => lease_holders.put(out),
             Self::Redriven { to_group, offsets, .. } => {
                 put_text(out, to_group.as_ref().map_or("", GroupName::as_str));
@@ -591,7 +606,7 @@ impl Event {
             8 => Self::QueuePurged { address: read_address(reader)? },
             9..=15 | 17 => Self::read_of_group(kind, reader)?,
             16 => Self::Ticked,
-            45 => Self::ClockSet { ahead: Duration::from_millis(reader.u64()?) },
+            45 => Self::ClockSet { step_ms: reader.u64()? as i64, doubt: Doubt::read(reader)? },
             38 => {
                 let address = read_address(reader)?;
                 let to_group = match reader.text()? {
@@ -650,6 +665,19 @@ pub struct Entry {
 }
 
 impl Entry {
+    /// The stamp of an entry, and the doubt if it is an [`Event::ClockSet`], which has an entry of
+    /// its own. `None`: it has no stamp.
+    pub(super) fn read_clock(data: &Bytes) -> Option<(WallTime, Option<Doubt>)> {
+        let mut reader = Reader::new(data);
+        let (_version, time, count) = (reader.u8().ok()?, reader.u64().ok()?, reader.u16().ok()?);
+        let only = (count == 1).then(|| Event::read(&mut reader, data));
+        let doubt = match only {
+            Some(Ok(Event::ClockSet { doubt, .. })) => Some(doubt),
+            _ => None,
+        };
+        Some((WallTime(time), doubt))
+    }
+
     /// Decodes an entry. Every entry that a shard proposed is readable; an error means that the log
     /// holds something else.
     pub fn read(data: &Bytes) -> Result<Self, Malformed> {
@@ -872,7 +900,16 @@ pub(super) mod tests {
             Event::Redriven { address: a(), to_group: Some(g()), offsets: vec![Offset(9)] },
             Event::DeadLettersPurged { address: a(), offsets: vec![Offset(9)] },
             Event::Ticked,
-            Event::ClockSet { ahead: Duration::from_secs(7) },
+            Event::ClockSet {
+                step_ms: -7,
+                doubt: Doubt {
+                    downtime: Duration::from_secs(8),
+                    jump_ahead: Duration::from_secs(9),
+                },
+            },
+            Event::Catalog(CatalogEvent::ClockAccepted { wall: WallTime(5) }),
+            Event::Catalog(CatalogEvent::BackupCompleted),
+            Event::Catalog(CatalogEvent::AddressRestored),
             Event::Catalog(CatalogEvent::AddressMade {
                 address: a(),
                 order: Order::None,

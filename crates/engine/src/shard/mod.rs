@@ -12,7 +12,7 @@ pub mod backup;
 pub mod cache;
 pub mod catalog;
 mod changes;
-mod clock;
+pub mod clock;
 pub mod credit;
 mod dead_letters;
 pub mod dedup;
@@ -61,7 +61,7 @@ use self::{
     aging::Aging,
     cache::Cache,
     changes::Succession,
-    clock::LogClock,
+    clock::{Doubt, LogClock, Logged},
     credit::Credits,
     dedup::Verdict,
     dedup_keys::DedupLimit,
@@ -541,7 +541,8 @@ impl Shard {
                 self.tracer.delivered(now, &self.state, name, lease);
             }
             let begins = !served && self.delivery.is_serving();
-            let more = begins && self.follow_clock(now) || !needs.events.is_empty();
+            // A new leader may have to log the clock.
+            let more = begins || !needs.events.is_empty();
             self.meet(needs, work);
             if !more {
                 break;
@@ -552,12 +553,14 @@ impl Shard {
         }
     }
 
-    /// Logs an event if the clocks were set. Returns whether it did.
-    fn follow_clock(&mut self, now: Now) -> bool {
-        let Some(event) = self.clock.notice(now) else { return false };
-        self.aging.clock_set();
-        self.proposals.push(&event, None);
-        true
+    /// What the log said about the time when it was read. Valid until this replica leads.
+    pub(crate) fn logged(&self) -> Logged {
+        self.clock.logged()
+    }
+
+    /// Sets what the node doubts about the time. The next flush logs it, if this replica leads.
+    pub fn set_doubt(&mut self, doubt: Doubt) {
+        self.clock.doubt = doubt;
     }
 
     fn pass_time(&mut self, now: Now, work: &mut Work) {
@@ -565,7 +568,6 @@ impl Shard {
         if !self.delivery.is_serving() {
             return;
         }
-        self.follow_clock(now);
         let mut needs = Needs::default();
         self.delivery.wake(now.monotonic, &self.state, &mut needs);
         self.meet(needs, work);

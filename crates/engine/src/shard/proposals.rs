@@ -78,6 +78,13 @@ impl Proposals {
         }
     }
 
+    /// Puts `event` into an entry of its own, before all that are not proposed yet.
+    pub(super) fn push_first(&mut self, event: &Event) {
+        let mut entry = EntryWriter::default();
+        entry.push(event, self.entry_bytes_max);
+        self.complete.push_front(Draft { entry, tickets: vec![None] });
+    }
+
     /// Whether the open entry holds nothing that another event would delay.
     pub(super) fn can_linger(&self) -> bool {
         self.lingers || self.open.entry.is_empty()

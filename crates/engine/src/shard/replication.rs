@@ -214,6 +214,11 @@ impl Shard {
         if self.group.consensus().is_transferring() || !LogClock::is_known(now) {
             return;
         }
+        if self.is_serving()
+            && let Some(event) = self.clock.notice(now)
+        {
+            self.proposals.push_first(&event);
+        }
         let refused = self.proposals.propose(now, &mut self.clock, &mut self.group);
         let refusal = Response::Refused(Code::NotLeader);
         work.responses.extend(refused.into_iter().map(|ticket| (ticket, refusal.clone())));
@@ -271,7 +276,7 @@ impl Shard {
             entry.term == self.group.consensus().term().0 || self.bugs.has(Bug::ServeBeforeOwnTerm);
         if self.is_leader() && own && !self.delivery.is_serving() {
             self.proposals.forget_sequences();
-            self.clock = LogClock::new(self.state.time);
+            self.clock.begin(&self.state);
             self.state.relocated.clear();
             self.delivery.begin(now.monotonic, self.state.next_offset);
             self.tracer.events.push(self.succession.leads(

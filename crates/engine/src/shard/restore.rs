@@ -399,6 +399,7 @@ impl Restore {
     ) -> Shard {
         let Replica { id: replica, seed, horizon_ahead, entry_bytes_max, bugs, .. } = *replica;
         let Base { state, index, term, before_damage, .. } = base;
+        let clock = LogClock::of_log(&state, &replayed.entries);
         let first_entry = replayed.unapplied.front().map(|entry| entry.place.segment);
         let snapshot = self.snapshot.as_ref();
         let first_needed =
@@ -435,7 +436,7 @@ impl Restore {
             proposals: Proposals::new(entry_bytes_max),
             delivery: Delivery::new(horizon_ahead, bugs),
             cache: replayed.cache,
-            clock: LogClock::new(state.time),
+            clock,
             aging: Aging::default(),
             snapshot_receiver: None,
             snapshot_senders: SnapshotSenders::default(),

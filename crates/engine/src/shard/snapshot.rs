@@ -15,6 +15,7 @@ use swarmmq_protocol::{
 use super::{
     access::Access,
     catalog::{Catalog, Definition, Entry, put_setting, read_setting},
+    clock::Doubt,
     dedup::{Producer, Producers, Run},
     dedup_keys::DedupKeys,
     event::{Order, Settings, Start, put_group, read_address, read_group},
@@ -72,6 +73,7 @@ impl State {
         let applied = r.u64()?;
         let next_offset = r.u64()?;
         let removed_revision = r.u64()?;
+        let (down_since, doubt) = (WallTime(r.u64()?), Doubt::read(&mut r)?);
         let membership = read_membership(&mut r)?;
         let producers = read_producers(&mut r)?;
         let catalog = read_catalog(&mut r)?;
@@ -87,6 +89,8 @@ impl State {
         let renumbered = renumbered(&queues);
         Ok(Self {
             time,
+            doubt,
+            down_since,
             applied,
             next_offset,
             removed_revision,
@@ -110,6 +114,8 @@ impl State {
         for number in [self.time.0, self.applied, self.next_offset, self.removed_revision] {
             out.extend_from_slice(&number.to_be_bytes());
         }
+        out.extend_from_slice(&self.down_since.0.to_be_bytes());
+        self.doubt.put(&mut out);
         put_membership(&mut out, &self.membership);
         put_producers(&mut out, &self.producers);
         put_catalog(&mut out, &self.catalog);
@@ -215,6 +221,10 @@ fn put_catalog(out: &mut Vec<u8>, catalog: &Catalog) {
     let settings = catalog.listed_settings();
     out.push(settings.len() as u8);
     settings.iter().for_each(|setting| put_setting(out, setting));
+    for time in [catalog.clock_accepted, catalog.backup_at] {
+        out.extend_from_slice(&time.0.to_be_bytes());
+    }
+    put_text(out, &catalog.restored_from);
     catalog.access.put(out);
     catalog.members.put_lost(out);
 }
@@ -260,6 +270,8 @@ fn read_catalog(r: &mut Reader<'_>) -> Result<Catalog, Malformed> {
     for _ in 0..r.u8()? {
         catalog.set(read_setting(r)?);
     }
+    (catalog.clock_accepted, catalog.backup_at) = (WallTime(r.u64()?), WallTime(r.u64()?));
+    catalog.restored_from = r.text()?.to_owned();
     catalog.access = Access::read(r)?;
     catalog.members.read_lost(r)?;
     Ok(catalog)

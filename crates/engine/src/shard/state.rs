@@ -15,9 +15,10 @@ use swarmmq_protocol::{
 
 use super::{
     catalog::Catalog,
+    clock::Doubt,
     dedup::{Producers, Verdict},
     dedup_keys::{DedupKeys, DedupLimit, Taken},
-    event::{Event, Settings, Start},
+    event::{CatalogEvent, Event, Settings, Start},
     lease_holders::LeaseHolders,
     queue::{DeadLetter, Group, Message, Queue, Retry},
     snapshot_receiver::MessageName,
@@ -88,8 +89,13 @@ pub(super) fn live_segments(queues: &BTreeMap<Address, Queue>) -> BTreeMap<u32, 
 /// The state of a shard: replicated facts, and a local index of payload positions.
 #[derive(Clone, Debug, Default)]
 pub struct State {
-    /// Stamp of the latest entry. It decreases only when the clocks are set.
+    /// Stamp of the latest entry. It decreases only with [`Event::ClockSet`]. Deletions use
+    /// [`State::deletion_time`].
     pub time: WallTime,
+    /// What the wall clocks claim, and the cluster does not believe yet.
+    pub doubt: Doubt,
+    /// Stamp of the last entry before the downtime that is in doubt.
+    pub(super) down_since: WallTime,
     /// Index of the latest applied entry.
     pub applied: u64,
     /// Offset of the next message.
@@ -134,7 +140,9 @@ impl State {
     ///   to it.
     /// * Every committed event is applicable. An outdated one changes nothing.
     pub fn apply(&mut self, time: WallTime, body: Position, event: &Event) -> Outcome {
-        self.time = self.time.max(time);
+        if !matches!(event, Event::ClockSet { .. }) {
+            self.time = self.time.max(time);
+        }
         self.removed_revision = self.removed_revision.max(event.removed_revision());
         match event {
             Event::Opened { producer, epoch, salt, age, producers_max } => {
@@ -198,9 +206,12 @@ impl State {
                 self.purge_dead_letters(address, offsets)
             }
             Event::Ticked => self.forget_old(),
-            Event::ClockSet { ahead } => {
-                self.set_clock(time, *ahead);
+            Event::ClockSet { step_ms, doubt } => {
+                self.set_clock(time, *step_ms, *doubt);
                 Outcome::Done
+            }
+            Event::Catalog(event @ CatalogEvent::GroupExpired { .. }) => {
+                self.catalog.apply(self.deletion_time(), event)
             }
             Event::Catalog(event) => self.catalog.apply(self.time, event),
         }
@@ -211,7 +222,7 @@ impl State {
             return Outcome::Refused(Code::NoSuchAddress);
         };
         queue.settings = settings.clone();
-        self.dedup_keys.set_window(self.time, address, settings.dedup_window);
+        self.dedup_keys.set_window(self.deletion_time(), address, settings.dedup_window);
         self.sweep(address);
         Outcome::Done
     }
@@ -285,34 +296,13 @@ impl State {
 
     /// Forgets producers, deduplication keys and messages that are old enough.
     fn forget_old(&mut self) -> Outcome {
-        self.producers.forget(self.time);
-        self.dedup_keys.forget(self.time);
+        self.producers.forget(self.deletion_time());
+        self.dedup_keys.forget(self.deletion_time());
         let ages = |queue: &&Queue| queue.settings.min_age > Duration::ZERO;
         let aging: Vec<Address> =
             self.queues.values().filter(ages).map(|queue| queue.address.clone()).collect();
         aging.iter().for_each(|address| self.sweep(address));
         Outcome::Done
-    }
-
-    /// Sets the shard's time to `time`.
-    ///
-    /// Remaining retry delays and retention times stay the same. A jump of `ahead` makes nothing
-    /// older, and messages stamped in the future count as published now.
-    pub fn set_clock(&mut self, time: WallTime, ahead: Duration) {
-        let back = self.time.since(time);
-        self.time = time;
-        self.producers.set_clock(time, ahead);
-        self.dedup_keys.set_clock(time, ahead);
-        for queue in self.queues.values_mut() {
-            for retry in queue.groups.values_mut().flat_map(|group| group.retries.values_mut()) {
-                let not_before = retry.not_before.plus(ahead).0;
-                retry.not_before = WallTime(not_before.saturating_sub(back.as_millis() as u64));
-            }
-            if !back.is_zero() {
-                let messages = queue.messages.values_mut();
-                messages.for_each(|message| message.published_at = message.published_at.min(time));
-            }
-        }
     }
 
     /// Records the index up to which everything is applied. Called once per entry; snapshots store
@@ -468,7 +458,7 @@ impl State {
         owner: Owner,
         limit: DedupLimit,
     ) -> Result<Option<Offset>, Code> {
-        self.dedup_keys.forget(self.time);
+        self.dedup_keys.forget(self.deletion_time());
         if let Some(first) = self.dedup_keys.find(address, &key)
             && !self.bugs.has(Bug::IgnoreDedupKeys)
         {
@@ -548,7 +538,7 @@ impl State {
     }
 
     fn settle(&mut self, address: &Address, group: &GroupName, offset: u64) {
-        let time = self.time;
+        let time = self.deletion_time();
         let bugs = self.bugs;
         let Some(queue) = self.queues.get_mut(address) else { return };
         if !queue.settle(group, offset) {
@@ -565,7 +555,7 @@ impl State {
     /// Removes messages that every group has settled and that have reached their minimum age. Cost:
     /// O(messages of the queue).
     fn sweep(&mut self, address: &Address) {
-        let time = self.time;
+        let time = self.deletion_time();
         let Some(queue) = self.queues.get_mut(address) else { return };
         let names: Vec<GroupName> = queue.groups.keys().cloned().collect();
         names.iter().for_each(|name| queue.raise_floor(name));

@@ -551,7 +551,7 @@ fn digest(shard: &Shard) -> [u8; 32] {
     let mut state = shard.state().clone();
     state.applied = 0;
     // A new leader may correct the time of the log, and with it the timestamps.
-    state.set_clock(WallTime(0), Duration::ZERO);
+    state.set_clock(WallTime(0), i64::MIN, Default::default());
     state.digest()
 }
 

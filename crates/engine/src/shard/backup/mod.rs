@@ -11,7 +11,10 @@ mod image;
 mod new_log;
 
 use bytes::Bytes;
-use swarmmq_protocol::id::{Address, Term};
+use swarmmq_protocol::{
+    id::{Address, Term},
+    time::WallTime,
+};
 
 pub use self::{
     download::{Download, File},
@@ -39,6 +42,11 @@ impl From<crate::codec::Malformed> for CopyError {
     fn from(_: crate::codec::Malformed) -> Self {
         Self::Malformed
     }
+}
+
+/// Names a backup and the restored moment, for the history.
+pub fn restored(backup: u64, time: WallTime) -> String {
+    format!("backup {backup} as of {}", swarmmq_protocol::time::rfc3339(time))
 }
 
 /// What a leader offers to copy. Positions are those of its log.

@@ -1,0 +1,306 @@
+//! The cluster's time: it advances with the monotonic clock, and believes a wall clock only slowly.
+//!
+//! It is the `Now::wall` of all components, so every stamp and deadline is in this time.
+//!
+//! | the wall clocks | the cluster's time |
+//! | --- | --- |
+//! | differ by at most a minute | runs 1 % faster or slower until they agree |
+//! | jump by more | ignores that for the grace time, or until an operator accepts it |
+//! | are ahead of the log at a start | follows, but deletions ignore that for the grace time |
+//! | take that lead back | follows at once |
+//! | are behind the log at a start | continues from the log; their correction counts as downtime |
+//!
+//! Not here: which wall clock to believe (`clocks`), and what a shard logs (`shard/clock`).
+
+use std::time::Duration;
+
+use swarmmq_protocol::time::{Instant, WallTime};
+
+use crate::{
+    peers::encoding::record,
+    shard::clock::{Doubt, Logged},
+};
+
+/// A larger difference to the wall clocks is a jump, in milliseconds.
+pub(super) const JUMP_MIN_MS: u64 = 60_000;
+/// Time in which a smaller difference shrinks by a millisecond.
+const SLEW_PER_MS: Duration = Duration::from_millis(100);
+
+/// 2025-01-01. An earlier time means that the clock was never set: machines without a battery start
+/// in 1970.
+pub(super) const PLAUSIBLE_FROM: WallTime = WallTime(1_735_689_600_000);
+
+/// A clock, as the milliseconds by which it is ahead of this node's monotonic clock.
+pub(super) type Offset = i64;
+
+pub(super) fn offset_of(monotonic: Instant, wall: WallTime) -> Offset {
+    (wall.0 as i64).saturating_sub((monotonic.0 / 1_000_000) as i64)
+}
+
+pub(super) fn wall_at(monotonic: Instant, offset: Offset) -> WallTime {
+    WallTime(offset.saturating_add((monotonic.0 / 1_000_000) as i64).max(0) as u64)
+}
+
+/// A difference between clocks that does not count yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Pending {
+    /// Milliseconds by which the wall clocks are ahead.
+    pub(crate) ahead_ms: i64,
+    /// For how long it has lasted.
+    pub(crate) age: Duration,
+}
+
+/// The cluster's time as one node tells it to another.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct TimeReport {
+    time: WallTime,
+    decisions: u64,
+    downtime_ms: u64,
+    downtime_age_ms: u64,
+    jump_age_ms: u64,
+    lacks_downtime: bool,
+}
+
+record! { TimeReport { time, decisions, downtime_ms, downtime_age_ms, jump_age_ms, lacks_downtime } }
+
+/// The cluster's time on one node.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ClusterTime {
+    offset: Offset,
+    /// The part of the time that only the wall clocks vouch for, because no node was running.
+    downtime: Option<Pending>,
+    jump: Option<Pending>,
+    /// The wall clocks were behind the log at the start, so the downtime is not known yet.
+    lacks_downtime: bool,
+    /// Counts the jumps and downtimes that were decided. Of two nodes, the higher one knows more.
+    decisions: u64,
+    /// Everything above is as of this instant.
+    at: Instant,
+}
+
+impl ClusterTime {
+    /// The time after no node was running.
+    ///
+    /// * `started`: when the node read its logs.
+    /// * `wall`: the wall clocks.
+    pub(super) fn resume(started: Instant, logged: Logged, wall: Offset) -> Self {
+        let mut time = Self { offset: wall, downtime: None, jump: None, lacks_downtime: false, decisions: 0, at: started };
+        if logged.time == WallTime(0) {
+            return time;
+        }
+        let latest = offset_of(started, logged.time);
+        let confirmed = latest.saturating_sub(logged.doubt.downtime.as_millis() as i64);
+        let unjumped = wall.saturating_sub(logged.doubt.jump_ahead.as_millis() as i64);
+        let is_before = |a: Offset, b: Offset| a.saturating_add(JUMP_MIN_MS as i64) < b;
+        time.offset = match () {
+            // A restart does not make a jump count.
+            () if !is_before(unjumped, latest) => unjumped.max(latest),
+            () if !is_before(wall, confirmed) => wall.max(confirmed),
+            () => latest,
+        };
+        time.downtime = pending(time.offset.saturating_sub(confirmed), Duration::ZERO);
+        time.jump = pending(wall.saturating_sub(time.offset), Duration::ZERO);
+        time.lacks_downtime = time.jump.is_some_and(|jump| jump.ahead_ms < 0);
+        time
+    }
+
+    pub(super) fn offset(&self) -> Offset {
+        self.offset
+    }
+
+    /// The jump of the wall clocks that does not count yet.
+    pub(crate) fn jump(&self) -> Option<Pending> {
+        self.jump
+    }
+
+    /// The downtime that deletions do not count yet.
+    pub(crate) fn downtime(&self) -> Option<Pending> {
+        self.downtime
+    }
+
+    /// What shards have to log.
+    pub(crate) fn doubt(&self) -> Doubt {
+        let ahead = |of: Option<Pending>| {
+            Duration::from_millis(of.map_or(0, |pending| pending.ahead_ms.max(0) as u64))
+        };
+        Doubt { downtime: ahead(self.downtime), jump_ahead: ahead(self.jump) }
+    }
+
+    /// Lets time pass. Cheap: it runs for every input.
+    pub(super) fn advance(&mut self, now: Instant, wall: Offset, grace: Duration) {
+        let elapsed = now.since(self.at);
+        if elapsed < SLEW_PER_MS {
+            return;
+        }
+        let slew_ms = (elapsed.as_millis() / SLEW_PER_MS.as_millis()) as i64;
+        self.at = now;
+        self.downtime.iter_mut().chain(&mut self.jump).for_each(|pending| pending.age += elapsed);
+        self.compare(wall);
+        match (self.jump, self.downtime) {
+            (Some(jump), _) if jump.age >= grace && !self.is_unset(wall) => self.accept(wall),
+            (Some(_), _) => {}
+            (None, downtime) => {
+                self.offset += wall.saturating_sub(self.offset).clamp(-slew_ms, slew_ms);
+                if downtime.is_some_and(|downtime| downtime.age >= grace) {
+                    self.downtime = None;
+                    self.decisions = self.decisions.saturating_add(1);
+                }
+            }
+        }
+    }
+
+    /// Whether `wall` was never set, unlike the clocks that this time comes from.
+    fn is_unset(&self, wall: Offset) -> bool {
+        wall_at(self.at, wall) < PLAUSIBLE_FROM && wall_at(self.at, self.offset) >= PLAUSIBLE_FROM
+    }
+
+    /// Notices whether the wall clocks have jumped, or have returned.
+    pub(super) fn compare(&mut self, wall: Offset) {
+        let ahead_ms = wall.saturating_sub(self.offset);
+        if self.lacks_downtime && ahead_ms >= 0 {
+            let before_ms = self.downtime.map_or(0, |downtime| downtime.ahead_ms);
+            self.accept(wall);
+            self.downtime = pending(before_ms.saturating_add(ahead_ms), Duration::ZERO);
+            return;
+        }
+        let same = self.jump.filter(|jump| jump.ahead_ms.abs_diff(ahead_ms) <= JUMP_MIN_MS);
+        self.jump = pending(ahead_ms, same.map_or(Duration::ZERO, |jump| jump.age));
+        let Some(downtime) = self.downtime.filter(|_| self.jump.is_some() && ahead_ms < 0) else {
+            return;
+        };
+        // The downtime was shorter than the wall clocks said at the start.
+        let left_ms = downtime.ahead_ms.saturating_add(ahead_ms);
+        if left_ms >= -(JUMP_MIN_MS as i64) {
+            self.accept(wall);
+            self.downtime = pending(left_ms, Duration::ZERO);
+        }
+    }
+
+    /// The wall clocks are right.
+    pub(super) fn accept(&mut self, wall: Offset) {
+        (self.offset, self.jump, self.downtime, self.lacks_downtime) = (wall, None, None, false);
+        self.decisions = self.decisions.saturating_add(1);
+    }
+
+    pub(super) fn report(&self, now: Instant) -> TimeReport {
+        let age_ms = |of: Option<Pending>| of.map_or(0, |pending| pending.age.as_millis() as u64);
+        TimeReport {
+            time: wall_at(now, self.offset),
+            decisions: self.decisions,
+            downtime_ms: self.doubt().downtime.as_millis() as u64,
+            downtime_age_ms: age_ms(self.downtime),
+            jump_age_ms: age_ms(self.jump),
+            lacks_downtime: self.lacks_downtime,
+        }
+    }
+
+    /// Whether `report` should replace this time. Among equals, the leader of the cluster shard
+    /// decides.
+    pub(super) fn yields_to(&self, report: &TimeReport, is_of_leader: bool) -> bool {
+        report.decisions > self.decisions || report.decisions == self.decisions && is_of_leader
+    }
+
+    /// Takes the time of another node, which made `report` within `error` of `made_at`.
+    pub(super) fn adopt(
+        &mut self,
+        report: &TimeReport,
+        (made_at, error): (Instant, Duration),
+        wall: Offset,
+    ) {
+        let theirs = offset_of(made_at, report.time);
+        // Each reading of a clock is cut to milliseconds.
+        let fits = |offset: &Offset| u128::from(offset.abs_diff(theirs)) <= error.as_millis() + 2;
+        self.offset = [wall, self.offset].into_iter().find(fits).unwrap_or(theirs);
+        (self.decisions, self.lacks_downtime) = (report.decisions, report.lacks_downtime);
+        let downtime_ms = report.downtime_ms.min(report.time.0).min(i64::MAX as u64) as i64;
+        self.downtime = pending(downtime_ms, Duration::from_millis(report.downtime_age_ms));
+        let jump_age = Duration::from_millis(report.jump_age_ms);
+        self.jump = pending(wall.saturating_sub(self.offset), jump_age);
+    }
+}
+
+fn pending(ahead_ms: i64, age: Duration) -> Option<Pending> {
+    (ahead_ms.unsigned_abs() > JUMP_MIN_MS).then_some(Pending { ahead_ms, age })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR: Duration = Duration::from_secs(3600);
+    const DAY: i64 = 86_400_000;
+    /// The right time, and the latest stamp at the start.
+    const RIGHT: Offset = 1_800_000_000_000;
+
+    fn resumed(wall: Offset, doubt: Doubt) -> ClusterTime {
+        ClusterTime::resume(Instant(0), Logged { time: WallTime(RIGHT as u64), doubt }, wall)
+    }
+
+    fn pass(time: &mut ClusterTime, seconds: u64, wall: Offset) {
+        (0..seconds).for_each(|_| time.advance(time.at + Duration::from_secs(1), wall, HOUR));
+    }
+
+    #[test]
+    fn a_jump_counts_only_after_it_has_lasted_without_a_break() {
+        for by in [61_000, 30 * DAY, -30 * DAY] {
+            let mut time = resumed(RIGHT, Doubt::default());
+            pass(&mut time, 3_000, RIGHT + by);
+            pass(&mut time, 1, RIGHT);
+            assert_eq!((time.offset, time.jump), (RIGHT, None));
+            pass(&mut time, 3_000, RIGHT + 3 * by);
+            pass(&mut time, 3_600, RIGHT + by);
+            assert_eq!(time.offset, RIGHT, "another jump begins anew");
+            pass(&mut time, 1, RIGHT + by);
+            assert_eq!((time.offset, time.jump), (RIGHT + by, None));
+        }
+    }
+
+    #[test]
+    fn a_small_difference_changes_durations_by_one_percent() {
+        for sign in [1, -1] {
+            let mut time = resumed(RIGHT, Doubt::default());
+            pass(&mut time, 100, RIGHT + sign * 50_000);
+            assert_eq!((time.offset, time.jump), (RIGHT + sign * 1_000, None));
+            pass(&mut time, 6_000, RIGHT + sign * 50_000);
+            assert_eq!(time.offset, RIGHT + sign * 50_000);
+        }
+    }
+
+    #[test]
+    fn downtime_is_in_doubt_for_the_grace_time_and_can_be_taken_back() {
+        let mut time = resumed(RIGHT + 30 * DAY, Doubt::default());
+        assert_eq!(time.offset, RIGHT + 30 * DAY);
+        pass(&mut time, 3_599, RIGHT + 30 * DAY);
+        assert_eq!(time.doubt().downtime.as_millis() as i64, 30 * DAY);
+        pass(&mut time, 3_600, RIGHT + DAY);
+        assert_eq!((time.offset, time.doubt().downtime.as_millis() as i64), (RIGHT + DAY, DAY));
+        pass(&mut time, 1, RIGHT + DAY);
+        assert_eq!(time.doubt(), Doubt::default());
+    }
+
+    #[test]
+    fn a_restart_confirms_neither_a_jump_nor_a_downtime() {
+        let month = Duration::from_millis(30 * DAY as u64);
+        let jumped = Doubt { jump_ahead: month, ..Doubt::default() };
+        let still = resumed(RIGHT + 30 * DAY + 5_000, jumped);
+        assert_eq!((still.offset, still.doubt()), (RIGHT + 5_000, jumped));
+        assert_eq!(resumed(RIGHT + 5_000, jumped).offset, RIGHT + 5_000);
+
+        let down = Doubt { downtime: month, ..Doubt::default() };
+        assert_eq!(resumed(RIGHT, down).doubt(), down);
+        let returned = resumed(RIGHT - 30 * DAY, down);
+        assert_eq!((returned.offset, returned.doubt()), (RIGHT - 30 * DAY, Doubt::default()));
+
+    }
+
+    #[test]
+    fn a_clock_that_was_never_set_never_counts_and_its_correction_is_downtime() {
+        let mut time = resumed(0, Doubt::default());
+        pass(&mut time, 7_200, 0);
+        assert_eq!((time.offset, time.jump.map(|jump| jump.ahead_ms)), (RIGHT, Some(-RIGHT)));
+        pass(&mut time, 1, RIGHT + DAY);
+        assert_eq!((time.offset, time.doubt().downtime.as_millis() as i64), (RIGHT + DAY, DAY));
+        pass(&mut time, 1, RIGHT + 2 * DAY);
+        assert_eq!(time.offset, RIGHT + DAY, "a later change is a jump");
+    }
+}
