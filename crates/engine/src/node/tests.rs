@@ -180,12 +180,13 @@ impl World {
         world
     }
 
-    /// Crashes the process. Synced data stays, and written data without a sync is lost.
+    /// Lets time pass without waking the node.
     fn sleep(&mut self, duration: Duration) {
         self.now =
             Now { monotonic: self.now.monotonic + duration, wall: self.now.wall.plus(duration) };
     }
 
+    /// Crashes the process. Synced data stays, and written data without a sync is lost.
     fn crash(self) -> Self {
         Self::on(self.disk, Now { monotonic: Instant(1_000_000_000), wall: self.now.wall })
     }
@@ -944,9 +945,9 @@ fn a_backlog_is_read_from_disk_and_the_log_shrinks_when_it_is_settled() {
 fn digests(node: &Node) -> Vec<[u8; 32]> {
     let mut digests = Vec::new();
     for shard in &node.context.shards {
-        // A restart adds the entry that opens its term. Everything else must be equal.
+        // A restart adds the entries that open its term and tell the time. All else must be equal.
         let mut state = shard.state().clone();
-        state.applied = 0;
+        (state.applied, state.time) = (0, WallTime(0));
         digests.push(state.digest());
     }
     digests

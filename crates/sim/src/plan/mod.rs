@@ -102,6 +102,8 @@ pub struct Plan {
     /// By how much [`Fault::ClockJump`] sets the clock of one node ahead and back, in milliseconds.
     /// 0: it changes the clock of any node, by up to an hour.
     pub wrong_clock_ms: i64,
+    /// The clocks of all nodes jump by that much, as with a bad time server.
+    pub are_all_clocks_wrong: bool,
     /// Number of data shards.
     pub shards: u32,
     /// Size of a log segment, in bytes.
@@ -181,6 +183,7 @@ impl Plan {
             loses_majority: false,
             rebuilds: false,
             wrong_clock_ms: 0,
+            are_all_clocks_wrong: false,
             shards: [4, 8, 16, 16][rng.below(4) as usize],
             segment_bytes: [128 << 10, 256 << 10, 1 << 20][rng.below(3) as usize],
             cache_bytes: [8 << 10, 64 << 10, 1 << 20][rng.below(3) as usize],

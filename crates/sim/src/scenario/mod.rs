@@ -89,6 +89,10 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario { name: "one clock is three weeks ahead, then correct again", plan: a_clock_ahead },
     Scenario {
+        name: "all clocks are three weeks ahead, then correct again",
+        plan: all_clocks_ahead,
+    },
+    Scenario {
         name: "a node is lost for good and its replicas are rebuilt without an operator",
         plan: lost_and_rebuilt,
     },
@@ -178,6 +182,10 @@ fn a_clock_ahead() -> Plan {
     let mut plan = among(3, 214, &faults);
     plan.wrong_clock_ms = 21 * 24 * 3_600_000;
     plan
+}
+
+fn all_clocks_ahead() -> Plan {
+    Plan { are_all_clocks_wrong: true, ..a_clock_ahead() }
 }
 
 fn lost_and_rebuilt() -> Plan {

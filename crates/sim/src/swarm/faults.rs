@@ -133,8 +133,9 @@ impl Swarm {
             Fault::ClockJump if self.plan.wrong_clock_ms != 0 => {
                 let by = self.plan.wrong_clock_ms;
                 let times = self.faults.get(&fault).copied().unwrap_or(0);
-                let clock = &mut self.hosts.last_mut().expect("there are hosts").clock;
-                clock.jump(if times.is_multiple_of(2) { by } else { -by });
+                let by = if times.is_multiple_of(2) { by } else { -by };
+                let count = if self.plan.are_all_clocks_wrong { self.hosts.len() } else { 1 };
+                self.hosts.iter_mut().rev().take(count).for_each(|host| host.clock.jump(by));
             }
             Fault::ClockJump => {
                 let by = self.chaos.between(1000, 3_600_000) as i64;

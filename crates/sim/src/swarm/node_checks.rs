@@ -180,7 +180,7 @@ impl Swarm {
         }
     }
 
-    /// Checks that a single wrong clock does not influence timestamps while all others are right
+    /// Checks that clocks that are wrong for less than the grace time move no timestamp ahead
     /// (safety rule 12).
     fn check_timestamps(&mut self, host: usize, shard: &Shard) {
         let latest = Clock::default().wall(self.at).plus(CLOCK_DRIFT_MAX);
