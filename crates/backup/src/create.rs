@@ -12,6 +12,7 @@ use swarmmq_engine::shard::backup::{CopyError, Download, Image};
 use swarmmq_protocol::{
     export::{ExportPart, ExportRequest, ExportStep},
     id::ShardId,
+    mac::MacKey,
     time::WallTime,
 };
 
@@ -40,6 +41,8 @@ pub struct Options<'a> {
     pub is_full: bool,
     /// See [`Manifest::admission_key`].
     pub admission_key: u32,
+    /// Authenticates the manifest.
+    pub key: &'a MacKey,
     /// Gets the length of each stored file.
     pub progress: &'a dyn Fn(u64),
 }
@@ -62,18 +65,23 @@ pub async fn create(
         }
     }
     let time_ms = common_time(&mut copies).await?.0;
+    let confirmed = copies.iter().map(|copy| copy.image().state().deletion_time()).min();
+    let previous = repository.usable_manifest(number - 1).await?;
     let queues = || copies.iter().flat_map(|copy| copy.image().state().queues.values());
     let manifest = Manifest {
         number,
         cluster: client.cluster().to_string(),
         admission_key: options.admission_key,
         time_ms,
+        confirmed_ms: confirmed.unwrap_or_default().0,
+        previous: previous.map(|previous| previous.digest),
+        digest: String::new(),
         messages: queues().map(|queue| queue.messages.len() as u64).sum(),
         bytes: queues().map(|queue| queue.bytes).sum(),
         added_bytes: copies.iter().map(|copy| copy.added_bytes).sum(),
         shards: copies.into_iter().map(|copy| copy.files).collect(),
     };
-    repository.put_manifest(&manifest).await?;
+    repository.put_manifest(&manifest, options.key).await?;
     Ok(manifest)
 }
 
@@ -92,9 +100,19 @@ async fn starting_point(
         let mut previous = match repository.manifest(number).await {
             // A full backup is the way out of a damaged one.
             Err(Error::Damaged { .. }) if is_full => continue,
+            Err(Error::OtherKey(_)) => {
+                // Only a full backup can follow it. What it claims serves to refuse, and to number.
+                let claimed = repository.unauthenticated_manifest(number).await?;
+                if !is_full && claimed.cluster_id() == client.cluster() {
+                    return Err(Error::OtherKey(number));
+                }
+                claimed
+            }
             previous => previous?,
         };
-        if previous.cluster_id() != client.cluster() {
+        if previous.cluster_id() != client.cluster()
+            || previous.shard_count() != client.shard_count()
+        {
             return Err(Error::OtherCluster(previous.cluster));
         }
         previous.shards.iter_mut().for_each(|shard| shard.keep_last(usize::from(!is_full)));
@@ -209,6 +227,7 @@ impl<'a> ShardCopy<'a> {
             let time = self.time();
             let period = self.files.periods.last_mut().expect("entries follow a state");
             period.entries.push(file.number);
+            period.has_turned_back = time.0 < period.until_ms;
             period.until_ms = period.until_ms.max(time.0);
         }
         self.store(file.number, file.bytes).await
@@ -241,6 +260,7 @@ impl<'a> ShardCopy<'a> {
             from_ms: time,
             until_ms: time,
             continues,
+            has_turned_back: false,
             state,
             payloads,
             entries,

@@ -2,7 +2,7 @@
 //!
 //! A [`Repository`] holds the backups of one cluster. Its files never change, and a backup exists
 //! from the moment at which its [`Manifest`] does. So an interrupted command harms nothing.
-//! Messages stay encrypted. Reasons: docs/decisions/0025-backups.md.
+//! Messages stay encrypted, and manifests are authenticated. Reasons: docs/decisions/0025-backups.md.
 
 mod create;
 mod manifest;
@@ -47,6 +47,11 @@ pub enum Error {
         /// Continues a sentence about the file.
         what: String,
     },
+    /// The manifest with this number names a key that was not given.
+    #[error(
+        "backup {0} cannot be authenticated: it is from a cluster with other keys, or from before the access token was replaced, or forged"
+    )]
+    OtherKey(u64),
     /// The backup has this data format, which this build does not read.
     #[error("the backup has data format {0}, which this build does not read")]
     Format(u8),

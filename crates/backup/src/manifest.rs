@@ -7,7 +7,7 @@ use swarmmq_protocol::{
     format::Formats,
     id::{ClusterId, ShardId},
     limits::SHARDS_MAX,
-    mac::sha256,
+    mac::{MacKey, sha256},
     time::WallTime,
 };
 
@@ -24,6 +24,13 @@ pub struct Manifest {
     pub admission_key: u32,
     /// The time that it restores by default, in milliseconds since 1970.
     pub time_ms: u64,
+    /// The part of that time that the cluster did not doubt: `prune` counts ages from it.
+    pub(crate) confirmed_ms: u64,
+    /// Digest of the manifest before this one. `None`: there was no readable one.
+    pub(crate) previous: Option<String>,
+    /// SHA-256 of this manifest, once it is read.
+    #[serde(skip)]
+    pub(crate) digest: String,
     /// Stored messages when the shards were copied.
     pub messages: u64,
     /// Sealed bytes of these messages.
@@ -53,6 +60,8 @@ pub(crate) struct Period {
     pub(crate) until_ms: u64,
     /// Whether the entries of the period before lead to this state.
     pub(crate) continues: bool,
+    /// Whether its entries end before `until_ms`, because the time was set back.
+    pub(crate) has_turned_back: bool,
     /// Number of the state file.
     pub(crate) state: u32,
     /// Files with the messages of that state.
@@ -67,17 +76,35 @@ pub(crate) struct StoredFile {
     pub(crate) sha256: String,
 }
 
-/// Content of a manifest file. Every build can read these three fields.
+/// Content of a manifest file. Every build can read these fields.
 #[derive(Serialize, Deserialize)]
 struct Envelope {
     format: u8,
     /// Of `backup` as compact JSON with sorted keys.
     sha256: String,
+    /// Fingerprint of the key of `mac`.
+    key: u32,
+    /// HMAC-SHA256 of `format` and `sha256`. It covers all files, because `backup` has their hashes.
+    mac: String,
     backup: serde_json::Value,
 }
 
+const MAC_LABEL: &[u8] = b"swarmmq/manifest/v1";
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn is_mac(key: &MacKey, format: u8, sha256: &str, mac: &str) -> bool {
+    let byte = |at: usize| u8::from_str_radix(mac.get(2 * at..2 * at + 2)?, 16).ok();
+    let bytes: Option<Vec<u8>> = (0..32).map(byte).collect();
+    bytes.is_some_and(|bytes| {
+        hex(&bytes) == mac && key.verify(&[MAC_LABEL, &[format], sha256.as_bytes()], &bytes)
+    })
+}
+
 pub(crate) fn hash(bytes: &[u8]) -> String {
-    sha256(&[bytes]).iter().map(|byte| format!("{byte:02x}")).collect()
+    hex(&sha256(&[bytes]))
 }
 
 impl Manifest {
@@ -85,18 +112,20 @@ impl Manifest {
         format!("manifests/{number:08}.json")
     }
 
-    pub(crate) fn to_bytes(&self) -> Vec<u8> {
+    pub(crate) fn to_bytes(&self, key: &MacKey) -> Vec<u8> {
         let backup = serde_json::to_value(self).expect("plain fields can be serialized");
         let (format, sha256) = (Formats::THIS_BUILD.newest, hash(backup.to_string().as_bytes()));
-        serde_json::to_vec(&Envelope { format, sha256, backup })
+        let mac = hex(&key.sign(&[MAC_LABEL, &[format], sha256.as_bytes()]));
+        serde_json::to_vec(&Envelope { format, sha256, key: key.fingerprint(), mac, backup })
             .expect("plain fields can be serialized")
     }
 
-    pub(crate) fn read(number: u64, bytes: &[u8]) -> Result<Self, Error> {
+    /// * `keys`: one of them must have made it. `None`: it is not authenticated.
+    pub(crate) fn read(number: u64, bytes: &[u8], keys: Option<&[MacKey]>) -> Result<Self, Error> {
         let damaged =
             |what: &str| Error::Damaged { file: Self::path(number), what: what.to_owned() };
         let unreadable = |error| damaged(&format!("is no manifest: {error}"));
-        let Envelope { format, sha256, backup } =
+        let Envelope { format, sha256, key, mac, backup } =
             serde_json::from_slice(bytes).map_err(unreadable)?;
         if !Formats::THIS_BUILD.include(format) {
             return Err(Error::Format(format));
@@ -104,13 +133,32 @@ impl Manifest {
         if hash(backup.to_string().as_bytes()) != sha256 {
             return Err(damaged("has a wrong checksum"));
         }
-        let manifest: Self = serde_json::from_value(backup).map_err(unreadable)?;
+        if let Some(keys) = keys {
+            let key = keys.iter().find(|known| known.fingerprint() == key);
+            if !is_mac(key.ok_or(Error::OtherKey(number))?, format, &sha256, &mac) {
+                return Err(damaged("was changed by somebody without the key"));
+            }
+        }
+        let manifest =
+            Self { digest: sha256, ..serde_json::from_value(backup).map_err(unreadable)? };
         let is_valid = manifest.number == number
             && u128::from_str_radix(&manifest.cluster, 16).is_ok()
             && (2..=SHARDS_MAX as usize + 1).contains(&manifest.shards.len())
             && manifest.shards.iter().map(ShardFiles::id).eq(shard_ids(manifest.shard_count()))
             && manifest.shards.iter().all(|shard| !shard.periods.is_empty());
         if is_valid { Ok(manifest) } else { Err(damaged("was renamed, or contradicts itself")) }
+    }
+
+    /// Checks that this backup was made right after `earlier`, in the same location.
+    pub(crate) fn check_follows(&self, earlier: &Self) -> Result<(), Error> {
+        let what = if self.cluster != earlier.cluster {
+            format!("is from another cluster than backup {}", earlier.number)
+        } else if self.previous.as_ref().is_some_and(|digest| *digest != earlier.digest) {
+            format!("does not follow backup {}: one of them was replaced", earlier.number)
+        } else {
+            return Ok(());
+        };
+        Err(Error::Damaged { file: Self::path(self.number), what })
     }
 
     /// Id of the cluster.

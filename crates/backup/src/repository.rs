@@ -9,6 +9,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs::DirBuilder,
     os::unix::fs::DirBuilderExt,
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -19,18 +20,25 @@ use object_store::{
     local::LocalFileSystem,
     prefix::PrefixStore,
 };
-use swarmmq_protocol::time::WallTime;
+use swarmmq_protocol::{mac::MacKey, time::WallTime};
 
 use crate::{
     Error, Manifest,
     manifest::{ShardFiles, StoredFile, hash},
 };
 
+/// How far this machine's clock is believed beyond the time of the latest backup.
+const CLOCK_LEAD_MAX: Duration = Duration::from_secs(60);
+/// An empty object in a bucket, which shows whether the service refuses to replace it.
+const PROBE: &str = "conditional-writes";
+
 /// A directory, or a prefix in a bucket.
 #[derive(Debug)]
 pub struct Repository {
     store: Box<dyn ObjectStore>,
     location: String,
+    /// See [`Repository::trusting`].
+    keys: Option<Vec<MacKey>>,
 }
 
 /// What [`Repository::prune`] removes.
@@ -55,8 +63,38 @@ impl Repository {
         };
         let location = location.to_owned();
         match store {
-            Ok(store) => Ok(Self { store, location }),
+            Ok(store) => Ok(Self { store, location, keys: None }),
             Err(why) => Err(Error::Location { location, why }),
+        }
+    }
+
+    /// From now on accepts only manifests that one of `keys` has made. With `None`, whoever can
+    /// write to the location decides what a restore brings back.
+    #[must_use]
+    pub fn trusting(self, keys: Option<Vec<MacKey>>) -> Self {
+        Self { keys, ..self }
+    }
+
+    /// Whether manifests are authenticated.
+    pub fn authenticates(&self) -> bool {
+        self.keys.is_some()
+    }
+
+    /// Whether the storage refuses to replace a file. If not, of two backups at the same time one
+    /// can replace the other.
+    pub async fn has_conditional_writes(&self) -> Result<bool, Error> {
+        if !self.location.starts_with("s3://") {
+            return Ok(true);
+        }
+        Ok(!self.put_new(PROBE, Vec::new()).await? || !self.put_new(PROBE, Vec::new()).await?)
+    }
+
+    /// Returns false if the file exists.
+    async fn put_new(&self, path: &str, bytes: Vec<u8>) -> Result<bool, Error> {
+        match self.store.put_opts(&path.into(), bytes.into(), PutMode::Create.into()).await {
+            Ok(_) => Ok(true),
+            Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
+            Err(error) => Err(error.into()),
         }
     }
 
@@ -91,47 +129,61 @@ impl Repository {
     /// Reads and checks the manifest of a backup.
     pub async fn manifest(&self, number: u64) -> Result<Manifest, Error> {
         let bytes = self.get(&Manifest::path(number)).await?.ok_or(Error::NoSuchBackup(number))?;
-        Manifest::read(number, &bytes)
+        Manifest::read(number, &bytes, self.keys.as_deref())
     }
 
-    /// How many of these backups end before `time`. Reads O(log backups) manifests.
-    pub(crate) async fn count_before(
+    /// What a manifest claims, whoever wrote it.
+    pub(crate) async fn unauthenticated_manifest(&self, number: u64) -> Result<Manifest, Error> {
+        let bytes = self.get(&Manifest::path(number)).await?.ok_or(Error::NoSuchBackup(number))?;
+        Manifest::read(number, &bytes, None)
+    }
+
+    /// `None`: it is missing, damaged or made with another key.
+    pub(crate) async fn usable_manifest(&self, number: u64) -> Result<Option<Manifest>, Error> {
+        match self.manifest(number).await {
+            Err(Error::NoSuchBackup(_) | Error::Damaged { .. } | Error::OtherKey(_)) => Ok(None),
+            manifest => manifest.map(Some),
+        }
+    }
+
+    /// Checks that `manifest` belongs behind the one before it, if that is usable.
+    pub async fn check_place(&self, manifest: &Manifest) -> Result<(), Error> {
+        let earlier = self.usable_manifest(manifest.number.saturating_sub(1)).await?;
+        earlier.map_or(Ok(()), |earlier| manifest.check_follows(&earlier))
+    }
+
+    /// Finds `time` among these backups, whose times need not rise. Reads the manifests since then.
+    ///
+    /// Returns how many are over by then, and the position of the later one that ends first.
+    pub(crate) async fn locate(
         &self,
         numbers: &[u64],
         time: WallTime,
-    ) -> Result<usize, Error> {
-        let (mut low, mut high) = (0, numbers.len());
-        while low < high {
-            let middle = usize::midpoint(low, high);
-            match self.ends_before(&numbers[middle..], time).await? {
-                true => low = middle + 1,
-                false => high = middle,
+    ) -> Result<(usize, Option<usize>), Error> {
+        let mut first: Option<(WallTime, usize)> = None;
+        for (position, number) in numbers.iter().enumerate().rev() {
+            let Some(manifest) = self.usable_manifest(*number).await? else { continue };
+            if manifest.time() < time {
+                return Ok((position + 1, first.map(|(_, position)| position)));
             }
+            first = first.into_iter().chain([(manifest.time(), position)]).min();
         }
-        Ok(low)
-    }
-
-    /// Whether the first of these backups ends before `time`. For a damaged one the next decides.
-    async fn ends_before(&self, numbers: &[u64], time: WallTime) -> Result<bool, Error> {
-        for number in numbers {
-            match self.manifest(*number).await {
-                Err(Error::Damaged { .. }) => {}
-                manifest => return Ok(manifest?.time() < time),
-            }
-        }
-        Ok(false)
+        let first = first.map(|(_, position)| position);
+        Ok((0, first))
     }
 
     /// Completes a backup whose files are all stored.
-    pub(crate) async fn put_manifest(&self, manifest: &Manifest) -> Result<(), Error> {
-        let (path, bytes) = (Manifest::path(manifest.number).into(), manifest.to_bytes().into());
-        match self.store.put_opts(&path, bytes, PutMode::Create.into()).await {
-            Ok(_) => Ok(()),
-            Err(object_store::Error::AlreadyExists { .. }) => {
-                Err(Error::Concurrent(manifest.number))
-            }
-            Err(error) => Err(error.into()),
-        }
+    pub(crate) async fn put_manifest(
+        &self,
+        manifest: &Manifest,
+        key: &MacKey,
+    ) -> Result<(), Error> {
+        let (path, bytes) = (Manifest::path(manifest.number), manifest.to_bytes(key));
+        // The reads notice most races on a service that ignores the condition of the write.
+        let is_ours = self.get(&path).await?.is_none()
+            && self.put_new(&path, bytes.clone()).await?
+            && self.get(&path).await?.is_some_and(|stored| stored == bytes);
+        if is_ours { Ok(()) } else { Err(Error::Concurrent(manifest.number)) }
     }
 
     /// Stores a file durably and adds it to `shard`.
@@ -175,13 +227,22 @@ impl Repository {
         })
     }
 
-    /// Removes the backups from before `time`, and the files that no other backup needs. The latest
-    /// backup always stays, and must be intact. Safe while a backup is created.
-    pub async fn prune(&self, time: WallTime, is_dry_run: bool) -> Result<Pruned, Error> {
+    /// Removes the backups that are older than `keep`, and the files that no other backup needs. The
+    /// latest backup always stays, and must be intact. Safe while a backup is created.
+    ///
+    /// * `now`: this machine's clock. It may be wrong, so ages count from the latest backup at most.
+    pub async fn prune(
+        &self,
+        now: WallTime,
+        keep: Duration,
+        is_dry_run: bool,
+    ) -> Result<Pruned, Error> {
         let mut backups = self.numbers().await?;
         let last = backups.len() - 1;
         let latest = self.manifest(backups[last]).await?;
-        let older = self.count_before(&backups, time).await?.min(last);
+        let now = now.min(WallTime(latest.confirmed_ms).plus(CLOCK_LEAD_MAX));
+        let time = WallTime(now.0.saturating_sub(keep.as_millis() as u64));
+        let older = self.locate(&backups, time).await?.0.min(last);
         if older > 0 {
             self.verify(&latest, &mut BTreeSet::new()).await?;
         }

@@ -8,7 +8,7 @@ use std::{
 use bytes::Bytes;
 use swarmmq_engine::{
     log::Append,
-    shard::backup::{CopyError, Deletion, Image, NewLog, Payload, prepare_cluster},
+    shard::backup::{CopyError, Deletion, Image, NewLog, Payload, prepare_cluster, restored},
 };
 use swarmmq_protocol::{
     admin::{Order, Settings},
@@ -63,9 +63,22 @@ impl Repository {
     ) -> Result<Image, Error> {
         let state = self.file(shard, period.state).await?;
         let mut image = Image::read(&state).map_err(unusable(shard, period.state))?;
+        let mut through = 0;
+        // The time may have been set back, and then the last entry up to `until` counts.
+        if until.0 < u64::MAX && shard.periods[1..].iter().any(|it| !it.continues) {
+            for number in period.entries.iter().copied() {
+                let last = Image::last_index_until(&self.file(shard, number).await?, until);
+                through = through.max(last.map_err(unusable(shard, number))?);
+            }
+        }
         for number in period.entries.iter().copied() {
             if !image
-                .replay(number, &self.file(shard, number).await?, until, deletion.as_deref_mut())
+                .replay(
+                    number,
+                    &self.file(shard, number).await?,
+                    (until, through),
+                    deletion.as_deref_mut(),
+                )
                 .map_err(unusable(shard, number))?
             {
                 break;
@@ -138,21 +151,33 @@ impl Repository {
         if let Some(number) = number {
             numbers = vec![number];
         }
-        let last = numbers.len() - 1;
-        let Some(time) = time else { return self.manifest(numbers[last]).await };
-        let position = self.count_before(&numbers, time).await?.min(last);
+        let position = match time {
+            Some(time) => self.locate(&numbers, time).await?.1,
+            None => None,
+        };
+        let position = position.unwrap_or(numbers.len() - 1);
         let mut manifest = self.manifest(numbers[position]).await?;
+        if number.is_none() {
+            self.check_place(&manifest).await?;
+        }
+        let Some(time) = time else { return Ok(manifest) };
         if manifest.time() < time {
             return Err(Error::TooLate { time, end: manifest.time() });
         }
-        // A full backup does not list where the one before it ended.
-        if position > 0 && manifest.shards.iter().any(|shard| time.0 < shard.periods[0].from_ms) {
-            let earlier = self.manifest(numbers[position - 1]).await?.shards;
-            for (shard, earlier) in manifest.shards.iter_mut().zip(earlier) {
+        // A full backup does not list where the one before it ended, and a backup after a wrong
+        // clock may begin later than it ends.
+        for number in numbers[..position].iter().rev() {
+            if manifest.shards.iter().all(|shard| shard.periods[0].from_ms <= time.0) {
+                break;
+            }
+            let earlier = self.manifest(*number).await?;
+            if earlier.cluster != manifest.cluster {
+                return Err(Error::OtherCluster(earlier.cluster));
+            }
+            for (shard, earlier) in manifest.shards.iter_mut().zip(earlier.shards) {
                 let first = shard.periods[0].state;
-                shard
-                    .periods
-                    .splice(..0, earlier.periods.into_iter().filter(|period| period.state < first));
+                let periods = earlier.periods.into_iter().filter(|period| period.state < first);
+                shard.periods.splice(..0, periods);
                 shard.files.extend(earlier.files);
             }
         }
@@ -171,7 +196,10 @@ impl Repository {
         if let Some(period) = begun.map(|begun| &shard.periods[begun]) {
             let image = self.replay(shard, period, time, None).await?;
             // After the last period: the clock of this shard's leader was behind the others.
-            if time.0 <= period.until_ms || next == shard.periods.len() {
+            let Some(later) = shard.periods.get(next) else { return Ok(image) };
+            // If the time was set back where the log is missing, `time` may have come again there.
+            let may_recur = later.from_ms < period.until_ms && !period.has_turned_back;
+            if time.0 <= period.until_ms && !may_recur {
                 return Ok(image);
             }
             earlier = Some(image);
@@ -269,6 +297,15 @@ impl RestorePoint<'_> {
         self.manifest.shards.iter().zip(&self.images).filter_map(of_shard).collect()
     }
 
+    /// Reads and checks every message, as a restore would.
+    pub async fn check_messages(&self) -> Result<(), Error> {
+        for (shard, image) in self.manifest.shards.iter().zip(&self.images) {
+            let mut payloads = Payloads::by_file(self.repository, shard, image);
+            while payloads.next().await?.is_some() {}
+        }
+        Ok(())
+    }
+
     /// Turns all shards into the log of a new cluster. `write` stores one batch durably.
     pub async fn write_log<E: From<Error>>(
         mut self,
@@ -278,12 +315,15 @@ impl RestorePoint<'_> {
     ) -> Result<(), E> {
         let (cluster, data) =
             self.images.split_last_mut().expect("a manifest has the cluster shard");
-        prepare_cluster(cluster, data.iter(), now);
+        let origin = restored(self.manifest.number, self.time);
+        prepare_cluster(
+            cluster,
+            data.iter(),
+            format!("cluster {}: {origin}", self.manifest.cluster),
+            now,
+        );
         for (shard, image) in self.manifest.shards.iter().zip(self.images) {
-            let mut all: Vec<Payload> = image.payloads().collect();
-            // Each file is read once.
-            all.sort_unstable_by_key(|payload| payload.place);
-            let mut payloads = Payloads::new(self.repository, shard, all);
+            let mut payloads = Payloads::by_file(self.repository, shard, &image);
             while let Some((payload, sealed)) = payloads.next().await? {
                 log.put_payload(shard.id(), &payload, sealed);
                 log.take_batch(BATCH_BYTES, now).iter().try_for_each(&mut write)?;
@@ -307,6 +347,13 @@ pub struct Payloads<'a> {
 impl<'a> Payloads<'a> {
     fn new(repository: &'a Repository, shard: &'a ShardFiles, all: Vec<Payload>) -> Self {
         Self { repository, shard, left: all.into_iter(), files: VecDeque::new() }
+    }
+
+    /// All messages of `image`, in an order that reads each file once.
+    fn by_file(repository: &'a Repository, shard: &'a ShardFiles, image: &Image) -> Self {
+        let mut all: Vec<Payload> = image.payloads().collect();
+        all.sort_unstable_by_key(|payload| payload.place);
+        Self::new(repository, shard, all)
     }
 
     /// Shard that stored the messages.

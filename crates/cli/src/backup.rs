@@ -9,10 +9,12 @@ use std::{
 use clap::Subcommand;
 use serde_json::{Value, json};
 use swarmmq_backup::{CopyError, Error, Manifest, Options, Repository};
-use swarmmq_protocol::{group::size, time::WallTime};
+use swarmmq_client::AdminRequest;
+use swarmmq_protocol::group::size;
 
 use crate::{
     consent::Consent,
+    backup_key::{self, Trust},
     discover::{CONNECT_TIME_MAX, Target, load_keyring},
     output::{Failure, Outcomes, counted, note, print, print_line, table},
     parse::{self, rfc3339},
@@ -39,7 +41,7 @@ pub(crate) enum BackupCommand {
         #[arg(long, value_name = "LOCATION")]
         from: String,
     },
-    /// Read the backups and check every message; needs neither the cluster nor keys
+    /// Read the backups and check every message; with root's keyring it needs no cluster
     Verify {
         /// A directory, or s3://BUCKET/PREFIX
         #[arg(long, value_name = "LOCATION")]
@@ -47,6 +49,8 @@ pub(crate) enum BackupCommand {
         /// Check only this backup [default: all]
         #[arg(long, value_name = "NUMBER")]
         backup: Option<u64>,
+        #[command(flatten)]
+        trust: Trust,
     },
     /// Remove old backups; the latest one always stays
     Prune {
@@ -69,21 +73,23 @@ pub(crate) async fn run(command: &BackupCommand, target: &Target, as_json: bool)
     match command {
         BackupCommand::Create { to, full } => create(to, *full, target, as_json).await?,
         BackupCommand::Ls { from } => list(&Repository::open(from, false)?, as_json).await?,
-        BackupCommand::Verify { from, backup } => {
-            verify(&Repository::open(from, false)?, *backup, as_json).await?
+        BackupCommand::Verify { from, backup, trust } => {
+            let repository = Repository::open(from, false)?;
+            let keys = trust.keys(target, None, true).await?;
+            verify(&repository.trusting(keys), *backup, as_json).await?
         }
         BackupCommand::Prune { from, keep, dry_run, consent } => {
-            let before = WallTime(parse::now().0.saturating_sub(keep.as_millis() as u64));
+            let now = parse::now();
             let repository = Repository::open(from, false)?;
             if !dry_run && consent.is_needed() {
                 let (all, old) =
-                    (repository.numbers().await?, repository.prune(before, true).await?);
+                    (repository.numbers().await?, repository.prune(now, *keep, true).await?);
                 let (all, bytes) = (counted(all.len() as u64, "backup"), size(old.bytes));
                 consent
                     .confirm(format!("remove {} of {all}, and {bytes}", old.backups.len()))
                     .await?;
             }
-            let pruned = repository.prune(before, *dry_run).await?;
+            let pruned = repository.prune(now, *keep, *dry_run).await?;
             if as_json {
                 print(
                     &json!({"removed": pruned.backups, "bytes": pruned.bytes, "dry_run": dry_run}),
@@ -116,28 +122,38 @@ pub(crate) fn progress(verb: &str) -> impl Fn(u64) {
 async fn create(location: &str, is_full: bool, target: &Target, as_json: bool) -> Outcomes<()> {
     let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
     let admission_key = load_keyring(&target.keyring_path()?)?.admission_key().fingerprint();
-    let (repository, progress) = (Repository::open(location, true)?, progress("copied"));
+    let (key, progress) = (backup_key::of_target(target).await?, progress("copied"));
+    // The storage library creates files with the mode that the mask leaves.
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
+    let repository = Repository::open(location, true)?.trusting(Some(vec![key.clone()]));
+    if !repository.has_conditional_writes().await? {
+        note(
+            "warning: this service ignores conditional writes: never run two `backup create` at the same time",
+        );
+    }
     let create = |is_full| {
-        swarmmq_backup::create(
-            &client,
-            &repository,
-            Options { is_full, admission_key, progress: &progress },
-        )
+        let options = Options { is_full, admission_key, key: &key, progress: &progress };
+        swarmmq_backup::create(&client, &repository, options)
     };
-    // The log since the previous backup could not be saved afterwards.
-    if is_full && repository.numbers().await.is_ok() {
-        match create(false).await {
-            Ok(backup) => note(format!(
+    // Also before a full backup: the log since the previous one could not be saved afterwards.
+    let is_first = matches!(repository.numbers().await, Err(Error::Empty(_)));
+    let backup = match create(false).await {
+        Ok(backup) if is_full && !is_first => {
+            note(format!(
                 "backup {} has the log up to now; the full backup follows",
                 backup.number
-            )),
-            Err(error @ Error::Damaged { .. }) => {
-                note(format!("the previous backup is not continued: {error}"))
-            }
-            Err(error) => return Err(error.into()),
+            ));
+            create(true).await?
         }
+        Err(error @ (Error::Damaged { .. } | Error::OtherKey(_))) if is_full => {
+            note(format!("the previous backup is not continued: {error}"));
+            create(true).await?
+        }
+        backup => backup?,
+    };
+    if let Err(error) = client.admin(AdminRequest::BackupCompleted).await {
+        note(format!("warning: the backup is complete, but the metrics may not show it: {error}"));
     }
-    let backup = create(is_full).await?;
     if as_json {
         print(&to_json(&backup));
         return Ok(());
@@ -191,21 +207,37 @@ async fn list(repository: &Repository, as_json: bool) -> Outcomes<()> {
 async fn verify(repository: &Repository, only: Option<u64>, as_json: bool) -> Outcomes<()> {
     let numbers = repository.numbers().await?;
     let (mut verified, mut result) = (BTreeSet::new(), Ok(()));
-    for number in only.map_or(numbers, |number| vec![number]) {
-        let checked =
-            async { repository.verify(&repository.manifest(number).await?, &mut verified).await };
+    // `prune` removes only the oldest backups, so none may be missing after the first.
+    let after_hole = |pair: &[u64]| (pair[1] - pair[0] > 1).then_some(pair[1] - 1);
+    let mut all: Vec<u64> = numbers.windows(2).filter_map(after_hole).collect();
+    all.extend(numbers);
+    all.sort_unstable();
+    for number in only.map_or(all, |number| vec![number]) {
+        let checked = async {
+            let manifest = repository.manifest(number).await?;
+            repository.check_place(&manifest).await?;
+            repository.verify(&manifest, &mut verified).await
+        };
         let damage = match checked.await {
             Ok(()) => None,
-            Err(error @ (Error::Damaged { .. } | Error::Format(_))) => Some(error),
+            Err(Error::NoSuchBackup(_)) if only.is_none() => Some(Error::Damaged {
+                file: format!("manifest {number}"),
+                what: "is missing, although earlier and later ones exist".to_owned(),
+            }),
+            Err(error @ (Error::Damaged { .. } | Error::Format(_) | Error::OtherKey(_))) => {
+                Some(error)
+            }
             Err(error) => return Err(error.into()),
         };
+        let authentic = repository.authenticates() && damage.is_none();
+        let verdict = if authentic { "intact" } else { "undamaged, but not authenticated" };
         let problem = damage.as_ref().map(Error::to_string);
         match as_json {
-            true => {
-                print(&json!({"backup": number, "intact": problem.is_none(), "problem": problem}))
-            }
+            true => print(
+                &json!({"backup": number, "intact": problem.is_none(), "authenticated": authentic, "problem": problem}),
+            ),
             false => {
-                print_line(format!("backup {number}: {}", problem.as_deref().unwrap_or("intact")))
+                print_line(format!("backup {number}: {}", problem.as_deref().unwrap_or(verdict)))
             }
         }
         result = damage.map_or(result, |error| Err(error.into()));
@@ -234,6 +266,11 @@ impl From<Error> for Failure {
                 7,
                 "backup_damaged",
                 "`swarmmq backup verify` shows the intact backups, for `restore --backup NUMBER`; `swarmmq backup create --full` writes a new one".into(),
+            ),
+            Error::OtherKey(_) => (
+                2,
+                "backup_key",
+                "give a new cluster the old keys with --keys-from; after the access token was replaced, read older backups with --backup-keyring and continue with `swarmmq backup create --full`".into(),
             ),
             Error::Format(_) => (2, "version", "use the release that wrote the backup".into()),
             Error::OtherCluster(_) => (

@@ -5,6 +5,7 @@ mod access;
 mod acks;
 mod address;
 mod backup;
+mod backup_key;
 mod bench;
 mod bodies;
 mod certs;
@@ -141,7 +142,7 @@ enum Command {
     /// Create, list, verify and remove backups
     #[command(subcommand)]
     Backup(backup::BackupCommand),
-    /// Restore a backup into a new cluster, or one of its addresses under another name
+    /// Restore a backup into a new cluster, or one of its addresses into the running one
     Restore(restore::RestoreArgs),
     /// Create a cluster, once, on one node
     Init {

@@ -1,8 +1,8 @@
-//! `restore` turns a backup into a new cluster, or publishes one of its addresses under another
-//! name.
+//! `restore` turns a backup into a new cluster, or publishes the messages of one of its addresses
+//! again.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeSet, VecDeque},
     path::{Path, PathBuf},
 };
 
@@ -13,12 +13,13 @@ use swarmmq_client::{
     Address, AdminRequest, AdminResponse, ClusterId, Code, Error, GroupName, Message, Order,
     ProducerOptions, SwarmMq, WallTime, admin::Settings,
 };
-use swarmmq_protocol::group::size;
+use swarmmq_protocol::{envelope, group::size, id::MessageId};
 use swarmmq_seal::{ClientKeyring, OpenError, Opened, Opener};
 use swarmmq_server::RestorePlan;
 
 use crate::{
     backup::progress,
+    backup_key::Trust,
     discover::{CONNECT_TIME_MAX, Target, load_keyring},
     output::{Failure, Outcomes, counted, note, print, print_line, table},
     parse::{self, rfc3339},
@@ -28,6 +29,7 @@ use crate::{
 /// Options of `restore`.
 #[derive(Args, Debug)]
 #[command(group(ArgGroup::new("what").required(true).multiple(true).args(["config", "address", "dry_run"])))]
+#[command(group(ArgGroup::new("into").multiple(true).args(["name", "append"])))]
 pub(crate) struct RestoreArgs {
     /// A directory, or s3://BUCKET/PREFIX
     #[arg(long, value_name = "LOCATION")]
@@ -45,11 +47,14 @@ pub(crate) struct RestoreArgs {
     #[arg(long, requires = "config")]
     rotated_keys: bool,
     /// Restore only this address, into the running cluster
-    #[arg(long, requires = "name", value_parser = Address::parse)]
+    #[arg(long, requires = "into", value_parser = Address::parse)]
     address: Option<Address>,
-    /// The address that gets its messages; it must not exist
+    /// The address that gets its messages; without --append it must not exist
     #[arg(long = "as", value_name = "ADDRESS", requires = "address", value_parser = Address::parse)]
     name: Option<Address>,
+    /// Add the messages that it lacks to an address that exists: --address itself, or --as
+    #[arg(long, requires = "address")]
+    append: bool,
     /// Only the messages that this group had not settled [default: all stored messages]
     #[arg(long, requires = "address", value_parser = GroupName::parse)]
     group: Option<GroupName>,
@@ -59,11 +64,15 @@ pub(crate) struct RestoreArgs {
     /// Only say what would be restored
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    trust: Trust,
 }
 
 /// Runs `restore`.
 pub(crate) async fn run(args: &RestoreArgs, target: &Target, as_json: bool) -> Outcomes<u8> {
     let repository = Repository::open(&args.from, false)?;
+    let keys = args.trust.keys(target, args.config.as_deref(), args.dry_run).await?;
+    let repository = repository.trusting(keys);
     let point = match args.address.as_ref().filter(|_| args.before_deletion) {
         Some(address) => {
             repository.before_deletion(address, args.at.unwrap_or(WallTime(u64::MAX))).await?
@@ -79,11 +88,19 @@ pub(crate) async fn run(args: &RestoreArgs, target: &Target, as_json: bool) -> O
         "missing_max": point.gap.missing_max,
         "dry_run": args.dry_run,
     });
-    let what = match args.address.as_ref().zip(args.name.as_ref()) {
-        Some((address, name)) => {
-            let messages = restore_address(&point, (address, name), args, target).await?;
+    let what = match &args.address {
+        Some(address) => {
+            let name = args.name.as_ref().unwrap_or(address);
+            let (messages, present) =
+                restore_address(&point, (address, name), args, target).await?;
             (result["address"], result["messages"]) = (name.as_str().into(), messages.into());
-            format!("{} of {address} into {name}", counted(messages, "message"))
+            result["present"] = present.into();
+            let present = if args.append {
+                format!(" ({present} were there or restored before)")
+            } else {
+                String::new()
+            };
+            format!("{} of {address} into {name}{present}", counted(messages, "message"))
         }
         None => restore_all(point, args, &mut result, as_json).await?,
     };
@@ -142,6 +159,7 @@ async fn restore_all(
         }
         None => {}
     }
+    point.check_messages().await?;
     if !as_json {
         let rows: Vec<_> =
             addresses.iter().map(|(of, count)| vec![of.to_string(), count.to_string()]).collect();
@@ -206,56 +224,118 @@ struct Source<'a> {
     address: &'a Address,
     group: Option<&'a GroupName>,
     opener: Opener,
+    /// Messages that the target still has. They are left out.
+    present: BTreeSet<MessageId>,
 }
 
 impl Source<'_> {
-    /// Passes each message to `take`, and returns their number.
-    async fn read(&mut self, mut take: impl AsyncFnMut(Opened) -> Outcomes<()>) -> Outcomes<u64> {
-        let mut count = 0;
+    /// Passes each message that is not present to `take`. Returns how many it passed and left out.
+    async fn read(
+        &mut self,
+        mut take: impl AsyncFnMut(MessageId, Opened) -> Outcomes<()>,
+    ) -> Outcomes<(u64, u64)> {
+        let (mut count, mut present) = (0, 0);
         for mut payloads in self.point.messages(self.address, self.group) {
             let shard = payloads.shard();
             while let Some((_, sealed)) = payloads.next().await? {
-                take(self.opener.open_from(self.address, shard, sealed).map_err(undecryptable)?)
-                    .await?;
-                count += 1;
+                let opened =
+                    self.opener.open_from(self.address, shard, sealed).map_err(undecryptable)?;
+                let (id, _) = envelope::identify(sealed).expect("it was opened above");
+                if self.present.contains(&id) {
+                    present += 1;
+                } else {
+                    take(id, opened).await?;
+                    count += 1;
+                }
             }
         }
-        Ok(count)
+        Ok((count, present))
     }
 
-    async fn publish(&mut self, client: &SwarmMq, name: &Address) -> Outcomes<()> {
+    /// Like [`Source::publish`], but a failure or a signal says what is left and how to go on.
+    async fn publish_all(
+        &mut self,
+        client: &SwarmMq,
+        name: &Address,
+        appends: bool,
+    ) -> Outcomes<u64> {
+        let published = tokio::select! {
+            published = self.publish(client, name, appends) => published,
+            _ = signals::wait() => Err(Failure::interrupted(true, "interrupted")),
+        };
+        let next = match appends {
+            true => "then run this again: it adds only what is missing",
+            false => "then run this again with another name after --as",
+        };
+        published.map_err(|failure| Failure {
+            message: format!("{}; {name} has only a part of the messages", failure.message),
+            hint: format!("{}; {next}", failure.hint),
+            ..failure
+        })
+    }
+
+    /// Returns how many messages an earlier run has stored.
+    ///
+    /// * `is_repeatable`: each message gets its old id as deduplication key.
+    async fn publish(
+        &mut self,
+        client: &SwarmMq,
+        name: &Address,
+        is_repeatable: bool,
+    ) -> Outcomes<u64> {
         let options = ProducerOptions::default();
         let (in_flight, producer) = (options.in_flight, client.producer(options));
         let (mut pending, progress) = (VecDeque::new(), progress("published"));
-        let send = async |Opened { key, headers, body }| {
+        let mut repeated = 0;
+        let send = async |id, Opened { key, headers, body }| {
             progress(body.len() as u64);
             let headers = headers.into_iter().map(|header| (header.name, header.value)).collect();
-            pending.push_back(
-                producer
-                    .enqueue(Message { key, headers, ..Message::new(name.as_str(), body) })
-                    .await?,
-            );
+            let dedup_key = is_repeatable.then(|| format!("swarmmq restore {id}").into());
+            let message = Message { key, headers, dedup_key, ..Message::new(name.as_str(), body) };
+            pending.push_back(producer.enqueue(message).await?);
             for oldest in pending.drain(..pending.len().saturating_sub(in_flight)) {
-                oldest.await?;
+                repeated += u64::from(oldest.await?.duplicate && is_repeatable);
             }
             Ok(())
         };
         self.read(send).await?;
         for oldest in pending {
-            oldest.await?;
+            repeated += u64::from(oldest.await?.duplicate && is_repeatable);
         }
         producer.close().await;
-        Ok(())
+        Ok(repeated)
     }
 }
 
-/// Returns the number of messages.
+/// Ids of the messages in an address, and in its dead letters unless those are being restored.
+async fn stored_ids(
+    client: &SwarmMq,
+    name: &Address,
+    source: &Address,
+) -> Outcomes<BTreeSet<MessageId>> {
+    let mut ids = BTreeSet::new();
+    let dead = name.dead_letter().filter(|dead| dead != source);
+    for address in [name].into_iter().chain(&dead) {
+        let mut peeking = match client.peek_pages(address.as_str(), None, usize::MAX).await {
+            Err(Error::Failed { code: Code::NoSuchAddress, .. }) if address != name => continue,
+            peeking => peeking?,
+        };
+        while let Some(page) = peeking.next_page().await? {
+            for message in page {
+                ids.insert(message?.id);
+            }
+        }
+    }
+    Ok(ids)
+}
+
+/// Returns the number of messages that it added, and of those that the address had already.
 async fn restore_address(
     point: &RestorePoint<'_>,
     (address, name): (&Address, &Address),
     args: &RestoreArgs,
     target: &Target,
-) -> Outcomes<u64> {
+) -> Outcomes<(u64, u64)> {
     let Some((order, settings, groups)) = point.definition(address) else {
         let hint =
             "`swarmmq restore --from LOCATION --at TIME --dry-run` lists the addresses of a time";
@@ -280,25 +360,33 @@ async fn restore_address(
     }
     let client = target.connect(CONNECT_TIME_MAX).await?;
     let opener = Opener::new(&load_keyring(&target.keyring_path()?)?);
-    let mut source = Source { point, address, group: args.group.as_ref(), opener };
-    // Damage and missing keys show before anything is published.
-    let count = source.read(async |_| Ok(())).await?;
-    refuse_existing(&client, name).await?;
-    if args.dry_run {
-        return Ok(count);
-    }
-    claim(&client, name, order, settings.clone()).await?;
-    let published = tokio::select! {
-        published = source.publish(&client, name) => published,
-        _ = signals::wait() => Err(Failure::interrupted(true, "interrupted")),
+    let present = match args.append {
+        true => stored_ids(&client, name, address).await?,
+        false => BTreeSet::new(),
     };
-    published.map_err(|failure| Failure {
-        message: format!("{}; {name} has only a part of the messages", failure.message),
-        hint: format!("remove it with `swarmmq address rm {name}`, then run this again"),
-        ..failure
-    })?;
-    client.admin(AdminRequest::AddressSet { address: name.clone(), settings }).await?;
-    Ok(count)
+    let mut source = Source { point, address, group: args.group.as_ref(), opener, present };
+    // Damage and missing keys show before anything is published.
+    let (count, present) = source.read(async |_, _| Ok(())).await?;
+    if !args.append {
+        refuse_existing(&client, name).await?;
+    }
+    if args.dry_run {
+        return Ok((count, present));
+    }
+    let repeated = if args.append {
+        source.publish_all(&client, name, true).await?
+    } else {
+        claim(&client, name, order, settings.clone()).await?;
+        source.publish_all(&client, name, false).await?;
+        client.admin(AdminRequest::AddressSet { address: name.clone(), settings }).await?;
+        0
+    };
+    let (backup, time, count) = (point.manifest.number, point.time, count - repeated);
+    let restored = AdminRequest::Restored { address: name.clone(), backup, time, count };
+    if let Err(error) = client.admin(restored).await {
+        note(format!("warning: the restore is complete, but the history may not show it: {error}"));
+    }
+    Ok((count, present + repeated))
 }
 
 /// Creates the address with a backlog limit that no backup reaches. The limit is random: if it
@@ -329,6 +417,6 @@ async fn refuse_existing(client: &SwarmMq, name: &Address) -> Outcomes<()> {
 
 fn exists(name: &Address) -> Failure {
     let hint =
-        format!("choose another name with --as, or remove it first: `swarmmq address rm {name}`");
+        "add --append to give it the messages that it lacks, or choose another name with --as";
     Failure::new(1, "exists", format!("{name} exists; nothing was changed"), hint)
 }

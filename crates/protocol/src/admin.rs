@@ -18,6 +18,7 @@ use crate::{
         Term,
     },
     limits::{ADDRESSES_MAX, GROUPS_PER_ADDRESS_MAX},
+    mac::BackupKey,
     overrides::{OverrideChange, OverrideList},
     overview::Overview,
     route::{NodeRoutes, RouteExplanation},
@@ -277,6 +278,8 @@ pub enum AdminRequest {
     ClockAccept,
     /// A backup is complete. The cluster remembers when, for its metrics.
     BackupCompleted,
+    /// Asks for the key that authenticates backups.
+    BackupKey,
     /// Messages were restored from a backup. Only leaves an event in the history.
     Restored {
         /// Address that got them.
@@ -370,6 +373,7 @@ impl AdminRequest {
             Self::ChooseGeneration => out.put_u8(60),
             Self::ClockAccept => out.put_u8(62),
             Self::BackupCompleted => out.put_u8(63),
+            Self::BackupKey => out.put_u8(65),
             Self::Restored { address, backup, time, count } => {
                 begin(out, 64, &[address.as_str()]);
                 [*backup, time.0, *count].into_iter().for_each(|number| out.put_u64(number));
@@ -434,6 +438,7 @@ impl AdminRequest {
             60 => Self::ChooseGeneration,
             62 => Self::ClockAccept,
             63 => Self::BackupCompleted,
+            65 => Self::BackupKey,
             64 => Self::Restored {
                 address: reader.address()?,
                 backup: reader.u64()?,
@@ -864,6 +869,8 @@ pub enum AdminResponse {
     Routes(Vec<NodeRoutes>),
     /// Response to `RouteExplain`. `None`: the origin node did not respond.
     RouteExplanation(Option<Box<RouteExplanation>>),
+    /// Response to `BackupKey`.
+    BackupKey(BackupKey),
     /// Response to `SettingList`: names and values as text.
     Settings(Vec<(String, String)>),
     /// Response to `Add` and `Rotate` of a principal: generation of its current token.
@@ -904,6 +911,7 @@ impl AdminResponse {
             Self::Routes(_) => 14,
             Self::RouteExplanation(_) => 15,
             Self::Settings(_) => 17,
+            Self::BackupKey(_) => 65,
             Self::Generation(_) => 18,
             Self::Principals(_) => 24,
             Self::RecoveryPlan(_) => 53,
@@ -938,6 +946,7 @@ impl AdminResponse {
                 out.put_u8(explanation.is_some().into());
                 explanation.iter().for_each(|explanation| explanation.put(out));
             }
+            Self::BackupKey(key) => out.put_slice(&key.0[..]),
             Self::Settings(settings) => {
                 out.put_u16(settings.len() as u16);
                 settings
@@ -1004,6 +1013,7 @@ impl AdminResponse {
                 let one = |reader: &mut Reader| Ok((reader.name("name")?, reader.name("value")?));
                 Self::Settings(reader.list(count, 2, "settings", one)?)
             }
+            65 => Self::BackupKey(BackupKey(reader.array()?.into())),
             18 => Self::Generation(reader.u64()?),
             24 => Self::Principals(read_principals(reader)?),
             53 => {

@@ -108,6 +108,29 @@ impl From<MacKey> for DualKey {
     }
 }
 
+/// The key that authenticates backups. It is derived from the access token, which only root and
+/// the nodes have. Its bytes are never printed.
+#[derive(Clone, PartialEq, Eq)]
+pub struct BackupKey(pub(crate) Zeroizing<[u8; 32]>);
+
+impl BackupKey {
+    /// The key of the cluster with this access token.
+    pub fn of(access: &MacKey) -> Self {
+        Self(access.sign(&[b"swarmmq/backup/v1"]).into())
+    }
+
+    /// The key for use.
+    pub fn mac_key(&self) -> MacKey {
+        MacKey::new(*self.0)
+    }
+}
+
+impl fmt::Debug for BackupKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("BackupKey(..)")
+    }
+}
+
 /// SHA-256 over the concatenated `parts`.
 pub fn sha256(parts: &[&[u8]]) -> [u8; 32] {
     let mut context = digest::Context::new(&digest::SHA256);

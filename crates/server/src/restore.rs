@@ -13,7 +13,11 @@ use swarmmq_engine::{
     node::log_id,
     shard::{backup::NewLog, member::replica_of},
 };
-use swarmmq_protocol::{group::size, id::ClusterId};
+use swarmmq_protocol::{
+    group::size,
+    id::ClusterId,
+    mac::{BackupKey, MacKey},
+};
 
 use crate::{
     NewCluster, SEGMENT_BYTES, StartError,
@@ -57,6 +61,13 @@ pub struct RestoredDisk {
 }
 
 impl RestorePlan {
+    /// The keys of backups that the node of this `node.toml` trusts.
+    pub fn backup_keys(config_path: &Path) -> Result<Vec<MacKey>, StartError> {
+        let config = crate::founder_config(config_path)?;
+        let tokens = NodeKeyring::load(&config.keyring, false)?.access_token;
+        Ok(tokens.all().map(|token| BackupKey::of(token).mac_key()).collect())
+    }
+
     /// Checks whether the node of this `node.toml` can take the backup. Changes nothing.
     pub fn check(&self, config_path: &Path) -> Result<(), StartError> {
         let config = crate::founder_config(config_path)?;

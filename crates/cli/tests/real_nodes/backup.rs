@@ -3,6 +3,7 @@
 use std::{
     fs,
     ops::Range,
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     process::{Command, Output, Stdio},
     time::{Duration, SystemTime},
@@ -57,6 +58,11 @@ fn files(directory: &Path) -> Vec<PathBuf> {
         paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect();
     all.sort_by_key(|path| path.metadata().unwrap().len());
     all
+}
+
+fn until_event(dev: &Dev, text: &str) {
+    let events = || String::from_utf8(run(dev, "events --json").stdout).unwrap();
+    until(text, PATIENCE, || events().contains(text));
 }
 
 /// A local cluster from the backups in `backups` beside `old`.
@@ -139,6 +145,69 @@ fn a_purged_address_comes_back_under_another_name() {
 }
 
 #[test]
+fn purged_messages_go_back_into_their_address_once_and_in_order() {
+    let dev = Dev::up_with(1, &["--shards", "2"]);
+    json(&dev, "settings set backup.keep_log=1h");
+    send(&dev, 0..5);
+    json(&dev, "backup create --to backups");
+    let appended = json(&dev, "restore --from backups --address orders --append");
+    assert_eq!((&appended["messages"], &appended["present"]), (&0.into(), &5.into()));
+    send(&dev, 5..20);
+    json(&dev, "address purge orders");
+    send(&dev, 20..22);
+    json(&dev, "backup create --to backups");
+    let restore = "restore --from backups --before-deletion --address orders";
+    let refused = run(&dev, &format!("{restore} --as orders"));
+    fails(&refused, 1, &["--append"]);
+    assert!(!String::from_utf8_lossy(&refused.stderr).contains("address rm"));
+    for added in [20, 0] {
+        assert_eq!(json(&dev, &format!("{restore} --append"))["messages"], added);
+        assert_eq!(stored(&dev, "orders"), [bodies(20..22), bodies(0..20)].concat());
+    }
+    until_event(&dev, "orders: 20 messages of backup 2");
+}
+
+#[test]
+fn forged_replaced_and_missing_manifests_are_noticed() {
+    let dev = Dev::up_with(1, &["--shards", "2"]);
+    json(&dev, "access add backups --allow admin:* --out backups.keyring");
+    for number in 0..3 {
+        send(&dev, number..number + 1);
+        json(&dev, "backup create --to backups --keyring backups.keyring");
+        json(&dev, "backup create --to elsewhere");
+    }
+    assert_eq!(json(&dev, "backup verify --from backups")["authenticated"], true);
+    for file in files(&dev.path("backups")) {
+        assert_eq!(file.metadata().unwrap().mode() & 0o077, 0, "{}", file.display());
+    }
+    let (verify, restore) = ("backup verify --from backups", "restore --from backups --dry-run");
+    let last = dev.path("backups/manifests/00000003.json");
+    let intact = fs::read(&last).unwrap();
+
+    let mut forged: Value = serde_json::from_slice(&intact).unwrap();
+    forged["backup"]["messages"] = 0.into();
+    let hash = swarmmq_protocol::mac::sha256(&[forged["backup"].to_string().as_bytes()]);
+    forged["sha256"] = hash.iter().map(|byte| format!("{byte:02x}")).collect::<String>().into();
+    fs::write(&last, forged.to_string()).unwrap();
+    let up = "dev up --dir new --restore backups --keys-from .swarmmq";
+    for command in [verify, restore, up, "backup create --to backups"] {
+        fails(&run(&dev, command), 7, &["without the key"]);
+    }
+    json(&dev, &format!("{restore} --skip-authentication"));
+    forged["key"] = 7.into();
+    fs::write(&last, forged.to_string()).unwrap();
+    fails(&run(&dev, restore), 2, &["cannot be authenticated"]);
+
+    fs::copy(dev.path("elsewhere/manifests/00000003.json"), &last).unwrap();
+    for command in [verify, restore] {
+        fails(&run(&dev, command), 7, &["does not follow backup 2"]);
+    }
+    fs::write(&last, intact).unwrap();
+    fs::remove_file(dev.path("backups/manifests/00000002.json")).unwrap();
+    fails(&run(&dev, verify), 7, &["manifest 2 is missing"]);
+}
+
+#[test]
 fn damaged_and_half_written_backups_are_refused_and_a_full_one_replaces_them() {
     let dev = Dev::up_with(1, &["--shards", "2"]);
     send(&dev, 0..100);
@@ -159,6 +228,7 @@ fn damaged_and_half_written_backups_are_refused_and_a_full_one_replaces_them() {
 
     fs::remove_file(all.last().unwrap()).unwrap();
     fails(&run(&dev, "restore --from backups --address orders --as copy"), 7, &["is missing"]);
+    fails(&run(&dev, "restore --from backups --dry-run"), 7, &["is missing"]);
     fails(&run(&dev, "backup create --to backups"), 7, &["is missing", "--full"]);
     json(&dev, "backup create --to backups --full");
     assert_eq!(
@@ -208,8 +278,8 @@ fn only_the_empty_first_node_with_the_same_keys_takes_a_backup() {
     fails(&restore("other/node-1"), 2, &["other keys", "--keys-from"]);
     fails(
         &run(&dev, "dev up --dir x --restore backups --keys-from other/operator"),
-        4,
-        &["cannot decrypt"],
+        2,
+        &["other keys"],
     );
     json(&dev, "cluster prepare --hosts a,b,c --data data --out same --keys-from .swarmmq");
     fails(&restore("same/node-2"), 2, &["only node 1 restores"]);
@@ -236,6 +306,7 @@ fn a_time_before_the_first_backup_has_only_its_own_deduplication_keys() {
     json(&old, "backup create --to backups");
     let new = restored(&old, 1, &["--at", &time]);
     assert_eq!([send(&new, "early"), send(&new, "late")], [true, false]);
+    until_event(&new, "backup 1 as of");
 }
 
 #[test]
@@ -254,11 +325,27 @@ fn mistakes_in_the_settings_of_a_bucket_are_named() {
     }
 }
 
-/// Written by the first release. Every later build that reads data format 1 must restore it.
+/// Records two backups: the first has a state with messages, the second entries.
+fn record(location: &str) {
+    fs::remove_dir_all(location).unwrap();
+    let dev = Dev::up_with(1, &["--shards", "1"]);
+    json(&dev, "address create orders --attempts 1");
+    send(&dev, 0..3);
+    ok(&dev.run(&["backup", "create", "--to", location]));
+    run(&dev, "recv orders -n 1 --exec false");
+    send(&dev, 3..4);
+    ok(&dev.run(&["backup", "create", "--to", location]));
+}
+
+/// Every later build that reads data format 1 must restore it. Until that format is released,
+/// `SWARMMQ_GENERATE=1` records it anew.
 #[test]
 fn a_backup_of_data_format_1_is_restored() {
     let (dev, recorded) =
         (Dev::nothing(), concat!(env!("CARGO_MANIFEST_DIR"), "/../backup/testdata/v1"));
+    if std::env::var_os("SWARMMQ_GENERATE").is_some() {
+        record(recorded);
+    }
     ok(&dev.run(&["backup", "verify", "--from", recorded]));
     let content = last(&dev.run(&["restore", "--from", recorded, "--dry-run", "--json"]));
     assert_eq!(content["addresses"], serde_json::json!({"orders": 3, "orders.dlq": 1}));

@@ -69,6 +69,7 @@ impl Request {
                 | AdminRequest::GroupRemove { dry_run, .. } => !dry_run,
                 AdminRequest::AddressList
                 | AdminRequest::Export(_)
+                | AdminRequest::BackupKey
                 | AdminRequest::History(_)
                 | AdminRequest::Overview(_)
                 | AdminRequest::Identify

@@ -142,6 +142,7 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         | AdminRequest::NodeRemove { .. }
         | AdminRequest::ClockAccept
         | AdminRequest::BackupCompleted
+        | AdminRequest::BackupKey
         | AdminRequest::SettingSet { .. }
         | AdminRequest::Export(_)
         | AdminRequest::Override(Some(_))

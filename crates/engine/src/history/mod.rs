@@ -157,6 +157,19 @@ impl History {
         self.record(cx, body);
     }
 
+    /// Records where the cluster comes from, if this is the first start after a restore.
+    pub(crate) fn record_restore(&mut self, cx: &Context) {
+        let catalog = &cx.shards.cluster_shard().state().catalog;
+        if cx.config.boot == 1
+            && catalog.members.nodes.is_empty()
+            && !catalog.restored_from.is_empty()
+        {
+            let (principal, source) = ("root".to_owned(), String::new());
+            let (verb, object) = ("restore".to_owned(), catalog.restored_from.clone());
+            self.record(cx, Body::Command { principal, source, verb, object });
+        }
+    }
+
     /// Id of the latest event of this process.
     pub(crate) fn latest(&self) -> EventId {
         self.recorder.latest()

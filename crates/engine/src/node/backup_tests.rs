@@ -131,7 +131,7 @@ fn entries_restore_the_moment_before_a_purge() {
 
     let entries = story.files.last().unwrap();
     assert_eq!(
-        image.replay(entries.number, &entries.bytes.clone().into(), before, None),
+        image.replay(entries.number, &entries.bytes.clone().into(), (before, 0), None),
         Ok(false)
     );
     assert_eq!(story.offsets(&image), [0, 1, 2, 3, 4]);
@@ -324,7 +324,7 @@ fn a_restored_cluster_continues_its_groups_even_with_an_older_catalog() {
 
     let empty = || Image::read(&[&[0; 8][..], &State::default().to_bytes()].concat()).unwrap();
     let (image, mut catalog, now) = (story.image(), empty(), story.cluster.now.wall);
-    prepare_cluster(&mut catalog, [&image].into_iter(), now);
+    prepare_cluster(&mut catalog, [&image].into_iter(), String::new(), now);
     assert_eq!(
         catalog.state().catalog.addresses,
         story.leader().context.shards.cluster_shard().state().catalog.addresses

@@ -16,7 +16,9 @@ use swarmmq_protocol::{
 
 use super::{
     Now,
-    cluster_time::{ClusterTime, JUMP_MIN_MS, Offset, PLAUSIBLE_FROM, TimeReport, offset_of, wall_at},
+    cluster_time::{
+        ClusterTime, JUMP_MIN_MS, Offset, PLAUSIBLE_FROM, TimeReport, offset_of, wall_at,
+    },
 };
 use crate::{
     history::ClockReading,

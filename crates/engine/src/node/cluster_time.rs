@@ -84,7 +84,14 @@ impl ClusterTime {
     /// * `started`: when the node read its logs.
     /// * `wall`: the wall clocks.
     pub(super) fn resume(started: Instant, logged: Logged, wall: Offset) -> Self {
-        let mut time = Self { offset: wall, downtime: None, jump: None, lacks_downtime: false, decisions: 0, at: started };
+        let mut time = Self {
+            offset: wall,
+            downtime: None,
+            jump: None,
+            lacks_downtime: false,
+            decisions: 0,
+            at: started,
+        };
         if logged.time == WallTime(0) {
             return time;
         }
@@ -290,7 +297,6 @@ mod tests {
         assert_eq!(resumed(RIGHT, down).doubt(), down);
         let returned = resumed(RIGHT - 30 * DAY, down);
         assert_eq!((returned.offset, returned.doubt()), (RIGHT - 30 * DAY, Doubt::default()));
-
     }
 
     #[test]

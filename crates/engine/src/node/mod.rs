@@ -148,6 +148,7 @@ impl Node {
         node.clocks.know(&node.members());
         node.follow_settings();
         node.keep_time(now);
+        node.history.record_restore(&node.context);
         node
     }
 
@@ -344,6 +345,10 @@ impl Node {
             OperationRequest::Admin(AdminRequest::Status) => {
                 let status = AdminResponse::Status(self.status());
                 self.context.actions.respond(&client, &AdminReply(status));
+            }
+            OperationRequest::Admin(AdminRequest::BackupKey) => {
+                let key = swarmmq_protocol::mac::BackupKey::of(&cx.config.access_token.current);
+                cx.actions.respond(&client, &AdminReply(AdminResponse::BackupKey(key)));
             }
             OperationRequest::Admin(AdminRequest::History(query)) => {
                 self.history.query(cx, client, query)

@@ -393,6 +393,10 @@ fn gauges(this: &Node) -> Vec<Metric> {
         Metric::of("swarmmq_connections", this.clients.connection_count() as u64),
         Metric::of("swarmmq_subscriptions", this.clients.subscription_count() as u64),
         Metric::of("swarmmq_cache_bytes", cache as u64),
+        Metric::of(
+            "swarmmq_backup_completed_at_seconds",
+            this.context.shards.cluster_shard().state().catalog.backup_at.0 / 1_000,
+        ),
         Metric::of("swarmmq_log_segments", segments),
         Metric::of("swarmmq_log_bytes", segments * u64::from(this.context.config.segment_bytes)),
         Metric::of("swarmmq_shards", this.context.shards.len() as u64),

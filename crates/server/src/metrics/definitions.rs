@@ -502,6 +502,19 @@ The reserve is 5 % of the disk, at least 64 MiB.",
                 )),
             metric(
                 Gauge,
+                "swarmmq_backup_completed_at_seconds",
+                "When the latest backup was completed, in seconds since 1970; 0: never",
+            )
+            .alert((
+                "BackupOld",
+                "warning",
+                "10m",
+                "time() - max by (job) (@ > 0) > 26 * 3600",
+                "The latest backup is more than a day old",
+                "operate/backup.md",
+            )),
+            metric(
+                Gauge,
                 "swarmmq_start_time_seconds",
                 "When this process started to serve, in seconds since 1970",
             )

@@ -131,13 +131,29 @@ impl Image {
         self.state.live = live_segments(&self.state.queues);
     }
 
+    /// Index of the last entry of a file that is not stamped after `until`. 0: there is none.
+    pub fn last_index_until(file: &Bytes, until: WallTime) -> Result<u64, CopyError> {
+        let (mut reader, mut last) = (Reader::new(file), 0);
+        while !reader.is_empty() {
+            let (index, _term, length) = (reader.u64()?, reader.u64()?, reader.u32()?);
+            let entry = decode(&file.slice_ref(reader.take(length as usize)?))?;
+            if entry.is_some_and(|entry| entry.time <= until) {
+                last = index;
+            }
+        }
+        Ok(last)
+    }
+
     /// Applies the entries of file `number` up to the first one that is stamped after `until`.
     /// Returns whether it reached the end of the file.
+    ///
+    /// * `through`: entries up to this index are applied whatever their stamp, because the time was
+    ///   set back after them.
     pub fn replay(
         &mut self,
         number: u32,
         file: &Bytes,
-        until: WallTime,
+        (until, through): (WallTime, u64),
         mut deletion: Option<&mut Deletion<'_>>,
     ) -> Result<bool, CopyError> {
         let mut reader = Reader::new(file);
@@ -145,7 +161,7 @@ impl Image {
             let (index, term, length) = (reader.u64()?, reader.u64()?, reader.u32()?);
             let place = Position { segment: number, offset: reader.position() as u32 };
             let entry = decode(&file.slice_ref(reader.take(length as usize)?))?;
-            if entry.as_ref().is_some_and(|entry| entry.time > until) {
+            if index > through && entry.as_ref().is_some_and(|entry| entry.time > until) {
                 return Ok(false);
             }
             self.apply((index, term), place, entry, deletion.as_deref_mut())?;

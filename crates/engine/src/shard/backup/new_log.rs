@@ -28,12 +28,16 @@ use crate::{
 const HARD: Hard = Hard { term: FOUNDING_INDEX + 1, vote: 0, commit: FOUNDING_INDEX + 1 };
 
 /// Removes the old nodes from the cluster shard, and adds what only the data shards know.
+///
+/// * `origin`: the backup in words, for the history.
 pub fn prepare_cluster<'a>(
     cluster: &mut Image,
     shards: impl Iterator<Item = &'a Image>,
+    origin: String,
     now: WallTime,
 ) {
     let catalog = &mut cluster.state.catalog;
+    catalog.restored_from = origin;
     catalog.members =
         Members { rebuild_after: catalog.members.rebuild_after, ..Members::default() };
     catalog.access.tickets.clear();
