@@ -92,6 +92,11 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations: {summary: "A disk is below its reserve{{with $labels.instance}}, instance {{.}}{{end}}{{with $labels.node}}, node {{.}}{{end}}{{with $labels.address}}, address {{.}}{{end}}{{with $labels.group}}, group {{.}}{{end}}", runbook: "docs/operate/full-disk.md"}
+      - alert: SwarmMQBackupOld
+        expr: "time() - max by (job) (swarmmq_backup_completed_at_seconds > 0) > 26 * 3600"
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "The latest backup is more than a day old{{with $labels.instance}}, instance {{.}}{{end}}{{with $labels.node}}, node {{.}}{{end}}{{with $labels.address}}, address {{.}}{{end}}{{with $labels.group}}, group {{.}}{{end}}", runbook: "docs/operate/backup.md"}
       - alert: SwarmMQNodeRestarting
         expr: "changes(swarmmq_start_time_seconds[30m]) > 2"
         for: 0m

@@ -308,6 +308,7 @@ impl AdminRequest {
     /// The error for a request of a later release. Clients recognize its text.
     pub const UNKNOWN: DecodeError = DecodeError::Invalid("admin verb");
 
+    #[expect(clippy::too_many_lines, reason = "a table with one arm for each request")]
     pub(crate) fn put(&self, out: &mut BytesMut) {
         match self {
             Self::AddressCreate { address, order, settings } => {

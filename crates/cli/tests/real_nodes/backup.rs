@@ -181,6 +181,10 @@ fn forged_replaced_and_missing_manifests_are_noticed() {
         assert_eq!(file.metadata().unwrap().mode() & 0o077, 0, "{}", file.display());
     }
     let (verify, restore) = ("backup verify --from backups", "restore --from backups --dry-run");
+    // `verify` also prints a line for each backup.
+    let refuses = |command: &str, words: &str| {
+        fails(&Output { stdout: Vec::new(), ..run(&dev, command) }, 7, &[words]);
+    };
     let last = dev.path("backups/manifests/00000003.json");
     let intact = fs::read(&last).unwrap();
 
@@ -191,7 +195,7 @@ fn forged_replaced_and_missing_manifests_are_noticed() {
     fs::write(&last, forged.to_string()).unwrap();
     let up = "dev up --dir new --restore backups --keys-from .swarmmq";
     for command in [verify, restore, up, "backup create --to backups"] {
-        fails(&run(&dev, command), 7, &["without the key"]);
+        refuses(command, "without the key");
     }
     json(&dev, &format!("{restore} --skip-authentication"));
     forged["key"] = 7.into();
@@ -200,11 +204,11 @@ fn forged_replaced_and_missing_manifests_are_noticed() {
 
     fs::copy(dev.path("elsewhere/manifests/00000003.json"), &last).unwrap();
     for command in [verify, restore] {
-        fails(&run(&dev, command), 7, &["does not follow backup 2"]);
+        refuses(command, "does not follow backup 2");
     }
     fs::write(&last, intact).unwrap();
     fs::remove_file(dev.path("backups/manifests/00000002.json")).unwrap();
-    fails(&run(&dev, verify), 7, &["manifest 2 is missing"]);
+    refuses(verify, "manifest 2 is missing");
 }
 
 #[test]

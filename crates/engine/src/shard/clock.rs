@@ -14,7 +14,7 @@ use swarmmq_protocol::{
 use super::{
     event::{Entry, Event},
     expiry::Usage,
-    state::State,
+    state::{Outcome, State},
 };
 use crate::{
     codec::{Malformed, Reader},
@@ -112,7 +112,7 @@ impl State {
     }
 
     /// Applies [`Event::ClockSet`] of an entry stamped `time`. Cost: O(state) for a step back.
-    pub fn set_clock(&mut self, time: WallTime, step_ms: i64, doubt: Doubt) {
+    pub fn set_clock(&mut self, time: WallTime, step_ms: i64, doubt: Doubt) -> Outcome {
         let by = Duration::from_millis(step_ms.unsigned_abs());
         if step_ms < 0 {
             let is_taken_back =
@@ -131,6 +131,7 @@ impl State {
         }
         self.time = self.time.max(time);
         self.doubt = doubt;
+        Outcome::Done
     }
 
     /// Moves every time that the state stores. A new field with a time must be added here.

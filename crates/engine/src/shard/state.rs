@@ -206,15 +206,14 @@ impl State {
                 self.purge_dead_letters(address, offsets)
             }
             Event::Ticked => self.forget_old(),
-            Event::ClockSet { step_ms, doubt } => {
-                self.set_clock(time, *step_ms, *doubt);
-                Outcome::Done
-            }
-            Event::Catalog(event @ CatalogEvent::GroupExpired { .. }) => {
-                self.catalog.apply(self.deletion_time(), event)
-            }
-            Event::Catalog(event) => self.catalog.apply(self.time, event),
+            Event::ClockSet { step_ms, doubt } => self.set_clock(time, *step_ms, *doubt),
+            Event::Catalog(event) => self.apply_to_catalog(event),
         }
+    }
+
+    fn apply_to_catalog(&mut self, event: &CatalogEvent) -> Outcome {
+        let deletes_by_age = matches!(event, CatalogEvent::GroupExpired { .. });
+        self.catalog.apply(if deletes_by_age { self.deletion_time() } else { self.time }, event)
     }
 
     fn change_queue(&mut self, address: &Address, settings: &Settings) -> Outcome {
