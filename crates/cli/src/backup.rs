@@ -13,8 +13,8 @@ use swarmmq_client::AdminRequest;
 use swarmmq_protocol::group::size;
 
 use crate::{
-    consent::Consent,
     backup_key::{self, Trust},
+    consent::Consent,
     discover::{CONNECT_TIME_MAX, Target, load_keyring},
     output::{Failure, Outcomes, counted, note, print, print_line, table},
     parse::{self, rfc3339},
