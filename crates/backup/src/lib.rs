@@ -2,7 +2,8 @@
 //!
 //! A [`Repository`] holds the backups of one cluster. Its files never change, and a backup exists
 //! from the moment at which its [`Manifest`] does. So an interrupted command harms nothing.
-//! Messages stay encrypted, and manifests are authenticated. Reasons: docs/decisions/0025-backups.md.
+//! Messages stay encrypted, and manifests are authenticated.
+//! Reasons: docs/decisions/0025-backups.md.
 
 mod create;
 mod manifest;

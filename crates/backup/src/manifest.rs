@@ -84,7 +84,7 @@ struct Envelope {
     sha256: String,
     /// Fingerprint of the key of `mac`.
     key: u32,
-    /// HMAC-SHA256 of `format` and `sha256`. It covers all files, because `backup` has their hashes.
+    /// HMAC-SHA256 of `format` and `sha256`. It covers all files: `backup` has their hashes.
     mac: String,
     backup: serde_json::Value,
 }

@@ -68,7 +68,7 @@ impl Repository {
         }
     }
 
-    /// From now on accepts only manifests that one of `keys` has made. With `None`, whoever can
+    /// From now on accepts only manifests that one of `keys` has made. With `None`, anyone who can
     /// write to the location decides what a restore brings back.
     #[must_use]
     pub fn trusting(self, keys: Option<Vec<MacKey>>) -> Self {
@@ -132,7 +132,7 @@ impl Repository {
         Manifest::read(number, &bytes, self.keys.as_deref())
     }
 
-    /// What a manifest claims, whoever wrote it.
+    /// What a manifest claims, also a forged one.
     pub(crate) async fn unauthenticated_manifest(&self, number: u64) -> Result<Manifest, Error> {
         let bytes = self.get(&Manifest::path(number)).await?.ok_or(Error::NoSuchBackup(number))?;
         Manifest::read(number, &bytes, None)
@@ -227,10 +227,10 @@ impl Repository {
         })
     }
 
-    /// Removes the backups that are older than `keep`, and the files that no other backup needs. The
-    /// latest backup always stays, and must be intact. Safe while a backup is created.
+    /// Removes the backups that are older than `keep`, and the files that no other backup needs.
+    /// The latest backup always stays, and must be intact. Safe while a backup is created.
     ///
-    /// * `now`: this machine's clock. It may be wrong, so ages count from the latest backup at most.
+    /// * `now`: this machine's clock. It may be wrong, so it is limited by the latest backup.
     pub async fn prune(
         &self,
         now: WallTime,

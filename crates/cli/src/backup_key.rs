@@ -24,8 +24,8 @@ pub(crate) struct Trust {
     /// Root's client.keyring from the time of the backup, if the access token was replaced since
     #[arg(long, value_name = "FILE")]
     backup_keyring: Option<String>,
-    /// Use a backup that cannot be authenticated. Whoever could write to its location then decides
-    /// its principals, rules and settings
+    /// Use a backup that cannot be authenticated. Anyone who could write to its location then
+    /// decides its principals, rules and settings
     #[arg(long, conflicts_with = "backup_keyring")]
     skip_authentication: bool,
 }

@@ -25,8 +25,8 @@ use swarmmq_protocol::{
 use super::{
     access::AccessEvent,
     catalog::{put_catalog, read_catalog},
-    dedup_keys::DedupLimit,
     clock::Doubt,
+    dedup_keys::DedupLimit,
     lease_holders::LeaseHolders,
     member::NodeEvent,
 };
@@ -433,8 +433,8 @@ pub enum Event {
     },
     /// Time passed: messages, producers or deduplication keys can be old enough to remove.
     Ticked,
-    /// The cluster's time stepped, or its doubts changed. After a step back, the stamp of this entry
-    /// becomes the shard's time although it is earlier.
+    /// The cluster's time stepped, or its doubts changed. After a step back, the stamp of this
+    /// entry becomes the shard's time although it is earlier.
     ClockSet {
         /// Milliseconds by which it stepped ahead; negative: back.
         step_ms: i64,
