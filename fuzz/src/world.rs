@@ -47,7 +47,6 @@ pub fn config() -> Config {
         admission_key: MacKey::new([2; 32]).into(),
         segment_bytes: SEGMENT_BYTES,
         cache_bytes_max: 8 << 10,
-        horizon_ahead: 64,
         secret: NodeSecret::new([1; 32]),
         cluster_secret: MacKey::new([3; 32]).into(),
         reserve_bytes: 1000,

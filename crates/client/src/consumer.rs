@@ -72,6 +72,11 @@ pub struct SubscribeOptions {
     /// Use [`Lifetime::Temporary`] for a short inspection, and [`Lifetime::Idle`] for consumers
     /// that may not come back. For an existing group the value must match the group's.
     pub lifetime: Lifetime,
+    /// Whether a message that a crashed consumer had worked on is handed out alone: after all
+    /// earlier ones are settled, and before any later one. Then only a message that crashes its
+    /// process becomes a dead letter, not those that ran beside it. Default false, because a program
+    /// that collects several messages before it settles one would wait for ever.
+    pub isolate_suspects: bool,
     /// Largest number of messages held at a time: delivered and not settled. Default 256. With 1,
     /// the next message comes only after the previous settlement is committed.
     pub credit_messages: u32,
@@ -104,6 +109,7 @@ impl Default for SubscribeOptions {
             group: "default".into(),
             start: None,
             lifetime: Lifetime::Permanent,
+            isolate_suspects: false,
             credit_messages: 256,
             prefetch: None,
             credit_bytes: 8 << 20,

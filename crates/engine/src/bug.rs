@@ -10,8 +10,8 @@ pub enum Bug {
     ForgetDedupOnRestart,
     /// Accept a publish whose sequence leaves a gap.
     AcceptGaps,
-    /// Redeliver at once after a restart, without waiting for reclaims.
-    SkipReclaimWindow,
+    /// End all leases when a new leader takes over.
+    ExpireLeasesAtElection,
     /// Confirm an acknowledgement whose lease has ended.
     AckWithoutLease,
     /// Confirm settlements before they are committed.
@@ -20,8 +20,6 @@ pub enum Bug {
     TruncateCorruption,
     /// Continue after a failed sync as if it had succeeded.
     IgnoreSyncError,
-    /// Deliver beyond the logged horizon.
-    SkipHorizon,
     /// Deliver two messages of one key at the same time.
     IgnoreKeyLocks,
     /// Delete a message when the first of several groups has settled it.
@@ -44,8 +42,6 @@ pub enum Bug {
     ServeBeforeOwnTerm,
     /// Report a request as failed although another copy of it may have succeeded.
     ReportUnknownAsFailed,
-    /// Continue to deliver in a term that has ended.
-    KeepLeasesOverTerms,
     /// Move a producer to another connection for a shard while responses on the previous one are
     /// outstanding.
     MoveUndrained,
@@ -57,8 +53,6 @@ pub enum Bug {
     MigrateUndrained,
     /// Skip entries lost to corruption as if they had been empty.
     SkipLostEntries,
-    /// As a new leader, treat the reclaims of the first consumer as those of all consumers.
-    EndReclaimAtFirst,
     /// Return the messages of a lost consumer one by one, as each lease expires.
     ReturnOneByOne,
     /// Count a failed attempt for every message of a lost consumer, not only for begun ones.
@@ -78,12 +72,11 @@ pub const ALL: &[Bug] = &[
     Bug::AckBeforeSync,
     Bug::ForgetDedupOnRestart,
     Bug::AcceptGaps,
-    Bug::SkipReclaimWindow,
+    Bug::ExpireLeasesAtElection,
     Bug::AckWithoutLease,
     Bug::SettleBeforeCommit,
     Bug::TruncateCorruption,
     Bug::IgnoreSyncError,
-    Bug::SkipHorizon,
     Bug::IgnoreKeyLocks,
     Bug::DeleteAtFirstSettle,
     Bug::SkipReadCheck,
@@ -95,13 +88,11 @@ pub const ALL: &[Bug] = &[
     Bug::ReplayReplacedEntries,
     Bug::ServeBeforeOwnTerm,
     Bug::ReportUnknownAsFailed,
-    Bug::KeepLeasesOverTerms,
     Bug::MoveUndrained,
     Bug::ForgetLostCopies,
     Bug::AcceptOldGateways,
     Bug::MigrateUndrained,
     Bug::SkipLostEntries,
-    Bug::EndReclaimAtFirst,
     Bug::ReturnOneByOne,
     Bug::CountUnbegunAsFailed,
     Bug::IgnoreDedupKeys,

@@ -399,11 +399,11 @@ impl Forwarding {
 
     /// Cancels the joins of a subscription that has ended. Leaders that may have received one
     /// remove the consumer.
-    pub(crate) fn cancel_joins(&mut self, cx: &mut Context, of: SubscriberId, gives_back: bool) {
+    pub(crate) fn cancel_joins(&mut self, cx: &mut Context, of: SubscriberId) {
         let is_its = |pending: &PendingRequest| matches!(pending.purpose, Purpose::Join { subscriber, .. } if subscriber == of);
         for pending in self.pending.values().filter(|pending| is_its(pending)) {
             if let Some(node) = pending.at {
-                let request = ShardRequest::Leave { subscriber: of.0, gives_back };
+                let request = ShardRequest::Leave { subscriber: of.0 };
                 cx.actions.notify(node, pending.shard, request);
             }
         }

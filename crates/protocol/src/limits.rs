@@ -110,7 +110,7 @@ pub const SUBSCRIPTIONS_PER_PRINCIPAL_MAX: usize = 16_384;
 pub const SEQUENCE_MAX: u64 = 1 << 48;
 /// Time without activity after which a shard forgets a producer.
 pub const FORGET_AFTER: Duration = Duration::from_secs(7 * 24 * 3600);
-/// Time that consumers have to reclaim their leases from a new leader.
+/// Time that a consumer whose connection has closed has to reclaim its leases on another one.
 pub const RECLAIM_WINDOW: Duration = Duration::from_secs(2);
 /// Lease of a delivered message, unless extended.
 pub const LEASE: Duration = Duration::from_secs(30);

@@ -76,8 +76,6 @@ pub use self::{
 const SEGMENT_BYTES: u32 = 64 << 20;
 /// How long to wait for a shortage of open files or memory to end while the log is read at startup.
 const SHORTAGE_TIME_MAX: Duration = Duration::from_secs(30);
-/// How many messages the logged horizon is ahead of deliveries.
-const HORIZON_AHEAD: u64 = 1024;
 /// Version of this build, with its commit if that is known: `0.1.0+3a91bbf24`.
 pub const VERSION: &str = env!("SWARMMQ_VERSION");
 /// Replicas per shard in a newly created cluster.
@@ -459,7 +457,6 @@ fn node_config(
             .unwrap_or_else(|| MacKey::new(clock::random()).into()),
         segment_bytes: SEGMENT_BYTES,
         cache_bytes_max: config.limits.cache_bytes(),
-        horizon_ahead: HORIZON_AHEAD,
         reserve_bytes: config.limits.reserve_bytes(files.total_bytes()),
         seed: identity.incarnation,
         formats: Formats::THIS_BUILD,

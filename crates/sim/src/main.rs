@@ -494,7 +494,6 @@ fn scenarios(words: &str, options: &Options, score: &mut Score) {
 fn first_seed(bug: Bug) -> u64 {
     match bug {
         Bug::AcceptGaps => 14,
-        Bug::SkipHorizon => 18,
         Bug::InstallSnapshotWithoutPayloads => 9,
         Bug::ReportUnknownAsFailed => 8,
         Bug::MoveUndrained => 16,

@@ -190,6 +190,7 @@ async fn prepare(
         lifetime: args.lifetime.lifetime(),
         // Commands may run for long, so a message is fetched only when a command can start.
         prefetch: args.exec.is_some().then_some(0),
+        isolate_suspects: args.exec.is_some(),
         credit_messages: credit,
         key_patience: args.key_patience,
         ..SubscribeOptions::default()

@@ -224,6 +224,9 @@ impl Consumers {
             credit_bytes: options.credit_bytes.max(1),
             extend: true,
         });
+        if options.isolate_suspects {
+            session.isolate_suspects();
+        }
         if self.connected {
             session.connected(self.clock.now());
         }

@@ -264,6 +264,7 @@ impl Peer {
                 term: Term(1),
                 attempt: Attempt(1),
                 failures: 0,
+                is_suspect: false,
                 lease: Duration::from_secs(30),
                 reason: String::new(),
                 sealed,

@@ -1,8 +1,8 @@
 //! Subscriptions of the consumers connected to this node. The leaders of their shards deliver
 //! messages, this node divides the credit among them, and it forwards settlements to them.
 //!
-//! When a leader is lost, the messages that its consumers hold are reclaimed at the next one before
-//! that delivers anything again. The consumers notice only leases that could not be kept.
+//! Leases outlast their leader. This node joins the next one with a list of what each consumer
+//! holds, and the consumers notice only leases that have ended meanwhile.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -34,7 +34,12 @@ use crate::{
     },
     operations::group_expiry::GroupKey,
     peers::message::SealedDelivery,
-    shard::{Response, delivery::SubscriberId, event::Start},
+    shard::{
+        Response,
+        consumer_group::Holder,
+        delivery::{Departure, SubscriberId},
+        event::Start,
+    },
 };
 
 /// Size of a deliver frame in bytes after which a new one begins.
@@ -193,15 +198,34 @@ impl Subscriber {
     /// The message that the application may have begun before its client could report it.
     /// Applications take messages in the order of arrival. `None`: another message is begun, or
     /// there is none.
-    fn perhaps_begun(&self) -> Option<(ShardIndex, Offset, Attempt)> {
+    fn perhaps_begun(&self) -> Option<(ShardIndex, Offset)> {
         if self.held.values().any(|held| held.stage == Stage::Begun) {
             return None;
         }
         let waiting = self.held.iter().filter(|(_, held)| held.stage == Stage::Waiting);
-        let ((index, offset), held) = waiting.min_by_key(|(_, held)| held.order)?;
+        let ((index, offset), _) = waiting.min_by_key(|(_, held)| held.order)?;
         let is_parked =
             |parked: &Parked| parked.index == *index && parked.sealed_delivery.offset.0 == *offset;
-        (!self.parked.iter().any(is_parked)).then_some((*index, Offset(*offset), held.attempt))
+        (!self.parked.iter().any(is_parked)).then_some((*index, Offset(*offset)))
+    }
+
+    /// What the leader of each shard has to know when the subscription ends.
+    fn departures(&self, how: Leaving) -> impl Iterator<Item = (ShardIndex, Departure)> {
+        // A process that crashes on a message at once has no time to report that it has begun it.
+        let presumed = self.perhaps_begun().filter(|_| how == Leaving::Closed);
+        let is_shared = self.held.values().filter(|held| held.stage == Stage::Begun).count() > 1;
+        self.feeds.keys().map(move |index| {
+            let departure = Departure {
+                address: self.address.clone(),
+                group: self.group.clone(),
+                holder: Holder { consumer: self.consumer, order: self.order },
+                gives_back: how == Leaving::Left { gives_back: true },
+                begun: self.begun_in(*index),
+                presumed: presumed.filter(|(of, _)| of == index).map(|(_, offset)| offset),
+                is_shared,
+            };
+            (*index, departure)
+        })
     }
 
     fn hold(&mut self, index: ShardIndex, offset: Offset, attempt: Attempt) {
@@ -516,11 +540,7 @@ impl Clients {
     ) {
         let Some(subscriber) = self.subscribers.get_mut(&id) else {
             if matches!(response, Response::Joined { .. }) {
-                cx.actions.notify(
-                    from,
-                    index,
-                    ShardRequest::Leave { subscriber: id.0, gives_back: false },
-                );
+                cx.actions.notify(from, index, ShardRequest::Leave { subscriber: id.0 });
             }
             return;
         };
@@ -605,7 +625,7 @@ impl Clients {
             cx.actions.notify(
                 from.0,
                 index,
-                ShardRequest::Begun { subscriber: id.0, items: begun, is_presumed: false },
+                ShardRequest::Begun { subscriber: id.0, items: begun },
             );
         }
         self.share(cx, id);
@@ -906,6 +926,7 @@ impl Clients {
                 term,
                 attempt: sealed_delivery.attempt,
                 failures: sealed_delivery.failures,
+                is_suspect: sealed_delivery.is_suspect,
                 lease: Duration::from_millis(u64::from(sealed_delivery.lease_millis)),
                 reason: &sealed_delivery.reason,
             };
@@ -1039,7 +1060,7 @@ impl Clients {
             let feed =
                 self.subscribers.get(&id).and_then(|subscriber| subscriber.feeds.get(&index));
             if let Some((node, _)) = feed.and_then(|feed| feed.from) {
-                let request = ShardRequest::Begun { subscriber: id.0, items, is_presumed: false };
+                let request = ShardRequest::Begun { subscriber: id.0, items };
                 cx.actions.notify(node, index, request);
             }
         }
@@ -1050,14 +1071,8 @@ impl Clients {
     /// consumer comes back soon.
     pub(crate) fn unsubscribe(&mut self, cx: &mut Context, id: SubscriberId, how: Leaving) {
         let Some(subscriber) = self.subscribers.remove(&id) else { return };
-        // A process that crashes on a message at once has no time to report that it has begun it.
-        let begun = if how == Leaving::Closed { subscriber.perhaps_begun() } else { None };
-        if let Some((index, offset, attempt)) = begun
-            && let Some((node, _)) = subscriber.feeds.get(&index).and_then(|feed| feed.from)
-        {
-            let items = vec![(offset, attempt)];
-            let request = ShardRequest::Begun { subscriber: id.0, items, is_presumed: true };
-            cx.actions.notify(node, index, request);
+        for (index, departure) in subscriber.departures(how) {
+            cx.actions.request(index, ShardRequest::Depart(departure), Purpose::Ignore);
         }
         let mut back: BTreeMap<ShardIndex, Vec<SettleItem>> = BTreeMap::new();
         for mut parked in subscriber.parked {
@@ -1078,12 +1093,11 @@ impl Clients {
         }
         // A leader drops the consumer from all of its shards.
         let any = cx.shards.cluster();
-        let gives_back = how == Leaving::Left { gives_back: true };
         if is_joining {
-            cx.actions.push(Action::CancelJoins { subscriber: id, gives_back });
+            cx.actions.push(Action::CancelJoins { subscriber: id });
         }
         for node in leaders {
-            cx.actions.notify(node, any, ShardRequest::Leave { subscriber: id.0, gives_back });
+            cx.actions.notify(node, any, ShardRequest::Leave { subscriber: id.0 });
         }
     }
 

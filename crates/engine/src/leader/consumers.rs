@@ -19,6 +19,7 @@ use crate::{
     peers::message::{PeerMessage, SealedDelivery},
     shard::{
         Response,
+        credit::Refund,
         delivery::{Delivered, Expired, Joining, SubscriberId},
     },
 };
@@ -84,12 +85,10 @@ impl Leader {
         self.remote_consumers.get_mut(&id).expect("found or inserted above").shards.insert(index);
         self.credits.grant(id, if_remote(cx, gateway), credit_messages, credit_bytes);
         let shard = cx.shards.get_mut(index);
-        shard.unsubscribe(id);
         let (address, group, held) = (&address, &group, &held);
-        let route = (gateway, subscriber);
         let joining = Joining {
             subscriber: id,
-            route,
+            gateway,
             consumer,
             order,
             address,
@@ -107,20 +106,17 @@ impl Leader {
     }
 
     /// Removes a consumer that left or whose connection closed.
-    pub(super) fn leave(
-        &mut self,
-        cx: &mut Context,
-        requester: Requester,
-        subscriber: u64,
-        gives_back: bool,
-    ) {
-        let Some(id) = self.consumer_ids.remove(&(requester.node(cx.me()), subscriber)) else {
-            return;
-        };
-        self.credits.remove(id);
-        let consumer = self.remote_consumers.remove(&id).expect("every id has its consumer");
-        for index in consumer.shards {
-            cx.shards.get_mut(index).leave(cx.now, id, gives_back);
+    pub(super) fn leave(&mut self, cx: &mut Context, requester: Requester, subscriber: u64) {
+        if let Some(id) = self.consumer(cx, requester, subscriber) {
+            self.drop_consumer(cx, id);
+        }
+    }
+
+    /// Returns credit that a checkout has not used. Other shards may have waited for it.
+    pub(super) fn refund(&mut self, cx: &mut Context, refund: Refund) {
+        if self.credits.refund(refund) {
+            let shards = &self.remote_consumers[&refund.subscriber].shards;
+            shards.iter().for_each(|shard| cx.shards.mark(*shard));
         }
     }
 
@@ -149,14 +145,13 @@ impl Leader {
         }
     }
 
-    /// Removes a consumer whose node is unreachable. Its leases stay until they are settled,
-    /// reclaimed or expired.
+    /// Removes a consumer. Its leases stay until they are settled or end.
     fn drop_consumer(&mut self, cx: &mut Context, id: SubscriberId) {
         let Some(remote_consumer) = self.remote_consumers.remove(&id) else { return };
         self.consumer_ids.remove(&(remote_consumer.gateway, remote_consumer.number));
         self.credits.remove(id);
         for index in remote_consumer.shards {
-            cx.shards.quiet_mut(index).unsubscribe(id);
+            cx.shards.get_mut(index).unsubscribe(id);
         }
     }
 
@@ -191,6 +186,7 @@ impl Leader {
                 offset: delivery.offset,
                 attempt: delivery.attempt,
                 failures: delivery.failures,
+                is_suspect: delivery.is_suspect,
                 lease_millis: delivery.lease.as_millis() as u32,
                 reason: delivery.reason.clone(),
                 sealed: delivery.sealed.clone(),

@@ -135,12 +135,14 @@ impl Leader {
                 Err(code) => self.reply(cx, requester, Response::Refused(code)),
             },
             ShardRequest::Join { .. } => self.join(cx, shard, requester, request),
-            ShardRequest::Leave { subscriber, gives_back } => {
-                self.leave(cx, requester, subscriber, gives_back);
+            ShardRequest::Leave { subscriber } => self.leave(cx, requester, subscriber),
+            ShardRequest::Depart(departure) => {
+                cx.shards.get_mut(shard).depart(cx.now, &departure);
+                self.inspect(cx, shard, requester, |_| Response::Committed(Outcome::Done));
             }
-            ShardRequest::Begun { subscriber, items, is_presumed } => {
+            ShardRequest::Begun { subscriber, items } => {
                 if let Some(id) = self.consumer(cx, requester, subscriber) {
-                    cx.shards.get_mut(shard).begun(cx.now, id, &items, is_presumed);
+                    cx.shards.get_mut(shard).begun(cx.now, id, &items);
                 }
             }
             ShardRequest::Credit { subscriber, messages, bytes } => {
@@ -249,6 +251,7 @@ impl Leader {
     ) {
         let (expired, delivered) =
             (std::mem::take(&mut work.expired), std::mem::take(&mut work.delivered));
+        work.refunds.drain(..).for_each(|refund| self.refund(cx, refund));
         if !expired.is_empty() {
             self.announce_expired(cx, shard, expired);
         }

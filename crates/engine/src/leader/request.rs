@@ -13,7 +13,11 @@ use swarmmq_protocol::{
 
 use crate::{
     peers::encoding::{record, variants},
-    shard::event::{Event, Settings, Start},
+    shard::{
+        consumer_group::Holder,
+        delivery::Departure,
+        event::{Event, Settings, Start},
+    },
 };
 
 /// A request to a shard's leader. The requester is the node of a client connection, or the leader's
@@ -60,17 +64,12 @@ pub(crate) enum ShardRequest {
         observes: bool,
         held: Vec<(Offset, Attempt)>,
     },
-    /// Remove a consumer from its group. With `gives_back`, everything that it holds returns at
-    /// once. No response.
-    Leave { subscriber: u64, gives_back: bool },
+    /// Stop the deliveries to a subscription, from all shards of this leader. No response.
+    Leave { subscriber: u64 },
+    /// End the leases of a subscription. Unlike `Leave` it follows the shard to its next leader.
+    Depart(Departure),
     /// The application of a consumer has begun these messages. No response.
-    Begun {
-        subscriber: u64,
-        items: Vec<(Offset, Attempt)>,
-        /// The consumer was lost and has not reported it. Counts only if it has begun no other
-        /// message.
-        is_presumed: bool,
-    },
+    Begun { subscriber: u64, items: Vec<(Offset, Attempt)> },
     /// A consumer can take more. No response.
     Credit { subscriber: u64, messages: u32, bytes: u64 },
     /// Settle these messages.
@@ -111,13 +110,14 @@ variants! { ShardRequest {
         subscriber, consumer, order, address, group, credit_messages, credit_bytes, is_new, reports_begun,
         observes, held
     };
-    5 => Leave { subscriber, gives_back };
+    5 => Leave { subscriber };
     6 => Credit { subscriber, messages, bytes };
     7 => Settle { subscriber, items };
     8 => Peek(peek);
     9 => Inspect { address, start };
     10 => Mark;
-    30 => Begun { subscriber, items, is_presumed };
+    30 => Begun { subscriber, items };
+    31 => Depart(departure);
     34 => Backlog { address };
     38 => DeadLetters(request);
     39 => Export(request);
@@ -128,6 +128,10 @@ variants! { Start {
     1 => End;
     2 => Time(time);
 } }
+
+record! { Holder { consumer, order } }
+
+record! { Departure { address, group, holder, gives_back, begun, presumed, is_shared } }
 
 record! { SettleItem { shard, offset, term, attempt, action, reason } }
 
@@ -177,7 +181,7 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
             subscriber: 1,
             consumer: ConsumerId(2),
             address: a.clone(),
-            group: g,
+            group: g.clone(),
             credit_messages: 3,
             credit_bytes: 4,
             order: 7,
@@ -186,12 +190,17 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
             observes: true,
             held: vec![(Offset(5), Attempt(6))],
         },
-        ShardRequest::Leave { subscriber: 1, gives_back: true },
-        ShardRequest::Begun {
-            subscriber: 1,
-            items: vec![(Offset(5), Attempt(6))],
-            is_presumed: true,
-        },
+        ShardRequest::Leave { subscriber: 1 },
+        ShardRequest::Depart(Departure {
+            address: a.clone(),
+            group: g,
+            holder: Holder { consumer: ConsumerId(2), order: 7 },
+            gives_back: true,
+            begun: vec![(Offset(5), Attempt(6))],
+            presumed: Some(Offset(8)),
+            is_shared: true,
+        }),
+        ShardRequest::Begun { subscriber: 1, items: vec![(Offset(5), Attempt(6))] },
         ShardRequest::Credit { subscriber: 1, messages: 2, bytes: 3 },
         ShardRequest::Settle {
             subscriber: 1,

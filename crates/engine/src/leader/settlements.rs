@@ -51,8 +51,8 @@ impl Leader {
         let mut acks: Vec<(Offset, u16)> = Vec::new();
         for (position, item) in items.iter().enumerate() {
             let outcome = if item.term != cx.shards[index].term() {
-                // The consumer's node has not joined in this term yet. Its reclaim decides whether
-                // the lease is kept.
+                // The consumer's node has not joined in this term yet. It does not know which leases
+                // have ended.
                 Err(Code::NotLeader)
             } else if item.action == SettleAction::Ack {
                 let checked =
@@ -100,7 +100,7 @@ impl Leader {
         let ticket = self.ticket(cx, waiting);
         let shard = cx.shards.get_mut(index);
         let decided =
-            shard.settle(cx.now, id, item.offset, item.attempt, &settlement, lease_max, ticket);
+            shard.settle(cx.now, id, (item.offset, item.attempt), &settlement, lease_max, ticket);
         if decided != Ok(false) {
             self.waiting.remove(&ticket);
         }

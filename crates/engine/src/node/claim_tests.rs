@@ -28,8 +28,7 @@ fn held_via_another_node() -> Scene {
     Scene { cluster, leader, gateway, client, item }
 }
 
-/// Joins another consumer at `node`. A new leader sees it in the log and must assume that it may
-/// hold messages.
+/// Joins another consumer at `node`.
 fn join_another(cluster: &mut Cluster, node: NodeId) {
     let client = cluster.connect(node);
     cluster.join(client, "a", "g", 2, 10);
@@ -130,16 +129,15 @@ fn a_reclaim_lists_the_messages_held_when_it_is_sent() {
     );
     cluster.kill(leader);
     cluster.pass(Duration::from_secs(1));
-    let next = cluster.leader(item.shard);
-    let (address, group) = (Address::parse("a").unwrap(), GroupName::parse("g").unwrap());
-    assert_eq!(cluster.node(next).context.shards[index].leased(&address, &group), 0);
+    let again: Vec<_> =
+        cluster.deliveries(client).iter().map(|item| (item.offset, item.attempt)).collect();
+    assert_eq!(again, [(item.offset, item.attempt)], "the lease lasts, so it is sent again");
 }
 
 /// Regression test: a lease expired, and the leader was lost before it had committed that. The
 /// consumer had been told already, perhaps over a closed connection.
 ///
-/// The next leader therefore got no reclaim, and gave the message to others within the reclaim
-/// window.
+/// The next leader still had the lease, for a consumer that had stopped its work.
 #[test]
 fn an_expired_lease_is_lost_only_after_the_expiry_is_committed() {
     let Scene { mut cluster, leader, gateway, client, item } = held_via_another_node();
@@ -168,107 +166,42 @@ fn an_expired_lease_is_lost_only_after_the_expiry_is_committed() {
     assert_eq!(settled(&mut cluster), (Outcome::Ok, 0));
 }
 
-/// State after the reclaim window: the new leader has lost its quorum, and only now the consumer
-/// reclaims its message.
-struct TooLate {
-    cluster: Cluster,
-    leaders: [NodeId; 2],
-    follower: NodeId,
-    client: (NodeId, ConnectionId),
-    other: (NodeId, ConnectionId),
-    item: DeliverItem,
+fn attempts(items: Vec<DeliverItem>) -> Vec<(u32, u32)> {
+    items.iter().map(|item| (item.attempt.0, item.failures)).collect()
 }
 
-fn claimed_too_late() -> TooLate {
-    let Scene { mut cluster, leader, gateway, client: left, item } = held_via_another_node();
-    cluster.input(gateway, Input::Disconnected { connection: left.1 });
+#[test]
+fn a_gateway_tells_the_next_leader_of_a_lost_consumer() {
+    let Scene { mut cluster, leader, gateway, client, .. } = held_via_another_node();
     cluster.kill(leader);
-    cluster.pass(Duration::from_secs(4));
+    cluster.input(gateway, Input::Disconnected { connection: client.1 });
+    cluster.pass(Duration::from_secs(1));
+    let other = cluster.connect(gateway);
+    cluster.join(other, "a", "g", 2, 10);
+    assert_eq!(cluster.deliveries(other), [], "the consumer may still return");
+    cluster.pass(Duration::from_secs(2));
+    assert_eq!(attempts(cluster.deliveries(other)), [(2, 1)]);
+}
+
+#[test]
+fn a_new_leader_keeps_the_lease_of_an_absent_consumer_and_serves_the_others() {
+    let Scene { mut cluster, leader, gateway, item, .. } = held_via_another_node();
+    let others: Vec<NodeId> =
+        cluster.hosts.keys().copied().filter(|other| *other != gateway).collect();
+    others.iter().for_each(|other| cluster.cut(gateway, *other));
+    cluster.kill(leader);
+    cluster.pass(Duration::from_secs(2));
     let next = cluster.leader(item.shard);
-    let voters =
-        &cluster.node(next).context.shards[item.shard.0 as usize].state().membership.voters;
-    let mut voters = voters.iter().map(|voter| node_of(*voter));
-    let follower = voters.find(|voter| ![leader, next].contains(voter)).expect("three have votes");
-    assert_ne!(follower, gateway, "the scene needs its node alive without a quorum");
-    cluster.kill(follower);
-    let other = cluster.connect(gateway);
+    let other = cluster.connect(next);
     cluster.join(other, "a", "g", 2, 10);
-    let client = cluster.connect(gateway);
-    let held = Held { shard: item.shard, offset: item.offset, attempt: item.attempt };
-    let response = cluster.request(client, &subscribe("a", "g", 1, 10, vec![held]));
-    assert!(
-        matches!(&response, Frame::Subscribed(subscribed) if subscribed.lost.is_empty()),
-        "{response:?}"
-    );
-    TooLate { cluster, leaders: [leader, next], follower, client, other, item }
-}
-
-/// Regression test: a consumer that reclaimed too late was told at once that its message was lost.
-/// The leader was lost before it had committed that.
-///
-/// The next leader got no reclaim, and gave the message to others within its own reclaim window.
-#[test]
-fn a_late_reclaim_loses_its_message_only_after_the_loss_is_committed() {
-    let TooLate { mut cluster, leaders: [before, leader], follower, client, other, item } =
-        claimed_too_late();
-    cluster.kill(leader);
-    [before, follower].into_iter().for_each(|node| cluster.start(node));
-    cluster.pass(Duration::from_secs(1));
-    let response = cluster.request(client, &settle(1, &[&item], SettleAction::Ack));
-    assert!(
-        matches!(&response, Frame::Settled(settled) if settled.runs[0].outcome == Outcome::Ok),
-        "{response:?}"
-    );
-    assert_eq!(cluster.deliveries(other), []);
-}
-
-#[test]
-fn a_late_reclaim_is_reported_lost_once_the_loss_is_committed() {
-    let TooLate { mut cluster, follower, client, item, .. } = claimed_too_late();
-    assert_eq!(lost(&mut cluster, client), []);
-    cluster.start(follower);
-    cluster.pass(Duration::from_millis(500));
-    let held = Held { shard: item.shard, offset: item.offset, attempt: item.attempt };
-    assert_eq!(lost(&mut cluster, client), [held]);
-}
-
-/// Regression test: one consumer had two subscriptions at one node. The older one belonged to a
-/// client that had disconnected unnoticed.
-///
-/// At a new leader the older subscription reclaimed a message that the younger one had been told is
-/// lost. The younger one reported that it does not hold it, so others got it at once, within the
-/// reclaim window.
-#[test]
-fn a_message_reclaimed_only_by_an_older_subscription_waits_for_the_reclaim_window() {
-    let Scene { mut cluster, leader, gateway, client, item } = held_via_another_node();
-    let younger = cluster.connect(gateway);
-    let held = Held { shard: item.shard, offset: item.offset, attempt: item.attempt };
-    let response = cluster.request(younger, &subscribe("a", "g", 1, 10, vec![held]));
-    assert!(
-        matches!(&response, Frame::Subscribed(subscribed) if subscribed.lost.is_empty()),
-        "{response:?}"
-    );
-    let (now, term) = (cluster.now, item.term);
-    let subscriber = cluster.node(gateway).clients.subscription_ids().pop().unwrap();
-    let items = vec![(item.offset, item.attempt)];
-    let expired = PeerMessage::Expired { subscriber, shard: item.shard, term, items };
-    cluster.node(gateway).receive(now, leader, expired);
-    cluster.run();
-    assert_eq!(lost(&mut cluster, younger), [held]);
-    cluster.kill(leader);
-    cluster.pass(Duration::from_secs(1));
-    cluster.leader(item.shard);
-    let other = cluster.connect(gateway);
-    cluster.join(other, "a", "g", 2, 10);
-    let given = |cluster: &mut Cluster| {
-        [client, younger, other]
-            .iter()
-            .map(|client| cluster.deliveries(*client).len())
-            .sum::<usize>()
-    };
-    assert_eq!(given(&mut cluster), 0, "within the time for claims");
-    cluster.pass(Duration::from_secs(3));
-    assert_eq!(given(&mut cluster), 1);
+    assert!(!cluster.publish(other, &mut Sender::new(7), "a"), "new");
+    let newer = cluster.deliveries(other);
+    assert_eq!(newer.iter().map(|item| item.offset.0).collect::<Vec<_>>(), [item.offset.0 + 1]);
+    cluster.request(other, &settle(2, &[&newer[0]], SettleAction::Ack));
+    cluster.pass(Duration::from_secs(25));
+    assert_eq!(cluster.deliveries(other), [], "a whole lease from the election");
+    cluster.pass(Duration::from_secs(6));
+    assert_eq!(attempts(cluster.deliveries(other)), [(2, 0)]);
 }
 
 /// Regression test: a consumer had moved to another gateway, and the previous one did not know it
@@ -316,7 +249,6 @@ fn a_consumer_that_moved_gets_no_messages_via_its_previous_gateway() {
 #[test]
 fn a_previous_gateway_cannot_reclaim_messages_that_its_former_consumer_does_not_hold() {
     let Scene { mut cluster, leader, gateway, item, .. } = held_via_another_node();
-    join_another(&mut cluster, leader);
     let others: Vec<NodeId> =
         cluster.hosts.keys().copied().filter(|other| *other != gateway).collect();
     others.iter().for_each(|other| cluster.cut(gateway, *other));
@@ -328,8 +260,6 @@ fn a_previous_gateway_cannot_reclaim_messages_that_its_former_consumer_does_not_
     others.iter().filter(|other| **other != leader).for_each(|other| cluster.link(gateway, *other));
     cluster.pass(Duration::from_secs(1));
     assert!(cluster.node(next).leader.has_consumers_at(gateway), "the previous one has joined");
-    assert_eq!(cluster.deliveries(client), [], "within the time for claims");
-    cluster.pass(Duration::from_secs(3));
     let again: Vec<_> =
         cluster.deliveries(client).iter().map(|item| (item.offset, item.attempt)).collect();
     assert_eq!(again, [(item.offset, Attempt(2))]);
@@ -360,7 +290,7 @@ fn a_reclaim_of_an_earlier_attempt_does_not_keep_the_later_one() {
     cluster.pass(Duration::from_secs(1));
     let again: Vec<_> =
         cluster.deliveries(client).iter().map(|item| (item.offset, item.attempt)).collect();
-    assert_eq!(again, [(item.offset, Attempt(3))]);
+    assert_eq!(again, [(item.offset, Attempt(2))], "it is sent again as it is");
 }
 
 /// A group that starts over, for example after a purge, must still know the youngest subscription
@@ -408,10 +338,8 @@ fn thousands_of_other_consumers_do_not_revive_an_older_subscription() {
     assert_eq!((cluster.deliveries(client).len(), cluster.deliveries(left).len()), (4, 0));
 }
 
-/// Regression test: messages in flight when a leader died waited two seconds for reclaims, even if
-/// all consumers had already reclaimed.
 #[test]
-fn messages_that_no_consumer_holds_are_redelivered_once_all_have_reclaimed() {
+fn messages_that_a_returning_consumer_lacks_are_redelivered_at_once() {
     let Scene { mut cluster, leader, client, item, .. } = held_via_another_node();
     let mut sender = Sender::new(7);
     let second = cluster.connect(leader);
@@ -442,8 +370,6 @@ fn messages_that_no_consumer_holds_are_redelivered_once_all_have_reclaimed() {
     );
 }
 
-/// The reclaim window ends at once if no consumer was active. The log forgets consumers that left
-/// without holding messages.
 #[test]
 fn a_new_leader_does_not_wait_for_consumers_that_left_without_messages() {
     let Scene { mut cluster, leader, gateway, client, item } = held_via_another_node();

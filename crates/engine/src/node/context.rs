@@ -172,7 +172,7 @@ pub(crate) enum Action {
     /// `clients` or `operations`: a request has ended.
     Complete(Completed),
     /// `forwarding`: cancel the joins of a subscription that has ended.
-    CancelJoins { subscriber: SubscriberId, gives_back: bool },
+    CancelJoins { subscriber: SubscriberId },
     /// `clients`: a shard has another leader, or none.
     LeaderChanged(ShardIndex),
 

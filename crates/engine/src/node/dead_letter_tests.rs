@@ -371,14 +371,13 @@ fn a_dead_letter_that_a_consumer_holds_is_neither_redriven_nor_purged() {
     assert_eq!(depth(&story.world), 0);
 }
 
-/// The leader delivers a dead letter while the event that removes it still waits for the disk.
+/// The order in the log decides, so a dead letter is never both leased and redriven.
 #[test]
-fn a_consumer_that_gets_a_dead_letter_during_its_redrive_loses_the_lease() {
+fn a_consumer_does_not_get_a_dead_letter_that_is_being_redriven() {
     let mut story = Story::new(Order::Total, Settings::default());
     story.publish(&[None; 2]);
     let items = story.subscribe("a", "g", 1);
     story.settle(1, &items, SettleAction::DeadLetter);
-    // With the first delivery the leader logs the horizon. After that only credit is missing.
     let first = story.subscribe_for("a.dlq", "repair", 2, 1);
     story.settle(2, &first, SettleAction::Ack);
     let (shard, address, offsets) = (story.shard(), address(), offsets(&story.letters()));
@@ -388,16 +387,35 @@ fn a_consumer_that_gets_a_dead_letter_during_its_redrive_loses_the_lease() {
     let redrive = Frame::Admin(Admin(AdminRequest::DeadLetters(redrive)));
     let request = story.world.send(story.connection, &redrive);
     story.grant(2, 1);
-    let sent = story.deliveries(2);
-    assert_eq!(sent.len(), 1);
     story.world.hold_syncs = false;
     story.world.sync();
     story.world.run();
     assert_eq!(count(&story.world.response(story.connection, request).unwrap()), 1);
-    let frames = story.world.take(story.connection);
-    assert!(frames.iter().any(|(_, frame)| matches!(frame, Frame::LeaseLost(_))), "{frames:?}");
-    let late = story.world.request(story.connection, &settle(2, &[&sent[0]], SettleAction::Ack));
-    assert_eq!(outcomes(late), [(Outcome::Failed, Code::LeaseLost.number())]);
+    assert_eq!(story.deliveries(2), []);
+}
+
+#[test]
+fn a_redriven_message_joins_at_the_tail_also_if_another_group_still_needs_it() {
+    for order in [Order::Total, Order::Key] {
+        let mut story = Story::new(order, Settings::default());
+        story.subscribe_for("a", "g", 1, 1);
+        story.subscribe_for("a", "h", 2, 0);
+        story.publish(&[KEY; 3]);
+        let first = story.deliveries(1);
+        story.settle(1, &first, SettleAction::DeadLetter);
+        let letters = story.letters();
+        assert_eq!(story.redrive(None, &offsets(&letters)), 1);
+        story.publish(&[KEY]);
+        let mut sequences = Vec::new();
+        for _ in 0..4 {
+            story.grant(1, 1);
+            let items = story.deliveries(1);
+            let (sealed, _) = envelope::split_sealed(&items[0].sealed).unwrap();
+            sequences.push(sealed.header().sequence().0);
+            story.settle(1, &items, SettleAction::Ack);
+        }
+        assert_eq!(sequences, [2, 3, 1, 4], "{order:?}");
+    }
 }
 
 #[test]

@@ -4,6 +4,7 @@
 use swarmmq_protocol::frame::{Begun, LeaseLost, Unsubscribe};
 
 use super::*;
+use crate::shard::{consumer_group::Holder, delivery::Departure};
 
 /// Queue in order `total` with `messages` messages and the given lease. Messages become dead
 /// letters after three failed attempts.
@@ -167,6 +168,27 @@ fn only_begun_messages_count_a_failed_attempt() {
     assert_eq!(offsets(&world.deliveries(client)), (1..20).collect::<Vec<_>>());
 }
 
+#[test]
+fn a_crash_with_several_jobs_makes_suspects_and_no_dead_letters() {
+    let (mut world, root) = queue(2, Duration::from_secs(30));
+    let settings = Settings { attempts_max: Some(1), ..Settings::default() };
+    let set = AdminRequest::AddressSet { address: Address::parse("a").unwrap(), settings };
+    assert_eq!(world.request(root, &Frame::Admin(Admin(set))), Frame::Response(Response::ok()));
+    let client = join(&mut world, 1, 2);
+    let items = world.deliveries(client);
+    begin(&mut world, client, 1, &[&items[0], &items[1]]);
+    kill(&mut world, client);
+    world.pass(Duration::from_secs(2));
+    assert!(dead_letters(&world).is_empty());
+    let client = join(&mut world, 2, 2);
+    let items = world.deliveries(client);
+    assert_eq!(items.iter().map(|item| item.is_suspect).collect::<Vec<_>>(), [true, true]);
+    begin(&mut world, client, 2, &[&items[0]]);
+    kill(&mut world, client);
+    world.pass(Duration::from_secs(2));
+    assert_eq!(dead_letters(&world), ["0"]);
+}
+
 /// Found by the simulator: a consumer died while it changed its gateway. It had two connections,
 /// and each gateway presumed that the application had begun a message.
 #[test]
@@ -174,12 +196,17 @@ fn a_dead_consumer_with_two_gateways_counts_one_failed_attempt() {
     let (mut world, _) = queue(3, Duration::from_secs(1));
     let client = join(&mut world, 1, 3);
     let items = world.deliveries(client);
-    let subscriber = world.node.clients.subscription_ids()[0];
-    for item in &items[..2] {
-        let items = vec![(item.offset, item.attempt)];
-        let request = ShardRequest::Begun { subscriber, items, is_presumed: true };
-        world.node.serve(world.now, item.shard.0 as usize, Requester::Local(0), request);
-    }
+    let departure = Departure {
+        address: Address::parse("a").unwrap(),
+        group: GroupName::parse("g").unwrap(),
+        holder: Holder { consumer: ConsumerId(1), order: u64::MAX },
+        gives_back: false,
+        begun: Vec::new(),
+        presumed: Some(items[1].offset),
+        is_shared: false,
+    };
+    let shard = items[1].shard.0 as usize;
+    world.node.serve(world.now, shard, Requester::Local(0), ShardRequest::Depart(departure));
     kill(&mut world, client);
     world.pass(Duration::from_secs(2));
     let client = join(&mut world, 2, 3);
@@ -308,7 +335,7 @@ fn a_stale_subscription_is_refused() {
     let (mut world, _) = queue(1, Duration::from_secs(30));
     let first = world.connect();
     world.next_request = 500;
-    world.request(first, &subscribe("a", "g", 1, 0, vec![]));
+    world.request(first, &subscribe("a", "g", 1, 1, vec![]));
     kill(&mut world, first);
     let second = world.connect();
     world.next_request = 1;

@@ -54,8 +54,8 @@ fn no_credit_is_granted_to_a_leader_that_was_just_lost() {
 /// Regression test: a gateway repeated a join at the same leader while the first copy was in
 /// flight.
 ///
-/// The response to the first copy opened the feed for messages that the leader had taken back at
-/// the second copy and given to others.
+/// The response to the first copy opened the feed for messages that the leader sent again at the
+/// second copy.
 #[test]
 fn the_response_to_an_earlier_copy_of_a_join_opens_no_feed() {
     let (mut cluster, gateway, client) = fed();
@@ -77,11 +77,11 @@ fn the_response_to_an_earlier_copy_of_a_join_opens_no_feed() {
     join_again(&mut cluster);
     let attempts =
         |items: Vec<DeliverItem>| items.iter().map(|item| item.attempt.0).collect::<Vec<_>>();
-    assert_eq!(attempts(cluster.deliveries(other)), [2]);
+    assert_eq!(attempts(cluster.deliveries(other)), [], "the lease lasts");
     cluster.slow = None;
     cluster.packets.append(&mut cluster.late);
     cluster.run();
-    assert_eq!(attempts(cluster.deliveries(client)), [], "another consumer has it");
+    assert_eq!(attempts(cluster.deliveries(client)), [1], "it arrives once");
     // The response to the second copy opens the feed.
     for _ in 0..2 {
         cluster.publish(other, &mut sender, "a");

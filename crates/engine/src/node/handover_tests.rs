@@ -6,7 +6,7 @@ use super::*;
 /// the target did not accept.
 ///
 /// Events proposed in that time were dropped, so the messages stayed undeliverable for the rest of
-/// the term. The same could have happened to horizons and settlements.
+/// the term. The same could have happened to checkouts and settlements.
 #[test]
 fn events_proposed_during_a_failed_leadership_transfer_are_not_lost() {
     // No node relays: the transfer target must not get the offer via another node either.

@@ -74,9 +74,6 @@ pub struct Config {
     pub segment_bytes: u32,
     /// Payload bytes cached in memory, so that deliveries need no disk read.
     pub cache_bytes_max: usize,
-    /// How far ahead of deliveries the horizon is logged, in messages. A higher value costs fewer
-    /// log entries, but after a restart more messages wait for reclaims.
-    pub horizon_ahead: u64,
     /// Private keys of the node. Other nodes know it by the public half.
     pub secret: NodeSecret,
     /// Secret shared by all nodes of the cluster. The keys of their datagrams are derived from it.

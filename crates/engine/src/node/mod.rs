@@ -273,8 +273,8 @@ impl Node {
                 self.operations.responded(cx, id, response);
             }
             Action::Complete(completed) => self.clients.completed(cx, completed),
-            Action::CancelJoins { subscriber, gives_back } => {
-                self.forwarding.cancel_joins(cx, subscriber, gives_back);
+            Action::CancelJoins { subscriber } => {
+                self.forwarding.cancel_joins(cx, subscriber);
             }
             Action::LeaderChanged(shard) => self.leader_changed(shard),
             Action::Work { shard, work } => self.leader.carry_out(cx, shard, *work),

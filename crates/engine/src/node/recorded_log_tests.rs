@@ -83,6 +83,7 @@ fn a_log_of_data_format_1_is_read_with_everything_in_it() {
     let now = Now { monotonic: Instant(1_000_000_000), wall: WallTime(2_000_000) };
     let mut world = World::on(disk_of(RECORDED), now);
     let root = world.connect();
+    world.next_request = 100;
     world.request(root, &subscribe("shop.orders", "billing", 7, 10, Vec::new()));
     world.pass(Duration::from_secs(5));
     let sequences = |items: Vec<DeliverItem>| -> Vec<u64> {

@@ -105,7 +105,6 @@ impl Restore {
                 id: replica,
                 is_founder: self.config.founder,
                 seed: self.config.seed ^ u64::from(id.0),
-                horizon_ahead: self.config.horizon_ahead,
                 entry_bytes_max: ENTRY_BYTES_MAX.min(writer.body_bytes_max()),
                 bugs: self.config.bugs,
             };

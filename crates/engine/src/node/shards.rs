@@ -32,15 +32,15 @@ pub(crate) struct Shards {
     /// Time at which each shard has to do something by itself, as of its latest flush. To find it
     /// out costs as much as the shard has groups.
     wakes: Vec<Option<Instant>>,
-    /// The data shard that comes first in this round.
-    first: usize,
+    /// Rounds so far.
+    rounds: u32,
 }
 
 impl Shards {
     /// All shards count as changed.
     pub(crate) fn new(all: Vec<Shard>) -> Self {
         let (changed, wakes) = (vec![true; all.len()], vec![None; all.len()]);
-        Self { all, changed, wakes, first: 0 }
+        Self { all, changed, wakes, rounds: 0 }
     }
 
     pub(crate) fn as_slice(&self) -> &[Shard] {
@@ -177,8 +177,12 @@ impl Shards {
             return None;
         }
         let cluster = self.cluster().0;
-        self.first = (self.first + 1) % cluster.max(1);
-        Some((self.first..cluster).chain(0..self.first).chain([cluster]).map(ShardIndex))
+        self.rounds = self.rounds.wrapping_add(1);
+        // Multiples of the golden ratio reach all shards, however many rounds lie between two
+        // grants of credit. A plain rotation does not (Fibonacci hashing; Knuth, volume 3, 6.4).
+        let fraction = u64::from(self.rounds.wrapping_mul(0x9e37_79b9));
+        let first = ((fraction * cluster as u64) >> 32) as usize;
+        Some((first..cluster).chain(0..first).chain([cluster]).map(ShardIndex))
     }
 
     /// Whether the shard has changed since this was last asked.

@@ -130,7 +130,6 @@ fn config() -> Config {
         formats: swarmmq_protocol::format::Formats { oldest: 1, newest: 1 },
         roles: 7,
         addresses: Addresses::default(),
-        horizon_ahead: 1024,
         reserve_bytes: 1000,
         seed: 7,
         version: "test".into(),
@@ -188,7 +187,9 @@ impl World {
 
     /// Crashes the process. Synced data stays, and written data without a sync is lost.
     fn crash(self) -> Self {
-        Self::on(self.disk, Now { monotonic: Instant(1_000_000_000), wall: self.now.wall })
+        let now = Now { monotonic: Instant(1_000_000_000), wall: self.now.wall };
+        // Clients count on over all their connections.
+        Self { next_request: self.next_request, ..Self::on(self.disk, now) }
     }
 
     fn write(&mut self, append: &Append) {
@@ -667,7 +668,7 @@ fn a_message_refused_ten_times_becomes_a_dead_letter_with_its_reason() {
 }
 
 #[test]
-fn after_a_restart_held_messages_are_reclaimed_and_doubtful_ones_are_redelivered() {
+fn leases_outlast_a_restart_and_other_messages_do_not_wait() {
     let mut world = World::new();
     let connection = world.connect();
     make(&mut world, connection, "a", Order::Total);
@@ -695,26 +696,34 @@ fn after_a_restart_held_messages_are_reclaimed_and_doubtful_ones_are_redelivered
     };
     assert_eq!(lost, [(items[0].shard, Offset(0))], "it was settled");
     assert!(shards[0].1 > items[0].term, "a new term");
-    assert_eq!(
-        world.deliveries(connection),
-        [],
-        "nothing below the horizon goes out within the window"
-    );
-    sender.publish(&mut world, connection, "a", &[None], 10);
-    let fresh = world.deliveries(connection);
-    assert_eq!(
-        fresh.iter().map(|item| (item.offset.0, item.attempt.0)).collect::<Vec<_>>(),
-        [(6, 1)]
-    );
+    let rest = world.deliveries(connection);
+    let seen: Vec<(u64, u32)> = rest.iter().map(|item| (item.offset.0, item.attempt.0)).collect();
+    assert_eq!(seen, [(3, 2), (4, 1), (5, 1)], "only the first has had a lease");
     let reclaimed = DeliverItem { term: shards[0].1, ..items[1].clone() };
     assert_eq!(
         outcomes(world.request(connection, &settle(1, &[&reclaimed], SettleAction::Ack))),
         settled_ok(1)
     );
-    world.pass(Duration::from_millis(2100));
-    let rest = world.deliveries(connection);
-    let seen: Vec<(u64, u32)> = rest.iter().map(|item| (item.offset.0, item.attempt.0)).collect();
-    assert_eq!(seen, [(3, 2), (4, 2), (5, 2)], "flagged, because they may have been seen");
+}
+
+#[test]
+fn a_pause_outlasts_a_restart() {
+    let mut world = World::new();
+    let connection = world.connect();
+    make(&mut world, connection, "a", Order::Total);
+    Sender::new(1).publish(&mut world, connection, "a", &[None], 10);
+    world.request(connection, &subscribe("a", "g", 1, 1, vec![]));
+    let items = world.deliveries(connection);
+    let nack = SettleAction::Nack { delay: Some(Duration::from_secs(20)) };
+    assert_eq!(outcomes(world.request(connection, &settle(1, &[&items[0]], nack))), settled_ok(1));
+    let mut world = world.crash();
+    let connection = world.connect();
+    world.request(connection, &subscribe("a", "g", 2, 1, vec![]));
+    world.pass(Duration::from_secs(15));
+    assert_eq!(world.deliveries(connection), []);
+    world.pass(Duration::from_secs(6));
+    let again = world.deliveries(connection).remove(0);
+    assert_eq!((again.attempt, again.failures), (Attempt(2), 1));
 }
 
 #[test]
@@ -738,9 +747,7 @@ fn attempts_and_deduplication_survive_a_restart() {
     };
     assert!(copy.runs[0].duplicate);
     world.request(connection, &subscribe("a", "g", 2, 1, vec![]));
-    world.pass(Duration::from_millis(2100));
-    let attempt = world.deliveries(connection)[0].attempt;
-    assert_eq!(attempt, Attempt(3), "twice sent out before, as far as the log knows");
+    assert_eq!(world.deliveries(connection)[0].attempt, Attempt(2));
 }
 
 #[test]
@@ -924,8 +931,8 @@ fn a_backlog_is_read_from_disk_and_the_log_shrinks_when_it_is_settled() {
     }
     assert_eq!(seen, (0..400).collect::<Vec<_>>());
     for _ in 0..50 {
-        sender.publish(&mut world, connection, "a", &[None], 2000);
         world.pass(Duration::from_millis(50));
+        sender.publish(&mut world, connection, "a", &[None], 2000);
     }
     assert!(world.disk.len() <= 8, "{} segments hold 51 messages", world.disk.len());
     let state = digests(&world.node);

@@ -18,8 +18,8 @@ use crate::{
     },
     shard::{
         Shard,
+        consumer_group::Group,
         event::{Settings, Start},
-        queue::Group,
     },
 };
 

@@ -41,6 +41,7 @@ pub(crate) struct SealedDelivery {
     pub(crate) attempt: Attempt,
     /// Failed deliveries so far.
     pub(crate) failures: u32,
+    pub(crate) is_suspect: bool,
     pub(crate) lease_millis: u32,
     pub(crate) reason: String,
     pub(crate) sealed: Bytes,
@@ -198,7 +199,7 @@ pub(crate) struct Health {
     pub(crate) has_stopped: bool,
 }
 
-record! { SealedDelivery { offset, attempt, failures, lease_millis, reason, sealed } }
+record! { SealedDelivery { offset, attempt, failures, is_suspect, lease_millis, reason, sealed } }
 record! { LeaderReport { shard, term, applied, is_settled, voters, learners, in_sync } }
 record! { Health { is_below_reserve, has_stopped } }
 record! { SnapshotPart { index, term, part, parts, bytes } }
@@ -217,6 +218,7 @@ variants! { Outcome {
     2 => Count(messages);
     3 => Placed(runs);
     4 => Refused(code);
+    5 => Leased(offsets);
 } }
 
 variants! { Response {
@@ -330,6 +332,7 @@ mod tests {
             offset: Offset(1),
             attempt: Attempt(2),
             failures: 1,
+            is_suspect: true,
             lease_millis: 3,
             reason: "dead".to_owned(),
             sealed: Bytes::from_static(b"sealed"),

@@ -462,8 +462,8 @@ mod tests {
     use crate::{
         log::Position,
         shard::{
+            consumer_group::Group,
             event::{Order, Settings},
-            queue::Group,
         },
     };
 

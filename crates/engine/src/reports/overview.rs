@@ -24,10 +24,7 @@ use super::status::status;
 use crate::{
     node::{Node, context::Context, shards::ShardIndex},
     peers::message::PeerMessage,
-    shard::{
-        Shard,
-        queue::{Group, Queue},
-    },
+    shard::{Shard, consumer_group::Group, queue::Queue},
 };
 
 const REQUEST_PAUSE: Duration = Duration::from_millis(900);

@@ -139,9 +139,12 @@ impl State {
         self.producers.move_times(|time| step.stamp(time));
         self.dedup_keys.move_times(|time| step.stamp(time));
         for queue in self.queues.values_mut() {
-            for retry in queue.groups.values_mut().flat_map(|group| group.retries.values_mut()) {
-                step.deadline(&mut retry.not_before);
+            for group in queue.groups.values_mut() {
+                let pauses = group.retries.values_mut().flat_map(|retry| &mut retry.paused_until);
+                pauses.for_each(|end| step.deadline(end));
+                group.leases.values_mut().for_each(|lease| step.stamp(&mut lease.since));
             }
+            queue.reindex();
             for message in queue.messages.values_mut() {
                 step.stamp(&mut message.published_at);
                 message.dead.iter_mut().for_each(|dead| step.stamp(&mut dead.at));

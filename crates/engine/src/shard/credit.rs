@@ -29,17 +29,29 @@ pub struct Credits {
 /// Messages and bytes that a subscription can take.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Credit {
-    messages: u32,
+    /// Messages that are sent again can make it negative.
+    messages: i64,
     /// Sealed bytes. The last message can make it negative.
     bytes: i64,
     /// Node with the subscription's connection; `None` for this node.
     at: Option<NodeId>,
 }
 
+/// Credit that was spent on messages which may not be sent after all.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Refund {
+    /// Subscription that has paid.
+    pub subscriber: SubscriberId,
+    /// Number of messages.
+    pub messages: u32,
+    /// Sealed bytes. Negative if the messages were longer than expected.
+    pub bytes: i64,
+}
+
 /// Sealed bytes for one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Window {
-    /// Leased, but not sent yet.
+    /// Chosen for the next packets, but not sent yet.
     chosen: u64,
     /// Sent, but not confirmed as received.
     under_way: u64,
@@ -65,7 +77,7 @@ impl Credits {
         use swarmmq_protocol::limits::{CREDIT_BYTES_MAX, CREDIT_MESSAGES_MAX};
         let credit = self.credits.entry(subscriber).or_default();
         credit.at = at;
-        credit.messages = credit.messages.saturating_add(messages).min(CREDIT_MESSAGES_MAX);
+        credit.messages = (credit.messages + i64::from(messages)).min(CREDIT_MESSAGES_MAX.into());
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
         credit.bytes = credit.bytes.saturating_add(bytes).min(CREDIT_BYTES_MAX as i64);
     }
@@ -75,7 +87,7 @@ impl Credits {
         self.credits.remove(&subscriber);
     }
 
-    /// Ends a delivery round. Leased bytes have been sent, as reported by [`Credits::sent`], or
+    /// Ends a delivery round. Chosen bytes have been sent, as reported by [`Credits::sent`], or
     /// never will be.
     pub fn chosen_is_over(&mut self) {
         for window in self.windows.values_mut() {
@@ -117,11 +129,6 @@ impl Credits {
         }
     }
 
-    /// Whether deliveries to any node wait for confirmations.
-    pub(super) fn has_full_window(&self) -> bool {
-        !self.full.is_empty()
-    }
-
     pub(super) fn allows(&self, subscriber: SubscriberId) -> bool {
         self.credits.get(&subscriber).is_some_and(|credit| {
             let is_open = || credit.at.is_none_or(|node| !self.full.contains(&node));
@@ -129,12 +136,32 @@ impl Credits {
         })
     }
 
+    /// Whether the link to the node of `subscriber` takes another message.
+    pub(super) fn has_room(&self, subscriber: SubscriberId) -> bool {
+        let at = || self.credits.get(&subscriber).and_then(|credit| credit.at);
+        self.full.is_empty() || at().is_none_or(|node| !self.full.contains(&node))
+    }
+
+    /// Takes the credit for one message of this length.
     pub(super) fn spend(&mut self, subscriber: SubscriberId, bytes: u32) {
-        let credit =
-            self.credits.get_mut(&subscriber).expect("only who has credit is delivered to");
-        credit.messages -= 1;
-        credit.bytes -= i64::from(bytes);
-        if let Some(node) = credit.at {
+        if let Some(credit) = self.credits.get_mut(&subscriber) {
+            credit.messages -= 1;
+            credit.bytes -= i64::from(bytes);
+        }
+    }
+
+    /// Returns credit. Returns whether its subscription had none before.
+    pub fn refund(&mut self, refund: Refund) -> bool {
+        let Some(credit) = self.credits.get_mut(&refund.subscriber) else { return false };
+        let was_out = credit.messages <= 0 || credit.bytes <= 0;
+        credit.messages += i64::from(refund.messages);
+        credit.bytes += refund.bytes;
+        was_out
+    }
+
+    /// Counts a message that is about to be sent against the window of its node.
+    pub(super) fn choose(&mut self, subscriber: SubscriberId, bytes: u32) {
+        if let Some(node) = self.credits.get(&subscriber).and_then(|credit| credit.at) {
             self.change(node, |window| window.chosen += u64::from(bytes));
         }
     }
@@ -162,7 +189,7 @@ mod tests {
         let mut credits = credits();
         for round in 0..8 {
             assert!(credits.allows(THERE[round % 2]), "{round}");
-            credits.spend(THERE[round % 2], MIB);
+            credits.choose(THERE[round % 2], MIB);
         }
         assert!(THERE.iter().all(|there| !credits.allows(*there)), "what is only chosen counts");
         assert!(credits.allows(HERE), "who is here needs no link");
@@ -177,7 +204,7 @@ mod tests {
     #[test]
     fn lost_and_unsent_messages_do_not_count_as_in_flight() {
         let mut credits = credits();
-        (0..8).for_each(|_| credits.spend(THERE[0], MIB));
+        (0..8).for_each(|_| credits.choose(THERE[0], MIB));
         credits.chosen_is_over();
         assert!(credits.allows(THERE[0]), "its consumer left before it was sent");
         credits.sent(NODE, u64::from(9 * MIB));
@@ -192,7 +219,7 @@ mod tests {
     fn a_node_that_never_confirms_messages_is_limited_by_credit_only() {
         let mut credits = credits();
         credits.lost(NODE);
-        (0..9).for_each(|_| credits.spend(THERE[0], MIB));
+        (0..9).for_each(|_| credits.choose(THERE[0], MIB));
         credits.chosen_is_over();
         credits.sent(NODE, u64::from(9 * MIB));
         assert!(credits.allows(THERE[0]));
@@ -201,9 +228,9 @@ mod tests {
     #[test]
     fn one_message_of_any_length_can_exceed_the_window() {
         let mut credits = credits();
-        credits.spend(THERE[0], 8 * MIB - 1);
+        credits.choose(THERE[0], 8 * MIB - 1);
         assert!(credits.allows(THERE[1]));
-        credits.spend(THERE[1], 16 * MIB);
+        credits.choose(THERE[1], 16 * MIB);
         assert!(!credits.allows(THERE[1]));
     }
 }

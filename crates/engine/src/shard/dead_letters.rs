@@ -3,19 +3,22 @@
 //! A redrive is one event, so it happens once or not at all. If the queue still has the message, or
 //! has it again since a redrive to another group, the group wants it at that offset. Otherwise the
 //! message returns to the queue at a new offset and counts as settled for every other group. So a
-//! queue never has a message twice. Its payload stays in place in the log.
+//! queue never has a message twice. Either way it joins the group's order at the tail. Its payload
+//! stays in place in the log.
+//!
+//! A dead letter that a consumer holds is neither redriven nor purged.
 
 use swarmmq_protocol::{
     dead_letter::{DeadLetterFilter, DeadLetterInfo, DeadLetterPage},
     error::Code,
-    id::{Address, GroupName, KeyHash, Offset},
+    id::{Address, GroupName, Offset},
     limits::DEAD_LETTERS_MAX,
 };
 
 use super::{
     Shard,
-    event::{Event, Order},
-    queue::{Message, Queue, Retry},
+    consumer_group::Retry,
+    queue::{Message, Queue},
     state::{NOWHERE, Outcome, State},
 };
 use crate::bug::Bug;
@@ -23,19 +26,6 @@ use crate::bug::Bug;
 /// Dead letters checked for one page. The limit keeps a filter with few matches from blocking other
 /// work.
 const SCANNED_MAX: usize = 1 << 16;
-
-/// A dead letter that an event removes from its queue.
-#[derive(Debug)]
-pub(super) struct Leaving {
-    /// Address of the dead-letter queue.
-    pub(super) queue: Address,
-    /// Offset in that queue.
-    pub(super) offset: u64,
-    /// Hash of its key, if the order is `key`.
-    pub(super) key: Option<KeyHash>,
-    /// Address, group and offset of the stored message, if the event makes a group want it again.
-    pub(super) again: Option<(Address, GroupName, u64)>,
-}
 
 impl State {
     /// Returns dead letters to `to_group`, or each to the group that gave it up. Letters of removed
@@ -73,14 +63,16 @@ impl State {
         to_group: Option<&GroupName>,
         offset: u64,
     ) -> Option<()> {
-        let message = self.queues.get(dead_address)?.messages.get(&offset)?.clone();
+        let letters = self.queues.get(dead_address).filter(|queue| !queue.is_leased(offset))?;
+        let message = letters.messages.get(&offset)?.clone();
         let dead = message.dead.as_deref()?;
         let name = to_group.unwrap_or(&dead.group);
         // Failures start at zero again, but attempts continue. The application can see that it may
         // have received the message before.
         let attempt = dead.attempts.saturating_add(1);
-        let retry = Retry { attempt, failures: 0, not_before: self.time };
         let next = self.next_offset;
+        let retry =
+            Retry { attempt, failures: 0, paused_until: None, is_suspect: false, position: next };
         let stored = self.stored_offset(address, message.accepted_as);
         let queue = self.queues.get_mut(address)?;
         let group = queue.groups.get_mut(name)?;
@@ -88,7 +80,10 @@ impl State {
             // After a seek the group may want it already.
             if !group.wants(stored) {
                 group.settled.remove(&stored);
-                group.retries.insert(stored, retry);
+                let attempt = attempt.max(group.attempt(stored).0);
+                group.retries.insert(stored, Retry { attempt, ..retry });
+                group.enqueue(stored, message.key, queue.order);
+                self.next_offset += 1;
             }
         } else {
             group.retries.insert(next, retry);
@@ -120,39 +115,14 @@ impl State {
             return Outcome::Count(0);
         };
         let queue = self.queues.get(&dead_address);
-        let there =
-            |offset: &&Offset| queue.is_some_and(|queue| queue.messages.contains_key(&offset.0));
+        let there = |offset: &&Offset| {
+            queue.is_some_and(|queue| {
+                queue.messages.contains_key(&offset.0) && !queue.is_leased(offset.0)
+            })
+        };
         let there: Vec<u64> = offsets.iter().filter(there).map(|offset| offset.0).collect();
         there.iter().for_each(|offset| self.drop_message(&dead_address, *offset));
         Outcome::Count(there.len() as u64)
-    }
-
-    /// The dead letters that `event` will remove from their queue, for the leader's deliveries.
-    pub(super) fn leaving(&self, event: &Event) -> Vec<Leaving> {
-        let (address, to_group, offsets, goes_back) = match event {
-            Event::Redriven { address, to_group, offsets } => {
-                (address, to_group.as_ref(), offsets, true)
-            }
-            Event::DeadLettersPurged { address, offsets } => (address, None, offsets, false),
-            _ => return Vec::new(),
-        };
-        let Some(dead_queue) = address.dead_letter().and_then(|dead| self.queues.get(&dead)) else {
-            return Vec::new();
-        };
-        let again = |message: &Message| {
-            let dead = message.dead.as_deref().filter(|_| goes_back)?;
-            let name = to_group.unwrap_or(&dead.group);
-            let stored = self.stored_offset(address, message.accepted_as)?;
-            let is_new = !self.queues.get(address)?.groups.get(name)?.wants(stored);
-            is_new.then(|| (address.clone(), name.clone(), stored))
-        };
-        let one = |offset: &Offset| {
-            let message = dead_queue.messages.get(&offset.0)?;
-            let key = message.key.filter(|_| dead_queue.order == Order::Key);
-            let queue = dead_queue.address.clone();
-            Some(Leaving { queue, offset: offset.0, key, again: again(message) })
-        };
-        offsets.iter().filter_map(one).collect()
     }
 }
 
@@ -190,7 +160,7 @@ impl Shard {
                     dead_at: dead.at,
                     published_at: message.published_at,
                     bytes: message.length,
-                    is_held: self.delivery.may_be_held(&queue.address, *offset),
+                    is_held: queue.is_leased(*offset),
                     is_orphaned: origin
                         .is_none_or(|origin| !origin.groups.contains_key(&dead.group)),
                 });
@@ -204,13 +174,12 @@ impl Shard {
     pub fn free_dead_letters(&self, address: &Address, offsets: &[Offset]) -> Vec<Offset> {
         let queue = address.dead_letter().and_then(|dead| self.state.queues.get(&dead));
         let Some(queue) = queue else { return Vec::new() };
-        let is_free = |offset: &&Offset| is_free(self, queue, offset.0);
+        let is_free = |offset: &&Offset| is_free(queue, offset.0);
         offsets.iter().filter(is_free).copied().collect()
     }
 }
 
-fn is_free(shard: &Shard, queue: &Queue, offset: u64) -> bool {
+fn is_free(queue: &Queue, offset: u64) -> bool {
     let message = queue.messages.get(&offset);
-    message.is_some_and(|message| message.place != NOWHERE)
-        && !shard.delivery.may_be_held(&queue.address, offset)
+    message.is_some_and(|message| message.place != NOWHERE) && !queue.is_leased(offset)
 }

@@ -14,8 +14,8 @@ use bytes::Bytes;
 use swarmmq_protocol::{
     group::Lifetime,
     id::{
-        Address, Attempt, GroupName, Offset, ProducerEpoch, ProducerId, ProducerName, Salt,
-        Sequence,
+        Address, Attempt, ConsumerId, GroupName, Offset, ProducerEpoch, ProducerId, ProducerName,
+        Salt, Sequence,
     },
     limits::{ATTEMPTS_MAX, DEDUP_WINDOW, LEASE},
     policy::Setting,
@@ -26,8 +26,8 @@ use super::{
     access::AccessEvent,
     catalog::{put_catalog, read_catalog},
     clock::Doubt,
+    consumer_group::Holder,
     dedup_keys::DedupLimit,
-    lease_holders::LeaseHolders,
     member::NodeEvent,
 };
 use crate::codec::{Malformed, Reader, put_text};
@@ -152,13 +152,28 @@ pub enum Cause {
         /// Pause before the next delivery.
         delay: Duration,
     },
-    /// The lease expired.
+    /// The lease expired before the application began the message. Does not count as a failed
+    /// attempt.
+    Lapsed,
+    /// The lease expired while the application worked on the message.
     Expired,
+    /// The consumer was lost while the application worked on the message.
+    Lost {
+        /// It worked on other messages too.
+        is_shared: bool,
+    },
     /// The consumer refused it.
     Refused {
         /// Pause before the next delivery. `None`: the default back-off.
         delay: Option<Duration>,
     },
+}
+
+impl Cause {
+    /// Whether it counts as a failed attempt.
+    pub fn is_failure(self) -> bool {
+        !matches!(self, Self::Released | Self::Deferred { .. } | Self::Lapsed)
+    }
 }
 
 /// One message that returns to its group.
@@ -367,24 +382,26 @@ pub enum Event {
         /// New position.
         start: Start,
     },
-    /// Raises the horizon: below it, first deliveries to the group can have happened.
-    Horizon {
+    /// Ends the pauses of a group that are over, and leases its first ready messages. The rule that
+    /// selects them belongs to this kind of event: another rule needs another kind.
+    Checkout {
         /// Address of the queue.
         address: Address,
         /// Name of the group.
         group: GroupName,
-        /// The new horizon, exclusive.
-        upto: Offset,
+        /// Consumer that gets the messages.
+        holder: Holder,
+        /// Most messages to lease. There may be fewer, or none.
+        max: u32,
     },
-    /// Replaces the lease holders of a group. Only they can receive its messages or still hold
-    /// some.
-    LeaseHolders {
+    /// Applications have begun to work on leased messages.
+    Begun {
         /// Address of the queue.
         address: Address,
         /// Name of the group.
         group: GroupName,
-        /// The new lease holders.
-        lease_holders: LeaseHolders,
+        /// The leases. Those that have ended are ignored.
+        items: Vec<(Offset, Attempt)>,
     },
     /// A group settled messages.
     Settled {
@@ -469,12 +486,12 @@ impl Event {
             Self::GroupMade { address, group, .. } => (9, Some(address), Some(group)),
             Self::GroupRemoved { address, group, .. } => (10, Some(address), Some(group)),
             Self::GroupSought { address, group, .. } => (11, Some(address), Some(group)),
-            Self::Horizon { address, group, .. } => (12, Some(address), Some(group)),
+            Self::Checkout { address, group, .. } => (12, Some(address), Some(group)),
             Self::Settled { address, group, .. } => (13, Some(address), Some(group)),
             Self::Returned { address, group, .. } => (14, Some(address), Some(group)),
             Self::DeadLettered { address, group, .. } => (15, Some(address), Some(group)),
             Self::Ticked => (16, None, None),
-            Self::LeaseHolders { address, group, .. } => (17, Some(address), Some(group)),
+            Self::Begun { address, group, .. } => (17, Some(address), Some(group)),
             Self::Redriven { address, .. } => (38, Some(address), None),
             Self::DeadLettersPurged { address, .. } => (39, Some(address), None),
             Self::ClockSet { .. } => (45, None, None),
@@ -523,7 +540,10 @@ impl Event {
                 put_u64(out, *revision);
             }
             Self::GroupSought { start, .. } => start.put(out),
-            Self::Horizon { upto, .. } => put_u64(out, upto.0),
+            Self::Checkout { holder, max, .. } => {
+                put_holder(out, *holder);
+                out.extend_from_slice(&max.to_be_bytes());
+            }
             Self::Settled { ranges, .. } => put_ranges(out, ranges),
             Self::Returned { items, .. } => {
                 out.extend_from_slice(&(items.len() as u16).to_be_bytes());
@@ -537,7 +557,7 @@ impl Event {
                 put_u64(out, *step_ms as u64);
                 doubt.put(out);
             }
-            Self::LeaseHolders { lease_holders, .. } => lease_holders.put(out),
+            Self::Begun { items, .. } => put_leases(out, items),
             Self::Redriven { to_group, offsets, .. } => {
                 put_text(out, to_group.as_ref().map_or("", GroupName::as_str));
                 put_offsets(out, offsets);
@@ -633,7 +653,9 @@ impl Event {
             }
             10 => Self::GroupRemoved { address, group, revision: reader.u64()? },
             11 => Self::GroupSought { address, group, start: Start::read(reader)? },
-            12 => Self::Horizon { address, group, upto: Offset(reader.u64()?) },
+            12 => {
+                Self::Checkout { address, group, holder: read_holder(reader)?, max: reader.u32()? }
+            }
             13 => {
                 let count = reader.u16()?;
                 let ranges = (0..count).map(|_| Ok((Offset(reader.u64()?), reader.u32()?)));
@@ -649,7 +671,11 @@ impl Event {
                 let (offset, reason) = (Offset(reader.u64()?), reader.text()?.to_owned());
                 Self::DeadLettered { address, group, offset, reason }
             }
-            17 => Self::LeaseHolders { address, group, lease_holders: LeaseHolders::read(reader)? },
+            17 => {
+                let count = reader.u16()?;
+                let items = (0..count).map(|_| Ok((Offset(reader.u64()?), Attempt(reader.u32()?))));
+                Self::Begun { address, group, items: items.collect::<Result<_, Malformed>>()? }
+            }
             _ => return Err(Malformed),
         })
     }
@@ -764,6 +790,23 @@ fn put_ranges(out: &mut Vec<u8>, ranges: &[(Offset, u32)]) {
     }
 }
 
+fn put_leases(out: &mut Vec<u8>, leases: &[(Offset, Attempt)]) {
+    out.extend_from_slice(&(leases.len() as u16).to_be_bytes());
+    for (offset, attempt) in leases {
+        put_u64(out, offset.0);
+        out.extend_from_slice(&attempt.0.to_be_bytes());
+    }
+}
+
+pub(super) fn put_holder(out: &mut Vec<u8>, holder: Holder) {
+    out.extend_from_slice(&holder.consumer.0.to_be_bytes());
+    put_u64(out, holder.order);
+}
+
+pub(super) fn read_holder(reader: &mut Reader<'_>) -> Result<Holder, Malformed> {
+    Ok(Holder { consumer: ConsumerId(reader.u128()?), order: reader.u64()? })
+}
+
 fn put_producer(out: &mut Vec<u8>, producer: ProducerId, epoch: ProducerEpoch) {
     out.extend_from_slice(&producer.0.to_be_bytes());
     out.extend_from_slice(&epoch.0.to_be_bytes());
@@ -805,6 +848,8 @@ fn put_returned(out: &mut Vec<u8>, item: &Returned) {
         Cause::Refused { delay: None } => (2, 0),
         Cause::Refused { delay: Some(delay) } => (3, delay.as_millis() as u32),
         Cause::Deferred { delay } => (4, delay.as_millis() as u32),
+        Cause::Lapsed => (5, 0),
+        Cause::Lost { is_shared } => (6 + u8::from(is_shared), 0),
     };
     out.push(kind);
     out.extend_from_slice(&u32::to_be_bytes(delay));
@@ -822,6 +867,8 @@ fn read_returned(reader: &mut Reader<'_>) -> Result<Returned, Malformed> {
         2 => Cause::Refused { delay: None },
         3 => Cause::Refused { delay: Some(delay) },
         4 => Cause::Deferred { delay },
+        5 => Cause::Lapsed,
+        6 | 7 => Cause::Lost { is_shared: kind == 7 },
         _ => return Err(Malformed),
     };
     Ok(Returned { offset, attempt, cause, reason: reader.text()?.to_owned() })
@@ -872,8 +919,13 @@ pub(super) mod tests {
             },
             Event::GroupRemoved { address: a(), group: g(), revision: 10 },
             Event::GroupSought { address: a(), group: g(), start: Start::End },
-            Event::Horizon { address: a(), group: g(), upto: Offset(1024) },
-            Event::LeaseHolders { address: a(), group: g(), lease_holders: LeaseHolders::open() },
+            Event::Checkout {
+                address: a(),
+                group: g(),
+                holder: Holder { consumer: ConsumerId(4), order: 5 },
+                max: 6,
+            },
+            Event::Begun { address: a(), group: g(), items: vec![(Offset(5), Attempt(3))] },
             Event::Settled {
                 address: a(),
                 group: g(),
@@ -886,6 +938,9 @@ pub(super) mod tests {
                     returned(Cause::Released),
                     returned(Cause::Deferred { delay: Duration::from_secs(2) }),
                     returned(Cause::Expired),
+                    returned(Cause::Lapsed),
+                    returned(Cause::Lost { is_shared: false }),
+                    returned(Cause::Lost { is_shared: true }),
                     returned(Cause::Refused { delay: None }),
                     returned(Cause::Refused { delay: Some(Duration::from_secs(5)) }),
                 ],

@@ -13,6 +13,7 @@ pub mod cache;
 pub mod catalog;
 mod changes;
 pub mod clock;
+pub mod consumer_group;
 pub mod credit;
 mod dead_letters;
 pub mod dedup;
@@ -20,12 +21,11 @@ pub mod dedup_keys;
 pub mod delivery;
 pub mod event;
 pub mod expiry;
-pub mod lease_holders;
+mod leases;
 pub mod member;
 mod proposals;
 pub mod queue;
 mod recover;
-mod redelivery;
 pub mod repair;
 mod replica_log;
 mod replication;
@@ -62,10 +62,12 @@ use self::{
     cache::Cache,
     changes::Succession,
     clock::{Doubt, LogClock, Logged},
-    credit::Credits,
+    credit::{Credits, Refund},
     dedup::Verdict,
     dedup_keys::DedupLimit,
-    delivery::{Delivered, Delivery, Expired, Joining, Leased, Needs, Settlement, SubscriberId},
+    delivery::{
+        Delivered, Delivery, Departure, Expired, Joining, Leased, Settlement, SubscriberId,
+    },
     event::Event,
     proposals::Proposals,
     repair::{DamageKind, Repair},
@@ -119,6 +121,8 @@ pub struct Work {
     pub delivered: Vec<Delivered>,
     /// Leases that expired, for the subscriptions that held them.
     pub expired: Vec<Expired>,
+    /// Credit that checkouts have held and not used.
+    pub refunds: Vec<Refund>,
     /// Log ranges to read: position and length in bytes.
     pub reads: Vec<(Position, u32)>,
     /// Consensus messages to other replicas of the shard.
@@ -258,7 +262,8 @@ impl Shard {
 
     /// Number of messages leased to consumers of `group`.
     pub fn leased(&self, address: &Address, group: &GroupName) -> u64 {
-        self.delivery.leased(address, group)
+        let group = self.state.queues.get(address).and_then(|queue| queue.groups.get(group));
+        group.map_or(0, |group| group.leases.len() as u64)
     }
 
     /// Number of connected consumers of `group`, on all nodes.
@@ -299,6 +304,11 @@ impl Shard {
             self.refuse(ticket, work);
             return;
         }
+        self.push(event, ticket);
+    }
+
+    fn push(&mut self, event: &Event, ticket: Option<Ticket>) {
+        self.delivery.proposed(&self.state, event);
         self.proposals.push(event, ticket);
     }
 
@@ -342,7 +352,7 @@ impl Shard {
         self.proposals.batch_proposed(batch.producer, batch.epoch, highest);
         self.tracer.proposed(ticket, batch.gateway, batch.has_traced);
         let event = Event::Published { messages: batch.messages, at: 0, dedup: batch.dedup };
-        self.proposals.push(&event, Some(ticket));
+        self.push(&event, Some(ticket));
     }
 
     fn refuse(&self, ticket: Option<Ticket>, work: &mut Work) {
@@ -362,50 +372,32 @@ impl Shard {
         if joining.is_new && self.delivery.is_stale(joining) {
             return Err(Code::StaleSubscription);
         }
-        let mut needs = Needs::default();
-        let lost = self.delivery.subscribe(now.monotonic, &self.state, joining, &mut needs);
-        needs.events.iter().for_each(|event| self.proposals.push(event, None));
-        Ok(lost)
+        Ok(self.delivery.subscribe(now, &self.state, joining))
     }
 
-    /// Ends a subscription whose node is unreachable. Its messages stay leased.
+    /// Ends the deliveries to a subscription. The messages that it has received stay leased.
     pub fn unsubscribe(&mut self, subscriber: SubscriberId) {
         self.delivery.unsubscribe(subscriber);
     }
 
-    /// Ends a subscription that the client closed or whose connection closed.
-    ///
-    /// * `gives_back`: its messages return to the group at once.
-    pub fn leave(&mut self, now: Now, subscriber: SubscriberId, gives_back: bool) {
-        let mut needs = Needs::default();
-        self.delivery.leave(now.monotonic, &self.state, subscriber, gives_back, &mut needs);
-        needs.events.iter().for_each(|event| self.proposals.push(event, None));
+    /// Handles the end of a subscription: its messages return, at once or unless its consumer does.
+    pub fn depart(&mut self, now: Now, departure: &Departure) {
+        self.delivery.depart(now, &self.state, departure);
     }
 
     /// The application of `subscriber` has begun these messages.
-    ///
-    /// * `is_presumed`: the consumer was lost and has not reported it. Counts only if it has begun
-    ///   no other message.
-    pub fn begun(
-        &mut self,
-        now: Now,
-        subscriber: SubscriberId,
-        items: &[(Offset, Attempt)],
-        is_presumed: bool,
-    ) {
-        self.delivery.begun(now.monotonic, subscriber, items, is_presumed);
+    pub fn begun(&mut self, now: Now, subscriber: SubscriberId, items: &[(Offset, Attempt)]) {
+        self.delivery.begun(now, subscriber, items);
     }
 
     /// Settles one message. `Ok(true)`: done. `Ok(false)`: the response follows with `ticket`.
     ///
     /// * `lease_max`: longest time from delivery for which a lease can be extended.
-    #[expect(clippy::too_many_arguments, reason = "one settlement, whose it is, and when")]
     pub fn settle(
         &mut self,
         now: Now,
         subscriber: SubscriberId,
-        offset: Offset,
-        attempt: Attempt,
+        lease: (Offset, Attempt),
         settlement: &Settlement,
         lease_max: Duration,
         ticket: Ticket,
@@ -413,24 +405,13 @@ impl Shard {
         if !self.is_serving() {
             return Err(Code::LeaseLost);
         }
-        match self.delivery.settle(
-            now.monotonic,
-            subscriber,
-            offset,
-            attempt,
-            settlement,
-            lease_max,
-        )? {
-            None => Ok(true),
-            Some(event) if self.bugs.has(Bug::SettleBeforeCommit) => {
-                self.proposals.push(&event, None);
-                Ok(true)
-            }
-            Some(event) => {
-                self.proposals.push(&event, Some(ticket));
-                Ok(false)
-            }
-        }
+        self.delivery.settle(now.monotonic, subscriber, lease, settlement, lease_max)?;
+        let Some(event) = self.delivery.event_for(subscriber, lease, settlement) else {
+            return Ok(true);
+        };
+        let is_done = self.settles_early();
+        self.push(&event, (!is_done).then_some(ticket));
+        Ok(is_done)
     }
 
     /// Proposes the acknowledgements of many messages at once. The caller has checked each with
@@ -450,9 +431,8 @@ impl Shard {
         let alone = self.proposals.can_linger();
         let event = Event::Settled { address: address.clone(), group: group.clone(), ranges };
         let ticket = (!self.settles_early()).then_some(ticket);
-        self.proposals.push(&event, ticket);
-        let waits =
-            may_wait && alone && self.delivery.is_drained(address, group, self.state.next_offset);
+        self.push(&event, ticket);
+        let waits = may_wait && alone && self.delivery.is_drained(&self.state, address, group);
         self.proposals.linger(waits);
         waits
     }
@@ -473,10 +453,8 @@ impl Shard {
         if !self.is_serving() {
             return Err(Code::LeaseLost);
         }
-        let ack = Settlement::Ack;
-        self.delivery
-            .settle(now.monotonic, subscriber, offset, attempt, &ack, Duration::ZERO)
-            .map(|_| ())
+        let (lease, ack) = ((offset, attempt), &Settlement::Ack);
+        self.delivery.settle(now.monotonic, subscriber, lease, ack, Duration::ZERO)
     }
 
     /// Whether acknowledgements are confirmed before they are committed: a planted bug.
@@ -516,37 +494,18 @@ impl Shard {
         self.repair(now, work);
         self.advance_snapshot_receiver(now, log, work);
         // Applied events can lead to new ones, which go into the same batch.
-        for _ in 0..4 {
-            let served = self.delivery.is_serving();
+        self.deliver(now, credits, work);
+        loop {
+            let applied = self.state.applied;
             self.propose_pushed(now, work);
             if self.is_serving() {
                 self.group.mark_membership();
             }
             self.rounds(now, log, work);
-            let mut needs = Needs::default();
-            if self.delivery.is_serving() {
-                std::mem::swap(&mut needs.waits, &mut self.tracer.deliver);
-                self.delivery.deliver(
-                    (now, &self.tracer.settings),
-                    &self.state,
-                    &self.cache,
-                    credits,
-                    &mut work.delivered,
-                    &mut needs,
-                );
-                std::mem::swap(&mut needs.waits, &mut self.tracer.deliver);
-            }
-            for (subscriber, lease) in needs.traced.drain(..) {
-                let name = self.delivery.group_of(subscriber);
-                self.tracer.delivered(now, &self.state, name, lease);
-            }
-            let begins = !served && self.delivery.is_serving();
-            // A new leader may have to log the clock.
-            let more = begins || !needs.events.is_empty();
-            self.meet(needs, work);
-            if !more {
+            if self.state.applied == applied || !self.delivery.is_serving() {
                 break;
             }
+            self.deliver(now, credits, work);
         }
         if cfg!(debug_assertions) && self.state.applied.is_multiple_of(64) {
             self.state.check();
@@ -568,19 +527,24 @@ impl Shard {
         if !self.delivery.is_serving() {
             return;
         }
-        let mut needs = Needs::default();
-        self.delivery.wake(now.monotonic, &self.state, &mut needs);
-        self.meet(needs, work);
+        self.delivery.wake(now.monotonic, &self.state);
         if self.aging.is_due(now, &self.state) {
             self.proposals.push(&Event::Ticked, None);
         }
     }
 
-    fn meet(&mut self, needs: Needs, work: &mut Work) {
-        for event in &needs.events {
-            self.proposals.push(event, None);
+    /// Proposes checkouts, and sends the messages of those that are committed.
+    fn deliver(&mut self, now: Now, credits: &mut Credits, work: &mut Work) {
+        if !self.delivery.is_serving() {
+            return;
         }
+        self.delivery.plan(now, &self.state, credits);
+        self.delivery.send((now, &self.state), &self.cache, credits, &mut self.tracer);
+        let needs = std::mem::take(&mut self.delivery.needs);
+        needs.events.iter().for_each(|event| self.proposals.push(event, None));
+        work.delivered.extend(needs.delivered);
         work.expired.extend(needs.expired);
+        work.refunds.extend(needs.refunds);
         for (place, length) in needs.reads {
             work.reads.extend(self.cache.request(place, length));
         }

@@ -8,16 +8,16 @@
 //!
 //! This is durable state: only `apply` changes it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use swarmmq_protocol::{
-    id::{Address, Attempt, GroupName, KeyHash, Offset},
+    id::{Address, GroupName, KeyHash, Offset},
     time::WallTime,
 };
 
 use super::{
+    consumer_group::{Group, Messages},
     event::{Order, Settings, Start},
-    lease_holders::LeaseHolders,
     usage::Owner,
 };
 use crate::log::Position;
@@ -69,55 +69,6 @@ impl Message {
     }
 }
 
-/// Delivery state of a message that its group wants again.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Retry {
-    /// Number of the next delivery, at least 2.
-    pub attempt: u32,
-    /// Number of refusals and expired leases. Giving a message back unprocessed does not count.
-    pub failures: u32,
-    /// Earliest time of the next delivery.
-    pub not_before: WallTime,
-}
-
-/// A named set of consumers and its progress in this queue.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Group {
-    /// Catalog revision of its definition.
-    pub revision: u64,
-    /// The group has settled or never wanted the messages below this offset, except redriven ones.
-    pub floor: u64,
-    /// Settled messages at or above the floor that still exist.
-    pub settled: BTreeSet<u64>,
-    /// First deliveries can have happened below this offset.
-    pub horizon: u64,
-    /// Consumers that can hold messages of the group.
-    pub lease_holders: LeaseHolders,
-    /// Messages to deliver again, by offset. Those below the floor were redriven from the dead
-    /// letters.
-    pub retries: BTreeMap<u64, Retry>,
-    /// Number of messages dead-lettered so far.
-    pub dead_lettered: u64,
-}
-
-impl Group {
-    /// Whether the group still wants the existing message at `offset`.
-    pub fn wants(&self, offset: u64) -> bool {
-        (offset >= self.floor && !self.settled.contains(&offset))
-            || self.retries.contains_key(&offset)
-    }
-
-    /// Number of the next delivery of `offset`.
-    pub fn attempt(&self, offset: u64) -> Attempt {
-        Attempt(self.retries.get(&offset).map_or(1, |retry| retry.attempt))
-    }
-
-    /// How many deliveries of `offset` failed.
-    pub fn failures(&self, offset: u64) -> u32 {
-        self.retries.get(&offset).map_or(0, |retry| retry.failures)
-    }
-}
-
 /// The messages and groups of one address in this shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Queue {
@@ -138,9 +89,39 @@ pub struct Queue {
 }
 
 impl Queue {
-    /// Whether a message is dead-lettered after this many failed attempts.
-    pub(super) fn is_last_failure(&self, failures: u32) -> bool {
-        failures >= self.settings.attempts_max && !self.address.is_dead_letter()
+    /// What the indexes of its groups refer to.
+    pub(super) fn indexed(&self) -> Messages<'_> {
+        (&self.messages, self.order)
+    }
+
+    /// Computes the indexes of all groups anew. Cost: see [`Group::reindex`].
+    pub(super) fn reindex(&mut self) {
+        self.groups.values_mut().for_each(|group| group.reindex((&self.messages, self.order)));
+    }
+
+    /// Creates group `name` unless it exists. It wants the messages from `floor` on.
+    pub(super) fn add_group(&mut self, name: &GroupName, revision: u64, floor: u64) {
+        self.groups.entry(name.clone()).or_insert_with(|| {
+            let mut group = Group { floor, revision, ..Group::default() };
+            group.reindex((&self.messages, self.order));
+            group
+        });
+    }
+
+    /// Stores a message after all others.
+    pub(super) fn insert(&mut self, offset: u64, message: Message) {
+        self.bytes += u64::from(message.length);
+        // Other messages are found by the cursors of the groups.
+        if self.order == Order::Key || message.accepted_as.0 != offset {
+            let groups = self.groups.values_mut().filter(|group| group.wants(offset));
+            groups.for_each(|group| group.enqueue(offset, message.key, self.order));
+        }
+        self.messages.insert(offset, message);
+    }
+
+    /// Whether a consumer of any group holds the message at `offset`.
+    pub(super) fn is_leased(&self, offset: u64) -> bool {
+        self.groups.values().any(|group| group.leases.contains_key(&offset))
     }
 
     /// Creates a queue without messages and groups.
@@ -212,10 +193,10 @@ impl Queue {
     /// more.
     pub(super) fn settle(&mut self, name: &GroupName, offset: u64) -> bool {
         let Some(group) = self.groups.get_mut(name) else { return false };
-        if !self.messages.contains_key(&offset) || !group.wants(offset) {
+        let Some(message) = self.messages.get(&offset).filter(|_| group.wants(offset)) else {
             return false;
-        }
-        group.retries.remove(&offset);
+        };
+        group.dequeue(offset, message.key);
         if offset >= group.floor {
             group.settled.insert(offset);
         }
@@ -232,8 +213,10 @@ impl Queue {
         let message = self.messages.remove(&offset)?;
         self.bytes -= u64::from(message.length);
         for group in self.groups.values_mut() {
+            if group.wants(offset) {
+                group.dequeue(offset, message.key);
+            }
             group.settled.remove(&offset);
-            group.retries.remove(&offset);
         }
         Some(message)
     }
@@ -259,20 +242,6 @@ impl Queue {
         let bytes: u64 = self.messages.values().map(|message| u64::from(message.length)).sum();
         assert_eq!(bytes, self.bytes, "byte count of {}", self.address);
         assert!(self.messages.last_key_value().is_none_or(|(last, _)| *last < next_offset));
-        for (name, group) in &self.groups {
-            for offset in group.settled.iter().chain(group.retries.keys()) {
-                assert!(
-                    self.messages.contains_key(offset),
-                    "{name} remembers {offset}, which is gone"
-                );
-            }
-            for offset in group.retries.keys() {
-                assert!(
-                    !group.settled.contains(offset),
-                    "{name} retries {offset}, which it settled"
-                );
-            }
-            assert!(group.settled.iter().all(|offset| *offset >= group.floor));
-        }
+        self.groups.values().for_each(|group| group.check(self.indexed()));
     }
 }

@@ -7,7 +7,7 @@ use swarmmq_protocol::{
     consensus::{EntryKind, Message, MessageKind, SnapshotMark},
     error::Code,
     history::{Body, LeaderReason, TransferReason},
-    id::{Address, KeyHash, NodeId, Term},
+    id::{NodeId, Term},
     time::WallTime,
 };
 
@@ -15,7 +15,7 @@ use super::{
     Response, Shard, Status, Ticket, Work,
     changes::OldValues,
     clock::LogClock,
-    event::{Entry, Event, Order},
+    event::{Entry, Event},
     replica_log::RECORD_INSTALLED,
     snapshot_receiver::SnapshotReceiver,
     state::{Outcome, State},
@@ -145,17 +145,14 @@ impl Shard {
         work.regrouped = true;
     }
 
-    /// Ends the term: proposed requests get the outcome unknown, others are refused, and leases are
-    /// void.
+    /// Ends the term: proposed requests get the outcome unknown, and others are refused.
     pub(super) fn end_term(&mut self, code: Code, work: &mut Work) {
         let (unproposed, unknown) = self.proposals.end_term();
         self.tracer.end_term();
         work.responses
             .extend(unproposed.into_iter().map(|ticket| (ticket, Response::Refused(code))));
         work.responses.extend(unknown.into_iter().map(|ticket| (ticket, Response::Unknown(code))));
-        if !self.bugs.has(Bug::KeepLeasesOverTerms) {
-            self.delivery.end();
-        }
+        work.refunds.extend(self.delivery.end());
         self.group.end_term();
     }
 
@@ -278,7 +275,7 @@ impl Shard {
             self.proposals.forget_sequences();
             self.clock.begin(&self.state);
             self.state.relocated.clear();
-            self.delivery.begin(now.monotonic, self.state.next_offset);
+            self.delivery.begin(now, &self.state);
             self.tracer.events.push(self.succession.leads(
                 self.id,
                 self.term(),
@@ -295,9 +292,7 @@ impl Shard {
         (event, ticket): (&Event, Option<Ticket>),
         work: &mut Work,
     ) {
-        let keys = self.keys_of(event);
         let serves = self.delivery.is_serving();
-        let leaving = if serves { self.state.leaving(event) } else { Vec::new() };
         // Also before it serves: the previous leader may have ended before it applied the event.
         let old_values = match event {
             Event::Catalog(event) if self.is_leader() => {
@@ -316,9 +311,7 @@ impl Shard {
                 .extend(old_values.changes(&self.state.catalog, (self.state.applied + 1, time)));
         }
         if serves {
-            let expired = self.delivery.applied(now.monotonic, &self.state, event, &keys);
-            work.expired.extend(expired);
-            work.expired.extend(self.delivery.dead_letters_left(&self.state, &leaving));
+            self.delivery.applied(now, &self.state, event, &outcome);
         }
         let Some(ticket) = ticket else { return };
         if let (Event::Published { messages, .. }, Outcome::Placed(runs)) = (event, &outcome) {
@@ -340,32 +333,6 @@ impl Shard {
         }
         self.state.regroup(membership);
         work.regrouped = true;
-    }
-
-    /// Keys of the messages that `event` concerns, read before it changes them. `None` unless the
-    /// order is `key`.
-    fn keys_of(&self, event: &Event) -> Vec<(u64, Option<KeyHash>)> {
-        if !self.delivery.is_serving() {
-            return Vec::new();
-        }
-        let key_of = |address: &Address, offset: u64| {
-            let queue = self.state.queues.get(address).filter(|queue| queue.order == Order::Key)?;
-            queue.messages.get(&offset)?.key
-        };
-        match event {
-            Event::Settled { address, ranges, .. } => ranges
-                .iter()
-                .flat_map(|(first, count)| first.0..first.0 + u64::from(*count))
-                .map(|offset| (offset, key_of(address, offset)))
-                .collect(),
-            Event::DeadLettered { address, offset, .. } => {
-                vec![(offset.0, key_of(address, offset.0))]
-            }
-            Event::Returned { address, items, .. } => {
-                items.iter().map(|item| (item.offset.0, key_of(address, item.offset.0))).collect()
-            }
-            _ => Vec::new(),
-        }
     }
 
     /// Replaces this replica's state by the received snapshot. All its payloads are in the log

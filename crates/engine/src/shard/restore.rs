@@ -87,8 +87,6 @@ pub struct Replica {
     pub is_founder: bool,
     /// Seed for all random choices that are not secret.
     pub seed: u64,
-    /// How far ahead of deliveries the horizon is logged, in messages.
-    pub horizon_ahead: u64,
     /// Largest entry in the log, in bytes.
     pub entry_bytes_max: usize,
     /// Planted bugs.
@@ -397,7 +395,7 @@ impl Restore {
         replayed: Replayed,
         damage: Option<LogDamage>,
     ) -> Shard {
-        let Replica { id: replica, seed, horizon_ahead, entry_bytes_max, bugs, .. } = *replica;
+        let Replica { id: replica, seed, entry_bytes_max, bugs, .. } = *replica;
         let Base { state, index, term, before_damage, .. } = base;
         let clock = LogClock::of_log(&state, &replayed.entries);
         let first_entry = replayed.unapplied.front().map(|entry| entry.place.segment);
@@ -434,7 +432,7 @@ impl Restore {
             group: Group::new(replica, restored, seed, announces_commits, bugs),
             records,
             proposals: Proposals::new(entry_bytes_max),
-            delivery: Delivery::new(horizon_ahead, bugs),
+            delivery: Delivery::new(bugs),
             cache: replayed.cache,
             clock,
             aging: Aging::default(),

@@ -16,13 +16,13 @@ use super::{
     access::Access,
     catalog::{Catalog, Definition, Entry, put_setting, read_setting},
     clock::Doubt,
+    consumer_group::{Attempts, Group, Lease, Retry},
     dedup::{Producer, Producers, Run},
     dedup_keys::DedupKeys,
-    event::{Order, Settings, Start, put_group, read_address, read_group},
+    event::{Order, Settings, Start, put_group, put_holder, read_address, read_group, read_holder},
     expiry::Expiry,
-    lease_holders::LeaseHolders,
     member::Members,
-    queue::{DeadLetter, Group, Message, Queue, Retry},
+    queue::{DeadLetter, Message, Queue},
     state::{NOWHERE, State, live_segments, renumbered},
     usage::{Owner, Usages},
 };
@@ -319,20 +319,60 @@ fn put_queue(out: &mut Vec<u8>, queue: &Queue, places: bool) {
     out.push(queue.groups.len() as u8);
     for (name, group) in &queue.groups {
         put_text(out, name.as_str());
-        for number in [group.revision, group.floor, group.horizon, group.dead_lettered] {
+        put_progress(out, group);
+    }
+}
+
+fn put_progress(out: &mut Vec<u8>, group: &Group) {
+    let Attempts { leased_to, highest, replayed_to, replayed_highest } = group.attempts;
+    for number in [group.revision, group.floor, group.dead_lettered, leased_to, replayed_to] {
+        out.extend_from_slice(&number.to_be_bytes());
+    }
+    for number in [highest, replayed_highest, group.settled.len() as u32] {
+        out.extend_from_slice(&number.to_be_bytes());
+    }
+    group.settled.iter().for_each(|offset| out.extend_from_slice(&offset.to_be_bytes()));
+    out.extend_from_slice(&(group.leases.len() as u32).to_be_bytes());
+    for (offset, lease) in &group.leases {
+        out.extend_from_slice(&offset.to_be_bytes());
+        put_holder(out, lease.holder);
+        out.extend_from_slice(&lease.since.0.to_be_bytes());
+        out.push(lease.is_begun.into());
+    }
+    out.extend_from_slice(&(group.retries.len() as u32).to_be_bytes());
+    for (offset, retry) in &group.retries {
+        for number in [*offset, retry.position, retry.paused_until.map_or(0, |end| end.0)] {
             out.extend_from_slice(&number.to_be_bytes());
         }
-        group.lease_holders.put(out);
-        out.extend_from_slice(&(group.settled.len() as u32).to_be_bytes());
-        group.settled.iter().for_each(|offset| out.extend_from_slice(&offset.to_be_bytes()));
-        out.extend_from_slice(&(group.retries.len() as u32).to_be_bytes());
-        for (offset, retry) in &group.retries {
-            out.extend_from_slice(&offset.to_be_bytes());
-            out.extend_from_slice(&retry.attempt.to_be_bytes());
-            out.extend_from_slice(&retry.failures.to_be_bytes());
-            out.extend_from_slice(&retry.not_before.0.to_be_bytes());
-        }
+        out.extend_from_slice(&retry.attempt.to_be_bytes());
+        out.extend_from_slice(&retry.failures.to_be_bytes());
+        out.push(retry.is_suspect.into());
     }
+}
+
+/// Reads a group without its indexes. Refuses one that names a message which `queue` lacks.
+fn read_progress(r: &mut Reader<'_>, queue: &Queue) -> Result<Group, Malformed> {
+    let (revision, floor, dead_lettered) = (r.u64()?, r.u64()?, r.u64()?);
+    let (leased_to, replayed_to) = (r.u64()?, r.u64()?);
+    let attempts =
+        Attempts { leased_to, replayed_to, highest: r.u32()?, replayed_highest: r.u32()? };
+    let settled = (0..r.u32()?).map(|_| r.u64()).collect::<Result<BTreeSet<u64>, Malformed>>()?;
+    let mut group = Group { revision, floor, settled, attempts, dead_lettered, ..Group::default() };
+    for _ in 0..r.u32()? {
+        let (offset, holder, since) = (r.u64()?, read_holder(r)?, WallTime(r.u64()?));
+        group.leases.insert(offset, Lease { holder, since, is_begun: r.u8()? != 0 });
+    }
+    for _ in 0..r.u32()? {
+        let (offset, position, end) = (r.u64()?, r.u64()?, r.u64()?);
+        let paused_until = (end != 0).then_some(WallTime(end));
+        let (attempt, failures, is_suspect) = (r.u32()?, r.u32()?, r.u8()? != 0);
+        group
+            .retries
+            .insert(offset, Retry { attempt, failures, paused_until, is_suspect, position });
+    }
+    let is_known = |offset: &u64| queue.messages.contains_key(offset);
+    let is_whole = group.leases.keys().chain(group.retries.keys()).all(is_known);
+    if is_whole { Ok(group) } else { Err(Malformed) }
 }
 
 fn read_queue(r: &mut Reader<'_>, places: bool) -> Result<Queue, Malformed> {
@@ -352,24 +392,10 @@ fn read_queue(r: &mut Reader<'_>, places: bool) -> Result<Queue, Malformed> {
     let count = r.u8()?;
     for _ in 0..count {
         let name = read_group_name(r)?;
-        let revision = r.u64()?;
-        let (floor, horizon, dead_lettered) = (r.u64()?, r.u64()?, r.u64()?);
-        let lease_holders = LeaseHolders::read(r)?;
-        let settled =
-            (0..r.u32()?).map(|_| r.u64()).collect::<Result<BTreeSet<u64>, Malformed>>()?;
-        let retries = (0..r.u32()?)
-            .map(|_| {
-                let offset = r.u64()?;
-                Ok((
-                    offset,
-                    Retry { attempt: r.u32()?, failures: r.u32()?, not_before: WallTime(r.u64()?) },
-                ))
-            })
-            .collect::<Result<BTreeMap<u64, Retry>, Malformed>>()?;
-        let group =
-            Group { revision, floor, settled, horizon, lease_holders, retries, dead_lettered };
+        let group = read_progress(r, &queue)?;
         queue.groups.insert(name, group);
     }
+    queue.reindex();
     Ok(queue)
 }
 

@@ -18,9 +18,8 @@ use super::{
     clock::Doubt,
     dedup::{Producers, Verdict},
     dedup_keys::{DedupKeys, DedupLimit, Taken},
-    event::{CatalogEvent, Event, Settings, Start},
-    lease_holders::LeaseHolders,
-    queue::{DeadLetter, Group, Message, Queue, Retry},
+    event::{CatalogEvent, Event, Order, Settings, Start},
+    queue::{DeadLetter, Message, Queue},
     snapshot_receiver::MessageName,
     usage::{Owner, Usage, Usages},
 };
@@ -62,6 +61,8 @@ pub enum Outcome {
     Count(u64),
     /// Results for all messages of a publish, in order.
     Placed(Vec<PlacedRun>),
+    /// Offsets of the messages that a checkout has leased, in the order of their delivery.
+    Leased(Vec<Offset>),
     /// Refused; nothing changed.
     Refused(Code),
 }
@@ -167,6 +168,7 @@ impl State {
                 Outcome::Placed(self.publish(body, messages, *at, *dedup))
             }
             Event::QueueMade { address, order, settings, revision } => {
+                let order = if self.bugs.has(Bug::IgnoreKeyLocks) { &Order::None } else { order };
                 let made = || Queue::new(address.clone(), *order, settings.clone(), *revision);
                 self.queues.entry(address.clone()).or_insert_with(made);
                 Outcome::Done
@@ -181,10 +183,11 @@ impl State {
                 self.remove_group(address, group, *revision)
             }
             Event::GroupSought { address, group, start } => self.seek(address, group, *start),
-            Event::Horizon { address, group, upto } => self.raise_horizon(address, group, upto.0),
-            Event::LeaseHolders { address, group, lease_holders } => {
-                let group = self.group_mut(address, group);
-                group.into_iter().for_each(|group| group.lease_holders = lease_holders.clone());
+            Event::Checkout { address, group, holder, max } => {
+                Outcome::Leased(self.check_out((address, group), *holder, *max))
+            }
+            Event::Begun { address, group, items } => {
+                self.begin(address, group, items);
                 Outcome::Done
             }
             Event::Settled { address, group, ranges } => self.settle_ranges(address, group, ranges),
@@ -246,8 +249,7 @@ impl State {
             return Outcome::Refused(Code::NoSuchAddress);
         };
         let floor = queue.start_offset(start, next_offset);
-        let made = || Group { floor, revision, ..Group::default() };
-        queue.groups.entry(group.clone()).or_insert_with(made);
+        queue.add_group(group, revision, floor);
         self.sweep(address);
         Outcome::Done
     }
@@ -263,17 +265,6 @@ impl State {
         let lag = queue.lag(&removed);
         self.sweep(address);
         Outcome::Count(lag)
-    }
-
-    fn raise_horizon(&mut self, address: &Address, group: &GroupName, upto: u64) -> Outcome {
-        if let Some(group) = self.group_mut(address, group) {
-            group.horizon = group.horizon.max(upto);
-            if group.lease_holders.is_empty() {
-                // An earlier version delivered messages without naming lease holders.
-                group.lease_holders = LeaseHolders::open();
-            }
-        }
-        Outcome::Done
     }
 
     fn settle_ranges(
@@ -491,9 +482,8 @@ impl State {
             self.renumbered.insert((message.accepted_as.0, offset), address.clone());
         }
         let queue = self.queues.get_mut(&address).expect("the caller looked the queue up");
-        queue.bytes += u64::from(message.length);
         self.usages.add(message.owner, Usage::of(&message));
-        queue.messages.insert(offset, message);
+        queue.insert(offset, message);
     }
 
     pub(super) fn drop_message(&mut self, address: &Address, offset: u64) {
@@ -530,10 +520,6 @@ impl State {
         if live.messages == 0 {
             self.live.remove(&message.place.segment);
         }
-    }
-
-    fn group_mut(&mut self, address: &Address, group: &GroupName) -> Option<&mut Group> {
-        self.queues.get_mut(address)?.groups.get_mut(group)
     }
 
     fn settle(&mut self, address: &Address, group: &GroupName, offset: u64) {
@@ -592,22 +578,8 @@ impl State {
         let Some(group) = queue.groups.get_mut(name) else {
             return Outcome::Refused(Code::NoSuchGroup);
         };
-        group.floor = floor;
-        group.settled.clear();
-        // Messages below the horizon can have been delivered before, so they count as redelivered.
-        let horizon = group.horizon.min(next_offset);
-        let mut old = std::mem::take(&mut group.retries);
-        let again: Vec<u64> =
-            queue.messages.range(floor..horizon.max(floor)).map(|(offset, _)| *offset).collect();
-        let group = queue.groups.get_mut(name).expect("found above");
-        for offset in again {
-            let retry = old.get(&offset).copied().unwrap_or_default();
-            group.retries.insert(offset, Retry { attempt: retry.attempt.max(1) + 1, ..retry });
-        }
-        // A redriven message was delivered before, at its earlier offset.
-        group.retries.append(&mut old.split_off(&horizon.max(floor)));
-        let group = group.clone();
-        let lag = queue.lag(&group);
+        group.seek((&queue.messages, queue.order), floor);
+        let lag = queue.lag(&queue.groups[name]);
         self.sweep(address);
         Outcome::Count(lag)
     }

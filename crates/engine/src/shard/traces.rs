@@ -258,17 +258,14 @@ impl Tracer {
             Event::Returned { address, group, items } => {
                 let Some(queue) = state.queues.get(address) else { return };
                 let Some(known) = queue.groups.get(group) else { return };
-                for item in items.iter().filter(|item| known.attempt(item.offset.0) == item.attempt)
-                {
+                for item in items.iter().filter(|item| known.is_leased(item.offset, item.attempt)) {
                     let step = match item.cause {
                         Cause::Released | Cause::Deferred { .. } => TraceStep::Released,
-                        Cause::Expired => TraceStep::Expired,
+                        Cause::Lapsed | Cause::Expired | Cause::Lost { .. } => TraceStep::Expired,
                         Cause::Refused { .. } => TraceStep::Refused,
                     };
                     self.failed(now, state, delivery, (address, group), (item.offset, step));
-                    if step != TraceStep::Released
-                        && queue.is_last_failure(known.failures(item.offset.0).saturating_add(1))
-                    {
+                    if queue.is_last_failure(known, item) {
                         self.failed(
                             now,
                             state,
@@ -341,7 +338,9 @@ impl Tracer {
         (offsets, step): (&[Offset], TraceStep),
     ) {
         let Some(address) = &address.dead_letter() else { return };
-        for message in offsets.iter().filter_map(|offset| find(state, address, offset.0)) {
+        let Some(letters) = state.queues.get(address) else { return };
+        let free = offsets.iter().filter(|offset| !letters.is_leased(offset.0));
+        for message in free.filter_map(|offset| letters.messages.get(&offset.0)) {
             self.record(
                 now,
                 &Step {

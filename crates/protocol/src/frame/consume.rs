@@ -251,6 +251,8 @@ pub struct DeliverItem {
     pub attempt: Attempt,
     /// Earlier deliveries that failed. One that the application never began does not count.
     pub failures: u32,
+    /// A consumer was lost while it worked on this message. A worker runs it alone.
+    pub is_suspect: bool,
     /// Length of the lease.
     pub lease: Duration,
     /// Reason why the message is a dead letter; empty if it is not one.
@@ -268,6 +270,8 @@ pub struct Deliver {
     pub items: Vec<DeliverItem>,
 }
 
+/// The bit above the count of failures that marks a suspect.
+const SUSPECT: u32 = 1 << 31;
 const DELIVER_ITEM_BYTES_MIN: usize = 33 + envelope::FIXED_BYTES;
 
 impl Deliver {
@@ -281,6 +285,7 @@ impl Deliver {
                 term: item.term,
                 attempt: item.attempt,
                 failures: item.failures,
+                is_suspect: item.is_suspect,
                 lease: item.lease,
                 reason: &item.reason,
             };
@@ -297,10 +302,21 @@ impl Deliver {
             let offset = Offset(reader.u64()?);
             let term = Term(reader.u64()?);
             let (attempt, failures) = (Attempt(reader.u32()?), reader.u32()?);
+            let (failures, is_suspect) = (failures & !SUSPECT, failures & SUSPECT != 0);
             let lease = read_millis(reader)?;
             let reason = reader.name("reason")?;
             let sealed = read_sealed(reader)?;
-            Ok(DeliverItem { shard, offset, term, attempt, failures, lease, reason, sealed })
+            Ok(DeliverItem {
+                shard,
+                offset,
+                term,
+                attempt,
+                failures,
+                is_suspect,
+                lease,
+                reason,
+                sealed,
+            })
         })?;
         Ok(Self { subscription, items })
     }
@@ -319,6 +335,8 @@ pub struct DeliverHeader<'a> {
     pub attempt: Attempt,
     /// Earlier deliveries that failed.
     pub failures: u32,
+    /// A consumer was lost while it worked on this message.
+    pub is_suspect: bool,
     /// Length of the lease.
     pub lease: Duration,
     /// Reason why the message is a dead letter; empty if it is not one.
@@ -331,7 +349,7 @@ impl DeliverHeader<'_> {
         out.put_u64(self.offset.0);
         out.put_u64(self.term.0);
         out.put_u32(self.attempt.0);
-        out.put_u32(self.failures);
+        out.put_u32(self.failures.min(!SUSPECT) | if self.is_suspect { SUSPECT } else { 0 });
         put_millis(out, self.lease);
         put_name(out, self.reason);
     }

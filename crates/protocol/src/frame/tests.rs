@@ -167,6 +167,7 @@ fn examples() -> Vec<(u64, Frame)> {
                 term: Term(2),
                 attempt: Attempt(1),
                 failures: 0,
+                is_suspect: false,
                 lease: deadline,
                 reason: "group billing: poison".into(),
                 sealed: sealed(1, "shop.orders"),

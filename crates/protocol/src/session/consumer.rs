@@ -2,8 +2,8 @@
 //! reclaims leases after a reconnect.
 //!
 //! A message is *held* from its delivery until its settlement is confirmed or its lease is known to
-//! be lost. A held message is never handed out a second time. It is reclaimed before a new leader
-//! delivers it to another consumer.
+//! be lost. A held message is never handed out a second time. Its lease outlasts a change of
+//! leaders, and a reconnect.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -193,6 +193,8 @@ struct Message {
     is_credited_early: bool,
     /// The application has not taken the message in any delivery.
     is_untaken: bool,
+    /// A consumer was lost while it worked on the message.
+    is_suspect: bool,
     arrived_at: Instant,
 }
 
@@ -244,6 +246,7 @@ pub struct Consumer {
     resolutions: Vec<SettleResolution>,
     refusal: Option<Refusal>,
     closing: bool,
+    isolates_suspects: bool,
     /// Longest lease of any delivery so far.
     ///
     /// A delivery that waited in a buffer arrives with the rest of its lease, which can be zero.
@@ -307,6 +310,7 @@ impl Consumer {
             resolutions: Vec::new(),
             refusal: None,
             closing: false,
+            isolates_suspects: false,
             lease: LEASE_MIN,
             next_extension_check: Instant(0),
             retry_at: Instant(0),
@@ -369,8 +373,25 @@ impl Consumer {
         }
     }
 
+    /// From now on a message that a lost consumer had worked on is handed out alone: when the
+    /// application has no other, and no other until it is settled. If the process crashes again,
+    /// that message is to blame.
+    pub fn isolate_suspects(&mut self) {
+        self.isolates_suspects = true;
+    }
+
+    /// Whether message `next` must not be in work together with those that the application has.
+    fn must_wait(&self, next: DeliveryId) -> bool {
+        let is_suspect = self.held.get(&next).is_some_and(|message| message.is_suspect);
+        let mut in_work = self.held.values().filter(|held| held.stage == Stage::WithApplication);
+        in_work.any(|other| is_suspect || other.is_suspect)
+    }
+
     /// Takes the next message for the application.
     pub fn next_delivery(&mut self) -> Option<Delivery> {
+        if self.isolates_suspects && self.must_wait(self.ready.front()?.id) {
+            return None;
+        }
         let delivery = self.ready.pop_front()?;
         if let Some(message) = self.held.get_mut(&delivery.id) {
             message.stage = Stage::WithApplication;
@@ -772,6 +793,7 @@ impl Consumer {
                     stage,
                     is_credited_early,
                     is_untaken: !self.closing,
+                    is_suspect: item.is_suspect,
                     arrived_at: now,
                 },
             );

@@ -263,6 +263,7 @@ fn deliver(term: u64, lease: Duration, items: &[(u64, u32)]) -> Deliver {
         term: Term(term),
         attempt: Attempt(*attempt),
         failures: 0,
+        is_suspect: false,
         lease,
         reason: String::new(),
         sealed: sealed(*offset),

@@ -110,8 +110,6 @@ pub struct Plan {
     pub segment_bytes: u32,
     /// Payload bytes that a node caches in memory.
     pub cache_bytes: usize,
-    /// How far the logged horizon is ahead of deliveries.
-    pub horizon_ahead: u64,
     /// Addresses of the run.
     pub addresses: Vec<PlannedAddress>,
     /// Number of producer processes.
@@ -187,7 +185,6 @@ impl Plan {
             shards: [4, 8, 16, 16][rng.below(4) as usize],
             segment_bytes: [128 << 10, 256 << 10, 1 << 20][rng.below(3) as usize],
             cache_bytes: [8 << 10, 64 << 10, 1 << 20][rng.below(3) as usize],
-            horizon_ahead: [4, 64, 1024][rng.below(3) as usize],
             addresses: addresses.to_vec(),
             producers: 4,
             direct: 2,

@@ -150,7 +150,6 @@ impl Host {
             cluster_secret: MacKey::new([7; 32]).into(),
             segment_bytes: plan.segment_bytes,
             cache_bytes_max: plan.cache_bytes,
-            horizon_ahead: plan.horizon_ahead,
             reserve_bytes: RESERVE_BYTES,
             seed: plan.seed,
             version: "simulated".to_owned(),

@@ -13,7 +13,7 @@ use swarmmq_protocol::{
 use super::Image;
 use crate::shard::{
     dedup_keys::Taken,
-    queue::{Group, Message, Queue},
+    queue::{Message, Queue},
     recover::TERMS_AHEAD,
     state::State,
 };
@@ -97,10 +97,8 @@ fn add_groups(state: &mut State, later: &Queue) {
     let Queue { address, order, settings, revision, .. } = later;
     let empty = || Queue::new(address.clone(), *order, settings.clone(), *revision);
     let queue = state.queues.entry(address.clone()).or_insert_with(empty);
-    for (name, group) in later.groups.iter().filter(|_| queue.revision == *revision) {
-        queue
-            .groups
-            .entry(name.clone())
-            .or_insert(Group { revision: group.revision, ..Group::default() });
+    let is_same = queue.revision == *revision;
+    for (name, group) in later.groups.iter().filter(|_| is_same) {
+        queue.add_group(name, group.revision, 0);
     }
 }

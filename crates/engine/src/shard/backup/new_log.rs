@@ -112,6 +112,7 @@ impl NewLog {
         state.applied_to(HARD.commit);
         // Clients of the old cluster refuse the new one, so no session continues.
         state.producers = Producers::default();
+        state.release_all();
         records_of(&mut self.shards, shard).append_snapshot(
             RECORD_INSTALLED,
             &state,

@@ -1,69 +1,57 @@
-//! Delivery of messages to consumers: subscriptions, leases, reclaims and redelivery.
+//! Delivery of messages to consumers, by the leader of a shard.
 //!
-//! All state here is volatile and belongs to one term of one leader. What must survive is in
-//! [`super::state`]. A first delivery writes nothing to the log, because it stays below the group's
-//! logged horizon.
+//! Leases are replicated state ([`super::consumer_group`]). This module holds only what a new leader
+//! can do without: who is connected, when leases expire, and what is not sent yet. It changes leases
+//! by proposing events, and follows them when they are committed.
 //!
-//! A new leader treats unsettled messages below the horizon as *doubtful*: a consumer may hold
-//! them. They wait for reclaims. After that they are delivered again with a higher attempt.
-//!
-//! Invariant: at most one lease per group and message, and with order `key` at most one per group
-//! and key.
+//! Work is proportional to what changed: only groups in `active` or with a due timer are visited.
 
-mod dead_letters;
-mod deliverer;
-mod lost;
+mod checkouts;
+mod expiry;
 mod observer;
 mod pace;
-mod reclaim;
 mod run;
+mod sender;
 
 use std::{
-    collections::{BTreeMap, VecDeque},
-    ops::{
-        Bound::{Excluded, Included, Unbounded},
-        Range,
-    },
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    ops::Range,
     time::Duration,
 };
 
 use bytes::Bytes;
 use swarmmq_protocol::{
+    envelope,
     error::Code,
     history::TraceReason,
-    id::{Address, Attempt, ConsumerId, GroupName, KeyHash, MessageId, NodeId, Offset},
+    id::{Address, Attempt, ConsumerId, GroupName, MessageId, NodeId, Offset},
     limits::RECLAIM_WINDOW,
-    policy::HistorySettings,
-    time::Instant,
+    time::{Instant, WallTime},
 };
 
 use self::{
-    deliverer::{Looked, Round},
-    reclaim::Claim,
-    run::{Ending, Lease, Rank, Run},
+    run::{Ending, Loss, Run},
+    sender::Sender,
 };
 use super::{
     cache::Cache,
-    credit::Credits,
+    consumer_group::{Group, Holder},
+    credit::{Credits, Refund},
     event::{Cause, Event, Order, Returned},
-    lease_holders::Reclaim,
     queue::Queue,
-    state::State,
+    state::{Outcome, State},
+    traces::Tracer,
 };
 use crate::{
     bug::{Bug, Bugs},
-    latency::Latency,
     log::Position,
     time::Now,
 };
 
-/// Offsets of one group that can wait for their key. At the limit the search for new messages
-/// stops.
-const WAITING_FOR_KEY_MAX: usize = 65_536;
-/// Messages returned in one event.
-const RETURNED_MAX: usize = 1024;
-/// Messages of one group returned in one step: as many as one consumer can hold.
-const RETURNED_AT_ONCE_MAX: usize = swarmmq_protocol::limits::CREDIT_MESSAGES_MAX as usize;
+/// Leases that one event names.
+const ITEMS_MAX: usize = 1024;
+
+type GroupKey = (Address, GroupName);
 
 /// Identifies one subscription of one connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -104,6 +92,8 @@ pub struct Delivered {
     pub attempt: Attempt,
     /// Earlier deliveries that failed.
     pub failures: u32,
+    /// A consumer was lost while it worked on this message.
+    pub is_suspect: bool,
     /// Length of its lease.
     pub lease: Duration,
     /// Group and reason of a dead letter; empty for other messages.
@@ -112,17 +102,13 @@ pub struct Delivered {
     pub sealed: Bytes,
 }
 
-/// Node that has a subscription's connection, and that node's number for the subscription. It stays
-/// the same when the node was unreachable and subscribes again.
-pub type Route = (NodeId, u64);
-
 /// A request to join a group, from a consumer or from its node.
 #[derive(Clone, Copy, Debug)]
 pub struct Joining<'a> {
     /// Subscription that joins.
     pub subscriber: SubscriberId,
-    /// Node and number of the subscription's connection.
-    pub route: Route,
+    /// Node that has the subscription's connection.
+    pub gateway: NodeId,
     /// Id of the consumer, the same after every reconnect.
     pub consumer: ConsumerId,
     /// Increases with every subscription of this consumer, over all its connections.
@@ -160,7 +146,7 @@ pub struct Leased<'a> {
     pub consumer: ConsumerId,
 }
 
-/// A lease that expired or whose message was purged.
+/// A lease that expired, or that a purge or a seek has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Expired {
     /// Subscription that had the lease.
@@ -169,33 +155,6 @@ pub struct Expired {
     pub offset: Offset,
     /// Number of the delivery.
     pub attempt: Attempt,
-}
-
-/// What deliveries request from the shard.
-#[derive(Debug, Default)]
-pub struct Needs {
-    /// The shard's latency of first deliveries, lent for one round of deliveries.
-    pub(super) waits: Latency,
-    /// New leases of messages that are traced.
-    pub(super) traced: Vec<(SubscriberId, LeaseTrace)>,
-    /// Events to propose.
-    pub events: Vec<Event>,
-    /// Log ranges to read: position and length in bytes.
-    pub reads: Vec<(Position, u32)>,
-    /// Messages whose payload failed its checksum. They were not delivered.
-    pub corrupt: Vec<(Address, Offset)>,
-    /// Expired copies, for the observers that received them.
-    pub expired: Vec<Expired>,
-}
-
-impl Needs {
-    fn give_back(&mut self, address: &Address, group: &GroupName, items: &[Returned]) {
-        self.events.extend(items.chunks(RETURNED_MAX).map(|items| Event::Returned {
-            address: address.clone(),
-            group: group.clone(),
-            items: items.to_vec(),
-        }));
-    }
 }
 
 /// What a consumer requests for a message that it holds.
@@ -223,619 +182,638 @@ pub enum Settlement {
     Defer(Duration),
 }
 
-/// What the leader knows about one subscription.
-#[derive(Clone, Debug)]
-struct Member {
-    address: Address,
-    group: GroupName,
-    consumer: ConsumerId,
-    order: u64,
-    route: Route,
-    reports_begun: bool,
+/// A gateway's report that a subscription has ended.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Departure {
+    /// Address that was consumed.
+    pub address: Address,
+    /// Group of the consumer.
+    pub group: GroupName,
+    /// The consumer, and the number of the subscription.
+    pub holder: Holder,
+    /// Its messages return at once. Otherwise it has [`RECLAIM_WINDOW`] to subscribe again.
+    pub gives_back: bool,
+    /// Messages of this shard that the application had begun.
+    pub begun: Vec<(Offset, Attempt)>,
+    /// A message of this shard that it may have begun without reporting it.
+    pub presumed: Option<Offset>,
+    /// It had begun several messages, in any shards.
+    pub is_shared: bool,
 }
 
-impl Member {
-    fn new(joining: &Joining<'_>) -> Self {
-        let Joining { address, group, consumer, order, route, reports_begun, .. } = *joining;
-        Self {
+/// What deliveries request from the shard.
+#[derive(Debug, Default)]
+pub(super) struct Needs {
+    /// Events to propose, in order.
+    pub(super) events: Vec<Event>,
+    pub(super) delivered: Vec<Delivered>,
+    pub(super) expired: Vec<Expired>,
+    pub(super) refunds: Vec<Refund>,
+    /// Log ranges to read: position and length in bytes.
+    pub(super) reads: Vec<(Position, u32)>,
+    /// Messages whose payload failed its checksum. They were not delivered.
+    pub(super) corrupt: Vec<(Address, Offset)>,
+}
+
+impl Needs {
+    fn give_back(&mut self, (address, group): &GroupKey, items: &[Returned]) {
+        self.events.extend(items.chunks(ITEMS_MAX).map(|items| Event::Returned {
             address: address.clone(),
             group: group.clone(),
-            consumer,
-            order,
-            route,
-            reports_begun,
+            items: items.to_vec(),
+        }));
+    }
+}
+
+/// What the leader knows about one subscription.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Member {
+    key: GroupKey,
+    holder: Holder,
+    gateway: NodeId,
+}
+
+/// What one group's step reads.
+#[derive(Clone, Copy)]
+struct Round<'a> {
+    now: Now,
+    /// The least stamp that the next entry can get.
+    time: WallTime,
+    state: &'a State,
+    name: &'a GroupName,
+    queue: &'a Queue,
+    group: &'a Group,
+    members: &'a BTreeMap<SubscriberId, Member>,
+}
+
+impl<'a> Round<'a> {
+    /// `None`: the group does not exist.
+    fn of(
+        now: Now,
+        state: &'a State,
+        (address, name): &'a GroupKey,
+        members: &'a BTreeMap<SubscriberId, Member>,
+    ) -> Option<Self> {
+        let queue = state.queues.get(address)?;
+        let (group, time) = (queue.groups.get(name)?, now.wall.max(state.time));
+        Some(Self { now, time, state, name, queue, group, members })
+    }
+}
+
+/// Groups that have subscriptions or leases.
+#[derive(Debug, Default)]
+struct Runs(BTreeMap<Address, BTreeMap<GroupName, Run>>);
+
+impl Runs {
+    fn get(&self, address: &Address, group: &GroupName) -> Option<&Run> {
+        self.0.get(address)?.get(group)
+    }
+
+    fn get_mut(&mut self, (address, group): &GroupKey) -> Option<&mut Run> {
+        self.0.get_mut(address)?.get_mut(group)
+    }
+
+    fn entry(&mut self, (address, group): &GroupKey) -> &mut Run {
+        self.0.entry(address.clone()).or_default().entry(group.clone()).or_default()
+    }
+
+    fn remove(&mut self, (address, group): &GroupKey) -> Option<Run> {
+        let groups = self.0.get_mut(address)?;
+        let run = groups.remove(group);
+        if groups.is_empty() {
+            self.0.remove(address);
         }
+        run
+    }
+
+    fn keys_of<'a>(&'a self, address: &'a Address) -> impl Iterator<Item = GroupKey> {
+        let groups = self.0.get(address).into_iter().flat_map(BTreeMap::keys);
+        groups.map(|group| (address.clone(), group.clone()))
     }
 }
 
 /// The deliveries of all groups in one shard, under one leader.
 #[derive(Debug, Default)]
-pub struct Delivery {
-    runs: BTreeMap<(Address, GroupName), Run>,
-    subscribers: BTreeMap<SubscriberId, Member>,
-    /// Start of the current term and the next offset at that time. `None`: this replica does not
-    /// lead.
-    led_term: Option<(Instant, u64)>,
-    /// Distance in offsets between the next delivery and the logged horizon.
-    horizon_ahead: u64,
-    /// The last group served before the link window of a node was full. The next round starts with
-    /// the group after it, so that groups take turns.
-    served_last: Option<(Address, GroupName)>,
+pub(super) struct Delivery {
+    is_serving: bool,
+    runs: Runs,
+    members: BTreeMap<SubscriberId, Member>,
+    /// Groups that have changed, or have ready messages and wait for credit.
+    active: BTreeSet<GroupKey>,
+    /// Groups with messages to send. The first one has waited longest for its turn.
+    sending: VecDeque<GroupKey>,
+    /// One timer for each group that has one. It may be early.
+    timers: BTreeSet<(Instant, GroupKey)>,
+    /// Addresses of each publish that is not committed yet.
+    publishes: VecDeque<Vec<Address>>,
+    /// Addresses of seeks, purges and removals that are not committed yet. They end leases without
+    /// naming them, so no checkout or settlement of that address is decided meanwhile.
+    resets: Vec<Address>,
+    pub(super) needs: Needs,
     bugs: Bugs,
 }
 
 impl Delivery {
     /// Starts without a term: it delivers nothing yet.
-    pub fn new(horizon_ahead: u64, bugs: Bugs) -> Self {
-        Self { horizon_ahead, bugs, ..Self::default() }
+    pub(super) fn new(bugs: Bugs) -> Self {
+        Self { bugs, ..Self::default() }
     }
 
-    /// Address and group of a subscription that exists.
-    pub(super) fn group_of(&self, subscriber: SubscriberId) -> (&Address, &GroupName) {
-        let member = &self.subscribers[&subscriber];
-        (&member.address, &member.group)
-    }
-
-    /// The leases of a group within `offsets`.
-    pub(super) fn lease_traces(
-        &self,
-        (address, group): (&Address, &GroupName),
-        offsets: Range<u64>,
-    ) -> impl Iterator<Item = LeaseTrace> {
-        let leases =
-            self.runs.get(&(address.clone(), group.clone())).map(|run| run.leases.range(offsets));
-        leases.unwrap_or_default().map(|(offset, lease)| lease.trace(*offset))
-    }
-
-    /// Starts a term, once everything committed before it is applied.
-    pub fn begin(&mut self, now: Instant, next_offset: u64) {
-        self.runs.clear();
-        self.subscribers.clear();
-        self.led_term = Some((now, next_offset));
+    /// Starts a term, once everything committed before it is applied. Cost: O(groups + leases).
+    pub(super) fn begin(&mut self, now: Now, state: &State) {
+        self.is_serving = true;
+        for queue in state.queues.values() {
+            let is_cut_short = self.bugs.has(Bug::ExpireLeasesAtElection);
+            let lease = if is_cut_short { Duration::ZERO } else { queue.settings.lease };
+            for (name, group) in queue.groups.iter().filter(|(_, group)| !group.leases.is_empty()) {
+                let key = (queue.address.clone(), name.clone());
+                let times = (now.monotonic, now.wall.max(state.time));
+                *self.runs.entry(&key) = Run::inherit(group, times, lease);
+                self.active.insert(key);
+            }
+        }
     }
 
     /// Whether a term is in progress.
-    pub fn is_serving(&self) -> bool {
-        self.led_term.is_some()
+    pub(super) fn is_serving(&self) -> bool {
+        self.is_serving
     }
 
-    /// Ends the term. All its leases are void.
-    pub fn end(&mut self) {
-        *self = Self::new(self.horizon_ahead, self.bugs);
+    /// Ends the term. Leases stay in the state. Returns the credit for messages that were not sent.
+    pub(super) fn end(&mut self) -> Vec<Refund> {
+        let ended = std::mem::replace(self, Self::new(self.bugs));
+        let mut refunds = ended.needs.refunds;
+        for run in ended.runs.0.values().flat_map(BTreeMap::values) {
+            refunds.extend(run.pending.iter().map(|pending| pending.held));
+            refunds.extend(run.watches.values().filter_map(|watch| watch.paid));
+        }
+        refunds
     }
 
     /// Whether the consumer has a later subscription, so that this one would receive nothing.
-    pub fn is_stale(&self, joining: &Joining<'_>) -> bool {
-        let run = self.runs.get(&(joining.address.clone(), joining.group.clone()));
-        let known = run.and_then(|run| run.youngest.get(&joining.consumer));
-        known.is_some_and(|(order, _)| joining.order < *order)
+    pub(super) fn is_stale(&self, joining: &Joining<'_>) -> bool {
+        let run = self.runs.get(joining.address, joining.group);
+        run.is_some_and(|run| run.is_superseded(joining.consumer, joining.order))
     }
 
-    /// Adds `subscriber` to its group. Returns the reported messages that it does not hold any
-    /// more.
-    ///
-    /// A message leased to this consumer but missing from `held` never arrived, because its
-    /// connection broke. Such leases are given back at once instead of expiring.
-    ///
-    /// A node can repeat an older subscription, or the latest one. Then only messages sent over its
-    /// route are compared, because the consumer may hold others from another route. Only the latest
-    /// subscription receives messages.
-    pub fn subscribe(
+    /// Adds a subscription to its group. Returns the reported messages that it does not hold any
+    /// more. Only the latest subscription of a consumer receives messages.
+    pub(super) fn subscribe(
         &mut self,
-        now: Instant,
+        now: Now,
         state: &State,
         joining: &Joining<'_>,
-        needs: &mut Needs,
     ) -> Vec<Offset> {
-        let Joining { subscriber, route, consumer, order, address, group, held, .. } = *joining;
-        let Some(queue) =
-            state.queues.get(address).filter(|queue| queue.groups.contains_key(group))
-        else {
-            return held.iter().map(|(offset, _)| *offset).collect();
-        };
-        let name = (address.clone(), group.clone());
-        if !self.runs.contains_key(&name) {
-            let run = self.start(queue, group);
-            self.runs.insert(name.clone(), run);
+        let Joining { subscriber, gateway, consumer, order, held, .. } = *joining;
+        let key = (joining.address.clone(), joining.group.clone());
+        let all = || held.iter().map(|(offset, _)| *offset).collect();
+        let member = Member { key: key.clone(), holder: Holder { consumer, order }, gateway };
+        if self.members.get(&subscriber).is_some_and(|known| *known != member) {
+            self.unsubscribe(subscriber);
         }
-        let run = self.runs.get_mut(&name).expect("inserted above if it was missing");
+        self.members.insert(subscriber, member);
+        let Some(round) = Round::of(now, state, &key, &self.members) else { return all() };
+        self.active.insert(key.clone());
+        let run = self.runs.entry(&key);
+        run.observers.leave(subscriber);
         if joining.observes {
-            self.subscribers.insert(subscriber, Member::new(joining));
-            run.lease_holders.consumer_reported(consumer, order);
-            run.observers
-                .join(subscriber, held.iter().map(|(offset, _)| offset.0 + 1).max().unwrap_or(0));
+            let next = held.iter().map(|(offset, _)| offset.0.saturating_add(1)).max();
+            run.observers.join(subscriber, next.unwrap_or(0));
             // It can have held leases before its rule for settling was removed.
-            needs.give_back(address, group, &run.give_back(consumer));
-            return held.iter().map(|(offset, _)| *offset).collect();
+            self.needs
+                .give_back(&key, &[run.disconnect(consumer), run.recall_all(consumer)].concat());
+            return all();
         }
-        let rank = run.rank(&self.subscribers, consumer, order, route);
-        let accepts_old_gateways = self.bugs.has(Bug::AcceptOldGateways);
-        if rank == Rank::Youngest && !accepts_old_gateways {
-            // Messages sent over an abandoned route would reach no consumer until their leases
-            // expire.
-            let members = &self.subscribers;
-            run.subscribers.retain(|other| members[other].consumer != consumer);
-            run.unnamed.retain(|other| members[other].consumer != consumer);
+        if !run.is_superseded(consumer, order) || self.bugs.has(Bug::AcceptOldGateways) {
+            run.paces.consumer_active(now.monotonic, consumer);
+            let renewed = now.monotonic + round.queue.settings.lease;
+            self.needs.give_back(&key, &run.join(joining, round.group, renewed));
         }
-        let counts = rank != Rank::Older || accepts_old_gateways;
-        let durable = &queue.groups[group];
-        self.subscribers.insert(subscriber, Member::new(joining));
-        if counts {
-            run.lost.remove(&consumer);
-            run.paces.consumer_active(now, consumer);
-            run.lease_holders.consumer_reported(consumer, order);
-            run.unnamed.push(subscriber);
-            run.seat(&self.subscribers, &durable.lease_holders);
-        }
-        let claim = Claim { joining, rank, counts, now, expires_at: now + queue.settings.lease };
-        let is_lost = |(offset, attempt): &&(Offset, Attempt)| {
-            let is_claimed = run.claim(&claim, durable, offset.0, *attempt);
-            let key = queue.messages.get(&offset.0).and_then(|message| message.key);
-            if let Some(key) = key.filter(|_| is_claimed && queue.order == Order::Key) {
-                run.hold_key(key, offset.0);
-            }
-            !is_claimed
+        let is_kept = |offset: &Offset, attempt: &Attempt| {
+            run.watches.get(&offset.0).is_some_and(|watch| {
+                (watch.consumer, watch.attempt) == (consumer, *attempt)
+                    && watch.ending != Some(Ending::Recall)
+            })
         };
-        let lost = held.iter().filter(is_lost).map(|(offset, _)| *offset).collect();
-        let items = run.take_unreported(&claim);
-        if run.lease_holders.is_complete() || self.bugs.has(Bug::EndReclaimAtFirst) {
-            run.reclaim_until = run.reclaim_until.min(now);
-        }
-        needs.give_back(address, group, &items);
-        lost
+        let lost = held.iter().filter(|(offset, attempt)| !is_kept(offset, attempt));
+        lost.map(|(offset, _)| *offset).collect()
     }
 
-    fn start(&self, queue: &Queue, name: &GroupName) -> Run {
-        let (began, next_offset) = self.led_term.expect("only a leader takes subscribers");
-        let group = &queue.groups[name];
-        let next = group.horizon.min(next_offset).max(group.floor);
-        let reclaim_until =
-            if self.bugs.has(Bug::SkipReclaimWindow) { began } else { began + RECLAIM_WINDOW };
-        let lease_holders = Reclaim::new(&group.lease_holders);
-        let mut run = Run::new(lease_holders, next, reclaim_until, group.horizon);
-        let redriven = group.retries.range(..group.floor);
-        let redriven = redriven.filter_map(|(offset, _)| queue.messages.get_key_value(offset));
-        for (offset, message) in redriven.chain(queue.messages.range(group.floor..next)) {
-            if group.wants(*offset) {
-                run.doubtful.insert(*offset);
-                if let (Order::Key, Some(key)) = (queue.order, message.key) {
-                    run.lock_key(key, *offset);
-                }
-            }
+    /// Removes a subscription. The messages that it has received stay leased.
+    pub(super) fn unsubscribe(&mut self, subscriber: SubscriberId) {
+        let Some(Member { key, holder, .. }) = self.members.remove(&subscriber) else { return };
+        let Some(run) = self.runs.get_mut(&key) else { return };
+        run.observers.leave(subscriber);
+        if run.subscriber_of(holder.consumer) == Some(subscriber) {
+            self.needs.give_back(&key, &run.disconnect(holder.consumer));
         }
-        run
+        self.active.insert(key);
     }
 
-    /// Removes a subscription whose node is unreachable. Its messages stay leased until they are
-    /// settled, reclaimed or expire.
-    pub fn unsubscribe(&mut self, subscriber: SubscriberId) {
-        let Some(Member { address, group, consumer, .. }) = self.subscribers.remove(&subscriber)
-        else {
+    /// Ends the leases of a consumer whose subscription has ended, at once or unless it returns.
+    pub(super) fn depart(&mut self, now: Now, state: &State, departure: &Departure) {
+        let Departure { holder: Holder { consumer, order }, presumed, is_shared, .. } = *departure;
+        let key = (departure.address.clone(), departure.group.clone());
+        let (Some(run), Some(queue)) = (self.runs.get_mut(&key), state.queues.get(&key.0)) else {
             return;
         };
-        if let Some(run) = self.runs.get_mut(&(address, group)) {
-            run.subscribers.retain(|other| *other != subscriber);
-            run.unnamed.retain(|other| *other != subscriber);
-            run.observers.leave(subscriber);
-            run.lease_holders.changed();
-            if !run.is_present(&self.subscribers, consumer) {
-                run.paces.forget(consumer);
-            }
-        }
-    }
-
-    /// Removes a subscription that the client closed or whose connection closed.
-    ///
-    /// The consumer has the reclaim window to return, as after a change of leaders. After that all
-    /// its messages go back to the group, oldest first.
-    ///
-    /// * `gives_back`: they go back at once.
-    pub fn leave(
-        &mut self,
-        now: Instant,
-        state: &State,
-        subscriber: SubscriberId,
-        gives_back: bool,
-        needs: &mut Needs,
-    ) {
-        let Some(Member { address, group, consumer, .. }) =
-            self.subscribers.get(&subscriber).cloned()
-        else {
-            return;
-        };
-        self.unsubscribe(subscriber);
-        let name = (address, group);
-        let (Some(run), Some(queue)) = (self.runs.get_mut(&name), state.queues.get(&name.0)) else {
-            return;
-        };
-        if run.is_present(&self.subscribers, consumer) {
+        if run.is_superseded(consumer, order) {
             return;
         }
-        if gives_back {
-            needs.give_back(&name.0, &name.1, &run.give_back(consumer));
+        self.needs.give_back(&key, &run.disconnect(consumer));
+        if departure.gives_back {
+            self.needs.give_back(&key, &run.recall_all(consumer));
         } else if !self.bugs.has(Bug::ReturnOneByOne) {
-            run.lose(consumer, now + RECLAIM_WINDOW.min(queue.settings.lease));
+            run.mark_begun(now.monotonic, consumer, &departure.begun);
+            let until = now.monotonic + RECLAIM_WINDOW.min(queue.settings.lease);
+            for (offset, _) in run.held_by(consumer) {
+                run.set_expiry(offset, until, true);
+                run.lost.insert(consumer, Loss { is_shared, presumed });
+            }
         }
+        self.active.insert(key);
     }
 
-    /// The application of `subscriber` has begun these messages. See [`Shard::begun`].
-    ///
-    /// [`Shard::begun`]: crate::shard::Shard::begun
-    pub fn begun(
+    /// The application of `subscriber` has begun these messages.
+    pub(super) fn begun(
         &mut self,
-        now: Instant,
+        now: Now,
         subscriber: SubscriberId,
         items: &[(Offset, Attempt)],
-        is_presumed: bool,
     ) {
-        let Some(Member { address, group, consumer, .. }) =
-            self.subscribers.get(&subscriber).cloned()
-        else {
-            return;
-        };
-        let Some(run) = self.runs.get_mut(&(address, group)) else { return };
-        // A consumer that was changing its gateway had two connections, and each gateway presumes
-        // one message.
-        if is_presumed && run.leases.values().any(|lease| lease.consumer == consumer && lease.begun)
-        {
-            return;
-        }
-        for (offset, attempt) in items {
-            let lease = run.leases.get_mut(&offset.0);
-            let its = lease.filter(|lease| lease.consumer == consumer && lease.attempt == *attempt);
-            if let Some(lease) = its.filter(|lease| !lease.begun) {
-                lease.begun = true;
-                run.paces.progressed(now, consumer, true);
-            }
-        }
+        let Some(Member { key, holder, .. }) = self.members.get(&subscriber) else { return };
+        let Some(run) = self.runs.get_mut(key) else { return };
+        run.mark_begun(now.monotonic, holder.consumer, items);
+        self.active.insert(key.clone());
     }
 
-    /// Checks a settlement. `Ok(None)`: done at once. `Ok(Some(event))`: the event must be
-    /// proposed, and the lease waits for it. `Err`: nothing changes.
+    /// Checks a settlement. If it passes and is no extension, its event must be proposed, and the
+    /// lease waits for it.
     ///
-    /// * [`Code::LeaseLost`]: the lease expired, or the message was settled or delivered to another
-    ///   consumer.
-    /// * [`Code::Busy`]: the lease is expiring, but that is not committed yet.
-    /// * `lease_max`: longest time from delivery for which a lease can be extended.
-    pub fn settle(
+    /// * [`Code::LeaseLost`]: the lease has ended, or belongs to another consumer.
+    /// * [`Code::Busy`]: the lease may be ending, but that is not committed yet.
+    /// * `lease_max`: longest time from its start for which a lease can be extended.
+    pub(super) fn settle(
         &mut self,
         now: Instant,
         subscriber: SubscriberId,
-        offset: Offset,
-        attempt: Attempt,
+        (offset, attempt): (Offset, Attempt),
         settlement: &Settlement,
         lease_max: Duration,
-    ) -> Result<Option<Event>, Code> {
-        let Some(Member { address, group, consumer, .. }) =
-            self.subscribers.get(&subscriber).cloned()
-        else {
-            return Err(Code::LeaseLost);
-        };
-        let run = self.runs.get_mut(&(address.clone(), group.clone())).ok_or(Code::LeaseLost)?;
-        let lease = match run.leases.get_mut(&offset.0) {
-            Some(lease) if lease.consumer == consumer && lease.attempt == attempt => lease,
-            _ if self.bugs.has(Bug::AckWithoutLease) => {
-                return Ok(Some(Event::Settled { address, group, ranges: vec![(offset, 1)] }));
-            }
+    ) -> Result<(), Code> {
+        let Member { key, holder, .. } = self.members.get(&subscriber).ok_or(Code::LeaseLost)?;
+        let run = self.runs.get_mut(key).ok_or(Code::LeaseLost)?;
+        let watch = match run.watches.get(&offset.0) {
+            Some(watch) if (watch.consumer, watch.attempt) == (holder.consumer, attempt) => *watch,
+            _ if self.bugs.has(Bug::AckWithoutLease) => return Ok(()),
             _ => return Err(Code::LeaseLost),
         };
-        if let Settlement::Extend(duration) = settlement {
-            match lease.ending {
-                None => {}
-                Some(Ending::Settlement(_)) => return Ok(None),
-                Some(Ending::Time) => return Err(Code::Busy),
+        let ending = Ending::Settlement(std::mem::discriminant(settlement));
+        match (watch.ending, settlement) {
+            (Some(Ending::Time | Ending::Recall), _) => return Err(Code::Busy),
+            (Some(_), Settlement::Extend(_)) => {}
+            (None, Settlement::Extend(duration)) => {
+                // The lease can last longer than its consumer knows, so this never shortens it.
+                let (since, age) = watch.since;
+                let wished = (now + *duration).min(since + lease_max.saturating_sub(age));
+                run.set_expiry(offset.0, watch.expires_at.max(wished), false);
+                run.paces.consumer_active(now, holder.consumer);
             }
-            run.deadlines.remove(&(lease.expires_at, offset.0));
-            // After a reclaim the lease can last longer than its consumer knows, so an extension
-            // never shortens it.
-            let wished = (now + *duration).min(lease.since + lease_max);
-            (lease.expires_at, lease.is_joint) = (lease.expires_at.max(wished), false);
-            run.deadlines.insert((lease.expires_at, offset.0));
-            run.paces.consumer_active(now, consumer);
-            return Ok(None);
+            _ if self.resets.contains(&key.0) => return Err(Code::Busy),
+            (None, _) => {
+                run.end(offset.0, ending);
+                run.paces.progressed(now, holder.consumer, !watch.is_begun);
+            }
+            // Repeating the same settlement is allowed. A different one comes too late.
+            (Some(earlier), _) if earlier == ending => {}
+            (Some(_), _) => return Err(Code::LeaseLost),
         }
-        // Repeating the same settlement is allowed. A different one comes too late.
-        let placement = Ending::Settlement(std::mem::discriminant(settlement));
-        match lease.ending {
-            None => {
-                lease.ending = Some(placement);
-                run.deadlines.remove(&(lease.expires_at, offset.0));
-                run.paces.progressed(now, consumer, !lease.begun);
+        Ok(())
+    }
+
+    /// The event for a settlement that [`Delivery::settle`] has passed. `None`: it needs none.
+    pub(super) fn event_for(
+        &self,
+        subscriber: SubscriberId,
+        (offset, attempt): (Offset, Attempt),
+        settlement: &Settlement,
+    ) -> Option<Event> {
+        let (address, group) = self.members[&subscriber].key.clone();
+        let (cause, reason) = match settlement {
+            Settlement::Extend(_) => return None,
+            Settlement::Ack => {
+                return Some(Event::Settled { address, group, ranges: vec![(offset, 1)] });
             }
-            Some(ending) if ending == placement => {}
-            Some(Ending::Settlement(_)) => return Err(Code::LeaseLost),
-            Some(Ending::Time) => return Err(Code::Busy),
-        }
-        let returned = |cause, reason: &str| Event::Returned {
-            address: address.clone(),
-            group: group.clone(),
-            items: vec![Returned { offset, attempt, cause, reason: reason.to_owned() }],
-        };
-        Ok(Some(match settlement {
-            Settlement::Ack => Event::Settled { address, group, ranges: vec![(offset, 1)] },
-            Settlement::Nack { delay, reason } => {
-                returned(Cause::Refused { delay: *delay }, reason)
-            }
-            Settlement::Release => returned(Cause::Released, ""),
-            Settlement::Defer(delay) => returned(Cause::Deferred { delay: *delay }, ""),
+            Settlement::Nack { delay, reason } => (Cause::Refused { delay: *delay }, &reason[..]),
+            Settlement::Release => (Cause::Released, ""),
+            Settlement::Defer(delay) => (Cause::Deferred { delay: *delay }, ""),
             // Dead letters cannot be dead-lettered again. Neither can messages whose address is too
             // long for the suffix `.dlq`. They return to the group instead.
             Settlement::DeadLetter { reason }
                 if address.is_dead_letter() || address.dead_letter().is_none() =>
             {
-                returned(Cause::Refused { delay: None }, reason)
+                (Cause::Refused { delay: None }, &reason[..])
             }
             Settlement::DeadLetter { reason } => {
-                Event::DeadLettered { address, group, offset, reason: reason.clone() }
+                return Some(Event::DeadLettered {
+                    address,
+                    group,
+                    offset,
+                    reason: reason.clone(),
+                });
             }
-            Settlement::Extend(_) => unreachable!("answered above"),
-        }))
-    }
-
-    /// Updates the groups after an event was applied. Returns the leases that expired with it.
-    ///
-    /// * `keys`: offset and key of each message that the event concerns.
-    pub fn applied(
-        &mut self,
-        now: Instant,
-        state: &State,
-        event: &Event,
-        keys: &[(u64, Option<KeyHash>)],
-    ) -> Vec<Expired> {
-        let mut expired = Vec::new();
-        match event {
-            Event::Settled { address, group, .. } | Event::DeadLettered { address, group, .. } => {
-                let Some(run) = self.runs.get_mut(&(address.clone(), group.clone())) else {
-                    return expired;
-                };
-                for (offset, key) in keys {
-                    run.forget(*offset, *key);
-                }
-            }
-            Event::Returned { address, group, items } => {
-                return self.returned(now, state, (address, group), items, keys);
-            }
-            Event::LeaseHolders { address, group, lease_holders } => {
-                let Some(run) = self.runs.get_mut(&(address.clone(), group.clone())) else {
-                    return expired;
-                };
-                run.lease_holders.committed();
-                run.seat(&self.subscribers, lease_holders);
-            }
-            Event::QueueRemoved { address, .. } | Event::GroupRemoved { address, .. } => {
-                // The event can name an earlier queue or group. A later one of the same name keeps
-                // its leases.
-                let queue = state.queues.get(address);
-                let stays =
-                    |group: &GroupName| queue.is_some_and(|queue| queue.groups.contains_key(group));
-                self.runs.retain(|(of, group), _| of != address || stays(group));
-            }
-            Event::QueuePurged { address } => {
-                let purged = self.runs.iter().filter(|((of, _), _)| of == address);
-                expired.extend(purged.flat_map(|(_, run)| &run.leases).map(|(offset, lease)| {
-                    Expired {
-                        subscriber: lease.subscriber,
-                        offset: Offset(*offset),
-                        attempt: lease.attempt,
-                    }
-                }));
-                self.restart(now, state, |(of, _)| of == address);
-            }
-            Event::GroupSought { address, group, .. } => {
-                self.restart(now, state, |(of, name)| of == address && name == group);
-            }
-            _ => {}
-        }
-        expired
-    }
-
-    /// Messages were returned to their group. Returns the leases that expired with it.
-    fn returned(
-        &mut self,
-        now: Instant,
-        state: &State,
-        (address, group): (&Address, &GroupName),
-        items: &[Returned],
-        keys: &[(u64, Option<KeyHash>)],
-    ) -> Vec<Expired> {
-        let mut expired = Vec::new();
-        let Some(run) = self.runs.get_mut(&(address.clone(), group.clone())) else {
-            return expired;
         };
-        let durable = state.queues.get(address).and_then(|queue| queue.groups.get(group));
-        for (item, (_, key)) in items.iter().zip(keys) {
-            let offset = item.offset.0;
-            let lease = run.leases.get(&offset).filter(|lease| lease.attempt == item.attempt);
-            if lease.is_none() && !run.leaving.contains(&offset) {
-                // A repeated return: only the first one counts.
-                continue;
-            }
-            if let Some(lease) = lease.filter(|lease| lease.ending == Some(Ending::Time)) {
-                let (subscriber, attempt) = (lease.subscriber, lease.attempt);
-                expired.push(Expired { subscriber, offset: item.offset, attempt });
-                if !self.subscribers.contains_key(&subscriber) {
-                    run.lease_holders.changed();
-                }
-            }
-            let retry = durable.and_then(|durable| durable.retries.get(&offset));
-            let Some(retry) = retry else {
-                run.forget(offset, *key);
-                continue;
-            };
-            if let Some(lease) = run.leases.remove(&offset) {
-                run.deadlines.remove(&(lease.expires_at, offset));
-            }
-            run.leaving.remove(&offset);
-            run.doubtful.remove(&offset);
-            if !run.holds_key(offset, *key) {
-                continue;
-            }
-            let delay = retry.not_before.since(state.time);
-            if delay.is_zero() {
-                run.ready.insert(offset);
-            } else {
-                run.delayed.insert((now + delay, offset));
-            }
-        }
-        expired
+        let items = vec![Returned { offset, attempt, cause, reason: reason.to_owned() }];
+        Some(Event::Returned { address, group, items })
     }
 
-    /// Restarts the groups for which `which` returns true. Their leases are void and no message is
-    /// doubtful.
-    fn restart(
-        &mut self,
-        now: Instant,
-        state: &State,
-        which: impl Fn(&(Address, GroupName)) -> bool,
-    ) {
-        let names: Vec<_> = self.runs.keys().filter(|name| which(name)).cloned().collect();
-        for name in names {
-            let old = self.runs.remove(&name).expect("listed above");
-            let Some(queue) = state.queues.get(&name.0) else { continue };
-            let Some(group) = queue.groups.get(&name.1) else { continue };
-            let mut run = self.start(queue, &name.1);
-            // The log already gives these messages a higher attempt, so they need not wait for
-            // reclaims.
-            run.doubtful.clear();
-            run.keys.clear();
-            run.waiting_for_key = 0;
-            let next = run.next;
-            for offset in group.retries.keys().filter(|offset| **offset < next) {
-                let key = queue.messages.get(offset).and_then(|message| message.key);
-                let free = match key {
-                    Some(key) if queue.order == Order::Key => run.lock_key(key, *offset),
-                    _ => true,
+    /// Notes an event that goes into the open entry, and the messages that it will make ready.
+    pub(super) fn proposed(&mut self, state: &State, event: &Event) {
+        match event {
+            Event::Published { messages, .. } => self.expect_published(state, messages),
+            Event::Settled { address, group, ranges } => {
+                let queue = state.queues.get(address).filter(|queue| queue.order == Order::Key);
+                let Some((queue, known)) = queue.and_then(|it| Some((it, it.groups.get(group)?)))
+                else {
+                    return;
                 };
-                if free {
-                    run.ready.insert(*offset);
-                }
+                let key = (address.clone(), group.clone());
+                let Some(run) = self.runs.get_mut(&key) else { return };
+                let next = |offset: u64| known.of_key(queue.messages.get(&offset)?.key?).nth(1);
+                let freed = offsets_of(ranges).filter_map(next);
+                run.expected.extend(freed.map(|offset| queue.messages[&offset].length));
+                self.active.insert(key);
             }
-            run.subscribers = old.subscribers;
-            (run.unnamed, run.lease_holders) = (old.unnamed, old.lease_holders);
-            run.youngest = old.youngest;
-            run.observers = old.observers;
-            run.observers.begin_anew();
-            let present =
-                run.present(&self.subscribers).map(|(consumer, _)| consumer).collect::<Vec<_>>();
-            present.into_iter().for_each(|consumer| run.paces.consumer_active(now, consumer));
-            self.runs.insert(name, run);
+            _ => self.resets.extend(reset_of(event).cloned()),
         }
     }
 
-    /// Handles elapsed time: expired leases and unclaimed doubtful messages return, and delayed
-    /// messages become ready.
-    pub fn wake(&mut self, now: Instant, state: &State, needs: &mut Needs) {
-        for ((address, group), run) in &mut self.runs {
-            // This runs after every input, and usually nothing is due.
-            if run.next_wake().is_some_and(|at| at <= now) {
-                let queue = state.queues.get(address);
-                let returned = run.wake(now, queue, group, self.bugs, &mut needs.expired);
-                needs.give_back(address, group, &returned);
+    fn expect_published(&mut self, state: &State, mut messages: &[u8]) {
+        let mut addresses: Vec<Address> = Vec::new();
+        let mut sealed = Vec::new();
+        while let Ok((one, rest)) = envelope::split_sealed(messages) {
+            let header = one.header();
+            if addresses.last().is_none_or(|last| last.as_str() != header.address()) {
+                addresses.extend(Address::parse(header.address()));
             }
-            if now >= run.reclaim_until && run.doubtful.is_empty() {
-                run.lease_holders.close();
+            sealed.push((addresses.len(), header.key_hash(), (messages.len() - rest.len()) as u32));
+            messages = rest;
+        }
+        for (address, sealed) in addresses.iter().zip(sealed.chunk_by(|a, b| a.0 == b.0)) {
+            let Some(queue) = state.queues.get(address) else { continue };
+            for (name, run) in self.runs.0.get_mut(address).into_iter().flatten() {
+                let Some(group) = queue.groups.get(name) else { continue };
+                let is_free = |key| group.of_key(key).next().is_none();
+                let ready = sealed.iter().filter(|(_, key, _)| key.is_none_or(is_free));
+                run.expected.extend(ready.map(|(.., length)| *length));
+                self.active.insert((address.clone(), name.clone()));
             }
+        }
+        self.publishes.push_back(addresses);
+    }
+
+    /// Follows an event that was applied to `state`, with this outcome.
+    pub(super) fn applied(&mut self, now: Now, state: &State, event: &Event, outcome: &Outcome) {
+        match (event, outcome) {
+            (Event::Published { .. }, _) => {
+                let addresses = self.publishes.pop_front().unwrap_or_default();
+                addresses.iter().for_each(|address| self.activate(address));
+            }
+            (Event::Checkout { address, group, holder, .. }, Outcome::Leased(leased)) => {
+                let key = (address.clone(), group.clone());
+                let Some(round) = Round::of(now, state, &key, &self.members) else { return };
+                let (refund, recalled) = self.runs.entry(&key).checked_out(&round, *holder, leased);
+                self.needs.refunds.extend(refund);
+                self.needs.give_back(&key, &recalled);
+                self.active.insert(key);
+            }
+            (Event::Settled { address, group, ranges }, _) => {
+                self.follow_leases(state, (address.clone(), group.clone()), offsets_of(ranges));
+            }
+            (Event::Returned { address, group, items }, _) => {
+                let offsets = items.iter().map(|item| item.offset.0);
+                self.follow_leases(state, (address.clone(), group.clone()), offsets);
+                address.dead_letter().iter().for_each(|dead| self.activate(dead));
+            }
+            (Event::DeadLettered { address, group, offset, .. }, _) => {
+                self.follow_leases(state, (address.clone(), group.clone()), [offset.0]);
+                address.dead_letter().iter().for_each(|dead| self.activate(dead));
+            }
+            (Event::Redriven { address, .. } | Event::DeadLettersPurged { address, .. }, _) => {
+                self.activate(address);
+                // A dead letter that has left can have been the first of its key.
+                address.dead_letter().iter().for_each(|dead| self.activate(dead));
+            }
+            (Event::ClockSet { .. }, _) => {
+                let addresses: Vec<Address> = self.runs.0.keys().cloned().collect();
+                addresses.iter().for_each(|address| self.activate(address));
+            }
+            _ => reset_of(event).into_iter().for_each(|address| self.follow_reset(state, address)),
         }
     }
 
-    /// When [`Delivery::wake`] has work to do next.
-    pub fn next_wake(&self) -> Option<Instant> {
-        self.runs.values().filter_map(Run::next_wake).min()
+    fn activate(&mut self, address: &Address) {
+        self.active.extend(self.runs.keys_of(address));
     }
 
-    /// Leases all messages that can be sent now to consumers with credit.
-    pub fn deliver(
+    /// Forgets those leases at `offsets` that have ended. Tells the holders that did not end them.
+    fn follow_leases(
         &mut self,
-        (now, tracing): (Now, &HistorySettings),
         state: &State,
+        key: GroupKey,
+        offsets: impl IntoIterator<Item = u64>,
+    ) {
+        let Some(run) = self.runs.get_mut(&key) else { return };
+        let group = state.queues.get(&key.0).and_then(|queue| queue.groups.get(&key.1));
+        for offset in offsets {
+            if group.is_some_and(|group| group.leases.contains_key(&offset)) {
+                continue;
+            }
+            let Some(watch) = run.unwatch(offset) else { continue };
+            self.needs.refunds.extend(watch.paid);
+            if let (None | Some(Ending::Time), Some(subscriber)) =
+                (watch.ending, run.subscriber_of(watch.consumer))
+                && group.is_some()
+            {
+                let (offset, attempt) = (Offset(offset), watch.attempt);
+                self.needs.expired.push(Expired { subscriber, offset, attempt });
+            }
+        }
+        self.active.insert(key);
+    }
+
+    /// Follows a seek, a purge or a removal.
+    fn follow_reset(&mut self, state: &State, address: &Address) {
+        if let Some(at) = self.resets.iter().position(|reset| reset == address) {
+            self.resets.swap_remove(at);
+        }
+        for key in self.runs.keys_of(address).collect::<Vec<_>>() {
+            let run = self.runs.entry(&key);
+            run.observers.begin_anew();
+            let offsets: Vec<u64> = run.watches.keys().copied().collect();
+            self.follow_leases(state, key.clone(), offsets);
+            if state.queues.get(address).is_none_or(|queue| !queue.groups.contains_key(&key.1)) {
+                self.drop_run(&key);
+            }
+        }
+    }
+
+    fn drop_run(&mut self, key: &GroupKey) {
+        if let Some(at) = self.runs.remove(key).and_then(|run| run.timer) {
+            self.timers.remove(&(at, key.clone()));
+        }
+    }
+
+    /// Handles elapsed time: ends expired leases, and logs which messages are begun.
+    pub(super) fn wake(&mut self, now: Instant, state: &State) {
+        while self.timers.first().is_some_and(|(at, _)| *at <= now) {
+            let (_, key) = self.timers.pop_first().expect("looked at above");
+            let run = self.runs.get_mut(&key).expect("a timer goes with its group");
+            run.timer = None;
+            run.observers.expire(now, &mut self.needs.expired);
+            self.needs.give_back(&key, &run.expire(now, &state.queues[&key.0], self.bugs));
+            self.needs.events.extend(run.take_unlogged(now).chunks(ITEMS_MAX).map(|items| {
+                Event::Begun { address: key.0.clone(), group: key.1.clone(), items: items.to_vec() }
+            }));
+            self.active.insert(key);
+        }
+    }
+
+    /// When [`Delivery::wake`] may have work to do next.
+    pub(super) fn next_wake(&self) -> Option<Instant> {
+        self.timers.first().map(|(at, _)| *at)
+    }
+
+    /// Requests checkouts for the active groups, and sets their timers.
+    pub(super) fn plan(&mut self, now: Now, state: &State, credits: &mut Credits) {
+        for key in std::mem::take(&mut self.active) {
+            let round = Round::of(now, state, &key, &self.members);
+            let (Some(run), Some(round)) = (self.runs.get_mut(&key), round) else { continue };
+            if run.is_idle() {
+                self.drop_run(&key);
+                continue;
+            }
+            let (checkouts, has_more) = if self.resets.contains(&key.0) {
+                run.retry_at = None;
+                run.expected.clear();
+                (Vec::new(), false)
+            } else {
+                run.plan(&round, credits)
+            };
+            self.needs.events.extend(checkouts.into_iter().map(|(holder, max)| Event::Checkout {
+                address: key.0.clone(),
+                group: key.1.clone(),
+                holder,
+                max,
+            }));
+            set_timer(&mut self.timers, &key, run);
+            if run.has_unsent() && !std::mem::replace(&mut run.is_sending, true) {
+                self.sending.push_back(key.clone());
+            }
+            if has_more {
+                self.active.insert(key);
+            }
+        }
+    }
+
+    /// Sends what is leased, as far as payloads are in memory and the links have room. Groups take
+    /// turns.
+    pub(super) fn send(
+        &mut self,
+        (now, state): (Now, &State),
         cache: &Cache,
         credits: &mut Credits,
-        out: &mut Vec<Delivered>,
-        needs: &mut Needs,
+        tracer: &mut Tracer,
     ) {
-        let (bugs, ahead, members) = (self.bugs, self.horizon_ahead, &self.subscribers);
-        let round = Round {
-            now: now.monotonic,
-            wall: now.wall,
-            tracing,
-            state,
-            cache,
-            ahead,
-            bugs,
-            members,
-        };
-        let last = self.served_last.take();
-        let served = &mut self.served_last;
-        // Groups that can send more get further turns, without checking the other groups again.
-        let mut again: VecDeque<(Address, GroupName)> = VecDeque::new();
-        let mut serve = |key: &(Address, GroupName), run: &mut Run| {
-            let inspected = round.serve(key, run, credits, out, needs);
-            if inspected != Looked::Nothing && credits.has_full_window() {
-                *served = Some(key.clone());
-            }
-            inspected == Looked::TurnOver
-        };
-        let mut first = |(key, run): (&(Address, GroupName), &mut Run)| {
-            if serve(key, run) {
-                again.push_back(key.clone());
-            }
-        };
-        if let Some(last) = &last {
-            let behind =
-                self.runs.range_mut::<(Address, GroupName), _>((Excluded(last), Unbounded));
-            behind.for_each(&mut first);
-            self.runs
-                .range_mut::<(Address, GroupName), _>((Unbounded, Included(last)))
-                .for_each(&mut first);
-        } else {
-            self.runs.iter_mut().for_each(&mut first);
-        }
-        while let Some(key) = again.pop_front() {
-            let run = self.runs.get_mut(&key).expect("it had a turn just now");
-            if serve(&key, run) {
-                again.push_back(key);
+        // Groups that had no turn because a link was full come first the next time.
+        let (mut starved, mut served) = (VecDeque::new(), Vec::new());
+        while let Some(key) = self.sending.pop_front() {
+            let round = Round::of(now, state, &key, &self.members);
+            let (Some(run), Some(round)) = (self.runs.get_mut(&key), round) else { continue };
+            let needs = &mut self.needs;
+            let (bytes, has_more) = Sender { round, cache, credits, tracer, needs }.turn(run);
+            run.is_sending = run.has_unsent();
+            set_timer(&mut self.timers, &key, run);
+            match (run.is_sending, has_more, bytes) {
+                (false, ..) => {}
+                (true, true, _) => self.sending.push_back(key),
+                (true, false, 0) => starved.push_back(key),
+                (true, false, _) => served.push(key),
             }
         }
-        if self.served_last.is_none() && credits.has_full_window() {
-            self.served_last = last;
-        }
+        starved.extend(served);
+        self.sending = starved;
     }
 
-    /// Whether all messages of `group` below `next_offset` are delivered and being settled. No
-    /// consumer then waits for what settlements free.
-    pub fn is_drained(&self, address: &Address, group: &GroupName, next_offset: u64) -> bool {
-        self.runs.get(&(address.clone(), group.clone())).is_some_and(|run| {
-            // Leases with a settlement in progress have no deadline.
-            run.deadlines.is_empty()
-                && run.ready.is_empty()
-                && run.doubtful.is_empty()
-                && run.waiting_for_key == 0
-                && run.looked_to == Some(next_offset)
-        })
+    /// Whether all messages of `group` are delivered and being settled. No consumer then waits for
+    /// what settlements free.
+    pub(super) fn is_drained(&self, state: &State, address: &Address, name: &GroupName) -> bool {
+        let Some(queue) = state.queues.get(address) else { return false };
+        let (Some(run), Some(group)) = (self.runs.get(address, name), queue.groups.get(name))
+        else {
+            return false;
+        };
+        // Leases with a settlement in progress have no deadline.
+        run.deadlines.is_empty()
+            && !group.may_wait_for_key()
+            && group.ready(queue.indexed(), state.time).next().is_none()
     }
 
     /// Number of subscriptions of `group`.
-    pub fn consumers(&self, address: &Address, group: &GroupName) -> u64 {
-        let run = self.runs.get(&(address.clone(), group.clone()));
-        run.map_or(0, |run| (run.subscribers.len() + run.unnamed.len()) as u64)
+    pub(super) fn consumers(&self, address: &Address, group: &GroupName) -> u64 {
+        self.runs.get(address, group).map_or(0, |run| run.rotation.len() as u64)
     }
 
-    /// Leases without a settlement or expiry in progress, for status queries.
-    pub fn leases(&self) -> impl Iterator<Item = Leased<'_>> {
-        self.runs.iter().flat_map(|((address, group), run)| {
-            let open = run.leases.iter().filter(|(_, lease)| lease.ending.is_none());
-            open.map(move |(offset, lease)| Leased {
+    /// The leases of a group within `offsets` whose messages have reached a gateway.
+    pub(super) fn lease_traces(
+        &self,
+        (address, group): (&Address, &GroupName),
+        offsets: Range<u64>,
+    ) -> impl Iterator<Item = LeaseTrace> {
+        let watches = self.runs.get(address, group).map(|run| run.watches.range(offsets));
+        watches.unwrap_or_default().filter_map(|(offset, watch)| watch.trace(*offset))
+    }
+
+    /// Leases whose messages have reached a gateway, and that nothing is ending.
+    pub(super) fn leases(&self) -> impl Iterator<Item = Leased<'_>> {
+        let runs = self.runs.0.iter().flat_map(|(address, groups)| {
+            groups.iter().map(move |(group, run)| (address, group, run))
+        });
+        runs.flat_map(|(address, group, run)| {
+            let all = run.watches.iter();
+            let open = all.filter(|(_, watch)| watch.ending.is_none() && watch.gateway.is_some());
+            open.map(move |(offset, watch)| Leased {
                 address,
                 group,
                 offset: Offset(*offset),
-                attempt: lease.attempt,
-                consumer: lease.consumer,
+                attempt: watch.attempt,
+                consumer: watch.consumer,
             })
         })
     }
+}
 
-    /// Number of messages leased to consumers of `group`.
-    pub fn leased(&self, address: &Address, group: &GroupName) -> u64 {
-        self.runs.get(&(address.clone(), group.clone())).map_or(0, |run| run.leases.len() as u64)
+/// Moves the timer of `run` if that is too late. One that is too early costs a single wake.
+fn set_timer(timers: &mut BTreeSet<(Instant, GroupKey)>, key: &GroupKey, run: &mut Run) {
+    if let Some(at) = run.next_wake().filter(|at| run.timer.is_none_or(|set| *at < set)) {
+        if let Some(set) = run.timer.replace(at) {
+            timers.remove(&(set, key.clone()));
+        }
+        timers.insert((at, key.clone()));
+    }
+}
+
+fn offsets_of(ranges: &[(Offset, u32)]) -> impl Iterator<Item = u64> {
+    ranges.iter().flat_map(|(first, count)| first.0..first.0.saturating_add((*count).into()))
+}
+
+/// The address whose leases `event` can end without naming them.
+fn reset_of(event: &Event) -> Option<&Address> {
+    match event {
+        Event::GroupSought { address, .. }
+        | Event::GroupRemoved { address, .. }
+        | Event::QueuePurged { address }
+        | Event::QueueRemoved { address, .. } => Some(address),
+        _ => None,
     }
 }

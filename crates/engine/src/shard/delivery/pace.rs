@@ -68,6 +68,13 @@ impl Paces {
         pace.waiting += 1;
     }
 
+    /// Takes back `count` messages that were counted as sent.
+    pub(super) fn not_sent(&mut self, consumer: ConsumerId, count: u32) {
+        if let Some(pace) = self.by_consumer.get_mut(&consumer) {
+            pace.waiting = pace.waiting.saturating_sub(count);
+        }
+    }
+
     /// `consumer` has begun or settled a message.
     ///
     /// * `waited`: the application had not begun the message before.

@@ -1,399 +1,328 @@
-//! The volatile state of one group under one leader: subscriptions, leases and key locks.
+//! What a leader knows about one group beyond the replicated state: which consumers are connected,
+//! when their leases expire, and which messages still have to be sent.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     mem::Discriminant,
+    time::Duration,
 };
 
 use swarmmq_protocol::{
     history::TraceReason,
-    id::{Attempt, ConsumerId, GroupName, KeyHash, MessageId},
-    limits::LEASE,
-    time::Instant,
+    id::{Attempt, ConsumerId, MessageId, NodeId, Offset},
+    time::{Instant, WallTime},
 };
 
 use super::{
-    Expired, LeaseTrace, Member, RETURNED_AT_ONCE_MAX, Route, Settlement, SubscriberId,
-    observer::Observers, pace::Paces,
+    Joining, LeaseTrace, Settlement, SubscriberId, checkouts::Pending, observer::Observers,
+    pace::Paces,
 };
-use crate::{
-    bug::Bugs,
-    shard::{
-        event::{Order, Returned},
-        lease_holders::{LeaseHolders, Reclaim},
-        queue::Queue,
-    },
-};
+use crate::shard::{consumer_group::Group, credit::Refund, event::Returned};
 
 /// Consumers of one group whose latest subscription is remembered. Beyond that, consumers without
 /// subscription and leases are forgotten.
-const CONSUMERS_RANKED_MAX: usize = 4096;
+const CONSUMERS_MAX: usize = 4096;
+/// Time after which the log learns that a message is begun. Quicker jobs need no entry for that.
+const BEGUN_LINGER: Duration = Duration::from_millis(100);
 
+/// The leader's part of a lease. There is one for each replicated lease of the group.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Lease {
-    pub(super) subscriber: SubscriberId,
-    pub(super) route: Route,
+pub(super) struct Watch {
     pub(super) consumer: ConsumerId,
     pub(super) attempt: Attempt,
-    pub(super) since: Instant,
+    /// When this leader granted or found the lease, and how old it was then.
+    pub(super) since: (Instant, Duration),
     pub(super) expires_at: Instant,
-    /// Granted in an earlier term and reclaimed in this one.
-    pub(super) is_claimed: bool,
-    /// The application has taken the message out of its client.
-    pub(super) begun: bool,
-    /// The leader learns which messages the application has begun: from the client, or from its
-    /// node when the connection closed.
-    pub(super) reports_begun: bool,
+    /// Gateway that has the message: this leader sent it there, or the gateway reported it.
+    pub(super) gateway: Option<NodeId>,
+    /// Credit that is spent for the message while it is not sent yet.
+    pub(super) paid: Option<Refund>,
+    /// The application has taken the message. The log may not say so yet.
+    pub(super) is_begun: bool,
     /// Ends together with the other leases of its consumer.
     pub(super) is_joint: bool,
     /// What ends the lease: proposed, but not committed yet.
     pub(super) ending: Option<Ending>,
-    /// `None`: an earlier leader has delivered the message.
+    /// `None`: this leader has not sent the message.
     pub(super) id: Option<MessageId>,
     /// Why the steps of the message are recorded, if they are.
     pub(super) traced: Option<TraceReason>,
 }
 
-impl Lease {
-    pub(super) fn trace(&self, offset: u64) -> LeaseTrace {
-        let Self { id, traced: reason, consumer, route: (gateway, _), attempt, since, .. } = *self;
-        LeaseTrace { offset, id, reason, consumer, gateway, attempt, since }
+impl Watch {
+    pub(super) fn new(
+        consumer: ConsumerId,
+        attempt: Attempt,
+        now: Instant,
+        lease: Duration,
+    ) -> Self {
+        Self {
+            consumer,
+            attempt,
+            since: (now, Duration::ZERO),
+            expires_at: now + lease,
+            gateway: None,
+            paid: None,
+            is_begun: false,
+            is_joint: false,
+            ending: None,
+            id: None,
+            traced: None,
+        }
+    }
+
+    /// `None`: the message has not reached a gateway.
+    pub(super) fn trace(&self, offset: u64) -> Option<LeaseTrace> {
+        let Self { id, traced: reason, consumer, attempt, since: (since, _), .. } = *self;
+        Some(LeaseTrace { offset, id, reason, consumer, gateway: self.gateway?, attempt, since })
     }
 }
 
-/// What ends a lease. No client is notified before it is committed. If the term ends first, the
-/// holder reclaims the message from the next leader.
+/// What ends a lease. If the term ends before it is committed, the lease lasts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Ending {
     /// A settlement by its consumer.
     Settlement(Discriminant<Settlement>),
-    /// Expiry, or a reclaim after the end of the reclaim window.
+    /// Expiry. The consumer is notified after the commit.
     Time,
+    /// The leader takes back a message that the consumer does not have.
+    Recall,
 }
 
-#[derive(Debug, Default)]
-pub(super) struct KeyLock {
-    pub(super) holder: u64,
-    pub(super) waiting: VecDeque<u64>,
+/// What a gateway knew about a consumer when its connection closed.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Loss {
+    /// The application worked on several messages, in any shards.
+    pub(super) is_shared: bool,
+    /// The message that it may have begun without reporting it.
+    pub(super) presumed: Option<Offset>,
+}
+
+/// A consumer that has joined in this term, or holds leases of an earlier one.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Consumer {
+    /// Number of its latest subscription.
+    pub(super) order: u64,
+    /// That subscription, while it receives messages.
+    pub(super) subscriber: Option<SubscriberId>,
+    /// The client reports which messages its application has begun.
+    pub(super) reports_begun: bool,
 }
 
 /// One group under one leader.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Run {
-    pub(super) subscribers: VecDeque<SubscriberId>,
-    /// Subscriptions that receive messages once the logged lease holders include their consumers.
-    pub(super) unnamed: Vec<SubscriberId>,
-    pub(super) lease_holders: Reclaim,
-    /// The search for first deliveries continues at this offset.
-    pub(super) next: u64,
-    /// The shard's next offset when that search last found nothing more.
-    pub(super) looked_to: Option<u64>,
-    /// Messages to deliver again now.
-    pub(super) ready: BTreeSet<u64>,
-    /// Messages to deliver again later, with their time.
-    pub(super) delayed: BTreeSet<(Instant, u64)>,
-    pub(super) leases: BTreeMap<u64, Lease>,
+    pub(super) consumers: BTreeMap<ConsumerId, Consumer>,
+    /// Subscriptions that receive messages, the next one first.
+    pub(super) rotation: VecDeque<SubscriberId>,
+    /// Consumers whose connections are closed and that can still return for their messages.
+    pub(super) lost: BTreeMap<ConsumerId, Loss>,
+    pub(super) watches: BTreeMap<u64, Watch>,
     /// When leases expire. Leases that are being ended have no entry.
     pub(super) deadlines: BTreeSet<(Instant, u64)>,
-    /// Messages that a consumer of the previous term may hold.
-    pub(super) doubtful: BTreeSet<u64>,
-    pub(super) reclaim_until: Instant,
-    /// Messages being returned: proposed, but not committed yet.
-    pub(super) leaving: BTreeSet<u64>,
-    pub(super) keys: BTreeMap<KeyHash, KeyLock>,
-    pub(super) waiting_for_key: usize,
-    pub(super) horizon_requested: u64,
-    /// Latest subscription of each consumer that joined, with its route.
-    pub(super) youngest: BTreeMap<ConsumerId, (u64, Route)>,
-    /// Consumers whose connections are closed and that can still return for their messages.
-    pub(super) lost: BTreeSet<ConsumerId>,
+    /// Lengths in bytes of the messages that events of the open entry will make ready.
+    pub(super) expected: VecDeque<u32>,
+    /// Checkouts that are not committed yet, in the order of the log.
+    pub(super) pending: VecDeque<Pending>,
+    /// Leased messages that are not sent yet, in order.
+    pub(super) outbox: VecDeque<u64>,
+    /// The group is among those that take turns in sending.
+    pub(super) is_sending: bool,
+    /// Begun messages that the log does not know as such, and when it has to.
+    pub(super) unlogged: Option<(Instant, Vec<(Offset, Attempt)>)>,
     pub(super) paces: Paces,
     pub(super) observers: Observers,
-    /// Until then, messages wait for consumers that made progress recently.
-    pub(super) patience_ends: Option<Instant>,
-}
-
-/// Position of a subscription among those of the same consumer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Rank {
-    /// The latest one, requested by the consumer itself.
-    Youngest,
-    /// The latest one, repeated by its node.
-    Again,
-    /// An older one that the consumer has abandoned.
-    Older,
+    /// When checkouts can become possible without an input: a pause or the patience ends.
+    pub(super) retry_at: Option<Instant>,
+    /// Time of the group's entry in the shard's timers.
+    pub(super) timer: Option<Instant>,
 }
 
 impl Run {
-    /// A group without subscriptions, as a new leader finds it.
-    ///
-    /// * `next`: the first message that no earlier leader can have delivered.
-    /// * `reclaim_until`: end of the time in which consumers can reclaim their messages.
-    pub(super) fn new(
-        lease_holders: Reclaim,
-        next: u64,
-        reclaim_until: Instant,
-        horizon: u64,
+    /// A group as a new leader finds it. Each lease lasts for `lease` from now, because its last
+    /// extension was not logged.
+    pub(super) fn inherit(
+        group: &Group,
+        (now, time): (Instant, WallTime),
+        lease: Duration,
     ) -> Self {
-        Self {
-            subscribers: VecDeque::new(),
-            unnamed: Vec::new(),
-            lease_holders,
-            next,
-            looked_to: None,
-            ready: BTreeSet::new(),
-            delayed: BTreeSet::new(),
-            leases: BTreeMap::new(),
-            deadlines: BTreeSet::new(),
-            doubtful: BTreeSet::new(),
-            reclaim_until,
-            leaving: BTreeSet::new(),
-            keys: BTreeMap::new(),
-            waiting_for_key: 0,
-            horizon_requested: horizon,
-            youngest: BTreeMap::new(),
-            lost: BTreeSet::new(),
-            paces: Paces::default(),
-            observers: Observers::default(),
-            patience_ends: None,
+        let mut run = Self::default();
+        for (offset, held) in &group.leases {
+            let consumer = run.consumers.entry(held.holder.consumer).or_default();
+            consumer.order = consumer.order.max(held.holder.order);
+            let watch = Watch {
+                since: (now, time.since(held.since)),
+                is_begun: held.is_begun,
+                traced: Some(TraceReason::Failover),
+                ..Watch::new(held.holder.consumer, group.attempt(*offset), now, lease)
+            };
+            run.watch(*offset, watch);
         }
+        run
     }
 
-    /// When [`Self::wake`] has work to do next.
-    pub(super) fn next_wake(&self) -> Option<Instant> {
-        let doubtful = (!self.doubtful.is_empty()).then_some(self.reclaim_until);
-        let delayed = self.delayed.first().map(|(at, _)| *at);
-        let deadline = self.deadlines.first().map(|(at, _)| *at);
-        let times = [doubtful, delayed, deadline, self.patience_ends, self.observers.next_wake()];
-        times.into_iter().flatten().min()
+    /// Whether nothing would be lost with it.
+    pub(super) fn is_idle(&self) -> bool {
+        self.rotation.is_empty()
+            && self.observers.is_empty()
+            && self.watches.is_empty()
+            && self.pending.is_empty()
     }
 
-    /// Makes delayed messages ready. Returns messages whose leases ended or that no consumer
-    /// reclaimed in time.
-    pub(super) fn wake(
+    /// Whether there may be something to send.
+    pub(super) fn has_unsent(&self) -> bool {
+        !self.outbox.is_empty() || !self.observers.is_empty()
+    }
+
+    /// The application of `consumer` has begun these messages.
+    pub(super) fn mark_begun(
         &mut self,
         now: Instant,
-        queue: Option<&Queue>,
-        group: &GroupName,
-        bugs: Bugs,
-        expired: &mut Vec<Expired>,
-    ) -> Vec<Returned> {
-        while let Some((at, offset)) = self.delayed.first().copied()
-            && at <= now
-        {
-            self.delayed.pop_first();
-            self.ready.insert(offset);
-        }
-        self.patience_ends = self.patience_ends.filter(|until| *until > now);
-        self.observers.expire(now, expired);
-        let lease = queue.map_or(LEASE, |queue| queue.settings.lease);
-        let is_whole = queue.is_some_and(|queue| queue.order == Order::Total);
-        let mut returned = self.expire(now, lease, is_whole, bugs);
-        let durable = queue.and_then(|queue| queue.groups.get(group));
-        if let Some(durable) = durable.filter(|_| now >= self.reclaim_until) {
-            while returned.len() < RETURNED_AT_ONCE_MAX
-                && let Some(offset) = self.doubtful.pop_first()
-            {
-                self.leaving.insert(offset);
-                returned.push(Returned::unprocessed(offset, durable.attempt(offset)));
-            }
-        }
-        returned
-    }
-
-    pub(super) fn rank(
-        &mut self,
-        members: &BTreeMap<SubscriberId, Member>,
         consumer: ConsumerId,
-        order: u64,
-        route: Route,
-    ) -> Rank {
-        match self.youngest.get(&consumer) {
-            Some((known, _)) if order < *known => return Rank::Older,
-            Some(known) if *known == (order, route) => return Rank::Again,
-            _ => {}
-        }
-        if self.youngest.len() >= CONSUMERS_RANKED_MAX {
-            // A late join cannot harm a consumer without subscription and leases. For one with a
-            // subscription it would stop the deliveries.
-            let concerned: BTreeSet<ConsumerId> =
-                self.present(members).map(|(known, _)| known).collect();
-            self.youngest.retain(|known, _| concerned.contains(known));
-        }
-        self.youngest.insert(consumer, (order, route));
-        Rank::Youngest
-    }
-
-    /// Consumers that have a subscription or hold a lease, each with its latest subscription
-    /// number.
-    pub(super) fn present(
-        &self,
-        members: &BTreeMap<SubscriberId, Member>,
-    ) -> impl Iterator<Item = (ConsumerId, u64)> {
-        let fed = self.subscribers.iter().chain(&self.unnamed);
-        let fed = fed.map(|subscriber| (members[subscriber].consumer, members[subscriber].order));
-        let youngest = |consumer| self.youngest.get(&consumer).map_or(0, |(order, _)| *order);
-        fed.chain(self.leases.values().map(move |lease| (lease.consumer, youngest(lease.consumer))))
-    }
-
-    /// Whether `consumer` has a subscription that receives messages now or later.
-    pub(super) fn is_present(
-        &self,
-        members: &BTreeMap<SubscriberId, Member>,
-        consumer: ConsumerId,
-    ) -> bool {
-        let mut fed = self.subscribers.iter().chain(&self.unnamed);
-        fed.any(|subscriber| members[subscriber].consumer == consumer)
-    }
-
-    /// Starts deliveries to the subscriptions whose consumers are logged as lease holders.
-    pub(super) fn seat(
-        &mut self,
-        members: &BTreeMap<SubscriberId, Member>,
-        lease_holders: &LeaseHolders,
+        items: &[(Offset, Attempt)],
     ) {
-        for subscriber in std::mem::take(&mut self.unnamed) {
-            let Member { consumer, order, .. } = members[&subscriber];
-            if self.lease_holders.admits(lease_holders, consumer, order) {
-                self.subscribers.push_back(subscriber);
-            } else {
-                self.unnamed.push(subscriber);
-                self.lease_holders.changed();
-            }
+        for (offset, attempt) in items {
+            let watch = self.watches.get_mut(&offset.0).filter(|watch| !watch.is_begun);
+            let its = watch.filter(|watch| (watch.consumer, watch.attempt) == (consumer, *attempt));
+            let Some(watch) = its else { continue };
+            watch.is_begun = true;
+            self.paces.progressed(now, consumer, true);
+            let (_, unlogged) = self.unlogged.get_or_insert((now + BEGUN_LINGER, Vec::new()));
+            unlogged.push((*offset, *attempt));
         }
     }
 
-    pub(super) fn lock_key(&mut self, key: KeyHash, offset: u64) -> bool {
-        match self.keys.get_mut(&key) {
-            None => {
-                self.keys.insert(key, KeyLock { holder: offset, waiting: VecDeque::new() });
-                true
-            }
-            Some(lock) if lock.holder == offset => true,
-            Some(lock) => {
-                lock.waiting.push_back(offset);
-                self.waiting_for_key += 1;
-                false
-            }
-        }
+    /// The begun messages that have to be logged now.
+    pub(super) fn take_unlogged(&mut self, now: Instant) -> Vec<(Offset, Attempt)> {
+        let (_, mut items) = self.unlogged.take_if(|(at, _)| *at <= now).unwrap_or_default();
+        items.retain(|(offset, _)| {
+            self.watches.get(&offset.0).is_some_and(|it| it.ending.is_none())
+        });
+        items
     }
 
-    /// Gives the key to a message that a consumer holds.
+    /// When the group has work to do without an input.
+    pub(super) fn next_wake(&self) -> Option<Instant> {
+        let deadline = self.deadlines.first().map(|(at, _)| *at);
+        let unlogged = self.unlogged.as_ref().map(|(at, _)| *at);
+        [deadline, unlogged, self.retry_at, self.observers.next_wake()].into_iter().flatten().min()
+    }
+
+    pub(super) fn watch(&mut self, offset: u64, watch: Watch) {
+        self.deadlines.insert((watch.expires_at, offset));
+        assert!(self.watches.insert(offset, watch).is_none(), "a message has one lease per group");
+    }
+
+    /// Forgets a lease whose end is committed.
+    pub(super) fn unwatch(&mut self, offset: u64) -> Option<Watch> {
+        let watch = self.watches.remove(&offset)?;
+        if watch.ending.is_none() {
+            self.deadlines.remove(&(watch.expires_at, offset));
+        }
+        if watch.gateway.is_none() {
+            self.outbox.retain(|unsent| *unsent != offset);
+        }
+        Some(watch)
+    }
+
+    /// Moves the expiry of a lease that nothing is ending.
+    pub(super) fn set_expiry(&mut self, offset: u64, at: Instant, is_joint: bool) {
+        let watch = self.watches.get_mut(&offset).expect("the caller found the lease");
+        assert!(self.deadlines.remove(&(watch.expires_at, offset)), "the lease is not ending");
+        (watch.expires_at, watch.is_joint) = (at, is_joint);
+        self.deadlines.insert((at, offset));
+    }
+
+    /// Notes that an event that ends the lease is proposed.
+    pub(super) fn end(&mut self, offset: u64, ending: Ending) -> Watch {
+        let watch = self.watches.get_mut(&offset).expect("the caller found the lease");
+        assert!(self.deadlines.remove(&(watch.expires_at, offset)), "a lease ends once");
+        watch.ending = Some(ending);
+        *watch
+    }
+
+    /// The leases of `consumer` that nothing is ending. Cost: O(leases of the group).
+    pub(super) fn held_by(&self, consumer: ConsumerId) -> Vec<(u64, Watch)> {
+        let open = |watch: &Watch| watch.consumer == consumer && watch.ending.is_none();
+        let its = self.watches.iter().filter(|(_, watch)| open(watch));
+        its.map(|(offset, watch)| (*offset, *watch)).collect()
+    }
+
+    /// Takes back a leased message as unprocessed.
+    pub(super) fn recall(&mut self, offset: u64) -> Returned {
+        Returned::unprocessed(offset, self.end(offset, Ending::Recall).attempt)
+    }
+
+    /// Takes back all messages of `consumer`.
+    pub(super) fn recall_all(&mut self, consumer: ConsumerId) -> Vec<Returned> {
+        self.held_by(consumer).into_iter().map(|(offset, _)| self.recall(offset)).collect()
+    }
+
+    /// The subscription over which `consumer` receives messages.
+    pub(super) fn subscriber_of(&self, consumer: ConsumerId) -> Option<SubscriberId> {
+        self.consumers.get(&consumer)?.subscriber
+    }
+
+    /// Whether `consumer` has a later subscription than number `order`.
+    pub(super) fn is_superseded(&self, consumer: ConsumerId, order: u64) -> bool {
+        self.consumers.get(&consumer).is_some_and(|known| order < known.order)
+    }
+
+    /// Makes `joining` the subscription of its consumer, and compares what it holds with its
+    /// leases. Returns the messages that go back to the group.
     ///
-    /// A new leader does not know which message of a key was delivered, and first takes the oldest.
-    /// A redriven one can be older than the one that a consumer then claims.
-    pub(super) fn hold_key(&mut self, key: KeyHash, offset: u64) {
-        let Some(lock) = self.keys.get_mut(&key) else {
-            self.keys.insert(key, KeyLock { holder: offset, waiting: VecDeque::new() });
-            return;
+    /// A missing message never arrived. If it was meant for this subscription, it is sent again as
+    /// it is. One that was meant for an earlier subscription gets a new lease, because the gateway
+    /// of that one can still have it and give it back.
+    pub(super) fn join(
+        &mut self,
+        joining: &Joining<'_>,
+        group: &Group,
+        renewed: Instant,
+    ) -> Vec<Returned> {
+        let Joining { subscriber, consumer, order, reports_begun, gateway, .. } = *joining;
+        if self.consumers.len() >= CONSUMERS_MAX {
+            let holders: BTreeSet<_> = self.watches.values().map(|watch| watch.consumer).collect();
+            self.consumers.retain(|id, known| known.subscriber.is_some() || holders.contains(id));
+        }
+        let new = Consumer { order, subscriber: Some(subscriber), reports_begun };
+        if let Some(old) = self.consumers.insert(consumer, new).and_then(|old| old.subscriber) {
+            self.rotation.retain(|other| *other != old);
+        }
+        self.rotation.push_back(subscriber);
+        self.lost.remove(&consumer);
+        self.outbox.retain(|offset| self.watches[offset].consumer != consumer);
+        let reported: BTreeSet<&(Offset, Attempt)> = joining.held.iter().collect();
+        let mut recalled = Vec::new();
+        for (offset, watch) in self.held_by(consumer) {
+            let has_it = reported.contains(&(Offset(offset), watch.attempt));
+            if !has_it && (watch.is_begun || group.leases[&offset].holder.order != order) {
+                recalled.push(self.recall(offset));
+                continue;
+            }
+            self.set_expiry(offset, watch.expires_at.max(renewed), false);
+            self.watches
+                .entry(offset)
+                .and_modify(|watch| watch.gateway = has_it.then_some(gateway));
+            if !has_it {
+                self.outbox.push_back(offset);
+            }
+        }
+        recalled
+    }
+
+    /// Stops the deliveries to `consumer`. Returns the messages that were not sent yet.
+    pub(super) fn disconnect(&mut self, consumer: ConsumerId) -> Vec<Returned> {
+        let known = self.consumers.get_mut(&consumer);
+        let Some(subscriber) = known.and_then(|known| known.subscriber.take()) else {
+            return Vec::new();
         };
-        if lock.holder == offset || self.leases.contains_key(&lock.holder) {
-            return;
-        }
-        let before = lock.waiting.len();
-        lock.waiting.retain(|waiting| *waiting != offset);
-        self.ready.remove(&lock.holder);
-        lock.waiting.push_front(std::mem::replace(&mut lock.holder, offset));
-        self.waiting_for_key = self.waiting_for_key + lock.waiting.len() - before;
-    }
-
-    /// Forgets a message that the group has settled or that was removed. The next message of its
-    /// key becomes ready.
-    pub(super) fn forget(&mut self, offset: u64, key: Option<KeyHash>) {
-        if let Some(lease) = self.leases.remove(&offset) {
-            self.deadlines.remove(&(lease.expires_at, offset));
-        }
-        self.leaving.remove(&offset);
-        self.doubtful.remove(&offset);
-        self.ready.remove(&offset);
-        let Some(key) = key else { return };
-        let Some(lock) = self.keys.get_mut(&key) else { return };
-        if lock.holder != offset {
-            // After a change of leaders, a consumer can hold a message that waits behind a redriven
-            // one of the same key.
-            let before = lock.waiting.len();
-            lock.waiting.retain(|waiting| *waiting != offset);
-            self.waiting_for_key -= before - lock.waiting.len();
-            return;
-        }
-        match lock.waiting.pop_front() {
-            Some(next) => {
-                self.waiting_for_key -= 1;
-                lock.holder = next;
-                // A consumer can hold it already, see above.
-                let is_held = self.leases.contains_key(&next);
-                if !is_held && !self.doubtful.contains(&next) && !self.leaving.contains(&next) {
-                    self.ready.insert(next);
-                }
-            }
-            None => {
-                self.keys.remove(&key);
-            }
-        }
-    }
-
-    pub(super) fn holds_key(&self, offset: u64, key: Option<KeyHash>) -> bool {
-        key.is_none_or(|key| self.keys.get(&key).is_none_or(|lock| lock.holder == offset))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use swarmmq_protocol::id::NodeId;
-
-    use super::*;
-
-    /// Messages 1 to 3 of one key, at a new leader.
-    fn three_of_a_key() -> (Run, KeyHash) {
-        let mut run = Run::new(Reclaim::new(&LeaseHolders::default()), 0, Instant(0), 0);
-        let key = KeyHash([7; 16]);
-        assert!(run.lock_key(key, 1) && !run.lock_key(key, 2) && !run.lock_key(key, 3));
-        (run, key)
-    }
-
-    fn lease() -> Lease {
-        Lease {
-            id: None,
-            traced: None,
-            subscriber: SubscriberId(1),
-            route: (NodeId(1), 1),
-            consumer: ConsumerId(1),
-            attempt: Attempt(1),
-            since: Instant(0),
-            expires_at: Instant(1),
-            is_claimed: true,
-            begun: false,
-            reports_begun: true,
-            is_joint: false,
-            ending: None,
-        }
-    }
-
-    /// Found by the simulator: after a change of leaders, a redriven message was delivered although
-    /// a consumer had reclaimed a newer one of the same key.
-    #[test]
-    fn an_older_message_waits_for_the_claimed_one_of_its_key() {
-        let (mut run, key) = three_of_a_key();
-        run.leases.insert(2, lease());
-        run.hold_key(key, 2);
-        assert!(run.holds_key(2, Some(key)) && !run.holds_key(1, Some(key)));
-        assert_eq!(run.waiting_for_key, 2);
-        run.forget(2, Some(key));
-        assert_eq!((&run.ready, run.waiting_for_key), (&[1].into(), 1));
-        run.forget(1, Some(key));
-        assert_eq!((&run.ready, run.waiting_for_key), (&[3].into(), 0));
-    }
-
-    /// Found by the simulator: after a change of leaders, a consumer reclaimed a message that
-    /// waited behind a redriven one of the same key. When that one was settled, the other was
-    /// delivered although it was leased.
-    #[test]
-    fn a_message_that_a_consumer_holds_is_not_ready_when_its_key_is_free() {
-        let (mut run, key) = three_of_a_key();
-        run.leases.insert(2, lease());
-        run.forget(1, Some(key));
-        assert!(run.ready.is_empty());
-        run.forget(2, Some(key));
-        assert_eq!(run.ready, [3].into());
+        self.rotation.retain(|other| *other != subscriber);
+        self.paces.forget(consumer);
+        let (mut its, others): (VecDeque<u64>, _) =
+            self.outbox.iter().partition(|offset| self.watches[*offset].consumer == consumer);
+        self.outbox = others;
+        its.retain(|offset| self.watches[offset].ending.is_none());
+        its.into_iter().map(|offset| self.recall(offset)).collect()
     }
 }

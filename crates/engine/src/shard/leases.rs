@@ -1,0 +1,134 @@
+//! How leases start and end: checkouts, pauses before the next attempt, and dead letters.
+//!
+//! This is part of [`State::apply`], so all replicas decide alike, and a new leader knows every
+//! holder, attempt and pause. Nodes cannot read headers: a consumer that wants another pause names
+//! it in its nack (`client/src/consumer.rs`).
+
+use std::time::Duration;
+
+use swarmmq_protocol::{
+    id::{Address, Attempt, GroupName, Offset},
+    limits::{BACKOFF_FIRST, BACKOFF_MAX},
+};
+
+use super::{
+    consumer_group::{Group, Holder, Lease},
+    event::{Cause, Order, Returned},
+    queue::Queue,
+    state::State,
+};
+use crate::bug::Bug;
+
+impl Queue {
+    /// Whether `item` ends a lease of `group` and makes its message a dead letter.
+    ///
+    /// A consumer that is lost with several jobs does not show which of them is to blame. They all
+    /// run once more, and workers run such suspects one at a time.
+    pub(super) fn is_last_failure(&self, group: &Group, item: &Returned) -> bool {
+        let offset = item.offset.0;
+        let is_blamed = match item.cause {
+            Cause::Lost { is_shared: true } => group.is_suspect(offset),
+            cause => cause.is_failure(),
+        };
+        is_blamed
+            && group.failures(offset).saturating_add(1) >= self.settings.attempts_max
+            && !self.address.is_dead_letter()
+    }
+}
+
+impl Group {
+    /// Whether `offset` is leased now, with this number.
+    pub(super) fn is_leased(&self, offset: Offset, attempt: Attempt) -> bool {
+        self.leases.contains_key(&offset.0) && self.attempt(offset.0) == attempt
+    }
+}
+
+impl State {
+    /// Leases at most `max` ready messages to `holder`. Returns their offsets, in order of delivery.
+    pub(super) fn check_out(
+        &mut self,
+        (address, name): (&Address, &GroupName),
+        holder: Holder,
+        max: u32,
+    ) -> Vec<Offset> {
+        let Some(queue) = self.queues.get_mut(address) else { return Vec::new() };
+        let Some(group) = queue.groups.get_mut(name) else { return Vec::new() };
+        let lease = Lease { holder, since: self.time, is_begun: false };
+        let leased = group.check_out((&queue.messages, queue.order), lease, max);
+        leased.into_iter().map(Offset).collect()
+    }
+
+    /// Marks the leases in `items` as begun.
+    pub(super) fn begin(
+        &mut self,
+        address: &Address,
+        name: &GroupName,
+        items: &[(Offset, Attempt)],
+    ) {
+        let queue = self.queues.get_mut(address);
+        let Some(group) = queue.and_then(|queue| queue.groups.get_mut(name)) else { return };
+        for (offset, attempt) in items {
+            if group.is_leased(*offset, *attempt) {
+                group.leases.entry(offset.0).and_modify(|lease| lease.is_begun = true);
+            }
+        }
+    }
+
+    /// Ends the lease that `item` names, counts the attempt, and sets the time of the next one.
+    pub(super) fn give_back(&mut self, address: &Address, name: &GroupName, item: &Returned) {
+        let Some(queue) = self.queues.get_mut(address) else { return };
+        let Some(group) = queue.groups.get(name) else { return };
+        if !group.is_leased(item.offset, item.attempt) {
+            return;
+        }
+        let offset = item.offset.0;
+        let is_last = queue.is_last_failure(group, item);
+        let failures = group.failures(offset).saturating_add(item.cause.is_failure().into());
+        let pause = match item.cause {
+            Cause::Refused { delay: Some(delay) } | Cause::Deferred { delay } => delay,
+            Cause::Refused { delay: None } => back_off(failures, offset),
+            _ if self.bugs.has(Bug::ReturnOneByOne) => back_off(failures + 1, offset),
+            Cause::Released | Cause::Lapsed => Duration::ZERO,
+            // With order `total` a pause would let newer messages overtake. With order `key` it
+            // delays only messages of the same key.
+            Cause::Expired | Cause::Lost { .. } if queue.order == Order::Total => Duration::ZERO,
+            Cause::Expired | Cause::Lost { .. } => back_off(failures, offset),
+        };
+        // Stamps are cut to milliseconds, and a pause must not end early.
+        let end = self.time.plus(pause + Duration::from_millis(1));
+        queue.groups.get_mut(name).expect("found above").put_back(offset, |retry| {
+            retry.failures = failures;
+            retry.paused_until = (!pause.is_zero()).then_some(end);
+            if item.cause.is_failure() {
+                retry.is_suspect = matches!(item.cause, Cause::Lost { .. });
+            }
+        });
+        if is_last {
+            let last = match item.cause {
+                Cause::Expired | Cause::Lost { .. } => "the lease ran out",
+                _ if item.reason.is_empty() => "refused by the consumer",
+                _ => &item.reason,
+            };
+            let reason = format!("{failures} failed attempts, the last: {last}");
+            self.dead_letter_message(address, name, offset, (&reason, item.attempt.0));
+        }
+    }
+
+    /// Ends all leases without a failure. For a restored cluster, which their holders never reach.
+    pub(super) fn release_all(&mut self) {
+        for group in self.queues.values_mut().flat_map(|queue| queue.groups.values_mut()) {
+            while let Some(offset) = group.leases.keys().next().copied() {
+                group.put_back(offset, |_| {});
+            }
+        }
+    }
+}
+
+/// Pause before the next delivery after `failures` failures. It doubles from 1 s to 60 s and varies
+/// by 20 % with the offset.
+fn back_off(failures: u32, offset: u64) -> Duration {
+    let doubled =
+        BACKOFF_FIRST.saturating_mul(1 << failures.saturating_sub(1).min(16)).min(BACKOFF_MAX);
+    let spread = offset.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(u64::from(failures)) % 401;
+    doubled.mul_f64(0.8 + spread as f64 / 1000.0)
+}
