@@ -5,18 +5,23 @@ use std::time::Duration;
 
 use swarmmq_protocol::time::Instant;
 
-use super::state::State;
+use super::{queue::Queue, state::State};
 use crate::time::Now;
 
 /// Interval between checks for messages that have reached their minimum age.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between checks for producers and deduplication keys to forget.
+/// Shortest time between two entries that only forget producers and deduplication keys.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval between entries that also delete old messages behind one that is not settled.
 const FORGETTING_INTERVAL: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Default)]
 pub(super) struct Aging {
     next_check: Instant,
     forget_at: Instant,
+    expire_at: Instant,
+    /// The applied index at the latest check, if no queue kept messages for their age then.
+    quiet_at: Option<u64>,
 }
 
 impl Aging {
@@ -35,19 +40,23 @@ impl Aging {
                 })
         });
         let remembers = !state.producers.known.is_empty() || !state.dedup_keys.is_empty();
-        let is_due = has_old_message || now.monotonic >= self.forget_at && remembers;
+        let expiries = [state.producers.next_expiry(), state.dedup_keys.next_expiry()];
+        let has_expired =
+            expiries.into_iter().flatten().any(|at| at <= state.deletion_time_at(now.wall));
+        let is_due = has_old_message
+            || now.monotonic >= self.expire_at && has_expired
+            || now.monotonic >= self.forget_at && remembers;
+        let ages = |queue: &Queue| !queue.settings.min_age.is_zero() && !queue.messages.is_empty();
+        self.quiet_at = (!state.queues.values().any(ages)).then_some(state.applied);
         if is_due {
+            self.expire_at = now.monotonic + EXPIRY_INTERVAL;
             self.forget_at = now.monotonic + FORGETTING_INTERVAL;
         }
         is_due
     }
 
-    /// When messages have to be checked next.
+    /// When messages have to be checked next. Cost: O(1), because every flush asks.
     pub(super) fn next_wake(&self, state: &State) -> Option<Instant> {
-        let ages = state
-            .queues
-            .values()
-            .any(|queue| !queue.settings.min_age.is_zero() && !queue.messages.is_empty());
-        ages.then_some(self.next_check)
+        (self.quiet_at != Some(state.applied)).then_some(self.next_check)
     }
 }
