@@ -38,6 +38,7 @@ mod partition;
 mod peek;
 mod power_cut;
 mod prepared;
+mod random_use;
 mod rejoining;
 mod relay;
 mod reloading;

@@ -1,0 +1,594 @@
+//! Uses a real cluster at random, through the command line and the library, and lets the reference
+//! model judge what it was told (`crates/model`).
+//!
+//! `SWARMMQ_TEST_SEED` is the first seed, and `SWARMMQ_TEST_SECONDS` the time for further ones. A
+//! seed fixes the order of the verbs, but not the timing of the cluster. The driver does one thing
+//! at a time; leases, pauses, elections and clients that reconnect overlap with it.
+//! `SWARMMQ_TEST_WITHOUT=Seek,Restore` omits verbs, to find those that a violation needs.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    process::Output,
+    time::{Duration, Instant},
+};
+
+use serde_json::Value;
+use swarmmq_client::{
+    Consumer, Error, Message, Options, Producer, ProducerOptions, Received, SubscribeOptions,
+    SwarmMq,
+};
+use swarmmq_model::history::{
+    Call, Delivery, History, Operation, Order, Outcome, Position, Settings, Settlement, Start,
+    Suspects,
+};
+use swarmmq_protocol::split_mix;
+use swarmmq_seal::ClientKeyring;
+
+use crate::cluster::{Dev, exits, last, lines, ok, read_lines};
+
+/// Each address is named after its order, and belongs to the principal of the same name.
+const ADDRESSES: [(&str, Order); 3] =
+    [("total", Order::Total), ("key", Order::Key), ("none", Order::None)];
+const GROUPS: [&str; 2] = ["a", "b"];
+const ATTEMPTS: u32 = 3;
+/// Time after a fault in which a consumer may lose its leases.
+const FAILOVER: Duration = Duration::from_secs(5);
+/// Longer than every pause that the workload causes, except the one of an hour.
+const QUIET: Duration = Duration::from_secs(4);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Verb {
+    Publish,
+    Send,
+    Receive,
+    Ack,
+    Retry,
+    RetryLate,
+    Release,
+    DeadLetter,
+    Leave,
+    Work,
+    Crash,
+    Count,
+    Redrive,
+    PurgeDeadLetters,
+    Seek,
+    Purge,
+    RecreateGroup,
+    RecreateAddress,
+    Trespass,
+    KillOrStart,
+    RestartAll,
+    Restore,
+}
+
+/// How often one seed uses each verb, in random order.
+const DECK: [(Verb, usize); 22] = [
+    (Verb::Publish, 50),
+    (Verb::Send, 10),
+    (Verb::Receive, 110),
+    (Verb::Ack, 25),
+    (Verb::Retry, 20),
+    (Verb::RetryLate, 4),
+    (Verb::Release, 10),
+    (Verb::DeadLetter, 12),
+    (Verb::Leave, 10),
+    (Verb::Work, 10),
+    (Verb::Crash, 4),
+    (Verb::Count, 15),
+    (Verb::Redrive, 8),
+    (Verb::PurgeDeadLetters, 3),
+    (Verb::Seek, 6),
+    (Verb::Purge, 2),
+    (Verb::RecreateGroup, 2),
+    (Verb::RecreateAddress, 1),
+    (Verb::Trespass, 3),
+    (Verb::KillOrStart, 4),
+    (Verb::RestartAll, 1),
+    (Verb::Restore, 1),
+];
+
+/// An address and one of its groups.
+type Group = (&'static str, &'static str);
+
+struct Subscription {
+    number: u64,
+    consumer: Consumer,
+    since: Duration,
+    /// No other consumer has held a message meanwhile, and this one has lost none.
+    is_alone: bool,
+}
+
+struct Run {
+    dev: Dev,
+    random: u64,
+    started: Instant,
+    history: History,
+    /// Last number given to a message, delivery or subscription.
+    number: u64,
+    clients: BTreeMap<&'static str, (SwarmMq, Producer)>,
+    subscriptions: BTreeMap<Group, Subscription>,
+    held: Vec<(Group, u64, Received)>,
+    /// Groups in which a lost consumer may still hold leases.
+    crashed: BTreeSet<Group>,
+    /// Addresses with a change that may still happen. The driver no longer knows their groups.
+    abandoned: BTreeSet<&'static str>,
+    down: Option<u64>,
+    failover_until: Duration,
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "long"]
+async fn random_use_keeps_the_promises() {
+    let setting = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
+    let (first, seconds) = (setting("SWARMMQ_TEST_SEED", 1), setting("SWARMMQ_TEST_SECONDS", 0));
+    let omitted = std::env::var("SWARMMQ_TEST_WITHOUT").unwrap_or_default();
+    let started = Instant::now();
+    for seed in first.. {
+        let mut run = Run::start(seed).await;
+        // Most seeds omit some verbs, because a mix of everything hides rare orders.
+        let verbs =
+            DECK.iter().filter(|(_, count)| *count >= 25 || seed % 4 == 1 || run.below(4) > 0);
+        let mut deck: Vec<Verb> = verbs.flat_map(|(verb, count)| vec![*verb; *count]).collect();
+        deck.retain(|verb| !omitted.split(',').any(|name| name == format!("{verb:?}")));
+        while !deck.is_empty() {
+            let verb = deck.swap_remove(run.below(deck.len() as u64) as usize);
+            run.step(verb).await;
+        }
+        run.drain().await;
+        let violations = swarmmq_model::check(&run.history);
+        violations.iter().take(5).for_each(|violation| eprintln!("{violation}"));
+        assert!(violations.is_empty(), "seed {seed}: {} violations", violations.len());
+        let done = run.history.operations.iter().filter(|one| one.outcome == Outcome::Done);
+        let deliveries = done.filter(|one| matches!(one.call, Call::Deliver(_))).count();
+        eprintln!("seed {seed}: {deliveries} deliveries, abandoned {:?}", run.abandoned);
+        assert!(deliveries >= 20, "seed {seed} shows nothing: {deliveries} deliveries");
+        if started.elapsed().as_secs() >= seconds {
+            break;
+        }
+    }
+}
+
+fn outcome_of(output: &Output) -> Outcome {
+    if output.status.success() {
+        return Outcome::Done;
+    }
+    assert_ne!(output.status.code(), Some(2), "{}", last(output));
+    if last(output)["error"]["outcome"] == "failed" { Outcome::Failed } else { Outcome::Unknown }
+}
+
+fn number_in(text: &Value) -> u64 {
+    text.as_str().unwrap().parse().unwrap()
+}
+
+impl Run {
+    async fn start(seed: u64) -> Self {
+        let mut run = Self {
+            dev: Dev::up_with(3, &["--shards", "4", "--insecure-plaintext"]),
+            random: seed,
+            started: Instant::now(),
+            history: History::default(),
+            number: 0,
+            clients: BTreeMap::new(),
+            subscriptions: BTreeMap::new(),
+            held: Vec::new(),
+            crashed: BTreeSet::new(),
+            abandoned: BTreeSet::new(),
+            down: None,
+            // Leadership is spread over the nodes after the start.
+            failover_until: FAILOVER,
+        };
+        for (address, order) in ADDRESSES {
+            let keeps_settled = run.below(2) == 0;
+            let settings = Settings { order, attempts_max: ATTEMPTS, keeps_settled };
+            run.history.addresses.insert(address.to_owned(), settings);
+            ok(&run.cli(&format!("access add {address} --allow use:{address} --out {address}")));
+            run.create(address);
+        }
+        assert!(run.abandoned.is_empty());
+        run.connect().await;
+        run
+    }
+
+    fn below(&mut self, limit: u64) -> u64 {
+        split_mix::next(&mut self.random) % limit
+    }
+
+    fn now(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    fn next_number(&mut self) -> u64 {
+        self.number += 1;
+        self.number
+    }
+
+    fn cli(&self, line: &str) -> Output {
+        self.dev.run(&line.split(' ').chain(["--json"]).collect::<Vec<_>>())
+    }
+
+    fn record(&mut self, address: &str, call: Call, invoked: Duration, outcome: Outcome) {
+        let completed = if outcome == Outcome::Unknown { Duration::MAX } else { self.now() };
+        let address = address.to_owned();
+        self.history.operations.push(Operation { address, call, invoked, completed, outcome });
+    }
+
+    async fn connect(&mut self) {
+        let servers: Vec<String> = (1..=3).map(|node| self.dev.node_of(node, "client")).collect();
+        for (address, _) in ADDRESSES {
+            let keyring = ClientKeyring::load(&self.dev.path(address)).unwrap();
+            let client = SwarmMq::connect(Options::new(servers.clone(), keyring)).await.unwrap();
+            let producer = client.producer(ProducerOptions::default());
+            self.clients.insert(address, (client, producer));
+        }
+    }
+
+    async fn step(&mut self, verb: Verb) {
+        let (address, name) = (ADDRESSES[self.below(3) as usize].0, GROUPS[self.below(2) as usize]);
+        let group = (address, name);
+        match verb {
+            Verb::Ack | Verb::Retry | Verb::RetryLate | Verb::Release | Verb::DeadLetter => {
+                self.settle(verb).await;
+            }
+            Verb::KillOrStart => self.kill_or_start(),
+            Verb::RestartAll => self.restart_all(),
+            Verb::Restore => self.restore().await,
+            _ if self.abandoned.contains(address) => {}
+            Verb::Publish => self.publish(address).await,
+            Verb::Send => drop(self.send(address, address)),
+            Verb::Trespass => {
+                let other = if address == "key" { "none" } else { "key" };
+                assert!(!self.send(address, other).status.success());
+                exits(&self.cli(&format!("address purge {address} --keyring {other}")), 4);
+            }
+            Verb::Receive => drop(self.receive(group, Duration::from_millis(100)).await),
+            Verb::Leave => self.leave(group).await,
+            Verb::Work | Verb::Crash => self.work(group, verb),
+            Verb::Count => drop(self.count(address)),
+            Verb::Redrive | Verb::PurgeDeadLetters => self.move_dead_letters(address, verb),
+            Verb::Seek => {
+                let (to, start) = self.position();
+                let line = format!("group seek {address} {name} --to {to} --discard");
+                self.change(address, &line, Call::Seek(name.to_owned(), start));
+            }
+            Verb::Purge => self.change(address, &format!("address purge {address}"), Call::Purge),
+            Verb::RecreateGroup => {
+                let line = format!("group rm {address} {name}");
+                self.change(address, &line, Call::RemoveGroup(name.to_owned()));
+                self.create_group(group);
+            }
+            Verb::RecreateAddress => {
+                self.change(address, &format!("address rm {address}"), Call::RemoveAddress);
+                self.create(address);
+            }
+        }
+    }
+
+    fn position(&mut self) -> (&'static str, Start) {
+        if self.below(3) == 0 { ("end", Start::End) } else { ("start", Start::Oldest) }
+    }
+
+    /// Runs a command of the operator.
+    fn change(&mut self, address: &'static str, line: &str, call: Call) {
+        if self.abandoned.contains(address) {
+            return;
+        }
+        let (invoked, output) = (self.now(), self.cli(line));
+        let outcome = outcome_of(&output);
+        let is_lacking = matches!(call, Call::CreateGroup(..)) && outcome == Outcome::Failed;
+        if outcome == Outcome::Unknown || is_lacking && last(&output)["error"]["code"] != "exists" {
+            eprintln!("{line}: {}", last(&output));
+            self.abandoned.insert(address);
+        }
+        self.record(address, call, invoked, outcome);
+        let affected = self.subscriptions.iter_mut().filter(|(group, _)| group.0 == address);
+        affected.for_each(|(_, subscription)| subscription.is_alone = false);
+    }
+
+    fn create(&mut self, address: &'static str) {
+        let min_age = if self.history.addresses[address].keeps_settled { "1d" } else { "0" };
+        let settings = format!("--attempts {ATTEMPTS} --lease 10s --min-age {min_age}");
+        if !self
+            .cli(&format!("address create {address} --order {address} {settings}"))
+            .status
+            .success()
+        {
+            self.abandoned.insert(address);
+        }
+        GROUPS.iter().for_each(|name| self.create_group((address, name)));
+    }
+
+    fn create_group(&mut self, (address, name): Group) {
+        let (from, start) = self.position();
+        let line = format!("group create {address} {name} --from {from} --discard");
+        self.change(address, &line, Call::CreateGroup(name.to_owned(), start));
+    }
+
+    /// A new message: its number, its key, and perhaps a deduplication key that others have too.
+    fn message(&mut self) -> (u64, String, Option<String>) {
+        let choice = self.below(30);
+        (self.next_number(), format!("k{}", choice % 5), (choice < 6).then(|| format!("d{choice}")))
+    }
+
+    async fn publish(&mut self, address: &'static str) {
+        let (invoked, mut pending) = (self.now(), Vec::new());
+        for _ in 0..=self.below(3) {
+            let (number, key, dedup_key) = self.message();
+            let message = Message::new(address, number.to_string()).key(key.clone());
+            let message = Message { dedup_key: dedup_key.clone().map(Into::into), ..message };
+            pending.push((number, key, dedup_key, self.clients[address].1.enqueue(message).await));
+        }
+        for (message, key, dedup_key, enqueued) in pending {
+            let (outcome, position) = match async { enqueued?.await }.await {
+                Ok(receipt) => {
+                    let shard = receipt.shard.0;
+                    (
+                        Outcome::Done,
+                        receipt.offset.map(|offset| Position { shard, offset: offset.0 }),
+                    )
+                }
+                Err(Error::Unknown { .. }) => (Outcome::Unknown, None),
+                Err(_) => (Outcome::Failed, None),
+            };
+            let call = Call::Publish { message, key: Some(key), dedup_key, position };
+            self.record(address, call, invoked, outcome);
+        }
+    }
+
+    fn send(&mut self, address: &str, principal: &str) -> Output {
+        let (message, key, dedup_key) = self.message();
+        let dedup = dedup_key.as_ref().map_or(String::new(), |id| format!(" --dedup-key {id}"));
+        let line = format!("send {address} {message} --key {key} --keyring {principal}{dedup}");
+        let (invoked, output) = (self.now(), self.cli(&line));
+        let place = last(&output)["shard"].as_u64().zip(last(&output)["offset"].as_u64());
+        let position = place.map(|(shard, offset)| Position { shard: shard as u32, offset });
+        let call = Call::Publish { message, key: Some(key), dedup_key, position };
+        self.record(address, call, invoked, outcome_of(&output));
+        output
+    }
+
+    /// Waits for one message and holds it. Returns whether one arrived.
+    async fn receive(&mut self, group: Group, wait: Duration) -> bool {
+        if !self.subscriptions.contains_key(&group) {
+            let (since, name) = (self.now(), group.1.to_owned());
+            let options = SubscribeOptions { group: name, prefetch: Some(0), ..Default::default() };
+            let consumer = self.clients[group.0].0.subscribe(group.0, options).await.unwrap();
+            let is_alone = !self.crashed.contains(&group) && since > self.failover_until;
+            let number = self.next_number();
+            self.subscriptions.insert(group, Subscription { number, consumer, since, is_alone });
+        }
+        let Subscription { number, consumer, since, is_alone } =
+            self.subscriptions.get_mut(&group).unwrap();
+        let (consumer, since, is_only_consumer, next) =
+            (*number, *since, *is_alone, tokio::time::timeout(wait, consumer.next()).await);
+        let received = match next {
+            Ok(Some(Ok(received))) => received,
+            Ok(Some(Err(error))) => {
+                assert!(["group_removed", "address_removed"].contains(&error.code()), "{error}");
+                self.leave(group).await;
+                return false;
+            }
+            Ok(None) => panic!("the consumer of {group:?} ended without a reason"),
+            Err(_) => return false,
+        };
+        let id = self.next_number();
+        let delivery = Delivery {
+            id,
+            group: group.1.to_owned(),
+            consumer,
+            message: str::from_utf8(&received.body).unwrap().parse().unwrap(),
+            position: Some(Position { shard: received.shard.0, offset: received.offset.0 }),
+            attempt: received.attempt,
+            holds_until: if since > self.failover_until { Duration::MAX } else { Duration::ZERO },
+            is_begun: false,
+            suspects: Suspects::Unknown,
+            is_only_consumer,
+        };
+        self.record(group.0, Call::Deliver(delivery), since, Outcome::Done);
+        self.held.push((group, id, received));
+        true
+    }
+
+    async fn settle(&mut self, verb: Verb) {
+        if self.held.is_empty() {
+            return;
+        }
+        let index = self.below(self.held.len() as u64) as usize;
+        let ((address, _), id, received) = self.held.swap_remove(index);
+        let delay_ms = if verb == Verb::RetryLate { 3_600_000 } else { self.below(4) * 500 };
+        let (invoked, delay) = (self.now(), Duration::from_millis(delay_ms));
+        let (settlement, result) = match verb {
+            Verb::Ack => (Settlement::Ack, received.ack().await),
+            Verb::Release => (Settlement::Defer(Duration::ZERO), received.release().await),
+            Verb::DeadLetter => (Settlement::DeadLetter, received.dead_letter("rejected").await),
+            // The nodes agree on the time only roughly.
+            _ => {
+                (Settlement::Nack(delay * 3 / 4), received.retry_in(Some(delay), "rejected").await)
+            }
+        };
+        let outcome = match result {
+            Ok(()) => Outcome::Done,
+            Err(Error::LeaseLost) => Outcome::Failed,
+            Err(_) => Outcome::Unknown,
+        };
+        self.record(address, Call::Settle(id, settlement), invoked, outcome);
+    }
+
+    /// Closes a consumer, which releases what it holds.
+    async fn leave(&mut self, group: Group) {
+        let Some(subscription) = self.subscriptions.remove(&group) else { return };
+        let invoked = self.now();
+        if subscription.since < self.failover_until {
+            self.crashed.insert(group);
+        }
+        subscription.consumer.close().await;
+        for (_, id, _) in self.held.extract_if(.., |held| held.0 == group).collect::<Vec<_>>() {
+            let release = Call::Settle(id, Settlement::Defer(Duration::ZERO));
+            self.record(group.0, release, invoked, Outcome::Unknown);
+        }
+    }
+
+    /// Runs `recv --exec` for one message. Its job succeeds, fails, or kills the worker.
+    fn work(&mut self, group: Group, verb: Verb) {
+        let (id, (address, name)) = (self.next_number(), group);
+        let end = if verb == Verb::Crash {
+            "kill -9 $PPID"
+        } else {
+            ["true", "false"][self.below(2) as usize]
+        };
+        let job =
+            format!("echo $(cat) $SWARMMQ_ATTEMPT $SWARMMQ_SHARD $SWARMMQ_OFFSET >job{id}; {end}");
+        let line = format!(
+            "recv {address} --group {name} --keyring {address} -n 1 --idle-timeout 200ms --json"
+        );
+        let invoked = self.now();
+        let output = self.dev.run(&line.split(' ').chain(["--exec", &job]).collect::<Vec<_>>());
+        self.subscriptions.entry(group).and_modify(|other| other.is_alone = false);
+        if verb == Verb::Crash || invoked < self.failover_until {
+            self.crashed.insert(group);
+        }
+        let Ok(seen) = fs::read_to_string(self.dev.path(&format!("job{id}"))) else { return };
+        let seen: Vec<u64> = seen.split_whitespace().map(|word| word.parse().unwrap()).collect();
+        let delivery = Delivery {
+            id,
+            group: name.to_owned(),
+            consumer: id,
+            message: seen[0],
+            position: Some(Position { shard: seen[2] as u32, offset: seen[3] }),
+            attempt: seen[1] as u32,
+            holds_until: Duration::ZERO,
+            is_begun: false,
+            suspects: Suspects::Unknown,
+            is_only_consumer: false,
+        };
+        self.record(address, Call::Deliver(delivery), invoked, Outcome::Done);
+        let Some(report) = read_lines(&output).into_iter().next() else { return };
+        let settlement =
+            if end == "true" { Settlement::Ack } else { Settlement::Nack(Duration::ZERO) };
+        let is_done = report["result"] == "acknowledged" || report["result"] == "retried";
+        let outcome = if is_done { Outcome::Done } else { Outcome::Unknown };
+        self.record(address, Call::Settle(id, settlement), invoked, outcome);
+    }
+
+    /// Records the lag of the groups. Returns their leases, if all shards responded.
+    fn count(&mut self, address: &str) -> Option<u64> {
+        let (invoked, info) = (self.now(), last(&self.cli(&format!("address info {address}"))));
+        if info["shards"].as_array()?.iter().any(|shard| shard["leader"] == 0) {
+            return None;
+        }
+        let groups = info["groups"].as_array()?;
+        for group in groups {
+            let (name, lag) = (group["name"].as_str()?.to_owned(), group["lag_messages"].as_u64()?);
+            self.record(address, Call::Count(name, lag), invoked, Outcome::Done);
+        }
+        groups.iter().map(|group| group["leased"].as_u64()).sum()
+    }
+
+    /// Lists the dead letters, and moves those with one reason. Others can arise at any moment.
+    fn move_dead_letters(&mut self, address: &'static str, verb: Verb) {
+        let (invoked, output) = (self.now(), self.cli(&format!("dlq show {address} -n 10000")));
+        if !output.status.success() {
+            return;
+        }
+        let letters = lines(&output);
+        let name =
+            |one: &Value| (one["group"].as_str().unwrap().to_owned(), number_in(&one["body"]));
+        let all = letters.iter().map(name).collect();
+        self.record(address, Call::ListDeadLetters(all), invoked, Outcome::Done);
+        let chosen = letters.iter().filter(|one| one["reason"].to_string().contains("rejected"));
+        let (command, call) = if verb == Verb::Redrive {
+            let chosen = chosen.filter(|one| one["group_exists"] == true);
+            ("redrive", Call::Redrive(chosen.map(name).collect()))
+        } else {
+            ("purge", Call::PurgeDeadLetters(chosen.map(name).collect()))
+        };
+        self.change(address, &format!("dlq {command} {address} --reason rejected"), call);
+    }
+
+    /// Consumers may lose their connections, and so their leases.
+    fn begin_fault(&mut self) {
+        let now = self.now();
+        self.failover_until = now + FAILOVER;
+        self.subscriptions.values_mut().for_each(|subscription| subscription.is_alone = false);
+        for operation in &mut self.history.operations {
+            if let Call::Deliver(delivery) = &mut operation.call {
+                delivery.holds_until = delivery.holds_until.min(now);
+            }
+        }
+    }
+
+    fn kill_or_start(&mut self) {
+        self.begin_fault();
+        if let Some(node) = self.down.take() {
+            ok(&self.cli(&format!("dev start {node}")));
+        } else {
+            let (node, how) = (1 + self.below(3), ["kill", "kill", "stop"][self.below(3) as usize]);
+            ok(&self.cli(&format!("dev {how} {node}")));
+            self.down = Some(node);
+        }
+        self.begin_fault();
+    }
+
+    fn restart_all(&mut self) {
+        self.begin_fault();
+        let down = self.down.take();
+        for node in (1..=3).filter(|node| Some(*node) != down) {
+            ok(&self.cli(&format!("dev kill {node}")));
+        }
+        ok(&self.cli("dev up"));
+        self.begin_fault();
+    }
+
+    async fn leave_all(&mut self) {
+        for group in self.subscriptions.keys().copied().collect::<Vec<_>>() {
+            self.leave(group).await;
+        }
+    }
+
+    /// Replaces the cluster by one from a backup. That must change nothing.
+    async fn restore(&mut self) {
+        self.leave_all().await;
+        self.clients.clear();
+        self.begin_fault();
+        ok(&self.cli("backup create --to backups"));
+        ok(&self.cli("dev down"));
+        fs::rename(self.dev.directory(), self.dev.path("old")).unwrap();
+        ok(&self.cli("dev up --nodes 3 --insecure-plaintext --restore backups --keys-from old"));
+        self.down = None;
+        self.begin_fault();
+        self.connect().await;
+    }
+
+    /// Acknowledges everything that still arrives. What is left then must have a reason.
+    async fn drain(&mut self) {
+        if self.down.is_some() {
+            self.kill_or_start();
+        }
+        self.leave_all().await;
+        let all = ADDRESSES.iter().map(|(address, _)| *address);
+        let addresses: Vec<&str> = all.filter(|one| !self.abandoned.contains(one)).collect();
+        let groups: Vec<Group> =
+            addresses.iter().flat_map(|address| GROUPS.map(|name| (*address, name))).collect();
+        let (until, mut quiet_since) = (self.now() + Duration::from_secs(120), self.now());
+        while self.now() < quiet_since + QUIET {
+            assert!(self.now() < until, "leases or deliveries do not end");
+            let mut is_busy = false;
+            for group in &groups {
+                while self.receive(*group, Duration::from_millis(100)).await {
+                    self.settle(Verb::Ack).await;
+                    is_busy = true;
+                }
+            }
+            if is_busy || addresses.iter().any(|address| self.count(address) != Some(0)) {
+                quiet_since = self.now();
+            }
+        }
+        for (address, name) in groups {
+            self.record(address, Call::Idle(name.to_owned()), quiet_since, Outcome::Done);
+        }
+        for address in addresses {
+            self.move_dead_letters(address, Verb::PurgeDeadLetters);
+        }
+    }
+}
