@@ -214,9 +214,9 @@ fn a_dead_consumer_with_two_gateways_counts_one_failed_attempt() {
     assert_eq!(failures, [1, 0, 0]);
 }
 
-/// A message stalls its consumer. The client's reports of begun messages then make no difference.
+/// Found by the search with verbs: a message that only waited in a buffer became a dead letter.
 #[test]
-fn a_silent_consumer_counts_a_failed_attempt_for_only_one_message() {
+fn a_silent_consumer_counts_one_failed_attempt_unless_it_reports_what_it_begins() {
     for reports_begun in [false, true] {
         let (mut world, root) = queue(5, Duration::from_secs(1));
         let Frame::Subscribe(frame) = subscribe("a", "g", 1, 5, vec![]) else { panic!() };
@@ -225,7 +225,7 @@ fn a_silent_consumer_counts_a_failed_attempt_for_only_one_message() {
             world.pass(Duration::from_secs(3));
             credit(&mut world, root, 1, 5);
         }
-        assert_eq!(dead_letters(&world), ["0"]);
+        assert_eq!(dead_letters(&world), if reports_begun { &[][..] } else { &["0"] });
     }
 }
 

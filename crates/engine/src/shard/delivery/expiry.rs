@@ -13,7 +13,7 @@ use super::run::{Ending, Run, Watch};
 use crate::{
     bug::{Bug, Bugs},
     shard::{
-        event::{Cause, Order, Returned},
+        event::{Cause, Returned},
         queue::Queue,
     },
 };
@@ -40,7 +40,7 @@ impl Run {
         }
         let mut returned = Vec::new();
         for (consumer, leases) in ended {
-            let presumed = self.presumed_begun(consumer, queue.order);
+            let presumed = self.presumed_begun(consumer);
             let counts = |offset: u64, watch: &Watch| {
                 watch.is_begun || presumed == Some(offset) || bugs.has(Bug::CountUnbegunAsFailed)
             };
@@ -82,9 +82,9 @@ impl Run {
     /// The message that counts as begun if `consumer` has reported none. Otherwise a message that
     /// crashes its consumer at once would be redelivered forever.
     ///
-    /// The gateway names it when the connection closes. Without that it is the oldest one, unless
-    /// the consumer can have reported a message of another shard.
-    fn presumed_begun(&self, consumer: ConsumerId, order: Order) -> Option<u64> {
+    /// The gateway names it when the connection closes. Without that it is the oldest one, but
+    /// only for a client that never reports.
+    fn presumed_begun(&self, consumer: ConsumerId) -> Option<u64> {
         let its = self.watches.iter().filter(|(_, watch)| {
             watch.consumer == consumer && matches!(watch.ending, None | Some(Ending::Time))
         });
@@ -97,6 +97,6 @@ impl Run {
         let reports = self.consumers.get(&consumer).is_some_and(|known| known.reports_begun);
         let sent = its.filter(|(_, watch)| watch.gateway.is_some());
         let oldest = sent.min_by_key(|(offset, watch)| (watch.since.0, **offset));
-        oldest.map(|(offset, _)| *offset).filter(|_| order == Order::Total || !reports)
+        oldest.map(|(offset, _)| *offset).filter(|_| !reports)
     }
 }
