@@ -102,6 +102,7 @@ fn main() -> ExitCode {
     seeds(&options, &mut score);
     if !options.single && options.bug.is_none() && !options.standard && !options.busy {
         repeat(&options, &mut score);
+        with_verbs(Verb::ALL, options.count * 4, &options, &mut score);
         scenarios("", &options, &mut score);
         find_bugs(options.jobs, &mut score);
     }

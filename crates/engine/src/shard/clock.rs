@@ -24,7 +24,9 @@ use crate::{
 
 /// After a smaller step back, the stamps stand still until the time has caught up.
 const STEP_BACK_MIN: Duration = Duration::from_secs(2);
-/// Smaller steps ahead, and smaller changes of a doubt, are not logged.
+/// Smaller steps ahead are not logged.
+const STEP_AHEAD_MIN: Duration = Duration::from_millis(100);
+/// Smaller changes of a doubt are not logged, and smaller steps ahead shorten no pause.
 const CHANGE_MIN: Duration = Duration::from_secs(60);
 
 /// What the wall clocks claim, and the cluster does not believe yet.
@@ -120,6 +122,10 @@ impl State {
             let from = if is_taken_back { self.down_since.plus(by) } else { time };
             self.time = time;
             self.step_back(StepBack { from, by, now: time });
+        } else if step_ms > 0 && by <= CHANGE_MIN {
+            // A correction, which no operator has accepted. Pauses run on monotonic time.
+            let groups = self.queues.values_mut().flat_map(|queue| queue.groups.values_mut());
+            groups.for_each(|group| group.delay_pauses(by));
         } else if step_ms > 0 {
             // Producers that are at work must not count as silent.
             let keep_age = |at: &mut WallTime| *at = at.plus(by).min(time);
@@ -219,7 +225,7 @@ impl LogClock {
         let step_ms = if back > STEP_BACK_MIN {
             self.stamp = now.wall;
             -(back.as_millis() as i64)
-        } else if ahead > CHANGE_MIN {
+        } else if ahead > STEP_AHEAD_MIN {
             ahead.as_millis() as i64
         } else if self.doubt.differs_from(self.logged) {
             0

@@ -7,7 +7,10 @@
 //! Ready messages are leased in the order of their *positions*. The position of a message is its
 //! offset, unless it was redriven while its queue still had it: then it has a later one.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use swarmmq_protocol::{
     id::{Attempt, ConsumerId, KeyHash},
@@ -185,6 +188,15 @@ impl Group {
     /// The first end of a pause after `time`.
     pub(super) fn next_pause_end(&self, time: WallTime) -> Option<WallTime> {
         self.schedule.paused.range((time, u64::MAX)..).next().map(|(end, _)| *end)
+    }
+
+    /// Moves the ends of all pauses.
+    pub(super) fn delay_pauses(&mut self, by: Duration) {
+        for (end, offset) in std::mem::take(&mut self.schedule.paused) {
+            let retry = self.retries.get_mut(&offset).expect("a pause belongs to a retry");
+            retry.paused_until = Some(end.plus(by));
+            self.list(offset);
+        }
     }
 
     /// Ends the pauses that are over at `lease.since`, and leases the first `max` ready messages.
