@@ -385,6 +385,7 @@ mod tests {
                 published_at: WallTime(1),
                 key: Some(KeyHash([key; 16])),
                 dead: None,
+                owner: Default::default(),
                 accepted_as: Offset(offset),
             };
             queue.insert(offset, message);
