@@ -68,6 +68,7 @@ fn group_of(call: &Call) -> Option<&str> {
         | Call::CreateGroup(group, _)
         | Call::Seek(group, _)
         | Call::Count(group, _)
+        | Call::ConsumerLost(group)
         | Call::Idle(group) => Some(group),
         _ => None,
     }
@@ -151,9 +152,17 @@ impl<'a> Address<'a> {
 
     fn check_group(&self, group: &str, violations: &mut Vec<Violation>) {
         let explain = |message: &Message<'_>, is_key_paused| {
-            let steps = self.steps(message, group, is_key_paused);
-            search::explain(&steps, self.settings)
-                .map_err(|stuck| self.describe(message, group, &steps, &stuck))
+            let all = self.steps(message, group, is_key_paused);
+            // Lost consumers rarely matter, and all of them at once are too many to search. So each
+            // is tried alone, and only if the message cannot be explained without.
+            let (losses, steps): (Vec<_>, Vec<_>) =
+                all.into_iter().partition(|one| one.step == Some(Step::Presumed));
+            search::explain(&steps, self.settings).or_else(|stuck| {
+                let with =
+                    |loss| search::explain(&[&steps[..], &[loss]].concat(), self.settings).ok();
+                let explained = losses.into_iter().find_map(with);
+                explained.ok_or_else(|| self.describe(message, group, &steps, &stuck))
+            })
         };
         let mut results: Vec<_> = self.messages.iter().map(|one| explain(one, false)).collect();
         // A message may wait for ever behind one of its key that pauses.
@@ -240,6 +249,7 @@ impl<'a> Address<'a> {
                 (Call::Seek(_, start), _) => push(Some(Step::Seek(*start))),
                 (Call::RemoveGroup(of), _) if of == group => push(Some(Step::RemoveGroup)),
                 (Call::RemoveGroup(_), _) => {}
+                (Call::ConsumerLost(_), _) => push(Some(Step::Presumed)),
                 (Call::Purge, _) => push(Some(Step::Purge)),
                 (Call::RemoveAddress, _) => push(Some(Step::RemoveAddress)),
                 (Call::Redrive(letters), _) => {

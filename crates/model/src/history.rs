@@ -179,4 +179,7 @@ pub enum Call {
     /// A consumer of this group waited in a healthy cluster and received nothing. No application
     /// held a message, and all leases and all pauses but those far in the future had time to end.
     Idle(String),
+    /// The cluster learns that a consumer of this group was killed. Its outcome is `Unknown`,
+    /// because it changes at most one message.
+    ConsumerLost(String),
 }

@@ -66,6 +66,8 @@ pub enum Step {
     Lease(MessageId, u32, Lease),
     /// The holder settles it. The time is that of its request.
     Settle(DeliveryId, Settlement, Duration),
+    /// A consumer is killed while the message is on its way to it, or was just taken.
+    Presumed,
     /// The group is created, unless it exists.
     CreateGroup(Start),
     /// The group is moved.
@@ -127,6 +129,9 @@ impl State {
             Step::Settle(delivery, settlement, at) => {
                 self.is_leased_as(delivery).then(|| self.settled(settlement, at, settings))
             }
+            // No node can tell whether it has killed the consumer, so it counts a failure.
+            Step::Presumed => matches!(self.stage, Stage::Ready(from) if from <= now)
+                .then(|| self.failed(Duration::ZERO, settings)),
             Step::LeaseLost(delivery) => only_if(!self.is_leased_as(delivery)),
 
             Step::CreateGroup(_) if self.has_group => Some(self),

@@ -124,7 +124,15 @@ impl Observed {
         let operations = &mut history.operations;
         operations.extend(self.publishes.iter().filter(|one| is_planned(plan, one)).cloned());
         self.consumers.iter().for_each(|consumer| self.add_jobs(consumer, operations));
-        let messages = self.jobs().map(|job| (job.position, job.message)).collect();
+        let killed =
+            self.consumers.iter().filter(|one| self.idle_at.is_none_or(|at| one.ended < at));
+        operations.extend(killed.map(|consumer| self.loss(consumer)));
+        let confirmed = self.publishes.iter().filter_map(|publish| match publish.call {
+            Call::Publish { message, position, .. } => Some((position?, message)),
+            _ => None,
+        });
+        let messages =
+            confirmed.chain(self.jobs().map(|job| (job.position, job.message))).collect();
         operations.extend(self.records.iter().map(|record| self.operation(record, &messages)));
         let idle = self.consumers.iter().filter_map(|consumer| {
             let at = self.idle_at.filter(|at| consumer.ended >= *at)?;
@@ -137,6 +145,17 @@ impl Observed {
         history
     }
 
+    /// The time in which the gateway of a killed consumer notices that.
+    fn loss(&self, consumer: &Consumer) -> Operation {
+        let Behaviour { address, group, .. } = &consumer.behaviour;
+        let (invoked, noticed) = (consumer.ended, consumer.ended + REACTION_TIME);
+        let disturbed =
+            self.disturbed.as_ref().filter(|_| self.disturbed_from(invoked, noticed).is_some());
+        let completed = disturbed.map_or(noticed, |disturbed| disturbed.end.max(noticed));
+        let (address, call) = (address.to_string(), Call::ConsumerLost(group.to_string()));
+        Operation { address, call, invoked, completed, outcome: Outcome::Unknown }
+    }
+
     fn operation(&self, record: &Record, messages: &BTreeMap<Position, MessageId>) -> Operation {
         let Record { invoked, outcome, .. } = *record;
         let mut call = record.call.clone();
@@ -144,7 +163,7 @@ impl Observed {
         | Call::PurgeDeadLetters(letters)
         | Call::ListDeadLetters(letters) = &mut call
         {
-            // No message has the number 0: the model reports a dead letter that was never begun.
+            // No message has the number 0: the model reports a dead letter that it cannot name.
             let message = |origin| messages.get(origin).copied().unwrap_or(0);
             letters.extend(record.letters.iter().map(|(group, at)| (group.clone(), message(at))));
         }

@@ -151,7 +151,10 @@ impl Plan {
         plan.faults.clear();
         // Clients beside an isolated node must be served, so nothing else fails then.
         for (fault, seconds) in FAULTS.iter().filter(|_| !is_isolated) {
-            if rng.chance(200) && (many || !fault.needs_many()) {
+            // After downtime of all nodes a clock that is ahead ends pauses, as P7 allows. The
+            // model knows no clocks.
+            let is_ambiguous = *fault == Fault::PowerCut && verbs.contains(&Verb::ClockJump);
+            if rng.chance(200) && (many || !fault.needs_many()) && !is_ambiguous {
                 let times = (0..rng.between(1, 4)).map(|_| rng.between(faults_from, repair_at));
                 plan.faults.extend(times.map(|at| (at, *fault)));
                 tail = tail.max(Some(seconds * SECOND));
