@@ -112,6 +112,10 @@ def admin():
         ("Overview", b"\x3a" + address),
         ("Identify", b"\x3b"),
         ("ChooseGeneration", b"\x3c"),
+        ("ClockAccept", b"\x3e"),
+        ("BackupCompleted", b"\x3f"),
+        ("Restored", b"\x40" + name("shop.orders") + pack(">QQQ", 2, 1_700_000_000_000, 5)),
+        ("BackupKey", b"\x41"),
     ]
     answers = [
         ("Addresses", b"\2" + pack(">I", 2) + name("a") + b"\0" + address + b"\2"),
@@ -137,6 +141,7 @@ def admin():
         ("Overrides", b"\x39" + leb128(0, 0, 2, 2, 3, 0)),
         ("Overview", b"\x3a" + leb128(TIME_MS) + CLUSTER + leb128(3, 1, 0) + rates + leb128(0, 0, 0, 12, 0)),
         ("Identity", b"\x3b" + pack(">HQ", 3, 7) + bytes(6) + pack(">HHQ", 1, 3, 7) + name("c:7420") + name("c:7421")),
+        ("BackupKey", b"\x41" + bytes(range(32))),
     ]
 
     print("# Every request of an operator and every response, whole frames in hex: Q or A, its name in the code, bytes. The producer is \"till-7\"")
