@@ -74,8 +74,8 @@ pub struct SubscribeOptions {
     pub lifetime: Lifetime,
     /// Whether a message that a crashed consumer had worked on is handed out alone: after all
     /// earlier ones are settled, and before any later one. Then only a message that crashes its
-    /// process becomes a dead letter, not those that ran beside it. Default false, because a program
-    /// that collects several messages before it settles one would wait for ever.
+    /// process becomes a dead letter, not those that ran beside it. Default false, because a
+    /// program that collects several messages before it settles one would wait for ever.
     pub isolate_suspects: bool,
     /// Largest number of messages held at a time: delivered and not settled. Default 256. With 1,
     /// the next message comes only after the previous settlement is committed.

@@ -51,8 +51,8 @@ impl Leader {
         let mut acks: Vec<(Offset, u16)> = Vec::new();
         for (position, item) in items.iter().enumerate() {
             let outcome = if item.term != cx.shards[index].term() {
-                // The consumer's node has not joined in this term yet. It does not know which leases
-                // have ended.
+                // The consumer's node has not joined in this term yet. It does not know which
+                // leases have ended.
                 Err(Code::NotLeader)
             } else if item.action == SettleAction::Ack {
                 let checked =

@@ -25,6 +25,11 @@ pub(super) struct Aging {
 }
 
 impl Aging {
+    /// Begins a term. A wake that lay in the past would count as a late event loop.
+    pub(super) fn begin(&mut self, now: Instant) {
+        self.next_check = now;
+    }
+
     /// Whether something in `state` may have become old enough to forget.
     pub(super) fn is_due(&mut self, now: Now, state: &State) -> bool {
         if now.monotonic < self.next_check {
@@ -50,6 +55,8 @@ impl Aging {
         self.quiet_at = (!state.queues.values().any(ages)).then_some(state.applied);
         if is_due {
             self.expire_at = now.monotonic + EXPIRY_INTERVAL;
+        }
+        if is_due || !remembers {
             self.forget_at = now.monotonic + FORGETTING_INTERVAL;
         }
         is_due

@@ -137,7 +137,7 @@ impl Credits {
     }
 
     /// Whether the link to the node of `subscriber` takes another message.
-    pub(super) fn has_room(&self, subscriber: SubscriberId) -> bool {
+    pub(super) fn has_capacity(&self, subscriber: SubscriberId) -> bool {
         let at = || self.credits.get(&subscriber).and_then(|credit| credit.at);
         self.full.is_empty() || at().is_none_or(|node| !self.full.contains(&node))
     }

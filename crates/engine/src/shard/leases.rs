@@ -44,7 +44,8 @@ impl Group {
 }
 
 impl State {
-    /// Leases at most `max` ready messages to `holder`. Returns their offsets, in order of delivery.
+    /// Leases at most `max` ready messages to `holder`. Returns their offsets, in order of
+    /// delivery.
     pub(super) fn check_out(
         &mut self,
         (address, name): (&Address, &GroupName),

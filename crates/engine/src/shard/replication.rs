@@ -276,6 +276,7 @@ impl Shard {
             self.clock.begin(&self.state);
             self.state.relocated.clear();
             self.delivery.begin(now, &self.state);
+            self.aging.begin(now.monotonic);
             self.tracer.events.push(self.succession.leads(
                 self.id,
                 self.term(),

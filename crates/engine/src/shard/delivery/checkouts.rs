@@ -1,9 +1,9 @@
-//! Decides which consumers get how many messages, and proposes their checkouts. `apply` then selects
-//! the messages.
+//! Decides which consumers get how many messages, and proposes their checkouts. `apply` then
+//! selects the messages.
 //!
-//! A checkout goes into the same entry as the publish or the acknowledgement that makes its messages
-//! ready, so a delivery needs no further round and no further sync. Until the commit it holds the
-//! credit for as many messages as it expects.
+//! A checkout goes into the same entry as the publish or the acknowledgement that makes its
+//! messages ready, so a delivery needs no further round and no further sync. Until the commit it
+//! holds the credit for as many messages as it expects.
 
 use std::collections::BTreeMap;
 
@@ -29,8 +29,9 @@ pub(super) struct Pending {
 }
 
 impl Run {
-    /// Divides the messages that are ready, or about to be, among the consumers with credit. Returns
-    /// the checkouts to propose, and whether messages are left for which there is no credit.
+    /// Divides the messages that are ready, or about to be, among the consumers with credit.
+    /// Returns the checkouts to propose, and whether messages are left for which there is no
+    /// credit.
     pub(super) fn plan(
         &mut self,
         round: &Round<'_>,

@@ -1,8 +1,8 @@
 //! Delivery of messages to consumers, by the leader of a shard.
 //!
-//! Leases are replicated state ([`super::consumer_group`]). This module holds only what a new leader
-//! can do without: who is connected, when leases expire, and what is not sent yet. It changes leases
-//! by proposing events, and follows them when they are committed.
+//! Leases are replicated state ([`super::consumer_group`]). This module holds only what a new
+//! leader can do without: who is connected, when leases expire, and what is not sent yet. It
+//! changes leases by proposing events, and follows them when they are committed.
 //!
 //! Work is proportional to what changed: only groups in `active` or with a due timer are visited.
 
@@ -731,7 +731,7 @@ impl Delivery {
             let round = Round::of(now, state, &key, &self.members);
             let (Some(run), Some(round)) = (self.runs.get_mut(&key), round) else { continue };
             let needs = &mut self.needs;
-            let (bytes, has_more) = Sender { round, cache, credits, tracer, needs }.turn(run);
+            let (bytes, has_more) = Sender { round, cache, credits, tracer, needs }.send_some(run);
             run.is_sending = run.has_unsent();
             set_timer(&mut self.timers, &key, run);
             match (run.is_sending, has_more, bytes) {

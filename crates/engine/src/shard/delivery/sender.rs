@@ -30,7 +30,7 @@ pub(super) struct Sender<'a> {
 
 impl Sender<'_> {
     /// Sends messages from the outbox. Returns their bytes, and whether more could follow at once.
-    pub(super) fn turn(&mut self, run: &mut Run) -> (u64, bool) {
+    pub(super) fn send_some(&mut self, run: &mut Run) -> (u64, bool) {
         self.show(run);
         let (mut bytes, mut waiting) = (0, Vec::new());
         while bytes < TURN_BYTES
@@ -39,7 +39,7 @@ impl Sender<'_> {
             let watch = &run.watches[&offset];
             let receiver = run.subscriber_of(watch.consumer);
             let Some(subscriber) = receiver.filter(|_| watch.ending.is_none()) else { continue };
-            if !self.credits.has_room(subscriber) {
+            if !self.credits.has_capacity(subscriber) {
                 waiting.push(offset);
                 continue;
             }
