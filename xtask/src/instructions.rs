@@ -35,7 +35,7 @@ const PATHS: &[(&str, &str)] = &[
     ("shard output", "swarmmq_engine::shard::Shard::flush"),
     ("consensus round", "swarmmq_engine::raft::consensus::Consensus::round"),
     ("apply committed events", "swarmmq_engine::shard::state::State::apply"),
-    ("delivery", "swarmmq_engine::shard::delivery::Delivery::deliver"),
+    ("delivery", "swarmmq_engine::shard::Shard::deliver"),
     ("log record", "swarmmq_engine::log::writer::Writer::place"),
     ("message encryption", "swarmmq_seal::seal::Sealer::seal"),
     ("MAC", "ring::hmac::Context::update"),

@@ -178,7 +178,7 @@ impl<'a> Address<'a> {
         let paused_keys: BTreeSet<&str> = paused.filter_map(|(message, _)| message.key).collect();
         for (message, result) in self.messages.iter().zip(&mut results) {
             let is_key_paused = message.key.is_some_and(|key| paused_keys.contains(key));
-            if result.is_err() && is_key_paused && self.settings.order == Order::Key {
+            if is_key_paused && self.settings.order == Order::Key {
                 *result = explain(message, true);
             }
         }

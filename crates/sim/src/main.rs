@@ -494,13 +494,12 @@ fn scenarios(words: &str, options: &Options, score: &mut Score) {
 /// continues.
 fn first_seed(bug: Bug) -> u64 {
     match bug {
-        Bug::AcceptGaps => 14,
         Bug::InstallSnapshotWithoutPayloads => 9,
         Bug::ReportUnknownAsFailed => 8,
         Bug::MoveUndrained => 16,
         Bug::ForgetLostCopies => 10,
         Bug::AcceptOldGateways => 10,
-        Bug::MigrateUndrained => 17,
+        Bug::MigrateUndrained => 18,
         _ => 1,
     }
 }

@@ -8,7 +8,7 @@ use swarmmq_engine::node::bug::{Bug, Bugs};
 use crate::{
     clock::SECOND,
     history::Violation,
-    plan::{CHAOS_TIME_MAX, Fault, Plan, ROLE_INGRESS, ROLE_ROUTER, ROLE_STORE},
+    plan::{CHAOS_TIME_MAX, Fault, Plan, ROLE_INGRESS, ROLE_ROUTER, ROLE_STORE, verbs::Verb},
     run::{Outcome, run},
 };
 
@@ -314,6 +314,8 @@ pub fn plan_for_bug(bug: Bug, seed: u64) -> Plan {
         Bug::ForgetVoteOnRestart => killed_voters(seed),
         Bug::SkipLostEntries => corruption(seed, 1),
         Bug::RedriveToAll => redriven(seed),
+        // Short runs find these sooner.
+        Bug::AckWithoutLease | Bug::AcceptGaps => Plan::with_verbs(seed, Bugs::NONE, Verb::ALL),
         Bug::AnnounceUnrecordedEvent | Bug::OnlyPushEvents => {
             among(3, seed, &[(Fault::Crash, 9 * SECOND)])
         }
