@@ -15,7 +15,7 @@ use super::{
     consumer_group::{Group, Holder, Lease},
     event::{Cause, Order, Returned},
     queue::Queue,
-    state::State,
+    state::{Outcome, State},
 };
 use crate::bug::Bug;
 
@@ -65,14 +65,16 @@ impl State {
         address: &Address,
         name: &GroupName,
         items: &[(Offset, Attempt)],
-    ) {
+    ) -> Outcome {
         let queue = self.queues.get_mut(address);
-        let Some(group) = queue.and_then(|queue| queue.groups.get_mut(name)) else { return };
-        for (offset, attempt) in items {
-            if group.is_leased(*offset, *attempt) {
-                group.leases.entry(offset.0).and_modify(|lease| lease.is_begun = true);
+        if let Some(group) = queue.and_then(|queue| queue.groups.get_mut(name)) {
+            for (offset, attempt) in items {
+                if group.is_leased(*offset, *attempt) {
+                    group.leases.entry(offset.0).and_modify(|lease| lease.is_begun = true);
+                }
             }
         }
+        Outcome::Done
     }
 
     /// Ends the lease that `item` names, counts the attempt, and sets the time of the next one.

@@ -186,10 +186,7 @@ impl State {
             Event::Checkout { address, group, holder, max } => {
                 Outcome::Leased(self.check_out((address, group), *holder, *max))
             }
-            Event::Begun { address, group, items } => {
-                self.begin(address, group, items);
-                Outcome::Done
-            }
+            Event::Begun { address, group, items } => self.begin(address, group, items),
             Event::Settled { address, group, ranges } => self.settle_ranges(address, group, ranges),
             Event::Returned { address, group, items } => {
                 items.iter().for_each(|item| self.give_back(address, group, item));
