@@ -495,9 +495,10 @@ fn scenarios(words: &str, options: &Options, score: &mut Score) {
 fn first_seed(bug: Bug) -> u64 {
     match bug {
         Bug::InstallSnapshotWithoutPayloads => 9,
-        Bug::ReportUnknownAsFailed => 8,
-        Bug::MoveUndrained => 16,
-        Bug::ForgetLostCopies => 10,
+        Bug::ReportUnknownAsFailed => 20,
+        Bug::ForgetVoteOnRestart => 7,
+        Bug::MoveUndrained => 58,
+        Bug::ForgetLostCopies => 19,
         Bug::AcceptOldGateways => 10,
         Bug::MigrateUndrained => 18,
         _ => 1,
