@@ -154,9 +154,11 @@ codes! {
     /// The shard remembers as many deduplication keys as `dedup.max_keys` allows, of all
     /// principals or of this one.
     DedupFull = 75, "dedup_full";
-    /// A replica of the shard has no memory for more messages, of any principal or of this one.
+    /// A replica of the shard has no memory for more messages, groups or dead letters, of any
+    /// principal or of this one.
     MemoryFull = 76, "memory_full";
-    /// The messages of the principal have reached its quota `stored_bytes`.
+    /// The messages of the principal have reached its quota `stored-bytes`, or its share of the
+    /// disks.
     StorageQuota = 77, "storage_quota";
 }
 

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use clap::Args;
 use serde_json::{Value, json};
 use swarmmq_protocol::{
-    history::{Event, Filter, Kind, Trace, TraceStep, path_text, time_text},
+    history::{DeletionCause, Event, Filter, Kind, Trace, TraceStep, path_text, time_text},
     id::{MessageId, NodeId, Offset, ShardId},
     route::RouteWhy,
     time::{WallTime, rfc3339},
@@ -78,7 +78,8 @@ pub(crate) async fn run(args: &TraceArgs, target: &Target, as_json: bool) -> Out
         );
     }
     let mut steps = acceptance(&mut history, event.node(), first).await?;
-    let later = deliveries(&traces);
+    let mut later = deliveries(&traces);
+    add_deletions(&mut history, traces[0], &mut later).await?;
     // The time of the commit is an upper limit, and so is that of the first delivery.
     if let (Some(durable), Some(delivered)) = (steps.last_mut(), later.first()) {
         durable.time = durable.time.min(delivered.time).max(first.accepted_ms);
@@ -195,7 +196,36 @@ async fn acceptance(history: &mut History, leader: NodeId, trace: &Trace) -> Out
     Ok(steps)
 }
 
-/// The steps after that. The end of a delivery implies its beginning.
+/// Adds the commands and expiries that took the message. They are recorded for many messages at
+/// once, so this works whichever leader has traced it.
+///
+/// * `first`: the earliest step of the message.
+async fn add_deletions(
+    history: &mut History,
+    (first, trace): (&Event, &Trace),
+    steps: &mut Vec<Step>,
+) -> Outcomes<()> {
+    let address = Some(trace.address.trim_end_matches(".dlq").to_owned());
+    for event in history.all(Filter { address, ..Filter::of(&[Kind::Deleted]) }).await? {
+        // After `recover`, an earlier deletion can name the same offset.
+        let deletion = event.body.deletion().filter(|_| !event.happened_before(first));
+        let Some(deletion) = deletion.filter(|deletion| deletion.covers(trace)) else { continue };
+        let (address, group, cause) = (&deletion.address, &deletion.group, deletion.cause);
+        let (name, text) = match cause {
+            DeletionCause::Purge => ("purged", format!("from {address}")),
+            _ if group.is_empty() => ("deleted", format!("from {address}")),
+            _ => ("skipped", format!("for group {group} of {address}")),
+        };
+        let text = format!("{text}: {}; see `swarmmq events --address {address}`", cause.meaning());
+        let fields = json!({ "address": address, "group": group, "cause": cause.name() });
+        let time = event.time.wall();
+        let place = steps.iter().rposition(|step| step.time <= time).map_or(0, |last| last + 1);
+        steps.insert(place, Step { time, node: Some(event.node()), name, text, fields });
+    }
+    Ok(())
+}
+
+/// The steps after the commit. The end of a delivery implies its beginning.
 fn deliveries(traces: &[(&Event, &Trace)]) -> Vec<Step> {
     let (mut steps, mut begun) = (Vec::new(), BTreeSet::new());
     for (event, trace) in traces.iter().filter(|(_, trace)| trace.step != TraceStep::Durable) {

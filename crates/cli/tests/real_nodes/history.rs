@@ -181,3 +181,65 @@ fn an_event_is_visible_from_another_node_within_two_seconds() {
     ));
     assert!(delays[98] < Duration::from_secs(2));
 }
+
+#[test]
+fn every_deletion_has_a_count_and_ends_the_traces_of_its_messages() {
+    let dev = Dev::up();
+    let run = |line: &str| dev.run(&line.split(' ').collect::<Vec<_>>());
+    // Address, what happens before and after five messages are sent, cause, and the last step.
+    let stories = [
+        ("a", "", "address purge a", "purge", "purged"),
+        ("b", "", "address rm b", "address_removal", "deleted"),
+        (
+            "c",
+            "group create c g;group create c h",
+            "recv c --group h -n 5;group rm c g",
+            "group_removal",
+            "skipped",
+        ),
+        ("d", "group create d g", "group seek d g --to end --discard", "seek", "skipped"),
+        ("e", "", "group create e g --from end --discard", "first_group", "skipped"),
+        (
+            "f",
+            "address set f --min-age 1h",
+            "recv f -n 5;address set f --min-age 0 --discard",
+            "min_age",
+            "deleted",
+        ),
+    ];
+    let traces = stories.map(|(address, before, after, ..)| {
+        ok(&run(&format!("address create {address}")));
+        before.split_terminator(';').for_each(|line| ok(&run(line)));
+        ok(&run(&format!("send {address} x --count 4")));
+        let id = column(&run(&format!("send {address} x --trace --json")), "id").remove(0);
+        after.split(';').for_each(|line| ok(&run(line)));
+        let mut trace = dev.command(&["trace", id.as_str().unwrap(), "--json"]);
+        trace.stdout(Stdio::piped()).spawn().unwrap()
+    });
+    for ((address, _, _, cause, step), trace) in stories.into_iter().zip(traces) {
+        let recorded = events(&dev, &["--kind", "deleted", "--address", address]);
+        let [event] = &recorded[..] else { panic!("{recorded:?}") };
+        let counted = &event["fields"]["messages"];
+        assert!(counted["cause"] == cause && counted["deleted"] == 5, "{event}");
+        assert_eq!(counted["skipped"], if step == "skipped" { 5 } else { 0 }, "{event}");
+        let trace = last(&trace.wait_with_output().unwrap());
+        let end = trace["steps"].as_array().unwrap().last().unwrap();
+        assert!(end["step"] == step && end["cause"] == cause, "{trace}");
+    }
+
+    ok(&run("address create many --order none --attempts 1"));
+    ok(&run("send many x --count 40"));
+    exits(&run("recv many -n 3 --exec false"), 1);
+    ok(&run("dlq purge many"));
+    ok(&run("address purge many"));
+    let timeline = String::from_utf8(run("events --address many").stdout).unwrap();
+    let dead: u64 = events(&dev, &["--kind", "deleted", "--address", "many.dlq"])
+        .iter()
+        .filter_map(|event| event["fields"]["messages"]["deleted"].as_u64())
+        .sum();
+    assert!(dead == 3 && timeline.contains("deleted 37 messages of many in"), "{timeline}");
+    until("the metrics", PATIENCE, || {
+        let metric = |name| crate::cluster::metric(&dev, 1, name) as u64;
+        ["swarmmq_messages_deleted_total", "swarmmq_queue_depth"].map(metric) == [70, 0]
+    });
+}

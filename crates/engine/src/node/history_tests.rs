@@ -494,3 +494,20 @@ fn a_problem_that_gives_way_to_a_worse_one_is_solved_only_when_that_one_is() {
     cluster.pass(8 * SECOND);
     assert!(solved(&mut cluster).contains(&"solved: node 3 cannot be reached".to_owned()));
 }
+
+#[test]
+fn a_group_that_expires_is_recorded_with_its_rule_and_its_unread_messages() {
+    use swarmmq_protocol::group::{GroupRequest, Lifetime};
+    let mut cluster = settled(3);
+    let (address, group) = (Address::parse("a").unwrap(), GroupName::parse("g").unwrap());
+    let lifetime = Lifetime::Idle(10 * SECOND);
+    let create = GroupRequest::Create { address, group, start: None, lifetime };
+    cluster.administrate(1, AdminRequest::Group(create));
+    let (client, mut sender) = (cluster.connect(NodeId(1)), Sender::new(1));
+    cluster.publish(client, &mut sender, "a");
+    cluster.publish(client, &mut sender, "a");
+    cluster.pass(13 * SECOND);
+    cluster.event(2, "group g of a expired: it had no consumer for 10s");
+    cluster.event(2, "skipped 2 messages for group g of a, and deleted 0,");
+    assert_eq!(cluster.events(3, &[Kind::Deleted]).len(), 1);
+}

@@ -336,6 +336,10 @@ fn message_counters(this: &Node) -> Vec<Metric> {
         Metric::of("swarmmq_messages_delivered_total", leader.delivered),
         Metric::of("swarmmq_messages_redelivered_total", leader.redelivered),
         Metric::of("swarmmq_messages_settled_total", leader.settled),
+        Metric::of(
+            "swarmmq_messages_deleted_total",
+            this.shards().iter().map(Shard::deleted_total).sum(),
+        ),
         Metric::of("swarmmq_leases_expired_total", leader.expired),
     ]
 }

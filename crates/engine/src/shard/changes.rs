@@ -3,7 +3,7 @@
 
 use swarmmq_protocol::{
     access::PrincipalName,
-    group::size,
+    group::{Lifetime, size},
     history::{Body, LeaderReason, TransferReason},
     id::{Address, GroupName, NodeId, ShardId, Term},
     time::{WallTime, format_duration},
@@ -75,6 +75,8 @@ enum Item<'a> {
     Address(&'a Address),
     AddressSetting(&'a Address, usize),
     Group(&'a Address, &'a GroupName),
+    /// The rule by which a group expires.
+    Expiry(&'a Address, &'a GroupName),
 }
 
 /// The values that an event may change, before it is applied.
@@ -118,6 +120,12 @@ impl<'a> OldValues<'a> {
                     address: address.to_string(),
                     old,
                     new,
+                    entry,
+                },
+                Item::Expiry(address, group) => Body::Expired {
+                    address: address.to_string(),
+                    group: group.to_string(),
+                    rule: old,
                     entry,
                 },
                 Item::Group(address, group) => Body::Address {
@@ -167,8 +175,10 @@ fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
             (0..ADDRESS_SETTINGS.len()).map(|which| Item::AddressSetting(address, which)).collect()
         }
         CatalogEvent::GroupDefined { address, group, .. }
-        | CatalogEvent::GroupDropped { address, group }
-        | CatalogEvent::GroupExpired { address, group } => vec![Item::Group(address, group)],
+        | CatalogEvent::GroupDropped { address, group } => vec![Item::Group(address, group)],
+        CatalogEvent::GroupExpired { address, group } => {
+            vec![Item::Expiry(address, group), Item::Group(address, group)]
+        }
         CatalogEvent::Access(AccessEvent::TicketMade { .. })
         | CatalogEvent::Node(NodeEvent::Copies { .. })
         | CatalogEvent::GroupUsed { .. }
@@ -214,6 +224,11 @@ fn value(catalog: &Catalog, item: Item<'_>) -> Option<String> {
         Item::AddressSetting(address, which) => {
             vec![ADDRESS_SETTINGS[which].1(&catalog.addresses.get(address)?.settings)]
         }
+        Item::Expiry(address, group) => vec![match catalog.lifetime(address, group) {
+            Lifetime::Permanent => return None,
+            Lifetime::Temporary => "it was temporary, and had no consumer".to_owned(),
+            Lifetime::Idle(time) => format!("it had no consumer for {}", format_duration(time)),
+        }],
         Item::Group(address, group) => {
             catalog.group(address, group)?;
             let expires = catalog.expiring.contains_key(&(address.clone(), group.clone()));

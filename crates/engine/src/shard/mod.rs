@@ -18,6 +18,7 @@ pub mod credit;
 mod dead_letters;
 pub mod dedup;
 pub mod dedup_keys;
+mod deletions;
 pub mod delivery;
 pub mod event;
 pub mod expiry;
@@ -284,6 +285,11 @@ impl Shard {
     /// Steps of messages that were not recorded, because there were too many.
     pub(crate) fn traces_dropped(&self) -> u64 {
         self.tracer.dropped
+    }
+
+    /// Messages that commands and expiries have deleted while this replica led.
+    pub(crate) fn deleted_total(&self) -> u64 {
+        self.tracer.deleted
     }
 
     pub(crate) fn set_history_settings(&mut self, settings: HistorySettings, measured: &[Address]) {

@@ -15,6 +15,7 @@ use super::{
     Response, Shard, Status, Ticket, Work,
     changes::OldValues,
     clock::LogClock,
+    deletions::Endangered,
     event::{Entry, Event},
     replica_log::RECORD_INSTALLED,
     snapshot_receiver::SnapshotReceiver,
@@ -301,15 +302,19 @@ impl Shard {
             }
             _ => None,
         };
+        let endangered = self.is_leader().then(|| Endangered::by(&self.state, event)).flatten();
         if serves {
             self.tracer.applying(now, &self.state, &self.delivery, event);
         }
         let outcome = self.state.apply(time, place, event);
         self.proposals.applied(event);
+        let entry = (self.state.applied + 1, time);
         if let Some(old_values) = old_values {
-            self.tracer
-                .events
-                .extend(old_values.changes(&self.state.catalog, (self.state.applied + 1, time)));
+            self.tracer.events.extend(old_values.changes(&self.state.catalog, entry));
+        }
+        if let Some(messages) = endangered.and_then(|it| it.taken(&self.state, self.id)) {
+            self.tracer.deleted += messages.deleted;
+            self.tracer.events.push(Body::Deleted { messages, entry });
         }
         if serves {
             self.delivery.applied(now, &self.state, event, &outcome);

@@ -98,6 +98,7 @@ pub(super) struct Tracer {
     /// For each of [`LIMITS`]: when its steps so far are paid for (generic cell rate algorithm).
     paid_at: [Instant; 4],
     pub(super) dropped: u64,
+    pub(super) deleted: u64,
     pub(super) failures: BTreeMap<(Address, GroupName), Failures>,
     pub(super) events: Vec<Body>,
     /// Events without the id of their message, with place and length of its bytes.
@@ -117,6 +118,7 @@ impl Tracer {
             arrivals: VecDeque::new(),
             paid_at: Default::default(),
             dropped: 0,
+            deleted: 0,
             deliver: Latency::default(),
             settle: Latency::default(),
             failures: BTreeMap::new(),

@@ -141,7 +141,8 @@ pub fn in_causal_order(mut events: Vec<Event>) -> Vec<Event> {
         let writer = first.id.writer();
         let is_original = |event: &Event| {
             event.body.entry().is_none_or(|entry| {
-                *recorders.entry(entry).or_insert(event.id.process) == event.id.process
+                let recorder = recorders.entry((event.body.shard(), entry));
+                *recorder.or_insert(event.id.process) == event.id.process
             })
         };
         sorted.extend(stacks.get_mut(&writer).and_then(Vec::pop).filter(is_original));

@@ -25,7 +25,7 @@ names! {
         Changes = 0, "changes", "starts, stops, members, settings, access, commands, overrides, damage";
         Incidents = 1, "incidents", "states of nodes and links, leaders, routes, problems";
         Views = 2, "views", "the status of each node over time";
-        Clients = 3, "clients", "refusals, addresses, groups, messages that came back";
+        Clients = 3, "clients", "refusals, addresses, groups, messages that came back or were deleted";
         Traces = 4, "traces", "messages that failed, or whose sender asked for a trace";
         Hours = 5, "hours", "measurements of an hour";
         Minutes = 6, "minutes", "measurements of a minute";
@@ -94,6 +94,50 @@ names! {
         DeadLettered = 6, "dead_lettered", "was dead-lettered";
         Redriven = 7, "redriven", "was redriven";
         Purged = 8, "purged", "was purged";
+    }
+}
+
+names! {
+    /// Why messages were deleted or skipped before their time.
+    DeletionCause {
+        Purge = 0, "purge", "the address was purged";
+        AddressRemoval = 1, "address_removal", "the address was removed";
+        GroupRemoval = 2, "group_removal", "the group was removed, or has expired";
+        Seek = 3, "seek", "the group was moved by a seek";
+        FirstGroup = 4, "first_group", "the first group was created with a later start";
+        MinimumAge = 5, "min_age", "min-age was lowered";
+        DeadLetterPurge = 6, "dlq_purge", "dead letters were purged";
+    }
+}
+
+/// Messages that one entry has taken from a queue, or from one of its groups.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Deletion {
+    /// Shard of the queue.
+    pub shard: ShardId,
+    /// Address of the queue.
+    pub address: String,
+    /// Group that the cause concerns. Empty: none.
+    pub group: String,
+    /// The command or rule.
+    pub cause: DeletionCause,
+    /// Messages that are no longer stored.
+    pub deleted: u64,
+    /// Messages that `group` has not settled and will not get. Other groups may still keep them.
+    pub skipped: u64,
+    /// First and last [`Trace::offset`] of runs of the skipped messages; without a group, of the
+    /// deleted ones. Offsets of other addresses can lie within a run.
+    pub offsets: Vec<(Offset, Offset)>,
+}
+
+values! { Deletion { shard, address, group, cause, deleted, skipped, offsets } }
+
+impl Deletion {
+    /// Whether it has taken the message that `trace` is a step of, or a dead letter of it.
+    pub fn covers(&self, trace: &Trace) -> bool {
+        let [of, traced] = [&self.address, &trace.address].map(|it| it.trim_end_matches(".dlq"));
+        (self.shard, of) == (trace.shard, traced)
+            && self.offsets.iter().any(|(first, last)| (*first..=*last).contains(&trace.offset))
     }
 }
 
@@ -299,6 +343,10 @@ events! {
         { address: String, group: String, old: String, new: String, entry: (u64, WallTime) }
     Returned = 22, "returned", Clients, "Deliveries to a group failed since the previous such event"
         { address: String, group: String, refused: u64, expired: u64, dead_lettered: u64 }
+    Deleted = 32, "deleted", Clients, "Messages of one shard were deleted, or skipped for a group, by a command or an expiry"
+        { messages: Deletion, entry: (u64, WallTime) }
+    Expired = 33, "expired", Clients, "A group had no consumer for longer than it may"
+        { address: String, group: String, rule: String, entry: (u64, WallTime) }
     Routine = 23, "routine", Clients, "A command that programs repeat: backup, producer take-over, address create, group create"
         { principal: String, source: String, verb: String, object: String }
     Trace = 24, "trace", Traces, "A step of a message that failed, or whose sender asked for a trace"
@@ -357,7 +405,17 @@ impl Body {
             Self::Member { entry, .. }
             | Self::Setting { entry, .. }
             | Self::Access { entry, .. }
+            | Self::Deleted { entry, .. }
+            | Self::Expired { entry, .. }
             | Self::Address { entry, .. } => Some(*entry),
+            _ => None,
+        }
+    }
+
+    /// The deleted or skipped messages, if this tells of some.
+    pub fn deletion(&self) -> Option<&Deletion> {
+        match self {
+            Self::Deleted { messages, .. } => Some(messages),
             _ => None,
         }
     }

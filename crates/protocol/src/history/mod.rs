@@ -18,8 +18,9 @@ mod tests;
 pub use self::{
     clock::{EventId, HybridTime, Origin, VectorClock, in_causal_order},
     event::{
-        Body, Event, Kind, LeaderReason, Level, LinkState, RouteInputs, RouteState, Space, Trace,
-        TraceDelivery, TraceReason, TraceStep, TransferReason, decode_events, encode_events,
+        Body, Deletion, DeletionCause, Event, Kind, LeaderReason, Level, LinkState, RouteInputs,
+        RouteState, Space, Trace, TraceDelivery, TraceReason, TraceStep, TransferReason,
+        decode_events, encode_events,
     },
     measurement::{GroupMeasurement, LinkMeasurement, Measurement},
     query::{Cursor, Filter, Page, Query},

@@ -80,12 +80,15 @@ fn is_about_node(body: &Body, node: NodeId) -> bool {
 
 fn is_about_address(body: &Body, wanted: &str) -> bool {
     let names = |text: &str| {
-        text.split(' ').any(|word| word == wanted || word.strip_suffix(".dlq") == Some(wanted))
+        text.split([' ', ':'])
+            .any(|word| word == wanted || word.strip_suffix(".dlq") == Some(wanted))
     };
     match body {
         Body::Setting { address, .. }
         | Body::Address { address, .. }
+        | Body::Expired { address, .. }
         | Body::Returned { address, .. } => names(address),
+        Body::Deleted { messages, .. } => names(&messages.address),
         Body::Command { object, .. }
         | Body::Routine { object, .. }
         | Body::Refused { object, .. } => names(object),

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::{Body, LeaderReason, Level, LinkState, Measurement, Trace};
+use super::{Body, Deletion, LeaderReason, Level, LinkState, Measurement, Trace};
 use crate::{
     admin::{NodeState, Severity},
     id::{NodeId, ShardId},
@@ -88,6 +88,7 @@ impl Body {
             Self::Leader { shard, .. }
             | Self::Transfer { shard, .. }
             | Self::Replicas { shard, .. }
+            | Self::Deleted { messages: Deletion { shard, .. }, .. }
             | Self::Repair { shard } => Some(*shard),
             _ => None,
         }
@@ -106,6 +107,7 @@ impl Body {
         };
         let text = self.change_text(&shards).or_else(|| self.incident_text(&shards));
         let text = text
+            .or_else(|| self.deletion().map(|deletion| deletion_text(deletion, &shards)))
             .or_else(|| self.trace().map(trace_text))
             .or_else(|| self.measurement().map(measurement_text));
         text.unwrap_or_else(|| format!("{} (see --json)", self.kind().meaning().to_lowercase()))
@@ -170,6 +172,9 @@ impl Body {
             }
             Self::Address { address, group, old, new, .. } => {
                 changed(&format!("group {group} of {address}"), created, old, new)
+            }
+            Self::Expired { address, group, rule, .. } => {
+                format!("group {group} of {address} expired: {rule}")
             }
             Self::Returned { address, group, refused, expired, dead_lettered } => format!(
                 "deliveries to group {group} of {address} failed: {refused} refused, {expired} leases ended, {dead_lettered} dead-lettered"
@@ -270,6 +275,16 @@ impl fmt::Display for Body {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text_for(self.shard().as_slice()))
     }
+}
+
+fn deletion_text(deletion: &Deletion, shards: &str) -> String {
+    let Deletion { address, group, cause, deleted, skipped, .. } = deletion;
+    let what = if group.is_empty() {
+        format!("deleted {deleted} messages of {address}")
+    } else {
+        format!("skipped {skipped} messages for group {group} of {address}, and deleted {deleted},")
+    };
+    format!("{what} in {shards}: {}", cause.meaning())
 }
 
 fn trace_text(trace: &Trace) -> String {

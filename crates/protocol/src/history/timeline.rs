@@ -35,7 +35,14 @@ impl Line<'_> {
     pub fn text(&self) -> String {
         let shards: BTreeSet<ShardId> =
             self.events.iter().filter_map(|event| event.body.shard()).collect();
-        self.first().body.text_for(&Vec::from_iter(shards))
+        let mut body = self.first().body.clone();
+        if let Body::Deleted { messages: sum, .. } = &mut body {
+            for more in self.events[1..].iter().filter_map(|event| event.body.deletion()) {
+                sum.deleted = sum.deleted.saturating_add(more.deleted);
+                sum.skipped = sum.skipped.saturating_add(more.skipped);
+            }
+        }
+        body.text_for(&Vec::from_iter(shards))
     }
 
     /// Whether `event` must stay below this line, because it continues the story of the same
@@ -56,8 +63,9 @@ impl Line<'_> {
             .events
             .iter()
             .any(|it| (it.node(), it.body.shard()) == (event.node(), event.body.shard()));
-        let is_same_subject =
-            !is_of_shard || first.node() == event.node() || event.body.kind() == Kind::Replicas;
+        let is_same_subject = !is_of_shard
+            || first.node() == event.node()
+            || matches!(event.body.kind(), Kind::Replicas | Kind::Deleted);
         !is_repeated && is_same_subject && event.time.wall().since(first.time.wall()) <= JOIN_TIME
     }
 }
@@ -72,6 +80,9 @@ pub fn timeline(events: &[Event]) -> Vec<Line<'_>> {
                 format!("{is_solved} {:?} {}", problem.severity, problem.what)
             }
             Body::Node { peer, new, .. } => format!("{} {}", peer.0, new.text()),
+            Body::Deleted { messages, .. } => {
+                format!("{} {} {}", messages.cause.name(), messages.address, messages.group)
+            }
             body if body.kind().space() == Space::Incidents || body.kind() == Kind::Repair => {
                 body.text_for(&[])
             }

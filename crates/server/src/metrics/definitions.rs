@@ -161,6 +161,11 @@ forwarded.",
                 "swarmmq_messages_settled_total",
                 "Settlements committed: acknowledged, to be retried, given back or dead-lettered",
             ),
+            metric(
+                Counter,
+                "swarmmq_messages_deleted_total",
+                "Messages and dead letters deleted by a command, or by the expiry of a group",
+            ),
             metric(Counter, "swarmmq_leases_expired_total", "Leases that expired before a settlement"),
             metric(
                 Counter,
