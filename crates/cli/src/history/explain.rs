@@ -9,13 +9,18 @@ use clap::Args;
 use serde_json::{Value, json};
 use swarmmq_protocol::{
     history::{
-        Body, Event, FULL_VIEW_PAUSE, Filter, Kind, PastView, path_text, time_text, views_at,
+        Body, Event, FULL_VIEW_PAUSE, Filter, Kind, PastView, Space, path_text, time_text, views_at,
     },
     id::NodeId,
     time::{WallTime, rfc3339},
 };
 
-use super::{History, SourceArgs, events, events::Printer, not_recorded};
+use super::{
+    History, SourceArgs, events,
+    events::Printer,
+    not_recorded,
+    pass::{Pass, SILENCE_MAX},
+};
 use crate::{
     discover::Target,
     output::{Failure, Outcomes, note, print, print_line, table},
@@ -23,8 +28,6 @@ use crate::{
     status::Status,
 };
 
-/// A running node records something at least this often.
-const SILENCE_MAX: Duration = Duration::from_secs(12);
 /// Time until a view has reached all journals.
 const VIEW_LINGER: Duration = Duration::from_millis(500);
 /// `explain` shows the events of this time before its moment.
@@ -81,6 +84,7 @@ fn before(time: WallTime, span: Duration) -> WallTime {
 /// The cluster at one moment.
 struct Moment {
     time: WallTime,
+    pass: Pass,
     shown: PastView,
     /// Views of all nodes that ran.
     all: Vec<PastView>,
@@ -89,20 +93,44 @@ struct Moment {
 }
 
 impl History {
-    /// The latest view of each node before `time`.
-    pub(super) async fn views(&mut self, time: WallTime) -> Outcomes<Vec<PastView>> {
+    /// The latest view of each node before `time`, and the pass that they belong to.
+    pub(super) async fn views(&mut self, time: WallTime) -> Outcomes<(Vec<PastView>, Pass)> {
         let (since, until) = (before(time, FULL_VIEW_PAUSE), time.plus(FULL_VIEW_PAUSE));
-        Ok(views_at(&self.all(Filter { since, until, ..Filter::of(&[Kind::View]) }).await?, time))
+        let kinds = [Kind::View, Kind::Measurement, Kind::Minute];
+        let mut events = self.all(Filter { since, until, ..Filter::of(&kinds) }).await?;
+        let pass = Pass::through(time, &events);
+        let now = parse::now();
+        for (process, claimed) in &mut self.ran_until {
+            // For a process that runs, the node answers with the present time.
+            let runs = now.since(*claimed).max(claimed.since(now)) <= SILENCE_MAX;
+            let in_pass = pass.ran_until(*process, *claimed, until);
+            *claimed = if runs { in_pass.max(*claimed) } else { in_pass };
+        }
+        events.retain(|event| match event.body {
+            Body::Gap { space: Some(space), .. } if space != Space::Views => false,
+            _ => pass.has(event),
+        });
+        Ok((views_at(&events, time), pass))
+    }
+
+    /// The events of `pass` that match, in causal order.
+    async fn within(&mut self, pass: &Pass, filter: Filter) -> Outcomes<Vec<Event>> {
+        Ok(self.all(filter).await?.into_iter().filter(|event| pass.has(event)).collect())
     }
 
     /// Like [`History::views`], without those whose later changes are lost.
-    async fn current_views(&mut self, time: WallTime, args: &ViewArgs) -> Outcomes<Vec<PastView>> {
-        let views = self.views(time).await?;
+    async fn current_views(
+        &mut self,
+        time: WallTime,
+        args: &ViewArgs,
+    ) -> Outcomes<(Vec<PastView>, Pass)> {
+        let (views, pass) = self.views(time).await?;
         // The view that belongs to an event can be a little later, and leaves its node later.
         let until = before(time, Duration::from_millis(1)).min(before(parse::now(), VIEW_LINGER));
         let since = before(time, FULL_VIEW_PAUSE);
-        let events =
-            self.all(Filter { since, until, ..Filter::of(&[Kind::Node, Kind::Problem]) }).await?;
+        let events = self
+            .within(&pass, Filter { since, until, ..Filter::of(&[Kind::Node, Kind::Problem]) })
+            .await?;
         let (lost, current): (Vec<_>, Vec<_>) = views
             .into_iter()
             .partition(|past| events.iter().any(|event| past.is_outdated_by(event)));
@@ -122,17 +150,25 @@ impl History {
             }
             note(format!("warning: {what}"));
         }
-        Ok(current)
+        Ok((current, pass))
     }
 
     async fn moment(&mut self, time: WallTime, args: &ViewArgs) -> Outcomes<Moment> {
-        let mut all = self.current_views(time, args).await?;
+        let (mut all, pass) = self.current_views(time, args).await?;
+        if pass.is_repeated {
+            note(
+                "warning: the time of the cluster was set back, so this moment occurred more than once; this is the latest",
+            );
+        }
         let stops = self
-            .all(Filter {
-                since: before(time, SILENCE_MAX),
-                until: time,
-                ..Filter::of(&[Kind::Stop])
-            })
+            .within(
+                &pass,
+                Filter {
+                    since: before(time, SILENCE_MAX),
+                    until: time,
+                    ..Filter::of(&[Kind::Stop])
+                },
+            )
             .await?;
         let ran_until =
             |past: &PastView| self.ran_until.get(&past.process).copied().unwrap_or(past.changed_at);
@@ -181,7 +217,7 @@ impl History {
                 "`swarmmq events --kind start,stop,crash` shows when nodes ran",
             ));
         };
-        Ok(Moment { time, shown, all, uncertain })
+        Ok(Moment { time, pass, shown, all, uncertain })
     }
 }
 
@@ -348,10 +384,13 @@ pub(crate) async fn run(args: &ExplainArgs, target: &Target, as_json: bool) -> O
     let (time, mut history) = (args.time, History::open(&args.view.source, target).await?);
     let moment = history.moment(time, &args.view).await?;
     let mut recent = history
-        .all(Filter { since: before(time, RECENT), until: time, ..Filter::of(&Kind::timeline()) })
+        .within(
+            &moment.pass,
+            Filter { since: before(time, RECENT), until: time, ..Filter::of(&Kind::timeline()) },
+        )
         .await?;
     let left_out = recent.drain(..recent.len().saturating_sub(RECENT_EVENTS_MAX)).count();
-    let measured = measurements_at(&mut history, time).await?;
+    let measured = measurements_at(&mut history, &moment).await?;
     if as_json {
         let mut all = moment.json();
         (all["measurements"], all["events"]) = (json_list(&measured), json_list(&recent));
@@ -383,10 +422,14 @@ pub(crate) async fn run(args: &ExplainArgs, target: &Target, as_json: bool) -> O
 }
 
 /// For each node, its shortest interval that contains `time`, or else one that ended just before.
-async fn measurements_at(history: &mut History, time: WallTime) -> Outcomes<Vec<Event>> {
+async fn measurements_at(history: &mut History, moment: &Moment) -> Outcomes<Vec<Event>> {
+    let Moment { time, ref pass, .. } = *moment;
     let (since, until) = (before(time, SILENCE_MAX), time.plus(Duration::from_secs(3_600)));
     let mut all = history
-        .all(Filter { since, until, ..Filter::of(&[Kind::Measurement, Kind::Minute, Kind::Hour]) })
+        .within(
+            pass,
+            Filter { since, until, ..Filter::of(&[Kind::Measurement, Kind::Minute, Kind::Hour]) },
+        )
         .await?;
     all.retain(|event| {
         event

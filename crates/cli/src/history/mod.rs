@@ -2,6 +2,7 @@
 
 pub(crate) mod events;
 pub(crate) mod explain;
+mod pass;
 pub(crate) mod replay;
 mod summary;
 pub(crate) mod trace;

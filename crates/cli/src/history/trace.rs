@@ -159,7 +159,7 @@ async fn acceptance(history: &mut History, leader: NodeId, trace: &Trace) -> Out
             json!({ "path": [gateway.0] }),
         ));
     } else {
-        let views = history.views(time).await?;
+        let (views, _) = history.views(time).await?;
         let routes = views
             .iter()
             .filter(|past| past.process.node == gateway)

@@ -19,6 +19,7 @@ mod canary;
 mod chaos_disks;
 mod chaos_processes;
 mod chaos_run;
+mod clocks;
 mod cluster;
 mod crash_loop;
 mod demo;

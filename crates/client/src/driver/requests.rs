@@ -104,6 +104,8 @@ impl Request {
                             | AdminRequest::NodeDrain { .. }
                             | AdminRequest::Group(_)
                             | AdminRequest::BackupCompleted
+                            // It makes the nodes send all clients away, also its own.
+                            | AdminRequest::ClockAccept
                             | AdminRequest::Restored { .. }
                             | AdminRequest::Access(
                                 AccessRequest::Change { .. }

@@ -266,3 +266,17 @@ fn a_clock_briefly_set_ahead_does_not_expire_deduplication_state() {
     let Frame::Published(Published { runs }) = cluster.request(client, &again) else { panic!() };
     assert!(runs[0].duplicate, "it would be stored twice: {runs:?}");
 }
+
+#[test]
+fn clocks_that_are_set_together_are_known_to_all_nodes_within_a_second() {
+    let mut cluster = healthy(3);
+    for off_ms in [DAYS_20, 0, DAYS_20, 0] {
+        (1..=3).for_each(|node| cluster.set_clock(NodeId(node), off_ms));
+        cluster.pass(Duration::from_millis(1_100));
+        let shown = cluster.now.wall.0.saturating_add_signed(off_ms);
+        for node in (1..=3).map(NodeId) {
+            let Node { context, clocks, .. } = cluster.node(node);
+            assert!(context.wall_clocks.0.abs_diff(shown) < 1_000, "{off_ms}: {clocks:?}");
+        }
+    }
+}

@@ -33,6 +33,9 @@ const READING_ERROR_MS: u64 = 20;
 const MEASURING_ERROR_MS: u64 = 500;
 /// Pause between two requests for the clocks of the other nodes.
 const REQUEST_PAUSE: Duration = Duration::from_secs(5);
+/// The same while clocks seem to differ. Clocks are often set together, and an outdated reading
+/// would blame the wrong node, or let an operator accept a jump that is over.
+const DISPUTE_PAUSE: Duration = Duration::from_millis(400);
 /// A response that took longer says too little about the other clock.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(5);
 /// Time after the start for which a node waits for the clocks of a majority. After it, the node's
@@ -154,7 +157,10 @@ impl Clocks {
 
     /// Whether to request the clocks of the other nodes now.
     pub(crate) fn is_request_due(&mut self, now: Instant) -> bool {
-        let is_due = now >= self.next_request;
+        let mut known = self.others.values().chain(&self.agreed);
+        let differs = known.any(|other| other.abs_diff(self.own) > JUMP_MIN_MS);
+        let early = if differs { REQUEST_PAUSE - DISPUTE_PAUSE } else { Duration::ZERO };
+        let is_due = now + early >= self.next_request;
         if is_due {
             self.next_request = now + REQUEST_PAUSE;
         }
