@@ -92,6 +92,16 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations: {summary: "A disk is below its reserve{{with $labels.instance}}, instance {{.}}{{end}}{{with $labels.node}}, node {{.}}{{end}}{{with $labels.address}}, address {{.}}{{end}}{{with $labels.group}}, group {{.}}{{end}}", runbook: "docs/operate/full-disk.md"}
+      - alert: SwarmMQMemoryFilling
+        expr: "swarmmq_index_bytes >= 0.75 * swarmmq_index_limit_bytes"
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "Waiting messages take most of the memory of a node{{with $labels.instance}}, instance {{.}}{{end}}{{with $labels.node}}, node {{.}}{{end}}{{with $labels.address}}, address {{.}}{{end}}{{with $labels.group}}, group {{.}}{{end}}", runbook: "docs/reference/limits.md#memory"}
+      - alert: SwarmMQMemoryFull
+        expr: "swarmmq_index_bytes >= swarmmq_index_limit_bytes"
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "A node has no memory for more messages{{with $labels.instance}}, instance {{.}}{{end}}{{with $labels.node}}, node {{.}}{{end}}{{with $labels.address}}, address {{.}}{{end}}{{with $labels.group}}, group {{.}}{{end}}", runbook: "docs/reference/limits.md#memory"}
       - alert: SwarmMQBackupOld
         expr: "time() - max by (job) (swarmmq_backup_completed_at_seconds > 0) > 26 * 3600"
         for: 10m

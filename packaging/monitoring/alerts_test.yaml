@@ -56,3 +56,16 @@ tests:
           - {labels: '{alertname="SwarmMQClusterDegraded"}', value: 1}
           - {labels: '{alertname="SwarmMQRedundancyLost"}', value: 1}
           - {labels: '{alertname="SwarmMQAddressWithoutGroup"}', value: 1}
+  # The index of one node nears its limit, and that of another has reached it.
+  - interval: 1m
+    input_series:
+      - {series: 'swarmmq_index_bytes{job="mq", instance="a"}', values: 80x10}
+      - {series: 'swarmmq_index_bytes{job="mq", instance="b"}', values: 100x10}
+      - {series: 'swarmmq_index_limit_bytes{job="mq", instance="a"}', values: 100x10}
+      - {series: 'swarmmq_index_limit_bytes{job="mq", instance="b"}', values: 100x10}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="SwarmMQMemoryFilling"}', value: 2}
+          - {labels: '{alertname="SwarmMQMemoryFull"}', value: 1}

@@ -136,7 +136,7 @@ fn next_step(code: Code) -> &'static str {
             "let consumers catch up, or give the node more memory; `swarmmq status` names the node"
         }
         Code::StorageQuota => {
-            "let consumers catch up, delete dead letters, or raise the quota: `swarmmq access quota NAME stored-bytes=SIZE`"
+            "let consumers catch up, delete dead letters, or raise the quota, which also replaces the share of the disk: `swarmmq access quota NAME stored-bytes=SIZE`"
         }
         Code::TooLarge => "make it smaller",
         Code::Limit | Code::Busy => {

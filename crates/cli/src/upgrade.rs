@@ -14,7 +14,7 @@ use clap::Subcommand;
 use serde_json::json;
 use swarmmq_client::{AdminRequest, AdminResponse, SwarmMq};
 use swarmmq_protocol::{
-    admin::{NodeState, StatusReport},
+    admin::{NodeState, Problem, StatusReport},
     format::Formats,
 };
 use swarmmq_server::VERSION;
@@ -141,9 +141,12 @@ impl View {
         };
         let problems = &self.report.problems;
         let of_dead_node = problems.iter().find(|problem| problem.node.is_some_and(is_dead));
-        // Waiting does not end this one, and a small cluster must be able to upgrade.
-        let first =
-            problems.iter().find(|it| it.what != swarmmq_protocol::admin::Problem::ONE_COPY);
+        // Waiting does not end these, and a small or a well-used cluster must be able to upgrade.
+        let lasts = |it: &Problem| {
+            it.what == Problem::ONE_COPY
+                || it.node.is_none() && it.what.contains(Problem::NEAR_LIMIT)
+        };
+        let first = problems.iter().find(|it| !lasts(it));
         if let Some(problem) = of_dead_node.or(first) {
             return Some((problem.what.clone(), problem.action.clone()));
         }

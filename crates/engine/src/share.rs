@@ -25,6 +25,18 @@ impl Share {
         self.own.unwrap_or(0) < self.max.saturating_sub(self.used)
     }
 
+    /// Whether it has exceeded its limit by an eighth of the whole. Only what is not refused at
+    /// the limit can do that.
+    pub(crate) fn is_overdrawn(self) -> bool {
+        !Self { max: self.max.saturating_add(self.max / 8), ..self }.has_capacity()
+    }
+
+    /// The share after the one who asks has taken `more`, and all principals together `all_more`.
+    pub(crate) fn plus(self, more: u64, all_more: u64) -> Self {
+        let own = self.own.map(|own| own.saturating_add(more));
+        Self { max: self.max, used: self.used.saturating_add(all_more), own }
+    }
+
     /// Whether it has used three quarters of what it can get, which deserves a warning.
     pub(crate) fn is_nearly_used(self) -> bool {
         let (held, max) = match self.own {

@@ -714,6 +714,8 @@ impl Problem {
     pub const BYTES_MIN: usize = 9;
     /// [`Problem::what`] of a cluster that had three nodes, and has too few for three replicas.
     pub const ONE_COPY: &str = "only one copy of each message is left";
+    /// Part of [`Problem::what`] for a table that is three quarters full.
+    pub const NEAR_LIMIT: &'static str = "is near its limit of";
 
     /// Appends the encoded problem.
     pub fn put(&self, out: &mut BytesMut) {

@@ -2,6 +2,7 @@
 //! makes all decisions.
 
 mod audit;
+mod buffers;
 mod clock;
 mod config;
 mod dashboard;

@@ -11,14 +11,13 @@ use swarmmq_protocol::{
     limits::UNAUTHENTICATED_BYTES_MAX,
 };
 
+use crate::buffers::UNIT_BYTES;
+
 /// Largest number of bytes read from one connection per iteration.
 pub(crate) const READ_BUDGET_BYTES: usize = 1 << 20;
 /// The same for an unauthenticated client. One byte above its allowance shows that it sends too
 /// much.
 pub(crate) const UNAUTHENTICATED_BUDGET_BYTES: usize = UNAUTHENTICATED_BYTES_MAX + 1;
-/// Largest amount of output that a client may leave unread. Credit keeps well-behaved clients far
-/// below.
-const OUTPUT_BYTES_MAX: usize = 320 << 20;
 const SLICES_MAX: usize = 32;
 
 /// Result of a read.
@@ -103,6 +102,8 @@ pub(crate) struct Link<S> {
     /// Number of bytes read in the latest iteration. The next one is likely to bring as many.
     burst: usize,
     out: Outbox,
+    /// The latest result of [`Link::recount`].
+    counted_bytes: usize,
     authenticated: bool,
     /// Output waits until the socket is writable.
     pub(crate) blocked: bool,
@@ -121,6 +122,7 @@ impl<S: Read + Write> Link<S> {
             reader: FrameReader::new(),
             burst: 0,
             out: Outbox::default(),
+            counted_bytes: 0,
             authenticated: false,
             blocked: false,
             closing: false,
@@ -168,10 +170,16 @@ impl<S: Read + Write> Link<S> {
         next
     }
 
-    /// Queues output. False: the peer reads nothing and the limit is reached.
-    pub(crate) fn queue(&mut self, bytes: BytesMut) -> bool {
+    /// Queues output.
+    pub(crate) fn queue(&mut self, bytes: BytesMut) {
         self.out.push(bytes.freeze());
-        self.out.len() <= OUTPUT_BYTES_MAX
+    }
+
+    /// Size of its input buffer and unsent output in bytes, cut to whole units. `None`: it has not
+    /// changed since the last call.
+    pub(crate) fn recount(&mut self) -> Option<usize> {
+        let bytes = (self.reader.buffer().capacity() + self.out.len()) / UNIT_BYTES * UNIT_BYTES;
+        (std::mem::replace(&mut self.counted_bytes, bytes) != bytes).then_some(bytes)
     }
 
     /// Writes as much as the socket accepts. Returns whether everything was sent.
@@ -334,7 +342,7 @@ mod tests {
     fn output_is_sent_in_order_as_fast_as_the_peer_reads() {
         let mut link = link(&[]);
         for part in [&b"one "[..], b"two ", b"three"] {
-            assert!(link.queue(BytesMut::from(part)));
+            link.queue(BytesMut::from(part));
         }
         link.stream.free_bytes = 6;
         assert!(!link.write().unwrap());
@@ -351,7 +359,7 @@ mod tests {
         let mut link = link(&[]);
         link.stream.free_bytes = 100;
         link.stream.waiting = true;
-        assert!(link.queue(BytesMut::from(&b"word"[..])));
+        link.queue(BytesMut::from(&b"word"[..]));
         assert!(!link.write().unwrap() && link.blocked);
         link.stream.waiting = false;
         assert!(link.write().unwrap() && !link.blocked);
@@ -359,10 +367,15 @@ mod tests {
     }
 
     #[test]
-    fn output_for_a_peer_that_never_reads_is_limited() {
+    fn output_counts_in_whole_units_until_it_is_sent() {
         let mut link = link(&[]);
-        let part = BytesMut::zeroed(OUTPUT_BYTES_MAX / 4);
-        let taken = (0..5).map(|_| link.queue(part.clone())).collect::<Vec<_>>();
-        assert_eq!(taken, [true, true, true, true, false]);
+        let mut counts = Vec::new();
+        for bytes in [UNIT_BYTES - 1, UNIT_BYTES, 0] {
+            link.queue(BytesMut::zeroed(bytes));
+            counts.push(link.recount());
+        }
+        link.stream.free_bytes = 2 * UNIT_BYTES;
+        assert!(link.write().unwrap());
+        assert_eq!((counts, link.recount()), (vec![None, Some(UNIT_BYTES), None], Some(0)));
     }
 }

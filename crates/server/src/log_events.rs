@@ -29,7 +29,11 @@ const EVENTS: &[(&str, &str, &str)] = &[
     ("certificate_reloaded", "New connections use the new certificate", ""),
     ("client_connected", "A client connected", ""),
     ("client_disconnected", "The connection of a client ended", ""),
-    ("client_too_slow", "A client does not read its responses", "Check that client"),
+    (
+        "client_too_slow",
+        "Unread output and unfinished frames of clients fill their memory",
+        "Check the clients of that principal",
+    ),
     ("cluster_created", "All initial nodes had empty disks", ""),
     ("cluster_found", "A seed has answered", ""),
     (

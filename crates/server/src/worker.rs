@@ -17,6 +17,7 @@ use swarmmq_engine::{
     node::{Confirmed, ConnectionId, Effects, Input, Neighbour, Node, Now},
 };
 use swarmmq_protocol::{
+    access::ROOT,
     admin::{Problem, Severity},
     error::Code,
     history::{Body, Space},
@@ -31,8 +32,9 @@ use swarmmq_tls::{Name, Stream};
 use crate::{
     StartError,
     audit::AuditLog,
+    buffers::Buffers,
     clock::{self, Clock, retry_for},
-    config::{ConfigFile, NodeConfig},
+    config::{ConfigFile, Limits, NodeConfig},
     dashboard::Request,
     descriptors::Shares,
     disk::{Disk, DiskEvent, SegmentFiles},
@@ -158,6 +160,8 @@ pub(crate) fn run(
         disk,
         node,
         links: BTreeMap::new(),
+        buffers: Buffers::default(),
+        buffer_bytes_max: Limits::buffer_bytes(0),
         next_connection: FIRST_CONNECTION,
         unauthenticated: VecDeque::new(),
         closing: VecDeque::new(),
@@ -247,6 +251,8 @@ struct Worker<'a> {
     disk: Disk,
     node: Node,
     links: BTreeMap<usize, Link<Stream<TcpStream>>>,
+    buffers: Buffers,
+    buffer_bytes_max: usize,
     next_connection: usize,
     /// Unauthenticated connections, oldest first.
     unauthenticated: VecDeque<(Instant, usize)>,
@@ -387,6 +393,7 @@ impl Worker<'_> {
                 if let Some(link) = self.links.get_mut(&connection) {
                     link.unread = false;
                     self.read(now, connection, &mut budget);
+                    self.limit_buffers(now, connection);
                 }
             }
             for event in &events {
@@ -567,6 +574,25 @@ impl Worker<'_> {
         if event.is_readable() || link.ended {
             self.read(now, connection, budget);
         }
+        self.limit_buffers(now, connection);
+    }
+
+    /// Counts the buffers of a connection, and closes connections while all take too much memory.
+    fn limit_buffers(&mut self, now: Now, connection: usize) {
+        let Some(bytes) = self.links.get_mut(&connection).and_then(Link::recount) else { return };
+        let id = ConnectionId(connection as u64);
+        self.buffers
+            .set(connection, bytes, || self.node.principal_of(id).unwrap_or(ROOT).to_owned());
+        while let Some((connection, principal)) = self.buffers.victim(self.buffer_bytes_max) {
+            tracing::warn!(
+                event = "client_too_slow",
+                connection,
+                principal,
+                "closing a client connection: the buffers of all clients are full"
+            );
+            self.timings.connections_shed += 1;
+            self.close(now, connection);
+        }
     }
 
     fn read(&mut self, now: Now, connection: usize, budget: &mut usize) {
@@ -682,6 +708,7 @@ impl Worker<'_> {
     fn close(&mut self, now: Now, connection: usize) {
         let Some(mut link) = self.links.remove(&connection) else { return };
         tracing::debug!(event = "client_disconnected", connection, "client disconnected");
+        self.buffers.set(connection, 0, String::new);
         link.stream.close();
         if let Err(error) = self.watch.poll.registry().deregister(link.stream.socket_mut()) {
             tracing::debug!(event = "socket_failed", %error, "cannot deregister a closed connection");
@@ -841,16 +868,11 @@ impl Worker<'_> {
         for (id, bytes) in effects.sends {
             let connection = id.0 as usize;
             let Some(link) = self.links.get_mut(&connection) else { continue };
-            if !link.queue(bytes) {
-                tracing::warn!(
-                    event = "client_too_slow",
-                    connection,
-                    "closing a client connection: its send queue is full"
-                );
-                self.close(now, connection);
-            } else if !link.blocked {
+            link.queue(bytes);
+            if !link.blocked {
                 self.write(now, connection);
             }
+            self.limit_buffers(now, connection);
         }
         for (node, packet) in effects.packets {
             self.peers.send(now, node, packet, &mut self.node);
@@ -983,7 +1005,9 @@ impl Worker<'_> {
             self.share_files(shares);
         }
         // A container or `prlimit` can change the limit while the node runs.
-        self.node.handle(now, Input::Memory { budget_bytes: self.config.limits.index_bytes() });
+        let budget_bytes = self.config.limits.index_bytes();
+        self.buffer_bytes_max = Limits::buffer_bytes(budget_bytes);
+        self.node.handle(now, Input::Memory { budget_bytes });
         self.reachability.poll(now.monotonic, self.peers.linked());
         let problems = self.host_problems(now);
         self.node.handle(now, Input::Host { problems });

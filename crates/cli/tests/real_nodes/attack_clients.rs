@@ -12,7 +12,7 @@ use swarmmq_protocol::{
     admin::Order,
     envelope::{admission_mac, split_sealed},
     error::{Code, Outcome},
-    frame::{FRAME_HEADER_BYTES, Frame, Resolve},
+    frame::{FRAME_HEADER_BYTES, Frame, FrameKind, Resolve},
     id::{Address, ProducerId},
     limits::{FRAME_BYTES_MAX, MAC_BYTES, SEQUENCE_MAX, TAG_BYTES, UNAUTHENTICATED_BYTES_MAX},
 };
@@ -20,7 +20,7 @@ use swarmmq_seal::{ClientKeyring, OpenError, Opener};
 
 use crate::{
     attacker::{Attacker, Forger, admission_key, keyring},
-    cluster::{Dev, column, figures, last, ok, resident_bytes, until},
+    cluster::{Dev, column, figures, last, metric, ok, resident_bytes, until},
 };
 
 /// Recorded complete frames, one of each kind.
@@ -503,4 +503,31 @@ fn connection_exhaustion_stops_neither_the_log_nor_the_operator() {
     drop((crowd, silent));
     serves(&dev);
     ok(&dev.run(&["status"]));
+}
+
+/// Together the frames would take 120 MiB of a node that has 64 MiB for all its connections.
+#[test]
+fn frames_that_are_never_finished_cost_only_their_principal_its_connections() {
+    let dev = Dev::up_in_plain_text();
+    let config = fs::read_to_string(dev.node("config")).unwrap();
+    fs::write(dev.node("config"), format!("{config}[limits]\nmemory_mib = 256\n")).unwrap();
+    dev.crash_and_start();
+    ok(&dev.run(&["access", "add", "eve", "--allow", "use:eve", "--out", "eve.keyring"]));
+    let eve = ClientKeyring::load(&dev.path("eve.keyring")).unwrap();
+    let length = (FRAME_BYTES_MAX as u32).to_be_bytes();
+    let header = [&length[..], &[FrameKind::Publish as u8, 0, 0, 0], &[0; 8]].concat();
+    let beginning = [header, vec![0; FRAME_BYTES_MAX / 4 * 3]].concat();
+    let begin = |keyring: &ClientKeyring| {
+        let mut client = Attacker::client(&dev.node("client"), keyring);
+        // The node may close the connection meanwhile.
+        client.bytes(&beginning);
+        client
+    };
+    let mut honest = begin(&keyring(&dev));
+    let _greedy: Vec<Attacker> = (0..40).map(|_| begin(&eve)).collect();
+    let closed = || metric(&dev, 1, "swarmmq_connections_shed_total");
+    until("the closed connections", Duration::from_secs(30), || closed() >= 20.0);
+    assert!(honest.bytes(&vec![0; FRAME_BYTES_MAX / 4]));
+    assert!(matches!(honest.next(), Some((_, Frame::Refused(_)))), "its frame was read");
+    serves(&dev);
 }

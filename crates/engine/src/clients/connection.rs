@@ -21,7 +21,7 @@ use crate::{
     clients::{
         Clients,
         access::{Denied, Identity},
-        quotas::Sessions,
+        quotas::{REQUESTS_PER_SECOND, Sessions},
         subscriptions::Leaving,
     },
     forwarding::Purpose,
@@ -365,6 +365,13 @@ impl Clients {
             self.stray(connection, header.request);
             return;
         }
+        if is_rate_limited(header.kind)
+            && !self.admit_request(cx.now.monotonic, connection, body.len())
+        {
+            let why =
+                format!("this principal sends more than {REQUESTS_PER_SECOND} requests a second");
+            return self.fail(connection, header.request, Code::Busy, &why);
+        }
         match Frame::decode(header.kind, body) {
             Ok(frame) => self.dispatch(cx, connection, header.request, frame),
             Err(error) => self.malformed(connection, &FrameError::Body(header.kind, error)),
@@ -509,6 +516,21 @@ impl Clients {
 /// Whether a connection that only administrates may send frames of this kind.
 fn is_for_administration(kind: FrameKind) -> bool {
     matches!(kind, FrameKind::Admin | FrameKind::Ping | FrameKind::Pong | FrameKind::WatchLeaders)
+}
+
+/// Whether frames of this kind count against [`REQUESTS_PER_SECOND`]. Publishes have rates of their
+/// own, and nothing may hold up a settlement, an extension or a ping.
+fn is_rate_limited(kind: FrameKind) -> bool {
+    matches!(
+        kind,
+        FrameKind::Resolve
+            | FrameKind::OpenSession
+            | FrameKind::Skip
+            | FrameKind::CloseSession
+            | FrameKind::Subscribe
+            | FrameKind::Peek
+            | FrameKind::Admin
+    )
 }
 
 /// Whether an authenticated client may send frames of this kind.

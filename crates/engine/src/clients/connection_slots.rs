@@ -48,10 +48,18 @@ impl ConnectionSlots {
         is_full.then_some((Code::TooManyConnections, FULL))
     }
 
+    fn share(&self, own: Option<u64>) -> Share {
+        Share { max: self.max as u64, used: own.unwrap_or(0).max(self.taken as u64), own }
+    }
+
     /// Whether a principal with `own` connections of any purpose has used up its share.
     pub(crate) fn is_share_used(&self, own: u64) -> bool {
-        let used = own.max(self.taken as u64);
-        own >= SHARE_MIN && !Share { max: self.max as u64, used, own: Some(own) }.has_capacity()
+        own >= SHARE_MIN && !self.share(Some(own)).has_capacity()
+    }
+
+    /// Whether it has used three quarters of its share.
+    pub(crate) fn is_share_nearly_used(&self, own: u64) -> bool {
+        own >= SHARE_MIN && self.share(Some(own)).is_nearly_used()
     }
 
     pub(crate) fn refused(&mut self) {
@@ -74,9 +82,16 @@ impl ConnectionSlots {
 impl Clients {
     /// Problem report for operators: clients use up the connections of this node.
     pub(crate) fn connection_problem(&self, cx: &Context) -> Option<Problem> {
-        if !self.connection_slots.is_crowded {
-            return None;
-        }
+        let slots = &self.connection_slots;
+        let (severity, state, then) = match () {
+            () if slots.is_crowded && slots.share(None).is_nearly_used() => {
+                (Severity::Critical, "has reached", "refuses")
+            }
+            () if slots.share(None).is_nearly_used() => {
+                (Severity::Warning, "is near", "will refuse")
+            }
+            () => return None,
+        };
         let mut counts: BTreeMap<(String, String), usize> = BTreeMap::new();
         for state in self.connections.values().filter(|state| state.takes_slot) {
             let name = state.identity.as_ref().and_then(Identity::name);
@@ -88,14 +103,11 @@ impl Clients {
             format!("; {count} connections belong to principal {name} at {source}")
         });
         Some(Problem {
-            severity: Severity::Critical,
+            severity,
             node: Some(cx.config.node),
-            what: format!(
-                "has reached its limit of client connections: {}",
-                self.connection_slots.max
-            ),
+            what: format!("{state} its limit of client connections: {}", slots.max),
             meaning: format!(
-                "it refuses new clients; its log and other nodes are not affected{most}"
+                "it {then} new clients; its log and other nodes are not affected{most}"
             ),
             action: format!(
                 "stop the client that leaks connections; or raise `limits.client_connections` of node {} if it is set, and its limit of open files: `prlimit --nofile=N --pid PID` while it runs, `LimitNOFILE=` or `ulimit -n` for its next start",

@@ -2,7 +2,8 @@
 //!
 //! A rate delays publishes and nothing else. Those beyond it wait here, in the order of their
 //! arrival, while the node still reads the connections: settlements, extensions and pings pass
-//! them. Requests beyond the limits for connections, producers and bytes in flight are refused.
+//! them. Requests beyond the limits for connections, producers and bytes in flight are refused, and
+//! so are those beyond the fixed rate of other requests.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -12,6 +13,7 @@ use std::{
 use bytes::Bytes;
 use swarmmq_protocol::{
     access::{PrincipalName, Quota, Quotas},
+    admin::{Problem, Severity},
     error::Code,
     frame::Publish,
     id::{ProducerId, ShardId},
@@ -29,6 +31,11 @@ use crate::{
 const BURST: Duration = Duration::from_secs(1);
 /// Memory from which on no more publishes of one principal wait for its rate, in bytes.
 const DELAYED_BYTES_MAX: usize = 4 << 20;
+/// Requests of one principal per second that neither publish nor belong to a delivery. The rate
+/// also bounds how many of them wait, because each has a deadline.
+pub(crate) const REQUESTS_PER_SECOND: u64 = 10_000;
+/// A request counts once more for each of this many bytes.
+const REQUEST_BYTES: usize = 1024;
 
 /// A publish that waits until the rate of its principal allows it. Nothing of it is checked yet.
 #[derive(Debug)]
@@ -77,6 +84,7 @@ struct Usage {
     producers: BTreeMap<ProducerId, u32>,
     messages: Rate,
     bytes: Rate,
+    requests: Rate,
     /// The quotas for messages and bytes that `messages` and `bytes` were charged with.
     rates: [u64; 2],
     delayed: VecDeque<Delayed>,
@@ -229,15 +237,72 @@ impl Clients {
         self.principals.principals.values().filter_map(Usage::wake).min()
     }
 
+    /// Whether the principal of a connection is within [`REQUESTS_PER_SECOND`]. If so, a request
+    /// of `bytes` is counted.
+    pub(crate) fn admit_request(
+        &mut self,
+        now: Instant,
+        connection: ConnectionId,
+        bytes: usize,
+    ) -> bool {
+        let name = self.name_of(connection).cloned();
+        let usage = name.and_then(|name| self.principals.principals.get_mut(&name));
+        let Some(Usage { requests, .. }) = usage else { return true };
+        let is_within = requests.paid_until <= now;
+        if is_within {
+            requests.charge(now, (1 + bytes / REQUEST_BYTES) as u64, REQUESTS_PER_SECOND);
+        }
+        is_within
+    }
+
+    /// Subscriptions of a principal, and requests that may become one. Cost: O(its connections).
+    fn subscriptions_of(&self, usage: &Usage) -> usize {
+        let connections = usage.connections.iter().filter_map(|id| self.connections.get(id));
+        connections.map(|state| state.subscriptions.len() + state.operations).sum()
+    }
+
     /// Whether the principal of a connection may have one more subscription here.
     pub(crate) fn may_subscribe(&self, connection: ConnectionId) -> bool {
         let usage = self.name_of(connection).and_then(|name| self.principals.principals.get(name));
-        let count = |usage: &Usage| -> usize {
-            let connections = usage.connections.iter().filter_map(|id| self.connections.get(id));
-            connections.map(|state| state.subscriptions.len() + state.operations).sum()
-        };
         self.subscribers.len() < SUBSCRIPTIONS_PER_PRINCIPAL_MAX
-            || usage.is_none_or(|usage| count(usage) < SUBSCRIPTIONS_PER_PRINCIPAL_MAX)
+            || usage.is_none_or(|it| self.subscriptions_of(it) < SUBSCRIPTIONS_PER_PRINCIPAL_MAX)
+    }
+
+    /// Principals with three quarters of the connections or subscriptions that they can get here.
+    pub(crate) fn principal_problems(&self, cx: &Context) -> Vec<Problem> {
+        let subscriptions = |count: usize| Share {
+            max: SUBSCRIPTIONS_PER_PRINCIPAL_MAX as u64,
+            used: count as u64,
+            own: None,
+        };
+        let mut problems = Vec::new();
+        for (name, usage) in &self.principals.principals {
+            let mut warn = |items: &str, count: usize, action: &str| {
+                problems.push(Problem {
+                    severity: Severity::Warning,
+                    node: Some(cx.me()),
+                    what: format!("is near its limit of {items} for principal {name}"),
+                    meaning: format!(
+                        "the principal has {count}; at the limit, new ones are refused"
+                    ),
+                    action: format!("stop the client that leaks them, or {action}"),
+                });
+            };
+            let connections = usage.connections.len();
+            if cx.shards.quotas_of(name).of(Quota::Connections) == 0
+                && self.connection_slots.is_share_nearly_used(connections as u64)
+            {
+                let action = "replace its share by `swarmmq access quota NAME connections=NUMBER`";
+                warn("connections", connections, action);
+            }
+            if subscriptions(self.subscribers.len()).is_nearly_used()
+                && let count = self.subscriptions_of(usage)
+                && subscriptions(count).is_nearly_used()
+            {
+                warn("subscriptions", count, "spread its consumers over more nodes");
+            }
+        }
+        problems
     }
 }
 

@@ -20,7 +20,6 @@ use crate::{
         traces::reason_to_trace,
         usage::{DEDUP_KEY_MEMORY_BYTES, MESSAGE_MEMORY_BYTES, Owner, Usage},
     },
-    share::Share,
 };
 
 impl Leader {
@@ -33,7 +32,8 @@ impl Leader {
         count: u16,
         messages: &Bytes,
     ) -> Result<(), Code> {
-        if !has_capacity(cx, index) {
+        // Safety rule 19.
+        if !holds_for_majority(cx, index, |node| !cx.has_full_disk(node)) {
             return Err(Code::DiskFull);
         }
         let shard = cx.shards[index].id();
@@ -108,7 +108,7 @@ impl Leader {
     }
 
     /// Whether every replica of the shard has memory for one more batch of a principal, and its
-    /// quota allows one. `None`: of root.
+    /// quota, or else its share of most disks, allows one. `None`: of root.
     fn check_capacity(
         &self,
         cx: &Context,
@@ -119,14 +119,20 @@ impl Leader {
         if let Some(owner) = owner {
             let access = &cx.shards.cluster_shard().state().catalog.access;
             let max = access.quota(owner, Quota::StoredBytes);
-            if max > 0 && cx.stored_bytes(owner).saturating_add(own.stored_bytes) >= max {
+            let has_space = if max > 0 {
+                cx.stored_bytes(owner).saturating_add(own.stored_bytes) < max
+            } else {
+                holds_for_majority(cx, index, |node| {
+                    cx.disk_of(node, owner).plus(own.stored_bytes, all.stored_bytes).has_capacity()
+                })
+            };
+            if !has_space {
                 return Err(Code::StorageQuota);
             }
         }
         let has_capacity = cx.shards[index].membership().members().all(|replica| {
-            let Share { max, used, own: held } = cx.memory_of(node_of(replica), owner);
-            let own = held.map(|held| held.saturating_add(own.memory_bytes));
-            Share { max, used: used.saturating_add(all.memory_bytes), own }.has_capacity()
+            let memory = cx.memory_of(node_of(replica), owner);
+            memory.plus(own.memory_bytes, all.memory_bytes).has_capacity()
         });
         if has_capacity { Ok(()) } else { Err(Code::MemoryFull) }
     }
@@ -172,9 +178,8 @@ impl Leader {
     }
 }
 
-/// Whether a majority of the voters of a shard has disk space for new messages (safety rule 19).
-fn has_capacity(cx: &Context, index: ShardIndex) -> bool {
+/// Whether `test` holds for the nodes of a majority of the voters of a shard.
+fn holds_for_majority(cx: &Context, index: ShardIndex, test: impl Fn(NodeId) -> bool) -> bool {
     let voters = &cx.shards[index].membership().voters;
-    let with_space = voters.iter().filter(|voter| !cx.has_full_disk(node_of(**voter))).count();
-    with_space * 2 > voters.len()
+    voters.iter().filter(|voter| test(node_of(**voter))).count() * 2 > voters.len()
 }

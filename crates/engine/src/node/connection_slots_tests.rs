@@ -14,7 +14,11 @@ fn at_the_client_limit_a_node_refuses_clients_reports_it_and_accepts_operators()
     world.node.handle(world.now, Input::ConnectionSlots { clients_max: 20 });
     let clients: Vec<ConnectionId> =
         (1..20).map(|_| enter(&mut world, ROOT, access(), ELSEWHERE).unwrap()).collect();
-    assert_eq!(world.node.status().problems, []);
+    let causes = |world: &World| -> Vec<String> {
+        world.node.status().problems.into_iter().map(|problem| problem.what).collect()
+    };
+    let warning = ["node 1 is near its limit of client connections: 20"];
+    assert_eq!(causes(&world), warning);
     let refused = enter(&mut world, ROOT, access(), HERE).unwrap_err();
     assert_eq!(refused.code, Code::TooManyConnections.number());
 
@@ -32,10 +36,12 @@ fn at_the_client_limit_a_node_refuses_clients_reports_it_and_accepts_operators()
     let request = world.send(operator, &sender.open(ShardId(0)));
     assert!(matches!(world.response(operator, request), Some(Frame::Refused(_))));
 
-    for connection in &clients[..3] {
-        world.node.handle(world.now, Input::Disconnected { connection: *connection });
+    for (leaving, left) in [(&clients[..3], &warning[..]), (&clients[3..6], &[])] {
+        for connection in leaving {
+            world.node.handle(world.now, Input::Disconnected { connection: *connection });
+        }
+        assert_eq!(causes(&world), left);
     }
-    assert_eq!(world.node.status().problems, []);
     enter(&mut world, ROOT, access(), HERE).unwrap();
 }
 

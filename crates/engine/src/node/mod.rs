@@ -190,6 +190,7 @@ impl Node {
                 cx.config =
                     Config { addresses, cache_bytes_max, reserve_bytes, ..cx.config.clone() };
                 self.storage.set_reserve_bytes(reserve_bytes);
+                cx.capacity.free_bytes = self.storage.bytes_above_reserve();
                 cx.disk = self.storage.health();
                 // The leader of the cluster shard updates its own addresses.
                 cx.shards.mark(cx.shards.cluster());
@@ -208,6 +209,7 @@ impl Node {
             Input::Read { ticket, result } => self.read(ticket, result),
             Input::DiskSpace { free_bytes } => {
                 self.storage.set_free_bytes(free_bytes);
+                cx.capacity.free_bytes = self.storage.bytes_above_reserve();
                 cx.disk = self.storage.health();
             }
             Input::Memory { budget_bytes } => cx.capacity.budget_bytes = Some(budget_bytes),
@@ -975,6 +977,11 @@ impl Node {
     /// Whether the client of `connection` has authenticated.
     pub fn is_authenticated(&self, connection: ConnectionId) -> bool {
         self.clients.is_authenticated(connection)
+    }
+
+    /// Principal of an authenticated client. `None`: root, or no such client.
+    pub fn principal_of(&self, connection: ConnectionId) -> Option<&str> {
+        self.clients.name_of(connection).map(|name| name.as_str())
     }
 
     /// Whether a message waits here until `consumer` has credit for it. For observers outside the

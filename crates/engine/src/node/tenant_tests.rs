@@ -1,7 +1,10 @@
 //! Tests of what one principal can do to another: deduplication keys, rates, memory, stored bytes
 //! and connections.
 
-use swarmmq_protocol::id::DedupHash;
+use swarmmq_protocol::{
+    group::{GroupRequest, Lifetime},
+    id::DedupHash,
+};
 
 use super::*;
 use crate::shard::usage::MESSAGE_MEMORY_BYTES;
@@ -237,5 +240,119 @@ fn a_principal_without_a_quota_leaves_connections_for_the_others() {
     world.node.handle(world.now, Input::ConnectionSlots { clients_max: 22 });
     let mut connect = || enter(&mut world, "eve", token("eve", eve.generation), ELSEWHERE);
     assert_eq!((0..22).take_while(|_| connect().is_ok()).count(), 9, "10 of the 20 that were free");
+    assert_eq!(problems(&world), ["node 1 is near its limit of connections for principal eve"]);
     enter_as(&mut world, "bob", bob.generation);
+}
+
+#[test]
+fn a_principal_without_a_quota_fills_only_its_share_of_the_disk() {
+    let (mut world, root, mut eve, mut bob) = eve_and_bob(&[]);
+    let (space, reserve) = (20_000, config().reserve_bytes);
+    let used = |world: &World| world.node.shards()[0].state().usage(None).stored_bytes;
+    let mut seen = BTreeSet::new();
+    let refusal = (0..1000).find_map(|_| {
+        let free_bytes = reserve + space - used(&world);
+        world.node.handle(world.now, Input::DiskSpace { free_bytes });
+        seen.extend(problems(&world));
+        eve.send(&mut world)
+    });
+    assert_eq!((refusal, used(&world) / 1000), (Some(Code::StorageQuota), 10));
+    assert!(seen.contains("node 1 has little disk space left for the messages of principal eve"));
+    assert_eq!(bob.send(&mut world), None);
+    let quotas = QuotaChanges(vec![(Quota::StoredBytes, 1 << 20)]);
+    change(&mut world, root, AccessRequest::Bound { name: name("eve"), quotas });
+    assert_eq!((eve.send(&mut world), problems(&world)), (None, Vec::new()));
+}
+
+fn create_group(world: &mut World, tenant: &Tenant, name: &str) -> Frame {
+    let (address, group) = (tenant.address(), GroupName::parse(name).unwrap());
+    let create =
+        GroupRequest::Create { address, group, start: None, lifetime: Lifetime::Permanent };
+    world.request(tenant.connection, &Frame::Admin(Admin(AdminRequest::Group(create))))
+}
+
+#[test]
+fn groups_count_against_the_memory_of_their_creator_and_a_first_one_is_never_refused() {
+    let (mut world, _, mut eve, mut bob) = eve_and_bob(&[]);
+    world.node.handle(world.now, Input::Memory { budget_bytes: 64 << 10 });
+    let refused = (0..100).find_map(|n| code(&create_group(&mut world, &eve, &format!("g{n}"))));
+    assert_eq!(refused, Some(Code::MemoryFull));
+    world.pass(Duration::from_secs(2));
+    assert_eq!(
+        problems(&world),
+        ["node 1 has little memory left for the messages of principal eve"]
+    );
+    assert_eq!((eve.flood(&mut world), eve.stored), (Code::MemoryFull, 8));
+    assert_eq!((bob.flood(&mut world), bob.stored), (Code::MemoryFull, 32));
+    let codes = ["first", "second"].map(|name| code(&create_group(&mut world, &bob, name)));
+    assert_eq!(codes, [None, Some(Code::MemoryFull)]);
+}
+
+#[test]
+fn without_memory_messages_wait_instead_of_becoming_dead_letters() {
+    let (mut world, root, mut eve, _) = eve_and_bob(&[]);
+    let settings = Settings { attempts_max: Some(1), ..Settings::default() };
+    request_admin(&mut world, root, AdminRequest::AddressSet { address: eve.address(), settings });
+    world.node.handle(world.now, Input::Memory { budget_bytes: 16 * MESSAGE_MEMORY_BYTES });
+    eve.flood(&mut world);
+    world.request(eve.connection, &subscribe("eve", "g", 7, 100, Vec::new()));
+    let items = world.deliveries(eve.connection);
+    let settle = |world: &mut World, item: &DeliverItem, action| {
+        outcomes(world.request(eve.connection, &settle(7, &[item], action)))[0].1
+    };
+    let nack = SettleAction::Nack { delay: None };
+    assert_eq!(settle(&mut world, &items[0], SettleAction::DeadLetter), 0);
+    world.pass(Duration::from_secs(2));
+    assert_eq!(settle(&mut world, &items[1], SettleAction::DeadLetter), Code::MemoryFull.number());
+    assert_eq!(settle(&mut world, &items[1], nack), 0);
+    items[2..].iter().for_each(|item| assert_eq!(settle(&mut world, item, SettleAction::Ack), 0));
+    let dead = eve.address().dead_letter().unwrap();
+    let dead_letters = |world: &World| world.node.shards()[0].state().queues[&dead].messages.len();
+    assert_eq!((dead_letters(&world), depth(&world)), (1, 2));
+
+    world.pass(Duration::from_secs(61));
+    let again = world.deliveries(eve.connection);
+    assert_eq!(settle(&mut world, &again[0], nack), 0);
+    assert_eq!((dead_letters(&world), depth(&world)), (2, 2));
+}
+
+#[test]
+fn requests_beyond_the_rate_of_a_principal_are_refused_and_its_settlements_are_not() {
+    let (mut world, _, mut eve, bob) = eve_and_bob(&[]);
+    eve.send(&mut world);
+    world.request(eve.connection, &subscribe("eve", "g", 7, 1, Vec::new()));
+    let items = world.deliveries(eve.connection);
+    let refusal = |world: &mut World, of: &Tenant| {
+        code(&world.request(of.connection, &resolve(of.name, false)))
+    };
+    let answered = (0..20_000).take_while(|_| refusal(&mut world, &eve).is_none()).count();
+    assert!((9_990..=10_001).contains(&answered), "{answered}");
+    assert_eq!([&eve, &bob].map(|of| refusal(&mut world, of)), [Some(Code::Busy), None]);
+    let settled = world.request(eve.connection, &settle(7, &[&items[0]], SettleAction::Ack));
+    assert_eq!(outcomes(settled), settled_ok(1));
+    world.pass(Duration::from_millis(1));
+    assert_eq!(refusal(&mut world, &eve), None);
+}
+
+#[test]
+fn a_table_of_the_catalog_warns_at_three_quarters_and_its_refusal_names_the_limit() {
+    let (mut world, _, eve, _) = eve_and_bob(&[]);
+    for n in 0..100 {
+        assert_eq!(problems(&world).is_empty(), n < 75);
+        assert_eq!(code(&create_group(&mut world, &eve, &format!("g{n}"))), None);
+    }
+    assert_eq!(problems(&world), ["address eve is near its limit of groups"]);
+    let refusal = format!("{:?}", create_group(&mut world, &eve, "more"));
+    assert!(refusal.contains("the limit of 100 groups is reached"), "{refusal}");
+}
+
+#[test]
+fn open_sessions_bring_a_warning_before_new_producers_are_refused() {
+    let (mut world, _, eve, _) = eve_and_bob(&[]);
+    world.node.handle(world.now, Input::Memory { budget_bytes: 1 << 20 });
+    for n in 1..=200 {
+        assert_eq!(problems(&world).is_empty(), n < 150);
+        let refusal = code(&world.request(eve.connection, &Sender::of("eve", 100 + n).open(SHARD)));
+        assert_eq!(refusal, (n == 200).then_some(Code::TooManyProducers));
+    }
 }

@@ -42,6 +42,7 @@ use crate::{
         shards::ShardIndex,
     },
     peers::encoding::{Field, decode},
+    reports::tables::{self, Table},
     shard::{
         Response,
         access::AccessEvent,
@@ -53,6 +54,7 @@ use crate::{
 pub(crate) use requests::start_of;
 
 const NOT_CAUGHT_UP: &str = "the node has not caught up with the cluster metadata yet";
+const NO_MEMORY: &str = "a node has no memory for another group (memory_full)\nnext: let consumers catch up, remove groups that are not needed, or give the node more memory and raise `limits.memory_mib` if it is set";
 const NO_CHANGES: &str = "this node accepts no changes at the moment";
 
 /// Identifies a running operation.
@@ -231,6 +233,9 @@ impl Operations {
         let requests = match operation.next_step(cx) {
             Step::Fail(code, what) => return cx.actions.fail(&operation.client, code, what),
             Step::Done => return operation.finish(cx),
+            Step::Propose(events) if !operation.has_memory_for(cx, &events) => {
+                return cx.actions.fail(&operation.client, Code::MemoryFull, NO_MEMORY);
+            }
             Step::Propose(events) => match operation.on_behalf(cx, events) {
                 Ok(requests) => requests,
                 Err(denied) => {
@@ -332,6 +337,28 @@ impl Operation {
         }
     }
 
+    /// Whether the nodes have memory for the group that `events` create, if they do.
+    fn has_memory_for(&self, cx: &mut Context, events: &[(ShardIndex, Event)]) -> bool {
+        let [(_, Event::Catalog(CatalogEvent::GroupDefined { address, start, .. }))] = events
+        else {
+            return true;
+        };
+        cx.admit_group((address, *start), self.client.identity.name())
+    }
+
+    /// The table that the operation adds to now.
+    fn table(&self, cx: &Context) -> Option<Table> {
+        let addresses = &cx.shards.cluster_shard().state().catalog.addresses;
+        match &self.goal {
+            Goal::Subscribe { group, .. } | Goal::CreateGroup(group) => {
+                Some(addresses.get(group.address()).map_or(tables::ADDRESSES, |_| tables::GROUPS))
+            }
+            Goal::Resolve(_) | Goal::Create { .. } => Some(tables::ADDRESSES),
+            Goal::Catalog(event) => Table::of(event),
+            _ => None,
+        }
+    }
+
     /// Requests that propose `events` for the principal of the client, within its quotas.
     fn on_behalf(
         &self,
@@ -349,20 +376,18 @@ impl Operation {
     fn end_refused(self, cx: &mut Context, outcome: MessageOutcome, code: Code) {
         // Some shards have committed the change, so the outcome is neither ok nor failed.
         let (outcome, message) = if self.committed {
-            (MessageOutcome::Unknown, "a shard refused the change, others have applied it")
+            (MessageOutcome::Unknown, "a shard refused the change, others have applied it".into())
         } else {
-            // Clients explain the code.
-            (outcome, "")
+            // Clients explain the other codes.
+            let full = self.table(cx).filter(|_| code == Code::Limit);
+            (outcome, full.map(Table::refusal).unwrap_or_default())
         };
         // Refusals by the system itself are not recorded in the audit log.
         if self.change.is_some() || matches!(code, Code::Quota | Code::NotAllowed) {
             let (verb, address) = self.change.unwrap_or(("use", "*".to_owned()));
             cx.actions.audit(&self.client, verb, address, Some(code));
         }
-        cx.actions.respond(
-            &self.client,
-            &Reply { outcome, code: code.number(), message: message.into() },
-        );
+        cx.actions.respond(&self.client, &Reply { outcome, code: code.number(), message });
     }
 
     /// Responds to the client with what one leader has found.

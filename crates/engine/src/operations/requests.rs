@@ -38,7 +38,7 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
             Err(why) => return Err((Code::Malformed, why.to_owned())),
         },
         AdminRequest::AddressCreate { address, order, settings } => {
-            check_settings(cx, &settings).map_err(|why| (Code::Limit, why))?;
+            check_settings(cx, &settings).map_err(out_of_range)?;
             if address.is_dead_letter() {
                 return Err((
                     Code::NotAllowed,
@@ -48,7 +48,7 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
             Goal::Create { address, order, settings: changed(&Settings::default(), &settings) }
         }
         AdminRequest::AddressSet { address, settings } => {
-            check_settings(cx, &settings).map_err(|why| (Code::Limit, why))?;
+            check_settings(cx, &settings).map_err(out_of_range)?;
             let entry = cx.shards.cluster_shard().state().catalog.addresses.get(&address);
             let entry = entry.ok_or_else(|| (Code::NoSuchAddress, "no such address".to_owned()))?;
             Goal::Change { settings: changed(&entry.settings, &settings), address }
@@ -121,6 +121,13 @@ fn check_format(cx: &Context, format: u8) -> Result<(), String> {
         }
         None => Ok(()),
     }
+}
+
+fn out_of_range(why: String) -> (Code, String) {
+    (
+        Code::Limit,
+        format!("{why}\nnext: choose another value; docs/reference/limits.md has the ranges"),
+    )
 }
 
 fn check_settings(cx: &Context, settings: &admin::Settings) -> Result<(), String> {

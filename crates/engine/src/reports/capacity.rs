@@ -1,4 +1,5 @@
-//! Capacity for more messages: the memory of every node, and what each principal stores.
+//! Capacity for more messages and groups: memory and disk of every node, and the part of each
+//! principal in them.
 //!
 //! Every replica keeps the index of its shards in memory, so a leader must know how much the other
 //! replicas have left. Each node reports that when it changes, at most once a second. The reports
@@ -7,11 +8,12 @@
 use std::collections::BTreeMap;
 
 use swarmmq_protocol::{
-    access::Quota,
-    admin::{Problem, Severity},
+    access::{PrincipalName, Quota, ROOT},
+    admin::{Order, Problem, Severity},
     group::size,
-    id::NodeId,
+    id::{Address, NodeId, ProducerId},
     limits::{FRAME_BYTES_MAX, PRODUCERS_PER_SHARD_MAX},
+    mac,
     packet::Class,
 };
 
@@ -21,8 +23,10 @@ use crate::{
     reports::problems::shard_name,
     shard::{
         Shard,
+        access::Owned,
+        event::Start,
         member::node_of,
-        usage::{Owner, Usage},
+        usage::{GROUP_ENTRY_MEMORY_BYTES, GROUP_MEMORY_BYTES, Overdrawn, Owner, Usage, Usages},
     },
     share::Share,
 };
@@ -39,23 +43,31 @@ pub(crate) struct UsageReport {
     budget_bytes: u64,
     /// Memory that it takes; 0 if there is no limit.
     memory_bytes: u64,
-    /// For each principal: the memory on this node, and the bytes in the shards that it leads.
-    principals: Vec<(Owner, Usage)>,
+    /// Free disk space above the reserve. Unlimited while there are no principals to share it.
+    free_bytes: u64,
+    /// For each principal: what it has on this node, and its bytes in the shards that the node
+    /// leads.
+    principals: Vec<(Owner, (Usage, u64))>,
 }
 
-record! { UsageReport { budget_bytes, memory_bytes, principals } }
+record! { UsageReport { budget_bytes, memory_bytes, free_bytes, principals } }
 record! { Usage { memory_bytes, stored_bytes } }
 
 impl Default for UsageReport {
     fn default() -> Self {
-        Self { budget_bytes: u64::MAX, memory_bytes: 0, principals: Vec::new() }
+        Self {
+            budget_bytes: u64::MAX,
+            memory_bytes: 0,
+            free_bytes: u64::MAX,
+            principals: Vec::new(),
+        }
     }
 }
 
 impl UsageReport {
-    fn of(&self, owner: Owner) -> Usage {
+    fn of(&self, owner: Owner) -> (Usage, u64) {
         let found = self.principals.iter().find(|(other, _)| *other == owner);
-        found.map_or_else(Usage::default, |(_, usage)| *usage)
+        found.map(|(_, usage)| *usage).unwrap_or_default()
     }
 }
 
@@ -64,6 +76,10 @@ impl UsageReport {
 pub(crate) struct Capacity {
     /// Memory that the index may take here. `None`: there is no limit.
     pub(crate) budget_bytes: Option<u64>,
+    /// Free disk space above the reserve. `None`: unknown.
+    pub(crate) free_bytes: Option<u64>,
+    /// Memory of the groups here, by the principal that created them, as of the latest report.
+    groups: Usages,
     sent: UsageReport,
     received: BTreeMap<NodeId, UsageReport>,
 }
@@ -99,22 +115,68 @@ impl Context {
         if node == self.me() { self.capacity.budget_bytes } else { reported() }.unwrap_or(u64::MAX)
     }
 
-    /// The memory of `node` for the index, and the part of a principal in it. `None`: root.
+    /// What a principal has on `node`. `None`: all together.
     ///
     /// Shards that this node has too are counted here, which is more recent than any report. Cost:
     /// O(shards).
-    pub(crate) fn memory_of(&self, node: NodeId, owner: Option<Owner>) -> Share {
+    fn usage_on(&self, node: NodeId, owner: Option<Owner>) -> Usage {
         let is_there = |shard: &&Shard| {
             node == self.me() || shard.membership().members().any(|id| node_of(id) == node)
         };
-        let seen = |owner| sum(self.shards.iter().filter(is_there), owner).memory_bytes;
-        let report = self.capacity.received.get(&node);
-        let own = |owner| report.map_or(0, |report| report.of(owner).memory_bytes);
-        Share {
-            max: self.budget_of(node),
-            used: seen(None).max(report.map_or(0, |report| report.memory_bytes)),
-            own: owner.map(|owner| seen(Some(owner)).max(own(owner))),
+        let mut seen = sum(self.shards.iter().filter(is_there), owner);
+        if node == self.me() {
+            seen += self.capacity.groups.of(owner);
         }
+        let Some(report) = self.capacity.received.get(&node) else { return seen };
+        let all = Usage { memory_bytes: report.memory_bytes, stored_bytes: 0 };
+        let reported = owner.map_or(all, |owner| report.of(owner).0);
+        Usage {
+            memory_bytes: seen.memory_bytes.max(reported.memory_bytes),
+            stored_bytes: seen.stored_bytes.max(reported.stored_bytes),
+        }
+    }
+
+    /// The memory of `node` for the index, and the part of a principal in it. `None`: root.
+    pub(crate) fn memory_of(&self, node: NodeId, owner: Option<Owner>) -> Share {
+        let memory = |owner| self.usage_on(node, owner).memory_bytes;
+        Share { max: self.budget_of(node), used: memory(None), own: owner.map(|_| memory(owner)) }
+    }
+
+    /// The part of a principal in the disk of `node`. The whole is what others have left.
+    pub(crate) fn disk_of(&self, node: NodeId, owner: Owner) -> Share {
+        let reported = || self.capacity.received.get(&node).map(|report| report.free_bytes);
+        let free = if node == self.me() { self.capacity.free_bytes } else { reported() };
+        let own = self.usage_on(node, Some(owner)).stored_bytes;
+        Share { max: free.unwrap_or(u64::MAX).saturating_add(own), used: own, own: Some(own) }
+    }
+
+    fn stores(&self) -> impl Iterator<Item = NodeId> {
+        let nodes = self.shards.cluster_shard().state().catalog.members.nodes.iter();
+        nodes.filter(|(_, member)| member.is_store()).map(|(node, _)| *node)
+    }
+
+    /// Whether all nodes have memory for a new group of `address` that a principal creates. If so,
+    /// it counts until the next report. The first group always fits: it frees the messages.
+    pub(crate) fn admit_group(
+        &mut self,
+        (address, start): (&Address, Option<Start>),
+        creator: Option<&PrincipalName>,
+    ) -> bool {
+        let entry = self.shards.cluster_shard().state().catalog.addresses.get(address);
+        let Some(entry) = entry.filter(|entry| !entry.groups.is_empty()) else { return true };
+        let lists_all = entry.order == Order::Key && start.is_some_and(|start| start != Start::End);
+        let queues = self.shards.iter().filter_map(|shard| shard.state().queues.get(address));
+        let listed: usize = queues.filter(|_| lists_all).map(|queue| queue.messages.len()).sum();
+        let shards = self.shards.of_address(address, entry.order).len();
+        let bytes = GROUP_MEMORY_BYTES * shards as u64 + GROUP_ENTRY_MEMORY_BYTES * listed as u64;
+        let owner = creator.map(Owner::named);
+        let fits = |node| self.memory_of(node, owner).plus(bytes, bytes).has_capacity();
+        let is_admitted = self.stores().all(fits);
+        if is_admitted {
+            let usage = Usage { memory_bytes: bytes, stored_bytes: 0 };
+            self.capacity.groups.add(owner.unwrap_or_default(), usage);
+        }
+        is_admitted
     }
 
     fn led_bytes(&self, owner: Owner) -> u64 {
@@ -123,32 +185,70 @@ impl Context {
 
     /// Sealed bytes of a principal's messages in the whole cluster.
     pub(crate) fn stored_bytes(&self, owner: Owner) -> u64 {
-        let others = self.capacity.received.values().map(|report| report.of(owner).stored_bytes);
+        let others = self.capacity.received.values().map(|report| report.of(owner).1);
         others.fold(self.led_bytes(owner), u64::saturating_add)
     }
 
     /// Producers that a shard may remember: all shards together get a quarter of the smallest
     /// budget.
     pub(crate) fn producers_max(&self) -> u32 {
-        let nodes = self.shards.cluster_shard().state().catalog.members.nodes.iter();
-        let stores = nodes.filter(|(_, member)| member.is_store());
-        let least = stores.map(|(node, _)| self.budget_of(*node)).min().unwrap_or(u64::MAX);
+        let least = self.stores().map(|node| self.budget_of(node)).min().unwrap_or(u64::MAX);
         let places = least / 4 / u64::from(self.config.shard_count) / PRODUCER_MEMORY_BYTES;
         places.clamp(PRODUCERS_MIN, PRODUCERS_PER_SHARD_MAX as u64) as u32
     }
 }
 
-/// Sends the report of this node to the others if it has changed.
+/// Memory of the groups on this node. Cost: O(queues + groups).
+fn count_groups(cx: &Context) -> Usages {
+    let creators = &cx.shards.cluster_shard().state().catalog.access.owners;
+    let mut by_creator: BTreeMap<Option<&PrincipalName>, u64> = BTreeMap::new();
+    for queue in cx.shards.iter().flat_map(|shard| shard.state().queues.values()) {
+        for (name, bytes) in queue.further_groups() {
+            let creator = creators.get(&Owned::Group(queue.address.clone(), name.clone()));
+            *by_creator.entry(creator).or_default() += bytes;
+        }
+    }
+    let mut usages = Usages::default();
+    for (creator, memory_bytes) in by_creator {
+        let owner = creator.map(Owner::named).unwrap_or_default();
+        usages.add(owner, Usage { memory_bytes, stored_bytes: 0 });
+    }
+    usages
+}
+
+/// Tells each shard for whose dead letters one of its replicas has no memory.
+fn limit_dead_letters(cx: &mut Context) {
+    let principals = cx.shards.cluster_shard().state().catalog.access.names().keys();
+    let owners = [None].into_iter().chain(principals.copied().map(Some));
+    let all = cx.stores().flat_map(|node| owners.clone().map(move |owner| (node, owner)));
+    let overdrawn: Vec<_> =
+        all.filter(|(node, owner)| cx.memory_of(*node, *owner).is_overdrawn()).collect();
+    for index in cx.shards.data() {
+        let shard = cx.shards.quiet_mut(index);
+        let has_replica = |node| shard.membership().members().any(|id| node_of(id) == node);
+        let here = overdrawn.iter().filter(|(node, _)| has_replica(*node));
+        shard.overdrawn = Overdrawn(here.map(|(_, owner)| *owner).collect());
+    }
+}
+
+/// `bytes` cut to its six highest bits, so that not every write changes a report.
+fn roughly(bytes: u64) -> u64 {
+    let cut = bytes.checked_ilog2().unwrap_or(0).saturating_sub(5);
+    bytes >> cut << cut
+}
+
+/// Counts anew, and sends the report of this node to the others if it has changed.
 pub(crate) fn announce(cx: &mut Context) {
-    let memory = |owner| sum(cx.shards.iter(), owner).memory_bytes;
-    let owners = cx.shards.cluster_shard().state().catalog.access.names().keys();
-    let usage =
-        |owner| Usage { memory_bytes: memory(Some(owner)), stored_bytes: cx.led_bytes(owner) };
-    let principals = owners.map(|owner| (*owner, usage(*owner)));
+    cx.capacity.groups = count_groups(cx);
+    limit_dead_letters(cx);
+    let owners = cx.shards.cluster_shard().state().catalog.access.names();
+    let usage = |owner| (cx.usage_on(cx.me(), Some(owner)), cx.led_bytes(owner));
+    let principals = owners.keys().map(|owner| (*owner, usage(*owner)));
     let report = UsageReport {
         budget_bytes: cx.budget_of(cx.me()),
-        memory_bytes: cx.capacity.budget_bytes.map_or(0, |_| memory(None)),
-        principals: principals.filter(|(_, usage)| *usage != Usage::default()).collect(),
+        memory_bytes: cx.capacity.budget_bytes.map_or(0, |_| cx.memory_of(cx.me(), None).used),
+        free_bytes: cx.capacity.free_bytes.filter(|_| !owners.is_empty()).map_or(u64::MAX, roughly),
+        principals: principals.filter(|(_, (usage, _))| *usage != Usage::default()).collect(),
     };
     if report != cx.capacity.sent {
         cx.capacity.sent = report;
@@ -165,7 +265,7 @@ pub(crate) fn session_begun(cx: &mut Context, node: NodeId) {
     }
 }
 
-/// Limits that are near or reached: of this node's memory, of the deduplication keys of the shards
+/// Limits that are near or reached: of this node's memory and disk, of the tables of the shards
 /// that it leads, and of what principals store.
 pub(crate) fn problems(cx: &Context) -> Vec<Problem> {
     let catalog = &cx.shards.cluster_shard().state().catalog;
@@ -175,8 +275,12 @@ pub(crate) fn problems(cx: &Context) -> Vec<Problem> {
     for (owner, who) in [(None, "all principals".to_owned())].into_iter().chain(principals) {
         problems.extend(memory_problem(cx, owner, &who));
         problems.extend(dedup_problem(cx, owner, &who));
-        problems.extend(owner.and_then(|owner| quota_problem(cx, owner, &who)));
+        let Some(owner) = owner else { continue };
+        problems.extend(quota_problem(cx, owner, &who));
+        problems.extend(disk_problem(cx, owner, &who));
+        problems.extend(producers_problem(cx, owner, &who));
     }
+    problems.extend(producers_problem(cx, Owner::of(mac::owned_by(ROOT, ProducerId(0))), ROOT));
     problems
 }
 
@@ -184,16 +288,58 @@ fn memory_problem(cx: &Context, owner: Option<Owner>, who: &str) -> Option<Probl
     let memory = Some(cx.memory_of(cx.me(), owner)).filter(|memory| memory.is_nearly_used())?;
     let (left, then) = if memory.has_capacity() { ("little", "will be") } else { ("no", "are") };
     let is_critical = owner.is_none() && !memory.has_capacity();
+    let dead_letters = match memory.is_overdrawn() {
+        true => "; no more of them become dead letters, they are retried each minute",
+        false => "",
+    };
     Some(Problem {
         severity: if is_critical { Severity::Critical } else { Severity::Warning },
         node: Some(cx.me()),
         what: format!("has {left} memory left for the messages of {who}"),
         meaning: format!(
-            "their index counts as {} of {}, and one principal gets half of what the others leave: publishes to its shards {then} refused; consuming and deleting continue",
+            "their index counts as {} of {}, and one principal gets half of what the others leave: publishes to its shards and further groups {then} refused; consuming and deleting continue{dead_letters}",
             size(memory.own.unwrap_or(memory.used)),
             size(memory.max)
         ),
-        action: "let consumers catch up (`swarmmq address ls --sort messages`), or give the node more memory and raise `limits.memory_mib` if it is set".to_owned(),
+        action: "let consumers catch up (`swarmmq address ls --sort messages`), delete dead letters and groups that are not needed, or give the node more memory and raise `limits.memory_mib` if it is set".to_owned(),
+    })
+}
+
+fn disk_problem(cx: &Context, owner: Owner, who: &str) -> Option<Problem> {
+    let quota = cx.shards.cluster_shard().state().catalog.access.quota(owner, Quota::StoredBytes);
+    // A disk that is nearly full for all is one problem, and not one for each principal.
+    cx.capacity.free_bytes.filter(|free| quota == 0 && *free >= cx.config.reserve_bytes)?;
+    let disk = Some(cx.disk_of(cx.me(), owner)).filter(|disk| disk.is_nearly_used())?;
+    let (left, then) = if disk.has_capacity() { ("little", "will be") } else { ("no", "are") };
+    Some(Problem {
+        severity: Severity::Warning,
+        node: Some(cx.me()),
+        what: format!("has {left} disk space left for the messages of {who}"),
+        meaning: format!(
+            "they take {}, and one principal gets half of the {} that the others leave: its publishes {then} refused where that holds for most replicas",
+            size(disk.used),
+            size(disk.max)
+        ),
+        action: "let consumers catch up, free disk space, or replace its share by `swarmmq access quota NAME stored-bytes=SIZE`".to_owned(),
+    })
+}
+
+fn producers_problem(cx: &Context, owner: Owner, who: &str) -> Option<Problem> {
+    let max = cx.producers_max() as usize;
+    let mut led = cx.shards.iter().filter(|shard| shard.is_serving());
+    // Programs use all shards alike, and counting may take a millisecond for each.
+    let (shard, sessions) = led.find_map(|shard| {
+        Some((shard.id(), shard.state().producers.crowded(cx.now.wall, owner, max)?))
+    })?;
+    sessions.is_nearly_used().then(|| Problem {
+        severity: Severity::Warning,
+        node: None,
+        what: format!("{} is running out of places for the producers of {who}", shard_name(shard)),
+        meaning: format!(
+            "they take {} of the {} places that they can get: beyond that, new producers are refused",
+            sessions.used, sessions.max
+        ),
+        action: "let programs keep one producer, and close it when they end".to_owned(),
     })
 }
 

@@ -397,6 +397,11 @@ fn gauges(this: &Node) -> Vec<Metric> {
         Metric::of("swarmmq_connections", this.clients.connection_count() as u64),
         Metric::of("swarmmq_subscriptions", this.clients.subscription_count() as u64),
         Metric::of("swarmmq_cache_bytes", cache as u64),
+        Metric::of("swarmmq_index_bytes", this.context.memory_of(this.context.me(), None).used),
+        Metric::known(
+            "swarmmq_index_limit_bytes",
+            this.context.capacity.budget_bytes.map(|it| it as f64),
+        ),
         Metric::of(
             "swarmmq_backup_completed_at_seconds",
             this.context.shards.cluster_shard().state().catalog.backup_at.0 / 1_000,

@@ -12,6 +12,7 @@ pub(crate) mod overview;
 pub(crate) mod problems;
 pub(crate) mod readiness;
 pub(crate) mod status;
+pub(crate) mod tables;
 
 use swarmmq_protocol::{admin::Problem, time::Instant};
 

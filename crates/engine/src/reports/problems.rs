@@ -314,6 +314,11 @@ pub(crate) fn own_problems(this: &Node) -> Vec<Problem> {
     problems.extend(this.context.generations.problem(this.context.me()));
     problems.extend(disk_problem(this));
     problems.extend(super::capacity::problems(&this.context));
+    let cluster = this.context.shards.cluster_shard();
+    if cluster.is_serving() {
+        problems.extend(super::tables::problems(&cluster.state().catalog, this.context.now.wall));
+    }
+    problems.extend(this.clients.principal_problems(&this.context));
     problems.extend(not_joined(this));
     problems.extend(this.history.problem(this.context.me()));
     problems.extend(this.clients.connection_problem(&this.context));
@@ -327,7 +332,7 @@ pub(crate) fn own_problems(this: &Node) -> Vec<Problem> {
             what: format!("had damage on its disk: {}", lacks.collect::<Vec<_>>().join("; ")),
             meaning: "data that other replicas have is repaired automatically; delivery stalls at a missing message"
                 .to_owned(),
-            action: "check the disk, and start the nodes that hold the shard; if no node has a message any more, skip it with `swarmmq group seek ADDRESS GROUP --to TIME`, or restore a backup"
+            action: "check the disk, and start the nodes that hold the shard; if no node has a message any more, skip it with `swarmmq group seek ADDRESS GROUP --to TIME --discard`, or restore a backup"
                 .to_owned(),
         });
     }

@@ -138,6 +138,12 @@ impl Group {
         self.retries.get(&offset).is_some_and(|retry| retry.is_suspect)
     }
 
+    /// Number of entries in its maps and indexes, which its memory depends on.
+    pub(super) fn entry_count(&self) -> usize {
+        let Schedule { ready, keyed, .. } = &self.schedule;
+        self.settled.len() + self.leases.len() + 2 * self.retries.len() + ready.len() + keyed.len()
+    }
+
     fn position(&self, offset: u64) -> u64 {
         self.retries.get(&offset).map_or(offset, |retry| retry.position)
     }

@@ -375,6 +375,19 @@ impl Producers {
         }
     }
 
+    /// The sessions of `owner` that cannot be forgotten early at `time`, and how many it can have
+    /// in a table of `max` places. `None`: all its sessions are less than three quarters of that.
+    /// Cost: O(its sessions) beyond three quarters.
+    pub(crate) fn crowded(&self, time: WallTime, owner: Owner, max: usize) -> Option<Share> {
+        let own = *self.counts.get(&owner)?;
+        let most = (max / PRINCIPAL_PARTS).min(max.saturating_sub(self.known.len() - own) / 2);
+        let share = |used: usize| Share { max: most as u64, used: used as u64, own: None };
+        share(own).is_nearly_used().then(|| {
+            let its = self.known.range(owner.first_producer()..).take(own);
+            share(its.filter(|(_, known)| !known.has_ended(time)).count())
+        })
+    }
+
     /// Finds a place for a new producer in a table of `max` places. Returns whether there is one.
     ///
     /// A principal that has its share frees a place with its own ended sessions. Of other

@@ -109,7 +109,7 @@ fn runs(messages: &[(u64, Offset)], complete_from: u64) -> Vec<(Offset, Offset)>
     let is_complete =
         |(offset, first): &&(u64, Offset)| *offset == first.0 && *offset >= complete_from;
     let mut rest = exact.flatten().filter(is_complete).map(|(_, accepted_as)| *accepted_as);
-    runs.extend(rest.next().map(|first| (first, rest.last().unwrap_or(first))));
+    runs.extend(rest.next().map(|first| (first, rest.next_back().unwrap_or(first))));
     runs
 }
 

@@ -76,6 +76,7 @@ use self::{
     snapshot_receiver::{SnapshotReceiver, Wanted},
     state::{Outcome, Placed, PlacedRun, State},
     traces::{Failures, Tracer},
+    usage::Overdrawn,
 };
 use crate::{
     bug::{Bug, Bugs},
@@ -197,6 +198,8 @@ pub struct Shard {
     snapshot_senders: SnapshotSenders,
     repair: Repair,
     succession: Succession,
+    /// Set by the node.
+    pub(crate) overdrawn: Overdrawn,
     /// Also collects the other events for the history.
     tracer: Tracer,
     bugs: Bugs,
@@ -411,10 +414,13 @@ impl Shard {
         if !self.is_serving() {
             return Err(Code::LeaseLost);
         }
+        let event = self.delivery.event_for(subscriber, lease, settlement);
+        if event.as_ref().is_some_and(|event| self.overdrawn.forbids(&self.state, event)) {
+            return Err(Code::MemoryFull);
+        }
         self.delivery.settle(now.monotonic, subscriber, lease, settlement, lease_max)?;
-        let Some(event) = self.delivery.event_for(subscriber, lease, settlement) else {
-            return Ok(true);
-        };
+        let Some(mut event) = event else { return Ok(true) };
+        self.overdrawn.postpone(&self.state, &mut event);
         let is_done = self.settles_early();
         self.push(&event, (!is_done).then_some(ticket));
         Ok(is_done)
@@ -546,7 +552,8 @@ impl Shard {
         }
         self.delivery.plan(now, &self.state, credits);
         self.delivery.send((now, &self.state), &self.cache, credits, &mut self.tracer);
-        let needs = std::mem::take(&mut self.delivery.needs);
+        let mut needs = std::mem::take(&mut self.delivery.needs);
+        needs.events.iter_mut().for_each(|event| self.overdrawn.postpone(&self.state, event));
         needs.events.iter().for_each(|event| self.proposals.push(event, None));
         work.delivered.extend(needs.delivered);
         work.expired.extend(needs.expired);

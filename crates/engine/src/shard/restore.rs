@@ -440,6 +440,7 @@ impl Restore {
             snapshot_senders: SnapshotSenders::default(),
             repair: Repair::new(damage, &state),
             succession: super::Succession::default(),
+            overdrawn: Default::default(),
             tracer: super::Tracer::new(id),
             state,
             bugs,

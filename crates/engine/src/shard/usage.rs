@@ -3,15 +3,20 @@
 //! The costs are those of the peak, not of the steady state: while a snapshot is written, received
 //! or read at a restart, an item exists as encoded bytes and in a list beside its place in a map.
 
-use std::{collections::BTreeMap, ops::AddAssign};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::AddAssign,
+    time::Duration,
+};
 
 use swarmmq_protocol::{
     access::PrincipalName,
-    id::{Address, ProducerId},
+    id::{Address, GroupName, Offset, ProducerId},
     mac::{self, OWNER_SHIFT},
 };
 
 use super::{
+    event::{Cause, Event},
     queue::{Message, Queue},
     state::State,
 };
@@ -22,6 +27,13 @@ pub const MESSAGE_MEMORY_BYTES: u64 = 512;
 const DEAD_LETTER_MEMORY_BYTES: u64 = 4 * MESSAGE_MEMORY_BYTES;
 /// Memory for one deduplication key, in bytes.
 pub const DEDUP_KEY_MEMORY_BYTES: u64 = 256;
+
+/// Memory for a group in one shard, without its entries, in bytes.
+pub(crate) const GROUP_MEMORY_BYTES: u64 = 1024;
+/// Memory for what a group remembers of one message, in bytes.
+pub(crate) const GROUP_ENTRY_MEMORY_BYTES: u64 = 128;
+/// Pause of a message that cannot become a dead letter for lack of memory.
+const POSTPONEMENT: Duration = Duration::from_secs(60);
 
 /// The principal that a producer belongs to: the first 48 bits of its id. Nodes have checked them
 /// (see [`mac::owned_by`]), so no principal can use those of another. Root can use any.
@@ -35,6 +47,13 @@ impl Owner {
     pub fn of(producer: ProducerId) -> Self {
         let [a, b, c, d, e, f, ..] = producer.0.to_be_bytes();
         Self([a, b, c, d, e, f])
+    }
+
+    /// The lowest id that its producers can have.
+    pub(super) fn first_producer(self) -> ProducerId {
+        let mut bytes = [0; 16];
+        bytes[..6].copy_from_slice(&self.0);
+        ProducerId(u128::from_be_bytes(bytes))
     }
 
     /// Owner of all producers of a principal. Cost: one hash.
@@ -114,5 +133,47 @@ impl State {
         let mut usage = self.usages.of(owner);
         usage.memory_bytes += self.dedup_keys.count(owner) * DEDUP_KEY_MEMORY_BYTES;
         usage
+    }
+}
+
+impl Queue {
+    /// Memory of each group but one, in bytes. That of a message includes one group.
+    pub(crate) fn further_groups(&self) -> impl Iterator<Item = (&GroupName, u64)> {
+        self.groups.iter().skip(1).map(|(name, group)| {
+            (name, GROUP_MEMORY_BYTES + GROUP_ENTRY_MEMORY_BYTES * group.entry_count() as u64)
+        })
+    }
+}
+
+/// Principals whose messages must not become dead letters, because a replica has no memory for
+/// that. `None` among them: all. It decides only what the leader proposes.
+#[derive(Debug, Default)]
+pub(crate) struct Overdrawn(pub(crate) BTreeSet<Option<Owner>>);
+
+impl Overdrawn {
+    fn refuses(&self, queue: &Queue, offset: Offset) -> bool {
+        let owner = queue.messages.get(&offset.0).map(|message| message.owner);
+        self.0.contains(&None) || self.0.contains(&owner)
+    }
+
+    /// Whether `event` would make a dead letter that there is no memory for.
+    pub(super) fn forbids(&self, state: &State, event: &Event) -> bool {
+        let Event::DeadLettered { address, offset, .. } = event else { return false };
+        state.queues.get(address).is_some_and(|queue| self.refuses(queue, *offset))
+    }
+
+    /// Turns the last failures of such messages in `event` into pauses that count no failure.
+    pub(super) fn postpone(&self, state: &State, event: &mut Event) {
+        if !self.0.is_empty()
+            && let Event::Returned { address, group, items } = event
+            && let Some(queue) = state.queues.get(address)
+            && let Some(group) = queue.groups.get(group)
+        {
+            for item in items {
+                if queue.is_last_failure(group, item) && self.refuses(queue, item.offset) {
+                    item.cause = Cause::Deferred { delay: POSTPONEMENT };
+                }
+            }
+        }
     }
 }

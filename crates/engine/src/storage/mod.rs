@@ -177,6 +177,11 @@ impl Storage {
         self.free_bytes
     }
 
+    /// Free disk space that messages may take. `None`: unknown.
+    pub(crate) fn bytes_above_reserve(&self) -> Option<u64> {
+        self.free_bytes.map(|free| free.saturating_sub(self.reserve_bytes))
+    }
+
     pub(crate) fn set_free_bytes(&mut self, free_bytes: u64) {
         self.free_bytes = Some(free_bytes);
     }

@@ -15,6 +15,8 @@ const CACHE_MIB_MIN: u32 = 16;
 /// Memory of a node without messages: threads, buffers, the history.
 const BASE_BYTES: u64 = 48 << 20;
 const MEMORY_MIB_MIN: u32 = 64;
+/// Room for the whole credit of eight consumers with default options.
+const BUFFER_BYTES_MIN: u64 = 64 << 20;
 
 /// The section `[limits]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
@@ -75,6 +77,11 @@ impl Limits {
     pub(crate) fn index_bytes(self) -> u64 {
         let memory = self.memory_bytes();
         memory.saturating_sub(BASE_BYTES + 2 * self.cache_within(memory)).max(memory / 16)
+    }
+
+    /// Memory for the buffers of all client connections, beside an index of `index_bytes`.
+    pub(crate) fn buffer_bytes(index_bytes: u64) -> usize {
+        usize::try_from((index_bytes / 8).max(BUFFER_BYTES_MIN)).unwrap_or(usize::MAX)
     }
 
     /// Free space below which publishes are refused, on a disk of this size.

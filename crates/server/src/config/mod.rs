@@ -21,9 +21,8 @@ use swarmmq_protocol::{
 use tracing_subscriber::filter::Targets;
 use zeroize::Zeroizing;
 
-pub(crate) use self::reload::ConfigFile;
+pub(crate) use self::{limits::Limits, reload::ConfigFile};
 use self::{
-    limits::Limits,
     ports::{AdvertiseSection, ListenSection, Ports},
     reload::LIVE_SECTIONS,
 };

@@ -507,6 +507,28 @@ The reserve is 5 % of the disk, at least 64 MiB.",
                 )),
             metric(
                 Gauge,
+                "swarmmq_index_bytes",
+                "Memory that messages, dead letters, groups and deduplication keys count as",
+            )
+            .alert((
+                "MemoryFilling",
+                "warning",
+                "5m",
+                "@ >= 0.75 * swarmmq_index_limit_bytes",
+                "Waiting messages take most of the memory of a node",
+                "reference/limits.md#memory",
+            )),
+            metric(Gauge, "swarmmq_index_limit_bytes", "Size of the index from which publishes are refused")
+                .alert((
+                    "MemoryFull",
+                    "critical",
+                    "1m",
+                    "swarmmq_index_bytes >= @",
+                    "A node has no memory for more messages",
+                    "reference/limits.md#memory",
+                )),
+            metric(
+                Gauge,
                 "swarmmq_backup_completed_at_seconds",
                 "When the latest backup was completed, in seconds since 1970; 0: never",
             )

@@ -491,14 +491,14 @@ impl Delivery {
         Ok(())
     }
 
-    /// The event for a settlement that [`Delivery::settle`] has passed. `None`: it needs none.
+    /// The event for a settlement that [`Delivery::settle`] passes. `None`: it needs none.
     pub(super) fn event_for(
         &self,
         subscriber: SubscriberId,
         (offset, attempt): (Offset, Attempt),
         settlement: &Settlement,
     ) -> Option<Event> {
-        let (address, group) = self.members[&subscriber].key.clone();
+        let (address, group) = self.members.get(&subscriber)?.key.clone();
         let (cause, reason) = match settlement {
             Settlement::Extend(_) => return None,
             Settlement::Ack => {

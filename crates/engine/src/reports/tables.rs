@@ -1,0 +1,113 @@
+//! The tables of the catalog that have a fixed size: the warning at three quarters, and the words
+//! for a refusal.
+
+use swarmmq_protocol::{
+    access::Quota,
+    admin::{Problem, Severity},
+    limits::{
+        ADDRESSES_MAX, GROUPS_PER_ADDRESS_MAX, JOIN_TOKENS_MAX, NODES_MAX, PRINCIPALS_MAX,
+        PRODUCER_NAMES_MAX, RULES_MAX,
+    },
+    time::WallTime,
+};
+
+use crate::{
+    shard::{access::AccessEvent, catalog::Catalog, event::CatalogEvent},
+    share::Share,
+};
+
+/// A table with a fixed size.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Table {
+    items: &'static str,
+    max: usize,
+    /// What frees a place.
+    action: &'static str,
+}
+
+const fn table(items: &'static str, max: usize, action: &'static str) -> Table {
+    Table { items, max, action }
+}
+
+pub(crate) const ADDRESSES: Table =
+    table("addresses", ADDRESSES_MAX, "remove unused ones: `swarmmq address rm ADDRESS`");
+pub(crate) const GROUPS: Table =
+    table("groups", GROUPS_PER_ADDRESS_MAX, "remove unused ones: `swarmmq group rm ADDRESS GROUP`");
+const NAMES: Table = table(
+    "names of producers",
+    PRODUCER_NAMES_MAX,
+    "let programs use the names that they have: names are never forgotten",
+);
+const PRINCIPALS: Table =
+    table("principals", PRINCIPALS_MAX, "remove unused ones: `swarmmq access remove NAME`");
+const RULES: Table = table("rules of a principal", RULES_MAX, "use shorter prefixes");
+const TOKENS: Table = table("unused join tokens", JOIN_TOKENS_MAX, "wait until some expire");
+const NODES: Table = table("nodes", NODES_MAX, "remove unused ones: `swarmmq node remove NODE`");
+
+impl Table {
+    /// The table that `event` adds to.
+    pub(crate) fn of(event: &CatalogEvent) -> Option<Self> {
+        match event {
+            CatalogEvent::ProducerTaken { .. } => Some(NAMES),
+            CatalogEvent::Access(AccessEvent::Added { .. }) => Some(PRINCIPALS),
+            CatalogEvent::Access(AccessEvent::Changed { .. }) => Some(RULES),
+            CatalogEvent::Access(AccessEvent::TicketMade { .. }) => Some(TOKENS),
+            _ => None,
+        }
+    }
+
+    /// Why nothing more is added, and what to do.
+    pub(crate) fn refusal(self) -> String {
+        format!("the limit of {} {} is reached\nnext: {}", self.max, self.items, self.action)
+    }
+
+    /// * `own`: the part of `used` that belongs to `who`, if it has a share.
+    fn problem(self, who: &str, used: usize, own: Option<u32>) -> Option<Problem> {
+        let Self { items, max, action } = self;
+        let share = Share { max: max as u64, used: used as u64, own: own.map(u64::from) };
+        let rule = own
+            .map_or("", |_| ", and a principal without a quota gets half of what the others leave");
+        share.is_nearly_used().then(|| Problem {
+            severity: Severity::Warning,
+            node: None,
+            what: format!("{who} {} {items}", Problem::NEAR_LIMIT),
+            meaning: format!(
+                "it has {} of {max}{rule}: beyond that, new ones are refused",
+                share.own.unwrap_or(share.used)
+            ),
+            action: action.to_owned(),
+        })
+    }
+}
+
+/// Tables that are three quarters full, in all or for a principal. Cost: O(addresses).
+pub(crate) fn problems(catalog: &Catalog, now: WallTime) -> Vec<Problem> {
+    let access = &catalog.access;
+    let (addresses, names) = (catalog.addresses.len(), catalog.producers.len());
+    let tokens = access.tickets.values().filter(|ticket| now < ticket.expires_at).count();
+    let all = [
+        (ADDRESSES, addresses),
+        (NAMES, names),
+        (PRINCIPALS, access.principals.len()),
+        (TOKENS, tokens),
+        (NODES, catalog.members.nodes.len()),
+    ];
+    let mut problems: Vec<Problem> =
+        all.iter().filter_map(|(table, used)| table.problem("the cluster", *used, None)).collect();
+    if let Some((address, entry)) = catalog.addresses.iter().max_by_key(|(_, it)| it.groups.len()) {
+        problems.extend(GROUPS.problem(&format!("address {address}"), entry.groups.len(), None));
+    }
+    for (name, principal) in &access.principals {
+        let [own_addresses, _, own_names] = access.made(name);
+        for (table, quota, used, own) in [
+            (ADDRESSES, Quota::Addresses, addresses, own_addresses),
+            (NAMES, Quota::Producers, names, own_names),
+        ] {
+            // An operator who sets a quota expects it to be used.
+            if principal.quotas.of(quota) == 0 {
+                problems.extend(table.problem(&format!("principal {name}"), used, Some(own)));
+            }
+        }
+    }
+    problems
+}
