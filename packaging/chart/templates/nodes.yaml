@@ -62,9 +62,11 @@ spec:
             - { name: admin, containerPort: 7423 }
           livenessProbe:
             httpGet: { path: /livez, port: admin }
+            timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
             httpGet: { path: /readyz, port: admin }
+            timeoutSeconds: 5
             periodSeconds: 2
           resources: {{ toJson .Values.resources }}
           securityContext:
