@@ -273,7 +273,7 @@ mod tests {
 
     const LOGGED: Logged = Logged {
         time: NOON,
-        doubt: crate::shard::clock::Doubt { downtime: Duration::ZERO, jump_ahead: Duration::ZERO },
+        doubt: crate::shard::clock::Doubt { downtime: Duration::ZERO, jump_ms: 0 },
     };
 
     fn at(seconds: u64, off_ms: i64) -> Now {

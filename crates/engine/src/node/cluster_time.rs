@@ -97,7 +97,7 @@ impl ClusterTime {
         }
         let latest = offset_of(started, logged.time);
         let confirmed = latest.saturating_sub(logged.doubt.downtime.as_millis() as i64);
-        let unjumped = wall.saturating_sub(logged.doubt.jump_ahead.as_millis() as i64);
+        let unjumped = wall.saturating_sub(logged.doubt.jump_ms.max(0));
         let is_before = |a: Offset, b: Offset| a.saturating_add(JUMP_MIN_MS as i64) < b;
         time.offset = match () {
             // A restart does not make a jump count.
@@ -127,10 +127,9 @@ impl ClusterTime {
 
     /// What shards have to log.
     pub(crate) fn doubt(&self) -> Doubt {
-        let ahead = |of: Option<Pending>| {
-            Duration::from_millis(of.map_or(0, |pending| pending.ahead_ms.max(0) as u64))
-        };
-        Doubt { downtime: ahead(self.downtime), jump_ahead: ahead(self.jump) }
+        let ahead_ms = |of: Option<Pending>| of.map_or(0, |pending| pending.ahead_ms);
+        let downtime = Duration::from_millis(ahead_ms(self.downtime).max(0) as u64);
+        Doubt { downtime, jump_ms: ahead_ms(self.jump) }
     }
 
     /// Lets time pass. Cheap: it runs for every input.
@@ -288,7 +287,7 @@ mod tests {
     #[test]
     fn a_restart_confirms_neither_a_jump_nor_a_downtime() {
         let month = Duration::from_millis(30 * DAY as u64);
-        let jumped = Doubt { jump_ahead: month, ..Doubt::default() };
+        let jumped = Doubt { jump_ms: 30 * DAY, ..Doubt::default() };
         let still = resumed(RIGHT + 30 * DAY + 5_000, jumped);
         assert_eq!((still.offset, still.doubt()), (RIGHT + 5_000, jumped));
         assert_eq!(resumed(RIGHT + 5_000, jumped).offset, RIGHT + 5_000);

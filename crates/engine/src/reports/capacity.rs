@@ -329,7 +329,8 @@ fn producers_problem(cx: &Context, owner: Owner, who: &str) -> Option<Problem> {
     let mut led = cx.shards.iter().filter(|shard| shard.is_serving());
     // Programs use all shards alike, and counting may take a millisecond for each.
     let (shard, sessions) = led.find_map(|shard| {
-        Some((shard.id(), shard.state().producers.crowded(cx.now.wall, owner, max)?))
+        let times = (cx.now.wall, shard.state().deletion_time_at(cx.now.wall));
+        Some((shard.id(), shard.state().producers.crowded(times, owner, max)?))
     })?;
     sessions.is_nearly_used().then(|| Problem {
         severity: Severity::Warning,

@@ -3,6 +3,9 @@
 //! Stamps are in the cluster's time (`node/cluster_time`), which rarely steps. When it does, or
 //! when its doubts change, the leader logs [`Event::ClockSet`] before any entry with the new time.
 //! Stamps decrease only there.
+//!
+//! No step shortens a pause (promise P2). Nodes step at different moments, so a change of the
+//! leader can be a step too. Each replica therefore notes when it applied the latest stamp.
 
 use std::time::Duration;
 
@@ -26,7 +29,9 @@ use crate::{
 const STEP_BACK_MIN: Duration = Duration::from_secs(2);
 /// Smaller steps ahead are not logged.
 const STEP_AHEAD_MIN: Duration = Duration::from_millis(100);
-/// Smaller changes of a doubt are not logged, and smaller steps ahead shorten no pause.
+/// The same while the wall clocks are behind: the nodes may have guessed different times then.
+const STEP_AHEAD_MIN_IF_BEHIND: Duration = Duration::from_millis(10);
+/// Smaller changes of a doubt are not logged.
 const CHANGE_MIN: Duration = Duration::from_secs(60);
 
 /// What the wall clocks claim, and the cluster does not believe yet.
@@ -34,15 +39,16 @@ const CHANGE_MIN: Duration = Duration::from_secs(60);
 pub struct Doubt {
     /// Time for which no node ran. Stamps include it, and deletions do not count it.
     pub downtime: Duration,
-    /// A jump of the wall clocks. Stamps do not include it, also after a restart.
-    pub jump_ahead: Duration,
+    /// A jump of the wall clocks, in milliseconds; negative: back. Stamps do not include it, also
+    /// after a restart.
+    pub jump_ms: i64,
 }
 
 impl Doubt {
     /// Whether the difference is more than one of measuring.
     pub(crate) fn differs_from(self, other: Self) -> bool {
         self.downtime.abs_diff(other.downtime) > CHANGE_MIN
-            || self.jump_ahead.abs_diff(other.jump_ahead) > CHANGE_MIN
+            || Duration::from_millis(self.jump_ms.abs_diff(other.jump_ms)) > CHANGE_MIN
     }
 
     /// The time up to which deletions may act at `time`.
@@ -51,14 +57,12 @@ impl Doubt {
     }
 
     pub(super) fn put(self, out: &mut Vec<u8>) {
-        for duration in [self.downtime, self.jump_ahead] {
-            out.extend_from_slice(&(duration.as_millis() as u64).to_be_bytes());
-        }
+        out.extend_from_slice(&(self.downtime.as_millis() as u64).to_be_bytes());
+        out.extend_from_slice(&self.jump_ms.to_be_bytes());
     }
 
     pub(super) fn read(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
-        let mut duration = || reader.u64().map(Duration::from_millis);
-        Ok(Self { downtime: duration()?, jump_ahead: duration()? })
+        Ok(Self { downtime: Duration::from_millis(reader.u64()?), jump_ms: reader.u64()? as i64 })
     }
 }
 
@@ -122,11 +126,9 @@ impl State {
             let from = if is_taken_back { self.down_since.plus(by) } else { time };
             self.time = time;
             self.step_back(StepBack { from, by, now: time });
-        } else if step_ms > 0 && by <= CHANGE_MIN {
-            // A correction, which no operator has accepted. Pauses run on monotonic time.
-            let groups = self.queues.values_mut().flat_map(|queue| queue.groups.values_mut());
-            groups.for_each(|group| group.delay_pauses(by));
         } else if step_ms > 0 {
+            let groups = self.queues.values_mut().flat_map(|queue| queue.groups.values_mut());
+            groups.for_each(|group| group.delay_pauses(self.time, by));
             // Producers that are at work must not count as silent.
             let keep_age = |at: &mut WallTime| *at = at.plus(by).min(time);
             self.producers.move_times(keep_age);
@@ -181,12 +183,18 @@ pub(super) struct LogClock {
     pub(super) doubt: Doubt,
     /// Latest reading of both clocks in this term.
     seen: Option<(Instant, WallTime)>,
+    /// When this replica applied the latest stamped entry, and a time that the stamps had reached
+    /// by then. `None`: the entry is older than this process, so downtime may have followed it.
+    applied: Option<(Instant, WallTime)>,
+    /// Term and index of the last entry that the log had at the start.
+    restored: (u64, u64),
 }
 
 impl LogClock {
     /// The clock at a start, when `entries` after `state` are in the log but not applied yet.
     pub(super) fn of_log(state: &State, entries: &[LogEntry]) -> Self {
-        let mut clock = Self::default();
+        let restored = entries.last().map_or((0, 0), |entry| (entry.term, entry.index));
+        let mut clock = Self { restored, ..Self::default() };
         clock.begin(state);
         let stamped = entries.iter().filter(|entry| entry.kind == EntryKind::Normal);
         for (time, doubt) in stamped.filter_map(|entry| Entry::read_clock(&entry.data)) {
@@ -204,6 +212,20 @@ impl LogClock {
         (self.stamp, self.logged, self.seen) = (state.time, state.doubt, None);
     }
 
+    /// Notes that `entry`, which has a stamp, was applied to `state`.
+    pub(super) fn follow(&mut self, now: Now, entry: &LogEntry, state: &State) {
+        let is_in_doubt = |doubt| doubt != Doubt::default();
+        let time = match Self::is_known(now) {
+            _ if (entry.term, entry.index) <= self.restored => None,
+            _ if is_in_doubt(state.doubt) => Some(state.time),
+            true if is_in_doubt(self.doubt) => Some(state.time),
+            // Without doubts the nodes agree, and an old stamp means that this replica lagged.
+            true => Some(state.time.max(now.wall)),
+            false => None,
+        };
+        self.applied = time.map(|time| (now.monotonic, time));
+    }
+
     /// Whether the time is known. After a start, a node learns it from other nodes.
     pub(super) fn is_known(now: Now) -> bool {
         now.wall != WallTime(0)
@@ -219,13 +241,17 @@ impl LogClock {
     /// The event that must be logged before anything else is stamped. The time must be known.
     pub(super) fn notice(&mut self, now: Now) -> Option<Event> {
         let seen = self.seen.replace((now.monotonic, now.wall));
-        let expected = seen.map(|(at, wall)| wall.plus(now.monotonic.since(at)));
-        let back = self.stamp.max(expected.unwrap_or_default()).since(now.wall);
+        let continued = |(at, wall): (Instant, WallTime)| wall.plus(now.monotonic.since(at));
+        let back = self.stamp.max(seen.map(continued).unwrap_or_default()).since(now.wall);
+        // Stamps from behind the log lack an unknown downtime, so nothing says how old they are.
+        let guessed = (self.logged.jump_ms < 0).then_some(self.stamp);
+        let expected = seen.or(self.applied).map(continued).or(guessed);
         let ahead = expected.map_or(Duration::ZERO, |expected| now.wall.since(expected));
+        let is_behind = self.logged.jump_ms.min(self.doubt.jump_ms) < 0;
         let step_ms = if back > STEP_BACK_MIN {
             self.stamp = now.wall;
             -(back.as_millis() as i64)
-        } else if ahead > STEP_AHEAD_MIN {
+        } else if ahead > if is_behind { STEP_AHEAD_MIN_IF_BEHIND } else { STEP_AHEAD_MIN } {
             ahead.as_millis() as i64
         } else if self.doubt.differs_from(self.logged) {
             0
@@ -266,6 +292,28 @@ mod tests {
         assert_eq!(clock.notice(at(80_002, 581_001)), step(500_000));
         assert_eq!(clock.notice(at(80_003, 581_002)), None);
         assert_eq!(clock.notice(at(90_003, 590_002)), step(-1_000));
+    }
+
+    /// A replica that applied entry 2 with the stamp 1,000 s in its second 1, when its own time was
+    /// `wall_s`.
+    fn follower(wall_s: u64, doubt: Doubt) -> LogClock {
+        let state = State { time: WallTime(1_000_000), ..State::default() };
+        let entry =
+            LogEntry { term: 1, index: 2, kind: EntryKind::Normal, data: [].to_vec().into() };
+        let mut clock = LogClock { doubt, ..LogClock::default() };
+        clock.follow(at(1, wall_s), &entry, &state);
+        clock.begin(&state);
+        clock
+    }
+
+    #[test]
+    fn a_new_leader_logs_a_step_between_the_terms_but_not_its_own_lag() {
+        assert_eq!(follower(1_000, Doubt::default()).notice(at(3, 1_009)), step(7));
+        assert_eq!(follower(1_500, Doubt::default()).notice(at(3, 1_502)), None);
+        // It still believes in a downtime that the previous leader has taken back.
+        let doubt = Doubt { downtime: Duration::from_secs(500), ..Doubt::default() };
+        let logged = follower(1_500, doubt).notice(at(3, 1_502));
+        assert_eq!(logged, Some(Event::ClockSet { step_ms: 500_000, doubt }));
     }
 
     #[test]

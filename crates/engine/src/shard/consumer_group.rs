@@ -196,9 +196,9 @@ impl Group {
         self.schedule.paused.range((time, u64::MAX)..).next().map(|(end, _)| *end)
     }
 
-    /// Moves the ends of all pauses.
-    pub(super) fn delay_pauses(&mut self, by: Duration) {
-        for (end, offset) in std::mem::take(&mut self.schedule.paused) {
+    /// Moves the ends of all pauses that last beyond `time`.
+    pub(super) fn delay_pauses(&mut self, time: WallTime, by: Duration) {
+        for (end, offset) in self.schedule.paused.split_off(&(time, u64::MAX)) {
             let retry = self.retries.get_mut(&offset).expect("a pause belongs to a retry");
             retry.paused_until = Some(end.plus(by));
             self.list(offset);

@@ -174,7 +174,8 @@ impl Producer {
         self.seen_at = time;
     }
 
-    /// Whether the session can be forgotten early, at `time`.
+    /// Whether the session can be forgotten early. Silence counts only up to `deletion_time`,
+    /// because its process may still run.
     ///
     /// No forgotten session can lead to messages stored twice:
     /// * A session without messages has nothing to repeat.
@@ -183,11 +184,11 @@ impl Producer {
     ///   It starts another and reports the outcome of unconfirmed messages as unknown.
     ///
     /// Sessions of named producers stay, because only this table fences their earlier epochs.
-    fn has_ended(&self, time: WallTime) -> bool {
-        let kept = match () {
-            () if self.last == Sequence(0) => EMPTY_KEPT,
-            () if self.closed => CLOSED_KEPT,
-            () => SILENT_KEPT,
+    fn has_ended(&self, (time, deletion_time): (WallTime, WallTime)) -> bool {
+        let (time, kept) = match () {
+            () if self.last == Sequence(0) => (time, EMPTY_KEPT),
+            () if self.closed => (time, CLOSED_KEPT),
+            () => (deletion_time, SILENT_KEPT),
         };
         self.epoch <= ProducerEpoch(1) && time.since(self.seen_at) >= kept
     }
@@ -257,10 +258,11 @@ impl Producers {
 
     /// Opens a session. Succeeds too if it is open already.
     ///
+    /// * `times`: the time of the shard, and that up to which deletions may act.
     /// * `max`: size of the table.
     pub(super) fn open(
         &mut self,
-        time: WallTime,
+        times: (WallTime, WallTime),
         (producer, epoch, salt): (ProducerId, ProducerEpoch, Salt),
         age: Duration,
         max: usize,
@@ -276,7 +278,7 @@ impl Producers {
         if age > OPEN_AGE_MAX {
             return Err(OpenRefusal::Stale);
         }
-        if !self.known.contains_key(&producer) && !self.find_place(time, producer, max) {
+        if !self.known.contains_key(&producer) && !self.find_place(times, producer, max) {
             return Err(OpenRefusal::PrincipalFull);
         }
         self.insert(
@@ -285,7 +287,7 @@ impl Producers {
                 epoch,
                 salt,
                 last: Sequence(0),
-                seen_at: time,
+                seen_at: times.0,
                 closed: false,
                 recent: VecDeque::new(),
                 skipped: VecDeque::new(),
@@ -375,16 +377,21 @@ impl Producers {
         }
     }
 
-    /// The sessions of `owner` that cannot be forgotten early at `time`, and how many it can have
+    /// The sessions of `owner` that cannot be forgotten early at `times`, and how many it can have
     /// in a table of `max` places. `None`: all its sessions are less than three quarters of that.
     /// Cost: O(its sessions) beyond three quarters.
-    pub(crate) fn crowded(&self, time: WallTime, owner: Owner, max: usize) -> Option<Share> {
+    pub(crate) fn crowded(
+        &self,
+        times: (WallTime, WallTime),
+        owner: Owner,
+        max: usize,
+    ) -> Option<Share> {
         let own = *self.counts.get(&owner)?;
         let most = (max / PRINCIPAL_PARTS).min(max.saturating_sub(self.known.len() - own) / 2);
         let share = |used: usize| Share { max: most as u64, used: used as u64, own: None };
         share(own).is_nearly_used().then(|| {
             let its = self.known.range(owner.first_producer()..).take(own);
-            share(its.filter(|(_, known)| !known.has_ended(time)).count())
+            share(its.filter(|(_, known)| !known.has_ended(times)).count())
         })
     }
 
@@ -396,16 +403,22 @@ impl Producers {
     /// A search covers only a few sessions, starting at a place that the new id gives. Ids are
     /// random, and a principal that opens thousands of sessions must not make each of them
     /// expensive.
-    fn find_place(&mut self, time: WallTime, newcomer: ProducerId, max: usize) -> bool {
+    fn find_place(
+        &mut self,
+        times: (WallTime, WallTime),
+        newcomer: ProducerId,
+        max: usize,
+    ) -> bool {
         let own = self.counts.get(&Owner::of(newcomer)).copied().unwrap_or_default();
         let is_greedy = own >= max / PRINCIPAL_PARTS;
         let share = Share { max: max as u64, used: self.known.len() as u64, own: Some(own as u64) };
         if !is_greedy && share.has_capacity() {
             return true;
         }
-        if self.next_expiry().is_some_and(|at| at <= time) {
-            self.forget(time);
-            return self.find_place(time, newcomer, max);
+        let (_, deletion_time) = times;
+        if self.next_expiry().is_some_and(|at| at <= deletion_time) {
+            self.forget(deletion_time);
+            return self.find_place(times, newcomer, max);
         }
         let first = ProducerId(newcomer.0 >> OWNER_SHIFT << OWNER_SHIFT);
         let last = ProducerId(first.0 | ((1 << OWNER_SHIFT) - 1));
@@ -414,7 +427,7 @@ impl Producers {
         let all = self.known.range(start..).chain(self.known.range(..start));
         let closed =
             all.take(if is_greedy { 0 } else { LOOKED_AT }).filter(|(_, known)| known.closed);
-        let ended = own.take(LOOKED_AT).chain(closed).filter(|(_, known)| known.has_ended(time));
+        let ended = own.take(LOOKED_AT).chain(closed).filter(|(_, known)| known.has_ended(times));
         let ended: Vec<ProducerId> = ended.map(|(id, _)| *id).collect();
         ended.iter().for_each(|id| self.remove(*id));
         !ended.is_empty()
@@ -433,7 +446,7 @@ mod tests {
 
     fn opened() -> Producers {
         let mut producers = Producers::default();
-        producers.open(T, (P, E, Salt([1; 32])), NEW, MAX).unwrap();
+        producers.open((T, T), (P, E, Salt([1; 32])), NEW, MAX).unwrap();
         producers
     }
 
@@ -451,20 +464,23 @@ mod tests {
     fn a_higher_epoch_fences_the_lower_one_and_starts_at_sequence_one() {
         let mut producers = opened();
         producers.take(T, P, Sequence(1), Offset(0));
-        producers.open(T, (P, ProducerEpoch(2), Salt([2; 32])), NEW, MAX).unwrap();
+        producers.open((T, T), (P, ProducerEpoch(2), Salt([2; 32])), NEW, MAX).unwrap();
         assert_eq!(producers.classify(P, E, Sequence(2)), Verdict::Fenced);
         assert_eq!(producers.classify(P, ProducerEpoch(2), Sequence(1)), Verdict::New);
-        assert_eq!(producers.open(T, (P, E, Salt([1; 32])), NEW, MAX), Err(OpenRefusal::Stale));
+        assert_eq!(
+            producers.open((T, T), (P, E, Salt([1; 32])), NEW, MAX),
+            Err(OpenRefusal::Stale)
+        );
     }
 
     #[test]
     fn opening_the_same_session_again_changes_nothing() {
         let mut producers = opened();
         producers.take(T, P, Sequence(1), Offset(0));
-        producers.open(T, (P, E, Salt([1; 32])), NEW, MAX).unwrap();
+        producers.open((T, T), (P, E, Salt([1; 32])), NEW, MAX).unwrap();
         assert_eq!(producers.classify(P, E, Sequence(2)), Verdict::New);
         assert_eq!(
-            producers.open(T, (P, E, Salt([9; 32])), NEW, MAX),
+            producers.open((T, T), (P, E, Salt([9; 32])), NEW, MAX),
             Err(OpenRefusal::Stale),
             "same epoch, other salt"
         );
@@ -474,7 +490,10 @@ mod tests {
     fn a_session_created_too_long_ago_is_refused() {
         let mut producers = Producers::default();
         let old = OPEN_AGE_MAX + Duration::from_secs(1);
-        assert_eq!(producers.open(T, (P, E, Salt([1; 32])), old, MAX), Err(OpenRefusal::Stale));
+        assert_eq!(
+            producers.open((T, T), (P, E, Salt([1; 32])), old, MAX),
+            Err(OpenRefusal::Stale)
+        );
     }
 
     #[test]
@@ -485,7 +504,7 @@ mod tests {
         producers.forget(late);
         assert_eq!(producers.classify(P, E, Sequence(1)), Verdict::NotOpen);
         assert_eq!(
-            producers.open(late, (P, E, Salt([1; 32])), late.since(T), MAX),
+            producers.open((late, late), (P, E, Salt([1; 32])), late.since(T), MAX),
             Err(OpenRefusal::Stale)
         );
     }
@@ -494,7 +513,7 @@ mod tests {
     fn a_principal_at_its_session_limit_blocks_no_others_and_reuses_its_ended_sessions() {
         let of = |principal: u128, n: usize| ProducerId(principal << OWNER_SHIFT | n as u128);
         let open = |producers: &mut Producers, time: WallTime, id| {
-            producers.open(time, (id, E, Salt([1; 32])), NEW, MAX)
+            producers.open((time, time), (id, E, Salt([1; 32])), NEW, MAX)
         };
         let mut producers = Producers::default();
         for n in 0..PRODUCERS_PER_PRINCIPAL_MAX {
@@ -524,11 +543,17 @@ mod tests {
     fn the_epoch_of_a_named_producer_is_not_forgotten_early() {
         let mut producers = Producers::default();
         for n in 0..PRODUCERS_PER_PRINCIPAL_MAX as u128 {
-            producers.open(T, (ProducerId(n), ProducerEpoch(2), Salt([1; 32])), NEW, MAX).unwrap();
+            producers
+                .open((T, T), (ProducerId(n), ProducerEpoch(2), Salt([1; 32])), NEW, MAX)
+                .unwrap();
         }
         let late = T.plus(SILENT_KEPT);
-        let newcomer =
-            producers.open(late, (ProducerId(u128::from(u32::MAX)), E, Salt([1; 32])), NEW, MAX);
+        let newcomer = producers.open(
+            (late, late),
+            (ProducerId(u128::from(u32::MAX)), E, Salt([1; 32])),
+            NEW,
+            MAX,
+        );
         assert_eq!(newcomer, Err(OpenRefusal::PrincipalFull));
     }
 
@@ -536,7 +561,12 @@ mod tests {
     fn in_a_full_table_only_closed_sessions_without_an_earlier_epoch_give_way_to_others() {
         let of = |principal: u128| ProducerId(principal << OWNER_SHIFT);
         let open = |producers: &mut Producers, time, principal, epoch| {
-            producers.open(time, (of(principal), ProducerEpoch(epoch), Salt([1; 32])), NEW, 10)
+            producers.open(
+                (time, time),
+                (of(principal), ProducerEpoch(epoch), Salt([1; 32])),
+                NEW,
+                10,
+            )
         };
         let mut producers = Producers::default();
         for principal in 0..10 {
@@ -559,7 +589,7 @@ mod tests {
         let mut producers = Producers::default();
         let taken = [1, 2, 3, 4, 5, 6].map(|principal: u128| {
             let session = |n: u128| (ProducerId(principal << OWNER_SHIFT | n), E, Salt([1; 32]));
-            (0..).take_while(|n| producers.open(T, session(*n), NEW, 100).is_ok()).count()
+            (0..).take_while(|n| producers.open((T, T), session(*n), NEW, 100).is_ok()).count()
         });
         assert_eq!(taken, [20, 20, 20, 20, 10, 5]);
     }
@@ -618,7 +648,10 @@ mod tests {
         producers.close(P, E);
         assert!(matches!(producers.classify(P, E, Sequence(1)), Verdict::Seen(_)));
         assert_eq!(producers.classify(P, E, Sequence(2)), Verdict::Fenced);
-        assert_eq!(producers.open(T, (P, E, Salt([1; 32])), NEW, MAX), Err(OpenRefusal::Stale));
+        assert_eq!(
+            producers.open((T, T), (P, E, Salt([1; 32])), NEW, MAX),
+            Err(OpenRefusal::Stale)
+        );
     }
 
     #[test]
@@ -630,5 +663,16 @@ mod tests {
         assert_eq!(producers.known[&P].recent.len(), 2);
         assert_eq!(producers.classify(P, E, Sequence(50)), Verdict::Seen(Some(Offset(50))));
         assert_eq!(producers.classify(P, E, Sequence(51)), Verdict::Seen(Some(Offset(56))));
+    }
+
+    #[test]
+    fn a_full_table_forgets_no_silent_producer_for_a_downtime_that_is_in_doubt() {
+        let mut producers = Producers::default();
+        producers.open((T, T), (P, E, Salt([1; 32])), NEW, PRINCIPAL_PARTS).unwrap();
+        producers.take(T, P, Sequence(1), Offset(0));
+        let (late, next) = (T.plus(2 * FORGET_AFTER), (ProducerId(8), E, Salt([1; 32])));
+        let mut open = |times| producers.open(times, next, NEW, PRINCIPAL_PARTS);
+        assert_eq!(open((late, T)), Err(OpenRefusal::PrincipalFull));
+        assert_eq!(open((late, late)), Ok(()));
     }
 }

@@ -957,10 +957,7 @@ pub(super) mod tests {
             Event::Ticked,
             Event::ClockSet {
                 step_ms: -7,
-                doubt: Doubt {
-                    downtime: Duration::from_secs(8),
-                    jump_ahead: Duration::from_secs(9),
-                },
+                doubt: Doubt { downtime: Duration::from_secs(8), jump_ms: -9_000 },
             },
             Event::Catalog(CatalogEvent::ClockAccepted { wall: WallTime(5) }),
             Event::Catalog(CatalogEvent::BackupCompleted),

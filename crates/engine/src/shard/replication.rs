@@ -267,6 +267,7 @@ impl Shard {
             for event in &read.events {
                 self.apply_event(now, (read.time, place), (event, tickets.next().flatten()), work);
             }
+            self.clock.follow(now, entry, &self.state);
         }
         self.state.applied_to(entry.index);
         self.group.applied(entry.index);

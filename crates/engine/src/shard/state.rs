@@ -148,7 +148,8 @@ impl State {
         match event {
             Event::Opened { producer, epoch, salt, age, producers_max } => {
                 let session = (*producer, *epoch, *salt);
-                let opened = self.producers.open(self.time, session, *age, *producers_max as usize);
+                let times = (self.time, self.deletion_time());
+                let opened = self.producers.open(times, session, *age, *producers_max as usize);
                 opened.map_or_else(|refusal| Outcome::Refused(refusal.code()), |()| Outcome::Done)
             }
             Event::Closed { producer, epoch } => {
