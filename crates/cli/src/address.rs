@@ -218,8 +218,8 @@ pub(crate) async fn remove(
     if !dry_run && consent.is_needed() {
         consent.confirm(format!("remove {}", with(count(client, request(true)).await?))).await?;
     }
-    // The count comes first. A leader may start a removal as soon as the catalog has it, and would
-    // then count nothing.
+    // The count comes first. The removal does not wait for a shard that cannot be reached, and
+    // has no count then.
     let count = count(client, request(true)).await?;
     if !dry_run {
         client.admin(request(false)).await?;

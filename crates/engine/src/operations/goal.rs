@@ -350,7 +350,8 @@ fn remove(cx: &Context, address: &Address, phase: &mut Phase) -> Step {
         }
         Phase::InCatalog(shards) if shards.is_empty() => Step::Done,
         Phase::InCatalog(shards) => {
-            let revision = catalog.address_gone(address);
+            // The revision of the removal itself, by which a shard finds its count.
+            let revision = catalog.address_gone(address).min(catalog.removed_at);
             let queues = [Some(address.clone()), address.dead_letter()].into_iter().flatten();
             let removed: Vec<Event> =
                 queues.map(|address| Event::QueueRemoved { address, revision }).collect();
@@ -375,7 +376,7 @@ fn remove_group(cx: &Context, address: &Address, group: &GroupName, phase: &mut 
             commit_in_catalog(cx, CatalogEvent::GroupDropped { address, group })
         }
         Phase::InCatalog(shards) => {
-            let revision = catalog.group_gone(address, group);
+            let revision = catalog.group_gone(address, group).min(catalog.removed_at);
             let (address, group) = names();
             Step::propose_in(shards, &Event::GroupRemoved { address, group, revision })
         }

@@ -76,6 +76,8 @@ struct Operation {
     views: Vec<Bytes>,
     /// Some change has already been committed.
     committed: bool,
+    /// A shard will do its part of a removal later, so `count` lacks its messages.
+    is_count_partial: bool,
     refused: Option<(MessageOutcome, Code)>,
     /// An event was sent to the cluster shard. This node must have applied it before the operation
     /// continues.
@@ -157,6 +159,7 @@ impl Operations {
             count: 0,
             views: Vec::new(),
             committed: false,
+            is_count_partial: false,
             refused: None,
             awaits_cluster: false,
             marking: false,
@@ -312,7 +315,10 @@ impl Operation {
             }
             // A shard that cannot be reached now removes it when it has a leader again.
             Response::Refused(_) | Response::Unknown(_)
-                if self.goal.is_removal() && self.phase == Phase::Sent => {}
+                if self.goal.is_removal() && self.phase == Phase::Sent =>
+            {
+                self.is_count_partial = true
+            }
             Response::Committed(Outcome::Refused(code)) | Response::Refused(code) => {
                 self.refused = Some((MessageOutcome::Failed, code));
             }
@@ -443,6 +449,7 @@ impl Operation {
             Goal::CreateGroup(_) | Goal::Create { .. } | Goal::Change { .. } | Goal::Catalog(_) => {
                 return cx.actions.respond(&self.client, &Reply::ok());
             }
+            _ if self.is_count_partial => return cx.actions.respond(&self.client, &Reply::ok()),
             Goal::Remove { .. }
             | Goal::Purge { .. }
             | Goal::Seek { .. }

@@ -27,6 +27,7 @@ pub mod member;
 mod proposals;
 pub mod queue;
 mod recover;
+mod removal_counts;
 pub mod repair;
 mod replica_log;
 mod replication;
@@ -71,6 +72,7 @@ use self::{
     },
     event::Event,
     proposals::Proposals,
+    removal_counts::RemovalCounts,
     repair::{DamageKind, Repair},
     replica_log::ReplicaLog,
     snapshot_receiver::{SnapshotReceiver, Wanted},
@@ -192,6 +194,7 @@ pub struct Shard {
     cache: Cache,
     clock: LogClock,
     aging: Aging,
+    removal_counts: RemovalCounts,
     /// Snapshot transfer from another replica.
     snapshot_receiver: Option<SnapshotReceiver>,
     /// Snapshot transfers to other replicas.

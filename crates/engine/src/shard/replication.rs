@@ -320,6 +320,7 @@ impl Shard {
         if serves {
             self.delivery.applied(now, &self.state, event, &outcome);
         }
+        let outcome = self.removal_counts.respond(event, outcome);
         let Some(ticket) = ticket else { return };
         if let (Event::Published { messages, .. }, Outcome::Placed(runs)) = (event, &outcome) {
             self.tracer.published(now, &self.state, ticket, (messages, runs));

@@ -436,6 +436,7 @@ impl Restore {
             cache: replayed.cache,
             clock,
             aging: Aging::default(),
+            removal_counts: Default::default(),
             snapshot_receiver: None,
             snapshot_senders: SnapshotSenders::default(),
             repair: Repair::new(damage, &state),
