@@ -352,6 +352,7 @@ fn as_value(letter: &DeadLetter, seen: Option<&Seen>, problem: Option<&str>) -> 
     );
     value["attempt"] = info.attempts.into();
     value["group"] = info.group.as_str().into();
+    value["origin_offset"] = info.origin.0.into();
     value["reason"] = info.reason.as_str().into();
     value["dead_at"] = parse::rfc3339(info.dead_at).into();
     value["bytes"] = info.bytes.into();

@@ -65,6 +65,50 @@ pub enum Bug {
     AnnounceUnrecordedEvent,
     /// Never request the events that other nodes recorded while this one was away.
     OnlyPushEvents,
+    /// End all pauses when a new leader takes over.
+    ForgetPausesAtElection,
+    /// Forget the failed attempts when a new leader takes over.
+    ForgetFailuresAtElection,
+    /// Count one more failed attempt when a new leader takes over.
+    CountElectionAsFailure,
+    /// Keep the failed attempts of messages over a seek.
+    SeekKeepsFailures,
+    /// Let a message wait for those of other keys.
+    LockAllKeysTogether,
+    /// Redrive the last dead letter of a request first.
+    RedriveInReverse,
+    /// Leave messages that every group has settled out of the count of a purge.
+    CountOnlyUnreadInPurge,
+    /// Look for a deduplication key in all addresses of the shard.
+    ShareDedupKeys,
+    /// Let one principal fill the table of deduplication keys.
+    IgnoreDedupShares,
+    /// Drop the lease extensions of a principal that publishes beyond its rate.
+    ThrottleExtensions,
+    /// Accept publishes beyond the quota for stored bytes.
+    IgnoreStorageQuota,
+    /// Accept publishes for whose index there is no memory.
+    IgnoreMemoryLimit,
+    /// Continue to serve after a forced recovery has expelled this node.
+    IgnoreExpulsion,
+    /// Plan a forced recovery although a node that it names as lost responds.
+    RecoverBesideLiveNodes,
+    /// Do not tell clients that this node reaches no majority.
+    HideLostQuorum,
+    /// Report this node as ready although it reaches no majority.
+    ReadyWithoutQuorum,
+    /// Report this node as ready although it reaches a replica only through another node.
+    ReadyWithoutOwnLink,
+    /// Report no problem in a cluster that has shrunk to one copy.
+    HealthyWithOneCopy,
+    /// Advise a forced recovery although the other nodes may be running.
+    AdviseRecover,
+    /// Follow a jump of the wall clocks at once.
+    BelieveClockJumps,
+    /// Delete by age at once after a start with clocks that are ahead.
+    BelieveDowntime,
+    /// Leave the ends of pauses as they are when the cluster's time steps ahead.
+    ShortenPausesAtStep,
 }
 
 /// All planted bugs, in the order of [`Bug`].
@@ -99,11 +143,35 @@ pub const ALL: &[Bug] = &[
     Bug::RedriveToAll,
     Bug::AnnounceUnrecordedEvent,
     Bug::OnlyPushEvents,
+    Bug::ForgetPausesAtElection,
+    Bug::ForgetFailuresAtElection,
+    Bug::CountElectionAsFailure,
+    Bug::SeekKeepsFailures,
+    Bug::LockAllKeysTogether,
+    Bug::RedriveInReverse,
+    Bug::CountOnlyUnreadInPurge,
+    Bug::ShareDedupKeys,
+    Bug::IgnoreDedupShares,
+    Bug::ThrottleExtensions,
+    Bug::IgnoreStorageQuota,
+    Bug::IgnoreMemoryLimit,
+    Bug::IgnoreExpulsion,
+    Bug::RecoverBesideLiveNodes,
+    Bug::HideLostQuorum,
+    Bug::ReadyWithoutQuorum,
+    Bug::ReadyWithoutOwnLink,
+    Bug::HealthyWithOneCopy,
+    Bug::AdviseRecover,
+    Bug::BelieveClockJumps,
+    Bug::BelieveDowntime,
+    Bug::ShortenPausesAtStep,
 ];
 
 /// The planted bugs of one run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Bugs(u64);
+
+const _: () = assert!(ALL.len() <= u64::BITS as usize);
 
 impl Bugs {
     /// No bug, as in production.

@@ -12,7 +12,7 @@ use std::{
 
 use crate::{
     history::{
-        Call, Delivery, DeliveryId, History, MessageId, Operation, Order, Outcome, Settings,
+        Call, Delivery, DeliveryId, History, MessageId, Operation, Order, Outcome, Settings, Start,
     },
     queue::{Lease, Stage, State, Step},
     search::{self, Pending, Stuck},
@@ -81,6 +81,41 @@ struct Message<'a> {
     key: Option<&'a str>,
     /// When the first of them was invoked.
     invoked: Duration,
+    /// When the last of them was completed.
+    completed: Duration,
+    /// Its redrives: index of the operation, and place in its list.
+    redrives: Vec<(usize, usize)>,
+}
+
+/// When a message joined the order of a group: in which interval, and by which redrive.
+type Joined = (Duration, Duration, Option<(usize, usize)>);
+
+impl Message<'_> {
+    /// What a seek means for this message. A time is its start or its end, or can be either.
+    fn seek_steps(&self, start: Start, pending: Pending) -> Vec<Pending> {
+        let seek = |start| Pending { step: Some(Step::Seek(start)), ..pending };
+        match start {
+            Start::Between(_, until) if until < self.invoked => vec![seek(Start::Oldest)],
+            // A redriven message can lie behind newer ones.
+            Start::Between(from, _) if self.completed < from && self.redrives.is_empty() => {
+                vec![seek(Start::End)]
+            }
+            Start::Between(..) => {
+                vec![seek(Start::End), Pending { is_optional: true, ..seek(Start::Oldest) }]
+            }
+            Start::Oldest | Start::End => vec![seek(start)],
+        }
+    }
+}
+
+/// What the redrive of a dead letter means for a group that may have given it up, and may get it.
+fn redrive_steps(is_from_here: bool, is_to_here: bool) -> &'static [Step] {
+    match (is_from_here, is_to_here) {
+        (true, true) => &[Step::Redrive],
+        (true, false) => &[Step::PurgeDeadLetter, Step::RedriveToOther],
+        (false, true) => &[Step::RedriveFromOther],
+        (false, false) => &[Step::RedriveToOther],
+    }
 }
 
 /// The operations of one address.
@@ -94,6 +129,8 @@ struct Address<'a> {
     deliveries: BTreeMap<DeliveryId, &'a Delivery>,
     /// Deliveries whose settlement was confirmed.
     settled: BTreeSet<DeliveryId>,
+    /// Whether a seek or a removal can have ordered messages anew.
+    is_reordered: bool,
 }
 
 /// The states that one message can have had during each count and each wait, by operation.
@@ -115,11 +152,12 @@ impl<'a> Address<'a> {
                         .map_or(new, |key| *by_dedup_key.entry(key).or_insert(new));
                     if index == new {
                         let (key, invoked) = (key.as_deref(), operation.invoked);
-                        messages.push(Message { bodies: Vec::new(), key, invoked });
+                        messages.push(Message { key, invoked, ..Message::default() });
                     }
                     let known = &mut messages[index];
                     known.bodies.push(*message);
                     known.invoked = known.invoked.min(operation.invoked);
+                    known.completed = known.completed.max(operation.completed);
                     indexes.insert(*message, index);
                 }
                 Call::Deliver(delivery) => {
@@ -131,7 +169,16 @@ impl<'a> Address<'a> {
                 _ => {}
             }
         }
-        Self { name, settings, operations, messages, indexes, deliveries, settled }
+        for (index, operation) in operations.iter().enumerate() {
+            if let Call::Redrive(letters) | Call::RedriveTo(_, letters) = &operation.call {
+                let known = letters.iter().filter_map(|(_, body)| indexes.get(body)).enumerate();
+                known.for_each(|(place, message)| messages[*message].redrives.push((index, place)));
+            }
+        }
+        let is_reordered = operations.iter().any(|one| {
+            matches!(one.call, Call::Seek(..) | Call::RemoveGroup(..) | Call::RemoveAddress)
+        });
+        Self { name, settings, operations, messages, indexes, deliveries, settled, is_reordered }
     }
 
     /// Reports messages that were never published here, and settlements without a delivery.
@@ -188,19 +235,24 @@ impl<'a> Address<'a> {
         }
     }
 
-    /// A count lies between the messages that must be wanted and those that can be (P1).
+    /// A count lies between the messages that must be counted and those that can be (P1).
     fn check_counts(&self, group: &str, watched: &[Watched], violations: &mut Vec<Violation>) {
         for (index, operation) in self.operations.iter().enumerate() {
-            let Call::Count(of, count) = &operation.call else { continue };
-            if of != group || operation.outcome != Outcome::Done {
-                continue;
-            }
+            let (count, counts): (_, fn(State) -> bool) = match &operation.call {
+                _ if operation.outcome != Outcome::Done => continue,
+                Call::Count(of, count) | Call::RemoveGroup(of, Some(count)) if of == group => {
+                    (count, State::is_wanted)
+                }
+                Call::Purge(Some(count)) => (count, State::is_stored),
+                _ => continue,
+            };
             let states = || watched.iter().filter_map(|watched| watched.get(&index));
-            let least = states().filter(|all| all.iter().all(|one| one.is_wanted())).count();
-            let most = states().filter(|all| all.iter().any(|one| one.is_wanted())).count();
+            let least = states().filter(|all| all.iter().all(|one| counts(*one))).count();
+            let most = states().filter(|all| all.iter().any(|one| counts(*one))).count();
             if !(least as u64..=most as u64).contains(count) {
-                let (name, at) = (self.name, operation.completed);
-                let what = format!("{name} {group} at {at:?}: {count}, not {least} to {most}");
+                let (name, Operation { call, completed, .. }) = (self.name, operation);
+                let what =
+                    format!("{name} {group} at {completed:?}: {call:?}, not {least} to {most}");
                 violations.push(violation("count", what));
             }
         }
@@ -246,16 +298,20 @@ impl<'a> Address<'a> {
                     steps.extend(self.delivery_step(message, delivery, pending));
                 }
                 (Call::CreateGroup(_, start), _) => push(Some(Step::CreateGroup(*start))),
-                (Call::Seek(_, start), _) => push(Some(Step::Seek(*start))),
-                (Call::RemoveGroup(of), _) if of == group => push(Some(Step::RemoveGroup)),
-                (Call::RemoveGroup(_), _) => {}
+                (Call::Seek(_, start), _) => steps.extend(message.seek_steps(*start, pending)),
+                (Call::RemoveGroup(of, _), _) if of == group => push(Some(Step::RemoveGroup)),
+                (Call::RemoveGroup(..), _) => {}
+                (Call::Downtime, _) => push(Some(Step::Downtime)),
                 (Call::ConsumerLost(_), _) => push(Some(Step::Presumed)),
-                (Call::Purge, _) => push(Some(Step::Purge)),
+                (Call::Purge(_), _) => push(Some(Step::Purge)),
                 (Call::RemoveAddress, _) => push(Some(Step::RemoveAddress)),
-                (Call::Redrive(letters), _) => {
+                (call @ (Call::Redrive(letters) | Call::RedriveTo(_, letters)), _) => {
                     for (of, _) in letters.iter().filter(|(_, body)| message.bodies.contains(body))
                     {
-                        push(Some(if of == group { Step::Redrive } else { Step::RedriveToOther }));
+                        let to = if let Call::RedriveTo(to, _) = call { to } else { of };
+                        redrive_steps(of == group, to == group)
+                            .iter()
+                            .for_each(|it| push(Some(*it)));
                     }
                 }
                 (Call::PurgeDeadLetters(letters), _) => {
@@ -300,8 +356,33 @@ impl<'a> Address<'a> {
         };
         // A message cannot be leased before it is published.
         pending.from = pending.from.max(other.invoked).min(pending.until);
-        let step = Step::OtherLeased(delivery.position);
+        // An earlier lease of a redriven message has ended before the redrive.
+        let is_current = |(from, _, redrive): &Joined| {
+            redrive.is_none() || *from < pending.until && self.settled.contains(&delivery.id)
+        };
+        let joined = |message| self.joined(message, &delivery.group);
+        let is_later = match joined(message).zip(joined(other).filter(is_current)) {
+            None | Some(((.., None), (.., None))) => false,
+            Some(((.., Some(own)), (.., Some(other)))) if own.0 == other.0 => own < other,
+            Some(((_, until, _), (from, ..))) => until < from,
+        };
+        let step = if is_later { Step::LaterLeased } else { Step::OtherLeased(delivery.position) };
         is_related.then_some(Pending { step: Some(step), ..pending })
+    }
+
+    /// When `message` joined the tail of `group`: by its publish, or by its only redrive (P3).
+    /// `None`: that is not certain.
+    fn joined(&self, message: &Message<'_>, group: &str) -> Option<Joined> {
+        let (index, place) = match message.redrives[..] {
+            [] => return Some((message.invoked, message.completed, None)),
+            [only] if !self.is_reordered => only,
+            _ => return None,
+        };
+        let Operation { call, invoked, completed, outcome, .. } = self.operations[index];
+        let is_own =
+            |(of, body): &(String, MessageId)| of == group && message.bodies.contains(body);
+        (*outcome == Outcome::Done && matches!(call, Call::Redrive(all) if all.iter().any(is_own)))
+            .then_some((*invoked, *completed, Some((index, place))))
     }
 
     fn describe(
@@ -319,7 +400,7 @@ impl<'a> Address<'a> {
         let rule = match step {
             Step::Lease(..) => "delivery",
             Step::Settle(..) | Step::LeaseLost(_) => "settlement",
-            Step::OtherLeased(_) => "order",
+            Step::OtherLeased(_) | Step::LaterLeased => "order",
             Step::Idle { .. } => "progress",
             Step::Redrive | Step::PurgeDeadLetter | Step::Listed(_) => "dead letters",
             _ => "group",
@@ -328,7 +409,7 @@ impl<'a> Address<'a> {
         let mut shown: Vec<&Pending> = steps.iter().filter(|one| one.from <= stuck.until).collect();
         shown.sort_by_key(|one| if one.is_optional { one.from } else { one.until });
         for Pending { step, from, until, is_optional, operation, .. } in shown {
-            let is_noise = matches!(step, None | Some(Step::OtherLeased(_)));
+            let is_noise = matches!(step, None | Some(Step::OtherLeased(_) | Step::LaterLeased));
             if let Some(step) = step.filter(|_| !is_noise || *operation == stuck.operation) {
                 let until =
                     if *is_optional { "unknown".to_owned() } else { format!("{until:.3?}") };

@@ -85,6 +85,8 @@ pub enum Start {
     Oldest,
     /// At the next message that is published.
     End,
+    /// At the first message stored since a moment between these two times. Only for a seek.
+    Between(Duration, Duration),
 }
 
 /// How an application ends a lease. A delay is the least that the caller may expect: the driver
@@ -162,14 +164,18 @@ pub enum Call {
     CreateGroup(String, Start),
     /// Moves this group.
     Seek(String, Start),
-    /// Removes this group.
-    RemoveGroup(String),
-    /// Deletes the messages of the address, but not its dead letters.
-    Purge,
+    /// Removes this group. The response counts the messages that it had not settled.
+    RemoveGroup(String, Option<u64>),
+    /// Deletes the messages of the address, but not its dead letters. The response counts them.
+    Purge(Option<u64>),
     /// Removes the address with its groups, messages, dead letters and deduplication keys.
     RemoveAddress,
-    /// Returns these dead letters to the groups that gave them up. `Done`: all of them.
+    /// Returns these dead letters to the groups that gave them up, in this order. `Done`: all.
     Redrive(Vec<(String, MessageId)>),
+    /// The same, but this group receives all of them.
+    RedriveTo(String, Vec<(String, MessageId)>),
+    /// All nodes were down, and start with clocks that are far ahead. Its outcome is `Unknown`.
+    Downtime,
     /// Deletes these dead letters. `Done`: all of them.
     PurgeDeadLetters(Vec<(String, MessageId)>),
     /// Lists all dead letters of the address, each with its group.

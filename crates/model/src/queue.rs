@@ -3,7 +3,7 @@
 //! A queue is this program, once for each pair of message and group. Messages affect each other
 //! only through order, which is the step [`Step::OtherLeased`]. Groups do not affect each other,
 //! and neither do addresses (promise P4). There is no step for a restart, a new leader or a wrong
-//! clock, because those change nothing (P2, P7).
+//! clock, because those change nothing (P2, P7). Only [`Step::Downtime`] needs all of them at once.
 
 use std::time::Duration;
 
@@ -80,7 +80,9 @@ pub enum Step {
     RemoveAddress,
     /// Its dead letter returns to the group.
     Redrive,
-    /// Its dead letter from another group returns to that group.
+    /// Its dead letter from another group is given to this group.
+    RedriveFromOther,
+    /// Its dead letter goes to another group.
     RedriveToOther,
     /// Its dead letter is deleted.
     PurgeDeadLetter,
@@ -88,6 +90,10 @@ pub enum Step {
     LeaseLost(DeliveryId),
     /// Another message is leased, from this place: one of the same key, or any with total order.
     OtherLeased(Option<Position>),
+    /// The same, but a redrive has decided the order, and the other message joined later.
+    LaterLeased,
+    /// All nodes start with clocks that are far ahead. They cannot tell that from a long downtime.
+    Downtime,
     /// A list shows this number of its dead letters.
     Listed(u32),
     /// A consumer has waited since this time, in vain.
@@ -104,7 +110,11 @@ impl Step {
     pub fn is_read(self) -> bool {
         matches!(
             self,
-            Self::LeaseLost(_) | Self::OtherLeased(_) | Self::Listed(_) | Self::Idle { .. }
+            Self::LeaseLost(_)
+                | Self::OtherLeased(_)
+                | Self::LaterLeased
+                | Self::Listed(_)
+                | Self::Idle { .. }
         )
     }
 }
@@ -142,10 +152,12 @@ impl State {
             Step::Purge => Some(Self { stage: Stage::Deleted, failures: 0, ..self }),
             Step::RemoveAddress => Some(Self::default()),
 
-            Step::Redrive => {
-                let dead_letters = self.dead_letters.checked_sub(1).filter(|_| self.has_group)?;
-                let state = Self { dead_letters, position: None, ..self };
-                Some(if self.is_wanted() { state } else { state.wanted(true) })
+            Step::Redrive => Self { dead_letters: self.dead_letters.checked_sub(1)?, ..self }
+                .after(Step::RedriveFromOther, now, settings),
+            Step::RedriveFromOther => {
+                let state = Self { position: None, ..self };
+                (self.has_group && self.stage != Stage::Absent)
+                    .then(|| if self.is_wanted() { state } else { state.wanted(true) })
             }
             // The address has the message again, so a seek finds it.
             Step::RedriveToOther if self.stage == Stage::Deleted => {
@@ -157,7 +169,18 @@ impl State {
             }
             Step::Listed(count) => only_if(self.dead_letters == count),
 
-            Step::OtherLeased(other) => only_if(self.lets_pass(other, settings.order)),
+            Step::OtherLeased(other) => {
+                let is_earlier = |(own, other): (Position, Position)| {
+                    own.shard == other.shard && own.offset < other.offset
+                };
+                only_if(self.lets_pass(self.position.zip(other).is_some_and(is_earlier), settings))
+            }
+            Step::LaterLeased => only_if(self.lets_pass(true, settings)),
+            // What became due is delivered at once (P7).
+            Step::Downtime => match self.stage {
+                Stage::Ready(from) => Some(Self { stage: Stage::Ready(from.min(now)), ..self }),
+                _ => Some(self),
+            },
             // Nothing is lost or stuck (P1), and no key holds up another (P3).
             Step::Idle { since, is_key_paused } => only_if(match self.stage {
                 Stage::Ready(from) => from > since || is_key_paused,
@@ -192,6 +215,11 @@ impl State {
     /// Whether the group still has to settle the message.
     pub fn is_wanted(self) -> bool {
         matches!(self.stage, Stage::Ready(_) | Stage::Leased(_))
+    }
+
+    /// Whether the address has the message.
+    pub fn is_stored(self) -> bool {
+        self.is_wanted() || self.stage == Stage::Kept
     }
 
     fn is_leased_as(self, delivery: DeliveryId) -> bool {
@@ -233,13 +261,9 @@ impl State {
         Self { dead_letters: self.dead_letters + 1, ..self.wanted(false) }
     }
 
-    /// Whether the message at `other` may be leased while this one is in its present state (P3).
-    fn lets_pass(self, other: Option<Position>, order: Order) -> bool {
-        let is_earlier = self
-            .position
-            .zip(other)
-            .is_some_and(|(own, other)| own.shard == other.shard && own.offset < other.offset);
-        match (order, self.stage) {
+    /// Whether another message may be leased while this one is in its present state (P3).
+    fn lets_pass(self, is_earlier: bool, settings: Settings) -> bool {
+        match (settings.order, self.stage) {
             _ if !self.has_group => false,
             (Order::Key, Stage::Leased(_)) => false,
             (Order::Key, Stage::Ready(_)) => !is_earlier,

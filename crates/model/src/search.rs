@@ -63,8 +63,8 @@ impl Candidate {
     }
 }
 
-/// Finds an order of `steps`. Returns the possible states for each entry without a step, by
-/// operation.
+/// Finds an order of `steps`. Returns, by operation, the possible states during each entry without
+/// a step, and before each confirmed step that deletes.
 ///
 /// Cost: exponential in the number of steps that overlap and change the state.
 pub(crate) fn explain(
@@ -84,9 +84,12 @@ pub(crate) fn explain(
         let pending = steps[index];
         if !is_end {
             let Some(step) = pending.step else {
-                watching.insert(pending.operation, BTreeSet::new());
+                watching.insert(index, BTreeSet::new());
                 continue;
             };
+            if matches!(step, Step::Purge | Step::RemoveGroup) && !pending.is_optional {
+                watching.insert(index, BTreeSet::new());
+            }
             for candidate in &mut candidates {
                 match (pending.is_optional, step.is_read()) {
                     (true, _) => candidate.options.push(index),
@@ -98,10 +101,12 @@ pub(crate) fn explain(
         }
         candidates = Moment { steps, settings, now }.reachable(candidates)?;
         let states: BTreeSet<State> = candidates.iter().map(|candidate| candidate.state).collect();
-        watching.values_mut().for_each(|seen| seen.extend(&states));
-        if pending.step.is_none() {
-            watched.extend(watching.remove_entry(&pending.operation));
+        for (index, seen) in &mut watching {
+            let is_before =
+                |one: &&Candidate| steps[*index].step.is_none() || one.writes.contains(index);
+            seen.extend(candidates.iter().filter(is_before).map(|one| one.state));
         }
+        watched.extend(watching.remove(&index).map(|seen| (pending.operation, seen)));
         candidates.retain(|candidate| candidate.owes().all(|open| open != index));
         candidates.iter_mut().for_each(|candidate| candidate.options.retain(|open| *open != index));
         if candidates.is_empty() {

@@ -176,6 +176,58 @@ fn a_redriven_message_returns_with_fresh_counts_and_a_purged_dead_letter_does_no
 }
 
 #[test]
+fn redriven_messages_join_at_the_tail_in_their_own_order() {
+    let dead =
+        |story: Story, n| story.publish(n).deliver(n, n, 1).settle(n, Settlement::DeadLetter);
+    let redrive = Call::Redrive(vec![("g".into(), 1), ("g".into(), 2)]);
+    let story = dead(dead(Story::new(Order::Key), 1), 2).publish(3).then(redrive).publish(4);
+    let rules = |order: [u64; 4]| {
+        let acked = |story: Story, n| story.deliver(10 + n, n, 1).settle(10 + n, Settlement::Ack);
+        order.into_iter().fold(story.clone(), acked).rules()
+    };
+    assert_eq!(rules([3, 1, 2, 4]), ACCEPTED);
+    for wrong in [[1, 3, 2, 4], [3, 2, 1, 4], [3, 1, 4, 2]] {
+        assert_eq!(rules(wrong), ["order"], "{wrong:?}");
+    }
+}
+
+#[test]
+fn a_dead_letter_for_another_group_reaches_that_group_and_no_other() {
+    let redriven = Story::delivered()
+        .settle(1, Settlement::DeadLetter)
+        .then(Call::CreateGroup("h".into(), Start::End))
+        .then(Call::RedriveTo("h".into(), letter()));
+    assert_eq!(redriven.clone().then(Call::ListDeadLetters(vec![])).idle().rules(), ACCEPTED);
+    assert_eq!(redriven.clone().then(Call::Idle("h".into())).rules(), ["progress"]);
+    assert_eq!(redriven.deliver(2, 1, 1).rules(), ["delivery"]);
+}
+
+#[test]
+fn a_seek_to_a_time_skips_what_is_older_and_nothing_else() {
+    let time = Duration::from_millis(3500);
+    let seek = Call::Seek("g".into(), Start::Between(time, time));
+    let sought = Story::new(Order::None).publish(1).publish(2).then(seek);
+    assert_eq!(sought.clone().deliver(2, 2, 1).settle(2, Settlement::Ack).idle().rules(), ACCEPTED);
+    assert_eq!(sought.clone().deliver(1, 1, 1).rules(), ["delivery"]);
+    assert_eq!(sought.idle().rules(), ["progress"]);
+}
+
+#[test]
+fn a_downtime_can_end_the_pauses_before_it_and_no_later_ones() {
+    let (pause, down) = (Settlement::Nack(HOUR), |story: Story| story.then(Call::Downtime));
+    assert_eq!(down(Story::delivered().settle(1, pause)).deliver(2, 1, 2).rules(), ACCEPTED);
+    assert_eq!(down(Story::delivered()).settle(1, pause).deliver(2, 1, 2).rules(), ["delivery"]);
+}
+
+#[test]
+fn a_deletion_counts_what_it_deletes() {
+    let rules = |call| Story::delivered().settle(1, Settlement::Ack).publish(2).then(call).rules();
+    assert_eq!([1, 2, 3].map(|n| rules(Call::Purge(Some(n))).len()), [1, 0, 1]);
+    let removal = |count| rules(Call::RemoveGroup("g".into(), Some(count))).len();
+    assert_eq!([0, 1, 2].map(removal), [1, 0, 1]);
+}
+
+#[test]
 fn a_seek_ends_leases_and_pauses_and_brings_back_what_is_kept() {
     let seek = |start| Call::Seek("g".into(), start);
     let paused = || Story::delivered().settle(1, Settlement::Nack(HOUR));
@@ -189,7 +241,7 @@ fn a_seek_ends_leases_and_pauses_and_brings_back_what_is_kept() {
 
 #[test]
 fn deleting_affects_earlier_messages_and_no_later_ones() {
-    for call in [Call::Purge, Call::RemoveAddress, Call::RemoveGroup("g".into())] {
+    for call in [Call::Purge(None), Call::RemoveAddress, Call::RemoveGroup("g".into(), None)] {
         let create = Call::CreateGroup("g".into(), Start::End);
         let deleted = Story::new(Order::None).publish(1).then(call).then(create);
         assert_eq!(deleted.clone().idle().rules(), ACCEPTED);

@@ -25,6 +25,7 @@ const USAGE: &str = "\
 usage: sim [--seeds N] [--seed S] [--jobs J] [--bug NAME] [--standard|--busy] [--trace]
        sim --verbs [--seeds N] [--seed S] [--without VERBS] [--bug NAME] [--trace]
        sim --scenario WORDS [--trace]
+       sim --planted WORDS
        sim --masks [--mask M] [--settled] [--jobs J]
        sim --masks --one-way [--mask M | [--seed S] [--every N]] [--settled] [--jobs J]
 
@@ -38,6 +39,7 @@ usage: sim [--seeds N] [--seed S] [--jobs J] [--bug NAME] [--standard|--busy] [-
   --without V  switch off these verbs, separated by commas, to see which ones a failure needs
   --trace      print every step; for a single seed or scenario
   --scenario W only the scenarios whose name contains these words
+  --planted W  only the search for the planted bugs whose name contains one of these words, separated by commas
   --masks      cut every set of links of five nodes; only clients with a majority may be served
   --settled    first let leaders move to their preferred nodes, and count shards that change their leader
   --mask M     only this one: bit by bit which pairs keep their link, 1-2, 1-3, .. 4-5
@@ -61,6 +63,8 @@ struct Options {
     trace: bool,
     /// Words in the names of the scenarios to run; nothing else runs then.
     scenario: Option<String>,
+    /// Words in the names of the planted bugs to search for; nothing else runs then.
+    planted: Option<String>,
     /// Verbs to draw from; only runs with verbs take place then.
     verbs: Option<Vec<Verb>>,
     masks: bool,
@@ -88,8 +92,9 @@ fn main() -> ExitCode {
         return masks(&options);
     }
     let mut score = Score::default();
-    if let Some(words) = &options.scenario {
-        scenarios(words, &options, &mut score);
+    if options.scenario.is_some() || options.planted.is_some() {
+        options.scenario.iter().for_each(|words| scenarios(words, &options, &mut score));
+        options.planted.iter().for_each(|words| find_bugs(words, options.jobs, &mut score));
         println!("{} passed, {} failed", score.passed, score.failed);
         let is_good = score.passed > 0 && score.failed == 0;
         return if is_good { ExitCode::SUCCESS } else { ExitCode::FAILURE };
@@ -104,7 +109,7 @@ fn main() -> ExitCode {
         repeat(&options, &mut score);
         with_verbs(Verb::ALL, options.count * 4, &options, &mut score);
         scenarios("", &options, &mut score);
-        find_bugs(options.jobs, &mut score);
+        find_bugs("", options.jobs, &mut score);
     }
     score.print(began.elapsed());
     println!("{} passed, {} failed", score.passed, score.failed);
@@ -115,7 +120,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Options, String>
     let (mut seed, mut seeds, mut bug, mut standard, mut trace) = (None, None, None, false, false);
     let (mut masks, mut mask, mut settled, mut busy) = (false, None, false, false);
     let (mut one_way, mut every, mut scenario) = (false, 1, None);
-    let mut verbs = None;
+    let (mut verbs, mut planted) = (None, None);
     let mut jobs = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     while let Some(argument) = arguments.next() {
         let mut number = || -> Result<u64, String> {
@@ -137,6 +142,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Options, String>
             "--scenario" => {
                 scenario = Some(arguments.next().ok_or("--scenario needs words of its name")?)
             }
+            "--planted" => planted = Some(arguments.next().ok_or("--planted needs words")?),
             "--verbs" => verbs = verbs.or(Some(Verb::ALL.to_vec())),
             "--without" => {
                 verbs = Some(without(&arguments.next().ok_or("--without needs verbs")?)?)
@@ -172,6 +178,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Options, String>
         busy,
         trace,
         scenario,
+        planted,
         verbs,
         masks,
         settled,
@@ -505,11 +512,13 @@ fn first_seed(bug: Bug) -> u64 {
     }
 }
 
-/// Searches for every planted bug. A simulator that finds no bugs proves nothing, so each must be
-/// found.
-fn find_bugs(jobs: usize, score: &mut Score) {
-    let found = spread(bug::ALL.len() as u64, jobs, |number| {
-        let bug = bug::ALL[number as usize];
+/// Searches for the planted bugs with one of `words` in their name. A simulator that finds no
+/// bugs proves nothing, so each must be found.
+fn find_bugs(words: &str, jobs: usize, score: &mut Score) {
+    let is_wanted = |bug: &Bug| words.split(',').any(|word| format!("{bug:?}").contains(word));
+    let wanted: Vec<Bug> = bug::ALL.iter().copied().filter(is_wanted).collect();
+    let found = spread(wanted.len() as u64, jobs, |number| {
+        let bug = wanted[number as usize];
         let found = find_bug(bug, first_seed(bug))?;
         // A violation that also occurs without the bug is a real one, and proves nothing about the
         // bug.
@@ -517,7 +526,7 @@ fn find_bugs(jobs: usize, score: &mut Score) {
             run(Plan { bugs: Bugs::NONE, ..scenario::plan_for_bug(bug, found.seed) }, false);
         Some((found, control))
     });
-    for (bug, found) in bug::ALL.iter().zip(found) {
+    for (bug, found) in wanted.iter().zip(found) {
         score.verdict(found.as_ref().is_some_and(|(_, control)| control.violations.is_empty()));
         match found {
             Some((_, control)) if !control.violations.is_empty() => {

@@ -252,10 +252,12 @@ impl Run {
                 let line = format!("group seek {address} {name} --to {to} --discard");
                 self.change(address, &line, Call::Seek(name.to_owned(), start));
             }
-            Verb::Purge => self.change(address, &format!("address purge {address}"), Call::Purge),
+            Verb::Purge => {
+                self.change(address, &format!("address purge {address}"), Call::Purge(None))
+            }
             Verb::RecreateGroup => {
                 let line = format!("group rm {address} {name}");
-                self.change(address, &line, Call::RemoveGroup(name.to_owned()));
+                self.change(address, &line, Call::RemoveGroup(name.to_owned(), None));
                 self.create_group(group);
             }
             Verb::RecreateAddress => {
@@ -498,8 +500,9 @@ impl Run {
         self.record(address, Call::ListDeadLetters(all), invoked, Outcome::Done);
         let chosen = letters.iter().filter(|one| one["reason"].to_string().contains("rejected"));
         let (command, call) = if verb == Verb::Redrive {
-            let chosen = chosen.filter(|one| one["group_exists"] == true);
-            ("redrive", Call::Redrive(chosen.map(name).collect()))
+            let mut chosen: Vec<_> = chosen.filter(|one| one["group_exists"] == true).collect();
+            chosen.sort_by_key(|one| one["origin_offset"].as_u64().unwrap());
+            ("redrive", Call::Redrive(chosen.into_iter().map(name).collect()))
         } else {
             ("purge", Call::PurgeDeadLetters(chosen.map(name).collect()))
         };

@@ -18,6 +18,7 @@ use swarmmq_protocol::{
 };
 
 use crate::{
+    bug::Bug,
     clients::{
         Clients,
         access::{Denied, Identity},
@@ -234,7 +235,9 @@ impl Clients {
             known.not_now = known.not_now.or_else(|| self.connection_slots.refusal(purpose));
             known
         };
-        handshake.set_availability(cx.availability.clone());
+        if !cx.config.bugs.has(Bug::HideLostQuorum) || cx.availability.is_fenced {
+            handshake.set_availability(cx.availability.clone());
+        }
         let mut result = handshake.frame(cx.now.wall, header, body, &find, &mut out);
         if result == Err(HandshakeError::WrongToken) && self.guard.failed(cx.now.monotonic, source)
         {
@@ -437,6 +440,7 @@ impl Clients {
             }
             Frame::Credit(credit) => self.credit(cx, connection, &credit),
             Frame::Begun(begun) => self.begun(cx, connection, &begun),
+            Frame::Settle(settle) if self.drops_extensions(cx, connection, &settle) => {}
             Frame::Settle(settle) => self.settle(cx, connection, request, &settle),
             Frame::Peek(peek) => self.peek(cx, connection, request, peek),
             Frame::Admin(admin) => {

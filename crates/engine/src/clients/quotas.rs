@@ -15,13 +15,14 @@ use swarmmq_protocol::{
     access::{PrincipalName, Quota, Quotas},
     admin::{Problem, Severity},
     error::Code,
-    frame::Publish,
+    frame::{Publish, Settle, SettleAction},
     id::{ProducerId, ShardId},
     limits::SUBSCRIPTIONS_PER_PRINCIPAL_MAX,
     time::Instant,
 };
 
 use crate::{
+    bug::Bug,
     clients::Clients,
     node::{ConnectionId, context::Context, shards::Shards},
     share::Share,
@@ -210,6 +211,14 @@ impl Clients {
         let delayed = Delayed { connection, request, until: now + frame.deadline, frame };
         usage.delayed_bytes += delayed.bytes();
         usage.delayed.push_back(delayed);
+    }
+
+    /// Whether the planted bug [`Bug::ThrottleExtensions`] strikes.
+    pub(crate) fn drops_extensions(&self, cx: &Context, of: ConnectionId, frame: &Settle) -> bool {
+        let usage = || self.principals.principals.get(self.name_of(of)?);
+        cx.config.bugs.has(Bug::ThrottleExtensions)
+            && usage().is_some_and(|usage| usage.paused_until() > cx.now.monotonic)
+            && frame.items.iter().all(|item| matches!(item.action, SettleAction::Extend { .. }))
     }
 
     /// Publishes the delayed frames that the rates allow now, and refuses those that are too late.

@@ -11,6 +11,7 @@ use swarmmq_protocol::{
 };
 
 use crate::{
+    bug::Bug,
     leader::Leader,
     node::{context::Context, shards::ShardIndex},
     shard::{
@@ -116,7 +117,7 @@ impl Leader {
         owner: Option<Owner>,
     ) -> Result<(), Code> {
         let (all, own) = (self.promised.of(None), self.promised.of(owner));
-        if let Some(owner) = owner {
+        if let Some(owner) = owner.filter(|_| !cx.config.bugs.has(Bug::IgnoreStorageQuota)) {
             let access = &cx.shards.cluster_shard().state().catalog.access;
             let max = access.quota(owner, Quota::StoredBytes);
             let has_space = if max > 0 {
@@ -134,7 +135,11 @@ impl Leader {
             let memory = cx.memory_of(node_of(replica), owner);
             memory.plus(own.memory_bytes, all.memory_bytes).has_capacity()
         });
-        if has_capacity { Ok(()) } else { Err(Code::MemoryFull) }
+        if has_capacity || cx.config.bugs.has(Bug::IgnoreMemoryLimit) {
+            Ok(())
+        } else {
+            Err(Code::MemoryFull)
+        }
     }
 
     /// Whether messages of `address` with `key` and `dedup` belong to this shard and can be

@@ -17,6 +17,7 @@ use super::{
     context::{Client, OperationRequest},
 };
 use crate::{
+    bug::Bug,
     generations::{Expelled, Generations},
     peers::message::PeerMessage,
     reports::availability,
@@ -76,6 +77,9 @@ impl Node {
 
     pub(super) fn learn_generations(&mut self, carrier: Option<Disk>, shown: &[Generation]) {
         let cx = &self.context;
+        if cx.config.bugs.has(Bug::IgnoreExpulsion) {
+            return;
+        }
         let members = &cx.shards.cluster_shard().state().catalog.members;
         let mut next = cx.generations.clone();
         shown.iter().for_each(|generation| next.learn(&cx.config, members, carrier, generation));
@@ -118,7 +122,9 @@ impl Node {
     pub(super) fn announce_availability(&mut self) {
         let availability = availability::check(self);
         if availability != self.context.availability {
-            self.clients.announce_availability(&availability);
+            if !self.context.config.bugs.has(Bug::HideLostQuorum) || availability.is_fenced {
+                self.clients.announce_availability(&availability);
+            }
             self.context.availability = availability;
         }
     }

@@ -158,7 +158,10 @@ impl Node {
         let expected = cx.now.wall.plus(now.monotonic.since(cx.now.monotonic));
         cx.now = self.clocks.correct(now);
         cx.wall_clocks = self.clocks.majority(now.monotonic);
-        let doubt = self.clocks.time().doubt();
+        let mut doubt = self.clocks.time().doubt();
+        if cx.config.bugs.has(Bug::BelieveDowntime) {
+            doubt.downtime = Default::default();
+        }
         let has_stepped = cx.now.wall.0.abs_diff(expected.0) > CLOCK_DRIFT_MAX.as_millis() as u64;
         if has_stepped || doubt.differs_from(cx.doubt) {
             cx.doubt = doubt;
@@ -379,7 +382,9 @@ impl Node {
     fn follow_settings(&mut self) {
         let cx = &mut self.context;
         let catalog = &cx.shards.cluster_shard().state().catalog;
-        self.clocks.follow(catalog.clock_grace(), catalog.clock_accepted);
+        let is_credulous = cx.config.bugs.has(Bug::BelieveClockJumps);
+        let grace = if is_credulous { Default::default() } else { catalog.clock_grace() };
+        self.clocks.follow(grace, catalog.clock_accepted);
         let (settings, measured) = (catalog.history, catalog.measured.clone());
         self.clients.confirmations.latency.follow(&measured);
         cx.shards
@@ -990,8 +995,8 @@ impl Node {
         self.clients.parks(&self.context, consumer, shard, offset)
     }
 
-    /// The cluster as this node sees it.
-    fn status(&self) -> StatusReport {
+    /// The cluster as this node sees it. Cost: O(nodes + shards + problems).
+    pub fn status(&self) -> StatusReport {
         status::status(self)
     }
 

@@ -23,6 +23,7 @@ use swarmmq_protocol::{
 };
 
 use crate::{
+    bug::Bug,
     generations::Expelled,
     log::Writer,
     node::{
@@ -179,7 +180,9 @@ impl Operations {
         log: &mut Writer,
         query: &Query,
     ) -> Bytes {
-        if let Some(node) = query.lost.iter().find(|node| is_there(cx, **node)) {
+        if let Some(node) = query.lost.iter().find(|node| is_there(cx, **node))
+            && !cx.config.bugs.has(Bug::RecoverBesideLiveNodes)
+        {
             return encode::<Copies>(&Err((Code::NodeAnswers, *node)));
         }
         let me = cx.me();

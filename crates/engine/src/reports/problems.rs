@@ -17,6 +17,7 @@ use swarmmq_protocol::{
 };
 
 use crate::{
+    bug::Bug,
     node::{Node, Now, clocks, context::Context},
     peers::message::PeerMessage,
     placement::left_to_rebuild,
@@ -145,8 +146,9 @@ pub(crate) fn problems(
     let has_spare = members.nodes.iter().filter(is_here).count() >= usize::from(members.replicas);
     let rebuild_after = if has_spare { members.rebuild_after } else { Duration::ZERO };
     all.extend(lost.iter().map(|node| rebuilding(&this.context, *node, has_spare)));
-    let has_ended = |node: &NodeId| this.overlay().has_process_ended(*node);
-    let action = |is_critical| match (absent.iter().all(has_ended), is_critical) {
+    let bugs = this.context.config.bugs;
+    let have_ended = absent.iter().all(|node| this.overlay().has_process_ended(*node));
+    let action = |is_critical| match (have_ended || bugs.has(Bug::AdviseRecover), is_critical) {
         (true, _) => start_advice(&absent, is_critical, has_spare),
         (false, true) => format!(
             "{0} may be running and serving, with node {1} cut off: `swarmmq status` with all --servers finds out; start {0} if stopped; for disks that are lost for good see docs/operate/lost-majority.md",
@@ -160,7 +162,7 @@ pub(crate) fn problems(
         ),
     };
     all.extend(absent_nodes(&absent, shards, &explained, rebuild_after, action));
-    all.extend(one_copy(members));
+    all.extend(one_copy(members).filter(|_| !bugs.has(Bug::HealthyWithOneCopy)));
     let leaving = nodes.iter().filter(|node| node.state == NodeState::Draining);
     all.extend(leaving.map(|node| draining(node.id, members.nodes.get(&node.id))));
     // A node whose log has stopped reports that itself, and its replicas do not catch up.

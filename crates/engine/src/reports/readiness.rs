@@ -11,6 +11,7 @@ use std::time::Duration;
 use swarmmq_protocol::id::{NodeId, ShardId};
 
 use crate::{
+    bug::Bug,
     node::{Node, shards::ShardIndex},
     reports::{problems::name_nodes, status::is_heard},
     shard::member::node_of,
@@ -37,11 +38,12 @@ pub(crate) fn unready(this: &Node) -> Option<String> {
     if let Some(why) = not_in_sync_yet(this) {
         return Some(why);
     }
-    if !cx.availability.serves(ShardId::CLUSTER) {
+    if !cx.availability.serves(ShardId::CLUSTER) && !cx.config.bugs.has(Bug::ReadyWithoutQuorum) {
         return Some(cx.availability.reason.clone());
     }
     let relayed = relayed_replicas(this);
-    (!relayed.is_empty()).then(|| format!("no link of its own to {}", name_nodes(&relayed)))
+    (!relayed.is_empty() && !cx.config.bugs.has(Bug::ReadyWithoutOwnLink))
+        .then(|| format!("no link of its own to {}", name_nodes(&relayed)))
 }
 
 /// Nodes that share a shard with this one, and that it reaches only via others.

@@ -20,6 +20,7 @@ use super::{
     state::{Outcome, State},
 };
 use crate::{
+    bug::Bug,
     codec::{Malformed, Reader},
     raft::consensus::LogEntry,
     time::Now,
@@ -126,7 +127,7 @@ impl State {
             let from = if is_taken_back { self.down_since.plus(by) } else { time };
             self.time = time;
             self.step_back(StepBack { from, by, now: time });
-        } else if step_ms > 0 {
+        } else if step_ms > 0 && !self.bugs.has(Bug::ShortenPausesAtStep) {
             let groups = self.queues.values_mut().flat_map(|queue| queue.groups.values_mut());
             groups.for_each(|group| group.delay_pauses(self.time, by));
             // Producers that are at work must not count as silent.

@@ -45,6 +45,10 @@ impl State {
         let Some(dead_address) = address.dead_letter().filter(|dead| dead != address) else {
             return Outcome::Count(0);
         };
+        let mut offsets = offsets.to_vec();
+        if self.bugs.has(Bug::RedriveInReverse) {
+            offsets.reverse();
+        }
         let count = offsets
             .iter()
             .filter(|offset| self.redrive_one(address, &dead_address, to_group, offset.0).is_some())

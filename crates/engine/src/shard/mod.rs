@@ -24,6 +24,7 @@ pub mod event;
 pub mod expiry;
 mod leases;
 pub mod member;
+mod planted;
 mod proposals;
 pub mod queue;
 mod recover;

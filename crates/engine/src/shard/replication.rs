@@ -260,7 +260,9 @@ impl Shard {
         let tickets = self.proposals.committed(entry.index);
         if entry.kind == EntryKind::Membership {
             self.apply_membership(now, &entry.data, work);
-        } else if !entry.data.is_empty() {
+        } else if entry.data.is_empty() {
+            self.state.plant_at_election();
+        } else {
             let read =
                 Entry::read(&entry.data).expect("this shard proposed it and its checksum holds");
             let mut tickets = tickets.into_iter().chain(std::iter::repeat(None));

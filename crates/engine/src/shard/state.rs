@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, time::Duration};
 use swarmmq_protocol::{
     envelope::{self, HeaderView},
     error::Code,
-    id::{Address, DedupHash, GroupName, Offset, ProducerId, Sequence},
+    id::{Address, DedupHash, GroupName, KeyHash, Offset, ProducerId, Sequence},
     time::WallTime,
 };
 
@@ -359,6 +359,7 @@ impl State {
         let mut runs: Vec<PlacedRun> = Vec::new();
         let mut rest = messages;
         let mut address: Option<Address> = None;
+        let same_key = self.bugs.has(Bug::LockAllKeysTogether).then_some(KeyHash([0; 16]));
         while !rest.is_empty() {
             let from = at + (messages.len() - rest.len()) as u32;
             let Ok((sealed, after)) = envelope::split_sealed(rest) else {
@@ -397,7 +398,7 @@ impl State {
                             length,
                             crc: crate::log::crc32c(bytes),
                             published_at: self.time,
-                            key: header.key_hash(),
+                            key: header.key_hash().map(|key| same_key.unwrap_or(key)),
                             owner: Owner::of(header.producer()),
                             dead: None,
                             accepted_as: Offset(self.next_offset),
@@ -452,7 +453,13 @@ impl State {
         {
             return Ok(Some(first));
         }
-        if !self.dedup_keys.share(limit.keys_max, limit.has_share.then_some(owner)).has_capacity() {
+        if self.bugs.has(Bug::ShareDedupKeys)
+            && let Some((_, taken)) = self.dedup_keys.iter().find(|(_, taken)| taken.key == key)
+        {
+            return Ok(Some(taken.offset));
+        }
+        let has_share = limit.has_share && !self.bugs.has(Bug::IgnoreDedupShares);
+        if !self.dedup_keys.share(limit.keys_max, has_share.then_some(owner)).has_capacity() {
             return Err(Code::DedupFull);
         }
         let queue = self.queues.get(address).expect("the caller looked the queue up");
@@ -558,7 +565,10 @@ impl State {
         let Some(queue) = self.queues.get_mut(address) else {
             return Outcome::Refused(Code::NoSuchAddress);
         };
-        let count = queue.messages.len() as u64;
+        let mut count = queue.messages.len() as u64;
+        if self.bugs.has(Bug::CountOnlyUnreadInPurge) {
+            count -= queue.messages.keys().filter(|at| queue.settled_by_all(**at)).count() as u64;
+        }
         let offsets: Vec<u64> = queue.messages.keys().copied().collect();
         offsets.into_iter().for_each(|offset| self.drop_message(address, offset));
         if remove {
@@ -576,7 +586,12 @@ impl State {
         let Some(group) = queue.groups.get_mut(name) else {
             return Outcome::Refused(Code::NoSuchGroup);
         };
+        let kept = self.bugs.has(Bug::SeekKeepsFailures).then(|| group.retries.split_off(&floor));
         group.seek((&queue.messages, queue.order), floor);
+        if let Some(kept) = kept {
+            group.retries = kept;
+            group.reindex((&queue.messages, queue.order));
+        }
         let lag = queue.lag(&queue.groups[name]);
         self.sweep(address);
         Outcome::Count(lag)

@@ -4,11 +4,15 @@
 //! The model needs bounds: when a lease can have begun, and until when it must have held. They are
 //! tight while the cluster is healthy, and promise nothing while it is disturbed.
 
-use std::{collections::BTreeMap, ops::Range, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    time::Duration,
+};
 
 use swarmmq_model::history::{
     Call, Delivery, History, MessageId, Operation, Order, Outcome, Position, Settings, Settlement,
-    Suspects,
+    Start, Suspects,
 };
 use swarmmq_protocol::{admin, error::Code};
 
@@ -27,6 +31,12 @@ use crate::{
 
 /// Time in which a healthy cluster and its clients react to anything.
 const REACTION_TIME: Duration = Duration::from_millis(300);
+/// Situations that the history does not show.
+const REPORTED: [&str; 3] = [
+    "a principal had its share of the producers",
+    "a replica was reached only through another node",
+    "expelled nodes returned",
+];
 
 /// One consumer process, after its end.
 #[derive(Debug)]
@@ -46,6 +56,13 @@ pub struct Observed {
     pub(crate) idle_at: Option<Duration>,
     /// Processes that started while a node was cut off.
     pub(crate) starts_beside_isolated: u64,
+    /// Starts of the whole cluster at which clocks that were ahead looked like downtime.
+    pub(crate) wrong_starts: Vec<Duration>,
+    /// When the applications first came near their share of the memory.
+    pub(crate) crowded_at: Option<Duration>,
+    reached: BTreeSet<&'static str>,
+    /// See [`Administrator::mistakes`](crate::client::actor::administrator::Administrator).
+    mistakes: Vec<(Range<Duration>, bool)>,
     publishes: Vec<Operation>,
     refusals: Vec<(Operation, Code)>,
     consumers: Vec<Consumer>,
@@ -62,6 +79,9 @@ impl Observed {
                 let refusals =
                     refusals.map(|(at, code)| (publisher.operations[*at].clone(), *code));
                 self.refusals.extend(refusals);
+                if publisher.has_filled_producers {
+                    self.reach("a principal had its share of the producers");
+                }
                 self.publishes.extend(publisher.operations);
             }
             Actor::Worker(worker) => self.consumers.push(Consumer {
@@ -70,8 +90,16 @@ impl Observed {
                 jobs: worker.jobs,
                 ended: Duration::from_nanos(at),
             }),
-            Actor::Administrator(administrator) => self.records = administrator.records,
+            Actor::Administrator(administrator) => {
+                (self.records, self.mistakes) = (administrator.records, administrator.mistakes);
+            }
         }
+    }
+
+    /// Notes one of the [`REPORTED`] situations.
+    pub(crate) fn reach(&mut self, situation: &'static str) {
+        assert!(REPORTED.contains(&situation), "{situation:?} would not be counted");
+        self.reached.insert(situation);
     }
 
     /// Numbers of publishes and of deliveries.
@@ -96,13 +124,28 @@ impl Observed {
             found.map(|one| Violation { checker: "model", what: one.to_string() }).collect();
         let has = |verb| plan.mix.as_ref().is_some_and(|mix| mix.has(verb));
         for (publish, code) in self.refusals.iter().filter(|(one, _)| is_planned(plan, one)) {
-            let has_reason = has(Verb::Quota)
-                || self.disturbed_from(publish.invoked, publish.completed).is_some()
-                || has(Verb::RemoveAddress) && *code == Code::NoSuchAddress
-                || has(Verb::TinyBacklog) && *code == Code::BacklogFull;
+            let has_reason = match code {
+                // Only the hostile principal comes near these limits, whatever fails (P4).
+                Code::DedupFull | Code::StorageQuota | Code::TooManyProducers => false,
+                Code::MemoryFull => {
+                    self.crowded_at.is_some_and(|at| at <= publish.completed + REACTION_TIME)
+                }
+                _ => {
+                    has(Verb::Quota)
+                        || self.disturbed_from(publish.invoked, publish.completed).is_some()
+                        || has(Verb::RemoveAddress) && *code == Code::NoSuchAddress
+                        || has(Verb::TinyBacklog) && *code == Code::BacklogFull
+                }
+            };
             if !has_reason {
-                let what = format!("a healthy cluster refused with {code}: {publish:?}");
+                let what = format!("refused with {code} for no reason: {publish:?}");
                 violations.push(Violation { checker: "service", what });
+            }
+        }
+        for (time, _) in self.mistakes.iter().filter(|(_, has_plan)| *has_plan) {
+            if self.disturbed_from(time.start, time.end).is_none() {
+                let what = format!("a recovery without nodes that serve was planned at {time:?}");
+                violations.push(Violation { checker: "one_cluster", what });
             }
         }
         violations
@@ -120,6 +163,13 @@ impl Observed {
             let keeps_settled = planned.settings.min_age.is_some();
             let settings = Settings { order, attempts_max, keeps_settled };
             history.addresses.insert(planned.address.to_string(), settings);
+            history.operations.extend(self.wrong_starts.iter().map(|at| Operation {
+                address: planned.address.to_string(),
+                call: Call::Downtime,
+                invoked: *at,
+                completed: *at,
+                outcome: Outcome::Unknown,
+            }));
         }
         let operations = &mut history.operations;
         operations.extend(self.publishes.iter().filter(|one| is_planned(plan, one)).cloned());
@@ -160,6 +210,7 @@ impl Observed {
         let Record { invoked, outcome, .. } = *record;
         let mut call = record.call.clone();
         if let Call::Redrive(letters)
+        | Call::RedriveTo(_, letters)
         | Call::PurgeDeadLetters(letters)
         | Call::ListDeadLetters(letters) = &mut call
         {
@@ -205,7 +256,7 @@ impl Observed {
         let (behaviour, leased) = (&consumer.behaviour, self.leased(job));
         // A removal ends the subscription first, and reaches the shards later.
         let removals = self.records.iter().filter(|record| {
-            matches!(record.call, Call::RemoveGroup(_) | Call::RemoveAddress)
+            matches!(record.call, Call::RemoveGroup(..) | Call::RemoveAddress)
                 && record.address == behaviour.address.as_str()
                 && record.completed >= leased
         });
@@ -229,7 +280,7 @@ impl Observed {
         let Consumer { jobs, ended, behaviour, .. } = consumer;
         let died_with = |one: &Job| {
             let ends_leases = |record: &Record| {
-                matches!(record.call, Call::Seek(..) | Call::Purge)
+                matches!(record.call, Call::Seek(..) | Call::Purge(_))
                     && record.completed >= self.leased(one)
             };
             one.settled.is_none()
@@ -308,8 +359,8 @@ impl Observed {
         let mut stored: Vec<Position> = stored.collect();
         stored.sort_unstable();
         let duplicates = stored.windows(2).filter(|pair| pair[0] == pair[1]).count() as u64;
-        let is_full = |(_, code): &&(Operation, Code)| *code == Code::BacklogFull;
-        vec![
+        let refused = |code| self.refusals.iter().filter(|(_, it)| *it == code).count() as u64;
+        let mut situations = vec![
             (
                 "a pause crossed a new leader",
                 jobs(&|job| {
@@ -326,7 +377,10 @@ impl Observed {
             ("a third attempt", jobs(&|job| job.attempt == 3)),
             ("a seek during a job", jobs(&is_sought)),
             ("a duplicate was confirmed", duplicates),
-            ("a backlog was full", self.refusals.iter().filter(is_full).count() as u64),
+            ("a backlog was full", refused(Code::BacklogFull)),
+            ("a principal had its share of the deduplication keys", refused(Code::DedupFull)),
+            ("a principal had its share of the memory", refused(Code::MemoryFull)),
+            ("a principal had its quota of stored bytes", refused(Code::StorageQuota)),
             ("a redrive", records(Outcome::Done, |call| matches!(call, Call::Redrive(_)))),
             (
                 "an address was removed",
@@ -334,7 +388,49 @@ impl Observed {
             ),
             ("an operator's outcome was unknown", records(Outcome::Unknown, |_| true)),
             ("a client started beside a cut-off node", self.starts_beside_isolated),
-        ]
+        ];
+        situations.extend(self.rare_situations());
+        situations
+    }
+
+    /// The situations that need several verbs of operators or machines.
+    fn rare_situations(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        let done = |is: fn(&Record) -> bool| {
+            self.records.iter().any(|one| one.outcome == Outcome::Done && is(one))
+        };
+        let pauses_after = |start: &Duration| {
+            self.jobs().any(|job| match job.settled {
+                Some((Settlement::Nack(delay) | Settlement::Defer(delay), at)) => {
+                    at > *start && !delay.is_zero()
+                }
+                _ => false,
+            })
+        };
+        let reached = [
+            (
+                "a pause began after a start with wrong clocks",
+                self.wrong_starts.iter().any(pauses_after),
+            ),
+            ("a recovery was refused", self.mistakes.iter().any(|(_, has_plan)| !has_plan)),
+            ("a seek to a time", done(|it| matches!(it.call, Call::Seek(_, Start::Between(..))))),
+            ("a purge counted messages", done(|it| matches!(it.call, Call::Purge(Some(1..))))),
+            (
+                "the removal of a group counted messages",
+                done(|it| matches!(it.call, Call::RemoveGroup(_, Some(1..)))),
+            ),
+            (
+                "several messages were redriven at once",
+                done(|it| matches!(it.call, Call::Redrive(_)) && it.letters.len() > 1),
+            ),
+            (
+                "a redrive to another group",
+                done(
+                    |it| matches!(&it.call, Call::RedriveTo(to, _) if it.letters.iter().any(|(of, _)| of != to)),
+                ),
+            ),
+        ];
+        let reported = REPORTED.map(|situation| (situation, self.reached.contains(situation)));
+        reached.into_iter().chain(reported).map(|(situation, is)| (situation, u64::from(is)))
     }
 }
 

@@ -55,8 +55,27 @@ pub enum Verb {
     FewServers,
     /// One node is cut off from the others, but not from the clients.
     Isolate,
-    /// Wall clocks jump by months, and return.
+    /// Wall clocks jump by months, and return: together, or one by one.
     ClockJump,
+    /// That jump happens during a power cut.
+    WrongStart,
+    /// Move a group to a moment of the last seconds.
+    SeekToTime,
+    /// Redrive dead letters to a named group.
+    RedriveToGroup,
+    /// A shard remembers only a few deduplication keys, and the other principal floods it.
+    TinyKeyTable,
+    /// The nodes have memory for only a few messages. The other principal floods them, and the
+    /// table of producers.
+    TinyMemory,
+    /// The other principal may store only a few messages, and floods its address.
+    StorageQuota,
+    /// Two nodes reach each other only through the third.
+    CutLink,
+    /// Two nodes die, the operator recovers on the third, and the two return.
+    Recover,
+    /// The operator names nodes as lost that serve.
+    RecoverByMistake,
 }
 
 impl Verb {
@@ -82,8 +101,25 @@ impl Verb {
         Self::FewServers,
         Self::Isolate,
         Self::ClockJump,
+        Self::WrongStart,
+        Self::SeekToTime,
+        Self::RedriveToGroup,
+        Self::TinyKeyTable,
+        Self::TinyMemory,
+        Self::StorageQuota,
+        Self::CutLink,
+        Self::Recover,
+        Self::RecoverByMistake,
     ];
 }
+
+/// Verbs that part three nodes. The checks know exactly what follows from each, so a run has at
+/// most one of them, and no fault beside it. The first is drawn twice as often.
+const SPLITS: [Verb; 4] = [Verb::Isolate, Verb::Isolate, Verb::CutLink, Verb::Recover];
+/// Verbs with which a publish can wait in a healthy cluster.
+pub const WAITS: [Verb; 3] = [Verb::RemoveAddress, Verb::TinyBacklog, Verb::Quota];
+/// Verbs with which the hostile principal floods the cluster.
+pub const FLOODS: [Verb; 3] = [Verb::TinyKeyTable, Verb::TinyMemory, Verb::StorageQuota];
 
 /// The faults of these runs, and for how many seconds each can act after everything is repaired.
 const FAULTS: &[(Fault, u64)] = &[
@@ -141,33 +177,47 @@ impl Plan {
         let many = plan.hosts.len() > 1;
         let share = [200, 350, 600][rng.below(3) as usize];
         let drawn = Verb::ALL.iter().filter(|verb| rng.chance(share) && verbs.contains(verb));
-        let verbs: BTreeSet<Verb> =
-            drawn.copied().filter(|verb| many || *verb != Verb::Isolate).collect();
+        let mut verbs: BTreeSet<Verb> = drawn.copied().collect();
+        let split = Some(SPLITS[rng.below(4) as usize]).filter(|it| many && verbs.contains(it));
+        // These would give clients a reason to wait beside the isolated node.
+        if split == Some(Verb::Isolate) && rng.chance(500) {
+            verbs.retain(|verb| !WAITS.contains(verb));
+        }
+        let is_memory_tiny = verbs.contains(&Verb::TinyMemory) && rng.chance(500);
+        let jumps = verbs.contains(&Verb::ClockJump);
+        verbs.retain(|verb| match verb {
+            Verb::RecoverByMistake => many,
+            // Without memory a dead letter is postponed, and the model knows no limits.
+            Verb::DeadLetter => !is_memory_tiny,
+            Verb::TinyMemory => is_memory_tiny,
+            Verb::WrongStart => jumps && split.is_none(),
+            _ => !SPLITS.contains(verb) || split == Some(*verb),
+        });
 
         let faults_from = rng.between(2 * SECOND, 4 * SECOND);
-        let is_isolated = verbs.contains(&Verb::Isolate);
-        let repair_at = faults_from + rng.between(if is_isolated { 5 } else { 1 }, 7) * SECOND;
-        let mut tail = (is_isolated || verbs.contains(&Verb::ClockJump)).then_some(0);
+        let repair_at = faults_from + rng.between(if split.is_some() { 5 } else { 1 }, 7) * SECOND;
+        let mut tail = (split.is_some() || jumps).then_some(0);
         plan.faults.clear();
-        // Clients beside an isolated node must be served, so nothing else fails then.
-        for (fault, seconds) in FAULTS.iter().filter(|_| !is_isolated) {
-            // After downtime of all nodes a clock that is ahead ends pauses, as P7 allows. The
-            // model knows no clocks.
-            let is_ambiguous = *fault == Fault::PowerCut && verbs.contains(&Verb::ClockJump);
-            if rng.chance(200) && (many || !fault.needs_many()) && !is_ambiguous {
+        for (fault, seconds) in FAULTS.iter().filter(|_| split.is_none()) {
+            if rng.chance(200) && (many || !fault.needs_many()) {
                 let times = (0..rng.between(1, 4)).map(|_| rng.between(faults_from, repair_at));
                 plan.faults.extend(times.map(|at| (at, *fault)));
                 tail = tail.max(Some(seconds * SECOND));
             }
         }
         plan.faults.sort_unstable();
+        // After a start with wrong clocks, the operator does not know the cluster's time.
+        if jumps && !plan.faults.is_empty() || verbs.contains(&Verb::WrongStart) {
+            verbs.remove(&Verb::SeekToTime);
+        }
 
         plan.addresses.rotate_left(rng.below(3) as usize);
         plan.addresses.truncate(if rng.chance(250) { 2 } else { 1 });
         for planned in &mut plan.addresses {
             let settings = &mut planned.settings;
             settings.lease = Some(Duration::from_millis(rng.between(1500, 3000)));
-            settings.attempts_max = Some(rng.between(1, 4) as u32);
+            settings.attempts_max =
+                Some(if is_memory_tiny { 100 } else { rng.between(1, 4) as u32 });
             settings.min_age = rng.chance(500).then_some(Duration::from_secs(24 * 3600));
             settings.backlog_bytes_max = verbs.contains(&Verb::TinyBacklog).then_some(2000);
         }

@@ -316,6 +316,29 @@ pub fn plan_for_bug(bug: Bug, seed: u64) -> Plan {
         Bug::RedriveToAll => redriven(seed),
         // Short runs find these sooner.
         Bug::AckWithoutLease | Bug::AcceptGaps => Plan::with_verbs(seed, Bugs::NONE, Verb::ALL),
+        // The faults of the promises get the random verbs of any seed, and no help.
+        Bug::ForgetPausesAtElection
+        | Bug::ForgetFailuresAtElection
+        | Bug::CountElectionAsFailure
+        | Bug::SeekKeepsFailures
+        | Bug::LockAllKeysTogether
+        | Bug::RedriveInReverse
+        | Bug::CountOnlyUnreadInPurge
+        | Bug::ShareDedupKeys
+        | Bug::IgnoreDedupShares
+        | Bug::ThrottleExtensions
+        | Bug::IgnoreStorageQuota
+        | Bug::IgnoreMemoryLimit
+        | Bug::IgnoreExpulsion
+        | Bug::RecoverBesideLiveNodes
+        | Bug::HideLostQuorum
+        | Bug::ReadyWithoutQuorum
+        | Bug::ReadyWithoutOwnLink
+        | Bug::HealthyWithOneCopy
+        | Bug::AdviseRecover
+        | Bug::BelieveClockJumps
+        | Bug::BelieveDowntime
+        | Bug::ShortenPausesAtStep => Plan::with_verbs(seed, Bugs::NONE, Verb::ALL),
         Bug::AnnounceUnrecordedEvent | Bug::OnlyPushEvents => {
             among(3, seed, &[(Fault::Crash, 9 * SECOND)])
         }

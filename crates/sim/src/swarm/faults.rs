@@ -249,7 +249,7 @@ impl Swarm {
         true
     }
 
-    fn instruct(&mut self, request: AdminRequest) {
+    pub(super) fn instruct(&mut self, request: AdminRequest) {
         self.clients[0].instruct(request);
         self.pump(0);
     }
@@ -351,7 +351,7 @@ impl Swarm {
     }
 
     /// All machines lose power at once, and start again at different times.
-    fn power_cut(&mut self) {
+    pub(super) fn power_cut(&mut self) {
         for host in 0..self.hosts.len() {
             let pause = self.chaos.between(1, 3000) * MILLISECOND;
             self.kill_for(host, pause);

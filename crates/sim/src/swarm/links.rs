@@ -182,6 +182,12 @@ impl Swarm {
         let (now_a, now_b) = (self.hosts[a].clock.now(self.at), self.hosts[b].clock.now(self.at));
         if node_a.admits(now_a, &hello_b).is_err() || node_b.admits(now_b, &hello_a).is_err() {
             self.note("rejected", a as u64, b as u64, 0);
+            // That is how an expelled node learns of a forced recovery.
+            for (host, hello) in [(a, hello_b), (b, hello_a)] {
+                if !hello.generations.is_empty() {
+                    self.arrive(host, Arrival::Input(Input::PeerProven { hello: Box::new(hello) }));
+                }
+            }
             self.retry_connect(pair);
             return;
         }

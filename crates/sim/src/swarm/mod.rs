@@ -7,6 +7,7 @@
 //! `monitor` check invariants during the run. `verbs` directs the runs for the reference model.
 
 mod apps;
+mod claims;
 mod faults;
 mod host;
 pub mod journals;
@@ -17,6 +18,8 @@ mod network;
 mod node_checks;
 mod process;
 mod queue;
+mod recovery;
+mod tenants;
 mod verbs;
 
 use std::collections::BTreeMap;
@@ -280,6 +283,8 @@ pub struct Swarm {
     /// Links to cut; such a run has no other faults and its own clients.
     pub mask: Option<Mask>,
     director: Option<Box<Director>>,
+    /// When a node started while no other ran, and most clocks were ahead.
+    wrong_starts: Vec<u64>,
 }
 
 impl Swarm {
@@ -328,6 +333,7 @@ impl Swarm {
             holds_dead_letters: plan.redrives(),
             mask: None,
             director: None,
+            wrong_starts: Vec::new(),
             plan,
         };
         for host in 0..swarm.hosts.len() {

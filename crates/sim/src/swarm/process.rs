@@ -11,7 +11,7 @@ use swarmmq_engine::{
 
 use super::{Event, Phase, Swarm, host::Arrival, links::pair};
 use crate::{
-    clock::{MILLISECOND, SECOND},
+    clock::{Clock, MILLISECOND, SECOND},
     disk::{Disk, Landing},
 };
 
@@ -134,10 +134,15 @@ impl Swarm {
     /// Starts a node from its disk.
     pub(super) fn start(&mut self, host: usize) {
         let many = self.hosts.len() > 1;
-        let state = &mut self.hosts[host];
-        if state.is_up() || state.gone {
+        if self.hosts[host].is_up() || self.hosts[host].gone {
             return;
         }
+        let right = Clock::default().wall(self.at);
+        let ahead = self.hosts.iter().filter(|host| host.clock.wall(self.at) > right).count();
+        if ahead * 2 > self.hosts.len() && self.hosts.iter().all(|host| !host.is_up()) {
+            self.wrong_starts.push(self.at);
+        }
+        let state = &mut self.hosts[host];
         if std::mem::take(&mut state.flip_next) {
             state.flip = state.disk.flip(&mut state.rng);
             self.had_corruption |= state.flip.is_some();
@@ -175,6 +180,7 @@ impl Swarm {
                 self.history.boots += 1;
                 self.forget_connections();
                 self.arrive(host, Arrival::Input(Input::DiskSpace { free_bytes }));
+                self.limit_memory(host);
                 self.tick_by(host, self.at);
                 self.connect_all(host);
             }

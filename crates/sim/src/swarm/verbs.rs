@@ -1,7 +1,8 @@
 //! Directs a run with verbs: starts and kills its clients, disturbs the cluster for a while, and
 //! waits until nothing happens any more. It checks that clients are served meanwhile (promise P6).
 //!
-//! Not here: what clients do (`client/actor/`), and the verdict on that (`checker/model.rs`).
+//! Not here: what clients do (`client/actor/`), the verdict on that (`checker/model.rs`), forced
+//! recoveries (`recovery`), limits (`tenants`), and what nodes say about themselves (`claims`).
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use swarmmq_protocol::{
 };
 use swarmmq_seal::{ClientKeyring, Opener};
 
-use super::{Event, Phase, Swarm, links::pair};
+use super::{Event, Phase, Swarm, links::pair, recovery::Loss, tenants};
 use crate::{
     checker::model::Observed,
     client::{
@@ -27,23 +28,25 @@ use crate::{
         producer::ProducerProcess,
     },
     clock::{Clock, MILLISECOND, SECOND, instant, virtual_time},
-    plan::verbs::{GROUPS, Mix, Verb},
+    plan::verbs::{FLOODS, GROUPS, Mix, Verb, WAITS},
     rng::{Rng, Stream},
 };
 
 /// Time between two steps of the director.
-const STEP_PAUSE: u64 = 100 * MILLISECOND;
+pub(super) const STEP_PAUSE: u64 = 100 * MILLISECOND;
 /// Longer than a lease and a back-off together: after it, nothing is still to come.
 const QUIET_TIME: u64 = 6 * SECOND;
 /// Time within which a client that reaches a majority is served, once faults stop changing.
 const SERVED_WITHIN: u64 = 2 * SECOND;
 /// Time in which the others notice that a node is cut off, and elect leaders.
-const FAILOVER_TIME: u64 = 2 * SECOND;
+pub(super) const FAILOVER_TIME: u64 = 2 * SECOND;
+/// Time in which a single node logs that its clock has jumped.
+const JUMP_LOGGED_WITHIN: u64 = 300 * MILLISECOND;
 /// No run takes longer, unless something is stuck.
 const RUN_TIME_MAX: u64 = 120 * SECOND;
 /// The principal of the applications, and the hostile one with its address.
-const HONEST: &str = "app";
-const HOSTILE: &str = "eve";
+pub(super) const HONEST: &str = "app";
+pub(super) const HOSTILE: &str = "eve";
 /// Index of the administrator among the clients.
 const ADMINISTRATOR: usize = 1;
 
@@ -65,23 +68,27 @@ enum Stage {
 enum Part {
     Publisher,
     Forger,
+    Flooder,
     Worker { address: usize, group: usize },
 }
 
 /// State of the director.
 pub(super) struct Director {
-    mix: Mix,
+    pub(super) mix: Mix,
     stage: Stage,
     /// When the load began.
-    began: u64,
+    pub(super) began: u64,
     /// The clients after the administrator: their parts, and the hosts that they know.
     parts: Vec<(Part, Vec<usize>)>,
     /// Number of processes started so far.
     processes: u64,
+    /// The host that a verb parts from the others.
+    pub(super) chosen: usize,
     isolated: Option<usize>,
-    /// Hosts whose clocks are wrong, and by how many milliseconds.
-    jumped: Vec<(usize, i64)>,
-    observed: Observed,
+    pub(super) loss: Loss,
+    /// Hosts whose clocks are wrong, by how many milliseconds, and until when.
+    jumped: Vec<(usize, i64, u64)>,
+    pub(super) observed: Observed,
 }
 
 impl Swarm {
@@ -93,13 +100,16 @@ impl Swarm {
             let (name, quotas) = (principal(name), QuotaChanges(quotas));
             AdminRequest::Access(AccessRequest::Add { name, rules, quotas })
         };
-        let quota = mix.has(Verb::Quota).then_some((Quota::Messages, 5));
+        // Each node counts for itself, and the applications send about six messages a second.
+        let rate = if self.hosts.len() == 1 { 4 } else { 2 };
+        let quota = mix.has(Verb::Quota).then_some((Quota::Messages, rate));
         let (order, settings) = (Order::Total, Settings::default());
-        let requests = vec![
+        let mut requests = vec![
             add(HONEST, "use:*", quota.into_iter().collect()),
-            add(HOSTILE, &format!("publish:{HOSTILE}"), Vec::new()),
+            add(HOSTILE, &format!("publish:{HOSTILE}"), tenants::hostile_quotas(&mix)),
             AdminRequest::AddressCreate { address: hostile_address(), order, settings },
         ];
+        requests.extend(tenants::setting(&mix));
         self.phase = Phase::Verbs;
         self.director = Some(Box::new(Director {
             mix,
@@ -107,7 +117,9 @@ impl Swarm {
             began: 0,
             parts: Vec::new(),
             processes: 0,
+            chosen: self.chaos.below(self.hosts.len() as u64) as usize,
             isolated: None,
+            loss: Loss::None,
             jumped: Vec::new(),
             observed: Observed::default(),
         }));
@@ -132,6 +144,11 @@ impl Swarm {
             Stage::Audit if self.administrator().is_done() => self.phase = Phase::Over,
             Stage::Setup | Stage::Groups | Stage::Audit => {}
         }
+        if matches!(director.stage, Stage::Load | Stage::Drain(_)) {
+            self.step_recovery(&mut director);
+            self.check_claims(&mut director);
+            self.check_shares(&mut director);
+        }
         if self.at > RUN_TIME_MAX {
             let what = format!("the run is stuck in stage {:?}", director.stage);
             self.history.violation("liveness", what);
@@ -140,10 +157,25 @@ impl Swarm {
         if self.phase == Phase::Over {
             let clients = std::mem::take(&mut self.clients);
             clients.into_iter().for_each(|client| director.observed.add(client.role, self.at));
+            director.observed.wrong_starts = self.unnoticed_jumps(&director.mix);
             self.history.observed = std::mem::take(&mut director.observed);
         }
         self.director = Some(director);
         self.after(STEP_PAUSE, Event::CheckPhase);
+    }
+
+    /// The starts at which clocks that were ahead looked like downtime. A single node sees a jump
+    /// at once, and remembers it over a restart.
+    fn unnoticed_jumps(&self, mix: &Mix) -> Vec<Duration> {
+        let logged_at = mix.faults_from + STEP_PAUSE + JUMP_LOGGED_WITHIN;
+        let is_noticed = self.hosts.len() == 1
+            && !mix.has(Verb::WrongStart)
+            && self.plan.faults.iter().all(|(at, _)| *at >= logged_at);
+        self.wrong_starts
+            .iter()
+            .filter(|_| !is_noticed)
+            .map(|at| Duration::from_nanos(*at))
+            .collect()
     }
 
     fn administrator(&mut self) -> &mut Administrator {
@@ -163,6 +195,7 @@ impl Swarm {
         self.pump(ADMINISTRATOR);
         let mut parts = vec![Part::Publisher; 2];
         parts.extend(mix.has(Verb::Forge).then_some(Part::Forger));
+        parts.extend(FLOODS.iter().any(|verb| mix.has(*verb)).then_some(Part::Flooder));
         for address in 0..self.plan.addresses.len() {
             for group in 0..mix.groups {
                 parts.extend(vec![Part::Worker { address, group }; mix.consumers]);
@@ -181,8 +214,10 @@ impl Swarm {
         if is_due(mix.faults_from) {
             self.disturb(director);
         }
+        for (host, by, _) in director.jumped.extract_if(.., |(.., until)| *until <= now) {
+            self.hosts[host].clock.jump(-by);
+        }
         if is_due(mix.repair_at) {
-            director.jumped.drain(..).for_each(|(host, by)| self.hosts[host].clock.jump(-by));
             self.repair_cluster();
             (0..self.hosts.len()).for_each(|host| self.start(host));
         }
@@ -190,7 +225,7 @@ impl Swarm {
         for index in 0..director.parts.len() {
             let verb = match director.parts[index].0 {
                 Part::Worker { .. } => Verb::ConsumerCrash,
-                Part::Publisher | Part::Forger => Verb::ProducerCrash,
+                Part::Publisher | Part::Forger | Part::Flooder => Verb::ProducerCrash,
             };
             if now < mix.load_until && mix.has(verb) && self.chaos.chance(25) {
                 self.start_part(director, index);
@@ -207,7 +242,13 @@ impl Swarm {
     /// Begins the faults that last until the repair.
     fn disturb(&mut self, director: &mut Director) {
         let (mix, hosts) = (&director.mix, self.hosts.len());
-        let one = self.chaos.below(hosts as u64) as usize;
+        let one = director.chosen;
+        if mix.has(Verb::CutLink) {
+            self.cut_link(pair(one, (one + 1) % hosts), mix.repair_at - mix.faults_from);
+        }
+        if mix.has(Verb::WrongStart) {
+            self.power_cut();
+        }
         if mix.has(Verb::Isolate) {
             director.isolated = Some(one);
             for other in (0..hosts).filter(|other| *other != one) {
@@ -218,25 +259,34 @@ impl Swarm {
             let days = self.chaos.between(30, 200) as i64;
             let by = days * 24 * 3_600_000 * if self.chaos.chance(750) { 1 } else { -1 };
             let wrong = if self.chaos.chance(700) { 0..hosts } else { one..one + 1 };
-            director.jumped = wrong.map(|host| (host, by)).collect();
-            director.jumped.iter().for_each(|(host, by)| self.hosts[*host].clock.jump(*by));
+            let is_together = self.chaos.chance(300);
+            for host in wrong {
+                let earlier = self.chaos.below((mix.repair_at - mix.faults_from) / 2);
+                let until = mix.repair_at - if is_together { 0 } else { earlier };
+                director.jumped.push((host, by, until));
+                self.hosts[host].clock.jump(by);
+            }
         }
     }
 
     /// Checks that no publisher waits long in a healthy cluster, or beside an isolated node.
     fn check_service(&mut self, director: &mut Director, now: u64) {
         let mix = &director.mix;
-        if [Verb::RemoveAddress, Verb::TinyBacklog, Verb::Quota].iter().any(|verb| mix.has(*verb)) {
+        if WAITS.iter().any(|verb| mix.has(*verb)) || director.observed.crowded_at.is_some() {
             return;
         }
         let isolated = director.isolated.filter(|_| now < mix.repair_at);
         let steady_from = match mix.calm_from {
-            _ if isolated.is_some() => mix.faults_from + FAILOVER_TIME,
+            _ if isolated.is_some() || mix.has(Verb::CutLink) => mix.faults_from + FAILOVER_TIME,
             Some(calm_from) if now >= mix.faults_from => calm_from,
             _ => 0,
         };
-        for (client, (_, hosts)) in self.clients[ADMINISTRATOR + 1..].iter().zip(&director.parts) {
+        for (client, (part, hosts)) in self.clients[ADMINISTRATOR + 1..].iter().zip(&director.parts)
+        {
             let Role::Actor(Actor::Publisher(publisher)) = &client.role else { continue };
+            if !matches!(part, Part::Publisher) && FLOODS.iter().any(|verb| mix.has(*verb)) {
+                continue;
+            }
             let Some(since) = publisher.waits_since.map(virtual_time) else { continue };
             let due = since.max(director.began + steady_from) + SERVED_WITHIN;
             let reaches_majority = hosts.iter().any(|host| Some(*host) != isolated);
@@ -262,16 +312,21 @@ impl Swarm {
             director.stage = Stage::Drain(self.at);
         } else if self.at >= since + QUIET_TIME && self.clients.iter().all(is_quiet) {
             director.observed.idle_at = Some(Duration::from_nanos(self.at));
+            self.check_ready(director);
             self.administrator().audit();
             self.pump(ADMINISTRATOR);
             director.stage = Stage::Audit;
         }
     }
 
-    /// Restarts workers whose group or address was removed. Returns whether there were any.
+    /// Restarts workers whose group or address was removed, and publishers whose session is older
+    /// than a false downtime. Returns whether there were any.
     fn restart_refused(&mut self, director: &mut Director) -> bool {
         let is_refused = |index: &usize| match &self.clients[ADMINISTRATOR + 1 + index].role {
             Role::Actor(Actor::Worker(worker)) => worker.session.refusal().is_some(),
+            Role::Actor(Actor::Publisher(publisher)) => {
+                publisher.is_stale() && !self.wrong_starts.is_empty()
+            }
             _ => false,
         };
         let refused: Vec<usize> = (0..director.parts.len()).filter(is_refused).collect();
@@ -285,7 +340,7 @@ impl Swarm {
         let (name, mix, part) = (director.processes, &director.mix, director.parts[index].0);
         let until = instant(director.began + mix.load_until);
         let mut rng = Rng::new(self.plan.seed ^ name << 40, Stream::Workload);
-        let is_hostile = matches!(part, Part::Forger);
+        let is_hostile = matches!(part, Part::Forger | Part::Flooder);
         // Generations of tokens count up over all principals.
         let (owner, generation) = if is_hostile { (HOSTILE, 2) } else { (HONEST, 1) };
         let keyring =
@@ -307,11 +362,19 @@ impl Swarm {
         } else {
             let honest: Vec<_> =
                 self.plan.addresses.iter().map(|one| one.address.clone()).collect();
-            let victim = is_hostile.then(|| (honest[0].clone(), keyring.clone()));
+            let victim = matches!(part, Part::Forger).then(|| (honest[0].clone(), keyring.clone()));
             let addresses = if is_hostile { vec![hostile_address()] } else { honest };
             let process = self.owned_producer(&keyring, addresses.clone());
-            let deduplicates = mix.has(Verb::Deduplicate);
-            let behaviour = publisher::Behaviour { addresses, deduplicates, victim, until };
+            let floods = matches!(part, Part::Flooder);
+            let behaviour = publisher::Behaviour {
+                addresses,
+                deduplicates: mix.has(if floods { Verb::TinyKeyTable } else { Verb::Deduplicate }),
+                victim,
+                floods,
+                opens_sessions: (floods && mix.has(Verb::TinyMemory)).then_some(HOSTILE),
+                open_max: if is_hostile { tenants::BATCH_MAX as usize } else { usize::MAX },
+                until,
+            };
             let now = instant(self.at);
             Actor::Publisher(Box::new(Publisher::new(name, process, behaviour, rng, now)))
         };
@@ -319,6 +382,9 @@ impl Swarm {
         hosts.rotate_left(self.workload.below(self.hosts.len() as u64) as usize);
         if mix.has(Verb::FewServers) {
             hosts.truncate(self.workload.between(1, 3) as usize);
+        }
+        if mix.has(Verb::Recover) && !hosts.contains(&director.chosen) {
+            hosts.push(director.chosen);
         }
         let is_cut_off = director.isolated.is_some() && self.at < director.began + mix.repair_at;
         director.observed.starts_beside_isolated += u64::from(is_cut_off);
@@ -335,7 +401,16 @@ impl Swarm {
         let producer = ProducerId(u128::from_be_bytes(self.entropy.bytes()));
         entropy[..16]
             .copy_from_slice(&mac::owned_by(keyring.principal(), producer).0.to_be_bytes());
-        ProducerProcess::new(keyring, to, entropy, Clock::default().wall(self.at), None)
+        // The client library dates a session by the cluster's time.
+        let shards = self.hosts.iter().flat_map(|host| &host.node).flat_map(|node| node.shards());
+        let stamps = shards.map(|shard| shard.state().time);
+        ProducerProcess::new(
+            keyring,
+            to,
+            entropy,
+            stamps.fold(Clock::default().wall(self.at), Ord::max),
+            None,
+        )
     }
 
     /// Starts a process as the client with this index. Returns the one that it replaces.
@@ -363,7 +438,7 @@ impl Swarm {
     }
 }
 
-fn principal(name: &str) -> PrincipalName {
+pub(super) fn principal(name: &str) -> PrincipalName {
     PrincipalName::parse(name).expect("a good name")
 }
 

@@ -1,7 +1,7 @@
 //! An operator who seeks, purges, removes, creates and redrives at random, one request at a time.
 //! After an unknown outcome only requests that create something are sent again.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{collections::VecDeque, ops::Range, time::Duration};
 
 use bytes::BytesMut;
 use swarmmq_model::history::{Call, Outcome, Position, Start};
@@ -11,12 +11,13 @@ use swarmmq_protocol::{
     error::{self, Code},
     frame::{self, Admin, Frame, StartAt},
     group::{GroupRequest, Lifetime},
-    id::{GroupName, Offset, ShardId},
+    id::{GroupName, NodeId, Offset, ShardId},
     time::Instant,
 };
 
 use super::{position, time_of};
 use crate::{
+    clock::Clock,
     plan::{
         Plan, PlannedAddress,
         verbs::{GROUPS, Mix, Verb},
@@ -26,6 +27,8 @@ use crate::{
 
 /// Pause before a request is sent again.
 const RETRY_PAUSE: Duration = Duration::from_millis(300);
+/// By how much the cluster's time may differ from the operator's.
+const CLOCK_ERROR: Duration = Duration::from_millis(20);
 
 /// One request with its response.
 #[derive(Debug)]
@@ -55,11 +58,13 @@ enum Task {
     RemoveAddress,
     /// Lists the dead letters of a shard, to redrive or purge some.
     Select(ShardId, Verb),
-    Redrive(ShardId, Vec<DeadLetterInfo>),
+    Redrive(ShardId, Option<GroupName>, Vec<DeadLetterInfo>),
     PurgeDeadLetters(ShardId, Vec<DeadLetterInfo>),
     /// Lists the dead letters of this shard and all later ones, after those found so far.
     Audit(ShardId, Vec<(String, Position)>),
     Count,
+    /// Asks for the plan of a forced recovery without all nodes but this one.
+    PlanRecovery(NodeId),
 }
 
 /// The operator's process.
@@ -67,6 +72,8 @@ enum Task {
 pub struct Administrator {
     /// What it requested and was told.
     pub records: Vec<Record>,
+    /// When it asked to recover without nodes that were not lost, and whether it got a plan.
+    pub mistakes: Vec<(Range<Duration>, bool)>,
     addresses: Vec<PlannedAddress>,
     shards: u32,
     mix: Mix,
@@ -87,6 +94,7 @@ impl Administrator {
     pub fn new(plan: &Plan, mix: Mix, rng: Rng) -> Self {
         let mut administrator = Self {
             records: Vec::new(),
+            mistakes: Vec::new(),
             addresses: plan.addresses.clone(),
             shards: plan.shards,
             mix,
@@ -136,19 +144,28 @@ impl Administrator {
         if self.rng.chance(700) { Start::Oldest } else { Start::End }
     }
 
-    fn draw_task(&mut self) {
+    fn draw_task(&mut self, now: Instant) {
         let address = self.rng.below(self.addresses.len() as u64) as usize;
         let name = group(GROUPS[self.rng.below(self.mix.groups as u64) as usize]);
         let shard = ShardId(self.rng.below(self.shards.into()) as u32);
         let start = self.draw_start();
+        let moment = time_of(now).saturating_sub(Duration::from_millis(self.rng.below(3000)));
         let has = |verb| self.mix.has(verb);
-        let task = match self.rng.below(16) {
+        let task = match self.rng.below(20) {
             0..5 if has(Verb::Redrive) => Task::Select(shard, Verb::Redrive),
             5..7 if has(Verb::PurgeDeadLetters) => Task::Select(shard, Verb::PurgeDeadLetters),
             7..10 if has(Verb::Seek) => Task::Seek(name, start),
             10 if has(Verb::Purge) => Task::Purge,
             11 if has(Verb::RemoveGroup) => Task::RemoveGroup(name),
             12 if has(Verb::RemoveAddress) => Task::RemoveAddress,
+            13..16 if has(Verb::RedriveToGroup) => Task::Select(shard, Verb::RedriveToGroup),
+            16..18 if has(Verb::SeekToTime) => Task::Seek(
+                name,
+                Start::Between(moment.saturating_sub(CLOCK_ERROR), moment + CLOCK_ERROR),
+            ),
+            18 if has(Verb::RecoverByMistake) => {
+                Task::PlanRecovery(NodeId(self.rng.between(1, 4) as u16))
+            }
             _ => return,
         };
         let removes = matches!(task, Task::RemoveGroup(_) | Task::RemoveAddress);
@@ -163,7 +180,7 @@ impl Administrator {
             return;
         }
         if self.tasks.is_empty() && now < self.until {
-            self.draw_task();
+            self.draw_task(now);
             self.next_at = now + Duration::from_millis(self.rng.between(1, 600));
         }
         if let Some((address, task)) = self.tasks.front() {
@@ -225,11 +242,13 @@ impl Administrator {
             let (invoked, completed) = (time_of(sent_at), time_of(now));
             self.records.push(Record { address, call, letters, invoked, completed, outcome });
         };
+        let count = match &response {
+            Some(AdminResponse::Count { messages }) => Some(*messages),
+            _ => None,
+        };
         // The response does not say which dead letters were left out.
-        let of_all = |letters: &[DeadLetterInfo]| match &response {
-            Some(AdminResponse::Count { messages }) if *messages < letters.len() as u64 => {
-                Outcome::Unknown
-            }
+        let of_all = |letters: &[DeadLetterInfo]| match count {
+            Some(count) if count < letters.len() as u64 => Outcome::Unknown,
             _ => outcome,
         };
         match (task, &response) {
@@ -240,12 +259,14 @@ impl Administrator {
                 record(Call::Seek(name.to_string(), start), vec![], outcome);
             }
             (Task::RemoveGroup(name), _) => {
-                record(Call::RemoveGroup(name.to_string()), vec![], outcome);
+                record(Call::RemoveGroup(name.to_string(), count), vec![], outcome);
             }
-            (Task::Purge, _) => record(Call::Purge, vec![], outcome),
+            (Task::Purge, _) => record(Call::Purge(count), vec![], outcome),
             (Task::RemoveAddress, _) => record(Call::RemoveAddress, vec![], outcome),
-            (Task::Redrive(shard, letters), _) => {
-                record(Call::Redrive(vec![]), origins(shard, &letters), of_all(&letters));
+            (Task::Redrive(shard, to, letters), _) => {
+                let call =
+                    to.map_or(Call::Redrive(vec![]), |to| Call::RedriveTo(to.to_string(), vec![]));
+                record(call, origins(shard, &letters), of_all(&letters));
             }
             (Task::PurgeDeadLetters(shard, letters), _) => {
                 record(Call::PurgeDeadLetters(vec![]), origins(shard, &letters), of_all(&letters));
@@ -264,16 +285,26 @@ impl Administrator {
                 }
             }
             (Task::Select(shard, verb), Some(AdminResponse::DeadLetters(page))) => {
-                let some = page.letters.iter().filter(|_| self.rng.chance(700)).cloned();
-                let some: Vec<_> = some.collect();
-                match verb {
-                    _ if some.is_empty() => {}
-                    Verb::Redrive => self.tasks.push_front((address, Task::Redrive(shard, some))),
-                    _ => self.tasks.push_front((address, Task::PurgeDeadLetters(shard, some))),
-                }
+                self.select(address, shard, verb, &page.letters);
+            }
+            (Task::PlanRecovery(_), plan) => {
+                self.mistakes.push((time_of(sent_at)..time_of(now), plan.is_some()));
             }
             (Task::CreateAddress | Task::Count | Task::Audit(..) | Task::Select(..), _) => {}
         }
+    }
+
+    /// Applies `verb` to some of `letters` next.
+    fn select(&mut self, address: usize, shard: ShardId, verb: Verb, letters: &[DeadLetterInfo]) {
+        let some: Vec<_> = letters.iter().filter(|_| self.rng.chance(700)).cloned().collect();
+        let to = group(GROUPS[self.rng.below(self.mix.groups as u64) as usize]);
+        let task = match verb {
+            _ if some.is_empty() => return,
+            Verb::Redrive => Task::Redrive(shard, None, some),
+            Verb::RedriveToGroup => Task::Redrive(shard, Some(to), some),
+            _ => Task::PurgeDeadLetters(shard, some),
+        };
+        self.tasks.push_front((address, task));
     }
 }
 
@@ -290,6 +321,9 @@ fn request(planned: &PlannedAddress, task: &Task) -> AdminRequest {
     let start_at = |start| match start {
         Start::Oldest => StartAt::Oldest,
         Start::End => StartAt::End,
+        Start::Between(_, until) => {
+            StartAt::Time(Clock::default().wall((until - CLOCK_ERROR).as_nanos() as u64))
+        }
     };
     let offsets = |letters: Vec<DeadLetterInfo>| letters.iter().map(|one| one.offset).collect();
     match task.clone() {
@@ -316,8 +350,8 @@ fn request(planned: &PlannedAddress, task: &Task) -> AdminRequest {
                 from_offset,
             })
         }
-        Task::Redrive(shard, letters) => {
-            let (to_group, offsets) = (None, offsets(letters));
+        Task::Redrive(shard, to_group, letters) => {
+            let offsets = offsets(letters);
             AdminRequest::DeadLetters(DeadLetterRequest::Redrive {
                 address,
                 shard,
@@ -330,5 +364,8 @@ fn request(planned: &PlannedAddress, task: &Task) -> AdminRequest {
             AdminRequest::DeadLetters(DeadLetterRequest::Purge { address, shard, offsets })
         }
         Task::Count => AdminRequest::GroupList { address },
+        Task::PlanRecovery(left) => AdminRequest::RecoveryPlan {
+            lost: (1..=3).map(NodeId).filter(|node| *node != left).collect(),
+        },
     }
 }

@@ -52,7 +52,7 @@ impl Actor {
 
     pub(super) fn frame(&mut self, now: Instant, request: u64, frame: Frame) {
         match self {
-            Self::Publisher(publisher) => publisher.process.frame(now, request, frame),
+            Self::Publisher(publisher) => publisher.frame(now, request, frame),
             Self::Worker(worker) => worker.frame(now, request, frame),
             Self::Administrator(administrator) => administrator.frame(now, frame),
         }

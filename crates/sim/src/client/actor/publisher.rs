@@ -1,5 +1,5 @@
 //! An application that publishes a few messages a second: an honest one, or one that puts the
-//! hashes of another address into its headers.
+//! hashes of another address into its headers. Or one that floods the cluster.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -8,7 +8,8 @@ use swarmmq_model::history::{Call, Operation, Outcome};
 use swarmmq_protocol::{
     envelope,
     error::Code,
-    id::{Address, MessageId},
+    frame::{self, Frame, OpenSession},
+    id::{Address, MessageId, ProducerEpoch, ProducerId, Salt, ShardId},
     limits::MAC_BYTES,
     mac,
     session::producer::SendResult,
@@ -25,6 +26,12 @@ use crate::{
 
 const KEYS: u64 = 4;
 const DEDUP_KEYS: u64 = 8;
+/// Messages of a flood: more than any tiny limit allows.
+const FLOOD_MESSAGES: usize = 130;
+/// Sessions of a flood: more than the smallest table of producers holds.
+const FLOOD_SESSIONS: u64 = 1100;
+/// Tag of the requests that open them.
+const FLOOD_TAG: u64 = 0xfffe;
 
 /// What a publisher does.
 #[derive(Debug)]
@@ -35,6 +42,12 @@ pub struct Behaviour {
     pub deduplicates: bool,
     /// The address whose hashes it uses instead of its own, and the keyring to compute them.
     pub victim: Option<(Address, ClientKeyring)>,
+    /// Whether it begins with many messages in a row. Their deduplication keys all differ.
+    pub floods: bool,
+    /// Its principal, if it begins by opening many sessions that it never uses.
+    pub opens_sessions: Option<&'static str>,
+    /// Most messages without an outcome.
+    pub open_max: usize,
     /// When it stops.
     pub until: Instant,
 }
@@ -48,6 +61,8 @@ pub struct Publisher {
     pub refusals: Vec<(usize, Code)>,
     /// Since when it has a message to send, and no publish was confirmed.
     pub waits_since: Option<Instant>,
+    /// Whether a shard has refused a session of its flood.
+    pub has_filled_producers: bool,
     pub(in crate::client) process: ProducerProcess,
     name: u64,
     behaviour: Behaviour,
@@ -67,7 +82,18 @@ impl Publisher {
     ) -> Self {
         let (operations, refusals, open) = (Vec::new(), Vec::new(), BTreeMap::new());
         let (waits_since, send_at) = (None, now);
-        Self { operations, refusals, waits_since, process, name, behaviour, rng, send_at, open }
+        Self {
+            operations,
+            refusals,
+            waits_since,
+            has_filled_producers: false,
+            process,
+            name,
+            behaviour,
+            rng,
+            send_at,
+            open,
+        }
     }
 
     /// Whether every publish has an outcome.
@@ -75,11 +101,45 @@ impl Publisher {
         self.open.is_empty()
     }
 
+    /// Whether a shard has refused its session as too old.
+    pub fn is_stale(&self) -> bool {
+        self.process.session.fenced() == Some(Code::StaleSession)
+    }
+
+    pub(super) fn frame(&mut self, now: Instant, request: u64, frame: Frame) {
+        match frame {
+            Frame::Response(response) if request >> 48 == FLOOD_TAG => {
+                self.has_filled_producers |= response.code == Code::TooManyProducers.number();
+            }
+            frame => self.process.frame(now, request, frame),
+        }
+    }
+
+    fn open_sessions(&mut self, now: Instant, principal: &str, out: &mut BytesMut) {
+        for number in 0..FLOOD_SESSIONS {
+            let open = OpenSession {
+                shard: ShardId(0),
+                producer: mac::owned_by(
+                    principal,
+                    ProducerId(u128::from_be_bytes(self.rng.bytes())),
+                ),
+                epoch: ProducerEpoch(1),
+                salt: Salt([0; 32]),
+                created_at: Clock::default().wall(virtual_time(now)),
+                deadline: Duration::from_secs(1),
+            };
+            frame::encode(&open, FLOOD_TAG << 48 | number, out);
+        }
+    }
+
     pub(super) fn pump(&mut self, now: Instant, is_open: bool, out: &mut BytesMut) {
+        if let Some(principal) = self.behaviour.opens_sessions.take_if(|_| is_open) {
+            self.open_sessions(now, principal, out);
+        }
         if now >= self.behaviour.until {
             self.waits_since = None;
         } else if self.send_at <= now {
-            let longest = if self.rng.chance(300) { 5 } else { 900 };
+            let longest = if self.is_flooding() || self.rng.chance(300) { 5 } else { 900 };
             self.send_at = now + Duration::from_millis(self.rng.between(1, longest));
             self.waits_since.get_or_insert(now);
             self.publish(now);
@@ -103,16 +163,22 @@ impl Publisher {
         }
     }
 
+    fn is_flooding(&self) -> bool {
+        self.behaviour.floods && self.operations.len() < FLOOD_MESSAGES
+    }
+
     fn publish(&mut self, now: Instant) {
         let address = self.rng.below(self.behaviour.addresses.len() as u64) as usize;
         let message = self.name * 1000 + self.operations.len() as u64;
         let body = message.to_be_bytes();
-        if !self.process.can_send(address, body.len()) {
+        if !self.process.can_send(address, body.len()) || self.open.len() >= self.behaviour.open_max
+        {
             return;
         }
-        let is_hostile = self.behaviour.victim.is_some();
-        let has_dedup_key = is_hostile || self.behaviour.deduplicates && self.rng.chance(400);
-        let dedup_key = has_dedup_key.then(|| self.rng.below(DEDUP_KEYS));
+        let Behaviour { deduplicates, floods, ref victim, .. } = self.behaviour;
+        let has_dedup_key = victim.is_some() || deduplicates && (floods || self.rng.chance(400));
+        let dedup_key =
+            has_dedup_key.then(|| if floods { message } else { self.rng.below(DEDUP_KEYS) });
         let any_key = self.rng.chance(850).then(|| self.rng.below(KEYS));
         let key = dedup_key.map(|same| same % KEYS).or(any_key);
         let patience = if self.rng.chance(200) { self.rng.between(300, 1000) } else { 10_000 };

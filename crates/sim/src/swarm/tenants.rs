@@ -1,0 +1,81 @@
+//! The tiny limits of a run with verbs, and the check that the hostile principal gets no more than
+//! its share of them (promises P4 and P10).
+//!
+//! What the applications need always fits beside that share, except for memory. Not here: the
+//! verdict on their refusals (`checker/model.rs`).
+
+use std::time::Duration;
+
+use swarmmq_engine::{
+    node::Input,
+    shard::usage::{DEDUP_KEY_MEMORY_BYTES, MESSAGE_MEMORY_BYTES, Owner, Usage},
+};
+use swarmmq_protocol::{access::Quota, admin::AdminRequest};
+
+use super::{
+    Phase, Swarm,
+    host::Arrival,
+    verbs::{Director, HONEST, HOSTILE, principal},
+};
+use crate::plan::verbs::{Mix, Verb};
+
+/// Most messages in one request of the hostile principal. A limit can be exceeded by one request.
+pub(super) const BATCH_MAX: u64 = 8;
+/// More than one of its sealed messages takes, in bytes.
+const SEALED_BYTES_MAX: u64 = 256;
+/// Its quota for stored bytes.
+const STORED_BYTES_MAX: u64 = 4000;
+/// Places for deduplication keys in a shard: four times what the applications use.
+const DEDUP_KEYS_MAX: u64 = 64;
+/// Memory of a node for its index, in bytes.
+const MEMORY_BYTES: u64 = 96 << 10;
+/// Below this the applications must not be refused: a quarter of the memory is theirs, less what
+/// happens between two checks.
+const OWN_MEMORY_BYTES: u64 = MEMORY_BYTES / 6;
+
+pub(super) fn hostile_quotas(mix: &Mix) -> Vec<(Quota, u64)> {
+    Vec::from_iter(mix.has(Verb::StorageQuota).then_some((Quota::StoredBytes, STORED_BYTES_MAX)))
+}
+
+pub(super) fn setting(mix: &Mix) -> Option<AdminRequest> {
+    let (name, value) = ("dedup.max_keys".to_owned(), DEDUP_KEYS_MAX.to_string());
+    mix.has(Verb::TinyKeyTable).then_some(AdminRequest::SettingSet { name, value })
+}
+
+impl Swarm {
+    /// Tells a node that starts how little memory it has.
+    pub(super) fn limit_memory(&mut self, host: usize) {
+        if self.plan.mix.as_ref().is_some_and(|mix| mix.has(Verb::TinyMemory)) {
+            self.arrive(host, Arrival::Input(Input::Memory { budget_bytes: MEMORY_BYTES }));
+        }
+    }
+
+    /// Checks what the hostile principal has, and notes when the applications near their share.
+    pub(super) fn check_shares(&mut self, director: &mut Director) {
+        let [has_memory, has_quota] =
+            [Verb::TinyMemory, Verb::StorageQuota].map(|verb| director.mix.has(verb));
+        if has_memory && self.largest_usage(HONEST).memory_bytes >= OWN_MEMORY_BYTES {
+            director.observed.crowded_at.get_or_insert(Duration::from_nanos(self.at));
+        }
+        let usage = self.largest_usage(HOSTILE);
+        let memory_max =
+            MEMORY_BYTES / 2 + BATCH_MAX * (MESSAGE_MEMORY_BYTES + DEDUP_KEY_MEMORY_BYTES);
+        if has_memory && usage.memory_bytes > memory_max
+            || has_quota && usage.stored_bytes > STORED_BYTES_MAX + BATCH_MAX * SEALED_BYTES_MAX
+        {
+            self.history.violation("shares", format!("the hostile principal has {usage:?}"));
+            self.phase = Phase::Over;
+        }
+    }
+
+    /// What a principal takes on the node where it takes most.
+    fn largest_usage(&self, name: &str) -> Usage {
+        let owner = Some(Owner::named(&principal(name)));
+        let usages = self.hosts.iter().flat_map(|host| &host.node).map(|node| {
+            let mut sum = Usage::default();
+            node.shards().iter().for_each(|shard| sum += shard.state().usage(owner));
+            sum
+        });
+        usages.max_by_key(|usage| usage.memory_bytes).unwrap_or_default()
+    }
+}
