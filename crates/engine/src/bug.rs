@@ -109,6 +109,10 @@ pub enum Bug {
     BelieveDowntime,
     /// Leave the ends of pauses as they are when the cluster's time steps ahead.
     ShortenPausesAtStep,
+    /// Lease further messages when a pull is repeated.
+    RepeatedPullTakesMore,
+    /// Let the receipt of an ended lease act on a later one.
+    AcceptOldReceipts,
 }
 
 /// All planted bugs, in the order of [`Bug`].
@@ -165,6 +169,8 @@ pub const ALL: &[Bug] = &[
     Bug::BelieveClockJumps,
     Bug::BelieveDowntime,
     Bug::ShortenPausesAtStep,
+    Bug::RepeatedPullTakesMore,
+    Bug::AcceptOldReceipts,
 ];
 
 /// The planted bugs of one run.

@@ -23,7 +23,7 @@ use crate::{
         context::{Action, Completed, Context},
         shards::{PerShard, ShardIndex},
     },
-    operations::OperationId,
+    operations::{OperationId, group_expiry::GroupKey},
     peers::message::LeaderReport,
     shard::{
         Response,
@@ -64,6 +64,21 @@ pub(crate) enum Purpose {
         items: Vec<u16>,
     },
     Peek {
+        connection: ConnectionId,
+        request: u64,
+    },
+    /// One step of the pull with this number.
+    Pull {
+        pull: u64,
+        shard: ShardIndex,
+    },
+    /// Wakes the pulls that wait for messages of a group.
+    Await {
+        group: Box<GroupKey>,
+        shard: ShardIndex,
+    },
+    /// The use of a receipt.
+    Receipt {
         connection: ConnectionId,
         request: u64,
     },

@@ -160,6 +160,8 @@ codes! {
     /// The messages of the principal have reached its quota `stored-bytes`, or its share of the
     /// disks.
     StorageQuota = 77, "storage_quota";
+    /// The group does not want the message of a receipt any more: it is settled or deleted.
+    MessageGone = 85, "message_gone";
 }
 
 impl Code {

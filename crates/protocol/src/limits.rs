@@ -105,6 +105,12 @@ pub const CREDIT_BYTES_MAX: u64 = 256 << 20;
 pub const SUBSCRIPTIONS_PER_CONNECTION_MAX: usize = 1024;
 /// Subscriptions of one principal at one node.
 pub const SUBSCRIPTIONS_PER_PRINCIPAL_MAX: usize = 16_384;
+/// Most messages that one pull leases.
+pub const PULL_MESSAGES_MAX: u16 = 1024;
+/// Sealed bytes of the messages that one pull leases.
+pub const PULL_BYTES_MAX: u32 = 3 << 20;
+/// Pulls without a response on one connection.
+pub const PULLS_PER_CONNECTION_MAX: usize = 256;
 /// Highest sequence of a session in one shard. It is far above what one session key may encrypt and
 /// far below the end of `u64`.
 pub const SEQUENCE_MAX: u64 = 1 << 48;
@@ -140,6 +146,8 @@ const _: () =
 // A page of dead letters fits into one frame. The longest reason has 256 bytes and follows a text
 // of the cluster.
 const _: () = assert!(DEAD_LETTERS_MAX * (512 + ADDRESS_BYTES_MAX) < FRAME_BYTES_MAX);
+const _: () = assert!(SEALED_BYTES_MAX <= PULL_BYTES_MAX as usize);
+const _: () = assert!(PULL_BYTES_MAX as usize + PULL_MESSAGES_MAX as usize * 512 < FRAME_BYTES_MAX);
 const _: () = assert!(HOPS_MAX < u8::MAX as usize);
 const _: () = assert!(REPLICAS_MAX <= u8::MAX as usize);
 const _: () = assert!(ADDRESS_BYTES_MAX <= u8::MAX as usize);

@@ -380,6 +380,13 @@ impl Clients {
         self.rules_of(cx, connection).is_none_or(|rules| rules.allows(Verb::Settle, Some(address)))
     }
 
+    /// Whether `connection` may lease messages of `address` with a pull.
+    pub(super) fn may_pull(&self, cx: &Context, connection: ConnectionId, address: &str) -> bool {
+        self.rules_of(cx, connection).is_none_or(|rules| {
+            [Verb::Consume, Verb::Settle].iter().all(|verb| rules.allows(*verb, Some(address)))
+        })
+    }
+
     /// Checks a frame against the rules of its connection. A publish is checked message by message
     /// instead.
     pub(crate) fn check_frame(
@@ -408,6 +415,15 @@ impl Clients {
                 Need::Rule(Verb::Consume, Some(subscribe.address.as_str()))
             }
             Frame::Peek(peek) => Need::Rule(Verb::Consume, Some(peek.address.as_str())),
+            Frame::Pull(pull) => {
+                // A lease that its holder cannot settle would only keep the message from others.
+                let address = Some(pull.address.as_str());
+                let may_consume = rules.allows(Verb::Consume, address);
+                Need::Rule(if may_consume { Verb::Settle } else { Verb::Consume }, address)
+            }
+            Frame::SettleReceipt(frame) => {
+                Need::Rule(Verb::Settle, Some(frame.receipt.address.as_str()))
+            }
             Frame::Settle(settle) => self.need_of_settle(connection, settle),
             Frame::Admin(request) => need_of_request(&request.0),
             _ => Need::Nothing,

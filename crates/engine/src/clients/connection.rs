@@ -42,11 +42,12 @@ pub(super) const OPEN_REQUESTS_MAX: usize = 256;
 const THROTTLED: &str =
     "the token is wrong, and too many such attempts came from this address: use the right keyring";
 
-/// Limit for the open requests of one connection that open, skip in or close a session.
-const SESSION_REQUESTS_MAX: usize = 4096;
+/// Limit for the open requests of one connection that open, skip in or close a session, or use a
+/// receipt. Its settle frames have the same limit.
+pub(super) const SESSION_REQUESTS_MAX: usize = 4096;
 
 const TOO_MANY_SUBSCRIPTIONS: &str =
-    "this principal has as many subscriptions at this node as it may";
+    "this principal has as many subscriptions and open pulls at this node as it may";
 
 const STOPPING: &str = "the node is stopping";
 
@@ -86,8 +87,12 @@ pub(crate) struct Connection {
     pub(crate) publishing: Publishing,
     /// Requests in progress that need more than one step.
     pub(crate) operations: usize,
-    /// Requests in progress that open, skip in or close a session.
+    /// Requests in progress that open, skip in or close a session, or use a receipt.
     pub(crate) session_requests: usize,
+    /// Numbers of the pulls in progress, by request.
+    pub(crate) pulls: BTreeMap<u64, u64>,
+    /// Settle frames in progress.
+    pub(crate) settles: usize,
     /// Peeks in progress.
     pub(crate) peeks: usize,
     pub(crate) subscriptions: BTreeMap<u32, SubscriberId>,
@@ -186,6 +191,8 @@ impl Clients {
                 publishing: Publishing::default(),
                 operations: 0,
                 session_requests: 0,
+                pulls: BTreeMap::new(),
+                settles: 0,
                 peeks: 0,
                 subscriptions: BTreeMap::new(),
                 sessions: Sessions::new(),
@@ -293,6 +300,7 @@ impl Clients {
             );
         }
         gone.subscriptions.into_values().for_each(|id| self.unsubscribe(cx, id, Leaving::Closed));
+        gone.pulls.into_values().for_each(|id| self.pulls.remove(id));
         self.leader_watchers.unwatch(connection);
         if gone.operations > 0 {
             cx.actions.push(Action::Abandon(connection));
@@ -427,7 +435,26 @@ impl Clients {
                 let event = Event::Closed { producer: close.producer, epoch: close.epoch };
                 self.propose_plain(cx, connection, request, close.shard, &event);
             }
-            Frame::Subscribe(_) if !self.may_subscribe(connection) => {
+            Frame::Peek(peek) => self.peek(cx, connection, request, peek),
+            Frame::Admin(admin) => {
+                self.operate(cx, connection, request, OperationRequest::Admin(admin.0));
+            }
+            Frame::WatchLeaders(_) => self.watch_leaders(cx, connection, request),
+            Frame::Ping(_) => self.send(connection, request, &Pong),
+            Frame::Pong(_) => {}
+            frame => self.dispatch_consuming(cx, connection, request, frame),
+        }
+    }
+
+    fn dispatch_consuming(
+        &mut self,
+        cx: &mut Context,
+        connection: ConnectionId,
+        request: u64,
+        frame: Frame,
+    ) {
+        match frame {
+            Frame::Subscribe(_) | Frame::Pull(_) if !self.may_subscribe(connection) => {
                 self.fail(connection, request, Code::Limit, TOO_MANY_SUBSCRIPTIONS);
             }
             Frame::Subscribe(subscribe) => self.subscribe(cx, connection, request, subscribe),
@@ -441,14 +468,13 @@ impl Clients {
             Frame::Credit(credit) => self.credit(cx, connection, &credit),
             Frame::Begun(begun) => self.begun(cx, connection, &begun),
             Frame::Settle(settle) if self.drops_extensions(cx, connection, &settle) => {}
-            Frame::Settle(settle) => self.settle(cx, connection, request, &settle),
-            Frame::Peek(peek) => self.peek(cx, connection, request, peek),
-            Frame::Admin(admin) => {
-                self.operate(cx, connection, request, OperationRequest::Admin(admin.0));
+            Frame::Settle(_) if self.connections[&connection].settles >= SESSION_REQUESTS_MAX => {
+                self.fail(connection, request, Code::Busy, "too many pending settlements");
             }
-            Frame::WatchLeaders(_) => self.watch_leaders(cx, connection, request),
-            Frame::Ping(_) => self.send(connection, request, &Pong),
-            Frame::Pong(_) => {}
+            Frame::Settle(settle) => self.settle(cx, connection, request, &settle),
+            Frame::Pull(pull) => self.pull(cx, connection, request, pull),
+            Frame::CancelPull(_) => self.cancel_pull(cx, connection, request),
+            Frame::SettleReceipt(frame) => self.settle_receipt(cx, connection, request, &frame),
             _ => self.stray(connection, request),
         }
     }
@@ -532,6 +558,7 @@ fn is_rate_limited(kind: FrameKind) -> bool {
             | FrameKind::Skip
             | FrameKind::CloseSession
             | FrameKind::Subscribe
+            | FrameKind::Pull
             | FrameKind::Peek
             | FrameKind::Admin
     )
@@ -551,6 +578,9 @@ pub(crate) fn is_for_node(kind: FrameKind) -> bool {
             | FrameKind::Credit
             | FrameKind::Begun
             | FrameKind::Settle
+            | FrameKind::Pull
+            | FrameKind::CancelPull
+            | FrameKind::SettleReceipt
             | FrameKind::Peek
             | FrameKind::Admin
             | FrameKind::Ping

@@ -8,6 +8,7 @@ mod consumer_info;
 mod leader_watchers;
 mod named_producers;
 mod publish;
+mod pulls;
 mod quotas;
 mod subscriptions;
 
@@ -31,7 +32,7 @@ use crate::{
         context::{Completed, Context},
         shards::ShardIndex,
     },
-    shard::delivery::SubscriberId,
+    shard::{Response, delivery::SubscriberId, state::Outcome},
 };
 
 /// Counts since the process started.
@@ -69,6 +70,7 @@ pub(crate) struct Clients {
     /// Connections with bytes to send.
     unflushed: BTreeSet<ConnectionId>,
     subscribers: BTreeMap<SubscriberId, Subscriber>,
+    pulls: pulls::Pulls,
     settlements: BTreeMap<u64, subscriptions::PendingFrame>,
     /// When to check the deliveries that are parked here for their consumers. `None`: there are
     /// none.
@@ -87,7 +89,18 @@ impl Clients {
                 self.confirmations.responded(cx, from, received, &runs);
                 self.published(connection, request, (count, bytes), runs);
             }
-            Purpose::Plain { connection, request } => {
+            Purpose::Pull { pull, shard } => self.pull_responded(cx, pull, shard, response),
+            Purpose::Await { group, shard } => self.line_woken(cx, &group, shard, &response),
+            Purpose::Plain { connection, request } | Purpose::Receipt { connection, request } => {
+                let response = match (purpose, response) {
+                    // An earlier copy of the request may be what has ended the lease.
+                    (Purpose::Receipt { .. }, Response::Committed(Outcome::Refused(code)))
+                        if is_unsure =>
+                    {
+                        Response::Unknown(code)
+                    }
+                    (_, response) => response,
+                };
                 if let Some(state) = self.connections.get_mut(&connection) {
                     state.session_requests -= 1;
                 }
@@ -122,6 +135,7 @@ impl Clients {
     /// Does what has become due.
     pub(crate) fn tick(&mut self, cx: &mut Context) {
         self.give_back_parked(cx);
+        self.end_waits(cx);
         self.announce_leaders(cx);
         if self.next_access_check.is_some_and(|at| at <= cx.now.monotonic) {
             self.enforce_access(cx);
@@ -133,6 +147,7 @@ impl Clients {
     pub(crate) fn next_wake(&self) -> Option<Instant> {
         let all = [
             self.next_parked_check,
+            self.pulls.next_wake(),
             self.leader_watchers.next_wake(),
             self.next_access_check,
             self.delayed_wake(),

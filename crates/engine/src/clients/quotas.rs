@@ -264,16 +264,19 @@ impl Clients {
         is_within
     }
 
-    /// Subscriptions of a principal, and requests that may become one. Cost: O(its connections).
+    /// Subscriptions of a principal, its open pulls, and requests that may become a
+    /// subscription. Cost: O(its connections).
     fn subscriptions_of(&self, usage: &Usage) -> usize {
         let connections = usage.connections.iter().filter_map(|id| self.connections.get(id));
-        connections.map(|state| state.subscriptions.len() + state.operations).sum()
+        connections
+            .map(|state| state.subscriptions.len() + state.pulls.len() + state.operations)
+            .sum()
     }
 
     /// Whether the principal of a connection may have one more subscription here.
     pub(crate) fn may_subscribe(&self, connection: ConnectionId) -> bool {
         let usage = self.name_of(connection).and_then(|name| self.principals.principals.get(name));
-        self.subscribers.len() < SUBSCRIPTIONS_PER_PRINCIPAL_MAX
+        self.subscribers.len() + self.pulls.open_count() < SUBSCRIPTIONS_PER_PRINCIPAL_MAX
             || usage.is_none_or(|it| self.subscriptions_of(it) < SUBSCRIPTIONS_PER_PRINCIPAL_MAX)
     }
 

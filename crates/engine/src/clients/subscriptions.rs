@@ -38,7 +38,7 @@ use crate::{
         Response,
         consumer_group::Holder,
         delivery::{Departure, SubscriberId},
-        event::Start,
+        event::{Event, Start},
     },
 };
 
@@ -65,6 +65,9 @@ struct Feed {
     /// Time at which the subscription began although this shard could not answer. The group may not
     /// exist there, and the subscription works without the shard.
     late_since: Option<WallTime>,
+    /// The shard has committed an entry since the client subscribed. So its leader knows every
+    /// lease that the client can hold.
+    is_leader_confirmed: bool,
 }
 
 /// Credit of one leader, as last granted to it.
@@ -257,7 +260,7 @@ impl Subscriber {
 impl Shards {
     /// Request that creates a group in a shard that could not answer at `since`, when a consumer
     /// joined the group.
-    fn preparation(
+    pub(super) fn preparation(
         &self,
         address: &Address,
         group: &GroupName,
@@ -330,6 +333,7 @@ impl Clients {
             return;
         }
         let done = self.settlements.remove(&settlement).expect("looked at above");
+        self.connections.entry(done.connection).and_modify(|state| state.settles -= 1);
         if let Some(subscriber) = self.subscribers.get_mut(&done.subscriber) {
             for ((index, offset, attempt, ends), (outcome, code)) in
                 done.items.iter().zip(&done.results)
@@ -489,6 +493,7 @@ impl Clients {
         if std::mem::replace(&mut feed.joining, true) {
             return;
         }
+        let is_leader_confirmed = feed.is_leader_confirmed;
         if let Some(since) = feed.late_since {
             let (address, group) = (subscriber.address.clone(), subscriber.group.clone());
             if let Some(shard_request) = cx.shards.preparation(&address, &group, since) {
@@ -510,6 +515,7 @@ impl Clients {
             credit_messages: 0,
             credit_bytes: 0,
             is_new: subscriber.opening.is_some(),
+            is_leader_confirmed,
             reports_begun: subscriber.reports_begun,
             observes: subscriber.observes,
             held: subscriber.held_in(index),
@@ -549,11 +555,20 @@ impl Clients {
         match response {
             Response::Joined { term, lost } => self.feed_opened(cx, id, index, (from, term), &lost),
             Response::Committed(_) => {
-                // The group exists there now.
-                feed.late_since = None;
+                // The group exists there now, or else this is the entry below.
+                feed.is_leader_confirmed |= feed.late_since.take().is_none();
                 self.join(cx, id, index);
             }
-            Response::Settled(_) | Response::Found(_) => {}
+            // The client may come from a later leader. Only the present one can commit an entry.
+            Response::Refused(Code::Gap) | Response::Unknown(Code::Gap) => {
+                feed.joining = true;
+                let purpose = Purpose::Join { subscriber: id, shard: index };
+                cx.actions.request(index, ShardRequest::Propose(Event::Ticked), purpose);
+            }
+            Response::Settled(_)
+            | Response::Found(_)
+            | Response::Offered(_)
+            | Response::Taken(_) => {}
             Response::Refused(code) | Response::Unknown(code) => {
                 self.join_refused(cx, id, index, code)
             }
@@ -1027,6 +1042,7 @@ impl Clients {
         let number = cx.numbers.next();
         pending.outstanding = lists.len();
         self.settlements.insert(number, pending);
+        self.connections.entry(connection).and_modify(|state| state.settles += 1);
         for (index, (_, items, positions)) in lists {
             let shard_request = ShardRequest::Settle { subscriber: id.0, items };
             cx.actions.request(
@@ -1146,12 +1162,13 @@ impl Clients {
     }
 
     /// Groups that can expire and have consumers here.
-    pub(crate) fn expiring_groups(&self, cx: &Context) -> Vec<GroupKey> {
+    pub(crate) fn expiring_groups(&mut self, cx: &Context) -> Vec<GroupKey> {
         let expiring = &cx.shards.cluster_shard().state().catalog.expiring;
         let keys = self.subscribers.values().map(|subscriber| {
             let (address, group, _) = subscriber.of();
             (address.clone(), group.clone())
         });
+        let keys = keys.chain(self.pulls.take_used());
         let used: BTreeSet<GroupKey> = keys.filter(|key| expiring.contains_key(key)).collect();
         used.into_iter().collect()
     }
@@ -1191,7 +1208,7 @@ fn read_peeked(body: Bytes) -> Option<Peeked> {
 }
 
 /// Code and text for a subscription that ends because its address or group is gone.
-fn why_gone(address: &Address, group: &GroupName, has_address: bool) -> (Code, String) {
+pub(super) fn why_gone(address: &Address, group: &GroupName, has_address: bool) -> (Code, String) {
     if has_address {
         let why = format!("group {group} of {address} was removed, or expired without a consumer");
         (Code::GroupRemoved, why)

@@ -37,6 +37,7 @@ use crate::{
         credit::Credits,
         delivery::SubscriberId,
         event::Event,
+        receipts::ReceiptUse,
         state::Outcome,
         usage::{Owner, Usage, Usages},
     },
@@ -47,6 +48,8 @@ use crate::{
 enum Waiting {
     /// A request of this node or of another one.
     Reply(Requester),
+    /// A receipt that ends its lease.
+    Receipt(Requester),
     /// Part of a list of settlements.
     Settle { settlement: u64, items: Vec<u16> },
 }
@@ -96,6 +99,8 @@ pub(crate) struct Leader {
     has_written: bool,
     /// Who gets the responses of shards.
     waiting: BTreeMap<Ticket, Waiting>,
+    /// Who gets the responses to steps of pulls. They can wait for long, and are no load.
+    pulls: BTreeMap<Ticket, Requester>,
     /// Publishes that are proposed and not applied yet, and what they will take together.
     admitted: BTreeMap<Ticket, (Owner, Usage)>,
     promised: Usages,
@@ -150,6 +155,13 @@ impl Leader {
             }
             ShardRequest::Settle { subscriber, items } => {
                 self.settle(cx, shard, requester, subscriber, &items);
+            }
+            ShardRequest::Pull(request) => {
+                let ticket = Ticket(cx.numbers.next());
+                self.pulls.insert(ticket, requester);
+                if let Err(code) = cx.shards.get_mut(shard).pull(request, ticket) {
+                    self.responded(cx, ticket, Response::Refused(code));
+                }
             }
             ShardRequest::Peek(frame) => self.peek(cx, shard, requester, frame),
             ShardRequest::DeadLetters(request) => {
@@ -211,7 +223,12 @@ impl Leader {
         requester: Requester,
         event: &Event,
     ) {
-        let ticket = self.ticket_for(cx, requester);
+        let ticket = match event {
+            Event::ReceiptUsed { usage, .. } if !matches!(usage, ReceiptUse::Reschedule { .. }) => {
+                self.ticket(cx, Waiting::Receipt(requester))
+            }
+            _ => self.ticket_for(cx, requester),
+        };
         let mut work = Work::default();
         cx.shards.get_mut(shard).propose(event, Some(ticket), &mut work);
         self.carry_out(cx, shard, work);
@@ -252,6 +269,7 @@ impl Leader {
         let (expired, delivered) =
             (std::mem::take(&mut work.expired), std::mem::take(&mut work.delivered));
         work.refunds.drain(..).for_each(|refund| self.refund(cx, refund));
+        self.totals.expired += std::mem::take(&mut work.overdue);
         if !expired.is_empty() {
             self.announce_expired(cx, shard, expired);
         }
@@ -266,8 +284,20 @@ impl Leader {
         if let Some((owner, usage)) = self.admitted.remove(&ticket) {
             self.promised.remove(owner, usage);
         }
+        if let Response::Taken(taken) = &response {
+            self.totals.delivered += taken.len() as u64;
+            self.totals.redelivered +=
+                taken.iter().filter(|taken| taken.lease.attempt.0 > 1).count() as u64;
+        }
         match self.waiting.remove(&ticket) {
-            None => self.reply(cx, Requester::Local(ticket.0), response),
+            None => {
+                let requester = self.pulls.remove(&ticket).unwrap_or(Requester::Local(ticket.0));
+                self.reply(cx, requester, response);
+            }
+            Some(Waiting::Receipt(requester)) => {
+                self.totals.settled += u64::from(response == Response::Committed(Outcome::Done));
+                self.reply(cx, requester, response);
+            }
             Some(Waiting::Reply(requester)) => self.reply(cx, requester, response),
             Some(Waiting::Settle { settlement, items }) => {
                 self.settled(cx, settlement, &items, &response)
@@ -278,8 +308,8 @@ impl Leader {
     fn reply(&mut self, cx: &mut Context, requester: Requester, response: Response) {
         // Same class as the deliveries, so that they cannot overtake the response that announces
         // them.
-        let joined = matches!(response, Response::Joined { .. });
-        cx.respond(requester, if joined { Class::Delivery } else { Class::Settlement }, response);
+        let delivers = matches!(response, Response::Joined { .. } | Response::Taken(_));
+        cx.respond(requester, if delivers { Class::Delivery } else { Class::Settlement }, response);
     }
 
     /// Removes everything that an unreachable node waited for.

@@ -15,8 +15,9 @@ use crate::{
     peers::encoding::{record, variants},
     shard::{
         consumer_group::Holder,
-        delivery::Departure,
+        delivery::{Departure, PullRequest, PullStep},
         event::{Event, Settings, Start},
+        receipts::Take,
     },
 };
 
@@ -58,6 +59,8 @@ pub(crate) enum ShardRequest {
         credit_bytes: u64,
         /// The client has just requested it. `false`: its node joins again by itself.
         is_new: bool,
+        /// The shard has committed an entry since then.
+        is_leader_confirmed: bool,
         /// The client reports which messages the application has begun.
         reports_begun: bool,
         /// The consumer may not settle.
@@ -74,6 +77,8 @@ pub(crate) enum ShardRequest {
     Credit { subscriber: u64, messages: u32, bytes: u64 },
     /// Settle these messages.
     Settle { subscriber: u64, items: Vec<SettleItem> },
+    /// One step of a pull.
+    Pull(PullRequest),
     /// Return messages without leasing them.
     Peek(Peek),
     /// Return the index up to which the log is applied.
@@ -107,8 +112,8 @@ variants! { ShardRequest {
     2 => Propose(event);
     3 => Prepare { address, order, settings, revision, group, start, group_revision };
     4 => Join {
-        subscriber, consumer, order, address, group, credit_messages, credit_bytes, is_new, reports_begun,
-        observes, held
+        subscriber, consumer, order, address, group, credit_messages, credit_bytes, is_new,
+        is_leader_confirmed, reports_begun, observes, held
     };
     5 => Leave { subscriber };
     6 => Credit { subscriber, messages, bytes };
@@ -118,6 +123,7 @@ variants! { ShardRequest {
     10 => Mark;
     30 => Begun { subscriber, items };
     31 => Depart(departure);
+    32 => Pull(request);
     34 => Backlog { address };
     38 => DeadLetters(request);
     39 => Export(request);
@@ -128,6 +134,16 @@ variants! { Start {
     1 => End;
     2 => Time(time);
 } }
+
+record! { PullRequest { address, group, revision, step } }
+
+variants! { PullStep {
+    0 => Query(pull, messages_max);
+    1 => Await;
+    2 => Take(take);
+} }
+
+record! { Take { pull, gateway, messages_max, bytes_max, lease } }
 
 record! { Holder { consumer, order } }
 
@@ -151,7 +167,7 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
 
     use swarmmq_protocol::{
         export::ExportStep,
-        id::{ShardId, Term},
+        id::{NodeId, PullId, ShardId, Term},
         time::WallTime,
     };
 
@@ -165,6 +181,15 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
         reason: "why".to_owned(),
     };
     let second = Duration::from_secs(1);
+    let (address, group) = (a.clone(), g.clone());
+    let pull = |step| {
+        ShardRequest::Pull(PullRequest {
+            address: address.clone(),
+            group: group.clone(),
+            revision: 5,
+            step,
+        })
+    };
     vec![
         ShardRequest::Publish { count: 2, messages: Bytes::from_static(b"sealed") },
         ShardRequest::Propose(Event::Ticked),
@@ -186,10 +211,20 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
             credit_bytes: 4,
             order: 7,
             is_new: false,
+            is_leader_confirmed: true,
             reports_begun: true,
             observes: true,
             held: vec![(Offset(5), Attempt(6))],
         },
+        pull(PullStep::Query(PullId(1), 2)),
+        pull(PullStep::Await),
+        pull(PullStep::Take(Take {
+            pull: PullId(1),
+            gateway: NodeId(2),
+            messages_max: 3,
+            bytes_max: 4,
+            lease: second,
+        })),
         ShardRequest::Leave { subscriber: 1 },
         ShardRequest::Depart(Departure {
             address: a.clone(),

@@ -906,6 +906,7 @@ fn a_late_join_from_an_older_subscription_does_not_release_messages() {
         credit_messages: 0,
         credit_bytes: 0,
         is_new: false,
+        is_leader_confirmed: false,
         reports_begun: false,
         observes: false,
         held: Vec::new(),

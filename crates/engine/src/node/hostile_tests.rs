@@ -188,7 +188,7 @@ fn expected(bytes: &[u8]) -> Option<Taken> {
         Ok(Some((header, _))) if !is_for_node(header.kind) => Some(Taken::Closed(Code::State)),
         Ok(Some((header, body))) => match Frame::decode(header.kind, body) {
             Err(_) => Some(Taken::Closed(Code::Malformed)),
-            Ok(Frame::Pong(_) | Frame::Credit(_) | Frame::Begun(_)) => {
+            Ok(Frame::Pong(_) | Frame::Credit(_) | Frame::Begun(_) | Frame::CancelPull(_)) => {
                 Some(Taken::Open(Vec::new()))
             }
             Ok(
@@ -201,6 +201,8 @@ fn expected(bytes: &[u8]) -> Option<Taken> {
                 | Frame::Unsubscribe(_)
                 | Frame::Settle(_)
                 | Frame::Peek(_)
+                | Frame::Pull(_)
+                | Frame::SettleReceipt(_)
                 | Frame::Admin(_)
                 | Frame::Ping(_)
                 | Frame::WatchLeaders(_),

@@ -1002,6 +1002,8 @@ mod delivery;
 mod found;
 #[path = "group_tests.rs"]
 mod groups;
+#[path = "pull_tests.rs"]
+mod pulls;
 #[path = "recorded_log_tests.rs"]
 mod recorded_log;
 #[path = "session_tests.rs"]

@@ -324,9 +324,11 @@ impl Operation {
             }
             Response::Unknown(code) => self.refused = Some((MessageOutcome::Unknown, code)),
             Response::Found(view) => self.views.push(view),
-            Response::Committed(_) | Response::Joined { .. } | Response::Settled(_) => {
-                self.committed = true
-            }
+            Response::Committed(_)
+            | Response::Joined { .. }
+            | Response::Settled(_)
+            | Response::Offered(_)
+            | Response::Taken(_) => self.committed = true,
         }
     }
 

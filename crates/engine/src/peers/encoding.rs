@@ -14,11 +14,11 @@ use swarmmq_protocol::{
     dead_letter::{DeadLetterPage, DeadLetterRequest},
     error::{Code, Outcome as MessageOutcome},
     export::{ExportPart, ExportRequest},
-    frame::{Body, Peek},
+    frame::{Body, LeaseName, Peek},
     generation::Generation,
     group::Backlog,
     history::{HybridTime, VectorClock, value},
-    id::{Address, Attempt, ConsumerId, GroupName, NodeId, Offset, ShardId, Term},
+    id::{Address, Attempt, ConsumerId, GroupName, NodeId, Offset, PullId, ShardId, Term},
     overrides::Override,
     packet::Class,
     time::{Instant, WallTime},
@@ -144,7 +144,7 @@ macro_rules! wrapped {
     )*};
 }
 
-wrapped! { Attempt ConsumerId Instant NodeId Offset ShardId Term WallTime }
+wrapped! { Attempt ConsumerId Instant NodeId Offset PullId ShardId Term WallTime }
 
 /// Enums with a number for each variant.
 macro_rules! numbered {
@@ -196,7 +196,7 @@ macro_rules! of_protocol {
     )*};
 }
 
-of_protocol! { Backlog DeadLetterPage ExportPart ExportRequest Generation Problem }
+of_protocol! { Backlog DeadLetterPage ExportPart ExportRequest Generation LeaseName Problem }
 
 /// Types that the journal stores too, in the same encoding.
 macro_rules! of_journal {

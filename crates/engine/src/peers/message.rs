@@ -29,6 +29,7 @@ use crate::{
     reports::{capacity::UsageReport, overview::OverviewPart},
     shard::{
         Response,
+        delivery::{Offer, Taken},
         snapshot_receiver::{MessageName, Payload, SnapshotPart},
         state::{Outcome, Placed, PlacedRun},
     },
@@ -228,7 +229,12 @@ variants! { Response {
     4 => Joined { term, lost };
     5 => Settled(results);
     6 => Found(response);
+    7 => Offered(offer);
+    8 => Taken(messages);
 } }
+
+record! { Offer { is_leased, messages, bytes } }
+record! { Taken { lease, remaining, failures, reason, sealed } }
 
 variants! { Wanted {
     0 => Routes;

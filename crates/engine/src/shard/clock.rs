@@ -129,7 +129,12 @@ impl State {
             self.step_back(StepBack { from, by, now: time });
         } else if step_ms > 0 && !self.bugs.has(Bug::ShortenPausesAtStep) {
             let groups = self.queues.values_mut().flat_map(|queue| queue.groups.values_mut());
-            groups.for_each(|group| group.delay_pauses(self.time, by));
+            for group in groups {
+                group.delay_pauses(self.time, by);
+                group.move_deadlines(|until| {
+                    *until = if *until > self.time { until.plus(by) } else { *until };
+                });
+            }
             // Producers that are at work must not count as silent.
             let keep_age = |at: &mut WallTime| *at = at.plus(by).min(time);
             self.producers.move_times(keep_age);
@@ -152,6 +157,7 @@ impl State {
                 let pauses = group.retries.values_mut().flat_map(|retry| &mut retry.paused_until);
                 pauses.for_each(|end| step.deadline(end));
                 group.leases.values_mut().for_each(|lease| step.stamp(&mut lease.since));
+                group.move_deadlines(|until| step.deadline(until));
             }
             queue.reindex();
             for message in queue.messages.values_mut() {

@@ -13,7 +13,7 @@ use std::{
 };
 
 use swarmmq_protocol::{
-    id::{Attempt, ConsumerId, KeyHash},
+    id::{Attempt, ConsumerId, KeyHash, NodeId, PullId},
     time::WallTime,
 };
 
@@ -34,12 +34,31 @@ pub struct Holder {
 /// A message in the hands of a consumer. The lease ends only by an entry that names it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// Who has the message.
-    pub holder: Holder,
     /// Stamp of the entry that granted it.
     pub since: WallTime,
-    /// The application has taken the message, so the loss of the consumer counts as a failure.
-    pub is_begun: bool,
+    /// Who has the message, and for how long.
+    pub tenure: Tenure,
+}
+
+/// How a message is held.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Tenure {
+    /// By a subscription, for as long as it extends the lease. Only the leader knows until when.
+    Pushed {
+        /// The consumer.
+        holder: Holder,
+        /// The application has taken the message, so the loss of the consumer counts as a failure.
+        is_begun: bool,
+    },
+    /// By any process that has the receipt, until a deadline.
+    Pulled {
+        /// The pull that took it.
+        pull: PullId,
+        /// Node at which it was pulled, for traces.
+        gateway: NodeId,
+        /// The deadline.
+        until: WallTime,
+    },
 }
 
 /// What a group remembers of a message that it has had before.
@@ -83,6 +102,19 @@ pub struct Schedule {
     keyed: BTreeSet<(KeyHash, u64)>,
     /// Offsets by position, where the two differ.
     moved: BTreeMap<u64, u64>,
+    /// Deadlines of pulled leases, with their offsets.
+    deadlines: BTreeSet<(WallTime, u64)>,
+    /// Pulls and the offsets of their leases.
+    pulls: BTreeSet<(PullId, u64)>,
+}
+
+impl Schedule {
+    fn index_lease(&mut self, offset: u64, lease: Lease) {
+        if let Tenure::Pulled { pull, until, .. } = lease.tenure {
+            self.deadlines.insert((until, offset));
+            self.pulls.insert((pull, offset));
+        }
+    }
 }
 
 impl PartialEq for Schedule {
@@ -90,6 +122,7 @@ impl PartialEq for Schedule {
     fn eq(&self, other: &Self) -> bool {
         (&self.ready, &self.paused, &self.keyed, &self.moved)
             == (&other.ready, &other.paused, &other.keyed, &other.moved)
+            && (&self.deadlines, &self.pulls) == (&other.deadlines, &other.pulls)
     }
 }
 
@@ -123,9 +156,13 @@ impl Group {
 
     /// Number of the current or next lease of `offset`.
     pub fn attempt(&self, offset: u64) -> Attempt {
+        self.retries.get(&offset).map_or(self.first_attempt(offset), |retry| Attempt(retry.attempt))
+    }
+
+    /// Number of the first lease of `offset` since the latest seek.
+    pub(super) fn first_attempt(&self, offset: u64) -> Attempt {
         let Attempts { replayed_to, replayed_highest, .. } = self.attempts;
-        let first = if offset < replayed_to { replayed_highest.saturating_add(1) } else { 1 };
-        Attempt(self.retries.get(&offset).map_or(first, |retry| retry.attempt))
+        Attempt(if offset < replayed_to { replayed_highest.saturating_add(1) } else { 1 })
     }
 
     /// How many deliveries of `offset` failed.
@@ -196,6 +233,54 @@ impl Group {
         self.schedule.paused.range((time, u64::MAX)..).next().map(|(end, _)| *end)
     }
 
+    /// The first deadline of a pulled lease.
+    pub(super) fn next_deadline(&self) -> Option<WallTime> {
+        self.schedule.deadlines.first().map(|(until, _)| *until)
+    }
+
+    /// Offsets of the pulled leases whose deadlines have passed at `time`.
+    pub(super) fn overdue(&self, time: WallTime) -> impl Iterator<Item = u64> {
+        self.schedule.deadlines.range(..=(time, u64::MAX)).map(|(_, offset)| *offset)
+    }
+
+    /// Offsets that `pull` has leased, in their order.
+    pub(super) fn pulled_by(&self, pull: PullId) -> Vec<u64> {
+        let its = self.schedule.pulls.range((pull, 0)..=(pull, u64::MAX));
+        let mut offsets: Vec<u64> = its.map(|(_, offset)| *offset).collect();
+        offsets.sort_unstable_by_key(|offset| self.position(*offset));
+        offsets
+    }
+
+    /// Gives the pulled lease of `offset` another deadline.
+    pub(super) fn reschedule(&mut self, offset: u64, deadline: WallTime) {
+        let mut lease = self.remove_lease(offset).expect("the caller found the lease");
+        let Tenure::Pulled { until, .. } = &mut lease.tenure else { unreachable!("it was pulled") };
+        *until = deadline;
+        self.insert_lease(offset, lease);
+    }
+
+    /// Moves the deadlines of all pulled leases.
+    pub(super) fn move_deadlines(&mut self, change: impl Fn(&mut WallTime)) {
+        for (mut until, offset) in self.schedule.deadlines.clone() {
+            change(&mut until);
+            self.reschedule(offset, until);
+        }
+    }
+
+    fn insert_lease(&mut self, offset: u64, lease: Lease) {
+        self.schedule.index_lease(offset, lease);
+        assert!(self.leases.insert(offset, lease).is_none(), "a message has one lease per group");
+    }
+
+    fn remove_lease(&mut self, offset: u64) -> Option<Lease> {
+        let lease = self.leases.remove(&offset)?;
+        if let Tenure::Pulled { pull, until, .. } = lease.tenure {
+            self.schedule.deadlines.remove(&(until, offset));
+            self.schedule.pulls.remove(&(pull, offset));
+        }
+        Some(lease)
+    }
+
     /// Moves the ends of all pauses that last beyond `time`.
     pub(super) fn delay_pauses(&mut self, time: WallTime, by: Duration) {
         for (end, offset) in self.schedule.paused.split_off(&(time, u64::MAX)) {
@@ -205,9 +290,14 @@ impl Group {
         }
     }
 
-    /// Ends the pauses that are over at `lease.since`, and leases the first `max` ready messages.
-    /// Returns their offsets. Cost: O(log messages) for each.
-    pub(super) fn check_out(&mut self, messages: Messages<'_>, lease: Lease, max: u32) -> Vec<u64> {
+    /// Ends the pauses that are over at `lease.since`, and leases the first ready messages, within
+    /// both limits. Returns their offsets. Cost: O(log messages) for each.
+    pub(super) fn check_out(
+        &mut self,
+        messages: Messages<'_>,
+        lease: Lease,
+        (messages_max, bytes_max): (u32, u32),
+    ) -> Vec<u64> {
         while let Some((end, offset)) = self.schedule.paused.first().copied()
             && end <= lease.since
         {
@@ -220,17 +310,20 @@ impl Group {
         let mut cursor = self.schedule.cursor;
         {
             let mut listed = self.schedule.ready.iter().copied().peekable();
-            let mut unlisted = self.unlisted(messages).map(|(offset, _)| offset).peekable();
-            while leased.len() < max as usize {
-                let first_unlisted = unlisted.peek().copied().unwrap_or(u64::MAX);
-                if let Some(position) = listed.next_if(|position| *position < first_unlisted) {
-                    leased.push(self.offset_at(position));
-                } else if let Some(offset) = unlisted.next() {
-                    leased.push(offset);
-                    cursor = offset + 1;
-                } else {
+            let mut unlisted = self.unlisted(messages).peekable();
+            let mut bytes = 0_u32;
+            while leased.len() < messages_max as usize {
+                let first_unlisted = unlisted.peek().map_or(u64::MAX, |(offset, _)| *offset);
+                let position = listed.next_if(|position| *position < first_unlisted);
+                let next = position.map(|position| self.offset_at(position));
+                let next = next.map(|offset| (offset, &messages.0[&offset]));
+                let Some((offset, message)) = next.or_else(|| unlisted.next()) else { break };
+                bytes = bytes.saturating_add(message.length);
+                if bytes > bytes_max {
                     break;
                 }
+                leased.push(offset);
+                cursor = if position.is_some() { cursor } else { offset + 1 };
             }
         }
         self.schedule.cursor = cursor;
@@ -238,8 +331,7 @@ impl Group {
             self.schedule.ready.remove(&self.position(*offset));
             self.attempts.leased_to = self.attempts.leased_to.max(offset + 1);
             self.attempts.highest = self.attempts.highest.max(self.attempt(*offset).0);
-            let before = self.leases.insert(*offset, lease);
-            assert!(before.is_none(), "a message has one lease per group");
+            self.insert_lease(*offset, lease);
         }
         leased
     }
@@ -247,7 +339,7 @@ impl Group {
     /// Ends the lease of `offset`, which the group still wants. `change` updates what the group
     /// remembers of it. The message keeps its place and its key.
     pub(super) fn put_back(&mut self, offset: u64, change: impl FnOnce(&mut Retry)) {
-        assert!(self.leases.remove(&offset).is_some(), "only a leased message comes back");
+        assert!(self.remove_lease(offset).is_some(), "only a leased message comes back");
         let attempt = self.attempt(offset).0;
         let new =
             Retry { attempt, failures: 0, paused_until: None, is_suspect: false, position: offset };
@@ -293,7 +385,7 @@ impl Group {
     pub(super) fn dequeue(&mut self, offset: u64, key: Option<KeyHash>) {
         let retry = self.retries.remove(&offset);
         let position = retry.map_or(offset, |retry| retry.position);
-        if self.leases.remove(&offset).is_none() {
+        if self.remove_lease(offset).is_none() {
             self.schedule.ready.remove(&position);
         }
         if let Some(retry) = retry {
@@ -329,6 +421,7 @@ impl Group {
     /// that have had a lease).
     pub(super) fn reindex(&mut self, messages: Messages<'_>) {
         self.schedule = Schedule::default();
+        self.leases.iter().for_each(|(offset, lease)| self.schedule.index_lease(*offset, *lease));
         let (all, order) = messages;
         let mut retries: Vec<(u64, u64)> =
             self.retries.iter().map(|(offset, retry)| (retry.position, *offset)).collect();
@@ -372,11 +465,7 @@ mod tests {
     use super::*;
     use crate::shard::{event::Settings, queue::Queue, state::NOWHERE};
 
-    const LEASE: Lease = Lease {
-        holder: Holder { consumer: ConsumerId(1), order: 1 },
-        since: WallTime(1),
-        is_begun: false,
-    };
+    const HOLDER: Holder = Holder { consumer: ConsumerId(1), order: 1 };
 
     /// A queue with group `g`, and one message for each key.
     fn queue_of(order: Order, keys: impl IntoIterator<Item = u8>) -> (Queue, GroupName) {
@@ -400,8 +489,15 @@ mod tests {
     }
 
     fn check_out(queue: &mut Queue, name: &GroupName, at: u64) -> Vec<u64> {
-        let lease = Lease { since: WallTime(at), ..LEASE };
-        queue.groups.get_mut(name).unwrap().check_out((&queue.messages, queue.order), lease, 8)
+        let lease = Lease {
+            since: WallTime(at),
+            tenure: Tenure::Pushed { holder: HOLDER, is_begun: false },
+        };
+        queue.groups.get_mut(name).unwrap().check_out(
+            (&queue.messages, queue.order),
+            lease,
+            (8, u32::MAX),
+        )
     }
 
     #[test]

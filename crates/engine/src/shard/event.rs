@@ -12,10 +12,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use swarmmq_protocol::{
+    frame::LeaseName,
     group::Lifetime,
     id::{
         Address, Attempt, ConsumerId, GroupName, Offset, ProducerEpoch, ProducerId, ProducerName,
-        Salt, Sequence,
+        PullId, Salt, Sequence,
     },
     limits::{ATTEMPTS_MAX, DEDUP_WINDOW, LEASE},
     policy::Setting,
@@ -29,6 +30,7 @@ use super::{
     consumer_group::Holder,
     dedup_keys::DedupLimit,
     member::NodeEvent,
+    receipts::{ReceiptUse, Take},
 };
 use crate::codec::{Malformed, Reader, put_text};
 
@@ -157,10 +159,15 @@ pub enum Cause {
     Lapsed,
     /// The lease expired while the application worked on the message.
     Expired,
+    /// The deadline of a pulled lease has passed. The message is ready again at once.
+    Overdue {
+        /// A pause in place of the failure, if there is no memory for a dead letter.
+        postponement: Option<Duration>,
+    },
     /// The consumer was lost while the application worked on the message.
     Lost {
-        /// It worked on other messages too.
-        is_shared: bool,
+        /// It worked on other messages too, or may not have begun this one.
+        is_in_doubt: bool,
     },
     /// The consumer refused it.
     Refused {
@@ -172,7 +179,13 @@ pub enum Cause {
 impl Cause {
     /// Whether it counts as a failed attempt.
     pub fn is_failure(self) -> bool {
-        !matches!(self, Self::Released | Self::Deferred { .. } | Self::Lapsed)
+        !matches!(
+            self,
+            Self::Released
+                | Self::Deferred { .. }
+                | Self::Lapsed
+                | Self::Overdue { postponement: Some(_) }
+        )
     }
 }
 
@@ -394,6 +407,26 @@ pub enum Event {
         /// Most messages to lease. There may be fewer, or none.
         max: u32,
     },
+    /// Like [`Event::Checkout`], but the leases have a deadline and no subscription.
+    Pulled {
+        /// Address of the queue.
+        address: Address,
+        /// Name of the group.
+        group: GroupName,
+        /// The pull, and its limits.
+        take: Take,
+    },
+    /// The holder of a receipt settles its message, or moves the deadline.
+    ReceiptUsed {
+        /// Address of the queue.
+        address: Address,
+        /// Name of the group.
+        group: GroupName,
+        /// The lease. It may have ended.
+        lease: LeaseName,
+        /// What is requested.
+        usage: ReceiptUse,
+    },
     /// Applications have begun to work on leased messages.
     Begun {
         /// Address of the queue.
@@ -492,6 +525,8 @@ impl Event {
             Self::DeadLettered { address, group, .. } => (15, Some(address), Some(group)),
             Self::Ticked => (16, None, None),
             Self::Begun { address, group, .. } => (17, Some(address), Some(group)),
+            Self::Pulled { address, group, .. } => (60, Some(address), Some(group)),
+            Self::ReceiptUsed { address, group, .. } => (61, Some(address), Some(group)),
             Self::Redriven { address, .. } => (38, Some(address), None),
             Self::DeadLettersPurged { address, .. } => (39, Some(address), None),
             Self::ClockSet { .. } => (45, None, None),
@@ -507,6 +542,10 @@ impl Event {
                 address.map(Address::as_str).into_iter().chain(group.map(GroupName::as_str));
             names.for_each(|name| put_text(out, name));
         }
+        self.put_fields(out);
+    }
+
+    fn put_fields(&self, out: &mut Vec<u8>) {
         match self {
             Self::Opened { producer, epoch, salt, age, producers_max } => {
                 put_producer(out, *producer, *epoch);
@@ -543,6 +582,11 @@ impl Event {
             Self::Checkout { holder, max, .. } => {
                 put_holder(out, *holder);
                 out.extend_from_slice(&max.to_be_bytes());
+            }
+            Self::Pulled { take, .. } => take.put(out),
+            Self::ReceiptUsed { lease, usage, .. } => {
+                lease.put(out);
+                usage.put(out);
             }
             Self::Settled { ranges, .. } => put_ranges(out, ranges),
             Self::Returned { items, .. } => {
@@ -624,7 +668,7 @@ impl Event {
             },
             7 => Self::QueueRemoved { address: read_address(reader)?, revision: reader.u64()? },
             8 => Self::QueuePurged { address: read_address(reader)? },
-            9..=15 | 17 => Self::read_of_group(kind, reader)?,
+            9..=15 | 17 | 60 | 61 => Self::read_of_group(kind, reader)?,
             16 => Self::Ticked,
             45 => Self::ClockSet { step_ms: reader.u64()? as i64, doubt: Doubt::read(reader)? },
             38 => {
@@ -675,6 +719,17 @@ impl Event {
                 let count = reader.u16()?;
                 let items = (0..count).map(|_| Ok((Offset(reader.u64()?), Attempt(reader.u32()?))));
                 Self::Begun { address, group, items: items.collect::<Result<_, Malformed>>()? }
+            }
+            60 => Self::Pulled { address, group, take: Take::read(reader)? },
+            61 => {
+                let lease = LeaseName {
+                    revision: reader.u64()?,
+                    offset: Offset(reader.u64()?),
+                    checksum: reader.u32()?,
+                    attempt: Attempt(reader.u32()?),
+                    pull: PullId(reader.u128()?),
+                };
+                Self::ReceiptUsed { address, group, lease, usage: ReceiptUse::read(reader)? }
             }
             _ => return Err(Malformed),
         })
@@ -842,36 +897,47 @@ fn read_offsets(reader: &mut Reader<'_>) -> Result<Vec<Offset>, Malformed> {
 fn put_returned(out: &mut Vec<u8>, item: &Returned) {
     out.extend_from_slice(&item.offset.0.to_be_bytes());
     out.extend_from_slice(&item.attempt.0.to_be_bytes());
-    let (kind, delay) = match item.cause {
+    put_cause(out, item.cause);
+    put_text(out, &item.reason);
+}
+
+pub(super) fn put_cause(out: &mut Vec<u8>, cause: Cause) {
+    let (kind, delay) = match cause {
         Cause::Released => (0, 0),
         Cause::Expired => (1, 0),
         Cause::Refused { delay: None } => (2, 0),
         Cause::Refused { delay: Some(delay) } => (3, delay.as_millis() as u32),
         Cause::Deferred { delay } => (4, delay.as_millis() as u32),
         Cause::Lapsed => (5, 0),
-        Cause::Lost { is_shared } => (6 + u8::from(is_shared), 0),
+        Cause::Lost { is_in_doubt } => (6 + u8::from(is_in_doubt), 0),
+        Cause::Overdue { postponement: None } => (8, 0),
+        Cause::Overdue { postponement: Some(delay) } => (9, delay.as_millis() as u32),
     };
     out.push(kind);
     out.extend_from_slice(&u32::to_be_bytes(delay));
-    put_text(out, &item.reason);
 }
 
 fn read_returned(reader: &mut Reader<'_>) -> Result<Returned, Malformed> {
     let offset = Offset(reader.u64()?);
     let attempt = Attempt(reader.u32()?);
+    Ok(Returned { offset, attempt, cause: read_cause(reader)?, reason: reader.text()?.to_owned() })
+}
+
+pub(super) fn read_cause(reader: &mut Reader<'_>) -> Result<Cause, Malformed> {
     let kind = reader.u8()?;
     let delay = Duration::from_millis(u64::from(reader.u32()?));
-    let cause = match kind {
+    Ok(match kind {
         0 => Cause::Released,
         1 => Cause::Expired,
         2 => Cause::Refused { delay: None },
         3 => Cause::Refused { delay: Some(delay) },
         4 => Cause::Deferred { delay },
         5 => Cause::Lapsed,
-        6 | 7 => Cause::Lost { is_shared: kind == 7 },
+        6 | 7 => Cause::Lost { is_in_doubt: kind == 7 },
+        8 => Cause::Overdue { postponement: None },
+        9 => Cause::Overdue { postponement: Some(delay) },
         _ => return Err(Malformed),
-    };
-    Ok(Returned { offset, attempt, cause, reason: reader.text()?.to_owned() })
+    })
 }
 
 #[cfg(test)]
@@ -925,6 +991,29 @@ pub(super) mod tests {
                 holder: Holder { consumer: ConsumerId(4), order: 5 },
                 max: 6,
             },
+            Event::Pulled {
+                address: a(),
+                group: g(),
+                take: Take {
+                    pull: PullId(1),
+                    gateway: swarmmq_protocol::id::NodeId(2),
+                    messages_max: 3,
+                    bytes_max: 4,
+                    lease: LEASE,
+                },
+            },
+            Event::ReceiptUsed {
+                address: a(),
+                group: g(),
+                lease: LeaseName {
+                    revision: 1,
+                    offset: Offset(2),
+                    checksum: 3,
+                    attempt: Attempt(4),
+                    pull: PullId(5),
+                },
+                usage: ReceiptUse::Return(Cause::Overdue { postponement: None }, "why".to_owned()),
+            },
             Event::Begun { address: a(), group: g(), items: vec![(Offset(5), Attempt(3))] },
             Event::Settled {
                 address: a(),
@@ -939,8 +1028,8 @@ pub(super) mod tests {
                     returned(Cause::Deferred { delay: Duration::from_secs(2) }),
                     returned(Cause::Expired),
                     returned(Cause::Lapsed),
-                    returned(Cause::Lost { is_shared: false }),
-                    returned(Cause::Lost { is_shared: true }),
+                    returned(Cause::Lost { is_in_doubt: false }),
+                    returned(Cause::Lost { is_in_doubt: true }),
                     returned(Cause::Refused { delay: None }),
                     returned(Cause::Refused { delay: Some(Duration::from_secs(5)) }),
                 ],

@@ -9,10 +9,11 @@ use std::time::Duration;
 use swarmmq_protocol::{
     id::{Address, Attempt, GroupName, Offset},
     limits::{BACKOFF_FIRST, BACKOFF_MAX},
+    time::WallTime,
 };
 
 use super::{
-    consumer_group::{Group, Holder, Lease},
+    consumer_group::{Group, Holder, Lease, Tenure},
     event::{Cause, Order, Returned},
     queue::Queue,
     state::{Outcome, State},
@@ -23,16 +24,17 @@ impl Queue {
     /// Whether `item` ends a lease of `group` and makes its message a dead letter.
     ///
     /// A consumer that is lost with several jobs does not show which of them is to blame. They all
-    /// run once more, and workers run such suspects one at a time.
+    /// run once more, and workers run such suspects one at a time. So does a message that was only
+    /// presumed to be begun.
     pub(super) fn is_last_failure(&self, group: &Group, item: &Returned) -> bool {
         let offset = item.offset.0;
         let is_blamed = match item.cause {
-            Cause::Lost { is_shared: true } => group.is_suspect(offset),
+            Cause::Lost { is_in_doubt: true } => group.is_suspect(offset),
             cause => cause.is_failure(),
         };
         is_blamed
             && group.failures(offset).saturating_add(1) >= self.settings.attempts_max
-            && !self.address.is_dead_letter()
+            && has_dead_letters(&self.address)
     }
 }
 
@@ -40,6 +42,22 @@ impl Group {
     /// Whether `offset` is leased now, with this number.
     pub(super) fn is_leased(&self, offset: Offset, attempt: Attempt) -> bool {
         self.leases.contains_key(&offset.0) && self.attempt(offset.0) == attempt
+    }
+
+    /// Whether `offset` has had a lease with this number since the latest seek, which has ended.
+    pub(super) fn has_ended(&self, offset: Offset, attempt: Attempt) -> bool {
+        (self.first_attempt(offset.0)..self.attempt(offset.0)).contains(&attempt)
+    }
+
+    /// Whether `item` names a lease that it can end at `time`. A deadline may have been moved since
+    /// the leader saw it pass.
+    pub(super) fn is_ended_by(&self, item: &Returned, time: WallTime) -> bool {
+        let is_due = |lease: &Lease| match (item.cause, lease.tenure) {
+            (Cause::Overdue { .. }, Tenure::Pulled { until, .. }) => until <= time,
+            _ => true,
+        };
+        self.leases.get(&item.offset.0).is_some_and(is_due)
+            && self.attempt(item.offset.0) == item.attempt
     }
 }
 
@@ -54,8 +72,8 @@ impl State {
     ) -> Vec<Offset> {
         let Some(queue) = self.queues.get_mut(address) else { return Vec::new() };
         let Some(group) = queue.groups.get_mut(name) else { return Vec::new() };
-        let lease = Lease { holder, since: self.time, is_begun: false };
-        let leased = group.check_out((&queue.messages, queue.order), lease, max);
+        let lease = Lease { since: self.time, tenure: Tenure::Pushed { holder, is_begun: false } };
+        let leased = group.check_out((&queue.messages, queue.order), lease, (max, u32::MAX));
         leased.into_iter().map(Offset).collect()
     }
 
@@ -69,8 +87,11 @@ impl State {
         let queue = self.queues.get_mut(address);
         if let Some(group) = queue.and_then(|queue| queue.groups.get_mut(name)) {
             for (offset, attempt) in items {
-                if group.is_leased(*offset, *attempt) {
-                    group.leases.entry(offset.0).and_modify(|lease| lease.is_begun = true);
+                if group.is_leased(*offset, *attempt)
+                    && let Some(lease) = group.leases.get_mut(&offset.0)
+                    && let Tenure::Pushed { is_begun, .. } = &mut lease.tenure
+                {
+                    *is_begun = true;
                 }
             }
         }
@@ -81,7 +102,7 @@ impl State {
     pub(super) fn give_back(&mut self, address: &Address, name: &GroupName, item: &Returned) {
         let Some(queue) = self.queues.get_mut(address) else { return };
         let Some(group) = queue.groups.get(name) else { return };
-        if !group.is_leased(item.offset, item.attempt) {
+        if !group.is_ended_by(item, self.time) {
             return;
         }
         let offset = item.offset.0;
@@ -92,13 +113,13 @@ impl State {
             Cause::Refused { delay: None } => back_off(failures, offset),
             _ if self.bugs.has(Bug::ReturnOneByOne) => back_off(failures + 1, offset),
             Cause::Released | Cause::Lapsed => Duration::ZERO,
+            Cause::Overdue { postponement } => postponement.unwrap_or_default(),
             // With order `total` a pause would let newer messages overtake. With order `key` it
             // delays only messages of the same key.
             Cause::Expired | Cause::Lost { .. } if queue.order == Order::Total => Duration::ZERO,
             Cause::Expired | Cause::Lost { .. } => back_off(failures, offset),
         };
-        // Stamps are cut to milliseconds, and a pause must not end early.
-        let end = self.time.plus(pause + Duration::from_millis(1));
+        let end = deadline(self.time, pause);
         queue.groups.get_mut(name).expect("found above").put_back(offset, |retry| {
             retry.failures = failures;
             retry.paused_until = (!pause.is_zero()).then_some(end);
@@ -108,7 +129,7 @@ impl State {
         });
         if is_last {
             let last = match item.cause {
-                Cause::Expired | Cause::Lost { .. } => "the lease ran out",
+                Cause::Expired | Cause::Overdue { .. } | Cause::Lost { .. } => "the lease ran out",
                 _ if item.reason.is_empty() => "refused by the consumer",
                 _ => &item.reason,
             };
@@ -125,6 +146,18 @@ impl State {
             }
         }
     }
+}
+
+/// The stamp from which `duration` has certainly passed since an entry stamped `time`. Stamps are
+/// cut to milliseconds, and nothing may end early.
+pub(super) fn deadline(time: WallTime, duration: Duration) -> WallTime {
+    time.plus(duration + Duration::from_millis(1))
+}
+
+/// Whether messages of `address` can become dead letters. Dead letters cannot, and neither can
+/// messages whose address is too long for the suffix `.dlq`. They return to their group instead.
+pub(super) fn has_dead_letters(address: &Address) -> bool {
+    !address.is_dead_letter() && address.dead_letter().is_some()
 }
 
 /// Pause before the next delivery after `failures` failures. It doubles from 1 s to 60 s and varies

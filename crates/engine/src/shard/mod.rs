@@ -27,6 +27,7 @@ pub mod member;
 mod planted;
 mod proposals;
 pub mod queue;
+pub mod receipts;
 mod recover;
 mod removal_counts;
 pub mod repair;
@@ -69,7 +70,8 @@ use self::{
     dedup::Verdict,
     dedup_keys::DedupLimit,
     delivery::{
-        Delivered, Delivery, Departure, Expired, Joining, Leased, Settlement, SubscriberId,
+        Delivered, Delivery, Departure, Expired, Joining, Leased, Offer, PullRequest, Settlement,
+        SubscriberId, Taken,
     },
     event::Event,
     proposals::Proposals,
@@ -113,6 +115,10 @@ pub enum Response {
     },
     /// Outcome of each settlement in a list, with an error code where it failed.
     Settled(Vec<(MessageOutcome, Option<Code>)>),
+    /// Messages that a pull could take.
+    Offered(Offer),
+    /// Messages that a pull has leased.
+    Taken(Vec<Taken>),
     /// Encoded response. Only the module that sent the request can read it.
     Found(Bytes),
 }
@@ -126,6 +132,8 @@ pub struct Work {
     pub delivered: Vec<Delivered>,
     /// Leases that expired, for the subscriptions that held them.
     pub expired: Vec<Expired>,
+    /// Number of pulled leases that have run out.
+    pub overdue: u64,
     /// Credit that checkouts have held and not used.
     pub refunds: Vec<Refund>,
     /// Log ranges to read: position and length in bytes.
@@ -317,7 +325,14 @@ impl Shard {
             self.refuse(ticket, work);
             return;
         }
-        self.push(event, ticket);
+        if self.overdrawn.0.is_empty() {
+            return self.push(event, ticket);
+        }
+        let mut event = event.clone();
+        match self.overdrawn.check_receipt(&self.state, &mut event) {
+            Ok(()) => self.push(&event, ticket),
+            Err(code) => work.responses.extend(ticket.map(|it| (it, Response::Refused(code)))),
+        }
     }
 
     fn push(&mut self, event: &Event, ticket: Option<Ticket>) {
@@ -377,7 +392,8 @@ impl Shard {
     /// Adds a consumer to its group and returns which of its `held` messages are lost.
     ///
     /// Fails with [`Code::NotLeader`] unless this replica serves, and with
-    /// [`Code::StaleSubscription`] if the consumer has a later subscription.
+    /// [`Code::StaleSubscription`] if the consumer has a later subscription. [`Code::Gap`]: it
+    /// holds a lease that this log has not reached, so this leader may be deposed.
     pub fn subscribe(&mut self, now: Now, joining: &Joining<'_>) -> Result<Vec<Offset>, Code> {
         if !self.is_serving() {
             return Err(Code::NotLeader);
@@ -385,7 +401,21 @@ impl Shard {
         if joining.is_new && self.delivery.is_stale(joining) {
             return Err(Code::StaleSubscription);
         }
+        if joining.is_new && !joining.is_leader_confirmed && joining.is_ahead_of(&self.state) {
+            return Err(Code::Gap);
+        }
         Ok(self.delivery.subscribe(now, &self.state, joining))
+    }
+
+    /// Handles one step of a pull. The response carries `ticket`.
+    ///
+    /// Fails with [`Code::NotOpen`] if the shard lacks the group, and with [`Code::NoSuchGroup`] if
+    /// it has a later one of that name.
+    pub fn pull(&mut self, request: PullRequest, ticket: Ticket) -> Result<(), Code> {
+        if !self.is_serving() {
+            return Err(Code::NotLeader);
+        }
+        self.delivery.pull(&self.state, request, ticket)
     }
 
     /// Ends the deliveries to a subscription. The messages that it has received stay leased.
@@ -562,6 +592,8 @@ impl Shard {
         work.delivered.extend(needs.delivered);
         work.expired.extend(needs.expired);
         work.refunds.extend(needs.refunds);
+        work.responses.extend(needs.responses);
+        work.overdue += needs.overdue;
         for (place, length) in needs.reads {
             work.reads.extend(self.cache.request(place, length));
         }

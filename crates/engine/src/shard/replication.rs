@@ -153,7 +153,9 @@ impl Shard {
         work.responses
             .extend(unproposed.into_iter().map(|ticket| (ticket, Response::Refused(code))));
         work.responses.extend(unknown.into_iter().map(|ticket| (ticket, Response::Unknown(code))));
-        work.refunds.extend(self.delivery.end());
+        let ended = self.delivery.end(code);
+        work.refunds.extend(ended.refunds);
+        work.responses.extend(ended.responses);
         self.group.end_term();
     }
 

@@ -8,7 +8,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use swarmmq_protocol::{
     access::PrincipalName,
-    id::{GroupName, KeyHash, Offset, ProducerEpoch, ProducerId, ProducerName, Salt, Sequence},
+    id::{
+        GroupName, KeyHash, NodeId, Offset, ProducerEpoch, ProducerId, ProducerName, PullId, Salt,
+        Sequence,
+    },
     time::WallTime,
 };
 
@@ -16,7 +19,7 @@ use super::{
     access::Access,
     catalog::{Catalog, Definition, Entry, put_setting, read_setting},
     clock::Doubt,
-    consumer_group::{Attempts, Group, Lease, Retry},
+    consumer_group::{Attempts, Group, Lease, Retry, Tenure},
     dedup::{Producer, Producers, Run},
     dedup_keys::DedupKeys,
     event::{Order, Settings, Start, put_group, put_holder, read_address, read_group, read_holder},
@@ -335,9 +338,7 @@ fn put_progress(out: &mut Vec<u8>, group: &Group) {
     out.extend_from_slice(&(group.leases.len() as u32).to_be_bytes());
     for (offset, lease) in &group.leases {
         out.extend_from_slice(&offset.to_be_bytes());
-        put_holder(out, lease.holder);
-        out.extend_from_slice(&lease.since.0.to_be_bytes());
-        out.push(lease.is_begun.into());
+        put_lease(out, lease);
     }
     out.extend_from_slice(&(group.retries.len() as u32).to_be_bytes());
     for (offset, retry) in &group.retries {
@@ -350,6 +351,36 @@ fn put_progress(out: &mut Vec<u8>, group: &Group) {
     }
 }
 
+fn put_lease(out: &mut Vec<u8>, lease: &Lease) {
+    out.extend_from_slice(&lease.since.0.to_be_bytes());
+    match lease.tenure {
+        Tenure::Pushed { holder, is_begun } => {
+            out.push(is_begun.into());
+            put_holder(out, holder);
+        }
+        Tenure::Pulled { pull, gateway, until } => {
+            out.push(2);
+            out.extend_from_slice(&pull.0.to_be_bytes());
+            out.extend_from_slice(&gateway.0.to_be_bytes());
+            out.extend_from_slice(&until.0.to_be_bytes());
+        }
+    }
+}
+
+fn read_lease(r: &mut Reader<'_>) -> Result<Lease, Malformed> {
+    let since = WallTime(r.u64()?);
+    let tenure = match r.u8()? {
+        kind @ (0 | 1) => Tenure::Pushed { holder: read_holder(r)?, is_begun: kind == 1 },
+        2 => Tenure::Pulled {
+            pull: PullId(r.u128()?),
+            gateway: NodeId(r.u16()?),
+            until: WallTime(r.u64()?),
+        },
+        _ => return Err(Malformed),
+    };
+    Ok(Lease { since, tenure })
+}
+
 /// Reads a group without its indexes. Refuses one that names a message which `queue` lacks.
 fn read_progress(r: &mut Reader<'_>, queue: &Queue) -> Result<Group, Malformed> {
     let (revision, floor, dead_lettered) = (r.u64()?, r.u64()?, r.u64()?);
@@ -359,8 +390,7 @@ fn read_progress(r: &mut Reader<'_>, queue: &Queue) -> Result<Group, Malformed> 
     let settled = (0..r.u32()?).map(|_| r.u64()).collect::<Result<BTreeSet<u64>, Malformed>>()?;
     let mut group = Group { revision, floor, settled, attempts, dead_lettered, ..Group::default() };
     for _ in 0..r.u32()? {
-        let (offset, holder, since) = (r.u64()?, read_holder(r)?, WallTime(r.u64()?));
-        group.leases.insert(offset, Lease { holder, since, is_begun: r.u8()? != 0 });
+        group.leases.insert(r.u64()?, read_lease(r)?);
     }
     for _ in 0..r.u32()? {
         let (offset, position, end) = (r.u64()?, r.u64()?, r.u64()?);

@@ -169,10 +169,7 @@ impl State {
                 Outcome::Placed(self.publish(body, messages, *at, *dedup))
             }
             Event::QueueMade { address, order, settings, revision } => {
-                let order = if self.bugs.has(Bug::IgnoreKeyLocks) { &Order::None } else { order };
-                let made = || Queue::new(address.clone(), *order, settings.clone(), *revision);
-                self.queues.entry(address.clone()).or_insert_with(made);
-                Outcome::Done
+                self.make_queue(address, *order, settings, *revision)
             }
             Event::QueueChanged { address, settings } => self.change_queue(address, settings),
             Event::QueueRemoved { address, revision } => self.remove_queue(address, *revision),
@@ -187,6 +184,12 @@ impl State {
             Event::Checkout { address, group, holder, max } => {
                 Outcome::Leased(self.check_out((address, group), *holder, *max))
             }
+            Event::Pulled { address, group, take } => {
+                Outcome::Leased(self.pull(address, group, take))
+            }
+            Event::ReceiptUsed { address, group, lease, usage } => {
+                self.use_receipt((address, group), lease, usage)
+            }
             Event::Begun { address, group, items } => self.begin(address, group, items),
             Event::Settled { address, group, ranges } => self.settle_ranges(address, group, ranges),
             Event::Returned { address, group, items } => {
@@ -194,11 +197,7 @@ impl State {
                 Outcome::Done
             }
             Event::DeadLettered { address, group, offset, reason } => {
-                let queue = self.queues.get(address);
-                let group_state = queue.and_then(|queue| queue.groups.get(group));
-                let attempts = group_state.map_or(1, |group| group.attempt(offset.0).0);
-                self.dead_letter_message(address, group, offset.0, (reason, attempts));
-                Outcome::Done
+                self.give_up((address, group), *offset, reason)
             }
             Event::Redriven { address, to_group, offsets } => {
                 self.redrive(address, to_group.as_ref(), offsets)
@@ -212,9 +211,34 @@ impl State {
         }
     }
 
+    fn give_up(
+        &mut self,
+        (address, name): (&Address, &GroupName),
+        at: Offset,
+        why: &str,
+    ) -> Outcome {
+        let group = self.queues.get(address).and_then(|queue| queue.groups.get(name));
+        let attempts = group.map_or(1, |group| group.attempt(at.0).0);
+        self.dead_letter_message(address, name, at.0, (why, attempts));
+        Outcome::Done
+    }
+
     fn apply_to_catalog(&mut self, event: &CatalogEvent) -> Outcome {
         let deletes_by_age = matches!(event, CatalogEvent::GroupExpired { .. });
         self.catalog.apply(if deletes_by_age { self.deletion_time() } else { self.time }, event)
+    }
+
+    fn make_queue(
+        &mut self,
+        address: &Address,
+        order: Order,
+        settings: &Settings,
+        revision: u64,
+    ) -> Outcome {
+        let order = if self.bugs.has(Bug::IgnoreKeyLocks) { Order::None } else { order };
+        let made = || Queue::new(address.clone(), order, settings.clone(), revision);
+        self.queues.entry(address.clone()).or_insert_with(made);
+        Outcome::Done
     }
 
     fn change_queue(&mut self, address: &Address, settings: &Settings) -> Outcome {
@@ -289,7 +313,18 @@ impl State {
         let ages = |queue: &&Queue| queue.settings.min_age > Duration::ZERO;
         let aging: Vec<Address> =
             self.queues.values().filter(ages).map(|queue| queue.address.clone()).collect();
-        aging.iter().for_each(|address| self.sweep(address));
+        let time = self.deletion_time();
+        for address in &aging {
+            // A young message before an old one only delays its deletion. Cost: O(old messages).
+            let queue = &self.queues[address];
+            let old = queue
+                .messages
+                .iter()
+                .take_while(|(_, it)| is_aged(time, it, queue.settings.min_age));
+            let gone: Vec<u64> =
+                old.map(|(at, _)| *at).filter(|at| queue.settled_by_all(*at)).collect();
+            gone.into_iter().for_each(|offset| self.drop_message(address, offset));
+        }
         Outcome::Done
     }
 

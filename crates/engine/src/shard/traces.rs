@@ -260,10 +260,15 @@ impl Tracer {
             Event::Returned { address, group, items } => {
                 let Some(queue) = state.queues.get(address) else { return };
                 let Some(known) = queue.groups.get(group) else { return };
-                for item in items.iter().filter(|item| known.is_leased(item.offset, item.attempt)) {
+                for item in
+                    items.iter().filter(|item| known.is_ended_by(item, now.wall.max(state.time)))
+                {
                     let step = match item.cause {
                         Cause::Released | Cause::Deferred { .. } => TraceStep::Released,
-                        Cause::Lapsed | Cause::Expired | Cause::Lost { .. } => TraceStep::Expired,
+                        Cause::Lapsed
+                        | Cause::Expired
+                        | Cause::Overdue { .. }
+                        | Cause::Lost { .. } => TraceStep::Expired,
                         Cause::Refused { .. } => TraceStep::Refused,
                     };
                     self.failed(now, state, delivery, (address, group), (item.offset, step));
@@ -289,6 +294,11 @@ impl Tracer {
                     (address, group),
                     (*offset, TraceStep::DeadLettered),
                 );
+            }
+            Event::ReceiptUsed { address, group, lease, usage } => {
+                if let Ok(Some(settlement)) = state.settlement_of((address, group), lease, usage) {
+                    self.applying(now, state, delivery, &settlement);
+                }
             }
             Event::Redriven { address, offsets, .. } => {
                 self.left_dead_letters(now, state, address, (offsets, TraceStep::Redriven))

@@ -11,6 +11,7 @@ use std::{
 
 use swarmmq_protocol::{
     access::PrincipalName,
+    error::Code,
     id::{Address, GroupName, Offset, ProducerId},
     mac::{self, OWNER_SHIFT},
 };
@@ -18,6 +19,7 @@ use swarmmq_protocol::{
 use super::{
     event::{Cause, Event},
     queue::{Message, Queue},
+    receipts::ReceiptUse,
     state::State,
 };
 
@@ -162,6 +164,22 @@ impl Overdrawn {
         state.queues.get(address).is_some_and(|queue| self.refuses(queue, *offset))
     }
 
+    /// Does both for the use of a receipt. `Err`: it is forbidden.
+    pub(super) fn check_receipt(&self, state: &State, event: &mut Event) -> Result<(), Code> {
+        let Event::ReceiptUsed { address, group, lease, usage } = event else { return Ok(()) };
+        let Ok(Some(mut settlement)) = state.settlement_of((address, group), lease, usage) else {
+            return Ok(());
+        };
+        if self.forbids(state, &settlement) {
+            return Err(Code::MemoryFull);
+        }
+        self.postpone(state, &mut settlement);
+        if let (Event::Returned { items, .. }, ReceiptUse::Return(cause, _)) = (settlement, usage) {
+            *cause = items[0].cause;
+        }
+        Ok(())
+    }
+
     /// Turns the last failures of such messages in `event` into pauses that count no failure.
     pub(super) fn postpone(&self, state: &State, event: &mut Event) {
         if !self.0.is_empty()
@@ -171,7 +189,12 @@ impl Overdrawn {
         {
             for item in items {
                 if queue.is_last_failure(group, item) && self.refuses(queue, item.offset) {
-                    item.cause = Cause::Deferred { delay: POSTPONEMENT };
+                    item.cause = match item.cause {
+                        Cause::Overdue { .. } => {
+                            Cause::Overdue { postponement: Some(POSTPONEMENT) }
+                        }
+                        _ => Cause::Deferred { delay: POSTPONEMENT },
+                    };
                 }
             }
         }

@@ -421,6 +421,36 @@ pub enum SettleAction {
     },
 }
 
+impl SettleAction {
+    pub(super) fn put(self, out: &mut BytesMut) {
+        let (action, argument) = match self {
+            Self::Ack => (0, 0),
+            Self::Nack { delay: None } => (1, u32::MAX),
+            Self::Nack { delay: Some(delay) } => (1, millis(delay).min(u32::MAX - 1)),
+            Self::Extend { duration } => (2, millis(duration)),
+            Self::DeadLetter => (3, 0),
+            Self::Release => (4, 0),
+            Self::Defer { delay } => (5, millis(delay)),
+        };
+        out.put_u8(action);
+        out.put_u32(argument);
+    }
+
+    pub(super) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let (action, argument) = (reader.u8()?, reader.u32()?);
+        let duration = Duration::from_millis(argument.into());
+        Ok(match action {
+            0 => Self::Ack,
+            1 => Self::Nack { delay: (argument != u32::MAX).then_some(duration) },
+            2 => Self::Extend { duration },
+            3 => Self::DeadLetter,
+            4 => Self::Release,
+            5 => Self::Defer { delay: duration },
+            _ => return Err(DecodeError::Invalid("action")),
+        })
+    }
+}
+
 /// Settlement of one message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SettleItem {
@@ -459,17 +489,7 @@ impl Settle {
             out.put_u64(item.offset.0);
             out.put_u64(item.term.0);
             out.put_u32(item.attempt.0);
-            let (action, argument) = match item.action {
-                SettleAction::Ack => (0, 0),
-                SettleAction::Nack { delay: None } => (1, u32::MAX),
-                SettleAction::Nack { delay: Some(delay) } => (1, millis(delay).min(u32::MAX - 1)),
-                SettleAction::Extend { duration } => (2, millis(duration)),
-                SettleAction::DeadLetter => (3, 0),
-                SettleAction::Release => (4, 0),
-                SettleAction::Defer { delay } => (5, millis(delay)),
-            };
-            out.put_u8(action);
-            out.put_u32(argument);
+            item.action.put(out);
             put_text(out, cut_at(&item.reason, REASON_BYTES_MAX));
         }
     }
@@ -486,18 +506,7 @@ impl Settle {
             let offset = Offset(reader.u64()?);
             let term = Term(reader.u64()?);
             let attempt = Attempt(reader.u32()?);
-            let action = reader.u8()?;
-            let argument = reader.u32()?;
-            let duration = Duration::from_millis(argument.into());
-            let action = match action {
-                0 => SettleAction::Ack,
-                1 => SettleAction::Nack { delay: (argument != u32::MAX).then_some(duration) },
-                2 => SettleAction::Extend { duration },
-                3 => SettleAction::DeadLetter,
-                4 => SettleAction::Release,
-                5 => SettleAction::Defer { delay: duration },
-                _ => return Err(DecodeError::Invalid("action")),
-            };
+            let action = SettleAction::read(reader)?;
             let reason = reader.text_within(REASON_BYTES_MAX, "reason")?;
             Ok(SettleItem { shard, offset, term, attempt, action, reason })
         })?;

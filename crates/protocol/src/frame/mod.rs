@@ -11,6 +11,7 @@ mod consume;
 mod hello;
 mod leaders;
 mod publish;
+mod pull;
 
 #[cfg(test)]
 mod tests;
@@ -32,6 +33,7 @@ pub use self::{
         CloseSession, OpenSession, Publish, Published, PublishedRun, Resolve, Resolved, Response,
         Skip,
     },
+    pull::{LeaseName, LeaseReceipt, Pull, Pulled, PulledItem, ReceiptError, SettleReceipt},
 };
 use crate::{
     admin::{AdminRequest, AdminResponse},
@@ -149,6 +151,14 @@ kinds! {
     Admin = 0x30;
     /// Response to `Admin`.
     AdminReply = 0x31;
+    /// Leases messages for a fixed time, without a subscription.
+    Pull = 0x38;
+    /// Response to `Pull`.
+    Pulled = 0x39;
+    /// Ends the wait of the pull with the same request number.
+    CancelPull = 0x3a;
+    /// Settles a pulled message, or moves the end of its lease.
+    SettleReceipt = 0x3b;
     /// Checks that the peer responds.
     Ping = 0x40;
     /// Response to `Ping`.
@@ -370,6 +380,10 @@ macro_rules! empty {
     };
 }
 
+empty!(
+    /// Ends the wait of the [`Pull`] with the same request number, which then gets its response.
+    CancelPull
+);
 empty!(
     /// Checks that the peer responds.
     Ping

@@ -265,7 +265,43 @@ fn examples() -> Vec<(u64, Frame)> {
             }],
         }),
     ];
-    frames.into_iter().zip(1..).map(|(frame, request)| (request, frame)).collect()
+    frames
+        .into_iter()
+        .chain(pull_examples())
+        .zip(1..)
+        .map(|(frame, request)| (request, frame))
+        .collect()
+}
+
+fn pull_examples() -> [Frame; 4] {
+    let (address, group) = (Address::parse("shop.orders").unwrap(), GroupName::parse("g").unwrap());
+    let (shard, pull, wait) = (ShardId(3), crate::id::PullId(7), Duration::from_secs(20));
+    let lease =
+        LeaseName { revision: 5, offset: Offset(4), checksum: 6, attempt: Attempt(2), pull };
+    let (cluster, sealed) = (crate::id::ClusterId(9), sealed(1, "shop.orders"));
+    let receipt =
+        LeaseReceipt { cluster, address: address.clone(), group: group.clone(), shard, lease };
+    let item =
+        PulledItem { shard, lease, remaining: wait, failures: 1, reason: String::new(), sealed };
+    let action = SettleAction::Nack { delay: Some(wait) };
+    [
+        Frame::Pull(Pull {
+            id: pull,
+            address,
+            group,
+            messages_max: 10,
+            wait,
+            lease: Some(3 * wait),
+        }),
+        Frame::Pulled(Pulled { items: vec![item] }),
+        Frame::CancelPull(CancelPull),
+        Frame::SettleReceipt(SettleReceipt {
+            receipt,
+            action,
+            is_late: false,
+            reason: "no".into(),
+        }),
+    ]
 }
 
 fn other_admin() -> Vec<Frame> {

@@ -29,6 +29,11 @@ pub(super) struct Pending {
 }
 
 impl Run {
+    /// Number of ready messages that uncommitted checkouts will take.
+    pub(super) fn promised(&self) -> u32 {
+        self.pending.iter().map(|pending| pending.of_ready).sum()
+    }
+
     /// Divides the messages that are ready, or about to be, among the consumers with credit.
     /// Returns the checkouts to propose, and whether messages are left for which there is no
     /// credit.
@@ -50,8 +55,7 @@ impl Run {
             self.expected.clear();
             return (Vec::new(), group.ready(queue.indexed(), time).next().is_some());
         }
-        let promised: u32 = self.pending.iter().map(|pending| pending.of_ready).sum();
-        let ready = group.ready(queue.indexed(), time).skip(promised as usize);
+        let ready = group.ready(queue.indexed(), time).skip(self.promised() as usize);
         let mut expected = std::mem::take(&mut self.expected);
         let mut planned: BTreeMap<SubscriberId, Pending> = BTreeMap::new();
         let mut has_more = false;

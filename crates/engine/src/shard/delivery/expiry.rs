@@ -45,12 +45,13 @@ impl Run {
                 watch.is_begun || presumed == Some(offset) || bugs.has(Bug::CountUnbegunAsFailed)
             };
             let is_connected = self.subscriber_of(consumer).is_some();
-            let is_shared = self.lost.get(&consumer).is_some_and(|loss| loss.is_shared)
+            let loss = self.lost.get(&consumer);
+            let is_in_doubt = loss.is_some_and(|loss| loss.is_shared || presumed.is_some())
                 || leases.iter().filter(|(offset, watch)| counts(*offset, watch)).count() > 1;
             for (offset, watch) in leases {
                 let cause = match (counts(offset, &watch), is_connected) {
                     (true, true) => Cause::Expired,
-                    (true, false) => Cause::Lost { is_shared },
+                    (true, false) => Cause::Lost { is_in_doubt },
                     (false, true) => Cause::Lapsed,
                     (false, false) => Cause::Released,
                 };

@@ -10,6 +10,7 @@ mod checkouts;
 mod expiry;
 mod observer;
 mod pace;
+mod pulls;
 mod run;
 mod sender;
 
@@ -23,21 +24,25 @@ use bytes::Bytes;
 use swarmmq_protocol::{
     envelope,
     error::Code,
+    frame::LeaseName,
     history::TraceReason,
     id::{Address, Attempt, ConsumerId, GroupName, MessageId, NodeId, Offset},
     limits::RECLAIM_WINDOW,
     time::{Instant, WallTime},
 };
 
+pub use self::pulls::{Offer, PullRequest, PullStep, Taken};
 use self::{
     run::{Ending, Loss, Run},
     sender::Sender,
 };
 use super::{
+    Response, Ticket,
     cache::Cache,
     consumer_group::{Group, Holder},
     credit::{Credits, Refund},
     event::{Cause, Event, Order, Returned},
+    leases::has_dead_letters,
     queue::Queue,
     state::{Outcome, State},
     traces::Tracer,
@@ -123,12 +128,34 @@ pub struct Joining<'a> {
     /// Whether the client has just subscribed. `false`: its node repeats the subscription by
     /// itself.
     pub is_new: bool,
+    /// Whether the shard has committed an entry since the client subscribed.
+    pub is_leader_confirmed: bool,
     /// Whether the client reports which messages its application has begun.
     pub reports_begun: bool,
     /// Whether the consumer may not settle. It then receives copies and holds no leases.
     pub observes: bool,
     /// Messages that the consumer holds.
     pub held: &'a [(Offset, Attempt)],
+}
+
+impl Joining<'_> {
+    /// Whether the consumer reports a lease that `state` has not granted so far.
+    pub(super) fn is_ahead_of(&self, state: &State) -> bool {
+        let queue = state.queues.get(self.address);
+        let Some(group) = queue.and_then(|queue| queue.groups.get(self.group)) else {
+            return false;
+        };
+        let is_ahead = |(offset, attempt): &(Offset, Attempt)| {
+            let is_next =
+                *attempt >= group.attempt(offset.0) && !group.is_leased(*offset, *attempt);
+            attempt.0 > group.attempts.highest
+                || is_next
+                    && group.wants(offset.0)
+                    && (offset.0 >= state.next_offset
+                        || queue.is_some_and(|queue| queue.messages.contains_key(&offset.0)))
+        };
+        !self.observes && self.held.iter().any(is_ahead)
+    }
 }
 
 /// A leased message.
@@ -209,6 +236,10 @@ pub(super) struct Needs {
     pub(super) delivered: Vec<Delivered>,
     pub(super) expired: Vec<Expired>,
     pub(super) refunds: Vec<Refund>,
+    /// Responses to the steps of pulls.
+    pub(super) responses: Vec<(Ticket, Response)>,
+    /// Number of pulled leases that have run out.
+    pub(super) overdue: u64,
     /// Log ranges to read: position and length in bytes.
     pub(super) reads: Vec<(Position, u32)>,
     /// Messages whose payload failed its checksum. They were not delivered.
@@ -339,15 +370,36 @@ impl Delivery {
         self.is_serving
     }
 
-    /// Ends the term. Leases stay in the state. Returns the credit for messages that were not sent.
-    pub(super) fn end(&mut self) -> Vec<Refund> {
-        let ended = std::mem::replace(self, Self::new(self.bugs));
-        let mut refunds = ended.needs.refunds;
-        for run in ended.runs.0.values().flat_map(BTreeMap::values) {
-            refunds.extend(run.pending.iter().map(|pending| pending.held));
-            refunds.extend(run.watches.values().filter_map(|watch| watch.paid));
+    /// Ends the term, and open pulls with `code`. Leases stay in the state. Returns the responses,
+    /// and the credit for messages that were not sent.
+    pub(super) fn end(&mut self, code: Code) -> Needs {
+        let Self { mut needs, runs, .. } = std::mem::replace(self, Self::new(self.bugs));
+        for run in runs.0.into_values().flat_map(BTreeMap::into_values) {
+            needs.refunds.extend(run.pending.iter().map(|pending| pending.held));
+            needs.refunds.extend(run.watches.values().filter_map(|watch| watch.paid));
+            needs.responses.extend(run.pulls.end(code));
         }
-        refunds
+        needs
+    }
+
+    /// Notes one step of a pull. The next [`Delivery::plan`] serves it.
+    pub(super) fn pull(
+        &mut self,
+        state: &State,
+        request: PullRequest,
+        ticket: Ticket,
+    ) -> Result<(), Code> {
+        let PullRequest { address, group, revision, step } = request;
+        let known = state.queues.get(&address).and_then(|queue| queue.groups.get(&group));
+        match known.map(|known| known.revision) {
+            Some(known) if known == revision => {}
+            Some(known) if known > revision => return Err(Code::NoSuchGroup),
+            _ => return Err(Code::NotOpen),
+        }
+        let key = (address, group);
+        self.runs.entry(&key).pulls.new.push((ticket, step));
+        self.active.insert(key);
+        Ok(())
     }
 
     /// Whether the consumer has a later subscription, so that this one would receive nothing.
@@ -507,11 +559,7 @@ impl Delivery {
             Settlement::Nack { delay, reason } => (Cause::Refused { delay: *delay }, &reason[..]),
             Settlement::Release => (Cause::Released, ""),
             Settlement::Defer(delay) => (Cause::Deferred { delay: *delay }, ""),
-            // Dead letters cannot be dead-lettered again. Neither can messages whose address is too
-            // long for the suffix `.dlq`. They return to the group instead.
-            Settlement::DeadLetter { reason }
-                if address.is_dead_letter() || address.dead_letter().is_none() =>
-            {
+            Settlement::DeadLetter { reason } if !has_dead_letters(&address) => {
                 (Cause::Refused { delay: None }, &reason[..])
             }
             Settlement::DeadLetter { reason } => {
@@ -587,15 +635,33 @@ impl Delivery {
                 self.needs.give_back(&key, &recalled);
                 self.active.insert(key);
             }
+            (Event::Pulled { address, group, take }, Outcome::Leased(leased)) => {
+                let key = (address.clone(), group.clone());
+                self.runs
+                    .get_mut(&key)
+                    .into_iter()
+                    .for_each(|run| run.pulls.pulled(take.pull, leased));
+                self.active.insert(key);
+            }
             (Event::Settled { address, group, ranges }, _) => {
                 self.follow_leases(state, (address.clone(), group.clone()), offsets_of(ranges));
             }
             (Event::Returned { address, group, items }, _) => {
-                let offsets = items.iter().map(|item| item.offset.0);
-                self.follow_leases(state, (address.clone(), group.clone()), offsets);
+                let key = (address.clone(), group.clone());
+                let is_overdue =
+                    items.first().is_some_and(|item| matches!(item.cause, Cause::Overdue { .. }));
+                if let Some(run) = self.runs.get_mut(&key).filter(|_| is_overdue) {
+                    run.pulls.is_expiring = false;
+                    self.needs.overdue += items.len() as u64;
+                }
+                self.follow_leases(state, key, items.iter().map(|item| item.offset.0));
                 address.dead_letter().iter().for_each(|dead| self.activate(dead));
             }
-            (Event::DeadLettered { address, group, offset, .. }, _) => {
+            (
+                Event::DeadLettered { address, group, offset, .. }
+                | Event::ReceiptUsed { address, group, lease: LeaseName { offset, .. }, .. },
+                _,
+            ) => {
                 self.follow_leases(state, (address.clone(), group.clone()), [offset.0]);
                 address.dead_letter().iter().for_each(|dead| self.activate(dead));
             }
@@ -629,6 +695,7 @@ impl Delivery {
             if group.is_some_and(|group| group.leases.contains_key(&offset)) {
                 continue;
             }
+            run.pulls.traces.remove(&offset);
             let Some(watch) = run.unwatch(offset) else { continue };
             self.needs.refunds.extend(watch.paid);
             if let (None | Some(Ending::Time), Some(subscriber)) =
@@ -650,7 +717,8 @@ impl Delivery {
         for key in self.runs.keys_of(address).collect::<Vec<_>>() {
             let run = self.runs.entry(&key);
             run.observers.begin_anew();
-            let offsets: Vec<u64> = run.watches.keys().copied().collect();
+            let offsets: Vec<u64> =
+                run.watches.keys().chain(run.pulls.traces.keys()).copied().collect();
             self.follow_leases(state, key.clone(), offsets);
             if state.queues.get(address).is_none_or(|queue| !queue.groups.contains_key(&key.1)) {
                 self.drop_run(&key);
@@ -659,9 +727,11 @@ impl Delivery {
     }
 
     fn drop_run(&mut self, key: &GroupKey) {
-        if let Some(at) = self.runs.remove(key).and_then(|run| run.timer) {
+        let Some(run) = self.runs.remove(key) else { return };
+        if let Some(at) = run.timer {
             self.timers.remove(&(at, key.clone()));
         }
+        self.needs.responses.extend(run.pulls.end(Code::NoSuchGroup));
     }
 
     /// Handles elapsed time: ends expired leases, and logs which messages are begun.
@@ -689,12 +759,16 @@ impl Delivery {
         for key in std::mem::take(&mut self.active) {
             let round = Round::of(now, state, &key, &self.members);
             let (Some(run), Some(round)) = (self.runs.get_mut(&key), round) else { continue };
-            if run.is_idle() {
+            let is_reset = self.resets.contains(&key.0);
+            if !is_reset {
+                run.pulls.serve(&round, run.promised(), &mut self.needs);
+            }
+            if run.is_idle() && !is_reset {
                 self.drop_run(&key);
                 continue;
             }
-            let (checkouts, has_more) = if self.resets.contains(&key.0) {
-                run.retry_at = None;
+            let (checkouts, has_more) = if is_reset {
+                (run.retry_at, run.pulls.wake_at) = (None, None);
                 run.expected.clear();
                 (Vec::new(), false)
             } else {
@@ -759,9 +833,11 @@ impl Delivery {
             && group.ready(queue.indexed(), state.time).next().is_none()
     }
 
-    /// Number of subscriptions of `group`.
+    /// Number of subscriptions of `group`. All clients that pull count as one more.
     pub(super) fn consumers(&self, address: &Address, group: &GroupName) -> u64 {
-        self.runs.get(address, group).map_or(0, |run| run.rotation.len() as u64)
+        self.runs
+            .get(address, group)
+            .map_or(0, |run| run.rotation.len() as u64 + u64::from(run.pulls.is_in_use()))
     }
 
     /// The leases of a group within `offsets` whose messages have reached a gateway.
@@ -770,8 +846,10 @@ impl Delivery {
         (address, group): (&Address, &GroupName),
         offsets: Range<u64>,
     ) -> impl Iterator<Item = LeaseTrace> {
-        let watches = self.runs.get(address, group).map(|run| run.watches.range(offsets));
-        watches.unwrap_or_default().filter_map(|(offset, watch)| watch.trace(*offset))
+        let run = self.runs.get(address, group);
+        let pushed = run.map(|run| run.watches.range(offsets.clone())).unwrap_or_default();
+        let pulled = run.map(|run| run.pulls.traces.range(offsets)).unwrap_or_default();
+        pushed.filter_map(|(offset, watch)| watch.trace(*offset)).chain(pulled.map(|(_, it)| *it))
     }
 
     /// Leases whose messages have reached a gateway, and that nothing is ending.

@@ -15,9 +15,13 @@ use swarmmq_protocol::{
 
 use super::{
     Joining, LeaseTrace, Settlement, SubscriberId, checkouts::Pending, observer::Observers,
-    pace::Paces,
+    pace::Paces, pulls::Pulls,
 };
-use crate::shard::{consumer_group::Group, credit::Refund, event::Returned};
+use crate::shard::{
+    consumer_group::{Group, Tenure},
+    credit::Refund,
+    event::Returned,
+};
 
 /// Consumers of one group whose latest subscription is remembered. Beyond that, consumers without
 /// subscription and leases are forgotten.
@@ -25,7 +29,7 @@ const CONSUMERS_MAX: usize = 4096;
 /// Time after which the log learns that a message is begun. Quicker jobs need no entry for that.
 const BEGUN_LINGER: Duration = Duration::from_millis(100);
 
-/// The leader's part of a lease. There is one for each replicated lease of the group.
+/// The leader's part of a lease. There is one for each pushed lease of the group.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Watch {
     pub(super) consumer: ConsumerId,
@@ -132,6 +136,7 @@ pub(super) struct Run {
     pub(super) unlogged: Option<(Instant, Vec<(Offset, Attempt)>)>,
     pub(super) paces: Paces,
     pub(super) observers: Observers,
+    pub(super) pulls: Pulls,
     /// When checkouts can become possible without an input: a pause or the patience ends.
     pub(super) retry_at: Option<Instant>,
     /// Time of the group's entry in the shard's timers.
@@ -139,22 +144,23 @@ pub(super) struct Run {
 }
 
 impl Run {
-    /// A group as a new leader finds it. Each lease lasts for `lease` from now, because its last
-    /// extension was not logged.
+    /// A group as a new leader finds it. Each pushed lease lasts for `lease` from now, because its
+    /// last extension was not logged.
     pub(super) fn inherit(
         group: &Group,
         (now, time): (Instant, WallTime),
         lease: Duration,
     ) -> Self {
-        let mut run = Self::default();
+        let mut run = Self { pulls: Pulls::inherit(group, now), ..Self::default() };
         for (offset, held) in &group.leases {
-            let consumer = run.consumers.entry(held.holder.consumer).or_default();
-            consumer.order = consumer.order.max(held.holder.order);
+            let Tenure::Pushed { holder, is_begun } = held.tenure else { continue };
+            let consumer = run.consumers.entry(holder.consumer).or_default();
+            consumer.order = consumer.order.max(holder.order);
             let watch = Watch {
                 since: (now, time.since(held.since)),
-                is_begun: held.is_begun,
+                is_begun,
                 traced: Some(TraceReason::Failover),
-                ..Watch::new(held.holder.consumer, group.attempt(*offset), now, lease)
+                ..Watch::new(holder.consumer, group.attempt(*offset), now, lease)
             };
             run.watch(*offset, watch);
         }
@@ -167,11 +173,12 @@ impl Run {
             && self.observers.is_empty()
             && self.watches.is_empty()
             && self.pending.is_empty()
+            && self.pulls.is_idle()
     }
 
     /// Whether there may be something to send.
     pub(super) fn has_unsent(&self) -> bool {
-        !self.outbox.is_empty() || !self.observers.is_empty()
+        !self.outbox.is_empty() || !self.observers.is_empty() || self.pulls.has_unsent()
     }
 
     /// The application of `consumer` has begun these messages.
@@ -205,7 +212,8 @@ impl Run {
     pub(super) fn next_wake(&self) -> Option<Instant> {
         let deadline = self.deadlines.first().map(|(at, _)| *at);
         let unlogged = self.unlogged.as_ref().map(|(at, _)| *at);
-        [deadline, unlogged, self.retry_at, self.observers.next_wake()].into_iter().flatten().min()
+        let others = [self.retry_at, self.observers.next_wake(), self.pulls.wake_at];
+        [deadline, unlogged].into_iter().chain(others).flatten().min()
     }
 
     pub(super) fn watch(&mut self, offset: u64, watch: Watch) {
@@ -296,7 +304,8 @@ impl Run {
         let mut recalled = Vec::new();
         for (offset, watch) in self.held_by(consumer) {
             let has_it = reported.contains(&(Offset(offset), watch.attempt));
-            if !has_it && (watch.is_begun || group.leases[&offset].holder.order != order) {
+            let is_its = matches!(group.leases[&offset].tenure, Tenure::Pushed { holder, .. } if holder.order == order);
+            if !has_it && (watch.is_begun || !is_its) {
                 recalled.push(self.recall(offset));
                 continue;
             }

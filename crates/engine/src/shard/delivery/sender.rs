@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use swarmmq_protocol::{envelope, history::TraceReason, id::Offset};
 
-use super::{Delivered, Needs, Round, SubscriberId, observer::COPY_TIME, run::Run};
+use super::{Delivered, LeaseTrace, Needs, Round, SubscriberId, observer::COPY_TIME, run::Run};
 use crate::{
     bug::Bug,
     shard::{
@@ -32,6 +32,7 @@ impl Sender<'_> {
     /// Sends messages from the outbox. Returns their bytes, and whether more could follow at once.
     pub(super) fn send_some(&mut self, run: &mut Run) -> (u64, bool) {
         self.show(run);
+        self.hand_out(&mut run.pulls);
         let (mut bytes, mut waiting) = (0, Vec::new());
         while bytes < TURN_BYTES
             && let Some(offset) = run.outbox.pop_front()
@@ -57,7 +58,7 @@ impl Sender<'_> {
 
     /// The payload of a message. `None`: it is not in memory. A read is requested unless the
     /// payload is missing.
-    fn fetch(&mut self, offset: u64) -> Option<Bytes> {
+    pub(super) fn fetch(&mut self, offset: u64) -> Option<Bytes> {
         let message = &self.round.queue.messages[&offset];
         if message.place == NOWHERE {
             // The payload is being repaired from another replica.
@@ -100,7 +101,7 @@ impl Sender<'_> {
 
     /// Sends a leased message. Its lease counts from now.
     fn send(&mut self, run: &mut Run, subscriber: SubscriberId, offset: u64, sealed: Bytes) {
-        let Round { now, state, name, queue, members, .. } = self.round;
+        let Round { now, queue, members, .. } = self.round;
         let (message, lease) = (&queue.messages[&offset], queue.settings.lease);
         if run.watches[&offset].expires_at < now.monotonic + lease {
             run.set_expiry(offset, now.monotonic + lease, false);
@@ -110,26 +111,37 @@ impl Sender<'_> {
             // It is sent again. The gateway keeps it until the consumer has credit.
             self.credits.spend(subscriber, message.length);
         }
-        let (named, tracing) = (envelope::identify(&sealed), &self.tracer.settings);
+        watch.gateway = Some(members[&subscriber].gateway);
+        let trace = self.trace_delivery(watch.trace(offset).expect("it has a gateway"), &sealed);
+        (watch.id, watch.traced) = (trace.id, trace.reason);
+        self.emit(subscriber, offset, lease, sealed);
+    }
+
+    /// Measures a delivery, and records it if there is a reason. Returns `lease` with that reason.
+    #[inline]
+    pub(super) fn trace_delivery(&mut self, lease: LeaseTrace, sealed: &[u8]) -> LeaseTrace {
+        let Round { now, state, name, queue, .. } = self.round;
+        let message = &queue.messages[&lease.offset];
+        let (named, tracing) = (envelope::identify(sealed), &self.tracer.settings);
         let chosen =
             named.and_then(|(id, is_requested)| traces::reason_to_trace(id, is_requested, tracing));
-        let has_failed = watch.attempt.0 > 1 || message.accepted_as.0 != offset;
+        let has_failed = lease.attempt.0 > 1 || message.accepted_as.0 != lease.offset;
         let waited = now.wall.since(message.published_at);
-        watch.traced = match chosen {
+        let reason = match chosen {
             Some(TraceReason::Sampled) | None if has_failed => Some(TraceReason::Failed),
             _ => chosen.or_else(|| traces::slow(waited, tracing)),
         };
-        (watch.id, watch.gateway) = (named.map(|(id, _)| id), Some(members[&subscriber].gateway));
+        let lease = LeaseTrace { id: named.map(|(id, _)| id), reason, ..lease };
         if !has_failed {
             let exemplar = chosen.and(named).map(|(id, _)| (id, now.wall));
             // Both times are cut to milliseconds. Zero would claim less than 0.1 ms.
             let waited = waited.max(Duration::from_micros(501));
             self.tracer.deliver.add(Some(&queue.address), waited, exemplar);
         }
-        if let Some(trace) = watch.traced.and_then(|_| watch.trace(offset)) {
-            self.tracer.delivered(now, state, (&queue.address, name), trace);
+        if reason.is_some() {
+            self.tracer.delivered(now, state, (&queue.address, name), lease);
         }
-        self.emit(subscriber, offset, lease, sealed);
+        lease
     }
 
     fn emit(&mut self, subscriber: SubscriberId, offset: u64, lease: Duration, sealed: Bytes) {

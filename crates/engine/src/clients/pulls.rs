@@ -1,0 +1,473 @@
+//! Pulls of the clients at this node, and the use of their receipts.
+//!
+//! A pull asks the shards of its address what they offer, and takes from as few as it needs. If
+//! nothing is ready it waits in line with the other pulls of its group, for which this node keeps
+//! one request open at each shard. Nothing here outlasts a response: leases are replicated state.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use swarmmq_protocol::{
+    error::{Code, Outcome},
+    frame::{Pull, Pulled, PulledItem, Response as Reply, SettleReceipt},
+    limits::{
+        LEASE_MIN, PULL_BYTES_MAX, PULL_MESSAGES_MAX, PULLS_PER_CONNECTION_MAX, SEALED_BYTES_MAX,
+    },
+    time::Instant,
+};
+
+use crate::{
+    clients::{Clients, connection::SESSION_REQUESTS_MAX, subscriptions::why_gone},
+    forwarding::Purpose,
+    leader::request::ShardRequest,
+    node::{ConnectionId, context::Context, shards::ShardIndex},
+    operations::group_expiry::GroupKey,
+    shard::{
+        Response,
+        delivery::{Offer, PullRequest, PullStep, Taken},
+        event::Event,
+        receipts::{ReceiptUse, Take},
+        state::Outcome as Applied,
+    },
+};
+
+/// A pull without a response yet.
+#[derive(Debug)]
+struct OpenPull {
+    connection: ConnectionId,
+    request: u64,
+    /// The request, with the lease of the address if it named none.
+    frame: Pull,
+    /// Catalog revision of the group.
+    revision: u64,
+    shards: Vec<ShardIndex>,
+    /// End of its wait.
+    until: Instant,
+    /// Requests to shards without a response. Zero: the pull waits in line.
+    outstanding: usize,
+    /// What shards have offered, and the pull has not tried to take yet.
+    offers: Vec<(ShardIndex, Offer)>,
+    items: Vec<PulledItem>,
+    failure: Option<(Outcome, Code)>,
+}
+
+impl OpenPull {
+    fn key(&self) -> GroupKey {
+        (self.frame.address.clone(), self.frame.group.clone())
+    }
+
+    fn request(&self, step: PullStep) -> ShardRequest {
+        let (address, group) = self.key();
+        ShardRequest::Pull(PullRequest { address, group, revision: self.revision, step })
+    }
+
+    fn query(&self) -> ShardRequest {
+        self.request(PullStep::Query(self.frame.id, self.frame.messages_max.into()))
+    }
+}
+
+/// The pulls of one group that wait for a message.
+#[derive(Debug, Default)]
+struct Line {
+    /// The one that has waited longest is first.
+    pulls: VecDeque<u64>,
+    /// Shards that will respond when they have a message.
+    awaited: BTreeSet<ShardIndex>,
+}
+
+/// All pulls at this node.
+#[derive(Debug, Default)]
+pub(super) struct Pulls {
+    open: BTreeMap<u64, OpenPull>,
+    lines: BTreeMap<GroupKey, Line>,
+    /// Ends of the waits of the pulls in line.
+    deadlines: BTreeSet<(Instant, u64)>,
+    /// Groups that can expire, and that were used since the last report.
+    used: BTreeSet<GroupKey>,
+    /// Pulls so far. Each starts at another shard, so that none starves.
+    count: usize,
+}
+
+impl Pulls {
+    pub(super) fn open_count(&self) -> usize {
+        self.open.len()
+    }
+
+    pub(super) fn next_wake(&self) -> Option<Instant> {
+        self.deadlines.first().map(|(at, _)| *at)
+    }
+
+    /// Groups that had a pull or a receipt since the last call, or have a waiting pull.
+    pub(super) fn take_used(&mut self) -> impl Iterator<Item = GroupKey> {
+        let waiting = self.lines.iter().filter(|(_, line)| !line.pulls.is_empty());
+        std::mem::take(&mut self.used).into_iter().chain(waiting.map(|(key, _)| key.clone()))
+    }
+
+    fn note_use(&mut self, cx: &Context, key: GroupKey) {
+        if cx.shards.cluster_shard().state().catalog.expiring.contains_key(&key) {
+            self.used.insert(key);
+        }
+    }
+
+    /// Takes a pull out of its line, if it waits there.
+    fn leave_line(&mut self, id: u64) {
+        let pull = &self.open[&id];
+        if self.deadlines.remove(&(pull.until, id)) {
+            let line = self.lines.get_mut(&pull.key()).expect("a pull waits in a line");
+            line.pulls.retain(|other| *other != id);
+        }
+    }
+
+    /// Forgets a pull. What it has leased stays leased, because its client may repeat it.
+    pub(super) fn remove(&mut self, id: u64) {
+        self.leave_line(id);
+        self.open.remove(&id);
+    }
+
+    fn send(&mut self, cx: &mut Context, id: u64, shard: ShardIndex, request: ShardRequest) {
+        self.open.get_mut(&id).expect("the caller has it").outstanding += 1;
+        cx.actions.request(shard, request, Purpose::Pull { pull: id, shard });
+    }
+
+    /// Asks all shards that can answer for their offers.
+    fn query(&mut self, cx: &mut Context, id: u64) {
+        let (pull, now) = (&self.open[&id], cx.now.monotonic);
+        let (mut shards, request) = (cx.leaders.responding(now, &pull.shards), pull.query());
+        self.count = self.count.wrapping_add(1);
+        let first = self.count % shards.len();
+        shards.rotate_left(first);
+        self.open.get_mut(&id).expect("found above").offers =
+            shards.iter().map(|shard| (*shard, Offer::default())).collect();
+        shards.into_iter().for_each(|shard| self.send(cx, id, shard, request.clone()));
+    }
+
+    /// Takes from the shards that have offered messages.
+    fn take(&mut self, cx: &mut Context, id: u64) {
+        let pull = self.open.get_mut(&id).expect("the caller has it");
+        let Pull { id: name, messages_max, lease, .. } = pull.frame;
+        let lease = lease.expect("set when the pull was accepted");
+        for (shard, messages_max, bytes_max) in divide(&mut pull.offers, messages_max.into()) {
+            let take = Take { pull: name, gateway: cx.me(), messages_max, bytes_max, lease };
+            let request = self.open[&id].request(PullStep::Take(take));
+            self.send(cx, id, shard, request);
+        }
+    }
+
+    /// Makes sure that each shard of a group will wake its line.
+    fn watch(&mut self, cx: &mut Context, key: &GroupKey) {
+        let Some(line) = self.lines.get_mut(key) else { return };
+        let Some(first) = line.pulls.front().map(|id| &self.open[id]) else {
+            if line.awaited.is_empty() {
+                self.lines.remove(key);
+            }
+            return;
+        };
+        for shard in first.shards.iter().copied().filter(|shard| line.awaited.insert(*shard)) {
+            let purpose = Purpose::Await { group: Box::new(key.clone()), shard };
+            cx.actions.request(shard, first.request(PullStep::Await), purpose);
+        }
+    }
+}
+
+/// Chooses what to take from which shard, and removes those offers: shard, messages and bytes.
+///
+/// A repeated pull takes only what it has leased before. The first shard may use what the others
+/// leave of a response, which holds any message: another one may be first by now.
+fn divide(offers: &mut Vec<(ShardIndex, Offer)>, max: u32) -> Vec<(ShardIndex, u32, u32)> {
+    if offers.iter().any(|(_, offer)| offer.is_leased) {
+        offers.retain(|(_, offer)| offer.is_leased);
+    }
+    let (mut messages_left, mut bytes_left) = (max, PULL_BYTES_MAX);
+    let mut takes: Vec<(ShardIndex, u32, u32)> = Vec::new();
+    offers.retain(|(shard, offer)| {
+        let least = if takes.is_empty() && !offer.is_leased { SEALED_BYTES_MAX as u32 } else { 0 };
+        let (messages, bytes) = (offer.messages.min(messages_left), offer.bytes.max(least));
+        let fits = messages > 0 && bytes <= bytes_left;
+        if fits {
+            (messages_left, bytes_left) = (messages_left - messages, bytes_left - bytes);
+            takes.push((*shard, messages, bytes));
+        }
+        !fits
+    });
+    if let Some((_, messages, bytes)) = takes.first_mut() {
+        (*messages, *bytes) = (*messages + messages_left, *bytes + bytes_left);
+    }
+    takes
+}
+
+impl Clients {
+    /// Starts a pull.
+    pub(super) fn pull(
+        &mut self,
+        cx: &mut Context,
+        connection: ConnectionId,
+        request: u64,
+        frame: Pull,
+    ) {
+        let pull = match self.accept_pull(cx, connection, request, frame) {
+            Ok(pull) => pull,
+            Err((code, why)) => return self.fail(connection, request, code, &why),
+        };
+        let id = cx.numbers.next();
+        let state = self.connections.get_mut(&connection).expect("it sent this frame");
+        state.pulls.insert(request, id);
+        self.pulls.note_use(cx, pull.key());
+        let pull = self.pulls.open.entry(id).or_insert(pull);
+        if let [only] = pull.shards[..] {
+            // There is nothing to choose.
+            pull.offers = vec![(only, Offer { messages: 1, ..Offer::default() })];
+            self.pulls.take(cx, id);
+        } else {
+            self.pulls.query(cx, id);
+        }
+    }
+
+    fn accept_pull(
+        &self,
+        cx: &Context,
+        connection: ConnectionId,
+        request: u64,
+        mut frame: Pull,
+    ) -> Result<OpenPull, (Code, String)> {
+        let catalog = &cx.shards.cluster_shard().state().catalog;
+        let (open, lease_max) = (&self.connections[&connection].pulls, catalog.lease_max());
+        let refuse = |code, why: &str| Err((code, why.to_owned()));
+        if cx.shards.is_learning() {
+            return refuse(Code::NotLeader, "the node has not caught up with the cluster yet");
+        } else if open.contains_key(&request) {
+            return refuse(Code::Exists, "a pull with this request number is open");
+        } else if open.len() >= PULLS_PER_CONNECTION_MAX {
+            let why = format!("a connection can have {PULLS_PER_CONNECTION_MAX} pulls open");
+            return refuse(Code::Busy, &why);
+        } else if !(1..=PULL_MESSAGES_MAX).contains(&frame.messages_max) {
+            return refuse(Code::Limit, &format!("a pull takes 1 to {PULL_MESSAGES_MAX} messages"));
+        } else if frame.lease.is_some_and(|lease| !(LEASE_MIN..=lease_max).contains(&lease)) {
+            let why =
+                format!("a lease lasts from {LEASE_MIN:?} to consumer.lease_max ({lease_max:?})");
+            return refuse(Code::Limit, &why);
+        }
+        let entry = catalog.addresses.get(&frame.address);
+        let Some((entry, group)) = entry.zip(catalog.group(&frame.address, &frame.group)) else {
+            return refuse(Code::NoSuchGroup, "this node knows no such group");
+        };
+        frame.lease.get_or_insert(entry.settings.lease);
+        Ok(OpenPull {
+            connection,
+            request,
+            revision: group.revision,
+            shards: cx.shards.of_address(&frame.address, entry.order),
+            until: cx.now.monotonic + frame.wait,
+            frame,
+            outstanding: 0,
+            offers: Vec::new(),
+            items: Vec::new(),
+            failure: None,
+        })
+    }
+
+    /// Ends the wait of a pull. It gets its response as usual.
+    pub(super) fn cancel_pull(&mut self, cx: &mut Context, connection: ConnectionId, request: u64) {
+        let Some(id) = self.connections[&connection].pulls.get(&request).copied() else { return };
+        self.pulls.leave_line(id);
+        let pull = self.pulls.open.get_mut(&id).expect("a connection's pulls are open");
+        pull.until = cx.now.monotonic;
+        if pull.outstanding == 0 {
+            self.advance_pull(cx, id);
+        }
+    }
+
+    /// Handles the response of one shard to a pull.
+    pub(super) fn pull_responded(
+        &mut self,
+        cx: &mut Context,
+        id: u64,
+        shard: ShardIndex,
+        response: Response,
+    ) {
+        let Some(pull) = self.pulls.open.get_mut(&id) else { return };
+        pull.outstanding -= 1;
+        let next = match response {
+            Response::Offered(offer) => {
+                match pull.offers.iter_mut().find(|(of, _)| *of == shard) {
+                    Some((_, place)) => *place = offer,
+                    None => pull.offers.push((shard, offer)),
+                }
+                None
+            }
+            Response::Taken(taken) => {
+                let shard = cx.shards[shard].id();
+                pull.items.extend(taken.into_iter().map(|taken| {
+                    let Taken { lease, remaining, failures, reason, sealed } = taken;
+                    PulledItem { shard, lease, remaining, failures, reason, sealed }
+                }));
+                None
+            }
+            // The shard could not answer when the group was created, or has lost it since.
+            Response::Refused(Code::NotOpen) | Response::Unknown(Code::NotOpen) => {
+                let Pull { address, group, .. } = &pull.frame;
+                let catalog = &cx.shards.cluster_shard().state().catalog;
+                let exists = catalog
+                    .group(address, group)
+                    .is_some_and(|known| known.revision == pull.revision);
+                let preparation =
+                    cx.shards.preparation(address, group, cx.now.wall).filter(|_| exists);
+                if preparation.is_none() {
+                    pull.failure = Some((Outcome::Failed, Code::NoSuchGroup));
+                }
+                preparation
+            }
+            Response::Refused(code) | Response::Committed(Applied::Refused(code)) => {
+                pull.failure.get_or_insert((Outcome::Failed, code));
+                None
+            }
+            Response::Unknown(code) => {
+                pull.failure = Some((Outcome::Unknown, code));
+                None
+            }
+            Response::Committed(_) => Some(pull.query()),
+            Response::Joined { .. } | Response::Settled(_) | Response::Found(_) => {
+                pull.failure = Some((Outcome::Unknown, Code::Malformed));
+                None
+            }
+        };
+        match next {
+            Some(request) => self.pulls.send(cx, id, shard, request),
+            None if pull.outstanding == 0 => self.advance_pull(cx, id),
+            None => {}
+        }
+    }
+
+    /// Takes the next step of a pull whose responses are all there.
+    fn advance_pull(&mut self, cx: &mut Context, id: u64) {
+        let pull = &self.pulls.open[&id];
+        let may = self.may_pull(cx, pull.connection, pull.frame.address.as_str());
+        let pull = self.pulls.open.get_mut(&id).expect("found above");
+        pull.offers.retain(|(_, offer)| offer.messages > 0);
+        if !may {
+            pull.failure.get_or_insert((Outcome::Failed, Code::NotAllowed));
+        }
+        if may && pull.items.is_empty() && !pull.offers.is_empty() {
+            self.pulls.take(cx, id);
+        } else if pull.items.is_empty() && pull.failure.is_none() && cx.now.monotonic < pull.until {
+            let key = pull.key();
+            self.pulls.deadlines.insert((pull.until, id));
+            self.pulls.lines.entry(key.clone()).or_default().pulls.push_back(id);
+            self.pulls.watch(cx, &key);
+        } else {
+            self.finish_pull(cx, id);
+        }
+    }
+
+    fn finish_pull(&mut self, cx: &Context, id: u64) {
+        let pull = self.pulls.open.remove(&id).expect("the caller has it");
+        let OpenPull { connection, request, frame, shards, mut items, failure, .. } = pull;
+        self.connections
+            .get_mut(&connection)
+            .expect("its pulls end with it")
+            .pulls
+            .remove(&request);
+        // An empty response says that nothing was ready, in any shard (promise P8).
+        let is_partial = cx.leaders.responding(cx.now.monotonic, &shards).len() < shards.len();
+        let failure = failure.or(is_partial.then_some((Outcome::Failed, Code::QuorumLost)));
+        let Some((outcome, code)) = failure.filter(|_| items.is_empty()) else {
+            // Copies of a pull at several nodes can have leased more than one response holds.
+            let mut bytes = 0;
+            items.truncate(frame.messages_max.into());
+            items.retain(|item| {
+                bytes += item.sealed.len();
+                bytes <= PULL_BYTES_MAX as usize
+            });
+            return self.send(connection, request, &Pulled { items });
+        };
+        let addresses = &cx.shards.cluster_shard().state().catalog.addresses;
+        let (outcome, (code, message)) = match code {
+            Code::NoSuchGroup | Code::NoSuchAddress => {
+                let has_address =
+                    code == Code::NoSuchGroup && addresses.contains_key(&frame.address.base());
+                (Outcome::Failed, why_gone(&frame.address, &frame.group, has_address))
+            }
+            Code::NotAllowed => (outcome, (code, "a rule that the pull needs was removed".into())),
+            Code::Corrupt => (outcome, (code, "the next message is damaged on disk".into())),
+            _ => (outcome, (code, "a shard of the address does not serve now".into())),
+        };
+        self.send(connection, request, &Reply { outcome, code: code.number(), message });
+    }
+
+    /// A shard has ended its wait for the line of a group.
+    pub(super) fn line_woken(
+        &mut self,
+        cx: &mut Context,
+        key: &GroupKey,
+        shard: ShardIndex,
+        response: &Response,
+    ) {
+        let line = self.pulls.lines.get_mut(key).expect("a line lasts while it awaits a shard");
+        line.awaited.remove(&shard);
+        let mut offer = match response {
+            Response::Offered(offer) => Some(*offer),
+            Response::Refused(Code::QuorumLost) | Response::Unknown(Code::QuorumLost) => {
+                Some(Offer::default())
+            }
+            // The group is missing there. Each pull finds out why.
+            _ => None,
+        };
+        while offer.is_none_or(|offer| offer.messages > 0)
+            && let Some(id) = self.pulls.lines.get(key).and_then(|line| line.pulls.front().copied())
+        {
+            self.pulls.leave_line(id);
+            let Some(offer) = &mut offer else {
+                self.pulls.query(cx, id);
+                continue;
+            };
+            let pull = self.pulls.open.get_mut(&id).expect("a pull in line is open");
+            pull.offers = vec![(shard, *offer)];
+            offer.messages = offer.messages.saturating_sub(pull.frame.messages_max.into());
+            self.advance_pull(cx, id);
+        }
+        self.pulls.watch(cx, key);
+    }
+
+    /// Responds to the pulls whose wait is over.
+    pub(super) fn end_waits(&mut self, cx: &mut Context) {
+        while let Some((at, id)) = self.pulls.deadlines.first().copied()
+            && at <= cx.now.monotonic
+        {
+            self.pulls.leave_line(id);
+            self.advance_pull(cx, id);
+        }
+    }
+
+    /// Proposes the use of a receipt. Only the log can tell whether its lease lasts.
+    pub(super) fn settle_receipt(
+        &mut self,
+        cx: &mut Context,
+        connection: ConnectionId,
+        request: u64,
+        frame: &SettleReceipt,
+    ) {
+        let receipt = &frame.receipt;
+        if receipt.cluster != cx.config.cluster {
+            let why = "the receipt is from another cluster";
+            return self.fail(connection, request, Code::WrongCluster, why);
+        }
+        let index = cx.shards.find(receipt.shard).filter(|index| *index != cx.shards.cluster());
+        let Some(index) = index else {
+            return self.fail(connection, request, Code::WrongShard, "no such shard");
+        };
+        if cx.shards.is_learning() {
+            let why = "the node has not caught up with the cluster yet";
+            return self.fail(connection, request, Code::NotLeader, why);
+        }
+        let state = self.connections.get_mut(&connection).expect("it sent this frame");
+        if state.session_requests >= SESSION_REQUESTS_MAX {
+            let why = "too many pending requests on this connection";
+            return self.fail(connection, request, Code::Busy, why);
+        }
+        state.session_requests += 1;
+        let (address, group) = (receipt.address.clone(), receipt.group.clone());
+        self.pulls.note_use(cx, (address.clone(), group.clone()));
+        let usage = ReceiptUse::of(frame, cx.shards.cluster_shard().state().catalog.lease_max());
+        let event = Event::ReceiptUsed { address, group, lease: receipt.lease, usage };
+        let purpose = Purpose::Receipt { connection, request };
+        cx.actions.request(index, ShardRequest::Propose(event), purpose);
+    }
+}
