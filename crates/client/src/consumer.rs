@@ -481,7 +481,7 @@ impl Future for PendingAck {
     }
 }
 
-/// A message that was read without a lease.
+/// A message as it is stored, decrypted.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Seen {
     /// Message id.

@@ -52,6 +52,7 @@ mod error;
 mod hidden;
 mod lease;
 mod producer;
+mod pull;
 mod spans;
 
 use std::time::Duration;
@@ -63,10 +64,11 @@ pub use swarmmq_protocol::{
     admin::{self, AdminRequest, AdminResponse, Order},
     dead_letter::{DeadLetterFilter, DeadLetterInfo},
     error::{Code, Outcome},
-    frame::StartAt,
+    frame::{LeaseReceipt, ReceiptError, StartAt},
     group::{self, Lifetime},
     id::{
-        Address, ClusterId, GroupName, KeyId, MessageId, NameError, Offset, ProducerName, ShardId,
+        Address, ClusterId, GroupName, KeyId, MessageId, NameError, Offset, ProducerName, PullId,
+        ShardId,
     },
     policy::{self, Policy},
     time::WallTime,
@@ -88,6 +90,7 @@ pub use self::{
     error::{Error, SendError, SettleError},
     lease::Lease,
     producer::{Message, Pending, Producer, ProducerOptions, Receipt},
+    pull::{Leased, Puller, ReceiptStatus},
 };
 
 /// Longest wait for the cluster status. Shorter than for other requests: operators need it at once.

@@ -6,7 +6,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use swarmmq_client::{KeyLimits, Message, Options, ProducerOptions, SubscribeOptions, SwarmMq};
+use swarmmq_client::{
+    KeyLimits, LeaseReceipt, Message, Options, ProducerOptions, PullId, ReceiptStatus,
+    SubscribeOptions, SwarmMq,
+};
 use swarmmq_protocol::{
     admin::{AdminRequest, AdminResponse, Order},
     id::Address,
@@ -17,7 +20,7 @@ use swarmmq_seal::ClientKeyring;
 use crate::cluster::Dev;
 
 struct Node {
-    _dev: Dev,
+    dev: Dev,
     keyring: ClientKeyring,
     client: String,
 }
@@ -25,7 +28,7 @@ struct Node {
 fn start() -> Node {
     let dev = Dev::up_in_plain_text();
     let keyring = ClientKeyring::load(&dev.directory().join("client.keyring")).unwrap();
-    Node { keyring, client: dev.node("client"), _dev: dev }
+    Node { keyring, client: dev.node("client"), dev }
 }
 
 async fn connect(node: &Node) -> SwarmMq {
@@ -250,4 +253,40 @@ async fn changed_and_exhausted_keys_keep_the_producer_epoch_and_the_order() {
             received.ack().await.unwrap();
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn receipts_work_in_another_client_after_the_node_has_crashed() {
+    let (node, minute) = (start(), Duration::from_secs(60));
+    let client = connect(&node).await;
+    let options = ProducerOptions { order: Some(Order::None), ..ProducerOptions::default() };
+    let producer = client.producer(options);
+    producer.send(Message::new("jobs", "first")).await.unwrap();
+    let jobs = client.puller("jobs", "default").await.unwrap();
+    let first = jobs.receive(10, minute, minute).await.unwrap().remove(0).unwrap();
+    assert_eq!((&first.message.body[..], first.attempt), (&b"first"[..], 1));
+    assert_eq!(jobs.receive(0, minute, minute).await.unwrap_err().code(), "limit");
+
+    // A call that was given up must not keep the next message.
+    let given_up = tokio::time::timeout(Duration::from_millis(50), jobs.receive(1, minute, minute));
+    assert!(given_up.await.is_err());
+    let waiting = jobs.receive_as(PullId(7), 10, minute, minute);
+    let (second, sent) = tokio::join!(waiting, producer.send(Message::new("jobs", "second")));
+    let second = sent.and(second).unwrap().remove(0).unwrap();
+    assert_eq!(second.attempt, 1);
+    client.close().await;
+
+    node.dev.crash_and_start();
+    let client = connect(&node).await;
+    let jobs = client.puller("jobs", "default").await.unwrap();
+    assert_eq!(jobs.receive(10, Duration::ZERO, minute).await.unwrap(), []);
+    let again = jobs.receive_as(PullId(7), 10, Duration::ZERO, minute).await.unwrap();
+    assert_eq!(again[0].as_ref().unwrap().receipt, second.receipt);
+    let receipt: LeaseReceipt = first.receipt.to_string().parse().unwrap();
+    assert_eq!(client.ack(&receipt).await, Ok(ReceiptStatus::Done));
+    assert_eq!(client.ack(&receipt).await, Ok(ReceiptStatus::Gone));
+    assert_eq!(client.set_lease(&second.receipt, Duration::ZERO).await, Ok(ReceiptStatus::Done));
+    let third = jobs.receive(10, minute / 2, minute).await.unwrap().remove(0).unwrap();
+    assert_eq!((third.message.id, third.attempt), (second.message.id, 2));
+    assert_eq!(client.ack(&second.receipt).await, Ok(ReceiptStatus::Stale));
 }

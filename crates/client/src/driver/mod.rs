@@ -56,7 +56,7 @@ pub(crate) use self::{
     keyring::ReloadReply,
     outbox::TakenCounter,
     producers::Identity,
-    requests::{Reply, Request},
+    requests::{PullCall, Reply, Request},
 };
 use crate::{
     ClientKeyring, Error, KeyringState, Options, ProducerOptions,
@@ -684,6 +684,7 @@ impl Driver {
             Frame::Resolved(resolved) => self.requests.resolved(request, resolved.order),
             Frame::AdminReply(reply) => self.requests.admin(request, reply.0),
             Frame::Peeked(peeked) => self.requests.peeked(request, peeked),
+            Frame::Pulled(pulled) => self.requests.pulled(request, pulled),
             Frame::Ping(_) => frame::encode(&frame::Pong, request, &mut connection.out),
             // The node is stopping. Unanswered requests are repeated at another node, or here when
             // it is back.

@@ -1,4 +1,5 @@
-//! Requests without a session: administration, the order of an address, and peeking.
+//! Requests without a session: administration, the order of an address, peeking, pulls and
+//! receipts.
 //!
 //! Each request has a deadline. After a broken connection it is repeated on the next one, unless a
 //! repeat could change more than a single request. In that case it ends at once with an unknown
@@ -16,16 +17,19 @@ use swarmmq_protocol::{
     dead_letter::DeadLetterRequest,
     envelope,
     error::{Code, Outcome},
-    frame::{self, Admin, Peek, Peeked, Resolve, Response},
+    frame::{
+        self, Admin, CancelPull, LeaseReceipt, Peek, Peeked, Pull, Pulled, Resolve, Response,
+        SettleAction, SettleReceipt,
+    },
     group::GroupRequest,
-    id::Offset,
+    id::{Address, Attempt, ClusterId, Offset, ShardId},
     time::Instant,
 };
 use swarmmq_seal::{ClientKeyring, Opener};
 use tokio::sync::oneshot;
 
 use super::{quorum::during, refusal, respond};
-use crate::{Error, Seen};
+use crate::{Error, Leased, Seen};
 
 /// Receives the result of a request.
 pub(crate) type Reply<T> = oneshot::Sender<Result<T, Error>>;
@@ -39,6 +43,32 @@ pub(crate) enum Request {
     Admin(AdminRequest, Reply<Option<AdminResponse>>),
     Resolve(Resolve, Reply<Order>),
     Peek(Peek, Reply<Page>),
+    Pull(PullCall, Reply<Vec<Result<Leased, Error>>>),
+    /// `None`: the client releases a message by itself.
+    Receipt(SettleReceipt, Option<Reply<()>>),
+}
+
+/// A pull, over all connections on which it is sent.
+pub(crate) struct PullCall {
+    cluster: ClusterId,
+    frame: Pull,
+    /// The program knows the id, and can repeat the pull.
+    is_repeatable: bool,
+    /// End of the wait, once the pull was sent.
+    wait_until: Option<Instant>,
+    is_cancelled: bool,
+}
+
+impl PullCall {
+    pub(crate) fn new(cluster: ClusterId, frame: Pull, is_repeatable: bool) -> Self {
+        Self { cluster, frame, is_repeatable, wait_until: None, is_cancelled: false }
+    }
+
+    /// The frame to send now: it waits only for what is left of the wait.
+    fn frame(&mut self, now: Instant) -> Pull {
+        let until = *self.wait_until.get_or_insert(now + self.frame.wait);
+        Pull { wait: until.since(now), ..self.frame.clone() }
+    }
 }
 
 impl Request {
@@ -87,6 +117,7 @@ impl Request {
             },
             Self::Resolve(resolve, _) => resolve.create,
             Self::Peek(..) => false,
+            Self::Pull(..) | Self::Receipt(..) => true,
         }
     }
 
@@ -98,6 +129,8 @@ impl Request {
             || matches!(
                 self,
                 Self::Resolve(..)
+                    | Self::Pull(..)
+                    | Self::Receipt(..)
                     | Self::Admin(
                         AdminRequest::AddressCreate { .. }
                             | AdminRequest::AddressSet { .. }
@@ -121,11 +154,17 @@ impl Request {
             )
     }
 
+    fn is_about_leases(&self) -> bool {
+        matches!(self, Self::Pull(..) | Self::Receipt(..))
+    }
+
     fn is_awaited(&self) -> bool {
         match self {
             Self::Admin(_, reply) => !reply.is_closed(),
             Self::Resolve(_, reply) => !reply.is_closed(),
             Self::Peek(_, reply) => !reply.is_closed(),
+            Self::Pull(_, reply) => !reply.is_closed(),
+            Self::Receipt(_, reply) => reply.as_ref().is_none_or(|reply| !reply.is_closed()),
         }
     }
 
@@ -134,6 +173,10 @@ impl Request {
             Self::Admin(_, reply) => respond(reply, Err(error)),
             Self::Resolve(_, reply) => respond(reply, Err(error)),
             Self::Peek(_, reply) => respond(reply, Err(error)),
+            Self::Pull(_, reply) => respond(reply, Err(error)),
+            Self::Receipt(_, Some(reply)) => respond(reply, Err(error)),
+            // The lease runs out instead.
+            Self::Receipt(_, None) => {}
         }
     }
 
@@ -157,9 +200,19 @@ struct PendingRequest {
     until: Instant,
     /// Sent at least once, on any connection.
     sent: bool,
+    /// An earlier copy has no known outcome, so a refusal does not prove that nothing changed.
+    is_unsure: bool,
     /// Set while the node does not know the whole cluster state yet, as after a start. When to
     /// repeat the request, and the node's response.
     again: Option<(Instant, Response)>,
+}
+
+impl PendingRequest {
+    fn refuse(self, response: &Response) {
+        let is_unknown = self.is_unsure && self.request.changes();
+        let outcome = if is_unknown { Outcome::Unknown } else { response.outcome };
+        self.request.fail(refusal(&Response { outcome, ..response.clone() }));
+    }
 }
 
 /// Pending requests. The program's waiting calls bound their number: a request whose caller has
@@ -196,8 +249,10 @@ impl Requests {
     }
 
     pub(super) fn submit(&mut self, request: Request, until: Instant) {
-        self.pending
-            .insert(self.next_request, PendingRequest { request, until, sent: false, again: None });
+        self.pending.insert(
+            self.next_request,
+            PendingRequest { request, until, sent: false, is_unsure: false, again: None },
+        );
         self.unsent.push_back(self.next_request);
         self.next_request += 1;
     }
@@ -209,6 +264,12 @@ impl Requests {
             if pending.again.as_ref().is_some_and(|(at, _)| *at <= now) {
                 pending.again = None;
                 self.unsent.push_back(*request);
+            } else if let Request::Pull(call, reply) = &mut pending.request
+                && pending.sent
+                && reply.is_closed()
+                && !std::mem::replace(&mut call.is_cancelled, true)
+            {
+                frame::encode(&CancelPull, *request, out);
             }
         }
         while let Some(request) = self.unsent.pop_front() {
@@ -219,22 +280,24 @@ impl Requests {
                 continue;
             }
             pending.sent = true;
-            match &pending.request {
+            match &mut pending.request {
                 Request::Admin(admin, _) => frame::encode(&Admin(admin.clone()), request, out),
-                Request::Resolve(resolve, _) => frame::encode(resolve, request, out),
-                Request::Peek(peek, _) => frame::encode(peek, request, out),
+                Request::Resolve(resolve, _) => frame::encode(&*resolve, request, out),
+                Request::Peek(peek, _) => frame::encode(&*peek, request, out),
+                Request::Pull(call, _) => frame::encode(&call.frame(now), request, out),
+                Request::Receipt(receipt, _) => frame::encode(&*receipt, request, out),
             }
         }
     }
 
     /// Ends requests past their deadline. Deadlines expire without a connection too.
     pub(super) fn expire(&mut self, now: Instant) {
-        for pending in self.take_where(|pending| pending.until <= now) {
-            match pending.again {
-                Some((_, refused)) => pending.request.fail(refusal(&refused)),
+        for mut pending in self.take_where(|pending| pending.until <= now) {
+            match pending.again.take() {
+                Some((_, refused)) => pending.refuse(&refused),
                 None => {
                     let why = during(self.outage.as_deref(), "no answer in time");
-                    pending.request.give_up(pending.sent, &why);
+                    pending.request.give_up(pending.sent || pending.is_unsure, &why);
                 }
             }
         }
@@ -261,7 +324,10 @@ impl Requests {
                 "the connection broke before the answer; the request was not repeated",
             );
         }
-        self.pending.values_mut().for_each(|pending| pending.again = None);
+        for pending in self.pending.values_mut() {
+            pending.again = None;
+            pending.is_unsure |= pending.sent && pending.request.is_about_leases();
+        }
         self.unsent = self.pending.keys().copied().collect();
     }
 
@@ -284,7 +350,7 @@ impl Requests {
     /// Ends all requests, because the client ends.
     pub(super) fn end(&mut self) {
         for (_, pending) in std::mem::take(&mut self.pending) {
-            if pending.sent && pending.request.changes() {
+            if (pending.sent || pending.is_unsure) && pending.request.changes() {
                 pending.request.give_up(true, "the client was closed before the answer");
             } else {
                 pending.request.fail(Error::Closed);
@@ -313,27 +379,77 @@ impl Requests {
         let seen = peeked
             .items
             .into_iter()
-            .map(|item| self.see(&peek, item.offset, item.reason, &item.sealed))
+            .map(|item| {
+                self.see((&peek.address, peek.shard), item.offset, item.reason, &item.sealed)
+            })
             .collect();
         respond(reply, Ok((seen, peeked.next_offset, peeked.end)));
     }
 
+    pub(super) fn pulled(&mut self, request: u64, pulled: Pulled) {
+        let Some(PendingRequest { request: Request::Pull(call, reply), until, .. }) =
+            self.pending.remove(&request)
+        else {
+            return;
+        };
+        let Pull { address, group, .. } = call.frame;
+        let (mut messages, mut receipts) = (Vec::new(), Vec::new());
+        for item in pulled.items {
+            let (cluster, shard, lease) = (call.cluster, item.shard, item.lease);
+            let receipt = LeaseReceipt {
+                cluster,
+                address: address.clone(),
+                group: group.clone(),
+                shard,
+                lease,
+            };
+            receipts.push(receipt.clone());
+            let seen = self.see((&address, shard), lease.offset, item.reason, &item.sealed);
+            messages.push(seen.map(|message| Leased {
+                message,
+                attempt: item.failures.saturating_add(1),
+                redelivered: lease.attempt > Attempt(1),
+                lease: item.remaining,
+                receipt,
+            }));
+        }
+        if reply.send(Ok(messages)).is_err() && !call.is_repeatable {
+            for receipt in receipts {
+                let (action, reason) = (SettleAction::Release, String::new());
+                let frame = SettleReceipt { receipt, action, is_late: false, reason };
+                self.submit(Request::Receipt(frame, None), until);
+            }
+        }
+    }
+
     /// Handles a response without data. A node that does not know the whole cluster state yet has
-    /// changed nothing, so the request is repeated after a moment.
+    /// changed nothing, so the request is repeated after a moment. Pulls and receipts are also
+    /// repeated while their shards have no majority, or the node is busy.
     pub(super) fn responded(&mut self, now: Instant, request: u64, response: &Response) {
+        let Some(mut pending) = self.pending.remove(&request) else { return };
         let is_learning =
             response.outcome == Outcome::Failed && response.code == Code::NotLeader.number();
-        if let Some(pending) = self.pending.get_mut(&request).filter(|_| is_learning) {
+        let is_transient = matches!(
+            Code::from_number(response.code),
+            Some(Code::QuorumLost | Code::LogStopped | Code::Busy)
+        );
+        if is_learning || is_transient && pending.request.is_about_leases() {
             pending.again = Some((now + LEARNING_PAUSE, response.clone()));
+            pending.is_unsure |= response.outcome == Outcome::Unknown;
             pending.sent = false;
+            self.pending.insert(request, pending);
             return;
         }
-        match self.take(request) {
-            Some(Request::Admin(_, reply)) if response.outcome == Outcome::Ok => {
-                respond(reply, Ok(None))
+        match pending.request {
+            Request::Admin(_, reply) if response.outcome == Outcome::Ok => respond(reply, Ok(None)),
+            Request::Receipt(_, Some(reply)) if response.outcome == Outcome::Ok => {
+                respond(reply, Ok(()))
             }
-            Some(request) => request.fail(refusal(response)),
-            None => {}
+            // No repetition could fetch what an earlier copy may have leased.
+            Request::Pull(..) if response.outcome == Outcome::Failed => {
+                pending.request.fail(refusal(response))
+            }
+            _ => pending.refuse(response),
         }
     }
 
@@ -347,7 +463,7 @@ impl Requests {
 
     fn see(
         &mut self,
-        peek: &Peek,
+        (address, shard): (&Address, ShardId),
         offset: Offset,
         reason: String,
         sealed: &Bytes,
@@ -359,7 +475,7 @@ impl Requests {
         let header = view.header();
         let opened = self
             .opener
-            .open_from(&peek.address, peek.shard, sealed)
+            .open_from(address, shard, sealed)
             .map_err(|error| Error::Open { id: header.message_id().to_string(), error })?;
         Ok(Seen {
             id: header.message_id(),
@@ -367,7 +483,7 @@ impl Requests {
             key: opened.key,
             headers: opened.headers.into_iter().map(|header| (header.name, header.value)).collect(),
             body: opened.body,
-            shard: peek.shard,
+            shard,
             offset,
             published_at: header.published_at(),
             dead_reason: reason,
