@@ -12,7 +12,8 @@ use std::{
 
 use crate::{
     history::{
-        Call, Delivery, DeliveryId, History, MessageId, Operation, Order, Outcome, Settings, Start,
+        Call, Delivery, DeliveryId, History, MessageId, Operation, Order, Outcome, Settings,
+        Settlement, Start,
     },
     queue::{Lease, Stage, State, Step},
     search::{self, Pending, Stuck},
@@ -69,8 +70,19 @@ fn group_of(call: &Call) -> Option<&str> {
         | Call::Seek(group, _)
         | Call::Count(group, _)
         | Call::ConsumerLost(group)
+        | Call::Uncollected(group)
         | Call::Idle(group) => Some(group),
         _ => None,
+    }
+}
+
+/// The step of a request that the holder of delivery `id` has made.
+fn holder_step(id: DeliveryId, operation: &Operation) -> Step {
+    match operation.call {
+        _ if operation.outcome == Outcome::Failed => Step::LeaseLost(id),
+        Call::Settle(_, settlement) => Step::Settle(id, settlement, operation.invoked),
+        Call::SetLease(_, until) => Step::SetLease(id, until),
+        _ => Step::Gone,
     }
 }
 
@@ -163,7 +175,9 @@ impl<'a> Address<'a> {
                 Call::Deliver(delivery) => {
                     deliveries.insert(delivery.id, delivery);
                 }
-                Call::Settle(delivery, _) if operation.outcome == Outcome::Done => {
+                Call::Settle(delivery, settlement)
+                    if operation.outcome == Outcome::Done && *settlement != Settlement::LateAck =>
+                {
                     settled.insert(*delivery);
                 }
                 _ => {}
@@ -200,14 +214,15 @@ impl<'a> Address<'a> {
     fn check_group(&self, group: &str, violations: &mut Vec<Violation>) {
         let explain = |message: &Message<'_>, is_key_paused| {
             let all = self.steps(message, group, is_key_paused);
-            // Lost consumers rarely matter, and all of them at once are too many to search. So each
-            // is tried alone, and only if the message cannot be explained without.
+            // Lost consumers rarely matter, and all of them at once are often too many to search.
+            // So they are tried only if the message cannot be explained without, and first alone.
             let (losses, steps): (Vec<_>, Vec<_>) =
-                all.into_iter().partition(|one| one.step == Some(Step::Presumed));
+                all.into_iter().partition(|one| matches!(one.step, Some(Step::Presumed { .. })));
             search::explain(&steps, self.settings).or_else(|stuck| {
-                let with =
-                    |loss| search::explain(&[&steps[..], &[loss]].concat(), self.settings).ok();
-                let explained = losses.into_iter().find_map(with);
+                let with = |losses: &[Pending]| {
+                    search::explain(&[&steps[..], losses].concat(), self.settings).ok()
+                };
+                let explained = losses.chunks(1).chain([&losses[..]]).find_map(with);
                 explained.ok_or_else(|| self.describe(message, group, &steps, &stuck))
             })
         };
@@ -277,15 +292,10 @@ impl<'a> Address<'a> {
             let is_own =
                 |(of, body): &&(String, MessageId)| of == group && message.bodies.contains(body);
             match (&operation.call, operation.outcome) {
-                (Call::Settle(id, settlement), outcome) => {
-                    let is_own = |one: &&&Delivery| {
-                        one.group == group && message.bodies.contains(&one.message)
-                    };
-                    if self.deliveries.get(id).filter(is_own).is_some() {
-                        push(Some(match outcome {
-                            Outcome::Failed => Step::LeaseLost(*id),
-                            _ => Step::Settle(*id, *settlement, operation.invoked),
-                        }));
+                (Call::Settle(id, _) | Call::SetLease(id, _) | Call::Gone(id), _) => {
+                    let delivery = self.deliveries.get(id).filter(|one| one.group == group);
+                    if delivery.is_some_and(|one| message.bodies.contains(&one.message)) {
+                        push(Some(holder_step(*id, operation)));
                     }
                 }
                 (_, Outcome::Failed) => {}
@@ -302,7 +312,11 @@ impl<'a> Address<'a> {
                 (Call::RemoveGroup(of, _), _) if of == group => push(Some(Step::RemoveGroup)),
                 (Call::RemoveGroup(..), _) => {}
                 (Call::Downtime, _) => push(Some(Step::Downtime)),
-                (Call::ConsumerLost(_), _) => push(Some(Step::Presumed)),
+                (Call::ConsumerLost(_), _) => {
+                    push(Some(Step::Presumed { is_final: false }));
+                    push(Some(Step::Presumed { is_final: true }));
+                }
+                (Call::Uncollected(_), _) => push(Some(Step::Uncollected)),
                 (Call::Purge(_), _) => push(Some(Step::Purge)),
                 (Call::RemoveAddress, _) => push(Some(Step::RemoveAddress)),
                 (call @ (Call::Redrive(letters) | Call::RedriveTo(_, letters)), _) => {
@@ -399,7 +413,7 @@ impl<'a> Address<'a> {
         let step = stuck.step.expect("only steps can be impossible");
         let rule = match step {
             Step::Lease(..) => "delivery",
-            Step::Settle(..) | Step::LeaseLost(_) => "settlement",
+            Step::Settle(..) | Step::SetLease(..) | Step::LeaseLost(_) | Step::Gone => "settlement",
             Step::OtherLeased(_) | Step::LaterLeased => "order",
             Step::Idle { .. } => "progress",
             Step::Redrive | Step::PurgeDeadLetter | Step::Listed(_) => "dead letters",

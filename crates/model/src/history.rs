@@ -101,6 +101,8 @@ pub enum Settlement {
     Defer(Duration),
     /// The group gives the message up.
     DeadLetter,
+    /// The message is processed, although its lease may have ended. Only for pulled messages.
+    LateAck,
 }
 
 /// The begun messages of a lost consumer. Each may be the reason for its crash.
@@ -160,6 +162,13 @@ pub enum Call {
     Deliver(Delivery),
     /// An application settles a delivery.
     Settle(DeliveryId, Settlement),
+    /// The holder of a pulled message moves its deadline, to this time at the earliest.
+    SetLease(DeliveryId, Duration),
+    /// The holder of a receipt is told that the group no longer wants its message.
+    Gone(DeliveryId),
+    /// A pull in this group may have leased messages that its caller never saw. Its outcome is
+    /// `Unknown`, and it completes when those leases have run out.
+    Uncollected(String),
     /// Creates this group, unless it exists. A subscription that may create it counts too.
     CreateGroup(String, Start),
     /// Moves this group.

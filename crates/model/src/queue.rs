@@ -66,8 +66,17 @@ pub enum Step {
     Lease(MessageId, u32, Lease),
     /// The holder settles it. The time is that of its request.
     Settle(DeliveryId, Settlement, Duration),
+    /// The holder moves the deadline of a pulled lease, to this time at the earliest.
+    SetLease(DeliveryId, Duration),
     /// A consumer is killed while the message is on its way to it, or was just taken.
-    Presumed,
+    Presumed {
+        /// That makes it a dead letter if it has no attempts left.
+        is_final: bool,
+    },
+    /// A pull leases the message, its response is lost, and the lease runs out.
+    Uncollected,
+    /// A receipt is refused, because the group does not want the message.
+    Gone,
     /// The group is created, unless it exists.
     CreateGroup(Start),
     /// The group is moved.
@@ -111,6 +120,7 @@ impl Step {
         matches!(
             self,
             Self::LeaseLost(_)
+                | Self::Gone
                 | Self::OtherLeased(_)
                 | Self::LaterLeased
                 | Self::Listed(_)
@@ -123,6 +133,7 @@ impl State {
     /// The state after `step` at time `now`. `None`: the step cannot happen in this state.
     pub fn after(self, step: Step, now: Duration, settings: Settings) -> Option<Self> {
         let only_if = |is_possible: bool| is_possible.then_some(self);
+        let is_due = matches!(self.stage, Stage::Ready(from) if from <= now);
         match step {
             Step::Publish(body, position) if self.stage == Stage::Absent => {
                 Some(Self { body: Some(body), position, ..self }.wanted(self.has_group))
@@ -132,16 +143,30 @@ impl State {
 
             // One holder at a time, never early, and the attempt counts exactly the failures (P2).
             Step::Lease(body, attempt, lease) => {
-                let is_due = matches!(self.stage, Stage::Ready(from) if from <= now);
                 (is_due && self.body == Some(body) && attempt == 1 + self.failures)
                     .then_some(Self { stage: Stage::Leased(lease), ..self })
+            }
+            // An old receipt never touches a later lease.
+            Step::Settle(_, Settlement::LateAck, _) if matches!(self.stage, Stage::Ready(_)) => {
+                Some(self.wanted(false))
             }
             Step::Settle(delivery, settlement, at) => {
                 self.is_leased_as(delivery).then(|| self.settled(settlement, at, settings))
             }
-            // No node can tell whether it has killed the consumer, so it counts a failure.
-            Step::Presumed => matches!(self.stage, Stage::Ready(from) if from <= now)
-                .then(|| self.failed(Duration::ZERO, settings)),
+            Step::SetLease(delivery, holds_until) => match self.stage {
+                Stage::Leased(lease) if lease.delivery == delivery => {
+                    Some(Self { stage: Stage::Leased(Lease { holds_until, ..lease }), ..self })
+                }
+                _ => None,
+            },
+            // No node can tell whether it has killed the consumer, so it counts a failure. But no
+            // message is given up for that alone.
+            Step::Presumed { is_final: false } => is_due.then(|| self.suspected()),
+            Step::Presumed { is_final: true } if self.failures == 0 => None,
+            Step::Presumed { is_final: true } | Step::Uncollected => {
+                is_due.then(|| self.failed(Duration::ZERO, settings))
+            }
+            Step::Gone => only_if(!self.is_wanted()),
             Step::LeaseLost(delivery) => only_if(!self.is_leased_as(delivery)),
 
             Step::CreateGroup(_) if self.has_group => Some(self),
@@ -177,10 +202,7 @@ impl State {
             }
             Step::LaterLeased => only_if(self.lets_pass(true, settings)),
             // What became due is delivered at once (P7).
-            Step::Downtime => match self.stage {
-                Stage::Ready(from) => Some(Self { stage: Stage::Ready(from.min(now)), ..self }),
-                _ => Some(self),
-            },
+            Step::Downtime => Some(self.made_due(now)),
             // Nothing is lost or stuck (P1), and no key holds up another (P3).
             Step::Idle { since, is_key_paused } => only_if(match self.stage {
                 Stage::Ready(from) => from > since || is_key_paused,
@@ -197,13 +219,11 @@ impl State {
             // begun. One of several suspects is not given up for what another may have done.
             Stage::Leased(lease) if lease.holds_until <= now => {
                 let returned = Self { stage: Stage::Ready(Duration::ZERO), ..self };
-                let suspected = Self { failures: self.failures + 1, ..returned };
-                let failed = self.failed(Duration::ZERO, settings);
+                let (suspected, failed) = (self.suspected(), self.failed(Duration::ZERO, settings));
                 match lease.suspects {
                     Suspects::One if lease.is_begun => vec![failed],
-                    Suspects::One => vec![failed, returned],
                     Suspects::Several => vec![suspected, returned],
-                    Suspects::Unknown => vec![failed, suspected, returned],
+                    Suspects::One | Suspects::Unknown => vec![failed, suspected, returned],
                 }
             }
             // All other groups may have settled it too.
@@ -242,7 +262,7 @@ impl State {
 
     fn settled(self, settlement: Settlement, at: Duration, settings: Settings) -> Self {
         match settlement {
-            Settlement::Ack => self.wanted(false),
+            Settlement::Ack | Settlement::LateAck => self.wanted(false),
             Settlement::Nack(delay) => self.failed(at + delay, settings),
             Settlement::Defer(delay) => Self { stage: Stage::Ready(at + delay), ..self },
             Settlement::DeadLetter => self.given_up(),
@@ -255,6 +275,21 @@ impl State {
             return self.given_up();
         }
         Self { stage: Stage::Ready(retry_at), failures, ..self }
+    }
+
+    fn made_due(self, now: Duration) -> Self {
+        let stage = match self.stage {
+            Stage::Ready(from) => Stage::Ready(from.min(now)),
+            Stage::Leased(lease) => {
+                Stage::Leased(Lease { holds_until: lease.holds_until.min(now), ..lease })
+            }
+            other => other,
+        };
+        Self { stage, ..self }
+    }
+
+    fn suspected(self) -> Self {
+        Self { stage: Stage::Ready(Duration::ZERO), failures: self.failures + 1, ..self }
     }
 
     fn given_up(self) -> Self {

@@ -147,7 +147,8 @@ impl Moment<'_> {
             for state in candidate.state.by_itself(self.now, self.settings) {
                 open.push(Candidate { state, ..candidate.clone() });
             }
-            for index in candidate.writes.iter().chain(&candidate.options) {
+            let options = candidate.options.iter().filter(|it| self.is_first(&candidate, **it));
+            for index in candidate.writes.iter().chain(options) {
                 let Some(state) = self.after(&candidate, *index) else { continue };
                 let mut next = Candidate { state, ..candidate.clone() };
                 next.writes.retain(|open| open != index);
@@ -158,6 +159,13 @@ impl Moment<'_> {
             alike.push(candidate);
         }
         Ok(found.into_values().flatten().collect())
+    }
+
+    /// Of equal options, the one that ends first explains as much as any, and leaves the most.
+    fn is_first(&self, candidate: &Candidate, option: usize) -> bool {
+        let end = |index: usize| (self.steps[index].until, index);
+        let is_equal = |other: &&usize| self.steps[**other].step == self.steps[option].step;
+        candidate.options.iter().filter(is_equal).all(|other| end(option) <= end(*other))
     }
 
     fn after(&self, candidate: &Candidate, index: usize) -> Option<State> {

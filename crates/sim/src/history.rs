@@ -1,7 +1,7 @@
 //! Records what clients requested, what they were told, and what their applications received. The
 //! checkers use nothing else.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use swarmmq_protocol::{
     id::{Attempt, MessageId, Offset, ShardId, Term},
@@ -166,8 +166,6 @@ pub struct History {
     /// Messages that already waited for another delivery when a term began. By shard, term, group
     /// and offset; the value is the next attempt number.
     pub returned: BTreeMap<(ShardId, Term, usize, Offset), Attempt>,
-    /// Steps of deliveries whose consumers knew, when this term began, that their leases were lost.
-    pub unheld: BTreeSet<(Term, u64)>,
     /// Dead letters that the operator requested to redrive.
     pub redrives: Vec<Redrive>,
     /// Number of node starts.

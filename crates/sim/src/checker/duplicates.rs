@@ -50,8 +50,7 @@ pub(super) fn check(case: &Case<'_>) -> Vec<String> {
             // lost the message long before.
             let next = second.attempt.0 == first.attempt.0 + 1;
             let lease_expired = first.lease_expired.is_some_and(|step| step <= second.step);
-            let returned = case.history.had_returned(first, second.term)
-                || case.history.unheld.contains(&(second.term, first.step));
+            let returned = case.history.had_returned(first, second.term);
             // A message that became a dead letter in between had no holder any more.
             let over = given_back || lease_expired || returned || redriven;
             if next && first.term < second.term && second.at < began + window && !over {

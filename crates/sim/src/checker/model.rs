@@ -20,7 +20,7 @@ use crate::{
     client::{
         Role,
         actor::{
-            Actor,
+            Actor, REACTION_TIME,
             administrator::Record,
             worker::{Behaviour, Job, LONG_PAUSE},
         },
@@ -29,8 +29,6 @@ use crate::{
     plan::{Plan, verbs::Verb},
 };
 
-/// Time in which a healthy cluster and its clients react to anything.
-const REACTION_TIME: Duration = Duration::from_millis(300);
 /// Situations that the history does not show.
 const REPORTED: [&str; 3] = [
     "a principal had its share of the producers",
@@ -66,6 +64,9 @@ pub struct Observed {
     publishes: Vec<Operation>,
     refusals: Vec<(Operation, Code)>,
     consumers: Vec<Consumer>,
+    /// What pullers observed, and how many responses they requested twice.
+    pulls: Vec<Operation>,
+    repeated_pulls: u64,
     records: Vec<Record>,
 }
 
@@ -93,6 +94,10 @@ impl Observed {
             Actor::Administrator(administrator) => {
                 (self.records, self.mistakes) = (administrator.records, administrator.mistakes);
             }
+            Actor::Puller(puller) => {
+                self.repeated_pulls += puller.repetitions;
+                self.pulls.extend(puller.into_operations(self.idle_at));
+            }
         }
     }
 
@@ -104,7 +109,15 @@ impl Observed {
 
     /// Numbers of publishes and of deliveries.
     pub(crate) fn totals(&self) -> (u64, u64) {
-        (self.publishes.len() as u64, self.jobs().count() as u64)
+        (self.publishes.len() as u64, (self.jobs().count() + self.pulled().count()) as u64)
+    }
+
+    /// Places and numbers of the pulled messages.
+    fn pulled(&self) -> impl Iterator<Item = (Position, MessageId)> {
+        self.pulls.iter().filter_map(|operation| match &operation.call {
+            Call::Deliver(delivery) => Some((delivery.position?, delivery.message)),
+            _ => None,
+        })
     }
 
     fn jobs(&self) -> impl Iterator<Item = &Job> {
@@ -174,6 +187,7 @@ impl Observed {
         let operations = &mut history.operations;
         operations.extend(self.publishes.iter().filter(|one| is_planned(plan, one)).cloned());
         self.consumers.iter().for_each(|consumer| self.add_jobs(consumer, operations));
+        operations.extend(self.pulls.iter().cloned());
         let killed =
             self.consumers.iter().filter(|one| self.idle_at.is_none_or(|at| one.ended < at));
         operations.extend(killed.map(|consumer| self.loss(consumer)));
@@ -181,8 +195,10 @@ impl Observed {
             Call::Publish { message, position, .. } => Some((position?, message)),
             _ => None,
         });
-        let messages =
-            confirmed.chain(self.jobs().map(|job| (job.position, job.message))).collect();
+        let messages = confirmed
+            .chain(self.pulled())
+            .chain(self.jobs().map(|job| (job.position, job.message)))
+            .collect();
         operations.extend(self.records.iter().map(|record| self.operation(record, &messages)));
         let idle = self.consumers.iter().filter_map(|consumer| {
             let at = self.idle_at.filter(|at| consumer.ended >= *at)?;
@@ -359,6 +375,9 @@ impl Observed {
         let mut stored: Vec<Position> = stored.collect();
         stored.sort_unstable();
         let duplicates = stored.windows(2).filter(|pair| pair[0] == pair[1]).count() as u64;
+        let is_late = |one: &&Operation| {
+            matches!(one.call, Call::Settle(_, Settlement::LateAck)) && one.outcome == Outcome::Done
+        };
         let refused = |code| self.refusals.iter().filter(|(_, it)| *it == code).count() as u64;
         let mut situations = vec![
             (
@@ -374,6 +393,8 @@ impl Observed {
             ),
             ("a consumer died during a job", jobs(&|job| job.settled.is_none())),
             ("a lease was lost", jobs(&|job| matches!(job.resolved, Some((Outcome::Failed, _))))),
+            ("a pull was repeated", self.repeated_pulls),
+            ("a late acknowledgement counted", self.pulls.iter().filter(is_late).count() as u64),
             ("a third attempt", jobs(&|job| job.attempt == 3)),
             ("a seek during a job", jobs(&is_sought)),
             ("a duplicate was confirmed", duplicates),

@@ -29,6 +29,8 @@ pub enum Verb {
     DeadLetter,
     /// Work longer than the lease, with or without extending it.
     Overrun,
+    /// Some consumers pull, and settle by receipts.
+    Pull,
     /// A consumer process dies, and another starts.
     ConsumerCrash,
     /// A producer process dies, and another starts.
@@ -87,6 +89,7 @@ impl Verb {
         Self::Release,
         Self::DeadLetter,
         Self::Overrun,
+        Self::Pull,
         Self::ConsumerCrash,
         Self::ProducerCrash,
         Self::Redrive,

@@ -338,6 +338,8 @@ pub fn plan_for_bug(bug: Bug, seed: u64) -> Plan {
         | Bug::AdviseRecover
         | Bug::BelieveClockJumps
         | Bug::BelieveDowntime
+        | Bug::RepeatedPullTakesMore
+        | Bug::AcceptOldReceipts
         | Bug::ShortenPausesAtStep => Plan::with_verbs(seed, Bugs::NONE, Verb::ALL),
         Bug::AnnounceUnrecordedEvent | Bug::OnlyPushEvents => {
             among(3, seed, &[(Fault::Crash, 9 * SECOND)])

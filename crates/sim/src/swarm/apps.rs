@@ -6,10 +6,10 @@ use swarmmq_engine::node::bug::Bug;
 use swarmmq_protocol::{
     dead_letter::DeadLetterInfo,
     frame::{SettleAction, StartAt},
-    id::{Address, Attempt, ConsumerId, GroupName, MessageId, Offset, ShardId, Term},
+    id::{Address, Attempt, ConsumerId, GroupName, MessageId, Offset, ShardId},
     limits::RECLAIM_WINDOW,
     session::{
-        consumer::{DeliveryId, Handout, SettleResult},
+        consumer::{DeliveryId, Handout},
         producer::{PlantedBug, SendResult},
         reconnect::ReconnectConfig,
     },
@@ -331,23 +331,6 @@ impl Swarm {
             delivered.lease_expired =
                 (at - delivered.at >= lease && !holds(delivered.consumer)).then_some(step);
         }
-    }
-
-    /// Records the deliveries whose consumers were told of a lost lease before `term` began. They
-    /// have nothing to reclaim. A deposed leader can cause that: see the gaps on the page of
-    /// promises.
-    pub(super) fn note_unheld(&mut self, shard: ShardId, term: Term) {
-        let was_told = |one: &&Delivered| {
-            let id = DeliveryId { shard, offset: one.offset };
-            one.shard == shard
-                && !matches!(one.result, Some((_, SettleResult::Done)))
-                && self.clients.iter().any(|client| {
-                    matches!(&client.role, Role::Consumer(process)
-                        if process.name == one.consumer && !process.holds(one.group, id))
-                })
-        };
-        let unheld = self.history.delivered.iter().filter(was_told).map(|one| (term, one.step));
-        self.history.unheld.extend(unheld);
     }
 
     /// The address, or dead-letter address, that `group` reads.

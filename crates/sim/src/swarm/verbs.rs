@@ -23,6 +23,7 @@ use crate::{
             Actor,
             administrator::Administrator,
             publisher::{self, Publisher},
+            puller::Puller,
             worker::{self, Worker},
         },
         producer::ProducerProcess,
@@ -305,6 +306,7 @@ impl Swarm {
         let quiet_since = Duration::from_nanos(self.at.saturating_sub(QUIET_TIME));
         let is_quiet = |client: &Client| match &client.role {
             Role::Actor(Actor::Worker(worker)) => worker.is_idle_since(quiet_since),
+            Role::Actor(Actor::Puller(puller)) => puller.is_idle_since(quiet_since),
             Role::Actor(Actor::Publisher(publisher)) => publisher.is_done(),
             _ => true,
         };
@@ -358,7 +360,13 @@ impl Swarm {
                 mix: mix.clone(),
                 until,
             };
-            Actor::Worker(Box::new(Worker::new(name, behaviour, Opener::new(&keyring), rng)))
+            let opener = Opener::new(&keyring);
+            if mix.has(Verb::Pull) && !(self.plan.seed + index as u64).is_multiple_of(3) {
+                let cluster = (self.hosts[0].config.cluster, director.observed.disturbed.clone());
+                Actor::Puller(Box::new(Puller::new((name, behaviour), cluster, opener, rng)))
+            } else {
+                Actor::Worker(Box::new(Worker::new(name, behaviour, opener, rng)))
+            }
         } else {
             let honest: Vec<_> =
                 self.plan.addresses.iter().map(|one| one.address.clone()).collect();
@@ -432,6 +440,13 @@ impl Swarm {
         let mut killed = (index + 1 < self.clients.len()).then(|| self.clients.swap_remove(index));
         for connection in killed.iter_mut().flat_map(Client::leave) {
             self.close_by_client(connection);
+        }
+        // A puller's receipts outlast its process: the next one continues with them.
+        if let Some(Role::Actor(before @ Actor::Puller(_))) = killed.as_mut().map(|it| &mut it.role)
+            && let Role::Actor(next) = &mut self.clients[index].role
+        {
+            before.disconnected();
+            std::mem::swap(before, next);
         }
         self.pump(index);
         killed.map(|killed| killed.role)

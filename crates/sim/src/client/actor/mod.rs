@@ -6,6 +6,7 @@
 
 pub mod administrator;
 pub mod publisher;
+pub mod puller;
 pub mod worker;
 
 use std::time::Duration;
@@ -19,8 +20,11 @@ use swarmmq_protocol::{
     time::Instant,
 };
 
-use self::{administrator::Administrator, publisher::Publisher, worker::Worker};
+use self::{administrator::Administrator, publisher::Publisher, puller::Puller, worker::Worker};
 use crate::clock::virtual_time;
+
+/// Time in which a healthy cluster and its clients react to anything.
+pub const REACTION_TIME: Duration = Duration::from_millis(300);
 
 /// One such process.
 #[derive(Debug)]
@@ -29,6 +33,8 @@ pub enum Actor {
     Publisher(Box<Publisher>),
     /// Receives and settles.
     Worker(Box<Worker>),
+    /// Pulls, and settles by receipts.
+    Puller(Box<Puller>),
     /// Does what operators do to addresses, groups and dead letters.
     Administrator(Box<Administrator>),
 }
@@ -38,14 +44,15 @@ impl Actor {
         match self {
             Self::Publisher(publisher) => publisher.process.opened(Via::Gateway, welcome, out),
             Self::Worker(worker) => worker.session.connected(now),
-            Self::Administrator(_) => {}
+            Self::Puller(_) | Self::Administrator(_) => {}
         }
     }
 
-    pub(super) fn disconnected(&mut self) {
+    pub(crate) fn disconnected(&mut self) {
         match self {
             Self::Publisher(publisher) => publisher.process.session.disconnected(Via::Gateway),
             Self::Worker(worker) => worker.session.disconnected(),
+            Self::Puller(puller) => puller.disconnected(),
             Self::Administrator(administrator) => administrator.disconnected(),
         }
     }
@@ -54,6 +61,7 @@ impl Actor {
         match self {
             Self::Publisher(publisher) => publisher.frame(now, request, frame),
             Self::Worker(worker) => worker.frame(now, request, frame),
+            Self::Puller(puller) => puller.frame(now, request, frame),
             Self::Administrator(administrator) => administrator.frame(now, frame),
         }
     }
@@ -63,7 +71,8 @@ impl Actor {
             Self::Publisher(publisher) => publisher.pump(now, is_open, out),
             Self::Worker(worker) => worker.pump(now, is_open, out),
             Self::Administrator(administrator) if is_open => administrator.pump(now, out),
-            Self::Administrator(_) => {}
+            Self::Puller(puller) if is_open => puller.pump(now, out),
+            Self::Puller(_) | Self::Administrator(_) => {}
         }
     }
 
@@ -71,6 +80,7 @@ impl Actor {
         match self {
             Self::Publisher(publisher) => publisher.next_wake(now),
             Self::Worker(worker) => worker.next_wake(is_open),
+            Self::Puller(puller) => puller.next_wake().filter(|_| is_open),
             Self::Administrator(administrator) => administrator.next_wake().filter(|_| is_open),
         }
     }

@@ -23,7 +23,7 @@ use crate::{
 /// A pause that no run outlasts.
 pub const LONG_PAUSE: Duration = Duration::from_secs(3600);
 /// By how much the clocks of the nodes may disagree about the end of a pause.
-const CLOCK_ERROR: Duration = Duration::from_millis(20);
+pub(super) const CLOCK_ERROR: Duration = Duration::from_millis(20);
 
 /// What a worker does.
 #[derive(Clone, Debug)]
@@ -125,7 +125,7 @@ impl Worker {
     pub(super) fn pump(&mut self, now: Instant, is_open: bool, out: &mut BytesMut) {
         while let Some(at) = self.running.iter().position(|(end, ..)| *end <= now) {
             let (_, index, handout) = self.running.remove(at);
-            let (action, settlement) = self.draw_settlement(now);
+            let (action, settlement) = draw_settlement(&self.behaviour, &mut self.rng, now);
             self.jobs[index].settled = Some((settlement, time_of(now)));
             self.session.settle(handout, action, String::new(), index as u64);
         }
@@ -178,32 +178,34 @@ impl Worker {
         });
     }
 
-    fn draw_settlement(&mut self, now: Instant) -> (SettleAction, Settlement) {
-        let has = |verb| now < self.behaviour.until && self.behaviour.mix.has(verb);
-        let least = |delay: Duration| delay.saturating_sub(CLOCK_ERROR);
-        let nack =
-            |delay| (SettleAction::Nack { delay: Some(delay) }, Settlement::Nack(least(delay)));
-        let defer = |delay| (SettleAction::Defer { delay }, Settlement::Defer(least(delay)));
-        let short = Duration::from_millis(self.rng.between(50, 2000));
-        match self.rng.below(20) {
-            0..3 if has(Verb::Retry) => nack(short),
-            3..5 if has(Verb::Retry) => {
-                let back_off = least(BACKOFF_FIRST * 4 / 5);
-                (SettleAction::Nack { delay: None }, Settlement::Nack(back_off))
-            }
-            5 if has(Verb::RetryLate) => nack(LONG_PAUSE),
-            6 if has(Verb::RetryLate) => defer(LONG_PAUSE),
-            7..9 if has(Verb::Release) => {
-                (SettleAction::Release, Settlement::Defer(Duration::ZERO))
-            }
-            9 if has(Verb::Release) => defer(short),
-            10..13 if has(Verb::DeadLetter) => (SettleAction::DeadLetter, Settlement::DeadLetter),
-            _ => (SettleAction::Ack, Settlement::Ack),
-        }
-    }
-
     pub(super) fn next_wake(&self, is_open: bool) -> Option<Instant> {
         let session = self.session.next_wake().filter(|_| is_open);
         self.running.iter().map(|(end, ..)| *end).chain(session).min()
+    }
+}
+
+/// A random one of the settlements that the run allows, and what the model calls it.
+pub(super) fn draw_settlement(
+    behaviour: &Behaviour,
+    rng: &mut Rng,
+    now: Instant,
+) -> (SettleAction, Settlement) {
+    let has = |verb| now < behaviour.until && behaviour.mix.has(verb);
+    let least = |delay: Duration| delay.saturating_sub(CLOCK_ERROR);
+    let nack = |delay| (SettleAction::Nack { delay: Some(delay) }, Settlement::Nack(least(delay)));
+    let defer = |delay| (SettleAction::Defer { delay }, Settlement::Defer(least(delay)));
+    let short = Duration::from_millis(rng.between(50, 2000));
+    match rng.below(20) {
+        0..3 if has(Verb::Retry) => nack(short),
+        3..5 if has(Verb::Retry) => {
+            let back_off = least(BACKOFF_FIRST * 4 / 5);
+            (SettleAction::Nack { delay: None }, Settlement::Nack(back_off))
+        }
+        5 if has(Verb::RetryLate) => nack(LONG_PAUSE),
+        6 if has(Verb::RetryLate) => defer(LONG_PAUSE),
+        7..9 if has(Verb::Release) => (SettleAction::Release, Settlement::Defer(Duration::ZERO)),
+        9 if has(Verb::Release) => defer(short),
+        10..13 if has(Verb::DeadLetter) => (SettleAction::DeadLetter, Settlement::DeadLetter),
+        _ => (SettleAction::Ack, Settlement::Ack),
     }
 }
