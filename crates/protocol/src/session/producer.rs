@@ -616,8 +616,16 @@ impl Producer {
                     item.is_reported = true;
                 }
                 item.stage = Stage::Done;
-                (lane.backoff, lane.refusal) = (BACKOFF_FIRST, None);
                 effects.slowest = effects.slowest.max(Some(now.since(item.submitted_at)));
+                lane.backoff = BACKOFF_FIRST;
+                // The messages behind this one have lost their time to that refusal all the same.
+                if let Some(code) = lane.refusal.take() {
+                    let waiting = lane.items.iter_mut().filter(|item| {
+                        item.stage == Stage::Pending
+                            && item.refusal.is_none_or(|it| it == Code::Gap)
+                    });
+                    waiting.for_each(|item| item.refusal = Some(code));
+                }
             }
             Outcome::Failed if code == Code::Fenced || code == Code::StaleSession => {
                 effects.fenced_by = Some(code);

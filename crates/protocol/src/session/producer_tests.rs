@@ -597,6 +597,20 @@ fn a_message_that_waits_behind_a_refused_one_fails_for_the_same_reason() {
 }
 
 #[test]
+fn that_reason_holds_when_the_refused_message_is_stored_too_late_for_the_next() {
+    let mut rig = Rig::open();
+    let sent = rig.step(Input::Send(&[1]));
+    rig.step(Input::Outcomes(request(&sent), &[(1, Failed, Some(Code::BacklogFull))]));
+    // The second message expires, so the third waits for its skip.
+    rig.step(Input::SendTo { ticket: 2, shard: A, bytes: BYTES, deadline: millis(1) });
+    rig.step(Input::SendTo { ticket: 3, shard: A, bytes: BYTES, deadline: millis(500) });
+    rig.step(Input::Wait(millis(2)));
+    let again = rig.wake();
+    rig.now = rig.now + millis(500);
+    assert!(rig.step(stored(&again)).contains(&failed_result(3, Code::BacklogFull)));
+}
+
+#[test]
 fn a_refusal_after_the_deadline_does_not_turn_unknown_into_failed() {
     let mut rig = Rig::open();
     let sent = rig.step(Input::SendTo { ticket: 1, shard: A, bytes: BYTES, deadline: millis(50) });
