@@ -15,8 +15,8 @@ use std::{
 
 use serde_json::Value;
 use swarmmq_client::{
-    Consumer, Error, Message, Options, Producer, ProducerOptions, Received, SubscribeOptions,
-    SwarmMq,
+    Consumer, Error, Message, Options, Producer, ProducerOptions, ReceiptStatus, Received, Seen,
+    SubscribeOptions, SwarmMq,
 };
 use swarmmq_model::history::{
     Call, Delivery, History, Operation, Order, Outcome, Position, Settings, Settlement, Start,
@@ -48,6 +48,8 @@ enum Verb {
     Release,
     DeadLetter,
     Leave,
+    Pull,
+    UseReceipt,
     Work,
     Crash,
     Count,
@@ -64,7 +66,7 @@ enum Verb {
 }
 
 /// How often one seed uses each verb, in random order.
-const DECK: [(Verb, usize); 22] = [
+const DECK: [(Verb, usize); 24] = [
     (Verb::Publish, 50),
     (Verb::Send, 10),
     (Verb::Receive, 110),
@@ -74,6 +76,8 @@ const DECK: [(Verb, usize); 22] = [
     (Verb::Release, 10),
     (Verb::DeadLetter, 12),
     (Verb::Leave, 10),
+    (Verb::Pull, 12),
+    (Verb::UseReceipt, 30),
     (Verb::Work, 10),
     (Verb::Crash, 4),
     (Verb::Count, 15),
@@ -110,7 +114,9 @@ struct Run {
     clients: BTreeMap<&'static str, (SwarmMq, Producer)>,
     subscriptions: BTreeMap<Group, Subscription>,
     held: Vec<(Group, u64, Received)>,
-    /// Groups in which a lost consumer may still hold leases.
+    /// Receipts of pulled messages as text, each with its delivery. Some have been used.
+    receipts: Vec<(Group, u64, String)>,
+    /// Groups in which a puller or a lost consumer may still hold leases.
     crashed: BTreeSet<Group>,
     /// Addresses with a change that may still happen. The driver no longer knows their groups.
     abandoned: BTreeSet<&'static str>,
@@ -173,6 +179,7 @@ impl Run {
             clients: BTreeMap::new(),
             subscriptions: BTreeMap::new(),
             held: Vec::new(),
+            receipts: Vec::new(),
             crashed: BTreeSet::new(),
             abandoned: BTreeSet::new(),
             down: None,
@@ -231,6 +238,7 @@ impl Run {
             Verb::Ack | Verb::Retry | Verb::RetryLate | Verb::Release | Verb::DeadLetter => {
                 self.settle(verb).await;
             }
+            Verb::UseReceipt => self.use_receipt().await,
             Verb::KillOrStart => self.kill_or_start(),
             Verb::RestartAll => self.restart_all(),
             Verb::Restore => self.restore().await,
@@ -243,6 +251,7 @@ impl Run {
                 exits(&self.cli(&format!("address purge {address} --keyring {other}")), 4);
             }
             Verb::Receive => drop(self.receive(group, Duration::from_millis(100)).await),
+            Verb::Pull => self.pull(group).await,
             Verb::Leave => self.leave(group).await,
             Verb::Work | Verb::Crash => self.work(group, verb),
             Verb::Count => drop(self.count(address)),
@@ -417,6 +426,65 @@ impl Run {
         self.record(address, Call::Settle(id, settlement), invoked, outcome);
     }
 
+    async fn pull(&mut self, group: Group) {
+        let (invoked, lease) = (self.now(), Duration::from_secs(3 + self.below(12)));
+        let puller = self.clients[group.0].0.puller(group.0, group.1).await.unwrap();
+        let pulled = puller.receive(2, Duration::from_millis(50), lease).await.unwrap();
+        self.subscriptions.entry(group).and_modify(|other| other.is_alone = false);
+        self.crashed.insert(group);
+        for leased in pulled {
+            let (leased, id) = (leased.unwrap(), self.next_number());
+            let Seen { body, shard, offset, .. } = leased.message;
+            let delivery = Delivery {
+                id,
+                group: group.1.to_owned(),
+                consumer: id,
+                message: str::from_utf8(&body).unwrap().parse().unwrap(),
+                position: Some(Position { shard: shard.0, offset: offset.0 }),
+                attempt: leased.attempt,
+                holds_until: invoked + lease * 3 / 4,
+                is_begun: true,
+                suspects: Suspects::One,
+                is_only_consumer: false,
+            };
+            self.record(group.0, Call::Deliver(delivery), invoked, Outcome::Done);
+            self.receipts.push((group, id, leased.receipt.to_string()));
+        }
+    }
+
+    /// Uses one of the latest receipts, and keeps some for another use.
+    async fn use_receipt(&mut self) {
+        let age = self.below(3) as usize;
+        let Some(index) = self.receipts.len().checked_sub(1 + age) else { return };
+        let ((address, _), id, text) = self.receipts[index].clone();
+        let (choice, delay) = (self.below(8), Duration::from_secs(self.below(3)));
+        let (invoked, client, receipt) =
+            (self.now(), &self.clients[address].0, text.parse().unwrap());
+        let settle = |settlement| Call::Settle(id, settlement);
+        let (call, result) = match choice {
+            0 | 1 => (
+                Call::SetLease(id, invoked + delay * 3 / 4),
+                client.set_lease(&receipt, delay).await,
+            ),
+            2 => (settle(Settlement::LateAck), client.ack_late(&receipt).await),
+            3 => (settle(Settlement::Defer(delay * 3 / 4)), client.release(&receipt, delay).await),
+            4 => (settle(Settlement::DeadLetter), client.dead_letter(&receipt, "rejected").await),
+            _ => (settle(Settlement::Ack), client.ack(&receipt).await),
+        };
+        let outcome = match result {
+            Ok(ReceiptStatus::Done) => Outcome::Done,
+            // A repetition of this very call can be the reason.
+            Ok(ReceiptStatus::Gone) if invoked < self.failover_until => Outcome::Unknown,
+            Ok(ReceiptStatus::Stale | ReceiptStatus::Gone) => Outcome::Failed,
+            Err(Error::Unknown { .. }) => Outcome::Unknown,
+            Err(error) => panic!("{call:?}: {error}"),
+        };
+        self.record(address, call, invoked, outcome);
+        if choice > 2 && self.below(4) > 0 {
+            self.receipts.remove(index);
+        }
+    }
+
     /// Closes a consumer, which releases what it holds.
     async fn leave(&mut self, group: Group) {
         let Some(subscription) = self.subscriptions.remove(&group) else { return };
@@ -515,7 +583,9 @@ impl Run {
         self.failover_until = now + FAILOVER;
         self.subscriptions.values_mut().for_each(|subscription| subscription.is_alone = false);
         for operation in &mut self.history.operations {
-            if let Call::Deliver(delivery) = &mut operation.call {
+            // Only pulled leases are known to be begun, and no fault ends those.
+            if let Call::Deliver(delivery @ Delivery { is_begun: false, .. }) = &mut operation.call
+            {
                 delivery.holds_until = delivery.holds_until.min(now);
             }
         }
@@ -549,11 +619,12 @@ impl Run {
         }
     }
 
-    /// Replaces the cluster by one from a backup. That must change nothing.
+    /// Replaces the cluster by one from a backup. That ends leases, and changes nothing else.
     async fn restore(&mut self) {
         self.leave_all().await;
         self.clients.clear();
         self.begin_fault();
+        let invoked = self.now();
         ok(&self.cli("backup create --to backups"));
         ok(&self.cli("dev down"));
         fs::rename(self.dev.directory(), self.dev.path("old")).unwrap();
@@ -561,6 +632,20 @@ impl Run {
         self.down = None;
         self.begin_fault();
         self.connect().await;
+        for ((address, _), _, text) in std::mem::take(&mut self.receipts) {
+            let refused = self.clients[address].0.ack(&text.parse().unwrap()).await.unwrap_err();
+            assert_eq!(refused.code(), "wrong_cluster");
+        }
+        let pulled = self.history.operations.iter().filter_map(|one| match &one.call {
+            Call::Deliver(delivery) if delivery.is_begun => {
+                Some((one.address.clone(), delivery.id))
+            }
+            _ => None,
+        });
+        for (address, id) in pulled.collect::<Vec<_>>() {
+            let release = Call::Settle(id, Settlement::Defer(Duration::ZERO));
+            self.record(&address, release, invoked, Outcome::Unknown);
+        }
     }
 
     /// Acknowledges everything that still arrives. What is left then must have a reason.
