@@ -162,6 +162,8 @@ codes! {
     StorageQuota = 77, "storage_quota";
     /// The group does not want the message of a receipt any more: it is settled or deleted.
     MessageGone = 85, "message_gone";
+    /// The leader cannot tell yet whether the address or group exists.
+    AddressUnknown = 86, "address_unknown";
 }
 
 impl Code {
@@ -188,6 +190,7 @@ impl Code {
                 | Self::TooManyConnections
                 | Self::TooManyProducers
                 | Self::UnknownEpoch
+                | Self::AddressUnknown
         )
     }
 }

@@ -431,7 +431,7 @@ impl Requests {
             response.outcome == Outcome::Failed && response.code == Code::NotLeader.number();
         let is_transient = matches!(
             Code::from_number(response.code),
-            Some(Code::QuorumLost | Code::LogStopped | Code::Busy)
+            Some(Code::QuorumLost | Code::LogStopped | Code::Busy | Code::AddressUnknown)
         );
         if is_learning || is_transient && pending.request.is_about_leases() {
             pending.again = Some((now + LEARNING_PAUSE, response.clone()));

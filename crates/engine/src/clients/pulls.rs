@@ -16,11 +16,11 @@ use swarmmq_protocol::{
 };
 
 use crate::{
-    clients::{Clients, connection::SESSION_REQUESTS_MAX, subscriptions::why_gone},
+    clients::{Clients, connection::SESSION_REQUESTS_MAX},
     forwarding::Purpose,
     leader::request::ShardRequest,
     node::{ConnectionId, context::Context, shards::ShardIndex},
-    operations::group_expiry::GroupKey,
+    operations::group_expiry::{GroupKey, why_gone},
     shard::{
         Response,
         delivery::{Offer, PullRequest, PullStep, Taken},

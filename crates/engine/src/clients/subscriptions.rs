@@ -32,7 +32,7 @@ use crate::{
         context::{Action, Client, Context, OperationRequest},
         shards::{ShardIndex, Shards},
     },
-    operations::group_expiry::GroupKey,
+    operations::group_expiry::{GroupKey, why_gone},
     peers::message::SealedDelivery,
     shard::{
         Response,
@@ -582,15 +582,17 @@ impl Clients {
         let is_fed = subscriber.feeds.values().any(|feed| feed.from.is_some());
         if let Some((request, _)) = subscriber.opening.take_if(|_| !is_fed) {
             let (connection, number) = (subscriber.connection, subscriber.number);
+            let gone = why_gone(&subscriber.address, &subscriber.group, code == Code::NoSuchGroup);
             self.unsubscribe(cx, id, Leaving::Closed);
             if let Some(state) = self.connections.get_mut(&connection) {
                 state.subscriptions.remove(&number);
             }
-            let why = match code {
-                Code::StaleSubscription => STALE,
-                _ => "a shard of the address does not serve now",
+            let (code, why) = match code {
+                Code::StaleSubscription => (code, STALE.to_owned()),
+                Code::NoSuchGroup | Code::NoSuchAddress => gone,
+                _ => (code, "a shard of the address does not serve now".to_owned()),
             };
-            return self.fail(connection, request, code, why);
+            return self.fail(connection, request, code, &why);
         }
         if let Some(feed) = subscriber.feeds.get_mut(&index) {
             feed.late_since.get_or_insert(cx.now.wall);
@@ -1205,14 +1207,4 @@ fn read_peeked(body: Bytes) -> Option<Peeked> {
     let peeked = Peeked::read(&mut reader).ok()?;
     reader.end().ok()?;
     Some(peeked)
-}
-
-/// Code and text for a subscription that ends because its address or group is gone.
-pub(super) fn why_gone(address: &Address, group: &GroupName, has_address: bool) -> (Code, String) {
-    if has_address {
-        let why = format!("group {group} of {address} was removed, or expired without a consumer");
-        (Code::GroupRemoved, why)
-    } else {
-        (Code::AddressRemoved, format!("address {address} was removed"))
-    }
 }

@@ -23,7 +23,7 @@ use crate::{
 /// nonexistent. A new address reaches the followers within milliseconds.
 const NEWS_TIME_MAX: Duration = Duration::from_secs(1);
 /// Largest number of unknown addresses that are remembered. Beyond it, further ones get
-/// [`Code::Busy`] until there is space.
+/// [`Code::AddressUnknown`] until there is space.
 const UNKNOWN_MAX: usize = 1024;
 
 impl Shards {
@@ -43,7 +43,11 @@ impl Shards {
         }
         // The shard knows of a removal that the local catalog lacks. It may be the removal of this
         // very thing.
-        if revision <= removed && catalog.revision < removed { Err(Code::Busy) } else { Ok(()) }
+        if revision <= removed && catalog.revision < removed {
+            Err(Code::AddressUnknown)
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -131,14 +135,14 @@ impl Leader {
         let unknown = &mut self.unknown;
         unknown.retain(|_, since| cx.now.monotonic.since(*since) < NEWS_TIME_MAX * 10);
         if unknown.len() >= UNKNOWN_MAX && !unknown.contains_key(address) {
-            return Code::Busy;
+            return Code::AddressUnknown;
         }
         let since = *unknown.entry(address.clone()).or_insert(cx.now.monotonic);
         let is_old = cx.now.monotonic.since(since) >= NEWS_TIME_MAX;
         if is_old && cx.shards.cluster_shard().is_current() {
             Code::NoSuchAddress
         } else {
-            Code::Busy
+            Code::AddressUnknown
         }
     }
 }

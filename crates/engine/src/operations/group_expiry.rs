@@ -9,6 +9,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_protocol::{
+    error::Code,
     id::{Address, GroupName, Term},
     packet::Class,
     time::Instant,
@@ -35,6 +36,16 @@ const CHECK_PAUSE: Duration = Duration::from_secs(1);
 
 /// Key of a group: its address and its name.
 pub(crate) type GroupKey = (Address, GroupName);
+
+/// Code and text for a consumer that ends because its address or group is gone.
+pub(crate) fn why_gone(address: &Address, group: &GroupName, has_address: bool) -> (Code, String) {
+    if has_address {
+        let why = format!("group {group} of {address} was removed, or expired without a consumer");
+        (Code::GroupRemoved, why)
+    } else {
+        (Code::AddressRemoved, format!("address {address} was removed"))
+    }
+}
 
 /// State of the reports: when they are due, and what this node received as the leader.
 #[derive(Debug, Default)]

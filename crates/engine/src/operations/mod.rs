@@ -28,7 +28,7 @@ use swarmmq_protocol::{
 
 use self::{
     goal::{Goal, Phase, Step},
-    group_expiry::Expiries,
+    group_expiry::{Expiries, why_gone},
     recovery::{Query, Recovery, RecoveryAction},
     survey::Survey,
 };
@@ -382,6 +382,13 @@ impl Operation {
 
     /// Ends an operation that a shard refused.
     fn end_refused(self, cx: &mut Context, outcome: MessageOutcome, code: Code) {
+        // A shard has seen a removal that this node does not know yet.
+        if let (Goal::Subscribe { frame, .. }, Code::NoSuchGroup | Code::NoSuchAddress) =
+            (&self.goal, code)
+        {
+            let (code, why) = why_gone(&frame.address, &frame.group, code == Code::NoSuchGroup);
+            return cx.actions.fail(&self.client, code, &why);
+        }
         // Some shards have committed the change, so the outcome is neither ok nor failed.
         let (outcome, message) = if self.committed {
             (MessageOutcome::Unknown, "a shard refused the change, others have applied it".into())

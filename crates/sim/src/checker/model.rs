@@ -146,7 +146,8 @@ impl Observed {
                 _ => {
                     has(Verb::Quota)
                         || self.disturbed_from(publish.invoked, publish.completed).is_some()
-                        || has(Verb::RemoveAddress) && *code == Code::NoSuchAddress
+                        || has(Verb::RemoveAddress)
+                            && matches!(code, Code::NoSuchAddress | Code::AddressUnknown)
                         || has(Verb::TinyBacklog) && *code == Code::BacklogFull
                 }
             };
