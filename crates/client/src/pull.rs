@@ -38,8 +38,8 @@ pub struct Leased {
 pub enum ReceiptStatus {
     /// It is committed.
     Done,
-    /// The group no longer wants the message: it is acknowledged, perhaps with this very receipt,
-    /// or it is a dead letter, or deleted.
+    /// The message has left the group: it was acknowledged, perhaps with this very receipt, or
+    /// became a dead letter, or was deleted. Only an operator can bring it back.
     Gone,
     /// The lease had ended, and nothing changed. The message comes again, or another consumer has
     /// it.

@@ -164,7 +164,8 @@ pub enum Call {
     Settle(DeliveryId, Settlement),
     /// The holder of a pulled message moves its deadline, to this time at the earliest.
     SetLease(DeliveryId, Duration),
-    /// The holder of a receipt is told that the group no longer wants its message.
+    /// The holder of a receipt is told that its message has left the group. It is invoked with the
+    /// lease, because a redrive can have brought the message back since.
     Gone(DeliveryId),
     /// A pull in this group may have leased messages that its caller never saw. Its outcome is
     /// `Unknown`, and it completes when those leases have run out.

@@ -14,7 +14,7 @@ use swarmmq_model::history::{
     Call, Delivery, History, MessageId, Operation, Order, Outcome, Position, Settings, Settlement,
     Start, Suspects,
 };
-use swarmmq_protocol::{admin, error::Code};
+use swarmmq_protocol::{admin, error::Code, time::WallTime};
 
 use crate::{
     client::{
@@ -59,6 +59,8 @@ pub struct Observed {
     /// When the applications first came near their share of the memory.
     pub(crate) crowded_at: Option<Duration>,
     reached: BTreeSet<&'static str>,
+    /// The dead letters that the operator saw: origin, and time of publication.
+    listed: Vec<(Position, WallTime)>,
     /// See [`Administrator::mistakes`](crate::client::actor::administrator::Administrator).
     mistakes: Vec<(Range<Duration>, bool)>,
     publishes: Vec<Operation>,
@@ -93,6 +95,7 @@ impl Observed {
             }),
             Actor::Administrator(administrator) => {
                 (self.records, self.mistakes) = (administrator.records, administrator.mistakes);
+                self.listed = administrator.listed;
             }
             Actor::Puller(puller) => {
                 self.repeated_pulls += puller.repetitions;
@@ -196,10 +199,20 @@ impl Observed {
             Call::Publish { message, position, .. } => Some((position?, message)),
             _ => None,
         });
-        let messages = confirmed
+        let mut messages: BTreeMap<_, _> = confirmed
             .chain(self.pulled())
             .chain(self.jobs().map(|job| (job.position, job.message)))
             .collect();
+        // A redriven message can have a new place, and die there before any application sees it.
+        for (origin, published_at) in &self.listed {
+            let is_same = |(at, time): &&(Position, WallTime)| {
+                at.shard == origin.shard && time == published_at
+            };
+            let known = self.listed.iter().filter(is_same).find_map(|(at, _)| messages.get(at));
+            if let Some(message) = known.copied() {
+                messages.entry(*origin).or_insert(message);
+            }
+        }
         operations.extend(self.records.iter().map(|record| self.operation(record, &messages)));
         let idle = self.consumers.iter().filter_map(|consumer| {
             let at = self.idle_at.filter(|at| consumer.ended >= *at)?;

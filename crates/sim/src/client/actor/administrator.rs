@@ -9,10 +9,10 @@ use swarmmq_protocol::{
     admin::{AdminRequest, AdminResponse},
     dead_letter::{DeadLetterFilter, DeadLetterInfo, DeadLetterRequest},
     error::{self, Code},
-    frame::{self, Admin, Frame, StartAt},
+    frame::{self, Admin, AdminReply, Frame, StartAt},
     group::{GroupRequest, Lifetime},
     id::{GroupName, NodeId, Offset, ShardId},
-    time::Instant,
+    time::{Instant, WallTime},
 };
 
 use super::{position, time_of};
@@ -72,6 +72,8 @@ enum Task {
 pub struct Administrator {
     /// What it requested and was told.
     pub records: Vec<Record>,
+    /// Origin and time of publication of each dead letter that it has seen, in that order.
+    pub listed: Vec<(Position, WallTime)>,
     /// When it asked to recover without nodes that were not lost, and whether it got a plan.
     pub mistakes: Vec<(Range<Duration>, bool)>,
     addresses: Vec<PlannedAddress>,
@@ -94,6 +96,7 @@ impl Administrator {
     pub fn new(plan: &Plan, mix: Mix, rng: Rng) -> Self {
         let mut administrator = Self {
             records: Vec::new(),
+            listed: Vec::new(),
             mistakes: Vec::new(),
             addresses: plan.addresses.clone(),
             shards: plan.shards,
@@ -201,6 +204,12 @@ impl Administrator {
     }
 
     pub(super) fn frame(&mut self, now: Instant, frame: Frame) {
+        if let Frame::AdminReply(AdminReply(AdminResponse::DeadLetters(page))) = &frame
+            && let Some((_, Task::Audit(shard, _) | Task::Select(shard, _))) = self.tasks.front()
+        {
+            let seen = |one: &DeadLetterInfo| (position(*shard, one.origin), one.published_at);
+            self.listed.extend(page.letters.iter().map(seen));
+        }
         match frame {
             Frame::AdminReply(reply) => self.finish(now, Outcome::Done, Some(reply.0), None),
             Frame::Response(response) => {

@@ -49,6 +49,8 @@ impl<T> Open<T> {
 #[derive(Debug)]
 struct Use {
     delivery: u64,
+    /// From when on the message can have left the group.
+    leased: Duration,
     frame: SettleReceipt,
     /// `None`: it moves the deadline.
     settlement: Option<Settlement>,
@@ -234,7 +236,8 @@ impl Puller {
             };
             self.record(Call::Deliver(delivery), during.clone(), Outcome::Done);
             self.set_deadline(id, deadline);
-            self.plan_uses(now, id, &item, lease);
+            let leased = if is_calm { during.end } else { during.start };
+            self.plan_uses(now, (id, leased), &item, lease);
         }
     }
 
@@ -244,7 +247,13 @@ impl Puller {
     }
 
     /// Decides what happens to one message, and when.
-    fn plan_uses(&mut self, now: Instant, delivery: u64, item: &PulledItem, lease: Duration) {
+    fn plan_uses(
+        &mut self,
+        now: Instant,
+        (delivery, leased): (u64, Duration),
+        item: &PulledItem,
+        lease: Duration,
+    ) {
         let Behaviour { address, group, mix, until, .. } = self.behaviour.clone();
         let (cluster, shard) = (self.cluster, item.shard);
         let receipt = LeaseReceipt { cluster, address, group, shard, lease: item.lease };
@@ -273,7 +282,8 @@ impl Puller {
             let frame = SettleReceipt { receipt: receipt.clone(), action, is_late, reason };
             let at = now + Duration::from_millis(millis);
             self.requests += 1;
-            self.uses.insert(self.requests, Open::at(at, Use { delivery, frame, settlement }));
+            self.uses
+                .insert(self.requests, Open::at(at, Use { delivery, leased, frame, settlement }));
         }
     }
 
@@ -309,12 +319,8 @@ impl Puller {
             }
             (None, _) => unreachable!("only an extension is no settlement"),
         };
-        // After these a message is wanted under another name, of which old receipts know nothing.
-        let renames = [Verb::RemoveGroup, Verb::RemoveAddress, Verb::Redrive];
-        if code == Some(Code::MessageGone)
-            && !renames.iter().any(|verb| self.behaviour.mix.has(*verb))
-        {
-            self.record(Call::Gone(what.delivery), during.clone(), Outcome::Done);
+        if code == Some(Code::MessageGone) {
+            self.record(Call::Gone(what.delivery), what.leased..during.end, Outcome::Done);
         }
         let completed = if outcome == Outcome::Unknown { latest } else { during.end };
         self.record(call, during.start..completed, outcome);
