@@ -187,6 +187,14 @@ impl Consumers {
         self.states.values_mut().for_each(|state| state.session.connected(now));
     }
 
+    /// Writes the last frames for a connection that the client gives up.
+    pub(super) fn hang_up(&mut self, out: &mut BytesMut) {
+        for state in self.states.values_mut() {
+            state.outboxed.poll(self.clock.now(), &mut state.session);
+            state.session.hang_up(out);
+        }
+    }
+
     pub(super) fn disconnected(&mut self) {
         self.connected = false;
         self.unsubscribes.clear();

@@ -243,9 +243,13 @@ impl Driver {
     async fn serve_gateways(&mut self, gateway: Gateway) -> bool {
         let mut next = Some(Box::new(gateway));
         while let Some(gateway) = next.take() {
-            let (connection, ready) = *gateway;
+            let (mut connection, ready) = *gateway;
             self.connected(&connection, &ready);
-            let served = self.serve(connection).await;
+            let served = self.serve(&mut connection).await;
+            self.consumers.hang_up(&mut connection.out);
+            // Often the connection is broken, which is why it ends.
+            let _is_broken = connection.write().is_err();
+            drop(connection);
             self.failover.cancel();
             self.quorum_attempt.cancel();
             self.quorum_search = QuorumSearch::default();
@@ -339,7 +343,7 @@ impl Driver {
     }
 
     /// Serves one connection until it breaks or the program is done.
-    async fn serve(&mut self, mut connection: Connection) -> Served {
+    async fn serve(&mut self, connection: &mut Connection) -> Served {
         if self.options.direct {
             frame::encode(&WatchLeaders, tags::REQUESTS << 48, &mut connection.out);
         }
@@ -350,7 +354,7 @@ impl Driver {
                 Some(Action::FailOver) => self.start_failover(),
                 Some(Action::SendPing) | None => {}
             }
-            if let Some(gateway) = self.better_gateway(&connection) {
+            if let Some(gateway) = self.better_gateway(connection) {
                 return Served::Moved(gateway);
             }
             let before = connection.out.len();
@@ -377,10 +381,10 @@ impl Driver {
             tokio::select! {
                 biased;
                 ready = connection.ready() => {
-                    if ready.is_err() || !self.receive(&mut connection) {
+                    if ready.is_err() || !self.receive(connection) {
                         return Served::Broken;
                     }
-                    self.on_gateway_input(&connection);
+                    self.on_gateway_input(connection);
                     self.poll_direct();
                     self.take_waiting_commands();
                 }

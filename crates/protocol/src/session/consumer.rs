@@ -355,6 +355,16 @@ impl Consumer {
         }
     }
 
+    /// Writes the last frames for a connection that this living process is about to close. Without
+    /// them the node presumes that the oldest message has killed the process.
+    pub fn hang_up(&mut self, out: &mut BytesMut) {
+        if matches!(self.state, SubscriptionState::Subscribing | SubscriptionState::Active) {
+            self.report_begun(Instant(u64::MAX), out);
+            let leave = Unsubscribe { subscription: self.config.subscription, gives_back: false };
+            frame::encode(&leave, self.request(PendingRequest::Unsubscribe), out);
+        }
+    }
+
     /// Handles the loss of the connection. Held messages stay held and are reclaimed on the next
     /// one.
     pub fn disconnected(&mut self) {

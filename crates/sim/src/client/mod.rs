@@ -88,6 +88,8 @@ pub enum Step {
     GiveUp(u64),
     /// Has closed this connection.
     Closed(u64),
+    /// Send these last bytes on a connection.
+    Send(u64, BytesMut),
 }
 
 /// One client with its successive processes.
@@ -386,7 +388,18 @@ impl Client {
         Some(Step::Connect(Purpose::Search, self.quorum_search.poll(now, &needs, &others)?))
     }
 
+    /// Sends the last frames of a worker before it closes its gateway connection.
+    fn hang_up(&mut self) {
+        if let (Some(gateway), Role::Actor(Actor::Worker(worker))) =
+            (&mut self.gateway, &mut self.role)
+        {
+            worker.session.hang_up(&mut gateway.out);
+            self.steps.push_back(Step::Send(gateway.number, gateway.out.split()));
+        }
+    }
+
     fn replace_gateway(&mut self, now: Instant, next: Option<Connection>, ready: &ClientReady) {
+        self.hang_up();
         let before = std::mem::replace(&mut self.gateway, next);
         self.steps.extend(before.map(|connection| Step::Closed(connection.number)));
         self.gateway_lost();
@@ -570,6 +583,9 @@ impl Client {
                 }
                 Some(Action::SendPing) | None => None,
             };
+            if matches!(step, Some(Step::GiveUp(_))) {
+                self.hang_up();
+            }
             self.steps.extend(step);
         }
         let timeouts = self.reconnect.direct_timeouts(now);

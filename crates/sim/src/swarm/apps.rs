@@ -162,6 +162,8 @@ impl Swarm {
                     self.close_by_client(connection);
                     self.client_disconnected(connection);
                 }
+                Step::Send(_, bytes) if bytes.is_empty() => {}
+                Step::Send(connection, bytes) => self.send_to_node(connection, bytes),
                 Step::Closed(connection) => self.close_by_client(connection),
             }
         }
