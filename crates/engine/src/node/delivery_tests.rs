@@ -386,3 +386,30 @@ fn only_refused_and_expired_deliveries_count_as_failures() {
         world.pass(Duration::from_millis(10));
     }
 }
+
+/// A consumer extends by the lease that it knows, also after the address has a shorter one.
+#[test]
+fn a_new_leader_waits_as_long_as_a_lease_was_granted_or_extended_for() {
+    for extension in [None, Some(Duration::from_secs(100))] {
+        let mut world = World::new();
+        let client = world.connect();
+        make(&mut world, client, "a", Order::Total);
+        world.request(client, &subscribe("a", "g", 1, 10, vec![]));
+        Sender::new(1).publish(&mut world, client, "a", &[None], 10);
+        let item = world.deliveries(client).remove(0);
+        let settings = Settings { lease: Some(Duration::from_secs(3)), ..Settings::default() };
+        let set = AdminRequest::AddressSet { address: Address::parse("a").unwrap(), settings };
+        world.request(client, &Frame::Admin(swarmmq_protocol::frame::Admin(set)));
+        if let Some(duration) = extension {
+            let extend = settle(1, &[&item], SettleAction::Extend { duration });
+            assert_eq!(outcomes(world.request(client, &extend)), settled_ok(1));
+        }
+        let mut world = world.crash();
+        let other = world.connect();
+        world.request(other, &subscribe("a", "g", 2, 10, vec![]));
+        world.pass(extension.unwrap_or(Duration::from_secs(30)) - Duration::from_secs(3));
+        assert_eq!(world.deliveries(other), []);
+        world.pass(Duration::from_secs(5));
+        assert_eq!(world.deliveries(other).len(), 1);
+    }
+}

@@ -49,6 +49,9 @@ pub enum Tenure {
         holder: Holder,
         /// The application has taken the message, so the loss of the consumer counts as a failure.
         is_begun: bool,
+        /// The longest time for which the lease was granted or extended at once. A new leader
+        /// waits that long, whatever the address says by then.
+        duration: Duration,
     },
     /// By any process that has the receipt, until a deadline.
     Pulled {
@@ -491,7 +494,7 @@ mod tests {
     fn check_out(queue: &mut Queue, name: &GroupName, at: u64) -> Vec<u64> {
         let lease = Lease {
             since: WallTime(at),
-            tenure: Tenure::Pushed { holder: HOLDER, is_begun: false },
+            tenure: Tenure::Pushed { holder: HOLDER, is_begun: false, duration: Duration::ZERO },
         };
         queue.groups.get_mut(name).unwrap().check_out(
             (&queue.messages, queue.order),

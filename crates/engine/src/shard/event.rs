@@ -427,6 +427,17 @@ pub enum Event {
         /// What is requested.
         usage: ReceiptUse,
     },
+    /// A pushed lease is extended by more than it was granted for. Other extensions are not logged.
+    Prolonged {
+        /// Address of the queue.
+        address: Address,
+        /// Name of the group.
+        group: GroupName,
+        /// The lease. It may have ended.
+        lease: (Offset, Attempt),
+        /// Length of the extension.
+        duration: Duration,
+    },
     /// Applications have begun to work on leased messages.
     Begun {
         /// Address of the queue.
@@ -525,6 +536,7 @@ impl Event {
             Self::DeadLettered { address, group, .. } => (15, Some(address), Some(group)),
             Self::Ticked => (16, None, None),
             Self::Begun { address, group, .. } => (17, Some(address), Some(group)),
+            Self::Prolonged { address, group, .. } => (62, Some(address), Some(group)),
             Self::Pulled { address, group, .. } => (60, Some(address), Some(group)),
             Self::ReceiptUsed { address, group, .. } => (61, Some(address), Some(group)),
             Self::Redriven { address, .. } => (38, Some(address), None),
@@ -583,6 +595,7 @@ impl Event {
                 put_holder(out, *holder);
                 out.extend_from_slice(&max.to_be_bytes());
             }
+            Self::Prolonged { lease, duration, .. } => put_prolonged(out, *lease, *duration),
             Self::Pulled { take, .. } => take.put(out),
             Self::ReceiptUsed { lease, usage, .. } => {
                 lease.put(out);
@@ -668,7 +681,7 @@ impl Event {
             },
             7 => Self::QueueRemoved { address: read_address(reader)?, revision: reader.u64()? },
             8 => Self::QueuePurged { address: read_address(reader)? },
-            9..=15 | 17 | 60 | 61 => Self::read_of_group(kind, reader)?,
+            9..=15 | 17 | 60..=62 => Self::read_of_group(kind, reader)?,
             16 => Self::Ticked,
             45 => Self::ClockSet { step_ms: reader.u64()? as i64, doubt: Doubt::read(reader)? },
             38 => {
@@ -719,6 +732,11 @@ impl Event {
                 let count = reader.u16()?;
                 let items = (0..count).map(|_| Ok((Offset(reader.u64()?), Attempt(reader.u32()?))));
                 Self::Begun { address, group, items: items.collect::<Result<_, Malformed>>()? }
+            }
+            62 => {
+                let lease = (Offset(reader.u64()?), Attempt(reader.u32()?));
+                let duration = Duration::from_millis(reader.u32()?.into());
+                Self::Prolonged { address, group, lease, duration }
             }
             60 => Self::Pulled { address, group, take: Take::read(reader)? },
             61 => {
@@ -894,6 +912,12 @@ fn read_offsets(reader: &mut Reader<'_>) -> Result<Vec<Offset>, Malformed> {
     (0..count).map(|_| reader.u64().map(Offset)).collect()
 }
 
+fn put_prolonged(out: &mut Vec<u8>, (offset, attempt): (Offset, Attempt), duration: Duration) {
+    put_u64(out, offset.0);
+    out.extend_from_slice(&attempt.0.to_be_bytes());
+    out.extend_from_slice(&(duration.as_millis() as u32).to_be_bytes());
+}
+
 fn put_returned(out: &mut Vec<u8>, item: &Returned) {
     out.extend_from_slice(&item.offset.0.to_be_bytes());
     out.extend_from_slice(&item.attempt.0.to_be_bytes());
@@ -1013,6 +1037,12 @@ pub(super) mod tests {
                     pull: PullId(5),
                 },
                 usage: ReceiptUse::Return(Cause::Overdue { postponement: None }, "why".to_owned()),
+            },
+            Event::Prolonged {
+                address: a(),
+                group: g(),
+                lease: (Offset(1), Attempt(2)),
+                duration: LEASE,
             },
             Event::Begun { address: a(), group: g(), items: vec![(Offset(5), Attempt(3))] },
             Event::Settled {

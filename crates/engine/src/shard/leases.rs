@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use swarmmq_protocol::{
+    error::Code,
     id::{Address, Attempt, GroupName, Offset},
     limits::{BACKOFF_FIRST, BACKOFF_MAX},
     time::WallTime,
@@ -72,7 +73,10 @@ impl State {
     ) -> Vec<Offset> {
         let Some(queue) = self.queues.get_mut(address) else { return Vec::new() };
         let Some(group) = queue.groups.get_mut(name) else { return Vec::new() };
-        let lease = Lease { since: self.time, tenure: Tenure::Pushed { holder, is_begun: false } };
+        let lease = Lease {
+            since: self.time,
+            tenure: Tenure::Pushed { holder, is_begun: false, duration: queue.settings.lease },
+        };
         let leased = group.check_out((&queue.messages, queue.order), lease, (max, u32::MAX));
         leased.into_iter().map(Offset).collect()
     }
@@ -96,6 +100,24 @@ impl State {
             }
         }
         Outcome::Done
+    }
+
+    /// Notes that the holder of a pushed lease extends it by `longer` at a time.
+    pub(super) fn prolong(
+        &mut self,
+        (address, name): (&Address, &GroupName),
+        (offset, attempt): (Offset, Attempt),
+        longer: Duration,
+    ) -> Outcome {
+        let group = self.queues.get_mut(address).and_then(|queue| queue.groups.get_mut(name));
+        let group = group.filter(|group| group.is_leased(offset, attempt));
+        match group.and_then(|group| group.leases.get_mut(&offset.0)) {
+            Some(Lease { tenure: Tenure::Pushed { duration, .. }, .. }) => {
+                *duration = longer.max(*duration);
+                Outcome::Done
+            }
+            _ => Outcome::Refused(Code::LeaseLost),
+        }
     }
 
     /// Ends the lease that `item` names, counts the attempt, and sets the time of the next one.

@@ -448,7 +448,11 @@ impl Shard {
         if !self.is_serving() {
             return Err(Code::LeaseLost);
         }
-        let event = self.delivery.event_for(subscriber, lease, settlement);
+        let capped = match settlement {
+            Settlement::Extend(duration) => &Settlement::Extend(lease_max.min(*duration)),
+            other => other,
+        };
+        let event = self.delivery.event_for(&self.state, subscriber, lease, capped);
         if event.as_ref().is_some_and(|event| self.overdrawn.forbids(&self.state, event)) {
             return Err(Code::MemoryFull);
         }

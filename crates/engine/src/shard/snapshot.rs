@@ -354,9 +354,10 @@ fn put_progress(out: &mut Vec<u8>, group: &Group) {
 fn put_lease(out: &mut Vec<u8>, lease: &Lease) {
     out.extend_from_slice(&lease.since.0.to_be_bytes());
     match lease.tenure {
-        Tenure::Pushed { holder, is_begun } => {
+        Tenure::Pushed { holder, is_begun, duration } => {
             out.push(is_begun.into());
             put_holder(out, holder);
+            out.extend_from_slice(&(duration.as_millis() as u32).to_be_bytes());
         }
         Tenure::Pulled { pull, gateway, until } => {
             out.push(2);
@@ -370,7 +371,11 @@ fn put_lease(out: &mut Vec<u8>, lease: &Lease) {
 fn read_lease(r: &mut Reader<'_>) -> Result<Lease, Malformed> {
     let since = WallTime(r.u64()?);
     let tenure = match r.u8()? {
-        kind @ (0 | 1) => Tenure::Pushed { holder: read_holder(r)?, is_begun: kind == 1 },
+        kind @ (0 | 1) => Tenure::Pushed {
+            holder: read_holder(r)?,
+            is_begun: kind == 1,
+            duration: std::time::Duration::from_millis(r.u32()?.into()),
+        },
         2 => Tenure::Pulled {
             pull: PullId(r.u128()?),
             gateway: NodeId(r.u16()?),

@@ -157,13 +157,7 @@ impl State {
                 Outcome::Done
             }
             Event::Skipped { producer, epoch, first, last } => {
-                match self.producers.skip(self.time, *producer, *epoch, *first, *last) {
-                    Verdict::New => Outcome::Done,
-                    Verdict::Seen(_) => Outcome::Refused(Code::Exists),
-                    Verdict::Gap => Outcome::Refused(Code::Gap),
-                    Verdict::Fenced => Outcome::Refused(Code::Fenced),
-                    Verdict::NotOpen => Outcome::Refused(Code::NotOpen),
-                }
+                skipped(self.producers.skip(self.time, *producer, *epoch, *first, *last))
             }
             Event::Published { messages, at, dedup } => {
                 Outcome::Placed(self.publish(body, messages, *at, *dedup))
@@ -189,6 +183,9 @@ impl State {
             }
             Event::ReceiptUsed { address, group, lease, usage } => {
                 self.use_receipt((address, group), lease, usage)
+            }
+            Event::Prolonged { address, group, lease, duration } => {
+                self.prolong((address, group), *lease, *duration)
             }
             Event::Begun { address, group, items } => self.begin(address, group, items),
             Event::Settled { address, group, ranges } => self.settle_ranges(address, group, ranges),
@@ -723,6 +720,16 @@ pub(super) fn renumbered(queues: &BTreeMap<Address, Queue>) -> BTreeMap<(u64, u6
         named.collect::<Vec<_>>()
     };
     queues.values().flat_map(of_queue).collect()
+}
+
+fn skipped(verdict: Verdict) -> Outcome {
+    match verdict {
+        Verdict::New => Outcome::Done,
+        Verdict::Seen(_) => Outcome::Refused(Code::Exists),
+        Verdict::Gap => Outcome::Refused(Code::Gap),
+        Verdict::Fenced => Outcome::Refused(Code::Fenced),
+        Verdict::NotOpen => Outcome::Refused(Code::NotOpen),
+    }
 }
 
 fn is_aged(time: WallTime, message: &Message, min_age: Duration) -> bool {

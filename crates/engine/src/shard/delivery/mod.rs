@@ -39,7 +39,7 @@ use self::{
 use super::{
     Response, Ticket,
     cache::Cache,
-    consumer_group::{Group, Holder},
+    consumer_group::{Group, Holder, Tenure},
     credit::{Credits, Refund},
     event::{Cause, Event, Order, Returned},
     leases::has_dead_letters,
@@ -354,12 +354,10 @@ impl Delivery {
     pub(super) fn begin(&mut self, now: Now, state: &State) {
         self.is_serving = true;
         for queue in state.queues.values() {
-            let is_cut_short = self.bugs.has(Bug::ExpireLeasesAtElection);
-            let lease = if is_cut_short { Duration::ZERO } else { queue.settings.lease };
             for (name, group) in queue.groups.iter().filter(|(_, group)| !group.leases.is_empty()) {
                 let key = (queue.address.clone(), name.clone());
                 let times = (now.monotonic, now.wall.max(state.time));
-                *self.runs.entry(&key) = Run::inherit(group, times, lease);
+                *self.runs.entry(&key) = Run::inherit(group, times, self.bugs);
                 self.active.insert(key);
             }
         }
@@ -499,8 +497,8 @@ impl Delivery {
         self.active.insert(key.clone());
     }
 
-    /// Checks a settlement. If it passes and is no extension, its event must be proposed, and the
-    /// lease waits for it.
+    /// Checks a settlement. If it passes, its event must be proposed. Unless it is an extension,
+    /// the lease waits for it.
     ///
     /// * [`Code::LeaseLost`]: the lease has ended, or belongs to another consumer.
     /// * [`Code::Busy`]: the lease may be ending, but that is not committed yet.
@@ -546,13 +544,21 @@ impl Delivery {
     /// The event for a settlement that [`Delivery::settle`] passes. `None`: it needs none.
     pub(super) fn event_for(
         &self,
+        state: &State,
         subscriber: SubscriberId,
         (offset, attempt): (Offset, Attempt),
         settlement: &Settlement,
     ) -> Option<Event> {
         let (address, group) = self.members.get(&subscriber)?.key.clone();
         let (cause, reason) = match settlement {
-            Settlement::Extend(_) => return None,
+            Settlement::Extend(longer) => {
+                let lease =
+                    state.queues.get(&address)?.groups.get(&group)?.leases.get(&offset.0)?;
+                let is_longer =
+                    matches!(lease.tenure, Tenure::Pushed { duration, .. } if duration < *longer);
+                let (lease, duration) = ((offset, attempt), *longer);
+                return is_longer.then_some(Event::Prolonged { address, group, lease, duration });
+            }
             Settlement::Ack => {
                 return Some(Event::Settled { address, group, ranges: vec![(offset, 1)] });
             }

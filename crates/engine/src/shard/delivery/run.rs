@@ -17,6 +17,7 @@ use super::{
     Joining, LeaseTrace, Settlement, SubscriberId, checkouts::Pending, observer::Observers,
     pace::Paces, pulls::Pulls,
 };
+use crate::bug::{Bug, Bugs};
 use crate::shard::{
     consumer_group::{Group, Tenure},
     credit::Refund,
@@ -144,23 +145,21 @@ pub(super) struct Run {
 }
 
 impl Run {
-    /// A group as a new leader finds it. Each pushed lease lasts for `lease` from now, because its
-    /// last extension was not logged.
-    pub(super) fn inherit(
-        group: &Group,
-        (now, time): (Instant, WallTime),
-        lease: Duration,
-    ) -> Self {
+    /// A group as a new leader finds it. Each pushed lease lasts for its full duration from now,
+    /// because its last extension was not logged.
+    pub(super) fn inherit(group: &Group, (now, time): (Instant, WallTime), bugs: Bugs) -> Self {
         let mut run = Self { pulls: Pulls::inherit(group, now), ..Self::default() };
         for (offset, held) in &group.leases {
-            let Tenure::Pushed { holder, is_begun } = held.tenure else { continue };
+            let Tenure::Pushed { holder, is_begun, duration } = held.tenure else { continue };
+            let duration =
+                if bugs.has(Bug::ExpireLeasesAtElection) { Duration::ZERO } else { duration };
             let consumer = run.consumers.entry(holder.consumer).or_default();
             consumer.order = consumer.order.max(holder.order);
             let watch = Watch {
                 since: (now, time.since(held.since)),
                 is_begun,
                 traced: Some(TraceReason::Failover),
-                ..Watch::new(holder.consumer, group.attempt(*offset), now, lease)
+                ..Watch::new(holder.consumer, group.attempt(*offset), now, duration)
             };
             run.watch(*offset, watch);
         }

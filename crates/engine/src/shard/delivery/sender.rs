@@ -10,6 +10,7 @@ use crate::{
     bug::Bug,
     shard::{
         cache::{Cache, Fetched},
+        consumer_group::Tenure,
         credit::Credits,
         state::NOWHERE,
         traces::{self, Tracer},
@@ -101,8 +102,11 @@ impl Sender<'_> {
 
     /// Sends a leased message. Its lease counts from now.
     fn send(&mut self, run: &mut Run, subscriber: SubscriberId, offset: u64, sealed: Bytes) {
-        let Round { now, queue, members, .. } = self.round;
-        let (message, lease) = (&queue.messages[&offset], queue.settings.lease);
+        let Round { now, queue, group, members, .. } = self.round;
+        let Tenure::Pushed { duration: lease, .. } = group.leases[&offset].tenure else {
+            unreachable!("the outbox has only pushed leases");
+        };
+        let message = &queue.messages[&offset];
         if run.watches[&offset].expires_at < now.monotonic + lease {
             run.set_expiry(offset, now.monotonic + lease, false);
         }
