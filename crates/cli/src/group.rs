@@ -215,9 +215,14 @@ async fn info(
         }));
         return Ok(());
     }
+    let is_pulled = found.consumers > 0;
     group_table(&[found]);
     if consumers.is_empty() {
-        print_line("no consumers");
+        print_line(if is_pulled {
+            "no subscribed consumers; clients that pull are not listed"
+        } else {
+            "no consumers"
+        });
     } else {
         let rows: Vec<Vec<String>> = consumers
             .into_iter()

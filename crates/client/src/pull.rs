@@ -102,7 +102,7 @@ impl Puller {
     /// Like [`Puller::receive`], under an id of 128 random bits that the caller has stored. While
     /// leases of that id last, every call returns those, with the same receipts, and no others. So
     /// a process that crashes during the call loses no attempt. Dropping the future releases
-    /// nothing.
+    /// nothing. Calls with one id that overlap in time can each lease messages.
     pub async fn receive_as(
         &self,
         id: PullId,

@@ -300,7 +300,7 @@ impl Clients {
             );
         }
         gone.subscriptions.into_values().for_each(|id| self.unsubscribe(cx, id, Leaving::Closed));
-        gone.pulls.into_values().for_each(|id| self.pulls.remove(id));
+        gone.pulls.into_values().for_each(|id| self.pulls.abandon(id));
         self.leader_watchers.unwatch(connection);
         if gone.operations > 0 {
             cx.actions.push(Action::Abandon(connection));

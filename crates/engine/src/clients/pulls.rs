@@ -20,7 +20,10 @@ use crate::{
     forwarding::Purpose,
     leader::request::ShardRequest,
     node::{ConnectionId, context::Context, shards::ShardIndex},
-    operations::group_expiry::{GroupKey, why_gone},
+    operations::{
+        group_expiry::{GroupKey, why_gone},
+        why_learning,
+    },
     shard::{
         Response,
         delivery::{Offer, PullRequest, PullStep, Taken},
@@ -117,10 +120,12 @@ impl Pulls {
         }
     }
 
-    /// Forgets a pull. What it has leased stays leased, because its client may repeat it.
-    pub(super) fn remove(&mut self, id: u64) {
+    /// The client of a pull is gone. If shards still work on it, it ends with their responses.
+    pub(super) fn abandon(&mut self, id: u64) {
         self.leave_line(id);
-        self.open.remove(&id);
+        if self.open[&id].outstanding == 0 {
+            self.open.remove(&id);
+        }
     }
 
     fn send(&mut self, cx: &mut Context, id: u64, shard: ShardIndex, request: ShardRequest) {
@@ -232,7 +237,7 @@ impl Clients {
         let (open, lease_max) = (&self.connections[&connection].pulls, catalog.lease_max());
         let refuse = |code, why: &str| Err((code, why.to_owned()));
         if cx.shards.is_learning() {
-            return refuse(Code::NotLeader, "the node has not caught up with the cluster yet");
+            return refuse(Code::NotLeader, why_learning(cx));
         } else if open.contains_key(&request) {
             return refuse(Code::Exists, "a pull with this request number is open");
         } else if open.len() >= PULLS_PER_CONNECTION_MAX {
@@ -357,14 +362,20 @@ impl Clients {
         }
     }
 
-    fn finish_pull(&mut self, cx: &Context, id: u64) {
+    fn finish_pull(&mut self, cx: &mut Context, id: u64) {
         let pull = self.pulls.open.remove(&id).expect("the caller has it");
         let OpenPull { connection, request, frame, shards, mut items, failure, .. } = pull;
-        self.connections
-            .get_mut(&connection)
-            .expect("its pulls end with it")
-            .pulls
-            .remove(&request);
+        let Some(state) = self.connections.get_mut(&connection) else {
+            for PulledItem { shard, lease, .. } in items {
+                let (address, group) = (frame.address.clone(), frame.group.clone());
+                let event =
+                    Event::ReceiptUsed { address, group, lease, usage: ReceiptUse::Abandon };
+                let shard = cx.shards.find(shard).expect("it has responded");
+                cx.actions.request(shard, ShardRequest::Propose(event), Purpose::Ignore);
+            }
+            return;
+        };
+        state.pulls.remove(&request);
         // An empty response says that nothing was ready, in any shard (promise P8).
         let is_partial = cx.leaders.responding(cx.now.monotonic, &shards).len() < shards.len();
         let failure = failure.or(is_partial.then_some((Outcome::Failed, Code::QuorumLost)));
@@ -454,8 +465,7 @@ impl Clients {
             return self.fail(connection, request, Code::WrongShard, "no such shard");
         };
         if cx.shards.is_learning() {
-            let why = "the node has not caught up with the cluster yet";
-            return self.fail(connection, request, Code::NotLeader, why);
+            return self.fail(connection, request, Code::NotLeader, why_learning(cx));
         }
         let state = self.connections.get_mut(&connection).expect("it sent this frame");
         if state.session_requests >= SESSION_REQUESTS_MAX {

@@ -1163,14 +1163,20 @@ impl Clients {
         }
     }
 
-    /// Groups that can expire and have consumers here.
+    /// Groups that can expire and have consumers here, or pulled leases in shards led here.
     pub(crate) fn expiring_groups(&mut self, cx: &Context) -> Vec<GroupKey> {
         let expiring = &cx.shards.cluster_shard().state().catalog.expiring;
         let keys = self.subscribers.values().map(|subscriber| {
             let (address, group, _) = subscriber.of();
             (address.clone(), group.clone())
         });
-        let keys = keys.chain(self.pulls.take_used());
+        let is_pulled = |(address, name): &&GroupKey| {
+            let led = cx.shards.iter().filter(|shard| shard.is_serving());
+            let mut groups = led.filter_map(|it| it.state().queues.get(address)?.groups.get(name));
+            groups.any(|group| group.next_deadline().is_some())
+        };
+        let keys =
+            keys.chain(self.pulls.take_used()).chain(expiring.keys().filter(is_pulled).cloned());
         let used: BTreeSet<GroupKey> = keys.filter(|key| expiring.contains_key(key)).collect();
         used.into_iter().collect()
     }

@@ -162,3 +162,25 @@ fn large_messages_from_disk_fill_one_frame_at_a_time() {
     let counts: Vec<usize> = (1..=3).map(|id| scene.pull(id, 1000).len()).collect();
     assert!(counts[0] < 158 && counts.iter().sum::<usize>() == 200, "{counts:?}");
 }
+
+/// A node that thaws wakes a pull, and only then learns that its client has moved on.
+#[test]
+fn what_a_pull_takes_for_a_client_that_has_left_returns_unless_it_was_repeated() {
+    for is_repeated in [false, true] {
+        let mut scene = Scene::new(Order::Total);
+        scene.publish(&[None], 10);
+        if is_repeated {
+            scene.pull(1, 1);
+        }
+        let (waiter, now) = (scene.world.connect(), scene.world.now);
+        let mut reader = FrameReader::new();
+        pull(1, 1, MINUTE).encode(1, reader.buffer());
+        let (header, body) = reader.next_frame().unwrap().unwrap();
+        scene.world.node.handle(now, Input::Frame { connection: waiter, header, body });
+        scene.world.node.handle(now, Input::Disconnected { connection: waiter });
+        scene.world.run();
+        let again: Vec<_> =
+            scene.pull(2, 1).iter().map(|it| (it.lease.attempt, it.failures)).collect();
+        assert_eq!(again, if is_repeated { vec![] } else { vec![(Attempt(2), 0)] });
+    }
+}

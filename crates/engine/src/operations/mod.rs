@@ -57,6 +57,11 @@ const NOT_CAUGHT_UP: &str = "the node has not caught up with the cluster metadat
 const NO_MEMORY: &str = "a node has no memory for another group (memory_full)\nnext: let consumers catch up, remove groups that are not needed, or give the node more memory and raise `limits.memory_mib` if it is set";
 const NO_CHANGES: &str = "this node accepts no changes at the moment";
 
+/// Why this node does not know the cluster's metadata yet, for people.
+pub(crate) fn why_learning(cx: &Context) -> &str {
+    if cx.availability.serves(ShardId::CLUSTER) { NOT_CAUGHT_UP } else { &cx.availability.reason }
+}
+
 /// Identifies a running operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct OperationId(pub(crate) u64);
@@ -125,9 +130,8 @@ impl Operations {
             }
         }
         if cx.shards.is_learning() {
-            let is_available = cx.availability.serves(ShardId::CLUSTER);
-            let why = if is_available { NOT_CAUGHT_UP } else { &cx.availability.reason };
-            return cx.actions.fail(&client, Code::NotLeader, why);
+            let why = why_learning(cx).to_owned();
+            return cx.actions.fail(&client, Code::NotLeader, &why);
         }
         let (goal, change) = match request {
             OperationRequest::Resolve(frame) => (Goal::Resolve(frame), None),

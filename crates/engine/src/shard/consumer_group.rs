@@ -61,6 +61,8 @@ pub enum Tenure {
         gateway: NodeId,
         /// The deadline.
         until: WallTime,
+        /// A repetition of the pull has found it, so more than one response names it.
+        is_repeated: bool,
     },
 }
 
@@ -237,7 +239,7 @@ impl Group {
     }
 
     /// The first deadline of a pulled lease.
-    pub(super) fn next_deadline(&self) -> Option<WallTime> {
+    pub(crate) fn next_deadline(&self) -> Option<WallTime> {
         self.schedule.deadlines.first().map(|(until, _)| *until)
     }
 
@@ -260,6 +262,15 @@ impl Group {
         let Tenure::Pulled { until, .. } = &mut lease.tenure else { unreachable!("it was pulled") };
         *until = deadline;
         self.insert_lease(offset, lease);
+    }
+
+    /// Notes that a repetition of its pull has found the lease of `offset`.
+    pub(super) fn repeat(&mut self, offset: u64) {
+        if let Some(Lease { tenure: Tenure::Pulled { is_repeated, .. }, .. }) =
+            self.leases.get_mut(&offset)
+        {
+            *is_repeated = true;
+        }
     }
 
     /// Moves the deadlines of all pulled leases.

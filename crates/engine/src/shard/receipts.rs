@@ -70,6 +70,9 @@ pub enum ReceiptUse {
     Return(Cause, String),
     /// The group gives the message up, for this reason.
     DeadLetter(String),
+    /// The gateway could not pass the receipt on. The message returns without a failure, unless a
+    /// repetition of the pull may have reached the client.
+    Abandon,
     /// The lease ends at another time.
     Reschedule {
         /// Its length from now on.
@@ -108,6 +111,7 @@ impl ReceiptUse {
                 out.push(3);
                 put_text(out, reason);
             }
+            Self::Abandon => out.push(5),
             Self::Reschedule { duration, total_max } => {
                 out.push(4);
                 out.extend_from_slice(&(duration.as_millis() as u32).to_be_bytes());
@@ -126,6 +130,7 @@ impl ReceiptUse {
                 duration: millis(reader.u32()?),
                 total_max: millis(reader.u32()?),
             },
+            5 => Self::Abandon,
             _ => return Err(Malformed),
         })
     }
@@ -137,9 +142,15 @@ impl State {
         let Some(queue) = self.queues.get_mut(address) else { return Vec::new() };
         let Some(group) = queue.groups.get_mut(name) else { return Vec::new() };
         let mut leased = group.pulled_by(take.pull);
+        leased.iter().for_each(|offset| group.repeat(*offset));
         if leased.is_empty() || self.bugs.has(Bug::RepeatedPullTakesMore) {
             let Take { pull, gateway, messages_max, bytes_max, lease } = *take;
-            let tenure = Tenure::Pulled { pull, gateway, until: deadline(self.time, lease) };
+            let tenure = Tenure::Pulled {
+                pull,
+                gateway,
+                until: deadline(self.time, lease),
+                is_repeated: false,
+            };
             let (messages, limit) = ((&queue.messages, queue.order), (messages_max, bytes_max));
             leased = group.check_out(messages, Lease { since: self.time, tenure }, limit);
         }
@@ -165,6 +176,9 @@ impl State {
         let group = group.ok_or(Code::MessageGone)?;
         let is_valid = match group.leases.get(&offset.0).map(|lease| lease.tenure) {
             Some(Tenure::Pulled { .. }) if self.bugs.has(Bug::AcceptOldReceipts) => true,
+            Some(Tenure::Pulled { is_repeated: true, .. }) if *request == ReceiptUse::Abandon => {
+                false
+            }
             Some(Tenure::Pulled { pull: of, .. }) => of == pull && group.is_leased(offset, attempt),
             Some(Tenure::Pushed { .. }) => false,
             None => {
@@ -181,6 +195,10 @@ impl State {
             }
             ReceiptUse::Return(cause, reason) => {
                 let items = vec![Returned { offset, attempt, cause, reason }];
+                Some(Event::Returned { address, group, items })
+            }
+            ReceiptUse::Abandon => {
+                let items = vec![Returned::unprocessed(offset.0, attempt)];
                 Some(Event::Returned { address, group, items })
             }
             ReceiptUse::DeadLetter(reason) => {

@@ -359,8 +359,8 @@ fn put_lease(out: &mut Vec<u8>, lease: &Lease) {
             put_holder(out, holder);
             out.extend_from_slice(&(duration.as_millis() as u32).to_be_bytes());
         }
-        Tenure::Pulled { pull, gateway, until } => {
-            out.push(2);
+        Tenure::Pulled { pull, gateway, until, is_repeated } => {
+            out.push(2 + u8::from(is_repeated));
             out.extend_from_slice(&pull.0.to_be_bytes());
             out.extend_from_slice(&gateway.0.to_be_bytes());
             out.extend_from_slice(&until.0.to_be_bytes());
@@ -376,7 +376,8 @@ fn read_lease(r: &mut Reader<'_>) -> Result<Lease, Malformed> {
             is_begun: kind == 1,
             duration: std::time::Duration::from_millis(r.u32()?.into()),
         },
-        2 => Tenure::Pulled {
+        kind @ (2 | 3) => Tenure::Pulled {
+            is_repeated: kind == 3,
             pull: PullId(r.u128()?),
             gateway: NodeId(r.u16()?),
             until: WallTime(r.u64()?),

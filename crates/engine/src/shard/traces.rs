@@ -298,6 +298,11 @@ impl Tracer {
             Event::ReceiptUsed { address, group, lease, usage } => {
                 if let Ok(Some(settlement)) = state.settlement_of((address, group), lease, usage) {
                     self.applying(now, state, delivery, &settlement);
+                    // Without a lease there is no trace to continue, but that of its failure.
+                    if !state.queues[address].groups[group].leases.contains_key(&lease.offset.0) {
+                        let step = (TraceStep::Acknowledged, Some(TraceReason::Failed));
+                        self.of_group(now, state, (address, group), (lease.offset.0, None), step);
+                    }
                 }
             }
             Event::Redriven { address, offsets, .. } => {
