@@ -161,6 +161,12 @@ impl Shards {
         self.rules_of(identity).is_none_or(|rules| rules.allows(Verb::Admin, None))
     }
 
+    /// Whether a client may not settle at `address`, so that it only gets copies.
+    pub(crate) fn is_observer(&self, identity: &Identity, address: &Address) -> bool {
+        self.rules_of(identity)
+            .is_some_and(|rules| !rules.allows(Verb::Settle, Some(address.as_str())))
+    }
+
     /// Rules of a client. `None`: root, which may do everything.
     fn rules_of(&self, identity: &Identity) -> Option<&Rules> {
         let principal = self.principal(identity.name()?).filter(|principal| principal.enabled);
@@ -192,7 +198,19 @@ impl Shards {
             let Some(principal) = self.principal(maker) else { return false };
             principal.rules.allows(Verb::Admin, Some(address)) || principal.quotas.of(quota) > 0
         };
+        let has_rule = |verb, address: &Address| {
+            self.principal(maker).is_some_and(|it| it.rules.allows(verb, Some(address.as_str())))
+        };
         let made = match &event {
+            // A group decides which messages its address keeps, also for other principals.
+            CatalogEvent::GroupDefined { address, .. }
+                if !has_rule(Verb::Settle, address) && !has_rule(Verb::Admin, address) =>
+            {
+                return Err(Denied {
+                    why: "the group does not exist; creating it needs the rule `admin` for the address, or `settle` and a quota `groups`\nnext: use an existing group, or `swarmmq recv --peek`",
+                    ..Denied::rule(Verb::Settle, Some(address.as_str()))
+                });
+            }
             // A dead-letter queue is created with its address and needs no quota.
             CatalogEvent::AddressMade { address, .. } if address.is_dead_letter() => {
                 return Ok(Event::Catalog(event));

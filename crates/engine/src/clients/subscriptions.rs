@@ -1164,9 +1164,11 @@ impl Clients {
     }
 
     /// Groups that can expire and have consumers here, or pulled leases in shards led here.
+    /// Observers do not count.
     pub(crate) fn expiring_groups(&mut self, cx: &Context) -> Vec<GroupKey> {
         let expiring = &cx.shards.cluster_shard().state().catalog.expiring;
-        let keys = self.subscribers.values().map(|subscriber| {
+        let consumers = self.subscribers.values().filter(|subscriber| !subscriber.observes);
+        let keys = consumers.map(|subscriber| {
             let (address, group, _) = subscriber.of();
             (address.clone(), group.clone())
         });

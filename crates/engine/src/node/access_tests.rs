@@ -7,6 +7,7 @@ use swarmmq_protocol::{
     },
     format::Formats,
     frame::{CloseSession, Peek, Refused},
+    group::{GroupRequest, Lifetime},
     mac::{DualKey, principal_token},
     overrides::{OverrideChange, Subject},
     policy::Setting,
@@ -386,6 +387,76 @@ fn first_use_creates_an_address_or_group_only_with_an_admin_rule_or_a_quota() {
         world.request(p, &subscribe("shop.a.dlq", "g", 3, 1, vec![])),
         Frame::Subscribed(_)
     ));
+}
+
+fn create_group(address: &str, group: &str, lifetime: Lifetime) -> Frame {
+    let (address, group) = (Address::parse(address).unwrap(), GroupName::parse(group).unwrap());
+    let request = GroupRequest::Create { address, group, start: None, lifetime };
+    Frame::Admin(Admin(AdminRequest::Group(request)))
+}
+
+fn has_group(world: &World, address: &str, group: &str) -> bool {
+    let (address, group) = (Address::parse(address).unwrap(), GroupName::parse(group).unwrap());
+    world.node.context.shards.cluster_shard().state().catalog.group(&address, &group).is_some()
+}
+
+#[test]
+fn a_principal_that_cannot_settle_creates_no_group_with_its_quota() {
+    let (mut world, root) = shop();
+    make(&mut world, root, "shop.b", Order::Total);
+    let allow = ["consume:shop", "publish:shop", "observe:shop", "settle:else"];
+    let generation = add(&mut world, root, "p", &allow, &[(Quota::Groups, 5)]);
+    let p = enter_as(&mut world, "p", generation);
+    for address in ["shop.a", "shop.a.dlq", "shop.b"] {
+        let create = create_group(address, "new", Lifetime::Permanent);
+        for request in [create, subscribe(address, "new", 1, 1, vec![])] {
+            assert_eq!(code(&world.request(p, &request)), Some(Code::NotAllowed), "{address}");
+        }
+        assert!(!has_group(&world, address, "new"));
+    }
+}
+
+#[test]
+fn an_observer_does_not_keep_a_group_from_expiring() {
+    let (mut world, root) = shop();
+    let generation = add(&mut world, root, "p", &["consume:shop"], &[]);
+    let p = enter_as(&mut world, "p", generation);
+    world.request(root, &create_group("shop.a", "idle", Lifetime::Idle(Duration::from_secs(30))));
+    world.pass(Duration::from_secs(25));
+    let joined = world.request(p, &subscribe("shop.a", "idle", 1, 1, vec![]));
+    assert!(matches!(joined, Frame::Subscribed(_)), "{joined:?}");
+    world.pass(Duration::from_secs(10));
+    assert!(!has_group(&world, "shop.a", "idle"));
+}
+
+#[test]
+fn a_group_over_the_quota_has_failed_also_if_its_address_was_new() {
+    let (mut world, root) = shop();
+    let quotas = [(Quota::Groups, 1), (Quota::Addresses, 1)];
+    let generation = add(&mut world, root, "p", &["use:shop"], &quotas);
+    let p = enter_as(&mut world, "p", generation);
+    let create = |address| create_group(address, "h", Lifetime::Permanent);
+    assert_eq!(code(&world.request(p, &create("shop.a"))), None);
+    for request in [create("shop.a.dlq"), subscribe("shop.new", "h", 1, 1, vec![])] {
+        let Frame::Response(response) = world.request(p, &request) else { panic!() };
+        assert_eq!((response.outcome, response.code), (Outcome::Failed, Code::Quota.number()));
+    }
+}
+
+#[test]
+fn creating_what_exists_is_not_in_the_audit_log() {
+    let (mut world, root) = shop();
+    world.audit.clear();
+    let (address, settings) = (Address::parse("b").unwrap(), Settings::default());
+    let request = AdminRequest::AddressCreate { address, order: Order::Total, settings };
+    for request in [Frame::Admin(Admin(request)), create_group("b", "g", Lifetime::Permanent)] {
+        for _ in 0..3 {
+            assert_eq!(world.request(root, &request), Frame::Response(Response::ok()));
+        }
+    }
+    world.pass(Duration::from_secs(2));
+    let verbs: Vec<_> = world.audit.iter().map(|line| line.seen.verb).collect();
+    assert_eq!(verbs, ["address create", "group create"]);
 }
 
 #[test]

@@ -107,11 +107,12 @@ pub(crate) fn combine(
             Ok(AdminResponse::Count { messages: found.lag_messages })
         }
         AdminRequest::GroupSeek { address, group, .. } => {
-            // Without any group, this counts what the first one would get.
+            // Without any group, this counts what the first one would get. The catalog lists a
+            // dead-letter queue only from its first group on.
             let known = catalog
                 .addresses
                 .get(address)
-                .is_some_and(|entry| entry.groups.is_empty() || entry.groups.contains_key(group));
+                .is_none_or(|entry| entry.groups.is_empty() || entry.groups.contains_key(group));
             if known {
                 Ok(AdminResponse::Count { messages: ahead })
             } else {

@@ -108,8 +108,8 @@ impl Step {
 }
 
 impl Goal {
-    pub(super) fn subscribe(frame: Subscribe) -> Self {
-        let group = GroupGoal::of_consumer(&frame);
+    pub(super) fn subscribe(frame: Subscribe, observes: bool) -> Self {
+        let group = GroupGoal::of_consumer(&frame, observes);
         Self::Subscribe { frame, group }
     }
 

@@ -25,8 +25,8 @@ use crate::{
 #[derive(Clone, Debug)]
 enum Reason {
     /// A consumer joins: the group is in use from now on. `resumes`: the group existed before, so
-    /// nothing is created.
-    Consumer { resumes: bool },
+    /// nothing is created. `observes`: it only gets copies, which is no use of the group.
+    Consumer { resumes: bool, observes: bool },
     /// An operator creates it before its first consumer.
     Operator,
 }
@@ -47,13 +47,13 @@ pub(super) struct GroupGoal {
 }
 
 impl GroupGoal {
-    pub(super) fn of_consumer(frame: &Subscribe) -> Self {
+    pub(super) fn of_consumer(frame: &Subscribe, observes: bool) -> Self {
         Self {
             address: frame.address.clone(),
             name: frame.group.clone(),
             start: frame.start.map(start_of),
             lifetime: Lifetime::Permanent,
-            reason: Reason::Consumer { resumes: frame.resumes },
+            reason: Reason::Consumer { resumes: frame.resumes, observes },
             is_new: false,
             prepared: None,
         }
@@ -80,6 +80,11 @@ impl GroupGoal {
         &self.address
     }
 
+    /// Whether this operation found no such group, and has defined it.
+    pub(super) fn is_new(&self) -> bool {
+        self.is_new
+    }
+
     /// Shards that have the group.
     pub(super) fn into_prepared(self) -> Vec<ShardIndex> {
         self.prepared.unwrap_or_default().1
@@ -103,7 +108,7 @@ impl GroupGoal {
         let (address, name) = (&self.address, &self.name);
         let of = catalog.addresses.get(&address.base());
         let known = catalog.group(address, name);
-        if matches!(self.reason, Reason::Consumer { resumes: true }) && known.is_none() {
+        if matches!(self.reason, Reason::Consumer { resumes: true, .. }) && known.is_none() {
             return match of {
                 Some(_) => Step::Fail(Code::GroupRemoved, "the group was removed, or expired"),
                 None => Step::Fail(Code::AddressRemoved, "the address was removed"),
@@ -165,10 +170,10 @@ impl GroupGoal {
     fn check_existing(&self, cx: &Context) -> Option<Step> {
         let catalog = &cx.shards.cluster_shard().state().catalog;
         let (address, name) = (&self.address, &self.name);
-        if let Reason::Consumer { .. } = self.reason {
+        if let Reason::Consumer { observes, .. } = self.reason {
             let expiry = catalog.expiring.get(&(address.clone(), name.clone()));
             // Logged before the consumer joins, so that the group does not expire under it.
-            return expiry.filter(|expiry| expiry.usage != Usage::Used).map(|_| {
+            return expiry.filter(|expiry| !observes && expiry.usage != Usage::Used).map(|_| {
                 let (address, group) = (address.clone(), name.clone());
                 commit_in_catalog(cx, CatalogEvent::GroupUsed { address, group, is_used: true })
             });

@@ -135,7 +135,10 @@ impl Operations {
         }
         let (goal, change) = match request {
             OperationRequest::Resolve(frame) => (Goal::Resolve(frame), None),
-            OperationRequest::Subscribe(frame) => (Goal::subscribe(frame), None),
+            OperationRequest::Subscribe(frame) => {
+                let observes = cx.shards.is_observer(&client.identity, &frame.address);
+                (Goal::subscribe(frame, observes), None)
+            }
             OperationRequest::Admin(AdminRequest::Group(GroupRequest::Consumers {
                 address,
                 group,
@@ -393,8 +396,11 @@ impl Operation {
             let (code, why) = why_gone(&frame.address, &frame.group, code == Code::NoSuchGroup);
             return cx.actions.fail(&self.client, code, &why);
         }
+        // No shard has a group that the catalog refuses. At most its address was committed.
+        let is_group_refused = self.awaits_cluster
+            && matches!(self.goal, Goal::Subscribe { .. } | Goal::CreateGroup(_));
         // Some shards have committed the change, so the outcome is neither ok nor failed.
-        let (outcome, message) = if self.committed {
+        let (outcome, message) = if self.committed && !is_group_refused {
             (MessageOutcome::Unknown, "a shard refused the change, others have applied it".into())
         } else {
             // Clients explain the other codes.
@@ -423,7 +429,12 @@ impl Operation {
 
     /// Responds to the client: nothing is missing any more.
     fn finish(mut self, cx: &mut Context) {
-        if let Some((verb, address)) = self.change.take() {
+        let existed = match &self.goal {
+            Goal::CreateGroup(group) => !group.is_new(),
+            Goal::Create { .. } => !self.committed,
+            _ => false,
+        };
+        if let Some((verb, address)) = self.change.take().filter(|_| !existed) {
             cx.actions.audit(&self.client, verb, address, None);
         }
         let response = match self.goal {
