@@ -12,7 +12,10 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 use swarmmq_client::SwarmMq;
 use swarmmq_protocol::{
-    access::{AccessRequest, PrincipalInfo, PrincipalName, Quota, QuotaChanges, ROOT, Rule, Rules},
+    access::{
+        AccessRequest, Pattern, PrincipalInfo, PrincipalName, Quota, QuotaChanges, ROOT, Rule,
+        Rules,
+    },
     admin::{AdminRequest, AdminResponse},
     id::NameError,
     limits::RULES_MAX,
@@ -25,7 +28,7 @@ use crate::{
     consent::Consent,
     discover::{CONNECT_TIME_MAX, Target},
     keys,
-    output::{Failure, Outcomes, print, print_line, table},
+    output::{Failure, Outcomes, note, print, print_line, table},
     parse,
 };
 
@@ -63,7 +66,7 @@ pub(crate) enum AccessCommand {
         #[arg(required = true)]
         rules: Vec<String>,
     },
-    /// Remove rules
+    /// Remove rules; fails if the principal does not have one of them
     Deny {
         /// Name of the principal
         name: String,
@@ -161,6 +164,8 @@ enum Plan {
         name: PrincipalName,
         request: AccessRequest,
     },
+    /// Removes rules, which are listed by argument: `use` stands for three.
+    Deny(PrincipalName, Vec<(String, Rules)>),
     List,
     Show(PrincipalName),
 }
@@ -189,13 +194,10 @@ impl Plan {
                     revoked: Rules::default(),
                 })
             })?,
-            AccessCommand::Deny { name, rules: revoked } => Self::change(name, |name| {
-                Ok(AccessRequest::Change {
-                    name,
-                    granted: Rules::default(),
-                    revoked: rules(revoked)?,
-                })
-            })?,
+            AccessCommand::Deny { name, rules: texts } => {
+                let one = |text: &String| Ok((text.clone(), rules(std::slice::from_ref(text))?));
+                Self::Deny(principal(name)?, texts.iter().map(one).collect::<Outcomes<_>>()?)
+            }
             AccessCommand::Quota { name, quotas: changes } => Self::change(name, |name| {
                 Ok(AccessRequest::Bound { name, quotas: quotas(changes)? })
             })?,
@@ -280,14 +282,8 @@ async fn carry_out(
                 ));
             }
         }
-        Plan::Change { name, request } => {
-            client.admin(AdminRequest::Access(request)).await?;
-            if as_json {
-                print(&json!({ "principal": name.as_str(), "changed": true }));
-            } else {
-                print_line(format!("{name}: changed; all nodes apply it within moments"));
-            }
-        }
+        Plan::Change { name, request } => change(client, &name, request, as_json).await?,
+        Plan::Deny(name, given) => deny(client, &name, &given, as_json).await?,
         Plan::List => {
             let all = list(client).await?;
             if as_json {
@@ -297,19 +293,74 @@ async fn carry_out(
             }
         }
         Plan::Show(name) => {
-            let all = list(client).await?;
-            let Some(one) = all.iter().find(|one| one.name == name) else {
-                return Err(Failure::new(
-                    1,
-                    "no_such_principal",
-                    format!("there is no principal {name}"),
-                    "see `swarmmq access ls`",
-                ));
-            };
-            if as_json { print(&described(one)) } else { show(one) }
+            let one = find(client, &name).await?;
+            if as_json { print(&described(&one)) } else { show(&one) }
         }
     }
     Ok(0)
+}
+
+async fn change(
+    client: &SwarmMq,
+    name: &PrincipalName,
+    request: AccessRequest,
+    as_json: bool,
+) -> Outcomes<()> {
+    client.admin(AdminRequest::Access(request)).await?;
+    if as_json {
+        print(&json!({ "principal": name.as_str(), "changed": true }));
+    } else {
+        print_line(format!("{name}: changed; all nodes apply it within moments"));
+    }
+    Ok(())
+}
+
+/// Removes rules. No rule forbids anything, so naming one that the principal lacks would leave the
+/// access that the user wants to end.
+async fn deny(
+    client: &SwarmMq,
+    name: &PrincipalName,
+    given: &[(String, Rules)],
+    as_json: bool,
+) -> Outcomes<()> {
+    let has = find(client, name).await?.rules;
+    if let Some((text, _)) = given.iter().find(|(_, rules)| rules.0.is_disjoint(&has.0)) {
+        let all = if has.0.is_empty() { "none".to_owned() } else { listed(has.0.iter()) };
+        return Err(Failure::new(
+            1,
+            "no_such_rule",
+            format!("{name} has no rule {text}; nothing was changed. Its rules: {all}"),
+            format!(
+                "name rules exactly. To narrow one, `swarmmq access allow {name}` the narrower rules, then deny the wide one"
+            ),
+        ));
+    }
+    let revoked = Rules(given.iter().flat_map(|(_, rules)| rules.0.iter().cloned()).collect());
+    let overlapping = |left: &&Rule| revoked.0.iter().any(|gone| overlap(left, gone));
+    let left = listed(has.0.difference(&revoked.0).filter(overlapping));
+    let request = AccessRequest::Change { name: name.clone(), granted: Rules::default(), revoked };
+    change(client, name, request, as_json).await?;
+    if !left.is_empty() {
+        note(format!("other rules still allow {name} some or all of that: {left}"));
+    }
+    Ok(())
+}
+
+/// Whether two rules allow the same verb for some address.
+fn overlap(a: &Rule, b: &Rule) -> bool {
+    let covers = |wide: &Pattern, narrow: &Pattern| wide.covers(narrow.as_str());
+    a.verb == b.verb && (covers(&a.pattern, &b.pattern) || covers(&b.pattern, &a.pattern))
+}
+
+fn listed<'a>(rules: impl Iterator<Item = &'a Rule>) -> String {
+    rules.map(Rule::to_string).collect::<Vec<_>>().join(" ")
+}
+
+async fn find(client: &SwarmMq, name: &PrincipalName) -> Outcomes<PrincipalInfo> {
+    list(client).await?.into_iter().find(|one| one.name == *name).ok_or_else(|| {
+        let message = format!("there is no principal {name}");
+        Failure::new(1, "no_such_principal", message, "see `swarmmq access ls`")
+    })
 }
 
 async fn list(client: &SwarmMq) -> Outcomes<Vec<PrincipalInfo>> {
@@ -321,8 +372,7 @@ async fn list(client: &SwarmMq) -> Outcomes<Vec<PrincipalInfo>> {
 
 fn row(one: &PrincipalInfo) -> Vec<String> {
     let state = if one.enabled { "enabled" } else { "disabled" };
-    let rules: Vec<String> = one.rules.0.iter().map(Rule::to_string).collect();
-    vec![one.name.to_string(), state.to_owned(), rules.join(" ")]
+    vec![one.name.to_string(), state.to_owned(), listed(one.rules.0.iter())]
 }
 
 fn described(one: &PrincipalInfo) -> Value {

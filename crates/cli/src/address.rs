@@ -9,11 +9,9 @@ use swarmmq_client::SwarmMq;
 use swarmmq_protocol::{
     admin::{AddressInfo, AdminRequest, AdminResponse, GroupInfo, Order, Settings},
     error::Code,
-    frame::StartAt,
     group::Lifetime,
     id::Address,
     limits::LEASE_TOTAL_LIMIT,
-    time::WallTime,
 };
 
 use crate::{
@@ -243,7 +241,8 @@ async fn dead_letter_count(client: &SwarmMq, address: &Address) -> Outcomes<u64>
     }
 }
 
-/// Fails if a lower minimum age would delete kept messages, unless the user allows that.
+/// Fails if a lower minimum age would delete kept messages, at once or earlier than before, unless
+/// the user allows that.
 async fn check_min_age(
     client: &SwarmMq,
     address: &Address,
@@ -255,22 +254,17 @@ async fn check_min_age(
     let Some(behind) = behind.filter(|_| Some(min_age) < info.settings.min_age) else {
         return Ok(());
     };
-    let start = if min_age.is_zero() {
-        StartAt::End
-    } else {
-        StartAt::Time(WallTime(parse::now().0.saturating_sub(min_age.as_millis() as u64)))
-    };
-    let (address, group) = (address.clone(), behind.name.clone());
-    let seek = AdminRequest::GroupSeek { address, group, start, dry_run: true };
-    let younger = count(client, seek).await?;
-    // Messages stay if they are younger or unread. How the two overlap is not known here.
-    match stored(&info).saturating_sub(younger.max(behind.lag_messages)) {
-        0 => Ok(()),
-        lost => {
-            let (lost, address) = (messages(lost), &info.address);
-            discard.allow(format!("delete up to {lost} that {address} keeps for replay")).await
-        }
+    // Unread messages stay. How those of several groups overlap is not known here.
+    let kept = stored(&info).saturating_sub(behind.lag_messages);
+    if kept == 0 {
+        return Ok(());
     }
+    let when = match min_age {
+        Duration::ZERO => String::new(),
+        age => format!(", as soon as they are {} old", parse::time_span(age)),
+    };
+    let kept = messages(kept);
+    discard.allow(format!("delete up to {kept} that {address} keeps for replay{when}")).await
 }
 
 /// An existing address keeps its settings. Fails if other ones were requested.

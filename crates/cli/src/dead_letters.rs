@@ -9,7 +9,10 @@ use swarmmq_client::{
     DeadLetter, DeadLetterFilter, DeadLetterInfo, DeadLetters, Error, Moving, Seen, SwarmMq,
     WallTime,
 };
-use swarmmq_protocol::limits::REASON_BYTES_MAX;
+use swarmmq_protocol::{
+    admin::{AdminRequest, AdminResponse},
+    limits::REASON_BYTES_MAX,
+};
 use tokio::time::Instant;
 
 use crate::{
@@ -134,6 +137,7 @@ pub(crate) async fn run(
             if moving.is_empty() {
                 explain_none(&client, selection).await?;
             }
+            note_unread(&client, selection, moving.selected()).await?;
             if !dry_run && moving.selected() > 0 {
                 let selected = dead_letters(moving.selected());
                 consent.confirm(format!("remove {selected} of {}", selection.address)).await?;
@@ -162,9 +166,23 @@ pub(crate) async fn redrive(args: &RedriveArgs, target: &Target, as_json: bool) 
     if moving.is_empty() {
         explain_none(&client, &args.selection).await?;
     }
+    note_unread(&client, &args.selection, moving.selected()).await?;
     let verbs = Verbs { would: "would put back", done: "put back" };
     carry_out(moving, of, &verbs, args.rate, args.dry_run, as_json).await?;
     client.close().await;
+    Ok(())
+}
+
+/// Names the groups of the dead-letter queue that may not have read the `selected` dead letters.
+async fn note_unread(client: &SwarmMq, selection: &Selection, selected: u64) -> Outcomes<()> {
+    let queue = address::address(selection.base())?.dead_letter();
+    let Some(queue) = queue.filter(|_| selected > 0) else { return Ok(()) };
+    let response = client.admin(AdminRequest::GroupList { address: queue.clone() }).await?;
+    let Some(AdminResponse::Groups(groups)) = response else { return Err(address::unexpected()) };
+    for group in groups.iter().filter(|group| group.lag_messages > group.leased) {
+        let unread = dead_letters(selected.min(group.lag_messages - group.leased));
+        note(format!("this takes up to {unread} from group {} of {queue}, unread", group.name));
+    }
     Ok(())
 }
 
@@ -402,6 +420,7 @@ fn dead_letters(count: u64) -> String {
 }
 
 /// Moves the selected dead letters step by step, unless `dry_run` is set, and reports how many.
+/// Fails afterwards if some that match the filter have stayed.
 async fn carry_out(
     mut moving: Moving,
     of: &str,
@@ -442,16 +461,27 @@ async fn carry_out(
             ..failure
         })?;
     }
+    let stay = held + orphaned + moving.missed();
     if as_json {
         let messages = if dry_run { selected } else { moved };
-        let stay = held + orphaned;
         print(&json!({"address": of, "messages": messages, "stay": stay, "dry_run": dry_run}));
     } else if dry_run {
         print_line(format!("dry run: {} {} of {of}", verbs.would, dead_letters(selected)));
     } else {
         print_line(format!("{} {} of {of}", verbs.done, dead_letters(moved)));
     }
-    Ok(())
+    if dry_run || stay == 0 {
+        return Ok(());
+    }
+    let message =
+        format!("{} {moved} of {}; the others stay", verbs.done, dead_letters(moved + stay));
+    let hint = if stay == orphaned {
+        format!("put them into another group: swarmmq dlq redrive {of} --to-group GROUP")
+    } else {
+        "run the command again when no consumer of the dead-letter queue holds them".to_owned()
+    };
+    // The outcome `failed` would say that nothing has changed.
+    Err(Failure { unknown: moved > 0, ..Failure::new(1, "dead_letters_stay", message, hint) })
 }
 
 async fn move_all(

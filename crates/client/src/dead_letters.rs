@@ -182,6 +182,7 @@ pub struct Moving {
     selected: u64,
     held: u64,
     orphaned: u64,
+    missed: u64,
 }
 
 impl Moving {
@@ -203,7 +204,17 @@ impl Moving {
         let left: VecDeque<_> =
             selected.into_iter().map(|(shard, _, offset)| (shard, offset)).collect();
         let selected = left.len() as u64;
-        Ok(Self { client, address, action, left, unconfirmed: None, selected, held, orphaned })
+        Ok(Self {
+            client,
+            address,
+            action,
+            left,
+            unconfirmed: None,
+            selected,
+            held,
+            orphaned,
+            missed: 0,
+        })
     }
 
     /// Whether the filter matched nothing, not even dead letters that cannot move.
@@ -227,9 +238,15 @@ impl Moving {
         self.orphaned
     }
 
+    /// Number of selected dead letters that stayed at their step: a consumer had leased them
+    /// meanwhile, their group was removed, or their payload is being repaired.
+    pub fn missed(&self) -> u64 {
+        self.missed
+    }
+
     /// Moves the next dead letters, at most `messages_max` and at most 1,024. Returns how many
-    /// moved. The number is lower if another client moved some of them first. `None`: all were
-    /// tried.
+    /// moved. The number is lower if another client moved some of them first, or some were
+    /// [missed](Moving::missed). `None`: all were tried.
     ///
     /// * [`Error::Failed`] with code `backlog_full`: the address accepts no more messages now. With
     ///   code `no_such_group`: the target group does not exist. After any failure it can be called
@@ -253,6 +270,9 @@ impl Moving {
         };
         match self.client.admin(AdminRequest::DeadLetters(request)).await {
             Ok(Some(AdminResponse::Count { messages })) => {
+                if messages < offsets.len() as u64 {
+                    self.missed += self.remaining(shard, &offsets).await?.len() as u64;
+                }
                 self.unconfirmed = None;
                 Ok(Some(messages))
             }
@@ -272,6 +292,14 @@ impl Moving {
 
     /// Finds out which of `offsets` are still dead letters, and keeps those for the next step.
     async fn recheck(&mut self, shard: ShardId, offsets: &[Offset]) -> Result<u64, Error> {
+        let still = self.remaining(shard, offsets).await?;
+        self.put_back(shard, &still);
+        self.unconfirmed = None;
+        Ok((offsets.len() - still.len()) as u64)
+    }
+
+    /// Those of `offsets` that are still dead letters.
+    async fn remaining(&self, shard: ShardId, offsets: &[Offset]) -> Result<Vec<Offset>, Error> {
         let mut letters = DeadLetters {
             client: self.client.clone(),
             address: self.address.clone(),
@@ -284,11 +312,7 @@ impl Moving {
         while let Some(page) = letters.next_page().await? {
             there.extend(page.into_iter().map(|letter| letter.info.offset));
         }
-        let still: Vec<Offset> =
-            offsets.iter().filter(|offset| there.contains(offset)).copied().collect();
-        self.put_back(shard, &still);
-        self.unconfirmed = None;
-        Ok((offsets.len() - still.len()) as u64)
+        Ok(offsets.iter().filter(|offset| there.contains(offset)).copied().collect())
     }
 }
 
@@ -372,9 +396,15 @@ mod tests {
         };
         let (moved, first) = tokio::join!(moving.step(2), responding);
         assert_eq!((moved.unwrap(), first), (Some(1), vec![Offset(11), Offset(12)]));
-        let all = Ok(Some(AdminResponse::Count { messages: 2 }));
-        let (moved, rest) = tokio::join!(moving.step(9), respond(&mut inbox, all));
-        assert_eq!((moved.unwrap(), requested(rest)), (Some(2), vec![Offset(12), Offset(10)]));
+        let responding = async {
+            let rest = respond(&mut inbox, Ok(Some(AdminResponse::Count { messages: 1 }))).await;
+            // A consumer has leased the other one since the selection.
+            respond(&mut inbox, page(vec![letter(10, 3)])).await;
+            rest
+        };
+        let (moved, rest) = tokio::join!(moving.step(9), responding);
+        assert_eq!((moved.unwrap(), requested(rest)), (Some(1), vec![Offset(12), Offset(10)]));
+        assert_eq!(moving.missed(), 1);
         assert_eq!(moving.step(9).await.unwrap(), None);
     }
 }

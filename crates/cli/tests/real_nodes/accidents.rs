@@ -1,8 +1,14 @@
 //! Commands delete nothing by accident, and `send` says truthfully what it has stored.
 
-use std::{collections::BTreeSet, fs::File, io::Write, process::Output};
+use std::{collections::BTreeSet, fs::File, io::Write, process::Output, time::Duration};
 
-use crate::cluster::{Dev, errors, exits, fails, fails_as_json, last, ok};
+use swarmmq_client::{Options, SwarmMq};
+use swarmmq_seal::ClientKeyring;
+
+use crate::{
+    cluster::{Dev, errors, exits, fails, fails_as_json, last, ok},
+    nodes::PATIENCE,
+};
 
 fn run(dev: &Dev, line: &str) -> Output {
     dev.run(&line.split(' ').collect::<Vec<_>>())
@@ -66,12 +72,71 @@ fn commands_with_another_purpose_delete_only_with_a_flag() {
     refused("group seek a default --to end", "skip 3 messages");
     refused("group seek a default --to now", "skip 3 messages");
     refused("address set a --min-age 0", "2 messages");
-    ok(&run(&dev, "address set a --min-age 30min"));
+    refused("address set a --min-age 30min", "2 messages");
+    ok(&run(&dev, "address set a --min-age 2h"));
     ok(&run(&dev, "group create a late --from end"));
     assert_eq!(stored(&dev, "a"), 5);
     ok(&run(&dev, "address set a --min-age 0 --discard"));
     ok(&run(&dev, "group seek a default --to end --discard"));
     assert_eq!(last(&run(&dev, "group ls a --json"))["groups"][0]["lag_messages"], 0);
+}
+
+/// Starts a cluster in which address `a` has four dead letters.
+fn with_dead_letters() -> Dev {
+    let dev = Dev::up_in_plain_text();
+    ok(&run(&dev, "address create a --attempts 1"));
+    ok(&run(&dev, "send a x --count 4"));
+    exits(&run(&dev, "recv a -n 4 --exec false"), 1);
+    dev
+}
+
+#[test]
+fn the_first_group_of_a_dead_letter_queue_skips_only_with_a_flag() {
+    let dev = with_dead_letters();
+    for line in
+        ["group create a.dlq g --from end", "recv a.dlq --from end --temporary --timeout 20s"]
+    {
+        fails_as_json(&run(&dev, &format!("{line} --json")), 1, "would_discard", &["4 messages"]);
+    }
+    assert_eq!(stored(&dev, "a.dlq"), 4);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn moving_dead_letters_says_which_group_loses_them_and_fails_if_some_stay() {
+    let dev = with_dead_letters();
+    let keyring = ClientKeyring::load(&dev.directory().join("client.keyring")).unwrap();
+    let client = SwarmMq::connect(Options::new(vec![dev.node("client")], keyring)).await.unwrap();
+    let puller = client.puller("a.dlq", "audit").await.unwrap();
+    let held = puller.receive(1, Duration::from_secs(10), PATIENCE * 4).await.unwrap();
+    assert_eq!(held.len(), 1);
+    let counted = run(&dev, "dlq redrive a --dry-run");
+    ok(&counted);
+    let redriven = run(&dev, "dlq redrive a --json");
+    exits(&redriven, 1);
+    assert_eq!(
+        last(&redriven)["error"]["message"],
+        "put back 3 of 4 dead letters; the others stay"
+    );
+    for output in [counted, redriven] {
+        assert!(errors(&output).contains("3 dead letters from group audit"), "{}", errors(&output));
+    }
+    fails_as_json(&run(&dev, "dlq purge a --json"), 1, "dead_letters_stay", &["removed 0 of 1"]);
+    assert_eq!((stored(&dev, "a"), stored(&dev, "a.dlq")), (3, 1));
+}
+
+#[test]
+fn denying_fails_without_such_a_rule_and_names_rules_that_still_allow_it() {
+    let dev = Dev::up();
+    ok(&run(&dev, "access add p --allow use:b --allow consume:b.sub --out p.keyring"));
+    for rules in ["use:*", "publish:b.sub", "publish:typo", "publish:b admin:b"] {
+        let denied = run(&dev, &format!("access deny p {rules} --json"));
+        fails_as_json(&denied, 1, "no_such_rule", &["publish:b consume:b"]);
+    }
+    let denied = run(&dev, "access deny p use:b.sub");
+    ok(&denied);
+    assert!(errors(&denied).contains("still allow p"), "{}", errors(&denied));
+    ok(&run(&dev, "access deny p use:b"));
+    assert_eq!(last(&run(&dev, "access show p --json"))["rules"], serde_json::json!([]));
 }
 
 #[test]
