@@ -70,8 +70,8 @@ pub enum Error {
         /// The time of the backup.
         end: WallTime,
     },
-    /// No entry in the backups deletes the address.
-    #[error("the log in the backups has no purge or removal of this address")]
+    /// No entry in the backups deletes messages of the address.
+    #[error("the log in the backups has no purge or removal that deleted messages of this address")]
     NoDeletion,
     /// The backups have nothing from the requested time. The first one is from this time.
     #[error("the backups have nothing from the requested time")]

@@ -1,17 +1,21 @@
 //! Reads a backup: rebuilds its shards as of a time, verifies them, and writes them as a new log.
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, BTreeSet, VecDeque},
-    time::Duration,
 };
 
 use bytes::Bytes;
 use swarmmq_engine::{
     log::Append,
-    shard::backup::{CopyError, Deletion, Image, NewLog, Payload, prepare_cluster, restored},
+    shard::backup::{
+        CopyError, DELETION_SPREAD, Deleted, Deletion, Image, NewLog, Payload, prepare_cluster,
+        restored,
+    },
 };
 use swarmmq_protocol::{
     admin::{Order, Settings},
+    history::DeletionCause,
     id::{Address, GroupName, ShardId},
     time::WallTime,
 };
@@ -25,8 +29,6 @@ use crate::{
 const BATCH_BYTES: usize = 8 << 20;
 /// Files that stay in memory while messages are read.
 const CACHED_FILES: usize = 4;
-/// Largest difference between the stamps of one purge in several shards.
-const DELETION_SPREAD: Duration = Duration::from_secs(60);
 
 /// Shards whose entries up to the requested time are not in the backups.
 #[derive(Debug, Default)]
@@ -50,6 +52,16 @@ pub struct RestorePoint<'a> {
     pub gap: Gap,
     /// In the order of the manifest.
     images: Vec<Image>,
+}
+
+/// The latest deletion in one shard.
+struct Part {
+    /// Of the shard in a manifest.
+    position: usize,
+    shard: ShardFiles,
+    deleted: Deleted,
+    /// See [`Deletion::idle`].
+    idle: Vec<(DeletionCause, WallTime)>,
 }
 
 impl Repository {
@@ -110,40 +122,73 @@ impl Repository {
         Ok(point)
     }
 
-    /// The queues of `address` right before its latest purge or removal up to `until`, exact to the
+    /// The messages that the latest deletion up to `until` has taken from `address`, exact to the
     /// event. Reads the entries of all backups since then. Other addresses are incomplete.
     pub async fn before_deletion(
         &self,
         address: &Address,
         until: WallTime,
     ) -> Result<RestorePoint<'_>, Error> {
-        let mut found: BTreeMap<usize, (WallTime, Image, ShardFiles)> = BTreeMap::new();
-        let mut latest = WallTime(0);
+        let mut parts = self.latest_deletions(address, until).await?;
+        parts.sort_by_key(|part| Reverse(part.deleted.until));
+        let latest = &parts.first().ok_or(Error::NoDeletion)?.deleted;
+        let (cause, end, mut first) = (latest.cause, latest.until, latest.from);
+        parts.retain(|Part { deleted, idle, .. }| {
+            // If the latest command found nothing in this shard, `deleted` is of an earlier one.
+            let is_nearer = |(of, time): &(DeletionCause, WallTime)| {
+                *of == cause
+                    && *time > deleted.until
+                    && time.0.abs_diff(end.0) < end.0 - deleted.until.0
+            };
+            let belongs = deleted.cause == cause
+                && first.since(deleted.until) <= DELETION_SPREAD
+                && !idle.iter().any(is_nearer);
+            first = if belongs { first.min(deleted.from) } else { first };
+            belongs
+        });
+        // For shards whose entries of that moment are missing.
+        let mut point = self.restore_point(None, Some(WallTime(first.0.saturating_sub(1)))).await?;
+        if point.gap.shards == 0 {
+            point.images.iter_mut().for_each(|image| image.omit(address));
+        }
+        for Part { position, shard, deleted, .. } in parts {
+            (point.images[position], point.manifest.shards[position]) = (deleted.image, shard);
+        }
+        Ok(point)
+    }
+
+    /// The latest deletion of each shard, except those that are long before the latest of all.
+    async fn latest_deletions(
+        &self,
+        address: &Address,
+        until: WallTime,
+    ) -> Result<Vec<Part>, Error> {
+        let mut parts: Vec<Part> = Vec::new();
+        let mut idle: BTreeMap<usize, Vec<_>> = BTreeMap::new();
         for number in self.numbers().await?.into_iter().rev() {
             let manifest = self.manifest(number).await?;
-            if latest.since(manifest.time()) > DELETION_SPREAD {
+            let latest = parts.iter().map(|part| part.deleted.from).max();
+            if latest.is_some_and(|latest| latest.since(manifest.time()) > DELETION_SPREAD) {
                 break;
             }
             let until = until.min(manifest.time());
             for (position, shard) in manifest.shards.into_iter().enumerate() {
-                let mut deletion = Deletion { address, found: None };
-                for period in shard.periods.iter().filter(|_| !found.contains_key(&position)) {
-                    self.replay(&shard, period, until, Some(&mut deletion)).await?;
+                if parts.iter().any(|part| part.position == position) {
+                    continue;
                 }
-                if let Some((time, image)) = deletion.found {
-                    latest = latest.max(time);
-                    found.insert(position, (time, image, shard));
+                let later = idle.remove(&position).unwrap_or_default();
+                let mut search = Deletion { address, found: None, idle: later };
+                for period in &shard.periods {
+                    self.replay(&shard, period, until, Some(&mut search)).await?;
+                }
+                if let Some(deleted) = search.found {
+                    parts.push(Part { position, shard, deleted, idle: search.idle });
+                } else {
+                    idle.insert(position, search.idle);
                 }
             }
         }
-        found.retain(|_, (time, ..)| latest.since(*time) <= DELETION_SPREAD);
-        let first = found.values().map(|(time, ..)| *time).min().ok_or(Error::NoDeletion)?;
-        // For shards whose entries of that moment are missing.
-        let mut point = self.restore_point(None, Some(WallTime(first.0.saturating_sub(1)))).await?;
-        for (position, (_, image, shard)) in found {
-            (point.images[position], point.manifest.shards[position]) = (image, shard);
-        }
-        Ok(point)
+        Ok(parts)
     }
 
     async fn choose(&self, number: Option<u64>, time: Option<WallTime>) -> Result<Manifest, Error> {
@@ -280,21 +325,12 @@ impl RestorePoint<'_> {
     }
 
     /// The messages of an address, shard by shard in their order. With `group`: only those that it
-    /// had not settled.
+    /// had not settled, in its order.
     pub fn messages(&self, address: &Address, group: Option<&GroupName>) -> Vec<Payloads<'_>> {
         let of_shard = |(shard, image): (_, &Image)| {
-            let queue = image.state().queues.get(address)?;
-            let group = group.and_then(|group| queue.groups.get(group));
-            let is_wanted = |one: &Payload| {
-                one.address == *address && group.is_none_or(|of| of.wants(one.offset))
-            };
-            Some(Payloads::new(
-                self.repository,
-                shard,
-                image.payloads().filter(is_wanted).collect(),
-            ))
+            Payloads::new(self.repository, shard, image.payloads_of(address, group))
         };
-        self.manifest.shards.iter().zip(&self.images).filter_map(of_shard).collect()
+        self.manifest.shards.iter().zip(&self.images).map(of_shard).collect()
     }
 
     /// Reads and checks every message, as a restore would.

@@ -1,8 +1,12 @@
 //! `restore` turns a backup into a new cluster, or publishes the messages of one of its addresses
 //! again.
+//!
+//! A copy has a new id. Its deduplication key names the original, and the hash of that key stays
+//! with the copy. So `--append` recognizes a copy for as long as it is stored.
 
 use std::{
     collections::{BTreeSet, VecDeque},
+    ops::Range,
     path::{Path, PathBuf},
 };
 
@@ -11,9 +15,16 @@ use serde_json::{Value, json};
 use swarmmq_backup::{Gap, Repository, RestorePoint};
 use swarmmq_client::{
     Address, AdminRequest, AdminResponse, ClusterId, Code, Error, GroupName, Message, Order,
-    ProducerOptions, SwarmMq, WallTime, admin::Settings,
+    ProducerOptions, Receipt, SwarmMq, WallTime, admin::Settings,
 };
-use swarmmq_protocol::{envelope, group::size, id::MessageId};
+use swarmmq_protocol::{
+    envelope,
+    group::size,
+    history::Deletion,
+    id::{DedupHash, MessageId},
+    limits::DEDUP_WINDOW_MIN,
+    mac::{MacKey, dedup_hash},
+};
 use swarmmq_seal::{ClientKeyring, OpenError, Opened, Opener};
 use swarmmq_server::RestorePlan;
 
@@ -21,10 +32,14 @@ use crate::{
     backup::progress,
     backup_key::Trust,
     discover::{CONNECT_TIME_MAX, Target, load_keyring},
+    history,
     output::{Failure, Outcomes, counted, note, print, print_line, table},
     parse::{self, rfc3339},
     signals,
 };
+
+/// Backlog limits that mark an address which `restore --as` has created and not yet filled.
+const CLAIMS: Range<u64> = 1 << 50..(1 << 50) + (1 << 32);
 
 /// Options of `restore`.
 #[derive(Args, Debug)]
@@ -58,7 +73,7 @@ pub(crate) struct RestoreArgs {
     /// Only the messages that this group had not settled [default: all stored messages]
     #[arg(long, requires = "address", value_parser = GroupName::parse)]
     group: Option<GroupName>,
-    /// The moment right before the latest purge or removal of the address, up to --at
+    /// The messages that the latest deletion in the address has taken, up to --at
     #[arg(long, requires = "address", conflicts_with = "backup")]
     before_deletion: bool,
     /// Only say what would be restored
@@ -91,14 +106,21 @@ pub(crate) async fn run(args: &RestoreArgs, target: &Target, as_json: bool) -> O
     let what = match &args.address {
         Some(address) => {
             let name = args.name.as_ref().unwrap_or(address);
-            let (messages, present) =
+            let Counts { messages, present, gone } =
                 restore_address(&point, (address, name), args, target).await?;
             (result["address"], result["messages"]) = (name.as_str().into(), messages.into());
             result["present"] = present.into();
-            let present = if args.append {
-                format!(" ({present} were there or restored before)")
-            } else {
-                String::new()
+            // Only a publish finds out whether a deduplication key is taken.
+            result["gone"] = (!args.dry_run).then_some(gone).into();
+            let present = match (args.append, args.dry_run && messages > 0, gone) {
+                (false, ..) => String::new(),
+                (true, true, _) => format!(
+                    " ({present} are there), or fewer if an earlier --append has added some that have left since"
+                ),
+                (true, false, 0) => format!(" ({present} were there)"),
+                (true, false, _) => format!(
+                    " ({present} were there; {gone} were restored before and have left, by no deletion that the history shows)"
+                ),
             };
             format!("{} of {address} into {name}{present}", counted(messages, "message"))
         }
@@ -224,8 +246,67 @@ struct Source<'a> {
     address: &'a Address,
     group: Option<&'a GroupName>,
     opener: Opener,
-    /// Messages that the target still has. They are left out.
-    present: BTreeSet<MessageId>,
+    /// What the target has. It is left out.
+    present: Stored,
+}
+
+/// Why a copy is published, which is part of its deduplication key.
+#[derive(Clone, Copy)]
+enum Purpose {
+    /// To fill a new address. That forgets keys at once, so that a backlog of any size fits.
+    Fill,
+    /// To add it to an address in use. The key also keeps out a message that was consumed.
+    Append,
+}
+
+impl Purpose {
+    fn dedup_key(self, original: MessageId) -> String {
+        match self {
+            Self::Fill => format!("swarmmq copy {original}"),
+            Self::Append => format!("swarmmq restore {original}"),
+        }
+    }
+}
+
+/// The messages in the address that is restored into.
+struct Stored {
+    address: Address,
+    routing: MacKey,
+    ids: BTreeSet<MessageId>,
+    dedup_hashes: BTreeSet<DedupHash>,
+}
+
+impl Stored {
+    /// Reads the address, and its dead letters unless those are the `source`.
+    async fn read(&mut self, client: &SwarmMq, source: &Address) -> Outcomes<()> {
+        let name = &self.address;
+        let dead = name.dead_letter().filter(|dead| dead != source);
+        for address in [name].into_iter().chain(&dead) {
+            let mut peeking = match client.peek_pages(address.as_str(), None, usize::MAX).await {
+                Err(Error::Failed { code: Code::NoSuchAddress, .. }) if address != name => continue,
+                peeking => peeking?,
+            };
+            while let Some(page) = peeking.next_page().await? {
+                for message in page {
+                    let message = message?;
+                    self.ids.insert(message.id);
+                    self.dedup_hashes.extend(message.dedup_hash);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the message is there, or a copy of it.
+    fn has(&self, id: MessageId) -> bool {
+        let has_copy = |purpose: Purpose| {
+            let key = purpose.dedup_key(id);
+            self.dedup_hashes.contains(&dedup_hash(&self.routing, &self.address, key.as_bytes()))
+        };
+        self.ids.contains(&id)
+            || (!self.dedup_hashes.is_empty()
+                && (has_copy(Purpose::Fill) || has_copy(Purpose::Append)))
+    }
 }
 
 impl Source<'_> {
@@ -234,14 +315,18 @@ impl Source<'_> {
         &mut self,
         mut take: impl AsyncFnMut(MessageId, Opened) -> Outcomes<()>,
     ) -> Outcomes<(u64, u64)> {
-        let (mut count, mut present) = (0, 0);
+        let (mut count, mut present, mut letters) = (0, 0, BTreeSet::new());
         for mut payloads in self.point.messages(self.address, self.group) {
             let shard = payloads.shard();
             while let Some((_, sealed)) = payloads.next().await? {
                 let opened =
                     self.opener.open_from(self.address, shard, sealed).map_err(undecryptable)?;
                 let (id, _) = envelope::identify(sealed).expect("it was opened above");
-                if self.present.contains(&id) {
+                // Each group that gives a message up makes a dead letter of it.
+                if self.address.is_dead_letter() && !letters.insert(id) {
+                    continue;
+                }
+                if self.present.has(id) {
                     present += 1;
                 } else {
                     take(id, opened).await?;
@@ -253,89 +338,88 @@ impl Source<'_> {
     }
 
     /// Like [`Source::publish`], but a failure or a signal says what is left and how to go on.
-    async fn publish_all(
-        &mut self,
-        client: &SwarmMq,
-        name: &Address,
-        appends: bool,
-    ) -> Outcomes<u64> {
-        let published = tokio::select! {
-            published = self.publish(client, name, appends) => published,
-            _ = signals::wait() => Err(Failure::interrupted(true, "interrupted")),
+    async fn publish_all(&mut self, client: &SwarmMq, purpose: Purpose) -> Outcomes<Vec<Receipt>> {
+        let (name, next) = (
+            self.present.address.clone(),
+            match purpose {
+                Purpose::Append => "run this again: it adds only what is missing",
+                Purpose::Fill => {
+                    "before a consumer starts, run this with --append: it adds only what is missing"
+                }
+            },
+        );
+        let failure = tokio::select! {
+            published = self.publish(client, &name, purpose) => match published {
+                Ok(duplicates) => return Ok(duplicates),
+                Err(failure) => Failure { hint: format!("{}; then, {next}", failure.hint), ..failure },
+            },
+            _ = signals::wait() => {
+                Failure { hint: next.into(), ..Failure::interrupted(true, "interrupted") }
+            }
         };
-        let next = match appends {
-            true => "then run this again: it adds only what is missing",
-            false => "then run this again with another name after --as",
-        };
-        published.map_err(|failure| Failure {
-            message: format!("{}; {name} has only a part of the messages", failure.message),
-            hint: format!("{}; {next}", failure.hint),
-            ..failure
-        })
+        let message = format!("{}; {name} may have only a part of the messages", failure.message);
+        Err(Failure { message, ..failure })
     }
 
-    /// Returns how many messages an earlier run has stored.
-    ///
-    /// * `is_repeatable`: each message gets its old id as deduplication key.
+    /// Returns the receipts of the messages that were stored before.
     async fn publish(
         &mut self,
         client: &SwarmMq,
         name: &Address,
-        is_repeatable: bool,
-    ) -> Outcomes<u64> {
+        purpose: Purpose,
+    ) -> Outcomes<Vec<Receipt>> {
         let options = ProducerOptions::default();
         let (in_flight, producer) = (options.in_flight, client.producer(options));
         let (mut pending, progress) = (VecDeque::new(), progress("published"));
-        let mut repeated = 0;
+        let mut duplicates = Vec::new();
         let send = async |id, Opened { key, headers, body }| {
             progress(body.len() as u64);
             let headers = headers.into_iter().map(|header| (header.name, header.value)).collect();
-            let dedup_key = is_repeatable.then(|| format!("swarmmq restore {id}").into());
+            let dedup_key = Some(purpose.dedup_key(id).into());
             let message = Message { key, headers, dedup_key, ..Message::new(name.as_str(), body) };
             pending.push_back(producer.enqueue(message).await?);
             for oldest in pending.drain(..pending.len().saturating_sub(in_flight)) {
-                repeated += u64::from(oldest.await?.duplicate && is_repeatable);
+                duplicates.extend(Some(oldest.await?).filter(|receipt| receipt.duplicate));
             }
             Ok(())
         };
         self.read(send).await?;
         for oldest in pending {
-            repeated += u64::from(oldest.await?.duplicate && is_repeatable);
+            duplicates.extend(Some(oldest.await?).filter(|receipt| receipt.duplicate));
         }
         producer.close().await;
-        Ok(repeated)
+        Ok(duplicates)
     }
-}
 
-/// Ids of the messages in an address, and in its dead letters unless those are being restored.
-async fn stored_ids(
-    client: &SwarmMq,
-    name: &Address,
-    source: &Address,
-) -> Outcomes<BTreeSet<MessageId>> {
-    let mut ids = BTreeSet::new();
-    let dead = name.dead_letter().filter(|dead| dead != source);
-    for address in [name].into_iter().chain(&dead) {
-        let mut peeking = match client.peek_pages(address.as_str(), None, usize::MAX).await {
-            Err(Error::Failed { code: Code::NoSuchAddress, .. }) if address != name => continue,
-            peeking => peeking?,
-        };
-        while let Some(page) = peeking.next_page().await? {
-            for message in page {
-                ids.insert(message?.id);
-            }
+    /// Appends what is not present. Returns the receipts of the messages that an earlier run has
+    /// added.
+    async fn append(&mut self, client: &SwarmMq) -> Outcomes<Vec<Receipt>> {
+        let mut duplicates = self.publish_all(client, Purpose::Append).await?;
+        if !duplicates.is_empty() {
+            // A message of this run is a duplicate too if its first response was lost.
+            self.present.read(client, self.address).await?;
+            duplicates.retain(|receipt| !self.present.ids.contains(&receipt.id));
         }
+        Ok(duplicates)
     }
-    Ok(ids)
 }
 
-/// Returns the number of messages that it added, and of those that the address had already.
+/// What became of the messages of an address in a backup.
+struct Counts {
+    /// Added now.
+    messages: u64,
+    /// The target had them already.
+    present: u64,
+    /// An earlier `--append` has added them, and the target no longer has them.
+    gone: u64,
+}
+
 async fn restore_address(
     point: &RestorePoint<'_>,
     (address, name): (&Address, &Address),
     args: &RestoreArgs,
     target: &Target,
-) -> Outcomes<(u64, u64)> {
+) -> Outcomes<Counts> {
     let Some((order, settings, groups)) = point.definition(address) else {
         let hint =
             "`swarmmq restore --from LOCATION --at TIME --dry-run` lists the addresses of a time";
@@ -359,11 +443,13 @@ async fn restore_address(
         ));
     }
     let client = target.connect(CONNECT_TIME_MAX).await?;
-    let opener = Opener::new(&load_keyring(&target.keyring_path()?)?);
-    let present = match args.append {
-        true => stored_ids(&client, name, address).await?,
-        false => BTreeSet::new(),
-    };
+    let keyring = load_keyring(&target.keyring_path()?)?;
+    let (opener, routing) = (Opener::new(&keyring), keyring.routing_key());
+    let (ids, dedup_hashes) = Default::default();
+    let mut present = Stored { address: name.clone(), routing, ids, dedup_hashes };
+    if args.append {
+        present.read(&client, address).await?;
+    }
     let mut source = Source { point, address, group: args.group.as_ref(), opener, present };
     // Damage and missing keys show before anything is published.
     let (count, present) = source.read(async |_, _| Ok(())).await?;
@@ -371,22 +457,64 @@ async fn restore_address(
         refuse_existing(&client, name).await?;
     }
     if args.dry_run {
-        return Ok((count, present));
+        return Ok(Counts { messages: count, present, gone: 0 });
     }
-    let repeated = if args.append {
-        source.publish_all(&client, name, true).await?
-    } else {
+    if !args.append {
         claim(&client, name, order, settings.clone()).await?;
-        source.publish_all(&client, name, false).await?;
+    }
+    let gone = if !args.append || is_unfinished(&client, name).await? {
+        source.publish_all(&client, Purpose::Fill).await?;
         client.admin(AdminRequest::AddressSet { address: name.clone(), settings }).await?;
-        0
+        Vec::new()
+    } else {
+        source.append(&client).await?
     };
-    let (backup, time, count) = (point.manifest.number, point.time, count - repeated);
+    let (backup, time, count) = (point.manifest.number, point.time, count - gone.len() as u64);
     let restored = AdminRequest::Restored { address: name.clone(), backup, time, count };
     if let Err(error) = client.admin(restored).await {
-        note(format!("warning: the restore is complete, but the history may not show it: {error}"));
+        note(format!("warning: the history may not show this restore: {error}"));
     }
-    Ok((count, present + repeated))
+    refuse_deleted(&client, name, &gone, count).await?;
+    Ok(Counts { messages: count, present, gone: gone.len() as u64 })
+}
+
+/// Fails if copies that are `gone` were deleted, not consumed: their deduplication keys keep out
+/// messages that are still owed.
+async fn refuse_deleted(
+    client: &SwarmMq,
+    name: &Address,
+    gone: &[Receipt],
+    added: u64,
+) -> Outcomes<()> {
+    if gone.is_empty() {
+        return Ok(());
+    }
+    let (count, how) = match history::deletions(client, name).await {
+        Ok(deletions) => {
+            let is_deleted = |copy: &&Receipt| {
+                let here = |it: &&Deletion| it.shard == copy.shard && it.address == name.as_str();
+                let mut runs = deletions.iter().filter(here).flat_map(|it| &it.offsets);
+                runs.any(|(first, last)| {
+                    copy.offset.is_none_or(|at| (*first..=*last).contains(&at))
+                })
+            };
+            (gone.iter().filter(is_deleted).count(), "deleted since".to_owned())
+        }
+        Err(failure) => {
+            (gone.len(), format!("consumed or deleted since (no history: {})", failure.message))
+        }
+    };
+    if count == 0 {
+        return Ok(());
+    }
+    let message = format!(
+        "restored {} into {name}, but not {count} that an earlier --append has added and that were {how}",
+        counted(added, "message")
+    );
+    let hint = format!(
+        "to undo that deletion, create a backup and restore with `--before-deletion --address {name} --append`; or choose a new address with --as"
+    );
+    Err(Failure::new(1, "restored_before", message, hint))
 }
 
 /// Creates the address with a backlog limit that no backup reaches. The limit is random: if it
@@ -394,16 +522,26 @@ async fn restore_address(
 async fn claim(client: &SwarmMq, name: &Address, order: Order, settings: Settings) -> Outcomes<()> {
     let mut random = [0; 4];
     crate::keys::random(&mut random);
-    let backlog_bytes_max = Some((1 << 50) + u64::from(u32::from_be_bytes(random)));
-    let settings = Settings { backlog_bytes_max, ..settings };
+    let backlog_bytes_max = Some(CLAIMS.start + u64::from(u32::from_be_bytes(random)));
+    let settings = Settings { backlog_bytes_max, dedup_window: Some(DEDUP_WINDOW_MIN), ..settings };
     client.admin(AdminRequest::AddressCreate { address: name.clone(), order, settings }).await?;
+    match settings_of(client, name).await?.backlog_bytes_max == backlog_bytes_max {
+        true => Ok(()),
+        false => Err(exists(name)),
+    }
+}
+
+/// Whether the address still has the settings of [`claim`].
+async fn is_unfinished(client: &SwarmMq, name: &Address) -> Outcomes<bool> {
+    let Settings { backlog_bytes_max, dedup_window, .. } = settings_of(client, name).await?;
+    Ok(backlog_bytes_max.is_some_and(|limit| CLAIMS.contains(&limit))
+        && dedup_window == Some(DEDUP_WINDOW_MIN))
+}
+
+async fn settings_of(client: &SwarmMq, name: &Address) -> Outcomes<Settings> {
     match client.admin(AdminRequest::AddressInfo { address: name.clone() }).await? {
-        Some(AdminResponse::Address(info))
-            if info.settings.backlog_bytes_max == backlog_bytes_max =>
-        {
-            Ok(())
-        }
-        _ => Err(exists(name)),
+        Some(AdminResponse::Address(info)) => Ok(info.settings),
+        _ => Err(crate::address::unexpected()),
     }
 }
 
@@ -416,7 +554,6 @@ async fn refuse_existing(client: &SwarmMq, name: &Address) -> Outcomes<()> {
 }
 
 fn exists(name: &Address) -> Failure {
-    let hint =
-        "add --append to give it the messages that it lacks, or choose another name with --as";
+    let hint = "add --append to give it the messages that it does not have now, also consumed ones, or choose another name with --as";
     Failure::new(1, "exists", format!("{name} exists; nothing was changed"), hint)
 }

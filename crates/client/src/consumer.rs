@@ -502,6 +502,8 @@ pub struct Seen {
     pub published_at: WallTime,
     /// Why the message is a dead letter; empty for other messages.
     pub dead_reason: String,
+    /// Keyed hash of its [deduplication key](crate::Message::dedup_key), as nodes see it.
+    pub dedup_hash: Option<swarmmq_protocol::id::DedupHash>,
 }
 
 impl fmt::Debug for Seen {

@@ -13,10 +13,12 @@ use std::{
 };
 
 use clap::Args;
-use swarmmq_client::SwarmMq;
+use swarmmq_client::{Address, SwarmMq};
 use swarmmq_protocol::{
     admin::{AdminRequest, AdminResponse},
-    history::{Cursor, Event, Filter, Origin, Page, Query, decode_events, in_causal_order},
+    history::{
+        Cursor, Deletion, Event, Filter, Kind, Origin, Page, Query, decode_events, in_causal_order,
+    },
     time::WallTime,
 };
 use swarmmq_server::JournalReader;
@@ -124,6 +126,15 @@ impl History {
     async fn all(&mut self, filter: Filter) -> Outcomes<Vec<Event>> {
         self.more(&mut Query { filter, cursor: Cursor::default() }).await
     }
+}
+
+/// The deletions in `address` that the node of `client` knows of.
+pub(crate) async fn deletions(client: &SwarmMq, address: &Address) -> Outcomes<Vec<Deletion>> {
+    let source = Source::Node(client.clone());
+    let mut history = History { source, ran_until: BTreeMap::new(), warnings: BTreeSet::new() };
+    let filter = Filter { address: Some(address.to_string()), ..Filter::of(&[Kind::Deleted]) };
+    let events = history.all(filter).await?;
+    Ok(events.iter().filter_map(|event| event.body.deletion()).cloned().collect())
 }
 
 fn or_directory(failure: Failure) -> Failure {

@@ -9,9 +9,10 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::cluster::{Dev, Running, column, exits, fails, last, lines, ok, until};
+use crate::cluster::{Dev, Running, column, exits, fails, last, lines, ok, signal, until};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -165,6 +166,122 @@ fn purged_messages_go_back_into_their_address_once_and_in_order() {
         assert_eq!(stored(&dev, "orders"), [bodies(20..22), bodies(0..20)].concat());
     }
     until_event(&dev, "orders: 20 messages of backup 2");
+}
+
+#[test]
+fn an_append_finishes_an_interrupted_restore_and_doubles_nothing() {
+    let dev = Dev::up_with(1, &["--shards", "2"]);
+    json(&dev, "address create orders --order key");
+    send(&dev, 0..100);
+    json(&dev, "backup create --to backups");
+    let restore = "restore --from backups --address orders --as";
+    json(&dev, &format!("{restore} whole"));
+    for more in ["--append --dry-run", "--append"] {
+        let again = json(&dev, &format!("{restore} whole {more}"));
+        assert_eq!((&again["messages"], &again["present"]), (&0.into(), &100.into()));
+    }
+    assert_eq!(stored(&dev, "whole"), bodies(0..100));
+
+    send(&dev, 100..5000);
+    json(&dev, "backup create --to backups");
+    let mut command = dev.command(&restore.split(' ').chain(["part"]).collect::<Vec<_>>());
+    let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    until("the restore has begun", PATIENCE, || {
+        !run(&dev, "recv part --peek -n 1").stdout.is_empty()
+    });
+    signal(child.id() as i32, Signal::TERM);
+    fails(&child.wait_with_output().unwrap(), 130, &["only a part", "with --append"]);
+    json(&dev, &format!("{restore} part --append"));
+    assert!(stored(&dev, "part") == bodies(0..5000));
+    let settings = |address: &str| {
+        let info = json(&dev, &format!("address info {address}"));
+        ["backlog_bytes", "dedup_window_seconds"].map(|name| info[name].as_f64().unwrap())
+    };
+    assert_eq!(settings("part"), settings("orders"));
+}
+
+#[test]
+fn a_repeated_append_tells_stored_consumed_and_deleted_copies_apart() {
+    let dev = Dev::up_with(1, &["--shards", "2"]);
+    json(&dev, "settings set backup.keep_log=1h");
+    json(&dev, "backup create --to backups");
+    send(&dev, 0..3);
+    json(&dev, "address purge orders");
+    json(&dev, "backup create --to backups");
+    let append = "restore --from backups --before-deletion --address orders --append";
+    assert_eq!(json(&dev, append)["messages"], 3);
+    assert_eq!(json(&dev, &format!("{append} --dry-run"))["messages"], 0);
+    json(&dev, "recv orders -n 1");
+    let again = json(&dev, append);
+    assert_eq!([&again["messages"], &again["present"], &again["gone"]], [0, 2, 1]);
+
+    json(&dev, "address purge orders");
+    until("both purges are in the history", PATIENCE, || {
+        lines(&run(&dev, "events --kind deleted --json")).len() == 2
+    });
+    fails(&run(&dev, append), 1, &["but not 2", "deleted since", "create a backup"]);
+    json(&dev, "backup create --to backups");
+    json(&dev, append);
+    assert_eq!(stored(&dev, "orders"), bodies(1..3));
+}
+
+#[test]
+fn before_deletion_restores_what_the_latest_deletion_of_any_kind_has_taken() {
+    let dev = Dev::up_with(1, &["--shards", "2"]);
+    json(&dev, "settings set backup.keep_log=1h");
+    json(&dev, "backup create --to backups");
+    let deleted = |address: &str, name: &str| {
+        json(&dev, "backup create --to backups");
+        let from = "restore --from backups --before-deletion";
+        json(&dev, &format!("{from} --address {address} --as {name}"));
+        stored(&dev, name)
+    };
+    let give_up = |numbers: Range<u32>| {
+        json(&dev, "address create orders --attempts 1");
+        send(&dev, numbers.clone());
+        run(&dev, &format!("recv orders -n {} --exec false", numbers.len()));
+    };
+    give_up(0..1);
+    json(&dev, "address rm orders");
+    // More than one event purges.
+    give_up(1..1031);
+    json(&dev, "dlq purge orders");
+    assert!(deleted("orders.dlq", "many") == bodies(1..1031));
+    give_up(0..2);
+    json(&dev, "dlq purge orders");
+    assert_eq!(deleted("orders.dlq", "few"), bodies(0..2));
+
+    send(&dev, 2..5);
+    json(&dev, "address purge orders");
+    json(&dev, "address purge orders");
+    assert_eq!(deleted("orders", "purged"), bodies(2..5));
+    send(&dev, 5..7);
+    json(&dev, "group seek orders default --to end --discard");
+    assert_eq!(deleted("orders", "skipped"), bodies(5..7));
+
+    // The second purge finds a message in only one of the shards.
+    json(&dev, "address create keyed --order key");
+    for key in 0..16 {
+        json(&dev, &format!("send keyed early --key {key}"));
+    }
+    json(&dev, "address purge keyed");
+    json(&dev, "send keyed late --key 0");
+    json(&dev, "address purge keyed");
+    assert_eq!(deleted("keyed", "latest"), ["late"]);
+}
+
+#[test]
+fn the_messages_of_a_group_are_restored_in_its_order_after_a_redrive() {
+    let dev = Dev::up_with(1, &["--shards", "2"]);
+    json(&dev, "address create orders --order key --min-age 1h --attempts 1");
+    send(&dev, 0..3);
+    run(&dev, "recv orders -n 1 --exec false");
+    json(&dev, "dlq redrive orders");
+    json(&dev, "backup create --to backups");
+    json(&dev, "restore --from backups --address orders --group default --as copy");
+    let order = [bodies(1..3), bodies(0..1)].concat();
+    assert_eq!(column(&run(&dev, "recv orders -n 3 --json"), "body"), order);
+    assert_eq!(stored(&dev, "copy"), order);
 }
 
 #[test]

@@ -487,6 +487,7 @@ impl Requests {
             offset,
             published_at: header.published_at(),
             dead_reason: reason,
+            dedup_hash: header.dedup(),
         })
     }
 }

@@ -186,7 +186,8 @@ impl Group {
         self.settled.len() + self.leases.len() + 2 * self.retries.len() + ready.len() + keyed.len()
     }
 
-    fn position(&self, offset: u64) -> u64 {
+    /// Place of the wanted message at `offset` in the order of the group.
+    pub(super) fn position(&self, offset: u64) -> u64 {
         self.retries.get(&offset).map_or(offset, |retry| retry.position)
     }
 

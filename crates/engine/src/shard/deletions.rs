@@ -28,24 +28,7 @@ pub(super) struct Endangered<'a> {
 impl<'a> Endangered<'a> {
     /// `None`: `event` takes no messages. Otherwise it costs O(messages), like the event itself.
     pub(super) fn by(state: &State, event: &'a Event) -> Option<Self> {
-        let (address, group, cause) = match event {
-            Event::QueuePurged { address } => (address, None, DeletionCause::Purge),
-            Event::QueueRemoved { address, .. } => (address, None, DeletionCause::AddressRemoval),
-            Event::QueueChanged { address, .. } => (address, None, DeletionCause::MinimumAge),
-            Event::DeadLettersPurged { address, .. } => {
-                (address, None, DeletionCause::DeadLetterPurge)
-            }
-            Event::GroupRemoved { address, group, .. } => {
-                (address, Some(group), DeletionCause::GroupRemoval)
-            }
-            Event::GroupSought { address, group, .. } => {
-                (address, Some(group), DeletionCause::Seek)
-            }
-            Event::GroupMade { address, group, .. } => {
-                (address, Some(group), DeletionCause::FirstGroup)
-            }
-            _ => return None,
-        };
+        let (address, group, cause) = cause_of(event)?;
         let queue = queue_of(state, address, cause)?;
         let is_wanted = |offset: u64| match (cause, group) {
             (DeletionCause::FirstGroup, _) => queue.groups.is_empty(),
@@ -89,7 +72,30 @@ impl<'a> Endangered<'a> {
     }
 }
 
-fn queue_of<'a>(state: &'a State, address: &Address, cause: DeletionCause) -> Option<&'a Queue> {
+/// The address and the group that `event` names, if it can take messages before their time.
+pub(super) fn cause_of(event: &Event) -> Option<(&Address, Option<&GroupName>, DeletionCause)> {
+    Some(match event {
+        Event::QueuePurged { address } => (address, None, DeletionCause::Purge),
+        Event::QueueRemoved { address, .. } => (address, None, DeletionCause::AddressRemoval),
+        Event::QueueChanged { address, .. } => (address, None, DeletionCause::MinimumAge),
+        Event::DeadLettersPurged { address, .. } => (address, None, DeletionCause::DeadLetterPurge),
+        Event::GroupRemoved { address, group, .. } => {
+            (address, Some(group), DeletionCause::GroupRemoval)
+        }
+        Event::GroupSought { address, group, .. } => (address, Some(group), DeletionCause::Seek),
+        Event::GroupMade { address, group, .. } => {
+            (address, Some(group), DeletionCause::FirstGroup)
+        }
+        _ => return None,
+    })
+}
+
+/// The queue that loses the messages.
+pub(super) fn queue_of<'a>(
+    state: &'a State,
+    address: &Address,
+    cause: DeletionCause,
+) -> Option<&'a Queue> {
     match cause {
         DeletionCause::DeadLetterPurge => state.queues.get(&address.dead_letter()?),
         _ => state.queues.get(address),

@@ -9,11 +9,11 @@
 use bytes::Bytes;
 use swarmmq_protocol::{
     envelope,
-    id::{Address, Term},
+    id::{Address, GroupName, Term},
     time::WallTime,
 };
 
-use super::CopyError;
+use super::{CopyError, Deletion};
 use crate::{
     bug::Bugs,
     codec::Reader,
@@ -34,35 +34,6 @@ pub struct Image {
     pub(super) state: State,
     /// Term of the latest applied entry.
     pub(super) term: u64,
-}
-
-/// Looks for the latest purge or removal of an address while entries are replayed.
-#[derive(Debug)]
-pub struct Deletion<'a> {
-    /// The address, or a dead-letter queue.
-    pub address: &'a Address,
-    /// Its time, and a state with nothing but the queue as it was right before.
-    pub found: Option<(WallTime, Image)>,
-}
-
-impl Deletion<'_> {
-    fn inspect(&mut self, image: &Image, time: WallTime, event: &Event) {
-        let Some(queue) = image.state.queues.get(self.address) else { return };
-        let deletes = match event {
-            Event::QueuePurged { address } => address == self.address,
-            Event::QueueRemoved { address, revision } => {
-                address == self.address && queue.revision <= *revision
-            }
-            _ => false,
-        };
-        if deletes {
-            let queues = [(self.address.clone(), queue.clone())].into();
-            self.found = Some((
-                time,
-                Image { state: State { queues, ..State::default() }, term: image.term },
-            ));
-        }
-    }
 }
 
 /// Where the sealed bytes of a message are in a backup.
@@ -116,6 +87,23 @@ impl Image {
             let Message { place, length, crc, .. } = *message;
             Payload { address: address.clone(), offset, place, length, crc }
         })
+    }
+
+    /// The messages of `address` in their order. With `group`: those that it has not settled, in
+    /// the order in which it gets them.
+    pub fn payloads_of(&self, address: &Address, group: Option<&GroupName>) -> Vec<Payload> {
+        let mut all: Vec<Payload> = self.payloads().filter(|one| one.address == *address).collect();
+        let queue = self.state.queues.get(address);
+        if let Some(group) = queue.zip(group).and_then(|(queue, name)| queue.groups.get(name)) {
+            all.retain(|one| group.wants(one.offset));
+            all.sort_by_key(|one| group.position(one.offset));
+        }
+        all
+    }
+
+    /// Leaves out the queue of `address`.
+    pub fn omit(&mut self, address: &Address) {
+        self.state.remove_queue(address, u64::MAX);
     }
 
     pub(super) fn messages(&self) -> impl Iterator<Item = (&Address, u64, &Message)> {
@@ -205,8 +193,11 @@ impl Image {
         }
         if let Some(Entry { time, events }) = entry {
             for event in &events {
-                deletion.iter_mut().for_each(|deletion| deletion.inspect(self, time, event));
+                let before = deletion.as_ref().and_then(|it| it.endangered(&self.state, event));
                 self.state.apply(time, place, event);
+                if let Some((deletion, before)) = deletion.as_mut().zip(before) {
+                    deletion.compare(before, self, time);
+                }
             }
         }
         self.state.applied_to(index);

@@ -5,6 +5,7 @@
 //! positions differ: their segments are the numbered files of a backup. Storing these files is up
 //! to the caller.
 
+mod deletion;
 mod download;
 mod gap;
 mod image;
@@ -17,8 +18,9 @@ use swarmmq_protocol::{
 };
 
 pub use self::{
+    deletion::{DELETION_SPREAD, Deleted, Deletion},
     download::{Download, File},
-    image::{Deletion, Image, Payload},
+    image::{Image, Payload},
     new_log::{NewLog, prepare_cluster},
 };
 use super::{Shard, state::NOWHERE};
