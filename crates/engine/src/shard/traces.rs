@@ -295,16 +295,7 @@ impl Tracer {
                     (*offset, TraceStep::DeadLettered),
                 );
             }
-            Event::ReceiptUsed { address, group, lease, usage } => {
-                if let Ok(Some(settlement)) = state.settlement_of((address, group), lease, usage) {
-                    self.applying(now, state, delivery, &settlement);
-                    // Without a lease there is no trace to continue, but that of its failure.
-                    if !state.queues[address].groups[group].leases.contains_key(&lease.offset.0) {
-                        let step = (TraceStep::Acknowledged, Some(TraceReason::Failed));
-                        self.of_group(now, state, (address, group), (lease.offset.0, None), step);
-                    }
-                }
-            }
+            Event::ReceiptUsed { .. } => self.using_receipt(now, state, delivery, event),
             Event::Redriven { address, offsets, .. } => {
                 self.left_dead_letters(now, state, address, (offsets, TraceStep::Redriven))
             }
@@ -312,6 +303,19 @@ impl Tracer {
                 self.left_dead_letters(now, state, address, (offsets, TraceStep::Purged))
             }
             _ => {}
+        }
+    }
+
+    fn using_receipt(&mut self, now: Now, state: &State, delivery: &Delivery, event: &Event) {
+        let Event::ReceiptUsed { address, group, lease, usage } = event else { return };
+        let Ok(Some(settlement)) = state.settlement_of((address, group), lease, usage) else {
+            return;
+        };
+        self.applying(now, state, delivery, &settlement);
+        // A late acknowledgement has no lease whose trace it could continue.
+        if !state.queues[address].groups[group].leases.contains_key(&lease.offset.0) {
+            let step = (TraceStep::Acknowledged, Some(TraceReason::Failed));
+            self.of_group(now, state, (address, group), (lease.offset.0, None), step);
         }
     }
 
