@@ -2,7 +2,12 @@
 //! this disturbs nothing.
 
 use swarmmq_client::{Consumer, SubscribeOptions, SwarmMq};
-use swarmmq_protocol::{error::Outcome, frame::Leaders, id::NodeId, policy::Routing};
+use swarmmq_protocol::{
+    error::Outcome,
+    frame::{Frame, Leaders, Unsubscribe},
+    id::NodeId,
+    policy::Routing,
+};
 
 use super::fake::{FakeNode, Peer, SHARDS, messages, soon};
 
@@ -28,6 +33,13 @@ async fn send_leaders(peer: &mut Peer, gateway: &FakeNode, leader: &FakeNode, le
     peer.send(0, &leaders).await;
 }
 
+/// The client says that it lives on, keeps its leases, and closes the connection.
+async fn expect_hang_up(peer: &mut Peer, subscription: u32) {
+    let leave = Frame::Unsubscribe(Unsubscribe { subscription, gives_back: false });
+    assert_eq!(peer.next().await.map(|(_, frame)| frame), Some(leave));
+    assert!(peer.next().await.is_none(), "the old gateway connection is closed");
+}
+
 #[tokio::test]
 async fn the_gateway_moves_to_the_leader_of_the_consumed_shards() {
     let (gateway, leader) = (FakeNode::start().await, FakeNode::start_as(NodeId(2)).await);
@@ -36,7 +48,7 @@ async fn the_gateway_moves_to_the_leader_of_the_consumed_shards() {
     let mut there = leader.accept().await;
     let again = there.subscribe(&[]).await;
     assert_eq!((again.subscription, again.held.len(), again.start), (subscription, 0, None));
-    assert!(peer.next().await.is_none(), "the old gateway connection is closed");
+    expect_hang_up(&mut peer, subscription).await;
     there.deliver(subscription, messages([0])).await;
     assert_eq!(soon(consumer.next()).await.unwrap().unwrap().body[..], 0u64.to_be_bytes());
     assert!(there.watched(), "it requests the leaders from its new gateway");
@@ -57,7 +69,7 @@ async fn the_gateway_does_not_move_while_a_consumer_holds_messages() {
     peer.settled(request, &[(Outcome::Ok, None)]).await;
     assert_eq!(soon(ack).await, Ok(()));
     there.subscribe(&[]).await;
-    assert!(peer.next().await.is_none(), "the old gateway connection is closed");
+    expect_hang_up(&mut peer, subscription).await;
     drop(client);
 }
 
