@@ -16,7 +16,7 @@ pub use self::{
     create::{Options, create},
     manifest::Manifest,
     repository::{Pruned, Repository},
-    restore::{Gap, Payloads, RestorePoint},
+    restore::{Gap, Payloads, RestorePoint, Undone},
 };
 pub use swarmmq_engine::shard::backup::CopyError;
 

@@ -40,6 +40,24 @@ pub struct Gap {
     pub missing_max: u64,
 }
 
+/// The deletion that [`Repository::before_deletion`] has found.
+#[derive(Clone, Copy, Debug)]
+pub struct Undone {
+    /// The kind of command.
+    pub cause: DeletionCause,
+    /// Stamp of its last part.
+    pub time: WallTime,
+    /// No part of it has a later stamp.
+    ended_by: WallTime,
+}
+
+impl Undone {
+    /// Whether a deletion with the stamp `time` is another and later one.
+    pub fn precedes(&self, cause: DeletionCause, time: WallTime) -> bool {
+        time > if cause == self.cause { self.ended_by } else { self.time }
+    }
+}
+
 /// All shards of a backup as of one time.
 #[derive(Debug)]
 pub struct RestorePoint<'a> {
@@ -50,6 +68,8 @@ pub struct RestorePoint<'a> {
     pub time: WallTime,
     /// Empty if the result is exact.
     pub gap: Gap,
+    /// The deletion whose messages these are. `None`: the point was chosen by time.
+    pub undone: Option<Undone>,
     /// In the order of the manifest.
     images: Vec<Image>,
 }
@@ -115,7 +135,7 @@ impl Repository {
             images.push(self.image_at(shard, time, &mut gap).await?);
         }
         let is_before = manifest.shards.iter().all(|shard| time.0 < shard.periods[0].from_ms);
-        let point = RestorePoint { repository: self, manifest, time, gap, images };
+        let point = RestorePoint { repository: self, manifest, time, gap, undone: None, images };
         if is_before && point.size().0 == 0 {
             return Err(Error::TooEarly(point.manifest.time()));
         }
@@ -154,6 +174,9 @@ impl Repository {
         for Part { position, shard, deleted, .. } in parts {
             (point.images[position], point.manifest.shards[position]) = (deleted.image, shard);
         }
+        let spread_end = WallTime(end.0.saturating_add(DELETION_SPREAD.as_millis() as u64));
+        let ended_by = spread_end.min(self.choose(None, None).await?.time());
+        point.undone = Some(Undone { cause, time: end, ended_by });
         Ok(point)
     }
 
@@ -331,6 +354,14 @@ impl RestorePoint<'_> {
             Payloads::new(self.repository, shard, image.payloads_of(address, group))
         };
         self.manifest.shards.iter().zip(&self.images).map(of_shard).collect()
+    }
+
+    /// Whether the queue of this message of `shard` had groups, and all of them had settled it.
+    pub fn is_settled(&self, shard: ShardId, payload: &Payload) -> bool {
+        let image = self.manifest.shards.iter().zip(&self.images).find(|(it, _)| it.id() == shard);
+        image.and_then(|(_, image)| image.state().queues.get(&payload.address)).is_some_and(|it| {
+            !it.groups.is_empty() && !it.groups.values().any(|group| group.wants(payload.offset))
+        })
     }
 
     /// Reads and checks every message, as a restore would.

@@ -567,7 +567,7 @@ pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool
     {
         return Err(Failure::usage(
             "no setting is given",
-            "give --min-age, --attempts, --lease or --backlog-bytes",
+            "give --min-age, --attempts, --lease, --backlog-bytes or --dedup-window",
         ));
     }
     let client = target.connect(CONNECT_TIME_MAX).await?;

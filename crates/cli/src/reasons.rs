@@ -5,6 +5,7 @@ use swarmmq_protocol::{
     error::{Code, Outcome},
     id::NameError,
 };
+use swarmmq_seal::{ContentError, SealError};
 
 use crate::output::Failure;
 
@@ -92,6 +93,9 @@ fn hint(error: &Error) -> String {
         Error::Name { error: NameError::Reserved, .. } => "use a name that does not begin with _",
         Error::Name { .. } => {
             "an address is segments of A-Z a-z 0-9 _ - joined by dots, e.g. shop.orders; a group is one segment"
+        }
+        Error::Seal(SealError::Content(ContentError::DedupKey { .. })) => {
+            "give --dedup-key a short ID of the message, such as an order number, or omit it"
         }
         Error::Seal(_) => "make it smaller: body and headers 1 MiB, headers 32 and 8 KiB, key 256 bytes",
         Error::Open { .. } => {

@@ -5,17 +5,18 @@
 //! with the copy. So `--append` recognizes a copy for as long as it is stored.
 
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     ops::Range,
     path::{Path, PathBuf},
 };
 
 use clap::{ArgGroup, Args};
 use serde_json::{Value, json};
-use swarmmq_backup::{Gap, Repository, RestorePoint};
+use swarmmq_backup::{Gap, Repository, RestorePoint, Undone};
 use swarmmq_client::{
     Address, AdminRequest, AdminResponse, ClusterId, Code, Error, GroupName, Message, Order,
-    ProducerOptions, Receipt, SwarmMq, WallTime, admin::Settings,
+    ProducerOptions, Receipt, SwarmMq, WallTime,
+    admin::{AddressInfo, Settings},
 };
 use swarmmq_protocol::{
     envelope,
@@ -103,13 +104,17 @@ pub(crate) async fn run(args: &RestoreArgs, target: &Target, as_json: bool) -> O
         "missing_max": point.gap.missing_max,
         "dry_run": args.dry_run,
     });
+    let undone = point.undone.map_or(String::new(), |Undone { cause, time, .. }| {
+        result["deletion"] = json!({ "cause": cause.name(), "time": rfc3339(time) });
+        format!(", before {}", cause.meaning())
+    });
     let what = match &args.address {
         Some(address) => {
             let name = args.name.as_ref().unwrap_or(address);
-            let Counts { messages, present, gone } =
+            let Counts { messages, present, settled, gone } =
                 restore_address(&point, (address, name), args, target).await?;
             (result["address"], result["messages"]) = (name.as_str().into(), messages.into());
-            result["present"] = present.into();
+            (result["present"], result["settled"]) = (present.into(), settled.into());
             // Only a publish finds out whether a deduplication key is taken.
             result["gone"] = (!args.dry_run).then_some(gone).into();
             let present = match (args.append, args.dry_run && messages > 0, gone) {
@@ -131,7 +136,7 @@ pub(crate) async fn run(args: &RestoreArgs, target: &Target, as_json: bool) -> O
         return Ok(0);
     }
     let verb = if args.dry_run { "would restore" } else { "restored" };
-    print_line(format!("{verb} {what}, as of {time} (backup {number})"));
+    print_line(format!("{verb} {what}, as of {time} (backup {number}){undone}"));
     if args.config.is_some() && !args.dry_run {
         print_line(
             "next: start this node, and the others with empty data directories; then `swarmmq status --wait healthy`",
@@ -248,6 +253,11 @@ struct Source<'a> {
     opener: Opener,
     /// What the target has. It is left out.
     present: Stored,
+    /// Whether an original counts as present after it became a dead letter or was redriven. Then
+    /// it is there for only one group.
+    follows_moves: bool,
+    /// Whether messages that all groups had settled are left out.
+    omits_settled: bool,
 }
 
 /// Why a copy is published, which is part of its deduplication key.
@@ -272,7 +282,8 @@ impl Purpose {
 struct Stored {
     address: Address,
     routing: MacKey,
-    ids: BTreeSet<MessageId>,
+    /// With their offsets. A message and its dead letters have the same id.
+    ids: BTreeMap<MessageId, Vec<u64>>,
     dedup_hashes: BTreeSet<DedupHash>,
 }
 
@@ -289,7 +300,7 @@ impl Stored {
             while let Some(page) = peeking.next_page().await? {
                 for message in page {
                     let message = message?;
-                    self.ids.insert(message.id);
+                    self.ids.entry(message.id).or_default().push(message.offset.0);
                     self.dedup_hashes.extend(message.dedup_hash);
                 }
             }
@@ -297,28 +308,33 @@ impl Stored {
         Ok(())
     }
 
-    /// Whether the message is there, or a copy of it.
-    fn has(&self, id: MessageId) -> bool {
+    /// Whether the message is still at `offset`, or with `follows_moves` at a later one. An earlier
+    /// offset is that of an original which its group gave up.
+    fn has_original(&self, id: MessageId, offset: u64, follows_moves: bool) -> bool {
+        let mut offsets = self.ids.get(&id).into_iter().flatten();
+        offsets.any(|at| *at == offset || (follows_moves && *at > offset))
+    }
+
+    /// Whether a restore has published the message, and that copy is there.
+    fn has_copy(&self, id: MessageId) -> bool {
         let has_copy = |purpose: Purpose| {
             let key = purpose.dedup_key(id);
             self.dedup_hashes.contains(&dedup_hash(&self.routing, &self.address, key.as_bytes()))
         };
-        self.ids.contains(&id)
-            || (!self.dedup_hashes.is_empty()
-                && (has_copy(Purpose::Fill) || has_copy(Purpose::Append)))
+        !self.dedup_hashes.is_empty() && (has_copy(Purpose::Fill) || has_copy(Purpose::Append))
     }
 }
 
 impl Source<'_> {
-    /// Passes each message that is not present to `take`. Returns how many it passed and left out.
+    /// Passes each message that is not left out to `take`.
     async fn read(
         &mut self,
         mut take: impl AsyncFnMut(MessageId, Opened) -> Outcomes<()>,
-    ) -> Outcomes<(u64, u64)> {
-        let (mut count, mut present, mut letters) = (0, 0, BTreeSet::new());
+    ) -> Outcomes<Counts> {
+        let (mut counts, mut letters) = (Counts::default(), BTreeSet::new());
         for mut payloads in self.point.messages(self.address, self.group) {
             let shard = payloads.shard();
-            while let Some((_, sealed)) = payloads.next().await? {
+            while let Some((payload, sealed)) = payloads.next().await? {
                 let opened =
                     self.opener.open_from(self.address, shard, sealed).map_err(undecryptable)?;
                 let (id, _) = envelope::identify(sealed).expect("it was opened above");
@@ -326,19 +342,29 @@ impl Source<'_> {
                 if self.address.is_dead_letter() && !letters.insert(id) {
                     continue;
                 }
-                if self.present.has(id) {
-                    present += 1;
-                } else {
+                if self.present.has_original(id, payload.offset, self.follows_moves)
+                    || self.present.has_copy(id)
+                {
+                    counts.present += 1;
+                    continue;
+                }
+                let is_settled = self.point.is_settled(shard, &payload);
+                counts.settled += u64::from(is_settled);
+                if !(is_settled && self.omits_settled) {
                     take(id, opened).await?;
-                    count += 1;
+                    counts.messages += 1;
                 }
             }
         }
-        Ok((count, present))
+        Ok(counts)
     }
 
     /// Like [`Source::publish`], but a failure or a signal says what is left and how to go on.
-    async fn publish_all(&mut self, client: &SwarmMq, purpose: Purpose) -> Outcomes<Vec<Receipt>> {
+    async fn publish_all(
+        &mut self,
+        client: &SwarmMq,
+        purpose: Purpose,
+    ) -> Outcomes<Vec<(MessageId, Receipt)>> {
         let (name, next) = (
             self.present.address.clone(),
             match purpose {
@@ -361,13 +387,13 @@ impl Source<'_> {
         Err(Failure { message, ..failure })
     }
 
-    /// Returns the receipts of the messages that were stored before.
+    /// Returns the originals whose copies were stored before, with the receipts.
     async fn publish(
         &mut self,
         client: &SwarmMq,
         name: &Address,
         purpose: Purpose,
-    ) -> Outcomes<Vec<Receipt>> {
+    ) -> Outcomes<Vec<(MessageId, Receipt)>> {
         let options = ProducerOptions::default();
         let (in_flight, producer) = (options.in_flight, client.producer(options));
         let (mut pending, progress) = (VecDeque::new(), progress("published"));
@@ -377,39 +403,47 @@ impl Source<'_> {
             let headers = headers.into_iter().map(|header| (header.name, header.value)).collect();
             let dedup_key = Some(purpose.dedup_key(id).into());
             let message = Message { key, headers, dedup_key, ..Message::new(name.as_str(), body) };
-            pending.push_back(producer.enqueue(message).await?);
-            for oldest in pending.drain(..pending.len().saturating_sub(in_flight)) {
-                duplicates.extend(Some(oldest.await?).filter(|receipt| receipt.duplicate));
+            pending.push_back((id, producer.enqueue(message).await?));
+            for (id, oldest) in pending.drain(..pending.len().saturating_sub(in_flight)) {
+                duplicates.extend(Some((id, oldest.await?)).filter(|(_, it)| it.duplicate));
             }
             Ok(())
         };
         self.read(send).await?;
-        for oldest in pending {
-            duplicates.extend(Some(oldest.await?).filter(|receipt| receipt.duplicate));
+        for (id, oldest) in pending {
+            duplicates.extend(Some((id, oldest.await?)).filter(|(_, it)| it.duplicate));
         }
         producer.close().await;
         Ok(duplicates)
     }
 
-    /// Appends what is not present. Returns the receipts of the messages that an earlier run has
-    /// added.
-    async fn append(&mut self, client: &SwarmMq) -> Outcomes<Vec<Receipt>> {
+    /// Appends what is not present. Corrects `counts` by what other runs have added, and returns
+    /// the receipts of those copies that are gone.
+    async fn append(&mut self, client: &SwarmMq, counts: &mut Counts) -> Outcomes<Vec<Receipt>> {
         let mut duplicates = self.publish_all(client, Purpose::Append).await?;
         if !duplicates.is_empty() {
             // A message of this run is a duplicate too if its first response was lost.
             self.present.read(client, self.address).await?;
-            duplicates.retain(|receipt| !self.present.ids.contains(&receipt.id));
+            duplicates.retain(|(_, receipt)| !self.present.ids.contains_key(&receipt.id));
         }
-        Ok(duplicates)
+        let (there, gone): (Vec<_>, Vec<_>) =
+            duplicates.into_iter().partition(|(original, _)| self.present.has_copy(*original));
+        counts.messages -= (there.len() + gone.len()) as u64;
+        counts.present += there.len() as u64;
+        counts.gone = gone.len() as u64;
+        Ok(gone.into_iter().map(|(_, receipt)| receipt).collect())
     }
 }
 
 /// What became of the messages of an address in a backup.
+#[derive(Default)]
 struct Counts {
     /// Added now.
     messages: u64,
     /// The target had them already.
     present: u64,
+    /// The target lacked them, and all groups had settled them. See [`Source::omits_settled`].
+    settled: u64,
     /// An earlier `--append` has added them, and the target no longer has them.
     gone: u64,
 }
@@ -437,45 +471,124 @@ async fn restore_address(
         ));
     }
     if name.is_dead_letter() {
-        return Err(Failure::usage(
-            "a dead-letter queue takes no publishes",
-            "choose another name with --as",
-        ));
+        let hint = format!(
+            "give the messages to all groups of their address with `--as {} --append`, or choose a new address with --as",
+            without_dlq(name)
+        );
+        return Err(Failure::usage("a dead-letter queue takes no publishes", hint));
     }
     let client = target.connect(CONNECT_TIME_MAX).await?;
     let keyring = load_keyring(&target.keyring_path()?)?;
     let (opener, routing) = (Opener::new(&keyring), keyring.routing_key());
+    if let Some(undone) = point.undone {
+        refuse_outdated(&client, address, undone, args.at).await?;
+    }
     let (ids, dedup_hashes) = Default::default();
     let mut present = Stored { address: name.clone(), routing, ids, dedup_hashes };
+    let (mut is_in_use, mut follows_moves) = (false, false);
     if args.append {
         present.read(&client, address).await?;
+        let info = info_of(&client, name).await?;
+        warn_of_order(address, order, &info);
+        is_in_use = !is_unfinished(&info.settings);
+        // What a deletion has taken cannot have moved since.
+        follows_moves = point.undone.is_none() && groups.len().max(info.groups.len()) <= 1;
     }
-    let mut source = Source { point, address, group: args.group.as_ref(), opener, present };
+    let (group, omits_settled) = (args.group.as_ref(), is_in_use);
+    let mut source =
+        Source { point, address, group, opener, present, follows_moves, omits_settled };
     // Damage and missing keys show before anything is published.
-    let (count, present) = source.read(async |_, _| Ok(())).await?;
+    let mut counts = source.read(async |_, _| Ok(())).await?;
     if !args.append {
         refuse_existing(&client, name).await?;
     }
+    warn_of_settled(counts.settled, omits_settled);
     if args.dry_run {
-        return Ok(Counts { messages: count, present, gone: 0 });
+        return Ok(counts);
     }
     if !args.append {
         claim(&client, name, order, settings.clone()).await?;
     }
-    let gone = if !args.append || is_unfinished(&client, name).await? {
+    let gone = if is_in_use {
+        source.append(&client, &mut counts).await?
+    } else {
         source.publish_all(&client, Purpose::Fill).await?;
         client.admin(AdminRequest::AddressSet { address: name.clone(), settings }).await?;
         Vec::new()
-    } else {
-        source.append(&client).await?
     };
-    let (backup, time, count) = (point.manifest.number, point.time, count - gone.len() as u64);
+    let (backup, time, count) = (point.manifest.number, point.time, counts.messages);
     let restored = AdminRequest::Restored { address: name.clone(), backup, time, count };
     if let Err(error) = client.admin(restored).await {
         note(format!("warning: the history may not show this restore: {error}"));
     }
     refuse_deleted(&client, name, &gone, count).await?;
-    Ok(Counts { messages: count, present, gone: gone.len() as u64 })
+    Ok(counts)
+}
+
+fn without_dlq(address: &Address) -> &str {
+    address.as_str().trim_end_matches(".dlq")
+}
+
+fn warn_of_settled(count: u64, are_omitted: bool) {
+    let messages = counted(count, "message");
+    match (count, are_omitted) {
+        (0, _) => {}
+        (_, true) => note(format!(
+            "leaving out {messages} that all groups had settled; a restore into a new address with --as includes them"
+        )),
+        (_, false) => note(format!(
+            "warning: this includes {messages} that all groups had settled; --group GROUP takes only what a group had not"
+        )),
+    }
+}
+
+fn warn_of_order(address: &Address, order: Order, target: &AddressInfo) {
+    let name = &target.address;
+    let kept = match (order, target.order) {
+        _ if without_dlq(address) == name.as_str() && address != name => return,
+        (Order::Total, Order::Key) => "only among messages of one key",
+        (Order::Total | Order::Key, Order::None) => "not at all",
+        _ => return,
+    };
+    note(format!(
+        "warning: {name} keeps the order of {address} {kept}; a new address with --as keeps all of it"
+    ));
+}
+
+/// Fails if the history has a later deletion in `address`, up to `until`: the operator probably
+/// means that one. Warns of a later one that the address has not lost messages by.
+async fn refuse_outdated(
+    client: &SwarmMq,
+    address: &Address,
+    undone: Undone,
+    until: Option<WallTime>,
+) -> Outcomes<()> {
+    let mut later = history::deletions(client, without_dlq(address)).await.unwrap_or_else(|it| {
+        note(format!("warning: cannot look for later deletions in the history: {}", it.message));
+        Vec::new()
+    });
+    later.retain(|(time, it)| {
+        undone.precedes(it.cause, *time) && until.is_none_or(|at| *time <= at)
+    });
+    let found = format!("{} at {}", undone.cause.meaning(), rfc3339(undone.time));
+    let has_lost = |it: &Deletion| it.address == address.as_str() && it.deleted > 0;
+    if let Some((time, deletion)) = later.iter().rfind(|(_, it)| has_lost(it)) {
+        let message = format!(
+            "the backups lack the latest deletion in {address} ({} at {}) and have only an earlier one ({found}); nothing was changed",
+            deletion.cause.meaning(),
+            rfc3339(*time)
+        );
+        let hint = "create a backup and run this again; if the log of that moment is gone, use --at alone; to undo the earlier deletion, add --at with a time between the two";
+        return Err(Failure::new(1, "no_backup", message, hint));
+    }
+    if let Some((time, Deletion { address: other, cause, .. })) = later.last() {
+        note(format!(
+            "warning: this undoes an earlier deletion ({found}), not the latest one in {other} ({} at {})",
+            cause.meaning(),
+            rfc3339(*time)
+        ));
+    }
+    Ok(())
 }
 
 /// Fails if copies that are `gone` were deleted, not consumed: their deduplication keys keep out
@@ -489,11 +602,12 @@ async fn refuse_deleted(
     if gone.is_empty() {
         return Ok(());
     }
-    let (count, how) = match history::deletions(client, name).await {
+    let (count, how) = match history::deletions(client, name.as_str()).await {
         Ok(deletions) => {
             let is_deleted = |copy: &&Receipt| {
                 let here = |it: &&Deletion| it.shard == copy.shard && it.address == name.as_str();
-                let mut runs = deletions.iter().filter(here).flat_map(|it| &it.offsets);
+                let mut runs =
+                    deletions.iter().map(|(_, it)| it).filter(here).flat_map(|it| &it.offsets);
                 runs.any(|(first, last)| {
                     copy.offset.is_none_or(|at| (*first..=*last).contains(&at))
                 })
@@ -525,22 +639,21 @@ async fn claim(client: &SwarmMq, name: &Address, order: Order, settings: Setting
     let backlog_bytes_max = Some(CLAIMS.start + u64::from(u32::from_be_bytes(random)));
     let settings = Settings { backlog_bytes_max, dedup_window: Some(DEDUP_WINDOW_MIN), ..settings };
     client.admin(AdminRequest::AddressCreate { address: name.clone(), order, settings }).await?;
-    match settings_of(client, name).await?.backlog_bytes_max == backlog_bytes_max {
+    match info_of(client, name).await?.settings.backlog_bytes_max == backlog_bytes_max {
         true => Ok(()),
         false => Err(exists(name)),
     }
 }
 
 /// Whether the address still has the settings of [`claim`].
-async fn is_unfinished(client: &SwarmMq, name: &Address) -> Outcomes<bool> {
-    let Settings { backlog_bytes_max, dedup_window, .. } = settings_of(client, name).await?;
-    Ok(backlog_bytes_max.is_some_and(|limit| CLAIMS.contains(&limit))
-        && dedup_window == Some(DEDUP_WINDOW_MIN))
+fn is_unfinished(settings: &Settings) -> bool {
+    settings.backlog_bytes_max.is_some_and(|limit| CLAIMS.contains(&limit))
+        && settings.dedup_window == Some(DEDUP_WINDOW_MIN)
 }
 
-async fn settings_of(client: &SwarmMq, name: &Address) -> Outcomes<Settings> {
+async fn info_of(client: &SwarmMq, name: &Address) -> Outcomes<AddressInfo> {
     match client.admin(AdminRequest::AddressInfo { address: name.clone() }).await? {
-        Some(AdminResponse::Address(info)) => Ok(info.settings),
+        Some(AdminResponse::Address(info)) => Ok(info),
         _ => Err(crate::address::unexpected()),
     }
 }

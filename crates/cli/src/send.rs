@@ -307,7 +307,9 @@ impl Sending<'_> {
                     serde_json::to_string(&Sent::new(address, &receipt))
                         .expect("plain fields can be written")
                 } else if self.prints_each && receipt.duplicate && self.args.dedup_key.is_some() {
-                    format!("not stored again: {address} has a message with this --dedup-key")
+                    format!(
+                        "not stored again: this --dedup-key was used within the --dedup-window of {address}; that message may have been consumed or deleted since"
+                    )
                 } else if self.prints_each {
                     let offset =
                         receipt.offset.map_or("unknown".to_owned(), |offset| offset.0.to_string());

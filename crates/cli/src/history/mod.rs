@@ -13,11 +13,12 @@ use std::{
 };
 
 use clap::Args;
-use swarmmq_client::{Address, SwarmMq};
+use swarmmq_client::SwarmMq;
 use swarmmq_protocol::{
     admin::{AdminRequest, AdminResponse},
     history::{
-        Cursor, Deletion, Event, Filter, Kind, Origin, Page, Query, decode_events, in_causal_order,
+        Body, Cursor, Deletion, Event, Filter, Kind, Origin, Page, Query, decode_events,
+        in_causal_order,
     },
     time::WallTime,
 };
@@ -128,13 +129,21 @@ impl History {
     }
 }
 
-/// The deletions in `address` that the node of `client` knows of.
-pub(crate) async fn deletions(client: &SwarmMq, address: &Address) -> Outcomes<Vec<Deletion>> {
+/// The deletions in `address` that the node of `client` knows of, with the stamps of their entries.
+/// Those in its dead letters are included.
+pub(crate) async fn deletions(
+    client: &SwarmMq,
+    address: &str,
+) -> Outcomes<Vec<(WallTime, Deletion)>> {
     let source = Source::Node(client.clone());
     let mut history = History { source, ran_until: BTreeMap::new(), warnings: BTreeSet::new() };
-    let filter = Filter { address: Some(address.to_string()), ..Filter::of(&[Kind::Deleted]) };
+    let filter = Filter { address: Some(address.to_owned()), ..Filter::of(&[Kind::Deleted]) };
     let events = history.all(filter).await?;
-    Ok(events.iter().filter_map(|event| event.body.deletion()).cloned().collect())
+    let timed = |event: Event| match event.body {
+        Body::Deleted { messages, entry: (_, stamp) } => Some((stamp, messages)),
+        _ => None,
+    };
+    Ok(events.into_iter().filter_map(timed).collect())
 }
 
 fn or_directory(failure: Failure) -> Failure {

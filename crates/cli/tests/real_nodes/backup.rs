@@ -215,14 +215,83 @@ fn a_repeated_append_tells_stored_consumed_and_deleted_copies_apart() {
     let again = json(&dev, append);
     assert_eq!([&again["messages"], &again["present"], &again["gone"]], [0, 2, 1]);
 
+    let between = moment();
     json(&dev, "address purge orders");
     until("both purges are in the history", PATIENCE, || {
         lines(&run(&dev, "events --kind deleted --json")).len() == 2
     });
-    fails(&run(&dev, append), 1, &["but not 2", "deleted since", "create a backup"]);
+    for more in ["", " --dry-run"] {
+        let refused = run(&dev, &format!("{append}{more}"));
+        fails(&refused, 1, &["lack the latest deletion", "was purged", "create a backup"]);
+    }
+    let earlier = run(&dev, &format!("{append} --at {between}"));
+    fails(&earlier, 1, &["but not 2", "deleted since", "create a backup"]);
     json(&dev, "backup create --to backups");
     json(&dev, append);
     assert_eq!(stored(&dev, "orders"), bodies(1..3));
+}
+
+#[test]
+fn an_append_adds_what_a_group_is_owed_and_nothing_that_all_had_settled() {
+    let dev = Dev::up_with(1, &["--shards", "2"]);
+    json(&dev, "settings set backup.keep_log=1h");
+    json(&dev, "backup create --to backups");
+    json(&dev, "address create orders --attempts 1 --min-age 1h");
+    json(&dev, "group create orders default");
+    json(&dev, "group create orders other");
+    send(&dev, 0..3);
+    json(&dev, "recv orders -n 1");
+    json(&dev, "recv orders -n 1 --group other");
+    run(&dev, "recv orders -n 1 --exec false");
+    json(&dev, "address purge orders");
+    json(&dev, "backup create --to backups");
+    let restore = "restore --from backups --before-deletion --address";
+    // The dead letter of `default` is of no use to `other`.
+    let added = json(&dev, &format!("{restore} orders --append"));
+    assert_eq!([&added["messages"], &added["present"], &added["settled"]], [2, 0, 1]);
+    assert_eq!(added["deletion"]["cause"], "purge");
+    assert_eq!(stored(&dev, "orders"), bodies(1..3));
+
+    // The address still stores the message that is given up here.
+    run(&dev, "recv orders -n 1 --exec false");
+    json(&dev, "dlq purge orders");
+    json(&dev, "backup create --to backups");
+    fails(&run(&dev, &format!("{restore} orders.dlq --append")), 2, &["--as orders --append"]);
+    let letters = json(&dev, &format!("{restore} orders.dlq --as orders --append"));
+    // The first letter has its copy since the restore above. The second one is of that copy.
+    assert_eq!([&letters["messages"], &letters["present"]], [1, 1]);
+    assert_eq!(stored(&dev, "orders"), [bodies(1..3), bodies(1..2)].concat());
+
+    json(&dev, "address create keyed --order key");
+    until("the purge of dead letters is in the history", PATIENCE, || {
+        lines(&run(&dev, "events --kind deleted --json")).len() == 2
+    });
+    let warned = run(&dev, &format!("{restore} orders --as keyed --append --dry-run"));
+    let text = String::from_utf8_lossy(&[warned.stdout, warned.stderr].concat()).into_owned();
+    for part in ["before the address was purged", "latest one in orders.dlq", "keeps the order"] {
+        assert!(text.contains(part), "{text}");
+    }
+}
+
+#[test]
+fn overlapping_appends_add_each_message_once_and_miss_none() {
+    let dev = Dev::up_with(1, &["--shards", "2"]);
+    send(&dev, 0..300);
+    json(&dev, "backup create --to backups");
+    json(&dev, "address purge orders");
+    let append = "restore --from backups --address orders --append --json";
+    let children = [(); 2].map(|()| {
+        let mut command = dev.command(&append.split(' ').collect::<Vec<_>>());
+        command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+    });
+    let mut added = 0;
+    for output in children.map(|child| child.wait_with_output().unwrap()) {
+        ok(&output);
+        let count = |name: &str| last(&output)[name].as_u64().unwrap();
+        assert_eq!((count("messages") + count("present"), count("gone")), (300, 0));
+        added += count("messages");
+    }
+    assert_eq!((added, stored(&dev, "orders").len()), (300, 300));
 }
 
 #[test]
