@@ -15,6 +15,7 @@ use swarmmq_protocol::{
 };
 
 use super::{
+    consumer_group::{Lease, Pause, Tenure},
     event::{Entry, Event},
     expiry::Usage,
     state::{Outcome, State},
@@ -84,25 +85,37 @@ fn earlier(time: WallTime, by: Duration) -> WallTime {
 /// durations stay the same.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StepBack {
-    /// Earlier times were stored before the clocks went wrong.
-    from: WallTime,
+    /// The last stamp before the clocks went wrong. What was stored until then stays as it is.
+    right_until: WallTime,
+    /// Deadlines before this time were set before the clocks went wrong.
+    wrong_from: WallTime,
     by: Duration,
     /// The time after the step.
     now: WallTime,
 }
 
 impl StepBack {
-    /// Moves a time at which something will happen.
+    /// Moves a time at which something will happen, and of which it is unknown when it was set.
     pub(super) fn deadline(self, time: &mut WallTime) {
-        if *time >= self.from {
+        if *time >= self.wrong_from {
             *time = earlier(*time, self.by);
         }
     }
 
     /// Moves a time at which something has happened.
     pub(super) fn stamp(self, time: &mut WallTime) {
-        self.deadline(time);
+        if *time > self.right_until {
+            *time = earlier(*time, self.by);
+        }
         *time = self.now.min(*time);
+    }
+
+    /// Moves a deadline that was set at `set_at` or later, and that time.
+    fn period(self, set_at: &mut WallTime, until: &mut WallTime) {
+        if *set_at > self.right_until || *until >= self.wrong_from {
+            *until = earlier(*until, self.by);
+        }
+        self.stamp(set_at);
     }
 }
 
@@ -124,13 +137,17 @@ impl State {
         if step_ms < 0 {
             let is_taken_back =
                 !self.doubt.downtime.is_zero() && by <= self.doubt.downtime + CHANGE_MIN;
-            let from = if is_taken_back { self.down_since.plus(by) } else { time };
+            let (right_until, wrong_from) = if is_taken_back {
+                (self.down_since, self.down_since.plus(by.min(self.doubt.downtime)))
+            } else {
+                (time, time)
+            };
             self.time = time;
-            self.step_back(StepBack { from, by, now: time });
+            self.step_back(StepBack { right_until, wrong_from, by, now: time });
         } else if step_ms > 0 && !self.bugs.has(Bug::ShortenPausesAtStep) {
             let groups = self.queues.values_mut().flat_map(|queue| queue.groups.values_mut());
             for group in groups {
-                group.delay_pauses(self.time, by);
+                group.delay_pauses(self.time, by, time);
                 group.move_deadlines(|until| {
                     *until = if *until > self.time { until.plus(by) } else { *until };
                 });
@@ -154,10 +171,14 @@ impl State {
         self.dedup_keys.move_times(|time| step.stamp(time));
         for queue in self.queues.values_mut() {
             for group in queue.groups.values_mut() {
-                let pauses = group.retries.values_mut().flat_map(|retry| &mut retry.paused_until);
-                pauses.for_each(|end| step.deadline(end));
-                group.leases.values_mut().for_each(|lease| step.stamp(&mut lease.since));
-                group.move_deadlines(|until| step.deadline(until));
+                let pauses = group.retries.values_mut().flat_map(|retry| &mut retry.pause);
+                pauses.for_each(|Pause { until, set_at }| step.period(set_at, until));
+                for Lease { since, tenure } in group.leases.values_mut() {
+                    match tenure {
+                        Tenure::Pulled { until, .. } => step.period(since, until),
+                        Tenure::Pushed { .. } => step.stamp(since),
+                    }
+                }
             }
             queue.reindex();
             for message in queue.messages.values_mut() {
@@ -273,6 +294,10 @@ impl LogClock {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::shard::{
+        consumer_group::tests::{check_out, queue_of},
+        event::Order,
+    };
 
     fn at(seconds: u64, wall_s: u64) -> Now {
         Now { monotonic: Instant::from_millis(seconds * 1_000), wall: WallTime(wall_s * 1_000) }
@@ -341,5 +366,26 @@ mod tests {
         let tickets = state.catalog.access.tickets.values();
         let left: Vec<u64> = tickets.map(|ticket| ticket.expires_at.0 - stop.0).collect();
         assert_eq!((state.deletion_time().0 - stop.0, left), (9, vec![hour, 2 * hour]));
+    }
+
+    #[test]
+    fn a_pause_from_the_time_of_wrong_clocks_keeps_its_end_however_far_they_go_back() {
+        let (month, stop) = (30 * 86_400_000, 3_000 * 86_400_000);
+        // The clocks were wrong at two starts, or they now go back a little too far.
+        for (downtime_ms, step_ms) in [(month + 9_000, month + 9_000), (month, month + 28_000)] {
+            let mut state = State { time: WallTime(stop), ..State::default() };
+            let downtime = Duration::from_millis(downtime_ms);
+            state.set_clock(WallTime(stop + month), 0, Doubt { downtime, jump_ms: 0 });
+            let (mut queue, name) = queue_of(Order::None, [1]);
+            check_out(&mut queue, &name, stop + month);
+            let pause = Pause { until: state.time.plus(STEP_BACK_MIN), set_at: state.time };
+            queue.groups.get_mut(&name).unwrap().put_back(0, |retry| retry.pause = Some(pause));
+            state.queues.insert(queue.address.clone(), queue);
+            let now = stop + month - step_ms;
+            state.set_clock(WallTime(now), -(step_ms as i64), Doubt::default());
+            let queue = state.queues.values_mut().next().unwrap();
+            assert_eq!(check_out(queue, &name, now + 1_999), []);
+            assert_eq!(check_out(queue, &name, now + 2_000), [0]);
+        }
     }
 }

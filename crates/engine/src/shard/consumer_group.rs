@@ -66,6 +66,16 @@ pub enum Tenure {
     },
 }
 
+/// The time for which a message is withheld.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Pause {
+    /// Its end.
+    pub until: WallTime,
+    /// Stamp of the entry that set the end. If the time steps back, it shows whether that was
+    /// before the clocks went wrong.
+    pub set_at: WallTime,
+}
+
 /// What a group remembers of a message that it has had before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retry {
@@ -73,12 +83,19 @@ pub struct Retry {
     pub attempt: u32,
     /// Number of refusals and expired leases. Giving a message back unprocessed does not count.
     pub failures: u32,
-    /// End of its pause. `None`: it has none, or a checkout has ended it.
-    pub paused_until: Option<WallTime>,
+    /// `None`: it has no pause, or a checkout has ended it.
+    pub pause: Option<Pause>,
     /// A consumer was lost while it worked on this message.
     pub is_suspect: bool,
     /// Its place in the order of the group.
     pub position: u64,
+}
+
+impl Retry {
+    /// A message without failures and pause.
+    pub(super) fn new(attempt: u32, position: u64) -> Self {
+        Self { attempt, failures: 0, pause: None, is_suspect: false, position }
+    }
 }
 
 /// Numbers of leases. They rise for each message, also over a seek.
@@ -296,11 +313,11 @@ impl Group {
         Some(lease)
     }
 
-    /// Moves the ends of all pauses that last beyond `time`.
-    pub(super) fn delay_pauses(&mut self, time: WallTime, by: Duration) {
+    /// Moves the ends of all pauses that last beyond `time`, in the entry stamped `set_at`.
+    pub(super) fn delay_pauses(&mut self, time: WallTime, by: Duration, set_at: WallTime) {
         for (end, offset) in self.schedule.paused.split_off(&(time, u64::MAX)) {
             let retry = self.retries.get_mut(&offset).expect("a pause belongs to a retry");
-            retry.paused_until = Some(end.plus(by));
+            retry.pause = Some(Pause { until: end.plus(by), set_at });
             self.list(offset);
         }
     }
@@ -318,7 +335,7 @@ impl Group {
         {
             self.schedule.paused.pop_first();
             let retry = self.retries.get_mut(&offset).expect("a pause belongs to a retry");
-            retry.paused_until = None;
+            retry.pause = None;
             self.schedule.ready.insert(retry.position);
         }
         let mut leased = Vec::new();
@@ -356,9 +373,7 @@ impl Group {
     pub(super) fn put_back(&mut self, offset: u64, change: impl FnOnce(&mut Retry)) {
         assert!(self.remove_lease(offset).is_some(), "only a leased message comes back");
         let attempt = self.attempt(offset).0;
-        let new =
-            Retry { attempt, failures: 0, paused_until: None, is_suspect: false, position: offset };
-        let retry = self.retries.entry(offset).or_insert(new);
+        let retry = self.retries.entry(offset).or_insert(Retry::new(attempt, offset));
         retry.attempt = attempt.saturating_add(1);
         change(retry);
         self.list(offset);
@@ -368,8 +383,8 @@ impl Group {
     fn list(&mut self, offset: u64) {
         match self.retries.get(&offset) {
             _ if self.leases.contains_key(&offset) => false,
-            Some(Retry { paused_until: Some(end), .. }) => {
-                self.schedule.paused.insert((*end, offset))
+            Some(Retry { pause: Some(pause), .. }) => {
+                self.schedule.paused.insert((pause.until, offset))
             }
             _ => self.schedule.ready.insert(self.position(offset)),
         };
@@ -405,8 +420,8 @@ impl Group {
         }
         if let Some(retry) = retry {
             self.schedule.moved.remove(&position);
-            if let Some(end) = retry.paused_until {
-                self.schedule.paused.remove(&(end, offset));
+            if let Some(pause) = retry.pause {
+                self.schedule.paused.remove(&(pause.until, offset));
             }
         }
         let key = key.filter(|key| self.schedule.keyed.remove(&(*key, position)));
@@ -474,7 +489,7 @@ impl Group {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use swarmmq_protocol::id::{Address, GroupName, Offset};
 
     use super::*;
@@ -483,7 +498,7 @@ mod tests {
     const HOLDER: Holder = Holder { consumer: ConsumerId(1), order: 1 };
 
     /// A queue with group `g`, and one message for each key.
-    fn queue_of(order: Order, keys: impl IntoIterator<Item = u8>) -> (Queue, GroupName) {
+    pub(crate) fn queue_of(order: Order, keys: impl IntoIterator<Item = u8>) -> (Queue, GroupName) {
         let mut queue = Queue::new(Address::parse("a").unwrap(), order, Settings::default(), 1);
         let name = GroupName::parse("g").unwrap();
         queue.add_group(&name, 1, 0);
@@ -503,7 +518,7 @@ mod tests {
         (queue, name)
     }
 
-    fn check_out(queue: &mut Queue, name: &GroupName, at: u64) -> Vec<u64> {
+    pub(crate) fn check_out(queue: &mut Queue, name: &GroupName, at: u64) -> Vec<u64> {
         let lease = Lease {
             since: WallTime(at),
             tenure: Tenure::Pushed { holder: HOLDER, is_begun: false, duration: Duration::ZERO },
@@ -528,7 +543,8 @@ mod tests {
         let (mut queue, name) = queue_of(Order::Key, [1, 1, 2]);
         assert_eq!(check_out(&mut queue, &name, 1), [0, 2]);
         let group = queue.groups.get_mut(&name).unwrap();
-        group.put_back(0, |retry| retry.paused_until = Some(WallTime(50)));
+        let pause = Pause { until: WallTime(50), set_at: WallTime(1) };
+        group.put_back(0, |retry| retry.pause = Some(pause));
         queue.check(3);
         assert_eq!(check_out(&mut queue, &name, 49), []);
         assert_eq!(check_out(&mut queue, &name, 50), [0]);

@@ -75,8 +75,6 @@ impl State {
         // have received the message before.
         let attempt = dead.attempts.saturating_add(1);
         let next = self.next_offset;
-        let retry =
-            Retry { attempt, failures: 0, paused_until: None, is_suspect: false, position: next };
         let stored = self.stored_offset(address, message.accepted_as);
         let queue = self.queues.get_mut(address)?;
         let group = queue.groups.get_mut(name)?;
@@ -85,12 +83,12 @@ impl State {
             if !group.wants(stored) {
                 group.settled.remove(&stored);
                 let attempt = attempt.max(group.attempt(stored).0);
-                group.retries.insert(stored, Retry { attempt, ..retry });
+                group.retries.insert(stored, Retry::new(attempt, next));
                 group.enqueue(stored, message.key, queue.order);
                 self.next_offset += 1;
             }
         } else {
-            group.retries.insert(next, retry);
+            group.retries.insert(next, Retry::new(attempt, next));
             let others = queue.groups.iter_mut().filter(|(other, _)| *other != name);
             for (_, other) in others.filter(|_| !self.bugs.has(Bug::RedriveToAll)) {
                 other.settled.insert(next);

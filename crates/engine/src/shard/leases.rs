@@ -14,7 +14,7 @@ use swarmmq_protocol::{
 };
 
 use super::{
-    consumer_group::{Group, Holder, Lease, Tenure},
+    consumer_group::{Group, Holder, Lease, Pause, Tenure},
     event::{Cause, Order, Returned},
     queue::Queue,
     state::{Outcome, State},
@@ -141,10 +141,10 @@ impl State {
             Cause::Expired | Cause::Lost { .. } if queue.order == Order::Total => Duration::ZERO,
             Cause::Expired | Cause::Lost { .. } => back_off(failures, offset),
         };
-        let end = deadline(self.time, pause);
+        let (until, set_at) = (deadline(self.time, pause), self.time);
         queue.groups.get_mut(name).expect("found above").put_back(offset, |retry| {
             retry.failures = failures;
-            retry.paused_until = (!pause.is_zero()).then_some(end);
+            retry.pause = (!pause.is_zero()).then_some(Pause { until, set_at });
             if item.cause.is_failure() {
                 retry.is_suspect = matches!(item.cause, Cause::Lost { .. });
             }

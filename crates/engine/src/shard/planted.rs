@@ -17,7 +17,7 @@ impl State {
         }
         for queue in self.queues.values_mut() {
             for retry in queue.groups.values_mut().flat_map(|group| group.retries.values_mut()) {
-                retry.paused_until.take_if(|_| forgets_pauses);
+                retry.pause.take_if(|_| forgets_pauses);
                 retry.failures = if forgets_failures { 0 } else { retry.failures };
                 retry.failures += u32::from(adds_failure);
             }

@@ -19,7 +19,7 @@ use super::{
     access::Access,
     catalog::{Catalog, Definition, Entry, put_setting, read_setting},
     clock::Doubt,
-    consumer_group::{Attempts, Group, Lease, Retry, Tenure},
+    consumer_group::{Attempts, Group, Lease, Pause, Retry, Tenure},
     dedup::{Producer, Producers, Run},
     dedup_keys::DedupKeys,
     event::{Order, Settings, Start, put_group, put_holder, read_address, read_group, read_holder},
@@ -342,7 +342,8 @@ fn put_progress(out: &mut Vec<u8>, group: &Group) {
     }
     out.extend_from_slice(&(group.retries.len() as u32).to_be_bytes());
     for (offset, retry) in &group.retries {
-        for number in [*offset, retry.position, retry.paused_until.map_or(0, |end| end.0)] {
+        let (until, set_at) = retry.pause.map_or((0, 0), |pause| (pause.until.0, pause.set_at.0));
+        for number in [*offset, retry.position, until, set_at] {
             out.extend_from_slice(&number.to_be_bytes());
         }
         out.extend_from_slice(&retry.attempt.to_be_bytes());
@@ -399,12 +400,11 @@ fn read_progress(r: &mut Reader<'_>, queue: &Queue) -> Result<Group, Malformed> 
         group.leases.insert(r.u64()?, read_lease(r)?);
     }
     for _ in 0..r.u32()? {
-        let (offset, position, end) = (r.u64()?, r.u64()?, r.u64()?);
-        let paused_until = (end != 0).then_some(WallTime(end));
+        let (offset, position) = (r.u64()?, r.u64()?);
+        let (until, set_at) = (WallTime(r.u64()?), WallTime(r.u64()?));
+        let pause = (until != WallTime(0)).then_some(Pause { until, set_at });
         let (attempt, failures, is_suspect) = (r.u32()?, r.u32()?, r.u8()? != 0);
-        group
-            .retries
-            .insert(offset, Retry { attempt, failures, paused_until, is_suspect, position });
+        group.retries.insert(offset, Retry { attempt, failures, pause, is_suspect, position });
     }
     let is_known = |offset: &u64| queue.messages.contains_key(offset);
     let is_whole = group.leases.keys().chain(group.retries.keys()).all(is_known);

@@ -532,7 +532,10 @@ fn leftover(host: usize, shard: &Shard) -> Option<String> {
         .filter(|(_, group)| group.wants(offset))
         .map(|(name, group)| {
             let leased = shard.leased(&queue.address, name);
-            format!("{name} needs it as attempt {}, leases {leased}", group.attempt(offset).0)
+            let pause = group.retries.get(&offset).and_then(|retry| retry.pause);
+            let pause = pause.map(|it| it.until.since(shard.state().time)).unwrap_or_default();
+            let attempt = group.attempt(offset).0;
+            format!("{name} needs it as attempt {attempt} in {pause:?}, leases {leased}")
         })
         .collect();
     let lacks = shard.lacks().map_or_else(String::new, |lacks| format!(", which lacks {lacks}"));
