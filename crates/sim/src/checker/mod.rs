@@ -45,6 +45,8 @@ pub(crate) struct Case<'a> {
     same: BTreeMap<SameKey, Vec<MessageId>>,
     /// Message at each offset, as far as a client was told.
     places: BTreeMap<(ShardId, Offset), MessageId>,
+    /// The lowest offset at which each message was seen.
+    accepted_as: BTreeMap<MessageId, Offset>,
     /// Messages that their group may have received again after it gave them up.
     redriven: BTreeSet<(usize, MessageId)>,
 }
@@ -70,12 +72,26 @@ impl<'a> Case<'a> {
             .delivered
             .iter()
             .map(|delivered| ((delivered.shard, delivered.offset), delivered.id));
-        let places = reported.chain(seen).collect();
-        let mut case = Self { plan, history, delivered, same, places, redriven: BTreeSet::new() };
+        let all = reported.chain(seen);
+        let mut accepted_as = BTreeMap::new();
+        for ((_, offset), id) in all.clone() {
+            let lowest = accepted_as.entry(id).or_insert(offset);
+            *lowest = offset.min(*lowest);
+        }
+        let (places, redriven) = (all.collect(), BTreeSet::new());
+        let mut case = Self { plan, history, delivered, same, places, accepted_as, redriven };
         let redriven = history.redrives.iter();
         case.redriven =
             redriven.filter_map(|one| Some((one.group, redrives::message(&case, one)?))).collect();
         case
+    }
+
+    /// The place of a delivery in the order of its group: the offset at which the shard accepted
+    /// the message. `None`: a redrive may have put it at the tail. The reference model checks that.
+    fn position(&self, delivered: &Delivered) -> Option<Offset> {
+        let is_redriven =
+            delivered.attempt.0 > 1 && self.redriven.contains(&(delivered.group, delivered.id));
+        (!is_redriven).then(|| self.accepted_as[&delivered.id])
     }
 
     /// Messages that count as the same as `id` because of their deduplication key, itself included.

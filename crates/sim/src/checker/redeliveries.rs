@@ -29,7 +29,7 @@ pub(super) fn check(case: &Case<'_>) -> Vec<String> {
     for lost in case.history.lost.iter().filter(|lost| !case.history.groups[lost.group].dead) {
         check_attempts(lost, &delivered, &mut wrong);
         if case.plan.addresses[case.history.groups[lost.group].address].order == Order::Total {
-            check_order(lost, &delivered, &mut wrong);
+            check_order(case, lost, &delivered, &mut wrong);
         }
     }
     wrong
@@ -54,20 +54,22 @@ fn check_attempts(lost: &Lost, delivered: &Deliveries<'_>, out: &mut Vec<String>
 }
 
 /// Checks messages that returned together and went to one consumer in the same term.
-fn check_order(lost: &Lost, delivered: &Deliveries<'_>, out: &mut Vec<String>) {
+fn check_order(case: &Case<'_>, lost: &Lost, delivered: &Deliveries<'_>, out: &mut Vec<String>) {
     // A message that returned earlier did so through its own expired lease.
     let together = lost.at + RECLAIM_WINDOW.as_nanos() as u64 - 100 * MILLISECOND;
-    let mut last: BTreeMap<u64, &Delivered> = BTreeMap::new();
+    let mut returned = Vec::new();
     for (offset, attempt, _) in &lost.messages {
         let key = |attempt| (lost.group, lost.shard, *offset, attempt);
         let was_settled =
             delivered.get(&key(*attempt)).is_some_and(|delivered| delivered.settlement.is_some());
         let next = delivered.get(&key(Attempt(attempt.0 + 1)));
-        let Some(next) =
-            next.filter(|next| !was_settled && next.term == lost.term && next.at >= together)
-        else {
-            continue;
-        };
+        let next =
+            next.filter(|next| !was_settled && next.term == lost.term && next.at >= together);
+        returned.extend(next.and_then(|next| Some((case.position(next)?, *next))));
+    }
+    returned.sort_by_key(|(position, _)| *position);
+    let mut last: BTreeMap<u64, &Delivered> = BTreeMap::new();
+    for (_, next) in returned {
         if let Some(before) = last.insert(next.consumer, next)
             && before.step > next.step
         {
