@@ -12,8 +12,8 @@ use std::{
 
 use crate::{
     history::{
-        Call, Delivery, DeliveryId, History, MessageId, Operation, Order, Outcome, Settings,
-        Settlement, Start,
+        Call, Delivery, DeliveryId, History, MessageId, Operation, Order, Outcome, Position,
+        Settings, Settlement, Start,
     },
     queue::{Lease, Stage, State, Step},
     search::{self, Pending, Stuck},
@@ -95,6 +95,8 @@ struct Message<'a> {
     invoked: Duration,
     /// When the last of them was completed.
     completed: Duration,
+    /// Where it was stored, if a producer was told.
+    position: Option<Position>,
     /// Its redrives: index of the operation, and place in its list.
     redrives: Vec<(usize, usize)>,
 }
@@ -157,7 +159,7 @@ impl<'a> Address<'a> {
         let (mut deliveries, mut settled) = (BTreeMap::new(), BTreeSet::new());
         for operation in &operations {
             match &operation.call {
-                Call::Publish { message, key, dedup_key, .. } => {
+                Call::Publish { message, key, dedup_key, position } => {
                     let new = messages.len();
                     let index = dedup_key
                         .as_ref()
@@ -168,6 +170,7 @@ impl<'a> Address<'a> {
                     }
                     let known = &mut messages[index];
                     known.bodies.push(*message);
+                    known.position = known.position.or(*position);
                     known.invoked = known.invoked.min(operation.invoked);
                     known.completed = known.completed.max(operation.completed);
                     indexes.insert(*message, index);
@@ -380,7 +383,10 @@ impl<'a> Address<'a> {
             Some(((.., Some(own)), (.., Some(other)))) if own.0 == other.0 => own < other,
             Some(((_, until, _), (from, ..))) => until < from,
         };
-        let step = if is_later { Step::LaterLeased } else { Step::OtherLeased(delivery.position) };
+        // After a seek a redriven message is at its first place, whatever offset it has.
+        let may_be_back = self.is_reordered && !other.redrives.is_empty();
+        let position = if may_be_back { other.position } else { delivery.position };
+        let step = if is_later { Step::LaterLeased } else { Step::OtherLeased(position) };
         is_related.then_some(Pending { step: Some(step), ..pending })
     }
 

@@ -49,8 +49,10 @@ pub struct State {
     pub has_group: bool,
     /// Which of the publishes with its deduplication key was stored.
     pub body: Option<MessageId>,
-    /// Its place in the order. `None`: unknown, or changed by a redrive.
+    /// Its place in the order. `None`: unknown.
     pub position: Option<Position>,
+    /// A redrive has put it at the tail. A seek brings it back to its place.
+    pub is_redriven: bool,
     /// Failed attempts since the group began to want it.
     pub failures: u32,
     /// Its dead letters from this group. A seek can lead to more than one.
@@ -180,15 +182,15 @@ impl State {
             Step::Redrive => Self { dead_letters: self.dead_letters.checked_sub(1)?, ..self }
                 .after(Step::RedriveFromOther, now, settings),
             Step::RedriveFromOther => {
-                let state = Self { position: None, ..self };
+                let state = Self { is_redriven: true, ..self };
                 (self.has_group && self.stage != Stage::Absent)
                     .then(|| if self.is_wanted() { state } else { state.wanted(true) })
             }
             // The address has the message again, so a seek finds it.
             Step::RedriveToOther if self.stage == Stage::Deleted => {
-                Some(Self { position: None, ..self }.wanted(false))
+                Some(Self { is_redriven: true, ..self }.wanted(false))
             }
-            Step::RedriveToOther => Some(Self { position: None, ..self }),
+            Step::RedriveToOther => Some(Self { is_redriven: true, ..self }),
             Step::PurgeDeadLetter => {
                 Some(Self { dead_letters: self.dead_letters.checked_sub(1)?, ..self })
             }
@@ -198,7 +200,8 @@ impl State {
                 let is_earlier = |(own, other): (Position, Position)| {
                     own.shard == other.shard && own.offset < other.offset
                 };
-                only_if(self.lets_pass(self.position.zip(other).is_some_and(is_earlier), settings))
+                let own = self.position.filter(|_| !self.is_redriven);
+                only_if(self.lets_pass(own.zip(other).is_some_and(is_earlier), settings))
             }
             Step::LaterLeased => only_if(self.lets_pass(true, settings)),
             // What became due is delivered at once (P7).
@@ -256,7 +259,7 @@ impl State {
     fn moved_to(self, start: Start) -> Self {
         match self.stage {
             Stage::Absent | Stage::Deleted => self,
-            _ => self.wanted(start == Start::Oldest),
+            _ => Self { is_redriven: false, ..self }.wanted(start == Start::Oldest),
         }
     }
 

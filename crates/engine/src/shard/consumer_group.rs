@@ -5,7 +5,7 @@
 //! behind an earlier message of its key.
 //!
 //! Ready messages are leased in the order of their *positions*. The position of a message is its
-//! offset, unless it was redriven while its queue still had it: then it has a later one.
+//! offset, unless it was redriven: then it is at the tail, or after a seek at its first offset.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -79,7 +79,7 @@ pub struct Pause {
 /// What a group remembers of a message that it has had before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retry {
-    /// Number of its current or next lease, at least 2.
+    /// Number of its current or next lease.
     pub attempt: u32,
     /// Number of refusals and expired leases. Giving a message back unprocessed does not count.
     pub failures: u32,
@@ -444,6 +444,19 @@ impl Group {
         self.settled.clear();
         self.leases.clear();
         self.retries.clear();
+        self.start(messages);
+    }
+
+    /// Makes a group without progress ready. A message that was redriven to a new offset returns to
+    /// its first place: a replay must not depend on what other groups have given up (promise P3).
+    /// Cost: O(wanted messages).
+    pub(super) fn start(&mut self, messages: Messages<'_>) {
+        let is_redriven =
+            |(offset, one): &(&u64, &Message)| one.accepted_as.0 != **offset && one.dead.is_none();
+        for (offset, message) in messages.0.range(self.floor..).filter(is_redriven) {
+            let (Attempt(attempt), position) = (self.attempt(*offset), message.accepted_as.0);
+            self.retries.insert(*offset, Retry::new(attempt, position));
+        }
         self.reindex(messages);
     }
 
@@ -548,6 +561,19 @@ pub(super) mod tests {
         queue.check(3);
         assert_eq!(check_out(&mut queue, &name, 49), []);
         assert_eq!(check_out(&mut queue, &name, 50), [0]);
+    }
+
+    #[test]
+    fn a_seek_puts_a_message_that_was_redriven_back_in_its_first_place() {
+        for order in [Order::Key, Order::Total] {
+            let (mut queue, name) = queue_of(order, [1, 1, 1]);
+            let redriven = queue.remove(0).unwrap();
+            queue.insert(3, redriven);
+            queue.groups.get_mut(&name).unwrap().seek((&queue.messages, queue.order), 0);
+            assert_eq!(check_out(&mut queue, &name, 1)[0], 3);
+            assert!(queue.settle(&name, 3));
+            queue.check(4);
+        }
     }
 
     #[test]

@@ -103,7 +103,7 @@ impl Queue {
     pub(super) fn add_group(&mut self, name: &GroupName, revision: u64, floor: u64) {
         self.groups.entry(name.clone()).or_insert_with(|| {
             let mut group = Group { floor, revision, ..Group::default() };
-            group.reindex((&self.messages, self.order));
+            group.start((&self.messages, self.order));
             group
         });
     }

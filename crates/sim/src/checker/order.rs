@@ -23,13 +23,14 @@ pub(super) fn check(case: &Case<'_>) -> Vec<String> {
                 let last = last_first
                     .entry((delivered.group, delivered.consumer, delivered.shard))
                     .or_default();
-                if delivered.offset.0 < *last {
+                let position = case.position(delivered).expect("it is a first delivery").0;
+                if position < *last {
                     out_of_order.push(format!(
-                        "consumer {} got {} at offset {} after offset {last}",
-                        delivered.consumer, delivered.id, delivered.offset.0
+                        "consumer {} got {} at offset {position} after offset {last}",
+                        delivered.consumer, delivered.id
                     ));
                 }
-                *last = delivered.offset.0.max(*last);
+                *last = position.max(*last);
             }
             Order::Key => {
                 if let Some(key) = case.history.sent.get(&delivered.id).and_then(|sent| sent.key) {
@@ -54,7 +55,7 @@ fn check_key(
     // A confirmed acknowledgement proves that the consumer had the lease from the delivery until it
     // acknowledged.
     let mut held: Option<(&Delivered, u64)> = None;
-    let mut highest: Option<&Delivered> = None;
+    let mut highest = None;
     for delivered in deliveries {
         if let Some((holder, until)) = held
             && delivered.step < until
@@ -65,20 +66,14 @@ fn check_key(
                 delivered.id, holder.id
             ));
         }
-        // The next message of the key was delivered after the group gave this one up.
-        let redriven = case.redriven.contains(&(group, delivered.id));
-        if let Some(higher) = highest
-            && delivered.offset < higher.offset
-            && !redriven
-        {
+        let position = case.position(delivered);
+        if let Some((position, higher)) = position.zip(highest).filter(|(own, other)| own < other) {
             out.push(format!(
                 "group {group} received {} at offset {} of key {key} after offset {}",
-                delivered.id, delivered.offset.0, higher.offset.0
+                delivered.id, position.0, higher.0
             ));
         }
-        if highest.is_none_or(|higher| higher.offset < delivered.offset) {
-            highest = Some(delivered);
-        }
+        highest = highest.max(position);
         if let (Some((settled_step, Settlement::Ack)), Some((_, SettleResult::Done))) =
             (delivered.settlement, delivered.result)
             && held.is_none_or(|(_, until)| until < settled_step)
