@@ -462,7 +462,11 @@ async fn restore_address(
     };
     if let Some(group) = args.group.as_ref().filter(|group| !groups.contains(group)) {
         let groups: Vec<&str> = groups.into_iter().map(GroupName::as_str).collect();
-        let hint = format!("omit --group, or choose one of [{}]", groups.join(", "));
+        let hint = if groups.is_empty() {
+            "omit --group: the address had no groups".to_owned()
+        } else {
+            format!("omit --group, or choose one of: {}", groups.join(", "))
+        };
         return Err(Failure::new(
             1,
             "no_such_group",
