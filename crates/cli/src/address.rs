@@ -18,7 +18,7 @@ use crate::{
     consent::{Consent, Discard},
     dead_letters::{RedriveArgs, redrive},
     discover::{CONNECT_TIME_MAX, Target},
-    output::{Failure, Outcomes, counted, print, print_line, table},
+    output::{Failure, Outcomes, counted, note, print, print_line, table},
     parse,
 };
 
@@ -200,27 +200,41 @@ pub(crate) fn stored(info: &AddressInfo) -> u64 {
     info.shards.iter().map(|shard| shard.messages).sum()
 }
 
-/// Counts the affected messages, asks, removes them unless `dry_run` is set, and prints the count,
-/// which it returns.
-///
-/// * `target`: what is removed, with `{}` in place of the messages.
+/// What a command removes.
+pub(crate) struct Removal {
+    /// In words, with `{}` in place of the messages.
+    pub(crate) target: String,
+    /// As JSON, without the messages.
+    pub(crate) line: serde_json::Value,
+    /// Dead letters that `target` names. The response counts them as messages.
+    pub(crate) dead_letters: u64,
+}
+
+/// Counts the affected messages, asks, removes them unless `dry_run` is set, and prints how many
+/// were removed, which it returns.
 pub(crate) async fn remove(
     client: &SwarmMq,
     as_json: bool,
-    mut line: serde_json::Value,
-    target: &str,
+    Removal { target, mut line, dead_letters }: Removal,
     request: impl Fn(bool) -> AdminRequest,
     (dry_run, consent): (bool, Consent),
 ) -> Outcomes<u64> {
     let with = |count| target.replace("{}", &messages(count));
     if !dry_run && consent.is_needed() {
-        consent.confirm(format!("remove {}", with(count(client, request(true)).await?))).await?;
+        let counted = with(count(client, request(true)).await?);
+        consent
+            .confirm(format!("remove {counted}, and all messages that arrive until then"))
+            .await?;
     }
-    // The count comes first. The removal does not wait for a shard that cannot be reached, and
-    // has no count then.
-    let count = count(client, request(true)).await?;
+    // A removal does not wait for a shard that is lost after this count, and has no count then.
+    let mut count = count(client, request(true)).await?;
     if !dry_run {
-        client.admin(request(false)).await?;
+        match client.admin(request(false)).await? {
+            Some(AdminResponse::Count { messages }) => {
+                count = messages.saturating_sub(dead_letters)
+            }
+            _ => note("a shard did not respond: the number is from just before the removal"),
+        }
     }
     if as_json {
         line["messages"] = count.into();
@@ -603,14 +617,16 @@ pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool
             let request =
                 |dry_run| AdminRequest::AddressRemove { address: address.clone(), dry_run };
             let line = json!({"address": address.as_str(), "dead_letters": dead});
-            remove(&client, as_json, line, &target, request, (*dry_run, *consent)).await?;
+            let removal = Removal { target, line, dead_letters: dead };
+            remove(&client, as_json, removal, request, (*dry_run, *consent)).await?;
         }
         (AddressCommand::Purge { dry_run, consent, .. }, Some(address)) => {
             let request =
                 |dry_run| AdminRequest::AddressPurge { address: address.clone(), dry_run };
             let (line, target) =
                 (json!({"address": address.as_str()}), format!("{{}} of {address}"));
-            remove(&client, as_json, line, &target, request, (*dry_run, *consent)).await?;
+            let removal = Removal { target, line, dead_letters: 0 };
+            remove(&client, as_json, removal, request, (*dry_run, *consent)).await?;
         }
         (command, _) => {
             let sort = if let AddressCommand::Ls { sort } = command { *sort } else { None };

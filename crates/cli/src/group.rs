@@ -17,7 +17,8 @@ use swarmmq_protocol::{
 
 use crate::{
     address::{
-        Group, address, count, group_table, messages, remove, stored, unexpected, whole_info,
+        Group, Removal, address, count, group_table, messages, remove, stored, unexpected,
+        whole_info,
     },
     consent::{Consent, Discard},
     discover::{CONNECT_TIME_MAX, Target},
@@ -430,8 +431,8 @@ pub(crate) async fn run(command: &GroupCommand, target: &Target, as_json: bool) 
                 group: group.clone(),
                 dry_run,
             };
-            let waited =
-                remove(&client, as_json, what, &target, request, (*dry_run, *consent)).await?;
+            let removal = Removal { target, line: what, dead_letters: 0 };
+            let waited = remove(&client, as_json, removal, request, (*dry_run, *consent)).await?;
             if waited > 0 && !dry_run {
                 note_if_last(&client, &address).await?;
             }

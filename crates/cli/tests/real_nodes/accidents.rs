@@ -58,6 +58,21 @@ fn commands_that_delete_say_how_much_and_ask_on_a_terminal() {
 }
 
 #[test]
+fn purges_beside_a_producer_count_every_message_once() {
+    let dev = Dev::up_in_plain_text();
+    ok(&run(&dev, "address create a --order none"));
+    let purge = || last(&run(&dev, "address purge a --json"))["messages"].as_u64().unwrap();
+    let mut removed = 0;
+    std::thread::scope(|scope| {
+        let sender = scope.spawn(|| ok(&run(&dev, "send a x --count 20000")));
+        while !sender.is_finished() {
+            removed += purge();
+        }
+    });
+    assert_eq!(removed + purge(), 20_000);
+}
+
+#[test]
 fn commands_with_another_purpose_delete_only_with_a_flag() {
     let dev = Dev::up();
     ok(&run(&dev, "address create a --min-age 1h"));
