@@ -107,9 +107,9 @@ impl Selection {
             let message = format!("--reason is longer than {REASON_BYTES_MAX} bytes");
             return Err(Failure::usage(message, "give a shorter part of the reason"));
         }
-        if self.reason.as_ref().is_some_and(String::is_empty) {
+        if self.reason.as_ref().is_some_and(|text| !text.chars().any(char::is_alphanumeric)) {
             return Err(Failure::usage(
-                "--reason is empty",
+                "--reason has no word or number",
                 "omit it, or give some text of the reason",
             ));
         }

@@ -116,6 +116,15 @@ fn the_first_group_of_a_dead_letter_queue_skips_only_with_a_flag() {
     assert_eq!(stored(&dev, "a.dlq"), 4);
 }
 
+#[test]
+fn a_reason_without_a_word_selects_no_dead_letters() {
+    let dev = with_dead_letters();
+    for reason in ["", " ", ": "] {
+        fails(&dev.run(&["dlq", "purge", "a", "--reason", reason]), 2, &["no word"]);
+    }
+    assert_eq!(stored(&dev, "a.dlq"), 4);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn moving_dead_letters_says_which_group_loses_them_and_fails_if_some_stay() {
     let dev = with_dead_letters();
