@@ -117,6 +117,18 @@ fn the_first_group_of_a_dead_letter_queue_skips_only_with_a_flag() {
 }
 
 #[test]
+fn a_dead_letter_queue_without_a_group_can_be_changed_and_removed() {
+    let dev = with_dead_letters();
+    assert_eq!(last(&run(&dev, "address rm a.dlq --json"))["messages"], 4);
+    ok(&run(&dev, "address set a.dlq --min-age 1h"));
+    ok(&run(&dev, "send a x"));
+    exits(&run(&dev, "recv a -n 1 --exec false"), 1);
+    ok(&run(&dev, "recv a.dlq -n 1"));
+    assert_eq!(stored(&dev, "a.dlq"), 1, "it is kept");
+    fails(&run(&dev, "address set b.dlq --min-age 1h"), 1, &["no such address"]);
+}
+
+#[test]
 fn a_reason_without_a_word_selects_no_dead_letters() {
     let dev = with_dead_letters();
     for reason in ["", " ", ": "] {

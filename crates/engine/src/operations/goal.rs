@@ -287,6 +287,14 @@ fn export(cx: &Context, request: &ExportRequest, phase: &mut Phase) -> Step {
 }
 
 fn change(cx: &Context, address: &Address, settings: &Settings, phase: &mut Phase) -> Step {
+    let addresses = &cx.shards.cluster_shard().state().catalog.addresses;
+    // A dead-letter queue enters the catalog with its first group or its own settings.
+    if *phase == Phase::Begun
+        && !addresses.contains_key(address)
+        && let Some(base) = addresses.get(&address.base())
+    {
+        return make_address(cx, address, base.order, settings.clone());
+    }
     let (address, settings) = (address.clone(), settings.clone());
     match std::mem::replace(phase, Phase::Sent) {
         Phase::Begun => {
@@ -337,7 +345,8 @@ fn seek(
 fn remove(cx: &Context, address: &Address, phase: &mut Phase) -> Step {
     let catalog = &cx.shards.cluster_shard().state().catalog;
     if *phase == Phase::Begun && !catalog.addresses.contains_key(address) {
-        return Step::no_such_address();
+        // A dead-letter queue without groups has only messages.
+        return purge(cx, address, phase);
     }
     match std::mem::replace(phase, Phase::Sent) {
         Phase::Begun => {

@@ -49,9 +49,12 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
         }
         AdminRequest::AddressSet { address, settings } => {
             check_settings(cx, &settings).map_err(out_of_range)?;
-            let entry = cx.shards.cluster_shard().state().catalog.addresses.get(&address);
-            let entry = entry.ok_or_else(|| (Code::NoSuchAddress, "no such address".to_owned()))?;
-            Goal::Change { settings: changed(&entry.settings, &settings), address }
+            let addresses = &cx.shards.cluster_shard().state().catalog.addresses;
+            let own = addresses.get(&address).map(|entry| entry.settings.clone());
+            let inherited = || Some(addresses.get(&address.base())?.settings.for_dead_letters());
+            let old = own.or_else(inherited);
+            let old = old.ok_or_else(|| (Code::NoSuchAddress, "no such address".to_owned()))?;
+            Goal::Change { settings: changed(&old, &settings), address }
         }
         AdminRequest::AddressRemove { address, dry_run: false } => Goal::Remove { address },
         AdminRequest::AddressPurge { address, dry_run: false } => Goal::Purge { address },

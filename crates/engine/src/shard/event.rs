@@ -71,7 +71,7 @@ impl Default for Settings {
 impl Settings {
     /// Settings of the dead-letter queue. It has no minimum age: messages stay until they are
     /// settled.
-    pub(super) fn for_dead_letters(&self) -> Self {
+    pub(crate) fn for_dead_letters(&self) -> Self {
         Self { min_age: Duration::ZERO, ..self.clone() }
     }
 
