@@ -237,7 +237,8 @@ impl Clocks {
         let limit = CLOCK_DRIFT_MAX.as_millis() as u64;
         let against = self.all().filter(|(_, other)| other.abs_diff(offset) > limit).count();
         let agreed = self.agreed.filter(|_| against * 2 > self.members.unwrap_or(1))?;
-        Some(offset - agreed)
+        // If all clocks differ, most contradict even the one that is used.
+        Some(offset - agreed).filter(|error| error.unsigned_abs() > limit)
     }
 
     /// The two clocks that are furthest apart, if no majority shows which one is wrong.
@@ -307,6 +308,13 @@ mod tests {
             assert_eq!(right.correct(at(1, 0)), at(1, 0));
             assert_eq!((right.error_ms(NodeId(1)), right.error_ms(NodeId(2))), (None, Some(off)));
         }
+    }
+
+    #[test]
+    fn the_clock_that_is_used_is_not_reported_as_wrong() {
+        let mut clocks = clocks(0, &[DAY, -DAY]);
+        assert_eq!(clocks.correct(at(1, 0)), at(1, 0));
+        assert_eq!([1, 2].map(|node| clocks.error_ms(NodeId(node))), [None, Some(DAY)]);
     }
 
     #[test]
