@@ -531,6 +531,9 @@ async fn create(
         AdminRequest::AddressCreate { address: address.clone(), order, settings: settings.clone() };
     client.admin(request).await?;
     check_settings(client, address, &settings).await?;
+    if address.dead_letter().is_none() {
+        note("warning: this name is too long for `.dlq`: failed messages are retried without end");
+    }
     let order = order.text();
     if as_json {
         print(&json!({"address": address.as_str(), "order": order}));
