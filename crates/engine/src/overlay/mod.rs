@@ -61,7 +61,7 @@ pub struct Overlay {
     me: NodeId,
     /// Liveness of each node, and whether it is slow.
     states: Vec<(Verdict, bool)>,
-    has_state_changed: bool,
+    has_link_changed: bool,
 }
 
 impl Overlay {
@@ -70,7 +70,7 @@ impl Overlay {
         Self {
             me: config.me.node,
             states: Vec::new(),
-            has_state_changed: false,
+            has_link_changed: false,
             routing: Routing::new(config.me.node, now),
             membership: Membership::new(config, now),
             next_sample: now,
@@ -132,7 +132,6 @@ impl Overlay {
     /// Records the response to a probe and its round trip.
     pub fn on_probe_response(&mut self, now: Instant, node: NodeId, rtt: Duration) {
         self.routing.on_probe_response(now, node, rtt);
-        self.compare_states();
     }
 
     /// Records the throughput of a link, in bytes per second, measured while more was waiting than
@@ -173,9 +172,6 @@ impl Overlay {
             self.membership.update_report(now, links, std::mem::take(&mut self.has_urgent_report));
         }
         self.membership.poll(now, &mut out.datagrams);
-        if !out.probes.is_empty() {
-            self.compare_states();
-        }
     }
 
     /// Compares the paths again and returns those that changed.
@@ -191,8 +187,7 @@ impl Overlay {
                 self.membership.sample_fitness(now, |node| self.routing.has_working_link(node));
             }
         }
-        self.has_state_changed |= self.routing.is_outdated();
-        self.compare_states();
+        self.has_link_changed |= self.routing.is_outdated();
         self.routing.reroute(now, &self.membership.peer_states(), is_sample)
     }
 
@@ -201,17 +196,16 @@ impl Overlay {
         self.routing.take_events()
     }
 
-    /// Whether the state of a node or link may have changed since the last call.
+    /// Whether the state of a node or link may have changed since the last call. It compares the
+    /// nodes, because nearly every input can change their liveness. Cost: O(nodes).
     pub fn take_state_changed(&mut self) -> bool {
-        std::mem::take(&mut self.has_state_changed)
-    }
-
-    /// Notes whether liveness or fitness of any node differ from the last time.
-    fn compare_states(&mut self) {
         let nodes = self.membership.known_peers().keys().copied().chain([self.me]);
-        let states =
-            nodes.map(|node| (self.liveness(node), self.fitness().stays_slow(node))).collect();
-        self.has_state_changed |= std::mem::replace(&mut self.states, states) != self.states;
+        let states = nodes.map(|node| (self.liveness(node), self.fitness().stays_slow(node)));
+        let has_node_changed = !states.clone().eq(self.states.iter().copied());
+        if has_node_changed {
+            self.states = states.collect();
+        }
+        std::mem::take(&mut self.has_link_changed) || has_node_changed
     }
 
     /// Sets what operators have restricted.
