@@ -805,8 +805,13 @@ impl Clients {
         let mut back = Vec::new();
         let mut oldest: Option<Instant> = None;
         for (id, subscriber) in &mut self.subscribers {
+            // Later messages of a shard go back with a late one, or they would overtake it.
+            let mut late = BTreeSet::new();
             for mut parked in std::mem::take(&mut subscriber.parked) {
-                let is_late = cx.now.monotonic.since(parked.since) >= PARKED_TIME_MAX;
+                if cx.now.monotonic.since(parked.since) >= PARKED_TIME_MAX {
+                    late.insert(parked.index);
+                }
+                let is_late = late.contains(&parked.index);
                 // A join request that is under way has just told the new leader that the consumer
                 // holds this message. The message goes back to that leader once it delivers.
                 let feed =
