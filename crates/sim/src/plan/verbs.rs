@@ -173,14 +173,18 @@ impl Mix {
 }
 
 impl Plan {
-    /// Draws a short run of one or three nodes, with a subset of `verbs`.
-    pub fn with_verbs(seed: u64, bugs: Bugs, verbs: &[Verb]) -> Self {
+    /// Draws a short run of one or three nodes, with a subset of the `allowed` verbs.
+    pub fn with_verbs(seed: u64, bugs: Bugs, allowed: &[Verb]) -> Self {
         let mut rng = Rng::new(seed, Stream::Verbs);
         let mut plan = Self::new(seed, bugs).with_hosts(if rng.chance(500) { 1 } else { 3 });
         let many = plan.hosts.len() > 1;
         let share = [200, 350, 600][rng.below(3) as usize];
-        let drawn = Verb::ALL.iter().filter(|verb| rng.chance(share) && verbs.contains(verb));
+        let drawn = Verb::ALL.iter().filter(|verb| rng.chance(share) && allowed.contains(verb));
         let mut verbs: BTreeSet<Verb> = drawn.copied().collect();
+        // Most runs have few dead letters otherwise.
+        if verbs.contains(&Verb::Redrive) && allowed.contains(&Verb::DeadLetter) {
+            verbs.insert(Verb::DeadLetter);
+        }
         let split = Some(SPLITS[rng.below(4) as usize]).filter(|it| many && verbs.contains(it));
         // These would give clients a reason to wait beside the isolated node.
         if split == Some(Verb::Isolate) && rng.chance(500) {
