@@ -380,7 +380,14 @@ impl<'a> Address<'a> {
         let joined = |message| self.joined(message, &delivery.group);
         let is_later = match joined(message).zip(joined(other).filter(is_current)) {
             None | Some(((.., None), (.., None))) => false,
-            Some(((.., Some(own)), (.., Some(other)))) if own.0 == other.0 => own < other,
+            Some(((_, until, Some(own)), (.., Some(other)))) if own.0 == other.0 => {
+                // One redrive has brought both, so this one was back when the other was leased.
+                if own < other {
+                    pending.from = pending.from.max(until.saturating_add(Duration::from_nanos(1)));
+                    pending.until = pending.until.max(pending.from);
+                }
+                own < other
+            }
             Some(((_, until, _), (from, ..))) => until < from,
         };
         // After a seek a redriven message is at its first place, whatever offset it has.
