@@ -47,7 +47,10 @@ impl Run {
         self.retry_at = pause_end.map(|end| now.monotonic + end.since(time));
         // Messages of a lost consumer come back before newer ones are delivered.
         self.lost.retain(|lost, _| self.watches.values().any(|watch| watch.consumer == *lost));
-        if self.rotation.is_empty() || queue.order == Order::Total && !self.lost.is_empty() {
+        // So do those that an uncommitted checkout takes for a subscription that has ended.
+        let is_orphaned = |pending: &Pending| !self.rotation.contains(&pending.held.subscriber);
+        let will_return = || !self.lost.is_empty() || self.pending.iter().any(is_orphaned);
+        if self.rotation.is_empty() || queue.order == Order::Total && will_return() {
             self.expected.clear();
             return (Vec::new(), false);
         }
