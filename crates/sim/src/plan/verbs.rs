@@ -78,6 +78,8 @@ pub enum Verb {
     Recover,
     /// The operator names nodes as lost that serve.
     RecoverByMistake,
+    /// The operator lets dead letters gather, and redrives them when the load ends.
+    RedriveAtEnd,
 }
 
 impl Verb {
@@ -113,6 +115,7 @@ impl Verb {
         Self::CutLink,
         Self::Recover,
         Self::RecoverByMistake,
+        Self::RedriveAtEnd,
     ];
 }
 
@@ -182,7 +185,8 @@ impl Plan {
         let drawn = Verb::ALL.iter().filter(|verb| rng.chance(share) && allowed.contains(verb));
         let mut verbs: BTreeSet<Verb> = drawn.copied().collect();
         // Most runs have few dead letters otherwise.
-        if verbs.contains(&Verb::Redrive) && allowed.contains(&Verb::DeadLetter) {
+        let redrives = verbs.contains(&Verb::Redrive) || verbs.contains(&Verb::RedriveAtEnd);
+        if redrives && allowed.contains(&Verb::DeadLetter) {
             verbs.insert(Verb::DeadLetter);
         }
         let split = Some(SPLITS[rng.below(4) as usize]).filter(|it| many && verbs.contains(it));

@@ -234,7 +234,7 @@ impl Swarm {
         }
         self.restart_refused(director);
         if now >= mix.load_until.max(mix.calm_from.unwrap_or(0)) {
-            self.administrator().create_all();
+            self.administrator().end_load();
             self.pump(ADMINISTRATOR);
             director.stage = Stage::Drain(self.at);
         }

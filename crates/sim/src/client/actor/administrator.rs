@@ -123,8 +123,17 @@ impl Administrator {
     }
 
     /// Creates the addresses and groups that are missing.
-    pub fn create_all(&mut self) {
+    fn create_all(&mut self) {
         (0..self.addresses.len()).for_each(|address| self.create(address));
+    }
+
+    /// Does what is left when the load has ended.
+    pub fn end_load(&mut self) {
+        self.create_all();
+        for address in (0..self.addresses.len()).filter(|_| self.mix.has(Verb::RedriveAtEnd)) {
+            let redrive = |shard| (address, Task::Select(ShardId(shard), Verb::Redrive));
+            self.tasks.extend((0..self.shards).map(redrive));
+        }
     }
 
     /// Counts the messages of all groups, and lists all dead letters.
