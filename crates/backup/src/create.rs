@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 use futures_util::{StreamExt, stream};
 use swarmmq_client::{AdminRequest, AdminResponse, Code, Error as ClientError, SwarmMq};
-use swarmmq_engine::shard::backup::{CopyError, Download, Image};
+use swarmmq_engine::shard::backup::{CopyError, Download, Image, Stop};
 use swarmmq_protocol::{
     export::{ExportPart, ExportRequest, ExportStep},
     id::ShardId,
@@ -18,7 +18,7 @@ use swarmmq_protocol::{
 
 use crate::{
     Error, Manifest, Repository,
-    manifest::{Period, ShardFiles, shard_ids},
+    manifest::{Period, ShardFiles, Step, shard_ids},
 };
 
 /// A file is complete above this length. One read more than that is in memory.
@@ -157,7 +157,7 @@ impl<'a> ShardCopy<'a> {
         let mut image = None;
         if let Some(period) = files.periods.last() {
             repository.check_lengths(&files).await?;
-            image = Some(repository.replay(&files, period, WallTime(u64::MAX), None).await?);
+            image = Some(repository.replay(&files, period, Stop::NEVER, None).await?);
         }
         let download = Download::new(image, files.next_file);
         Ok(Self { client, repository, progress, files, download, added_bytes: 0 })
@@ -171,7 +171,8 @@ impl<'a> ShardCopy<'a> {
         self.image().state().time
     }
 
-    /// Copies everything up to now, from whichever node leads. Returns whether entries lead there.
+    /// Copies everything up to now, from whichever node leads. Returns whether entries lead there,
+    /// and the time was not set back on the way.
     async fn catch_up(&mut self) -> Result<bool, Error> {
         let (mut progress_at, mut wants_entries) = (Instant::now(), true);
         let continues = loop {
@@ -193,10 +194,13 @@ impl<'a> ShardCopy<'a> {
                 Err(error) => return Err(error),
             }
         };
-        if !continues {
-            self.begin_period(false).await?;
+        // The next backup continues the last period, and must not list a step back as its own.
+        let mut steps = self.files.periods.last().into_iter().flat_map(|period| &period.steps);
+        let rises = continues && steps.all(|step| step.from_ms < step.to_ms);
+        if !rises {
+            self.begin_period(continues).await?;
         }
-        Ok(continues)
+        Ok(rises)
     }
 
     /// Reads one export to its end.
@@ -227,8 +231,13 @@ impl<'a> ShardCopy<'a> {
             let time = self.time();
             let period = self.files.periods.last_mut().expect("entries follow a state");
             period.entries.push(file.number);
-            period.has_turned_back = time.0 < period.until_ms;
-            period.until_ms = period.until_ms.max(time.0);
+            period.until_ms = time.0;
+            let steps = file.steps.iter();
+            period.steps.extend(steps.map(|it| Step {
+                index: it.index,
+                from_ms: it.from.0,
+                to_ms: it.to.0,
+            }));
         }
         self.store(file.number, file.bytes).await
     }
@@ -260,7 +269,7 @@ impl<'a> ShardCopy<'a> {
             from_ms: time,
             until_ms: time,
             continues,
-            has_turned_back: false,
+            steps: Vec::new(),
             state,
             payloads,
             entries,

@@ -6,17 +6,20 @@
 //! Reasons: docs/decisions/0025-backups.md.
 
 mod create;
+mod deletion;
 mod manifest;
 mod repository;
 mod restore;
+mod timeline;
 
 use swarmmq_protocol::{id::ShardId, time::WallTime};
 
 pub use self::{
     create::{Options, create},
+    deletion::Undone,
     manifest::Manifest,
     repository::{Pruned, Repository},
-    restore::{Gap, Payloads, RestorePoint, Undone},
+    restore::{Gap, Payloads, RestorePoint},
 };
 pub use swarmmq_engine::shard::backup::CopyError;
 
@@ -70,6 +73,10 @@ pub enum Error {
         /// The time of the backup.
         end: WallTime,
     },
+    /// The stamps skip the requested time, and go on at this one, which is still to come. So the
+    /// clocks were ahead, and no backup has their correction.
+    #[error("the backups skip the requested time: the clocks of the cluster were ahead")]
+    Skipped(WallTime),
     /// No entry in the backups deletes messages of the address.
     #[error("the log in the backups has no purge or removal that deleted messages of this address")]
     NoDeletion,

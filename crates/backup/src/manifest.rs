@@ -53,21 +53,30 @@ pub(crate) struct ShardFiles {
     pub(crate) next_file: u32,
 }
 
-/// A state and the entries after it. Every moment from `from_ms` to `until_ms` can be restored.
+/// A state with the stamp `from_ms`, and the entries after it. The last has the stamp `until_ms`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Period {
     pub(crate) from_ms: u64,
     pub(crate) until_ms: u64,
     /// Whether the entries of the period before lead to this state.
     pub(crate) continues: bool,
-    /// Whether its entries end before `until_ms`, because the time was set back.
-    pub(crate) has_turned_back: bool,
+    /// Where its time did not simply pass, in the order of the log.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) steps: Vec<Step>,
     /// Number of the state file.
     pub(crate) state: u32,
     /// Files with the messages of that state.
     pub(crate) payloads: Vec<u32>,
     /// Files of entries, in order.
     pub(crate) entries: Vec<u32>,
+}
+
+/// See [`swarmmq_engine::shard::backup::Step`].
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Step {
+    pub(crate) index: u64,
+    pub(crate) from_ms: u64,
+    pub(crate) to_ms: u64,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -178,11 +187,13 @@ impl Manifest {
 
     /// Every moment from this one to [`Manifest::time`] is restored exactly, in all shards.
     pub fn exact_from(&self) -> WallTime {
-        let of_shard = |shard: &ShardFiles| {
-            let after_gap = shard.periods.iter().rfind(|period| !period.continues);
-            after_gap.or(shard.periods.first()).map(|period| period.from_ms)
-        };
-        WallTime(self.shards.iter().filter_map(of_shard).max().unwrap_or(self.time_ms))
+        self.shards.iter().filter_map(ShardFiles::exact_from).max().unwrap_or(self.time())
+    }
+
+    /// Its time, or a lower one to which a shard was set back since the backup before it.
+    pub(crate) fn lowest_time(&self) -> WallTime {
+        let set_back = self.shards.iter().filter_map(|shard| shard.set_back_after(0, 0));
+        set_back.fold(self.time(), WallTime::min)
     }
 }
 

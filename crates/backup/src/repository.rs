@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// How far this machine's clock is believed beyond the time of the latest backup.
-const CLOCK_LEAD_MAX: Duration = Duration::from_secs(60);
+pub(crate) const CLOCK_LEAD_MAX: Duration = Duration::from_secs(60);
 /// An empty object in a bucket, which shows whether the service refuses to replace it.
 const PROBE: &str = "conditional-writes";
 
@@ -152,24 +152,47 @@ impl Repository {
         earlier.map_or(Ok(()), |earlier| manifest.check_follows(&earlier))
     }
 
-    /// Finds `time` among these backups, whose times need not rise. Reads the manifests since then.
-    ///
-    /// Returns how many are over by then, and the position of the later one that ends first.
+    /// Position of the backup that has `time`, among these whose times need not rise: the first one
+    /// that ends after it for good, or a later one that takes that end back. Reads the manifests
+    /// since then. `None`: the latest one ends before it.
     pub(crate) async fn locate(
         &self,
         numbers: &[u64],
         time: WallTime,
-    ) -> Result<(usize, Option<usize>), Error> {
-        let mut first: Option<(WallTime, usize)> = None;
+    ) -> Result<Option<usize>, Error> {
+        let mut since = Vec::new();
         for (position, number) in numbers.iter().enumerate().rev() {
             let Some(manifest) = self.usable_manifest(*number).await? else { continue };
             if manifest.time() < time {
-                return Ok((position + 1, first.map(|(_, position)| position)));
+                break;
             }
-            first = first.into_iter().chain([(manifest.time(), position)]).min();
+            since.push((position, manifest.lowest_time(), manifest.time()));
         }
-        let first = first.map(|(_, position)| position);
-        Ok((0, first))
+        let found = since.into_iter().rev().reduce(
+            |found @ (_, _, end), later @ (_, lowest, _)| {
+                if lowest < end { later } else { found }
+            },
+        );
+        Ok(found.map(|(position, ..)| position))
+    }
+
+    /// How many of the first backups are older than `time`. One that is dated after `latest` is as
+    /// old as the next one. One that follows a recent backup is recent, whatever its date.
+    async fn count_older(
+        &self,
+        numbers: &[u64],
+        time: WallTime,
+        latest: WallTime,
+    ) -> Result<usize, Error> {
+        let mut older = 0;
+        for (position, number) in numbers.iter().enumerate() {
+            match self.usable_manifest(*number).await?.map(|manifest| manifest.time()) {
+                Some(end) if end < time => older = position + 1,
+                Some(end) if end <= latest => break,
+                _ => {}
+            }
+        }
+        Ok(older)
     }
 
     /// Completes a backup whose files are all stored.
@@ -242,7 +265,7 @@ impl Repository {
         let latest = self.manifest(backups[last]).await?;
         let now = now.min(WallTime(latest.confirmed_ms).plus(CLOCK_LEAD_MAX));
         let time = WallTime(now.0.saturating_sub(keep.as_millis() as u64));
-        let older = self.locate(&backups, time).await?.0.min(last);
+        let older = self.count_older(&backups, time, latest.time()).await?.min(last);
         if older > 0 {
             self.verify(&latest, &mut BTreeSet::new()).await?;
         }

@@ -1,28 +1,23 @@
 //! Reads a backup: rebuilds its shards as of a time, verifies them, and writes them as a new log.
 
-use std::{
-    cmp::Reverse,
-    collections::{BTreeMap, BTreeSet, VecDeque},
-};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use swarmmq_engine::{
     log::Append,
-    shard::backup::{
-        CopyError, DELETION_SPREAD, Deleted, Deletion, Image, NewLog, Payload, prepare_cluster,
-        restored,
-    },
+    shard::backup::{CopyError, Deletion, Image, NewLog, Payload, Stop, prepare_cluster, restored},
 };
 use swarmmq_protocol::{
     admin::{Order, Settings},
-    history::DeletionCause,
     id::{Address, GroupName, ShardId},
     time::WallTime,
 };
 
 use crate::{
-    Error, Manifest, Repository,
+    Error, Manifest, Repository, Undone,
     manifest::{Period, ShardFiles},
+    repository::CLOCK_LEAD_MAX,
+    timeline::{Moment, Place},
 };
 
 /// Bytes of the new log in one write.
@@ -40,24 +35,6 @@ pub struct Gap {
     pub missing_max: u64,
 }
 
-/// The deletion that [`Repository::before_deletion`] has found.
-#[derive(Clone, Copy, Debug)]
-pub struct Undone {
-    /// The kind of command.
-    pub cause: DeletionCause,
-    /// Stamp of its last part.
-    pub time: WallTime,
-    /// No part of it has a later stamp.
-    ended_by: WallTime,
-}
-
-impl Undone {
-    /// Whether a deletion with the stamp `time` is another and later one.
-    pub fn precedes(&self, cause: DeletionCause, time: WallTime) -> bool {
-        time > if cause == self.cause { self.ended_by } else { self.time }
-    }
-}
-
 /// All shards of a backup as of one time.
 #[derive(Debug)]
 pub struct RestorePoint<'a> {
@@ -71,48 +48,24 @@ pub struct RestorePoint<'a> {
     /// The deletion whose messages these are. `None`: the point was chosen by time.
     pub undone: Option<Undone>,
     /// In the order of the manifest.
-    images: Vec<Image>,
-}
-
-/// The latest deletion in one shard.
-struct Part {
-    /// Of the shard in a manifest.
-    position: usize,
-    shard: ShardFiles,
-    deleted: Deleted,
-    /// See [`Deletion::idle`].
-    idle: Vec<(DeletionCause, WallTime)>,
+    pub(crate) images: Vec<Image>,
 }
 
 impl Repository {
-    /// The state of `period` after its entries up to `until`.
+    /// The state of `period` after its entries up to `stop`.
     pub(crate) async fn replay(
         &self,
         shard: &ShardFiles,
         period: &Period,
-        until: WallTime,
+        stop: Stop,
         mut deletion: Option<&mut Deletion<'_>>,
     ) -> Result<Image, Error> {
         let state = self.file(shard, period.state).await?;
         let mut image = Image::read(&state).map_err(unusable(shard, period.state))?;
-        let mut through = 0;
-        // The time may have been set back, and then the last entry up to `until` counts.
-        if until.0 < u64::MAX && shard.periods[1..].iter().any(|it| !it.continues) {
-            for number in period.entries.iter().copied() {
-                let last = Image::last_index_until(&self.file(shard, number).await?, until);
-                through = through.max(last.map_err(unusable(shard, number))?);
-            }
-        }
         for number in period.entries.iter().copied() {
-            if !image
-                .replay(
-                    number,
-                    &self.file(shard, number).await?,
-                    (until, through),
-                    deletion.as_deref_mut(),
-                )
-                .map_err(unusable(shard, number))?
-            {
+            let file = self.file(shard, number).await?;
+            let replayed = image.replay(number, &file, stop, deletion.as_deref_mut());
+            if !replayed.map_err(unusable(shard, number))? {
                 break;
             }
         }
@@ -121,124 +74,69 @@ impl Repository {
 
     /// Rebuilds all shards in memory, without the bytes of their messages.
     ///
-    /// * `number`: the backup to use. Default: the first one that has `time`, or the latest.
-    /// * `time`: default: that of the backup.
+    /// * `number`: the backup to use. Default: the one that has `time`, or the latest.
+    /// * `time`: default: that of the backup. If it occurred twice, the later one counts.
+    /// * `now`: this machine's clock. It serves only to refuse: see [`Error::Skipped`].
     pub async fn restore_point(
         &self,
         number: Option<u64>,
         time: Option<WallTime>,
+        now: WallTime,
     ) -> Result<RestorePoint<'_>, Error> {
-        let manifest = self.choose(number, time).await?;
-        let time = time.unwrap_or(manifest.time());
-        let (mut gap, mut images) = (Gap::default(), Vec::new());
-        for shard in &manifest.shards {
-            images.push(self.image_at(shard, time, &mut gap).await?);
+        let all = self.numbers().await?;
+        let numbers = number.map_or(all, |number| vec![number]);
+        let manifest = self.choose(&numbers, time, number.is_none()).await?;
+        let (time, end) = (time.unwrap_or(manifest.time()), manifest.time());
+        let moments = manifest.moments(time);
+        // A time from before a step back may also be one that the latest backup has not reached.
+        if end < time && (number.is_none() || !moments.iter().all(|it| it.has_passed)) {
+            return Err(Error::TooLate { time, end });
         }
-        let is_before = manifest.shards.iter().all(|shard| time.0 < shard.periods[0].from_ms);
-        let point = RestorePoint { repository: self, manifest, time, gap, undone: None, images };
-        if is_before && point.size().0 == 0 {
-            return Err(Error::TooEarly(point.manifest.time()));
+        let resumes = moments.iter().map(|it| it.resumes).min().flatten();
+        let now = now.plus(CLOCK_LEAD_MAX);
+        if let Some(resumes) = resumes.filter(|resumes| time <= now && now < *resumes) {
+            return Err(Error::Skipped(resumes));
+        }
+        let point = self.point_at(manifest, time).await?;
+        if moments.iter().all(|it| it.before.is_none()) && point.size().0 == 0 {
+            return Err(Error::TooEarly(end));
         }
         Ok(point)
     }
 
-    /// The messages that the latest deletion up to `until` has taken from `address`, exact to the
-    /// event. Reads the entries of all backups since then. Other addresses are incomplete.
-    pub async fn before_deletion(
+    /// The one of these backups that has `time`, or else the last, with the periods of the earlier
+    /// ones that `time` needs.
+    ///
+    /// * `checks_place`: whether it must follow the backup before it.
+    pub(crate) async fn choose(
         &self,
-        address: &Address,
-        until: WallTime,
-    ) -> Result<RestorePoint<'_>, Error> {
-        let mut parts = self.latest_deletions(address, until).await?;
-        parts.sort_by_key(|part| Reverse(part.deleted.until));
-        let latest = &parts.first().ok_or(Error::NoDeletion)?.deleted;
-        let (cause, end, mut first) = (latest.cause, latest.until, latest.from);
-        parts.retain(|Part { deleted, idle, .. }| {
-            // If the latest command found nothing in this shard, `deleted` is of an earlier one.
-            let is_nearer = |(of, time): &(DeletionCause, WallTime)| {
-                *of == cause
-                    && *time > deleted.until
-                    && time.0.abs_diff(end.0) < end.0 - deleted.until.0
-            };
-            let belongs = deleted.cause == cause
-                && first.since(deleted.until) <= DELETION_SPREAD
-                && !idle.iter().any(is_nearer);
-            first = if belongs { first.min(deleted.from) } else { first };
-            belongs
-        });
-        // For shards whose entries of that moment are missing.
-        let mut point = self.restore_point(None, Some(WallTime(first.0.saturating_sub(1)))).await?;
-        if point.gap.shards == 0 {
-            point.images.iter_mut().for_each(|image| image.omit(address));
-        }
-        for Part { position, shard, deleted, .. } in parts {
-            (point.images[position], point.manifest.shards[position]) = (deleted.image, shard);
-        }
-        let spread_end = WallTime(end.0.saturating_add(DELETION_SPREAD.as_millis() as u64));
-        let ended_by = spread_end.min(self.choose(None, None).await?.time());
-        point.undone = Some(Undone { cause, time: end, ended_by });
-        Ok(point)
-    }
-
-    /// The latest deletion of each shard, except those that are long before the latest of all.
-    async fn latest_deletions(
-        &self,
-        address: &Address,
-        until: WallTime,
-    ) -> Result<Vec<Part>, Error> {
-        let mut parts: Vec<Part> = Vec::new();
-        let mut idle: BTreeMap<usize, Vec<_>> = BTreeMap::new();
-        for number in self.numbers().await?.into_iter().rev() {
-            let manifest = self.manifest(number).await?;
-            let latest = parts.iter().map(|part| part.deleted.from).max();
-            if latest.is_some_and(|latest| latest.since(manifest.time()) > DELETION_SPREAD) {
-                break;
-            }
-            let until = until.min(manifest.time());
-            for (position, shard) in manifest.shards.into_iter().enumerate() {
-                if parts.iter().any(|part| part.position == position) {
-                    continue;
-                }
-                let later = idle.remove(&position).unwrap_or_default();
-                let mut search = Deletion { address, found: None, idle: later };
-                for period in &shard.periods {
-                    self.replay(&shard, period, until, Some(&mut search)).await?;
-                }
-                if let Some(deleted) = search.found {
-                    parts.push(Part { position, shard, deleted, idle: search.idle });
-                } else {
-                    idle.insert(position, search.idle);
-                }
-            }
-        }
-        Ok(parts)
-    }
-
-    async fn choose(&self, number: Option<u64>, time: Option<WallTime>) -> Result<Manifest, Error> {
-        let mut numbers = self.numbers().await?;
-        if let Some(number) = number {
-            numbers = vec![number];
-        }
+        numbers: &[u64],
+        time: Option<WallTime>,
+        checks_place: bool,
+    ) -> Result<Manifest, Error> {
         let position = match time {
-            Some(time) => self.locate(&numbers, time).await?.1,
+            Some(time) => self.locate(numbers, time).await?,
             None => None,
         };
         let position = position.unwrap_or(numbers.len() - 1);
         let mut manifest = self.manifest(numbers[position]).await?;
-        if number.is_none() {
+        if checks_place {
             self.check_place(&manifest).await?;
         }
         let Some(time) = time else { return Ok(manifest) };
-        if manifest.time() < time {
-            return Err(Error::TooLate { time, end: manifest.time() });
-        }
         // A full backup does not list where the one before it ended, and a backup after a wrong
         // clock may begin later than it ends.
         for number in numbers[..position].iter().rev() {
-            if manifest.shards.iter().all(|shard| shard.periods[0].from_ms <= time.0) {
+            let moments = manifest.moments(time);
+            if moments.iter().all(|it| it.has_passed) {
                 break;
             }
-            let earlier = self.manifest(*number).await?;
+            let is_needed = moments.iter().any(|it| it.before.is_none());
+            let earlier = match self.manifest(*number).await {
+                // As after any downtime, this only looks whether the time has occurred before.
+                Err(Error::Damaged { .. } | Error::OtherKey(_)) if !is_needed => break,
+                earlier => earlier?,
+            };
             if earlier.cluster != manifest.cluster {
                 return Err(Error::OtherCluster(earlier.cluster));
             }
@@ -252,31 +150,36 @@ impl Repository {
         Ok(manifest)
     }
 
+    /// * `manifest`: from [`Repository::choose`].
+    pub(crate) async fn point_at(
+        &self,
+        manifest: Manifest,
+        time: WallTime,
+    ) -> Result<RestorePoint<'_>, Error> {
+        let (mut gap, mut images) = (Gap::default(), Vec::new());
+        for (shard, Moment { before, after, .. }) in
+            manifest.shards.iter().zip(manifest.moments(time))
+        {
+            let mut image = self.image_at(shard, before).await?;
+            if let Some(later) = self.image_at(shard, after).await? {
+                let (between, missing_max) = Image::between(image, &later, time);
+                image = Some(between);
+                gap.shards += 1;
+                gap.missing_max = gap.missing_max.saturating_add(missing_max);
+            }
+            images.push(image.expect("a shard has a period before or after every time"));
+        }
+        Ok(RestorePoint { repository: self, manifest, time, gap, undone: None, images })
+    }
+
     async fn image_at(
         &self,
         shard: &ShardFiles,
-        time: WallTime,
-        gap: &mut Gap,
-    ) -> Result<Image, Error> {
-        let begun = shard.periods.iter().rposition(|period| period.from_ms <= time.0);
-        let next = begun.map_or(0, |begun| begun + 1);
-        let mut earlier = None;
-        if let Some(period) = begun.map(|begun| &shard.periods[begun]) {
-            let image = self.replay(shard, period, time, None).await?;
-            // After the last period: the clock of this shard's leader was behind the others.
-            let Some(later) = shard.periods.get(next) else { return Ok(image) };
-            // If the time was set back where the log is missing, `time` may have come again there.
-            let may_recur = later.from_ms < period.until_ms && !period.has_turned_back;
-            if time.0 <= period.until_ms && !may_recur {
-                return Ok(image);
-            }
-            earlier = Some(image);
-        }
-        let later = self.replay(shard, &shard.periods[next], time, None).await?;
-        let (image, missing_max) = Image::between(earlier, &later, time);
-        gap.shards += 1;
-        gap.missing_max = gap.missing_max.saturating_add(missing_max);
-        Ok(image)
+        place: Option<Place>,
+    ) -> Result<Option<Image>, Error> {
+        let Some(Place { state, stop }) = place else { return Ok(None) };
+        let period = shard.periods.iter().find(|period| period.state == state);
+        self.replay(shard, period.expect("a place of this shard"), stop, None).await.map(Some)
     }
 
     /// Reads everything that a restore from this backup can need, replays all entries, and checks
@@ -290,7 +193,7 @@ impl Repository {
     ) -> Result<(), Error> {
         for shard in &manifest.shards {
             for period in &shard.periods {
-                let image = self.replay(shard, period, WallTime(u64::MAX), None).await?;
+                let image = self.replay(shard, period, Stop::NEVER, None).await?;
                 let mut by_file: BTreeMap<u32, Vec<Payload>> =
                     period.payloads.iter().map(|number| (*number, Vec::new())).collect();
                 image

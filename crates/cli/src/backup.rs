@@ -282,6 +282,11 @@ impl From<Error> for Failure {
             Error::TooLate { time, end } => {
                 (2, "usage", format!("instead of {}, choose a time up to {}", rfc3339(time), rfc3339(end)))
             }
+            Error::Skipped(resumes) => (
+                2,
+                "usage",
+                format!("they go on at {}, which this machine's clock has not reached; create a backup when the clocks are right, or omit --at", rfc3339(resumes)),
+            ),
             Error::NoDeletion => (
                 1,
                 "no_backup",

@@ -90,10 +90,8 @@ pub(crate) async fn run(args: &RestoreArgs, target: &Target, as_json: bool) -> O
     let keys = args.trust.keys(target, args.config.as_deref(), args.dry_run).await?;
     let repository = repository.trusting(keys);
     let point = match args.address.as_ref().filter(|_| args.before_deletion) {
-        Some(address) => {
-            repository.before_deletion(address, args.at.unwrap_or(WallTime(u64::MAX))).await?
-        }
-        None => repository.restore_point(args.backup, args.at).await?,
+        Some(address) => repository.before_deletion(address, args.at).await?,
+        None => repository.restore_point(args.backup, args.at, parse::now()).await?,
     };
     warn_of_gap(&point.gap);
     let (number, time) = (point.manifest.number, rfc3339(point.time));
@@ -104,7 +102,7 @@ pub(crate) async fn run(args: &RestoreArgs, target: &Target, as_json: bool) -> O
         "missing_max": point.gap.missing_max,
         "dry_run": args.dry_run,
     });
-    let undone = point.undone.map_or(String::new(), |Undone { cause, time, .. }| {
+    let undone = point.undone.as_ref().map_or(String::new(), |&Undone { cause, time, .. }| {
         result["deletion"] = json!({ "cause": cause.name(), "time": rfc3339(time) });
         format!(", before {}", cause.meaning())
     });
@@ -154,7 +152,7 @@ pub(crate) fn warn_of_gap(Gap { shards, missing_max }: &Gap) {
     };
     if *shards > 0 {
         note(format!(
-            "warning: the backups lack the log of this moment in {shards} of the shards: settled messages may come again; {missing}"
+            "warning: in {shards} of the shards, the backups lack the log of this moment or its stamps are wrong: settled messages may come again; {missing}"
         ));
     }
 }
@@ -484,7 +482,7 @@ async fn restore_address(
     let client = target.connect(CONNECT_TIME_MAX).await?;
     let keyring = load_keyring(&target.keyring_path()?)?;
     let (opener, routing) = (Opener::new(&keyring), keyring.routing_key());
-    if let Some(undone) = point.undone {
+    if let Some(undone) = &point.undone {
         refuse_outdated(&client, address, undone, args.at).await?;
     }
     let (ids, dedup_hashes) = Default::default();
@@ -564,19 +562,19 @@ fn warn_of_order(address: &Address, order: Order, target: &AddressInfo) {
 async fn refuse_outdated(
     client: &SwarmMq,
     address: &Address,
-    undone: Undone,
+    undone: &Undone,
     until: Option<WallTime>,
 ) -> Outcomes<()> {
-    let mut later = history::deletions(client, without_dlq(address)).await.unwrap_or_else(|it| {
+    let all = history::deletions(client, without_dlq(address)).await.unwrap_or_else(|it| {
         note(format!("warning: cannot look for later deletions in the history: {}", it.message));
         Vec::new()
     });
-    later.retain(|(time, it)| {
-        undone.precedes(it.cause, *time) && until.is_none_or(|at| *time <= at)
-    });
+    let mut later = undone.later(all);
+    let last = later.iter().rposition(|((_, time), _)| until.is_none_or(|at| *time <= at));
+    later.truncate(last.map_or(0, |last| last + 1));
     let found = format!("{} at {}", undone.cause.meaning(), rfc3339(undone.time));
     let has_lost = |it: &Deletion| it.address == address.as_str() && it.deleted > 0;
-    if let Some((time, deletion)) = later.iter().rfind(|(_, it)| has_lost(it)) {
+    if let Some(((_, time), deletion)) = later.iter().rfind(|(_, it)| has_lost(it)) {
         let message = format!(
             "the backups lack the latest deletion in {address} ({} at {}) and have only an earlier one ({found}); nothing was changed",
             deletion.cause.meaning(),
@@ -585,7 +583,7 @@ async fn refuse_outdated(
         let hint = "create a backup and run this again; if the log of that moment is gone, use --at alone; to undo the earlier deletion, add --at with a time between the two";
         return Err(Failure::new(1, "no_backup", message, hint));
     }
-    if let Some((time, Deletion { address: other, cause, .. })) = later.last() {
+    if let Some(((_, time), Deletion { address: other, cause, .. })) = later.last() {
         note(format!(
             "warning: this undoes an earlier deletion ({found}), not the latest one in {other} ({} at {})",
             cause.meaning(),

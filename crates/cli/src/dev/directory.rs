@@ -166,7 +166,7 @@ impl Cluster {
                 let keyring = keys::of_root(backup.keys_from)?;
                 let trusted = Some(vec![crate::backup_key::of_root(&keyring)]);
                 let repository = Repository::open(backup.location, false)?.trusting(trusted);
-                let point = repository.restore_point(None, backup.at).await?;
+                let point = repository.restore_point(None, backup.at, crate::parse::now()).await?;
                 restore::check_keys(&point, &keyring).await?;
                 // A failure after the first file would block the next attempt.
                 repository.verify(&point.manifest, &mut Default::default()).await?;

@@ -129,18 +129,18 @@ impl History {
     }
 }
 
-/// The deletions in `address` that the node of `client` knows of, with the stamps of their entries.
-/// Those in its dead letters are included.
+/// The deletions in `address` that the node of `client` knows of, in causal order, with index and
+/// stamp of their entries. Those in its dead letters are included.
 pub(crate) async fn deletions(
     client: &SwarmMq,
     address: &str,
-) -> Outcomes<Vec<(WallTime, Deletion)>> {
+) -> Outcomes<Vec<((u64, WallTime), Deletion)>> {
     let source = Source::Node(client.clone());
     let mut history = History { source, ran_until: BTreeMap::new(), warnings: BTreeSet::new() };
     let filter = Filter { address: Some(address.to_owned()), ..Filter::of(&[Kind::Deleted]) };
     let events = history.all(filter).await?;
     let timed = |event: Event| match event.body {
-        Body::Deleted { messages, entry: (_, stamp) } => Some((stamp, messages)),
+        Body::Deleted { messages, entry } => Some((entry, messages)),
         _ => None,
     };
     Ok(events.into_iter().filter_map(timed).collect())

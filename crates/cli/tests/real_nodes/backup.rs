@@ -16,12 +16,12 @@ use crate::cluster::{Dev, Running, column, exits, fails, last, lines, ok, signal
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-fn run(dev: &Dev, line: &str) -> Output {
+pub fn run(dev: &Dev, line: &str) -> Output {
     dev.run(&line.split(' ').collect::<Vec<_>>())
 }
 
 /// The result of a command that must succeed.
-fn json(dev: &Dev, line: &str) -> Value {
+pub fn json(dev: &Dev, line: &str) -> Value {
     let output = run(dev, &format!("{line} --json"));
     ok(&output);
     last(&output)
@@ -38,14 +38,14 @@ fn send(dev: &Dev, numbers: Range<u32>) {
     ));
 }
 
-fn stored(dev: &Dev, address: &str) -> Vec<Value> {
+pub fn stored(dev: &Dev, address: &str) -> Vec<Value> {
     let output = run(dev, &format!("recv {address} --peek --json"));
     ok(&output);
     column(&output, "body")
 }
 
 /// A time for `--at` that is clearly after everything so far, and before everything that follows.
-fn moment() -> String {
+pub fn moment() -> String {
     let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs_f64();
     let moment = now() + 0.1;
     until("the moment has passed", PATIENCE, || now() > moment + 0.1);

@@ -4,7 +4,7 @@ use swarmmq_protocol::export::{ExportPart, ExportRequest, ExportStep, LogRanges}
 
 use super::*;
 use crate::shard::{
-    backup::{CopyError, Download, File, Image, NewLog, prepare_cluster},
+    backup::{CopyError, Download, File, Image, NewLog, Stop, prepare_cluster},
     state::State,
 };
 
@@ -130,10 +130,8 @@ fn entries_restore_the_moment_before_a_purge() {
     assert!(story.back_up());
 
     let entries = story.files.last().unwrap();
-    assert_eq!(
-        image.replay(entries.number, &entries.bytes.clone().into(), (before, 0), None),
-        Ok(false)
-    );
+    let stop = Stop { first: 0, time: before, end: u64::MAX };
+    assert_eq!(image.replay(entries.number, &entries.bytes.clone().into(), stop, None), Ok(false));
     assert_eq!(story.offsets(&image), [0, 1, 2, 3, 4]);
     assert_eq!(story.offsets(&story.image()), [5]);
 }

@@ -34,7 +34,7 @@ const STEP_AHEAD_MIN: Duration = Duration::from_millis(100);
 /// The same while the wall clocks are behind: the nodes may have guessed different times then.
 const STEP_AHEAD_MIN_IF_BEHIND: Duration = Duration::from_millis(10);
 /// Smaller changes of a doubt are not logged.
-const CHANGE_MIN: Duration = Duration::from_secs(60);
+pub(super) const CHANGE_MIN: Duration = Duration::from_secs(60);
 
 /// What the wall clocks claim, and the cluster does not believe yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

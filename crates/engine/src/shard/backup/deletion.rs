@@ -26,7 +26,7 @@ pub struct Deletion<'a> {
     pub address: &'a Address,
     /// The latest deletion so far.
     pub found: Option<Deleted>,
-    /// Events that could have deleted messages, but found none here.
+    /// Events that could have deleted messages, but found none here, after `found`.
     pub idle: Vec<(DeletionCause, WallTime)>,
 }
 
@@ -39,6 +39,8 @@ pub struct Deleted {
     pub from: WallTime,
     /// Stamp of its last event.
     pub until: WallTime,
+    /// Index of the entry of its last event.
+    pub index: u64,
     /// Nothing but the queue as it was before, with only the deleted messages.
     pub image: Image,
     /// Offset of the next message when it began.
@@ -80,22 +82,24 @@ impl Deletion<'_> {
             return self.idle.push((cause, time));
         };
         queue.bytes = queue.messages.values().map(|message| u64::from(message.length)).sum();
+        self.idle.clear();
+        let index = after.state.applied + 1;
         // A purge of dead letters selects all of them before its first event.
         let continues = |found: &&mut Deleted| {
             [found.cause, cause] == [DeletionCause::DeadLetterPurge; 2]
-                && time.since(found.until) <= DELETION_SPREAD
+                && (found.until..=found.until.plus(DELETION_SPREAD)).contains(&time)
                 && *last < found.end_offset
         };
         if let Some(found) = self.found.as_mut().filter(continues) {
             let all = found.image.state.queues.get_mut(self.address).expect("stored below");
             all.messages.extend(queue.messages);
             all.bytes += queue.bytes;
-            found.until = time;
+            (found.until, found.index) = (time, index);
         } else {
             let queues = [(self.address.clone(), queue)].into();
             let image = Image { state: State { queues, ..State::default() }, term: after.term };
             let end_offset = after.state.next_offset;
-            self.found = Some(Deleted { cause, from: time, until: time, image, end_offset });
+            self.found = Some(Deleted { cause, from: time, until: time, index, image, end_offset });
         }
     }
 }

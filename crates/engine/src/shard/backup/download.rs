@@ -13,7 +13,7 @@ use swarmmq_protocol::{
     limits::EXPORT_RANGES_MAX,
 };
 
-use super::{CopyError, Image, Listing};
+use super::{CopyError, Image, Listing, Step};
 use crate::{
     bug::Bugs,
     log::{Extent, Position, crc32c, record},
@@ -45,6 +45,8 @@ pub struct File {
     pub has_entries: bool,
     /// Content.
     pub bytes: Vec<u8>,
+    /// The steps of the time among its entries, in order.
+    pub steps: Vec<Step>,
 }
 
 /// What the current export still has to send, in this order.
@@ -64,7 +66,8 @@ pub struct Download {
     stored: BTreeMap<PayloadId, Position>,
     /// Number and content of the file that is being filled.
     file: (u32, Vec<u8>),
-    has_turned_back: bool,
+    /// See [`File::steps`].
+    steps: Vec<Step>,
 }
 
 impl Download {
@@ -72,7 +75,7 @@ impl Download {
     /// * `next_file`: first unused file number, at least 1.
     pub fn new(image: Option<Image>, next_file: u32) -> Self {
         let (missing, stored, file) = (Missing::Nothing, BTreeMap::new(), (next_file, Vec::new()));
-        Self { image, missing, stored, file, has_turned_back: false }
+        Self { image, missing, stored, file, steps: Vec::new() }
     }
 
     /// The latest state whose payloads have all arrived.
@@ -153,9 +156,9 @@ impl Download {
             _ => return Err(CopyError::Malformed),
         };
         let image = self.image.as_mut().expect("`begin` accepts entries only for an image");
-        let before = image.state.time;
-        image.append((record.index, record.epoch), &data, (self.file.0, &mut self.file.1))?;
-        self.has_turned_back |= image.state.time < before;
+        let step =
+            image.append((record.index, record.epoch), &data, (self.file.0, &mut self.file.1))?;
+        self.steps.extend(step);
         Ok(whole.len())
     }
 
@@ -171,6 +174,7 @@ impl Download {
         (self.file.1.len() > above_bytes).then(|| File {
             bytes: std::mem::take(&mut self.file.1),
             has_entries: matches!(self.missing, Missing::Entries { .. }),
+            steps: std::mem::take(&mut self.steps),
             number: self.take_number(),
         })
     }
@@ -183,10 +187,10 @@ impl Download {
     }
 
     /// Ends an export whose reads have all arrived. Returns whether the entries since the previous
-    /// image lead to the new one in the order of time. If not, the backup needs a new state file.
+    /// image lead to the new one. If not, the backup needs a new state file.
     pub fn finish(&mut self) -> Result<bool, CopyError> {
         let continues = match std::mem::replace(&mut self.missing, Missing::Nothing) {
-            Missing::Entries { records, .. } if records.is_empty() => !self.has_turned_back,
+            Missing::Entries { records, .. } if records.is_empty() => true,
             Missing::Payloads { mut of, .. }
                 if of
                     .messages()
@@ -199,7 +203,6 @@ impl Download {
             _ => return Err(CopyError::Malformed),
         };
         self.stored.clear();
-        self.has_turned_back = false;
         Ok(continues)
     }
 }

@@ -19,6 +19,7 @@ use crate::{
     codec::Reader,
     log::{Position, crc32c},
     shard::{
+        clock::CHANGE_MIN,
         event::{Entry, Event},
         queue::Message,
         state::{State, live_segments},
@@ -47,6 +48,33 @@ pub struct Payload {
     pub place: Position,
     length: u32,
     crc: u32,
+}
+
+/// Where a replay ends. Stamps rise only between two [`Step`]s, so a time alone does not tell.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Stop {
+    /// Entries up to this index are applied whatever their stamps.
+    pub first: u64,
+    /// After these, the replay ends before the first entry with a later stamp.
+    pub time: WallTime,
+    /// It ends before this index in any case.
+    pub end: u64,
+}
+
+impl Stop {
+    /// All entries are applied.
+    pub const NEVER: Self = Self { first: u64::MAX, time: WallTime(u64::MAX), end: u64::MAX };
+}
+
+/// An entry at which the time went back, or skipped more than a minute by a jump or a downtime.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Step {
+    /// Index of the entry.
+    pub index: u64,
+    /// The time just before it.
+    pub from: WallTime,
+    /// Its stamp.
+    pub to: WallTime,
 }
 
 impl Payload {
@@ -119,29 +147,13 @@ impl Image {
         self.state.live = live_segments(&self.state.queues);
     }
 
-    /// Index of the last entry of a file that is not stamped after `until`. 0: there is none.
-    pub fn last_index_until(file: &Bytes, until: WallTime) -> Result<u64, CopyError> {
-        let (mut reader, mut last) = (Reader::new(file), 0);
-        while !reader.is_empty() {
-            let (index, _term, length) = (reader.u64()?, reader.u64()?, reader.u32()?);
-            let entry = decode(&file.slice_ref(reader.take(length as usize)?))?;
-            if entry.is_some_and(|entry| entry.time <= until) {
-                last = index;
-            }
-        }
-        Ok(last)
-    }
-
-    /// Applies the entries of file `number` up to the first one that is stamped after `until`.
-    /// Returns whether it reached the end of the file.
-    ///
-    /// * `through`: entries up to this index are applied whatever their stamp, because the time was
-    ///   set back after them.
+    /// Applies the entries of file `number` up to `stop`. Returns whether it reached the end of the
+    /// file.
     pub fn replay(
         &mut self,
         number: u32,
         file: &Bytes,
-        (until, through): (WallTime, u64),
+        stop: Stop,
         mut deletion: Option<&mut Deletion<'_>>,
     ) -> Result<bool, CopyError> {
         let mut reader = Reader::new(file);
@@ -149,7 +161,8 @@ impl Image {
             let (index, term, length) = (reader.u64()?, reader.u64()?, reader.u32()?);
             let place = Position { segment: number, offset: reader.position() as u32 };
             let entry = decode(&file.slice_ref(reader.take(length as usize)?))?;
-            if index > through && entry.as_ref().is_some_and(|entry| entry.time > until) {
+            let is_later = entry.as_ref().is_some_and(|entry| entry.time > stop.time);
+            if index >= stop.end || (index > stop.first && is_later) {
                 return Ok(false);
             }
             self.apply((index, term), place, entry, deletion.as_deref_mut())?;
@@ -166,19 +179,31 @@ impl Image {
         (index, term): (u64, u64),
         data: &Bytes,
         (number, file): (u32, &mut Vec<u8>),
-    ) -> Result<(), CopyError> {
+    ) -> Result<Option<Step>, CopyError> {
         let entry = decode(data)?;
         if index <= self.state.applied {
             let is_same = entry.is_none_or(|entry| entry.time == self.state.time);
-            return if is_same { Ok(()) } else { Err(CopyError::Malformed) };
+            return if is_same { Ok(None) } else { Err(CopyError::Malformed) };
         }
         let place = Position { segment: number, offset: (file.len() + ENTRY_HEAD_BYTES) as u32 };
+        let step = entry.as_ref().and_then(|entry| self.step_at(index, entry));
         self.apply((index, term), place, entry, None)?;
         file.extend_from_slice(&index.to_be_bytes());
         file.extend_from_slice(&term.to_be_bytes());
         file.extend_from_slice(&(data.len() as u32).to_be_bytes());
         file.extend_from_slice(data);
-        Ok(())
+        Ok(step)
+    }
+
+    /// The step that `entry` makes, if it is the next one.
+    fn step_at(&self, index: u64, entry: &Entry) -> Option<Step> {
+        let [Event::ClockSet { step_ms, doubt }] = &entry.events[..] else { return None };
+        let downtime = doubt.downtime.saturating_sub(self.state.doubt.downtime);
+        let ahead_ms =
+            if *step_ms < 0 { *step_ms } else { (downtime.as_millis() as i64).max(*step_ms) };
+        let from = WallTime(entry.time.0.saturating_add_signed(ahead_ms.saturating_neg()));
+        let step = Step { index, from: from.max(self.state.time), to: entry.time };
+        (step.to < step.from || step.to.since(step.from) > CHANGE_MIN).then_some(step)
     }
 
     fn apply(

@@ -20,7 +20,7 @@ use swarmmq_protocol::{
 pub use self::{
     deletion::{DELETION_SPREAD, Deleted, Deletion},
     download::{Download, File},
-    image::{Image, Payload},
+    image::{Image, Payload, Step, Stop},
     new_log::{NewLog, prepare_cluster},
 };
 use super::{Shard, state::NOWHERE};
