@@ -259,12 +259,16 @@ impl RestorePoint<'_> {
         self.manifest.shards.iter().zip(&self.images).map(of_shard).collect()
     }
 
-    /// Whether the queue of this message of `shard` had groups, and all of them had settled it.
-    pub fn is_settled(&self, shard: ShardId, payload: &Payload) -> bool {
+    /// The groups that the queue of this message of `shard` had, and whether each had settled it.
+    pub fn settlements(
+        &self,
+        shard: ShardId,
+        payload: &Payload,
+    ) -> impl Iterator<Item = (&GroupName, bool)> + Clone + use<'_> {
         let image = self.manifest.shards.iter().zip(&self.images).find(|(it, _)| it.id() == shard);
-        image.and_then(|(_, image)| image.state().queues.get(&payload.address)).is_some_and(|it| {
-            !it.groups.is_empty() && !it.groups.values().any(|group| group.wants(payload.offset))
-        })
+        let queue = image.and_then(|(_, image)| image.state().queues.get(&payload.address));
+        let (groups, offset) = (queue.into_iter().flat_map(|queue| &queue.groups), payload.offset);
+        groups.map(move |(name, group)| (name, !group.wants(offset)))
     }
 
     /// Reads and checks every message, as a restore would.

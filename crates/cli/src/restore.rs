@@ -109,10 +109,11 @@ pub(crate) async fn run(args: &RestoreArgs, target: &Target, as_json: bool) -> O
     let what = match &args.address {
         Some(address) => {
             let name = args.name.as_ref().unwrap_or(address);
-            let Counts { messages, present, settled, gone } =
+            let Counts { messages, present, settled, gone, again } =
                 restore_address(&point, (address, name), args, target).await?;
             (result["address"], result["messages"]) = (name.as_str().into(), messages.into());
             (result["present"], result["settled"]) = (present.into(), settled.into());
+            result["again"] = json!(again);
             // Only a publish finds out whether a deduplication key is taken.
             result["gone"] = (!args.dry_run).then_some(gone).into();
             let present = match (args.append, args.dry_run && messages > 0, gone) {
@@ -346,11 +347,15 @@ impl Source<'_> {
                     counts.present += 1;
                     continue;
                 }
-                let is_settled = self.point.is_settled(shard, &payload);
+                let groups = self.point.settlements(shard, &payload);
+                let is_settled = groups.clone().map(|(_, it)| it).min() == Some(true);
                 counts.settled += u64::from(is_settled);
                 if !(is_settled && self.omits_settled) {
                     take(id, opened).await?;
                     counts.messages += 1;
+                    for (group, _) in groups.filter(|(_, has_settled)| *has_settled) {
+                        *counts.again.entry(group.to_string()).or_default() += 1;
+                    }
                 }
             }
         }
@@ -444,6 +449,8 @@ struct Counts {
     settled: u64,
     /// An earlier `--append` has added them, and the target no longer has them.
     gone: u64,
+    /// For each group of the target: how many of the messages that it lacks the group had settled.
+    again: BTreeMap<String, u64>,
 }
 
 async fn restore_address(
@@ -459,18 +466,7 @@ async fn restore_address(
         return Err(Failure::new(1, "no_such_address", message, hint));
     };
     if let Some(group) = args.group.as_ref().filter(|group| !groups.contains(group)) {
-        let groups: Vec<&str> = groups.into_iter().map(GroupName::as_str).collect();
-        let hint = if groups.is_empty() {
-            "omit --group: the address had no groups".to_owned()
-        } else {
-            format!("omit --group, or choose one of: {}", groups.join(", "))
-        };
-        return Err(Failure::new(
-            1,
-            "no_such_group",
-            format!("{address} had no group {group}"),
-            hint,
-        ));
+        return Err(no_such_group(address, group, groups));
     }
     if name.is_dead_letter() {
         let hint = format!(
@@ -487,7 +483,7 @@ async fn restore_address(
     }
     let (ids, dedup_hashes) = Default::default();
     let mut present = Stored { address: name.clone(), routing, ids, dedup_hashes };
-    let (mut is_in_use, mut follows_moves) = (false, false);
+    let (mut is_in_use, mut follows_moves, mut readers) = (false, false, Vec::new());
     if args.append {
         present.read(&client, address).await?;
         let info = info_of(&client, name).await?;
@@ -495,6 +491,7 @@ async fn restore_address(
         is_in_use = !is_unfinished(&info.settings);
         // What a deletion has taken cannot have moved since.
         follows_moves = point.undone.is_none() && groups.len().max(info.groups.len()) <= 1;
+        readers.extend(info.groups.iter().map(|group| group.name.to_string()));
     }
     let (group, omits_settled) = (args.group.as_ref(), is_in_use);
     let mut source =
@@ -504,7 +501,8 @@ async fn restore_address(
     if !args.append {
         refuse_existing(&client, name).await?;
     }
-    warn_of_settled(counts.settled, omits_settled);
+    counts.again.retain(|group, _| readers.contains(group));
+    warn_of_settled(&counts, omits_settled);
     if args.dry_run {
         return Ok(counts);
     }
@@ -527,13 +525,28 @@ async fn restore_address(
     Ok(counts)
 }
 
+fn no_such_group(address: &Address, group: &GroupName, groups: BTreeSet<&GroupName>) -> Failure {
+    let groups: Vec<&str> = groups.into_iter().map(GroupName::as_str).collect();
+    let hint = if groups.is_empty() {
+        "omit --group: the address had no groups".to_owned()
+    } else {
+        format!("omit --group, or choose one of: {}", groups.join(", "))
+    };
+    Failure::new(1, "no_such_group", format!("{address} had no group {group}"), hint)
+}
+
 fn without_dlq(address: &Address) -> &str {
     address.as_str().trim_end_matches(".dlq")
 }
 
-fn warn_of_settled(count: u64, are_omitted: bool) {
-    let messages = counted(count, "message");
-    match (count, are_omitted) {
+fn warn_of_settled(counts: &Counts, are_omitted: bool) {
+    for (group, count) in &counts.again {
+        note(format!(
+            "warning: group {group} had settled or skipped {count} of these messages, and gets them too: all groups get what --append adds"
+        ));
+    }
+    let messages = counted(counts.settled, "message");
+    match (counts.settled, are_omitted) {
         (0, _) => {}
         (_, true) => note(format!(
             "leaving out {messages} that all groups had settled; a restore into a new address with --as includes them"

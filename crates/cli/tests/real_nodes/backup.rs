@@ -12,7 +12,7 @@ use std::{
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::cluster::{Dev, Running, column, exits, fails, last, lines, ok, signal, until};
+use crate::cluster::{Dev, Running, column, errors, exits, fails, last, lines, ok, signal, until};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -246,9 +246,12 @@ fn an_append_adds_what_a_group_is_owed_and_nothing_that_all_had_settled() {
     json(&dev, "address purge orders");
     json(&dev, "backup create --to backups");
     let restore = "restore --from backups --before-deletion --address";
+    let planned = run(&dev, &format!("{restore} orders --append --dry-run"));
+    assert!(errors(&planned).contains("group default had settled or skipped 1 of"), "{planned:?}");
     // The dead letter of `default` is of no use to `other`.
     let added = json(&dev, &format!("{restore} orders --append"));
     assert_eq!([&added["messages"], &added["present"], &added["settled"]], [2, 0, 1]);
+    assert_eq!(added["again"], serde_json::json!({"default": 1}));
     assert_eq!(added["deletion"]["cause"], "purge");
     assert_eq!(stored(&dev, "orders"), bodies(1..3));
 
