@@ -135,22 +135,6 @@ fn merged_measurements_keep_sums_and_peaks() {
     assert_eq!(all, of(7, 900, 5));
 }
 
-#[test]
-fn the_reference_page_lists_every_kind() {
-    let page = include_str!("../../../../docs/reference/events.md");
-    let row = |kind: &Kind| {
-        format!(
-            "| `{}` | {} | {} | {} |\n",
-            kind.name(),
-            kind.meaning(),
-            kind.fields().join(", "),
-            kind.space().name()
-        )
-    };
-    let table: String = Kind::ALL.iter().map(row).collect();
-    assert!(page.contains(&table), "the page must contain:\n{table}");
-}
-
 proptest! {
     #[test]
     fn a_number_has_one_encoding(number: i64, bytes in prop::collection::vec(any::<u8>(), 0..11)) {

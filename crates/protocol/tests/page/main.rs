@@ -1,28 +1,35 @@
 //! Checks that docs/reference/protocol.md and its linked test vectors match the code. A second
 //! implementation, written from that page, made the vectors for the handshake and for
 //! administration: `testdata/make_vectors.py`.
+//!
+//! These tests read pages outside the crate, so they are not part of its package.
+
+mod compact;
+mod layouts;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Bytes, BytesMut};
 use swarmmq_protocol::{
+    access::{Quota, Verb},
     admin::AdminResponse,
     codec::DecodeError,
     error::Code,
     frame::{
         Admin, AdminReply, FRAME_HEADER_BYTES, Frame, FrameHeader, FrameKind, FrameReader, decode,
     },
+    history::Kind,
     id::{ClusterId, NodeId, ProducerName},
     limits,
-    mac::{MacKey, producer_of, sha256},
+    mac::{MacKey, principal_token, producer_of, sha256},
     session::handshake::{Candidates, ClientHandshake, Proven, ServerHandshake},
     time::WallTime,
 };
 
-const PAGE: &str = include_str!("../../../docs/reference/protocol.md");
-const FRAMES: &str = include_str!("../testdata/frames_v1.txt");
-const HANDSHAKE: &str = include_str!("../testdata/handshake_v1.txt");
-const ADMIN: &str = include_str!("../testdata/admin_v1.txt");
+const PAGE: &str = include_str!("../../../../docs/reference/protocol.md");
+const FRAMES: &str = include_str!("../../testdata/frames_v1.txt");
+const HANDSHAKE: &str = include_str!("../../testdata/handshake_v1.txt");
+const ADMIN: &str = include_str!("../../testdata/admin_v1.txt");
 
 fn unhex(hex: &str) -> Vec<u8> {
     assert!(hex.len().is_multiple_of(2), "odd number of hex digits");
@@ -60,17 +67,23 @@ fn understood(bytes: &[u8]) -> Frame {
     frame
 }
 
-/// Cells of the table below `heading`.
-fn table(heading: &str) -> Vec<Vec<&'static str>> {
-    let (_, section) =
-        PAGE.split_once(&format!("\n## {heading}\n")).expect("the page has this section");
-    section
-        .lines()
-        .take_while(|line| !line.starts_with("## "))
-        .filter(|line| line.starts_with("| "))
-        .skip(2)
-        .map(|line| line.trim_matches('|').split('|').map(str::trim).collect())
-        .collect()
+/// Cells of the rows of all tables whose first row begins with `header`.
+fn rows(header: &str) -> Vec<Vec<&'static str>> {
+    let tables = PAGE.split("\n\n").filter(|block| block.starts_with(header));
+    let rows: Vec<_> = tables.flat_map(|table| table.lines().skip(2)).map(cells).collect();
+    assert!(!rows.is_empty(), "the page has no table {header}");
+    rows
+}
+
+fn cells(line: &str) -> Vec<&str> {
+    line.trim_matches('|').split('|').map(str::trim).collect()
+}
+
+/// `text` without its remarks, which are in parentheses or follow a semicolon.
+fn without_remarks(text: &str) -> String {
+    let mut pieces = text.split(['(', ')']).step_by(2).collect::<String>();
+    pieces.truncate(pieces.find(';').unwrap_or(pieces.len()));
+    pieces
 }
 
 #[test]
@@ -164,13 +177,13 @@ fn every_admin_request_and_response_has_a_vector_and_a_row_on_the_page() {
     assert_eq!(queries, known(query, DecodeError::Invalid("admin verb")));
     assert_eq!(responses, known(response, DecodeError::Invalid("admin answer")));
 
-    let rows = table("Administration");
+    let rows = rows("| verb | what |");
     assert_eq!(
         rows.iter().map(|row| row[0].parse().expect("a verb")).collect::<BTreeSet<u8>>(),
         queries
     );
     for row in rows {
-        let response = row[2].split([':', ';']).next().unwrap_or_default();
+        let response = row[3].split([':', ';']).next().unwrap_or_default();
         assert!(
             response == "`Response`" || responses.contains(&response.parse().expect("a verb")),
             "{row:?}"
@@ -180,7 +193,7 @@ fn every_admin_request_and_response_has_a_vector_and_a_row_on_the_page() {
 
 #[test]
 fn the_page_lists_every_code_and_which_of_them_are_transient() {
-    let listed: Vec<(u16, &str, bool)> = table("Codes")
+    let listed: Vec<(u16, &str, bool)> = rows("| number | name | retry |")
         .into_iter()
         .map(|row| (row[0].parse().expect("a number"), row[1], row[2] == "later"))
         .collect();
@@ -191,7 +204,7 @@ fn the_page_lists_every_code_and_which_of_them_are_transient() {
 
 #[test]
 fn the_page_lists_the_limits_of_the_code() {
-    let listed: Vec<(&str, u64)> = table("Limits")
+    let listed: Vec<(&str, u64)> = rows("| what | limit |")
         .into_iter()
         .map(|row| (row[0], row[1].parse().expect("a number")))
         .collect();
@@ -246,10 +259,51 @@ fn the_page_lists_the_limits_of_the_code() {
 
 #[test]
 fn the_page_names_every_file_of_vectors() {
-    let linked: Vec<&str> = table("Vectors").into_iter().map(|row| row[1]).collect();
+    let linked: Vec<&str> = rows("| content | file |").into_iter().map(|row| row[1]).collect();
     for file in
         ["frames_v1.txt", "handshake_v1.txt", "admin_v1.txt", "nodes_v1.txt", "envelope_v1.toml"]
     {
         assert!(linked.iter().any(|link| link.contains(file)), "{file} is not linked");
     }
+}
+
+#[test]
+fn the_page_numbers_every_rule_and_quota() {
+    let fields = rows("| field | meaning |");
+    let meaning = |field: &str| fields.iter().find(|row| row[0] == field).expect("a row")[1];
+    let actions = Verb::ALL.map(|verb| format!("{} {}", verb.to_u8(), verb.text())).join(", ");
+    assert!(meaning("rules").starts_with(&format!("action: {actions}. ")), "not {actions}");
+    let numbers = meaning("quotas").split(' ').filter_map(|word| word.parse().ok());
+    assert_eq!(numbers.collect::<Vec<u8>>(), Quota::ALL.map(|quota| quota as u8));
+}
+
+/// It is the only hash in which a name has its length.
+#[test]
+fn the_token_of_a_principal_follows_the_formula_on_the_page() {
+    assert!(PAGE.contains("set to zero, then name length u8 then name then generation u64)"));
+    let (access, cluster) = (MacKey::new([7; 32]), ClusterId(u128::MAX));
+    let parts: [&[u8]; 6] =
+        [b"swarmmq/principal/v1", &[0; 8], &[0xff; 8], &[3], b"app", &5_u64.to_be_bytes()];
+    assert_eq!(*principal_token(&access, cluster, "app", 5), access.sign(&parts));
+}
+
+#[test]
+fn the_page_needs_no_source_file() {
+    assert_eq!(PAGE.lines().find(|line| line.contains(".rs")), None);
+}
+
+#[test]
+fn the_page_of_events_lists_every_kind() {
+    let page = include_str!("../../../../docs/reference/events.md");
+    let row = |kind: &Kind| {
+        format!(
+            "| `{}` | {} | {} | {} |\n",
+            kind.name(),
+            kind.meaning(),
+            kind.fields().join(", "),
+            kind.space().name()
+        )
+    };
+    let table: String = Kind::ALL.iter().map(row).collect();
+    assert!(page.contains(&table), "the page must contain:\n{table}");
 }
