@@ -1,0 +1,64 @@
+# A tag such as v0.1.0 creates a draft of a release. CONTRIBUTING.md has the steps around it.
+name: Release
+
+on:
+  push:
+    tags: ["v*"]
+
+permissions:
+  contents: read
+
+jobs:
+  checks:
+    uses: ./.github/workflows/checks.yml
+
+  dependencies:
+    uses: ./.github/workflows/dependencies.yml
+
+  build:
+    strategy:
+      matrix:
+        include:
+          - { runner: ubuntu-24.04, architecture: x86_64 }
+          - { runner: ubuntu-24.04-arm, architecture: aarch64 }
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    # The runner's own glibc is newer than the one that the packages require.
+    container: rust:1-bookworm
+    env:
+      ARCHITECTURE: ${{ matrix.architecture }}
+    steps:
+      - uses: actions/checkout@v5
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: apt-get update -q && apt-get install -q -y --no-install-recommends umoci python3-venv
+      - run: cargo x package
+      - name: Collect the parts, which must have the version of the tag
+        run: |
+          version=${GITHUB_REF_NAME#v}
+          mkdir parts
+          cd target/package
+          cp "swarmmq-$version-$ARCHITECTURE-linux.tar.gz" "swarmmq_$version"_*.deb ./*.whl ../../parts
+          cp "swarmmq-$version-image.tar" "../../parts/swarmmq-$version-$ARCHITECTURE-image.tar"
+          if [ "$ARCHITECTURE" = x86_64 ]; then cp "swarmmq-chart-$version.tgz" ../../parts; fi
+      - uses: actions/upload-artifact@v4
+        with:
+          name: ${{ matrix.architecture }}
+          path: parts
+          if-no-files-found: error
+
+  draft:
+    needs: [checks, dependencies, build]
+    runs-on: ubuntu-24.04
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v5
+        with:
+          merge-multiple: true
+      - run: |
+          sums=$(sha256sum -- *)
+          echo "$sums" >SHA256SUMS
+          gh release create "$GITHUB_REF_NAME" --repo "$GITHUB_REPOSITORY" --draft --verify-tag \
+            --notes "CHANGELOG.md lists the changes." ./*
+        env:
+          GH_TOKEN: ${{ github.token }}
