@@ -2,11 +2,14 @@
 #
 #   swarmmq cluster prepare --hosts node-1,node-2,node-3 --out prepared
 #
-# Then `docker compose up`. Clients in the same network use prepared/operator/env.sh.
+# Then `docker compose up -d`, and for a client `docker compose run --rm client status`. The
+# certificates name only node-1 to node-3, so clients must run in this network.
 x-node: &node
   image: swarmmq:latest
-  restart: on-failure
+  # A node exits with 0 when Docker stops, so `on-failure` would not start it again.
+  restart: unless-stopped
   stop_grace_period: 30s
+  # Only their owner and root can read the prepared directories.
   user: "0"
 
 services:
@@ -14,7 +17,7 @@ services:
     <<: *node
     hostname: node-1
     volumes: ["./prepared/node-1:/etc/swarmmq:ro", "data-1:/var/lib/swarmmq"]
-    ports: ["7420:7420", "7423:7423"]
+    ports: ["7423:7423"]
   node-2:
     <<: *node
     hostname: node-2
@@ -23,6 +26,14 @@ services:
     <<: *node
     hostname: node-3
     volumes: ["./prepared/node-3:/etc/swarmmq:ro", "data-3:/var/lib/swarmmq"]
+  client:
+    image: swarmmq:latest
+    profiles: [client]
+    user: "0"
+    environment:
+      SWARMMQ_SERVERS: node-1:7420,node-2:7420,node-3:7420
+      SWARMMQ_KEYRING: /client.keyring
+    volumes: ["./prepared/operator/client.keyring:/client.keyring:ro"]
 
 volumes:
   data-1:
