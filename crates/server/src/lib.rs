@@ -64,7 +64,7 @@ use self::{
     identity::{Identity, LogFailure, new_incarnation},
     join::{Found, Search},
     keyring::{KeyringFile, NodeKeyring},
-    shutdown::Watch,
+    shutdown::{Reload, Watch},
     tls::Certificates,
     worker::Ended,
 };
@@ -196,6 +196,9 @@ pub fn shard_count_of(data: &Path) -> Result<Option<u32>, StartError> {
 /// * `token`: lets the node join a cluster if it is not a member yet. If `None`,
 ///   `cluster.join_token_file` applies.
 pub fn run(config_path: &Path, token: Option<JoinToken>) -> Result<(), StartError> {
+    // First of all: systemd may reload the node while it reads its log, and does not restart a
+    // process that SIGHUP has ended.
+    let reload = Reload::catch()?;
     logging::init();
     let mut config = NodeConfig::load(config_path)?;
     logging::set_level(config.log_level.clone());
@@ -247,7 +250,7 @@ pub fn run(config_path: &Path, token: Option<JoinToken>) -> Result<(), StartErro
     // Before the log is read, which may take long: probes can then see that the node is alive.
     let token = config.metrics_token_file.as_deref().map(MetricsToken::load).transpose()?;
     let admin = http::serve(config.ports.admin, shared.clone(), token, exporter)?;
-    let result = run_node(&mut config, identity, &mut keyring, &mut certificates, &shared);
+    let result = run_node(&mut config, identity, &mut keyring, &mut certificates, &shared, &reload);
     admin.stop();
     result
 }
@@ -258,6 +261,7 @@ fn run_node(
     keyring: &mut KeyringFile,
     certificates: &mut Certificates,
     shared: &Shared,
+    reload: &Reload,
 ) -> Result<(), StartError> {
     let clock = Clock::start();
     let mut watch = None;
@@ -272,7 +276,7 @@ fn run_node(
     let mut identity = match identity {
         Some(identity) => identity,
         None => {
-            let watch = begin_watch(&mut watch)?;
+            let watch = begin_watch(&mut watch, reload)?;
             match find(config, certificates, watch, true)? {
                 None => return Ok(()),
                 Some(Search::AllEmpty) => create_cluster(config)?,
@@ -295,7 +299,7 @@ fn run_node(
                     what,
                     "the log is corrupt; it is kept unchanged until another member responds"
                 );
-                let watch = begin_watch(&mut watch)?;
+                let watch = begin_watch(&mut watch, reload)?;
                 let Some(Search::Found(found)) = find(config, certificates, watch, false)? else {
                     return Ok(());
                 };
@@ -313,9 +317,9 @@ fn run_node(
         if let Some(what) = damage.take().or(missing) {
             record_damage(&mut node, clock, format!("{what}; it rejoins with a new disk identity"));
         }
-        // Until here a signal ends the process at once, unless it already waits for a cluster:
+        // Until here SIGTERM ends the process at once, unless it already waits for a cluster:
         // there is nothing to finish.
-        let watch = begin_watch(&mut watch)?;
+        let watch = begin_watch(&mut watch, reload)?;
         let ready = worker::Ready { node, files, identity, clock };
         match worker::run(config, ready, keyring, certificates, watch, shared)? {
             Ended::Drained => return Ok(()),
@@ -340,10 +344,13 @@ fn create_cluster(config: &NodeConfig) -> Result<Identity, StartError> {
 
 /// Starts handling signals. From the first call on a signal requests a stop instead of ending the
 /// process.
-fn begin_watch(watch: &mut Option<Watch>) -> Result<&mut Watch, StartError> {
+fn begin_watch<'a>(
+    watch: &'a mut Option<Watch>,
+    reload: &Reload,
+) -> Result<&'a mut Watch, StartError> {
     Ok(match watch.take() {
         Some(begun) => watch.insert(begun),
-        None => watch.insert(Watch::start()?),
+        None => watch.insert(Watch::start(reload)?),
     })
 }
 

@@ -5,7 +5,7 @@ use std::{io, sync::OnceLock};
 
 use swarmmq_engine::journal::Batch;
 use swarmmq_protocol::history::{Kind, Level, decode_events, value::json_object};
-use tracing::level_filters::LevelFilter;
+use tracing::{Metadata, level_filters::LevelFilter};
 use tracing_subscriber::{
     Layer as _, Registry, filter::Targets, fmt, layer::SubscriberExt as _, reload,
     util::SubscriberInitExt as _,
@@ -18,9 +18,14 @@ static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 pub(crate) fn init() {
     let (filter, handle) = reload::Layer::new(Targets::new().with_default(LevelFilter::INFO));
     FILTER.get_or_init(|| handle);
-    let lines = fmt::layer().with_writer(|| OneLine(io::stderr())).with_ansi(false);
+    let is_journal = is_journal();
+    let lines = fmt::layer().with_writer(StandardError { is_journal }).with_ansi(false);
     let json = std::env::var("SWARMMQ_LOG_FORMAT").is_ok_and(|format| format == "json");
-    let lines = if json { lines.json().boxed() } else { lines.boxed() };
+    let lines = match (json, is_journal) {
+        (true, _) => lines.json().boxed(),
+        (false, true) => lines.without_time().boxed(),
+        (false, false) => lines.boxed(),
+    };
     if let Err(error) = tracing_subscriber::registry().with(filter).with(lines).try_init() {
         // A test or an embedding program has already set up logging, and its settings apply.
         tracing::debug!(event = "logging_foreign", %error, "logging is already set up");
@@ -51,22 +56,57 @@ pub(crate) fn set_level(level: Option<Targets>) {
     }
 }
 
+/// Whether standard error goes to the journal of systemd. The variable alone does not show that:
+/// a process can inherit it and write elsewhere (`systemd.exec(5)`).
+fn is_journal() -> bool {
+    let stream = rustix::fs::fstat(io::stderr()).map(|it| format!("{}:{}", it.st_dev, it.st_ino));
+    stream.is_ok_and(|stream| std::env::var("JOURNAL_STREAM") == Ok(stream))
+}
+
+/// The destination of the log. The journal takes a line's priority from its prefix
+/// (`sd-daemon(3)`).
+struct StandardError {
+    is_journal: bool,
+}
+
+impl fmt::MakeWriter<'_> for StandardError {
+    type Writer = OneLine<io::Stderr>;
+
+    fn make_writer(&self) -> Self::Writer {
+        OneLine { prefix: "", out: io::stderr() }
+    }
+
+    fn make_writer_for(&self, event: &Metadata<'_>) -> Self::Writer {
+        let prefix = match *event.level() {
+            _ if !self.is_journal => "",
+            tracing::Level::ERROR => "<3>",
+            tracing::Level::WARN => "<4>",
+            tracing::Level::INFO => "<6>",
+            _ => "<7>",
+        };
+        OneLine { prefix, out: io::stderr() }
+    }
+}
+
 /// Gets each event in one write. Errors of libraries can have several lines.
-struct OneLine<W>(W);
+struct OneLine<W> {
+    prefix: &'static str,
+    out: W,
+}
 
 impl<W: io::Write> io::Write for OneLine<W> {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        let mut line = event.to_vec();
+        let mut line = [self.prefix.as_bytes(), event].concat();
         line.iter_mut()
             .rev()
             .skip(1)
             .filter(|byte| byte.is_ascii_control())
             .for_each(|byte| *byte = b' ');
-        self.0.write_all(&line).map(|()| event.len())
+        self.out.write_all(&line).map(|()| event.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.0.flush()
+        self.out.flush()
     }
 }
 
@@ -102,8 +142,8 @@ mod tests {
 
     #[test]
     fn an_event_is_one_line() {
-        let mut out = super::OneLine(Vec::new());
+        let mut out = super::OneLine { prefix: "<4>", out: Vec::new() };
         out.write_all(b"a\nb\r\n").unwrap();
-        assert_eq!(out.0, b"a b \n");
+        assert_eq!(out.out, b"<4>a b \n");
     }
 }

@@ -10,8 +10,8 @@ use tokio::time::sleep;
 
 use crate::http::Shared;
 
-/// Interval between updates of the status line without a watchdog.
-const STATUS_PAUSE: Duration = Duration::from_secs(10);
+/// Interval between checks of the status line. The worker reports once a second.
+const STATUS_PAUSE: Duration = Duration::from_secs(1);
 
 /// Reports the start, then the state, and that the process is alive while it is. Never ends under
 /// systemd; without it, it does nothing.

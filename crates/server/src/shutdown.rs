@@ -23,6 +23,23 @@ pub(crate) const WAKER: Token = Token(1);
 /// Time limit for finishing pending work.
 pub(crate) const DRAIN_TIME_MAX: Duration = Duration::from_secs(10);
 
+/// Whether SIGHUP has requested a reload.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Reload(Arc<AtomicBool>);
+
+impl Reload {
+    /// From now on SIGHUP no longer ends the process. Its request waits for a [`Watch`].
+    pub(crate) fn catch() -> Result<Self, StartError> {
+        let reload = Self::default();
+        signal_hook::flag::register(SIGHUP, Arc::clone(&reload.0)).map_err(cannot_start)?;
+        Ok(reload)
+    }
+}
+
+fn cannot_start(error: io::Error) -> StartError {
+    StartError::local(format!("cannot start: {error}"), "check the limits of the process")
+}
+
 /// What the event loop waits for: sockets, threads and signals.
 #[derive(Debug)]
 pub(crate) struct Watch {
@@ -33,24 +50,20 @@ pub(crate) struct Watch {
 
 impl Watch {
     /// Starts handling signals: from now on they request a stop instead of ending the process.
-    pub(crate) fn start() -> Result<Self, StartError> {
-        Self::start_io().map_err(|error| {
-            StartError::local(format!("cannot start: {error}"), "check the limits of the process")
-        })
+    pub(crate) fn start(reload: &Reload) -> Result<Self, StartError> {
+        Self::start_io(reload).map_err(cannot_start)
     }
 
     /// What a component needs to register sockets and to wake the event loop.
     pub(crate) fn handles(&self) -> Result<(Registry, Arc<Waker>), StartError> {
-        let registry = self.poll.registry().try_clone().map_err(|error| {
-            StartError::local(format!("cannot start: {error}"), "check the limits of the process")
-        })?;
+        let registry = self.poll.registry().try_clone().map_err(cannot_start)?;
         Ok((registry, Arc::clone(&self.waker)))
     }
 
-    fn start_io() -> io::Result<Self> {
+    fn start_io(reload: &Reload) -> io::Result<Self> {
         let poll = Poll::new()?;
         let waker = Arc::new(Waker::new(poll.registry(), WAKER)?);
-        let shutdown = Shutdown::watch(Arc::clone(&waker))?;
+        let shutdown = Shutdown::watch(Arc::clone(&waker), reload)?;
         Ok(Self { poll, waker, shutdown })
     }
 
@@ -71,26 +84,26 @@ impl Watch {
 }
 
 /// Requests from signals.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(crate) struct Shutdown {
     stop: Arc<AtomicBool>,
-    reload: Arc<AtomicBool>,
+    reload: Reload,
 }
 
 impl Shutdown {
     /// Registers the signal handlers. Each signal wakes `waker`.
-    fn watch(waker: Arc<Waker>) -> io::Result<Self> {
-        let shutdown = Self::default();
+    fn watch(waker: Arc<Waker>, reload: &Reload) -> io::Result<Self> {
+        let shutdown = Self { stop: Arc::default(), reload: reload.clone() };
         let requests = shutdown.clone();
         let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP])?;
         std::thread::Builder::new().name("signals".into()).spawn(move || {
             for signal in signals.forever() {
                 if signal == SIGHUP {
+                    // The handler of `Reload` is older, so it has noted the request already.
                     tracing::info!(
                         event = "reload_requested",
                         "reload of certificates and keyring requested"
                     );
-                    requests.reload.store(true, Ordering::SeqCst);
                 } else {
                     tracing::info!(event = "stop_requested", signal, "stop requested");
                     requests.stop.store(true, Ordering::SeqCst);
@@ -110,6 +123,6 @@ impl Shutdown {
 
     /// Whether a reload was requested. Clears the request.
     pub(crate) fn take_reload(&self) -> bool {
-        self.reload.swap(false, Ordering::SeqCst)
+        self.reload.0.swap(false, Ordering::SeqCst)
     }
 }
