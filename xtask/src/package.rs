@@ -172,7 +172,9 @@ fn debian_package(build: &Build) -> Result<PathBuf, String> {
         0o644,
     )?;
     place(&root().join("LICENSE"), &tree, "usr/share/doc/swarmmq/copyright", 0o644)?;
-    place(&root().join("packaging/postinst"), &tree, "DEBIAN/postinst", 0o755)?;
+    for script in ["postinst", "prerm", "postrm"] {
+        place(&root().join("packaging").join(script), &tree, &format!("DEBIAN/{script}"), 0o755)?;
+    }
     fs::write(tree.join("DEBIAN/control"), control).map_err(|error| error.to_string())?;
     let path = build.out.join(format!("swarmmq_{}_{architecture}.deb", build.version));
     tool("dpkg-deb", &["--root-owner-group", "-Zgzip", "--build", &text(&tree), &text(&path)])?;

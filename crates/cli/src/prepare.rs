@@ -34,8 +34,10 @@ const UNIT: &str = include_str!("swarmmq.service");
 const ENVIRONMENT: &str = "# What a node logs, unless node.toml has a `log.level`, which changes without a restart.\nSWARMMQ_LOG=info\n# json prints one object per line.\n#SWARMMQ_LOG_FORMAT=json\n";
 /// Default data directory, which the unit creates.
 const DATA: &str = "/var/lib/swarmmq";
-/// Lines of the unit that create it.
-const STATE_DIRECTORY: &str = "StateDirectory=swarmmq\nStateDirectoryMode=0700";
+/// Directory of a node's files on its machine.
+const CONFIGURATION: &str = "/etc/swarmmq";
+/// Adds another data directory to the unit.
+const DROP_IN: &str = "data.conf";
 /// The operator's list of machines: node number and host in each line.
 const MACHINES: &str = "machines";
 /// How long the join token of an additional machine is valid.
@@ -123,7 +125,7 @@ fn prepare(args: &PrepareArgs, keys_from: Option<&Path>, as_json: bool) -> Outco
     if as_json {
         print_machines(&machines, &operator);
     } else {
-        print_steps(&machines, &operator, keys_from.is_some());
+        print_steps(&machines, &operator, &args.data, keys_from.is_some());
     }
     Ok(0)
 }
@@ -182,7 +184,7 @@ async fn add(args: &PrepareArgs, as_json: bool) -> Outcomes<u8> {
         print_machines(&machines, &operator);
     } else {
         print_line("Copy each directory to its machine and start the node there within a day:");
-        print_copies(&machines);
+        print_copies(&machines, &args.data);
     }
     Ok(0)
 }
@@ -272,14 +274,19 @@ fn write_machine(
         let copied = fs::copy(operator.join(file), directory.join(file));
         copied.map_err(|error| unwritable(directory, &error))?;
     }
-    // The unit makes all other directories read-only for the node.
-    let unit = match data == Path::new(DATA) {
-        true => UNIT.to_owned(),
-        false => UNIT.replace(STATE_DIRECTORY, &format!("ReadWritePaths={}", data.display())),
-    };
+    if data != Path::new(DATA) {
+        keys::write(&directory.join(DROP_IN), drop_in(data).as_bytes())?;
+    }
     keys::write(&directory.join("node.toml"), configuration(machine, data, cluster).as_bytes())?;
-    keys::write(&directory.join("swarmmq.service"), unit.as_bytes())?;
+    keys::write(&directory.join("swarmmq.service"), UNIT.as_bytes())?;
     keys::write(&directory.join("swarmmq.env"), ENVIRONMENT.as_bytes())
+}
+
+/// The unit makes all other directories read-only. Without the mount, a node would take the empty
+/// mount point for a new disk (decision 0024).
+fn drop_in(data: &Path) -> String {
+    let path = format!("{:?}", Path::new(CONFIGURATION).join(data)).replace('%', "%%");
+    format!("[Unit]\nRequiresMountsFor={path}\n\n[Service]\nReadWritePaths={path}\n")
 }
 
 /// The `node.toml` of one machine.
@@ -310,13 +317,14 @@ ca = "ca.pem"
     )
 }
 
-fn print_steps(machines: &[Machine], operator: &Path, restores: bool) {
+fn print_steps(machines: &[Machine], operator: &Path, data: &Path, restores: bool) {
     print_line("Copy each directory to its machine and start the node there:");
-    print_copies(machines);
+    print_copies(machines, data);
     if restores || machines.len() == 1 {
-        print_line(
-            "  install -d -o swarmmq -m 700 /var/lib/swarmmq; chown -R swarmmq: /etc/swarmmq",
-        );
+        if data == Path::new(DATA) {
+            print_line(format!("  install -d -o swarmmq -m 700 {DATA}"));
+        }
+        print_line("  chgrp -R swarmmq /etc/swarmmq; chmod -R g=rX /etc/swarmmq");
     }
     if restores {
         print_line(
@@ -342,10 +350,17 @@ fn print_steps(machines: &[Machine], operator: &Path, restores: bool) {
     );
 }
 
-fn print_copies(machines: &[Machine]) {
+fn print_copies(machines: &[Machine], data: &Path) {
     for machine in machines {
         let (directory, host) = (machine.directory.display(), &machine.host);
-        print_line(format!("  {directory} -> {host}:/etc/swarmmq"));
+        print_line(format!("  {directory} -> {host}:{CONFIGURATION}"));
+    }
+    if data != Path::new(DATA) {
+        let data = Path::new(CONFIGURATION).join(data);
+        print_line(format!("  install -d -o swarmmq -m 700 {data:?}"));
+        print_line(format!(
+            "  install -D -m 644 -t /etc/systemd/system/swarmmq.service.d {CONFIGURATION}/{DROP_IN}; systemctl daemon-reload"
+        ));
     }
 }
 

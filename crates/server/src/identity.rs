@@ -340,9 +340,17 @@ pub(crate) fn make_directory(data: &Path) -> Result<(), StartError> {
         .map_err(|error| {
             StartError::local(
                 format!("cannot use {}: {error}", data.display()),
-                "check `node.data` and its permissions",
+                hint_for(&error, "check `node.data` and its permissions"),
             )
         })
+}
+
+/// The unit for systemd makes all but the default data directory read-only.
+fn hint_for(error: &std::io::Error, otherwise: &'static str) -> &'static str {
+    if error.kind() != std::io::ErrorKind::ReadOnlyFilesystem {
+        return otherwise;
+    }
+    "check the mount; under systemd, create the directory and name it in `ReadWritePaths=` of swarmmq.service: docs/operate/install.md#another-data-directory"
 }
 
 /// Exclusive lock of the data directory. Released when dropped or when the process ends.
@@ -364,7 +372,7 @@ pub(crate) fn lock(data: &Path, patience: Duration) -> Result<Lock, StartError> 
         .map_err(|error| {
             StartError::local(
                 format!("cannot open {}: {error}", path.display()),
-                "check permissions",
+                hint_for(&error, "check permissions"),
             )
         })?;
     let locked = clock::retry_for(

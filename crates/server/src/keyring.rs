@@ -8,7 +8,7 @@
 use std::{
     collections::BTreeMap,
     fs,
-    os::unix::fs::{MetadataExt, PermissionsExt},
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -90,7 +90,10 @@ impl NodeKeyring {
                 "create one with `swarmmq keys generate --out DIR`",
             )
         })?);
-        if fs::metadata(path).is_ok_and(|metadata| metadata.permissions().mode() & 0o077 != 0) {
+        let user = rustix::process::geteuid().as_raw();
+        if fs::metadata(path)
+            .is_ok_and(|metadata| is_exposed(metadata.mode(), metadata.uid(), user))
+        {
             tracing::warn!(
                 event = "keyring_exposed",
                 keyring = %path.display(),
@@ -280,6 +283,13 @@ impl KeyringFile {
     }
 }
 
+/// Whether others than the node's `user` can access a file. A file of root must be readable for its
+/// group, or another user's node could not read it: systemd and Kubernetes provide it that way.
+fn is_exposed(mode: u32, owner: u32, user: u32) -> bool {
+    let needs_group = owner == 0 && user != 0;
+    mode & if needs_group { 0o037 } else { 0o077 } != 0
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -377,6 +387,17 @@ mod tests {
             let error = NodeKeyring::load(&path, false).unwrap_err();
             assert_eq!(error.exit_code(), 2, "{bad}");
             assert!(!error.message().contains("2222"), "no key bytes in messages: {error}");
+        }
+    }
+
+    #[test]
+    fn the_group_may_read_a_keyring_only_if_the_node_needs_that() {
+        assert!(!is_exposed(0o600, 999, 999));
+        assert!(!is_exposed(0o640, 0, 999));
+        for (mode, owner, user) in
+            [(0o640, 999, 999), (0o640, 0, 0), (0o660, 0, 999), (0o644, 0, 999)]
+        {
+            assert!(is_exposed(mode, owner, user), "{mode:o} of {owner} for {user}");
         }
     }
 }

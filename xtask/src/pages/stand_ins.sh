@@ -30,7 +30,7 @@ journalctl() {
 systemctl() {
   case $* in
     'start swarmmq' | 'enable --now swarmmq') service_runs || service_start ;;
-    'stop swarmmq') service_end TERM ;;
+    'stop swarmmq' | 'disable --now swarmmq') service_end TERM ;;
     'restart swarmmq') service_end TERM && service_start ;;
     'kill --signal KILL swarmmq') service_end KILL ;;
     'reload swarmmq') kill -HUP "$(</run/pid)" ;;
@@ -47,7 +47,7 @@ service_runs() { [[ -e /run/pid && -e /proc/$(</run/pid) ]]; }
 service_start() (
   user=$(unit_value User)
   install -d -o "$user" -g "$user" -m 700 "/var/lib/$(unit_value StateDirectory)"
-  $(unit_value ExecStartPre)
+  while read -r command; do $command; done < <(unit_value ExecStartPre)
   set -a
   . "$(unit_value EnvironmentFile)"
   setpriv --reuid "$user" --regid "$user" --clear-groups $(unit_value ExecStart) &>>/var/log/journal &

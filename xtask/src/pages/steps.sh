@@ -21,7 +21,8 @@ new_cluster() {
 install_nodes() {
   local node
   for node; do
-    scp -r "prepared/node-$node" "root@${hosts[node]}:/etc/swarmmq"
+    ssh "${hosts[node]}" install -d -m 750 /etc/swarmmq
+    scp "prepared/node-$node"/* "root@${hosts[node]}:/etc/swarmmq"
     ssh "${hosts[node]}" systemctl enable --now swarmmq
   done
 }

@@ -220,6 +220,21 @@ fn clients_and_nodes_follow_a_name_to_another_address() {
 }
 
 #[test]
+fn another_data_directory_comes_with_a_drop_in_for_the_unit() {
+    let dev = Dev::nothing();
+    let prepare = ["cluster", "prepare", "--hosts", "a,b,c", "--out"];
+    ok(&dev.run(&[&prepare[..], &["default"]].concat()));
+    assert!(!dev.path("default/node-2/data.conf").exists());
+
+    let output = dev.run(&[&prepare[..], &["other", "--data", "/srv/a 100%"]].concat());
+    assert!(String::from_utf8_lossy(&output.stdout).contains("swarmmq.service.d"));
+    assert_eq!(
+        fs::read_to_string(dev.path("other/node-2/data.conf")).unwrap(),
+        "[Unit]\nRequiresMountsFor=\"/srv/a 100%%\"\n\n[Service]\nReadWritePaths=\"/srv/a 100%%\"\n"
+    );
+}
+
+#[test]
 fn prepared_directories_are_private_and_never_overwritten() {
     let dev = Dev::nothing();
     let prepare =
