@@ -5,6 +5,7 @@
 //! show it failing. No check changes a file: a person decides about each finding.
 
 mod architecture_page;
+mod cycles;
 mod decisions;
 mod dependencies;
 mod file_header;
@@ -140,6 +141,7 @@ pub(crate) fn check_all(tree: &Tree) -> Vec<Finding> {
         width::check,
         architecture_page::check,
         links::check,
+        cycles::check,
         decisions::check,
         wire::check,
         words::check,

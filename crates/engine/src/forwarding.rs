@@ -16,19 +16,19 @@ use swarmmq_protocol::{
 };
 
 use crate::{
-    leader::request::ShardRequest,
-    node::{
-        ConnectionId,
-        bug::Bug,
-        context::{Action, Completed, Context},
-        shards::{PerShard, ShardIndex},
+    bug::Bug,
+    context::{Context, leaders::Leader},
+    messages::{
+        action::{Action, Completed},
+        peer::LeaderReport,
+        purpose::{OperationId, Purpose},
+        request::ShardRequest,
     },
-    operations::{OperationId, group_expiry::GroupKey},
-    peers::message::LeaderReport,
     shard::{
         Response,
         delivery::SubscriberId,
         event::{CatalogEvent, Event},
+        set::ShardIndex,
     },
 };
 
@@ -36,64 +36,6 @@ use crate::{
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);
 /// Pause between checks for requests over the time limit.
 const CHECK_PAUSE: Duration = Duration::from_millis(250);
-/// A shard without a leader for this time has lost its majority, because an election takes less.
-const ELECTED_WITHIN: Duration = Duration::from_secs(3);
-
-/// What a request is for, and who gets its response.
-#[derive(Clone, Debug)]
-pub(crate) enum Purpose {
-    Publish {
-        connection: ConnectionId,
-        request: u64,
-        count: u16,
-        bytes: u64,
-        received: crate::clients::confirmations::Receipt,
-    },
-    /// A request whose response is only an outcome.
-    Plain {
-        connection: ConnectionId,
-        request: u64,
-    },
-    Operation(OperationId),
-    Join {
-        subscriber: SubscriberId,
-        shard: ShardIndex,
-    },
-    Settle {
-        settlement: u64,
-        items: Vec<u16>,
-    },
-    Peek {
-        connection: ConnectionId,
-        request: u64,
-    },
-    /// One step of the pull with this number.
-    Pull {
-        pull: u64,
-        shard: ShardIndex,
-    },
-    /// Wakes the pulls that wait for messages of a group.
-    Await {
-        group: Box<GroupKey>,
-        shard: ShardIndex,
-    },
-    /// The use of a receipt.
-    Receipt {
-        connection: ConnectionId,
-        request: u64,
-    },
-    /// The response is not needed, for example when a node is to become a member.
-    Ignore,
-}
-
-/// Origin of a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Requester {
-    /// This node, with the request's number. Number 0: no response is needed.
-    Local(u64),
-    /// Another node, with the request's number there. Number 0: no response is needed.
-    Remote(NodeId, u64),
-}
 
 impl ShardRequest {
     /// Whether a repeated request has the same effect as a single one.
@@ -115,69 +57,6 @@ impl ShardRequest {
             Self::DeadLetters(request) => matches!(request, DeadLetterRequest::List { .. }),
             _ => true,
         }
-    }
-}
-
-#[derive(Clone, Copy, Debug)]
-enum Leader {
-    Known { term: Term, node: NodeId },
-    Unknown { since: Instant },
-}
-
-/// Known leader of each shard, and its latest report. Only hints: the logs of the shards decide.
-#[derive(Debug)]
-pub(crate) struct Leaders {
-    all: PerShard<Leader>,
-    /// An older term never replaces a newer one.
-    reports: BTreeMap<ShardIndex, LeaderReport>,
-}
-
-impl Leaders {
-    pub(crate) fn new(shards: usize, now: Instant) -> Self {
-        Self {
-            all: PerShard::new(Leader::Unknown { since: now }, shards),
-            reports: BTreeMap::new(),
-        }
-    }
-
-    /// Leader of a shard, with its term.
-    pub(crate) fn of(&self, shard: ShardIndex) -> Option<(Term, NodeId)> {
-        match self.all[shard] {
-            Leader::Known { term, node } => Some((term, node)),
-            Leader::Unknown { .. } => None,
-        }
-    }
-
-    /// Whether `node` leads the shard, as far as known.
-    pub(crate) fn is(&self, shard: ShardIndex, node: NodeId) -> bool {
-        self.of(shard).is_some_and(|(_, leader)| leader == node)
-    }
-
-    /// Latest report of a shard's leader.
-    pub(crate) fn report(&self, shard: ShardIndex) -> Option<&LeaderReport> {
-        self.reports.get(&shard)
-    }
-
-    /// Replaces the report of a shard, unless the known one is newer. Returns whether it did.
-    pub(crate) fn store_report(&mut self, shard: ShardIndex, report: LeaderReport) -> bool {
-        let newer =
-            |known: &LeaderReport| (known.term, known.applied) > (report.term, report.applied);
-        if self.reports.get(&shard).is_some_and(newer) {
-            return false;
-        }
-        self.reports.insert(shard, report);
-        true
-    }
-
-    /// Those of `shards` that can answer, or all of them if none can. Operations over several
-    /// shards continue without the rest.
-    pub(crate) fn responding(&self, now: Instant, shards: &[ShardIndex]) -> Vec<ShardIndex> {
-        let can_respond = |shard: &ShardIndex| match self.all[*shard] {
-            Leader::Known { .. } => true,
-            Leader::Unknown { since } => now.since(since) < ELECTED_WITHIN,
-        };
-        let responding: Vec<ShardIndex> = shards.iter().copied().filter(can_respond).collect();
-        if responding.is_empty() { shards.to_vec() } else { responding }
     }
 }
 

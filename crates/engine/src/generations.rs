@@ -8,7 +8,7 @@
 //! The state is not in a log, because an expelled node must remember it without a quorum. The shell
 //! stores it before anything else that the same flush writes or sends.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use swarmmq_protocol::{
@@ -18,10 +18,11 @@ use swarmmq_protocol::{
     id::NodeId,
 };
 
-use crate::{node::Config, reports::problems::name_nodes, shard::member::Members};
-
-/// Disks with their keys for signatures.
-pub(crate) type Expelled = BTreeMap<Disk, [u8; 32]>;
+use crate::{
+    messages::{action::Expelled, io::Config},
+    shard::member::Members,
+    wording::name_nodes,
+};
 
 /// What this node knows about forced recoveries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -11,7 +11,10 @@
 
 pub mod bug;
 mod clients;
+mod clocks;
 mod codec;
+mod context;
+mod encoding;
 mod forwarding;
 mod generations;
 mod history;
@@ -20,6 +23,8 @@ mod latency;
 mod leader;
 pub mod log;
 pub mod membership;
+mod messages;
+mod metric;
 pub mod node;
 mod operations;
 pub mod overlay;
@@ -37,3 +42,5 @@ mod storage;
 mod test_length;
 pub mod tick;
 pub mod time;
+mod views;
+mod wording;

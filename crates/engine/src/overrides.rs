@@ -22,10 +22,13 @@ use swarmmq_protocol::{
 };
 
 use crate::{
-    forwarding::Purpose,
-    leader::request::ShardRequest,
-    node::context::{Action, Client, Context},
-    peers::message::PeerMessage,
+    context::Context,
+    messages::{
+        action::{Action, Client},
+        peer::PeerMessage,
+        purpose::Purpose,
+        request::ShardRequest,
+    },
     shard::event::{CatalogEvent, Event},
 };
 

@@ -8,6 +8,6 @@ pub struct Now {
     /// Monotonic clock, for deadlines, leases and timeouts.
     pub monotonic: Instant,
     /// From the shell: the wall clock. Inside a node: the cluster's time, which no wrong clock
-    /// moves at once (`node/cluster_time`).
+    /// moves at once (`clocks/cluster_time`).
     pub wall: WallTime,
 }

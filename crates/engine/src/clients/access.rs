@@ -8,7 +8,7 @@
 //! keys can check that.
 
 use swarmmq_protocol::{
-    access::{PrincipalInfo, PrincipalName, Quota, ROOT, Rules, Verb, is_root},
+    access::{PrincipalInfo, PrincipalName, Quota, Rules, Verb, is_root},
     admin::{AdminRequest, AdminResponse},
     dead_letter::DeadLetterRequest,
     error::{Code, Outcome},
@@ -21,47 +21,23 @@ use swarmmq_protocol::{
     time::Instant,
 };
 
+use super::Clients;
 use crate::{
-    clients::Clients,
-    node::{
-        ConnectionId, Seen,
-        context::{Action, Context},
-        shards::Shards,
+    context::Context,
+    messages::{
+        action::{Action, Identity},
+        audit::Seen,
+        io::ConnectionId,
     },
     shard::{
         access::{AccessEvent, Principal},
         event::{CatalogEvent, Event},
+        set::Shards,
     },
 };
 
 /// Verb in the audit log where a rule with any verb would have been enough.
 const ANY_VERB: &str = "look";
-
-/// Authenticated identity of a client.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Identity {
-    /// The built-in principal for operators. It may do everything.
-    Root,
-    /// A principal, with the generation of its token. `None`: it used a certificate.
-    Named(PrincipalName, Option<u64>),
-}
-
-impl Identity {
-    pub(crate) fn as_str(&self) -> &str {
-        match self {
-            Self::Root => ROOT,
-            Self::Named(name, _) => name.as_str(),
-        }
-    }
-
-    /// Principal whose rules and quotas apply. `None`: root, which has neither.
-    pub(crate) fn name(&self) -> Option<&PrincipalName> {
-        match self {
-            Self::Root => None,
-            Self::Named(name, _) => Some(name),
-        }
-    }
-}
 
 /// A refused request, and the reason.
 #[derive(Debug)]

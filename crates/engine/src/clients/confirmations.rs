@@ -1,56 +1,21 @@
 //! Measures at the gateway how long publishes take, and reports those of traced messages.
 
-use std::time::Duration;
-
 use swarmmq_protocol::{
     envelope::HeaderView,
     error::Code,
     frame::PublishedRun,
-    id::{Address, MessageId, NodeId},
-    time::{Instant, WallTime},
+    id::{Address, NodeId},
 };
 
-use crate::{latency::Latency, node::context::Context, shard::traces::reason_to_trace};
-
-/// The response of a gateway to the publish of a traced message.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Confirmed {
-    /// The message.
-    pub id: MessageId,
-    /// Its address.
-    pub address: String,
-    /// The sender's W3C trace context, if it is in the clear header.
-    pub context: Option<[u8; 25]>,
-    /// Time of the response.
-    pub at: WallTime,
-    /// Time since the gateway received the message.
-    pub took: Duration,
-    /// From the gateway to the leader. Empty: the message was not forwarded.
-    pub path: Vec<NodeId>,
-    /// Why it was refused, or its outcome is unknown.
-    pub failure: Option<Code>,
-}
-
-/// When a publish frame came, and those of its messages that are traced or measured by address.
-#[derive(Clone, Debug)]
-pub(crate) struct Receipt {
-    at: Instant,
-    count: u16,
-    noted: Vec<Noted>,
-}
-
-#[derive(Clone, Debug)]
-struct Noted {
-    position: u16,
-    address: Address,
-    traced: Option<(MessageId, Option<[u8; 25]>)>,
-}
-
-impl Receipt {
-    pub(super) fn new(cx: &Context) -> Self {
-        Self { at: cx.now.monotonic, count: 0, noted: Vec::new() }
-    }
-}
+use crate::{
+    context::Context,
+    latency::Latency,
+    messages::{
+        io::Confirmed,
+        purpose::{Noted, Receipt},
+    },
+    shard::traces::reason_to_trace,
+};
 
 #[derive(Debug, Default)]
 pub(crate) struct Confirmations {

@@ -17,19 +17,21 @@ use swarmmq_protocol::{
     },
 };
 
+use super::{
+    Clients,
+    access::Denied,
+    quotas::{REQUESTS_PER_SECOND, Sessions},
+    subscriptions::Leaving,
+};
 use crate::{
     bug::Bug,
-    clients::{
-        Clients,
-        access::{Denied, Identity},
-        quotas::{REQUESTS_PER_SECOND, Sessions},
-        subscriptions::Leaving,
-    },
-    forwarding::Purpose,
-    leader::request::ShardRequest,
-    node::{
-        ConnectionId, Seen,
-        context::{Action, Client, Context, OperationRequest},
+    context::Context,
+    messages::{
+        action::{Action, Client, Identity, OperationRequest},
+        audit::Seen,
+        io::ConnectionId,
+        purpose::Purpose,
+        request::ShardRequest,
     },
     shard::{Response, delivery::SubscriberId, event::Event, state::Outcome},
 };

@@ -14,11 +14,8 @@ use swarmmq_protocol::{
     session::handshake::Purpose,
 };
 
-use crate::{
-    clients::{Clients, access::Identity},
-    node::context::Context,
-    share::Share,
-};
+use super::Clients;
+use crate::{context::Context, messages::action::Identity, share::Share};
 
 /// Message for clients that are refused at the limit.
 const FULL: &str = "the node has reached its limit of client connections: connect to another node, or try again later";

@@ -9,10 +9,8 @@ use swarmmq_protocol::{
     time::{Instant, WallTime},
 };
 
-use crate::{
-    clients::{Clients, subscriptions::Subscriber},
-    node::{Now, context::Context},
-};
+use super::{Clients, subscriptions::Subscriber};
+use crate::{context::Context, time::Now};
 
 /// Length of the windows over which messages are counted.
 const WINDOW: Duration = Duration::from_secs(10);

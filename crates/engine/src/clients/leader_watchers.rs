@@ -7,11 +7,8 @@ use std::{collections::BTreeSet, time::Duration};
 
 use swarmmq_protocol::{frame::Leaders, time::Instant};
 
-use crate::{
-    clients::Clients,
-    node::{ConnectionId, context::Context},
-    shard::member::ROLE_INGRESS,
-};
+use super::Clients;
+use crate::{context::Context, messages::io::ConnectionId, shard::member::ROLE_INGRESS};
 
 /// Pause between two lists. During elections, one list then covers several changes.
 const ANNOUNCE_PAUSE: Duration = Duration::from_millis(100);

@@ -17,23 +17,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::BytesMut;
 use swarmmq_protocol::{session::guard::Guard, time::Instant};
 
-#[cfg(test)]
-pub(crate) use self::connection::is_for_node;
 use self::{
     connection::Connection, connection_slots::ConnectionSlots, leader_watchers::LeaderWatchers,
     named_producers::NamedProducers, quotas::PrincipalUsage, subscriptions::Subscriber,
 };
-#[cfg(test)]
-use crate::node::context::Client;
 use crate::{
-    forwarding::Purpose,
-    node::{
-        ConnectionId,
-        context::{Completed, Context},
-        shards::ShardIndex,
-    },
-    shard::{Response, delivery::SubscriberId, state::Outcome},
+    context::Context,
+    messages::{action::Completed, io::ConnectionId, purpose::Purpose},
+    shard::{Response, delivery::SubscriberId, set::ShardIndex, state::Outcome},
 };
+
+#[cfg(test)]
+pub(crate) use self::connection::is_for_node;
+#[cfg(test)]
+use crate::messages::action::Client;
 
 /// Counts since the process started.
 #[derive(Debug, Default)]

@@ -12,7 +12,8 @@ use swarmmq_protocol::{
     mac,
 };
 
-use crate::{clients::Clients, node::context::Context};
+use super::Clients;
+use crate::context::Context;
 
 /// A name among those of a principal; `None`: root.
 type Name = (Option<PrincipalName>, ProducerName);

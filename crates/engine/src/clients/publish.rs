@@ -12,13 +12,17 @@ use swarmmq_protocol::{
     limits::{PUBLISH_WINDOW_BYTES, PUBLISH_WINDOW_MESSAGES},
 };
 
+use super::{Clients, access::Denied};
 use crate::{
-    clients::{Clients, access::Denied, confirmations::Receipt},
-    forwarding::Purpose,
-    leader::request::ShardRequest,
-    node::{ConnectionId, context::Context, shards::ShardIndex},
+    context::Context,
+    messages::{
+        io::ConnectionId,
+        purpose::{Purpose, Receipt},
+        request::ShardRequest,
+    },
     shard::{
         Response,
+        set::ShardIndex,
         state::{Outcome, Placed},
     },
 };
@@ -105,7 +109,7 @@ impl Clients {
         let index = cx.shards.find(frame.shard).ok_or(Code::WrongShard)?;
         let mut rest: &[u8] = &frame.messages;
         let (mut allowed, mut speaker) = ("", None);
-        let mut receipt = Receipt::new(cx);
+        let mut receipt = Receipt::new(cx.now.monotonic);
         while !rest.is_empty() {
             let (sealed, after) = envelope::split_sealed(rest).map_err(|_| Code::Malformed)?;
             if !cx.config.admission_key.all().any(|key| sealed.verify(key)) {

@@ -15,22 +15,19 @@ use swarmmq_protocol::{
     time::Instant,
 };
 
+use super::{Clients, connection::SESSION_REQUESTS_MAX};
 use crate::{
-    clients::{Clients, connection::SESSION_REQUESTS_MAX},
-    forwarding::Purpose,
-    leader::request::ShardRequest,
-    node::{ConnectionId, context::Context, shards::ShardIndex},
-    operations::{
-        group_expiry::{GroupKey, why_gone},
-        why_learning,
-    },
+    context::{Context, why_learning},
+    messages::{io::ConnectionId, peer::GroupKey, purpose::Purpose, request::ShardRequest},
     shard::{
         Response,
         delivery::{Offer, PullRequest, PullStep, Taken},
         event::Event,
         receipts::{ReceiptUse, Take},
+        set::ShardIndex,
         state::Outcome as Applied,
     },
+    wording::why_gone,
 };
 
 /// A pull without a response yet.

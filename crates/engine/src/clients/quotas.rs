@@ -21,11 +21,9 @@ use swarmmq_protocol::{
     time::Instant,
 };
 
+use super::Clients;
 use crate::{
-    bug::Bug,
-    clients::Clients,
-    node::{ConnectionId, context::Context, shards::Shards},
-    share::Share,
+    bug::Bug, context::Context, messages::io::ConnectionId, shard::set::Shards, share::Share,
 };
 
 /// Burst after a pause: as much as the rate allows in this time.

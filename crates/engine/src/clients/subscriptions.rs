@@ -22,24 +22,25 @@ use swarmmq_protocol::{
     time::{Instant, WallTime},
 };
 
+use super::{Clients, connection::OPEN_REQUESTS_MAX, consumer_info::Pace};
 use crate::{
-    clients::{Clients, connection::OPEN_REQUESTS_MAX, consumer_info::Pace},
-    forwarding::Purpose,
-    leader::request::ShardRequest,
-    node::{
-        ConnectionId,
-        bug::Bug,
-        context::{Action, Client, Context, OperationRequest},
-        shards::{ShardIndex, Shards},
+    bug::Bug,
+    context::Context,
+    messages::{
+        action::{Action, Client, OperationRequest},
+        io::ConnectionId,
+        peer::{GroupKey, SealedDelivery},
+        purpose::Purpose,
+        request::ShardRequest,
     },
-    operations::group_expiry::{GroupKey, why_gone},
-    peers::message::SealedDelivery,
     shard::{
         Response,
         consumer_group::Holder,
         delivery::{Departure, SubscriberId},
         event::{Event, Start},
+        set::{ShardIndex, Shards},
     },
+    wording::why_gone,
 };
 
 /// Size of a deliver frame in bytes after which a new one begins.

@@ -7,12 +7,11 @@ use std::{collections::VecDeque, time::Duration};
 
 use swarmmq_protocol::{id::NodeId, packet::Class, time::Instant};
 
-use super::HistoryMessage;
 use crate::{
     bug::Bug,
+    context::Context,
     journal::{Batch, Command, Part, Stream},
-    node::context::Context,
-    peers::message::PeerMessage,
+    messages::peer::{HistoryMessage, PeerMessage},
 };
 
 /// Bytes pushed between two ticks. The others pull the rest at the speed of their links.

@@ -9,17 +9,12 @@ use std::{
 };
 
 use swarmmq_protocol::{
-    history::{Body, GroupMeasurement, LinkMeasurement, Measurement},
-    id::{Address, GroupName, NodeId},
+    history::{Body, GroupMeasurement, Measurement},
+    id::{Address, GroupName},
     time::{Instant, WallTime},
 };
 
-use crate::{
-    node::{Node, context::Context},
-    reports::metric_values::latencies,
-    routing::link_measurements::Link,
-    shard::traces::Failures,
-};
+use crate::{context::Context, shard::traces::Failures};
 
 /// Length in milliseconds, and event, of each interval that is always recorded.
 type Interval = (u64, fn(Measurement) -> Body);
@@ -43,45 +38,7 @@ const GROUPS_EXAMINED_MAX: usize = 10_000;
 
 /// A measurement whose counts are totals since the start of the process.
 #[derive(Debug, Default)]
-pub(crate) struct Reading(Measurement);
-
-/// * `peaks`: longest sync and longest delay of the event loop since the previous reading.
-pub(crate) fn read(this: &Node, peaks: (Duration, Duration)) -> Reading {
-    let (overlay, clients, leader) = (this.overlay(), &this.clients.totals, this.leader.totals);
-    let link = |(peer, link): (NodeId, &Link)| LinkMeasurement {
-        peer,
-        rtt_us: link.rtt_us(),
-        bytes: this.peers.received_bytes(peer),
-        loss_permille: if link.is_open() && !link.is_quiet(this.context.now.monotonic) {
-            overlay.gossip().loss_permille(peer)
-        } else {
-            1_000
-        },
-    };
-    let led = this.shards().iter().filter(|shard| shard.is_serving());
-    let [confirm, deliver, settle] = latencies(this).map(|latency| latency.all.histogram);
-    Reading(Measurement {
-        confirm,
-        deliver,
-        settle,
-        confirmed: clients.accepted,
-        refused: clients.refused.values().sum(),
-        delivered: leader.delivered,
-        settled: leader.settled,
-        traces_dropped: this.shards().iter().map(|shard| shard.traces_dropped()).sum(),
-        processor_ms: this.reports.processor_time.as_millis() as u64,
-        connections: this.clients.connection_count() as u64,
-        queued: led
-            .flat_map(|shard| shard.state().live_segments().values())
-            .map(|live| live.messages)
-            .sum(),
-        fsync_us: peaks.0.as_micros() as u64,
-        lag_us: peaks.1.as_micros() as u64,
-        free_bytes: this.storage.free_bytes(),
-        links: overlay.links().iter().map(link).collect(),
-        ..Measurement::default()
-    })
-}
+pub(crate) struct Reading(pub(crate) Measurement);
 
 #[derive(Debug)]
 pub(super) struct Measurements {

@@ -17,9 +17,7 @@ use swarmmq_protocol::{
     admin::{AdminResponse, Problem, Severity},
     error::Code,
     frame::AdminReply,
-    history::{
-        Body, EventId, HybridTime, Kind, Level, LinkState, Measurement, Query, Space, VectorClock,
-    },
+    history::{Body, EventId, Kind, Level, LinkState, Measurement, Query, Space},
     id::NodeId,
     overrides::{Override, OverrideList},
     packet::Class,
@@ -27,7 +25,6 @@ use swarmmq_protocol::{
     time::{Instant, WallTime},
 };
 
-pub(crate) use self::recorder::ClockReading;
 use self::{
     exchange::Exchange,
     measurements::{Measurements, Reading},
@@ -35,13 +32,17 @@ use self::{
     recorder::Recorder,
 };
 use crate::{
-    journal::{Command, Part, Response, VersionVector},
-    node::{
-        AuditRecord, Config, Now,
-        context::{Action, Client, Context},
+    clocks::ClockReading,
+    context::Context,
+    journal::{Command, Part, Response},
+    messages::{
+        action::{Action, Client},
+        audit::AuditRecord,
+        io::Config,
+        peer::{HistoryMessage, PeerMessage},
     },
-    peers::{encoding::variants, message::PeerMessage},
     shard::member::Members,
+    time::Now,
 };
 
 /// Pause between two measurements. Changes of the view without a trigger are noticed then.
@@ -51,26 +52,6 @@ const QUERIES_MAX: usize = 32;
 const QUERY_TIME_MAX: Duration = Duration::from_secs(10);
 /// An operator who avoids a node with a stalled disk must not wait for that disk.
 const SAVE_TIME_MAX: Duration = Duration::from_secs(2);
-
-/// What the histories of two nodes tell each other.
-#[derive(Clone, Debug)]
-pub(crate) enum HistoryMessage {
-    /// The clocks of the sender after a rare event. It overtakes the event itself.
-    Seen(VectorClock, HybridTime),
-    /// New events of the sender.
-    Pushed(Part),
-    /// A request for what the sender lacks.
-    Pull(VersionVector),
-    /// The response to it.
-    Pulled(Part),
-}
-
-variants! { HistoryMessage {
-    1 => Seen(clock, time);
-    2 => Pushed(part);
-    3 => Pull(vector);
-    4 => Pulled(part);
-} }
 
 /// The events of this process on their way to the journals.
 #[derive(Debug)]

@@ -5,17 +5,12 @@ use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_protocol::{
     admin::{NodeState, Problem, Severity, StatusReport},
-    history::{Body, FULL_VIEW_PAUSE, LinkState, RouteInUse, View},
+    history::{Body, FULL_VIEW_PAUSE, LinkState, View},
     id::{NodeId, ShardId},
     time::Instant,
 };
 
-use crate::{
-    membership::signed_reports::Load,
-    node::{Node, context::Context},
-    reports::{problems::shard_name, status},
-    routing::link_measurements::Link,
-};
+use crate::{context::Context, membership::signed_reports::Load, wording::shard_name};
 
 /// Time after its start in which a process has not heard all others yet.
 const STARTING: Duration = Duration::from_secs(3);
@@ -29,46 +24,10 @@ const LOSS_KNOWN_AFTER: Duration = Duration::from_secs(3);
 /// The state of a node at one moment.
 #[derive(Debug)]
 pub(crate) struct Observation {
-    view: View,
+    pub(crate) view: View,
     /// State, round trip in microseconds and loss in 1,000.
-    links: Vec<(NodeId, LinkState, u32, u16)>,
-    loads: BTreeMap<NodeId, Load>,
-}
-
-/// The cluster as `this` sees it now.
-pub(crate) fn view(this: &Node) -> View {
-    let route = |(to, choice): (NodeId, &crate::routing::flap_damping::Choice)| RouteInUse {
-        to,
-        path: choice.path.clone().unwrap_or_default(),
-        reason: choice.why,
-    };
-    View {
-        status: status::status(this),
-        routes: this.overlay().choices().map(route).collect(),
-        settings: this.context.shards.cluster_shard().state().catalog.settings_as_text(),
-    }
-}
-
-pub(crate) fn observe(this: &Node) -> Observation {
-    let (now, overlay, view) = (this.context.now.monotonic, this.overlay(), view(this));
-    let link = |(node, link): (NodeId, &Link)| {
-        let state = match () {
-            () if overlay.has_process_ended(node) => LinkState::Ended,
-            () if !link.is_open() => LinkState::Closed,
-            () if link.is_silent() => LinkState::Silent,
-            () if link.failures.clone().is_suppressed(now) => LinkState::Flapping,
-            () if link.narrow_bytes(now).is_some() => LinkState::Narrow,
-            () => LinkState::Up,
-        };
-        (node, state, link.rtt_us(), overlay.gossip().loss_permille(node))
-    };
-    let loads = view
-        .status
-        .nodes
-        .iter()
-        .filter_map(|node| Some((node.id, overlay.report(node.id)?.load)))
-        .collect();
-    Observation { links: overlay.links().iter().map(link).collect(), loads, view }
+    pub(crate) links: Vec<(NodeId, LinkState, u32, u16)>,
+    pub(crate) loads: BTreeMap<NodeId, Load>,
 }
 
 #[derive(Debug)]

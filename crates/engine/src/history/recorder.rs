@@ -11,8 +11,10 @@ use swarmmq_protocol::{
 
 use crate::{
     bug::{Bug, Bugs},
+    clocks::ClockReading,
     journal::Batch,
-    node::{Config, Now},
+    messages::io::Config,
+    time::Now,
 };
 
 /// Hybrid time stays at most this far ahead of the agreed time. Otherwise one wrong clock would
@@ -21,20 +23,6 @@ const AHEAD_MAX: Duration = Duration::from_secs(2);
 /// How long the first events of a process wait for the agreed time.
 const CLOCK_WAIT: Duration = Duration::from_secs(1);
 const BATCH_EVENTS_MAX: usize = 128;
-
-/// Wall clocks, as milliseconds by which they are ahead of the monotonic clock.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ClockReading {
-    pub(crate) own_ms: i64,
-    /// `None`: too few clocks are known.
-    pub(crate) agreed_ms: Option<i64>,
-}
-
-impl ClockReading {
-    fn used_ms(self) -> i64 {
-        self.agreed_ms.unwrap_or(self.own_ms)
-    }
-}
 
 /// How long an event waits for others to share its batch.
 fn linger(space: Space) -> Duration {

@@ -9,18 +9,20 @@ use swarmmq_protocol::{
     packet::Class,
 };
 
+use super::Leader;
 use crate::{
-    forwarding::Requester,
-    leader::{Leader, request::ShardRequest},
-    node::{
-        context::{Action, Context},
-        shards::ShardIndex,
+    context::Context,
+    messages::{
+        action::Action,
+        peer::{PeerMessage, SealedDelivery},
+        purpose::Requester,
+        request::ShardRequest,
     },
-    peers::message::{PeerMessage, SealedDelivery},
     shard::{
         Response,
         credit::Refund,
         delivery::{Delivered, Expired, Joining, SubscriberId},
+        set::ShardIndex,
     },
 };
 

@@ -4,11 +4,11 @@
 use bytes::BytesMut;
 use swarmmq_protocol::{dead_letter::DeadLetterRequest, error::Code};
 
+use super::Leader;
 use crate::{
-    forwarding::Requester,
-    leader::Leader,
-    node::{context::Context, shards::ShardIndex},
-    shard::{Response, event::Event, state::Outcome},
+    context::Context,
+    messages::purpose::Requester,
+    shard::{Response, event::Event, set::ShardIndex, state::Outcome},
 };
 
 impl Leader {

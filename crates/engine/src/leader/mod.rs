@@ -8,7 +8,6 @@ mod peeks;
 mod publish;
 mod queues;
 mod removal;
-pub(crate) mod request;
 mod settlements;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,25 +21,22 @@ use swarmmq_protocol::{
 
 use self::{
     ack_batcher::AckBatcher, consumers::RemoteConsumer, peeks::PendingPeek, removal::Removals,
-    request::ShardRequest, settlements::PendingSettle,
+    settlements::PendingSettle,
 };
 use crate::{
-    forwarding::Requester,
-    node::{
-        context::{Action, Context},
-        shards::ShardIndex,
-    },
-    operations::address_views,
-    reports::backlogs,
+    context::Context,
+    messages::{action::Action, purpose::Requester, request::ShardRequest},
     shard::{
         Response, Shard, Ticket, Work,
         credit::Credits,
         delivery::SubscriberId,
         event::Event,
         receipts::ReceiptUse,
+        set::ShardIndex,
         state::Outcome,
         usage::{Owner, Usage, Usages},
     },
+    views::{addresses, backlog},
 };
 
 /// Receiver of a shard's response.
@@ -176,12 +172,12 @@ impl Leader {
             ShardRequest::Inspect { address, start } => {
                 let leader = cx.me();
                 self.inspect(cx, shard, requester, |shard| {
-                    Response::Found(address_views::encoded(shard, leader, &address, start))
+                    Response::Found(addresses::encoded(shard, leader, &address, start))
                 });
             }
             ShardRequest::Backlog { address } => {
                 self.inspect(cx, shard, requester, |shard| {
-                    Response::Found(backlogs::encoded(shard, &address))
+                    Response::Found(backlog::encoded(shard, &address))
                 });
             }
         }

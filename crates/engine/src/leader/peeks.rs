@@ -7,11 +7,15 @@ use swarmmq_protocol::{
     id::{NodeId, Offset},
 };
 
+use super::Leader;
 use crate::{
-    forwarding::Requester,
-    leader::Leader,
-    node::{context::Context, shards::ShardIndex},
-    shard::{Response, Work, event::Start},
+    context::Context,
+    messages::purpose::Requester,
+    shard::{
+        Response, Work,
+        event::{Start, start_of},
+        set::ShardIndex,
+    },
 };
 
 /// Limit for peeks that wait for the disk.
@@ -53,7 +57,7 @@ impl Leader {
         let found: Vec<_> = match cx.shards[index].state().queues.get(&frame.address) {
             None => Vec::new(),
             Some(queue) => {
-                let start = frame.start.map_or(Start::Oldest, crate::operations::start_of);
+                let start = frame.start.map_or(Start::Oldest, start_of);
                 let from = next.max(queue.start_offset(start, next_offset));
                 let messages = queue.messages.range(from..).take(count_max + 1);
                 messages

@@ -10,14 +10,15 @@ use swarmmq_protocol::{
     mac,
 };
 
+use super::Leader;
 use crate::{
     bug::Bug,
-    leader::Leader,
-    node::{context::Context, shards::ShardIndex},
+    context::Context,
     shard::{
         Batch, Ticket, Work,
         dedup_keys::DedupLimit,
         member::node_of,
+        set::ShardIndex,
         traces::reason_to_trace,
         usage::{DEDUP_KEY_MEMORY_BYTES, MESSAGE_MEMORY_BYTES, Owner, Usage},
     },

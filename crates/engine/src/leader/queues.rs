@@ -7,15 +7,14 @@ use std::time::Duration;
 
 use swarmmq_protocol::{admin::Order, error::Code, id::Address};
 
+use super::Leader;
 use crate::{
-    leader::{Leader, request::ShardRequest},
-    node::{
-        context::Context,
-        shards::{ShardIndex, Shards},
-    },
+    context::Context,
+    messages::request::ShardRequest,
     shard::{
         catalog::Catalog,
         event::{Event, Settings},
+        set::{ShardIndex, Shards},
     },
 };
 

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 
 use swarmmq_protocol::{id::Term, time::Instant};
 
+use super::Leader;
 use crate::{
-    leader::Leader,
-    node::{context::Context, shards::ShardIndex},
-    shard::event::Event,
+    context::Context,
+    shard::{event::Event, set::ShardIndex},
 };
 
 /// Pause between checks of shards that have not applied everything yet.

@@ -7,13 +7,14 @@ use swarmmq_protocol::{
     id::Offset,
 };
 
+use super::{Leader, Waiting};
 use crate::{
-    forwarding::Requester,
-    leader::{Leader, Waiting},
-    node::{context::Context, shards::ShardIndex},
+    context::Context,
+    messages::purpose::Requester,
     shard::{
         Response,
         delivery::{Settlement, SubscriberId},
+        set::ShardIndex,
         state::Outcome,
     },
 };

@@ -405,7 +405,7 @@ fn a_leader_that_hears_of_a_later_term_stops_delivering_in_its_own() {
     let node = cluster.node(leader);
     let (term, membership) =
         (node.context.shards[index].term(), node.context.shards[index].membership().clone());
-    let later = crate::peers::message::LeaderReport {
+    let later = crate::messages::peer::LeaderReport {
         shard: item.shard,
         term: Term(term.0 + 1),
         applied: 0,

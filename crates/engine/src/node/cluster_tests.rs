@@ -12,7 +12,7 @@ use swarmmq_protocol::{
 use super::*;
 use crate::{
     journal::{Journal, MemoryFiles},
-    peers::message::Health,
+    messages::peer::Health,
     shard::member::node_of,
 };
 

@@ -12,14 +12,14 @@ use swarmmq_protocol::{
     packet::Class,
 };
 
-use super::{
-    Node,
-    context::{Client, OperationRequest},
-};
+use super::Node;
 use crate::{
     bug::Bug,
-    generations::{Expelled, Generations},
-    peers::message::PeerMessage,
+    generations::Generations,
+    messages::{
+        action::{Client, Expelled, OperationRequest},
+        peer::PeerMessage,
+    },
     reports::availability,
 };
 
@@ -40,8 +40,8 @@ pub(super) fn is_allowed(request: &OperationRequest) -> bool {
 }
 
 impl Node {
-    /// Takes the latest [`Effects::generations`](super::Effects::generations) of an earlier
-    /// process, before any input. `Err`: the bytes are damaged, and the node must not run.
+    /// Takes the latest [`Effects::generations`](crate::messages::io::Effects::generations) of an
+    /// earlier process, before any input. `Err`: the bytes are damaged, and the node must not run.
     pub fn restore_generations(&mut self, bytes: Bytes) -> Result<(), DecodeError> {
         self.context.generations = Generations::restore(&self.context.config, bytes)?;
         self.announce_availability();
@@ -120,7 +120,7 @@ impl Node {
 
     /// Tells the clients if what this node can serve has changed.
     pub(super) fn announce_availability(&mut self) {
-        let availability = availability::check(self);
+        let availability = availability::check(&self.components());
         if availability != self.context.availability {
             if !self.context.config.bugs.has(Bug::HideLostQuorum) || availability.is_fenced {
                 self.clients.announce_availability(&availability);

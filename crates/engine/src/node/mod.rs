@@ -5,13 +5,8 @@
 //! to send, write and read. In between, [`Node::run`] passes the [`Action`]s of the components to
 //! each other.
 
-pub(crate) mod clocks;
-pub(crate) mod cluster_time;
-pub(crate) mod context;
 mod fencing;
-mod io;
 mod restore;
-pub(crate) mod shards;
 
 #[cfg(test)]
 mod tests;
@@ -30,46 +25,56 @@ use swarmmq_protocol::{
     time::{Instant, WallTime},
 };
 
-use self::{
-    clocks::{CLOCK_DRIFT_MAX, Clocks},
-    context::{Action, Actions, Client, Completed, Context, Numbers, OperationRequest},
-    shards::{ShardIndex, Shards},
-};
-pub use crate::bug;
 use crate::{
     bug::Bug,
     clients::Clients,
-    forwarding::{Forwarding, Leaders, Purpose, Requester},
-    history::{History, measurements, observer},
+    clocks::{CLOCK_DRIFT_MAX, Clocks},
+    context::{Context, Numbers, capacity, leaders::Leaders, reach::Reach},
+    forwarding::Forwarding,
+    history::History,
     leader::Leader,
     log::Writer,
     membership::failure_detector::Verdict,
-    operations::{Operations, survey::Wanted},
+    messages::{
+        action::{Action, Actions, Client, Completed, OperationRequest},
+        peer::{Health, PeerMessage, Wanted},
+        purpose::{Purpose, Requester},
+    },
+    operations::Operations,
     overlay::Overlay,
     overrides::Overrides,
-    peers::{
-        Peers, Reach, join,
-        message::{Health, PeerMessage},
-    },
+    peers::{Peers, join},
     placement::{self, NodeStates, Placement},
     reports::{
-        Reports, availability, capacity, metric_values, overview, problems, readiness, status,
+        Reports, availability, metric_values, node_view::NodeView, observations, overview,
+        problems, readiness, status,
     },
-    shard::{Shard, Work, delivery::SubscriberId, member::node_of},
+    shard::{
+        Shard, Work,
+        delivery::SubscriberId,
+        member::node_of,
+        set::{ShardIndex, Shards},
+    },
     storage::{Reading, Storage},
 };
 
-pub use self::{
-    io::{Addresses, Config, ConnectionId, Effects, Input, Neighbour, Now, ReadRequest, log_id},
-    restore::{Restore, RestoreError},
+pub use crate::bug;
+
+pub use self::restore::{Restore, RestoreError};
+pub use crate::{
+    latency::{Distribution, Exemplar},
+    messages::{
+        audit::{AuditRecord, Seen},
+        io::Confirmed,
+    },
+    metric::Metric,
+    reports::metric_values::Report,
 };
 pub use crate::{
-    clients::confirmations::Confirmed,
-    latency::{Distribution, Exemplar},
-    reports::{
-        audit::{AuditRecord, Seen},
-        metric_values::{Metric, Report},
+    messages::io::{
+        Addresses, Config, ConnectionId, Effects, Input, Neighbour, ReadRequest, log_id,
     },
+    time::Now,
 };
 
 /// Rounds in which shards react to each other within one flush. More than ever needed; a bug cannot
@@ -79,18 +84,18 @@ const ROUNDS_MAX: usize = 64;
 /// The decisions of a node, without input and output. See [`Node::handle`] and [`Node::flush`].
 #[derive(Debug)]
 pub struct Node {
-    pub(crate) context: Context,
-    pub(crate) clocks: Clocks,
-    pub(crate) clients: Clients,
-    pub(crate) forwarding: Forwarding,
-    pub(crate) leader: Leader,
-    pub(crate) operations: Operations,
-    pub(crate) peers: Peers,
-    pub(crate) placement: Placement,
-    pub(crate) storage: Storage,
-    pub(crate) reports: Reports,
-    pub(crate) history: History,
-    pub(crate) overrides: Overrides,
+    context: Context,
+    clocks: Clocks,
+    clients: Clients,
+    forwarding: Forwarding,
+    leader: Leader,
+    operations: Operations,
+    peers: Peers,
+    placement: Placement,
+    storage: Storage,
+    reports: Reports,
+    history: History,
+    overrides: Overrides,
     /// Other nodes know of entries that this node's disk no longer has.
     lost_disk: bool,
     /// The generations have changed since the last flush.
@@ -238,7 +243,7 @@ impl Node {
                 self.history.outdate_view();
             }
             Input::Journal(response) => {
-                let unheard = status::unheard(self);
+                let unheard = status::unheard(&self.components());
                 self.history.journal_responded(&mut self.context, response, &unheard);
             }
             Input::ProcessorTime(time) => self.reports.processor_time = time,
@@ -329,7 +334,7 @@ impl Node {
     }
 
     fn survey_itself(&mut self, ticket: u64, wanted: &Wanted) {
-        let response = status::survey(self, wanted);
+        let response = status::survey(&self.components(), wanted);
         let cx = &mut self.context;
         self.operations.surveyed(cx, ticket, cx.config.node, response);
     }
@@ -359,7 +364,7 @@ impl Node {
                 self.history.query(cx, client, query)
             }
             OperationRequest::Admin(AdminRequest::Override(change)) => {
-                let unheard = status::unheard(self);
+                let unheard = status::unheard(&self.components());
                 self.overrides.request(&mut self.context, &client, change, unheard);
             }
             OperationRequest::Admin(AdminRequest::Overview(search)) => match self.overview(&search)
@@ -553,11 +558,11 @@ impl Node {
                 Some((Class::Settlement, PeerMessage::RecoveryReply { ticket, response }))
             }
             PeerMessage::SurveyWanted { ticket, wanted } => {
-                let response = status::survey(self, &wanted);
+                let response = status::survey(&self.components(), &wanted);
                 Some((Class::Settlement, PeerMessage::Surveyed { ticket, response }))
             }
             PeerMessage::OverviewWanted(search) => {
-                let part = Box::new(overview::part(self, &search));
+                let part = Box::new(overview::part(&self.components(), &search));
                 Some((Class::Settlement, PeerMessage::Overview(search, part)))
             }
             PeerMessage::ClockWanted { sent_at } => {
@@ -661,12 +666,12 @@ impl Node {
             self.history.outdate_view();
         }
         if self.history.wants_view(now) {
-            let observation = observer::observe(self);
+            let observation = observations::observe(&self.components());
             self.history.observed(&self.context, observation);
         }
         if self.history.wants_sample(now) {
             let peaks = self.reports.load.take_peaks();
-            let reading = measurements::read(self, peaks);
+            let reading = observations::read(&self.components(), peaks);
             self.history.sampled(&mut self.context, reading);
         }
         for (leader, confirmed) in self.clients.confirmations.traced.drain(..) {
@@ -765,10 +770,21 @@ impl Node {
         nodes.map(|node| (node, state(node))).collect()
     }
 
-    /// Whether `status` calls this node slow: it stays slow, or its clock is wrong.
-    pub(crate) fn is_slow(&self) -> bool {
-        let me = self.context.me();
-        self.peers.overlay().fitness().stays_slow(me) || self.clocks.error_ms(me).is_some()
+    /// The components, for reports.
+    fn components(&self) -> NodeView<'_> {
+        NodeView {
+            context: &self.context,
+            clocks: &self.clocks,
+            clients: &self.clients,
+            forwarding: &self.forwarding,
+            leader: &self.leader,
+            peers: &self.peers,
+            placement: &self.placement,
+            storage: &self.storage,
+            reports: &self.reports,
+            history: &self.history,
+            overrides: &self.overrides,
+        }
     }
 
     /// Nodes of the cluster, as the cluster shard lists them.
@@ -850,8 +866,9 @@ impl Node {
         let now = self.context.now.monotonic;
         self.peers.announce(&mut self.context, || self.clocks.is_request_due(now));
         if self.reports.checks_problems(now) {
-            self.reports.was_in_sync = self.reports.was_in_sync || readiness::is_in_sync(self);
-            let own = problems::own_problems(self);
+            self.reports.was_in_sync =
+                self.reports.was_in_sync || readiness::is_in_sync(&self.components());
+            let own = problems::own_problems(&self.components());
             self.reports.announce_problems(&mut self.context, own);
             capacity::announce(&mut self.context);
         }
@@ -997,20 +1014,20 @@ impl Node {
 
     /// The cluster as this node sees it. Cost: O(nodes + shards + problems).
     pub fn status(&self) -> StatusReport {
-        status::status(self)
+        status::status(&self.components())
     }
 
     /// Members, leaders, routes, settings and problems as this node sees them now, and the time
     /// that the history has for this moment.
     pub fn view(&self) -> (WallTime, View) {
-        (self.history.time(self.context.now.monotonic), observer::view(self))
+        (self.history.time(self.context.now.monotonic), observations::view(&self.components()))
     }
 
     /// The cluster at a glance, with the addresses that match. Call [`Node::flush`] afterwards: it
     /// asks the other nodes for new reports. `None`: there are too many different searches.
     pub fn overview(&mut self, search: &str) -> Option<Overview> {
         if self.reports.overviews.request(&mut self.context, search)? {
-            let part = overview::part(self, search);
+            let part = overview::part(&self.components(), search);
             self.reports.overviews.reported(
                 self.context.now.monotonic,
                 self.context.me(),
@@ -1018,7 +1035,7 @@ impl Node {
                 part,
             );
         }
-        Some(overview::overview(self, search))
+        Some(overview::overview(&self.components(), search))
     }
 
     /// Whether the next flush needs a current [`Input::ProcessorTime`].
@@ -1047,7 +1064,7 @@ impl Node {
     /// Metrics and readiness. Cost: O(queues), plus up to 32,768 messages where groups differ in
     /// progress.
     pub fn report(&self) -> Report {
-        metric_values::report(self)
+        metric_values::report(&self.components())
     }
 
     /// What is missing from the shards here because of disk damage, as text.

@@ -5,13 +5,15 @@ use std::collections::BTreeMap;
 
 use swarmmq_protocol::id::ShardId;
 
-use super::{Config, Node, Now};
+use super::Node;
 use crate::{
     log::{Position, RecordRef, Verdict, Writer},
+    messages::io::Config,
     shard::{
         ENTRY_BYTES_MAX,
         restore::{ReadLog, Replica, Restore as ShardRestore, RestoreError as ShardError},
     },
+    time::Now,
 };
 
 /// Why a node cannot start from its log. Nothing has changed on disk.

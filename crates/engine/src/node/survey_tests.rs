@@ -7,7 +7,7 @@ use swarmmq_protocol::{
 };
 
 use super::*;
-use crate::operations::survey::Wanted;
+use crate::messages::peer::Wanted;
 
 fn routes(cluster: &mut Cluster, client: (NodeId, ConnectionId)) -> BTreeMap<u16, NodeRoutes> {
     let explained = cluster.request(client, &Frame::Admin(Admin(AdminRequest::Routes)));
@@ -156,7 +156,7 @@ fn a_survey_ends_with_its_connection_and_unexpected_responses_are_ignored() {
     let now = cluster.now;
     cluster.node(NodeId(1)).survey_routes(now, client.1, 1);
     let ticket = cluster.node(NodeId(1)).operations.survey_tickets()[0];
-    let response = status::survey(cluster.node(NodeId(3)), &Wanted::Routes);
+    let response = status::survey(&cluster.node(NodeId(3)).components(), &Wanted::Routes);
     let malformed = cluster.node(NodeId(1)).peers.malformed_total();
     for (from, response) in [(2, response), (2, Bytes::from_static(b"junk"))] {
         cluster.node(NodeId(1)).receive(
@@ -170,7 +170,7 @@ fn a_survey_ends_with_its_connection_and_unexpected_responses_are_ignored() {
         malformed + 2,
         "another's word, and no word"
     );
-    let response = status::survey(cluster.node(NodeId(2)), &Wanted::Routes);
+    let response = status::survey(&cluster.node(NodeId(2)).components(), &Wanted::Routes);
     let unexpected = PeerMessage::Surveyed { ticket: ticket + 1, response };
     cluster.node(NodeId(1)).receive(now, NodeId(2), unexpected);
     assert_eq!(cluster.node(NodeId(1)).operations.survey_tickets().len(), 1);

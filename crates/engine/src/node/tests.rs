@@ -30,8 +30,8 @@ use swarmmq_protocol::{
 use super::*;
 use crate::{
     clients::is_for_node,
-    leader::request::ShardRequest,
     log::{Append, Recovery, Verdict},
+    messages::request::ShardRequest,
     shard::Response as ShardResponse,
 };
 

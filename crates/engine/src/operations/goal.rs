@@ -10,11 +10,14 @@ use swarmmq_protocol::{
     id::{Address, GroupName},
 };
 
+use super::{NO_CHANGES, group::GroupGoal, requests::inspected};
 use crate::{
-    leader::request::ShardRequest,
-    node::{context::Context, shards::ShardIndex},
-    operations::{NO_CHANGES, group::GroupGoal, requests::inspected},
-    shard::event::{CatalogEvent, Event, Settings, Start},
+    context::Context,
+    messages::request::ShardRequest,
+    shard::{
+        event::{CatalogEvent, Event, Settings, Start},
+        set::ShardIndex,
+    },
 };
 
 /// What an operation is to achieve.

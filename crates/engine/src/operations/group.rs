@@ -8,16 +8,14 @@ use swarmmq_protocol::{
     id::{Address, GroupName},
 };
 
+use super::goal::{Step, commit_in_catalog, make_address};
 use crate::{
-    leader::request::ShardRequest,
-    node::{context::Context, shards::ShardIndex},
-    operations::{
-        goal::{Step, commit_in_catalog, make_address},
-        requests::start_of,
-    },
+    context::Context,
+    messages::request::ShardRequest,
     shard::{
-        event::{CatalogEvent, Settings, Start},
+        event::{CatalogEvent, Settings, Start, start_of},
         expiry::Usage,
+        set::ShardIndex,
     },
 };
 

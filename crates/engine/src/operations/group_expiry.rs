@@ -8,18 +8,15 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use swarmmq_protocol::{
-    error::Code,
-    id::{Address, GroupName, Term},
-    packet::Class,
-    time::Instant,
-};
+use swarmmq_protocol::{id::Term, packet::Class, time::Instant};
 
+use super::Operations;
 use crate::{
-    leader::request::ShardRequest,
-    node::context::Context,
-    operations::Operations,
-    peers::message::PeerMessage,
+    context::Context,
+    messages::{
+        peer::{GroupKey, PeerMessage},
+        request::ShardRequest,
+    },
     shard::{
         event::{CatalogEvent, Event},
         expiry::Usage,
@@ -33,19 +30,6 @@ const REPORT_PAUSE: Duration = Duration::from_secs(2);
 const SILENCE_MAX: Duration = Duration::from_secs(7);
 /// Pause between two checks by the leader.
 const CHECK_PAUSE: Duration = Duration::from_secs(1);
-
-/// Key of a group: its address and its name.
-pub(crate) type GroupKey = (Address, GroupName);
-
-/// Code and text for a consumer that ends because its address or group is gone.
-pub(crate) fn why_gone(address: &Address, group: &GroupName, has_address: bool) -> (Code, String) {
-    if has_address {
-        let why = format!("group {group} of {address} was removed, or expired without a consumer");
-        (Code::GroupRemoved, why)
-    } else {
-        (Code::AddressRemoved, format!("address {address} was removed"))
-    }
-}
 
 /// State of the reports: when they are due, and what this node received as the leader.
 #[derive(Debug, Default)]

@@ -5,7 +5,6 @@
 //! requests that. It ends when nothing is missing. So this node or another one can repeat it at any
 //! point.
 
-pub(crate) mod address_views;
 mod goal;
 mod group;
 pub(crate) mod group_expiry;
@@ -21,50 +20,44 @@ use swarmmq_protocol::{
     error::{Code, Outcome as MessageOutcome},
     frame::{AdminReply, Resolved, Response as Reply},
     group::GroupRequest,
-    id::{ProducerEpoch, ShardId},
+    id::ProducerEpoch,
     mac,
     time::Instant,
 };
 
 use self::{
     goal::{Goal, Phase, Step},
-    group_expiry::{Expiries, why_gone},
-    recovery::{Query, Recovery, RecoveryAction},
+    group_expiry::Expiries,
+    recovery::Recovery,
     survey::Survey,
 };
 use crate::{
     clients::access::Denied,
-    forwarding::Purpose,
-    leader::request::ShardRequest,
-    node::{
-        ConnectionId,
-        context::{Action, Client, Context, OperationRequest},
-        shards::ShardIndex,
+    context::{Context, why_learning},
+    encoding::{Field, decode},
+    messages::{
+        action::{Action, Client, OperationRequest},
+        io::ConnectionId,
+        purpose::{OperationId, Purpose},
+        recovery::{Query, RecoveryAction},
+        request::ShardRequest,
     },
-    peers::encoding::{Field, decode},
-    reports::tables::{self, Table},
     shard::{
         Response,
         access::AccessEvent,
         event::{CatalogEvent, Event},
+        set::ShardIndex,
         state::Outcome,
     },
+    views::{
+        addresses,
+        tables::{self, Table},
+    },
+    wording::why_gone,
 };
 
-pub(crate) use requests::start_of;
-
-const NOT_CAUGHT_UP: &str = "the node has not caught up with the cluster metadata yet";
 const NO_MEMORY: &str = "a node has no memory for another group (memory_full)\nnext: let consumers catch up, remove groups that are not needed, or give the node more memory and raise `limits.memory_mib` if it is set";
 const NO_CHANGES: &str = "this node accepts no changes at the moment";
-
-/// Why this node does not know the cluster's metadata yet, for people.
-pub(crate) fn why_learning(cx: &Context) -> &str {
-    if cx.availability.serves(ShardId::CLUSTER) { NOT_CAUGHT_UP } else { &cx.availability.reason }
-}
-
-/// Identifies a running operation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct OperationId(pub(crate) u64);
 
 /// A running operation.
 #[derive(Debug)]
@@ -448,7 +441,7 @@ impl Operation {
                 let resolved = Resolved { order: entry.order, shard_count: cx.config.shard_count };
                 return cx.actions.respond(&self.client, &resolved);
             }
-            Goal::Inspect(request) => match address_views::combine(cx, &request, self.views) {
+            Goal::Inspect(request) => match addresses::combine(cx, &request, self.views) {
                 Ok(response) => cx.shards.visible(&self.client.identity, response),
                 Err(code) => {
                     return cx.actions.fail(&self.client, code, "no such address or group");

@@ -22,51 +22,27 @@ use swarmmq_protocol::{
     time::{Instant, WallTime},
 };
 
+use super::Operations;
 use crate::{
     bug::Bug,
-    generations::Expelled,
+    context::Context,
+    encoding::{decode, encode, record},
     log::Writer,
-    node::{
-        context::{Action, Client, Context},
-        shards::ShardIndex,
+    messages::{
+        action::{Action, Client, Expelled},
+        peer::PeerMessage,
+        recovery::{Query, RecoveryAction},
     },
-    operations::Operations,
-    peers::{
-        encoding::{decode, encode, record, variants},
-        message::PeerMessage,
-    },
-    reports::problems::shard_name,
     shard::{
         Work,
         member::{node_of, replica_of},
+        set::ShardIndex,
     },
+    wording::shard_name,
 };
 
-/// Time in which every member must respond. The response needs no disk access.
-const RESPONSE_TIME_MAX: Duration = Duration::from_secs(3);
-
-/// Request to the members.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum RecoveryAction {
-    /// List your copies.
-    Copies,
-    /// The named node continues with its copy, and starts a generation without the lost disks.
-    Continue { shard: ShardId, node: NodeId, last: (u64, Term) },
-}
-
-/// A request to all remaining members.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Query {
-    pub(crate) lost: Vec<NodeId>,
-    pub(crate) action: RecoveryAction,
-}
-
-record! { Query { lost, action } }
-
-variants! { RecoveryAction {
-    0 => Copies;
-    1 => Continue { shard, node, last };
-} }
+/// Response of one member: its copies, or a refusal with the node that caused it.
+type Copies = Result<Vec<StoredCopy>, (Code, NodeId)>;
 
 /// One replica, as its node describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,8 +62,8 @@ struct StoredCopy {
 
 record! { StoredCopy { shard, leads, is_whole, last, written_at, messages, announced, voters } }
 
-/// Response of one member: its copies, or a refusal with the node that caused it.
-type Copies = Result<Vec<StoredCopy>, (Code, NodeId)>;
+/// Time in which every member must respond. The response needs no disk access.
+const RESPONSE_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// A running query.
 #[derive(Debug)]

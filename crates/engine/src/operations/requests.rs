@@ -6,7 +6,6 @@ use swarmmq_protocol::{
     dead_letter::DeadLetterRequest,
     error::Code,
     export::{ExportRequest, ExportStep},
-    frame::StartAt,
     group::GroupRequest,
     id::Address,
     limits::{DEDUP_WINDOW_MAX, DEDUP_WINDOW_MIN, LEASE_MIN, LEASE_TOTAL_LIMIT, RULES_MAX},
@@ -14,13 +13,13 @@ use swarmmq_protocol::{
     time::format_duration,
 };
 
+use super::{goal::Goal, group::GroupGoal};
 use crate::{
-    node::context::Context,
-    operations::{goal::Goal, group::GroupGoal},
+    context::Context,
     shard::{
         access::{AccessEvent, Ticket},
         backup::restored,
-        event::{CatalogEvent, Settings, Start},
+        event::{CatalogEvent, Settings, Start, start_of},
         member::NodeEvent,
     },
 };
@@ -271,14 +270,6 @@ pub(super) fn counts_messages(request: &AdminRequest) -> bool {
             | AdminRequest::GroupRemove { .. }
             | AdminRequest::GroupSeek { .. }
     )
-}
-
-pub(crate) fn start_of(start: StartAt) -> Start {
-    match start {
-        StartAt::Oldest => Start::Oldest,
-        StartAt::End => Start::End,
-        StartAt::Time(time) => Start::Time(time),
-    }
 }
 
 fn changed(base: &Settings, changes: &admin::Settings) -> Settings {

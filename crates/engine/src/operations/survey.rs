@@ -22,10 +22,13 @@ use swarmmq_protocol::{
     time::Instant,
 };
 
+use super::Operations;
 use crate::{
-    node::context::{Action, Client, Context},
-    operations::{NOT_CAUGHT_UP, Operations},
-    peers::message::PeerMessage,
+    context::{Context, NOT_CAUGHT_UP},
+    messages::{
+        action::{Action, Client},
+        peer::{PeerMessage, Wanted},
+    },
 };
 
 /// Time in which a node must respond. The response needs no disk access, so a later one is lost.
@@ -33,17 +36,6 @@ const RESPONSE_TIME_MAX: Duration = Duration::from_secs(1);
 /// Pause before the request is repeated to nodes that have not responded. A change of path may have
 /// lost it.
 const REQUEST_PAUSE: Duration = Duration::from_millis(300);
-
-/// Information to request.
-#[derive(Clone, Debug)]
-pub(crate) enum Wanted {
-    /// All routes of the node.
-    Routes,
-    /// Why the route to this node was chosen.
-    Explanation(NodeId),
-    /// Consumers of this group that are connected to the node.
-    Consumers(Address, GroupName),
-}
 
 /// A running survey.
 #[derive(Debug)]

@@ -15,7 +15,7 @@ use std::{
 
 use swarmmq_protocol::{id::NodeId, time::Instant};
 
-use crate::peers::message::PeerMessage;
+use crate::messages::peer::PeerMessage;
 
 /// Bytes that may be in flight to one node. Low enough that all leaders together stay below the
 /// queue limit of a link.

@@ -6,20 +6,17 @@
 
 use swarmmq_protocol::{error::Code, id::NodeId, policy::Setting, session::peer::PeerHello};
 
+use super::Peers;
 use crate::{
-    forwarding::Purpose,
-    leader::request::ShardRequest,
-    node::{
-        Config, Now, Seen,
-        context::{Action, Context},
-        shards::Shards,
-    },
-    peers::Peers,
+    context::Context,
+    messages::{action::Action, audit::Seen, io::Config, purpose::Purpose, request::ShardRequest},
     shard::{
         access::AccessEvent,
         event::{CatalogEvent, Event},
         member::{Member, NodeEvent},
+        set::Shards,
     },
+    time::Now,
 };
 
 /// The hello that this node sends to others.

@@ -4,13 +4,10 @@
 //! them.
 
 pub(crate) mod catch_up_window;
-pub(crate) mod encoding;
 pub(crate) mod join;
-pub(crate) mod message;
 pub(crate) mod outgoing;
 pub(crate) mod paths;
 pub(crate) mod payload_transfer;
-pub(crate) mod session;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,80 +25,30 @@ use swarmmq_protocol::{
 
 use self::{
     catch_up_window::{CatchUpWindows, is_heavy},
-    message::{Health, LeaderReport, PeerMessage, SealedDelivery},
     outgoing::has_entries,
     paths::{ProbeReplies, Relaying},
     payload_transfer::Fetch,
-    session::{PeerSessions, SessionMatch},
 };
 use crate::{
-    node::{
-        Config, Neighbour, Now,
-        context::{Action, Context},
-        shards::ShardIndex,
+    context::{Context, sessions::SessionMatch},
+    messages::{
+        action::Action,
+        io::{Config, Neighbour},
+        peer::{Health, LeaderReport, PeerMessage, SealedDelivery},
     },
     overlay::Overlay,
     shard::{
-        Shard, Work, credit::WINDOW_BYTES, member::Member, member::node_of,
+        Shard, Work,
+        credit::WINDOW_BYTES,
+        member::{Member, node_of},
+        set::ShardIndex,
         snapshot_receiver::Wanted,
     },
+    time::Now,
 };
 
 /// Pause between two announcements of a leader.
 pub(crate) const ANNOUNCE_PAUSE: Duration = Duration::from_millis(500);
-
-/// The other nodes that packets can reach, and what is known of their disks. Only `peers` changes
-/// it.
-#[derive(Debug)]
-pub(crate) struct Reach {
-    sessions: PeerSessions,
-    /// Nodes with a direct link, and their hello.
-    links: BTreeMap<NodeId, PeerHello>,
-    /// Disk state of other nodes, as they reported it.
-    health: BTreeMap<NodeId, Health>,
-}
-
-impl Reach {
-    pub(crate) fn new(config: &Config) -> Self {
-        let sessions = PeerSessions::new(config.incarnation, config.boot);
-        Self { sessions, links: BTreeMap::new(), health: BTreeMap::new() }
-    }
-
-    /// Whether there is a path to `node`.
-    pub(crate) fn reaches(&self, node: NodeId) -> bool {
-        self.sessions.reaches(node)
-    }
-
-    /// All nodes that can be reached.
-    pub(crate) fn nodes(&self) -> Vec<NodeId> {
-        self.sessions.nodes()
-    }
-
-    /// The hello of `node`, if it can be reached.
-    pub(crate) fn hello(&self, node: NodeId) -> Option<&PeerHello> {
-        self.sessions.hello(node)
-    }
-
-    /// Nodes with a direct link, and their hello.
-    pub(crate) fn links(&self) -> &BTreeMap<NodeId, PeerHello> {
-        &self.links
-    }
-
-    /// Incarnation of the disk of `node`, if the node can be reached or has a link.
-    pub(crate) fn disk_of(&self, node: NodeId) -> Option<u64> {
-        let hello = self.sessions.hello(node).or_else(|| self.links.get(&node));
-        hello.map(|hello| hello.incarnation)
-    }
-
-    pub(crate) fn has_stopped_log(&self, node: NodeId) -> bool {
-        self.health.get(&node).is_some_and(|health| health.has_stopped)
-    }
-
-    /// Whether `node` reported that its disk accepts no new messages.
-    pub(crate) fn has_full_disk(&self, node: NodeId) -> bool {
-        self.health.get(&node).is_some_and(|health| health.is_below_reserve || health.has_stopped)
-    }
-}
 
 /// Messages for other nodes until the next flush packs them.
 #[derive(Debug, Default)]
@@ -469,13 +416,6 @@ fn leader_report(shard: &Shard) -> LeaderReport {
         learners: membership.learners.clone(),
         is_settled: shard.is_group_settled(),
         in_sync: shard.in_sync(),
-    }
-}
-
-#[cfg(test)]
-impl Reach {
-    pub(crate) fn sessions_mut(&mut self) -> &mut PeerSessions {
-        &mut self.sessions
     }
 }
 

@@ -3,12 +3,11 @@
 
 use swarmmq_protocol::{consensus::Message, id::ShardId, limits::PACKET_BYTES_MAX, packet::Class};
 
+use super::{Peers, catch_up_window::is_heavy};
 use crate::{
-    node::{
-        Effects,
-        context::{Action, Context},
-    },
-    peers::{Peers, catch_up_window::is_heavy, encoding::ConsensusBatch, message::PeerMessage},
+    context::Context,
+    encoding::ConsensusBatch,
+    messages::{action::Action, io::Effects, peer::PeerMessage},
 };
 
 /// Largest size of the consensus messages in one packet, in bytes. A single longer message gets its

@@ -16,19 +16,25 @@ use swarmmq_protocol::{
     time::Instant,
 };
 
+use super::Peers;
 use crate::{
+    bug::Bug,
+    context::Context,
     membership::{
         self,
         failure_detector::Verdict,
         gossip::{KnownPeer, Me},
         signed_reports::Load,
     },
-    node::{Config, Effects, Now, bug::Bug, context::Context},
+    messages::{
+        io::{Config, Effects},
+        peer::PeerMessage,
+    },
+    metric::Metric,
     overlay::{Overlay, Sending},
-    peers::{Peers, message::PeerMessage},
-    reports::metric_values::Metric,
     routing::Change,
     tick,
+    time::Now,
 };
 
 /// Time for which a relay remembers whose packets it forwarded over a link.

@@ -7,15 +7,18 @@ use swarmmq_protocol::{
     packet::Class,
 };
 
+use super::Peers;
 use crate::{
+    context::Context,
     log::{Extent, crc32c},
-    node::{
-        context::{Action, Context},
-        shards::ShardIndex,
+    messages::{
+        action::Action,
+        payload_read::{OnDisk, PayloadRead},
+        peer::PeerMessage,
     },
-    peers::{Peers, message::PeerMessage},
     shard::{
         repair::DamageKind,
+        set::ShardIndex,
         snapshot_receiver::{MessageName, Payload, SnapshotPart},
     },
 };
@@ -23,8 +26,6 @@ use crate::{
 /// Largest number of payload requests served at a time. Further ones are dropped, and their senders
 /// repeat them.
 const FETCHES_MAX: usize = 64;
-/// Payloads with at most this many bytes between them share a disk read.
-const GAP_BYTES_MAX: u32 = 4 << 10;
 
 /// Payloads that are being read for another replica.
 #[derive(Debug)]
@@ -33,42 +34,6 @@ pub(crate) struct Fetch {
     shard: ShardIndex,
     items: Vec<Payload>,
     outstanding: usize,
-}
-
-/// Position in [`Fetch::items`], disk location and checksum of one of these payloads.
-#[derive(Clone, Copy, Debug)]
-struct OnDisk {
-    item: usize,
-    extent: Extent,
-    crc: u32,
-}
-
-/// One disk read for payloads that lie close together.
-#[derive(Clone, Debug)]
-pub(crate) struct PayloadRead {
-    fetch: u64,
-    pub(crate) extent: Extent,
-    payloads: Vec<OnDisk>,
-}
-
-impl PayloadRead {
-    fn of(fetch: u64, payload: OnDisk) -> Self {
-        Self { fetch, extent: payload.extent, payloads: vec![payload] }
-    }
-
-    /// Includes `payload` if it follows closely. Returns whether it does.
-    fn extend(&mut self, payload: OnDisk) -> bool {
-        let (Extent { place, length }, next) = (self.extent, payload.extent);
-        let gap = next.place.offset.checked_sub(place.offset + length);
-        let Some(gap) =
-            gap.filter(|gap| next.place.segment == place.segment && *gap <= GAP_BYTES_MAX)
-        else {
-            return false;
-        };
-        self.extent.length += gap + next.length;
-        self.payloads.push(payload);
-        true
-    }
 }
 
 impl Peers {

@@ -12,17 +12,14 @@ use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_protocol::{id::NodeId, overrides::Subject, time::Instant};
 
+use super::NodeStates;
 use crate::{
-    forwarding::Purpose,
-    leader::request::ShardRequest,
-    node::{
-        context::Context,
-        shards::{ShardIndex, Shards},
-    },
-    placement::NodeStates,
+    context::Context,
+    messages::{purpose::Purpose, request::ShardRequest},
     shard::{
         event::{CatalogEvent, Event},
         member::{Members, NodeEvent, Placement, node_of},
+        set::{ShardIndex, Shards},
     },
 };
 

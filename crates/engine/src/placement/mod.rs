@@ -18,10 +18,12 @@ use swarmmq_protocol::{
 
 use self::lost_nodes::LostNodes;
 use crate::{
-    node::{context::Context, shards::ShardIndex},
-    peers::{ANNOUNCE_PAUSE, message::PeerMessage},
-    shard::member::node_of,
+    context::Context,
+    messages::peer::PeerMessage,
+    peers::ANNOUNCE_PAUSE,
+    shard::{member::node_of, set::ShardIndex},
 };
+
 pub(crate) use lost_nodes::left_to_rebuild;
 
 /// Pause between checks whether each shard has its intended replicas.

@@ -5,15 +5,12 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use swarmmq_protocol::{
-    codec::cut_at,
-    error::Code,
-    id::NodeId,
-    session::guard::Source,
-    time::{Instant, WallTime},
-};
+use swarmmq_protocol::{codec::cut_at, error::Code, time::Instant};
 
-use crate::node::Now;
+use crate::{
+    messages::audit::{AuditRecord, Seen},
+    time::Now,
+};
 
 /// Period in which equal refusals are counted together.
 const WINDOW: Duration = Duration::from_secs(1);
@@ -21,41 +18,6 @@ const WINDOW: Duration = Duration::from_secs(1);
 const DIFFERENT_MAX: usize = 32;
 /// Longest text from a client that is logged, in bytes.
 const TEXT_BYTES_MAX: usize = 255;
-
-/// A refusal or a change.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Seen {
-    /// Source address. `None`: several addresses, or this node itself.
-    pub source: Option<Source>,
-    /// Principal that sent the request. For a failed authentication the name that it claimed; for a
-    /// node `node N`.
-    pub principal: String,
-    /// Requested action.
-    pub verb: &'static str,
-    /// Object of the action: an address, a principal or a node. `*`: the whole cluster, or several.
-    pub address: String,
-    /// Reason for the refusal. `None`: the change was made.
-    pub code: Option<Code>,
-}
-
-impl Seen {
-    /// A node whose connection or membership was rejected.
-    pub(crate) fn refused_peer(source: Option<Source>, node: Option<NodeId>, code: Code) -> Self {
-        let principal = node.map_or_else(String::new, |node| format!("node {}", node.0));
-        Self { source, principal, verb: "join", address: "*".to_owned(), code: Some(code) }
-    }
-}
-
-/// One line of the audit log.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AuditRecord {
-    /// Time of the event; with a count above 1, time of the line that sums them up.
-    pub at: WallTime,
-    /// The refusal or change.
-    pub seen: Seen,
-    /// Number of equal events.
-    pub count: u64,
-}
 
 /// Collects audit records until the shell writes them.
 #[derive(Debug, Default)]
@@ -136,6 +98,8 @@ impl Audit {
 
 #[cfg(test)]
 mod tests {
+    use swarmmq_protocol::{session::guard::Source, time::WallTime};
+
     use super::*;
 
     fn at(ms: u64) -> Now {

@@ -13,13 +13,14 @@ use swarmmq_protocol::{
     time::Instant,
 };
 
+use super::{node_view::NodeView, status::is_heard};
 use crate::{
-    node::{Node, context::Context, shards::ShardIndex},
-    reports::{
-        problems::{name_nodes, shard_name},
-        status::is_heard,
+    context::Context,
+    shard::{
+        member::{Member, ROLE_INGRESS, node_of},
+        set::ShardIndex,
     },
-    shard::member::{Member, ROLE_INGRESS, node_of},
+    wording::{name_nodes, shard_name},
 };
 
 /// Pause between two checks while the node serves everything.
@@ -52,8 +53,8 @@ impl AvailabilityChecks {
 }
 
 /// What this node cannot serve now. Cost: O(nodes), and O(shards) if a node is out of reach.
-pub(crate) fn check(this: &Node) -> Availability {
-    let cx = &this.context;
+pub(crate) fn check(this: &NodeView<'_>) -> Availability {
+    let cx = this.context;
     let (me, generations) = (cx.me(), cx.generations.all());
     if let Some(problem) = cx.generations.problem(me) {
         let reason = format!("node {} {}", me.0, problem.what);
@@ -95,7 +96,7 @@ pub(crate) fn check(this: &Node) -> Availability {
 }
 
 /// Whether the replicas of `node` can take part in a quorum with this one.
-fn is_in_reach(this: &Node, node: NodeId) -> bool {
+fn is_in_reach(this: &NodeView<'_>, node: NodeId) -> bool {
     let (now, overlay) = (this.context.now.monotonic, this.overlay());
     let first_link = overlay.path(node).and_then(|path| overlay.links().get(*path.get(1)?));
     is_heard(this, node)

@@ -13,19 +13,17 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 
+use super::{
+    node_view::NodeView,
+    problems::{clock_problems, expects_redundancy},
+    readiness::unready,
+    status::{heard_leader, is_heard, status},
+};
 use crate::{
-    latency::{Distribution, Latency},
-    node::{Node, shards::Shards},
-    reports::{
-        problems::{clock_problems, expects_redundancy},
-        readiness::unready,
-        status::{heard_leader, is_heard, status},
-    },
-    shard::{
-        Shard,
-        member::node_of,
-        queue::{Message, Queue},
-    },
+    latency::Latency,
+    metric::{Labels, Metric},
+    shard::{Shard, member::node_of, queue::Message, set::Shards},
+    views::addresses::{Figures, earlier},
 };
 
 /// Largest number of groups with their own series in `/metrics`: the first ones by address and
@@ -41,79 +39,14 @@ const WITHOUT_GROUP_LISTED_MAX: usize = 100;
 /// latency for every client.
 const COUNTED_MAX: usize = 1 << 15;
 
-/// Names and values of the labels of one sample.
-pub type Labels = Vec<(&'static str, String)>;
-
-/// The current values of one metric. Its type and meaning are in
-/// `server/src/metrics/definitions.rs`.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Metric {
-    /// Name, with the unit.
-    pub name: &'static str,
-    /// One for each combination of labels. An age is given as its start, in milliseconds
-    /// since 1970.
-    pub samples: Vec<(Labels, f64)>,
-    /// In place of `samples`, if it is a histogram.
-    pub histograms: Vec<(Labels, Distribution)>,
-}
-
-impl Metric {
-    /// A metric without values.
-    pub fn new(name: &'static str) -> Self {
-        Self { name, samples: Vec::new(), histograms: Vec::new() }
-    }
-
-    /// A metric without labels.
-    pub fn of(name: &'static str, value: u64) -> Self {
-        Self::known(name, Some(value as f64))
-    }
-
-    /// A metric without labels, whose value may be unknown.
-    pub fn known(name: &'static str, value: Option<f64>) -> Self {
-        Self {
-            samples: Vec::from_iter(value.map(|value| (Labels::new(), value))),
-            ..Self::new(name)
-        }
-    }
-
-    /// A metric with one label.
-    pub fn by(
-        name: &'static str,
-        label: &'static str,
-        values: impl IntoIterator<Item = (impl ToString, f64)>,
-    ) -> Self {
-        Self { samples: labelled(label, values), ..Self::new(name) }
-    }
-
-    /// A histogram without labels.
-    pub fn histogram(name: &'static str, values: Distribution) -> Self {
-        Self { histograms: vec![(Labels::new(), values)], ..Self::new(name) }
-    }
-
-    pub(crate) fn histograms(
-        name: &'static str,
-        label: &'static str,
-        values: impl IntoIterator<Item = (impl ToString, Distribution)>,
-    ) -> Self {
-        Self { histograms: labelled(label, values), ..Self::new(name) }
-    }
-}
-
-fn labelled<T>(
-    label: &'static str,
-    values: impl IntoIterator<Item = (impl ToString, T)>,
-) -> Vec<(Labels, T)> {
-    values.into_iter().map(|(key, value)| (vec![(label, key.to_string())], value)).collect()
-}
-
 /// Until the confirmation, the first delivery and the settlement.
-pub(crate) fn latencies(this: &Node) -> [Latency; 3] {
+pub(crate) fn latencies(this: &NodeView<'_>) -> [Latency; 3] {
     let of_shards =
         |which: usize| Latency::sum(this.shards().iter().map(|shard| shard.latencies()[which]));
     [this.clients.confirmations.latency.clone(), of_shards(0), of_shards(1)]
 }
 
-fn latency_metrics(this: &Node) -> Vec<Metric> {
+fn latency_metrics(this: &NodeView<'_>) -> Vec<Metric> {
     let names = [
         ("swarmmq_confirm_seconds", "swarmmq_address_confirm_seconds"),
         ("swarmmq_deliver_seconds", "swarmmq_address_deliver_seconds"),
@@ -262,7 +195,7 @@ impl Shards {
 
 /// Metrics and readiness. Cost: O(queues), plus up to 32,768 messages where groups
 /// differ in progress.
-pub fn report(this: &Node) -> Report {
+pub fn report(this: &NodeView<'_>) -> Report {
     let mut problems = this.reports.faults.clone();
     if !this.context.shards.damage().is_empty() {
         problems.push(
@@ -286,7 +219,7 @@ pub fn report(this: &Node) -> Report {
         ));
     }
     let own =
-        [this.clients.connection_problem(&this.context), this.history.problem(this.context.me())];
+        [this.clients.connection_problem(this.context), this.history.problem(this.context.me())];
     let own = this.reports.host.iter().chain(own.iter().flatten());
     problems.extend(own.map(|problem| (problem.severity, format!("this node {}", problem.what))));
     let unready = unready(this);
@@ -298,7 +231,7 @@ pub fn report(this: &Node) -> Report {
     }
 }
 
-fn metrics(this: &Node) -> Vec<Metric> {
+fn metrics(this: &NodeView<'_>) -> Vec<Metric> {
     let mut metrics = message_counters(this);
     metrics.push(by_reason(
         "swarmmq_messages_rejected_total",
@@ -307,7 +240,7 @@ fn metrics(this: &Node) -> Vec<Metric> {
     ));
     metrics.extend(other_counters(this));
     metrics.push(by_reason("swarmmq_refusals_total", "reason", &this.reports.audit.refusals));
-    metrics.extend(this.peers.metrics(&this.context));
+    metrics.extend(this.peers.metrics(this.context));
     metrics.extend(this.context.shards.queue_metrics());
     metrics.extend(this.context.shards.group_metrics(this.context.now.wall));
     metrics.extend(gauges(this));
@@ -325,7 +258,7 @@ fn by_reason(
     Metric::by(name, label, counts.iter().map(|(reason, count)| (reason, *count as f64)))
 }
 
-fn message_counters(this: &Node) -> Vec<Metric> {
+fn message_counters(this: &NodeView<'_>) -> Vec<Metric> {
     let (clients, leader) = (&this.clients.totals, &this.leader.totals);
 
     vec![
@@ -344,7 +277,7 @@ fn message_counters(this: &Node) -> Vec<Metric> {
     ]
 }
 
-fn other_counters(this: &Node) -> Vec<Metric> {
+fn other_counters(this: &NodeView<'_>) -> Vec<Metric> {
     let clients = &this.clients.totals;
     vec![
         Metric::of("swarmmq_connections_accepted_total", clients.connections),
@@ -362,8 +295,8 @@ fn other_counters(this: &Node) -> Vec<Metric> {
 }
 
 /// The state of `status`, and what is missing for the loss of a node to be harmless.
-fn cluster_metrics(this: &Node) -> Vec<Metric> {
-    let (cx, report) = (&this.context, status(this));
+fn cluster_metrics(this: &NodeView<'_>) -> Vec<Metric> {
+    let (cx, report) = (this.context, status(this));
     let is_down = |node: &NodeStatus| matches!(node.state, NodeState::Dead | NodeState::Suspect);
     let is_exposed = |shard: &&Shard| {
         let (voters, in_sync) = (&shard.membership().voters, shard.in_sync());
@@ -384,7 +317,7 @@ fn cluster_metrics(this: &Node) -> Vec<Metric> {
     ]
 }
 
-fn gauges(this: &Node) -> Vec<Metric> {
+fn gauges(this: &NodeView<'_>) -> Vec<Metric> {
     let cache: usize = this.context.shards.iter().map(Shard::cache_bytes).sum();
     let serving = this.context.shards.iter().filter(|shard| shard.is_serving()).count();
     let segments = this.storage.segments();
@@ -426,40 +359,6 @@ fn gauges(this: &Node) -> Vec<Metric> {
     ]
 }
 
-/// Lag and consumers of a group.
-#[derive(Debug, Default)]
-pub(crate) struct Figures {
-    pub(crate) lag: u64,
-    pub(crate) oldest: Option<WallTime>,
-    pub(crate) leased: u64,
-    pub(crate) dead_lettered: u64,
-    /// The highest number in one shard. Every consumer takes part in all shards of its address, so
-    /// a sum would count it several times.
-    pub(crate) consumers: u64,
-}
-
-impl Figures {
-    /// Adds the figures of one shard. Panics if the group does not exist there. Cost:
-    /// [`Queue::lag`].
-    pub(crate) fn add(&mut self, shard: &Shard, queue: &Queue, name: &GroupName) {
-        self.add_within(shard, queue, name, &mut { usize::MAX });
-    }
-
-    fn add_within(&mut self, shard: &Shard, queue: &Queue, name: &GroupName, budget: &mut usize) {
-        let group = &queue.groups[name];
-        self.lag += queue.bounded_lag(group, budget).0;
-        self.oldest =
-            earlier(self.oldest, queue.oldest_wanted(group).map(|oldest| oldest.published_at));
-        self.leased += shard.leased(&queue.address, name);
-        self.dead_lettered += group.dead_lettered;
-        self.consumers = self.consumers.max(shard.consumers(&queue.address, name));
-    }
-}
-
-pub(crate) fn earlier(a: Option<WallTime>, b: Option<WallTime>) -> Option<WallTime> {
-    [a, b].into_iter().flatten().min()
-}
-
 /// The value of an age. Infinity stands for no start, and gives the age 0.
 fn stamp(since: Option<WallTime>) -> f64 {
     since.map_or(f64::INFINITY, |since| since.0 as f64)
@@ -468,6 +367,7 @@ fn stamp(since: Option<WallTime>) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::shard::queue::Queue;
     use crate::{
         log::Position,
         shard::{

@@ -5,19 +5,19 @@
 pub(crate) mod audit;
 pub(crate) mod availability;
 pub(crate) mod backlogs;
-pub(crate) mod capacity;
 pub(crate) mod load;
 pub(crate) mod metric_values;
+pub(crate) mod node_view;
+pub(crate) mod observations;
 pub(crate) mod overview;
 pub(crate) mod problems;
 pub(crate) mod readiness;
 pub(crate) mod status;
-pub(crate) mod tables;
 
 use swarmmq_protocol::{admin::Problem, time::Instant};
 
 use self::{audit::Audit, backlogs::Backlogs, load::OwnLoad, problems::SharedProblems};
-use crate::node::context::Context;
+use crate::context::Context;
 
 /// Faults, problems and measurements of this node, and what other nodes have reported.
 #[derive(Debug, Default)]

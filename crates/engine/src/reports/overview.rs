@@ -8,7 +8,7 @@ use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 use swarmmq_protocol::{
     admin::{NodeState, NodeStatus, Problem, Severity},
     history::{LinkState, path_text, time_text},
-    id::{Address, GroupName, NodeId, ShardId},
+    id::{Address, GroupName, NodeId},
     overrides::Subject,
     overview::{
         ADDRESSES_MAX, AddressOverview, GroupOverview, NodeOverview, NodeReport, Overview,
@@ -17,14 +17,13 @@ use swarmmq_protocol::{
     packet::Class,
     route::Route,
     time::Instant,
-    values,
 };
 
-use super::status::status;
+use super::{node_view::NodeView, status::status};
 use crate::{
-    node::{Node, context::Context, shards::ShardIndex},
-    peers::message::PeerMessage,
-    shard::{Shard, consumer_group::Group, queue::Queue},
+    context::Context,
+    messages::peer::{OverviewPart, PeerMessage},
+    shard::{Shard, consumer_group::Group, queue::Queue, set::ShardIndex},
 };
 
 const REQUEST_PAUSE: Duration = Duration::from_millis(900);
@@ -39,16 +38,6 @@ const COUNTED_MAX: usize = 1 << 15;
 /// A group is a finding when its oldest message has waited this long, or a third of it without a
 /// consumer.
 const BEHIND_MS: u64 = 30_000;
-
-/// The report of one node, with the addresses in the shards that it leads.
-#[derive(Clone, Debug)]
-pub(crate) struct OverviewPart {
-    report: NodeReport,
-    led: Vec<ShardId>,
-    addresses: Vec<AddressOverview>,
-}
-
-values! { OverviewPart { report, led, addresses } }
 
 #[derive(Debug)]
 struct Search {
@@ -114,8 +103,8 @@ fn groups_max(search: &str) -> usize {
 }
 
 /// The report of this node. Cost: O(queues that it leads).
-pub(crate) fn part(this: &Node, search: &str) -> OverviewPart {
-    let cx = &this.context;
+pub(crate) fn part(this: &NodeView<'_>, search: &str) -> OverviewPart {
+    let cx = this.context;
     let peer = |route: Route| PeerOverview {
         peer: route.to,
         link: this.history.link_state(route.to),
@@ -245,8 +234,8 @@ fn keep_worst_groups(row: &mut AddressOverview, most: usize) {
 }
 
 /// The overview from the latest reports. [`Overviews::request`] must have accepted the search.
-pub(crate) fn overview(this: &Node, search: &str) -> Overview {
-    let (cx, status) = (&this.context, status(this));
+pub(crate) fn overview(this: &NodeView<'_>, search: &str) -> Overview {
+    let (cx, status) = (this.context, status(this));
     let (now, catalog) = (cx.now.monotonic, &cx.shards.cluster_shard().state().catalog);
     let parts = &this.reports.overviews.0[search].parts;
     let of = |node: NodeId, age: Duration| {

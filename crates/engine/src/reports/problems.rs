@@ -16,13 +16,16 @@ use swarmmq_protocol::{
     time::{Instant, format_duration},
 };
 
+use super::{Reports, node_view::NodeView};
 use crate::{
     bug::Bug,
-    node::{Node, Now, clocks, context::Context},
-    peers::message::PeerMessage,
+    clocks,
+    context::Context,
+    messages::peer::PeerMessage,
     placement::left_to_rebuild,
-    reports::Reports,
     shard::member::{Member, Members, REPLICAS},
+    time::Now,
+    wording::{name_nodes, shard_name},
 };
 
 /// Pause between checks for changed problems.
@@ -94,7 +97,7 @@ impl Reports {
 
 /// All problems of the cluster, the worst first.
 pub(crate) fn problems(
-    this: &Node,
+    this: &NodeView<'_>,
     nodes: &[NodeStatus],
     shards: &[ShardStatus],
     troubles: Vec<ShardTrouble>,
@@ -145,7 +148,7 @@ pub(crate) fn problems(
     };
     let has_spare = members.nodes.iter().filter(is_here).count() >= usize::from(members.replicas);
     let rebuild_after = if has_spare { members.rebuild_after } else { Duration::ZERO };
-    all.extend(lost.iter().map(|node| rebuilding(&this.context, *node, has_spare)));
+    all.extend(lost.iter().map(|node| rebuilding(this.context, *node, has_spare)));
     let bugs = this.context.config.bugs;
     let have_ended = absent.iter().all(|node| this.overlay().has_process_ended(*node));
     let action = |is_critical| match (have_ended || bugs.has(Bug::AdviseRecover), is_critical) {
@@ -195,7 +198,7 @@ fn in_order(mut all: Vec<Problem>) -> Vec<Problem> {
 }
 
 /// Problems with wrong clocks, the same on every node.
-pub(crate) fn clock_problems(this: &Node) -> Vec<Problem> {
+pub(crate) fn clock_problems(this: &NodeView<'_>) -> Vec<Problem> {
     let action = "correct the clock of that machine and enable a time service there (`timedatectl set-ntp true`); no restart is needed";
     let members = this.context.shards.cluster_shard().state().catalog.members.nodes.keys();
     let wrong = members.filter_map(|node| Some((node, this.clocks.error_ms(*node)?)));
@@ -230,7 +233,7 @@ pub(crate) fn clock_problems(this: &Node) -> Vec<Problem> {
 }
 
 /// A jump of the wall clocks, or a downtime, that does not count yet.
-fn time_in_doubt(this: &Node) -> Option<Problem> {
+fn time_in_doubt(this: &NodeView<'_>) -> Option<Problem> {
     let time = this.clocks.time();
     let pending = time.jump().or(time.downtime())?;
     let grace = this.context.shards.cluster_shard().state().catalog.clock_grace();
@@ -259,7 +262,7 @@ fn time_in_doubt(this: &Node) -> Option<Problem> {
 }
 
 /// Whether the disk is full or nearly full.
-fn disk_problem(this: &Node) -> Option<Problem> {
+fn disk_problem(this: &NodeView<'_>) -> Option<Problem> {
     let reserve = this.context.config.reserve_bytes;
     let free = this
         .storage
@@ -299,7 +302,7 @@ fn disk_problem(this: &Node) -> Option<Problem> {
 }
 
 /// Problems of this node. It sends them to the others, so that `status` is the same everywhere.
-pub(crate) fn own_problems(this: &Node) -> Vec<Problem> {
+pub(crate) fn own_problems(this: &NodeView<'_>) -> Vec<Problem> {
     let me = Some(this.context.config.node);
     let mut problems = this.reports.host.clone();
     problems.extend(this.reports.faults.iter().map(|what| {
@@ -315,15 +318,18 @@ pub(crate) fn own_problems(this: &Node) -> Vec<Problem> {
     }));
     problems.extend(this.context.generations.problem(this.context.me()));
     problems.extend(disk_problem(this));
-    problems.extend(super::capacity::problems(&this.context));
+    problems.extend(crate::context::capacity::problems(this.context));
     let cluster = this.context.shards.cluster_shard();
     if cluster.is_serving() {
-        problems.extend(super::tables::problems(&cluster.state().catalog, this.context.now.wall));
+        problems.extend(crate::views::tables::problems(
+            &cluster.state().catalog,
+            this.context.now.wall,
+        ));
     }
-    problems.extend(this.clients.principal_problems(&this.context));
+    problems.extend(this.clients.principal_problems(this.context));
     problems.extend(not_joined(this));
     problems.extend(this.history.problem(this.context.me()));
-    problems.extend(this.clients.connection_problem(&this.context));
+    problems.extend(this.clients.connection_problem(this.context));
     let damage = this.context.shards.damage();
     if !damage.is_empty() {
         let lacks =
@@ -345,7 +351,7 @@ pub(crate) fn own_problems(this: &Node) -> Vec<Problem> {
 }
 
 /// Nodes that the cluster was planned with and that never joined.
-fn not_joined(this: &Node) -> Option<Problem> {
+fn not_joined(this: &NodeView<'_>) -> Option<Problem> {
     let members = &this.context.shards.cluster_shard().state().catalog.members;
     let is_missing = |node: &&NodeId| {
         !members.nodes.contains_key(node)
@@ -506,12 +512,6 @@ fn one_copy(members: &Members) -> Option<Problem> {
     })
 }
 
-/// Formats nodes as `node 3` or `nodes 3, 4`.
-pub(crate) fn name_nodes(nodes: &[NodeId]) -> String {
-    let numbers: Vec<String> = nodes.iter().map(|node| node.0.to_string()).collect();
-    format!("{} {}", if nodes.len() == 1 { "node" } else { "nodes" }, numbers.join(", "))
-}
-
 /// A node that is being drained, or whose process is about to end.
 fn draining(node: NodeId, member: Option<&Member>) -> Problem {
     let (what, meaning, action) = if member.is_some_and(|member| member.draining) {
@@ -595,12 +595,4 @@ fn shards(troubles: &[ShardTrouble], is_of: impl Fn(ShardTroubleKind) -> bool) -
         }
         many => format!("{} shards", many.len()),
     })
-}
-
-pub(crate) fn shard_name(shard: ShardId) -> String {
-    if shard == ShardId::CLUSTER {
-        "the cluster shard".to_owned()
-    } else {
-        format!("shard {}", shard.0)
-    }
 }

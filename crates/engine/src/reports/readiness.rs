@@ -10,26 +10,26 @@ use std::time::Duration;
 
 use swarmmq_protocol::id::{NodeId, ShardId};
 
+use super::{node_view::NodeView, status::is_heard};
 use crate::{
     bug::Bug,
-    node::{Node, shards::ShardIndex},
-    reports::{problems::name_nodes, status::is_heard},
-    shard::member::node_of,
+    shard::{member::node_of, set::ShardIndex},
+    wording::name_nodes,
 };
 
 /// A disk that has not finished a write in this time does not answer.
 const WRITE_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Why this node is not ready. `None`: it is.
-pub(crate) fn unready(this: &Node) -> Option<String> {
+pub(crate) fn unready(this: &NodeView<'_>) -> Option<String> {
     if let Some(why) = this.storage.stopped() {
         return Some(format!("the log stopped: {why}"));
     }
     if this.context.is_draining {
         return Some("draining".to_owned());
     }
-    let cx = &this.context;
-    if this.is_fenced() {
+    let cx = this.context;
+    if this.context.generations.is_fenced() {
         return Some(cx.availability.reason.clone());
     }
     if this.reports.load.writing_for(cx.now.monotonic) >= WRITE_TIME_MAX {
@@ -47,7 +47,7 @@ pub(crate) fn unready(this: &Node) -> Option<String> {
 }
 
 /// Nodes that share a shard with this one, and that it reaches only via others.
-fn relayed_replicas(this: &Node) -> Vec<NodeId> {
+fn relayed_replicas(this: &NodeView<'_>) -> Vec<NodeId> {
     let (shards, me) = (&this.context.shards, this.context.me());
     let members = &shards.cluster_shard().state().catalog.members;
     let has_link = |node| this.overlay().links().get(node).is_some_and(|link| link.is_usable());
@@ -61,7 +61,7 @@ fn relayed_replicas(this: &Node) -> Vec<NodeId> {
     others.filter(|node| !has_link(*node) && is_heard(this, *node) && shares_shard(*node)).collect()
 }
 
-fn not_in_sync_yet(this: &Node) -> Option<String> {
+fn not_in_sync_yet(this: &NodeView<'_>) -> Option<String> {
     if this.reports.was_in_sync {
         return None;
     }
@@ -77,13 +77,13 @@ fn not_in_sync_yet(this: &Node) -> Option<String> {
 }
 
 /// Whether all replicas of this node are in sync now.
-pub(crate) fn is_in_sync(this: &Node) -> bool {
+pub(crate) fn is_in_sync(this: &NodeView<'_>) -> bool {
     matches!(replicas_behind(this), Some((0, _)))
 }
 
 /// How many replicas this node should have, and how many of them are not in sync. `None`: the
 /// cluster's metadata is not known yet. Cost: O(shards).
-fn replicas_behind(this: &Node) -> Option<(usize, usize)> {
+fn replicas_behind(this: &NodeView<'_>) -> Option<(usize, usize)> {
     let (shards, me) = (&this.context.shards, this.context.me());
     let members = &shards.cluster_shard().state().catalog.members;
     this.context.leaders.of(shards.cluster()).filter(|_| members.nodes.contains_key(&me))?;

@@ -7,16 +7,18 @@ use swarmmq_protocol::{
     route::NodeRoutes,
 };
 
+use super::{
+    node_view::NodeView,
+    problems::{ShardTrouble, ShardTroubleKind, problems},
+};
 use crate::{
-    node::{Node, shards::ShardIndex},
-    operations::survey::Wanted,
-    reports::problems::{ShardTrouble, ShardTroubleKind, problems},
-    shard::member::node_of,
+    messages::peer::Wanted,
+    shard::{member::node_of, set::ShardIndex},
 };
 
 /// The cluster as this node sees it: committed members, which of them are reachable, and the
 /// reports of leaders.
-pub(crate) fn status(this: &Node) -> StatusReport {
+pub(crate) fn status(this: &NodeView<'_>) -> StatusReport {
     let me = this.context.config.node;
     let members = &this.context.shards.cluster_shard().state().catalog.members;
     let mut nodes: Vec<NodeStatus> = members
@@ -63,15 +65,15 @@ pub(crate) fn status(this: &Node) -> StatusReport {
         }
     }
     let mut problems = problems(this, &nodes, &shards, troubles);
-    problems.extend(this.reports.backlog_problems(&this.context));
-    problems.extend(this.overrides.problems(&this.context));
+    problems.extend(this.reports.backlog_problems(this.context));
+    problems.extend(this.overrides.problems(this.context));
     problems.sort_by_key(|problem| problem.severity);
     StatusReport { cluster: this.context.config.cluster, nodes, shards, problems }
 }
 
 /// Response of this node to a survey.
-pub(crate) fn survey(this: &Node, wanted: &Wanted) -> Bytes {
-    let (cx, mut out) = (&this.context, BytesMut::new());
+pub(crate) fn survey(this: &NodeView<'_>, wanted: &Wanted) -> Bytes {
+    let (cx, mut out) = (this.context, BytesMut::new());
     match wanted {
         Wanted::Routes => {
             let routes = Some(this.peers.overlay().routes(cx.now.monotonic));
@@ -90,23 +92,26 @@ pub(crate) fn survey(this: &Node, wanted: &Wanted) -> Bytes {
 }
 
 /// Without a second observer, a silent node stays suspect and its session stays open.
-pub(super) fn is_heard(this: &Node, node: NodeId) -> bool {
+pub(super) fn is_heard(this: &NodeView<'_>, node: NodeId) -> bool {
     node == this.context.me()
         || this.context.reach.hello(node).is_some() && this.peers.state_of(node) == NodeState::Alive
 }
 
 /// Members that are gone or silent.
-pub(crate) fn unheard(this: &Node) -> Vec<NodeId> {
+pub(crate) fn unheard(this: &NodeView<'_>) -> Vec<NodeId> {
     let members = this.context.shards.cluster_shard().state().catalog.members.nodes.keys();
     members.copied().filter(|node| !is_heard(this, *node)).collect()
 }
 
 /// The leader of a shard, unless it is silent.
-pub(super) fn heard_leader(this: &Node, index: ShardIndex) -> Option<(Term, NodeId)> {
-    this.context.leaders.of(index).filter(|(_, node)| is_heard(this, *node) && !this.is_fenced())
+pub(super) fn heard_leader(this: &NodeView<'_>, index: ShardIndex) -> Option<(Term, NodeId)> {
+    this.context
+        .leaders
+        .of(index)
+        .filter(|(_, node)| is_heard(this, *node) && !this.context.generations.is_fenced())
 }
 
-fn shard_status(this: &Node, index: ShardIndex) -> (ShardStatus, Option<ShardTrouble>) {
+fn shard_status(this: &NodeView<'_>, index: ShardIndex) -> (ShardStatus, Option<ShardTrouble>) {
     let shard = &this.context.shards[index];
     let names = |replicas: &[u64]| -> Vec<u16> {
         let mut nodes: Vec<u16> = replicas.iter().map(|replica| node_of(*replica).0).collect();

@@ -4,7 +4,7 @@
 //! reports of other nodes. `link_cost` compares them in one unit. For every node, `flap_damping`
 //! then decides whether the cheapest path is enough better than the path in use, and `explanation`
 //! shows the reasons. Not here: moving the traffic of a peer session to a new path
-//! (`peers/session`).
+//! (`context/sessions`).
 //!
 //! All of it is a hint: no guarantee about messages, leaders or members depends on this module.
 

@@ -1,6 +1,6 @@
 //! Time in a shard: the stamps of its entries, and the time up to which deletions may act.
 //!
-//! Stamps are in the cluster's time (`node/cluster_time`), which rarely steps. When it does, or
+//! Stamps are in the cluster's time (`clocks/cluster_time`), which rarely steps. When it does, or
 //! when its doubts change, the leader logs [`Event::ClockSet`] before any entry with the new time.
 //! Stamps decrease only there.
 //!

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use swarmmq_protocol::{
-    frame::LeaseName,
+    frame::{LeaseName, StartAt},
     group::Lifetime,
     id::{
         Address, Attempt, ConsumerId, GroupName, Offset, ProducerEpoch, ProducerId, ProducerName,
@@ -962,6 +962,14 @@ pub(super) fn read_cause(reader: &mut Reader<'_>) -> Result<Cause, Malformed> {
         9 => Cause::Overdue { postponement: Some(delay) },
         _ => return Err(Malformed),
     })
+}
+
+pub(crate) fn start_of(start: StartAt) -> Start {
+    match start {
+        StartAt::Oldest => Start::Oldest,
+        StartAt::End => Start::End,
+        StartAt::Time(time) => Start::Time(time),
+    }
 }
 
 #[cfg(test)]

@@ -35,6 +35,7 @@ mod replica_log;
 mod replication;
 pub mod restore;
 mod retention;
+pub(crate) mod set;
 pub mod snapshot;
 pub mod snapshot_receiver;
 pub mod state;

@@ -13,11 +13,11 @@ use swarmmq_protocol::{
 
 use super::{Reading, Storage};
 use crate::{
-    forwarding::Requester,
+    context::Context,
+    encoding::encode,
     log::Position,
-    node::{context::Context, shards::ShardIndex},
-    peers::encoding::encode,
-    shard::Response,
+    messages::purpose::Requester,
+    shard::{Response, set::ShardIndex},
 };
 
 /// An export ends when it was not used for this long.

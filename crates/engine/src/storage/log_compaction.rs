@@ -9,9 +9,9 @@ use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_protocol::time::Instant;
 
-use crate::{
-    node::shards::{ShardIndex, Shards},
-    shard::Shard,
+use crate::shard::{
+    Shard,
+    set::{ShardIndex, Shards},
 };
 
 /// Number of segments up to which cleaning is not worth the writes.
@@ -114,8 +114,9 @@ mod tests {
 
     use super::*;
     use crate::{
-        node::{Now, bug::Bugs},
+        bug::Bugs,
         shard::restore::{Replica, Restore},
+        time::Now,
     };
 
     /// Found bug: the replica wrote its snapshot as fast as the disk synced, until the state had

@@ -19,18 +19,23 @@ use swarmmq_protocol::{
     time::Instant,
 };
 
+use self::{
+    exports::{Export, ExportRead},
+    log_compaction::{Cleaning, SNAPSHOT_INTERVAL_BYTES, Space},
+};
 use crate::{
     log::{Append, Position, Writer},
-    node::{
-        Config, Now, ReadRequest,
-        shards::{ShardIndex, Shards},
+    messages::{
+        io::{Config, ReadRequest},
+        payload_read::PayloadRead,
+        peer::Health,
     },
-    peers::{message::Health, payload_transfer::PayloadRead},
-    shard::{Work, repair::DamageKind},
-    storage::{
-        exports::{Export, ExportRead},
-        log_compaction::{Cleaning, SNAPSHOT_INTERVAL_BYTES, Space},
+    shard::{
+        Work,
+        repair::DamageKind,
+        set::{ShardIndex, Shards},
     },
+    time::Now,
 };
 
 /// Pause without writes after which the watermark is logged on its own.

@@ -16,8 +16,8 @@ use swarmmq_protocol::{
 use super::{CopyError, Image, Listing, Step};
 use crate::{
     bug::Bugs,
+    encoding::decode,
     log::{Extent, Position, crc32c, record},
-    peers::encoding::decode,
     shard::{
         RECORD_ENTRY, RECORD_MEMBERSHIP,
         queue::Message,

@@ -17,16 +17,17 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 
+use super::{Shard, state::NOWHERE};
+use crate::{
+    encoding::{encode, record, variants},
+    log::{Extent, Position},
+};
+
 pub use self::{
     deletion::{DELETION_SPREAD, Deleted, Deletion},
     download::{Download, File},
     image::{Image, Payload, Step, Stop},
     new_log::{NewLog, prepare_cluster},
-};
-use super::{Shard, state::NOWHERE};
-use crate::{
-    log::{Extent, Position},
-    peers::encoding::{encode, record, variants},
 };
 
 /// Why bytes cannot be part of a copy.

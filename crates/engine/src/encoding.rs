@@ -17,21 +17,14 @@ use swarmmq_protocol::{
     frame::{Body, LeaseName, Peek},
     generation::Generation,
     group::Backlog,
-    history::{HybridTime, VectorClock, value},
+    history::{HybridTime, VectorClock},
     id::{Address, Attempt, ConsumerId, GroupName, NodeId, Offset, PullId, ShardId, Term},
     overrides::Override,
     packet::Class,
     time::{Instant, WallTime},
 };
 
-use crate::{
-    journal::{Part, VersionVector},
-    reports::overview::OverviewPart,
-    shard::{
-        event::{Event, Settings},
-        usage::Owner,
-    },
-};
+use crate::journal::{Part, VersionVector};
 
 /// A value in a message between nodes.
 pub(crate) trait Field: Sized {
@@ -59,15 +52,15 @@ pub(crate) fn decode<T: Field>(bytes: Bytes) -> Result<T, DecodeError> {
 /// Encodes a struct as its fields, in this order.
 macro_rules! record {
     ($type:ident { $($field:ident),* $(,)? }) => {
-        impl $crate::peers::encoding::Field for $type {
+        impl $crate::encoding::Field for $type {
             fn put(&self, out: &mut bytes::BytesMut) {
-                $($crate::peers::encoding::Field::put(&self.$field, out);)*
+                $($crate::encoding::Field::put(&self.$field, out);)*
             }
 
             fn read(
                 reader: &mut swarmmq_protocol::codec::Reader,
             ) -> Result<Self, swarmmq_protocol::codec::DecodeError> {
-                Ok(Self { $($field: $crate::peers::encoding::Field::read(reader)?),* })
+                Ok(Self { $($field: $crate::encoding::Field::read(reader)?),* })
             }
         }
     };
@@ -80,13 +73,13 @@ macro_rules! variants {
     ($type:ident { $(
         $number:literal => $name:ident $(($($value:ident),+))? $({ $($field:ident),+ $(,)? })?;
     )* }) => {
-        impl $crate::peers::encoding::Field for $type {
+        impl $crate::encoding::Field for $type {
             fn put(&self, out: &mut bytes::BytesMut) {
                 match self { $(
                     Self::$name $(($($value),+))? $({ $($field),+ })? => {
                         bytes::BufMut::put_u8(out, $number);
-                        $($($crate::peers::encoding::Field::put($value, out);)+)?
-                        $($($crate::peers::encoding::Field::put($field, out);)+)?
+                        $($($crate::encoding::Field::put($value, out);)+)?
+                        $($($crate::encoding::Field::put($field, out);)+)?
                     }
                 )* }
             }
@@ -96,8 +89,8 @@ macro_rules! variants {
             ) -> Result<Self, swarmmq_protocol::codec::DecodeError> {
                 match reader.u8()? {
                     $($number => {
-                        $($(let $value = $crate::peers::encoding::Field::read(reader)?;)+)?
-                        $($(let $field = $crate::peers::encoding::Field::read(reader)?;)+)?
+                        $($(let $value = $crate::encoding::Field::read(reader)?;)+)?
+                        $($(let $field = $crate::encoding::Field::read(reader)?;)+)?
                         Ok(Self::$name $(($($value),+))? $({ $($field),+ })?)
                     })*
                     _ => Err(swarmmq_protocol::codec::DecodeError::Invalid(stringify!($type))),
@@ -201,37 +194,20 @@ of_protocol! { Backlog DeadLetterPage ExportPart ExportRequest Generation LeaseN
 /// Types that the journal stores too, in the same encoding.
 macro_rules! of_journal {
     ($($type:ident)*) => {$(
-        impl Field for $type {
-            fn put(&self, out: &mut BytesMut) {
-                value::Value::encode(self, out);
+        impl $crate::encoding::Field for $type {
+            fn put(&self, out: &mut bytes::BytesMut) {
+                swarmmq_protocol::history::value::Value::encode(self, out);
             }
 
-            fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-                value::Value::decode(reader)
-            }
-        }
-    )*};
-}
-
-of_journal! { HybridTime Override OverviewPart Part VectorClock VersionVector }
-
-/// Types that the log stores too, in the same encoding.
-macro_rules! of_log {
-    ($($type:ident)*) => {$(
-        impl Field for $type {
-            fn put(&self, out: &mut BytesMut) {
-                put_bytes(out, &self.to_bytes());
-            }
-
-            fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-                let bytes = Bytes::read(reader)?;
-                Self::from_bytes(&bytes).map_err(|_| DecodeError::Invalid(stringify!($type)))
+            fn read(reader: &mut swarmmq_protocol::codec::Reader) -> Result<Self, swarmmq_protocol::codec::DecodeError> {
+                swarmmq_protocol::history::value::Value::decode(reader)
             }
         }
     )*};
 }
+pub(crate) use of_journal;
 
-of_log! { Event Settings }
+of_journal! { HybridTime Override Part VectorClock VersionVector }
 
 impl Field for bool {
     fn put(&self, out: &mut BytesMut) {
@@ -240,16 +216,6 @@ impl Field for bool {
 
     fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
         reader.flag("flag")
-    }
-}
-
-impl Field for Owner {
-    fn put(&self, out: &mut BytesMut) {
-        out.put_slice(&self.0);
-    }
-
-    fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        reader.array().map(Self)
     }
 }
 
@@ -273,7 +239,7 @@ impl Field for String {
     }
 }
 
-fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
+pub(crate) fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
     out.put_u32(bytes.len() as u32);
     out.put_slice(bytes);
 }

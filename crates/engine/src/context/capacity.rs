@@ -17,10 +17,10 @@ use swarmmq_protocol::{
     packet::Class,
 };
 
+use super::Context;
 use crate::{
-    node::context::Context,
-    peers::{encoding::record, message::PeerMessage},
-    reports::problems::shard_name,
+    encoding::record,
+    messages::peer::{PeerMessage, UsageReport},
     shard::{
         Shard,
         access::Owned,
@@ -29,6 +29,7 @@ use crate::{
         usage::{GROUP_ENTRY_MEMORY_BYTES, GROUP_MEMORY_BYTES, Overdrawn, Owner, Usage, Usages},
     },
     share::Share,
+    wording::shard_name,
 };
 
 /// Memory for one remembered producer, in bytes.
@@ -36,40 +37,7 @@ const PRODUCER_MEMORY_BYTES: u64 = 1024;
 /// Producers that a shard remembers however little memory there is.
 const PRODUCERS_MIN: u64 = 1000;
 
-/// What a node has, and what its replicas take of it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct UsageReport {
-    /// Memory that the index may take.
-    budget_bytes: u64,
-    /// Memory that it takes; 0 if there is no limit.
-    memory_bytes: u64,
-    /// Free disk space above the reserve. Unlimited while there are no principals to share it.
-    free_bytes: u64,
-    /// For each principal: what it has on this node, and its bytes in the shards that the node
-    /// leads.
-    principals: Vec<(Owner, (Usage, u64))>,
-}
-
-record! { UsageReport { budget_bytes, memory_bytes, free_bytes, principals } }
 record! { Usage { memory_bytes, stored_bytes } }
-
-impl Default for UsageReport {
-    fn default() -> Self {
-        Self {
-            budget_bytes: u64::MAX,
-            memory_bytes: 0,
-            free_bytes: u64::MAX,
-            principals: Vec::new(),
-        }
-    }
-}
-
-impl UsageReport {
-    fn of(&self, owner: Owner) -> (Usage, u64) {
-        let found = self.principals.iter().find(|(other, _)| *other == owner);
-        found.map(|(_, usage)| *usage).unwrap_or_default()
-    }
-}
 
 /// The memory of this node, and the reports of the others.
 #[derive(Debug, Default)]

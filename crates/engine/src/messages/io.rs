@@ -3,24 +3,26 @@
 //!
 //! Also its configuration. The code that carries out the effects is not here.
 
+use std::time::Duration;
+
 use bytes::{Bytes, BytesMut};
 use swarmmq_protocol::{
     admin::Problem,
     error::Code,
     format::Formats,
     history,
-    id::{ClusterId, NodeId},
+    id::{ClusterId, MessageId, NodeId},
     mac::DualKey,
     node_key::NodeSecret,
     packet::Packet,
     session::{guard::Source, peer::PeerHello},
+    time::WallTime,
 };
 
-pub use crate::time::Now;
+use super::audit::AuditRecord;
 use crate::{
     journal,
     log::{Append, Position},
-    reports::audit::AuditRecord,
 };
 
 /// Id of a client connection, assigned by the shell that accepts it. Never reused within a process.
@@ -87,7 +89,7 @@ pub struct Config {
     /// Version shown in the node's status.
     pub version: String,
     /// Planted bugs. Always empty outside the simulator.
-    pub bugs: crate::node::bug::Bugs,
+    pub bugs: crate::bug::Bugs,
 }
 
 impl Config {
@@ -264,7 +266,7 @@ pub enum Input {
     Record(Box<history::Body>),
     /// Drain: take no new work, send clients away, finish what is under way.
     Drain,
-    /// Time passed. [`super::Node::next_wake`] says when this input is due.
+    /// Time passed. [`crate::node::Node::next_wake`] says when this input is due.
     Woken,
 }
 
@@ -298,8 +300,8 @@ pub struct Effects {
     /// anything else in these effects is written: an older build must not read the disk.
     pub format: Option<u8>,
     /// What the node knows about forced recoveries from now on. It must be stored durably before
-    /// anything else in these effects, and passed to [`super::Node::restore_generations`] after
-    /// every start.
+    /// anything else in these effects, and passed to [`crate::node::Node::restore_generations`]
+    /// after every start.
     pub generations: Option<Bytes>,
     /// At most one batch: write all of it, call `fdatasync`, then report [`Input::Synced`].
     pub append: Option<Append>,
@@ -324,7 +326,7 @@ pub struct Effects {
     /// Commands for the journal. Nothing else waits for them.
     pub journal: Vec<journal::Command>,
     /// Responses to the publishes of traced messages, for their spans.
-    pub confirmed: Vec<super::Confirmed>,
+    pub confirmed: Vec<Confirmed>,
     /// Connections to close after their pending bytes are sent.
     pub closes: Vec<ConnectionId>,
     /// The disk was rolled back. The process must end and restart with a new disk incarnation
@@ -335,4 +337,23 @@ pub struct Effects {
     /// Positions of the shards that were flushed; all others are unchanged. For monitors, the shell
     /// does nothing with it.
     pub touched: Vec<usize>,
+}
+
+/// The response of a gateway to the publish of a traced message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Confirmed {
+    /// The message.
+    pub id: MessageId,
+    /// Its address.
+    pub address: String,
+    /// The sender's W3C trace context, if it is in the clear header.
+    pub context: Option<[u8; 25]>,
+    /// Time of the response.
+    pub at: WallTime,
+    /// Time since the gateway received the message.
+    pub took: Duration,
+    /// From the gateway to the leader. Empty: the message was not forwarded.
+    pub path: Vec<NodeId>,
+    /// Why it was refused, or its outcome is unknown.
+    pub failure: Option<Code>,
 }

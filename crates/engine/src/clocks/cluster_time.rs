@@ -17,7 +17,7 @@ use std::time::Duration;
 use swarmmq_protocol::time::{Instant, WallTime};
 
 use crate::{
-    peers::encoding::record,
+    encoding::record,
     shard::clock::{Doubt, Logged},
 };
 

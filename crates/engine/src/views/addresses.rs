@@ -7,19 +7,18 @@ use swarmmq_protocol::{
     admin::{self, AddressInfo, AdminRequest, AdminResponse, GroupInfo, ShardInfo},
     error::Code,
     id::{Address, GroupName, NodeId, ShardId},
+    time::WallTime,
 };
 
+use super::backlog;
 use crate::{
-    node::context::Context,
-    peers::encoding::{decode, encode, record},
-    reports::{
-        backlogs,
-        metric_values::{Figures, earlier},
-    },
+    context::Context,
+    encoding::{decode, encode, record},
     shard::{
         Shard,
         consumer_group::Group,
         event::{Settings, Start},
+        queue::Queue,
     },
 };
 
@@ -81,7 +80,7 @@ pub(crate) fn combine(
         return Ok(cx.shards.principals());
     }
     if matches!(request, AdminRequest::Group(_)) {
-        return backlogs::fullest(views);
+        return backlog::fullest(views);
     }
     let mut all = Vec::new();
     for view in views {
@@ -177,6 +176,46 @@ fn wire_settings(settings: &Settings) -> admin::Settings {
         backlog_bytes_max: Some(settings.backlog_bytes_max),
         dedup_window: Some(settings.dedup_window),
     }
+}
+
+/// Lag and consumers of a group.
+#[derive(Debug, Default)]
+pub(crate) struct Figures {
+    pub(crate) lag: u64,
+    pub(crate) oldest: Option<WallTime>,
+    pub(crate) leased: u64,
+    pub(crate) dead_lettered: u64,
+    /// The highest number in one shard. Every consumer takes part in all shards of its address, so
+    /// a sum would count it several times.
+    pub(crate) consumers: u64,
+}
+
+impl Figures {
+    /// Adds the figures of one shard. Panics if the group does not exist there. Cost:
+    /// [`Queue::lag`].
+    pub(crate) fn add(&mut self, shard: &Shard, queue: &Queue, name: &GroupName) {
+        self.add_within(shard, queue, name, &mut { usize::MAX });
+    }
+
+    pub(crate) fn add_within(
+        &mut self,
+        shard: &Shard,
+        queue: &Queue,
+        name: &GroupName,
+        budget: &mut usize,
+    ) {
+        let group = &queue.groups[name];
+        self.lag += queue.bounded_lag(group, budget).0;
+        self.oldest =
+            earlier(self.oldest, queue.oldest_wanted(group).map(|oldest| oldest.published_at));
+        self.leased += shard.leased(&queue.address, name);
+        self.dead_lettered += group.dead_lettered;
+        self.consumers = self.consumers.max(shard.consumers(&queue.address, name));
+    }
+}
+
+pub(crate) fn earlier(a: Option<WallTime>, b: Option<WallTime>) -> Option<WallTime> {
+    [a, b].into_iter().flatten().min()
 }
 
 #[cfg(test)]

@@ -7,6 +7,8 @@
 //! rule 12). The cluster's time follows it with care (`cluster_time`). A node that starts takes the
 //! cluster's time from one that runs; only if none does, it resumes from its logs.
 
+pub(crate) mod cluster_time;
+
 use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_protocol::{
@@ -14,15 +16,12 @@ use swarmmq_protocol::{
     time::{Instant, WallTime},
 };
 
-use super::{
-    Now,
-    cluster_time::{
-        ClusterTime, JUMP_MIN_MS, Offset, PLAUSIBLE_FROM, TimeReport, offset_of, wall_at,
-    },
+use self::cluster_time::{
+    ClusterTime, JUMP_MIN_MS, Offset, PLAUSIBLE_FROM, TimeReport, offset_of, wall_at,
 };
 use crate::{
-    history::ClockReading,
     shard::{catalog::CLOCK_GRACE, clock::Logged},
+    time::Now,
 };
 
 /// A clock is wrong if a majority differs from it by more than this.
@@ -262,6 +261,20 @@ pub(crate) fn in_words(ms: u64) -> String {
         120..=7_199 => format!("{} minutes", seconds / 60),
         7_200..=172_799 => format!("{} hours", seconds / 3_600),
         _ => format!("{} days", seconds / 86_400),
+    }
+}
+
+/// Wall clocks, as milliseconds by which they are ahead of the monotonic clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ClockReading {
+    pub(crate) own_ms: i64,
+    /// `None`: too few clocks are known.
+    pub(crate) agreed_ms: Option<i64>,
+}
+
+impl ClockReading {
+    pub(crate) fn used_ms(self) -> i64 {
+        self.agreed_ms.unwrap_or(self.own_ms)
     }
 }
 

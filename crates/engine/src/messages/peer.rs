@@ -14,24 +14,26 @@ use swarmmq_protocol::{
     consensus::batch_bytes,
     generation::Generation,
     group::Backlog,
-    id::{Attempt, NodeId, Offset, ShardId, Term},
+    history::{HybridTime, VectorClock},
+    id::{Address, Attempt, GroupName, NodeId, Offset, ShardId, Term},
     overrides::Override,
+    overview::{AddressOverview, NodeReport},
     packet::Class,
     time::{Instant, WallTime},
+    values,
 };
 
-use super::encoding::{ConsensusBatch, Field, decode, record, variants};
+use super::{recovery::Query, request::ShardRequest};
 use crate::{
-    history::HistoryMessage,
-    leader::request::ShardRequest,
-    node::cluster_time::TimeReport,
-    operations::{group_expiry::GroupKey, recovery::Query, survey::Wanted},
-    reports::{capacity::UsageReport, overview::OverviewPart},
+    clocks::cluster_time::TimeReport,
+    encoding::{ConsensusBatch, Field, decode, of_journal, record, variants},
+    journal::{Part, VersionVector},
     shard::{
         Response,
         delivery::{Offer, Taken},
         snapshot_receiver::{MessageName, Payload, SnapshotPart},
         state::{Outcome, Placed, PlacedRun},
+        usage::{Owner, Usage},
     },
 };
 
@@ -294,6 +296,85 @@ impl PeerMessage {
     }
 }
 
+/// Key of a group: its address and its name.
+pub(crate) type GroupKey = (Address, GroupName);
+
+/// Information to request.
+#[derive(Clone, Debug)]
+pub(crate) enum Wanted {
+    /// All routes of the node.
+    Routes,
+    /// Why the route to this node was chosen.
+    Explanation(NodeId),
+    /// Consumers of this group that are connected to the node.
+    Consumers(Address, GroupName),
+}
+
+/// What the histories of two nodes tell each other.
+#[derive(Clone, Debug)]
+pub(crate) enum HistoryMessage {
+    /// The clocks of the sender after a rare event. It overtakes the event itself.
+    Seen(VectorClock, HybridTime),
+    /// New events of the sender.
+    Pushed(Part),
+    /// A request for what the sender lacks.
+    Pull(VersionVector),
+    /// The response to it.
+    Pulled(Part),
+}
+
+variants! { HistoryMessage {
+    1 => Seen(clock, time);
+    2 => Pushed(part);
+    3 => Pull(vector);
+    4 => Pulled(part);
+} }
+
+/// What a node has, and what its replicas take of it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct UsageReport {
+    /// Memory that the index may take.
+    pub(crate) budget_bytes: u64,
+    /// Memory that it takes; 0 if there is no limit.
+    pub(crate) memory_bytes: u64,
+    /// Free disk space above the reserve. Unlimited while there are no principals to share it.
+    pub(crate) free_bytes: u64,
+    /// For each principal: what it has on this node, and its bytes in the shards that the node
+    /// leads.
+    pub(crate) principals: Vec<(Owner, (Usage, u64))>,
+}
+
+record! { UsageReport { budget_bytes, memory_bytes, free_bytes, principals } }
+
+impl Default for UsageReport {
+    fn default() -> Self {
+        Self {
+            budget_bytes: u64::MAX,
+            memory_bytes: 0,
+            free_bytes: u64::MAX,
+            principals: Vec::new(),
+        }
+    }
+}
+
+impl UsageReport {
+    pub(crate) fn of(&self, owner: Owner) -> (Usage, u64) {
+        let found = self.principals.iter().find(|(other, _)| *other == owner);
+        found.map(|(_, usage)| *usage).unwrap_or_default()
+    }
+}
+
+/// The report of one node, with the addresses in the shards that it leads.
+#[derive(Clone, Debug)]
+pub(crate) struct OverviewPart {
+    pub(crate) report: NodeReport,
+    pub(crate) led: Vec<ShardId>,
+    pub(crate) addresses: Vec<AddressOverview>,
+}
+
+values! { OverviewPart { report, led, addresses } }
+of_journal! { OverviewPart }
+
 #[cfg(test)]
 mod tests {
     use bytes::BufMut;
@@ -305,7 +386,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::{leader::request::examples, operations::recovery::RecoveryAction};
+    use crate::messages::{recovery::RecoveryAction, request::examples};
 
     fn responses() -> Vec<Response> {
         let run = |placed| PlacedRun { count: 1, placed };

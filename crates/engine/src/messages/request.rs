@@ -1,9 +1,10 @@
 //! Requests to a shard's leader, and their encoding. They travel in a peer message, or stay within
 //! one node.
 
-use bytes::Bytes;
+use bytes::{BufMut, Bytes, BytesMut};
 use swarmmq_protocol::{
     admin::Order,
+    codec::{DecodeError, Reader},
     dead_letter::DeadLetterRequest,
     export::ExportRequest,
     frame::{Peek, SettleAction, SettleItem},
@@ -12,12 +13,13 @@ use swarmmq_protocol::{
 };
 
 use crate::{
-    peers::encoding::{record, variants},
+    encoding::{Field, put_bytes, record, variants},
     shard::{
         consumer_group::Holder,
         delivery::{Departure, PullRequest, PullStep},
         event::{Event, Settings, Start},
         receipts::Take,
+        usage::Owner,
     },
 };
 
@@ -159,6 +161,34 @@ variants! { SettleAction {
     4 => Release;
     5 => Defer { delay };
 } }
+
+/// Types that the log stores too, in the same encoding.
+macro_rules! of_log {
+    ($($type:ident)*) => {$(
+        impl Field for $type {
+            fn put(&self, out: &mut BytesMut) {
+                put_bytes(out, &self.to_bytes());
+            }
+
+            fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+                let bytes = Bytes::read(reader)?;
+                Self::from_bytes(&bytes).map_err(|_| DecodeError::Invalid(stringify!($type)))
+            }
+        }
+    )*};
+}
+
+of_log! { Event Settings }
+
+impl Field for Owner {
+    fn put(&self, out: &mut BytesMut) {
+        out.put_slice(&self.0);
+    }
+
+    fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+        reader.array().map(Self)
+    }
+}
 
 /// One request of each kind, for tests of the peer messages that contain them.
 #[cfg(test)]

@@ -1,145 +1,35 @@
-//! What every component gets with a message, and the actions with which it responds.
+//! Actions: what one component of a node wants from another.
 //!
-//! Components do not call each other. A component changes its own state and appends actions.
-//! [`Node`](super::Node) passes each action to the component that it is for, until none is left. So
-//! no component is called while it is at work, and each can be tested alone.
+//! Components do not call each other. A component changes its own state and appends actions. The
+//! node passes each action to the component that it is for, until none is left. So no component is
+//! called while it is at work, and each can be tested alone.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::BytesMut;
 use swarmmq_protocol::{
+    access::{PrincipalName, ROOT},
     error::{Code, Outcome},
     export::ExportStep,
-    frame::{self, Availability, Body, Resolve, Response as Reply, Subscribe},
-    generation::Generation,
+    frame::{self, Body, Resolve, Response as Reply, Subscribe},
+    generation::{Disk, Generation},
     history,
     id::{Attempt, NodeId, Offset, Term},
-    overrides::{Override, OverrideList, Subject},
+    overrides::{Override, OverrideList},
     packet::Class,
     session::guard::Source,
-    split_mix::mix,
-    time::WallTime,
 };
 
-use crate::{
-    clients::access::Identity,
-    forwarding::{Leaders, Purpose, Requester},
-    generations::{Expelled, Generations},
-    leader::request::ShardRequest,
-    node::{Config, ConnectionId, Now, Seen, shards::ShardIndex, shards::Shards},
-    operations::{OperationId, recovery::Query, survey::Wanted},
-    peers::{
-        Reach,
-        message::{Health, PeerMessage, SealedDelivery},
-        payload_transfer::PayloadRead,
-    },
-    reports::capacity::Capacity,
-    shard::{Response, Work, clock::Doubt, delivery::SubscriberId},
+use super::{
+    audit::Seen,
+    io::ConnectionId,
+    payload_read::PayloadRead,
+    peer::{PeerMessage, SealedDelivery, Wanted},
+    purpose::{OperationId, Purpose, Requester},
+    recovery::Query,
+    request::ShardRequest,
 };
-
-/// The time, the shards, and what all components may know. Each field has one component that
-/// changes it; the others read it.
-#[derive(Debug)]
-pub(crate) struct Context {
-    /// Time of the input that is being handled.
-    pub(crate) now: Now,
-    /// What the wall clocks of a majority show, right or wrong.
-    pub(crate) wall_clocks: WallTime,
-    /// What of that the cluster does not believe yet.
-    pub(crate) doubt: Doubt,
-    /// Changes only when the operator replaces keys, addresses or limits.
-    pub(crate) config: Config,
-    /// Changed by `leader`, `storage`, `placement`, and `Node` itself.
-    pub(crate) shards: Shards,
-    /// Known leaders of all shards. Changed by `forwarding`.
-    pub(crate) leaders: Leaders,
-    /// Other nodes that can be reached, and the state of their disks. Changed by `peers`.
-    pub(crate) reach: Reach,
-    /// State of the disk of this node. Changed by `Node`, as `storage` reports it.
-    pub(crate) disk: Health,
-    /// Memory of this node and of the others. Changed by `reports`.
-    pub(crate) capacity: Capacity,
-    /// The node is about to stop and takes no new work.
-    pub(crate) is_draining: bool,
-    /// What overrides and settings restrict. Changed by `Node`, as `overrides` reports it.
-    pub(crate) restricted: BTreeSet<Subject>,
-    /// What this node knows about forced recoveries. Changed by `Node`.
-    pub(crate) generations: Generations,
-    /// What this node cannot serve. Changed by `Node`, as `reports` finds it.
-    pub(crate) availability: Availability,
-    pub(crate) numbers: Numbers,
-    pub(crate) actions: Actions,
-}
-
-impl Context {
-    /// Number of this node.
-    pub(crate) fn me(&self) -> NodeId {
-        self.config.node
-    }
-
-    /// Sends the response to a request for a shard. `class`: of its packet, if it needs one.
-    pub(crate) fn respond(&mut self, requester: Requester, class: Class, response: Response) {
-        match requester {
-            Requester::Local(0) | Requester::Remote(_, 0) => {}
-            Requester::Remote(..) if self.generations.is_fenced() => {}
-            Requester::Local(number) => {
-                self.actions.push(Action::Respond { number, from: self.me(), response })
-            }
-            Requester::Remote(node, ticket) => {
-                self.actions.send(node, class, PeerMessage::Response { ticket, response });
-            }
-        }
-    }
-
-    /// Reason to refuse every publish and every change, whatever its content.
-    pub(crate) fn refuses_writes(&self) -> Option<Code> {
-        // Without its log, a node can still forward requests to others.
-        if self.disk.has_stopped && self.reach.nodes().is_empty() {
-            return Some(Code::LogStopped);
-        }
-        self.is_draining.then_some(Code::Draining)
-    }
-
-    /// Whether the log of `node` has stopped, as far as known.
-    pub(crate) fn has_stopped_log(&self, node: NodeId) -> bool {
-        if node == self.config.node {
-            self.disk.has_stopped
-        } else {
-            self.reach.has_stopped_log(node)
-        }
-    }
-
-    /// Whether the disk of `node` accepts no new messages, as far as known.
-    pub(crate) fn has_full_disk(&self, node: NodeId) -> bool {
-        if node == self.config.node {
-            self.disk.is_below_reserve
-        } else {
-            self.reach.has_full_disk(node)
-        }
-    }
-}
-
-/// Bits of a request number that count within one process. No process gives out 2^40 numbers.
-const NUMBER_BITS: u32 = 40;
-/// Mask for the remaining bits of a request number. They differ between the processes of one node.
-const BOOTS_TOLD_APART: u64 = (1 << (64 - NUMBER_BITS)) - 1;
-
-/// Numbers for requests, tickets and subscriptions. They never repeat, also not after a restart,
-/// because other nodes may still respond to requests of an earlier process.
-#[derive(Debug)]
-pub(crate) struct Numbers(u64);
-
-impl Numbers {
-    pub(crate) fn new(config: &Config) -> Self {
-        let process = mix(config.incarnation ^ config.boot.rotate_left(32));
-        Self((process & BOOTS_TOLD_APART) << NUMBER_BITS)
-    }
-
-    pub(crate) fn next(&mut self) -> u64 {
-        self.0 += 1;
-        self.0
-    }
-}
+use crate::shard::{Response, Work, delivery::SubscriberId, set::ShardIndex};
 
 /// The client that waits for the response to an operation.
 #[derive(Clone, Debug)]
@@ -320,13 +210,31 @@ impl Actions {
     }
 }
 
-/// How a shard's response finds its requester.
-impl Requester {
-    /// Node that sent the request.
-    pub(crate) fn node(self, me: NodeId) -> NodeId {
+/// Authenticated identity of a client.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Identity {
+    /// The built-in principal for operators. It may do everything.
+    Root,
+    /// A principal, with the generation of its token. `None`: it used a certificate.
+    Named(PrincipalName, Option<u64>),
+}
+
+impl Identity {
+    pub(crate) fn as_str(&self) -> &str {
         match self {
-            Self::Local(_) => me,
-            Self::Remote(node, _) => node,
+            Self::Root => ROOT,
+            Self::Named(name, _) => name.as_str(),
+        }
+    }
+
+    /// Principal whose rules and quotas apply. `None`: root, which has neither.
+    pub(crate) fn name(&self) -> Option<&PrincipalName> {
+        match self {
+            Self::Root => None,
+            Self::Named(name, _) => Some(name),
         }
     }
 }
+
+/// Disks with their keys for signatures.
+pub(crate) type Expelled = BTreeMap<Disk, [u8; 32]>;

@@ -24,7 +24,7 @@ use swarmmq_protocol::{
     time::Instant,
 };
 
-use crate::peers::message::PeerMessage;
+use crate::messages::peer::PeerMessage;
 
 /// Pause between two reminders that a session is outdated.
 const REMIND_PAUSE: Duration = Duration::from_millis(50);

@@ -11,14 +11,14 @@ use swarmmq_protocol::{
     time::Instant,
 };
 
-use crate::shard::Shard;
+use super::Shard;
 
 /// Position of a shard within its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ShardIndex(usize);
 
 impl ShardIndex {
-    /// Position in [`Node::shards`](super::Node::shards).
+    /// Position in [`Node::shards`](crate::node::Node::shards).
     pub(crate) fn get(self) -> usize {
         self.0
     }

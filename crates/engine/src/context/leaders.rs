@@ -1,0 +1,79 @@
+//! Which node leads each shard, as far as this node knows.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use swarmmq_protocol::{
+    id::{NodeId, Term},
+    time::Instant,
+};
+
+use crate::{
+    messages::peer::LeaderReport,
+    shard::set::{PerShard, ShardIndex},
+};
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Leader {
+    Known { term: Term, node: NodeId },
+    Unknown { since: Instant },
+}
+
+/// Known leader of each shard, and its latest report. Only hints: the logs of the shards decide.
+#[derive(Debug)]
+pub(crate) struct Leaders {
+    pub(crate) all: PerShard<Leader>,
+    /// An older term never replaces a newer one.
+    pub(crate) reports: BTreeMap<ShardIndex, LeaderReport>,
+}
+
+impl Leaders {
+    pub(crate) fn new(shards: usize, now: Instant) -> Self {
+        Self {
+            all: PerShard::new(Leader::Unknown { since: now }, shards),
+            reports: BTreeMap::new(),
+        }
+    }
+
+    /// Leader of a shard, with its term.
+    pub(crate) fn of(&self, shard: ShardIndex) -> Option<(Term, NodeId)> {
+        match self.all[shard] {
+            Leader::Known { term, node } => Some((term, node)),
+            Leader::Unknown { .. } => None,
+        }
+    }
+
+    /// Whether `node` leads the shard, as far as known.
+    pub(crate) fn is(&self, shard: ShardIndex, node: NodeId) -> bool {
+        self.of(shard).is_some_and(|(_, leader)| leader == node)
+    }
+
+    /// Latest report of a shard's leader.
+    pub(crate) fn report(&self, shard: ShardIndex) -> Option<&LeaderReport> {
+        self.reports.get(&shard)
+    }
+
+    /// Replaces the report of a shard, unless the known one is newer. Returns whether it did.
+    pub(crate) fn store_report(&mut self, shard: ShardIndex, report: LeaderReport) -> bool {
+        let newer =
+            |known: &LeaderReport| (known.term, known.applied) > (report.term, report.applied);
+        if self.reports.get(&shard).is_some_and(newer) {
+            return false;
+        }
+        self.reports.insert(shard, report);
+        true
+    }
+
+    /// Those of `shards` that can answer, or all of them if none can. Operations over several
+    /// shards continue without the rest.
+    pub(crate) fn responding(&self, now: Instant, shards: &[ShardIndex]) -> Vec<ShardIndex> {
+        let can_respond = |shard: &ShardIndex| match self.all[*shard] {
+            Leader::Known { .. } => true,
+            Leader::Unknown { since } => now.since(since) < ELECTED_WITHIN,
+        };
+        let responding: Vec<ShardIndex> = shards.iter().copied().filter(can_respond).collect();
+        if responding.is_empty() { shards.to_vec() } else { responding }
+    }
+}
+
+/// A shard without a leader for this time has lost its majority, because an election takes less.
+const ELECTED_WITHIN: Duration = Duration::from_secs(3);

@@ -1,0 +1,144 @@
+//! What every component may know: time, configuration, shards, leaders and other nodes.
+//!
+//! It gets this with each message, and appends its [`Actions`] to it.
+
+pub(crate) mod capacity;
+pub(crate) mod leaders;
+pub(crate) mod reach;
+pub(crate) mod sessions;
+
+use std::collections::BTreeSet;
+
+use swarmmq_protocol::{
+    error::Code,
+    frame::Availability,
+    id::{NodeId, ShardId},
+    overrides::Subject,
+    packet::Class,
+    split_mix::mix,
+    time::WallTime,
+};
+
+use self::{capacity::Capacity, leaders::Leaders, reach::Reach};
+use crate::{
+    generations::Generations,
+    messages::{
+        action::{Action, Actions},
+        io::Config,
+        peer::{Health, PeerMessage},
+        purpose::Requester,
+    },
+    shard::{Response, clock::Doubt, set::Shards},
+    time::Now,
+};
+
+/// The time, the shards, and what all components may know. Each field has one component that
+/// changes it; the others read it.
+#[derive(Debug)]
+pub(crate) struct Context {
+    /// Time of the input that is being handled.
+    pub(crate) now: Now,
+    /// What the wall clocks of a majority show, right or wrong.
+    pub(crate) wall_clocks: WallTime,
+    /// What of that the cluster does not believe yet.
+    pub(crate) doubt: Doubt,
+    /// Changes only when the operator replaces keys, addresses or limits.
+    pub(crate) config: Config,
+    /// Changed by `leader`, `storage`, `placement`, and `Node` itself.
+    pub(crate) shards: Shards,
+    /// Known leaders of all shards. Changed by `forwarding`.
+    pub(crate) leaders: Leaders,
+    /// Other nodes that can be reached, and the state of their disks. Changed by `peers`.
+    pub(crate) reach: Reach,
+    /// State of the disk of this node. Changed by `Node`, as `storage` reports it.
+    pub(crate) disk: Health,
+    /// Memory of this node and of the others. Changed by `reports`.
+    pub(crate) capacity: Capacity,
+    /// The node is about to stop and takes no new work.
+    pub(crate) is_draining: bool,
+    /// What overrides and settings restrict. Changed by `Node`, as `overrides` reports it.
+    pub(crate) restricted: BTreeSet<Subject>,
+    /// What this node knows about forced recoveries. Changed by `Node`.
+    pub(crate) generations: Generations,
+    /// What this node cannot serve. Changed by `Node`, as `reports` finds it.
+    pub(crate) availability: Availability,
+    pub(crate) numbers: Numbers,
+    pub(crate) actions: Actions,
+}
+
+impl Context {
+    /// Number of this node.
+    pub(crate) fn me(&self) -> NodeId {
+        self.config.node
+    }
+
+    /// Sends the response to a request for a shard. `class`: of its packet, if it needs one.
+    pub(crate) fn respond(&mut self, requester: Requester, class: Class, response: Response) {
+        match requester {
+            Requester::Local(0) | Requester::Remote(_, 0) => {}
+            Requester::Remote(..) if self.generations.is_fenced() => {}
+            Requester::Local(number) => {
+                self.actions.push(Action::Respond { number, from: self.me(), response })
+            }
+            Requester::Remote(node, ticket) => {
+                self.actions.send(node, class, PeerMessage::Response { ticket, response });
+            }
+        }
+    }
+
+    /// Reason to refuse every publish and every change, whatever its content.
+    pub(crate) fn refuses_writes(&self) -> Option<Code> {
+        // Without its log, a node can still forward requests to others.
+        if self.disk.has_stopped && self.reach.nodes().is_empty() {
+            return Some(Code::LogStopped);
+        }
+        self.is_draining.then_some(Code::Draining)
+    }
+
+    /// Whether the log of `node` has stopped, as far as known.
+    pub(crate) fn has_stopped_log(&self, node: NodeId) -> bool {
+        if node == self.config.node {
+            self.disk.has_stopped
+        } else {
+            self.reach.has_stopped_log(node)
+        }
+    }
+
+    /// Whether the disk of `node` accepts no new messages, as far as known.
+    pub(crate) fn has_full_disk(&self, node: NodeId) -> bool {
+        if node == self.config.node {
+            self.disk.is_below_reserve
+        } else {
+            self.reach.has_full_disk(node)
+        }
+    }
+}
+
+/// Bits of a request number that count within one process. No process gives out 2^40 numbers.
+const NUMBER_BITS: u32 = 40;
+/// Mask for the remaining bits of a request number. They differ between the processes of one node.
+const BOOTS_TOLD_APART: u64 = (1 << (64 - NUMBER_BITS)) - 1;
+
+/// Numbers for requests, tickets and subscriptions. They never repeat, also not after a restart,
+/// because other nodes may still respond to requests of an earlier process.
+#[derive(Debug)]
+pub(crate) struct Numbers(u64);
+
+impl Numbers {
+    pub(crate) fn new(config: &Config) -> Self {
+        let process = mix(config.incarnation ^ config.boot.rotate_left(32));
+        Self((process & BOOTS_TOLD_APART) << NUMBER_BITS)
+    }
+
+    pub(crate) fn next(&mut self) -> u64 {
+        self.0 += 1;
+        self.0
+    }
+}
+
+/// Why this node does not know the cluster's metadata yet, for people.
+pub(crate) fn why_learning(cx: &Context) -> &str {
+    if cx.availability.serves(ShardId::CLUSTER) { NOT_CAUGHT_UP } else { &cx.availability.reason }
+}
+
+pub(crate) const NOT_CAUGHT_UP: &str = "the node has not caught up with the cluster metadata yet";

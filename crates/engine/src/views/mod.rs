@@ -1,0 +1,7 @@
+//! Figures about addresses, groups and tables, read from the shards of this node.
+//!
+//! Leaders compute them for operators' requests, and reports for metrics and problems.
+
+pub(crate) mod addresses;
+pub(crate) mod backlog;
+pub(crate) mod tables;
