@@ -247,6 +247,8 @@ pub struct Consumer {
     refusal: Option<Refusal>,
     closing: bool,
     isolates_suspects: bool,
+    /// See [`Consumer::set_job_slots`].
+    job_slots: Option<u32>,
     /// Longest lease of any delivery so far.
     ///
     /// A delivery that waited in a buffer arrives with the rest of its lease, which can be zero.
@@ -311,6 +313,7 @@ impl Consumer {
             refusal: None,
             closing: false,
             isolates_suspects: false,
+            job_slots: None,
             lease: LEASE_MIN,
             next_extension_check: Instant(0),
             retry_at: Instant(0),
@@ -390,10 +393,31 @@ impl Consumer {
         self.isolates_suspects = true;
     }
 
-    /// Whether message `next` must not be in work together with those that the application has.
+    /// Declares that the application runs up to `slots` jobs at a time, any of which may crash it.
+    ///
+    /// From now on the consumer requests one message for each free slot, instead of prefetching. It
+    /// reports each message as begun at once, and isolates suspects. With 0 it requests no more.
+    pub fn set_job_slots(&mut self, slots: u32) {
+        self.job_slots = Some(slots);
+        self.isolate_suspects();
+    }
+
+    /// Messages that may wait here or be on their way.
+    fn window(&self) -> u32 {
+        let Some(slots) = self.job_slots else { return self.prefetch.window() };
+        // A suspect runs alone, so other consumers can start further messages sooner.
+        if self.held.values().any(|held| held.is_suspect) {
+            return 0;
+        }
+        let is_running = |held: &&Message| held.stage == Stage::WithApplication && !held.is_untaken;
+        slots.saturating_sub(self.held.values().filter(is_running).count() as u32)
+    }
+
+    /// Whether message `next` must not be in work together with those that the application has. A
+    /// crash before their settlements are committed would count against them too.
     fn must_wait(&self, next: DeliveryId) -> bool {
         let is_suspect = self.held.get(&next).is_some_and(|message| message.is_suspect);
-        let mut in_work = self.held.values().filter(|held| held.stage == Stage::WithApplication);
+        let mut in_work = self.held.values().filter(|held| held.stage != Stage::Buffered);
         in_work.any(|other| is_suspect || other.is_suspect)
     }
 
@@ -547,7 +571,7 @@ impl Consumer {
         } else {
             self.config.credit_messages.saturating_sub(held_messages)
         };
-        self.granted = free.min(self.prefetch.window().saturating_sub(self.untaken));
+        self.granted = free.min(self.window().saturating_sub(self.untaken));
         self.may_receive = self.granted > 0;
         let subscribe = Subscribe {
             subscription: self.config.subscription,
@@ -684,20 +708,21 @@ impl Consumer {
     }
 
     /// Zero before the first settlement: the process may crash on its first message, and that must
-    /// count as a failed attempt.
+    /// count as a failed attempt. Also zero with job slots, where a crash must name its jobs.
     fn begun_linger(&self) -> Duration {
-        if self.has_settled { BEGUN_LINGER } else { Duration::ZERO }
+        if self.has_settled && self.job_slots.is_none() { BEGUN_LINGER } else { Duration::ZERO }
     }
 
-    /// Returns credit in large steps: when at least a quarter of it is free.
+    /// Returns credit in large steps: when at least a quarter of it is free. A free job slot does
+    /// not wait for others.
     fn replenish(&mut self, out: &mut BytesMut) {
-        let capacity = self.prefetch.window();
+        let capacity = self.window();
         let messages =
             capacity.saturating_sub(self.granted + self.untaken).min(self.unsent_credit_messages);
-        let is_large =
-            messages > 0 && messages.saturating_mul(4) >= capacity.min(self.config.credit_messages);
-        let due =
-            !self.closing && (is_large || self.unsent_credit_bytes * 4 >= self.config.credit_bytes);
+        let is_large = messages.saturating_mul(4) >= capacity.min(self.config.credit_messages);
+        let is_worthwhile = messages > 0 && (is_large || self.job_slots.is_some());
+        let due = !self.closing
+            && (is_worthwhile || self.unsent_credit_bytes * 4 >= self.config.credit_bytes);
         if due {
             self.unsent_credit_messages -= messages;
             self.granted += messages;
