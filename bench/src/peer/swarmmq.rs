@@ -285,17 +285,9 @@ impl Broker for Swarm {
 
 /// Publishes `count` small messages for a group without consumers.
 async fn fill(client: &SwarmMq, name: &str, count: u64) -> Outcome<()> {
-    let options = SubscribeOptions {
-        group: "behind".into(),
-        credit_messages: 1,
-        ..SubscribeOptions::default()
-    };
+    let options = SubscribeOptions::default().group("behind").credit_messages(1);
     client.subscribe(name, options).await.during("cannot create a group")?.close().await;
-    let options = ProducerOptions {
-        in_flight: FILL_IN_FLIGHT,
-        deadline: DEADLINE,
-        ..ProducerOptions::default()
-    };
+    let options = ProducerOptions::default().in_flight(FILL_IN_FLIGHT).deadline(DEADLINE);
     let producer = client.producer(options);
     let mut open = VecDeque::with_capacity(FILL_IN_FLIGHT);
     for number in 0..count {
@@ -349,12 +341,12 @@ impl Connector for SwarmConnector {
 
     async fn producer(&self, name: &str, number: u16) -> Outcome<SwarmProducer> {
         let client = self.connect().await?;
-        let producer = client.producer(ProducerOptions {
-            in_flight: IN_FLIGHT,
-            deadline: DEADLINE,
-            order: Some(self.setup.order),
-            ..ProducerOptions::default()
-        });
+        let producer = client.producer(
+            ProducerOptions::default()
+                .in_flight(IN_FLIGHT)
+                .deadline(DEADLINE)
+                .order(self.setup.order),
+        );
         let keys = match self.setup.order {
             Order::Key => (0..KEYS).map(|key| Bytes::from(format!("p{number}k{key}"))).collect(),
             Order::Total | Order::None => Vec::new(),
@@ -372,18 +364,15 @@ impl Connector for SwarmConnector {
 
     async fn consumer(&self, name: &str) -> Outcome<SwarmConsumer> {
         let client = self.connect().await?;
-        let options = SubscribeOptions {
-            group: GROUP.into(),
-            credit_messages: CREDIT_MESSAGES,
-            credit_bytes: CREDIT_BYTES,
+        let options = SubscribeOptions::default()
+            .group(GROUP)
+            .credit_messages(CREDIT_MESSAGES)
+            .credit_bytes(CREDIT_BYTES)
             // Start after the existing backlog.
-            start: Some(StartAt::End),
-            ..SubscribeOptions::default()
-        };
+            .start(StartAt::End);
         let mut others = JoinSet::new();
         for number in 1..self.setup.groups {
-            let options =
-                SubscribeOptions { group: format!("{GROUP}-{number}"), ..options.clone() };
+            let options = options.clone().group(format!("{GROUP}-{number}"));
             let mut other = client.subscribe(name, options).await.during("cannot subscribe")?;
             others.spawn_local(async move {
                 while let Some(Ok(received)) = other.next().await {

@@ -35,8 +35,7 @@ impl Probe {
 
 /// Options for a client that talks to `server` and to no other node.
 pub(crate) fn only(options: &Options, server: &str) -> Options {
-    let servers = vec![server.to_owned()];
-    Options { servers, direct: false, administration: true, ..options.clone() }
+    options.clone().servers(vec![server.to_owned()]).direct(false).administration(true)
 }
 
 /// Dials all `servers` at once. Returns those that have answered or refused within `time_max`.

@@ -15,12 +15,42 @@ const NEXT: &str = "\nnext: ";
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         Self {
-            exit: error.exit_code(),
+            exit: exit_code(&error),
             code: error.code(),
             unknown: error.outcome() == Outcome::Unknown,
             message: message(&error),
             hint: hint(&error),
         }
+    }
+}
+
+/// Exit code of a command that ends with this error.
+fn exit_code(error: &Error) -> u8 {
+    match error {
+        Error::Unreachable { .. } => 3,
+        Error::Unknown { .. } => 5,
+        Error::Configuration(_) | Error::Name { .. } | Error::Trust(_) => 2,
+        Error::Untrusted { .. } => 4,
+        Error::Seal(_) => 6,
+        Error::Open { .. } => 4,
+        Error::Keyring { .. } => 7,
+        Error::Failed { code, .. } => match code {
+            Code::Unauthenticated | Code::NotAllowed | Code::Forged | Code::Throttled => 4,
+            Code::Limit
+            | Code::Quota
+            | Code::TooManyConnections
+            | Code::TooManyProducers
+            | Code::TooLarge
+            | Code::BacklogFull
+            | Code::DedupFull
+            | Code::MemoryFull
+            | Code::StorageQuota
+            | Code::DiskFull
+            | Code::Busy => 6,
+            Code::NotLeader | Code::QuorumLost | Code::Draining | Code::Deadline => 3,
+            _ => 1,
+        },
+        _ => 1,
     }
 }
 
@@ -106,6 +136,7 @@ fn hint(error: &Error) -> String {
             "if this client was paused or cut off for longer than the lease, raise it: `swarmmq address set ADDRESS --lease TIME`; for very long work, raise the setting consumer.lease_max"
         }
         Error::Closed => "run the command again",
+        _ => "",
     }
     .to_owned()
 }
@@ -179,6 +210,32 @@ fn next_step(code: Code) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn errors_of_the_library_have_the_documented_exit_codes() {
+        let failed = |code| Error::Failed { code, message: String::new() };
+        let unknown = Error::Unknown { code: Code::Draining, message: String::new() };
+        for (error, exit) in [
+            (unknown, 5),
+            (Error::Unreachable { servers: "a:1".into(), last: String::new() }, 3),
+            (Error::Name { given: "_a".into(), error: NameError::Reserved }, 2),
+            (failed(Code::NotAllowed), 4),
+            (failed(Code::DiskFull), 6),
+            (failed(Code::Deadline), 3),
+            (failed(Code::NoSuchGroup), 1),
+            (Error::LeaseLost, 1),
+            (Error::Trust("nothing".into()), 2),
+            (
+                Error::Untrusted {
+                    server: "a:1".into(),
+                    error: swarmmq_tls::TlsError::UnknownAuthority,
+                },
+                4,
+            ),
+        ] {
+            assert_eq!(exit_code(&error), exit, "{error}");
+        }
+    }
 
     #[test]
     fn exit_code_and_outcome_come_from_the_library() {

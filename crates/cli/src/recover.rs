@@ -86,7 +86,7 @@ async fn probe_cluster(
     target: &Target,
     options: &Options,
 ) -> Outcomes<Vec<(String, Outcomes<Probe>)>> {
-    let any = Options { administration: true, direct: false, ..options.clone() };
+    let any = options.clone().administration(true).direct(false);
     let first = Probe::of(&target.connect_with(any).await?).await?;
     let members = first.identity.members.iter().map(|member| member.client.clone());
     let mut probes =

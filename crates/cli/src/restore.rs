@@ -403,9 +403,9 @@ impl Source<'_> {
         let mut duplicates = Vec::new();
         let send = async |id, Opened { key, headers, body }| {
             progress(body.len() as u64);
-            let headers = headers.into_iter().map(|header| (header.name, header.value)).collect();
-            let dedup_key = Some(purpose.dedup_key(id).into());
-            let message = Message { key, headers, dedup_key, ..Message::new(name.as_str(), body) };
+            let mut message = Message::new(name.as_str(), body).dedup_key(purpose.dedup_key(id));
+            message.key = key;
+            message.headers.extend(headers.into_iter().map(|header| (header.name, header.value)));
             pending.push_back((id, producer.enqueue(message).await?));
             for (id, oldest) in pending.drain(..pending.len().saturating_sub(in_flight)) {
                 duplicates.extend(Some((id, oldest.await?)).filter(|(_, it)| it.duplicate));

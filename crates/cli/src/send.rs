@@ -109,12 +109,10 @@ pub(crate) async fn run(args: &SendArgs, target: &Target, as_json: bool) -> Outc
         ));
     }
     let client = target.connect(CONNECT_TIME_MAX).await?;
-    let options = ProducerOptions {
-        order: args.order,
-        deadline: args.deadline,
-        compress: args.compress,
-        ..ProducerOptions::default()
-    };
+    let options = ProducerOptions::default()
+        .order(args.order)
+        .deadline(args.deadline)
+        .compress(args.compress);
     let in_flight_max = options.in_flight;
     let producer = client.producer(options);
     let producer = if args.reveal_trace_context {
@@ -237,14 +235,14 @@ impl Sending<'_> {
     }
 
     fn message(&self, body: Bytes) -> Message {
-        let headers = self.args.headers.iter();
-        Message {
-            key: self.args.key.clone().map(Bytes::from),
-            is_traced: self.args.trace,
-            dedup_key: self.args.dedup_key.clone().map(Bytes::from),
-            headers: headers.map(|(name, value)| (name.clone(), value.clone().into())).collect(),
-            ..Message::new(&self.args.address, body)
-        }
+        let mut message = Message::new(&self.args.address, body);
+        message.key = self.args.key.clone().map(Bytes::from);
+        message.is_traced = self.args.trace;
+        message.dedup_key = self.args.dedup_key.clone().map(Bytes::from);
+        self.args
+            .headers
+            .iter()
+            .fold(message, |message, (name, value)| message.header(name, value.clone()))
     }
 
     /// Asks the cluster why nothing is acknowledged, and prints the reason once.
@@ -383,23 +381,15 @@ async fn first(pending: &mut VecDeque<(Place, Pending)>) -> (Place, Result<Recei
 
 #[cfg(test)]
 mod tests {
-    use swarmmq_protocol::id::{MessageId, Offset, ProducerEpoch, ProducerId, Sequence, ShardId};
-
     use super::*;
 
     #[test]
     fn receipt_json_has_the_documented_fields() {
-        let shard = ShardId(3);
-        let id = MessageId {
-            producer: ProducerId(1),
-            epoch: ProducerEpoch(1),
-            shard,
-            sequence: Sequence(9),
-        };
-        let receipt = Receipt { id, shard, offset: Some(Offset(7)), duplicate: false };
+        let sent =
+            Sent { id: "i".into(), address: "a.b", shard: 3, offset: Some(7), duplicate: false };
         assert_eq!(
-            serde_json::to_string(&Sent::new("a.b", &receipt)).unwrap(),
-            format!(r#"{{"id":"{id}","address":"a.b","shard":3,"offset":7,"duplicate":false}}"#)
+            serde_json::to_string(&sent).unwrap(),
+            r#"{"id":"i","address":"a.b","shard":3,"offset":7,"duplicate":false}"#
         );
     }
 }

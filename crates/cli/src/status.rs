@@ -265,7 +265,7 @@ async fn current_status(target: &Target) -> Outcomes<Status> {
 
 async fn fetch_status(target: &Target) -> Outcomes<Status> {
     // The library prefers a server that reaches a majority.
-    let options = Options { administration: true, direct: false, ..target.options(TIME_MAX)? };
+    let options = target.options(TIME_MAX)?.administration(true).direct(false);
     let client = target.connect_with(options.clone()).await?;
     let mut view = Probe::of(&client).await?;
     // Settings need a leader. Without one, the status is printed without them.

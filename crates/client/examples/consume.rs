@@ -1,19 +1,19 @@
-//! Receives messages and settles each of them.
+//! Receives messages and settles each of them by hand. `worker.rs` leaves that to the library.
 //!
-//! Run `swarmmq dev up --nodes 1`, then `cargo run -p swarmmq-client --example consume`. Ctrl-c
-//! ends it.
+//! ```sh
+//! swarmmq dev up --nodes 1 && eval "$(swarmmq dev env)"
+//! cargo run -p swarmmq-client --example consume
+//! ```
 #![allow(clippy::print_stdout, reason = "an example shows what it does")]
-
-mod local;
 
 use std::error::Error;
 
-use swarmmq_client::{Error as QueueError, Received, SubscribeOptions};
+use swarmmq_client::{Error as QueueError, Received, SubscribeOptions, SwarmMq};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let client = local::connect().await?;
-    let options = SubscribeOptions { group: "example".into(), ..SubscribeOptions::default() };
+    let client = SwarmMq::from_env().await?;
+    let options = SubscribeOptions::default().group("example");
     let mut consumer = client.subscribe("shop.orders", options).await?;
     println!("waiting for messages of shop.orders");
 

@@ -6,21 +6,21 @@
 //! delivered again. So each invoice names its order, and the receiver can drop duplicates as
 //! `idempotent_sink.rs` does.
 //!
-//! Run `swarmmq dev up --nodes 1`, then `cargo run -p swarmmq-client --example
-//! consume_transform_produce`.
+//! ```sh
+//! swarmmq dev up --nodes 1 && eval "$(swarmmq dev env)"
+//! cargo run -p swarmmq-client --example consume_transform_produce
+//! ```
 #![allow(clippy::print_stdout, reason = "an example shows what it does")]
-
-mod local;
 
 use std::error::Error;
 
-use swarmmq_client::{Message, ProducerOptions, Received, SubscribeOptions};
+use swarmmq_client::{Message, ProducerOptions, Received, SubscribeOptions, SwarmMq};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let client = local::connect().await?;
+    let client = SwarmMq::from_env().await?;
     let producer = client.producer(ProducerOptions::default());
-    let options = SubscribeOptions { group: "invoicing".into(), ..SubscribeOptions::default() };
+    let options = SubscribeOptions::default().group("invoicing");
     let mut orders = client.subscribe("shop.orders", options).await?;
 
     while let Some(order) = orders.next().await {

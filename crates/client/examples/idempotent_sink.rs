@@ -6,10 +6,11 @@
 //! the id first. In a database this is one transaction with a unique column. Here it is one line of
 //! a file. A crash leaves a whole synced line, or a partial one that the next start removes.
 //!
-//! Run `swarmmq dev up --nodes 1`, then `cargo run -p swarmmq-client --example idempotent_sink`.
+//! ```sh
+//! swarmmq dev up --nodes 1 && eval "$(swarmmq dev env)"
+//! cargo run -p swarmmq-client --example idempotent_sink
+//! ```
 #![allow(clippy::print_stdout, reason = "an example shows what it does")]
-
-mod local;
 
 use std::{
     collections::BTreeSet,
@@ -18,13 +19,13 @@ use std::{
     io::{self, Read, Write},
 };
 
-use swarmmq_client::{Received, SubscribeOptions};
+use swarmmq_client::{Received, SubscribeOptions, SwarmMq};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let mut ledger = Ledger::open("ledger.txt")?;
-    let client = local::connect().await?;
-    let options = SubscribeOptions { group: "ledger".into(), ..SubscribeOptions::default() };
+    let client = SwarmMq::from_env().await?;
+    let options = SubscribeOptions::default().group("ledger");
     let mut invoices = client.subscribe("shop.invoices", options).await?;
     while let Some(invoice) = invoices.next().await {
         let invoice = invoice?;
@@ -41,8 +42,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
 /// The id to deduplicate by: that of the order named in the invoice, otherwise that of the message
 /// itself.
 fn cause(invoice: &Received) -> String {
-    let order = invoice.headers.iter().find(|(name, _)| name == "order");
-    order.map_or_else(|| invoice.id.to_string(), |(_, id)| String::from_utf8_lossy(id).into_owned())
+    let order = invoice.header("order");
+    order.map_or_else(|| invoice.id.to_string(), |id| String::from_utf8_lossy(id).into_owned())
 }
 
 /// Lines of `CAUSE<TAB>EFFECT`. The file grows forever; a production ledger removes causes older

@@ -1,17 +1,18 @@
 //! Sends messages: one at a time, and many at once.
 //!
-//! Run `swarmmq dev up --nodes 1`, then `cargo run -p swarmmq-client --example publish`.
+//! ```sh
+//! swarmmq dev up --nodes 1 && eval "$(swarmmq dev env)"
+//! cargo run -p swarmmq-client --example publish
+//! ```
 #![allow(clippy::print_stdout, reason = "an example shows what it does")]
-
-mod local;
 
 use std::error::Error;
 
-use swarmmq_client::{Message, Outcome, ProducerOptions};
+use swarmmq_client::{Message, Outcome, ProducerOptions, SwarmMq};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let client = local::connect().await?;
+    let client = SwarmMq::from_env().await?;
     let producer = client.producer(ProducerOptions::default());
 
     // One at a time: when `send` returns, the message survives a power cut.

@@ -1,4 +1,4 @@
-//! One TCP connection to a node: TLS, authentication, and frames in both directions.
+//! One connection to a node: TLS, authentication, and frames in both directions.
 
 use std::{
     collections::VecDeque,
@@ -23,13 +23,16 @@ use swarmmq_protocol::{
 use swarmmq_seal::{ClientCertificate, ClientKeyring, Trust};
 use swarmmq_tls::{Connector, Identity, Stream, TlsError};
 use tokio::{
-    io::Interest,
     net::{TcpStream, lookup_host},
     task::JoinSet,
     time::{Instant, sleep, timeout_at},
 };
 
-use crate::{Error, driver::Clock};
+use crate::{
+    Error, Options,
+    driver::Clock,
+    socket::{MemoryNetwork, Socket},
+};
 
 const READ_BYTES: usize = 128 << 10;
 /// How long one address of a name may be silent before the next one is tried as well (RFC 8305, 5).
@@ -45,6 +48,7 @@ pub(crate) struct Access {
     keyring: ClientKeyring,
     purpose: Purpose,
     security: Security,
+    memory: Option<Arc<dyn MemoryNetwork>>,
     /// Generations that nodes have announced. Every handshake carries them on.
     pub(crate) generations: Vec<Generation>,
 }
@@ -70,9 +74,23 @@ fn certified(authorities: &str, paths: &ClientCertificate) -> Result<Connector, 
 }
 
 impl Access {
-    /// Reads credentials and trust settings from the keyring.
-    pub(crate) fn new(keyring: &ClientKeyring, purpose: Purpose) -> Result<Self, Error> {
-        let security = match keyring.trust() {
+    pub(crate) fn new(options: &Options) -> Result<Self, Error> {
+        Ok(Self {
+            keyring: options.keyring.clone(),
+            purpose: if options.administration { Purpose::Administration } else { Purpose::All },
+            security: Self::security(&options.keyring)?,
+            memory: options.memory.clone(),
+            generations: Vec::new(),
+        })
+    }
+
+    /// A copy with the credentials and trust settings of `keyring`.
+    pub(crate) fn with_keyring(&self, keyring: &ClientKeyring) -> Result<Self, Error> {
+        Ok(Self { keyring: keyring.clone(), security: Self::security(keyring)?, ..self.clone() })
+    }
+
+    fn security(keyring: &ClientKeyring) -> Result<Security, Error> {
+        Ok(match keyring.trust() {
             Trust::InsecurePlaintext => Security::InsecurePlaintext,
             Trust::Authorities(pem) => match keyring.certificate() {
                 None => {
@@ -89,8 +107,7 @@ impl Access {
             Trust::NotConfigured => {
                 return Err(Error::Trust("it names no authority".into()));
             }
-        };
-        Ok(Self { keyring: keyring.clone(), purpose, security, generations: Vec::new() })
+        })
     }
 
     /// Whether this address may be tried. Plain text is allowed only on loopback.
@@ -114,7 +131,9 @@ impl Access {
                     .map_err(|error| ConnectError::transient(error.to_string()))?;
                 connect(&connector, server, socket)
             }
-            Security::InsecurePlaintext if peer.is_loopback() => Ok(Stream::plain(Socket(socket))),
+            Security::InsecurePlaintext if peer.is_loopback() => {
+                Ok(Stream::plain(Socket::Tcp(socket)))
+            }
             // The name resolved to an address outside of loopback.
             Security::InsecurePlaintext => Err(not_on_loopback(server)),
         }
@@ -152,27 +171,7 @@ fn connect(
     socket: TcpStream,
 ) -> Result<Stream<Socket>, ConnectError> {
     let host = server.rsplit_once(':').map_or(server, |(host, _)| host);
-    connector.connect(Socket(socket), host).map_err(|error| untrusted(server, error))
-}
-
-/// A socket of the runtime that never blocks.
-#[derive(Debug)]
-struct Socket(TcpStream);
-
-impl Read for Socket {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        self.0.try_read(into)
-    }
-}
-
-impl Write for Socket {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.try_write(bytes)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
+    connector.connect(Socket::Tcp(socket), host).map_err(|error| untrusted(server, error))
 }
 
 /// Why a connection attempt failed.
@@ -220,9 +219,14 @@ impl Connection {
         let deadline = clock.at(deadline);
         let late = |_| ConnectError::transient(format!("{server} does not answer"));
         let failed = |error: io::Error| ConnectError::transient(format!("{server}: {error}"));
-        let stream = timeout_at(deadline, dial(&server)).await.map_err(late)?.map_err(failed)?;
-        stream.set_nodelay(true)?;
-        let stream = access.secure(&server, stream)?;
+        let stream = if let Some(memory) = &access.memory {
+            Stream::plain(Socket::Memory(memory.connect().map_err(failed)?))
+        } else {
+            let socket =
+                timeout_at(deadline, dial(&server)).await.map_err(late)?.map_err(failed)?;
+            socket.set_nodelay(true)?;
+            access.secure(&server, socket)?
+        };
         let mut connection = Self {
             server: server.clone(),
             stream,
@@ -245,9 +249,9 @@ impl Connection {
         };
         while !self.stream.handshake().map_err(failed)? {
             if self.stream.has_unsent() {
-                self.stream.socket().0.writable().await?;
+                self.stream.socket().writable().await?;
             } else {
-                self.stream.socket().0.readable().await?;
+                self.stream.socket().ready(false).await?;
             }
         }
         let (token, principal) = (access.keyring.access_token(), access.keyring.principal());
@@ -262,11 +266,11 @@ impl Connection {
         handshake.carry(&access.generations);
         loop {
             while self.has_output() {
-                self.stream.socket().0.writable().await?;
+                self.stream.socket().writable().await?;
                 self.write().map_err(failed)?;
             }
             if !self.stream.has_more() {
-                self.stream.socket().0.readable().await?;
+                self.stream.socket().ready(false).await?;
             }
             if !self.read().map_err(failed)? {
                 return Err(ConnectError::transient("the server closed the connection".into()));
@@ -295,21 +299,16 @@ impl Connection {
         if self.stream.has_more() {
             return Ok(());
         }
-        let interest = if self.has_output() {
-            Interest::READABLE | Interest::WRITABLE
-        } else {
-            Interest::READABLE
-        };
-        self.stream.socket().0.ready(interest).await.map(|_| ())
+        self.stream.socket().ready(self.has_output()).await
     }
 
     /// Like [`Connection::ready`], for callers that wait on several connections. Only the latest
     /// waker is kept.
     pub(crate) fn poll_ready(&self, context: &mut Context<'_>) -> Poll<()> {
-        let socket = &self.stream.socket().0;
-        let readable = self.stream.has_more() || socket.poll_read_ready(context).is_ready();
-        let writable = self.has_output() && socket.poll_write_ready(context).is_ready();
-        if readable || writable { Poll::Ready(()) } else { Poll::Pending }
+        if self.stream.has_more() {
+            return Poll::Ready(());
+        }
+        self.stream.socket().poll_ready(context, self.has_output())
     }
 
     /// The address that this connection was opened to.

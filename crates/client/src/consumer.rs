@@ -5,12 +5,16 @@ use std::{
     fmt,
     future::Future,
     pin::Pin,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     task::{Context, Poll},
     time::Duration,
 };
 
 use bytes::Bytes;
+use futures_core::Stream;
 use swarmmq_protocol::{
     admin::Order,
     error::Code,
@@ -32,7 +36,8 @@ use crate::{
     Error, Lease, SettleError, SwarmMq,
     driver::{Command, OUTBOX_MESSAGES, Request, Settlement, Subscription, TakenCounter, after},
     hidden::{Hidden, HiddenHeaders},
-    parse_address, spans,
+    options::setters,
+    parse_address, parse_group, spans,
 };
 
 /// Largest number of messages in one peek request.
@@ -43,6 +48,7 @@ const TAKEN_MESSAGES: usize = OUTBOX_MESSAGES / 2;
 
 /// What happens to a message that cannot be decrypted, after the program got the error.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Unopened {
     /// The message becomes a dead letter with the error as reason. The group never gets it again.
     ///
@@ -57,8 +63,18 @@ pub enum Unopened {
     Retry,
 }
 
-/// How a consumer joins a group.
+/// How a consumer joins a group. Each field has a method of the same name that sets it.
+///
+/// ```
+/// use swarmmq_client::{StartAt, SubscribeOptions};
+///
+/// # swarmmq_testing::doctest(async |client| {
+/// let options = SubscribeOptions::default().group("billing").start(StartAt::Oldest);
+/// let consumer = client.subscribe("shop.orders", options).await?;
+/// # Ok(()) });
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct SubscribeOptions {
     /// Name of the group, by default `default`. The group is created if it does not exist. Every
     /// group gets all messages of an address; the consumers of one group share them.
@@ -76,7 +92,14 @@ pub struct SubscribeOptions {
     /// earlier ones are settled, and before any later one. Then only a message that crashes its
     /// process becomes a dead letter, not those that ran beside it. Default false, because a
     /// program that collects several messages before it settles one would wait for ever.
+    /// [`Consumer::run`] always isolates suspects.
     pub isolate_suspects: bool,
+    /// Whether a [`Received`] that is dropped without a settlement counts as a failed attempt and
+    /// is retried. Default true.
+    ///
+    /// If false, the message stays leased until the consumer closes, which releases it. This suits
+    /// a program that drops messages only when it stops.
+    pub retry_dropped: bool,
     /// Largest number of messages held at a time: delivered and not settled. Default 256. With 1,
     /// the next message comes only after the previous settlement is committed.
     pub credit_messages: u32,
@@ -85,7 +108,7 @@ pub struct SubscribeOptions {
     /// `None` (default) adapts to the program's pace, up to [`SubscribeOptions::credit_messages`].
     /// A program with long jobs gets one message at a time, and the group's other consumers get the
     /// rest. `Some(0)` always fetches one at a time, even for a fast program that works on many
-    /// messages at once.
+    /// messages at once. [`Consumer::run`] ignores this, and fetches one for each free job slot.
     pub prefetch: Option<u32>,
     /// Largest number of encrypted bytes held at a time. Default 8 MiB. The last message may exceed
     /// the limit.
@@ -110,6 +133,7 @@ impl Default for SubscribeOptions {
             start: None,
             lifetime: Lifetime::Permanent,
             isolate_suspects: false,
+            retry_dropped: true,
             credit_messages: 256,
             prefetch: None,
             credit_bytes: 8 << 20,
@@ -117,6 +141,22 @@ impl Default for SubscribeOptions {
             unopened: Unopened::default(),
             key_patience: Duration::from_secs(30),
         }
+    }
+}
+
+impl SubscribeOptions {
+    setters! {
+        group: into String,
+        start: into Option<StartAt>,
+        lifetime: Lifetime,
+        isolate_suspects: bool,
+        retry_dropped: bool,
+        credit_messages: u32,
+        prefetch: into Option<u32>,
+        credit_bytes: u64,
+        deadline: Duration,
+        unopened: Unopened,
+        key_patience: Duration,
     }
 }
 
@@ -140,6 +180,24 @@ fn why_unopened(error: &OpenError) -> String {
 }
 
 /// One consumer of a group, created with [`SwarmMq::subscribe`].
+///
+/// Most programs hand it to [`Consumer::run`]. For full control, call [`Consumer::next`] or use it
+/// as a [`Stream`]:
+///
+/// ```
+/// use futures_util::StreamExt;
+/// # use swarmmq_client::{Message, SubscribeOptions};
+///
+/// # swarmmq_testing::doctest(async |client| {
+/// # let producer = client.producer(Default::default());
+/// # for body in ["a", "b", "c"] { producer.send(Message::new("shop.orders", body)).await?; }
+/// let consumer = client.subscribe("shop.orders", SubscribeOptions::default()).await?;
+/// let mut batches = consumer.chunks(3);
+/// for received in batches.next().await.unwrap_or_default() {
+///     received?.ack().await?;
+/// }
+/// # Ok(()) });
+/// ```
 ///
 /// The client extends the leases of held messages in the background, for at most 12 hours from
 /// their delivery (setting `consumer.lease_max`). After a reconnect it reclaims the messages that
@@ -165,6 +223,7 @@ pub struct Consumer {
     waits: bool,
     taken: usize,
     unopened: Unopened,
+    retries_dropped: bool,
 }
 
 impl Consumer {
@@ -174,14 +233,13 @@ impl Consumer {
         options: SubscribeOptions,
     ) -> Result<Self, Error> {
         let address = parse_address(address)?;
-        let group = GroupName::parse(&options.group)
-            .map_err(|error| Error::Name { given: options.group.clone(), error })?;
+        let group = parse_group(&options.group)?;
         let number = u64::from_be_bytes(crate::random());
         let (outbox, inbox) = mpsc::channel(OUTBOX_MESSAGES);
         let (why, end) = oneshot::channel();
         let (reply, joined) = oneshot::channel();
         let until = after(options.deadline);
-        let unopened = options.unopened;
+        let (unopened, retries_dropped) = (options.unopened, options.retry_dropped);
         let taken_counter = Arc::new(TakenCounter::default());
         let subscription = Subscription {
             number,
@@ -207,6 +265,7 @@ impl Consumer {
             waits: false,
             taken: 0,
             unopened,
+            retries_dropped,
         };
         joined.await.unwrap_or(Err(Error::Closed)).map(|()| consumer)
     }
@@ -221,17 +280,7 @@ impl Consumer {
     ///   removed. The next call returns `None`.
     /// * Cancel safe: no message is lost if this future is dropped.
     pub async fn next(&mut self) -> Option<Result<Received, Error>> {
-        let next = std::future::poll_fn(|context| {
-            let next = self.inbox.poll_recv(context);
-            if next.is_pending() {
-                self.wait();
-            }
-            next
-        });
-        match next.await {
-            Some(handed) => Some(self.take(handed)),
-            None => self.end.try_recv().ok().map(Err),
-        }
+        std::future::poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
 
     /// Returns the next message if one is already fetched. Otherwise it returns `None` and makes
@@ -244,6 +293,12 @@ impl Consumer {
                 None
             }
         }
+    }
+
+    /// Fetches one message for each of `slots` that has no job, from now on.
+    pub(crate) fn set_job_slots(&self, slots: u32) {
+        // If the driver has ended, no more messages come.
+        let _gone = self.commands.send(Command::JobSlots { number: self.number, slots }).is_err();
     }
 
     /// Notifies the driver that the program waits, so that it fetches a message.
@@ -265,6 +320,7 @@ impl Consumer {
         match handed {
             Handed::Message(mut received) => {
                 received.span = spans::process(&received, self.group.as_str());
+                *received.settler.retries_when_dropped.get_mut() = self.retries_dropped;
                 Ok(received)
             }
             Handed::Unopened { id, delivery, error } => {
@@ -302,6 +358,22 @@ impl Consumer {
     }
 }
 
+/// Yields what [`Consumer::next`] returns.
+impl Stream for Consumer {
+    type Item = Result<Received, Error>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        match self.inbox.poll_recv(context) {
+            Poll::Ready(Some(handed)) => Poll::Ready(Some(self.take(handed))),
+            Poll::Ready(None) => Poll::Ready(self.end.try_recv().ok().map(Err)),
+            Poll::Pending => {
+                self.wait();
+                Poll::Pending
+            }
+        }
+    }
+}
+
 impl Drop for Consumer {
     fn drop(&mut self) {
         // Closing twice is harmless, and a driver that has ended needs no notification.
@@ -325,9 +397,23 @@ impl Drop for Consumer {
 /// Cancel safety: a settlement starts when its future is first polled, or when
 /// [`ack_later`](Received::ack_later) returns. Dropping the future discards only the result.
 ///
-/// **Dropped** without a settlement, the message stays leased until the consumer closes, the
-/// process ends, or 12 hours have passed. Then it is delivered again. Like every handle it keeps
-/// the client open.
+/// **Dropped** without a settlement, for instance by a panic, the message is retried as with
+/// [`retry_in`](Received::retry_in): see [`SubscribeOptions::retry_dropped`]. Like every handle it
+/// keeps the client open.
+///
+/// ```
+/// # use swarmmq_client::{Message, SubscribeOptions};
+/// # swarmmq_testing::doctest(async |client| {
+/// # client.producer(Default::default()).send(Message::new("shop.orders", "apples")).await?;
+/// let mut consumer = client.subscribe("shop.orders", SubscribeOptions::default()).await?;
+/// let first = consumer.next().await.unwrap()?;
+/// first.retry_in(None, "no stock").await?;
+///
+/// let second = consumer.next().await.unwrap()?;
+/// assert_eq!((second.id, second.attempt), (first.id, 2));
+/// second.ack().await?;
+/// # Ok(()) });
+/// ```
 pub struct Received {
     /// Message id, the same in every delivery. Store it to make processing idempotent.
     pub id: MessageId,
@@ -352,10 +438,42 @@ pub struct Received {
     pub published_at: WallTime,
     /// Why the message is a dead letter; empty for other messages.
     pub dead_reason: String,
-    pub(crate) handout: Handout,
-    pub(crate) commands: mpsc::UnboundedSender<Command>,
-    pub(crate) consumer: u64,
+    pub(crate) settler: Settler,
     pub(crate) span: tracing::Span,
+}
+
+/// The part of a [`Received`] that settles it. If `Received` itself had a destructor, programs
+/// could not move its body out.
+pub(crate) struct Settler {
+    commands: mpsc::UnboundedSender<Command>,
+    consumer: u64,
+    handout: Handout,
+    /// The program has taken the message and has not settled it.
+    retries_when_dropped: AtomicBool,
+}
+
+impl Settler {
+    pub(crate) fn new(
+        commands: mpsc::UnboundedSender<Command>,
+        consumer: u64,
+        handout: Handout,
+    ) -> Self {
+        Self { commands, consumer, handout, retries_when_dropped: AtomicBool::new(false) }
+    }
+
+    fn settle(&self, action: SettleAction, reason: &str) -> PendingAck {
+        self.retries_when_dropped.store(false, Relaxed);
+        settle(&self.commands, self.consumer, self.handout, action, reason.to_owned())
+    }
+}
+
+impl Drop for Settler {
+    fn drop(&mut self) {
+        if *self.retries_when_dropped.get_mut() {
+            // The result is ignored: if the settlement fails, the message comes again all the same.
+            drop(self.settle(SettleAction::Nack { delay: None }, "dropped without a settlement"));
+        }
+    }
 }
 
 impl fmt::Debug for Received {
@@ -378,7 +496,7 @@ impl fmt::Debug for Received {
 }
 
 impl Received {
-    fn settle(&self, action: SettleAction, reason: &str) -> PendingAck {
+    pub(crate) fn settle(&self, action: SettleAction, reason: &str) -> PendingAck {
         let name = match action {
             SettleAction::Ack => "ack",
             SettleAction::DeadLetter => "dead_letter",
@@ -386,10 +504,12 @@ impl Received {
             _ => "nack",
         };
         let span = spans::settle(self, name);
-        PendingAck {
-            span,
-            ..settle(&self.commands, self.consumer, self.handout, action, reason.to_owned())
-        }
+        PendingAck { span, ..self.settler.settle(action, reason) }
+    }
+
+    /// The value of the first header with this name.
+    pub fn header(&self, name: &str) -> Option<&Bytes> {
+        header(&self.headers, name)
     }
 
     /// The span `process`, which ends when this value is dropped. Run your work within it.
@@ -402,9 +522,10 @@ impl Received {
     /// Needs no connection. Cost: one comparison for each step of the client, until the lease ends.
     pub async fn lease(&self) -> Lease {
         let (reply, lease) = oneshot::channel();
-        let watch = Command::WatchLease { number: self.consumer, handout: self.handout, reply };
+        let Settler { commands, consumer, handout, .. } = &self.settler;
+        let watch = Command::WatchLease { number: *consumer, handout: *handout, reply };
         // The reply is dropped if the client, the consumer or the lease has ended.
-        let _gone = self.commands.send(watch).is_err();
+        let _gone = commands.send(watch).is_err();
         lease.await.unwrap_or_else(|_| Lease::ended())
     }
 
@@ -423,13 +544,13 @@ impl Received {
     /// doubling to 60 s).
     ///
     /// This counts as a failed attempt. After the last attempt the message becomes a dead letter
-    /// with this reason. The first 256 bytes of the reason are kept.
+    /// with this reason. The first 256 bytes of the reason are kept, and are not encrypted.
     pub async fn retry_in(&self, delay: Option<Duration>, reason: &str) -> Result<(), SettleError> {
         self.settle(SettleAction::Nack { delay }, reason).await
     }
 
     /// Moves the message to `ADDRESS.dlq` with this reason, of which the first 256 bytes are kept.
-    /// The group does not get it again.
+    /// The group does not get it again. The reason is not encrypted.
     pub async fn dead_letter(&self, reason: &str) -> Result<(), SettleError> {
         self.settle(SettleAction::DeadLetter, reason).await
     }
@@ -439,6 +560,10 @@ impl Received {
     pub async fn release(&self) -> Result<(), SettleError> {
         self.settle(SettleAction::Release, "").await
     }
+}
+
+pub(crate) fn header<'a>(headers: &'a [(String, Bytes)], name: &str) -> Option<&'a Bytes> {
+    headers.iter().find(|(known, _)| known == name).map(|(_, value)| value)
 }
 
 /// Receives the result of a settlement.
@@ -483,6 +608,7 @@ impl Future for PendingAck {
 
 /// A message as it is stored, decrypted.
 #[derive(Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Seen {
     /// Message id.
     pub id: MessageId,
@@ -529,6 +655,18 @@ impl SwarmMq {
     ///
     /// * `messages_max`: total limit, including messages that cannot be decrypted.
     /// * Fails like [`SwarmMq::resolve`] if the address does not exist.
+    ///
+    /// ```
+    /// # swarmmq_testing::doctest(async |client| {
+    /// # client.producer(Default::default()).send(swarmmq_client::Message::new("jobs", "")).await?;
+    /// let mut pages = client.peek_pages("jobs", None, 10_000).await?;
+    /// while let Some(page) = pages.next_page().await? {
+    ///     for message in page {
+    ///         println!("{} bytes", message?.body.len());
+    ///     }
+    /// }
+    /// # Ok(()) });
+    /// ```
     pub async fn peek_pages(
         &self,
         address: &str,
@@ -672,6 +810,7 @@ mod tests {
             cluster: ClusterId(1),
             shard_count: 3,
             deadline: Duration::from_secs(1),
+            states: crate::events::channel().1,
         };
         let mut peeking = Peeking {
             client,

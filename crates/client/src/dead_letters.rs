@@ -5,16 +5,18 @@ use std::collections::{BTreeSet, VecDeque};
 use swarmmq_protocol::{
     admin::{AdminRequest, AdminResponse},
     dead_letter::{DeadLetterFilter, DeadLetterInfo, DeadLetterPage, DeadLetterRequest},
-    error::Code,
     frame::Peek,
     id::{Address, GroupName, Offset, ShardId},
     limits::{DEAD_LETTERS_MAX, FRAME_BYTES_MAX},
 };
 
-use crate::{Error, Seen, SwarmMq, consumer::shards_of, driver::Request, parse_address};
+use crate::{
+    Error, Seen, SwarmMq, consumer::shards_of, driver::Request, parse_address, parse_group,
+};
 
 /// A dead letter without its payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct DeadLetter {
     /// Shard that stores it. Shard and [`DeadLetterInfo::offset`] identify a dead letter.
     pub shard: ShardId,
@@ -28,6 +30,21 @@ impl SwarmMq {
     ///
     /// * [`Error::Failed`] with code `not_allowed`: listing needs `admin` on the address or
     ///   `consume` on its `.dlq`.
+    ///
+    /// ```
+    /// # use swarmmq_client::{DeadLetterFilter, Message};
+    /// # swarmmq_testing::doctest(async |client| {
+    /// # client.producer(Default::default()).send(Message::new("shop.orders", "apples")).await?;
+    /// # let mut consumer = client.subscribe("shop.orders", Default::default()).await?;
+    /// # consumer.next().await.unwrap()?.dead_letter("no stock").await?;
+    /// let mut letters = client.dead_letters("shop.orders", DeadLetterFilter::default()).await?;
+    /// while let Some(page) = letters.next_page().await? {
+    ///     for letter in page {
+    ///         println!("{}: {}", letter.info.group, letter.info.reason);
+    ///     }
+    /// }
+    /// # Ok(()) });
+    /// ```
     pub async fn dead_letters(
         &self,
         address: &str,
@@ -80,16 +97,28 @@ impl SwarmMq {
     ///   order.
     /// * [`Error::Failed`] with code `not_allowed`, here or from a step: redriving needs `admin` on
     ///   the address.
+    ///
+    /// ```
+    /// # use swarmmq_client::{DeadLetterFilter, Message};
+    /// # swarmmq_testing::doctest(async |client| {
+    /// # client.producer(Default::default()).send(Message::new("shop.orders", "apples")).await?;
+    /// # let mut consumer = client.subscribe("shop.orders", Default::default()).await?;
+    /// # consumer.next().await.unwrap()?.dead_letter("no stock").await?;
+    /// let filter = DeadLetterFilter::default().reason("no stock");
+    /// let mut moving = client.redrive("shop.orders", filter, None).await?;
+    /// assert_eq!(moving.selected(), 1);
+    /// while let Some(moved) = moving.step(256).await? {
+    ///     println!("{moved} put back");
+    /// }
+    /// # Ok(()) });
+    /// ```
     pub async fn redrive(
         &self,
         address: &str,
         filter: DeadLetterFilter,
         to_group: Option<&str>,
     ) -> Result<Moving, Error> {
-        let group = |name: &str| {
-            GroupName::parse(name).map_err(|error| Error::Name { given: name.to_owned(), error })
-        };
-        let action = Action::Redrive(to_group.map(group).transpose()?);
+        let action = Action::Redrive(to_group.map(parse_group).transpose()?);
         Moving::select(self.dead_letters(address, filter).await?, action).await
     }
 
@@ -132,13 +161,13 @@ impl DeadLetters {
             };
             let page = match self.client.admin(AdminRequest::DeadLetters(list)).await? {
                 Some(AdminResponse::DeadLetters(page)) => page,
-                _ => return Err(unexpected()),
+                _ => return Err(Error::unexpected()),
             };
             let DeadLetterPage { mut letters, next_offset, end_offset } = page;
             let end = *self.end.get_or_insert(end_offset);
             letters.retain(|letter| letter.offset < end);
             match next_offset.filter(|next| *next < end) {
-                Some(next) if next <= self.from_offset => return Err(unexpected()),
+                Some(next) if next <= self.from_offset => return Err(Error::unexpected()),
                 Some(next) => self.from_offset = next,
                 None => {
                     self.shards.pop_front();
@@ -153,11 +182,6 @@ impl DeadLetters {
         }
         Ok(None)
     }
-}
-
-fn unexpected() -> Error {
-    let message = "the node's response does not match the request".into();
-    Error::Failed { code: Code::Malformed, message }
 }
 
 #[derive(Clone, Debug)]
@@ -276,7 +300,7 @@ impl Moving {
                 self.unconfirmed = None;
                 Ok(Some(messages))
             }
-            Ok(_) => Err(unexpected()),
+            Ok(_) => Err(Error::unexpected()),
             Err(Error::Unknown { .. }) => self.recheck(shard, &offsets).await.map(Some),
             Err(error) => {
                 self.unconfirmed = None;
@@ -362,6 +386,7 @@ mod tests {
     async fn after_a_lost_response_only_remaining_dead_letters_move_in_their_original_order() {
         let (commands, mut inbox) = mpsc::unbounded_channel();
         let client = SwarmMq {
+            states: crate::events::channel().1,
             commands,
             cluster: ClusterId(1),
             shard_count: 1,
@@ -388,7 +413,7 @@ mod tests {
             other => panic!("{other:?}"),
         };
         let responding = async {
-            let lost = Error::Unknown { code: Code::NotLeader, message: String::new() };
+            let lost = Error::Unknown { code: crate::Code::NotLeader, message: String::new() };
             let first = requested(respond(&mut inbox, Err(lost)).await);
             // One of the two has moved.
             respond(&mut inbox, page(vec![letter(10, 3), letter(12, 2)])).await;

@@ -1,6 +1,6 @@
 //! Errors that the client library returns to a program.
 
-use std::fmt;
+use std::{convert::Infallible, fmt};
 
 use swarmmq_protocol::{
     error::{Code, Outcome},
@@ -10,8 +10,22 @@ use swarmmq_seal::{OpenError, SealError};
 use swarmmq_tls::TlsError;
 
 /// Why a call failed. [`Error::outcome`] tells whether it may have taken effect.
+///
+/// ```
+/// use swarmmq_client::{Message, Outcome};
+///
+/// # swarmmq_testing::doctest(async |client| {
+/// # let producer = client.producer(Default::default());
+/// let error = producer.send(Message::new("no spaces", "two apples")).await.unwrap_err();
+/// assert_eq!((error.code(), error.outcome()), ("invalid_name", Outcome::Failed));
+/// # Ok(()) });
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Error {
+    /// A URL or an environment variable is missing or invalid. No connection was tried. Cause:
+    /// configuration.
+    Configuration(String),
     /// No server answered in time. Nothing changed. Cause: network, wrong address, or the cluster
     /// is down.
     Unreachable {
@@ -61,8 +75,8 @@ pub enum Error {
     },
     /// The message cannot be encrypted. Nothing was sent. Cause: the caller.
     Seal(SealError),
-    /// The keyring file or the new keyring is unusable. The client keeps the previous keys. Cause:
-    /// configuration.
+    /// The keyring file or the new keyring is unusable. A running client keeps the previous keys.
+    /// Cause: configuration.
     Keyring {
         /// What is wrong with it, as text for people. It never contains key material.
         message: String,
@@ -90,7 +104,20 @@ pub type SendError = Error;
 /// Why a settlement failed.
 pub type SettleError = Error;
 
+/// Lets [`SwarmMq::connect`](crate::SwarmMq::connect) take options as well as a URL.
+impl From<Infallible> for Error {
+    fn from(never: Infallible) -> Self {
+        match never {}
+    }
+}
+
 impl Error {
+    /// For a response of another kind than the request has.
+    pub(crate) fn unexpected() -> Self {
+        let message = "the node's response does not match the request".into();
+        Self::Failed { code: Code::Malformed, message }
+    }
+
     /// For a request whose driver vanished. This happens only when the whole runtime ends.
     pub(crate) fn cut_off() -> Self {
         Self::Unknown { code: Code::Deadline, message: "the client ended before the answer".into() }
@@ -99,6 +126,7 @@ impl Error {
     /// Error code for programs, as in the JSON output.
     pub fn code(&self) -> &'static str {
         match self {
+            Self::Configuration(_) => "configuration",
             Self::Unreachable { .. } => "unreachable",
             Self::Untrusted { .. } => "untrusted",
             Self::Trust(_) => "no_trust",
@@ -119,41 +147,12 @@ impl Error {
             _ => Outcome::Failed,
         }
     }
-
-    /// Exit code of a command that ends with this error.
-    pub fn exit_code(&self) -> u8 {
-        match self {
-            Self::Unreachable { .. } => 3,
-            Self::Unknown { .. } => 5,
-            Self::Name { .. } | Self::Trust(_) => 2,
-            Self::Untrusted { .. } => 4,
-            Self::Seal(_) => 6,
-            Self::Open { .. } => 4,
-            Self::Keyring { .. } => 7,
-            Self::Failed { code, .. } => match code {
-                Code::Unauthenticated | Code::NotAllowed | Code::Forged | Code::Throttled => 4,
-                Code::Limit
-                | Code::Quota
-                | Code::TooManyConnections
-                | Code::TooManyProducers
-                | Code::TooLarge
-                | Code::BacklogFull
-                | Code::DedupFull
-                | Code::MemoryFull
-                | Code::StorageQuota
-                | Code::DiskFull
-                | Code::Busy => 6,
-                Code::NotLeader | Code::QuorumLost | Code::Draining | Code::Deadline => 3,
-                _ => 1,
-            },
-            Self::LeaseLost | Self::Closed => 1,
-        }
-    }
 }
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::Configuration(why) => f.write_str(why),
             Self::Unreachable { servers, last } => {
                 write!(f, "no server of {servers} can be reached: {last}")
             }
@@ -192,7 +191,8 @@ impl std::error::Error for Error {
             Self::Seal(error) => Some(error),
             Self::Open { error, .. } => Some(error),
             Self::Untrusted { error, .. } => Some(error),
-            Self::Unreachable { .. }
+            Self::Configuration(_)
+            | Self::Unreachable { .. }
             | Self::Keyring { .. }
             | Self::Trust(_)
             | Self::Failed { .. }
@@ -218,23 +218,6 @@ mod tests {
         assert_eq!(Error::cut_off().outcome(), Outcome::Unknown);
         for certain in [failed(Code::Deadline), Error::LeaseLost, Error::Closed] {
             assert_eq!(certain.outcome(), Outcome::Failed, "{certain}");
-        }
-    }
-
-    #[test]
-    fn exit_codes_match_those_of_the_cli() {
-        let unknown = Error::Unknown { code: Code::Draining, message: String::new() };
-        for (error, exit) in [
-            (unknown, 5),
-            (failed(Code::NotAllowed), 4),
-            (failed(Code::DiskFull), 6),
-            (failed(Code::Deadline), 3),
-            (failed(Code::NoSuchGroup), 1),
-            (Error::LeaseLost, 1),
-            (Error::Trust("nothing".into()), 2),
-            (Error::Untrusted { server: "a:1".into(), error: TlsError::UnknownAuthority }, 4),
-        ] {
-            assert_eq!(error.exit_code(), exit, "{error}");
         }
     }
 

@@ -33,7 +33,8 @@ mod tests {
     use tokio::sync::mpsc;
 
     use crate::{
-        Error, Message, Options, Producer, ProducerOptions, Received, Seen, SubscribeOptions,
+        Error, Job, Message, Options, Producer, ProducerOptions, Received, Seen, SubscribeOptions,
+        consumer::Settler,
     };
 
     /// Unlikely to occur by chance, and readable, so that the test finds it in every byte format.
@@ -50,6 +51,8 @@ mod tests {
         let message =
             Message::new("a", CANARY).key(CANARY).header(CANARY, CANARY).dedup_key(CANARY);
         let (commands, _inbox) = mpsc::unbounded_channel();
+        let delivery = DeliveryId { shard: ShardId(0), offset: Offset(0) };
+        let handout = Handout { id: delivery, attempt: Attempt(1) };
         let received = Received {
             span: tracing::Span::none(),
             id: id(),
@@ -63,12 +66,7 @@ mod tests {
             redelivered: false,
             published_at: WallTime(0),
             dead_reason: String::new(),
-            handout: Handout {
-                id: DeliveryId { shard: ShardId(0), offset: Offset(0) },
-                attempt: Attempt(1),
-            },
-            commands: commands.clone(),
-            consumer: 1,
+            settler: Settler::new(commands.clone(), 1, handout),
         };
         let seen = Seen {
             id: id(),
@@ -95,7 +93,7 @@ mod tests {
         let producer = Producer::new(commands, ProducerOptions::default(), None);
         vec![
             format!("{message:?} {message:#?}"),
-            format!("{received:?} {received:#?}"),
+            format!("{received:?} {received:#?} {:?}", Job::of(&received)),
             format!("{seen:?} {seen:#?}"),
             format!("{keyring:?} {:?}", Options::new(vec!["a:1".into()], keyring.clone())),
             format!("{error:?} {error} {producer:?}"),

@@ -1,9 +1,31 @@
 //! Follows the lease of a received message, so that a program can stop work that is no longer its
 //! own.
 
+use std::time::Duration;
+
 use tokio::{sync::watch, time::Instant};
 
+/// A worker cancels a job when its lease has no more than its duration divided by this left. The
+/// client requests an extension when a third or more is left.
+const MARGIN_SHARE: u32 = 10;
+/// Upper limit of that margin.
+const MARGIN_MAX: Duration = Duration::from_secs(2);
+
 /// The lease of one message, from [`Received::lease`](crate::Received::lease).
+///
+/// ```
+/// # swarmmq_testing::doctest(async |client| {
+/// # client.producer(Default::default()).send(swarmmq_client::Message::new("jobs", "")).await?;
+/// # let mut consumer = client.subscribe("jobs", Default::default()).await?;
+/// # let received = consumer.next().await.unwrap()?;
+/// # async fn long_work() {}
+/// let mut lease = received.lease().await;
+/// tokio::select! {
+///     () = long_work() => received.ack().await?,
+///     () = lease.lost() => received.release().await?,
+/// }
+/// # Ok(()) });
+/// ```
 #[derive(Clone, Debug)]
 pub struct Lease {
     /// The driver drops the sender when the lease has ended.
@@ -39,5 +61,15 @@ impl Lease {
         while let Some(end) = self.end().filter(|end| *end > Instant::now()) {
             let _ran_out = tokio::time::timeout_at(end, self.changed()).await.is_err();
         }
+    }
+
+    /// Like [`Lease::lost`], but returns shortly before the lease runs out. The cluster began to
+    /// count earlier than this client, by the time that its response took.
+    pub(crate) async fn ending(&mut self) {
+        let Some(end) = self.end() else { return };
+        let margin = (end.saturating_duration_since(Instant::now()) / MARGIN_SHARE).min(MARGIN_MAX);
+        while let Some(end) = self.end()
+            && tokio::time::timeout_at(end - margin, self.changed()).await.is_ok()
+        {}
     }
 }

@@ -6,28 +6,37 @@
 //! repeats unanswered requests with the same bytes. Every call ends with its result, or at its
 //! deadline with an [`Error`]. The error says whether the operation may have taken effect.
 //!
-//! ```no_run
-//! use std::path::Path;
+//! ```
+//! use swarmmq_client::{Message, ProducerOptions, SubscribeOptions};
 //!
-//! use swarmmq_client::{ClientKeyring, Message, Options, ProducerOptions, SubscribeOptions, SwarmMq};
-//!
-//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! let keyring = ClientKeyring::load(Path::new(".swarmmq/client.keyring"))?;
-//! let client = SwarmMq::connect(Options::new(vec!["127.0.0.1:7420".into()], keyring)).await?;
-//!
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), swarmmq_client::Error> {
+//! # let cluster = swarmmq_testing::TestCluster::start().await;
+//! # let (client, stop) = (cluster.connect().await, cluster.settled("shop.orders"));
+//! // let client = SwarmMq::from_env().await?;
 //! let producer = client.producer(ProducerOptions::default());
 //! let receipt = producer.send(Message::new("shop.orders", "two apples").key("anna")).await?;
 //! println!("stored as {}", receipt.id);
 //!
-//! let mut consumer = client.subscribe("shop.orders", SubscribeOptions::default()).await?;
-//! while let Some(received) = consumer.next().await {
-//!     let received = received?;
-//!     println!("attempt {}: {:?}", received.attempt, received.body);
-//!     received.ack().await?; // Err(Error::LeaseLost): another consumer has the message
-//! }
+//! let consumer = client.subscribe("shop.orders", SubscribeOptions::default()).await?;
+//! let worker = consumer.run(16, async |job| {
+//!     println!("{}", std::str::from_utf8(&job.body)?);
+//!     Ok(()) // Acknowledges. After an error or a panic the message is retried.
+//! });
+//! worker.until(stop).await?;
 //! # Ok(())
 //! # }
 //! ```
+//!
+//! | to | start at |
+//! | --- | --- |
+//! | connect | [`SwarmMq::connect`], [`SwarmMq::from_env`], [`SwarmMq::connection_events`] |
+//! | publish | [`Producer`], [`Message`] |
+//! | consume | [`Consumer::run`]; by hand [`Consumer`]; without a subscription [`Puller`] |
+//! | administrate | [`SwarmMq::create_address`], [`SwarmMq::address_info`], [`SwarmMq::redrive`] |
+//! | test | `TestCluster` of the crate `swarmmq-testing`, on which these examples run |
+//!
+//! **Features.** `json`: bodies as JSON. `opentelemetry`: carries trace contexts in messages.
 //!
 //! **Requirements.** A tokio runtime with I/O and time enabled. One [`SwarmMq`] is one task with
 //! one gateway connection, to any node. Under load it also opens direct connections to shard
@@ -44,24 +53,32 @@
 //! The `examples` folder of this crate has programs that run against `swarmmq dev up --nodes 1`.
 //! `docs/guides/rust-client.md` is a short guide.
 
+mod administration;
 mod connection;
 mod consumer;
 mod dead_letters;
 mod driver;
 mod error;
+mod events;
 mod hidden;
+#[cfg(feature = "json")]
+mod json;
 mod lease;
+mod options;
 mod producer;
 mod pull;
+#[doc(hidden)]
+pub mod socket;
 mod spans;
+mod worker;
 
 use std::time::Duration;
 
+pub use bytes::Bytes;
 use ring::rand::{SecureRandom, SystemRandom};
-use swarmmq_protocol::session::handshake::Purpose;
 pub use swarmmq_protocol::{
     access,
-    admin::{self, AdminRequest, AdminResponse, Order},
+    admin::{self, AdminRequest, AdminResponse, ClusterState, Order},
     dead_letter::{DeadLetterFilter, DeadLetterInfo},
     error::{Code, Outcome},
     frame::{LeaseReceipt, ReceiptError, StartAt},
@@ -80,69 +97,30 @@ pub use swarmmq_seal::{
 pub use swarmmq_tls::TlsError;
 use tokio::sync::{mpsc, oneshot};
 
-use self::{
-    connection::Access,
-    driver::{Command, Driver, Reply, Request, after},
-};
 pub use self::{
+    administration::{AddressInfo, AddressOptions, ClusterStatus, Deletion, GroupInfo, Problem},
     consumer::{Consumer, Peeking, PendingAck, Received, Seen, SubscribeOptions, Unopened},
     dead_letters::{DeadLetter, DeadLetters, Moving},
     error::{Error, SendError, SettleError},
+    events::{ConnectionEvents, ConnectionState},
     lease::Lease,
+    options::Options,
     producer::{Message, Pending, Producer, ProducerOptions, Receipt},
     pull::{Leased, Puller, ReceiptStatus},
+    worker::{Job, JobError, Worker, stop_signal},
+};
+use self::{
+    connection::Access,
+    driver::{Command, Driver, Reply, Request, after},
+    events::StateReceiver,
 };
 
 /// Longest wait for the cluster status. Shorter than for other requests: operators need it at once.
 const STATUS_DEADLINE: Duration = Duration::from_secs(3);
 
-/// Servers, credentials and timeouts of a client.
-#[derive(Clone, Debug)]
-pub struct Options {
-    /// `HOST:PORT` of one or more nodes of the same cluster. The client tries them in random order.
-    pub servers: Vec<String>,
-    /// Payload keys and the access token. The token's principal is the identity of this client.
-    pub keyring: ClientKeyring,
-    /// Timeout for the first connection. Default 10 s. Later reconnects continue as long as a
-    /// handle exists.
-    pub connect_timeout: Duration,
-    /// Timeout for [`SwarmMq::resolve`], [`SwarmMq::admin`] and [`SwarmMq::peek`]. Default 30 s.
-    /// Producers and consumers have their own deadlines.
-    pub deadline: Duration,
-    /// Time for ending sessions in the cluster. Default 5 s.
-    ///
-    /// It applies to all sessions together when the client closes, and to one session when a
-    /// consumer closes. For a closing producer it starts when the last outcome is known.
-    pub close_timeout: Duration,
-    /// Time without a sign of life after which a connection counts as broken. Default 10 s, at
-    /// least 100 ms.
-    ///
-    /// After half of this time the client sends a ping. If the client knows another node, it pings
-    /// sooner and tries that node as well. It switches after 0.6 s in all, if the other node
-    /// accepts it. It waits longer if a recent switch proved premature.
-    pub keepalive_timeout: Duration,
-    /// Connect to shard leaders directly. Default true.
-    ///
-    /// The client then asks the cluster for leaders and addresses. It publishes to reachable
-    /// leaders, and moves its gateway connection to the leader of the shards that it consumes. It
-    /// can fall back to any node that the cluster names. If false, all traffic goes via one of
-    /// `servers`.
-    pub direct: bool,
-    /// Restrict this client to [`SwarmMq::admin`]. Default false. A node at its connection limit
-    /// still accepts a few such connections, so that an operator can find the cause.
-    pub administration: bool,
-    /// Interval between checks of the keyring file for changes. Default 1 s.
-    ///
-    /// `None`: only [`SwarmMq::reload_keyring`] checks the file. A keyring that was not loaded from
-    /// a file is never checked.
-    pub keyring_check_interval: Option<Duration>,
-    /// How much one session key may encrypt before the session derives a new one. Smaller limits
-    /// are safe, larger ones are not.
-    pub key_limits: KeyLimits,
-}
-
 /// State of a client's keyring, for monitoring.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct KeyringState {
     /// Payload key that currently encrypts.
     pub sealing_key: KeyId,
@@ -163,28 +141,6 @@ pub struct KeyringState {
     pub rejected: Option<Error>,
 }
 
-impl Options {
-    /// Options with default timeouts.
-    pub fn new(servers: Vec<String>, keyring: ClientKeyring) -> Self {
-        Self {
-            servers,
-            keyring,
-            connect_timeout: Duration::from_secs(10),
-            deadline: Duration::from_secs(30),
-            close_timeout: Duration::from_secs(5),
-            keepalive_timeout: Duration::from_secs(10),
-            direct: true,
-            administration: false,
-            keyring_check_interval: Some(Duration::from_secs(1)),
-            key_limits: KeyLimits::default(),
-        }
-    }
-
-    pub(crate) fn purpose(&self) -> Purpose {
-        if self.administration { Purpose::Administration } else { Purpose::All }
-    }
-}
-
 /// A client of one cluster. Clones share its connections.
 ///
 /// The client reconnects by itself when the gateway connection breaks or the node shuts down. It
@@ -201,11 +157,24 @@ pub struct SwarmMq {
     cluster: ClusterId,
     shard_count: u32,
     deadline: Duration,
+    states: StateReceiver,
 }
 
 impl SwarmMq {
     /// Connects to the first server that answers and proves that it knows the access token.
     ///
+    /// Takes a URL (see [`Options::from_url`]) or [`Options`].
+    ///
+    /// ```no_run
+    /// # use swarmmq_client::SwarmMq;
+    /// # async fn example() -> Result<(), swarmmq_client::Error> {
+    /// let url = "swarmmq://a.example,b.example,c.example?keyring=/etc/shop/client.keyring";
+    /// let client = SwarmMq::connect(url).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// * [`Error::Configuration`], [`Error::Keyring`]: the URL or its keyring is unusable.
     /// * [`Error::Trust`]: the keyring does not say how to authenticate nodes. No connection was
     ///   tried.
     /// * [`Error::Untrusted`]: the client rejects the certificates of all servers. Retrying does
@@ -215,7 +184,10 @@ impl SwarmMq {
     ///   client. Retrying does not help.
     /// * Cancel safe: dropping the future closes the connection attempt.
     /// * Panics outside of a tokio runtime.
-    pub async fn connect(options: Options) -> Result<Self, Error> {
+    pub async fn connect(
+        options: impl TryInto<Options, Error: Into<Error>>,
+    ) -> Result<Self, Error> {
+        let options: Options = options.try_into().map_err(Into::into)?;
         // The channel is unbounded because dropping a handle and settling cannot wait. The senders
         // bound its contents: in-flight permits limit submissions, held messages limit settlements,
         // waiting calls limit requests, and the number of handles limits the rest. The driver
@@ -224,10 +196,17 @@ impl SwarmMq {
         let (ready, first) = oneshot::channel();
         let weak_commands = commands.downgrade();
         let deadline = options.deadline;
-        let access = Access::new(&options.keyring, options.purpose())?;
-        tokio::spawn(Driver::new(options, access, inbox, weak_commands, ready).run());
+        let access = Access::new(&options)?;
+        let (sender, states) = events::channel();
+        tokio::spawn(Driver::new(options, access, inbox, weak_commands, ready, sender).run());
         let (cluster, shard_count) = first.await.map_err(|_| Error::Closed)??;
-        Ok(Self { commands, cluster, shard_count, deadline })
+        Ok(Self { commands, cluster, shard_count, deadline, states })
+    }
+
+    /// Connects to the cluster that the environment names: see [`Options::from_env`]. Fails like
+    /// [`SwarmMq::connect`].
+    pub async fn from_env() -> Result<Self, Error> {
+        Self::connect(Options::from_env()?).await
     }
 
     /// Id of the connected cluster.
@@ -249,14 +228,27 @@ impl SwarmMq {
     /// Takes over the named producer `name`, so that at most one process publishes under this name.
     ///
     /// The takeover starts a new producer epoch. From its first message to a shard on, the shard
-    /// refuses earlier epochs with [`Code::Fenced`]. The fenced process learns this at its next
-    /// send. It does not get a new session, unlike a producer without a name.
+    /// refuses earlier epochs with [`Code::Fenced`], or with [`Code::StaleSession`] if they had not
+    /// used it. The fenced process learns this at its next send. It does not get a new session,
+    /// unlike a producer without a name.
     ///
     /// Unanswered messages of an earlier process are not repeated.
     ///
     /// * [`Error::Name`]: the name is invalid. The same rules apply as for group names.
     /// * [`Error::Failed`]: the cluster refused; no producer was fenced.
     /// * [`Error::Unknown`]: the new epoch may have started. Calling this again is safe.
+    ///
+    /// ```
+    /// # use swarmmq_client::{Message, ProducerOptions};
+    /// # swarmmq_testing::doctest(async |client| {
+    /// let old = client.named_producer("importer", ProducerOptions::default()).await?;
+    /// old.send(Message::new("prices", "apples 1")).await?;
+    /// let new = client.named_producer("importer", ProducerOptions::default()).await?;
+    /// new.send(Message::new("prices", "apples 2")).await?;
+    /// let refused = old.send(Message::new("prices", "apples 3")).await.unwrap_err();
+    /// assert_eq!(refused.code(), "fenced");
+    /// # Ok(()) });
+    /// ```
     pub async fn named_producer(
         &self,
         name: &str,
@@ -268,10 +260,7 @@ impl SwarmMq {
             Some(AdminResponse::Producer { producer, epoch }) => {
                 Ok(Producer::new(self.commands.clone(), options, Some((producer, epoch))))
             }
-            _ => {
-                let message = "the node's response does not match the request".into();
-                Err(Error::Failed { code: Code::Malformed, message })
-            }
+            _ => Err(Error::unexpected()),
         }
     }
 
@@ -288,9 +277,7 @@ impl SwarmMq {
         mut options: SubscribeOptions,
     ) -> Result<Consumer, Error> {
         if options.lifetime != Lifetime::Permanent {
-            let name = options.group.as_str();
-            let group = GroupName::parse(name)
-                .map_err(|error| Error::Name { given: name.to_owned(), error })?;
+            let group = parse_group(&options.group)?;
             let (address, start, lifetime) =
                 (parse_address(address)?, options.start.take(), options.lifetime);
             let create = |start| {
@@ -316,6 +303,9 @@ impl SwarmMq {
     }
 
     /// Sends an administrative request. `None`: it succeeded and has no result to return.
+    ///
+    /// These are the types of the wire protocol, which change with it. For addresses and groups
+    /// prefer the typed methods, such as [`SwarmMq::create_address`].
     ///
     /// * [`Error::Failed`]: nothing changed. Code `deadline` comes after [`Options::deadline`], or
     ///   after 3 s for the cluster status.
@@ -358,6 +348,15 @@ impl SwarmMq {
     ///
     /// All messages are held in memory at once. For large addresses use [`SwarmMq::peek_first`] or
     /// [`SwarmMq::peek_pages`].
+    ///
+    /// ```
+    /// # use swarmmq_client::Message;
+    /// # swarmmq_testing::doctest(async |client| {
+    /// # let producer = client.producer(Default::default());
+    /// producer.send(Message::new("shop.orders", "two apples")).await?;
+    /// assert_eq!(client.peek("shop.orders", None).await?[0].body, "two apples");
+    /// # Ok(()) });
+    /// ```
     pub async fn peek(&self, address: &str, start: Option<StartAt>) -> Result<Vec<Seen>, Error> {
         consumer::peek(self, address, start, usize::MAX).await
     }
@@ -418,6 +417,13 @@ impl SwarmMq {
 
     /// Returns the keys in use and the result of the last keyring check. [`Error::Closed`] if the
     /// client has ended.
+    ///
+    /// ```
+    /// # swarmmq_testing::doctest(async |client| {
+    /// let state = client.keyring_state().await?;
+    /// assert!(state.problem.is_none() && state.missing.is_empty());
+    /// # Ok(()) });
+    /// ```
     pub async fn keyring_state(&self) -> Result<KeyringState, Error> {
         let (reply, response) = oneshot::channel();
         self.commands.send(Command::KeyringState(reply)).map_err(|_| Error::Closed)?;
@@ -442,6 +448,10 @@ impl SwarmMq {
 
 pub(crate) fn parse_address(text: &str) -> Result<Address, Error> {
     Address::parse(text).map_err(|error| Error::Name { given: text.to_owned(), error })
+}
+
+pub(crate) fn parse_group(text: &str) -> Result<GroupName, Error> {
+    GroupName::parse(text).map_err(|error| Error::Name { given: text.to_owned(), error })
 }
 
 pub(crate) fn random<const N: usize>() -> [u8; N] {

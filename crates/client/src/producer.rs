@@ -25,6 +25,7 @@ use crate::{
     Error, SendError,
     driver::{Command, Identity, after},
     hidden::{Hidden, HiddenHeaders},
+    options::setters,
     parse_address, spans,
 };
 
@@ -35,7 +36,15 @@ const IN_FLIGHT_MAX: usize = 1 << 20;
 ///
 /// The client encrypts key, headers and body. Nodes see the address, the length, the time and a
 /// keyed hash of the key.
+///
+/// ```
+/// use swarmmq_client::Message;
+///
+/// let message = Message::new("shop.orders", "two apples").key("anna").header("source", "till-2");
+/// assert_eq!(message.body, "two apples");
+/// ```
 #[derive(Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Message {
     /// Destination, for example `shop.orders`.
     pub address: String,
@@ -81,6 +90,16 @@ impl Message {
     /// This makes an outbox safe. A process that crashed after sending, but before recording that,
     /// can send again without storing the message twice. If the order of the address is `key`,
     /// messages with the same `dedup_key` need the same key. Nodes see only a keyed hash.
+    ///
+    /// ```
+    /// # use swarmmq_client::Message;
+    /// # swarmmq_testing::doctest(async |client| {
+    /// # let producer = client.producer(Default::default());
+    /// let order = Message::new("shop.orders", "two apples").dedup_key("order-4711");
+    /// assert!(!producer.send(order.clone()).await?.duplicate);
+    /// assert!(producer.send(order).await?.duplicate);
+    /// # Ok(()) });
+    /// ```
     #[must_use]
     pub fn dedup_key(mut self, dedup_key: impl Into<Bytes>) -> Self {
         self.dedup_key = Some(dedup_key.into());
@@ -117,6 +136,7 @@ impl fmt::Debug for Message {
 
 /// Confirms that a message is durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Receipt {
     /// Message id, the same for every copy and every delivery.
     pub id: MessageId,
@@ -132,8 +152,17 @@ pub struct Receipt {
     pub duplicate: bool,
 }
 
-/// Limits and behaviour of a producer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Limits and behaviour of a producer. Each field has a method of the same name that sets it.
+///
+/// ```
+/// use swarmmq_client::{Order, ProducerOptions};
+///
+/// # swarmmq_testing::doctest(async |client| {
+/// let producer = client.producer(ProducerOptions::default().order(Order::Key).in_flight(1024));
+/// # Ok(()) });
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ProducerOptions {
     /// Largest number of messages without an outcome. At this limit [`Producer::enqueue`] waits. 1
     /// to 1,048,576, default 256. Their encrypted size is limited to 64 MiB; further messages wait
@@ -169,6 +198,16 @@ impl Default for ProducerOptions {
     }
 }
 
+impl ProducerOptions {
+    setters! {
+        in_flight: usize,
+        deadline: Duration,
+        order: into Option<Order>,
+        policy: into Option<Policy>,
+        compress: bool,
+    }
+}
+
 /// One producer session, created with [`SwarmMq::producer`](crate::SwarmMq::producer). Messages of
 /// one producer to one shard keep their order.
 ///
@@ -176,16 +215,37 @@ impl Default for ProducerOptions {
 /// broken connection. After a transient refusal it waits with growing pauses, within a retry
 /// budget.
 ///
-/// **Dropped**, it accepts no more messages. Messages already handed over are still sent, and their
-/// [`Pending`] reports the outcome. [`Producer::close`] waits for this.
-#[derive(Debug)]
+/// **Clones** share the session and its in-flight limit. Create one producer, and clone it for each
+/// task or request.
+///
+/// When the last clone is **dropped**, the session ends. Messages already handed over are still
+/// sent, and their [`Pending`] reports the outcome. [`Producer::close`] waits for this.
+///
+/// ```
+/// use swarmmq_client::{Message, ProducerOptions};
+///
+/// # swarmmq_testing::doctest(async |client| {
+/// let producer = client.producer(ProducerOptions::default());
+/// let clone = producer.clone();
+/// let task = tokio::spawn(async move { clone.send(Message::new("shop.orders", "pears")).await });
+/// let receipt = producer.send(Message::new("shop.orders", "apples")).await?;
+/// assert_ne!(task.await??.id, receipt.id);
+/// # Ok(()) });
+/// ```
+#[derive(Clone, Debug)]
 pub struct Producer {
+    session: Arc<Session>,
+    /// See [`Producer::reveal_trace_context`].
+    revealed: Vec<String>,
+}
+
+/// What the clones of a producer share.
+#[derive(Debug)]
+struct Session {
     commands: mpsc::UnboundedSender<Command>,
     number: u64,
     window: Arc<Semaphore>,
     options: ProducerOptions,
-    /// See [`Producer::reveal_trace_context`].
-    revealed: Vec<String>,
 }
 
 /// Receives the outcome of a message.
@@ -213,8 +273,10 @@ impl Producer {
         let number = u64::from_be_bytes(crate::random());
         let window = Arc::new(Semaphore::new(options.in_flight));
         // If the driver has ended, the first send reports it.
-        let _gone = commands.send(Command::OpenProducer { number, options, named }).is_err();
-        Self { commands, number, window, options, revealed: Vec::new() }
+        let open = Command::OpenProducer { number, options: options.clone(), named };
+        let _gone = commands.send(open).is_err();
+        let session = Arc::new(Session { commands, number, window, options });
+        Self { session, revealed: Vec::new() }
     }
 
     /// Lets nodes read the trace context of messages to `address`, so that their spans link to the
@@ -247,6 +309,20 @@ impl Producer {
     /// * The deadline starts with this call and includes the wait.
     /// * Cancel safe: a message is handed over when this returns, and not at all if the future is
     ///   dropped earlier.
+    ///
+    /// ```
+    /// # use swarmmq_client::Message;
+    /// # swarmmq_testing::doctest(async |client| {
+    /// # let producer = client.producer(Default::default());
+    /// let mut pending = Vec::new();
+    /// for number in 0..100 {
+    ///     pending.push(producer.enqueue(Message::new("jobs", number.to_string())).await?);
+    /// }
+    /// for outcome in pending {
+    ///     outcome.await?;
+    /// }
+    /// # Ok(()) });
+    /// ```
     pub async fn enqueue(&self, mut message: Message) -> Result<Pending, SendError> {
         let address = parse_address(&message.address)?;
         let span = spans::send(&mut message);
@@ -255,17 +331,24 @@ impl Producer {
             self.revealed.contains(&message.address),
             message.is_traced,
         );
-        let until = after(self.options.deadline);
-        let permit = match Arc::clone(&self.window).try_acquire_owned() {
+        let until = after(self.session.options.deadline);
+        let permit = match Arc::clone(&self.session.window).try_acquire_owned() {
             Ok(permit) => permit,
             Err(_) => {
                 self.wait_for_permit(until).await.inspect_err(|error| spans::fail(&span, error))?
             }
         };
         let (reply, response) = oneshot::channel();
-        let submission =
-            Submission { producer: self.number, address, message, context, until, reply, permit };
-        self.commands.send(Command::Submit(submission)).map_err(|_| Error::Closed)?;
+        let submission = Submission {
+            producer: self.session.number,
+            address,
+            message,
+            context,
+            until,
+            reply,
+            permit,
+        };
+        self.session.commands.send(Command::Submit(submission)).map_err(|_| Error::Closed)?;
         Ok(Pending { response, span })
     }
 
@@ -273,13 +356,13 @@ impl Producer {
         &self,
         until: tokio::time::Instant,
     ) -> Result<OwnedSemaphorePermit, SendError> {
-        match timeout_at(until, Arc::clone(&self.window).acquire_owned()).await {
+        match timeout_at(until, Arc::clone(&self.session.window).acquire_owned()).await {
             Ok(permit) => permit.map_err(|_| Error::Closed),
             Err(_) => Err(Error::Failed {
                 code: Code::Deadline,
                 message: format!(
                     "{} messages are in flight and none got an outcome in time; nothing was sent",
-                    self.options.in_flight
+                    self.session.options.in_flight
                 ),
             }),
         }
@@ -291,29 +374,27 @@ impl Producer {
     ///
     /// Cancel safe.
     pub async fn flush(&self) {
-        let all = self.options.in_flight as u32;
+        let all = self.session.options.in_flight as u32;
         // The semaphore is never closed. If it were, nothing would be in flight.
-        let _permits = self.window.acquire_many(all).await;
+        let _permits = self.session.window.acquire_many(all).await;
     }
 
     /// Ends the session after all messages have an outcome. Takes at most the deadline, plus
-    /// [`Options::close_timeout`](crate::Options::close_timeout) to notify the shards.
+    /// [`Options::close_timeout`](crate::Options::close_timeout) to notify the shards. Clones get
+    /// [`Error::Closed`] from now on.
     ///
     /// Cancel safety: if this future is dropped, closing continues in the background.
     pub async fn close(self) {
         let (done, closed) = oneshot::channel();
-        if self
-            .commands
-            .send(Command::CloseProducer { number: self.number, done: Some(done) })
-            .is_ok()
-        {
+        let close = Command::CloseProducer { number: self.session.number, done: Some(done) };
+        if self.session.commands.send(close).is_ok() {
             // An error means that the whole client ended first.
             let _ended: Result<(), _> = closed.await;
         }
     }
 }
 
-impl Drop for Producer {
+impl Drop for Session {
     fn drop(&mut self) {
         // Closing twice is harmless, and a driver that has ended needs no notification.
         let _gone =
@@ -424,7 +505,7 @@ mod tests {
     async fn an_invalid_address_is_refused_before_the_handover() {
         let (producer, mut inbox) = producer(3, Duration::from_secs(10));
         let error = producer.send(Message::new("a..b", "x")).await.unwrap_err();
-        assert_eq!((error.code(), error.exit_code()), ("invalid_name", 2));
+        assert_eq!(error.code(), "invalid_name");
         assert!(handed(&mut inbox).is_empty());
     }
 }

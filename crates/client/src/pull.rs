@@ -14,11 +14,12 @@ use swarmmq_protocol::{
 use crate::{
     Error, Seen, SwarmMq,
     driver::{PullCall, Request},
-    parse_address,
+    parse_address, parse_group,
 };
 
 /// A message that [`Puller::receive`] has leased. Dropping it changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Leased {
     /// The message, decrypted.
     pub message: Seen,
@@ -49,12 +50,13 @@ pub enum ReceiptStatus {
 /// Pulls messages of one group, created with [`SwarmMq::puller`]. It holds nothing, so clones can
 /// be used at the same time, and it needs no closing.
 ///
-/// ```no_run
+/// ```
 /// use std::time::Duration;
 ///
-/// use swarmmq_client::{LeaseReceipt, ReceiptStatus, SwarmMq};
+/// use swarmmq_client::{LeaseReceipt, ReceiptStatus};
 ///
-/// # async fn example(client: SwarmMq) -> Result<(), Box<dyn std::error::Error>> {
+/// # swarmmq_testing::doctest(async |client| {
+/// # client.producer(Default::default()).send(swarmmq_client::Message::new("jobs", "")).await?;
 /// let jobs = client.puller("jobs", "default").await?;
 /// for leased in jobs.receive(10, Duration::from_secs(20), Duration::from_secs(300)).await? {
 ///     let stored: String = leased?.receipt.to_string();
@@ -64,8 +66,7 @@ pub enum ReceiptStatus {
 ///         println!("too late: the job runs again");
 ///     }
 /// }
-/// # Ok(())
-/// # }
+/// # Ok(()) });
 /// ```
 #[derive(Clone, Debug)]
 pub struct Puller {
@@ -150,8 +151,7 @@ impl SwarmMq {
     /// Returns a handle that pulls messages of `address` in `group`. Creates both if they do not
     /// exist, and fails like [`SwarmMq::subscribe`].
     pub async fn puller(&self, address: &str, group: &str) -> Result<Puller, Error> {
-        let name = GroupName::parse(group)
-            .map_err(|error| Error::Name { given: group.to_owned(), error })?;
+        let name = parse_group(group)?;
         let puller = Puller { client: self.clone(), address: parse_address(address)?, group: name };
         let (address, group) = (puller.address.clone(), puller.group.clone());
         let create =

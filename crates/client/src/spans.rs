@@ -79,7 +79,7 @@ pub(crate) fn fail(span: &Span, error: &Error) {
 }
 
 fn header<'a>(headers: &'a Headers, name: &str) -> Option<&'a str> {
-    std::str::from_utf8(&headers.iter().find(|(known, _)| known == name)?.1).ok()
+    std::str::from_utf8(crate::consumer::header(headers, name)?).ok()
 }
 
 /// Trace id, span id and flags of the header `traceparent` (W3C Trace Context, 3.2).

@@ -37,6 +37,24 @@ fn contains_words(reason: &str, text: &str) -> bool {
 }
 
 impl DeadLetterFilter {
+    /// Selects only what this group gave up.
+    #[must_use]
+    pub fn group(self, group: GroupName) -> Self {
+        Self { group: Some(group), ..self }
+    }
+
+    /// Selects only dead letters whose reason contains this text.
+    #[must_use]
+    pub fn reason(self, text: impl Into<String>) -> Self {
+        Self { reason: Some(text.into()), ..self }
+    }
+
+    /// Selects only what became a dead letter at this time or later.
+    #[must_use]
+    pub fn since(self, time: WallTime) -> Self {
+        Self { since: Some(time), ..self }
+    }
+
     /// Whether the filter selects a dead letter with these properties.
     pub fn selects(&self, group: &GroupName, reason: &str, dead_at: WallTime) -> bool {
         self.group.as_ref().is_none_or(|wanted| wanted == group)

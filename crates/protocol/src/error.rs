@@ -35,6 +35,7 @@ macro_rules! codes {
         /// Reason why a request did not succeed. Numbers are never reused.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[repr(u16)]
+        #[non_exhaustive]
         pub enum Code {
             $($(#[$doc])* $name = $number,)*
         }

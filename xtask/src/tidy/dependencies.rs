@@ -59,6 +59,7 @@ const ROWS: &[Row] = &[
     },
     Row { folder: "server", ours: &["engine", "protocol", "tls"], never: &[] },
     Row { folder: "client", ours: &["protocol", "seal", "tls"], never: &["raft"] },
+    Row { folder: "testing", ours: &["client", "engine", "protocol"], never: &[] },
     Row { folder: "backup", ours: &["client", "engine", "protocol", "tls"], never: &[] },
     Row {
         folder: "cli",
@@ -87,6 +88,10 @@ const ROWS: &[Row] = &[
     // It is built before every `cargo x`, also when the product does not compile.
     Row { folder: "xtask", ours: &["measure"], never: &["clap", "tokio"] },
 ];
+
+/// Crates of this project that a crate may use only in its tests. The client's tests run on the
+/// engine, which an application's build must not contain. They name `client` to select features.
+const ONLY_IN_TESTS: &[(&str, &str)] = &[("client", "client"), ("client", "testing")];
 
 /// The dependencies in the manifest of one crate.
 #[derive(Debug, Default)]
@@ -157,8 +162,9 @@ fn direct(row: &Row, path: &str, manifest: &Manifest, findings: &mut Vec<Finding
         }
     }
     for (name, line) in &manifest.tests {
-        let allowed =
-            ours(name).map_or(!row.never.contains(&name.as_str()), |ours| row.ours.contains(&ours));
+        let allowed = ours(name).map_or(!row.never.contains(&name.as_str()), |ours| {
+            row.ours.contains(&ours) || ONLY_IN_TESTS.contains(&(row.folder, ours))
+        });
         if !allowed {
             let what = format!("`{}` must not depend on `{name}`, not even in tests", row.folder);
             findings.push(Finding::new(path, *line, what));
@@ -315,6 +321,19 @@ mod tests {
             ("xtask/Cargo.toml", "[dependencies]\n"),
         ];
         assert_eq!(findings(&files), [] as [&str; 0]);
+    }
+
+    #[test]
+    fn the_client_may_use_the_test_cluster_only_in_tests() {
+        let with = |section: &str| {
+            let manifest = format!("[{section}]\nswarmmq-testing.workspace = true\n");
+            findings(&[("crates/client/Cargo.toml", &manifest)])
+        };
+        assert_eq!(with("dev-dependencies"), [] as [&str; 0]);
+        assert_eq!(
+            with("dependencies"),
+            ["crates/client/Cargo.toml:2: `client` must not depend on `testing`"]
+        );
     }
 
     #[test]

@@ -315,7 +315,7 @@ impl Active {
     }
 
     async fn talk(&self, stopped: &mut watch::Receiver<bool>) -> Outcomes<()> {
-        let options = SubscribeOptions { group: GROUP.into(), ..SubscribeOptions::default() };
+        let options = SubscribeOptions::default().group(GROUP);
         let mut consumer = self.client.subscribe(self.address.as_str(), options).await?;
         let producer = self.client.producer(ProducerOptions::default());
         let mut next = self.next;

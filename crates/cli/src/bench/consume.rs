@@ -216,11 +216,7 @@ async fn run_here(
     let (stop, stopped) = watch::channel(false);
     let mut tasks = Vec::new();
     for _ in 0..plan.consumers {
-        let options = SubscribeOptions {
-            group: GROUP.into(),
-            credit_messages: CREDIT_MESSAGES,
-            ..SubscribeOptions::default()
-        };
+        let options = SubscribeOptions::default().group(GROUP).credit_messages(CREDIT_MESSAGES);
         let consumer = client.subscribe(plan.address.as_str(), options).await?;
         let worker = Worker {
             plan: Arc::clone(&plan),

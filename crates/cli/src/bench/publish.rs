@@ -155,13 +155,13 @@ pub(super) async fn run(
     let client = SwarmMq::connect(options).await?;
     let mut tasks = Vec::new();
     for number in 0..plan.producers {
-        let producer = client.producer(ProducerOptions {
-            in_flight: plan.in_flight,
-            deadline: plan.deadline.unwrap_or(plan.duration + RESOLVE_TIME_MAX),
-            order: Some(plan.order),
-            policy: plan.policy(number),
-            compress: false,
-        });
+        let producer = client.producer(
+            ProducerOptions::default()
+                .in_flight(plan.in_flight)
+                .deadline(plan.deadline.unwrap_or(plan.duration + RESOLVE_TIME_MAX))
+                .order(plan.order)
+                .policy(plan.policy(number)),
+        );
         let pacer = Pacer::new().map_err(|error| {
             Failure::local(
                 format!("cannot create a timer: {error}"),

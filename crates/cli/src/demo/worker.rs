@@ -112,8 +112,7 @@ pub(crate) async fn produce(args: &ProducerArgs, target: &Target) -> Outcomes<u8
 
 async fn publish(args: &ProducerArgs, target: &Target) -> Outcomes<()> {
     let client = target.connect(CONNECT_TIME_MAX).await?;
-    let producer =
-        client.producer(ProducerOptions { deadline: DEADLINE, ..ProducerOptions::default() });
+    let producer = client.producer(ProducerOptions::default().deadline(DEADLINE));
     let window = ProducerOptions::default().in_flight;
     let mut ticks = tokio::time::interval(Duration::from_secs(1) / args.rate);
     let mut in_flight: VecDeque<InFlight> = VecDeque::new();

@@ -184,17 +184,17 @@ async fn prepare(
     let credit_max =
         if args.exec.is_some() { (args.parallel + exec::NOT_RUN_MAX).into() } else { CREDIT_MAX };
     let credit = args.left(0).clamp(1, credit_max) as u32;
-    let options = SubscribeOptions {
-        group: args.group.clone(),
-        start: args.from,
-        lifetime: args.lifetime.lifetime(),
+    let options = SubscribeOptions::default()
+        .group(&args.group)
+        .start(args.from)
+        .lifetime(args.lifetime.lifetime())
         // Commands may run for long, so a message is fetched only when a command can start.
-        prefetch: args.exec.is_some().then_some(0),
-        isolate_suspects: args.exec.is_some(),
-        credit_messages: credit,
-        key_patience: args.key_patience,
-        ..SubscribeOptions::default()
-    };
+        .prefetch(args.exec.is_some().then_some(0))
+        .isolate_suspects(args.exec.is_some())
+        // Messages are dropped only when `recv` stops, which is no fault of theirs.
+        .retry_dropped(false)
+        .credit_messages(credit)
+        .key_patience(args.key_patience);
     // The list of groups is only needed for a note, so a slow response is ignored.
     let missing = group::missing(&client, &args.address, &args.group);
     let missing = tokio::time::timeout(GROUPS_TIME_MAX, missing).await.ok().flatten();

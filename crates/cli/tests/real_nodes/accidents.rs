@@ -2,8 +2,7 @@
 
 use std::{collections::BTreeSet, fs::File, io::Write, process::Output, time::Duration};
 
-use swarmmq_client::{Options, SwarmMq};
-use swarmmq_seal::ClientKeyring;
+use swarmmq_client::SwarmMq;
 
 use crate::{
     cluster::{Dev, errors, exits, fails, fails_as_json, last, ok},
@@ -140,8 +139,9 @@ fn a_reason_without_a_word_selects_no_dead_letters() {
 #[tokio::test(flavor = "multi_thread")]
 async fn moving_dead_letters_says_which_group_loses_them_and_fails_if_some_stay() {
     let dev = with_dead_letters();
-    let keyring = ClientKeyring::load(&dev.directory().join("client.keyring")).unwrap();
-    let client = SwarmMq::connect(Options::new(vec![dev.node("client")], keyring)).await.unwrap();
+    let keyring = dev.directory().join("client.keyring");
+    let url = format!("swarmmq://{}?keyring={}", dev.node("client"), keyring.display());
+    let client = SwarmMq::connect(url).await.unwrap();
     let puller = client.puller("a.dlq", "audit").await.unwrap();
     let held = puller.receive(1, Duration::from_secs(10), PATIENCE * 4).await.unwrap();
     assert_eq!(held.len(), 1);

@@ -41,8 +41,7 @@ async fn messages_are_delivered_with_every_order_and_settled_once() {
     let client = connect(&node).await;
     for order in [Order::Total, Order::Key, Order::None] {
         let address = format!("shop.{}", order.text());
-        let producer =
-            client.producer(ProducerOptions { order: Some(order), ..ProducerOptions::default() });
+        let producer = client.producer(ProducerOptions::default().order(order));
         let mut pending = Vec::new();
         for n in 0..500u32 {
             let message = Message::new(&address, n.to_be_bytes().to_vec())
@@ -95,7 +94,7 @@ async fn a_compressed_body_is_stored_smaller_and_delivered_unchanged() {
     let mut sealed = Vec::new();
     for compress in [false, true] {
         let address = format!("text.{compress}");
-        let producer = client.producer(ProducerOptions { compress, ..ProducerOptions::default() });
+        let producer = client.producer(ProducerOptions::default().compress(compress));
         let message = Message::new(&address, text.clone()).key("k").header("h", "v");
         producer.send(message).await.unwrap();
         sealed.push(sealed_bytes(&client, &address).await);
@@ -125,11 +124,7 @@ async fn throughput_is_plausible() {
     let receiver = {
         let client = client.clone();
         tokio::spawn(async move {
-            let options = SubscribeOptions {
-                credit_messages: 4096,
-                credit_bytes: 32 << 20,
-                ..SubscribeOptions::default()
-            };
+            let options = SubscribeOptions::default().credit_messages(4096).credit_bytes(32 << 20);
             let mut consumer = client.subscribe("load", options).await.unwrap();
             let mut acks = std::collections::VecDeque::new();
             for _ in 0..count {
@@ -149,8 +144,7 @@ async fn throughput_is_plausible() {
     for _ in 0..4 {
         let client = client.clone();
         senders.push(tokio::spawn(async move {
-            let producer =
-                client.producer(ProducerOptions { in_flight: 256, ..ProducerOptions::default() });
+            let producer = client.producer(ProducerOptions::default().in_flight(256));
             let mut pending = std::collections::VecDeque::new();
             for _ in 0..count / 4 {
                 pending.push_back(
@@ -216,8 +210,8 @@ async fn changed_and_exhausted_keys_keep_the_producer_epoch_and_the_order() {
     reader.use_keyring(rotated.clone()).await.unwrap();
     for (order, name) in [(Order::Total, "total"), (Order::Key, "key")] {
         let address = format!("keys.{name}");
-        let with = ProducerOptions { order: Some(order), ..ProducerOptions::default() };
-        let named = client.named_producer(&format!("till-{name}"), with).await.unwrap();
+        let with = ProducerOptions::default().order(order);
+        let named = client.named_producer(&format!("till-{name}"), with.clone()).await.unwrap();
         let unnamed = client.producer(with);
         let mut pending = Vec::new();
         for n in 0..600u32 {
@@ -259,7 +253,7 @@ async fn changed_and_exhausted_keys_keep_the_producer_epoch_and_the_order() {
 async fn receipts_work_in_another_client_after_the_node_has_crashed() {
     let (node, minute) = (start(), Duration::from_secs(60));
     let client = connect(&node).await;
-    let options = ProducerOptions { order: Some(Order::None), ..ProducerOptions::default() };
+    let options = ProducerOptions::default().order(Order::None);
     let producer = client.producer(options);
     producer.send(Message::new("jobs", "first")).await.unwrap();
     let jobs = client.puller("jobs", "default").await.unwrap();

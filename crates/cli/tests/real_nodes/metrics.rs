@@ -179,8 +179,7 @@ fn groups_beyond_the_limit_are_only_counted() {
         let client =
             SwarmMq::connect(Options::new(vec![dev.node("client")], keyring)).await.unwrap();
         for n in 0..203 {
-            let options =
-                SubscribeOptions { group: format!("g{n}"), ..SubscribeOptions::default() };
+            let options = SubscribeOptions::default().group(format!("g{n}"));
             client.subscribe(&format!("a{}", n / 100), options).await.unwrap().close().await;
         }
         client.close().await;

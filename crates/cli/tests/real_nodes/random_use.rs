@@ -330,8 +330,8 @@ impl Run {
         let (invoked, mut pending) = (self.now(), Vec::new());
         for _ in 0..=self.below(3) {
             let (number, key, dedup_key) = self.message();
-            let message = Message::new(address, number.to_string()).key(key.clone());
-            let message = Message { dedup_key: dedup_key.clone().map(Into::into), ..message };
+            let mut message = Message::new(address, number.to_string()).key(key.clone());
+            message.dedup_key = dedup_key.clone().map(Into::into);
             pending.push((number, key, dedup_key, self.clients[address].1.enqueue(message).await));
         }
         for (message, key, dedup_key, enqueued) in pending {
@@ -367,7 +367,7 @@ impl Run {
     async fn receive(&mut self, group: Group, wait: Duration) -> bool {
         if !self.subscriptions.contains_key(&group) {
             let (since, name) = (self.now(), group.1.to_owned());
-            let options = SubscribeOptions { group: name, prefetch: Some(0), ..Default::default() };
+            let options = SubscribeOptions::default().group(name).prefetch(0);
             let consumer = self.clients[group.0].0.subscribe(group.0, options).await.unwrap();
             let is_alone = !self.crashed.contains(&group) && since > self.failover_until;
             let number = self.next_number();

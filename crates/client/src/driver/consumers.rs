@@ -33,7 +33,7 @@ use super::{
 };
 use crate::{
     Error, Lease, Received, SettleError, SubscribeOptions, Unopened,
-    consumer::{Handed, SettleReply},
+    consumer::{Handed, SettleReply, Settler},
 };
 
 /// Largest number of messages that lie decrypted and ready for the program.
@@ -119,6 +119,8 @@ pub(super) struct Consumers {
     /// Subscriptions that ended here but not yet at the node.
     unsubscribes: Vec<u64>,
     settlements: Vec<SettleResolution>,
+    /// Leases that the program wants to follow, with the numbers of their consumers.
+    new_watches: Vec<(u64, Handout, oneshot::Sender<Lease>)>,
 }
 
 impl Consumers {
@@ -147,6 +149,7 @@ impl Consumers {
             next_ticket: 1,
             unsubscribes: Vec::new(),
             settlements: Vec::new(),
+            new_watches: Vec::new(),
         }
     }
 
@@ -273,18 +276,34 @@ impl Consumers {
         state.session.settle(handout, action, reason, self.next_ticket);
     }
 
-    /// Lets the program follow a lease. Drops `reply` if the lease has ended.
+    /// Notes that the program wants to follow a lease. [`Consumers::start_watches`] replies.
     pub(super) fn watch_lease(
         &mut self,
         number: u64,
         handout: Handout,
         reply: oneshot::Sender<Lease>,
     ) {
-        let Some(state) = self.states.get_mut(&number) else { return };
-        let Some(end) = state.session.lease_end(handout) else { return };
-        let (sender, end) = watch::channel(self.clock.at(end));
-        if reply.send(Lease { end }).is_ok() {
-            state.watched.push((handout, sender));
+        self.new_watches.push((number, handout, reply));
+    }
+
+    /// Hands out the leases that the program wants to follow. Drops the replies for ended ones.
+    ///
+    /// Call it after writing the output. A job starts when it has its lease, and may crash the
+    /// process at once. The report that it has begun must have left by then.
+    pub(super) fn start_watches(&mut self) {
+        for (number, handout, reply) in self.new_watches.drain(..) {
+            let Some(state) = self.states.get_mut(&number) else { continue };
+            let Some(end) = state.session.lease_end(handout) else { continue };
+            let (sender, end) = watch::channel(self.clock.at(end));
+            if reply.send(Lease { end }).is_ok() {
+                state.watched.push((handout, sender));
+            }
+        }
+    }
+
+    pub(super) fn set_job_slots(&mut self, number: u64, slots: u32) {
+        if let Some(state) = self.states.get_mut(&number) {
+            state.session.set_job_slots(slots);
         }
     }
 
@@ -635,12 +654,10 @@ fn received(
         offset: delivery.id.offset,
         attempt: delivery.failures.saturating_add(1),
         redelivered: delivery.handout().attempt > Attempt(1),
-        handout: delivery.handout(),
+        settler: Settler::new(commands.clone(), number, delivery.handout()),
         published_at: header.published_at(),
         dead_reason: delivery.reason,
         span: tracing::Span::none(),
-        commands: commands.clone(),
-        consumer: number,
     }
 }
 

@@ -9,7 +9,6 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use swarmmq_protocol::session::handshake::Purpose;
 use swarmmq_seal::{ClientKeyring, LoadError};
 use tokio::{sync::oneshot, task::JoinSet, time::Instant};
 
@@ -52,7 +51,6 @@ pub(super) struct Adopted {
 
 pub(super) struct Keyring {
     keyring: ClientKeyring,
-    purpose: Purpose,
     path: Option<PathBuf>,
     pause: Option<Duration>,
     next_check: Option<Instant>,
@@ -75,7 +73,6 @@ impl Keyring {
             options.keyring_check_interval.filter(|_| path.is_some()).map(|_| Instant::now());
         Self {
             keyring: options.keyring.clone(),
-            purpose: options.purpose(),
             path,
             pause: options.keyring_check_interval,
             next_check,
@@ -135,7 +132,7 @@ impl Keyring {
     }
 
     /// Handles the result of a check. `Some`: use this keyring from now on.
-    pub(super) fn on_check(&mut self, check: FileCheck) -> Option<Adopted> {
+    pub(super) fn on_check(&mut self, check: FileCheck, access: &Access) -> Option<Adopted> {
         self.next_check = self.pause.map(after);
         let result = match check {
             FileCheck::Unchanged => match self.problem.clone() {
@@ -146,7 +143,7 @@ impl Keyring {
             FileCheck::Read(read) => match *read {
                 Ok((keyring, stamp)) => {
                     self.stamp = Some(stamp);
-                    self.adopt(keyring)
+                    self.adopt(keyring, access)
                 }
                 Err(error) => {
                     // The file may be incomplete because it is being written. The next check reads
@@ -178,10 +175,11 @@ impl Keyring {
     pub(super) fn replace(
         &mut self,
         keyring: ClientKeyring,
+        access: &Access,
         reply: ReloadReply,
     ) -> Option<Adopted> {
         let path = keyring.source().map(Path::to_path_buf);
-        let adopted = self.adopt(keyring);
+        let adopted = self.adopt(keyring, access);
         if adopted.is_ok() {
             self.next_check = self.pause.filter(|_| path.is_some()).map(|_| Instant::now());
             (self.path, self.stamp, self.problem) = (path, None, None);
@@ -204,7 +202,11 @@ impl Keyring {
 
     /// Accepts a keyring with the same routing key. Another routing key would move message keys to
     /// other shards.
-    fn adopt(&mut self, keyring: ClientKeyring) -> Result<Option<Adopted>, String> {
+    fn adopt(
+        &mut self,
+        keyring: ClientKeyring,
+        access: &Access,
+    ) -> Result<Option<Adopted>, String> {
         if !keyring.is_of_same_cluster(&self.keyring) {
             return Err("its routing key is another: that is the keyring of another cluster".into());
         }
@@ -212,7 +214,7 @@ impl Keyring {
             return Ok(None);
         }
         // Create it once: this may read files, which could be gone the next time.
-        let access = Access::new(&keyring, self.purpose).map_err(|error| error.to_string())?;
+        let access = access.with_keyring(&keyring).map_err(|error| error.to_string())?;
         self.replaced += 1;
         self.keyring = keyring.clone();
         Ok(Some(Adopted { keyring, access }))
@@ -229,7 +231,7 @@ impl Keyring {
 impl Driver {
     /// Handles the result of a check of the keyring file.
     pub(super) fn on_keyring_check(&mut self, check: FileCheck) {
-        if let Some(adopted) = self.keyring.on_check(check) {
+        if let Some(adopted) = self.keyring.on_check(check, &self.access) {
             self.take_keyring(adopted);
         }
         self.consumers.keyring_checked();
@@ -240,9 +242,7 @@ impl Driver {
         self.producers.take_keyring(&keyring);
         self.consumers.take_keyring(&keyring);
         self.requests.take_keyring(&keyring);
-        let generations = std::mem::take(&mut self.access.generations);
         self.access = access;
-        self.access.generations = generations;
         self.options.keyring = keyring;
     }
 
@@ -261,7 +261,7 @@ impl Driver {
 
     /// Uses a keyring that the program provides.
     pub(super) fn use_keyring(&mut self, keyring: ClientKeyring, reply: ReloadReply) {
-        if let Some(adopted) = self.keyring.replace(keyring, reply) {
+        if let Some(adopted) = self.keyring.replace(keyring, &self.access, reply) {
             self.take_keyring(adopted);
         }
         self.consumers.keyring_checked();

@@ -59,8 +59,9 @@ pub(crate) use self::{
     requests::{PullCall, Reply, Request},
 };
 use crate::{
-    ClientKeyring, Error, KeyringState, Options, ProducerOptions,
+    ClientKeyring, ConnectionState, Error, KeyringState, Options, ProducerOptions,
     connection::{Access, ConnectError, Connection},
+    events::StateSender,
     producer::Submission,
 };
 
@@ -87,6 +88,11 @@ pub(crate) enum Command {
     Taken,
     /// The program waits for a message of this consumer, and none is ready.
     Wait(u64),
+    /// A worker runs this many jobs of this consumer at a time.
+    JobSlots {
+        number: u64,
+        slots: u32,
+    },
     /// The program wants to follow the lease of a message of this consumer.
     WatchLease {
         number: u64,
@@ -155,6 +161,7 @@ pub(crate) struct Driver {
     requests: Requests,
     backlogs: Backlogs,
     keyring: Keyring,
+    states: StateSender,
     closing: Option<Closing>,
 }
 
@@ -165,6 +172,7 @@ impl Driver {
         inbox: mpsc::UnboundedReceiver<Command>,
         commands: mpsc::WeakUnboundedSender<Command>,
         first: First,
+        states: StateSender,
     ) -> Self {
         let clock = Clock::start();
         let close_timeout = options.close_timeout;
@@ -193,6 +201,7 @@ impl Driver {
             requests: Requests::new(tags::REQUESTS, &options.keyring),
             backlogs: Backlogs::default(),
             keyring: Keyring::new(&options),
+            states,
             closing: None,
             access,
             options,
@@ -233,6 +242,9 @@ impl Driver {
             Ok(gateway) => self.serve_gateways(gateway).await,
             Err(ConnectError(failure)) => {
                 self.reconnect.on_failed(self.clock.now(), failure);
+                if let Some(error) = self.reconnect.rejection().cloned() {
+                    self.states.set(ConnectionState::Rejected { error });
+                }
                 true
             }
         }
@@ -262,6 +274,7 @@ impl Driver {
             self.disconnected();
         }
         self.reconnect.on_disconnected(self.clock.now());
+        self.states.set(ConnectionState::Disconnected);
         self.report_connected()
     }
 
@@ -301,7 +314,7 @@ impl Driver {
             let until = after(quorum::FIRST_SEARCH_TIME_MAX.min(self.options.connect_timeout));
             self.unreported.get_or_insert((until, (ready.cluster, welcome.shard_count)));
         }
-        self.set_outage(&welcome.availability);
+        self.set_outage(connection.server(), &welcome.availability);
         self.quorum_search.on_connected(welcome.availability.clone());
         let window = (welcome.publish_window_messages, welcome.publish_window_bytes);
         self.direct.set_gateway(Some(ready.node));
@@ -327,6 +340,7 @@ impl Driver {
             self.requests.expire(self.clock.now());
             self.pump_producers(&mut discarded);
             self.notify_consumers();
+            self.consumers.start_watches();
             if self.closed(false) {
                 return None;
             }
@@ -372,6 +386,7 @@ impl Driver {
             if connection.write().is_err() {
                 return Served::Broken;
             }
+            self.consumers.start_watches();
             // A node that does not read must not keep the program from ending.
             let is_flushed = !connection.has_output() && !self.direct.has_output();
             if self.closed(true) && (self.is_late() || is_flushed) {
@@ -606,6 +621,7 @@ impl Driver {
             // The next loop iteration fills the free space of the outbox.
             Command::Taken => {}
             Command::Wait(number) => self.consumers.wait(number),
+            Command::JobSlots { number, slots } => self.consumers.set_job_slots(number, slots),
             Command::WatchLease { number, handout, reply } => {
                 self.consumers.watch_lease(number, handout, reply)
             }
@@ -693,7 +709,9 @@ impl Driver {
             // The node is stopping. Unanswered requests are repeated at another node, or here when
             // it is back.
             Frame::GoAway(_) => return !self.reconnect.has_other_node(),
-            Frame::Availability(availability) => self.on_availability(availability),
+            Frame::Availability(availability) => {
+                self.on_availability(connection.server(), availability)
+            }
             Frame::Leaders(leaders) => self.update_leaders(&leaders),
             Frame::Refused(refused) => {
                 self.requests.refused(&refused);
@@ -742,6 +760,7 @@ impl Driver {
                 | Command::CloseProducer { .. }
                 | Command::Taken
                 | Command::Wait(_)
+                | Command::JobSlots { .. }
                 | Command::WatchLease { .. }
                 | Command::KeyringState(_)
                 | Command::CloseConsumer { .. }
@@ -754,6 +773,7 @@ impl Driver {
         self.consumers.end();
         self.requests.end();
         self.keyring.end();
+        self.states.set(ConnectionState::Closed);
         for done in self.closing.take().into_iter().flat_map(|closing| closing.done) {
             // The program may have stopped waiting.
             let _dropped = done.send(()).is_err();

@@ -234,7 +234,7 @@ impl Producers {
             self.rejected.insert(number);
             return;
         };
-        let (session, sealer) = self.session(tag, options, named);
+        let (session, sealer) = self.session(tag, &options, named);
         let state = State {
             tag,
             session,
@@ -258,7 +258,7 @@ impl Producers {
     fn session(
         &self,
         tag: u64,
-        options: ProducerOptions,
+        options: &ProducerOptions,
         named: Option<Identity>,
     ) -> (producer::Producer, Sealer) {
         let unnamed = || {
@@ -287,13 +287,13 @@ impl Producers {
 
     /// Replaces a session that was fenced, expired, or encrypted as many messages as its key may.
     fn renew(&mut self, tags: &mut Tags, number: u64) {
-        let State { tag: old, options, .. } = self.states[&number];
+        let (old, options) = (self.states[&number].tag, self.states[&number].options.clone());
         // A new tag, so that late responses to the old session are ignored.
         let tag = tags.producer(number).unwrap_or(old);
         if tag != old {
             tags.release(old);
         }
-        let (mut session, sealer) = self.session(tag, options, None);
+        let (mut session, sealer) = self.session(tag, &options, None);
         let state = self.states.get_mut(&number).expect("looked up above");
         session.inherit_connections(&state.session);
         debug_assert!(

@@ -17,7 +17,10 @@ use swarmmq_protocol::{
 use tokio::time::Instant;
 
 use super::{Driver, Gateway, background_attempt::ConnectResult};
-use crate::connection::{ConnectError, Connection};
+use crate::{
+    ConnectionState,
+    connection::{ConnectError, Connection},
+};
 
 /// Longest time that the first connection is kept from the program while other servers are tried.
 pub(super) const FIRST_SEARCH_TIME_MAX: Duration = Duration::from_millis(1500);
@@ -70,15 +73,20 @@ impl Driver {
     }
 
     /// Handles a change of what the gateway can serve.
-    pub(super) fn on_availability(&mut self, availability: Availability) {
+    pub(super) fn on_availability(&mut self, server: &str, availability: Availability) {
         self.carry(&availability, None);
-        self.set_outage(&availability);
+        self.set_outage(server, &availability);
         self.quorum_search.on_availability(availability);
     }
 
-    /// Makes errors at a deadline say what the gateway cannot serve.
-    pub(super) fn set_outage(&mut self, gateway: &Availability) {
+    /// Makes the connection state and errors at a deadline say what the gateway cannot serve.
+    pub(super) fn set_outage(&mut self, server: &str, gateway: &Availability) {
         let outage = (!gateway.is_complete()).then(|| gateway.reason.clone());
+        let server = server.to_owned();
+        self.states.set(match outage.clone() {
+            Some(reason) => ConnectionState::Degraded { server, reason },
+            None => ConnectionState::Connected { server },
+        });
         self.producers.outage.clone_from(&outage);
         self.consumers.outage.clone_from(&outage);
         self.requests.outage = outage;

@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use swarmmq_client::{
-    ClusterId, Code, Error, Message, Options, Outcome, ProducerOptions, SubscribeOptions, SwarmMq,
+    ClusterId, Code, ConnectionState, Error, Message, Options, Outcome, ProducerOptions,
+    SubscribeOptions, SwarmMq,
 };
 use swarmmq_protocol::{
     frame::{Availability, Frame, GoAway, Leaders, Pong},
@@ -30,7 +31,7 @@ async fn a_missing_server_is_reported_as_unreachable_by_the_deadline() {
         matches!(&error, Error::Unreachable { servers, .. } if *servers == address),
         "{error:?}"
     );
-    assert_eq!((error.outcome(), error.exit_code()), (Outcome::Failed, 3));
+    assert_eq!(error.outcome(), Outcome::Failed);
     assert!(began.elapsed() >= SHORT, "it may come up");
     assert!(began.elapsed() < LONG / 4);
 }
@@ -219,4 +220,22 @@ async fn a_running_client_leaves_a_node_that_loses_its_majority_and_repeats_its_
 
     let (_, again) = nodes.1.accept().await.publish().await;
     assert_eq!(again.messages, first.messages);
+}
+
+#[tokio::test]
+async fn the_connection_state_follows_what_the_node_can_serve() {
+    let node = FakeNode::start().await;
+    let (client, mut peer) = node.connect(node.options()).await;
+    let mut events = client.connection_events();
+    let first = events.next().await.unwrap();
+    assert!(
+        matches!(&first, ConnectionState::Connected { server, .. } if *server == node.address())
+    );
+
+    let (without_quorum, reason) = (vec![ShardId(0)], "cut off".to_owned());
+    peer.send(0, &Availability { without_quorum, reason, ..Availability::default() }).await;
+    let state = soon(events.next()).await.unwrap();
+    assert!(matches!(&state, ConnectionState::Degraded { reason, .. } if reason == "cut off"));
+    peer.send(0, &Availability::default()).await;
+    assert_eq!(soon(events.next()).await, Some(first));
 }

@@ -48,7 +48,7 @@ impl Fixture {
 }
 
 fn with_short_deadline() -> SubscribeOptions {
-    SubscribeOptions { deadline: SHORT, ..SubscribeOptions::default() }
+    SubscribeOptions::default().deadline(SHORT)
 }
 
 #[tokio::test]
@@ -198,8 +198,7 @@ async fn a_message_encrypted_with_another_key_is_reported_and_dead_lettered_at_o
 
 #[tokio::test]
 async fn an_undecryptable_message_can_be_retried_like_any_other() {
-    let mut fixture =
-        start(SubscribeOptions { unopened: Unopened::Retry, ..SubscribeOptions::default() }).await;
+    let mut fixture = start(SubscribeOptions::default().unopened(Unopened::Retry)).await;
     fixture.peer.deliver(fixture.subscription, vec![(0, sealed(&keyring(50), 0))]).await;
     soon(fixture.consumer.next()).await.unwrap().unwrap_err();
     let (_, settle) = fixture.peer.expect_settle().await;
@@ -265,7 +264,7 @@ async fn an_unanswered_subscription_fails_at_its_deadline_and_is_cancelled() {
 async fn a_subscription_repeated_after_its_group_was_created_succeeds() {
     let node = FakeNode::start().await;
     let (client, mut peer) = node.connect(node.options()).await;
-    let options = SubscribeOptions { start: Some(StartAt::End), ..SubscribeOptions::default() };
+    let options = SubscribeOptions::default().start(StartAt::End);
     let joining =
         tokio::spawn(async move { client.subscribe("shop.orders", options).await.map(|_| ()) });
     assert_eq!(peer.expect_subscribe().await.1.start, Some(StartAt::End));
@@ -281,7 +280,7 @@ async fn a_subscription_repeated_after_its_group_was_created_succeeds() {
 async fn a_start_position_for_an_existing_group_is_refused() {
     let node = FakeNode::start().await;
     let (client, mut peer) = node.connect(node.options()).await;
-    let options = SubscribeOptions { start: Some(StartAt::End), ..SubscribeOptions::default() };
+    let options = SubscribeOptions::default().start(StartAt::End);
     let refusing = async {
         let (request, _) = peer.expect_subscribe().await;
         peer.refuse(request, Code::Exists).await;
@@ -289,4 +288,14 @@ async fn a_start_position_for_an_existing_group_is_refused() {
     let (result, ()) =
         soon(async { tokio::join!(client.subscribe("shop.orders", options), refusing) }).await;
     assert!(matches!(result, Err(Error::Failed { code: Code::Exists, .. })), "{result:?}");
+}
+
+#[tokio::test]
+async fn a_worker_that_may_not_settle_ends_with_that_error() {
+    let mut fixture = start(SubscribeOptions::default()).await;
+    fixture.deliver([0]).await;
+    let working = tokio::spawn(fixture.consumer.run(4, async |_| Ok(())).into_future());
+    let (request, _) = fixture.peer.expect_settle().await;
+    fixture.peer.settled(request, &[(Outcome::Failed, Some(Code::NotAllowed))]).await;
+    assert_eq!(soon(working).await.unwrap().unwrap_err().code(), "not_allowed");
 }

@@ -229,7 +229,7 @@ async fn consume(
     node: &FakeNode,
 ) -> (SwarmMq, Peer, Consumer, u32) {
     let (client, mut peer) = node.connect(options).await;
-    let with = SubscribeOptions { key_patience: patience, ..SubscribeOptions::default() };
+    let with = SubscribeOptions::default().key_patience(patience);
     let (consumer, subscribe) =
         soon(async { tokio::join!(client.subscribe("shop.orders", with), peer.subscribe(&[])) })
             .await;

@@ -18,7 +18,7 @@ async fn start() -> (FakeNode, SwarmMq, Peer) {
 }
 
 fn with_short_deadline(client: &SwarmMq) -> Producer {
-    client.producer(ProducerOptions { deadline: SHORT, ..ProducerOptions::default() })
+    client.producer(ProducerOptions::default().deadline(SHORT))
 }
 
 async fn enqueue(producer: &Producer) -> Pending {
@@ -83,7 +83,6 @@ async fn an_unsent_message_has_failed_at_its_deadline() {
     peer.expect_order_request().await;
     let error = error_of(pending).await;
     assert!(matches!(error, Error::Failed { code: Code::Deadline, .. }), "{error:?}");
-    assert_eq!(error.exit_code(), 3);
 
     // The node is gone, so nothing can be sent.
     drop((peer, node));
@@ -94,12 +93,8 @@ async fn an_unsent_message_has_failed_at_its_deadline() {
 #[tokio::test]
 async fn unsent_messages_do_not_accumulate_while_the_node_is_gone() {
     let (node, client, mut peer) = start().await;
-    let options = ProducerOptions {
-        in_flight: 2,
-        deadline: Duration::from_millis(10),
-        ..ProducerOptions::default()
-    };
-    let patient = ProducerOptions { deadline: Duration::from_secs(20), ..options };
+    let options = ProducerOptions::default().in_flight(2).deadline(Duration::from_millis(10));
+    let patient = options.clone().deadline(Duration::from_secs(20));
     let producer = client.producer(options);
     let other = client.producer(patient);
     warm_up(&other, &mut peer).await;
@@ -136,8 +131,7 @@ async fn creating_an_address_is_retried_after_a_transient_refusal() {
 #[tokio::test]
 async fn producers_that_require_different_orders_are_checked_separately() {
     let (_node, client, mut peer) = start().await;
-    let by_key =
-        client.producer(ProducerOptions { order: Some(Order::Key), ..ProducerOptions::default() });
+    let by_key = client.producer(ProducerOptions::default().order(Order::Key));
     let any = client.producer(ProducerOptions::default());
     let (refused, taken) = (enqueue(&by_key).await, enqueue(&any).await);
     let request = peer.expect_order_request().await;

@@ -1,0 +1,336 @@
+//! Typed administration of addresses and groups, and the status of the cluster.
+//!
+//! The types here are the library's own, so that the wire protocol can change without them.
+
+use std::time::Duration;
+
+use swarmmq_protocol::{
+    admin::{self, AdminRequest, AdminResponse, ClusterState, Order, Settings},
+    frame::StartAt,
+    group::{GroupRequest, Lifetime},
+};
+
+use crate::{Error, SwarmMq, options::setters, parse_address, parse_group};
+
+/// Settings of an address. `None` is the default in a new address, and no change in an existing
+/// one. Each field has a method of the same name that sets it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct AddressOptions {
+    /// Time that messages stay at least, even if they are settled. Default 0.
+    pub min_age: Option<Duration>,
+    /// Failed attempts after which a message becomes a dead letter. Default 10.
+    pub attempts_max: Option<u32>,
+    /// Lease duration of a delivery. Default 30 s.
+    pub lease: Option<Duration>,
+    /// Largest backlog of one shard, in encrypted bytes. Publishing beyond it is refused.
+    pub backlog_bytes_max: Option<u64>,
+    /// Time for which a [deduplication key](crate::Message::dedup_key) is remembered. Default 24
+    /// hours.
+    pub dedup_window: Option<Duration>,
+}
+
+impl AddressOptions {
+    setters! {
+        min_age: into Option<Duration>,
+        attempts_max: into Option<u32>,
+        lease: into Option<Duration>,
+        backlog_bytes_max: into Option<u64>,
+        dedup_window: into Option<Duration>,
+    }
+
+    fn into_wire(self) -> Settings {
+        let Self { min_age, attempts_max, lease, backlog_bytes_max, dedup_window } = self;
+        Settings { min_age, attempts_max, lease, backlog_bytes_max, dedup_window }
+    }
+
+    fn from_wire(settings: Settings) -> Self {
+        let Settings { min_age, attempts_max, lease, backlog_bytes_max, dedup_window } = settings;
+        Self { min_age, attempts_max, lease, backlog_bytes_max, dedup_window }
+    }
+}
+
+/// An address with its groups, from [`SwarmMq::address_info`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct AddressInfo {
+    /// Order that the address was created with.
+    pub order: Order,
+    /// All settings with their current values.
+    pub options: AddressOptions,
+    /// Messages that it stores, in all shards.
+    pub messages: u64,
+    /// Encrypted bytes of these messages.
+    pub bytes: u64,
+    /// Groups that consume from it.
+    pub groups: Vec<GroupInfo>,
+}
+
+impl AddressInfo {
+    /// The group with this name, if it exists.
+    pub fn group(&self, name: &str) -> Option<&GroupInfo> {
+        self.groups.iter().find(|group| group.name == name)
+    }
+}
+
+/// One group of an address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupInfo {
+    /// Name of the group.
+    pub name: String,
+    /// Messages that the group has not settled, including leased ones and those that wait for a
+    /// retry.
+    pub lag_messages: u64,
+    /// Age of the oldest of them.
+    pub lag: Duration,
+    /// Messages that its consumers hold.
+    pub leased: u64,
+    /// Messages that the group has given up.
+    pub dead_lettered: u64,
+    /// Consumers of the group on all nodes.
+    pub consumers: u64,
+    /// When the group is removed automatically.
+    pub lifetime: Lifetime,
+}
+
+impl GroupInfo {
+    fn from_wire(group: admin::GroupInfo) -> Self {
+        Self {
+            name: group.name.to_string(),
+            lag_messages: group.lag_messages,
+            lag: Duration::from_millis(group.lag_ms),
+            leased: group.leased,
+            dead_lettered: group.dead_lettered,
+            consumers: group.consumers,
+            lifetime: group.lifetime,
+        }
+    }
+}
+
+/// The cluster as the node that this client is connected to sees it, from [`SwarmMq::status`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ClusterStatus {
+    /// Summary of nodes, shards and problems.
+    pub state: ClusterState,
+    /// What an operator should know.
+    pub problems: Vec<Problem>,
+}
+
+/// A problem of the cluster, as text for people.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Problem {
+    /// What is wrong.
+    pub what: String,
+    /// What it means for messages and clients.
+    pub meaning: String,
+    /// What to do.
+    pub action: String,
+}
+
+/// A request that can delete messages, and has not been sent.
+///
+/// ```
+/// # use swarmmq_client::Message;
+/// # swarmmq_testing::doctest(async |client| {
+/// # client.producer(Default::default()).send(Message::new("shop.orders", "apples")).await?;
+/// let purge = client.purge_address("shop.orders")?;
+/// assert_eq!(purge.count().await?, 1);
+/// purge.execute().await?;
+/// assert_eq!(client.address_info("shop.orders").await?.messages, 0);
+/// # Ok(()) });
+/// ```
+#[derive(Debug)]
+#[must_use = "nothing is deleted until `execute` is awaited"]
+pub struct Deletion {
+    client: SwarmMq,
+    dry_run: AdminRequest,
+    request: AdminRequest,
+}
+
+impl Deletion {
+    /// Counts the messages that the request concerns now. Changes nothing.
+    pub async fn count(&self) -> Result<u64, Error> {
+        match self.client.admin(self.dry_run.clone()).await? {
+            Some(AdminResponse::Count { messages }) => Ok(messages),
+            _ => Err(Error::unexpected()),
+        }
+    }
+
+    /// Sends the request. Returns the number of messages, or `None` if it is done but the cluster
+    /// could not count all of them.
+    ///
+    /// [`Error::Unknown`]: it may be done. The client never repeats it, because a repeat could
+    /// delete newer messages.
+    pub async fn execute(self) -> Result<Option<u64>, Error> {
+        match self.client.admin(self.request).await? {
+            Some(AdminResponse::Count { messages }) => Ok(Some(messages)),
+            None => Ok(None),
+            Some(_) => Err(Error::unexpected()),
+        }
+    }
+}
+
+/// Administration. Each method fails with [`Error::Name`] for an invalid name, and otherwise like
+/// [`SwarmMq::admin`]. Codes to expect are `no_such_address`, `no_such_group` and `not_allowed`.
+impl SwarmMq {
+    /// Creates an address. Succeeds too if it exists with the same order, so a service can call it
+    /// at every start. With another order it fails with code `order_conflict`.
+    ///
+    /// ```
+    /// use swarmmq_client::{AddressOptions, Order};
+    ///
+    /// # swarmmq_testing::doctest(async |client| {
+    /// let options = AddressOptions::default().attempts_max(3);
+    /// client.create_address("shop.orders", Order::Key, options).await?;
+    /// assert_eq!(client.addresses().await?, ["shop.orders"]);
+    /// # Ok(()) });
+    /// ```
+    pub async fn create_address(
+        &self,
+        address: &str,
+        order: Order,
+        options: AddressOptions,
+    ) -> Result<(), Error> {
+        let (address, settings) = (parse_address(address)?, options.into_wire());
+        self.admin(AdminRequest::AddressCreate { address, order, settings }).await.map(drop)
+    }
+
+    /// Changes the settings that `options` has. The others stay.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use swarmmq_client::{AddressOptions, Order};
+    /// # swarmmq_testing::doctest(async |client| {
+    /// # client.create_address("jobs", Order::None, AddressOptions::default()).await?;
+    /// let lease = Duration::from_secs(5);
+    /// client.update_address("jobs", AddressOptions::default().lease(lease)).await?;
+    /// assert_eq!(client.address_info("jobs").await?.options.lease, Some(lease));
+    /// # Ok(()) });
+    /// ```
+    pub async fn update_address(
+        &self,
+        address: &str,
+        options: AddressOptions,
+    ) -> Result<(), Error> {
+        let (address, settings) = (parse_address(address)?, options.into_wire());
+        self.admin(AdminRequest::AddressSet { address, settings }).await.map(drop)
+    }
+
+    /// The names of all addresses.
+    pub async fn addresses(&self) -> Result<Vec<String>, Error> {
+        match self.admin(AdminRequest::AddressList).await? {
+            Some(AdminResponse::Addresses(all)) => {
+                Ok(all.iter().map(|(address, _)| address.as_str().to_owned()).collect())
+            }
+            _ => Err(Error::unexpected()),
+        }
+    }
+
+    /// Settings, size and groups of an address. Cost: one request to the leader of each of its
+    /// shards.
+    pub async fn address_info(&self, address: &str) -> Result<AddressInfo, Error> {
+        let request = AdminRequest::AddressInfo { address: parse_address(address)? };
+        let Some(AdminResponse::Address(info)) = self.admin(request).await? else {
+            return Err(Error::unexpected());
+        };
+        Ok(AddressInfo {
+            order: info.order,
+            options: AddressOptions::from_wire(info.settings),
+            messages: info.shards.iter().map(|shard| shard.messages).sum(),
+            bytes: info.shards.iter().map(|shard| shard.bytes).sum(),
+            groups: info.groups.into_iter().map(GroupInfo::from_wire).collect(),
+        })
+    }
+
+    /// Creates a permanent group, so that it keeps messages before its first consumer starts.
+    /// `start` is as in [`SubscribeOptions::start`](crate::SubscribeOptions::start).
+    ///
+    /// Without `start` it succeeds too if the permanent group exists. Otherwise an existing group
+    /// is an error with code `exists`.
+    ///
+    /// ```
+    /// # use swarmmq_client::Message;
+    /// # swarmmq_testing::doctest(async |client| {
+    /// # let producer = client.producer(Default::default());
+    /// client.create_group("shop.orders", "billing", None).await?;
+    /// producer.send(Message::new("shop.orders", "two apples")).await?;
+    ///
+    /// let orders = client.address_info("shop.orders").await?;
+    /// assert_eq!(orders.group("billing").unwrap().lag_messages, 1);
+    /// # Ok(()) });
+    /// ```
+    pub async fn create_group(
+        &self,
+        address: &str,
+        group: &str,
+        start: Option<StartAt>,
+    ) -> Result<(), Error> {
+        let (address, group) = (parse_address(address)?, parse_group(group)?);
+        let create = GroupRequest::Create { address, group, start, lifetime: Lifetime::Permanent };
+        self.admin(AdminRequest::Group(create)).await.map(drop)
+    }
+
+    /// Prepares to delete the messages of an address. Its groups and settings stay.
+    pub fn purge_address(&self, address: &str) -> Result<Deletion, Error> {
+        let address = parse_address(address)?;
+        self.deletion(|dry_run| AdminRequest::AddressPurge { address: address.clone(), dry_run })
+    }
+
+    /// Prepares to remove an address with its messages, groups and dead letters.
+    pub fn remove_address(&self, address: &str) -> Result<Deletion, Error> {
+        let address = parse_address(address)?;
+        self.deletion(|dry_run| AdminRequest::AddressRemove { address: address.clone(), dry_run })
+    }
+
+    /// Prepares to remove a group. The count is that of the messages that it has not settled.
+    pub fn remove_group(&self, address: &str, group: &str) -> Result<Deletion, Error> {
+        let (address, group) = (parse_address(address)?, parse_group(group)?);
+        self.deletion(|dry_run| AdminRequest::GroupRemove {
+            address: address.clone(),
+            group: group.clone(),
+            dry_run,
+        })
+    }
+
+    /// Prepares to move a group to `start`. The count is that of the messages that it gets from
+    /// there on. It never gets those that it skips, and they are deleted if no group needs them.
+    pub fn seek_group(
+        &self,
+        address: &str,
+        group: &str,
+        start: StartAt,
+    ) -> Result<Deletion, Error> {
+        let (address, group) = (parse_address(address)?, parse_group(group)?);
+        self.deletion(|dry_run| AdminRequest::GroupSeek {
+            address: address.clone(),
+            group: group.clone(),
+            start,
+            dry_run,
+        })
+    }
+
+    fn deletion(&self, request: impl Fn(bool) -> AdminRequest) -> Result<Deletion, Error> {
+        Ok(Deletion { client: self.clone(), dry_run: request(true), request: request(false) })
+    }
+
+    /// The state of the cluster and its problems. Takes at most 3 s.
+    ///
+    /// ```
+    /// # swarmmq_testing::doctest(async |client| {
+    /// let status = client.status().await?;
+    /// assert_eq!(status.state, swarmmq_client::ClusterState::Healthy, "{:?}", status.problems);
+    /// # Ok(()) });
+    /// ```
+    pub async fn status(&self) -> Result<ClusterStatus, Error> {
+        let Some(AdminResponse::Status(report)) = self.admin(AdminRequest::Status).await? else {
+            return Err(Error::unexpected());
+        };
+        let state = report.state();
+        let problem =
+            |admin::Problem { what, meaning, action, .. }| Problem { what, meaning, action };
+        Ok(ClusterStatus { state, problems: report.problems.into_iter().map(problem).collect() })
+    }
+}

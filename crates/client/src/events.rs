@@ -1,0 +1,198 @@
+//! The state of a client's gateway connection, and its changes as events.
+
+use std::{
+    collections::VecDeque,
+    fmt,
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
+use futures_core::Stream;
+use tokio::sync::watch;
+
+use crate::{Error, SwarmMq};
+
+/// Number of states that are kept for slow readers.
+const STATES_MAX: usize = 64;
+
+/// Whether a client can reach its cluster. The client reconnects by itself in every state but
+/// [`Closed`](Self::Closed), and calls wait for that until their deadlines.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ConnectionState {
+    /// The client has a connection to a node that reaches a majority for every shard.
+    #[non_exhaustive]
+    Connected {
+        /// `HOST:PORT` of the node. A change means that the client moved to another node.
+        server: String,
+    },
+    /// The node cannot serve some or all shards. The client tries other nodes if it needs those.
+    #[non_exhaustive]
+    Degraded {
+        /// `HOST:PORT` of the node.
+        server: String,
+        /// What the node says about the cause, as text for people.
+        reason: String,
+    },
+    /// The connection broke, and no node has accepted a new one yet.
+    Disconnected,
+    /// The cluster no longer accepts the credentials. A new keyring may help.
+    #[non_exhaustive]
+    Rejected {
+        /// The refusal.
+        error: Error,
+    },
+    /// The client has ended. This is the last state.
+    Closed,
+}
+
+impl ConnectionState {
+    /// Whether this is [`Connected`](Self::Connected), for a readiness probe.
+    pub fn is_connected(&self) -> bool {
+        matches!(self, Self::Connected { .. })
+    }
+}
+
+/// The latest states, oldest first. Never empty.
+#[derive(Debug)]
+struct Log {
+    states: VecDeque<ConnectionState>,
+    /// Number of the first state. States count from 0.
+    first: usize,
+}
+
+/// The driver's end.
+pub(crate) struct StateSender(watch::Sender<Log>);
+
+/// The program's end.
+#[derive(Clone, Debug)]
+pub(crate) struct StateReceiver(watch::Receiver<Log>);
+
+pub(crate) fn channel() -> (StateSender, StateReceiver) {
+    let log = Log { states: [ConnectionState::Disconnected].into(), first: 0 };
+    let (sender, receiver) = watch::channel(log);
+    (StateSender(sender), StateReceiver(receiver))
+}
+
+impl StateSender {
+    pub(crate) fn set(&self, state: ConnectionState) {
+        self.0.send_if_modified(|log| {
+            if log.states.back() == Some(&state) {
+                return false;
+            }
+            if log.states.len() == STATES_MAX {
+                log.states.pop_front();
+                log.first += 1;
+            }
+            log.states.push_back(state);
+            true
+        });
+    }
+}
+
+/// A state, and the receiver with the number of the next state. `None` after the last state.
+type Next = Option<(ConnectionState, StateReceiver, usize)>;
+
+impl StateReceiver {
+    fn events(&self) -> ConnectionEvents {
+        let log = self.0.borrow();
+        let latest = log.first + log.states.len() - 1;
+        ConnectionEvents { next: Some(Box::pin(self.clone().next(latest))) }
+    }
+
+    /// Waits for state `number`. Returns the oldest one if that is no longer kept.
+    async fn next(mut self, number: usize) -> Next {
+        let (state, number) = {
+            let log = self.0.wait_for(|log| number < log.first + log.states.len()).await.ok()?;
+            let number = number.max(log.first);
+            (log.states[number - log.first].clone(), number)
+        };
+        Some((state, self, number + 1))
+    }
+}
+
+impl SwarmMq {
+    /// The state of the connection now. Never waits.
+    ///
+    /// ```
+    /// # swarmmq_testing::doctest(async |client| {
+    /// let status = if client.connection_state().is_connected() { 200 } else { 503 };
+    /// # assert_eq!(status, 200);
+    /// # Ok(()) });
+    /// ```
+    pub fn connection_state(&self) -> ConnectionState {
+        self.states.0.borrow().states.back().cloned().expect("the log is never empty")
+    }
+
+    /// Returns the state of the connection now, and then each change.
+    ///
+    /// ```
+    /// # swarmmq_testing::doctest(async |client| {
+    /// let mut events = client.connection_events();
+    /// let logging = tokio::spawn(async move {
+    ///     while let Some(state) = events.next().await {
+    ///         println!("swarmmq: {state:?}");
+    ///     }
+    /// });
+    /// client.close().await;
+    /// logging.await?;
+    /// # Ok(()) });
+    /// ```
+    pub fn connection_events(&self) -> ConnectionEvents {
+        self.states.events()
+    }
+}
+
+/// The states of a connection, from [`SwarmMq::connection_events`]. It does not keep the client
+/// open. A reader that is more than 64 changes behind misses the oldest ones.
+pub struct ConnectionEvents {
+    next: Option<Pin<Box<dyn Future<Output = Next> + Send + Sync>>>,
+}
+
+impl ConnectionEvents {
+    /// Waits for the next state. `None`: the client has ended. Cancel safe.
+    pub async fn next(&mut self) -> Option<ConnectionState> {
+        std::future::poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
+    }
+}
+
+impl Stream for ConnectionEvents {
+    type Item = ConnectionState;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let Some(next) = &mut self.next else { return Poll::Ready(None) };
+        let next = ready!(next.as_mut().poll(context));
+        self.next = None;
+        Poll::Ready(next.map(|(state, receiver, number)| {
+            self.next = Some(Box::pin(receiver.next(number)));
+            state
+        }))
+    }
+}
+
+impl fmt::Debug for ConnectionEvents {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ConnectionEvents").finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_slow_reader_gets_the_latest_changes_and_no_repetitions() {
+        let connected = |number: usize| ConnectionState::Connected { server: number.to_string() };
+        let (sender, receiver) = channel();
+        let mut events = receiver.events();
+        for number in 0..100 {
+            sender.set(connected(number));
+            sender.set(connected(number));
+        }
+        drop(sender);
+        for number in 100 - STATES_MAX..100 {
+            assert_eq!(events.next().await, Some(connected(number)));
+        }
+        assert_eq!((events.next().await, events.next().await), (None, None));
+    }
+}

@@ -1,0 +1,53 @@
+//! Tests of the client against the real engine in memory, and of the test cluster itself.
+
+mod cluster;
+mod handles;
+mod worker;
+
+use std::time::Duration;
+
+use swarmmq_client::{AddressOptions, Consumer, Message, Order, Seen, SubscribeOptions, SwarmMq};
+use swarmmq_testing::TestCluster;
+
+const JOBS: &str = "jobs";
+
+const fn seconds(count: u64) -> Duration {
+    Duration::from_secs(count)
+}
+
+/// A cluster whose address [`JOBS`] has these messages, and a client of it.
+async fn cluster_with(options: AddressOptions, bodies: &[&'static str]) -> (TestCluster, SwarmMq) {
+    let cluster = TestCluster::start().await;
+    let client = cluster.connect().await;
+    client.create_address(JOBS, Order::Total, options).await.unwrap();
+    for body in bodies {
+        cluster.send(Message::new(JOBS, *body)).await;
+    }
+    (cluster, client)
+}
+
+async fn subscribe(client: &SwarmMq) -> Consumer {
+    client.subscribe(JOBS, SubscribeOptions::default()).await.unwrap()
+}
+
+/// Fails the test if `future` takes more than two minutes of the runtime's time.
+async fn soon<T>(future: impl IntoFuture<Output = T>) -> T {
+    tokio::time::timeout(seconds(120), future).await.expect("it ends in time")
+}
+
+#[test]
+fn the_guide_quotes_the_worker_that_is_tested() {
+    let example = include_str!("../../examples/worker.rs");
+    let code = &example[example.find("use swarmmq_client").unwrap()..];
+    let guide = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/guides/rust-client.md");
+    assert!(std::fs::read_to_string(guide).unwrap().contains(code));
+}
+
+/// Body and reason of each dead letter of [`JOBS`].
+async fn dead_letters(client: &SwarmMq) -> Vec<(String, String)> {
+    let texts = |seen: Seen| {
+        let reason = seen.dead_reason.strip_prefix("group default: ").unwrap().to_owned();
+        (String::from_utf8(seen.body.into()).unwrap(), reason)
+    };
+    client.peek("jobs.dlq", None).await.unwrap().into_iter().map(texts).collect()
+}
