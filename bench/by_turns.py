@@ -38,9 +38,16 @@ class Cluster:
         stats = [(it / "schedstat").read_text().split() for it in threads]
         return sum(int(it[0]) for it in stats), sum(int(it[2]) for it in stats)
 
-    def measure(self, rate):
+    def leave_idle(self, addresses):
+        """Creates addresses in all shards, each with a group whose consumer has left."""
+        for number in range(addresses):
+            self.run(f"address create idle.{number} --order key")
+            self.run(f"send idle.{number} x --key k")
+            self.run(f"recv idle.{number} -n 1")
+
+    def measure(self, rate, order):
         before = self.used()
-        report = json.loads(self.run(f"bench e2e --rate {rate} --duration 3 --json"))
+        report = json.loads(self.run(f"bench e2e --rate {rate} --order {order} --duration 3 --json"))
         loaded = self.used()
         time.sleep(IDLE_S)
         return {
@@ -63,6 +70,8 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rate", type=int, default=10_000, help="0 saturates")
     parser.add_argument("--turns", type=int, default=25)
+    parser.add_argument("--order", default="total")
+    parser.add_argument("--idle-addresses", type=int, default=0, help="in the last cluster only")
     parser.add_argument("programs", nargs="+")
     arguments = parser.parse_args()
     with contextlib.ExitStack() as stack:
@@ -71,9 +80,10 @@ def main():
             cluster = Cluster(program, stack.enter_context(tempfile.TemporaryDirectory()))
             stack.callback(cluster.run, "dev down")
             results[cluster] = []
+        cluster.leave_idle(arguments.idle_addresses)
         for turn in range(arguments.turns):
             for cluster in list(results)[:: 1 if turn % 2 else -1]:
-                results[cluster].append(cluster.measure(arguments.rate))
+                results[cluster].append(cluster.measure(arguments.rate, arguments.order))
     first = next(iter(results.values()))
     for name in first[0]:
         print(name)
