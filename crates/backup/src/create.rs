@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 use futures_util::{StreamExt, stream};
 use swarmmq_client::{AdminRequest, AdminResponse, Code, Error as ClientError, SwarmMq};
-use swarmmq_engine::shard::backup::{CopyError, Download, Image, Stop};
+use swarmmq_engine::replica::backup::{CopyError, Download, Image, Stop};
 use swarmmq_protocol::{
     export::{ExportPart, ExportRequest, ExportStep},
     id::ShardId,

@@ -5,7 +5,7 @@
 
 use std::cmp::Reverse;
 
-use swarmmq_engine::shard::backup::{DELETION_SPREAD, Deleted, Deletion, Stop};
+use swarmmq_engine::replica::backup::{DELETION_SPREAD, Deleted, Deletion, Stop};
 use swarmmq_protocol::{
     history::{self, DeletionCause},
     id::{Address, ShardId},

@@ -71,7 +71,7 @@ pub(crate) struct Period {
     pub(crate) entries: Vec<u32>,
 }
 
-/// See [`swarmmq_engine::shard::backup::Step`].
+/// See [`swarmmq_engine::replica::backup::Step`].
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Step {
     pub(crate) index: u64,

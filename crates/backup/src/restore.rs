@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use swarmmq_engine::{
     log::Append,
-    shard::backup::{CopyError, Deletion, Image, NewLog, Payload, Stop, prepare_cluster, restored},
+    replica::backup::{
+        CopyError, Deletion, Image, NewLog, Payload, Stop, prepare_cluster, restored,
+    },
 };
 use swarmmq_protocol::{
     admin::{Order, Settings},

@@ -3,7 +3,7 @@
 //!
 //! A time belongs to the latest span that has it. A time that a step skipped belongs to none.
 
-use swarmmq_engine::shard::backup::Stop;
+use swarmmq_engine::replica::backup::Stop;
 use swarmmq_protocol::time::WallTime;
 
 use crate::{Manifest, manifest::ShardFiles};

@@ -17,6 +17,7 @@ use swarmmq_protocol::{
 
 use crate::{
     bug::Bug,
+    catalog::event::CatalogEvent,
     context::{Context, leaders::Leader},
     messages::{
         action::{Action, Completed},
@@ -24,12 +25,8 @@ use crate::{
         purpose::{OperationId, Purpose},
         request::ShardRequest,
     },
-    shard::{
-        Response,
-        delivery::SubscriberId,
-        event::{CatalogEvent, Event},
-        set::ShardIndex,
-    },
+    queues::event::Event,
+    replica::{Response, delivery::SubscriberId, set::ShardIndex},
 };
 
 /// Time limit of a request without a response.

@@ -19,8 +19,8 @@ use swarmmq_protocol::{
 };
 
 use crate::{
+    catalog::members::Members,
     messages::{action::Expelled, io::Config},
-    shard::member::Members,
     wording::name_nodes,
 };
 

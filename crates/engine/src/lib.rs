@@ -10,6 +10,7 @@
 )]
 
 pub mod bug;
+pub mod catalog;
 mod clients;
 mod clocks;
 mod codec;
@@ -27,14 +28,16 @@ mod messages;
 mod metric;
 pub mod node;
 mod operations;
+pub mod outcome;
 pub mod overlay;
 mod overrides;
 mod peers;
 mod placement;
+pub mod queues;
 pub mod raft;
+pub mod replica;
 mod reports;
 pub mod routing;
-pub mod shard;
 mod share;
 pub mod smoothing;
 mod storage;

@@ -22,6 +22,7 @@ use swarmmq_protocol::{
 };
 
 use crate::{
+    catalog::event::CatalogEvent,
     context::Context,
     messages::{
         action::{Action, Client},
@@ -29,7 +30,7 @@ use crate::{
         purpose::Purpose,
         request::ShardRequest,
     },
-    shard::event::{CatalogEvent, Event},
+    queues::event::Event,
 };
 
 /// Versions of all subjects: more than the nodes and links of the largest cluster.

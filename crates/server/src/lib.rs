@@ -830,7 +830,7 @@ mod tests {
         let mut writer = swarmmq_engine::log::Writer::new(log, swarmmq_engine::log::Tail::fresh());
         let mut bytes = vec![0; 1 << 20];
         for _ in 0..4 {
-            writer.append(swarmmq_engine::shard::RECORD_ENTRY, 0, 1, 1, &[&[7; 100]]);
+            writer.append(swarmmq_engine::replica::RECORD_ENTRY, 0, 1, 1, &[&[7; 100]]);
             let append = writer.take(swarmmq_protocol::time::WallTime(1)).unwrap();
             for write in append.writes {
                 let at = write.offset as usize;

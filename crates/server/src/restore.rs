@@ -9,9 +9,10 @@ use std::{
 };
 
 use swarmmq_engine::{
+    catalog::members::replica_of,
     log::{self, Append},
     node::log_id,
-    shard::{backup::NewLog, member::replica_of},
+    replica::backup::NewLog,
 };
 use swarmmq_protocol::{
     group::size,

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use swarmmq_engine::{
     log::{Recovery, Verdict},
     node::bug::Bugs,
-    shard::{
+    queues::{
         event::{Entry, EntryWriter},
         state::State,
     },

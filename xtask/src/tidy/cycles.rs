@@ -68,7 +68,7 @@ mod tests {
     fn findings(log: &str) -> Vec<String> {
         lines(&check(&Tree::of(&[
             ("crates/engine/src/node/mod.rs", "use crate::{\n    log::{A, B},\n    shard::C,\n};"),
-            ("crates/engine/src/shard/state.rs", "use crate::{log, shard::D};"),
+            ("crates/engine/src/queues/state.rs", "use crate::{log, shard::D};"),
             ("crates/engine/src/log.rs", log),
         ])))
     }

@@ -23,17 +23,18 @@ use swarmmq_protocol::{
 
 use super::Clients;
 use crate::{
+    catalog::{
+        access::{AccessEvent, Principal},
+        event::CatalogEvent,
+    },
     context::Context,
     messages::{
         action::{Action, Identity},
         audit::Seen,
         io::ConnectionId,
     },
-    shard::{
-        access::{AccessEvent, Principal},
-        event::{CatalogEvent, Event},
-        set::Shards,
-    },
+    queues::event::Event,
+    replica::set::Shards,
 };
 
 /// Verb in the audit log where a rule with any verb would have been enough.

@@ -14,7 +14,7 @@ use crate::{
         io::Confirmed,
         purpose::{Noted, Receipt},
     },
-    shard::traces::reason_to_trace,
+    replica::traces::reason_to_trace,
 };
 
 #[derive(Debug, Default)]

@@ -33,7 +33,9 @@ use crate::{
         purpose::Purpose,
         request::ShardRequest,
     },
-    shard::{Response, delivery::SubscriberId, event::Event, state::Outcome},
+    outcome::Outcome,
+    queues::event::Event,
+    replica::{Response, delivery::SubscriberId},
 };
 
 /// Limit for the open operations of one connection, and separately for its peeks that wait for the

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, time::Duration};
 use swarmmq_protocol::{frame::Leaders, time::Instant};
 
 use super::Clients;
-use crate::{context::Context, messages::io::ConnectionId, shard::member::ROLE_INGRESS};
+use crate::{catalog::members::ROLE_INGRESS, context::Context, messages::io::ConnectionId};
 
 /// Pause between two lists. During elections, one list then covers several changes.
 const ANNOUNCE_PAUSE: Duration = Duration::from_millis(100);

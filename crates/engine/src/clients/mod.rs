@@ -24,7 +24,8 @@ use self::{
 use crate::{
     context::Context,
     messages::{action::Completed, io::ConnectionId, purpose::Purpose},
-    shard::{Response, delivery::SubscriberId, set::ShardIndex, state::Outcome},
+    outcome::Outcome,
+    replica::{Response, delivery::SubscriberId, set::ShardIndex},
 };
 
 #[cfg(test)]

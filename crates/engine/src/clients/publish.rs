@@ -20,11 +20,8 @@ use crate::{
         purpose::{Purpose, Receipt},
         request::ShardRequest,
     },
-    shard::{
-        Response,
-        set::ShardIndex,
-        state::{Outcome, Placed},
-    },
+    outcome::{Outcome, Placed},
+    replica::{Response, set::ShardIndex},
 };
 
 impl Clients {

@@ -19,13 +19,15 @@ use super::{Clients, connection::SESSION_REQUESTS_MAX};
 use crate::{
     context::{Context, why_learning},
     messages::{io::ConnectionId, peer::GroupKey, purpose::Purpose, request::ShardRequest},
-    shard::{
-        Response,
-        delivery::{Offer, PullRequest, PullStep, Taken},
+    outcome::Outcome as Applied,
+    queues::{
         event::Event,
         receipts::{ReceiptUse, Take},
+    },
+    replica::{
+        Response,
+        delivery::{Offer, PullRequest, PullStep, Taken},
         set::ShardIndex,
-        state::Outcome as Applied,
     },
     wording::why_gone,
 };

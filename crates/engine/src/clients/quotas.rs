@@ -23,7 +23,7 @@ use swarmmq_protocol::{
 
 use super::Clients;
 use crate::{
-    bug::Bug, context::Context, messages::io::ConnectionId, shard::set::Shards, share::Share,
+    bug::Bug, context::Context, messages::io::ConnectionId, replica::set::Shards, share::Share,
 };
 
 /// Burst after a pause: as much as the rate allows in this time.

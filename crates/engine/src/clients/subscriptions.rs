@@ -25,6 +25,7 @@ use swarmmq_protocol::{
 use super::{Clients, connection::OPEN_REQUESTS_MAX, consumer_info::Pace};
 use crate::{
     bug::Bug,
+    catalog::event::Start,
     context::Context,
     messages::{
         action::{Action, Client, OperationRequest},
@@ -33,11 +34,10 @@ use crate::{
         purpose::Purpose,
         request::ShardRequest,
     },
-    shard::{
+    queues::{consumer_group::Holder, event::Event},
+    replica::{
         Response,
-        consumer_group::Holder,
         delivery::{Departure, SubscriberId},
-        event::{Event, Start},
         set::{ShardIndex, Shards},
     },
     wording::why_gone,

@@ -10,7 +10,7 @@
 //! | take that lead back | follows at once |
 //! | are behind the log at a start | continues from the log; their correction counts as downtime |
 //!
-//! Not here: which wall clock to believe (`clocks`), and what a shard logs (`shard/clock`).
+//! Not here: which wall clock to believe (`clocks`), and what a shard logs (`queues/clock`).
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use swarmmq_protocol::time::{Instant, WallTime};
 
 use crate::{
     encoding::record,
-    shard::clock::{Doubt, Logged},
+    queues::clock::{Doubt, Logged},
 };
 
 /// A larger difference to the wall clocks is a jump, in milliseconds.

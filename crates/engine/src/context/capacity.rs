@@ -19,15 +19,11 @@ use swarmmq_protocol::{
 
 use super::Context;
 use crate::{
+    catalog::{access::Owned, event::Start, members::node_of, owner::Owner},
     encoding::record,
     messages::peer::{PeerMessage, UsageReport},
-    shard::{
-        Shard,
-        access::Owned,
-        event::Start,
-        member::node_of,
-        usage::{GROUP_ENTRY_MEMORY_BYTES, GROUP_MEMORY_BYTES, Overdrawn, Owner, Usage, Usages},
-    },
+    queues::usage::{GROUP_ENTRY_MEMORY_BYTES, GROUP_MEMORY_BYTES, Overdrawn, Usage, Usages},
+    replica::Shard,
     share::Share,
     wording::shard_name,
 };

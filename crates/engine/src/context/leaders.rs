@@ -9,7 +9,7 @@ use swarmmq_protocol::{
 
 use crate::{
     messages::peer::LeaderReport,
-    shard::set::{PerShard, ShardIndex},
+    replica::set::{PerShard, ShardIndex},
 };
 
 #[derive(Clone, Copy, Debug)]

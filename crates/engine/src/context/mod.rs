@@ -28,7 +28,8 @@ use crate::{
         peer::{Health, PeerMessage},
         purpose::Requester,
     },
-    shard::{Response, clock::Doubt, set::Shards},
+    queues::clock::Doubt,
+    replica::{Response, set::Shards},
     time::Now,
 };
 

@@ -14,7 +14,7 @@ use swarmmq_protocol::{
     time::{Instant, WallTime},
 };
 
-use crate::{context::Context, shard::traces::Failures};
+use crate::{context::Context, replica::traces::Failures};
 
 /// Length in milliseconds, and event, of each interval that is always recorded.
 type Interval = (u64, fn(Measurement) -> Body);

@@ -32,6 +32,7 @@ use self::{
     recorder::Recorder,
 };
 use crate::{
+    catalog::members::Members,
     clocks::ClockReading,
     context::Context,
     journal::{Command, Part, Response},
@@ -41,7 +42,6 @@ use crate::{
         io::Config,
         peer::{HistoryMessage, PeerMessage},
     },
-    shard::member::Members,
     time::Now,
 };
 

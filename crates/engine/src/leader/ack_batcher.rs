@@ -10,7 +10,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use swarmmq_protocol::time::Instant;
 
-use crate::shard::set::ShardIndex;
+use crate::replica::set::ShardIndex;
 
 /// Longest delay of an acknowledgement. If messages arrive less often than this, acknowledgements
 /// do not wait.

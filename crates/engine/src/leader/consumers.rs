@@ -18,7 +18,7 @@ use crate::{
         purpose::Requester,
         request::ShardRequest,
     },
-    shard::{
+    replica::{
         Response,
         credit::Refund,
         delivery::{Delivered, Expired, Joining, SubscriberId},

@@ -8,7 +8,9 @@ use super::Leader;
 use crate::{
     context::Context,
     messages::purpose::Requester,
-    shard::{Response, event::Event, set::ShardIndex, state::Outcome},
+    outcome::Outcome,
+    queues::event::Event,
+    replica::{Response, set::ShardIndex},
 };
 
 impl Leader {

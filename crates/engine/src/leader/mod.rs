@@ -24,17 +24,17 @@ use self::{
     settlements::PendingSettle,
 };
 use crate::{
+    catalog::owner::Owner,
     context::Context,
     messages::{action::Action, purpose::Requester, request::ShardRequest},
-    shard::{
-        Response, Shard, Ticket, Work,
-        credit::Credits,
-        delivery::SubscriberId,
+    outcome::Outcome,
+    queues::{
         event::Event,
         receipts::ReceiptUse,
-        set::ShardIndex,
-        state::Outcome,
-        usage::{Owner, Usage, Usages},
+        usage::{Usage, Usages},
+    },
+    replica::{
+        Response, Shard, Ticket, Work, credit::Credits, delivery::SubscriberId, set::ShardIndex,
     },
     views::{addresses, backlog},
 };

@@ -9,13 +9,10 @@ use swarmmq_protocol::{
 
 use super::Leader;
 use crate::{
+    catalog::event::{Start, start_of},
     context::Context,
     messages::purpose::Requester,
-    shard::{
-        Response, Work,
-        event::{Start, start_of},
-        set::ShardIndex,
-    },
+    replica::{Response, Work, set::ShardIndex},
 };
 
 /// Limit for peeks that wait for the disk.

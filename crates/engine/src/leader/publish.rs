@@ -13,15 +13,13 @@ use swarmmq_protocol::{
 use super::Leader;
 use crate::{
     bug::Bug,
+    catalog::{members::node_of, owner::Owner},
     context::Context,
-    shard::{
-        Batch, Ticket, Work,
+    queues::{
         dedup_keys::DedupLimit,
-        member::node_of,
-        set::ShardIndex,
-        traces::reason_to_trace,
-        usage::{DEDUP_KEY_MEMORY_BYTES, MESSAGE_MEMORY_BYTES, Owner, Usage},
+        usage::{DEDUP_KEY_MEMORY_BYTES, MESSAGE_MEMORY_BYTES, Usage},
     },
+    replica::{Batch, Ticket, Work, set::ShardIndex, traces::reason_to_trace},
 };
 
 impl Leader {

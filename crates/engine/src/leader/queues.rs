@@ -9,13 +9,11 @@ use swarmmq_protocol::{admin::Order, error::Code, id::Address};
 
 use super::Leader;
 use crate::{
+    catalog::{Catalog, event::Settings},
     context::Context,
     messages::request::ShardRequest,
-    shard::{
-        catalog::Catalog,
-        event::{Event, Settings},
-        set::{ShardIndex, Shards},
-    },
+    queues::event::Event,
+    replica::set::{ShardIndex, Shards},
 };
 
 /// Time after which an address that is missing from the catalog of a follower counts as

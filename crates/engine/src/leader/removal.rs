@@ -8,10 +8,7 @@ use std::collections::BTreeMap;
 use swarmmq_protocol::{id::Term, time::Instant};
 
 use super::Leader;
-use crate::{
-    context::Context,
-    shard::{event::Event, set::ShardIndex},
-};
+use crate::{context::Context, queues::event::Event, replica::set::ShardIndex};
 
 /// Pause between checks of shards that have not applied everything yet.
 const SWEEP_PAUSE: std::time::Duration = std::time::Duration::from_millis(250);

@@ -11,11 +11,11 @@ use super::{Leader, Waiting};
 use crate::{
     context::Context,
     messages::purpose::Requester,
-    shard::{
+    outcome::Outcome,
+    replica::{
         Response,
         delivery::{Settlement, SubscriberId},
         set::ShardIndex,
-        state::Outcome,
     },
 };
 

@@ -29,7 +29,7 @@ use super::{
     recovery::Query,
     request::ShardRequest,
 };
-use crate::shard::{Response, Work, delivery::SubscriberId, set::ShardIndex};
+use crate::replica::{Response, Work, delivery::SubscriberId, set::ShardIndex};
 
 /// The client that waits for the response to an operation.
 #[derive(Clone, Debug)]

@@ -105,7 +105,7 @@ impl Config {
 
     /// Id of this node in consensus groups: node number and disk incarnation (safety rule 14).
     pub(crate) fn replica(&self) -> u64 {
-        crate::shard::member::replica_of(self.node, self.incarnation)
+        crate::catalog::members::replica_of(self.node, self.incarnation)
     }
 }
 

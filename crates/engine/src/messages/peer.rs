@@ -25,15 +25,16 @@ use swarmmq_protocol::{
 
 use super::{recovery::Query, request::ShardRequest};
 use crate::{
+    catalog::owner::Owner,
     clocks::cluster_time::TimeReport,
     encoding::{ConsensusBatch, Field, decode, of_journal, record, variants},
     journal::{Part, VersionVector},
-    shard::{
+    outcome::{Outcome, Placed, PlacedRun},
+    queues::{state::MessageName, usage::Usage},
+    replica::{
         Response,
         delivery::{Offer, Taken},
-        snapshot_receiver::{MessageName, Payload, SnapshotPart},
-        state::{Outcome, Placed, PlacedRun},
-        usage::{Owner, Usage},
+        snapshot_receiver::{Payload, SnapshotPart},
     },
 };
 

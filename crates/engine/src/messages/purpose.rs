@@ -6,7 +6,7 @@ use swarmmq_protocol::{
 };
 
 use super::{io::ConnectionId, peer::GroupKey};
-use crate::shard::{delivery::SubscriberId, set::ShardIndex};
+use crate::replica::{delivery::SubscriberId, set::ShardIndex};
 
 /// What a request is for, and who gets its response.
 #[derive(Clone, Debug)]

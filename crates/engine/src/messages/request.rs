@@ -13,14 +13,13 @@ use swarmmq_protocol::{
 };
 
 use crate::{
-    encoding::{Field, put_bytes, record, variants},
-    shard::{
-        consumer_group::Holder,
-        delivery::{Departure, PullRequest, PullStep},
-        event::{Event, Settings, Start},
-        receipts::Take,
-        usage::Owner,
+    catalog::{
+        event::{Settings, Start},
+        owner::Owner,
     },
+    encoding::{Field, put_bytes, record, variants},
+    queues::{consumer_group::Holder, event::Event, receipts::Take},
+    replica::delivery::{Departure, PullRequest, PullStep},
 };
 
 /// A request to a shard's leader. The requester is the node of a client connection, or the leader's

@@ -15,9 +15,12 @@ use swarmmq_protocol::{
 };
 
 use super::*;
-use crate::shard::{
-    access::{AccessEvent, Ticket},
-    event::{CatalogEvent, Event},
+use crate::{
+    catalog::{
+        access::{AccessEvent, Ticket},
+        event::CatalogEvent,
+    },
+    queues::event::Event,
 };
 
 #[path = "connection_slots_tests.rs"]

@@ -3,9 +3,9 @@
 use swarmmq_protocol::export::{ExportPart, ExportRequest, ExportStep, LogRanges};
 
 use super::*;
-use crate::shard::{
-    backup::{CopyError, Download, File, Image, NewLog, Stop, prepare_cluster},
-    state::State,
+use crate::{
+    queues::state::State,
+    replica::backup::{CopyError, Download, File, Image, NewLog, Stop, prepare_cluster},
 };
 
 type Client = (NodeId, ConnectionId);

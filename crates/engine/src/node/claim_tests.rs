@@ -125,7 +125,7 @@ fn a_reclaim_lists_the_messages_held_when_it_is_sent() {
         now,
         settling,
         leader,
-        crate::shard::Response::Settled(vec![(Outcome::Failed, Some(Code::LeaseLost))]),
+        crate::replica::Response::Settled(vec![(Outcome::Failed, Some(Code::LeaseLost))]),
     );
     cluster.kill(leader);
     cluster.pass(Duration::from_secs(1));

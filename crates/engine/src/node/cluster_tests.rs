@@ -11,9 +11,9 @@ use swarmmq_protocol::{
 
 use super::*;
 use crate::{
+    catalog::members::node_of,
     journal::{Journal, MemoryFiles},
     messages::peer::Health,
-    shard::member::node_of,
 };
 
 struct Host {
@@ -777,7 +777,7 @@ fn publishes_stop_at_the_memory_of_the_smallest_replica_and_go_on_after_settleme
     cluster.join(client, "a", "g", 1, 10);
     let shard = sender.shard("a", None, false);
     let follower = [1, 2].map(NodeId).into_iter().find(|node| *node != cluster.leader(shard));
-    let budget_bytes = 2 * crate::shard::usage::MESSAGE_MEMORY_BYTES;
+    let budget_bytes = 2 * crate::queues::usage::MESSAGE_MEMORY_BYTES;
     cluster.input(follower.unwrap(), Input::Memory { budget_bytes });
     cluster.pass(Duration::from_millis(1500));
     cluster.publish(client, &mut sender, "a");

@@ -6,7 +6,7 @@ use swarmmq_protocol::{
 };
 
 use super::*;
-use crate::shard::queue::Queue;
+use crate::queues::queue::Queue;
 
 const KEY: Option<&str> = Some("anna");
 

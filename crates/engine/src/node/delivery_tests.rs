@@ -4,7 +4,7 @@
 use swarmmq_protocol::frame::{Begun, LeaseLost, Unsubscribe};
 
 use super::*;
-use crate::shard::{consumer_group::Holder, delivery::Departure};
+use crate::{queues::consumer_group::Holder, replica::delivery::Departure};
 
 /// Queue in order `total` with `messages` messages and the given lease. Messages become dead
 /// letters after three failed attempts.

@@ -213,7 +213,7 @@ fn waiting(cluster: &Cluster) -> Vec<(u64, usize)> {
 fn deliveries_in_flight_to_one_node_are_limited() {
     let (mut cluster, _, client) = crowd();
     let bytes: usize = waiting(&cluster).iter().map(|(_, bytes)| bytes).sum();
-    let window = crate::shard::credit::WINDOW_BYTES as usize;
+    let window = crate::replica::credit::WINDOW_BYTES as usize;
     assert!((window..window + 4 * LARGE).contains(&bytes), "{bytes} bytes wait for the link");
     // The other deliveries follow as the link becomes free.
     cluster.slow = None;

@@ -27,6 +27,7 @@ use swarmmq_protocol::{
 
 use crate::{
     bug::Bug,
+    catalog::members::node_of,
     clients::Clients,
     clocks::{CLOCK_DRIFT_MAX, Clocks},
     context::{Context, Numbers, capacity, leaders::Leaders, reach::Reach},
@@ -45,15 +46,14 @@ use crate::{
     overrides::Overrides,
     peers::{Peers, join},
     placement::{self, NodeStates, Placement},
+    replica::{
+        Shard, Work,
+        delivery::SubscriberId,
+        set::{ShardIndex, Shards},
+    },
     reports::{
         Reports, availability, metric_values, node_view::NodeView, observations, overview,
         problems, readiness, status,
-    },
-    shard::{
-        Shard, Work,
-        delivery::SubscriberId,
-        member::node_of,
-        set::{ShardIndex, Shards},
     },
     storage::{Reading, Storage},
 };

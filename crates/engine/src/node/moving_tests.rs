@@ -4,7 +4,7 @@
 use swarmmq_protocol::consensus::{Message, MessageKind};
 
 use super::*;
-use crate::shard::snapshot_receiver::SnapshotPart;
+use crate::replica::snapshot_receiver::SnapshotPart;
 
 #[test]
 fn a_drained_node_holds_no_replicas_and_a_removed_node_cannot_rejoin() {

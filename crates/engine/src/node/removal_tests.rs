@@ -1,7 +1,7 @@
 //! Removal of an address or a group in use: what its consumers and producers see.
 
 use super::*;
-use crate::shard::event::{CatalogEvent, Event};
+use crate::{catalog::event::CatalogEvent, queues::event::Event};
 
 fn admin(world: &mut World, connection: ConnectionId, request: AdminRequest) -> Frame {
     world.request(connection, &Frame::Admin(Admin(request)))

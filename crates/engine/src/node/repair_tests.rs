@@ -4,7 +4,7 @@
 use super::*;
 use crate::{
     log::{Position, RecordRef},
-    shard::{RECORD_ENTRY, RECORD_INSTALLED, RECORD_SNAPSHOT},
+    replica::{RECORD_ENTRY, RECORD_INSTALLED, RECORD_SNAPSHOT},
 };
 
 const ADDRESSES: [&str; 4] = ["a", "b", "c", "d"];

@@ -9,9 +9,9 @@ use super::Node;
 use crate::{
     log::{Position, RecordRef, Verdict, Writer},
     messages::io::Config,
-    shard::{
+    replica::{
         ENTRY_BYTES_MAX,
-        restore::{ReadLog, Replica, Restore as ShardRestore, RestoreError as ShardError},
+        replay::{ReadLog, Replica, Restore as ShardRestore, RestoreError as ShardError},
     },
     time::Now,
 };

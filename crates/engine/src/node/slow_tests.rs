@@ -2,7 +2,7 @@
 //! nodes keep.
 
 use super::*;
-use crate::shard::member::REPLICAS;
+use crate::catalog::members::REPLICAS;
 
 const SLOW: Duration = Duration::from_millis(300);
 const LEAVES_WITHIN: Duration = Duration::from_secs(5);

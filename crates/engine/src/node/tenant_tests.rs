@@ -7,7 +7,7 @@ use swarmmq_protocol::{
 };
 
 use super::*;
-use crate::shard::usage::MESSAGE_MEMORY_BYTES;
+use crate::queues::usage::MESSAGE_MEMORY_BYTES;
 
 /// A principal with an address of the same name, and one producer with a session in shard 0.
 struct Tenant {

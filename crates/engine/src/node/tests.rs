@@ -32,7 +32,7 @@ use crate::{
     clients::is_for_node,
     log::{Append, Recovery, Verdict},
     messages::request::ShardRequest,
-    shard::Response as ShardResponse,
+    replica::Response as ShardResponse,
 };
 
 const HERE: Source = Source([7; 16]);

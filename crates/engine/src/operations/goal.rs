@@ -12,12 +12,11 @@ use swarmmq_protocol::{
 
 use super::{NO_CHANGES, group::GroupGoal, requests::inspected};
 use crate::{
+    catalog::event::{CatalogEvent, Settings, Start},
     context::Context,
     messages::request::ShardRequest,
-    shard::{
-        event::{CatalogEvent, Event, Settings, Start},
-        set::ShardIndex,
-    },
+    queues::event::Event,
+    replica::set::ShardIndex,
 };
 
 /// What an operation is to achieve.

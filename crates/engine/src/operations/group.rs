@@ -10,13 +10,13 @@ use swarmmq_protocol::{
 
 use super::goal::{Step, commit_in_catalog, make_address};
 use crate::{
+    catalog::{
+        event::{CatalogEvent, Settings, Start, start_of},
+        group_expiry::Usage,
+    },
     context::Context,
     messages::request::ShardRequest,
-    shard::{
-        event::{CatalogEvent, Settings, Start, start_of},
-        expiry::Usage,
-        set::ShardIndex,
-    },
+    replica::set::ShardIndex,
 };
 
 /// Reason why an operation creates a group.

@@ -12,15 +12,13 @@ use swarmmq_protocol::{id::Term, packet::Class, time::Instant};
 
 use super::Operations;
 use crate::{
+    catalog::{event::CatalogEvent, group_expiry::Usage},
     context::Context,
     messages::{
         peer::{GroupKey, PeerMessage},
         request::ShardRequest,
     },
-    shard::{
-        event::{CatalogEvent, Event},
-        expiry::Usage,
-    },
+    queues::event::Event,
 };
 
 /// Pause between two reports of a node.

@@ -32,6 +32,7 @@ use self::{
     survey::Survey,
 };
 use crate::{
+    catalog::{access::AccessEvent, event::CatalogEvent},
     clients::access::Denied,
     context::{Context, why_learning},
     encoding::{Field, decode},
@@ -42,13 +43,9 @@ use crate::{
         recovery::{Query, RecoveryAction},
         request::ShardRequest,
     },
-    shard::{
-        Response,
-        access::AccessEvent,
-        event::{CatalogEvent, Event},
-        set::ShardIndex,
-        state::Outcome,
-    },
+    outcome::Outcome,
+    queues::event::Event,
+    replica::{Response, set::ShardIndex},
     views::{
         addresses,
         tables::{self, Table},

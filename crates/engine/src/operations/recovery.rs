@@ -7,7 +7,7 @@
 //! find the same one. A second request continues from that copy and names it exactly. If anything
 //! has changed since, nothing happens.
 //!
-//! Not in this module: how a replica continues without the others (`shard/recover`), and the
+//! Not in this module: how a replica continues without the others (`replica/force_quorum`), and the
 //! questions to the operator (in the client).
 
 use std::{collections::BTreeSet, time::Duration};
@@ -25,6 +25,7 @@ use swarmmq_protocol::{
 use super::Operations;
 use crate::{
     bug::Bug,
+    catalog::members::{node_of, replica_of},
     context::Context,
     encoding::{decode, encode, record},
     log::Writer,
@@ -33,11 +34,7 @@ use crate::{
         peer::PeerMessage,
         recovery::{Query, RecoveryAction},
     },
-    shard::{
-        Work,
-        member::{node_of, replica_of},
-        set::ShardIndex,
-    },
+    replica::{Work, set::ShardIndex},
     wording::shard_name,
 };
 

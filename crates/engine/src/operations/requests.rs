@@ -15,13 +15,13 @@ use swarmmq_protocol::{
 
 use super::{goal::Goal, group::GroupGoal};
 use crate::{
-    context::Context,
-    shard::{
+    catalog::{
         access::{AccessEvent, Ticket},
-        backup::restored,
         event::{CatalogEvent, Settings, Start, start_of},
-        member::NodeEvent,
+        members::NodeEvent,
     },
+    context::Context,
+    replica::backup::restored,
 };
 
 /// Longest overlap in which the previous token stays valid, and longest validity of a join token.

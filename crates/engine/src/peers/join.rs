@@ -8,14 +8,15 @@ use swarmmq_protocol::{error::Code, id::NodeId, policy::Setting, session::peer::
 
 use super::Peers;
 use crate::{
+    catalog::{
+        access::AccessEvent,
+        event::CatalogEvent,
+        members::{Member, NodeEvent},
+    },
     context::Context,
     messages::{action::Action, audit::Seen, io::Config, purpose::Purpose, request::ShardRequest},
-    shard::{
-        access::AccessEvent,
-        event::{CatalogEvent, Event},
-        member::{Member, NodeEvent},
-        set::Shards,
-    },
+    queues::event::Event,
+    replica::set::Shards,
     time::Now,
 };
 

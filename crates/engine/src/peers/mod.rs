@@ -30,6 +30,7 @@ use self::{
     payload_transfer::Fetch,
 };
 use crate::{
+    catalog::members::{Member, node_of},
     context::{Context, sessions::SessionMatch},
     messages::{
         action::Action,
@@ -37,13 +38,7 @@ use crate::{
         peer::{Health, LeaderReport, PeerMessage, SealedDelivery},
     },
     overlay::Overlay,
-    shard::{
-        Shard, Work,
-        credit::WINDOW_BYTES,
-        member::{Member, node_of},
-        set::ShardIndex,
-        snapshot_receiver::Wanted,
-    },
+    replica::{Shard, Work, credit::WINDOW_BYTES, set::ShardIndex, snapshot_receiver::Wanted},
     time::Now,
 };
 

@@ -16,10 +16,11 @@ use crate::{
         payload_read::{OnDisk, PayloadRead},
         peer::PeerMessage,
     },
-    shard::{
+    queues::state::MessageName,
+    replica::{
         repair::DamageKind,
         set::ShardIndex,
-        snapshot_receiver::{MessageName, Payload, SnapshotPart},
+        snapshot_receiver::{Payload, SnapshotPart},
     },
 };
 

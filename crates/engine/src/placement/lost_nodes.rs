@@ -14,13 +14,14 @@ use swarmmq_protocol::{id::NodeId, overrides::Subject, time::Instant};
 
 use super::NodeStates;
 use crate::{
+    catalog::{
+        event::CatalogEvent,
+        members::{Members, NodeEvent, Placement, node_of},
+    },
     context::Context,
     messages::{purpose::Purpose, request::ShardRequest},
-    shard::{
-        event::{CatalogEvent, Event},
-        member::{Members, NodeEvent, Placement, node_of},
-        set::{ShardIndex, Shards},
-    },
+    queues::event::Event,
+    replica::set::{ShardIndex, Shards},
 };
 
 /// Time for which a lost node must be reachable again before it gets replicas.

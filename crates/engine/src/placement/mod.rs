@@ -18,10 +18,8 @@ use swarmmq_protocol::{
 
 use self::lost_nodes::LostNodes;
 use crate::{
-    context::Context,
-    messages::peer::PeerMessage,
-    peers::ANNOUNCE_PAUSE,
-    shard::{member::node_of, set::ShardIndex},
+    catalog::members::node_of, context::Context, messages::peer::PeerMessage,
+    peers::ANNOUNCE_PAUSE, replica::set::ShardIndex,
 };
 
 pub(crate) use lost_nodes::left_to_rebuild;
@@ -343,7 +341,7 @@ fn transfer_targets(cx: &Context, nodes: &NodeStates, index: ShardIndex) -> Vec<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shard::member::replica_of;
+    use crate::catalog::members::replica_of;
 
     const ME: NodeId = NodeId(1);
 

@@ -9,7 +9,7 @@ use swarmmq_protocol::{
     split_mix::mix,
 };
 
-use crate::shard::member::{Member, Members, Placement, replica_of};
+use crate::catalog::members::{Member, Members, Placement, replica_of};
 
 /// Largest number of voters of the cluster shard.
 const CLUSTER_VOTERS_MAX: usize = 5;

@@ -2,7 +2,7 @@
 //! changes.
 //!
 //! An entry is an index, a term and bytes here. What the bytes mean is decided in
-//! [`shard`](crate::shard).
+//! [`shard`](crate::replica).
 
 pub mod consensus;
 pub mod group;

@@ -15,11 +15,9 @@ use swarmmq_protocol::{
 
 use super::{node_view::NodeView, status::is_heard};
 use crate::{
+    catalog::members::{Member, ROLE_INGRESS, node_of},
     context::Context,
-    shard::{
-        member::{Member, ROLE_INGRESS, node_of},
-        set::ShardIndex,
-    },
+    replica::set::ShardIndex,
     wording::{name_nodes, shard_name},
 };
 

@@ -14,7 +14,7 @@ use swarmmq_protocol::{
 
 use super::Reports;
 use crate::{
-    context::Context, messages::peer::PeerMessage, shard::set::Shards, views::backlog::backlog_of,
+    context::Context, messages::peer::PeerMessage, replica::set::Shards, views::backlog::backlog_of,
 };
 
 /// Pause between two reports of a node.

@@ -20,9 +20,11 @@ use super::{
     status::{heard_leader, is_heard, status},
 };
 use crate::{
+    catalog::members::node_of,
     latency::Latency,
     metric::{Labels, Metric},
-    shard::{Shard, member::node_of, queue::Message, set::Shards},
+    queues::queue::Message,
+    replica::{Shard, set::Shards},
     views::addresses::{Figures, earlier},
 };
 
@@ -367,14 +369,9 @@ fn stamp(since: Option<WallTime>) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shard::queue::Queue;
-    use crate::{
-        log::Position,
-        shard::{
-            consumer_group::Group,
-            event::{Order, Settings},
-        },
-    };
+    use crate::queues::queue::Queue;
+    use crate::{catalog::event::Settings, log::Position, queues::consumer_group::Group};
+    use swarmmq_protocol::admin::Order;
 
     fn queue(offsets: std::ops::Range<u64>) -> Queue {
         let message = Message {

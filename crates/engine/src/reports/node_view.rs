@@ -1,9 +1,10 @@
 //! All components of a node, borrowed for reading.
 
+use super::Reports;
 use crate::{
     clients::Clients, clocks::Clocks, context::Context, forwarding::Forwarding, history::History,
     leader::Leader, overlay::Overlay, overrides::Overrides, peers::Peers, placement::Placement,
-    reports::Reports, shard::Shard, storage::Storage,
+    replica::Shard, storage::Storage,
 };
 
 /// What reports are computed from. It changes nothing.

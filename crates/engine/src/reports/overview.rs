@@ -23,7 +23,8 @@ use super::{node_view::NodeView, status::status};
 use crate::{
     context::Context,
     messages::peer::{OverviewPart, PeerMessage},
-    shard::{Shard, consumer_group::Group, queue::Queue, set::ShardIndex},
+    queues::{consumer_group::Group, queue::Queue},
+    replica::{Shard, set::ShardIndex},
 };
 
 const REQUEST_PAUSE: Duration = Duration::from_millis(900);

@@ -19,11 +19,11 @@ use swarmmq_protocol::{
 use super::{Reports, node_view::NodeView};
 use crate::{
     bug::Bug,
+    catalog::members::{Member, Members, REPLICAS},
     clocks,
     context::Context,
     messages::peer::PeerMessage,
     placement::left_to_rebuild,
-    shard::member::{Member, Members, REPLICAS},
     time::Now,
     wording::{name_nodes, shard_name},
 };

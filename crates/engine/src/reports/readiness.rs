@@ -11,11 +11,7 @@ use std::time::Duration;
 use swarmmq_protocol::id::{NodeId, ShardId};
 
 use super::{node_view::NodeView, status::is_heard};
-use crate::{
-    bug::Bug,
-    shard::{member::node_of, set::ShardIndex},
-    wording::name_nodes,
-};
+use crate::{bug::Bug, catalog::members::node_of, replica::set::ShardIndex, wording::name_nodes};
 
 /// A disk that has not finished a write in this time does not answer.
 const WRITE_TIME_MAX: Duration = Duration::from_secs(2);

@@ -11,10 +11,7 @@ use super::{
     node_view::NodeView,
     problems::{ShardTrouble, ShardTroubleKind, problems},
 };
-use crate::{
-    messages::peer::Wanted,
-    shard::{member::node_of, set::ShardIndex},
-};
+use crate::{catalog::members::node_of, messages::peer::Wanted, replica::set::ShardIndex};
 
 /// The cluster as this node sees it: committed members, which of them are reachable, and the
 /// reports of leaders.

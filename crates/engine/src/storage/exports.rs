@@ -17,7 +17,7 @@ use crate::{
     encoding::encode,
     log::Position,
     messages::purpose::Requester,
-    shard::{Response, set::ShardIndex},
+    replica::{Response, set::ShardIndex},
 };
 
 /// An export ends when it was not used for this long.

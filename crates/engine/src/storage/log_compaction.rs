@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_protocol::time::Instant;
 
-use crate::shard::{
+use crate::replica::{
     Shard,
     set::{ShardIndex, Shards},
 };
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
     use crate::{
         bug::Bugs,
-        shard::restore::{Replica, Restore},
+        replica::replay::{Replica, Restore},
         time::Now,
     };
 

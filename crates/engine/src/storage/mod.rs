@@ -30,7 +30,7 @@ use crate::{
         payload_read::PayloadRead,
         peer::Health,
     },
-    shard::{
+    replica::{
         Work,
         repair::DamageKind,
         set::{ShardIndex, Shards},
@@ -413,7 +413,7 @@ impl Storage {
     fn write_snapshots(
         &mut self,
         shards: &mut Shards,
-        wants: impl Fn(&crate::shard::Shard) -> bool,
+        wants: impl Fn(&crate::replica::Shard) -> bool,
     ) {
         for index in shards.indices() {
             if wants(&shards[index]) {

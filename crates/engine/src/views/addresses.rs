@@ -12,14 +12,11 @@ use swarmmq_protocol::{
 
 use super::backlog;
 use crate::{
+    catalog::event::{Settings, Start},
     context::Context,
     encoding::{decode, encode, record},
-    shard::{
-        Shard,
-        consumer_group::Group,
-        event::{Settings, Start},
-        queue::Queue,
-    },
+    queues::{consumer_group::Group, queue::Queue},
+    replica::Shard,
 };
 
 /// One shard's view of an address.

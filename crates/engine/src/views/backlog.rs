@@ -9,7 +9,7 @@ use swarmmq_protocol::{
     id::Address,
 };
 
-use crate::shard::{Shard, queue::Queue};
+use crate::{queues::queue::Queue, replica::Shard};
 
 /// Backlog of one queue. `None`: it has no messages. Cost: O(groups).
 pub(crate) fn backlog_of(shard: &Shard, queue: &Queue) -> Option<Backlog> {

@@ -12,7 +12,7 @@ use swarmmq_protocol::{
 };
 
 use crate::{
-    shard::{access::AccessEvent, catalog::Catalog, event::CatalogEvent},
+    catalog::{Catalog, access::AccessEvent, event::CatalogEvent},
     share::Share,
 };
 

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::BytesMut;
-use swarmmq_engine::shard::delivery::Leased;
+use swarmmq_engine::replica::delivery::Leased;
 use swarmmq_protocol::{
     error::Code,
     frame::{DeliverItem, Frame, SettleAction, StartAt},

@@ -1,6 +1,6 @@
 //! Carries out the faults of the plan, and repairs everything before the drain phase.
 
-use swarmmq_engine::shard::Shard;
+use swarmmq_engine::replica::Shard;
 use swarmmq_protocol::{
     admin::AdminRequest,
     dead_letter::{DeadLetterFilter, DeadLetterRequest},

@@ -9,7 +9,9 @@
 
 use std::collections::BTreeMap;
 
-use swarmmq_engine::{membership::failure_detector::Verdict, node::Node, shard::delivery::Leased};
+use swarmmq_engine::{
+    membership::failure_detector::Verdict, node::Node, replica::delivery::Leased,
+};
 use swarmmq_protocol::{
     id::{Attempt, ConsumerId, GroupName, NodeId},
     session::consumer::DeliveryId,

@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use swarmmq_engine::{
     node::{Effects, Input, Node},
-    shard::Shard,
+    replica::Shard,
 };
 use swarmmq_protocol::{
     envelope,

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use swarmmq_engine::{
     log::Verdict,
     node::{Input, Node, RestoreError},
-    shard::Shard,
+    replica::Shard,
 };
 
 use super::{Event, Phase, Swarm, host::Arrival, links::pair};

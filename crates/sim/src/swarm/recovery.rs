@@ -3,7 +3,7 @@
 //!
 //! They die at a moment when the third has every entry, so the reference model excuses no loss.
 
-use swarmmq_engine::{node::Node, shard::Shard};
+use swarmmq_engine::{node::Node, replica::Shard};
 use swarmmq_protocol::admin::AdminRequest;
 
 use super::{

@@ -7,8 +7,9 @@
 use std::time::Duration;
 
 use swarmmq_engine::{
+    catalog::owner::Owner,
     node::Input,
-    shard::usage::{DEDUP_KEY_MEMORY_BYTES, MESSAGE_MEMORY_BYTES, Owner, Usage},
+    queues::usage::{DEDUP_KEY_MEMORY_BYTES, MESSAGE_MEMORY_BYTES, Usage},
 };
 use swarmmq_protocol::{access::Quota, admin::AdminRequest};
 

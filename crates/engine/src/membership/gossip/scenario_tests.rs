@@ -12,6 +12,7 @@ use swarmmq_protocol::{
 
 use super::simulated_network::{CLUSTER, Testbed, known_peers, node, report_with, secret};
 use crate::{
+    catalog::members::NODES_MAX,
     membership::{
         failure_detector::Verdict,
         signed_reports::{
@@ -19,7 +20,6 @@ use crate::{
             SignedReport,
         },
     },
-    shard::member::NODES_MAX,
 };
 
 fn sealed(count: usize) -> Testbed {

@@ -1,0 +1,221 @@
+//! Events that change the catalog, and the definitions of addresses and groups in them.
+
+use std::time::Duration;
+
+use swarmmq_protocol::{
+    admin::Order,
+    frame::StartAt,
+    group::Lifetime,
+    id::{Address, GroupName, ProducerName},
+    limits::{ATTEMPTS_MAX, DEDUP_WINDOW, LEASE},
+    policy::Setting,
+    time::WallTime,
+};
+
+use super::{access::AccessEvent, members::NodeEvent};
+use crate::codec::{Malformed, Reader, put_text};
+
+/// Settings of an address that operators can change.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Settings {
+    /// Minimum age: messages stay at least this long, settled or not.
+    pub min_age: Duration,
+    /// Failed attempts after which a message is dead-lettered.
+    pub attempts_max: u32,
+    /// Length of a lease.
+    pub lease: Duration,
+    /// Largest backlog of one shard, in sealed bytes. Beyond it publishing is refused.
+    pub backlog_bytes_max: u64,
+    /// Time for which a deduplication key is remembered.
+    pub dedup_window: Duration,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            min_age: Duration::ZERO,
+            attempts_max: ATTEMPTS_MAX,
+            lease: LEASE,
+            backlog_bytes_max: 16 << 30,
+            dedup_window: DEDUP_WINDOW,
+        }
+    }
+}
+
+impl Settings {
+    /// Settings of the dead-letter queue. It has no minimum age: messages stay until they are
+    /// settled.
+    pub(crate) fn for_dead_letters(&self) -> Self {
+        Self { min_age: Duration::ZERO, ..self.clone() }
+    }
+
+    /// Encodes the settings.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let mut out = Vec::with_capacity(32);
+        self.put(&mut out);
+        out
+    }
+
+    /// Decodes settings.
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self, Malformed> {
+        let mut reader = Reader::new(bytes);
+        let settings = Self::read(&mut reader)?;
+        reader.end()?;
+        Ok(settings)
+    }
+
+    pub(crate) fn put(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&(self.min_age.as_millis() as u64).to_be_bytes());
+        out.extend_from_slice(&self.attempts_max.to_be_bytes());
+        out.extend_from_slice(&(self.lease.as_millis() as u32).to_be_bytes());
+        out.extend_from_slice(&self.backlog_bytes_max.to_be_bytes());
+        out.extend_from_slice(&(self.dedup_window.as_millis() as u64).to_be_bytes());
+    }
+
+    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
+        Ok(Self {
+            min_age: Duration::from_millis(reader.u64()?),
+            attempts_max: reader.u32()?,
+            lease: Duration::from_millis(u64::from(reader.u32()?)),
+            backlog_bytes_max: reader.u64()?,
+            dedup_window: Duration::from_millis(reader.u64()?),
+        })
+    }
+}
+
+/// Where a new group starts reading.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Start {
+    /// At the oldest stored message.
+    Oldest,
+    /// After the newest message.
+    End,
+    /// At the first message published at this time or later.
+    Time(WallTime),
+}
+
+impl Start {
+    pub(crate) fn put(self, out: &mut Vec<u8>) {
+        let (kind, time) = match self {
+            Self::Oldest => (0, 0),
+            Self::End => (1, 0),
+            Self::Time(time) => (2, time.0),
+        };
+        out.push(kind);
+        out.extend_from_slice(&u64::to_be_bytes(time));
+    }
+
+    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
+        let kind = reader.u8()?;
+        let time = reader.u64()?;
+        match kind {
+            0 => Ok(Self::Oldest),
+            1 => Ok(Self::End),
+            2 => Ok(Self::Time(WallTime(time))),
+            _ => Err(Malformed),
+        }
+    }
+}
+
+pub(crate) fn start_of(start: StartAt) -> Start {
+    match start {
+        StartAt::Oldest => Start::Oldest,
+        StartAt::End => Start::End,
+        StartAt::Time(time) => Start::Time(time),
+    }
+}
+
+pub(crate) fn put_group(out: &mut Vec<u8>, address: &Address, group: &GroupName) {
+    put_text(out, address.as_str());
+    put_text(out, group.as_str());
+}
+
+pub(crate) fn read_address(reader: &mut Reader<'_>) -> Result<Address, Malformed> {
+    Address::parse(reader.text()?).map_err(|_| Malformed)
+}
+
+pub(crate) fn read_group(reader: &mut Reader<'_>) -> Result<(Address, GroupName), Malformed> {
+    Ok((read_address(reader)?, GroupName::parse(reader.text()?).map_err(|_| Malformed)?))
+}
+
+/// An event of the cluster shard.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CatalogEvent {
+    /// An operator has confirmed the wall clocks.
+    ClockAccepted {
+        /// What they showed.
+        wall: WallTime,
+    },
+    /// A backup is complete.
+    BackupCompleted,
+    /// Messages were restored into an address. It changes nothing here.
+    AddressRestored,
+    /// A change of the cluster's nodes.
+    Node(NodeEvent),
+    /// A named producer starts its next epoch.
+    ProducerTaken {
+        /// Name of the producer.
+        name: ProducerName,
+    },
+    /// An address was created.
+    AddressMade {
+        /// The new address.
+        address: Address,
+        /// Order of its messages. It never changes.
+        order: Order,
+        /// Initial settings.
+        settings: Settings,
+    },
+    /// The settings of an address changed.
+    AddressChanged {
+        /// The changed address.
+        address: Address,
+        /// All settings, changed or not.
+        settings: Settings,
+    },
+    /// An address was removed.
+    AddressRemoved {
+        /// The removed address.
+        address: Address,
+    },
+    /// A group was defined. The shards of the address create it next.
+    GroupDefined {
+        /// Address that the group consumes.
+        address: Address,
+        /// Name of the group.
+        group: GroupName,
+        /// Where it starts. `None`: at the oldest message for the first group, at the end for later
+        /// ones.
+        start: Option<Start>,
+        /// When the group ends by itself.
+        lifetime: Lifetime,
+    },
+    /// A group was removed.
+    GroupDropped {
+        /// Address that the group consumed.
+        address: Address,
+        /// Name of the group.
+        group: GroupName,
+    },
+    /// A group that ends by itself got its first consumer or lost its last one.
+    GroupUsed {
+        /// Address that the group consumes.
+        address: Address,
+        /// Name of the group.
+        group: GroupName,
+        /// Whether it has consumers now.
+        is_used: bool,
+    },
+    /// A group had no consumers for its whole idle time. It ends if that still holds when this
+    /// entry is applied.
+    GroupExpired {
+        /// Address that the group consumes.
+        address: Address,
+        /// Name of the group.
+        group: GroupName,
+    },
+    /// A cluster setting changed.
+    Set(Setting),
+    /// Principals, their rules or join tokens changed.
+    Access(AccessEvent),
+}

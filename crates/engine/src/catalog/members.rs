@@ -1,0 +1,466 @@
+//! The nodes of the cluster, as the cluster shard remembers them.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use swarmmq_protocol::{error::Code, id::NodeId, node_key::NodeKey};
+
+use crate::{
+    codec::{Malformed, Reader, put_text},
+    outcome::Outcome,
+};
+
+pub use crate::raft::membership::{Placement, node_of, replica_of};
+
+/// Role bit: takes client connections.
+pub const ROLE_INGRESS: u8 = 1;
+/// Role bit: relays packets.
+pub const ROLE_ROUTER: u8 = 2;
+/// Role bit: holds replicas.
+pub const ROLE_STORE: u8 = 4;
+/// Largest number of nodes in a cluster: as many as one status response and one gossip round can
+/// describe.
+pub const NODES_MAX: usize = swarmmq_protocol::limits::NODES_MAX;
+/// Replicas of each shard, unless the cluster was created with another number.
+pub const REPLICAS: u8 = 3;
+
+/// Default time after which the replicas of an unreachable node are rebuilt elsewhere. A planned
+/// restart is shorter.
+pub const REBUILD_AFTER: Duration = Duration::from_secs(600);
+
+/// What the cluster knows about one node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Member {
+    /// Incarnation of its disk. An older one can never return.
+    pub incarnation: u64,
+    /// Role bits, such as [`ROLE_STORE`].
+    pub roles: u8,
+    /// Address for client connections.
+    pub client: String,
+    /// Address for links of other nodes.
+    pub peer: String,
+    /// Address for gossip datagrams.
+    pub gossip: String,
+    /// Address of its read-only admin pages.
+    pub admin: String,
+    /// Newest data format that its build reads.
+    pub format: u8,
+    /// Public keys for datagrams and signed reports. `None`: the node joined before nodes had keys.
+    pub key: Option<NodeKey>,
+    /// Whether the node is being drained. It then keeps only shards that no other node can hold. A
+    /// node that joins again keeps the drain state of its number.
+    pub draining: bool,
+}
+
+/// A change of the cluster's nodes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NodeEvent {
+    /// A node joined for the first time, with another disk or at other addresses.
+    Joined {
+        /// Number of the node.
+        node: NodeId,
+        /// What the node reported about itself.
+        member: Member,
+    },
+    /// A drain of a node started or was cancelled.
+    Drained {
+        /// Number of the node.
+        node: NodeId,
+        /// Whether to drain the node.
+        draining: bool,
+    },
+    /// A node was removed from the cluster.
+    Removed {
+        /// Number of the node.
+        node: NodeId,
+    },
+    /// The number of replicas of each shard changed.
+    Copies {
+        /// 1, 3 or 5.
+        replicas: u8,
+    },
+    /// A node was unreachable for so long that its replicas are rebuilt on others, or it is back.
+    Lost {
+        /// Number of the node.
+        node: NodeId,
+        /// Whether the node counts as lost.
+        lost: bool,
+    },
+}
+
+impl NodeEvent {
+    pub(crate) fn put(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Joined { node, member } => {
+                out.push(if member.key.is_some() { 5 } else { 1 });
+                out.extend_from_slice(&node.0.to_be_bytes());
+                member.put(out);
+                member.key.iter().for_each(|key| out.extend_from_slice(&key.to_bytes()));
+            }
+            Self::Drained { node, draining } => {
+                out.push(2);
+                out.extend_from_slice(&node.0.to_be_bytes());
+                out.push(u8::from(*draining));
+            }
+            Self::Removed { node } => {
+                out.push(3);
+                out.extend_from_slice(&node.0.to_be_bytes());
+            }
+            Self::Copies { replicas } => out.extend_from_slice(&[4, *replicas]),
+            Self::Lost { node, lost } => {
+                out.push(79);
+                out.extend_from_slice(&node.0.to_be_bytes());
+                out.push(u8::from(*lost));
+            }
+        }
+    }
+
+    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
+        match reader.u8()? {
+            1 => Ok(Self::Joined { node: NodeId(reader.u16()?), member: Member::read(reader)? }),
+            2 => Ok(Self::Drained { node: NodeId(reader.u16()?), draining: reader.u8()? != 0 }),
+            3 => Ok(Self::Removed { node: NodeId(reader.u16()?) }),
+            4 => Ok(Self::Copies { replicas: reader.u8()? }),
+            5 => {
+                let node = NodeId(reader.u16()?);
+                let member = Member::read(reader)?;
+                let key = Some(NodeKey::from_bytes(&reader.array()?));
+                Ok(Self::Joined { node, member: Member { key, ..member } })
+            }
+            79 => Ok(Self::Lost { node: NodeId(reader.u16()?), lost: reader.u8()? != 0 }),
+            _ => Err(Malformed),
+        }
+    }
+}
+
+impl Member {
+    fn put(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.incarnation.to_be_bytes());
+        out.push(self.roles);
+        out.push(u8::from(self.draining));
+        out.push(self.format);
+        for text in [&self.client, &self.peer, &self.gossip, &self.admin] {
+            put_text(out, text);
+        }
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
+        let incarnation = reader.u64()?;
+        let roles = reader.u8()?;
+        let draining = reader.u8()? != 0;
+        let format = reader.u8()?;
+        let mut text = || reader.text().map(str::to_owned);
+        Ok(Self {
+            incarnation,
+            roles,
+            draining,
+            format,
+            client: text()?,
+            peer: text()?,
+            gossip: text()?,
+            admin: text()?,
+            key: None,
+        })
+    }
+
+    /// Whether it can hold replicas.
+    pub fn is_store(&self) -> bool {
+        self.roles & ROLE_STORE != 0
+    }
+}
+
+/// All nodes of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Members {
+    /// Members by node number.
+    pub nodes: BTreeMap<NodeId, Member>,
+    /// Disks that were removed from the cluster for good: node and incarnation.
+    pub removed: BTreeSet<(NodeId, u64)>,
+    /// Number of replicas that each shard should have.
+    pub replicas: u8,
+    /// Members that were unreachable for so long that other nodes hold their replicas until they
+    /// return.
+    pub lost: BTreeSet<NodeId>,
+    /// Time until an unreachable node counts as lost. Zero: never.
+    pub rebuild_after: Duration,
+    /// Data format that all nodes write.
+    pub format: u8,
+}
+
+impl Default for Members {
+    fn default() -> Self {
+        Self {
+            nodes: BTreeMap::new(),
+            removed: BTreeSet::new(),
+            replicas: REPLICAS,
+            lost: BTreeSet::new(),
+            rebuild_after: REBUILD_AFTER,
+            format: 1,
+        }
+    }
+}
+
+impl Members {
+    pub(crate) fn apply(&mut self, event: &NodeEvent) -> Outcome {
+        match event {
+            NodeEvent::Joined { node, member } => {
+                if self.removed.contains(&(*node, member.incarnation)) {
+                    return Outcome::Refused(Code::Removed);
+                }
+                if !self.nodes.contains_key(node) && self.nodes.len() >= NODES_MAX {
+                    return Outcome::Refused(Code::Limit);
+                }
+                // Only operators start or cancel a drain. Neither a new disk nor a proposal from
+                // before the drain cancels it.
+                let draining = self.nodes.get(node).is_some_and(|old| old.draining);
+                let old = self.nodes.insert(*node, Member { draining, ..member.clone() });
+                if let Some(old) = old.filter(|old| old.incarnation != member.incarnation) {
+                    self.removed.insert((*node, old.incarnation));
+                    self.lost.remove(node);
+                }
+                Outcome::Done
+            }
+            NodeEvent::Drained { node, draining } => match self.nodes.get_mut(node) {
+                Some(member) => {
+                    member.draining = *draining;
+                    Outcome::Done
+                }
+                None => Outcome::Refused(Code::NoSuchNode),
+            },
+            NodeEvent::Removed { node } => match self.nodes.remove(node) {
+                Some(member) => {
+                    self.removed.insert((*node, member.incarnation));
+                    self.lost.remove(node);
+                    Outcome::Done
+                }
+                None => Outcome::Refused(Code::NoSuchNode),
+            },
+            NodeEvent::Copies { replicas } => {
+                self.replicas = *replicas;
+                Outcome::Done
+            }
+            NodeEvent::Lost { node, .. } if !self.nodes.contains_key(node) => {
+                Outcome::Refused(Code::NoSuchNode)
+            }
+            NodeEvent::Lost { node, lost } => {
+                if *lost {
+                    self.lost.insert(*node);
+                } else {
+                    self.lost.remove(node);
+                }
+                Outcome::Done
+            }
+        }
+    }
+
+    /// Raises the data format. Refused while a member could not read it. It never falls: data
+    /// may have been written in it.
+    pub(super) fn set_format(&mut self, format: u8) -> Outcome {
+        if format < self.format || self.behind(format).is_some() {
+            return Outcome::Refused(Code::Version);
+        }
+        self.format = format;
+        Outcome::Done
+    }
+
+    /// A member whose build does not read `format`.
+    pub fn behind(&self, format: u8) -> Option<NodeId> {
+        self.nodes.iter().find(|(_, member)| member.format < format).map(|(node, _)| *node)
+    }
+
+    pub(crate) fn put(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&[self.replicas, self.format]);
+        out.extend_from_slice(&(self.nodes.len() as u16).to_be_bytes());
+        for (node, member) in &self.nodes {
+            out.extend_from_slice(&node.0.to_be_bytes());
+            member.put(out);
+            out.push(u8::from(member.key.is_some()));
+            member.key.iter().for_each(|key| out.extend_from_slice(&key.to_bytes()));
+        }
+        out.extend_from_slice(&(self.removed.len() as u32).to_be_bytes());
+        for (node, incarnation) in &self.removed {
+            out.extend_from_slice(&node.0.to_be_bytes());
+            out.extend_from_slice(&incarnation.to_be_bytes());
+        }
+    }
+
+    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
+        let (replicas, format) = (reader.u8()?, reader.u8()?);
+        let count = reader.u16()?;
+        let mut nodes = BTreeMap::new();
+        for _ in 0..count {
+            let (node, mut member) = (NodeId(reader.u16()?), Member::read(reader)?);
+            if reader.u8()? != 0 {
+                member.key = Some(NodeKey::from_bytes(&reader.array()?));
+            }
+            nodes.insert(node, member);
+        }
+        let count = reader.u32()?;
+        let removed = (0..count)
+            .map(|_| Ok((NodeId(reader.u16()?), reader.u64()?)))
+            .collect::<Result<_, Malformed>>()?;
+        Ok(Self { nodes, removed, replicas, format, ..Self::default() })
+    }
+
+    /// Appends the lost nodes and the time until a node counts as lost.
+    pub(crate) fn put_lost(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&(self.rebuild_after.as_millis() as u64).to_be_bytes());
+        out.extend_from_slice(&(self.lost.len() as u16).to_be_bytes());
+        self.lost.iter().for_each(|node| out.extend_from_slice(&node.0.to_be_bytes()));
+    }
+
+    pub(crate) fn read_lost(&mut self, reader: &mut Reader<'_>) -> Result<(), Malformed> {
+        self.rebuild_after = Duration::from_millis(reader.u64()?);
+        let count = reader.u16()?;
+        self.lost =
+            (0..count).map(|_| Ok(NodeId(reader.u16()?))).collect::<Result<_, Malformed>>()?;
+        Ok(())
+    }
+
+    /// Whether `event` leaves at least one node that can hold data.
+    pub fn may_go(&self, event: &NodeEvent) -> bool {
+        let (NodeEvent::Removed { node } | NodeEvent::Drained { node, draining: true }) = event
+        else {
+            return true;
+        };
+        let is_store = self.nodes.get(node).is_some_and(Member::is_store);
+        let mut others = self.nodes.iter().filter(|(other, _)| *other != node);
+        !is_store || others.any(|(_, member)| member.is_store() && !member.draining)
+    }
+
+    /// Id of a member's replicas.
+    pub fn replica(&self, node: NodeId) -> Option<u64> {
+        self.nodes.get(&node).map(|member| replica_of(node, member.incarnation))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use swarmmq_protocol::id::ShardId;
+
+    use super::*;
+
+    fn member(incarnation: u64) -> Member {
+        Member {
+            incarnation,
+            roles: ROLE_INGRESS | ROLE_ROUTER | ROLE_STORE,
+            client: String::new(),
+            peer: String::new(),
+            gossip: String::new(),
+            admin: String::new(),
+            key: Some(NodeKey::from_bytes(&[incarnation as u8; 64])),
+            draining: false,
+            format: 1,
+        }
+    }
+
+    fn members(count: u16) -> Members {
+        let mut members = Members::default();
+        for node in 1..=count {
+            members
+                .apply(&NodeEvent::Joined { node: NodeId(node), member: member(u64::from(node)) });
+        }
+        members
+    }
+
+    #[test]
+    fn fewer_than_three_nodes_hold_one_replica_and_three_or_more_hold_three() {
+        assert_eq!(members(1).placement(ShardId(0)).voters.len(), 1);
+        assert_eq!(members(2).placement(ShardId(0)).voters.len(), 1);
+        assert_eq!(members(3).placement(ShardId(0)).voters.len(), 3);
+        assert_eq!(members(5).placement(ShardId(0)).voters.len(), 3);
+        assert_eq!(members(4).placement(ShardId::CLUSTER).voters.len(), 3);
+        let all = members(7).placement(ShardId::CLUSTER);
+        assert_eq!((all.voters.len(), all.learners.len()), (5, 2));
+    }
+
+    #[test]
+    fn adding_a_node_moves_only_the_shards_it_takes() {
+        let (before, after) = (members(5), members(6));
+        let new = after.replica(NodeId(6)).unwrap();
+        for shard in (0..64).map(ShardId) {
+            let (old, now) = (before.placement(shard).voters, after.placement(shard).voters);
+            if now.contains(&new) {
+                assert_eq!(now.iter().filter(|replica| !old.contains(replica)).count(), 1);
+            } else {
+                assert_eq!(old, now);
+            }
+        }
+    }
+
+    #[test]
+    fn a_draining_node_is_chosen_only_if_no_other_node_is_left() {
+        let mut four = members(4);
+        four.apply(&NodeEvent::Drained { node: NodeId(2), draining: true });
+        let drained = four.replica(NodeId(2)).unwrap();
+        assert!((0..16).all(|shard| !four.placement(ShardId(shard)).voters.contains(&drained)));
+        let mut one = members(1);
+        one.apply(&NodeEvent::Drained { node: NodeId(1), draining: true });
+        assert_eq!(one.placement(ShardId(0)).voters.len(), 1);
+    }
+
+    #[test]
+    fn a_lost_node_is_replaced_if_another_is_available_and_no_group_shrinks() {
+        let lose = |members: &mut Members, node| {
+            members.apply(&NodeEvent::Lost { node: NodeId(node), lost: true });
+        };
+        let mut five = members(5);
+        let before: Vec<Placement> = (0..16).map(|shard| five.placement(ShardId(shard))).collect();
+        lose(&mut five, 2);
+        let lost = five.replica(NodeId(2)).unwrap();
+        for (shard, old) in (0..).zip(&before) {
+            let now = five.placement(ShardId(shard)).voters;
+            assert!(now.len() == 3 && !now.contains(&lost));
+            let stayed = old.voters.iter().filter(|voter| now.contains(voter)).count();
+            assert_eq!(stayed, if old.voters.contains(&lost) { 2 } else { 3 });
+        }
+        five.apply(&NodeEvent::Lost { node: NodeId(2), lost: false });
+        assert_eq!((0..16).map(|shard| five.placement(ShardId(shard))).collect::<Vec<_>>(), before);
+        let mut three = members(3);
+        let before = three.placement(ShardId(0));
+        lose(&mut three, 2);
+        assert_eq!(three.placement(ShardId(0)).voters.len(), before.voters.len());
+        assert_eq!(three.placement(ShardId::CLUSTER).voters.len(), 3);
+        let mut bytes = Vec::new();
+        three.put_lost(&mut bytes);
+        let mut read = members(3);
+        read.read_lost(&mut Reader::new(&bytes)).unwrap();
+        assert_eq!(read, three);
+        three.apply(&NodeEvent::Joined { node: NodeId(2), member: member(12) });
+        assert_eq!(three.lost, BTreeSet::new(), "an empty disk can hold replicas at once");
+    }
+
+    #[test]
+    fn a_drain_survives_a_disk_replacement_but_not_the_removal_of_the_node() {
+        let mut members = members(4);
+        let node = NodeId(2);
+        let joins = |incarnation| NodeEvent::Joined { node, member: member(incarnation) };
+        members.apply(&NodeEvent::Drained { node, draining: true });
+        members.apply(&joins(2));
+        assert!(members.nodes[&node].draining, "proposed before the drain was known");
+        members.apply(&joins(12));
+        assert!(members.nodes[&node].draining, "an empty disk is no new order");
+        assert!(!members.placement(ShardId(0)).voters.contains(&replica_of(node, 12)));
+        members.apply(&NodeEvent::Drained { node, draining: false });
+        members.apply(&joins(22));
+        assert!(!members.nodes[&node].draining);
+        members.apply(&NodeEvent::Drained { node, draining: true });
+        members.apply(&NodeEvent::Removed { node });
+        members.apply(&joins(32));
+        assert!(!members.nodes[&node].draining, "the number was given to another machine");
+    }
+
+    #[test]
+    fn a_removed_disk_cannot_rejoin_but_its_node_number_can_be_reused() {
+        let mut members = members(3);
+        members.apply(&NodeEvent::Removed { node: NodeId(3) });
+        let back = |incarnation| NodeEvent::Joined { node: NodeId(3), member: member(incarnation) };
+        assert_eq!(members.apply(&back(3)), Outcome::Refused(Code::Removed));
+        assert_eq!(members.apply(&back(4)), Outcome::Done);
+        let mut bytes = Vec::new();
+        members.put(&mut bytes);
+        assert_eq!(Members::read(&mut Reader::new(&bytes)), Ok(members));
+    }
+}

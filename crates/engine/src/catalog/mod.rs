@@ -1,0 +1,690 @@
+//! The catalog: addresses, groups, named producers, nodes, access control and settings of the
+//! cluster.
+//!
+//! It is part of the cluster shard's state. The order of an address is committed here at its first
+//! use, so that clients cannot disagree about it. A group is defined here before the shards of its
+//! address create it.
+
+pub mod access;
+pub mod event;
+pub mod group_expiry;
+pub mod members;
+pub mod owner;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use swarmmq_protocol::{
+    access::PrincipalName,
+    admin::Order,
+    error::Code,
+    group::Lifetime,
+    id::{Address, GroupName, ProducerEpoch, ProducerName},
+    limits::{
+        ADDRESSES_MAX, DEDUP_KEYS_PER_SHARD_MAX, GROUPS_PER_ADDRESS_MAX, LEASE_TOTAL_MAX,
+        PRODUCER_NAMES_MAX,
+    },
+    overrides::{Avoided, Subject},
+    policy::{HistorySettings, Routing, Setting},
+    time::WallTime,
+};
+
+use self::{
+    access::{Access, AccessEvent, Owned, put_access, read_access},
+    event::{CatalogEvent, Settings, Start, put_group, read_address, read_group},
+    group_expiry::{Expiry, Usage, put_lifetime, read_lifetime},
+    members::{Members, NodeEvent},
+};
+use crate::{
+    codec::{Malformed, Reader, put_text},
+    outcome::Outcome,
+};
+
+/// Default of `clock.grace`.
+pub const CLOCK_GRACE: Duration = Duration::from_secs(3600);
+
+/// What the cluster knows about one address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Entry {
+    /// [`Catalog::revision`] at its creation. Distinguishes it from an earlier address of the same
+    /// name.
+    pub revision: u64,
+    /// Order of its messages, fixed at creation.
+    pub order: Order,
+    /// Settings, changed by `address set`.
+    pub settings: Settings,
+    /// Groups by name.
+    pub groups: BTreeMap<GroupName, Definition>,
+}
+
+/// What the cluster knows about one group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Definition {
+    /// [`Catalog::revision`] at its creation. Distinguishes it from an earlier group of the same
+    /// name.
+    pub revision: u64,
+    /// Where it started reading.
+    pub start: Start,
+}
+
+/// The cluster's catalog.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Catalog {
+    /// Number of times that an address or group was created or removed.
+    pub revision: u64,
+    /// Revision of the latest removal.
+    pub removed_at: u64,
+    /// Addresses by name. Dead-letter queues are not listed, because they belong to their address.
+    pub addresses: BTreeMap<Address, Entry>,
+    /// Groups that end by themselves.
+    pub expiring: BTreeMap<(Address, GroupName), Expiry>,
+    /// Latest epoch of each named producer. Each principal has names of its own; `None`: root.
+    pub producers: BTreeMap<(Option<PrincipalName>, ProducerName), ProducerEpoch>,
+    /// The nodes of the cluster.
+    pub members: Members,
+    /// Policies for choosing paths and shards.
+    pub routing: Routing,
+    /// Principals, rules, quotas and join tokens.
+    pub access: Access,
+    /// Longest time for which a consumer can keep a message by extending its lease. `None`:
+    /// [`LEASE_TOTAL_MAX`].
+    pub lease_max: Option<Duration>,
+    /// How long nodes keep log that only the next backup needs.
+    pub keep_log: Duration,
+    /// Limits of the journals, and which messages are traced.
+    pub history: HistorySettings,
+    /// What `routing.avoid`, `routing.frozen` and `placement.paused` restrict.
+    pub restricted: BTreeSet<Subject>,
+    /// Addresses with latency histograms of their own.
+    pub measured: Vec<Address>,
+    /// Deduplication keys that one shard remembers. `None`: [`DEDUP_KEYS_PER_SHARD_MAX`].
+    pub dedup_keys_max: Option<u32>,
+    /// How long a jump of the wall clocks must last. `None`: [`CLOCK_GRACE`].
+    pub clock_grace: Option<Duration>,
+    /// What the wall clocks showed when an operator last confirmed them.
+    pub clock_accepted: WallTime,
+    /// When the latest backup was completed. 0: never.
+    pub backup_at: WallTime,
+    /// The backup that this cluster was restored from, in words. Empty: none.
+    pub restored_from: String,
+}
+
+impl Catalog {
+    /// Longest time for which a consumer can keep a message by extending its lease.
+    pub fn lease_max(&self) -> Duration {
+        self.lease_max.unwrap_or(LEASE_TOTAL_MAX)
+    }
+
+    /// Deduplication keys that one shard remembers.
+    pub fn dedup_keys_max(&self) -> u32 {
+        self.dedup_keys_max.unwrap_or(DEDUP_KEYS_PER_SHARD_MAX)
+    }
+
+    /// How long a jump of the wall clocks must last before it counts.
+    pub fn clock_grace(&self) -> Duration {
+        self.clock_grace.unwrap_or(CLOCK_GRACE)
+    }
+
+    pub(crate) fn set(&mut self, setting: Setting) -> Outcome {
+        match setting {
+            Setting::Format(format) => return self.members.set_format(format),
+            Setting::OpenJoin(open) => self.access.open_join = open,
+            Setting::LeaseMax(time) => self.lease_max = Some(time),
+            Setting::DedupKeys(keys) => self.dedup_keys_max = Some(keys),
+            Setting::KeepLog(time) => self.keep_log = time,
+            Setting::ClockGrace(time) => self.clock_grace = (time != CLOCK_GRACE).then_some(time),
+            Setting::Measured(addresses) => self.measured = addresses,
+            Setting::HistoryBytes(bytes) => self.history.bytes_max = bytes,
+            Setting::HistoryAge(time) => self.history.age_max = time,
+            Setting::TraceSample(one_in) => self.history.trace_sample = one_in,
+            Setting::TraceSlow(time) => self.history.trace_slow = time,
+            Setting::Avoid(avoided) => {
+                self.restricted.retain(|subject| subject.nodes().is_empty());
+                self.restricted.extend(avoided.subjects());
+            }
+            Setting::Frozen(is_on) => {
+                self.restricted = self.restricted_with(Subject::Routes, is_on).collect()
+            }
+            Setting::Paused(is_on) => {
+                self.restricted = self.restricted_with(Subject::Placement, is_on).collect()
+            }
+            Setting::RebuildAfter(time) => self.members.rebuild_after = time,
+            Setting::Policy(_) | Setting::Cohort(_) => self.routing = self.routing.with(setting),
+        }
+        Outcome::Done
+    }
+
+    /// Settings that a snapshot lists by name: those of routing, and changed ones without a field
+    /// of their own in the snapshot.
+    pub(crate) fn listed_settings(&self) -> Vec<Setting> {
+        let lease = self.lease_max.map(Setting::LeaseMax);
+        let keep_log = (!self.keep_log.is_zero()).then_some(Setting::KeepLog(self.keep_log));
+        // A build that reads only format 1 must not find the others, unless they were set.
+        let defaults = Self::default().settings();
+        let newer = self
+            .settings()
+            .into_iter()
+            .filter(|setting| setting.format() > 1 && !defaults.contains(setting));
+        self.routing.settings().into_iter().chain(lease).chain(keep_log).chain(newer).collect()
+    }
+
+    /// All settings with their current values.
+    pub fn settings(&self) -> [Setting; Setting::NAMES.len()] {
+        let avoided = self.restricted.iter().copied().filter(|subject| !subject.nodes().is_empty());
+        [
+            Setting::Policy(self.routing.policy),
+            Setting::Cohort(self.routing.cohort),
+            Setting::OpenJoin(self.access.open_join),
+            Setting::LeaseMax(self.lease_max()),
+            Setting::RebuildAfter(self.members.rebuild_after),
+            Setting::Format(self.members.format),
+            Setting::KeepLog(self.keep_log),
+            Setting::HistoryBytes(self.history.bytes_max),
+            Setting::HistoryAge(self.history.age_max),
+            Setting::TraceSample(self.history.trace_sample),
+            Setting::TraceSlow(self.history.trace_slow),
+            Setting::Avoid(Avoided::of(avoided.collect()).expect("they came from such a list")),
+            Setting::Frozen(self.restricted.contains(&Subject::Routes)),
+            Setting::Paused(self.restricted.contains(&Subject::Placement)),
+            Setting::Measured(self.measured.clone()),
+            Setting::DedupKeys(self.dedup_keys_max()),
+            Setting::ClockGrace(self.clock_grace()),
+        ]
+    }
+
+    /// Names and values of all settings.
+    pub fn settings_as_text(&self) -> Vec<(String, String)> {
+        self.settings().iter().map(|setting| (setting.name().to_owned(), setting.value())).collect()
+    }
+
+    fn restricted_with(&self, subject: Subject, is_on: bool) -> impl Iterator<Item = Subject> {
+        self.restricted
+            .iter()
+            .copied()
+            .filter(move |other| *other != subject)
+            .chain(is_on.then_some(subject))
+    }
+
+    /// The setting that restricts `subject` or lifts that. `None`: too many nodes and links are
+    /// avoided.
+    pub(crate) fn restriction(&self, subject: Subject, is_on: bool) -> Option<Setting> {
+        let avoided =
+            self.restricted_with(subject, is_on).filter(|subject| !subject.nodes().is_empty());
+        match subject {
+            Subject::Routes => Some(Setting::Frozen(is_on)),
+            Subject::Placement => Some(Setting::Paused(is_on)),
+            Subject::Node(_) | Subject::Link(..) => {
+                Avoided::of(avoided.collect()).map(Setting::Avoid)
+            }
+        }
+    }
+
+    /// Checks that all nodes can apply `setting`, also after going back to the previous release.
+    pub(crate) fn check_format(&self, setting: &Setting) -> Result<(), String> {
+        if setting.format() <= self.members.format {
+            return Ok(());
+        }
+        Err(format!(
+            "{} needs data format {}: run `swarmmq upgrade finalize` first",
+            setting.name(),
+            setting.format()
+        ))
+    }
+
+    /// * `time`: stamp of the entry; for an event that deletes by age, the time of deletions.
+    pub(crate) fn apply(&mut self, time: WallTime, event: &CatalogEvent) -> Outcome {
+        match event {
+            CatalogEvent::Node(event) => self.members.apply(event),
+            CatalogEvent::Access(AccessEvent::MadeBy { name, event }) => {
+                self.made_by(time, name, event)
+            }
+            CatalogEvent::Access(AccessEvent::JoinedWith { hash, node, member }) => {
+                if let Err(code) = self.access.check(time, hash, *node) {
+                    return Outcome::Refused(code);
+                }
+                let joined = NodeEvent::Joined { node: *node, member: member.clone() };
+                let outcome = self.members.apply(&joined);
+                if outcome == Outcome::Done {
+                    self.access.tickets.remove(hash);
+                }
+                outcome
+            }
+            CatalogEvent::Access(event) => self.access.apply(time, event),
+            CatalogEvent::Set(setting) => self.set(setting.clone()),
+            CatalogEvent::ClockAccepted { wall } => {
+                self.clock_accepted = *wall;
+                Outcome::Done
+            }
+            CatalogEvent::BackupCompleted => {
+                self.backup_at = time;
+                Outcome::Done
+            }
+            CatalogEvent::AddressRestored => Outcome::Done,
+            CatalogEvent::ProducerTaken { name } => self.take_producer(None, name),
+            CatalogEvent::AddressMade { address, order, settings } => {
+                self.make_address(address, *order, settings)
+            }
+            CatalogEvent::AddressChanged { address, settings } => {
+                match self.addresses.get_mut(address) {
+                    Some(entry) => {
+                        entry.settings = settings.clone();
+                        Outcome::Done
+                    }
+                    None => Outcome::Refused(Code::NoSuchAddress),
+                }
+            }
+            CatalogEvent::AddressRemoved { address } => self.remove_address(address),
+            CatalogEvent::GroupDefined { address, group, start, lifetime } => {
+                self.define_group(time, (address, group), *start, *lifetime)
+            }
+            CatalogEvent::GroupDropped { address, group } => self.drop_group(address, group),
+            CatalogEvent::GroupUsed { address, group, is_used } => {
+                let Some(expiry) = self.expiring.get_mut(&(address.clone(), group.clone())) else {
+                    return Outcome::Refused(Code::NoSuchGroup);
+                };
+                expiry.usage = match (expiry.usage, is_used) {
+                    (_, true) => Usage::Used,
+                    (Usage::Used, false) => Usage::Idle(time),
+                    (since, false) => since,
+                };
+                Outcome::Done
+            }
+            CatalogEvent::GroupExpired { address, group } => {
+                let key = (address.clone(), group.clone());
+                if self.expiring.get(&key).is_some_and(|expiry| expiry.is_over(time)) {
+                    self.drop_group(address, group)
+                } else {
+                    // A consumer arrived before this was committed, or another group has this name
+                    // now.
+                    Outcome::Refused(Code::Exists)
+                }
+            }
+        }
+    }
+
+    fn take_producer(&mut self, owner: Option<&PrincipalName>, name: &ProducerName) -> Outcome {
+        let key = (owner.cloned(), name.clone());
+        if !self.producers.contains_key(&key) && self.producers.len() >= PRODUCER_NAMES_MAX {
+            return Outcome::Refused(Code::Limit);
+        }
+        let epoch = self.producers.entry(key).or_insert(ProducerEpoch(0));
+        epoch.0 += 1;
+        Outcome::Count(epoch.0)
+    }
+
+    fn make_address(&mut self, address: &Address, order: Order, settings: &Settings) -> Outcome {
+        if let Some(entry) = self.addresses.get(address) {
+            let is_same = entry.order == order;
+            return if is_same { Outcome::Done } else { Outcome::Refused(Code::OrderConflict) };
+        }
+        if self.addresses.len() >= ADDRESSES_MAX {
+            return Outcome::Refused(Code::Limit);
+        }
+        self.revision += 1;
+        let (revision, settings) = (self.revision, settings.clone());
+        let entry = Entry { revision, order, settings, groups: BTreeMap::new() };
+        self.addresses.insert(address.clone(), entry);
+        Outcome::Done
+    }
+
+    fn remove_address(&mut self, address: &Address) -> Outcome {
+        if self.addresses.remove(address).is_none() {
+            return Outcome::Refused(Code::NoSuchAddress);
+        }
+        self.access.disown_address(address);
+        // The dead-letter queue is removed with its address.
+        let dead = address.dead_letter();
+        if let Some(dead) = &dead
+            && self.addresses.remove(dead).is_some()
+        {
+            self.access.disown_address(dead);
+        }
+        self.expiring.retain(|(of, _), _| of != address && Some(of) != dead.as_ref());
+        self.removed();
+        Outcome::Done
+    }
+
+    fn define_group(
+        &mut self,
+        time: WallTime,
+        (address, group): (&Address, &GroupName),
+        start: Option<Start>,
+        lifetime: Lifetime,
+    ) -> Outcome {
+        let Some(entry) = self.addresses.get_mut(address) else {
+            return Outcome::Refused(Code::NoSuchAddress);
+        };
+        if entry.groups.contains_key(group) {
+            return Outcome::Done;
+        }
+        if entry.groups.len() >= GROUPS_PER_ADDRESS_MAX {
+            return Outcome::Refused(Code::Limit);
+        }
+        // By default the first group starts at the oldest message and later ones at the end.
+        let start =
+            start.unwrap_or(if entry.groups.is_empty() { Start::Oldest } else { Start::End });
+        self.revision += 1;
+        entry.groups.insert(group.clone(), Definition { revision: self.revision, start });
+        if lifetime != Lifetime::Permanent {
+            let expiry = Expiry { lifetime, usage: Usage::Unused(time) };
+            self.expiring.insert((address.clone(), group.clone()), expiry);
+        }
+        Outcome::Done
+    }
+
+    fn drop_group(&mut self, address: &Address, group: &GroupName) -> Outcome {
+        let Some(entry) = self.addresses.get_mut(address) else {
+            return Outcome::Refused(Code::NoSuchAddress);
+        };
+        if entry.groups.remove(group).is_none() {
+            return Outcome::Refused(Code::NoSuchGroup);
+        }
+        let key = (address.clone(), group.clone());
+        self.expiring.remove(&key);
+        self.access.disown(&Owned::Group(key.0, key.1));
+        self.removed();
+        Outcome::Done
+    }
+
+    fn removed(&mut self) {
+        self.revision += 1;
+        self.removed_at = self.revision;
+    }
+
+    /// When a group ends by itself.
+    pub fn lifetime(&self, address: &Address, group: &GroupName) -> Lifetime {
+        let expiry = self.expiring.get(&(address.clone(), group.clone()));
+        expiry.map_or(Lifetime::Permanent, |expiry| expiry.lifetime)
+    }
+
+    /// Definition of a group, if it exists.
+    pub fn group(&self, address: &Address, group: &GroupName) -> Option<&Definition> {
+        self.addresses.get(address)?.groups.get(group)
+    }
+
+    /// Revision up to which all queues of `address` belong to a removed address. 0: none is known
+    /// to.
+    ///
+    /// Dead letters belong to their address. For a dead-letter queue, pass the original address.
+    pub fn address_gone(&self, address: &Address) -> u64 {
+        self.addresses.get(address).map_or(self.revision, |entry| entry.revision - 1)
+    }
+
+    /// Revision up to which all groups of this name are removed ones.
+    pub fn group_gone(&self, address: &Address, group: &GroupName) -> u64 {
+        self.group(address, group).map_or(self.revision, |known| known.revision - 1)
+    }
+
+    /// Applies a change that principal `name` requested. A newly created thing counts against its
+    /// quotas and belongs to it.
+    fn made_by(&mut self, time: WallTime, name: &PrincipalName, event: &CatalogEvent) -> Outcome {
+        let (owned, exists) = match event {
+            CatalogEvent::AddressMade { address, .. } => {
+                (Owned::Address(address.clone()), self.addresses.contains_key(address))
+            }
+            CatalogEvent::GroupDefined { address, group, .. } => {
+                let known = self
+                    .addresses
+                    .get(address)
+                    .is_some_and(|entry| entry.groups.contains_key(group));
+                (Owned::Group(address.clone(), group.clone()), known)
+            }
+            CatalogEvent::ProducerTaken { name: producer } => {
+                let owned = Owned::Producer(name.clone(), producer.clone());
+                let exists = self.access.owners.contains_key(&owned);
+                (owned, exists)
+            }
+            _ => return Outcome::Refused(Code::NotAllowed),
+        };
+        let table = match owned {
+            Owned::Address(_) => Some((self.addresses.len(), ADDRESSES_MAX)),
+            Owned::Producer(..) => Some((self.producers.len(), PRODUCER_NAMES_MAX)),
+            Owned::Group(..) => None,
+        };
+        if !exists && let Err(code) = self.access.may_own(name, &owned, table) {
+            return Outcome::Refused(code);
+        }
+        let outcome = match event {
+            CatalogEvent::ProducerTaken { name: producer } => {
+                self.take_producer(Some(name), producer)
+            }
+            _ => self.apply(time, event),
+        };
+        if !exists && matches!(outcome, Outcome::Done | Outcome::Count(_)) {
+            self.access.own(name, owned);
+        }
+        outcome
+    }
+}
+
+pub(crate) fn put_catalog(out: &mut Vec<u8>, event: &CatalogEvent) {
+    match event {
+        CatalogEvent::Access(event) => put_access(out, event),
+        CatalogEvent::ClockAccepted { wall } => {
+            out.push(90);
+            out.extend_from_slice(&wall.0.to_be_bytes());
+        }
+        CatalogEvent::BackupCompleted => out.push(91),
+        CatalogEvent::AddressRestored => out.push(92),
+        CatalogEvent::Set(setting) => {
+            out.push(71);
+            put_setting(out, setting);
+        }
+        CatalogEvent::Node(event) => {
+            out.push(70);
+            event.put(out);
+        }
+        CatalogEvent::ProducerTaken { name } => {
+            out.push(69);
+            put_text(out, name.as_str());
+        }
+        CatalogEvent::AddressMade { address, order, settings } => {
+            out.push(64);
+            put_text(out, address.as_str());
+            out.push(order.to_u8());
+            settings.put(out);
+        }
+        CatalogEvent::AddressChanged { address, settings } => {
+            out.push(65);
+            put_text(out, address.as_str());
+            settings.put(out);
+        }
+        CatalogEvent::AddressRemoved { address } => {
+            out.push(66);
+            put_text(out, address.as_str());
+        }
+        CatalogEvent::GroupDefined { address, group, start, lifetime } => {
+            out.push(67);
+            put_group(out, address, group);
+            out.push(u8::from(start.is_some()));
+            start.unwrap_or(Start::Oldest).put(out);
+            put_lifetime(out, *lifetime);
+        }
+        CatalogEvent::GroupDropped { address, group } => {
+            out.push(68);
+            put_group(out, address, group);
+        }
+        CatalogEvent::GroupUsed { address, group, is_used } => {
+            out.push(34);
+            put_group(out, address, group);
+            out.push(u8::from(*is_used));
+        }
+        CatalogEvent::GroupExpired { address, group } => {
+            out.push(35);
+            put_group(out, address, group);
+        }
+    }
+}
+
+pub(crate) fn read_catalog(kind: u8, reader: &mut Reader<'_>) -> Result<CatalogEvent, Malformed> {
+    Ok(match kind {
+        64 => CatalogEvent::AddressMade {
+            address: read_address(reader)?,
+            order: Order::from_u8(reader.u8()?).ok_or(Malformed)?,
+            settings: Settings::read(reader)?,
+        },
+        65 => CatalogEvent::AddressChanged {
+            address: read_address(reader)?,
+            settings: Settings::read(reader)?,
+        },
+        69 => CatalogEvent::ProducerTaken {
+            name: ProducerName::parse(reader.text()?).map_err(|_| Malformed)?,
+        },
+        70 => CatalogEvent::Node(NodeEvent::read(reader)?),
+        71 => CatalogEvent::Set(read_setting(reader)?),
+        90 => CatalogEvent::ClockAccepted { wall: WallTime(reader.u64()?) },
+        91 => CatalogEvent::BackupCompleted,
+        92 => CatalogEvent::AddressRestored,
+        kind if access::KINDS.contains(&kind) => CatalogEvent::Access(read_access(kind, reader)?),
+        66 => CatalogEvent::AddressRemoved { address: read_address(reader)? },
+        67 => {
+            let (address, group) = read_group(reader)?;
+            let has_start = reader.u8()? != 0;
+            let start = Start::read(reader)?;
+            let start = has_start.then_some(start);
+            CatalogEvent::GroupDefined { address, group, start, lifetime: read_lifetime(reader)? }
+        }
+        68 => {
+            let (address, group) = read_group(reader)?;
+            CatalogEvent::GroupDropped { address, group }
+        }
+        34 => {
+            let (address, group) = read_group(reader)?;
+            CatalogEvent::GroupUsed { address, group, is_used: reader.u8()? != 0 }
+        }
+        35 => {
+            let (address, group) = read_group(reader)?;
+            CatalogEvent::GroupExpired { address, group }
+        }
+        _ => return Err(Malformed),
+    })
+}
+
+/// Writes name and value as text. An older version then refuses an unknown setting by name instead
+/// of misreading it.
+pub(crate) fn put_setting(out: &mut Vec<u8>, setting: &Setting) {
+    put_text(out, setting.name());
+    put_text(out, &setting.value());
+}
+
+pub(crate) fn read_setting(reader: &mut Reader<'_>) -> Result<Setting, Malformed> {
+    let name = reader.text()?;
+    Setting::parse(name, reader.text()?).map_err(|_| Malformed)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    fn address(text: &str) -> Address {
+        Address::parse(text).unwrap()
+    }
+
+    fn made(order: Order) -> CatalogEvent {
+        CatalogEvent::AddressMade { address: address("a"), order, settings: Settings::default() }
+    }
+
+    #[test]
+    fn the_order_of_an_address_is_fixed_at_its_first_use() {
+        let mut catalog = Catalog::default();
+        assert_eq!(catalog.apply(WallTime(1), &made(Order::Key)), Outcome::Done);
+        assert_eq!(catalog.apply(WallTime(1), &made(Order::Key)), Outcome::Done);
+        assert_eq!(
+            catalog.apply(WallTime(1), &made(Order::Total)),
+            Outcome::Refused(Code::OrderConflict)
+        );
+    }
+
+    #[test]
+    fn each_setting_changes_on_its_own() {
+        let mut catalog = Catalog::default();
+        let set = |name, value| CatalogEvent::Set(Setting::parse(name, value).unwrap());
+        assert_eq!(
+            catalog.apply(WallTime(1), &set("routing.policy", "round-robin")),
+            Outcome::Done
+        );
+        assert_eq!(
+            catalog.apply(WallTime(1), &set("routing.cohort", "p2c-ewma:50")),
+            Outcome::Done
+        );
+        let values = catalog.routing.settings().map(|setting| setting.value());
+        assert_eq!(values, ["round-robin", "p2c-ewma:50"]);
+    }
+
+    #[test]
+    fn every_takeover_of_a_named_producer_increases_its_epoch() {
+        let mut catalog = Catalog::default();
+        let taken = |name| CatalogEvent::ProducerTaken { name: ProducerName::parse(name).unwrap() };
+        assert_eq!(catalog.apply(WallTime(1), &taken("till")), Outcome::Count(1));
+        assert_eq!(catalog.apply(WallTime(1), &taken("till")), Outcome::Count(2));
+        assert_eq!(catalog.apply(WallTime(1), &taken("other")), Outcome::Count(1));
+    }
+
+    #[test]
+    fn the_first_group_starts_at_the_oldest_message_and_later_ones_at_the_end() {
+        let mut catalog = Catalog::default();
+        catalog.apply(WallTime(1), &made(Order::Total));
+        for name in ["one", "two"] {
+            let group = GroupName::parse(name).unwrap();
+            catalog.apply(
+                WallTime(1),
+                &CatalogEvent::GroupDefined {
+                    address: address("a"),
+                    group,
+                    start: None,
+                    lifetime: Lifetime::Permanent,
+                },
+            );
+        }
+        let starts: Vec<Start> =
+            catalog.addresses[&address("a")].groups.values().map(|group| group.start).collect();
+        assert_eq!(starts, [Start::Oldest, Start::End]);
+    }
+
+    #[test]
+    fn a_recreated_address_is_distinguished_from_the_removed_one() {
+        let mut catalog = Catalog::default();
+        catalog.apply(WallTime(1), &made(Order::Total));
+        let first = catalog.addresses[&address("a")].revision;
+        assert!(catalog.address_gone(&address("a")) < first, "it is there");
+        assert_eq!(
+            catalog.apply(WallTime(1), &CatalogEvent::AddressRemoved { address: address("a") }),
+            Outcome::Done
+        );
+        assert!(catalog.address_gone(&address("a")) >= first);
+        catalog.apply(WallTime(1), &made(Order::Key));
+        let second = catalog.addresses[&address("a")].revision;
+        let gone = catalog.address_gone(&address("a"));
+        assert!((first..second).contains(&gone), "{first} {gone} {second}");
+    }
+
+    #[test]
+    fn a_group_expires_only_after_its_whole_idle_time_without_consumers() {
+        let (address, group) = (address("a"), GroupName::parse("g").unwrap());
+        let mut catalog = Catalog::default();
+        let mut at =
+            |seconds: u64, event: &CatalogEvent| catalog.apply(WallTime(seconds * 1000), event);
+        let lifetime = Lifetime::Idle(Duration::from_secs(60));
+        let (a, g) = (|| address.clone(), || group.clone());
+        let expired = CatalogEvent::GroupExpired { address: a(), group: g() };
+        let used = |is_used| CatalogEvent::GroupUsed { address: a(), group: g(), is_used };
+        at(0, &made(Order::Total));
+        at(10, &CatalogEvent::GroupDefined { address: a(), group: g(), start: None, lifetime });
+        assert_eq!(at(69, &expired), Outcome::Refused(Code::Exists));
+        at(70, &used(true));
+        assert_eq!(at(500, &expired), Outcome::Refused(Code::Exists), "it has a consumer");
+        at(500, &used(false));
+        at(530, &used(false));
+        assert_eq!(at(559, &expired), Outcome::Refused(Code::Exists));
+        assert_eq!(
+            at(560, &expired),
+            Outcome::Done,
+            "said twice, it has no consumer since the first time"
+        );
+        assert_eq!((catalog.group(&address, &group), catalog.expiring.len()), (None, 0));
+    }
+}

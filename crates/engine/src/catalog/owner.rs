@@ -1,0 +1,34 @@
+//! The principal that a producer, and so a message, belongs to.
+
+use swarmmq_protocol::{
+    access::PrincipalName,
+    id::ProducerId,
+    mac::{self, OWNER_SHIFT},
+};
+
+/// The principal that a producer belongs to: the first 48 bits of its id. Nodes have checked them
+/// (see [`mac::owned_by`]), so no principal can use those of another. Root can use any.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Owner(pub [u8; 6]);
+
+const _: () = assert!(u128::BITS - OWNER_SHIFT == 8 * size_of::<Owner>() as u32);
+
+impl Owner {
+    /// Owner of `producer`.
+    pub fn of(producer: ProducerId) -> Self {
+        let [a, b, c, d, e, f, ..] = producer.0.to_be_bytes();
+        Self([a, b, c, d, e, f])
+    }
+
+    /// The lowest id that its producers can have.
+    pub(crate) fn first_producer(self) -> ProducerId {
+        let mut bytes = [0; 16];
+        bytes[..6].copy_from_slice(&self.0);
+        ProducerId(u128::from_be_bytes(bytes))
+    }
+
+    /// Owner of all producers of a principal. Cost: one hash.
+    pub fn named(name: &PrincipalName) -> Self {
+        Self::of(mac::owned_by(name.as_str(), ProducerId(0)))
+    }
+}

@@ -1,0 +1,595 @@
+//! The progress of one consumer group in one queue: which messages it wants, who holds them, and
+//! which come next. This is replicated state: only `apply` changes it.
+//!
+//! Invariant: a message that the group wants is in exactly one state: ready, leased, paused, or
+//! behind an earlier message of its key.
+//!
+//! Ready messages are leased in the order of their *positions*. The position of a message is its
+//! offset, unless it was redriven: then it is at the tail, or after a seek at its first offset.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use swarmmq_protocol::{
+    admin::Order,
+    id::{Attempt, ConsumerId, KeyHash, NodeId, PullId},
+    time::WallTime,
+};
+
+use super::queue::Message;
+
+/// The messages of a queue by offset, and the order of its address.
+pub(super) type Messages<'a> = (&'a BTreeMap<u64, Message>, Order);
+
+/// The consumer that a lease belongs to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Holder {
+    /// Id of the consumer, the same after every reconnect.
+    pub consumer: ConsumerId,
+    /// Number of the subscription that the message is sent to. It rises with every reconnect.
+    pub order: u64,
+}
+
+/// A message in the hands of a consumer. The lease ends only by an entry that names it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Lease {
+    /// Stamp of the entry that granted it.
+    pub since: WallTime,
+    /// Who has the message, and for how long.
+    pub tenure: Tenure,
+}
+
+/// How a message is held.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Tenure {
+    /// By a subscription, for as long as it extends the lease. Only the leader knows until when.
+    Pushed {
+        /// The consumer.
+        holder: Holder,
+        /// The application has taken the message, so the loss of the consumer counts as a failure.
+        is_begun: bool,
+        /// The longest time for which the lease was granted or extended at once. A new leader
+        /// waits that long, whatever the address says by then.
+        duration: Duration,
+    },
+    /// By any process that has the receipt, until a deadline.
+    Pulled {
+        /// The pull that took it.
+        pull: PullId,
+        /// Node at which it was pulled, for traces.
+        gateway: NodeId,
+        /// The deadline.
+        until: WallTime,
+        /// A repetition of the pull has found it, so more than one response names it.
+        is_repeated: bool,
+    },
+}
+
+/// The time for which a message is withheld.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Pause {
+    /// Its end.
+    pub until: WallTime,
+    /// Stamp of the entry that set the end. If the time steps back, it shows whether that was
+    /// before the clocks went wrong.
+    pub set_at: WallTime,
+}
+
+/// What a group remembers of a message that it has had before.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Retry {
+    /// Number of its current or next lease.
+    pub attempt: u32,
+    /// Number of refusals and expired leases. Giving a message back unprocessed does not count.
+    pub failures: u32,
+    /// `None`: it has no pause, or a checkout has ended it.
+    pub pause: Option<Pause>,
+    /// A consumer was lost while it worked on this message.
+    pub is_suspect: bool,
+    /// Its place in the order of the group.
+    pub position: u64,
+}
+
+impl Retry {
+    /// A message without failures and pause.
+    pub(crate) fn new(attempt: u32, position: u64) -> Self {
+        Self { attempt, failures: 0, pause: None, is_suspect: false, position }
+    }
+}
+
+/// Numbers of leases. They rise for each message, also over a seek.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Attempts {
+    /// No message from this offset on has had a lease.
+    pub leased_to: u64,
+    /// Highest number so far.
+    pub highest: u32,
+    /// `leased_to` at the latest seek.
+    pub replayed_to: u64,
+    /// `highest` at the latest seek.
+    pub replayed_highest: u32,
+}
+
+/// Indexes over the wanted messages of a group. They follow from the rest, and are not stored.
+#[derive(Clone, Debug, Default, Eq)]
+pub struct Schedule {
+    /// Without order `key`: no message below this offset waits for its first lease.
+    cursor: u64,
+    /// Positions of ready messages. Without order `key` only of those that have a [`Retry`].
+    ready: BTreeSet<u64>,
+    /// Ends of pauses, with their offsets.
+    paused: BTreeSet<(WallTime, u64)>,
+    /// With order `key`: key and position of every wanted message that has a key.
+    keyed: BTreeSet<(KeyHash, u64)>,
+    /// Offsets by position, where the two differ.
+    moved: BTreeMap<u64, u64>,
+    /// Deadlines of pulled leases, with their offsets.
+    deadlines: BTreeSet<(WallTime, u64)>,
+    /// Pulls and the offsets of their leases.
+    pulls: BTreeSet<(PullId, u64)>,
+}
+
+impl Schedule {
+    fn index_lease(&mut self, offset: u64, lease: Lease) {
+        if let Tenure::Pulled { pull, until, .. } = lease.tenure {
+            self.deadlines.insert((until, offset));
+            self.pulls.insert((pull, offset));
+        }
+    }
+}
+
+impl PartialEq for Schedule {
+    /// Ignores the cursor, which only says where a search starts.
+    fn eq(&self, other: &Self) -> bool {
+        (&self.ready, &self.paused, &self.keyed, &self.moved)
+            == (&other.ready, &other.paused, &other.keyed, &other.moved)
+            && (&self.deadlines, &self.pulls) == (&other.deadlines, &other.pulls)
+    }
+}
+
+/// A named set of consumers and its progress in one queue.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Group {
+    /// Catalog revision of its definition.
+    pub revision: u64,
+    /// The group has settled or never wanted the messages below this offset, except redriven ones.
+    pub floor: u64,
+    /// Settled messages at or above the floor that still exist.
+    pub settled: BTreeSet<u64>,
+    /// Leases by offset.
+    pub leases: BTreeMap<u64, Lease>,
+    /// Messages that came back, by offset. Those below the floor were redriven.
+    pub retries: BTreeMap<u64, Retry>,
+    /// Numbers of leases.
+    pub attempts: Attempts,
+    /// Number of messages dead-lettered so far.
+    pub dead_lettered: u64,
+    /// Indexes over all of the above.
+    pub schedule: Schedule,
+}
+
+impl Group {
+    /// Whether the group still wants the existing message at `offset`.
+    pub fn wants(&self, offset: u64) -> bool {
+        (offset >= self.floor && !self.settled.contains(&offset))
+            || self.retries.contains_key(&offset)
+    }
+
+    /// Number of the current or next lease of `offset`.
+    pub fn attempt(&self, offset: u64) -> Attempt {
+        self.retries.get(&offset).map_or(self.first_attempt(offset), |retry| Attempt(retry.attempt))
+    }
+
+    /// Number of the first lease of `offset` since the latest seek.
+    pub(super) fn first_attempt(&self, offset: u64) -> Attempt {
+        let Attempts { replayed_to, replayed_highest, .. } = self.attempts;
+        Attempt(if offset < replayed_to { replayed_highest.saturating_add(1) } else { 1 })
+    }
+
+    /// How many deliveries of `offset` failed.
+    pub fn failures(&self, offset: u64) -> u32 {
+        self.retries.get(&offset).map_or(0, |retry| retry.failures)
+    }
+
+    /// Whether a consumer was lost while it worked on `offset`.
+    pub fn is_suspect(&self, offset: u64) -> bool {
+        self.retries.get(&offset).is_some_and(|retry| retry.is_suspect)
+    }
+
+    /// Number of entries in its maps and indexes, which its memory depends on.
+    pub(super) fn entry_count(&self) -> usize {
+        let Schedule { ready, keyed, .. } = &self.schedule;
+        self.settled.len() + self.leases.len() + 2 * self.retries.len() + ready.len() + keyed.len()
+    }
+
+    /// Place of the wanted message at `offset` in the order of the group.
+    pub(crate) fn position(&self, offset: u64) -> u64 {
+        self.retries.get(&offset).map_or(offset, |retry| retry.position)
+    }
+
+    fn offset_at(&self, position: u64) -> u64 {
+        self.schedule.moved.get(&position).copied().unwrap_or(position)
+    }
+
+    /// Offsets of the wanted messages of `key`, in their order. Empty without order `key`.
+    pub(crate) fn of_key(&self, key: KeyHash) -> impl Iterator<Item = u64> {
+        let positions = self.schedule.keyed.range((key, 0)..=(key, u64::MAX));
+        positions.map(|(_, position)| self.offset_at(*position))
+    }
+
+    /// Whether a settlement can make a message ready: one waits behind another of its key.
+    pub(crate) fn may_wait_for_key(&self) -> bool {
+        self.schedule.keyed.len() > self.leases.len()
+    }
+
+    /// Messages that wait for their first lease, and that no index lists.
+    fn unlisted<'a>(
+        &'a self,
+        (messages, order): Messages<'a>,
+    ) -> impl Iterator<Item = (u64, &'a Message)> {
+        let from = if order == Order::Key { u64::MAX } else { self.schedule.cursor };
+        let is_leased =
+            |offset| offset < self.attempts.leased_to && self.leases.contains_key(&offset);
+        let all = messages.range(from.max(self.floor)..).map(|(offset, one)| (*offset, one));
+        all.filter(move |(offset, _)| {
+            !(self.settled.contains(offset)
+                || self.retries.contains_key(offset)
+                || is_leased(*offset))
+        })
+    }
+
+    /// Lengths in bytes of the messages that a checkout at `time` can lease, in no certain order.
+    pub(crate) fn ready<'a>(
+        &'a self,
+        messages: Messages<'a>,
+        time: WallTime,
+    ) -> impl Iterator<Item = u32> {
+        let listed = self.schedule.ready.iter().map(|position| self.offset_at(*position));
+        let due = self.schedule.paused.range(..=(time, u64::MAX)).map(|(_, offset)| *offset);
+        let listed = listed.chain(due).map(move |offset| messages.0[&offset].length);
+        listed.chain(self.unlisted(messages).map(|(_, message)| message.length))
+    }
+
+    /// The first end of a pause after `time`.
+    pub(crate) fn next_pause_end(&self, time: WallTime) -> Option<WallTime> {
+        self.schedule.paused.range((time, u64::MAX)..).next().map(|(end, _)| *end)
+    }
+
+    /// The first deadline of a pulled lease.
+    pub(crate) fn next_deadline(&self) -> Option<WallTime> {
+        self.schedule.deadlines.first().map(|(until, _)| *until)
+    }
+
+    /// Offsets of the pulled leases whose deadlines have passed at `time`.
+    pub(crate) fn overdue(&self, time: WallTime) -> impl Iterator<Item = u64> {
+        self.schedule.deadlines.range(..=(time, u64::MAX)).map(|(_, offset)| *offset)
+    }
+
+    /// Offsets that `pull` has leased, in their order.
+    pub(crate) fn pulled_by(&self, pull: PullId) -> Vec<u64> {
+        let its = self.schedule.pulls.range((pull, 0)..=(pull, u64::MAX));
+        let mut offsets: Vec<u64> = its.map(|(_, offset)| *offset).collect();
+        offsets.sort_unstable_by_key(|offset| self.position(*offset));
+        offsets
+    }
+
+    /// Gives the pulled lease of `offset` another deadline.
+    pub(super) fn reschedule(&mut self, offset: u64, deadline: WallTime) {
+        let mut lease = self.remove_lease(offset).expect("the caller found the lease");
+        let Tenure::Pulled { until, .. } = &mut lease.tenure else { unreachable!("it was pulled") };
+        *until = deadline;
+        self.insert_lease(offset, lease);
+    }
+
+    /// Notes that a repetition of its pull has found the lease of `offset`.
+    pub(crate) fn repeat(&mut self, offset: u64) {
+        if let Some(Lease { tenure: Tenure::Pulled { is_repeated, .. }, .. }) =
+            self.leases.get_mut(&offset)
+        {
+            *is_repeated = true;
+        }
+    }
+
+    /// Moves the deadlines of all pulled leases.
+    pub(super) fn move_deadlines(&mut self, change: impl Fn(&mut WallTime)) {
+        for (mut until, offset) in self.schedule.deadlines.clone() {
+            change(&mut until);
+            self.reschedule(offset, until);
+        }
+    }
+
+    fn insert_lease(&mut self, offset: u64, lease: Lease) {
+        self.schedule.index_lease(offset, lease);
+        assert!(self.leases.insert(offset, lease).is_none(), "a message has one lease per group");
+    }
+
+    fn remove_lease(&mut self, offset: u64) -> Option<Lease> {
+        let lease = self.leases.remove(&offset)?;
+        if let Tenure::Pulled { pull, until, .. } = lease.tenure {
+            self.schedule.deadlines.remove(&(until, offset));
+            self.schedule.pulls.remove(&(pull, offset));
+        }
+        Some(lease)
+    }
+
+    /// Moves the ends of all pauses that last beyond `time`, in the entry stamped `set_at`.
+    pub(super) fn delay_pauses(&mut self, time: WallTime, by: Duration, set_at: WallTime) {
+        for (end, offset) in self.schedule.paused.split_off(&(time, u64::MAX)) {
+            let retry = self.retries.get_mut(&offset).expect("a pause belongs to a retry");
+            retry.pause = Some(Pause { until: end.plus(by), set_at });
+            self.list(offset);
+        }
+    }
+
+    /// Ends the pauses that are over at `lease.since`, and leases the first ready messages, within
+    /// both limits. Returns their offsets. Cost: O(log messages) for each.
+    pub(super) fn check_out(
+        &mut self,
+        messages: Messages<'_>,
+        lease: Lease,
+        (messages_max, bytes_max): (u32, u32),
+    ) -> Vec<u64> {
+        while let Some((end, offset)) = self.schedule.paused.first().copied()
+            && end <= lease.since
+        {
+            self.schedule.paused.pop_first();
+            let retry = self.retries.get_mut(&offset).expect("a pause belongs to a retry");
+            retry.pause = None;
+            self.schedule.ready.insert(retry.position);
+        }
+        let mut leased = Vec::new();
+        let mut cursor = self.schedule.cursor;
+        {
+            let mut listed = self.schedule.ready.iter().copied().peekable();
+            let mut unlisted = self.unlisted(messages).peekable();
+            let mut bytes = 0_u32;
+            while leased.len() < messages_max as usize {
+                let first_unlisted = unlisted.peek().map_or(u64::MAX, |(offset, _)| *offset);
+                let position = listed.next_if(|position| *position < first_unlisted);
+                let next = position.map(|position| self.offset_at(position));
+                let next = next.map(|offset| (offset, &messages.0[&offset]));
+                let Some((offset, message)) = next.or_else(|| unlisted.next()) else { break };
+                bytes = bytes.saturating_add(message.length);
+                if bytes > bytes_max {
+                    break;
+                }
+                leased.push(offset);
+                cursor = if position.is_some() { cursor } else { offset + 1 };
+            }
+        }
+        self.schedule.cursor = cursor;
+        for offset in &leased {
+            self.schedule.ready.remove(&self.position(*offset));
+            self.attempts.leased_to = self.attempts.leased_to.max(offset + 1);
+            self.attempts.highest = self.attempts.highest.max(self.attempt(*offset).0);
+            self.insert_lease(*offset, lease);
+        }
+        leased
+    }
+
+    /// Ends the lease of `offset`, which the group still wants. `change` updates what the group
+    /// remembers of it. The message keeps its place and its key.
+    pub(super) fn put_back(&mut self, offset: u64, change: impl FnOnce(&mut Retry)) {
+        assert!(self.remove_lease(offset).is_some(), "only a leased message comes back");
+        let attempt = self.attempt(offset).0;
+        let retry = self.retries.entry(offset).or_insert(Retry::new(attempt, offset));
+        retry.attempt = attempt.saturating_add(1);
+        change(retry);
+        self.list(offset);
+    }
+
+    /// Lists a message that no other one of its key precedes: as paused, or as ready.
+    fn list(&mut self, offset: u64) {
+        match self.retries.get(&offset) {
+            _ if self.leases.contains_key(&offset) => false,
+            Some(Retry { pause: Some(pause), .. }) => {
+                self.schedule.paused.insert((pause.until, offset))
+            }
+            _ => self.schedule.ready.insert(self.position(offset)),
+        };
+    }
+
+    /// Adds a message that the group wants from now on to the indexes. Its position is the last.
+    pub(super) fn enqueue(&mut self, offset: u64, key: Option<KeyHash>, order: Order) {
+        let position = self.position(offset);
+        if position != offset {
+            self.schedule.moved.insert(position, offset);
+        }
+        let is_listed = match (order, key) {
+            (Order::Key, Some(key)) => {
+                let is_first = self.of_key(key).next().is_none();
+                self.schedule.keyed.insert((key, position));
+                is_first
+            }
+            (Order::Key, None) => true,
+            _ => self.retries.contains_key(&offset),
+        };
+        if is_listed {
+            self.list(offset);
+        }
+    }
+
+    /// Forgets lease, pause and place of a message that is settled or deleted. The next message of
+    /// its key becomes ready.
+    pub(super) fn dequeue(&mut self, offset: u64, key: Option<KeyHash>) {
+        let retry = self.retries.remove(&offset);
+        let position = retry.map_or(offset, |retry| retry.position);
+        if self.remove_lease(offset).is_none() {
+            self.schedule.ready.remove(&position);
+        }
+        if let Some(retry) = retry {
+            self.schedule.moved.remove(&position);
+            if let Some(pause) = retry.pause {
+                self.schedule.paused.remove(&(pause.until, offset));
+            }
+        }
+        let key = key.filter(|key| self.schedule.keyed.remove(&(*key, position)));
+        if let Some(next) = key.and_then(|key| self.of_key(key).next()) {
+            self.list(next);
+        }
+    }
+
+    /// Makes the group want all messages from `floor` on, as if they were new. All leases and
+    /// pauses end.
+    pub(super) fn seek(&mut self, messages: Messages<'_>, floor: u64) {
+        let attempts = &mut self.attempts;
+        // A redriven message has had leases at its earlier offset.
+        for (offset, retry) in &self.retries {
+            attempts.leased_to = attempts.leased_to.max(offset + 1);
+            attempts.highest = attempts.highest.max(retry.attempt.saturating_sub(1));
+        }
+        (attempts.replayed_to, attempts.replayed_highest) = (attempts.leased_to, attempts.highest);
+        self.floor = floor;
+        self.settled.clear();
+        self.leases.clear();
+        self.retries.clear();
+        self.start(messages);
+    }
+
+    /// Makes a group without progress ready. A message that was redriven to a new offset returns to
+    /// its first place: a replay must not depend on what other groups have given up (promise P3).
+    /// Cost: O(wanted messages).
+    pub(crate) fn start(&mut self, messages: Messages<'_>) {
+        let is_redriven =
+            |(offset, one): &(&u64, &Message)| one.accepted_as.0 != **offset && one.dead.is_none();
+        for (offset, message) in messages.0.range(self.floor..).filter(is_redriven) {
+            let (Attempt(attempt), position) = (self.attempt(*offset), message.accepted_as.0);
+            self.retries.insert(*offset, Retry::new(attempt, position));
+        }
+        self.reindex(messages);
+    }
+
+    /// Computes the [`Schedule`] anew. Cost: O(wanted messages) with order `key`, else O(messages
+    /// that have had a lease).
+    pub(super) fn reindex(&mut self, messages: Messages<'_>) {
+        self.schedule = Schedule::default();
+        self.leases.iter().for_each(|(offset, lease)| self.schedule.index_lease(*offset, *lease));
+        let (all, order) = messages;
+        let mut retries: Vec<(u64, u64)> =
+            self.retries.iter().map(|(offset, retry)| (retry.position, *offset)).collect();
+        retries.sort_unstable();
+        let mut retries = retries.into_iter().peekable();
+        let from = if order == Order::Key { self.floor } else { u64::MAX };
+        for (offset, message) in all.range(from..) {
+            while let Some((_, retried)) = retries.next_if(|(position, _)| position <= offset) {
+                self.enqueue(retried, all[&retried].key, order);
+            }
+            if !self.settled.contains(offset) && !self.retries.contains_key(offset) {
+                self.enqueue(*offset, message.key, order);
+            }
+        }
+        retries.for_each(|(_, retried)| self.enqueue(retried, all[&retried].key, order));
+        let first = self.unlisted(messages).next().map(|(offset, _)| offset);
+        self.schedule.cursor = first.or(all.keys().next_back().map(|last| last + 1)).unwrap_or(0);
+    }
+
+    /// Asserts the invariants. Cost: O(messages).
+    pub(crate) fn check(&self, messages: Messages<'_>) {
+        for offset in self.settled.iter().chain(self.retries.keys()).chain(self.leases.keys()) {
+            assert!(messages.0.contains_key(offset), "the group remembers {offset}, which is gone");
+        }
+        for offset in self.retries.keys().chain(self.leases.keys()) {
+            assert!(self.wants(*offset) && !self.settled.contains(offset), "{offset} is settled");
+        }
+        assert!(self.settled.first().is_none_or(|offset| *offset >= self.floor));
+        let mut anew = self.clone();
+        anew.reindex(messages);
+        let first = |group: &Self| group.unlisted(messages).next().map(|(offset, _)| offset);
+        assert_eq!(first(self), first(&anew), "the next message without a lease");
+        assert_eq!(anew.schedule, self.schedule, "the indexes follow from the stored state");
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use swarmmq_protocol::id::{Address, GroupName, Offset};
+
+    use super::*;
+    use crate::{
+        catalog::event::Settings,
+        queues::{queue::Queue, state::NOWHERE},
+    };
+
+    const HOLDER: Holder = Holder { consumer: ConsumerId(1), order: 1 };
+
+    /// A queue with group `g`, and one message for each key.
+    pub(crate) fn queue_of(order: Order, keys: impl IntoIterator<Item = u8>) -> (Queue, GroupName) {
+        let mut queue = Queue::new(Address::parse("a").unwrap(), order, Settings::default(), 1);
+        let name = GroupName::parse("g").unwrap();
+        queue.add_group(&name, 1, 0);
+        for (offset, key) in (0..).zip(keys) {
+            let message = Message {
+                place: NOWHERE,
+                length: 1,
+                crc: 0,
+                published_at: WallTime(1),
+                key: Some(KeyHash([key; 16])),
+                dead: None,
+                owner: Default::default(),
+                accepted_as: Offset(offset),
+            };
+            queue.insert(offset, message);
+        }
+        (queue, name)
+    }
+
+    pub(crate) fn check_out(queue: &mut Queue, name: &GroupName, at: u64) -> Vec<u64> {
+        let lease = Lease {
+            since: WallTime(at),
+            tenure: Tenure::Pushed { holder: HOLDER, is_begun: false, duration: Duration::ZERO },
+        };
+        queue.groups.get_mut(name).unwrap().check_out(
+            (&queue.messages, queue.order),
+            lease,
+            (8, u32::MAX),
+        )
+    }
+
+    #[test]
+    fn a_key_with_a_long_backlog_holds_up_no_other_key() {
+        let (mut queue, name) = queue_of(Order::Key, std::iter::repeat_n(1, 70_000).chain([2]));
+        assert_eq!(check_out(&mut queue, &name, 1), [0, 70_000]);
+        assert!(queue.settle(&name, 0));
+        assert_eq!(check_out(&mut queue, &name, 1), [1]);
+    }
+
+    #[test]
+    fn a_paused_message_keeps_its_key_until_its_pause_ends() {
+        let (mut queue, name) = queue_of(Order::Key, [1, 1, 2]);
+        assert_eq!(check_out(&mut queue, &name, 1), [0, 2]);
+        let group = queue.groups.get_mut(&name).unwrap();
+        let pause = Pause { until: WallTime(50), set_at: WallTime(1) };
+        group.put_back(0, |retry| retry.pause = Some(pause));
+        queue.check(3);
+        assert_eq!(check_out(&mut queue, &name, 49), []);
+        assert_eq!(check_out(&mut queue, &name, 50), [0]);
+    }
+
+    #[test]
+    fn a_seek_puts_a_message_that_was_redriven_back_in_its_first_place() {
+        for order in [Order::Key, Order::Total] {
+            let (mut queue, name) = queue_of(order, [1, 1, 1]);
+            let redriven = queue.remove(0).unwrap();
+            queue.insert(3, redriven);
+            queue.groups.get_mut(&name).unwrap().seek((&queue.messages, queue.order), 0);
+            assert_eq!(check_out(&mut queue, &name, 1)[0], 3);
+            assert!(queue.settle(&name, 3));
+            queue.check(4);
+        }
+    }
+
+    #[test]
+    fn a_seek_ends_leases_and_pauses_and_no_lease_number_repeats() {
+        let (mut queue, name) = queue_of(Order::Total, [1, 2]);
+        assert_eq!(check_out(&mut queue, &name, 1), [0, 1]);
+        queue.groups.get_mut(&name).unwrap().put_back(0, |retry| retry.failures = 1);
+        assert_eq!(check_out(&mut queue, &name, 1), [0]);
+        queue.groups.get_mut(&name).unwrap().seek((&queue.messages, queue.order), 0);
+        assert_eq!(check_out(&mut queue, &name, 1), [0, 1]);
+        let group = &queue.groups[&name];
+        assert_eq!((group.attempt(0), group.failures(0)), (Attempt(3), 0));
+        queue.check(2);
+    }
+}

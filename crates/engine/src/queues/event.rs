@@ -1,0 +1,950 @@
+//! Events that change a shard's state, and the byte format of the log entries that carry them.
+//!
+//! ```text
+//! entry  0        1          9         11
+//!        | ver u8 | time u64 | count u16 | event ...            (big-endian)
+//! event  | kind u8 | body |
+//! ```
+//! Event kinds are never reused. An entry holds messages exactly as their producer sealed them, so
+//! the log is also the message store.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use swarmmq_protocol::{
+    admin::Order,
+    frame::LeaseName,
+    id::{
+        Address, Attempt, ConsumerId, GroupName, Offset, ProducerEpoch, ProducerId, PullId, Salt,
+        Sequence,
+    },
+    time::WallTime,
+};
+
+use super::{
+    clock::Doubt,
+    consumer_group::Holder,
+    dedup_keys::DedupLimit,
+    receipts::{ReceiptUse, Take},
+};
+use crate::{
+    catalog::{
+        event::{CatalogEvent, Settings, Start, read_address, read_group},
+        put_catalog, read_catalog,
+    },
+    codec::{Malformed, Reader, put_text},
+};
+
+/// Version of the entry layout.
+const ENTRY_VERSION: u8 = 1;
+/// Bytes before the first event: version, time and count.
+pub(crate) const ENTRY_HEADER_BYTES: usize = 11;
+
+/// Why a leased message returns to its group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// Given back unprocessed, or possibly never received. Does not count as a failed attempt.
+    Released,
+    /// Given back unprocessed by a consumer that cannot process it yet. Does not count as a failed
+    /// attempt.
+    Deferred {
+        /// Pause before the next delivery.
+        delay: Duration,
+    },
+    /// The lease expired before the application began the message. Does not count as a failed
+    /// attempt.
+    Lapsed,
+    /// The lease expired while the application worked on the message.
+    Expired,
+    /// The deadline of a pulled lease has passed. The message is ready again at once.
+    Overdue {
+        /// A pause in place of the failure, if there is no memory for a dead letter.
+        postponement: Option<Duration>,
+    },
+    /// The consumer was lost while the application worked on the message.
+    Lost {
+        /// It worked on other messages too, or may not have begun this one.
+        is_in_doubt: bool,
+    },
+    /// The consumer refused it.
+    Refused {
+        /// Pause before the next delivery. `None`: the default back-off.
+        delay: Option<Duration>,
+    },
+}
+
+impl Cause {
+    /// Whether it counts as a failed attempt.
+    pub fn is_failure(self) -> bool {
+        !matches!(
+            self,
+            Self::Released
+                | Self::Deferred { .. }
+                | Self::Lapsed
+                | Self::Overdue { postponement: Some(_) }
+        )
+    }
+}
+
+/// One message that returns to its group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Returned {
+    /// Offset of the message.
+    pub offset: Offset,
+    /// The delivery that ended. If it is not the current one, nothing changes: each return counts
+    /// once.
+    pub attempt: Attempt,
+    /// Why it returns.
+    pub cause: Cause,
+    /// Reason given by the consumer. It is kept if this was the last attempt.
+    pub reason: String,
+}
+
+impl Returned {
+    /// A message given back by its consumer, or never received.
+    pub(crate) fn unprocessed(offset: u64, attempt: Attempt) -> Self {
+        Self { offset: Offset(offset), attempt, cause: Cause::Released, reason: String::new() }
+    }
+}
+
+/// One change of a shard's state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Event {
+    /// A producer opened a session.
+    Opened {
+        /// Producer of the session.
+        producer: ProducerId,
+        /// Epoch of the producer.
+        epoch: ProducerEpoch,
+        /// Salt of the session.
+        salt: Salt,
+        /// Age of the session when this shard opened it. The node with the producer's connection
+        /// measures it, because clocks of different machines are never compared.
+        age: Duration,
+        /// Producers that the shard may remember. The memory of the nodes can lower it.
+        producers_max: u32,
+    },
+    /// A producer closed its session.
+    Closed {
+        /// Producer of the session.
+        producer: ProducerId,
+        /// Epoch of the producer.
+        epoch: ProducerEpoch,
+    },
+    /// Closes sequences that will never carry a message.
+    Skipped {
+        /// Producer of the sequences.
+        producer: ProducerId,
+        /// Epoch of the producer.
+        epoch: ProducerEpoch,
+        /// First skipped sequence.
+        first: Sequence,
+        /// Last skipped sequence, inclusive.
+        last: Sequence,
+    },
+    /// A batch of sealed messages, one after the other.
+    Published {
+        /// The sealed bytes, a slice of the entry.
+        messages: Bytes,
+        /// Position of the bytes within the entry.
+        at: u32,
+        /// Limit for their deduplication keys.
+        dedup: DedupLimit,
+    },
+    /// The shard created a queue for an address.
+    QueueMade {
+        /// Address of the queue.
+        address: Address,
+        /// Order of the address in the catalog.
+        order: Order,
+        /// Settings of the address in the catalog.
+        settings: Settings,
+        /// Catalog revision of the address.
+        revision: u64,
+    },
+    /// The settings of a queue changed.
+    QueueChanged {
+        /// Address of the queue.
+        address: Address,
+        /// All settings, changed or not.
+        settings: Settings,
+    },
+    /// A queue was removed with its messages.
+    QueueRemoved {
+        /// Address of the queue.
+        address: Address,
+        /// Highest catalog revision to remove. A queue created by a later revision stays.
+        revision: u64,
+    },
+    /// All messages of a queue were deleted.
+    QueuePurged {
+        /// Address of the queue.
+        address: Address,
+    },
+    /// The shard created a group.
+    GroupMade {
+        /// Address of the queue.
+        address: Address,
+        /// Name of the group.
+        group: GroupName,
+        /// Where the group starts.
+        start: Start,
+        /// Catalog revision of the group.
+        revision: u64,
+    },
+    /// A group was removed.
+    GroupRemoved {
+        /// Address of the queue.
+        address: Address,
+        /// Name of the group.
+        group: GroupName,
+        /// Highest catalog revision to remove. A group created by a later revision stays.
+        revision: u64,
+    },
+    /// A group was moved to another position.
+    GroupSought {
+        /// Address of the queue.
+        address: Address,
+        /// Name of the group.
+        group: GroupName,
+        /// New position.
+        start: Start,
+    },
+    /// Ends the pauses of a group that are over, and leases its first ready messages. The rule that
+    /// selects them belongs to this kind of event: another rule needs another kind.
+    Checkout {
+        /// Address of the queue.
+        address: Address,
+        /// Name of the group.
+        group: GroupName,
+        /// Consumer that gets the messages.
+        holder: Holder,
+        /// Most messages to lease. There may be fewer, or none.
+        max: u32,
+    },
+    /// Like [`Event::Checkout`], but the leases have a deadline and no subscription.
+    Pulled {
+        /// Address of the queue.
+        address: Address,
+        /// Name of the group.
+        group: GroupName,
+        /// The pull, and its limits.
+        take: Take,
+    },
+    /// The holder of a receipt settles its message, or moves the deadline.
+    ReceiptUsed {
+        /// Address of the queue.
+        address: Address,
+        /// Name of the group.
+        group: GroupName,
+        /// The lease. It may have ended.
+        lease: LeaseName,
+        /// What is requested.
+        usage: ReceiptUse,
+    },
+    /// A pushed lease is extended by more than it was granted for. Other extensions are not logged.
+    Prolonged {
+        /// Address of the queue.
+        address: Address,
+        /// Name of the group.
+        group: GroupName,
+        /// The lease. It may have ended.
+        lease: (Offset, Attempt),
+        /// Length of the extension.
+        duration: Duration,
+    },
+    /// Applications have begun to work on leased messages.
+    Begun {
+        /// Address of the queue.
+        address: Address,
+        /// Name of the group.
+        group: GroupName,
+        /// The leases. Those that have ended are ignored.
+        items: Vec<(Offset, Attempt)>,
+    },
+    /// A group settled messages.
+    Settled {
+        /// Address of the queue.
+        address: Address,
+        /// Name of the group.
+        group: GroupName,
+        /// First offset and length of each range.
+        ranges: Vec<(Offset, u32)>,
+    },
+    /// Messages returned to a group for redelivery.
+    Returned {
+        /// Address of the queue.
+        address: Address,
+        /// Name of the group.
+        group: GroupName,
+        /// The messages, each with its cause.
+        items: Vec<Returned>,
+    },
+    /// A group gave up a message.
+    DeadLettered {
+        /// Address of the queue.
+        address: Address,
+        /// Name of the group.
+        group: GroupName,
+        /// Offset of the message.
+        offset: Offset,
+        /// Reason given by the consumer.
+        reason: String,
+    },
+    /// Dead letters return to a group, with as many attempts left as new messages.
+    Redriven {
+        /// Address that the messages were published to.
+        address: Address,
+        /// Group that receives them. `None`: each message returns to the group that gave it up.
+        to_group: Option<GroupName>,
+        /// Offsets in the dead-letter queue, in the order of redelivery.
+        offsets: Vec<Offset>,
+    },
+    /// Dead letters were deleted.
+    DeadLettersPurged {
+        /// Address that the messages were published to.
+        address: Address,
+        /// Offsets in the dead-letter queue.
+        offsets: Vec<Offset>,
+    },
+    /// Time passed: messages, producers or deduplication keys can be old enough to remove.
+    Ticked,
+    /// The cluster's time stepped, or its doubts changed. After a step back, the stamp of this
+    /// entry becomes the shard's time although it is earlier.
+    ClockSet {
+        /// Milliseconds by which it stepped ahead; negative: back.
+        step_ms: i64,
+        /// What is in doubt from here on.
+        doubt: Doubt,
+    },
+    /// Of the cluster's own shard.
+    Catalog(CatalogEvent),
+}
+
+impl Event {
+    /// Catalog revision up to which the event removes something; 0 if it removes nothing.
+    pub(crate) fn removed_revision(&self) -> u64 {
+        match self {
+            Self::QueueRemoved { revision, .. } | Self::GroupRemoved { revision, .. } => *revision,
+            _ => 0,
+        }
+    }
+
+    /// What the encoded event starts with: its number, then the queue and the group that it
+    /// concerns. `None`: catalog events have numbers of their own.
+    fn head(&self) -> Option<(u8, Option<&Address>, Option<&GroupName>)> {
+        Some(match self {
+            Self::Opened { .. } => (1, None, None),
+            Self::Closed { .. } => (2, None, None),
+            Self::Skipped { .. } => (3, None, None),
+            Self::Published { .. } => (4, None, None),
+            Self::QueueMade { address, .. } => (5, Some(address), None),
+            Self::QueueChanged { address, .. } => (6, Some(address), None),
+            Self::QueueRemoved { address, .. } => (7, Some(address), None),
+            Self::QueuePurged { address } => (8, Some(address), None),
+            Self::GroupMade { address, group, .. } => (9, Some(address), Some(group)),
+            Self::GroupRemoved { address, group, .. } => (10, Some(address), Some(group)),
+            Self::GroupSought { address, group, .. } => (11, Some(address), Some(group)),
+            Self::Checkout { address, group, .. } => (12, Some(address), Some(group)),
+            Self::Settled { address, group, .. } => (13, Some(address), Some(group)),
+            Self::Returned { address, group, .. } => (14, Some(address), Some(group)),
+            Self::DeadLettered { address, group, .. } => (15, Some(address), Some(group)),
+            Self::Ticked => (16, None, None),
+            Self::Begun { address, group, .. } => (17, Some(address), Some(group)),
+            Self::Prolonged { address, group, .. } => (62, Some(address), Some(group)),
+            Self::Pulled { address, group, .. } => (60, Some(address), Some(group)),
+            Self::ReceiptUsed { address, group, .. } => (61, Some(address), Some(group)),
+            Self::Redriven { address, .. } => (38, Some(address), None),
+            Self::DeadLettersPurged { address, .. } => (39, Some(address), None),
+            Self::ClockSet { .. } => (45, None, None),
+            Self::Catalog(_) => return None,
+        })
+    }
+
+    /// Appends the encoded event to `out`.
+    pub fn put(&self, out: &mut Vec<u8>) {
+        if let Some((kind, address, group)) = self.head() {
+            out.push(kind);
+            let names =
+                address.map(Address::as_str).into_iter().chain(group.map(GroupName::as_str));
+            names.for_each(|name| put_text(out, name));
+        }
+        self.put_fields(out);
+    }
+
+    fn put_fields(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Opened { producer, epoch, salt, age, producers_max } => {
+                put_producer(out, *producer, *epoch);
+                out.extend_from_slice(&salt.0);
+                put_u64(out, age.as_millis() as u64);
+                out.extend_from_slice(&producers_max.to_be_bytes());
+            }
+            Self::Closed { producer, epoch } => put_producer(out, *producer, *epoch),
+            Self::Skipped { producer, epoch, first, last } => {
+                put_producer(out, *producer, *epoch);
+                put_u64(out, first.0);
+                put_u64(out, last.0);
+            }
+            Self::Published { messages, dedup, .. } => {
+                out.extend_from_slice(&dedup.keys_max.to_be_bytes());
+                out.push(dedup.has_share.into());
+                out.extend_from_slice(&(messages.len() as u32).to_be_bytes());
+                out.extend_from_slice(messages);
+            }
+            Self::QueueMade { order, settings, revision, .. } => {
+                out.push(order.to_u8());
+                settings.put(out);
+                put_u64(out, *revision);
+            }
+            Self::QueueChanged { settings, .. } => settings.put(out),
+            Self::QueueRemoved { revision, .. } | Self::GroupRemoved { revision, .. } => {
+                put_u64(out, *revision);
+            }
+            Self::GroupMade { start, revision, .. } => {
+                start.put(out);
+                put_u64(out, *revision);
+            }
+            Self::GroupSought { start, .. } => start.put(out),
+            Self::Checkout { holder, max, .. } => {
+                put_holder(out, *holder);
+                out.extend_from_slice(&max.to_be_bytes());
+            }
+            Self::Prolonged { lease, duration, .. } => put_prolonged(out, *lease, *duration),
+            Self::Pulled { take, .. } => take.put(out),
+            Self::ReceiptUsed { lease, usage, .. } => {
+                lease.put(out);
+                usage.put(out);
+            }
+            Self::Settled { ranges, .. } => put_ranges(out, ranges),
+            Self::Returned { items, .. } => {
+                out.extend_from_slice(&(items.len() as u16).to_be_bytes());
+                items.iter().for_each(|item| put_returned(out, item));
+            }
+            Self::DeadLettered { offset, reason, .. } => {
+                put_u64(out, offset.0);
+                put_text(out, reason);
+            }
+            Self::ClockSet { step_ms, doubt } => {
+                put_u64(out, *step_ms as u64);
+                doubt.put(out);
+            }
+            Self::Begun { items, .. } => put_leases(out, items),
+            Self::Redriven { to_group, offsets, .. } => {
+                put_text(out, to_group.as_ref().map_or("", GroupName::as_str));
+                put_offsets(out, offsets);
+            }
+            Self::DeadLettersPurged { offsets, .. } => put_offsets(out, offsets),
+            Self::QueuePurged { .. } | Self::Ticked => {}
+            Self::Catalog(event) => put_catalog(out, event),
+        }
+    }
+
+    /// Encodes the event on its own, outside an entry.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        self.put(&mut out);
+        out
+    }
+
+    /// Decodes an event that was encoded on its own.
+    pub fn from_bytes(bytes: &Bytes) -> Result<Self, Malformed> {
+        let mut reader = Reader::new(bytes);
+        let event = Self::read(&mut reader, bytes)?;
+        reader.end()?;
+        Ok(event)
+    }
+
+    fn read(reader: &mut Reader<'_>, entry: &Bytes) -> Result<Self, Malformed> {
+        let kind = reader.u8()?;
+        Ok(match kind {
+            1 => {
+                let (producer, epoch) = read_producer(reader)?;
+                Self::Opened {
+                    producer,
+                    epoch,
+                    salt: Salt(reader.array()?),
+                    age: Duration::from_millis(reader.u64()?),
+                    producers_max: reader.u32()?,
+                }
+            }
+            2 => {
+                let (producer, epoch) = read_producer(reader)?;
+                Self::Closed { producer, epoch }
+            }
+            3 => {
+                let (producer, epoch) = read_producer(reader)?;
+                let (first, last) = (Sequence(reader.u64()?), Sequence(reader.u64()?));
+                Self::Skipped { producer, epoch, first, last }
+            }
+            4 => {
+                let dedup = DedupLimit { keys_max: reader.u32()?, has_share: reader.u8()? != 0 };
+                let length = reader.u32()? as usize;
+                let at = reader.position();
+                reader.take(length)?;
+                Self::Published { messages: entry.slice(at..at + length), at: at as u32, dedup }
+            }
+            5 => Self::QueueMade {
+                address: read_address(reader)?,
+                order: Order::from_u8(reader.u8()?).ok_or(Malformed)?,
+                settings: Settings::read(reader)?,
+                revision: reader.u64()?,
+            },
+            6 => Self::QueueChanged {
+                address: read_address(reader)?,
+                settings: Settings::read(reader)?,
+            },
+            7 => Self::QueueRemoved { address: read_address(reader)?, revision: reader.u64()? },
+            8 => Self::QueuePurged { address: read_address(reader)? },
+            9..=15 | 17 | 60..=62 => Self::read_of_group(kind, reader)?,
+            16 => Self::Ticked,
+            45 => Self::ClockSet { step_ms: reader.u64()? as i64, doubt: Doubt::read(reader)? },
+            38 => {
+                let address = read_address(reader)?;
+                let to_group = match reader.text()? {
+                    "" => None,
+                    name => Some(GroupName::parse(name).map_err(|_| Malformed)?),
+                };
+                Self::Redriven { address, to_group, offsets: read_offsets(reader)? }
+            }
+            39 => Self::DeadLettersPurged {
+                address: read_address(reader)?,
+                offsets: read_offsets(reader)?,
+            },
+            _ => Self::Catalog(read_catalog(kind, reader)?),
+        })
+    }
+
+    /// Decodes an event that concerns one group.
+    fn read_of_group(kind: u8, reader: &mut Reader<'_>) -> Result<Self, Malformed> {
+        let (address, group) = read_group(reader)?;
+        Ok(match kind {
+            9 => {
+                let start = Start::read(reader)?;
+                Self::GroupMade { address, group, start, revision: reader.u64()? }
+            }
+            10 => Self::GroupRemoved { address, group, revision: reader.u64()? },
+            11 => Self::GroupSought { address, group, start: Start::read(reader)? },
+            12 => {
+                Self::Checkout { address, group, holder: read_holder(reader)?, max: reader.u32()? }
+            }
+            13 => {
+                let count = reader.u16()?;
+                let ranges = (0..count).map(|_| Ok((Offset(reader.u64()?), reader.u32()?)));
+                Self::Settled { address, group, ranges: ranges.collect::<Result<_, Malformed>>()? }
+            }
+            14 => {
+                let count = reader.u16()?;
+                let items =
+                    (0..count).map(|_| read_returned(reader)).collect::<Result<_, Malformed>>()?;
+                Self::Returned { address, group, items }
+            }
+            15 => {
+                let (offset, reason) = (Offset(reader.u64()?), reader.text()?.to_owned());
+                Self::DeadLettered { address, group, offset, reason }
+            }
+            17 => {
+                let count = reader.u16()?;
+                let items = (0..count).map(|_| Ok((Offset(reader.u64()?), Attempt(reader.u32()?))));
+                Self::Begun { address, group, items: items.collect::<Result<_, Malformed>>()? }
+            }
+            62 => {
+                let lease = (Offset(reader.u64()?), Attempt(reader.u32()?));
+                let duration = Duration::from_millis(reader.u32()?.into());
+                Self::Prolonged { address, group, lease, duration }
+            }
+            60 => Self::Pulled { address, group, take: Take::read(reader)? },
+            61 => {
+                let lease = LeaseName {
+                    revision: reader.u64()?,
+                    offset: Offset(reader.u64()?),
+                    checksum: reader.u32()?,
+                    attempt: Attempt(reader.u32()?),
+                    pull: PullId(reader.u128()?),
+                };
+                Self::ReceiptUsed { address, group, lease, usage: ReceiptUse::read(reader)? }
+            }
+            _ => return Err(Malformed),
+        })
+    }
+}
+
+/// A decoded entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Entry {
+    /// Time of the leader's clock. It never decreases, except after [`Event::ClockSet`].
+    pub time: WallTime,
+    /// Events in the order in which they are applied.
+    pub events: Vec<Event>,
+}
+
+impl Entry {
+    /// The stamp of an entry, and the doubt if it is an [`Event::ClockSet`], which has an entry of
+    /// its own. `None`: it has no stamp.
+    pub(crate) fn read_clock(data: &Bytes) -> Option<(WallTime, Option<Doubt>)> {
+        let mut reader = Reader::new(data);
+        let (_version, time, count) = (reader.u8().ok()?, reader.u64().ok()?, reader.u16().ok()?);
+        let only = (count == 1).then(|| Event::read(&mut reader, data));
+        let doubt = match only {
+            Some(Ok(Event::ClockSet { doubt, .. })) => Some(doubt),
+            _ => None,
+        };
+        Some((WallTime(time), doubt))
+    }
+
+    /// Decodes an entry. Every entry that a shard proposed is readable; an error means that the log
+    /// holds something else.
+    pub fn read(data: &Bytes) -> Result<Self, Malformed> {
+        let mut reader = Reader::new(data);
+        if reader.u8()? != ENTRY_VERSION {
+            return Err(Malformed);
+        }
+        let time = WallTime(reader.u64()?);
+        let count = reader.u16()?;
+        let events =
+            (0..count).map(|_| Event::read(&mut reader, data)).collect::<Result<_, Malformed>>()?;
+        reader.end()?;
+        Ok(Self { time, events })
+    }
+}
+
+/// Encodes events into one entry.
+#[derive(Debug, Default)]
+pub struct EntryWriter {
+    bytes: Vec<u8>,
+    count: u16,
+    /// Bytes to reserve at the first event, because growing the buffer copies its content.
+    capacity: usize,
+}
+
+impl EntryWriter {
+    /// Adds an event. If the entry would exceed `bytes_max`, the event starts a new entry instead
+    /// and the complete old one is returned.
+    pub fn push(&mut self, event: &Event, bytes_max: usize) -> Option<Self> {
+        let (before, count) = (self.bytes.len(), self.count);
+        if before == 0 {
+            self.bytes.reserve(self.capacity);
+        }
+        self.bytes.resize(before.max(ENTRY_HEADER_BYTES), 0);
+        event.put(&mut self.bytes);
+        self.count += 1;
+        if count == 0 || self.bytes.len() <= bytes_max {
+            return None;
+        }
+        let mut next = Self { bytes: vec![0; ENTRY_HEADER_BYTES], count: 1, capacity: 0 };
+        next.bytes.extend(self.bytes.drain(before..));
+        self.count = count;
+        Some(std::mem::replace(self, next))
+    }
+
+    /// An empty writer that reserves a quarter more than this entry's length.
+    pub fn next(&self) -> Self {
+        Self { bytes: Vec::new(), count: 0, capacity: self.bytes.len() + self.bytes.len() / 4 }
+    }
+
+    /// Number of events so far.
+    pub fn count(&self) -> u16 {
+        self.count
+    }
+
+    /// Whether it holds no events.
+    pub fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+
+    /// Completes the entry with its time stamp and returns its bytes.
+    pub fn finish(self, time: WallTime) -> Vec<u8> {
+        let mut bytes = self.bytes;
+        bytes[0] = ENTRY_VERSION;
+        bytes[1..9].copy_from_slice(&time.0.to_be_bytes());
+        bytes[9..11].copy_from_slice(&self.count.to_be_bytes());
+        // Replicas keep entries in memory and count them by length, not by capacity.
+        if bytes.capacity() > 2 * bytes.len() {
+            bytes.shrink_to_fit();
+        }
+        bytes
+    }
+}
+
+fn put_u64(out: &mut Vec<u8>, number: u64) {
+    out.extend_from_slice(&number.to_be_bytes());
+}
+
+fn put_ranges(out: &mut Vec<u8>, ranges: &[(Offset, u32)]) {
+    out.extend_from_slice(&(ranges.len() as u16).to_be_bytes());
+    for (first, count) in ranges {
+        put_u64(out, first.0);
+        out.extend_from_slice(&count.to_be_bytes());
+    }
+}
+
+fn put_leases(out: &mut Vec<u8>, leases: &[(Offset, Attempt)]) {
+    out.extend_from_slice(&(leases.len() as u16).to_be_bytes());
+    for (offset, attempt) in leases {
+        put_u64(out, offset.0);
+        out.extend_from_slice(&attempt.0.to_be_bytes());
+    }
+}
+
+pub(super) fn put_holder(out: &mut Vec<u8>, holder: Holder) {
+    out.extend_from_slice(&holder.consumer.0.to_be_bytes());
+    put_u64(out, holder.order);
+}
+
+pub(super) fn read_holder(reader: &mut Reader<'_>) -> Result<Holder, Malformed> {
+    Ok(Holder { consumer: ConsumerId(reader.u128()?), order: reader.u64()? })
+}
+
+fn put_producer(out: &mut Vec<u8>, producer: ProducerId, epoch: ProducerEpoch) {
+    out.extend_from_slice(&producer.0.to_be_bytes());
+    out.extend_from_slice(&epoch.0.to_be_bytes());
+}
+
+fn read_producer(reader: &mut Reader<'_>) -> Result<(ProducerId, ProducerEpoch), Malformed> {
+    Ok((ProducerId(reader.u128()?), ProducerEpoch(reader.u64()?)))
+}
+
+fn put_offsets(out: &mut Vec<u8>, offsets: &[Offset]) {
+    out.extend_from_slice(&(offsets.len() as u16).to_be_bytes());
+    offsets.iter().for_each(|offset| out.extend_from_slice(&offset.0.to_be_bytes()));
+}
+
+fn read_offsets(reader: &mut Reader<'_>) -> Result<Vec<Offset>, Malformed> {
+    let count = reader.u16()?;
+    (0..count).map(|_| reader.u64().map(Offset)).collect()
+}
+
+fn put_prolonged(out: &mut Vec<u8>, (offset, attempt): (Offset, Attempt), duration: Duration) {
+    put_u64(out, offset.0);
+    out.extend_from_slice(&attempt.0.to_be_bytes());
+    out.extend_from_slice(&(duration.as_millis() as u32).to_be_bytes());
+}
+
+fn put_returned(out: &mut Vec<u8>, item: &Returned) {
+    out.extend_from_slice(&item.offset.0.to_be_bytes());
+    out.extend_from_slice(&item.attempt.0.to_be_bytes());
+    put_cause(out, item.cause);
+    put_text(out, &item.reason);
+}
+
+pub(super) fn put_cause(out: &mut Vec<u8>, cause: Cause) {
+    let (kind, delay) = match cause {
+        Cause::Released => (0, 0),
+        Cause::Expired => (1, 0),
+        Cause::Refused { delay: None } => (2, 0),
+        Cause::Refused { delay: Some(delay) } => (3, delay.as_millis() as u32),
+        Cause::Deferred { delay } => (4, delay.as_millis() as u32),
+        Cause::Lapsed => (5, 0),
+        Cause::Lost { is_in_doubt } => (6 + u8::from(is_in_doubt), 0),
+        Cause::Overdue { postponement: None } => (8, 0),
+        Cause::Overdue { postponement: Some(delay) } => (9, delay.as_millis() as u32),
+    };
+    out.push(kind);
+    out.extend_from_slice(&u32::to_be_bytes(delay));
+}
+
+fn read_returned(reader: &mut Reader<'_>) -> Result<Returned, Malformed> {
+    let offset = Offset(reader.u64()?);
+    let attempt = Attempt(reader.u32()?);
+    Ok(Returned { offset, attempt, cause: read_cause(reader)?, reason: reader.text()?.to_owned() })
+}
+
+pub(super) fn read_cause(reader: &mut Reader<'_>) -> Result<Cause, Malformed> {
+    let kind = reader.u8()?;
+    let delay = Duration::from_millis(u64::from(reader.u32()?));
+    Ok(match kind {
+        0 => Cause::Released,
+        1 => Cause::Expired,
+        2 => Cause::Refused { delay: None },
+        3 => Cause::Refused { delay: Some(delay) },
+        4 => Cause::Deferred { delay },
+        5 => Cause::Lapsed,
+        6 | 7 => Cause::Lost { is_in_doubt: kind == 7 },
+        8 => Cause::Overdue { postponement: None },
+        9 => Cause::Overdue { postponement: Some(delay) },
+        _ => return Err(Malformed),
+    })
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use swarmmq_protocol::{group::Lifetime, id::ProducerName, limits::LEASE, policy::Setting};
+
+    use super::*;
+
+    pub(crate) fn every_event() -> Vec<Event> {
+        let of_access = crate::catalog::access::tests::every_event().into_iter();
+        let of_access = of_access.map(|event| Event::Catalog(CatalogEvent::Access(event)));
+        other_events().into_iter().chain(of_access).collect()
+    }
+
+    fn other_events() -> Vec<Event> {
+        let address = Address::parse("shop.orders").unwrap();
+        let group = GroupName::parse("billing").unwrap();
+        let settings = Settings::default();
+        let (producer, epoch) = (ProducerId(7), ProducerEpoch(2));
+        let (a, g) = (|| address.clone(), || group.clone());
+        let returned =
+            |cause| Returned { offset: Offset(5), attempt: Attempt(3), cause, reason: "no".into() };
+        vec![
+            Event::Opened {
+                producer,
+                epoch,
+                salt: Salt([3; 32]),
+                age: Duration::from_millis(9),
+                producers_max: 8,
+            },
+            Event::Closed { producer, epoch },
+            Event::Skipped { producer, epoch, first: Sequence(1), last: Sequence(4) },
+            Event::QueueMade {
+                address: a(),
+                order: Order::Key,
+                settings: settings.clone(),
+                revision: 7,
+            },
+            Event::QueueChanged { address: a(), settings: settings.clone() },
+            Event::QueueRemoved { address: a(), revision: 8 },
+            Event::QueuePurged { address: a() },
+            Event::GroupMade {
+                address: a(),
+                group: g(),
+                start: Start::Time(WallTime(77)),
+                revision: 9,
+            },
+            Event::GroupRemoved { address: a(), group: g(), revision: 10 },
+            Event::GroupSought { address: a(), group: g(), start: Start::End },
+            Event::Checkout {
+                address: a(),
+                group: g(),
+                holder: Holder { consumer: ConsumerId(4), order: 5 },
+                max: 6,
+            },
+            Event::Pulled {
+                address: a(),
+                group: g(),
+                take: Take {
+                    pull: PullId(1),
+                    gateway: swarmmq_protocol::id::NodeId(2),
+                    messages_max: 3,
+                    bytes_max: 4,
+                    lease: LEASE,
+                },
+            },
+            Event::ReceiptUsed {
+                address: a(),
+                group: g(),
+                lease: LeaseName {
+                    revision: 1,
+                    offset: Offset(2),
+                    checksum: 3,
+                    attempt: Attempt(4),
+                    pull: PullId(5),
+                },
+                usage: ReceiptUse::Return(Cause::Overdue { postponement: None }, "why".to_owned()),
+            },
+            Event::Prolonged {
+                address: a(),
+                group: g(),
+                lease: (Offset(1), Attempt(2)),
+                duration: LEASE,
+            },
+            Event::Begun { address: a(), group: g(), items: vec![(Offset(5), Attempt(3))] },
+            Event::Settled {
+                address: a(),
+                group: g(),
+                ranges: vec![(Offset(1), 2), (Offset(9), 1)],
+            },
+            Event::Returned {
+                address: a(),
+                group: g(),
+                items: vec![
+                    returned(Cause::Released),
+                    returned(Cause::Deferred { delay: Duration::from_secs(2) }),
+                    returned(Cause::Expired),
+                    returned(Cause::Lapsed),
+                    returned(Cause::Lost { is_in_doubt: false }),
+                    returned(Cause::Lost { is_in_doubt: true }),
+                    returned(Cause::Refused { delay: None }),
+                    returned(Cause::Refused { delay: Some(Duration::from_secs(5)) }),
+                ],
+            },
+            Event::DeadLettered {
+                address: a(),
+                group: g(),
+                offset: Offset(8),
+                reason: "poison".into(),
+            },
+            Event::Redriven { address: a(), to_group: None, offsets: vec![Offset(9), Offset(8)] },
+            Event::Redriven { address: a(), to_group: Some(g()), offsets: vec![Offset(9)] },
+            Event::DeadLettersPurged { address: a(), offsets: vec![Offset(9)] },
+            Event::Ticked,
+            Event::ClockSet {
+                step_ms: -7,
+                doubt: Doubt { downtime: Duration::from_secs(8), jump_ms: -9_000 },
+            },
+            Event::Catalog(CatalogEvent::ClockAccepted { wall: WallTime(5) }),
+            Event::Catalog(CatalogEvent::BackupCompleted),
+            Event::Catalog(CatalogEvent::AddressRestored),
+            Event::Catalog(CatalogEvent::AddressMade {
+                address: a(),
+                order: Order::None,
+                settings: settings.clone(),
+            }),
+            Event::Catalog(CatalogEvent::AddressChanged { address: a(), settings }),
+            Event::Catalog(CatalogEvent::AddressRemoved { address: a() }),
+            Event::Catalog(CatalogEvent::ProducerTaken {
+                name: ProducerName::parse("till-7").unwrap(),
+            }),
+            Event::Catalog(CatalogEvent::GroupDefined {
+                address: a(),
+                group: g(),
+                start: None,
+                lifetime: Lifetime::Idle(Duration::from_secs(60)),
+            }),
+            Event::Catalog(CatalogEvent::GroupUsed { address: a(), group: g(), is_used: true }),
+            Event::Catalog(CatalogEvent::GroupExpired { address: a(), group: g() }),
+            Event::Catalog(CatalogEvent::GroupDropped { address: a(), group: g() }),
+            Event::Catalog(CatalogEvent::Set(Setting::Policy(
+                swarmmq_protocol::policy::Policy::StaticHash,
+            ))),
+            Event::Catalog(CatalogEvent::Set(Setting::Cohort(None))),
+            Event::Catalog(CatalogEvent::Set(Setting::OpenJoin(true))),
+            Event::Catalog(CatalogEvent::Set(Setting::LeaseMax(Duration::from_secs(7200)))),
+        ]
+    }
+
+    #[test]
+    fn every_event_survives_encoding_and_decoding() {
+        let mut writer = EntryWriter::default();
+        let events = every_event();
+        assert!(events.iter().all(|event| writer.push(event, usize::MAX).is_none()));
+        let data = Bytes::from(writer.finish(WallTime(123)));
+        assert_eq!(Entry::read(&data), Ok(Entry { time: WallTime(123), events }));
+    }
+
+    #[test]
+    fn a_published_event_knows_the_position_of_its_messages_in_the_entry() {
+        let mut writer = EntryWriter::default();
+        writer.push(&Event::Ticked, 100);
+        let dedup = DedupLimit { keys_max: 9, has_share: true };
+        writer
+            .push(&Event::Published { messages: Bytes::from_static(b"sealed"), at: 0, dedup }, 100);
+        let data = Bytes::from(writer.finish(WallTime(1)));
+        let entry = Entry::read(&data).unwrap();
+        let Event::Published { messages, at, dedup: limit } = &entry.events[1] else {
+            panic!("a publish was written")
+        };
+        assert_eq!((&messages[..], *limit), (&b"sealed"[..], dedup));
+        assert_eq!(&data[*at as usize..*at as usize + 6], b"sealed");
+    }
+
+    #[test]
+    fn an_entry_truncated_anywhere_is_malformed() {
+        let mut writer = EntryWriter::default();
+        assert!(every_event().iter().all(|event| writer.push(event, usize::MAX).is_none()));
+        let data = Bytes::from(writer.finish(WallTime(123)));
+        for length in 0..data.len() {
+            assert_eq!(Entry::read(&data.slice(..length)), Err(Malformed), "{length} bytes");
+        }
+    }
+}

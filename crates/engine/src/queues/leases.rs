@@ -1,0 +1,193 @@
+//! How leases start and end: checkouts, pauses before the next attempt, and dead letters.
+//!
+//! This is part of [`State::apply`], so all replicas decide alike, and a new leader knows every
+//! holder, attempt and pause. Nodes cannot read headers: a consumer that wants another pause names
+//! it in its nack (`client/src/consumer.rs`).
+
+use std::time::Duration;
+
+use swarmmq_protocol::{
+    admin::Order,
+    error::Code,
+    id::{Address, Attempt, GroupName, Offset},
+    limits::{BACKOFF_FIRST, BACKOFF_MAX},
+    time::WallTime,
+};
+
+use super::{
+    consumer_group::{Group, Holder, Lease, Pause, Tenure},
+    event::{Cause, Returned},
+    queue::Queue,
+    state::State,
+};
+use crate::{bug::Bug, outcome::Outcome};
+
+impl Queue {
+    /// Whether `item` ends a lease of `group` and makes its message a dead letter.
+    ///
+    /// A consumer that is lost with several jobs does not show which of them is to blame. They all
+    /// run once more, and workers run such suspects one at a time. So does a message that was only
+    /// presumed to be begun.
+    pub(crate) fn is_last_failure(&self, group: &Group, item: &Returned) -> bool {
+        let offset = item.offset.0;
+        let is_blamed = match item.cause {
+            Cause::Lost { is_in_doubt: true } => group.is_suspect(offset),
+            cause => cause.is_failure(),
+        };
+        is_blamed
+            && group.failures(offset).saturating_add(1) >= self.settings.attempts_max
+            && has_dead_letters(&self.address)
+    }
+}
+
+impl Group {
+    /// Whether `offset` is leased now, with this number.
+    pub(crate) fn is_leased(&self, offset: Offset, attempt: Attempt) -> bool {
+        self.leases.contains_key(&offset.0) && self.attempt(offset.0) == attempt
+    }
+
+    /// Whether `offset` has had a lease with this number since the latest seek, which has ended.
+    pub(super) fn has_ended(&self, offset: Offset, attempt: Attempt) -> bool {
+        (self.first_attempt(offset.0)..self.attempt(offset.0)).contains(&attempt)
+    }
+
+    /// Whether `item` names a lease that it can end at `time`. A deadline may have been moved since
+    /// the leader saw it pass.
+    pub(crate) fn is_ended_by(&self, item: &Returned, time: WallTime) -> bool {
+        let is_due = |lease: &Lease| match (item.cause, lease.tenure) {
+            (Cause::Overdue { .. }, Tenure::Pulled { until, .. }) => until <= time,
+            _ => true,
+        };
+        self.leases.get(&item.offset.0).is_some_and(is_due)
+            && self.attempt(item.offset.0) == item.attempt
+    }
+}
+
+impl State {
+    /// Leases at most `max` ready messages to `holder`. Returns their offsets, in order of
+    /// delivery.
+    pub(super) fn check_out(
+        &mut self,
+        (address, name): (&Address, &GroupName),
+        holder: Holder,
+        max: u32,
+    ) -> Vec<Offset> {
+        let Some(queue) = self.queues.get_mut(address) else { return Vec::new() };
+        let Some(group) = queue.groups.get_mut(name) else { return Vec::new() };
+        let lease = Lease {
+            since: self.time,
+            tenure: Tenure::Pushed { holder, is_begun: false, duration: queue.settings.lease },
+        };
+        let leased = group.check_out((&queue.messages, queue.order), lease, (max, u32::MAX));
+        leased.into_iter().map(Offset).collect()
+    }
+
+    /// Marks the leases in `items` as begun.
+    pub(crate) fn begin(
+        &mut self,
+        address: &Address,
+        name: &GroupName,
+        items: &[(Offset, Attempt)],
+    ) -> Outcome {
+        let queue = self.queues.get_mut(address);
+        if let Some(group) = queue.and_then(|queue| queue.groups.get_mut(name)) {
+            for (offset, attempt) in items {
+                if group.is_leased(*offset, *attempt)
+                    && let Some(lease) = group.leases.get_mut(&offset.0)
+                    && let Tenure::Pushed { is_begun, .. } = &mut lease.tenure
+                {
+                    *is_begun = true;
+                }
+            }
+        }
+        Outcome::Done
+    }
+
+    /// Notes that the holder of a pushed lease extends it by `longer` at a time.
+    pub(super) fn prolong(
+        &mut self,
+        (address, name): (&Address, &GroupName),
+        (offset, attempt): (Offset, Attempt),
+        longer: Duration,
+    ) -> Outcome {
+        let group = self.queues.get_mut(address).and_then(|queue| queue.groups.get_mut(name));
+        let group = group.filter(|group| group.is_leased(offset, attempt));
+        match group.and_then(|group| group.leases.get_mut(&offset.0)) {
+            Some(Lease { tenure: Tenure::Pushed { duration, .. }, .. }) => {
+                *duration = longer.max(*duration);
+                Outcome::Done
+            }
+            _ => Outcome::Refused(Code::LeaseLost),
+        }
+    }
+
+    /// Ends the lease that `item` names, counts the attempt, and sets the time of the next one.
+    pub(crate) fn give_back(&mut self, address: &Address, name: &GroupName, item: &Returned) {
+        let Some(queue) = self.queues.get_mut(address) else { return };
+        let Some(group) = queue.groups.get(name) else { return };
+        if !group.is_ended_by(item, self.time) {
+            return;
+        }
+        let offset = item.offset.0;
+        let is_last = queue.is_last_failure(group, item);
+        let failures = group.failures(offset).saturating_add(item.cause.is_failure().into());
+        let pause = match item.cause {
+            Cause::Refused { delay: Some(delay) } | Cause::Deferred { delay } => delay,
+            Cause::Refused { delay: None } => back_off(failures, offset),
+            _ if self.bugs.has(Bug::ReturnOneByOne) => back_off(failures + 1, offset),
+            Cause::Released | Cause::Lapsed => Duration::ZERO,
+            Cause::Overdue { postponement } => postponement.unwrap_or_default(),
+            // With order `total` a pause would let newer messages overtake. With order `key` it
+            // delays only messages of the same key.
+            Cause::Expired | Cause::Lost { .. } if queue.order == Order::Total => Duration::ZERO,
+            Cause::Expired | Cause::Lost { .. } => back_off(failures, offset),
+        };
+        let (until, set_at) = (deadline(self.time, pause), self.time);
+        queue.groups.get_mut(name).expect("found above").put_back(offset, |retry| {
+            retry.failures = failures;
+            retry.pause = (!pause.is_zero()).then_some(Pause { until, set_at });
+            if item.cause.is_failure() {
+                retry.is_suspect = matches!(item.cause, Cause::Lost { .. });
+            }
+        });
+        if is_last {
+            let last = match item.cause {
+                Cause::Expired | Cause::Overdue { .. } | Cause::Lost { .. } => "the lease ran out",
+                _ if item.reason.is_empty() => "refused by the consumer",
+                _ => &item.reason,
+            };
+            let reason = format!("{failures} failed attempts, the last: {last}");
+            self.dead_letter_message(address, name, offset, (&reason, item.attempt.0));
+        }
+    }
+
+    /// Ends all leases without a failure. For a restored cluster, which their holders never reach.
+    pub(crate) fn release_all(&mut self) {
+        for group in self.queues.values_mut().flat_map(|queue| queue.groups.values_mut()) {
+            while let Some(offset) = group.leases.keys().next().copied() {
+                group.put_back(offset, |_| {});
+            }
+        }
+    }
+}
+
+/// The stamp from which `duration` has certainly passed since an entry stamped `time`. Stamps are
+/// cut to milliseconds, and nothing may end early.
+pub(crate) fn deadline(time: WallTime, duration: Duration) -> WallTime {
+    time.plus(duration + Duration::from_millis(1))
+}
+
+/// Whether messages of `address` can become dead letters. Dead letters cannot, and neither can
+/// messages whose address is too long for the suffix `.dlq`. They return to their group instead.
+pub(crate) fn has_dead_letters(address: &Address) -> bool {
+    !address.is_dead_letter() && address.dead_letter().is_some()
+}
+
+/// Pause before the next delivery after `failures` failures. It doubles from 1 s to 60 s and varies
+/// by 20 % with the offset.
+fn back_off(failures: u32, offset: u64) -> Duration {
+    let doubled =
+        BACKOFF_FIRST.saturating_mul(1 << failures.saturating_sub(1).min(16)).min(BACKOFF_MAX);
+    let spread = offset.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(u64::from(failures)) % 401;
+    doubled.mul_f64(0.8 + spread as f64 / 1000.0)
+}

@@ -1,0 +1,18 @@
+//! The state machine of a shard: messages, groups, leases, pauses and deduplication.
+//!
+//! [`state::State::apply`] is its only writer, and reads only the state and one event. How events
+//! are replicated and stored is in [`crate::replica`].
+
+pub mod clock;
+pub mod consumer_group;
+mod dead_letters;
+pub mod dedup;
+pub mod dedup_keys;
+pub mod event;
+pub(crate) mod leases;
+mod planted;
+pub mod queue;
+pub mod receipts;
+pub mod snapshot;
+pub mod state;
+pub mod usage;

@@ -1,0 +1,27 @@
+//! Planted bugs that change the replicated state. They do nothing outside the simulator.
+
+use super::state::State;
+use crate::bug::Bug;
+
+impl State {
+    /// Applies the first entry of a term, which changes nothing without a planted bug.
+    pub(crate) fn plant_at_election(&mut self) {
+        let [forgets_pauses, forgets_failures, adds_failure] = [
+            Bug::ForgetPausesAtElection,
+            Bug::ForgetFailuresAtElection,
+            Bug::CountElectionAsFailure,
+        ]
+        .map(|bug| self.bugs.has(bug));
+        if !(forgets_pauses || forgets_failures || adds_failure) {
+            return;
+        }
+        for queue in self.queues.values_mut() {
+            for retry in queue.groups.values_mut().flat_map(|group| group.retries.values_mut()) {
+                retry.pause.take_if(|_| forgets_pauses);
+                retry.failures = if forgets_failures { 0 } else { retry.failures };
+                retry.failures += u32::from(adds_failure);
+            }
+            queue.reindex();
+        }
+    }
+}

@@ -1,0 +1,250 @@
+//! The messages of one address in one shard, and the progress of each group.
+//!
+//! Invariants:
+//! * A message exists while a group wants it, its minimum age has not passed, or the queue has no
+//!   group.
+//! * A group wants every message at or above its floor that is not in its `settled` set. Below the
+//!   floor it wants only messages that were redriven to it.
+//!
+//! This is durable state: only `apply` changes it.
+
+use std::collections::BTreeMap;
+
+use swarmmq_protocol::{
+    admin::Order,
+    id::{Address, GroupName, KeyHash, Offset},
+    time::WallTime,
+};
+
+use super::consumer_group::{Group, Messages};
+use crate::{
+    catalog::{
+        event::{Settings, Start},
+        owner::Owner,
+    },
+    log::Position,
+};
+
+/// Where a dead letter comes from and why it was given up.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DeadLetter {
+    /// Group that gave it up.
+    pub group: GroupName,
+    /// Offset in the queue that it comes from.
+    pub origin: Offset,
+    /// Reason given by the consumer, or by the shard when no attempts were left.
+    pub reason: String,
+    /// Number of deliveries to the group.
+    pub attempts: u32,
+    /// When the group gave it up.
+    pub at: WallTime,
+}
+
+/// A stored message without its payload, which is in the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Message {
+    /// Position of the sealed bytes in this node's log. Local: differs between replicas and stays
+    /// out of digests.
+    pub place: Position,
+    /// Length of the sealed bytes.
+    pub length: u32,
+    /// CRC32C of the sealed bytes, checked on every read from disk.
+    pub crc: u32,
+    /// When the shard stored it, by the leader's clock. Producers' clocks can be wrong.
+    pub published_at: WallTime,
+    /// Hash of its key. A message without key blocks no other.
+    pub key: Option<KeyHash>,
+    /// Principal that published it.
+    pub owner: Owner,
+    /// Details of a dead letter; set only in dead-letter queues.
+    pub dead: Option<Box<DeadLetter>>,
+    /// Offset at which the shard accepted it. Dead letters and redriven messages have a new offset.
+    /// Replicas that know a message at different offsets find its payload by this one.
+    pub accepted_as: Offset,
+}
+
+impl Message {
+    /// Group and reason of a dead letter, for people. Empty for other messages.
+    pub fn dead_reason(&self) -> String {
+        self.dead
+            .as_ref()
+            .map_or_else(String::new, |dead| format!("group {}: {}", dead.group, dead.reason))
+    }
+}
+
+/// The messages and groups of one address in this shard.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Queue {
+    /// Address that the queue belongs to.
+    pub address: Address,
+    /// Catalog revision of the address. A dead-letter queue has that of the original address.
+    pub revision: u64,
+    /// Order that the address promises.
+    pub order: Order,
+    /// Settings of the address.
+    pub settings: Settings,
+    /// Messages by offset.
+    pub messages: BTreeMap<u64, Message>,
+    /// Sealed bytes of all messages.
+    pub bytes: u64,
+    /// Groups by name.
+    pub groups: BTreeMap<GroupName, Group>,
+}
+
+impl Queue {
+    /// What the indexes of its groups refer to.
+    pub(crate) fn indexed(&self) -> Messages<'_> {
+        (&self.messages, self.order)
+    }
+
+    /// Computes the indexes of all groups anew. Cost: see [`Group::reindex`].
+    pub(super) fn reindex(&mut self) {
+        self.groups.values_mut().for_each(|group| group.reindex((&self.messages, self.order)));
+    }
+
+    /// Creates group `name` unless it exists. It wants the messages from `floor` on.
+    pub(crate) fn add_group(&mut self, name: &GroupName, revision: u64, floor: u64) {
+        self.groups.entry(name.clone()).or_insert_with(|| {
+            let mut group = Group { floor, revision, ..Group::default() };
+            group.start((&self.messages, self.order));
+            group
+        });
+    }
+
+    /// Stores a message after all others.
+    pub(crate) fn insert(&mut self, offset: u64, message: Message) {
+        self.bytes += u64::from(message.length);
+        // Other messages are found by the cursors of the groups.
+        if self.order == Order::Key || message.accepted_as.0 != offset {
+            let groups = self.groups.values_mut().filter(|group| group.wants(offset));
+            groups.for_each(|group| group.enqueue(offset, message.key, self.order));
+        }
+        self.messages.insert(offset, message);
+    }
+
+    /// Whether a consumer of any group holds the message at `offset`.
+    pub(crate) fn is_leased(&self, offset: u64) -> bool {
+        self.groups.values().any(|group| group.leases.contains_key(&offset))
+    }
+
+    /// Creates a queue without messages and groups.
+    pub(crate) fn new(address: Address, order: Order, settings: Settings, revision: u64) -> Self {
+        Self {
+            address,
+            revision,
+            order,
+            settings,
+            messages: BTreeMap::new(),
+            bytes: 0,
+            groups: BTreeMap::new(),
+        }
+    }
+
+    /// First offset that a group starting at `start` wants.
+    pub fn start_offset(&self, start: Start, next_offset: u64) -> u64 {
+        match start {
+            Start::Oldest => 0,
+            Start::End => next_offset,
+            Start::Time(time) => self
+                .messages
+                .iter()
+                .find(|(_, message)| message.published_at >= time)
+                .map_or(next_offset, |(offset, _)| *offset),
+        }
+    }
+
+    /// Number of messages that `group` still wants. Cost: O(messages) if groups differ in progress.
+    pub fn lag(&self, group: &Group) -> u64 {
+        self.bounded_lag(group, &mut { usize::MAX }).0
+    }
+
+    /// Like [`Queue::lag`], but visits at most half of `budget` messages and a few more, and
+    /// subtracts them. Also returns whether the result is only a lower limit.
+    pub(crate) fn bounded_lag(&self, group: &Group, budget: &mut usize) -> (u64, bool) {
+        let first = self.messages.first_key_value().map_or(u64::MAX, |(first, _)| *first);
+        let (most, mut from_floor, mut is_cut) = (*budget / 2 + 16, self.messages.len(), false);
+        if first < group.floor {
+            let counted = self.messages.range(group.floor..).take(most).count();
+            (*budget, is_cut) = (budget.saturating_sub(counted), counted == most);
+            // No more messages than offsets are below the floor.
+            from_floor = counted.max(from_floor.saturating_sub((group.floor - first) as usize));
+        }
+        let redriven = group.retries.range(..group.floor).take(most).count();
+        (
+            (from_floor.saturating_sub(group.settled.len()) + redriven) as u64,
+            is_cut || redriven == most,
+        )
+    }
+
+    /// The oldest message that `group` still wants.
+    pub fn oldest_wanted(&self, group: &Group) -> Option<&Message> {
+        let redriven = group
+            .retries
+            .range(..group.floor)
+            .next()
+            .and_then(|(offset, _)| self.messages.get(offset));
+        redriven.or_else(|| {
+            let from_floor = self.messages.range(group.floor..);
+            from_floor
+                .into_iter()
+                .find(|(offset, _)| !group.settled.contains(offset))
+                .map(|(_, m)| m)
+        })
+    }
+
+    /// Marks `offset` as settled for group `name`. Returns false if the group did not want it any
+    /// more.
+    pub(crate) fn settle(&mut self, name: &GroupName, offset: u64) -> bool {
+        let Some(group) = self.groups.get_mut(name) else { return false };
+        let Some(message) = self.messages.get(&offset).filter(|_| group.wants(offset)) else {
+            return false;
+        };
+        group.dequeue(offset, message.key);
+        if offset >= group.floor {
+            group.settled.insert(offset);
+        }
+        true
+    }
+
+    /// Whether every group has settled `offset`. False if there is no group.
+    pub(crate) fn settled_by_all(&self, offset: u64) -> bool {
+        !self.groups.is_empty() && self.groups.values().all(|group| !group.wants(offset))
+    }
+
+    /// Removes the message at `offset` from the queue and from all groups.
+    pub(crate) fn remove(&mut self, offset: u64) -> Option<Message> {
+        let message = self.messages.remove(&offset)?;
+        self.bytes -= u64::from(message.length);
+        for group in self.groups.values_mut() {
+            if group.wants(offset) {
+                group.dequeue(offset, message.key);
+            }
+            group.settled.remove(&offset);
+        }
+        Some(message)
+    }
+
+    /// Raises the floor of group `name` above all messages that it has settled, which keeps its
+    /// `settled` set small.
+    pub(super) fn raise_floor(&mut self, name: &GroupName) {
+        let Some(group) = self.groups.get_mut(name) else { return };
+        if group.settled.is_empty() {
+            return;
+        }
+        let mut floor = group.floor;
+        for offset in self.messages.range(group.floor..).map(|(offset, _)| *offset) {
+            if !group.settled.remove(&offset) {
+                break;
+            }
+            floor = offset + 1;
+        }
+        group.floor = floor;
+    }
+
+    pub(crate) fn check(&self, next_offset: u64) {
+        let bytes: u64 = self.messages.values().map(|message| u64::from(message.length)).sum();
+        assert_eq!(bytes, self.bytes, "byte count of {}", self.address);
+        assert!(self.messages.last_key_value().is_none_or(|(last, _)| *last < next_offset));
+        self.groups.values().for_each(|group| group.check(self.indexed()));
+    }
+}

@@ -1,0 +1,236 @@
+//! Pulled leases in the replicated state: how a pull takes them, and what a receipt can do.
+//!
+//! This is part of [`State::apply`]. A pulled lease has a committed deadline and no connection, so
+//! no leader and no gateway has to remember anything about it (promise P2).
+
+use std::time::Duration;
+
+use swarmmq_protocol::{
+    error::Code,
+    frame::{LeaseName, SettleAction, SettleReceipt},
+    id::{Address, GroupName, NodeId, Offset, PullId},
+    time::WallTime,
+};
+
+use super::{
+    consumer_group::{Lease, Tenure},
+    event::{Cause, Event, Returned, put_cause, read_cause},
+    leases::deadline,
+    state::State,
+};
+use crate::{
+    bug::Bug,
+    codec::{Malformed, Reader, put_text},
+    outcome::Outcome,
+};
+
+/// What one pull wants from one shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Take {
+    /// Names the pull.
+    pub pull: PullId,
+    /// Node that has the client's connection.
+    pub gateway: NodeId,
+    /// Most messages.
+    pub messages_max: u32,
+    /// Most sealed bytes.
+    pub bytes_max: u32,
+    /// Length of the leases.
+    pub lease: Duration,
+}
+
+impl Take {
+    pub(crate) fn put(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.pull.0.to_be_bytes());
+        out.extend_from_slice(&self.gateway.0.to_be_bytes());
+        for number in [self.messages_max, self.bytes_max, self.lease.as_millis() as u32] {
+            out.extend_from_slice(&number.to_be_bytes());
+        }
+    }
+
+    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
+        Ok(Self {
+            pull: PullId(reader.u128()?),
+            gateway: NodeId(reader.u16()?),
+            messages_max: reader.u32()?,
+            bytes_max: reader.u32()?,
+            lease: Duration::from_millis(reader.u32()?.into()),
+        })
+    }
+}
+
+/// What the holder of a receipt requests.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ReceiptUse {
+    /// The message is processed.
+    Ack {
+        /// It also counts after the lease, unless the message has another one.
+        is_late: bool,
+    },
+    /// The message returns to its group, with the consumer's reason.
+    Return(Cause, String),
+    /// The group gives the message up, for this reason.
+    DeadLetter(String),
+    /// The gateway could not pass the receipt on. The message returns without a failure, unless a
+    /// repetition of the pull may have reached the client.
+    Abandon,
+    /// The lease ends at another time.
+    Reschedule {
+        /// Its length from now on.
+        duration: Duration,
+        /// Longest time from its start to its end.
+        total_max: Duration,
+    },
+}
+
+impl ReceiptUse {
+    /// What `frame` requests. `total_max`: the setting `consumer.lease_max`.
+    pub(crate) fn of(frame: &SettleReceipt, total_max: Duration) -> Self {
+        let (address, reason) = (&frame.receipt.address, frame.reason.clone());
+        match frame.action {
+            SettleAction::Ack => Self::Ack { is_late: frame.is_late },
+            SettleAction::Extend { duration } => Self::Reschedule { duration, total_max },
+            SettleAction::Nack { delay } => Self::Return(Cause::Refused { delay }, reason),
+            SettleAction::Release => Self::Return(Cause::Released, String::new()),
+            SettleAction::Defer { delay } => Self::Return(Cause::Deferred { delay }, String::new()),
+            SettleAction::DeadLetter if super::leases::has_dead_letters(address) => {
+                Self::DeadLetter(reason)
+            }
+            SettleAction::DeadLetter => Self::Return(Cause::Refused { delay: None }, reason),
+        }
+    }
+
+    pub(crate) fn put(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Ack { is_late } => out.push((*is_late).into()),
+            Self::Return(cause, reason) => {
+                out.push(2);
+                put_cause(out, *cause);
+                put_text(out, reason);
+            }
+            Self::DeadLetter(reason) => {
+                out.push(3);
+                put_text(out, reason);
+            }
+            Self::Abandon => out.push(5),
+            Self::Reschedule { duration, total_max } => {
+                out.push(4);
+                out.extend_from_slice(&(duration.as_millis() as u32).to_be_bytes());
+                out.extend_from_slice(&(total_max.as_millis() as u32).to_be_bytes());
+            }
+        }
+    }
+
+    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
+        let millis = |millis: u32| Duration::from_millis(millis.into());
+        Ok(match reader.u8()? {
+            kind @ (0 | 1) => Self::Ack { is_late: kind == 1 },
+            2 => Self::Return(read_cause(reader)?, reader.text()?.to_owned()),
+            3 => Self::DeadLetter(reader.text()?.to_owned()),
+            4 => Self::Reschedule {
+                duration: millis(reader.u32()?),
+                total_max: millis(reader.u32()?),
+            },
+            5 => Self::Abandon,
+            _ => return Err(Malformed),
+        })
+    }
+}
+
+impl State {
+    /// Leases ready messages until a deadline. If leases of this pull last, it returns those.
+    pub(crate) fn pull(&mut self, address: &Address, name: &GroupName, take: &Take) -> Vec<Offset> {
+        let Some(queue) = self.queues.get_mut(address) else { return Vec::new() };
+        let Some(group) = queue.groups.get_mut(name) else { return Vec::new() };
+        let mut leased = group.pulled_by(take.pull);
+        leased.iter().for_each(|offset| group.repeat(*offset));
+        if leased.is_empty() || self.bugs.has(Bug::RepeatedPullTakesMore) {
+            let Take { pull, gateway, messages_max, bytes_max, lease } = *take;
+            let tenure = Tenure::Pulled {
+                pull,
+                gateway,
+                until: deadline(self.time, lease),
+                is_repeated: false,
+            };
+            let (messages, limit) = ((&queue.messages, queue.order), (messages_max, bytes_max));
+            leased = group.check_out(messages, Lease { since: self.time, tenure }, limit);
+        }
+        leased.into_iter().map(Offset).collect()
+    }
+
+    /// The settlement that the use of a receipt amounts to. `None`: the lease continues.
+    ///
+    /// * [`Code::MessageGone`]: the group does not want the message any more, or was removed.
+    /// * [`Code::LeaseLost`]: the lease has ended, and the group still wants the message.
+    pub(crate) fn settlement_of(
+        &self,
+        (address, name): (&Address, &GroupName),
+        lease: &LeaseName,
+        request: &ReceiptUse,
+    ) -> Result<Option<Event>, Code> {
+        let LeaseName { revision, offset, checksum, attempt, pull } = *lease;
+        let queue = self.queues.get(address).filter(|queue| {
+            queue.messages.get(&offset.0).is_some_and(|message| message.crc == checksum)
+        });
+        let group = queue.and_then(|queue| queue.groups.get(name));
+        let group = group.filter(|group| group.revision == revision && group.wants(offset.0));
+        let group = group.ok_or(Code::MessageGone)?;
+        let is_valid = match group.leases.get(&offset.0).map(|lease| lease.tenure) {
+            Some(Tenure::Pulled { .. }) if self.bugs.has(Bug::AcceptOldReceipts) => true,
+            Some(Tenure::Pulled { is_repeated: true, .. }) if *request == ReceiptUse::Abandon => {
+                false
+            }
+            Some(Tenure::Pulled { pull: of, .. }) => of == pull && group.is_leased(offset, attempt),
+            Some(Tenure::Pushed { .. }) => false,
+            None => {
+                *request == ReceiptUse::Ack { is_late: true } && group.has_ended(offset, attempt)
+            }
+        };
+        if !is_valid {
+            return Err(Code::LeaseLost);
+        }
+        let (attempt, address, group) = (group.attempt(offset.0), address.clone(), name.clone());
+        Ok(match request.clone() {
+            ReceiptUse::Ack { .. } => {
+                Some(Event::Settled { address, group, ranges: vec![(offset, 1)] })
+            }
+            ReceiptUse::Return(cause, reason) => {
+                let items = vec![Returned { offset, attempt, cause, reason }];
+                Some(Event::Returned { address, group, items })
+            }
+            ReceiptUse::Abandon => {
+                let items = vec![Returned::unprocessed(offset.0, attempt)];
+                Some(Event::Returned { address, group, items })
+            }
+            ReceiptUse::DeadLetter(reason) => {
+                Some(Event::DeadLettered { address, group, offset, reason })
+            }
+            ReceiptUse::Reschedule { .. } => None,
+        })
+    }
+
+    /// Applies the use of a receipt. A refusal changes nothing.
+    pub(super) fn use_receipt(
+        &mut self,
+        (address, name): (&Address, &GroupName),
+        lease: &LeaseName,
+        request: &ReceiptUse,
+    ) -> Outcome {
+        match (self.settlement_of((address, name), lease, request), request) {
+            (Err(code), _) => Outcome::Refused(code),
+            (Ok(Some(settlement)), _) => self.apply(self.time, super::state::NOWHERE, &settlement),
+            (Ok(None), ReceiptUse::Reschedule { duration, total_max }) => {
+                let queue = self.queues.get_mut(address).expect("the lease was found");
+                let group = queue.groups.get_mut(name).expect("the lease was found");
+                let latest: WallTime = deadline(group.leases[&lease.offset.0].since, *total_max);
+                let until = deadline(self.time, *duration);
+                if until > latest {
+                    return Outcome::Refused(Code::Limit);
+                }
+                group.reschedule(lease.offset.0, until);
+                Outcome::Done
+            }
+            (Ok(None), _) => unreachable!("every other use is a settlement"),
+        }
+    }
+}

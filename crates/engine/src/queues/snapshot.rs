@@ -1,0 +1,500 @@
+//! Encoding of a shard's state, for snapshots on disk, snapshot transfers and digests.
+//!
+//! The bytes contain no payloads. Snapshots on disk include the position of each payload in this
+//! node's log. Without positions the bytes are equal on all replicas, so they can be transferred
+//! and hashed.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use swarmmq_protocol::{
+    access::PrincipalName,
+    admin::Order,
+    id::{
+        GroupName, KeyHash, NodeId, Offset, ProducerEpoch, ProducerId, ProducerName, PullId, Salt,
+        Sequence,
+    },
+    time::WallTime,
+};
+
+use super::{
+    clock::Doubt,
+    consumer_group::{Attempts, Group, Lease, Pause, Retry, Tenure},
+    dedup::{Producer, Producers, Run},
+    dedup_keys::DedupKeys,
+    event::{put_holder, read_holder},
+    queue::{DeadLetter, Message, Queue},
+    state::{NOWHERE, State, live_segments, renumbered},
+    usage::Usages,
+};
+use crate::{
+    bug::Bugs,
+    catalog::{
+        Catalog, Definition, Entry,
+        access::Access,
+        event::{Settings, Start, put_group, read_address, read_group},
+        group_expiry::Expiry,
+        members::Members,
+        owner::Owner,
+        put_setting, read_setting,
+    },
+    codec::{Malformed, Reader, put_text},
+    log::Position,
+    raft::membership::Membership,
+};
+
+/// Version of the layout. Snapshots with another version are not read.
+const VERSION: u8 = 1;
+
+impl State {
+    /// Encodes the state with payload positions, for [`State::read`] on this node.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        self.put(true)
+    }
+
+    /// Hash of the state. Equal on all replicas that applied the same entries, and after a replay.
+    /// Cost: O(state).
+    pub fn digest(&self) -> [u8; 32] {
+        swarmmq_protocol::mac::sha256(&[&self.put(false)])
+    }
+
+    /// Decodes a state from [`State::to_bytes`].
+    pub fn read(bytes: &[u8], bugs: Bugs) -> Result<Self, Malformed> {
+        Self::read_with(bytes, true, bugs)
+    }
+
+    /// Encodes the state without payload positions, for another replica.
+    pub fn to_portable(&self) -> Vec<u8> {
+        self.put(false)
+    }
+
+    /// Decodes a state from [`State::to_portable`] of another replica. All its payloads are missing
+    /// at first: see [`State::holes`].
+    pub fn read_portable(bytes: &[u8], bugs: Bugs) -> Result<Self, Malformed> {
+        Self::read_with(bytes, false, bugs)
+    }
+
+    fn read_with(bytes: &[u8], places: bool, bugs: Bugs) -> Result<Self, Malformed> {
+        let mut r = Reader::new(bytes);
+        if r.u8()? != VERSION {
+            return Err(Malformed);
+        }
+        let time = WallTime(r.u64()?);
+        let applied = r.u64()?;
+        let next_offset = r.u64()?;
+        let removed_revision = r.u64()?;
+        let (down_since, doubt) = (WallTime(r.u64()?), Doubt::read(&mut r)?);
+        let membership = read_membership(&mut r)?;
+        let producers = read_producers(&mut r)?;
+        let catalog = read_catalog(&mut r)?;
+        let count = r.u32()?;
+        let mut queues = BTreeMap::new();
+        for _ in 0..count {
+            let queue = read_queue(&mut r, places)?;
+            queues.insert(queue.address.clone(), queue);
+        }
+        let dedup_keys = DedupKeys::read(&mut r)?;
+        r.end()?;
+        let live = live_segments(&queues);
+        let renumbered = renumbered(&queues);
+        Ok(Self {
+            time,
+            doubt,
+            down_since,
+            applied,
+            next_offset,
+            removed_revision,
+            membership,
+            producers,
+            dedup_keys,
+            usages: Usages::count(&queues),
+            queues,
+            catalog,
+            live,
+            renumbered,
+            relocated: BTreeMap::new(),
+            bugs,
+        })
+    }
+
+    fn put(&self, places: bool) -> Vec<u8> {
+        let messages: usize = self.queues.values().map(|queue| queue.messages.len()).sum();
+        let mut out = Vec::with_capacity(256 + messages * 56);
+        out.push(VERSION);
+        for number in [self.time.0, self.applied, self.next_offset, self.removed_revision] {
+            out.extend_from_slice(&number.to_be_bytes());
+        }
+        out.extend_from_slice(&self.down_since.0.to_be_bytes());
+        self.doubt.put(&mut out);
+        put_membership(&mut out, &self.membership);
+        put_producers(&mut out, &self.producers);
+        put_catalog(&mut out, &self.catalog);
+        out.extend_from_slice(&(self.queues.len() as u32).to_be_bytes());
+        self.queues.values().for_each(|queue| put_queue(&mut out, queue, places));
+        self.dedup_keys.put(&mut out);
+        out
+    }
+}
+
+pub(crate) fn put_membership(out: &mut Vec<u8>, membership: &Membership) {
+    for replicas in [&membership.voters, &membership.learners] {
+        out.push(replicas.len() as u8);
+        replicas.iter().for_each(|replica| out.extend_from_slice(&replica.to_be_bytes()));
+    }
+}
+
+pub(crate) fn read_membership(r: &mut Reader<'_>) -> Result<Membership, Malformed> {
+    let mut replicas = || {
+        let count = r.u8()?;
+        (0..count).map(|_| r.u64()).collect::<Result<Vec<u64>, Malformed>>()
+    };
+    Ok(Membership { voters: replicas()?, learners: replicas()? })
+}
+
+fn put_producers(out: &mut Vec<u8>, producers: &Producers) {
+    out.extend_from_slice(&(producers.known.len() as u32).to_be_bytes());
+    for (id, known) in &producers.known {
+        out.extend_from_slice(&id.0.to_be_bytes());
+        out.extend_from_slice(&known.epoch.0.to_be_bytes());
+        out.extend_from_slice(&known.salt.0);
+        out.extend_from_slice(&known.last.0.to_be_bytes());
+        out.extend_from_slice(&known.seen_at.0.to_be_bytes());
+        out.push(u8::from(known.closed));
+        out.push(known.recent.len() as u8);
+        for run in &known.recent {
+            for number in [run.first.0, run.offset.0, run.count] {
+                out.extend_from_slice(&number.to_be_bytes());
+            }
+        }
+        out.extend_from_slice(&(known.skipped.len() as u16).to_be_bytes());
+        for (first, last) in &known.skipped {
+            out.extend_from_slice(&first.0.to_be_bytes());
+            out.extend_from_slice(&last.0.to_be_bytes());
+        }
+    }
+}
+
+fn read_producers(r: &mut Reader<'_>) -> Result<Producers, Malformed> {
+    let count = r.u32()?;
+    let mut known = BTreeMap::new();
+    for _ in 0..count {
+        let id = ProducerId(r.u128()?);
+        let epoch = ProducerEpoch(r.u64()?);
+        let salt = Salt(r.array()?);
+        let last = Sequence(r.u64()?);
+        let seen_at = WallTime(r.u64()?);
+        let closed = r.u8()? != 0;
+        let runs = r.u8()?;
+        let recent: VecDeque<Run> = (0..runs)
+            .map(|_| {
+                Ok(Run { first: Sequence(r.u64()?), offset: Offset(r.u64()?), count: r.u64()? })
+            })
+            .collect::<Result<_, Malformed>>()?;
+        let ranges = r.u16()?;
+        let skipped = (0..ranges)
+            .map(|_| Ok((Sequence(r.u64()?), Sequence(r.u64()?))))
+            .collect::<Result<_, Malformed>>()?;
+        known.insert(id, Producer { epoch, salt, last, seen_at, closed, recent, skipped });
+    }
+    Ok(Producers::of(known))
+}
+
+fn put_catalog(out: &mut Vec<u8>, catalog: &Catalog) {
+    for number in [catalog.revision, catalog.removed_at] {
+        out.extend_from_slice(&number.to_be_bytes());
+    }
+    out.extend_from_slice(&(catalog.addresses.len() as u32).to_be_bytes());
+    for (address, entry) in &catalog.addresses {
+        put_text(out, address.as_str());
+        out.extend_from_slice(&entry.revision.to_be_bytes());
+        out.push(entry.order.to_u8());
+        entry.settings.put(out);
+        out.push(entry.groups.len() as u8);
+        for (name, group) in &entry.groups {
+            put_text(out, name.as_str());
+            out.extend_from_slice(&group.revision.to_be_bytes());
+            group.start.put(out);
+        }
+    }
+    out.extend_from_slice(&(catalog.expiring.len() as u32).to_be_bytes());
+    for ((address, group), expiry) in &catalog.expiring {
+        put_group(out, address, group);
+        expiry.put(out);
+    }
+    out.extend_from_slice(&(catalog.producers.len() as u32).to_be_bytes());
+    for ((owner, name), epoch) in &catalog.producers {
+        put_text(out, owner.as_ref().map_or("", PrincipalName::as_str));
+        put_text(out, name.as_str());
+        out.extend_from_slice(&epoch.0.to_be_bytes());
+    }
+    catalog.members.put(out);
+    let settings = catalog.listed_settings();
+    out.push(settings.len() as u8);
+    settings.iter().for_each(|setting| put_setting(out, setting));
+    for time in [catalog.clock_accepted, catalog.backup_at] {
+        out.extend_from_slice(&time.0.to_be_bytes());
+    }
+    put_text(out, &catalog.restored_from);
+    catalog.access.put(out);
+    catalog.members.put_lost(out);
+}
+
+fn read_catalog(r: &mut Reader<'_>) -> Result<Catalog, Malformed> {
+    let (revision, removed_at) = (r.u64()?, r.u64()?);
+    let count = r.u32()?;
+    let mut addresses = BTreeMap::new();
+    for _ in 0..count {
+        let (address, revision) = (read_address(r)?, r.u64()?);
+        let order = Order::from_u8(r.u8()?).ok_or(Malformed)?;
+        let settings = Settings::read(r)?;
+        let count = r.u8()?;
+        let mut groups = BTreeMap::new();
+        for _ in 0..count {
+            let group = read_group_name(r)?;
+            groups.insert(group, Definition { revision: r.u64()?, start: Start::read(r)? });
+        }
+        addresses.insert(address, Entry { revision, order, settings, groups });
+    }
+    let count = r.u32()?;
+    let expiring = (0..count)
+        .map(|_| Ok((read_group(r)?, Expiry::read(r)?)))
+        .collect::<Result<BTreeMap<_, _>, Malformed>>()?;
+    let count = r.u32()?;
+    let mut producers = BTreeMap::new();
+    for _ in 0..count {
+        let owner = Some(r.text()?).filter(|text| !text.is_empty()).map(PrincipalName::parse);
+        let owner = owner.transpose().map_err(|_| Malformed)?;
+        let name = ProducerName::parse(r.text()?).map_err(|_| Malformed)?;
+        producers.insert((owner, name), ProducerEpoch(r.u64()?));
+    }
+    let members = Members::read(r)?;
+    let mut catalog = Catalog {
+        revision,
+        removed_at,
+        addresses,
+        expiring,
+        producers,
+        members,
+        ..Catalog::default()
+    };
+    for _ in 0..r.u8()? {
+        catalog.set(read_setting(r)?);
+    }
+    (catalog.clock_accepted, catalog.backup_at) = (WallTime(r.u64()?), WallTime(r.u64()?));
+    catalog.restored_from = r.text()?.to_owned();
+    catalog.access = Access::read(r)?;
+    catalog.members.read_lost(r)?;
+    Ok(catalog)
+}
+
+fn read_group_name(r: &mut Reader<'_>) -> Result<GroupName, Malformed> {
+    GroupName::parse(r.text()?).map_err(|_| Malformed)
+}
+
+fn put_queue(out: &mut Vec<u8>, queue: &Queue, places: bool) {
+    put_text(out, queue.address.as_str());
+    out.extend_from_slice(&queue.revision.to_be_bytes());
+    out.push(queue.order.to_u8());
+    queue.settings.put(out);
+    out.extend_from_slice(&(queue.messages.len() as u32).to_be_bytes());
+    for (offset, message) in &queue.messages {
+        out.extend_from_slice(&offset.to_be_bytes());
+        if places {
+            out.extend_from_slice(&message.place.segment.to_be_bytes());
+            out.extend_from_slice(&message.place.offset.to_be_bytes());
+        }
+        out.extend_from_slice(&message.length.to_be_bytes());
+        out.extend_from_slice(&message.crc.to_be_bytes());
+        out.extend_from_slice(&message.published_at.0.to_be_bytes());
+        out.extend_from_slice(&message.owner.0);
+        let moved = message.accepted_as.0 != *offset;
+        let present = [message.key.is_some(), message.dead.is_some(), moved];
+        out.push(
+            present.iter().enumerate().fold(0, |flags, (bit, set)| flags | u8::from(*set) << bit),
+        );
+        if let Some(key) = message.key {
+            out.extend_from_slice(&key.0);
+        }
+        if let Some(dead) = &message.dead {
+            put_text(out, dead.group.as_str());
+            out.extend_from_slice(&dead.origin.0.to_be_bytes());
+            put_text(out, &dead.reason);
+            out.extend_from_slice(&dead.attempts.to_be_bytes());
+            out.extend_from_slice(&dead.at.0.to_be_bytes());
+        }
+        if moved {
+            out.extend_from_slice(&message.accepted_as.0.to_be_bytes());
+        }
+    }
+    out.push(queue.groups.len() as u8);
+    for (name, group) in &queue.groups {
+        put_text(out, name.as_str());
+        put_progress(out, group);
+    }
+}
+
+fn put_progress(out: &mut Vec<u8>, group: &Group) {
+    let Attempts { leased_to, highest, replayed_to, replayed_highest } = group.attempts;
+    for number in [group.revision, group.floor, group.dead_lettered, leased_to, replayed_to] {
+        out.extend_from_slice(&number.to_be_bytes());
+    }
+    for number in [highest, replayed_highest, group.settled.len() as u32] {
+        out.extend_from_slice(&number.to_be_bytes());
+    }
+    group.settled.iter().for_each(|offset| out.extend_from_slice(&offset.to_be_bytes()));
+    out.extend_from_slice(&(group.leases.len() as u32).to_be_bytes());
+    for (offset, lease) in &group.leases {
+        out.extend_from_slice(&offset.to_be_bytes());
+        put_lease(out, lease);
+    }
+    out.extend_from_slice(&(group.retries.len() as u32).to_be_bytes());
+    for (offset, retry) in &group.retries {
+        let (until, set_at) = retry.pause.map_or((0, 0), |pause| (pause.until.0, pause.set_at.0));
+        for number in [*offset, retry.position, until, set_at] {
+            out.extend_from_slice(&number.to_be_bytes());
+        }
+        out.extend_from_slice(&retry.attempt.to_be_bytes());
+        out.extend_from_slice(&retry.failures.to_be_bytes());
+        out.push(retry.is_suspect.into());
+    }
+}
+
+fn put_lease(out: &mut Vec<u8>, lease: &Lease) {
+    out.extend_from_slice(&lease.since.0.to_be_bytes());
+    match lease.tenure {
+        Tenure::Pushed { holder, is_begun, duration } => {
+            out.push(is_begun.into());
+            put_holder(out, holder);
+            out.extend_from_slice(&(duration.as_millis() as u32).to_be_bytes());
+        }
+        Tenure::Pulled { pull, gateway, until, is_repeated } => {
+            out.push(2 + u8::from(is_repeated));
+            out.extend_from_slice(&pull.0.to_be_bytes());
+            out.extend_from_slice(&gateway.0.to_be_bytes());
+            out.extend_from_slice(&until.0.to_be_bytes());
+        }
+    }
+}
+
+fn read_lease(r: &mut Reader<'_>) -> Result<Lease, Malformed> {
+    let since = WallTime(r.u64()?);
+    let tenure = match r.u8()? {
+        kind @ (0 | 1) => Tenure::Pushed {
+            holder: read_holder(r)?,
+            is_begun: kind == 1,
+            duration: std::time::Duration::from_millis(r.u32()?.into()),
+        },
+        kind @ (2 | 3) => Tenure::Pulled {
+            is_repeated: kind == 3,
+            pull: PullId(r.u128()?),
+            gateway: NodeId(r.u16()?),
+            until: WallTime(r.u64()?),
+        },
+        _ => return Err(Malformed),
+    };
+    Ok(Lease { since, tenure })
+}
+
+/// Reads a group without its indexes. Refuses one that names a message which `queue` lacks.
+fn read_progress(r: &mut Reader<'_>, queue: &Queue) -> Result<Group, Malformed> {
+    let (revision, floor, dead_lettered) = (r.u64()?, r.u64()?, r.u64()?);
+    let (leased_to, replayed_to) = (r.u64()?, r.u64()?);
+    let attempts =
+        Attempts { leased_to, replayed_to, highest: r.u32()?, replayed_highest: r.u32()? };
+    let settled = (0..r.u32()?).map(|_| r.u64()).collect::<Result<BTreeSet<u64>, Malformed>>()?;
+    let mut group = Group { revision, floor, settled, attempts, dead_lettered, ..Group::default() };
+    for _ in 0..r.u32()? {
+        group.leases.insert(r.u64()?, read_lease(r)?);
+    }
+    for _ in 0..r.u32()? {
+        let (offset, position) = (r.u64()?, r.u64()?);
+        let (until, set_at) = (WallTime(r.u64()?), WallTime(r.u64()?));
+        let pause = (until != WallTime(0)).then_some(Pause { until, set_at });
+        let (attempt, failures, is_suspect) = (r.u32()?, r.u32()?, r.u8()? != 0);
+        group.retries.insert(offset, Retry { attempt, failures, pause, is_suspect, position });
+    }
+    let is_known = |offset: &u64| queue.messages.contains_key(offset);
+    let is_whole = group.leases.keys().chain(group.retries.keys()).all(is_known);
+    if is_whole { Ok(group) } else { Err(Malformed) }
+}
+
+fn read_queue(r: &mut Reader<'_>, places: bool) -> Result<Queue, Malformed> {
+    let (address, revision) = (read_address(r)?, r.u64()?);
+    let order = Order::from_u8(r.u8()?).ok_or(Malformed)?;
+    let settings = Settings::read(r)?;
+    let mut queue = Queue::new(address, order, settings, revision);
+    let count = r.u32()?;
+    let mut messages = Vec::new();
+    for _ in 0..count {
+        let offset = r.u64()?;
+        let message = read_message(r, offset, places)?;
+        queue.bytes += u64::from(message.length);
+        messages.push((offset, message));
+    }
+    queue.messages = messages.into_iter().collect();
+    let count = r.u8()?;
+    for _ in 0..count {
+        let name = read_group_name(r)?;
+        let group = read_progress(r, &queue)?;
+        queue.groups.insert(name, group);
+    }
+    queue.reindex();
+    Ok(queue)
+}
+
+fn read_message(r: &mut Reader<'_>, offset: u64, places: bool) -> Result<Message, Malformed> {
+    let place = if places { Position { segment: r.u32()?, offset: r.u32()? } } else { NOWHERE };
+    let length = r.u32()?;
+    let crc = r.u32()?;
+    let published_at = WallTime(r.u64()?);
+    let owner = Owner(r.array()?);
+    let flags = r.u8()?;
+    let key = if flags & 1 != 0 { Some(KeyHash(r.array()?)) } else { None };
+    let dead = if flags & 2 != 0 {
+        let group = read_group_name(r)?;
+        let origin = Offset(r.u64()?);
+        let reason = r.text()?.to_owned();
+        let (attempts, at) = (r.u32()?, WallTime(r.u64()?));
+        Some(Box::new(DeadLetter { group, origin, reason, attempts, at }))
+    } else {
+        None
+    };
+    let accepted_as = Offset(if flags & 4 != 0 { r.u64()? } else { offset });
+    Ok(Message { place, length, crc, published_at, key, owner, dead, accepted_as })
+}
+
+#[cfg(test)]
+mod tests {
+    use swarmmq_protocol::{id::DedupHash, limits::DEDUP_WINDOW};
+
+    use super::*;
+    use crate::{
+        catalog::event::CatalogEvent,
+        queues::{
+            dedup_keys::Taken,
+            event::{Event, tests::every_event},
+        },
+    };
+
+    #[test]
+    fn a_state_survives_encoding_and_another_version_is_not_read() {
+        let mut state = State::default();
+        // Twice, so that after each removal the removed things are created again.
+        for event in every_event().iter().chain(&every_event()) {
+            let is_removal =
+                matches!(event, Event::QueueRemoved { .. } | Event::GroupRemoved { .. })
+                    || matches!(event, Event::Catalog(CatalogEvent::AddressRemoved { .. }));
+            if !is_removal {
+                state.apply(WallTime(5), NOWHERE, event);
+            }
+        }
+        let (key, owner) = (DedupHash([7; 16]), Owner([8; 6]));
+        let taken = Taken { at: WallTime(5), key, offset: Offset(3), owner };
+        state.dedup_keys.take(state.queues.keys().next().unwrap(), DEDUP_WINDOW, taken);
+        assert!(!state.queues.is_empty() && !state.catalog.addresses.is_empty());
+        let bytes = state.to_bytes();
+        assert_eq!(State::read(&bytes, Bugs::NONE).unwrap().to_bytes(), bytes);
+        let mut other = bytes;
+        other[0] = VERSION + 1;
+        assert!(State::read(&other, Bugs::NONE).is_err());
+    }
+}

@@ -1,0 +1,739 @@
+//! The replicated state of a shard. [`State::apply`] is its only writer, both in operation and in
+//! recovery.
+//!
+//! `apply` is deterministic: it reads only the event and the state. Positions of payloads in this
+//! node's log are passed beside the event. They differ between replicas and stay out of digests.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use swarmmq_protocol::{
+    admin::Order,
+    envelope::{self, HeaderView},
+    error::Code,
+    id::{Address, DedupHash, GroupName, KeyHash, Offset, ProducerId, Sequence},
+    time::WallTime,
+};
+
+use super::{
+    clock::Doubt,
+    dedup::{Producers, Verdict},
+    dedup_keys::{DedupKeys, DedupLimit, Taken},
+    event::Event,
+    queue::{DeadLetter, Message, Queue},
+    usage::{Usage, Usages},
+};
+use crate::{
+    bug::{Bug, Bugs},
+    catalog::{
+        Catalog,
+        event::{CatalogEvent, Settings, Start},
+        owner::Owner,
+    },
+    log::Position,
+    outcome::{Outcome, Placed, PlacedRun},
+    raft::{group::FOUNDING_INDEX, membership::Membership},
+};
+
+/// Position of a payload that this replica does not have. No segment has this number.
+pub const NOWHERE: Position = Position { segment: 0, offset: 0 };
+
+/// Content of a log segment that is still needed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Live {
+    /// Messages with their payload in the segment.
+    pub messages: u64,
+    /// Sealed bytes of these messages.
+    pub bytes: u64,
+}
+
+/// What the messages of `queues` need of each segment.
+pub(crate) fn live_segments(queues: &BTreeMap<Address, Queue>) -> BTreeMap<u32, Live> {
+    let mut live: BTreeMap<u32, Live> = BTreeMap::new();
+    for message in queues.values().flat_map(|queue| queue.messages.values()) {
+        let entry = live.entry(message.place.segment).or_default();
+        entry.messages += 1;
+        entry.bytes += u64::from(message.length);
+    }
+    live
+}
+
+/// The state of a shard: replicated facts, and a local index of payload positions.
+#[derive(Clone, Debug, Default)]
+pub struct State {
+    /// Stamp of the latest entry. It decreases only with [`Event::ClockSet`]. Deletions use
+    /// [`State::deletion_time`].
+    pub time: WallTime,
+    /// What the wall clocks claim, and the cluster does not believe yet.
+    pub doubt: Doubt,
+    /// Stamp of the last entry before the downtime that is in doubt.
+    pub(crate) down_since: WallTime,
+    /// Index of the latest applied entry.
+    pub applied: u64,
+    /// Offset of the next message.
+    pub next_offset: u64,
+    /// Catalog revision of the latest removal in this shard. A leader with an older catalog cannot
+    /// tell what has been removed.
+    pub removed_revision: u64,
+    /// The replicas of this shard.
+    pub membership: Membership,
+    /// Sessions and sequences of producers.
+    pub producers: Producers,
+    /// Deduplication keys in use.
+    pub dedup_keys: DedupKeys,
+    /// Queues by address.
+    pub queues: BTreeMap<Address, Queue>,
+    /// The cluster's catalog; empty outside the cluster shard.
+    pub catalog: Catalog,
+    /// What the messages of each principal take; follows from the queues.
+    pub(crate) usages: Usages,
+    /// Local: segments with payloads of existing messages.
+    pub(crate) live: BTreeMap<u32, Live>,
+    /// Local: addresses of dead letters and redriven messages. The key is the offset at which the
+    /// shard accepted the message, then its current offset.
+    pub(crate) renumbered: BTreeMap<(u64, u64), Address>,
+    /// Local, while recovering: positions of payloads whose messages belong to entries that are not
+    /// applied yet.
+    pub(crate) relocated: BTreeMap<(Address, u64), Position>,
+    pub(crate) bugs: Bugs,
+}
+
+impl PartialEq for State {
+    /// Compares what replicas agree on. Payload positions are local and ignored.
+    fn eq(&self, other: &Self) -> bool {
+        self.digest() == other.digest()
+    }
+}
+
+impl State {
+    /// Applies one committed event of an entry stamped `time`.
+    ///
+    /// * `body`: position of the entry's bytes in this node's log. Message positions are relative
+    ///   to it.
+    /// * Every committed event is applicable. An outdated one changes nothing.
+    pub fn apply(&mut self, time: WallTime, body: Position, event: &Event) -> Outcome {
+        if !matches!(event, Event::ClockSet { .. }) {
+            self.time = self.time.max(time);
+        }
+        self.removed_revision = self.removed_revision.max(event.removed_revision());
+        match event {
+            Event::Opened { producer, epoch, salt, age, producers_max } => {
+                let session = (*producer, *epoch, *salt);
+                let times = (self.time, self.deletion_time());
+                let opened = self.producers.open(times, session, *age, *producers_max as usize);
+                opened.map_or_else(|refusal| Outcome::Refused(refusal.code()), |()| Outcome::Done)
+            }
+            Event::Closed { producer, epoch } => {
+                self.producers.close(*producer, *epoch);
+                Outcome::Done
+            }
+            Event::Skipped { producer, epoch, first, last } => {
+                skipped(self.producers.skip(self.time, *producer, *epoch, *first, *last))
+            }
+            Event::Published { messages, at, dedup } => {
+                Outcome::Placed(self.publish(body, messages, *at, *dedup))
+            }
+            Event::QueueMade { address, order, settings, revision } => {
+                self.make_queue(address, *order, settings, *revision)
+            }
+            Event::QueueChanged { address, settings } => self.change_queue(address, settings),
+            Event::QueueRemoved { address, revision } => self.remove_queue(address, *revision),
+            Event::QueuePurged { address } => self.empty(address, false),
+            Event::GroupMade { address, group, start, revision } => {
+                self.make_group(address, group, *start, *revision)
+            }
+            Event::GroupRemoved { address, group, revision } => {
+                self.remove_group(address, group, *revision)
+            }
+            Event::GroupSought { address, group, start } => self.seek(address, group, *start),
+            Event::Checkout { address, group, holder, max } => {
+                Outcome::Leased(self.check_out((address, group), *holder, *max))
+            }
+            Event::Pulled { address, group, take } => {
+                Outcome::Leased(self.pull(address, group, take))
+            }
+            Event::ReceiptUsed { address, group, lease, usage } => {
+                self.use_receipt((address, group), lease, usage)
+            }
+            Event::Prolonged { address, group, lease, duration } => {
+                self.prolong((address, group), *lease, *duration)
+            }
+            Event::Begun { address, group, items } => self.begin(address, group, items),
+            Event::Settled { address, group, ranges } => self.settle_ranges(address, group, ranges),
+            Event::Returned { address, group, items } => {
+                items.iter().for_each(|item| self.give_back(address, group, item));
+                Outcome::Done
+            }
+            Event::DeadLettered { address, group, offset, reason } => {
+                self.give_up((address, group), *offset, reason)
+            }
+            Event::Redriven { address, to_group, offsets } => {
+                self.redrive(address, to_group.as_ref(), offsets)
+            }
+            Event::DeadLettersPurged { address, offsets } => {
+                self.purge_dead_letters(address, offsets)
+            }
+            Event::Ticked => self.forget_old(),
+            Event::ClockSet { step_ms, doubt } => self.set_clock(time, *step_ms, *doubt),
+            Event::Catalog(event) => self.apply_to_catalog(event),
+        }
+    }
+
+    fn give_up(
+        &mut self,
+        (address, name): (&Address, &GroupName),
+        at: Offset,
+        why: &str,
+    ) -> Outcome {
+        let group = self.queues.get(address).and_then(|queue| queue.groups.get(name));
+        let attempts = group.map_or(1, |group| group.attempt(at.0).0);
+        self.dead_letter_message(address, name, at.0, (why, attempts));
+        Outcome::Done
+    }
+
+    fn apply_to_catalog(&mut self, event: &CatalogEvent) -> Outcome {
+        let deletes_by_age = matches!(event, CatalogEvent::GroupExpired { .. });
+        self.catalog.apply(if deletes_by_age { self.deletion_time() } else { self.time }, event)
+    }
+
+    fn make_queue(
+        &mut self,
+        address: &Address,
+        order: Order,
+        settings: &Settings,
+        revision: u64,
+    ) -> Outcome {
+        let order = if self.bugs.has(Bug::IgnoreKeyLocks) { Order::None } else { order };
+        let made = || Queue::new(address.clone(), order, settings.clone(), revision);
+        self.queues.entry(address.clone()).or_insert_with(made);
+        Outcome::Done
+    }
+
+    fn change_queue(&mut self, address: &Address, settings: &Settings) -> Outcome {
+        let Some(queue) = self.queues.get_mut(address) else {
+            return Outcome::Refused(Code::NoSuchAddress);
+        };
+        queue.settings = settings.clone();
+        self.dedup_keys.set_window(self.deletion_time(), address, settings.dedup_window);
+        self.sweep(address);
+        Outcome::Done
+    }
+
+    pub(crate) fn remove_queue(&mut self, address: &Address, revision: u64) -> Outcome {
+        if self.queues.get(address).is_none_or(|queue| queue.revision > revision) {
+            return Outcome::Refused(Code::NoSuchAddress);
+        }
+        self.dedup_keys.remove(address);
+        self.empty(address, true)
+    }
+
+    fn make_group(
+        &mut self,
+        address: &Address,
+        group: &GroupName,
+        start: Start,
+        revision: u64,
+    ) -> Outcome {
+        let next_offset = self.next_offset;
+        let Some(queue) = self.queues.get_mut(address) else {
+            return Outcome::Refused(Code::NoSuchAddress);
+        };
+        let floor = queue.start_offset(start, next_offset);
+        queue.add_group(group, revision, floor);
+        self.sweep(address);
+        Outcome::Done
+    }
+
+    fn remove_group(&mut self, address: &Address, group: &GroupName, revision: u64) -> Outcome {
+        let Some(queue) = self.queues.get_mut(address) else {
+            return Outcome::Refused(Code::NoSuchAddress);
+        };
+        if queue.groups.get(group).is_none_or(|known| known.revision > revision) {
+            return Outcome::Refused(Code::NoSuchGroup);
+        }
+        let removed = queue.groups.remove(group).expect("looked at above");
+        let lag = queue.lag(&removed);
+        self.sweep(address);
+        Outcome::Count(lag)
+    }
+
+    fn settle_ranges(
+        &mut self,
+        address: &Address,
+        group: &GroupName,
+        ranges: &[(Offset, u32)],
+    ) -> Outcome {
+        for (first, count) in ranges {
+            for offset in first.0..first.0.saturating_add(u64::from(*count)) {
+                self.settle(address, group, offset);
+            }
+        }
+        if let Some(queue) = self.queues.get_mut(address) {
+            queue.raise_floor(group);
+        }
+        Outcome::Done
+    }
+
+    /// Forgets producers, deduplication keys and messages that are old enough.
+    fn forget_old(&mut self) -> Outcome {
+        self.producers.forget(self.deletion_time());
+        self.dedup_keys.forget(self.deletion_time());
+        let ages = |queue: &&Queue| queue.settings.min_age > Duration::ZERO;
+        let aging: Vec<Address> =
+            self.queues.values().filter(ages).map(|queue| queue.address.clone()).collect();
+        let time = self.deletion_time();
+        for address in &aging {
+            // A young message before an old one only delays its deletion. Cost: O(old messages).
+            let queue = &self.queues[address];
+            let old = queue
+                .messages
+                .iter()
+                .take_while(|(_, it)| is_aged(time, it, queue.settings.min_age));
+            let gone: Vec<u64> =
+                old.map(|(at, _)| *at).filter(|at| queue.settled_by_all(*at)).collect();
+            gone.into_iter().for_each(|offset| self.drop_message(address, offset));
+        }
+        Outcome::Done
+    }
+
+    /// Records the index up to which everything is applied. Called once per entry; snapshots store
+    /// it with the state.
+    pub(crate) fn applied_to(&mut self, index: u64) {
+        self.applied = index;
+    }
+
+    /// The initial state of a consensus group with one replica.
+    pub fn founded(replica: u64, bugs: Bugs) -> Self {
+        Self {
+            applied: FOUNDING_INDEX,
+            membership: Membership::alone(replica),
+            bugs,
+            ..Self::default()
+        }
+    }
+
+    /// Applies a committed membership change.
+    pub(crate) fn regroup(&mut self, membership: Membership) {
+        self.membership = membership;
+    }
+
+    /// Number of messages without payload on this replica.
+    pub fn hole_count(&self) -> u64 {
+        self.live.get(&NOWHERE.segment).map_or(0, |live| live.messages)
+    }
+
+    /// The message at `offset`, if this replica lacks its payload.
+    pub(crate) fn hole(&self, address: &Address, offset: u64) -> Option<&Message> {
+        let message = self.queues.get(address)?.messages.get(&offset)?;
+        (message.place == NOWHERE).then_some(message)
+    }
+
+    /// Messages whose payloads this replica lacks. Cost: O(messages), or O(1) if there are none.
+    pub fn holes(&self) -> Vec<(Address, u64)> {
+        if self.hole_count() == 0 { Vec::new() } else { self.lying(&|place, _| place == NOWHERE) }
+    }
+
+    /// Messages for whose payload position and length `is_there` returns true.
+    fn lying(&self, is_there: &dyn Fn(Position, u32) -> bool) -> Vec<(Address, u64)> {
+        let of = |queue: &Queue| {
+            let there = queue
+                .messages
+                .iter()
+                .filter(|(_, message)| is_there(message.place, message.length));
+            there.map(|(offset, _)| (queue.address.clone(), *offset)).collect::<Vec<_>>()
+        };
+        self.queues.values().flat_map(of).collect()
+    }
+
+    /// Marks payloads as missing where `is_gone` returns true. Cost: O(messages).
+    pub(crate) fn lose(&mut self, is_gone: &dyn Fn(Position, u32) -> bool) {
+        for (address, offset) in self.lying(is_gone) {
+            self.moved(&address, offset, NOWHERE);
+        }
+    }
+
+    fn publish(
+        &mut self,
+        body: Position,
+        messages: &[u8],
+        at: u32,
+        dedup: DedupLimit,
+    ) -> Vec<PlacedRun> {
+        let mut runs: Vec<PlacedRun> = Vec::new();
+        let mut rest = messages;
+        let mut address: Option<Address> = None;
+        let same_key = self.bugs.has(Bug::LockAllKeysTogether).then_some(KeyHash([0; 16]));
+        while !rest.is_empty() {
+            let from = at + (messages.len() - rest.len()) as u32;
+            let Ok((sealed, after)) = envelope::split_sealed(rest) else {
+                unreachable!("the leader proposes only batches that it has parsed");
+            };
+            let length = (rest.len() - after.len()) as u32;
+            let bytes = &rest[..length as usize];
+            rest = after;
+
+            let header = sealed.header();
+            let known = address.as_ref().is_some_and(|known| known.as_str() == header.address());
+            if !known {
+                address = Address::parse(header.address())
+                    .ok()
+                    .filter(|found| self.queues.contains_key(found));
+            }
+            let mut verdict =
+                self.producers.classify(header.producer(), header.epoch(), header.sequence());
+            if verdict == Verdict::Gap && self.bugs.has(Bug::AcceptGaps) {
+                self.accept_gap(header.producer(), header.sequence());
+                verdict = Verdict::New;
+            }
+            let placed = match verdict {
+                Verdict::Seen(offset) => Placed::Seen(offset),
+                Verdict::Gap => Placed::Refused(Code::Gap),
+                Verdict::Fenced => Placed::Refused(Code::Fenced),
+                Verdict::NotOpen => Placed::Refused(Code::NotOpen),
+                Verdict::New if !self.producers.salt_matches(header.producer(), &header.salt()) => {
+                    Placed::Refused(Code::NotOpen)
+                }
+                Verdict::New => match &address {
+                    None => Placed::Refused(Code::NoSuchAddress),
+                    Some(address) => {
+                        let message = Message {
+                            place: Position { segment: body.segment, offset: body.offset + from },
+                            length,
+                            crc: crate::log::crc32c(bytes),
+                            published_at: self.time,
+                            key: header.key_hash().map(|key| same_key.unwrap_or(key)),
+                            owner: Owner::of(header.producer()),
+                            dead: None,
+                            accepted_as: Offset(self.next_offset),
+                        };
+                        self.place(address, &header, message, dedup)
+                    }
+                },
+            };
+            extend_runs(&mut runs, placed);
+        }
+        runs
+    }
+
+    /// Gives a message the next offset, unless an earlier one has its deduplication key.
+    fn place(
+        &mut self,
+        address: &Address,
+        header: &HeaderView<'_>,
+        message: Message,
+        dedup: DedupLimit,
+    ) -> Placed {
+        let (producer, sequence) = (header.producer(), header.sequence());
+        let offset = Offset(self.next_offset);
+        match header.dedup().map(|key| self.take_dedup_key(address, key, message.owner, dedup)) {
+            Some(Err(code)) => return Placed::Refused(code),
+            Some(Ok(Some(first))) => {
+                // The sequence still counts as used: the next one is no gap, and copies get the
+                // same response.
+                self.producers.take(self.time, producer, sequence, first);
+                return Placed::Seen(Some(first));
+            }
+            Some(Ok(None)) | None => {}
+        }
+        self.next_offset += 1;
+        self.producers.take(self.time, producer, sequence, offset);
+        self.add(address.clone(), offset.0, message);
+        Placed::New(offset)
+    }
+
+    /// Reserves `key` for the next message, or returns the offset of the message that has
+    /// it.
+    fn take_dedup_key(
+        &mut self,
+        address: &Address,
+        key: DedupHash,
+        owner: Owner,
+        limit: DedupLimit,
+    ) -> Result<Option<Offset>, Code> {
+        self.dedup_keys.forget(self.deletion_time());
+        if let Some(first) = self.dedup_keys.find(address, &key)
+            && !self.bugs.has(Bug::IgnoreDedupKeys)
+        {
+            return Ok(Some(first));
+        }
+        if self.bugs.has(Bug::ShareDedupKeys)
+            && let Some((_, taken)) = self.dedup_keys.iter().find(|(_, taken)| taken.key == key)
+        {
+            return Ok(Some(taken.offset));
+        }
+        let has_share = limit.has_share && !self.bugs.has(Bug::IgnoreDedupShares);
+        if !self.dedup_keys.share(limit.keys_max, has_share.then_some(owner)).has_capacity() {
+            return Err(Code::DedupFull);
+        }
+        let queue = self.queues.get(address).expect("the caller looked the queue up");
+        let taken = Taken { at: self.time, key, offset: Offset(self.next_offset), owner };
+        self.dedup_keys.take(address, queue.settings.dedup_window, taken);
+        Ok(None)
+    }
+
+    fn accept_gap(&mut self, producer: ProducerId, sequence: Sequence) {
+        if let Some(known) = self.producers.known.get_mut(&producer) {
+            known.last = Sequence(sequence.0 - 1);
+        }
+    }
+
+    pub(crate) fn add(&mut self, address: Address, offset: u64, mut message: Message) {
+        if !self.relocated.is_empty()
+            && let Some(place) = self.relocated.remove(&(address.clone(), offset))
+        {
+            message.place = place;
+        }
+        let live = self.live.entry(message.place.segment).or_default();
+        live.messages += 1;
+        live.bytes += u64::from(message.length);
+        if message.accepted_as.0 != offset {
+            self.renumbered.insert((message.accepted_as.0, offset), address.clone());
+        }
+        let queue = self.queues.get_mut(&address).expect("the caller looked the queue up");
+        self.usages.add(message.owner, Usage::of(&message));
+        queue.insert(offset, message);
+    }
+
+    pub(super) fn drop_message(&mut self, address: &Address, offset: u64) {
+        let Some(message) = self.queues.get_mut(address).and_then(|queue| queue.remove(offset))
+        else {
+            return;
+        };
+        self.renumbered.remove(&(message.accepted_as.0, offset));
+        self.usages.remove(message.owner, Usage::of(&message));
+        self.release(&message);
+    }
+
+    /// All messages here with the payload that another replica calls `name`.
+    ///
+    /// The other replica can be behind or ahead: it may not have applied that the message became a
+    /// dead letter or was redriven.
+    pub(crate) fn copies<'a>(&'a self, name: &'a MessageName) -> impl Iterator<Item = &'a Message> {
+        let MessageName { address, offset, accepted_as } = name;
+        let find = |address: &Address, offset: u64| self.queues.get(address)?.messages.get(&offset);
+        let original = find(&address.base(), accepted_as.0);
+        let renumbered = self.renumbered.range((accepted_as.0, 0)..=(accepted_as.0, u64::MAX));
+        let renumbered =
+            renumbered.filter_map(move |((_, offset), address)| find(address, *offset));
+        find(address, *offset).into_iter().chain(original).chain(renumbered)
+    }
+
+    fn release(&mut self, message: &Message) {
+        let live = self
+            .live
+            .get_mut(&message.place.segment)
+            .expect("every message is counted in its segment");
+        live.messages -= 1;
+        live.bytes -= u64::from(message.length);
+        if live.messages == 0 {
+            self.live.remove(&message.place.segment);
+        }
+    }
+
+    fn settle(&mut self, address: &Address, group: &GroupName, offset: u64) {
+        let time = self.deletion_time();
+        let bugs = self.bugs;
+        let Some(queue) = self.queues.get_mut(address) else { return };
+        if !queue.settle(group, offset) {
+            return;
+        }
+        let all = queue.settled_by_all(offset) || bugs.has(Bug::DeleteAtFirstSettle);
+        let aged =
+            queue.messages.get(&offset).is_some_and(|m| is_aged(time, m, queue.settings.min_age));
+        if all && aged {
+            self.drop_message(address, offset);
+        }
+    }
+
+    /// Removes messages that every group has settled and that have reached their minimum age. Cost:
+    /// O(messages of the queue).
+    fn sweep(&mut self, address: &Address) {
+        let time = self.deletion_time();
+        let Some(queue) = self.queues.get_mut(address) else { return };
+        let names: Vec<GroupName> = queue.groups.keys().cloned().collect();
+        names.iter().for_each(|name| queue.raise_floor(name));
+        let min_age = queue.settings.min_age;
+        let gone: Vec<u64> = queue
+            .messages
+            .iter()
+            .filter(|(offset, message)| {
+                is_aged(time, message, min_age) && queue.settled_by_all(**offset)
+            })
+            .map(|(offset, _)| *offset)
+            .collect();
+        gone.into_iter().for_each(|offset| self.drop_message(address, offset));
+    }
+
+    fn empty(&mut self, address: &Address, remove: bool) -> Outcome {
+        let Some(queue) = self.queues.get_mut(address) else {
+            return Outcome::Refused(Code::NoSuchAddress);
+        };
+        let mut count = queue.messages.len() as u64;
+        if self.bugs.has(Bug::CountOnlyUnreadInPurge) {
+            count -= queue.messages.keys().filter(|at| queue.settled_by_all(**at)).count() as u64;
+        }
+        let offsets: Vec<u64> = queue.messages.keys().copied().collect();
+        offsets.into_iter().for_each(|offset| self.drop_message(address, offset));
+        if remove {
+            self.queues.remove(address);
+        }
+        Outcome::Count(count)
+    }
+
+    fn seek(
+        &mut self,
+        address: &Address,
+        name: &GroupName,
+        start: crate::catalog::event::Start,
+    ) -> Outcome {
+        let next_offset = self.next_offset;
+        let Some(queue) = self.queues.get_mut(address) else {
+            return Outcome::Refused(Code::NoSuchAddress);
+        };
+        let floor = queue.start_offset(start, next_offset);
+        let Some(group) = queue.groups.get_mut(name) else {
+            return Outcome::Refused(Code::NoSuchGroup);
+        };
+        let kept = self.bugs.has(Bug::SeekKeepsFailures).then(|| group.retries.split_off(&floor));
+        group.seek((&queue.messages, queue.order), floor);
+        if let Some(kept) = kept {
+            group.retries = kept;
+            group.reindex((&queue.messages, queue.order));
+        }
+        let lag = queue.lag(&queue.groups[name]);
+        self.sweep(address);
+        Outcome::Count(lag)
+    }
+
+    /// Moves the message at `offset` to `ADDRESS.dlq` of this shard. Its payload stays in place.
+    pub(super) fn dead_letter_message(
+        &mut self,
+        address: &Address,
+        name: &GroupName,
+        offset: u64,
+        (reason, attempts): (&str, u32),
+    ) {
+        let Some(queue) = self.queues.get_mut(address) else { return };
+        if address.is_dead_letter() {
+            return;
+        }
+        let Some(message) = queue.messages.get(&offset).cloned() else { return };
+        let Some(group) = queue.groups.get_mut(name) else { return };
+        if !group.wants(offset) {
+            return;
+        }
+        let Some(dead_address) = address.dead_letter() else { return };
+        group.dead_lettered += 1;
+        let settings = queue.settings.for_dead_letters();
+        let (order, revision) = (queue.order, queue.revision);
+        self.queues
+            .entry(dead_address.clone())
+            .or_insert_with(|| Queue::new(dead_address.clone(), order, settings, revision));
+        let (group, origin, reason) = (name.clone(), Offset(offset), reason.to_owned());
+        let dead = DeadLetter { group, origin, reason, attempts, at: self.time };
+        let dead_letter = Message { dead: Some(Box::new(dead)), ..message };
+        let next = self.next_offset;
+        self.next_offset += 1;
+        self.add(dead_address, next, dead_letter);
+        self.settle(address, name, offset);
+        if let Some(queue) = self.queues.get_mut(address) {
+            queue.raise_floor(name);
+        }
+    }
+
+    /// Points a message at another copy of its payload in the log, so that the old segment can be
+    /// reused. Local.
+    pub(crate) fn moved(&mut self, address: &Address, offset: u64, place: Position) {
+        let Some(message) =
+            self.queues.get_mut(address).and_then(|queue| queue.messages.get_mut(&offset))
+        else {
+            return;
+        };
+        let old = message.clone();
+        message.place = place;
+        let live = self.live.entry(place.segment).or_default();
+        live.messages += 1;
+        live.bytes += u64::from(old.length);
+        self.release(&old);
+    }
+
+    /// Applies a record of a copied payload. Its message can exist already or belong to an entry
+    /// that is applied later. The old position may no longer exist.
+    pub(crate) fn relocate(&mut self, address: Address, offset: u64, place: Position) {
+        if self.queues.get(&address).is_some_and(|queue| queue.messages.contains_key(&offset)) {
+            self.moved(&address, offset, place);
+        } else {
+            self.relocated.insert((address, offset), place);
+        }
+    }
+
+    /// Segments with payloads of existing messages, in order.
+    pub fn live_segments(&self) -> &BTreeMap<u32, Live> {
+        &self.live
+    }
+
+    /// Asserts the invariants of the state. Runs where debug assertions are on.
+    pub fn check(&self) {
+        assert_eq!(
+            renumbered(&self.queues),
+            self.renumbered,
+            "messages with another offset than their first"
+        );
+        self.queues.values().for_each(|queue| queue.check(self.next_offset));
+        let live = live_segments(&self.queues);
+        assert_eq!(live, self.live, "bytes counted per segment");
+        assert_eq!(Usages::count(&self.queues), self.usages, "usage counted per owner");
+    }
+}
+
+/// Computes [`State::renumbered`] from the queues. Cost: O(messages).
+pub(super) fn renumbered(queues: &BTreeMap<Address, Queue>) -> BTreeMap<(u64, u64), Address> {
+    let of_queue = |queue: &'_ Queue| {
+        let moved =
+            queue.messages.iter().filter(|(offset, message)| message.accepted_as.0 != **offset);
+        let named = moved
+            .map(|(offset, message)| ((message.accepted_as.0, *offset), queue.address.clone()));
+        named.collect::<Vec<_>>()
+    };
+    queues.values().flat_map(of_queue).collect()
+}
+
+fn skipped(verdict: Verdict) -> Outcome {
+    match verdict {
+        Verdict::New => Outcome::Done,
+        Verdict::Seen(_) => Outcome::Refused(Code::Exists),
+        Verdict::Gap => Outcome::Refused(Code::Gap),
+        Verdict::Fenced => Outcome::Refused(Code::Fenced),
+        Verdict::NotOpen => Outcome::Refused(Code::NotOpen),
+    }
+}
+
+fn is_aged(time: WallTime, message: &Message, min_age: Duration) -> bool {
+    min_age.is_zero() || time.since(message.published_at) >= min_age
+}
+
+fn extend_runs(runs: &mut Vec<PlacedRun>, placed: Placed) {
+    if let Some(run) = runs.last_mut() {
+        let next = match run.placed {
+            Placed::New(first) => Placed::New(Offset(first.0 + u64::from(run.count))),
+            Placed::Seen(Some(first)) => Placed::Seen(Some(Offset(first.0 + u64::from(run.count)))),
+            other => other,
+        };
+        if next == placed {
+            run.count += 1;
+            return;
+        }
+    }
+    runs.push(PlacedRun { count: 1, placed });
+}
+
+/// Identifies a message between replicas.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MessageName {
+    /// Address of its queue.
+    pub address: Address,
+    /// Offset in that queue.
+    pub offset: u64,
+    /// Offset at which the shard accepted it. It stays the same when the message is dead-lettered
+    /// or redriven.
+    pub accepted_as: Offset,
+}

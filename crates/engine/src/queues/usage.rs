@@ -1,0 +1,174 @@
+//! What each principal keeps in a shard, and what that costs in memory.
+//!
+//! The costs are those of the peak, not of the steady state: while a snapshot is written, received
+//! or read at a restart, an item exists as encoded bytes and in a list beside its place in a map.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::AddAssign,
+    time::Duration,
+};
+
+use swarmmq_protocol::{
+    error::Code,
+    id::{Address, GroupName, Offset},
+};
+
+use super::{
+    event::{Cause, Event},
+    queue::{Message, Queue},
+    receipts::ReceiptUse,
+    state::State,
+};
+use crate::catalog::owner::Owner;
+
+/// Memory for one stored message, in bytes.
+pub const MESSAGE_MEMORY_BYTES: u64 = 512;
+/// Memory for one dead letter with the longest reason, in bytes.
+const DEAD_LETTER_MEMORY_BYTES: u64 = 4 * MESSAGE_MEMORY_BYTES;
+/// Memory for one deduplication key, in bytes.
+pub const DEDUP_KEY_MEMORY_BYTES: u64 = 256;
+
+/// Memory for a group in one shard, without its entries, in bytes.
+pub(crate) const GROUP_MEMORY_BYTES: u64 = 1024;
+/// Memory for what a group remembers of one message, in bytes.
+pub(crate) const GROUP_ENTRY_MEMORY_BYTES: u64 = 128;
+/// Pause of a message that cannot become a dead letter for lack of memory.
+const POSTPONEMENT: Duration = Duration::from_secs(60);
+
+/// What messages and deduplication keys take.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// Memory of the index on one replica.
+    pub memory_bytes: u64,
+    /// Sealed bytes of the messages.
+    pub stored_bytes: u64,
+}
+
+impl Usage {
+    pub(crate) fn of(message: &Message) -> Self {
+        let memory_bytes =
+            if message.dead.is_some() { DEAD_LETTER_MEMORY_BYTES } else { MESSAGE_MEMORY_BYTES };
+        Self { memory_bytes, stored_bytes: message.length.into() }
+    }
+}
+
+impl AddAssign for Usage {
+    /// Saturates, because other nodes report some of the numbers.
+    fn add_assign(&mut self, other: Self) {
+        self.memory_bytes = self.memory_bytes.saturating_add(other.memory_bytes);
+        self.stored_bytes = self.stored_bytes.saturating_add(other.stored_bytes);
+    }
+}
+
+/// Usage by owner, and its sum. Owners that use nothing are not listed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Usages {
+    total: Usage,
+    owners: BTreeMap<Owner, Usage>,
+}
+
+impl Usages {
+    /// Counts the messages of `queues`. Cost: O(messages).
+    pub(crate) fn count(queues: &BTreeMap<Address, Queue>) -> Self {
+        let mut usages = Self::default();
+        for message in queues.values().flat_map(|queue| queue.messages.values()) {
+            usages.add(message.owner, Usage::of(message));
+        }
+        usages
+    }
+
+    /// Usage of one owner. `None`: of all.
+    pub(crate) fn of(&self, owner: Option<Owner>) -> Usage {
+        owner.map_or(self.total, |owner| self.owners.get(&owner).copied().unwrap_or_default())
+    }
+
+    pub(crate) fn add(&mut self, owner: Owner, usage: Usage) {
+        self.total += usage;
+        *self.owners.entry(owner).or_default() += usage;
+    }
+
+    /// Takes back what [`Usages::add`] has counted.
+    pub(crate) fn remove(&mut self, owner: Owner, usage: Usage) {
+        let own = self.owners.get_mut(&owner).expect("it was added");
+        for sum in [&mut self.total, &mut *own] {
+            sum.memory_bytes -= usage.memory_bytes;
+            sum.stored_bytes -= usage.stored_bytes;
+        }
+        if *own == Usage::default() {
+            self.owners.remove(&owner);
+        }
+    }
+}
+
+impl State {
+    /// What the messages and deduplication keys of one owner take here. `None`: those of all.
+    pub fn usage(&self, owner: Option<Owner>) -> Usage {
+        let mut usage = self.usages.of(owner);
+        usage.memory_bytes += self.dedup_keys.count(owner) * DEDUP_KEY_MEMORY_BYTES;
+        usage
+    }
+}
+
+impl Queue {
+    /// Memory of each group but one, in bytes. That of a message includes one group.
+    pub(crate) fn further_groups(&self) -> impl Iterator<Item = (&GroupName, u64)> {
+        self.groups.iter().skip(1).map(|(name, group)| {
+            (name, GROUP_MEMORY_BYTES + GROUP_ENTRY_MEMORY_BYTES * group.entry_count() as u64)
+        })
+    }
+}
+
+/// Principals whose messages must not become dead letters, because a replica has no memory for
+/// that. `None` among them: all. It decides only what the leader proposes.
+#[derive(Debug, Default)]
+pub(crate) struct Overdrawn(pub(crate) BTreeSet<Option<Owner>>);
+
+impl Overdrawn {
+    fn refuses(&self, queue: &Queue, offset: Offset) -> bool {
+        let owner = queue.messages.get(&offset.0).map(|message| message.owner);
+        self.0.contains(&None) || self.0.contains(&owner)
+    }
+
+    /// Whether `event` would make a dead letter that there is no memory for.
+    pub(crate) fn forbids(&self, state: &State, event: &Event) -> bool {
+        let Event::DeadLettered { address, offset, .. } = event else { return false };
+        state.queues.get(address).is_some_and(|queue| self.refuses(queue, *offset))
+    }
+
+    /// Does both for the use of a receipt. `Err`: it is forbidden.
+    pub(crate) fn check_receipt(&self, state: &State, event: &mut Event) -> Result<(), Code> {
+        let Event::ReceiptUsed { address, group, lease, usage } = event else { return Ok(()) };
+        let Ok(Some(mut settlement)) = state.settlement_of((address, group), lease, usage) else {
+            return Ok(());
+        };
+        if self.forbids(state, &settlement) {
+            return Err(Code::MemoryFull);
+        }
+        self.postpone(state, &mut settlement);
+        if let (Event::Returned { items, .. }, ReceiptUse::Return(cause, _)) = (settlement, usage) {
+            *cause = items[0].cause;
+        }
+        Ok(())
+    }
+
+    /// Turns the last failures of such messages in `event` into pauses that count no failure.
+    pub(crate) fn postpone(&self, state: &State, event: &mut Event) {
+        if !self.0.is_empty()
+            && let Event::Returned { address, group, items } = event
+            && let Some(queue) = state.queues.get(address)
+            && let Some(group) = queue.groups.get(group)
+        {
+            for item in items {
+                if queue.is_last_failure(group, item) && self.refuses(queue, item.offset) {
+                    item.cause = match item.cause {
+                        Cause::Overdue { .. } => {
+                            Cause::Overdue { postponement: Some(POSTPONEMENT) }
+                        }
+                        _ => Cause::Deferred { delay: POSTPONEMENT },
+                    };
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Finds what the latest deletion has taken from a queue, while the entries of a backup are
+//! replayed.
+//!
+//! A deletion is any event that the history counts as one, if it has deleted a message. Entries do
+//! not name their command, so the parts of one command are recognized by cause and time.
+
+use std::time::Duration;
+
+use swarmmq_protocol::{history::DeletionCause, id::Address, time::WallTime};
+
+use super::Image;
+use crate::{
+    queues::{event::Event, queue::Queue, state::State},
+    replica::deletions::{cause_of, queue_of},
+};
+
+/// Largest difference between the stamps of consecutive parts of one command.
+pub const DELETION_SPREAD: Duration = Duration::from_secs(60);
+
+/// The search for the latest deletion in one shard.
+#[derive(Debug)]
+pub struct Deletion<'a> {
+    /// The address, or a dead-letter queue.
+    pub address: &'a Address,
+    /// The latest deletion so far.
+    pub found: Option<Deleted>,
+    /// Events that could have deleted messages, but found none here, after `found`.
+    pub idle: Vec<(DeletionCause, WallTime)>,
+}
+
+/// What one command has deleted in one shard.
+#[derive(Debug)]
+pub struct Deleted {
+    /// The kind of command.
+    pub cause: DeletionCause,
+    /// Stamp of its first event. Only a purge of dead letters has several.
+    pub from: WallTime,
+    /// Stamp of its last event.
+    pub until: WallTime,
+    /// Index of the entry of its last event.
+    pub index: u64,
+    /// Nothing but the queue as it was before, with only the deleted messages.
+    pub image: Image,
+    /// Offset of the next message when it began.
+    end_offset: u64,
+}
+
+impl Deletion<'_> {
+    /// A copy of the queue, if `event` may delete messages of it. Cost: then O(messages).
+    pub(super) fn endangered(
+        &self,
+        state: &State,
+        event: &Event,
+    ) -> Option<(DeletionCause, Queue)> {
+        let (address, _, cause) = cause_of(event)?;
+        let queue = queue_of(state, address, cause).filter(|it| it.address == *self.address)?;
+        let Event::DeadLettersPurged { offsets, .. } = event else {
+            return Some((cause, queue.clone()));
+        };
+        // A large purge has many events, so each copies only the letters that it names.
+        let Queue { address, order, settings, revision, groups, .. } = queue;
+        let mut named = Queue::new(address.clone(), *order, settings.clone(), *revision);
+        let letters = offsets.iter().filter_map(|at| queue.messages.get_key_value(&at.0));
+        named.messages = letters.map(|(offset, letter)| (*offset, letter.clone())).collect();
+        named.groups = groups.clone();
+        Some((cause, named))
+    }
+
+    /// Keeps those of the [endangered](Self::endangered) messages that `after` lacks.
+    pub(super) fn compare(
+        &mut self,
+        (cause, mut queue): (DeletionCause, Queue),
+        after: &Image,
+        time: WallTime,
+    ) {
+        if let Some(left) = after.state.queues.get(self.address) {
+            queue.messages.retain(|offset, _| !left.messages.contains_key(offset));
+        }
+        let Some((last, _)) = queue.messages.last_key_value() else {
+            return self.idle.push((cause, time));
+        };
+        queue.bytes = queue.messages.values().map(|message| u64::from(message.length)).sum();
+        self.idle.clear();
+        let index = after.state.applied + 1;
+        // A purge of dead letters selects all of them before its first event.
+        let continues = |found: &&mut Deleted| {
+            [found.cause, cause] == [DeletionCause::DeadLetterPurge; 2]
+                && (found.until..=found.until.plus(DELETION_SPREAD)).contains(&time)
+                && *last < found.end_offset
+        };
+        if let Some(found) = self.found.as_mut().filter(continues) {
+            let all = found.image.state.queues.get_mut(self.address).expect("stored below");
+            all.messages.extend(queue.messages);
+            all.bytes += queue.bytes;
+            (found.until, found.index) = (time, index);
+        } else {
+            let queues = [(self.address.clone(), queue)].into();
+            let image = Image { state: State { queues, ..State::default() }, term: after.term };
+            let end_offset = after.state.next_offset;
+            self.found = Some(Deleted { cause, from: time, until: time, index, image, end_offset });
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! The state of a shard in a backup, and the files of entries that continue it.
+//!
+//! ```text
+//! state file    | term u64 | state, as in a snapshot |
+//! entries file  | index u64 | term u64 | length u32 | entry | ...
+//! ```
+//! Entries that change only the membership have length 0: a copy has no replicas.
+
+use bytes::Bytes;
+use swarmmq_protocol::{
+    envelope,
+    id::{Address, GroupName, Term},
+    time::WallTime,
+};
+
+use super::{CopyError, Deletion};
+use crate::{
+    bug::Bugs,
+    codec::Reader,
+    log::{Position, crc32c},
+    queues::{
+        clock::CHANGE_MIN,
+        event::{Entry, Event},
+        queue::Message,
+        state::{State, live_segments},
+    },
+};
+
+/// Bytes before each entry in a file.
+const ENTRY_HEAD_BYTES: usize = 20;
+
+/// A shard as of one entry of its log.
+#[derive(Clone, Debug)]
+pub struct Image {
+    pub(super) state: State,
+    /// Term of the latest applied entry.
+    pub(super) term: u64,
+}
+
+/// Where the sealed bytes of a message are in a backup.
+#[derive(Clone, Debug)]
+pub struct Payload {
+    /// Queue of the message.
+    pub address: Address,
+    /// Offset of the message in the shard.
+    pub offset: u64,
+    /// Number of the file, and first byte in it.
+    pub place: Position,
+    length: u32,
+    crc: u32,
+}
+
+/// Where a replay ends. Stamps rise only between two [`Step`]s, so a time alone does not tell.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Stop {
+    /// Entries up to this index are applied whatever their stamps.
+    pub first: u64,
+    /// After these, the replay ends before the first entry with a later stamp.
+    pub time: WallTime,
+    /// It ends before this index in any case.
+    pub end: u64,
+}
+
+impl Stop {
+    /// All entries are applied.
+    pub const NEVER: Self = Self { first: u64::MAX, time: WallTime(u64::MAX), end: u64::MAX };
+}
+
+/// An entry at which the time went back, or skipped more than a minute by a jump or a downtime.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Step {
+    /// Index of the entry.
+    pub index: u64,
+    /// The time just before it.
+    pub from: WallTime,
+    /// Its stamp.
+    pub to: WallTime,
+}
+
+impl Payload {
+    /// The sealed message, if the content of its file has it intact.
+    pub fn cut_from<'a>(&self, file: &'a [u8]) -> Result<&'a [u8], CopyError> {
+        let from = self.place.offset as usize;
+        let sealed =
+            file.get(from..from + self.length as usize).filter(|sealed| crc32c(sealed) == self.crc);
+        sealed.ok_or_else(|| CopyError::Payload(self.address.clone()))
+    }
+}
+
+impl Image {
+    /// Decodes a state file.
+    pub fn read(file: &[u8]) -> Result<Self, CopyError> {
+        let (term, state) = file.split_first_chunk().ok_or(CopyError::Malformed)?;
+        Ok(Self { term: u64::from_be_bytes(*term), state: State::read(state, Bugs::NONE)? })
+    }
+
+    /// Encodes a state file.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        [&self.term.to_be_bytes()[..], &self.state.to_bytes()].concat()
+    }
+
+    /// Queues, groups and catalog.
+    pub fn state(&self) -> &State {
+        &self.state
+    }
+
+    /// Index and term of the latest entry.
+    pub fn last_entry(&self) -> (u64, Term) {
+        (self.state.applied, Term(self.term))
+    }
+
+    /// All messages, by queue and offset.
+    pub fn payloads(&self) -> impl Iterator<Item = Payload> {
+        self.messages().map(|(address, offset, message)| {
+            let Message { place, length, crc, .. } = *message;
+            Payload { address: address.clone(), offset, place, length, crc }
+        })
+    }
+
+    /// The messages of `address` in their order. With `group`: those that it has not settled, in
+    /// the order in which it gets them.
+    pub fn payloads_of(&self, address: &Address, group: Option<&GroupName>) -> Vec<Payload> {
+        let mut all: Vec<Payload> = self.payloads().filter(|one| one.address == *address).collect();
+        let queue = self.state.queues.get(address);
+        if let Some(group) = queue.zip(group).and_then(|(queue, name)| queue.groups.get(name)) {
+            all.retain(|one| group.wants(one.offset));
+            all.sort_by_key(|one| group.position(one.offset));
+        }
+        all
+    }
+
+    /// Leaves out the queue of `address`.
+    pub fn omit(&mut self, address: &Address) {
+        self.state.remove_queue(address, u64::MAX);
+    }
+
+    pub(super) fn messages(&self) -> impl Iterator<Item = (&Address, u64, &Message)> {
+        self.state.queues.iter().flat_map(|(address, queue)| {
+            queue.messages.iter().map(move |(offset, message)| (address, *offset, message))
+        })
+    }
+
+    /// Gives every message another position.
+    pub(super) fn relocate(&mut self, place_of: impl Fn(&Message) -> Position) {
+        let messages = self.state.queues.values_mut().flat_map(|queue| queue.messages.values_mut());
+        messages.for_each(|message| message.place = place_of(message));
+        self.state.live = live_segments(&self.state.queues);
+    }
+
+    /// Applies the entries of file `number` up to `stop`. Returns whether it reached the end of the
+    /// file.
+    pub fn replay(
+        &mut self,
+        number: u32,
+        file: &Bytes,
+        stop: Stop,
+        mut deletion: Option<&mut Deletion<'_>>,
+    ) -> Result<bool, CopyError> {
+        let mut reader = Reader::new(file);
+        while !reader.is_empty() {
+            let (index, term, length) = (reader.u64()?, reader.u64()?, reader.u32()?);
+            let place = Position { segment: number, offset: reader.position() as u32 };
+            let entry = decode(&file.slice_ref(reader.take(length as usize)?))?;
+            let is_later = entry.as_ref().is_some_and(|entry| entry.time > stop.time);
+            if index >= stop.end || (index > stop.first && is_later) {
+                return Ok(false);
+            }
+            self.apply((index, term), place, entry, deletion.as_deref_mut())?;
+        }
+        Ok(true)
+    }
+
+    /// Applies an entry and appends it to file `number`. After an error both are unchanged.
+    ///
+    /// An entry that was applied before is only compared. After disks were rolled back, a log can
+    /// have another entry with the same index and term, but not with the same stamp.
+    pub(super) fn append(
+        &mut self,
+        (index, term): (u64, u64),
+        data: &Bytes,
+        (number, file): (u32, &mut Vec<u8>),
+    ) -> Result<Option<Step>, CopyError> {
+        let entry = decode(data)?;
+        if index <= self.state.applied {
+            let is_same = entry.is_none_or(|entry| entry.time == self.state.time);
+            return if is_same { Ok(None) } else { Err(CopyError::Malformed) };
+        }
+        let place = Position { segment: number, offset: (file.len() + ENTRY_HEAD_BYTES) as u32 };
+        let step = entry.as_ref().and_then(|entry| self.step_at(index, entry));
+        self.apply((index, term), place, entry, None)?;
+        file.extend_from_slice(&index.to_be_bytes());
+        file.extend_from_slice(&term.to_be_bytes());
+        file.extend_from_slice(&(data.len() as u32).to_be_bytes());
+        file.extend_from_slice(data);
+        Ok(step)
+    }
+
+    /// The step that `entry` makes, if it is the next one.
+    fn step_at(&self, index: u64, entry: &Entry) -> Option<Step> {
+        let [Event::ClockSet { step_ms, doubt }] = &entry.events[..] else { return None };
+        let downtime = doubt.downtime.saturating_sub(self.state.doubt.downtime);
+        let ahead_ms =
+            if *step_ms < 0 { *step_ms } else { (downtime.as_millis() as i64).max(*step_ms) };
+        let from = WallTime(entry.time.0.saturating_add_signed(ahead_ms.saturating_neg()));
+        let step = Step { index, from: from.max(self.state.time), to: entry.time };
+        (step.to < step.from || step.to.since(step.from) > CHANGE_MIN).then_some(step)
+    }
+
+    fn apply(
+        &mut self,
+        (index, term): (u64, u64),
+        place: Position,
+        entry: Option<Entry>,
+        mut deletion: Option<&mut Deletion<'_>>,
+    ) -> Result<(), CopyError> {
+        if self.state.applied.checked_add(1) != Some(index) {
+            return Err(CopyError::Malformed);
+        }
+        if let Some(Entry { time, events }) = entry {
+            for event in &events {
+                let before = deletion.as_ref().and_then(|it| it.endangered(&self.state, event));
+                self.state.apply(time, place, event);
+                if let Some((deletion, before)) = deletion.as_mut().zip(before) {
+                    deletion.compare(before, self, time);
+                }
+            }
+        }
+        self.state.applied_to(index);
+        self.term = term;
+        Ok(())
+    }
+}
+
+/// Decodes an entry, and checks what `apply` trusts a leader to have checked.
+fn decode(data: &Bytes) -> Result<Option<Entry>, CopyError> {
+    if data.is_empty() {
+        return Ok(None);
+    }
+    let entry = Entry::read(data)?;
+    for event in &entry.events {
+        let Event::Published { messages, .. } = event else { continue };
+        let mut rest = &messages[..];
+        while !rest.is_empty() {
+            (_, rest) = envelope::split_sealed(rest).map_err(|_| CopyError::Malformed)?;
+        }
+    }
+    Ok(Some(entry))
+}

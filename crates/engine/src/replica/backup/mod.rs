@@ -1,0 +1,87 @@
+//! A shard outside a node: how it is copied from its leader, replayed up to a time, and turned into
+//! the log of a new cluster.
+//!
+//! A copy is the same [`State`] as on a replica, and the same `apply` changes it. Only its
+//! positions differ: their segments are the numbered files of a backup. Storing these files is up
+//! to the caller.
+
+mod deletion;
+mod download;
+mod gap;
+mod image;
+mod new_log;
+
+use bytes::Bytes;
+use swarmmq_protocol::{
+    id::{Address, Term},
+    time::WallTime,
+};
+
+use super::Shard;
+use crate::{
+    encoding::{encode, record, variants},
+    log::{Extent, Position},
+    queues::state::NOWHERE,
+};
+
+pub use self::{
+    deletion::{DELETION_SPREAD, Deleted, Deletion},
+    download::{Download, File},
+    image::{Image, Payload, Step, Stop},
+    new_log::{NewLog, prepare_cluster},
+};
+
+/// Why bytes cannot be part of a copy.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CopyError {
+    /// A listing, state or entry is damaged, out of place, or written by a later build.
+    #[error("the state or a log entry cannot be decoded")]
+    Malformed,
+    /// The leader lacks a message of this address, or has wrong bytes for it. Blame: its disk.
+    #[error("a message of {0} is damaged")]
+    Payload(Address),
+}
+
+impl From<crate::codec::Malformed> for CopyError {
+    fn from(_: crate::codec::Malformed) -> Self {
+        Self::Malformed
+    }
+}
+
+/// Names a backup and the restored moment, for the history.
+pub fn restored(backup: u64, time: WallTime) -> String {
+    format!("backup {backup} as of {}", swarmmq_protocol::time::rfc3339(time))
+}
+
+/// What a leader offers to copy. Positions are those of its log.
+#[derive(Debug)]
+enum Listing {
+    /// The last stamped entry of the copy, and all after it. The checksums of their records cover
+    /// `log_id`.
+    Entries { log_id: u128, bodies: Vec<Extent> },
+    /// The whole state, and the term of its last entry.
+    State { term: u64, state: Bytes },
+}
+
+variants! { Listing {
+    1 => Entries { log_id, bodies };
+    2 => State { term, state };
+} }
+record! { Extent { place, length } }
+record! { Position { segment, offset } }
+
+impl Shard {
+    /// Lists what a copy lacks that ends with the entry `after`. Also returns the oldest segment
+    /// that the listing names. Cost: O(entries), or O(state) if they are gone.
+    pub fn listing(&self, log_id: u128, after: Option<(u64, Term)>) -> (Bytes, Option<u32>) {
+        if let Some(bodies) =
+            after.and_then(|(index, term)| self.records.applied_since(index, term.0))
+        {
+            let oldest = bodies.first().map(|body| body.place.segment);
+            return (encode(&Listing::Entries { log_id, bodies }), oldest);
+        }
+        let oldest = self.state.live.keys().copied().find(|segment| *segment != NOWHERE.segment);
+        let (term, state) = (self.records.applied_term(), self.state.to_bytes().into());
+        (encode(&Listing::State { term, state }), oldest)
+    }
+}

@@ -1,0 +1,141 @@
+//! Turns the shards of a backup into the log of the first node of a new cluster.
+//!
+//! The log looks as if the node had received each shard as a snapshot. Further nodes join and get
+//! their replicas as in any other cluster.
+
+use std::collections::BTreeMap;
+
+use swarmmq_protocol::{id::ShardId, time::WallTime};
+
+use super::{Image, Payload};
+use crate::{
+    catalog::{Catalog, Definition, Entry, event::Start, group_expiry::Usage, members::Members},
+    log::{self, Append, Position, Tail, Writer},
+    queues::{dedup::Producers, queue::Queue},
+    raft::{consensus::Hard, group::FOUNDING_INDEX, membership::Membership},
+    replica::{
+        RECORD_INSTALLED,
+        replica_log::{Found, ReplicaLog},
+    },
+};
+
+/// Index and term of restored states. They are above those of a founder's empty shards, so that a
+/// damaged snapshot is not mistaken for one of these.
+const HARD: Hard = Hard { term: FOUNDING_INDEX + 1, vote: 0, commit: FOUNDING_INDEX + 1 };
+
+/// Removes the old nodes from the cluster shard, and adds what only the data shards know.
+///
+/// * `origin`: the backup in words, for the history.
+pub fn prepare_cluster<'a>(
+    cluster: &mut Image,
+    shards: impl Iterator<Item = &'a Image>,
+    origin: String,
+    now: WallTime,
+) {
+    let catalog = &mut cluster.state.catalog;
+    catalog.restored_from = origin;
+    catalog.members =
+        Members { rebuild_after: catalog.members.rebuild_after, ..Members::default() };
+    catalog.access.tickets.clear();
+    // Tokens that were issued after the backup, and perhaps revoked, must not become valid again.
+    catalog.access.generations = catalog.access.generations.max(now.0);
+    // The time in the backup does not count as idle.
+    catalog.expiring.values_mut().for_each(|expiry| expiry.usage = Usage::Unused(now));
+    let known = catalog.revision;
+    for shard in shards {
+        catalog.revision = catalog.revision.max(shard.state.removed_revision);
+        shard.state.queues.values().for_each(|queue| define(catalog, known, queue));
+    }
+}
+
+/// Defines the address and groups of `queue` if they are newer than revision `known`. Leaders would
+/// otherwise delete them as removed.
+fn define(catalog: &mut Catalog, known: u64, queue: &Queue) {
+    let Queue { revision, order, .. } = *queue;
+    let entry =
+        || Entry { revision, order, settings: queue.settings.clone(), groups: BTreeMap::new() };
+    let base = queue.address.base();
+    if revision > known
+        && catalog.addresses.get(&base).is_none_or(|entry| entry.revision < revision)
+    {
+        catalog.addresses.insert(base, entry());
+    }
+    catalog.revision = catalog.revision.max(revision);
+    for (name, group) in queue.groups.iter().filter(|(_, group)| group.revision > known) {
+        let groups =
+            &mut catalog.addresses.entry(queue.address.clone()).or_insert_with(entry).groups;
+        if groups.get(name).is_none_or(|defined| defined.revision < group.revision) {
+            groups.insert(
+                name.clone(),
+                Definition { revision: group.revision, start: Start::Oldest },
+            );
+        }
+        catalog.revision = catalog.revision.max(group.revision);
+    }
+}
+
+/// Writes a log, shard after shard: first the payloads, then the state.
+#[derive(Debug)]
+pub struct NewLog {
+    writer: Writer,
+    membership: Membership,
+    shards: BTreeMap<ShardId, ReplicaLog>,
+    /// Positions of the current shard's payloads in the log, by their position in the backup.
+    places: BTreeMap<Position, Position>,
+}
+
+impl NewLog {
+    /// * `replica`: id of the node's replicas.
+    pub fn new(config: log::Config, replica: u64) -> Self {
+        let (writer, membership) = (Writer::new(config, Tail::fresh()), Membership::alone(replica));
+        Self { writer, membership, shards: BTreeMap::new(), places: BTreeMap::new() }
+    }
+
+    /// Appends the sealed bytes of a message.
+    pub fn put_payload(&mut self, shard: ShardId, payload: &Payload, sealed: &[u8]) {
+        let records = records_of(&mut self.shards, shard);
+        let write =
+            || records.append_moved(&payload.address, payload.offset, sealed, &mut self.writer);
+        self.places.entry(payload.place).or_insert_with(write);
+    }
+
+    /// Appends the state of a shard. Panics unless all its payloads were appended before.
+    pub fn put_state(&mut self, shard: ShardId, mut image: Image) {
+        let places = std::mem::take(&mut self.places);
+        image.relocate(|message| places[&message.place]);
+        let mut state = image.state;
+        state.regroup(self.membership.clone());
+        state.applied_to(HARD.commit);
+        // Clients of the old cluster refuse the new one, so no session continues.
+        state.producers = Producers::default();
+        state.release_all();
+        records_of(&mut self.shards, shard).append_snapshot(
+            RECORD_INSTALLED,
+            &state,
+            HARD,
+            &mut self.writer,
+        );
+    }
+
+    /// The next batch, if it has more than this many bytes. The caller writes and syncs it.
+    pub fn take_batch(&mut self, above_bytes: usize, now: WallTime) -> Option<Append> {
+        if self.writer.buffered_bytes() <= above_bytes {
+            return None;
+        }
+        self.writer.take(now).inspect(|append| self.writer.synced(append.batch))
+    }
+
+    /// The last batches. After them, damage in the log cannot look like an interrupted write.
+    pub fn finish(mut self, now: WallTime) -> Vec<Append> {
+        let states = self.take_batch(0, now);
+        for records in self.shards.values() {
+            records.append_identifiers(&self.membership, HARD, &mut self.writer);
+        }
+        states.into_iter().chain(self.take_batch(0, now)).collect()
+    }
+}
+
+fn records_of(shards: &mut BTreeMap<ShardId, ReplicaLog>, shard: ShardId) -> &mut ReplicaLog {
+    let empty = || ReplicaLog::new(shard, Found { applied_term: HARD.term, ..Found::default() });
+    shards.entry(shard).or_insert_with(empty)
+}

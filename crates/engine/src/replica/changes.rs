@@ -1,0 +1,239 @@
+//! What a leader records in the history about its shard: elections, transfers, replicas, and
+//! changes of the catalog with their old and new values.
+
+use swarmmq_protocol::{
+    access::PrincipalName,
+    group::{Lifetime, size},
+    history::{Body, LeaderReason, TransferReason},
+    id::{Address, GroupName, NodeId, ShardId, Term},
+    time::{WallTime, format_duration},
+};
+
+use crate::catalog::{
+    Catalog,
+    access::AccessEvent,
+    event::{CatalogEvent, Settings},
+    members::NodeEvent,
+};
+
+/// What a replica knows about the end of the previous leadership.
+#[derive(Debug, Default)]
+pub(super) struct Succession {
+    /// The latest leader, and why its term ends unless something else is learned.
+    previous: Option<(Term, NodeId, LeaderReason)>,
+    /// The latest transfer that was recorded. Further attempts are not.
+    transfer: Option<(Term, NodeId, TransferReason)>,
+}
+
+impl Succession {
+    pub(super) fn follows(&mut self, term: Term, leader: NodeId) {
+        if self.previous.is_none_or(|(known, ..)| known != term) {
+            self.previous = Some((term, leader, LeaderReason::Timeout));
+        }
+    }
+
+    /// `node` gives up, or has ended. The first reason counts.
+    pub(super) fn ends(&mut self, node: NodeId, reason: LeaderReason) {
+        if let Some((_, leader, known @ LeaderReason::Timeout)) = &mut self.previous
+            && *leader == node
+        {
+            *known = reason;
+        }
+    }
+
+    pub(super) fn leads(&mut self, shard: ShardId, term: Term, me: NodeId) -> Body {
+        let previous = self.previous.replace((term, me, LeaderReason::Again));
+        let peer = previous.map(|(_, node, _)| node).filter(|node| *node != me);
+        Body::Leader {
+            shard,
+            term,
+            peer,
+            reason: previous.map_or(LeaderReason::Start, |(.., reason)| reason),
+        }
+    }
+
+    pub(super) fn transfers(
+        &mut self,
+        shard: ShardId,
+        transfer: (Term, NodeId, TransferReason),
+    ) -> Option<Body> {
+        let (_, peer, reason) = transfer;
+        (self.transfer.replace(transfer) != Some(transfer)).then_some(Body::Transfer {
+            shard,
+            peer,
+            reason,
+        })
+    }
+}
+
+/// Something in the catalog whose changes are recorded.
+#[derive(Clone, Copy)]
+enum Item<'a> {
+    Member(NodeId),
+    Setting(&'static str),
+    Principal(&'a PrincipalName),
+    Address(&'a Address),
+    AddressSetting(&'a Address, usize),
+    Group(&'a Address, &'a GroupName),
+    /// The rule by which a group expires.
+    Expiry(&'a Address, &'a GroupName),
+}
+
+/// The values that an event may change, before it is applied.
+pub(super) struct OldValues<'a>(Vec<(Item<'a>, String)>);
+
+impl<'a> OldValues<'a> {
+    pub(super) fn of(catalog: &Catalog, event: &'a CatalogEvent) -> Self {
+        Self(
+            items(event)
+                .into_iter()
+                .map(|item| (item, value(catalog, item).unwrap_or_default()))
+                .collect(),
+        )
+    }
+
+    /// One event for each value that differs now.
+    pub(super) fn changes(
+        self,
+        catalog: &Catalog,
+        entry: (u64, WallTime),
+    ) -> impl Iterator<Item = Body> {
+        self.0.into_iter().filter_map(move |(item, old)| {
+            let new = Some(value(catalog, item).unwrap_or_default()).filter(|new| *new != old)?;
+            Some(match item {
+                Item::Member(peer) => Body::Member { peer, old, new, entry },
+                Item::Setting(name) => {
+                    Body::Setting { name: name.to_owned(), address: String::new(), old, new, entry }
+                }
+                Item::Principal(name) => {
+                    Body::Access { principal: name.to_string(), old, new, entry }
+                }
+                Item::Address(address) => Body::Address {
+                    address: address.to_string(),
+                    group: String::new(),
+                    old,
+                    new,
+                    entry,
+                },
+                Item::AddressSetting(address, which) => Body::Setting {
+                    name: ADDRESS_SETTINGS[which].0.to_owned(),
+                    address: address.to_string(),
+                    old,
+                    new,
+                    entry,
+                },
+                Item::Expiry(address, group) => Body::Expired {
+                    address: address.to_string(),
+                    group: group.to_string(),
+                    rule: old,
+                    entry,
+                },
+                Item::Group(address, group) => Body::Address {
+                    address: address.to_string(),
+                    group: group.to_string(),
+                    old,
+                    new,
+                    entry,
+                },
+            })
+        })
+    }
+}
+
+type AddressSetting = (&'static str, fn(&Settings) -> String);
+const ADDRESS_SETTINGS: [AddressSetting; 5] = [
+    ("lease", |settings| format_duration(settings.lease)),
+    ("attempts", |settings| settings.attempts_max.to_string()),
+    ("min-age", |settings| format_duration(settings.min_age)),
+    ("backlog-bytes", |settings| size(settings.backlog_bytes_max)),
+    ("dedup-window", |settings| format_duration(settings.dedup_window)),
+];
+
+fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
+    match event {
+        CatalogEvent::Access(AccessEvent::MadeBy { event, .. }) => items(event),
+        CatalogEvent::Access(AccessEvent::JoinedWith { node, .. })
+        | CatalogEvent::Node(
+            NodeEvent::Joined { node, .. }
+            | NodeEvent::Drained { node, .. }
+            | NodeEvent::Removed { node }
+            | NodeEvent::Lost { node, .. },
+        ) => vec![Item::Member(*node)],
+        CatalogEvent::Access(
+            AccessEvent::Added { name, .. }
+            | AccessEvent::Changed { name, .. }
+            | AccessEvent::Bounded { name, .. }
+            | AccessEvent::Rotated { name, .. }
+            | AccessEvent::Enabled { name, .. }
+            | AccessEvent::Removed { name },
+        ) => vec![Item::Principal(name)],
+        CatalogEvent::Set(setting) => vec![Item::Setting(setting.name())],
+        CatalogEvent::AddressMade { address, .. } | CatalogEvent::AddressRemoved { address } => {
+            vec![Item::Address(address)]
+        }
+        CatalogEvent::AddressChanged { address, .. } => {
+            (0..ADDRESS_SETTINGS.len()).map(|which| Item::AddressSetting(address, which)).collect()
+        }
+        CatalogEvent::GroupDefined { address, group, .. }
+        | CatalogEvent::GroupDropped { address, group } => vec![Item::Group(address, group)],
+        CatalogEvent::GroupExpired { address, group } => {
+            vec![Item::Expiry(address, group), Item::Group(address, group)]
+        }
+        CatalogEvent::Access(AccessEvent::TicketMade { .. })
+        | CatalogEvent::Node(NodeEvent::Copies { .. })
+        | CatalogEvent::GroupUsed { .. }
+        | CatalogEvent::ClockAccepted { .. }
+        | CatalogEvent::BackupCompleted
+        | CatalogEvent::AddressRestored
+        | CatalogEvent::ProducerTaken { .. } => Vec::new(),
+    }
+}
+
+/// The item in words. `None`: it does not exist.
+fn value(catalog: &Catalog, item: Item<'_>) -> Option<String> {
+    let flag = |is_set: bool, name: &str| is_set.then(|| name.to_owned());
+    let parts: Vec<String> = match item {
+        Item::Member(node) => {
+            let member = catalog.members.nodes.get(&node)?;
+            let flags = [
+                flag(member.draining, "draining"),
+                flag(catalog.members.lost.contains(&node), "lost"),
+            ];
+            [member.peer.clone(), format!("disk {:016x}", member.incarnation)]
+                .into_iter()
+                .chain(flags.into_iter().flatten())
+                .collect()
+        }
+        Item::Setting(name) => {
+            vec![catalog.settings().into_iter().find(|setting| setting.name() == name)?.value()]
+        }
+        Item::Principal(name) => {
+            let principal = catalog.access.principals.get(name)?;
+            let quotas =
+                principal.quotas.iter().map(|(quota, value)| format!("{}={value}", quota.text()));
+            let rules = principal.rules.0.iter().map(ToString::to_string);
+            let token = format!("token generation {}", principal.generation);
+            rules.chain(quotas).chain([token]).chain(flag(!principal.enabled, "disabled")).collect()
+        }
+        Item::Address(address) => {
+            let entry = catalog.addresses.get(address)?;
+            let settings =
+                ADDRESS_SETTINGS.map(|(name, value)| format!("{name} {}", value(&entry.settings)));
+            [format!("order {}", entry.order.text())].into_iter().chain(settings).collect()
+        }
+        Item::AddressSetting(address, which) => {
+            vec![ADDRESS_SETTINGS[which].1(&catalog.addresses.get(address)?.settings)]
+        }
+        Item::Expiry(address, group) => vec![match catalog.lifetime(address, group) {
+            Lifetime::Permanent => return None,
+            Lifetime::Temporary => "it was temporary, and had no consumer".to_owned(),
+            Lifetime::Idle(time) => format!("it had no consumer for {}", format_duration(time)),
+        }],
+        Item::Group(address, group) => {
+            catalog.group(address, group)?;
+            let expires = catalog.expiring.contains_key(&(address.clone(), group.clone()));
+            vec![if expires { "an expiry" } else { "no expiry" }.to_owned()]
+        }
+    };
+    Some(parts.join(", "))
+}

@@ -1,0 +1,138 @@
+//! Decides which consumers get how many messages, and proposes their checkouts. `apply` then
+//! selects the messages.
+//!
+//! A checkout goes into the same entry as the publish or the acknowledgement that makes its
+//! messages ready, so a delivery needs no further round and no further sync. Until the commit it
+//! holds the credit for as many messages as it expects.
+
+use std::collections::BTreeMap;
+
+use swarmmq_protocol::{admin::Order, id::Offset};
+
+use super::{
+    Round, SubscriberId,
+    run::{Run, Watch},
+};
+use crate::{
+    queues::{consumer_group::Holder, event::Returned},
+    replica::credit::{Credits, Refund},
+};
+
+/// A checkout that is not committed yet.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Pending {
+    /// The credit that it holds.
+    pub(super) held: Refund,
+    /// How many of its messages were ready when it was proposed.
+    of_ready: u32,
+}
+
+impl Run {
+    /// Number of ready messages that uncommitted checkouts will take.
+    pub(super) fn promised(&self) -> u32 {
+        self.pending.iter().map(|pending| pending.of_ready).sum()
+    }
+
+    /// Divides the messages that are ready, or about to be, among the consumers with credit.
+    /// Returns the checkouts to propose, and whether messages are left for which there is no
+    /// credit.
+    pub(super) fn plan(
+        &mut self,
+        round: &Round<'_>,
+        credits: &mut Credits,
+    ) -> (Vec<(Holder, u32)>, bool) {
+        let Round { now, time, queue, group, members, .. } = *round;
+        let pause_end = group.next_pause_end(time).filter(|_| !self.rotation.is_empty());
+        self.retry_at = pause_end.map(|end| now.monotonic + end.since(time));
+        // Messages of a lost consumer come back before newer ones are delivered.
+        self.lost.retain(|lost, _| self.watches.values().any(|watch| watch.consumer == *lost));
+        // So do those that an uncommitted checkout takes for a subscription that has ended.
+        let is_orphaned = |pending: &Pending| !self.rotation.contains(&pending.held.subscriber);
+        let will_return = || !self.lost.is_empty() || self.pending.iter().any(is_orphaned);
+        if self.rotation.is_empty() || queue.order == Order::Total && will_return() {
+            self.expected.clear();
+            return (Vec::new(), false);
+        }
+        if !self.rotation.iter().any(|subscriber| credits.allows(*subscriber)) {
+            self.expected.clear();
+            return (Vec::new(), group.ready(queue.indexed(), time).next().is_some());
+        }
+        let ready = group.ready(queue.indexed(), time).skip(self.promised() as usize);
+        let mut expected = std::mem::take(&mut self.expected);
+        let mut planned: BTreeMap<SubscriberId, Pending> = BTreeMap::new();
+        let mut has_more = false;
+        let all = ready.map(|bytes| (bytes, 1)).chain(expected.drain(..).map(|bytes| (bytes, 0)));
+        for (bytes, of_ready) in all {
+            let Some(subscriber) = self.next_subscriber(round, credits) else {
+                has_more = true;
+                break;
+            };
+            credits.spend(subscriber, bytes);
+            self.paces.sent(now.monotonic, members[&subscriber].holder.consumer);
+            let held = Refund { subscriber, messages: 0, bytes: 0 };
+            let pending = planned.entry(subscriber).or_insert(Pending { held, of_ready: 0 });
+            pending.held.messages += 1;
+            pending.held.bytes += i64::from(bytes);
+            pending.of_ready += of_ready;
+        }
+        self.expected = expected;
+        self.pending.extend(planned.values());
+        let checkout = |(id, pending): (&_, &Pending)| (members[id].holder, pending.held.messages);
+        (planned.iter().map(checkout).collect(), has_more)
+    }
+
+    /// The subscription that receives the next message, in rotation. Skips consumers that have
+    /// enough messages while others make progress.
+    fn next_subscriber(&mut self, round: &Round<'_>, credits: &Credits) -> Option<SubscriberId> {
+        let now = round.now.monotonic;
+        let is_alone = self.rotation.len() < 2;
+        let has_enough =
+            |id: &SubscriberId| self.paces.has_enough(now, round.members[id].holder.consumer);
+        let mut with_credit =
+            self.rotation.iter().enumerate().filter(|(_, id)| credits.allows(**id));
+        let first = with_credit.clone().next()?;
+        let (at, subscriber) = match with_credit.find(|(_, id)| is_alone || !has_enough(id)) {
+            Some(found) => found,
+            None => match self.paces.patience_ends(now) {
+                None => first,
+                Some(end) => {
+                    self.retry_at = Some(self.retry_at.map_or(end, |at| at.min(end)));
+                    return None;
+                }
+            },
+        };
+        let subscriber = *subscriber;
+        self.rotation.rotate_left(at + 1);
+        Some(subscriber)
+    }
+
+    /// The oldest pending checkout is committed, and has leased these messages. Returns the credit
+    /// that it has not used, and the messages that go back because their subscription has ended.
+    pub(super) fn checked_out(
+        &mut self,
+        round: &Round<'_>,
+        holder: Holder,
+        leased: &[Offset],
+    ) -> (Option<Refund>, Vec<Returned>) {
+        let Round { now, queue, group, .. } = *round;
+        let mut held = self.pending.pop_front().map(|pending| pending.held);
+        let receiver = self.subscriber_of(holder.consumer);
+        let mut recalled = Vec::new();
+        for Offset(offset) in leased {
+            let (attempt, lease) = (group.attempt(*offset), queue.settings.lease);
+            let watch = Watch::new(holder.consumer, attempt, now.monotonic, lease);
+            let Some(held) = held.as_mut().filter(|held| receiver == Some(held.subscriber)) else {
+                self.watch(*offset, watch);
+                recalled.push(self.recall(*offset));
+                continue;
+            };
+            let paid = Refund { messages: 1, bytes: queue.messages[offset].length.into(), ..*held };
+            (held.messages, held.bytes) =
+                (held.messages.saturating_sub(1), held.bytes - paid.bytes);
+            self.watch(*offset, Watch { paid: Some(paid), ..watch });
+            self.outbox.push_back(*offset);
+        }
+        self.paces.not_sent(holder.consumer, held.map_or(0, |unused| unused.messages));
+        (held.filter(|unused| (unused.messages, unused.bytes) != (0, 0)), recalled)
+    }
+}

@@ -1,0 +1,103 @@
+//! Leases that run out. Those of a disconnected or silent consumer end together, so that their
+//! messages are delivered again oldest first. Only messages that the application had begun count a
+//! failed attempt.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use swarmmq_protocol::{
+    id::{ConsumerId, Offset},
+    time::Instant,
+};
+
+use super::run::{Ending, Run, Watch};
+use crate::{
+    bug::{Bug, Bugs},
+    queues::{
+        event::{Cause, Returned},
+        queue::Queue,
+    },
+};
+
+/// Leases ended in one step. No consumer has credit for more messages, so all its leases end in one
+/// step.
+const ENDED_MAX: usize = swarmmq_protocol::limits::CREDIT_MESSAGES_MAX as usize;
+
+impl Run {
+    /// Ends the leases that have expired.
+    pub(super) fn expire(&mut self, now: Instant, queue: &Queue, bugs: Bugs) -> Vec<Returned> {
+        let mut ended: BTreeMap<ConsumerId, Vec<(u64, Watch)>> = BTreeMap::new();
+        let mut count = 0;
+        while let Some((at, offset)) = self.deadlines.first().copied()
+            && at <= now
+            && count < ENDED_MAX
+        {
+            let Watch { consumer, is_joint, .. } = self.watches[&offset];
+            let may_wait = !is_joint && !bugs.has(Bug::ReturnOneByOne);
+            if !(may_wait && self.waits_for_others(now, consumer, queue.settings.lease)) {
+                ended.entry(consumer).or_default().push((offset, self.end(offset, Ending::Time)));
+                count += 1;
+            }
+        }
+        let mut returned = Vec::new();
+        for (consumer, leases) in ended {
+            let presumed = self.presumed_begun(consumer);
+            let counts = |offset: u64, watch: &Watch| {
+                watch.is_begun || presumed == Some(offset) || bugs.has(Bug::CountUnbegunAsFailed)
+            };
+            let is_connected = self.subscriber_of(consumer).is_some();
+            let loss = self.lost.get(&consumer);
+            let is_in_doubt = loss.is_some_and(|loss| loss.is_shared || presumed.is_some())
+                || leases.iter().filter(|(offset, watch)| counts(*offset, watch)).count() > 1;
+            for (offset, watch) in leases {
+                let cause = match (counts(offset, &watch), is_connected) {
+                    (true, true) => Cause::Expired,
+                    (true, false) => Cause::Lost { is_in_doubt },
+                    (false, true) => Cause::Lapsed,
+                    (false, false) => Cause::Released,
+                };
+                if !watch.is_begun {
+                    self.paces.expired(consumer);
+                }
+                returned.push(Returned { cause, ..Returned::unprocessed(offset, watch.attempt) });
+            }
+        }
+        returned.sort_unstable_by_key(|item| item.offset);
+        returned
+    }
+
+    /// Delays the first expired lease of a silent consumer until its other leases expire, which is
+    /// at most one lease length. Returns whether there is something to wait for.
+    fn waits_for_others(&mut self, now: Instant, consumer: ConsumerId, lease: Duration) -> bool {
+        // A running consumer extends a lease when half of it is left.
+        if !self.paces.is_silent(now, consumer, lease / 4) {
+            return false;
+        }
+        let mut its = self.held_by(consumer);
+        its.retain(|(_, watch)| watch.expires_at <= now + lease);
+        let latest = its.iter().map(|(_, watch)| watch.expires_at).max();
+        let Some(latest) = latest.filter(|latest| *latest > now) else { return false };
+        its.into_iter().for_each(|(offset, _)| self.set_expiry(offset, latest, true));
+        true
+    }
+
+    /// The message that counts as begun if `consumer` has reported none. Otherwise a message that
+    /// crashes its consumer at once would be redelivered forever.
+    ///
+    /// The gateway names it when the connection closes. Without that it is the oldest one, but
+    /// only for a client that never reports.
+    fn presumed_begun(&self, consumer: ConsumerId) -> Option<u64> {
+        let its = self.watches.iter().filter(|(_, watch)| {
+            watch.consumer == consumer && matches!(watch.ending, None | Some(Ending::Time))
+        });
+        if its.clone().any(|(_, watch)| watch.is_begun) {
+            return None;
+        }
+        if let Some(loss) = self.lost.get(&consumer) {
+            return loss.presumed.map(|Offset(offset)| offset);
+        }
+        let reports = self.consumers.get(&consumer).is_some_and(|known| known.reports_begun);
+        let sent = its.filter(|(_, watch)| watch.gateway.is_some());
+        let oldest = sent.min_by_key(|(offset, watch)| (watch.since.0, **offset));
+        oldest.map(|(offset, _)| *offset).filter(|_| !reports)
+    }
+}

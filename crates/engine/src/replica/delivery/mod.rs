@@ -1,0 +1,908 @@
+//! Delivery of messages to consumers, by the leader of a shard.
+//!
+//! Leases are replicated state ([`crate::queues::consumer_group`]). This module holds only what a
+//! new leader can do without: who is connected, when leases expire, and what is not sent yet. It
+//! changes leases by proposing events, and follows them when they are committed.
+//!
+//! Work is proportional to what changed: only groups in `active` or with a due timer are visited.
+
+mod checkouts;
+mod expiry;
+mod observer;
+mod pace;
+mod pulls;
+mod run;
+mod sender;
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    ops::Range,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use swarmmq_protocol::{
+    admin::Order,
+    envelope,
+    error::Code,
+    frame::LeaseName,
+    history::TraceReason,
+    id::{Address, Attempt, ConsumerId, GroupName, MessageId, NodeId, Offset},
+    limits::RECLAIM_WINDOW,
+    time::{Instant, WallTime},
+};
+
+use self::{
+    run::{Ending, Loss, Run},
+    sender::Sender,
+};
+use super::{
+    Response, Ticket,
+    cache::Cache,
+    credit::{Credits, Refund},
+    traces::Tracer,
+};
+use crate::{
+    bug::{Bug, Bugs},
+    log::Position,
+    outcome::Outcome,
+    queues::{
+        consumer_group::{Group, Holder, Tenure},
+        event::{Cause, Event, Returned},
+        leases::has_dead_letters,
+        queue::Queue,
+        state::State,
+    },
+    time::Now,
+};
+
+pub use self::pulls::{Offer, PullRequest, PullStep, Taken};
+
+/// Leases that one event names.
+const ITEMS_MAX: usize = 1024;
+
+type GroupKey = (Address, GroupName);
+
+/// Identifies one subscription of one connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct SubscriberId(pub u64);
+
+/// What a lease contributes to the trace of its message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct LeaseTrace {
+    pub(super) offset: u64,
+    pub(super) id: Option<MessageId>,
+    pub(super) reason: Option<TraceReason>,
+    pub(super) consumer: ConsumerId,
+    pub(super) gateway: NodeId,
+    pub(super) attempt: Attempt,
+    pub(super) since: Instant,
+}
+
+impl LeaseTrace {
+    /// The message as an exemplar, if its trace is certainly recorded. Those of slow ones are few.
+    pub(super) fn exemplar(
+        &self,
+        now: Now,
+    ) -> Option<(MessageId, swarmmq_protocol::time::WallTime)> {
+        self.id
+            .filter(|_| self.reason.is_some_and(|reason| reason != TraceReason::Slow))
+            .map(|id| (id, now.wall))
+    }
+}
+
+/// A message to send to a consumer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Delivered {
+    /// Subscription that receives it.
+    pub subscriber: SubscriberId,
+    /// Offset of the message.
+    pub offset: Offset,
+    /// Number of this delivery.
+    pub attempt: Attempt,
+    /// Earlier deliveries that failed.
+    pub failures: u32,
+    /// A consumer was lost while it worked on this message.
+    pub is_suspect: bool,
+    /// Length of its lease.
+    pub lease: Duration,
+    /// Group and reason of a dead letter; empty for other messages.
+    pub reason: String,
+    /// The message as its producer sealed it.
+    pub sealed: Bytes,
+}
+
+/// A request to join a group, from a consumer or from its node.
+#[derive(Clone, Copy, Debug)]
+pub struct Joining<'a> {
+    /// Subscription that joins.
+    pub subscriber: SubscriberId,
+    /// Node that has the subscription's connection.
+    pub gateway: NodeId,
+    /// Id of the consumer, the same after every reconnect.
+    pub consumer: ConsumerId,
+    /// Increases with every subscription of this consumer, over all its connections.
+    ///
+    /// Joins can arrive out of order over different routes. A join with a lower number than the
+    /// latest one belongs to an abandoned connection whose node has not noticed yet.
+    pub order: u64,
+    /// Address to consume.
+    pub address: &'a Address,
+    /// Group to join.
+    pub group: &'a GroupName,
+    /// Whether the client has just subscribed. `false`: its node repeats the subscription by
+    /// itself.
+    pub is_new: bool,
+    /// Whether the shard has committed an entry since the client subscribed.
+    pub is_leader_confirmed: bool,
+    /// Whether the client reports which messages its application has begun.
+    pub reports_begun: bool,
+    /// Whether the consumer may not settle. It then receives copies and holds no leases.
+    pub observes: bool,
+    /// Messages that the consumer holds.
+    pub held: &'a [(Offset, Attempt)],
+}
+
+impl Joining<'_> {
+    /// Whether the consumer reports a lease that `state` has not granted so far.
+    pub(super) fn is_ahead_of(&self, state: &State) -> bool {
+        let queue = state.queues.get(self.address);
+        let Some(group) = queue.and_then(|queue| queue.groups.get(self.group)) else {
+            return false;
+        };
+        let is_ahead = |(offset, attempt): &(Offset, Attempt)| {
+            let is_next =
+                *attempt >= group.attempt(offset.0) && !group.is_leased(*offset, *attempt);
+            attempt.0 > group.attempts.highest
+                || is_next
+                    && group.wants(offset.0)
+                    && (offset.0 >= state.next_offset
+                        || queue.is_some_and(|queue| queue.messages.contains_key(&offset.0)))
+        };
+        !self.observes && self.held.iter().any(is_ahead)
+    }
+}
+
+/// A leased message.
+#[derive(Clone, Copy, Debug)]
+pub struct Leased<'a> {
+    /// Address of the message.
+    pub address: &'a Address,
+    /// Group that the lease belongs to.
+    pub group: &'a GroupName,
+    /// Offset of the message.
+    pub offset: Offset,
+    /// Number of the delivery.
+    pub attempt: Attempt,
+    /// Consumer that holds the lease.
+    pub consumer: ConsumerId,
+}
+
+/// A lease that expired, or that a purge or a seek has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Expired {
+    /// Subscription that had the lease.
+    pub subscriber: SubscriberId,
+    /// Offset of the message.
+    pub offset: Offset,
+    /// Number of the delivery.
+    pub attempt: Attempt,
+}
+
+/// What a consumer requests for a message that it holds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Settlement {
+    /// Processed.
+    Ack,
+    /// Failed: deliver it again later.
+    Nack {
+        /// Pause before the next delivery. `None`: the default back-off.
+        delay: Option<Duration>,
+        /// Reason, kept in the dead-letter queue if this was the last attempt.
+        reason: String,
+    },
+    /// Still in progress: extend the lease to this time from now.
+    Extend(Duration),
+    /// Failed for good: move it to the dead-letter queue.
+    DeadLetter {
+        /// Reason, kept in the dead-letter queue.
+        reason: String,
+    },
+    /// Given back unprocessed.
+    Release,
+    /// Given back unprocessed, for delivery after this pause.
+    Defer(Duration),
+}
+
+/// A gateway's report that a subscription has ended.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Departure {
+    /// Address that was consumed.
+    pub address: Address,
+    /// Group of the consumer.
+    pub group: GroupName,
+    /// The consumer, and the number of the subscription.
+    pub holder: Holder,
+    /// Its messages return at once. Otherwise it has [`RECLAIM_WINDOW`] to subscribe again.
+    pub gives_back: bool,
+    /// Messages of this shard that the application had begun.
+    pub begun: Vec<(Offset, Attempt)>,
+    /// A message of this shard that it may have begun without reporting it.
+    pub presumed: Option<Offset>,
+    /// It had begun several messages, in any shards.
+    pub is_shared: bool,
+}
+
+/// What deliveries request from the shard.
+#[derive(Debug, Default)]
+pub(super) struct Needs {
+    /// Events to propose, in order.
+    pub(super) events: Vec<Event>,
+    pub(super) delivered: Vec<Delivered>,
+    pub(super) expired: Vec<Expired>,
+    pub(super) refunds: Vec<Refund>,
+    /// Responses to the steps of pulls.
+    pub(super) responses: Vec<(Ticket, Response)>,
+    /// Number of pulled leases that have run out.
+    pub(super) overdue: u64,
+    /// Log ranges to read: position and length in bytes.
+    pub(super) reads: Vec<(Position, u32)>,
+    /// Messages whose payload failed its checksum. They were not delivered.
+    pub(super) corrupt: Vec<(Address, Offset)>,
+}
+
+impl Needs {
+    fn give_back(&mut self, (address, group): &GroupKey, items: &[Returned]) {
+        self.events.extend(items.chunks(ITEMS_MAX).map(|items| Event::Returned {
+            address: address.clone(),
+            group: group.clone(),
+            items: items.to_vec(),
+        }));
+    }
+}
+
+/// What the leader knows about one subscription.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Member {
+    key: GroupKey,
+    holder: Holder,
+    gateway: NodeId,
+}
+
+/// What one group's step reads.
+#[derive(Clone, Copy)]
+struct Round<'a> {
+    now: Now,
+    /// The least stamp that the next entry can get.
+    time: WallTime,
+    state: &'a State,
+    name: &'a GroupName,
+    queue: &'a Queue,
+    group: &'a Group,
+    members: &'a BTreeMap<SubscriberId, Member>,
+}
+
+impl<'a> Round<'a> {
+    /// `None`: the group does not exist.
+    fn of(
+        now: Now,
+        state: &'a State,
+        (address, name): &'a GroupKey,
+        members: &'a BTreeMap<SubscriberId, Member>,
+    ) -> Option<Self> {
+        let queue = state.queues.get(address)?;
+        let (group, time) = (queue.groups.get(name)?, now.wall.max(state.time));
+        Some(Self { now, time, state, name, queue, group, members })
+    }
+}
+
+/// Groups that have subscriptions or leases.
+#[derive(Debug, Default)]
+struct Runs(BTreeMap<Address, BTreeMap<GroupName, Run>>);
+
+impl Runs {
+    fn get(&self, address: &Address, group: &GroupName) -> Option<&Run> {
+        self.0.get(address)?.get(group)
+    }
+
+    fn get_mut(&mut self, (address, group): &GroupKey) -> Option<&mut Run> {
+        self.0.get_mut(address)?.get_mut(group)
+    }
+
+    fn entry(&mut self, (address, group): &GroupKey) -> &mut Run {
+        self.0.entry(address.clone()).or_default().entry(group.clone()).or_default()
+    }
+
+    fn remove(&mut self, (address, group): &GroupKey) -> Option<Run> {
+        let groups = self.0.get_mut(address)?;
+        let run = groups.remove(group);
+        if groups.is_empty() {
+            self.0.remove(address);
+        }
+        run
+    }
+
+    fn keys_of<'a>(&'a self, address: &'a Address) -> impl Iterator<Item = GroupKey> {
+        let groups = self.0.get(address).into_iter().flat_map(BTreeMap::keys);
+        groups.map(|group| (address.clone(), group.clone()))
+    }
+}
+
+/// The deliveries of all groups in one shard, under one leader.
+#[derive(Debug, Default)]
+pub(super) struct Delivery {
+    is_serving: bool,
+    runs: Runs,
+    members: BTreeMap<SubscriberId, Member>,
+    /// Groups that have changed, or have ready messages and wait for credit.
+    active: BTreeSet<GroupKey>,
+    /// Groups with messages to send. The first one has waited longest for its turn.
+    sending: VecDeque<GroupKey>,
+    /// One timer for each group that has one. It may be early.
+    timers: BTreeSet<(Instant, GroupKey)>,
+    /// Addresses of each publish that is not committed yet.
+    publishes: VecDeque<Vec<Address>>,
+    /// Addresses of seeks, purges and removals that are not committed yet. They end leases without
+    /// naming them, so no checkout or settlement of that address is decided meanwhile.
+    resets: Vec<Address>,
+    pub(super) needs: Needs,
+    bugs: Bugs,
+}
+
+impl Delivery {
+    /// Starts without a term: it delivers nothing yet.
+    pub(super) fn new(bugs: Bugs) -> Self {
+        Self { bugs, ..Self::default() }
+    }
+
+    /// Starts a term, once everything committed before it is applied. Cost: O(groups + leases).
+    pub(super) fn begin(&mut self, now: Now, state: &State) {
+        self.is_serving = true;
+        for queue in state.queues.values() {
+            for (name, group) in queue.groups.iter().filter(|(_, group)| !group.leases.is_empty()) {
+                let key = (queue.address.clone(), name.clone());
+                let times = (now.monotonic, now.wall.max(state.time));
+                *self.runs.entry(&key) = Run::inherit(group, times, self.bugs);
+                self.active.insert(key);
+            }
+        }
+    }
+
+    /// Whether a term is in progress.
+    pub(super) fn is_serving(&self) -> bool {
+        self.is_serving
+    }
+
+    /// Ends the term, and open pulls with `code`. Leases stay in the state. Returns the responses,
+    /// and the credit for messages that were not sent.
+    pub(super) fn end(&mut self, code: Code) -> Needs {
+        let Self { mut needs, runs, .. } = std::mem::replace(self, Self::new(self.bugs));
+        for run in runs.0.into_values().flat_map(BTreeMap::into_values) {
+            needs.refunds.extend(run.pending.iter().map(|pending| pending.held));
+            needs.refunds.extend(run.watches.values().filter_map(|watch| watch.paid));
+            needs.responses.extend(run.pulls.end(code));
+        }
+        needs
+    }
+
+    /// Notes one step of a pull. The next [`Delivery::plan`] serves it.
+    pub(super) fn pull(
+        &mut self,
+        state: &State,
+        request: PullRequest,
+        ticket: Ticket,
+    ) -> Result<(), Code> {
+        let PullRequest { address, group, revision, step } = request;
+        let known = state.queues.get(&address).and_then(|queue| queue.groups.get(&group));
+        match known.map(|known| known.revision) {
+            Some(known) if known == revision => {}
+            Some(known) if known > revision => return Err(Code::NoSuchGroup),
+            _ => return Err(Code::NotOpen),
+        }
+        let key = (address, group);
+        self.runs.entry(&key).pulls.new.push((ticket, step));
+        self.active.insert(key);
+        Ok(())
+    }
+
+    /// Whether the consumer has a later subscription, so that this one would receive nothing.
+    pub(super) fn is_stale(&self, joining: &Joining<'_>) -> bool {
+        let run = self.runs.get(joining.address, joining.group);
+        run.is_some_and(|run| run.is_superseded(joining.consumer, joining.order))
+    }
+
+    /// Adds a subscription to its group. Returns the reported messages that it does not hold any
+    /// more. Only the latest subscription of a consumer receives messages.
+    pub(super) fn subscribe(
+        &mut self,
+        now: Now,
+        state: &State,
+        joining: &Joining<'_>,
+    ) -> Vec<Offset> {
+        let Joining { subscriber, gateway, consumer, order, held, .. } = *joining;
+        let key = (joining.address.clone(), joining.group.clone());
+        let all = || held.iter().map(|(offset, _)| *offset).collect();
+        let member = Member { key: key.clone(), holder: Holder { consumer, order }, gateway };
+        if self.members.get(&subscriber).is_some_and(|known| *known != member) {
+            self.unsubscribe(subscriber);
+        }
+        self.members.insert(subscriber, member);
+        let Some(round) = Round::of(now, state, &key, &self.members) else { return all() };
+        self.active.insert(key.clone());
+        let run = self.runs.entry(&key);
+        run.observers.leave(subscriber);
+        if joining.observes {
+            let next = held.iter().map(|(offset, _)| offset.0.saturating_add(1)).max();
+            run.observers.join(subscriber, next.unwrap_or(0));
+            // It can have held leases before its rule for settling was removed.
+            self.needs
+                .give_back(&key, &[run.disconnect(consumer), run.recall_all(consumer)].concat());
+            return all();
+        }
+        if !run.is_superseded(consumer, order) || self.bugs.has(Bug::AcceptOldGateways) {
+            run.paces.consumer_active(now.monotonic, consumer);
+            let renewed = now.monotonic + round.queue.settings.lease;
+            self.needs.give_back(&key, &run.join(joining, round.group, renewed));
+        }
+        let is_kept = |offset: &Offset, attempt: &Attempt| {
+            run.watches.get(&offset.0).is_some_and(|watch| {
+                (watch.consumer, watch.attempt) == (consumer, *attempt)
+                    && watch.ending != Some(Ending::Recall)
+            })
+        };
+        let lost = held.iter().filter(|(offset, attempt)| !is_kept(offset, attempt));
+        lost.map(|(offset, _)| *offset).collect()
+    }
+
+    /// Removes a subscription. The messages that it has received stay leased.
+    pub(super) fn unsubscribe(&mut self, subscriber: SubscriberId) {
+        let Some(Member { key, holder, .. }) = self.members.remove(&subscriber) else { return };
+        let Some(run) = self.runs.get_mut(&key) else { return };
+        run.observers.leave(subscriber);
+        if run.subscriber_of(holder.consumer) == Some(subscriber) {
+            self.needs.give_back(&key, &run.disconnect(holder.consumer));
+        }
+        self.active.insert(key);
+    }
+
+    /// Ends the leases of a consumer whose subscription has ended, at once or unless it returns.
+    pub(super) fn depart(&mut self, now: Now, state: &State, departure: &Departure) {
+        let Departure { holder: Holder { consumer, order }, presumed, is_shared, .. } = *departure;
+        let key = (departure.address.clone(), departure.group.clone());
+        let (Some(run), Some(queue)) = (self.runs.get_mut(&key), state.queues.get(&key.0)) else {
+            return;
+        };
+        if run.is_superseded(consumer, order) {
+            return;
+        }
+        self.needs.give_back(&key, &run.disconnect(consumer));
+        if departure.gives_back {
+            self.needs.give_back(&key, &run.recall_all(consumer));
+        } else if !self.bugs.has(Bug::ReturnOneByOne) {
+            run.mark_begun(now.monotonic, consumer, &departure.begun);
+            let until = now.monotonic + RECLAIM_WINDOW.min(queue.settings.lease);
+            for (offset, _) in run.held_by(consumer) {
+                run.set_expiry(offset, until, true);
+                run.lost.insert(consumer, Loss { is_shared, presumed });
+            }
+        }
+        self.active.insert(key);
+    }
+
+    /// The application of `subscriber` has begun these messages.
+    pub(super) fn begun(
+        &mut self,
+        now: Now,
+        subscriber: SubscriberId,
+        items: &[(Offset, Attempt)],
+    ) {
+        let Some(Member { key, holder, .. }) = self.members.get(&subscriber) else { return };
+        let Some(run) = self.runs.get_mut(key) else { return };
+        run.mark_begun(now.monotonic, holder.consumer, items);
+        self.active.insert(key.clone());
+    }
+
+    /// Checks a settlement. If it passes, its event must be proposed. Unless it is an extension,
+    /// the lease waits for it.
+    ///
+    /// * [`Code::LeaseLost`]: the lease has ended, or belongs to another consumer.
+    /// * [`Code::Busy`]: the lease may be ending, but that is not committed yet.
+    /// * `lease_max`: longest time from its start for which a lease can be extended.
+    pub(super) fn settle(
+        &mut self,
+        now: Instant,
+        subscriber: SubscriberId,
+        (offset, attempt): (Offset, Attempt),
+        settlement: &Settlement,
+        lease_max: Duration,
+    ) -> Result<(), Code> {
+        let Member { key, holder, .. } = self.members.get(&subscriber).ok_or(Code::LeaseLost)?;
+        let run = self.runs.get_mut(key).ok_or(Code::LeaseLost)?;
+        let watch = match run.watches.get(&offset.0) {
+            Some(watch) if (watch.consumer, watch.attempt) == (holder.consumer, attempt) => *watch,
+            _ if self.bugs.has(Bug::AckWithoutLease) => return Ok(()),
+            _ => return Err(Code::LeaseLost),
+        };
+        let ending = Ending::Settlement(std::mem::discriminant(settlement));
+        match (watch.ending, settlement) {
+            (Some(Ending::Time | Ending::Recall), _) => return Err(Code::Busy),
+            (Some(_), Settlement::Extend(_)) => {}
+            (None, Settlement::Extend(duration)) => {
+                // The lease can last longer than its consumer knows, so this never shortens it.
+                let (since, age) = watch.since;
+                let wished = (now + *duration).min(since + lease_max.saturating_sub(age));
+                run.set_expiry(offset.0, watch.expires_at.max(wished), false);
+                run.paces.consumer_active(now, holder.consumer);
+            }
+            _ if self.resets.contains(&key.0) => return Err(Code::Busy),
+            (None, _) => {
+                run.end(offset.0, ending);
+                run.paces.progressed(now, holder.consumer, !watch.is_begun);
+            }
+            // Repeating the same settlement is allowed. A different one comes too late.
+            (Some(earlier), _) if earlier == ending => {}
+            (Some(_), _) => return Err(Code::LeaseLost),
+        }
+        Ok(())
+    }
+
+    /// The event for a settlement that [`Delivery::settle`] passes. `None`: it needs none.
+    pub(super) fn event_for(
+        &self,
+        state: &State,
+        subscriber: SubscriberId,
+        (offset, attempt): (Offset, Attempt),
+        settlement: &Settlement,
+    ) -> Option<Event> {
+        let (address, group) = self.members.get(&subscriber)?.key.clone();
+        let (cause, reason) = match settlement {
+            Settlement::Extend(longer) => {
+                let lease =
+                    state.queues.get(&address)?.groups.get(&group)?.leases.get(&offset.0)?;
+                let is_longer =
+                    matches!(lease.tenure, Tenure::Pushed { duration, .. } if duration < *longer);
+                let (lease, duration) = ((offset, attempt), *longer);
+                return is_longer.then_some(Event::Prolonged { address, group, lease, duration });
+            }
+            Settlement::Ack => {
+                return Some(Event::Settled { address, group, ranges: vec![(offset, 1)] });
+            }
+            Settlement::Nack { delay, reason } => (Cause::Refused { delay: *delay }, &reason[..]),
+            Settlement::Release => (Cause::Released, ""),
+            Settlement::Defer(delay) => (Cause::Deferred { delay: *delay }, ""),
+            Settlement::DeadLetter { reason } if !has_dead_letters(&address) => {
+                (Cause::Refused { delay: None }, &reason[..])
+            }
+            Settlement::DeadLetter { reason } => {
+                return Some(Event::DeadLettered {
+                    address,
+                    group,
+                    offset,
+                    reason: reason.clone(),
+                });
+            }
+        };
+        let items = vec![Returned { offset, attempt, cause, reason: reason.to_owned() }];
+        Some(Event::Returned { address, group, items })
+    }
+
+    /// Notes an event that goes into the open entry, and the messages that it will make ready.
+    pub(super) fn proposed(&mut self, state: &State, event: &Event) {
+        match event {
+            Event::Published { messages, .. } => self.expect_published(state, messages),
+            Event::Settled { address, group, ranges } => {
+                let queue = state.queues.get(address).filter(|queue| queue.order == Order::Key);
+                let Some((queue, known)) = queue.and_then(|it| Some((it, it.groups.get(group)?)))
+                else {
+                    return;
+                };
+                let key = (address.clone(), group.clone());
+                let Some(run) = self.runs.get_mut(&key) else { return };
+                let next = |offset: u64| known.of_key(queue.messages.get(&offset)?.key?).nth(1);
+                let freed = offsets_of(ranges).filter_map(next);
+                run.expected.extend(freed.map(|offset| queue.messages[&offset].length));
+                self.active.insert(key);
+            }
+            _ => self.resets.extend(reset_of(event).cloned()),
+        }
+    }
+
+    fn expect_published(&mut self, state: &State, mut messages: &[u8]) {
+        let mut addresses: Vec<Address> = Vec::new();
+        let mut sealed = Vec::new();
+        while let Ok((one, rest)) = envelope::split_sealed(messages) {
+            let header = one.header();
+            if addresses.last().is_none_or(|last| last.as_str() != header.address()) {
+                addresses.extend(Address::parse(header.address()));
+            }
+            sealed.push((addresses.len(), header.key_hash(), (messages.len() - rest.len()) as u32));
+            messages = rest;
+        }
+        for (address, sealed) in addresses.iter().zip(sealed.chunk_by(|a, b| a.0 == b.0)) {
+            let Some(queue) = state.queues.get(address) else { continue };
+            for (name, run) in self.runs.0.get_mut(address).into_iter().flatten() {
+                let Some(group) = queue.groups.get(name) else { continue };
+                let is_free = |key| group.of_key(key).next().is_none();
+                let ready = sealed.iter().filter(|(_, key, _)| key.is_none_or(is_free));
+                run.expected.extend(ready.map(|(.., length)| *length));
+                self.active.insert((address.clone(), name.clone()));
+            }
+        }
+        self.publishes.push_back(addresses);
+    }
+
+    /// Follows an event that was applied to `state`, with this outcome.
+    pub(super) fn applied(&mut self, now: Now, state: &State, event: &Event, outcome: &Outcome) {
+        match (event, outcome) {
+            (Event::Published { .. }, _) => {
+                let addresses = self.publishes.pop_front().unwrap_or_default();
+                addresses.iter().for_each(|address| self.activate(address));
+            }
+            (Event::Checkout { address, group, holder, .. }, Outcome::Leased(leased)) => {
+                let key = (address.clone(), group.clone());
+                let Some(round) = Round::of(now, state, &key, &self.members) else { return };
+                let (refund, recalled) = self.runs.entry(&key).checked_out(&round, *holder, leased);
+                self.needs.refunds.extend(refund);
+                self.needs.give_back(&key, &recalled);
+                self.active.insert(key);
+            }
+            (Event::Pulled { address, group, take }, Outcome::Leased(leased)) => {
+                let key = (address.clone(), group.clone());
+                self.runs
+                    .get_mut(&key)
+                    .into_iter()
+                    .for_each(|run| run.pulls.pulled(take.pull, leased));
+                self.active.insert(key);
+            }
+            (Event::Settled { address, group, ranges }, _) => {
+                self.follow_leases(state, (address.clone(), group.clone()), offsets_of(ranges));
+            }
+            (Event::Returned { address, group, items }, _) => {
+                let key = (address.clone(), group.clone());
+                let is_overdue =
+                    items.first().is_some_and(|item| matches!(item.cause, Cause::Overdue { .. }));
+                if let Some(run) = self.runs.get_mut(&key).filter(|_| is_overdue) {
+                    run.pulls.is_expiring = false;
+                    self.needs.overdue += items.len() as u64;
+                }
+                self.follow_leases(state, key, items.iter().map(|item| item.offset.0));
+                address.dead_letter().iter().for_each(|dead| self.activate(dead));
+            }
+            (
+                Event::DeadLettered { address, group, offset, .. }
+                | Event::ReceiptUsed { address, group, lease: LeaseName { offset, .. }, .. },
+                _,
+            ) => {
+                self.follow_leases(state, (address.clone(), group.clone()), [offset.0]);
+                address.dead_letter().iter().for_each(|dead| self.activate(dead));
+            }
+            (Event::Redriven { address, .. } | Event::DeadLettersPurged { address, .. }, _) => {
+                self.activate(address);
+                // A dead letter that has left can have been the first of its key.
+                address.dead_letter().iter().for_each(|dead| self.activate(dead));
+            }
+            (Event::ClockSet { .. }, _) => {
+                let addresses: Vec<Address> = self.runs.0.keys().cloned().collect();
+                addresses.iter().for_each(|address| self.activate(address));
+            }
+            _ => reset_of(event).into_iter().for_each(|address| self.follow_reset(state, address)),
+        }
+    }
+
+    fn activate(&mut self, address: &Address) {
+        self.active.extend(self.runs.keys_of(address));
+    }
+
+    /// Forgets those leases at `offsets` that have ended. Tells the holders that did not end them.
+    fn follow_leases(
+        &mut self,
+        state: &State,
+        key: GroupKey,
+        offsets: impl IntoIterator<Item = u64>,
+    ) {
+        let Some(run) = self.runs.get_mut(&key) else { return };
+        let group = state.queues.get(&key.0).and_then(|queue| queue.groups.get(&key.1));
+        for offset in offsets {
+            if group.is_some_and(|group| group.leases.contains_key(&offset)) {
+                continue;
+            }
+            run.pulls.traces.remove(&offset);
+            let Some(watch) = run.unwatch(offset) else { continue };
+            self.needs.refunds.extend(watch.paid);
+            if let (None | Some(Ending::Time), Some(subscriber)) =
+                (watch.ending, run.subscriber_of(watch.consumer))
+                && group.is_some()
+            {
+                let (offset, attempt) = (Offset(offset), watch.attempt);
+                self.needs.expired.push(Expired { subscriber, offset, attempt });
+            }
+        }
+        self.active.insert(key);
+    }
+
+    /// Follows a seek, a purge or a removal.
+    fn follow_reset(&mut self, state: &State, address: &Address) {
+        if let Some(at) = self.resets.iter().position(|reset| reset == address) {
+            self.resets.swap_remove(at);
+        }
+        for key in self.runs.keys_of(address).collect::<Vec<_>>() {
+            let run = self.runs.entry(&key);
+            run.observers.begin_anew();
+            let offsets: Vec<u64> =
+                run.watches.keys().chain(run.pulls.traces.keys()).copied().collect();
+            self.follow_leases(state, key.clone(), offsets);
+            if state.queues.get(address).is_none_or(|queue| !queue.groups.contains_key(&key.1)) {
+                self.drop_run(&key);
+            }
+        }
+    }
+
+    fn drop_run(&mut self, key: &GroupKey) {
+        let Some(run) = self.runs.remove(key) else { return };
+        if let Some(at) = run.timer {
+            self.timers.remove(&(at, key.clone()));
+        }
+        self.needs.responses.extend(run.pulls.end(Code::NoSuchGroup));
+    }
+
+    /// Handles elapsed time: ends expired leases, and logs which messages are begun.
+    pub(super) fn wake(&mut self, now: Instant, state: &State) {
+        while self.timers.first().is_some_and(|(at, _)| *at <= now) {
+            let (_, key) = self.timers.pop_first().expect("looked at above");
+            let run = self.runs.get_mut(&key).expect("a timer goes with its group");
+            run.timer = None;
+            run.observers.expire(now, &mut self.needs.expired);
+            self.needs.give_back(&key, &run.expire(now, &state.queues[&key.0], self.bugs));
+            self.needs.events.extend(run.take_unlogged(now).chunks(ITEMS_MAX).map(|items| {
+                Event::Begun { address: key.0.clone(), group: key.1.clone(), items: items.to_vec() }
+            }));
+            self.active.insert(key);
+        }
+    }
+
+    /// When [`Delivery::wake`] may have work to do next.
+    pub(super) fn next_wake(&self) -> Option<Instant> {
+        self.timers.first().map(|(at, _)| *at)
+    }
+
+    /// Requests checkouts for the active groups, and sets their timers.
+    pub(super) fn plan(&mut self, now: Now, state: &State, credits: &mut Credits) {
+        for key in std::mem::take(&mut self.active) {
+            let round = Round::of(now, state, &key, &self.members);
+            let (Some(run), Some(round)) = (self.runs.get_mut(&key), round) else { continue };
+            let is_reset = self.resets.contains(&key.0);
+            if !is_reset {
+                run.pulls.serve(&round, run.promised(), &mut self.needs);
+            }
+            if run.is_idle() && !is_reset {
+                self.drop_run(&key);
+                continue;
+            }
+            let (checkouts, has_more) = if is_reset {
+                (run.retry_at, run.pulls.wake_at) = (None, None);
+                run.expected.clear();
+                (Vec::new(), false)
+            } else {
+                run.plan(&round, credits)
+            };
+            self.needs.events.extend(checkouts.into_iter().map(|(holder, max)| Event::Checkout {
+                address: key.0.clone(),
+                group: key.1.clone(),
+                holder,
+                max,
+            }));
+            set_timer(&mut self.timers, &key, run);
+            if run.has_unsent() && !std::mem::replace(&mut run.is_sending, true) {
+                self.sending.push_back(key.clone());
+            }
+            if has_more {
+                self.active.insert(key);
+            }
+        }
+    }
+
+    /// Sends what is leased, as far as payloads are in memory and the links have room. Groups take
+    /// turns.
+    pub(super) fn send(
+        &mut self,
+        (now, state): (Now, &State),
+        cache: &Cache,
+        credits: &mut Credits,
+        tracer: &mut Tracer,
+    ) {
+        // Groups that had no turn because a link was full come first the next time.
+        let (mut starved, mut served) = (VecDeque::new(), Vec::new());
+        while let Some(key) = self.sending.pop_front() {
+            let round = Round::of(now, state, &key, &self.members);
+            let (Some(run), Some(round)) = (self.runs.get_mut(&key), round) else { continue };
+            let needs = &mut self.needs;
+            let (bytes, has_more) = Sender { round, cache, credits, tracer, needs }.send_some(run);
+            run.is_sending = run.has_unsent();
+            set_timer(&mut self.timers, &key, run);
+            match (run.is_sending, has_more, bytes) {
+                (false, ..) => {}
+                (true, true, _) => self.sending.push_back(key),
+                (true, false, 0) => starved.push_back(key),
+                (true, false, _) => served.push(key),
+            }
+        }
+        starved.extend(served);
+        self.sending = starved;
+    }
+
+    /// Whether all messages of `group` are delivered and being settled. No consumer then waits for
+    /// what settlements free.
+    pub(super) fn is_drained(&self, state: &State, address: &Address, name: &GroupName) -> bool {
+        let Some(queue) = state.queues.get(address) else { return false };
+        let (Some(run), Some(group)) = (self.runs.get(address, name), queue.groups.get(name))
+        else {
+            return false;
+        };
+        // Leases with a settlement in progress have no deadline.
+        run.deadlines.is_empty()
+            && !group.may_wait_for_key()
+            && group.ready(queue.indexed(), state.time).next().is_none()
+    }
+
+    /// Number of subscriptions of `group`. All clients that pull count as one more.
+    pub(super) fn consumers(&self, address: &Address, group: &GroupName) -> u64 {
+        self.runs
+            .get(address, group)
+            .map_or(0, |run| run.rotation.len() as u64 + u64::from(run.pulls.is_in_use()))
+    }
+
+    /// The leases of a group within `offsets` whose messages have reached a gateway.
+    pub(super) fn lease_traces(
+        &self,
+        (address, group): (&Address, &GroupName),
+        offsets: Range<u64>,
+    ) -> impl Iterator<Item = LeaseTrace> {
+        let run = self.runs.get(address, group);
+        let pushed = run.map(|run| run.watches.range(offsets.clone())).unwrap_or_default();
+        let pulled = run.map(|run| run.pulls.traces.range(offsets)).unwrap_or_default();
+        pushed.filter_map(|(offset, watch)| watch.trace(*offset)).chain(pulled.map(|(_, it)| *it))
+    }
+
+    /// Leases whose messages have reached a gateway, and that nothing is ending.
+    pub(super) fn leases(&self) -> impl Iterator<Item = Leased<'_>> {
+        let runs = self.runs.0.iter().flat_map(|(address, groups)| {
+            groups.iter().map(move |(group, run)| (address, group, run))
+        });
+        runs.flat_map(|(address, group, run)| {
+            let all = run.watches.iter();
+            let open = all.filter(|(_, watch)| watch.ending.is_none() && watch.gateway.is_some());
+            open.map(move |(offset, watch)| Leased {
+                address,
+                group,
+                offset: Offset(*offset),
+                attempt: watch.attempt,
+                consumer: watch.consumer,
+            })
+        })
+    }
+}
+
+/// Moves the timer of `run` if that is too late. One that is too early costs a single wake.
+fn set_timer(timers: &mut BTreeSet<(Instant, GroupKey)>, key: &GroupKey, run: &mut Run) {
+    if let Some(at) = run.next_wake().filter(|at| run.timer.is_none_or(|set| *at < set)) {
+        if let Some(set) = run.timer.replace(at) {
+            timers.remove(&(set, key.clone()));
+        }
+        timers.insert((at, key.clone()));
+    }
+}
+
+fn offsets_of(ranges: &[(Offset, u32)]) -> impl Iterator<Item = u64> {
+    ranges.iter().flat_map(|(first, count)| first.0..first.0.saturating_add((*count).into()))
+}
+
+/// The address whose leases `event` can end without naming them.
+fn reset_of(event: &Event) -> Option<&Address> {
+    match event {
+        Event::GroupSought { address, .. }
+        | Event::GroupRemoved { address, .. }
+        | Event::QueuePurged { address }
+        | Event::QueueRemoved { address, .. } => Some(address),
+        _ => None,
+    }
+}

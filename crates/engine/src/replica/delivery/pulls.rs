@@ -1,0 +1,289 @@
+//! The leader's part of pulls: says what a group has to offer, proposes what gateways want to take,
+//! and ends pulled leases at their deadlines. Gateways decide which shards to take from.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use swarmmq_protocol::{
+    error::Code,
+    frame::LeaseName,
+    history::TraceReason,
+    id::{Address, ConsumerId, GroupName, Offset, PullId},
+    limits::{PULL_BYTES_MAX, PULL_MESSAGES_MAX},
+    time::{Instant, WallTime},
+};
+
+use super::{ITEMS_MAX, LeaseTrace, Needs, Round, sender::Sender};
+use crate::{
+    queues::{
+        consumer_group::{Group, Tenure},
+        event::{Cause, Event, Returned},
+        receipts::Take,
+        state::NOWHERE,
+    },
+    replica::{Response, Ticket},
+};
+
+/// Time after which a gateway that waits gets an empty offer. Well below its limit for requests.
+const AWAIT_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// A gateway's request about the pulls of one group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PullRequest {
+    /// Address to consume from.
+    pub address: Address,
+    /// Group to consume in.
+    pub group: GroupName,
+    /// Catalog revision of the group.
+    pub revision: u64,
+    /// What is requested.
+    pub step: PullStep,
+}
+
+/// One step of a pull in one shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PullStep {
+    /// Respond with an [`Offer`] for this pull, of at most so many messages.
+    Query(PullId, u32),
+    /// Respond with an [`Offer`] as soon as a message is ready.
+    Await,
+    /// Lease messages, and respond with them.
+    Take(Take),
+}
+
+/// Messages that a pull could take from a shard. Nothing is reserved.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Offer {
+    /// An earlier copy of the pull has leased them already.
+    pub is_leased: bool,
+    /// Their number.
+    pub messages: u32,
+    /// Their sealed bytes.
+    pub bytes: u32,
+}
+
+impl Offer {
+    /// As many of the messages with these lengths as one response can have.
+    fn of(lengths: impl Iterator<Item = u32>, messages_max: u32) -> Self {
+        let mut offer = Self::default();
+        for length in lengths.take(messages_max as usize) {
+            if offer.bytes + length > PULL_BYTES_MAX {
+                break;
+            }
+            (offer.messages, offer.bytes) = (offer.messages + 1, offer.bytes + length);
+        }
+        offer
+    }
+}
+
+/// A message that a pull has leased.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Taken {
+    /// Its lease.
+    pub lease: LeaseName,
+    /// Time until the deadline.
+    pub remaining: Duration,
+    /// Earlier deliveries that failed.
+    pub failures: u32,
+    /// Group and reason of a dead letter; empty for other messages.
+    pub reason: String,
+    /// The message as its producer sealed it.
+    pub sealed: Bytes,
+}
+
+/// A committed pull whose payloads are being collected.
+#[derive(Debug)]
+struct Handout {
+    ticket: Ticket,
+    pull: PullId,
+    missing: VecDeque<Offset>,
+    taken: Vec<Taken>,
+}
+
+/// The pulls of one group under one leader.
+#[derive(Debug, Default)]
+pub(super) struct Pulls {
+    /// Requests that the next step of the group serves.
+    pub(super) new: Vec<(Ticket, PullStep)>,
+    /// Gateways that wait for a ready message, with the end of their wait.
+    waiting: VecDeque<(Ticket, Instant)>,
+    /// Pulls that are not committed yet, in the order of the log, with their most messages.
+    proposed: VecDeque<(Ticket, u32)>,
+    handouts: VecDeque<Handout>,
+    /// An event that ends overdue leases is not committed yet.
+    pub(super) is_expiring: bool,
+    /// Pulled leases whose messages have left this shard, by offset.
+    pub(super) traces: BTreeMap<u64, LeaseTrace>,
+    /// When a wait, a pause or a lease ends.
+    pub(super) wake_at: Option<Instant>,
+}
+
+impl Pulls {
+    /// The pulled leases of a group as a new leader finds them.
+    pub(super) fn inherit(group: &Group, now: Instant) -> Self {
+        let reason = Some(TraceReason::Failover);
+        let trace = |offset: &u64| trace(group, *offset, now).map(|it| LeaseTrace { reason, ..it });
+        let traces = group.leases.keys().filter_map(|offset| Some((*offset, trace(offset)?)));
+        Self { traces: traces.collect(), ..Self::default() }
+    }
+
+    /// Whether a client waits for messages of the group, or works on some.
+    pub(super) fn is_in_use(&self) -> bool {
+        self.wake_at.is_some() || self.is_expiring || !self.proposed.is_empty()
+    }
+
+    /// Whether nothing would be lost with it.
+    pub(super) fn is_idle(&self) -> bool {
+        !self.is_in_use() && self.new.is_empty() && self.waiting.is_empty() && !self.has_unsent()
+    }
+
+    pub(super) fn has_unsent(&self) -> bool {
+        !self.handouts.is_empty()
+    }
+
+    /// Ends all requests with `code`. Those that were proposed may have leased messages.
+    pub(super) fn end(self, code: Code) -> impl Iterator<Item = (Ticket, Response)> {
+        let new = self.new.into_iter().map(|(ticket, _)| ticket);
+        let refused = new.chain(self.waiting.into_iter().map(|(ticket, _)| ticket));
+        let proposed = self.proposed.into_iter().map(|(ticket, _)| ticket);
+        let unknown = proposed.chain(self.handouts.into_iter().map(|handout| handout.ticket));
+        let refused = refused.map(move |ticket| (ticket, Response::Refused(code)));
+        refused.chain(unknown.map(move |ticket| (ticket, Response::Unknown(code))))
+    }
+
+    /// Serves new requests, wakes waiting gateways, and ends overdue leases.
+    ///
+    /// * `promised`: ready messages that uncommitted checkouts will take.
+    pub(super) fn serve(&mut self, round: &Round<'_>, promised: u32, needs: &mut Needs) {
+        let Round { now, time, queue, name, group, .. } = *round;
+        for (ticket, step) in std::mem::take(&mut self.new) {
+            match step {
+                PullStep::Query(pull, max) => {
+                    needs.responses.push((ticket, Response::Offered(offer(round, pull, max))));
+                }
+                PullStep::Await => self.waiting.push_back((ticket, now.monotonic + AWAIT_TIME_MAX)),
+                PullStep::Take(take) if offer(round, take.pull, 1).messages == 0 => {
+                    needs.responses.push((ticket, Response::Taken(Vec::new())));
+                }
+                PullStep::Take(take) => {
+                    self.proposed.push_back((ticket, take.messages_max));
+                    let (address, group) = (queue.address.clone(), name.clone());
+                    needs.events.push(Event::Pulled { address, group, take });
+                }
+            }
+        }
+        if !self.waiting.is_empty() {
+            let promised = promised + self.proposed.iter().map(|(_, max)| max).sum::<u32>();
+            let ready = group.ready(queue.indexed(), time).skip(promised as usize);
+            let offer = Offer::of(ready, PULL_MESSAGES_MAX.into());
+            let is_over =
+                |(_, end): &(Ticket, Instant)| offer.messages > 0 || *end <= now.monotonic;
+            let over = self.waiting.iter().take_while(|waiting| is_over(waiting)).count();
+            let woken = self.waiting.drain(..over);
+            needs.responses.extend(woken.map(|(ticket, _)| (ticket, Response::Offered(offer))));
+        }
+        self.expire(round, needs);
+        let deadline = group.next_deadline().filter(|_| !self.is_expiring);
+        let pause_end = self.waiting.front().and_then(|_| group.next_pause_end(time));
+        let at = |end: WallTime| now.monotonic + end.since(time);
+        let wait_end = self.waiting.front().map(|(_, end)| *end);
+        self.wake_at = [deadline.map(at), pause_end.map(at), wait_end].into_iter().flatten().min();
+    }
+
+    fn expire(&mut self, round: &Round<'_>, needs: &mut Needs) {
+        let Round { time, queue, name, group, .. } = *round;
+        if self.is_expiring || group.next_deadline().is_none_or(|deadline| deadline > time) {
+            return;
+        }
+        let overdue = |offset| Returned {
+            cause: Cause::Overdue { postponement: None },
+            ..Returned::unprocessed(offset, group.attempt(offset))
+        };
+        let items: Vec<Returned> = group.overdue(time).take(ITEMS_MAX).map(overdue).collect();
+        needs.give_back(&(queue.address.clone(), name.clone()), &items);
+        self.is_expiring = true;
+    }
+
+    /// The oldest proposed pull is committed, and has these leases.
+    pub(super) fn pulled(&mut self, pull: PullId, leased: &[Offset]) {
+        let Some((ticket, _)) = self.proposed.pop_front() else { return };
+        let missing = leased.iter().copied().collect();
+        self.handouts.push_back(Handout { ticket, pull, missing, taken: Vec::new() });
+    }
+}
+
+/// What `pull` has leased in the group, or else what is ready.
+fn offer(round: &Round<'_>, pull: PullId, messages_max: u32) -> Offer {
+    let Round { time, queue, group, .. } = *round;
+    let leased = group.pulled_by(pull);
+    if leased.is_empty() {
+        return Offer::of(group.ready(queue.indexed(), time), messages_max);
+    }
+    let lengths = leased.iter().map(|offset| queue.messages[offset].length);
+    Offer { is_leased: true, ..Offer::of(lengths, messages_max) }
+}
+
+/// `None`: the lease of `offset` is not a pulled one.
+fn trace(group: &Group, offset: u64, since: Instant) -> Option<LeaseTrace> {
+    let Tenure::Pulled { pull, gateway, .. } = group.leases[&offset].tenure else { return None };
+    let (consumer, attempt) = (ConsumerId(pull.0), group.attempt(offset));
+    Some(LeaseTrace { offset, id: None, reason: None, consumer, gateway, attempt, since })
+}
+
+impl Sender<'_> {
+    /// Responds to the committed pulls whose payloads are in memory.
+    pub(super) fn hand_out(&mut self, pulls: &mut Pulls) {
+        while let Some(handout) = pulls.handouts.front_mut() {
+            let Some(is_whole) = self.collect(handout, &mut pulls.traces) else { return };
+            let Handout { ticket, taken, .. } = pulls.handouts.pop_front().expect("seen above");
+            let response = match taken.is_empty() && !is_whole {
+                true => Response::Refused(Code::Corrupt),
+                false => Response::Taken(taken),
+            };
+            self.needs.responses.push((ticket, response));
+        }
+    }
+
+    /// Adds payloads to `handout`. Returns whether none was damaged. `None`: it waits for the disk.
+    ///
+    /// A repair can take longer than a lease. So a damaged message goes back without a failure,
+    /// together with those behind it.
+    fn collect(
+        &mut self,
+        handout: &mut Handout,
+        traces: &mut BTreeMap<u64, LeaseTrace>,
+    ) -> Option<bool> {
+        let Round { now, time, queue, name, group, .. } = self.round;
+        let pull = handout.pull;
+        let deadline = |offset: u64| match group.leases.get(&offset)?.tenure {
+            Tenure::Pulled { pull: of, until, .. } if of == pull => Some(until),
+            _ => None,
+        };
+        handout.missing.retain(|offset| deadline(offset.0).is_some());
+        while let Some(Offset(offset)) = handout.missing.front().copied() {
+            let message = &queue.messages[&offset];
+            if message.place == NOWHERE {
+                let back = |Offset(offset)| Returned::unprocessed(offset, group.attempt(offset));
+                let items: Vec<Returned> = handout.missing.drain(..).map(back).collect();
+                self.needs.give_back(&(queue.address.clone(), name.clone()), &items);
+                return Some(false);
+            }
+            let sealed = self.fetch(offset)?;
+            handout.missing.pop_front();
+            let trace = trace(group, offset, now.monotonic).expect("it has a deadline");
+            traces.entry(offset).or_insert_with(|| self.trace_delivery(trace, &sealed));
+            let (revision, checksum, attempt) = (group.revision, message.crc, trace.attempt);
+            handout.taken.push(Taken {
+                lease: LeaseName { revision, offset: Offset(offset), checksum, attempt, pull },
+                remaining: deadline(offset).expect("retained above").since(time),
+                failures: group.failures(offset),
+                reason: message.dead_reason(),
+                sealed,
+            });
+        }
+        Some(true)
+    }
+}

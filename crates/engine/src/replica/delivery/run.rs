@@ -1,0 +1,338 @@
+//! What a leader knows about one group beyond the replicated state: which consumers are connected,
+//! when their leases expire, and which messages still have to be sent.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    mem::Discriminant,
+    time::Duration,
+};
+
+use swarmmq_protocol::{
+    history::TraceReason,
+    id::{Attempt, ConsumerId, MessageId, NodeId, Offset},
+    time::{Instant, WallTime},
+};
+
+use super::{
+    Joining, LeaseTrace, Settlement, SubscriberId, checkouts::Pending, observer::Observers,
+    pace::Paces, pulls::Pulls,
+};
+use crate::{
+    bug::{Bug, Bugs},
+    queues::{
+        consumer_group::{Group, Tenure},
+        event::Returned,
+    },
+    replica::credit::Refund,
+};
+
+/// Consumers of one group whose latest subscription is remembered. Beyond that, consumers without
+/// subscription and leases are forgotten.
+const CONSUMERS_MAX: usize = 4096;
+/// Time after which the log learns that a message is begun. Quicker jobs need no entry for that.
+const BEGUN_LINGER: Duration = Duration::from_millis(100);
+
+/// The leader's part of a lease. There is one for each pushed lease of the group.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Watch {
+    pub(super) consumer: ConsumerId,
+    pub(super) attempt: Attempt,
+    /// When this leader granted or found the lease, and how old it was then.
+    pub(super) since: (Instant, Duration),
+    pub(super) expires_at: Instant,
+    /// Gateway that has the message: this leader sent it there, or the gateway reported it.
+    pub(super) gateway: Option<NodeId>,
+    /// Credit that is spent for the message while it is not sent yet.
+    pub(super) paid: Option<Refund>,
+    /// The application has taken the message. The log may not say so yet.
+    pub(super) is_begun: bool,
+    /// Ends together with the other leases of its consumer.
+    pub(super) is_joint: bool,
+    /// What ends the lease: proposed, but not committed yet.
+    pub(super) ending: Option<Ending>,
+    /// `None`: this leader has not sent the message.
+    pub(super) id: Option<MessageId>,
+    /// Why the steps of the message are recorded, if they are.
+    pub(super) traced: Option<TraceReason>,
+}
+
+impl Watch {
+    pub(super) fn new(
+        consumer: ConsumerId,
+        attempt: Attempt,
+        now: Instant,
+        lease: Duration,
+    ) -> Self {
+        Self {
+            consumer,
+            attempt,
+            since: (now, Duration::ZERO),
+            expires_at: now + lease,
+            gateway: None,
+            paid: None,
+            is_begun: false,
+            is_joint: false,
+            ending: None,
+            id: None,
+            traced: None,
+        }
+    }
+
+    /// `None`: the message has not reached a gateway.
+    pub(super) fn trace(&self, offset: u64) -> Option<LeaseTrace> {
+        let Self { id, traced: reason, consumer, attempt, since: (since, _), .. } = *self;
+        Some(LeaseTrace { offset, id, reason, consumer, gateway: self.gateway?, attempt, since })
+    }
+}
+
+/// What ends a lease. If the term ends before it is committed, the lease lasts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Ending {
+    /// A settlement by its consumer.
+    Settlement(Discriminant<Settlement>),
+    /// Expiry. The consumer is notified after the commit.
+    Time,
+    /// The leader takes back a message that the consumer does not have.
+    Recall,
+}
+
+/// What a gateway knew about a consumer when its connection closed.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Loss {
+    /// The application worked on several messages, in any shards.
+    pub(super) is_shared: bool,
+    /// The message that it may have begun without reporting it.
+    pub(super) presumed: Option<Offset>,
+}
+
+/// A consumer that has joined in this term, or holds leases of an earlier one.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Consumer {
+    /// Number of its latest subscription.
+    pub(super) order: u64,
+    /// That subscription, while it receives messages.
+    pub(super) subscriber: Option<SubscriberId>,
+    /// The client reports which messages its application has begun.
+    pub(super) reports_begun: bool,
+}
+
+/// One group under one leader.
+#[derive(Debug, Default)]
+pub(super) struct Run {
+    pub(super) consumers: BTreeMap<ConsumerId, Consumer>,
+    /// Subscriptions that receive messages, the next one first.
+    pub(super) rotation: VecDeque<SubscriberId>,
+    /// Consumers whose connections are closed and that can still return for their messages.
+    pub(super) lost: BTreeMap<ConsumerId, Loss>,
+    pub(super) watches: BTreeMap<u64, Watch>,
+    /// When leases expire. Leases that are being ended have no entry.
+    pub(super) deadlines: BTreeSet<(Instant, u64)>,
+    /// Lengths in bytes of the messages that events of the open entry will make ready.
+    pub(super) expected: VecDeque<u32>,
+    /// Checkouts that are not committed yet, in the order of the log.
+    pub(super) pending: VecDeque<Pending>,
+    /// Leased messages that are not sent yet, in order.
+    pub(super) outbox: VecDeque<u64>,
+    /// The group is among those that take turns in sending.
+    pub(super) is_sending: bool,
+    /// Begun messages that the log does not know as such, and when it has to.
+    pub(super) unlogged: Option<(Instant, Vec<(Offset, Attempt)>)>,
+    pub(super) paces: Paces,
+    pub(super) observers: Observers,
+    pub(super) pulls: Pulls,
+    /// When checkouts can become possible without an input: a pause or the patience ends.
+    pub(super) retry_at: Option<Instant>,
+    /// Time of the group's entry in the shard's timers.
+    pub(super) timer: Option<Instant>,
+}
+
+impl Run {
+    /// A group as a new leader finds it. Each pushed lease lasts for its full duration from now,
+    /// because its last extension was not logged.
+    pub(super) fn inherit(group: &Group, (now, time): (Instant, WallTime), bugs: Bugs) -> Self {
+        let mut run = Self { pulls: Pulls::inherit(group, now), ..Self::default() };
+        for (offset, held) in &group.leases {
+            let Tenure::Pushed { holder, is_begun, duration } = held.tenure else { continue };
+            let duration =
+                if bugs.has(Bug::ExpireLeasesAtElection) { Duration::ZERO } else { duration };
+            let consumer = run.consumers.entry(holder.consumer).or_default();
+            consumer.order = consumer.order.max(holder.order);
+            let watch = Watch {
+                since: (now, time.since(held.since)),
+                is_begun,
+                traced: Some(TraceReason::Failover),
+                ..Watch::new(holder.consumer, group.attempt(*offset), now, duration)
+            };
+            run.watch(*offset, watch);
+        }
+        run
+    }
+
+    /// Whether nothing would be lost with it.
+    pub(super) fn is_idle(&self) -> bool {
+        self.rotation.is_empty()
+            && self.observers.is_empty()
+            && self.watches.is_empty()
+            && self.pending.is_empty()
+            && self.pulls.is_idle()
+    }
+
+    /// Whether there may be something to send.
+    pub(super) fn has_unsent(&self) -> bool {
+        !self.outbox.is_empty() || !self.observers.is_empty() || self.pulls.has_unsent()
+    }
+
+    /// The application of `consumer` has begun these messages.
+    pub(super) fn mark_begun(
+        &mut self,
+        now: Instant,
+        consumer: ConsumerId,
+        items: &[(Offset, Attempt)],
+    ) {
+        for (offset, attempt) in items {
+            let watch = self.watches.get_mut(&offset.0).filter(|watch| !watch.is_begun);
+            let its = watch.filter(|watch| (watch.consumer, watch.attempt) == (consumer, *attempt));
+            let Some(watch) = its else { continue };
+            watch.is_begun = true;
+            self.paces.progressed(now, consumer, true);
+            let (_, unlogged) = self.unlogged.get_or_insert((now + BEGUN_LINGER, Vec::new()));
+            unlogged.push((*offset, *attempt));
+        }
+    }
+
+    /// The begun messages that have to be logged now.
+    pub(super) fn take_unlogged(&mut self, now: Instant) -> Vec<(Offset, Attempt)> {
+        let (_, mut items) = self.unlogged.take_if(|(at, _)| *at <= now).unwrap_or_default();
+        items.retain(|(offset, _)| {
+            self.watches.get(&offset.0).is_some_and(|it| it.ending.is_none())
+        });
+        items
+    }
+
+    /// When the group has work to do without an input.
+    pub(super) fn next_wake(&self) -> Option<Instant> {
+        let deadline = self.deadlines.first().map(|(at, _)| *at);
+        let unlogged = self.unlogged.as_ref().map(|(at, _)| *at);
+        let others = [self.retry_at, self.observers.next_wake(), self.pulls.wake_at];
+        [deadline, unlogged].into_iter().chain(others).flatten().min()
+    }
+
+    pub(super) fn watch(&mut self, offset: u64, watch: Watch) {
+        self.deadlines.insert((watch.expires_at, offset));
+        assert!(self.watches.insert(offset, watch).is_none(), "a message has one lease per group");
+    }
+
+    /// Forgets a lease whose end is committed.
+    pub(super) fn unwatch(&mut self, offset: u64) -> Option<Watch> {
+        let watch = self.watches.remove(&offset)?;
+        if watch.ending.is_none() {
+            self.deadlines.remove(&(watch.expires_at, offset));
+        }
+        if watch.gateway.is_none() {
+            self.outbox.retain(|unsent| *unsent != offset);
+        }
+        Some(watch)
+    }
+
+    /// Moves the expiry of a lease that nothing is ending.
+    pub(super) fn set_expiry(&mut self, offset: u64, at: Instant, is_joint: bool) {
+        let watch = self.watches.get_mut(&offset).expect("the caller found the lease");
+        assert!(self.deadlines.remove(&(watch.expires_at, offset)), "the lease is not ending");
+        (watch.expires_at, watch.is_joint) = (at, is_joint);
+        self.deadlines.insert((at, offset));
+    }
+
+    /// Notes that an event that ends the lease is proposed.
+    pub(super) fn end(&mut self, offset: u64, ending: Ending) -> Watch {
+        let watch = self.watches.get_mut(&offset).expect("the caller found the lease");
+        assert!(self.deadlines.remove(&(watch.expires_at, offset)), "a lease ends once");
+        watch.ending = Some(ending);
+        *watch
+    }
+
+    /// The leases of `consumer` that nothing is ending. Cost: O(leases of the group).
+    pub(super) fn held_by(&self, consumer: ConsumerId) -> Vec<(u64, Watch)> {
+        let open = |watch: &Watch| watch.consumer == consumer && watch.ending.is_none();
+        let its = self.watches.iter().filter(|(_, watch)| open(watch));
+        its.map(|(offset, watch)| (*offset, *watch)).collect()
+    }
+
+    /// Takes back a leased message as unprocessed.
+    pub(super) fn recall(&mut self, offset: u64) -> Returned {
+        Returned::unprocessed(offset, self.end(offset, Ending::Recall).attempt)
+    }
+
+    /// Takes back all messages of `consumer`.
+    pub(super) fn recall_all(&mut self, consumer: ConsumerId) -> Vec<Returned> {
+        self.held_by(consumer).into_iter().map(|(offset, _)| self.recall(offset)).collect()
+    }
+
+    /// The subscription over which `consumer` receives messages.
+    pub(super) fn subscriber_of(&self, consumer: ConsumerId) -> Option<SubscriberId> {
+        self.consumers.get(&consumer)?.subscriber
+    }
+
+    /// Whether `consumer` has a later subscription than number `order`.
+    pub(super) fn is_superseded(&self, consumer: ConsumerId, order: u64) -> bool {
+        self.consumers.get(&consumer).is_some_and(|known| order < known.order)
+    }
+
+    /// Makes `joining` the subscription of its consumer, and compares what it holds with its
+    /// leases. Returns the messages that go back to the group.
+    ///
+    /// A missing message never arrived. If it was meant for this subscription, it is sent again as
+    /// it is. One that was meant for an earlier subscription gets a new lease, because the gateway
+    /// of that one can still have it and give it back.
+    pub(super) fn join(
+        &mut self,
+        joining: &Joining<'_>,
+        group: &Group,
+        renewed: Instant,
+    ) -> Vec<Returned> {
+        let Joining { subscriber, consumer, order, reports_begun, gateway, .. } = *joining;
+        if self.consumers.len() >= CONSUMERS_MAX {
+            let holders: BTreeSet<_> = self.watches.values().map(|watch| watch.consumer).collect();
+            self.consumers.retain(|id, known| known.subscriber.is_some() || holders.contains(id));
+        }
+        let new = Consumer { order, subscriber: Some(subscriber), reports_begun };
+        if let Some(old) = self.consumers.insert(consumer, new).and_then(|old| old.subscriber) {
+            self.rotation.retain(|other| *other != old);
+        }
+        self.rotation.push_back(subscriber);
+        self.lost.remove(&consumer);
+        self.outbox.retain(|offset| self.watches[offset].consumer != consumer);
+        let reported: BTreeSet<&(Offset, Attempt)> = joining.held.iter().collect();
+        let mut recalled = Vec::new();
+        for (offset, watch) in self.held_by(consumer) {
+            let has_it = reported.contains(&(Offset(offset), watch.attempt));
+            let is_its = matches!(group.leases[&offset].tenure, Tenure::Pushed { holder, .. } if holder.order == order);
+            if !has_it && (watch.is_begun || !is_its) {
+                recalled.push(self.recall(offset));
+                continue;
+            }
+            self.set_expiry(offset, watch.expires_at.max(renewed), false);
+            self.watches
+                .entry(offset)
+                .and_modify(|watch| watch.gateway = has_it.then_some(gateway));
+            if !has_it {
+                self.outbox.push_back(offset);
+            }
+        }
+        recalled
+    }
+
+    /// Stops the deliveries to `consumer`. Returns the messages that were not sent yet.
+    pub(super) fn disconnect(&mut self, consumer: ConsumerId) -> Vec<Returned> {
+        let known = self.consumers.get_mut(&consumer);
+        let Some(subscriber) = known.and_then(|known| known.subscriber.take()) else {
+            return Vec::new();
+        };
+        self.rotation.retain(|other| *other != subscriber);
+        self.paces.forget(consumer);
+        let (mut its, others): (VecDeque<u64>, _) =
+            self.outbox.iter().partition(|offset| self.watches[*offset].consumer == consumer);
+        self.outbox = others;
+        its.retain(|offset| self.watches[offset].ending.is_none());
+        its.into_iter().map(|offset| self.recall(offset)).collect()
+    }
+}

@@ -1,0 +1,321 @@
+//! Repair of damaged logs with the help of other replicas (safety rule 15).
+//!
+//! Damage can affect payloads, entries or the state itself:
+//! * **Payloads** are requested one by one, by address, offset and checksum, from one replica after
+//!   the other. The shard keeps running; a queue waits only when it reaches a missing payload.
+//! * Without an **entry** or the **state**, a replica cannot apply its log. It still knows index
+//!   and term of each entry that it promised to have, so it votes, stores and follows, but never
+//!   leads. It receives a snapshot that covers the missing part, from the leader or another
+//!   replica, and continues from there. Two replicas with damage in different places repair each
+//!   other step by step.
+//!
+//! Payloads that no replica has stay missing and are reported to operators. No message is skipped
+//! silently.
+
+mod log_damage;
+mod missing_payloads;
+
+use std::{collections::BTreeSet, time::Duration};
+
+use swarmmq_protocol::{
+    id::{Address, NodeId, Offset},
+    time::Instant,
+};
+
+use self::missing_payloads::{Misread, MissingPayloads};
+use super::{
+    Shard, Work,
+    replica_log::{RECORD_INSTALLED, RECORD_SNAPSHOT},
+    snapshot_receiver::{Payload, SnapshotReceiver, Wanted},
+};
+use crate::{
+    log::{Position, Writer},
+    queues::state::{NOWHERE, State},
+    raft::{
+        consensus::Restored,
+        membership::{Placement, node_of},
+    },
+    time::Now,
+};
+
+pub(super) use self::log_damage::LogDamage;
+
+/// Pause between requests to different replicas for the same data.
+const PAUSE: Duration = Duration::from_millis(500);
+/// The same pause after all replicas were asked without success.
+const LONG_PAUSE: Duration = Duration::from_secs(5);
+
+/// How a disk failed to return a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DamageKind {
+    /// The disk returned other bytes than were written.
+    Checksum,
+    /// The read failed. The bytes on disk may still be correct.
+    Unreadable,
+}
+
+/// What this replica lacks because of disk damage.
+#[derive(Debug)]
+pub(super) struct Repair {
+    /// Why this replica cannot apply its log.
+    damage: Option<LogDamage>,
+    missing: MissingPayloads,
+    misread: Misread,
+}
+
+impl Repair {
+    pub(super) fn new(damage: Option<LogDamage>, state: &State) -> Self {
+        Self { damage, missing: MissingPayloads::new(state), misread: Misread::default() }
+    }
+
+    /// A received snapshot has replaced the state and all damaged entries.
+    pub(super) fn installed(&mut self, now: Instant, state: &State) {
+        self.damage = None;
+        self.missing = MissingPayloads::later(state, now);
+    }
+
+    /// `state` has replaced the previous one.
+    pub(super) fn state_replaced(&mut self, state: &State) {
+        self.missing = MissingPayloads::new(state);
+    }
+
+    /// The replica was removed from the shard, so its damage does not matter any more.
+    pub(super) fn retired(&mut self) {
+        self.damage = None;
+    }
+}
+
+impl Shard {
+    /// What this replica lacks because of disk damage, for people. `None` if nothing is missing.
+    pub fn lacks(&self) -> Option<String> {
+        let messages = self.state.hole_count();
+        let messages = (messages > 0).then(|| {
+            let whose =
+                if self.is_hopeless() { ", which no replica that answers has either" } else { "" };
+            let first = self.repair.missing.first();
+            let such = first.map(|(address, offset)| format!(" (first {offset} of {address})"));
+            format!("{messages} messages{}{whose}", such.unwrap_or_default())
+        });
+        let damage = self.repair.damage.iter().map(LogDamage::in_words);
+        let lacks: Vec<String> = damage.chain(messages).collect();
+        (!lacks.is_empty()).then(|| lacks.join(" and "))
+    }
+
+    fn is_hopeless(&self) -> bool {
+        self.repair.missing.is_hopeless(&self.other_nodes())
+    }
+
+    /// Whether a replica can be removed although payloads are missing here. It must not be the last
+    /// one that has them. Unreachable replicas that the cluster will remove do not count.
+    pub(super) fn may_let_go(&self, placement: &Placement, is_up: &dyn Fn(NodeId) -> bool) -> bool {
+        if self.state.hole_count() == 0 {
+            return true;
+        }
+        let is_wanted = |replica: &u64| {
+            placement.voters.contains(replica) || placement.learners.contains(replica)
+        };
+        let others = self.others().into_iter();
+        let counted =
+            others.filter(|other| is_wanted(other) || is_up(node_of(*other))).map(node_of);
+        self.repair.missing.is_hopeless(&counted.collect::<Vec<_>>())
+    }
+
+    /// Whether this replica repairs something with the help of others.
+    pub fn is_repairing(&self) -> bool {
+        self.is_damaged() || self.state.hole_count() > 0 && self.repair.missing.has_begun()
+    }
+
+    /// Whether disk damage prevents this replica from applying its log.
+    pub fn is_damaged(&self) -> bool {
+        self.repair.damage.is_some()
+    }
+
+    /// Whether the entry at `index` cannot be applied before another replica's state is installed.
+    pub(super) fn is_blocked(&self, index: u64) -> bool {
+        self.repair.damage.as_ref().is_some_and(|damage| damage.blocks(index))
+    }
+
+    /// Whether the state is lost, so that none can be sent or written.
+    pub(super) fn is_stateless(&self) -> bool {
+        self.repair.damage.as_ref().is_some_and(LogDamage::is_stateless)
+    }
+
+    /// All other replicas, as far as known.
+    fn others(&self) -> Vec<u64> {
+        let known = self.repair.damage.iter().flat_map(LogDamage::others).copied();
+        let others: BTreeSet<u64> = self.state.membership.members().chain(known).collect();
+        others.into_iter().filter(|replica| *replica != self.group.replica()).collect()
+    }
+
+    fn other_nodes(&self) -> Vec<NodeId> {
+        self.others().into_iter().map(node_of).collect()
+    }
+
+    /// The entry at `index` was written. All entries that were there from `index` on are void.
+    pub(super) fn replaced(&mut self, index: u64) {
+        if self.repair.damage.take_if(|damage| damage.replaced(index)).is_some() {
+            self.group.may_lead_again();
+        }
+    }
+
+    /// Whether new entries are refused for now. Either too many wait already, or this replica is
+    /// about to restart from a complete snapshot.
+    pub(super) fn is_full(&mut self) -> bool {
+        let bytes = self.retained_bytes();
+        let receiver = self.snapshot_receiver.as_ref();
+        let is_ready = receiver.is_some_and(|receiver| receiver.is_repair() && receiver.is_whole());
+        let Some(damage) = &mut self.repair.damage else { return false };
+        is_ready || damage.is_full(bytes)
+    }
+
+    /// The lowest index at which another replica's snapshot helps this one.
+    pub(super) fn repaired_from(&self) -> u64 {
+        let damage = self.repair.damage.as_ref();
+        damage.and_then(LogDamage::repaired_from).unwrap_or(self.records.snapshot_index())
+    }
+
+    /// Oldest segment with a message that will be read again.
+    pub(super) fn oldest_misread(&self) -> Option<u32> {
+        self.repair.misread.oldest_segment()
+    }
+
+    /// Whether a message counts as missing that may still be on disk, while no other replica
+    /// exists. No snapshot may be written then.
+    pub(super) fn is_in_doubt(&self) -> bool {
+        !self.repair.misread.is_empty() && self.others().is_empty()
+    }
+
+    /// When [`Shard::repair`] has work to do next.
+    pub(super) fn repair_wake(&self) -> Option<Instant> {
+        let damage = self.repair.damage.as_ref().filter(|_| self.snapshot_receiver.is_none());
+        damage.map(LogDamage::retry_at).into_iter().chain(self.repair.missing.next_wake()).min()
+    }
+
+    /// Requests missing data from other replicas.
+    pub(super) fn repair(&mut self, now: Now, work: &mut Work) {
+        // A missing message that was dead-lettered is missing at a new address and offset.
+        if self.repair.missing.count() < self.state.hole_count() as usize {
+            self.repair.missing = MissingPayloads::new(&self.state);
+        }
+        if self.state.hole_count() == 0 {
+            self.repair.misread.clear();
+        }
+        if self.repair.damage.is_none() && self.repair.missing.count() == 0 {
+            return;
+        }
+        let others = self.others();
+        let leader = self.group.consensus().leader();
+        let leader = Some(leader).filter(|leader| ![0, self.group.replica()].contains(leader));
+        if let Some(damage) = &mut self.repair.damage
+            && self.snapshot_receiver.is_none()
+            && let Some(source) = damage.next_source(now.monotonic, leader, &others)
+        {
+            self.snapshot_receiver =
+                Some(SnapshotReceiver::repairing(now.monotonic, node_of(source)));
+        }
+        if self.repair.missing.next_wake().is_some_and(|at| at <= now.monotonic) {
+            self.request_payloads(now, &others, work);
+        }
+    }
+
+    fn request_payloads(&mut self, now: Now, others: &[u64], work: &mut Work) {
+        let Repair { missing, misread, .. } = &mut self.repair;
+        if missing.is_vain(others.len()) {
+            misread.read_again(&mut self.state);
+        }
+        let nodes: Vec<NodeId> = others.iter().copied().map(node_of).collect();
+        if let Some((source, items)) = missing.next_request(now.monotonic, &nodes, &self.state) {
+            work.wanted.push((source, Wanted::Payloads(items)));
+        }
+    }
+
+    /// Stores payloads received from another replica. Payloads with a wrong checksum are requested
+    /// again elsewhere.
+    pub(super) fn missing_payloads_received(
+        &mut self,
+        now: Now,
+        from: NodeId,
+        payloads: Vec<Payload>,
+        log: &mut Writer,
+    ) {
+        if !self.repair.missing.awaits(from) {
+            return;
+        }
+        let mut is_any = false;
+        for Payload { address, offset, sealed } in payloads {
+            let key = (address, offset);
+            let Some(sealed) = sealed else {
+                self.repair.missing.lacked_by(&key, from);
+                continue;
+            };
+            let hole = self.state.hole(&key.0, offset);
+            let is_wanted = hole.is_some_and(|message| message.crc == crate::log::crc32c(&sealed));
+            if is_wanted && self.repair.missing.arrived(&key) {
+                let place = self.records.append_moved(&key.0, offset, &sealed, log);
+                self.cache.wrote(place, sealed);
+                self.state.moved(&key.0, offset, place);
+                is_any = true;
+            }
+        }
+        let others = self.others().len();
+        self.repair.missing.responded(now.monotonic, is_any, others);
+    }
+
+    /// Marks the payload of a message as missing. Other replicas are asked for it, then the disk is
+    /// read again. If no replica has it, the queue waits at this message until an operator decides.
+    pub(super) fn lose(&mut self, address: &Address, offset: Offset, damage_kind: DamageKind) {
+        self.cache.distrust();
+        let message =
+            self.state.queues.get(address).and_then(|queue| queue.messages.get(&offset.0));
+        let place = message.map(|message| message.place).filter(|place| *place != NOWHERE);
+        self.repair.misread.add((address.clone(), offset.0), place, damage_kind);
+        self.state.moved(address, offset.0, NOWHERE);
+        self.repair.missing.add(address.clone(), offset.0);
+    }
+
+    /// Marks all payloads at `place` as missing. Cost: O(messages).
+    pub fn lose_at(&mut self, place: Position, damage_kind: DamageKind) {
+        let messages = self.state.queues.values().flat_map(|queue| {
+            let lies_there = queue.messages.iter().filter(|(_, message)| message.place == place);
+            lies_there.map(|(offset, _)| (queue.address.clone(), Offset(*offset)))
+        });
+        for (address, offset) in messages.collect::<Vec<_>>() {
+            self.lose(&address, offset, damage_kind);
+        }
+    }
+
+    /// Continues from another replica's complete snapshot. Entries above it stay if they belong to
+    /// the same log.
+    ///
+    /// This resembles a restart: unsent messages to other replicas are lost, and none are handled
+    /// before the snapshot is synced.
+    pub(super) fn adopt(&mut self, log: &mut Writer, work: &mut Work) {
+        // Rounds that are being written to disk belong to the old state.
+        if self.group.has_unsynced_rounds() {
+            return;
+        }
+        let first = self.repaired_from();
+        let (state, term) = self.snapshot_receiver.take().expect("it is whole").finish();
+        let index = state.applied;
+        // Entries that arrived meanwhile may have replaced the missing ones.
+        let Some(damage) = self.repair.damage.take_if(|_| index >= first) else { return };
+        let above = self.group.consensus().entries_above(index, term);
+        let kind = if above.is_some() { RECORD_SNAPSHOT } else { RECORD_INSTALLED };
+        let entries = above.unwrap_or_default();
+        let keeps_entries = !entries.is_empty();
+        self.records.replace_state(term, keeps_entries.then_some(index));
+        self.repair.damage = damage.after_snapshot(index, keeps_entries);
+        self.group.restart(Restored {
+            hard: self.group.consensus().hard(),
+            snapshot_index: index,
+            snapshot_term: term,
+            membership: state.membership.clone(),
+            entries,
+            only_follows: self.repair.damage.is_some(),
+        });
+        self.repair.state_replaced(&state);
+        self.state = state;
+        self.proposals.forget_sequences();
+        self.restart_from_snapshot(kind, log, work);
+    }
+}

@@ -1,0 +1,523 @@
+//! Rebuilds a shard from its log records after a restart.
+//!
+//! Records are read in log order. The latest complete snapshot counts, with the entries above it.
+//! An entry that was written again replaces the older one at its index and everything after that.
+//! While the log is read, only positions are kept. The bytes of the few entries above the snapshot
+//! are read at the end.
+//!
+//! If records are damaged, later records show which ones are missing. A shard with other replicas
+//! starts without them and is repaired.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use swarmmq_protocol::{
+    consensus::EntryKind,
+    id::{Address, Sequence, ShardId},
+};
+
+use super::{
+    Shard, Status,
+    aging::Aging,
+    applied_entries::AppliedEntries,
+    cache::Cache,
+    delivery::Delivery,
+    log_clock::LogClock,
+    proposals::Proposals,
+    repair::{LogDamage, Repair},
+    replica_log::{
+        ENTRY_OVERHEAD_BYTES, Found, RECORD_ENTRY, RECORD_HARD, RECORD_IDENTIFIERS,
+        RECORD_INSTALLED, RECORD_MEMBERSHIP, RECORD_MOVED, RECORD_SNAPSHOT, ReplicaLog, Unapplied,
+    },
+};
+use crate::{
+    bug::{Bug, Bugs},
+    codec::{Malformed, Reader},
+    log::{Extent, Position, RecordRef},
+    queues::{
+        event::Entry,
+        snapshot::read_membership,
+        state::{NOWHERE, State},
+    },
+    raft::{
+        consensus::{Hard, LogEntry, Restored},
+        group::{FOUNDING_INDEX, Group},
+        identifiers::Identifiers,
+        membership::{Change, Membership},
+        snapshot_transfer::SnapshotSenders,
+    },
+};
+
+/// Why a shard could not be rebuilt. Nothing on disk changed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RestoreError {
+    /// Data is lost and no other replica has it. Blame: disk.
+    #[error("shard {}: {what}", .shard.0)]
+    Damaged {
+        /// The damaged shard.
+        shard: ShardId,
+        /// The missing data.
+        what: String,
+    },
+    /// All records are readable but contradict each other. Blame: another version, or a program
+    /// error.
+    #[error("shard {}: {what}", .shard.0)]
+    Inconsistent {
+        /// The inconsistent shard.
+        shard: ShardId,
+        /// The contradiction found.
+        what: String,
+    },
+}
+
+/// Damaged ranges of the log, in order. Each one ends at the next readable record.
+pub type Damage = [(Position, Position)];
+
+/// Whether any byte of the range at `place` is damaged.
+fn is_gone(damage: &Damage, place: Position, length: u32) -> bool {
+    let end = Position { offset: place.offset.saturating_add(length), ..place };
+    damage.iter().any(|(from, to)| place < *to && end > *from)
+}
+
+/// The replica to rebuild, and its configuration.
+#[derive(Clone, Copy, Debug)]
+pub struct Replica {
+    /// Id in the consensus group.
+    pub id: u64,
+    /// Whether its disk founded the cluster. Without a snapshot, its shards then start with this
+    /// replica as the only one.
+    pub is_founder: bool,
+    /// Seed for all random choices that are not secret.
+    pub seed: u64,
+    /// Largest entry in the log, in bytes.
+    pub entry_bytes_max: usize,
+    /// Planted bugs.
+    pub bugs: Bugs,
+}
+
+/// Reads bytes from the log: position and length.
+pub type ReadLog<'a> = dyn FnMut(Position, u32) -> Result<Bytes, String> + 'a;
+
+struct Snapshot {
+    index: u64,
+    term: u64,
+    hard: Hard,
+    bytes: Vec<u8>,
+    segment: u32,
+    installed: bool,
+}
+
+/// State of one shard as far as its log records have been read.
+#[derive(Default)]
+pub struct Restore {
+    hard: Hard,
+    snapshot: Option<Snapshot>,
+    partial: Option<(u32, Snapshot)>,
+    entries: BTreeMap<u64, (u64, EntryKind, Position, u32)>,
+    /// The entries below the snapshot.
+    applied: AppliedEntries,
+    moves: Vec<(Address, u64, Position)>,
+    first_segment: Option<u32>,
+    /// The entries that should exist. `named`: where they were last written in a record of their
+    /// own, and the membership at that time.
+    identifiers: Identifiers,
+    named: Option<(Position, Membership)>,
+    /// A planted bug.
+    keeps_old_entries: bool,
+}
+
+impl Restore {
+    /// Starts with the given planted bugs.
+    pub fn with(bugs: Bugs) -> Self {
+        Self { keeps_old_entries: bugs.has(Bug::ReplayReplacedEntries), ..Self::default() }
+    }
+
+    /// Handles one record of this shard. An error means that the record is readable but not in our
+    /// format.
+    pub fn record(&mut self, record: &RecordRef<'_>) -> Result<(), String> {
+        self.first_segment.get_or_insert(record.position.segment);
+        let mut reader = Reader::new(record.body);
+        let malformed =
+            |_| format!("record of kind {} at {:?} is malformed", record.kind, record.position);
+        match record.kind {
+            RECORD_HARD => self.hard = Hard::read(&mut reader).map_err(malformed)?,
+            RECORD_ENTRY | RECORD_MEMBERSHIP => {
+                let kind = if record.kind == RECORD_ENTRY {
+                    EntryKind::Normal
+                } else {
+                    EntryKind::Membership
+                };
+                self.entries.split_off(&record.index);
+                let entry = (record.epoch, kind, record.position, record.body.len() as u32);
+                self.entries.insert(record.index, entry);
+                self.identifiers.appended(record.index, record.epoch);
+            }
+            RECORD_IDENTIFIERS => {
+                let (hard, identifiers, membership) =
+                    read_identifiers(&mut reader).map_err(malformed)?;
+                self.hard = hard;
+                self.identifiers = identifiers;
+                self.named = Some((record.position, membership));
+            }
+            RECORD_SNAPSHOT | RECORD_INSTALLED => {
+                let part = reader.u32().map_err(malformed)?;
+                let parts = reader.u32().map_err(malformed)?;
+                let hard = Hard::read(&mut reader).map_err(malformed)?;
+                self.snapshot_part(record, part, parts, hard, &record.body[reader.position()..]);
+            }
+            RECORD_MOVED => {
+                let address =
+                    crate::catalog::event::read_address(&mut reader).map_err(malformed)?;
+                let place = Position {
+                    segment: record.position.segment,
+                    offset: record.position.offset + reader.position() as u32,
+                };
+                self.moves.push((address, record.index, place));
+            }
+            kind => return Err(format!("unknown record kind {kind} at {:?}", record.position)),
+        }
+        Ok(())
+    }
+
+    fn snapshot_part(
+        &mut self,
+        record: &RecordRef<'_>,
+        part: u32,
+        parts: u32,
+        hard: Hard,
+        bytes: &[u8],
+    ) {
+        if part == 0 {
+            let snapshot = Snapshot {
+                index: record.index,
+                term: record.epoch,
+                hard,
+                bytes: Vec::new(),
+                segment: record.position.segment,
+                installed: record.kind == RECORD_INSTALLED,
+            };
+            self.partial = Some((0, snapshot));
+        }
+        let Some((next, snapshot)) = &mut self.partial else { return };
+        if *next != part || snapshot.index != record.index {
+            // The first parts were in a segment that is gone, so this is an old snapshot that a
+            // newer one replaced.
+            self.partial = None;
+            return;
+        }
+        *next += 1;
+        snapshot.bytes.extend_from_slice(bytes);
+        if *next == parts {
+            let (_, whole) = self.partial.take().expect("matched above");
+            self.hard = whole.hard;
+            let above = self.entries.split_off(&(whole.index + 1));
+            for (index, (term, _, place, length)) in std::mem::replace(&mut self.entries, above) {
+                self.applied.push(index, term, Extent { place, length });
+            }
+            self.applied.end_at(whole.index, whole.term);
+            self.identifiers.included(whole.index, whole.term);
+            if whole.installed && !self.keeps_old_entries {
+                // Another replica's snapshot replaced our state and entries. Entries above it were
+                // never committed.
+                self.entries.clear();
+                self.identifiers = Identifiers::new(whole.index, whole.term);
+                self.named = Some((record.position, Membership::default()));
+            }
+            self.snapshot = Some(whole);
+        }
+    }
+
+    /// Rebuilds the shard. `read` returns bytes that were verified while the log was read.
+    pub fn finish(
+        mut self,
+        id: ShardId,
+        replica: &Replica,
+        damage: &Damage,
+        read: &mut ReadLog<'_>,
+    ) -> Result<Shard, RestoreError> {
+        let base = self.load_snapshot(id, replica, damage)?;
+        if !damage.is_empty() {
+            // A lost record may have replaced some of them.
+            self.applied = AppliedEntries::default();
+        }
+        self.applied.end_at(base.index, base.term);
+        let replayed = self.replay(id, replica, &base, read)?;
+        let damage = self.assess_damage(id, replica, &base, &replayed)?;
+        Ok(self.build(id, replica, base, replayed, damage))
+    }
+
+    /// Reads the latest snapshot and finds out what of it is lost.
+    fn load_snapshot(
+        &mut self,
+        id: ShardId,
+        replica: &Replica,
+        damage: &Damage,
+    ) -> Result<Base, RestoreError> {
+        let bugs = replica.bugs;
+        let cuts = bugs.has(Bug::TruncateCorruption);
+        let is_named = |(_, to): &(Position, Position)| {
+            self.named.as_ref().is_some_and(|(place, _)| place > to)
+        };
+        if !cuts && !damage.last().is_none_or(is_named) {
+            let what = "what it had stored is not known: no later record tells it".to_owned();
+            return Err(RestoreError::Damaged { shard: id, what });
+        }
+        let (mut state, mut index, mut term) = self.read_snapshot(id, replica)?;
+        let (lost_index, lost_term) = self.identifiers.base();
+        let is_stateless = lost_index > index && !cuts;
+        // The replica was removed from the shard later, and the record of that is lost. Its older
+        // state is void.
+        let has_left = !damage.is_empty() && self.named.is_some() && lost_index < index && !cuts;
+        let named = self.named.take().map(|(_, membership)| membership);
+        let membership = named.filter(|membership| !membership.is_empty());
+        if is_stateless || has_left {
+            // Entries continue where the lost state ended.
+            let membership = membership.clone().unwrap_or_default();
+            state = State { membership, bugs, ..State::default() };
+            (index, term) = (lost_index, lost_term);
+        }
+        if bugs.has(Bug::ForgetDedupOnRestart) {
+            state.producers.known.values_mut().for_each(|known| known.last = Sequence(0));
+        }
+        for (address, offset, place) in std::mem::take(&mut self.moves) {
+            state.relocate(address, offset, place);
+        }
+        // Payloads that were already missing in the snapshot are known and do not prevent a start.
+        let before_damage = (state.hole_count() > 0).then(|| state.clone());
+        if !cuts && !damage.is_empty() {
+            state.lose(&|place, length| is_gone(damage, place, length));
+        }
+        let membership = membership.unwrap_or_else(|| state.membership.clone());
+        Ok(Base { state, index, term, is_stateless, membership, before_damage })
+    }
+
+    /// State, index and term of the latest snapshot, or of the start of the shard.
+    fn read_snapshot(
+        &self,
+        id: ShardId,
+        replica: &Replica,
+    ) -> Result<(State, u64, u64), RestoreError> {
+        let bugs = replica.bugs;
+        let Some(Snapshot { index, term, bytes, .. }) = &self.snapshot else {
+            return Ok(if replica.is_founder {
+                (State::founded(replica.id, bugs), FOUNDING_INDEX, FOUNDING_INDEX)
+            } else {
+                (State { bugs, ..State::default() }, 0, 0)
+            });
+        };
+        let fail = |what: String| RestoreError::Inconsistent { shard: id, what };
+        let state = State::read(bytes, bugs)
+            .map_err(|_| fail(format!("the snapshot at index {index} is malformed")))?;
+        if state.applied != *index {
+            return Err(fail(format!("snapshot {index} holds the state at {}", state.applied)));
+        }
+        Ok((state, *index, *term))
+    }
+
+    /// Reads the entries above the snapshot. They are applied once consensus has committed them.
+    fn replay(
+        &self,
+        id: ShardId,
+        replica: &Replica,
+        base: &Base,
+        read: &mut ReadLog<'_>,
+    ) -> Result<Replayed, RestoreError> {
+        let fail = |what: String| RestoreError::Inconsistent { shard: id, what };
+        let cuts = replica.bugs.has(Bug::TruncateCorruption);
+        let mut replayed = Replayed::new(base);
+        for index in base.index + 1..=self.identifiers.last() {
+            let known = self.identifiers.term(index);
+            let found = self.entries.get(&index).filter(|(term, ..)| cuts || known == Some(*term));
+            let Some((term, kind, place, length)) = found.copied() else {
+                if cuts {
+                    break;
+                }
+                let term = known.ok_or_else(|| fail(format!("entry {index} is missing")))?;
+                replayed.lost.insert(index);
+                replayed.add(
+                    LogEntry { index, term, kind: EntryKind::Normal, data: Bytes::new() },
+                    NOWHERE,
+                );
+                continue;
+            };
+            let data = read(place, length)
+                .map_err(|error| fail(format!("entry {index} cannot be read: {error}")))?;
+            replayed.cache.wrote(place, data.clone());
+            replayed.bytes += u64::from(length) + ENTRY_OVERHEAD_BYTES;
+            replayed.add(LogEntry { index, term, kind, data }, place);
+        }
+        Ok(replayed)
+    }
+
+    /// Decides whether the shard can start with its damage. It can if other replicas exist, because
+    /// they have what is lost here.
+    fn assess_damage(
+        &self,
+        id: ShardId,
+        replica: &Replica,
+        base: &Base,
+        replayed: &Replayed,
+    ) -> Result<Option<LogDamage>, RestoreError> {
+        let Replayed { entries, lost, .. } = replayed;
+        // A member at the time of that record may have left since. Later membership entries show
+        // that.
+        let is_known = |entry: &&LogEntry| {
+            let is_committed =
+                entry.kind == EntryKind::Membership && entry.index <= self.hard.commit;
+            is_committed && lost.last().is_none_or(|last| entry.index > *last)
+        };
+        let changes =
+            entries.iter().filter(is_known).filter_map(|entry| Change::read(&entry.data).ok());
+        let membership = changes.fold(base.membership.clone(), Membership::after);
+        let others: Vec<u64> =
+            membership.members().filter(|member| *member != replica.id).collect();
+        // A planted bug: lost entries are skipped as if they had been empty.
+        let skips = replica.bugs.has(Bug::SkipLostEntries);
+        let lost = if skips { BTreeSet::new() } else { lost.clone() };
+        let is_alone = others.is_empty();
+        let damage = LogDamage::new(base.is_stateless, lost, others);
+        if !is_alone {
+            return Ok(damage);
+        }
+        let known = base.before_damage.as_ref().map_or(0, |state| replayed.missing_payloads(state));
+        let missing = replayed.missing_payloads(&base.state) - known;
+        if damage.is_none() && missing == 0 {
+            return Ok(None);
+        }
+        let messages = (missing > 0).then(|| format!("{missing} messages"));
+        let lacks: Vec<String> = damage.iter().map(LogDamage::in_words).chain(messages).collect();
+        let what = format!("{} lost, and there is no other replica", lacks.join(" and "));
+        Err(RestoreError::Damaged { shard: id, what })
+    }
+
+    fn build(
+        self,
+        id: ShardId,
+        replica: &Replica,
+        base: Base,
+        replayed: Replayed,
+        damage: Option<LogDamage>,
+    ) -> Shard {
+        let Replica { id: replica, seed, entry_bytes_max, bugs, .. } = *replica;
+        let Base { state, index, term, before_damage, .. } = base;
+        let clock = LogClock::of_log(&state, &replayed.entries);
+        let first_entry = replayed.unapplied.front().map(|entry| entry.place.segment);
+        let snapshot = self.snapshot.as_ref();
+        let first_needed =
+            first_entry.into_iter().chain(snapshot.map(|snapshot| snapshot.segment)).min();
+        let records = ReplicaLog::new(
+            id,
+            Found {
+                applied: self.applied,
+                unapplied: replayed.unapplied,
+                applied_term: term,
+                identifiers: replayed.identifiers,
+                entry_bytes: replayed.bytes,
+                snapshot_bytes: snapshot.map_or(0, |snapshot| snapshot.bytes.len() as u64),
+                holes: before_damage.map_or(0, |state| state.hole_count()),
+                floor_segment: first_needed.or(self.first_segment).unwrap_or(1),
+            },
+        );
+        let restored = Restored {
+            hard: self.hard,
+            snapshot_index: index,
+            snapshot_term: term,
+            membership: state.membership.clone(),
+            entries: replayed.entries,
+            only_follows: damage.is_some(),
+        };
+        // Every node answers requests from the cluster shard's state, so its commits are announced
+        // at once. In other shards only the leader needs them at once.
+        let announces_commits = id == ShardId::CLUSTER;
+        Shard {
+            id,
+            status: Status::Running,
+            group: Group::new(replica, restored, seed, announces_commits, bugs),
+            records,
+            proposals: Proposals::new(entry_bytes_max),
+            delivery: Delivery::new(bugs),
+            cache: replayed.cache,
+            clock,
+            aging: Aging::default(),
+            removal_counts: Default::default(),
+            snapshot_receiver: None,
+            snapshot_senders: SnapshotSenders::default(),
+            repair: Repair::new(damage, &state),
+            succession: super::Succession::default(),
+            overdrawn: Default::default(),
+            tracer: super::Tracer::new(id),
+            state,
+            bugs,
+        }
+    }
+}
+
+/// The state that a restart begins with.
+struct Base {
+    state: State,
+    index: u64,
+    term: u64,
+    /// The state was lost. `state` has nothing but its membership.
+    is_stateless: bool,
+    /// The latest membership that is known to have been in effect.
+    membership: Membership,
+    /// The state without the new damage, if it lacks payloads anyway.
+    before_damage: Option<State>,
+}
+
+/// The entries above the snapshot.
+struct Replayed {
+    entries: Vec<LogEntry>,
+    /// The same entries with their positions.
+    unapplied: VecDeque<Unapplied>,
+    identifiers: Identifiers,
+    /// Entries of which only index and term are known.
+    lost: BTreeSet<u64>,
+    cache: Cache,
+    bytes: u64,
+}
+
+impl Replayed {
+    fn new(base: &Base) -> Self {
+        Self {
+            entries: Vec::new(),
+            unapplied: VecDeque::new(),
+            identifiers: Identifiers::new(base.index, base.term),
+            lost: BTreeSet::new(),
+            cache: Cache::default(),
+            bytes: 0,
+        }
+    }
+
+    fn add(&mut self, entry: LogEntry, place: Position) {
+        let (index, term) = (entry.index, entry.term);
+        self.identifiers.appended(index, term);
+        self.unapplied.push_back(Unapplied { index, term, place });
+        self.entries.push(entry);
+    }
+
+    /// Number of missing payloads after a single replica has applied all its entries to `state`,
+    /// which are all committed. Messages settled since the snapshot do not count.
+    fn missing_payloads(&self, state: &State) -> u64 {
+        if state.hole_count() == 0 {
+            return 0;
+        }
+        let mut state = state.clone();
+        for (entry, Unapplied { place, .. }) in self.entries.iter().zip(&self.unapplied) {
+            if entry.kind == EntryKind::Normal && !entry.data.is_empty() {
+                let read = Entry::read(&entry.data)
+                    .expect("this shard proposed it and its checksum holds");
+                for event in &read.events {
+                    state.apply(read.time, *place, event);
+                }
+            }
+        }
+        state.hole_count()
+    }
+}
+
+fn read_identifiers(reader: &mut Reader<'_>) -> Result<(Hard, Identifiers, Membership), Malformed> {
+    let read = (Hard::read(reader)?, Identifiers::read(reader)?, read_membership(reader)?);
+    reader.end()?;
+    Ok(read)
+}

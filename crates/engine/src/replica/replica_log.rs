@@ -1,0 +1,289 @@
+//! What this replica has in the log of its node: hard state, entries, snapshots, and where they
+//! are.
+
+use std::collections::VecDeque;
+
+use swarmmq_protocol::{
+    consensus::EntryKind,
+    id::{Address, ShardId},
+};
+
+use super::applied_entries::AppliedEntries;
+use crate::{
+    codec::put_text,
+    log::{Extent, Position, Writer},
+    queues::{snapshot::put_membership, state::State},
+    raft::{
+        consensus::{Hard, LogEntry},
+        identifiers::Identifiers,
+        membership::Membership,
+    },
+};
+
+/// Log record: hard state of consensus.
+pub const RECORD_HARD: u8 = 1;
+/// Log record: one entry.
+pub const RECORD_ENTRY: u8 = 2;
+/// Log record: part of a snapshot.
+pub const RECORD_SNAPSHOT: u8 = 3;
+/// Log record: a live message, copied out of an old segment or fetched from another replica.
+pub const RECORD_MOVED: u8 = 4;
+/// Log record: one entry that changes the membership of the shard.
+pub const RECORD_MEMBERSHIP: u8 = 5;
+/// Log record: part of a snapshot received from another replica. It voids what the log held before.
+pub const RECORD_INSTALLED: u8 = 6;
+/// Log record: index and term of every entry, stored apart from the entries, with hard state and
+/// membership.
+pub const RECORD_IDENTIFIERS: u8 = 7;
+
+/// State bytes in one snapshot record.
+const SNAPSHOT_PART_BYTES: usize = 4 << 20;
+/// Bytes before the state in each snapshot record: part number, number of parts, hard state.
+const SNAPSHOT_HEAD_BYTES: usize = 32;
+/// Log written between snapshots, as a multiple of the latest snapshot's length. Snapshots then add
+/// at most a quarter to the log. In return, a restart reads up to this much more log.
+const SNAPSHOT_PAYS: u64 = 4;
+/// Bytes of an entry's record in addition to its data, estimated.
+pub(super) const ENTRY_OVERHEAD_BYTES: u64 = 64;
+
+/// An entry that is in the log but not applied yet.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Unapplied {
+    pub(super) index: u64,
+    pub(super) term: u64,
+    /// [`NOWHERE`](crate::queues::state::NOWHERE) if the entry is lost.
+    pub(super) place: Position,
+}
+
+/// The latest snapshot in the log.
+#[derive(Clone, Copy, Debug, Default)]
+struct LatestSnapshot {
+    bytes: u64,
+    /// Messages without payload in it.
+    holes: u64,
+}
+
+/// This replica's records in the log of its node.
+#[derive(Debug)]
+pub(super) struct ReplicaLog {
+    shard: ShardId,
+    applied: AppliedEntries,
+    unapplied: VecDeque<Unapplied>,
+    /// Term of the latest applied entry.
+    applied_term: u64,
+    /// Index and term of every entry that is, or should be, in the log above the latest snapshot.
+    identifiers: Identifiers,
+    snapshot: LatestSnapshot,
+    /// Snapshots that are not synced yet.
+    snapshots_unsynced: u32,
+    bytes_since_snapshot: u64,
+    /// Oldest segment that this shard needs, apart from segments with live messages.
+    floor_segment: u32,
+}
+
+/// A replica's log as found after a restart.
+#[derive(Debug, Default)]
+pub(super) struct Found {
+    pub(super) applied: AppliedEntries,
+    pub(super) unapplied: VecDeque<Unapplied>,
+    pub(super) applied_term: u64,
+    pub(super) identifiers: Identifiers,
+    pub(super) entry_bytes: u64,
+    pub(super) snapshot_bytes: u64,
+    pub(super) holes: u64,
+    pub(super) floor_segment: u32,
+}
+
+impl ReplicaLog {
+    pub(super) fn new(shard: ShardId, found: Found) -> Self {
+        Self {
+            shard,
+            applied: found.applied,
+            unapplied: found.unapplied,
+            applied_term: found.applied_term,
+            identifiers: found.identifiers,
+            snapshot: LatestSnapshot { bytes: found.snapshot_bytes, holes: found.holes },
+            snapshots_unsynced: 0,
+            bytes_since_snapshot: found.entry_bytes,
+            floor_segment: found.floor_segment,
+        }
+    }
+
+    /// Term of the latest applied entry.
+    pub(super) fn applied_term(&self) -> u64 {
+        self.applied_term
+    }
+
+    /// Term of the entry at `index`.
+    pub(super) fn term(&self, index: u64) -> u64 {
+        self.identifiers.term(index).unwrap_or(self.applied_term)
+    }
+
+    /// Index up to which the latest snapshot on disk goes.
+    pub(super) fn snapshot_index(&self) -> u64 {
+        self.identifiers.base().0
+    }
+
+    pub(super) fn append_hard(&self, hard: Hard, log: &mut Writer) {
+        log.append(RECORD_HARD, self.shard.0, 0, hard.term, &[&hard.to_bytes()]);
+    }
+
+    /// Appends an entry, which replaces all entries from its index on. Returns its position.
+    pub(super) fn append(&mut self, entry: &LogEntry, log: &mut Writer) -> Position {
+        let kind = match entry.kind {
+            EntryKind::Normal => RECORD_ENTRY,
+            EntryKind::Membership => RECORD_MEMBERSHIP,
+        };
+        while self.unapplied.back().is_some_and(|last| last.index >= entry.index) {
+            self.unapplied.pop_back();
+        }
+        let place = log.append(kind, self.shard.0, entry.index, entry.term, &[&entry.data]);
+        self.identifiers.appended(entry.index, entry.term);
+        self.bytes_since_snapshot += entry.data.len() as u64 + ENTRY_OVERHEAD_BYTES;
+        self.unapplied.push_back(Unapplied { index: entry.index, term: entry.term, place });
+        place
+    }
+
+    /// Position of an entry that is not applied yet.
+    pub(super) fn place(&self, index: u64) -> Option<Position> {
+        self.unapplied.iter().find(|entry| entry.index == index).map(|entry| entry.place)
+    }
+
+    /// See [`AppliedEntries::since`].
+    pub(super) fn applied_since(&self, index: u64, term: u64) -> Option<Vec<Extent>> {
+        self.applied.since(index, term)
+    }
+
+    pub(super) fn segment_released(&mut self, segment: u32) {
+        self.applied.segment_released(segment);
+    }
+
+    /// The entry at `index`, of `length` bytes, is applied now. Returns its position.
+    pub(super) fn apply(&mut self, index: u64, length: u32) -> Position {
+        loop {
+            let entry = self.unapplied.pop_front().expect("a committed entry was appended before");
+            if entry.index == index {
+                self.applied_term = entry.term;
+                self.applied.push(index, entry.term, Extent { place: entry.place, length });
+                return entry.place;
+            }
+        }
+    }
+
+    /// Another state replaces the applied one.
+    ///
+    /// * `kept_above`: index above which unapplied entries stay. `None`: none stays.
+    pub(super) fn replace_state(&mut self, term: u64, kept_above: Option<u64>) {
+        self.applied_term = term;
+        self.unapplied.retain(|entry| kept_above.is_some_and(|index| entry.index > index));
+    }
+
+    /// Appends a snapshot of `state`. Returns the oldest segment needed once it is synced.
+    ///
+    /// * `kind`: [`RECORD_SNAPSHOT`] or [`RECORD_INSTALLED`].
+    pub(super) fn append_snapshot(
+        &mut self,
+        kind: u8,
+        state: &State,
+        hard: Hard,
+        log: &mut Writer,
+    ) -> u32 {
+        let bytes = state.to_bytes();
+        let part_bytes = SNAPSHOT_PART_BYTES.min(log.body_bytes_max() - SNAPSHOT_HEAD_BYTES);
+        let parts: Vec<&[u8]> = bytes.chunks(part_bytes).collect();
+        let mut first = None;
+        for (part, chunk) in parts.iter().enumerate() {
+            let mut numbers = [0; 8];
+            numbers[..4].copy_from_slice(&(part as u32).to_be_bytes());
+            numbers[4..].copy_from_slice(&(parts.len() as u32).to_be_bytes());
+            let body: [&[u8]; 3] = [&numbers, &hard.to_bytes(), chunk];
+            let place = log.append(kind, self.shard.0, state.applied, self.applied_term, &body);
+            first.get_or_insert(place.segment);
+        }
+        if kind == RECORD_INSTALLED {
+            self.identifiers = Identifiers::new(state.applied, self.applied_term);
+        } else {
+            self.identifiers.included(state.applied, self.applied_term);
+        }
+        self.applied.end_at(state.applied, self.applied_term);
+        self.bytes_since_snapshot = 0;
+        self.snapshot = LatestSnapshot { bytes: bytes.len() as u64, holes: state.hole_count() };
+        let snapshot = first.expect("a state has at least one byte");
+        snapshot.min(self.oldest_unapplied().unwrap_or(snapshot))
+    }
+
+    /// The caller will report a snapshot with [`ReplicaLog::snapshot_synced`].
+    pub(super) fn await_snapshot(&mut self) {
+        self.snapshots_unsynced += 1;
+    }
+
+    /// A snapshot is synced. Below `floor_segment` only live messages are needed. Returns whether
+    /// all snapshots are synced.
+    pub(super) fn snapshot_synced(&mut self, floor_segment: u32) -> bool {
+        self.floor_segment = floor_segment;
+        self.snapshots_unsynced -= 1;
+        self.snapshots_unsynced == 0
+    }
+
+    /// Appends a copy of a message's payload. Returns its position.
+    pub(super) fn append_moved(
+        &self,
+        address: &Address,
+        offset: u64,
+        sealed: &[u8],
+        log: &mut Writer,
+    ) -> Position {
+        let mut head = Vec::with_capacity(address.as_str().len() + 2);
+        put_text(&mut head, address.as_str());
+        let place = log.append(RECORD_MOVED, self.shard.0, offset, 0, &[&head, sealed]);
+        Position { segment: place.segment, offset: place.offset + head.len() as u32 }
+    }
+
+    /// Appends index and term of all entries, with hard state and membership.
+    pub(super) fn append_identifiers(&self, membership: &Membership, hard: Hard, log: &mut Writer) {
+        let mut body = Vec::with_capacity(128);
+        body.extend_from_slice(&hard.to_bytes());
+        self.identifiers.put(&mut body);
+        put_membership(&mut body, membership);
+        // With extremely many terms the record would be too long. The previous one has to suffice.
+        if body.len() <= log.body_bytes_max() {
+            log.append(
+                RECORD_IDENTIFIERS,
+                self.shard.0,
+                self.identifiers.last(),
+                hard.term,
+                &[&body],
+            );
+        }
+    }
+
+    /// Oldest segment that the shard needs, apart from segments with live messages.
+    pub(super) fn floor_segment(&self) -> u32 {
+        self.floor_segment
+    }
+
+    /// Oldest segment with an entry that is not applied yet.
+    pub(super) fn oldest_unapplied(&self) -> Option<u32> {
+        self.unapplied.front().map(|entry| entry.place.segment)
+    }
+
+    pub(super) fn bytes_since_snapshot(&self) -> u64 {
+        self.bytes_since_snapshot
+    }
+
+    pub(super) fn snapshot_bytes(&self) -> u64 {
+        self.snapshot.bytes
+    }
+
+    /// Messages without payload in the latest snapshot.
+    pub(super) fn snapshot_holes(&self) -> u64 {
+        self.snapshot.holes
+    }
+
+    /// Whether the log has grown so much that a snapshot pays.
+    ///
+    /// * `interval_bytes`: smallest log between two snapshots.
+    pub(super) fn snapshot_pays(&self, interval_bytes: u64) -> bool {
+        self.bytes_since_snapshot > interval_bytes.max(self.snapshot.bytes * SNAPSHOT_PAYS)
+    }
+}

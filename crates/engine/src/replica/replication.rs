@@ -1,0 +1,418 @@
+//! Connects a shard with its consensus group: passes messages and time to the group, writes its
+//! entries to the log, and applies what it commits.
+//!
+//! Messages to other replicas leave through [`Work::messages`].
+
+use swarmmq_protocol::{
+    consensus::{EntryKind, Message, MessageKind, SnapshotMark},
+    error::Code,
+    history::{Body, LeaderReason, TransferReason},
+    id::{NodeId, Term},
+    time::WallTime,
+};
+
+use super::{
+    Response, Shard, Status, Ticket, Work, changes::OldValues, deletions::Endangered,
+    log_clock::LogClock, replica_log::RECORD_INSTALLED, snapshot_receiver::SnapshotReceiver,
+};
+use crate::{
+    bug::Bug,
+    log::{Position, Writer},
+    outcome::Outcome,
+    queues::{
+        event::{Entry, Event},
+        state::State,
+    },
+    raft::{
+        consensus::LogEntry,
+        group::Step,
+        membership::{Change, Membership, Placement, node_of},
+    },
+    time::Now,
+};
+
+impl Shard {
+    /// The replicas of the shard, as of the latest applied entry.
+    pub fn membership(&self) -> &Membership {
+        &self.state.membership
+    }
+
+    /// Whether this node holds a replica of the shard.
+    pub fn is_replica(&self) -> bool {
+        self.state.membership.contains(self.group.replica())
+    }
+
+    /// Node of the current leader, as far as this replica knows.
+    pub fn leader(&self) -> Option<NodeId> {
+        self.group.leader()
+    }
+
+    /// Whether this replica is the leader, even if it does not serve yet.
+    pub fn is_leader(&self) -> bool {
+        self.group.consensus().is_leader()
+    }
+
+    /// Whether this replica has applied everything that it knows to be committed, and a leader
+    /// exists.
+    pub fn is_current(&self) -> bool {
+        let (consensus, leader) = (self.group.consensus(), self.group.consensus().leader());
+        let follows =
+            leader != 0 && leader != self.group.replica() && !self.state.membership.is_empty();
+        self.is_serving()
+            || follows && !self.is_damaged() && self.state.applied >= consensus.committed()
+    }
+
+    /// Whether the current membership would survive a restart of all replicas.
+    pub fn is_group_settled(&self) -> bool {
+        self.is_serving() && self.group.is_membership_settled()
+    }
+
+    /// Whether a leader has shown that this replica lacks entries that it once promised to have.
+    pub fn has_lost_state(&self) -> bool {
+        self.group.consensus().has_lost_state()
+    }
+
+    /// Replicas that lack at most a few of the latest entries. Empty unless this replica serves as
+    /// leader.
+    pub fn in_sync(&self) -> Vec<u64> {
+        if self.is_serving() { self.group.in_sync() } else { Vec::new() }
+    }
+
+    /// Handles the leader's announcement of the shard's membership. A removed replica forgets its
+    /// state, but not its vote.
+    ///
+    /// * `applied`: index of the leader's state. The announcement counts only if that is newer than
+    ///   ours.
+    /// * `is_settled`: see [`Shard::is_group_settled`]. Before that, a restarted replica can still
+    ///   believe in the old membership and need this replica's vote.
+    pub fn membership_announced(
+        &mut self,
+        voters: &[u64],
+        learners: &[u64],
+        applied: u64,
+        is_settled: bool,
+    ) {
+        let may_leave = is_settled && self.snapshot_receiver.is_none();
+        self.group.membership_announced(voters, learners, applied, may_leave);
+    }
+
+    /// Deletes the state of a removed replica, except its vote.
+    pub(super) fn retire(&mut self, log: &mut Writer, work: &mut Work) {
+        if !self.group.can_retire() {
+            return;
+        }
+        self.end_term(Code::NotLeader, work);
+        self.group.retire();
+        self.state = State { bugs: self.bugs, ..State::default() };
+        self.records.replace_state(0, None);
+        self.snapshot_receiver = None;
+        self.repair.retired();
+        self.put_snapshot(RECORD_INSTALLED, log);
+        work.regrouped = true;
+    }
+
+    pub(super) fn tick(&mut self, now: Now, work: &mut Work) {
+        if self.status != Status::Running || !self.group.tick(now.monotonic) {
+            return;
+        }
+        self.snapshot_senders.expire(now.monotonic);
+        if !self.group.was_leader() {
+            // The time without commits counts from the first tick of a term.
+            self.follow_term(work);
+        }
+        if self.group.tick_leader(now.monotonic) {
+            self.follow_term(work);
+        }
+    }
+
+    /// Steps down if another replica leads in the later `term`. Returns whether it did.
+    ///
+    /// This replica may not have heard of the election itself. Messages that it still delivered
+    /// could already be delivered by the new leader.
+    pub fn superseded(&mut self, term: Term) -> bool {
+        self.group.superseded(term)
+    }
+
+    /// Detects that a term of this replica ended or started.
+    fn follow_term(&mut self, work: &mut Work) {
+        if !self.group.is_role_outdated() {
+            return;
+        }
+        if self.group.was_leader() {
+            self.end_term(Code::NotLeader, work);
+        }
+        self.group.take_role();
+        work.regrouped = true;
+    }
+
+    /// Ends the term: proposed requests get the outcome unknown, and others are refused.
+    pub(super) fn end_term(&mut self, code: Code, work: &mut Work) {
+        let (unproposed, unknown) = self.proposals.end_term();
+        self.tracer.end_term();
+        work.responses
+            .extend(unproposed.into_iter().map(|ticket| (ticket, Response::Refused(code))));
+        work.responses.extend(unknown.into_iter().map(|ticket| (ticket, Response::Unknown(code))));
+        let ended = self.delivery.end(code);
+        work.refunds.extend(ended.refunds);
+        work.responses.extend(ended.responses);
+        self.group.end_term();
+    }
+
+    /// Handles a consensus message from another replica.
+    pub fn step(&mut self, now: Now, message: Message) {
+        if self.status != Status::Running || message.to != self.group.replica() {
+            return;
+        }
+        if message.kind == MessageKind::Append && !message.entries.is_empty() && self.is_full() {
+            return;
+        }
+        if matches!(message.kind, MessageKind::Heartbeat | MessageKind::TimeoutNow)
+            && message.term >= self.term().0
+        {
+            self.succession.follows(Term(message.term), node_of(message.from));
+            if message.kind == MessageKind::TimeoutNow {
+                self.succession.ends(node_of(message.from), LeaderReason::Transfer);
+            }
+        }
+        let Some(announcement) = self.group.step(message) else { return };
+        let new = match &mut self.snapshot_receiver {
+            Some(receiver) => receiver.announced_again(announcement),
+            None => Some(announcement),
+        };
+        if let Some(announcement) = new {
+            self.snapshot_receiver = Some(SnapshotReceiver::new(now.monotonic, announcement));
+        }
+    }
+
+    /// Handles an unreachable node.
+    ///
+    /// * `gone`: its process has ended.
+    pub fn lost_node(&mut self, now: Now, node: NodeId, gone: bool) {
+        if gone && self.leader() == Some(node) {
+            self.succession.follows(self.term(), node);
+            self.succession.ends(node, LeaderReason::Ended);
+        }
+        self.group.lost_node(now.monotonic, node, gone);
+        self.snapshot_receiver.take_if(|receiver| receiver.source() == node);
+        self.snapshot_senders.stop(node);
+    }
+
+    /// A consensus round is synced. Confirms it and all later rounds that waited only for it.
+    pub fn persisted(&mut self, round: u64) {
+        self.group.persisted(round);
+    }
+
+    /// Proposes what was pushed.
+    pub(super) fn propose_pushed(&mut self, now: Now, work: &mut Work) {
+        self.proposals.close();
+        // Nothing is proposed during a leadership transfer. If the transfer fails, this term
+        // continues with the waiting events. If it succeeds, the end of the term refuses them.
+        //
+        // Nothing is proposed before the time is known either. The last stamp of the log can be a
+        // month old, and a session opened with it would be forgotten once the clock is right.
+        if self.group.consensus().is_transferring() || !LogClock::is_known(now) {
+            return;
+        }
+        if self.is_serving()
+            && let Some(event) = self.clock.notice(now)
+        {
+            self.proposals.push_first(&event);
+        }
+        let refused = self.proposals.propose(now, &mut self.clock, &mut self.group);
+        let refusal = Response::Refused(Code::NotLeader);
+        work.responses.extend(refused.into_iter().map(|ticket| (ticket, refusal.clone())));
+    }
+
+    /// Writes and applies what the consensus group has for this replica.
+    pub(super) fn rounds(&mut self, now: Now, log: &mut Writer, work: &mut Work) {
+        while let Some(round) = self.group.round() {
+            self.follow_term(work);
+            if let Some(mark) = &round.snapshot {
+                self.install(now, mark, log, work);
+            }
+            if let Some(hard) = round.hard {
+                self.records.append_hard(hard, log);
+            }
+            for entry in round.entries {
+                let place = self.records.append(&entry, log);
+                self.replaced(entry.index);
+                self.cache.wrote(place, entry.data);
+            }
+            for entry in round.committed {
+                // Entries blocked by damage are returned again once another replica's state is
+                // installed.
+                if !self.is_blocked(entry.index) {
+                    self.apply(now, &entry, work);
+                }
+            }
+            let waits = round.must_sync && !self.bugs.has(Bug::AckBeforeSync);
+            if waits {
+                work.rounds.push(round.number);
+            }
+            self.group.round_written(round.number, waits);
+        }
+        self.follow_term(work);
+        self.group.take_messages(&mut work.messages);
+    }
+
+    /// Applies a committed entry.
+    fn apply(&mut self, now: Now, entry: &LogEntry, work: &mut Work) {
+        let place = self.records.apply(entry.index, entry.data.len() as u32);
+        let tickets = self.proposals.committed(entry.index);
+        if entry.kind == EntryKind::Membership {
+            self.apply_membership(now, &entry.data, work);
+        } else if entry.data.is_empty() {
+            self.state.plant_at_election();
+        } else {
+            let read =
+                Entry::read(&entry.data).expect("this shard proposed it and its checksum holds");
+            let mut tickets = tickets.into_iter().chain(std::iter::repeat(None));
+            for event in &read.events {
+                self.apply_event(now, (read.time, place), (event, tickets.next().flatten()), work);
+            }
+            self.clock.follow(now, entry, &self.state);
+        }
+        self.state.applied_to(entry.index);
+        self.group.applied(entry.index);
+        let own =
+            entry.term == self.group.consensus().term().0 || self.bugs.has(Bug::ServeBeforeOwnTerm);
+        if self.is_leader() && own && !self.delivery.is_serving() {
+            self.proposals.forget_sequences();
+            self.clock.begin(&self.state);
+            self.state.relocated.clear();
+            self.delivery.begin(now, &self.state);
+            self.aging.begin(now.monotonic);
+            self.tracer.events.push(self.succession.leads(
+                self.id,
+                self.term(),
+                node_of(self.group.replica()),
+            ));
+            work.regrouped = true;
+        }
+    }
+
+    fn apply_event(
+        &mut self,
+        now: Now,
+        (time, place): (WallTime, Position),
+        (event, ticket): (&Event, Option<Ticket>),
+        work: &mut Work,
+    ) {
+        let serves = self.delivery.is_serving();
+        // Also before it serves: the previous leader may have ended before it applied the event.
+        let old_values = match event {
+            Event::Catalog(event) if self.is_leader() => {
+                Some(OldValues::of(&self.state.catalog, event))
+            }
+            _ => None,
+        };
+        let endangered = self.is_leader().then(|| Endangered::by(&self.state, event)).flatten();
+        if serves {
+            self.tracer.applying(now, &self.state, &self.delivery, event);
+        }
+        let outcome = self.state.apply(time, place, event);
+        self.proposals.applied(event);
+        let entry = (self.state.applied + 1, time);
+        if let Some(old_values) = old_values {
+            self.tracer.events.extend(old_values.changes(&self.state.catalog, entry));
+        }
+        if let Some(messages) = endangered.and_then(|it| it.taken(&self.state, self.id)) {
+            self.tracer.deleted += messages.deleted;
+            self.tracer.events.push(Body::Deleted { messages, entry });
+        }
+        if serves {
+            self.delivery.applied(now, &self.state, event, &outcome);
+        }
+        let outcome = self.removal_counts.respond(event, outcome);
+        let Some(ticket) = ticket else { return };
+        if let (Event::Published { messages, .. }, Outcome::Placed(runs)) = (event, &outcome) {
+            self.tracer.published(now, &self.state, ticket, (messages, runs));
+        }
+        work.responses.push((ticket, Response::Committed(outcome)));
+    }
+
+    fn apply_membership(&mut self, now: Now, data: &[u8], work: &mut Work) {
+        let change = Change::read(data).expect("this shard proposed it and its checksum holds");
+        let membership = self.group.apply_change(now.monotonic, change);
+        if self.is_leader() && membership.voters != self.state.membership.voters {
+            let nodes = |of: &Membership| of.voters.iter().map(|voter| node_of(*voter)).collect();
+            self.tracer.events.push(Body::Replicas {
+                shard: self.id,
+                old: nodes(&self.state.membership),
+                new: nodes(&membership),
+            });
+        }
+        self.state.regroup(membership);
+        work.regrouped = true;
+    }
+
+    /// Replaces this replica's state by the received snapshot. All its payloads are in the log
+    /// already.
+    fn install(&mut self, now: Now, mark: &SnapshotMark, log: &mut Writer, work: &mut Work) {
+        let receiver = self.snapshot_receiver.take();
+        let receiver =
+            receiver.expect("consensus is told of a snapshot only when its state is here");
+        let (state, term) = receiver.finish();
+        assert_eq!(
+            (state.applied, term),
+            (mark.index, mark.term),
+            "the state that consensus was told of"
+        );
+        self.repair.installed(now.monotonic, &state);
+        self.state = state;
+        self.records.replace_state(term, None);
+        self.proposals.forget_sequences();
+        self.group.may_lead_again();
+        self.put_snapshot(RECORD_INSTALLED, log);
+        work.regrouped = true;
+    }
+
+    /// Takes one step towards `placement`, if this replica leads and no other step is in progress.
+    /// Returns whether nothing is left to do here.
+    ///
+    /// * `may_lead`: nodes preferred as the next leader.
+    pub fn steer(
+        &mut self,
+        now: Now,
+        placement: &Placement,
+        is_up: &dyn Fn(NodeId) -> bool,
+        may_lead: &dyn Fn(NodeId) -> bool,
+    ) -> bool {
+        if !self.is_serving() {
+            return true;
+        }
+        match self.group.next_step(now.monotonic, placement, is_up, may_lead) {
+            Step::Done => return true,
+            Step::Wait => {}
+            // The removed replica can be the last one with payloads that are missing here.
+            Step::Change(Change::Remove(_)) if !self.may_let_go(placement, is_up) => {}
+            Step::Change(change) => self.group.propose_change(change),
+            Step::Transfer(replica) => {
+                self.group.transfer(replica);
+                self.record_transfer(replica, TransferReason::Moving);
+            }
+        }
+        false
+    }
+
+    /// Starts a leadership transfer to `target`, if that replica has caught up. Returns whether a
+    /// transfer is under way.
+    pub fn hand_over(&mut self, now: Now, target: u64, reason: TransferReason) -> bool {
+        let was_under_way = self.is_handing_over();
+        let is_under_way = self.group.hand_over(now.monotonic, Some(target));
+        if is_under_way && !was_under_way {
+            self.record_transfer(target, reason);
+        }
+        is_under_way
+    }
+
+    fn record_transfer(&mut self, target: u64, reason: TransferReason) {
+        let transfer = (self.term(), node_of(target), reason);
+        self.tracer.events.extend(self.succession.transfers(self.id, transfer));
+    }
+
+    /// Whether a leadership transfer from this replica is in progress. It can still fail.
+    pub fn is_handing_over(&self) -> bool {
+        self.is_leader() && self.group.consensus().is_transferring()
+    }
+}

@@ -1,0 +1,418 @@
+//! Receives a snapshot from another replica: first the state, then the payloads of undelivered
+//! messages.
+//!
+//! A leader announces a snapshot to a new replica, or to one that lags behind the start of the
+//! leader's log. The replica then requests the state, determines which payloads it lacks, and
+//! fetches them. Consensus replaces the old state only after all payloads were handed to the log
+//! (safety rule 13).
+//!
+//! A payload that the leader no longer has belongs to a message that was settled meanwhile. The log
+//! after the snapshot says so, and this replica cannot serve as leader before it has applied that.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use swarmmq_protocol::{
+    consensus::Message,
+    id::{Address, NodeId},
+    time::Instant,
+};
+
+use crate::{
+    bug::Bugs,
+    log::Position,
+    queues::{
+        queue::Message as Stored,
+        state::{MessageName, NOWHERE, State},
+    },
+    raft::{membership::node_of, snapshot_transfer::ReceivedParts},
+};
+
+pub use crate::raft::snapshot_transfer::SnapshotPart;
+
+/// Payloads in one request.
+const WANTED_MAX: usize = 128;
+/// Bytes of payloads in one request, unless a single one is longer.
+const WANTED_BYTES_MAX: u64 = 512 << 10;
+/// Payload requests in flight.
+const REQUESTS_MAX: usize = 4;
+/// Silence after which missing data is requested again.
+const PATIENCE: std::time::Duration = std::time::Duration::from_secs(2);
+
+/// Response to a request for one payload.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Payload {
+    /// Address of the message's queue.
+    pub address: Address,
+    /// Offset of the message.
+    pub offset: u64,
+    /// The sealed bytes. `None`: the source does not have them.
+    pub sealed: Option<Bytes>,
+}
+
+/// What a snapshot receiver requests from its source.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Wanted {
+    /// The state.
+    State,
+    /// More parts of the state, after the first `come` ones.
+    Parts {
+        /// As in [`SnapshotPart`].
+        index: u64,
+        /// As in [`SnapshotPart`].
+        term: u64,
+        /// Number of parts received.
+        come: u32,
+    },
+    /// Payloads of these messages.
+    Payloads(Vec<MessageName>),
+}
+
+pub(super) fn name(address: &Address, offset: u64, message: &Stored) -> MessageName {
+    MessageName { address: address.clone(), offset, accepted_as: message.accepted_as }
+}
+
+/// Why a snapshot is received.
+#[derive(Debug)]
+enum Purpose {
+    /// This replica lags, and its leader has announced a snapshot. Consensus gets the announcement
+    /// once the snapshot is complete.
+    CatchUp { announcement: Message },
+    /// The snapshot replaces damaged data, not an outdated log. Consensus does not know about it.
+    Repair { source: NodeId },
+}
+
+/// What has arrived so far.
+#[derive(Debug)]
+enum Progress {
+    State(ReceivedParts),
+    Payloads(Box<MissingPayloads>),
+}
+
+/// A complete state without some of its payloads.
+#[derive(Debug)]
+struct MissingPayloads {
+    state: State,
+    /// Term of the state's index.
+    term: u64,
+    missing: VecDeque<(Address, u64)>,
+    requested: BTreeSet<(Address, u64)>,
+}
+
+/// A snapshot transfer in progress, on the receiving side.
+#[derive(Debug)]
+pub struct SnapshotReceiver {
+    purpose: Purpose,
+    progress: Progress,
+    /// Requests in flight.
+    requests: usize,
+    heard_at: Instant,
+    /// Number of consecutive timeouts.
+    timeouts: u32,
+}
+
+impl SnapshotReceiver {
+    /// Starts a transfer that a leader announced.
+    pub fn new(now: Instant, announcement: Message) -> Self {
+        Self::with(now, Purpose::CatchUp { announcement })
+    }
+
+    /// Starts a transfer from `source` that repairs this replica's own log.
+    pub fn repairing(now: Instant, source: NodeId) -> Self {
+        Self::with(now, Purpose::Repair { source })
+    }
+
+    fn with(now: Instant, purpose: Purpose) -> Self {
+        let progress = Progress::State(ReceivedParts::default());
+        Self { purpose, progress, requests: 0, heard_at: now, timeouts: 0 }
+    }
+
+    /// Whether the snapshot replaces damaged data.
+    pub fn is_repair(&self) -> bool {
+        matches!(self.purpose, Purpose::Repair { .. })
+    }
+
+    /// Node that sends the snapshot.
+    pub fn source(&self) -> NodeId {
+        match &self.purpose {
+            Purpose::CatchUp { announcement } => node_of(announcement.from),
+            Purpose::Repair { source } => *source,
+        }
+    }
+
+    /// Handles a later announcement. Returns it if it does not concern this transfer, which then is
+    /// outdated.
+    pub fn announced_again(&mut self, message: Message) -> Option<Message> {
+        match &mut self.purpose {
+            Purpose::CatchUp { announcement }
+                if node_of(announcement.from) == node_of(message.from) =>
+            {
+                if message.term >= announcement.term && message.from == announcement.from {
+                    *announcement = message;
+                }
+                None
+            }
+            _ => Some(message),
+        }
+    }
+
+    /// Handles a part of the state. The first part of another snapshot restarts the receiver.
+    /// Returns whether the state is complete.
+    pub fn part(&mut self, now: Instant, part: &SnapshotPart, own: &State, bugs: Bugs) -> bool {
+        (self.heard_at, self.timeouts) = (now, 0);
+        let Progress::State(parts) = &mut self.progress else { return false };
+        let Some(bytes) = parts.add(part) else { return false };
+        let Ok(state) = State::read_portable(&bytes, bugs) else { return false };
+        self.progress = Progress::Payloads(Box::new(MissingPayloads::new(state, part.term, own)));
+        true
+    }
+
+    /// Adds the requests to send now to `out`.
+    pub fn wants(&mut self, out: &mut Vec<Wanted>) {
+        match &mut self.progress {
+            Progress::State(parts) => {
+                if parts.is_empty() && self.requests == 0 {
+                    self.requests = 1;
+                    out.push(Wanted::State);
+                }
+                if let Some((index, term, come)) = parts.confirm() {
+                    out.push(Wanted::Parts { index, term, come });
+                }
+            }
+            Progress::Payloads(payloads) => {
+                if self.requests > REQUESTS_MAX {
+                    self.requests = 0;
+                }
+                while self.requests < REQUESTS_MAX && !payloads.missing.is_empty() {
+                    self.requests += 1;
+                    out.push(Wanted::Payloads(payloads.next_request()));
+                }
+            }
+        }
+    }
+
+    /// Handles payloads. `store` writes a verified one to the log and returns its position.
+    pub fn payloads(
+        &mut self,
+        now: Instant,
+        payloads: Vec<Payload>,
+        store: &mut dyn FnMut(&Payload, &[u8]) -> Position,
+    ) {
+        let Progress::Payloads(held) = &mut self.progress else { return };
+        (self.heard_at, self.timeouts) = (now, 0);
+        self.requests = self.requests.saturating_sub(1);
+        payloads.iter().for_each(|payload| held.arrived(payload, store));
+    }
+
+    /// Whether the state is complete. Payloads can still be missing.
+    pub fn has_state(&self) -> bool {
+        matches!(self.progress, Progress::Payloads(_))
+    }
+
+    /// Whether the state and all available payloads are complete.
+    pub fn is_whole(&self) -> bool {
+        match &self.progress {
+            Progress::State(_) => false,
+            Progress::Payloads(payloads) => {
+                payloads.missing.is_empty() && payloads.requested.is_empty()
+            }
+        }
+    }
+
+    /// After a timeout, requests everything again that has not arrived.
+    pub fn retry(&mut self, now: Instant) {
+        if now.since(self.heard_at) < PATIENCE {
+            return;
+        }
+        self.heard_at = now;
+        self.timeouts += 1;
+        self.requests = 0;
+        match &mut self.progress {
+            Progress::State(parts) => parts.restart(),
+            Progress::Payloads(payloads) => {
+                payloads.missing.extend(std::mem::take(&mut payloads.requested));
+            }
+        }
+    }
+
+    /// Whether a repair should try another source. Once the state is complete, a single lost
+    /// response is not enough for that.
+    pub fn is_vain(&self, now: Instant) -> bool {
+        let timeouts_max = if self.has_state() { 2 } else { 0 };
+        self.is_repair() && self.retry_at() <= now && self.timeouts >= timeouts_max
+    }
+
+    /// When [`SnapshotReceiver::retry`] has work to do next.
+    pub fn retry_at(&self) -> Instant {
+        self.heard_at + PATIENCE
+    }
+
+    /// The leader's announcement, with index, term and membership of the received state. `None` for
+    /// a repair, or while the state is not complete.
+    pub fn announcement(&self) -> Option<Message> {
+        let Purpose::CatchUp { announcement } = &self.purpose else { return None };
+        let Progress::Payloads(held) = &self.progress else { return None };
+        let mut message = announcement.clone();
+        if let Some(mark) = &mut message.snapshot {
+            mark.index = held.state.applied;
+            mark.term = held.term;
+            mark.voters.clone_from(&held.state.membership.voters);
+            mark.learners.clone_from(&held.state.membership.learners);
+        }
+        Some(message)
+    }
+
+    /// Returns the state and the term of its index. The state must be complete.
+    pub fn finish(self) -> (State, u64) {
+        match self.progress {
+            Progress::State(_) => unreachable!("only a complete snapshot is used"),
+            Progress::Payloads(held) => (held.state, held.term),
+        }
+    }
+}
+
+impl MissingPayloads {
+    /// Finds out which payloads of `state` are in the log already, because `own` has them too.
+    fn new(mut state: State, term: u64, own: &State) -> Self {
+        let mut missing = VecDeque::new();
+        let mut held = Vec::new();
+        for queue in state.queues.values() {
+            for (offset, message) in &queue.messages {
+                let name = name(&queue.address, *offset, message);
+                let is_it = |here: &&Stored| here.crc == message.crc && here.place != NOWHERE;
+                match own.copies(&name).find(is_it) {
+                    Some(here) => held.push((queue.address.clone(), *offset, here.place)),
+                    None => missing.push_back((queue.address.clone(), *offset)),
+                }
+            }
+        }
+        for (address, offset, place) in held {
+            state.moved(&address, offset, place);
+        }
+        Self { state, term, missing, requested: BTreeSet::new() }
+    }
+
+    /// Takes the messages of the next request.
+    fn next_request(&mut self) -> Vec<MessageName> {
+        let (mut items, mut bytes) = (Vec::new(), 0);
+        while items.len() < WANTED_MAX
+            && let Some((address, offset)) = self.missing.front()
+        {
+            let message = &self.state.queues[address].messages[offset];
+            let length = u64::from(message.length);
+            if !items.is_empty() && bytes + length > WANTED_BYTES_MAX {
+                break;
+            }
+            bytes += length;
+            items.push(name(address, *offset, message));
+            self.requested.extend(self.missing.pop_front());
+        }
+        items
+    }
+
+    /// Handles a payload. `store` writes it to the log and returns its position.
+    fn arrived(&mut self, payload: &Payload, store: &mut dyn FnMut(&Payload, &[u8]) -> Position) {
+        let key = (payload.address.clone(), payload.offset);
+        if !self.requested.remove(&key) {
+            return;
+        }
+        let Some(sealed) = &payload.sealed else { return };
+        let message = self.state.queues.get(&key.0).and_then(|queue| queue.messages.get(&key.1));
+        let Some(message) = message else { return };
+        if crate::log::crc32c(sealed) != message.crc {
+            // Damaged at its source or in transit. It is requested again, possibly from another
+            // leader.
+            self.missing.push_back(key);
+            return;
+        }
+        let place = store(payload, sealed);
+        self.state.moved(&key.0, key.1, place);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use swarmmq_protocol::id::Offset;
+
+    use swarmmq_protocol::{admin::Order, id::GroupName, time::WallTime};
+
+    use super::*;
+    use crate::{
+        catalog::event::{Settings, Start},
+        queues::event::Event,
+    };
+
+    const PLACE: Position = Position { segment: 3, offset: 4096 };
+
+    /// A state with one message. At stage 1 its group has dead-lettered it, and at stage 2 it is
+    /// redriven.
+    fn state(stage: u8) -> State {
+        let address = Address::parse("a").unwrap();
+        let group = GroupName::parse("g").unwrap();
+        let mut state = State::default();
+        let mut apply = |event| state.apply(WallTime(5), NOWHERE, &event);
+        apply(Event::QueueMade {
+            address: address.clone(),
+            order: Order::None,
+            settings: Settings::default(),
+            revision: 1,
+        });
+        let (of, name) = (address.clone(), group.clone());
+        apply(Event::GroupMade { address: of, group: name, start: Start::Oldest, revision: 2 });
+        let message = Stored {
+            place: PLACE,
+            length: 10,
+            crc: 77,
+            published_at: WallTime(4),
+            key: None,
+            owner: Default::default(),
+            dead: None,
+            accepted_as: Offset(0),
+        };
+        state.add(address.clone(), 0, message);
+        state.next_offset = 1;
+        let offsets = vec![Offset(1)];
+        let steps = [
+            Event::DeadLettered {
+                address: address.clone(),
+                group,
+                offset: Offset(0),
+                reason: "poison".into(),
+            },
+            Event::Redriven { address, to_group: None, offsets },
+        ];
+        for event in &steps[..stage.into()] {
+            state.apply(WallTime(6), NOWHERE, event);
+        }
+        state
+    }
+
+    /// The source of the snapshot can lack these payloads. They would be lost although all other
+    /// replicas had them.
+    #[test]
+    fn local_payloads_are_kept_although_their_message_was_dead_lettered_or_redriven() {
+        for (ours, theirs) in (0..9).map(|pair| (pair / 3, pair % 3)) {
+            let mut snapshot_receiver = SnapshotReceiver::new(Instant(1), Message::default());
+            let bytes = Bytes::from(state(theirs).to_portable());
+            let part = SnapshotPart { index: 9, term: 1, part: 0, parts: 1, bytes };
+            assert!(snapshot_receiver.part(Instant(1), &part, &state(ours), Bugs::NONE));
+            assert!(snapshot_receiver.is_whole(), "{ours} of {theirs}");
+            let (taken, _) = snapshot_receiver.finish();
+            let places = taken.queues.values().flat_map(|queue| queue.messages.values());
+            assert_eq!(places.map(|message| message.place).collect::<Vec<_>>(), [PLACE]);
+        }
+    }
+
+    /// The replica that receives the request may have dead-lettered or redriven the message
+    /// already, or not yet.
+    #[test]
+    fn a_payload_is_found_by_the_identity_that_another_replica_uses() {
+        for (ours, theirs) in (0..9).map(|pair| (pair / 3, pair % 3)) {
+            let (ours, theirs) = (state(ours), state(theirs));
+            let queue = theirs.queues.values().find(|queue| !queue.messages.is_empty()).unwrap();
+            let (offset, message) = queue.messages.first_key_value().unwrap();
+            let name = name(&queue.address, *offset, message);
+            assert_eq!(ours.copies(&name).next().map(|here| here.place), Some(PLACE), "{name:?}");
+        }
+    }
+}

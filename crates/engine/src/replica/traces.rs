@@ -1,0 +1,463 @@
+//! Follows messages through a shard, for `swarmmq trace` and for latencies. Only the leader does.
+//!
+//! Whether a message is worth a trace may show only when a delivery fails. So the leader remembers
+//! for all recent messages where they came from, and each lease remembers its message. Reasons that
+//! consumers give are left out, because they may quote the content.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
+
+use swarmmq_protocol::{
+    envelope,
+    history::{Body, Trace, TraceDelivery, TraceReason, TraceStep},
+    id::{Address, GroupName, MessageId, NodeId, Offset, ShardId},
+    policy::HistorySettings,
+    time::Instant,
+};
+
+use super::{
+    Ticket,
+    cache::{Cache, Fetched},
+    delivery::{Delivery, LeaseTrace},
+};
+use crate::{
+    latency::Latency,
+    log::Position,
+    outcome::{Placed, PlacedRun},
+    queues::{
+        event::{Cause, Event},
+        queue::Message,
+        state::State,
+    },
+    time::Now,
+};
+
+/// Runs of accepted messages that are remembered: 768 KiB.
+const ARRIVALS_MAX: usize = 1 << 15;
+/// Commits up to this time share a run.
+const QUICK_MS: u32 = 10;
+/// Steps per second and at once: requested, failed, sampled, slow. Others are only counted.
+const LIMITS: [(u64, u64); 4] = [(2_000, 30_000), (2_000, 30_000), (1_000, 10_000), (20, 1_000)];
+
+/// Why a message is traced whatever happens to it.
+pub(crate) fn reason_to_trace(
+    id: MessageId,
+    is_requested: bool,
+    settings: &HistorySettings,
+) -> Option<TraceReason> {
+    if is_requested {
+        Some(TraceReason::Requested)
+    } else {
+        id.is_sampled(settings.trace_sample).then_some(TraceReason::Sampled)
+    }
+}
+
+/// Whether a step that took `time` is slow.
+pub(super) fn slow(time: Duration, settings: &HistorySettings) -> Option<TraceReason> {
+    (time >= settings.trace_slow && !settings.trace_slow.is_zero()).then_some(TraceReason::Slow)
+}
+
+/// Failed deliveries to one group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Failures {
+    pub(crate) refused: u64,
+    pub(crate) expired: u64,
+    pub(crate) dead_lettered: u64,
+}
+
+impl Failures {
+    pub(crate) fn add(&mut self, other: Self) {
+        self.refused += other.refused;
+        self.expired += other.expired;
+        self.dead_lettered += other.dead_lettered;
+    }
+}
+
+/// Consecutive messages from one gateway.
+#[derive(Clone, Copy, Debug)]
+struct Arrival {
+    first: u64,
+    end: u64,
+    gateway: NodeId,
+    durable_within_ms: u32,
+}
+
+/// One step, and the message that makes it.
+struct Step<'a> {
+    step: TraceStep,
+    reason: TraceReason,
+    address: &'a Address,
+    group: Option<&'a GroupName>,
+    message: &'a Message,
+    id: Option<MessageId>,
+    lease: Option<LeaseTrace>,
+}
+
+#[derive(Debug)]
+pub(super) struct Tracer {
+    shard: ShardId,
+    pub(super) settings: HistorySettings,
+    /// Proposed publishes: ticket, gateway, and whether one of the messages is traced.
+    proposed: VecDeque<(Ticket, NodeId, bool)>,
+    arrivals: VecDeque<Arrival>,
+    /// For each of [`LIMITS`]: when its steps so far are paid for (generic cell rate algorithm).
+    paid_at: [Instant; 4],
+    pub(super) dropped: u64,
+    pub(super) deleted: u64,
+    pub(super) failures: BTreeMap<(Address, GroupName), Failures>,
+    pub(super) events: Vec<Body>,
+    /// Events without the id of their message, with place and length of its bytes.
+    unnamed: Vec<(usize, Position, u32)>,
+    /// From the log to the first delivery.
+    pub(super) deliver: Latency,
+    /// From a delivery to its committed settlement.
+    pub(super) settle: Latency,
+}
+
+impl Tracer {
+    pub(super) fn new(shard: ShardId) -> Self {
+        Self {
+            shard,
+            settings: HistorySettings::default(),
+            proposed: VecDeque::new(),
+            arrivals: VecDeque::new(),
+            paid_at: Default::default(),
+            dropped: 0,
+            deleted: 0,
+            deliver: Latency::default(),
+            settle: Latency::default(),
+            failures: BTreeMap::new(),
+            events: Vec::new(),
+            unnamed: Vec::new(),
+        }
+    }
+
+    pub(super) fn proposed(&mut self, ticket: Ticket, gateway: NodeId, has_traced: bool) {
+        self.proposed.push_back((ticket, gateway, has_traced));
+    }
+
+    /// The events since the last call. A message that the previous leader delivered gets its id
+    /// from `cache`: a trace is not worth a read from disk.
+    pub(super) fn take_events(&mut self, cache: &Cache) -> Vec<Body> {
+        while let Some((at, place, length)) = self.unnamed.pop() {
+            if let Body::Trace { message } | Body::Sample { message } = &mut self.events[at]
+                && let Fetched::Written(sealed) = cache.get(place, length)
+            {
+                message.id = envelope::identify(&sealed).map(|(id, _)| id);
+            }
+        }
+        std::mem::take(&mut self.events)
+    }
+
+    pub(super) fn end_term(&mut self) {
+        self.proposed.clear();
+    }
+
+    /// The publish with `ticket` was applied to `state`, with this result for its messages.
+    pub(super) fn published(
+        &mut self,
+        now: Now,
+        state: &State,
+        ticket: Ticket,
+        (messages, runs): (&[u8], &[PlacedRun]),
+    ) {
+        // Tickets before it were refused.
+        let found =
+            std::iter::from_fn(|| self.proposed.pop_front()).find(|(known, ..)| *known == ticket);
+        let Some((_, gateway, has_traced)) = found else { return };
+        let took = now.wall.since(state.time);
+        for run in runs {
+            if let Placed::New(Offset(first)) = run.placed {
+                // Both times are cut to milliseconds.
+                let durable_within_ms = (took.as_millis() as u32).saturating_add(1);
+                self.arrived(
+                    Arrival {
+                        first,
+                        end: first + u64::from(run.count),
+                        gateway,
+                        durable_within_ms,
+                    },
+                    has_traced,
+                );
+            }
+        }
+        let slow = slow(took, &self.settings);
+        if !has_traced && slow.is_none() {
+            return;
+        }
+        let mut rest = messages;
+        for (placed, number) in
+            runs.iter().flat_map(|run| (0..u64::from(run.count)).map(|n| (run.placed, n)))
+        {
+            let Ok((sealed, after)) = envelope::split_sealed(rest) else { return };
+            rest = after;
+            let (header, id) = (sealed.header(), sealed.header().message_id());
+            if let Placed::New(first) = placed
+                && let Some(reason) =
+                    reason_to_trace(id, header.wants_trace(), &self.settings).or(slow)
+                && let Ok(address) = &Address::parse(header.address())
+                && let Some(message) = find(state, address, first.0 + number)
+            {
+                self.record(
+                    now,
+                    &Step {
+                        step: TraceStep::Durable,
+                        reason,
+                        address,
+                        group: None,
+                        message,
+                        id: Some(id),
+                        lease: None,
+                    },
+                );
+            }
+        }
+    }
+
+    fn arrived(&mut self, new: Arrival, is_exact: bool) {
+        let continues = |last: &&mut Arrival| {
+            (last.end, last.gateway) == (new.first, new.gateway)
+                && last.durable_within_ms.max(new.durable_within_ms) <= QUICK_MS
+        };
+        if let Some(last) = self.arrivals.back_mut().filter(continues).filter(|_| !is_exact) {
+            (last.end, last.durable_within_ms) =
+                (new.end, last.durable_within_ms.max(new.durable_within_ms));
+            return;
+        }
+        if self.arrivals.len() == ARRIVALS_MAX {
+            self.arrivals.pop_front();
+        }
+        self.arrivals.push_back(new);
+    }
+
+    /// A message with a reason to be traced was leased.
+    pub(super) fn delivered(
+        &mut self,
+        now: Now,
+        state: &State,
+        name: (&Address, &GroupName),
+        lease: LeaseTrace,
+    ) {
+        self.of_group(now, state, name, (lease.offset, Some(lease)), (TraceStep::Delivered, None));
+    }
+
+    /// Records the steps of a committed event. Call it before the event is applied.
+    pub(super) fn applying(&mut self, now: Now, state: &State, delivery: &Delivery, event: &Event) {
+        match event {
+            Event::Settled { address, group, ranges } => {
+                let ranges = ranges
+                    .iter()
+                    .map(|(first, count)| first.0..first.0.saturating_add((*count).into()));
+                for lease in
+                    ranges.flat_map(|offsets| delivery.lease_traces((address, group), offsets))
+                {
+                    self.settled(now, address, &lease);
+                    let slow = slow(now.monotonic.since(lease.since), &self.settings);
+                    self.of_group(
+                        now,
+                        state,
+                        (address, group),
+                        (lease.offset, Some(lease)),
+                        (TraceStep::Acknowledged, slow),
+                    );
+                }
+            }
+            Event::Returned { address, group, items } => {
+                let Some(queue) = state.queues.get(address) else { return };
+                let Some(known) = queue.groups.get(group) else { return };
+                for item in
+                    items.iter().filter(|item| known.is_ended_by(item, now.wall.max(state.time)))
+                {
+                    let step = match item.cause {
+                        Cause::Released | Cause::Deferred { .. } => TraceStep::Released,
+                        Cause::Lapsed
+                        | Cause::Expired
+                        | Cause::Overdue { .. }
+                        | Cause::Lost { .. } => TraceStep::Expired,
+                        Cause::Refused { .. } => TraceStep::Refused,
+                    };
+                    self.failed(now, state, delivery, (address, group), (item.offset, step));
+                    if queue.is_last_failure(known, item) {
+                        self.failed(
+                            now,
+                            state,
+                            delivery,
+                            (address, group),
+                            (item.offset, TraceStep::DeadLettered),
+                        );
+                    }
+                }
+            }
+            Event::DeadLettered { address, group, offset, .. } if !address.is_dead_letter() => {
+                delivery
+                    .lease_traces((address, group), offset.0..offset.0.saturating_add(1))
+                    .for_each(|lease| self.settled(now, address, &lease));
+                self.failed(
+                    now,
+                    state,
+                    delivery,
+                    (address, group),
+                    (*offset, TraceStep::DeadLettered),
+                );
+            }
+            Event::ReceiptUsed { .. } => self.using_receipt(now, state, delivery, event),
+            Event::Redriven { address, offsets, .. } => {
+                self.left_dead_letters(now, state, address, (offsets, TraceStep::Redriven))
+            }
+            Event::DeadLettersPurged { address, offsets } => {
+                self.left_dead_letters(now, state, address, (offsets, TraceStep::Purged))
+            }
+            _ => {}
+        }
+    }
+
+    fn using_receipt(&mut self, now: Now, state: &State, delivery: &Delivery, event: &Event) {
+        let Event::ReceiptUsed { address, group, lease, usage } = event else { return };
+        let Ok(Some(settlement)) = state.settlement_of((address, group), lease, usage) else {
+            return;
+        };
+        self.applying(now, state, delivery, &settlement);
+        // A late acknowledgement has no lease whose trace it could continue.
+        if !state.queues[address].groups[group].leases.contains_key(&lease.offset.0) {
+            let step = (TraceStep::Acknowledged, Some(TraceReason::Failed));
+            self.of_group(now, state, (address, group), (lease.offset.0, None), step);
+        }
+    }
+
+    fn failed(
+        &mut self,
+        now: Now,
+        state: &State,
+        delivery: &Delivery,
+        name: (&Address, &GroupName),
+        (Offset(offset), step): (Offset, TraceStep),
+    ) {
+        let group = state.queues.get(name.0).and_then(|queue| queue.groups.get(name.1));
+        if !group.is_some_and(|group| group.wants(offset)) {
+            return;
+        }
+        if step != TraceStep::Released {
+            self.failures.entry((name.0.clone(), name.1.clone())).or_default().add(Failures {
+                refused: (step == TraceStep::Refused).into(),
+                expired: (step == TraceStep::Expired).into(),
+                dead_lettered: (step == TraceStep::DeadLettered).into(),
+            });
+        }
+        let lease = delivery.lease_traces(name, offset..offset.saturating_add(1)).next();
+        lease
+            .iter()
+            .filter(|_| step == TraceStep::Refused)
+            .for_each(|lease| self.settled(now, name.0, lease));
+        self.of_group(now, state, name, (offset, lease), (step, Some(TraceReason::Failed)));
+    }
+
+    #[inline]
+    fn settled(&mut self, now: Now, address: &Address, lease: &LeaseTrace) {
+        self.settle.add(Some(address), now.monotonic.since(lease.since), lease.exemplar(now));
+    }
+
+    fn left_dead_letters(
+        &mut self,
+        now: Now,
+        state: &State,
+        address: &Address,
+        (offsets, step): (&[Offset], TraceStep),
+    ) {
+        let Some(address) = &address.dead_letter() else { return };
+        let Some(letters) = state.queues.get(address) else { return };
+        let free = offsets.iter().filter(|offset| !letters.is_leased(offset.0));
+        for message in free.filter_map(|offset| letters.messages.get(&offset.0)) {
+            self.record(
+                now,
+                &Step {
+                    step,
+                    reason: TraceReason::Failed,
+                    address,
+                    group: None,
+                    message,
+                    id: None,
+                    lease: None,
+                },
+            );
+        }
+    }
+
+    /// Records a step if it, or its lease, has a reason.
+    #[inline]
+    fn of_group(
+        &mut self,
+        now: Now,
+        state: &State,
+        (address, group): (&Address, &GroupName),
+        (offset, lease): (u64, Option<LeaseTrace>),
+        (step, reason): (TraceStep, Option<TraceReason>),
+    ) {
+        if let Some(reason) = reason.into_iter().chain(lease.and_then(|lease| lease.reason)).min()
+            && let Some(message) = find(state, address, offset)
+        {
+            let id = lease.and_then(|lease| lease.id);
+            self.record(
+                now,
+                &Step { step, reason, address, group: Some(group), message, id, lease },
+            );
+        }
+    }
+
+    fn record(&mut self, now: Now, step: &Step<'_>) {
+        if !self.is_within_limit(now.monotonic, step.reason) {
+            return self.dropped += 1;
+        }
+        let offset = step.message.accepted_as;
+        let arrival =
+            self.arrivals.get(self.arrivals.partition_point(|arrival| arrival.end <= offset.0));
+        let arrival = arrival.filter(|arrival| arrival.first <= offset.0);
+        let message = Trace {
+            id: step.id,
+            shard: self.shard,
+            offset,
+            address: step.address.to_string(),
+            step: step.step,
+            reason: step.reason,
+            accepted_ms: step.message.published_at,
+            gateway: arrival.map(|arrival| arrival.gateway),
+            durable_within_ms: arrival.map(|arrival| arrival.durable_within_ms),
+            group: step.group.map(GroupName::to_string).unwrap_or_default(),
+            delivery: step.lease.map(|lease| TraceDelivery {
+                consumer: lease.consumer,
+                gateway: lease.gateway,
+                attempt: lease.attempt.0,
+                is_reclaimed: lease.reason == Some(TraceReason::Failover),
+                held_ms: now.monotonic.since(lease.since).as_millis() as u64,
+            }),
+        };
+        if step.id.is_none() {
+            self.unnamed.push((self.events.len(), step.message.place, step.message.length));
+        }
+        self.events.push(if step.reason < TraceReason::Sampled {
+            Body::Trace { message }
+        } else {
+            Body::Sample { message }
+        });
+    }
+
+    fn is_within_limit(&mut self, now: Instant, reason: TraceReason) -> bool {
+        let limit = match reason {
+            TraceReason::Requested => 0,
+            TraceReason::Failed | TraceReason::Failover => 1,
+            TraceReason::Sampled => 2,
+            TraceReason::Slow => 3,
+        };
+        let ((per_second, at_once), paid_at) = (LIMITS[limit], &mut self.paid_at[limit]);
+        let is_within = paid_at.since(now).as_secs() < at_once / per_second;
+        if is_within {
+            *paid_at = now.max(*paid_at) + Duration::from_nanos(1_000_000_000 / per_second);
+        }
+        is_within
+    }
+}
+
+fn find<'a>(state: &'a State, address: &Address, offset: u64) -> Option<&'a Message> {
+    state.queues.get(address)?.messages.get(&offset)
+}
