@@ -73,6 +73,8 @@ pub(crate) struct Clients {
     /// When to check the deliveries that are parked here for their consumers. `None`: there are
     /// none.
     next_parked_check: Option<Instant>,
+    /// Joins that were refused, and when to repeat them.
+    rejoins: Option<(Instant, Vec<(SubscriberId, ShardIndex)>)>,
     pub(crate) totals: Totals,
     pub(crate) confirmations: confirmations::Confirmations,
 }
@@ -133,6 +135,7 @@ impl Clients {
     /// Does what has become due.
     pub(crate) fn tick(&mut self, cx: &mut Context) {
         self.give_back_parked(cx);
+        self.rejoin(cx);
         self.end_waits(cx);
         self.announce_leaders(cx);
         if self.next_access_check.is_some_and(|at| at <= cx.now.monotonic) {
@@ -145,6 +148,7 @@ impl Clients {
     pub(crate) fn next_wake(&self) -> Option<Instant> {
         let all = [
             self.next_parked_check,
+            self.rejoins.as_ref().map(|(at, _)| *at),
             self.pulls.next_wake(),
             self.leader_watchers.next_wake(),
             self.next_access_check,

@@ -49,6 +49,8 @@ const DELIVER_FRAME_BYTES: usize = 1 << 20;
 /// Time that a message waits here for a consumer without credit. Then it goes back, because other
 /// consumers may have credit.
 const PARKED_TIME_MAX: Duration = Duration::from_millis(500);
+/// Longest pause before a refused join is repeated.
+const REJOIN_PAUSE: Duration = Duration::from_millis(20);
 /// Pause between checks for such messages while no leader takes them back.
 const PARKED_CHECK_PAUSE: Duration = Duration::from_millis(100);
 
@@ -581,7 +583,8 @@ impl Clients {
     fn join_refused(&mut self, cx: &mut Context, id: SubscriberId, index: ShardIndex, code: Code) {
         let Some(subscriber) = self.subscribers.get_mut(&id) else { return };
         let is_fed = subscriber.feeds.values().any(|feed| feed.from.is_some());
-        if let Some((request, _)) = subscriber.opening.take_if(|_| !is_fed) {
+        let is_over = !is_fed || code == Code::StaleSubscription;
+        if let Some((request, _)) = subscriber.opening.take_if(|_| is_over) {
             let (connection, number) = (subscriber.connection, subscriber.number);
             let gone = why_gone(&subscriber.address, &subscriber.group, code == Code::NoSuchGroup);
             self.unsubscribe(cx, id, Leaving::Closed);
@@ -601,7 +604,22 @@ impl Clients {
         if subscriber.is_complete() {
             self.opened(cx, id);
         }
-        self.join(cx, id, index);
+        // A leader on this node refuses at once, so the node would do nothing else without a pause.
+        let first = || (cx.now.monotonic + REJOIN_PAUSE, Vec::new());
+        self.rejoins.get_or_insert_with(first).1.push((id, index));
+    }
+
+    /// Repeats the joins that were refused, unless a new leader has caused that already.
+    pub(crate) fn rejoin(&mut self, cx: &mut Context) {
+        let Some((_, feeds)) = self.rejoins.take_if(|(at, _)| *at <= cx.now.monotonic) else {
+            return;
+        };
+        for (id, index) in feeds {
+            let feed = self.subscribers.get(&id).and_then(|it| it.feeds.get(&index));
+            if feed.is_some_and(|feed| feed.from.is_none()) {
+                self.join(cx, id, index);
+            }
+        }
     }
 
     /// A leader delivers from now on.

@@ -331,6 +331,25 @@ fn a_consumer_without_the_right_to_settle_does_not_affect_others() {
 }
 
 #[test]
+fn a_subscription_that_is_stale_in_only_one_shard_is_refused() {
+    for key in ["a", "b", "c", "d"] {
+        let mut world = World::new();
+        let first = world.connect();
+        make(&mut world, first, "k", Order::Key);
+        world.next_request = 500;
+        world.request(first, &subscribe("k", "g", 1, 1, vec![]));
+        Sender::new(1).publish(&mut world, first, "k", &[Some(key)], 10);
+        // Only the shard with the lease remembers the consumer.
+        kill(&mut world, first);
+        let second = world.connect();
+        world.next_request = 1;
+        let response = world.request(second, &subscribe("k", "g", 1, 1, vec![]));
+        let Frame::Response(response) = response else { panic!("{response:?}") };
+        assert_eq!(response.code, Code::StaleSubscription.number());
+    }
+}
+
+#[test]
 fn a_stale_subscription_is_refused() {
     let (mut world, _) = queue(1, Duration::from_secs(30));
     let first = world.connect();

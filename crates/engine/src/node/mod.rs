@@ -80,6 +80,8 @@ pub use crate::{
 /// Rounds in which shards react to each other within one flush. More than ever needed; a bug cannot
 /// loop forever.
 const ROUNDS_MAX: usize = 64;
+/// Actions that one input can cause. Far more than all subscriptions of a node need in all shards.
+const ACTIONS_MAX: usize = 1 << 28;
 
 /// The decisions of a node, without input and output. See [`Node::handle`] and [`Node::flush`].
 #[derive(Debug)]
@@ -255,7 +257,10 @@ impl Node {
 
     /// Passes the actions of the components to each other until none is left.
     fn run(&mut self) {
+        let mut count = 0;
         while let Some(action) = self.context.actions.next() {
+            count += 1;
+            assert!(count < ACTIONS_MAX, "components keep each other busy without an input");
             self.dispatch(action);
         }
     }
