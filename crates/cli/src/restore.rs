@@ -41,6 +41,9 @@ use crate::{
 
 /// Backlog limits that mark an address which `restore --as` has created and not yet filled.
 const CLAIMS: Range<u64> = 1 << 50..(1 << 50) + (1 << 32);
+/// Each copy takes a deduplication key. For more of them a new address forgets its keys at once
+/// while it is filled, so that a backlog of any size fits.
+const REMEMBERED_COPIES_MAX: u64 = 100_000;
 
 /// Options of `restore`.
 #[derive(Args, Debug)]
@@ -262,7 +265,7 @@ struct Source<'a> {
 /// Why a copy is published, which is part of its deduplication key.
 #[derive(Clone, Copy)]
 enum Purpose {
-    /// To fill a new address. That forgets keys at once, so that a backlog of any size fits.
+    /// To fill a new address.
     Fill,
     /// To add it to an address in use. The key also keeps out a message that was consumed.
     Append,
@@ -420,10 +423,15 @@ impl Source<'_> {
         Ok(duplicates)
     }
 
-    /// Appends what is not present. Corrects `counts` by what other runs have added, and returns
+    /// Publishes what is not present. Corrects `counts` by what other runs have added, and returns
     /// the receipts of those copies that are gone.
-    async fn append(&mut self, client: &SwarmMq, counts: &mut Counts) -> Outcomes<Vec<Receipt>> {
-        let mut duplicates = self.publish_all(client, Purpose::Append).await?;
+    async fn add(
+        &mut self,
+        client: &SwarmMq,
+        purpose: Purpose,
+        counts: &mut Counts,
+    ) -> Outcomes<Vec<Receipt>> {
+        let mut duplicates = self.publish_all(client, purpose).await?;
         if !duplicates.is_empty() {
             // A message of this run is a duplicate too if its first response was lost.
             self.present.read(client, self.address).await?;
@@ -507,15 +515,13 @@ async fn restore_address(
         return Ok(counts);
     }
     if !args.append {
-        claim(&client, name, order, settings.clone()).await?;
+        claim(&client, name, (order, settings.clone()), counts.messages).await?;
     }
-    let gone = if is_in_use {
-        source.append(&client, &mut counts).await?
-    } else {
-        source.publish_all(&client, Purpose::Fill).await?;
+    let purpose = if is_in_use { Purpose::Append } else { Purpose::Fill };
+    let gone = source.add(&client, purpose, &mut counts).await?;
+    if !is_in_use {
         client.admin(AdminRequest::AddressSet { address: name.clone(), settings }).await?;
-        Vec::new()
-    };
+    }
     let (backup, time, count) = (point.manifest.number, point.time, counts.messages);
     let restored = AdminRequest::Restored { address: name.clone(), backup, time, count };
     if let Err(error) = client.admin(restored).await {
@@ -648,11 +654,22 @@ async fn refuse_deleted(
 
 /// Creates the address with a backlog limit that no backup reaches. The limit is random: if it
 /// reads back, no other client has created the address first.
-async fn claim(client: &SwarmMq, name: &Address, order: Order, settings: Settings) -> Outcomes<()> {
+async fn claim(
+    client: &SwarmMq,
+    name: &Address,
+    (order, mut settings): (Order, Settings),
+    messages: u64,
+) -> Outcomes<()> {
+    if messages > REMEMBERED_COPIES_MAX {
+        settings.dedup_window = Some(DEDUP_WINDOW_MIN);
+        note(format!(
+            "warning: until this restore is complete, {name} remembers deduplication keys for only 1 s: let no producer use them there"
+        ));
+    }
     let mut random = [0; 4];
     crate::keys::random(&mut random);
     let backlog_bytes_max = Some(CLAIMS.start + u64::from(u32::from_be_bytes(random)));
-    let settings = Settings { backlog_bytes_max, dedup_window: Some(DEDUP_WINDOW_MIN), ..settings };
+    let settings = Settings { backlog_bytes_max, ..settings };
     client.admin(AdminRequest::AddressCreate { address: name.clone(), order, settings }).await?;
     match info_of(client, name).await?.settings.backlog_bytes_max == backlog_bytes_max {
         true => Ok(()),
@@ -663,7 +680,6 @@ async fn claim(client: &SwarmMq, name: &Address, order: Order, settings: Setting
 /// Whether the address still has the settings of [`claim`].
 fn is_unfinished(settings: &Settings) -> bool {
     settings.backlog_bytes_max.is_some_and(|limit| CLAIMS.contains(&limit))
-        && settings.dedup_window == Some(DEDUP_WINDOW_MIN)
 }
 
 async fn info_of(client: &SwarmMq, name: &Address) -> Outcomes<AddressInfo> {

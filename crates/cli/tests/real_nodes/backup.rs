@@ -191,6 +191,9 @@ fn an_append_finishes_an_interrupted_restore_and_doubles_nothing() {
     });
     signal(child.id() as i32, Signal::TERM);
     fails(&child.wait_with_output().unwrap(), 130, &["only a part", "with --append"]);
+    let window =
+        |of: &str| json(&dev, &format!("address info {of}"))["dedup_window_seconds"].clone();
+    assert_eq!(window("part"), window("orders"), "producers can rely on their keys meanwhile");
     json(&dev, &format!("{restore} part --append"));
     assert!(stored(&dev, "part") == bodies(0..5000));
     let settings = |address: &str| {
