@@ -511,6 +511,9 @@ async fn restore_address(
     }
     counts.again.retain(|group, _| readers.contains(group));
     warn_of_settled(&counts, omits_settled);
+    if address.is_dead_letter() && readers.len() > 1 && counts.messages > 0 {
+        warn_of_other_groups(name, &readers);
+    }
     if args.dry_run {
         return Ok(counts);
     }
@@ -561,6 +564,13 @@ fn warn_of_settled(counts: &Counts, are_omitted: bool) {
             "warning: this includes {messages} that all groups had settled; --group GROUP takes only what a group had not"
         )),
     }
+}
+
+fn warn_of_other_groups(name: &Address, groups: &[String]) {
+    note(format!(
+        "warning: all groups of {name} get these dead letters as new messages ({}), also those that have not given them up and so get them twice; a new address with --as avoids that",
+        groups.join(", ")
+    ));
 }
 
 fn warn_of_order(address: &Address, order: Order, target: &AddressInfo) {
