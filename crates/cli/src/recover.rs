@@ -298,6 +298,10 @@ fn describe(plan: &[ShardRecovery]) -> Vec<String> {
             "Messages acknowledged after the times above may be lost. Only nodes {} have the record of them.",
             list(&lost)
         ));
+        lines.push(
+            "So may changes of rules, principals and settings: repeat later revocations, and restart producers that fail with not_open."
+                .to_owned(),
+        );
     }
     lines
 }
@@ -531,9 +535,8 @@ mod tests {
             "{printed}"
         );
         assert!(
-            printed.ends_with(
-                "after the times above may be lost. Only nodes 4, 5 have the record of them."
-            ),
+            printed
+                .contains("may be lost. Only nodes 4, 5 have the record of them.\nSo may changes"),
             "{printed}"
         );
         assert!(

@@ -372,7 +372,7 @@ pub(crate) async fn problem(client: &SwarmMq) -> String {
             None => "the cluster reports no problem".to_owned(),
         },
         Err(Error::Failed { code: Code::NotAllowed, .. }) => {
-            "this principal has no rule to read the cluster's status".to_owned()
+            "a quota or a full backlog can be the reason; this principal has no rule to read the cluster's status".to_owned()
         }
         _ => "the cluster does not respond".to_owned(),
     }
