@@ -67,23 +67,23 @@ mod tests {
 
     fn findings(log: &str) -> Vec<String> {
         lines(&check(&Tree::of(&[
-            ("crates/engine/src/node/mod.rs", "use crate::{\n    log::{A, B},\n    shard::C,\n};"),
-            ("crates/engine/src/queues/state.rs", "use crate::{log, shard::D};"),
+            ("crates/engine/src/node/mod.rs", "use crate::{\n    log::{A, B},\n    queues::C,\n};"),
+            ("crates/engine/src/queues/state.rs", "use crate::{log, queues::D};"),
             ("crates/engine/src/log.rs", log),
         ])))
     }
 
     #[test]
     fn comments_and_tests_may_name_higher_modules() {
-        let log = "/// See [`crate::node`].\n#[cfg(test)]\nmod tests {\n    use crate::shard;\n}";
+        let log = "/// See [`crate::node`].\n#[cfg(test)]\nmod tests {\n    use crate::queues;\n}";
         assert_eq!(findings(log), [] as [&str; 0]);
     }
 
     #[test]
     fn a_cycle_is_found_with_only_its_members() {
         assert_eq!(
-            findings("fn f(_: crate::shard::C) {}"),
-            ["crates/engine/src/: these modules import each other: log, shard"]
+            findings("fn f(_: crate::queues::C) {}"),
+            ["crates/engine/src/: these modules import each other: log, queues"]
         );
     }
 }
