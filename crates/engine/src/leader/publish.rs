@@ -20,6 +20,7 @@ use crate::{
         usage::{DEDUP_KEY_MEMORY_BYTES, MESSAGE_MEMORY_BYTES, Usage},
     },
     replica::{Batch, Ticket, Work, set::ShardIndex, traces::reason_to_trace},
+    share::Share,
 };
 
 impl Leader {
@@ -127,7 +128,10 @@ impl Leader {
                 })
             };
             if !has_space {
-                return Err(Code::StorageQuota);
+                // On full disks every share is empty, however little the principal has stored.
+                let is_free = |node| Share { own: None, ..cx.disk_of(node, owner) }.has_capacity();
+                let is_full = max == 0 && !holds_for_majority(cx, index, is_free);
+                return Err(if is_full { Code::DiskFull } else { Code::StorageQuota });
             }
         }
         let has_capacity = cx.shards[index].membership().members().all(|replica| {
