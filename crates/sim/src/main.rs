@@ -508,6 +508,7 @@ fn first_seed(bug: Bug) -> u64 {
         Bug::ForgetLostCopies => 19,
         Bug::AcceptOldGateways => 10,
         Bug::MigrateUndrained => 18,
+        Bug::ThrottleExtensions => 630,
         _ => 1,
     }
 }
