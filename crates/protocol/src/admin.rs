@@ -305,9 +305,6 @@ fn put_value(out: &mut BytesMut, verb: u8, value: &impl Value) {
 }
 
 impl AdminRequest {
-    /// The error for a request of a later release. Clients recognize its text.
-    pub const UNKNOWN: DecodeError = DecodeError::Invalid("admin verb");
-
     #[expect(clippy::too_many_lines, reason = "a table with one arm for each request")]
     pub(crate) fn put(&self, out: &mut BytesMut) {
         match self {
@@ -456,7 +453,7 @@ impl AdminRequest {
             verb if GroupRequest::VERBS.contains(&verb) => {
                 Self::Group(GroupRequest::read(verb, reader)?)
             }
-            _ => return Err(Self::UNKNOWN),
+            verb => return Err(DecodeError::Unsupported("admin verb", verb)),
         })
     }
 }

@@ -20,6 +20,9 @@ pub enum DecodeError {
     /// A count or length exceeds its limit. Contains the field's name.
     #[error("{0} is above its limit")]
     TooLarge(&'static str),
+    /// The peer runs a later release. Contains what this one does not know, and its number.
+    #[error("{0} {1} is from a later release than this one: upgrade the end that refuses it")]
+    Unsupported(&'static str, u8),
 }
 
 /// Reads values from a shared buffer without copying it.

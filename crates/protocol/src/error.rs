@@ -60,7 +60,7 @@ macro_rules! codes {
 codes! {
     /// The client did not prove that it knows the access token.
     Unauthenticated = 1, "unauthenticated";
-    /// The two ends have no protocol version in common.
+    /// One end needs what only a later release of the other has.
     Version = 2, "version";
     /// The bytes break the protocol.
     Malformed = 3, "malformed";
@@ -165,9 +165,16 @@ codes! {
     MessageGone = 85, "message_gone";
     /// The leader cannot tell yet whether the address or group exists.
     AddressUnknown = 86, "address_unknown";
+    /// The other end sent a code of a later release. No node sends this one.
+    Unrecognized = 65535, "unrecognized";
 }
 
 impl Code {
+    /// Code for a number that the other end has sent, which may run a later release.
+    pub fn received(number: u16) -> Self {
+        Self::from_number(number).unwrap_or(Self::Unrecognized)
+    }
+
     /// Number on the wire.
     pub const fn number(self) -> u16 {
         self as u16

@@ -19,6 +19,7 @@ pub mod dead_letter;
 pub mod envelope;
 pub mod error;
 pub mod export;
+pub mod extension;
 pub mod format;
 pub mod frame;
 pub mod generation;

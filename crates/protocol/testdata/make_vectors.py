@@ -14,6 +14,7 @@ from struct import pack
 
 CLUSTER = bytes.fromhex("00112233445566778899aabbccddeeff")
 TIME_MS = 1_700_000_000_000
+SEALED_BYTES_MAX = 1053109
 
 
 def name(text):
@@ -34,8 +35,8 @@ def frame(kind, request, body):
 
 def handshake():
     token, client_nonce, server_nonce = (bytes(range(start, start + 32)) for start in (0, 0x40, 0x80))
-    client_hello = b"SWMQ" + pack(">HHB", 1, 1, 1) + name("app") + client_nonce
-    server_hello = pack(">H", 1) + CLUSTER + pack(">H", 3) + server_nonce
+    client_hello = b"SWMQ" + pack(">HHQIB", 1, 1, 0, SEALED_BYTES_MAX, 1) + name("app") + client_nonce
+    server_hello = pack(">HQI", 1, 0, SEALED_BYTES_MAX) + CLUSTER + pack(">H", 3) + server_nonce
     h = hashlib.sha256(client_hello + server_hello).digest()
     client_proof = hmac.new(token, b"swarmmq/auth/client/v1" + h, hashlib.sha256).digest()
     server_proof = hmac.new(token, b"swarmmq/auth/server/v1" + h, hashlib.sha256).digest()
@@ -156,7 +157,7 @@ def nodes():
     def peer_hello(node, cluster, nonce):
         known = b"\1" + cluster + pack(">I", 16) if cluster else b"\0"
         listens = [name(f"10.0.0.{node}:{port}") for port in (7400, 7401, 7402, 7403)]
-        body = b"SWMP" + pack(">HHHQQB", 1, 1, node, 2, 9, 7) + known + b"".join(listens) + name("0.1.0")
+        body = b"SWMP" + pack(">HHQIHQQB", 1, 1, 0, 8 << 20, node, 2, 9, 7) + known + b"".join(listens) + name("0.1.0")
         body += b"\1\1\1" + pack(">I", 0)
         return body + bytes([node]) * 64 + b"\0" + nonce
 

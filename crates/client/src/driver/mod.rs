@@ -713,10 +713,6 @@ impl Driver {
                 self.on_availability(connection.server(), availability)
             }
             Frame::Leaders(leaders) => self.update_leaders(&leaders),
-            Frame::Refused(refused) => {
-                self.requests.refused(&refused);
-                return false;
-            }
             _ => return header.kind == FrameKind::Pong,
         }
         true
@@ -797,7 +793,7 @@ fn respond<T>(reply: oneshot::Sender<T>, result: T) {
 
 /// The error for a response other than ok.
 fn refusal(response: &Response) -> Error {
-    let code = Code::from_number(response.code).unwrap_or(Code::Malformed);
+    let code = Code::received(response.code);
     let message = response.message.clone();
     match response.outcome {
         Outcome::Unknown => Error::Unknown { code, message },

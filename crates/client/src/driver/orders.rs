@@ -121,7 +121,7 @@ impl Orders {
     ) -> Option<(Address, Error)> {
         let address = self.pending.remove(&request)?;
         let wanted = self.wanted.get_mut(&address)?;
-        let code = Code::from_number(response.code).unwrap_or(Code::Malformed);
+        let code = Code::received(response.code);
         if code == Code::OrderConflict && wanted.order.is_some() {
             // Other messages may wait for this address and accept any order. Each is checked once
             // the order is known.

@@ -331,22 +331,6 @@ impl Requests {
         self.unsent = self.pending.keys().copied().collect();
     }
 
-    /// A node closes the connection at a request that its release does not know, and does not say
-    /// which. If only one is possible, it ends here instead of being repeated until its deadline.
-    pub(super) fn refused(&mut self, refused: &frame::Refused) {
-        let is_possible = |pending: &PendingRequest| {
-            pending.sent && matches!(pending.request, Request::Admin(..))
-        };
-        let is_certain = refused.message.ends_with(&AdminRequest::UNKNOWN.to_string())
-            && self.pending.values().filter(|pending| is_possible(pending)).count() == 1;
-        for pending in self.take_where(|pending| is_certain && is_possible(pending)) {
-            let message = "the node runs an older release that does not know this request\nnext: ask another node with --servers; `swarmmq status` shows the versions";
-            pending
-                .request
-                .fail(Error::Failed { code: Code::Version, message: message.to_owned() });
-        }
-    }
-
     /// Ends all requests, because the client ends.
     pub(super) fn end(&mut self) {
         for (_, pending) in std::mem::take(&mut self.pending) {

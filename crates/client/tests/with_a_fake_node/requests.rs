@@ -115,17 +115,3 @@ async fn peeking_reads_page_by_page_and_stops_at_its_limit() {
     let seen = soon(peeking).await.unwrap().unwrap();
     assert_eq!(seen.iter().map(|seen| seen.offset.0).collect::<Vec<_>>(), [0, 1, 2]);
 }
-
-#[tokio::test]
-async fn a_request_that_an_older_node_does_not_know_fails_at_once() {
-    use swarmmq_protocol::frame::{FrameError, FrameKind, Refused};
-    let (_node, client, mut peer) = start(Duration::from_secs(600)).await;
-    let requesting = tokio::spawn(async move { client.admin(AdminRequest::Override(None)).await });
-    expect_request(&mut peer).await;
-    let error = FrameError::Body(FrameKind::Admin, AdminRequest::UNKNOWN);
-    peer.send(0, &Refused { code: error.code().number(), message: error.to_string() }).await;
-    assert!(matches!(
-        soon(requesting).await.unwrap(),
-        Err(Error::Failed { code: Code::Version, .. })
-    ));
-}

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
 use swarmmq_protocol::{
+    codec::DecodeError,
     error::{Code, Outcome as MessageOutcome},
     frame::{
         self, Availability, Body, Frame, FrameError, FrameHeader, FrameKind, GoAway, Pong, Publish,
         Refused, Response as Reply,
     },
     id::ShardId,
-    limits::SEQUENCE_MAX,
+    limits::{SEALED_BYTES_MAX, SEQUENCE_MAX},
     session::{
         guard::Source,
         handshake::{HandshakeError, ServerHandshake},
@@ -79,6 +80,8 @@ pub(crate) struct Connection {
     /// [`ConnectionSlots`](crate::clients::connection_slots::ConnectionSlots). False until it is
     /// accepted, and for connections that only administrate.
     pub(crate) takes_slot: bool,
+    /// Largest sealed message that the client can receive, in bytes.
+    message_bytes_max: u32,
     /// Principal named by the certificate that the client has shown. It has also proven to have the
     /// key.
     certificate: Option<String>,
@@ -107,6 +110,24 @@ pub(crate) struct Connection {
 impl Connection {
     pub(crate) fn is_ready(&self) -> bool {
         matches!(self.stage, Stage::Ready)
+    }
+
+    /// Whether the client can take every message that `frame` may bring. `Err`: why not.
+    fn can_receive(&self, frame: &Frame) -> Result<(), String> {
+        let address = match frame {
+            Frame::Subscribe(frame) => &frame.address,
+            Frame::Pull(frame) => &frame.address,
+            Frame::Peek(frame) => &frame.address,
+            _ => return Ok(()),
+        };
+        if self.message_bytes_max as usize >= SEALED_BYTES_MAX {
+            return Ok(());
+        }
+        Err(format!(
+            "{address} can hold messages of {SEALED_BYTES_MAX} bytes, and this client takes at most \
+             {}\nnext: upgrade the client",
+            self.message_bytes_max
+        ))
     }
 }
 
@@ -187,6 +208,7 @@ impl Clients {
                 stage: Stage::Handshake(Box::new(handshake)),
                 source,
                 takes_slot: false,
+                message_bytes_max: 0,
                 certificate: None,
                 access: None,
                 identity: None,
@@ -264,6 +286,7 @@ impl Clients {
             Ok(None) => state.stage = Stage::Handshake(handshake),
             Ok(Some(proven)) => {
                 state.stage = Stage::Ready;
+                state.message_bytes_max = handshake.message_bytes_max();
                 state.takes_slot = self.connection_slots.take(purpose);
                 let (identity, access) = self.identity(cx, &proven, handshake.auth());
                 if let Some(name) = identity.name() {
@@ -389,6 +412,15 @@ impl Clients {
         }
         match Frame::decode(header.kind, body) {
             Ok(frame) => self.dispatch(cx, connection, header.request, frame),
+            Err(DecodeError::Unsupported(what, number)) => {
+                let why = format!(
+                    "node {} runs release {}, which does not know {what} {number}\nnext: upgrade it, \
+                     or choose another node with --servers; `swarmmq status` shows the versions",
+                    cx.me().0,
+                    cx.config.version
+                );
+                self.fail(connection, header.request, Code::Version, &why);
+            }
             Err(error) => self.malformed(connection, &FrameError::Body(header.kind, error)),
         }
     }
@@ -396,6 +428,9 @@ impl Clients {
     fn dispatch(&mut self, cx: &mut Context, connection: ConnectionId, request: u64, frame: Frame) {
         if let Err(denied) = self.check_frame(cx, connection, &frame) {
             return self.deny(cx, connection, request, &frame, &denied);
+        }
+        if let Err(why) = self.connections[&connection].can_receive(&frame) {
+            return self.fail(connection, request, Code::TooLarge, &why);
         }
         match frame {
             Frame::Resolve(resolve) => {

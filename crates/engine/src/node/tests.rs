@@ -1008,5 +1008,7 @@ mod pulls;
 mod recorded_log;
 #[path = "session_tests.rs"]
 mod recorded_session;
+#[path = "release_tests.rs"]
+mod releases;
 #[path = "removal_tests.rs"]
 mod removal;

@@ -5,18 +5,24 @@ use bytes::{BufMut, BytesMut};
 use super::{Availability, MAGIC};
 use crate::{
     codec::{DecodeError, Reader, put_name, put_text},
+    extension::Features,
     generation::{self, Generation},
     id::{ClusterId, NodeId},
     time::WallTime,
 };
 
-/// First frame of a client.
+/// First frame of a client. Its fields are the same in every version, so that any two releases can
+/// tell each other why they do not fit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientHello {
     /// Lowest protocol version that the client supports.
     pub version_min: u16,
     /// Highest protocol version that the client supports.
     pub version_max: u16,
+    /// What the client understands beyond these versions.
+    pub features: Features,
+    /// Largest sealed message that the client can receive, in bytes.
+    pub message_bytes_max: u32,
     /// How the client authenticates: 1 with the token, 2 with a certificate. 128 is added if the
     /// connection is only for administration.
     pub auth: u8,
@@ -31,6 +37,8 @@ impl ClientHello {
         out.put_slice(&MAGIC);
         out.put_u16(self.version_min);
         out.put_u16(self.version_max);
+        out.put_u64(self.features.0);
+        out.put_u32(self.message_bytes_max);
         out.put_u8(self.auth);
         put_name(out, &self.principal);
         out.put_slice(&self.nonce);
@@ -43,6 +51,8 @@ impl ClientHello {
         Ok(Self {
             version_min: reader.u16()?,
             version_max: reader.u16()?,
+            features: Features(reader.u64()?),
+            message_bytes_max: reader.u32()?,
             auth: reader.u8()?,
             principal: reader.name("principal")?,
             nonce: reader.array()?,
@@ -55,6 +65,10 @@ impl ClientHello {
 pub struct ServerHello {
     /// Protocol version that the node chose.
     pub version: u16,
+    /// What the node understands beyond that version.
+    pub features: Features,
+    /// Largest sealed message that the node can receive, in bytes.
+    pub message_bytes_max: u32,
     /// Cluster that the node belongs to.
     pub cluster: ClusterId,
     /// Number of the node.
@@ -66,6 +80,8 @@ pub struct ServerHello {
 impl ServerHello {
     pub(super) fn put(&self, out: &mut BytesMut) {
         out.put_u16(self.version);
+        out.put_u64(self.features.0);
+        out.put_u32(self.message_bytes_max);
         out.put_u128(self.cluster.0);
         out.put_u16(self.node.0);
         out.put_slice(&self.nonce);
@@ -74,6 +90,8 @@ impl ServerHello {
     pub(super) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
         Ok(Self {
             version: reader.u16()?,
+            features: Features(reader.u64()?),
+            message_bytes_max: reader.u32()?,
             cluster: ClusterId(reader.u128()?),
             node: NodeId(reader.u16()?),
             nonce: reader.array()?,

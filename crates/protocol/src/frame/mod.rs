@@ -1,9 +1,11 @@
 //! Frames between clients and nodes, with their byte layout. See docs/reference/protocol.md.
 //!
 //! ```text
-//!  0        4         5          6        8           16
-//!  | len u32 | kind u8 | flags u8 | zero u16 | request u64 | body (len) |
+//!  0        4         5        6         8           16
+//!  | len u32 | kind u8 | zero u8 | ext u16 | request u64 | body | extensions (ext) |
 //! ```
+//! `len` counts the body and its [extensions](crate::extension).
+//!
 //! A response carries the request number of its request. Frames that answer no request carry 0.
 
 mod availability;
@@ -16,7 +18,7 @@ mod pull;
 #[cfg(test)]
 mod tests;
 
-use std::time::Duration;
+use std::{ops::RangeInclusive, time::Duration};
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -40,6 +42,7 @@ use crate::{
     codec::{DecodeError, Reader, put_text},
     envelope,
     error::{Code, Outcome},
+    extension,
     limits::{FRAME_BYTES_MAX, UNAUTHENTICATED_BYTES_MAX},
 };
 
@@ -52,8 +55,8 @@ const SMALL_BODY_BYTES: usize = 2 << 10;
 const RESERVED_AHEAD_BYTES: usize = 32 << 10;
 /// First four bytes of the body of a client's first frame.
 pub const MAGIC: [u8; 4] = *b"SWMQ";
-/// Protocol version that this code implements.
-pub const PROTOCOL_VERSION: u16 = 1;
+/// Protocol versions that this code implements.
+pub const PROTOCOL_VERSIONS: RangeInclusive<u16> = 1..=1;
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $name:ident = $number:literal;)*) => {
@@ -225,7 +228,7 @@ fn finish(out: &mut BytesMut, start: usize) {
 /// Decoded header of a frame: its first 16 bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FrameHeader {
-    /// Length of the body, in bytes.
+    /// Length of the body without its extensions, in bytes.
     pub length: u32,
     /// Type of the frame.
     pub kind: FrameKind,
@@ -248,8 +251,8 @@ pub enum FrameError {
     /// A kind that this version does not know.
     #[error("unknown frame kind 0x{0:02x}")]
     UnknownKind(u8),
-    /// Flags or reserved bytes that are not zero.
-    #[error("reserved bytes of a frame header are not zero")]
+    /// The reserved byte is not zero.
+    #[error("the reserved byte of a frame header is not zero")]
     Reserved,
     /// The body cannot be decoded as its kind.
     #[error("frame {0:?}: {1}")]
@@ -261,6 +264,7 @@ impl FrameError {
     pub fn code(&self) -> Code {
         match self {
             Self::TooLarge { .. } => Code::TooLarge,
+            Self::Body(_, DecodeError::Unsupported(..)) => Code::Version,
             _ => Code::Malformed,
         }
     }
@@ -308,17 +312,23 @@ impl FrameReader {
             return Err(FrameError::TooLarge { length: length.into(), max: max as u64 });
         }
         let kind = FrameKind::from_u8(head[4]).ok_or(FrameError::UnknownKind(head[4]))?;
-        if head[5..8] != [0; 3] {
+        if head[5] != 0 {
             return Err(FrameError::Reserved);
         }
+        let extension_bytes = u16::from_be_bytes([head[6], head[7]]);
+        let length = length.checked_sub(extension_bytes.into());
+        let length = length.ok_or(FrameError::Body(kind, DecodeError::TooLarge("extensions")))?;
         let request = u64::from_be_bytes(head[8..16].try_into().expect("8 of 16 bytes"));
         if self.buffer.len() < total {
             return Ok(None);
         }
+        let body_end = FRAME_HEADER_BYTES + length as usize;
+        extension::skip(&self.buffer[body_end..total]).map_err(|it| FrameError::Body(kind, it))?;
         if !self.authenticated {
             self.unauthenticated_bytes += total;
         }
         let mut frame = self.buffer.split_to(total);
+        frame.truncate(body_end);
         bytes::Buf::advance(&mut frame, FRAME_HEADER_BYTES);
         Ok(Some((FrameHeader { length, kind, request }, frame.freeze())))
     }

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::*;
+use crate::extension::Features;
 use crate::{
     admin::{
         AddressInfo, GroupInfo, NodeState, NodeStatus, Order, Problem, Settings, Severity,
@@ -67,12 +68,16 @@ fn examples() -> Vec<(u64, Frame)> {
         Frame::ClientHello(ClientHello {
             version_min: 1,
             version_max: 1,
+            features: Features(0),
+            message_bytes_max: 2 << 20,
             auth: 1,
             principal: "app".into(),
             nonce: [1; 32],
         }),
         Frame::ServerHello(ServerHello {
             version: 1,
+            features: Features(0),
+            message_bytes_max: 2 << 20,
             cluster: ClusterId(5),
             node: NodeId(1),
             nonce: [2; 32],
@@ -547,6 +552,22 @@ fn every_encoded_frame_decodes_to_the_same_frame() {
 }
 
 #[test]
+fn every_frame_can_have_extensions() {
+    for (request, frame) in all() {
+        let extended = |kind: u8| {
+            let mut bytes = encoded(request, &frame).to_vec();
+            bytes.extend([kind, 0, 0, 0, 2, 9, 9]);
+            let length = (bytes.len() - FRAME_HEADER_BYTES) as u32;
+            bytes[..4].copy_from_slice(&length.to_be_bytes());
+            bytes[7] = 7;
+            read(&bytes)
+        };
+        assert_eq!(extended(127), Ok(Some((request, frame.clone()))));
+        assert_eq!(extended(128).unwrap_err().code(), Code::Version);
+    }
+}
+
+#[test]
 fn encoded_frames_match_the_recorded_bytes() {
     // One line per frame: its kind, then its bytes in hex. The page docs/reference/protocol.md
     // refers to this file.
@@ -667,10 +688,11 @@ fn unknown_kinds_and_reserved_bytes_are_refused() {
             "0x{number:02x}"
         );
     }
-    for at in 5..8 {
+    let beyond = FrameError::Body(FrameKind::Ping, DecodeError::TooLarge("extensions"));
+    for (at, error) in [(5, FrameError::Reserved), (6, beyond.clone()), (7, beyond)] {
         let mut bytes = ping.clone();
         bytes[at] = 1;
-        assert_eq!(read(&bytes), Err(FrameError::Reserved));
+        assert_eq!(read(&bytes), Err(error));
     }
 }
 

@@ -933,7 +933,7 @@ impl Consumer {
     pub fn on_subscription_ended(&mut self, frame: &SubscriptionEnded) {
         let held: Vec<DeliveryId> = self.held.keys().copied().collect();
         held.into_iter().for_each(|id| self.lose_lease(id));
-        let code = Code::from_number(frame.code).unwrap_or(Code::Malformed);
+        let code = Code::received(frame.code);
         self.refusal = Some(Refusal { code, message: frame.message.clone() });
         self.state = SubscriptionState::Ended;
     }
@@ -1018,7 +1018,7 @@ impl Consumer {
 
     /// Handles a general response.
     pub fn on_response(&mut self, now: Instant, request: u64, response: &Response) {
-        let code = Code::from_number(response.code).unwrap_or(Code::Malformed);
+        let code = Code::received(response.code);
         let failed = response.outcome == Outcome::Failed;
         match self.pending_requests.remove(&request) {
             Some(PendingRequest::Subscribe { start_again: true })

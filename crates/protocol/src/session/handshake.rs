@@ -15,17 +15,20 @@
 //! certificate has already authenticated there. Its hello says so, and [`certified_key`] replaces
 //! the token.
 
+use std::ops::RangeInclusive;
+
 use bytes::{Bytes, BytesMut};
 
 use crate::{
     error::Code,
+    extension::Features,
     frame::{
         self, Availability, Body, ClientHello, ClientProof, FrameHeader, FrameKind,
-        PROTOCOL_VERSION, Refused, ServerHello, Welcome,
+        PROTOCOL_VERSIONS, Refused, ServerHello, Welcome,
     },
     generation::Generation,
     id::{ClusterId, NodeId},
-    limits::{PUBLISH_WINDOW_BYTES, PUBLISH_WINDOW_MESSAGES},
+    limits::{PUBLISH_WINDOW_BYTES, PUBLISH_WINDOW_MESSAGES, SEALED_BYTES_MAX},
     mac::{MacKey, certified_key, sha256},
     time::WallTime,
 };
@@ -93,8 +96,17 @@ pub enum HandshakeError {
     #[error("unexpected or malformed {0:?} during the handshake")]
     Malformed(FrameKind),
     /// No protocol version in common. Blame: the older end.
-    #[error("no protocol version in common (this side speaks {PROTOCOL_VERSION})")]
-    Version,
+    #[error(
+        "the client speaks protocol versions {} to {}, and the node {} to {}: upgrade the {}",
+        client.start(), client.end(), node.start(), node.end(),
+        if client.end() < node.start() { "client" } else { "nodes" }
+    )]
+    Version {
+        /// Versions of the client.
+        client: RangeInclusive<u16>,
+        /// Versions of the node.
+        node: RangeInclusive<u16>,
+    },
     /// The client does not know the token of its principal, or there is no such principal. The node
     /// does not reveal which. Blame: the client's configuration, or an attacker.
     #[error("no enabled principal of this name has this token, or this certificate")]
@@ -125,10 +137,10 @@ impl HandshakeError {
     pub fn code(&self) -> Code {
         match self {
             Self::Malformed(_) => Code::Malformed,
-            Self::Version => Code::Version,
+            Self::Version { .. } => Code::Version,
             Self::WrongToken | Self::Disabled | Self::WrongServer => Code::Unauthenticated,
             Self::NotNow(code, _) => *code,
-            Self::Refused { code, .. } => Code::from_number(*code).unwrap_or(Code::Malformed),
+            Self::Refused { code, .. } => Code::received(*code),
         }
     }
 }
@@ -201,8 +213,10 @@ impl ClientHandshake {
         out: &mut BytesMut,
     ) -> Self {
         let hello = ClientHello {
-            version_min: PROTOCOL_VERSION,
-            version_max: PROTOCOL_VERSION,
+            version_min: *PROTOCOL_VERSIONS.start(),
+            version_max: *PROTOCOL_VERSIONS.end(),
+            features: Features::THIS_BUILD,
+            message_bytes_max: SEALED_BYTES_MAX as u32,
             auth: purpose.to_u8() | auth.to_u8(),
             principal: principal.to_owned(),
             nonce,
@@ -236,8 +250,9 @@ impl ClientHandshake {
         let Some(hellos) = self.hellos else {
             let bytes = body.clone();
             let hello: ServerHello = read(header, body)?;
-            if hello.version != PROTOCOL_VERSION {
-                return Err(HandshakeError::Version);
+            if !PROTOCOL_VERSIONS.contains(&hello.version) {
+                let node = hello.version..=hello.version;
+                return Err(HandshakeError::Version { client: PROTOCOL_VERSIONS, node });
             }
             let hellos = sha256(&[&self.hello, &bytes]);
             frame::encode(
@@ -308,6 +323,7 @@ pub struct Proven {
 #[derive(Debug)]
 pub struct ServerHandshake {
     hello: ServerHello,
+    message_bytes_max: u32,
     shard_count: u32,
     client: Option<(String, [u8; 32])>,
     auth: Auth,
@@ -320,7 +336,15 @@ impl ServerHandshake {
     /// Waits for a client's hello. `nonce`: new random bytes.
     pub fn new(cluster: ClusterId, node: NodeId, shard_count: u32, nonce: [u8; 32]) -> Self {
         Self {
-            hello: ServerHello { version: PROTOCOL_VERSION, cluster, node, nonce },
+            hello: ServerHello {
+                version: *PROTOCOL_VERSIONS.end(),
+                features: Features::THIS_BUILD,
+                message_bytes_max: SEALED_BYTES_MAX as u32,
+                cluster,
+                node,
+                nonce,
+            },
+            message_bytes_max: 0,
             shard_count,
             client: None,
             auth: Auth::Token,
@@ -349,6 +373,11 @@ impl ServerHandshake {
     /// hello.
     pub fn purpose(&self) -> Purpose {
         self.purpose
+    }
+
+    /// Largest sealed message that the client can receive, in bytes. 0 before the hello.
+    pub fn message_bytes_max(&self) -> u32 {
+        self.message_bytes_max
     }
 
     /// Principal that the client claims to be. It is not verified before the proof. Empty before
@@ -392,9 +421,11 @@ impl ServerHandshake {
         let Some((principal, hellos)) = &self.client else {
             let bytes = body.clone();
             let hello: ClientHello = read(header, body)?;
-            if !(hello.version_min..=hello.version_max).contains(&PROTOCOL_VERSION) {
-                return Err(HandshakeError::Version);
-            }
+            let client = hello.version_min..=hello.version_max;
+            let Some(version) = PROTOCOL_VERSIONS.rev().find(|it| client.contains(it)) else {
+                return Err(HandshakeError::Version { client, node: PROTOCOL_VERSIONS });
+            };
+            (self.hello.version, self.message_bytes_max) = (version, hello.message_bytes_max);
             let (purpose, auth) = Purpose::split(hello.auth);
             self.purpose = purpose;
             self.auth = Auth::from_u8(auth).ok_or(HandshakeError::Malformed(header.kind))?;
@@ -513,20 +544,37 @@ mod tests {
         assert!(client.frame(header, body, &mut up).unwrap().is_some());
     }
 
-    #[test]
-    fn an_unknown_authentication_method_is_malformed() {
+    /// The node's response to a hello with these versions and this method of authentication.
+    fn greet(versions: RangeInclusive<u16>, auth: u8) -> Result<ServerHello, HandshakeError> {
         let hello = ClientHello {
-            version_min: PROTOCOL_VERSION,
-            version_max: PROTOCOL_VERSION,
-            auth: 3,
+            version_min: *versions.start(),
+            version_max: *versions.end(),
+            features: Features(u64::MAX),
+            message_bytes_max: u32::MAX,
+            auth,
             principal: "app".to_owned(),
             nonce: [1; 32],
         };
         let (mut up, mut down) = (BytesMut::new(), BytesMut::new());
         frame::encode(&hello, 0, &mut up);
         let (header, body) = frames(&mut up).remove(0);
-        let result = server(2).frame(WallTime(0), header, body, &knows([7, 8]), &mut down);
-        assert_eq!(result, Err(HandshakeError::Malformed(FrameKind::ClientHello)));
+        server(2).frame(WallTime(0), header, body, &knows([7, 8]), &mut down)?;
+        let (header, body) = frames(&mut down).remove(0);
+        read(header, body)
+    }
+
+    #[test]
+    fn an_unknown_authentication_method_is_malformed() {
+        assert_eq!(greet(1..=1, 3), Err(HandshakeError::Malformed(FrameKind::ClientHello)));
+    }
+
+    #[test]
+    fn a_later_client_gets_the_common_version_and_others_learn_what_to_upgrade() {
+        let hello = greet(1..=9, 1).unwrap();
+        assert_eq!((hello.version, hello.features), (1, Features::THIS_BUILD));
+        let refusal = |versions| greet(versions, 1).unwrap_err().to_string();
+        assert!(refusal(8..=9).ends_with("8 to 9, and the node 1 to 1: upgrade the nodes"));
+        assert!(refusal(0..=0).ends_with("upgrade the client"));
     }
 
     #[test]

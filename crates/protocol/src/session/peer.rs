@@ -10,10 +10,12 @@
 //!                                  <------  Ready 4   or   Refused 5 {code, message}
 //!
 //!  message  | len u32 | step u8 | body |                       len counts step and body
-//!  hello    | "SWMP" | version_min u16 | version_max u16 | node u16 | incarnation u64 | boot u64
-//!           | roles u8 | cluster known u8 | cluster u128 and shards u32 if known
+//!  hello    | "SWMP" | version_min u16 | version_max u16 | features u64 | packet bytes max u32
+//!           | node u16 | incarnation u64 | boot u64 | roles u8
+//!           | cluster known u8 | cluster u128 and shards u32 if known
 //!           | client name | peer name | admin name | gossip name | version name
-//!           | key [64] | generations | nonce [32] |             name: length u8 and bytes
+//!           | formats oldest u8, newest u8 | format u8 | planned u32 | key [64] | generations
+//!           | extensions | nonce [32] |                         name: length u8 and bytes
 //!  h = SHA-256(dialler's hello, acceptor's hello)
 //! ```
 //! Both proofs cover the bytes of both hellos with their nonces under different labels, so neither
@@ -32,11 +34,12 @@ use zeroize::Zeroizing;
 use crate::{
     codec::{DecodeError, Reader, cut_at, put_name, put_text},
     error::Code,
+    extension::{self, Features},
     format::Formats,
     generation::{self, Generation},
     id::{ClusterId, NodeId},
     join_token::{self, JoinToken},
-    limits::UNAUTHENTICATED_BYTES_MAX,
+    limits::{PACKET_BYTES_MAX, UNAUTHENTICATED_BYTES_MAX},
     mac::{DualKey, MacKey, sha256},
     node_key::NodeKey,
 };
@@ -123,6 +126,8 @@ impl PeerHello {
         out.put_slice(&PEER_MAGIC);
         out.put_u16(PEER_VERSION_MIN);
         out.put_u16(PEER_VERSION);
+        out.put_u64(Features::THIS_BUILD.0);
+        out.put_u32(PACKET_BYTES_MAX as u32);
         out.put_u16(self.node.0);
         out.put_u64(self.incarnation);
         out.put_u64(self.boot);
@@ -158,8 +163,10 @@ impl PeerHello {
         if version_max.min(PEER_VERSION) < version_min.max(PEER_VERSION_MIN) {
             return Err(PeerError::Version);
         }
+        // Every release takes all that this one sends, so only later ones need the features.
+        let (_features, packet_bytes_max) = (reader.u64()?, reader.u32()?);
         let node = NodeId(reader.u16()?);
-        if node == NodeId(0) {
+        if node == NodeId(0) || (packet_bytes_max as usize) < PACKET_BYTES_MAX {
             return Err(PeerError::Malformed);
         }
         let (incarnation, boot, roles) = (reader.u64()?, reader.u64()?, reader.u8()?);
@@ -189,8 +196,9 @@ impl PeerHello {
             return Err(PeerError::Malformed);
         }
         // The proofs cover the nonce as part of the hello's bytes.
-        reader.array::<32>()?;
-        reader.end()?;
+        let (extensions, _nonce) =
+            reader.peek().split_last_chunk::<32>().ok_or(PeerError::Malformed)?;
+        extension::skip(extensions)?;
         Ok(hello)
     }
 }
@@ -203,7 +211,7 @@ pub enum PeerError {
     #[error("unexpected or malformed bytes while two nodes meet")]
     Malformed,
     /// No protocol version in common. Blame: the older node.
-    #[error("no version in common between the nodes (this side speaks {PEER_VERSION})")]
+    #[error("the releases of the nodes are too far apart: upgrade one release at a time")]
     Version,
     /// The peer does not know the secret. Blame: the configuration of either side, or an attacker.
     #[error("the cluster's secret does not match")]
@@ -252,15 +260,15 @@ impl PeerError {
             Self::WrongSecret => Code::Unauthenticated,
             Self::WrongCluster { .. } => Code::WrongCluster,
             Self::SameNode(_) | Self::Unexpected { .. } => Code::NodeConflict,
-            Self::Refused { code, .. } => Code::from_number(*code).unwrap_or(Code::Malformed),
+            Self::Refused { code, .. } => Code::received(*code),
             Self::TooLarge => Code::TooLarge,
         }
     }
 }
 
 impl From<DecodeError> for PeerError {
-    fn from(_: DecodeError) -> Self {
-        Self::Malformed
+    fn from(error: DecodeError) -> Self {
+        if matches!(error, DecodeError::Unsupported(..)) { Self::Version } else { Self::Malformed }
     }
 }
 

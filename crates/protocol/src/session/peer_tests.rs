@@ -331,6 +331,14 @@ fn a_node_that_dials_itself_detects_it() {
 }
 
 #[test]
+fn a_hello_can_have_extensions() {
+    let plain = hello(1).bytes(&[1; 32]);
+    let (fields, nonce) = plain.split_at(plain.len() - 32);
+    let read = |kind| PeerHello::read([fields, &[kind, 0, 0, 0, 1, 9], nonce].concat().into());
+    assert_eq!((read(127), read(128)), (Ok(hello(1)), Err(PeerError::Version)));
+}
+
+#[test]
 fn missing_common_versions_are_reported_before_the_rest_is_decoded() {
     let mut later = BytesMut::new();
     put(HELLO, &[&PEER_MAGIC, &[0, 4, 0, 5], b"something else"], &mut later);

@@ -605,7 +605,7 @@ impl Producer {
             window.messages += 1;
             window.bytes += item.sealed.len() as u64;
         }
-        let code = Code::from_number(run.code).unwrap_or(Code::Malformed);
+        let code = Code::received(run.code);
         match run.outcome {
             Outcome::Ok => {
                 if !item.is_reported {
@@ -679,7 +679,7 @@ impl Producer {
     /// Handles a general response.
     pub fn on_response(&mut self, now: Instant, request: u64, response: &Response) {
         let Some(pending) = self.take_pending(request) else { return };
-        let code = Code::from_number(response.code).unwrap_or(Code::Malformed);
+        let code = Code::received(response.code);
         match pending {
             PendingRequest::Open(shard) => {
                 self.on_open_response(now, shard, response.outcome, code)

@@ -167,15 +167,16 @@ fn every_admin_request_and_response_has_a_vector_and_a_row_on_the_page() {
 
     // Finds the known verbs by trying all of them. An unknown verb is refused as unknown, a known
     // one for its missing fields.
-    let known = |read: fn(Bytes) -> Option<DecodeError>, refusal: DecodeError| -> BTreeSet<u8> {
-        (0..=u8::MAX)
-            .filter(|verb| read(Bytes::copy_from_slice(&[*verb])) != Some(refusal.clone()))
-            .collect()
-    };
+    let known =
+        |read: fn(Bytes) -> Option<DecodeError>, refusal: fn(u8) -> DecodeError| -> BTreeSet<u8> {
+            (0..=u8::MAX)
+                .filter(|verb| read(Bytes::copy_from_slice(&[*verb])) != Some(refusal(*verb)))
+                .collect()
+        };
     let query = |body| decode::<Admin>(body).err();
     let response = |body| decode::<AdminReply>(body).err();
-    assert_eq!(queries, known(query, DecodeError::Invalid("admin verb")));
-    assert_eq!(responses, known(response, DecodeError::Invalid("admin answer")));
+    assert_eq!(queries, known(query, |verb| DecodeError::Unsupported("admin verb", verb)));
+    assert_eq!(responses, known(response, |_| DecodeError::Invalid("admin answer")));
 
     let rows = rows("| verb | what |");
     assert_eq!(
