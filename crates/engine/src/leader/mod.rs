@@ -20,8 +20,8 @@ use swarmmq_protocol::{
 };
 
 use self::{
-    ack_batcher::AckBatcher, consumers::RemoteConsumer, peeks::PendingPeek, removal::Removals,
-    settlements::PendingSettle,
+    ack_batcher::AckBatcher, consumers::RemoteConsumer, peeks::PendingPeek, publish::Duplicates,
+    removal::Removals, settlements::PendingSettle,
 };
 use crate::{
     catalog::owner::Owner,
@@ -100,6 +100,8 @@ pub(crate) struct Leader {
     /// Publishes that are proposed and not applied yet, and what they will take together.
     admitted: BTreeMap<Ticket, (Owner, Usage)>,
     promised: Usages,
+    /// Publishes that a limit has refused, and that begin with duplicates.
+    duplicates: BTreeMap<Ticket, Duplicates>,
     settles: BTreeMap<u64, PendingSettle>,
     /// Peeks that wait for the disk.
     peeks: BTreeMap<u64, PendingPeek>,
@@ -276,6 +278,10 @@ impl Leader {
 
     /// Passes the response of a shard to its requester.
     fn responded(&mut self, cx: &mut Context, ticket: Ticket, response: Response) {
+        let response = match self.duplicates.remove(&ticket) {
+            Some(duplicates) => duplicates.response(response),
+            None => response,
+        };
         self.responses.count(&response);
         if let Some((owner, usage)) = self.admitted.remove(&ticket) {
             self.promised.remove(owner, usage);

@@ -5,7 +5,7 @@ use swarmmq_protocol::{
     access::Quota,
     envelope,
     error::Code,
-    id::{Address, DedupHash, KeyHash, NodeId},
+    id::{Address, DedupHash, KeyHash, NodeId, Offset, Sequence},
     limits::SEQUENCE_MAX,
     mac,
 };
@@ -15,13 +15,44 @@ use crate::{
     bug::Bug,
     catalog::{members::node_of, owner::Owner},
     context::Context,
+    outcome::{Outcome, Placed, PlacedRun},
     queues::{
+        dedup::Verdict,
         dedup_keys::DedupLimit,
+        event::Event,
         usage::{DEDUP_KEY_MEMORY_BYTES, MESSAGE_MEMORY_BYTES, Usage},
     },
-    replica::{Batch, Ticket, Work, set::ShardIndex, traces::reason_to_trace},
+    replica::{Batch, Response, Ticket, Work, set::ShardIndex, traces::reason_to_trace},
     share::Share,
 };
+
+/// A batch that has reached a limit, and whose first messages are stored already.
+#[derive(Debug)]
+pub(super) struct Duplicates {
+    /// Where those are stored, if that is known.
+    offsets: Vec<Option<Offset>>,
+    /// All messages of the batch.
+    count: u32,
+    limit: Code,
+}
+
+impl Duplicates {
+    /// The response to the batch, given the one to the skip of their sequences.
+    pub(super) fn response(self, skipped: Response) -> Response {
+        match skipped {
+            Response::Committed(Outcome::Done) => {}
+            Response::Committed(_) => return Response::Refused(self.limit),
+            other => return other,
+        }
+        let rest = self.count - self.offsets.len() as u32;
+        let rest =
+            (rest > 0).then_some(PlacedRun { count: rest, placed: Placed::Refused(self.limit) });
+        let seen = |offset| PlacedRun { count: 1, placed: Placed::Seen(offset) };
+        Response::Committed(Outcome::Placed(
+            self.offsets.into_iter().map(seen).chain(rest).collect(),
+        ))
+    }
+}
 
 impl Leader {
     /// Passes the messages of a request to their shard, which responds with `ticket`.
@@ -34,12 +65,11 @@ impl Leader {
         messages: &Bytes,
     ) -> Result<(), Code> {
         // Safety rule 19.
-        if !holds_for_majority(cx, index, |node| !cx.has_full_disk(node)) {
-            return Err(Code::DiskFull);
-        }
+        let has_space = holds_for_majority(cx, index, |node| !cx.has_full_disk(node));
+        let mut limit = (!has_space).then_some(Code::DiskFull);
         let shard = cx.shards[index].id();
         if !cx.shards[index].is_serving() {
-            return Err(Code::NotLeader);
+            return Err(limit.unwrap_or(Code::NotLeader));
         }
         let catalog = &cx.shards.cluster_shard().state().catalog;
         let (tracing, keys_max) = (catalog.history, catalog.dedup_keys_max());
@@ -83,7 +113,10 @@ impl Leader {
                 address == header.address() && *of == key && *id == dedup
             };
             if !checked.as_ref().is_some_and(is_like) {
-                self.check_address(cx, index, header.address(), key, dedup)?;
+                match self.check_address(cx, index, header.address(), key, dedup) {
+                    Err(code @ Code::BacklogFull) => limit = limit.or(Some(code)),
+                    other => other.map_err(|code| limit.unwrap_or(code))?,
+                }
                 checked = Some((header.address().to_owned(), key, dedup));
             }
         }
@@ -91,20 +124,89 @@ impl Leader {
         if batch.count != u32::from(count) {
             return Err(Code::Malformed);
         }
+        batch.messages = messages.clone();
+        self.admit(cx, index, ticket, (batch, usage), limit)
+    }
+
+    /// Passes a valid batch to its shard, unless it reaches `limit` or another one.
+    fn admit(
+        &mut self,
+        cx: &mut Context,
+        index: ShardIndex,
+        ticket: Ticket,
+        (mut batch, usage): (Batch, Usage),
+        limit: Option<Code>,
+    ) -> Result<(), Code> {
         let owner = Owner::of(batch.producer);
         let names = cx.shards.cluster_shard().state().catalog.access.names();
         batch.dedup.has_share = names.contains_key(&owner);
         // A copy of stored messages takes no capacity, and its producer must learn that they are
         // stored.
         if !cx.shards[index].has_stored(&batch) {
-            self.check_capacity(cx, index, batch.dedup.has_share.then_some(owner))?;
+            let principal = batch.dedup.has_share.then_some(owner);
+            if let Some(code) = limit.or_else(|| self.check_capacity(cx, index, principal).err()) {
+                return self.confirm_duplicates(cx, index, ticket, &batch, code);
+            }
             self.admitted.insert(ticket, (owner, usage));
             self.promised.add(owner, usage);
         }
-        batch.messages = messages.clone();
         let mut work = Work::default();
         cx.shards.get_mut(index).publish(batch, ticket, &mut work);
         self.carry_out(cx, index, work);
+        Ok(())
+    }
+
+    /// Refuses a batch with `limit`, except for its first messages if they are stored already.
+    ///
+    /// Their sequences are skipped, which writes no payload. The commit of that also proves that
+    /// this replica was the leader when it looked up the keys.
+    fn confirm_duplicates(
+        &mut self,
+        cx: &mut Context,
+        index: ShardIndex,
+        ticket: Ticket,
+        batch: &Batch,
+        limit: Code,
+    ) -> Result<(), Code> {
+        let (state, catalog) =
+            (cx.shards[index].state(), &cx.shards.cluster_shard().state().catalog);
+        let time = state.deletion_time_at(cx.now.wall.max(state.time));
+        let Batch { producer, epoch, first, .. } = *batch;
+        let (mut rest, mut offsets, mut taken) = (&batch.messages[..], Vec::new(), 0);
+        while let Ok((sealed, after)) = envelope::split_sealed(rest) {
+            let header = sealed.header();
+            let by_key = || {
+                let (key, address) = (header.dedup()?, Address::parse(header.address()).ok()?);
+                let is_current =
+                    state.queues.get(&address)?.revision > catalog.address_gone(&address);
+                state.dedup_keys.find_at(time, &address, &key).filter(|_| is_current)
+            };
+            match state.producers.classify(producer, epoch, header.sequence()) {
+                Verdict::Seen(offset) => {
+                    offsets.push(offset);
+                    taken += 1;
+                }
+                _ => match by_key() {
+                    Some(offset) => offsets.push(Some(offset)),
+                    None => break,
+                },
+            }
+            rest = after;
+        }
+        if offsets.is_empty() {
+            return Err(limit);
+        }
+        let last = Sequence(first.0 + offsets.len() as u64 - 1);
+        let first = Sequence(first.0 + taken);
+        self.duplicates.insert(ticket, Duplicates { offsets, count: batch.count, limit });
+        if first > last {
+            self.responded(cx, ticket, Response::Committed(Outcome::Done));
+        } else {
+            let (skip, mut work) =
+                (Event::Skipped { producer, epoch, first, last }, Work::default());
+            cx.shards.get_mut(index).propose(&skip, Some(ticket), &mut work);
+            self.carry_out(cx, index, work);
+        }
         Ok(())
     }
 

@@ -156,3 +156,36 @@ fn without_order_the_deduplication_key_determines_the_shard() {
         assert_eq!(published.runs[0].code, expected, "{shard:?}");
     }
 }
+
+#[test]
+fn a_limit_refuses_only_messages_that_would_be_stored() {
+    for limit in [Code::BacklogFull, Code::DiskFull] {
+        let (mut world, connection, [one, two]) = two_processes();
+        let backlog_bytes_max = (limit == Code::BacklogFull).then_some(1);
+        let window = Duration::from_secs(10);
+        send(&mut world, connection, &one, 2, "old");
+        let settings =
+            Settings { backlog_bytes_max, dedup_window: Some(window), ..Settings::default() };
+        let set = AdminRequest::AddressSet { address: Address::parse("a").unwrap(), settings };
+        world.request(connection, &Frame::Admin(Admin(set)));
+        if limit == Code::DiskFull {
+            world.node.handle(world.now, Input::DiskSpace { free_bytes: 10 });
+        }
+        let shard = one.shard("a", None, false);
+        let publish = |world: &mut World, sender: &Sender, first: u64, keys: &[&str]| {
+            let batch = keys.iter().zip(first..).flat_map(|(key, n)| sealed(sender, shard, n, key));
+            let frame = sender.frame(shard, keys.len() as u16, batch.collect());
+            let Frame::Published(published) = world.request(connection, &frame) else { panic!() };
+            let runs = published.runs.iter();
+            runs.map(|run| (run.duplicate, run.first_offset, run.code)).collect::<Vec<_>>()
+        };
+        let (stored, refused) = ((true, Some(Offset(2)), 0), (false, None, limit.number()));
+        assert_eq!(publish(&mut world, &one, 2, &["old"]), [stored], "a copy");
+        assert_eq!(publish(&mut world, &one, 2, &["old", "new"]), [stored, refused]);
+        assert_eq!(publish(&mut world, &two, 2, &["old"]), [stored], "another process");
+        assert_eq!(publish(&mut world, &two, 3, &["old", "new"]), [stored, refused]);
+        world.pass(window);
+        assert_eq!(publish(&mut world, &two, 4, &["old"]), [refused], "the key has expired");
+        assert_eq!(depth(&world), 3);
+    }
+}

@@ -72,6 +72,18 @@ impl DedupKeys {
         self.tables.get(address)?.known.get(key).copied()
     }
 
+    /// Like [`DedupKeys::find`] after [`DedupKeys::forget`] at `time`. Cost: O(log keys).
+    pub(crate) fn find_at(
+        &self,
+        time: WallTime,
+        address: &Address,
+        key: &DedupHash,
+    ) -> Option<Offset> {
+        let (table, offset) = (self.tables.get(address)?, self.find(address, key)?);
+        let position = table.taken.binary_search_by_key(&offset, |taken| taken.offset).ok()?;
+        (time < table.taken[position].at.plus(table.window)).then_some(offset)
+    }
+
     /// Number of keys of one owner. `None`: of all.
     pub fn count(&self, owner: Option<Owner>) -> u64 {
         owner.map_or(self.total, |owner| self.counts.get(&owner).copied().unwrap_or(0))
