@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use swarmmq_engine::replica::backup::{DELETION_SPREAD, Deleted, Deletion, Stop};
 use swarmmq_protocol::{
     history::{self, DeletionCause},
-    id::{Address, ShardId},
+    id::{Address, GroupName, ShardId},
     time::WallTime,
 };
 
@@ -95,9 +95,13 @@ fn latest(parts: &[Part]) -> Option<&Part> {
 impl Repository {
     /// The messages that the latest deletion up to `until` has taken from `address`, exact to the
     /// event. Reads the entries of all backups since then. Other addresses are incomplete.
+    ///
+    /// * `group`: also the messages that it has taken only from this group, by a seek or a removal.
+    ///   Seeks and removals of other groups do not count.
     pub async fn before_deletion(
         &self,
         address: &Address,
+        group: Option<&GroupName>,
         until: Option<WallTime>,
     ) -> Result<RestorePoint<'_>, Error> {
         let mut numbers = self.numbers().await?;
@@ -106,7 +110,7 @@ impl Repository {
             Some(until) => Some((self.choose(&numbers, Some(until), true).await?, until)),
             None => None,
         };
-        let mut parts = self.latest_deletions(&numbers, address, limit).await?;
+        let mut parts = self.latest_deletions(&numbers, (address, group), limit).await?;
         let Part { number, deleted, .. } = latest(&parts).ok_or(Error::NoDeletion)?;
         numbers.retain(|it| it <= number);
         let (cause, end, mut first) = (deleted.cause, deleted.until, deleted.from);
@@ -145,7 +149,7 @@ impl Repository {
     async fn latest_deletions(
         &self,
         numbers: &[u64],
-        address: &Address,
+        of: (&Address, Option<&GroupName>),
         limit: Option<(Manifest, WallTime)>,
     ) -> Result<Vec<Part>, Error> {
         let limits = limit.map(|(manifest, until)| manifest.moments(until));
@@ -166,7 +170,7 @@ impl Repository {
                 let end = ends[position].before;
                 let end = limit.map_or(end, |limit| limit.before.min(end));
                 let later = &mut all_later[position];
-                if let Some(deleted) = self.search(&shard, address, end, later).await? {
+                if let Some(deleted) = self.search(&shard, of, end, later).await? {
                     parts.push(Part { number, position, shard, deleted, later: later.clone() });
                 }
             }
@@ -178,12 +182,12 @@ impl Repository {
     async fn search(
         &self,
         shard: &ShardFiles,
-        address: &Address,
+        (address, group): (&Address, Option<&GroupName>),
         end: Option<Place>,
         later: &mut Later,
     ) -> Result<Option<Deleted>, Error> {
         let (mut search, mut found_at) =
-            (Deletion { address, found: None, idle: Vec::new() }, (0, 0));
+            (Deletion { address, group, found: None, idle: Vec::new() }, (0, 0));
         for period in &shard.periods {
             let Some(end) = end.filter(|end| period.state <= end.state) else { break };
             let stop = if period.state == end.state { end.stop } else { Stop::NEVER };

@@ -21,7 +21,7 @@ use swarmmq_client::{
 use swarmmq_protocol::{
     envelope,
     group::size,
-    history::Deletion,
+    history::{Deletion, DeletionCause},
     id::{DedupHash, MessageId},
     limits::DEDUP_WINDOW_MIN,
     mac::{MacKey, dedup_hash},
@@ -93,7 +93,7 @@ pub(crate) async fn run(args: &RestoreArgs, target: &Target, as_json: bool) -> O
     let keys = args.trust.keys(target, args.config.as_deref(), args.dry_run).await?;
     let repository = repository.trusting(keys);
     let point = match args.address.as_ref().filter(|_| args.before_deletion) {
-        Some(address) => repository.before_deletion(address, args.at).await?,
+        Some(address) => repository.before_deletion(address, args.group.as_ref(), args.at).await?,
         None => repository.restore_point(args.backup, args.at, parse::now()).await?,
     };
     warn_of_gap(&point.gap);
@@ -487,7 +487,7 @@ async fn restore_address(
     let keyring = load_keyring(&target.keyring_path()?)?;
     let (opener, routing) = (Opener::new(&keyring), keyring.routing_key());
     if let Some(undone) = &point.undone {
-        refuse_outdated(&client, address, undone, args.at).await?;
+        refuse_outdated(&client, address, undone, args).await?;
     }
     let (ids, dedup_hashes) = Default::default();
     let mut present = Stored { address: name.clone(), routing, ids, dedup_hashes };
@@ -511,6 +511,9 @@ async fn restore_address(
     }
     counts.again.retain(|group, _| readers.contains(group));
     warn_of_settled(&counts, omits_settled);
+    if let Some((undone, group)) = point.undone.as_ref().zip(group).filter(|_| name == address) {
+        warn_of_kept(undone, group, counts.present);
+    }
     if address.is_dead_letter() && readers.len() > 1 && counts.messages > 0 {
         warn_of_other_groups(name, &readers);
     }
@@ -566,6 +569,16 @@ fn warn_of_settled(counts: &Counts, are_omitted: bool) {
     }
 }
 
+/// `--append` adds no message that is still stored, although `group` has lost it.
+fn warn_of_kept(undone: &Undone, group: &GroupName, present: u64) {
+    if present > 0 && matches!(undone.cause, DeletionCause::Seek | DeletionCause::GroupRemoval) {
+        note(format!(
+            "warning: leaving out {} that the address still stores, which group {group} may not get; `swarmmq group seek --to start` or `group create --from start` gives it all stored messages, and a new address with --as gets exactly those that it lost",
+            counted(present, "message")
+        ));
+    }
+}
+
 fn warn_of_other_groups(name: &Address, groups: &[String]) {
     note(format!(
         "warning: all groups of {name} get these dead letters as new messages ({}), also those that have not given them up and so get them twice; a new address with --as avoids that",
@@ -586,23 +599,26 @@ fn warn_of_order(address: &Address, order: Order, target: &AddressInfo) {
     ));
 }
 
-/// Fails if the history has a later deletion in `address`, up to `until`: the operator probably
+/// Fails if the history has a later deletion in `address`, up to `--at`: the operator probably
 /// means that one. Warns of a later one that the address has not lost messages by.
 async fn refuse_outdated(
     client: &SwarmMq,
     address: &Address,
     undone: &Undone,
-    until: Option<WallTime>,
+    args: &RestoreArgs,
 ) -> Outcomes<()> {
+    let (until, group) = (args.at, args.group.as_ref().map(GroupName::as_str));
     let all = history::deletions(client, without_dlq(address)).await.unwrap_or_else(|it| {
         note(format!("warning: cannot look for later deletions in the history: {}", it.message));
         Vec::new()
     });
     let mut later = undone.later(all);
+    later.retain(|(_, it)| it.group.is_empty() || group.is_none_or(|group| it.group == group));
     let last = later.iter().rposition(|((_, time), _)| until.is_none_or(|at| *time <= at));
     later.truncate(last.map_or(0, |last| last + 1));
     let found = format!("{} at {}", undone.cause.meaning(), rfc3339(undone.time));
-    let has_lost = |it: &Deletion| it.address == address.as_str() && it.deleted > 0;
+    let has_lost =
+        |it: &Deletion| it.address == address.as_str() && (it.deleted > 0 || group.is_some());
     if let Some(((_, time), deletion)) = later.iter().rfind(|(_, it)| has_lost(it)) {
         let message = format!(
             "the backups lack the latest deletion in {address} ({} at {}) and have only an earlier one ({found}); nothing was changed",

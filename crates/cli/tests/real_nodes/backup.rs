@@ -346,6 +346,35 @@ fn before_deletion_restores_what_the_latest_deletion_of_any_kind_has_taken() {
 }
 
 #[test]
+fn before_deletion_restores_all_that_a_group_has_lost_whatever_other_groups_keep() {
+    let dev = Dev::up_with(1, &["--shards", "2"]);
+    json(&dev, "settings set backup.keep_log=1h");
+    json(&dev, "backup create --to backups");
+    let (seek, remove) =
+        ("group seek orders billing --to end --discard", "group rm orders billing");
+    // With 0, `audit` keeps every message, so none is deleted.
+    for (name, command, audited) in [("a", seek, 3), ("b", remove, 3), ("c", seek, 0)] {
+        json(&dev, "address create orders");
+        json(&dev, "group create orders billing");
+        json(&dev, "group create orders audit");
+        send(&dev, 0..10);
+        json(&dev, "recv orders --group billing -n 1");
+        (0..audited).for_each(|_| drop(json(&dev, "recv orders --group audit -n 1")));
+        json(&dev, command);
+        json(&dev, "backup create --to backups");
+        let restore = "restore --from backups --before-deletion --address orders --group billing";
+        let append = run(&dev, &format!("{restore} --append --dry-run"));
+        assert!(errors(&append).contains("that the address still stores"), "{append:?}");
+        // A later deletion, which takes nothing from `billing`.
+        json(&dev, "group seek orders audit --to end --discard");
+        json(&dev, "backup create --to backups");
+        json(&dev, &format!("{restore} --as {name}"));
+        assert_eq!(stored(&dev, name), bodies(1..10));
+        json(&dev, "address rm orders");
+    }
+}
+
+#[test]
 fn the_messages_of_a_group_are_restored_in_its_order_after_a_redrive() {
     let dev = Dev::up_with(1, &["--shards", "2"]);
     json(&dev, "address create orders --order key --min-age 1h --attempts 1");

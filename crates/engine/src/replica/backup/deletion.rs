@@ -1,16 +1,21 @@
 //! Finds what the latest deletion has taken from a queue, while the entries of a backup are
 //! replayed.
 //!
-//! A deletion is any event that the history counts as one, if it has deleted a message. Entries do
+//! A deletion is any event that the history counts as one, if it has deleted a message. For one
+//! group, a message that it has skipped counts too, and events of other groups do not. Entries do
 //! not name their command, so the parts of one command are recognized by cause and time.
 
 use std::time::Duration;
 
-use swarmmq_protocol::{history::DeletionCause, id::Address, time::WallTime};
+use swarmmq_protocol::{
+    history::DeletionCause,
+    id::{Address, GroupName},
+    time::WallTime,
+};
 
 use super::Image;
 use crate::{
-    queues::{event::Event, queue::Queue, state::State},
+    queues::{consumer_group::Group, event::Event, queue::Queue, state::State},
     replica::deletions::{cause_of, queue_of},
 };
 
@@ -22,6 +27,8 @@ pub const DELETION_SPREAD: Duration = Duration::from_secs(60);
 pub struct Deletion<'a> {
     /// The address, or a dead-letter queue.
     pub address: &'a Address,
+    /// The group whose losses are searched. `None`: those of the address.
+    pub group: Option<&'a GroupName>,
     /// The latest deletion so far.
     pub found: Option<Deleted>,
     /// Events that could have deleted messages, but found none here, after `found`.
@@ -52,7 +59,10 @@ impl Deletion<'_> {
         state: &State,
         event: &Event,
     ) -> Option<(DeletionCause, Queue)> {
-        let (address, _, cause) = cause_of(event)?;
+        let (address, group, cause) = cause_of(event)?;
+        if group.zip(self.group).is_some_and(|(named, own)| named != own) {
+            return None;
+        }
         let queue = queue_of(state, address, cause).filter(|it| it.address == *self.address)?;
         let Event::DeadLettersPurged { offsets, .. } = event else {
             return Some((cause, queue.clone()));
@@ -66,7 +76,8 @@ impl Deletion<'_> {
         Some((cause, named))
     }
 
-    /// Keeps those of the [endangered](Self::endangered) messages that `after` lacks.
+    /// Keeps those of the [endangered](Self::endangered) messages that `after` lacks, or no
+    /// longer has for the group.
     pub(super) fn compare(
         &mut self,
         (cause, mut queue): (DeletionCause, Queue),
@@ -74,7 +85,12 @@ impl Deletion<'_> {
         time: WallTime,
     ) {
         if let Some(left) = after.state.queues.get(self.address) {
-            queue.messages.retain(|offset, _| !left.messages.contains_key(offset));
+            let (had, has) =
+                self.group.map(|it| (queue.groups.get(it), left.groups.get(it))).unzip();
+            queue.messages.retain(|offset, _| {
+                let wants = |group: Option<&Group>| group.is_some_and(|it| it.wants(*offset));
+                !left.messages.contains_key(offset) || wants(had.flatten()) && !wants(has.flatten())
+            });
         }
         let Some((last, _)) = queue.messages.last_key_value() else {
             return self.idle.push((cause, time));
