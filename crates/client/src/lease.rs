@@ -42,7 +42,7 @@ impl Lease {
     /// clock. `None`: it has ended, or the message is settled.
     ///
     /// The cluster may end it sooner: at `consumer.lease_max`, when the group is removed or moved,
-    /// or after the connection has closed.
+    /// when it rejects this client, or after the connection has closed.
     pub fn end(&self) -> Option<Instant> {
         self.end.has_changed().ok().map(|_| *self.end.borrow())
     }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a message is acknowledged only if its job exited by itself with code 0.
 
-use std::{os::unix::process::ExitStatusExt, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use serde::Serialize;
 use swarmmq_client::{Consumer, Error, Received, SettleError};
@@ -213,7 +213,7 @@ impl Jobs<'_> {
                 ));
             }
             Step::Exited(message, Ok(exit)) => {
-                let is_not_run = exit.status.code().is_some_and(|code| NOT_RUN.contains(&code));
+                let is_not_run = exit.code().is_some_and(|code| NOT_RUN.contains(&code));
                 self.has_run |= !is_not_run || exit.stop.is_some();
                 self.undecided.push((message, exit));
                 if self.has_run {
@@ -254,10 +254,10 @@ impl Jobs<'_> {
 
 /// Settles a message by how its job ended.
 async fn settle(message: Box<Received>, exit: Exit, mut phase: watch::Receiver<Phase>) -> Step {
-    let (exit_code, signal) = (exit.status.code(), exit.status.signal());
+    let (exit_code, signal) = (exit.code(), exit.signal());
     let may_be_innocent = || killed_by(exit_code, signal).is_some() || output::is_closed();
     let (intended, settled) = match exit.stop {
-        None if exit.status.success() => (Outcome::Acknowledged, message.ack().await),
+        None if exit_code == Some(0) => (Outcome::Acknowledged, message.ack().await),
         // The cluster may still count the lease as ours, for instance after it was down.
         Some(Stop::LeaseLost) => (Outcome::LeaseLost, message.release().await),
         Some(Stop::Shutdown) => (Outcome::GivenBack, message.release().await),
@@ -303,7 +303,7 @@ fn killed_by(exit_code: Option<i32>, signal: Option<i32>) -> Option<i32> {
 
 /// Describes the end of a job. Dead letters carry this text as their reason.
 fn describe(exit: &Exit) -> String {
-    let (exit_code, signal) = (exit.status.code(), exit.status.signal());
+    let (exit_code, signal) = (exit.code(), exit.signal());
     match (exit.stop, exit_code, killed_by(exit_code, signal)) {
         (Some(Stop::Timeout(time)), ..) => format!("timed out after {}", parse::time_span(time)),
         (Some(Stop::LeaseLost), ..) => "stopped, because its lease was lost".to_owned(),

@@ -125,7 +125,11 @@ pub(crate) fn run() {
         {
             Ok(line) => handle(&line, &mut jobs),
             Err(RecvTimeoutError::Timeout) => {
-                for (job, end) in jobs.values_mut().filter(|(_, end)| *end == next) {
+                let now = monotonic();
+                let is_due = |(_, end): &&mut (_, Option<_>)| end.is_some_and(|end| end <= now);
+                let due: Vec<_> = jobs.values_mut().filter(is_due).collect();
+                due.iter().for_each(|(job, _)| job.suspend());
+                for (job, end) in due {
                     job.stop(Duration::ZERO);
                     *end = None;
                 }

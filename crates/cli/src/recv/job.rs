@@ -2,6 +2,9 @@
 //!
 //! The body is the standard input, as a file in memory, so a command need not read it. Each command
 //! has its own process group: Ctrl-C reaches only `recv`, and running commands can finish.
+//!
+//! Invariant: the guard kills a job before its lease runs out, and at once if it ends early. The
+//! next worker can get the message in that moment.
 
 use std::{
     collections::BTreeSet,
@@ -10,7 +13,10 @@ use std::{
     io::{self, Seek, Write},
     os::{
         fd::{AsFd, OwnedFd},
-        unix::{ffi::OsStringExt, process::CommandExt},
+        unix::{
+            ffi::OsStringExt,
+            process::{CommandExt, ExitStatusExt},
+        },
     },
     process::{Child, Command, ExitStatus, Stdio},
     sync::Arc,
@@ -37,10 +43,11 @@ use crate::{
 
 /// Time between SIGTERM and SIGKILL for a job that is stopped.
 const TERMINATE_TIME_MAX: Duration = Duration::from_secs(2);
-/// The same, if the lease has ended already. It is shorter than the first pause before a retry.
-const TERMINATE_TIME_MIN: Duration = Duration::from_millis(500);
-/// A job is stopped when its lease has no more than its duration divided by this left, at most
+/// A job gets SIGTERM when its lease has no more than its duration divided by this left, at most
 /// [`TERMINATE_TIME_MAX`]. The client requests an extension when a third or more is left.
+///
+/// SIGKILL follows after half of that margin. The other half is for the time that the grant took to
+/// arrive, by which the lease ends sooner in the cluster.
 const LEASE_SHARE: u32 = 10;
 
 /// What happens to running jobs.
@@ -67,9 +74,20 @@ pub(super) enum Stop {
 /// How a job ended.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Exit {
-    pub(super) status: ExitStatus,
+    /// `None`: the lease was lost before the command could start.
+    pub(super) status: Option<ExitStatus>,
     pub(super) stop: Option<Stop>,
     pub(super) duration: Duration,
+}
+
+impl Exit {
+    pub(super) fn code(&self) -> Option<i32> {
+        self.status?.code()
+    }
+
+    pub(super) fn signal(&self) -> Option<i32> {
+        self.status?.signal()
+    }
 }
 
 /// What all jobs share.
@@ -90,9 +108,13 @@ pub(super) async fn run(
     phase: &mut watch::Receiver<Phase>,
 ) -> io::Result<Exit> {
     let (begun, mut lease) = (Instant::now(), message.lease().await);
+    let Some(end) = lease.end().filter(|end| *end > Instant::now()) else {
+        return Ok(Exit { status: None, stop: Some(Stop::LeaseLost), duration: begun.elapsed() });
+    };
+    let margin = (end.duration_since(begun) / LEASE_SHARE).min(TERMINATE_TIME_MAX);
     let mut job = Processes::new();
     // Before the start, so that there is no moment in which only `recv` knows the job.
-    work.guard.watch(job, lease.end().unwrap_or(begun) + TERMINATE_TIME_MIN);
+    work.guard.watch(job, end - margin / 2);
     let mut child = work.start(message, job)?;
     let group = Pid::from_child(&child);
     job.group = Some(group);
@@ -100,7 +122,7 @@ pub(super) async fn run(
     let stop = tokio::select! {
         biased;
         ready = exited.readable() => ready.map(|_| None)?,
-        () = keep(&mut lease, &work.guard, job) => Some(Stop::LeaseLost),
+        () = keep(&mut lease, margin, &work.guard, job) => Some(Stop::LeaseLost),
         true = async { phase.wait_for(|phase| *phase == Phase::Stopping).await.is_ok() } => {
             Some(Stop::Shutdown)
         }
@@ -108,19 +130,20 @@ pub(super) async fn run(
             work.timeout.map(Stop::Timeout)
         }
     };
+    if lease.end().is_none() && stop.is_some() {
+        job.suspend();
+    }
     // What a successful job leaves behind, such as a compressor behind a pipe, may finish.
     if stop.is_some() || !has_succeeded(group)? {
-        let left = lease.end().map(|end| end.saturating_duration_since(Instant::now()));
-        let patience = match stop {
-            Some(Stop::LeaseLost) => {
-                left.unwrap_or_default().clamp(TERMINATE_TIME_MIN, TERMINATE_TIME_MAX)
-            }
+        let patience = match (stop, lease.end()) {
+            (_, None) => Duration::ZERO,
+            (Some(Stop::LeaseLost), Some(end)) => (end - margin / 2).duration_since(Instant::now()),
             _ => TERMINATE_TIME_MAX,
         };
         let mut stopping = spawn_blocking(move || job.stop(patience));
         let survivors = tokio::select! {
             survivors = &mut stopping => survivors?,
-            () = keep(&mut lease, &work.guard, job) => stopping.await?,
+            () = follow(&mut lease, margin, &work.guard, job) => stopping.await?,
         };
         if survivors > 0 {
             let survivors = counted(survivors as u64, "program");
@@ -143,20 +166,27 @@ pub(super) async fn run(
         Verdict::GuardGone => Some(Stop::Shutdown),
     });
     // Only now, because the unreaped process keeps the number of its group from being reused.
-    Ok(Exit { status: child.wait()?, stop, duration: begun.elapsed() })
+    Ok(Exit { status: Some(child.wait()?), stop, duration: begun.elapsed() })
 }
 
-/// Passes each extension of the lease to the guard. Returns when the lease is lost, or about to run
-/// out.
-async fn keep(lease: &mut Lease, guard: &Guard, job: Processes) {
-    let left = |end: Instant| end.saturating_duration_since(Instant::now());
-    let margin = (lease.end().map_or(Duration::ZERO, left) / LEASE_SHARE).min(TERMINATE_TIME_MAX);
+/// Passes each extension of the lease to the guard. Returns when the lease is lost, or has only
+/// `margin` left.
+async fn keep(lease: &mut Lease, margin: Duration, guard: &Guard, job: Processes) {
     while let Some(end) = lease.end() {
-        guard.watch(job, end + TERMINATE_TIME_MIN);
+        guard.watch(job, end - margin / 2);
         if tokio::time::timeout_at(end - margin, lease.changed()).await.is_err() {
             return;
         }
     }
+}
+
+/// Like [`keep`], for a job that is being stopped. If the lease ends, the guard kills the job.
+async fn follow(lease: &mut Lease, margin: Duration, guard: &Guard, job: Processes) {
+    while let Some(end) = lease.end() {
+        guard.watch(job, end - margin / 2);
+        lease.changed().await;
+    }
+    guard.watch(job, Instant::now());
 }
 
 /// Whether a child that has exited did so with code 0. Does not reap it.

@@ -82,6 +82,12 @@ impl Processes {
         format!("{:032x}", self.mark)
     }
 
+    /// Halts the process group at once, ahead of [`Processes::stop`], whose search takes time.
+    /// Halted processes remain the parents by which it finds others.
+    pub(super) fn suspend(&self) {
+        self.signal(&BTreeSet::new(), Signal::STOP);
+    }
+
     /// Sends SIGTERM to all processes, and SIGKILL to those that still run after `patience`. With
     /// zero it sends only SIGKILL. Blocks until they have exited.
     ///

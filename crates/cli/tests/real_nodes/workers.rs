@@ -9,7 +9,10 @@ use std::{
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::cluster::{Dev, Running, exits, fails_as_json, last, lines, ok, signal, until};
+use crate::{
+    backup::json,
+    cluster::{Dev, Running, exits, fails_as_json, last, lines, ok, signal, until},
+};
 
 const LONG: Duration = Duration::from_secs(60);
 /// Each message is the program that its job runs.
@@ -190,4 +193,61 @@ fn what_a_failed_job_leaves_behind_is_stopped_before_its_retry() {
     send(&dev, &["(setsid ./hang &); until test -s pids; do :; done; exit 1".to_owned()]);
     exits(&dev.run(&["recv", "jobs", "-n", "1", "--exec", RUN_BODY]), 1);
     assert_eq!((pids(&dev).len(), running(&dev)), (1, 0));
+}
+
+/// Starts a worker whose job ignores SIGTERM and writes to `ticks` without a pause.
+fn ticking_worker(dev: &Dev, options: &[&str]) -> Running {
+    send(dev, &["trap '' TERM; echo $$ >>pids; while :; do echo >>ticks; done".to_owned()]);
+    let mut worker = dev.command(&[&["recv", "jobs", "--exec", RUN_BODY], options].concat());
+    let worker = Running(worker.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
+    until("the job runs", LONG, || running(dev) == 1);
+    worker
+}
+
+#[test]
+fn the_job_of_a_frozen_worker_has_ended_when_the_next_attempt_begins() {
+    let dev = start(&["--lease", "8s"]);
+    let worker = ticking_worker(&dev, &[]);
+    signal(worker.pid(), Signal::STOP);
+    ok(&dev.run(&["recv", "jobs", "-n", "1", "--timeout", "60s", "--exec", "wc -c <ticks >seen"]));
+    until("the job has ended", LONG, || running(&dev) == 0);
+    let seen: u64 = fs::read_to_string(dev.path("seen")).unwrap().trim().parse().unwrap();
+    assert_eq!(fs::metadata(dev.path("ticks")).unwrap().len(), seen);
+}
+
+/// The lease is longer than the test's patience, and `recv` gives up only after 10 s.
+#[test]
+fn a_worker_that_is_locked_out_stops_its_job() {
+    let rotate = "access rotate shop --overlap 0 --out new.keyring";
+    for (command, is_away) in [("access disable shop", false), (rotate, false), (rotate, true)] {
+        let dev = start(&["--lease", "10m"]);
+        json(&dev, "access add shop --allow use:jobs --out shop.keyring");
+        let mut worker = ticking_worker(&dev, &["--keyring", "shop.keyring"]);
+        if is_away {
+            // The node then cannot tell it, and rejects only its next connection.
+            signal(worker.pid(), Signal::STOP);
+            dev.crash_and_start();
+        }
+        json(&dev, command);
+        signal(worker.pid(), Signal::CONT);
+        until("the job has ended", Duration::from_secs(8), || running(&dev) == 0);
+        assert_eq!(worker.0.try_wait().unwrap(), None, "it still waits for a new keyring");
+    }
+}
+
+#[test]
+fn a_job_outlasts_the_end_of_a_token_that_its_worker_has_replaced() {
+    let dev = start(&[]);
+    json(&dev, "access add shop --allow use:jobs --out shop.keyring");
+    send(&dev, &["echo $$ >>pids; until test -e done; do sleep 0.05; done".to_owned()]);
+    let words = ["recv", "jobs", "-n", "1", "--keyring", "shop.keyring", "--exec", RUN_BODY];
+    let worker = Running(dev.command(&words).spawn().unwrap());
+    until("the job runs", LONG, || running(&dev) == 1);
+    fs::copy(dev.path("shop.keyring"), dev.path("old.keyring")).unwrap();
+    json(&dev, "access rotate shop --overlap 8s --out new.keyring");
+    fs::rename(dev.path("new.keyring"), dev.path("shop.keyring")).unwrap();
+    let peek = ["recv", "jobs", "--peek", "--keyring", "old.keyring"];
+    until("the old token has ended", LONG, || dev.run(&peek).status.code() == Some(4));
+    File::create(dev.path("done")).unwrap();
+    assert_eq!((worker.code(), pids(&dev).len()), (Some(0), 1));
 }

@@ -206,6 +206,15 @@ impl Consumers {
         }
     }
 
+    /// The cluster rejects this client, so it gives the messages to other consumers. Work on them
+    /// must stop.
+    pub(super) fn rejected(&mut self) {
+        for state in self.states.values_mut() {
+            state.stuck = None;
+            state.session.release_all();
+        }
+    }
+
     pub(super) fn open(&mut self, tags: &mut Tags, subscription: Subscription) {
         let Subscription {
             number,

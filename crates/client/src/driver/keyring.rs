@@ -62,6 +62,7 @@ pub(super) struct Keyring {
     waiting: Vec<ReloadReply>,
     late: Vec<ReloadReply>,
     replaced: u64,
+    replaced_at_connect: u64,
     problem: Option<String>,
 }
 
@@ -81,6 +82,7 @@ impl Keyring {
             waiting: Vec::new(),
             late: Vec::new(),
             replaced: 0,
+            replaced_at_connect: 0,
             problem: None,
         }
     }
@@ -218,6 +220,16 @@ impl Keyring {
         self.replaced += 1;
         self.keyring = keyring.clone();
         Ok(Some(Adopted { keyring, access }))
+    }
+
+    /// Notes that the gateway connection was opened with the present keyring.
+    pub(super) fn connected(&mut self) {
+        self.replaced_at_connect = self.replaced;
+    }
+
+    /// Whether the next connection has another keyring than the present one.
+    pub(super) fn is_newer_than_connection(&self) -> bool {
+        self.replaced > self.replaced_at_connect
     }
 
     /// Ends all waiting calls, because the client ends.

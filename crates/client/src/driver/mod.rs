@@ -243,6 +243,7 @@ impl Driver {
             Err(ConnectError(failure)) => {
                 self.reconnect.on_failed(self.clock.now(), failure);
                 if let Some(error) = self.reconnect.rejection().cloned() {
+                    self.consumers.rejected();
                     self.states.set(ConnectionState::Rejected { error });
                 }
                 true
@@ -322,6 +323,7 @@ impl Driver {
         self.producers.welcomed(welcome.shard_count, welcome.server_time);
         self.producers.connected(Via::Gateway, window);
         self.consumers.connected();
+        self.keyring.connected();
     }
 
     fn disconnected(&mut self) {
@@ -713,9 +715,23 @@ impl Driver {
                 self.on_availability(connection.server(), availability)
             }
             Frame::Leaders(leaders) => self.update_leaders(&leaders),
+            Frame::Refused(refused) => {
+                self.on_refused(&refused);
+                return false;
+            }
             _ => return header.kind == FrameKind::Pong,
         }
         true
+    }
+
+    /// Handles the reason for which the gateway closes the connection.
+    fn on_refused(&mut self, refused: &frame::Refused) {
+        // With a new token the next connection can reclaim the leases.
+        if refused.code == Code::Unauthenticated.number()
+            && !self.keyring.is_newer_than_connection()
+        {
+            self.consumers.rejected();
+        }
     }
 
     fn begin_close(&mut self, done: Option<oneshot::Sender<()>>) {

@@ -6,7 +6,7 @@ use swarmmq_client::{
     Code, Consumer, Error, Outcome, Received, StartAt, SubscribeOptions, SwarmMq, Unopened,
 };
 use swarmmq_protocol::{
-    frame::{Frame, Held, LeaseLost, SettleAction},
+    frame::{Frame, Held, LeaseLost, Refused, SettleAction},
     id::{Attempt, Offset, ShardId},
 };
 
@@ -298,4 +298,20 @@ async fn a_worker_that_may_not_settle_ends_with_that_error() {
     let (request, _) = fixture.peer.expect_settle().await;
     fixture.peer.settled(request, &[(Outcome::Failed, Some(Code::NotAllowed))]).await;
     assert_eq!(soon(working).await.unwrap().unwrap_err().code(), "not_allowed");
+}
+
+#[tokio::test]
+async fn a_client_that_is_locked_out_ends_its_leases_and_releases_them_if_it_returns() {
+    let mut fixture = start(SubscribeOptions::default()).await;
+    fixture.deliver([0]).await;
+    let received = fixture.next().await;
+    let mut lease = received.lease().await;
+    let refused = Refused { code: Code::Unauthenticated.number(), message: String::new() };
+    fixture.peer.send(0, &refused).await;
+    soon(lease.changed()).await;
+    assert_eq!((lease.end(), received.ack().await), (None, Err(Error::LeaseLost)));
+
+    let mut peer = fixture.node.accept().await;
+    peer.subscribe(&[]).await;
+    assert_eq!(peer.expect_settle().await.1.items[0].action, SettleAction::Release);
 }

@@ -348,7 +348,8 @@ impl Consumer {
     /// When the lease of a handout ends unless it is extended. `None`: it has ended.
     pub fn lease_end(&self, handout: Handout) -> Option<Instant> {
         let message = self.held.get(&handout.id)?;
-        (message.handed_as == handout.attempt).then_some(message.expires_at)
+        let is_ours = message.handed_as == handout.attempt && !message.stage.is_release();
+        is_ours.then_some(message.expires_at)
     }
 
     /// Handles a new connection.
@@ -482,6 +483,12 @@ impl Consumer {
             return;
         }
         self.closing = true;
+        self.release_all();
+    }
+
+    /// Releases the messages that the application has not settled. Their leases end for it now,
+    /// also without a connection.
+    pub fn release_all(&mut self) {
         self.ready.clear();
         for (id, message) in &mut self.held {
             if matches!(message.stage, Stage::Buffered | Stage::WithApplication) {
