@@ -1,56 +1,24 @@
 //! The `swarmmq` executable: parses the command line and calls the module named after the
 //! subcommand.
 
-mod access;
-mod acks;
-mod address;
-mod backup;
-mod backup_key;
-mod bench;
-mod bodies;
-mod certs;
-mod clock;
-mod consent;
-mod dead_letters;
-mod demo;
-mod dev;
-mod discover;
-mod group;
-mod history;
-mod keys;
-mod measure;
-mod members;
-mod node;
-mod node_keys;
-mod output;
-mod overrides;
-mod parse;
-mod ports;
-mod prepare;
-mod probe;
-mod reasons;
-mod recover;
-mod recv;
-mod restore;
-mod route;
-mod send;
-mod settings;
-mod signals;
-mod status;
-mod top;
-mod upgrade;
-mod writer;
+mod commands;
+mod support;
 
-use std::{future::Future, path::PathBuf, process::ExitCode};
+use std::process::ExitCode;
 
-use clap::{Args, Parser, Subcommand, error::ErrorKind};
-use swarmmq_protocol::limits::{SHARDS, SHARDS_MAX};
-use swarmmq_server::NewCluster;
+use clap::{Parser, Subcommand, error::ErrorKind};
 
-use self::{
-    discover::Target,
-    members::MemberCommand,
-    output::{Failure, Outcomes},
+use crate::{
+    commands::{
+        access, address, backup, bench, certs, clock, cluster, demo, dev, dlq, events, explain,
+        group, init, keys, node, r#override, recover, recv, restore, route, send, settings, status,
+        top, trace, upgrade,
+    },
+    support::{
+        discover::Target,
+        output::{self, Failure, Outcomes},
+        runtime::wait,
+    },
 };
 
 /// A replicated message queue: end-to-end encrypted, every acknowledged message delivered exactly
@@ -86,13 +54,13 @@ enum Command {
     Recv(recv::RecvArgs),
     /// Manage addresses
     #[command(subcommand)]
-    Address(address::AddressCommand),
+    Address(AddressCommand),
     /// Manage consumer groups and show their lag
     #[command(subcommand)]
     Group(group::GroupCommand),
     /// List, redrive and purge dead letters
     #[command(name = "dlq", subcommand)]
-    DeadLetters(dead_letters::DeadLetterCommand),
+    DeadLetters(dlq::DeadLetterCommand),
     /// Show the health of the cluster, its nodes and shards
     Status(status::StatusArgs),
     /// Show rates, latencies, nodes and lagging groups, live until Ctrl-C
@@ -102,14 +70,14 @@ enum Command {
     /// loop. A number with + is a lower limit.
     Top(top::TopArgs),
     /// Show what happened in the cluster, as a timeline
-    Events(history::events::EventsArgs),
+    Events(events::EventsArgs),
     /// Show the cluster as it was at a moment, with its measurements and latest events
-    Explain(history::explain::ExplainArgs),
+    Explain(explain::ExplainArgs),
     /// Show the steps of one message, without its content
-    Trace(history::trace::TraceArgs),
+    Trace(trace::TraceArgs),
     /// Avoid a node or link, freeze routes or pause placement, also without a quorum
     #[command(subcommand)]
-    Override(overrides::OverrideCommand),
+    Override(r#override::OverrideCommand),
     /// Recover shards that permanently lost most of their replicas
     Recover(recover::RecoverArgs),
     /// Show the routes between nodes and why they are used
@@ -126,7 +94,7 @@ enum Command {
     Access(access::AccessCommand),
     /// Run load tests that check for loss, duplicates and order
     #[command(subcommand)]
-    Bench(BenchCommand),
+    Bench(bench::BenchCommand),
     /// Create, renew and show certificates
     #[command(subcommand)]
     Certs(certs::CertsCommand),
@@ -135,7 +103,7 @@ enum Command {
     Keys(keys::KeysCommand),
     /// Prepare the machines of a new cluster
     #[command(subcommand)]
-    Cluster(prepare::ClusterCommand),
+    Cluster(cluster::ClusterCommand),
     /// Replace the nodes' program while the cluster serves, and go back
     #[command(subcommand)]
     Upgrade(upgrade::UpgradeCommand),
@@ -145,20 +113,9 @@ enum Command {
     /// Restore a backup into a new cluster, or one of its addresses into the running one
     Restore(restore::RestoreArgs),
     /// Create a cluster, once, on one node
-    Init {
-        /// The node.toml of this node
-        #[arg(long)]
-        config: PathBuf,
-        /// Let every node with the peer secret join without a token
-        #[arg(long)]
-        open_join: bool,
-        /// Number of shards, fixed when the cluster is created; more shards use more cores but cost
-        /// more when idle
-        #[arg(long, default_value_t = SHARDS, value_parser = clap::value_parser!(u32).range(1..=i64::from(SHARDS_MAX)))]
-        shards: u32,
-    },
+    Init(init::InitArgs),
     /// Run a node in the foreground, or add, drain and remove nodes
-    Node(NodeArgs),
+    Node(node::NodeArgs),
     #[command(hide = true)]
     GuardCommands,
     #[command(hide = true)]
@@ -167,31 +124,13 @@ enum Command {
     DemoConsumer(demo::worker::ConsumerArgs),
 }
 
-#[derive(Debug, Args)]
-#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
-struct NodeArgs {
-    /// The node.toml of the node to run; SIGTERM drains and stops the node
-    #[arg(long, required = true)]
-    config: Option<PathBuf>,
-    /// File with the join token that `swarmmq node token` printed; - is standard input. Not needed
-    /// once the node is a member
-    #[arg(long, value_name = "FILE")]
-    join_token: Option<PathBuf>,
-    /// Run in a process session of its own
-    #[arg(long, hide = true)]
-    own_session: bool,
-    #[command(subcommand)]
-    command: Option<MemberCommand>,
-}
-
+/// The subcommands of `address`, and one of `dlq` under a second name.
 #[derive(Debug, Subcommand)]
-enum BenchCommand {
-    /// Measure throughput and latency from producers to consumers
-    E2e(bench::E2eArgs),
-    /// Compare policies for spreading messages without a key
-    Routing(bench::routing::RoutingArgs),
-    /// Open many connections, most of them idle
-    Connections(bench::connections::ConnectionsArgs),
+enum AddressCommand {
+    #[command(flatten)]
+    Own(address::AddressCommand),
+    /// Same as `dlq redrive`
+    Redrive(dlq::RedriveArgs),
 }
 
 fn main() -> ExitCode {
@@ -226,36 +165,32 @@ fn run(cli: &Cli) -> Outcomes<u8> {
         Command::Dev(command) => dev::run(command, json),
         Command::Send(args) => wait(send::run(args, target, json)),
         Command::Recv(args) => wait(recv::run(args, target, json)),
-        Command::Address(command) => wait(address::run(command, target, json)),
+        Command::Address(AddressCommand::Own(command)) => wait(address::run(command, target, json)),
+        Command::Address(AddressCommand::Redrive(args)) => {
+            wait(dlq::redrive(args, target, json)).map(|()| 0)
+        }
         Command::Group(command) => wait(group::run(command, target, json)),
-        Command::DeadLetters(command) => wait(dead_letters::run(command, target, json)),
+        Command::DeadLetters(command) => wait(dlq::run(command, target, json)),
         Command::Status(args) => wait(status::run(args, target, json)),
         Command::Top(args) => wait(top::run(args, target, json)),
-        Command::Events(args) => wait(history::events::run(args, target, json)),
-        Command::Explain(args) => wait(history::explain::run(args, target, json)),
-        Command::Trace(args) => wait(history::trace::run(args, target, json)),
-        Command::Override(command) => wait(overrides::run(command, target, json)),
+        Command::Events(args) => wait(events::run(args, target, json)),
+        Command::Explain(args) => wait(explain::run(args, target, json)),
+        Command::Trace(args) => wait(trace::run(args, target, json)),
+        Command::Override(command) => wait(r#override::run(command, target, json)),
         Command::Recover(args) => wait(recover::run(args, target, json)),
         Command::Route(command) => wait(route::run(command, target, json)),
         Command::Settings(command) => wait(settings::run(command, target, json)),
         Command::Clock(command) => wait(clock::run(command, target, json)),
         Command::Access(command) => wait(access::run(command, target, json)),
-        Command::Bench(BenchCommand::Routing(args)) => bench::routing::run(args, target, json),
-        Command::Bench(BenchCommand::E2e(args)) => bench::run(args, target, json),
-        Command::Bench(BenchCommand::Connections(args)) => {
-            bench::connections::run(args, target, json)
-        }
+        Command::Bench(command) => bench::run(command, target, json),
         Command::Certs(command) => certs::run(command, json),
         Command::Keys(command) => keys::run(command, target, json),
-        Command::Cluster(command) => prepare::run(command, json),
+        Command::Cluster(command) => cluster::run(command, json),
         Command::Upgrade(command) => upgrade::run(command, target, json),
         Command::Backup(command) => wait(backup::run(command, target, json)),
         Command::Restore(args) => wait(restore::run(args, target, json)),
-        Command::Init { config, open_join, shards } => {
-            let plan = NewCluster { shard_count: *shards, open_join: *open_join };
-            node::refuse_keyring(target).and_then(|()| node::init(config, plan, json))
-        }
-        Command::Node(args) => run_node(args, target, json),
+        Command::Init(args) => init::run(args, target, json),
+        Command::Node(args) => node::run(args, target, json),
         Command::GuardCommands => {
             recv::guard::run();
             Ok(0)
@@ -263,33 +198,6 @@ fn run(cli: &Cli) -> Outcomes<u8> {
         Command::DemoProducer(args) => wait(demo::worker::produce(args, target)),
         Command::DemoConsumer(args) => wait(demo::worker::consume(args, target)),
     }
-}
-
-fn run_node(args: &NodeArgs, target: &Target, json: bool) -> Outcomes<u8> {
-    match (&args.command, &args.config) {
-        (Some(MemberCommand::Add { dir, roles }), _) => members::add(dir, roles, json),
-        (Some(command), _) => wait(members::run(command, target, json)),
-        (None, Some(config)) => node::refuse_keyring(target)
-            .and_then(|()| node::run(config, args.join_token.as_deref(), args.own_session)),
-        (None, None) => {
-            Err(Failure::usage("--config is missing", "swarmmq node --config node.toml"))
-        }
-    }
-}
-
-/// Runs an asynchronous command to its end.
-fn wait<T>(command: impl Future<Output = Outcomes<T>>) -> Outcomes<T> {
-    runtime()?.block_on(command)
-}
-
-/// A single-threaded runtime.
-fn runtime() -> Outcomes<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|error| {
-        Failure::local(
-            format!("cannot start the runtime: {error}"),
-            "check the process limits (`ulimit -a`)",
-        )
-    })
 }
 
 #[cfg(test)]

@@ -1,0 +1,494 @@
+//! `address`: creates, lists, changes, purges and removes addresses.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use serde::Serialize;
+use serde_json::json;
+use swarmmq_client::SwarmMq;
+use swarmmq_protocol::{
+    admin::{AddressInfo, AdminRequest, AdminResponse, Order, Settings},
+    error::Code,
+    id::Address,
+    limits::LEASE_TOTAL_LIMIT,
+};
+
+use crate::support::{
+    addresses::{Removal, address, messages, remove, sendable, stored, whole_info},
+    consent::{Consent, Discard},
+    discover::{CONNECT_TIME_MAX, Target},
+    groups::{Group, group_table},
+    output::{Failure, Outcomes, counted, note, print, print_line, table},
+    parse,
+    reasons::unexpected,
+};
+
+/// Concurrent requests of `address ls --sort`, which asks for every address.
+const CONCURRENT_REQUESTS: usize = 16;
+
+/// Subcommands of `address`.
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum AddressCommand {
+    /// Create an address; succeeds if it exists with the same order
+    Create {
+        /// Name of the address, e.g. shop.orders
+        address: String,
+        /// Order of deliveries: total, key or none; it cannot be changed later
+        #[arg(long, default_value = "total", value_parser = parse::order)]
+        order: Order,
+        #[command(flatten)]
+        settings: SettingArgs,
+    },
+    /// List addresses
+    #[command(alias = "list")]
+    Ls {
+        /// Show the backlog of each address, the largest first: bytes or messages
+        #[arg(long, value_name = "BY")]
+        sort: Option<SortBy>,
+    },
+    /// Show the shards, groups and settings of an address
+    Info {
+        /// Name of the address
+        address: String,
+    },
+    /// Change the settings of an address
+    Set {
+        /// Name of the address
+        address: String,
+        #[command(flatten)]
+        settings: SettingArgs,
+        #[command(flatten)]
+        discard: Discard,
+    },
+    /// Delete an address with its messages, groups and dead letters
+    Rm {
+        /// Name of the address
+        address: String,
+        /// Only count the messages; change nothing
+        #[arg(long)]
+        dry_run: bool,
+        #[command(flatten)]
+        consent: Consent,
+    },
+    /// Delete the messages of an address
+    Purge {
+        /// Name of the address
+        address: String,
+        /// Only count the messages; change nothing
+        #[arg(long)]
+        dry_run: bool,
+        #[command(flatten)]
+        consent: Consent,
+    },
+}
+
+/// Sort key of `address ls`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum SortBy {
+    Bytes,
+    Messages,
+}
+
+/// Settings of an address; those not given stay unchanged.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct SettingArgs {
+    /// Keep messages at least this long, even when all groups have settled them
+    #[arg(long, value_parser = parse::retention)]
+    min_age: Option<Duration>,
+    /// Failed attempts before a message is dead-lettered
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    attempts: Option<u32>,
+    /// Time that a consumer has for a message before it is redelivered; at most the setting
+    /// consumer.lease_max (12 hours)
+    #[arg(long, value_parser = lease)]
+    lease: Option<Duration>,
+    /// Backlog of one shard, in bytes, above which publishes are refused
+    #[arg(long, value_parser = parse::bytes)]
+    backlog_bytes: Option<u64>,
+    /// Time for which a deduplication key is remembered: 1s to 30d, at first 24h
+    #[arg(long, value_parser = parse::duration)]
+    dedup_window: Option<Duration>,
+}
+
+fn lease(text: &str) -> Result<Duration, String> {
+    let lease = parse::duration(text)?;
+    if lease.is_zero() || lease > LEASE_TOTAL_LIMIT {
+        return Err(format!(
+            "a lease must be longer than 0 and at most {} s",
+            LEASE_TOTAL_LIMIT.as_secs()
+        ));
+    }
+    Ok(lease)
+}
+
+impl SettingArgs {
+    fn settings(&self) -> Settings {
+        Settings {
+            min_age: self.min_age,
+            attempts_max: self.attempts,
+            lease: self.lease,
+            backlog_bytes_max: self.backlog_bytes,
+            dedup_window: self.dedup_window,
+        }
+    }
+}
+
+/// Number of dead letters that are removed together with `address`.
+async fn dead_letter_count(client: &SwarmMq, address: &Address) -> Outcomes<u64> {
+    match address.dead_letter() {
+        Some(queue) if !address.is_dead_letter() => Ok(stored(&whole_info(client, &queue).await?)),
+        _ => Ok(0),
+    }
+}
+
+/// Fails if a lower minimum age would delete kept messages, at once or earlier than before, unless
+/// the user allows that.
+async fn check_min_age(
+    client: &SwarmMq,
+    address: &Address,
+    min_age: Duration,
+    discard: Discard,
+) -> Outcomes<()> {
+    let info = whole_info(client, address).await?;
+    let behind = info.groups.iter().max_by_key(|group| group.lag_messages);
+    let Some(behind) = behind.filter(|_| Some(min_age) < info.settings.min_age) else {
+        return Ok(());
+    };
+    // Unread messages stay. How those of several groups overlap is not known here.
+    let kept = stored(&info).saturating_sub(behind.lag_messages);
+    if kept == 0 {
+        return Ok(());
+    }
+    let when = match min_age {
+        Duration::ZERO => String::new(),
+        age => format!(", as soon as they are {} old", parse::time_span(age)),
+    };
+    let kept = messages(kept);
+    discard.allow(format!("delete up to {kept} that {address} keeps for replay{when}")).await
+}
+
+/// An existing address keeps its settings. Fails if other ones were requested.
+async fn check_settings(client: &SwarmMq, address: &Address, wanted: &Settings) -> Outcomes<()> {
+    if *wanted == Settings::default() {
+        return Ok(());
+    }
+    let response = client.admin(AdminRequest::AddressInfo { address: address.clone() }).await?;
+    let Some(AdminResponse::Address(info)) = response else { return Err(unexpected()) };
+    let has = &info.settings;
+    let differs = wanted.min_age.is_some() && wanted.min_age != has.min_age
+        || wanted.attempts_max.is_some() && wanted.attempts_max != has.attempts_max
+        || wanted.dedup_window.is_some() && wanted.dedup_window != has.dedup_window
+        || wanted.lease.is_some() && wanted.lease != has.lease
+        || wanted.backlog_bytes_max.is_some() && wanted.backlog_bytes_max != has.backlog_bytes_max;
+    if !differs {
+        return Ok(());
+    }
+    Err(Failure::new(
+        1,
+        "exists",
+        format!("{address} exists with other settings; nothing was changed"),
+        format!(
+            "`swarmmq address info {address}` shows them, `swarmmq address set {address}` changes them"
+        ),
+    ))
+}
+
+#[derive(Serialize)]
+struct Info<'a> {
+    address: &'a str,
+    order: &'static str,
+    min_age_seconds: Option<f64>,
+    attempts: Option<u32>,
+    lease_seconds: Option<f64>,
+    backlog_bytes: Option<u64>,
+    dedup_window_seconds: Option<f64>,
+    shards: Vec<Shard>,
+    groups: Vec<Group<'a>>,
+}
+
+#[derive(Serialize)]
+struct Shard {
+    id: u32,
+    leader: u16,
+    messages: u64,
+    bytes: u64,
+}
+
+impl<'a> From<&'a AddressInfo> for Info<'a> {
+    fn from(info: &'a AddressInfo) -> Self {
+        let shard = |shard: &swarmmq_protocol::admin::ShardInfo| Shard {
+            id: shard.id.0,
+            leader: shard.leader,
+            messages: shard.messages,
+            bytes: shard.bytes,
+        };
+        Self {
+            address: info.address.as_str(),
+            order: info.order.text(),
+            min_age_seconds: info.settings.min_age.map(|age| age.as_secs_f64()),
+            attempts: info.settings.attempts_max,
+            lease_seconds: info.settings.lease.map(|lease| lease.as_secs_f64()),
+            backlog_bytes: info.settings.backlog_bytes_max,
+            dedup_window_seconds: info.settings.dedup_window.map(|window| window.as_secs_f64()),
+            shards: info.shards.iter().map(shard).collect(),
+            groups: info.groups.iter().map(Group::from).collect(),
+        }
+    }
+}
+
+/// The given settings as text, such as `, attempts 3, lease 30 s`.
+fn format_settings(settings: &Settings) -> String {
+    let Settings { min_age, attempts_max, lease, backlog_bytes_max, dedup_window } = settings;
+    let given = [
+        min_age.map(|age| format!("min-age {}", parse::time_span(age))),
+        attempts_max.map(|attempts| format!("attempts {attempts}")),
+        lease.map(|lease| format!("lease {}", parse::time_span(lease))),
+        backlog_bytes_max.map(|bytes| format!("backlog-bytes {bytes}")),
+        dedup_window.map(|window| format!("dedup-window {}", parse::time_span(window))),
+    ];
+    given.into_iter().flatten().map(|setting| format!(", {setting}")).collect()
+}
+
+fn show(info: &AddressInfo) {
+    print_line(format!("{}: order {}", info.address, info.order.text()));
+    let settings = &info.settings;
+    let seconds = |duration: Option<Duration>| {
+        duration.map_or("default".to_owned(), |d| format!("{} s", d.as_secs_f64()))
+    };
+    let number =
+        |number: Option<u64>| number.map_or("default".to_owned(), |number| number.to_string());
+    print_line(format!(
+        "settings: min-age {}, attempts {}, lease {}, backlog-bytes {}, dedup-window {}",
+        seconds(settings.min_age),
+        number(settings.attempts_max.map(u64::from)),
+        seconds(settings.lease),
+        number(settings.backlog_bytes_max),
+        seconds(settings.dedup_window)
+    ));
+    let rows: Vec<Vec<String>> = info
+        .shards
+        .iter()
+        .map(|shard| {
+            let leader =
+                if shard.leader == 0 { "none".to_owned() } else { shard.leader.to_string() };
+            vec![
+                shard.id.0.to_string(),
+                leader,
+                shard.messages.to_string(),
+                shard.bytes.to_string(),
+            ]
+        })
+        .collect();
+    table(&["SHARD", "LEADER", "MESSAGES", "BYTES"], &rows);
+    if !info.groups.is_empty() {
+        group_table(&info.groups);
+    }
+}
+
+/// Size of the backlog of an address, over all its shards.
+#[derive(Serialize)]
+struct Size {
+    address: String,
+    messages: u64,
+    bytes: u64,
+    /// The group with the largest lag.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    furthest_behind: Option<String>,
+}
+
+/// Requests the size of every address, [`CONCURRENT_REQUESTS`] at a time. Skips addresses that were
+/// removed meanwhile.
+async fn sizes(client: &SwarmMq, addresses: Vec<Address>, sort: SortBy) -> Outcomes<Vec<Size>> {
+    let mut sizes = Vec::with_capacity(addresses.len());
+    for some in addresses.chunks(CONCURRENT_REQUESTS) {
+        let mut open = tokio::task::JoinSet::new();
+        for address in some.iter().cloned() {
+            let client = client.clone();
+            open.spawn(async move { client.admin(AdminRequest::AddressInfo { address }).await });
+        }
+        while let Some(response) = open.join_next().await {
+            let info = match response.expect("no request task is cancelled") {
+                Ok(Some(AdminResponse::Address(info))) => info,
+                Err(swarmmq_client::Error::Failed { code: Code::NoSuchAddress, .. }) => continue,
+                Ok(_) => return Err(unexpected()),
+                Err(error) => return Err(error.into()),
+            };
+            let behind = info.groups.iter().max_by_key(|group| group.lag_messages);
+            sizes.push(Size {
+                address: info.address.to_string(),
+                messages: info.shards.iter().map(|shard| shard.messages).sum(),
+                bytes: info.shards.iter().map(|shard| shard.bytes).sum(),
+                furthest_behind: behind.map(|group| group.name.to_string()),
+            });
+        }
+    }
+    let key = |size: &Size| if sort == SortBy::Bytes { size.bytes } else { size.messages };
+    sizes.sort_by(|a, b| key(b).cmp(&key(a)).then_with(|| a.address.cmp(&b.address)));
+    Ok(sizes)
+}
+
+fn show_sizes(sizes: Vec<Size>, as_json: bool) {
+    if as_json {
+        print(&json!({"addresses": sizes}));
+        return;
+    }
+    let row = |size: Size| {
+        let behind = size.furthest_behind.unwrap_or_else(|| "no group".to_owned());
+        vec![size.address, size.messages.to_string(), size.bytes.to_string(), behind]
+    };
+    let rows: Vec<Vec<String>> = sizes.into_iter().map(row).collect();
+    table(&["ADDRESS", "MESSAGES", "BYTES", "LARGEST LAG"], &rows);
+}
+
+async fn create(
+    client: &SwarmMq,
+    address: &Address,
+    order: Order,
+    settings: Settings,
+    as_json: bool,
+) -> Outcomes<()> {
+    let request =
+        AdminRequest::AddressCreate { address: address.clone(), order, settings: settings.clone() };
+    client.admin(request).await?;
+    check_settings(client, address, &settings).await?;
+    if address.dead_letter().is_none() {
+        note("warning: this name is too long for `.dlq`: failed messages are retried without end");
+    }
+    let order = order.text();
+    if as_json {
+        print(&json!({"address": address.as_str(), "order": order}));
+    } else {
+        print_line(format!(
+            "address {address} is ready: order {order}{}",
+            format_settings(&settings)
+        ));
+    }
+    Ok(())
+}
+
+async fn list(client: &SwarmMq, sort: Option<SortBy>, as_json: bool) -> Outcomes<()> {
+    let response = client.admin(AdminRequest::AddressList).await?;
+    let Some(AdminResponse::Addresses(addresses)) = response else { return Err(unexpected()) };
+    if let Some(sort) = sort {
+        let names = addresses.into_iter().map(|(address, _)| address).collect();
+        show_sizes(sizes(client, names, sort).await?, as_json);
+    } else if as_json {
+        let list: Vec<_> = addresses
+            .iter()
+            .map(|(address, order)| json!({"address": address.as_str(), "order": order.text()}))
+            .collect();
+        print(&json!({"addresses": list}));
+    } else {
+        let rows: Vec<Vec<String>> = addresses
+            .iter()
+            .map(|(address, order)| vec![address.to_string(), order.text().to_owned()])
+            .collect();
+        table(&["ADDRESS", "ORDER"], &rows);
+    }
+    Ok(())
+}
+
+/// Runs `address`.
+pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool) -> Outcomes<u8> {
+    let name = match command {
+        AddressCommand::Ls { .. } => None,
+        AddressCommand::Create { address: name, .. } => Some(sendable(name)?),
+        AddressCommand::Info { address: name }
+        | AddressCommand::Set { address: name, .. }
+        | AddressCommand::Rm { address: name, .. }
+        | AddressCommand::Purge { address: name, .. } => Some(address(name)?),
+    };
+    if let AddressCommand::Set { settings, .. } = command
+        && settings.settings() == Settings::default()
+    {
+        return Err(Failure::usage(
+            "no setting is given",
+            "give --min-age, --attempts, --lease, --backlog-bytes or --dedup-window",
+        ));
+    }
+    let client = target.connect(CONNECT_TIME_MAX).await?;
+    match (command, name) {
+        (AddressCommand::Create { order, settings, .. }, Some(address)) => {
+            create(&client, &address, *order, settings.settings(), as_json).await?;
+        }
+        (AddressCommand::Info { .. }, Some(address)) => {
+            let response = client.admin(AdminRequest::AddressInfo { address }).await?;
+            let Some(AdminResponse::Address(info)) = response else { return Err(unexpected()) };
+            if as_json {
+                print(&Info::from(&info));
+            } else {
+                show(&info);
+            }
+        }
+        (AddressCommand::Set { settings, discard, .. }, Some(address)) => {
+            let settings = settings.settings();
+            if let Some(min_age) = settings.min_age {
+                check_min_age(&client, &address, min_age, *discard).await?;
+            }
+            client.admin(AdminRequest::AddressSet { address: address.clone(), settings }).await?;
+            if as_json {
+                print(&json!({"address": address.as_str()}));
+            } else {
+                print_line(format!("{address}: settings changed"));
+            }
+        }
+        (AddressCommand::Rm { dry_run, consent, .. }, Some(address)) => {
+            let dead = dead_letter_count(&client, &address).await?;
+            let target =
+                format!("{address} with {{}}, its groups and {}", counted(dead, "dead letter"));
+            let request =
+                |dry_run| AdminRequest::AddressRemove { address: address.clone(), dry_run };
+            let line = json!({"address": address.as_str(), "dead_letters": dead});
+            let removal = Removal { target, line, dead_letters: dead };
+            remove(&client, as_json, removal, request, (*dry_run, *consent)).await?;
+        }
+        (AddressCommand::Purge { dry_run, consent, .. }, Some(address)) => {
+            let request =
+                |dry_run| AdminRequest::AddressPurge { address: address.clone(), dry_run };
+            let (line, target) =
+                (json!({"address": address.as_str()}), format!("{{}} of {address}"));
+            let removal = Removal { target, line, dead_letters: 0 };
+            remove(&client, as_json, removal, request, (*dry_run, *consent)).await?;
+        }
+        (command, _) => {
+            let sort = if let AddressCommand::Ls { sort } = command { *sort } else { None };
+            list(&client, sort, as_json).await?;
+        }
+    }
+    client.close().await;
+    Ok(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use swarmmq_protocol::{
+        admin::{GroupInfo, ShardInfo},
+        group::Lifetime,
+        id::{GroupName, ShardId},
+    };
+
+    use super::*;
+
+    #[test]
+    fn address_info_json_has_the_documented_fields() {
+        let info = AddressInfo {
+            address: Address::parse("a.b").unwrap(),
+            order: Order::Total,
+            settings: Settings::default(),
+            shards: vec![ShardInfo { id: ShardId(3), leader: 2, messages: 10, bytes: 10_240 }],
+            groups: vec![GroupInfo {
+                name: GroupName::parse("default").unwrap(),
+                lag_messages: 10,
+                lag_ms: 1500,
+                leased: 2,
+                dead_lettered: 0,
+                consumers: 3,
+                lifetime: Lifetime::Permanent,
+            }],
+        };
+        assert_eq!(
+            serde_json::to_string(&Info::from(&info)).unwrap(),
+            r#"{"address":"a.b","order":"total","min_age_seconds":null,"attempts":null,"lease_seconds":null,"backlog_bytes":null,"dedup_window_seconds":null,"shards":[{"id":3,"leader":2,"messages":10,"bytes":10240}],"groups":[{"name":"default","lag_messages":10,"lag_seconds":1.5,"leased":2,"dead_lettered":0,"consumers":3,"lifetime":"permanent"}]}"#
+        );
+    }
+}

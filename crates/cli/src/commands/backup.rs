@@ -1,0 +1,286 @@
+//! `backup` creates, lists, verifies and removes backups.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use clap::Subcommand;
+use serde_json::{Value, json};
+use swarmmq_backup::{CopyError, Error, Manifest, Options, Repository};
+use swarmmq_client::AdminRequest;
+use swarmmq_protocol::group::size;
+
+use crate::support::{
+    backup_key::{self, Trust},
+    consent::Consent,
+    discover::{CONNECT_TIME_MAX, Target, load_keyring},
+    output::{Failure, Outcomes, counted, note, print, print_line, progress, table},
+    parse::{self, rfc3339},
+};
+
+/// Subcommands of `backup`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum BackupCommand {
+    /// Back up the running cluster; copies only what the previous backup lacks
+    Create {
+        /// A directory, or s3://BUCKET/PREFIX; one for each cluster
+        #[arg(long, value_name = "LOCATION")]
+        to: String,
+        /// Copy everything again, and use no file of an earlier backup
+        #[arg(long)]
+        full: bool,
+    },
+    /// List the backups, and the times that they restore exactly
+    Ls {
+        /// A directory, or s3://BUCKET/PREFIX
+        #[arg(long, value_name = "LOCATION")]
+        from: String,
+    },
+    /// Read the backups and check every message; with root's keyring it needs no cluster
+    Verify {
+        /// A directory, or s3://BUCKET/PREFIX
+        #[arg(long, value_name = "LOCATION")]
+        from: String,
+        /// Check only this backup [default: all]
+        #[arg(long, value_name = "NUMBER")]
+        backup: Option<u64>,
+        #[command(flatten)]
+        trust: Trust,
+    },
+    /// Remove old backups; the latest one always stays
+    Prune {
+        /// A directory, or s3://BUCKET/PREFIX
+        #[arg(long, value_name = "LOCATION")]
+        from: String,
+        /// Keep the backups of this much time, e.g. 14d
+        #[arg(long, value_name = "TIME", value_parser = parse::long_retention)]
+        keep: Duration,
+        /// Only say what would be removed
+        #[arg(long)]
+        dry_run: bool,
+        #[command(flatten)]
+        consent: Consent,
+    },
+}
+
+/// Runs `backup`.
+pub(crate) async fn run(command: &BackupCommand, target: &Target, as_json: bool) -> Outcomes<u8> {
+    match command {
+        BackupCommand::Create { to, full } => create(to, *full, target, as_json).await?,
+        BackupCommand::Ls { from } => list(&Repository::open(from, false)?, as_json).await?,
+        BackupCommand::Verify { from, backup, trust } => {
+            let repository = Repository::open(from, false)?;
+            let keys = trust.keys(target, None, true).await?;
+            verify(&repository.trusting(keys), *backup, as_json).await?
+        }
+        BackupCommand::Prune { from, keep, dry_run, consent } => {
+            let now = parse::now();
+            let repository = Repository::open(from, false)?;
+            if !dry_run && consent.is_needed() {
+                let (all, old) =
+                    (repository.numbers().await?, repository.prune(now, *keep, true).await?);
+                let (all, bytes) = (counted(all.len() as u64, "backup"), size(old.bytes));
+                consent
+                    .confirm(format!("remove {} of {all}, and {bytes}", old.backups.len()))
+                    .await?;
+            }
+            let pruned = repository.prune(now, *keep, *dry_run).await?;
+            if as_json {
+                print(
+                    &json!({"removed": pruned.backups, "bytes": pruned.bytes, "dry_run": dry_run}),
+                );
+            } else {
+                let verb = if *dry_run { "would remove" } else { "removed" };
+                print_line(format!(
+                    "{verb} {} and {}",
+                    counted(pruned.backups.len() as u64, "backup"),
+                    size(pruned.bytes)
+                ));
+            }
+        }
+    }
+    Ok(0)
+}
+
+async fn create(location: &str, is_full: bool, target: &Target, as_json: bool) -> Outcomes<()> {
+    let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
+    let admission_key = load_keyring(&target.keyring_path()?)?.admission_key().fingerprint();
+    let (key, progress) = (backup_key::of_target(target).await?, progress("copied"));
+    // The storage library creates files with the mode that the mask leaves.
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
+    let repository = Repository::open(location, true)?.trusting(Some(vec![key.clone()]));
+    if !repository.has_conditional_writes().await? {
+        note(
+            "warning: this service ignores conditional writes: never run two `backup create` at the same time",
+        );
+    }
+    let create = |is_full| {
+        let options = Options { is_full, admission_key, key: &key, progress: &progress };
+        swarmmq_backup::create(&client, &repository, options)
+    };
+    // Also before a full backup: the log since the previous one could not be saved afterwards.
+    let is_first = matches!(repository.numbers().await, Err(Error::Empty(_)));
+    let backup = match create(false).await {
+        Ok(backup) if is_full && !is_first => {
+            note(format!(
+                "backup {} has the log up to now; the full backup follows",
+                backup.number
+            ));
+            create(true).await?
+        }
+        Err(error @ (Error::Damaged { .. } | Error::OtherKey(_))) if is_full => {
+            note(format!("the previous backup is not continued: {error}"));
+            create(true).await?
+        }
+        backup => backup?,
+    };
+    if let Err(error) = client.admin(AdminRequest::BackupCompleted).await {
+        note(format!("warning: the backup is complete, but the metrics may not show it: {error}"));
+    }
+    if as_json {
+        print(&to_json(&backup));
+        return Ok(());
+    }
+    let [number, time, exact_from, _, bytes, added] = to_row(&backup);
+    let messages = counted(backup.messages, "message");
+    print_line(format!("backup {number} at {time}: {messages}, {bytes}; {added} were added"));
+    if backup.exact_from() < backup.time() {
+        print_line(format!("it restores every moment since {exact_from} exactly"));
+    }
+    Ok(())
+}
+
+fn to_json(backup: &Manifest) -> Value {
+    json!({
+        "backup": backup.number,
+        "cluster": backup.cluster,
+        "time": rfc3339(backup.time()),
+        "exact_from": rfc3339(backup.exact_from()),
+        "messages": backup.messages,
+        "bytes": backup.bytes,
+        "added_bytes": backup.added_bytes,
+    })
+}
+
+fn to_row(backup: &Manifest) -> [String; 6] {
+    let (time, exact_from) = (rfc3339(backup.time()), rfc3339(backup.exact_from()));
+    let (bytes, added) = (size(backup.bytes), size(backup.added_bytes));
+    [backup.number.to_string(), time, exact_from, backup.messages.to_string(), bytes, added]
+}
+
+async fn list(repository: &Repository, as_json: bool) -> Outcomes<()> {
+    let (mut backups, mut result) = (Vec::new(), Ok(()));
+    for number in repository.numbers().await? {
+        match repository.manifest(number).await {
+            Ok(backup) => backups.push(backup),
+            // The intact ones matter most then.
+            Err(error @ (Error::Damaged { .. } | Error::Format(_))) => result = Err(error.into()),
+            Err(error) => return Err(error.into()),
+        }
+    }
+    if as_json {
+        backups.iter().for_each(|backup| print(&to_json(backup)));
+    } else {
+        let rows: Vec<Vec<String>> = backups.iter().map(|backup| to_row(backup).into()).collect();
+        table(&["BACKUP", "TIME", "EXACT FROM", "MESSAGES", "SIZE", "ADDED"], &rows);
+    }
+    result
+}
+
+async fn verify(repository: &Repository, only: Option<u64>, as_json: bool) -> Outcomes<()> {
+    let numbers = repository.numbers().await?;
+    let (mut verified, mut result) = (BTreeSet::new(), Ok(()));
+    // `prune` removes only the oldest backups, so none may be missing after the first.
+    let after_hole = |pair: &[u64]| (pair[1] - pair[0] > 1).then_some(pair[1] - 1);
+    let mut all: Vec<u64> = numbers.windows(2).filter_map(after_hole).collect();
+    all.extend(numbers);
+    all.sort_unstable();
+    for number in only.map_or(all, |number| vec![number]) {
+        let checked = async {
+            let manifest = repository.manifest(number).await?;
+            repository.check_place(&manifest).await?;
+            repository.verify(&manifest, &mut verified).await
+        };
+        let damage = match checked.await {
+            Ok(()) => None,
+            Err(Error::NoSuchBackup(_)) if only.is_none() => Some(Error::Damaged {
+                file: format!("manifest {number}"),
+                what: "is missing, although earlier and later ones exist".to_owned(),
+            }),
+            Err(error @ (Error::Damaged { .. } | Error::Format(_) | Error::OtherKey(_))) => {
+                Some(error)
+            }
+            Err(error) => return Err(error.into()),
+        };
+        let authentic = repository.authenticates() && damage.is_none();
+        let verdict = if authentic { "intact" } else { "undamaged, but not authenticated" };
+        let problem = damage.as_ref().map(Error::to_string);
+        match as_json {
+            true => print(
+                &json!({"backup": number, "intact": problem.is_none(), "authenticated": authentic, "problem": problem}),
+            ),
+            false => {
+                print_line(format!("backup {number}: {}", problem.as_deref().unwrap_or(verdict)))
+            }
+        }
+        result = damage.map_or(result, |error| Err(error.into()));
+    }
+    result
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        let message = error.to_string();
+        let (exit, code, hint) = match error {
+            Error::Cluster(_, error) => return Self { message, unknown: false, ..error.into() },
+            Error::Location { .. } => (2, "usage", "give a directory, or s3://BUCKET/PREFIX with its AWS_* variables".into()),
+            Error::Storage(_) => (
+                7,
+                "backup_storage",
+                "check permissions and free space; for s3:// the bucket and the AWS_* variables (docs/operate/backup.md)".into(),
+            ),
+            Error::Empty(_) => (
+                7,
+                "no_backup",
+                "check the location; an interrupted `swarmmq backup create` leaves no backup: run it again".into(),
+            ),
+            Error::NoSuchBackup(_) => (7, "no_backup", "`swarmmq backup ls` lists the backups".into()),
+            Error::Damaged { .. } => (
+                7,
+                "backup_damaged",
+                "`swarmmq backup verify` shows the intact backups, for `restore --backup NUMBER`; `swarmmq backup create --full` writes a new one".into(),
+            ),
+            Error::OtherKey(_) => (
+                2,
+                "backup_key",
+                "give a new cluster the old keys with --keys-from; after the access token was replaced, read older backups with --backup-keyring and continue with `swarmmq backup create --full`".into(),
+            ),
+            Error::Format(_) => (2, "version", "use the release that wrote the backup".into()),
+            Error::OtherCluster(_) => (
+                2,
+                "wrong_cluster",
+                "nothing was changed; give each cluster a location of its own, a restored cluster too".into(),
+            ),
+            Error::Concurrent(_) => (1, "busy", "that backup is complete; for a later one, run this again".into()),
+            Error::TooLate { time, end } => {
+                (2, "usage", format!("instead of {}, choose a time up to {}", rfc3339(time), rfc3339(end)))
+            }
+            Error::Skipped(resumes) => (
+                2,
+                "usage",
+                format!("they go on at {}, which this machine's clock has not reached; create a backup when the clocks are right, or omit --at", rfc3339(resumes)),
+            ),
+            Error::NoDeletion => (
+                1,
+                "no_backup",
+                "create a backup after the deletion; if the log of that moment is gone, use --at alone".into(),
+            ),
+            Error::TooEarly(first) => (2, "usage", format!("choose a later time, such as {}", rfc3339(first))),
+            Error::Leader(_, CopyError::Payload(address)) => (
+                7,
+                "corrupt",
+                format!("`swarmmq recv {address} --peek` makes the node repair it from other replicas; then run this again"),
+            ),
+            Error::Leader(_, CopyError::Malformed) => (2, "version", "use the release that the nodes run".into()),
+        };
+        Self::new(exit, code, message, hint)
+    }
+}

@@ -1,0 +1,512 @@
+//! `demo`: runs five nodes under load, injects faults, and checks every message.
+
+mod checker;
+mod progress;
+pub(crate) mod worker;
+mod workspace;
+
+use std::{
+    sync::mpsc::{self, Receiver, RecvTimeoutError, Sender},
+    time::{Duration, Instant},
+};
+
+use rustix::process::Signal;
+use serde::Serialize;
+use swarmmq_client::{Options, SwarmMq};
+use swarmmq_protocol::{
+    admin::{AdminRequest, AdminResponse},
+    id::Address,
+};
+
+use self::{
+    checker::{Checker, Verdict},
+    progress::Progress,
+    worker::{WorkerEvent, now_ns},
+    workspace::Workspace,
+};
+use crate::support::{
+    discover::load_keyring,
+    local_cluster::{self, Cluster},
+    measure::LatencyReport,
+    output::{Failure, Outcomes, note, print, print_line},
+    runtime::runtime,
+    signals,
+};
+
+const ADDRESS: &str = "demo.orders";
+const NODES: u16 = 5;
+const PRODUCERS: u16 = 2;
+const CONSUMERS: u16 = 2;
+/// Messages per second of each producer.
+const RATE: u32 = 500;
+/// Duration of the load.
+const DURATION: Duration = Duration::from_secs(18);
+/// The faults, by time since the start of the load.
+const FAULTS: [(Duration, FaultAction); 6] = [
+    (Duration::from_secs(3), FaultAction::KillLeader),
+    (Duration::from_secs(6), FaultAction::Restart),
+    (Duration::from_secs(8), FaultAction::KillFollower),
+    (Duration::from_secs(10), FaultAction::Restart),
+    (Duration::from_secs(12), FaultAction::Freeze),
+    (Duration::from_secs(14), FaultAction::Thaw),
+];
+/// Longest wait after the load for all messages to arrive. Longer than a message's deadline.
+const DRAIN_TIME_MAX: Duration = Duration::from_secs(15);
+const _: () = assert!(worker::DEADLINE.as_secs() < DRAIN_TIME_MAX.as_secs());
+/// Longest wait for consumers to subscribe.
+const JOIN_TIME_MAX: Duration = Duration::from_secs(10);
+const PROGRESS_PAUSE: Duration = Duration::from_millis(250);
+const POLL_PAUSE: Duration = Duration::from_millis(20);
+
+/// A fault or its repair.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum FaultAction {
+    KillLeader,
+    KillFollower,
+    /// Restarts the node that was killed.
+    Restart,
+    Freeze,
+    Thaw,
+}
+
+/// Result of the demo.
+#[derive(Debug, Serialize)]
+struct Report {
+    verdict: Verdict,
+    nodes: u16,
+    sent: u64,
+    acknowledged: u64,
+    delivered: u64,
+    lost: u64,
+    duplicated: u64,
+    redelivered: u64,
+    out_of_order: u64,
+    unknown: u64,
+    faults: Vec<Fault>,
+    seconds: f64,
+    longest_publish_gap_ms: f64,
+    longest_delivery_gap_ms: f64,
+    latency_us: LatencyReport,
+    /// The first of the lost messages, as `producer:sequence`.
+    missing: Vec<String>,
+}
+
+#[derive(Clone, Debug, Serialize)]
+struct Fault {
+    what: String,
+    at_s: f64,
+    /// Longest time until the next fault without an acknowledgement for a producer with pending
+    /// messages.
+    publish_gap_ms: f64,
+    /// Longest time until the next fault without a delivery while messages were waiting.
+    delivery_gap_ms: f64,
+}
+
+/// Events that the checker receives.
+enum Event {
+    Worker(WorkerEvent),
+    Ended(String),
+    Interrupted,
+}
+
+/// Runs `demo`.
+pub(crate) fn run(as_json: bool) -> Outcomes<u8> {
+    let (events, inbox) = mpsc::channel();
+    watch_signals(events.clone())?;
+    // Dropping it stops all processes and removes the directory, also after an error.
+    let mut workspace = Workspace::build()?;
+    let result = run_demo(&mut workspace, &events, &inbox);
+    drop(workspace);
+    let report = result?;
+    if as_json {
+        print(&report);
+    } else {
+        show(&report);
+    }
+    Ok(report.verdict.exit_code())
+}
+
+fn run_demo(
+    workspace: &mut Workspace,
+    events: &Sender<Event>,
+    inbox: &Receiver<Event>,
+) -> Outcomes<Report> {
+    note(format!(
+        "{NODES} nodes, {PRODUCERS} producers and {CONSUMERS} consumers as separate processes; {} messages per second for {} s",
+        u32::from(PRODUCERS) * RATE,
+        DURATION.as_secs()
+    ));
+    note(
+        "faults: the leader is killed (SIGKILL), then a follower, then the leader is frozen for 2 s (SIGSTOP)",
+    );
+    let starting = Instant::now();
+    let cluster = local_cluster::up(
+        &workspace.directory,
+        Some(NODES),
+        None,
+        &[],
+        local_cluster::Make::default(),
+    )?;
+    let made = starting.elapsed();
+    let began = Instant::now();
+    let mut progress =
+        Progress::new(format!("{NODES} nodes serve after {:.1} s", made.as_secs_f64()));
+    let mut checker = Checker::new();
+    start_consumers(workspace, &cluster, events)?;
+    wait_subscribed(&mut checker, inbox)?;
+    start_producers(workspace, &cluster, events)?;
+    let limit = Instant::now() + DURATION + DRAIN_TIME_MAX;
+    let mut schedule = FaultSchedule {
+        cluster: &cluster,
+        down: None,
+        next: 0,
+        load_began: Instant::now(),
+        faults: Vec::new(),
+    };
+    while !checker.is_complete() && Instant::now() < limit {
+        receive_events(&mut checker, inbox, PROGRESS_PAUSE)?;
+        progress.show(&checker, began);
+        if let Some(action) = schedule.due() {
+            schedule.inject(workspace, action, &mut checker, &mut progress, began)?;
+        }
+    }
+    if checker.is_complete() {
+        settle(&cluster, limit)?;
+    }
+    while receive_events(&mut checker, inbox, Duration::ZERO)? {}
+    progress.end();
+    let mut faults = schedule.faults;
+    for (number, fault) in faults.iter_mut().enumerate() {
+        (fault.publish_gap_ms, fault.delivery_gap_ms) = checker.gaps_ms(number);
+    }
+    let (longest_publish_gap_ms, longest_delivery_gap_ms) = checker.longest_gaps_ms();
+    Ok(Report {
+        verdict: checker.verdict(),
+        nodes: NODES,
+        sent: checker.sent(),
+        acknowledged: checker.acknowledged(),
+        delivered: checker.delivered(),
+        lost: checker.lost(),
+        duplicated: checker.duplicated,
+        redelivered: checker.redelivered,
+        out_of_order: checker.out_of_order,
+        unknown: checker.unknown(),
+        faults,
+        seconds: tenths(began.elapsed()),
+        longest_publish_gap_ms,
+        longest_delivery_gap_ms,
+        latency_us: checker.latency(),
+        missing: checker.lost_names(),
+    })
+}
+
+fn start_consumers(
+    workspace: &mut Workspace,
+    cluster: &Cluster,
+    events: &Sender<Event>,
+) -> Outcomes<()> {
+    for number in 0..CONSUMERS {
+        let words = ["demo-consumer", "--address", ADDRESS];
+        workspace.spawn(cluster, &words, &format!("consumer {number}"), events)?;
+    }
+    Ok(())
+}
+
+fn wait_subscribed(checker: &mut Checker, inbox: &Receiver<Event>) -> Outcomes<()> {
+    let limit = Instant::now() + JOIN_TIME_MAX;
+    while !checker.is_ready() {
+        receive_events(checker, inbox, POLL_PAUSE)?;
+        if Instant::now() > limit {
+            return Err(Failure::new(
+                1,
+                "demo",
+                "the consumers did not subscribe in time",
+                "run `swarmmq demo` again",
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn start_producers(
+    workspace: &mut Workspace,
+    cluster: &Cluster,
+    events: &Sender<Event>,
+) -> Outcomes<()> {
+    let (rate, seconds) = (RATE.to_string(), DURATION.as_secs().to_string());
+    for number in 0..PRODUCERS {
+        let number = number.to_string();
+        let words = ["demo-producer", "--address", ADDRESS, "--number", &number];
+        let words = [&words[..], &["--rate", &rate, "--seconds", &seconds]].concat();
+        workspace.spawn(cluster, &words, &format!("producer {number}"), events)?;
+    }
+    Ok(())
+}
+
+/// Injects the faults one after the other.
+struct FaultSchedule<'a> {
+    cluster: &'a Cluster,
+    /// The node that is currently killed or frozen.
+    down: Option<u16>,
+    next: usize,
+    load_began: Instant,
+    faults: Vec<Fault>,
+}
+
+impl FaultSchedule<'_> {
+    fn due(&mut self) -> Option<FaultAction> {
+        let (at, action) = FAULTS.get(self.next).copied()?;
+        (self.load_began.elapsed() >= at).then(|| {
+            self.next += 1;
+            action
+        })
+    }
+
+    fn inject(
+        &mut self,
+        workspace: &Workspace,
+        action: FaultAction,
+        checker: &mut Checker,
+        progress: &mut Progress,
+        began: Instant,
+    ) -> Outcomes<()> {
+        let victim = match (action, self.down.take()) {
+            (FaultAction::Restart | FaultAction::Thaw, Some(node)) => node,
+            (FaultAction::Restart | FaultAction::Thaw, None) => return Ok(()),
+            (FaultAction::KillFollower, _) => replicas(self.cluster)?.1,
+            (FaultAction::KillLeader | FaultAction::Freeze, _) => replicas(self.cluster)?.0,
+        };
+        checker.fault(now_ns());
+        let at_s = tenths(began.elapsed());
+        let what = match action {
+            FaultAction::KillLeader | FaultAction::KillFollower => {
+                let which =
+                    if action == FaultAction::KillLeader { "the leader" } else { "a follower" };
+                local_cluster::kill(&workspace.directory, victim)?;
+                self.down = Some(victim);
+                format!("kill -9 node {victim}, {which}")
+            }
+            FaultAction::Restart => {
+                local_cluster::start(&workspace.directory, victim)?;
+                format!("node {victim} restarted")
+            }
+            FaultAction::Freeze => {
+                local_cluster::signal_node(&workspace.directory, victim, Signal::STOP)?;
+                self.down = Some(victim);
+                format!("node {victim}, the leader, frozen for 2 s (SIGSTOP)")
+            }
+            FaultAction::Thaw => {
+                local_cluster::signal_node(&workspace.directory, victim, Signal::CONT)?;
+                format!("node {victim} resumed (SIGCONT)")
+            }
+        };
+        progress.set_stage(what.clone(), checker, began);
+        self.faults.push(Fault { what, at_s, publish_gap_ms: 0.0, delivery_gap_ms: 0.0 });
+        Ok(())
+    }
+}
+
+/// Returns the leader and one follower of the measured shard.
+fn replicas(cluster: &Cluster) -> Outcomes<(u16, u16)> {
+    let broken = || {
+        Failure::new(
+            1,
+            "demo",
+            "the cluster did not report a leader in time",
+            "run `swarmmq demo` again",
+        )
+    };
+    with_client(cluster, async |client| {
+        let address = Address::parse(ADDRESS).expect("follows the grammar");
+        let limit = Instant::now() + JOIN_TIME_MAX;
+        loop {
+            let info = client.admin(AdminRequest::AddressInfo { address: address.clone() }).await?;
+            let status = client.admin(AdminRequest::Status).await?;
+            let (Some(AdminResponse::Address(info)), Some(AdminResponse::Status(status))) =
+                (info, status)
+            else {
+                return Err(broken());
+            };
+            let shard = info.shards.first().ok_or_else(broken)?.id;
+            let shard = status.shards.iter().find(|known| known.id == shard).ok_or_else(broken)?;
+            if let Some(follower) = shard.replicas.iter().find(|node| **node != shard.leader)
+                && shard.leader != 0
+            {
+                return Ok((shard.leader, *follower));
+            }
+            if Instant::now() > limit {
+                return Err(broken());
+            }
+            tokio::time::sleep(POLL_PAUSE).await;
+        }
+    })
+}
+
+fn with_client<T>(
+    cluster: &Cluster,
+    work: impl AsyncFnOnce(&SwarmMq) -> Outcomes<T>,
+) -> Outcomes<T> {
+    let keyring = load_keyring(&cluster.keyring.to_string_lossy())?;
+    let servers = cluster.nodes.iter().map(|node| node.client.clone()).collect();
+    runtime()?.block_on(async {
+        let client = SwarmMq::connect(Options::new(servers, keyring)).await?;
+        let result = work(&client).await;
+        client.close().await;
+        result
+    })
+}
+
+fn tenths(duration: Duration) -> f64 {
+    (duration.as_secs_f64() * 10.0).round() / 10.0
+}
+
+/// Handles all events that have arrived, waiting at most `patience` for the first. Returns false if
+/// there was none.
+fn receive_events(
+    checker: &mut Checker,
+    inbox: &Receiver<Event>,
+    patience: Duration,
+) -> Outcomes<bool> {
+    let mut next = inbox.recv_timeout(patience);
+    let received = next.is_ok();
+    let until = Instant::now() + patience;
+    loop {
+        match next {
+            Ok(Event::Worker(event)) => checker.record(event),
+            Ok(Event::Ended(who)) if !who.starts_with("producer") || checker.failure.is_some() => {
+                let why = checker.failure.clone().unwrap_or_else(|| "no reason was given".into());
+                return Err(Failure::new(
+                    1,
+                    "demo",
+                    format!("{who} ended: {why}"),
+                    "run `swarmmq demo` again",
+                ));
+            }
+            Ok(Event::Ended(_)) => {}
+            Ok(Event::Interrupted) => {
+                return Err(Failure::interrupted(
+                    false,
+                    "interrupted; all processes and files of the demo were removed",
+                ));
+            }
+            Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => return Ok(received),
+        }
+        if patience > Duration::ZERO && Instant::now() > until {
+            return Ok(received);
+        }
+        next = inbox.try_recv().map_err(|_| RecvTimeoutError::Timeout);
+    }
+}
+
+/// Waits until the group has settled everything. A late duplicate would arrive before that.
+fn settle(cluster: &Cluster, limit: Instant) -> Outcomes<()> {
+    with_client(cluster, async |client| {
+        let address = Address::parse(ADDRESS).expect("follows the grammar");
+        while Instant::now() < limit {
+            let response =
+                client.admin(AdminRequest::AddressInfo { address: address.clone() }).await?;
+            let Some(AdminResponse::Address(info)) = response else { break };
+            if info.groups.iter().all(|group| group.lag_messages == 0 && group.leased == 0) {
+                break;
+            }
+            tokio::time::sleep(POLL_PAUSE).await;
+        }
+        Ok(())
+    })
+}
+
+fn watch_signals(events: Sender<Event>) -> Outcomes<()> {
+    let runtime = runtime()?;
+    std::thread::spawn(move || {
+        // The clean-up must not be interrupted, so further signals are ignored.
+        let waited = runtime.block_on(signals::wait());
+        drop(runtime);
+        if waited.is_ok() {
+            // The demo may have ended already.
+            let _over = events.send(Event::Interrupted).is_err();
+        }
+    });
+    Ok(())
+}
+
+fn show(report: &Report) {
+    for fault in &report.faults {
+        print_line(format!(
+            "{:5.1} s: {}; longest pause until the next fault: publishing {} ms, delivering {} ms",
+            fault.at_s, fault.what, fault.publish_gap_ms, fault.delivery_gap_ms
+        ));
+    }
+    print_line(format!(
+        "{} messages sent, {} stored and acknowledged, {} received, in {} s",
+        report.sent, report.acknowledged, report.delivered, report.seconds
+    ));
+    print_line(format!(
+        "lost {}, duplicated {}, out of order {}, outcome unknown {}; redelivered and marked as such {}",
+        report.lost, report.duplicated, report.out_of_order, report.unknown, report.redelivered
+    ));
+    if !report.missing.is_empty() {
+        print_line(format!("not received, as producer:sequence: {}", report.missing.join(" ")));
+    }
+    let ms = |us: f64| (us / 100.0).round() / 10.0;
+    print_line(format!(
+        "latency from producer to consumer: p50 {} ms, p99 {} ms, max {} ms",
+        ms(report.latency_us.p50),
+        ms(report.latency_us.p99),
+        ms(report.latency_us.max),
+    ));
+    print_line(match report.verdict {
+        Verdict::Passed => {
+            "PASSED: every acknowledged message was received exactly once and in order, despite the faults"
+        }
+        Verdict::Failed if report.lost + report.duplicated + report.out_of_order > 0 => {
+            "FAILED: messages were lost, duplicated or out of order; please report this bug"
+        }
+        Verdict::Failed => "FAILED: the producers did not finish in time",
+        Verdict::Unknown => {
+            "UNKNOWN: nothing was lost or duplicated, but the outcome of some messages is unknown"
+        }
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::support::measure::Latency;
+
+    #[test]
+    fn report_json_has_the_documented_fields() {
+        let fault = Fault {
+            what: "kill -9 node 1".into(),
+            at_s: 4.0,
+            publish_gap_ms: 40.0,
+            delivery_gap_ms: 41.5,
+        };
+        let report = Report {
+            verdict: Verdict::Passed,
+            nodes: 5,
+            sent: 2,
+            acknowledged: 2,
+            delivered: 2,
+            lost: 0,
+            duplicated: 0,
+            redelivered: 0,
+            out_of_order: 0,
+            unknown: 0,
+            faults: vec![fault],
+            seconds: 10.0,
+            longest_publish_gap_ms: 40.0,
+            longest_delivery_gap_ms: 41.5,
+            latency_us: Latency::new().report(),
+            missing: vec!["0:17".into()],
+        };
+        let text = serde_json::to_string(&report).unwrap();
+        let expected = r#"{"verdict":"passed","nodes":5,"sent":2,"acknowledged":2,"delivered":2,"lost":0,"duplicated":0,"redelivered":0,"out_of_order":0,"unknown":0,"faults":[{"what":"kill -9 node 1","at_s":4.0,"publish_gap_ms":40.0,"delivery_gap_ms":41.5}],"seconds":10.0,"longest_publish_gap_ms":40.0,"longest_delivery_gap_ms":41.5,"latency_us":{"#;
+        assert!(text.starts_with(expected) && text.ends_with(r#","missing":["0:17"]}"#), "{text}");
+    }
+
+    #[test]
+    fn faults_are_in_order_and_within_the_load() {
+        assert!(FAULTS.windows(2).all(|pair| pair[0].0 < pair[1].0));
+        assert!(FAULTS.iter().all(|(at, _)| *at < DURATION));
+    }
+}

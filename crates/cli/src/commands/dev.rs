@@ -1,0 +1,164 @@
+//! `dev`: starts, stops and shows a local cluster.
+
+use std::path::PathBuf;
+
+use clap::Subcommand;
+use serde_json::json;
+use swarmmq_protocol::{limits::SHARDS_MAX, time::WallTime};
+
+use crate::support::{
+    discover::LOCAL,
+    local_cluster::{
+        Backup, Cluster, Make,
+        directory::{RolesOf, parse_roles_of},
+        down, kill, start, stop, up,
+    },
+    output::{Outcomes, print, print_line},
+    parse,
+};
+
+/// Most nodes of a local cluster.
+const NODES_MAX: i64 = 64;
+
+/// Subcommands of `dev`.
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum DevCommand {
+    /// Create a local cluster, or start the existing one
+    Up {
+        /// Number of nodes [default: as many as exist, or 1]
+        #[arg(long, value_parser = clap::value_parser!(u16).range(1..=NODES_MAX))]
+        nodes: Option<u16>,
+        /// Directory of the cluster
+        #[arg(long, default_value = LOCAL)]
+        dir: PathBuf,
+        /// First port: node i uses the ports P+10(i-1) to P+10(i-1)+3 [default: a free block]
+        #[arg(long, value_name = "P")]
+        base_port: Option<u16>,
+        /// Roles of a node, e.g. 4=ingress,router; all other nodes are ingress, router and store
+        #[arg(long, value_name = "NODE=ROLE,...", value_parser = parse_roles_of)]
+        roles: Vec<RolesOf>,
+        /// Create the cluster without TLS, for comparisons
+        #[arg(long)]
+        insecure_plaintext: bool,
+        /// Number of shards of a new cluster [default: 16]
+        #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(SHARDS_MAX)))]
+        shards: Option<u32>,
+        /// Create the cluster from the backups in this directory, or s3://BUCKET/PREFIX
+        #[arg(long, value_name = "LOCATION", requires = "keys_from", conflicts_with = "shards")]
+        restore: Option<String>,
+        /// The moment to restore [default: the time of the latest backup]
+        #[arg(long, value_name = "TIME", requires = "restore", value_parser = parse::time, allow_hyphen_values = true)]
+        at: Option<WallTime>,
+        /// Directory with root's client.keyring of the cluster that was backed up
+        #[arg(long, value_name = "DIR", requires = "restore")]
+        keys_from: Option<PathBuf>,
+    },
+    /// Stop all nodes and keep their data
+    Down {
+        /// Directory of the cluster
+        #[arg(long, default_value = LOCAL)]
+        dir: PathBuf,
+    },
+    /// Show which nodes run
+    Status {
+        /// Directory of the cluster
+        #[arg(long, default_value = LOCAL)]
+        dir: PathBuf,
+    },
+    /// Kill a node (SIGKILL)
+    Kill {
+        /// Number of the node
+        node: u16,
+        /// Directory of the cluster
+        #[arg(long, default_value = LOCAL)]
+        dir: PathBuf,
+    },
+    /// Stop a node (SIGTERM); it transfers its leadership first
+    Stop {
+        /// Number of the node
+        node: u16,
+        /// Directory of the cluster
+        #[arg(long, default_value = LOCAL)]
+        dir: PathBuf,
+    },
+    /// Start a stopped node
+    Start {
+        /// Number of the node
+        node: u16,
+        /// Directory of the cluster
+        #[arg(long, default_value = LOCAL)]
+        dir: PathBuf,
+    },
+    /// Print `export` lines that point clients to the cluster
+    Env {
+        /// Directory of the cluster
+        #[arg(long, default_value = LOCAL)]
+        dir: PathBuf,
+    },
+}
+
+/// Runs `dev`.
+pub(crate) fn run(command: &DevCommand, as_json: bool) -> Outcomes<u8> {
+    let cluster = match command {
+        DevCommand::Up {
+            nodes,
+            dir,
+            base_port,
+            roles,
+            insecure_plaintext,
+            shards,
+            restore,
+            at,
+            keys_from,
+        } => {
+            let backup = restore.as_ref().zip(keys_from.as_ref());
+            let backup =
+                backup.map(|(location, keys_from)| Backup { location, at: *at, keys_from });
+            up(
+                dir,
+                *nodes,
+                *base_port,
+                roles,
+                Make { insecure_plaintext: *insecure_plaintext, shards: *shards, backup },
+            )?
+        }
+        DevCommand::Down { dir } => down(dir)?,
+        DevCommand::Status { dir } => Cluster::load(dir)?,
+        DevCommand::Kill { node, dir } => kill(dir, *node)?,
+        DevCommand::Stop { node, dir } => stop(dir, *node)?,
+        DevCommand::Start { node, dir } => start(dir, *node)?,
+        DevCommand::Env { dir } => {
+            env(&Cluster::load(dir)?, as_json);
+            return Ok(0);
+        }
+    };
+    show(&cluster, as_json);
+    Ok(0)
+}
+
+pub(crate) fn show(cluster: &Cluster, as_json: bool) {
+    if as_json {
+        print(cluster);
+        return;
+    }
+    print_line(format!("cluster {}", cluster.cluster));
+    for node in &cluster.nodes {
+        let state = node.pid.map_or("stopped".to_owned(), |pid| format!("running, pid {pid}"));
+        print_line(format!(
+            "node {}: {state}; client {}, dashboard http://{}",
+            node.id, node.client, node.admin
+        ));
+    }
+}
+
+fn env(cluster: &Cluster, as_json: bool) {
+    let servers: Vec<&str> = cluster.nodes.iter().map(|node| node.client.as_str()).collect();
+    let (servers, keyring) = (servers.join(","), cluster.keyring.to_string_lossy());
+    if as_json {
+        print(&json!({"SWARMMQ_SERVERS": servers, "SWARMMQ_KEYRING": keyring}));
+        return;
+    }
+    print_line(format!("export SWARMMQ_SERVERS={servers}"));
+    // Single quotes, because the path may contain any character.
+    print_line(format!("export SWARMMQ_KEYRING='{}'", keyring.replace('\'', "'\\''")));
+}

@@ -1,0 +1,325 @@
+//! `group`: creates, lists, moves and removes the groups of an address, and shows their lag and
+//! consumers.
+
+use clap::Subcommand;
+use serde::Serialize;
+use serde_json::json;
+use swarmmq_client::{Error, SwarmMq};
+use swarmmq_protocol::{
+    admin::{AdminRequest, AdminResponse},
+    error::Code,
+    frame::StartAt,
+    group::{ConsumerInfo, GroupRequest, Lifetime},
+    id::{Address, GroupName},
+};
+
+use crate::support::{
+    addresses::{Removal, address, count, messages, remove, stored, whole_info},
+    consent::{Consent, Discard},
+    discover::{CONNECT_TIME_MAX, Target},
+    groups::{Group, LifetimeArgs, check_start, group_table, name, seek_request},
+    output::{Outcomes, note, print, print_line, table},
+    parse,
+    reasons::unexpected,
+};
+
+/// Subcommands of `group`.
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum GroupCommand {
+    /// Create a group before its first consumer
+    ///
+    /// The address keeps messages for the group from then on. Without --temporary or
+    /// --expire-after, it does so until `swarmmq group rm`.
+    Create {
+        /// Name of the address; it is created if it does not exist
+        address: String,
+        /// Name of the group
+        group: String,
+        /// First message of the group: start, end, or a time (2026-01-31T12:00:00Z, seconds since
+        /// 1970, -1h); by default the first group of an address begins at the oldest message, later
+        /// groups at the end
+        #[arg(long, value_name = "WHERE", allow_hyphen_values = true, value_parser = parse::start)]
+        from: Option<StartAt>,
+        #[command(flatten)]
+        lifetime: LifetimeArgs,
+        #[command(flatten)]
+        discard: Discard,
+    },
+    /// Show the lag of a group and its consumers: principal, source address, connected since
+    Info {
+        /// Name of the address
+        address: String,
+        /// Name of the group
+        group: String,
+    },
+    /// List the groups of an address and their lag
+    #[command(alias = "list")]
+    Ls {
+        /// Name of the address
+        address: String,
+    },
+    /// Move a group forwards or backwards in the address
+    Seek {
+        /// Name of the address
+        address: String,
+        /// Name of the group
+        group: String,
+        /// New position: start, end, or a time (2026-01-31T12:00:00Z, seconds since 1970, -1h)
+        #[arg(long = "to", alias = "from", value_name = "WHERE", allow_hyphen_values = true, value_parser = parse::start)]
+        to: StartAt,
+        /// Only count the messages; change nothing
+        #[arg(long)]
+        dry_run: bool,
+        #[command(flatten)]
+        discard: Discard,
+    },
+    /// Remove a group
+    Rm {
+        /// Name of the address
+        address: String,
+        /// Name of the group
+        group: String,
+        /// Only count the messages; change nothing
+        #[arg(long)]
+        dry_run: bool,
+        #[command(flatten)]
+        consent: Consent,
+    },
+}
+
+#[derive(Serialize)]
+struct ConsumerLine {
+    principal: String,
+    source: String,
+    node: u16,
+    since: String,
+    /// Messages delivered to it and not settled yet.
+    held: u64,
+    /// Messages delivered to it per second, averaged over the last 10 to 20 s.
+    rate: f64,
+}
+
+impl From<&ConsumerInfo> for ConsumerLine {
+    fn from(info: &ConsumerInfo) -> Self {
+        Self {
+            principal: info.principal.clone(),
+            source: info.source.to_string(),
+            node: info.node.0,
+            since: parse::rfc3339(info.since),
+            held: info.held,
+            rate: info.rate_thousandths as f64 / 1000.0,
+        }
+    }
+}
+
+/// Prints a group and its consumers on all nodes.
+async fn info(
+    client: &SwarmMq,
+    address: &Address,
+    group: &GroupName,
+    as_json: bool,
+) -> Outcomes<()> {
+    let response = client.admin(AdminRequest::GroupList { address: address.clone() }).await?;
+    let Some(AdminResponse::Groups(groups)) = response else { return Err(unexpected()) };
+    let Some(found) = groups.into_iter().find(|info| info.name == *group) else {
+        return Err(Error::Failed { code: Code::NoSuchGroup, message: String::new() }.into());
+    };
+    let request = GroupRequest::Consumers { address: address.clone(), group: group.clone() };
+    let Some(AdminResponse::Consumers(all)) = client.admin(AdminRequest::Group(request)).await?
+    else {
+        return Err(unexpected());
+    };
+    let consumers: Vec<ConsumerLine> = all.consumers.iter().map(ConsumerLine::from).collect();
+    let silent: Vec<u16> = all.silent.iter().map(|node| node.0).collect();
+    if as_json {
+        let group = Group::from(&found);
+        print(&json!({
+            "address": address.as_str(), "group": group, "consumers": consumers, "silent_nodes": silent,
+        }));
+        return Ok(());
+    }
+    let is_pulled = found.consumers > 0;
+    group_table(&[found]);
+    if consumers.is_empty() {
+        print_line(if is_pulled {
+            "no subscribed consumers; clients that pull are not listed"
+        } else {
+            "no consumers"
+        });
+    } else {
+        let rows: Vec<Vec<String>> = consumers
+            .into_iter()
+            .map(|line| {
+                let rate = format!("{:.1}/s", line.rate);
+                let (node, held) = (line.node.to_string(), line.held.to_string());
+                vec![line.principal, line.source, node, line.since, held, rate]
+            })
+            .collect();
+        table(&["PRINCIPAL", "SOURCE", "NODE", "SINCE", "HELD", "RATE"], &rows);
+    }
+    if !silent.is_empty() {
+        note(format!("nodes {silent:?} did not respond; the group may have more consumers there"));
+    }
+    Ok(())
+}
+
+/// Lag of a group in messages. `None`: there is no such group.
+async fn waits_for(
+    client: &SwarmMq,
+    address: &Address,
+    group: &GroupName,
+) -> Outcomes<Option<u64>> {
+    let response = client.admin(AdminRequest::GroupList { address: address.clone() }).await?;
+    let Some(AdminResponse::Groups(groups)) = response else { return Err(unexpected()) };
+    Ok(groups.iter().find(|info| info.name == *group).map(|info| info.lag_messages))
+}
+
+/// Prints a note if the removed group was the last one. Its messages then stay for the next group.
+async fn note_if_last(client: &SwarmMq, address: &Address) -> Outcomes<()> {
+    let response = client.admin(AdminRequest::GroupList { address: address.clone() }).await?;
+    if matches!(response, Some(AdminResponse::Groups(groups)) if groups.is_empty()) {
+        note(format!(
+            "this was the last group: {address} keeps its messages for the next one\n  next: `swarmmq address purge {address}` deletes them"
+        ));
+    }
+    Ok(())
+}
+
+async fn create(
+    client: &SwarmMq,
+    address: &Address,
+    group: &GroupName,
+    start: Option<StartAt>,
+    lifetime: Lifetime,
+    as_json: bool,
+) -> Outcomes<()> {
+    let request =
+        GroupRequest::Create { address: address.clone(), group: group.clone(), start, lifetime };
+    client.admin(AdminRequest::Group(request)).await?;
+    if as_json {
+        print(&json!({"address": address.as_str(), "group": group.as_str()}));
+        return Ok(());
+    }
+    print_line(format!("{address} keeps messages for group {group}"));
+    if matches!(start, Some(StartAt::Oldest)) && waits_for(client, address, group).await? == Some(0)
+    {
+        note(
+            "no earlier messages are left: an address deletes messages that all its groups have settled, unless it has a --min-age",
+        );
+    }
+    Ok(())
+}
+
+/// Moves a group, unless that skips unread messages without the user's permission.
+async fn seek(
+    client: &SwarmMq,
+    (address, group): (&Address, &GroupName),
+    to: StartAt,
+    (dry_run, discard): (bool, Discard),
+    as_json: bool,
+) -> Outcomes<()> {
+    let (asked_at, info) = (parse::now(), whole_info(client, address).await?);
+    // Second, so that messages which arrive between the two counts do not count as skipped.
+    let ahead = count(client, seek_request(address, group, to, true)).await?;
+    let Some(before) = info.groups.iter().find(|info| info.name == *group) else {
+        return Err(Error::Failed { code: Code::NoSuchGroup, message: String::new() }.into());
+    };
+    let oldest_unread = asked_at.0.saturating_sub(before.lag_ms);
+    let at_most = before.lag_messages.min(stored(&info).saturating_sub(ahead));
+    let at_least = before.lag_messages.saturating_sub(ahead);
+    let skipped = match to {
+        StartAt::Oldest => 0,
+        // The group has settled the stored messages before that time.
+        StartAt::Time(time) if time.0 <= oldest_unread && at_least == 0 => 0,
+        _ => at_most,
+    };
+    let bound = if skipped > at_least { "up to " } else { "" };
+    let skip = format!("skip {bound}{} that group {group} has not settled", messages(skipped));
+    if !dry_run {
+        if skipped > 0 {
+            discard.allow(skip.clone()).await?;
+        }
+        client.admin(seek_request(address, group, to, false)).await?;
+    }
+    if as_json {
+        print(&json!({
+            "address": address.as_str(), "group": group.as_str(), "messages": ahead,
+            "skipped": skipped, "dry_run": dry_run,
+        }));
+    } else if dry_run {
+        let skip = if skipped > 0 { format!("; this would {skip}") } else { String::new() };
+        let ahead = messages(ahead);
+        print_line(format!(
+            "dry run: group {group} of {address} would have {ahead} to receive{skip}"
+        ));
+    } else {
+        print_line(format!(
+            "moved group {group} of {address}: it has {} to receive",
+            messages(ahead)
+        ));
+    }
+    Ok(())
+}
+
+/// Runs `group`.
+pub(crate) async fn run(command: &GroupCommand, target: &Target, as_json: bool) -> Outcomes<u8> {
+    match command {
+        GroupCommand::Create { address: of, group, from, lifetime, discard } => {
+            let (address, group) = (address(of)?, name(group)?);
+            let client = target.connect(CONNECT_TIME_MAX).await?;
+            check_start(&client, &address, &group, *from, *discard).await?;
+            create(&client, &address, &group, *from, lifetime.lifetime(), as_json).await?;
+            client.close().await;
+        }
+        GroupCommand::Info { address: of, group } => {
+            let (address, group) = (address(of)?, name(group)?);
+            let client = target.connect(CONNECT_TIME_MAX).await?;
+            info(&client, &address, &group, as_json).await?;
+            client.close().await;
+        }
+        GroupCommand::Ls { address: of } => {
+            let address = address(of)?;
+            let client = target.connect(CONNECT_TIME_MAX).await?;
+            let response =
+                client.admin(AdminRequest::AddressInfo { address: address.clone() }).await?;
+            let Some(AdminResponse::Address(info)) = response else { return Err(unexpected()) };
+            let silent = info.shards.iter().filter(|shard| shard.leader == 0);
+            let (silent, groups) =
+                (silent.map(|shard| shard.id.0).collect::<Vec<_>>(), info.groups);
+            if !silent.is_empty() {
+                note(format!("shards {silent:?} did not respond; their messages are not counted"));
+            }
+            if as_json {
+                let list: Vec<Group<'_>> = groups.iter().map(Group::from).collect();
+                print(&json!({"address": address.as_str(), "groups": list}));
+            } else {
+                group_table(&groups);
+            }
+            client.close().await;
+        }
+        GroupCommand::Seek { address: of, group, to, dry_run, discard } => {
+            let (address, group) = (address(of)?, name(group)?);
+            let client = target.connect(CONNECT_TIME_MAX).await?;
+            seek(&client, (&address, &group), *to, (*dry_run, *discard), as_json).await?;
+            client.close().await;
+        }
+        GroupCommand::Rm { address: of, group, dry_run, consent } => {
+            let (address, group) = (address(of)?, name(group)?);
+            let client = target.connect(CONNECT_TIME_MAX).await?;
+            let target = format!("group {group} of {address}, with {{}} to receive");
+            let what = json!({"address": address.as_str(), "group": group.as_str()});
+            let request = |dry_run| AdminRequest::GroupRemove {
+                address: address.clone(),
+                group: group.clone(),
+                dry_run,
+            };
+            let removal = Removal { target, line: what, dead_letters: 0 };
+            let waited = remove(&client, as_json, removal, request, (*dry_run, *consent)).await?;
+            if waited > 0 && !dry_run {
+                note_if_last(&client, &address).await?;
+            }
+            client.close().await;
+        }
+    }
+    Ok(0)
+}

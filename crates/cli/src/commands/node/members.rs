@@ -1,0 +1,402 @@
+//! `node add`, `node token`, `node drain` and `node remove`: change which nodes a cluster has.
+
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use clap::Subcommand;
+use serde_json::json;
+use swarmmq_client::{Code, Error, SwarmMq};
+use swarmmq_protocol::{
+    admin::{AdminRequest, AdminResponse, NodeState, StatusReport},
+    id::NodeId,
+};
+use tokio::time::Instant;
+
+use crate::support::{
+    cluster_status::copies,
+    consent::Consent,
+    discover::{CONNECT_TIME_MAX, LOCAL, Target},
+    join_token::join_token,
+    local_cluster::{self, parse_roles},
+    output::{Failure, Outcomes, note, print, print_line},
+    parse,
+    reasons::unexpected,
+};
+
+/// Pause between status requests while a node drains.
+const POLL_PAUSE: Duration = Duration::from_millis(50);
+/// Time to confirm a removal whose response was lost. A removed node stops within 3 s.
+const CONFIRM_TIME_MAX: Duration = Duration::from_secs(10);
+/// Role bit of `store`: the node holds replicas.
+const STORE: u8 = 4;
+
+/// Subcommands of `node`.
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum MemberCommand {
+    /// Add a node to a local cluster and start it
+    Add {
+        /// Directory of the local cluster
+        #[arg(long, default_value = LOCAL)]
+        dir: PathBuf,
+        /// Roles of the node
+        #[arg(long, value_name = "ROLE,...", default_value = "ingress,router,store")]
+        roles: String,
+    },
+    /// Print a join token, with which one node can join once
+    Token {
+        /// How long the token is valid
+        #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "1h")]
+        expires: Duration,
+        /// Accept the token only from the node with this number
+        #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
+        node: Option<u16>,
+    },
+    /// Move all replicas away from a node, and wait until it is empty
+    Drain {
+        /// Number of the node
+        #[arg(value_parser = clap::value_parser!(u16).range(1..))]
+        node: u16,
+        /// Let the node hold replicas again
+        #[arg(long)]
+        undo: bool,
+        /// Drain even if shards then have fewer replicas
+        #[arg(long)]
+        force: bool,
+        /// Longest wait; the node continues to drain after it
+        #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "10m")]
+        timeout: Duration,
+    },
+    /// Remove a node from the cluster permanently; its data directory can never rejoin
+    Remove {
+        /// Number of the node
+        #[arg(value_parser = clap::value_parser!(u16).range(1..))]
+        node: u16,
+        /// Only show the effect; change nothing
+        #[arg(long)]
+        dry_run: bool,
+        /// Remove the node without draining it first; data that only this node holds is lost
+        #[arg(long)]
+        force: bool,
+        /// Longest wait until the node is empty
+        #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "10m")]
+        timeout: Duration,
+        /// Local cluster whose `cluster.json` also lists the node
+        #[arg(long, default_value = LOCAL)]
+        dir: PathBuf,
+        #[command(flatten)]
+        consent: Consent,
+    },
+}
+
+/// `node add`.
+pub(crate) fn add(dir: &Path, roles: &str, as_json: bool) -> Outcomes<u8> {
+    let roles = parse_roles(roles).map_err(|message| {
+        Failure::usage(message, "give a list such as --roles ingress,router,store")
+    })?;
+    let (cluster, id) = local_cluster::add(dir, &roles)?;
+    let node = cluster.node(id)?;
+    if as_json {
+        print(node);
+    } else {
+        print_line(format!(
+            "node {id} joined the cluster; client {}, dashboard http://{}",
+            node.client, node.admin
+        ));
+    }
+    Ok(0)
+}
+
+/// Runs `node token`, `node drain` and `node remove`.
+pub(crate) async fn run(command: &MemberCommand, target: &Target, as_json: bool) -> Outcomes<u8> {
+    let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
+    let result = match command {
+        MemberCommand::Add { .. } => Ok(0),
+        MemberCommand::Token { expires, node } => token(&client, *expires, *node, as_json).await,
+        MemberCommand::Drain { node, undo: true, .. } => undo(&client, *node, as_json).await,
+        MemberCommand::Drain { node, force, timeout, .. } => {
+            let drained = drain(&client, *node, *force, *timeout).await;
+            drained.map(|()| print_result(as_json, &json!({"node": node, "draining": true, "shards": 0}), || {
+                format!("node {node} is empty; `swarmmq node remove {node}` removes it, `swarmmq node drain {node} --undo` keeps it")
+            }))
+        }
+        MemberCommand::Remove { node, dry_run: true, .. } => {
+            preview_removal(&client, *node, as_json).await
+        }
+        MemberCommand::Remove { node, force, timeout, consent, .. } => {
+            remove(&client, *node, (*force, *consent), *timeout, as_json).await
+        }
+    };
+    client.close().await;
+    let code = result?;
+    if let MemberCommand::Remove { node, dry_run: false, dir, .. } = command
+        && target.is_local(dir)
+    {
+        local_cluster::forget(dir, *node)?;
+    }
+    Ok(code)
+}
+
+fn print_result(as_json: bool, object: &serde_json::Value, words: impl FnOnce() -> String) -> u8 {
+    if as_json {
+        print(object);
+    } else {
+        print_line(words());
+    }
+    0
+}
+
+async fn token(
+    client: &SwarmMq,
+    expires: Duration,
+    node: Option<u16>,
+    as_json: bool,
+) -> Outcomes<u8> {
+    let text = join_token(client, expires, node).await?.to_text();
+    if as_json {
+        print(&json!({ "token": *text, "node": node, "expires_s": expires.as_secs() }));
+    } else {
+        print_line(&*text);
+        note(format!(
+            "one node can join with this token within {} s: swarmmq node --config node.toml --join-token FILE",
+            expires.as_secs()
+        ));
+    }
+    Ok(0)
+}
+
+async fn undo(client: &SwarmMq, node: u16, as_json: bool) -> Outcomes<u8> {
+    send_request(client, node, AdminRequest::NodeDrain { node: NodeId(node), draining: false })
+        .await?;
+    Ok(print_result(as_json, &json!({"node": node, "draining": false}), || {
+        format!("node {node} can hold replicas again")
+    }))
+}
+
+/// Drains a node and waits until it is empty.
+async fn drain(client: &SwarmMq, node: u16, force: bool, timeout: Duration) -> Outcomes<()> {
+    let plan = Plan::of(&status(client).await?, node)?;
+    if !force {
+        plan.refuse_fewer_copies()?;
+    }
+    send_request(client, node, AdminRequest::NodeDrain { node: NodeId(node), draining: true })
+        .await?;
+    let deadline = Instant::now() + timeout;
+    let mut printed = usize::MAX;
+    let mut missing_since = None;
+    loop {
+        let left = match Plan::of(&status(client).await?, node) {
+            Ok(plan) => plan.shards,
+            // The node was a member before. The responding node may be catching up and not know its
+            // members for a moment.
+            Err(failure) => {
+                let since = *missing_since.get_or_insert_with(Instant::now);
+                if since.elapsed() > CONFIRM_TIME_MAX {
+                    return Err(failure);
+                }
+                tokio::time::sleep(POLL_PAUSE).await;
+                continue;
+            }
+        };
+        missing_since = None;
+        if left == 0 {
+            return Ok(());
+        }
+        if left != printed {
+            note(format!(
+                "node {node} still holds replicas of {}",
+                crate::support::output::counted(left as u64, "shard")
+            ));
+            printed = left;
+        }
+        if Instant::now() > deadline {
+            return Err(Failure::new(
+                8,
+                "timeout",
+                format!(
+                    "node {node} still holds replicas of {left} shards after {} s; it continues to drain",
+                    timeout.as_secs()
+                ),
+                "run the command again to keep waiting; `swarmmq status` lists the replicas",
+            ));
+        }
+        tokio::time::sleep(POLL_PAUSE).await;
+    }
+}
+
+async fn preview_removal(client: &SwarmMq, node: u16, as_json: bool) -> Outcomes<u8> {
+    let plan = Plan::of(&status(client).await?, node)?;
+    let object = json!({
+        "node": node,
+        "dry_run": true,
+        "shards": plan.shards,
+        "copies": plan.copies_now,
+        "copies_after": plan.copies_after,
+    });
+    Ok(print_result(as_json, &object, || {
+        format!(
+            "node {node} holds replicas of {} shards, which would move to other nodes first; replicas of each shard: {} now, {} afterwards",
+            plan.shards, plan.copies_now, plan.copies_after
+        )
+    }))
+}
+
+async fn remove(
+    client: &SwarmMq,
+    node: u16,
+    (force, consent): (bool, Consent),
+    timeout: Duration,
+    as_json: bool,
+) -> Outcomes<u8> {
+    let shards = Plan::of(&status(client).await?, node)?.shards;
+    let replicas = crate::support::output::counted(shards as u64, "replica");
+    let verb = if force { "give up" } else { "first move" };
+    consent.confirm(format!("remove node {node} permanently, and {verb} its {replicas}")).await?;
+    if !force {
+        drain(client, node, false, timeout).await?;
+    }
+    match send_request(client, node, AdminRequest::NodeRemove { node: NodeId(node) }).await {
+        Ok(()) => {}
+        // The node was a member before. The request was repeated after the leader that had executed
+        // it was lost.
+        Err(failure) if failure.code == "no_such_node" => {}
+        Err(failure) if failure.unknown => confirm_removal(client, node, failure).await?,
+        Err(failure) => return Err(failure),
+    }
+    Ok(print_result(as_json, &json!({"node": node, "removed": true}), || {
+        format!("removed node {node}; its process stops, and its data directory can be deleted")
+    }))
+}
+
+/// Confirms a removal without a response. A request sent through the removed node gets none,
+/// because its connection closes.
+async fn confirm_removal(client: &SwarmMq, node: u16, failure: Failure) -> Outcomes<()> {
+    let deadline = Instant::now() + CONFIRM_TIME_MAX;
+    while Instant::now() < deadline {
+        if status(client)
+            .await
+            .is_ok_and(|report| report.nodes.iter().all(|known| known.id.0 != node))
+        {
+            return Ok(());
+        }
+        tokio::time::sleep(POLL_PAUSE).await;
+    }
+    Err(failure)
+}
+
+/// Effect of removing a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Plan {
+    node: u16,
+    /// Shards with a replica on the node.
+    shards: usize,
+    copies_now: usize,
+    copies_after: usize,
+}
+
+impl Plan {
+    fn of(report: &StatusReport, node: u16) -> Outcomes<Self> {
+        if !report.nodes.iter().any(|known| known.id.0 == node) {
+            return Err(no_such_node(node));
+        }
+        let stores = report
+            .nodes
+            .iter()
+            .filter(|known| known.roles & STORE != 0 && known.state != NodeState::Draining);
+        let after = stores.clone().filter(|known| known.id.0 != node).count();
+        let shards = report.shards.iter().filter(|shard| shard.replicas.contains(&node)).count();
+        Ok(Self { node, shards, copies_now: copies(stores.count()), copies_after: copies(after) })
+    }
+
+    fn refuse_fewer_copies(&self) -> Outcomes<()> {
+        let Self { node, copies_now, copies_after, .. } = self;
+        if copies_after >= copies_now {
+            return Ok(());
+        }
+        Err(Failure::new(
+            1,
+            "too_few_nodes",
+            format!(
+                "without node {node}, shards would have {copies_after} replicas instead of {copies_now}; nothing was changed"
+            ),
+            "add a node with the role store first, or accept fewer replicas with --force",
+        ))
+    }
+}
+
+fn no_such_node(node: u16) -> Failure {
+    Failure::new(
+        1,
+        "no_such_node",
+        format!("the cluster has no node {node}; nothing was changed"),
+        "`swarmmq status` lists the nodes",
+    )
+}
+
+async fn status(client: &SwarmMq) -> Outcomes<StatusReport> {
+    match client.admin(AdminRequest::Status).await? {
+        Some(AdminResponse::Status(report)) => Ok(report),
+        _ => Err(unexpected()),
+    }
+}
+
+async fn send_request(client: &SwarmMq, node: u16, request: AdminRequest) -> Outcomes<()> {
+    match client.admin(request).await {
+        Ok(_) => Ok(()),
+        Err(Error::Failed { code: Code::NoSuchNode, .. }) => Err(no_such_node(node)),
+        Err(error) => {
+            let mut failure = Failure::from(error);
+            if failure.code == Code::NotAllowed.text() {
+                failure.hint = "add a node with the role store first".into();
+            }
+            Err(failure)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use swarmmq_protocol::{
+        admin::{NodeStatus, ShardStatus},
+        id::{ClusterId, ShardId, Term},
+    };
+
+    use super::*;
+
+    fn report(nodes: u16) -> StatusReport {
+        let node = |id| NodeStatus {
+            id: NodeId(id),
+            state: NodeState::Alive,
+            roles: 7,
+            version: String::new(),
+        };
+        let shard = |id| ShardStatus {
+            id: ShardId(id),
+            leader: 1,
+            term: Term(1),
+            replicas: vec![1, 2, 3],
+            in_sync: vec![1, 2, 3],
+        };
+        StatusReport {
+            cluster: ClusterId(1),
+            nodes: (1..=nodes).map(node).collect(),
+            shards: (0..4).map(shard).collect(),
+            problems: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn a_drain_that_reduces_the_number_of_replicas_needs_force() {
+        let plan = Plan::of(&report(4), 1).unwrap();
+        assert_eq!((plan.shards, plan.copies_now, plan.copies_after), (4, 3, 3));
+        assert_eq!(plan.refuse_fewer_copies(), Ok(()));
+        let failure = Plan::of(&report(3), 1).unwrap().refuse_fewer_copies().unwrap_err();
+        assert!(failure.message.contains("1 replicas instead of 3"), "{failure:?}");
+        assert_eq!(Plan::of(&report(3), 4).unwrap_err().code, "no_such_node");
+        // A drained node can go without effect.
+        let mut drained = report(4);
+        drained.nodes[3].state = NodeState::Draining;
+        assert_eq!(Plan::of(&drained, 4).unwrap().refuse_fewer_copies(), Ok(()));
+    }
+}

@@ -1,0 +1,85 @@
+//! `node`: runs a node in the foreground, or changes which nodes a cluster has.
+
+mod members;
+
+use std::{
+    io::Read as _,
+    path::{Path, PathBuf},
+};
+
+use clap::Args;
+use swarmmq_protocol::join_token::{JoinToken, TEXT_BYTES_MAX};
+use zeroize::Zeroizing;
+
+use self::members::MemberCommand;
+use crate::support::{
+    discover::{Target, refuse_keyring},
+    output::{Failure, Outcomes, note},
+    runtime::wait,
+};
+
+/// Options of `node`.
+#[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+pub(crate) struct NodeArgs {
+    /// The node.toml of the node to run; SIGTERM drains and stops the node
+    #[arg(long, required = true)]
+    config: Option<PathBuf>,
+    /// File with the join token that `swarmmq node token` printed; - is standard input. Not needed
+    /// once the node is a member
+    #[arg(long, value_name = "FILE")]
+    join_token: Option<PathBuf>,
+    /// Run in a process session of its own
+    #[arg(long, hide = true)]
+    own_session: bool,
+    #[command(subcommand)]
+    command: Option<MemberCommand>,
+}
+
+/// Runs `node`.
+pub(crate) fn run(args: &NodeArgs, target: &Target, json: bool) -> Outcomes<u8> {
+    match (&args.command, &args.config) {
+        (Some(MemberCommand::Add { dir, roles }), _) => members::add(dir, roles, json),
+        (Some(command), _) => wait(members::run(command, target, json)),
+        (None, Some(config)) => refuse_keyring(target)
+            .and_then(|()| run_in_foreground(config, args.join_token.as_deref(), args.own_session)),
+        (None, None) => {
+            Err(Failure::usage("--config is missing", "swarmmq node --config node.toml"))
+        }
+    }
+}
+
+/// `node`: runs until SIGTERM.
+///
+/// * `own_session`: leave the terminal and the process group of the parent.
+/// * `token`: file with a join token; `-` is standard input.
+fn run_in_foreground(config: &Path, token: Option<&Path>, own_session: bool) -> Outcomes<u8> {
+    let token = token.map(read_token).transpose()?;
+    if own_session && let Err(error) = rustix::process::setsid() {
+        note(format!(
+            "cannot start a process session for this node: {error}; it may end with its terminal"
+        ));
+    }
+    swarmmq_server::run(config, token)?;
+    Ok(0)
+}
+
+fn read_token(path: &Path) -> Outcomes<JoinToken> {
+    // The secret is read into its final buffer, so that no copy of it stays in memory.
+    let mut text = Zeroizing::new(String::with_capacity(TEXT_BYTES_MAX + 1));
+    let limit = TEXT_BYTES_MAX as u64 + 1;
+    let read = if path == Path::new("-") {
+        std::io::stdin().lock().take(limit).read_to_string(&mut text)
+    } else {
+        std::fs::File::open(path).and_then(|file| file.take(limit).read_to_string(&mut text))
+    };
+    read.map_err(|error| {
+        Failure::usage(
+            format!("cannot read the join token from {}: {error}", path.display()),
+            "give the file with the output of `swarmmq node token`, or - for standard input",
+        )
+    })?;
+    JoinToken::parse(&text).map_err(|error| {
+        Failure::usage(error.to_string(), "copy the whole line that `swarmmq node token` printed")
+    })
+}

@@ -1,0 +1,162 @@
+//! Kills the jobs of `recv --exec` when `recv` itself cannot, because it was killed or is frozen.
+//! Otherwise the next worker would get their messages while they still run.
+//!
+//! The guard is a separate process. It reads lines from a pipe:
+//!
+//! * `MARK GROUP END`: the job runs, and must not run after `END`, in nanoseconds of the monotonic
+//!   clock.
+//! * `MARK`: the job has ended. The guard responds with one byte: 1 if it had killed the job.
+//!
+//! The pipe closes when `recv` exits, for whatever reason; then the guard kills the remaining jobs.
+
+use std::{
+    collections::BTreeMap,
+    io::{BufRead, Read, Write},
+    os::unix::process::CommandExt,
+    process::{ChildStdin, ChildStdout, Command, Stdio},
+    sync::{
+        Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering},
+        mpsc::{self, RecvTimeoutError},
+    },
+    time::Duration,
+};
+
+use rustix::{
+    process::Pid,
+    time::{ClockId, clock_gettime},
+};
+use tokio::time::Instant;
+
+use super::processes::Processes;
+use crate::support::output::{Failure, Outcomes};
+
+/// Hidden subcommand that runs the guard.
+const COMMAND: &str = "guard-commands";
+
+/// The guard, as `recv` sees it.
+pub(super) struct Guard {
+    requests: ChildStdin,
+    /// Locked from a request to its response.
+    responses: Mutex<ChildStdout>,
+    is_gone: AtomicBool,
+}
+
+/// What the guard knows about the end of a job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Untouched,
+    Killed,
+    /// A signal has ended the guard. Signals from a service manager reach the jobs as well.
+    GuardGone,
+}
+
+impl Guard {
+    /// Starts the guard, which ends by itself.
+    pub(super) fn start() -> Outcomes<Self> {
+        let broken = |error: std::io::Error| {
+            let message = format!("cannot start the guard process for commands: {error}");
+            Failure::local(message, "check the process limits (`ulimit -a`); no command was run")
+        };
+        let mut command = Command::new("/proc/self/exe");
+        command.arg(COMMAND).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+        // A separate process group, so that Ctrl-C and Ctrl-Z reach only `recv`.
+        let mut process = command.process_group(0).spawn().map_err(broken)?;
+        Ok(Self {
+            requests: process.stdin.take().expect("stdio is piped"),
+            responses: Mutex::new(process.stdout.take().expect("stdio is piped")),
+            is_gone: AtomicBool::new(false),
+        })
+    }
+
+    /// Lets the guard kill a job at `end`, instead of at an earlier given time.
+    pub(super) fn watch(&self, job: Processes, end: Instant) {
+        let group = job.group.map_or(0, |group| group.as_raw_nonzero().get());
+        let end = monotonic() + end.saturating_duration_since(Instant::now());
+        self.send(&format!("{} {group} {}\n", job.mark, end.as_nanos()));
+    }
+
+    /// Reports the end of a job, and blocks until the guard has responded. The system may reuse the
+    /// number of its process group from then on.
+    pub(super) fn forget(&self, job: Processes) -> Verdict {
+        let mut responses = self.responses.lock().unwrap_or_else(PoisonError::into_inner);
+        self.send(&format!("{}\n", job.mark));
+        let mut response = [0];
+        match responses.read_exact(&mut response) {
+            Ok(()) if response == [0] => Verdict::Untouched,
+            Ok(()) => Verdict::Killed,
+            Err(_) => {
+                self.is_gone.store(true, Ordering::Relaxed);
+                Verdict::GuardGone
+            }
+        }
+    }
+
+    /// Whether the guard is known to have exited.
+    pub(super) fn is_gone(&self) -> bool {
+        self.is_gone.load(Ordering::Relaxed)
+    }
+
+    /// Writes a line. Pipes do not interleave such short writes.
+    fn send(&self, line: &str) {
+        if (&self.requests).write_all(line.as_bytes()).is_err() {
+            self.is_gone.store(true, Ordering::Relaxed);
+        }
+    }
+}
+
+/// The clock that all processes of this machine share.
+fn monotonic() -> Duration {
+    let now = clock_gettime(ClockId::Monotonic);
+    Duration::new(now.tv_sec.unsigned_abs(), now.tv_nsec as u32)
+}
+
+/// Runs the guard process.
+pub(crate) fn run() {
+    let (sender, lines) = mpsc::sync_channel(256);
+    std::thread::spawn(move || {
+        std::io::stdin().lock().lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
+    });
+    // A job without an end was killed.
+    let mut jobs: BTreeMap<u128, (Processes, Option<Duration>)> = BTreeMap::new();
+    loop {
+        let next = jobs.values().filter_map(|(_, end)| *end).min();
+        match lines.recv_timeout(next.map_or(Duration::MAX, |end| end.saturating_sub(monotonic())))
+        {
+            Ok(line) => handle(&line, &mut jobs),
+            Err(RecvTimeoutError::Timeout) => {
+                let now = monotonic();
+                let is_due = |(_, end): &&mut (_, Option<_>)| end.is_some_and(|end| end <= now);
+                let due: Vec<_> = jobs.values_mut().filter(is_due).collect();
+                due.iter().for_each(|(job, _)| job.suspend());
+                for (job, end) in due {
+                    job.stop(Duration::ZERO);
+                    *end = None;
+                }
+            }
+            Err(RecvTimeoutError::Disconnected) => break,
+        }
+    }
+    for (job, _) in jobs.values() {
+        job.stop(Duration::ZERO);
+    }
+}
+
+fn handle(line: &str, jobs: &mut BTreeMap<u128, (Processes, Option<Duration>)>) {
+    let numbers: Vec<u128> = line.split(' ').map_while(|word| word.parse().ok()).collect();
+    match numbers[..] {
+        [mark, group, end] => {
+            let job = Processes { mark, group: i32::try_from(group).ok().and_then(Pid::from_raw) };
+            let end = Duration::from_nanos(end.try_into().unwrap_or(u64::MAX));
+            let known = jobs.entry(mark).or_insert((job, Some(end)));
+            *known = (job, known.1.and(Some(end)));
+        }
+        [mark] => {
+            let was_killed = jobs.remove(&mark).is_some_and(|(_, end)| end.is_none());
+            let mut out = std::io::stdout();
+            // If `recv` has exited, the input ends next.
+            let _gone = out.write_all(&[was_killed.into()]).and_then(|()| out.flush()).is_err();
+        }
+        _ => {}
+    }
+}

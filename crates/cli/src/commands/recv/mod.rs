@@ -1,0 +1,389 @@
+//! `recv`: passes messages to the reader of standard output or to a command, and acknowledges those
+//! that were taken.
+
+mod exec;
+pub(crate) mod guard;
+mod job;
+mod peek;
+mod print;
+mod processes;
+
+use std::time::Duration;
+
+use clap::Args;
+use swarmmq_client::{Consumer, Error, KeyId, SubscribeOptions, SwarmMq};
+use swarmmq_protocol::frame::StartAt;
+use tokio::time::Instant;
+
+use crate::support::{
+    acks::Acks,
+    addresses, cluster_status,
+    consent::Discard,
+    discover::{CLOSE_TIME_MAX, CONNECT_TIME_MAX, Target},
+    groups,
+    line::Format,
+    output::{Failure, Outcomes, note},
+    parse,
+    signals::Stops,
+    writer::{self, Ended, Progress},
+};
+
+/// Most messages that `recv` holds at a time.
+const CREDIT_MAX: u64 = 256;
+/// Undecryptable messages that are reported one by one. Further ones are only counted.
+const UNOPENED_PRINTED_MAX: u64 = 10;
+/// Longest wait for the list of groups.
+const GROUPS_TIME_MAX: Duration = Duration::from_secs(1);
+/// Time after which a client that the cluster rejects gives up. Until then its keyring may be
+/// replaced.
+const REJECTED_TIME_MAX: Duration = Duration::from_secs(10);
+/// Polling interval for payload keys that messages wait for.
+const KEY_CHECK_PAUSE: Duration = Duration::from_secs(1);
+
+/// Arguments of `recv`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct RecvArgs {
+    /// Address to receive from, e.g. shop.orders
+    address: String,
+    /// Consumer group; the consumers of a group share its messages
+    #[arg(long, default_value = "default", conflicts_with = "peek")]
+    group: String,
+    /// End after this many messages
+    #[arg(short = 'n', long = "number", value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    number: Option<u64>,
+    /// First message of a new group: start, end, or a time (2026-01-31T12:00:00Z, seconds since
+    /// 1970, -1h)
+    #[arg(long, value_name = "WHERE", allow_hyphen_values = true, value_parser = parse::start)]
+    from: Option<StartAt>,
+    #[command(flatten)]
+    lifetime: groups::LifetimeArgs,
+    #[command(flatten)]
+    discard: Discard,
+    /// Print messages without taking them, in no group; ends with the last stored message, or after
+    /// N
+    #[arg(long)]
+    peek: bool,
+    /// Print exactly the bytes of each message, without a line feed after it
+    #[arg(long, conflicts_with = "exec")]
+    raw: bool,
+    /// Run this shell command for each message: the body is its standard input, everything else is
+    /// in SWARMMQ_… variables. Exit code 0 acknowledges the message; after any other, it is
+    /// redelivered later
+    #[arg(long, value_name = "COMMAND", conflicts_with = "peek", value_parser = parse::command)]
+    exec: Option<String>,
+    /// Number of commands that run at a time
+    #[arg(long, value_name = "N", default_value_t = 1, requires = "exec",
+        value_parser = clap::value_parser!(u16).range(1..=256))]
+    parallel: u16,
+    /// Time for running commands to finish after SIGTERM, Ctrl-C or --timeout; after it, they are
+    /// stopped and their messages are released
+    #[arg(long, value_name = "TIME", default_value = "10s", requires = "exec", value_parser = parse::duration)]
+    grace: Duration,
+    /// Stop a command that runs for longer than this; it counts as a failed attempt
+    #[arg(long, value_name = "TIME", requires = "exec", value_parser = job_timeout)]
+    job_timeout: Option<Duration>,
+    /// How long to wait for a missing payload key before messages that need it are dead-lettered
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse::duration)]
+    key_patience: Duration,
+    /// End after this time, with exit code 8 if that is before N messages
+    #[arg(long, value_name = "S", value_parser = parse::duration)]
+    timeout: Option<Duration>,
+    /// End when no message has arrived for this time, e.g. after the backlog
+    #[arg(long, value_name = "TIME", conflicts_with = "peek", value_parser = parse::duration)]
+    idle_timeout: Option<Duration>,
+}
+
+fn job_timeout(text: &str) -> Result<Duration, String> {
+    let timeout = parse::duration(text)?;
+    if timeout.is_zero() {
+        return Err("0 would stop every command; for no limit, omit --job-timeout".to_owned());
+    }
+    Ok(timeout)
+}
+
+impl RecvArgs {
+    fn format(&self, as_json: bool) -> Outcomes<Format> {
+        match (as_json, self.raw) {
+            (true, true) => {
+                Err(Failure::usage("--raw and --json cannot be combined", "omit one of them"))
+            }
+            (true, false) => Ok(Format::Json),
+            (false, true) => Ok(Format::Raw),
+            (false, false) if self.number == Some(1) => Ok(Format::Single),
+            (false, false) => Ok(Format::Lines),
+        }
+    }
+
+    /// Number of messages still wanted after `done`.
+    fn left(&self, done: u64) -> u64 {
+        self.number.map_or(u64::MAX, |number| number.saturating_sub(done))
+    }
+}
+
+/// Why `recv` ends.
+enum End {
+    Enough,
+    TimeOut,
+    /// No message arrived for the time of `--idle-timeout`.
+    Idle,
+    Signal,
+    ReaderLeft,
+}
+
+/// Outcomes of the messages so far.
+#[derive(Default)]
+struct Tally {
+    /// Messages that the reader took or a command processed.
+    done: u64,
+    acks: Acks,
+    unopened: Unopened,
+    /// Number of failed commands, and how the first of them ended.
+    failed: u64,
+    first_failed: Option<String>,
+}
+
+/// Runs `recv`.
+pub(crate) async fn run(args: &RecvArgs, target: &Target, as_json: bool) -> Outcomes<u8> {
+    addresses::address(&args.address)?;
+    groups::name(&args.group)?;
+    let format = args.format(as_json)?;
+    let until = args.timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+    let connect_time = args.timeout.unwrap_or(CONNECT_TIME_MAX).min(CONNECT_TIME_MAX);
+    let stopped = |what: &str| Err(Failure::interrupted(false, format!("interrupted {what}")));
+    let mut stops = Stops::watch()?;
+    if !args.peek && args.exec.is_none() {
+        writer::refuse_closed_output()?;
+    }
+    if args.peek {
+        return tokio::select! {
+            biased;
+            result = peek::run(args, target, connect_time, format) => result,
+            () = stops.next() => stopped("before all messages were printed"),
+        };
+    }
+    let (client, consumer) = tokio::select! {
+        biased;
+        result = prepare(args, target, connect_time, until) => result?,
+        () = stops.next() => return stopped("before anything was received"),
+    };
+    receive(args, client, consumer, (until, stops), format).await
+}
+
+async fn prepare(
+    args: &RecvArgs,
+    target: &Target,
+    connect_time: Duration,
+    until: Option<Instant>,
+) -> Outcomes<(SwarmMq, Consumer)> {
+    let client = target.connect(connect_time).await?;
+    let (address, name) = (addresses::address(&args.address)?, groups::name(&args.group)?);
+    groups::check_start(&client, &address, &name, args.from, args.discard).await?;
+    let credit_max =
+        if args.exec.is_some() { (args.parallel + exec::NOT_RUN_MAX).into() } else { CREDIT_MAX };
+    let credit = args.left(0).clamp(1, credit_max) as u32;
+    let options = SubscribeOptions::default()
+        .group(&args.group)
+        .start(args.from)
+        .lifetime(args.lifetime.lifetime())
+        // Commands may run for long, so a message is fetched only when a command can start.
+        .prefetch(args.exec.is_some().then_some(0))
+        .isolate_suspects(args.exec.is_some())
+        // Messages are dropped only when `recv` stops, which is no fault of theirs.
+        .retry_dropped(false)
+        .credit_messages(credit)
+        .key_patience(args.key_patience);
+    // The list of groups is only needed for a note, so a slow response is ignored.
+    let missing = groups::missing(&client, &args.address, &args.group);
+    let missing = tokio::time::timeout(GROUPS_TIME_MAX, missing).await.ok().flatten();
+    let consumer = tokio::select! {
+        biased;
+        consumer = client.subscribe(&args.address, options) => consumer?,
+        () = sleep_until(until) => return Err(Failure::new(
+            8,
+            "timeout",
+            format!("nothing was received: no subscription in time; {}", cluster_status::problem(&client).await),
+            "`swarmmq status` shows what to do; or use a longer --timeout",
+        )),
+    };
+    if let Some(missing) = missing {
+        args.lifetime.note_created(missing, &args.address, &args.group);
+    }
+    Ok((client, consumer))
+}
+
+async fn receive(
+    args: &RecvArgs,
+    client: SwarmMq,
+    mut consumer: Consumer,
+    (until, mut stops): (Option<Instant>, Stops),
+    format: Format,
+) -> Outcomes<u8> {
+    let mut tally = Tally::default();
+    let ends = (until, &mut stops);
+    let work = async {
+        match &args.exec {
+            Some(command) => {
+                exec::run(args, command, &mut consumer, ends, format, &mut tally).await
+            }
+            None => print::run(args, &mut consumer, ends, format, &mut tally).await,
+        }
+    };
+    let result = tokio::select! {
+        result = work => result,
+        rejected = watch_keyring(&client, args.key_patience) => Err(rejected),
+    };
+    // Closing takes a few seconds at most; another signal ends the process at once.
+    stops.end_at_next();
+    tally.acks.finish().await;
+    // Messages without an acknowledgement return to the group at once, or, without a connection,
+    // when their lease expires.
+    let _in_time = tokio::time::timeout(CLOSE_TIME_MAX, consumer.close()).await.is_ok();
+    client.close().await;
+    if tally.acks.failed() > 0 {
+        note(format!(
+            "{} messages were processed, but their acknowledgement failed or is unknown; they may be redelivered",
+            tally.acks.failed()
+        ));
+    }
+    conclude(args, result?, tally)
+}
+
+/// Derives the exit code or failure from the reason for the end and the outcomes.
+fn conclude(args: &RecvArgs, end: End, tally: Tally) -> Outcomes<u8> {
+    let Tally { done, acks, unopened, failed, first_failed } = tally;
+    let seen = done + unopened.count;
+    if let Some(failure) = acks.into_error().map(Failure::from).or(unopened.into_failure(seen)) {
+        return Err(failure);
+    }
+    if let End::Signal = end {
+        return Err(Failure::interrupted(
+            false,
+            format!("interrupted after {}", addresses::messages(done)),
+        ));
+    }
+    if let Some(first) = first_failed {
+        return Err(Failure::new(
+            1,
+            "command_failed",
+            format!("the command failed in {failed} of {done} runs, the first: {first}"),
+            format!(
+                "failed messages are redelivered; after the last attempt they are dead-lettered: `swarmmq dlq ls {}`",
+                args.address
+            ),
+        ));
+    }
+    match (end, args.number) {
+        (End::TimeOut | End::Idle, Some(number)) if done < number => Err(Failure::new(
+            8,
+            "timeout",
+            format!("{done} of {number} messages were processed in time"),
+            "use a longer --timeout, or check the backlog with `swarmmq address ls --sort messages`",
+        )),
+        (End::ReaderLeft, Some(number)) if done < number => Err(Failure::new(
+            1,
+            "output_closed",
+            format!(
+                "the reader of the output took {done} of {number} messages and closed it; the others stay in the group"
+            ),
+            "",
+        )),
+        _ => Ok(0),
+    }
+}
+
+/// Prints each missing payload key that messages wait for, once. Returns if the cluster has
+/// rejected this client for [`REJECTED_TIME_MAX`].
+async fn watch_keyring(client: &SwarmMq, patience: Duration) -> Failure {
+    let mut named: Vec<KeyId> = Vec::new();
+    let mut rejected_since = None;
+    let mut interval = tokio::time::interval(KEY_CHECK_PAUSE);
+    loop {
+        interval.tick().await;
+        let Ok(state) = client.keyring_state().await else { return std::future::pending().await };
+        match state.rejected {
+            None => rejected_since = None,
+            Some(error) => {
+                if rejected_since.is_none() {
+                    note(format!(
+                        "the cluster rejects this client: {error}; waiting for an updated keyring"
+                    ));
+                }
+                if rejected_since.get_or_insert_with(Instant::now).elapsed() >= REJECTED_TIME_MAX {
+                    return error.into();
+                }
+            }
+        }
+        for key in state.missing {
+            if patience.is_zero() || named.contains(&key) {
+                continue;
+            }
+            note(format!(
+                "waiting for payload key {}: messages need it and the keyring does not have it\n  next: add it \
+                 with `swarmmq keys import`; after {} s these messages are dead-lettered",
+                key.0,
+                patience.as_secs_f64()
+            ));
+            named.push(key);
+        }
+    }
+}
+
+/// Received messages that could not be decrypted.
+#[derive(Default)]
+struct Unopened {
+    first: Option<Error>,
+    count: u64,
+}
+
+impl Unopened {
+    fn report(&mut self, outcome: &str, error: Error) {
+        self.count += 1;
+        if self.count <= UNOPENED_PRINTED_MAX {
+            note(format!("{outcome}: {error}"));
+        }
+        self.first.get_or_insert(error);
+    }
+
+    /// Handles an error that arrived instead of a message.
+    ///
+    /// * `opened`: another message was decrypted before, so the keyring is right and only this
+    ///   message is at fault. Otherwise the keyring is probably wrong, and the error ends the
+    ///   command before more messages are dead-lettered.
+    fn take(&mut self, error: Error, opened: bool) -> Outcomes<()> {
+        match error {
+            error @ Error::Open { .. } if opened => {
+                self.report("dead-lettered", error);
+                Ok(())
+            }
+            error => Err(error.into()),
+        }
+    }
+
+    fn into_failure(self, seen: u64) -> Option<Failure> {
+        let failure = Failure::from(self.first?);
+        let message = format!(
+            "{} of {seen} messages cannot be decrypted; the first: {}",
+            self.count, failure.message
+        );
+        Some(Failure { message, ..failure })
+    }
+}
+
+/// Whether the reader of the output has left. Fails if the output cannot be written.
+fn closed(progress: Progress) -> Outcomes<bool> {
+    match progress.ended {
+        None => Ok(false),
+        Some(Ended::ReaderLeft | Ended::Stopped) => Ok(true),
+        Some(Ended::Failed(error)) => Err(Failure::output(
+            error,
+            "free disk space or redirect the output, then run the command again; messages that were not written return to the group",
+        )),
+    }
+}
+
+async fn sleep_until(until: Option<Instant>) {
+    match until {
+        Some(until) => tokio::time::sleep_until(until).await,
+        None => std::future::pending().await,
+    }
+}

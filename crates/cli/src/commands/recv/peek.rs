@@ -1,0 +1,46 @@
+//! `recv --peek`: prints stored messages without taking them.
+
+use std::time::Duration;
+
+use super::{RecvArgs, Unopened};
+use crate::support::{
+    discover::Target,
+    line::{Format, Line},
+    output::Outcomes,
+    writer::Writer,
+};
+
+/// Prints page by page.
+///
+/// A message that cannot be decrypted is reported on standard error, and the others are still
+/// printed. The command then ends with the exit code of that error.
+pub(super) async fn run(
+    args: &RecvArgs,
+    target: &Target,
+    connect_time: Duration,
+    format: Format,
+) -> Outcomes<u8> {
+    let client = target.connect(connect_time).await?;
+    let number =
+        args.number.map_or(usize::MAX, |number| usize::try_from(number).unwrap_or(usize::MAX));
+    let mut peeking = client.peek_pages(&args.address, args.from, number).await?;
+    let mut output = Writer::for_text()?;
+    let mut seen: u64 = 0;
+    let mut unopened = Unopened::default();
+    while let Some(page) = peeking.next_page().await? {
+        let mut lines = Vec::new();
+        for message in page {
+            seen += 1;
+            match message {
+                Ok(message) => format.put(&mut lines, &Line::seen(&message), &message.body),
+                Err(error) => unopened.report("skipped", error),
+            }
+        }
+        output.write(lines);
+        if super::closed(output.finish().await)? {
+            // The reader has closed the output.
+            break;
+        }
+    }
+    unopened.into_failure(seen).map_or(Ok(0), Err)
+}

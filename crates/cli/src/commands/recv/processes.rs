@@ -1,0 +1,163 @@
+//! Finds and stops the processes of one job of `recv --exec`.
+//!
+//! A process belongs to the job if it is in the job's process group, has the job's mark in its
+//! environment, or is a child of one that belongs. The mark finds daemons, which leave the group
+//! and lose their parent. Control groups would be exact, but most workers may not create them.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    time::{Duration, Instant},
+};
+
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+
+/// Variable with the marks of all jobs that a process belongs to. Workers can start workers.
+pub(super) const MARKS: &str = "SWARMMQ_RUN";
+/// Longest pause between two searches for processes that are about to exit. Most exit at once, so
+/// the first pauses are shorter.
+const POLL_PAUSE_MAX: Duration = Duration::from_millis(50);
+/// Longest wait for processes to exit after SIGKILL. It does not reach those of other users.
+const KILL_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// Identifies the processes of one job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Processes {
+    /// Random, and different for each run of the command.
+    pub(super) mark: u128,
+    /// The process group. `None`: the command is being started.
+    pub(super) group: Option<Pid>,
+}
+
+/// A process id with the start time of the process, because ids are reused.
+type Identity = (i32, u64);
+
+/// A running process, from `/proc/PID/stat`.
+#[derive(Debug, PartialEq, Eq)]
+struct Process {
+    identity: Identity,
+    parent: i32,
+    group: i32,
+}
+
+impl Process {
+    /// `None`: the process has exited.
+    fn parse(pid: i32, stat: &[u8]) -> Option<Self> {
+        // The name in parentheses can contain any bytes.
+        let after_name = stat.rsplit(|byte| *byte == b')').next()?;
+        let fields: Vec<&str> = str::from_utf8(after_name).ok()?.split_whitespace().collect();
+        // The main thread can exit before the others.
+        if matches!(*fields.first()?, "Z" | "X") && *fields.get(17)? == "1" {
+            return None;
+        }
+        Some(Self {
+            identity: (pid, fields.get(19)?.parse().ok()?),
+            parent: fields.get(1)?.parse().ok()?,
+            group: fields.get(2)?.parse().ok()?,
+        })
+    }
+
+    fn all() -> Vec<Self> {
+        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+        let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        pids.filter_map(|pid| Self::parse(pid, &fs::read(format!("/proc/{pid}/stat")).ok()?))
+            .collect()
+    }
+
+    fn has_mark(&self, mark: &str) -> bool {
+        fs::read(format!("/proc/{}/environ", self.identity.0))
+            .is_ok_and(|variables| String::from_utf8_lossy(&variables).contains(mark))
+    }
+}
+
+impl Processes {
+    /// A job that has no process yet.
+    pub(super) fn new() -> Self {
+        let mut mark = [0; 16];
+        crate::support::random::random(&mut mark);
+        Self { mark: u128::from_be_bytes(mark), group: None }
+    }
+
+    pub(super) fn mark_text(&self) -> String {
+        format!("{:032x}", self.mark)
+    }
+
+    /// Halts the process group at once, ahead of [`Processes::stop`], whose search takes time.
+    /// Halted processes remain the parents by which it finds others.
+    pub(super) fn suspend(&self) {
+        self.signal(&BTreeSet::new(), Signal::STOP);
+    }
+
+    /// Sends SIGTERM to all processes, and SIGKILL to those that still run after `patience`. With
+    /// zero it sends only SIGKILL. Blocks until they have exited.
+    ///
+    /// Returns the number of processes that still run. Cost: reads `/proc` until then.
+    pub(super) fn stop(&self, patience: Duration) -> usize {
+        let mut running = self.find(&BTreeSet::new());
+        let begun = Instant::now();
+        if !patience.is_zero() {
+            self.signal(&running, Signal::TERM);
+            // A stopped process handles no signal.
+            self.signal(&running, Signal::CONT);
+        }
+        while !running.is_empty() && begun.elapsed() < patience + KILL_TIME_MAX {
+            if begun.elapsed() >= patience {
+                self.signal(&running, Signal::KILL);
+            }
+            std::thread::sleep(begun.elapsed().clamp(Duration::from_millis(1), POLL_PAUSE_MAX));
+            running = self.find(&running);
+        }
+        // Also if the search found nothing: it can miss a process that forks and exits.
+        self.signal(&running, Signal::KILL);
+        running.len()
+    }
+
+    /// The running processes of the job. Those in `known` belong to it, whatever they did since.
+    fn find(&self, known: &BTreeSet<Identity>) -> BTreeSet<Identity> {
+        let (mark, group) = (self.mark_text(), self.group.map(|pid| pid.as_raw_nonzero().get()));
+        let all = Process::all();
+        // Reading an environment is slow, and processes older than this one cannot have the mark.
+        let own = all.iter().find(|process| process.identity.0 as u32 == std::process::id());
+        let since = own.map_or(0, |own| own.identity.1);
+        let (mut members, mut others): (Vec<_>, Vec<_>) = all.into_iter().partition(|process| {
+            Some(process.group) == group
+                || known.contains(&process.identity)
+                || process.identity.1 >= since && process.has_mark(&mark)
+        });
+        let mut found = BTreeSet::new();
+        while let Some(Process { identity, .. }) = members.pop() {
+            members.extend(others.extract_if(.., |other| other.parent == identity.0));
+            found.insert(identity);
+        }
+        found
+    }
+
+    /// Signals each process once. An error means that it has exited or belongs to another user.
+    fn signal(&self, running: &BTreeSet<Identity>, signal: Signal) {
+        if let Some(group) = self.group {
+            let _gone = kill_process_group(group, signal).is_err();
+        }
+        for pid in running.iter().filter_map(|(pid, _)| Pid::from_raw(*pid)) {
+            if self.group.is_none() || rustix::process::getpgid(Some(pid)).ok() != self.group {
+                let _gone = kill_process(pid, signal).is_err();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_name_of_a_process_cannot_hide_it() {
+        let stat = |state: &str, threads: u32| {
+            let rest =
+                format!(") Z 1 1) {state} 5 6 0 0 0 0 0 0 0 0 0 0 0 0 20 0 {threads} 0 77 0\n");
+            Process::parse(9, &[b"9 (\xff", rest.as_bytes()].concat())
+        };
+        assert_eq!(stat("S", 1), Some(Process { identity: (9, 77), parent: 5, group: 6 }));
+        assert_eq!(stat("Z", 1), None);
+        assert!(stat("Z", 2).is_some(), "another thread still runs");
+    }
+}

@@ -1,0 +1,665 @@
+//! `restore` turns a backup into a new cluster, or publishes the messages of one of its addresses
+//! again.
+//!
+//! A copy has a new id. Its deduplication key names the original, and the hash of that key stays
+//! with the copy. So `--append` recognizes a copy for as long as it is stored.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    ops::Range,
+    path::PathBuf,
+};
+
+use clap::{ArgGroup, Args};
+use serde_json::{Value, json};
+use swarmmq_backup::{Repository, RestorePoint, Undone};
+use swarmmq_client::{
+    Address, AdminRequest, AdminResponse, Code, Error, GroupName, Message, Order, ProducerOptions,
+    Receipt, SwarmMq, WallTime,
+    admin::{AddressInfo, Settings},
+};
+use swarmmq_protocol::{
+    envelope,
+    group::size,
+    history::{Deletion, DeletionCause},
+    id::{DedupHash, MessageId},
+    limits::DEDUP_WINDOW_MIN,
+    mac::{MacKey, dedup_hash},
+};
+use swarmmq_seal::{Opened, Opener};
+
+use crate::support::{
+    backup_key::Trust,
+    discover::{CONNECT_TIME_MAX, Target, load_keyring},
+    history,
+    output::{Failure, Outcomes, counted, note, print, print_line, progress, table},
+    parse::{self, rfc3339},
+    restored_cluster::{into_node, plan, undecryptable, warn_of_gap},
+    signals,
+};
+
+/// Backlog limits that mark an address which `restore --as` has created and not yet filled.
+const CLAIMS: Range<u64> = 1 << 50..(1 << 50) + (1 << 32);
+/// Each copy takes a deduplication key. For more of them a new address forgets its keys at once
+/// while it is filled, so that a backlog of any size fits.
+const REMEMBERED_COPIES_MAX: u64 = 100_000;
+
+/// Options of `restore`.
+#[derive(Args, Debug)]
+#[command(group(ArgGroup::new("what").required(true).multiple(true).args(["config", "address", "dry_run"])))]
+#[command(group(ArgGroup::new("into").multiple(true).args(["name", "append"])))]
+pub(crate) struct RestoreArgs {
+    /// A directory, or s3://BUCKET/PREFIX
+    #[arg(long, value_name = "LOCATION")]
+    from: String,
+    /// The moment to restore, e.g. 2026-01-31T12:00:00Z or -1h [default: the time of the backup]
+    #[arg(long, value_name = "TIME", value_parser = parse::time, allow_hyphen_values = true)]
+    at: Option<WallTime>,
+    /// The backup to use [default: the latest one, or the one that has --at]
+    #[arg(long, value_name = "NUMBER")]
+    backup: Option<u64>,
+    /// Restore everything: the node.toml of the first node of a new cluster, before its first start
+    #[arg(long, conflicts_with = "address")]
+    config: Option<PathBuf>,
+    /// Accept a node whose admission key was replaced after the backup
+    #[arg(long, requires = "config")]
+    rotated_keys: bool,
+    /// Restore only this address, into the running cluster
+    #[arg(long, requires = "into", value_parser = Address::parse)]
+    address: Option<Address>,
+    /// The address that gets its messages; without --append it must not exist
+    #[arg(long = "as", value_name = "ADDRESS", requires = "address", value_parser = Address::parse)]
+    name: Option<Address>,
+    /// Add the messages that it lacks to an address that exists: --address itself, or --as
+    #[arg(long, requires = "address")]
+    append: bool,
+    /// Only the messages that this group had not settled [default: all stored messages]
+    #[arg(long, requires = "address", value_parser = GroupName::parse)]
+    group: Option<GroupName>,
+    /// The messages that the latest deletion in the address has taken, up to --at
+    #[arg(long, requires = "address", conflicts_with = "backup")]
+    before_deletion: bool,
+    /// Only say what would be restored
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    trust: Trust,
+}
+
+/// Runs `restore`.
+pub(crate) async fn run(args: &RestoreArgs, target: &Target, as_json: bool) -> Outcomes<u8> {
+    let repository = Repository::open(&args.from, false)?;
+    let keys = args.trust.keys(target, args.config.as_deref(), args.dry_run).await?;
+    let repository = repository.trusting(keys);
+    let point = match args.address.as_ref().filter(|_| args.before_deletion) {
+        Some(address) => repository.before_deletion(address, args.group.as_ref(), args.at).await?,
+        None => repository.restore_point(args.backup, args.at, parse::now()).await?,
+    };
+    warn_of_gap(&point.gap);
+    let (number, time) = (point.manifest.number, rfc3339(point.time));
+    let mut result = json!({
+        "backup": number,
+        "time": time,
+        "exact": point.gap.shards == 0,
+        "missing_max": point.gap.missing_max,
+        "dry_run": args.dry_run,
+    });
+    let undone = point.undone.as_ref().map_or(String::new(), |&Undone { cause, time, .. }| {
+        result["deletion"] = json!({ "cause": cause.name(), "time": rfc3339(time) });
+        format!(", before {}", cause.meaning())
+    });
+    let what = match &args.address {
+        Some(address) => {
+            let name = args.name.as_ref().unwrap_or(address);
+            let Counts { messages, present, settled, gone, again } =
+                restore_address(&point, (address, name), args, target).await?;
+            (result["address"], result["messages"]) = (name.as_str().into(), messages.into());
+            (result["present"], result["settled"]) = (present.into(), settled.into());
+            result["again"] = json!(again);
+            // Only a publish finds out whether a deduplication key is taken.
+            result["gone"] = (!args.dry_run).then_some(gone).into();
+            let present = match (args.append, args.dry_run && messages > 0, gone) {
+                (false, ..) => String::new(),
+                (true, true, _) => format!(
+                    " ({present} are there), or fewer if an earlier --append has added some that have left since"
+                ),
+                (true, false, 0) => format!(" ({present} were there)"),
+                (true, false, _) => format!(
+                    " ({present} were there; {gone} were restored before and have left, by no deletion that the history shows)"
+                ),
+            };
+            format!("{} of {address} into {name}{present}", counted(messages, "message"))
+        }
+        None => restore_all(point, args, &mut result, as_json).await?,
+    };
+    if as_json {
+        print(&result);
+        return Ok(0);
+    }
+    let verb = if args.dry_run { "would restore" } else { "restored" };
+    print_line(format!("{verb} {what}, as of {time} (backup {number}){undone}"));
+    if args.config.is_some() && !args.dry_run {
+        print_line(
+            "next: start this node, and the others with empty data directories; then `swarmmq status --wait healthy`",
+        );
+    }
+    Ok(0)
+}
+
+/// Returns what was restored, in words.
+async fn restore_all(
+    point: RestorePoint<'_>,
+    args: &RestoreArgs,
+    result: &mut Value,
+    as_json: bool,
+) -> Outcomes<String> {
+    let (messages, bytes) = point.size();
+    let addresses = point.addresses();
+    (result["messages"], result["bytes"]) = (messages.into(), bytes.into());
+    result["addresses"] =
+        addresses.iter().map(|(address, count)| (address.as_str(), *count)).collect();
+    let mut plan = plan(&point);
+    plan.admission_key.take_if(|_| args.rotated_keys);
+    match &args.config {
+        Some(config) if args.dry_run => plan.check(config)?,
+        Some(config) => {
+            let cluster = into_node(point, plan, config).await?;
+            result["cluster"] = cluster.to_string().into();
+            return Ok(format!(
+                "{} ({}) into the new cluster {cluster}",
+                counted(messages, "message"),
+                size(bytes)
+            ));
+        }
+        None => {}
+    }
+    point.check_messages().await?;
+    if !as_json {
+        let rows: Vec<_> =
+            addresses.iter().map(|(of, count)| vec![of.to_string(), count.to_string()]).collect();
+        table(&["ADDRESS", "MESSAGES"], &rows);
+    }
+    Ok(format!("{} ({})", counted(messages, "message"), size(bytes)))
+}
+
+/// The messages of one address in a backup. Encryption binds a message to its address, so they are
+/// decrypted in this process and encrypted again.
+struct Source<'a> {
+    point: &'a RestorePoint<'a>,
+    address: &'a Address,
+    group: Option<&'a GroupName>,
+    opener: Opener,
+    /// What the target has. It is left out.
+    present: Stored,
+    /// Whether an original counts as present after it became a dead letter or was redriven. Then
+    /// it is there for only one group.
+    follows_moves: bool,
+    /// Whether messages that all groups had settled are left out.
+    omits_settled: bool,
+}
+
+/// Why a copy is published, which is part of its deduplication key.
+#[derive(Clone, Copy)]
+enum Purpose {
+    /// To fill a new address.
+    Fill,
+    /// To add it to an address in use. The key also keeps out a message that was consumed.
+    Append,
+}
+
+impl Purpose {
+    fn dedup_key(self, original: MessageId) -> String {
+        match self {
+            Self::Fill => format!("swarmmq copy {original}"),
+            Self::Append => format!("swarmmq restore {original}"),
+        }
+    }
+}
+
+/// The messages in the address that is restored into.
+struct Stored {
+    address: Address,
+    routing: MacKey,
+    /// With their offsets. A message and its dead letters have the same id.
+    ids: BTreeMap<MessageId, Vec<u64>>,
+    dedup_hashes: BTreeSet<DedupHash>,
+}
+
+impl Stored {
+    /// Reads the address, and its dead letters unless those are the `source`.
+    async fn read(&mut self, client: &SwarmMq, source: &Address) -> Outcomes<()> {
+        let name = &self.address;
+        let dead = name.dead_letter().filter(|dead| dead != source);
+        for address in [name].into_iter().chain(&dead) {
+            let mut peeking = match client.peek_pages(address.as_str(), None, usize::MAX).await {
+                Err(Error::Failed { code: Code::NoSuchAddress, .. }) if address != name => continue,
+                peeking => peeking?,
+            };
+            while let Some(page) = peeking.next_page().await? {
+                for message in page {
+                    let message = message?;
+                    self.ids.entry(message.id).or_default().push(message.offset.0);
+                    self.dedup_hashes.extend(message.dedup_hash);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the message is still at `offset`, or with `follows_moves` at a later one. An earlier
+    /// offset is that of an original which its group gave up.
+    fn has_original(&self, id: MessageId, offset: u64, follows_moves: bool) -> bool {
+        let mut offsets = self.ids.get(&id).into_iter().flatten();
+        offsets.any(|at| *at == offset || (follows_moves && *at > offset))
+    }
+
+    /// Whether a restore has published the message, and that copy is there.
+    fn has_copy(&self, id: MessageId) -> bool {
+        let has_copy = |purpose: Purpose| {
+            let key = purpose.dedup_key(id);
+            self.dedup_hashes.contains(&dedup_hash(&self.routing, &self.address, key.as_bytes()))
+        };
+        !self.dedup_hashes.is_empty() && (has_copy(Purpose::Fill) || has_copy(Purpose::Append))
+    }
+}
+
+impl Source<'_> {
+    /// Passes each message that is not left out to `take`.
+    async fn read(
+        &mut self,
+        mut take: impl AsyncFnMut(MessageId, Opened) -> Outcomes<()>,
+    ) -> Outcomes<Counts> {
+        let (mut counts, mut letters) = (Counts::default(), BTreeSet::new());
+        for mut payloads in self.point.messages(self.address, self.group) {
+            let shard = payloads.shard();
+            while let Some((payload, sealed)) = payloads.next().await? {
+                let opened =
+                    self.opener.open_from(self.address, shard, sealed).map_err(undecryptable)?;
+                let (id, _) = envelope::identify(sealed).expect("it was opened above");
+                // Each group that gives a message up makes a dead letter of it.
+                if self.address.is_dead_letter() && !letters.insert(id) {
+                    continue;
+                }
+                if self.present.has_original(id, payload.offset, self.follows_moves)
+                    || self.present.has_copy(id)
+                {
+                    counts.present += 1;
+                    continue;
+                }
+                let groups = self.point.settlements(shard, &payload);
+                let is_settled = groups.clone().map(|(_, it)| it).min() == Some(true);
+                counts.settled += u64::from(is_settled);
+                if !(is_settled && self.omits_settled) {
+                    take(id, opened).await?;
+                    counts.messages += 1;
+                    for (group, _) in groups.filter(|(_, has_settled)| *has_settled) {
+                        *counts.again.entry(group.to_string()).or_default() += 1;
+                    }
+                }
+            }
+        }
+        Ok(counts)
+    }
+
+    /// Like [`Source::publish`], but a failure or a signal says what is left and how to go on.
+    async fn publish_all(
+        &mut self,
+        client: &SwarmMq,
+        purpose: Purpose,
+    ) -> Outcomes<Vec<(MessageId, Receipt)>> {
+        let (name, next) = (
+            self.present.address.clone(),
+            match purpose {
+                Purpose::Append => "run this again: it adds only what is missing",
+                Purpose::Fill => {
+                    "before a consumer starts, run this with --append: it adds only what is missing"
+                }
+            },
+        );
+        let failure = tokio::select! {
+            published = self.publish(client, &name, purpose) => match published {
+                Ok(duplicates) => return Ok(duplicates),
+                Err(failure) => Failure { hint: format!("{}; then, {next}", failure.hint), ..failure },
+            },
+            _ = signals::wait() => {
+                Failure { hint: next.into(), ..Failure::interrupted(true, "interrupted") }
+            }
+        };
+        let message = format!("{}; {name} may have only a part of the messages", failure.message);
+        Err(Failure { message, ..failure })
+    }
+
+    /// Returns the originals whose copies were stored before, with the receipts.
+    async fn publish(
+        &mut self,
+        client: &SwarmMq,
+        name: &Address,
+        purpose: Purpose,
+    ) -> Outcomes<Vec<(MessageId, Receipt)>> {
+        let options = ProducerOptions::default();
+        let (in_flight, producer) = (options.in_flight, client.producer(options));
+        let (mut pending, progress) = (VecDeque::new(), progress("published"));
+        let mut duplicates = Vec::new();
+        let send = async |id, Opened { key, headers, body }| {
+            progress(body.len() as u64);
+            let mut message = Message::new(name.as_str(), body).dedup_key(purpose.dedup_key(id));
+            message.key = key;
+            message.headers.extend(headers.into_iter().map(|header| (header.name, header.value)));
+            pending.push_back((id, producer.enqueue(message).await?));
+            for (id, oldest) in pending.drain(..pending.len().saturating_sub(in_flight)) {
+                duplicates.extend(Some((id, oldest.await?)).filter(|(_, it)| it.duplicate));
+            }
+            Ok(())
+        };
+        self.read(send).await?;
+        for (id, oldest) in pending {
+            duplicates.extend(Some((id, oldest.await?)).filter(|(_, it)| it.duplicate));
+        }
+        producer.close().await;
+        Ok(duplicates)
+    }
+
+    /// Publishes what is not present. Corrects `counts` by what other runs have added, and returns
+    /// the receipts of those copies that are gone.
+    async fn add(
+        &mut self,
+        client: &SwarmMq,
+        purpose: Purpose,
+        counts: &mut Counts,
+    ) -> Outcomes<Vec<Receipt>> {
+        let mut duplicates = self.publish_all(client, purpose).await?;
+        if !duplicates.is_empty() {
+            // A message of this run is a duplicate too if its first response was lost.
+            self.present.read(client, self.address).await?;
+            duplicates.retain(|(_, receipt)| !self.present.ids.contains_key(&receipt.id));
+        }
+        let (there, gone): (Vec<_>, Vec<_>) =
+            duplicates.into_iter().partition(|(original, _)| self.present.has_copy(*original));
+        counts.messages -= (there.len() + gone.len()) as u64;
+        counts.present += there.len() as u64;
+        counts.gone = gone.len() as u64;
+        Ok(gone.into_iter().map(|(_, receipt)| receipt).collect())
+    }
+}
+
+/// What became of the messages of an address in a backup.
+#[derive(Default)]
+struct Counts {
+    /// Added now.
+    messages: u64,
+    /// The target had them already.
+    present: u64,
+    /// The target lacked them, and all groups had settled them. See [`Source::omits_settled`].
+    settled: u64,
+    /// An earlier `--append` has added them, and the target no longer has them.
+    gone: u64,
+    /// For each group of the target: how many of the messages that it lacks the group had settled.
+    again: BTreeMap<String, u64>,
+}
+
+async fn restore_address(
+    point: &RestorePoint<'_>,
+    (address, name): (&Address, &Address),
+    args: &RestoreArgs,
+    target: &Target,
+) -> Outcomes<Counts> {
+    let Some((order, settings, groups)) = point.definition(address) else {
+        let hint =
+            "`swarmmq restore --from LOCATION --at TIME --dry-run` lists the addresses of a time";
+        let message = format!("the backup has no messages of {address} at {}", rfc3339(point.time));
+        return Err(Failure::new(1, "no_such_address", message, hint));
+    };
+    if let Some(group) = args.group.as_ref().filter(|group| !groups.contains(group)) {
+        return Err(no_such_group(address, group, groups));
+    }
+    if name.is_dead_letter() {
+        let hint = format!(
+            "give the messages to all groups of their address with `--as {} --append`, or choose a new address with --as",
+            without_dlq(name)
+        );
+        return Err(Failure::usage("a dead-letter queue takes no publishes", hint));
+    }
+    let client = target.connect(CONNECT_TIME_MAX).await?;
+    let keyring = load_keyring(&target.keyring_path()?)?;
+    let (opener, routing) = (Opener::new(&keyring), keyring.routing_key());
+    if let Some(undone) = &point.undone {
+        refuse_outdated(&client, address, undone, args).await?;
+    }
+    let (ids, dedup_hashes) = Default::default();
+    let mut present = Stored { address: name.clone(), routing, ids, dedup_hashes };
+    let (mut is_in_use, mut follows_moves, mut readers) = (false, false, Vec::new());
+    if args.append {
+        present.read(&client, address).await?;
+        let info = info_of(&client, name).await?;
+        warn_of_order(address, order, &info);
+        is_in_use = !is_unfinished(&info.settings);
+        // What a deletion has taken cannot have moved since.
+        follows_moves = point.undone.is_none() && groups.len().max(info.groups.len()) <= 1;
+        readers.extend(info.groups.iter().map(|group| group.name.to_string()));
+    }
+    let (group, omits_settled) = (args.group.as_ref(), is_in_use);
+    let mut source =
+        Source { point, address, group, opener, present, follows_moves, omits_settled };
+    // Damage and missing keys show before anything is published.
+    let mut counts = source.read(async |_, _| Ok(())).await?;
+    if !args.append {
+        refuse_existing(&client, name).await?;
+    }
+    counts.again.retain(|group, _| readers.contains(group));
+    warn_of_settled(&counts, omits_settled);
+    if let Some((undone, group)) = point.undone.as_ref().zip(group).filter(|_| name == address) {
+        warn_of_kept(undone, group, counts.present);
+    }
+    if address.is_dead_letter() && readers.len() > 1 && counts.messages > 0 {
+        warn_of_other_groups(name, &readers);
+    }
+    if args.dry_run {
+        return Ok(counts);
+    }
+    if !args.append {
+        claim(&client, name, (order, settings.clone()), counts.messages).await?;
+    }
+    let purpose = if is_in_use { Purpose::Append } else { Purpose::Fill };
+    let gone = source.add(&client, purpose, &mut counts).await?;
+    if !is_in_use {
+        client.admin(AdminRequest::AddressSet { address: name.clone(), settings }).await?;
+    }
+    let (backup, time, count) = (point.manifest.number, point.time, counts.messages);
+    let restored = AdminRequest::Restored { address: name.clone(), backup, time, count };
+    if let Err(error) = client.admin(restored).await {
+        note(format!("warning: the history may not show this restore: {error}"));
+    }
+    refuse_deleted(&client, name, &gone, count).await?;
+    Ok(counts)
+}
+
+fn no_such_group(address: &Address, group: &GroupName, groups: BTreeSet<&GroupName>) -> Failure {
+    let groups: Vec<&str> = groups.into_iter().map(GroupName::as_str).collect();
+    let hint = if groups.is_empty() {
+        "omit --group: the address had no groups".to_owned()
+    } else {
+        format!("omit --group, or choose one of: {}", groups.join(", "))
+    };
+    Failure::new(1, "no_such_group", format!("{address} had no group {group}"), hint)
+}
+
+fn without_dlq(address: &Address) -> &str {
+    address.as_str().trim_end_matches(".dlq")
+}
+
+fn warn_of_settled(counts: &Counts, are_omitted: bool) {
+    for (group, count) in &counts.again {
+        note(format!(
+            "warning: group {group} had settled or skipped {count} of these messages, and gets them too: all groups get what --append adds"
+        ));
+    }
+    let messages = counted(counts.settled, "message");
+    match (counts.settled, are_omitted) {
+        (0, _) => {}
+        (_, true) => note(format!(
+            "leaving out {messages} that all groups had settled; a restore into a new address with --as includes them"
+        )),
+        (_, false) => note(format!(
+            "warning: this includes {messages} that all groups had settled; --group GROUP takes only what a group had not"
+        )),
+    }
+}
+
+/// `--append` adds no message that is still stored, although `group` has lost it.
+fn warn_of_kept(undone: &Undone, group: &GroupName, present: u64) {
+    if present > 0 && matches!(undone.cause, DeletionCause::Seek | DeletionCause::GroupRemoval) {
+        note(format!(
+            "warning: leaving out {} that the address still stores, which group {group} may not get; `swarmmq group seek --to start` or `group create --from start` gives it all stored messages, and a new address with --as gets exactly those that it lost",
+            counted(present, "message")
+        ));
+    }
+}
+
+fn warn_of_other_groups(name: &Address, groups: &[String]) {
+    note(format!(
+        "warning: all groups of {name} get these dead letters as new messages ({}), also those that have not given them up and so get them twice; a new address with --as avoids that",
+        groups.join(", ")
+    ));
+}
+
+fn warn_of_order(address: &Address, order: Order, target: &AddressInfo) {
+    let name = &target.address;
+    let kept = match (order, target.order) {
+        _ if without_dlq(address) == name.as_str() && address != name => return,
+        (Order::Total, Order::Key) => "only among messages of one key",
+        (Order::Total | Order::Key, Order::None) => "not at all",
+        _ => return,
+    };
+    note(format!(
+        "warning: {name} keeps the order of {address} {kept}; a new address with --as keeps all of it"
+    ));
+}
+
+/// Fails if the history has a later deletion in `address`, up to `--at`: the operator probably
+/// means that one. Warns of a later one that the address has not lost messages by.
+async fn refuse_outdated(
+    client: &SwarmMq,
+    address: &Address,
+    undone: &Undone,
+    args: &RestoreArgs,
+) -> Outcomes<()> {
+    let (until, group) = (args.at, args.group.as_ref().map(GroupName::as_str));
+    let all = history::deletions(client, without_dlq(address)).await.unwrap_or_else(|it| {
+        note(format!("warning: cannot look for later deletions in the history: {}", it.message));
+        Vec::new()
+    });
+    let mut later = undone.later(all);
+    later.retain(|(_, it)| it.group.is_empty() || group.is_none_or(|group| it.group == group));
+    let last = later.iter().rposition(|((_, time), _)| until.is_none_or(|at| *time <= at));
+    later.truncate(last.map_or(0, |last| last + 1));
+    let found = format!("{} at {}", undone.cause.meaning(), rfc3339(undone.time));
+    let has_lost =
+        |it: &Deletion| it.address == address.as_str() && (it.deleted > 0 || group.is_some());
+    if let Some(((_, time), deletion)) = later.iter().rfind(|(_, it)| has_lost(it)) {
+        let message = format!(
+            "the backups lack the latest deletion in {address} ({} at {}) and have only an earlier one ({found}); nothing was changed",
+            deletion.cause.meaning(),
+            rfc3339(*time)
+        );
+        let hint = "create a backup and run this again; if the log of that moment is gone, use --at alone; to undo the earlier deletion, add --at with a time between the two";
+        return Err(Failure::new(1, "no_backup", message, hint));
+    }
+    if let Some(((_, time), Deletion { address: other, cause, .. })) = later.last() {
+        note(format!(
+            "warning: this undoes an earlier deletion ({found}), not the latest one in {other} ({} at {})",
+            cause.meaning(),
+            rfc3339(*time)
+        ));
+    }
+    Ok(())
+}
+
+/// Fails if copies that are `gone` were deleted, not consumed: their deduplication keys keep out
+/// messages that are still owed.
+async fn refuse_deleted(
+    client: &SwarmMq,
+    name: &Address,
+    gone: &[Receipt],
+    added: u64,
+) -> Outcomes<()> {
+    if gone.is_empty() {
+        return Ok(());
+    }
+    let (count, how) = match history::deletions(client, name.as_str()).await {
+        Ok(deletions) => {
+            let is_deleted = |copy: &&Receipt| {
+                let here = |it: &&Deletion| it.shard == copy.shard && it.address == name.as_str();
+                let mut runs =
+                    deletions.iter().map(|(_, it)| it).filter(here).flat_map(|it| &it.offsets);
+                runs.any(|(first, last)| {
+                    copy.offset.is_none_or(|at| (*first..=*last).contains(&at))
+                })
+            };
+            (gone.iter().filter(is_deleted).count(), "deleted since".to_owned())
+        }
+        Err(failure) => {
+            (gone.len(), format!("consumed or deleted since (no history: {})", failure.message))
+        }
+    };
+    if count == 0 {
+        return Ok(());
+    }
+    let message = format!(
+        "restored {} into {name}, but not {count} that an earlier --append has added and that were {how}",
+        counted(added, "message")
+    );
+    let hint = format!(
+        "to undo that deletion, create a backup and restore with `--before-deletion --address {name} --append`; or choose a new address with --as"
+    );
+    Err(Failure::new(1, "restored_before", message, hint))
+}
+
+/// Creates the address with a backlog limit that no backup reaches. The limit is random: if it
+/// reads back, no other client has created the address first.
+async fn claim(
+    client: &SwarmMq,
+    name: &Address,
+    (order, mut settings): (Order, Settings),
+    messages: u64,
+) -> Outcomes<()> {
+    if messages > REMEMBERED_COPIES_MAX {
+        settings.dedup_window = Some(DEDUP_WINDOW_MIN);
+        note(format!(
+            "warning: until this restore is complete, {name} remembers deduplication keys for only 1 s: let no producer use them there"
+        ));
+    }
+    let mut random = [0; 4];
+    crate::support::random::random(&mut random);
+    let backlog_bytes_max = Some(CLAIMS.start + u64::from(u32::from_be_bytes(random)));
+    let settings = Settings { backlog_bytes_max, ..settings };
+    client.admin(AdminRequest::AddressCreate { address: name.clone(), order, settings }).await?;
+    match info_of(client, name).await?.settings.backlog_bytes_max == backlog_bytes_max {
+        true => Ok(()),
+        false => Err(exists(name)),
+    }
+}
+
+/// Whether the address still has the settings of [`claim`].
+fn is_unfinished(settings: &Settings) -> bool {
+    settings.backlog_bytes_max.is_some_and(|limit| CLAIMS.contains(&limit))
+}
+
+async fn info_of(client: &SwarmMq, name: &Address) -> Outcomes<AddressInfo> {
+    match client.admin(AdminRequest::AddressInfo { address: name.clone() }).await? {
+        Some(AdminResponse::Address(info)) => Ok(info),
+        _ => Err(crate::support::reasons::unexpected()),
+    }
+}
+
+async fn refuse_existing(client: &SwarmMq, name: &Address) -> Outcomes<()> {
+    match client.resolve(name, false, None).await {
+        Err(Error::Failed { code: Code::NoSuchAddress, .. }) => Ok(()),
+        Err(error) => Err(error.into()),
+        Ok(_) => Err(exists(name)),
+    }
+}
+
+fn exists(name: &Address) -> Failure {
+    let hint = "add --append to give it the messages that it does not have now, also consumed ones, or choose another name with --as";
+    Failure::new(1, "exists", format!("{name} exists; nothing was changed"), hint)
+}

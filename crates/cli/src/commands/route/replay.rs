@@ -1,0 +1,139 @@
+//! `route replay`: runs the recorded costs through the routing code, and compares with what ran.
+
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::{Value, json};
+use swarmmq_protocol::{
+    history::{Filter, Kind, time_text},
+    id::NodeId,
+    policy::Policy,
+    time::{WallTime, rfc3339},
+};
+use swarmmq_server::replay::{Damping, RECORD_PAUSE_MAX, Replay, Rules, Score, replay};
+
+use crate::support::{
+    discover::Target,
+    history::{History, SourceArgs, SpanArgs, not_recorded},
+    output::{Outcomes, print, print_line, table},
+    parse,
+};
+
+/// Options of `route replay`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ReplayArgs {
+    #[command(flatten)]
+    span: SpanArgs,
+    /// static-hash, round-robin, least-cost or p2c-ewma. Without it: the policy that ran
+    #[arg(long, value_parser = |name: &str| Policy::parse(name).ok_or("policies are static-hash, round-robin, least-cost, p2c-ewma"))]
+    policy: Option<Policy>,
+    /// Another path must be cheaper by this much [default: 1ms]
+    #[arg(long, value_name = "TIME", value_parser = parse::duration)]
+    gain: Option<Duration>,
+    /// ...and by this part of the current cost
+    #[arg(long, value_name = "PERCENT", default_value_t = Damping::DEFAULT.gain_percent, value_parser = clap::value_parser!(u8).range(..=100))]
+    gain_percent: u8,
+    /// ...in this many samples in a row, one every 200 ms
+    #[arg(long, value_name = "N", default_value_t = Damping::DEFAULT.samples, value_parser = clap::value_parser!(u8).range(1..))]
+    samples: u8,
+    /// Only the routes from these nodes
+    #[arg(long, value_name = "N", value_delimiter = ',')]
+    node: Vec<u16>,
+    #[command(flatten)]
+    source: SourceArgs,
+}
+
+/// Runs `route replay`.
+pub(crate) async fn run(args: &ReplayArgs, target: &Target, as_json: bool) -> Outcomes<u8> {
+    let filter = args.span.limit(Filter {
+        nodes: args.node.iter().copied().map(NodeId).collect(),
+        ..Filter::of(&[Kind::Costs])
+    })?;
+    // The replay of each node begins with its last step before the span.
+    let (since, earlier) = (
+        filter.since,
+        WallTime(filter.since.0.saturating_sub(2 * RECORD_PAUSE_MAX.as_millis() as u64)),
+    );
+    let mut events =
+        History::open(&args.source, target).await?.all(Filter { since: earlier, ..filter }).await?;
+    let before = events.iter().filter(|event| event.time.wall() < since);
+    let last: std::collections::BTreeMap<_, _> =
+        before.map(|event| (event.id.process, event.id)).collect();
+    events.retain(|event| last.get(&event.id.process).is_none_or(|last| event.id >= *last));
+    let (Some(first), Some(last)) = (events.first(), events.last()) else {
+        return Err(not_recorded(
+            "the history has no routing decisions for that time".to_owned(),
+            "choose another --since",
+        ));
+    };
+    let gain_us = args.gain.map_or(Damping::DEFAULT.gain_us, |gain| gain.as_micros() as u64);
+    let damping = Damping { gain_us, gain_percent: args.gain_percent, samples: args.samples };
+    let result = replay(&events, Rules { policy: args.policy, damping });
+    let mut total = (Score::default(), Score::default());
+    for (ran, replayed) in result.routes.values() {
+        total.0.add(ran);
+        total.1.add(replayed);
+    }
+    let (since, until) = (rfc3339(first.time.wall()), rfc3339(last.time.wall()));
+    if as_json {
+        let routes = result.routes.iter().map(|((from, to), (ran, replayed))| {
+            json!({ "from": from.0, "to": to.0, "ran": json_of(ran), "replayed": json_of(replayed) })
+        });
+        print(&json!({
+            "since": since, "until": until, "policy": args.policy.map(Policy::name),
+            "steps": result.steps, "differences": result.differences, "gaps": result.gaps,
+            "ran": json_of(&total.0), "replayed": json_of(&total.1), "routes": routes.collect::<Value>(),
+        }));
+        return Ok(0);
+    }
+    print_line(format!("{} recorded steps from {since} to {until}", result.steps));
+    show(&result, &total);
+    if args.policy == Some(Policy::P2cEwma) {
+        print_line(
+            "p2c-ewma chooses paths as least-cost does; they differ in how producers choose shards, which `swarmmq bench routing` compares",
+        );
+    }
+    Ok(0)
+}
+
+fn json_of(score: &Score) -> Value {
+    json!({
+        "mean_cost_ms": score.mean_cost_us().map(|us| us as f64 / 1e3), "changes": score.changes,
+        "degraded_seconds": score.degraded.as_secs_f64(), "broken_seconds": score.broken.as_secs_f64(),
+    })
+}
+
+fn show(result: &Replay, total: &(Score, Score)) {
+    print_line(match result.differences {
+        0 => "every decision is the same as the one that ran".to_owned(),
+        count => format!("after {count} of them a path differs; each cell shows: ran -> replayed"),
+    });
+    let cells = |score: &Score| {
+        let seconds = |time: Duration| format!("{:.1} s", time.as_secs_f64());
+        [
+            score.mean_cost_us().map_or_else(|| "-".to_owned(), time_text),
+            score.changes.to_string(),
+            seconds(score.degraded),
+            seconds(score.broken),
+        ]
+    };
+    let row = |name: String, (ran, replayed): &(Score, Score)| {
+        let both =
+            |(ran, replayed)| if ran == replayed { ran } else { format!("{ran} -> {replayed}") };
+        [name].into_iter().chain(cells(ran).into_iter().zip(cells(replayed)).map(both)).collect()
+    };
+    let differing =
+        result.routes.iter().filter(|(_, (ran, replayed))| cells(ran) != cells(replayed));
+    let rows = differing.map(|((from, to), scores)| row(format!("{} to {}", from.0, to.0), scores));
+    let rows: Vec<Vec<String>> = rows.chain([row("all".to_owned(), total)]).collect();
+    table(
+        &["ROUTE", "MEAN COST", "CHANGES", "ON DEGRADED LINKS", "ON BROKEN OR AVOIDED LINKS"],
+        &rows,
+    );
+    if result.gaps > 0 {
+        print_line(format!(
+            "steps are missing in {} places; there the replay began again from what ran",
+            result.gaps
+        ));
+    }
+}

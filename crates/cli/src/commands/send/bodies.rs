@@ -1,0 +1,286 @@
+//! Reads the messages that `send` publishes: from the command line, files, or standard input, line
+//! by line or as a whole.
+
+use std::{
+    fmt,
+    fs::File,
+    io::{BufRead, BufReader, Read},
+    path::{Path, PathBuf},
+};
+
+use bytes::Bytes;
+use swarmmq_protocol::limits::PLAINTEXT_BYTES_MAX;
+use tokio::sync::mpsc;
+
+use crate::support::{
+    output::{Failure, Outcomes, note},
+    parse,
+};
+
+/// Messages read ahead of the producer.
+const BODIES_AHEAD: usize = 256;
+/// Bytes of standard input that decide whether it is text.
+const FIRST_BYTES: usize = 64 << 10;
+
+/// Source of a message, for errors.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Place {
+    /// Copy of the message on the command line, from 1.
+    Given(u64),
+    /// Line of standard input, from 1.
+    Line(u64),
+    Input,
+    File(PathBuf),
+}
+
+impl fmt::Display for Place {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Given(number) => write!(f, "message {number}"),
+            Self::Line(number) => write!(f, "line {number}"),
+            Self::Input => f.write_str("standard input"),
+            Self::File(path) => write!(f, "{}", path.display()),
+        }
+    }
+}
+
+/// Some of the messages of one command, as ranges such as `line 3, line 7 to line 9`.
+#[derive(Debug, Default)]
+pub(crate) struct Places {
+    ranges: Vec<(Place, Place)>,
+    pub(crate) count: u64,
+}
+
+impl Places {
+    pub(crate) fn push(&mut self, place: Place) {
+        self.count += 1;
+        let follows = |last: &Place| match (last, &place) {
+            (Place::Line(last), Place::Line(next)) | (Place::Given(last), Place::Given(next)) => {
+                last + 1 == *next
+            }
+            _ => false,
+        };
+        match self.ranges.last_mut() {
+            Some((_, last)) if follows(last) => *last = place,
+            _ => self.ranges.push((place.clone(), place)),
+        }
+    }
+}
+
+impl fmt::Display for Places {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let range = |(first, last): &(Place, Place)| {
+            if first == last { first.to_string() } else { format!("{first} to {last}") }
+        };
+        f.write_str(&self.ranges.iter().map(range).collect::<Vec<_>>().join(", "))
+    }
+}
+
+/// A message and its source, or why it could not be read.
+type Body = (Place, Outcomes<Bytes>);
+
+/// Messages to send, in order.
+pub(crate) enum Bodies {
+    /// One message, and how often it is and was sent.
+    Same { body: Bytes, count: u64, sent: u64 },
+    /// Messages that a thread reads.
+    Read { bodies: mpsc::Receiver<Body>, from_files: bool },
+}
+
+impl Bodies {
+    pub(crate) fn of(body: Option<&str>, count: u64, files: &[PathBuf]) -> Outcomes<Self> {
+        if !files.is_empty() {
+            let files = files.to_vec();
+            return Ok(Self::read(true, move |out| files.iter().all(|file| out(read_file(file)))));
+        }
+        match body {
+            Some(body) if body != "-" => {
+                Ok(Self::Same { body: Bytes::copy_from_slice(body.as_bytes()), count, sent: 0 })
+            }
+            _ if count != 1 => Err(Failure::usage(
+                "--count repeats one BODY and cannot be combined with standard input",
+                "omit --count, or give a BODY",
+            )),
+            None if !stdin_is_given() => Err(Failure::usage(
+                "no message: BODY is missing and nothing is piped in",
+                "give a BODY, `--file FILE`, or pipe lines into the command",
+            )),
+            _ => Ok(Self::read(false, |out| {
+                read_input(&mut BufReader::with_capacity(FIRST_BYTES, std::io::stdin().lock()), out)
+            })),
+        }
+    }
+
+    /// Starts a reader thread. It ends with the process, because blocking reads cannot be
+    /// interrupted.
+    fn read(
+        from_files: bool,
+        read: impl FnOnce(&mut dyn FnMut(Body) -> bool) -> bool + Send + 'static,
+    ) -> Self {
+        let (sender, bodies) = mpsc::channel(BODIES_AHEAD);
+        std::thread::spawn(move || read(&mut |body| sender.blocking_send(body).is_ok()));
+        Self::Read { bodies, from_files }
+    }
+
+    /// Whether the user named each message, rather than streaming them.
+    pub(crate) fn are_given(&self) -> bool {
+        matches!(self, Self::Same { count: 1, .. } | Self::Read { from_files: true, .. })
+    }
+
+    /// Returns the next message. Cancel safe.
+    pub(crate) async fn next(&mut self) -> Option<Body> {
+        match self {
+            Self::Same { count, sent, .. } if sent == count => None,
+            Self::Same { body, sent, .. } => {
+                *sent += 1;
+                Some((Place::Given(*sent), Ok(body.clone())))
+            }
+            Self::Read { bodies, .. } => bodies.recv().await,
+        }
+    }
+}
+
+/// Whether standard input is a pipe, a socket or a file, and not a terminal or /dev/null.
+fn stdin_is_given() -> bool {
+    use rustix::fs::FileType;
+    rustix::fs::fstat(std::io::stdin()).is_ok_and(|stat| {
+        matches!(
+            FileType::from_raw_mode(stat.st_mode),
+            FileType::Fifo | FileType::Socket | FileType::RegularFile
+        )
+    })
+}
+
+/// Reads messages from standard input: one per line if it begins with text, otherwise one in all.
+/// Returns false when the receiver is gone.
+fn read_input(input: &mut impl BufRead, out: &mut dyn FnMut(Body) -> bool) -> bool {
+    let is_text = match input.fill_buf() {
+        Ok(first) => parse::is_text(first),
+        Err(error) => return out((Place::Input, Err(unreadable(&error)))),
+    };
+    if !is_text {
+        note("standard input is not text: sending it as one message");
+        return out((Place::Input, read_whole(input)));
+    }
+    for number in 1.. {
+        let place = Place::Line(number);
+        let line = match next_line(input) {
+            Ok(None) => return true,
+            Ok(Some(line)) => line.ok_or_else(|| too_large("the line")),
+            // Reading cannot continue after an error.
+            Err(error) => return out((place.clone(), Err(unreadable(&error)))),
+        };
+        if !out((place, line)) {
+            return false;
+        }
+    }
+    true
+}
+
+/// Returns the next line without its line feed.
+///
+/// An empty line is an empty message. Text after the last line feed is a message unless it is
+/// empty. Returns `Some(None)` for a line above the size limit, which is skipped.
+fn next_line(input: &mut impl BufRead) -> std::io::Result<Option<Option<Bytes>>> {
+    let mut line = Vec::new();
+    input.take(PLAINTEXT_BYTES_MAX as u64 + 1).read_until(b'\n', &mut line)?;
+    if line.is_empty() {
+        return Ok(None);
+    }
+    if line.last() == Some(&b'\n') {
+        line.pop();
+    } else if line.len() > PLAINTEXT_BYTES_MAX {
+        input.skip_until(b'\n')?;
+        return Ok(Some(None));
+    }
+    Ok(Some(Some(line.into())))
+}
+
+fn read_file(path: &Path) -> Body {
+    if path.as_os_str() == "-" {
+        return (Place::Input, read_whole(&mut std::io::stdin().lock()));
+    }
+    let place = Place::File(path.to_owned());
+    let body = match File::open(path) {
+        Ok(mut file) => read_whole(&mut file),
+        Err(error) => Err(unreadable(&error)),
+    };
+    (place, body)
+}
+
+/// Reads everything as one message, and little more than the size limit.
+fn read_whole(input: &mut impl Read) -> Outcomes<Bytes> {
+    let mut body = Vec::new();
+    input
+        .take(PLAINTEXT_BYTES_MAX as u64 + 1)
+        .read_to_end(&mut body)
+        .map_err(|error| unreadable(&error))?;
+    if body.len() > PLAINTEXT_BYTES_MAX { Err(too_large("the message")) } else { Ok(body.into()) }
+}
+
+fn unreadable(error: &std::io::Error) -> Failure {
+    Failure::local(format!("cannot be read: {error}"), "check the path and its permissions")
+}
+
+fn too_large(what: &str) -> Failure {
+    Failure::new(
+        6,
+        "too_large",
+        format!(
+            "{what} is larger than {PLAINTEXT_BYTES_MAX} bytes, the largest size of a message; it was not sent"
+        ),
+        "make the message smaller, or store the content elsewhere and send a reference to it",
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Reads `input` and returns each body, or the exit code of its failure.
+    fn read(mut input: &[u8]) -> Vec<(Place, Result<Vec<u8>, u8>)> {
+        let mut bodies = Vec::new();
+        let wanted = read_input(&mut input, &mut |(place, body)| {
+            bodies.push((place, body.map(|body| body.to_vec()).map_err(|failure| failure.exit)));
+            true
+        });
+        assert!(wanted);
+        bodies
+    }
+
+    #[test]
+    fn a_line_feed_ends_a_message_and_empty_lines_are_messages() {
+        let lines = ["a", "", "b c\r", "last"].iter().zip(1..);
+        let lines = lines.map(|(line, number)| (Place::Line(number), Ok(line.as_bytes().to_vec())));
+        assert_eq!(read(b"a\n\nb c\r\nlast"), lines.collect::<Vec<_>>());
+        assert_eq!(read(b""), []);
+    }
+
+    #[test]
+    fn a_line_above_the_limit_is_refused_and_later_lines_are_read() {
+        let mut input = vec![b'x'; PLAINTEXT_BYTES_MAX];
+        input.extend(b"\n");
+        input.extend(vec![b'x'; PLAINTEXT_BYTES_MAX + 1]);
+        input.extend(b"\nlast");
+        let read: Vec<_> =
+            read(&input).into_iter().map(|(_, body)| body.map(|body| body.len())).collect();
+        assert_eq!(read, [Ok(PLAINTEXT_BYTES_MAX), Err(6), Ok(4)]);
+    }
+
+    #[test]
+    fn binary_input_is_one_message_with_exactly_its_bytes() {
+        let archive = b"PK\x03\x04\n\0\xff\n{\n}\n";
+        assert_eq!(read(archive), [(Place::Input, Ok(archive.to_vec()))]);
+        assert_eq!(read(&vec![0; PLAINTEXT_BYTES_MAX + 1]), [(Place::Input, Err(6))]);
+    }
+
+    #[test]
+    fn a_file_is_one_message_and_its_errors_name_the_file() {
+        let mut file = tempfile::NamedTempFile::new().unwrap();
+        std::io::Write::write_all(&mut file, b"a\nb\n").unwrap();
+        let (place, body) = read_file(file.path());
+        assert_eq!((place, body), (Place::File(file.path().to_owned()), Ok(Bytes::from("a\nb\n"))));
+        let (place, body) = read_file(Path::new("/nowhere/x"));
+        assert_eq!((place.to_string().as_str(), body.unwrap_err().exit), ("/nowhere/x", 7));
+    }
+}

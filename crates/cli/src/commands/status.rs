@@ -1,0 +1,197 @@
+//! `status`: shows the health of the cluster, its nodes and shards. An unreachable cluster is a
+//! result too.
+
+use std::time::Duration;
+
+use clap::Args;
+use swarmmq_client::Options;
+use swarmmq_protocol::{
+    admin::{self, AdminRequest, AdminResponse, NodeState, Severity, StatusReport},
+    id::{NodeId, ShardId},
+    time::WallTime,
+};
+use tokio::time::{Instant, sleep_until};
+
+use crate::support::{
+    cluster_status::Status,
+    discover::Target,
+    history::{
+        History,
+        moment::{self, ViewArgs},
+    },
+    output::{Failure, Outcomes, print},
+    parse,
+    probe::{self, Probe},
+};
+
+/// Longest wait for a connection and the status.
+const TIME_MAX: Duration = Duration::from_secs(3);
+/// Longest additional wait for the settings.
+const SETTINGS_TIME_MAX: Duration = Duration::from_millis(500);
+/// Longest additional wait for nodes that the answering one cannot reach.
+const PROBE_TIME_MAX: Duration = Duration::from_secs(1);
+/// Interval between looks with `--wait`.
+const POLL_PAUSE: Duration = Duration::from_millis(500);
+/// Setting that allows nodes to join without a token.
+const OPEN_JOIN: &str = "cluster.open_join";
+
+/// Options of `status`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct StatusArgs {
+    /// Wait until the cluster is in this state, then print it
+    #[arg(long, value_name = "STATE", value_parser = ["healthy"])]
+    wait: Option<String>,
+    /// Longest wait; afterwards the last state is printed, with its exit code
+    #[arg(long, value_name = "TIME", default_value = "5m", requires = "wait", value_parser = parse::duration)]
+    timeout: Duration,
+    /// Show the status of an earlier moment: 2h (ago), 03:15 (UTC), 2026-01-31T12:00:00Z
+    #[arg(long, value_name = "TIME", conflicts_with = "wait", allow_hyphen_values = true, value_parser = parse::past)]
+    at: Option<WallTime>,
+    #[command(flatten)]
+    past: moment::ViewArgs,
+}
+
+/// Runs `status`.
+pub(crate) async fn run(args: &StatusArgs, target: &Target, as_json: bool) -> Outcomes<u8> {
+    if let Some(time) = args.at {
+        return status_at(time, &args.past, target, as_json).await;
+    }
+    if args.past.are_given() {
+        return Err(Failure::usage("--node and --data show the past", "add --at TIME"));
+    }
+    let deadline = Instant::now() + args.timeout;
+    let mut status = current_status(target).await?;
+    while args.wait.is_some() && !status.healthy && Instant::now() < deadline {
+        sleep_until(deadline.min(Instant::now() + POLL_PAUSE)).await;
+        status = current_status(target).await?;
+    }
+    if as_json {
+        print(&status);
+    } else {
+        status.show();
+    }
+    Ok(status.exit_code())
+}
+
+async fn current_status(target: &Target) -> Outcomes<Status> {
+    match fetch_status(target).await {
+        Ok(status) => Ok(status),
+        // A node that does not respond in time counts as unreachable.
+        Err(failure) if failure.exit == 3 || failure.exit == 5 => Ok(Status::unreachable(&failure)),
+        Err(failure) => Err(failure),
+    }
+}
+
+async fn fetch_status(target: &Target) -> Outcomes<Status> {
+    // The library prefers a server that reaches a majority.
+    let options = target.options(TIME_MAX)?.administration(true).direct(false);
+    let client = target.connect_with(options.clone()).await?;
+    let mut view = Probe::of(&client).await?;
+    // Settings need a leader. Without one, the status is printed without them.
+    let settings = tokio::time::timeout(SETTINGS_TIME_MAX, client.admin(AdminRequest::SettingList));
+    let (settings, running) = tokio::join!(settings, dial_unreachable(&options, &view));
+    name_running(&mut view, &running);
+    let open_join = match settings {
+        Ok(Ok(Some(AdminResponse::Settings(all)))) => {
+            all.iter().find(|(name, _)| name == OPEN_JOIN).map(|(_, value)| value == "true")
+        }
+        _ => None,
+    };
+    Ok(Status { open_join, seen_by: Some(view.identity.node.0), ..Status::of(view.report) })
+}
+
+fn unreachable_nodes(report: &StatusReport) -> Vec<NodeId> {
+    let is_away = |state| matches!(state, NodeState::Dead | NodeState::Suspect);
+    report.nodes.iter().filter(|node| is_away(node.state)).map(|node| node.id).collect()
+}
+
+/// The nodes that `view` calls unreachable and that answer this command, with their addresses.
+async fn dial_unreachable(options: &Options, view: &Probe) -> Vec<(String, Probe)> {
+    let away = unreachable_nodes(&view.report);
+    if away.is_empty() || view.identity.availability.is_fenced {
+        return Vec::new();
+    }
+    let members = view.identity.members.iter().filter(|member| away.contains(&member.node));
+    let servers = members.map(|member| member.client.clone()).chain(options.servers.clone());
+    let mut running: Vec<(String, Probe)> = probe::all(options, servers, PROBE_TIME_MAX)
+        .await
+        .into_iter()
+        .filter_map(|(server, probe)| Some((server, probe.ok()?)))
+        .filter(|(_, it)| {
+            it.report.cluster == view.report.cluster && away.contains(&it.identity.node)
+        })
+        .collect();
+    running.sort_by_key(|(_, probe)| probe.identity.node);
+    running.dedup_by_key(|(_, probe)| probe.identity.node);
+    running
+}
+
+/// Says which unreachable nodes run, and takes back the advice to start or to give up those.
+fn name_running(view: &mut Probe, running: &[(String, Probe)]) {
+    let me = view.identity.node;
+    let runs = |node: NodeId| running.iter().any(|(_, probe)| probe.identity.node == node);
+    let stopped: Vec<NodeId> =
+        unreachable_nodes(&view.report).into_iter().filter(|node| !runs(*node)).collect();
+    let problems = &mut view.report.problems;
+    for (server, Probe { identity, report }) in running {
+        let (node, availability) = (identity.node, &identity.availability);
+        let mut unreached = unreachable_nodes(report);
+        if !unreached.contains(&me) {
+            unreached = vec![me];
+        }
+        let repair =
+            format!("repair the network between node {} and {}", node.0, names(&unreached));
+        let (meaning, action) = if availability.serves(ShardId::CLUSTER) {
+            let action = format!("{repair}; for its view: `swarmmq status --servers {server}`");
+            ("it reaches a majority and serves, so it is not lost".to_owned(), action)
+        } else {
+            (format!("{}; it sends its clients on", availability.reason), repair)
+        };
+        let what = format!("node {} runs, but cannot reach {}", node.0, names(&unreached));
+        let mut problem = admin::Problem {
+            severity: Severity::Degraded,
+            node: Some(node),
+            what,
+            meaning,
+            action,
+        };
+        if let Some(fenced) = report.problems.first().filter(|_| availability.is_fenced) {
+            problem = fenced.clone();
+        }
+        let is_absence = |known: &&mut admin::Problem| {
+            known.what.ends_with(" cannot be reached") && known.node.is_none_or(|it| it == node)
+                || known.node == Some(node) && known.what.contains(" is lost")
+        };
+        for known in problems.iter_mut().filter(is_absence) {
+            known.action = match known.node {
+                None if !stopped.is_empty() => {
+                    format!("start {}; the others run, and must not be given up", names(&stopped))
+                }
+                _ => problem.action.clone(),
+            };
+        }
+        problems.push(problem);
+    }
+    problems.sort_by_key(|problem| problem.severity);
+}
+
+fn names(nodes: &[NodeId]) -> String {
+    let numbers: Vec<String> = nodes.iter().map(|node| node.0.to_string()).collect();
+    format!("{} {}", if nodes.len() == 1 { "node" } else { "nodes" }, numbers.join(", "))
+}
+
+/// Runs `status --at`.
+pub(crate) async fn status_at(
+    time: WallTime,
+    args: &ViewArgs,
+    target: &Target,
+    as_json: bool,
+) -> Outcomes<u8> {
+    let moment = History::open(&args.source, target).await?.moment(time, args).await?;
+    if as_json {
+        print(&moment.json())
+    } else {
+        moment.show()
+    }
+    Ok(moment.status().exit_code().max(if moment.last_sign().is_some() { 10 } else { 0 }))
+}

@@ -1,0 +1,472 @@
+//! `upgrade`: replaces the program of all nodes, one after the other, while the cluster serves.
+//!
+//! Nodes of a local cluster are replaced by this command. For others it says what to do on which
+//! machine, and watches. Every step can be undone until `upgrade finalize`
+//! ([`swarmmq_protocol::format`]).
+
+use std::{
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
+
+use clap::Subcommand;
+use serde_json::json;
+use swarmmq_client::{AdminRequest, AdminResponse, SwarmMq};
+use swarmmq_protocol::{
+    admin::{NodeState, Problem, StatusReport},
+    format::Formats,
+};
+use swarmmq_server::VERSION;
+use tokio::time::{Instant, sleep};
+
+use crate::support::{
+    discover::{CONNECT_TIME_MAX, LOCAL, Target},
+    local_cluster,
+    output::{Failure, Outcomes, note, print, print_line, table},
+    reasons::unexpected,
+    runtime::wait,
+};
+
+/// Setting that holds the cluster's data format.
+const FORMAT: &str = "cluster.format";
+/// Longest wait for an operator to replace one node.
+const OPERATOR_TIME_MAX: Duration = Duration::from_secs(3600);
+/// Longest wait for the cluster to be healthy after a node was replaced.
+const HEALTHY_TIME_MAX: Duration = Duration::from_secs(300);
+/// Longest wait for a problem to pass by itself. A slow node needs 20 s.
+const PASSING_TIME_MAX: Duration = Duration::from_secs(45);
+const POLL_PAUSE: Duration = Duration::from_millis(500);
+/// Requests whose median is the response time before and after each node.
+const PROBES: usize = 21;
+/// The cluster got slower if the median is above this multiple of the first one, and by more than
+/// [`SLOWER_BY_MIN`].
+const SLOWER_FACTOR: u32 = 5;
+const SLOWER_BY_MIN: Duration = Duration::from_millis(50);
+
+/// Subcommands of `upgrade`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum UpgradeCommand {
+    /// Check whether the nodes can be replaced now, and show the steps; changes nothing
+    Plan,
+    /// Replace the program of every node by this one, one after the other; stops if something gets
+    /// worse
+    Start {
+        /// Directory of a local cluster
+        #[arg(long, default_value = LOCAL)]
+        dir: PathBuf,
+    },
+    /// Show the version of each node, and whether there is a way back
+    Status,
+    /// Go back to an earlier program on every node, one after the other
+    Rollback {
+        /// The earlier program
+        #[arg(long, value_name = "FILE")]
+        program: PathBuf,
+        /// Directory of a local cluster
+        #[arg(long, default_value = LOCAL)]
+        dir: PathBuf,
+    },
+    /// Let the nodes write the newest data format; afterwards there is no way back
+    Finalize,
+}
+
+/// Runs `upgrade`.
+pub(crate) fn run(command: &UpgradeCommand, target: &Target, as_json: bool) -> Outcomes<u8> {
+    match command {
+        UpgradeCommand::Plan => wait(plan(target, as_json)),
+        UpgradeCommand::Status => wait(status(target, as_json)),
+        UpgradeCommand::Finalize => wait(finalize(target, as_json)),
+        UpgradeCommand::Start { dir } => {
+            let program = std::env::current_exe().map_err(|error| {
+                Failure::local(
+                    format!("cannot find this program: {error}"),
+                    "run it by its full path",
+                )
+            })?;
+            replace_all(target, dir, &program, VERSION, as_json)
+        }
+        UpgradeCommand::Rollback { program, dir } => {
+            let version = version_of(program)?;
+            replace_all(target, dir, program, &version, as_json)
+        }
+    }
+}
+
+/// What the nodes and settings say.
+struct View {
+    report: StatusReport,
+    format: u8,
+}
+
+impl View {
+    async fn fetch(client: &SwarmMq) -> Outcomes<Self> {
+        let Some(AdminResponse::Status(report)) = client.admin(AdminRequest::Status).await? else {
+            return Err(unexpected());
+        };
+        let Some(AdminResponse::Settings(settings)) =
+            client.admin(AdminRequest::SettingList).await?
+        else {
+            return Err(unexpected());
+        };
+        let format = settings
+            .iter()
+            .find(|(name, _)| name == FORMAT)
+            .and_then(|(_, value)| value.parse().ok());
+        Ok(Self { report, format: format.ok_or_else(unexpected)? })
+    }
+
+    /// Gives problems that pass by themselves the time to do so. Under load, a replica is often
+    /// behind for a moment.
+    async fn fetch_settled(client: &SwarmMq) -> Outcomes<Self> {
+        let (deadline, mut said) = (Instant::now() + PASSING_TIME_MAX, String::new());
+        loop {
+            let view = Self::fetch(client).await?;
+            let may_pass = view.report.nodes.iter().all(|node| node.state != NodeState::Dead)
+                && Instant::now() < deadline;
+            let Some((what, _)) = view.obstacle().filter(|_| may_pass) else { return Ok(view) };
+            if what != said {
+                note(format!("waiting, at most {} s: {what}", PASSING_TIME_MAX.as_secs()));
+                said = what;
+            }
+            sleep(POLL_PAUSE).await;
+        }
+    }
+
+    /// What speaks against replacing a node now, with the next step.
+    fn obstacle(&self) -> Option<(String, String)> {
+        // A dead node is the cause of elections that may be listed before it, and outlasts them.
+        let is_dead = |id| {
+            self.report.nodes.iter().any(|node| node.id == id && node.state == NodeState::Dead)
+        };
+        let problems = &self.report.problems;
+        let of_dead_node = problems.iter().find(|problem| problem.node.is_some_and(is_dead));
+        // Waiting does not end these, and a small or a well-used cluster must be able to upgrade.
+        let lasts = |it: &Problem| {
+            it.what == Problem::ONE_COPY
+                || it.node.is_none() && it.what.contains(Problem::NEAR_LIMIT)
+        };
+        let first = problems.iter().find(|it| !lasts(it));
+        if let Some(problem) = of_dead_node.or(first) {
+            return Some((problem.what.clone(), problem.action.clone()));
+        }
+        let node = self.report.nodes.iter().find(|node| node.state != NodeState::Alive)?;
+        Some((
+            format!("node {} is {}", node.id.0, node.state.text()),
+            "`swarmmq status --wait healthy`".to_owned(),
+        ))
+    }
+
+    /// Whether losing one node leaves every shard a majority.
+    fn survives_one(&self) -> bool {
+        self.report.shards.iter().all(|shard| shard.replicas.len() >= 3)
+    }
+}
+
+async fn connect(target: &Target) -> Outcomes<SwarmMq> {
+    target.connect_to_administrate(CONNECT_TIME_MAX).await
+}
+
+async fn plan(target: &Target, as_json: bool) -> Outcomes<u8> {
+    let view = View::fetch_settled(&connect(target).await?).await?;
+    let obstacle = view.obstacle();
+    let others = view.report.nodes.iter().filter(|node| node.version != VERSION);
+    let order: Vec<u16> = others.map(|node| node.id.0).collect();
+    if as_json {
+        print(&json!({
+            "ready": obstacle.is_none(),
+            "obstacle": obstacle.as_ref().map(|(what, _)| what),
+            "to": VERSION,
+            "nodes": order,
+            "serves_meanwhile": view.survives_one(),
+        }));
+    } else {
+        print_versions(&view);
+        if !view.survives_one() {
+            print_line(
+                "some shards have one replica only: their clients wait while its node restarts",
+            );
+        }
+        match &obstacle {
+            None if order.is_empty() => {
+                print_line(format!("nothing to do: all nodes run {VERSION}"))
+            }
+            None => print_line(format!(
+                "ready: `swarmmq upgrade start` replaces nodes {order:?} by {VERSION}, one after the other"
+            )),
+            Some((what, action)) => print_line(format!("not now: {what}\n  do: {action}")),
+        }
+    }
+    Ok(if obstacle.is_none() { 0 } else { 10 })
+}
+
+async fn status(target: &Target, as_json: bool) -> Outcomes<u8> {
+    let view = View::fetch(&connect(target).await?).await?;
+    let newest = Formats::THIS_BUILD.newest;
+    let versions: std::collections::BTreeSet<&str> = view
+        .report
+        .nodes
+        .iter()
+        .map(|node| node.version.as_str())
+        .filter(|text| !text.is_empty())
+        .collect();
+    if as_json {
+        let nodes =
+            view.report.nodes.iter().map(|node| json!({"id": node.id.0, "version": node.version}));
+        print(&json!({
+            "nodes": nodes.collect::<Vec<_>>(),
+            "format": view.format,
+            "newest_format": newest,
+            "complete": versions.len() == 1,
+        }));
+        return Ok(0);
+    }
+    print_versions(&view);
+    match (versions.len(), newest > view.format) {
+        (0 | 1, false) => print_line(
+            "all nodes run the same version; there is a way back to every release with this data format",
+        ),
+        (0 | 1, true) => print_line(
+            "all nodes run the same version; there is a way back until `swarmmq upgrade finalize`",
+        ),
+        _ => print_line("the nodes run different versions: `swarmmq upgrade start` continues"),
+    }
+    Ok(0)
+}
+
+fn print_versions(view: &View) {
+    let rows: Vec<Vec<String>> = view
+        .report
+        .nodes
+        .iter()
+        .map(|node| vec![node.id.0.to_string(), node.state.text().to_owned(), node.version.clone()])
+        .collect();
+    table(&["NODE", "STATE", "VERSION"], &rows);
+    print_line(format!("data format {}", view.format));
+}
+
+async fn finalize(target: &Target, as_json: bool) -> Outcomes<u8> {
+    let client = connect(target).await?;
+    let view = View::fetch(&client).await?;
+    let newest = Formats::THIS_BUILD.newest;
+    if newest > view.format {
+        let request =
+            AdminRequest::SettingSet { name: FORMAT.to_owned(), value: newest.to_string() };
+        client.admin(request).await?;
+    }
+    let format = newest.max(view.format);
+    match (as_json, newest > view.format) {
+        (true, changed) => print(&json!({"format": format, "changed": changed})),
+        (false, true) => print_line(format!(
+            "the nodes write data format {format}; older releases cannot read it"
+        )),
+        (false, false) => {
+            print_line(format!(
+                "nothing to do: the nodes write data format {format}, the newest of this release"
+            ));
+        }
+    }
+    Ok(0)
+}
+
+/// Version that another program prints.
+fn version_of(program: &Path) -> Outcomes<String> {
+    let unusable = |why: String| {
+        Failure::usage(
+            format!("{}: {why}", program.display()),
+            "give the path of an earlier `swarmmq` with --program",
+        )
+    };
+    let output = Command::new(program)
+        .arg("--version")
+        .output()
+        .map_err(|error| unusable(error.to_string()))?;
+    let text = String::from_utf8_lossy(&output.stdout).trim().to_owned();
+    text.strip_prefix("swarmmq ")
+        .map(str::to_owned)
+        .ok_or_else(|| unusable("it is no `swarmmq`".to_owned()))
+}
+
+/// Replaces the program of one node after the other. Each one must be in service again, and the
+/// cluster as fast as before, before the next one follows.
+fn replace_all(
+    target: &Target,
+    dir: &Path,
+    program: &Path,
+    version: &str,
+    as_json: bool,
+) -> Outcomes<u8> {
+    let is_local = target.is_local(dir);
+    let (nodes, before) = wait(async {
+        let client = connect(target).await?;
+        let view = View::fetch_settled(&client).await?;
+        if let Some((what, action)) = view.obstacle() {
+            return Err(Failure::new(
+                10,
+                "degraded",
+                format!("nothing was changed: {what}"),
+                action,
+            ));
+        }
+        // In a local cluster another program can have the same version, as during development.
+        let others = view.report.nodes.iter().filter(|node| is_local || node.version != version);
+        let nodes: Vec<u16> = others.map(|node| node.id.0).collect();
+        Ok((nodes, response_time(&client).await?))
+    })?;
+    if nodes.is_empty() {
+        return Ok(print_replaced(&nodes, version, as_json));
+    }
+    for (done, node) in nodes.iter().enumerate() {
+        note(format!("node {node} ({} of {}): replacing by {version}", done + 1, nodes.len()));
+        if is_local {
+            replace_local(dir, *node, program)?;
+        } else {
+            note(format!(
+                "  on its machine: install {version}, then `systemctl restart swarmmq`; this command waits for it"
+            ));
+        }
+        let limit = if is_local { HEALTHY_TIME_MAX } else { OPERATOR_TIME_MAX };
+        let acceptable = (before * SLOWER_FACTOR).max(before + SLOWER_BY_MIN);
+        let after = wait(async {
+            let client = await_node(target, *node, version, limit).await?;
+            settled_time(acceptable, async || response_time(&client).await).await
+        })?;
+        if after > acceptable {
+            return Err(Failure::new(
+                10,
+                "slower",
+                format!(
+                    "stopped after node {node}: the cluster answers in {} ms, before the upgrade in {} ms",
+                    after.as_millis(),
+                    before.as_millis()
+                ),
+                "find the reason with `swarmmq status`; `swarmmq upgrade start` continues, `swarmmq upgrade rollback` goes back",
+            ));
+        }
+    }
+    Ok(print_replaced(&nodes, version, as_json))
+}
+
+fn print_replaced(nodes: &[u16], version: &str, as_json: bool) -> u8 {
+    if as_json {
+        print(&json!({"replaced": nodes, "version": version}));
+    } else if nodes.is_empty() {
+        print_line(format!("nothing to do: all nodes run {version}"));
+    } else {
+        print_line(format!("replaced nodes {nodes:?}: all nodes run {version}"));
+    }
+    0
+}
+
+/// Stops a node of the local cluster and lets `program` start it.
+fn replace_local(dir: &Path, node: u16, program: &Path) -> Outcomes<()> {
+    local_cluster::stop(dir, node)?;
+    let started =
+        Command::new(program).args(["dev", "start", &node.to_string(), "--dir"]).arg(dir).output();
+    let why = match started {
+        Ok(output) if output.status.success() => return Ok(()),
+        Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
+        Err(error) => error.to_string(),
+    };
+    // The other nodes serve; this one comes back with its old program.
+    local_cluster::start(dir, node)?;
+    Err(Failure::new(
+        1,
+        "not_started",
+        format!(
+            "{} does not start node {node}, which runs this program again: {why}",
+            program.display()
+        ),
+        "read node.log in the directory of the node; the other nodes were not touched",
+    ))
+}
+
+/// Waits until a node runs `version` and the cluster is healthy. Returns the connection.
+async fn await_node(
+    target: &Target,
+    node: u16,
+    version: &str,
+    limit: Duration,
+) -> Outcomes<SwarmMq> {
+    let deadline = Instant::now() + limit;
+    let mut said = String::new();
+    loop {
+        let reason = match connect(target).await {
+            Err(failure) => failure.message,
+            Ok(client) => {
+                let view = View::fetch(&client).await;
+                let runs = |view: &View| {
+                    let status = view.report.nodes.iter().find(|status| status.id.0 == node);
+                    status.map(|status| status.version.clone()).unwrap_or_default()
+                };
+                match view {
+                    Err(failure) => failure.message,
+                    Ok(view) if runs(&view).is_empty() => format!("node {node} is down"),
+                    Ok(view) if runs(&view) != version => {
+                        format!("node {node} runs {}", runs(&view))
+                    }
+                    Ok(view) => match view.obstacle() {
+                        None => return Ok(client),
+                        Some((what, _)) => what,
+                    },
+                }
+            }
+        };
+        if Instant::now() >= deadline {
+            return Err(Failure::new(
+                10,
+                "degraded",
+                format!("stopped after {} s: {reason}", limit.as_secs()),
+                "solve that, then `swarmmq upgrade start` continues; or go back with `swarmmq upgrade rollback`",
+            ));
+        }
+        if reason != said {
+            note(format!("  waiting, at most {} min: {reason}", limit.as_secs() / 60));
+            said = reason;
+        }
+        sleep(POLL_PAUSE).await;
+    }
+}
+
+/// Median time of a request that the leader of the cluster's metadata answers.
+async fn response_time(client: &SwarmMq) -> Outcomes<Duration> {
+    let mut times = Vec::new();
+    for _ in 0..PROBES {
+        let start = Instant::now();
+        client.admin(AdminRequest::SettingList).await?;
+        times.push(start.elapsed());
+    }
+    times.sort_unstable();
+    Ok(times[PROBES / 2])
+}
+
+/// Measures until a time is acceptable or [`PASSING_TIME_MAX`] is over, and returns the last one. A
+/// node that has just started is busy for a moment, whatever its version.
+async fn settled_time(
+    acceptable: Duration,
+    mut measure: impl AsyncFnMut() -> Outcomes<Duration>,
+) -> Outcomes<Duration> {
+    let deadline = Instant::now() + PASSING_TIME_MAX;
+    loop {
+        let time = measure().await?;
+        if time <= acceptable || Instant::now() >= deadline {
+            return Ok(time);
+        }
+        sleep(POLL_PAUSE).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_lasting_delay_counts_as_slower() {
+        let (quick, slow) = (Duration::from_millis(1), Duration::from_secs(1));
+        for (lasts, expected) in [(PASSING_TIME_MAX / 2, quick), (PASSING_TIME_MAX * 2, slow)] {
+            let end = Instant::now() + lasts;
+            let measure = async || Ok(if Instant::now() < end { slow } else { quick });
+            assert_eq!(settled_time(quick, measure).await.unwrap(), expected);
+        }
+    }
+}

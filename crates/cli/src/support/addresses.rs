@@ -1,0 +1,117 @@
+//! Parses addresses, counts their messages, and deletes after saying how many.
+
+use swarmmq_client::SwarmMq;
+use swarmmq_protocol::{
+    admin::{AddressInfo, AdminRequest, AdminResponse},
+    error::Code,
+    id::Address,
+};
+
+use super::{
+    consent::Consent,
+    output::{Failure, Outcomes, counted, note, print, print_line},
+    reasons::unexpected,
+};
+
+/// Parses an address from the command line.
+pub(crate) fn address(text: &str) -> Outcomes<Address> {
+    Address::parse(text)
+        .map_err(|error| swarmmq_client::Error::Name { given: text.to_owned(), error })
+        .map_err(Failure::from)
+}
+
+/// Parses an address that clients may publish to, so no dead-letter queue.
+pub(crate) fn sendable(text: &str) -> Outcomes<Address> {
+    let address = address(text)?;
+    if address.is_dead_letter() {
+        return Err(Failure::usage(
+            format!("{address} is a dead-letter queue: messages cannot be sent to it"),
+            "use an address that does not end in .dlq",
+        ));
+    }
+    Ok(address)
+}
+
+/// Sends a request whose response is a number of messages.
+pub(crate) async fn count(client: &SwarmMq, request: AdminRequest) -> Outcomes<u64> {
+    match client.admin(request).await? {
+        Some(AdminResponse::Count { messages }) => Ok(messages),
+        _ => Err(unexpected()),
+    }
+}
+
+/// `1 message`, `2 messages`.
+pub(crate) fn messages(count: u64) -> String {
+    counted(count, "message")
+}
+
+/// Describes an address. Fails if one of its shards does not respond, because counts that lack a
+/// shard must not decide about a deletion.
+pub(crate) async fn whole_info(client: &SwarmMq, address: &Address) -> Outcomes<AddressInfo> {
+    let response = client.admin(AdminRequest::AddressInfo { address: address.clone() }).await?;
+    let Some(AdminResponse::Address(info)) = response else { return Err(unexpected()) };
+    match info.shards.iter().find(|shard| shard.leader == 0) {
+        None => Ok(info),
+        Some(shard) => Err(Failure::new(
+            3,
+            Code::QuorumLost.text(),
+            format!(
+                "cannot count the messages of {address}: shard {} does not respond; nothing was changed",
+                shard.id.0
+            ),
+            "run the command again when `swarmmq status` shows a leader for every shard",
+        )),
+    }
+}
+
+/// Number of messages that an address stores.
+pub(crate) fn stored(info: &AddressInfo) -> u64 {
+    info.shards.iter().map(|shard| shard.messages).sum()
+}
+
+/// What a command removes.
+pub(crate) struct Removal {
+    /// In words, with `{}` in place of the messages.
+    pub(crate) target: String,
+    /// As JSON, without the messages.
+    pub(crate) line: serde_json::Value,
+    /// Dead letters that `target` names. The response counts them as messages.
+    pub(crate) dead_letters: u64,
+}
+
+/// Counts the affected messages, asks, removes them unless `dry_run` is set, and prints how many
+/// were removed, which it returns.
+pub(crate) async fn remove(
+    client: &SwarmMq,
+    as_json: bool,
+    Removal { target, mut line, dead_letters }: Removal,
+    request: impl Fn(bool) -> AdminRequest,
+    (dry_run, consent): (bool, Consent),
+) -> Outcomes<u64> {
+    let with = |count| target.replace("{}", &messages(count));
+    if !dry_run && consent.is_needed() {
+        let counted = with(count(client, request(true)).await?);
+        consent
+            .confirm(format!("remove {counted}, and all messages that arrive until then"))
+            .await?;
+    }
+    // A removal does not wait for a shard that is lost after this count, and has no count then.
+    let mut count = count(client, request(true)).await?;
+    if !dry_run {
+        match client.admin(request(false)).await? {
+            Some(AdminResponse::Count { messages }) => {
+                count = messages.saturating_sub(dead_letters)
+            }
+            _ => note("a shard did not respond: the number is from just before the removal"),
+        }
+    }
+    if as_json {
+        line["messages"] = count.into();
+        line["dry_run"] = dry_run.into();
+        print(&line);
+    } else {
+        let verb = if dry_run { "dry run: would remove" } else { "removed" };
+        print_line(format!("{verb} {}", with(count)));
+    }
+    Ok(count)
+}

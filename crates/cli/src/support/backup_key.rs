@@ -1,0 +1,84 @@
+//! Finds the key that authenticates backups. Root and nodes derive it; other administrators ask the
+//! cluster for it.
+
+use std::path::Path;
+
+use clap::Args;
+use swarmmq_client::{AdminRequest, AdminResponse};
+use swarmmq_protocol::{
+    access::ROOT,
+    mac::{BackupKey, MacKey},
+};
+use swarmmq_seal::ClientKeyring;
+use swarmmq_server::RestorePlan;
+
+use super::{
+    discover::{CONNECT_TIME_MAX, Target, load_keyring},
+    output::{Failure, Outcomes, note},
+    reasons::unexpected,
+};
+
+/// Options of the commands that authenticate backups.
+#[derive(Args, Debug)]
+pub(crate) struct Trust {
+    /// Root's client.keyring from the time of the backup, if the access token was replaced since
+    #[arg(long, value_name = "FILE")]
+    backup_keyring: Option<String>,
+    /// Use a backup that cannot be authenticated. Anyone who could write to its location then
+    /// decides its principals, rules and settings
+    #[arg(long, conflicts_with = "backup_keyring")]
+    skip_authentication: bool,
+}
+
+impl Trust {
+    /// The keys that a backup may be made with. `None`: it is not authenticated.
+    ///
+    /// * `node`: `node.toml` of the node that restores.
+    /// * `only_reads`: the command changes nothing, so it also runs where there is no keyring.
+    pub(crate) async fn keys(
+        &self,
+        target: &Target,
+        node: Option<&Path>,
+        only_reads: bool,
+    ) -> Outcomes<Option<Vec<MacKey>>> {
+        let is_keyless = || only_reads && node.is_none() && target.keyring_path().is_err();
+        if self.skip_authentication || self.backup_keyring.is_none() && is_keyless() {
+            note(
+                "warning: the backups are not authenticated; with root's --keyring, forged ones are noticed",
+            );
+            return Ok(None);
+        }
+        let mut keys = match node {
+            Some(config) => RestorePlan::backup_keys(config)?,
+            None if target.keyring_path().is_err() && self.backup_keyring.is_some() => Vec::new(),
+            None => vec![of_target(target).await?],
+        };
+        if let Some(path) = &self.backup_keyring {
+            let keyring = load_keyring(path)?;
+            if keyring.principal() != ROOT {
+                let message = format!("{path} belongs to {}, not to root", keyring.principal());
+                return Err(Failure::usage(message, "give root's client.keyring of that time"));
+            }
+            keys.push(of_root(&keyring));
+        }
+        Ok(Some(keys))
+    }
+}
+
+/// The key of the cluster that has this keyring of root.
+pub(crate) fn of_root(keyring: &ClientKeyring) -> MacKey {
+    BackupKey::of(&keyring.access_token()).mac_key()
+}
+
+/// The key of the cluster that the command talks to. Only root needs no running cluster.
+pub(crate) async fn of_target(target: &Target) -> Outcomes<MacKey> {
+    let keyring = load_keyring(&target.keyring_path()?)?;
+    if keyring.principal() == ROOT {
+        return Ok(of_root(&keyring));
+    }
+    let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
+    match client.admin(AdminRequest::BackupKey).await? {
+        Some(AdminResponse::BackupKey(key)) => Ok(key.mac_key()),
+        _ => Err(unexpected()),
+    }
+}

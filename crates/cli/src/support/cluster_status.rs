@@ -1,0 +1,285 @@
+//! The status of a cluster as it is printed: state, nodes, shards and problems.
+
+use serde::Serialize;
+use swarmmq_client::{Error, SwarmMq};
+use swarmmq_protocol::{
+    admin::{self, AdminRequest, AdminResponse, ClusterState, StatusReport},
+    error::Code,
+};
+
+use super::output::{Failure, print_line, table};
+
+/// Names of the role bits, from the lowest.
+const ROLES: [&str; 3] = ["ingress", "router", "store"];
+
+#[derive(Serialize)]
+pub(crate) struct Status {
+    pub(crate) healthy: bool,
+    pub(crate) state: &'static str,
+    pub(crate) cluster: Option<String>,
+    /// Node whose view this is. `None`: no node answered, or the caller says it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) seen_by: Option<u16>,
+    /// Whether nodes may join without a token. `None`: unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) open_join: Option<bool>,
+    pub(crate) nodes: Vec<Node>,
+    pub(crate) shards: Vec<Shard>,
+    pub(crate) problems: Vec<Problem>,
+}
+
+#[derive(Serialize)]
+pub(crate) struct Node {
+    id: u16,
+    state: &'static str,
+    roles: Vec<&'static str>,
+    version: String,
+}
+
+#[derive(Serialize)]
+pub(crate) struct Shard {
+    id: u32,
+    leader: u16,
+    term: u64,
+    replicas: Vec<u16>,
+    in_sync: Vec<u16>,
+}
+
+#[derive(Serialize)]
+pub(crate) struct Problem {
+    what: String,
+    meaning: String,
+    #[serde(rename = "do")]
+    action: String,
+}
+
+/// Number of replicas of each shard with `stores` nodes. An even number tolerates no more losses
+/// than the odd number below it.
+pub(crate) fn copies(stores: usize) -> usize {
+    let most = usize::from(swarmmq_server::REPLICAS).min(stores);
+    if most.is_multiple_of(2) { most.saturating_sub(1).max(1) } else { most }
+}
+
+impl Status {
+    pub(crate) fn of(report: StatusReport) -> Self {
+        let state = match report.state() {
+            ClusterState::Healthy => "healthy",
+            ClusterState::Degraded => "degraded",
+            ClusterState::Critical => "critical",
+        };
+        let roles =
+            |bits: u8| ROLES.into_iter().enumerate().filter(move |(bit, _)| bits >> bit & 1 == 1);
+        Self {
+            healthy: state == "healthy",
+            state,
+            cluster: Some(report.cluster.to_string()),
+            seen_by: None,
+            open_join: None,
+            nodes: report
+                .nodes
+                .into_iter()
+                .map(|node| Node {
+                    id: node.id.0,
+                    state: node.state.text(),
+                    roles: roles(node.roles).map(|(_, role)| role).collect(),
+                    version: node.version,
+                })
+                .collect(),
+            shards: report
+                .shards
+                .into_iter()
+                .map(|shard| Shard {
+                    id: shard.id.0,
+                    leader: shard.leader,
+                    term: shard.term.0,
+                    replicas: shard.replicas,
+                    in_sync: shard.in_sync,
+                })
+                .collect(),
+            problems: report
+                .problems
+                .into_iter()
+                .map(|problem| Problem {
+                    what: problem.what,
+                    meaning: problem.meaning,
+                    action: problem.action,
+                })
+                .collect(),
+        }
+    }
+
+    pub(crate) fn unreachable(failure: &Failure) -> Self {
+        let problem = Problem {
+            what: failure.message.clone(),
+            meaning: "this client cannot send or receive messages".to_owned(),
+            action: failure.hint.clone(),
+        };
+        Self {
+            healthy: false,
+            state: "unreachable",
+            cluster: None,
+            seen_by: None,
+            open_join: None,
+            nodes: Vec::new(),
+            shards: Vec::new(),
+            problems: vec![problem],
+        }
+    }
+
+    pub(crate) fn exit_code(&self) -> u8 {
+        match self.state {
+            "healthy" => 0,
+            "degraded" => 10,
+            "critical" => 11,
+            _ => 3,
+        }
+    }
+
+    pub(crate) fn show(&self) {
+        print_line(self.state);
+        for problem in &self.problems {
+            print_line(format!(
+                "problem: {}\n  meaning: {}\n  do: {}",
+                problem.what, problem.meaning, problem.action
+            ));
+        }
+        let ids = |ids: &[u16]| ids.iter().map(u16::to_string).collect::<Vec<_>>().join(",");
+        if let Some(cluster) = &self.cluster {
+            let view = self.seen_by.map(|node| format!(", as node {node} sees it"));
+            print_line(format!("cluster {cluster}{}", view.unwrap_or_default()));
+            let replicas = self.shards.iter().map(|shard| shard.replicas.len()).min();
+            let is_listed = self.problems.iter().any(|it| it.what == admin::Problem::ONE_COPY);
+            if self.nodes.len() > 1 && replicas == Some(1) && !is_listed {
+                print_line(
+                    "each message is stored on one node only: losing its disk loses messages; with three nodes there are three replicas",
+                );
+            }
+            if self.open_join == Some(true) {
+                print_line("open join: nodes with the peer secret can join without a token");
+            }
+            let rows: Vec<Vec<String>> = self
+                .nodes
+                .iter()
+                .map(|node| {
+                    vec![
+                        node.id.to_string(),
+                        node.state.into(),
+                        node.roles.join(","),
+                        node.version.clone(),
+                    ]
+                })
+                .collect();
+            table(&["NODE", "STATE", "ROLES", "VERSION"], &rows);
+            let rows: Vec<Vec<String>> = self
+                .shards
+                .iter()
+                .map(|shard| {
+                    let leader = if shard.leader == 0 {
+                        "none".to_owned()
+                    } else {
+                        shard.leader.to_string()
+                    };
+                    vec![
+                        shard.id.to_string(),
+                        leader,
+                        shard.term.to_string(),
+                        ids(&shard.replicas),
+                        ids(&shard.in_sync),
+                    ]
+                })
+                .collect();
+            table(&["SHARD", "LEADER", "TERM", "REPLICAS", "IN SYNC"], &rows);
+        }
+    }
+}
+
+/// Asks the cluster why an operation takes so long, and returns the reason as a clause.
+pub(crate) async fn problem(client: &SwarmMq) -> String {
+    if let Some(error) = client.keyring_state().await.ok().and_then(|state| state.rejected) {
+        return format!("the cluster rejects this client: {error}");
+    }
+    match client.admin(AdminRequest::Status).await {
+        Ok(Some(AdminResponse::Status(report))) => match report.problems.first() {
+            Some(problem) => format!("the cluster reports: {}", problem.what),
+            None => "the cluster reports no problem".to_owned(),
+        },
+        Err(Error::Failed { code: Code::NotAllowed, .. }) => {
+            "a quota or a full backlog can be the reason; this principal has no rule to read the cluster's status".to_owned()
+        }
+        _ => "the cluster does not respond".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use swarmmq_protocol::{
+        admin::NodeState,
+        id::{NodeId, ShardId},
+    };
+    use swarmmq_protocol::{
+        admin::{NodeStatus, ShardStatus},
+        id::{ClusterId, Term},
+    };
+
+    use super::*;
+
+    fn report() -> StatusReport {
+        StatusReport {
+            cluster: ClusterId(1),
+            nodes: (1..=3)
+                .map(|id| NodeStatus {
+                    id: NodeId(id),
+                    state: NodeState::Alive,
+                    roles: 0b111,
+                    version: "0.1.0".into(),
+                })
+                .collect(),
+            shards: vec![ShardStatus {
+                id: ShardId(0),
+                leader: 1,
+                term: Term(3),
+                replicas: vec![1, 2, 3],
+                in_sync: vec![1, 2, 3],
+            }],
+            problems: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn status_json_has_the_documented_fields() {
+        let mut report = report();
+        report.nodes.truncate(1);
+        (report.shards[0].replicas, report.shards[0].in_sync) = (vec![1], vec![1]);
+        let status = Status::of(report);
+        assert_eq!(status.exit_code(), 0);
+        assert_eq!(
+            serde_json::to_string(&status).unwrap(),
+            r#"{"healthy":true,"state":"healthy","cluster":"00000000000000000000000000000001","nodes":[{"id":1,"state":"alive","roles":["ingress","router","store"],"version":"0.1.0"}],"shards":[{"id":0,"leader":1,"term":3,"replicas":[1],"in_sync":[1]}],"problems":[]}"#
+        );
+    }
+
+    #[test]
+    fn a_missing_replica_is_degraded_and_a_missing_quorum_is_critical() {
+        let mut degraded = report();
+        degraded.shards[0].in_sync = vec![1, 2];
+        assert_eq!(Status::of(degraded).exit_code(), 10);
+        let mut dead = report();
+        dead.nodes[2].state = NodeState::Dead;
+        assert_eq!(Status::of(dead.clone()).exit_code(), 10);
+        dead.nodes[1].state = NodeState::Dead;
+        assert_eq!(Status::of(dead).exit_code(), 11, "a leader without a majority steps down");
+        let mut critical = report();
+        critical.shards[0].leader = 0;
+        assert_eq!(Status::of(critical).exit_code(), 11);
+    }
+
+    #[test]
+    fn an_unreachable_cluster_is_reported_as_a_status() {
+        let status = Status::unreachable(&Failure::new(3, "unreachable", "no server", "start one"));
+        assert_eq!(status.exit_code(), 3);
+        assert_eq!(
+            serde_json::to_string(&status).unwrap(),
+            r#"{"healthy":false,"state":"unreachable","cluster":null,"nodes":[],"shards":[],"problems":[{"what":"no server","meaning":"this client cannot send or receive messages","do":"start one"}]}"#
+        );
+    }
+}

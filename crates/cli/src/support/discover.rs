@@ -1,0 +1,184 @@
+//! Finds the servers and the keyring of a command: from its options, the environment, or the local
+//! cluster in this directory.
+
+use std::{env, fs, io::ErrorKind, os::unix::fs::PermissionsExt, path::Path, time::Duration};
+
+use clap::Args;
+use serde_json::Value;
+use swarmmq_client::{Options, SwarmMq};
+use swarmmq_seal::{ClientKeyring, LoadError};
+
+use super::{
+    output::{Failure, Outcomes, note},
+    parse,
+};
+
+/// Default directory of `dev up`.
+pub(crate) const LOCAL: &str = ".swarmmq";
+
+/// The file in it that lists the nodes and their ports.
+pub(crate) const CLUSTER: &str = "cluster.json";
+
+/// Longest wait for the first connection.
+pub(crate) const CONNECT_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// Wait after which the command prints what it waits for. Longer than `status` waits.
+const SILENT_TIME_MAX: Duration = Duration::from_secs(4);
+
+/// Longest wait for a session to close.
+pub(crate) const CLOSE_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// Options of every command that connects to a cluster.
+#[derive(Args, Clone, Debug, Default)]
+pub(crate) struct Target {
+    /// Nodes to connect to, as HOST:PORT separated by commas [env: SWARMMQ_SERVERS]
+    #[arg(long, global = true)]
+    pub(crate) servers: Option<String>,
+    /// Path of the client keyring [env: SWARMMQ_KEYRING]
+    #[arg(long, global = true)]
+    pub(crate) keyring: Option<String>,
+}
+
+impl Target {
+    /// Returns the servers and the path of the keyring.
+    fn find(&self) -> Outcomes<(Vec<String>, String)> {
+        let servers = self.servers.clone().or_else(|| env::var("SWARMMQ_SERVERS").ok());
+        let keyring = self.keyring.clone().or_else(|| env::var("SWARMMQ_KEYRING").ok());
+        // With both options given, the local cluster does not matter, not even a damaged one.
+        let local = if servers.is_some() && keyring.is_some() { None } else { local_cluster()? };
+        let servers = match (servers, &local) {
+            (Some(configured), _) => parse::servers(&configured).map_err(|message| {
+                Failure::usage(message, "check --servers and SWARMMQ_SERVERS")
+            })?,
+            (None, Some(local)) => {
+                let nodes = local["nodes"].as_array().cloned().unwrap_or_default();
+                nodes.iter().filter_map(|node| node["client"].as_str().map(str::to_owned)).collect()
+            }
+            (None, None) => vec!["127.0.0.1:7420".to_owned()],
+        };
+        let local = local.as_ref().and_then(|local| local["keyring"].as_str().map(str::to_owned));
+        let keyring = keyring.or(local).ok_or_else(|| {
+            Failure::usage(
+                "no keyring is given: the client needs one to encrypt and decrypt messages",
+                "give --keyring FILE or set SWARMMQ_KEYRING; `swarmmq dev up` creates a local cluster with a keyring",
+            )
+        })?;
+        Ok((servers, keyring))
+    }
+
+    /// Path of the client keyring.
+    pub(crate) fn keyring_path(&self) -> Outcomes<String> {
+        self.find().map(|(_, keyring)| keyring)
+    }
+
+    /// Whether the servers belong to the local cluster in `directory`. False if that cannot be
+    /// found out.
+    pub(crate) fn is_local(&self, directory: &Path) -> bool {
+        let Ok((servers, _)) = self.find() else { return false };
+        let Ok(cluster) = crate::support::local_cluster::Cluster::load(directory) else {
+            return false;
+        };
+        cluster.nodes.iter().any(|node| servers.contains(&node.client))
+    }
+
+    /// Connection options with the servers and the loaded keyring.
+    pub(crate) fn options(&self, connect_timeout: Duration) -> Outcomes<Options> {
+        let (servers, keyring) = self.find()?;
+        let mut options = Options::new(servers, load_keyring(&keyring)?);
+        options.connect_timeout = connect_timeout;
+        let open = fs::metadata(&keyring).is_ok_and(|file| file.permissions().mode() & 0o077 != 0);
+        if open {
+            note(format!(
+                "warning: other users can read {keyring}; protect it with `chmod 600 {keyring}`"
+            ));
+        }
+        Ok(options)
+    }
+
+    /// Connects to the cluster.
+    pub(crate) async fn connect(&self, timeout: Duration) -> Outcomes<SwarmMq> {
+        self.connect_with(self.options(timeout)?).await
+    }
+
+    /// Connects for administration: nodes accept such clients beyond their limit of connections.
+    pub(crate) async fn connect_to_administrate(&self, timeout: Duration) -> Outcomes<SwarmMq> {
+        let mut options = self.options(timeout)?;
+        options.administration = true;
+        self.connect_with(options).await
+    }
+
+    /// Connects with options that the caller has changed.
+    pub(crate) async fn connect_with(&self, options: Options) -> Outcomes<SwarmMq> {
+        let timeout = options.connect_timeout;
+        let patience =
+            format!("waiting for {}, at most {} s", options.servers.join(","), timeout.as_secs());
+        let mut connecting = std::pin::pin!(SwarmMq::connect(options));
+        let connected = tokio::select! {
+            connected = &mut connecting => connected,
+            () = tokio::time::sleep(SILENT_TIME_MAX) => {
+                note(patience);
+                connecting.await
+            }
+        };
+        connected.map_err(|error| self.explain(error.into()))
+    }
+
+    /// Replaces the hint of an unreachable local cluster with how to start it.
+    pub(crate) fn explain(&self, failure: Failure) -> Failure {
+        let configured = self.servers.is_some() || env::var_os("SWARMMQ_SERVERS").is_some();
+        if failure.code != "unreachable" || configured || !Path::new(LOCAL).join(CLUSTER).exists() {
+            return failure;
+        }
+        let hint = format!("start the local cluster in ./{LOCAL} with `swarmmq dev up`");
+        Failure { hint, ..failure }
+    }
+}
+
+/// Reads `cluster.json` of the local cluster in this directory, if there is one.
+fn local_cluster() -> Outcomes<Option<Value>> {
+    let path = Path::new(LOCAL).join(CLUSTER);
+    let text = match fs::read_to_string(&path) {
+        Ok(text) => text,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        Err(error) => {
+            return Err(Failure::local(
+                format!("cannot read {}: {error}", path.display()),
+                "check its permissions, or give --servers and --keyring",
+            ));
+        }
+    };
+    serde_json::from_str(&text).map(Some).map_err(|error| {
+        Failure::local(
+            format!("{} is damaged: {error}", path.display()),
+            "restore it, or give --servers and --keyring",
+        )
+    })
+}
+
+/// Loads a keyring. An unreadable file is a usage error, a damaged one a local data error.
+pub(crate) fn load_keyring(path: &str) -> Outcomes<ClientKeyring> {
+    ClientKeyring::load(Path::new(path)).map_err(|error| {
+        let message = error.to_string();
+        match error {
+            LoadError::File { .. } => {
+                Failure::usage(message, "give the path of a readable client.keyring with --keyring")
+            }
+            LoadError::Keyring { .. } => Failure::local(
+                message,
+                "use the client.keyring that `swarmmq keys generate` or `swarmmq dev up` wrote, or a copy of it",
+            ),
+        }
+    })
+}
+
+/// Rejects `--keyring` for nodes. A node must never get a keyring that decrypts messages, not even
+/// one that it would not read (safety rule 25).
+pub(crate) fn refuse_keyring(target: &Target) -> Outcomes<()> {
+    if target.keyring.is_none() {
+        return Ok(());
+    }
+    Err(Failure::usage(
+        "--keyring is for clients: a node must not be able to decrypt messages",
+        "omit it; the node uses the keyring that its node.toml names",
+    ))
+}

@@ -1,0 +1,202 @@
+//! Names and lifetimes of consumer groups, how they are shown, and what creating one would do.
+
+use std::time::Duration;
+
+use clap::Args;
+use serde::Serialize;
+use swarmmq_client::{Error, SwarmMq};
+use swarmmq_protocol::{
+    admin::{AdminRequest, AdminResponse, GroupInfo},
+    error::Code,
+    frame::StartAt,
+    group::Lifetime,
+    id::{Address, GroupName},
+};
+
+use super::{
+    addresses::{count, messages, stored, whole_info},
+    consent::Discard,
+    output::{Failure, Outcomes, note, table},
+    parse,
+};
+
+/// One group in JSON.
+#[derive(Serialize)]
+pub(crate) struct Group<'a> {
+    name: &'a str,
+    lag_messages: u64,
+    lag_seconds: f64,
+    leased: u64,
+    dead_lettered: u64,
+    consumers: u64,
+    /// `permanent`, `temporary` or `idle`.
+    lifetime: &'static str,
+    /// Time without a consumer after which the group is removed; only with lifetime `idle`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expire_after_seconds: Option<f64>,
+}
+
+impl<'a> From<&'a GroupInfo> for Group<'a> {
+    fn from(info: &'a GroupInfo) -> Self {
+        Self {
+            name: info.name.as_str(),
+            lag_messages: info.lag_messages,
+            lag_seconds: info.lag_ms as f64 / 1000.0,
+            leased: info.leased,
+            dead_lettered: info.dead_lettered,
+            consumers: info.consumers,
+            lifetime: match info.lifetime {
+                Lifetime::Permanent => "permanent",
+                Lifetime::Temporary => "temporary",
+                Lifetime::Idle(_) => "idle",
+            },
+            expire_after_seconds: match info.lifetime {
+                Lifetime::Idle(idle) => Some(idle.as_secs_f64()),
+                _ => None,
+            },
+        }
+    }
+}
+
+/// Prints a table of groups.
+pub(crate) fn group_table(groups: &[GroupInfo]) {
+    let rows: Vec<Vec<String>> = groups
+        .iter()
+        .map(|group| {
+            vec![
+                group.name.to_string(),
+                group.lag_messages.to_string(),
+                format!("{:.1} s", group.lag_ms as f64 / 1000.0),
+                group.leased.to_string(),
+                group.dead_lettered.to_string(),
+                group.consumers.to_string(),
+                match group.lifetime {
+                    Lifetime::Permanent => "never".to_owned(),
+                    Lifetime::Temporary if group.consumers == 0 => {
+                        "1 h after creation, unless used".to_owned()
+                    }
+                    Lifetime::Temporary => "after its last consumer leaves".to_owned(),
+                    Lifetime::Idle(idle) => {
+                        format!("after {} without a consumer", parse::time_span(idle))
+                    }
+                },
+            ]
+        })
+        .collect();
+    table(&["GROUP", "LAG", "OLDEST", "LEASED", "DEAD-LETTERED", "CONSUMERS", "EXPIRES"], &rows);
+}
+
+/// Shortest `--expire-after`.
+const EXPIRE_AFTER_MIN: Duration = Duration::from_secs(1);
+
+/// Parses a group name from the command line.
+pub(crate) fn name(text: &str) -> Outcomes<GroupName> {
+    GroupName::parse(text)
+        .map_err(|error| Failure::from(Error::Name { given: text.to_owned(), error }))
+}
+
+/// When a new group is removed automatically.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct LifetimeArgs {
+    /// Remove a new group about 20 s after its last consumer has left
+    #[arg(long, conflicts_with = "expire_after")]
+    temporary: bool,
+    /// Remove a new group after this time without a consumer, e.g. 2h or 7d
+    #[arg(long, value_name = "DURATION", value_parser = expire_after)]
+    expire_after: Option<Duration>,
+}
+
+impl LifetimeArgs {
+    pub(crate) fn lifetime(&self) -> Lifetime {
+        match self.expire_after {
+            _ if self.temporary => Lifetime::Temporary,
+            Some(idle) => Lifetime::Idle(idle),
+            None => Lifetime::Permanent,
+        }
+    }
+
+    /// Prints what a subscription created, if the address keeps messages for it from now on.
+    pub(crate) fn note_created(&self, made: Missing, address: &str, group: &str) {
+        let made = match made {
+            Missing::Group => format!("created group {group}"),
+            Missing::Address => format!("created address {address} and its group {group}"),
+        };
+        if self.lifetime() == Lifetime::Permanent {
+            note(format!(
+                "{made}: {address} keeps messages for it until `swarmmq group rm {address} {group}`"
+            ));
+        }
+    }
+}
+
+/// What a subscription creates because it does not exist.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Missing {
+    Group,
+    /// The address and the group.
+    Address,
+}
+
+/// What a subscription to `group` would create. `None`: nothing, or the cluster did not say.
+pub(crate) async fn missing(client: &SwarmMq, address: &str, group: &str) -> Option<Missing> {
+    let address = Address::parse(address).ok()?;
+    match client.admin(AdminRequest::GroupList { address }).await {
+        Ok(Some(AdminResponse::Groups(groups))) => {
+            groups.iter().all(|known| known.name.as_str() != group).then_some(Missing::Group)
+        }
+        Err(Error::Failed { code: Code::NoSuchAddress, .. }) => Some(Missing::Address),
+        _ => None,
+    }
+}
+
+/// Parses `--expire-after`.
+pub(crate) fn expire_after(text: &str) -> Result<Duration, String> {
+    let idle = parse::retention(text)?;
+    if idle < EXPIRE_AFTER_MIN {
+        return Err(format!(
+            "the shortest time is {} s; or use --temporary",
+            EXPIRE_AFTER_MIN.as_secs()
+        ));
+    }
+    Ok(idle)
+}
+
+/// Fails if the first group of an address would begin behind stored messages, unless the user
+/// allows that. No group would want these messages, so they would be deleted.
+pub(crate) async fn check_start(
+    client: &SwarmMq,
+    address: &Address,
+    group: &GroupName,
+    start: Option<StartAt>,
+    discard: Discard,
+) -> Outcomes<()> {
+    let Some(start) = start.filter(|start| *start != StartAt::Oldest) else { return Ok(()) };
+    match client.admin(AdminRequest::GroupList { address: address.clone() }).await {
+        Ok(Some(AdminResponse::Groups(groups))) if groups.is_empty() => {}
+        Ok(_) | Err(Error::Failed { code: Code::NoSuchAddress, .. }) => return Ok(()),
+        Err(error) => return Err(error.into()),
+    }
+    let stored = stored(&whole_info(client, address).await?);
+    let (bound, skipped) = match count(client, seek_request(address, group, start, true)).await {
+        Ok(ahead) => ("", stored.saturating_sub(ahead)),
+        // Counting from a position needs the right to administer the address.
+        Err(failure) if failure.code == Code::NotAllowed.text() => ("up to ", stored),
+        // Another process has created the first group meanwhile.
+        Err(failure) if failure.code == Code::NoSuchGroup.text() => return Ok(()),
+        Err(failure) => return Err(failure),
+    };
+    if skipped == 0 {
+        return Ok(());
+    }
+    let skipped = messages(skipped);
+    discard.allow(format!("skip {bound}{skipped} that {address} keeps for its first group")).await
+}
+
+pub(crate) fn seek_request(
+    address: &Address,
+    group: &GroupName,
+    start: StartAt,
+    dry_run: bool,
+) -> AdminRequest {
+    AdminRequest::GroupSeek { address: address.clone(), group: group.clone(), start, dry_run }
+}

@@ -1,0 +1,367 @@
+//! Runs a local cluster of separate processes, without a supervisor. `cluster.json` lists the
+//! nodes.
+
+pub(crate) mod directory;
+mod health;
+pub(crate) mod ports;
+mod process;
+
+use std::{collections::BTreeMap, fs, path::Path, time::Instant};
+
+use rustix::process::Signal;
+use swarmmq_protocol::time::WallTime;
+
+use self::{
+    directory::{RolesOf, STOP_TIME_MAX, existing, has_roles, local, lock, refuse_leftovers},
+    health::{wait_member, wait_settled},
+    process::{
+        POLL, Starting, is_node, not_ready, serves, signal, spawn, start_time_max, wait_gone,
+    },
+};
+use super::output::{Failure, Outcomes};
+
+pub(crate) use self::directory::{Cluster, parse_roles};
+
+/// Options that only apply to a new cluster.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Make<'a> {
+    pub(crate) backup: Option<Backup<'a>>,
+    pub(crate) insecure_plaintext: bool,
+    pub(crate) shards: Option<u32>,
+}
+
+/// The content of a new cluster.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Backup<'a> {
+    pub(crate) location: &'a str,
+    pub(crate) at: Option<WallTime>,
+    pub(crate) keys_from: &'a Path,
+}
+
+/// `dev up`.
+pub(crate) fn up(
+    directory: &Path,
+    nodes: Option<u16>,
+    base_port: Option<u16>,
+    roles: &[RolesOf],
+    make: Make<'_>,
+) -> Outcomes<Cluster> {
+    let there =
+        if Cluster::path(directory).exists() { Some(Cluster::load(directory)?) } else { None };
+    let nodes = nodes.unwrap_or_else(|| there.map_or(1, |cluster| cluster.nodes.len() as u16));
+    if base_port.is_some() {
+        ports::block(nodes, base_port)?;
+    }
+    if let Some(of) = roles.iter().find(|of| !(1..=nodes).contains(&of.node)) {
+        return Err(Failure::usage(
+            format!("--roles {}=...: the cluster has only nodes 1 to {nodes}", of.node),
+            "correct --roles or --nodes",
+        ));
+    }
+    if roles.iter().any(|of| of.node == 1 && !of.roles.contains(&"store")) {
+        return Err(Failure::usage(
+            "--roles 1=...: node 1 creates the cluster and holds its first data, so it needs the role store",
+            "add store to the roles of node 1",
+        ));
+    }
+    fs::create_dir_all(directory).map_err(|error| local(directory, &error))?;
+    let directory = &directory.canonicalize().map_err(|error| local(directory, &error))?;
+    let _lock = lock(directory)?;
+    let (mut cluster, _ports) = if Cluster::path(directory).exists() {
+        let cluster = Cluster::load(directory)?;
+        if make.backup.is_some() {
+            return Err(Failure::local(
+                format!("{} contains a cluster; nothing was changed", directory.display()),
+                "restore into another --dir, or omit --restore to start this cluster",
+            ));
+        }
+        refuse_another(directory, &cluster, nodes, base_port, roles, make.shards)?;
+        if make.insecure_plaintext && cluster.is_encrypted(directory) {
+            return Err(Failure::usage(
+                format!("{} contains a cluster with TLS; nothing was changed", directory.display()),
+                "omit --insecure-plaintext, or use another --dir",
+            ));
+        }
+        (cluster, None)
+    } else {
+        refuse_leftovers(directory)?;
+        let (cluster, ports) = Cluster::make(directory, nodes, base_port, roles, make)?;
+        (cluster, Some(ports))
+    };
+    let all: Vec<u16> = cluster.nodes.iter().map(|node| node.id).collect();
+    start_nodes(directory, &mut cluster, &all)?;
+    Ok(cluster)
+}
+
+/// Fails if the options contradict the existing cluster. `dev up` starts it unchanged.
+fn refuse_another(
+    directory: &Path,
+    cluster: &Cluster,
+    nodes: u16,
+    base_port: Option<u16>,
+    roles: &[RolesOf],
+    shards: Option<u32>,
+) -> Outcomes<()> {
+    let base = cluster.nodes.first().and_then(|node| directory::port_of(&node.client));
+    if base_port.is_some() && base_port != base {
+        return Err(Failure::usage(
+            format!(
+                "{} contains a cluster with other ports; nothing was changed",
+                directory.display()
+            ),
+            "omit --base-port, or use another --dir",
+        ));
+    }
+    if cluster.nodes.len() != usize::from(nodes) {
+        return Err(Failure::usage(
+            format!(
+                "{} contains a cluster of {} nodes; nothing was changed",
+                directory.display(),
+                cluster.nodes.len()
+            ),
+            format!(
+                "use --nodes {}, another --dir for a new cluster, or `swarmmq node add` to add a node",
+                cluster.nodes.len()
+            ),
+        ));
+    }
+    if let Some((wanted, first)) = shards.zip(cluster.nodes.first())
+        && let Some(there) = swarmmq_server::shard_count_of(&first.data)?
+        && there != wanted
+    {
+        return Err(Failure::usage(
+            format!(
+                "{} contains a cluster of {there} shards, which cannot be changed",
+                directory.display()
+            ),
+            "omit --shards, or use another --dir",
+        ));
+    }
+    for of in roles {
+        if !has_roles(cluster.node(of.node)?, &of.roles) {
+            return Err(Failure::usage(
+                format!(
+                    "node {} of the cluster in {} has other roles; nothing was changed",
+                    of.node,
+                    directory.display()
+                ),
+                "omit --roles; to change the roles of a node, edit its node.toml",
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Starts the stopped nodes among `ids` at the same time. Waits until they serve and the cluster
+/// has settled.
+fn start_nodes(directory: &Path, cluster: &mut Cluster, ids: &[u16]) -> Outcomes<()> {
+    // Reserves their ports while they start, so that no new cluster takes them.
+    let first_ports = cluster.nodes.iter().filter(|node| ids.contains(&node.id));
+    let _held: Vec<_> =
+        first_ports.filter_map(|node| directory::port_of(&node.client)).map(ports::hold).collect();
+    let started = serve_all(directory, cluster, ids);
+    started.and_then(|mut started| wait_settled(cluster, &mut started)).inspect_err(|_| {
+        for node in &mut cluster.nodes {
+            node.pid = node.pid.filter(|pid| is_node(*pid, &node.config));
+        }
+        // The failure to start matters more than a failure to save.
+        let _unsaved = cluster.save(directory).is_err();
+    })
+}
+
+/// Starts nodes and waits until all of `ids` serve. Returns those that it started.
+///
+/// A node that was killed a moment ago looks alive until its process ends. It is started then.
+fn serve_all(
+    directory: &Path,
+    cluster: &mut Cluster,
+    ids: &[u16],
+) -> Outcomes<BTreeMap<u16, Starting>> {
+    let patience = start_time_max(cluster);
+    let deadline = Instant::now() + patience;
+    let mut started: BTreeMap<u16, Starting> = BTreeMap::new();
+    let mut waiting = ids.to_vec();
+    loop {
+        for id in &waiting {
+            let node = cluster.node_mut(*id)?;
+            if !started.contains_key(id) {
+                node.pid = node.pid.filter(|pid| is_node(*pid, &node.config));
+            }
+            if node.pid.is_none() {
+                started.insert(*id, spawn(directory, cluster, *id)?);
+            }
+        }
+        let alone = cluster.nodes.iter().any(|node| node.pid.is_none());
+        let mut left = Vec::new();
+        for id in waiting {
+            let node = cluster.node(id)?;
+            let is_up = match started.get_mut(&id) {
+                Some(starting) => starting.is_up(node, alone)?,
+                None => {
+                    serves(&node.admin, alone)
+                        && node.pid.is_some_and(|pid| is_node(pid, &node.config))
+                }
+            };
+            if !is_up {
+                left.push(id);
+            }
+        }
+        let Some(first) = left.first() else { return Ok(started) };
+        if Instant::now() > deadline {
+            return Err(not_ready(cluster.node(*first)?, patience));
+        }
+        std::thread::sleep(POLL);
+        waiting = left;
+    }
+}
+
+/// `dev start N`.
+pub(crate) fn start(directory: &Path, id: u16) -> Outcomes<Cluster> {
+    let directory = existing(directory)?;
+    let _lock = lock(&directory)?;
+    let mut cluster = Cluster::load(&directory)?;
+    cluster.node(id)?;
+    start_nodes(&directory, &mut cluster, &[id])?;
+    Ok(cluster)
+}
+
+/// `node add`: adds a node with the next number, which is also returned.
+pub(crate) fn add(directory: &Path, roles: &[&str]) -> Outcomes<(Cluster, u16)> {
+    let directory = existing(directory)?;
+    let _lock = lock(&directory)?;
+    let mut cluster = Cluster::load(&directory)?;
+    if cluster.servers().is_empty() {
+        return Err(Failure::new(
+            3,
+            "unreachable",
+            "no node of this cluster is running, so a new node cannot join",
+            "start the cluster with `swarmmq dev up`",
+        ));
+    }
+    let (id, _ports) = cluster.extend(&directory, roles)?;
+    start_nodes(&directory, &mut cluster, &[id])?;
+    wait_member(&cluster, id)?;
+    Ok((cluster, id))
+}
+
+/// Stops a node that was removed from its cluster, if it still runs, and deletes it from
+/// `cluster.json`.
+pub(crate) fn forget(directory: &Path, id: u16) -> Outcomes<()> {
+    let directory = existing(directory)?;
+    let _lock = lock(&directory)?;
+    let mut cluster = Cluster::load(&directory)?;
+    let Ok(node) = cluster.node(id) else { return Ok(()) };
+    if let Some(pid) = node.pid {
+        end(pid, id, Signal::TERM)?;
+    }
+    cluster.nodes.retain(|node| node.id != id);
+    cluster.save(&directory)
+}
+
+/// Sends a signal and waits for the process to end.
+fn end(pid: i32, id: u16, with: Signal) -> Outcomes<()> {
+    signal(pid, with);
+    if wait_gone(pid, STOP_TIME_MAX) {
+        return Ok(());
+    }
+    let hint = if with == Signal::KILL {
+        "its disk may be blocked: check the kernel log (`dmesg`)"
+    } else {
+        "kill it with `swarmmq dev kill N`"
+    };
+    Err(Failure::new(1, "still_running", format!("node {id} did not stop in time"), hint))
+}
+
+fn end_one(directory: &Path, id: u16, with: Signal) -> Outcomes<Cluster> {
+    let directory = existing(directory)?;
+    let _lock = lock(&directory)?;
+    let mut cluster = Cluster::load(&directory)?;
+    let Some(pid) = cluster.node_mut(id)?.pid.take() else {
+        cluster.save(&directory)?;
+        return Err(Failure::new(
+            1,
+            "not_running",
+            format!("node {id} is not running"),
+            "`swarmmq dev status` shows which nodes run",
+        ));
+    };
+    end(pid, id, with)?;
+    cluster.save(&directory)?;
+    Ok(cluster)
+}
+
+/// Sends a node a signal that does not end its process.
+pub(crate) fn signal_node(directory: &Path, id: u16, what: Signal) -> Outcomes<()> {
+    let cluster = Cluster::load(directory)?;
+    match cluster.node(id)?.pid {
+        Some(pid) if signal(pid, what) => Ok(()),
+        _ => Err(Failure::new(
+            1,
+            "not_running",
+            format!("node {id} is not running"),
+            "`swarmmq dev status` shows which nodes run",
+        )),
+    }
+}
+
+/// `dev kill N`: SIGKILL.
+pub(crate) fn kill(directory: &Path, id: u16) -> Outcomes<Cluster> {
+    end_one(directory, id, Signal::KILL)
+}
+
+/// `dev stop N`: SIGTERM.
+pub(crate) fn stop(directory: &Path, id: u16) -> Outcomes<Cluster> {
+    end_one(directory, id, Signal::TERM)
+}
+
+/// `dev down`: sends SIGTERM to all nodes and keeps their data.
+pub(crate) fn down(directory: &Path) -> Outcomes<Cluster> {
+    let directory = existing(directory)?;
+    let _lock = lock(&directory)?;
+    let mut cluster = Cluster::load(&directory)?;
+    for pid in cluster.nodes.iter().filter_map(|node| node.pid) {
+        signal(pid, Signal::TERM);
+    }
+    let mut stuck = Vec::new();
+    for node in &mut cluster.nodes {
+        let Some(pid) = node.pid else { continue };
+        if wait_gone(pid, STOP_TIME_MAX) {
+            node.pid = None;
+        } else {
+            stuck.push(node.id);
+        }
+    }
+    cluster.save(&directory)?;
+    if stuck.is_empty() {
+        return Ok(cluster);
+    }
+    Err(Failure::new(
+        1,
+        "still_running",
+        format!("nodes {stuck:?} did not stop in time"),
+        "kill each with `swarmmq dev kill N`",
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn impossible_roles_are_refused_before_anything_is_created() {
+        let refused = |node, role| {
+            up(
+                Path::new("unused"),
+                Some(3),
+                None,
+                &[RolesOf { node, roles: vec![role] }],
+                Make::default(),
+            )
+            .unwrap_err()
+        };
+        assert!(refused(4, "store").message.contains("nodes 1 to 3"));
+        let failure = refused(1, "ingress");
+        assert!(failure.exit == 2 && failure.message.contains("store"), "{failure:?}");
+        assert!(!Path::new("unused").exists());
+    }
+}

@@ -1,0 +1,194 @@
+//! Starts, identifies, signals and waits for the processes of a local cluster. There is no
+//! supervisor.
+
+use std::{
+    fs::{self, OpenOptions},
+    io::{Read, Write},
+    net::{SocketAddr, TcpStream},
+    path::Path,
+    process::{Child, Command, Stdio},
+    time::{Duration, Instant},
+};
+
+use rustix::{
+    event::{PollFd, PollFlags, Timespec, poll},
+    process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open},
+};
+
+use super::directory::{Cluster, Node, STOP_TIME_MAX, local};
+use crate::support::output::{Failure, Outcomes};
+
+/// Longest wait for a node to serve.
+pub(crate) const START_TIME_MAX: Duration = Duration::from_secs(20);
+/// Further wait for each full segment of log, which a node reads or receives before it is ready.
+const SEGMENT_TIME_MAX: Duration = Duration::from_secs(10);
+/// Polling interval where no event is available.
+pub(crate) const POLL: Duration = Duration::from_millis(10);
+
+/// Whether `pid` is the node with this `config`. The system may have reused the number.
+///
+/// If the process is ending, waits for it, because it still holds its data directory and ports.
+pub(crate) fn is_node(pid: i32, config: &Path) -> bool {
+    let Ok(line) = fs::read(format!("/proc/{pid}/cmdline")) else { return false };
+    if line.is_empty() {
+        // The process has released its memory, but perhaps not its files. A zombie counts as ended
+        // at once.
+        wait_gone(pid, STOP_TIME_MAX);
+        return false;
+    }
+    let words: Vec<&[u8]> = line.split(|byte| *byte == 0).collect();
+    words.contains(&b"node".as_slice()) && words.contains(&config.as_os_str().as_encoded_bytes())
+}
+
+/// Waits until all threads of a process have ended and its files are closed. Returns false after
+/// `limit`.
+pub(crate) fn wait_gone(pid: i32, limit: Duration) -> bool {
+    let Some(pid) = Pid::from_raw(pid) else { return true };
+    // Fails only if the process no longer exists.
+    let Ok(process) = pidfd_open(pid, PidfdFlags::empty()) else { return true };
+    let deadline = Instant::now() + limit;
+    loop {
+        let left = deadline.saturating_duration_since(Instant::now());
+        let left = Timespec { tv_sec: left.as_secs() as _, tv_nsec: left.subsec_nanos().into() };
+        match poll(&mut [PollFd::new(&process, PollFlags::IN)], Some(&left)) {
+            Ok(0) => return false,
+            Ok(_) => return true,
+            // A signal interrupted the wait.
+            Err(_) if Instant::now() < deadline => {}
+            Err(_) => return false,
+        }
+    }
+}
+
+pub(crate) fn signal(pid: i32, signal: Signal) -> bool {
+    Pid::from_raw(pid).is_some_and(|pid| kill_process(pid, signal).is_ok())
+}
+
+/// A node that was just started and may not serve yet.
+pub(crate) struct Starting {
+    pub(crate) id: u16,
+    child: Child,
+    written_before: usize,
+}
+
+/// Starts a node and records its process in `cluster.json` at once, so that a running node is never
+/// forgotten.
+pub(crate) fn spawn(directory: &Path, cluster: &mut Cluster, id: u16) -> Outcomes<Starting> {
+    let node = cluster.node(id)?.clone();
+    let log = node.log();
+    let written_before = fs::metadata(&log).map_or(0, |metadata| metadata.len()) as usize;
+    let output = OpenOptions::new()
+        .create(true)
+        .append(true)
+        .open(&log)
+        .map_err(|error| local(directory, &error))?;
+    let errors = output.try_clone().map_err(|error| local(directory, &error))?;
+    let program = std::env::current_exe().map_err(|error| local(directory, &error))?;
+    let child = Command::new(program)
+        .args(["node", "--own-session", "--config"])
+        .arg(&node.config)
+        .env_remove("SWARMMQ_KEYRING")
+        .stdin(Stdio::null())
+        .stdout(output)
+        .stderr(errors)
+        .spawn()
+        .map_err(|error| {
+            Failure::local(
+                format!("cannot start node {id}: {error}"),
+                "check that the swarmmq program is executable",
+            )
+        })?;
+    cluster.node_mut(id)?.pid = i32::try_from(child.id()).ok();
+    cluster.save(directory)?;
+    Ok(Starting { id, child, written_before })
+}
+
+impl Starting {
+    /// Whether the node serves. Fails with the reason if it has ended.
+    ///
+    /// * `alone`: too few other nodes run for every shard to have a leader, so leaders are not
+    ///   required.
+    pub(crate) fn is_up(&mut self, node: &Node, alone: bool) -> Outcomes<bool> {
+        // Checked first: another process may respond on this port.
+        self.has_not_ended(node)?;
+        Ok(serves(&node.admin, alone))
+    }
+
+    /// Fails with the reason if the node has ended.
+    pub(crate) fn has_not_ended(&mut self, node: &Node) -> Outcomes<()> {
+        match self.child.try_wait() {
+            Ok(Some(status)) => Err(self.why_it_ended(node, status.code())),
+            _ => Ok(()),
+        }
+    }
+
+    fn why_it_ended(&self, node: &Node, code: Option<i32>) -> Failure {
+        let log = fs::read(node.log()).unwrap_or_default();
+        let log = String::from_utf8_lossy(log.get(self.written_before..).unwrap_or_default())
+            .into_owned();
+        let line = |mark: &str| {
+            log.lines().find_map(|line| line.trim().strip_prefix(mark).map(str::to_owned))
+        };
+        let message = line("error: ").unwrap_or_else(|| format!("exit code {code:?}"));
+        let hint =
+            line("next: ").unwrap_or_else(|| format!("read its log: {}", node.log().display()));
+        let exit = code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1);
+        Failure::new(
+            exit.max(1),
+            "node_ended",
+            format!("node {} stopped during its start: {message}", self.id),
+            hint,
+        )
+    }
+}
+
+/// Longest wait for the nodes of this cluster to serve.
+pub(crate) fn start_time_max(cluster: &Cluster) -> Duration {
+    let segments = |node: &Node| {
+        let files = node.data.join("log").read_dir().into_iter().flatten().flatten();
+        files.filter(|file| file.path().extension().is_some_and(|ending| ending == "seg")).count()
+            as u32
+    };
+    START_TIME_MAX
+        + SEGMENT_TIME_MAX * cluster.nodes.iter().map(segments).max().unwrap_or(0).saturating_sub(1)
+}
+
+pub(crate) fn not_ready(node: &Node, waited: Duration) -> Failure {
+    Failure::new(
+        3,
+        "not_ready",
+        format!("node {} runs but does not serve after {} s", node.id, waited.as_secs()),
+        format!("read its log: {}", node.log().display()),
+    )
+}
+
+/// Whether a node is ready. With `alone`, replicas that wait for other nodes do not count.
+pub(crate) fn serves(admin: &str, alone: bool) -> bool {
+    let Some(response) = http_get(admin, "/readyz") else { return false };
+    response.starts_with("HTTP/1.1 200")
+        || alone
+            && ["not in sync yet", "no leader", "majority"].iter().any(|it| response.contains(it))
+}
+
+/// Sends a GET request on loopback and returns the response with its head.
+fn http_get(address: &str, path: &str) -> Option<String> {
+    let address: SocketAddr = address.parse().ok()?;
+    let mut stream = TcpStream::connect_timeout(&address, Duration::from_millis(500)).ok()?;
+    stream.set_read_timeout(Some(Duration::from_secs(2))).ok()?;
+    write!(stream, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").ok()?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response).ok()?;
+    Some(response)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_processes_are_not_mistaken_for_nodes() {
+        let own = i32::try_from(std::process::id()).unwrap();
+        assert!(!is_node(own, Path::new("d/node-1/node.toml")));
+        assert!(!is_node(i32::MAX, Path::new("d/node-1/node.toml")));
+    }
+}

@@ -1,0 +1,298 @@
+//! Parses durations, sizes, times and other values of the command line, and formats durations and
+//! times.
+
+use std::{
+    ops::Range,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use swarmmq_protocol::{
+    admin::Order,
+    frame::StartAt,
+    size::parse_size,
+    time::{WallTime, parse_duration, parse_rfc3339},
+};
+
+pub(crate) use swarmmq_protocol::time::rfc3339;
+
+/// Plain numbers that are points in time: seconds since 1970, from 2001 to 2286. Smaller ones may
+/// mean an offset, a date or seconds ago; larger ones are probably milliseconds.
+const EPOCH_SECONDS: Range<f64> = 1e9..1e10;
+/// How far the clock of the user may be ahead of this machine's.
+const AHEAD_MAX: Duration = Duration::from_secs(60);
+
+/// Parses a time to wait or to work: `1.5s`, `200ms`, `2m`, `1h`, `7d`, or a number of seconds.
+pub(crate) fn duration(text: &str) -> Result<Duration, String> {
+    let seconds = || text.parse::<f64>().ok().and_then(|_| parse_duration(&format!("{text}s")));
+    parse_duration(text)
+        .or_else(seconds)
+        .ok_or_else(|| format!("{text:?} is not a duration; examples: 200ms, 30s, 10min, 1h, 7d"))
+}
+
+/// Parses a time after which something is deleted. It needs its unit.
+pub(crate) fn retention(text: &str) -> Result<Duration, String> {
+    duration(text)?;
+    parse_duration(text).ok_or_else(|| {
+        format!("{text:?} needs a unit, such as {text}d for days or {text}h for hours")
+    })
+}
+
+/// Parses a [`retention`] of backups or keys, where `6m` may mean six months.
+pub(crate) fn long_retention(text: &str) -> Result<Duration, String> {
+    let time = retention(text)?;
+    if text.ends_with('m') {
+        return Err(format!(
+            "{text:?} may mean minutes or months; write {text}in, or days as in 30d"
+        ));
+    }
+    Ok(time)
+}
+
+/// Formats a duration, such as `7 d`, `90 min` or `1.5 s`, in the largest unit that gives a whole
+/// number.
+pub(crate) fn time_span(span: Duration) -> String {
+    let seconds = span.as_secs();
+    let units = [(86_400, "d"), (3600, "h"), (60, "min")];
+    let whole = units.iter().find(|(unit, _)| seconds >= *unit && seconds.is_multiple_of(*unit));
+    match whole.filter(|_| span.subsec_nanos() == 0) {
+        Some((unit, name)) => format!("{} {name}", seconds / unit),
+        None => format!("{} s", span.as_secs_f64()),
+    }
+}
+
+/// Parses `1024`, `1KiB` or `8MiB`. Plain numbers are bytes.
+pub(crate) fn bytes(text: &str) -> Result<u64, String> {
+    parse_size(text)
+        .ok_or_else(|| format!("{text:?} is not a size; examples: 1024, 16KiB, 8MiB, 2GiB"))
+}
+
+/// Parses a shell command. An empty one, usually from an unset variable, would acknowledge every
+/// message.
+pub(crate) fn command(text: &str) -> Result<String, String> {
+    if text.trim().is_empty() {
+        Err("the command is empty".to_owned())
+    } else {
+        Ok(text.to_owned())
+    }
+}
+
+/// Parses `name=value`.
+pub(crate) fn header(text: &str) -> Result<(String, String), String> {
+    match text.split_once('=') {
+        Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
+        _ => Err(format!("{text:?} is not a header; write name=value")),
+    }
+}
+
+/// Whether bytes are text, in UTF-8 or in an encoding with one byte per character.
+///
+/// Text has no zero byte. Outside UTF-8, it also has no control characters that are unusual in
+/// text.
+pub(crate) fn is_text(bytes: &[u8]) -> bool {
+    // The bytes may end within a character.
+    let is_utf8 =
+        std::str::from_utf8(bytes).map_or_else(|error| error.error_len().is_none(), |_| true);
+    let is_foreign = |byte: &u8| match byte {
+        0 => true,
+        1..=6 | 14..=26 | 28..=31 => !is_utf8,
+        _ => false,
+    };
+    !bytes.iter().any(is_foreign)
+}
+
+/// Parses `total`, `key` or `none`.
+pub(crate) fn order(text: &str) -> Result<Order, String> {
+    Order::parse(text)
+        .ok_or_else(|| format!("{text:?} is not an order; orders are total, key, none"))
+}
+
+/// Parses `start`, `end`, or a [`time`] that is not in the future, where it would mean `end`.
+pub(crate) fn start(text: &str) -> Result<StartAt, String> {
+    match text {
+        "start" => Ok(StartAt::Oldest),
+        "end" => Ok(StartAt::End),
+        _ => match time(text).map_err(|why| format!("{why}; or start, or end"))? {
+            time if time > now().plus(AHEAD_MAX) => {
+                Err(format!("{} is in the future; times without an offset are UTC", rfc3339(time)))
+            }
+            time => Ok(StartAt::Time(time)),
+        },
+    }
+}
+
+const TIMES: &str = "2h (ago), 03:15 (UTC), 2026-01-31T12:00:00Z";
+
+/// Parses `now`, `2h` or `-2h` (ago), the latest occurrence of a time of day, a date, an RFC 3339
+/// time, or [`EPOCH_SECONDS`]. Without an offset it is UTC.
+pub(crate) fn time(text: &str) -> Result<WallTime, String> {
+    time_from(now(), text).ok_or_else(|| match text.parse::<f64>() {
+        Ok(_) => format!(
+            "{text:?} is ambiguous: a plain number must be seconds since 1970, with 10 digits; other examples: {TIMES}"
+        ),
+        Err(_) => format!("{text:?} is not a time; examples: {TIMES}"),
+    })
+}
+
+/// Parses a [`time`] of the history, which is only read: a small plain number is seconds ago.
+pub(crate) fn past(text: &str) -> Result<WallTime, String> {
+    match text.parse::<f64>() {
+        Ok(seconds) if seconds.abs() < EPOCH_SECONDS.start => time(&format!("{text}s")),
+        _ => time(text),
+    }
+}
+
+fn time_from(now: WallTime, text: &str) -> Option<WallTime> {
+    const DAY_MS: u64 = 86_400_000;
+    let completed = |text: &str| {
+        ["", "Z", ":00Z", "T00:00:00Z"]
+            .iter()
+            .find_map(|end| parse_rfc3339(&format!("{text}{end}")))
+    };
+    if text == "now" {
+        return Some(now);
+    }
+    if let Ok(seconds) = text.parse::<f64>() {
+        return EPOCH_SECONDS.contains(&seconds).then_some(WallTime((seconds * 1000.0) as u64));
+    }
+    if let Some(ago) = parse_duration(text.strip_prefix('-').unwrap_or(text)) {
+        return Some(WallTime(now.0.saturating_sub(ago.as_millis().try_into().ok()?)));
+    }
+    let today = completed(&format!("{}{text}", &rfc3339(now)[..11]));
+    let latest = today.map(|time| {
+        if time > now.plus(AHEAD_MAX) { WallTime(time.0.saturating_sub(DAY_MS)) } else { time }
+    });
+    latest.or_else(|| completed(text))
+}
+
+/// Current time of the wall clock.
+pub(crate) fn now() -> WallTime {
+    WallTime(
+        SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64),
+    )
+}
+
+/// Parses one or more HOST:PORT, separated by commas.
+pub(crate) fn servers(text: &str) -> Result<Vec<String>, String> {
+    let servers: Vec<String> = text.split(',').map(|server| server.trim().to_owned()).collect();
+    for server in &servers {
+        let valid = server.rsplit_once(':').is_some_and(|(host, port)| {
+            !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
+        });
+        if !valid {
+            return Err(format!(
+                "{server:?} is not a server address; write HOST:PORT, several separated by commas"
+            ));
+        }
+    }
+    Ok(servers)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_is_never_meant_to_be_in_the_future() {
+        let now = time("2026-01-31T12:00:00Z").unwrap();
+        for (text, meant) in [
+            ("now", "31T12:00:00"),
+            ("2h", "31T10:00:00"),
+            ("-90s", "31T11:58:30"),
+            ("03:15", "31T03:15:00"),
+            ("23:15:07", "30T23:15:07"),
+            ("2026-01-02", "02T00:00:00"),
+            ("2026-01-02 03:04", "02T03:04:00"),
+            ("1767225600", "01T00:00:00"),
+        ] {
+            assert_eq!(
+                time_from(now, text).map(rfc3339),
+                Some(format!("2026-01-{meant}.000Z")),
+                "{text}"
+            );
+        }
+        assert_eq!(
+            [time_from(now, "25:00"), time_from(now, "soon"), time_from(now, "")],
+            [None; 3]
+        );
+    }
+
+    #[test]
+    fn all_commands_take_the_same_times_but_for_small_plain_numbers() {
+        for text in ["12h", "-12h", "03:15", "2026-01-31", "now"] {
+            assert!(start(text).is_ok() && time(text).is_ok() && past(text).is_ok(), "{text}");
+        }
+        for ambiguous in ["0", "90", "-90", "20260131", "1767225600000", "1767225600000000"] {
+            assert!(start(ambiguous).is_err() && time(ambiguous).is_err(), "{ambiguous}");
+        }
+        assert!(start("2200-01-01").unwrap_err().contains("future"));
+        assert!(now().since(past("90").unwrap()).as_secs().abs_diff(90) < 60);
+    }
+
+    #[test]
+    fn durations_and_sizes_have_units() {
+        assert_eq!(duration("5"), Ok(Duration::from_secs(5)));
+        assert_eq!(duration("200ms"), Ok(Duration::from_millis(200)));
+        assert_eq!(duration("1.5h"), Ok(Duration::from_secs(5400)));
+        assert!(duration("5 parsecs").is_err() && duration("").is_err() && duration("-1").is_err());
+        assert!(retention("7").is_err() && long_retention("7").is_err());
+        assert_eq!(retention("0"), Ok(Duration::ZERO));
+        assert!(long_retention("6m").is_err());
+        assert_eq!(long_retention("6min"), retention("6m"));
+        assert_eq!(bytes("16KiB"), Ok(16_384));
+        assert_eq!(bytes("7"), Ok(7));
+        assert!(bytes("1kb").is_err() && bytes("99999999999GiB").is_err());
+    }
+
+    #[test]
+    fn times_are_written_and_read_back() {
+        for (millis, text) in [
+            (0, "1970-01-01T00:00:00.000Z"),
+            (951_782_400_000, "2000-02-29T00:00:00.000Z"),
+            (1_763_969_445_678, "2025-11-24T07:30:45.678Z"),
+        ] {
+            assert_eq!(rfc3339(WallTime(millis)), text);
+            assert_eq!(start(text), Ok(StartAt::Time(WallTime(millis))));
+        }
+        assert_eq!(start("2000-02-29T00:00:00Z"), Ok(StartAt::Time(WallTime(951_782_400_000))));
+        assert_eq!(start("start"), Ok(StartAt::Oldest));
+        assert_eq!(
+            start("2000-02-29T02:00:00+02:00"),
+            Ok(StartAt::Time(WallTime(951_782_400_000)))
+        );
+        assert_eq!(start("1763969445"), Ok(StartAt::Time(WallTime(1_763_969_445_000))));
+        let Ok(StartAt::Time(ago)) = start("-1h") else { panic!("-1h is a time") };
+        assert!((3_599_000..3_700_000).contains(&(now().0 - ago.0)));
+        let bad = ["yesterday", "nan", "2000-13-01T00:00:00Z", "2001-02-29T00:00:00Z", "-", ""];
+        for bad in bad {
+            assert!(start(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn text_is_recognised_in_common_encodings_and_binary_files_are_not() {
+        let texts = [
+            "".as_bytes(),
+            "caf\u{e9}\tx\n".as_bytes(),
+            b"caf\xe9 in Latin-1\r\n",
+            b"8=FIX.4.4\x019=12\x01",
+            b"cut within a character \xc3",
+        ];
+        texts.iter().for_each(|text| assert!(is_text(text), "{text:?}"));
+        let others = [b"PK\x03\x04\n\0\xff".as_slice(), b"a\0b", b"\x1f\x8b\x08\x08\xff\x02\x03"];
+        others.iter().for_each(|bytes| assert!(!is_text(bytes), "{bytes:?}"));
+    }
+
+    #[test]
+    fn servers_are_hosts_with_ports() {
+        assert_eq!(servers("a:1, [::1]:7420"), Ok(vec!["a:1".to_owned(), "[::1]:7420".to_owned()]));
+        for bad in ["", "a", "a:", ":1", "a:0", "a:70000", "a:1,"] {
+            assert!(servers(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn headers_have_a_name_and_a_value() {
+        assert_eq!(header("a=b=c"), Ok(("a".to_owned(), "b=c".to_owned())));
+        assert!(header("a").is_err() && header("=b").is_err());
+    }
+}

@@ -1,0 +1,76 @@
+//! Creates a new cluster from a backup, on the disk of its first node.
+
+use std::path::Path;
+
+use swarmmq_backup::{Gap, RestorePoint};
+use swarmmq_client::ClusterId;
+use swarmmq_seal::{ClientKeyring, OpenError, Opener};
+use swarmmq_server::RestorePlan;
+
+use super::{
+    output::{Failure, Outcomes, note, progress},
+    parse,
+};
+
+pub(crate) fn warn_of_gap(Gap { shards, missing_max }: &Gap) {
+    let missing = match missing_max {
+        0 => "no message is missing".to_owned(),
+        _ => format!(
+            "up to {missing_max} messages are missing that were settled or deleted before a backup saw them"
+        ),
+    };
+    if *shards > 0 {
+        note(format!(
+            "warning: in {shards} of the shards, the backups lack the log of this moment or its stamps are wrong: settled messages may come again; {missing}"
+        ));
+    }
+}
+
+pub(crate) fn plan(point: &RestorePoint<'_>) -> RestorePlan {
+    let ((messages, bytes), backup) = (point.size(), &point.manifest);
+    let admission_key = Some(backup.admission_key);
+    RestorePlan {
+        origin: backup.cluster_id(),
+        shard_count: backup.shard_count(),
+        open_join: false,
+        admission_key,
+        messages,
+        bytes,
+    }
+}
+
+/// Creates a cluster with the content of `point` on the node of this `node.toml`.
+pub(crate) async fn into_node(
+    point: RestorePoint<'_>,
+    plan: RestorePlan,
+    config: &Path,
+) -> Outcomes<ClusterId> {
+    let mut disk = plan.begin(config)?;
+    let progress = progress("restored");
+    let written = point.write_log(disk.new_log(), parse::now(), |batch| {
+        batch.writes.iter().for_each(|write| progress(write.bytes.len() as u64));
+        disk.write(batch).map_err(Failure::from)
+    });
+    written.await?;
+    Ok(disk.finish()?)
+}
+
+/// Refuses the keyring of another cluster. After a rotation of the admission key, one message
+/// tells.
+pub(crate) async fn check_keys(point: &RestorePoint<'_>, keyring: &ClientKeyring) -> Outcomes<()> {
+    if keyring.admission_key().fingerprint() == point.manifest.admission_key {
+        return Ok(());
+    }
+    for mut payloads in point.addresses().keys().flat_map(|address| point.messages(address, None)) {
+        if let Some((_, sealed)) = payloads.next().await? {
+            return Opener::new(keyring).open(sealed).map(drop).map_err(undecryptable);
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn undecryptable(error: OpenError) -> Failure {
+    let hint =
+        "use a keyring with the payload keys that the cluster of this backup had at that time";
+    Failure::new(4, "cannot_open", format!("cannot decrypt a message of the backup: {error}"), hint)
+}

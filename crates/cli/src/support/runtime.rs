@@ -1,0 +1,20 @@
+//! Runs asynchronous commands.
+
+use std::future::Future;
+
+use super::output::{Failure, Outcomes};
+
+/// Runs an asynchronous command to its end.
+pub(crate) fn wait<T>(command: impl Future<Output = Outcomes<T>>) -> Outcomes<T> {
+    runtime()?.block_on(command)
+}
+
+/// A single-threaded runtime.
+pub(crate) fn runtime() -> Outcomes<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|error| {
+        Failure::local(
+            format!("cannot start the runtime: {error}"),
+            "check the process limits (`ulimit -a`)",
+        )
+    })
+}
