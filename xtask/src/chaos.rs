@@ -78,9 +78,11 @@ pub(crate) fn run(words: &[&str]) -> ExitCode {
     }
     let began = Instant::now();
     let length = if long.is_empty() { "short" } else { "long" };
-    let Some((totals, ended_well)) =
-        run_tests(&["chaos_processes", "chaos_disks"], &names, ("SWARMMQ_CHAOS", length))
-    else {
+    let Some((totals, ended_well)) = run_tests(
+        &["chaos_processes::by_hand", "chaos_disks::by_hand"],
+        &names,
+        ("SWARMMQ_CHAOS", length),
+    ) else {
         return ExitCode::FAILURE;
     };
     let Totals { messages, faults, skipped, .. } = totals;
@@ -108,7 +110,7 @@ const REAL_NODES: &[&str] = &[
 /// Runs tests with real nodes one after another with a release build, and sums up their figures.
 /// `None`: they could not be started, which was reported.
 ///
-/// * `modules`: the test files, without their ending.
+/// * `modules`: paths of the modules that have the tests.
 /// * `names`: runs only tests whose names contain one of these. If empty, all.
 /// * `variable`: environment variable to set for the tests.
 pub(crate) fn run_tests(
@@ -148,7 +150,7 @@ fn list() -> std::io::Result<String> {
 fn choose<'a>(list: &'a str, modules: &[&str], names: &[&str]) -> Vec<&'a str> {
     list.lines()
         .filter_map(|line| line.strip_suffix(": test"))
-        .filter(|test| test.split_once("::").is_some_and(|(module, _)| modules.contains(&module)))
+        .filter(|test| test.rsplit_once("::").is_some_and(|(module, _)| modules.contains(&module)))
         .filter(|test| names.is_empty() || names.iter().any(|name| test.contains(name)))
         .collect()
 }

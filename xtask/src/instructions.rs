@@ -54,7 +54,7 @@ pub(crate) fn run(arguments: &[&str]) -> ExitCode {
     let has_valgrind =
         Command::new("valgrind").arg("--version").stdout(Stdio::null()).status().is_ok();
     if !has_valgrind {
-        println!("SKIPPED: valgrind is not installed");
+        step::skip("the counts: valgrind is not installed");
         return ExitCode::SUCCESS;
     }
     let build = step::build_tool("swarmmq-sim");

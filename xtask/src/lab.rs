@@ -219,7 +219,7 @@ fn skip_all(arguments: &Arguments, missing: &str) -> ExitCode {
 }
 
 fn skip(fault: &Fault, missing: &str) {
-    eprintln!("SKIPPED {}: it needs {missing}", fault.name);
+    crate::step::skip(&format!("{}: it needs {missing}", fault.name));
 }
 
 fn total(arguments: &Arguments, passed: usize, failed: usize, skipped: usize) {

@@ -29,7 +29,7 @@ pub(crate) fn run(words: &[&str]) -> ExitCode {
     if let Some(error) =
         needs.iter().find_map(|line| call(Command::new("sh").args(["-c", line])).err())
     {
-        eprintln!("SKIPPED the dashboard, alerts and spans: {error}");
+        step::skip(&format!("the dashboard, alerts and spans: {error}"));
         return ExitCode::SUCCESS;
     }
     check(words).unwrap_or_else(|error| {

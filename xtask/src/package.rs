@@ -65,7 +65,7 @@ pub(crate) fn run(arguments: &[&str]) -> ExitCode {
     let (mut passed, mut failed) = (0, 0);
     for (name, tool, make) in parts {
         if Command::new(tool).arg("--version").output().is_err() {
-            println!("SKIPPED {name}: {tool} is not installed");
+            step::skip(&format!("{name}: {tool} is not installed"));
             continue;
         }
         match make(&build) {
@@ -259,7 +259,7 @@ fn wheel(build: &Build) -> Result<PathBuf, String> {
         tool("python3", &[&script, &text(&build.program), &build.version, &text(&build.out)])?;
     let path = PathBuf::from(made.trim());
     if !has_environments() {
-        println!("SKIPPED the trial of the wheel: this python3 has no venv");
+        step::skip("the trial of the wheel: this python3 has no venv");
         return Ok(path);
     }
     let environment = build.out.join("venv");

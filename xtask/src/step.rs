@@ -38,10 +38,16 @@ pub(crate) fn tidy() -> ExitCode {
     if findings.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
+/// Reports a check that this machine cannot run. Under `.ci/run` that fails the command.
+pub(crate) fn skip(what: &str) {
+    assert!(std::env::var_os("SWARMMQ_NO_SKIPS").is_none(), "cannot check {what}");
+    eprintln!("SKIPPED {what}");
+}
+
 /// Builds the site that `book.toml` describes, if mdbook is installed.
 pub(crate) fn book() -> ExitCode {
     if let Err(error) = Command::new("mdbook").arg("--version").output() {
-        eprintln!("SKIPPED the site: it needs mdbook: {error}");
+        skip(&format!("the site: it needs mdbook: {error}"));
         return ExitCode::SUCCESS;
     }
     exit_code_of(Command::new("mdbook").arg("build"))

@@ -18,7 +18,10 @@ use std::{
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::Value;
 
-use crate::cluster::{Dev, Running, column, figures, get, last, ok, resident_bytes, until};
+use crate::{
+    cluster::{Dev, Running, column, figures, get, last, ok, resident_bytes, until},
+    machine::skip,
+};
 
 /// Time that an unauthenticated connection has, and the additional time until a test on a busy
 /// machine sees its end.
@@ -251,14 +254,7 @@ fn gossip_that_comes_again_is_not_taken() {
         .stdout(Stdio::null())
         .status();
     if !capturing.as_ref().is_ok_and(std::process::ExitStatus::success) {
-        // Prints directly to standard error, because the test harness hides the output of passing
-        // tests.
-        writeln!(
-            io::stderr(),
-            "SKIPPED gossip_that_comes_again_is_not_taken: it needs tcpdump and root: {capturing:?}"
-        )
-        .unwrap();
-        return;
+        return skip("replayed gossip", "tcpdump and root", &format!("{capturing:?}"));
     }
     let captured = payloads(&std::fs::read(&file).unwrap());
     assert!(captured.len() >= 100, "{} datagrams captured", captured.len());

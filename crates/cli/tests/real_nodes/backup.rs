@@ -12,7 +12,10 @@ use std::{
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::cluster::{Dev, Running, column, errors, exits, fails, last, lines, ok, signal, until};
+use crate::{
+    cluster::{Dev, Running, column, errors, exits, fails, last, lines, ok, signal, until},
+    machine::skip,
+};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -610,7 +613,7 @@ fn backups_under_load_survive_dying_nodes_and_have_every_acknowledged_message() 
 fn a_bucket_behind_tls_holds_backups() {
     let serves = Command::new("rclone").args(["serve", "s3", "--help"]).output();
     if !serves.is_ok_and(|help| String::from_utf8_lossy(&help.stdout).contains("--auth-key")) {
-        return eprintln!("SKIPPED a_bucket_behind_tls...: it needs rclone 1.65 or later");
+        return skip("a bucket behind TLS", "rclone 1.65 or later", "it cannot serve S3");
     }
     let dev = Dev::up_with(1, &["--shards", "2"]);
     fs::create_dir_all(dev.path("s3/bucket")).unwrap();

@@ -17,7 +17,7 @@ use serde_json::json;
 
 use crate::{
     cluster::{self, Dev, column, errors, exits, fails, fails_as_json, last, ok, until},
-    machine::free_address,
+    machine::{free_address, skip},
 };
 
 /// The value of a field in a keyring file.
@@ -553,13 +553,7 @@ fn a_full_disk_refuses_messages_keeps_what_it_has_and_recovers_without_a_restart
     // Declared before the cluster on it, so that it is dropped after the cluster.
     let disk = match SmallDisk::mount(360) {
         Ok(disk) => disk,
-        Err(why) => {
-            // Prints directly to standard error, because the test harness hides the output of
-            // passing tests.
-            let skipped = "SKIPPED a_full_disk_refuses_messages...: it needs root to mount a small file system";
-            writeln!(std::io::stderr(), "{skipped}: {why}").unwrap();
-            return;
-        }
+        Err(why) => return skip("a full disk", "root, to mount a small file system", &why),
     };
     let dev = Dev::nothing();
     std::os::unix::fs::symlink(disk.0.path(), dev.path(".swarmmq")).unwrap();

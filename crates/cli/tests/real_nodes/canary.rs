@@ -12,7 +12,7 @@
 use std::{
     fmt::Write as _,
     fs::{self, File},
-    io::{self, Read, Write},
+    io::{self, Read},
     os::unix::fs::FileExt,
     path::Path,
     process::Stdio,
@@ -27,6 +27,7 @@ use rustix::process::Signal;
 
 use crate::{
     cluster::{Dev, Running, column, errors, exits, last, ok, signal, until},
+    machine::skip,
     relay::Relay,
 };
 
@@ -396,11 +397,7 @@ fn check_secrets(dev: &Dev, is_encrypted: bool) {
     });
     files();
     if let Err(why) = searched {
-        // Prints directly to standard error, because the test harness hides the output of passing
-        // tests.
-        let skipped = "SKIPPED the memory in a_node_has_neither_messages_nor_their_keys...";
-        let mut console = io::stderr();
-        writeln!(console, "{skipped}: it needs to read another process's memory: {why}").unwrap();
+        skip("the search of a node's memory", "to read another process", &why.to_string());
     }
 }
 

@@ -4,7 +4,7 @@
 //!
 //! Power cuts and full disks need file systems in image files (root, loop devices, xfsprogs).
 //! Failed syncs need strace. Without them a test prints that it was skipped. `cargo x chaos` runs
-//! all tests; one of them also runs with all other tests.
+//! the tests in `by_hand`; the other one is among the long tests.
 
 use std::{
     fs::{self, File},
@@ -18,9 +18,10 @@ use rustix::{
 };
 
 use crate::{
-    chaos_run::{ChaosRun, is_long, is_requested, skip},
+    chaos_run::{ChaosRun, is_long},
     cluster::{signal, until},
     disk::Disk,
+    machine::skip,
     nodes::{Nodes, PATIENCE},
 };
 
@@ -41,9 +42,6 @@ fn data(disks: &[Disk], id: u16) -> Option<PathBuf> {
 
 /// Cuts the power of these nodes at once, and restores it.
 fn cut_power(name: &str, victims: &[usize]) {
-    if !is_requested() {
-        return;
-    }
     // Declared before the nodes on them, so that they are dropped after the nodes.
     let disks = match disks(NODES) {
         Ok(disks) => disks,
@@ -66,24 +64,6 @@ fn cut_power(name: &str, victims: &[usize]) {
         run.wait_progress();
     }
     run.end(&mut nodes);
-}
-
-#[test]
-#[ignore = "long"]
-fn a_power_cut_of_one_node_loses_nothing() {
-    cut_power("power cut of one", &[0]);
-}
-
-#[test]
-#[ignore = "long"]
-fn a_power_cut_of_three_nodes_loses_nothing() {
-    cut_power("power cut of three", &[1, 2, 3]);
-}
-
-#[test]
-#[ignore = "long"]
-fn a_power_cut_of_all_nodes_loses_nothing() {
-    cut_power("power cut of five", &[0, 1, 2, 3, 4]);
 }
 
 /// The current segment.
@@ -136,143 +116,153 @@ fn truncate(path: &Path, end: u64) {
 #[test]
 #[ignore = "long"]
 fn a_corrupt_log_is_repaired_from_other_replicas() {
-    if is_requested() {
-        return;
-    }
     let mut nodes = Nodes::up(NODES);
     damage(&mut nodes, "a flipped bit", &[1], &flip_in_the_middle);
 }
 
-#[test]
-#[ignore = "long"]
-fn corrupt_and_truncated_logs_are_repaired() {
-    if !is_requested() {
-        return;
-    }
-    let mut nodes = Nodes::up(NODES);
-    let victims: &[usize] = if is_long() { &[0, 1, 2, 3, 4] } else { &[0] };
-    damage(&mut nodes, "a flipped bit early in the log", victims, &flip_early);
-    damage(&mut nodes, "a flipped bit in the middle", victims, &flip_in_the_middle);
-    damage(&mut nodes, "a log cut short", &[2], &truncate);
-}
+/// For `cargo x chaos`.
+mod by_hand {
+    use super::*;
 
-/// Every node is killed, and every disk is damaged in another place. Repair needs all of them.
-#[test]
-#[ignore = "long"]
-fn corruption_on_all_disks_at_once_is_repaired() {
-    if !is_requested() {
-        return;
+    #[test]
+    #[ignore = "long"]
+    fn a_power_cut_of_one_node_loses_nothing() {
+        cut_power("power cut of one", &[0]);
     }
-    const LATEST: u64 = 1 << 20;
-    let mut nodes = Nodes::up(NODES);
-    let mut run = ChaosRun::begin("rot on all disks", &nodes, &nodes.all());
-    for _ in 0..if is_long() { 10 } else { 2 } {
-        run.wait_progress();
-        // The identifiers of the latest entries may not be logged yet
-        // (docs/decisions/0021-repair.md).
-        let ends = |at: &usize| end_of(&latest_segment(&nodes.members[*at].data));
-        until("every log is long enough", PATIENCE, || {
-            nodes.all().iter().map(ends).min() > Some(2 * LATEST)
-        });
-        nodes.all().into_iter().for_each(|at| nodes.kill(at));
-        for at in nodes.all() {
-            let segment = latest_segment(&nodes.members[at].data);
-            let end = end_of(&segment) - LATEST;
-            for place in 1..=5 {
-                flip(&segment, EARLY + (end - EARLY) * place / 6 + 4099 * at as u64);
+
+    #[test]
+    #[ignore = "long"]
+    fn a_power_cut_of_three_nodes_loses_nothing() {
+        cut_power("power cut of three", &[1, 2, 3]);
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn a_power_cut_of_all_nodes_loses_nothing() {
+        cut_power("power cut of five", &[0, 1, 2, 3, 4]);
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn corrupt_and_truncated_logs_are_repaired() {
+        let mut nodes = Nodes::up(NODES);
+        let victims: &[usize] = if is_long() { &[0, 1, 2, 3, 4] } else { &[0] };
+        damage(&mut nodes, "a flipped bit early in the log", victims, &flip_early);
+        damage(&mut nodes, "a flipped bit in the middle", victims, &flip_in_the_middle);
+        damage(&mut nodes, "a log cut short", &[2], &truncate);
+    }
+
+    /// Every node is killed, and every disk is damaged in another place. Repair needs all of them.
+    #[test]
+    #[ignore = "long"]
+    fn corruption_on_all_disks_at_once_is_repaired() {
+        const LATEST: u64 = 1 << 20;
+        let mut nodes = Nodes::up(NODES);
+        let mut run = ChaosRun::begin("rot on all disks", &nodes, &nodes.all());
+        for _ in 0..if is_long() { 10 } else { 2 } {
+            run.wait_progress();
+            // The identifiers of the latest entries may not be logged yet
+            // (docs/decisions/0021-repair.md).
+            let ends = |at: &usize| end_of(&latest_segment(&nodes.members[*at].data));
+            until("every log is long enough", PATIENCE, || {
+                nodes.all().iter().map(ends).min() > Some(2 * LATEST)
+            });
+            nodes.all().into_iter().for_each(|at| nodes.kill(at));
+            for at in nodes.all() {
+                let segment = latest_segment(&nodes.members[at].data);
+                let end = end_of(&segment) - LATEST;
+                for place in 1..=5 {
+                    flip(&segment, EARLY + (end - EARLY) * place / 6 + 4099 * at as u64);
+                }
+                run.fault();
             }
-            run.fault();
+            nodes.all().into_iter().for_each(|at| nodes.start(at));
+            nodes.wait_healthy();
         }
-        nodes.all().into_iter().for_each(|at| nodes.start(at));
-        nodes.wait_healthy();
+        run.end(&mut nodes);
+        let remade = |at: &usize| nodes.members[*at].log().contains("with a new disk identity");
+        assert_eq!(nodes.all().iter().find(|at| remade(at)), None);
     }
-    run.end(&mut nodes);
-    let remade = |at: &usize| nodes.members[*at].log().contains("with a new disk identity");
-    assert_eq!(nodes.all().iter().find(|at| remade(at)), None);
-}
 
-#[test]
-#[ignore = "long"]
-fn a_full_disk_on_one_node_loses_nothing() {
-    if !is_requested() {
-        return;
-    }
-    let name = "a full disk";
-    let disk = match Disk::make(DISK_BYTES) {
-        Ok(disk) => disk,
-        Err(why) => return skip(name, "root, loop devices and xfsprogs", &why),
-    };
-    let mut nodes = Nodes::on(NODES, |id| (id == 2).then(|| disk.path().join("data")));
-    let mut run = ChaosRun::begin(name, &nodes, &nodes.all());
-    let filler = disk.path().join("filler");
-    let file = File::create(&filler).unwrap();
-    // Fills all free space, in pieces of decreasing size.
-    let mut piece = DISK_BYTES;
-    let mut size = 0;
-    while piece >= 64 << 10 {
-        match fallocate(&file, FallocateFlags::empty(), size, piece) {
-            Ok(()) => size += piece,
-            Err(_) => piece /= 2,
+    #[test]
+    #[ignore = "long"]
+    fn a_full_disk_on_one_node_loses_nothing() {
+        let name = "a full disk";
+        let disk = match Disk::make(DISK_BYTES) {
+            Ok(disk) => disk,
+            Err(why) => return skip(name, "root, loop devices and xfsprogs", &why),
+        };
+        let mut nodes = Nodes::on(NODES, |id| (id == 2).then(|| disk.path().join("data")));
+        let mut run = ChaosRun::begin(name, &nodes, &nodes.all());
+        let filler = disk.path().join("filler");
+        let file = File::create(&filler).unwrap();
+        // Fills all free space, in pieces of decreasing size.
+        let mut piece = DISK_BYTES;
+        let mut size = 0;
+        while piece >= 64 << 10 {
+            match fallocate(&file, FallocateFlags::empty(), size, piece) {
+                Ok(()) => size += piece,
+                Err(_) => piece /= 2,
+            }
         }
-    }
-    run.fault();
-    until("the node sees it", PATIENCE, || {
-        let number = |name: &str| nodes.members[1].metric(name);
-        let (free, reserve) =
-            (number("swarmmq_disk_free_bytes"), number("swarmmq_disk_reserve_bytes"));
-        free.zip(reserve).is_some_and(|(free, reserve)| free < reserve)
-    });
-    for _ in 0..3 {
-        run.wait_progress();
-    }
-    assert_eq!(nodes.status(1)["healthy"], false, "a full disk is a problem");
-    fs::remove_file(&filler).unwrap();
-    drop(file);
-    run.end(&mut nodes);
-}
-
-#[test]
-#[ignore = "long"]
-fn a_failed_sync_on_one_node_loses_nothing() {
-    if !is_requested() {
-        return;
-    }
-    let name = "a failed sync";
-    let works = Command::new("strace")
-        .args(["-f", "-o", "/dev/null", "true"])
-        .stderr(Stdio::null())
-        .status();
-    if !works.as_ref().is_ok_and(|status| status.success()) {
-        return skip(name, "strace and the right to use it", &format!("{works:?}"));
-    }
-    let mut nodes = Nodes::up(NODES);
-    let mut run = ChaosRun::begin(name, &nodes, &nodes.all());
-    let words = [
-        "strace",
-        "-f",
-        "-qq",
-        "-o",
-        "/dev/null",
-        "-e",
-        "trace=fdatasync",
-        "-e",
-        "inject=fdatasync:error=EIO:when=300+",
-    ];
-    for at in [0, 3] {
-        nodes.stop(at);
-        nodes.start_under(at, &words);
-        until("its log stops", PATIENCE, || nodes.members[at].log().contains("the log stopped"));
         run.fault();
-        for _ in 0..2 {
+        until("the node sees it", PATIENCE, || {
+            let number = |name: &str| nodes.members[1].metric(name);
+            let (free, reserve) =
+                (number("swarmmq_disk_free_bytes"), number("swarmmq_disk_reserve_bytes"));
+            free.zip(reserve).is_some_and(|(free, reserve)| free < reserve)
+        });
+        for _ in 0..3 {
             run.wait_progress();
         }
-        // Kills the node and not strace, which ends with it.
-        let node = fs::read_to_string(nodes.members[at].data.join("lock")).unwrap();
-        signal(node.trim().parse().unwrap(), Signal::KILL);
-        nodes.wait_exit(at);
-        nodes.start(at);
-        run.wait_progress();
-        nodes.wait_healthy();
+        assert_eq!(nodes.status(1)["healthy"], false, "a full disk is a problem");
+        fs::remove_file(&filler).unwrap();
+        drop(file);
+        run.end(&mut nodes);
     }
-    run.end(&mut nodes);
+
+    #[test]
+    #[ignore = "long"]
+    fn a_failed_sync_on_one_node_loses_nothing() {
+        let name = "a failed sync";
+        let works = Command::new("strace")
+            .args(["-f", "-o", "/dev/null", "true"])
+            .stderr(Stdio::null())
+            .status();
+        if !works.as_ref().is_ok_and(|status| status.success()) {
+            return skip(name, "strace and the right to use it", &format!("{works:?}"));
+        }
+        let mut nodes = Nodes::up(NODES);
+        let mut run = ChaosRun::begin(name, &nodes, &nodes.all());
+        let words = [
+            "strace",
+            "-f",
+            "-qq",
+            "-o",
+            "/dev/null",
+            "-e",
+            "trace=fdatasync",
+            "-e",
+            "inject=fdatasync:error=EIO:when=300+",
+        ];
+        for at in [0, 3] {
+            nodes.stop(at);
+            nodes.start_under(at, &words);
+            until("its log stops", PATIENCE, || {
+                nodes.members[at].log().contains("the log stopped")
+            });
+            run.fault();
+            for _ in 0..2 {
+                run.wait_progress();
+            }
+            // Kills the node and not strace, which ends with it.
+            let node = fs::read_to_string(nodes.members[at].data.join("lock")).unwrap();
+            signal(node.trim().parse().unwrap(), Signal::KILL);
+            nodes.wait_exit(at);
+            nodes.start(at);
+            run.wait_progress();
+            nodes.wait_healthy();
+        }
+        run.end(&mut nodes);
+    }
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 
 use crate::{
-    chaos_run::{ChaosRun, is_long, is_requested, print_line, quantiles, rate},
+    chaos_run::{ChaosRun, is_long, print_line, quantiles, rate},
     cluster::{ok, until},
     load::Load,
     machine::pause,
@@ -257,9 +257,6 @@ fn kill_at_random(nodes: &mut Nodes) {
 #[test]
 #[ignore = "long"]
 fn kills_stops_and_restarts_lose_nothing() {
-    if is_requested() {
-        return;
-    }
     let mut nodes = Nodes::up(NODES);
     kill_leaders(&mut nodes);
     stop_leaders(&mut nodes);
@@ -267,33 +264,29 @@ fn kills_stops_and_restarts_lose_nothing() {
     kill_all(&mut nodes);
 }
 
-/// Each test has its own cluster. `cargo x chaos` runs them one after another.
-macro_rules! chaos_tests {
-    ($($name:ident: $scenario:ident,)*) => {$(
-        #[test]
-        fn $name() {
-            if is_requested() {
+/// For `cargo x chaos`, which runs them one after another. Each test has its own cluster.
+mod by_hand {
+    use super::*;
+
+    macro_rules! chaos_tests {
+        ($($name:ident: $scenario:ident,)*) => {$(
+            #[test]
+            #[ignore = "long"]
+            fn $name() {
                 $scenario(&mut Nodes::up(NODES));
             }
-        }
-    )*};
-}
+        )*};
+    }
 
-chaos_tests! {
-    the_leader_is_killed: kill_leaders,
-    a_follower_is_killed: kill_followers,
-    the_ingress_node_is_killed: kill_ingress,
-    all_five_are_killed: kill_all,
-    all_nodes_are_paused_briefly: stop_shortly,
-    the_leader_is_paused_for_two_seconds: stop_leaders,
-    each_node_is_restarted: restart_each,
-    a_random_node_is_killed_every_five_seconds: kill_at_random,
-}
-
-#[test]
-#[ignore = "long"]
-fn a_node_stalled_for_half_a_minute_loses_nothing() {
-    if is_long() {
-        stop_long(&mut Nodes::up(NODES));
+    chaos_tests! {
+        the_leader_is_killed: kill_leaders,
+        a_follower_is_killed: kill_followers,
+        the_ingress_node_is_killed: kill_ingress,
+        all_five_are_killed: kill_all,
+        all_nodes_are_paused_briefly: stop_shortly,
+        the_leader_is_paused_for_two_seconds: stop_leaders,
+        each_node_is_restarted: restart_each,
+        a_random_node_is_killed_every_five_seconds: kill_at_random,
+        a_node_stalled_for_half_a_minute_loses_nothing: stop_long,
     }
 }

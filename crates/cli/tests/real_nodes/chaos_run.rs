@@ -14,11 +14,6 @@ use crate::{load::Load, nodes::Nodes};
 /// Set by `cargo x chaos`; its value selects the length of the tests.
 const VARIABLE: &str = "SWARMMQ_CHAOS";
 
-/// Whether each test runs separately, as `cargo x chaos` requires. Otherwise only a selection runs.
-pub fn is_requested() -> bool {
-    std::env::var_os(VARIABLE).is_some()
-}
-
 /// Whether the long versions run, which are started by hand.
 pub fn is_long() -> bool {
     std::env::var_os(VARIABLE).is_some_and(|word| word == "long")
@@ -35,11 +30,6 @@ pub fn rate() -> &'static str {
 pub fn print_line(line: Arguments<'_>) {
     let mut errors = std::io::stderr();
     writeln!(errors, "{line}").unwrap();
-}
-
-/// Reports that a test cannot run on this machine.
-pub fn skip(name: &str, needs: &str, why: &str) {
-    print_line(format_args!("SKIPPED {name}: it needs {needs}: {why}"));
 }
 
 /// A running chaos test.

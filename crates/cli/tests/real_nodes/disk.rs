@@ -8,7 +8,10 @@ use std::{
     time::Duration,
 };
 
-use crate::cluster::{Running, until};
+use crate::{
+    cluster::{Running, until},
+    machine::skip,
+};
 
 /// How long to wait until a killed process releases a disk.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -82,7 +85,9 @@ fn run(command: &mut Command) -> Result<(), String> {
 fn a_disk_comes_back_although_another_mount_namespace_has_it() {
     let disk = match Disk::make(400 << 20) {
         Ok(disk) => disk,
-        Err(why) => return eprintln!("SKIPPED a_disk_comes_back...: {why}"),
+        Err(why) => {
+            return skip("a disk in another namespace", "root, loop devices and xfsprogs", &why);
+        }
     };
     let mut other = Command::new("unshare");
     other

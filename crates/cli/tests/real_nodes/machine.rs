@@ -3,6 +3,7 @@
 
 use std::{
     cell::Cell,
+    io::Write,
     net::TcpStream,
     sync::{
         Condvar, Mutex, PoisonError,
@@ -64,6 +65,15 @@ impl Drop for Reservation {
             CHANGED.notify_all();
         }
     }
+}
+
+/// Reports that this machine lacks what a test needs. Under `.ci/run` that fails the test.
+pub fn skip(name: &str, needs: &str, why: &str) {
+    let line = format!("SKIPPED {name}: it needs {needs}: {why}");
+    assert!(std::env::var_os("SWARMMQ_NO_SKIPS").is_none(), "{line}");
+    // Directly, because the test harness hides the output of passing tests.
+    let mut errors = std::io::stderr();
+    writeln!(errors, "{line}").unwrap();
 }
 
 /// Pause between two looks at a condition. Without it, looking takes a processor from the nodes.

@@ -5,7 +5,7 @@
 //! nothing reaches the disk, and unsynced data is lost as in a power failure. This needs root, a
 //! loop device and xfsprogs. Without them the test prints that it was skipped.
 
-use std::{fs, io::Write, path::PathBuf, time::Duration};
+use std::{fs, path::PathBuf, time::Duration};
 
 use rustix::process::Signal;
 
@@ -13,7 +13,7 @@ use crate::{
     cluster::{Dev, Running, ok, signal, until},
     disk::Disk,
     load::Load,
-    machine::free_address,
+    machine::{free_address, skip},
 };
 
 /// Number of power cuts.
@@ -79,11 +79,7 @@ fn what_was_acknowledged_survives_power_cuts_under_load() {
     // Declared before the node on it, so that it is dropped after the node.
     let disk = match Disk::make(DISK_BYTES) {
         Ok(disk) => disk,
-        Err(why) => {
-            let skipped = "SKIPPED what_was_acknowledged_survives_power_cuts...: it needs root, loop devices and xfsprogs";
-            writeln!(std::io::stderr(), "{skipped}: {why}").unwrap();
-            return;
-        }
+        Err(why) => return skip("power cuts", "root, loop devices and xfsprogs", &why),
     };
     let mut node = Node::new(disk.path().join("data"));
     ok(&node.dev.run(&["init", "--config", "node.toml"]));

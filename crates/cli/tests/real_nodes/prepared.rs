@@ -13,6 +13,7 @@ use rustix::process::Signal;
 use crate::{
     cluster::{Dev, Running, SWARMMQ, fails, figures, get, is_whole, last, ok, signal, until},
     load::Load,
+    machine::skip,
 };
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -178,9 +179,7 @@ fn copied_directories_are_a_cluster_and_a_lost_disk_is_no_first_start() {
 fn clients_and_nodes_follow_a_name_to_another_address() {
     let machines = Machines::prepare(1, true);
     if !machines.shell("true").output().is_ok_and(|output| output.status.success()) {
-        return eprintln!(
-            "SKIPPED clients_and_nodes_follow_a_name...: it needs root for a hosts file of its own"
-        );
+        return skip("a name that moves", "root", "it cannot have a hosts file of its own");
     }
     let [one, two, three] = [1, 2, 3].map(|node| machines.start(node));
     machines.wait_whole();

@@ -121,6 +121,13 @@ pub(super) fn is_unknown(error: &io::Error) -> bool {
 mod tests {
     use super::*;
 
+    /// Under `.ci/run` a skip fails the test.
+    fn skip() {
+        let line = "SKIPPED: the file system of the temporary directory knows no direct writes";
+        assert!(std::env::var_os("SWARMMQ_NO_SKIPS").is_none(), "{line}");
+        eprintln!("{line}");
+    }
+
     #[test]
     fn appends_of_any_size_are_stored_unchanged() {
         let dir = tempfile::tempdir().unwrap();
@@ -128,10 +135,7 @@ mod tests {
         let length = 4 << 20;
         std::fs::write(&path, vec![7; length]).unwrap();
         let cached = File::open(&path).unwrap();
-        let Some(file) = Direct::open(&path).unwrap() else {
-            eprintln!("SKIPPED: the file system of the temporary directory knows no direct writes");
-            return;
-        };
+        let Some(file) = Direct::open(&path).unwrap() else { return skip() };
         let mut direct = Direct::new();
         let mut expected = Vec::new();
         let sizes =
@@ -169,12 +173,7 @@ mod tests {
         let mut direct = Direct::new();
         for (text, at) in [("ab", 0), ("cd", 2), ("ef", 4)] {
             for (segment, (file, cached)) in (1..).zip(&files) {
-                let Some(file) = file else {
-                    eprintln!(
-                        "SKIPPED: the file system of the temporary directory knows no direct writes"
-                    );
-                    return;
-                };
+                let Some(file) = file else { return skip() };
                 let text = if segment == 1 { text.to_owned() } else { text.to_uppercase() };
                 direct.write(file, cached, segment, at, text.as_bytes()).unwrap();
             }
