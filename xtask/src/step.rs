@@ -61,7 +61,8 @@ pub(crate) fn simulate(arguments: &[&str]) -> ExitCode {
 /// Builds another program of this workspace.
 ///
 /// Features count for all packages that are named together. With the executable's, the program uses
-/// the same build of the engine; `cargo run` would compile another one.
+/// the same builds of the dependencies; `cargo run` would compile others. Only the simulator needs
+/// an engine and a protocol of its own, with planted bugs.
 pub(crate) fn build_tool(name: &str) -> ExitCode {
     cargo(&[
         "build",

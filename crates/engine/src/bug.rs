@@ -1,5 +1,5 @@
-//! Planted bugs: classic mistakes behind a test-only switch, which the checkers must find. Always
-//! empty outside the simulator.
+//! Planted bugs: classic mistakes behind a test-only switch, which the checkers must find. They
+//! are compiled out without the feature `planted-bugs`, which only the simulator enables.
 
 /// A planted bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -184,12 +184,14 @@ impl Bugs {
     pub const NONE: Self = Self(0);
 
     /// Only `bug`.
+    #[cfg(feature = "planted-bugs")]
     pub const fn only(bug: Bug) -> Self {
         Self(1 << bug as u32)
     }
 
     /// Whether `bug` is planted.
+    #[inline]
     pub const fn has(self, bug: Bug) -> bool {
-        self.0 & (1 << bug as u32) != 0
+        cfg!(feature = "planted-bugs") && self.0 & (1 << bug as u32) != 0
     }
 }

@@ -75,6 +75,12 @@ pub enum PlantedBug {
     ForgetLostCopies,
 }
 
+impl PlantedBug {
+    fn is(self, planted: Option<Self>) -> bool {
+        cfg!(feature = "planted-bugs") && planted == Some(self)
+    }
+}
+
 /// Outcome of a send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SendResult {
@@ -327,7 +333,7 @@ impl Producer {
         let lanes = &self.lanes;
         self.pending_requests.retain(|_, pending| lanes[&pending.shard()].via != via);
         let forgets =
-            self.config.planted_bug == Some(PlantedBug::ForgetLostCopies) && via != Via::Gateway;
+            PlantedBug::ForgetLostCopies.is(self.config.planted_bug) && via != Via::Gateway;
         for lane in self.lanes.values_mut().filter(|lane| lane.via == via) {
             lane.retry_at = Instant(0);
             lane.requeue_unanswered(!forgets);
@@ -378,7 +384,7 @@ impl Producer {
         let lane = self.lanes.get_mut(&shard).expect("listed by the caller");
         if lane.via != best
             && lane.unanswered > 0
-            && self.config.planted_bug != Some(PlantedBug::MoveUndrained)
+            && !PlantedBug::MoveUndrained.is(self.config.planted_bug)
         {
             return None;
         }
