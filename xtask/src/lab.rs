@@ -8,6 +8,8 @@
 mod compare;
 mod delay;
 mod fault;
+mod json;
+mod load;
 pub(crate) mod net;
 mod nodes;
 mod samples;
@@ -22,11 +24,12 @@ use std::{
 use self::{
     compare::CASES,
     fault::{A, B, FAULTS, Fault},
+    load::Load,
     net::{Cleaner, Network, call},
     nodes::{Counters, Nodes},
     verdict::{Figures, HEAD},
 };
-use crate::targets::{self, cluster::Load};
+use crate::step;
 
 pub(crate) const USAGE: &str = "\
 usage: cargo x lab [--fault NAME] [--seconds S] [--json] [--program FILE]
@@ -167,8 +170,8 @@ fn outside(arguments: &Arguments, words: &[&str]) -> Result<ExitCode, String> {
     if let Some(missing) = missing() {
         return Ok(skip_all(arguments, &missing));
     }
-    let program = targets::program(arguments.program.as_deref())?;
-    let disk = targets::disk()?;
+    let program = step::program(arguments.program.as_deref())?;
+    let disk = disk()?;
     let directory_of = |process| disk.join(Network::of(process).name());
     net::remove_leftovers(directory_of)?;
     let network = Network::of(std::process::id());
@@ -186,6 +189,28 @@ fn outside(arguments: &Arguments, words: &[&str]) -> Result<ExitCode, String> {
     let status =
         inner.arg("--program").arg(&program).status().map_err(|error| error.to_string())?;
     Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// A directory on a disk and not in memory: `TMPDIR`, or the build directory.
+fn disk() -> Result<PathBuf, String> {
+    let below = std::env::var_os("TMPDIR").map_or_else(step::target, PathBuf::from);
+    std::fs::create_dir_all(&below).map_err(|error| format!("{}: {error}", below.display()))?;
+    let below = below.canonicalize().map_err(|error| format!("{}: {error}", below.display()))?;
+    refuse_memory(&below)?;
+    Ok(below)
+}
+
+/// Refuses a file system in memory: it would meet every target and prove nothing.
+fn refuse_memory(directory: &Path) -> Result<(), String> {
+    let output = Command::new("stat").args(["-f", "-c", "%T"]).arg(directory).output();
+    let kind = output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned());
+    match kind {
+        Ok(kind) if kind == "tmpfs" || kind == "ramfs" => Err(format!(
+            "{} is in memory ({kind}); set TMPDIR to a directory on a disk",
+            directory.display()
+        )),
+        _ => Ok(()),
+    }
 }
 
 /// What this machine lacks for running any fault.
@@ -219,7 +244,7 @@ fn skip_all(arguments: &Arguments, missing: &str) -> ExitCode {
 }
 
 fn skip(fault: &Fault, missing: &str) {
-    crate::step::skip(&format!("{}: it needs {missing}", fault.name));
+    step::skip(&format!("{}: it needs {missing}", fault.name));
 }
 
 fn total(arguments: &Arguments, passed: usize, failed: usize, skipped: usize) {

@@ -10,7 +10,6 @@
 //! * `pages` and `book`: run the commands of the operator's pages, and build the site.
 //! * `observe`: checks the dashboard, metrics, alerts and spans.
 //! * `package`: makes what people install.
-//! * `targets`: measures a node on this machine against its targets.
 
 #![expect(clippy::print_stdout, reason = "a command line tool prints its results")]
 
@@ -22,7 +21,6 @@ mod observe;
 mod package;
 mod pages;
 mod step;
-mod targets;
 mod tidy;
 
 use std::{
@@ -51,7 +49,6 @@ commands:
   book          build the site from docs with mdbook, in target/book
   observe       check dashboard, metrics, alerts and spans with a browser and other tools; needs root
   package       make archive, Debian package, image, wheel and chart, and try each
-  targets ARGS  measure one node against its targets; takes about five minutes
 ";
 
 fn main() -> ExitCode {
@@ -92,11 +89,6 @@ fn main() -> ExitCode {
             ExitCode::SUCCESS
         }
         ["package", rest @ ..] => package::run(rest),
-        ["targets", "--help" | "-h"] => {
-            print!("{}", targets::USAGE);
-            ExitCode::SUCCESS
-        }
-        ["targets", rest @ ..] => targets::run(rest),
         ["help" | "--help" | "-h"] => {
             print!("{USAGE}");
             ExitCode::SUCCESS

@@ -3,7 +3,7 @@
 
 use std::process::{Command, ExitCode};
 
-use crate::{lab::net::call, root, step, targets};
+use crate::{lab::net::call, root, step};
 
 pub(crate) const USAGE: &str = "\
 usage: cargo x observe [--screenshots | --costs]
@@ -65,7 +65,7 @@ fn check(words: &[&str]) -> Result<ExitCode, String> {
     Ok(step::exit_code_of(
         command
             .arg(here.join(if words == ["--costs"] { "costs.py" } else { "checks.py" }))
-            .arg(targets::program(None)?)
+            .arg(step::program(None)?)
             .args(words)
             .env("PYTHONPATH", packages),
     ))

@@ -16,7 +16,7 @@ use std::{
 };
 
 use self::script::Script;
-use crate::{lab::net::call, root, step, targets};
+use crate::{lab::net::call, root, step};
 
 pub(crate) const USAGE: &str = "\
 usage: cargo x pages [NAME...] [--program FILE] [--verbose]
@@ -82,7 +82,7 @@ fn run_all(arguments: &Arguments<'_>) -> Result<ExitCode, String> {
         println!("{} skipped\n0 passed, 0 failed", pages.len());
         return Ok(ExitCode::SUCCESS);
     }
-    let program = targets::program(arguments.program)?;
+    let program = step::program(arguments.program)?;
     let runnable: Vec<&Page> = pages.iter().filter(|page| page.script.blocks > 0).collect();
     let next = AtomicUsize::new(0);
     let work = || -> Vec<&Page> {

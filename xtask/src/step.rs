@@ -2,7 +2,7 @@
 
 use std::{
     ffi::{OsStr, OsString},
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::{Command, ExitCode, ExitStatus},
 };
 
@@ -78,7 +78,22 @@ pub(crate) fn build_tool(name: &str) -> ExitCode {
     ])
 }
 
-/// Builds and runs such a program. Returns its exit code.
+/// The absolute path of the executable: the given one, or a release build of this source tree.
+pub(crate) fn program(given: Option<&Path>) -> Result<PathBuf, String> {
+    let program = match given {
+        Some(program) => program.to_owned(),
+        None => {
+            if cargo(&["build", "--release", "--quiet", "-p", "swarmmq-cli"]) != ExitCode::SUCCESS {
+                return Err("the build failed: nothing was measured".into());
+            }
+            target().join("release/swarmmq")
+        }
+    };
+    // Absolute, because commands run in other directories.
+    program.canonicalize().map_err(|error| format!("{}: {error}", program.display()))
+}
+
+/// Builds and runs a program of [`build_tool`]. Returns its exit code.
 fn run_tool(name: &str, arguments: &[&str]) -> ExitCode {
     let built = build_tool(name);
     if built != ExitCode::SUCCESS {

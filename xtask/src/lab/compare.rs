@@ -465,7 +465,7 @@ fn print_ratios(case: &Fault, policies: &[String], measured: &[Measured]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::targets::json::Fields;
+    use crate::lab::json::Fields;
 
     fn case(name: &str) -> &'static Fault {
         CASES.iter().find(|case| case.name == name).unwrap()

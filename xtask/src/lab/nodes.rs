@@ -7,10 +7,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::net::{MACHINES, Network, address, call};
-use crate::targets::{
-    cluster::{Load, Running, get, metric},
+use super::{
     json::{self, Fields, Value},
+    load::{Load, Running, get, metric},
+    net::{MACHINES, Network, address, call},
 };
 
 /// Ports of every node.

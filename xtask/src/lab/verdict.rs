@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 
 use super::{fault::Fault, nodes::Counters};
-use crate::targets::json::Fields;
+use crate::lab::json::Fields;
 
 /// Figures of one run with one fault.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -142,7 +142,7 @@ pub(super) const HEAD: &str = "FAULT       PUBLISHED LOST TWICE DISORDER UNANSWR
 #[cfg(test)]
 mod tests {
     use super::{super::fault::FAULTS, *};
-    use crate::targets::json;
+    use crate::lab::json;
 
     fn cut() -> &'static Fault {
         FAULTS.iter().find(|fault| fault.name == "cut").unwrap()
@@ -208,8 +208,8 @@ mod tests {
         let value = good().json("cut", &["a \"b\"".into()]);
         assert_eq!(value.number("longest_delivery_gap_ms"), Ok(2000.0));
         assert_eq!(
-            (value.at("passed"), value.text("missed.0")),
-            (Some(&Value::Bool(false)), Ok("a \"b\""))
+            (value.at("passed"), value.at("missed.0")),
+            (Some(&Value::Bool(false)), Some(&Value::from("a \"b\"")))
         );
     }
 }

@@ -10,11 +10,6 @@ pub(crate) trait Fields {
         let value = self.at(path);
         value.and_then(Value::as_f64).ok_or_else(|| format!("not a number at {path}: {value:?}"))
     }
-
-    fn text(&self, path: &str) -> Result<&str, String> {
-        let value = self.at(path);
-        value.and_then(Value::as_str).ok_or_else(|| format!("not a string at {path}: {value:?}"))
-    }
 }
 
 impl Fields for Value {
@@ -40,7 +35,7 @@ mod tests {
     #[test]
     fn fields_of_the_last_line_are_found_by_their_path() {
         let value = last_line("progress\n{\"a\":{\"b\":[1,-2.5e1]},\"c\":\"x\"}\n\n").unwrap();
-        assert_eq!((value.number("a.b.1"), value.text("c")), (Ok(-25.0), Ok("x")));
+        assert_eq!(value.number("a.b.1"), Ok(-25.0));
         assert_eq!(value.number("a.z"), Err("not a number at a.z: None".to_owned()));
     }
 }
