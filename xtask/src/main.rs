@@ -37,7 +37,7 @@ usage: cargo x COMMAND
 commands:
   check         run the steps of continuous integration; changes no file
   fix           format the code and apply the suggestions of lints
-  tidy          check the source tree: dependencies, forbidden calls, links, wire numbers, terms
+  tidy          check the source tree: imports, forbidden calls, links, wire numbers, terms
   sim ARGS      run the simulator in a release build, e.g. `cargo x sim --seeds 200`
   masks ARGS    simulate five nodes with every set of cut links
   chaos ARGS    kill, stop and damage real nodes under load

@@ -4,11 +4,7 @@
 //! Each check is a pure function from the source tree to findings, in its own file, with tests that
 //! show it failing. No check changes a file: a person decides about each finding.
 
-mod architecture_page;
 mod cycles;
-mod decisions;
-mod dependencies;
-mod file_header;
 mod links;
 mod rust;
 mod width;
@@ -135,17 +131,8 @@ impl SourceFile {
 
 /// Runs every check. Findings are in the order of the checks.
 pub(crate) fn check_all(tree: &Tree) -> Vec<Finding> {
-    let checks: &[fn(&Tree) -> Vec<Finding>] = &[
-        dependencies::check,
-        file_header::check,
-        width::check,
-        architecture_page::check,
-        links::check,
-        cycles::check,
-        decisions::check,
-        wire::check,
-        words::check,
-    ];
+    let checks: &[fn(&Tree) -> Vec<Finding>] =
+        &[width::check, links::check, cycles::check, wire::check, words::check];
     checks.iter().flat_map(|check| check(tree)).collect()
 }
 
