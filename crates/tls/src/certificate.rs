@@ -6,7 +6,10 @@
 use std::{fmt, net::IpAddr};
 
 use rustls_pki_types::{CertificateDer, UnixTime, pem::PemObject};
-use swarmmq_protocol::id::NodeId;
+use swarmmq_protocol::{
+    id::NodeId,
+    time::{WallTime, parse_rfc3339, rfc3339},
+};
 
 use crate::CertificateError;
 
@@ -167,19 +170,10 @@ pub fn pem_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, Cert
     if certificates.is_empty() { Err(CertificateError::Empty) } else { Ok(certificates) }
 }
 
-/// Formats a time as date and time in UTC. Source for the calendar: "chrono-compatible low-level
-/// date algorithms", H. Hinnant, 2013.
+/// Formats seconds since 1970 as date and time in UTC.
 pub(crate) fn date(seconds: u64) -> String {
-    let (days, rest) = ((seconds / 86_400) as i64 + 719_468, seconds % 86_400);
-    let (era, day_of_era) = (days / 146_097, days % 146_097);
-    let year_of_era =
-        (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let shifted = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * shifted + 2) / 5 + 1;
-    let month = if shifted < 10 { shifted + 3 } else { shifted - 9 };
-    let year = year_of_era + era * 400 + i64::from(month <= 2);
-    format!("{year:04}-{month:02}-{day:02} {:02}:{:02} UTC", rest / 3600, rest / 60 % 60)
+    let text = rfc3339(WallTime(seconds.saturating_mul(1000))).replace('T', " ");
+    format!("{} UTC", &text[..text.len() - ":00.000Z".len()])
 }
 
 /// Reader for DER (X.690). Supports only definite lengths below 64 KiB.
@@ -310,19 +304,10 @@ fn time(from: &mut Der<'_>) -> Option<u64> {
         (GENERALIZED_TIME, 14) => (number(0)? * 100 + number(2)?, 4),
         _ => return None,
     };
-    let (month, day) = (number(rest)?, number(rest + 2)?);
-    if !(1..=12).contains(&month) || !(1..=31).contains(&day) {
-        return None;
-    }
-    // Inverse of `date`.
-    let shifted_year = year - i64::from(month <= 2);
-    let (era, year_of_era) = (shifted_year.div_euclid(400), shifted_year.rem_euclid(400));
-    let day_of_year = (153 * (if month > 2 { month - 3 } else { month + 9 }) + 2) / 5 + day - 1;
-    let day_of_era = year_of_era * 365 + year_of_era / 4 - year_of_era / 100 + day_of_year;
-    let days = era * 146_097 + day_of_era - 719_468;
-    let seconds =
-        days * 86_400 + number(rest + 4)? * 3600 + number(rest + 6)? * 60 + number(rest + 8)?;
-    u64::try_from(seconds).ok()
+    let [month, day, hour, minute, second] = [0, 2, 4, 6, 8].map(|at| number(rest + at));
+    let date = format!("{year:04}-{:02}-{:02}", month?, day?);
+    let time = parse_rfc3339(&format!("{date}T{:02}:{:02}:{:02}Z", hour?, minute?, second?))?;
+    Some(time.0 / 1000)
 }
 
 #[cfg(test)]
