@@ -113,6 +113,8 @@ pub enum Bug {
     RepeatedPullTakesMore,
     /// Let the receipt of an ended lease act on a later one.
     AcceptOldReceipts,
+    /// Write the newest data format of the build before the cluster has it.
+    WriteNewestFormat,
 }
 
 /// All planted bugs, in the order of [`Bug`].
@@ -171,6 +173,7 @@ pub const ALL: &[Bug] = &[
     Bug::ShortenPausesAtStep,
     Bug::RepeatedPullTakesMore,
     Bug::AcceptOldReceipts,
+    Bug::WriteNewestFormat,
 ];
 
 /// The planted bugs of one run.

@@ -72,6 +72,11 @@ impl<'a> Reader<'a> {
         std::str::from_utf8(self.take(usize::from(length))?).map_err(|_| Malformed)
     }
 
+    /// Skips the [extensions](swarmmq_protocol::extension) that fill the remaining bytes.
+    pub fn skip_extensions(self) -> Result<(), Malformed> {
+        swarmmq_protocol::extension::skip(&self.whole[self.at..]).map_err(|_| Malformed)
+    }
+
     /// Fails if unread bytes are left.
     pub fn end(&self) -> Result<(), Malformed> {
         if self.is_empty() { Ok(()) } else { Err(Malformed) }

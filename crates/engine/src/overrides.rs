@@ -37,8 +37,6 @@ use crate::{
 const VERSIONS_MAX: usize = 4_096;
 /// An override from further in the future was set under a wrong clock. Its time starts again.
 const CLOCK_ERROR_MAX: Duration = Duration::from_secs(10);
-/// Newest data format of the first release with overrides.
-const FIRST_FORMAT: u8 = 2;
 
 #[derive(Debug)]
 pub(crate) struct Overrides {
@@ -202,10 +200,6 @@ impl Overrides {
                 None,
             );
         }
-        let members = &cx.shards.cluster_shard().state().catalog.members.nodes;
-        let too_old = members
-            .iter()
-            .filter(|(node, member)| **node != cx.me() && member.format < FIRST_FORMAT);
         let mut overrides = self.active.clone();
         // As in the history, only administrators see the names of principals.
         if !cx.shards.is_admin(&client.identity) {
@@ -215,9 +209,7 @@ impl Overrides {
         let list = OverrideList {
             overrides,
             in_force: self.in_force(cx).into_iter().collect(),
-            warnings: too_old
-                .map(|(node, _)| format!("node {} runs a release that ignores overrides", node.0))
-                .collect(),
+            warnings: Vec::new(),
             unreachable,
         };
         cx.actions.push(Action::ConfirmOverrides(Box::new((client.clone(), list))));
@@ -244,7 +236,7 @@ impl Overrides {
             )),
             _ if change.duration_ms.is_some() => Ok(()),
             _ => match catalog.restriction(subject, change.is_on) {
-                Some(setting) => catalog.check_format(&setting).map_err(|why| (Code::Version, why)),
+                Some(_) => Ok(()),
                 None => Err((Code::Limit, "the setting routing.avoid is full".to_owned())),
             },
         }
@@ -271,11 +263,9 @@ impl Overrides {
                 let principal =
                     self.active(subject).map(|version| version.principal.clone()).next();
                 self.set(cx, subject, state, &principal.unwrap_or_default(), None);
-            } else if let Some(setting) =
-                catalog.restriction(subject, is_on).filter(|it| catalog.check_format(it).is_ok())
-            {
+            } else if let Some(setting) = catalog.restriction(subject, is_on) {
                 let (cluster, event) =
-                    (cx.shards.cluster(), Event::Catalog(CatalogEvent::Set(setting)));
+                    (cx.shards.cluster(), Event::Catalog(CatalogEvent::set(&setting)));
                 return cx.actions.request(cluster, ShardRequest::Propose(event), Purpose::Ignore);
             }
         }

@@ -5,8 +5,8 @@
 //! nodes can be upgraded one by one, and go back. When none has to go back any more, an operator
 //! raises the cluster's format (`swarmmq upgrade finalize`).
 //!
-//! What changes with a format is documented where it is written. Recorded bytes of each format stay
-//! as tests (`testdata/`).
+//! Each log entry and each snapshot begins with its format, so all replicas of a shard change to the
+//! next one at the same index. docs/decisions/0031-formats.md says how to add to a format.
 
 use bytes::{BufMut, BytesMut};
 
@@ -22,8 +22,8 @@ pub struct Formats {
 }
 
 impl Formats {
-    /// Formats of this build. Format 2 added the settings of the history and of overrides.
-    pub const THIS_BUILD: Self = Self { oldest: 1, newest: 2 };
+    /// Formats of this build.
+    pub const THIS_BUILD: Self = Self { oldest: 1, newest: 1 };
 
     /// Whether the build can be a member of a cluster that writes `format`.
     pub fn include(self, format: u8) -> bool {

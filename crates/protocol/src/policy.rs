@@ -307,11 +307,6 @@ impl Setting {
         }
     }
 
-    /// The oldest data format that has this setting. An older build could not apply it.
-    pub fn format(&self) -> u8 {
-        if Self::NAMES[..7].contains(&self.name()) { 1 } else { 2 }
-    }
-
     /// Name of the setting.
     pub fn name(&self) -> &'static str {
         match self {

@@ -128,7 +128,7 @@ pub(super) fn entry(input: &[u8]) -> u64 {
                 for event in &entry.events {
                     assert!(writer.push(event, usize::MAX).is_none(), "the segment has space");
                 }
-                let again = writer.finish(entry.time);
+                let again = writer.finish(entry.format, entry.time);
                 let read = Entry::read(&Bytes::from(again));
                 assert_eq!(read.as_ref(), Ok(&entry), "an entry changes as it is written and read");
             }

@@ -214,8 +214,44 @@ pub enum CatalogEvent {
         /// Name of the group.
         group: GroupName,
     },
-    /// A cluster setting changed.
-    Set(Setting),
+    /// A cluster setting changed. It is text, so that every release can apply it.
+    Set {
+        /// Name of the setting.
+        name: String,
+        /// Its new value.
+        value: String,
+    },
     /// Principals, their rules or join tokens changed.
     Access(AccessEvent),
+}
+
+impl CatalogEvent {
+    /// The event that changes `setting`.
+    pub fn set(setting: &Setting) -> Self {
+        Self::Set { name: setting.name().to_owned(), value: setting.value() }
+    }
+
+    /// The first data format that has this event.
+    pub(crate) fn format(&self) -> u8 {
+        match self {
+            Self::Set { name, value } => match Setting::parse(name, value) {
+                // A build reads only its own format and the one before, so none can be left out.
+                Ok(Setting::Format(next)) => next - 1,
+                _ => 1,
+            },
+            Self::ClockAccepted { .. }
+            | Self::BackupCompleted
+            | Self::AddressRestored
+            | Self::Node(_)
+            | Self::ProducerTaken { .. }
+            | Self::AddressMade { .. }
+            | Self::AddressChanged { .. }
+            | Self::AddressRemoved { .. }
+            | Self::GroupDefined { .. }
+            | Self::GroupDropped { .. }
+            | Self::GroupUsed { .. }
+            | Self::GroupExpired { .. }
+            | Self::Access(_) => 1,
+        }
+    }
 }

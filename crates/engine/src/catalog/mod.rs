@@ -103,6 +103,9 @@ pub struct Catalog {
     pub dedup_keys_max: Option<u32>,
     /// How long a jump of the wall clocks must last. `None`: [`CLOCK_GRACE`].
     pub clock_grace: Option<Duration>,
+    /// Name and value of each setting that was set, as its entry had them. Snapshots store these, so
+    /// they keep the settings of a later release too.
+    pub(crate) settings_set: BTreeMap<String, String>,
     /// What the wall clocks showed when an operator last confirmed them.
     pub clock_accepted: WallTime,
     /// When the latest backup was completed. 0: never.
@@ -127,7 +130,16 @@ impl Catalog {
         self.clock_grace.unwrap_or(CLOCK_GRACE)
     }
 
-    pub(crate) fn set(&mut self, setting: Setting) -> Outcome {
+    /// Stores a setting. One that this build does not understand has no effect here.
+    pub(crate) fn set_text(&mut self, name: &str, value: &str) -> Outcome {
+        let outcome = Setting::parse(name, value).map_or(Outcome::Done, |it| self.set(it));
+        if name != Setting::Format(1).name() {
+            self.settings_set.insert(name.to_owned(), value.to_owned());
+        }
+        outcome
+    }
+
+    fn set(&mut self, setting: Setting) -> Outcome {
         match setting {
             Setting::Format(format) => return self.members.set_format(format),
             Setting::OpenJoin(open) => self.access.open_join = open,
@@ -154,20 +166,6 @@ impl Catalog {
             Setting::Policy(_) | Setting::Cohort(_) => self.routing = self.routing.with(setting),
         }
         Outcome::Done
-    }
-
-    /// Settings that a snapshot lists by name: those of routing, and changed ones without a field
-    /// of their own in the snapshot.
-    pub(crate) fn listed_settings(&self) -> Vec<Setting> {
-        let lease = self.lease_max.map(Setting::LeaseMax);
-        let keep_log = (!self.keep_log.is_zero()).then_some(Setting::KeepLog(self.keep_log));
-        // A build that reads only format 1 must not find the others, unless they were set.
-        let defaults = Self::default().settings();
-        let newer = self
-            .settings()
-            .into_iter()
-            .filter(|setting| setting.format() > 1 && !defaults.contains(setting));
-        self.routing.settings().into_iter().chain(lease).chain(keep_log).chain(newer).collect()
     }
 
     /// All settings with their current values.
@@ -221,18 +219,6 @@ impl Catalog {
         }
     }
 
-    /// Checks that all nodes can apply `setting`, also after going back to the previous release.
-    pub(crate) fn check_format(&self, setting: &Setting) -> Result<(), String> {
-        if setting.format() <= self.members.format {
-            return Ok(());
-        }
-        Err(format!(
-            "{} needs data format {}: run `swarmmq upgrade finalize` first",
-            setting.name(),
-            setting.format()
-        ))
-    }
-
     /// * `time`: stamp of the entry; for an event that deletes by age, the time of deletions.
     pub(crate) fn apply(&mut self, time: WallTime, event: &CatalogEvent) -> Outcome {
         match event {
@@ -252,7 +238,7 @@ impl Catalog {
                 outcome
             }
             CatalogEvent::Access(event) => self.access.apply(time, event),
-            CatalogEvent::Set(setting) => self.set(setting.clone()),
+            CatalogEvent::Set { name, value } => self.set_text(name, value),
             CatalogEvent::ClockAccepted { wall } => {
                 self.clock_accepted = *wall;
                 Outcome::Done
@@ -468,9 +454,10 @@ pub(crate) fn put_catalog(out: &mut Vec<u8>, event: &CatalogEvent) {
         }
         CatalogEvent::BackupCompleted => out.push(91),
         CatalogEvent::AddressRestored => out.push(92),
-        CatalogEvent::Set(setting) => {
+        CatalogEvent::Set { name, value } => {
             out.push(71);
-            put_setting(out, setting);
+            put_text(out, name);
+            put_text(out, value);
         }
         CatalogEvent::Node(event) => {
             out.push(70);
@@ -533,7 +520,7 @@ pub(crate) fn read_catalog(kind: u8, reader: &mut Reader<'_>) -> Result<CatalogE
             name: ProducerName::parse(reader.text()?).map_err(|_| Malformed)?,
         },
         70 => CatalogEvent::Node(NodeEvent::read(reader)?),
-        71 => CatalogEvent::Set(read_setting(reader)?),
+        71 => CatalogEvent::Set { name: reader.text()?.into(), value: reader.text()?.into() },
         90 => CatalogEvent::ClockAccepted { wall: WallTime(reader.u64()?) },
         91 => CatalogEvent::BackupCompleted,
         92 => CatalogEvent::AddressRestored,
@@ -560,18 +547,6 @@ pub(crate) fn read_catalog(kind: u8, reader: &mut Reader<'_>) -> Result<CatalogE
         }
         _ => return Err(Malformed),
     })
-}
-
-/// Writes name and value as text. An older version then refuses an unknown setting by name instead
-/// of misreading it.
-pub(crate) fn put_setting(out: &mut Vec<u8>, setting: &Setting) {
-    put_text(out, setting.name());
-    put_text(out, &setting.value());
-}
-
-pub(crate) fn read_setting(reader: &mut Reader<'_>) -> Result<Setting, Malformed> {
-    let name = reader.text()?;
-    Setting::parse(name, reader.text()?).map_err(|_| Malformed)
 }
 
 #[cfg(test)]
@@ -602,7 +577,7 @@ mod tests {
     #[test]
     fn each_setting_changes_on_its_own() {
         let mut catalog = Catalog::default();
-        let set = |name, value| CatalogEvent::Set(Setting::parse(name, value).unwrap());
+        let set = |name, value| CatalogEvent::set(&Setting::parse(name, value).unwrap());
         assert_eq!(
             catalog.apply(WallTime(1), &set("routing.policy", "round-robin")),
             Outcome::Done
@@ -613,6 +588,17 @@ mod tests {
         );
         let values = catalog.routing.settings().map(|setting| setting.value());
         assert_eq!(values, ["round-robin", "p2c-ewma:50"]);
+    }
+
+    #[test]
+    fn a_setting_of_a_later_release_is_kept_and_changes_nothing() {
+        let mut catalog = Catalog::default();
+        for (name, value) in [("placement.leader_zones", "a"), ("routing.policy", "psychic")] {
+            let event = CatalogEvent::Set { name: name.into(), value: value.into() };
+            assert_eq!(catalog.apply(WallTime(1), &event), Outcome::Done);
+            assert_eq!(catalog.settings_set[name], value);
+        }
+        assert_eq!(catalog.settings(), Catalog::default().settings());
     }
 
     #[test]

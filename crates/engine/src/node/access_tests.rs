@@ -835,6 +835,25 @@ fn a_newer_data_format_needs_all_nodes_and_shuts_older_builds_out() {
 }
 
 #[test]
+fn an_event_of_a_later_data_format_is_refused_until_the_cluster_has_that_format() {
+    let mut world = World::new();
+    let root = world.connect();
+    let formats = Formats { oldest: 1, newest: 3 };
+    world.node.context.config.formats = formats;
+    let cluster = world.node.context.shards.cluster();
+    world.node.context.shards.mark(cluster);
+    world.run();
+    let mut set = |format: &str| {
+        let request =
+            AdminRequest::SettingSet { name: "cluster.format".into(), value: format.into() };
+        code(&world.request(root, &Frame::Admin(Admin(request))))
+    };
+    // The step to format 3 is an event of format 2.
+    assert_eq!([set("3"), set("2"), set("3")], [Some(Code::Version), None, None]);
+    assert_eq!(world.node.context.shards.cluster_shard().state().format, 2);
+}
+
+#[test]
 fn a_planned_node_joins_without_a_token_until_it_is_removed() {
     let (mut world, root) = closed();
     world.node.context.config.initial_nodes = vec![NodeId(1), NodeId(2)];

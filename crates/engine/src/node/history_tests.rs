@@ -460,23 +460,6 @@ fn thirty_days_with_a_daily_incident_fit_and_keep_all_rare_events() {
 }
 
 #[test]
-fn a_setting_that_the_previous_release_cannot_apply_waits_for_the_new_format() {
-    let mut world = World::new();
-    let client = world.connect();
-    let set =
-        AdminRequest::SettingSet { name: "history.max_age".to_owned(), value: "7d".to_owned() };
-    let keep = AdminRequest::Override(Some(OverrideChange {
-        duration_ms: None,
-        ..on(Subject::Routes, 0)
-    }));
-    for request in [set, keep] {
-        let response =
-            world.request(client, &Frame::Admin(swarmmq_protocol::frame::Admin(request)));
-        assert!(format!("{response:?}").contains("upgrade finalize"), "{response:?}");
-    }
-}
-
-#[test]
 fn a_problem_that_gives_way_to_a_worse_one_is_solved_only_when_that_one_is() {
     let solved = |cluster: &mut Cluster| -> Vec<String> {
         let events = cluster.events(1, &[Kind::Problem]).into_iter();

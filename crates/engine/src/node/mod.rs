@@ -227,11 +227,7 @@ impl Node {
             Input::PeerProven { hello } => {
                 self.learn_generations(Some((hello.node, hello.incarnation)), &hello.generations);
             }
-            Input::PeerUp { hello } => {
-                // What this node sends may arrive before the setting does.
-                self.storage.raise_format(hello.format);
-                self.peers.link_up(cx, *hello);
-            }
+            Input::PeerUp { hello } => self.peers.link_up(cx, *hello),
             Input::PeerDown { node, gone } => self.peers.link_down(cx, node, gone),
             Input::PeerPaced { node, bytes } => {
                 self.peers.overlay_mut().throughput_measured(cx.now.monotonic, node, bytes);
@@ -396,10 +392,13 @@ impl Node {
         let grace = if is_credulous { Default::default() } else { catalog.clock_grace() };
         self.clocks.follow(grace, catalog.clock_accepted);
         let (settings, measured) = (catalog.history, catalog.measured.clone());
+        let format = catalog.members.format;
         self.clients.confirmations.latency.follow(&measured);
-        cx.shards
-            .indices()
-            .for_each(|shard| cx.shards.quiet_mut(shard).set_history_settings(settings, &measured));
+        for index in cx.shards.indices() {
+            let shard = cx.shards.quiet_mut(index);
+            shard.set_history_settings(settings, &measured);
+            shard.learn_format(format);
+        }
         self.overrides.follow_settings(cx);
         let restricted = self.overrides.in_force(cx);
         if restricted != cx.restricted {
@@ -812,7 +811,19 @@ impl Node {
         }
     }
 
+    /// Makes the disk record the data format of a shard before anything in it. A build that does not
+    /// read it stops its log: it was started again while the format was being raised.
+    fn follow_format(&mut self, index: ShardIndex) {
+        let (format, formats) = (self.context.shards[index].format(), self.context.config.formats);
+        if format > formats.newest {
+            self.disk_failed(&formats.refusal(format));
+        } else {
+            self.storage.raise_format(format);
+        }
+    }
+
     fn flush_shard(&mut self, index: ShardIndex) {
+        self.follow_format(index);
         let cx = &mut self.context;
         let mut work = Work::default();
         let (extent, applied) = (cx.shards[index].extent(), cx.shards[index].state().applied);
@@ -852,6 +863,7 @@ impl Node {
         if index == self.context.shards.cluster() {
             if self.context.shards[index].state().applied != applied {
                 self.follow_settings();
+                self.follow_format(index);
                 self.history.catalog_changed(&self.context);
             }
             self.cluster_shard_flushed();
@@ -894,7 +906,6 @@ impl Node {
                 let is_last = cx.is_draining && self.leader.is_idle();
                 out.release.extend(self.storage.clean(cx.now.monotonic, &mut cx.shards, is_last));
             }
-            self.storage.raise_format(cx.shards.cluster_shard().state().catalog.members.format);
             out.format = self.storage.take_new_format();
             out.append = self.storage.write(cx.now, &cx.shards);
             if out.append.is_some() {

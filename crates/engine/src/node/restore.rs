@@ -108,6 +108,7 @@ impl Restore {
                 is_founder: self.config.founder,
                 seed: self.config.seed ^ u64::from(id.0),
                 entry_bytes_max: ENTRY_BYTES_MAX.min(writer.body_bytes_max()),
+                formats: self.config.formats,
                 bugs: self.config.bugs,
             };
             let shard = restore.finish(id, &replica, &damage, read).map_err(|error| match error {

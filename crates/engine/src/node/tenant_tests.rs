@@ -106,7 +106,7 @@ fn a_forged_deduplication_hash_does_not_touch_another_address() {
 #[test]
 fn a_principal_fills_only_its_share_of_the_deduplication_keys_until_its_address_is_removed() {
     let (mut world, root, mut eve, mut bob) = eve_and_bob(&[]);
-    let set = ShardRequest::Propose(Event::Catalog(CatalogEvent::Set(Setting::DedupKeys(8))));
+    let set = ShardRequest::Propose(Event::Catalog(CatalogEvent::set(&Setting::DedupKeys(8))));
     world.node.serve(world.now, SHARDS as usize, Requester::Local(0), set);
     world.run();
     (0..3).for_each(|n| assert_eq!(eve.send_key(&mut world, n), Ok(false)));

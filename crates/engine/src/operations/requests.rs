@@ -77,7 +77,7 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
             let setting = Setting::parse(&name, &value)
                 .map_err(|error| (Code::Malformed, error.to_string()))?;
             check_setting(cx, &setting)?;
-            Goal::Catalog(CatalogEvent::Set(setting))
+            Goal::Catalog(CatalogEvent::set(&setting))
         }
         AdminRequest::ClockAccept => {
             Goal::Catalog(CatalogEvent::ClockAccepted { wall: cx.wall_clocks })
@@ -92,7 +92,6 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
 
 fn check_setting(cx: &Context, setting: &Setting) -> Result<(), (Code, String)> {
     let catalog = &cx.shards.cluster_shard().state().catalog;
-    catalog.check_format(setting).map_err(|why| (Code::Version, why))?;
     match setting {
         Setting::Format(format) => check_format(cx, *format).map_err(|why| (Code::Version, why)),
         Setting::Avoid(avoided) => {

@@ -201,7 +201,7 @@ pub(crate) fn keep_own_entry(cx: &mut Context) {
     let open = cx.config.open_join.then_some(Setting::OpenJoin(true));
     // No older build has to read a new cluster.
     let settings = [Setting::Format(cx.config.formats.newest)].into_iter().chain(open);
-    let settings = settings.map(CatalogEvent::Set);
+    let settings = settings.map(|setting| CatalogEvent::set(&setting));
     for event in [copies, joined].map(CatalogEvent::Node).into_iter().chain(settings) {
         cx.actions.request(cluster, ShardRequest::Propose(Event::Catalog(event)), Purpose::Ignore);
     }

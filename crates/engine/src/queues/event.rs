@@ -1,8 +1,8 @@
 //! Events that change a shard's state, and the byte format of the log entries that carry them.
 //!
 //! ```text
-//! entry  0        1          9         11
-//!        | ver u8 | time u64 | count u16 | event ...            (big-endian)
+//! entry  0           1          9           11
+//!        | format u8 | time u64 | count u16 | event ... | extensions |      (big-endian)
 //! event  | kind u8 | body |
 //! ```
 //! Event kinds are never reused. An entry holds messages exactly as their producer sealed them, so
@@ -35,9 +35,7 @@ use crate::{
     codec::{Malformed, Reader, put_text},
 };
 
-/// Version of the entry layout.
-const ENTRY_VERSION: u8 = 1;
-/// Bytes before the first event: version, time and count.
+/// Bytes before the first event: format, time and count.
 pub(crate) const ENTRY_HEADER_BYTES: usize = 11;
 
 /// Why a leased message returns to its group.
@@ -330,6 +328,37 @@ impl Event {
         }
     }
 
+    /// The first data format that has this event with these values. No shard proposes it before
+    /// the cluster has that format.
+    pub(crate) fn format(&self) -> u8 {
+        match self {
+            Self::Catalog(event) => event.format(),
+            Self::Opened { .. }
+            | Self::Closed { .. }
+            | Self::Skipped { .. }
+            | Self::Published { .. }
+            | Self::QueueMade { .. }
+            | Self::QueueChanged { .. }
+            | Self::QueueRemoved { .. }
+            | Self::QueuePurged { .. }
+            | Self::GroupMade { .. }
+            | Self::GroupRemoved { .. }
+            | Self::GroupSought { .. }
+            | Self::Checkout { .. }
+            | Self::Pulled { .. }
+            | Self::ReceiptUsed { .. }
+            | Self::Prolonged { .. }
+            | Self::Begun { .. }
+            | Self::Settled { .. }
+            | Self::Returned { .. }
+            | Self::DeadLettered { .. }
+            | Self::Redriven { .. }
+            | Self::DeadLettersPurged { .. }
+            | Self::Ticked
+            | Self::ClockSet { .. } => 1,
+        }
+    }
+
     /// What the encoded event starts with: its number, then the queue and the group that it
     /// concerns. `None`: catalog events have numbers of their own.
     fn head(&self) -> Option<(u8, Option<&Address>, Option<&GroupName>)> {
@@ -572,6 +601,8 @@ impl Event {
 /// A decoded entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
+    /// Data format of the cluster, as far as the leader knew it.
+    pub format: u8,
     /// Time of the leader's clock. It never decreases, except after [`Event::ClockSet`].
     pub time: WallTime,
     /// Events in the order in which they are applied.
@@ -583,7 +614,7 @@ impl Entry {
     /// its own. `None`: it has no stamp.
     pub(crate) fn read_clock(data: &Bytes) -> Option<(WallTime, Option<Doubt>)> {
         let mut reader = Reader::new(data);
-        let (_version, time, count) = (reader.u8().ok()?, reader.u64().ok()?, reader.u16().ok()?);
+        let (_format, time, count) = (reader.u8().ok()?, reader.u64().ok()?, reader.u16().ok()?);
         let only = (count == 1).then(|| Event::read(&mut reader, data));
         let doubt = match only {
             Some(Ok(Event::ClockSet { doubt, .. })) => Some(doubt),
@@ -596,15 +627,12 @@ impl Entry {
     /// holds something else.
     pub fn read(data: &Bytes) -> Result<Self, Malformed> {
         let mut reader = Reader::new(data);
-        if reader.u8()? != ENTRY_VERSION {
-            return Err(Malformed);
-        }
-        let time = WallTime(reader.u64()?);
+        let (format, time) = (reader.u8()?, WallTime(reader.u64()?));
         let count = reader.u16()?;
         let events =
             (0..count).map(|_| Event::read(&mut reader, data)).collect::<Result<_, Malformed>>()?;
-        reader.end()?;
-        Ok(Self { time, events })
+        reader.skip_extensions()?;
+        Ok(Self { format, time, events })
     }
 }
 
@@ -652,10 +680,10 @@ impl EntryWriter {
         self.count == 0
     }
 
-    /// Completes the entry with its time stamp and returns its bytes.
-    pub fn finish(self, time: WallTime) -> Vec<u8> {
+    /// Completes the entry with its data format and time stamp, and returns its bytes.
+    pub fn finish(self, format: u8, time: WallTime) -> Vec<u8> {
         let mut bytes = self.bytes;
-        bytes[0] = ENTRY_VERSION;
+        bytes[0] = format;
         bytes[1..9].copy_from_slice(&time.0.to_be_bytes());
         bytes[9..11].copy_from_slice(&self.count.to_be_bytes());
         // Replicas keep entries in memory and count them by length, not by capacity.
@@ -904,12 +932,12 @@ pub(crate) mod tests {
             Event::Catalog(CatalogEvent::GroupUsed { address: a(), group: g(), is_used: true }),
             Event::Catalog(CatalogEvent::GroupExpired { address: a(), group: g() }),
             Event::Catalog(CatalogEvent::GroupDropped { address: a(), group: g() }),
-            Event::Catalog(CatalogEvent::Set(Setting::Policy(
+            Event::Catalog(CatalogEvent::set(&Setting::Policy(
                 swarmmq_protocol::policy::Policy::StaticHash,
             ))),
-            Event::Catalog(CatalogEvent::Set(Setting::Cohort(None))),
-            Event::Catalog(CatalogEvent::Set(Setting::OpenJoin(true))),
-            Event::Catalog(CatalogEvent::Set(Setting::LeaseMax(Duration::from_secs(7200)))),
+            Event::Catalog(CatalogEvent::set(&Setting::Cohort(None))),
+            Event::Catalog(CatalogEvent::set(&Setting::OpenJoin(true))),
+            Event::Catalog(CatalogEvent::set(&Setting::LeaseMax(Duration::from_secs(7200)))),
         ]
     }
 
@@ -918,8 +946,10 @@ pub(crate) mod tests {
         let mut writer = EntryWriter::default();
         let events = every_event();
         assert!(events.iter().all(|event| writer.push(event, usize::MAX).is_none()));
-        let data = Bytes::from(writer.finish(WallTime(123)));
-        assert_eq!(Entry::read(&data), Ok(Entry { time: WallTime(123), events }));
+        let data = Bytes::from(writer.finish(1, WallTime(123)));
+        assert_eq!(Entry::read(&data), Ok(Entry { format: 1, time: WallTime(123), events }));
+        let extended = |kind| Entry::read(&[&data[..], &[kind, 0, 0, 0, 1, 9]].concat().into());
+        assert_eq!((extended(127), extended(128)), (Entry::read(&data), Err(Malformed)));
     }
 
     #[test]
@@ -929,7 +959,7 @@ pub(crate) mod tests {
         let dedup = DedupLimit { keys_max: 9, has_share: true };
         writer
             .push(&Event::Published { messages: Bytes::from_static(b"sealed"), at: 0, dedup }, 100);
-        let data = Bytes::from(writer.finish(WallTime(1)));
+        let data = Bytes::from(writer.finish(1, WallTime(1)));
         let entry = Entry::read(&data).unwrap();
         let Event::Published { messages, at, dedup: limit } = &entry.events[1] else {
             panic!("a publish was written")
@@ -942,7 +972,7 @@ pub(crate) mod tests {
     fn an_entry_truncated_anywhere_is_malformed() {
         let mut writer = EntryWriter::default();
         assert!(every_event().iter().all(|event| writer.push(event, usize::MAX).is_none()));
-        let data = Bytes::from(writer.finish(WallTime(123)));
+        let data = Bytes::from(writer.finish(1, WallTime(123)));
         for length in 0..data.len() {
             assert_eq!(Entry::read(&data.slice(..length)), Err(Malformed), "{length} bytes");
         }

@@ -2,7 +2,7 @@
 //!
 //! The bytes contain no payloads. Snapshots on disk include the position of each payload in this
 //! node's log. Without positions the bytes are equal on all replicas, so they can be transferred
-//! and hashed.
+//! and hashed. They begin with the data format, and can end with extensions.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -35,15 +35,11 @@ use crate::{
         group_expiry::Expiry,
         members::Members,
         owner::Owner,
-        put_setting, read_setting,
     },
     codec::{Malformed, Reader, put_text},
     log::Position,
     raft::membership::Membership,
 };
-
-/// Version of the layout. Snapshots with another version are not read.
-const VERSION: u8 = 1;
 
 impl State {
     /// Encodes the state with payload positions, for [`State::read`] on this node.
@@ -75,10 +71,7 @@ impl State {
 
     fn read_with(bytes: &[u8], places: bool, bugs: Bugs) -> Result<Self, Malformed> {
         let mut r = Reader::new(bytes);
-        if r.u8()? != VERSION {
-            return Err(Malformed);
-        }
-        let time = WallTime(r.u64()?);
+        let (format, time) = (r.u8()?, WallTime(r.u64()?));
         let applied = r.u64()?;
         let next_offset = r.u64()?;
         let removed_revision = r.u64()?;
@@ -93,10 +86,11 @@ impl State {
             queues.insert(queue.address.clone(), queue);
         }
         let dedup_keys = DedupKeys::read(&mut r)?;
-        r.end()?;
+        r.skip_extensions()?;
         let live = live_segments(&queues);
         let renumbered = renumbered(&queues);
         Ok(Self {
+            format,
             time,
             doubt,
             down_since,
@@ -119,7 +113,7 @@ impl State {
     fn put(&self, places: bool) -> Vec<u8> {
         let messages: usize = self.queues.values().map(|queue| queue.messages.len()).sum();
         let mut out = Vec::with_capacity(256 + messages * 56);
-        out.push(VERSION);
+        out.push(self.format);
         for number in [self.time.0, self.applied, self.next_offset, self.removed_revision] {
             out.extend_from_slice(&number.to_be_bytes());
         }
@@ -227,9 +221,11 @@ fn put_catalog(out: &mut Vec<u8>, catalog: &Catalog) {
         out.extend_from_slice(&epoch.0.to_be_bytes());
     }
     catalog.members.put(out);
-    let settings = catalog.listed_settings();
-    out.push(settings.len() as u8);
-    settings.iter().for_each(|setting| put_setting(out, setting));
+    out.extend_from_slice(&(catalog.settings_set.len() as u16).to_be_bytes());
+    for (name, value) in &catalog.settings_set {
+        put_text(out, name);
+        put_text(out, value);
+    }
     for time in [catalog.clock_accepted, catalog.backup_at] {
         out.extend_from_slice(&time.0.to_be_bytes());
     }
@@ -276,8 +272,8 @@ fn read_catalog(r: &mut Reader<'_>) -> Result<Catalog, Malformed> {
         members,
         ..Catalog::default()
     };
-    for _ in 0..r.u8()? {
-        catalog.set(read_setting(r)?);
+    for _ in 0..r.u16()? {
+        catalog.set_text(r.text()?, r.text()?);
     }
     (catalog.clock_accepted, catalog.backup_at) = (WallTime(r.u64()?), WallTime(r.u64()?));
     catalog.restored_from = r.text()?.to_owned();
@@ -493,8 +489,7 @@ mod tests {
         assert!(!state.queues.is_empty() && !state.catalog.addresses.is_empty());
         let bytes = state.to_bytes();
         assert_eq!(State::read(&bytes, Bugs::NONE).unwrap().to_bytes(), bytes);
-        let mut other = bytes;
-        other[0] = VERSION + 1;
-        assert!(State::read(&other, Bugs::NONE).is_err());
+        let extended = |kind| State::read(&[&bytes[..], &[kind, 0, 0, 0, 0]].concat(), Bugs::NONE);
+        assert_eq!((extended(127), extended(128)), (Ok(state), Err(Malformed)));
     }
 }

@@ -60,6 +60,8 @@ pub(crate) fn live_segments(queues: &BTreeMap<Address, Queue>) -> BTreeMap<u32, 
 /// The state of a shard: replicated facts, and a local index of payload positions.
 #[derive(Clone, Debug, Default)]
 pub struct State {
+    /// Highest data format of an applied entry; 0 before the first. Snapshots are in this format.
+    pub format: u8,
     /// Stamp of the latest entry. It decreases only with [`Event::ClockSet`]. Deletions use
     /// [`State::deletion_time`].
     pub time: WallTime,

@@ -70,7 +70,7 @@ impl Succession {
 #[derive(Clone, Copy)]
 enum Item<'a> {
     Member(NodeId),
-    Setting(&'static str),
+    Setting(&'a str),
     Principal(&'a PrincipalName),
     Address(&'a Address),
     AddressSetting(&'a Address, usize),
@@ -167,7 +167,7 @@ fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
             | AccessEvent::Enabled { name, .. }
             | AccessEvent::Removed { name },
         ) => vec![Item::Principal(name)],
-        CatalogEvent::Set(setting) => vec![Item::Setting(setting.name())],
+        CatalogEvent::Set { name, .. } => vec![Item::Setting(name)],
         CatalogEvent::AddressMade { address, .. } | CatalogEvent::AddressRemoved { address } => {
             vec![Item::Address(address)]
         }

@@ -66,6 +66,7 @@ impl Shard {
             if entry.kind == EntryKind::Normal && !entry.data.is_empty() {
                 let read = Entry::read(&entry.data)
                     .expect("this shard proposed it and its checksum holds");
+                self.state.format = self.state.format.max(read.format);
                 for event in &read.events {
                     self.state.apply(read.time, place, event);
                 }

@@ -181,6 +181,8 @@ enum Status {
 pub struct Shard {
     id: ShardId,
     status: Status,
+    /// Newest data format that this build reads.
+    newest_format: u8,
     /// This replica's part in the consensus group.
     group: Group,
     /// This replica's part of the log.
@@ -310,11 +312,28 @@ impl Shard {
         [&self.tracer.deliver, &self.tracer.settle]
     }
 
+    /// Data format of the cluster, as far as this replica knows it. It can be one that this build
+    /// does not read.
+    pub fn format(&self) -> u8 {
+        self.proposals.format
+    }
+
+    /// The cluster has this data format, or a later one. Returns whether this build reads it.
+    pub(crate) fn learn_format(&mut self, format: u8) -> bool {
+        self.proposals.format = self.proposals.format.max(format);
+        self.proposals.format <= self.newest_format
+    }
+
     /// Proposes `event`. The response carries `ticket`, if there is one.
+    ///
+    /// Refused with [`Code::Version`] until the cluster has the data format of the event.
     pub fn propose(&mut self, event: &Event, ticket: Option<Ticket>, work: &mut Work) {
         if !self.is_serving() {
             self.refuse(ticket, work);
             return;
+        }
+        if event.format() > self.format() {
+            return work.responses.extend(ticket.map(|it| (it, Response::Refused(Code::Version))));
         }
         if self.overdrawn.0.is_empty() {
             return self.push(event, ticket);

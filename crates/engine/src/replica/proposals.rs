@@ -36,6 +36,8 @@ struct Proposed {
 #[derive(Debug)]
 pub(super) struct Proposals {
     entry_bytes_max: usize,
+    /// Data format of the cluster, as far as this replica knows it. Entries are written in it.
+    pub(super) format: u8,
     /// The entry that takes new events.
     open: Draft,
     /// The open entry holds only acknowledgements. They can wait for new messages.
@@ -52,9 +54,10 @@ pub(super) struct Proposals {
 
 impl Proposals {
     /// * `entry_bytes_max`: largest entry, in bytes. A longer event still gets an entry of its own.
-    pub(super) fn new(entry_bytes_max: usize) -> Self {
+    pub(super) fn new(entry_bytes_max: usize, format: u8) -> Self {
         Self {
             entry_bytes_max,
+            format,
             open: Draft::default(),
             lingers: false,
             complete: VecDeque::new(),
@@ -66,6 +69,8 @@ impl Proposals {
 
     /// Adds `event` to the open entry. The response carries `ticket`, if there is one.
     pub(super) fn push(&mut self, event: &Event, ticket: Option<Ticket>) {
+        // Requests are refused before. In the log, the event would stop every earlier release.
+        assert!(event.format() <= self.format, "{event:?} in data format {}", self.format);
         self.lingers = false;
         self.removed_revision = self.removed_revision.max(event.removed_revision());
         if let Some(entry) = self.open.entry.push(event, self.entry_bytes_max) {
@@ -118,7 +123,7 @@ impl Proposals {
     ) -> Vec<Ticket> {
         let mut refused = Vec::new();
         while let Some(Draft { entry, tickets }) = self.complete.pop_front() {
-            match group.propose(entry.finish(clock.stamp(now))) {
+            match group.propose(entry.finish(self.format, clock.stamp(now))) {
                 Some(index) => self.uncommitted.push_back((index, tickets)),
                 None => refused.extend(tickets.into_iter().flatten()),
             }

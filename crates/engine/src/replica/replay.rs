@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use swarmmq_protocol::{
     consensus::EntryKind,
+    format::Formats,
     id::{Address, Sequence, ShardId},
 };
 
@@ -91,6 +92,8 @@ pub struct Replica {
     pub seed: u64,
     /// Largest entry in the log, in bytes.
     pub entry_bytes_max: usize,
+    /// Data formats that its build reads.
+    pub formats: Formats,
     /// Planted bugs.
     pub bugs: Bugs,
 }
@@ -398,8 +401,10 @@ impl Restore {
         replayed: Replayed,
         damage: Option<LogDamage>,
     ) -> Shard {
-        let Replica { id: replica, seed, entry_bytes_max, bugs, .. } = *replica;
+        let Replica { id: replica, seed, entry_bytes_max, formats, bugs, .. } = *replica;
         let Base { state, index, term, before_damage, .. } = base;
+        let is_ahead = bugs.has(Bug::WriteNewestFormat);
+        let format = state.format.max(if is_ahead { formats.newest } else { formats.oldest });
         let clock = LogClock::of_log(&state, &replayed.entries);
         let first_entry = replayed.unapplied.front().map(|entry| entry.place.segment);
         let snapshot = self.snapshot.as_ref();
@@ -432,9 +437,10 @@ impl Restore {
         Shard {
             id,
             status: Status::Running,
+            newest_format: formats.newest,
             group: Group::new(replica, restored, seed, announces_commits, bugs),
             records,
-            proposals: Proposals::new(entry_bytes_max),
+            proposals: Proposals::new(entry_bytes_max, format),
             delivery: Delivery::new(bugs),
             cache: replayed.cache,
             clock,

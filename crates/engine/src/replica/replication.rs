@@ -166,6 +166,11 @@ impl Shard {
         if message.kind == MessageKind::Append && !message.entries.is_empty() && self.is_full() {
             return;
         }
+        let normal = message.entries.iter().filter(|entry| entry.kind == EntryKind::Normal);
+        let format = normal.filter_map(|entry| entry.data.first()).max();
+        if format.is_some_and(|format| !self.learn_format(*format)) {
+            return;
+        }
         if matches!(message.kind, MessageKind::Heartbeat | MessageKind::TimeoutNow)
             && message.term >= self.term().0
         {
@@ -266,6 +271,7 @@ impl Shard {
         } else {
             let read =
                 Entry::read(&entry.data).expect("this shard proposed it and its checksum holds");
+            self.state.format = self.state.format.max(read.format);
             let mut tickets = tickets.into_iter().chain(std::iter::repeat(None));
             for event in &read.events {
                 self.apply_event(now, (read.time, place), (event, tickets.next().flatten()), work);

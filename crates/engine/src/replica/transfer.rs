@@ -50,6 +50,10 @@ impl Shard {
 
     /// Handles a part of a snapshot.
     pub fn receive_snapshot(&mut self, now: Now, from: NodeId, part: &SnapshotPart) {
+        let format = part.bytes.first().filter(|_| part.part == 0);
+        if format.is_some_and(|format| !self.learn_format(*format)) {
+            return;
+        }
         let receiver = self.snapshot_receiver.as_mut().filter(|receiver| receiver.source() == from);
         let Some(receiver) = receiver else { return };
         let is_here = receiver.part(now.monotonic, part, &self.state, self.bugs);

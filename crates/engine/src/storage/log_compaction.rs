@@ -124,7 +124,8 @@ mod tests {
     #[test]
     fn a_replica_that_receives_a_snapshot_is_not_rewritten_again_and_again() {
         let bugs = Bugs::NONE;
-        let replica = Replica { id: 1, is_founder: false, seed: 0, entry_bytes_max: 1 << 20, bugs };
+        let (entry_bytes_max, formats) = (1 << 20, swarmmq_protocol::format::Formats::THIS_BUILD);
+        let replica = Replica { id: 1, is_founder: false, seed: 0, entry_bytes_max, formats, bugs };
         let restored = Restore::default()
             .finish(ShardId(0), &replica, &[], &mut |_, _| unreachable!("no entries"));
         let mut shards = Shards::new(vec![restored.unwrap()]);

@@ -30,7 +30,8 @@ use crate::{
 };
 
 /// Situations that the history does not show.
-const REPORTED: [&str; 3] = [
+const REPORTED: [&str; 4] = [
+    "an earlier release ran after the upgrade was final",
     "a principal had its share of the producers",
     "a replica was reached only through another node",
     "expelled nodes returned",

@@ -7,6 +7,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use swarmmq_engine::node::bug::Bugs;
+use swarmmq_protocol::format::Formats;
 
 use super::{Fault, Plan};
 use crate::{
@@ -80,6 +81,8 @@ pub enum Verb {
     RecoverByMistake,
     /// The operator lets dead letters gather, and redrives them when the load ends.
     RedriveAtEnd,
+    /// Nodes start again with this release or the next one, and the operator tries to finalize.
+    Upgrade,
 }
 
 impl Verb {
@@ -116,6 +119,7 @@ impl Verb {
         Self::Recover,
         Self::RecoverByMistake,
         Self::RedriveAtEnd,
+        Self::Upgrade,
     ];
 }
 
@@ -145,6 +149,10 @@ const FAULTS: &[(Fault, u64)] = &[
 ];
 /// Time in which the cluster and its clients recover from the last fault.
 const RECOVERY_TIME: u64 = 5 * SECOND;
+
+/// Formats of the release after this one. It differs in nothing else.
+pub const NEXT_RELEASE: Formats =
+    Formats { oldest: Formats::THIS_BUILD.newest, newest: Formats::THIS_BUILD.newest + 1 };
 
 /// The groups of each address.
 pub const GROUPS: [&str; 2] = ["alpha", "beta"];
@@ -201,6 +209,7 @@ impl Plan {
             // Without memory a dead letter is postponed, and the model knows no limits.
             Verb::DeadLetter => !is_memory_tiny,
             Verb::TinyMemory => is_memory_tiny,
+            Verb::Upgrade => split.is_none(),
             Verb::WrongStart => jumps && split.is_none(),
             _ => !SPLITS.contains(verb) || split == Some(*verb),
         });
@@ -215,6 +224,13 @@ impl Plan {
                 plan.faults.extend(times.map(|at| (at, *fault)));
                 tail = tail.max(Some(seconds * SECOND));
             }
+        }
+        if verbs.contains(&Verb::Upgrade) {
+            for fault in [Fault::PowerCut, Fault::Crash, Fault::Crash, Fault::CrashLeader] {
+                let at = rng.between(faults_from, repair_at);
+                plan.faults.extend((many || !fault.needs_many()).then_some((at, fault)));
+            }
+            tail = tail.max(Some(0));
         }
         plan.faults.sort_unstable();
         // After a start with wrong clocks, the operator does not know the cluster's time.

@@ -340,6 +340,7 @@ pub fn plan_for_bug(bug: Bug, seed: u64) -> Plan {
         | Bug::BelieveDowntime
         | Bug::RepeatedPullTakesMore
         | Bug::AcceptOldReceipts
+        | Bug::WriteNewestFormat
         | Bug::ShortenPausesAtStep => Plan::with_verbs(seed, Bugs::NONE, Verb::ALL),
         Bug::AnnounceUnrecordedEvent | Bug::OnlyPushEvents => {
             among(3, seed, &[(Fault::Crash, 9 * SECOND)])

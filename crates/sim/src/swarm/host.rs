@@ -74,6 +74,8 @@ pub(super) struct Host {
     pub(super) disk: Disk,
     /// What the node has stored about forced recoveries.
     pub(super) generations: Option<bytes::Bytes>,
+    /// Newest data format that may be on its disk, as the node has recorded it.
+    pub(super) disk_format: u8,
     pub(super) clock: Clock,
     /// Number of process starts.
     pub(super) boot: u64,
@@ -156,6 +158,7 @@ impl Host {
             bugs: plan.bugs,
         };
         Self {
+            disk_format: config.formats.oldest,
             config,
             planned,
             disk: Disk::new(plan.segment_bytes),
@@ -259,6 +262,7 @@ impl Swarm {
         let mut effects = Effects::default();
         node.flush(now, &mut effects);
         self.check_node(host, &node, &effects.touched);
+        self.check_formats(host, &node);
         self.watch_history(host, &node);
         if self.plan.kills_voters && matches!(self.phase, Phase::Chaos { .. }) {
             self.kill_voters(host, &node, &effects.touched);
@@ -365,6 +369,8 @@ impl Swarm {
         if effects.generations.is_some() {
             self.hosts[host].generations = effects.generations;
         }
+        let recorded = &mut self.hosts[host].disk_format;
+        *recorded = effects.format.unwrap_or(0).max(*recorded);
         if let Some(append) = effects.append {
             for write in &append.writes {
                 self.trace.bytes(self.at, "write", u64::from(write.segment), &write.bytes);

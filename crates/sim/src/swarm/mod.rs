@@ -19,6 +19,7 @@ mod node_checks;
 mod process;
 mod queue;
 mod recovery;
+mod releases;
 mod tenants;
 mod verbs;
 
@@ -285,6 +286,7 @@ pub struct Swarm {
     director: Option<Box<Director>>,
     /// When a node started while no other ran, and most clocks were ahead.
     wrong_starts: Vec<u64>,
+    releases: releases::Releases,
 }
 
 impl Swarm {
@@ -334,6 +336,7 @@ impl Swarm {
             mask: None,
             director: None,
             wrong_starts: Vec::new(),
+            releases: Default::default(),
             plan,
         };
         for host in 0..swarm.hosts.len() {

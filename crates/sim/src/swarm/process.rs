@@ -120,6 +120,7 @@ impl Swarm {
         let state = &mut self.hosts[host];
         state.disk = Disk::new(segment_bytes);
         state.generations = None;
+        state.disk_format = swarmmq_protocol::format::Formats::THIS_BUILD.oldest;
         state.flip = None;
         state.flip_next = false;
         state.is_damaged = false;
@@ -137,6 +138,7 @@ impl Swarm {
         if self.hosts[host].is_up() || self.hosts[host].gone {
             return;
         }
+        self.install_release(host);
         let right = Clock::default().wall(self.at);
         let ahead = self.hosts.iter().filter(|host| host.clock.wall(self.at) > right).count();
         if ahead * 2 > self.hosts.len() && self.hosts.iter().all(|host| !host.is_up()) {

@@ -147,6 +147,7 @@ impl Swarm {
         }
         if matches!(director.stage, Stage::Load | Stage::Drain(_)) {
             self.step_recovery(&mut director);
+            self.step_releases(&mut director);
             self.check_claims(&mut director);
             self.check_shares(&mut director);
         }

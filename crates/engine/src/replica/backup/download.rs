@@ -98,6 +98,7 @@ impl Download {
                 Ok(reads)
             }
             Listing::State { term, state } => {
+                super::image::check_format(&state)?;
                 self.begin_state(Image { term, state: State::read(&state, Bugs::NONE)? })
             }
         }

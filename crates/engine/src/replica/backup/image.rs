@@ -9,6 +9,7 @@
 use bytes::Bytes;
 use swarmmq_protocol::{
     envelope,
+    format::Formats,
     id::{Address, GroupName, Term},
     time::WallTime,
 };
@@ -91,6 +92,7 @@ impl Image {
     /// Decodes a state file.
     pub fn read(file: &[u8]) -> Result<Self, CopyError> {
         let (term, state) = file.split_first_chunk().ok_or(CopyError::Malformed)?;
+        check_format(state)?;
         Ok(Self { term: u64::from_be_bytes(*term), state: State::read(state, Bugs::NONE)? })
     }
 
@@ -216,7 +218,8 @@ impl Image {
         if self.state.applied.checked_add(1) != Some(index) {
             return Err(CopyError::Malformed);
         }
-        if let Some(Entry { time, events }) = entry {
+        if let Some(Entry { format, time, events }) = entry {
+            self.state.format = self.state.format.max(format);
             for event in &events {
                 let before = deletion.as_ref().and_then(|it| it.endangered(&self.state, event));
                 self.state.apply(time, place, event);
@@ -231,11 +234,18 @@ impl Image {
     }
 }
 
+/// Refuses an entry or a state of a later release. Both begin with their data format.
+pub(super) fn check_format(bytes: &[u8]) -> Result<(), CopyError> {
+    let later = bytes.first().filter(|format| **format > Formats::THIS_BUILD.newest);
+    later.map_or(Ok(()), |format| Err(CopyError::Format(*format)))
+}
+
 /// Decodes an entry, and checks what `apply` trusts a leader to have checked.
 fn decode(data: &Bytes) -> Result<Option<Entry>, CopyError> {
     if data.is_empty() {
         return Ok(None);
     }
+    check_format(data)?;
     let entry = Entry::read(data)?;
     for event in &entry.events {
         let Event::Published { messages, .. } = event else { continue };

@@ -34,9 +34,12 @@ pub use self::{
 /// Why bytes cannot be part of a copy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CopyError {
-    /// A listing, state or entry is damaged, out of place, or written by a later build.
+    /// A listing, state or entry is damaged or out of place.
     #[error("the state or a log entry cannot be decoded")]
     Malformed,
+    /// A state or entry has this data format, of a later release.
+    #[error("it has data format {0}, which only a later release of this program reads")]
+    Format(u8),
     /// The leader lacks a message of this address, or has wrong bytes for it. Blame: its disk.
     #[error("a message of {0} is damaged")]
     Payload(Address),

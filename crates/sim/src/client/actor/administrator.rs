@@ -12,6 +12,7 @@ use swarmmq_protocol::{
     frame::{self, Admin, AdminReply, Frame, StartAt},
     group::{GroupRequest, Lifetime},
     id::{GroupName, NodeId, Offset, ShardId},
+    policy::Setting,
     time::{Instant, WallTime},
 };
 
@@ -20,7 +21,7 @@ use crate::{
     clock::Clock,
     plan::{
         Plan, PlannedAddress,
-        verbs::{GROUPS, Mix, Verb},
+        verbs::{GROUPS, Mix, NEXT_RELEASE, Verb},
     },
     rng::Rng,
 };
@@ -65,6 +66,7 @@ enum Task {
     Count,
     /// Asks for the plan of a forced recovery without all nodes but this one.
     PlanRecovery(NodeId),
+    Set(Setting),
 }
 
 /// The operator's process.
@@ -178,6 +180,7 @@ impl Administrator {
             18 if has(Verb::RecoverByMistake) => {
                 Task::PlanRecovery(NodeId(self.rng.between(1, 4) as u16))
             }
+            _ if has(Verb::Upgrade) => Task::Set(Setting::Format(NEXT_RELEASE.newest)),
             _ => return,
         };
         let removes = matches!(task, Task::RemoveGroup(_) | Task::RemoveAddress);
@@ -309,6 +312,7 @@ impl Administrator {
                 self.mistakes.push((time_of(sent_at)..time_of(now), plan.is_some()));
             }
             (Task::CreateAddress | Task::Count | Task::Audit(..) | Task::Select(..), _) => {}
+            (Task::Set(_), _) => {}
         }
     }
 
@@ -357,6 +361,9 @@ fn request(planned: &PlannedAddress, task: &Task) -> AdminRequest {
             AdminRequest::GroupSeek { address, group, start: start_at(start), dry_run }
         }
         Task::RemoveGroup(group) => AdminRequest::GroupRemove { address, group, dry_run },
+        Task::Set(setting) => {
+            AdminRequest::SettingSet { name: setting.name().to_owned(), value: setting.value() }
+        }
         Task::Purge => AdminRequest::AddressPurge { address, dry_run },
         Task::RemoveAddress => AdminRequest::AddressRemove { address, dry_run },
         Task::Select(shard, _) | Task::Audit(shard, _) => {

@@ -1,0 +1,65 @@
+//! Mixes two releases in one cluster ([`Verb::Upgrade`]), and checks that the way back stays open
+//! until the operator has finalized.
+
+use swarmmq_engine::node::Node;
+use swarmmq_protocol::format::Formats;
+
+use super::{Swarm, verbs::Director};
+use crate::plan::verbs::{NEXT_RELEASE, Verb};
+
+/// What the operator installs, and what became of it.
+#[derive(Debug, Default)]
+pub(super) struct Releases {
+    /// Chance that a node starts with the next release, in thousandths. 0: there is none.
+    next_permille: u64,
+    /// Highest data format that a catalog has had.
+    format: u8,
+}
+
+impl Swarm {
+    /// Takes the next step of the verb, if the run has it.
+    pub(super) fn step_releases(&mut self, director: &mut Director) {
+        if !director.mix.has(Verb::Upgrade) {
+            return;
+        }
+        let is_over = self.at - director.began >= director.mix.repair_at;
+        self.releases.next_permille = if is_over { 1000 } else { 800 };
+        for host in 0..self.hosts.len() {
+            if self.hosts[host].config.formats == NEXT_RELEASE || !self.hosts[host].is_up() {
+                continue;
+            }
+            if self.releases.format == NEXT_RELEASE.newest {
+                director.observed.reach("an earlier release ran after the upgrade was final");
+            }
+            if is_over {
+                self.die(host);
+                self.start(host);
+            }
+        }
+    }
+
+    /// Chooses the release that a host starts with. An earlier one refuses a disk of a later format.
+    pub(super) fn install_release(&mut self, host: usize) {
+        if self.releases.next_permille > 0 {
+            let may_go_back = Formats::THIS_BUILD.include(self.hosts[host].disk_format);
+            let goes_back = may_go_back && !self.chaos.chance(self.releases.next_permille);
+            self.hosts[host].config.formats =
+                if goes_back { Formats::THIS_BUILD } else { NEXT_RELEASE };
+        }
+    }
+
+    /// Checks that no state is in a format that the cluster or the node's build does not have.
+    pub(super) fn check_formats(&mut self, host: usize, node: &Node) {
+        if self.releases.next_permille == 0 {
+            return;
+        }
+        let cluster = node.shards().last().expect("the cluster shard");
+        self.releases.format = self.releases.format.max(cluster.state().catalog.members.format);
+        let allowed = self.releases.format.min(self.hosts[host].config.formats.newest);
+        if let Some(shard) = node.shards().iter().find(|shard| shard.state().format > allowed) {
+            let (shard, format) = (shard.id().0, shard.state().format);
+            let what = format!("node {} has shard {shard} in data format {format}", host + 1);
+            self.history.violation("formats", what);
+        }
+    }
+}
