@@ -13,6 +13,7 @@ use swarmmq_protocol::{
     export::{ExportPart, ExportRequest, ExportStep},
     id::ShardId,
     mac::MacKey,
+    policy::Setting,
     time::WallTime,
 };
 
@@ -53,7 +54,11 @@ pub async fn create(
     repository: &Repository,
     options: Options<'_>,
 ) -> Result<Manifest, Error> {
-    let (number, shards) = starting_point(client, repository, options.is_full).await?;
+    let count = shard_count(client).await?;
+    let (number, mut shards) = starting_point(client, repository, options.is_full).await?;
+    let mut known = |id| shards.iter().position(|it| it.id() == id).map(|at| shards.remove(at));
+    let shards: Vec<ShardFiles> =
+        shard_ids(count).map(|id| known(id).unwrap_or_else(|| ShardFiles::empty(id))).collect();
     let mut copies = Vec::new();
     for files in shards {
         copies.push(ShardCopy::resume(client, repository, files, options.progress).await?);
@@ -65,6 +70,10 @@ pub async fn create(
         }
     }
     let time_ms = common_time(&mut copies).await?.0;
+    // A message in a later shard may be older than `time_ms`.
+    if copies.iter().any(|copy| copy.image().state().catalog.shard_count > count) {
+        return Err(Error::ShardsAdded);
+    }
     let confirmed = copies.iter().map(|copy| copy.image().state().deletion_time()).min();
     let previous = repository.usable_manifest(number - 1).await?;
     let queues = || copies.iter().flat_map(|copy| copy.image().state().queues.values());
@@ -110,15 +119,27 @@ async fn starting_point(
             }
             previous => previous?,
         };
-        if previous.cluster_id() != client.cluster()
-            || previous.shard_count() != client.shard_count()
-        {
+        if previous.cluster_id() != client.cluster() {
             return Err(Error::OtherCluster(previous.cluster));
         }
         previous.shards.iter_mut().for_each(|shard| shard.keep_last(usize::from(!is_full)));
         return Ok((next, previous.shards));
     }
-    Ok((next, shard_ids(client.shard_count()).map(ShardFiles::empty).collect()))
+    Ok((next, Vec::new()))
+}
+
+/// Number of data shards that the cluster has now.
+async fn shard_count(client: &SwarmMq) -> Result<u32, Error> {
+    let settings = match client.admin(AdminRequest::SettingList).await {
+        Ok(Some(AdminResponse::Settings(settings))) => settings,
+        Ok(_) => Vec::new(),
+        Err(error) => return Err(Error::Cluster(ShardId::CLUSTER, error)),
+    };
+    let count = settings.iter().find_map(|(name, value)| match Setting::parse(name, value) {
+        Ok(Setting::Shards(count)) => Some(count),
+        _ => None,
+    });
+    count.ok_or(Error::Leader(ShardId::CLUSTER, CopyError::Malformed))
 }
 
 /// Continues all copies up to the end of the latest one, and returns that time.

@@ -65,6 +65,9 @@ pub enum Error {
     /// Another command has completed the backup with this number first.
     #[error("another command has written backup {0} in the meantime")]
     Concurrent(u64),
+    /// The cluster has got shards that this backup lacks. It was not completed.
+    #[error("shards were added during the backup, so it was not completed")]
+    ShardsAdded,
     /// The backup ends too early.
     #[error("the backup ends before the requested time")]
     TooLate {

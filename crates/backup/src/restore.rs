@@ -142,7 +142,10 @@ impl Repository {
             if earlier.cluster != manifest.cluster {
                 return Err(Error::OtherCluster(earlier.cluster));
             }
-            for (shard, earlier) in manifest.shards.iter_mut().zip(earlier.shards) {
+            for earlier in earlier.shards {
+                // Shards that were added since have no earlier periods.
+                let same = manifest.shards.iter_mut().find(|shard| shard.id() == earlier.id());
+                let Some(shard) = same else { continue };
                 let first = shard.periods[0].state;
                 let periods = earlier.periods.into_iter().filter(|period| period.state < first);
                 shard.periods.splice(..0, periods);

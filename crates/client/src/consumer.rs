@@ -16,13 +16,11 @@ use std::{
 use bytes::Bytes;
 use futures_core::Stream;
 use swarmmq_protocol::{
-    admin::Order,
     error::Code,
     frame::{Peek, SettleAction, StartAt},
     group::Lifetime,
     id::{Address, GroupName, MessageId, Offset, ShardId},
     limits::FRAME_BYTES_MAX,
-    mac,
     session::consumer::Handout,
     time::WallTime,
 };
@@ -674,8 +672,7 @@ impl SwarmMq {
         messages_max: usize,
     ) -> Result<Peeking, Error> {
         let address = parse_address(address)?;
-        let order = self.resolve(&address, false, None).await?;
-        let shards = shards_of(&address, order, self.shard_count()).into();
+        let shards = self.shards_of(&address).await?;
         Ok(Peeking {
             client: self.clone(),
             address,
@@ -760,15 +757,6 @@ pub(crate) async fn peek(
     Ok(seen)
 }
 
-/// The shards that hold an address. Dead letters are in the same shards as the address they come
-/// from.
-pub(crate) fn shards_of(address: &Address, order: Order, shard_count: u32) -> Vec<ShardId> {
-    match order {
-        Order::Total => vec![mac::ring(&address.base(), None, shard_count)],
-        Order::Key | Order::None => (0..shard_count).map(ShardId).collect(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use swarmmq_protocol::{
@@ -777,16 +765,6 @@ mod tests {
     };
 
     use super::*;
-
-    #[test]
-    fn dead_letters_are_in_the_shards_of_their_address() {
-        let address = Address::parse("shop.orders").unwrap();
-        let dead = address.dead_letter().unwrap();
-        let there = shards_of(&address, Order::Total, 16);
-        assert_eq!(there.len(), 1);
-        assert_eq!(shards_of(&dead, Order::Total, 16), there);
-        assert_eq!(shards_of(&address, Order::Key, 3), [ShardId(0), ShardId(1), ShardId(2)]);
-    }
 
     /// Answers the next peek request. `page`: number of messages (all undecryptable), next offset,
     /// and whether the shard ends there.
@@ -808,7 +786,6 @@ mod tests {
         let client = SwarmMq {
             commands,
             cluster: ClusterId(1),
-            shard_count: 3,
             deadline: Duration::from_secs(1),
             states: crate::events::channel().1,
         };

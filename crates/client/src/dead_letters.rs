@@ -10,9 +10,7 @@ use swarmmq_protocol::{
     limits::{DEAD_LETTERS_MAX, FRAME_BYTES_MAX},
 };
 
-use crate::{
-    Error, Seen, SwarmMq, consumer::shards_of, driver::Request, parse_address, parse_group,
-};
+use crate::{Error, Seen, SwarmMq, driver::Request, parse_address, parse_group};
 
 /// A dead letter without its payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,10 +50,8 @@ impl SwarmMq {
     ) -> Result<DeadLetters, Error> {
         let address = parse_address(address)?.base();
         // A principal may have rules for the dead letters alone.
-        let order = self
-            .resolve(&address.dead_letter().unwrap_or_else(|| address.clone()), false, None)
-            .await?;
-        let shards = shards_of(&address, order, self.shard_count()).into();
+        let shards =
+            self.shards_of(&address.dead_letter().unwrap_or_else(|| address.clone())).await?;
         Ok(DeadLetters {
             client: self.clone(),
             address,
@@ -389,7 +385,6 @@ mod tests {
             states: crate::events::channel().1,
             commands,
             cluster: ClusterId(1),
-            shard_count: 1,
             deadline: Duration::from_secs(1),
         };
         let letters = DeadLetters {

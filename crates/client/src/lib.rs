@@ -72,7 +72,9 @@ pub mod socket;
 mod spans;
 mod worker;
 
+use std::collections::VecDeque;
 use std::time::Duration;
+use swarmmq_protocol::frame::Resolve;
 
 pub use bytes::Bytes;
 use ring::rand::{SecureRandom, SystemRandom};
@@ -155,7 +157,6 @@ pub struct KeyringState {
 pub struct SwarmMq {
     commands: mpsc::UnboundedSender<Command>,
     cluster: ClusterId,
-    shard_count: u32,
     deadline: Duration,
     states: StateReceiver,
 }
@@ -199,8 +200,8 @@ impl SwarmMq {
         let access = Access::new(&options)?;
         let (sender, states) = events::channel();
         tokio::spawn(Driver::new(options, access, inbox, weak_commands, ready, sender).run());
-        let (cluster, shard_count) = first.await.map_err(|_| Error::Closed)??;
-        Ok(Self { commands, cluster, shard_count, deadline, states })
+        let cluster = first.await.map_err(|_| Error::Closed)??;
+        Ok(Self { commands, cluster, deadline, states })
     }
 
     /// Connects to the cluster that the environment names: see [`Options::from_env`]. Fails like
@@ -212,11 +213,6 @@ impl SwarmMq {
     /// Id of the connected cluster.
     pub fn cluster(&self) -> ClusterId {
         self.cluster
-    }
-
-    /// Number of data shards, fixed when the cluster is created.
-    pub fn shard_count(&self) -> u32 {
-        self.shard_count
     }
 
     /// Creates a producer with its own session. Never waits. If the client is closed, the first
@@ -334,13 +330,17 @@ impl SwarmMq {
         create: bool,
         order: Option<Order>,
     ) -> Result<Order, Error> {
-        let resolve = swarmmq_protocol::frame::Resolve {
-            address: address.clone(),
-            create,
-            order,
-            deadline: self.deadline,
-        };
-        self.request(self.deadline, |reply| Request::Resolve(resolve, reply)).await
+        let (address, deadline) = (address.clone(), self.deadline);
+        let resolve = Resolve { address, create, order, outdated: 0, deadline };
+        Ok(self.request(deadline, |reply| Request::Resolve(resolve, reply)).await?.order)
+    }
+
+    /// Every shard that may hold messages of `address`. Fails like [`SwarmMq::resolve`].
+    pub(crate) async fn shards_of(&self, address: &Address) -> Result<VecDeque<ShardId>, Error> {
+        let (address, deadline) = (address.clone(), self.deadline);
+        let resolve = Resolve { address, create: false, order: None, outdated: 0, deadline };
+        let resolved = self.request(deadline, |reply| Request::Resolve(resolve, reply)).await?;
+        Ok(resolved.holding().collect())
     }
 
     /// Reads all messages of an address without leasing them, oldest first in each shard. Changes

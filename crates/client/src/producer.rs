@@ -260,7 +260,8 @@ pub(crate) struct Submission {
     pub(crate) context: Option<[u8; 25]>,
     pub(crate) until: tokio::time::Instant,
     pub(crate) reply: SendReply,
-    pub(crate) permit: OwnedSemaphorePermit,
+    /// Frees a place in the in-flight window when the outcome is known.
+    pub(crate) _permit: OwnedSemaphorePermit,
 }
 
 impl Producer {
@@ -346,7 +347,7 @@ impl Producer {
             context,
             until,
             reply,
-            permit,
+            _permit: permit,
         };
         self.session.commands.send(Command::Submit(submission)).map_err(|_| Error::Closed)?;
         Ok(Pending { response, span })
@@ -474,7 +475,7 @@ mod tests {
         assert!(next.as_mut().poll(&mut context).is_pending());
         let submission = handed(&mut inbox).remove(0);
         submission.reply.send(Err(Error::LeaseLost)).unwrap();
-        drop(submission.permit);
+        drop(submission._permit);
         assert_eq!(first.await, Err(Error::LeaseLost));
         drop(next.await.unwrap());
     }

@@ -21,6 +21,7 @@ use swarmmq_protocol::{
     id::{Address, Attempt, ConsumerId, GroupName, NodeId, Offset, PullId, ShardId, Term},
     overrides::Override,
     packet::Class,
+    shard_set::ShardSet,
     time::{Instant, WallTime},
 };
 
@@ -189,7 +190,7 @@ macro_rules! of_protocol {
     )*};
 }
 
-of_protocol! { Backlog DeadLetterPage ExportPart ExportRequest Generation LeaseName Problem }
+of_protocol! { Backlog DeadLetterPage ExportPart ExportRequest Generation LeaseName Problem ShardSet }
 
 /// Types that the journal stores too, in the same encoding.
 macro_rules! of_journal {

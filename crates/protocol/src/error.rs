@@ -68,7 +68,7 @@ codes! {
     TooLarge = 4, "too_large";
     /// The admission MAC does not match.
     Forged = 5, "forged";
-    /// The message does not belong to this shard.
+    /// The request names the cluster shard, or a message names another shard than its frame.
     WrongShard = 6, "wrong_shard";
     /// This node is not the leader of the shard.
     NotLeader = 7, "not_leader";
@@ -165,6 +165,10 @@ codes! {
     MessageGone = 85, "message_gone";
     /// The leader cannot tell yet whether the address or group exists.
     AddressUnknown = 86, "address_unknown";
+    /// The address has other shards than the client assumed. This shard has not stored the message.
+    Moved = 87, "moved";
+    /// The node does not know this shard, or not yet.
+    UnknownShard = 88, "unknown_shard";
     /// The other end sent a code of a later release. No node sends this one.
     Unrecognized = 65535, "unrecognized";
 }
@@ -199,6 +203,7 @@ impl Code {
                 | Self::TooManyProducers
                 | Self::UnknownEpoch
                 | Self::AddressUnknown
+                | Self::UnknownShard
         )
     }
 }

@@ -37,6 +37,7 @@ pub mod packet;
 pub mod policy;
 pub mod route;
 pub mod session;
+pub mod shard_set;
 pub mod size;
 pub mod split_mix;
 pub mod time;

@@ -10,6 +10,7 @@ use zeroize::Zeroizing;
 use crate::{
     admin::Order,
     id::{Address, ClusterId, DedupHash, KeyHash, ProducerId, ProducerName, ShardId},
+    shard_set::ShardSet,
 };
 
 /// A 256-bit key for HMAC-SHA256. Cheap to clone. Its bytes are never printed, and are overwritten
@@ -156,7 +157,7 @@ pub fn dedup_hash(routing: &MacKey, address: &Address, dedup_key: &[u8]) -> Dedu
     DedupHash(mac[..16].try_into().expect("16 of 32 bytes"))
 }
 
-/// The only shard that a message may go to. `None`: any shard.
+/// The only one of the `shards` of its address that a message may go to. `None`: any of them.
 ///
 /// Messages with the same deduplication key must go to the same shard, because only that shard can
 /// detect the duplicate. Where the order requires it, the address or the key selects the shard;
@@ -166,19 +167,19 @@ pub fn pinned_shard(
     order: Order,
     key: Option<&KeyHash>,
     dedup: Option<&DedupHash>,
-    shard_count: u32,
+    shards: &ShardSet,
 ) -> Option<ShardId> {
     let by_dedup = dedup.map(|hash| KeyHash(hash.0));
     let hash = match order {
-        Order::Total => return Some(ring(address, None, shard_count)),
+        Order::Total => return shards.iter().next(),
         Order::Key => key.copied().or(by_dedup),
         Order::None => by_dedup,
     };
-    hash.map(|hash| ring(address, Some(&hash), shard_count))
+    shards.iter().nth(ring(address, Some(&hash?), shards.len()).0 as usize)
 }
 
-/// The shard of an address, or of one key of an address. The mapping never changes, and neither
-/// does the shard count (docs/decisions/0007-ring.md).
+/// Maps an address, or one key of an address, to a number below `shard_count`. The mapping never
+/// changes (docs/decisions/0007-ring.md).
 ///
 /// * `shard_count`: at least 1.
 pub fn ring(address: &Address, key: Option<&KeyHash>, shard_count: u32) -> ShardId {
@@ -319,13 +320,15 @@ mod tests {
             key.0, dedup.0,
             "a key and a deduplication key of the same text have nothing in common"
         );
-        let pinned = |order, key, dedup| pinned_shard(&address, order, key, dedup, 1000);
+        let pinned =
+            |order, key, dedup| pinned_shard(&address, order, key, dedup, &ShardSet::first(200));
         let (by_key, by_dedup) =
-            (Some(ring(&address, Some(&key), 1000)), pinned(Order::None, None, Some(&dedup)));
-        assert_eq!(
-            pinned(Order::Total, Some(&key), Some(&dedup)),
-            Some(ring(&address, None, 1000))
-        );
+            (Some(ring(&address, Some(&key), 200)), pinned(Order::None, None, Some(&dedup)));
+        let only = [ShardId(17)].into_iter().collect();
+        for order in [Order::Total, Order::Key] {
+            let shard = pinned_shard(&address, order, Some(&key), Some(&dedup), &only);
+            assert_eq!(shard, Some(ShardId(17)));
+        }
         assert_eq!(pinned(Order::Key, Some(&key), Some(&dedup)), by_key);
         assert_eq!(pinned(Order::Key, None, Some(&dedup)), by_dedup);
         assert_eq!(pinned(Order::None, Some(&key), Some(&dedup)), by_dedup);

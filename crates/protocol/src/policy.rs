@@ -5,7 +5,7 @@ use std::{fmt, ops::RangeInclusive, time::Duration};
 
 use crate::{
     id::{Address, ProducerId},
-    limits::{LEASE_MIN, LEASE_TOTAL_LIMIT},
+    limits::{LEASE_MIN, LEASE_TOTAL_LIMIT, SHARDS_MAX},
     overrides::Avoided,
     size::parse_size,
     split_mix::mix,
@@ -164,6 +164,8 @@ pub enum Setting {
     DedupKeys(u32),
     /// `clock.grace`: how long a jump of the wall clocks must last before it counts.
     ClockGrace(Duration),
+    /// `cluster.shards`: number of data shards. It only rises.
+    Shards(u32),
 }
 
 /// The settings that limit the history.
@@ -217,7 +219,7 @@ fn parse_addresses(text: &str) -> Option<Vec<Address>> {
 
 impl Setting {
     /// Names of all settings.
-    pub const NAMES: [&'static str; 17] = [
+    pub const NAMES: [&'static str; 18] = [
         "routing.policy",
         "routing.cohort",
         "cluster.open_join",
@@ -235,6 +237,7 @@ impl Setting {
         "metrics.addresses",
         "dedup.max_keys",
         "clock.grace",
+        "cluster.shards",
     ];
 
     /// Parses a setting from its name and value.
@@ -303,6 +306,10 @@ impl Setting {
                 let keys = value.parse().ok().filter(|keys| (2..=100_000_000).contains(keys));
                 keys.map(Self::DedupKeys).ok_or(SettingError::Value("a number from 2 to 100000000"))
             }
+            "cluster.shards" => {
+                let count = value.parse().ok().filter(|count| (1..=SHARDS_MAX).contains(count));
+                count.map(Self::Shards).ok_or(SettingError::Value("a number from 1 to 256"))
+            }
             other => Err(SettingError::Name(other.to_owned())),
         }
     }
@@ -311,6 +318,7 @@ impl Setting {
     pub fn name(&self) -> &'static str {
         match self {
             Self::ClockGrace(_) => "clock.grace",
+            Self::Shards(_) => "cluster.shards",
             Self::Policy(_) => Self::NAMES[0],
             Self::Cohort(_) => Self::NAMES[1],
             Self::OpenJoin(_) => Self::NAMES[2],
@@ -338,7 +346,9 @@ impl Setting {
             Self::Cohort(Some(cohort)) => format!("{}:{}", cohort.policy, cohort.permille),
             Self::OpenJoin(flag) | Self::Frozen(flag) | Self::Paused(flag) => flag.to_string(),
             Self::HistoryBytes(bytes) => format!("{}MiB", bytes >> 20),
-            Self::TraceSample(number) | Self::DedupKeys(number) => number.to_string(),
+            Self::TraceSample(number) | Self::DedupKeys(number) | Self::Shards(number) => {
+                number.to_string()
+            }
             Self::Measured(addresses) if addresses.is_empty() => "none".into(),
             Self::Measured(addresses) => {
                 addresses.iter().map(Address::as_str).collect::<Vec<_>>().join(",")

@@ -40,9 +40,9 @@ def handshake():
     h = hashlib.sha256(client_hello + server_hello).digest()
     client_proof = hmac.new(token, b"swarmmq/auth/client/v1" + h, hashlib.sha256).digest()
     server_proof = hmac.new(token, b"swarmmq/auth/server/v1" + h, hashlib.sha256).digest()
-    welcome = server_proof + pack(">IIQQ", 16, 65536, 64 << 20, TIME_MS) + bytes(6)
+    welcome = server_proof + pack(">IQQ", 65536, 64 << 20, TIME_MS) + bytes(6)
 
-    print("# One handshake: what is given, what follows, and the four frames, header and body, in hex. Principal \"app\", node 3, 16 shards.")
+    print("# One handshake: what is given, what follows, and the four frames, header and body, in hex. Principal \"app\", node 3.")
     print("# Made by make_vectors.py. Written once; never changed without a new version.")
     for label, value in [
         ("token", token), ("client_nonce", client_nonce), ("server_nonce", server_nonce), ("cluster", CLUSTER), ("h", h),

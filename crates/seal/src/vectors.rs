@@ -6,7 +6,9 @@ use swarmmq_protocol::{
     admin::Order,
     envelope,
     id::{Address, KeyHash, KeyId, KeyRenewal, ProducerEpoch, ProducerId, Salt, Sequence, ShardId},
+    limits::SHARDS_MAX,
     mac::{pinned_shard, ring},
+    shard_set::ShardSet,
     time::WallTime,
 };
 
@@ -170,7 +172,13 @@ fn every_step_matches_the_second_implementation() {
             "{name}: deduplication hash"
         );
         for (count, expected) in vectors.shard_counts.iter().zip(&case.ring_by_dedup) {
-            let shard = pinned_shard(&address, Order::None, None, dedup_hash.as_ref(), *count);
+            let shard = match *count <= SHARDS_MAX {
+                true => {
+                    let shards = ShardSet::first(*count);
+                    pinned_shard(&address, Order::None, None, dedup_hash.as_ref(), &shards)
+                }
+                false => dedup_hash.map(|hash| ring(&address, Some(&KeyHash(hash.0)), *count)),
+            };
             assert_eq!(shard, Some(ShardId(*expected)), "{name}: ring of {count}");
         }
 

@@ -128,7 +128,7 @@ impl std::error::Error for StartError {}
 /// Parameters of a new cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NewCluster {
-    /// Number of data shards, 1 to [`SHARDS_MAX`]. It cannot change later.
+    /// Number of data shards, 1 to [`SHARDS_MAX`]. More can be added later.
     pub shard_count: u32,
     /// Whether nodes that know the peer secret can join without a join token. The setting
     /// `cluster.open_join` changes it later.
@@ -148,7 +148,7 @@ pub struct InitReport {
     pub cluster: String,
     /// Number of this node.
     pub node: u16,
-    /// Number of data shards. It cannot change later.
+    /// Number of data shards that it begins with.
     pub shard_count: u32,
 }
 

@@ -42,7 +42,7 @@ pub(super) fn client(input: &[u8]) -> u64 {
     let mut reader = FrameReader::new();
     reader.buffer().extend_from_slice(stream);
     let mut out = BytesMut::new();
-    let mut server = ServerHandshake::new(ClusterId(5), NodeId(1), 16, [3; 32]);
+    let mut server = ServerHandshake::new(ClusterId(5), NodeId(1), [3; 32]);
     let find = |name: &str| Candidates {
         tokens: vec![MacKey::new([0x55; 32]), MacKey::new([0x66; 32])],
         is_known: !name.is_empty(),

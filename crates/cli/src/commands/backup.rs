@@ -259,6 +259,7 @@ impl From<Error> for Failure {
                 "wrong_cluster",
                 "nothing was changed; give each cluster a location of its own, a restored cluster too".into(),
             ),
+            Error::ShardsAdded => (1, "busy", "run this again".into()),
             Error::Concurrent(_) => (1, "busy", "that backup is complete; for a later one, run this again".into()),
             Error::TooLate { time, end } => {
                 (2, "usage", format!("instead of {}, choose a time up to {}", rfc3339(time), rfc3339(end)))
@@ -279,7 +280,7 @@ impl From<Error> for Failure {
                 "corrupt",
                 format!("`swarmmq recv {address} --peek` makes the node repair it from other replicas; then run this again"),
             ),
-            Error::Leader(_, CopyError::Malformed) => (2, "version", "use the release that the nodes run".into()),
+            Error::Leader(_, CopyError::Malformed | CopyError::Format(_)) => (2, "version", "use the release that the nodes run".into()),
         };
         Self::new(exit, code, message, hint)
     }

@@ -21,7 +21,7 @@ pub(crate) struct InitArgs {
     /// Let every node with the peer secret join without a token
     #[arg(long)]
     open_join: bool,
-    /// Number of shards, fixed when the cluster is created; more shards use more cores but cost
+    /// Number of shards to begin with; more shards use more cores but cost
     /// more when idle
     #[arg(long, default_value_t = SHARDS, value_parser = clap::value_parser!(u32).range(1..=i64::from(SHARDS_MAX)))]
     shards: u32,

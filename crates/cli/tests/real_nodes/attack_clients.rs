@@ -345,6 +345,7 @@ fn resources_of_one_client_are_limited() {
             address,
             create: true,
             order: Some(Order::None),
+            outdated: 0,
             deadline: Duration::from_secs(10),
         };
         match attacker.request(&Frame::Resolve(resolve)) {

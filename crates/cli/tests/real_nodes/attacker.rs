@@ -14,7 +14,7 @@ use swarmmq_protocol::{
     error::{Code, Outcome},
     frame::{Frame, FrameReader, OpenSession, Publish, Published, Resolve},
     id::{Address, ProducerEpoch, ProducerId, Salt, Sequence, ShardId},
-    mac::{MacKey, ring},
+    mac::MacKey,
     session::handshake::{ClientHandshake, HandshakeError},
     time::WallTime,
 };
@@ -130,12 +130,13 @@ impl Forger {
             address: address.clone(),
             create: true,
             order: Some(Order::Total),
+            outdated: 0,
             deadline: DEADLINE,
         };
         let Some(Frame::Resolved(resolved)) = attacker.request(&Frame::Resolve(resolve)) else {
             panic!("the address is not there")
         };
-        let shard = ring(&address, None, resolved.shard_count);
+        let shard = resolved.shards.iter().next().expect("an address has a shard");
         let producer = ProducerId(producer);
         let (epoch, salt) = (ProducerEpoch(1), Salt([producer.0 as u8; 32]));
         let open =

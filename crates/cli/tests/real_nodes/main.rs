@@ -44,6 +44,7 @@ mod rejoining;
 mod relay;
 mod reloading;
 mod routes;
+mod shards;
 mod spans;
 mod tls;
 mod upgrading;

@@ -5,6 +5,7 @@
 //! of session and the program's pending calls for it. `protocol::session` decides about
 //! connections, retries, reclaims and filtering.
 
+mod addresses;
 mod background_attempt;
 mod backlogs;
 mod clock;
@@ -12,7 +13,6 @@ mod consumers;
 mod direct;
 mod gateway_selection;
 mod keyring;
-mod orders;
 mod outbox;
 mod producers;
 mod quorum;
@@ -113,8 +113,8 @@ pub(crate) enum Command {
     },
 }
 
-/// Receives the result of the first connection: cluster id and number of shards.
-pub(crate) type First = oneshot::Sender<Result<(ClusterId, u32), Error>>;
+/// Receives the result of the first connection: the id of the cluster.
+pub(crate) type First = oneshot::Sender<Result<ClusterId, Error>>;
 
 struct Closing {
     until: tokio::time::Instant,
@@ -142,7 +142,7 @@ pub(crate) struct Driver {
     abandoned: bool,
     first: Option<First>,
     /// Until when `first` may wait for a gateway with a majority, and what it gets then.
-    unreported: Option<(tokio::time::Instant, (ClusterId, u32))>,
+    unreported: Option<(tokio::time::Instant, ClusterId)>,
     cluster: Option<ClusterId>,
     reconnect: Reconnect<Error>,
     direct: DirectConnections,
@@ -313,14 +313,14 @@ impl Driver {
         let welcome = &ready.welcome;
         if self.first.is_some() {
             let until = after(quorum::FIRST_SEARCH_TIME_MAX.min(self.options.connect_timeout));
-            self.unreported.get_or_insert((until, (ready.cluster, welcome.shard_count)));
+            self.unreported.get_or_insert((until, ready.cluster));
         }
         self.set_outage(connection.server(), &welcome.availability);
         self.quorum_search.on_connected(welcome.availability.clone());
         let window = (welcome.publish_window_messages, welcome.publish_window_bytes);
         self.direct.set_gateway(Some(ready.node));
         self.gateway_selection.connected(ready.node);
-        self.producers.welcomed(welcome.shard_count, welcome.server_time);
+        self.producers.welcomed(welcome.server_time);
         self.producers.connected(Via::Gateway, window);
         self.consumers.connected();
         self.keyring.connected();
@@ -701,9 +701,9 @@ impl Driver {
                 None => self.requests.responded(self.clock.now(), request, &response),
             },
             Frame::Resolved(resolved) if tag == tags::ORDERS => {
-                self.producers.resolved(request, resolved.order);
+                self.producers.resolved(request, resolved);
             }
-            Frame::Resolved(resolved) => self.requests.resolved(request, resolved.order),
+            Frame::Resolved(resolved) => self.requests.resolved(request, resolved),
             Frame::AdminReply(reply) => self.requests.admin(request, reply.0),
             Frame::Peeked(peeked) => self.requests.peeked(request, peeked),
             Frame::Pulled(pulled) => self.requests.pulled(request, pulled),

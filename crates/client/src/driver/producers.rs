@@ -3,7 +3,8 @@
 //!
 //! A message waits here unencrypted while the order of its address is unknown or its session is
 //! full. If its deadline passes meanwhile, it has failed, because nothing was sent. Once in the
-//! session it keeps its shard, sequence and bytes. The producers' in-flight permits bound the
+//! session it keeps its shard, sequence and bytes, unless the shard answers `moved`: then it
+//! returns here and is encrypted anew. The producers' in-flight permits bound the
 //! number of messages: each is held until the outcome is known.
 
 use std::{
@@ -13,12 +14,11 @@ use std::{
 
 use bytes::BytesMut;
 use swarmmq_protocol::{
-    admin::Order,
     envelope,
     error::Code,
-    frame::{Published, Response},
+    frame::{Published, Resolved, Response},
     id::{Address, NodeId, ProducerEpoch, ProducerId, Salt, ShardId},
-    limits::{ADDRESS_BYTES_MAX, MAC_BYTES, PLAINTEXT_FRAMING_BYTES_MAX, TAG_BYTES},
+    limits::{ADDRESS_BYTES_MAX, MAC_BYTES, PLAINTEXT_FRAMING_BYTES_MAX, SHARDS_MAX, TAG_BYTES},
     mac,
     policy::Routing,
     session::{
@@ -28,9 +28,9 @@ use swarmmq_protocol::{
     time::{Instant, WallTime},
 };
 use swarmmq_seal::{ClientKeyring, Draft, KeyLimits, SESSION_MESSAGES_MAX, Sealer, UserHeader};
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::oneshot;
 
-use super::{Tags, clock::Clock, orders::Orders, quorum::during, respond};
+use super::{Tags, addresses::Addresses, clock::Clock, quorum::during, respond};
 use crate::{
     Error, Message, Options, ProducerOptions, Receipt, SendError,
     connection::Connection,
@@ -50,14 +50,6 @@ const SEALING_BYTES_MAX: usize = envelope::FIXED_BYTES
     + TAG_BYTES
     + MAC_BYTES;
 
-/// A message without an outcome.
-struct Waiting {
-    address: Address,
-    reply: SendReply,
-    /// Frees a place in the in-flight window when the outcome is known.
-    _permit: OwnedSemaphorePermit,
-}
-
 struct State {
     tag: u64,
     session: producer::Producer,
@@ -70,9 +62,14 @@ struct State {
     named: Option<Identity>,
     /// Why a named producer can send nothing more.
     over: Option<Code>,
-    waiting: BTreeMap<u64, Waiting>,
-    /// Messages that the session has no space for, in order.
-    backlog: VecDeque<(Submission, Order)>,
+    /// Messages in the session, by ticket.
+    waiting: BTreeMap<u64, Submission>,
+    /// Messages that the session has no space for, in order. Those that a shard has given back come
+    /// first, and have no shards yet.
+    backlog: VecDeque<(Submission, Option<Resolved>)>,
+    /// The shards that this producer uses. They change only when it has no message under way to
+    /// the old ones, which a later message could overtake.
+    resolved: BTreeMap<Address, Resolved>,
     /// Number of messages that wait for the order of their address.
     unplaced: usize,
     closing: bool,
@@ -90,6 +87,21 @@ impl State {
     fn has_capacity(&self, message: &Message) -> bool {
         self.seals_left > 0 && self.session.has_capacity(sealed_bytes_max(message))
     }
+
+    /// Number of messages that shards have given back.
+    fn returned(&self) -> usize {
+        self.backlog.partition_point(|(_, resolved)| resolved.is_none())
+    }
+
+    /// The addresses whose messages were given back, once none of theirs is under way any more.
+    fn moved_addresses(&self) -> Option<BTreeSet<Address>> {
+        let returned = self.backlog.range(..self.returned());
+        let moved: BTreeSet<Address> = returned.map(|(it, _)| it.address.clone()).collect();
+        let is_over = !moved.is_empty()
+            && !self.session.is_moving()
+            && !self.waiting.values().any(|waiting| moved.contains(&waiting.address));
+        is_over.then_some(moved)
+    }
 }
 
 /// Producer id and epoch of a named producer.
@@ -105,7 +117,6 @@ pub(super) struct Producers {
     /// How long a closing producer may take to end its session.
     close_timeout: Duration,
     session_messages_max: u64,
-    shard_count: u32,
     /// The open connections, for new sessions.
     connections: Connections,
     /// How the cluster distributes messages that any shard can store.
@@ -114,7 +125,7 @@ pub(super) struct Producers {
     states: BTreeMap<u64, State>,
     /// Producers that were refused because all tags are in use.
     rejected: BTreeSet<u64>,
-    orders: Orders,
+    addresses: Addresses,
     /// Messages that wait for the order of their address, in order of arrival.
     parked: BTreeMap<Address, Vec<Submission>>,
     /// No waiting message reaches its deadline before this time.
@@ -137,13 +148,12 @@ impl Producers {
             key_limits: options.key_limits,
             close_timeout: options.close_timeout,
             session_messages_max: SESSION_MESSAGES_MAX,
-            shard_count: 1,
             connections: Connections::default(),
             routing: Routing::default(),
             has_gateway: false,
             states: BTreeMap::new(),
             rejected: BTreeSet::new(),
-            orders: Orders::new(orders_tag),
+            addresses: Addresses::new(orders_tag),
             parked: BTreeMap::new(),
             next_expiry: Instant(u64::MAX),
             next_ticket: 1,
@@ -176,8 +186,7 @@ impl Producers {
         self.states.values_mut().for_each(|state| state.sealer.take_keyring(keyring));
     }
 
-    pub(super) fn welcomed(&mut self, shard_count: u32, server_time: WallTime) {
-        self.shard_count = shard_count;
+    pub(super) fn welcomed(&mut self, server_time: WallTime) {
         self.clock.welcomed(server_time);
     }
 
@@ -189,7 +198,7 @@ impl Producers {
 
     /// Takes over the leader of each data shard. Entries of other shards are ignored.
     pub(super) fn update_leaders(&mut self, leaders: &[Option<NodeId>], routing: &Routing) {
-        let leaders = &leaders[..leaders.len().min(self.shard_count as usize)];
+        let leaders = &leaders[..leaders.len().min(SHARDS_MAX as usize)];
         self.connections.update_leaders(leaders);
         self.routing = *routing;
         for state in self.states.values_mut() {
@@ -217,7 +226,7 @@ impl Producers {
     pub(super) fn disconnected(&mut self, via: Via) {
         if via == Via::Gateway {
             self.has_gateway = false;
-            self.orders.disconnected();
+            self.addresses.disconnected();
         }
         self.connections.disconnected(via);
         self.states.values_mut().for_each(|state| state.session.disconnected(via));
@@ -245,6 +254,7 @@ impl Producers {
             over: None,
             waiting: BTreeMap::new(),
             backlog: VecDeque::new(),
+            resolved: BTreeMap::new(),
             unplaced: 0,
             closing: false,
             close_deadline: None,
@@ -280,7 +290,6 @@ impl Producers {
             planted_bug: None,
         });
         session.use_connections(self.connections.clone());
-        session.set_shards(self.shard_count);
         session.set_routing(&self.routing);
         (session, Sealer::new(&self.keyring, producer, epoch, salt).with_limits(self.key_limits))
     }
@@ -317,11 +326,26 @@ impl Producers {
             respond(submission.reply, Err(error));
             return;
         };
-        match self.orders.get(&submission.address) {
-            Some(order) => self.place(submission, order),
+        match state.resolved.get(&submission.address) {
+            Some(&resolved) => self.place(submission, resolved),
+            None => self.resolve(submission),
+        }
+    }
+
+    /// Places a message whose producer has no shards for its address, or lets it wait for them.
+    fn resolve(&mut self, submission: Submission) {
+        let Some(state) = self.states.get_mut(&submission.producer) else {
+            return respond(submission.reply, Err(Error::Closed));
+        };
+        let own = state.resolved.get(&submission.address).copied();
+        match own.or_else(|| self.addresses.get(&submission.address)) {
+            Some(resolved) => {
+                state.resolved.insert(submission.address.clone(), resolved);
+                self.place(submission, resolved);
+            }
             None => {
                 state.unplaced += 1;
-                self.orders.request(&submission.address, state.options.order);
+                self.addresses.request(&submission.address, state.options.order);
                 self.next_expiry = self.next_expiry.min(self.clock.of(submission.until));
                 self.parked.entry(submission.address.clone()).or_default().push(submission);
             }
@@ -330,7 +354,7 @@ impl Producers {
 
     /// Places a message whose address has a known order: into the session, or behind the messages
     /// that wait for it.
-    fn place(&mut self, submission: Submission, order: Order) {
+    fn place(&mut self, submission: Submission, resolved: Resolved) {
         let Some(state) = self.states.get_mut(&submission.producer) else {
             respond(submission.reply, Err(Error::Closed));
             return;
@@ -339,31 +363,42 @@ impl Producers {
             respond(submission.reply, Err(is_over(code)));
             return;
         }
-        if state.options.order.is_some_and(|wanted| wanted != order) {
-            let message = format!("{} has order {}", submission.address, order.text());
+        if state.options.order.is_some_and(|wanted| wanted != resolved.order) {
+            let message = format!("{} has order {}", submission.address, resolved.order.text());
             respond(submission.reply, Err(Error::Failed { code: Code::OrderConflict, message }));
             return;
         }
         if !state.backlog.is_empty() || !state.has_capacity(&submission.message) {
             self.next_expiry = self.next_expiry.min(self.clock.of(submission.until));
-            state.backlog.push_back((submission, order));
+            state.backlog.push_back((submission, Some(resolved)));
             return;
         }
         self.next_ticket += 1;
-        submit_to_session(state, submission, order, self.next_ticket, self.shard_count, self.clock);
+        submit_to_session(state, submission, &resolved, self.next_ticket, self.clock);
     }
 
     /// The node reported the order of an address. Ignored if no request of this module is pending.
-    pub(super) fn resolved(&mut self, request: u64, order: Order) {
-        let Some(address) = self.orders.resolved(request, order) else { return };
-        for submission in self.unpark(&address) {
-            self.place(submission, order);
+    pub(super) fn resolved(&mut self, request: u64, resolved: Resolved) {
+        let Some(address) = self.addresses.resolved(request, resolved) else { return };
+        self.unpark(&address).into_iter().for_each(|submission| self.resolve(submission));
+    }
+
+    /// Places the messages that shards have given back anew, and behind them those that waited.
+    fn follow_moves(&mut self) {
+        let mut again = Vec::new();
+        for state in self.states.values_mut() {
+            let Some(moved) = state.moved_addresses() else { continue };
+            for (address, old) in moved.iter().filter_map(|it| state.resolved.remove_entry(it)) {
+                self.addresses.forget(&address, old.version);
+            }
+            again.extend(state.backlog.drain(..).map(|(submission, _)| submission));
         }
+        again.into_iter().for_each(|submission| self.resolve(submission));
     }
 
     /// The node refused to report the order of an address.
     pub(super) fn unresolved(&mut self, request: u64, response: &Response) {
-        let Some((address, error)) = self.orders.refused(self.clock.now(), request, response)
+        let Some((address, error)) = self.addresses.refused(self.clock.now(), request, response)
         else {
             return;
         };
@@ -430,20 +465,14 @@ impl Producers {
         let wall = self.clock.wall();
         self.report_outcomes(now, tags);
         self.expire(now);
+        self.follow_moves();
         for state in self.states.values_mut() {
-            while let Some((next, _)) = state.backlog.front()
+            while let Some(&(ref next, Some(resolved))) = state.backlog.front()
                 && state.has_capacity(&next.message)
             {
-                let (submission, order) = state.backlog.pop_front().expect("looked at above");
+                let (submission, _) = state.backlog.pop_front().expect("looked at above");
                 self.next_ticket += 1;
-                submit_to_session(
-                    state,
-                    submission,
-                    order,
-                    self.next_ticket,
-                    self.shard_count,
-                    self.clock,
-                );
+                submit_to_session(state, submission, &resolved, self.next_ticket, self.clock);
             }
             if state.closing && state.unplaced == 0 && state.backlog.is_empty() {
                 state.session.close();
@@ -455,7 +484,7 @@ impl Producers {
             }
         }
         if self.has_gateway {
-            self.orders.pump(now, gateway);
+            self.addresses.pump(now, gateway);
         }
         self.report_outcomes(now, tags);
     }
@@ -482,16 +511,16 @@ impl Producers {
                 respond(submission.reply, Err(not_sent(self.outage.as_deref())));
             }
             if submissions.is_empty() {
-                self.orders.cancel(address);
+                self.addresses.cancel(address);
             }
         }
         self.parked.retain(|_, submissions| !submissions.is_empty());
         for state in self.states.values_mut() {
-            for (submission, order) in std::mem::take(&mut state.backlog) {
+            for (submission, resolved) in std::mem::take(&mut state.backlog) {
                 let late = clock.of(submission.until);
                 if late > now {
                     self.next_expiry = self.next_expiry.min(late);
-                    state.backlog.push_back((submission, order));
+                    state.backlog.push_back((submission, resolved));
                 } else {
                     respond(submission.reply, Err(not_sent(self.outage.as_deref())));
                 }
@@ -506,15 +535,21 @@ impl Producers {
             state.session.take_resolutions(&mut self.resolutions);
             for Resolution { ticket, result } in self.resolutions.drain(..) {
                 let Some(waiting) = state.waiting.remove(&ticket) else { continue };
-                if let SendResult::Failed(Code::NoSuchAddress | Code::WrongShard) = result {
-                    // The address was removed, or created again with another order. The next
-                    // message requests the order again.
-                    self.orders.forget(&waiting.address);
+                if result == SendResult::Failed(Code::NoSuchAddress)
+                    && let Some(removed) = state.resolved.remove(&waiting.address)
+                {
+                    // The next message creates it again.
+                    self.addresses.forget(&waiting.address, removed.version);
                 }
-                if result == SendResult::Failed(Code::BacklogFull) {
-                    self.full.push((waiting.address, waiting.reply));
-                } else {
-                    respond(waiting.reply, send_result(result, self.outage.as_deref()));
+                match result {
+                    SendResult::Failed(Code::Moved) => {
+                        self.next_expiry = self.next_expiry.min(self.clock.of(waiting.until));
+                        state.backlog.insert(state.returned(), (waiting, None));
+                    }
+                    SendResult::Failed(Code::BacklogFull) => {
+                        self.full.push((waiting.address, waiting.reply));
+                    }
+                    _ => respond(waiting.reply, send_result(result, self.outage.as_deref())),
                 }
             }
             if state.closing && state.is_quiet() {
@@ -554,7 +589,7 @@ impl Producers {
     pub(super) fn next_wake(&self) -> Option<Instant> {
         let now = self.clock.now();
         let late = Some(self.next_expiry).filter(|at| at.0 != u64::MAX);
-        let orders = if self.has_gateway { self.orders.next_wake() } else { None };
+        let orders = if self.has_gateway { self.addresses.next_wake() } else { None };
         let sessions = self
             .states
             .values()
@@ -597,31 +632,31 @@ impl Producers {
 fn submit_to_session(
     state: &mut State,
     submission: Submission,
-    order: Order,
+    resolved: &Resolved,
     ticket: u64,
-    shard_count: u32,
     clock: Clock,
 ) {
-    let Submission { address, message, context, until, reply, permit, .. } = submission;
+    let Submission { address, message, context, until, .. } = &submission;
     let key = message.key.as_deref();
     let dedup_key = message.dedup_key.as_deref();
-    let hash = key.map(|key| state.sealer.key_hash(&address, key));
-    let dedup = dedup_key.map(|key| state.sealer.dedup_hash(&address, key));
-    let pinned = mac::pinned_shard(&address, order, hash.as_ref(), dedup.as_ref(), shard_count);
-    let shard = pinned.unwrap_or_else(|| state.session.choose_shard(clock.now()));
+    let hash = key.map(|key| state.sealer.key_hash(address, key));
+    let dedup = dedup_key.map(|key| state.sealer.dedup_hash(address, key));
+    let shards = &resolved.shards;
+    let pinned = mac::pinned_shard(address, resolved.order, hash.as_ref(), dedup.as_ref(), shards);
+    let shard = pinned.unwrap_or_else(|| state.session.choose_shard(clock.now(), shards));
     let headers: Vec<UserHeader> =
-        message.headers.into_iter().map(|(name, value)| UserHeader { name, value }).collect();
+        message.headers.iter().cloned().map(|(name, value)| UserHeader { name, value }).collect();
     let (sealer, compress) = (&mut state.sealer, state.options.compress);
-    let sealed = state.session.submit(ticket, shard, (clock.now(), clock.of(until)), |sequence| {
+    let sealed = state.session.submit(ticket, shard, (clock.now(), clock.of(*until)), |sequence| {
         sealer.seal(&Draft {
-            address: &address,
+            address,
             shard,
             sequence,
             key,
             headers: &headers,
             body: &message.body,
             published_at: clock.wall(),
-            trace: context,
+            trace: *context,
             compress,
             dedup_key,
         })
@@ -629,9 +664,9 @@ fn submit_to_session(
     match sealed {
         Ok(_) => {
             state.seals_left -= 1;
-            state.waiting.insert(ticket, Waiting { address, reply, _permit: permit });
+            state.waiting.insert(ticket, submission);
         }
-        Err(error) => respond(reply, Err(Error::Seal(error))),
+        Err(error) => respond(submission.reply, Err(Error::Seal(error))),
     }
 }
 
@@ -736,7 +771,7 @@ mod tests {
             with.close_timeout = Duration::from_secs(60);
             let mut producers = Producers::new(Clock::start(), &with, super::super::tags::ORDERS);
             producers.session_messages_max = session_messages_max;
-            producers.welcomed(4, WallTime(1_800_000_000_000));
+            producers.welcomed(WallTime(1_800_000_000_000));
             producers.connected(Via::Gateway, (100, 1 << 30));
             let mut tags = Tags::default();
             producers.open(&mut tags, NUMBER, options, None);
@@ -752,7 +787,7 @@ mod tests {
                 message: Message::new("a.b", vec![7; body]),
                 until: after(Duration::from_secs(60)),
                 reply,
-                permit: Arc::clone(&self.permits).try_acquire_owned().unwrap(),
+                _permit: Arc::clone(&self.permits).try_acquire_owned().unwrap(),
             });
             outcome
         }
@@ -779,7 +814,7 @@ mod tests {
                 }
                 for (request, frame) in frames {
                     match frame {
-                        Frame::Resolve(_) => self.producers.resolved(request, Order::Total),
+                        Frame::Resolve(_) => self.producers.resolved(request, in_shard(0)),
                         Frame::OpenSession(_) => {
                             sent.push(0);
                             self.producers.responded(NUMBER, request, &Response::ok());
@@ -806,6 +841,43 @@ mod tests {
         }
     }
 
+    /// An address of order `total`. A later shard is a later version.
+    fn in_shard(shard: u32) -> Resolved {
+        let (shards, closed) = ([ShardId(shard)].into_iter().collect(), Default::default());
+        Resolved { order: crate::Order::Total, version: u64::from(shard) + 1, shards, closed }
+    }
+
+    #[test]
+    fn messages_follow_an_address_that_has_moved_in_their_order() {
+        let mut fixture = Fixture::new(ProducerOptions::default(), 1000);
+        drop(fixture.submit(1));
+        fixture.run();
+        let refusal = |code: Code| Response {
+            outcome: Outcome::Failed,
+            code: code.number(),
+            message: String::new(),
+        };
+        let mut outcomes = vec![fixture.submit(1)];
+        let [(first, Frame::Publish(_))] = fixture.pump()[..] else { panic!() };
+        outcomes.push(fixture.submit(1));
+        let [(second, Frame::Publish(_))] = fixture.pump()[..] else { panic!() };
+        fixture.producers.responded(NUMBER, first, &refusal(Code::Moved));
+        outcomes.push(fixture.submit(1));
+        assert_eq!(fixture.pump(), [], "a skip would let the second frame into the old shard");
+        fixture.producers.responded(NUMBER, second, &refusal(Code::Gap));
+        let [(request, Frame::Skip(ref skip))] = fixture.pump()[..] else { panic!() };
+        assert_eq!((skip.first.0, skip.last.0), (2, 3));
+        fixture.producers.responded(NUMBER, request, &Response::ok());
+        let [(request, Frame::Resolve(ref resolve))] = fixture.pump()[..] else { panic!() };
+        assert_eq!(resolve.outdated, 1);
+        outcomes.push(fixture.submit(1));
+        fixture.producers.resolved(request, in_shard(9));
+        assert_eq!(fixture.run(), [4]);
+        let ids = outcomes.iter_mut().map(|outcome| outcome.try_recv().unwrap().unwrap().id);
+        let places: Vec<_> = ids.map(|id| (id.shard.0, id.sequence.0)).collect();
+        assert_eq!(places, [(9, 1), (9, 2), (9, 3), (9, 4)]);
+    }
+
     #[test]
     fn a_session_is_replaced_after_encrypting_its_maximum_of_messages() {
         let mut fixture = Fixture::new(ProducerOptions::default(), 2);
@@ -825,7 +897,7 @@ mod tests {
         let mut fixture = Fixture::new(ProducerOptions::default(), 1000);
         let outcomes: Vec<_> = (0..70).map(|_| fixture.submit(1 << 20)).collect();
         assert!(matches!(fixture.pump()[..], [(request, Frame::Resolve(_))] if {
-            fixture.producers.resolved(request, Order::Total);
+            fixture.producers.resolved(request, in_shard(0));
             true
         }));
         let state = &fixture.producers.states[&NUMBER];
@@ -873,7 +945,7 @@ mod tests {
             message: Message::new("a.b", "x"),
             until: after(Duration::from_secs(60)),
             reply,
-            permit: Arc::clone(&fixture.permits).try_acquire_owned().unwrap(),
+            _permit: Arc::clone(&fixture.permits).try_acquire_owned().unwrap(),
         });
         let error = outcome.try_recv().unwrap().unwrap_err();
         assert!(matches!(error, Error::Failed { code: Code::Limit, .. }), "{error:?}");

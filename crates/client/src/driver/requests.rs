@@ -13,13 +13,13 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use swarmmq_protocol::{
     access::AccessRequest,
-    admin::{AdminRequest, AdminResponse, Order},
+    admin::{AdminRequest, AdminResponse},
     dead_letter::DeadLetterRequest,
     envelope,
     error::{Code, Outcome},
     frame::{
-        self, Admin, CancelPull, LeaseReceipt, Peek, Peeked, Pull, Pulled, Resolve, Response,
-        SettleAction, SettleReceipt,
+        self, Admin, CancelPull, LeaseReceipt, Peek, Peeked, Pull, Pulled, Resolve, Resolved,
+        Response, SettleAction, SettleReceipt,
     },
     group::GroupRequest,
     id::{Address, Attempt, ClusterId, Offset, ShardId},
@@ -41,7 +41,7 @@ pub(crate) type Page = (Vec<Result<Seen, Error>>, Offset, bool);
 /// A pending request with the receiver of its result.
 pub(crate) enum Request {
     Admin(AdminRequest, Reply<Option<AdminResponse>>),
-    Resolve(Resolve, Reply<Order>),
+    Resolve(Resolve, Reply<Resolved>),
     Peek(Peek, Reply<Page>),
     Pull(PullCall, Reply<Vec<Result<Leased, Error>>>),
     /// `None`: the client releases a message by itself.
@@ -346,9 +346,9 @@ impl Requests {
         self.pending.remove(&request).map(|pending| pending.request)
     }
 
-    pub(super) fn resolved(&mut self, request: u64, order: Order) {
+    pub(super) fn resolved(&mut self, request: u64, resolved: Resolved) {
         if let Some(Request::Resolve(_, reply)) = self.take(request) {
-            respond(reply, Ok(order));
+            respond(reply, Ok(resolved));
         }
     }
 

@@ -16,6 +16,7 @@ use swarmmq_protocol::{
         ShardId, Term,
     },
     session::handshake::{Candidates, ServerHandshake},
+    shard_set::ShardSet,
     time::WallTime,
 };
 use swarmmq_seal::{Draft, Sealer};
@@ -122,7 +123,7 @@ impl Peer {
     async fn handshake(&mut self, cluster: ClusterId, node: NodeId) -> Option<()> {
         let token = keyring(1).access_token();
         let find = |_: &str| Candidates::only(token.clone());
-        let mut handshake = ServerHandshake::new(cluster, node, SHARDS, [7; 32]);
+        let mut handshake = ServerHandshake::new(cluster, node, [7; 32]);
         loop {
             let (header, body) = self.read_frame().await?;
             let mut out = BytesMut::new();
@@ -207,8 +208,17 @@ impl Peer {
 
     /// Expects a request for the order of an address, and answers it.
     pub(crate) async fn send_order(&mut self, order: Order) {
-        let request = self.expect_order_request().await;
-        self.send(request, &Resolved { order, shard_count: SHARDS }).await;
+        let (request, Frame::Resolve(resolve)) = self.next().await.unwrap() else {
+            panic!("another request came first")
+        };
+        let shards = match order {
+            Order::Total => [swarmmq_protocol::mac::ring(&resolve.address.base(), None, SHARDS)]
+                .into_iter()
+                .collect(),
+            Order::Key | Order::None => ShardSet::first(SHARDS),
+        };
+        self.send(request, &Resolved { order, version: 1, shards, closed: ShardSet::default() })
+            .await;
     }
 
     /// Expects a request to open a session, and accepts it.

@@ -1,7 +1,7 @@
 //! Time and restarts of the test cluster, and the connection states that they cause.
 
-use swarmmq_client::{AddressOptions, ConnectionState, Message};
-use swarmmq_protocol::access::PrincipalName;
+use swarmmq_client::{Address, AddressOptions, ConnectionState, Message, Order};
+use swarmmq_protocol::{access::PrincipalName, admin::AdminRequest};
 use swarmmq_testing::TestCluster;
 use tokio::time::Instant;
 
@@ -98,4 +98,39 @@ async fn an_address_is_not_settled_without_a_group_or_while_a_retry_waits() {
     assert!(!settled.is_finished());
     again.ack().await.unwrap();
     soon(settled).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_producer_follows_an_address_into_added_shards() {
+    let cluster = TestCluster::start().await;
+    let (client, address) = (cluster.connect().await, Address::parse(JOBS).unwrap());
+    soon(client.resolve(&address, true, Some(Order::Key))).await.unwrap();
+    let producer = client.producer(Default::default());
+    let message =
+        |number: u32| Message::new(JOBS, number.to_string()).key((number % 20).to_string());
+    soon(producer.send(message(0))).await.unwrap();
+
+    let (name, value) = ("cluster.shards".to_owned(), "40".to_owned());
+    soon(client.admin(AdminRequest::SettingSet { name, value })).await.unwrap();
+    let remove = AdminRequest::AddressRemove { address: address.clone(), dry_run: false };
+    soon(client.admin(remove)).await.unwrap();
+    soon(client.resolve(&address, true, Some(Order::Key))).await.unwrap();
+
+    let mut pending = Vec::new();
+    for number in 0..200 {
+        pending.push(soon(producer.enqueue(message(number))).await.unwrap());
+    }
+    let mut highest = 0;
+    for one in pending {
+        highest = soon(one).await.unwrap().shard.0.max(highest);
+    }
+    assert!(highest >= 30, "the added shards are used: {highest}");
+    cluster.restart().await;
+    let (mut consumer, mut next) = (subscribe(&client).await, Vec::from_iter(0..20));
+    for _ in 0..200 {
+        let received = soon(consumer.next()).await.unwrap().unwrap();
+        let number: usize = std::str::from_utf8(&received.body).unwrap().parse().unwrap();
+        assert_eq!(std::mem::replace(&mut next[number % 20], number + 20), number);
+        received.ack().await.unwrap();
+    }
 }

@@ -73,6 +73,7 @@ pub(crate) fn every_event() -> Vec<AccessEvent> {
 
 fn made(text: &str) -> CatalogEvent {
     CatalogEvent::AddressMade {
+        shards: Default::default(),
         address: address(text),
         order: Order::Total,
         settings: Settings::default(),

@@ -1,14 +1,15 @@
 //! Events that change the catalog, and the definitions of addresses and groups in them.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_protocol::{
     admin::Order,
     frame::StartAt,
     group::Lifetime,
-    id::{Address, GroupName, ProducerName},
-    limits::{ATTEMPTS_MAX, DEDUP_WINDOW, LEASE},
+    id::{Address, GroupName, ProducerName, ShardId},
+    limits::{ATTEMPTS_MAX, DEDUP_WINDOW, LEASE, SHARDS_MAX},
     policy::Setting,
+    shard_set::ShardSet,
     time::WallTime,
 };
 
@@ -138,6 +139,40 @@ pub(crate) fn read_group(reader: &mut Reader<'_>) -> Result<(Address, GroupName)
     Ok((read_address(reader)?, GroupName::parse(reader.text()?).map_err(|_| Malformed)?))
 }
 
+pub(crate) fn put_shards(out: &mut Vec<u8>, shards: &ShardSet) {
+    let bitmap = shards.to_bitmap();
+    out.push(bitmap.len() as u8);
+    out.extend(bitmap);
+}
+
+pub(crate) fn read_shards(reader: &mut Reader<'_>) -> Result<ShardSet, Malformed> {
+    let length = reader.u8()?;
+    ShardSet::from_bitmap(reader.take(length.into())?).ok_or(Malformed)
+}
+
+/// Appends the number of shards, and the founders of those that were added.
+pub(crate) fn put_founders(out: &mut Vec<u8>, count: u32, founders: &BTreeMap<ShardId, Vec<u64>>) {
+    out.extend_from_slice(&count.to_be_bytes());
+    out.extend_from_slice(&(founders.len() as u16).to_be_bytes());
+    for (shard, voters) in founders {
+        out.extend_from_slice(&shard.0.to_be_bytes());
+        out.push(voters.len() as u8);
+        voters.iter().for_each(|voter| out.extend_from_slice(&voter.to_be_bytes()));
+    }
+}
+
+pub(crate) fn read_founders(
+    reader: &mut Reader<'_>,
+) -> Result<(u32, BTreeMap<ShardId, Vec<u64>>), Malformed> {
+    let count = Some(reader.u32()?).filter(|count| *count <= SHARDS_MAX).ok_or(Malformed)?;
+    let mut founders = BTreeMap::new();
+    for _ in 0..reader.u16()? {
+        let (shard, voters) = (ShardId(reader.u32()?), reader.u8()?);
+        founders.insert(shard, (0..voters).map(|_| reader.u64()).collect::<Result<_, _>>()?);
+    }
+    Ok((count, founders))
+}
+
 /// An event of the cluster shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CatalogEvent {
@@ -157,12 +192,22 @@ pub enum CatalogEvent {
         /// Name of the producer.
         name: ProducerName,
     },
+    /// The cluster has more data shards, or states how many it was created with.
+    ShardsAdded {
+        /// Number of data shards afterwards.
+        count: u32,
+        /// The replicas that each new shard begins with. The proposer chooses them, so the rule of
+        /// placement is no part of the data format.
+        founders: BTreeMap<ShardId, Vec<u64>>,
+    },
     /// An address was created.
     AddressMade {
         /// The new address.
         address: Address,
         /// Order of its messages. It never changes.
         order: Order,
+        /// Shards that hold its messages, as the proposer chose them.
+        shards: ShardSet,
         /// Initial settings.
         settings: Settings,
     },
@@ -244,6 +289,7 @@ impl CatalogEvent {
             | Self::AddressRestored
             | Self::Node(_)
             | Self::ProducerTaken { .. }
+            | Self::ShardsAdded { .. }
             | Self::AddressMade { .. }
             | Self::AddressChanged { .. }
             | Self::AddressRemoved { .. }

@@ -21,19 +21,23 @@ use swarmmq_protocol::{
     admin::Order,
     error::Code,
     group::Lifetime,
-    id::{Address, GroupName, ProducerEpoch, ProducerName},
+    id::{Address, GroupName, ProducerEpoch, ProducerName, ShardId},
     limits::{
         ADDRESSES_MAX, DEDUP_KEYS_PER_SHARD_MAX, GROUPS_PER_ADDRESS_MAX, LEASE_TOTAL_MAX,
         PRODUCER_NAMES_MAX,
     },
     overrides::{Avoided, Subject},
     policy::{HistorySettings, Routing, Setting},
+    shard_set::ShardSet,
     time::WallTime,
 };
 
 use self::{
     access::{Access, AccessEvent, Owned, put_access, read_access},
-    event::{CatalogEvent, Settings, Start, put_group, read_address, read_group},
+    event::{
+        CatalogEvent, Settings, Start, put_founders, put_group, put_shards, read_address,
+        read_founders, read_group, read_shards,
+    },
     group_expiry::{Expiry, Usage, put_lifetime, read_lifetime},
     members::{Members, NodeEvent},
 };
@@ -53,6 +57,8 @@ pub struct Entry {
     pub revision: u64,
     /// Order of its messages, fixed at creation.
     pub order: Order,
+    /// Shards that hold its messages. For a dead-letter queue, those of its address count.
+    pub shards: ShardSet,
     /// Settings, changed by `address set`.
     pub settings: Settings,
     /// Groups by name.
@@ -82,6 +88,10 @@ pub struct Catalog {
     pub expiring: BTreeMap<(Address, GroupName), Expiry>,
     /// Latest epoch of each named producer. Each principal has names of its own; `None`: root.
     pub producers: BTreeMap<(Option<PrincipalName>, ProducerName), ProducerEpoch>,
+    /// Number of data shards. 0 until the cluster has its first member.
+    pub shard_count: u32,
+    /// The replicas that each added shard begins with.
+    pub founders: BTreeMap<ShardId, Vec<u64>>,
     /// The nodes of the cluster.
     pub members: Members,
     /// Policies for choosing paths and shards.
@@ -142,6 +152,8 @@ impl Catalog {
     fn set(&mut self, setting: Setting) -> Outcome {
         match setting {
             Setting::Format(format) => return self.members.set_format(format),
+            // Only `CatalogEvent::ShardsAdded` changes it.
+            Setting::Shards(_) => return Outcome::Refused(Code::NotAllowed),
             Setting::OpenJoin(open) => self.access.open_join = open,
             Setting::LeaseMax(time) => self.lease_max = Some(time),
             Setting::DedupKeys(keys) => self.dedup_keys_max = Some(keys),
@@ -189,6 +201,7 @@ impl Catalog {
             Setting::Measured(self.measured.clone()),
             Setting::DedupKeys(self.dedup_keys_max()),
             Setting::ClockGrace(self.clock_grace()),
+            Setting::Shards(self.shard_count),
         ]
     }
 
@@ -249,8 +262,9 @@ impl Catalog {
             }
             CatalogEvent::AddressRestored => Outcome::Done,
             CatalogEvent::ProducerTaken { name } => self.take_producer(None, name),
-            CatalogEvent::AddressMade { address, order, settings } => {
-                self.make_address(address, *order, settings)
+            CatalogEvent::ShardsAdded { count, founders } => self.add_shards(*count, founders),
+            CatalogEvent::AddressMade { address, order, shards, settings } => {
+                self.make_address(address, (*order, *shards), settings)
             }
             CatalogEvent::AddressChanged { address, settings } => {
                 match self.addresses.get_mut(address) {
@@ -300,7 +314,20 @@ impl Catalog {
         Outcome::Count(epoch.0)
     }
 
-    fn make_address(&mut self, address: &Address, order: Order, settings: &Settings) -> Outcome {
+    /// A shard that exists keeps its founders: others would start a second group.
+    fn add_shards(&mut self, count: u32, founders: &BTreeMap<ShardId, Vec<u64>>) -> Outcome {
+        let new = founders.range(ShardId(self.shard_count)..);
+        self.founders.extend(new.map(|(shard, voters)| (*shard, voters.clone())));
+        self.shard_count = self.shard_count.max(count);
+        Outcome::Done
+    }
+
+    fn make_address(
+        &mut self,
+        address: &Address,
+        (order, shards): (Order, ShardSet),
+        settings: &Settings,
+    ) -> Outcome {
         if let Some(entry) = self.addresses.get(address) {
             let is_same = entry.order == order;
             return if is_same { Outcome::Done } else { Outcome::Refused(Code::OrderConflict) };
@@ -310,7 +337,7 @@ impl Catalog {
         }
         self.revision += 1;
         let (revision, settings) = (self.revision, settings.clone());
-        let entry = Entry { revision, order, settings, groups: BTreeMap::new() };
+        let entry = Entry { revision, order, shards, settings, groups: BTreeMap::new() };
         self.addresses.insert(address.clone(), entry);
         Outcome::Done
     }
@@ -467,10 +494,15 @@ pub(crate) fn put_catalog(out: &mut Vec<u8>, event: &CatalogEvent) {
             out.push(69);
             put_text(out, name.as_str());
         }
-        CatalogEvent::AddressMade { address, order, settings } => {
+        CatalogEvent::ShardsAdded { count, founders } => {
+            out.push(93);
+            put_founders(out, *count, founders);
+        }
+        CatalogEvent::AddressMade { address, order, shards, settings } => {
             out.push(64);
             put_text(out, address.as_str());
             out.push(order.to_u8());
+            put_shards(out, shards);
             settings.put(out);
         }
         CatalogEvent::AddressChanged { address, settings } => {
@@ -510,8 +542,13 @@ pub(crate) fn read_catalog(kind: u8, reader: &mut Reader<'_>) -> Result<CatalogE
         64 => CatalogEvent::AddressMade {
             address: read_address(reader)?,
             order: Order::from_u8(reader.u8()?).ok_or(Malformed)?,
+            shards: read_shards(reader)?,
             settings: Settings::read(reader)?,
         },
+        93 => {
+            let (count, founders) = read_founders(reader)?;
+            CatalogEvent::ShardsAdded { count, founders }
+        }
         65 => CatalogEvent::AddressChanged {
             address: read_address(reader)?,
             settings: Settings::read(reader)?,
@@ -560,7 +597,12 @@ mod tests {
     }
 
     fn made(order: Order) -> CatalogEvent {
-        CatalogEvent::AddressMade { address: address("a"), order, settings: Settings::default() }
+        CatalogEvent::AddressMade {
+            address: address("a"),
+            order,
+            shards: ShardSet::first(1),
+            settings: Settings::default(),
+        }
     }
 
     #[test]
@@ -572,6 +614,17 @@ mod tests {
             catalog.apply(WallTime(1), &made(Order::Total)),
             Outcome::Refused(Code::OrderConflict)
         );
+    }
+
+    #[test]
+    fn a_shard_keeps_the_founders_that_were_committed_first() {
+        let mut catalog = Catalog { shard_count: 1, ..Catalog::default() };
+        for (count, voter) in [(2, 7), (3, 8), (2, 9)] {
+            let founders = (1..count).map(|shard| (ShardId(shard), vec![voter])).collect();
+            catalog.apply(WallTime(1), &CatalogEvent::ShardsAdded { count, founders });
+        }
+        let founders = BTreeMap::from([(ShardId(1), vec![7]), (ShardId(2), vec![8])]);
+        assert_eq!((catalog.shard_count, catalog.founders), (3, founders));
     }
 
     #[test]

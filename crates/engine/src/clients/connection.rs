@@ -199,8 +199,7 @@ impl Clients {
         nonce: [u8; 32],
         source: Source,
     ) {
-        let handshake =
-            ServerHandshake::new(cx.config.cluster, cx.config.node, cx.config.shard_count, nonce);
+        let handshake = ServerHandshake::new(cx.config.cluster, cx.config.node, nonce);
         self.totals.connections += 1;
         self.connections.insert(
             connection,
@@ -563,10 +562,9 @@ impl Clients {
             self.fail(connection, request, code, "this node takes no changes now");
             return;
         }
-        let index = cx.shards.find(shard).filter(|index| *index != cx.shards.cluster());
-        let Some(index) = index else {
-            self.fail(connection, request, Code::WrongShard, "no such shard");
-            return;
+        let index = match cx.shards.find_data(shard) {
+            Ok(index) => index,
+            Err(code) => return self.fail(connection, request, code, "no such shard"),
         };
         let state = self.connections.get_mut(&connection).expect("it sent this frame");
         if state.session_requests >= SESSION_REQUESTS_MAX {

@@ -8,7 +8,6 @@ use swarmmq_protocol::{
     envelope,
     error::{Code, Outcome as MessageOutcome},
     frame::{Publish, Published, PublishedRun},
-    id::ShardId,
     limits::{PUBLISH_WINDOW_BYTES, PUBLISH_WINDOW_MESSAGES},
 };
 
@@ -100,10 +99,7 @@ impl Clients {
         if !self.has_capacity_in_flight(cx, connection, frame.messages.len() as u64) {
             return Err(Code::Busy);
         }
-        if frame.shard == ShardId::CLUSTER {
-            return Err(Code::WrongShard);
-        }
-        let index = cx.shards.find(frame.shard).ok_or(Code::WrongShard)?;
+        let index = cx.shards.find_data(frame.shard)?;
         let mut rest: &[u8] = &frame.messages;
         let (mut allowed, mut speaker) = ("", None);
         let mut receipt = Receipt::new(cx.now.monotonic);

@@ -258,7 +258,7 @@ impl Clients {
             connection,
             request,
             revision: group.revision,
-            shards: cx.shards.of_address(&frame.address, entry.order),
+            shards: cx.shards.holding(&frame.address),
             until: cx.now.monotonic + frame.wait,
             frame,
             outstanding: 0,
@@ -459,9 +459,9 @@ impl Clients {
             let why = "the receipt is from another cluster";
             return self.fail(connection, request, Code::WrongCluster, why);
         }
-        let index = cx.shards.find(receipt.shard).filter(|index| *index != cx.shards.cluster());
-        let Some(index) = index else {
-            return self.fail(connection, request, Code::WrongShard, "no such shard");
+        let index = match cx.shards.find_data(receipt.shard) {
+            Ok(index) => index,
+            Err(code) => return self.fail(connection, request, code, "no such shard"),
         };
         if cx.shards.is_learning() {
             return self.fail(connection, request, Code::NotLeader, why_learning(cx));

@@ -276,6 +276,7 @@ impl Shards {
         Some(ShardRequest::Prepare {
             address: address.clone(),
             order: entry.order,
+            shards: of.shards,
             settings: entry.settings.clone(),
             revision: of.revision,
             group: group.clone(),
@@ -440,15 +441,12 @@ impl Clients {
             return;
         }
         let catalog = &cx.shards.cluster_shard().state().catalog;
-        let known = catalog.addresses.get(&frame.address);
-        let Some((entry, group)) =
-            known.and_then(|entry| Some((entry, entry.groups.get(&frame.group)?)))
-        else {
+        let Some(group) = catalog.group(&frame.address, &frame.group) else {
             self.fail(connection, request, Code::GroupRemoved, "the group was removed meanwhile");
             return;
         };
         let revision = group.revision;
-        let shards = cx.shards.of_address(&frame.address, entry.order);
+        let shards = cx.shards.holding(&frame.address);
         let known: Vec<ShardId> = shards.iter().map(|index| cx.shards[*index].id()).collect();
         let foreign = frame.held.iter().filter(|held| !known.contains(&held.shard));
         let lost = foreign.map(|held| (held.shard, held.offset)).collect();
@@ -1215,9 +1213,9 @@ impl Clients {
         request: u64,
         frame: Peek,
     ) {
-        let Some(index) = cx.shards.find(frame.shard) else {
-            self.fail(connection, request, Code::WrongShard, "no such shard");
-            return;
+        let index = match cx.shards.find_data(frame.shard) {
+            Ok(index) => index,
+            Err(code) => return self.fail(connection, request, code, "no such shard"),
         };
         let Some(state) = self.connections.get_mut(&connection) else { return };
         if state.peeks >= OPEN_REQUESTS_MAX {

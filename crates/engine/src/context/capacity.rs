@@ -131,7 +131,7 @@ impl Context {
         let lists_all = entry.order == Order::Key && start.is_some_and(|start| start != Start::End);
         let queues = self.shards.iter().filter_map(|shard| shard.state().queues.get(address));
         let listed: usize = queues.filter(|_| lists_all).map(|queue| queue.messages.len()).sum();
-        let shards = self.shards.of_address(address, entry.order).len();
+        let shards = self.shards.holding(address).len();
         let bytes = GROUP_MEMORY_BYTES * shards as u64 + GROUP_ENTRY_MEMORY_BYTES * listed as u64;
         let owner = creator.map(Owner::named);
         let fits = |node| self.memory_of(node, owner).plus(bytes, bytes).has_capacity();
@@ -157,7 +157,7 @@ impl Context {
     /// budget.
     pub(crate) fn producers_max(&self) -> u32 {
         let least = self.stores().map(|node| self.budget_of(node)).min().unwrap_or(u64::MAX);
-        let places = least / 4 / u64::from(self.config.shard_count) / PRODUCER_MEMORY_BYTES;
+        let places = least / 4 / self.shards.data().len() as u64 / PRODUCER_MEMORY_BYTES;
         places.clamp(PRODUCERS_MIN, PRODUCERS_PER_SHARD_MAX as u64) as u32
     }
 }

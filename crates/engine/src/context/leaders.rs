@@ -34,6 +34,10 @@ impl Leaders {
         }
     }
 
+    pub(crate) fn add_shard(&mut self, now: Instant) {
+        self.all.add(Leader::Unknown { since: now });
+    }
+
     /// Leader of a shard, with its term.
     pub(crate) fn of(&self, shard: ShardIndex) -> Option<(Term, NodeId)> {
         match self.all[shard] {

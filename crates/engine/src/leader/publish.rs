@@ -265,14 +265,15 @@ impl Leader {
         let queue = cx.shards[index].state().queues.get(&address);
         let queue = queue.filter(|queue| queue.revision > catalog.address_gone(&address));
         let entry = catalog.addresses.get(&address);
-        let Some(order) = queue.map(|queue| queue.order).or_else(|| entry.map(|entry| entry.order))
+        let of_queue = queue.map(|queue| (queue.order, queue.shards));
+        let Some((order, shards)) = of_queue.or(entry.map(|entry| (entry.order, entry.shards)))
         else {
             return Err(self.refuse_unknown(cx, &address));
         };
-        let shard_count = cx.config.shard_count;
-        let pinned = mac::pinned_shard(&address, order, key.as_ref(), dedup.as_ref(), shard_count);
-        if pinned.is_some_and(|shard| shard != cx.shards[index].id()) {
-            return Err(Code::WrongShard);
+        let shard = cx.shards[index].id();
+        let pinned = mac::pinned_shard(&address, order, key.as_ref(), dedup.as_ref(), &shards);
+        if pinned.map_or(!shards.contains(shard), |pinned| pinned != shard) {
+            return Err(Code::Moved);
         }
         match (queue, entry) {
             // Only the size limits the backlog. Messages may wait for any time (safety rule 9).
@@ -280,7 +281,7 @@ impl Leader {
                 Err(Code::BacklogFull)
             }
             (None, Some(entry)) => {
-                let made = (order, entry.settings.clone(), entry.revision);
+                let made = (order, shards, entry.settings.clone(), entry.revision);
                 self.make_queue(cx, index, &address, made)
             }
             _ => Ok(()),

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use swarmmq_protocol::{admin::Order, error::Code, id::Address};
+use swarmmq_protocol::{admin::Order, error::Code, id::Address, shard_set::ShardSet};
 
 use super::Leader;
 use crate::{
@@ -60,6 +60,7 @@ impl Leader {
         let ShardRequest::Prepare {
             address,
             order,
+            shards,
             settings,
             revision,
             group,
@@ -72,7 +73,7 @@ impl Leader {
         if !cx.shards[index].is_serving() {
             return Err(Code::NotLeader);
         }
-        self.make_queue(cx, index, &address, (order, settings, revision))?;
+        self.make_queue(cx, index, &address, (order, shards, settings, revision))?;
         let gone = |catalog: &Catalog| catalog.group_gone(&address, &group);
         cx.shards.check_exists(index, group_revision, gone, Code::NoSuchGroup)?;
         let queue = cx.shards[index].state().queues.get(&address);
@@ -99,7 +100,7 @@ impl Leader {
         cx: &mut Context,
         index: ShardIndex,
         address: &Address,
-        (order, settings, revision): (Order, Settings, u64),
+        (order, shards, settings, revision): (Order, ShardSet, Settings, u64),
     ) -> Result<(), Code> {
         let base = address.base();
         cx.shards.check_exists(
@@ -119,7 +120,13 @@ impl Leader {
         let mut events: Vec<Event> = earlier
             .map(|address| Event::QueueRemoved { address, revision: revision - 1 })
             .collect();
-        events.push(Event::QueueMade { address: address.clone(), order, settings, revision });
+        events.push(Event::QueueMade {
+            address: address.clone(),
+            order,
+            shards,
+            settings,
+            revision,
+        });
         self.propose_all(cx, index, &events);
         Ok(())
     }

@@ -11,6 +11,7 @@ use swarmmq_protocol::{
     error::Code,
     format::Formats,
     history,
+    id::ShardId,
     id::{ClusterId, MessageId, NodeId},
     mac::DualKey,
     node_key::NodeSecret,
@@ -66,7 +67,7 @@ pub struct Config {
     pub roles: u8,
     /// Addresses that other nodes and clients use to reach it.
     pub addresses: Addresses,
-    /// Number of data shards. Fixed when the cluster is created.
+    /// Number of data shards that the cluster was created with. The catalog has those added since.
     pub shard_count: u32,
     /// Access token: credential of root. The tokens of all other principals are derived from it.
     pub access_token: DualKey,
@@ -336,7 +337,7 @@ pub struct Effects {
     pub drained: bool,
     /// Positions of the shards that were flushed; all others are unchanged. For monitors, the shell
     /// does nothing with it.
-    pub touched: Vec<usize>,
+    pub touched: Vec<ShardId>,
 }
 
 /// The response of a gateway to the publish of a traced message.

@@ -10,6 +10,7 @@ use swarmmq_protocol::{
     frame::{Peek, SettleAction, SettleItem},
     id::{Address, Attempt, ConsumerId, GroupName, Offset},
     packet::Class,
+    shard_set::ShardSet,
 };
 
 use crate::{
@@ -39,6 +40,7 @@ pub(crate) enum ShardRequest {
     Prepare {
         address: Address,
         order: Order,
+        shards: ShardSet,
         settings: Settings,
         /// Catalog revision of the address.
         revision: u64,
@@ -111,7 +113,7 @@ impl ShardRequest {
 variants! { ShardRequest {
     1 => Publish { count, messages };
     2 => Propose(event);
-    3 => Prepare { address, order, settings, revision, group, start, group_revision };
+    3 => Prepare { address, order, shards, settings, revision, group, start, group_revision };
     4 => Join {
         subscriber, consumer, order, address, group, credit_messages, credit_bytes, is_new,
         is_leader_confirmed, reports_begun, observes, held
@@ -225,6 +227,7 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
         ShardRequest::Prepare {
             address: a.clone(),
             order: Order::Key,
+            shards: ShardSet::first(3),
             settings: Settings::default(),
             revision: 8,
             group: g.clone(),

@@ -138,7 +138,7 @@ pub(super) fn code(frame: &Frame) -> Option<Code> {
 
 fn resolve(address: &str, create: bool) -> Frame {
     let address = Address::parse(address).unwrap();
-    Frame::Resolve(Resolve { address, create, order: None, deadline: DEADLINE })
+    Frame::Resolve(Resolve { address, create, order: None, outdated: 0, deadline: DEADLINE })
 }
 
 fn peek(address: &str) -> Frame {

@@ -480,6 +480,7 @@ fn resolve(address: &str, order: Order) -> Frame {
         address: Address::parse(address).unwrap(),
         create: true,
         order: Some(order),
+        outdated: 0,
         deadline: DEADLINE,
     })
 }

@@ -146,13 +146,18 @@ fn without_order_the_deduplication_key_determines_the_shard() {
     make(&mut world, connection, "a", Order::None);
     let sender = Sender::new(1);
     let dedup = mac::dedup_hash(&MacKey::new(ROUTING), &Address::parse("a").unwrap(), b"order 7");
-    let right =
-        mac::pinned_shard(&Address::parse("a").unwrap(), Order::None, None, Some(&dedup), SHARDS);
+    let right = mac::pinned_shard(
+        &Address::parse("a").unwrap(),
+        Order::None,
+        None,
+        Some(&dedup),
+        &ShardSet::first(SHARDS),
+    );
     for shard in (0..SHARDS).map(ShardId) {
         world.request(connection, &sender.open(shard));
         let frame = sender.frame(shard, 1, sealed(&sender, shard, 1, "order 7"));
         let Frame::Published(published) = world.request(connection, &frame) else { panic!() };
-        let expected = if Some(shard) == right { 0 } else { Code::WrongShard.number() };
+        let expected = if Some(shard) == right { 0 } else { Code::Moved.number() };
         assert_eq!(published.runs[0].code, expected, "{shard:?}");
     }
 }

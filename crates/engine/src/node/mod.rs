@@ -386,6 +386,7 @@ impl Node {
 
     /// Passes settings and overrides to the components that they concern.
     fn follow_settings(&mut self) {
+        self.add_shards();
         let cx = &mut self.context;
         let catalog = &cx.shards.cluster_shard().state().catalog;
         let is_credulous = cx.config.bugs.has(Bug::BelieveClockJumps);
@@ -803,7 +804,7 @@ impl Node {
             let Some(round) = self.context.shards.next_round() else { break };
             for shard in round {
                 if self.context.shards.take_changed(shard) {
-                    out.touched.push(shard.get());
+                    out.touched.push(self.context.shards[shard].id());
                     self.flush_shard(shard);
                     self.run();
                 }
@@ -1005,6 +1006,11 @@ impl Node {
     /// All shards of the node: data shards in order, then the cluster shard.
     pub fn shards(&self) -> &[Shard] {
         self.context.shards.as_slice()
+    }
+
+    /// One shard. `None`: this node does not know it, or not yet.
+    pub fn shard(&self, id: ShardId) -> Option<&Shard> {
+        self.context.shards.find(id).map(|index| &self.context.shards[index])
     }
 
     /// Membership and routes as this node sees them, read-only.

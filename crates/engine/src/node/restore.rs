@@ -1,9 +1,9 @@
 //! Builds a running node from a recovered log. Recovery uses the same `apply` as normal operation,
 //! and has no effects.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
-use swarmmq_protocol::id::ShardId;
+use swarmmq_protocol::{id::ShardId, limits::SHARDS_MAX};
 
 use super::Node;
 use crate::{
@@ -15,6 +15,10 @@ use crate::{
     },
     time::Now,
 };
+
+/// Time for the other founders to hear of a new shard, before the first one starts an election. If
+/// they have not, the election timeout follows.
+const FOUNDING_PAUSE: Duration = Duration::from_millis(50);
 
 /// Why a node cannot start from its log. Nothing has changed on disk.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -50,9 +54,8 @@ impl Restore {
         if self.error.is_some() {
             return;
         }
-        if record.shard != ShardId::CLUSTER.0 && record.shard >= self.config.shard_count {
-            self.error =
-                Some(format!("a record of shard {}, of {}", record.shard, self.config.shard_count));
+        if record.shard != ShardId::CLUSTER.0 && record.shard >= SHARDS_MAX {
+            self.error = Some(format!("a record of shard {}", record.shard));
             return;
         }
         if let Err(what) = self.shard(record.shard).record(record) {
@@ -98,19 +101,16 @@ impl Restore {
         let damage: Vec<(Position, Position)> =
             before.into_iter().chain(ranges.iter().copied()).collect();
         let writer = Writer::new(self.config.log(), tail);
-        let replica = self.config.replica();
-        let ids = (0..self.config.shard_count).map(ShardId).chain([ShardId::CLUSTER]);
+        // The first record of an added shard is a snapshot, so the log tells which there are.
+        let last = self.shards.range(..SHARDS_MAX).next_back().map(|(shard, _)| shard + 1);
+        let count = self.config.shard_count.max(last.unwrap_or(0));
+        let alone = [self.config.replica()];
         let mut shards = Vec::new();
-        for id in ids {
+        for id in (0..count).map(ShardId).chain([ShardId::CLUSTER]) {
             let restore = self.shards.remove(&id.0).unwrap_or_default();
-            let replica = Replica {
-                id: replica,
-                is_founder: self.config.founder,
-                seed: self.config.seed ^ u64::from(id.0),
-                entry_bytes_max: ENTRY_BYTES_MAX.min(writer.body_bytes_max()),
-                formats: self.config.formats,
-                bugs: self.config.bugs,
-            };
+            let is_added = (self.config.shard_count..count).contains(&id.0);
+            let founders = if self.config.founder && !is_added { &alone[..] } else { &[] };
+            let replica = replica_of(&self.config, &writer, id, founders);
             let shard = restore.finish(id, &replica, &damage, read).map_err(|error| match error {
                 ShardError::Damaged { .. } => {
                     RestoreError::Corrupt { what: format!("{}; {error}", in_words(ranges)) }
@@ -120,6 +120,55 @@ impl Restore {
             shards.push(shard?);
         }
         Ok(Node::assemble(self.config, now, writer, shards, self.segments))
+    }
+}
+
+impl Node {
+    /// Starts the shards that the catalog has and this node lacks.
+    ///
+    /// The founders of a shard all begin with the same state and membership, so it has its full
+    /// number of replicas from the first message on. Each does so once: the snapshot is in the log
+    /// before any vote.
+    pub(super) fn add_shards(&mut self) {
+        let cx = &mut self.context;
+        loop {
+            let (id, catalog) = (
+                ShardId(cx.shards.data().len() as u32),
+                &cx.shards.cluster_shard().state().catalog,
+            );
+            if id.0 >= catalog.shard_count || cx.disk.has_stopped {
+                return;
+            }
+            let founders = catalog.founders.get(&id).map_or(&[][..], Vec::as_slice);
+            let replica = replica_of(&cx.config, &self.storage.writer, id, founders);
+            let no_log = &mut |_, _| Err("the shard is new".to_owned());
+            let shard = ShardRestore::with(cx.config.bugs).finish(id, &replica, &[], no_log);
+            let mut shard = shard.expect("nothing is read");
+            if founders.first() == Some(&replica.id) {
+                shard.campaign_at(cx.now.monotonic + FOUNDING_PAUSE);
+            }
+            shard.set_doubt(cx.doubt);
+            let index = cx.shards.add(shard);
+            cx.leaders.add_shard(cx.now.monotonic);
+            self.storage.write_snapshot(&mut cx.shards, index);
+            cx.shards[index].write_identifiers(&mut self.storage.writer);
+        }
+    }
+}
+
+fn replica_of<'a>(
+    config: &Config,
+    log: &Writer,
+    shard: ShardId,
+    founders: &'a [u64],
+) -> Replica<'a> {
+    Replica {
+        id: config.replica(),
+        founders,
+        seed: config.seed ^ u64::from(shard.0),
+        entry_bytes_max: ENTRY_BYTES_MAX.min(log.body_bytes_max()),
+        formats: config.formats,
+        bugs: config.bugs,
     }
 }
 

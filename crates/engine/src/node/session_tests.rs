@@ -78,6 +78,7 @@ fn a_session_with_a_reconnect_matches_its_recording() {
         address,
         create: true,
         order: None,
+        outdated: 0,
         deadline: DEADLINE,
     })]);
     tape.send(&[sender.open(shard), sender.frame(shard, 1, message(1))]);

@@ -58,7 +58,8 @@ impl Tenant {
     fn send_key(&mut self, world: &mut World, n: usize) -> Result<bool, Code> {
         let is_here = |hash: &DedupHash| {
             ["eve", "bob"].map(|name| Address::parse(name).unwrap()).iter().all(|address| {
-                mac::pinned_shard(address, Order::None, None, Some(hash), SHARDS) == Some(SHARD)
+                mac::pinned_shard(address, Order::None, None, Some(hash), &ShardSet::first(SHARDS))
+                    == Some(SHARD)
             })
         };
         let hash = (0u128..).map(|n| DedupHash(n.to_be_bytes())).filter(is_here).nth(n);

@@ -24,6 +24,7 @@ use swarmmq_protocol::{
     mac::{self, MacKey},
     node_key::NodeSecret,
     session::{guard::Source, handshake::ClientHandshake},
+    shard_set::ShardSet,
     time::{Instant, WallTime},
 };
 
@@ -461,6 +462,7 @@ fn make(world: &mut World, connection: ConnectionId, address: &str, order: Order
         address: Address::parse(address).unwrap(),
         create: true,
         order: Some(order),
+        outdated: 0,
         deadline: DEADLINE,
     };
     assert!(matches!(world.request(connection, &Frame::Resolve(resolve)), Frame::Resolved(_)));
@@ -563,7 +565,7 @@ fn copies_gaps_forgeries_and_wrong_shards_get_distinct_outcomes() {
     let other = ShardId((shard.0 + 1) % SHARDS);
     assert_eq!(
         run(&mut world, sender.seal(other, "a", None, 3, 10), other).code,
-        Code::WrongShard.number()
+        Code::Moved.number()
     );
     assert_eq!(
         run(&mut world, sender.seal(shard, "zz", None, 3, 10), shard).code,

@@ -8,6 +8,8 @@ use swarmmq_protocol::{
     frame::{Resolve, Subscribe},
     group::GroupRequest,
     id::{Address, GroupName},
+    mac,
+    shard_set::ShardSet,
 };
 
 use super::{NO_CHANGES, group::GroupGoal, requests::inspected};
@@ -191,7 +193,14 @@ pub(super) fn make_address(
     order: Order,
     settings: Settings,
 ) -> Step {
-    commit_in_catalog(cx, CatalogEvent::AddressMade { address: address.clone(), order, settings })
+    let count = cx.shards.data().len() as u32;
+    let shards = match order {
+        Order::Total => [mac::ring(address, None, count)].into_iter().collect(),
+        Order::Key | Order::None => ShardSet::first(count),
+    };
+    let base = cx.shards.cluster_shard().state().catalog.addresses.get(&address.base());
+    let (address, shards) = (address.clone(), base.map_or(shards, |base| base.shards));
+    commit_in_catalog(cx, CatalogEvent::AddressMade { address, order, shards, settings })
 }
 
 pub(super) fn commit_in_catalog(cx: &Context, event: CatalogEvent) -> Step {
@@ -205,6 +214,7 @@ fn resolve(cx: &Context, frame: &Resolve, is_fresh: bool) -> Step {
         return Step::Fail(Code::NoSuchAddress, "no such address, and therefore no dead letters");
     }
     match entry {
+        Some(entry) if entry.revision <= frame.outdated && !is_fresh => Step::Mark,
         Some(entry) if frame.order.is_some_and(|order| order != entry.order) => order_conflict(),
         Some(_) => Step::Done,
         None if !is_fresh => Step::Mark,
@@ -263,8 +273,9 @@ fn dead_letters(cx: &Context, request: &DeadLetterRequest, phase: &mut Phase) ->
     if !cx.shards.cluster_shard().state().catalog.addresses.contains_key(address) {
         return Step::no_such_address();
     }
-    let Some(shard) = cx.shards.find(shard).filter(|shard| *shard != cx.shards.cluster()) else {
-        return Step::Fail(Code::WrongShard, "no such shard");
+    let shard = match cx.shards.find_data(shard) {
+        Ok(shard) => shard,
+        Err(code) => return Step::Fail(code, "no such shard"),
     };
     match std::mem::replace(phase, Phase::Sent) {
         Phase::Sent => Step::Done,
@@ -274,7 +285,7 @@ fn dead_letters(cx: &Context, request: &DeadLetterRequest, phase: &mut Phase) ->
 
 fn export(cx: &Context, request: &ExportRequest, phase: &mut Phase) -> Step {
     let Some(shard) = cx.shards.find(request.shard) else {
-        return Step::Fail(Code::WrongShard, "no such shard");
+        return Step::Fail(Code::UnknownShard, "no such shard");
     };
     match std::mem::replace(phase, Phase::Sent) {
         // A leader that was replaced without knowing it would omit acknowledged messages. A new

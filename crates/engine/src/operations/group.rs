@@ -144,6 +144,7 @@ impl GroupGoal {
             let request = ShardRequest::Prepare {
                 address: address.clone(),
                 order: entry.order,
+                shards: of.shards,
                 settings: entry.settings.clone(),
                 revision: of.revision,
                 group: name.clone(),
@@ -152,7 +153,7 @@ impl GroupGoal {
             };
             (shard, request)
         };
-        let all = cx.shards.of_address(address, entry.order);
+        let all = cx.shards.holding(address);
         // A consumer starts with the shards that can answer. An explicitly created group is
         // confirmed when all shards have it.
         let shards = match self.reason {

@@ -435,7 +435,9 @@ impl Operation {
             Goal::Resolve(frame) => {
                 let entry =
                     &cx.shards.cluster_shard().state().catalog.addresses[&frame.address.base()];
-                let resolved = Resolved { order: entry.order, shard_count: cx.config.shard_count };
+                let (version, closed) = (entry.revision, Default::default());
+                let resolved =
+                    Resolved { order: entry.order, version, shards: entry.shards, closed };
                 return cx.actions.respond(&self.client, &resolved);
             }
             Goal::Inspect(request) => match addresses::combine(cx, &request, self.views) {

@@ -1,5 +1,7 @@
 //! Turns the requests of operators into goals, and describes them for the audit log.
 
+use std::collections::BTreeMap;
+
 use swarmmq_protocol::{
     access::{AccessRequest, Quotas},
     admin::{self, AdminRequest},
@@ -8,6 +10,7 @@ use swarmmq_protocol::{
     export::{ExportRequest, ExportStep},
     group::GroupRequest,
     id::Address,
+    id::{NodeId, ShardId},
     limits::{DEDUP_WINDOW_MAX, DEDUP_WINDOW_MIN, LEASE_MIN, LEASE_TOTAL_LIMIT, RULES_MAX},
     policy::Setting,
     time::format_duration,
@@ -18,7 +21,7 @@ use crate::{
     catalog::{
         access::{AccessEvent, Ticket},
         event::{CatalogEvent, Settings, Start, start_of},
-        members::NodeEvent,
+        members::{NodeEvent, node_of},
     },
     context::Context,
     replica::backup::restored,
@@ -77,7 +80,10 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
             let setting = Setting::parse(&name, &value)
                 .map_err(|error| (Code::Malformed, error.to_string()))?;
             check_setting(cx, &setting)?;
-            Goal::Catalog(CatalogEvent::set(&setting))
+            Goal::Catalog(match setting {
+                Setting::Shards(count) => shards_added(cx, count)?,
+                setting => CatalogEvent::set(&setting),
+            })
         }
         AdminRequest::ClockAccept => {
             Goal::Catalog(CatalogEvent::ClockAccepted { wall: cx.wall_clocks })
@@ -88,6 +94,35 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
         AdminRequest::Export(request) => Goal::Export(request),
         request => Goal::Inspect(request),
     })
+}
+
+/// The event that raises the number of shards to `count`.
+fn shards_added(cx: &Context, count: u32) -> Result<CatalogEvent, (Code, String)> {
+    let present = cx.shards.data().len() as u32;
+    if count < present {
+        return Err(out_of_range(format!(
+            "the cluster has {present} shards, and none can be removed"
+        )));
+    }
+    let members = &cx.shards.cluster_shard().state().catalog.members;
+    let founders: BTreeMap<ShardId, Vec<u64>> = (present..count)
+        .map(|shard| (ShardId(shard), members.placement(ShardId(shard)).voters))
+        .collect();
+    // New addresses would wait for a shard that has never had a leader.
+    let is_away =
+        |node: &NodeId| *node != cx.me() && !cx.reach.reaches(*node) || cx.has_stopped_log(*node);
+    if let Some(node) = founders.values().flatten().map(|voter| node_of(*voter)).find(is_away) {
+        let why = format!(
+            "node {} would hold a new shard, but does not serve\nnext: start it, or remove it; \
+             `swarmmq status` says more",
+            node.0
+        );
+        return Err((Code::NodeSilent, why));
+    }
+    if founders.values().any(Vec::is_empty) {
+        return Err((Code::NotLeader, "the cluster has no members yet".to_owned()));
+    }
+    Ok(CatalogEvent::ShardsAdded { count, founders })
 }
 
 fn check_setting(cx: &Context, setting: &Setting) -> Result<(), (Code, String)> {

@@ -202,7 +202,11 @@ pub(crate) fn keep_own_entry(cx: &mut Context) {
     // No older build has to read a new cluster.
     let settings = [Setting::Format(cx.config.formats.newest)].into_iter().chain(open);
     let settings = settings.map(|setting| CatalogEvent::set(&setting));
-    for event in [copies, joined].map(CatalogEvent::Node).into_iter().chain(settings) {
+    let count = cx.config.shard_count;
+    let shards = CatalogEvent::ShardsAdded { count, founders: Default::default() };
+    for event in
+        [shards].into_iter().chain([copies, joined].map(CatalogEvent::Node)).chain(settings)
+    {
         cx.actions.request(cluster, ShardRequest::Propose(Event::Catalog(event)), Purpose::Ignore);
     }
 }

@@ -73,7 +73,8 @@ enum Leadership {
 
 /// A shard that this node leads.
 struct Led<'a> {
-    shard: ShardIndex,
+    /// Its position among the shards of the node.
+    position: usize,
     /// Replicas that should hold the shard, the best leader first.
     intended: &'a [u64],
     /// Replicas that vote now.
@@ -112,7 +113,7 @@ fn decide(
         return Leadership::Evacuate(swift);
     }
     let returns = |best: &u64| {
-        let pause = RETURN_PAUSE * led.shard.get() as u32;
+        let pause = RETURN_PAUSE * led.position as u32;
         state(*best).fit_since.is_none_or(|since| now.since(since) >= pause)
     };
     match led.intended.first().filter(|best| swift.contains(best) && returns(best)) {
@@ -247,7 +248,8 @@ impl Placement {
                 continue;
             }
             let voters = &cx.shards[shard].membership().voters;
-            let led = Led { shard, intended: &intended.voters, voters };
+            let led =
+                Led { position: shard.among(cx.shards.len()), intended: &intended.voters, voters };
             let decision = if is_paused {
                 Leadership::Keep
             } else {
@@ -365,7 +367,7 @@ mod tests {
     /// first.
     fn decision(intended: [u16; 3], nodes: &NodeStates, is_slow: bool) -> Leadership {
         let (intended, voters) = (intended.map(replica), [1, 2, 3].map(replica));
-        let led = Led { shard: ShardIndex::from(2), intended: &intended, voters: &voters };
+        let led = Led { position: 2, intended: &intended, voters: &voters };
         decide(at(60), ME, nodes, is_slow, &led)
     }
 

@@ -516,7 +516,12 @@ pub(crate) mod tests {
 
     /// A queue with group `g`, and one message for each key.
     pub(crate) fn queue_of(order: Order, keys: impl IntoIterator<Item = u8>) -> (Queue, GroupName) {
-        let mut queue = Queue::new(Address::parse("a").unwrap(), order, Settings::default(), 1);
+        let mut queue = Queue::new(
+            Address::parse("a").unwrap(),
+            (order, Default::default()),
+            Settings::default(),
+            1,
+        );
         let name = GroupName::parse("g").unwrap();
         queue.add_group(&name, 1, 0);
         for (offset, key) in (0..).zip(keys) {

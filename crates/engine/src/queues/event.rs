@@ -18,6 +18,7 @@ use swarmmq_protocol::{
         Address, Attempt, ConsumerId, GroupName, Offset, ProducerEpoch, ProducerId, PullId, Salt,
         Sequence,
     },
+    shard_set::ShardSet,
     time::WallTime,
 };
 
@@ -29,7 +30,7 @@ use super::{
 };
 use crate::{
     catalog::{
-        event::{CatalogEvent, Settings, Start, read_address, read_group},
+        event::{CatalogEvent, Settings, Start, put_shards, read_address, read_group, read_shards},
         put_catalog, read_catalog,
     },
     codec::{Malformed, Reader, put_text},
@@ -155,6 +156,8 @@ pub enum Event {
         address: Address,
         /// Order of the address in the catalog.
         order: Order,
+        /// Shards of the address in the catalog.
+        shards: ShardSet,
         /// Settings of the address in the catalog.
         settings: Settings,
         /// Catalog revision of the address.
@@ -421,8 +424,9 @@ impl Event {
                 out.extend_from_slice(&(messages.len() as u32).to_be_bytes());
                 out.extend_from_slice(messages);
             }
-            Self::QueueMade { order, settings, revision, .. } => {
+            Self::QueueMade { order, shards, settings, revision, .. } => {
                 out.push(order.to_u8());
+                put_shards(out, shards);
                 settings.put(out);
                 put_u64(out, *revision);
             }
@@ -516,6 +520,7 @@ impl Event {
             5 => Self::QueueMade {
                 address: read_address(reader)?,
                 order: Order::from_u8(reader.u8()?).ok_or(Malformed)?,
+                shards: read_shards(reader)?,
                 settings: Settings::read(reader)?,
                 revision: reader.u64()?,
             },
@@ -825,6 +830,7 @@ pub(crate) mod tests {
             Event::Closed { producer, epoch },
             Event::Skipped { producer, epoch, first: Sequence(1), last: Sequence(4) },
             Event::QueueMade {
+                shards: ShardSet::first(9),
                 address: a(),
                 order: Order::Key,
                 settings: settings.clone(),
@@ -913,7 +919,12 @@ pub(crate) mod tests {
             Event::Catalog(CatalogEvent::ClockAccepted { wall: WallTime(5) }),
             Event::Catalog(CatalogEvent::BackupCompleted),
             Event::Catalog(CatalogEvent::AddressRestored),
+            Event::Catalog(CatalogEvent::ShardsAdded {
+                count: 9,
+                founders: [(swarmmq_protocol::id::ShardId(8), vec![1, 2, 3])].into(),
+            }),
             Event::Catalog(CatalogEvent::AddressMade {
+                shards: ShardSet::first(9),
                 address: a(),
                 order: Order::None,
                 settings: settings.clone(),

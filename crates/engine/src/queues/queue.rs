@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use swarmmq_protocol::{
     admin::Order,
     id::{Address, GroupName, KeyHash, Offset},
+    shard_set::ShardSet,
     time::WallTime,
 };
 
@@ -81,6 +82,8 @@ pub struct Queue {
     pub revision: u64,
     /// Order that the address promises.
     pub order: Order,
+    /// Shards of the address, this one among them.
+    pub shards: ShardSet,
     /// Settings of the address.
     pub settings: Settings,
     /// Messages by offset.
@@ -128,11 +131,17 @@ impl Queue {
     }
 
     /// Creates a queue without messages and groups.
-    pub(crate) fn new(address: Address, order: Order, settings: Settings, revision: u64) -> Self {
+    pub(crate) fn new(
+        address: Address,
+        (order, shards): (Order, ShardSet),
+        settings: Settings,
+        revision: u64,
+    ) -> Self {
         Self {
             address,
             revision,
             order,
+            shards,
             settings,
             messages: BTreeMap::new(),
             bytes: 0,

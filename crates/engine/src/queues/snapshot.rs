@@ -31,7 +31,10 @@ use crate::{
     catalog::{
         Catalog, Definition, Entry,
         access::Access,
-        event::{Settings, Start, put_group, read_address, read_group},
+        event::{
+            Settings, Start, put_founders, put_group, put_shards, read_address, read_founders,
+            read_group, read_shards,
+        },
         group_expiry::Expiry,
         members::Members,
         owner::Owner,
@@ -201,6 +204,7 @@ fn put_catalog(out: &mut Vec<u8>, catalog: &Catalog) {
         put_text(out, address.as_str());
         out.extend_from_slice(&entry.revision.to_be_bytes());
         out.push(entry.order.to_u8());
+        put_shards(out, &entry.shards);
         entry.settings.put(out);
         out.push(entry.groups.len() as u8);
         for (name, group) in &entry.groups {
@@ -220,6 +224,7 @@ fn put_catalog(out: &mut Vec<u8>, catalog: &Catalog) {
         put_text(out, name.as_str());
         out.extend_from_slice(&epoch.0.to_be_bytes());
     }
+    put_founders(out, catalog.shard_count, &catalog.founders);
     catalog.members.put(out);
     out.extend_from_slice(&(catalog.settings_set.len() as u16).to_be_bytes());
     for (name, value) in &catalog.settings_set {
@@ -240,7 +245,7 @@ fn read_catalog(r: &mut Reader<'_>) -> Result<Catalog, Malformed> {
     let mut addresses = BTreeMap::new();
     for _ in 0..count {
         let (address, revision) = (read_address(r)?, r.u64()?);
-        let order = Order::from_u8(r.u8()?).ok_or(Malformed)?;
+        let (order, shards) = (Order::from_u8(r.u8()?).ok_or(Malformed)?, read_shards(r)?);
         let settings = Settings::read(r)?;
         let count = r.u8()?;
         let mut groups = BTreeMap::new();
@@ -248,7 +253,7 @@ fn read_catalog(r: &mut Reader<'_>) -> Result<Catalog, Malformed> {
             let group = read_group_name(r)?;
             groups.insert(group, Definition { revision: r.u64()?, start: Start::read(r)? });
         }
-        addresses.insert(address, Entry { revision, order, settings, groups });
+        addresses.insert(address, Entry { revision, order, shards, settings, groups });
     }
     let count = r.u32()?;
     let expiring = (0..count)
@@ -262,6 +267,7 @@ fn read_catalog(r: &mut Reader<'_>) -> Result<Catalog, Malformed> {
         let name = ProducerName::parse(r.text()?).map_err(|_| Malformed)?;
         producers.insert((owner, name), ProducerEpoch(r.u64()?));
     }
+    let (shard_count, founders) = read_founders(r)?;
     let members = Members::read(r)?;
     let mut catalog = Catalog {
         revision,
@@ -269,6 +275,8 @@ fn read_catalog(r: &mut Reader<'_>) -> Result<Catalog, Malformed> {
         addresses,
         expiring,
         producers,
+        shard_count,
+        founders,
         members,
         ..Catalog::default()
     };
@@ -290,6 +298,7 @@ fn put_queue(out: &mut Vec<u8>, queue: &Queue, places: bool) {
     put_text(out, queue.address.as_str());
     out.extend_from_slice(&queue.revision.to_be_bytes());
     out.push(queue.order.to_u8());
+    put_shards(out, &queue.shards);
     queue.settings.put(out);
     out.extend_from_slice(&(queue.messages.len() as u32).to_be_bytes());
     for (offset, message) in &queue.messages {
@@ -415,9 +424,9 @@ fn read_progress(r: &mut Reader<'_>, queue: &Queue) -> Result<Group, Malformed> 
 
 fn read_queue(r: &mut Reader<'_>, places: bool) -> Result<Queue, Malformed> {
     let (address, revision) = (read_address(r)?, r.u64()?);
-    let order = Order::from_u8(r.u8()?).ok_or(Malformed)?;
+    let (order, shards) = (Order::from_u8(r.u8()?).ok_or(Malformed)?, read_shards(r)?);
     let settings = Settings::read(r)?;
-    let mut queue = Queue::new(address, order, settings, revision);
+    let mut queue = Queue::new(address, (order, shards), settings, revision);
     let count = r.u32()?;
     let mut messages = Vec::new();
     for _ in 0..count {

@@ -11,6 +11,7 @@ use swarmmq_protocol::{
     envelope::{self, HeaderView},
     error::Code,
     id::{Address, DedupHash, GroupName, KeyHash, Offset, ProducerId, Sequence},
+    shard_set::ShardSet,
     time::WallTime,
 };
 
@@ -134,8 +135,8 @@ impl State {
             Event::Published { messages, at, dedup } => {
                 Outcome::Placed(self.publish(body, messages, *at, *dedup))
             }
-            Event::QueueMade { address, order, settings, revision } => {
-                self.make_queue(address, *order, settings, *revision)
+            Event::QueueMade { address, order, shards, settings, revision } => {
+                self.make_queue(address, (*order, *shards), settings, *revision)
             }
             Event::QueueChanged { address, settings } => self.change_queue(address, settings),
             Event::QueueRemoved { address, revision } => self.remove_queue(address, *revision),
@@ -200,12 +201,12 @@ impl State {
     fn make_queue(
         &mut self,
         address: &Address,
-        order: Order,
+        (order, shards): (Order, ShardSet),
         settings: &Settings,
         revision: u64,
     ) -> Outcome {
         let order = if self.bugs.has(Bug::IgnoreKeyLocks) { Order::None } else { order };
-        let made = || Queue::new(address.clone(), order, settings.clone(), revision);
+        let made = || Queue::new(address.clone(), (order, shards), settings.clone(), revision);
         self.queues.entry(address.clone()).or_insert_with(made);
         Outcome::Done
     }
@@ -304,10 +305,10 @@ impl State {
     }
 
     /// The initial state of a consensus group with one replica.
-    pub fn founded(replica: u64, bugs: Bugs) -> Self {
+    pub fn founded(voters: &[u64], bugs: Bugs) -> Self {
         Self {
             applied: FOUNDING_INDEX,
-            membership: Membership::alone(replica),
+            membership: Membership { voters: voters.to_vec(), learners: Vec::new() }.sorted(),
             bugs,
             ..Self::default()
         }
@@ -626,10 +627,10 @@ impl State {
         let Some(dead_address) = address.dead_letter() else { return };
         group.dead_lettered += 1;
         let settings = queue.settings.for_dead_letters();
-        let (order, revision) = (queue.order, queue.revision);
+        let (layout, revision) = ((queue.order, queue.shards), queue.revision);
         self.queues
             .entry(dead_address.clone())
-            .or_insert_with(|| Queue::new(dead_address.clone(), order, settings, revision));
+            .or_insert_with(|| Queue::new(dead_address.clone(), layout, settings, revision));
         let (group, origin, reason) = (name.clone(), Offset(offset), reason.to_owned());
         let dead = DeadLetter { group, origin, reason, attempts, at: self.time };
         let dead_letter = Message { dead: Some(Box::new(dead)), ..message };

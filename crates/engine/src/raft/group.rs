@@ -200,6 +200,11 @@ impl Group {
         [ticks.then_some(self.next_tick), self.campaign_at].into_iter().flatten().min()
     }
 
+    /// Starts an election at this time, unless there is a leader by then.
+    pub fn campaign_at(&mut self, at: Instant) {
+        self.campaign_at = Some(at);
+    }
+
     /// Passes time. Returns whether a tick was due.
     pub fn tick(&mut self, now: Instant) -> bool {
         let campaigns = self.campaign_at.take_if(|at| *at <= now).is_some();

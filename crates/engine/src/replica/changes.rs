@@ -6,6 +6,7 @@ use swarmmq_protocol::{
     group::{Lifetime, size},
     history::{Body, LeaderReason, TransferReason},
     id::{Address, GroupName, NodeId, ShardId, Term},
+    policy::Setting,
     time::{WallTime, format_duration},
 };
 
@@ -167,6 +168,9 @@ fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
             | AccessEvent::Enabled { name, .. }
             | AccessEvent::Removed { name },
         ) => vec![Item::Principal(name)],
+        CatalogEvent::ShardsAdded { count, founders } if !founders.is_empty() => {
+            vec![Item::Setting(Setting::Shards(*count).name())]
+        }
         CatalogEvent::Set { name, .. } => vec![Item::Setting(name)],
         CatalogEvent::AddressMade { address, .. } | CatalogEvent::AddressRemoved { address } => {
             vec![Item::Address(address)]
@@ -181,6 +185,7 @@ fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
         }
         CatalogEvent::Access(AccessEvent::TicketMade { .. })
         | CatalogEvent::Node(NodeEvent::Copies { .. })
+        | CatalogEvent::ShardsAdded { .. }
         | CatalogEvent::GroupUsed { .. }
         | CatalogEvent::ClockAccepted { .. }
         | CatalogEvent::BackupCompleted

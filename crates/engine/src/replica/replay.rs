@@ -82,12 +82,12 @@ fn is_gone(damage: &Damage, place: Position, length: u32) -> bool {
 
 /// The replica to rebuild, and its configuration.
 #[derive(Clone, Copy, Debug)]
-pub struct Replica {
+pub struct Replica<'a> {
     /// Id in the consensus group.
     pub id: u64,
-    /// Whether its disk founded the cluster. Without a snapshot, its shards then start with this
-    /// replica as the only one.
-    pub is_founder: bool,
+    /// The replicas that the shard begins with. Without a snapshot, this one has the first state
+    /// of the shard if it is among them, and otherwise none.
+    pub founders: &'a [u64],
     /// Seed for all random choices that are not secret.
     pub seed: u64,
     /// Largest entry in the log, in bytes.
@@ -234,7 +234,7 @@ impl Restore {
     pub fn finish(
         mut self,
         id: ShardId,
-        replica: &Replica,
+        replica: &Replica<'_>,
         damage: &Damage,
         read: &mut ReadLog<'_>,
     ) -> Result<Shard, RestoreError> {
@@ -253,7 +253,7 @@ impl Restore {
     fn load_snapshot(
         &mut self,
         id: ShardId,
-        replica: &Replica,
+        replica: &Replica<'_>,
         damage: &Damage,
     ) -> Result<Base, RestoreError> {
         let bugs = replica.bugs;
@@ -298,12 +298,12 @@ impl Restore {
     fn read_snapshot(
         &self,
         id: ShardId,
-        replica: &Replica,
+        replica: &Replica<'_>,
     ) -> Result<(State, u64, u64), RestoreError> {
         let bugs = replica.bugs;
         let Some(Snapshot { index, term, bytes, .. }) = &self.snapshot else {
-            return Ok(if replica.is_founder {
-                (State::founded(replica.id, bugs), FOUNDING_INDEX, FOUNDING_INDEX)
+            return Ok(if replica.founders.contains(&replica.id) {
+                (State::founded(replica.founders, bugs), FOUNDING_INDEX, FOUNDING_INDEX)
             } else {
                 (State { bugs, ..State::default() }, 0, 0)
             });
@@ -321,7 +321,7 @@ impl Restore {
     fn replay(
         &self,
         id: ShardId,
-        replica: &Replica,
+        replica: &Replica<'_>,
         base: &Base,
         read: &mut ReadLog<'_>,
     ) -> Result<Replayed, RestoreError> {
@@ -357,7 +357,7 @@ impl Restore {
     fn assess_damage(
         &self,
         id: ShardId,
-        replica: &Replica,
+        replica: &Replica<'_>,
         base: &Base,
         replayed: &Replayed,
     ) -> Result<Option<LogDamage>, RestoreError> {
@@ -396,7 +396,7 @@ impl Restore {
     fn build(
         self,
         id: ShardId,
-        replica: &Replica,
+        replica: &Replica<'_>,
         base: Base,
         replayed: Replayed,
         damage: Option<LogDamage>,

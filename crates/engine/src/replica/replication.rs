@@ -8,7 +8,7 @@ use swarmmq_protocol::{
     error::Code,
     history::{Body, LeaderReason, TransferReason},
     id::{NodeId, Term},
-    time::WallTime,
+    time::{Instant, WallTime},
 };
 
 use super::{
@@ -200,6 +200,11 @@ impl Shard {
         self.group.lost_node(now.monotonic, node, gone);
         self.snapshot_receiver.take_if(|receiver| receiver.source() == node);
         self.snapshot_senders.stop(node);
+    }
+
+    /// Starts an election at this time, unless there is a leader by then.
+    pub(crate) fn campaign_at(&mut self, at: Instant) {
+        self.group.campaign_at(at);
     }
 
     /// A consensus round is synced. Confirms it and all later rounds that waited only for it.

@@ -5,22 +5,24 @@
 use std::ops::{Index, IndexMut};
 
 use swarmmq_protocol::{
-    admin::Order,
+    error::Code,
     id::{Address, ShardId},
-    mac,
+    limits::SHARDS_MAX,
     time::Instant,
 };
 
 use super::Shard;
 
-/// Position of a shard within its node.
+/// A shard that this node has. It stays the same when shards are added.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ShardIndex(usize);
 
 impl ShardIndex {
-    /// Position in [`Node::shards`](crate::node::Node::shards).
-    pub(crate) fn get(self) -> usize {
-        self.0
+    const CLUSTER: Self = Self(usize::MAX);
+
+    /// Position among the values of all shards, of which there are `count`.
+    pub(crate) fn among(self, count: usize) -> usize {
+        self.0.min(count - 1)
     }
 }
 
@@ -41,6 +43,20 @@ impl Shards {
     pub(crate) fn new(all: Vec<Shard>) -> Self {
         let (changed, wakes) = (vec![true; all.len()], vec![None; all.len()]);
         Self { all, changed, wakes, rounds: 0 }
+    }
+
+    /// Adds the data shard with the next number.
+    pub(crate) fn add(&mut self, shard: Shard) -> ShardIndex {
+        let at = self.all.len() - 1;
+        assert_eq!(shard.id().0 as usize, at, "shards are added in the order of their numbers");
+        self.all.insert(at, shard);
+        self.changed.insert(at, true);
+        self.wakes.insert(at, None);
+        ShardIndex(at)
+    }
+
+    fn position(&self, index: ShardIndex) -> usize {
+        index.among(self.all.len())
     }
 
     pub(crate) fn as_slice(&self) -> &[Shard] {
@@ -75,7 +91,7 @@ impl Shards {
 
     /// Positions of all shards, the cluster's own last.
     pub(crate) fn indices(&self) -> impl DoubleEndedIterator<Item = ShardIndex> + use<> {
-        (0..self.all.len()).map(ShardIndex)
+        self.data().chain([ShardIndex::CLUSTER])
     }
 
     /// Positions of the shards that hold messages.
@@ -87,7 +103,7 @@ impl Shards {
 
     /// Position of the cluster's own shard.
     pub(crate) fn cluster(&self) -> ShardIndex {
-        ShardIndex(self.all.len() - 1)
+        ShardIndex::CLUSTER
     }
 
     /// The shard with the metadata of the cluster.
@@ -102,22 +118,11 @@ impl Shards {
         !cluster.is_current() && cluster.stopped().is_none()
     }
 
-    /// Positions of the shards that hold `address`.
-    pub(crate) fn of_address(&self, address: &Address, order: Order) -> Vec<ShardIndex> {
-        match order {
-            Order::Total => {
-                let shard_count = self.data().len() as u32;
-                self.find(mac::ring(&address.base(), None, shard_count)).into_iter().collect()
-            }
-            Order::Key | Order::None => self.data().collect(),
-        }
-    }
-
     /// Positions of the shards that may hold `address`, according to the catalog of this node.
     pub(crate) fn holding(&self, address: &Address) -> Vec<ShardIndex> {
         let addresses = &self.cluster_shard().state().catalog.addresses;
-        let entry = addresses.get(address).or_else(|| addresses.get(&address.base()));
-        entry.map_or_else(Vec::new, |entry| self.of_address(address, entry.order))
+        let shards = addresses.get(&address.base()).map(|entry| entry.shards).unwrap_or_default();
+        shards.iter().filter_map(|shard| self.find(shard)).collect()
     }
 
     /// Position of a shard. `None`: this cluster has no such shard.
@@ -125,31 +130,42 @@ impl Shards {
         if shard == ShardId::CLUSTER {
             return Some(self.cluster());
         }
-        let index = ShardIndex(shard.0 as usize);
-        (index < self.cluster()).then_some(index)
+        Some(ShardIndex(shard.0 as usize)).filter(|index| index.0 < self.all.len() - 1)
+    }
+
+    /// Position of a data shard that a client names. It may have heard of a new one before this
+    /// node.
+    pub(crate) fn find_data(&self, shard: ShardId) -> Result<ShardIndex, Code> {
+        if shard.0 >= SHARDS_MAX {
+            return Err(Code::WrongShard);
+        }
+        self.find(shard).ok_or(Code::UnknownShard)
     }
 
     /// A shard to be changed. The next flush looks at it.
     pub(crate) fn get_mut(&mut self, index: ShardIndex) -> &mut Shard {
         self.mark(index);
-        &mut self.all[index.0]
+        let at = self.position(index);
+        &mut self.all[at]
     }
 
     /// A shard for a call that leaves nothing to flush, or whose result tells whether it does.
     pub(crate) fn quiet_mut(&mut self, index: ShardIndex) -> &mut Shard {
-        &mut self.all[index.0]
+        let at = self.position(index);
+        &mut self.all[at]
     }
 
     /// The next flush looks at this shard: something outside of it has changed, for instance the
     /// credit of a consumer.
     pub(crate) fn mark(&mut self, index: ShardIndex) {
-        self.changed[index.0] = true;
+        let at = self.position(index);
+        self.changed[at] = true;
     }
 
     /// When the shard at `index` has something to do by itself, as of its latest flush.
     #[cfg(test)]
     pub(crate) fn wake_of(&self, index: ShardIndex) -> Option<Instant> {
-        self.wakes[index.0]
+        self.wakes[self.position(index)]
     }
 
     /// Marks the shards that have something to do by now.
@@ -166,7 +182,8 @@ impl Shards {
 
     /// The shard at `index` was flushed.
     pub(crate) fn flushed(&mut self, index: ShardIndex) {
-        self.wakes[index.0] = self.all[index.0].next_wake();
+        let at = self.position(index);
+        self.wakes[at] = self.all[at].next_wake();
     }
 
     /// The order in which this round looks at shards; `None`: none has changed. Consumers' credit
@@ -176,18 +193,19 @@ impl Shards {
         if !self.changed.contains(&true) {
             return None;
         }
-        let cluster = self.cluster().0;
+        let count = self.all.len() - 1;
         self.rounds = self.rounds.wrapping_add(1);
         // Multiples of the golden ratio reach all shards, however many rounds lie between two
         // grants of credit. A plain rotation does not (Fibonacci hashing; Knuth, volume 3, 6.4).
         let fraction = u64::from(self.rounds.wrapping_mul(0x9e37_79b9));
-        let first = ((fraction * cluster as u64) >> 32) as usize;
-        Some((first..cluster).chain(0..first).chain([cluster]).map(ShardIndex))
+        let first = ((fraction * count as u64) >> 32) as usize;
+        Some((first..count).chain(0..first).map(ShardIndex).chain([ShardIndex::CLUSTER]))
     }
 
     /// Whether the shard has changed since this was last asked.
     pub(crate) fn take_changed(&mut self, index: ShardIndex) -> bool {
-        std::mem::take(&mut self.changed[index.0])
+        let at = self.position(index);
+        std::mem::take(&mut self.changed[at])
     }
 }
 
@@ -204,7 +222,7 @@ impl Index<ShardIndex> for Shards {
     type Output = Shard;
 
     fn index(&self, index: ShardIndex) -> &Shard {
-        &self.all[index.0]
+        &self.all[self.position(index)]
     }
 }
 
@@ -237,19 +255,25 @@ impl<T: Clone> PerShard<T> {
     pub(crate) fn new(value: T, shards: usize) -> Self {
         Self(vec![value; shards])
     }
+
+    /// Adds the value of a new data shard.
+    pub(crate) fn add(&mut self, value: T) {
+        self.0.insert(self.0.len() - 1, value);
+    }
 }
 
 impl<T> Index<ShardIndex> for PerShard<T> {
     type Output = T;
 
     fn index(&self, index: ShardIndex) -> &T {
-        &self.0[index.0]
+        &self.0[index.among(self.0.len())]
     }
 }
 
 impl<T> IndexMut<ShardIndex> for PerShard<T> {
     fn index_mut(&mut self, index: ShardIndex) -> &mut T {
-        &mut self.0[index.0]
+        let at = index.among(self.0.len());
+        &mut self.0[at]
     }
 }
 

@@ -352,6 +352,7 @@ mod tests {
         let mut state = State::default();
         let mut apply = |event| state.apply(WallTime(5), NOWHERE, &event);
         apply(Event::QueueMade {
+            shards: Default::default(),
             address: address.clone(),
             order: Order::None,
             settings: Settings::default(),

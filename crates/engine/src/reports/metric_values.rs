@@ -387,7 +387,12 @@ mod tests {
         let messages = offsets.map(|offset| (offset, message.clone())).collect();
         Queue {
             messages,
-            ..Queue::new(Address::parse("a").unwrap(), Order::Total, Settings::default(), 1)
+            ..Queue::new(
+                Address::parse("a").unwrap(),
+                (Order::Total, Default::default()),
+                Settings::default(),
+                1,
+            )
         }
     }
 

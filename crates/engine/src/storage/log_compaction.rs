@@ -125,12 +125,12 @@ mod tests {
     fn a_replica_that_receives_a_snapshot_is_not_rewritten_again_and_again() {
         let bugs = Bugs::NONE;
         let (entry_bytes_max, formats) = (1 << 20, swarmmq_protocol::format::Formats::THIS_BUILD);
-        let replica = Replica { id: 1, is_founder: false, seed: 0, entry_bytes_max, formats, bugs };
+        let replica = Replica { id: 1, founders: &[], seed: 0, entry_bytes_max, formats, bugs };
         let restored = Restore::default()
             .finish(ShardId(0), &replica, &[], &mut |_, _| unreachable!("no entries"));
         let mut shards = Shards::new(vec![restored.unwrap()]);
         let space = Space { segments: (1..=5).map(|segment| (segment, Instant(0))).collect() };
-        assert_eq!(space.cleaning(&shards, 5, 1 << 20), Cleaning::Snapshot(vec![0.into()]));
+        assert_eq!(space.cleaning(&shards, 5, 1 << 20), Cleaning::Snapshot(vec![shards.cluster()]));
         let mark = SnapshotMark { index: 9, term: 1, voters: vec![2], learners: vec![1] };
         let kind = MessageKind::Snapshot;
         let message =

@@ -124,8 +124,6 @@ impl ClientProof {
 pub struct Welcome {
     /// HMAC over both hellos.
     pub proof: [u8; 32],
-    /// Data shards of the cluster.
-    pub shard_count: u32,
     /// Messages that the client may have unanswered on this connection.
     pub publish_window_messages: u32,
     /// Sealed bytes that the client may have unanswered on this connection.
@@ -139,7 +137,6 @@ pub struct Welcome {
 impl Welcome {
     pub(super) fn put(&self, out: &mut BytesMut) {
         out.put_slice(&self.proof);
-        out.put_u32(self.shard_count);
         out.put_u32(self.publish_window_messages);
         out.put_u64(self.publish_window_bytes);
         out.put_u64(self.server_time.0);
@@ -149,7 +146,6 @@ impl Welcome {
     pub(super) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
         Ok(Self {
             proof: reader.array()?,
-            shard_count: reader.u32()?,
             publish_window_messages: reader.u32()?,
             publish_window_bytes: reader.u64()?,
             server_time: WallTime(reader.u64()?),

@@ -110,7 +110,7 @@ kinds! {
     Welcome = 0x04;
     /// The node refuses the connection and closes it.
     Refused = 0x05;
-    /// Asks for the order of an address.
+    /// Asks for the order and the shards of an address.
     Resolve = 0x10;
     /// Response to `Resolve`.
     Resolved = 0x11;

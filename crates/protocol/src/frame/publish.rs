@@ -12,10 +12,11 @@ use crate::{
     error::Outcome,
     id::{Address, Offset, ProducerEpoch, ProducerId, Salt, Sequence, ShardId},
     limits::BATCH_MESSAGES_MAX,
+    shard_set::ShardSet,
     time::WallTime,
 };
 
-/// Asks for the order of an address.
+/// Asks for the order and the shards of an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Resolve {
     /// Address to look up.
@@ -24,6 +25,9 @@ pub struct Resolve {
     pub create: bool,
     /// Required order. `None`: the existing order, or `total` for a new address.
     pub order: Option<Order>,
+    /// [`Resolved::version`] under which a shard has answered `moved`; 0: none. A node that knows
+    /// no later version catches up before it responds.
+    pub outdated: u64,
     /// Time that the client waits for the response.
     pub deadline: Duration,
 }
@@ -33,6 +37,7 @@ impl Resolve {
         put_name(out, self.address.as_str());
         out.put_u8(self.create.into());
         out.put_u8(self.order.map_or(u8::MAX, Order::to_u8));
+        out.put_u64(self.outdated);
         put_millis(out, self.deadline);
     }
 
@@ -43,7 +48,7 @@ impl Resolve {
             u8::MAX => None,
             number => Some(Order::from_u8(number).ok_or(DecodeError::Invalid("order"))?),
         };
-        Ok(Self { address, create, order, deadline: read_millis(reader)? })
+        Ok(Self { address, create, order, outdated: reader.u64()?, deadline: read_millis(reader)? })
     }
 }
 
@@ -52,20 +57,35 @@ impl Resolve {
 pub struct Resolved {
     /// Order of the address. It is fixed when the address is created.
     pub order: Order,
-    /// Data shards of the cluster.
-    pub shard_count: u32,
+    /// Rises whenever order or shards differ for this name.
+    pub version: u64,
+    /// Shards that take new messages; at least one.
+    pub shards: ShardSet,
+    /// Shards that take none, but may hold older ones. Only later releases move addresses.
+    pub closed: ShardSet,
 }
 
 impl Resolved {
+    /// Every shard that may hold messages of the address, those with the older ones first.
+    pub fn holding(&self) -> impl Iterator<Item = ShardId> + use<> {
+        self.closed.iter().chain(self.shards.iter())
+    }
+
     pub(super) fn put(&self, out: &mut BytesMut) {
         out.put_u8(self.order.to_u8());
-        out.put_u32(self.shard_count);
+        out.put_u64(self.version);
+        self.shards.put(out);
+        self.closed.put(out);
     }
 
     pub(super) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
         Ok(Self {
             order: Order::from_u8(reader.u8()?).ok_or(DecodeError::Invalid("order"))?,
-            shard_count: reader.u32()?,
+            version: reader.u64()?,
+            shards: Some(ShardSet::read(reader)?)
+                .filter(|shards| !shards.is_empty())
+                .ok_or(DecodeError::Invalid("shards"))?,
+            closed: ShardSet::read(reader)?,
         })
     }
 }

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::*;
-use crate::extension::Features;
 use crate::{
     admin::{
         AddressInfo, GroupInfo, NodeState, NodeStatus, Order, Problem, Settings, Severity,
@@ -28,6 +27,7 @@ use crate::{
     session::guard::Source,
     time::WallTime,
 };
+use crate::{extension::Features, shard_set::ShardSet};
 
 fn sealed(sequence: u64, address: &str) -> Bytes {
     let header = Header {
@@ -85,7 +85,6 @@ fn examples() -> Vec<(u64, Frame)> {
         Frame::ClientProof(ClientProof { proof: [3; 32], generations: Vec::new() }),
         Frame::Welcome(Welcome {
             proof: [4; 32],
-            shard_count: 16,
             publish_window_messages: 65_536,
             publish_window_bytes: 64 << 20,
             server_time: WallTime(1_700_000_000_000),
@@ -96,9 +95,15 @@ fn examples() -> Vec<(u64, Frame)> {
             address: address(),
             create: true,
             order: Some(Order::Key),
+            outdated: 0,
             deadline,
         }),
-        Frame::Resolved(Resolved { order: Order::Key, shard_count: 16 }),
+        Frame::Resolved(Resolved {
+            order: Order::Key,
+            version: 9,
+            shards: [ShardId(3), ShardId(17)].into_iter().collect(),
+            closed: ShardSet::first(1),
+        }),
         Frame::OpenSession(OpenSession {
             shard,
             producer,

@@ -271,9 +271,6 @@ impl ClientHandshake {
         if !self.token.verify(&[SERVER_LABEL, &hellos], &welcome.proof) {
             return Err(HandshakeError::WrongServer);
         }
-        if welcome.shard_count == 0 {
-            return Err(HandshakeError::Malformed(FrameKind::Welcome));
-        }
         let (cluster, node) = self.server.expect("set together with the hellos");
         Ok(Some(ClientReady { cluster, node, welcome }))
     }
@@ -324,7 +321,6 @@ pub struct Proven {
 pub struct ServerHandshake {
     hello: ServerHello,
     message_bytes_max: u32,
-    shard_count: u32,
     client: Option<(String, [u8; 32])>,
     auth: Auth,
     purpose: Purpose,
@@ -334,7 +330,7 @@ pub struct ServerHandshake {
 
 impl ServerHandshake {
     /// Waits for a client's hello. `nonce`: new random bytes.
-    pub fn new(cluster: ClusterId, node: NodeId, shard_count: u32, nonce: [u8; 32]) -> Self {
+    pub fn new(cluster: ClusterId, node: NodeId, nonce: [u8; 32]) -> Self {
         Self {
             hello: ServerHello {
                 version: *PROTOCOL_VERSIONS.end(),
@@ -345,7 +341,6 @@ impl ServerHandshake {
                 nonce,
             },
             message_bytes_max: 0,
-            shard_count,
             client: None,
             auth: Auth::Token,
             purpose: Purpose::All,
@@ -453,7 +448,6 @@ impl ServerHandshake {
         }
         let welcome = Welcome {
             proof: proof(&known.tokens[token], SERVER_LABEL, hellos),
-            shard_count: self.shard_count,
             publish_window_messages: PUBLISH_WINDOW_MESSAGES,
             publish_window_bytes: known.publish_window_bytes.min(PUBLISH_WINDOW_BYTES),
             server_time: time,
@@ -477,7 +471,7 @@ mod tests {
     }
 
     fn server(nonce: u8) -> ServerHandshake {
-        ServerHandshake::new(ClusterId(5), NodeId(1), 16, [nonce; 32])
+        ServerHandshake::new(ClusterId(5), NodeId(1), [nonce; 32])
     }
 
     /// A node that knows one principal with two tokens.
@@ -648,7 +642,6 @@ mod tests {
         client.frame(header, body, &mut up).unwrap();
         let welcome = Welcome {
             proof: [0; 32],
-            shard_count: 16,
             publish_window_messages: 1,
             publish_window_bytes: 1,
             server_time: WallTime(0),

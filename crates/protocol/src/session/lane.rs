@@ -126,6 +126,14 @@ impl Lane {
             || self.session == SessionState::Unopened && !self.items.is_empty()
     }
 
+    /// Gives up every message that waits to be sent. A skip decides whether it was stored.
+    pub(super) fn give_up_pending(&mut self, code: Code) {
+        for item in self.items.iter_mut().filter(|item| item.stage == Stage::Pending) {
+            item.stage = Stage::NeedsSkip(code);
+        }
+        self.to_skip += std::mem::take(&mut self.pending);
+    }
+
     /// Pauses the lane after a transient refusal.
     pub(super) fn pause(&mut self, now: Instant) {
         self.retry_at = now + self.backoff;

@@ -74,7 +74,7 @@ const REFUSED: u8 = 5;
 pub struct PeerHello {
     /// Cluster of the node. `None`: the node has not joined one yet.
     pub cluster: Option<ClusterId>,
-    /// Number of data shards of that cluster, for a node that joins; 0 without a cluster.
+    /// Number of data shards that the cluster was created with, for a node that joins; 0 without a cluster.
     pub shard_count: u32,
     /// Number of the node.
     pub node: NodeId,

@@ -30,6 +30,7 @@ use crate::{
     id::{MessageId, NodeId, Offset, ProducerEpoch, ProducerId, Salt, Sequence, ShardId},
     limits::{BATCH_MESSAGES_MAX, PUBLISH_BYTES_MAX},
     policy::{Policy, Routing},
+    shard_set::ShardSet,
     time::{Instant, WallTime},
 };
 
@@ -153,6 +154,8 @@ pub struct Producer {
     open_bytes: usize,
     retry_budget_thousandths: u64,
     resolutions: Vec<Resolution>,
+    /// Shards that have answered `moved`, and whose messages are being taken back.
+    moving: BTreeSet<ShardId>,
     fenced: Option<Code>,
     closing: bool,
     jitter: u64,
@@ -179,6 +182,7 @@ impl Producer {
             open_bytes: 0,
             retry_budget_thousandths: RETRY_FLOOR_THOUSANDTHS,
             resolutions: Vec::new(),
+            moving: BTreeSet::new(),
             fenced: None,
             closing: false,
         }
@@ -206,8 +210,18 @@ impl Producer {
     pub fn has_capacity(&self, bytes: usize) -> bool {
         self.fenced.is_none()
             && !self.closing
+            && !self.is_moving()
             && self.open_messages < self.config.window_messages
             && (self.open_messages == 0 || self.open_bytes + bytes <= self.config.window_bytes)
+    }
+
+    /// Whether messages are being taken back from a shard that has answered `moved`.
+    ///
+    /// All its open messages then fail with [`Code::Moved`] in their order, unless one turns out to
+    /// be stored. The caller may seal them anew (safety rule 7). Until then the session takes no
+    /// message, because it could overtake them.
+    pub fn is_moving(&self) -> bool {
+        !self.moving.is_empty()
     }
 
     /// Number of messages without a known outcome.
@@ -220,21 +234,16 @@ impl Producer {
         self.lanes.iter().filter(|(_, lane)| !lane.items.is_empty()).map(|(shard, _)| *shard)
     }
 
-    /// Shard for the next message that any shard may take. Cost: O(shards) for one message of 32,
-    /// else O(1).
-    pub fn choose_shard(&mut self, now: Instant) -> ShardId {
+    /// Shard for the next message, which any of `among` may take. Cost: O(shards) for one message of
+    /// 32, else O(1).
+    pub fn choose_shard(&mut self, now: Instant, among: &ShardSet) -> ShardId {
         let lanes = &self.lanes;
-        self.shard_selector.choose(now, |shard| {
+        self.shard_selector.choose(now, among, |shard| {
             lanes.get(&shard).map_or_else(Queued::default, |lane| Queued {
                 messages: lane.items.len(),
                 since: lane.items.front().map(|item| item.submitted_at),
             })
         })
-    }
-
-    /// Sets the number of data shards. Before that, [`Producer::choose_shard`] knows only one.
-    pub fn set_shards(&mut self, count: u32) {
-        self.shard_selector.set_shards(count);
     }
 
     /// Sets the cluster's policy for choosing shards. A policy in the configuration takes
@@ -438,6 +447,13 @@ impl Producer {
             SessionState::Open => {}
             _ => return,
         }
+        if self.moving.contains(&shard) {
+            // A frame that is still under way would be stored once the gap before it is closed.
+            if lane.unanswered > 0 {
+                return;
+            }
+            lane.give_up_pending(Code::Moved);
+        }
         if !lane.skipping
             && matches!(lane.items.front().map(|item| item.stage), Some(Stage::NeedsSkip(_)))
         {
@@ -586,7 +602,7 @@ impl Producer {
         if let Some(slowest) = effects.slowest {
             self.shard_selector.on_response(now, shard, slowest);
         }
-        if effects.retries > 0 {
+        if effects.retries > 0 && !self.moving.contains(&shard) {
             self.pause_retries(now, shard, effects.retries);
         }
         match effects.fenced_by {
@@ -641,6 +657,7 @@ impl Producer {
             Outcome::Failed if !code.is_transient() => {
                 item.stage = Stage::NeedsSkip(code);
                 lane.to_skip += 1;
+                self.moving.extend((code == Code::Moved).then_some(shard));
             }
             Outcome::Failed | Outcome::Unknown => {
                 item.stage = Stage::Pending;
@@ -799,6 +816,7 @@ impl Producer {
         }
         if lane.items.is_empty() {
             lane.next_deadline = Instant(u64::MAX);
+            self.moving.remove(&shard);
         }
     }
 

@@ -193,21 +193,25 @@ fn a_message_that_cannot_be_encrypted_uses_no_sequence() {
 #[test]
 fn free_messages_avoid_a_slow_shard_and_try_its_next_leader() {
     let mut rig = Rig::open();
-    rig.session.set_shards(2);
+    let both = crate::shard_set::ShardSet::first(2);
     let other = ShardId(1 - A.0);
     // The rig has sent one message to A and got an immediate response.
     rig.submit(1, A, BYTES, DEADLINE);
     rig.step(Input::Wait(Duration::from_millis(50)));
-    assert_eq!(rig.session.choose_shard(rig.now), other, "nothing is known of it: it gets one");
+    assert_eq!(
+        rig.session.choose_shard(rig.now, &both),
+        other,
+        "nothing is known of it: it gets one"
+    );
     rig.submit(2, other, BYTES, DEADLINE);
     rig.step(Input::Wait(Duration::from_millis(1)));
-    let chosen: Vec<ShardId> = (0..40).map(|_| rig.session.choose_shard(rig.now)).collect();
+    let chosen: Vec<ShardId> = (0..40).map(|_| rig.session.choose_shard(rig.now, &both)).collect();
     assert!(
         chosen.iter().all(|shard| *shard == other),
         "A has let a message wait for 51 ms: {chosen:?}"
     );
     rig.session.set_routing(&Routing { policy: Policy::RoundRobin, cohort: None });
-    let chosen: Vec<ShardId> = (0..64).map(|_| rig.session.choose_shard(rig.now)).collect();
+    let chosen: Vec<ShardId> = (0..64).map(|_| rig.session.choose_shard(rig.now, &both)).collect();
     assert_eq!(
         chosen.iter().filter(|shard| **shard == A).count(),
         32,

@@ -12,7 +12,7 @@
 
 use std::{ops::RangeInclusive, time::Duration};
 
-use crate::{id::ShardId, policy::Policy, split_mix::mix, time::Instant};
+use crate::{id::ShardId, policy::Policy, shard_set::ShardSet, split_mix::mix, time::Instant};
 
 /// Messages to one shard before the next shard is chosen. Messages that are sent together are
 /// stored together.
@@ -101,9 +101,9 @@ pub struct ShardSelector {
 }
 
 impl ShardSelector {
-    /// Starts with one shard. `seed`: for random choices.
+    /// Knows nothing of any shard. `seed`: for random choices.
     pub fn new(seed: u64) -> Self {
-        let (policy, shards) = (Policy::default(), vec![ShardStats::default()]);
+        let (policy, shards) = (Policy::default(), Vec::new());
         Self {
             policy,
             shards,
@@ -118,13 +118,14 @@ impl ShardSelector {
         }
     }
 
-    /// Sets the number of shards. The first shard is chosen at random, so that sessions do not all
+    /// Begins to measure `shards`. The first shard is chosen at random, so that sessions do not all
     /// start with the same one.
-    pub(super) fn set_shards(&mut self, count: u32) {
-        let count = count.max(1) as usize;
-        if self.shards.len() != count {
+    fn include(&mut self, shards: &[usize]) {
+        let count = shards.last().expect("an address has shards") + 1;
+        if self.shards.len() < count {
             self.shards.resize(count, ShardStats::default());
-            (self.current, self.run_left) = ((self.random % count as u64) as usize, 0);
+            self.current = shards[(self.random % shards.len() as u64) as usize];
+            self.run_left = 0;
         }
     }
 
@@ -156,21 +157,27 @@ impl ShardSelector {
         }
     }
 
-    /// Chooses the shard for the next message. `queued`: messages of this session that wait in a
-    /// shard. Cost: O(shards) once per run.
-    pub(super) fn choose(&mut self, now: Instant, queued: impl Fn(ShardId) -> Queued) -> ShardId {
-        let count = self.shards.len();
+    /// Chooses one of `among` for the next message. `queued`: messages of this session that wait in
+    /// a shard. Cost: O(shards) once per run.
+    pub(super) fn choose(
+        &mut self,
+        now: Instant,
+        among: &ShardSet,
+        queued: impl Fn(ShardId) -> Queued,
+    ) -> ShardId {
         if !self.policy.is_adaptive() {
             self.round_robin += 1;
             let run = self.round_robin / u64::from(RUN);
             let number = if self.policy == Policy::StaticHash { mix(run) } else { run };
-            return ShardId((number % count as u64) as u32);
+            let chosen = among.iter().nth((number % u64::from(among.len())) as usize);
+            return chosen.expect("it is below their number");
         }
         self.since_probe = self.since_probe.saturating_add(1);
         let of = |shard: usize| queued(ShardId(shard as u32));
         let is_on = self.run_left > RUN_MAX - RUN
             || (self.run_left > 0 && now.since(self.run_since) < RUN_TIME);
         if is_on
+            && among.contains(ShardId(self.current as u32))
             && self
                 .cost_us(now, self.current, of(self.current))
                 .is_some_and(|us| us <= self.cost_max_us)
@@ -178,15 +185,22 @@ impl ShardSelector {
             self.run_left -= 1;
             return ShardId(self.current as u32);
         }
-        let queued: Vec<Queued> = (0..count).map(of).collect();
-        let costs: Vec<Option<u64>> =
-            (0..count).map(|shard| self.cost_us(now, shard, queued[shard])).collect();
-        let at = self.current;
-        let in_turn = |step: usize| (at + step) % count;
+        let mut shards: Vec<usize> = among.iter().map(|shard| shard.0 as usize).collect();
+        self.include(&shards);
+        let queued: Vec<Queued> = (0..self.shards.len()).map(of).collect();
+        let after_current = shards.partition_point(|shard| *shard <= self.current);
+        shards.rotate_left(after_current);
+        self.begin_run(now, &shards, &queued)
+    }
+
+    /// Chooses anew. `shards`: the candidates, beginning after the current one.
+    fn begin_run(&mut self, now: Instant, shards: &[usize], queued: &[Queued]) -> ShardId {
+        let mut costs = vec![None; queued.len()];
+        shards.iter().for_each(|shard| costs[*shard] = self.cost_us(now, *shard, queued[*shard]));
+        let candidates = || shards.iter().copied();
         // Shards without a measurement get one message each...
-        let unmeasured = (1..=count)
-            .map(in_turn)
-            .find(|shard| costs[*shard].is_none() && queued[*shard].messages == 0);
+        let unmeasured =
+            candidates().find(|shard| costs[*shard].is_none() && queued[*shard].messages == 0);
         let best = costs.iter().flatten().min().copied();
         let limit = best.map_or(u64::MAX, |best| match self.policy {
             Policy::P2cEwma => OUTLIER_FACTOR * (best + SAME_US),
@@ -195,7 +209,7 @@ impl ShardSelector {
         let is_avoided = |shard: &usize| costs[*shard].is_some_and(|cost| cost > limit);
         // ...and avoided shards get probes, to find out whether they have recovered.
         let may_probe = self.since_probe >= PROBE_SHARE || now.since(self.probed_at) >= PROBE_PAUSE;
-        let probe = (1..=count).map(in_turn).find(|shard| {
+        let probe = candidates().find(|shard| {
             may_probe
                 && is_avoided(shard)
                 && queued[*shard].messages == 0
@@ -216,10 +230,10 @@ impl ShardSelector {
         let equal = |shard: &usize| costs[*shard].is_some_and(|cost| cost <= limit);
         let chosen = match self.policy {
             Policy::P2cEwma => {
-                let drawable: Vec<usize> = (0..count).filter(equal).collect();
-                self.better_of_two(&drawable, &costs, &queued).unwrap_or_else(|| in_turn(1))
+                let drawable: Vec<usize> = (0..costs.len()).filter(equal).collect();
+                self.better_of_two(&drawable, &costs, queued).unwrap_or(shards[0])
             }
-            _ => (1..=count).map(in_turn).find(equal).unwrap_or_else(|| in_turn(1)),
+            _ => candidates().find(equal).unwrap_or(shards[0]),
         };
         self.current = chosen;
         (self.run_left, self.run_since) = (RUN_MAX - 1, now);
@@ -277,7 +291,6 @@ mod tests {
     impl Simulation {
         fn new(policy: Policy) -> Self {
             let mut selector = ShardSelector::new(7);
-            selector.set_shards(SHARDS as u32);
             selector.set_policy(policy);
             let response_times_us = [800; SHARDS];
             let (open, now, sent) = (Vec::new(), Instant(1_000_000_000), [0; SHARDS]);
@@ -300,7 +313,7 @@ mod tests {
                     *until > self.now
                 });
                 let open = &self.open;
-                let shard = selector.choose(self.now, |shard| {
+                let shard = selector.choose(self.now, &ShardSet::first(SHARDS as u32), |shard| {
                     let of: Vec<Instant> = open
                         .iter()
                         .filter(|(at, ..)| *at == shard.0 as usize)
@@ -376,8 +389,10 @@ mod tests {
             let mut runs = [(usize::MAX, 0); 6];
             while runs[5].1 == 0 {
                 simulation.now = simulation.now + Duration::from_micros(pause_us);
-                let shard =
-                    simulation.selector.choose(simulation.now, |_| Queued::default()).0 as usize;
+                let shard = simulation
+                    .selector
+                    .choose(simulation.now, &ShardSet::first(SHARDS as u32), |_| Queued::default())
+                    .0 as usize;
                 let last = runs.iter().rposition(|(_, count)| *count > 0).unwrap_or(0);
                 let at = if runs[last].0 == shard || runs[last].1 == 0 { last } else { last + 1 };
                 runs[at] = (shard, runs[at].1 + 1);
@@ -436,14 +451,27 @@ mod tests {
     }
 
     #[test]
+    fn each_message_goes_to_a_shard_of_its_own_address() {
+        let sets = [[0, 1], [1, 70]].map(|set| set.into_iter().map(ShardId).collect::<ShardSet>());
+        for policy in [Policy::StaticHash, Policy::RoundRobin, Policy::LeastCost, Policy::P2cEwma] {
+            let mut selector = ShardSelector::new(3);
+            selector.set_policy(policy);
+            for among in sets.iter().cycle().take(500) {
+                let shard = selector.choose(Instant(1), among, |_| Queued::default());
+                assert!(among.contains(shard), "{policy}: {shard:?} of {among:?}");
+                selector.on_response(Instant(1), shard, Duration::from_micros(500));
+            }
+        }
+    }
+
+    #[test]
     fn a_burst_before_the_first_response_is_distributed_over_all_shards() {
         let mut selector = ShardSelector::new(3);
-        selector.set_shards(16);
         let mut sent = [0usize; 16];
         let now = Instant(1);
         for _ in 0..16 * 64 {
             let counts = sent;
-            let shard = selector.choose(now, |shard| {
+            let shard = selector.choose(now, &ShardSet::first(16), |shard| {
                 let messages = counts[shard.0 as usize];
                 Queued { messages, since: (messages > 0).then_some(now) }
             });

@@ -112,7 +112,7 @@ fn the_handshake_matches_the_recorded_bytes() {
 
     let (mut up, mut down) = (BytesMut::new(), BytesMut::new());
     let mut client = ClientHandshake::start(token.clone(), "app", array("client_nonce"), &mut up);
-    let mut server = ServerHandshake::new(cluster, NodeId(3), 16, array("server_nonce"));
+    let mut server = ServerHandshake::new(cluster, NodeId(3), array("server_nonce"));
     let find = |_: &str| Candidates::only(token.clone());
     let step = |sent: &mut BytesMut, label: &str| {
         assert_eq!(sent.split(), recorded[label], "{label}");
@@ -130,7 +130,7 @@ fn the_handshake_matches_the_recorded_bytes() {
         .frame(header, body, &mut up)
         .expect("the proof is right")
         .expect("the connection is open");
-    assert_eq!((ready.cluster, ready.node, ready.welcome.shard_count), (cluster, NodeId(3), 16));
+    assert_eq!((ready.cluster, ready.node), (cluster, NodeId(3)));
 
     // Intermediate values as documented on the page.
     let body = |label: &str| recorded[label][FRAME_HEADER_BYTES..].to_vec();

@@ -151,7 +151,10 @@ impl Observed {
                     has(Verb::Quota)
                         || self.disturbed_from(publish.invoked, publish.completed).is_some()
                         || has(Verb::RemoveAddress)
-                            && matches!(code, Code::NoSuchAddress | Code::AddressUnknown)
+                            && matches!(
+                                code,
+                                Code::NoSuchAddress | Code::AddressUnknown | Code::Moved
+                            )
                         || has(Verb::TinyBacklog) && *code == Code::BacklogFull
                 }
             };
@@ -413,6 +416,7 @@ impl Observed {
             ("a third attempt", jobs(&|job| job.attempt == 3)),
             ("a seek during a job", jobs(&is_sought)),
             ("a duplicate was confirmed", duplicates),
+            ("a message was refused because its address had moved", refused(Code::Moved)),
             ("a backlog was full", refused(Code::BacklogFull)),
             ("a principal had its share of the deduplication keys", refused(Code::DedupFull)),
             ("a principal had its share of the memory", refused(Code::MemoryFull)),

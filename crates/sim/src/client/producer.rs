@@ -4,10 +4,12 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use swarmmq_protocol::{
-    admin::Order,
+    error::Code,
+    frame::Resolved,
     frame::{self, Frame, Resolve, Welcome},
-    id::{Address, MessageId, ProducerEpoch, ProducerId, Salt, ShardId},
+    id::{Address, MessageId, ProducerEpoch, ProducerId, Salt},
     mac,
+    session::producer::SendResult,
     session::{
         producer::{PlantedBug, Producer, ProducerConfig, Resolution},
         producer_connections::Via,
@@ -32,9 +34,10 @@ pub struct ProducerProcess {
     pub session: Producer,
     sealer: Sealer,
     addresses: Vec<Address>,
-    orders: BTreeMap<usize, Order>,
+    resolved: BTreeMap<usize, Resolved>,
     resolve_at: Option<Instant>,
-    shard_count: u32,
+    /// Highest version of an address that a shard has refused.
+    outdated: u64,
     next_ticket: u64,
     tickets: BTreeMap<u64, MessageId>,
 }
@@ -89,17 +92,15 @@ impl ProducerProcess {
             session,
             sealer: Sealer::new(keyring, producer, epoch, salt),
             addresses,
-            orders: BTreeMap::new(),
+            resolved: BTreeMap::new(),
             resolve_at: None,
-            shard_count: 1,
+            outdated: 0,
             next_ticket: 0,
             tickets: BTreeMap::new(),
         }
     }
 
     pub(super) fn opened(&mut self, via: Via, welcome: &Welcome, out: &mut BytesMut) {
-        self.shard_count = welcome.shard_count;
-        self.session.set_shards(welcome.shard_count);
         self.session.connected(via, welcome.publish_window_messages, welcome.publish_window_bytes);
         if via == Via::Gateway {
             self.resolve_addresses(out);
@@ -109,11 +110,12 @@ impl ProducerProcess {
     fn resolve_addresses(&mut self, out: &mut BytesMut) {
         self.resolve_at = None;
         for (index, address) in self.addresses.iter().enumerate() {
-            if !self.orders.contains_key(&index) {
+            if !self.resolved.contains_key(&index) {
                 let resolve = Resolve {
                     address: address.clone(),
                     create: false,
                     order: None,
+                    outdated: self.outdated,
                     deadline: Duration::from_secs(5),
                 };
                 frame::encode(&resolve, CONTROL_TAG << 48 | index as u64, out);
@@ -125,7 +127,7 @@ impl ProducerProcess {
         let control = request >> 48 == CONTROL_TAG;
         match frame {
             Frame::Resolved(resolved) if control => {
-                self.orders.insert((request & 0xffff) as usize, resolved.order);
+                self.resolved.insert((request & 0xffff) as usize, resolved);
             }
             Frame::Response(_) if control => self.resolve_at = Some(now + RESOLVE_PAUSE),
             Frame::Response(response) => self.session.on_response(now, request, &response),
@@ -147,7 +149,7 @@ impl ProducerProcess {
 
     /// Whether a message to this address can be sent now.
     pub fn can_send(&self, address: usize, body_bytes: usize) -> bool {
-        self.orders.contains_key(&address) && self.session.has_capacity(body_bytes + 512)
+        self.resolved.contains_key(&address) && self.session.has_capacity(body_bytes + 512)
     }
 
     /// Encrypts one message and fixes its shard and sequence. Returns its id.
@@ -164,16 +166,17 @@ impl ProducerProcess {
         let address = &self.addresses[item.address];
         let key = item.key.map(|key| format!("key-{key}"));
         let key = key.as_deref().map(str::as_bytes);
-        let order = self.orders[&item.address];
+        let Resolved { order, shards, .. } = self.resolved[&item.address];
         let dedup_key = item.dedup_key.map(u64::to_be_bytes);
         let dedup_key = dedup_key.as_ref().map(|key| &key[..]);
         let hash = key.map(|key| self.sealer.key_hash(address, key));
         let dedup = dedup_key.map(|key| self.sealer.dedup_hash(address, key));
-        let pinned =
-            mac::pinned_shard(address, order, hash.as_ref(), dedup.as_ref(), self.shard_count);
+        let pinned = mac::pinned_shard(address, order, hash.as_ref(), dedup.as_ref(), &shards);
         let shard = pinned.unwrap_or_else(|| match item.spread {
-            Some(spread) => ShardId((spread % u64::from(self.shard_count)) as u32),
-            None => self.session.choose_shard(item.now),
+            Some(spread) => {
+                shards.iter().nth((spread % u64::from(shards.len())) as usize).expect("it is one")
+            }
+            None => self.session.choose_shard(item.now, &shards),
         });
         let ticket = self.next_ticket;
         self.next_ticket += 1;
@@ -207,6 +210,11 @@ impl ProducerProcess {
     pub fn take_outcomes(&mut self) -> Vec<(MessageId, Resolution)> {
         let mut resolutions = Vec::new();
         self.session.take_resolutions(&mut resolutions);
+        if resolutions.iter().any(|it| it.result == SendResult::Failed(Code::Moved)) {
+            let versions = std::mem::take(&mut self.resolved).into_values().map(|it| it.version);
+            (self.outdated, self.resolve_at) =
+                (versions.fold(self.outdated, u64::max), Some(Instant(0)));
+        }
         resolutions
             .into_iter()
             .filter_map(|resolution| Some((self.tickets.remove(&resolution.ticket)?, resolution)))

@@ -83,6 +83,8 @@ pub enum Verb {
     RedriveAtEnd,
     /// Nodes start again with this release or the next one, and the operator tries to finalize.
     Upgrade,
+    /// The operator adds shards. An address that is created again can use them.
+    AddShards,
 }
 
 impl Verb {
@@ -120,6 +122,7 @@ impl Verb {
         Self::RecoverByMistake,
         Self::RedriveAtEnd,
         Self::Upgrade,
+        Self::AddShards,
     ];
 }
 
@@ -200,7 +203,10 @@ impl Plan {
         let split = Some(SPLITS[rng.below(4) as usize]).filter(|it| many && verbs.contains(it));
         // These would give clients a reason to wait beside the isolated node.
         if split == Some(Verb::Isolate) && rng.chance(500) {
-            verbs.retain(|verb| !WAITS.contains(verb));
+            verbs.retain(|verb| !WAITS.contains(verb) && *verb != Verb::AddShards);
+        }
+        if verbs.contains(&Verb::AddShards) && allowed.contains(&Verb::RemoveAddress) {
+            verbs.insert(Verb::RemoveAddress);
         }
         let is_memory_tiny = verbs.contains(&Verb::TinyMemory) && rng.chance(500);
         let jumps = verbs.contains(&Verb::ClockJump);

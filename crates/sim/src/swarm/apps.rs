@@ -499,10 +499,8 @@ impl Swarm {
 
     /// Failed attempts of a message, as the leader of its shard counts them.
     fn failures(&self, group: usize, id: DeliveryId) -> u32 {
-        let Some(host) = self.leader_of(id.shard.0 as usize) else { return 0 };
         let name = GroupName::parse(&self.history.groups[group].name).expect("a good name");
-        let state =
-            self.hosts[host].node.as_ref().map(|node| node.shards()[id.shard.0 as usize].state());
+        let state = self.leader(id.shard).map(|(_, leader)| leader.state());
         let queue = state.and_then(|state| state.queues.get(&self.address_of(group)));
         let retries = queue.and_then(|queue| queue.groups.get(&name)).map(|group| &group.retries);
         retries.and_then(|retries| retries.get(&id.offset.0)).map_or(0, |retry| retry.failures)
@@ -511,10 +509,7 @@ impl Swarm {
     /// Messages that are leased to a consumer process, which is about to die.
     fn held_by(&self, process: &ConsumerProcess) -> Vec<Lost> {
         let mut lost = Vec::new();
-        for index in 0..self.plan.shards as usize {
-            let Some(host) = self.leader_of(index) else { continue };
-            let Some(node) = &self.hosts[host].node else { continue };
-            let shard = &node.shards()[index];
+        for (_, shard) in self.shard_ids().filter_map(|shard| self.leader(shard)) {
             let mut by_group: BTreeMap<usize, Vec<(Offset, Attempt)>> = BTreeMap::new();
             for leased in shard.leases().filter(|leased| process.is(leased.consumer)) {
                 let of = |number: &usize| {

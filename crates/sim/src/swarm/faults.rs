@@ -335,7 +335,7 @@ impl Swarm {
     /// The host whose node leads a random shard, among the shards that have a leader.
     fn some_leader(&mut self) -> Option<usize> {
         let leaders: Vec<usize> =
-            (0..=self.plan.shards as usize).filter_map(|shard| self.leader_of(shard)).collect();
+            self.shard_ids().filter_map(|shard| self.leader_of(shard)).collect();
         (!leaders.is_empty()).then(|| leaders[self.chaos.below(leaders.len() as u64) as usize])
     }
 
@@ -387,7 +387,7 @@ impl Swarm {
 
     fn leads_most(&self) -> usize {
         let leaders: Vec<usize> =
-            (0..=self.plan.shards as usize).filter_map(|shard| self.leader_of(shard)).collect();
+            self.shard_ids().filter_map(|shard| self.leader_of(shard)).collect();
         let count = |host: &usize| leaders.iter().filter(|leader| *leader == host).count();
         (0..self.hosts.len()).max_by_key(count).expect("there are hosts")
     }

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use swarmmq_engine::node::{Addresses, Config, ConnectionId, Effects, Input, Node, Now};
 use swarmmq_protocol::{
     frame::FrameKind,
+    id::ShardId,
     id::{ClusterId, NodeId, Term},
     mac::MacKey,
     node_key::NodeSecret,
@@ -115,7 +116,7 @@ pub(super) struct Host {
     /// entry, and the shard's replicas.
     pub(super) serving: Vec<(Option<Term>, u64, u64)>,
     /// Shards and terms in which its process was killed after it had voted.
-    pub(super) killed_after_vote: BTreeSet<(usize, Term)>,
+    pub(super) killed_after_vote: BTreeSet<(ShardId, Term)>,
     pub(super) rng: Rng,
     pub(super) inbox: Vec<Arrival>,
     /// Ticks that contained late deliveries, and when those were sent.
@@ -565,7 +566,7 @@ mod tests {
     fn a_slow_node_that_keeps_leadership_is_a_violation() {
         let mut swarm = slow();
         swarm.hosts[0].tick_delay = Slowness::default();
-        while (0..=swarm.plan.shards as usize).any(|shard| swarm.leader_of(shard) != Some(0)) {
+        while swarm.shard_ids().any(|shard| swarm.leader_of(shard) != Some(0)) {
             step(&mut swarm);
         }
         let until = swarm.at + SECOND;

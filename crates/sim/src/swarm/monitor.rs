@@ -163,11 +163,8 @@ impl Swarm {
     /// way, or waiting for credit at a node, does not count. No other consumer can receive such a
     /// message meanwhile.
     fn stranded_leases(&mut self) -> Vec<Finding> {
-        let shards = 0..self.plan.shards as usize;
-        let leaders = shards.filter_map(|index| Some((index, self.leader_of(index)?)));
         let mut now = BTreeMap::new();
-        for (index, host) in leaders {
-            let shard = &self.hosts[host].node.as_ref().expect("a leader runs").shards()[index];
+        for (_, shard) in self.shard_ids().filter_map(|shard| self.leader(shard)) {
             for leased in shard.leases() {
                 let Leased { group, offset, attempt, consumer, .. } = leased;
                 let id = DeliveryId { shard: shard.id(), offset };

@@ -18,7 +18,7 @@ use swarmmq_engine::{
 use swarmmq_protocol::{
     envelope,
     frame::{self, Publish},
-    id::{Attempt, Offset, Term},
+    id::{Attempt, Offset, ShardId, Term},
     time::WallTime,
 };
 
@@ -43,13 +43,18 @@ const LAG_MAX: u64 = 50;
 
 impl Swarm {
     /// Checks a node after its tick: the shards that it reports as changed.
-    pub(super) fn check_node(&mut self, host: usize, node: &Node, touched: &[usize]) {
+    pub(super) fn check_node(&mut self, host: usize, node: &Node, touched: &[ShardId]) {
         let progress =
             |shard: &Shard| (shard.is_serving().then(|| shard.term()), shard.state().applied);
         let mut serving = std::mem::take(&mut self.hosts[host].serving);
-        serving.resize(node.shards().len(), (None, 0, 0));
-        for index in touched {
-            let (shard, before) = (&node.shards()[*index], &mut serving[*index]);
+        // The cluster shard stays the last one.
+        let of_cluster = serving.pop().unwrap_or_default();
+        let cluster = node.shards().len() - 1;
+        serving.resize(cluster, Default::default());
+        serving.push(of_cluster);
+        for id in touched {
+            let index = cluster.min(id.0 as usize);
+            let (shard, before) = (&node.shards()[index], &mut serving[index]);
             let (term, applied) = progress(shard);
             if (before.0, before.1) == (term, applied) {
                 continue;
@@ -79,7 +84,7 @@ impl Swarm {
                 if term.is_some() {
                     self.check_voters(shard);
                 } else {
-                    self.check_payloads(host, shard, *index);
+                    self.check_payloads(host, shard);
                 }
             }
             *before = (term, applied, group);
@@ -164,10 +169,11 @@ impl Swarm {
 
     /// Checks that a node that received a shard's state has its messages, except those settled
     /// meanwhile. Runs with corruption are exempt.
-    fn check_payloads(&mut self, host: usize, shard: &Shard, index: usize) {
+    fn check_payloads(&mut self, host: usize, shard: &Shard) {
         let holes = if self.had_corruption { Vec::new() } else { shard.state().holes() };
-        let leader = self.leader_of(index).and_then(|leader| self.hosts[leader].node.as_ref());
-        let Some(leader) = leader.map(|node| node.shards()[index].state()) else { return };
+        let Some(leader) = self.leader(shard.id()).map(|(_, leader)| leader.state()) else {
+            return;
+        };
         let is_there = |(address, offset): &&(_, u64)| {
             leader.queues.get(address).is_some_and(|queue| queue.messages.contains_key(offset))
         };
@@ -234,13 +240,23 @@ impl Swarm {
 
     /// The host that leads `shard` now: of all that consider themselves leader, the one with the
     /// latest term.
-    pub(super) fn leader_of(&self, shard: usize) -> Option<usize> {
-        let term =
-            |host: usize| self.hosts[host].node.as_ref().map(|node| node.shards()[shard].term());
-        let serves = |host: &usize| {
-            self.hosts[*host].node.as_ref().is_some_and(|node| node.shards()[shard].is_serving())
-        };
-        (0..self.hosts.len()).filter(serves).max_by_key(|host| term(*host))
+    pub(super) fn leader_of(&self, shard: ShardId) -> Option<usize> {
+        self.leader(shard).map(|(host, _)| host)
+    }
+
+    /// That host with its replica.
+    pub(super) fn leader(&self, shard: ShardId) -> Option<(usize, &Shard)> {
+        let replica = |host: usize| Some((host, self.hosts[host].node.as_ref()?.shard(shard)?));
+        let replicas = (0..self.hosts.len()).filter_map(replica);
+        replicas.filter(|(_, it)| it.is_serving()).max_by_key(|(_, it)| it.term())
+    }
+
+    /// All shards that a running node knows, the cluster shard last.
+    pub(super) fn shard_ids(&self) -> impl Iterator<Item = ShardId> + use<> {
+        let nodes = self.hosts.iter().flat_map(|host| &host.node);
+        let count =
+            nodes.map(|node| node.shards().len() as u32 - 1).fold(self.plan.shards, u32::max);
+        (0..count).map(ShardId).chain([ShardId::CLUSTER])
     }
 
     /// Checks that a node which is slow without other faults leads no shard, and that other nodes
@@ -249,14 +265,14 @@ impl Swarm {
         if self.at >= until || !matches!(self.phase, Phase::Chaos { .. }) {
             return;
         }
-        for shard in 0..=self.plan.shards as usize {
+        for shard in self.shard_ids() {
             let leader = self.leader_of(shard);
             if leader.is_none_or(|leader| leader == host) {
                 let seconds = (until - self.at) as f64 / SECOND as f64;
                 let leader_name =
                     leader.map_or("no node".to_owned(), |leader| format!("node {}", leader + 1));
                 let what = format!(
-                    "{leader_name} leads shard {shard} though node {} is slow for {seconds:.1} s more",
+                    "{leader_name} leads {shard:?} though node {} is slow for {seconds:.1} s more",
                     host + 1
                 );
                 self.history.violation("slow_leader", what);
@@ -267,28 +283,24 @@ impl Swarm {
 
     /// The leading replica of every shard, or why a shard has none.
     pub(super) fn leaders(&self) -> Result<Vec<(usize, &Shard)>, String> {
-        let count = self.plan.shards as usize + 1;
-        (0..count)
-            .map(|index| {
-                let Some(host) = self.leader_of(index) else {
-                    return Err(self.why_no_leader(index));
-                };
-                let node = self.hosts[host].node.as_ref().expect("a leader runs");
-                Ok((host, &node.shards()[index]))
-            })
-            .collect()
+        self.shard_ids().map(|id| self.leader(id).ok_or_else(|| self.why_no_leader(id))).collect()
     }
 
-    fn why_no_leader(&self, shard: usize) -> String {
+    fn why_no_leader(&self, shard: ShardId) -> String {
         let reasons: Vec<String> = (0..self.hosts.len())
             .map(|host| match &self.hosts[host].node {
                 None => format!("node {} does not run", host + 1),
                 Some(node) => {
-                    format!("node {}: {}", host + 1, describe_leadership(&node.shards()[shard]))
+                    let known = node.shard(shard).map(describe_leadership);
+                    format!(
+                        "node {}: {}",
+                        host + 1,
+                        known.as_deref().unwrap_or("it lacks the shard")
+                    )
                 }
             })
             .collect();
-        format!("shard {shard} is not served: {}", reasons.join(", "))
+        format!("shard {} is not served: {}", shard.0, reasons.join(", "))
     }
 
     /// Number of messages in the queues of all leaders, and what one of them waits for. `Err`: a
@@ -385,7 +397,7 @@ impl Swarm {
         let state = self.hosts.get(host)?;
         let node =
             state.node.as_ref().filter(|_| state.config.incarnation == name & 0xffff_ffff_ffff)?;
-        node.shards().iter().find(|shard| shard.id() == leader.id()).map(|shard| (host, shard))
+        node.shard(leader.id()).map(|shard| (host, shard))
     }
 
     /// Which running replica differs from its leader, and why. `None`: all are equally far and have
@@ -462,8 +474,9 @@ impl Swarm {
             run_alone(&mut rebuilt, &mut disk, state.clock, self.at);
         }
         let same = |(a, b): &(&Shard, &Shard)| alone || a.state().applied == b.state().applied;
-        let pairs = node.shards().iter().zip(rebuilt.shards());
-        let different = pairs.filter(same).filter(|(a, b)| digest(a) != digest(b)).count();
+        let pairs = node.shards().iter().filter_map(|it| Some((it, rebuilt.shard(it.id())?)));
+        let different = pairs.filter(same).filter(|(a, b)| digest(a) != digest(b)).count()
+            + node.shards().len().saturating_sub(rebuilt.shards().len());
         self.replays += 1;
         if different > 0 {
             let what = format!(
@@ -576,7 +589,7 @@ mod tests {
             let (at, event) = swarm.queue.pop().expect("three nodes always have something to do");
             swarm.at = at;
             swarm.handle_event(event);
-            let leader = swarm.leader_of(0).filter(|leader| *leader != 1);
+            let leader = swarm.leader_of(ShardId(0)).filter(|leader| *leader != 1);
             let voters = |leader: usize| {
                 swarm.hosts[leader]
                     .node

@@ -2,6 +2,7 @@
 //! from disk.
 
 use std::collections::BTreeSet;
+use swarmmq_protocol::id::ShardId;
 
 use swarmmq_engine::{
     log::Verdict,
@@ -52,14 +53,13 @@ impl Swarm {
     /// Kills a node that has just voted for a candidate, once that candidate knows of the vote. The
     /// link between the two is then cut, so that the restarted voter does not learn of the new
     /// leader.
-    pub(super) fn kill_voters(&mut self, host: usize, node: &Node, touched: &[usize]) {
-        for index in touched {
-            let shard = &node.shards()[*index];
+    pub(super) fn kill_voters(&mut self, host: usize, node: &Node, touched: &[ShardId]) {
+        for shard in touched.iter().filter_map(|id| node.shard(*id)) {
             let Some(candidate) = shard.vote().map(|node| usize::from(node.0) - 1) else {
                 continue;
             };
             if candidate != host
-                && self.hosts[host].killed_after_vote.insert((*index, shard.term()))
+                && self.hosts[host].killed_after_vote.insert((shard.id(), shard.term()))
             {
                 let boot = self.hosts[host].boot;
                 self.after(VOTE_KNOWN, Event::Kill { host, boot });

@@ -131,10 +131,10 @@ fn refuse_another(
     {
         return Err(Failure::usage(
             format!(
-                "{} contains a cluster of {there} shards, which cannot be changed",
+                "{} contains a cluster that was created with {there} shards",
                 directory.display()
             ),
-            "omit --shards, or use another --dir",
+            "omit --shards, or use another --dir; the setting cluster.shards adds shards",
         ));
     }
     for of in roles {

@@ -68,8 +68,8 @@ impl Deletion<'_> {
             return Some((cause, queue.clone()));
         };
         // A large purge has many events, so each copies only the letters that it names.
-        let Queue { address, order, settings, revision, groups, .. } = queue;
-        let mut named = Queue::new(address.clone(), *order, settings.clone(), *revision);
+        let Queue { address, order, shards, settings, revision, groups, .. } = queue;
+        let mut named = Queue::new(address.clone(), (*order, *shards), settings.clone(), *revision);
         let letters = offsets.iter().filter_map(|at| queue.messages.get_key_value(&at.0));
         named.messages = letters.map(|(offset, letter)| (*offset, letter.clone())).collect();
         named.groups = groups.clone();

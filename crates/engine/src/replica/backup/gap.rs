@@ -96,8 +96,8 @@ fn as_of(
 
 /// Creates the queue and the groups of `later` that `state` lacks. They have settled nothing.
 fn add_groups(state: &mut State, later: &Queue) {
-    let Queue { address, order, settings, revision, .. } = later;
-    let empty = || Queue::new(address.clone(), *order, settings.clone(), *revision);
+    let Queue { address, order, shards, settings, revision, .. } = later;
+    let empty = || Queue::new(address.clone(), (*order, *shards), settings.clone(), *revision);
     let queue = state.queues.entry(address.clone()).or_insert_with(empty);
     let is_same = queue.revision == *revision;
     for (name, group) in later.groups.iter().filter(|_| is_same) {

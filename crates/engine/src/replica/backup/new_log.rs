@@ -36,6 +36,8 @@ pub fn prepare_cluster<'a>(
     catalog.restored_from = origin;
     catalog.members =
         Members { rebuild_after: catalog.members.rebuild_after, ..Members::default() };
+    // The new cluster begins with all shards.
+    catalog.founders.clear();
     catalog.access.tickets.clear();
     // Tokens that were issued after the backup, and perhaps revoked, must not become valid again.
     catalog.access.generations = catalog.access.generations.max(now.0);
@@ -51,9 +53,14 @@ pub fn prepare_cluster<'a>(
 /// Defines the address and groups of `queue` if they are newer than revision `known`. Leaders would
 /// otherwise delete them as removed.
 fn define(catalog: &mut Catalog, known: u64, queue: &Queue) {
-    let Queue { revision, order, .. } = *queue;
-    let entry =
-        || Entry { revision, order, settings: queue.settings.clone(), groups: BTreeMap::new() };
+    let Queue { revision, order, shards, .. } = *queue;
+    let entry = || Entry {
+        revision,
+        order,
+        shards,
+        settings: queue.settings.clone(),
+        groups: BTreeMap::new(),
+    };
     let base = queue.address.base();
     if revision > known
         && catalog.addresses.get(&base).is_none_or(|entry| entry.revision < revision)

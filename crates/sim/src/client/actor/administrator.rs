@@ -28,6 +28,8 @@ use crate::{
 
 /// Pause before a request is sent again.
 const RETRY_PAUSE: Duration = Duration::from_millis(300);
+/// Number of shards from which it adds no more.
+const SHARDS_MAX: u32 = 5;
 /// By how much the cluster's time may differ from the operator's.
 const CLOCK_ERROR: Duration = Duration::from_millis(20);
 
@@ -180,12 +182,18 @@ impl Administrator {
             18 if has(Verb::RecoverByMistake) => {
                 Task::PlanRecovery(NodeId(self.rng.between(1, 4) as u16))
             }
+            4 | 9 | 17 | 19 if has(Verb::AddShards) && self.shards < SHARDS_MAX => {
+                Task::Set(Setting::Shards(self.shards + self.rng.between(1, 3) as u32))
+            }
             _ if has(Verb::Upgrade) => Task::Set(Setting::Format(NEXT_RELEASE.newest)),
             _ => return,
         };
         let removes = matches!(task, Task::RemoveGroup(_) | Task::RemoveAddress);
+        let adds =
+            matches!(task, Task::Set(Setting::Shards(_))) && self.mix.has(Verb::RemoveAddress);
         self.tasks.push_back((address, task));
-        if removes {
+        self.tasks.extend(adds.then_some((address, Task::RemoveAddress)));
+        if removes || adds {
             self.create(address);
         }
     }
@@ -248,7 +256,11 @@ impl Administrator {
         let (address, task) = self.tasks.pop_front().expect("the request was the first task");
         let must_succeed = matches!(
             task,
-            Task::CreateAddress | Task::CreateGroup(..) | Task::Audit(..) | Task::Count
+            Task::CreateAddress
+                | Task::CreateGroup(..)
+                | Task::Audit(..)
+                | Task::Count
+                | Task::Set(Setting::Shards(_))
         );
         if must_succeed && outcome != Outcome::Done && code != Some(Code::Exists) {
             self.tasks.push_front((address, task.clone()));
@@ -312,6 +324,9 @@ impl Administrator {
                 self.mistakes.push((time_of(sent_at)..time_of(now), plan.is_some()));
             }
             (Task::CreateAddress | Task::Count | Task::Audit(..) | Task::Select(..), _) => {}
+            (Task::Set(Setting::Shards(count)), _) if outcome == Outcome::Done => {
+                self.shards = count
+            }
             (Task::Set(_), _) => {}
         }
     }

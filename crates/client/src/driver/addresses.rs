@@ -1,5 +1,5 @@
-//! Cache of the order of each address. It sends a request per unknown address, and a new one when
-//! the order may have changed.
+//! Cache of the order and the shards of each address. It sends a request per unknown address, and a
+//! new one when they may have changed.
 //!
 //! After a transient refusal the request is repeated with growing pauses. The waiting messages have
 //! their own deadlines. The request also creates a missing address, so repeating it is harmless.
@@ -10,7 +10,7 @@ use bytes::BytesMut;
 use swarmmq_protocol::{
     admin::Order,
     error::{Code, Outcome},
-    frame::{self, Resolve, Response},
+    frame::{self, Resolve, Resolved, Response},
     id::Address,
     time::Instant,
 };
@@ -33,30 +33,33 @@ struct Wanted {
     pause: Duration,
 }
 
-/// Known orders and pending requests of one client's producers.
+/// Known addresses and pending requests of one client's producers.
 ///
-/// The cluster's address limit bounds the known orders. The waiting messages bound the requests.
+/// The cluster's address limit bounds the known ones. The waiting messages bound the requests.
 #[derive(Debug)]
-pub(super) struct Orders {
-    known: BTreeMap<Address, Order>,
+pub(super) struct Addresses {
+    known: BTreeMap<Address, Resolved>,
+    /// Versions that a shard has refused, until the address is resolved again.
+    outdated: BTreeMap<Address, u64>,
     wanted: BTreeMap<Address, Wanted>,
     pending: BTreeMap<u64, Address>,
     next_request: u64,
 }
 
-impl Orders {
+impl Addresses {
     /// An empty cache. `tag` marks the requests of this module.
     pub(super) fn new(tag: u64) -> Self {
         Self {
             known: BTreeMap::new(),
+            outdated: BTreeMap::new(),
             wanted: BTreeMap::new(),
             pending: BTreeMap::new(),
             next_request: (tag << 48) + 1,
         }
     }
 
-    /// The order of `address`, if known.
-    pub(super) fn get(&self, address: &Address) -> Option<Order> {
+    /// Order and shards of `address`, if known.
+    pub(super) fn get(&self, address: &Address) -> Option<Resolved> {
         self.known.get(address).copied()
     }
 
@@ -74,9 +77,12 @@ impl Orders {
         self.wanted.remove(address);
     }
 
-    /// Forgets an outdated order: the address was removed, or created again with another order.
-    pub(super) fn forget(&mut self, address: &Address) {
-        self.known.remove(address);
+    /// Forgets `address`, unless a later version is known than the one that a shard has refused.
+    pub(super) fn forget(&mut self, address: &Address, version: u64) {
+        if self.known.get(address).is_some_and(|known| known.version <= version) {
+            self.known.remove(address);
+            self.outdated.insert(address.clone(), version);
+        }
     }
 
     /// Writes the requests that are due.
@@ -88,6 +94,7 @@ impl Orders {
                     address: address.clone(),
                     create: true,
                     order: wanted.order,
+                    outdated: self.outdated.get(address).copied().unwrap_or(0),
                     deadline: DEADLINE,
                 };
                 self.pending.insert(self.next_request, address.clone());
@@ -103,12 +110,13 @@ impl Orders {
         self.wanted.values_mut().for_each(|wanted| wanted.send_at = Some(Instant(0)));
     }
 
-    /// Stores the order that a node reported and returns its address. `None`: the request is not
+    /// Stores what a node reported and returns its address. `None`: the request is not
     /// pending.
-    pub(super) fn resolved(&mut self, request: u64, order: Order) -> Option<Address> {
+    pub(super) fn resolved(&mut self, request: u64, resolved: Resolved) -> Option<Address> {
         let address = self.pending.remove(&request)?;
         self.wanted.remove(&address);
-        self.known.insert(address.clone(), order);
+        self.outdated.remove(&address);
+        self.known.insert(address.clone(), resolved);
         Some(address)
     }
 
@@ -138,7 +146,7 @@ impl Orders {
         Some((address, refusal(response)))
     }
 
-    /// When [`Orders::pump`] has something to write.
+    /// When [`Addresses::pump`] has something to write.
     pub(super) fn next_wake(&self) -> Option<Instant> {
         self.wanted.values().filter_map(|wanted| wanted.send_at).min()
     }
@@ -150,12 +158,17 @@ mod tests {
 
     use super::*;
 
+    fn version(version: u64) -> Resolved {
+        let shards = swarmmq_protocol::shard_set::ShardSet::first(2);
+        Resolved { order: Order::Key, version, shards, closed: Default::default() }
+    }
+
     fn address() -> Address {
         Address::parse("shop.orders").unwrap()
     }
 
     /// Calls `pump` and returns the requests that it wrote.
-    fn sent_requests(orders: &mut Orders, now: Instant) -> Vec<(u64, Option<Order>)> {
+    fn sent_requests(orders: &mut Addresses, now: Instant) -> Vec<(u64, Option<Order>)> {
         let mut out = BytesMut::new();
         orders.pump(now, &mut out);
         let mut reader = FrameReader::new();
@@ -175,57 +188,59 @@ mod tests {
 
     #[test]
     fn an_order_is_requested_once_and_remembered() {
-        let mut orders = Orders::new(7);
-        orders.request(&address(), Some(Order::Key));
-        orders.request(&address(), None);
-        let requests = sent_requests(&mut orders, Instant(1));
+        let mut addresses = Addresses::new(7);
+        addresses.request(&address(), Some(Order::Key));
+        addresses.request(&address(), None);
+        let requests = sent_requests(&mut addresses, Instant(1));
         assert_eq!(requests, [((7 << 48) + 1, Some(Order::Key))]);
-        assert_eq!(sent_requests(&mut orders, Instant(2)), []);
-        assert_eq!(orders.resolved(requests[0].0, Order::Key), Some(address()));
-        assert_eq!(orders.get(&address()), Some(Order::Key));
-        assert_eq!(orders.resolved(requests[0].0, Order::Total), None, "answered already");
+        assert_eq!(sent_requests(&mut addresses, Instant(2)), []);
+        assert_eq!(addresses.resolved(requests[0].0, version(5)), Some(address()));
+        assert_eq!(addresses.get(&address()), Some(version(5)));
+        assert_eq!(addresses.resolved(requests[0].0, version(6)), None, "answered already");
     }
 
     #[test]
     fn transient_refusals_are_retried_with_growing_pauses_and_final_ones_reported() {
-        let mut orders = Orders::new(7);
-        orders.request(&address(), None);
+        let mut addresses = Addresses::new(7);
+        addresses.request(&address(), None);
         let now = Instant::from_millis(5);
-        let (request, _) = sent_requests(&mut orders, now)[0];
-        assert_eq!(orders.refused(now, request, &no(Code::NotLeader)), None);
-        assert_eq!(orders.next_wake(), Some(now + PAUSE_FIRST));
-        assert_eq!(sent_requests(&mut orders, now), []);
+        let (request, _) = sent_requests(&mut addresses, now)[0];
+        assert_eq!(addresses.refused(now, request, &no(Code::NotLeader)), None);
+        assert_eq!(addresses.next_wake(), Some(now + PAUSE_FIRST));
+        assert_eq!(sent_requests(&mut addresses, now), []);
 
         let later = now + PAUSE_FIRST;
-        let (request, _) = sent_requests(&mut orders, later)[0];
-        assert_eq!(orders.refused(later, request, &no(Code::QuorumLost)), None);
-        assert_eq!(orders.next_wake(), Some(later + PAUSE_FIRST * 2));
+        let (request, _) = sent_requests(&mut addresses, later)[0];
+        assert_eq!(addresses.refused(later, request, &no(Code::QuorumLost)), None);
+        assert_eq!(addresses.next_wake(), Some(later + PAUSE_FIRST * 2));
 
-        let (request, _) = sent_requests(&mut orders, Instant(u64::MAX))[0];
-        let (of, error) = orders.refused(later, request, &no(Code::NotAllowed)).unwrap();
+        let (request, _) = sent_requests(&mut addresses, Instant(u64::MAX))[0];
+        let (of, error) = addresses.refused(later, request, &no(Code::NotAllowed)).unwrap();
         assert_eq!((of, error.code()), (address(), "not_allowed"));
-        assert_eq!(orders.next_wake(), None);
+        assert_eq!(addresses.next_wake(), None);
     }
 
     #[test]
     fn an_order_conflict_does_not_fail_messages_that_accept_any_order() {
-        let mut orders = Orders::new(7);
-        orders.request(&address(), Some(Order::Key));
-        let (request, _) = sent_requests(&mut orders, Instant(1))[0];
-        assert_eq!(orders.refused(Instant(1), request, &no(Code::OrderConflict)), None);
-        assert_eq!(sent_requests(&mut orders, Instant(1)), [((7 << 48) + 2, None)]);
+        let mut addresses = Addresses::new(7);
+        addresses.request(&address(), Some(Order::Key));
+        let (request, _) = sent_requests(&mut addresses, Instant(1))[0];
+        assert_eq!(addresses.refused(Instant(1), request, &no(Code::OrderConflict)), None);
+        assert_eq!(sent_requests(&mut addresses, Instant(1)), [((7 << 48) + 2, None)]);
     }
 
     #[test]
     fn requests_are_repeated_after_a_reconnect_and_removed_addresses_forgotten() {
-        let mut orders = Orders::new(7);
-        orders.request(&address(), None);
-        let (old, _) = sent_requests(&mut orders, Instant(1))[0];
-        orders.disconnected();
-        let (new, _) = sent_requests(&mut orders, Instant(2))[0];
-        assert_eq!(orders.resolved(old, Order::None), None, "an answer of the old connection");
-        assert_eq!(orders.resolved(new, Order::Total), Some(address()));
-        orders.forget(&address());
-        assert_eq!(orders.get(&address()), None);
+        let mut addresses = Addresses::new(7);
+        addresses.request(&address(), None);
+        let (old, _) = sent_requests(&mut addresses, Instant(1))[0];
+        addresses.disconnected();
+        let (new, _) = sent_requests(&mut addresses, Instant(2))[0];
+        assert_eq!(addresses.resolved(old, version(4)), None, "an answer of the old connection");
+        assert_eq!(addresses.resolved(new, version(5)), Some(address()));
+        addresses.forget(&address(), 4);
+        assert_eq!(addresses.get(&address()), Some(version(5)), "it is later than the refused one");
+        addresses.forget(&address(), 5);
+        assert_eq!(addresses.get(&address()), None);
     }
 }

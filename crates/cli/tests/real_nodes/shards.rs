@@ -1,0 +1,59 @@
+//! Shards that are added to a running cluster.
+
+use serde_json::Value;
+
+use crate::{
+    backup::{json, moment, run, stored},
+    cluster::{Dev, fails, ok},
+};
+
+fn shards_of(dev: &Dev, address: &str) -> usize {
+    json(dev, &format!("address info {address}"))["shards"].as_array().unwrap().len()
+}
+
+/// Sends one message for each of 40 keys. Returns the bodies, sorted.
+fn send_keys(dev: &Dev, address: &str) -> Vec<String> {
+    let bodies: Vec<String> = (10..50).map(|number| format!("{address}-{number}")).collect();
+    for body in &bodies {
+        json(dev, &format!("send {address} {body} --key {body}"));
+    }
+    bodies
+}
+
+fn sorted(bodies: Vec<Value>) -> Vec<String> {
+    let mut bodies: Vec<String> = bodies.iter().map(|it| it.as_str().unwrap().into()).collect();
+    bodies.sort();
+    bodies
+}
+
+#[test]
+fn added_shards_take_new_addresses_and_are_in_backups() {
+    let dev = Dev::up_with(3, &["--shards", "2", "--insecure-plaintext"]);
+    json(&dev, "address create old --order key");
+    let old = send_keys(&dev, "old");
+    json(&dev, "backup create --to backups");
+    let before = moment();
+
+    json(&dev, "settings set cluster.shards=5");
+    fails(&run(&dev, "settings set cluster.shards=4"), 6, &["none can be removed"]);
+    json(&dev, "address create new --order key");
+    let new = send_keys(&dev, "new");
+    assert_eq!((shards_of(&dev, "old"), shards_of(&dev, "new")), (2, 5));
+    assert_eq!(dev.wait_whole()["shards"].as_array().unwrap().len(), 5);
+
+    ok(&run(&dev, "dev kill 1"));
+    dev.wait_status("the node is missed", |code, _| code != 0);
+    assert_eq!((sorted(stored(&dev, "old")), sorted(stored(&dev, "new"))), (old, new.clone()));
+    fails(&run(&dev, "settings set cluster.shards=6"), 1, &["node 1 would hold a new shard"]);
+    json(&dev, "backup create --to backups --full");
+    json(&dev, "backup verify --from backups");
+    let earlier = json(&dev, &format!("restore --from backups --at {before} --dry-run"));
+    assert_eq!((&earlier["addresses"]["old"], &earlier["messages"]), (&40.into(), &40.into()));
+    ok(&run(&dev, "dev down"));
+
+    let (backups, keys) = (dev.path("backups"), dev.directory());
+    let (backups, keys) = (backups.to_str().unwrap(), keys.to_str().unwrap());
+    let restored = Dev::up_with(3, &["--restore", backups, "--keys-from", keys]);
+    assert_eq!(sorted(stored(&restored, "new")), new);
+    assert_eq!(json(&restored, "settings ls")["cluster.shards"], "5");
+}
