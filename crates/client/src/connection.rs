@@ -1,9 +1,10 @@
 //! One connection to a node: TLS, authentication, and frames in both directions.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, VecDeque},
     io::{self, Read, Write},
     net::{IpAddr, SocketAddr},
+    pin::pin,
     sync::Arc,
     task::{Context, Poll},
     time::Duration,
@@ -11,7 +12,7 @@ use std::{
 
 use bytes::{Buf, Bytes, BytesMut};
 use swarmmq_protocol::{
-    frame::{self, FrameError, FrameHeader, FrameReader, Ping},
+    frame::{self, FrameError, FrameHeader, FrameReader, Leaders, Ping},
     generation::Generation,
     mac::certified_key,
     session::{
@@ -25,7 +26,7 @@ use swarmmq_tls::{Connector, Identity, Stream, TlsError};
 use tokio::{
     net::{TcpStream, lookup_host},
     task::JoinSet,
-    time::{Instant, sleep, timeout_at},
+    time::{Instant, sleep, timeout, timeout_at},
 };
 
 use crate::{
@@ -51,6 +52,8 @@ pub(crate) struct Access {
     memory: Option<Arc<dyn MemoryNetwork>>,
     /// Generations that nodes have announced. Every handshake carries them on.
     pub(crate) generations: Vec<Generation>,
+    /// Where the cluster last saw the servers that are known by name.
+    present: Arc<BTreeMap<String, SocketAddr>>,
 }
 
 #[derive(Clone, Debug)]
@@ -81,7 +84,18 @@ impl Access {
             security: Self::security(&options.keyring)?,
             memory: options.memory.clone(),
             generations: Vec::new(),
+            present: Arc::default(),
         })
+    }
+
+    /// Takes over the IP addresses in `leaders`.
+    pub(crate) fn update_ips(&mut self, leaders: &Leaders) {
+        let located = leaders.nodes.iter().filter_map(|(node, server)| {
+            let (_, ip) = leaders.ips.iter().find(|(other, _)| other == node)?;
+            let port = server.rsplit_once(':')?.1.parse().ok()?;
+            Some((server.clone(), SocketAddr::new(*ip, port)))
+        });
+        self.present = Arc::new(located.collect());
     }
 
     /// A copy with the credentials and trust settings of `keyring`.
@@ -140,10 +154,9 @@ impl Access {
     }
 }
 
-/// Connects to the first address of `server` that accepts. While one is silent, the next one is
-/// tried beside it (RFC 8305, "Happy Eyeballs").
-async fn dial(server: &str) -> io::Result<TcpStream> {
-    let mut addresses: VecDeque<SocketAddr> = lookup_host(server).await?.collect();
+/// Connects to the first of `addresses` that accepts. While one is silent, the next one is tried
+/// beside it (RFC 8305, "Happy Eyeballs").
+async fn dial(mut addresses: VecDeque<SocketAddr>) -> io::Result<TcpStream> {
     let mut attempts = JoinSet::new();
     let mut failure = io::Error::other("the name has no address");
     loop {
@@ -219,16 +232,51 @@ impl Connection {
         let deadline = clock.at(deadline);
         let late = |_| ConnectError::transient(format!("{server} does not answer"));
         let failed = |error: io::Error| ConnectError::transient(format!("{server}: {error}"));
-        let stream = if let Some(memory) = &access.memory {
-            Stream::plain(Socket::Memory(memory.connect().map_err(failed)?))
-        } else {
-            let socket =
-                timeout_at(deadline, dial(&server)).await.map_err(late)?.map_err(failed)?;
+        if let Some(memory) = &access.memory {
+            let stream = Stream::plain(Socket::Memory(memory.connect().map_err(failed)?));
+            let opening = Self::authenticate(&server, stream, &access, clock);
+            return timeout_at(deadline, opening).await.map_err(late)?;
+        }
+        let over = async |socket: io::Result<TcpStream>| {
+            let socket = socket.map_err(failed)?;
             socket.set_nodelay(true)?;
-            access.secure(&server, socket)?
+            Self::authenticate(&server, access.secure(&server, socket)?, &access, clock).await
         };
+        let opening = async {
+            let resolved = lookup_host(&server).await.map(VecDeque::from_iter);
+            let is_new =
+                |present: &&SocketAddr| !resolved.iter().flatten().any(|it| it == *present);
+            let present = access.present.get(&server).filter(is_new);
+            let by_name = async { over(async { dial(resolved?).await }.await).await };
+            let Some(present) = present else { return by_name.await };
+            // The name may be stale, or the address may be one of the cluster's private network.
+            let by_ip = async {
+                let socket = timeout(NEXT_ADDRESS_AFTER, TcpStream::connect(present)).await.ok()?;
+                over(socket).await.ok()
+            };
+            let (mut by_name, mut by_ip) = (pin!(by_name), pin!(by_ip));
+            tokio::select! {
+                opened = &mut by_name => match opened {
+                    Ok(opened) => Ok(opened),
+                    Err(error) => by_ip.await.ok_or(error),
+                },
+                opened = &mut by_ip => match opened {
+                    Some(opened) => Ok(opened),
+                    None => by_name.await,
+                },
+            }
+        };
+        timeout_at(deadline, opening).await.map_err(late)?
+    }
+
+    async fn authenticate(
+        server: &str,
+        stream: Stream<Socket>,
+        access: &Access,
+        clock: Clock,
+    ) -> Result<(Self, ClientReady), ConnectError> {
         let mut connection = Self {
-            server: server.clone(),
+            server: server.to_owned(),
             stream,
             reader: FrameReader::new(),
             out: BytesMut::new(),
@@ -236,7 +284,7 @@ impl Connection {
             clock,
             keepalive: Keepalive::new(clock.now()),
         };
-        let ready = timeout_at(deadline, connection.handshake(&access)).await.map_err(late)??;
+        let ready = connection.handshake(access).await?;
         connection.keepalive = Keepalive::new(clock.now());
         Ok((connection, ready))
     }

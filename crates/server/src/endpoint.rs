@@ -1,6 +1,10 @@
 //! Where other processes are dialled: an IP address or a name, with a port.
 
-use std::{fmt, net::SocketAddr, str::FromStr};
+use std::{
+    fmt,
+    net::{IpAddr, SocketAddr},
+    str::FromStr,
+};
 
 use swarmmq_tls::Host;
 
@@ -30,6 +34,11 @@ impl Endpoint {
             }
             parsed => parsed,
         }
+    }
+
+    /// The same port at `ip`, if there is one.
+    pub(crate) fn at(self, ip: Option<IpAddr>) -> Self {
+        Self { host: ip.map_or(self.host, Host::Ip), ..self }
     }
 
     /// The address, unless the host is a name.

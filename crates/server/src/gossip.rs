@@ -164,8 +164,13 @@ impl Gossip {
     }
 
     /// Sends a datagram. It is dropped if the kernel does not accept it.
-    pub(crate) fn send(&mut self, node: NodeId, bytes: &[u8]) {
-        let sent = self.addresses.get(&node).map(|address| self.socket.send_to(bytes, *address));
+    ///
+    /// * `ip`: the node's address on its link. It takes precedence over what its name resolves to.
+    pub(crate) fn send(&mut self, node: NodeId, ip: Option<IpAddr>, bytes: &[u8]) {
+        let present = ip.zip(self.names.get(&node));
+        let present = present.and_then(|(ip, name)| self.in_family(SocketAddr::new(ip, name.port)));
+        let address = present.or_else(|| self.addresses.get(&node).copied());
+        let sent = address.map(|address| self.socket.send_to(bytes, address));
         self.lost += u64::from(!matches!(sent, Some(Ok(_))));
     }
 
@@ -193,13 +198,13 @@ mod tests {
         let mut poll = Poll::new().unwrap();
         let waker = Arc::new(Waker::new(poll.registry(), Token(0)).unwrap());
         let ((mut one, _), (mut two, address)) = (bound(&poll, &waker, 1), bound(&poll, &waker, 2));
-        one.send(NodeId(2), b"early");
+        one.send(NodeId(2), None, b"early");
         assert_eq!(one.lost(), 1, "the address of node 2 is unknown");
         let member = |gossip: String| Neighbour { node: NodeId(2), peer: String::new(), gossip };
         one.set_members(&[member(address.to_string())]);
         let long = [7; DATAGRAM_BYTES_MAX + 100];
-        one.send(NodeId(2), b"hello");
-        one.send(NodeId(2), &long);
+        one.send(NodeId(2), None, b"hello");
+        one.send(NodeId(2), None, &long);
         let (mut events, mut heard) = (Events::with_capacity(8), Vec::new());
         let until = std::time::Instant::now() + Duration::from_secs(10);
         while heard.len() < 2 && std::time::Instant::now() < until {
@@ -211,7 +216,7 @@ mod tests {
         assert_eq!((&heard[0][..], lengths), (&b"hello"[..], vec![5, DATAGRAM_BYTES_MAX + 1]));
         assert!(!two.has_more());
         one.set_members(&[member("not an address".into())]);
-        one.send(NodeId(2), b"late");
+        one.send(NodeId(2), None, b"late");
         assert_eq!(one.lost(), 2);
     }
 
@@ -226,7 +231,7 @@ mod tests {
             (Events::with_capacity(8), 0, std::time::Instant::now() + Duration::from_secs(10));
         while heard == 0 && std::time::Instant::now() < until {
             one.poll(Instant(0));
-            one.send(NodeId(2), b"hello");
+            one.send(NodeId(2), None, b"hello");
             poll.poll(&mut events, Some(Duration::from_millis(10))).unwrap();
             two.wake();
             two.receive(|_| heard += 1);

@@ -2,16 +2,21 @@
 //! lost can find its cluster again.
 
 use std::{
+    collections::BTreeMap,
     fs::{self, File},
-    io::Write,
+    io::{self, Write},
+    net::IpAddr,
     path::Path,
 };
 
 use serde::{Deserialize, Serialize};
+use swarmmq_protocol::id::NodeId;
 
 use crate::{StartError, endpoint::Endpoint, identity};
 
 const FILE: &str = "peers.toml";
+/// One line for each member with a name: its number and its latest IP address.
+const IPS_FILE: &str = "peer-ips.txt";
 
 #[derive(Serialize, Deserialize)]
 struct Written {
@@ -62,6 +67,22 @@ pub(crate) fn save(data: &Path, peers: &[Endpoint]) -> Result<(), StartError> {
         .and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()))
         .and_then(|()| fs::rename(&temporary, data.join(FILE)))
         .map_err(|error| identity::unwritable(data, &error))
+}
+
+/// Reads the IP addresses of [`save_ips`]. They are only hints, so a missing file and damaged lines
+/// are no error.
+pub(crate) fn load_ips(data: &Path) -> BTreeMap<NodeId, IpAddr> {
+    let entry = |line: &str| {
+        let (node, ip) = line.split_once(' ')?;
+        Some((NodeId(node.parse().ok()?), ip.parse().ok()?))
+    };
+    fs::read_to_string(data.join(IPS_FILE)).unwrap_or_default().lines().filter_map(entry).collect()
+}
+
+/// Stores the latest IP addresses of the members. Not synced: the event loop must not wait for it.
+pub(crate) fn save_ips(data: &Path, ips: &BTreeMap<NodeId, IpAddr>) -> io::Result<()> {
+    let lines: Vec<String> = ips.iter().map(|(node, ip)| format!("{} {ip}\n", node.0)).collect();
+    fs::write(data.join(IPS_FILE), lines.concat())
 }
 
 #[cfg(test)]

@@ -141,6 +141,8 @@ pub(crate) fn run(
     let disk_bytes = files.total_bytes();
     let disk = Disk::start(files, Arc::clone(&watch.waker)).map_err(internal)?;
     peers.set_token(config.token.clone());
+    peers.set_own_ip(config.ports.interface_behind_name());
+    peers.recall_ips(now, known_peers::load_ips(&config.data));
     let mut worker = Worker {
         journal: JournalThread::start(&config.data, Arc::clone(&watch.waker)).map_err(internal)?,
         requests: shared.connect(Arc::clone(&watch.waker)),
@@ -221,6 +223,7 @@ impl Owner for Node {
             // It learned the cluster from this node's hello, and connects again.
             PeerEvent::Searching { .. } => return,
             PeerEvent::Down { node, gone } => Input::PeerDown { node, gone },
+            PeerEvent::Located { node, ip } => Input::PeerLocated { node, ip },
             PeerEvent::Throughput { node, bytes } => Input::PeerPaced { node, bytes },
             PeerEvent::Packet { from, packet } => Input::Packet { from, packet },
         };
@@ -672,6 +675,7 @@ impl Worker<'_> {
         self.node.handle(now, Input::Configured { addresses, cache_bytes_max, reserve_bytes });
         self.share_files(self.shares);
         if self.node.hello() != hello {
+            self.peers.set_own_ip(self.config.ports.interface_behind_name());
             self.peers.reconnect(now, &mut self.node);
         }
     }
@@ -878,7 +882,10 @@ impl Worker<'_> {
             self.peers.send(now, node, packet, &mut self.node);
         }
         self.peers.flush(now, &mut self.node);
-        effects.datagrams.iter().for_each(|(node, bytes)| self.gossip.send(*node, bytes));
+        for (node, bytes) in &effects.datagrams {
+            self.gossip.send(*node, self.peers.ip_of(*node), bytes);
+        }
+        self.save_peer_ips();
         if let Some(members) = effects.peers {
             self.set_members(now, &members);
         }
@@ -898,6 +905,14 @@ impl Worker<'_> {
             }
         }
         effects.drained
+    }
+
+    fn save_peer_ips(&mut self) {
+        if let Some(ips) = self.peers.take_changed_ips()
+            && let Err(error) = known_peers::save_ips(&self.config.data, ips)
+        {
+            tracing::warn!(event = "known_peers_failed", %error, "cannot write peer-ips.txt");
+        }
     }
 
     /// Applies the current list of members, which may or may not include this node.

@@ -49,6 +49,17 @@ impl Machines {
 
     /// Gives a machine another address. Its name follows.
     fn moves(&self, node: u16, address: u16) {
+        self.listens_at(node, address);
+        let hosts = self.dev.path("hosts");
+        let known = fs::read_to_string(&hosts).unwrap_or_default();
+        let name = format!(" node-{node}.test\n");
+        let others = known.split_inclusive('\n').filter(|line| !line.ends_with(&name));
+        // In place, because the processes see this very file.
+        fs::write(&hosts, others.collect::<String>() + &self.host(address) + &name).unwrap();
+    }
+
+    /// Gives a machine another address. Its name keeps the old one.
+    fn listens_at(&self, node: u16, address: u16) {
         let config = self.directory(node).join("node.toml");
         let text = fs::read_to_string(&config).unwrap();
         let lines =
@@ -59,12 +70,6 @@ impl Machines {
                 _ => format!("{line}\n"),
             });
         fs::write(&config, lines.collect::<String>()).unwrap();
-        let hosts = self.dev.path("hosts");
-        let known = fs::read_to_string(&hosts).unwrap_or_default();
-        let name = format!(" node-{node}.test\n");
-        let others = known.split_inclusive('\n').filter(|line| !line.ends_with(&name));
-        // In place, because the processes see this very file.
-        fs::write(&hosts, others.collect::<String>() + &self.host(address) + &name).unwrap();
     }
 
     /// A shell command, for processes that see the machines' names.
@@ -110,9 +115,13 @@ impl Machines {
     }
 
     fn readiness(&self, node: u16) -> String {
-        let admin = format!("{}:7423", self.host(node));
+        self.probe(node).1
+    }
+
+    fn probe(&self, address: u16) -> (u16, String) {
+        let admin = format!("{}:7423", self.host(address));
         until("the admin port", PATIENCE, || std::net::TcpStream::connect(&admin).is_ok());
-        get(&admin, "/readyz").1
+        get(&admin, "/readyz")
     }
 
     fn cluster_of(&self, node: u16) -> Option<String> {
@@ -215,6 +224,31 @@ fn clients_and_nodes_follow_a_name_to_another_address() {
     figures(format_args!(
         "two of three nodes killed and moved to other addresses: longest gap {gap} ms"
     ));
+    assert!(gap < 3000.0, "{result}");
+}
+
+/// As under a DNS cache that never expires. In the end no name leads to a node.
+#[test]
+#[ignore = "long"]
+fn a_rolling_restart_to_other_addresses_needs_no_fresh_names() {
+    let machines = Machines::prepare(2, true);
+    let mut nodes = Vec::from([1, 2, 3].map(|node| machines.start(node)));
+    machines.wait_whole();
+    let words = Load::words("--json --rate 200").join(" ");
+    let load = Load::start(
+        &mut machines.shell(&format!(". all/operator/env.sh && exec {SWARMMQ} {words}")),
+    );
+    for node in [3, 2, 1] {
+        let old = nodes.remove(usize::from(node) - 1);
+        signal(old.pid(), Signal::TERM);
+        old.code();
+        machines.listens_at(node, 100 + node);
+        nodes.push(machines.start(node));
+        until("a ready node", PATIENCE, || machines.probe(100 + node).0 == 200);
+    }
+    let result = load.finish();
+    let gap = result["longest_publish_gap_ms"].as_f64().unwrap();
+    figures(format_args!("three nodes restarted under stale names: longest gap {gap} ms"));
     assert!(gap < 3000.0, "{result}");
 }
 

@@ -543,6 +543,7 @@ impl Driver {
 
     /// Takes over the current leaders of the shards and their addresses.
     fn update_leaders(&mut self, leaders: &Leaders) {
+        self.access.update_ips(leaders);
         self.direct.update_leaders(leaders);
         self.gateway_selection.update_leaders(&leaders.shards);
         self.producers.update_leaders(&leaders.shards, &leaders.routing);

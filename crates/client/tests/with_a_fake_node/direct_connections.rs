@@ -7,7 +7,6 @@ use swarmmq_protocol::{
     error::Code,
     frame::{Frame, GoAway, Leaders},
     id::NodeId,
-    policy::Routing,
 };
 
 use super::fake::{FakeNode, LONG, Peer, SHARDS, soon};
@@ -15,7 +14,7 @@ use super::fake::{FakeNode, LONG, Peer, SHARDS, soon};
 /// Node 2 leads all shards and has the client address `leader`.
 fn led_by(leader: String, gateway: &FakeNode) -> Leaders {
     let nodes = vec![(NodeId(1), gateway.address()), (NodeId(2), leader)];
-    Leaders { nodes, shards: vec![Some(NodeId(2)); SHARDS as usize], routing: Routing::default() }
+    Leaders { nodes, shards: vec![Some(NodeId(2)); SHARDS as usize], ..Leaders::default() }
 }
 
 fn message() -> Message {

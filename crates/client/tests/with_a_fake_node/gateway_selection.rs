@@ -6,7 +6,6 @@ use swarmmq_protocol::{
     error::Outcome,
     frame::{Frame, Leaders, Unsubscribe},
     id::NodeId,
-    policy::Routing,
 };
 
 use super::fake::{FakeNode, Peer, SHARDS, messages, soon};
@@ -29,7 +28,7 @@ async fn consuming(gateway: &FakeNode) -> (SwarmMq, Consumer, Peer, u32) {
 async fn send_leaders(peer: &mut Peer, gateway: &FakeNode, leader: &FakeNode, leads: NodeId) {
     let nodes = vec![(NodeId(1), gateway.address()), (NodeId(2), leader.address())];
     let leaders =
-        Leaders { nodes, shards: vec![Some(leads); SHARDS as usize], routing: Routing::default() };
+        Leaders { nodes, shards: vec![Some(leads); SHARDS as usize], ..Leaders::default() };
     peer.send(0, &leaders).await;
 }
 

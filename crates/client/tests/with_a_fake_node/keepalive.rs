@@ -7,7 +7,6 @@ use swarmmq_protocol::{
     error::Code,
     frame::{Frame, Leaders, Pong},
     id::NodeId,
-    policy::Routing,
 };
 use tokio::io::AsyncReadExt;
 
@@ -23,11 +22,7 @@ fn message() -> Message {
 /// Both nodes accept clients, and node `leader` leads all shards.
 fn led_by(leader: u16, gateway: &FakeNode, other: &FakeNode) -> Leaders {
     let nodes = vec![(NodeId(1), gateway.address()), (NodeId(2), other.address())];
-    Leaders {
-        nodes,
-        shards: vec![Some(NodeId(leader)); SHARDS as usize],
-        routing: Routing::default(),
-    }
+    Leaders { nodes, shards: vec![Some(NodeId(leader)); SHARDS as usize], ..Leaders::default() }
 }
 
 #[tokio::test]

@@ -3,9 +3,13 @@
 //!
 //! The list is only a hint: any node accepts any frame, and the log decides.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    time::Duration,
+};
 
-use swarmmq_protocol::{frame::Leaders, time::Instant};
+use swarmmq_protocol::{frame::Leaders, id::NodeId, time::Instant};
 
 use super::Clients;
 use crate::{catalog::members::ROLE_INGRESS, context::Context, messages::io::ConnectionId};
@@ -18,6 +22,8 @@ const ANNOUNCE_PAUSE: Duration = Duration::from_millis(100);
 pub(crate) struct LeaderWatchers {
     clients: BTreeSet<ConnectionId>,
     sent: Leaders,
+    /// The address of each node on its latest link.
+    ips: BTreeMap<NodeId, IpAddr>,
     /// Index of the cluster shard that `sent` takes into account.
     facts: u64,
     /// The list may have changed since it was sent.
@@ -50,6 +56,12 @@ impl LeaderWatchers {
 }
 
 impl Clients {
+    /// Records the present IP address of another node, for the next list.
+    pub(crate) fn node_located(&mut self, node: NodeId, ip: IpAddr) {
+        self.leader_watchers.ips.insert(node, ip);
+        self.leader_watchers.outdated();
+    }
+
     /// Responds with the list that all other watchers have. Changes follow as soon as the next list
     /// is due.
     pub(crate) fn watch_leaders(
@@ -92,7 +104,9 @@ impl Clients {
         let gateways = members
             .filter(|(_, member)| member.roles & ROLE_INGRESS != 0 && !member.client.is_empty());
         let data = cx.shards.data().map(|index| cx.leaders.of(index));
+        let ip = |(node, _): (&NodeId, _)| Some((*node, *self.leader_watchers.ips.get(node)?));
         Leaders {
+            ips: gateways.clone().filter_map(ip).collect(),
             nodes: gateways.map(|(node, member)| (*node, member.client.clone())).collect(),
             shards: data.map(|leader| leader.map(|(_, node)| node)).collect(),
             routing: cx.shards.cluster_shard().state().catalog.routing,

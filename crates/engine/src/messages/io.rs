@@ -3,7 +3,7 @@
 //!
 //! Also its configuration. The code that carries out the effects is not here.
 
-use std::time::Duration;
+use std::{net::IpAddr, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use swarmmq_protocol::{
@@ -239,6 +239,13 @@ pub enum Input {
         node: NodeId,
         /// The node's process has ended: its host refused a connection (safety rule 21).
         gone: bool,
+    },
+    /// A node that advertises a name has told its present IP address over its link.
+    PeerLocated {
+        /// Node at the other end.
+        node: NodeId,
+        /// Address at which its advertised ports are open.
+        ip: IpAddr,
     },
     /// A link had a queue for long enough to measure its throughput.
     PeerPaced {

@@ -229,6 +229,7 @@ impl Node {
             }
             Input::PeerUp { hello } => self.peers.link_up(cx, *hello),
             Input::PeerDown { node, gone } => self.peers.link_down(cx, node, gone),
+            Input::PeerLocated { node, ip } => self.clients.node_located(node, ip),
             Input::PeerPaced { node, bytes } => {
                 self.peers.overlay_mut().throughput_measured(cx.now.monotonic, node, bytes);
             }

@@ -1,6 +1,8 @@
 //! The frame that lists the leaders of all shards and their client addresses. It is only a hint:
 //! every node accepts every frame.
 
+use core::net::{IpAddr, Ipv6Addr};
+
 use bytes::{BufMut, BytesMut};
 
 use crate::{
@@ -20,6 +22,37 @@ pub struct Leaders {
     /// Policy for choosing a shard where any shard may take the message. An unknown policy of a
     /// later version counts as the default.
     pub routing: Routing,
+    /// Present IP addresses of nodes whose client address is a name. A DNS cache may still have an
+    /// earlier one.
+    pub ips: Vec<(NodeId, IpAddr)>,
+}
+
+/// Appends the IP addresses of nodes, at most [`NODES_MAX`]. IPv4 is written in its IPv6 form.
+pub fn put_node_ips(out: &mut BytesMut, ips: &[(NodeId, IpAddr)]) {
+    let ips = &ips[..ips.len().min(NODES_MAX)];
+    out.put_u16(ips.len() as u16);
+    for (node, ip) in ips {
+        out.put_u16(node.0);
+        out.put_u128(match ip {
+            IpAddr::V4(ip) => ip.to_ipv6_mapped().to_bits(),
+            IpAddr::V6(ip) => ip.to_bits(),
+        });
+    }
+}
+
+/// Reads what [`put_node_ips`] wrote.
+///
+/// # Errors
+///
+/// The list is cut off, or has more than [`NODES_MAX`] entries.
+pub fn read_node_ips(reader: &mut Reader) -> Result<Vec<(NodeId, IpAddr)>, DecodeError> {
+    let count = usize::from(reader.u16()?);
+    if count > NODES_MAX {
+        return Err(DecodeError::TooLarge("ips"));
+    }
+    reader.list(count, 18, "ips", |reader| {
+        Ok((NodeId(reader.u16()?), Ipv6Addr::from_bits(reader.u128()?).to_canonical()))
+    })
 }
 
 impl Leaders {
@@ -36,6 +69,7 @@ impl Leaders {
         out.put_u8(policy.number());
         out.put_u8(cohort.map_or(0, |cohort| cohort.policy.number()));
         out.put_u16(cohort.map_or(0, |cohort| cohort.permille));
+        put_node_ips(out, &self.ips);
     }
 
     pub(super) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
@@ -54,6 +88,6 @@ impl Leaders {
         let of_cohort = Policy::from_number(reader.u8()?);
         let permille = reader.u16()?.min(1000);
         let cohort = of_cohort.map(|policy| Cohort { policy, permille });
-        Ok(Self { nodes, shards, routing: Routing { policy, cohort } })
+        Ok(Self { nodes, shards, routing: Routing { policy, cohort }, ips: read_node_ips(reader)? })
     }
 }

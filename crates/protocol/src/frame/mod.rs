@@ -30,7 +30,7 @@ pub use self::{
         Subscribe, Subscribed, SubscriptionEnded, Unsubscribe,
     },
     hello::{ClientHello, ClientProof, Refused, ServerHello, Welcome},
-    leaders::Leaders,
+    leaders::{Leaders, put_node_ips, read_node_ips},
     publish::{
         CloseSession, OpenSession, Publish, Published, PublishedRun, Resolve, Resolved, Response,
         Skip,

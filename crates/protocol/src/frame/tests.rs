@@ -252,6 +252,7 @@ fn examples() -> Vec<(u64, Frame)> {
                 policy: Policy::LeastCost,
                 cohort: Some(Cohort { policy: Policy::P2cEwma, permille: 100 }),
             },
+            ips: vec![(NodeId(3), [10, 0, 0, 33].into())],
         }),
         Frame::Begun(Begun {
             subscription: 1,
@@ -747,8 +748,7 @@ fn large_bodies_are_decoded_the_same_after_their_check() {
 fn a_list_of_leaders_has_at_most_as_many_nodes_as_a_cluster() {
     let many = |count: u16| Leaders {
         nodes: (1..=count).map(|node| (NodeId(node), "x".to_owned())).collect(),
-        shards: Vec::new(),
-        routing: Routing::default(),
+        ..Leaders::default()
     };
     let bytes = encoded(1, &Frame::Leaders(many(65)));
     assert_eq!(read(&bytes), Ok(Some((1, Frame::Leaders(many(64))))), "cut where it is written");

@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    net::{SocketAddr, ToSocketAddrs},
+    net::{IpAddr, SocketAddr, ToSocketAddrs},
     path::PathBuf,
 };
 
@@ -81,6 +81,19 @@ impl Advertised {
 }
 
 impl Ports {
+    /// The interface whose IP address others may use in place of the advertised name. `None`: there
+    /// is no name, or it stands for more than that, such as a proxy with other ports.
+    pub(crate) fn interface_behind_name(&self) -> Option<IpAddr> {
+        let Advertised { client, peer, gossip, .. } = &self.advertised;
+        let is_plain = |(listener, advertised): (SocketAddr, &Endpoint)| {
+            listener.ip() == self.peer.ip()
+                && listener.port() == advertised.port
+                && advertised.host == peer.host
+        };
+        let all = [(self.client, client), (self.peer, peer), (self.gossip, gossip)];
+        (peer.address().is_none() && all.into_iter().all(is_plain)).then(|| self.peer.ip())
+    }
+
     /// Checks the two sections. `tls`: the certificate names the host if the node listens on all
     /// interfaces and `[advertise]` says nothing.
     pub(crate) fn read(

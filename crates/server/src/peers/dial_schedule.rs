@@ -3,14 +3,16 @@
 //! Of two nodes without a link, the lower one dials at once and the higher one after a second, so
 //! that usually only one does. A node that knows no members dials its seeds in turn until it is
 //! linked to all of them. A node that has reached no member for a while also dials its seeds, until
-//! it has a link: all members may have new addresses.
+//! it has a link: all members may have new addresses. A hint at a member's IP address replaces its
+//! name in one attempt.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     time::Duration,
 };
 
-use swarmmq_protocol::{id::NodeId, time::Instant};
+use swarmmq_protocol::{id::NodeId, limits::NODES_MAX, time::Instant};
 
 use crate::endpoint::Endpoint;
 
@@ -66,6 +68,8 @@ pub(crate) struct DialSchedule {
     /// `None` until the node learns the members of its cluster.
     members: Option<BTreeMap<NodeId, Entry>>,
     seeds: Vec<Entry>,
+    /// IP addresses for the next attempt to reach a node. They may arrive before the members.
+    hints: BTreeMap<NodeId, IpAddr>,
     /// Linked nodes with their own peer endpoints.
     linked: BTreeMap<NodeId, Option<Endpoint>>,
     /// Since when there has been no link at all.
@@ -79,6 +83,7 @@ impl DialSchedule {
             me,
             members: None,
             seeds: seeds.iter().map(|endpoint| Entry::new(Some(endpoint.clone()), now)).collect(),
+            hints: BTreeMap::new(),
             linked: BTreeMap::new(),
             no_link_since: now,
         }
@@ -116,6 +121,7 @@ impl DialSchedule {
     /// Records that the link to `node` is up. `endpoint`: where the node says that it listens.
     pub(crate) fn linked(&mut self, node: NodeId, endpoint: Option<Endpoint>) {
         self.linked.insert(node, endpoint);
+        self.hints.remove(&node);
         if let Some(entry) = self.member(node) {
             entry.under_way = false;
             entry.why = None;
@@ -136,6 +142,18 @@ impl DialSchedule {
         } else {
             entry.at = at + entry.pause;
             entry.pause = (entry.pause * 2).min(PAUSE_MAX);
+        }
+    }
+
+    /// Dials `node` at `ip` in the next attempt, without the pause after earlier failures.
+    pub(crate) fn hint(&mut self, now: Instant, node: NodeId, ip: IpAddr) {
+        if self.hints.len() >= NODES_MAX {
+            self.hints.pop_last();
+        }
+        self.hints.insert(node, ip);
+        let at = self.first_attempt(now, node);
+        if let Some(entry) = self.member(node) {
+            (entry.at, entry.pause) = (entry.at.min(at), PAUSE_FIRST);
         }
     }
 
@@ -170,14 +188,21 @@ impl DialSchedule {
         }
     }
 
+    /// Records that no attempt is in progress any more. That is no failure.
+    pub(crate) fn cancelled(&mut self, target: Target) {
+        if let Some(entry) = self.entry(target) {
+            entry.under_way = false;
+        }
+    }
+
     /// Returns the next target to dial and marks it as in progress. Call until it returns `None`.
     pub(crate) fn due(&mut self, now: Instant) -> Option<(Target, Endpoint)> {
-        let linked = &self.linked;
+        let (linked, hints) = (&self.linked, &mut self.hints);
         let member = self.members.iter_mut().flatten().find_map(|(node, entry)| {
             let wanted = !linked.contains_key(node) && !entry.under_way && entry.at <= now;
             let endpoint = entry.endpoint.clone().filter(|_| wanted)?;
             entry.under_way = true;
-            Some((Target::Node(*node), endpoint))
+            Some((Target::Node(*node), endpoint.at(hints.remove(node))))
         });
         if member.is_some() {
             return member;
@@ -346,6 +371,18 @@ mod tests {
         schedule.linked(NodeId(2), Some(address(2)));
         schedule.unlinked(now, NodeId(2), LONG);
         assert_eq!(schedule.next_at(), Some(now));
+    }
+
+    #[test]
+    fn a_hint_ends_the_pause_and_is_dialled_once() {
+        let mut schedule = schedule(1, &[2]);
+        let target = Target::Node(NodeId(2));
+        assert_eq!(schedule.due(at(0)), node(2));
+        schedule.failed(at(0), target, "timed out".into(), 512);
+        schedule.hint(at(1), NodeId(2), [10, 0, 0, 9].into());
+        assert_eq!(schedule.due(at(1)), Some((target, "10.0.0.9:2".parse().unwrap())));
+        schedule.failed(at(2), target, "refused".into(), 512);
+        assert_eq!(schedule.due(at(52)), node(2));
     }
 
     #[test]

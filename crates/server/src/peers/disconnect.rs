@@ -1,7 +1,11 @@
 //! How links and connection attempts end, and the consequences: a new attempt, a report that the
 //! other process ended, or the end of this node.
 
-use std::{io, net::SocketAddr, time::Duration};
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
 
 use swarmmq_engine::node::Now;
 use swarmmq_protocol::{
@@ -13,7 +17,7 @@ use swarmmq_protocol::{
 use swarmmq_tls::TlsError;
 
 use super::{Origin, Owner, PeerEvent, Peers, dial_schedule::Target};
-use crate::{StartError, clock};
+use crate::{StartError, clock, endpoint::Endpoint};
 
 /// Time limit for finding out whether the process behind a broken link has ended.
 const PROCESS_CHECK_TIME_MAX: Duration = Duration::from_millis(100);
@@ -88,7 +92,7 @@ impl Peers {
                     node = peer.node.0, %error,
                     "peer connection lost"
                 );
-                self.check_process(now, &peer, now.monotonic.since(entry.since), owner);
+                self.check_process(now, (&peer, entry.ip), now.monotonic.since(entry.since), owner);
             }
             (None, Origin::Dialled { target, address, .. }) if TlsError::of(error).is_some() => {
                 let Some(failure) = TlsError::of(error) else { return };
@@ -142,7 +146,7 @@ impl Peers {
     fn check_process(
         &mut self,
         now: Now,
-        peer: &PeerHello,
+        (peer, ip): (&PeerHello, Option<IpAddr>),
         lasted: Duration,
         owner: &mut dyn Owner,
     ) {
@@ -153,6 +157,8 @@ impl Peers {
         let endpoint =
             peer.peer.parse().ok().filter(|_| !self.checked_at.get(&node).is_some_and(is_recent));
         let Some(endpoint) = endpoint else { return self.down(now, node, false, owner) };
+        // The name may still lead to an earlier address, which says nothing about this process.
+        let endpoint = Endpoint::at(endpoint, ip);
         let until = now.monotonic + PROCESS_CHECK_TIME_MAX;
         self.checked_at.insert(node, now.monotonic);
         self.process_checks.insert(node, ProcessCheck { boot: peer.boot, until, dials: 1 });

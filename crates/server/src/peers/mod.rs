@@ -4,21 +4,22 @@
 //! This module decides which connections become links and when a link is closed. It keeps one of
 //! two connections to the same node, and finds out whether the process behind a broken link has
 //! ended. `dial_schedule` decides which nodes to dial and when, `dialling` carries
-//! out one attempt, `link` handles one socket. The
-//! engine decides what the links carry. The owner of the links gets events in this order: `Up`,
-//! packets, `Down`.
+//! out one attempt, `link` handles one socket, `present_ips` passes addresses on. The engine
+//! decides what the links carry. The owner of the links gets events in this order: `Up`, packets,
+//! `Down`.
 
 mod dial_schedule;
 mod dialling;
 mod disconnect;
 mod link;
+mod present_ips;
 #[cfg(test)]
 mod tests;
 
 use std::{
     collections::{BTreeMap, VecDeque},
     io,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::Arc,
     time::Duration,
 };
@@ -47,6 +48,7 @@ use self::{
     dialling::Names,
     disconnect::{DialError, ProcessCheck},
     link::PeerLink,
+    present_ips::{PresentIps, lists_ips},
 };
 use crate::{
     StartError, clock,
@@ -93,6 +95,13 @@ pub(crate) enum PeerEvent {
         /// The other process has ended: the connection broke and a new one was refused, or a later
         /// boot took over.
         gone: bool,
+    },
+    /// A linked node that advertises a name has told its IP address.
+    Located {
+        /// Node at the other end.
+        node: NodeId,
+        /// Address at which its advertised ports are open.
+        ip: IpAddr,
     },
     /// Measured throughput of a link. Reported while more data waits than the link carries.
     Throughput {
@@ -149,6 +158,8 @@ struct Entry {
     since: Instant,
     /// The node at the other end, once the link is up.
     peer: Option<PeerHello>,
+    /// Its address, once it has told it and the socket agrees.
+    ip: Option<IpAddr>,
 }
 
 impl Entry {
@@ -171,6 +182,7 @@ pub(crate) struct Peers {
     checked_at: BTreeMap<NodeId, Instant>,
     schedule: DialSchedule,
     names: Names,
+    ips: PresentIps,
     /// Largest number of accepted connections in their handshake. Above it the oldest is closed.
     unauthenticated_max: usize,
     /// Connections in their handshake, by the time at which it must be complete.
@@ -225,6 +237,7 @@ impl Peers {
             checked_at: BTreeMap::new(),
             schedule: DialSchedule::new(owner.hello().node, seeds, now.monotonic),
             names: Names::new(Resolver::new(waker)),
+            ips: PresentIps::default(),
             unauthenticated_max: 128,
             unauthenticated: VecDeque::new(),
             unread: VecDeque::new(),
@@ -365,6 +378,7 @@ impl Peers {
         owner: &mut dyn Owner,
     ) {
         for node in self.schedule.set_members(now.monotonic, list) {
+            self.forget_ip(node);
             let Some(token) = self.up.get(&node).copied() else { continue };
             // Pending packets may contain the message that the node was removed.
             self.write(now, token, owner);
@@ -482,7 +496,8 @@ impl Peers {
         sockopt::set_socket_send_buffer_size(&*socket, SEND_BUFFER_BYTES)?;
         sockopt::set_tcp_user_timeout(&*socket, UNCONFIRMED_MS_MAX)?;
         self.registry.register(socket, Token(token), Interest::READABLE | Interest::WRITABLE)?;
-        self.links.insert(token, Entry { link, origin, since: now.monotonic, peer: None });
+        self.links
+            .insert(token, Entry { link, origin, since: now.monotonic, peer: None, ip: None });
         self.unauthenticated.push_back((now.monotonic + UNAUTHENTICATED_TIME_MAX, token));
         Ok(token)
     }
@@ -534,6 +549,9 @@ impl Peers {
             let Some(entry) = self.links.get_mut(&token) else { return };
             let Some(from) = entry.peer.as_ref().map(|peer| peer.node) else { break };
             match entry.link.next_packet() {
+                Ok(Some(packet)) if lists_ips(&packet) => {
+                    self.on_ips(now, from, packet.body, owner)
+                }
                 Ok(Some(packet)) => owner.on_peer_event(now, PeerEvent::Packet { from, packet }),
                 Ok(None) => break,
                 Err(error) => return self.close_link(now, token, &error.to_string(), owner),
@@ -634,6 +652,11 @@ impl Peers {
             }
             self.schedule.ended(now.monotonic, target, hello.node);
         }
+        self.link_up(now, token, hello, owner);
+    }
+
+    fn link_up(&mut self, now: Now, token: usize, hello: PeerHello, owner: &mut dyn Owner) {
+        let node = hello.node;
         self.conflict = None;
         self.cluster_mismatch = None;
         self.schedule.linked(node, hello.peer.parse().ok());
@@ -651,6 +674,7 @@ impl Peers {
             "peer connected"
         );
         owner.on_peer_event(now, PeerEvent::Up(Box::new(hello)));
+        self.introduce(now, node, owner);
     }
 
     /// Checks that the certificate belongs to the node that the peer claims to be. Nothing else the

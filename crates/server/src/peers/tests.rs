@@ -160,6 +160,7 @@ impl Place {
             PeerEvent::Up(hello) => format!("up {}.{}", hello.node.0, hello.boot),
             PeerEvent::Searching { node, .. } => format!("{} searches", node.0),
             PeerEvent::Down { node, gone } => format!("down {} gone={gone}", node.0),
+            PeerEvent::Located { node, ip } => format!("{} is at {ip}", node.0),
             PeerEvent::Throughput { node, .. } => format!("{node:?} is narrow"),
             PeerEvent::Packet { from, packet } => {
                 format!("{} from {}", String::from_utf8_lossy(&packet.body), from.0)
@@ -299,6 +300,54 @@ fn a_node_is_found_under_its_name_and_missed_when_all_its_addresses_refuse() {
         !all[0].is_linked(2) && all[0].owner.events.len() > 1
     });
     assert_eq!(one.heard(), ["up 2.1", "down 2 gone=true"]);
+}
+
+/// A node whose name no resolver knows, and which tells its neighbours that it is at `ip`.
+fn with_stale_name(node: u16, ip: [u8; 4]) -> Place {
+    let name = |hello: &mut PeerHello| hello.peer = hello.peer.replace("127.0.0.1", "old.invalid");
+    let mut place = Place::with(node, &[], name);
+    place.peers.set_own_ip(Some(ip.into()));
+    place
+}
+
+fn learns_members(place: &mut Place, members: &[(NodeId, String)]) {
+    place.peers.set_members(place.now(), members, &mut place.owner);
+}
+
+fn members_of(places: &[&Place]) -> Vec<(NodeId, String)> {
+    places.iter().map(|place| (place.owner.hello.node, place.owner.hello.peer.clone())).collect()
+}
+
+#[test]
+fn nodes_with_stale_names_meet_through_a_third_and_again_after_a_restart() {
+    let mut three = Place::new(3);
+    let (mut one, mut two) =
+        (with_stale_name(1, [127, 0, 0, 1]), with_stale_name(2, [127, 0, 0, 1]));
+    let members = members_of(&[&one, &two, &three]);
+    [&mut one, &mut two].into_iter().for_each(|place| learns_members(place, &members));
+    until(&mut [&mut one, &mut two, &mut three], "a link", |all| {
+        all[0].peers.ip_of(NodeId(2)).is_some()
+    });
+    assert!(one.heard().contains(&"2 is at 127.0.0.1".to_owned()));
+
+    let remembered = one.peers.take_changed_ips().unwrap().clone();
+    drop((one, three));
+    let mut one = with_stale_name(1, [127, 0, 0, 1]);
+    one.owner.hello.boot = 2;
+    one.peers.recall_ips(one.now(), remembered);
+    learns_members(&mut one, &members);
+    until(&mut [&mut one, &mut two], "a link without a third node", |all| all[0].is_linked(2));
+}
+
+#[test]
+fn an_address_behind_translation_is_not_believed() {
+    let (mut one, mut two) = (with_stale_name(1, [172, 17, 0, 2]), Place::new(2));
+    one.knows(&[&two]);
+    until(&mut [&mut one, &mut two], "a link", |all| all[0].is_linked(2));
+    // It follows the address on the same link.
+    one.send(2, Class::Bulk, b"later");
+    until(&mut [&mut one, &mut two], "the packet", |all| all[1].owner.events.len() > 1);
+    assert_eq!(two.heard(), ["up 1.1", "later from 1"]);
 }
 
 /// Checks only the socket options, because no test here can cut a connection silently. `cargo x lab
