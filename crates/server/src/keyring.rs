@@ -184,6 +184,12 @@ impl NodeKeyring {
         })
     }
 
+    /// Fingerprints of all keys.
+    pub(crate) fn fingerprints(&self) -> impl Iterator<Item = u32> {
+        let keys = self.parts().into_iter().filter_map(|(_, dual)| dual);
+        keys.flat_map(DualKey::all).map(MacKey::fingerprint)
+    }
+
     /// Number of active keys of each kind.
     pub(crate) fn counts(&self) -> [(&'static str, usize); 3] {
         self.parts().map(|(name, dual)| (name, dual.map_or(0, |dual| dual.all().count())))
@@ -283,9 +289,9 @@ impl KeyringFile {
     }
 }
 
-/// Whether others than the node's `user` can access a file. A file of root must be readable for its
-/// group, or another user's node could not read it: systemd and Kubernetes provide it that way.
-fn is_exposed(mode: u32, owner: u32, user: u32) -> bool {
+/// Whether others than the process's `user` can access a file. A file of root must be readable for
+/// its group, or another user could not read it: systemd and Kubernetes provide it that way.
+pub fn is_exposed(mode: u32, owner: u32, user: u32) -> bool {
     let needs_group = owner == 0 && user != 0;
     mode & if needs_group { 0o037 } else { 0o077 } != 0
 }

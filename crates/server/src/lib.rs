@@ -18,6 +18,7 @@ mod identity;
 mod join;
 mod journal;
 mod keyring;
+mod known_keys;
 mod known_peers;
 mod link;
 mod listener;
@@ -70,6 +71,7 @@ use self::{
 };
 pub use self::{
     journal::JournalReader,
+    keyring::is_exposed,
     restore::{RestorePlan, RestoredDisk},
 };
 
@@ -237,6 +239,7 @@ pub fn run(config_path: &Path, token: Option<JoinToken>) -> Result<(), StartErro
         ));
     }
     if identity.is_some() {
+        known_keys::check(&config.data, &config.keyring, keyring.keys())?;
         config.add_seeds(&known_peers::load(&config.data));
     }
     if keyring.keys().peer_secret.is_none() && !config.seeds.is_empty() {

@@ -67,6 +67,11 @@ const EVENTS: &[(&str, &str, &str)] = &[
     ("keyring_reload_failed", "The previous keys stay", "Correct the file"),
     ("keyring_reloaded", "Changed keys apply", ""),
     (
+        "known_keys_failed",
+        "The node may refuse its keyring at a start, after all keys were rotated",
+        "Check the data directory",
+    ),
+    (
         "known_peers_failed",
         "After a loss of its log, the node finds the cluster only by its seeds",
         "Check the data directory",

@@ -45,7 +45,7 @@ use crate::{
     identity::Identity,
     journal::JournalThread,
     keyring::{KeyringFile, NodeKeyring},
-    known_peers,
+    known_keys, known_peers,
     link::{Link, ReadState},
     listener::{Listener, source_of},
     logging,
@@ -121,6 +121,7 @@ pub(crate) fn run(
     };
     let Ready { mut node, files, identity, clock } = ready;
     generations::restore(&config.data, &mut node)?;
+    known_keys::save(&config.data, keyring.keys());
     let registry = watch.poll.registry();
     let listener = config
         .takes_clients()
@@ -140,9 +141,7 @@ pub(crate) fn run(
     let gossip = Gossip::bind(config.ports.gossip, registry, GOSSIP, Arc::clone(&watch.waker))?;
     let disk_bytes = files.total_bytes();
     let disk = Disk::start(files, Arc::clone(&watch.waker)).map_err(internal)?;
-    peers.set_token(config.token.clone());
-    peers.set_own_ip(config.ports.interface_behind_name());
-    peers.recall_ips(now, known_peers::load_ips(&config.data));
+    introduce(&mut peers, config, now);
     let mut worker = Worker {
         journal: JournalThread::start(&config.data, Arc::clone(&watch.waker)).map_err(internal)?,
         requests: shared.connect(Arc::clone(&watch.waker)),
@@ -188,6 +187,13 @@ pub(crate) fn run(
     let ended = worker.run();
     worker.stop(&ended);
     ended
+}
+
+/// Gives `peers` what it shows to other nodes, and where it last saw them.
+fn introduce(peers: &mut Peers, config: &NodeConfig, now: Now) {
+    peers.set_token(config.token.clone());
+    peers.set_own_ip(config.ports.interface_behind_name());
+    peers.recall_ips(now, known_peers::load_ips(&config.data));
 }
 
 impl Owner for Node {
@@ -648,6 +654,7 @@ impl Worker<'_> {
         {
             let cluster_secret = peer_secret.unwrap_or_else(|| MacKey::new(clock::random()).into());
             self.peers.set_secret(cluster_secret.clone());
+            known_keys::save(&self.config.data, self.keyring.keys());
             self.record_change(now, "keyring", "previous keys", "reloaded");
             self.node.handle(now, Input::Keys { access_token, admission_key, cluster_secret });
         }
