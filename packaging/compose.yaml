@@ -2,8 +2,8 @@
 #
 #   swarmmq cluster prepare --hosts node-1,node-2,node-3 --out prepared
 #
-# Then `docker compose up -d`, and for a client `docker compose run --rm client status`. The
-# certificates name only node-1 to node-3, so clients must run in this network.
+# Then `docker compose up -d`, and for a client `docker compose run --rm client status`. A
+# client on this machine uses `--servers localhost:7420`, and reaches only node 1.
 x-node: &node
   image: swarmmq:latest
   # A node exits with 0 when Docker stops, so `on-failure` would not start it again.
@@ -17,7 +17,7 @@ services:
     <<: *node
     hostname: node-1
     volumes: ["./prepared/node-1:/etc/swarmmq:ro", "data-1:/var/lib/swarmmq"]
-    ports: ["7423:7423"]
+    ports: ["127.0.0.1:7420:7420", "7423:7423"]
   node-2:
     <<: *node
     hostname: node-2

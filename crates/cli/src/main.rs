@@ -185,7 +185,7 @@ fn run(cli: &Cli) -> Outcomes<u8> {
         Command::Bench(command) => bench::run(command, target, json),
         Command::Certs(command) => certs::run(command, json),
         Command::Keys(command) => keys::run(command, target, json),
-        Command::Cluster(command) => cluster::run(command, json),
+        Command::Cluster(command) => cluster::run(command, target, json),
         Command::Upgrade(command) => upgrade::run(command, target, json),
         Command::Backup(command) => wait(backup::run(command, target, json)),
         Command::Restore(args) => wait(restore::run(args, target, json)),

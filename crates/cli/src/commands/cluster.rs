@@ -15,6 +15,7 @@ use std::{
 
 use clap::{Args, Subcommand};
 use serde_json::json;
+use swarmmq_client::{AdminRequest, AdminResponse};
 use swarmmq_protocol::id::NodeId;
 use swarmmq_seal::Trust;
 use swarmmq_tls::{Authority, DAYS_AUTHORITY, DAYS_CERTIFICATE, Host, Name};
@@ -26,6 +27,7 @@ use crate::support::{
     keyrings,
     output::{Failure, Outcomes, note, print, print_line},
     random,
+    reasons::unexpected,
     runtime::wait,
 };
 
@@ -87,14 +89,14 @@ struct Machine {
 }
 
 /// Runs `cluster`.
-pub(crate) fn run(command: &ClusterCommand, as_json: bool) -> Outcomes<u8> {
+pub(crate) fn run(command: &ClusterCommand, target: &Target, as_json: bool) -> Outcomes<u8> {
     match command {
         ClusterCommand::Prepare { args, keys_from } => prepare(args, keys_from.as_deref(), as_json),
-        ClusterCommand::Add(args) => wait(add(args, as_json)),
+        ClusterCommand::Add(args) => wait(add(args, target, as_json)),
     }
 }
 
-fn prepare(args: &PrepareArgs, keys_from: Option<&Path>, as_json: bool) -> Outcomes<u8> {
+fn distinct_hosts(args: &PrepareArgs) -> Outcomes<Vec<Host>> {
     let hosts = certificates::parse_hosts(&args.hosts)?;
     if let Some(twice) = hosts.iter().enumerate().find(|(at, host)| hosts[..*at].contains(host)) {
         return Err(Failure::usage(
@@ -102,6 +104,11 @@ fn prepare(args: &PrepareArgs, keys_from: Option<&Path>, as_json: bool) -> Outco
             "name each machine once",
         ));
     }
+    Ok(hosts)
+}
+
+fn prepare(args: &PrepareArgs, keys_from: Option<&Path>, as_json: bool) -> Outcomes<u8> {
+    let hosts = distinct_hosts(args)?;
     if args.out.exists() {
         return Err(Failure::local(
             format!("{} exists; nothing was changed", args.out.display()),
@@ -153,34 +160,54 @@ fn known_machines(list: &Path) -> Outcomes<Vec<(u16, Host)>> {
     known.filter(|known| !known.is_empty()).ok_or_else(|| unreadable("it is damaged".to_owned()))
 }
 
-/// `cluster add`. The numbers continue after the highest one that was ever given.
-async fn add(args: &PrepareArgs, as_json: bool) -> Outcomes<u8> {
+/// `cluster add`. A host that was listed before gets its number again. Other numbers continue
+/// after the highest one that was ever given.
+async fn add(args: &PrepareArgs, target: &Target, as_json: bool) -> Outcomes<u8> {
     let operator = args.out.join("operator");
     let known = known_machines(&operator.join(MACHINES))?;
-    let hosts = certificates::parse_hosts(&args.hosts)?;
-    if let Some(host) = hosts.iter().find(|host| known.iter().any(|(_, known)| known == *host)) {
+    let hosts = distinct_hosts(args)?;
+    let listed: Vec<String> = known.iter().map(|(_, host)| at_port(host, 7420)).collect();
+    let servers = target.given_servers().unwrap_or_else(|| listed.join(","));
+    let keyring = operator.join("client.keyring").display().to_string();
+    let target = Target { servers: Some(servers), keyring: Some(keyring) };
+    let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
+    let Some(AdminResponse::Status(status)) = client.admin(AdminRequest::Status).await? else {
+        return Err(unexpected());
+    };
+    let numbers: Vec<u16> = status.nodes.iter().map(|node| node.id.0).collect();
+    let members = || known.iter().filter(|(node, _)| numbers.contains(node)).map(|(_, host)| host);
+    if let Some(host) = members().find(|member| hosts.contains(member)) {
         return Err(Failure::usage(
             format!("{host} belongs to the cluster already"),
             "after a lost disk, start the node again with its old directory: it needs no new one",
         ));
     }
-    let servers: Vec<String> = known.iter().map(|(_, host)| at_port(host, 7420)).collect();
-    let keyring = operator.join("client.keyring").display().to_string();
-    let target = Target { servers: Some(servers.join(",")), keyring: Some(keyring) };
-    let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
     let authority = certificates::load_authority(&operator)?;
-    let seeds: Vec<String> = known.iter().map(|(_, host)| at_port(host, 7421)).collect();
+    let seeds: Vec<String> = members().map(|host| at_port(host, 7421)).collect();
     let cluster = format!("\n[cluster]\nseeds = {seeds:?}\njoin_token_file = \"join.token\"\n");
-    let last = known.iter().map(|(node, _)| *node).max().unwrap_or(0);
+    let mut last = known.iter().map(|(node, _)| node).chain(&numbers).copied().max().unwrap_or(0);
     let mut machines = Vec::new();
-    for (node, host) in (last + 1..=u16::MAX).zip(hosts) {
+    for host in hosts {
+        let earlier = known.iter().find(|(_, known)| *known == host).map(|(node, _)| *node);
+        let node = earlier.or(last.checked_add(1)).ok_or_else(|| {
+            Failure::usage(
+                "no node number is left",
+                "prepare this node by hand, with an unused one",
+            )
+        })?;
+        last = last.max(node);
         let machine = Machine { node, host, directory: args.out.join(format!("node-{node}")) };
         let token = join_token(&client, TOKEN_TIME, Some(node)).await?;
+        if earlier.is_some() {
+            set_aside(&machine, &args.out)?;
+        }
         write_machine(&machine, &authority, &operator, &args.data, &cluster)?;
         keyrings::write(&machine.directory.join("join.token"), token.to_text().as_bytes())?;
+        if earlier.is_none() {
+            append_machines(&operator.join(MACHINES), std::slice::from_ref(&machine))?;
+        }
         machines.push(machine);
     }
-    append_machines(&operator.join(MACHINES), &machines)?;
     if as_json {
         print_machines(&machines, &operator);
     } else {
@@ -188,6 +215,23 @@ async fn add(args: &PrepareArgs, as_json: bool) -> Outcomes<u8> {
         print_copies(&machines, &args.data);
     }
     Ok(0)
+}
+
+/// Moves the earlier directory of a machine away. It may hold settings of the operator.
+fn set_aside(machine: &Machine, out: &Path) -> Outcomes<()> {
+    if !machine.directory.exists() {
+        return Ok(());
+    }
+    let mut names = (1..=u32::MAX).map(|n| out.join(format!("earlier-{n}-node-{}", machine.node)));
+    let aside = names.find(|path| !path.exists()).expect("a directory has fewer entries");
+    fs::rename(&machine.directory, &aside).map_err(|error| unwritable(out, &error))?;
+    note(format!(
+        "{} is no member and becomes node {} again, with an empty disk; its earlier files are in {}",
+        machine.host,
+        machine.node,
+        aside.display()
+    ));
+    Ok(())
 }
 
 /// Appends machines to the operator's list.
@@ -269,7 +313,10 @@ fn write_machine(
     let directory = &machine.directory;
     make_private(directory)?;
     let (certificate, key) = (directory.join("node.pem"), directory.join("node.key"));
-    let (name, hosts) = (Name::Node(NodeId(machine.node)), [machine.host.clone()]);
+    // With `localhost`, operators reach the node through a forwarded port.
+    let mut hosts = vec![machine.host.clone()];
+    hosts.extend(Host::parse("localhost").filter(|local| *local != machine.host));
+    let name = Name::Node(NodeId(machine.node));
     certificates::issue(authority, &name, &hosts, DAYS_CERTIFICATE, &certificate, &key)?;
     for file in [certificates::CA, "node.keyring", "metrics.token"] {
         let copied = fs::copy(operator.join(file), directory.join(file));

@@ -324,6 +324,7 @@ fn replace_all(
             note(format!(
                 "  on its machine: install {version}, then `systemctl restart swarmmq`; this command waits for it"
             ));
+            note("  in Kubernetes: stop this command, and use `helm upgrade`");
         }
         let limit = if is_local { HEALTHY_TIME_MAX } else { OPERATOR_TIME_MAX };
         let acceptable = (before * SLOWER_FACTOR).max(before + SLOWER_BY_MIN);

@@ -1,12 +1,13 @@
 //! Finds the servers and the keyring of a command: from its options, the environment, or the local
 //! cluster in this directory.
 
-use std::{env, fs, io::ErrorKind, os::unix::fs::PermissionsExt, path::Path, time::Duration};
+use std::{env, fs, io::ErrorKind, os::unix::fs::MetadataExt, path::Path, time::Duration};
 
 use clap::Args;
 use serde_json::Value;
 use swarmmq_client::{Options, SwarmMq};
 use swarmmq_seal::{ClientKeyring, LoadError};
+use swarmmq_server::is_exposed;
 
 use super::{
     output::{Failure, Outcomes, note},
@@ -40,9 +41,14 @@ pub(crate) struct Target {
 }
 
 impl Target {
+    /// The servers of the option or the environment.
+    pub(crate) fn given_servers(&self) -> Option<String> {
+        self.servers.clone().or_else(|| env::var("SWARMMQ_SERVERS").ok())
+    }
+
     /// Returns the servers and the path of the keyring.
     fn find(&self) -> Outcomes<(Vec<String>, String)> {
-        let servers = self.servers.clone().or_else(|| env::var("SWARMMQ_SERVERS").ok());
+        let servers = self.given_servers();
         let keyring = self.keyring.clone().or_else(|| env::var("SWARMMQ_KEYRING").ok());
         // With both options given, the local cluster does not matter, not even a damaged one.
         let local = if servers.is_some() && keyring.is_some() { None } else { local_cluster()? };
@@ -86,8 +92,8 @@ impl Target {
         let (servers, keyring) = self.find()?;
         let mut options = Options::new(servers, load_keyring(&keyring)?);
         options.connect_timeout = connect_timeout;
-        let open = fs::metadata(&keyring).is_ok_and(|file| file.permissions().mode() & 0o077 != 0);
-        if open {
+        let user = rustix::process::geteuid().as_raw();
+        if fs::metadata(&keyring).is_ok_and(|file| is_exposed(file.mode(), file.uid(), user)) {
             note(format!(
                 "warning: other users can read {keyring}; protect it with `chmod 600 {keyring}`"
             ));

@@ -11,7 +11,10 @@ use std::{
 use rustix::process::Signal;
 
 use crate::{
-    cluster::{Dev, Running, SWARMMQ, fails, figures, get, is_whole, last, ok, signal, until},
+    cluster::{
+        Dev, Running, SWARMMQ, fails, fails_as_json, figures, get, is_whole, last, ok, signal,
+        until,
+    },
     load::Load,
     machine::skip,
 };
@@ -174,9 +177,20 @@ fn copied_directories_are_a_cluster_and_a_lost_disk_is_no_first_start() {
     let hosts = format!("cluster add --hosts {} --out all --data data --json", machines.host(4));
     assert_eq!(last(&machines.operate(&hosts))["nodes"][0]["id"], 4);
     machines.moves(4, 4);
-    let _four = machines.start(4);
-    let nodes = || last(&machines.operate("status --json"))["nodes"].as_array().unwrap().len();
+    let four = machines.start(4);
+    let status = format!("status --json --servers {}:7420", machines.host(1));
+    let nodes = || last(&machines.operate(&status))["nodes"].as_array().unwrap().len();
     until("the fourth node", PATIENCE, || nodes() == 4);
+
+    let again = format!("{hosts} --servers {}:7420", machines.host(1));
+    fails_as_json(&machines.operate(&again), 2, "usage", &["belongs to the cluster already"]);
+    ok(&machines.operate("node remove 4 --yes"));
+    four.code();
+    until("three nodes", PATIENCE, || nodes() == 3);
+    assert_eq!(last(&machines.operate(&again))["nodes"][0]["id"], 4);
+    machines.moves(4, 4);
+    let _four = machines.start(4);
+    until("the fourth node again", PATIENCE, || nodes() == 4);
 
     let metrics = format!("{}:7423", machines.host(1));
     assert_eq!(get(&metrics, "/metrics").0, 401);
@@ -250,6 +264,21 @@ fn a_rolling_restart_to_other_addresses_needs_no_fresh_names() {
     let gap = result["longest_publish_gap_ms"].as_f64().unwrap();
     figures(format_args!("three nodes restarted under stale names: longest gap {gap} ms"));
     assert!(gap < 3000.0, "{result}");
+}
+
+#[test]
+fn a_second_installation_does_not_take_over_the_disk_of_the_first() {
+    let (first, second) = (Machines::prepare(3, false), Machines::prepare(3, false));
+    let nodes = [1, 2, 3].map(|node| first.start(node));
+    first.wait_whole();
+    drop(nodes);
+    let data = second.directory(1).join("data");
+    fs::rename(first.directory(1).join("data"), &data).unwrap();
+    let identity = fs::read(data.join("identity.toml")).unwrap();
+    assert_eq!(second.start(1).code(), Some(7));
+    let log = fs::read_to_string(second.directory(1).join("log")).unwrap();
+    assert!(log.contains("was used with other keys"), "{log}");
+    assert_eq!(fs::read(data.join("identity.toml")).unwrap(), identity);
 }
 
 #[test]

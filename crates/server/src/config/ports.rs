@@ -212,7 +212,9 @@ fn certified_host(name: &str, tls: Option<&TlsFiles>) -> Result<Host, StartError
     let hosts = certificate.map_err(|error| missing(format!("{path}: {error}")))?.hosts;
     // A wildcard is no name to dial.
     let dialled = |host: &&Host| Host::parse(&host.to_string()).is_some();
-    let named = hosts.iter().filter(dialled).find(|host| matches!(host, Host::Dns(_)));
+    // `cluster prepare` adds `localhost`, which leads no other machine here.
+    let is_name = |host: &&Host| matches!(host, Host::Dns(name) if name != "localhost");
+    let named = hosts.iter().filter(dialled).find(is_name);
     let host = named.or_else(|| hosts.iter().find(dialled));
     host.cloned().ok_or_else(|| missing(format!("{path} names no host")))
 }
