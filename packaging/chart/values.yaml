@@ -1,11 +1,19 @@
-# Every node needs a secret with its prepared directory. See docs/operate/containers.md.
+# docs/operate/containers.md says how to install, scale, upgrade and uninstall.
+
+# Node N runs in pod N-1, and needs the Secret RELEASE-node-N with its prepared directory.
+# Before you lower this number, run `swarmmq node remove` for the highest nodes. Shards can
+# lose their majority otherwise.
 nodes: 3
+# Limit for `nodes`. A change restarts all pods, unlike one of `nodes`.
+nodesMax: 9
+
 image: swarmmq:latest
+imagePullSecrets: []   # such as [{ name: registry }]
 
 # One volume for each node. Its size bounds the backlog.
 storage:
   size: 100Gi
-  class: ""          # empty: the cluster's default
+  class: ""            # empty: the cluster's default
 
 resources:
   requests: { cpu: 500m, memory: 512Mi }
@@ -13,3 +21,13 @@ resources:
 
 # What a node logs: info, debug, or by module.
 log: info
+
+# User and group of the process and its files. null: the platform chooses, as OpenShift does.
+userId: 10001
+
+# Nodes are spread over machines and zones where possible.
+zoneLabel: topology.kubernetes.io/zone
+nodeSelector: {}
+tolerations: []
+podLabels: {}
+podAnnotations: {}

@@ -1,4 +1,5 @@
 {{- $name := .Release.Name }}
+{{- $files := list "node.toml" "node.keyring" "node.pem" "node.key" "ca.pem" "metrics.token" "join.token" }}
 apiVersion: v1
 kind: Service
 metadata:
@@ -36,10 +37,25 @@ spec:
   selector: { matchLabels: { app: {{ $name }} } }
   template:
     metadata:
-      labels: { app: {{ $name }} }
+      labels: {{ toJson (merge (dict "app" $name) .Values.podLabels) }}
+      annotations: {{ toJson .Values.podAnnotations }}
     spec:
       terminationGracePeriodSeconds: 30
-      securityContext: { runAsUser: 10001, runAsGroup: 10001, runAsNonRoot: true, fsGroup: 10001 }
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
+      nodeSelector: {{ toJson .Values.nodeSelector }}
+      tolerations: {{ toJson .Values.tolerations }}
+      securityContext:
+        runAsNonRoot: true
+        seccompProfile: { type: RuntimeDefault }
+        {{- with .Values.userId }}
+        runAsUser: {{ int . }}
+        runAsGroup: {{ int . }}
+        fsGroup: {{ int . }}
+        # Otherwise every start opens the node's private files to its group.
+        fsGroupChangePolicy: OnRootMismatch
+        {{- end }}
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -47,10 +63,14 @@ spec:
               podAffinityTerm:
                 topologyKey: kubernetes.io/hostname
                 labelSelector: { matchLabels: { app: {{ $name }} } }
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: {{ .Values.zoneLabel }}
+                labelSelector: { matchLabels: { app: {{ $name }} } }
       containers:
         - name: node
           image: {{ .Values.image }}
-          args: [node, --config, /etc/swarmmq/$(POD_NAME)/node.toml]
+          args: [node, --config, /etc/swarmmq/node.toml]
           env:
             - name: POD_NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
@@ -75,14 +95,25 @@ spec:
             capabilities: { drop: [ALL] }
           volumeMounts:
             - { name: data, mountPath: /var/lib/swarmmq }
-            {{- range $i := until (int .Values.nodes) }}
-            - { name: node-{{ add $i 1 }}, mountPath: /etc/swarmmq/{{ $name }}-{{ $i }}, readOnly: true }
+            # Only the files of this node. Such mounts do not follow a Secret: restart the pod.
+            {{- range $files }}
+            - { name: secrets, mountPath: /etc/swarmmq/{{ . }}, subPathExpr: $(POD_NAME)/{{ . }}, readOnly: true }
             {{- end }}
       volumes:
-        {{- range $i := until (int .Values.nodes) }}
-        - name: node-{{ add $i 1 }}
-          secret: { secretName: {{ $name }}-node-{{ add $i 1 }}, defaultMode: 0440 }
-        {{- end }}
+        # Lists the Secrets of future nodes too, so that scaling restarts no pod.
+        - name: secrets
+          projected:
+            defaultMode: 0440
+            sources:
+              {{- range $i := until (int .Values.nodesMax) }}
+              - secret:
+                  name: {{ $name }}-node-{{ add $i 1 }}
+                  optional: true
+                  items:
+                    {{- range $files }}
+                    - { key: {{ . }}, path: {{ $name }}-{{ $i }}/{{ . }} }
+                    {{- end }}
+              {{- end }}
   volumeClaimTemplates:
     - metadata: { name: data }
       spec:
