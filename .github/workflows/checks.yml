@@ -16,8 +16,8 @@ jobs:
     timeout-minutes: 90
     container:
       image: rust:1-bookworm
-      # The tests create network namespaces and mount loop devices.
-      options: --privileged --init --volume /dev:/dev
+      # The tests create namespaces and cgroups, and mount loop devices.
+      options: --privileged --init --cgroupns host --volume /dev:/dev
     steps:
       - uses: actions/checkout@v5
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"

@@ -45,7 +45,7 @@ commands:
   attack ARGS   attack real nodes and measure the effect on honest clients; needs root
   fuzz ARGS     send hostile input to every decoder and to a node, e.g. `cargo x fuzz --seconds 60`
   instructions  count the instructions of hot paths with valgrind; `--record` stores the counts
-  pages ARGS    run the commands of docs/operate against real nodes; needs root
+  pages ARGS    run the commands of docs/operate under systemd and Kubernetes; needs root
   book          build the site from docs with mdbook, in target/book
   observe       check dashboard, metrics, alerts and spans with a browser and other tools; needs root
   package       make archive, Debian package, image, wheel and chart, and try each

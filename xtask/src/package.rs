@@ -1,8 +1,8 @@
 //! `cargo x package`: makes everything that people install, from one program, and tries each part.
 //!
 //! An archive, a Debian package, a container image without a container engine, and a Python wheel;
-//! checksums of all. The chart for Kubernetes is rendered and checked. `packaging/` has what goes
-//! into them.
+//! checksums of all. `cargo x pages` runs package, image and chart under systemd and Kubernetes.
+//! `packaging/` has what goes into them.
 
 use std::{
     fs,
@@ -60,7 +60,7 @@ pub(crate) fn run(arguments: &[&str]) -> ExitCode {
         ("Debian package", "dpkg-deb", debian_package),
         ("image", "umoci", image),
         ("wheel", "python3", wheel),
-        ("chart", "python3", chart),
+        ("chart", "tar", chart),
     ];
     let (mut passed, mut failed) = (0, 0);
     for (name, tool, make) in parts {
@@ -94,13 +94,25 @@ fn build(profile: &str) -> Result<Build, String> {
     if step::cargo(&words) != ExitCode::SUCCESS {
         return Err("the build failed".to_owned());
     }
-    let out = step::target().join("package");
+    strip(&step::target().join(profile).join("swarmmq"), step::target().join("package"))
+}
+
+/// Packs Debian package, image and chart of `program` into `out`. Returns the Debian package.
+pub(crate) fn for_pages(program: &Path, out: &Path) -> Result<PathBuf, String> {
+    let build = strip(program, out.to_owned())?;
+    image(&build)?;
+    chart(&build)?;
+    debian_package(&build)
+}
+
+/// Empties `out`, and puts the stripped program there.
+fn strip(built: &Path, out: PathBuf) -> Result<Build, String> {
     if out.exists() {
         fs::remove_dir_all(&out).map_err(|error| error.to_string())?;
     }
     fs::create_dir_all(&out).map_err(|error| error.to_string())?;
     let program = out.join("swarmmq");
-    tool("strip", &["-o", &text(&program), &text(&step::target().join(profile).join("swarmmq"))])?;
+    tool("strip", &["-o", &text(&program), &text(built)])?;
     let printed = tool(&text(&program), &["--version"])?;
     let version = printed.trim().trim_start_matches("swarmmq ");
     let version = version.split('+').next().unwrap_or(version).to_owned();
@@ -270,32 +282,14 @@ fn wheel(build: &Build) -> Result<PathBuf, String> {
     Ok(path)
 }
 
-/// Renders the chart and checks it, if the packages for that can be installed.
+/// The chart for Kubernetes. `cargo x pages` installs it.
 fn chart(build: &Build) -> Result<PathBuf, String> {
-    let chart = root().join("packaging/chart");
     let path = build.out.join(format!("swarmmq-chart-{}.tgz", build.version));
     let folder = text(&root().join("packaging"));
     tool(
         "tar",
         &["-C", &folder, "-czf", &text(&path), "--transform", "s/^chart/swarmmq/", "chart"],
     )?;
-    if !has_environments() {
-        println!("SKIPPED the check of the chart: this python3 has no venv");
-        return Ok(path);
-    }
-    let environment = build.out.join("venv");
-    tool("python3", &["-m", "venv", &text(&environment)])?;
-    let packages =
-        ["install", "--quiet", "helm-python-sdk==0.2.2", "kubernetes-validate==1.37.0", "pyyaml"];
-    match tool(&text(&environment.join("bin/pip")), &packages) {
-        Ok(_) => {
-            let script = text(&root().join("packaging/check_chart.py"));
-            let checked = tool(&text(&environment.join("bin/python")), &[&script, &text(&chart)])?;
-            print!("chart: {checked}");
-        }
-        Err(why) => println!("SKIPPED the check of the chart: {why}"),
-    }
-    remove(&environment)?;
     Ok(path)
 }
 

@@ -1,8 +1,7 @@
 //! `cargo x pages`: runs the commands of every page in `docs/operate/` against real nodes.
 //!
 //! Each page becomes a shell script ([`script`]) and gets machines of its own
-//! (`pages/machines.sh`). Unlike those of the lab, they have host names and their own files. They
-//! exist only in the namespaces of one process, so the kernel removes them however the run ends.
+//! (`pages/machines.sh`). They run the real packages under a real systemd or Kubernetes.
 
 mod script;
 
@@ -16,29 +15,32 @@ use std::{
 };
 
 use self::script::Script;
-use crate::{lab::net::call, root, step};
+use crate::{lab::net::call, package, root, step};
 
 pub(crate) const USAGE: &str = "\
-usage: cargo x pages [NAME...] [--program FILE] [--verbose]
+usage: cargo x pages [NAME...] [--long] [--program FILE] [--verbose]
 
   NAME            run only docs/operate/NAME.md
+  --long          also run the parts of pages that are marked as long
   --program FILE  use this swarmmq instead of building one
   --verbose       print commands and their output also for pages that pass
 
-Needs root, namespaces, loop devices, iproute2, procps, e2fsprogs, util-linux, curl and jq. Without
-them it prints SKIPPED. CONTRIBUTING.md says how a page describes its test.
+Needs root on Debian, namespaces, cgroups, overlays, loop devices, debootstrap, micromamba, umoci,
+iproute2 and e2fsprogs. The first run installs a Debian and Kubernetes into target/pages, 1.5 GB.
+CONTRIBUTING.md says how a page describes its test.
 ";
 
 /// Pages that run at the same time. They mostly wait for timers of the nodes.
 const PAGES_AT_ONCE: usize = 3;
-/// Tries once what `machines.sh` and the pages need of this machine.
-const REQUIREMENTS: &str = "hash ip sysctl curl jq nsenter script mkfs.ext4; losetup --find
-    ip link add type bridge; ip link add type veth";
+/// Tries once what `install.sh` and `machines.sh` need of this machine.
+const REQUIREMENTS: &str = "hash debootstrap micromamba umoci dpkg-deb mkfs.ext4; losetup --find
+    unshare --net ip link add type veth";
 
 #[derive(Debug, Default)]
 struct Arguments<'a> {
     names: Vec<&'a str>,
     program: Option<&'a Path>,
+    is_long: bool,
     verbose: bool,
 }
 
@@ -48,6 +50,7 @@ impl<'a> Arguments<'a> {
         let mut words = words.iter().copied();
         while let Some(word) = words.next() {
             match word {
+                "--long" => arguments.is_long = true,
                 "--verbose" => arguments.verbose = true,
                 "--program" => {
                     arguments.program =
@@ -76,35 +79,28 @@ pub(crate) fn run(words: &[&str]) -> ExitCode {
 }
 
 fn run_all(arguments: &Arguments<'_>) -> Result<ExitCode, String> {
-    let pages = read(&arguments.names)?;
-    if let Err(error) = call(isolated_bash().args(["-ec", REQUIREMENTS])) {
-        eprintln!("SKIPPED all pages: they need root, namespaces and some tools: {error}");
+    let pages = read(&arguments.names, arguments.is_long)?;
+    if let Err(error) = call(Command::new("bash").args(["-ec", REQUIREMENTS])) {
+        step::skip(&format!("all pages: they need root and some tools: {error}"));
         println!("{} skipped\n0 passed, 0 failed", pages.len());
         return Ok(ExitCode::SUCCESS);
     }
-    let program = step::program(arguments.program)?;
+    install(&step::program(arguments.program)?)?;
     let runnable: Vec<&Page> = pages.iter().filter(|page| page.script.blocks > 0).collect();
+    // Those measure pauses, which the start of other machines would lengthen.
+    let (alone, together): (Vec<&Page>, Vec<&Page>) =
+        runnable.iter().partition(|page| page.script.text.contains("check_load"));
     let next = AtomicUsize::new(0);
-    let work = || -> Vec<&Page> {
-        std::iter::from_fn(|| runnable.get(next.fetch_add(1, Ordering::Relaxed)).copied())
-            .filter(|page| !page.passes(&program, arguments.verbose))
-            .collect()
+    let work = || {
+        std::iter::from_fn(|| together.get(next.fetch_add(1, Ordering::Relaxed)))
+            .filter(|page| !page.passes(arguments.verbose))
+            .count()
     };
-    let mut failed: Vec<&Page> = thread::scope(|scope| {
+    let mut failed: usize = thread::scope(|scope| {
         let workers: Vec<_> = (0..PAGES_AT_ONCE).map(|_| scope.spawn(work)).collect();
-        workers
-            .into_iter()
-            .flat_map(|worker| worker.join().expect("workers do not panic"))
-            .collect()
+        workers.into_iter().map(|worker| worker.join().expect("workers do not panic")).sum()
     });
-    // On a busy machine nodes rightly report each other as slow, and then a page's `swarmmq status`
-    // fails. A wrong command fails again.
-    if arguments.names.is_empty() {
-        failed.retain(|page| {
-            println!("REPEATING {} alone", page.name);
-            !page.passes(&program, arguments.verbose)
-        });
-    }
+    failed += alone.iter().filter(|page| !page.passes(arguments.verbose)).count();
     for page in &pages {
         for (line, reason) in &page.script.skipped {
             println!("not run: {}.md:{line}: {reason}", page.name);
@@ -113,8 +109,8 @@ fn run_all(arguments: &Arguments<'_>) -> Result<ExitCode, String> {
     let blocks: usize = pages.iter().map(|page| page.script.blocks).sum();
     let skipped: usize = pages.iter().map(|page| page.script.skipped.len()).sum();
     println!("{} blocks of commands, {skipped} of them marked as not run", blocks + skipped);
-    println!("{} passed, {} failed", runnable.len() - failed.len(), failed.len());
-    Ok(if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    println!("{} passed, {} failed", runnable.len() - failed, failed);
+    Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 struct Page {
@@ -124,18 +120,22 @@ struct Page {
 
 impl Page {
     /// Runs the page on new machines, and prints the verdict.
-    fn passes(&self, program: &Path, verbose: bool) -> bool {
+    fn passes(&self, verbose: bool) -> bool {
         let started = Instant::now();
-        let mut bash = isolated_bash();
-        bash.arg(root().join("xtask/src/pages/machines.sh"));
-        bash.arg(step::target().join("pages")).arg(program).arg(&self.script.text);
+        // The script removes its machines when this thread ends, however that happens.
+        let mut bash = Command::new("setpriv");
+        bash.args(["--pdeathsig", "TERM", "bash"]).arg(root().join("xtask/src/pages/machines.sh"));
+        bash.arg(top()).arg(self.script.orchestrator()).arg(&self.script.text);
+        bash.env_clear().env("PATH", "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin");
         let (passed, output) = match bash.output() {
             Ok(output) => {
                 (output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned())
             }
             Err(error) => (false, error.to_string()),
         };
-        let shown = output.lines().filter(|line| verbose || !passed || line.starts_with("SKIPPED"));
+        output.lines().filter_map(|line| line.strip_prefix("SKIPPED ")).for_each(step::skip);
+        let shown =
+            output.lines().filter(|line| verbose || !passed || line.starts_with("MEASURED"));
         let shown: String = shown.map(|line| format!("\n    {line}")).collect();
         let verdict = if passed { "passed" } else { "FAILED" };
         println!("{verdict} {} ({} s){shown}", self.name, started.elapsed().as_secs());
@@ -148,7 +148,7 @@ fn folder() -> PathBuf {
 }
 
 /// Reads the pages with these names, or all of them.
-fn read(names: &[&str]) -> Result<Vec<Page>, String> {
+fn read(names: &[&str], is_long: bool) -> Result<Vec<Page>, String> {
     let mut pages = Vec::new();
     for entry in fs::read_dir(folder()).map_err(|error| format!("docs/operate: {error}"))? {
         let file =
@@ -158,8 +158,8 @@ fn read(names: &[&str]) -> Result<Vec<Page>, String> {
         {
             let text = fs::read_to_string(folder().join(&file))
                 .map_err(|error| format!("{file}: {error}"))?;
-            let script =
-                Script::of(&text).map_err(|error| format!("docs/operate/{file}:{error}"))?;
+            let script = Script::of(&text, is_long)
+                .map_err(|error| format!("docs/operate/{file}:{error}"))?;
             pages.push(Page { name: name.to_owned(), script });
         }
     }
@@ -167,20 +167,37 @@ fn read(names: &[&str]) -> Result<Vec<Page>, String> {
     Ok(pages)
 }
 
-/// A shell with its own mounts, network and processes. All of them end with the shell, and the
-/// shell ends with the calling thread.
-fn isolated_bash() -> Command {
-    let mut command = Command::new("setpriv");
-    command.args([
-        "--pdeathsig",
-        "KILL",
-        "unshare",
-        "--net",
-        "--pid",
-        "--mount-proc",
-        "--kill-child",
-        "bash",
-    ]);
-    command.env_clear().env("PATH", "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin");
-    command
+/// Where the systems of the machines are kept.
+fn top() -> PathBuf {
+    step::target().join("pages")
+}
+
+/// Packs `program`, and installs it on the system that all machines boot.
+fn install(program: &Path) -> Result<(), String> {
+    let packages = top().join("packages");
+    let package = package::for_pages(program, &packages)?;
+    // The earlier release is the same program with zeros for its version.
+    let version = format!("{}+", env!("CARGO_PKG_VERSION"));
+    let zeros = version.replace(|character: char| character.is_ascii_digit(), "0");
+    let mut bytes = fs::read(packages.join("swarmmq")).map_err(|error| error.to_string())?;
+    let windows = bytes.windows(version.len()).enumerate();
+    let found: Vec<usize> =
+        windows.filter(|(_, it)| *it == version.as_bytes()).map(|(at, _)| at).collect();
+    if found.is_empty() {
+        return Err(format!("{} has no version {version}COMMIT", program.display()));
+    }
+    for at in found {
+        bytes[at..at + zeros.len()].copy_from_slice(zeros.as_bytes());
+    }
+    let earlier = top().join("earlier");
+    fs::copy(packages.join("swarmmq"), &earlier)
+        .and_then(|_| fs::write(&earlier, bytes))
+        .map_err(|error| format!("{}: {error}", earlier.display()))?;
+    package::for_pages(&earlier, &packages.join("earlier"))?;
+    let script = root().join("xtask/src/pages/install.sh");
+    match Command::new(&script).arg(top()).arg(package).status() {
+        Ok(status) if status.success() => Ok(()),
+        Ok(status) => Err(format!("cannot install the machines: {status}\n\n{USAGE}")),
+        Err(error) => Err(format!("{}: {error}", script.display())),
+    }
 }

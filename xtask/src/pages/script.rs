@@ -11,6 +11,8 @@ const NOT_COMMANDS: [&str; 6] = ["text", "toml", "yaml", "json", "rust", "promql
 pub(super) struct Script {
     /// Input for bash, which uses the functions of `steps.sh`.
     pub(super) text: String,
+    /// The page runs against Kubernetes, not on machines with systemd.
+    pub(super) is_kubernetes: bool,
     /// Number of `sh` blocks in `text`.
     pub(super) blocks: usize,
     /// Line and reason of each block that is left out.
@@ -24,8 +26,9 @@ enum Mark {
 }
 
 impl Script {
-    /// The error begins with the number of the line that is wrong.
-    pub(super) fn of(page: &str) -> Result<Self, String> {
+    /// Without `is_long` the script ends at a `test-long` comment. The error begins with the number
+    /// of the line that is wrong.
+    pub(super) fn of(page: &str, is_long: bool) -> Result<Self, String> {
         let (mut script, mut nodes, mut mark) = (Self::default(), NODES, None);
         let mut lines = (1..).zip(page.lines());
         while let Some((number, line)) = lines.next() {
@@ -52,20 +55,33 @@ impl Script {
                     Some(("", commands)) => script.add(number, commands),
                     Some(("-with", command)) => mark = Some(Mark::With(command.trim().to_owned())),
                     Some(("-skip", reason)) => mark = Some(Mark::Skip(reason.trim().to_owned())),
+                    Some(("-on", " kubernetes ")) => script.is_kubernetes = true,
+                    Some(("-long", _)) if is_long => {}
+                    Some(("-long", what)) => {
+                        let reason = format!("{}, and all below: needs --long", what.trim());
+                        script.skipped.push((number, reason));
+                        break;
+                    }
                     Some(("-nodes", count)) => {
                         nodes =
                             count.trim().parse().map_err(|error| format!("{number}: {error}"))?;
                     }
                     _ => {
                         return Err(format!(
-                            "{number}: expected test, test-with, test-skip or test-nodes, a colon and a value"
+                            "{number}: expected test, test-with, test-skip, test-on, test-long or test-nodes, a colon and a value"
                         ));
                     }
                 }
             }
         }
-        script.text.insert_str(0, &format!(". /test/steps.sh; new_cluster {nodes}; "));
+        let begin = format!(". /test/steps.sh; begin_{} {nodes}; ", script.orchestrator());
+        script.text.insert_str(0, &begin);
         Ok(script)
+    }
+
+    /// What runs the nodes, as `machines.sh` names it.
+    pub(super) fn orchestrator(&self) -> &'static str {
+        if self.is_kubernetes { "kubernetes" } else { "systemd" }
     }
 
     fn add_block(&mut self, line: usize, body: &str, mark: Option<Mark>) {
@@ -91,17 +107,17 @@ mod tests {
     #[test]
     fn blocks_and_comments_keep_their_line_numbers() {
         let page = "# Title\n<!-- test:\nbefore\n-->\n```sh\nshown\n```\n```text\noutput\n```\n<!-- test: after -->";
-        let text = Script::of(page).unwrap().text;
+        let text = Script::of(page, false).unwrap().text;
         assert_eq!(
             text,
-            ". /test/steps.sh; new_cluster 3; \n\nbefore\n\nbegin_block;\nshown\n\n\n\n\n after \n"
+            ". /test/steps.sh; begin_systemd 3; \n\nbefore\n\nbegin_block;\nshown\n\n\n\n\n after \n"
         );
     }
 
     #[test]
     fn a_mark_holds_for_one_block() {
         let page = "<!-- test-skip: why -->\n```sh\nleft out\n```\n<!-- test-with: ssh a -->\n```sh\necho 'b'\n```\n```sh\nc\n```";
-        let script = Script::of(page).unwrap();
+        let script = Script::of(page, false).unwrap();
         assert_eq!((script.blocks, script.skipped), (2, vec![(2, "why".to_owned())]));
         assert!(!script.text.contains("left out"));
         assert!(
@@ -109,6 +125,14 @@ mod tests {
             "{}",
             script.text
         );
+    }
+
+    #[test]
+    fn the_long_part_runs_only_on_request_and_is_listed_otherwise() {
+        let page = "```sh\na\n```\n<!-- test-long: scaling -->\n```sh\nb\n```";
+        let [short, long] = [false, true].map(|is_long| Script::of(page, is_long).unwrap());
+        assert_eq!((short.blocks, short.skipped.len()), (1, 1));
+        assert_eq!((long.blocks, long.skipped.len()), (2, 0));
     }
 
     #[test]
@@ -120,7 +144,7 @@ mod tests {
             "<!-- tests: a -->",
             "<!-- test: a",
         ] {
-            assert!(Script::of(page).is_err_and(|error| error.starts_with("1: ")), "{page}");
+            assert!(Script::of(page, false).is_err_and(|error| error.starts_with("1: ")), "{page}");
         }
     }
 }
