@@ -4,21 +4,22 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::{Bytes, BytesMut};
+use swarmmq_admin::frame::Frame;
 use swarmmq_engine::{
     log::{Append, Config as LogConfig, Recovery, Verdict},
     node::{Addresses, Config, ConnectionId, Effects, Input, Node, Now, bug::Bugs},
 };
 use swarmmq_protocol::{
-    access::ROOT,
     envelope::Header,
-    frame::{Frame, FrameReader, OpenSession, Publish},
+    frame::{FrameReader, OpenSession, Publish},
+    handshake::ClientHandshake,
     id::{
         Address, ClusterId, KeyId, KeyRenewal, NodeId, ProducerEpoch, ProducerId, Salt, Sequence,
         ShardId,
     },
     mac::{self, MacKey},
     node_key::NodeSecret,
-    session::{guard::Source, handshake::ClientHandshake},
+    principal::{ROOT, Source},
     time::{Instant, WallTime},
 };
 
@@ -38,7 +39,7 @@ pub fn config() -> Config {
         founder: true,
         open_join: true,
         initial_nodes: Vec::new(),
-        formats: swarmmq_protocol::format::Formats::THIS_BUILD,
+        formats: swarmmq_admin::format::Formats::THIS_BUILD,
         replicas: 1,
         roles: 7,
         addresses: Addresses::default(),

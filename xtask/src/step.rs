@@ -62,7 +62,7 @@ pub(crate) fn simulate(arguments: &[&str]) -> ExitCode {
 ///
 /// Features count for all packages that are named together. With the executable's, the program uses
 /// the same builds of the dependencies; `cargo run` would compile others. Only the simulator needs
-/// an engine and a protocol of its own, with planted bugs.
+/// an engine and sessions of its own, with planted bugs.
 pub(crate) fn build_tool(name: &str) -> ExitCode {
     cargo(&[
         "build",

@@ -7,15 +7,13 @@ use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use futures_util::{StreamExt, stream};
+use swarmmq_admin::{
+    export::{ExportPart, ExportRequest, ExportStep},
+    settings::Setting,
+};
 use swarmmq_client::{AdminRequest, AdminResponse, Code, Error as ClientError, SwarmMq};
 use swarmmq_engine::replica::backup::{CopyError, Download, Image, Stop};
-use swarmmq_protocol::{
-    export::{ExportPart, ExportRequest, ExportStep},
-    id::ShardId,
-    mac::MacKey,
-    policy::Setting,
-    time::WallTime,
-};
+use swarmmq_protocol::{id::ShardId, mac::MacKey, time::WallTime};
 
 use crate::{
     Error, Manifest, Repository,

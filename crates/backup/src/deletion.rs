@@ -5,9 +5,9 @@
 
 use std::cmp::Reverse;
 
+use swarmmq_admin::history::{self, DeletionCause};
 use swarmmq_engine::replica::backup::{DELETION_SPREAD, Deleted, Deletion, Stop};
 use swarmmq_protocol::{
-    history::{self, DeletionCause},
     id::{Address, GroupName, ShardId},
     time::WallTime,
 };

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use swarmmq_admin::format::Formats;
 use swarmmq_protocol::{
-    format::Formats,
     id::{ClusterId, ShardId},
     limits::SHARDS_MAX,
     mac::{MacKey, sha256},

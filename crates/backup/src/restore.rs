@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use swarmmq_admin::address::Settings;
 use swarmmq_engine::{
     log::Append,
     replica::backup::{
@@ -10,8 +11,8 @@ use swarmmq_engine::{
     },
 };
 use swarmmq_protocol::{
-    admin::{Order, Settings},
     id::{Address, GroupName, ShardId},
+    order::Order,
     time::WallTime,
 };
 

@@ -4,11 +4,14 @@
 
 use std::time::Duration;
 
-use swarmmq_protocol::{
-    admin::{self, AdminRequest, AdminResponse, ClusterState, Order, Settings},
-    frame::StartAt,
+use swarmmq_admin::{
+    address::Settings,
     group::{GroupRequest, Lifetime},
+    request::AdminRequest,
+    response::AdminResponse,
+    status::ClusterState,
 };
+use swarmmq_protocol::{frame::StartAt, order::Order};
 
 use crate::{Error, SwarmMq, options::setters, parse_address, parse_group};
 
@@ -95,7 +98,7 @@ pub struct GroupInfo {
 }
 
 impl GroupInfo {
-    fn from_wire(group: admin::GroupInfo) -> Self {
+    fn from_wire(group: swarmmq_admin::address::GroupInfo) -> Self {
         Self {
             name: group.name.to_string(),
             lag_messages: group.lag_messages,
@@ -329,8 +332,11 @@ impl SwarmMq {
             return Err(Error::unexpected());
         };
         let state = report.state();
-        let problem =
-            |admin::Problem { what, meaning, action, .. }| Problem { what, meaning, action };
+        let problem = |swarmmq_admin::status::Problem { what, meaning, action, .. }| Problem {
+            what,
+            meaning,
+            action,
+        };
         Ok(ClusterStatus { state, problems: report.problems.into_iter().map(problem).collect() })
     }
 }

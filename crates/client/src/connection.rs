@@ -14,14 +14,14 @@ use bytes::{Buf, Bytes, BytesMut};
 use swarmmq_protocol::{
     frame::{self, FrameError, FrameHeader, FrameReader, Leaders, Ping},
     generation::Generation,
+    handshake::{Auth, ClientHandshake, ClientReady, HandshakeError, Purpose},
     mac::certified_key,
-    session::{
-        handshake::{Auth, ClientHandshake, ClientReady, HandshakeError, Purpose},
-        keepalive::{Action, Keepalive, Timeouts},
-        reconnect::{Attempt, ConnectFailure},
-    },
 };
 use swarmmq_seal::{ClientCertificate, ClientKeyring, Trust};
+use swarmmq_session::{
+    keepalive::{Action, Keepalive, Timeouts},
+    reconnect::{Attempt, ConnectFailure},
+};
 use swarmmq_tls::{Connector, Identity, Stream, TlsError};
 use tokio::{
     net::{TcpStream, lookup_host},

@@ -15,16 +15,16 @@ use std::{
 
 use bytes::Bytes;
 use futures_core::Stream;
+use swarmmq_admin::group::Lifetime;
 use swarmmq_protocol::{
     error::Code,
     frame::{Peek, SettleAction, StartAt},
-    group::Lifetime,
     id::{Address, GroupName, MessageId, Offset, ShardId},
     limits::FRAME_BYTES_MAX,
-    session::consumer::Handout,
     time::WallTime,
 };
 use swarmmq_seal::OpenError;
+use swarmmq_session::consumer::Handout;
 use tokio::sync::{
     mpsc::{self, error::SendError as NotSent},
     oneshot,
@@ -759,10 +759,8 @@ pub(crate) async fn peek(
 
 #[cfg(test)]
 mod tests {
-    use swarmmq_protocol::{
-        id::{Attempt, ClusterId},
-        session::consumer::DeliveryId,
-    };
+    use swarmmq_protocol::id::{Attempt, ClusterId};
+    use swarmmq_session::consumer::DeliveryId;
 
     use super::*;
 

@@ -2,9 +2,12 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use swarmmq_protocol::{
-    admin::{AdminRequest, AdminResponse},
+use swarmmq_admin::{
     dead_letter::{DeadLetterFilter, DeadLetterInfo, DeadLetterPage, DeadLetterRequest},
+    request::AdminRequest,
+    response::AdminResponse,
+};
+use swarmmq_protocol::{
     frame::Peek,
     id::{Address, GroupName, Offset, ShardId},
     limits::{DEAD_LETTERS_MAX, FRAME_BYTES_MAX},

@@ -26,10 +26,10 @@ impl fmt::Debug for HiddenHeaders<'_> {
 mod tests {
     use swarmmq_protocol::{
         id::{Attempt, MessageId, Offset, ProducerEpoch, ProducerId, Sequence, ShardId},
-        session::consumer::{DeliveryId, Handout},
         time::WallTime,
     };
     use swarmmq_seal::ClientKeyring;
+    use swarmmq_session::consumer::{DeliveryId, Handout};
     use tokio::sync::mpsc;
 
     use crate::{

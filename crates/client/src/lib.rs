@@ -78,18 +78,23 @@ use swarmmq_protocol::frame::Resolve;
 
 pub use bytes::Bytes;
 use ring::rand::{SecureRandom, SystemRandom};
-pub use swarmmq_protocol::{
-    access,
-    admin::{self, AdminRequest, AdminResponse, ClusterState, Order},
+pub use swarmmq_admin::{
+    self as admin, access,
     dead_letter::{DeadLetterFilter, DeadLetterInfo},
+    group::{self, Lifetime},
+    request::AdminRequest,
+    response::AdminResponse,
+    status::ClusterState,
+};
+pub use swarmmq_protocol::{
     error::{Code, Outcome},
     frame::{LeaseReceipt, ReceiptError, StartAt},
-    group::{self, Lifetime},
     id::{
         Address, ClusterId, GroupName, KeyId, MessageId, NameError, Offset, ProducerName, PullId,
         ShardId,
     },
-    policy::{self, Policy},
+    order::Order,
+    policy::Policy,
     time::WallTime,
 };
 pub use swarmmq_seal::{

@@ -11,9 +11,9 @@ use std::{
 
 use bytes::Bytes;
 use swarmmq_protocol::{
-    admin::Order,
     error::Code,
     id::{Address, MessageId, Offset, ShardId},
+    order::Order,
     policy::Policy,
 };
 use tokio::{

@@ -3,11 +3,13 @@
 
 use std::time::Duration;
 
+use swarmmq_admin::{
+    group::{GroupRequest, Lifetime},
+    request::AdminRequest,
+};
 use swarmmq_protocol::{
-    admin::AdminRequest,
     error::Code,
     frame::{LeaseReceipt, Pull, SettleAction, SettleReceipt},
-    group::{GroupRequest, Lifetime},
     id::{Address, GroupName, PullId},
 };
 

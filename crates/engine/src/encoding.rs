@@ -7,25 +7,32 @@
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use swarmmq_protocol::{
-    admin::{Order, Problem},
-    codec::{DecodeError, Reader, put_text},
-    consensus::{Message, decode_batch, encode_batch},
+use swarmmq_admin::{
     dead_letter::{DeadLetterPage, DeadLetterRequest},
-    error::{Code, Outcome as MessageOutcome},
     export::{ExportPart, ExportRequest},
-    frame::{Body, LeaseName, Peek},
-    generation::Generation,
     group::Backlog,
     history::{HybridTime, VectorClock},
-    id::{Address, Attempt, ConsumerId, GroupName, NodeId, Offset, PullId, ShardId, Term},
     overrides::Override,
-    packet::Class,
+    status::Problem,
+};
+use swarmmq_protocol::{
+    codec::{DecodeError, Reader, put_text},
+    error::{Code, Outcome as MessageOutcome},
+    frame::{Body, LeaseName, Peek},
+    generation::Generation,
+    id::{Address, Attempt, ConsumerId, GroupName, NodeId, Offset, PullId, ShardId, Term},
+    order::Order,
     shard_set::ShardSet,
     time::{Instant, WallTime},
 };
 
-use crate::journal::{Part, VersionVector};
+use crate::{
+    journal::{Part, VersionVector},
+    wire::{
+        consensus::{Message, decode_batch, encode_batch},
+        packet::Class,
+    },
+};
 
 /// A value in a message between nodes.
 pub(crate) trait Field: Sized {
@@ -197,11 +204,11 @@ macro_rules! of_journal {
     ($($type:ident)*) => {$(
         impl $crate::encoding::Field for $type {
             fn put(&self, out: &mut bytes::BytesMut) {
-                swarmmq_protocol::history::value::Value::encode(self, out);
+                swarmmq_admin::history::value::Value::encode(self, out);
             }
 
             fn read(reader: &mut swarmmq_protocol::codec::Reader) -> Result<Self, swarmmq_protocol::codec::DecodeError> {
-                swarmmq_protocol::history::value::Value::decode(reader)
+                swarmmq_admin::history::value::Value::decode(reader)
             }
         }
     )*};

@@ -8,8 +8,8 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use swarmmq_admin::dead_letter::DeadLetterRequest;
 use swarmmq_protocol::{
-    dead_letter::DeadLetterRequest,
     error::Code,
     id::{NodeId, Term},
     time::Instant,

@@ -11,8 +11,8 @@
 use std::collections::BTreeSet;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use swarmmq_admin::status::{Problem, Severity};
 use swarmmq_protocol::{
-    admin::{Problem, Severity},
     codec::{DecodeError, Reader},
     generation::{Disk, EXPELLED_MAX, Generation, OVERRULED_MAX},
     id::NodeId,

@@ -2,8 +2,8 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use swarmmq_admin::histogram::Histogram;
 use swarmmq_protocol::{
-    histogram::Histogram,
     id::{Address, MessageId},
     time::WallTime,
 };

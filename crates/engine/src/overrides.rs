@@ -11,15 +11,12 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use swarmmq_protocol::{
-    admin::{Problem, Severity},
-    error::Code,
+use swarmmq_admin::{
     history::{Body, EventId, Origin, VectorClock},
-    id::NodeId,
     overrides::{Override, OverrideChange, OverrideList, OverrideState, Subject},
-    packet::Class,
-    time::rfc3339,
+    status::{Problem, Severity},
 };
+use swarmmq_protocol::{error::Code, id::NodeId, time::rfc3339};
 
 use crate::{
     catalog::event::CatalogEvent,
@@ -31,6 +28,7 @@ use crate::{
         request::ShardRequest,
     },
     queues::event::Event,
+    wire::packet::Class,
 };
 
 /// Versions of all subjects: more than the nodes and links of the largest cluster.

@@ -6,7 +6,7 @@
 //! ```
 //! A reader skips an unknown kind below [`REQUIRED`] and refuses any other. So a writer may always
 //! add an optional extension, but a required one only if its reader has announced the feature or
-//! the [data format](crate::format) that goes with it. This release defines none of either.
+//! the [data format](swarmmq_admin::format) that goes with it. This release defines none of either.
 //!
 //! Source: the extensions of TLS (RFC 8446, 4.2) and the critical flag of X.509 (RFC 5280, 4.2).
 

@@ -8,8 +8,8 @@ use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
 use crate::{
-    admin::Order,
     id::{Address, ClusterId, DedupHash, KeyHash, ProducerId, ProducerName, ShardId},
+    order::Order,
     shard_set::ShardSet,
 };
 
@@ -112,7 +112,7 @@ impl From<MacKey> for DualKey {
 /// The key that authenticates backups. It is derived from the access token, which only root and
 /// the nodes have. Its bytes are never printed.
 #[derive(Clone, PartialEq, Eq)]
-pub struct BackupKey(pub(crate) Zeroizing<[u8; 32]>);
+pub struct BackupKey(pub Zeroizing<[u8; 32]>);
 
 impl BackupKey {
     /// The key of the cluster with this access token.

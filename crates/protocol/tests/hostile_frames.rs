@@ -13,10 +13,11 @@ use std::{
 };
 
 use bytes::{BufMut, Bytes, BytesMut};
+use swarmmq_admin::frame::Frame;
 use swarmmq_protocol::{
     codec::DecodeError,
     envelope::Header,
-    frame::{FRAME_HEADER_BYTES, Frame, FrameError, FrameKind, FrameReader},
+    frame::{FRAME_HEADER_BYTES, FrameError, FrameKind, FrameReader},
     id::{KeyId, KeyRenewal, ProducerEpoch, ProducerId, Salt, Sequence, ShardId},
     limits::{ADDRESSES_MAX, BATCH_MESSAGES_MAX, FRAME_BYTES_MAX, UNAUTHENTICATED_BYTES_MAX},
     time::WallTime,

@@ -33,9 +33,9 @@ use std::{
 
 use serde::{Deserialize, Deserializer, de};
 use swarmmq_protocol::{
-    access::{PrincipalName, ROOT},
     id::{ClusterId, KeyId},
     mac::{MacKey, certified_key, principal_token},
+    principal::{PrincipalName, ROOT},
     time::WallTime,
 };
 use zeroize::Zeroizing;

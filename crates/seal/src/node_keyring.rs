@@ -341,7 +341,7 @@ mod tests {
         assert_eq!(admission(&followed), promoted.fingerprints()[1].1[0]);
         assert!(root.is_of_same_cluster(&followed) && !root.is_same(&followed));
         // The tokens of other principals do not change with root's.
-        let name = swarmmq_protocol::access::PrincipalName::parse("till").unwrap();
+        let name = swarmmq_protocol::principal::PrincipalName::parse("till").unwrap();
         let till = root.for_principal(swarmmq_protocol::id::ClusterId(5), &name, 1).unwrap();
         let followed = till.with_node_keys(&promoted).unwrap();
         assert_eq!(token(&followed), token(&till));

@@ -3,11 +3,11 @@
 
 use serde::Deserialize;
 use swarmmq_protocol::{
-    admin::Order,
     envelope,
     id::{Address, KeyHash, KeyId, KeyRenewal, ProducerEpoch, ProducerId, Salt, Sequence, ShardId},
     limits::SHARDS_MAX,
     mac::{pinned_shard, ring},
+    order::Order,
     shard_set::ShardSet,
     time::WallTime,
 };

@@ -120,7 +120,7 @@ fn escape(text: &mut String, value: &str) {
 #[cfg(test)]
 mod tests {
     use swarmmq_engine::node::Seen;
-    use swarmmq_protocol::{error::Code, session::guard::Source, time::WallTime};
+    use swarmmq_protocol::{error::Code, principal::Source, time::WallTime};
 
     use super::*;
 

@@ -13,10 +13,8 @@ use rustix::{
     io::Errno,
 };
 use serde::{Deserialize, Serialize};
-use swarmmq_protocol::{
-    format::Formats,
-    id::{ClusterId, NodeId},
-};
+use swarmmq_admin::format::Formats;
+use swarmmq_protocol::id::{ClusterId, NodeId};
 
 use crate::{NewCluster, StartError, clock};
 

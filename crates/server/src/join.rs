@@ -9,12 +9,15 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use mio::Events;
-use swarmmq_engine::node::{Now, Report};
+use swarmmq_engine::{
+    node::{Now, Report},
+    wire::handshake::PeerHello,
+};
 use swarmmq_protocol::{
     error::Code,
     id::{ClusterId, NodeId},
     mac::{DualKey, sha256},
-    session::{guard::Source, peer::PeerHello},
+    principal::Source,
     time::Instant,
 };
 
@@ -139,7 +142,7 @@ fn hello(config: &NodeConfig) -> PeerHello {
         gossip: addresses.gossip,
         version: VERSION.to_owned(),
         key: PeerHello::NO_KEY,
-        formats: swarmmq_protocol::format::Formats::THIS_BUILD,
+        formats: swarmmq_admin::format::Formats::THIS_BUILD,
         format: 0,
         planned: checksum(&config.initial_nodes),
         generations: Vec::new(),

@@ -14,12 +14,9 @@ use std::{
 };
 
 use mio::Waker;
+use swarmmq_admin::history::{Page, Query, Space};
 use swarmmq_engine::journal::{Command, Files, Journal, Response};
-use swarmmq_protocol::{
-    history::{Page, Query, Space},
-    time::Instant,
-};
-
+use swarmmq_protocol::time::Instant;
 use tokio::sync::oneshot;
 
 use crate::{StartError, clock::Stopwatch};

@@ -40,21 +40,17 @@ mod worker;
 
 use std::{fmt, path::Path, time::Duration};
 
+use swarmmq_admin::{format::Formats, history::Body, join_token::JoinToken};
 use swarmmq_engine::{
     log::{Recovery, SEGMENT_HEADER_BYTES, Verdict},
     node::{self, bug::Bugs},
+    wire::handshake::PeerHello,
 };
 use swarmmq_protocol::{
-    format::Formats,
-    history::Body,
-    join_token::JoinToken,
     limits::{SHARDS, SHARDS_MAX},
     mac::MacKey,
     node_key::NodeSecret,
-    session::peer::PeerHello,
 };
-
-pub use swarmmq_engine::routing::replay;
 
 use self::{
     clock::{Clock, PREDECESSOR_TIME_MAX, retry_for},
@@ -69,6 +65,9 @@ use self::{
     tls::Certificates,
     worker::Ended,
 };
+
+pub use swarmmq_engine::routing::replay;
+
 pub use self::{
     journal::JournalReader,
     keyring::is_exposed,

@@ -10,7 +10,7 @@ use mio::{
     Interest, Registry, Token,
     net::{TcpListener, TcpStream},
 };
-use swarmmq_protocol::{session::guard::Source, time::Instant};
+use swarmmq_protocol::{principal::Source, time::Instant};
 
 use crate::{
     StartError,

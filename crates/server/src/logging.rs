@@ -3,8 +3,8 @@
 
 use std::{io, sync::OnceLock};
 
+use swarmmq_admin::history::{Kind, Level, decode_events, value::json_object};
 use swarmmq_engine::journal::Batch;
-use swarmmq_protocol::history::{Kind, Level, decode_events, value::json_object};
 use tracing::{Metadata, level_filters::LevelFilter};
 use tracing_subscriber::{
     Layer as _, Registry, filter::Targets, fmt, layer::SubscriberExt as _, reload,

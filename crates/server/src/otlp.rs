@@ -15,10 +15,12 @@ use std::{
 };
 
 use reqwest::{Url, header::CONTENT_TYPE};
+use swarmmq_admin::history::{
+    Trace, TraceReason, TraceStep, decode_events, path_text, value::Value,
+};
 use swarmmq_engine::{journal::Batch, node::Confirmed};
 use swarmmq_protocol::{
     codec::Reader,
-    history::{Trace, TraceReason, TraceStep, decode_events, path_text, value::Value},
     id::{MessageId, NodeId},
     split_mix::mix,
     time::WallTime,

@@ -12,12 +12,9 @@ use std::{
     time::Duration,
 };
 
-use swarmmq_protocol::{
-    admin::{Problem, Severity},
-    id::NodeId,
-    session::peer::PeerHello,
-    time::Instant,
-};
+use swarmmq_admin::status::{Problem, Severity};
+use swarmmq_engine::wire::handshake::PeerHello;
+use swarmmq_protocol::{id::NodeId, time::Instant};
 
 use crate::endpoint::Endpoint;
 
@@ -158,7 +155,7 @@ mod tests {
             admin: String::new(),
             gossip: String::new(),
             version: String::new(),
-            formats: swarmmq_protocol::format::Formats::THIS_BUILD,
+            formats: swarmmq_admin::format::Formats::THIS_BUILD,
             format: 1,
             planned: 0,
             generations: Vec::new(),

@@ -8,6 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use swarmmq_admin::group::size;
 use swarmmq_engine::{
     catalog::members::replica_of,
     log::{self, Append},
@@ -15,7 +16,6 @@ use swarmmq_engine::{
     replica::backup::NewLog,
 };
 use swarmmq_protocol::{
-    group::size,
     id::ClusterId,
     mac::{BackupKey, MacKey},
 };

@@ -13,8 +13,8 @@ use std::{
 };
 
 use mio::net::TcpStream;
+use swarmmq_admin::status::{Problem, Severity};
 use swarmmq_protocol::{
-    admin::{Problem, Severity},
     id::NodeId,
     time::{Instant, WallTime},
 };

@@ -12,19 +12,21 @@ use std::{
 };
 
 use mio::{Events, Interest, Token, event::Event, net::TcpStream};
+use swarmmq_admin::{
+    history::{Body, Space},
+    status::{Problem, Severity},
+};
 use swarmmq_engine::{
     journal::Command,
     node::{Confirmed, ConnectionId, Effects, Input, Neighbour, Node, Now},
+    wire::handshake::PeerHello,
 };
 use swarmmq_protocol::{
-    access::ROOT,
-    admin::{Problem, Severity},
     error::Code,
-    history::{Body, Space},
     id::NodeId,
     limits::UNAUTHENTICATED_TIME_MAX,
     mac::MacKey,
-    session::{guard::Source, peer::PeerHello},
+    principal::{ROOT, Source},
     time::Instant,
 };
 use swarmmq_tls::{Name, Stream};

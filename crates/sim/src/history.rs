@@ -3,10 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use swarmmq_protocol::{
-    id::{Attempt, MessageId, Offset, ShardId, Term},
-    session::consumer::SettleResult,
-};
+use swarmmq_protocol::id::{Attempt, MessageId, Offset, ShardId, Term};
+use swarmmq_session::consumer::SettleResult;
 
 /// Outcome of a publish, as its client was told.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,18 +7,19 @@ use std::{
 };
 
 use bytes::Bytes;
+use swarmmq_admin::format::Formats;
 use swarmmq_client::ClientKeyring;
 use swarmmq_engine::{
     journal::{Journal, MemoryFiles},
     node::{Addresses, Config, ConnectionId, Effects, Input, Node, Now},
+    wire::handshake::PeerHello,
 };
 use swarmmq_protocol::{
-    format::Formats,
     frame::FrameReader,
     id::{ClusterId, NodeId},
     mac::MacKey,
     node_key::NodeSecret,
-    session::{guard::Source, peer::PeerHello},
+    principal::Source,
     time::{Instant, WallTime},
 };
 use tokio::sync::{mpsc, oneshot, watch};

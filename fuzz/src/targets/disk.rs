@@ -3,6 +3,11 @@
 use std::{collections::BTreeMap, sync::OnceLock};
 
 use bytes::Bytes;
+use swarmmq_admin::{
+    address::Settings,
+    frame::{Admin, Frame},
+    request::AdminRequest,
+};
 use swarmmq_engine::{
     log::{Recovery, Verdict},
     node::bug::Bugs,
@@ -12,9 +17,9 @@ use swarmmq_engine::{
     },
 };
 use swarmmq_protocol::{
-    admin::{AdminRequest, Order, Settings},
-    frame::{Admin, Frame, StartAt, Subscribe},
+    frame::{StartAt, Subscribe},
     id::{Address, ConsumerId, GroupName},
+    order::Order,
 };
 
 use super::{Mark, magnitude};

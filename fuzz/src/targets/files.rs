@@ -1,6 +1,7 @@
 //! Files and values that people edit: keyrings and settings.
 
-use swarmmq_protocol::{policy::Setting, time::WallTime};
+use swarmmq_admin::settings::Setting;
+use swarmmq_protocol::time::WallTime;
 use swarmmq_seal::{ClientKeyring, KeyringError, NodeKey, NodeKeyring};
 
 use super::Mark;

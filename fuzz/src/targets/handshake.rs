@@ -1,14 +1,12 @@
 //! Handshakes of clients and of nodes, from both ends.
 
 use bytes::BytesMut;
+use swarmmq_engine::wire::handshake::{PeerHandshake, PeerHello};
 use swarmmq_protocol::{
     frame::FrameReader,
+    handshake::{Candidates, ClientHandshake, ServerHandshake},
     id::{ClusterId, NodeId},
     mac::MacKey,
-    session::{
-        handshake::{Candidates, ClientHandshake, ServerHandshake},
-        peer::{PeerHandshake, PeerHello},
-    },
     time::WallTime,
 };
 
@@ -106,7 +104,7 @@ fn hello(node: u16) -> PeerHello {
         gossip: "10.0.0.1:7422".into(),
         version: "0.1.0".into(),
         key: PeerHello::NO_KEY,
-        formats: swarmmq_protocol::format::Formats::THIS_BUILD,
+        formats: swarmmq_admin::format::Formats::THIS_BUILD,
         format: 1,
         planned: 0,
         generations: Vec::new(),

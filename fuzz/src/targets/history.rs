@@ -1,15 +1,15 @@
 //! Events of another node: stored, queried, printed and replayed.
 
 use bytes::Bytes;
+use swarmmq_admin::history::{
+    Body, Event, EventId, Filter, Kind, Measurement, Origin, RouteInputs, RouteState, timeline,
+    value::Value, views_at,
+};
 use swarmmq_engine::{
     journal::{Batch, Command, Journal, MemoryFiles, Part},
     routing::replay::{Rules, replay},
 };
 use swarmmq_protocol::{
-    history::{
-        Body, Event, EventId, Filter, Kind, Measurement, Origin, RouteInputs, RouteState, timeline,
-        value::Value, views_at,
-    },
     id::{ClusterId, NodeId},
     time::{Instant, WallTime},
 };

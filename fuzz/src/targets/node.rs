@@ -3,12 +3,17 @@
 use std::{sync::OnceLock, time::Duration};
 
 use bytes::Bytes;
-use swarmmq_engine::node::{ConnectionId, Input};
+use swarmmq_admin::frame::Frame;
+use swarmmq_engine::{
+    node::{ConnectionId, Input},
+    wire::{
+        handshake::PeerHello,
+        packet::{Class, Packet},
+    },
+};
 use swarmmq_protocol::{
-    frame::{Frame, Ping},
+    frame::Ping,
     id::{ClusterId, NodeId},
-    packet::{Class, Packet},
-    session::peer::PeerHello,
 };
 
 use super::{Mark, magnitude, recorded};
@@ -199,7 +204,7 @@ fn hello(byte: u8) -> PeerHello {
         gossip: "10.0.0.2:7422".into(),
         version: "fuzzed".into(),
         key: PeerHello::NO_KEY,
-        formats: swarmmq_protocol::format::Formats::THIS_BUILD,
+        formats: swarmmq_admin::format::Formats::THIS_BUILD,
         format: 1,
         planned: 0,
         generations: Vec::new(),

@@ -1,15 +1,20 @@
 //! Data from sockets: client frames, packets, consensus messages, datagrams and their content.
 
 use bytes::{Buf, Bytes, BytesMut};
-use swarmmq_engine::membership::signed_reports::{SignedAccusations, SignedReport};
+use swarmmq_admin::frame::Frame;
+use swarmmq_engine::{
+    membership::signed_reports::{SignedAccusations, SignedReport},
+    wire::{
+        consensus,
+        datagram::{Gossiped, Header, ProcessId, Unproven, cluster_tag, seal},
+        packet::{Class, PacketReader},
+    },
+};
 use swarmmq_protocol::{
-    consensus,
-    datagram::{Gossiped, Header, ProcessId, Unproven, cluster_tag, seal},
-    frame::{Frame, FrameReader},
+    frame::FrameReader,
     id::{ClusterId, NodeId},
     mac::MacKey,
     node_key::NodeSecret,
-    packet::{Class, PacketReader},
 };
 
 use super::{Mark, magnitude, recorded};
@@ -152,7 +157,7 @@ pub(super) fn datagrams() -> Vec<Vec<u8>> {
         to: process,
         counter: 9,
     };
-    let entry = swarmmq_protocol::datagram::Entry {
+    let entry = swarmmq_engine::wire::datagram::Entry {
         node: NodeId(1),
         process,
         heartbeat: 4,

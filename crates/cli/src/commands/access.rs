@@ -10,15 +10,16 @@ use std::{
 
 use clap::Subcommand;
 use serde_json::{Value, json};
+use swarmmq_admin::{
+    access::{AccessRequest, Pattern, PrincipalInfo, Quota, QuotaChanges, Rule, Rules},
+    request::AdminRequest,
+    response::AdminResponse,
+};
 use swarmmq_client::SwarmMq;
 use swarmmq_protocol::{
-    access::{
-        AccessRequest, Pattern, PrincipalInfo, PrincipalName, Quota, QuotaChanges, ROOT, Rule,
-        Rules,
-    },
-    admin::{AdminRequest, AdminResponse},
     id::NameError,
     limits::RULES_MAX,
+    principal::{PrincipalName, ROOT},
 };
 use swarmmq_seal::{ClientCertificate, ClientKeyring, Trust};
 use swarmmq_tls::{Identity, Name};

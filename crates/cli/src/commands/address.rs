@@ -5,13 +5,13 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::json;
-use swarmmq_client::SwarmMq;
-use swarmmq_protocol::{
-    admin::{AddressInfo, AdminRequest, AdminResponse, Order, Settings},
-    error::Code,
-    id::Address,
-    limits::LEASE_TOTAL_LIMIT,
+use swarmmq_admin::{
+    address::{AddressInfo, Settings},
+    request::AdminRequest,
+    response::AdminResponse,
 };
+use swarmmq_client::SwarmMq;
+use swarmmq_protocol::{error::Code, id::Address, limits::LEASE_TOTAL_LIMIT, order::Order};
 
 use crate::support::{
     addresses::{Removal, address, messages, remove, sendable, stored, whole_info},
@@ -216,7 +216,7 @@ struct Shard {
 
 impl<'a> From<&'a AddressInfo> for Info<'a> {
     fn from(info: &'a AddressInfo) -> Self {
-        let shard = |shard: &swarmmq_protocol::admin::ShardInfo| Shard {
+        let shard = |shard: &swarmmq_admin::address::ShardInfo| Shard {
             id: shard.id.0,
             leader: shard.leader,
             messages: shard.messages,
@@ -461,11 +461,11 @@ pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool
 
 #[cfg(test)]
 mod tests {
-    use swarmmq_protocol::{
-        admin::{GroupInfo, ShardInfo},
+    use swarmmq_admin::{
+        address::{GroupInfo, ShardInfo},
         group::Lifetime,
-        id::{GroupName, ShardId},
     };
+    use swarmmq_protocol::id::{GroupName, ShardId};
 
     use super::*;
 

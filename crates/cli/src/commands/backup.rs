@@ -4,9 +4,9 @@ use std::{collections::BTreeSet, time::Duration};
 
 use clap::Subcommand;
 use serde_json::{Value, json};
+use swarmmq_admin::group::size;
 use swarmmq_backup::{CopyError, Error, Manifest, Options, Repository};
 use swarmmq_client::AdminRequest;
-use swarmmq_protocol::group::size;
 
 use crate::support::{
     backup_key::{self, Trust},

@@ -5,14 +5,12 @@ use std::{collections::BTreeMap, time::Duration};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::json;
+use swarmmq_admin::{request::AdminRequest, response::AdminResponse};
 use swarmmq_client::{
     DeadLetter, DeadLetterFilter, DeadLetterInfo, DeadLetters, Error, Moving, Seen, SwarmMq,
     WallTime,
 };
-use swarmmq_protocol::{
-    admin::{AdminRequest, AdminResponse},
-    limits::REASON_BYTES_MAX,
-};
+use swarmmq_protocol::limits::REASON_BYTES_MAX;
 use tokio::time::Instant;
 
 use crate::support::{

@@ -3,10 +3,8 @@
 use std::time::Duration;
 
 use clap::Args;
-use swarmmq_protocol::{
-    history::{Event, Filter, Kind, time_text},
-    time::{WallTime, rfc3339},
-};
+use swarmmq_admin::history::{Event, Filter, Kind, time_text};
+use swarmmq_protocol::time::{WallTime, rfc3339};
 
 use crate::support::{
     discover::Target,

@@ -4,12 +4,15 @@
 use clap::Subcommand;
 use serde::Serialize;
 use serde_json::json;
+use swarmmq_admin::{
+    group::{ConsumerInfo, GroupRequest, Lifetime},
+    request::AdminRequest,
+    response::AdminResponse,
+};
 use swarmmq_client::{Error, SwarmMq};
 use swarmmq_protocol::{
-    admin::{AdminRequest, AdminResponse},
     error::Code,
     frame::StartAt,
-    group::{ConsumerInfo, GroupRequest, Lifetime},
     id::{Address, GroupName},
 };
 

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use swarmmq_protocol::{
-    admin::{AdminRequest, AdminResponse},
+use swarmmq_admin::{
     overrides::{Override, OverrideChange, OverrideList, Subject},
-    time::rfc3339,
+    request::AdminRequest,
+    response::AdminResponse,
 };
+use swarmmq_protocol::time::rfc3339;
 
 use crate::support::{
     discover::{CONNECT_TIME_MAX, Target},

@@ -15,9 +15,14 @@ use std::{
 
 use clap::Args;
 use serde_json::json;
+use swarmmq_admin::{
+    recovery::ShardRecovery,
+    request::AdminRequest,
+    response::AdminResponse,
+    status::{NodeState, StatusReport},
+};
 use swarmmq_client::{Error, Options, SwarmMq};
 use swarmmq_protocol::{
-    admin::{AdminRequest, AdminResponse, NodeState, ShardRecovery, StatusReport},
     error::Code,
     id::{NodeId, ShardId},
 };
@@ -34,7 +39,7 @@ use crate::support::{
     signals,
 };
 
-/// Role bit of `store` in [`NodeStatus::roles`](swarmmq_protocol::admin::NodeStatus): the node
+/// Role bit of `store` in [`NodeStatus::roles`](swarmmq_admin::status::NodeStatus): the node
 /// holds replicas.
 const STORE: u8 = 4;
 /// A node that does not answer in this time counts as not running.

@@ -12,16 +12,18 @@ use std::{
 
 use clap::{ArgGroup, Args};
 use serde_json::{Value, json};
+use swarmmq_admin::{
+    address::{AddressInfo, Settings},
+    group::size,
+    history::{Deletion, DeletionCause},
+};
 use swarmmq_backup::{Repository, RestorePoint, Undone};
 use swarmmq_client::{
     Address, AdminRequest, AdminResponse, Code, Error, GroupName, Message, Order, ProducerOptions,
     Receipt, SwarmMq, WallTime,
-    admin::{AddressInfo, Settings},
 };
 use swarmmq_protocol::{
     envelope,
-    group::size,
-    history::{Deletion, DeletionCause},
     id::{DedupHash, MessageId},
     limits::DEDUP_WINDOW_MIN,
     mac::{MacKey, dedup_hash},

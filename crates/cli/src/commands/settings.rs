@@ -2,10 +2,8 @@
 
 use clap::Subcommand;
 use serde_json::json;
-use swarmmq_client::{
-    AdminRequest, AdminResponse, SwarmMq,
-    policy::{Setting, SettingError},
-};
+use swarmmq_admin::settings::{Setting, SettingError};
+use swarmmq_client::{AdminRequest, AdminResponse, SwarmMq};
 
 use crate::support::{
     consent::Consent,

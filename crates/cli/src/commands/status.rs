@@ -4,9 +4,13 @@
 use std::time::Duration;
 
 use clap::Args;
+use swarmmq_admin::{
+    request::AdminRequest,
+    response::AdminResponse,
+    status::{self, NodeState, Severity, StatusReport},
+};
 use swarmmq_client::Options;
 use swarmmq_protocol::{
-    admin::{self, AdminRequest, AdminResponse, NodeState, Severity, StatusReport},
     id::{NodeId, ShardId},
     time::WallTime,
 };
@@ -148,7 +152,7 @@ fn name_running(view: &mut Probe, running: &[(String, Probe)]) {
             (format!("{}; it sends its clients on", availability.reason), repair)
         };
         let what = format!("node {} runs, but cannot reach {}", node.0, names(&unreached));
-        let mut problem = admin::Problem {
+        let mut problem = status::Problem {
             severity: Severity::Degraded,
             node: Some(node),
             what,
@@ -158,7 +162,7 @@ fn name_running(view: &mut Probe, running: &[(String, Probe)]) {
         if let Some(fenced) = report.problems.first().filter(|_| availability.is_fenced) {
             problem = fenced.clone();
         }
-        let is_absence = |known: &&mut admin::Problem| {
+        let is_absence = |known: &&mut status::Problem| {
             known.what.ends_with(" cannot be reached") && known.node.is_none_or(|it| it == node)
                 || known.node == Some(node) && known.what.contains(" is lost")
         };

@@ -3,14 +3,15 @@
 use std::{io::IsTerminal as _, time::Duration};
 
 use clap::Args;
-use swarmmq_client::SwarmMq;
-use swarmmq_protocol::{
-    admin::{AdminRequest, AdminResponse},
+use swarmmq_admin::{
     histogram::Histogram,
     history::{LinkState, path_text, time_text, value::Value as _},
     overview::{AddressOverview, GroupOverview, NodeOverview, Overview},
-    time::rfc3339,
+    request::AdminRequest,
+    response::AdminResponse,
 };
+use swarmmq_client::SwarmMq;
+use swarmmq_protocol::time::rfc3339;
 
 use crate::support::{
     discover::{CONNECT_TIME_MAX, Target},

@@ -4,10 +4,12 @@ use std::{collections::BTreeSet, time::Duration};
 
 use clap::Args;
 use serde_json::{Value, json};
-use swarmmq_protocol::{
+use swarmmq_admin::{
     history::{DeletionCause, Event, Filter, Kind, Trace, TraceStep, path_text, time_text},
-    id::{MessageId, NodeId, Offset, ShardId},
     route::RouteWhy,
+};
+use swarmmq_protocol::{
+    id::{MessageId, NodeId, Offset, ShardId},
     time::{WallTime, rfc3339},
 };
 

@@ -2,7 +2,7 @@
 //!
 //! Nodes of a local cluster are replaced by this command. For others it says what to do on which
 //! machine, and watches. Every step can be undone until `upgrade finalize`
-//! ([`swarmmq_protocol::format`]).
+//! ([`swarmmq_admin::format`]).
 
 use std::{
     path::{Path, PathBuf},
@@ -12,11 +12,11 @@ use std::{
 
 use clap::Subcommand;
 use serde_json::json;
-use swarmmq_client::{AdminRequest, AdminResponse, SwarmMq};
-use swarmmq_protocol::{
-    admin::{NodeState, Problem, StatusReport},
+use swarmmq_admin::{
     format::Formats,
+    status::{NodeState, Problem, StatusReport},
 };
+use swarmmq_client::{AdminRequest, AdminResponse, SwarmMq};
 use swarmmq_server::VERSION;
 use tokio::time::{Instant, sleep};
 

@@ -1,11 +1,8 @@
 //! Parses addresses, counts their messages, and deletes after saying how many.
 
+use swarmmq_admin::{address::AddressInfo, request::AdminRequest, response::AdminResponse};
 use swarmmq_client::SwarmMq;
-use swarmmq_protocol::{
-    admin::{AddressInfo, AdminRequest, AdminResponse},
-    error::Code,
-    id::Address,
-};
+use swarmmq_protocol::{error::Code, id::Address};
 
 use super::{
     consent::Consent,

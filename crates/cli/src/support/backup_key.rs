@@ -6,8 +6,8 @@ use std::path::Path;
 use clap::Args;
 use swarmmq_client::{AdminRequest, AdminResponse};
 use swarmmq_protocol::{
-    access::ROOT,
     mac::{BackupKey, MacKey},
+    principal::ROOT,
 };
 use swarmmq_seal::ClientKeyring;
 use swarmmq_server::RestorePlan;

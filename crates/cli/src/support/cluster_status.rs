@@ -1,11 +1,13 @@
 //! The status of a cluster as it is printed: state, nodes, shards and problems.
 
 use serde::Serialize;
-use swarmmq_client::{Error, SwarmMq};
-use swarmmq_protocol::{
-    admin::{self, AdminRequest, AdminResponse, ClusterState, StatusReport},
-    error::Code,
+use swarmmq_admin::{
+    request::AdminRequest,
+    response::AdminResponse,
+    status::{self, ClusterState, StatusReport},
 };
+use swarmmq_client::{Error, SwarmMq};
+use swarmmq_protocol::error::Code;
 
 use super::output::{Failure, print_line, table};
 
@@ -148,7 +150,7 @@ impl Status {
             let view = self.seen_by.map(|node| format!(", as node {node} sees it"));
             print_line(format!("cluster {cluster}{}", view.unwrap_or_default()));
             let replicas = self.shards.iter().map(|shard| shard.replicas.len()).min();
-            let is_listed = self.problems.iter().any(|it| it.what == admin::Problem::ONE_COPY);
+            let is_listed = self.problems.iter().any(|it| it.what == status::Problem::ONE_COPY);
             if self.nodes.len() > 1 && replicas == Some(1) && !is_listed {
                 print_line(
                     "each message is stored on one node only: losing its disk loses messages; with three nodes there are three replicas",
@@ -212,14 +214,10 @@ pub(crate) async fn problem(client: &SwarmMq) -> String {
 
 #[cfg(test)]
 mod tests {
-    use swarmmq_protocol::{
-        admin::NodeState,
-        id::{NodeId, ShardId},
-    };
-    use swarmmq_protocol::{
-        admin::{NodeStatus, ShardStatus},
-        id::{ClusterId, Term},
-    };
+    use swarmmq_admin::status::NodeState;
+    use swarmmq_admin::status::{NodeStatus, ShardStatus};
+    use swarmmq_protocol::id::{ClusterId, Term};
+    use swarmmq_protocol::id::{NodeId, ShardId};
 
     use super::*;
 

@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use clap::Args;
 use serde::Serialize;
+use swarmmq_admin::{
+    address::GroupInfo, group::Lifetime, request::AdminRequest, response::AdminResponse,
+};
 use swarmmq_client::{Error, SwarmMq};
 use swarmmq_protocol::{
-    admin::{AdminRequest, AdminResponse, GroupInfo},
     error::Code,
     frame::StartAt,
-    group::Lifetime,
     id::{Address, GroupName},
 };
 

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
+use swarmmq_admin::{access::AccessRequest, join_token::JoinToken, request::AdminRequest};
 use swarmmq_client::SwarmMq;
-use swarmmq_protocol::{
-    access::AccessRequest, admin::AdminRequest, id::NodeId, join_token::JoinToken,
-};
+use swarmmq_protocol::id::NodeId;
 use zeroize::Zeroizing;
 
 use super::{output::Outcomes, random};

@@ -56,7 +56,7 @@ pub(crate) fn of_root(directory: &Path) -> Outcomes<ClientKeyring> {
     let hint = "give the directory with root's client.keyring with --keys-from";
     let keyring = crate::support::discover::load_keyring(&path)
         .map_err(|failure| Failure { hint: hint.into(), ..failure })?;
-    if !swarmmq_protocol::access::is_root(keyring.principal()) {
+    if !swarmmq_protocol::principal::is_root(keyring.principal()) {
         return Err(Failure::usage(
             format!("{path} is the keyring of {}", keyring.principal()),
             hint,

@@ -13,7 +13,7 @@ use rustix::{
     io::Errno,
 };
 use serde::Serialize;
-use swarmmq_protocol::group::size;
+use swarmmq_admin::group::size;
 use swarmmq_server::StartError;
 
 /// The first error of a write to standard output, other than a closed pipe.

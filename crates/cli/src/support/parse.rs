@@ -7,8 +7,8 @@ use std::{
 };
 
 use swarmmq_protocol::{
-    admin::Order,
     frame::StartAt,
+    order::Order,
     size::parse_size,
     time::{WallTime, parse_duration, parse_rfc3339},
 };

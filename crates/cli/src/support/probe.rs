@@ -3,8 +3,10 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use swarmmq_admin::{
+    recovery::NodeIdentity, request::AdminRequest, response::AdminResponse, status::StatusReport,
+};
 use swarmmq_client::{Options, SwarmMq};
-use swarmmq_protocol::admin::{AdminRequest, AdminResponse, NodeIdentity, StatusReport};
 use tokio::{io::AsyncReadExt, net::TcpStream, task::JoinSet, time::timeout};
 
 use super::{output::Outcomes, reasons::unexpected};

@@ -1,6 +1,6 @@
 //! Words for the cost of a route and the reason for it.
 
-use swarmmq_protocol::route::RouteWhy;
+use swarmmq_admin::route::RouteWhy;
 
 pub(crate) fn ms(us: u64) -> f64 {
     us as f64 / 1_000.0

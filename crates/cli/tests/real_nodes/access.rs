@@ -9,18 +9,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{
-    cluster::{self, Dev, Running, SWARMMQ, column, errors, exits, fails, last, ok, until},
-    machine::free_address,
-};
 use bytes::BytesMut;
 use serde_json::Value;
 use swarmmq_client::{ClientKeyring, Message, Options, ProducerOptions, SwarmMq};
 use swarmmq_protocol::{
     error::Code,
     frame::FrameReader,
+    handshake::{ClientHandshake, HandshakeError},
     mac::MacKey,
-    session::handshake::{ClientHandshake, HandshakeError},
+};
+
+use crate::{
+    cluster::{self, Dev, Running, SWARMMQ, column, errors, exits, fails, last, ok, until},
+    machine::free_address,
 };
 
 /// Upper time limit for every step of these tests.

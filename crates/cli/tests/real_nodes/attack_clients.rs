@@ -8,13 +8,14 @@ use std::{fs, path::Path, time::Duration};
 
 use bytes::BytesMut;
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
+use swarmmq_admin::frame::Frame;
 use swarmmq_protocol::{
-    admin::Order,
     envelope::{admission_mac, split_sealed},
     error::{Code, Outcome},
-    frame::{FRAME_HEADER_BYTES, Frame, FrameKind, Resolve},
+    frame::{FRAME_HEADER_BYTES, FrameKind, Resolve},
     id::{Address, ProducerId},
     limits::{FRAME_BYTES_MAX, MAC_BYTES, SEQUENCE_MAX, TAG_BYTES, UNAUTHENTICATED_BYTES_MAX},
+    order::Order,
 };
 use swarmmq_seal::{ClientKeyring, OpenError, Opener};
 

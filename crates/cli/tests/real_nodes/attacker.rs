@@ -9,13 +9,14 @@ use std::{
 };
 
 use bytes::BytesMut;
+use swarmmq_admin::frame::Frame;
 use swarmmq_protocol::{
-    admin::Order,
     error::{Code, Outcome},
-    frame::{Frame, FrameReader, OpenSession, Publish, Published, Resolve},
+    frame::{FrameReader, OpenSession, Publish, Published, Resolve},
+    handshake::{ClientHandshake, HandshakeError},
     id::{Address, ProducerEpoch, ProducerId, Salt, Sequence, ShardId},
     mac::MacKey,
-    session::handshake::{ClientHandshake, HandshakeError},
+    order::Order,
     time::WallTime,
 };
 use swarmmq_seal::{ClientKeyring, Draft, Sealer};

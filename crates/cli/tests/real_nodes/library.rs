@@ -6,15 +6,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use swarmmq_admin::{request::AdminRequest, response::AdminResponse};
 use swarmmq_client::{
     KeyLimits, LeaseReceipt, Message, Options, ProducerOptions, PullId, ReceiptStatus,
     SubscribeOptions, SwarmMq,
 };
-use swarmmq_protocol::{
-    admin::{AdminRequest, AdminResponse, Order},
-    id::Address,
-    time::WallTime,
-};
+use swarmmq_protocol::{id::Address, order::Order, time::WallTime};
 use swarmmq_seal::ClientKeyring;
 
 use crate::cluster::Dev;

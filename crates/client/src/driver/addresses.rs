@@ -8,10 +8,10 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::BytesMut;
 use swarmmq_protocol::{
-    admin::Order,
     error::{Code, Outcome},
     frame::{self, Resolve, Resolved, Response},
     id::Address,
+    order::Order,
     time::Instant,
 };
 
@@ -154,7 +154,8 @@ impl Addresses {
 
 #[cfg(test)]
 mod tests {
-    use swarmmq_protocol::frame::{Frame, FrameReader};
+    use swarmmq_admin::frame::Frame;
+    use swarmmq_protocol::frame::FrameReader;
 
     use super::*;
 

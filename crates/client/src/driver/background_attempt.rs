@@ -1,6 +1,7 @@
 //! A connection attempt in the background, while the gateway connection is in use.
 
-use swarmmq_protocol::session::{handshake::ClientReady, reconnect::Attempt};
+use swarmmq_protocol::handshake::ClientReady;
+use swarmmq_session::reconnect::Attempt;
 use tokio::task::JoinSet;
 
 use crate::{

@@ -6,10 +6,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use swarmmq_admin::{group::GroupRequest, request::AdminRequest, response::AdminResponse};
 use swarmmq_protocol::{
-    admin::{AdminRequest, AdminResponse},
     error::Code,
-    group::GroupRequest,
     id::Address,
     time::{Instant, WallTime},
 };

@@ -19,10 +19,12 @@ use swarmmq_protocol::{
         Unsubscribe,
     },
     id::{Address, Attempt, ConsumerId, GroupName, KeyId, ShardId},
-    session::consumer::{self, ConsumerConfig, Delivery, Handout, SettleResolution, SettleResult},
     time::Instant,
 };
 use swarmmq_seal::{ClientKeyring, OpenError, Opened, Opener};
+use swarmmq_session::consumer::{
+    self, ConsumerConfig, Delivery, Handout, SettleResolution, SettleResult,
+};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::{

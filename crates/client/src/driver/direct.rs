@@ -13,12 +13,12 @@ use bytes::Bytes;
 use swarmmq_protocol::{
     frame::{self, FrameHeader, Leaders, Pong},
     id::{ClusterId, NodeId},
-    session::{
-        direct_pool::{Action, DirectPool},
-        keepalive::{self, Timeouts},
-        producer_connections::Via,
-    },
     time::Instant,
+};
+use swarmmq_session::{
+    direct_pool::{Action, DirectPool},
+    keepalive::{self, Timeouts},
+    producer_connections::Via,
 };
 use tokio::task::JoinSet;
 

@@ -4,13 +4,13 @@
 //! move happens when no request is pending and no message is held.
 
 use swarmmq_protocol::{
+    handshake::ClientReady,
     id::{NodeId, ShardId},
-    session::{
-        gateway_selection::GatewaySelector,
-        handshake::ClientReady,
-        reconnect::{ATTEMPT_TIMEOUT, Attempt, Reconnect},
-    },
     time::Instant,
+};
+use swarmmq_session::{
+    gateway_selection::GatewaySelector,
+    reconnect::{ATTEMPT_TIMEOUT, Attempt, Reconnect},
 };
 
 use super::background_attempt::{BackgroundAttempt, ConnectResult};

@@ -22,17 +22,18 @@ mod tags;
 use std::{pin::pin, time::Duration};
 
 use bytes::{Bytes, BytesMut};
+use swarmmq_admin::frame::Frame;
 use swarmmq_protocol::{
     error::{Code, Outcome},
-    frame::{self, Frame, FrameHeader, FrameKind, Leaders, Response, WatchLeaders},
+    frame::{self, FrameHeader, FrameKind, Leaders, Response, WatchLeaders},
+    handshake::ClientReady,
     id::{ClusterId, NodeId, ShardId},
-    session::{
-        handshake::ClientReady,
-        keepalive::Action,
-        producer_connections::Via,
-        quorum_search::QuorumSearch,
-        reconnect::{Attempt, GiveUp, Reconnect, ReconnectConfig, Step},
-    },
+};
+use swarmmq_session::{
+    keepalive::Action,
+    producer_connections::Via,
+    quorum_search::QuorumSearch,
+    reconnect::{Attempt, GiveUp, Reconnect, ReconnectConfig, Step},
 };
 use tokio::{
     sync::{mpsc, oneshot},
@@ -50,6 +51,13 @@ use self::{
     requests::Requests,
     tags::{Owner, Tags},
 };
+use crate::{
+    ClientKeyring, ConnectionState, Error, KeyringState, Options, ProducerOptions,
+    connection::{Access, ConnectError, Connection},
+    events::StateSender,
+    producer::Submission,
+};
+
 pub(crate) use self::{
     clock::{Clock, after},
     consumers::{OUTBOX_MESSAGES, Settlement, Subscription},
@@ -57,12 +65,6 @@ pub(crate) use self::{
     outbox::TakenCounter,
     producers::Identity,
     requests::{PullCall, Reply, Request},
-};
-use crate::{
-    ClientKeyring, ConnectionState, Error, KeyringState, Options, ProducerOptions,
-    connection::{Access, ConnectError, Connection},
-    events::StateSender,
-    producer::Submission,
 };
 
 /// Largest number of commands taken before the sessions write their output.
@@ -96,7 +98,7 @@ pub(crate) enum Command {
     /// The program wants to follow the lease of a message of this consumer.
     WatchLease {
         number: u64,
-        handout: swarmmq_protocol::session::consumer::Handout,
+        handout: swarmmq_session::consumer::Handout,
         reply: oneshot::Sender<crate::Lease>,
     },
     CloseConsumer {

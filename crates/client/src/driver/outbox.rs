@@ -12,10 +12,8 @@ use std::{
     time::Duration,
 };
 
-use swarmmq_protocol::{
-    session::consumer::{Consumer, Handout},
-    time::Instant,
-};
+use swarmmq_protocol::time::Instant;
+use swarmmq_session::consumer::{Consumer, Handout};
 
 /// Pause between reads of the counter while a program takes messages.
 const POLL_PAUSE: Duration = Duration::from_millis(5);

@@ -21,13 +21,13 @@ use swarmmq_protocol::{
     limits::{ADDRESS_BYTES_MAX, MAC_BYTES, PLAINTEXT_FRAMING_BYTES_MAX, SHARDS_MAX, TAG_BYTES},
     mac,
     policy::Routing,
-    session::{
-        producer::{self, ProducerConfig, Resolution, SendResult},
-        producer_connections::{Connections, Via},
-    },
     time::{Instant, WallTime},
 };
 use swarmmq_seal::{ClientKeyring, Draft, KeyLimits, SESSION_MESSAGES_MAX, Sealer, UserHeader};
+use swarmmq_session::{
+    producer::{self, ProducerConfig, Resolution, SendResult},
+    producer_connections::{Connections, Via},
+};
 use tokio::sync::oneshot;
 
 use super::{Tags, addresses::Addresses, clock::Clock, quorum::during, respond};
@@ -740,9 +740,10 @@ fn sealed_bytes_max(message: &Message) -> usize {
 mod tests {
     use std::sync::Arc;
 
+    use swarmmq_admin::frame::Frame;
     use swarmmq_protocol::{
         error::Outcome,
-        frame::{Frame, FrameReader, PublishedRun},
+        frame::{FrameReader, PublishedRun},
         time::WallTime,
     };
     use tokio::sync::Semaphore;

@@ -5,14 +5,10 @@
 
 use std::time::Duration;
 
-use swarmmq_protocol::{
-    frame::Availability,
-    generation,
-    id::ShardId,
-    session::{
-        quorum_search::Needs,
-        reconnect::{ATTEMPT_TIMEOUT, Attempt},
-    },
+use swarmmq_protocol::{frame::Availability, generation, id::ShardId};
+use swarmmq_session::{
+    quorum_search::Needs,
+    reconnect::{ATTEMPT_TIMEOUT, Attempt},
 };
 use tokio::time::Instant;
 

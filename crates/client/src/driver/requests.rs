@@ -11,17 +11,17 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
+use swarmmq_admin::{
+    access::AccessRequest, dead_letter::DeadLetterRequest, frame::Admin, group::GroupRequest,
+    request::AdminRequest, response::AdminResponse,
+};
 use swarmmq_protocol::{
-    access::AccessRequest,
-    admin::{AdminRequest, AdminResponse},
-    dead_letter::DeadLetterRequest,
     envelope,
     error::{Code, Outcome},
     frame::{
-        self, Admin, CancelPull, LeaseReceipt, Peek, Peeked, Pull, Pulled, Resolve, Resolved,
-        Response, SettleAction, SettleReceipt,
+        self, CancelPull, LeaseReceipt, Peek, Peeked, Pull, Pulled, Resolve, Resolved, Response,
+        SettleAction, SettleReceipt,
     },
-    group::GroupRequest,
     id::{Address, Attempt, ClusterId, Offset, ShardId},
     time::Instant,
 };

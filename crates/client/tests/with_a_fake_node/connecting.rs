@@ -2,12 +2,13 @@
 
 use std::time::{Duration, Instant};
 
+use swarmmq_admin::frame::Frame;
 use swarmmq_client::{
     ClusterId, Code, ConnectionState, Error, Message, Options, Outcome, ProducerOptions,
     SubscribeOptions, SwarmMq,
 };
 use swarmmq_protocol::{
-    frame::{Availability, Frame, GoAway, Leaders, Pong},
+    frame::{Availability, GoAway, Leaders, Pong},
     id::{NodeId, ShardId},
 };
 use tokio::io::AsyncReadExt;

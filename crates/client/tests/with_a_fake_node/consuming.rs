@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use swarmmq_admin::frame::Frame;
 use swarmmq_client::{
     Code, Consumer, Error, Outcome, Received, StartAt, SubscribeOptions, SwarmMq, Unopened,
 };
 use swarmmq_protocol::{
-    frame::{Frame, Held, LeaseLost, Refused, SettleAction},
+    frame::{Held, LeaseLost, Refused, SettleAction},
     id::{Attempt, Offset, ShardId},
 };
 

@@ -2,10 +2,11 @@
 
 use std::time::Instant;
 
+use swarmmq_admin::frame::Frame;
 use swarmmq_client::{Address, Message, Pending, Producer, ProducerOptions, SwarmMq};
 use swarmmq_protocol::{
     error::Code,
-    frame::{Frame, GoAway, Leaders},
+    frame::{GoAway, Leaders},
     id::NodeId,
 };
 

@@ -3,19 +3,20 @@
 use std::{future::Future, time::Duration};
 
 use bytes::{Bytes, BytesMut};
+use swarmmq_admin::frame::Frame;
 use swarmmq_client::{ClientKeyring, Options, SwarmMq, Trust};
 use swarmmq_protocol::{
-    admin::Order,
     error::{Code, Outcome},
     frame::{
-        self, Body, Deliver, DeliverItem, Frame, FrameReader, Publish, Published, PublishedRun,
-        Resolved, Response, Settle, Settled, SettledRun, Subscribe, Subscribed,
+        self, Body, Deliver, DeliverItem, FrameReader, Publish, Published, PublishedRun, Resolved,
+        Response, Settle, Settled, SettledRun, Subscribe, Subscribed,
     },
+    handshake::{Candidates, ServerHandshake},
     id::{
         Address, Attempt, ClusterId, NodeId, Offset, ProducerEpoch, ProducerId, Salt, Sequence,
         ShardId, Term,
     },
-    session::handshake::{Candidates, ServerHandshake},
+    order::Order,
     shard_set::ShardSet,
     time::WallTime,
 };

@@ -1,10 +1,11 @@
 //! Gateway selection: the gateway connection moves to the leader of the consumed shards, only when
 //! this disturbs nothing.
 
+use swarmmq_admin::frame::Frame;
 use swarmmq_client::{Consumer, SubscribeOptions, SwarmMq};
 use swarmmq_protocol::{
     error::Outcome,
-    frame::{Frame, Leaders, Unsubscribe},
+    frame::{Leaders, Unsubscribe},
     id::NodeId,
 };
 

@@ -2,10 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use swarmmq_admin::frame::Frame;
 use swarmmq_client::{Message, ProducerOptions, SubscribeOptions};
 use swarmmq_protocol::{
     error::Code,
-    frame::{Frame, Leaders, Pong},
+    frame::{Leaders, Pong},
     id::NodeId,
 };
 use tokio::io::AsyncReadExt;

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use swarmmq_admin::frame::Frame;
 use swarmmq_client::{
     Code, Error, Message, Order, Outcome, Pending, Producer, ProducerOptions, SwarmMq,
 };
-use swarmmq_protocol::frame::{Frame, Published, PublishedRun};
+use swarmmq_protocol::frame::{Published, PublishedRun};
 
 use super::fake::{FakeNode, Peer, soon};
 

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use swarmmq_admin::frame::{AdminReply, Frame};
 use swarmmq_client::{Address, AdminRequest, AdminResponse, Code, Error, Order, Outcome, SwarmMq};
 use swarmmq_protocol::{
-    frame::{AdminReply, Frame, Peeked, PeekedItem},
+    frame::{Peeked, PeekedItem},
     id::Offset,
 };
 

@@ -1,7 +1,8 @@
 //! Time and restarts of the test cluster, and the connection states that they cause.
 
+use swarmmq_admin::request::AdminRequest;
 use swarmmq_client::{Address, AddressOptions, ConnectionState, Message, Order};
-use swarmmq_protocol::{access::PrincipalName, admin::AdminRequest};
+use swarmmq_protocol::principal::PrincipalName;
 use swarmmq_testing::TestCluster;
 use tokio::time::Instant;
 

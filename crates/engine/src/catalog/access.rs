@@ -8,11 +8,12 @@
 
 use std::collections::BTreeMap;
 
+use swarmmq_admin::access::{Pattern, Quota, Quotas, Rule, Rules, Verb};
 use swarmmq_protocol::{
-    access::{Pattern, PrincipalName, Quota, Quotas, Rule, Rules, Verb},
     error::Code,
     id::{Address, GroupName, NodeId, ProducerName},
     limits::{JOIN_TOKENS_MAX, PRINCIPALS_MAX, RULES_MAX},
+    principal::PrincipalName,
     time::WallTime,
 };
 

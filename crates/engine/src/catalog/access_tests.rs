@@ -1,6 +1,7 @@
 //! Tests of access control in the catalog: principals, quotas, ownership and join tokens.
 
-use swarmmq_protocol::{admin::Order, group::Lifetime};
+use swarmmq_admin::group::Lifetime;
+use swarmmq_protocol::order::Order;
 
 use super::*;
 use crate::catalog::{

@@ -2,13 +2,12 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use swarmmq_admin::{group::Lifetime, settings::Setting};
 use swarmmq_protocol::{
-    admin::Order,
     frame::StartAt,
-    group::Lifetime,
     id::{Address, GroupName, ProducerName, ShardId},
     limits::{ATTEMPTS_MAX, DEDUP_WINDOW, LEASE, SHARDS_MAX},
-    policy::Setting,
+    order::Order,
     shard_set::ShardSet,
     time::WallTime,
 };

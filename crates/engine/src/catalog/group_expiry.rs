@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-use swarmmq_protocol::{group::Lifetime, time::WallTime};
+use swarmmq_admin::group::Lifetime;
+use swarmmq_protocol::time::WallTime;
 
 use crate::codec::{Malformed, Reader};
 

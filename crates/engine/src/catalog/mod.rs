@@ -16,18 +16,21 @@ use std::{
     time::Duration,
 };
 
-use swarmmq_protocol::{
-    access::PrincipalName,
-    admin::Order,
-    error::Code,
+use swarmmq_admin::{
     group::Lifetime,
+    overrides::{Avoided, Subject},
+    settings::{HistorySettings, Setting},
+};
+use swarmmq_protocol::{
+    error::Code,
     id::{Address, GroupName, ProducerEpoch, ProducerName, ShardId},
     limits::{
         ADDRESSES_MAX, DEDUP_KEYS_PER_SHARD_MAX, GROUPS_PER_ADDRESS_MAX, LEASE_TOTAL_MAX,
         PRODUCER_NAMES_MAX,
     },
-    overrides::{Avoided, Subject},
-    policy::{HistorySettings, Routing, Setting},
+    order::Order,
+    policy::Routing,
+    principal::PrincipalName,
     shard_set::ShardSet,
     time::WallTime,
 };
@@ -113,8 +116,8 @@ pub struct Catalog {
     pub dedup_keys_max: Option<u32>,
     /// How long a jump of the wall clocks must last. `None`: [`CLOCK_GRACE`].
     pub clock_grace: Option<Duration>,
-    /// Name and value of each setting that was set, as its entry had them. Snapshots store these, so
-    /// they keep the settings of a later release too.
+    /// Name and value of each setting that was set, as its entry had them. Snapshots store these,
+    /// so they keep the settings of a later release too.
     pub(crate) settings_set: BTreeMap<String, String>,
     /// What the wall clocks showed when an operator last confirmed them.
     pub clock_accepted: WallTime,
@@ -175,7 +178,8 @@ impl Catalog {
                 self.restricted = self.restricted_with(Subject::Placement, is_on).collect()
             }
             Setting::RebuildAfter(time) => self.members.rebuild_after = time,
-            Setting::Policy(_) | Setting::Cohort(_) => self.routing = self.routing.with(setting),
+            Setting::Policy(policy) => self.routing.policy = policy,
+            Setting::Cohort(cohort) => self.routing.cohort = cohort,
         }
         Outcome::Done
     }
@@ -639,8 +643,8 @@ mod tests {
             catalog.apply(WallTime(1), &set("routing.cohort", "p2c-ewma:50")),
             Outcome::Done
         );
-        let values = catalog.routing.settings().map(|setting| setting.value());
-        assert_eq!(values, ["round-robin", "p2c-ewma:50"]);
+        let values = catalog.settings().map(|setting| setting.value());
+        assert_eq!(values[..2], ["round-robin", "p2c-ewma:50"]);
     }
 
     #[test]

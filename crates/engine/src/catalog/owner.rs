@@ -1,9 +1,9 @@
 //! The principal that a producer, and so a message, belongs to.
 
 use swarmmq_protocol::{
-    access::PrincipalName,
     id::ProducerId,
     mac::{self, OWNER_SHIFT},
+    principal::PrincipalName,
 };
 
 /// The principal that a producer belongs to: the first 48 bits of its id. Nodes have checked them

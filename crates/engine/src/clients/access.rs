@@ -7,17 +7,22 @@
 //! Rules limit what a node accepts. They do not prove who wrote a message; only the holders of its
 //! keys can check that.
 
-use swarmmq_protocol::{
-    access::{PrincipalInfo, PrincipalName, Quota, Rules, Verb, is_root},
-    admin::{AdminRequest, AdminResponse},
+use swarmmq_admin::{
+    access::{PrincipalInfo, Quota, Rules, Verb},
     dead_letter::DeadLetterRequest,
-    error::{Code, Outcome},
-    frame::{Frame, Refused, Settle, SettleAction, SettledRun},
+    frame::Frame,
     group::GroupRequest,
+    request::AdminRequest,
+    response::AdminResponse,
+};
+use swarmmq_protocol::{
+    error::{Code, Outcome},
+    frame::{Refused, Settle, SettleAction, SettledRun},
+    handshake::{Auth, Candidates, Proven},
     id::{Address, ProducerId},
     limits::PUBLISH_WINDOW_BYTES,
     mac::{self, MacKey, certified_key, principal_token},
-    session::handshake::{Auth, Candidates, Proven},
+    principal::{PrincipalName, is_root},
     time::Instant,
 };
 

@@ -3,19 +3,18 @@
 use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
+use swarmmq_admin::frame::Frame;
 use swarmmq_protocol::{
     codec::DecodeError,
     error::{Code, Outcome as MessageOutcome},
     frame::{
-        self, Availability, Body, Frame, FrameError, FrameHeader, FrameKind, GoAway, Pong, Publish,
+        self, Availability, Body, FrameError, FrameHeader, FrameKind, GoAway, Pong, Publish,
         Refused, Response as Reply,
     },
+    handshake::{HandshakeError, ServerHandshake},
     id::ShardId,
     limits::{SEALED_BYTES_MAX, SEQUENCE_MAX},
-    session::{
-        guard::Source,
-        handshake::{HandshakeError, ServerHandshake},
-    },
+    principal::Source,
 };
 
 use super::{

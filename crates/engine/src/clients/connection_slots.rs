@@ -8,11 +8,8 @@
 
 use std::collections::BTreeMap;
 
-use swarmmq_protocol::{
-    admin::{Problem, Severity},
-    error::Code,
-    session::handshake::Purpose,
-};
+use swarmmq_admin::status::{Problem, Severity};
+use swarmmq_protocol::{error::Code, handshake::Purpose};
 
 use super::Clients;
 use crate::{context::Context, messages::action::Identity, share::Share};

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
+use swarmmq_admin::group::ConsumerInfo;
 use swarmmq_protocol::{
-    group::ConsumerInfo,
     id::{Address, GroupName},
     time::{Instant, WallTime},
 };

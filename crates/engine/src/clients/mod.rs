@@ -15,7 +15,7 @@ mod subscriptions;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::BytesMut;
-use swarmmq_protocol::{session::guard::Guard, time::Instant};
+use swarmmq_protocol::time::Instant;
 
 use self::{
     connection::Connection, connection_slots::ConnectionSlots, leader_watchers::LeaderWatchers,
@@ -23,6 +23,7 @@ use self::{
 };
 use crate::{
     context::Context,
+    login_throttle::Guard,
     messages::{action::Completed, io::ConnectionId, purpose::Purpose},
     outcome::Outcome,
     replica::{Response, delivery::SubscriberId, set::ShardIndex},

@@ -7,9 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use swarmmq_protocol::{
-    access::PrincipalName,
     id::{ProducerEpoch, ProducerId, ProducerName},
     mac,
+    principal::PrincipalName,
 };
 
 use super::Clients;

@@ -11,13 +11,16 @@ use std::{
 };
 
 use bytes::Bytes;
+use swarmmq_admin::{
+    access::{Quota, Quotas},
+    status::{Problem, Severity},
+};
 use swarmmq_protocol::{
-    access::{PrincipalName, Quota, Quotas},
-    admin::{Problem, Severity},
     error::Code,
     frame::{Publish, Settle, SettleAction},
     id::{ProducerId, ShardId},
     limits::SUBSCRIPTIONS_PER_PRINCIPAL_MAX,
+    principal::PrincipalName,
     time::Instant,
 };
 

@@ -7,14 +7,17 @@
 
 use std::collections::BTreeMap;
 
-use swarmmq_protocol::{
-    access::{PrincipalName, Quota, ROOT},
-    admin::{Order, Problem, Severity},
+use swarmmq_admin::{
+    access::Quota,
     group::size,
+    status::{Problem, Severity},
+};
+use swarmmq_protocol::{
     id::{Address, NodeId, ProducerId},
     limits::{FRAME_BYTES_MAX, PRODUCERS_PER_SHARD_MAX},
     mac,
-    packet::Class,
+    order::Order,
+    principal::{PrincipalName, ROOT},
 };
 
 use super::Context;
@@ -25,6 +28,7 @@ use crate::{
     queues::usage::{GROUP_ENTRY_MEMORY_BYTES, GROUP_MEMORY_BYTES, Overdrawn, Usage, Usages},
     replica::Shard,
     share::Share,
+    wire::packet::Class,
     wording::shard_name,
 };
 

@@ -9,12 +9,11 @@ pub(crate) mod sessions;
 
 use std::collections::BTreeSet;
 
+use swarmmq_admin::overrides::Subject;
 use swarmmq_protocol::{
     error::Code,
     frame::Availability,
     id::{NodeId, ShardId},
-    overrides::Subject,
-    packet::Class,
     split_mix::mix,
     time::WallTime,
 };
@@ -31,6 +30,7 @@ use crate::{
     queues::clock::Doubt,
     replica::{Response, set::Shards},
     time::Now,
+    wire::packet::Class,
 };
 
 /// The time, the shards, and what all components may know. Each field has one component that

@@ -2,10 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use swarmmq_protocol::{id::NodeId, session::peer::PeerHello};
+use swarmmq_protocol::id::NodeId;
 
 use super::sessions::PeerSessions;
-use crate::messages::{io::Config, peer::Health};
+use crate::{
+    messages::{io::Config, peer::Health},
+    wire::handshake::PeerHello,
+};
 
 /// The other nodes that packets can reach, and what is known of their disks. Only `peers` changes
 /// it.

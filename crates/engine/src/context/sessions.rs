@@ -17,14 +17,15 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use swarmmq_protocol::{
-    id::NodeId,
-    packet::{Class, Packet, SessionId, process_tag},
-    session::peer::PeerHello,
-    time::Instant,
-};
+use swarmmq_protocol::{id::NodeId, time::Instant};
 
-use crate::messages::peer::PeerMessage;
+use crate::{
+    messages::peer::PeerMessage,
+    wire::{
+        handshake::PeerHello,
+        packet::{Class, Packet, SessionId, process_tag},
+    },
+};
 
 /// Pause between two reminders that a session is outdated.
 const REMIND_PAUSE: Duration = Duration::from_millis(50);
@@ -371,7 +372,7 @@ mod tests {
             gossip: String::new(),
             version: String::new(),
             key: PeerHello::NO_KEY,
-            formats: swarmmq_protocol::format::Formats::THIS_BUILD,
+            formats: swarmmq_admin::format::Formats::THIS_BUILD,
             format: 1,
             planned: 0,
             generations: Vec::new(),

@@ -5,13 +5,14 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use swarmmq_protocol::{id::NodeId, packet::Class, time::Instant};
+use swarmmq_protocol::{id::NodeId, time::Instant};
 
 use crate::{
     bug::Bug,
     context::Context,
     journal::{Batch, Command, Part, Stream},
     messages::peer::{HistoryMessage, PeerMessage},
+    wire::packet::Class,
 };
 
 /// Bytes pushed between two ticks. The others pull the rest at the speed of their links.

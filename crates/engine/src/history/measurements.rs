@@ -8,8 +8,8 @@ use std::{
     time::Duration,
 };
 
+use swarmmq_admin::history::{Body, GroupMeasurement, Measurement};
 use swarmmq_protocol::{
-    history::{Body, GroupMeasurement, Measurement},
     id::{Address, GroupName},
     time::{Instant, WallTime},
 };

@@ -13,15 +13,17 @@ mod recorder;
 
 use std::{collections::BTreeMap, time::Duration};
 
-use swarmmq_protocol::{
-    admin::{AdminResponse, Problem, Severity},
-    error::Code,
+use swarmmq_admin::{
     frame::AdminReply,
     history::{Body, EventId, Kind, Level, LinkState, Measurement, Query, Space},
-    id::NodeId,
     overrides::{Override, OverrideList},
-    packet::Class,
-    policy::Setting,
+    response::AdminResponse,
+    settings::Setting,
+    status::{Problem, Severity},
+};
+use swarmmq_protocol::{
+    error::Code,
+    id::NodeId,
     time::{Instant, WallTime},
 };
 
@@ -43,6 +45,7 @@ use crate::{
         peer::{HistoryMessage, PeerMessage},
     },
     time::Now,
+    wire::packet::Class,
 };
 
 /// Pause between two measurements. Changes of the view without a trigger are noticed then.

@@ -3,9 +3,11 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use swarmmq_protocol::{
-    admin::{NodeState, Problem, Severity, StatusReport},
+use swarmmq_admin::{
     history::{Body, FULL_VIEW_PAUSE, LinkState, View},
+    status::{NodeState, Problem, Severity, StatusReport},
+};
+use swarmmq_protocol::{
     id::{NodeId, ShardId},
     time::Instant,
 };

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
+use swarmmq_admin::history::{Body, Event, EventId, HybridTime, Origin, Space, VectorClock};
 use swarmmq_protocol::{
-    history::{Body, Event, EventId, HybridTime, Origin, Space, VectorClock},
     split_mix::mix,
     time::{Instant, WallTime},
 };

@@ -4,11 +4,11 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use swarmmq_protocol::{
+use swarmmq_admin::{
     history::{Event, Origin, Space, encode_events},
-    time::WallTime,
     values,
 };
+use swarmmq_protocol::time::WallTime;
 
 /// Largest batch, in bytes of its events.
 const BATCH_BYTES_MAX: usize = 1 << 20;

@@ -18,16 +18,19 @@ use std::{
     time::Duration,
 };
 
-use swarmmq_protocol::{
+use swarmmq_admin::{
     history::{Body, Event, Filter, Kind, Origin, Page, Query, Space, value::Value},
-    id::{ClusterId, NodeId},
     overrides::Override,
-    policy::HistorySettings,
+    settings::HistorySettings,
+};
+use swarmmq_protocol::{
+    id::{ClusterId, NodeId},
     split_mix::mix,
     time::WallTime,
 };
 
 use self::space::Segments;
+
 pub use self::{
     batch::{Batch, Part, Ranges, Stream, VersionVector},
     files::{Files, MemoryFiles},

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use swarmmq_protocol::history::{
+use swarmmq_admin::history::{
     Body, Cursor, Event, EventId, Filter, HybridTime, Kind, Page, Query, Space, VectorClock,
     decode_events, encode_events, in_causal_order,
 };

@@ -11,11 +11,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use swarmmq_protocol::{
+use swarmmq_admin::{
     history::{Origin, Space, value::Value},
-    time::WallTime,
     values,
 };
+use swarmmq_protocol::time::WallTime;
 
 use super::{Batch, Files, Ranges, Stream, VersionVector, is_rare};
 use crate::log::record::{self, ALIGN, Label, SegmentId};

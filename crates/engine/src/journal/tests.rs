@@ -1,7 +1,7 @@
 //! Tests of the journal on files in memory: exchange, damage, limits and queries.
 
 use proptest::prelude::*;
-use swarmmq_protocol::history::{
+use swarmmq_admin::history::{
     Cursor, Event, EventId, HybridTime, Measurement, VectorClock, decode_events,
 };
 

@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use swarmmq_protocol::{
     error::Code,
     id::{Address, Attempt, GroupName, NodeId, Offset},
-    packet::Class,
 };
 
 use super::Leader;
@@ -24,6 +23,7 @@ use crate::{
         delivery::{Delivered, Expired, Joining, SubscriberId},
         set::ShardIndex,
     },
+    wire::packet::Class,
 };
 
 /// Bytes of deliveries in one peer message. A single longer message is still sent.

@@ -2,7 +2,8 @@
 //! the shard, which handles them here.
 
 use bytes::BytesMut;
-use swarmmq_protocol::{dead_letter::DeadLetterRequest, error::Code};
+use swarmmq_admin::dead_letter::DeadLetterRequest;
+use swarmmq_protocol::error::Code;
 
 use super::Leader;
 use crate::{

@@ -15,7 +15,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use swarmmq_protocol::{
     error::Code,
     id::{Address, NodeId},
-    packet::Class,
     time::Instant,
 };
 
@@ -37,6 +36,7 @@ use crate::{
         Response, Shard, Ticket, Work, credit::Credits, delivery::SubscriberId, set::ShardIndex,
     },
     views::{addresses, backlog},
+    wire::packet::Class,
 };
 
 /// Receiver of a shard's response.

@@ -1,8 +1,8 @@
 //! Publishing at the leader: the checks that only the leader of a shard can make.
 
 use bytes::Bytes;
+use swarmmq_admin::access::Quota;
 use swarmmq_protocol::{
-    access::Quota,
     envelope,
     error::Code,
     id::{Address, DedupHash, KeyHash, NodeId, Offset, Sequence},

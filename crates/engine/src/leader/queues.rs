@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use swarmmq_protocol::{admin::Order, error::Code, id::Address, shard_set::ShardSet};
+use swarmmq_protocol::{error::Code, id::Address, order::Order, shard_set::ShardSet};
 
 use super::Leader;
 use crate::{

@@ -13,9 +13,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use swarmmq_protocol::{datagram::ProcessId, id::NodeId, time::Instant};
+use swarmmq_protocol::{id::NodeId, time::Instant};
 
 use super::signed_reports::{ACCUSED_MAX, Accusation};
+use crate::wire::datagram::ProcessId;
 
 /// Tolerated silence beyond the usual gap: pauses of 300 ms, plus the time until their end is
 /// heard.

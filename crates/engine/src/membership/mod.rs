@@ -17,7 +17,6 @@ use std::{
 
 use bytes::Bytes;
 use swarmmq_protocol::{
-    datagram::DatagramError,
     id::{ClusterId, NodeId},
     mac::DualKey,
     node_key::NodeSecret,
@@ -31,6 +30,7 @@ use self::{
     peer_states::{PeerState, PeerStates},
     signed_reports::{LinkReport, Load, Report, ReportContent, value_to_report},
 };
+use crate::wire::datagram::DatagramError;
 
 /// How long the last reported load of a node counts after the node was last heard. An unchanged
 /// load is not reported again, so the age of the report itself means nothing.

@@ -19,11 +19,12 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use swarmmq_protocol::{
     codec::{DecodeError, Reader, cut_at, put_name},
-    datagram::ProcessId,
     id::NodeId,
     limits::{DATAGRAM_DOCUMENT_BYTES_MAX, NODES_MAX},
     node_key::{NodeKey, NodeSecret, SIGNATURE_BYTES},
 };
+
+use crate::wire::datagram::ProcessId;
 
 /// Longest release name, in bytes.
 pub const RELEASE_BYTES_MAX: usize = 64;

@@ -7,17 +7,17 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::BytesMut;
-use swarmmq_protocol::{
-    access::{PrincipalName, ROOT},
-    error::{Code, Outcome},
+use swarmmq_admin::{
     export::ExportStep,
+    history,
+    overrides::{Override, OverrideList},
+};
+use swarmmq_protocol::{
+    error::{Code, Outcome},
     frame::{self, Body, Resolve, Response as Reply, Subscribe},
     generation::{Disk, Generation},
-    history,
     id::{Attempt, NodeId, Offset, Term},
-    overrides::{Override, OverrideList},
-    packet::Class,
-    session::guard::Source,
+    principal::{PrincipalName, ROOT, Source},
 };
 
 use super::{
@@ -29,7 +29,10 @@ use super::{
     recovery::Query,
     request::ShardRequest,
 };
-use crate::replica::{Response, Work, delivery::SubscriberId, set::ShardIndex};
+use crate::{
+    replica::{Response, Work, delivery::SubscriberId, set::ShardIndex},
+    wire::packet::Class,
+};
 
 /// The client that waits for the response to an operation.
 #[derive(Clone, Debug)]
@@ -46,7 +49,7 @@ pub(crate) struct Client {
 pub(crate) enum OperationRequest {
     Resolve(Resolve),
     Subscribe(Subscribe),
-    Admin(swarmmq_protocol::admin::AdminRequest),
+    Admin(swarmmq_admin::request::AdminRequest),
 }
 
 /// What a component wants done. `Node` passes it to another component.

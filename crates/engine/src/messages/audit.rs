@@ -1,6 +1,6 @@
 //! What the audit log says: refusals and changes.
 
-use swarmmq_protocol::{error::Code, id::NodeId, session::guard::Source, time::WallTime};
+use swarmmq_protocol::{error::Code, id::NodeId, principal::Source, time::WallTime};
 
 /// A refusal or a change.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -6,17 +6,13 @@
 use std::{net::IpAddr, time::Duration};
 
 use bytes::{Bytes, BytesMut};
+use swarmmq_admin::{format::Formats, history, status::Problem};
 use swarmmq_protocol::{
-    admin::Problem,
     error::Code,
-    format::Formats,
-    history,
-    id::ShardId,
-    id::{ClusterId, MessageId, NodeId},
+    id::{ClusterId, MessageId, NodeId, ShardId},
     mac::DualKey,
     node_key::NodeSecret,
-    packet::Packet,
-    session::{guard::Source, peer::PeerHello},
+    principal::Source,
     time::WallTime,
 };
 
@@ -24,6 +20,7 @@ use super::audit::AuditRecord;
 use crate::{
     journal,
     log::{Append, Position},
+    wire::{handshake::PeerHello, packet::Packet},
 };
 
 /// Id of a client connection, assigned by the shell that accepts it. Never reused within a process.

@@ -8,19 +8,19 @@
 //! dropped and counted.
 
 use bytes::{Bytes, BytesMut};
-use swarmmq_protocol::{
-    admin::Problem,
-    codec::DecodeError,
-    consensus::batch_bytes,
-    generation::Generation,
+use swarmmq_admin::{
     group::Backlog,
     history::{HybridTime, VectorClock},
-    id::{Address, Attempt, GroupName, NodeId, Offset, ShardId, Term},
     overrides::Override,
     overview::{AddressOverview, NodeReport},
-    packet::Class,
-    time::{Instant, WallTime},
+    status::Problem,
     values,
+};
+use swarmmq_protocol::{
+    codec::DecodeError,
+    generation::Generation,
+    id::{Address, Attempt, GroupName, NodeId, Offset, ShardId, Term},
+    time::{Instant, WallTime},
 };
 
 use super::{recovery::Query, request::ShardRequest};
@@ -36,6 +36,7 @@ use crate::{
         delivery::{Offer, Taken},
         snapshot_receiver::{Payload, SnapshotPart},
     },
+    wire::{consensus::batch_bytes, packet::Class},
 };
 
 /// A message that the leader delivers to the node of its consumer.
@@ -378,11 +379,11 @@ of_journal! { OverviewPart }
 
 #[cfg(test)]
 mod tests {
+    use crate::wire::consensus::{Message, MessageKind};
     use bytes::BufMut;
+    use swarmmq_admin::group::Keeper;
     use swarmmq_protocol::{
-        consensus::{Message, MessageKind},
         error::{Code, Outcome as MessageOutcome},
-        group::Keeper,
         id::{Address, GroupName},
     };
 

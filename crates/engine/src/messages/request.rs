@@ -2,14 +2,12 @@
 //! one node.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use swarmmq_admin::{dead_letter::DeadLetterRequest, export::ExportRequest};
 use swarmmq_protocol::{
-    admin::Order,
     codec::{DecodeError, Reader},
-    dead_letter::DeadLetterRequest,
-    export::ExportRequest,
     frame::{Peek, SettleAction, SettleItem},
     id::{Address, Attempt, ConsumerId, GroupName, Offset},
-    packet::Class,
+    order::Order,
     shard_set::ShardSet,
 };
 
@@ -21,6 +19,7 @@ use crate::{
     encoding::{Field, put_bytes, record, variants},
     queues::{consumer_group::Holder, event::Event, receipts::Take},
     replica::delivery::{Departure, PullRequest, PullStep},
+    wire::packet::Class,
 };
 
 /// A request to a shard's leader. The requester is the node of a client connection, or the leader's
@@ -196,8 +195,8 @@ impl Field for Owner {
 pub(crate) fn examples() -> Vec<ShardRequest> {
     use std::time::Duration;
 
+    use swarmmq_admin::export::ExportStep;
     use swarmmq_protocol::{
-        export::ExportStep,
         id::{NodeId, PullId, ShardId, Term},
         time::WallTime,
     };

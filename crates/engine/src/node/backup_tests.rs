@@ -1,6 +1,6 @@
 //! Tests of backups: copies of shards from their leaders, and new clusters from these copies.
 
-use swarmmq_protocol::export::{ExportPart, ExportRequest, ExportStep, LogRanges};
+use swarmmq_admin::export::{ExportPart, ExportRequest, ExportStep, LogRanges};
 
 use super::*;
 use crate::{

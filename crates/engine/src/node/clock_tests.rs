@@ -1,12 +1,8 @@
 //! Tests of nodes whose wall clocks are weeks off: log timestamps, leadership, publishing and
 //! recovery.
 
-use swarmmq_protocol::{
-    admin,
-    frame::StartAt,
-    group::{GroupRequest, Lifetime},
-    id::GroupName,
-};
+use swarmmq_admin::group::{GroupRequest, Lifetime};
+use swarmmq_protocol::{frame::StartAt, id::GroupName};
 
 use super::*;
 
@@ -99,7 +95,8 @@ impl Aging {
         let mut this = Self { cluster, count };
         this.admin(AdminRequest::ClockAccept);
         let (address, week) = (Address::parse("a").unwrap(), Duration::from_secs(7 * 86_400));
-        let settings = admin::Settings { min_age: Some(week), ..Default::default() };
+        let settings =
+            swarmmq_admin::address::Settings { min_age: Some(week), ..Default::default() };
         this.admin(AdminRequest::AddressCreate {
             address: address.clone(),
             order: Order::Total,

@@ -1,19 +1,15 @@
 //! Tests of several nodes over a simulated network without random faults: membership, elections,
 //! crashes and shard moves.
 
-use swarmmq_protocol::{
-    admin::NodeState,
-    frame::Availability,
-    generation::Generation,
-    packet::Class,
-    session::{handshake, peer::PeerHello},
-};
+use swarmmq_admin::status::NodeState;
+use swarmmq_protocol::{frame::Availability, generation::Generation, handshake};
 
 use super::*;
 use crate::{
     catalog::members::node_of,
     journal::{Journal, MemoryFiles},
     messages::peer::Health,
+    wire::{handshake::PeerHello, packet::Class},
 };
 
 struct Host {
@@ -82,7 +78,7 @@ impl Cluster {
             node,
             incarnation: 90 + u64::from(number),
             founder: number == 1,
-            formats: swarmmq_protocol::format::Formats::THIS_BUILD,
+            formats: swarmmq_admin::format::Formats::THIS_BUILD,
             roles,
             secret: NodeSecret::new([number as u8; 32]),
             seed: 7 + u64::from(number),

@@ -1,9 +1,7 @@
 //! Tests of a node that has reached its limit for client connections.
 
-use swarmmq_protocol::{
-    frame::AdminReply,
-    session::handshake::{Auth, Purpose},
-};
+use swarmmq_admin::frame::AdminReply;
+use swarmmq_protocol::handshake::{Auth, Purpose};
 
 use super::*;
 

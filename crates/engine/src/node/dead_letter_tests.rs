@@ -1,9 +1,10 @@
 //! Tests that list, redrive and purge dead letters on a single node.
 
-use swarmmq_protocol::{
+use swarmmq_admin::{
     dead_letter::{DeadLetterFilter, DeadLetterInfo, DeadLetterPage, DeadLetterRequest},
-    frame::{AdminReply, Unsubscribe},
+    frame::AdminReply,
 };
+use swarmmq_protocol::frame::Unsubscribe;
 
 use super::*;
 use crate::queues::queue::Queue;

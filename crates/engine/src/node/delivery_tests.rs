@@ -418,7 +418,7 @@ fn a_new_leader_waits_as_long_as_a_lease_was_granted_or_extended_for() {
         let item = world.deliveries(client).remove(0);
         let settings = Settings { lease: Some(Duration::from_secs(3)), ..Settings::default() };
         let set = AdminRequest::AddressSet { address: Address::parse("a").unwrap(), settings };
-        world.request(client, &Frame::Admin(swarmmq_protocol::frame::Admin(set)));
+        world.request(client, &Frame::Admin(swarmmq_admin::frame::Admin(set)));
         if let Some(duration) = extension {
             let extend = settle(1, &[&item], SettleAction::Extend { duration });
             assert_eq!(outcomes(world.request(client, &extend)), settled_ok(1));

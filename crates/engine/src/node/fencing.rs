@@ -2,14 +2,13 @@
 //! clients. `generations` and `reports/availability` decide.
 
 use bytes::Bytes;
+use swarmmq_admin::request::AdminRequest;
 use swarmmq_protocol::{
-    admin::AdminRequest,
     codec::DecodeError,
     error::Code,
     frame::Response,
     generation::{Disk, Generation},
     id::NodeId,
-    packet::Class,
 };
 
 use super::Node;
@@ -21,6 +20,7 @@ use crate::{
         peer::PeerMessage,
     },
     reports::availability,
+    wire::packet::Class,
 };
 
 /// Whether a fenced node carries out this request: it explains the state of the node, or ends it.

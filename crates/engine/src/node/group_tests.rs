@@ -1,7 +1,7 @@
 //! Tests of groups: creation before the first consumer, expiry, backlogs that they cause, and their
 //! lists of consumers.
 
-use swarmmq_protocol::group::{Backlog, GroupConsumers, GroupRequest, Keeper, Lifetime};
+use swarmmq_admin::group::{Backlog, GroupConsumers, GroupRequest, Keeper, Lifetime};
 
 use super::*;
 

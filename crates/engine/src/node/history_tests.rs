@@ -1,10 +1,12 @@
 //! The history of a cluster: what is recorded, where it can be read, traces, and overrides.
 
-use swarmmq_protocol::{
-    history::{self as events, Event as Recorded, Filter, Kind, Space, TraceStep},
+use swarmmq_admin::{
+    history as events,
+    history::{Event as Recorded, Filter, Kind, Space, TraceStep},
     overrides::OverrideChange,
-    policy::{HistorySettings, Policy},
+    settings::HistorySettings,
 };
+use swarmmq_protocol::policy::Policy;
 
 use super::*;
 use crate::{
@@ -32,7 +34,7 @@ impl Cluster {
 
     fn administrate(&mut self, node: u16, request: AdminRequest) -> Frame {
         let client = self.connect(NodeId(node));
-        self.request(client, &Frame::Admin(swarmmq_protocol::frame::Admin(request)))
+        self.request(client, &Frame::Admin(swarmmq_admin::frame::Admin(request)))
     }
 
     fn set(&mut self, node: u16, name: &str, value: &str) -> Frame {
@@ -480,7 +482,7 @@ fn a_problem_that_gives_way_to_a_worse_one_is_solved_only_when_that_one_is() {
 
 #[test]
 fn a_group_that_expires_is_recorded_with_its_rule_and_its_unread_messages() {
-    use swarmmq_protocol::group::{GroupRequest, Lifetime};
+    use swarmmq_admin::group::{GroupRequest, Lifetime};
     let mut cluster = settled(3);
     let (address, group) = (Address::parse("a").unwrap(), GroupName::parse("g").unwrap());
     let lifetime = Lifetime::Idle(10 * SECOND);

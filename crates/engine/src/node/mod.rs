@@ -12,16 +12,18 @@ mod restore;
 mod tests;
 
 use bytes::Bytes;
-use swarmmq_protocol::{
-    admin::{AdminRequest, AdminResponse, StatusReport},
-    error::Code,
+use swarmmq_admin::{
     frame::AdminReply,
     history::{Body, TransferReason, View},
-    id::{ConsumerId, NodeId, Offset, ShardId},
     overrides::Subject,
     overview::Overview,
-    packet::{Class, Packet},
-    session::peer::PeerHello,
+    request::AdminRequest,
+    response::AdminResponse,
+    status::StatusReport,
+};
+use swarmmq_protocol::{
+    error::Code,
+    id::{ConsumerId, NodeId, Offset, ShardId},
     time::{Instant, WallTime},
 };
 
@@ -56,6 +58,10 @@ use crate::{
         problems, readiness, status,
     },
     storage::{Reading, Storage},
+    wire::{
+        handshake::PeerHello,
+        packet::{Class, Packet},
+    },
 };
 
 pub use crate::bug;
@@ -813,8 +819,8 @@ impl Node {
         }
     }
 
-    /// Makes the disk record the data format of a shard before anything in it. A build that does not
-    /// read it stops its log: it was started again while the format was being raised.
+    /// Makes the disk record the data format of a shard before anything in it. A build that does
+    /// not read it stops its log: it was started again while the format was being raised.
     fn follow_format(&mut self, index: ShardIndex) {
         let (format, formats) = (self.context.shards[index].format(), self.context.config.formats);
         if format > formats.newest {
@@ -1067,7 +1073,7 @@ impl Node {
     }
 
     /// Id of the latest event of this process.
-    pub fn latest_event(&self) -> swarmmq_protocol::history::EventId {
+    pub fn latest_event(&self) -> swarmmq_admin::history::EventId {
         self.history.latest()
     }
 

@@ -1,10 +1,11 @@
 //! Membership changes of shards: nodes are drained and removed, and some replicas are lost
 //! meanwhile.
 
-use swarmmq_protocol::consensus::{Message, MessageKind};
-
 use super::*;
-use crate::replica::snapshot_receiver::SnapshotPart;
+use crate::{
+    replica::snapshot_receiver::SnapshotPart,
+    wire::consensus::{Message, MessageKind},
+};
 
 #[test]
 fn a_drained_node_holds_no_replicas_and_a_removed_node_cannot_rejoin() {

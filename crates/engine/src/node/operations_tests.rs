@@ -1,7 +1,7 @@
 //! Operations over several nodes: the client disconnects, and other nodes and their consumers learn
 //! of changes.
 
-use swarmmq_protocol::group::{GroupRequest, Lifetime};
+use swarmmq_admin::group::{GroupRequest, Lifetime};
 
 use super::*;
 

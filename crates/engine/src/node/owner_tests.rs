@@ -1,7 +1,8 @@
 //! Producers belong to principals. Other principals cannot publish in their name, end their
 //! sessions or use up their sequences.
 
-use swarmmq_protocol::{frame::AdminReply, id::ProducerName};
+use swarmmq_admin::frame::AdminReply;
+use swarmmq_protocol::id::ProducerName;
 
 use super::*;
 

@@ -1,10 +1,8 @@
 //! Nodes that are cut off, and nodes that a forced recovery has expelled: what they tell clients,
 //! probes and operators, and that there is one cluster.
 
-use swarmmq_protocol::{
-    admin::{ClusterState, Problem},
-    session::handshake::Purpose,
-};
+use swarmmq_admin::status::{ClusterState, Problem};
+use swarmmq_protocol::handshake::Purpose;
 
 use super::*;
 

@@ -1,7 +1,7 @@
 //! Problems of a cluster: every node reports the same ones, each cause gives one line, and a lost
 //! leader is not reported as leading.
 
-use swarmmq_protocol::admin::{Problem, Severity};
+use swarmmq_admin::status::{Problem, Severity};
 
 use super::*;
 

@@ -74,7 +74,7 @@ fn this_build_writes_data_format_1_byte_for_byte() {
     assert!(
         written == recorded,
         "the log differs from testdata/log_v1.txt. A released format never changes: write the new bytes only \
-         in the next data format (protocol/src/format.rs). The log is now:\n{written}"
+         in the next data format (admin/src/format.rs). The log is now:\n{written}"
     );
 }
 

@@ -1,10 +1,7 @@
 //! Most replicas of some shards are lost for good: which copies are reported, which shards
 //! continue, and which disks stay excluded.
 
-use swarmmq_protocol::{
-    admin::{AdminResponse, ShardRecovery},
-    frame::AdminReply,
-};
+use swarmmq_admin::{frame::AdminReply, recovery::ShardRecovery, response::AdminResponse};
 
 use super::*;
 

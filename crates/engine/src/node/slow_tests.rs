@@ -89,7 +89,7 @@ fn a_slow_node_loses_its_leaderships_and_gets_them_back_one_by_one() {
         assert_eq!(metrics(&mut cluster, node), 1.0, "all agree");
         let status = cluster.node(node).status();
         let state = status.nodes.iter().find(|known| known.id == slow).unwrap().state;
-        assert_eq!(state, swarmmq_protocol::admin::NodeState::Slow);
+        assert_eq!(state, swarmmq_admin::status::NodeState::Slow);
         assert!(
             status.problems.iter().any(|problem| problem.what.contains("slow")),
             "{:?}",
@@ -98,7 +98,7 @@ fn a_slow_node_loses_its_leaderships_and_gets_them_back_one_by_one() {
     }
     let (severities, said): (Vec<_>, Vec<_>) =
         cluster.node(slow).report().problems.into_iter().unzip();
-    assert_eq!(severities, [swarmmq_protocol::admin::Severity::Degraded], "logged as a warning");
+    assert_eq!(severities, [swarmmq_admin::status::Severity::Degraded], "logged as a warning");
     assert!(said.iter().any(|problem| problem.contains("slow")), "{said:?}");
     // No leadership returns while the node is slow.
     assert_eq!(cluster.watch(slow, Duration::from_secs(30)), []);

@@ -1,8 +1,9 @@
 //! Route surveys: requested from any node, with broken links, silent nodes and invalid responses.
 
-use swarmmq_protocol::{
-    admin::{AdminRequest, AdminResponse},
+use swarmmq_admin::{
     frame::AdminReply,
+    request::AdminRequest,
+    response::AdminResponse,
     route::{LinkFault, NodeRoutes, RouteExplanation, RouteWhy},
 };
 

@@ -1,10 +1,8 @@
 //! Tests of what one principal can do to another: deduplication keys, rates, memory, stored bytes
 //! and connections.
 
-use swarmmq_protocol::{
-    group::{GroupRequest, Lifetime},
-    id::DedupHash,
-};
+use swarmmq_admin::group::{GroupRequest, Lifetime};
+use swarmmq_protocol::id::DedupHash;
 
 use super::*;
 use crate::queues::usage::MESSAGE_MEMORY_BYTES;

@@ -7,23 +7,28 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
+use swarmmq_admin::{
+    address::Settings,
+    frame::{Admin, AdminReply, Frame},
+    request::AdminRequest,
+    response::AdminResponse,
+};
 use swarmmq_protocol::{
-    access::ROOT,
-    admin::{AdminRequest, AdminResponse, Order, Settings},
     envelope::{self, Header},
     error::{Code, Outcome},
     frame::{
-        Admin, AdminReply, Credit, Deliver, DeliverItem, Frame, FrameReader, Held, OpenSession,
-        Publish, Published, Resolve, Response, Settle, SettleAction, SettleItem, Skip, StartAt,
-        Subscribe, Subscribed,
+        Credit, Deliver, DeliverItem, FrameReader, Held, OpenSession, Publish, Published, Resolve,
+        Response, Settle, SettleAction, SettleItem, Skip, StartAt, Subscribe, Subscribed,
     },
+    handshake::ClientHandshake,
     id::{
         Address, Attempt, ClusterId, ConsumerId, DedupHash, GroupName, KeyId, KeyRenewal, NodeId,
         Offset, ProducerEpoch, ProducerId, Salt, Sequence, ShardId, Term,
     },
     mac::{self, MacKey},
     node_key::NodeSecret,
-    session::{guard::Source, handshake::ClientHandshake},
+    order::Order,
+    principal::{ROOT, Source},
     shard_set::ShardSet,
     time::{Instant, WallTime},
 };
@@ -128,7 +133,7 @@ fn config() -> Config {
         initial_nodes: Vec::new(),
         // A cluster whose upgrade is not finalized. Those of `cluster_tests` have the newest
         // format.
-        formats: swarmmq_protocol::format::Formats { oldest: 1, newest: 1 },
+        formats: swarmmq_admin::format::Formats { oldest: 1, newest: 1 },
         roles: 7,
         addresses: Addresses::default(),
         reserve_bytes: 1000,

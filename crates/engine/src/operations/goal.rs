@@ -1,14 +1,17 @@
 //! What an operation is to achieve, and its next step.
 
-use swarmmq_protocol::{
-    admin::{AdminRequest, Order},
+use swarmmq_admin::{
     dead_letter::DeadLetterRequest,
-    error::Code,
     export::{ExportRequest, ExportStep},
-    frame::{Resolve, Subscribe},
     group::GroupRequest,
+    request::AdminRequest,
+};
+use swarmmq_protocol::{
+    error::Code,
+    frame::{Resolve, Subscribe},
     id::{Address, GroupName},
     mac,
+    order::Order,
     shard_set::ShardSet,
 };
 

@@ -1,11 +1,11 @@
 //! Creates a consumer group: in the catalog, then in every shard of its address.
 
+use swarmmq_admin::group::Lifetime;
 use swarmmq_protocol::{
-    admin::Order,
     error::Code,
     frame::Subscribe,
-    group::Lifetime,
     id::{Address, GroupName},
+    order::Order,
 };
 
 use super::goal::{Step, commit_in_catalog, make_address};

@@ -8,7 +8,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use swarmmq_protocol::{id::Term, packet::Class, time::Instant};
+use swarmmq_protocol::{id::Term, time::Instant};
 
 use super::Operations;
 use crate::{
@@ -19,6 +19,7 @@ use crate::{
         request::ShardRequest,
     },
     queues::event::Event,
+    wire::packet::Class,
 };
 
 /// Pause between two reports of a node.

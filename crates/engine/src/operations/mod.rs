@@ -15,11 +15,12 @@ pub(crate) mod survey;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use swarmmq_admin::{
+    frame::AdminReply, group::GroupRequest, request::AdminRequest, response::AdminResponse,
+};
 use swarmmq_protocol::{
-    admin::{AdminRequest, AdminResponse},
     error::{Code, Outcome as MessageOutcome},
-    frame::{AdminReply, Resolved, Response as Reply},
-    group::GroupRequest,
+    frame::{Resolved, Response as Reply},
     id::ProducerEpoch,
     mac,
     time::Instant,

@@ -13,12 +13,11 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
+use swarmmq_admin::{frame::AdminReply, recovery::ShardRecovery, response::AdminResponse};
 use swarmmq_protocol::{
-    admin::{AdminResponse, ShardRecovery},
     error::Code,
-    frame::{AdminReply, Response as Reply},
+    frame::Response as Reply,
     id::{NodeId, ShardId, Term},
-    packet::Class,
     time::{Instant, WallTime},
 };
 
@@ -35,6 +34,7 @@ use crate::{
         recovery::{Query, RecoveryAction},
     },
     replica::{Work, set::ShardIndex},
+    wire::packet::Class,
     wording::shard_name,
 };
 

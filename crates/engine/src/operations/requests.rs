@@ -2,17 +2,18 @@
 
 use std::collections::BTreeMap;
 
-use swarmmq_protocol::{
+use swarmmq_admin::{
     access::{AccessRequest, Quotas},
-    admin::{self, AdminRequest},
     dead_letter::DeadLetterRequest,
-    error::Code,
     export::{ExportRequest, ExportStep},
     group::GroupRequest,
-    id::Address,
-    id::{NodeId, ShardId},
+    request::AdminRequest,
+    settings::Setting,
+};
+use swarmmq_protocol::{
+    error::Code,
+    id::{Address, NodeId, ShardId},
     limits::{DEDUP_WINDOW_MAX, DEDUP_WINDOW_MIN, LEASE_MIN, LEASE_TOTAL_LIMIT, RULES_MAX},
-    policy::Setting,
     time::format_duration,
 };
 
@@ -166,7 +167,7 @@ fn out_of_range(why: String) -> (Code, String) {
     )
 }
 
-fn check_settings(cx: &Context, settings: &admin::Settings) -> Result<(), String> {
+fn check_settings(cx: &Context, settings: &swarmmq_admin::address::Settings) -> Result<(), String> {
     if settings.backlog_bytes_max == Some(0) {
         return Err("a backlog limit of 0 bytes would refuse every message".to_owned());
     }
@@ -306,7 +307,7 @@ pub(super) fn counts_messages(request: &AdminRequest) -> bool {
     )
 }
 
-fn changed(base: &Settings, changes: &admin::Settings) -> Settings {
+fn changed(base: &Settings, changes: &swarmmq_admin::address::Settings) -> Settings {
     Settings {
         min_age: changes.min_age.unwrap_or(base.min_age),
         attempts_max: changes.attempts_max.unwrap_or(base.attempts_max).max(1),

@@ -10,15 +10,16 @@ use std::{
 };
 
 use bytes::Bytes;
-use swarmmq_protocol::{
-    admin::AdminResponse,
-    codec::{DecodeError, Reader},
-    error::Code,
+use swarmmq_admin::{
     frame::AdminReply,
     group::{ConsumerInfo, GroupConsumers},
-    id::{Address, GroupName, NodeId},
-    packet::Class,
+    response::AdminResponse,
     route::{NodeRoutes, RouteExplanation},
+};
+use swarmmq_protocol::{
+    codec::{DecodeError, Reader},
+    error::Code,
+    id::{Address, GroupName, NodeId},
     time::Instant,
 };
 
@@ -29,6 +30,7 @@ use crate::{
         action::{Action, Client},
         peer::{PeerMessage, Wanted},
     },
+    wire::packet::Class,
 };
 
 /// Time in which a node must respond. The response needs no disk access, so a later one is lost.

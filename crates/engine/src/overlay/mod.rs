@@ -14,16 +14,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use swarmmq_protocol::{
-    datagram::DatagramError,
+use swarmmq_admin::{
     history::Body,
-    id::NodeId,
-    mac::DualKey,
     overrides::Subject,
-    policy::Policy,
     route::{Route, RouteExplanation},
-    time::Instant,
 };
+use swarmmq_protocol::{id::NodeId, mac::DualKey, policy::Policy, time::Instant};
 
 use crate::{
     membership::{
@@ -38,6 +34,7 @@ use crate::{
         flap_damping::Choice,
         link_measurements::{Links, PROBE_INTERVAL},
     },
+    wire::datagram::DatagramError,
 };
 
 /// Datagrams and probes that are due now.

@@ -2,16 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use swarmmq_protocol::{
-    id::ClusterId,
-    mac::MacKey,
-    node_key::NodeSecret,
-    route::{LinkFault, RouteCandidate, RouteWhy},
-    session::peer::PeerHello,
-};
+use swarmmq_admin::route::{LinkFault, RouteCandidate, RouteWhy};
+use swarmmq_protocol::{id::ClusterId, mac::MacKey, node_key::NodeSecret};
 
 use super::*;
-use crate::{membership::gossip::Me, routing::topology::AVOIDED_US, test_length::length};
+use crate::{
+    membership::gossip::Me, routing::topology::AVOIDED_US, test_length::length,
+    wire::handshake::PeerHello,
+};
 
 const STEP: Duration = Duration::from_millis(5);
 

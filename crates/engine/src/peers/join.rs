@@ -4,7 +4,8 @@
 //! Every node has proven before that it knows the cluster secret. While this node has not caught up
 //! with the cluster shard, it accepts the link. It checks again as soon as it has.
 
-use swarmmq_protocol::{error::Code, id::NodeId, policy::Setting, session::peer::PeerHello};
+use swarmmq_admin::settings::Setting;
+use swarmmq_protocol::{error::Code, id::NodeId};
 
 use super::Peers;
 use crate::{
@@ -18,6 +19,7 @@ use crate::{
     queues::event::Event,
     replica::set::Shards,
     time::Now,
+    wire::handshake::PeerHello,
 };
 
 /// The hello that this node sends to others.

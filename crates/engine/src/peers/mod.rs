@@ -14,12 +14,9 @@ use std::{
     time::Duration,
 };
 
+use swarmmq_admin::histogram::Histogram;
 use swarmmq_protocol::{
-    consensus::{Message, MessageKind},
-    histogram::Histogram,
     id::{NodeId, ShardId},
-    packet::{Arrived, Class, Packet},
-    session::peer::PeerHello,
     time::Instant,
 };
 
@@ -40,6 +37,11 @@ use crate::{
     overlay::Overlay,
     replica::{Shard, Work, credit::WINDOW_BYTES, set::ShardIndex, snapshot_receiver::Wanted},
     time::Now,
+    wire::{
+        consensus::{Message, MessageKind},
+        handshake::PeerHello,
+        packet::{Arrived, Class, Packet},
+    },
 };
 
 /// Pause between two announcements of a leader.

@@ -1,13 +1,14 @@
 //! Packs everything for other nodes into packets after each event. The catch-up window limits log
 //! entries, snapshots and payloads.
 
-use swarmmq_protocol::{consensus::Message, id::ShardId, limits::PACKET_BYTES_MAX, packet::Class};
+use swarmmq_protocol::{id::ShardId, limits::PACKET_BYTES_MAX};
 
 use super::{Peers, catch_up_window::is_heavy};
 use crate::{
     context::Context,
     encoding::ConsensusBatch,
     messages::{action::Action, io::Effects, peer::PeerMessage},
+    wire::{consensus::Message, packet::Class},
 };
 
 /// Largest size of the consensus messages in one packet, in bytes. A single longer message gets its

@@ -7,14 +7,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use swarmmq_protocol::{
-    admin::NodeState,
-    codec::Reader,
-    id::NodeId,
-    packet::{Class, Packet},
-    session::peer::PeerHello,
-    time::Instant,
-};
+use swarmmq_admin::status::NodeState;
+use swarmmq_protocol::{codec::Reader, id::NodeId, time::Instant};
 
 use super::Peers;
 use crate::{
@@ -35,6 +29,10 @@ use crate::{
     routing::Change,
     tick,
     time::Now,
+    wire::{
+        handshake::PeerHello,
+        packet::{Class, Packet},
+    },
 };
 
 /// Time for which a relay remembers whose packets it forwarded over a link.
@@ -255,7 +253,7 @@ impl Peers {
             gossip: member.gossip.clone(),
             version: report.release.clone(),
             key: member.key.unwrap_or(PeerHello::NO_KEY),
-            formats: swarmmq_protocol::format::Formats::THIS_BUILD,
+            formats: swarmmq_admin::format::Formats::THIS_BUILD,
             format: 1,
             planned: 0,
             generations: Vec::new(),

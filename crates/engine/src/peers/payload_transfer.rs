@@ -2,10 +2,7 @@
 //! the disk.
 
 use bytes::Bytes;
-use swarmmq_protocol::{
-    id::{NodeId, ShardId},
-    packet::Class,
-};
+use swarmmq_protocol::id::{NodeId, ShardId};
 
 use super::Peers;
 use crate::{
@@ -22,6 +19,7 @@ use crate::{
         set::ShardIndex,
         snapshot_receiver::{Payload, SnapshotPart},
     },
+    wire::packet::Class,
 };
 
 /// Largest number of payload requests served at a time. Further ones are dropped, and their senders

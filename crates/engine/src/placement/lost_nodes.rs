@@ -10,7 +10,8 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use swarmmq_protocol::{id::NodeId, overrides::Subject, time::Instant};
+use swarmmq_admin::overrides::Subject;
+use swarmmq_protocol::{id::NodeId, time::Instant};
 
 use super::NodeStates;
 use crate::{

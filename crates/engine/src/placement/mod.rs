@@ -12,14 +12,13 @@ use std::{
     time::Duration,
 };
 
-use swarmmq_protocol::{
-    history::TransferReason, id::NodeId, overrides::Subject, packet::Class, time::Instant,
-};
+use swarmmq_admin::{history::TransferReason, overrides::Subject};
+use swarmmq_protocol::{id::NodeId, time::Instant};
 
 use self::lost_nodes::LostNodes;
 use crate::{
     catalog::members::node_of, context::Context, messages::peer::PeerMessage,
-    peers::ANNOUNCE_PAUSE, replica::set::ShardIndex,
+    peers::ANNOUNCE_PAUSE, replica::set::ShardIndex, wire::packet::Class,
 };
 
 pub(crate) use lost_nodes::left_to_rebuild;

@@ -192,7 +192,7 @@ impl State {
 mod tests {
     use super::*;
     use crate::queues::consumer_group::tests::{check_out, queue_of};
-    use swarmmq_protocol::admin::Order;
+    use swarmmq_protocol::order::Order;
 
     #[test]
     fn taking_a_downtime_back_moves_only_the_times_that_were_stored_since() {

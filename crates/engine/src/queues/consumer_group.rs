@@ -13,8 +13,8 @@ use std::{
 };
 
 use swarmmq_protocol::{
-    admin::Order,
     id::{Attempt, ConsumerId, KeyHash, NodeId, PullId},
+    order::Order,
     time::WallTime,
 };
 

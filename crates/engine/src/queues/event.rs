@@ -12,12 +12,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use swarmmq_protocol::{
-    admin::Order,
     frame::LeaseName,
     id::{
         Address, Attempt, ConsumerId, GroupName, Offset, ProducerEpoch, ProducerId, PullId, Salt,
         Sequence,
     },
+    order::Order,
     shard_set::ShardSet,
     time::WallTime,
 };
@@ -801,7 +801,8 @@ pub(super) fn read_cause(reader: &mut Reader<'_>) -> Result<Cause, Malformed> {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use swarmmq_protocol::{group::Lifetime, id::ProducerName, limits::LEASE, policy::Setting};
+    use swarmmq_admin::{group::Lifetime, settings::Setting};
+    use swarmmq_protocol::{id::ProducerName, limits::LEASE};
 
     use super::*;
 

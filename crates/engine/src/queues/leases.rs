@@ -7,10 +7,10 @@
 use std::time::Duration;
 
 use swarmmq_protocol::{
-    admin::Order,
     error::Code,
     id::{Address, Attempt, GroupName, Offset},
     limits::{BACKOFF_FIRST, BACKOFF_MAX},
+    order::Order,
     time::WallTime,
 };
 

@@ -11,8 +11,8 @@
 use std::collections::BTreeMap;
 
 use swarmmq_protocol::{
-    admin::Order,
     id::{Address, GroupName, KeyHash, Offset},
+    order::Order,
     shard_set::ShardSet,
     time::WallTime,
 };

@@ -7,12 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use swarmmq_protocol::{
-    access::PrincipalName,
-    admin::Order,
     id::{
         GroupName, KeyHash, NodeId, Offset, ProducerEpoch, ProducerId, ProducerName, PullId, Salt,
         Sequence,
     },
+    order::Order,
+    principal::PrincipalName,
     time::WallTime,
 };
 

@@ -7,10 +7,10 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_protocol::{
-    admin::Order,
     envelope::{self, HeaderView},
     error::Code,
     id::{Address, DedupHash, GroupName, KeyHash, Offset, ProducerId, Sequence},
+    order::Order,
     shard_set::ShardSet,
     time::WallTime,
 };

@@ -14,13 +14,7 @@ use raft::{
     Config, ProgressState, RawNode, SnapshotStatus, StateRole, Storage,
     eraftpb::{ConfState, Entry, HardState},
 };
-use swarmmq_protocol::{
-    consensus::{Message, MessageKind, SnapshotMark},
-    id::Term,
-    split_mix::mix,
-};
-
-pub use swarmmq_protocol::consensus::Entry as LogEntry;
+use swarmmq_protocol::{id::Term, split_mix::mix};
 
 use super::{
     membership::{Change, Membership},
@@ -30,7 +24,10 @@ use super::{
 use crate::{
     bug::{Bug, Bugs},
     codec::{Malformed, Reader},
+    wire::consensus::{Message, MessageKind, SnapshotMark},
 };
+
+pub use crate::wire::consensus::Entry as LogEntry;
 
 /// Ticks between heartbeats. The node ticks every [`tick::PAUSE`](crate::tick::PAUSE).
 const HEARTBEAT_TICKS: usize = 1;

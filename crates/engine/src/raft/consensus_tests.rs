@@ -1,9 +1,8 @@
 //! Tests of one replica driven step by step: what it stores before it promises, and the traps of
 //! the `raft` crate.
 
-use swarmmq_protocol::consensus::EntryKind;
-
 use super::*;
+use crate::wire::consensus::EntryKind;
 
 fn founded() -> Restored {
     Restored {

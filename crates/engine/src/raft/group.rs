@@ -10,7 +10,6 @@ use std::{
 };
 
 use swarmmq_protocol::{
-    consensus::{Message, MessageKind},
     id::{NodeId, Term},
     split_mix::mix,
     time::Instant,
@@ -23,6 +22,7 @@ use super::{
 use crate::{
     bug::{Bug, Bugs},
     tick,
+    wire::consensus::{Message, MessageKind},
 };
 
 /// Index and term from which every consensus group starts. Later entries are in the log; earlier

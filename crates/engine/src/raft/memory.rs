@@ -6,9 +6,9 @@ use raft::{
     GetEntriesContext, RaftState, Storage, StorageError,
     eraftpb::{ConfState, Entry, HardState, Snapshot},
 };
-use swarmmq_protocol::consensus::SnapshotMark;
 
 use super::translate;
+use crate::wire::consensus::SnapshotMark;
 
 /// Memory per entry in addition to its data, in bytes.
 const ENTRY_OVERHEAD_BYTES: u64 = 128;

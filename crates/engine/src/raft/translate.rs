@@ -6,9 +6,9 @@ use raft::eraftpb::{
     self, ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType, MessageType,
     Snapshot,
 };
-use swarmmq_protocol::consensus::{EntryKind, Message, MessageKind, SnapshotMark};
 
 use super::{consensus::LogEntry, membership::Change};
+use crate::wire::consensus::{EntryKind, Message, MessageKind, SnapshotMark};
 
 /// Converts one membership change.
 pub(super) fn change_to_raft(change: Change) -> ConfChangeV2 {

@@ -1,12 +1,14 @@
 //! What a leader records in the history about its shard: elections, transfers, replicas, and
 //! changes of the catalog with their old and new values.
 
-use swarmmq_protocol::{
-    access::PrincipalName,
+use swarmmq_admin::{
     group::{Lifetime, size},
     history::{Body, LeaderReason, TransferReason},
+    settings::Setting,
+};
+use swarmmq_protocol::{
     id::{Address, GroupName, NodeId, ShardId, Term},
-    policy::Setting,
+    principal::PrincipalName,
     time::{WallTime, format_duration},
 };
 

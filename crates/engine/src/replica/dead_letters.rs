@@ -1,7 +1,7 @@
 //! Lists the dead letters of a replica.
 
+use swarmmq_admin::dead_letter::{DeadLetterFilter, DeadLetterInfo, DeadLetterPage};
 use swarmmq_protocol::{
-    dead_letter::{DeadLetterFilter, DeadLetterInfo, DeadLetterPage},
     id::{Address, Offset},
     limits::DEAD_LETTERS_MAX,
 };

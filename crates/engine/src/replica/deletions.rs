@@ -3,10 +3,8 @@
 //! It compares a queue before and after `apply`, so the counts are what has happened. Not counted:
 //! messages that go because all groups have settled them.
 
-use swarmmq_protocol::{
-    history::{Deletion, DeletionCause},
-    id::{Address, GroupName, Offset, ShardId},
-};
+use swarmmq_admin::history::{Deletion, DeletionCause};
+use swarmmq_protocol::id::{Address, GroupName, Offset, ShardId};
 
 use crate::queues::{event::Event, queue::Queue, state::State};
 

@@ -7,7 +7,7 @@
 //! other log has. Remaining replicas therefore receive a snapshot instead of continuing from their
 //! own logs.
 
-use swarmmq_protocol::{consensus::EntryKind, error::Code, id::Term};
+use swarmmq_protocol::{error::Code, id::Term};
 
 use super::{Shard, Status, Work, replica_log::RECORD_INSTALLED};
 use crate::{
@@ -17,6 +17,7 @@ use crate::{
         consensus::{Hard, Restored},
         membership::Membership,
     },
+    wire::consensus::EntryKind,
 };
 
 /// Distance to the new term. Lost replicas may have held elections that this one has not heard of.

@@ -5,10 +5,7 @@
 
 use std::time::Duration;
 
-use swarmmq_protocol::{
-    consensus::EntryKind,
-    time::{Instant, WallTime},
-};
+use swarmmq_protocol::time::{Instant, WallTime};
 
 use crate::{
     queues::{
@@ -18,6 +15,7 @@ use crate::{
     },
     raft::consensus::LogEntry,
     time::Now,
+    wire::consensus::EntryKind,
 };
 
 /// Clock for the stamps of a leader's entries.

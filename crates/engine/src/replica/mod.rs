@@ -31,15 +31,13 @@ mod transfer;
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
+use swarmmq_admin::{history::Body, settings::HistorySettings};
 use swarmmq_protocol::{
-    consensus::Message,
     error::{Code, Outcome as MessageOutcome},
-    history::Body,
     id::{
         Address, Attempt, GroupName, NodeId, Offset, ProducerEpoch, ProducerId, Sequence, ShardId,
         Term,
     },
-    policy::HistorySettings,
     time::Instant,
 };
 
@@ -75,6 +73,7 @@ use crate::{
     },
     raft::{group::Group, membership::node_of, snapshot_transfer::SnapshotSenders},
     time::Now,
+    wire::consensus::Message,
 };
 
 pub use self::replica_log::{

@@ -11,11 +11,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use swarmmq_protocol::{
-    consensus::EntryKind,
-    format::Formats,
-    id::{Address, Sequence, ShardId},
-};
+use swarmmq_admin::format::Formats;
+use swarmmq_protocol::id::{Address, Sequence, ShardId};
 
 use super::{
     Shard, Status,
@@ -47,6 +44,7 @@ use crate::{
         membership::{Change, Membership},
         snapshot_transfer::SnapshotSenders,
     },
+    wire::consensus::EntryKind,
 };
 
 /// Why a shard could not be rebuilt. Nothing on disk changed.

@@ -3,10 +3,7 @@
 
 use std::collections::VecDeque;
 
-use swarmmq_protocol::{
-    consensus::EntryKind,
-    id::{Address, ShardId},
-};
+use swarmmq_protocol::id::{Address, ShardId};
 
 use super::applied_entries::AppliedEntries;
 use crate::{
@@ -18,6 +15,7 @@ use crate::{
         identifiers::Identifiers,
         membership::Membership,
     },
+    wire::consensus::EntryKind,
 };
 
 /// Log record: hard state of consensus.

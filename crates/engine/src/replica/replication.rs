@@ -3,10 +3,9 @@
 //!
 //! Messages to other replicas leave through [`Work::messages`].
 
+use swarmmq_admin::history::{Body, LeaderReason, TransferReason};
 use swarmmq_protocol::{
-    consensus::{EntryKind, Message, MessageKind, SnapshotMark},
     error::Code,
-    history::{Body, LeaderReason, TransferReason},
     id::{NodeId, Term},
     time::{Instant, WallTime},
 };
@@ -29,6 +28,7 @@ use crate::{
         membership::{Change, Membership, Placement, node_of},
     },
     time::Now,
+    wire::consensus::{EntryKind, Message, MessageKind, SnapshotMark},
 };
 
 impl Shard {

@@ -13,7 +13,6 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use swarmmq_protocol::{
-    consensus::Message,
     id::{Address, NodeId},
     time::Instant,
 };
@@ -26,6 +25,7 @@ use crate::{
         state::{MessageName, NOWHERE, State},
     },
     raft::{membership::node_of, snapshot_transfer::ReceivedParts},
+    wire::consensus::Message,
 };
 
 pub use crate::raft::snapshot_transfer::SnapshotPart;
@@ -334,7 +334,7 @@ impl MissingPayloads {
 mod tests {
     use swarmmq_protocol::id::Offset;
 
-    use swarmmq_protocol::{admin::Order, id::GroupName, time::WallTime};
+    use swarmmq_protocol::{id::GroupName, order::Order, time::WallTime};
 
     use super::*;
     use crate::{

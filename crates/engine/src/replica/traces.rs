@@ -9,11 +9,13 @@ use std::{
     time::Duration,
 };
 
+use swarmmq_admin::{
+    history::{Body, Trace, TraceDelivery, TraceReason, TraceStep},
+    settings::HistorySettings,
+};
 use swarmmq_protocol::{
     envelope,
-    history::{Body, Trace, TraceDelivery, TraceReason, TraceStep},
     id::{Address, GroupName, MessageId, NodeId, Offset, ShardId},
-    policy::HistorySettings,
     time::Instant,
 };
 

@@ -98,7 +98,7 @@ impl Audit {
 
 #[cfg(test)]
 mod tests {
-    use swarmmq_protocol::{session::guard::Source, time::WallTime};
+    use swarmmq_protocol::{principal::Source, time::WallTime};
 
     use super::*;
 

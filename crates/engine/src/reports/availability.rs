@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
+use swarmmq_admin::recovery::{MemberAddress, NodeIdentity};
 use swarmmq_protocol::{
-    admin::{MemberAddress, NodeIdentity},
     frame::Availability,
     id::{NodeId, ShardId},
     time::Instant,

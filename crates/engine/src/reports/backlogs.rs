@@ -4,17 +4,19 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use swarmmq_protocol::{
-    admin::{Problem, Severity},
+use swarmmq_admin::{
     group::{Backlog, size},
+    status::{Problem, Severity},
+};
+use swarmmq_protocol::{
     id::{Address, NodeId},
-    packet::Class,
     time::Instant,
 };
 
 use super::Reports;
 use crate::{
-    context::Context, messages::peer::PeerMessage, replica::set::Shards, views::backlog::backlog_of,
+    context::Context, messages::peer::PeerMessage, replica::set::Shards,
+    views::backlog::backlog_of, wire::packet::Class,
 };
 
 /// Pause between two reports of a node.

@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use swarmmq_protocol::{histogram::Histogram, time::Instant};
+use swarmmq_admin::histogram::Histogram;
+use swarmmq_protocol::time::Instant;
 
 use crate::{
     leader::ResponseCounts, membership::signed_reports::Load,

@@ -7,8 +7,8 @@ use std::{
     time::Duration,
 };
 
+use swarmmq_admin::status::{NodeState, NodeStatus, Severity};
 use swarmmq_protocol::{
-    admin::{NodeState, NodeStatus, Severity},
     id::{Address, GroupName, ShardId},
     time::WallTime,
 };
@@ -371,7 +371,7 @@ mod tests {
     use super::*;
     use crate::queues::queue::Queue;
     use crate::{catalog::event::Settings, log::Position, queues::consumer_group::Group};
-    use swarmmq_protocol::admin::Order;
+    use swarmmq_protocol::order::Order;
 
     fn queue(offsets: std::ops::Range<u64>) -> Queue {
         let message = Message {

@@ -14,7 +14,8 @@ pub(crate) mod problems;
 pub(crate) mod readiness;
 pub(crate) mod status;
 
-use swarmmq_protocol::{admin::Problem, time::Instant};
+use swarmmq_admin::status::Problem;
+use swarmmq_protocol::time::Instant;
 
 use self::{audit::Audit, backlogs::Backlogs, load::OwnLoad, problems::SharedProblems};
 use crate::context::Context;

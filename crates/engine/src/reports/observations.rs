@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use swarmmq_protocol::{
-    history::{LinkMeasurement, LinkState, Measurement, RouteInUse, View},
-    id::NodeId,
-};
+use swarmmq_admin::history::{LinkMeasurement, LinkState, Measurement, RouteInUse, View};
+use swarmmq_protocol::id::NodeId;
 
 use super::{metric_values::latencies, node_view::NodeView, status};
 use crate::{

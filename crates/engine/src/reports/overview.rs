@@ -5,17 +5,18 @@
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
-use swarmmq_protocol::{
-    admin::{NodeState, NodeStatus, Problem, Severity},
+use swarmmq_admin::{
     history::{LinkState, path_text, time_text},
-    id::{Address, GroupName, NodeId},
     overrides::Subject,
     overview::{
         ADDRESSES_MAX, AddressOverview, GroupOverview, NodeOverview, NodeReport, Overview,
         PeerOverview, Rates,
     },
-    packet::Class,
     route::Route,
+    status::{NodeState, NodeStatus, Problem, Severity},
+};
+use swarmmq_protocol::{
+    id::{Address, GroupName, NodeId},
     time::Instant,
 };
 
@@ -25,6 +26,7 @@ use crate::{
     messages::peer::{OverviewPart, PeerMessage},
     queues::{consumer_group::Group, queue::Queue},
     replica::{Shard, set::ShardIndex},
+    wire::packet::Class,
 };
 
 const REQUEST_PAUSE: Duration = Duration::from_millis(900);

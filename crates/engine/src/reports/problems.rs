@@ -9,10 +9,9 @@ use std::{
     time::Duration,
 };
 
+use swarmmq_admin::status::{NodeState, NodeStatus, Problem, Severity, ShardStatus};
 use swarmmq_protocol::{
-    admin::{NodeState, NodeStatus, Problem, Severity, ShardStatus},
     id::{NodeId, ShardId},
-    packet::Class,
     time::{Instant, format_duration},
 };
 
@@ -25,6 +24,7 @@ use crate::{
     messages::peer::PeerMessage,
     placement::left_to_rebuild,
     time::Now,
+    wire::packet::Class,
     wording::{name_nodes, shard_name},
 };
 

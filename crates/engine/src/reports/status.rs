@@ -1,11 +1,11 @@
 //! The state of the cluster as this node sees it, and what it tells others about itself.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use swarmmq_protocol::{
-    admin::{NodeState, NodeStatus, ShardStatus, StatusReport},
-    id::{NodeId, Term},
+use swarmmq_admin::{
     route::NodeRoutes,
+    status::{NodeState, NodeStatus, ShardStatus, StatusReport},
 };
+use swarmmq_protocol::id::{NodeId, Term};
 
 use super::{
     node_view::NodeView,

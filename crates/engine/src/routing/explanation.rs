@@ -3,12 +3,11 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use swarmmq_protocol::{
+use swarmmq_admin::{
     history::path_text,
-    id::NodeId,
     route::{LinkView, LinkWord, RelayView, Route, RouteCandidate, RouteExplanation},
-    time::Instant,
 };
+use swarmmq_protocol::{id::NodeId, time::Instant};
 
 use super::{
     Routing,
@@ -214,7 +213,7 @@ fn next_change(route: &Route, best: Option<&RouteCandidate>, (streak, needed): (
 
 #[cfg(test)]
 mod tests {
-    use swarmmq_protocol::route::RouteWhy;
+    use swarmmq_admin::route::RouteWhy;
 
     use super::*;
 

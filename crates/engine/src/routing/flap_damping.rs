@@ -3,7 +3,8 @@
 //! A broken path is left at once. A cheaper path must prove itself first, and longer each time if
 //! paths keep changing.
 
-use swarmmq_protocol::{history::RouteState, id::NodeId, route::RouteWhy, time::Instant};
+use swarmmq_admin::{history::RouteState, route::RouteWhy};
+use swarmmq_protocol::{id::NodeId, time::Instant};
 
 use super::topology::Path;
 use crate::smoothing::Penalty;

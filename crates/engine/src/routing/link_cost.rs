@@ -3,22 +3,23 @@
 
 use std::time::Duration;
 
-use swarmmq_protocol::{
-    id::NodeId,
+use swarmmq_admin::{
     overrides::Subject,
     route::{LinkFault, LinkFaults},
-    session::peer::PeerHello,
-    time::Instant,
 };
+use swarmmq_protocol::{id::NodeId, time::Instant};
 
 use super::{
     Routing,
     link_measurements::Link,
     topology::{AVOIDED_US, RELAY_US},
 };
-use crate::membership::{
-    peer_states::PeerStates,
-    signed_reports::{LinkReport, Report},
+use crate::{
+    membership::{
+        peer_states::PeerStates,
+        signed_reports::{LinkReport, Report},
+    },
+    wire::handshake::PeerHello,
 };
 
 /// How long a new link may be missing from the report of its other end.

@@ -21,18 +21,19 @@ use std::{
     time::Duration,
 };
 
-use swarmmq_protocol::{
-    datagram::ProcessId, history::Body, id::NodeId, overrides::Subject, route::RouteWhy,
-    time::Instant,
-};
+use swarmmq_admin::{history::Body, overrides::Subject, route::RouteWhy};
+use swarmmq_protocol::{id::NodeId, time::Instant};
 
 use self::{
     flap_damping::Choice, link_measurements::Links, replay::Recording, selection::Selection,
     topology::Topology,
 };
-use crate::membership::{
-    peer_states::PeerStates,
-    signed_reports::{LinkReport, Report, value_to_report},
+use crate::{
+    membership::{
+        peer_states::PeerStates,
+        signed_reports::{LinkReport, Report, value_to_report},
+    },
+    wire::datagram::ProcessId,
 };
 
 /// How long a relay's report that it cannot forward over a link counts, unless a newer one extends

@@ -7,19 +7,16 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use swarmmq_protocol::{
-    history::{Body, Event, Origin, RouteInputs},
-    id::NodeId,
-    policy::Policy,
-    time::Instant,
-};
+use swarmmq_admin::history::{Body, Event, Origin, RouteInputs};
+use swarmmq_protocol::{id::NodeId, policy::Policy, time::Instant};
 
-pub use super::flap_damping::Damping;
 use super::{
     PathPolicy,
     selection::Selection,
     topology::{AVOIDED_US, Topology},
 };
+
+pub use super::flap_damping::Damping;
 
 /// Least pause between steps that are recorded only because costs changed.
 const CHANGED_PAUSE: Duration = Duration::from_secs(1);

@@ -3,7 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarmmq_protocol::{history::RouteState, id::NodeId, time::Instant};
+use swarmmq_admin::history::RouteState;
+use swarmmq_protocol::{id::NodeId, time::Instant};
 
 use super::{
     PathPolicy,

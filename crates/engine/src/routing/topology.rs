@@ -8,7 +8,8 @@ use std::{
     collections::BinaryHeap,
 };
 
-use swarmmq_protocol::{history::RouteInputs, id::NodeId, limits::HOPS_MAX};
+use swarmmq_admin::history::RouteInputs;
+use swarmmq_protocol::{id::NodeId, limits::HOPS_MAX};
 
 /// Marks a missing link.
 const NONE: u32 = u32::MAX;

@@ -3,13 +3,8 @@
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use swarmmq_protocol::{
-    error::Code,
-    export::{ExportPart, ExportStep, LogRanges},
-    id::Term,
-    packet::Class,
-    time::Instant,
-};
+use swarmmq_admin::export::{ExportPart, ExportStep, LogRanges};
+use swarmmq_protocol::{error::Code, id::Term, time::Instant};
 
 use super::{Reading, Storage};
 use crate::{
@@ -18,6 +13,7 @@ use crate::{
     log::Position,
     messages::purpose::Requester,
     replica::{Response, set::ShardIndex},
+    wire::packet::Class,
 };
 
 /// An export ends when it was not used for this long.

@@ -106,11 +106,8 @@ fn lies_in(shard: &Shard, segment: u32) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use swarmmq_protocol::{
-        consensus::{Message, MessageKind, SnapshotMark},
-        id::ShardId,
-        time::WallTime,
-    };
+    use crate::wire::consensus::{Message, MessageKind, SnapshotMark};
+    use swarmmq_protocol::{id::ShardId, time::WallTime};
 
     use super::*;
     use crate::{
@@ -124,7 +121,7 @@ mod tests {
     #[test]
     fn a_replica_that_receives_a_snapshot_is_not_rewritten_again_and_again() {
         let bugs = Bugs::NONE;
-        let (entry_bytes_max, formats) = (1 << 20, swarmmq_protocol::format::Formats::THIS_BUILD);
+        let (entry_bytes_max, formats) = (1 << 20, swarmmq_admin::format::Formats::THIS_BUILD);
         let replica = Replica { id: 1, founders: &[], seed: 0, entry_bytes_max, formats, bugs };
         let restored = Restore::default()
             .finish(ShardId(0), &replica, &[], &mut |_, _| unreachable!("no entries"));

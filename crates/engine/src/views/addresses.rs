@@ -3,8 +3,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use swarmmq_admin::{
+    address::{AddressInfo, GroupInfo, ShardInfo},
+    request::AdminRequest,
+    response::AdminResponse,
+};
 use swarmmq_protocol::{
-    admin::{self, AddressInfo, AdminRequest, AdminResponse, GroupInfo, ShardInfo},
     error::Code,
     id::{Address, GroupName, NodeId, ShardId},
     time::WallTime,
@@ -165,8 +169,8 @@ fn address_info(cx: &Context, address: &Address, views: Vec<View>) -> Result<Add
     Ok(AddressInfo { address: address.clone(), order: entry.order, settings, shards, groups })
 }
 
-fn wire_settings(settings: &Settings) -> admin::Settings {
-    admin::Settings {
+fn wire_settings(settings: &Settings) -> swarmmq_admin::address::Settings {
+    swarmmq_admin::address::Settings {
         min_age: Some(settings.min_age),
         attempts_max: Some(settings.attempts_max),
         lease: Some(settings.lease),

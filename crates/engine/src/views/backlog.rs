@@ -1,13 +1,11 @@
 //! The backlog of an address, and why its messages are kept.
 
 use bytes::{Bytes, BytesMut};
-use swarmmq_protocol::{
-    admin::AdminResponse,
-    codec::Reader,
-    error::Code,
+use swarmmq_admin::{
     group::{Backlog, Keeper},
-    id::Address,
+    response::AdminResponse,
 };
+use swarmmq_protocol::{codec::Reader, error::Code, id::Address};
 
 use crate::{queues::queue::Queue, replica::Shard};
 

@@ -1,9 +1,11 @@
 //! The tables of the catalog that have a fixed size: the warning at three quarters, and the words
 //! for a refusal.
 
-use swarmmq_protocol::{
+use swarmmq_admin::{
     access::Quota,
-    admin::{Problem, Severity},
+    status::{Problem, Severity},
+};
+use swarmmq_protocol::{
     limits::{
         ADDRESSES_MAX, GROUPS_PER_ADDRESS_MAX, JOIN_TOKENS_MAX, NODES_MAX, PRINCIPALS_MAX,
         PRODUCER_NAMES_MAX, RULES_MAX,

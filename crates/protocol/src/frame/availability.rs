@@ -33,7 +33,8 @@ impl Availability {
         !self.is_fenced && self.without_quorum.is_empty()
     }
 
-    pub(crate) fn put(&self, out: &mut BytesMut) {
+    /// Appends the encoded value.
+    pub fn put(&self, out: &mut BytesMut) {
         out.put_u8(self.is_fenced.into());
         out.put_u16(self.without_quorum.len() as u16);
         self.without_quorum.iter().for_each(|shard| out.put_u32(shard.0));
@@ -41,7 +42,8 @@ impl Availability {
         generation::put_all(out, &self.generations);
     }
 
-    pub(crate) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+    /// Decodes the value.
+    pub fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
         let is_fenced = reader.flag("fenced")?;
         let count = reader.u16()?;
         if u32::from(count) > SHARDS_MAX + 1 {

@@ -9,7 +9,6 @@ use super::{
     read_sealed,
 };
 use crate::{
-    admin::PutStart,
     codec::{DecodeError, Reader, cut_at, put_name, put_text},
     envelope,
     error::Outcome,
@@ -689,5 +688,38 @@ impl Peeked {
             Ok(PeekedItem { offset, reason, sealed: read_sealed(reader)? })
         })?;
         Ok(Self { next_offset, end, items })
+    }
+}
+
+/// The encoding of a start that may be left to the cluster.
+pub trait PutStart: Sized {
+    /// Appends it.
+    fn put(&self, out: &mut BytesMut);
+    /// Reads it back.
+    fn read(reader: &mut Reader) -> Result<Self, DecodeError>;
+}
+
+impl PutStart for Option<StartAt> {
+    fn put(&self, out: &mut BytesMut) {
+        let (kind, time) = match self {
+            None => (0, 0),
+            Some(StartAt::Oldest) => (1, 0),
+            Some(StartAt::End) => (2, 0),
+            Some(StartAt::Time(time)) => (3, time.0),
+        };
+        out.put_u8(kind);
+        out.put_u64(time);
+    }
+
+    fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let kind = reader.u8()?;
+        let time = reader.u64()?;
+        match (kind, time) {
+            (0, 0) => Ok(None),
+            (1, 0) => Ok(Some(StartAt::Oldest)),
+            (2, 0) => Ok(Some(StartAt::End)),
+            (3, _) => Ok(Some(StartAt::Time(crate::time::WallTime(time)))),
+            _ => Err(DecodeError::Invalid("start")),
+        }
     }
 }

@@ -15,19 +15,24 @@ mod leaders;
 mod publish;
 mod pull;
 
-#[cfg(test)]
-mod tests;
-
 use std::{ops::RangeInclusive, time::Duration};
 
 use bytes::{BufMut, Bytes, BytesMut};
+
+use crate::{
+    codec::{DecodeError, Reader, put_text},
+    envelope,
+    error::{Code, Outcome},
+    extension,
+    limits::{FRAME_BYTES_MAX, UNAUTHENTICATED_BYTES_MAX},
+};
 
 pub use self::{
     availability::Availability,
     consume::{
         Begun, Credit, Deliver, DeliverHeader, DeliverItem, DeliverWriter, Held, LeaseLost, Peek,
-        Peeked, PeekedItem, Settle, SettleAction, SettleItem, Settled, SettledRun, StartAt,
-        Subscribe, Subscribed, SubscriptionEnded, Unsubscribe,
+        Peeked, PeekedItem, PutStart, Settle, SettleAction, SettleItem, Settled, SettledRun,
+        StartAt, Subscribe, Subscribed, SubscriptionEnded, Unsubscribe,
     },
     hello::{ClientHello, ClientProof, Refused, ServerHello, Welcome},
     leaders::{Leaders, put_node_ips, read_node_ips},
@@ -37,20 +42,12 @@ pub use self::{
     },
     pull::{LeaseName, LeaseReceipt, Pull, Pulled, PulledItem, ReceiptError, SettleReceipt},
 };
-use crate::{
-    admin::{AdminRequest, AdminResponse},
-    codec::{DecodeError, Reader, put_text},
-    envelope,
-    error::{Code, Outcome},
-    extension,
-    limits::{FRAME_BYTES_MAX, UNAUTHENTICATED_BYTES_MAX},
-};
 
 /// Bytes of a frame's header.
 pub const FRAME_HEADER_BYTES: usize = 16;
 /// Longest body that is decoded without a separate check first. A body of this size never expands
 /// to more than 64 KiB.
-const SMALL_BODY_BYTES: usize = 2 << 10;
+pub const SMALL_BODY_BYTES: usize = 2 << 10;
 /// Most buffer space that is allocated in advance for bytes that a peer has announced but not sent.
 const RESERVED_AHEAD_BYTES: usize = 32 << 10;
 /// First four bytes of the body of a client's first frame.
@@ -80,12 +77,12 @@ macro_rules! kinds {
             fn read(reader: &mut Reader) -> Result<Self, DecodeError> { $name::read(reader) }
         })*
 
-        /// Any decoded frame.
+        /// Any decoded frame, with these types for the bodies of administration.
         #[derive(Clone, Debug, PartialEq, Eq)]
         #[allow(missing_docs, reason = "each variant is the frame of its name")]
-        pub enum Frame { $($name($name),)* }
+        pub enum FrameWith<Admin, AdminReply> { $($name($name),)* }
 
-        impl Frame {
+        impl<Admin: Body, AdminReply: Body> FrameWith<Admin, AdminReply> {
             /// Decodes the body of a frame.
             pub fn decode(kind: FrameKind, body: Bytes) -> Result<Self, DecodeError> {
                 match kind { $(FrameKind::$name => decode(body).map(Self::$name),)* }
@@ -175,6 +172,9 @@ kinds! {
     /// What the node cannot serve has changed.
     Availability = 0x45;
 }
+
+/// Any decoded frame. Those of administration stay bytes.
+pub type Frame = FrameWith<Admin, AdminReply>;
 
 /// Body of a frame, with the number of its kind.
 pub trait Body: Sized {
@@ -346,33 +346,32 @@ impl FrameReader {
     }
 }
 
-/// Request of an operator.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Admin(pub AdminRequest);
+macro_rules! opaque {
+    ($(#[$doc:meta])* $name:ident) => {
+        $(#[$doc])*
+        #[derive(Clone, Debug, PartialEq, Eq)]
+        pub struct $name(pub Bytes);
 
-impl Admin {
-    fn put(&self, out: &mut BytesMut) {
-        self.0.put(out);
-    }
+        impl $name {
+            fn put(&self, out: &mut BytesMut) {
+                out.put_slice(&self.0);
+            }
 
-    fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        AdminRequest::read(reader).map(Self)
-    }
+            fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+                Ok(Self(reader.rest()))
+            }
+        }
+    };
 }
 
-/// Response to [`Admin`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AdminReply(pub AdminResponse);
-
-impl AdminReply {
-    fn put(&self, out: &mut BytesMut) {
-        self.0.put(out);
-    }
-
-    fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        AdminResponse::read(reader).map(Self)
-    }
-}
+opaque!(
+    /// Request of an operator. The crate `swarmmq-admin` decodes it.
+    Admin
+);
+opaque!(
+    /// Response to [`Admin`].
+    AdminReply
+);
 
 macro_rules! empty {
     ($(#[$doc:meta])* $name:ident) => {

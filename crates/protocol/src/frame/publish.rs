@@ -7,11 +7,11 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::{put_millis, read_millis, read_outcome};
 use crate::{
-    admin::Order,
     codec::{DecodeError, Reader, put_name, put_text},
     error::Outcome,
     id::{Address, Offset, ProducerEpoch, ProducerId, Salt, Sequence, ShardId},
     limits::BATCH_MESSAGES_MAX,
+    order::Order,
     shard_set::ShardSet,
     time::WallTime,
 };

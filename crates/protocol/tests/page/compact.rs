@@ -4,19 +4,19 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
-use swarmmq_protocol::{
-    admin::{NodeState, Severity},
+use swarmmq_admin::{
     histogram::{BOUNDS_US, Histogram},
     history::{
         DeletionCause, Kind, LeaderReason, LinkState, Origin, Page, Query, Space, TraceReason,
         TraceStep, TransferReason, decode_events,
         value::{Value, json_object},
     },
-    id::{MessageId, NodeId, ProducerEpoch, ProducerId, Sequence, ShardId},
     overrides::{OverrideChange, OverrideList, OverrideState},
     overview::Overview,
     route::RouteWhy,
+    status::{NodeState, Severity},
 };
+use swarmmq_protocol::id::{MessageId, NodeId, ProducerEpoch, ProducerId, Sequence, ShardId};
 
 use super::{PAGE, rows, without_remarks};
 
@@ -141,7 +141,7 @@ impl Writer {
         let written = self.fields_of("Event");
         let bytes = Bytes::from(std::mem::take(&mut self.out));
         let events = decode_events(bytes.clone()).expect("an event");
-        assert_eq!(swarmmq_protocol::history::encode_events(&events), bytes, "{kind:?}");
+        assert_eq!(swarmmq_admin::history::encode_events(&events), bytes, "{kind:?}");
         let [event] = &events[..] else { panic!("{events:?}") };
         assert_eq!(json_object(&event.body.json_fields()), body, "{kind:?}");
         let source = [("process", event.id.process.json()), ("seen", event.seen.json())];

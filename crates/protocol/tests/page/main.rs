@@ -10,19 +10,20 @@ mod layouts;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Bytes, BytesMut};
-use swarmmq_protocol::{
+use swarmmq_admin::{
     access::{Quota, Verb},
-    admin::AdminResponse,
+    frame::{Admin, AdminReply, Frame},
+    history::Kind,
+    response::AdminResponse,
+};
+use swarmmq_protocol::{
     codec::DecodeError,
     error::Code,
-    frame::{
-        Admin, AdminReply, FRAME_HEADER_BYTES, Frame, FrameHeader, FrameKind, FrameReader, decode,
-    },
-    history::Kind,
+    frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, FrameReader, decode},
+    handshake::{Candidates, ClientHandshake, Proven, ServerHandshake},
     id::{ClusterId, NodeId, ProducerName},
     limits,
     mac::{MacKey, principal_token, producer_of, sha256},
-    session::handshake::{Candidates, ClientHandshake, Proven, ServerHandshake},
     time::WallTime,
 };
 

@@ -12,21 +12,19 @@ use std::{
 };
 
 use serde::Deserialize;
-use swarmmq_engine::node::Addresses;
-use swarmmq_protocol::{
-    id::NodeId,
-    join_token::{JoinToken, TEXT_BYTES_MAX},
-    session::peer::PeerHello,
-};
+use swarmmq_admin::join_token::{JoinToken, TEXT_BYTES_MAX};
+use swarmmq_engine::{node::Addresses, wire::handshake::PeerHello};
+use swarmmq_protocol::id::NodeId;
 use tracing_subscriber::filter::Targets;
 use zeroize::Zeroizing;
 
-pub(crate) use self::{limits::Limits, reload::ConfigFile};
 use self::{
     ports::{AdvertiseSection, ListenSection, Ports},
     reload::LIVE_SECTIONS,
 };
 use crate::{StartError, endpoint::Endpoint, logging, tls::TlsFiles};
+
+pub(crate) use self::{limits::Limits, reload::ConfigFile};
 
 /// All sections and keys of `node.toml`.
 const KNOWN_KEYS: &[(&str, &[&str])] = &[

@@ -8,11 +8,8 @@ use std::{
     time::Duration,
 };
 
-use swarmmq_protocol::{
-    admin::{Problem, Severity},
-    id::NodeId,
-    time::Instant,
-};
+use swarmmq_admin::status::{Problem, Severity};
+use swarmmq_protocol::{id::NodeId, time::Instant};
 
 use crate::{
     StartError,

@@ -16,7 +16,7 @@ use axum::{
     routing::get,
 };
 use bytes::Bytes;
-use swarmmq_protocol::{
+use swarmmq_admin::{
     history::{Page, Query, value::Value},
     overview::{Overview, SEARCH_BYTES_MAX},
 };

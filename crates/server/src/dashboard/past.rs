@@ -3,16 +3,15 @@
 
 use std::collections::BTreeMap;
 
-use swarmmq_protocol::{
+use swarmmq_admin::{
     history::{
         Cursor, Event, Filter, Kind, Line, Measurement, Page, Query, decode_events,
         in_causal_order, timeline,
         value::{Value, json_object},
     },
-    id::NodeId,
     overview::Rates,
-    time::WallTime,
 };
+use swarmmq_protocol::{id::NodeId, time::WallTime};
 
 /// How far back each part reaches, in milliseconds.
 const SPANS_MS: [u64; Past::PARTS] = [15 * 60_000, 24 * 3_600_000];

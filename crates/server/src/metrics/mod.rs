@@ -6,11 +6,9 @@ mod generated;
 
 use std::{collections::BTreeMap, fs};
 
+use swarmmq_admin::histogram::{BOUNDS_US, Histogram};
 use swarmmq_engine::node::{Distribution, Metric};
-use swarmmq_protocol::{
-    histogram::{BOUNDS_US, Histogram},
-    time::WallTime,
-};
+use swarmmq_protocol::time::WallTime;
 
 use self::definitions::{Definition, Kind, definitions};
 use crate::{VERSION, clock, tls::Numbers};

@@ -7,13 +7,11 @@ use std::{
     time::Duration,
 };
 
-use swarmmq_engine::node::Now;
-use swarmmq_protocol::{
-    error::Code,
-    id::NodeId,
-    session::peer::{PeerError, PeerHello},
-    time::Instant,
+use swarmmq_engine::{
+    node::Now,
+    wire::handshake::{PeerError, PeerHello},
 };
+use swarmmq_protocol::{error::Code, id::NodeId, time::Instant};
 use swarmmq_tls::TlsError;
 
 use super::{Origin, Owner, PeerEvent, Peers, dial_schedule::Target};

@@ -11,11 +11,11 @@ use std::{
 };
 
 use bytes::BytesMut;
-use swarmmq_protocol::{
+use swarmmq_engine::wire::{
+    handshake::{self, PeerError, PeerHandshake, PeerHello},
     packet::{Class, Packet, PacketError, PacketReader},
-    session::peer::{self, PeerError, PeerHandshake, PeerHello},
-    time::Instant,
 };
+use swarmmq_protocol::time::Instant;
 
 use crate::link::{Outbox, READ_BUDGET_BYTES, ReadState, UNAUTHENTICATED_BUDGET_BYTES, fill};
 
@@ -143,7 +143,7 @@ impl<S: Read + Write> PeerLink<S> {
     /// Replaces the queued welcome with a refusal. Call only right after
     /// [`PeerLink::advance_handshake`], before anything is written.
     pub(crate) fn refuse(&mut self, code: swarmmq_protocol::error::Code, message: &str) {
-        peer::refuse(code, message, &mut self.handshake_output);
+        handshake::refuse(code, message, &mut self.handshake_output);
     }
 
     /// Returns the next complete packet from the read buffer. An idle link holds no buffer.
@@ -298,7 +298,7 @@ mod tests {
             gossip: String::new(),
             version: String::new(),
             key: PeerHello::NO_KEY,
-            formats: swarmmq_protocol::format::Formats::THIS_BUILD,
+            formats: swarmmq_admin::format::Formats::THIS_BUILD,
             format: 1,
             planned: 0,
             generations: Vec::new(),

@@ -27,18 +27,17 @@ use std::{
 use bytes::BytesMut;
 use mio::{Interest, Registry, Token, Waker, event::Event, net::TcpStream};
 use rustix::net::sockopt;
-use swarmmq_engine::node::Now;
-use swarmmq_protocol::{
-    error::Code,
-    id::NodeId,
-    join_token::JoinToken,
-    limits::UNAUTHENTICATED_TIME_MAX,
-    mac::DualKey,
-    packet::Packet,
-    session::{
-        guard::{Guard, Source},
-        peer::{PeerError, PeerHandshake, PeerHello},
+use swarmmq_admin::join_token::JoinToken;
+use swarmmq_engine::{
+    login_throttle::Guard,
+    node::Now,
+    wire::{
+        handshake::{PeerError, PeerHandshake, PeerHello},
+        packet::Packet,
     },
+};
+use swarmmq_protocol::{
+    error::Code, id::NodeId, limits::UNAUTHENTICATED_TIME_MAX, mac::DualKey, principal::Source,
     time::Instant,
 };
 use swarmmq_tls::Stream;

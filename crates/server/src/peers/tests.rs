@@ -9,11 +9,8 @@ use std::{
 
 use bytes::Bytes;
 use mio::{Events, Poll};
-use swarmmq_protocol::{
-    id::ClusterId,
-    mac::MacKey,
-    packet::{Class, PacketReader},
-};
+use swarmmq_engine::wire::packet::{Class, PacketReader};
+use swarmmq_protocol::{id::ClusterId, mac::MacKey};
 use swarmmq_tls::{Authority, Host, Identity, Name};
 
 use super::*;
@@ -66,7 +63,7 @@ fn hello(node: u16, peer: SocketAddr) -> PeerHello {
         gossip: String::new(),
         version: "test".into(),
         key: PeerHello::NO_KEY,
-        formats: swarmmq_protocol::format::Formats::THIS_BUILD,
+        formats: swarmmq_admin::format::Formats::THIS_BUILD,
         format: 1,
         planned: 0,
         generations: Vec::new(),

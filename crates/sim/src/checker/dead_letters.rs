@@ -1,7 +1,7 @@
 //! Checks dead letters: each message that a consumer dead-lettered is there with the name of its
 //! group, and no other message is.
 
-use swarmmq_protocol::session::consumer::SettleResult;
+use swarmmq_session::consumer::SettleResult;
 
 use super::Case;
 use crate::history::Settlement;

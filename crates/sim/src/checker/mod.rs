@@ -164,10 +164,10 @@ pub fn check_all(plan: &Plan, history: &History) -> Vec<Violation> {
 #[cfg(test)]
 pub(crate) mod tests {
     use swarmmq_engine::node::bug::Bugs;
-    use swarmmq_protocol::{
-        id::{Attempt, Offset, ProducerEpoch, ProducerId, Sequence, ShardId, Term},
-        session::consumer::SettleResult,
+    use swarmmq_protocol::id::{
+        Attempt, Offset, ProducerEpoch, ProducerId, Sequence, ShardId, Term,
     };
+    use swarmmq_session::consumer::SettleResult;
 
     use super::*;
     use crate::history::{Group, PublishOutcome, Sent, Settlement};

@@ -14,7 +14,7 @@ use swarmmq_model::history::{
     Call, Delivery, History, MessageId, Operation, Order, Outcome, Position, Settings, Settlement,
     Start, Suspects,
 };
-use swarmmq_protocol::{admin, error::Code, time::WallTime};
+use swarmmq_protocol::{error::Code, order, time::WallTime};
 
 use crate::{
     client::{
@@ -176,9 +176,9 @@ impl Observed {
         let mut history = History::default();
         for planned in &plan.addresses {
             let order = match planned.order {
-                admin::Order::Total => Order::Total,
-                admin::Order::Key => Order::Key,
-                admin::Order::None => Order::None,
+                order::Order::Total => Order::Total,
+                order::Order::Key => Order::Key,
+                order::Order::None => Order::None,
             };
             let attempts_max = planned.settings.attempts_max.expect("the plan sets it");
             let keeps_settled = planned.settings.min_age.is_some();

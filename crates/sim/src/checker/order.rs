@@ -4,7 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use swarmmq_protocol::{admin::Order, id::Attempt, session::consumer::SettleResult};
+use swarmmq_protocol::{id::Attempt, order::Order};
+use swarmmq_session::consumer::SettleResult;
 
 use super::Case;
 use crate::history::{Delivered, Settlement};
@@ -85,7 +86,7 @@ fn check_key(
 
 #[cfg(test)]
 mod tests {
-    use swarmmq_protocol::session::consumer::SettleResult;
+    use swarmmq_session::consumer::SettleResult;
 
     use super::super::tests::{good, violated};
     use crate::history::Settlement;

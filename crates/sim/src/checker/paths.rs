@@ -2,7 +2,8 @@
 //! No path stays in use over an ended process or a broken link once the nodes concerned had time to
 //! learn of it.
 
-use swarmmq_protocol::{id::NodeId, packet::Packet};
+use swarmmq_engine::wire::packet::Packet;
+use swarmmq_protocol::id::NodeId;
 
 use super::cluster_view::{ClusterView, Finding, LinkState};
 
@@ -89,7 +90,7 @@ fn dead_since(
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use swarmmq_protocol::packet::Class;
+    use swarmmq_engine::wire::packet::Class;
 
     use super::{super::cluster_view::tests::healthy, *};
     use crate::clock::SECOND;

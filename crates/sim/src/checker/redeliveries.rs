@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 
 use swarmmq_protocol::{
-    admin::Order,
     id::{Attempt, Offset, ShardId},
     limits::RECLAIM_WINDOW,
+    order::Order,
 };
 
 use super::Case;

@@ -1,6 +1,7 @@
 //! Checks that a redriven message reaches its group again, and is no longer a dead letter.
 
-use swarmmq_protocol::{id::MessageId, session::consumer::SettleResult};
+use swarmmq_protocol::id::MessageId;
+use swarmmq_session::consumer::SettleResult;
 
 use super::Case;
 use crate::history::Redrive;
@@ -40,10 +41,8 @@ pub(super) fn message(case: &Case<'_>, redrive: &Redrive) -> Option<MessageId> {
 
 #[cfg(test)]
 mod tests {
-    use swarmmq_protocol::{
-        id::{Attempt, Offset, ShardId},
-        session::consumer::SettleResult,
-    };
+    use swarmmq_protocol::id::{Attempt, Offset, ShardId};
+    use swarmmq_session::consumer::SettleResult;
 
     use super::super::tests::{acked, delivered, good, violated};
     use crate::history::{History, Redrive, Settlement};

@@ -2,7 +2,8 @@
 //! receives the message again. Only one of its consumers is told that its acknowledgement counted,
 //! and it counts only while that consumer has the lease.
 
-use swarmmq_protocol::{limits::RECLAIM_WINDOW, session::consumer::SettleResult};
+use swarmmq_protocol::limits::RECLAIM_WINDOW;
+use swarmmq_session::consumer::SettleResult;
 
 use super::Case;
 use crate::history::{Delivered, Settlement};
@@ -79,7 +80,8 @@ fn held_by_another(
 
 #[cfg(test)]
 mod tests {
-    use swarmmq_protocol::{id::Attempt, session::consumer::SettleResult};
+    use swarmmq_protocol::id::Attempt;
+    use swarmmq_session::consumer::SettleResult;
 
     use super::super::tests::{acked, delivered, good, violated};
     use crate::{clock::SECOND, history::Settlement};

@@ -3,14 +3,14 @@
 use bytes::{Bytes, BytesMut};
 use swarmmq_protocol::{
     frame::{self, FrameHeader, FrameReader, Ping},
-    session::{
-        handshake::{ClientHandshake, ClientReady},
-        keepalive::{Action, Keepalive, Timeouts},
-        reconnect::ConnectFailure,
-    },
+    handshake::{ClientHandshake, ClientReady},
     time::Instant,
 };
 use swarmmq_seal::ClientKeyring;
+use swarmmq_session::{
+    keepalive::{Action, Keepalive, Timeouts},
+    reconnect::ConnectFailure,
+};
 
 use super::Broken;
 

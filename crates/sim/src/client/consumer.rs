@@ -4,15 +4,16 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::BytesMut;
+use swarmmq_admin::frame::Frame;
 use swarmmq_engine::replica::delivery::Leased;
 use swarmmq_protocol::{
     error::Code,
-    frame::{DeliverItem, Frame, SettleAction, StartAt},
+    frame::{DeliverItem, SettleAction, StartAt},
     id::{Address, ConsumerId, GroupName, Term},
-    session::consumer::{
-        Consumer, ConsumerConfig, Delivery, DeliveryId, Handout, SettleResolution,
-    },
     time::Instant,
+};
+use swarmmq_session::consumer::{
+    Consumer, ConsumerConfig, Delivery, DeliveryId, Handout, SettleResolution,
 };
 
 /// One subscription to create.

@@ -17,21 +17,21 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
+use swarmmq_admin::{frame::Frame, request::AdminRequest};
 use swarmmq_protocol::{
-    admin::AdminRequest,
-    frame::{self, Frame, FrameHeader, Leaders, WatchLeaders},
+    frame::{self, FrameHeader, Leaders, WatchLeaders},
+    handshake::ClientReady,
     id::NodeId,
-    session::{
-        direct_pool::{self, DirectPool},
-        handshake::ClientReady,
-        keepalive::Action,
-        producer_connections::Via,
-        quorum_search::{Needs, QuorumSearch},
-        reconnect::{self, Attempt, ConnectFailure, Reconnect, ReconnectConfig},
-    },
     time::Instant,
 };
 use swarmmq_seal::ClientKeyring;
+use swarmmq_session::{
+    direct_pool::{self, DirectPool},
+    keepalive::Action,
+    producer_connections::Via,
+    quorum_search::{Needs, QuorumSearch},
+    reconnect::{self, Attempt, ConnectFailure, Reconnect, ReconnectConfig},
+};
 
 use self::{
     actor::Actor,

@@ -4,11 +4,16 @@
 use std::collections::VecDeque;
 
 use bytes::BytesMut;
-use swarmmq_protocol::{
-    admin::{AdminRequest, AdminResponse, ShardRecovery},
+use swarmmq_admin::{
     dead_letter::{DeadLetterInfo, DeadLetterRequest},
+    frame::{Admin, Frame},
+    recovery::ShardRecovery,
+    request::AdminRequest,
+    response::AdminResponse,
+};
+use swarmmq_protocol::{
     error::{Code, Outcome},
-    frame::{self, Admin, Frame},
+    frame,
     id::{Address, ShardId},
 };
 

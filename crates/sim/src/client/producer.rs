@@ -3,20 +3,19 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::{Bytes, BytesMut};
+use swarmmq_admin::frame::Frame;
 use swarmmq_protocol::{
     error::Code,
-    frame::Resolved,
-    frame::{self, Frame, Resolve, Welcome},
+    frame::{self, Resolve, Resolved, Welcome},
     id::{Address, MessageId, ProducerEpoch, ProducerId, Salt},
     mac,
-    session::producer::SendResult,
-    session::{
-        producer::{PlantedBug, Producer, ProducerConfig, Resolution},
-        producer_connections::Via,
-    },
     time::{Instant, WallTime},
 };
 use swarmmq_seal::{ClientKeyring, Draft, Sealer};
+use swarmmq_session::{
+    producer::{PlantedBug, Producer, ProducerConfig, Resolution, SendResult},
+    producer_connections::Via,
+};
 
 /// Tag of requests that belong to no session.
 const CONTROL_TAG: u64 = 0xffff;

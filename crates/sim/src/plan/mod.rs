@@ -7,17 +7,19 @@ pub mod verbs;
 
 use std::time::Duration;
 
+use swarmmq_admin::address::Settings;
 use swarmmq_engine::node::bug::Bugs;
 use swarmmq_protocol::{
-    admin::{Order, Settings},
     id::{Address, GroupName},
+    order::Order,
 };
 
-pub use self::fault::Fault;
 use crate::{
     clock::{MILLISECOND, SECOND},
     rng::{Rng, Stream},
 };
+
+pub use self::fault::Fault;
 
 /// Shortest fault phase, in virtual time.
 pub const CHAOS_TIME_MIN: u64 = 60 * SECOND;

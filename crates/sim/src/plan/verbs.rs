@@ -6,8 +6,8 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use swarmmq_admin::format::Formats;
 use swarmmq_engine::node::bug::Bugs;
-use swarmmq_protocol::format::Formats;
 
 use super::{Fault, Plan};
 use crate::{

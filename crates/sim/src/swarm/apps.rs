@@ -2,17 +2,17 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use swarmmq_admin::dead_letter::DeadLetterInfo;
 use swarmmq_engine::node::bug::Bug;
 use swarmmq_protocol::{
-    dead_letter::DeadLetterInfo,
     frame::{SettleAction, StartAt},
     id::{Address, Attempt, ConsumerId, GroupName, MessageId, Offset, ShardId},
     limits::RECLAIM_WINDOW,
-    session::{
-        consumer::{DeliveryId, Handout},
-        producer::{PlantedBug, SendResult},
-        reconnect::ReconnectConfig,
-    },
+};
+use swarmmq_session::{
+    consumer::{DeliveryId, Handout},
+    producer::{PlantedBug, SendResult},
+    reconnect::ReconnectConfig,
 };
 
 use super::{Event, Phase, Swarm};

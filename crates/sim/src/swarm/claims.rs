@@ -1,8 +1,8 @@
 //! Compares what the nodes of a run with verbs say about themselves with what was done to them:
 //! their readiness (promise P6), and the verdict and the advice of `status` (P8).
 
+use swarmmq_admin::status::{ClusterState, Problem};
 use swarmmq_engine::node::Node;
-use swarmmq_protocol::admin::{ClusterState, Problem};
 
 use super::{
     Phase, Swarm,

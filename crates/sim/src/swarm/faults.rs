@@ -1,11 +1,11 @@
 //! Carries out the faults of the plan, and repairs everything before the drain phase.
 
-use swarmmq_engine::replica::Shard;
-use swarmmq_protocol::{
-    admin::AdminRequest,
+use swarmmq_admin::{
     dead_letter::{DeadLetterFilter, DeadLetterRequest},
-    id::{Address, Offset, ShardId},
+    request::AdminRequest,
 };
+use swarmmq_engine::replica::Shard;
+use swarmmq_protocol::id::{Address, Offset, ShardId};
 
 use super::{
     Event, Swarm,

@@ -6,15 +6,16 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use swarmmq_engine::node::{Addresses, Config, ConnectionId, Effects, Input, Node, Now};
+use swarmmq_engine::{
+    node::{Addresses, Config, ConnectionId, Effects, Input, Node, Now},
+    wire::packet::Class,
+};
 use swarmmq_protocol::{
     frame::FrameKind,
-    id::ShardId,
-    id::{ClusterId, NodeId, Term},
+    id::{ClusterId, NodeId, ShardId, Term},
     mac::MacKey,
     node_key::NodeSecret,
-    packet::Class,
-    session::guard::Source,
+    principal::Source,
 };
 use swarmmq_seal::ClientKeyring;
 
@@ -135,7 +136,7 @@ impl Host {
             replicas: plan.replicas,
             open_join: true,
             initial_nodes: Vec::new(),
-            formats: swarmmq_protocol::format::Formats::THIS_BUILD,
+            formats: swarmmq_admin::format::Formats::THIS_BUILD,
             roles: planned.roles,
             addresses: Addresses {
                 client: if planned.roles & ROLE_INGRESS != 0 {

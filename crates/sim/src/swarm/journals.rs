@@ -3,15 +3,13 @@
 
 use std::collections::BTreeMap;
 
+use swarmmq_admin::history::{Body, Event, EventId, Filter, Kind, Origin, View, views_at};
 use swarmmq_engine::{
     journal::{Command, Journal, MemoryFiles, VersionVector},
     node::{Input, Node},
     routing::replay::{Rules, replay},
 };
-use swarmmq_protocol::{
-    history::{Body, Event, EventId, Filter, Kind, Origin, View, views_at},
-    time::WallTime,
-};
+use swarmmq_protocol::time::WallTime;
 
 use super::{Phase, Swarm, host::Arrival};
 use crate::{

@@ -7,11 +7,11 @@
 //! Not here: the time of each failure (`faults`).
 
 use bytes::Bytes;
-use swarmmq_engine::node::{Input, Neighbour};
-use swarmmq_protocol::{
-    id::NodeId,
-    packet::{Class, Packet},
+use swarmmq_engine::{
+    node::{Input, Neighbour},
+    wire::packet::{Class, Packet},
 };
+use swarmmq_protocol::id::NodeId;
 
 use super::{
     Event, Swarm,
@@ -219,7 +219,7 @@ impl Swarm {
         (host, boot): (usize, u64),
         other: usize,
         session: u64,
-        hello: swarmmq_protocol::session::peer::PeerHello,
+        hello: swarmmq_engine::wire::handshake::PeerHello,
     ) {
         let pair = pair(host, other);
         let link = self.links.get_mut(&pair).expect("it was made when they met");

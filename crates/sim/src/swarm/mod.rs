@@ -26,15 +26,17 @@ mod verbs;
 use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
-use swarmmq_engine::node::Input;
+use swarmmq_admin::request::AdminRequest;
+use swarmmq_engine::{
+    node::Input,
+    wire::{handshake::PeerHello, packet::Packet},
+};
 use swarmmq_protocol::{
-    admin::AdminRequest,
     id::{NodeId, ShardId},
-    packet::Packet,
-    session::{consumer::DeliveryId, peer::PeerHello, reconnect::Attempt},
     time::WallTime,
 };
 use swarmmq_seal::{ClientKeyring, Opener};
+use swarmmq_session::{consumer::DeliveryId, reconnect::Attempt};
 
 use self::{
     host::{Arrival, Decided, Host},

@@ -12,10 +12,8 @@ use std::collections::BTreeMap;
 use swarmmq_engine::{
     membership::failure_detector::Verdict, node::Node, replica::delivery::Leased,
 };
-use swarmmq_protocol::{
-    id::{Attempt, ConsumerId, GroupName, NodeId},
-    session::consumer::DeliveryId,
-};
+use swarmmq_protocol::id::{Attempt, ConsumerId, GroupName, NodeId};
+use swarmmq_session::consumer::DeliveryId;
 
 use super::{
     Phase, Swarm,

@@ -1,7 +1,8 @@
 //! Simulated client connections: ordered byte streams with random delays, and their failures.
 
 use bytes::BytesMut;
-use swarmmq_protocol::{frame::FrameReader, session::reconnect::Attempt};
+use swarmmq_protocol::frame::FrameReader;
+use swarmmq_session::reconnect::Attempt;
 
 use super::{Event, Swarm, host::Arrival};
 use crate::{

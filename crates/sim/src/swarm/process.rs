@@ -120,7 +120,7 @@ impl Swarm {
         let state = &mut self.hosts[host];
         state.disk = Disk::new(segment_bytes);
         state.generations = None;
-        state.disk_format = swarmmq_protocol::format::Formats::THIS_BUILD.oldest;
+        state.disk_format = swarmmq_admin::format::Formats::THIS_BUILD.oldest;
         state.flip = None;
         state.flip_next = false;
         state.is_damaged = false;

@@ -1,8 +1,8 @@
 //! Mixes two releases in one cluster ([`Verb::Upgrade`]), and checks that the way back stays open
 //! until the operator has finalized.
 
+use swarmmq_admin::format::Formats;
 use swarmmq_engine::node::Node;
-use swarmmq_protocol::format::Formats;
 
 use super::{Swarm, verbs::Director};
 use crate::plan::verbs::{NEXT_RELEASE, Verb};
@@ -38,7 +38,8 @@ impl Swarm {
         }
     }
 
-    /// Chooses the release that a host starts with. An earlier one refuses a disk of a later format.
+    /// Chooses the release that a host starts with. An earlier one refuses a disk of a later
+    /// format.
     pub(super) fn install_release(&mut self, host: usize) {
         if self.releases.next_permille > 0 {
             let may_go_back = Formats::THIS_BUILD.include(self.hosts[host].disk_format);

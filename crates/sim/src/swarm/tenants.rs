@@ -6,12 +6,12 @@
 
 use std::time::Duration;
 
+use swarmmq_admin::{access::Quota, request::AdminRequest};
 use swarmmq_engine::{
     catalog::owner::Owner,
     node::Input,
     queues::usage::{DEDUP_KEY_MEMORY_BYTES, MESSAGE_MEMORY_BYTES, Usage},
 };
-use swarmmq_protocol::{access::Quota, admin::AdminRequest};
 
 use super::{
     Phase, Swarm,

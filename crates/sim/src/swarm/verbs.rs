@@ -6,11 +6,16 @@
 
 use std::time::Duration;
 
+use swarmmq_admin::{
+    access::{AccessRequest, Quota, QuotaChanges, Rules},
+    address::Settings,
+    request::AdminRequest,
+};
 use swarmmq_protocol::{
-    access::{AccessRequest, PrincipalName, Quota, QuotaChanges, Rules},
-    admin::{AdminRequest, Order, Settings},
     id::{Address, GroupName, ProducerId},
     mac,
+    order::Order,
+    principal::PrincipalName,
 };
 use swarmmq_seal::{ClientKeyring, Opener};
 

@@ -9,8 +9,9 @@ use std::{cell::RefCell, rc::Rc, time::Duration};
 use clap::Args;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Serialize;
+use swarmmq_admin::request::AdminRequest;
 use swarmmq_client::{Error, Message, Options, ProducerOptions, SubscribeOptions, SwarmMq};
-use swarmmq_protocol::{admin::AdminRequest, id::Address};
+use swarmmq_protocol::id::Address;
 use tokio::{
     sync::watch,
     task::LocalSet,

@@ -9,12 +9,10 @@ use std::{
     time::Duration,
 };
 
+use swarmmq_admin::{request::AdminRequest, response::AdminResponse};
 use swarmmq_client::{Consumer, Error, Options, Received, SubscribeOptions, SwarmMq};
 use swarmmq_measure::Bitmap;
-use swarmmq_protocol::{
-    admin::{AdminRequest, AdminResponse},
-    id::ShardId,
-};
+use swarmmq_protocol::id::ShardId;
 use tokio::{
     sync::{Notify, oneshot, watch},
     task::LocalSet,
@@ -393,7 +391,7 @@ impl Worker {
 
 #[cfg(test)]
 mod tests {
-    use swarmmq_protocol::admin::Order;
+    use swarmmq_protocol::order::Order;
 
     use super::{
         super::plan::{Stamp, example},

@@ -25,7 +25,7 @@ use std::{
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use swarmmq_client::{Error, Options};
-use swarmmq_protocol::{admin::Order, id::Address, limits::PLAINTEXT_BYTES_MAX};
+use swarmmq_protocol::{id::Address, limits::PLAINTEXT_BYTES_MAX, order::Order};
 use tokio::sync::oneshot;
 
 use self::{consume::Delivered, plan::Plan, publish::Published};

@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::{BufMut, Bytes, BytesMut};
-use swarmmq_protocol::{admin::Order, id::Address, policy::Policy};
+use swarmmq_protocol::{id::Address, order::Order, policy::Policy};
 
 use crate::support::output::{Failure, Outcomes};
 

@@ -20,7 +20,7 @@ use swarmmq_client::{
     Error, Message, Options, Pending, Producer, ProducerOptions, Receipt, SwarmMq,
 };
 use swarmmq_measure::Bitmap;
-use swarmmq_protocol::{admin::Order, error::Outcome, id::ShardId, policy::Policy};
+use swarmmq_protocol::{error::Outcome, id::ShardId, order::Order, policy::Policy};
 use tokio::{io::unix::AsyncFd, task};
 
 use super::{

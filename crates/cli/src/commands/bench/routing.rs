@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use clap::Args;
 use serde::Serialize;
-use swarmmq_protocol::{admin::Order, policy::Policy};
+use swarmmq_protocol::{order::Order, policy::Policy};
 
 use super::{Plan, Report, Run, carry_out, fresh_address, plan, publish::OfPolicy, random, rate};
 use crate::support::{

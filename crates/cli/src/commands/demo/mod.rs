@@ -12,11 +12,9 @@ use std::{
 
 use rustix::process::Signal;
 use serde::Serialize;
+use swarmmq_admin::{request::AdminRequest, response::AdminResponse};
 use swarmmq_client::{Options, SwarmMq};
-use swarmmq_protocol::{
-    admin::{AdminRequest, AdminResponse},
-    id::Address,
-};
+use swarmmq_protocol::id::Address;
 
 use self::{
     checker::{Checker, Verdict},

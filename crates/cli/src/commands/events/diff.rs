@@ -4,10 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use serde_json::{Value, json};
-use swarmmq_protocol::{
-    history::{Body, Filter, Kind},
-    time::{WallTime, rfc3339},
-};
+use swarmmq_admin::history::{Body, Filter, Kind};
+use swarmmq_protocol::time::{WallTime, rfc3339};
 
 use crate::support::{
     discover::Target,

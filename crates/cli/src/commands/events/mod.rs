@@ -9,10 +9,8 @@ use clap::{
     Args, Subcommand,
     builder::{PossibleValue, PossibleValuesParser, TypedValueParser},
 };
-use swarmmq_protocol::{
-    history::{Cursor, Filter, Kind, Level, Query},
-    id::NodeId,
-};
+use swarmmq_admin::history::{Cursor, Filter, Kind, Level, Query};
+use swarmmq_protocol::id::NodeId;
 
 use crate::support::{
     discover::Target,

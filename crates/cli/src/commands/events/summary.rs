@@ -3,10 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::json;
-use swarmmq_protocol::{
+use swarmmq_admin::{
     history::{Body, Event, GroupMeasurement, Kind, Level, time_text},
-    id::NodeId,
     route::RouteWhy,
+};
+use swarmmq_protocol::{
+    id::NodeId,
     time::{WallTime, rfc3339},
 };
 
@@ -123,7 +125,7 @@ pub(super) fn print(events: &[Event], address: Option<&str>, as_json: bool) {
 
 #[cfg(test)]
 mod tests {
-    use swarmmq_protocol::history::{EventId, HybridTime, LinkState, Measurement, Origin};
+    use swarmmq_admin::history::{EventId, HybridTime, LinkState, Measurement, Origin};
 
     use super::*;
 

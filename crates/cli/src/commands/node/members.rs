@@ -7,11 +7,13 @@ use std::{
 
 use clap::Subcommand;
 use serde_json::json;
-use swarmmq_client::{Code, Error, SwarmMq};
-use swarmmq_protocol::{
-    admin::{AdminRequest, AdminResponse, NodeState, StatusReport},
-    id::NodeId,
+use swarmmq_admin::{
+    request::AdminRequest,
+    response::AdminResponse,
+    status::{NodeState, StatusReport},
 };
+use swarmmq_client::{Code, Error, SwarmMq};
+use swarmmq_protocol::id::NodeId;
 use tokio::time::Instant;
 
 use crate::support::{
@@ -357,10 +359,8 @@ async fn send_request(client: &SwarmMq, node: u16, request: AdminRequest) -> Out
 
 #[cfg(test)]
 mod tests {
-    use swarmmq_protocol::{
-        admin::{NodeStatus, ShardStatus},
-        id::{ClusterId, ShardId, Term},
-    };
+    use swarmmq_admin::status::{NodeStatus, ShardStatus};
+    use swarmmq_protocol::id::{ClusterId, ShardId, Term};
 
     use super::*;
 

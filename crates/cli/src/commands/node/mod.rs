@@ -8,7 +8,7 @@ use std::{
 };
 
 use clap::Args;
-use swarmmq_protocol::join_token::{JoinToken, TEXT_BYTES_MAX};
+use swarmmq_admin::join_token::{JoinToken, TEXT_BYTES_MAX};
 use zeroize::Zeroizing;
 
 use self::members::MemberCommand;

@@ -8,13 +8,14 @@ use std::{collections::BTreeMap, time::Duration};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::json;
-use swarmmq_client::SwarmMq;
-use swarmmq_protocol::{
-    admin::{AdminRequest, AdminResponse},
+use swarmmq_admin::{
     history::path_text,
-    id::NodeId,
+    request::AdminRequest,
+    response::AdminResponse,
     route::{LinkFault, LinkView, NodeRoutes, RelayView, Route, RouteExplanation, RouteWhy},
 };
+use swarmmq_client::SwarmMq;
+use swarmmq_protocol::id::NodeId;
 
 use crate::support::{
     discover::{CONNECT_TIME_MAX, Target},

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::{Value, json};
+use swarmmq_admin::history::{Filter, Kind, time_text};
 use swarmmq_protocol::{
-    history::{Filter, Kind, time_text},
     id::NodeId,
     policy::Policy,
     time::{WallTime, rfc3339},

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use clap::Args;
 use serde::Serialize;
 use swarmmq_client::{Error, Message, Pending, Producer, ProducerOptions, Receipt, SwarmMq};
-use swarmmq_protocol::{admin::Order, error::Code};
+use swarmmq_protocol::{error::Code, order::Order};
 use tokio::time::Instant;
 
 use self::bodies::{Bodies, Place, Places};

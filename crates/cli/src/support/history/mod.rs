@@ -10,15 +10,16 @@ use std::{
 };
 
 use clap::Args;
-use swarmmq_client::SwarmMq;
-use swarmmq_protocol::{
-    admin::{AdminRequest, AdminResponse},
+use swarmmq_admin::{
     history::{
         Body, Cursor, Deletion, Event, Filter, Kind, Origin, Page, Query, decode_events,
         in_causal_order,
     },
-    time::WallTime,
+    request::AdminRequest,
+    response::AdminResponse,
 };
+use swarmmq_client::SwarmMq;
+use swarmmq_protocol::time::WallTime;
 use swarmmq_server::JournalReader;
 
 use super::{

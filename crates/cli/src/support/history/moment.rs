@@ -4,8 +4,10 @@ use std::{collections::BTreeMap, time::Duration};
 
 use clap::Args;
 use serde_json::{Value, json};
+use swarmmq_admin::history::{
+    Body, Event, FULL_VIEW_PAUSE, Filter, Kind, PastView, Space, path_text, views_at,
+};
 use swarmmq_protocol::{
-    history::{Body, Event, FULL_VIEW_PAUSE, Filter, Kind, PastView, Space, path_text, views_at},
     id::NodeId,
     time::{WallTime, rfc3339},
 };
@@ -215,7 +217,7 @@ impl Moment {
         others.map(|past| (past.process.node.0, heard(past))).collect()
     }
 
-    fn routes(&self) -> impl Iterator<Item = (NodeId, &swarmmq_protocol::history::RouteInUse)> {
+    fn routes(&self) -> impl Iterator<Item = (NodeId, &swarmmq_admin::history::RouteInUse)> {
         self.all
             .iter()
             .flat_map(|past| past.view.routes.iter().map(|route| (past.process.node, route)))

@@ -7,11 +7,8 @@ use std::{
     time::Duration,
 };
 
-use swarmmq_protocol::{
-    history::{Event, EventId, Kind, Origin},
-    id::NodeId,
-    time::WallTime,
-};
+use swarmmq_admin::history::{Event, EventId, Kind, Origin};
+use swarmmq_protocol::{id::NodeId, time::WallTime};
 
 /// A running node records something at least this often.
 pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(12);
@@ -91,7 +88,7 @@ impl Pass {
 
 #[cfg(test)]
 mod tests {
-    use swarmmq_protocol::history::{Body, HybridTime, VectorClock};
+    use swarmmq_admin::history::{Body, HybridTime, VectorClock};
 
     use super::*;
 

@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use swarmmq_protocol::{
-    history::{Body, Event, Kind, Level, Line, time_text, timeline, value::json_text},
-    id::NodeId,
-    time::rfc3339,
+use swarmmq_admin::history::{
+    Body, Event, Kind, Level, Line, time_text, timeline, value::json_text,
 };
+use swarmmq_protocol::{id::NodeId, time::rfc3339};
 
 use crate::support::output::print_line;
 

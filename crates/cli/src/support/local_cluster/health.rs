@@ -6,11 +6,13 @@ use std::{
     time::Duration,
 };
 
-use swarmmq_client::{Options, SwarmMq};
-use swarmmq_protocol::{
-    admin::{AdminRequest, AdminResponse, NodeState, Problem, Severity, StatusReport},
-    id::NodeId,
+use swarmmq_admin::{
+    request::AdminRequest,
+    response::AdminResponse,
+    status::{NodeState, Problem, Severity, StatusReport},
 };
+use swarmmq_client::{Options, SwarmMq};
+use swarmmq_protocol::id::NodeId;
 
 use super::{
     directory::{Cluster, Node},
@@ -222,10 +224,8 @@ fn missing(cluster: &Cluster, report: &StatusReport) -> Option<String> {
 mod tests {
     use std::path::PathBuf;
 
-    use swarmmq_protocol::{
-        admin::{NodeStatus, ShardStatus},
-        id::{ClusterId, ShardId, Term},
-    };
+    use swarmmq_admin::status::{NodeStatus, ShardStatus};
+    use swarmmq_protocol::id::{ClusterId, ShardId, Term};
 
     use super::*;
 

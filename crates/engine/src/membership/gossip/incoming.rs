@@ -1,20 +1,18 @@
 //! Handles incoming gossip: proves its sender, compares digests, and takes over newer documents.
 
 use bytes::Bytes;
-use swarmmq_protocol::{
-    datagram::{DatagramError, Entry, Gossiped, Header, ProcessId, Unproven},
-    id::NodeId,
-    node_key::NodeKey,
-    time::Instant,
-};
+use swarmmq_protocol::{id::NodeId, node_key::NodeKey, time::Instant};
 
 use super::{
     Gossip,
     peer::{DocumentId, DocumentKind, Versions},
 };
-use crate::membership::{
-    failure_detector::{REFUTING, Source},
-    signed_reports::{Accusation, Accusations, DocumentError, SignedAccusations, SignedReport},
+use crate::{
+    membership::{
+        failure_detector::{REFUTING, Source},
+        signed_reports::{Accusation, Accusations, DocumentError, SignedAccusations, SignedReport},
+    },
+    wire::datagram::{DatagramError, Entry, Gossiped, Header, ProcessId, Unproven},
 };
 
 impl Gossip {

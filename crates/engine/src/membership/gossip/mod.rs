@@ -35,7 +35,6 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::{Bytes, BytesMut};
 use swarmmq_protocol::{
     codec::cut_at,
-    datagram::{self, DatagramError, ProcessId},
     id::{ClusterId, NodeId},
     limits::NODES_MAX,
     mac::{DualKey, MacKey},
@@ -51,7 +50,10 @@ use super::{
         Accusations, RELEASE_BYTES_MAX, Report, ReportContent, SignedAccusations, SignedReport,
     },
 };
-use crate::tick;
+use crate::{
+    tick,
+    wire::datagram::{self, DatagramError, ProcessId},
+};
 
 /// Average time between two rounds.
 pub const ROUND_INTERVAL: Duration = Duration::from_millis(100);

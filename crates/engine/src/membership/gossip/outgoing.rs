@@ -4,18 +4,15 @@
 use std::{cmp::Reverse, ops::Bound};
 
 use bytes::Bytes;
-use swarmmq_protocol::{
-    datagram::{
-        DATAGRAM_BODY_BYTES_MAX, DOCUMENT_FRAMING_BYTES, ENTRY_BYTES, Entry, GOSSIP_FIXED_BYTES,
-        Gossiped, Header, KIND_GOSSIP,
-    },
-    id::NodeId,
-    time::Instant,
-};
+use swarmmq_protocol::{id::NodeId, time::Instant};
 
 use super::{
     Documents, Gossip, NEW_DOCUMENT_AGE_MAX,
     peer::{DocumentId, DocumentKind, GossipPeer, Versions},
+};
+use crate::wire::datagram::{
+    DATAGRAM_BODY_BYTES_MAX, DOCUMENT_FRAMING_BYTES, ENTRY_BYTES, Entry, GOSSIP_FIXED_BYTES,
+    Gossiped, Header, KIND_GOSSIP,
 };
 
 /// Most requests for documents in one datagram.

@@ -3,13 +3,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use swarmmq_protocol::{
-    datagram::{Gossiped, ReplayWindow},
-    id::NodeId,
-    mac::DualKey,
-    node_key::NodeKey,
-    time::Instant,
-};
+use swarmmq_protocol::{id::NodeId, mac::DualKey, node_key::NodeKey, time::Instant};
+
+use crate::wire::datagram::{Gossiped, ReplayWindow};
 
 /// Time before a document is sent again: it must first have a chance to arrive and to appear in a
 /// digest.

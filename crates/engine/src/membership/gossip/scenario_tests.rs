@@ -5,7 +5,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use proptest::prelude::{ProptestConfig, any, prop_assert, prop_assert_eq, proptest};
 use swarmmq_protocol::{
-    datagram::{DatagramError, Entry, Gossiped, Header, ProcessId, cluster_tag, seal},
     id::NodeId,
     mac::{DualKey, MacKey},
 };
@@ -20,6 +19,7 @@ use crate::{
             SignedReport,
         },
     },
+    wire::datagram::{DatagramError, Entry, Gossiped, Header, ProcessId, cluster_tag, seal},
 };
 
 fn sealed(count: usize) -> Testbed {

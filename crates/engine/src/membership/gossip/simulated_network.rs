@@ -9,7 +9,6 @@ use std::{
 
 use bytes::Bytes;
 use swarmmq_protocol::{
-    datagram::{Gossiped, Header},
     id::{ClusterId, NodeId},
     mac::MacKey,
     node_key::NodeSecret,
@@ -17,9 +16,12 @@ use swarmmq_protocol::{
 };
 
 use super::{Gossip, KnownPeer, Me};
-use crate::membership::{
-    failure_detector::Verdict,
-    signed_reports::{Load, ReportContent},
+use crate::{
+    membership::{
+        failure_detector::Verdict,
+        signed_reports::{Load, ReportContent},
+    },
+    wire::datagram::{Gossiped, Header},
 };
 
 pub(super) const CLUSTER: ClusterId = ClusterId(42);

@@ -7,8 +7,8 @@
 
 use std::time::Duration;
 
+use swarmmq_admin::history::DeletionCause;
 use swarmmq_protocol::{
-    history::DeletionCause,
     id::{Address, GroupName},
     time::WallTime,
 };

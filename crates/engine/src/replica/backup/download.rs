@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use swarmmq_admin::export::LogRanges;
 use swarmmq_protocol::{
-    export::LogRanges,
     id::{Address, Offset},
     limits::EXPORT_RANGES_MAX,
 };

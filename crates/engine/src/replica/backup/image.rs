@@ -7,9 +7,9 @@
 //! Entries that change only the membership have length 0: a copy has no replicas.
 
 use bytes::Bytes;
+use swarmmq_admin::format::Formats;
 use swarmmq_protocol::{
     envelope,
-    format::Formats,
     id::{Address, GroupName, Term},
     time::WallTime,
 };

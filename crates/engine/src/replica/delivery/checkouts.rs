@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use swarmmq_protocol::{admin::Order, id::Offset};
+use swarmmq_protocol::{id::Offset, order::Order};
 
 use super::{
     Round, SubscriberId,

@@ -21,14 +21,14 @@ use std::{
 };
 
 use bytes::Bytes;
+use swarmmq_admin::history::TraceReason;
 use swarmmq_protocol::{
-    admin::Order,
     envelope,
     error::Code,
     frame::LeaseName,
-    history::TraceReason,
     id::{Address, Attempt, ConsumerId, GroupName, MessageId, NodeId, Offset},
     limits::RECLAIM_WINDOW,
+    order::Order,
     time::{Instant, WallTime},
 };
 

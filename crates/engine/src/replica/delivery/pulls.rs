@@ -7,10 +7,10 @@ use std::{
 };
 
 use bytes::Bytes;
+use swarmmq_admin::history::TraceReason;
 use swarmmq_protocol::{
     error::Code,
     frame::LeaseName,
-    history::TraceReason,
     id::{Address, ConsumerId, GroupName, Offset, PullId},
     limits::{PULL_BYTES_MAX, PULL_MESSAGES_MAX},
     time::{Instant, WallTime},

@@ -7,8 +7,8 @@ use std::{
     time::Duration,
 };
 
+use swarmmq_admin::history::TraceReason;
 use swarmmq_protocol::{
-    history::TraceReason,
     id::{Attempt, ConsumerId, MessageId, NodeId, Offset},
     time::{Instant, WallTime},
 };

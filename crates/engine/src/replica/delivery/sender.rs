@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use swarmmq_protocol::{envelope, history::TraceReason, id::Offset};
+use swarmmq_admin::history::TraceReason;
+use swarmmq_protocol::{envelope, id::Offset};
 
 use super::{Delivered, LeaseTrace, Needs, Round, SubscriberId, observer::COPY_TIME, run::Run};
 use crate::{

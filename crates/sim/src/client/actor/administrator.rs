@@ -4,15 +4,19 @@
 use std::{collections::VecDeque, ops::Range, time::Duration};
 
 use bytes::BytesMut;
+use swarmmq_admin::{
+    dead_letter::{DeadLetterFilter, DeadLetterInfo, DeadLetterRequest},
+    frame::{Admin, AdminReply, Frame},
+    group::{GroupRequest, Lifetime},
+    request::AdminRequest,
+    response::AdminResponse,
+    settings::Setting,
+};
 use swarmmq_model::history::{Call, Outcome, Position, Start};
 use swarmmq_protocol::{
-    admin::{AdminRequest, AdminResponse},
-    dead_letter::{DeadLetterFilter, DeadLetterInfo, DeadLetterRequest},
     error::{self, Code},
-    frame::{self, Admin, AdminReply, Frame, StartAt},
-    group::{GroupRequest, Lifetime},
+    frame::{self, StartAt},
     id::{GroupName, NodeId, Offset, ShardId},
-    policy::Setting,
     time::{Instant, WallTime},
 };
 
@@ -69,6 +73,20 @@ enum Task {
     /// Asks for the plan of a forced recovery without all nodes but this one.
     PlanRecovery(NodeId),
     Set(Setting),
+}
+
+impl Task {
+    /// Whether it is sent again until it has succeeded.
+    fn must_succeed(&self) -> bool {
+        matches!(
+            self,
+            Self::CreateAddress
+                | Self::CreateGroup(..)
+                | Self::Audit(..)
+                | Self::Count
+                | Self::Set(Setting::Shards(_))
+        )
+    }
 }
 
 /// The operator's process.
@@ -254,15 +272,7 @@ impl Administrator {
     ) {
         let sent_at = self.sent_at.take().expect("a response follows a request");
         let (address, task) = self.tasks.pop_front().expect("the request was the first task");
-        let must_succeed = matches!(
-            task,
-            Task::CreateAddress
-                | Task::CreateGroup(..)
-                | Task::Audit(..)
-                | Task::Count
-                | Task::Set(Setting::Shards(_))
-        );
-        if must_succeed && outcome != Outcome::Done && code != Some(Code::Exists) {
+        if task.must_succeed() && outcome != Outcome::Done && code != Some(Code::Exists) {
             self.tasks.push_front((address, task.clone()));
             self.next_at = now + RETRY_PAUSE;
         }

@@ -12,13 +12,14 @@ pub mod worker;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use swarmmq_admin::frame::Frame;
 use swarmmq_model::history::Position;
 use swarmmq_protocol::{
-    frame::{Frame, Welcome},
+    frame::Welcome,
     id::{Offset, ShardId},
-    session::producer_connections::Via,
     time::Instant,
 };
+use swarmmq_session::producer_connections::Via;
 
 use self::{administrator::Administrator, publisher::Publisher, puller::Puller, worker::Worker};
 use crate::clock::virtual_time;

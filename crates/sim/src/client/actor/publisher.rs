@@ -4,18 +4,19 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::{Bytes, BytesMut};
+use swarmmq_admin::frame::Frame;
 use swarmmq_model::history::{Call, Operation, Outcome};
 use swarmmq_protocol::{
     envelope,
     error::Code,
-    frame::{self, Frame, OpenSession},
+    frame::{self, OpenSession},
     id::{Address, MessageId, ProducerEpoch, ProducerId, Salt, ShardId},
     limits::MAC_BYTES,
     mac,
-    session::producer::SendResult,
     time::Instant,
 };
 use swarmmq_seal::ClientKeyring;
+use swarmmq_session::producer::SendResult;
 
 use super::{position, time_of};
 use crate::{

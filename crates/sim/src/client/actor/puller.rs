@@ -4,10 +4,11 @@
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
 use bytes::BytesMut;
+use swarmmq_admin::frame::Frame;
 use swarmmq_model::history::{Call, Delivery, Operation, Outcome, Settlement, Suspects};
 use swarmmq_protocol::{
     error::{Code, Outcome as Reported},
-    frame::{self, Frame, LeaseReceipt, Pull, PulledItem, Response, SettleAction, SettleReceipt},
+    frame::{self, LeaseReceipt, Pull, PulledItem, Response, SettleAction, SettleReceipt},
     id::{ClusterId, PullId},
     time::Instant,
 };

@@ -4,15 +4,16 @@
 use std::time::Duration;
 
 use bytes::BytesMut;
+use swarmmq_admin::frame::Frame;
 use swarmmq_model::history::{MessageId, Outcome, Position, Settlement};
 use swarmmq_protocol::{
-    frame::{Frame, SettleAction},
+    frame::SettleAction,
     id::{Address, ConsumerId, GroupName},
     limits::BACKOFF_FIRST,
-    session::consumer::{Consumer, ConsumerConfig, Delivery, Handout, SettleResult},
     time::Instant,
 };
 use swarmmq_seal::Opener;
+use swarmmq_session::consumer::{Consumer, ConsumerConfig, Delivery, Handout, SettleResult};
 
 use super::{position, time_of};
 use crate::{

@@ -1,0 +1,595 @@
+//! Principals, their rules and quotas, and the administration requests for them.
+//!
+//! A principal can do only what one of its rules allows. A rule has one verb and one address
+//! prefix. See docs/decisions/0014-access.md.
+
+use std::{collections::BTreeSet, fmt, time::Duration};
+
+use bytes::{BufMut, BytesMut};
+use swarmmq_protocol::{
+    codec::{DecodeError, Reader, put_name},
+    id::{Address, NameError, NodeId},
+    limits::{PRINCIPALS_MAX, RULES_MAX},
+    principal::PrincipalName,
+    time::WallTime,
+};
+
+/// An action that a rule can allow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Verb {
+    /// Publish to an address.
+    Publish = 1,
+    /// Receive messages from an address, with or without a lease.
+    Consume = 2,
+    /// Acknowledge, nack, extend and dead-letter received messages.
+    Settle = 3,
+    /// Create, change and remove addresses and groups. With `*`: also everything that concerns the
+    /// whole cluster.
+    Admin = 4,
+    /// See status, routes, settings, addresses, groups and consumers. Changes and receives nothing.
+    Observe = 5,
+}
+
+impl Verb {
+    /// All verbs.
+    pub const ALL: [Self; 5] =
+        [Self::Publish, Self::Consume, Self::Settle, Self::Admin, Self::Observe];
+
+    /// Number on the wire and on disk.
+    pub const fn to_u8(self) -> u8 {
+        self as u8
+    }
+
+    /// Verb for a number on the wire or on disk. `None`: unknown number.
+    pub fn from_u8(number: u8) -> Option<Self> {
+        Self::ALL.into_iter().find(|verb| verb.to_u8() == number)
+    }
+
+    /// Name on the command line and in JSON.
+    pub const fn text(self) -> &'static str {
+        match self {
+            Self::Publish => "publish",
+            Self::Consume => "consume",
+            Self::Settle => "settle",
+            Self::Admin => "admin",
+            Self::Observe => "observe",
+        }
+    }
+
+    /// Verb with this name.
+    pub fn parse(text: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|verb| verb.text() == text)
+    }
+}
+
+/// Addresses that a rule applies to.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Pattern {
+    /// `*`: every address, and requests about the whole cluster.
+    All,
+    /// This address and all addresses below it. `shop` covers `shop` and `shop.orders` but not
+    /// `shopping`.
+    Under(Address),
+}
+
+impl Pattern {
+    /// Parses `*` or an address.
+    pub fn parse(text: &str) -> Result<Self, NameError> {
+        if text == "*" { Ok(Self::All) } else { Address::parse(text).map(Self::Under) }
+    }
+
+    /// Whether the pattern applies to `address`.
+    pub fn covers(&self, address: &str) -> bool {
+        match self {
+            Self::All => true,
+            Self::Under(prefix) => address
+                .strip_prefix(prefix.as_str())
+                .is_some_and(|rest| rest.is_empty() || rest.starts_with('.')),
+        }
+    }
+
+    /// The pattern as text. [`Pattern::parse`] reads it back.
+    pub fn as_str(&self) -> &str {
+        match self {
+            Self::All => "*",
+            Self::Under(prefix) => prefix.as_str(),
+        }
+    }
+}
+
+/// Allows one verb for the addresses of one pattern.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Rule {
+    /// Allowed action.
+    pub verb: Verb,
+    /// Addresses that it is allowed for.
+    pub pattern: Pattern,
+}
+
+impl fmt::Display for Rule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.verb.text(), self.pattern.as_str())
+    }
+}
+
+/// Reason why a text is not a valid rule. Nothing changed. Blame: caller.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RuleError {
+    /// The text does not have the form VERB:PREFIX.
+    #[error("not of the form VERB:PREFIX")]
+    Form,
+    /// There is no verb with this name.
+    #[error(
+        "no verb {0:?}; there are publish, consume, settle, admin, observe, and use for the first three"
+    )]
+    Verb(String),
+    /// The prefix is not a valid address.
+    #[error("the prefix is neither * nor an address: {0}")]
+    Prefix(NameError),
+}
+
+/// Rules of one principal, at most [`RULES_MAX`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Rules(pub BTreeSet<Rule>);
+
+impl Rules {
+    /// Adds the rules of `text`: `VERB:PREFIX` or `VERB:*`. The verb `use` stands for publish,
+    /// consume and settle.
+    pub fn add(&mut self, text: &str) -> Result<(), RuleError> {
+        let (verb, pattern) = text.split_once(':').ok_or(RuleError::Form)?;
+        let verbs: &[Verb] = match verb {
+            "use" => &[Verb::Publish, Verb::Consume, Verb::Settle],
+            _ => &[Verb::parse(verb).ok_or_else(|| RuleError::Verb(verb.to_owned()))?],
+        };
+        let pattern = Pattern::parse(pattern).map_err(RuleError::Prefix)?;
+        self.0.extend(verbs.iter().map(|verb| Rule { verb: *verb, pattern: pattern.clone() }));
+        Ok(())
+    }
+
+    /// Whether `verb` is allowed for `address`. `None`: for the whole cluster, which only a rule
+    /// with `*` allows.
+    pub fn allows(&self, verb: Verb, address: Option<&str>) -> bool {
+        self.0.iter().any(|rule| {
+            rule.verb == verb
+                && address
+                    .map_or(rule.pattern == Pattern::All, |address| rule.pattern.covers(address))
+        })
+    }
+
+    /// Whether any verb is allowed for `address`.
+    pub fn touch(&self, address: &str) -> bool {
+        Verb::ALL.into_iter().any(|verb| self.allows(verb, Some(address)))
+    }
+
+    /// Whether `verb` is allowed for any address.
+    pub fn have(&self, verb: Verb) -> bool {
+        self.0.iter().any(|rule| rule.verb == verb)
+    }
+
+    fn put(&self, out: &mut BytesMut) {
+        out.put_u8(self.0.len() as u8);
+        for rule in &self.0 {
+            out.put_u8(rule.verb.to_u8());
+            put_name(out, rule.pattern.as_str());
+        }
+    }
+
+    fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let count = usize::from(reader.u8()?);
+        if count > RULES_MAX {
+            return Err(DecodeError::TooLarge("rules"));
+        }
+        let rules = reader.list(count, 3, "rules", |reader| {
+            let verb = Verb::from_u8(reader.u8()?).ok_or(DecodeError::Invalid("verb"))?;
+            let pattern = Pattern::parse(&reader.name("prefix")?);
+            Ok(Rule { verb, pattern: pattern.map_err(|_| DecodeError::Invalid("prefix"))? })
+        })?;
+        Ok(Self(rules.into_iter().collect()))
+    }
+}
+
+/// A resource with a limit per principal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Quota {
+    /// Concurrent connections to one node.
+    Connections = 1,
+    /// Messages published per second at one node.
+    Messages = 2,
+    /// Sealed bytes published per second at one node.
+    Bytes = 3,
+    /// Sealed bytes published and not yet answered at one node.
+    InFlight = 4,
+    /// Addresses that the principal created. With a quota above zero, its first publish to or
+    /// consume from an allowed address creates that address.
+    Addresses = 5,
+    /// Groups that the principal created. With a quota above zero, its first use of a group of an
+    /// allowed address creates that group.
+    Groups = 6,
+    /// Producers with open sessions at one node, and producer names.
+    Producers = 7,
+    /// Sealed bytes of the principal's messages that the cluster stores, dead letters included.
+    StoredBytes = 8,
+}
+
+impl Quota {
+    /// All quotas.
+    pub const ALL: [Self; 8] = [
+        Self::Connections,
+        Self::Messages,
+        Self::Bytes,
+        Self::InFlight,
+        Self::Addresses,
+        Self::Groups,
+        Self::Producers,
+        Self::StoredBytes,
+    ];
+
+    /// Number on the wire and on disk.
+    pub const fn to_u8(self) -> u8 {
+        self as u8
+    }
+
+    /// Quota for a number on the wire or on disk. `None`: unknown number.
+    pub fn from_u8(number: u8) -> Option<Self> {
+        Self::ALL.into_iter().find(|quota| quota.to_u8() == number)
+    }
+
+    /// Name on the command line and in JSON.
+    pub const fn text(self) -> &'static str {
+        match self {
+            Self::Connections => "connections",
+            Self::Messages => "messages_per_second",
+            Self::Bytes => "bytes_per_second",
+            Self::InFlight => "in_flight_bytes",
+            Self::Addresses => "addresses",
+            Self::Groups => "groups",
+            Self::Producers => "producers",
+            Self::StoredBytes => "stored_bytes",
+        }
+    }
+
+    /// Quota with this name.
+    pub fn parse(text: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|quota| quota.text() == text)
+    }
+}
+
+/// Quotas of one principal. They apply in addition to the general
+/// [`limits`](swarmmq_protocol::limits).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Quotas([u64; Quota::ALL.len()]);
+
+impl Quotas {
+    /// Value of a quota. 0: the principal has no quota of its own.
+    pub fn of(&self, quota: Quota) -> u64 {
+        self.0[usize::from(quota.to_u8()) - 1]
+    }
+
+    /// Sets a quota.
+    pub fn set(&mut self, quota: Quota, value: u64) {
+        self.0[usize::from(quota.to_u8()) - 1] = value;
+    }
+
+    /// All quotas that are not 0.
+    pub fn iter(&self) -> impl Iterator<Item = (Quota, u64)> + '_ {
+        Quota::ALL.into_iter().map(|quota| (quota, self.of(quota))).filter(|(_, value)| *value > 0)
+    }
+}
+
+/// Quotas to change. Each occurs at most once.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct QuotaChanges(pub Vec<(Quota, u64)>);
+
+impl QuotaChanges {
+    fn put(&self, out: &mut BytesMut) {
+        out.put_u8(self.0.len() as u8);
+        for (quota, value) in &self.0 {
+            out.put_u8(quota.to_u8());
+            out.put_u64(*value);
+        }
+    }
+
+    fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let count = usize::from(reader.u8()?);
+        if count > Quota::ALL.len() {
+            return Err(DecodeError::TooLarge("quotas"));
+        }
+        let one = |reader: &mut Reader| {
+            let quota = Quota::from_u8(reader.u8()?).ok_or(DecodeError::Invalid("quota"))?;
+            Ok((quota, reader.u64()?))
+        };
+        reader.list(count, 9, "quotas", one).map(Self)
+    }
+}
+
+/// Request about principals or join tokens. All of them need `admin:*`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AccessRequest {
+    /// Creates a principal. Refused if the name exists.
+    Add {
+        /// Name of the new principal.
+        name: PrincipalName,
+        /// Actions that it may perform.
+        rules: Rules,
+        /// Initial quotas.
+        quotas: QuotaChanges,
+    },
+    /// Adds and removes rules of a principal.
+    Change {
+        /// Principal to change.
+        name: PrincipalName,
+        /// Rules to add.
+        granted: Rules,
+        /// Rules to remove.
+        revoked: Rules,
+    },
+    /// Changes quotas of a principal.
+    Bound {
+        /// Principal to change.
+        name: PrincipalName,
+        /// New values; 0 removes a quota.
+        quotas: QuotaChanges,
+    },
+    /// Issues the next generation of a principal's token.
+    Rotate {
+        /// Principal whose token changes.
+        name: PrincipalName,
+        /// Time for which the previous token is still accepted.
+        overlap: Duration,
+    },
+    /// Enables or disables a principal.
+    Enable {
+        /// Principal to change.
+        name: PrincipalName,
+        /// Whether it may connect.
+        enabled: bool,
+    },
+    /// Removes a principal. Addresses and groups that it created stay.
+    Remove {
+        /// Principal to remove.
+        name: PrincipalName,
+    },
+    /// Lists all principals.
+    List,
+    /// Registers a join token, which lets one more node join.
+    JoinToken {
+        /// SHA-256 of the token's secret. The cluster never sees the secret itself.
+        hash: [u8; 32],
+        /// Number of the only node that may use the token. `None`: any node.
+        node: Option<NodeId>,
+        /// Time until the token expires.
+        expires: Duration,
+    },
+}
+
+impl AccessRequest {
+    /// Numbers of the administration verbs that this module decodes.
+    pub(crate) const VERBS: std::ops::RangeInclusive<u8> = 18..=25;
+
+    pub(crate) fn put(&self, out: &mut BytesMut) {
+        match self {
+            Self::Add { name, rules, quotas } => {
+                out.put_u8(18);
+                put_name(out, name.as_str());
+                rules.put(out);
+                quotas.put(out);
+            }
+            Self::Change { name, granted, revoked } => {
+                out.put_u8(19);
+                put_name(out, name.as_str());
+                granted.put(out);
+                revoked.put(out);
+            }
+            Self::Bound { name, quotas } => {
+                out.put_u8(20);
+                put_name(out, name.as_str());
+                quotas.put(out);
+            }
+            Self::Rotate { name, overlap } => {
+                out.put_u8(21);
+                put_name(out, name.as_str());
+                out.put_u64(overlap.as_millis() as u64);
+            }
+            Self::Enable { name, enabled } => {
+                out.put_u8(22);
+                put_name(out, name.as_str());
+                out.put_u8((*enabled).into());
+            }
+            Self::Remove { name } => {
+                out.put_u8(23);
+                put_name(out, name.as_str());
+            }
+            Self::List => out.put_u8(24),
+            Self::JoinToken { hash, node, expires } => {
+                out.put_u8(25);
+                out.put_slice(hash);
+                out.put_u16(node.map_or(0, |node| node.0));
+                out.put_u64(expires.as_millis() as u64);
+            }
+        }
+    }
+
+    pub(crate) fn read(verb: u8, reader: &mut Reader) -> Result<Self, DecodeError> {
+        let millis = |reader: &mut Reader| reader.u64().map(Duration::from_millis);
+        Ok(match verb {
+            18 => Self::Add {
+                name: read_principal(reader)?,
+                rules: Rules::read(reader)?,
+                quotas: QuotaChanges::read(reader)?,
+            },
+            19 => Self::Change {
+                name: read_principal(reader)?,
+                granted: Rules::read(reader)?,
+                revoked: Rules::read(reader)?,
+            },
+            20 => {
+                Self::Bound { name: read_principal(reader)?, quotas: QuotaChanges::read(reader)? }
+            }
+            21 => Self::Rotate { name: read_principal(reader)?, overlap: millis(reader)? },
+            22 => Self::Enable { name: read_principal(reader)?, enabled: reader.flag("enabled")? },
+            23 => Self::Remove { name: read_principal(reader)? },
+            24 => Self::List,
+            25 => Self::JoinToken {
+                hash: reader.array()?,
+                node: Some(NodeId(reader.u16()?)).filter(|node| node.0 > 0),
+                expires: millis(reader)?,
+            },
+            _ => return Err(DecodeError::Invalid("admin verb")),
+        })
+    }
+}
+
+fn read_principal(reader: &mut Reader) -> Result<PrincipalName, DecodeError> {
+    PrincipalName::parse(&reader.name("principal")?).map_err(|_| DecodeError::Invalid("principal"))
+}
+
+/// A principal as the cluster stores it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PrincipalInfo {
+    /// Name of the principal.
+    pub name: PrincipalName,
+    /// Whether the principal may connect.
+    pub enabled: bool,
+    /// Generation of its token. No two tokens in the cluster share one.
+    pub generation: u64,
+    /// Time until which the previous token is accepted.
+    pub previous_until: Option<WallTime>,
+    /// Actions that it may perform.
+    pub rules: Rules,
+    /// Limits of the principal.
+    pub quotas: Quotas,
+    /// Number of addresses, groups and producer names that it created.
+    pub made: [u32; 3],
+}
+
+impl PrincipalInfo {
+    const BYTES_MIN: usize = 2 + 1 + 8 + 1 + 1 + 1 + 12;
+
+    fn put(&self, out: &mut BytesMut) {
+        put_name(out, self.name.as_str());
+        out.put_u8(self.enabled.into());
+        out.put_u64(self.generation);
+        out.put_u8(self.previous_until.is_some().into());
+        self.previous_until.iter().for_each(|until| out.put_u64(until.0));
+        self.rules.put(out);
+        QuotaChanges(self.quotas.iter().collect()).put(out);
+        self.made.iter().for_each(|count| out.put_u32(*count));
+    }
+
+    fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let (name, enabled, generation) =
+            (read_principal(reader)?, reader.flag("enabled")?, reader.u64()?);
+        let has_previous = reader.flag("previous")?;
+        let previous_until = has_previous.then(|| reader.u64().map(WallTime)).transpose()?;
+        let rules = Rules::read(reader)?;
+        let mut quotas = Quotas::default();
+        for (quota, value) in QuotaChanges::read(reader)?.0 {
+            quotas.set(quota, value);
+        }
+        let made = [reader.u32()?, reader.u32()?, reader.u32()?];
+        Ok(Self { name, enabled, generation, previous_until, rules, quotas, made })
+    }
+}
+
+pub(crate) fn put_principals(out: &mut BytesMut, principals: &[PrincipalInfo]) {
+    out.put_u16(principals.len() as u16);
+    principals.iter().for_each(|principal| principal.put(out));
+}
+
+pub(crate) fn read_principals(reader: &mut Reader) -> Result<Vec<PrincipalInfo>, DecodeError> {
+    let count = usize::from(reader.u16()?);
+    if count > PRINCIPALS_MAX {
+        return Err(DecodeError::TooLarge("principals"));
+    }
+    reader.list(count, PrincipalInfo::BYTES_MIN, "principals", PrincipalInfo::read)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rules(texts: &[&str]) -> Rules {
+        let mut rules = Rules::default();
+        texts.iter().for_each(|text| rules.add(text).unwrap());
+        rules
+    }
+
+    #[test]
+    fn a_rule_allows_its_verb_below_its_prefix_and_nothing_else() {
+        let addresses =
+            ["shop", "shop.orders", "shop.orders.dlq", "shopping", "shop-2", "other.shop", "sho"];
+        for verb in Verb::ALL {
+            let rules = rules(&[&format!("{}:shop", verb.text())]);
+            for requested in Verb::ALL {
+                for (at, address) in addresses.iter().enumerate() {
+                    let expected = requested == verb && at < 3;
+                    assert_eq!(
+                        rules.allows(requested, Some(address)),
+                        expected,
+                        "{requested:?} {address}"
+                    );
+                }
+                assert!(!rules.allows(requested, None), "a prefix says nothing of the cluster");
+            }
+        }
+    }
+
+    #[test]
+    fn a_star_allows_its_verb_for_every_address_and_the_cluster() {
+        for verb in Verb::ALL {
+            let rules = rules(&[&format!("{}:*", verb.text())]);
+            for requested in Verb::ALL {
+                assert_eq!(rules.allows(requested, Some("any.thing")), requested == verb);
+                assert_eq!(rules.allows(requested, None), requested == verb);
+            }
+        }
+    }
+
+    #[test]
+    fn without_a_rule_nothing_is_allowed() {
+        let none = Rules::default();
+        for verb in Verb::ALL {
+            assert!(!none.allows(verb, Some("a")) && !none.allows(verb, None) && !none.have(verb));
+        }
+        assert!(!none.touch("a"));
+    }
+
+    #[test]
+    fn use_means_publish_consume_and_settle_but_not_admin() {
+        let all = rules(&["use:shop.orders"]);
+        let texts: Vec<String> = all.0.iter().map(Rule::to_string).collect();
+        assert_eq!(texts, ["publish:shop.orders", "consume:shop.orders", "settle:shop.orders"]);
+        assert!(all.touch("shop.orders") && !all.touch("shop"));
+    }
+
+    #[test]
+    fn invalid_rules_are_refused_with_the_reason() {
+        let mut rules = Rules::default();
+        assert_eq!(rules.add("publish"), Err(RuleError::Form));
+        assert_eq!(rules.add("send:a"), Err(RuleError::Verb("send".into())));
+        assert_eq!(rules.add("publish:a.*"), Err(RuleError::Prefix(NameError::Character('*'))));
+        assert_eq!(rules.add("publish:"), Err(RuleError::Prefix(NameError::EmptySegment)));
+        assert_eq!(rules, Rules::default());
+    }
+
+    #[test]
+    fn names_of_the_built_in_principal_are_reserved() {
+        assert_eq!(
+            PrincipalName::parse(swarmmq_protocol::principal::ROOT),
+            Err(NameError::Reserved)
+        );
+        assert_eq!(PrincipalName::parse("till-7").unwrap().as_str(), "till-7");
+        assert!(PrincipalName::parse("a.b").is_err());
+    }
+
+    #[test]
+    fn quotas_are_found_by_their_names() {
+        let mut quotas = Quotas::default();
+        for (at, quota) in Quota::ALL.into_iter().enumerate() {
+            assert_eq!(Quota::parse(quota.text()), Some(quota));
+            quotas.set(quota, at as u64);
+        }
+        assert_eq!(quotas.iter().count(), 7, "0 is no bound");
+        assert_eq!(quotas.of(Quota::Producers), 6);
+    }
+}

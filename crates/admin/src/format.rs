@@ -1,0 +1,73 @@
+//! The data format: one number for the versions of everything that nodes write to their disks and
+//! to each other.
+//!
+//! A cluster writes one format. Each build reads its own and that of the release before it, so
+//! nodes can be upgraded one by one, and go back. When none has to go back any more, an operator
+//! raises the cluster's format (`swarmmq upgrade finalize`).
+//!
+//! Each log entry and each snapshot begins with its format, so all replicas of a shard change to
+//! the next one at the same index. docs/decisions/0031-formats.md says how to add to a format.
+
+use bytes::{BufMut, BytesMut};
+
+use swarmmq_protocol::codec::{DecodeError, Reader};
+
+/// The formats that a build reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Formats {
+    /// Format of the release before.
+    pub oldest: u8,
+    /// Newest format, which the build writes as soon as the cluster has it.
+    pub newest: u8,
+}
+
+impl Formats {
+    /// Formats of this build.
+    pub const THIS_BUILD: Self = Self { oldest: 1, newest: 1 };
+
+    /// Whether the build can be a member of a cluster that writes `format`.
+    pub fn include(self, format: u8) -> bool {
+        (self.oldest..=self.newest).contains(&format)
+    }
+
+    /// Why a build with these formats cannot be a member of a cluster that writes `format`, with
+    /// the next step.
+    pub fn refusal(self, format: u8) -> String {
+        let next = if self.newest < format {
+            "install a newer release"
+        } else {
+            "install the release in between first"
+        };
+        format!(
+            "the cluster writes data format {format}, and this build reads {} to {}: {next}",
+            self.oldest, self.newest
+        )
+    }
+
+    /// Appends the encoded value.
+    pub fn put(self, out: &mut BytesMut) {
+        out.put_slice(&[self.oldest, self.newest]);
+    }
+
+    /// Decodes the value.
+    pub fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let formats = Self { oldest: reader.u8()?, newest: reader.u8()? };
+        let is_range = formats.oldest > 0 && formats.oldest <= formats.newest;
+        if is_range { Ok(formats) } else { Err(DecodeError::Invalid("formats")) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_build_reads_its_own_format_and_the_one_before() {
+        let formats = Formats { oldest: 2, newest: 3 };
+        assert_eq!([1, 2, 3, 4].map(|format| formats.include(format)), [false, true, true, false]);
+        assert!(formats.refusal(4).ends_with("install a newer release"));
+        assert!(formats.refusal(1).ends_with("install the release in between first"));
+        let this = Formats::THIS_BUILD;
+        assert!(this.newest - this.oldest <= 1 && this.include(this.newest));
+    }
+}

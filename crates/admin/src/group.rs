@@ -1,0 +1,417 @@
+//! Groups in administration: their lifetime, their consumers, and the group that fills a backlog.
+
+use std::time::Duration;
+
+use bytes::{BufMut, BytesMut};
+use swarmmq_protocol::{
+    codec::{DecodeError, Reader, put_name},
+    frame::{PutStart, StartAt},
+    id::{Address, GroupName, NodeId},
+    principal::Source,
+    time::WallTime,
+};
+
+/// When a group expires by itself.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Lifetime {
+    /// Never. The group keeps messages until it is removed.
+    #[default]
+    Permanent,
+    /// Soon after its last consumer has left. After a lost connection, consumers have about 20 s to
+    /// return.
+    Temporary,
+    /// After this time without a consumer.
+    Idle(Duration),
+}
+
+impl Lifetime {
+    /// Appends the encoded lifetime: 9 bytes.
+    pub fn put(self, out: &mut BytesMut) {
+        let (kind, idle) = match self {
+            Self::Permanent => (0, Duration::ZERO),
+            Self::Temporary => (1, Duration::ZERO),
+            Self::Idle(idle) => (2, idle),
+        };
+        out.put_u8(kind);
+        out.put_u64(idle.as_millis() as u64);
+    }
+
+    /// Decodes the output of [`Lifetime::put`].
+    pub fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+        match (reader.u8()?, reader.u64()?) {
+            (0, 0) => Ok(Self::Permanent),
+            (1, 0) => Ok(Self::Temporary),
+            (2, idle) => Ok(Self::Idle(Duration::from_millis(idle))),
+            _ => Err(DecodeError::Invalid("lifetime")),
+        }
+    }
+}
+
+/// Request about one group, or about the group that fills a backlog.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum GroupRequest {
+    /// Creates a group before its first consumer. A group that exists with the same lifetime does
+    /// not change.
+    Create {
+        /// Address of the group. It is created if it does not exist.
+        address: Address,
+        /// Name of the group.
+        group: GroupName,
+        /// First message of the group. `None`: the cluster decides. Refused if the group exists.
+        start: Option<StartAt>,
+        /// When the group expires by itself.
+        lifetime: Lifetime,
+    },
+    /// Lists the consumers of a group on all nodes.
+    Consumers {
+        /// Address of the group.
+        address: Address,
+        /// Name of the group.
+        group: GroupName,
+    },
+    /// Asks how full the backlog of an address is, and which group keeps its messages.
+    Backlog {
+        /// Address to check.
+        address: Address,
+    },
+}
+
+impl GroupRequest {
+    /// Numbers of the administration verbs that this module decodes.
+    pub const VERBS: std::ops::RangeInclusive<u8> = 42..=44;
+
+    pub(crate) fn put(&self, out: &mut BytesMut) {
+        match self {
+            Self::Create { address, group, start, lifetime } => {
+                out.put_u8(42);
+                put_name(out, address.as_str());
+                put_name(out, group.as_str());
+                start.put(out);
+                lifetime.put(out);
+            }
+            Self::Consumers { address, group } => {
+                out.put_u8(43);
+                put_name(out, address.as_str());
+                put_name(out, group.as_str());
+            }
+            Self::Backlog { address } => {
+                out.put_u8(44);
+                put_name(out, address.as_str());
+            }
+        }
+    }
+
+    pub(crate) fn read(verb: u8, reader: &mut Reader) -> Result<Self, DecodeError> {
+        let address = reader.address()?;
+        Ok(match verb {
+            42 => Self::Create {
+                address,
+                group: reader.group()?,
+                start: Option::<StartAt>::read(reader)?,
+                lifetime: Lifetime::read(reader)?,
+            },
+            43 => Self::Consumers { address, group: reader.group()? },
+            44 => Self::Backlog { address },
+            _ => return Err(DecodeError::Invalid("admin verb")),
+        })
+    }
+}
+
+/// One consumer of a group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConsumerInfo {
+    /// Principal that the consumer authenticated as.
+    pub principal: String,
+    /// Source address of its connection.
+    pub source: Source,
+    /// Node that it is connected to.
+    pub node: NodeId,
+    /// Time when this connection subscribed.
+    pub since: WallTime,
+    /// Messages delivered to it and not settled.
+    pub held: u64,
+    /// Deliveries per 1,000 s, measured over the last 10 to 20 s.
+    pub rate_thousandths: u64,
+}
+
+impl ConsumerInfo {
+    /// Fewest bytes of an encoded consumer.
+    pub const BYTES_MIN: usize = 43;
+
+    /// Appends the encoded consumer.
+    pub fn put(&self, out: &mut BytesMut) {
+        put_name(out, &self.principal);
+        out.put_slice(&self.source.0);
+        out.put_u16(self.node.0);
+        for number in [self.since.0, self.held, self.rate_thousandths] {
+            out.put_u64(number);
+        }
+    }
+
+    /// Decodes the output of [`ConsumerInfo::put`].
+    pub fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self {
+            principal: reader.name("principal")?,
+            source: Source(reader.array()?),
+            node: NodeId(reader.u16()?),
+            since: WallTime(reader.u64()?),
+            held: reader.u64()?,
+            rate_thousandths: reader.u64()?,
+        })
+    }
+}
+
+/// All consumers of a group, from the nodes that responded.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct GroupConsumers {
+    /// Consumers, ordered by node.
+    pub consumers: Vec<ConsumerInfo>,
+    /// Nodes that did not respond. They may have more consumers.
+    pub silent: Vec<NodeId>,
+}
+
+impl GroupConsumers {
+    pub(crate) fn put(&self, out: &mut BytesMut) {
+        out.put_u32(self.consumers.len() as u32);
+        self.consumers.iter().for_each(|consumer| consumer.put(out));
+        out.put_u16(self.silent.len() as u16);
+        self.silent.iter().for_each(|node| out.put_u16(node.0));
+    }
+
+    pub(crate) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let count = reader.u32()? as usize;
+        let consumers =
+            reader.list(count, ConsumerInfo::BYTES_MIN, "consumers", ConsumerInfo::read)?;
+        let count = usize::from(reader.u16()?);
+        let silent = reader.list(count, 2, "nodes", |reader| reader.u16().map(NodeId))?;
+        Ok(Self { consumers, silent })
+    }
+}
+
+/// Reason why the oldest message of a backlog is still stored.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Keeper {
+    /// The address has no group, so all messages stay.
+    NoGroup,
+    /// All groups have settled the message, but the address keeps messages for a minimum age.
+    MinimumAge,
+    /// This group has not settled the message.
+    Group {
+        /// Name of the group.
+        name: GroupName,
+        /// Number of its consumers.
+        consumers: u64,
+        /// Whether it is the only group of the address. The messages would then stay even without
+        /// it.
+        is_only: bool,
+    },
+}
+
+/// The fullest shard of an address, and the reason why its oldest message is still stored.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Backlog {
+    /// Name of the address.
+    pub address: Address,
+    /// Sealed bytes in the backlog of that shard.
+    pub bytes: u64,
+    /// Limit of the backlog, in bytes. Publishing beyond it is refused.
+    pub bytes_max: u64,
+    /// Reason why the oldest message is still stored.
+    pub keeper: Keeper,
+    /// Messages that stay for that reason.
+    pub messages: u64,
+    /// When the oldest of them was published.
+    pub oldest: WallTime,
+}
+
+impl Backlog {
+    /// Fewest bytes of an encoded backlog.
+    pub const BYTES_MIN: usize = 44;
+
+    /// Appends the encoded backlog.
+    pub fn put(&self, out: &mut BytesMut) {
+        put_name(out, self.address.as_str());
+        let (kind, name, consumers) = match &self.keeper {
+            Keeper::NoGroup => (0, "", 0),
+            Keeper::MinimumAge => (1, "", 0),
+            Keeper::Group { name, consumers, is_only } => {
+                (if *is_only { 3 } else { 2 }, name.as_str(), *consumers)
+            }
+        };
+        out.put_u8(kind);
+        put_name(out, name);
+        for number in [consumers, self.bytes, self.bytes_max, self.messages, self.oldest.0] {
+            out.put_u64(number);
+        }
+    }
+
+    /// Decodes the output of [`Backlog::put`].
+    pub fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let address = reader.address()?;
+        let (kind, name, consumers) = (reader.u8()?, reader.name("group")?, reader.u64()?);
+        let keeper = match (kind, name.as_str(), consumers) {
+            (0, "", 0) => Keeper::NoGroup,
+            (1, "", 0) => Keeper::MinimumAge,
+            (2 | 3, name, consumers) => {
+                let name = GroupName::parse(name).map_err(|_| DecodeError::Invalid("group"))?;
+                Keeper::Group { name, consumers, is_only: kind == 3 }
+            }
+            _ => return Err(DecodeError::Invalid("keeper")),
+        };
+        Ok(Self {
+            address,
+            keeper,
+            bytes: reader.u64()?,
+            bytes_max: reader.u64()?,
+            messages: reader.u64()?,
+            oldest: WallTime(reader.u64()?),
+        })
+    }
+
+    /// Whether an operator should act: at 80 % of the limit or above.
+    pub fn is_nearly_full(&self) -> bool {
+        self.bytes >= self.bytes_max / 5 * 4
+    }
+
+    /// Description of the problem. The text does not change while the problem lasts.
+    pub fn what(&self) -> String {
+        let state = if self.bytes >= self.bytes_max { "full" } else { "nearly full" };
+        let reason = match &self.keeper {
+            Keeper::NoGroup => "it has no consumer group".to_owned(),
+            Keeper::MinimumAge => "its messages stay for their minimum age".to_owned(),
+            Keeper::Group { name, consumers: 0, .. } => format!("group {name} has no consumer"),
+            Keeper::Group { name, .. } => format!("group {name} consumes too slowly"),
+        };
+        format!("backlog of {} is {state} (limit {}): {reason}", self.address, size(self.bytes_max))
+    }
+
+    /// Size and age of the backlog, and the consequences.
+    pub fn meaning(&self, now: WallTime) -> String {
+        let age = age(now.since(self.oldest));
+        let refused = if self.bytes >= self.bytes_max {
+            "publishes to it are refused"
+        } else {
+            "when it is full, publishes to it are refused"
+        };
+        let (messages, bytes) = (grouped(self.messages), size(self.bytes));
+        format!("{messages} messages wait ({bytes}), the oldest for {age}; {refused}")
+    }
+
+    /// Command that solves the problem.
+    pub fn action(&self) -> String {
+        let more = self.bytes.max(self.bytes_max).saturating_mul(2);
+        let more = size(more).replace(" bytes", "").replace(' ', "");
+        let address = &self.address;
+        let cure = match &self.keeper {
+            Keeper::NoGroup => format!("delete the messages: `swarmmq address purge {address}`"),
+            Keeper::MinimumAge => {
+                format!("lower the minimum age: `swarmmq address set {address} --min-age 0`")
+            }
+            // The messages of an address without groups stay for the next one.
+            Keeper::Group { name, consumers: 0, is_only: true } => format!(
+                "start the consumers of {name}; or delete the messages: `swarmmq group rm {address} {name}`, then `swarmmq address purge {address}`"
+            ),
+            Keeper::Group { name, consumers: 0, .. } => {
+                format!(
+                    "start the consumers of {name}, or `swarmmq group rm {address} {name}` if they are gone"
+                )
+            }
+            Keeper::Group { name, .. } => {
+                format!("check the consumers of {name}: `swarmmq group info {address} {name}`")
+            }
+        };
+        format!(
+            "{cure}; or raise the limit: `swarmmq address set {address} --backlog-bytes {more}`"
+        )
+    }
+}
+
+/// Formats a size such as `16 GiB`, in the largest unit that gives a whole number or at least three
+/// digits.
+pub fn size(bytes: u64) -> String {
+    let units = ["bytes", "KiB", "MiB", "GiB"];
+    let mut unit = 0;
+    let mut left = bytes;
+    while unit < 3 && left >= 1024 && (left.is_multiple_of(1024) || left >= 1024 * 100) {
+        left /= 1024;
+        unit += 1;
+    }
+    format!("{left} {}", units[unit])
+}
+
+/// Formats a number with separators: `1,204,311`.
+fn grouped(number: u64) -> String {
+    let digits = number.to_string();
+    let mut out = String::new();
+    for (at, digit) in digits.chars().enumerate() {
+        if at > 0 && (digits.len() - at).is_multiple_of(3) {
+            out.push(',');
+        }
+        out.push(digit);
+    }
+    out
+}
+
+/// Formats an age such as `8 days`, in the largest unit of which there are at least two.
+fn age(age: Duration) -> String {
+    let seconds = age.as_secs();
+    let units = [(86_400, "days"), (3_600, "hours"), (60, "minutes")];
+    let found = units.into_iter().find(|(unit, _)| seconds >= 2 * unit);
+    found
+        .map_or_else(|| format!("{seconds} s"), |(unit, name)| format!("{} {name}", seconds / unit))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of(name: &str, consumers: u64) -> Keeper {
+        Keeper::Group { name: GroupName::parse(name).unwrap(), consumers, is_only: false }
+    }
+
+    fn backlog() -> Backlog {
+        Backlog {
+            address: Address::parse("shop.orders").unwrap(),
+            bytes: 14 << 30,
+            bytes_max: 16 << 30,
+            keeper: of("a-look", 0),
+            messages: 1_204_311,
+            oldest: WallTime(0),
+        }
+    }
+
+    #[test]
+    fn a_backlog_problem_names_address_group_count_age_and_command() {
+        let forgotten = backlog();
+        assert!(forgotten.is_nearly_full());
+        assert_eq!(
+            forgotten.what(),
+            "backlog of shop.orders is nearly full (limit 16 GiB): group a-look has no consumer"
+        );
+        assert_eq!(
+            forgotten.meaning(WallTime(8 * 86_400_000)),
+            "1,204,311 messages wait (14 GiB), the oldest for 8 days; when it is full, publishes to it are refused"
+        );
+        assert_eq!(
+            forgotten.action(),
+            "start the consumers of a-look, or `swarmmq group rm shop.orders a-look` if they are gone; or raise the limit: `swarmmq address set shop.orders --backlog-bytes 32GiB`"
+        );
+        let full = Backlog { bytes: 16 << 30, keeper: of("a-look", 2), ..backlog() };
+        assert!(
+            full.what().contains("is full")
+                && full.what().ends_with("group a-look consumes too slowly")
+        );
+        let unread = Backlog { keeper: Keeper::NoGroup, ..backlog() };
+        assert!(
+            unread.action().starts_with("delete the messages: `swarmmq address purge shop.orders`")
+        );
+        assert!(!Backlog { bytes: 12 << 30, ..backlog() }.is_nearly_full());
+    }
+
+    #[test]
+    fn sizes_are_formatted_in_a_form_that_the_cli_accepts() {
+        let sizes = [0, 1000, 200 << 10, 204_801, 16 << 30, 1 << 20].map(size);
+        assert_eq!(sizes, ["0 bytes", "1000 bytes", "200 KiB", "200 KiB", "16 GiB", "1 MiB"]);
+        assert_eq!([0, 999, 1000, 1_234_567].map(grouped), ["0", "999", "1,000", "1,234,567"]);
+    }
+}

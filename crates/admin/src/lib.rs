@@ -1,0 +1,29 @@
+//! Requests and views for the operators of SwarmMQ: status, addresses, access, settings, history
+//! and export, with their byte layout.
+//!
+//! No sockets, clocks or files.
+
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+#![cfg_attr(
+    test,
+    allow(clippy::too_many_lines, reason = "a list of examples has one for each kind")
+)]
+
+pub mod access;
+pub mod address;
+pub mod dead_letter;
+pub mod export;
+pub mod format;
+pub mod frame;
+pub mod group;
+pub mod histogram;
+pub mod history;
+pub mod join_token;
+pub mod overrides;
+pub mod overview;
+pub mod recovery;
+pub mod request;
+pub mod response;
+pub mod route;
+pub mod settings;
+pub mod status;

@@ -1,0 +1,222 @@
+//! Responses to the requests of operators, with their byte layout.
+
+use bytes::{BufMut, BytesMut};
+use swarmmq_protocol::{
+    codec::{DecodeError, Reader, put_name},
+    id::{Address, ProducerEpoch, ProducerId},
+    limits::ADDRESSES_MAX,
+    mac::BackupKey,
+    order::Order,
+};
+
+use crate::{
+    access::{PrincipalInfo, put_principals, read_principals},
+    address::{
+        AddressInfo, GroupInfo, put_address, put_addresses, put_groups, read_address, read_groups,
+        read_order,
+    },
+    dead_letter::DeadLetterPage,
+    export::{ExportPart, ExportRequest},
+    group::{Backlog, GroupConsumers},
+    history::{Page, value::Value},
+    overrides::OverrideList,
+    overview::Overview,
+    recovery::{NodeIdentity, ShardRecovery},
+    route::{NodeRoutes, RouteExplanation},
+    status::{StatusReport, put_status, read_status},
+};
+
+/// Response to an [`AdminRequest`]. Errors come as a general `Response` instead.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AdminResponse {
+    /// Response to `AddressList`.
+    Addresses(Vec<(Address, Order)>),
+    /// Response to `AddressInfo`.
+    Address(AddressInfo),
+    /// Response to `GroupList`.
+    Groups(Vec<GroupInfo>),
+    /// Response to `AddressRemove`, `AddressPurge`, `GroupSeek` and `GroupRemove`, and to `Redrive`
+    /// and `Purge` of dead letters.
+    Count {
+        /// Number of messages removed. After a seek or a dry run: number of messages affected.
+        messages: u64,
+    },
+    /// Response to `Status`.
+    Status(StatusReport),
+    /// Response to `ProducerTakeOver`.
+    Producer {
+        /// Id of the producer. It is the same in every epoch.
+        producer: ProducerId,
+        /// New epoch of the producer.
+        epoch: ProducerEpoch,
+    },
+    /// Response to `Routes`, with one entry per node.
+    Routes(Vec<NodeRoutes>),
+    /// Response to `RouteExplain`. `None`: the origin node did not respond.
+    RouteExplanation(Option<Box<RouteExplanation>>),
+    /// Response to `BackupKey`.
+    BackupKey(BackupKey),
+    /// Response to `SettingList`: names and values as text.
+    Settings(Vec<(String, String)>),
+    /// Response to `Add` and `Rotate` of a principal: generation of its current token.
+    Generation(u64),
+    /// Response to `List` of principals.
+    Principals(Vec<PrincipalInfo>),
+    /// Response to `RecoveryPlan`: every shard that has lost its majority for good, the cluster
+    /// shard first.
+    RecoveryPlan(Vec<ShardRecovery>),
+    /// Response to `List` of dead letters.
+    DeadLetters(DeadLetterPage),
+    /// Response to `Consumers` of a group.
+    Consumers(GroupConsumers),
+    /// Response to `Backlog`. `None`: the backlog is empty.
+    Backlog(Option<Backlog>),
+    /// Response to `Export`.
+    Export(ExportPart),
+    /// Response to [`AdminRequest::History`].
+    History(Page),
+    /// Response to [`AdminRequest::Override`].
+    Overrides(OverrideList),
+    /// Response to [`AdminRequest::Overview`].
+    Overview(Box<Overview>),
+    /// Response to [`AdminRequest::Identify`].
+    Identity(NodeIdentity),
+}
+
+impl AdminResponse {
+    /// First byte on the wire.
+    fn number(&self) -> u8 {
+        match self {
+            Self::Addresses(_) => 2,
+            Self::Address(_) => 3,
+            Self::Groups(_) => 7,
+            Self::Count { .. } => 5,
+            Self::Producer { .. } => 11,
+            Self::Status(_) => 10,
+            Self::Routes(_) => 14,
+            Self::RouteExplanation(_) => 15,
+            Self::Settings(_) => 17,
+            Self::BackupKey(_) => 65,
+            Self::Generation(_) => 18,
+            Self::Principals(_) => 24,
+            Self::RecoveryPlan(_) => 53,
+            Self::DeadLetters(_) => 46,
+            Self::Export(_) => ExportRequest::VERB,
+            Self::Consumers(_) => 43,
+            Self::Backlog(_) => 44,
+            Self::History(_) => 56,
+            Self::Overrides(_) => 57,
+            Self::Overview(_) => 58,
+            Self::Identity(_) => 59,
+        }
+    }
+
+    pub(crate) fn put(&self, out: &mut BytesMut) {
+        out.put_u8(self.number());
+        match self {
+            Self::Addresses(addresses) => put_addresses(out, addresses),
+            Self::Address(info) => put_address(out, info),
+            Self::Groups(groups) => put_groups(out, groups),
+            Self::Count { messages } => out.put_u64(*messages),
+            Self::Producer { producer, epoch } => {
+                out.put_u128(producer.0);
+                out.put_u64(epoch.0);
+            }
+            Self::Status(report) => put_status(out, report),
+            Self::Routes(all) => {
+                out.put_u16(all.len() as u16);
+                all.iter().for_each(|of_node| of_node.put(out));
+            }
+            Self::RouteExplanation(explanation) => {
+                out.put_u8(explanation.is_some().into());
+                explanation.iter().for_each(|explanation| explanation.put(out));
+            }
+            Self::BackupKey(key) => out.put_slice(&key.0[..]),
+            Self::Settings(settings) => {
+                out.put_u16(settings.len() as u16);
+                settings
+                    .iter()
+                    .flat_map(|(name, value)| [name, value])
+                    .for_each(|text| put_name(out, text));
+            }
+            Self::Generation(generation) => out.put_u64(*generation),
+            Self::Principals(principals) => put_principals(out, principals),
+            Self::RecoveryPlan(plan) => {
+                out.put_u16(plan.len() as u16);
+                plan.iter().for_each(|of_shard| of_shard.put(out));
+            }
+            Self::DeadLetters(page) => page.put(out),
+            Self::Export(part) => part.put(out),
+            Self::History(page) => page.encode(out),
+            Self::Overrides(list) => list.encode(out),
+            Self::Overview(overview) => overview.encode(out),
+            Self::Identity(identity) => identity.put(out),
+            Self::Consumers(consumers) => consumers.put(out),
+            Self::Backlog(backlog) => {
+                out.put_u8(backlog.is_some().into());
+                backlog.iter().for_each(|backlog| backlog.put(out));
+            }
+        }
+    }
+
+    pub(crate) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(match reader.u8()? {
+            2 => {
+                let count = reader.u32()? as usize;
+                if count > ADDRESSES_MAX * 2 {
+                    return Err(DecodeError::TooLarge("addresses"));
+                }
+                Self::Addresses(reader.list(count, 3, "addresses", |reader| {
+                    Ok((reader.address()?, read_order(reader)?))
+                })?)
+            }
+            3 => Self::Address(read_address(reader)?),
+            5 => Self::Count { messages: reader.u64()? },
+            7 => Self::Groups(read_groups(reader)?),
+            10 => Self::Status(read_status(reader)?),
+            11 => Self::Producer {
+                producer: ProducerId(reader.u128()?),
+                epoch: ProducerEpoch(reader.u64()?),
+            },
+            14 => {
+                let count = usize::from(reader.u16()?);
+                Self::Routes(reader.list(
+                    count,
+                    NodeRoutes::BYTES_MIN,
+                    "nodes",
+                    NodeRoutes::read,
+                )?)
+            }
+            15 => {
+                let has_answered = reader.flag("has answered")?;
+                let explanation =
+                    has_answered.then(|| RouteExplanation::read(reader)).transpose()?;
+                Self::RouteExplanation(explanation.map(Box::new))
+            }
+            17 => {
+                let count = usize::from(reader.u16()?);
+                let one = |reader: &mut Reader| Ok((reader.name("name")?, reader.name("value")?));
+                Self::Settings(reader.list(count, 2, "settings", one)?)
+            }
+            65 => Self::BackupKey(BackupKey(reader.array()?.into())),
+            18 => Self::Generation(reader.u64()?),
+            24 => Self::Principals(read_principals(reader)?),
+            53 => {
+                let count = usize::from(reader.u16()?);
+                Self::RecoveryPlan(reader.list(count, 48, "plan", ShardRecovery::read)?)
+            }
+            46 => Self::DeadLetters(DeadLetterPage::read(reader)?),
+            ExportRequest::VERB => Self::Export(ExportPart::read(reader)?),
+            56 => Self::History(Value::decode(reader)?),
+            57 => Self::Overrides(Value::decode(reader)?),
+            58 => Self::Overview(Box::new(Value::decode(reader)?)),
+            59 => Self::Identity(NodeIdentity::read(reader)?),
+            43 => Self::Consumers(GroupConsumers::read(reader)?),
+            44 => {
+                let waits = reader.flag("waits")?;
+                Self::Backlog(waits.then(|| Backlog::read(reader)).transpose()?)
+            }
+            _ => return Err(DecodeError::Invalid("admin answer")),
+        })
+    }
+}

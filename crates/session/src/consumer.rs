@@ -1,0 +1,1080 @@
+//! A subscription of a consumer: receives messages, drops deliveries it already holds, settles, and
+//! reclaims leases after a reconnect.
+//!
+//! A message is *held* from its delivery until its settlement is confirmed or its lease is known to
+//! be lost. A held message is never handed out a second time. Its lease outlasts a change of
+//! leaders, and a reconnect.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
+
+use bytes::{Bytes, BytesMut};
+
+use super::prefetch::Prefetch;
+use swarmmq_protocol::{
+    error::{Code, Outcome},
+    frame::{
+        self, Begun, Credit, Deliver, Held, LeaseLost, Response, Settle, SettleAction, SettleItem,
+        Settled, StartAt, Subscribe, Subscribed, SubscriptionEnded, Unsubscribe,
+    },
+    id::{Address, Attempt, ConsumerId, GroupName, Offset, ShardId, Term},
+    limits::{BATCH_MESSAGES_MAX, LEASE_MIN},
+    time::Instant,
+};
+
+/// The consumer checks for leases to extend every lease duration divided by this.
+const EXTEND_CHECK_SHARE: u32 = 6;
+/// Time in which a quick application can settle a message before the consumer reports it as begun.
+/// A message settled by then needs no report.
+const BEGUN_LINGER: Duration = Duration::from_millis(5);
+/// First pause before a refused subscription is tried again.
+const RESUBSCRIBE_PAUSE: Duration = Duration::from_millis(50);
+/// Ticket of settlements that the application did not request.
+const NO_CALLER: u64 = u64::MAX;
+/// Time that the node may take to respond.
+const DEADLINE: Duration = Duration::from_secs(30);
+
+/// Configuration of a subscription.
+#[derive(Clone, Debug)]
+pub struct ConsumerConfig {
+    /// Upper 16 bits of every request number. They assign responses to sessions.
+    pub tag: u16,
+    /// Number of the subscription on its connection.
+    pub subscription: u32,
+    /// Id of the consumer. It is the same for all reconnects.
+    pub consumer: ConsumerId,
+    /// Address to consume from.
+    pub address: Address,
+    /// Group of the consumer.
+    pub group: GroupName,
+    /// First message of a new group. `None`: the cluster decides.
+    pub start: Option<StartAt>,
+    /// Messages to request before the application needs them. `None`: adapts to the pace of the
+    /// application.
+    pub prefetch: Option<u32>,
+    /// Most messages held at a time.
+    pub credit_messages: u32,
+    /// Most sealed bytes held at a time.
+    pub credit_bytes: u64,
+    /// Whether to extend leases for as long as messages are held.
+    pub extend: bool,
+}
+
+/// Identifies a message within this consumer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct DeliveryId {
+    /// Shard of the message.
+    pub shard: ShardId,
+    /// Offset of the message in its shard.
+    pub offset: Offset,
+}
+
+/// One handout of a message to the application.
+///
+/// When its lease is lost and the message is handed out again, that is a new handout. Settlements
+/// of the first one do not apply to the second.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Handout {
+    /// Message that was handed out.
+    pub id: DeliveryId,
+    /// Number of its delivery at the time of the handout.
+    pub attempt: Attempt,
+}
+
+/// A message for the application.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Delivery {
+    /// Shard and offset of the message.
+    pub id: DeliveryId,
+    /// Which delivery of it to the group. Names the lease.
+    pub attempt: Attempt,
+    /// Earlier deliveries that failed.
+    pub failures: u32,
+    /// Why it is a dead letter; empty if it is none.
+    pub reason: String,
+    /// The message as its producer sealed it.
+    pub sealed: Bytes,
+}
+
+impl Delivery {
+    /// Handout that the application settles later.
+    pub fn handout(&self) -> Handout {
+        Handout { id: self.id, attempt: self.attempt }
+    }
+}
+
+/// Outcome of a settlement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SettleResult {
+    /// The settlement is committed.
+    Done,
+    /// The consumer no longer had the lease. Nothing was settled; another consumer has or had the
+    /// message.
+    LeaseLost,
+    /// The connection broke before the response came, and the consumer no longer has the message.
+    /// Most likely it is settled.
+    Unknown,
+    /// The principal may not settle here. Nothing was settled, and the consumer still holds the
+    /// message.
+    NotAllowed,
+}
+
+/// Outcome of one settlement, for its caller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SettleResolution {
+    /// Ticket that the caller passed to [`Consumer::settle`].
+    pub ticket: u64,
+    /// Outcome of the settlement.
+    pub result: SettleResult,
+}
+
+/// Reason why a subscription ended for good.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Refusal {
+    /// Error code of the refusal.
+    pub code: Code,
+    /// Reason as text for people.
+    pub message: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Stage {
+    Buffered,
+    WithApplication,
+    /// A settlement waits to be sent, or for its response.
+    Settling {
+        ticket: u64,
+        action: SettleAction,
+        reason: String,
+        /// A copy is sent and not answered.
+        is_in_flight: bool,
+        /// An earlier copy has no certain outcome: it may have settled the message.
+        may_be_settled: bool,
+    },
+}
+
+impl Stage {
+    fn settling(ticket: u64, action: SettleAction, reason: String) -> Self {
+        Self::Settling { ticket, action, reason, is_in_flight: false, may_be_settled: false }
+    }
+
+    fn release() -> Self {
+        Self::settling(NO_CALLER, SettleAction::Release, String::new())
+    }
+
+    fn is_release(&self) -> bool {
+        matches!(self, Self::Settling { action: SettleAction::Release, .. })
+    }
+
+    fn is_under_way(&self) -> bool {
+        matches!(self, Self::Settling { is_in_flight: true, .. })
+    }
+
+    /// Stops waiting for the response to the current copy. Returns false if no copy is in flight.
+    fn give_up_copy(&mut self) -> bool {
+        let Self::Settling { is_in_flight, may_be_settled, .. } = self else { return false };
+        *may_be_settled |= *is_in_flight;
+        std::mem::take(is_in_flight)
+    }
+}
+
+#[derive(Debug)]
+struct Message {
+    attempt: Attempt,
+    /// Attempt that the application has or will get. Later deliveries only renewed the lease.
+    handed_as: Attempt,
+    term: Term,
+    bytes: u64,
+    expires_at: Instant,
+    stage: Stage,
+    /// Its credit was returned before its settlement is known to be committed.
+    is_credited_early: bool,
+    /// The application has not taken the message in any delivery.
+    is_untaken: bool,
+    /// A consumer was lost while it worked on the message.
+    is_suspect: bool,
+    arrived_at: Instant,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SubscriptionState {
+    Disconnected,
+    /// Connected but not subscribed. The next try is at this time.
+    Idle(Instant),
+    Subscribing,
+    Active,
+    Unsubscribing,
+    Ended,
+}
+
+/// State of one subscription.
+#[derive(Debug)]
+pub struct Consumer {
+    config: ConsumerConfig,
+    state: SubscriptionState,
+    /// A subscribe frame with a start position was sent. Its outcome may be unknown.
+    start_sent: bool,
+    start_confirmed: bool,
+    /// The node has confirmed the subscription at least once.
+    has_joined: bool,
+    /// The current subscription was made with credit, so messages may be on their way.
+    may_receive: bool,
+    held: BTreeMap<DeliveryId, Message>,
+    ready: VecDeque<Delivery>,
+    /// Messages to settle, in order.
+    to_settle: VecDeque<DeliveryId>,
+    to_extend: Vec<DeliveryId>,
+    pending_requests: BTreeMap<u64, PendingRequest>,
+    next_request: u64,
+    unsent_credit_messages: u32,
+    unsent_credit_bytes: u64,
+    prefetch: Prefetch,
+    /// Credit at the leader: messages that it may still send.
+    granted: u32,
+    /// Held messages that the application has not taken.
+    untaken: u32,
+    /// Handouts that the application has taken since the last report to the cluster, with their
+    /// times.
+    begun: VecDeque<(Instant, Handout)>,
+    /// The application has settled at least one message, so it gets as far as that.
+    has_settled: bool,
+    /// Messages and bytes whose credit was returned before their settlement is committed.
+    credited_early_messages: u32,
+    credited_early_bytes: u64,
+    resolutions: Vec<SettleResolution>,
+    refusal: Option<Refusal>,
+    closing: bool,
+    isolates_suspects: bool,
+    /// See [`Consumer::set_job_slots`].
+    job_slots: Option<u32>,
+    /// Longest lease of any delivery so far.
+    ///
+    /// A delivery that waited in a buffer arrives with the rest of its lease, which can be zero.
+    /// Extending other leases by that time would end them.
+    lease: Duration,
+    next_extension_check: Instant,
+    retry_at: Instant,
+}
+
+#[derive(Debug)]
+enum PendingRequest {
+    /// `start_again`: an earlier subscribe frame had a start position too.
+    Subscribe {
+        start_again: bool,
+    },
+    Unsubscribe,
+    Settle(Vec<PendingItem>),
+}
+
+/// A request about one lease. Its response is ignored if the message is held under a later lease by
+/// then.
+#[derive(Clone, Copy, Debug)]
+struct PendingItem {
+    id: DeliveryId,
+    attempt: Attempt,
+    /// New duration of the lease, from now. `None`: the request is a settlement.
+    extension: Option<Duration>,
+    /// Set if the message was being given back and was delivered again before the response. The
+    /// response is then only reported to the caller. Contains the ticket, and whether an earlier
+    /// copy has no certain outcome.
+    overtaken: Option<(u64, bool)>,
+}
+
+impl Consumer {
+    /// New subscription. It is made on the next connection.
+    pub fn new(config: ConsumerConfig) -> Self {
+        let next_request = (u64::from(config.tag) << 48) + 1;
+        let prefetch = Prefetch::new(config.prefetch, config.credit_messages);
+        Self {
+            config,
+            prefetch,
+            granted: 0,
+            untaken: 0,
+            begun: VecDeque::new(),
+            has_settled: false,
+            state: SubscriptionState::Disconnected,
+            start_sent: false,
+            start_confirmed: false,
+            has_joined: false,
+            may_receive: false,
+            held: BTreeMap::new(),
+            ready: VecDeque::new(),
+            to_settle: VecDeque::new(),
+            to_extend: Vec::new(),
+            pending_requests: BTreeMap::new(),
+            next_request,
+            unsent_credit_messages: 0,
+            unsent_credit_bytes: 0,
+            credited_early_messages: 0,
+            credited_early_bytes: 0,
+            resolutions: Vec::new(),
+            refusal: None,
+            closing: false,
+            isolates_suspects: false,
+            job_slots: None,
+            lease: LEASE_MIN,
+            next_extension_check: Instant(0),
+            retry_at: Instant(0),
+        }
+    }
+
+    /// Whether this subscription sent `request`.
+    pub fn owns(&self, request: u64) -> bool {
+        request >> 48 == u64::from(self.config.tag)
+    }
+
+    /// Number of the subscription on its connection.
+    pub fn subscription(&self) -> u32 {
+        self.config.subscription
+    }
+
+    /// Whether the consumer is a member of its group at the moment.
+    pub fn is_active(&self) -> bool {
+        self.state == SubscriptionState::Active
+    }
+
+    /// Reason why the subscription ended for good, if it did.
+    pub fn refusal(&self) -> Option<&Refusal> {
+        self.refusal.as_ref()
+    }
+
+    /// Messages that the consumer holds.
+    pub fn held(&self) -> impl ExactSizeIterator<Item = &DeliveryId> {
+        self.held.keys()
+    }
+
+    /// When the lease of a handout ends unless it is extended. `None`: it has ended.
+    pub fn lease_end(&self, handout: Handout) -> Option<Instant> {
+        let message = self.held.get(&handout.id)?;
+        let is_ours = message.handed_as == handout.attempt && !message.stage.is_release();
+        is_ours.then_some(message.expires_at)
+    }
+
+    /// Handles a new connection.
+    pub fn connected(&mut self, now: Instant) {
+        if self.state == SubscriptionState::Disconnected {
+            self.state = SubscriptionState::Idle(now);
+        }
+    }
+
+    /// Writes the last frames for a connection that this living process is about to close. Without
+    /// them the node presumes that the oldest message has killed the process.
+    pub fn hang_up(&mut self, out: &mut BytesMut) {
+        if matches!(self.state, SubscriptionState::Subscribing | SubscriptionState::Active) {
+            self.report_begun(Instant(u64::MAX), out);
+            let leave = Unsubscribe { subscription: self.config.subscription, gives_back: false };
+            frame::encode(&leave, self.request(PendingRequest::Unsubscribe), out);
+        }
+    }
+
+    /// Handles the loss of the connection. Held messages stay held and are reclaimed on the next
+    /// one.
+    pub fn disconnected(&mut self) {
+        if self.state == SubscriptionState::Ended {
+            return;
+        }
+        self.state = SubscriptionState::Disconnected;
+        for pending in std::mem::take(&mut self.pending_requests).into_values() {
+            let PendingRequest::Settle(which) = pending else { continue };
+            let overtaken = which.into_iter().filter_map(|item| item.overtaken);
+            overtaken.for_each(|(ticket, _)| self.resolve(ticket, SettleResult::Unknown));
+        }
+        self.to_extend.clear();
+        for message in self.held.values_mut() {
+            message.stage.give_up_copy();
+        }
+    }
+
+    /// From now on a message that a lost consumer had worked on is handed out alone: when the
+    /// application has no other, and no other until it is settled. If the process crashes again,
+    /// that message is to blame.
+    pub fn isolate_suspects(&mut self) {
+        self.isolates_suspects = true;
+    }
+
+    /// Declares that the application runs up to `slots` jobs at a time, any of which may crash it.
+    ///
+    /// From now on the consumer requests one message for each free slot, instead of prefetching. It
+    /// reports each message as begun at once, and isolates suspects. With 0 it requests no more.
+    pub fn set_job_slots(&mut self, slots: u32) {
+        self.job_slots = Some(slots);
+        self.isolate_suspects();
+    }
+
+    /// Messages that may wait here or be on their way.
+    fn window(&self) -> u32 {
+        let Some(slots) = self.job_slots else { return self.prefetch.window() };
+        // A suspect runs alone, so other consumers can start further messages sooner.
+        if self.held.values().any(|held| held.is_suspect) {
+            return 0;
+        }
+        let is_running = |held: &&Message| held.stage == Stage::WithApplication && !held.is_untaken;
+        slots.saturating_sub(self.held.values().filter(is_running).count() as u32)
+    }
+
+    /// Whether message `next` must not be in work together with those that the application has. A
+    /// crash before their settlements are committed would count against them too.
+    fn must_wait(&self, next: DeliveryId) -> bool {
+        let is_suspect = self.held.get(&next).is_some_and(|message| message.is_suspect);
+        let mut in_work = self.held.values().filter(|held| held.stage != Stage::Buffered);
+        in_work.any(|other| is_suspect || other.is_suspect)
+    }
+
+    /// Takes the next message for the application.
+    pub fn next_delivery(&mut self) -> Option<Delivery> {
+        if self.isolates_suspects && self.must_wait(self.ready.front()?.id) {
+            return None;
+        }
+        let delivery = self.ready.pop_front()?;
+        if let Some(message) = self.held.get_mut(&delivery.id) {
+            message.stage = Stage::WithApplication;
+        }
+        Some(delivery)
+    }
+
+    /// Notes that the application waits for a message and none is there. The consumer requests no
+    /// messages before the first such call.
+    pub fn wait(&mut self, now: Instant) {
+        self.prefetch.on_wait(now);
+    }
+
+    /// Notes that the application has taken a message and begins to work on it.
+    ///
+    /// The consumer reports this to the cluster soon, unless the message is settled before. If this
+    /// process ends, only begun messages count a failed attempt.
+    pub fn begin(&mut self, now: Instant, handout: Handout) {
+        let Some(message) = self.held.get_mut(&handout.id) else { return };
+        if message.is_untaken && message.handed_as == handout.attempt {
+            message.is_untaken = false;
+            self.untaken -= 1;
+            self.prefetch.on_taken(now, now.since(message.arrived_at));
+            self.begun.push_back((now, handout));
+        }
+    }
+
+    /// Settles a message that the application holds. The outcome is reported with `ticket`.
+    ///
+    /// Not for [`SettleAction::Extend`]: the consumer extends the leases of held messages by
+    /// itself.
+    pub fn settle(&mut self, handout: Handout, action: SettleAction, reason: String, ticket: u64) {
+        let id = handout.id;
+        match self.held.get_mut(&id) {
+            Some(message)
+                if message.stage == Stage::WithApplication
+                    && message.handed_as == handout.attempt =>
+            {
+                message.stage = Stage::settling(ticket, action, reason);
+                self.untaken -= u32::from(std::mem::take(&mut message.is_untaken));
+                self.has_settled = true;
+                self.to_settle.push_back(id);
+                self.credit_early(id);
+            }
+            _ => {
+                self.resolutions.push(SettleResolution { ticket, result: SettleResult::LeaseLost })
+            }
+        }
+    }
+
+    /// Releases everything that is held, then leaves the group.
+    pub fn close(&mut self) {
+        if self.closing {
+            return;
+        }
+        self.closing = true;
+        self.release_all();
+    }
+
+    /// Releases the messages that the application has not settled. Their leases end for it now,
+    /// also without a connection.
+    pub fn release_all(&mut self) {
+        self.ready.clear();
+        for (id, message) in &mut self.held {
+            if matches!(message.stage, Stage::Buffered | Stage::WithApplication) {
+                message.stage = Stage::release();
+                message.is_untaken = false;
+                self.to_settle.push_back(*id);
+            }
+        }
+        self.untaken = 0;
+    }
+
+    /// Whether closing is complete.
+    pub fn is_closed(&self) -> bool {
+        self.state == SubscriptionState::Ended
+            || self.refusal.is_some()
+            || (self.closing
+                && self.state == SubscriptionState::Disconnected
+                && self.held.is_empty())
+    }
+
+    /// Appends the outcomes of settlements that became known since the last call.
+    pub fn take_resolutions(&mut self, into: &mut Vec<SettleResolution>) {
+        into.append(&mut self.resolutions);
+    }
+
+    fn request(&mut self, pending: PendingRequest) -> u64 {
+        let request = self.next_request;
+        self.next_request += 1;
+        self.pending_requests.insert(request, pending);
+        request
+    }
+
+    /// Writes the frames that can be sent now.
+    pub fn pump(&mut self, now: Instant, out: &mut BytesMut) {
+        match self.state {
+            SubscriptionState::Idle(at) if at <= now => self.subscribe(out),
+            SubscriptionState::Active => {
+                self.check_extensions(now);
+                self.report_begun(now, out);
+                if self.retry_at <= now {
+                    self.send_settlements(out);
+                }
+                // While there is credit, the leader may deliver released messages again at once. So
+                // the unsubscribe frame follows directly.
+                if self.closing && (self.may_receive || self.held.is_empty()) {
+                    self.state = SubscriptionState::Unsubscribing;
+                    let request = self.request(PendingRequest::Unsubscribe);
+                    // Messages on their way to this consumer may be released at once, but not if
+                    // messages still wait for another settlement.
+                    let gives_back = self.held.values().all(|message| message.stage.is_release());
+                    let leave = Unsubscribe { subscription: self.config.subscription, gives_back };
+                    frame::encode(&leave, request, out);
+                    return;
+                }
+                self.replenish(out);
+            }
+            _ => {}
+        }
+    }
+
+    fn subscribe(&mut self, out: &mut BytesMut) {
+        if self.closing && self.held.is_empty() {
+            self.state = SubscriptionState::Ended;
+            return;
+        }
+        if self.only_awaits_responses() {
+            return;
+        }
+        self.state = SubscriptionState::Subscribing;
+        let start = self.config.start.filter(|_| !self.start_confirmed);
+        let start_again = start.is_some() && self.start_sent;
+        self.start_sent |= start.is_some();
+        let held = self
+            .held
+            .iter()
+            .map(|(id, message)| Held {
+                shard: id.shard,
+                offset: id.offset,
+                attempt: message.attempt,
+            })
+            .collect();
+        let held_messages = self.held.len() as u32 - self.credited_early_messages;
+        let held_bytes = self.held.values().map(|message| message.bytes).sum::<u64>()
+            - self.credited_early_bytes;
+        let free = if self.closing {
+            0
+        } else {
+            self.config.credit_messages.saturating_sub(held_messages)
+        };
+        self.granted = free.min(self.window().saturating_sub(self.untaken));
+        self.may_receive = self.granted > 0;
+        let subscribe = Subscribe {
+            subscription: self.config.subscription,
+            consumer: self.config.consumer,
+            address: self.config.address.clone(),
+            group: self.config.group.clone(),
+            start,
+            resumes: self.has_joined,
+            credit_messages: self.granted,
+            credit_bytes: if self.closing {
+                0
+            } else {
+                self.config.credit_bytes.saturating_sub(held_bytes)
+            },
+            deadline: DEADLINE,
+            reports_begun: true,
+            held,
+        };
+        self.unsent_credit_messages = free - self.granted;
+        self.unsent_credit_bytes = 0;
+        let request = self.request(PendingRequest::Subscribe { start_again });
+        frame::encode(&subscribe, request, out);
+    }
+
+    /// Whether the subscription is closing and all held messages only wait for responses. Responses
+    /// need no subscription.
+    fn only_awaits_responses(&self) -> bool {
+        self.closing
+            && !self.held.is_empty()
+            && self.held.values().all(|message| message.stage.is_under_way())
+    }
+
+    fn check_extensions(&mut self, now: Instant) {
+        if now < self.next_extension_check || !self.config.extend || self.held.is_empty() {
+            return;
+        }
+        self.next_extension_check = now + self.lease / EXTEND_CHECK_SHARE;
+        let soon = now + self.lease / 2;
+        for (id, message) in &mut self.held {
+            if message.expires_at <= soon
+                && matches!(message.stage, Stage::Buffered | Stage::WithApplication)
+            {
+                self.to_extend.push(*id);
+            }
+        }
+    }
+
+    fn send_settlements(&mut self, out: &mut BytesMut) {
+        while !self.to_settle.is_empty() || !self.to_extend.is_empty() {
+            let mut items = Vec::new();
+            let mut which = Vec::new();
+            while items.len() < BATCH_MESSAGES_MAX
+                && let Some(id) = self.to_settle.pop_front()
+            {
+                let Some(message) = self.held.get_mut(&id) else { continue };
+                let Stage::Settling { action, reason, is_in_flight: is_in_flight @ false, .. } =
+                    &mut message.stage
+                else {
+                    continue;
+                };
+                *is_in_flight = true;
+                which.push(PendingItem {
+                    id,
+                    attempt: message.attempt,
+                    extension: None,
+                    overtaken: None,
+                });
+                items.push(SettleItem {
+                    shard: id.shard,
+                    offset: id.offset,
+                    term: message.term,
+                    attempt: message.attempt,
+                    action: *action,
+                    reason: reason.clone(),
+                });
+            }
+            while items.len() < BATCH_MESSAGES_MAX
+                && let Some(id) = self.to_extend.pop()
+            {
+                let Some(message) = self.held.get_mut(&id) else { continue };
+                if matches!(message.stage, Stage::Settling { .. }) {
+                    continue;
+                }
+                which.push(PendingItem {
+                    id,
+                    attempt: message.attempt,
+                    extension: Some(self.lease),
+                    overtaken: None,
+                });
+                items.push(SettleItem {
+                    shard: id.shard,
+                    offset: id.offset,
+                    term: message.term,
+                    attempt: message.attempt,
+                    action: SettleAction::Extend { duration: self.lease },
+                    reason: String::new(),
+                });
+            }
+            if items.is_empty() {
+                return;
+            }
+            let request = self.request(PendingRequest::Settle(which));
+            let settle =
+                Settle { subscription: self.config.subscription, deadline: DEADLINE, items };
+            frame::encode(&settle, request, out);
+        }
+    }
+
+    /// Reports the messages that the application works on. After a reconnect it reports all of
+    /// them, because there may be a new leader.
+    fn report_begun(&mut self, now: Instant, out: &mut BytesMut) {
+        let linger = self.begun_linger();
+        if self.begun.front().is_none_or(|(at, _)| *at + linger > now) {
+            return;
+        }
+        let held = &self.held;
+        let is_at_work = |handout: &Handout| {
+            held.get(&handout.id).is_some_and(|message| {
+                message.stage == Stage::WithApplication && message.handed_as == handout.attempt
+            })
+        };
+        let begun = self.begun.drain(..).map(|(_, handout)| handout).filter(is_at_work);
+        let items: Vec<Held> = begun
+            .map(|Handout { id, .. }| Held {
+                shard: id.shard,
+                offset: id.offset,
+                attempt: held[&id].attempt,
+            })
+            .collect();
+        for items in items.chunks(BATCH_MESSAGES_MAX) {
+            let begun = Begun { subscription: self.config.subscription, items: items.to_vec() };
+            frame::encode(&begun, 0, out);
+        }
+    }
+
+    /// Zero before the first settlement: the process may crash on its first message, and that must
+    /// count as a failed attempt. Also zero with job slots, where a crash must name its jobs.
+    fn begun_linger(&self) -> Duration {
+        if self.has_settled && self.job_slots.is_none() { BEGUN_LINGER } else { Duration::ZERO }
+    }
+
+    /// Returns credit in large steps: when at least a quarter of it is free. A free job slot does
+    /// not wait for others.
+    fn replenish(&mut self, out: &mut BytesMut) {
+        let capacity = self.window();
+        let messages =
+            capacity.saturating_sub(self.granted + self.untaken).min(self.unsent_credit_messages);
+        let is_large = messages.saturating_mul(4) >= capacity.min(self.config.credit_messages);
+        let is_worthwhile = messages > 0 && (is_large || self.job_slots.is_some());
+        let due = !self.closing
+            && (is_worthwhile || self.unsent_credit_bytes * 4 >= self.config.credit_bytes);
+        if due {
+            self.unsent_credit_messages -= messages;
+            self.granted += messages;
+            self.may_receive |= messages > 0;
+            let credit = Credit {
+                subscription: self.config.subscription,
+                messages,
+                bytes: std::mem::take(&mut self.unsent_credit_bytes),
+            };
+            frame::encode(&credit, 0, out);
+        }
+    }
+
+    fn free_credit(&mut self, bytes: u64) {
+        self.unsent_credit_messages += 1;
+        self.unsent_credit_bytes += bytes;
+    }
+
+    /// Returns the credit of a message before its settlement is committed, so that the commit time
+    /// does not limit the rate.
+    ///
+    /// Almost the full credit can be returned ahead in this way. A consumer with credit for one
+    /// message gets the next one only after the previous settlement is committed.
+    fn credit_early(&mut self, id: DeliveryId) {
+        let Some(message) = self.held.get_mut(&id).filter(|message| !message.is_credited_early)
+        else {
+            return;
+        };
+        let bytes = message.bytes;
+        let fits = self.credited_early_messages + 1 < self.config.credit_messages
+            && self.credited_early_bytes.saturating_add(bytes) <= self.config.credit_bytes;
+        if fits {
+            message.is_credited_early = true;
+            self.credited_early_messages += 1;
+            self.credited_early_bytes += bytes;
+            self.free_credit(bytes);
+        }
+    }
+
+    /// Removes a message that is no longer held, and frees its credit.
+    fn forget(&mut self, id: DeliveryId) -> Option<Message> {
+        let message = self.held.remove(&id)?;
+        self.untaken -= u32::from(message.is_untaken);
+        if message.is_credited_early {
+            self.credited_early_messages -= 1;
+            self.credited_early_bytes -= message.bytes;
+        } else {
+            self.free_credit(message.bytes);
+        }
+        Some(message)
+    }
+
+    /// Handles delivered messages. Messages that are already held are not handed out again.
+    pub fn on_deliver(&mut self, now: Instant, frame: Deliver) {
+        self.granted = self.granted.saturating_sub(frame.items.len() as u32);
+        for item in frame.items {
+            let id = DeliveryId { shard: item.shard, offset: item.offset };
+            let bytes = item.sealed.len() as u64;
+            let expires_at = now + item.lease;
+            self.lease = self.lease.max(item.lease);
+            // The current pause may have been computed from a longer lease.
+            self.next_extension_check =
+                self.next_extension_check.min(now + item.lease / EXTEND_CHECK_SHARE);
+            let known = self.held.get(&id);
+            let (is_held, is_credited_early) =
+                (known.is_some(), known.is_some_and(|message| message.is_credited_early));
+            if is_held {
+                self.free_credit(bytes);
+            }
+            if is_held && !self.was_given_back(id, item.attempt) {
+                // The message is already held; only its lease is new.
+                let message = self.held.get_mut(&id).expect("looked at above");
+                message.attempt = item.attempt;
+                message.term = item.term;
+                message.expires_at = expires_at;
+                if message.stage.give_up_copy() {
+                    self.to_settle.push_back(id);
+                }
+                continue;
+            }
+            let mut stage = Stage::Buffered;
+            if self.closing {
+                stage = Stage::release();
+                self.to_settle.push_back(id);
+            } else {
+                self.ready.push_back(Delivery {
+                    id,
+                    attempt: item.attempt,
+                    failures: item.failures,
+                    reason: item.reason,
+                    sealed: item.sealed,
+                });
+            }
+            self.untaken += u32::from(!self.closing);
+            self.held.insert(
+                id,
+                Message {
+                    attempt: item.attempt,
+                    handed_as: item.attempt,
+                    term: item.term,
+                    bytes,
+                    expires_at,
+                    stage,
+                    is_credited_early,
+                    is_untaken: !self.closing,
+                    is_suspect: item.is_suspect,
+                    arrived_at: now,
+                },
+            );
+        }
+    }
+
+    /// Whether a held message that is delivered as `attempt` was being given back.
+    ///
+    /// Then the leader has taken it back, or its lease had expired before. The application gets the
+    /// message again. Giving it back once more under the new lease could repeat without end while
+    /// deliveries overtake responses.
+    fn was_given_back(&mut self, id: DeliveryId, attempt: Attempt) -> bool {
+        let Some(message) = self.held.get(&id).filter(|message| message.attempt < attempt) else {
+            return false;
+        };
+        let Stage::Settling { ticket, action, is_in_flight: true, may_be_settled, .. } =
+            message.stage
+        else {
+            return false;
+        };
+        if !matches!(
+            action,
+            SettleAction::Nack { .. } | SettleAction::Release | SettleAction::Defer { .. }
+        ) {
+            return false;
+        }
+        let pending = |item: &&mut PendingItem| {
+            item.id == id && item.attempt == message.attempt && item.extension.is_none()
+        };
+        let mut items = self.pending_requests.values_mut().filter_map(|pending| match pending {
+            PendingRequest::Settle(which) => Some(which),
+            _ => None,
+        });
+        match items.find_map(|which| which.iter_mut().find(pending)) {
+            Some(item) => item.overtaken = Some((ticket, may_be_settled)),
+            None => self.resolve(ticket, SettleResult::Unknown),
+        }
+        true
+    }
+
+    /// Handles the response to a subscribe frame.
+    pub fn on_subscribed(&mut self, request: u64, frame: &Subscribed) {
+        if !matches!(self.pending_requests.remove(&request), Some(PendingRequest::Subscribe { .. }))
+        {
+            return;
+        }
+        self.state = SubscriptionState::Active;
+        self.start_confirmed = true;
+        self.has_joined = true;
+        for (shard, offset) in &frame.lost {
+            self.lose_lease(DeliveryId { shard: *shard, offset: *offset });
+        }
+        let terms: BTreeMap<ShardId, Term> = frame.shards.iter().copied().collect();
+        self.to_settle.clear();
+        self.begun.clear();
+        for (id, message) in &mut self.held {
+            if let Some(term) = terms.get(&id.shard) {
+                message.term = *term;
+            }
+            match message.stage {
+                Stage::Settling { is_in_flight: false, .. } => self.to_settle.push_back(*id),
+                Stage::WithApplication if !message.is_untaken => {
+                    self.begun
+                        .push_back((Instant(0), Handout { id: *id, attempt: message.handed_as }));
+                }
+                _ => {}
+            }
+        }
+        // The credit in the subscribe frame covered what was free at that time. Messages lost since
+        // then have freed more.
+    }
+
+    /// Handles the loss of a lease.
+    fn lose_lease(&mut self, id: DeliveryId) {
+        let Some(message) = self.forget(id) else { return };
+        match message.stage {
+            Stage::Buffered => self.ready.retain(|delivery| delivery.id != id),
+            Stage::WithApplication => {}
+            Stage::Settling { ticket, is_in_flight, may_be_settled, .. } => {
+                let result = if is_in_flight || may_be_settled {
+                    SettleResult::Unknown
+                } else {
+                    SettleResult::LeaseLost
+                };
+                self.resolve(ticket, result);
+            }
+        }
+    }
+
+    /// Handles a report that leases ended.
+    pub fn on_lease_lost(&mut self, frame: &LeaseLost) {
+        for item in &frame.items {
+            let id = DeliveryId { shard: item.shard, offset: item.offset };
+            if self.held.get(&id).is_some_and(|message| message.attempt == item.attempt) {
+                self.lose_lease(id);
+            }
+        }
+    }
+
+    /// Handles the end of the subscription by the node. Nothing is held any more, and no more
+    /// messages come.
+    pub fn on_subscription_ended(&mut self, frame: &SubscriptionEnded) {
+        let held: Vec<DeliveryId> = self.held.keys().copied().collect();
+        held.into_iter().for_each(|id| self.lose_lease(id));
+        let code = Code::received(frame.code);
+        self.refusal = Some(Refusal { code, message: frame.message.clone() });
+        self.state = SubscriptionState::Ended;
+    }
+
+    fn resolve(&mut self, ticket: u64, result: SettleResult) {
+        if ticket != NO_CALLER {
+            self.resolutions.push(SettleResolution { ticket, result });
+        }
+    }
+
+    /// Handles the response to settlements.
+    pub fn on_settled(&mut self, now: Instant, request: u64, frame: &Settled) {
+        let Some(PendingRequest::Settle(which)) = self.pending_requests.remove(&request) else {
+            return;
+        };
+        let outcomes = frame
+            .runs
+            .iter()
+            .flat_map(|run| std::iter::repeat_n((run.outcome, run.code), run.count.into()));
+        self.apply_outcomes(now, which.into_iter().zip(outcomes));
+    }
+
+    fn apply_outcomes(
+        &mut self,
+        now: Instant,
+        outcomes: impl Iterator<Item = (PendingItem, (Outcome, u16))>,
+    ) {
+        for (pending, (outcome, code)) in outcomes {
+            let id = pending.id;
+            if let Some((ticket, may_be_settled)) = pending.overtaken {
+                let result = match outcome {
+                    Outcome::Ok => SettleResult::Done,
+                    Outcome::Failed if !may_be_settled => SettleResult::LeaseLost,
+                    _ => SettleResult::Unknown,
+                };
+                self.resolve(ticket, result);
+                continue;
+            }
+            let Some(message) = self.held.get_mut(&id) else { continue };
+            if message.attempt != pending.attempt {
+                continue;
+            }
+            let lost = outcome == Outcome::Failed && code == Code::LeaseLost.number();
+            if let Some(duration) = pending.extension {
+                if outcome == Outcome::Ok {
+                    message.expires_at = message.expires_at.max(now + duration);
+                } else if lost {
+                    self.lose_lease(id);
+                }
+                continue;
+            }
+            let Stage::Settling { ticket, is_in_flight, may_be_settled, .. } = &mut message.stage
+            else {
+                continue;
+            };
+            if outcome == Outcome::Ok || lost {
+                let result = match (lost, *may_be_settled) {
+                    (false, _) => SettleResult::Done,
+                    (true, true) => SettleResult::Unknown,
+                    (true, false) => SettleResult::LeaseLost,
+                };
+                let ticket = *ticket;
+                self.forget(id);
+                self.resolve(ticket, result);
+            } else if outcome == Outcome::Failed
+                && code == Code::NotAllowed.number()
+                && !*may_be_settled
+            {
+                let ticket = *ticket;
+                message.stage = Stage::WithApplication;
+                self.resolve(ticket, SettleResult::NotAllowed);
+            } else {
+                // A transient refusal, or an unknown outcome: send the same settlement again after
+                // a pause.
+                *is_in_flight = false;
+                *may_be_settled |= outcome == Outcome::Unknown;
+                self.to_settle.push_back(id);
+                self.retry_at = now + RESUBSCRIBE_PAUSE;
+            }
+        }
+    }
+
+    /// Handles a general response.
+    pub fn on_response(&mut self, now: Instant, request: u64, response: &Response) {
+        let code = Code::received(response.code);
+        let failed = response.outcome == Outcome::Failed;
+        match self.pending_requests.remove(&request) {
+            Some(PendingRequest::Subscribe { start_again: true })
+                if failed && code == Code::Exists =>
+            {
+                // An earlier subscribe frame may have created the group. The group then starts
+                // where that frame said.
+                self.start_confirmed = true;
+                self.state = SubscriptionState::Idle(now);
+            }
+            Some(PendingRequest::Subscribe { .. }) if failed && !code.is_transient() => {
+                self.refusal = Some(Refusal { code, message: response.message.clone() });
+                self.state = SubscriptionState::Ended;
+            }
+            Some(PendingRequest::Subscribe { .. }) => {
+                self.state = SubscriptionState::Idle(now + RESUBSCRIBE_PAUSE)
+            }
+            Some(PendingRequest::Unsubscribe) => {
+                self.state = if self.held.is_empty() {
+                    SubscriptionState::Ended
+                } else {
+                    SubscriptionState::Idle(now)
+                };
+            }
+            Some(PendingRequest::Settle(which)) => {
+                // A general response to settlements applies to all of them.
+                let outcome = (response.outcome, response.code);
+                self.apply_outcomes(now, which.into_iter().zip(std::iter::repeat(outcome)));
+            }
+            None => {}
+        }
+    }
+
+    /// Next time at which [`Consumer::pump`] has work without any input.
+    pub fn next_wake(&self) -> Option<Instant> {
+        match self.state {
+            SubscriptionState::Idle(at) => Some(at).filter(|_| !self.only_awaits_responses()),
+            SubscriptionState::Active => {
+                let extension = (self.config.extend && !self.held.is_empty())
+                    .then_some(self.next_extension_check);
+                let retry = (!self.to_settle.is_empty()).then_some(self.retry_at);
+                let begun = self.begun.front().map(|(at, _)| *at + self.begun_linger());
+                [extension, retry, begun].into_iter().flatten().min()
+            }
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+#[path = "consumer_tests.rs"]
+mod tests;
