@@ -232,9 +232,11 @@ impl Plan {
             }
         }
         if verbs.contains(&Verb::Upgrade) {
-            for fault in [Fault::PowerCut, Fault::Crash, Fault::Crash, Fault::CrashLeader] {
-                let at = rng.between(faults_from, repair_at);
-                plan.faults.extend((many || !fault.needs_many()).then_some((at, fault)));
+            // All nodes are upgraded, and some go back while the operator finalizes.
+            plan.faults.push((faults_from, Fault::PowerCut));
+            for _ in 0..3 {
+                let latest = repair_at.min(faults_from + 4 * SECOND);
+                plan.faults.push((rng.between(faults_from, latest), Fault::Crash));
             }
             tail = tail.max(Some(0));
         }

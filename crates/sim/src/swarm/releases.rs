@@ -10,8 +10,8 @@ use crate::plan::verbs::{NEXT_RELEASE, Verb};
 /// What the operator installs, and what became of it.
 #[derive(Debug, Default)]
 pub(super) struct Releases {
-    /// Chance that a node starts with the next release, in thousandths. 0: there is none.
-    next_permille: u64,
+    /// Chance that a node keeps the next release at a start, in thousandths. 0: there is none.
+    keeps_permille: u64,
     /// Highest data format that a catalog has had.
     format: u8,
 }
@@ -23,7 +23,7 @@ impl Swarm {
             return;
         }
         let is_over = self.at - director.began >= director.mix.repair_at;
-        self.releases.next_permille = if is_over { 1000 } else { 800 };
+        self.releases.keeps_permille = if is_over { 1000 } else { 300 };
         for host in 0..self.hosts.len() {
             if self.hosts[host].config.formats == NEXT_RELEASE || !self.hosts[host].is_up() {
                 continue;
@@ -41,9 +41,11 @@ impl Swarm {
     /// Chooses the release that a host starts with. An earlier one refuses a disk of a later
     /// format.
     pub(super) fn install_release(&mut self, host: usize) {
-        if self.releases.next_permille > 0 {
-            let may_go_back = Formats::THIS_BUILD.include(self.hosts[host].disk_format);
-            let goes_back = may_go_back && !self.chaos.chance(self.releases.next_permille);
+        if self.releases.keeps_permille > 0 {
+            let state = &self.hosts[host];
+            let may_go_back = state.config.formats == NEXT_RELEASE
+                && Formats::THIS_BUILD.include(state.disk_format);
+            let goes_back = may_go_back && !self.chaos.chance(self.releases.keeps_permille);
             self.hosts[host].config.formats =
                 if goes_back { Formats::THIS_BUILD } else { NEXT_RELEASE };
         }
@@ -51,7 +53,7 @@ impl Swarm {
 
     /// Checks that no state is in a format that the cluster or the node's build does not have.
     pub(super) fn check_formats(&mut self, host: usize, node: &Node) {
-        if self.releases.next_permille == 0 {
+        if self.releases.keeps_permille == 0 {
             return;
         }
         let cluster = node.shards().last().expect("the cluster shard");
