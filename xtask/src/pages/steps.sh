@@ -131,6 +131,23 @@ everywhere() {
 
 healthy() { everywhere swarmmq status; }
 
+# while_leaders_move BLOCK: for a single look with `swarmmq status`. Leadership moves in a new
+# cluster, and away from a busy node. Meanwhile `status` rightly shows shards without a leader, or
+# with replicas that the new leader has not heard from. Only those lines do not count here.
+while_leaders_move() (
+  # shellcheck disable=SC2329 # The block calls it.
+  swarmmq() {
+    local output code=0 moving='^problem: .* (without a leader|with a replica that is not in sync)$'
+    output=$(command swarmmq "$@") || code=$?
+    echo "$output"
+    if [[ $1 == status ]] && grep -Eq "$moving" <<<"$output"; then
+      if grep -Ev "$moving" <<<"$output" | grep '^problem: ' >/dev/null; then code=10; else code=0; fi
+    fi
+    return "$code"
+  }
+  eval "$1"
+)
+
 # send_numbers ADDRESS [OPTION...] sends 1 to 100. has_numbers receives them, each once.
 send_numbers() { seq 100 | swarmmq send "$1" - "${@:2}"; }
 has_numbers() { swarmmq recv "$@" -n 100 --timeout "$wait_seconds_max" | sort -n | diff - <(seq 100); }
