@@ -85,7 +85,7 @@ fn run_all(arguments: &Arguments<'_>) -> Result<ExitCode, String> {
         println!("{} skipped\n0 passed, 0 failed", pages.len());
         return Ok(ExitCode::SUCCESS);
     }
-    install(&step::program(arguments.program)?)?;
+    install(&step::program(arguments.program)?, arguments.is_long)?;
     let runnable: Vec<&Page> = pages.iter().filter(|page| page.script.blocks > 0).collect();
     // Those measure pauses, which the start of other machines would lengthen.
     let (alone, together): (Vec<&Page>, Vec<&Page>) =
@@ -173,7 +173,7 @@ fn top() -> PathBuf {
 }
 
 /// Packs `program`, and installs it on the system that all machines boot.
-fn install(program: &Path) -> Result<(), String> {
+fn install(program: &Path, is_long: bool) -> Result<(), String> {
     let packages = top().join("packages");
     let package = package::for_pages(program, &packages)?;
     // The earlier release is the same program with zeros for its version.
@@ -195,7 +195,7 @@ fn install(program: &Path) -> Result<(), String> {
         .map_err(|error| format!("{}: {error}", earlier.display()))?;
     package::for_pages(&earlier, &packages.join("earlier"))?;
     let script = root().join("xtask/src/pages/install.sh");
-    match Command::new(&script).arg(top()).arg(package).status() {
+    match Command::new(&script).arg(top()).arg(package).args(is_long.then_some("--long")).status() {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(format!("cannot install the machines: {status}\n\n{USAGE}")),
         Err(error) => Err(format!("{}: {error}", script.display())),

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# install.sh DIRECTORY PACKAGE.deb: installs what the machines of the pages run.
+# install.sh DIRECTORY PACKAGE.deb [--long]: installs what the machines of the pages run.
 #
 #   DIRECTORY/debian      a small Debian of this machine's release, from this machine's mirror
-#   DIRECTORY/kubernetes  Kubernetes, Helm, etcd and CoreDNS from conda-forge
+#   DIRECTORY/kubernetes  Kubernetes, Helm, etcd, CoreDNS and Docker Compose from conda-forge
 #   DIRECTORY/installed   a layer over `debian` with the package; the only part that is not kept
 set -euo pipefail
 top=$1 package=$2
@@ -13,10 +13,14 @@ debian_packages=(
 conda_packages=(
   kubernetes-{server,node,client}"=1.34" kubernetes-helm=4.2 etcd=3.4 coredns=1.8
 )
+if [[ ${3:-} == --long ]]; then
+  debian_packages+=(docker.io skopeo)
+  conda_packages+=(docker-compose)
+fi
 
-# once NAME CONTENT...: runs install_NAME, unless an earlier run has installed the same.
+# once NAME CONTENT...: runs install_NAME, unless an earlier run has installed that much.
 once() {
-  if [[ -e $top/$1.content && $(<"$top/$1.content") == "${*:2}" ]]; then return; fi
+  if [[ -e $top/$1.content && $(<"$top/$1.content") == "${*:2}"* ]]; then return; fi
   echo "installing $top/$1"
   rm -rf "${top:?}/$1" "$top/$1.content"
   "install_$1" "$top/$1"
@@ -57,8 +61,8 @@ printf '%s\n' 'StrictHostKeyChecking no' 'LogLevel ERROR' 'KexAlgorithms curve25
 echo 'set -euo pipefail' >~root/.bashrc
 : >/etc/machine-id
 : >/etc/resolv.conf
-systemctl --quiet mask containerd.service getty.target timers.target e2scrub_reap.service \
-  systemd-logind.service
+systemctl --quiet mask containerd.service docker.service docker.socket getty.target timers.target \
+  e2scrub_reap.service systemd-logind.service
 END
   cp -a changes "$top/installed"
 }

@@ -5,7 +5,7 @@
 # There is no kube-proxy, which changes settings of the whole kernel: only headless Services work.
 # The network of the pods cannot be reached from other machines.
 set -euo pipefail
-node=10.0.0.1 gateway=10.99.0.1
+node=10.0.0.10 gateway=10.99.0.1
 # A widespread setting, under which names lead to the old address of a pod.
 dns_cache_seconds=30
 export HOME=/root KUBECONFIG=/var/lib/cluster/kubeconfig CONTAINERD_NAMESPACE=k8s.io

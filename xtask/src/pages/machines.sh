@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# machines.sh DIRECTORY systemd|kubernetes PAGE: creates machines, and runs a page on the operator's.
+# machines.sh DIRECTORY systemd|kubernetes PAGE: creates machines, and runs a page.
 #
-# `systemd` boots a.example to e.example. `kubernetes` starts a cluster of one machine instead. A
-# machine has its own network, processes and root directory: an overlay in memory on what install.sh
-# has put into DIRECTORY. All of that exists only in the namespaces of one process, so the kernel
-# removes it however the run ends. Only the cgroups have to be removed here.
+# `systemd` boots a.example to e.example. `kubernetes` boots a.example, and a cluster of one
+# machine. Each has its own network, processes and root directory: an overlay in memory on what
+# install.sh has put into DIRECTORY. All of that exists only in the namespaces of one process, so
+# the kernel removes it however the run ends. Only the cgroups have to be removed here.
 set -euo pipefail
 exec 2>&1
 top=$1 kind=$2 page=$3 stage=${4:-outside}
@@ -114,7 +114,7 @@ become_machine() {
   mount -t sysfs -o ro sysfs sys
   # Read-only, so that systemd leaves the settings of the real machine's kernel alone. Those of the
   # network belong to this machine.
-  if [[ $kind == systemd ]]; then
+  if [[ $2 == */systemd ]]; then
     mount -o bind,ro proc/sys proc/sys
     mount --bind /proc/sys/net proc/sys/net
     mount -t cgroup2 cgroup2 sys/fs/cgroup
@@ -133,7 +133,7 @@ inside() {
   cd "$top/run"
   mount -t cgroup2 -o X-mount.mkdir cgroup2 cgroup
   mkdir test
-  cp "$here"/{steps,kubernetes}.sh test
+  cp "$here"/{steps.sh,kubernetes.sh,../../../packaging/compose.yaml} test
   echo "$page" >test/page
   echo '127.0.0.1 localhost' >test/hosts
   operator=$PWD/operator
@@ -148,7 +148,8 @@ inside() {
     for host in {a..e}.example; do start_machine "$host" "10.0.0.$((++number))" /lib/systemd/systemd; done
   else
     cp -a /dev/kmsg test/kmsg
-    start_machine kubernetes.example 10.0.0.1 bash /test/kubernetes.sh
+    start_machine a.example 10.0.0.1 /lib/systemd/systemd
+    start_machine kubernetes.example 10.0.0.10 bash /test/kubernetes.sh
   fi
   export HOME=/root
   SHELL=/bin/bash BASH_ENV=~/.bashrc timeout --verbose "$page_seconds_max" \

@@ -38,6 +38,7 @@ show_kubernetes() {
   kubectl get events | tail -n 20
   kubectl get pods -o wide
   kubectl logs -l app --prefix --tail 40
+  ssh a.example journalctl --quiet -u docker -n 20
 }
 
 # new_cluster N: erases all machines, then installs N nodes like install.md, in ./prepared.
