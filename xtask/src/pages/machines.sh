@@ -27,6 +27,8 @@ outside() {
     fi
   done </proc/self/cgroup
   trap remove_cgroups EXIT
+  # The signal comes again for each thread of the caller that ends.
+  trap 'trap "" TERM INT; exit 143' TERM INT
   mkdir "${cgroups[@]}"
   (
     for path in "${cgroups[@]}"; do
@@ -49,7 +51,8 @@ outside() {
 
 remove_cgroups() {
   local path deadline=$((SECONDS + 60))
-  [[ -z ${namespaces:-} ]] || kill -KILL "$namespaces"
+  trap '' PIPE
+  [[ -z ${namespaces:-} ]] || kill -KILL "$namespaces" 2>/dev/null || true
   for path in "${cgroups[@]}"; do
     # A cgroup is busy until the kernel has ended its last process.
     until [[ ! -d $path ]] || find "$path" -depth -type d -exec rmdir {} + 2>/dev/null; do
