@@ -9,6 +9,7 @@
 //! * `attack` and `fuzz`: hostile clients and hostile input.
 //! * `pages` and `book`: run the commands of the operator's pages, and build the site.
 //! * `observe`: checks the dashboard, metrics, alerts and spans.
+//! * `upgrade`: takes a cluster from the first release to this source tree, and back.
 //! * `package`: makes what people install.
 
 #![expect(clippy::print_stdout, reason = "a command line tool prints its results")]
@@ -22,6 +23,7 @@ mod package;
 mod pages;
 mod step;
 mod tidy;
+mod upgrade;
 
 use std::{
     path::{Path, PathBuf},
@@ -48,6 +50,7 @@ commands:
   pages ARGS    run the commands of docs/operate under systemd and Kubernetes; needs root
   book          build the site from docs with mdbook, in target/book
   observe       check dashboard, metrics, alerts and spans with a browser and other tools; needs root
+  upgrade ARGS  take five nodes under load from the first release to this source tree, and back
   package       make archive, Debian package, image, wheel and chart, and try each
 ";
 
@@ -83,6 +86,11 @@ fn main() -> ExitCode {
         }
         ["pages", rest @ ..] => pages::run(rest),
         ["observe", rest @ ..] => observe::run(rest),
+        ["upgrade", "--help" | "-h"] => {
+            print!("{}", upgrade::USAGE);
+            ExitCode::SUCCESS
+        }
+        ["upgrade", rest @ ..] => upgrade::run(rest),
         ["book"] => step::book(),
         ["package", "--help" | "-h"] => {
             print!("{}", package::USAGE);

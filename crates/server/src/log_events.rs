@@ -42,6 +42,7 @@ const EVENTS: &[(&str, &str, &str)] = &[
         "Correct the file",
     ),
     ("config_reloaded", "Changes of `node.toml` apply", ""),
+    ("digest", "Hash of a replica's state. Replicas have the same one at the same index. Only with `digests=trace`, which makes a node with a backlog slow", ""),
     (
         "direct_writes_failed",
         "The log uses the page cache, which costs more processor time",
@@ -216,6 +217,7 @@ fn every_call_has_a_known_name_and_the_page_is_current() {
             .map(str::trim_start)
             .filter(|call| !call.starts_with("event,"))
         {
+            let call = call.trim_start_matches("target: \"digests\",").trim_start();
             let named = call.strip_prefix("event = \"").and_then(|rest| rest.split_once("\","));
             let (name, rest) =
                 named.unwrap_or_else(|| panic!("no `event` in: {:?}", call.lines().next()));

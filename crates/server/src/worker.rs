@@ -23,7 +23,7 @@ use swarmmq_engine::{
 };
 use swarmmq_protocol::{
     error::Code,
-    id::NodeId,
+    id::{NodeId, ShardId},
     limits::UNAUTHENTICATED_TIME_MAX,
     mac::MacKey,
     principal::{ROOT, Source},
@@ -829,6 +829,9 @@ impl Worker<'_> {
                 self.node.handle(now, Input::ProcessorTime(clock::processor_time()));
             }
             self.node.flush(now, &mut effects);
+            if tracing::enabled!(target: "digests", tracing::Level::TRACE) {
+                self.log_digests(&effects.touched);
+            }
             let links = (self.links.len(), self.peers.lost());
             // Followers get their data before this thread waits for the disk.
             let quick = effects
@@ -848,6 +851,22 @@ impl Worker<'_> {
             if (self.links.len(), self.peers.lost()) == links {
                 return drained;
             }
+        }
+    }
+
+    /// Logs the hashes of states, so that replicas can be compared. Cost: O(state) for each shard.
+    fn log_digests(&self, shards: &[ShardId]) {
+        for shard in shards.iter().filter_map(|id| self.node.shard(*id)) {
+            let state = shard.state();
+            if !shard.is_replica() || shard.is_damaged() {
+                continue;
+            }
+            let digest = u128::from_be_bytes(*state.digest().first_chunk().expect("32 bytes"));
+            tracing::trace!(
+                target: "digests",
+                event = "digest", shard = shard.id().0, index = state.applied, %digest, version = crate::VERSION,
+                "hash of the state"
+            );
         }
     }
 

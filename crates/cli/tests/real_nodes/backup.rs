@@ -553,32 +553,6 @@ fn mistakes_in_the_settings_of_a_bucket_are_named() {
     }
 }
 
-/// Records two backups: the first has a state with messages, the second entries.
-fn record(location: &str) {
-    fs::remove_dir_all(location).unwrap();
-    let dev = Dev::up_with(1, &["--shards", "1"]);
-    json(&dev, "address create orders --attempts 1");
-    send(&dev, 0..3);
-    ok(&dev.run(&["backup", "create", "--to", location]));
-    run(&dev, "recv orders -n 1 --exec false");
-    send(&dev, 3..4);
-    ok(&dev.run(&["backup", "create", "--to", location]));
-}
-
-/// Every later build that reads data format 1 must restore it. Until that format is released,
-/// `SWARMMQ_GENERATE=1` records it anew.
-#[test]
-fn a_backup_of_data_format_1_is_restored() {
-    let (dev, recorded) =
-        (Dev::nothing(), concat!(env!("CARGO_MANIFEST_DIR"), "/../backup/testdata/v1"));
-    if std::env::var_os("SWARMMQ_GENERATE").is_some() {
-        record(recorded);
-    }
-    ok(&dev.run(&["backup", "verify", "--from", recorded]));
-    let content = last(&dev.run(&["restore", "--from", recorded, "--dry-run", "--json"]));
-    assert_eq!(content["addresses"], serde_json::json!({"orders": 3, "orders.dlq": 1}));
-}
-
 #[test]
 #[ignore = "long"]
 fn backups_under_load_survive_dying_nodes_and_have_every_acknowledged_message() {

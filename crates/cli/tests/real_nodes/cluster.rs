@@ -60,6 +60,10 @@ pub fn print_log(path: &Path) {
 /// Directory of a cluster. Dropping it ends all processes in it and removes its files.
 pub struct Dev {
     root: tempfile::TempDir,
+    /// The executable that commands run.
+    pub program: PathBuf,
+    /// What nodes log, as in `SWARMMQ_LOG`. `None`: the default.
+    pub log_filter: Option<&'static str>,
     /// Dropped last: other tests start their nodes then.
     reservation: Option<Reservation>,
 }
@@ -112,7 +116,12 @@ impl Dev {
     /// An empty directory.
     pub fn nothing() -> Self {
         remember_failures();
-        Self { root: tempfile::tempdir().unwrap(), reservation: None }
+        Self {
+            root: tempfile::tempdir().unwrap(),
+            program: SWARMMQ.into(),
+            log_filter: None,
+            reservation: None,
+        }
     }
 
     /// Waits until the machine has room for this many nodes.
@@ -133,9 +142,10 @@ impl Dev {
 
     /// Builds a command that finds the cluster by its working directory.
     pub fn command(&self, words: &[&str]) -> Command {
-        let mut command = Command::new(SWARMMQ);
+        let mut command = Command::new(&self.program);
         command
             .args(words)
+            .envs(self.log_filter.map(|filter| ("SWARMMQ_LOG", filter)))
             .current_dir(self.root.path())
             .env_remove("SWARMMQ_SERVERS")
             .env_remove("SWARMMQ_KEYRING")

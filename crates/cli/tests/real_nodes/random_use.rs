@@ -9,6 +9,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
+    path::PathBuf,
     process::Output,
     time::{Duration, Instant},
 };
@@ -104,8 +105,8 @@ struct Subscription {
     is_alone: bool,
 }
 
-struct Run {
-    dev: Dev,
+pub struct Run {
+    pub dev: Dev,
     random: u64,
     started: Instant,
     history: History,
@@ -132,7 +133,8 @@ async fn random_use_keeps_the_promises() {
     let omitted = std::env::var("SWARMMQ_TEST_WITHOUT").unwrap_or_default();
     let started = Instant::now();
     for seed in first.. {
-        let mut run = Run::start(seed).await;
+        let mut run =
+            Run::start(Dev::up_with(3, &["--shards", "4", "--insecure-plaintext"]), seed).await;
         // Most seeds omit some verbs, because a mix of everything hides rare orders.
         let verbs =
             DECK.iter().filter(|(_, count)| *count >= 25 || seed % 4 == 1 || run.below(4) > 0);
@@ -142,14 +144,7 @@ async fn random_use_keeps_the_promises() {
             let verb = deck.swap_remove(run.below(deck.len() as u64) as usize);
             run.step(verb).await;
         }
-        run.drain().await;
-        let violations = swarmmq_model::check(&run.history);
-        violations.iter().take(5).for_each(|violation| eprintln!("{violation}"));
-        assert!(violations.is_empty(), "seed {seed}: {} violations", violations.len());
-        let done = run.history.operations.iter().filter(|one| one.outcome == Outcome::Done);
-        let deliveries = done.filter(|one| matches!(one.call, Call::Deliver(_))).count();
-        eprintln!("seed {seed}: {deliveries} deliveries, abandoned {:?}", run.abandoned);
-        assert!(deliveries >= 20, "seed {seed} shows nothing: {deliveries} deliveries");
+        run.judge(seed).await;
         if started.elapsed().as_secs() >= seconds {
             break;
         }
@@ -173,9 +168,10 @@ fn number_in(text: &Value) -> u64 {
 }
 
 impl Run {
-    async fn start(seed: u64) -> Self {
+    /// Creates principals, addresses and groups in a new cluster.
+    pub async fn start(dev: Dev, seed: u64) -> Self {
         let mut run = Self {
-            dev: Dev::up_with(3, &["--shards", "4", "--insecure-plaintext"]),
+            dev,
             random: seed,
             started: Instant::now(),
             history: History::default(),
@@ -200,6 +196,30 @@ impl Run {
         assert!(run.abandoned.is_empty());
         run.connect().await;
         run
+    }
+
+    /// Uses one verb of clients or operators, with one of `programs`, while others restart nodes.
+    pub async fn step_during_restarts(&mut self, programs: &[PathBuf]) {
+        let restarts = [Verb::KillOrStart, Verb::RestartAll, Verb::Restore];
+        let verbs = DECK.iter().filter(|(verb, _)| !restarts.contains(verb));
+        let deck: Vec<Verb> = verbs.flat_map(|(verb, count)| vec![*verb; *count]).collect();
+        let verb = deck[self.below(deck.len() as u64) as usize];
+        self.dev.program = programs[self.below(programs.len() as u64) as usize].clone();
+        self.begin_fault();
+        self.step(verb).await;
+        self.begin_fault();
+    }
+
+    /// Consumes what is left, and lets the model check the history.
+    pub async fn judge(&mut self, seed: u64) {
+        self.drain().await;
+        let violations = swarmmq_model::check(&self.history);
+        violations.iter().take(5).for_each(|violation| eprintln!("{violation}"));
+        assert!(violations.is_empty(), "seed {seed}: {} violations", violations.len());
+        let done = self.history.operations.iter().filter(|one| one.outcome == Outcome::Done);
+        let deliveries = done.filter(|one| matches!(one.call, Call::Deliver(_))).count();
+        eprintln!("seed {seed}: {deliveries} deliveries, abandoned {:?}", self.abandoned);
+        assert!(deliveries >= 20, "seed {seed} shows nothing: {deliveries} deliveries");
     }
 
     fn below(&mut self, limit: u64) -> u64 {

@@ -1,43 +1,190 @@
-//! Replacing the program of all nodes under load, and going back.
+//! Replacing the program of all nodes under load, and going back. `cargo x upgrade` runs this with
+//! the first release.
 
-use std::fs;
+use std::{
+    collections::BTreeMap,
+    env, fs,
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+};
 
-use crate::cluster::{Dev, SWARMMQ, fails, figures, last, ok};
+use serde_json::json;
+
+use crate::{
+    backup::{json, run},
+    cluster::{Dev, Running, SWARMMQ, column, fails, figures, last, ok},
+    random_use::Run,
+};
+
+const BASELINE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../baseline/cluster.tar.gz");
 
 /// The program that a node runs.
-fn program_of(dev: &Dev, node: u16) -> String {
-    fs::read_link(format!("/proc/{}/exe", dev.pid_of(node))).unwrap().display().to_string()
+fn program_of(dev: &Dev, node: u16) -> PathBuf {
+    fs::read_link(format!("/proc/{}/exe", dev.pid_of(node))).unwrap()
 }
 
-/// The formats of this build are those of the one before, so a copy of the program stands for both.
-#[test]
-#[ignore = "long"]
-fn five_nodes_are_replaced_and_go_back_under_load() {
-    let dev = Dev::up_with(5, &[]);
-    let next = dev.path("next/swarmmq");
-    fs::create_dir(dev.path("next")).unwrap();
-    fs::copy(SWARMMQ, &next).unwrap();
-    let load = dev.load("--rate 1000");
-    let mut command = dev.command(&[]);
-    let upgraded = std::process::Command::new(&next)
-        .args(["upgrade", "start", "--json"])
-        .current_dir(command.get_current_dir().unwrap())
-        .env_remove("SWARMMQ_SERVERS")
-        .env_remove("SWARMMQ_KEYRING")
-        .output()
-        .unwrap();
-    ok(&upgraded);
-    let next = next.canonicalize().unwrap().display().to_string();
-    assert!((1..=5).all(|node| program_of(&dev, node) == next));
-    command.args(["upgrade", "rollback", "--program", SWARMMQ]);
-    ok(&command.output().unwrap());
-    assert!((1..=5).all(|node| program_of(&dev, node) != next));
+/// A copy of the program that `variable` names, or else of this build.
+fn install(dev: &Dev, variable: &str) -> PathBuf {
+    let copy = dev.path(variable);
+    let source = env::var_os(variable).unwrap_or_else(|| SWARMMQ.into());
+    // A process of another test that starts meanwhile would inherit a file that this one writes,
+    // and keep it from being executed.
+    ok(&Command::new("cp").arg(source).arg(&copy).output().unwrap());
+    copy.canonicalize().unwrap()
+}
 
-    let result = load.finish();
+/// Runs a command of the later program, and uses the cluster with both until it has ended.
+async fn operate(run: &mut Run, programs: &[PathBuf; 2], words: &[&str]) {
+    run.dev.program = programs[1].clone();
+    let mut command = Running(run.dev.command(words).stdout(Stdio::null()).spawn().unwrap());
+    loop {
+        run.step_during_restarts(programs).await;
+        assert_no_node_has_panicked(&run.dev);
+        if let Some(status) = command.0.try_wait().unwrap() {
+            return assert!(status.success(), "{words:?}: {status}");
+        }
+    }
+}
+
+fn logs(dev: &Dev) -> impl Iterator<Item = String> {
+    let path = |node| dev.directory().join(format!("node-{node}/node.log"));
+    (1..=5).map(move |node| fs::read_to_string(path(node)).unwrap())
+}
+
+fn assert_no_node_has_panicked(dev: &Dev) {
+    for log in logs(dev) {
+        let panic = log.find("panicked").map(|at| log[at..].lines().take(3).collect::<Vec<_>>());
+        assert_eq!(panic, None);
+    }
+}
+
+/// Compares the states that nodes have logged. Returns at how many indexes two programs had one.
+fn compare_replicas(dev: &Dev, names: [&str; 2]) -> usize {
+    let mut states: BTreeMap<[String; 2], (String, [bool; 2])> = BTreeMap::new();
+    for (node, log) in logs(dev).enumerate() {
+        for line in log.lines().filter(|line| line.contains("event=\"digest\"")) {
+            let field = |name: &str| line.split(' ').find_map(|word| word.strip_prefix(name));
+            let fields = ["shard=", "index=", "digest=", "version="].map(field);
+            // A node may be writing its last line.
+            let [Some(shard), Some(index), Some(digest), Some(version)] = fields else { continue };
+            let first = || (digest.to_owned(), [false; 2]);
+            let (known, sides) = states.entry([shard.into(), index.into()]).or_insert_with(first);
+            assert_eq!(known, digest, "replicas differ at entry {index} of shard {shard}");
+            // Two copies of one build have one version. Any two nodes count then.
+            let is_later = if names[0] == names[1] { node > 1 } else { version.contains(names[1]) };
+            sides[usize::from(is_later)] = true;
+        }
+    }
+    states.values().filter(|(_, sides)| *sides == [true; 2]).count()
+}
+
+fn version_of(program: &Path) -> String {
+    let output = Command::new(program).arg("--version").output().unwrap();
+    String::from_utf8(output.stdout).unwrap().trim().replace("swarmmq ", "")
+}
+
+/// Without `SWARMMQ_BASELINE`, a copy of this build stands for the earlier release. That still
+/// tests the commands and the restarts.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "long"]
+async fn five_nodes_are_upgraded_and_go_back_under_load() {
+    let mut dev = Dev::nothing();
+    dev.reserve(5);
+    let programs = ["SWARMMQ_BASELINE", "SWARMMQ_NEXT"].map(|variable| install(&dev, variable));
+    let [old, new] = &programs;
+    (dev.program, dev.log_filter) = (old.clone(), Some("info,digests=trace"));
+    ok(&run(&dev, "dev up --nodes 5 --shards 4"));
+    let loads = [(old, "--rate 20 --address old"), (new, "--rate 20 --address new")];
+    let loads = loads.map(|(program, options)| {
+        dev.program = program.clone();
+        dev.load(options)
+    });
+    let mut run = Run::start(dev, 1).await;
+    let versions = [old, new].map(|program| version_of(program));
+    let back = ["upgrade", "rollback", "--program", old.to_str().unwrap()];
+    let (start, finalize) = (["upgrade", "start"], ["upgrade", "finalize"]);
+    let mut compared = 0;
+    for (words, program) in [(&start[..], new), (&back, old), (&start, new), (&finalize, new)] {
+        operate(&mut run, &programs, words).await;
+        assert!((1..=5).all(|node| program_of(&run.dev, node) == *program), "{words:?}");
+        compared = compare_replicas(&run.dev, [&versions[0], &versions[1]]);
+    }
+    run.judge(1).await;
+    let [of_old, _] = loads.map(|load| load.finish());
+    compare_replicas(&run.dev, [&versions[0], &versions[1]]);
+    assert!(compared >= 100, "only {compared} states were compared");
     figures(format_args!(
-        "ten restarts at 1,000 msg/s: longest gap {} ms for publishes, {} ms for deliveries",
-        result["longest_publish_gap_ms"], result["longest_delivery_gap_ms"]
+        "15 restarts between {versions:?}: {compared} equal states; longest gap {} ms for publishes, {} ms for deliveries",
+        of_old["longest_publish_gap_ms"], of_old["longest_delivery_gap_ms"]
     ));
+}
+
+/// Leaves a backup, and a log with snapshots and entries after them.
+fn record_baseline() {
+    let dev = Dev::up_with(1, &["--shards", "2", "--insecure-plaintext"]);
+    for line in [
+        "settings set cluster.shards=3",
+        "settings set consumer.lease_max=1h",
+        "access add shop --allow use:orders --out shop.keyring",
+        "address create orders --order key --attempts 1",
+        "send orders settled --key k",
+        "send orders dead --key k",
+        "recv orders -n 1",
+        "backup create --to backups",
+        "dev stop 1",
+        "dev start 1",
+    ] {
+        ok(&run(&dev, line));
+    }
+    run(&dev, "recv orders -n 1 --exec false");
+    json(&dev, "send orders waiting --key k --header h=v");
+    json(&dev, "backup create --to backups");
+    ok(&run(&dev, "dev kill 1"));
+    let files =
+        ["backups", ".swarmmq/client.keyring", ".swarmmq/node.keyring", ".swarmmq/node-1/data"];
+    let mut tar = Command::new("tar");
+    tar.args(["--sparse", "--numeric-owner", "-czf", BASELINE]).args(files);
+    ok(&tar.current_dir(dev.path("")).output().unwrap());
+}
+
+fn assert_has_the_baseline(dev: &Dev) {
+    for (address, body) in [("orders", "waiting"), ("orders.dlq", "dead")] {
+        assert_eq!(column(&run(dev, &format!("recv {address} --peek --json")), "body"), [body]);
+    }
+    let settings = json(dev, "settings ls");
+    assert_eq!(
+        json!([settings["cluster.shards"], settings["consumer.lease_max"]]),
+        json!(["3", "1h"])
+    );
+    assert!(String::from_utf8(run(dev, "access ls").stdout).unwrap().contains("shop"));
+    json(dev, "send orders later --key k");
+    assert_eq!(
+        column(&run(dev, "recv orders -n 2 --timeout 30 --json"), "body"),
+        ["waiting", "later"]
+    );
+}
+
+#[test]
+#[ignore = "needs tar and gzip"]
+fn the_files_of_the_baseline_are_read() {
+    if env::var_os("SWARMMQ_RECORD").is_some() {
+        record_baseline();
+    }
+    let old = Dev::nothing();
+    ok(&Command::new("tar").args(["-xzf", BASELINE]).current_dir(old.path("")).output().unwrap());
+    let (backups, keys) = (old.path("backups"), old.path("keys"));
+    fs::rename(old.directory(), &keys).unwrap();
+    let restore = ["--restore", backups.to_str().unwrap(), "--keys-from", keys.to_str().unwrap()];
+    let dev = Dev::up_with(1, &restore);
+    ok(&dev.run(&["backup", "verify", "--from", restore[1]]));
+    assert_has_the_baseline(&dev);
+
+    ok(&run(&dev, "dev stop 1"));
+    let data = dev.directory().join("node-1/data");
+    fs::remove_dir_all(&data).unwrap();
+    fs::rename(keys.join("node-1/data"), data).unwrap();
+    ok(&run(&dev, "dev start 1"));
+    assert_has_the_baseline(&dev);
 }
 
 #[test]

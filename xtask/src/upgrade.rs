@@ -1,0 +1,217 @@
+//! `cargo x upgrade`: takes a cluster from the baseline, the first release, to this source tree and
+//! back. The test itself is `crates/cli/tests/real_nodes/upgrading.rs`.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::{Command, ExitCode},
+};
+
+use crate::{root, step};
+
+pub(crate) const USAGE: &str = "\
+usage: cargo x upgrade [--if-changed | --planted | --record]
+
+Builds the commit in baseline/commit. Five nodes under load go from it to this source tree, back,
+and forth again, and then finalize. Clients of both run meanwhile, the reference model judges, and
+replicas must have equal states at equal indexes.
+
+  --if-changed  only if a file that defines a format, a frame or `apply` differs from the baseline
+  --planted     prove that the test can fail: plant changes of format that lack their gate
+  --record      make the last commit the baseline, with a data directory and a backup that it wrote
+";
+
+const TEST: &str = "upgrading::five_nodes_are_upgraded_and_go_back_under_load";
+
+/// Everything that decides about bytes which another release reads, or about replicated state.
+const FORMAT_PATHS: [&str; 12] = [
+    "crates/admin/src",
+    "crates/protocol/src",
+    "crates/engine/src/catalog",
+    "crates/engine/src/codec.rs",
+    "crates/engine/src/encoding.rs",
+    "crates/engine/src/journal",
+    "crates/engine/src/log",
+    "crates/engine/src/messages",
+    "crates/engine/src/queues",
+    "crates/engine/src/raft",
+    "crates/engine/src/replica",
+    "crates/engine/src/wire",
+];
+
+/// A change of format without its gate.
+struct Plant {
+    what: &'static str,
+    file: &'static str,
+    replacements: &'static [(&'static str, &'static str)],
+    /// What the failing test must print.
+    symptom: &'static str,
+}
+
+const PLANTS: [Plant; 2] = [
+    Plant {
+        what: "a new kind of event",
+        file: "crates/engine/src/queues/event.rs",
+        replacements: &[
+            ("=> (2, None, None)", "=> (200, None, None)"),
+            (" 2 => {", " 2 | 200 => {"),
+        ],
+        symptom: "its checksum holds",
+    },
+    Plant {
+        what: "another rule in apply",
+        file: "crates/engine/src/queues/state.rs",
+        replacements: &[(
+            "self.time = self.time.max(time);",
+            "self.time.0 = self.time.0.max(time.0 | 1);",
+        )],
+        symptom: "replicas differ",
+    },
+];
+
+pub(crate) fn run(arguments: &[&str]) -> ExitCode {
+    let result = match arguments {
+        [] => upgrade(),
+        ["--if-changed"] => upgrade_if_changed(),
+        ["--planted"] => PLANTS.iter().try_for_each(expect_failure),
+        ["--record"] => record(),
+        _ => Err(USAGE.to_owned()),
+    };
+    result.map_or_else(
+        |why| {
+            eprintln!("{why}");
+            ExitCode::FAILURE
+        },
+        |()| ExitCode::SUCCESS,
+    )
+}
+
+fn upgrade() -> Result<(), String> {
+    succeed(test(TEST).env("SWARMMQ_BASELINE", baseline()?))
+}
+
+fn upgrade_if_changed() -> Result<(), String> {
+    if read(&root().join("baseline/formats"))? != fingerprint()? {
+        return upgrade();
+    }
+    println!("formats, frames and `apply` are those of the baseline");
+    Ok(())
+}
+
+fn expect_failure(plant: &Plant) -> Result<(), String> {
+    let baseline = baseline()?;
+    let source = unpack("git ls-files -z | tar -c --null --ignore-failed-read -T -")?;
+    let mut text = read(&source.join(plant.file))?;
+    for (old, new) in plant.replacements {
+        if text.matches(old).count() != 1 {
+            return Err(format!("{} does not have {old:?} exactly once", plant.file));
+        }
+        text = text.replace(old, new);
+    }
+    write(&source.join(plant.file), &text)?;
+    let next = build(&source, "planted")?;
+    let mut command = test(TEST);
+    command.env("SWARMMQ_BASELINE", baseline).env("SWARMMQ_NEXT", next);
+    let output = command.output().map_err(|error| format!("cannot run cargo: {error}"))?;
+    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    if output.status.success() || !printed.contains(plant.symptom) {
+        return Err(format!("{printed}\nthe test did not report {}", plant.what));
+    }
+    println!("the test fails with {}: {}", plant.what, plant.symptom);
+    Ok(())
+}
+
+fn record() -> Result<(), String> {
+    if !shell("git status --porcelain -- crates Cargo.toml Cargo.lock")?.is_empty() {
+        return Err("commit the source first".to_owned());
+    }
+    write(&root().join("baseline/commit"), &shell("git rev-parse HEAD")?)?;
+    write(&root().join("baseline/formats"), &fingerprint()?)?;
+    succeed(test("upgrading::the_files_of_the_baseline_are_read").env("SWARMMQ_RECORD", "1"))
+}
+
+/// The executable of the baseline. It is built once.
+fn baseline() -> Result<PathBuf, String> {
+    let commit = read(&root().join("baseline/commit"))?;
+    let name = commit.get(..9).ok_or("baseline/commit has no commit")?;
+    let program = place().join(name);
+    if program.exists() {
+        return Ok(program);
+    }
+    let commit = commit.trim();
+    shell(&format!("git cat-file -e {commit} || git fetch --quiet origin {commit}"))?;
+    build(&unpack(&format!("git archive {commit}"))?, name)
+}
+
+fn place() -> PathBuf {
+    root().join("target/upgrade")
+}
+
+/// Unpacks the archive that `command` prints. The files get the present time, because cargo builds
+/// again only what is newer than its last build.
+fn unpack(command: &str) -> Result<PathBuf, String> {
+    let source = "target/upgrade/source";
+    shell(&format!("rm -rf {source}; mkdir -p {source}; {command} | tar -xm -C {source}"))?;
+    Ok(root().join(source))
+}
+
+/// Builds the executable of `source`, whose version ends with `name`.
+///
+/// It needs a build directory of its own: cargo would take its crates for those of this tree.
+fn build(source: &Path, name: &str) -> Result<PathBuf, String> {
+    let mut cargo = step::cargo_command();
+    cargo.args(["build", "--locked", "--quiet", "-p", "swarmmq-cli"]).current_dir(source);
+    cargo.env("CARGO_TARGET_DIR", place().join("build")).env("SWARMMQ_COMMIT", name);
+    succeed(cargo.env("CARGO_PROFILE_DEV_DEBUG", "false").env("CARGO_INCREMENTAL", "0"))?;
+    let program = place().join(name);
+    fs::copy(place().join("build/debug/swarmmq"), &program)
+        .map_err(|error| format!("cannot write {}: {error}", program.display()))?;
+    Ok(program)
+}
+
+/// One hash for each of [`FORMAT_PATHS`]. It needs no history.
+fn fingerprint() -> Result<String, String> {
+    let line = |path| {
+        let files = format!("git ls-files -co --exclude-standard -- {path} | LC_ALL=C sort");
+        let hash =
+            shell(&format!("{files} | git hash-object --stdin-paths | git hash-object --stdin"))?;
+        Ok(format!("{} {path}\n", hash.trim()))
+    };
+    FORMAT_PATHS.into_iter().map(line).collect()
+}
+
+fn test(name: &str) -> Command {
+    let mut cargo = step::cargo_command();
+    cargo.args(["test", "--workspace", "--test", "real_nodes", "--", "--include-ignored"]);
+    cargo.args(["--exact", name, "--nocapture"]).current_dir(root());
+    cargo
+}
+
+fn succeed(command: &mut Command) -> Result<(), String> {
+    match command.status() {
+        Ok(status) if status.success() => Ok(()),
+        Ok(status) => Err(format!("{command:?} ended with {status}")),
+        Err(error) => Err(format!("cannot run {command:?}: {error}")),
+    }
+}
+
+/// What a script prints, run in the root of the repository.
+fn shell(script: &str) -> Result<String, String> {
+    let output = Command::new("bash")
+        .args(["-euo", "pipefail", "-c", script])
+        .current_dir(root())
+        .output()
+        .map_err(|error| format!("cannot run bash: {error}"))?;
+    if !output.status.success() {
+        return Err(format!("`{script}` failed: {}", String::from_utf8_lossy(&output.stderr)));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+fn read(path: &Path) -> Result<String, String> {
+    fs::read_to_string(path).map_err(|error| format!("cannot read {}: {error}", path.display()))
+}
+
+fn write(path: &Path, text: &str) -> Result<(), String> {
+    fs::write(path, text).map_err(|error| format!("cannot write {}: {error}", path.display()))
+}
