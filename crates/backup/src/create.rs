@@ -53,13 +53,19 @@ pub async fn create(
     options: Options<'_>,
 ) -> Result<Manifest, Error> {
     let count = shard_count(client).await?;
-    let (number, mut shards) = starting_point(client, repository, options.is_full).await?;
-    let mut known = |id| shards.iter().position(|it| it.id() == id).map(|at| shards.remove(at));
-    let shards: Vec<ShardFiles> =
-        shard_ids(count).map(|id| known(id).unwrap_or_else(|| ShardFiles::empty(id))).collect();
-    let mut copies = Vec::new();
-    for files in shards {
+    let (number, previous) = starting_point(client, repository, options.is_full).await?;
+    let added_after = previous.as_ref().filter(|_| !options.is_full).map(Manifest::time);
+    let (mut known, mut copies) = (previous.map_or_else(Vec::new, |it| it.shards), Vec::new());
+    for id in shard_ids(count) {
+        let files = known.iter().position(|it| it.id() == id).map(|at| known.remove(at));
+        let founded = added_after.filter(|_| files.is_none()).map(Image::founded);
+        let files = files.unwrap_or_else(|| ShardFiles::empty(id));
         copies.push(ShardCopy::resume(client, repository, files, options.progress).await?);
+        if let Some((copy, founded)) = copies.last_mut().zip(founded) {
+            // Its entries then lead from the previous backup to this one, as in the other shards.
+            copy.download = Download::new(Some(founded), copy.files.next_file);
+            copy.begin_period(false).await?;
+        }
     }
     for copy in &mut copies {
         copy.catch_up().await?;
@@ -92,12 +98,12 @@ pub async fn create(
     Ok(manifest)
 }
 
-/// Number of the next backup, and the files that it builds on.
+/// Number of the next backup, and the previous one with the files that it builds on.
 async fn starting_point(
     client: &SwarmMq,
     repository: &Repository,
     is_full: bool,
-) -> Result<(u64, Vec<ShardFiles>), Error> {
+) -> Result<(u64, Option<Manifest>), Error> {
     let numbers = match repository.numbers().await {
         Err(Error::Empty(_)) => Vec::new(),
         numbers => numbers?,
@@ -121,9 +127,9 @@ async fn starting_point(
             return Err(Error::OtherCluster(previous.cluster));
         }
         previous.shards.iter_mut().for_each(|shard| shard.keep_last(usize::from(!is_full)));
-        return Ok((next, previous.shards));
+        return Ok((next, Some(previous)));
     }
-    Ok((next, Vec::new()))
+    Ok((next, None))
 }
 
 /// Number of data shards that the cluster has now.

@@ -162,10 +162,11 @@ impl Repository {
         manifest: Manifest,
         time: WallTime,
     ) -> Result<RestorePoint<'_>, Error> {
-        let (mut gap, mut images) = (Gap::default(), Vec::new());
+        let (mut gap, mut images, mut are_exact) = (Gap::default(), Vec::new(), Vec::new());
         for (shard, Moment { before, after, .. }) in
             manifest.shards.iter().zip(manifest.moments(time))
         {
+            are_exact.push(after.is_none());
             let mut image = self.image_at(shard, before).await?;
             if let Some(later) = self.image_at(shard, after).await? {
                 let (between, missing_max) = Image::between(image, &later, time);
@@ -175,6 +176,7 @@ impl Repository {
             }
             images.push(image.expect("a shard has a period before or after every time"));
         }
+        forget_later_addresses(&mut images, &are_exact);
         Ok(RestorePoint { repository: self, manifest, time, gap, undone: None, images })
     }
 
@@ -217,6 +219,29 @@ impl Repository {
         }
         Ok(())
     }
+}
+
+/// Forgets the empty queues that only a later state has, unless something shows that their address
+/// existed already. The last image is the cluster shard.
+fn forget_later_addresses(images: &mut [Image], are_exact: &[bool]) {
+    let (cluster, is_catalog_exact) = (&images[images.len() - 1], are_exact[images.len() - 1]);
+    let newest_proven = |address: &Address| {
+        let names = [Some(address.base()), address.base().dead_letter()];
+        let of_shards = images.iter().zip(are_exact).flat_map(|(image, is_exact)| {
+            names.iter().flatten().filter_map(|name| image.proven_revision(name, *is_exact))
+        });
+        let listed = cluster.state().catalog.addresses.get(&address.base());
+        of_shards.chain(listed.map(|entry| entry.revision)).max()
+    };
+    let mut later = Vec::new();
+    for (at, image) in images.iter().enumerate().filter(|(at, _)| !are_exact[*at]) {
+        for (address, queue) in &image.state().queues {
+            if newest_proven(address).map_or(is_catalog_exact, |proven| proven < queue.revision) {
+                later.push((at, address.clone()));
+            }
+        }
+    }
+    later.iter().for_each(|(at, address)| images[*at].omit(address));
 }
 
 fn unusable(shard: &ShardFiles, number: u32) -> impl Fn(CopyError) -> Error {

@@ -37,8 +37,8 @@ fn added_shards_take_new_addresses_and_are_in_backups() {
     json(&dev, "settings set cluster.shards=5");
     fails(&run(&dev, "settings set cluster.shards=4"), 6, &["none can be removed"]);
     json(&dev, "address create new --order key");
-    let new = send_keys(&dev, "new");
     assert_eq!((shards_of(&dev, "old"), shards_of(&dev, "new")), (2, 5));
+    let new = send_keys(&dev, "new");
     assert_eq!(dev.wait_whole()["shards"].as_array().unwrap().len(), 5);
 
     ok(&run(&dev, "dev kill 1"));
@@ -56,4 +56,36 @@ fn added_shards_take_new_addresses_and_are_in_backups() {
     let restored = Dev::up_with(3, &["--restore", backups, "--keys-from", keys]);
     assert_eq!(sorted(stored(&restored, "new")), new);
     assert_eq!(json(&restored, "settings ls")["cluster.shards"], "5");
+}
+
+/// With a full backup the added shards have no entries, only a later state.
+#[test]
+fn an_address_that_is_created_again_in_added_shards_does_not_replace_the_restored_one() {
+    for (order, second) in [("total", "backups"), ("key", "backups"), ("key", "backups --full")] {
+        let dev = Dev::up_with(1, &["--shards", "2"]);
+        json(&dev, &format!("address create orders --order {order}"));
+        json(&dev, "group create orders g");
+        json(&dev, "send orders old --key k");
+        json(&dev, "backup create --to backups");
+        let before = moment();
+        json(&dev, "settings set cluster.shards=8");
+        json(&dev, "address rm orders");
+        json(&dev, "send orders new");
+        assert!(json(&dev, "address info orders")["shards"][0]["id"].as_u64() >= Some(2));
+        json(&dev, "address purge orders");
+        json(&dev, &format!("backup create --to {second}"));
+        json(&dev, "backup verify --from backups");
+        if second == "backups" {
+            json(&dev, "restore --from backups --address orders --as purged --before-deletion");
+            assert_eq!(stored(&dev, "purged"), ["new"]);
+        }
+        ok(&run(&dev, "dev down"));
+
+        let (backups, keys) = (dev.path("backups"), dev.directory());
+        let (backups, keys) = (backups.to_str().unwrap(), keys.to_str().unwrap());
+        let restored =
+            Dev::up_with(1, &["--restore", backups, "--keys-from", keys, "--at", &before]);
+        assert_eq!(json(&restored, "address info orders")["groups"][0]["name"], "g");
+        assert_eq!(json(&restored, "recv orders --group g -n 1 --timeout 30")["body"], "old");
+    }
 }

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use crate::{
     log::Extent,
     queues::{event::ENTRY_HEADER_BYTES, state::NOWHERE},
-    raft::identifiers::Identifiers,
+    raft::{group::FOUNDING_INDEX, identifiers::Identifiers},
 };
 
 /// Entries that are remembered. They take 12 bytes each.
@@ -62,6 +62,10 @@ impl AppliedEntries {
     /// The last entry with a stamp up to this one, and all after it. `None`: some are forgotten, or
     /// the log has another entry there.
     pub(super) fn since(&self, index: u64, term: u64) -> Option<Vec<Extent>> {
+        // All logs of a shard begin alike, so there the copy needs no entry to compare.
+        if index == FOUNDING_INDEX && self.identifiers.base() == (index, term) {
+            return Some(self.bodies.iter().copied().collect());
+        }
         self.identifiers.term(index).filter(|known| *known == term)?;
         let mut known = self.bodies.range(..(index - self.identifiers.base().0) as usize);
         // Changes of the membership and the first entry of a term are shorter.

@@ -69,6 +69,14 @@ impl Image {
         (image, missing_max)
     }
 
+    /// Revision of the queue of `address`, if it certainly existed at the time of this image.
+    ///
+    /// * `is_exact`: whether entries led to this image. Otherwise only a message proves it.
+    pub fn proven_revision(&self, address: &Address, is_exact: bool) -> Option<u64> {
+        let queue = self.state.queues.get(address)?;
+        (is_exact || !queue.messages.is_empty()).then_some(queue.revision)
+    }
+
     /// Number of offsets from `first` on that may have been used by `time`, and have no message.
     fn missing_max(&self, first: u64, time: WallTime) -> u64 {
         let newer = self.messages().filter(|(_, _, message)| message.published_at > time);

@@ -25,6 +25,7 @@ use crate::{
         queue::Message,
         state::{State, live_segments},
     },
+    raft::group::FOUNDING_INDEX,
 };
 
 /// Bytes before each entry in a file.
@@ -94,6 +95,11 @@ impl Image {
         let (term, state) = file.split_first_chunk().ok_or(CopyError::Malformed)?;
         check_format(state)?;
         Ok(Self { term: u64::from_be_bytes(*term), state: State::read(state, Bugs::NONE)? })
+    }
+
+    /// The state that an added shard begins with. `time` is one before it was added.
+    pub fn founded(time: WallTime) -> Self {
+        Self { term: FOUNDING_INDEX, state: State { time, ..State::founded(&[], Bugs::NONE) } }
     }
 
     /// Encodes a state file.
