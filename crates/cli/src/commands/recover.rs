@@ -196,7 +196,7 @@ async fn recover(
     as_json: bool,
 ) -> Outcomes<bool> {
     let lost: Vec<NodeId> = args.lost.iter().copied().map(NodeId).collect();
-    let plan = plan_of(client, &lost).await?;
+    let mut plan = plan_of(client, &lost).await?;
     if plan.is_empty() {
         explain_empty_plan(client, &lost).await?;
     } else if !as_json || !args.dry_run {
@@ -223,6 +223,7 @@ async fn recover(
         resume_all(client, &lost, until, 1).await?;
         // A node that responds again has a new disk, and is a member with it.
         let lost = remove(client, &lost, until).await?;
+        add_discovered(retried(until, || plan_of(client, &lost)).await?, &mut plan);
         resume_all(client, &lost, until, usize::MAX).await?;
         serve_again(client, &plan, until).await
     };
@@ -258,6 +259,16 @@ async fn recover(
         note("  next: add nodes until three nodes have the role store");
     }
     Ok(true)
+}
+
+/// Adds the shards that only the recovered metadata names, and says what becomes of them.
+fn add_discovered(mut found: Vec<ShardRecovery>, plan: &mut Vec<ShardRecovery>) {
+    found.retain(|it| plan.iter().all(|known| known.shard != it.shard));
+    if !found.is_empty() {
+        note("the recovered metadata has shards that the remaining nodes had not heard of:");
+        describe(&found).into_iter().for_each(note);
+    }
+    plan.extend(found);
 }
 
 async fn explain_empty_plan(client: &SwarmMq, lost: &[NodeId]) -> Outcomes<()> {
@@ -305,7 +316,7 @@ fn describe(plan: &[ShardRecovery]) -> Vec<String> {
             list(&lost)
         ));
         lines.push(
-            "So may changes of rules, principals and settings: repeat later revocations, and restart producers that fail with not_open."
+            "So may addresses and shards that were added, and changes of rules, principals and settings: repeat later revocations, and restart producers that fail with not_open."
                 .to_owned(),
         );
     }
@@ -320,7 +331,8 @@ fn expected_result(found: &ShardRecovery) -> String {
         );
     }
     let written = match found.written_at.0 {
-        0 => "never written to".to_owned(),
+        0 if found.is_complete => "never written to".to_owned(),
+        0 => "from before its first entry: anything that was written to it may be lost".to_owned(),
         _ => format!("last written {}", parse::rfc3339(found.written_at)),
     };
     let loss = match (found.is_complete, found.missing) {

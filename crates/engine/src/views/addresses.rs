@@ -133,12 +133,9 @@ fn address_info(cx: &Context, address: &Address, views: Vec<View>) -> Result<Add
     let mut groups: BTreeMap<GroupName, Figures> = BTreeMap::new();
     let mut shards = Vec::new();
     let responded: Vec<ShardId> = views.iter().map(|view| view.shard).collect();
-    let is_one = views.len() == 1;
     for view in views {
-        if is_one || view.messages > 0 || !view.groups.is_empty() {
-            let View { shard: id, leader, messages, bytes, .. } = view;
-            shards.push(ShardInfo { id, leader: leader.0, messages, bytes });
-        }
+        let View { shard: id, leader, messages, bytes, .. } = view;
+        shards.push(ShardInfo { id, leader: leader.0, messages, bytes });
         let is_known = |name: &GroupName| catalog.group(address, name).is_some();
         for (name, figures) in view.groups.into_iter().filter(|(name, _)| is_known(name)) {
             let sum = groups.entry(name).or_default();
