@@ -42,7 +42,11 @@ const EVENTS: &[(&str, &str, &str)] = &[
         "Correct the file",
     ),
     ("config_reloaded", "Changes of `node.toml` apply", ""),
-    ("digest", "Hash of a replica's state. Replicas have the same one at the same index. Only with `digests=trace`, which makes a node with a backlog slow", ""),
+    (
+        "digest",
+        "Hash of a replica's state. Replicas have the same one at the same index. Only with `digests=trace`, which makes a node with a backlog slow",
+        "",
+    ),
     (
         "direct_writes_failed",
         "The log uses the page cache, which costs more processor time",

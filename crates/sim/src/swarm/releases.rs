@@ -4,8 +4,11 @@
 use swarmmq_admin::format::Formats;
 use swarmmq_engine::node::Node;
 
-use super::{Swarm, verbs::Director};
-use crate::plan::verbs::{NEXT_RELEASE, Verb};
+use super::{Event, Swarm, host::Host, verbs::Director};
+use crate::{
+    clock::MILLISECOND,
+    plan::verbs::{NEXT_RELEASE, Verb},
+};
 
 /// What the operator installs, and what became of it.
 #[derive(Debug, Default)]
@@ -24,6 +27,14 @@ impl Swarm {
         }
         let is_over = self.at - director.began >= director.mix.repair_at;
         self.releases.keeps_permille = if is_over { 1000 } else { 300 };
+        // A node that is down during the last step may return with the earlier release.
+        let is_upgraded = |host: &Host| host.is_up() && host.config.formats == NEXT_RELEASE;
+        let is_open = self.releases.format < NEXT_RELEASE.newest && !is_over;
+        if is_open && self.hosts.iter().all(is_upgraded) && self.chaos.chance(150) {
+            let (host, pause) = (director.chosen, self.chaos.between(1, 1000) * MILLISECOND);
+            self.die(host);
+            self.after(pause, Event::Start { host });
+        }
         for host in 0..self.hosts.len() {
             if self.hosts[host].config.formats == NEXT_RELEASE || !self.hosts[host].is_up() {
                 continue;
