@@ -144,7 +144,7 @@ async fn random_use_keeps_the_promises() {
             let verb = deck.swap_remove(run.below(deck.len() as u64) as usize);
             run.step(verb).await;
         }
-        run.judge(seed).await;
+        run.check(seed).await;
         if started.elapsed().as_secs() >= seconds {
             break;
         }
@@ -211,7 +211,7 @@ impl Run {
     }
 
     /// Consumes what is left, and lets the model check the history.
-    pub async fn judge(&mut self, seed: u64) {
+    pub async fn check(&mut self, seed: u64) {
         self.drain().await;
         let violations = swarmmq_model::check(&self.history);
         violations.iter().take(5).for_each(|violation| eprintln!("{violation}"));

@@ -109,7 +109,7 @@ async fn five_nodes_are_upgraded_and_go_back_under_load() {
         assert!((1..=5).all(|node| program_of(&run.dev, node) == *program), "{words:?}");
         compared = compare_replicas(&run.dev, [&versions[0], &versions[1]]);
     }
-    run.judge(1).await;
+    run.check(1).await;
     let [of_old, _] = loads.map(|load| load.finish());
     compare_replicas(&run.dev, [&versions[0], &versions[1]]);
     assert!(compared >= 100, "only {compared} states were compared");
@@ -165,7 +165,7 @@ fn assert_has_the_baseline(dev: &Dev) {
 }
 
 #[test]
-#[ignore = "needs tar and gzip"]
+#[ignore = "long"]
 fn the_files_of_the_baseline_are_read() {
     if env::var_os("SWARMMQ_RECORD").is_some() {
         record_baseline();
