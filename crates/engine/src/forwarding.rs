@@ -44,8 +44,8 @@ impl ShardRequest {
                     Event::QueuePurged { .. }
                         | Event::QueueRemoved { .. }
                         | Event::GroupRemoved { .. }
-                        | Event::GroupSought { .. }
-                        | Event::Catalog(CatalogEvent::ProducerTaken { .. })
+                        | Event::GroupRepositioned { .. }
+                        | Event::Catalog(CatalogEvent::ProducerEpochIssued { .. })
                 ) && !matches!(event, Event::Catalog(CatalogEvent::Access(event)) if !event.is_repeatable())
             }
             // The consumer has another subscriber id at the next leader.

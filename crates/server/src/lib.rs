@@ -478,7 +478,7 @@ fn node_config(
 /// A log that was read and checked.
 struct Log {
     files: SegmentFiles,
-    restore: node::Restore,
+    restore: node::Replay,
     verdict: Verdict,
     records: u64,
 }
@@ -511,7 +511,7 @@ impl Log {
             log_id: config.log_id(),
         };
         let mut recovery = Recovery::new(log, sequences.clone());
-        let mut restore = node::Node::restore(config);
+        let mut restore = node::Node::replay(config);
         restore.segments(&sequences);
         let mut records = 0;
         let mut buffer = Vec::new();

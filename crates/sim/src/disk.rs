@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use swarmmq_engine::{
     log::{Append, Config as LogConfig, Position, Recovery, SegmentWrite, Verdict},
-    node::{Config, Node, Now, RestoreError},
+    node::{Config, Node, Now, ReplayError},
 };
 
 use crate::rng::Rng;
@@ -218,10 +218,10 @@ impl Disk {
     }
 
     /// Starts a node from what is durable.
-    pub fn restore(&self, config: &Config, now: Now) -> Result<(Node, Verdict), RestoreError> {
+    pub fn restore(&self, config: &Config, now: Now) -> Result<(Node, Verdict), ReplayError> {
         let log = LogConfig { segment_bytes: config.segment_bytes, log_id: config.log_id() };
         let mut recovery = Recovery::new(log, self.files.keys().copied().collect());
-        let mut restore = Node::restore(config.clone());
+        let mut restore = Node::replay(config.clone());
         restore.segments(recovery.order());
         for sequence in recovery.order().to_vec() {
             recovery

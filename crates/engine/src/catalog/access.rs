@@ -126,14 +126,14 @@ pub enum AccessEvent {
         name: PrincipalName,
     },
     /// A principal requested a catalog change that counts against its quotas.
-    MadeBy {
+    RequestedBy {
         /// Name of the principal.
         name: PrincipalName,
         /// Creates an address or a group, or starts the next epoch of a named producer.
         event: Box<CatalogEvent>,
     },
     /// A join token was issued.
-    TicketMade {
+    JoinTokenIssued {
         /// SHA-256 of the token's secret.
         hash: [u8; 32],
         /// Conditions of the token.
@@ -155,7 +155,9 @@ impl AccessEvent {
     pub fn is_repeatable(&self) -> bool {
         match self {
             Self::Added { .. } | Self::Rotated { .. } | Self::Removed { .. } => false,
-            Self::MadeBy { event, .. } => !matches!(**event, CatalogEvent::ProducerTaken { .. }),
+            Self::RequestedBy { event, .. } => {
+                !matches!(**event, CatalogEvent::ProducerEpochIssued { .. })
+            }
             _ => true,
         }
     }
@@ -264,7 +266,7 @@ impl Access {
                 self.names.remove(&Owner::named(name));
                 Outcome::Done
             }
-            AccessEvent::TicketMade { hash, ticket } => {
+            AccessEvent::JoinTokenIssued { hash, ticket } => {
                 // Expired tokens are kept while there is space, so that a node with one learns that
                 // it has expired.
                 if self.tickets.len() >= JOIN_TOKENS_MAX {
@@ -276,7 +278,7 @@ impl Access {
                 self.tickets.insert(*hash, *ticket);
                 Outcome::Done
             }
-            AccessEvent::MadeBy { .. } | AccessEvent::JoinedWith { .. } => {
+            AccessEvent::RequestedBy { .. } | AccessEvent::JoinedWith { .. } => {
                 unreachable!("the catalog takes these apart")
             }
         }
@@ -448,12 +450,12 @@ pub(super) fn put_access(out: &mut Vec<u8>, event: &AccessEvent) {
             out.push(77);
             put_text(out, name.as_str());
         }
-        AccessEvent::MadeBy { name, event } => {
+        AccessEvent::RequestedBy { name, event } => {
             out.push(78);
             put_text(out, name.as_str());
             put_catalog(out, event);
         }
-        AccessEvent::TicketMade { hash, ticket } => {
+        AccessEvent::JoinTokenIssued { hash, ticket } => {
             out.extend_from_slice(&[79, 1]);
             put_ticket(out, hash, *ticket);
         }
@@ -493,7 +495,7 @@ pub(super) fn read_access(kind: u8, reader: &mut Reader<'_>) -> Result<AccessEve
             if KINDS.contains(&kind) {
                 return Err(Malformed);
             }
-            AccessEvent::MadeBy { name, event: Box::new(read_catalog(kind, reader)?) }
+            AccessEvent::RequestedBy { name, event: Box::new(read_catalog(kind, reader)?) }
         }
         _ => return Err(Malformed),
     })
@@ -503,7 +505,7 @@ fn read_ticket_event(reader: &mut Reader<'_>) -> Result<AccessEvent, Malformed> 
     match reader.u8()? {
         1 => {
             let (hash, ticket) = read_ticket(reader)?;
-            Ok(AccessEvent::TicketMade { hash, ticket })
+            Ok(AccessEvent::JoinTokenIssued { hash, ticket })
         }
         2 => {
             let hash = reader.array()?;

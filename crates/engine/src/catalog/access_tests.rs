@@ -63,8 +63,8 @@ pub(crate) fn every_event() -> Vec<AccessEvent> {
         AccessEvent::Rotated { name: till(), previous_until: WallTime(77) },
         AccessEvent::Enabled { name: till(), enabled: false },
         AccessEvent::Removed { name: till() },
-        AccessEvent::MadeBy { name: till(), event: Box::new(made("shop.orders")) },
-        AccessEvent::TicketMade {
+        AccessEvent::RequestedBy { name: till(), event: Box::new(made("shop.orders")) },
+        AccessEvent::JoinTokenIssued {
             hash: [7; 32],
             ticket: Ticket { node: Some(NodeId(4)), expires_at: WallTime(9) },
         },
@@ -73,7 +73,7 @@ pub(crate) fn every_event() -> Vec<AccessEvent> {
 }
 
 fn made(text: &str) -> CatalogEvent {
-    CatalogEvent::AddressMade {
+    CatalogEvent::AddressCreated {
         shards: Default::default(),
         address: address(text),
         order: Order::Total,
@@ -92,7 +92,7 @@ fn group(text: &str, group: &str) -> CatalogEvent {
 }
 
 fn taken(text: &str) -> CatalogEvent {
-    CatalogEvent::ProducerTaken { name: ProducerName::parse(text).unwrap() }
+    CatalogEvent::ProducerEpochIssued { name: ProducerName::parse(text).unwrap() }
 }
 
 /// A catalog that returns the outcome of each event.
@@ -117,7 +117,7 @@ impl World {
     }
 
     fn by(&mut self, who: &str, event: CatalogEvent) -> Outcome {
-        self.does(AccessEvent::MadeBy { name: name(who), event: Box::new(event) })
+        self.does(AccessEvent::RequestedBy { name: name(who), event: Box::new(event) })
     }
 }
 
@@ -219,7 +219,7 @@ fn a_join_token_lets_one_node_join_once() {
         node: NodeId(node),
         member: member(incarnation),
     };
-    let issue = |node: Option<u16>, until| AccessEvent::TicketMade {
+    let issue = |node: Option<u16>, until| AccessEvent::JoinTokenIssued {
         hash: [7; 32],
         ticket: Ticket { node: node.map(NodeId), expires_at: WallTime(until) },
     };
@@ -249,7 +249,10 @@ fn join_tokens_are_limited_and_expired_ones_are_dropped_first() {
     let issue = |at: usize, until| {
         let mut hash = [0; 32];
         hash[..8].copy_from_slice(&at.to_be_bytes());
-        AccessEvent::TicketMade { hash, ticket: Ticket { node: None, expires_at: WallTime(until) } }
+        AccessEvent::JoinTokenIssued {
+            hash,
+            ticket: Ticket { node: None, expires_at: WallTime(until) },
+        }
     };
     for at in 0..JOIN_TOKENS_MAX {
         assert_eq!(world.does(issue(at, 10)), Outcome::Done);
@@ -271,7 +274,7 @@ fn access_control_survives_encoding_and_truncated_bytes_are_malformed() {
         world.does(event);
     }
     world.does(AccessEvent::Rotated { name: name("a"), previous_until: WallTime(50) });
-    world.does(AccessEvent::TicketMade {
+    world.does(AccessEvent::JoinTokenIssued {
         hash: [9; 32],
         ticket: Ticket { node: None, expires_at: WallTime(9) },
     });

@@ -187,7 +187,7 @@ pub enum CatalogEvent {
     /// A change of the cluster's nodes.
     Node(NodeEvent),
     /// A named producer starts its next epoch.
-    ProducerTaken {
+    ProducerEpochIssued {
         /// Name of the producer.
         name: ProducerName,
     },
@@ -200,7 +200,7 @@ pub enum CatalogEvent {
         founders: BTreeMap<ShardId, Vec<u64>>,
     },
     /// An address was created.
-    AddressMade {
+    AddressCreated {
         /// The new address.
         address: Address,
         /// Order of its messages. It never changes.
@@ -287,9 +287,9 @@ impl CatalogEvent {
             | Self::BackupCompleted
             | Self::AddressRestored
             | Self::Node(_)
-            | Self::ProducerTaken { .. }
+            | Self::ProducerEpochIssued { .. }
             | Self::ShardsAdded { .. }
-            | Self::AddressMade { .. }
+            | Self::AddressCreated { .. }
             | Self::AddressChanged { .. }
             | Self::AddressRemoved { .. }
             | Self::GroupDefined { .. }

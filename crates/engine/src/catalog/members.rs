@@ -77,7 +77,7 @@ pub enum NodeEvent {
         node: NodeId,
     },
     /// The number of replicas of each shard changed.
-    Copies {
+    ReplicaCountSet {
         /// 1, 3 or 5.
         replicas: u8,
     },
@@ -108,7 +108,7 @@ impl NodeEvent {
                 out.push(3);
                 out.extend_from_slice(&node.0.to_be_bytes());
             }
-            Self::Copies { replicas } => out.extend_from_slice(&[4, *replicas]),
+            Self::ReplicaCountSet { replicas } => out.extend_from_slice(&[4, *replicas]),
             Self::Lost { node, lost } => {
                 out.push(79);
                 out.extend_from_slice(&node.0.to_be_bytes());
@@ -122,7 +122,7 @@ impl NodeEvent {
             1 => Ok(Self::Joined { node: NodeId(reader.u16()?), member: Member::read(reader)? }),
             2 => Ok(Self::Drained { node: NodeId(reader.u16()?), draining: reader.u8()? != 0 }),
             3 => Ok(Self::Removed { node: NodeId(reader.u16()?) }),
-            4 => Ok(Self::Copies { replicas: reader.u8()? }),
+            4 => Ok(Self::ReplicaCountSet { replicas: reader.u8()? }),
             5 => {
                 let node = NodeId(reader.u16()?);
                 let member = Member::read(reader)?;
@@ -237,7 +237,7 @@ impl Members {
                 }
                 None => Outcome::Refused(Code::NoSuchNode),
             },
-            NodeEvent::Copies { replicas } => {
+            NodeEvent::ReplicaCountSet { replicas } => {
                 self.replicas = *replicas;
                 Outcome::Done
             }

@@ -240,8 +240,8 @@ impl Catalog {
     pub(crate) fn apply(&mut self, time: WallTime, event: &CatalogEvent) -> Outcome {
         match event {
             CatalogEvent::Node(event) => self.members.apply(event),
-            CatalogEvent::Access(AccessEvent::MadeBy { name, event }) => {
-                self.made_by(time, name, event)
+            CatalogEvent::Access(AccessEvent::RequestedBy { name, event }) => {
+                self.requested_by(time, name, event)
             }
             CatalogEvent::Access(AccessEvent::JoinedWith { hash, node, member }) => {
                 if let Err(code) = self.access.check(time, hash, *node) {
@@ -265,9 +265,9 @@ impl Catalog {
                 Outcome::Done
             }
             CatalogEvent::AddressRestored => Outcome::Done,
-            CatalogEvent::ProducerTaken { name } => self.take_producer(None, name),
+            CatalogEvent::ProducerEpochIssued { name } => self.take_producer(None, name),
             CatalogEvent::ShardsAdded { count, founders } => self.add_shards(*count, founders),
-            CatalogEvent::AddressMade { address, order, shards, settings } => {
+            CatalogEvent::AddressCreated { address, order, shards, settings } => {
                 self.make_address(address, (*order, *shards), settings)
             }
             CatalogEvent::AddressChanged { address, settings } => {
@@ -436,9 +436,14 @@ impl Catalog {
 
     /// Applies a change that principal `name` requested. A newly created thing counts against its
     /// quotas and belongs to it.
-    fn made_by(&mut self, time: WallTime, name: &PrincipalName, event: &CatalogEvent) -> Outcome {
+    fn requested_by(
+        &mut self,
+        time: WallTime,
+        name: &PrincipalName,
+        event: &CatalogEvent,
+    ) -> Outcome {
         let (owned, exists) = match event {
-            CatalogEvent::AddressMade { address, .. } => {
+            CatalogEvent::AddressCreated { address, .. } => {
                 (Owned::Address(address.clone()), self.addresses.contains_key(address))
             }
             CatalogEvent::GroupDefined { address, group, .. } => {
@@ -448,7 +453,7 @@ impl Catalog {
                     .is_some_and(|entry| entry.groups.contains_key(group));
                 (Owned::Group(address.clone(), group.clone()), known)
             }
-            CatalogEvent::ProducerTaken { name: producer } => {
+            CatalogEvent::ProducerEpochIssued { name: producer } => {
                 let owned = Owned::Producer(name.clone(), producer.clone());
                 let exists = self.access.owners.contains_key(&owned);
                 (owned, exists)
@@ -464,7 +469,7 @@ impl Catalog {
             return Outcome::Refused(code);
         }
         let outcome = match event {
-            CatalogEvent::ProducerTaken { name: producer } => {
+            CatalogEvent::ProducerEpochIssued { name: producer } => {
                 self.take_producer(Some(name), producer)
             }
             _ => self.apply(time, event),
@@ -494,7 +499,7 @@ pub(crate) fn put_catalog(out: &mut Vec<u8>, event: &CatalogEvent) {
             out.push(70);
             event.put(out);
         }
-        CatalogEvent::ProducerTaken { name } => {
+        CatalogEvent::ProducerEpochIssued { name } => {
             out.push(69);
             put_text(out, name.as_str());
         }
@@ -502,7 +507,7 @@ pub(crate) fn put_catalog(out: &mut Vec<u8>, event: &CatalogEvent) {
             out.push(93);
             put_founders(out, *count, founders);
         }
-        CatalogEvent::AddressMade { address, order, shards, settings } => {
+        CatalogEvent::AddressCreated { address, order, shards, settings } => {
             out.push(64);
             put_text(out, address.as_str());
             out.push(order.to_u8());
@@ -543,7 +548,7 @@ pub(crate) fn put_catalog(out: &mut Vec<u8>, event: &CatalogEvent) {
 
 pub(crate) fn read_catalog(kind: u8, reader: &mut Reader<'_>) -> Result<CatalogEvent, Malformed> {
     Ok(match kind {
-        64 => CatalogEvent::AddressMade {
+        64 => CatalogEvent::AddressCreated {
             address: read_address(reader)?,
             order: Order::from_u8(reader.u8()?).ok_or(Malformed)?,
             shards: read_shards(reader)?,
@@ -557,7 +562,7 @@ pub(crate) fn read_catalog(kind: u8, reader: &mut Reader<'_>) -> Result<CatalogE
             address: read_address(reader)?,
             settings: Settings::read(reader)?,
         },
-        69 => CatalogEvent::ProducerTaken {
+        69 => CatalogEvent::ProducerEpochIssued {
             name: ProducerName::parse(reader.text()?).map_err(|_| Malformed)?,
         },
         70 => CatalogEvent::Node(NodeEvent::read(reader)?),
@@ -601,7 +606,7 @@ mod tests {
     }
 
     fn made(order: Order) -> CatalogEvent {
-        CatalogEvent::AddressMade {
+        CatalogEvent::AddressCreated {
             address: address("a"),
             order,
             shards: ShardSet::first(1),
@@ -661,7 +666,8 @@ mod tests {
     #[test]
     fn every_takeover_of_a_named_producer_increases_its_epoch() {
         let mut catalog = Catalog::default();
-        let taken = |name| CatalogEvent::ProducerTaken { name: ProducerName::parse(name).unwrap() };
+        let taken =
+            |name| CatalogEvent::ProducerEpochIssued { name: ProducerName::parse(name).unwrap() };
         assert_eq!(catalog.apply(WallTime(1), &taken("till")), Outcome::Count(1));
         assert_eq!(catalog.apply(WallTime(1), &taken("till")), Outcome::Count(2));
         assert_eq!(catalog.apply(WallTime(1), &taken("other")), Outcome::Count(1));

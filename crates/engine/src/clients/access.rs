@@ -194,12 +194,12 @@ impl Shards {
                 });
             }
             // A dead-letter queue is created with its address and needs no quota.
-            CatalogEvent::AddressMade { address, .. } if address.is_dead_letter() => {
+            CatalogEvent::AddressCreated { address, .. } if address.is_dead_letter() => {
                 return Ok(Event::Catalog(event));
             }
-            CatalogEvent::AddressMade { address, .. } => Some((address, Quota::Addresses)),
+            CatalogEvent::AddressCreated { address, .. } => Some((address, Quota::Addresses)),
             CatalogEvent::GroupDefined { address, .. } => Some((address, Quota::Groups)),
-            CatalogEvent::ProducerTaken { .. } => None,
+            CatalogEvent::ProducerEpochIssued { .. } => None,
             _ => return Ok(Event::Catalog(event)),
         };
         if let Some((address, quota)) = made
@@ -210,7 +210,7 @@ impl Shards {
                 ..Denied::rule(Verb::Admin, Some(address.as_str()))
             });
         }
-        let event = AccessEvent::MadeBy { name: maker.clone(), event: Box::new(event) };
+        let event = AccessEvent::RequestedBy { name: maker.clone(), event: Box::new(event) };
         Ok(Event::Catalog(CatalogEvent::Access(event)))
     }
 

@@ -118,7 +118,7 @@ impl Context {
 /// Bits of a request number that count within one process. No process gives out 2^40 numbers.
 const NUMBER_BITS: u32 = 40;
 /// Mask for the remaining bits of a request number. They differ between the processes of one node.
-const BOOTS_TOLD_APART: u64 = (1 << (64 - NUMBER_BITS)) - 1;
+const PROCESS_MASK: u64 = (1 << (64 - NUMBER_BITS)) - 1;
 
 /// Numbers for requests, tickets and subscriptions. They never repeat, also not after a restart,
 /// because other nodes may still respond to requests of an earlier process.
@@ -128,7 +128,7 @@ pub(crate) struct Numbers(u64);
 impl Numbers {
     pub(crate) fn new(config: &Config) -> Self {
         let process = mix(config.incarnation ^ config.boot.rotate_left(32));
-        Self((process & BOOTS_TOLD_APART) << NUMBER_BITS)
+        Self((process & PROCESS_MASK) << NUMBER_BITS)
     }
 
     pub(crate) fn next(&mut self) -> u64 {

@@ -335,7 +335,7 @@ impl Leader {
             due.append(&mut self.ack_batcher.take());
         }
         for shard in due {
-            cx.shards.get_mut(shard).hurry();
+            cx.shards.get_mut(shard).stop_lingering();
         }
     }
 

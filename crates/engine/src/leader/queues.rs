@@ -87,7 +87,7 @@ impl Leader {
             }
             None => {}
         }
-        Ok(Some(Event::GroupMade { address, group, start, revision: group_revision }))
+        Ok(Some(Event::GroupCreated { address, group, start, revision: group_revision }))
     }
 
     /// Creates the queue of `address` in a shard led here, unless it exists. First drops what is
@@ -120,7 +120,7 @@ impl Leader {
         let mut events: Vec<Event> = earlier
             .map(|address| Event::QueueRemoved { address, revision: revision - 1 })
             .collect();
-        events.push(Event::QueueMade {
+        events.push(Event::QueueCreated {
             address: address.clone(),
             order,
             shards,

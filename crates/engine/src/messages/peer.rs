@@ -121,11 +121,11 @@ pub(crate) enum PeerMessage {
     /// Bytes of log entries, snapshots and payloads received since the previous such message.
     Confirmed(u64),
     /// Number of snapshot parts received, counted from the first one. The sender may send more.
-    PartsCame {
+    PartsReceived {
         shard: ShardId,
         index: u64,
         term: u64,
-        come: u32,
+        received: u32,
     },
     PayloadsWanted {
         shard: ShardId,
@@ -263,7 +263,7 @@ variants! { PeerMessage {
     14 => Surveyed { ticket, response };
     15 => Slow(is_slow);
     16 => Arrived(bytes);
-    17 => PartsCame { shard, index, term, come };
+    17 => PartsReceived { shard, index, term, received };
     18 => Barrier { migration, class };
     19 => BarrierReached { migration, class };
     35 => Consuming(groups);
@@ -469,7 +469,7 @@ mod tests {
             PeerMessage::Arrived(1),
             PeerMessage::Confirmed(1),
             PeerMessage::Usage(UsageReport::default()),
-            PeerMessage::PartsCame { shard, index: 1, term: 2, come: 3 },
+            PeerMessage::PartsReceived { shard, index: 1, term: 2, received: 3 },
             PeerMessage::LeaderReports { reports: vec![report], is_all: true },
             PeerMessage::Problems(vec![Problem { what: "is slow".into(), ..Problem::default() }]),
             PeerMessage::SnapshotWanted { shard },

@@ -779,7 +779,7 @@ fn an_expired_join_token_is_rejected_and_a_valid_one_admits_only_one_node() {
 #[test]
 fn a_member_with_a_new_disk_rejoins_without_a_token_and_a_removed_node_needs_one() {
     let (mut world, root) = closed();
-    let event = AccessEvent::TicketMade {
+    let event = AccessEvent::JoinTokenIssued {
         hash: [7; 32],
         ticket: Ticket { node: None, expires_at: WallTime(u64::MAX) },
     };

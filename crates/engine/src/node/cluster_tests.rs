@@ -458,9 +458,9 @@ fn restore_as(
     config: Config,
     disk: &BTreeMap<u32, Vec<u8>>,
     now: Now,
-) -> Result<Node, RestoreError> {
+) -> Result<Node, ReplayError> {
     let mut recovery = Recovery::new(config.log(), disk.keys().copied().collect());
-    let mut restore = Node::restore(config);
+    let mut restore = Node::replay(config);
     restore.segments(recovery.order());
     for sequence in recovery.order().to_vec() {
         recovery.segment(sequence, &disk[&sequence], &mut |record| restore.record(&record));

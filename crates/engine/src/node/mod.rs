@@ -6,7 +6,7 @@
 //! each other.
 
 mod fencing;
-mod restore;
+mod replay;
 
 #[cfg(test)]
 mod tests;
@@ -66,7 +66,7 @@ use crate::{
 
 pub use crate::bug;
 
-pub use self::restore::{Restore, RestoreError};
+pub use self::replay::{Replay, ReplayError};
 pub use crate::{
     latency::{Distribution, Exemplar},
     messages::{
@@ -112,8 +112,8 @@ pub struct Node {
 
 impl Node {
     /// Starts recovery from a log, which may be empty.
-    pub fn restore(config: Config) -> Restore {
-        Restore::new(config)
+    pub fn replay(config: Config) -> Replay {
+        Replay::new(config)
     }
 
     fn assemble(
@@ -506,7 +506,7 @@ impl Node {
                 self.reports.problems_received(cx.now, from, problems)
             }
             PeerMessage::SnapshotWanted { .. }
-            | PeerMessage::PartsCame { .. }
+            | PeerMessage::PartsReceived { .. }
             | PeerMessage::SnapshotPart { .. }
             | PeerMessage::PayloadsWanted { .. }
             | PeerMessage::Payloads { .. } => self.transfer(from, message),
@@ -625,10 +625,10 @@ impl Node {
                 let parts = cx.shards.quiet_mut(index).send_snapshot(cx.now, from);
                 self.peers.send_snapshot(cx, from, shard, parts);
             }
-            PeerMessage::PartsCame { shard, index: of, term, come } => {
+            PeerMessage::PartsReceived { shard, index: of, term, received } => {
                 let Some(index) = cx.shards.find(shard) else { return };
                 let parts =
-                    cx.shards.quiet_mut(index).send_more_parts(cx.now, from, (of, term), come);
+                    cx.shards.quiet_mut(index).send_more_parts(cx.now, from, (of, term), received);
                 self.peers.send_snapshot(cx, from, shard, parts);
             }
             PeerMessage::SnapshotPart { shard, part } => {
@@ -743,7 +743,7 @@ impl Node {
         let is_slow = self.peers.overlay().fitness().is_slow(self.context.me());
         self.placement.announce_slowness(&mut self.context, is_slow);
         if self.placement.is_due(self.context.now.monotonic) {
-            self.peers.meet_members(&mut self.context);
+            self.peers.register_members(&mut self.context);
             self.peers.want_links(&self.context);
             let (nodes, me) = (self.node_states(), self.context.me());
             let reasons = [

@@ -264,7 +264,7 @@ fn a_log_with_a_damaged_end_that_nothing_names_is_refused_and_so_is_an_only_copy
     assert_eq!(restore(&cluster), Ok(()));
     let (segment, end) = *written(&cluster, node).last().unwrap();
     cluster.hosts.get_mut(&node).unwrap().disk.get_mut(&segment).unwrap()[end - 150] ^= 1;
-    let Err(RestoreError::Corrupt { what }) = restore(&cluster) else { panic!() };
+    let Err(ReplayError::Corrupt { what }) = restore(&cluster) else { panic!() };
     assert!(what.contains("no later record tells it"), "{what}");
 
     let mut alone = healthy(1);

@@ -203,7 +203,7 @@ pub(super) fn make_address(
     };
     let base = cx.shards.cluster_shard().state().catalog.addresses.get(&address.base());
     let (address, shards) = (address.clone(), base.map_or(shards, |base| base.shards));
-    commit_in_catalog(cx, CatalogEvent::AddressMade { address, order, shards, settings })
+    commit_in_catalog(cx, CatalogEvent::AddressCreated { address, order, shards, settings })
 }
 
 pub(super) fn commit_in_catalog(cx: &Context, event: CatalogEvent) -> Step {
@@ -352,7 +352,7 @@ fn seek(
         Phase::Sent => Step::Done,
         _ => {
             let event =
-                Event::GroupSought { address: address.clone(), group: group.clone(), start };
+                Event::GroupRepositioned { address: address.clone(), group: group.clone(), start };
             Step::propose_in(cx.shards.holding(address), &event)
         }
     }

@@ -29,7 +29,7 @@ use swarmmq_protocol::{
 use self::{
     goal::{Goal, Phase, Step},
     group_expiry::Expiries,
-    recovery::Recovery,
+    recovery::ForcedRecovery,
     survey::Survey,
 };
 use crate::{
@@ -93,7 +93,7 @@ pub(crate) struct Operations {
     /// Operations that wait until this node has applied the cluster shard up to an index.
     catching_up: Vec<(OperationId, u64)>,
     expiries: Expiries,
-    recoveries: BTreeMap<u64, Recovery>,
+    recoveries: BTreeMap<u64, ForcedRecovery>,
     /// Surveys that are still collecting responses.
     surveys: BTreeMap<u64, Survey>,
 }
@@ -451,7 +451,7 @@ impl Operation {
                 return self.forward(cx, AdminResponse::DeadLetters);
             }
             Goal::Export(_) => return self.forward(cx, AdminResponse::Export),
-            Goal::Catalog(CatalogEvent::ProducerTaken { name }) => {
+            Goal::Catalog(CatalogEvent::ProducerEpochIssued { name }) => {
                 let producer = mac::producer_of(cx.config.cluster, &name);
                 let owner = self.client.identity.name();
                 AdminResponse::Producer {

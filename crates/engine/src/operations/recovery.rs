@@ -64,7 +64,7 @@ const RESPONSE_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// A running query.
 #[derive(Debug)]
-pub(crate) struct Recovery {
+pub(crate) struct ForcedRecovery {
     client: Client,
     query: Query,
     since: Instant,
@@ -142,7 +142,8 @@ impl Operations {
             }
         }
         let since = cx.now.monotonic;
-        self.recoveries.insert(ticket, Recovery { client, query, since, open, copies: Vec::new() });
+        self.recoveries
+            .insert(ticket, ForcedRecovery { client, query, since, open, copies: Vec::new() });
     }
 
     /// Response of this node to a query. If the query names this node's copy, the node continues
@@ -201,7 +202,7 @@ impl Operations {
     /// Ends queries that some member did not answer in time.
     pub(crate) fn expire_recoveries(&mut self, cx: &mut Context) {
         let now = cx.now.monotonic;
-        let late = |recovery: &Recovery| now.since(recovery.since) >= RESPONSE_TIME_MAX;
+        let late = |recovery: &ForcedRecovery| now.since(recovery.since) >= RESPONSE_TIME_MAX;
         let due: Vec<u64> = self
             .recoveries
             .iter()
@@ -216,7 +217,7 @@ impl Operations {
     }
 }
 
-impl Recovery {
+impl ForcedRecovery {
     /// Answers the operator: every member has responded.
     fn finish(self, cx: &mut Context) {
         if let RecoveryAction::Continue { shard, node, .. } = self.query.action {

@@ -71,7 +71,7 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
             Goal::CreateGroup(GroupGoal::of_operator(address, group, start.map(start_of), lifetime))
         }
         AdminRequest::ProducerTakeOver { name } => {
-            Goal::Catalog(CatalogEvent::ProducerTaken { name })
+            Goal::Catalog(CatalogEvent::ProducerEpochIssued { name })
         }
         AdminRequest::NodeDrain { node: of, draining } => {
             node(NodeEvent::Drained { node: of, draining })
@@ -216,7 +216,7 @@ fn access_event(cx: &Context, request: AccessRequest) -> Result<Option<AccessEve
                 return Err("a join token must be valid for longer than 0 s");
             }
             let expires_at = cx.now.wall.plus(expires.min(TOKEN_TIME_MAX));
-            AccessEvent::TicketMade { hash, ticket: Ticket { node, expires_at } }
+            AccessEvent::JoinTokenIssued { hash, ticket: Ticket { node, expires_at } }
         }
         AccessRequest::List => return Ok(None),
     }))

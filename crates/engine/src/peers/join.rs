@@ -198,7 +198,7 @@ pub(crate) fn keep_own_entry(cx: &mut Context) {
     if !members.is_empty() {
         return;
     }
-    let copies = NodeEvent::Copies { replicas: cx.config.replicas };
+    let copies = NodeEvent::ReplicaCountSet { replicas: cx.config.replicas };
     let joined = NodeEvent::Joined { node: cx.config.node, member };
     let open = cx.config.open_join.then_some(Setting::OpenJoin(true));
     // No older build has to read a new cluster.

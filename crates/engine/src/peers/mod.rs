@@ -161,7 +161,7 @@ impl Peers {
             self.link_down(cx, node, false);
         }
         cx.reach.links.insert(node, hello.clone());
-        self.meet_members(cx);
+        self.register_members(cx);
         self.overlay.link_opened(cx.now.monotonic, node);
         self.reroute(cx);
         self.follow_process(cx, hello);
@@ -326,8 +326,8 @@ impl Peers {
         for (to, wanted) in work.wanted.drain(..) {
             let message = match wanted {
                 Wanted::State => PeerMessage::SnapshotWanted { shard },
-                Wanted::Parts { index, term, come } => {
-                    PeerMessage::PartsCame { shard, index, term, come }
+                Wanted::Parts { index, term, received } => {
+                    PeerMessage::PartsReceived { shard, index, term, received }
                 }
                 Wanted::Payloads(items) => PeerMessage::PayloadsWanted { shard, items },
             };

@@ -96,7 +96,7 @@ impl Peers {
     }
 
     /// Updates the nodes to gossip with: members, and neighbours that are about to become members.
-    pub(crate) fn meet_members(&mut self, cx: &mut Context) {
+    pub(crate) fn register_members(&mut self, cx: &mut Context) {
         let members = &cx.shards.cluster_shard().state().catalog.members.nodes;
         let known = members.iter().filter_map(|(node, member)| {
             let incarnation = member.incarnation;

@@ -151,7 +151,7 @@ pub enum Event {
         dedup: DedupLimit,
     },
     /// The shard created a queue for an address.
-    QueueMade {
+    QueueCreated {
         /// Address of the queue.
         address: Address,
         /// Order of the address in the catalog.
@@ -183,7 +183,7 @@ pub enum Event {
         address: Address,
     },
     /// The shard created a group.
-    GroupMade {
+    GroupCreated {
         /// Address of the queue.
         address: Address,
         /// Name of the group.
@@ -203,7 +203,7 @@ pub enum Event {
         revision: u64,
     },
     /// A group was moved to another position.
-    GroupSought {
+    GroupRepositioned {
         /// Address of the queue.
         address: Address,
         /// Name of the group.
@@ -340,13 +340,13 @@ impl Event {
             | Self::Closed { .. }
             | Self::Skipped { .. }
             | Self::Published { .. }
-            | Self::QueueMade { .. }
+            | Self::QueueCreated { .. }
             | Self::QueueChanged { .. }
             | Self::QueueRemoved { .. }
             | Self::QueuePurged { .. }
-            | Self::GroupMade { .. }
+            | Self::GroupCreated { .. }
             | Self::GroupRemoved { .. }
-            | Self::GroupSought { .. }
+            | Self::GroupRepositioned { .. }
             | Self::Checkout { .. }
             | Self::Pulled { .. }
             | Self::ReceiptUsed { .. }
@@ -370,13 +370,13 @@ impl Event {
             Self::Closed { .. } => (2, None, None),
             Self::Skipped { .. } => (3, None, None),
             Self::Published { .. } => (4, None, None),
-            Self::QueueMade { address, .. } => (5, Some(address), None),
+            Self::QueueCreated { address, .. } => (5, Some(address), None),
             Self::QueueChanged { address, .. } => (6, Some(address), None),
             Self::QueueRemoved { address, .. } => (7, Some(address), None),
             Self::QueuePurged { address } => (8, Some(address), None),
-            Self::GroupMade { address, group, .. } => (9, Some(address), Some(group)),
+            Self::GroupCreated { address, group, .. } => (9, Some(address), Some(group)),
             Self::GroupRemoved { address, group, .. } => (10, Some(address), Some(group)),
-            Self::GroupSought { address, group, .. } => (11, Some(address), Some(group)),
+            Self::GroupRepositioned { address, group, .. } => (11, Some(address), Some(group)),
             Self::Checkout { address, group, .. } => (12, Some(address), Some(group)),
             Self::Settled { address, group, .. } => (13, Some(address), Some(group)),
             Self::Returned { address, group, .. } => (14, Some(address), Some(group)),
@@ -424,7 +424,7 @@ impl Event {
                 out.extend_from_slice(&(messages.len() as u32).to_be_bytes());
                 out.extend_from_slice(messages);
             }
-            Self::QueueMade { order, shards, settings, revision, .. } => {
+            Self::QueueCreated { order, shards, settings, revision, .. } => {
                 out.push(order.to_u8());
                 put_shards(out, shards);
                 settings.put(out);
@@ -434,11 +434,11 @@ impl Event {
             Self::QueueRemoved { revision, .. } | Self::GroupRemoved { revision, .. } => {
                 put_u64(out, *revision);
             }
-            Self::GroupMade { start, revision, .. } => {
+            Self::GroupCreated { start, revision, .. } => {
                 start.put(out);
                 put_u64(out, *revision);
             }
-            Self::GroupSought { start, .. } => start.put(out),
+            Self::GroupRepositioned { start, .. } => start.put(out),
             Self::Checkout { holder, max, .. } => {
                 put_holder(out, *holder);
                 out.extend_from_slice(&max.to_be_bytes());
@@ -517,7 +517,7 @@ impl Event {
                 reader.take(length)?;
                 Self::Published { messages: entry.slice(at..at + length), at: at as u32, dedup }
             }
-            5 => Self::QueueMade {
+            5 => Self::QueueCreated {
                 address: read_address(reader)?,
                 order: Order::from_u8(reader.u8()?).ok_or(Malformed)?,
                 shards: read_shards(reader)?,
@@ -555,10 +555,10 @@ impl Event {
         Ok(match kind {
             9 => {
                 let start = Start::read(reader)?;
-                Self::GroupMade { address, group, start, revision: reader.u64()? }
+                Self::GroupCreated { address, group, start, revision: reader.u64()? }
             }
             10 => Self::GroupRemoved { address, group, revision: reader.u64()? },
-            11 => Self::GroupSought { address, group, start: Start::read(reader)? },
+            11 => Self::GroupRepositioned { address, group, start: Start::read(reader)? },
             12 => {
                 Self::Checkout { address, group, holder: read_holder(reader)?, max: reader.u32()? }
             }
@@ -830,7 +830,7 @@ pub(crate) mod tests {
             },
             Event::Closed { producer, epoch },
             Event::Skipped { producer, epoch, first: Sequence(1), last: Sequence(4) },
-            Event::QueueMade {
+            Event::QueueCreated {
                 shards: ShardSet::first(9),
                 address: a(),
                 order: Order::Key,
@@ -840,14 +840,14 @@ pub(crate) mod tests {
             Event::QueueChanged { address: a(), settings: settings.clone() },
             Event::QueueRemoved { address: a(), revision: 8 },
             Event::QueuePurged { address: a() },
-            Event::GroupMade {
+            Event::GroupCreated {
                 address: a(),
                 group: g(),
                 start: Start::Time(WallTime(77)),
                 revision: 9,
             },
             Event::GroupRemoved { address: a(), group: g(), revision: 10 },
-            Event::GroupSought { address: a(), group: g(), start: Start::End },
+            Event::GroupRepositioned { address: a(), group: g(), start: Start::End },
             Event::Checkout {
                 address: a(),
                 group: g(),
@@ -924,7 +924,7 @@ pub(crate) mod tests {
                 count: 9,
                 founders: [(swarmmq_protocol::id::ShardId(8), vec![1, 2, 3])].into(),
             }),
-            Event::Catalog(CatalogEvent::AddressMade {
+            Event::Catalog(CatalogEvent::AddressCreated {
                 shards: ShardSet::first(9),
                 address: a(),
                 order: Order::None,
@@ -932,7 +932,7 @@ pub(crate) mod tests {
             }),
             Event::Catalog(CatalogEvent::AddressChanged { address: a(), settings }),
             Event::Catalog(CatalogEvent::AddressRemoved { address: a() }),
-            Event::Catalog(CatalogEvent::ProducerTaken {
+            Event::Catalog(CatalogEvent::ProducerEpochIssued {
                 name: ProducerName::parse("till-7").unwrap(),
             }),
             Event::Catalog(CatalogEvent::GroupDefined {

@@ -135,19 +135,19 @@ impl State {
             Event::Published { messages, at, dedup } => {
                 Outcome::Placed(self.publish(body, messages, *at, *dedup))
             }
-            Event::QueueMade { address, order, shards, settings, revision } => {
+            Event::QueueCreated { address, order, shards, settings, revision } => {
                 self.make_queue(address, (*order, *shards), settings, *revision)
             }
             Event::QueueChanged { address, settings } => self.change_queue(address, settings),
             Event::QueueRemoved { address, revision } => self.remove_queue(address, *revision),
             Event::QueuePurged { address } => self.empty(address, false),
-            Event::GroupMade { address, group, start, revision } => {
+            Event::GroupCreated { address, group, start, revision } => {
                 self.make_group(address, group, *start, *revision)
             }
             Event::GroupRemoved { address, group, revision } => {
                 self.remove_group(address, group, *revision)
             }
-            Event::GroupSought { address, group, start } => self.seek(address, group, *start),
+            Event::GroupRepositioned { address, group, start } => self.seek(address, group, *start),
             Event::Checkout { address, group, holder, max } => {
                 Outcome::Leased(self.check_out((address, group), *holder, *max))
             }

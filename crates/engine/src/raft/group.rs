@@ -1,6 +1,6 @@
 //! One replica in its consensus group: what Raft leaves open.
 //!
-//! [`Consensus`] follows the protocol. [`Group`] decides when to start an election early, when a
+//! [`Consensus`] follows the protocol. [`RaftGroup`] decides when to start an election early, when a
 //! leader that cannot commit gives up, which replica it passes leadership to, and which membership
 //! change comes next.
 
@@ -44,7 +44,7 @@ const REFUSAL_TIME: Duration = Duration::from_secs(5);
 /// Entries that a follower can lack and still count as caught up.
 const CAUGHT_UP_ENTRIES: u64 = 64;
 
-/// Role of this replica, as of the latest [`Group::take_role`].
+/// Role of this replica, as of the latest [`RaftGroup::take_role`].
 #[derive(Debug)]
 enum Role {
     /// Follows a leader, or takes part in an election.
@@ -87,7 +87,7 @@ pub enum Step {
 
 /// One replica's part in a consensus group.
 #[derive(Debug)]
-pub struct Group {
+pub struct RaftGroup {
     replica: u64,
     seed: u64,
     announces_commits: bool,
@@ -108,7 +108,7 @@ pub struct Group {
     last_round: u64,
 }
 
-impl Group {
+impl RaftGroup {
     /// Creates `replica` from what its disk holds.
     ///
     /// * `seed` decides election timeouts. Equal seeds and inputs give equal behaviour.
@@ -191,7 +191,7 @@ impl Group {
         Some(self.consensus.leader()).filter(|leader| *leader != 0).map(node_of)
     }
 
-    /// When [`Group::tick`] has work to do next.
+    /// When [`RaftGroup::tick`] has work to do next.
     ///
     /// * `is_recovering`: the replica takes no part in consensus at present.
     pub fn next_wake(&self, is_recovering: bool) -> Option<Instant> {
@@ -255,7 +255,7 @@ impl Group {
         false
     }
 
-    /// The term of this replica as leader, as of the latest [`Group::take_role`].
+    /// The term of this replica as leader, as of the latest [`RaftGroup::take_role`].
     fn led_term(&self) -> Option<u64> {
         match self.role {
             Role::Follower => None,
@@ -263,12 +263,12 @@ impl Group {
         }
     }
 
-    /// Whether this replica led at the latest [`Group::take_role`].
+    /// Whether this replica led at the latest [`RaftGroup::take_role`].
     pub fn was_leader(&self) -> bool {
         self.led_term().is_some()
     }
 
-    /// Whether a term of this replica ended or started since the latest [`Group::take_role`].
+    /// Whether a term of this replica ended or started since the latest [`RaftGroup::take_role`].
     pub fn is_role_outdated(&self) -> bool {
         self.led_term() != self.consensus.is_leader().then_some(self.consensus.term().0)
     }
@@ -301,7 +301,7 @@ impl Group {
     }
 
     /// Handles a message from another replica. Returns the announcement of a snapshot that this
-    /// replica needs. [`Group::snapshot_received`] takes it back once the snapshot is complete.
+    /// replica needs. [`RaftGroup::snapshot_received`] takes it back once the snapshot is complete.
     pub fn step(&mut self, message: Message) -> Option<Message> {
         // A replica without state must not vote. It may have been removed and have forgotten its
         // entries. If a candidate still counts it as a voter, its vote could elect a leader without
@@ -396,7 +396,7 @@ impl Group {
 
     /// The records of a round are appended to the log.
     ///
-    /// * `waits`: the round counts only after a sync, which [`Group::persisted`] reports.
+    /// * `waits`: the round counts only after a sync, which [`RaftGroup::persisted`] reports.
     pub fn round_written(&mut self, round: u64, waits: bool) {
         self.last_round = round;
         if waits {

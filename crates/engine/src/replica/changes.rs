@@ -154,7 +154,7 @@ const ADDRESS_SETTINGS: [AddressSetting; 5] = [
 
 fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
     match event {
-        CatalogEvent::Access(AccessEvent::MadeBy { event, .. }) => items(event),
+        CatalogEvent::Access(AccessEvent::RequestedBy { event, .. }) => items(event),
         CatalogEvent::Access(AccessEvent::JoinedWith { node, .. })
         | CatalogEvent::Node(
             NodeEvent::Joined { node, .. }
@@ -174,7 +174,7 @@ fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
             vec![Item::Setting(Setting::Shards(*count).name())]
         }
         CatalogEvent::Set { name, .. } => vec![Item::Setting(name)],
-        CatalogEvent::AddressMade { address, .. } | CatalogEvent::AddressRemoved { address } => {
+        CatalogEvent::AddressCreated { address, .. } | CatalogEvent::AddressRemoved { address } => {
             vec![Item::Address(address)]
         }
         CatalogEvent::AddressChanged { address, .. } => {
@@ -185,14 +185,14 @@ fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
         CatalogEvent::GroupExpired { address, group } => {
             vec![Item::Expiry(address, group), Item::Group(address, group)]
         }
-        CatalogEvent::Access(AccessEvent::TicketMade { .. })
-        | CatalogEvent::Node(NodeEvent::Copies { .. })
+        CatalogEvent::Access(AccessEvent::JoinTokenIssued { .. })
+        | CatalogEvent::Node(NodeEvent::ReplicaCountSet { .. })
         | CatalogEvent::ShardsAdded { .. }
         | CatalogEvent::GroupUsed { .. }
         | CatalogEvent::ClockAccepted { .. }
         | CatalogEvent::BackupCompleted
         | CatalogEvent::AddressRestored
-        | CatalogEvent::ProducerTaken { .. } => Vec::new(),
+        | CatalogEvent::ProducerEpochIssued { .. } => Vec::new(),
     }
 }
 

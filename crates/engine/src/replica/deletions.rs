@@ -80,8 +80,10 @@ pub(super) fn cause_of(event: &Event) -> Option<(&Address, Option<&GroupName>, D
         Event::GroupRemoved { address, group, .. } => {
             (address, Some(group), DeletionCause::GroupRemoval)
         }
-        Event::GroupSought { address, group, .. } => (address, Some(group), DeletionCause::Seek),
-        Event::GroupMade { address, group, .. } => {
+        Event::GroupRepositioned { address, group, .. } => {
+            (address, Some(group), DeletionCause::Seek)
+        }
+        Event::GroupCreated { address, group, .. } => {
             (address, Some(group), DeletionCause::FirstGroup)
         }
         _ => return None,

@@ -71,7 +71,7 @@ use crate::{
         state::State,
         usage::Overdrawn,
     },
-    raft::{group::Group, membership::node_of, snapshot_transfer::SnapshotSenders},
+    raft::{group::RaftGroup, membership::node_of, snapshot_transfer::SnapshotSenders},
     time::Now,
     wire::consensus::Message,
 };
@@ -183,7 +183,7 @@ pub struct Shard {
     /// Newest data format that this build reads.
     newest_format: u8,
     /// This replica's part in the consensus group.
-    group: Group,
+    group: RaftGroup,
     /// This replica's part of the log.
     records: ReplicaLog,
     /// Events that are not committed yet.
@@ -476,7 +476,7 @@ impl Shard {
     /// Proposes the acknowledgements of many messages at once. The caller has checked each with
     /// [`Shard::check_ack`].
     ///
-    /// With `may_wait` they can wait for other events, or for [`Shard::hurry`], so that they share
+    /// With `may_wait` they can wait for other events, or for [`Shard::stop_lingering`], so that they share
     /// a disk write. They wait only if no consumer in the group needs what they free. Returns
     /// whether they wait.
     pub fn settle_ranges(
@@ -497,7 +497,7 @@ impl Shard {
     }
 
     /// Writes waiting acknowledgements with the next flush.
-    pub fn hurry(&mut self) {
+    pub fn stop_lingering(&mut self) {
         self.proposals.linger(false);
     }
 

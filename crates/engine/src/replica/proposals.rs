@@ -11,7 +11,7 @@ use swarmmq_protocol::{
 use super::{Ticket, log_clock::LogClock};
 use crate::{
     queues::event::{EntryWriter, Event},
-    raft::group::Group,
+    raft::group::RaftGroup,
     time::Now,
 };
 
@@ -119,7 +119,7 @@ impl Proposals {
         &mut self,
         now: Now,
         clock: &mut LogClock,
-        group: &mut Group,
+        group: &mut RaftGroup,
     ) -> Vec<Ticket> {
         let mut refused = Vec::new();
         while let Some(Draft { entry, tickets }) = self.complete.pop_front() {

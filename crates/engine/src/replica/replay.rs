@@ -39,7 +39,7 @@ use crate::{
     },
     raft::{
         consensus::{Hard, LogEntry, Restored},
-        group::{FOUNDING_INDEX, Group},
+        group::{FOUNDING_INDEX, RaftGroup},
         identifiers::Identifiers,
         membership::{Change, Membership},
         snapshot_transfer::SnapshotSenders,
@@ -49,7 +49,7 @@ use crate::{
 
 /// Why a shard could not be rebuilt. Nothing on disk changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RestoreError {
+pub enum ShardReplayError {
     /// Data is lost and no other replica has it. Blame: disk.
     #[error("shard {}: {what}", .shard.0)]
     Damaged {
@@ -110,7 +110,7 @@ struct Snapshot {
 
 /// State of one shard as far as its log records have been read.
 #[derive(Default)]
-pub struct Restore {
+pub struct ShardReplay {
     hard: Hard,
     snapshot: Option<Snapshot>,
     partial: Option<(u32, Snapshot)>,
@@ -127,7 +127,7 @@ pub struct Restore {
     keeps_old_entries: bool,
 }
 
-impl Restore {
+impl ShardReplay {
     /// Starts with the given planted bugs.
     pub fn with(bugs: Bugs) -> Self {
         Self { keeps_old_entries: bugs.has(Bug::ReplayReplacedEntries), ..Self::default() }
@@ -235,7 +235,7 @@ impl Restore {
         replica: &Replica<'_>,
         damage: &Damage,
         read: &mut ReadLog<'_>,
-    ) -> Result<Shard, RestoreError> {
+    ) -> Result<Shard, ShardReplayError> {
         let base = self.load_snapshot(id, replica, damage)?;
         if !damage.is_empty() {
             // A lost record may have replaced some of them.
@@ -253,7 +253,7 @@ impl Restore {
         id: ShardId,
         replica: &Replica<'_>,
         damage: &Damage,
-    ) -> Result<Base, RestoreError> {
+    ) -> Result<Base, ShardReplayError> {
         let bugs = replica.bugs;
         let cuts = bugs.has(Bug::TruncateCorruption);
         let is_named = |(_, to): &(Position, Position)| {
@@ -261,7 +261,7 @@ impl Restore {
         };
         if !cuts && !damage.last().is_none_or(is_named) {
             let what = "what it had stored is not known: no later record tells it".to_owned();
-            return Err(RestoreError::Damaged { shard: id, what });
+            return Err(ShardReplayError::Damaged { shard: id, what });
         }
         let (mut state, mut index, mut term) = self.read_snapshot(id, replica)?;
         let (lost_index, lost_term) = self.identifiers.base();
@@ -297,7 +297,7 @@ impl Restore {
         &self,
         id: ShardId,
         replica: &Replica<'_>,
-    ) -> Result<(State, u64, u64), RestoreError> {
+    ) -> Result<(State, u64, u64), ShardReplayError> {
         let bugs = replica.bugs;
         let Some(Snapshot { index, term, bytes, .. }) = &self.snapshot else {
             return Ok(if replica.founders.contains(&replica.id) {
@@ -306,7 +306,7 @@ impl Restore {
                 (State { bugs, ..State::default() }, 0, 0)
             });
         };
-        let fail = |what: String| RestoreError::Inconsistent { shard: id, what };
+        let fail = |what: String| ShardReplayError::Inconsistent { shard: id, what };
         let state = State::read(bytes, bugs)
             .map_err(|_| fail(format!("the snapshot at index {index} is malformed")))?;
         if state.applied != *index {
@@ -322,8 +322,8 @@ impl Restore {
         replica: &Replica<'_>,
         base: &Base,
         read: &mut ReadLog<'_>,
-    ) -> Result<Replayed, RestoreError> {
-        let fail = |what: String| RestoreError::Inconsistent { shard: id, what };
+    ) -> Result<Replayed, ShardReplayError> {
+        let fail = |what: String| ShardReplayError::Inconsistent { shard: id, what };
         let cuts = replica.bugs.has(Bug::TruncateCorruption);
         let mut replayed = Replayed::new(base);
         for index in base.index + 1..=self.identifiers.last() {
@@ -358,7 +358,7 @@ impl Restore {
         replica: &Replica<'_>,
         base: &Base,
         replayed: &Replayed,
-    ) -> Result<Option<LogDamage>, RestoreError> {
+    ) -> Result<Option<LogDamage>, ShardReplayError> {
         let Replayed { entries, lost, .. } = replayed;
         // A member at the time of that record may have left since. Later membership entries show
         // that.
@@ -388,7 +388,7 @@ impl Restore {
         let messages = (missing > 0).then(|| format!("{missing} messages"));
         let lacks: Vec<String> = damage.iter().map(LogDamage::in_words).chain(messages).collect();
         let what = format!("{} lost, and there is no other replica", lacks.join(" and "));
-        Err(RestoreError::Damaged { shard: id, what })
+        Err(ShardReplayError::Damaged { shard: id, what })
     }
 
     fn build(
@@ -436,7 +436,7 @@ impl Restore {
             id,
             status: Status::Running,
             newest_format: formats.newest,
-            group: Group::new(replica, restored, seed, announces_commits, bugs),
+            group: RaftGroup::new(replica, restored, seed, announces_commits, bugs),
             records,
             proposals: Proposals::new(entry_bytes_max, format),
             delivery: Delivery::new(bugs),

@@ -62,7 +62,7 @@ pub enum Wanted {
         /// As in [`SnapshotPart`].
         term: u64,
         /// Number of parts received.
-        come: u32,
+        received: u32,
     },
     /// Payloads of these messages.
     Payloads(Vec<MessageName>),
@@ -175,8 +175,8 @@ impl SnapshotReceiver {
                     self.requests = 1;
                     out.push(Wanted::State);
                 }
-                if let Some((index, term, come)) = parts.confirm() {
-                    out.push(Wanted::Parts { index, term, come });
+                if let Some((index, term, received)) = parts.confirm() {
+                    out.push(Wanted::Parts { index, term, received });
                 }
             }
             Progress::Payloads(payloads) => {
@@ -351,7 +351,7 @@ mod tests {
         let group = GroupName::parse("g").unwrap();
         let mut state = State::default();
         let mut apply = |event| state.apply(WallTime(5), NOWHERE, &event);
-        apply(Event::QueueMade {
+        apply(Event::QueueCreated {
             shards: Default::default(),
             address: address.clone(),
             order: Order::None,
@@ -359,7 +359,7 @@ mod tests {
             revision: 1,
         });
         let (of, name) = (address.clone(), group.clone());
-        apply(Event::GroupMade { address: of, group: name, start: Start::Oldest, revision: 2 });
+        apply(Event::GroupCreated { address: of, group: name, start: Start::Oldest, revision: 2 });
         let message = Stored {
             place: PLACE,
             length: 10,

@@ -108,10 +108,10 @@ impl Shard {
         now: Now,
         to: NodeId,
         as_of: (u64, u64),
-        come: u32,
+        received: u32,
     ) -> Vec<SnapshotPart> {
         self.pulled(now, to);
-        self.snapshot_senders.requested(now.monotonic, to, as_of, come)
+        self.snapshot_senders.requested(now.monotonic, to, as_of, received)
     }
 
     /// Notes that node `to` is still catching up.

@@ -112,7 +112,7 @@ mod tests {
     use super::*;
     use crate::{
         bug::Bugs,
-        replica::replay::{Replica, Restore},
+        replica::replay::{Replica, ShardReplay},
         time::Now,
     };
 
@@ -123,7 +123,7 @@ mod tests {
         let bugs = Bugs::NONE;
         let (entry_bytes_max, formats) = (1 << 20, swarmmq_admin::format::Formats::THIS_BUILD);
         let replica = Replica { id: 1, founders: &[], seed: 0, entry_bytes_max, formats, bugs };
-        let restored = Restore::default()
+        let restored = ShardReplay::default()
             .finish(ShardId(0), &replica, &[], &mut |_, _| unreachable!("no entries"));
         let mut shards = Shards::new(vec![restored.unwrap()]);
         let space = Space { segments: (1..=5).map(|segment| (segment, Instant(0))).collect() };

@@ -50,10 +50,10 @@ impl Table {
     /// The table that `event` adds to.
     pub(crate) fn of(event: &CatalogEvent) -> Option<Self> {
         match event {
-            CatalogEvent::ProducerTaken { .. } => Some(NAMES),
+            CatalogEvent::ProducerEpochIssued { .. } => Some(NAMES),
             CatalogEvent::Access(AccessEvent::Added { .. }) => Some(PRINCIPALS),
             CatalogEvent::Access(AccessEvent::Changed { .. }) => Some(RULES),
-            CatalogEvent::Access(AccessEvent::TicketMade { .. }) => Some(TOKENS),
+            CatalogEvent::Access(AccessEvent::JoinTokenIssued { .. }) => Some(TOKENS),
             _ => None,
         }
     }

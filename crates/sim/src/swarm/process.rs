@@ -6,7 +6,7 @@ use swarmmq_protocol::id::ShardId;
 
 use swarmmq_engine::{
     log::Verdict,
-    node::{Input, Node, RestoreError},
+    node::{Input, Node, ReplayError},
     replica::Shard,
 };
 
@@ -186,7 +186,7 @@ impl Swarm {
                 self.tick_by(host, self.at);
                 self.connect_all(host);
             }
-            Err(RestoreError::Corrupt { .. }) if flip.is_some() => {
+            Err(ReplayError::Corrupt { .. }) if flip.is_some() => {
                 self.note("log refused", host as u64, 0, 0);
                 self.refused_logs += 1;
                 // The operator restores the undamaged copy of the log.

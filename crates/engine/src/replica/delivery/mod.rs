@@ -263,7 +263,7 @@ impl Needs {
 
 /// What the leader knows about one subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Member {
+struct JoinedConsumer {
     key: GroupKey,
     holder: Holder,
     gateway: NodeId,
@@ -279,7 +279,7 @@ struct Round<'a> {
     name: &'a GroupName,
     queue: &'a Queue,
     group: &'a Group,
-    members: &'a BTreeMap<SubscriberId, Member>,
+    members: &'a BTreeMap<SubscriberId, JoinedConsumer>,
 }
 
 impl<'a> Round<'a> {
@@ -288,7 +288,7 @@ impl<'a> Round<'a> {
         now: Now,
         state: &'a State,
         (address, name): &'a GroupKey,
-        members: &'a BTreeMap<SubscriberId, Member>,
+        members: &'a BTreeMap<SubscriberId, JoinedConsumer>,
     ) -> Option<Self> {
         let queue = state.queues.get(address)?;
         let (group, time) = (queue.groups.get(name)?, now.wall.max(state.time));
@@ -333,7 +333,7 @@ impl Runs {
 pub(super) struct Delivery {
     is_serving: bool,
     runs: Runs,
-    members: BTreeMap<SubscriberId, Member>,
+    members: BTreeMap<SubscriberId, JoinedConsumer>,
     /// Groups that have changed, or have ready messages and wait for credit.
     active: BTreeSet<GroupKey>,
     /// Groups with messages to send. The first one has waited longest for its turn.
@@ -422,7 +422,8 @@ impl Delivery {
         let Joining { subscriber, gateway, consumer, order, held, .. } = *joining;
         let key = (joining.address.clone(), joining.group.clone());
         let all = || held.iter().map(|(offset, _)| *offset).collect();
-        let member = Member { key: key.clone(), holder: Holder { consumer, order }, gateway };
+        let member =
+            JoinedConsumer { key: key.clone(), holder: Holder { consumer, order }, gateway };
         if self.members.get(&subscriber).is_some_and(|known| *known != member) {
             self.unsubscribe(subscriber);
         }
@@ -456,7 +457,9 @@ impl Delivery {
 
     /// Removes a subscription. The messages that it has received stay leased.
     pub(super) fn unsubscribe(&mut self, subscriber: SubscriberId) {
-        let Some(Member { key, holder, .. }) = self.members.remove(&subscriber) else { return };
+        let Some(JoinedConsumer { key, holder, .. }) = self.members.remove(&subscriber) else {
+            return;
+        };
         let Some(run) = self.runs.get_mut(&key) else { return };
         run.observers.leave(subscriber);
         if run.subscriber_of(holder.consumer) == Some(subscriber) {
@@ -496,7 +499,9 @@ impl Delivery {
         subscriber: SubscriberId,
         items: &[(Offset, Attempt)],
     ) {
-        let Some(Member { key, holder, .. }) = self.members.get(&subscriber) else { return };
+        let Some(JoinedConsumer { key, holder, .. }) = self.members.get(&subscriber) else {
+            return;
+        };
         let Some(run) = self.runs.get_mut(key) else { return };
         run.mark_begun(now.monotonic, holder.consumer, items);
         self.active.insert(key.clone());
@@ -516,7 +521,8 @@ impl Delivery {
         settlement: &Settlement,
         lease_max: Duration,
     ) -> Result<(), Code> {
-        let Member { key, holder, .. } = self.members.get(&subscriber).ok_or(Code::LeaseLost)?;
+        let JoinedConsumer { key, holder, .. } =
+            self.members.get(&subscriber).ok_or(Code::LeaseLost)?;
         let run = self.runs.get_mut(key).ok_or(Code::LeaseLost)?;
         let watch = match run.watches.get(&offset.0) {
             Some(watch) if (watch.consumer, watch.attempt) == (holder.consumer, attempt) => *watch,
@@ -899,7 +905,7 @@ fn offsets_of(ranges: &[(Offset, u32)]) -> impl Iterator<Item = u64> {
 /// The address whose leases `event` can end without naming them.
 fn reset_of(event: &Event) -> Option<&Address> {
     match event {
-        Event::GroupSought { address, .. }
+        Event::GroupRepositioned { address, .. }
         | Event::GroupRemoved { address, .. }
         | Event::QueuePurged { address }
         | Event::QueueRemoved { address, .. } => Some(address),

@@ -11,7 +11,7 @@ use crate::{
     messages::io::Config,
     replica::{
         ENTRY_BYTES_MAX,
-        replay::{ReadLog, Replica, Restore as ShardRestore, RestoreError as ShardError},
+        replay::{ReadLog, Replica, ShardReplay, ShardReplayError},
     },
     time::Now,
 };
@@ -22,7 +22,7 @@ const FOUNDING_PAUSE: Duration = Duration::from_millis(50);
 
 /// Why a node cannot start from its log. Nothing has changed on disk.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RestoreError {
+pub enum ReplayError {
     /// Synced records are damaged. This node cannot tell what they were, or there is no other
     /// replica to get them from. Blame: disk.
     #[error("the log is corrupt below its synced watermark: {what}")]
@@ -37,14 +37,14 @@ pub enum RestoreError {
 }
 
 /// Collects the records of the log until all of it has been read.
-pub struct Restore {
+pub struct Replay {
     config: Config,
-    shards: BTreeMap<u32, ShardRestore>,
+    shards: BTreeMap<u32, ShardReplay>,
     segments: Vec<u32>,
     error: Option<String>,
 }
 
-impl Restore {
+impl Replay {
     pub(crate) fn new(config: Config) -> Self {
         Self { config, shards: BTreeMap::new(), segments: Vec::new(), error: None }
     }
@@ -63,9 +63,9 @@ impl Restore {
         }
     }
 
-    fn shard(&mut self, shard: u32) -> &mut ShardRestore {
+    fn shard(&mut self, shard: u32) -> &mut ShardReplay {
         let bugs = self.config.bugs;
-        self.shards.entry(shard).or_insert_with(|| ShardRestore::with(bugs))
+        self.shards.entry(shard).or_insert_with(|| ShardReplay::with(bugs))
     }
 
     /// Sets the numbers of all existing log segments, with or without records.
@@ -80,15 +80,15 @@ impl Restore {
         verdict: &Verdict,
         now: Now,
         read: &mut ReadLog<'_>,
-    ) -> Result<Node, RestoreError> {
+    ) -> Result<Node, ReplayError> {
         if let Some(what) = self.error {
-            return Err(RestoreError::Inconsistent(what));
+            return Err(ReplayError::Inconsistent(what));
         }
         let tail = match verdict {
             Verdict::Clean { tail } | Verdict::Torn { tail, .. } => *tail,
             Verdict::Corrupt { tail: Some(tail), .. } => *tail,
             Verdict::Corrupt { ranges, tail: None } => {
-                return Err(RestoreError::Corrupt { what: in_words(ranges) });
+                return Err(ReplayError::Corrupt { what: in_words(ranges) });
             }
         };
         let ranges = if let Verdict::Corrupt { ranges, .. } = verdict { &ranges[..] } else { &[] };
@@ -112,10 +112,12 @@ impl Restore {
             let founders = if self.config.founder && !is_added { &alone[..] } else { &[] };
             let replica = replica_of(&self.config, &writer, id, founders);
             let shard = restore.finish(id, &replica, &damage, read).map_err(|error| match error {
-                ShardError::Damaged { .. } => {
-                    RestoreError::Corrupt { what: format!("{}; {error}", in_words(ranges)) }
+                ShardReplayError::Damaged { .. } => {
+                    ReplayError::Corrupt { what: format!("{}; {error}", in_words(ranges)) }
                 }
-                ShardError::Inconsistent { .. } => RestoreError::Inconsistent(error.to_string()),
+                ShardReplayError::Inconsistent { .. } => {
+                    ReplayError::Inconsistent(error.to_string())
+                }
             });
             shards.push(shard?);
         }
@@ -142,7 +144,7 @@ impl Node {
             let founders = catalog.founders.get(&id).map_or(&[][..], Vec::as_slice);
             let replica = replica_of(&cx.config, &self.storage.writer, id, founders);
             let no_log = &mut |_, _| Err("the shard is new".to_owned());
-            let shard = ShardRestore::with(cx.config.bugs).finish(id, &replica, &[], no_log);
+            let shard = ShardReplay::with(cx.config.bugs).finish(id, &replica, &[], no_log);
             let mut shard = shard.expect("nothing is read");
             if founders.first() == Some(&replica.id) {
                 shard.campaign_at(cx.now.monotonic + FOUNDING_PAUSE);
