@@ -7,6 +7,7 @@
 //!
 //! Not here: access rules, and the decision when to connect (docs/decisions/0013-tls.md).
 
+#[cfg(any(test, feature = "authority"))]
 mod authority;
 mod certificate;
 mod error;
@@ -16,8 +17,9 @@ mod stream;
 #[cfg(test)]
 mod stream_tests;
 
+#[cfg(any(test, feature = "authority"))]
+pub use self::authority::{Authority, DAYS_AUTHORITY, DAYS_CERTIFICATE, DAYS_MAX, Issued};
 pub use self::{
-    authority::{Authority, DAYS_AUTHORITY, DAYS_CERTIFICATE, DAYS_MAX, Issued},
     certificate::{Certificate, HOSTS_MAX, Host, Name, NameError, pem_certificates},
     error::{CertificateError, TlsError},
     identity::{Acceptor, Connector, Dialler, Identity},

@@ -1,8 +1,8 @@
 //! One replica in its consensus group: what Raft leaves open.
 //!
-//! [`Consensus`] follows the protocol. [`RaftGroup`] decides when to start an election early, when a
-//! leader that cannot commit gives up, which replica it passes leadership to, and which membership
-//! change comes next.
+//! [`Consensus`] follows the protocol. [`RaftGroup`] decides when to start an election early, when
+//! a leader that cannot commit gives up, which replica it passes leadership to, and which
+//! membership change comes next.
 
 use std::{
     collections::{BTreeMap, VecDeque},

@@ -476,9 +476,9 @@ impl Shard {
     /// Proposes the acknowledgements of many messages at once. The caller has checked each with
     /// [`Shard::check_ack`].
     ///
-    /// With `may_wait` they can wait for other events, or for [`Shard::stop_lingering`], so that they share
-    /// a disk write. They wait only if no consumer in the group needs what they free. Returns
-    /// whether they wait.
+    /// With `may_wait` they can wait for other events, or for [`Shard::stop_lingering`], so that
+    /// they share a disk write. They wait only if no consumer in the group needs what they free.
+    /// Returns whether they wait.
     pub fn settle_ranges(
         &mut self,
         address: &Address,
