@@ -95,8 +95,13 @@ impl LogClock {
         let ahead = expected.map_or(Duration::ZERO, |expected| now.wall.since(expected));
         let is_behind = self.logged.jump_ms.min(self.doubt.jump_ms) < 0;
         let step_ms = if back > STEP_BACK_MIN {
+            // A new leader has only the latest stamp, and the wrong time has run on since then.
+            // That stamp is later than `applied` if it came with a snapshot.
+            let idle = self.applied.filter(|_| seen.is_none()).map_or(Duration::ZERO, |applied| {
+                now.monotonic.since(applied.0).min(continued(applied).since(self.stamp))
+            });
             self.stamp = now.wall;
-            -(back.as_millis() as i64)
+            -((back + idle).as_millis() as i64)
         } else if ahead > if is_behind { STEP_AHEAD_MIN_IF_BEHIND } else { STEP_AHEAD_MIN } {
             ahead.as_millis() as i64
         } else if self.doubt.differs_from(self.logged) {
@@ -165,6 +170,7 @@ mod tests {
     fn a_new_leader_logs_a_step_between_the_terms_but_not_its_own_lag() {
         assert_eq!(follower(1_000, Doubt::default()).notice(at(3, 1_009)), step(7));
         assert_eq!(follower(1_500, Doubt::default()).notice(at(3, 1_502)), None);
+        assert_eq!(follower(1_000, Doubt::default()).notice(at(61, 560)), step(-500));
         // It still believes in a downtime that the previous leader has taken back.
         let doubt = Doubt { downtime: Duration::from_secs(500), ..Doubt::default() };
         let logged = follower(1_500, doubt).notice(at(3, 1_502));
