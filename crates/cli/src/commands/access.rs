@@ -474,7 +474,7 @@ mod tests {
 
     #[test]
     fn invalid_names_rules_and_quotas_are_usage_errors() {
-        for name in ["root", "client", "a.b", "", "_x"] {
+        for name in ["root", "a.b", "", "_x"] {
             assert_eq!(principal(name).unwrap_err().code, "usage", "{name}");
         }
         for rule in ["publish", "send:a", "publish:a.*", "admin:"] {

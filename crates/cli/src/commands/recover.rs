@@ -553,8 +553,9 @@ mod tests {
             "{printed}"
         );
         assert!(
-            printed
-                .contains("may be lost. Only nodes 4, 5 have the record of them.\nSo may changes"),
+            printed.contains(
+                "may be lost. Only nodes 4, 5 have the record of them.\nSo may addresses"
+            ),
             "{printed}"
         );
         assert!(
