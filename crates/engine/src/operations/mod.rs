@@ -305,6 +305,9 @@ impl Operation {
             }
             Response::Committed(Outcome::Refused(Code::NoSuchAddress | Code::NoSuchGroup))
                 if self.goal.may_be_missing() => {}
+            // Another request has created the address first. The next step compares the orders.
+            Response::Committed(Outcome::Refused(Code::OrderConflict))
+                if matches!(self.goal, Goal::Resolve(_)) => {}
             _ if may_skip => {
                 // Repeats the request to the shards that can answer, without this one.
                 if let Goal::Subscribe { group, .. } = &mut self.goal {
