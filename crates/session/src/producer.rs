@@ -154,7 +154,7 @@ pub struct Producer {
     open_bytes: usize,
     retry_budget_thousandths: u64,
     resolutions: Vec<Resolution>,
-    /// Shards that have answered `moved`, and whose messages are being taken back.
+    /// Shards whose messages are being taken back, see [`Producer::is_moving`].
     moving: BTreeSet<ShardId>,
     fenced: Option<Code>,
     closing: bool,
@@ -215,7 +215,7 @@ impl Producer {
             && (self.open_messages == 0 || self.open_bytes + bytes <= self.config.window_bytes)
     }
 
-    /// Whether messages are being taken back from a shard that has answered `moved`.
+    /// Whether messages are being taken back from a shard after `moved` or `no_such_address`.
     ///
     /// All its open messages then fail with [`Code::Moved`] in their order, unless one turns out to
     /// be stored. The caller may seal them anew (safety rule 7). Until then the session takes no
@@ -654,10 +654,16 @@ impl Producer {
                 item.stage = Stage::Pending;
                 lane.pending += 1;
             }
+            // A removed address comes back with the next resolution, perhaps in other shards. And
+            // the refusal does not say which address of the frame it means.
+            Outcome::Failed if code == Code::Moved || code == Code::NoSuchAddress => {
+                item.stage = Stage::NeedsSkip(Code::Moved);
+                lane.to_skip += 1;
+                self.moving.insert(shard);
+            }
             Outcome::Failed if !code.is_transient() => {
                 item.stage = Stage::NeedsSkip(code);
                 lane.to_skip += 1;
-                self.moving.extend((code == Code::Moved).then_some(shard));
             }
             Outcome::Failed | Outcome::Unknown => {
                 item.stage = Stage::Pending;

@@ -39,7 +39,7 @@ impl Shard {
             Out::Publish { first, last, .. } => match mode {
                 ShardMode::Busy => vec![((last - first + 1) as u16, Failed, Some(Code::Busy))],
                 ShardMode::Refuses => {
-                    vec![((last - first + 1) as u16, Failed, Some(Code::NoSuchAddress))]
+                    vec![((last - first + 1) as u16, Failed, Some(Code::Malformed))]
                 }
                 ShardMode::Normal => {
                     (first..=last).map(|sequence| self.publish(sequence)).collect()

@@ -491,7 +491,7 @@ fn a_skip_is_repeated_until_it_is_answered() {
 #[test]
 fn a_skip_that_is_too_late_shows_that_the_message_is_stored() {
     let mut rig = Rig::open();
-    let skip = rig.send_and_respond(&[1], &[(1, Failed, Some(Code::NoSuchAddress))]);
+    let skip = rig.send_and_respond(&[1], &[(1, Failed, Some(Code::Malformed))]);
     let reported = rig.step(Input::Response(request(&skip), Failed, Some(Code::Exists)));
     let stored = SendResult::Stored { id: id(2), offset: None, duplicate: true };
     assert_eq!(reported, [Out::Reported(1, stored)]);
@@ -501,7 +501,7 @@ fn a_skip_that_is_too_late_shows_that_the_message_is_stored() {
 #[test]
 fn sequences_are_skipped_one_by_one_if_one_of_them_is_stored() {
     let mut rig = Rig::open();
-    let skip = rig.send_and_respond(&[1, 2, 3], &[(3, Failed, Some(Code::NoSuchAddress))]);
+    let skip = rig.send_and_respond(&[1, 2, 3], &[(3, Failed, Some(Code::Malformed))]);
     assert!(matches!(skip[..], [Out::Skip { first: 2, last: 4, .. }]), "{skip:?}");
     let single = rig.step(Input::Response(request(&skip), Failed, Some(Code::Exists)));
     assert!(
@@ -512,11 +512,11 @@ fn sequences_are_skipped_one_by_one_if_one_of_them_is_stored() {
     let stored = SendResult::Stored { id: id(2), offset: None, duplicate: true };
     assert_eq!(next.last(), Some(&Out::Reported(1, stored)));
     let next = rig.step(Input::Response(request(&next), Taken, None));
-    assert_eq!(next.last(), Some(&failed_result(2, Code::NoSuchAddress)));
+    assert_eq!(next.last(), Some(&failed_result(2, Code::Malformed)));
     let last = rig.step(Input::Response(request(&next), Taken, None));
-    assert_eq!(last, [failed_result(3, Code::NoSuchAddress)]);
+    assert_eq!(last, [failed_result(3, Code::Malformed)]);
     // The next sequences that are given up share one skip again.
-    let skip = rig.send_and_respond(&[4, 5], &[(2, Failed, Some(Code::NoSuchAddress))]);
+    let skip = rig.send_and_respond(&[4, 5], &[(2, Failed, Some(Code::Malformed))]);
     assert!(matches!(skip[..], [Out::Skip { first: 5, last: 6, .. }]), "{skip:?}");
 }
 

@@ -39,8 +39,8 @@ struct Wanted {
 #[derive(Debug)]
 pub(super) struct Addresses {
     known: BTreeMap<Address, Resolved>,
-    /// Versions that a shard has refused, until the address is resolved again.
-    outdated: BTreeMap<Address, u64>,
+    /// What a shard has refused, until the address is resolved again.
+    outdated: BTreeMap<Address, Resolved>,
     wanted: BTreeMap<Address, Wanted>,
     pending: BTreeMap<u64, Address>,
     next_request: u64,
@@ -64,9 +64,10 @@ impl Addresses {
     }
 
     /// Requests the order of `address` unless a request is pending. A missing address is created
-    /// with `order`.
+    /// with `order`, or else with the one that it had.
     pub(super) fn request(&mut self, address: &Address, order: Option<Order>) {
         if !self.wanted.contains_key(address) {
+            let order = order.or(self.outdated.get(address).map(|old| old.order));
             let wanted = Wanted { order, send_at: Some(Instant(0)), pause: PAUSE_FIRST };
             self.wanted.insert(address.clone(), wanted);
         }
@@ -79,9 +80,9 @@ impl Addresses {
 
     /// Forgets `address`, unless a later version is known than the one that a shard has refused.
     pub(super) fn forget(&mut self, address: &Address, version: u64) {
-        if self.known.get(address).is_some_and(|known| known.version <= version) {
+        if let Some(known) = self.get(address).filter(|known| known.version <= version) {
             self.known.remove(address);
-            self.outdated.insert(address.clone(), version);
+            self.outdated.insert(address.clone(), Resolved { version, ..known });
         }
     }
 
@@ -94,7 +95,7 @@ impl Addresses {
                     address: address.clone(),
                     create: true,
                     order: wanted.order,
-                    outdated: self.outdated.get(address).copied().unwrap_or(0),
+                    outdated: self.outdated.get(address).map_or(0, |old| old.version),
                     deadline: DEADLINE,
                 };
                 self.pending.insert(self.next_request, address.clone());

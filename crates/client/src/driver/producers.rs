@@ -3,9 +3,9 @@
 //!
 //! A message waits here unencrypted while the order of its address is unknown or its session is
 //! full. If its deadline passes meanwhile, it has failed, because nothing was sent. Once in the
-//! session it keeps its shard, sequence and bytes, unless the shard answers `moved`: then it
-//! returns here and is encrypted anew. The producers' in-flight permits bound the
-//! number of messages: each is held until the outcome is known.
+//! session it keeps its shard, sequence and bytes, unless an address has moved or was removed: then
+//! it returns here and is encrypted anew. The producers' in-flight permits bound the number of
+//! messages: each is held until the outcome is known.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -535,12 +535,6 @@ impl Producers {
             state.session.take_resolutions(&mut self.resolutions);
             for Resolution { ticket, result } in self.resolutions.drain(..) {
                 let Some(waiting) = state.waiting.remove(&ticket) else { continue };
-                if result == SendResult::Failed(Code::NoSuchAddress)
-                    && let Some(removed) = state.resolved.remove(&waiting.address)
-                {
-                    // The next message creates it again.
-                    self.addresses.forget(&waiting.address, removed.version);
-                }
                 match result {
                     SendResult::Failed(Code::Moved) => {
                         self.next_expiry = self.next_expiry.min(self.clock.of(waiting.until));

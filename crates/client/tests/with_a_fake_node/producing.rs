@@ -145,7 +145,7 @@ async fn producers_that_require_different_orders_are_checked_separately() {
 }
 
 #[tokio::test]
-async fn a_removed_address_is_created_again_by_the_next_message() {
+async fn a_removed_address_is_created_again_for_the_refused_message() {
     let (_node, client, mut peer) = start().await;
     let producer = client.producer(ProducerOptions::default());
     warm_up(&producer, &mut peer).await;
@@ -163,10 +163,6 @@ async fn a_removed_address_is_created_again_by_the_next_message() {
         (request, Frame::Skip(_)) => peer.ok(request).await,
         other => panic!("{other:?}"),
     }
-    let error = error_of(pending).await;
-    assert!(matches!(error, Error::Failed { code: Code::NoSuchAddress, .. }), "{error:?}");
-
-    let pending = enqueue(&producer).await;
     peer.send_order(Order::Total).await;
     let (request, _) = peer.publish().await;
     peer.stored(request, 1).await;

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod handles;
+mod removal;
 mod worker;
 
 use std::time::Duration;
