@@ -257,11 +257,14 @@ impl Stored {
 
     /// Whether a restore has published the message, and that copy is there.
     fn has_copy(&self, id: MessageId) -> bool {
-        let has_copy = |purpose: Purpose| {
-            let key = purpose.dedup_key(id);
-            self.dedup_hashes.contains(&dedup_hash(&self.routing, &self.address, key.as_bytes()))
-        };
-        !self.dedup_hashes.is_empty() && (has_copy(Purpose::Fill) || has_copy(Purpose::Append))
+        !self.dedup_hashes.is_empty()
+            && self.copy_hashes(id, &self.address).iter().any(|it| self.dedup_hashes.contains(it))
+    }
+
+    /// The deduplication hashes that a copy of the message can have in `address`.
+    fn copy_hashes(&self, id: MessageId, address: &Address) -> [DedupHash; 2] {
+        [Purpose::Fill, Purpose::Append]
+            .map(|purpose| dedup_hash(&self.routing, address, purpose.dedup_key(id).as_bytes()))
     }
 }
 
@@ -272,18 +275,25 @@ impl Source<'_> {
         mut take: impl AsyncFnMut(MessageId, Opened) -> Outcomes<()>,
     ) -> Outcomes<Counts> {
         let (mut counts, mut letters) = (Counts::default(), BTreeSet::new());
+        let mut copies_of_present: Option<BTreeSet<DedupHash>> = None;
         for mut payloads in self.point.messages(self.address, self.group) {
             let shard = payloads.shard();
             while let Some((payload, sealed)) = payloads.next().await? {
                 let opened =
                     self.opener.open_from(self.address, shard, sealed).map_err(undecryptable)?;
-                let (id, _) = envelope::identify(sealed).expect("it was opened above");
+                let header = envelope::split_sealed(sealed).expect("it was opened").0.header();
+                let id = header.message_id();
                 // Each group that gives a message up makes a dead letter of it.
                 if self.address.is_dead_letter() && !letters.insert(id) {
                     continue;
                 }
                 if self.present.has_original(id, payload.offset, self.follows_moves)
                     || self.present.has_copy(id)
+                    || header.dedup().is_some_and(|hash| {
+                        copies_of_present
+                            .get_or_insert_with(|| self.copies_of_present())
+                            .contains(&hash)
+                    })
                 {
                     counts.present += 1;
                     continue;
@@ -301,6 +311,13 @@ impl Source<'_> {
             }
         }
         Ok(counts)
+    }
+
+    /// The deduplication hashes of those messages here that are copies of one in the target. None
+    /// for dead letters: each is there for only one group, whatever else the target has.
+    fn copies_of_present(&self) -> BTreeSet<DedupHash> {
+        let ids = self.present.ids.keys().filter(|_| !self.address.is_dead_letter());
+        ids.flat_map(|id| self.present.copy_hashes(*id, self.address)).collect()
     }
 
     /// Like [`Source::publish`], but a failure or a signal says what is left and how to go on.
@@ -455,8 +472,12 @@ async fn restore_address(
     if address.is_dead_letter() && readers.len() > 1 && counts.messages > 0 {
         warn_of_other_groups(name, &readers);
     }
+    warn_of_dead_letters(point, address);
     if args.dry_run {
         return Ok(counts);
+    }
+    if !is_in_use {
+        refuse_unless_settable(&client, name).await?;
     }
     if !args.append {
         claim(&client, name, (order, settings.clone()), counts.messages).await?;
@@ -464,7 +485,7 @@ async fn restore_address(
     let purpose = if is_in_use { Purpose::Append } else { Purpose::Fill };
     let gone = source.add(&client, purpose, &mut counts).await?;
     if !is_in_use {
-        client.admin(AdminRequest::AddressSet { address: name.clone(), settings }).await?;
+        finish(&client, name, settings).await?;
     }
     let (backup, time, count) = (point.manifest.number, point.time, counts.messages);
     let restored = AdminRequest::Restored { address: name.clone(), backup, time, count };
@@ -513,6 +534,17 @@ fn warn_of_kept(undone: &Undone, group: &GroupName, present: u64) {
         note(format!(
             "warning: leaving out {} that the address still stores, which group {group} may not get; `swarmmq group seek --to start` or `group create --from start` gives it all stored messages, and a new address with --as gets exactly those that it lost",
             counted(present, "message")
+        ));
+    }
+}
+
+/// A removal takes the dead letters too, and they are an address of their own.
+fn warn_of_dead_letters(point: &RestorePoint<'_>, address: &Address) {
+    let is_removal =
+        point.undone.as_ref().is_some_and(|it| it.cause == DeletionCause::AddressRemoval);
+    if let Some(dead) = address.dead_letter().filter(|_| is_removal) {
+        note(format!(
+            "this leaves out dead letters that were removed with {address}; `--before-deletion --address {dead}` restores them"
         ));
     }
 }
@@ -639,6 +671,25 @@ async fn claim(
         true => Ok(()),
         false => Err(exists(name)),
     }
+}
+
+/// Fails before anything is published if the principal may not [`finish`].
+async fn refuse_unless_settable(client: &SwarmMq, name: &Address) -> Outcomes<()> {
+    let settings = Settings::default();
+    match client.admin(AdminRequest::AddressSet { address: name.clone(), settings }).await {
+        Ok(_) | Err(Error::Failed { code: Code::NoSuchAddress, .. }) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Replaces the settings of [`claim`].
+async fn finish(client: &SwarmMq, name: &Address, settings: Settings) -> Outcomes<()> {
+    let set = client.admin(AdminRequest::AddressSet { address: name.clone(), settings }).await;
+    set.map(drop).map_err(Failure::from).map_err(|failure| Failure {
+        message: format!("{}; {name} has all messages, but not its settings", failure.message),
+        hint: format!("{}; then, before a consumer starts, run this with --append", failure.hint),
+        ..failure
+    })
 }
 
 /// Whether the address still has the settings of [`claim`].

@@ -615,3 +615,26 @@ fn a_bucket_behind_tls_holds_backups() {
     ok(&run("secret-key", "restore --address orders --as copy --from"));
     assert_eq!(stored(&dev, "copy"), bodies(0..9));
 }
+
+#[test]
+fn a_copy_is_not_appended_beside_its_original_and_a_refused_restore_publishes_nothing() {
+    let dev = Dev::up_with(1, &["--shards", "2"]);
+    let back_up = || json(&dev, "backup create --to backups");
+    send(&dev, 0..3);
+    back_up();
+    json(&dev, "restore --from backups --address orders --as copy");
+    back_up();
+    json(&dev, "restore --from backups --address copy --as orders --append");
+    assert_eq!(stored(&dev, "orders"), bodies(0..3));
+
+    json(&dev, "access add shop --allow use:orders --quota addresses=5 --out shop.keyring");
+    let restore = "restore --from backups --address orders --as orders.then --skip-authentication";
+    fails(&run(&dev, &format!("{restore} --keyring shop.keyring")), 4, &[]);
+    fails(&run(&dev, "address info orders.then"), 1, &["no such address"]);
+
+    json(&dev, "address rm copy");
+    back_up();
+    let undone = run(&dev, "restore --from backups --before-deletion --address copy --as copy");
+    ok(&undone);
+    assert!(String::from_utf8(undone.stderr).unwrap().contains("--address copy.dlq"));
+}
