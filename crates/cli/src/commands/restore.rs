@@ -432,11 +432,7 @@ async fn restore_address(
         return Err(no_such_group(address, group, groups));
     }
     if name.is_dead_letter() {
-        let hint = format!(
-            "give the messages to all groups of their address with `--as {} --append`, or choose a new address with --as",
-            without_dlq(name)
-        );
-        return Err(Failure::usage("a dead-letter queue takes no publishes", hint));
+        return Err(takes_no_publishes(name));
     }
     let client = target.connect(CONNECT_TIME_MAX).await?;
     let keyring = load_keyring(&target.keyring_path()?)?;
@@ -494,6 +490,14 @@ async fn restore_address(
     }
     refuse_deleted(&client, name, &gone, count).await?;
     Ok(counts)
+}
+
+fn takes_no_publishes(dead: &Address) -> Failure {
+    let hint = format!(
+        "give the messages to all groups of their address with `--as {} --append`, or choose a new address with --as",
+        without_dlq(dead)
+    );
+    Failure::usage("a dead-letter queue takes no publishes", hint)
 }
 
 fn no_such_group(address: &Address, group: &GroupName, groups: BTreeSet<&GroupName>) -> Failure {
