@@ -170,14 +170,30 @@ impl Swarm {
         self.hosts.iter().filter(stays).count()
     }
 
+    /// Whether `node drain` would agree without `--force`. A host that has started does not count
+    /// before it has joined: without it, shards would shrink to a single replica.
+    fn can_spare_a_store(&self) -> bool {
+        let has_joined = |host: usize| {
+            let mut nodes = self.hosts.iter().filter_map(|host| host.node.as_ref());
+            nodes.any(|node| {
+                let cluster = node.shard(ShardId::CLUSTER);
+                cluster
+                    .is_some_and(|it| it.state().catalog.members.nodes.contains_key(&node_id(host)))
+            })
+        };
+        let is_joining =
+            |(index, host): (usize, &Host)| host.boot > 0 && !host.gone && !has_joined(index);
+        self.stores() > COPIES && !self.hosts.iter().enumerate().any(is_joining)
+    }
+
     /// Drains a node during normal operation; at most one at a time. The next such fault ends the
     /// drain.
     fn drain_one(&mut self, host: usize) -> bool {
         let drained = self.hosts.iter().position(|host| host.draining);
         let host = drained.unwrap_or(host);
         let draining = drained.is_none();
-        let possible =
-            !draining || self.stores() > COPIES && self.hosts[host].planned.roles & ROLE_STORE != 0;
+        let possible = !draining
+            || self.can_spare_a_store() && self.hosts[host].planned.roles & ROLE_STORE != 0;
         if possible {
             self.hosts[host].draining = draining;
             self.note("drain", host as u64, u64::from(draining), 0);
@@ -207,7 +223,7 @@ impl Swarm {
     /// Removes a node for good, which counts as a lost disk. The first host is never removed,
     /// because nodes with empty disks join through it.
     fn remove_one(&mut self, host: usize) -> bool {
-        let few = self.wiped < (self.hosts.len() - 1) / 2 && self.stores() > COPIES;
+        let few = self.wiped < (self.hosts.len() - 1) / 2 && self.can_spare_a_store();
         let has_gateway = self.hosts.iter().enumerate().any(|(other, state)| {
             other != host && state.is_ingress() && state.boot > 0 && !state.gone
         });
