@@ -28,10 +28,14 @@ impl Swarm {
         let is_over = self.at - director.began >= director.mix.repair_at;
         self.releases.keeps_permille = if is_over { 1000 } else { 300 };
         // A node that is down during the last step may return with the earlier release.
-        let is_upgraded = |host: &Host| host.is_up() && host.config.formats == NEXT_RELEASE;
+        let is_upgraded = |host: &Host| {
+            let cluster = host.node.as_ref().and_then(|node| node.shards().last());
+            let members = cluster.map(|cluster| &cluster.state().catalog.members);
+            members.is_some_and(|members| members.behind(NEXT_RELEASE.newest).is_none())
+        };
         let is_open = self.releases.format < NEXT_RELEASE.newest && !is_over;
-        if is_open && self.hosts.iter().all(is_upgraded) && self.chaos.chance(150) {
-            let (host, pause) = (director.chosen, self.chaos.between(1, 1000) * MILLISECOND);
+        if is_open && self.hosts.iter().all(is_upgraded) && self.chaos.chance(700) {
+            let (host, pause) = (director.chosen, self.chaos.between(300, 2500) * MILLISECOND);
             self.die(host);
             self.after(pause, Event::Start { host });
         }
