@@ -161,7 +161,8 @@ fn unpack(command: &str) -> Result<PathBuf, String> {
 fn build(source: &Path, name: &str) -> Result<PathBuf, String> {
     let mut cargo = step::cargo_command();
     cargo.args(["build", "--locked", "--quiet", "-p", "swarmmq-cli"]).current_dir(source);
-    cargo.env("CARGO_TARGET_DIR", place().join("build")).env("SWARMMQ_COMMIT", name);
+    cargo.envs(["CARGO_TARGET_DIR", "CARGO_BUILD_BUILD_DIR"].map(|it| (it, place().join("build"))));
+    cargo.env("SWARMMQ_COMMIT", name);
     succeed(cargo.env("CARGO_PROFILE_DEV_DEBUG", "false").env("CARGO_INCREMENTAL", "0"))?;
     let program = place().join(name);
     fs::copy(place().join("build/debug/swarmmq"), &program)
