@@ -502,7 +502,6 @@ fn scenarios(words: &str, options: &Options, score: &mut Score) {
 fn first_seed(bug: Bug) -> u64 {
     match bug {
         Bug::InstallSnapshotWithoutPayloads => 9,
-        Bug::ReportUnknownAsFailed => 20,
         Bug::ForgetVoteOnRestart => 7,
         Bug::MoveUndrained => 58,
         Bug::ForgetLostCopies => 19,

@@ -120,6 +120,8 @@ pub struct Plan {
     pub direct: usize,
     /// Whether every message has a deadline of at most a second. Otherwise one in ten has.
     pub short_deadlines: bool,
+    /// If set, [`Fault::CrashSome`] stops all hosts but one leader for this time.
+    pub leader_is_alone_for: Option<u64>,
     /// Consumer processes.
     pub consumers: Vec<PlannedConsumer>,
     /// Whether crashes tear writes.
@@ -191,6 +193,7 @@ impl Plan {
             producers: 4,
             direct: 2,
             short_deadlines: false,
+            leader_is_alone_for: None,
             consumers,
             torn_writes: faults.chance(800),
             corrupt_disks_max: 2,

@@ -350,20 +350,13 @@ pub fn plan_for_bug(bug: Bug, seed: u64) -> Plan {
         Bug::MigrateUndrained => {
             among(5, seed, &[(Fault::LinkSlow, SECOND), (Fault::CutAll, 11 * SECOND)])
         }
-        // Needs a leader that is lost between accepting a copy and responding, and a disk that is
-        // too full for the next copy. Direct connections are off, because then no node in between
-        // can be unsure about the outcome.
+        // Needs a leader that takes a copy, is alone until its requests expire, and commits it when
+        // the others return. Direct connections are off, because then no node in between can be
+        // unsure about the outcome.
         Bug::ReportUnknownAsFailed => {
-            let mut plan = among(
-                5,
-                seed,
-                &[
-                    (Fault::PartitionLeader, 4 * SECOND),
-                    (Fault::CrashLeader, 3 * SECOND / 2),
-                    (Fault::FullDisk, SECOND / 2),
-                ],
-            );
-            (plan.direct, plan.short_deadlines) = (0, true);
+            let mut plan = among(3, seed, &[(Fault::CrashSome, 20 * SECOND)]);
+            (plan.direct, plan.leader_is_alone_for) = (0, Some(18 * SECOND));
+            plan.quiet.clear();
             plan
         }
         // Needs a message that was stored over a direct connection, and whose deadline passes

@@ -357,6 +357,11 @@ impl Swarm {
 
     /// Kills a random set of nodes at once, some of them for longer.
     fn crash_some(&mut self) {
+        if let Some(pause) = self.plan.leader_is_alone_for {
+            let leader = self.some_leader();
+            let others = (0..self.hosts.len()).filter(|host| Some(*host) != leader);
+            return others.for_each(|host| self.kill_for(host, pause));
+        }
         for host in 0..self.hosts.len() {
             if self.chaos.chance(500) {
                 let longest = if self.chaos.chance(300) { 20_000 } else { 1000 };
