@@ -182,7 +182,7 @@ fn next_step(code: Code) -> &'static str {
         }
         Code::NoSuchGroup => "`swarmmq group ls ADDRESS` lists the groups",
         Code::AddressRemoved | Code::GroupRemoved => {
-            "nothing is left to receive; running the command again creates it again"
+            "running the command again creates it again, if this principal may; `swarmmq address ls` shows what is left"
         }
         Code::NodeAnswers => "omit a node that works; if its disk is lost, stop its process first",
         Code::NodeSilent => "start that node, or list it as lost too if its disk is gone",

@@ -454,3 +454,22 @@ fn a_node_joins_only_with_a_valid_token_which_works_once() {
     let _three = three.start(None);
     until("the third node is a member", PATIENCE, || members() == 3);
 }
+
+#[test]
+fn a_worker_that_may_not_settle_ends_at_the_first_refusal() {
+    let dev = Dev::up();
+    ok(&dev.run(&["group", "create", "jobs", "default"]));
+    ok(&dev.run(&[
+        "access",
+        "add",
+        "reader",
+        "--allow",
+        "consume:jobs",
+        "--out",
+        "reader.keyring",
+    ]));
+    (0..3).for_each(|_| ok(&dev.run(&["send", "jobs", "x"])));
+    let words = ["recv", "jobs", "-n", "3", "--keyring", "reader.keyring", "--exec", "echo job"];
+    let worker = dev.run(&words);
+    assert_eq!((worker.status.code(), &worker.stdout[..]), (Some(4), &b"job\n"[..]), "{worker:?}");
+}

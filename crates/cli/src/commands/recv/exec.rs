@@ -5,7 +5,7 @@
 use std::{sync::Arc, time::Duration};
 
 use serde::Serialize;
-use swarmmq_client::{Consumer, Error, Received, SettleError};
+use swarmmq_client::{Code, Consumer, Error, Received, SettleError};
 use tokio::{sync::watch, task::JoinSet, time::Instant};
 
 use super::{
@@ -63,6 +63,9 @@ struct Report {
     /// Result of the acknowledgement, if the job succeeded.
     #[serde(skip)]
     acknowledged: Option<Result<(), SettleError>>,
+    /// Why the worker may not settle. It then gets only copies of what other workers hold.
+    #[serde(skip)]
+    refusal: Option<SettleError>,
 }
 
 /// A finished step of a job.
@@ -203,7 +206,7 @@ impl Jobs<'_> {
         });
     }
 
-    /// Starts the next step of a job. Fails if commands cannot be started at all.
+    /// Starts the next step of a job. Fails if no job can be started, or none settled.
     fn advance(&mut self, step: Result<Step, tokio::task::JoinError>) -> Outcomes<()> {
         match step.expect("job tasks do not panic and are not cancelled") {
             Step::Exited(_, Err(error)) => {
@@ -222,7 +225,11 @@ impl Jobs<'_> {
                     }
                 }
             }
-            Step::Settled(report) => self.report(report),
+            Step::Settled(mut report) => {
+                let refusal = report.refusal.take();
+                self.report(report);
+                return refusal.map_or(Ok(()), |refusal| Err(refusal.into()));
+            }
         }
         Ok(())
     }
@@ -283,6 +290,10 @@ async fn settle(message: Box<Received>, exit: Exit, mut phase: watch::Receiver<P
         signal,
         seconds: exit.duration.as_secs_f64(),
         failure: matches!(intended, Outcome::Retried | Outcome::LeaseLost).then(|| describe(&exit)),
+        refusal: settled
+            .clone()
+            .err()
+            .filter(|error| matches!(error, Error::Failed { code: Code::NotAllowed, .. })),
         acknowledged: (intended == Outcome::Acknowledged).then_some(settled),
     })
 }
