@@ -2,6 +2,7 @@
 //! frame, keep no state of these clients, and serve all others.
 
 use swarmmq_protocol::{
+    codec::DecodeError,
     frame::{self, FRAME_HEADER_BYTES, FrameKind, Peek, Ping, Pong, Refused, Unsubscribe},
     id::Offset,
     limits::{FRAME_BYTES_MAX, MAC_BYTES, SEQUENCE_MAX},
@@ -187,6 +188,12 @@ fn expected(bytes: &[u8]) -> Option<Taken> {
         // Frames that nodes never accept are not decoded.
         Ok(Some((header, _))) if !is_for_node(header.kind) => Some(Taken::Closed(Code::State)),
         Ok(Some((header, body))) => match Frame::decode(header.kind, body) {
+            // What a later release may send fails alone.
+            Err(DecodeError::Unsupported(..)) => {
+                let (outcome, code) = (Outcome::Failed, Code::Version.number());
+                let refusal = Response { outcome, code, message: String::new() };
+                Some(Taken::Open(vec![Frame::Response(refusal)]))
+            }
             Err(_) => Some(Taken::Closed(Code::Malformed)),
             Ok(Frame::Pong(_) | Frame::Credit(_) | Frame::Begun(_) | Frame::CancelPull(_)) => {
                 Some(Taken::Open(Vec::new()))
@@ -226,9 +233,12 @@ fn besiege(attack: impl Fn(&[u8]) -> Vec<Vec<u8>>) -> (usize, usize) {
                     &Frame::Unsubscribe(Unsubscribe { subscription: 1, gives_back: false }),
                 );
             }
-            let taken = siege.send_and_return(&forged);
-            match &taken {
+            let mut taken = siege.send_and_return(&forged);
+            match &mut taken {
                 Taken::Open(frames) => {
+                    if let [Frame::Response(response)] = &mut frames[..] {
+                        response.message.clear();
+                    }
                     // Credit could cause deliveries, but there are no messages here. Each request
                     // has at most one response.
                     assert!(frames.len() <= 1, "{kind:?} {forged:02x?}: {frames:?}");
