@@ -251,3 +251,27 @@ fn a_job_outlasts_the_end_of_a_token_that_its_worker_has_replaced() {
     File::create(dev.path("done")).unwrap();
     assert_eq!((worker.code(), pids(&dev).len()), (Some(0), 1));
 }
+
+#[test]
+fn a_timeout_without_a_connection_does_not_claim_that_nothing_is_left() {
+    let disable = |dev: &Dev| ok(&dev.run(&["access", "disable", "shop"]));
+    let kill = |dev: &Dev| signal(dev.pid(), Signal::KILL);
+    let freeze = |dev: &Dev| signal(dev.pid(), Signal::STOP);
+    type Fault = fn(&Dev);
+    let cases: [(Fault, &str, i32); 3] = [
+        (kill, "--idle-timeout 5s --exec true", 3),
+        (freeze, "--idle-timeout 5s", 3),
+        (disable, "--timeout 8s", 4),
+    ];
+    for (fault, options, code) in cases {
+        let dev = start(&[]);
+        json(&dev, "access add shop --allow use:jobs --out shop.keyring");
+        let words = format!("recv jobs --keyring shop.keyring {options}");
+        let worker = Running(dev.command(&words.split(' ').collect::<Vec<_>>()).spawn().unwrap());
+        until("the worker has joined", LONG, || {
+            json(&dev, "group info jobs default")["consumers"][0].is_object()
+        });
+        fault(&dev);
+        assert_eq!(worker.code(), Some(code), "{options}");
+    }
+}

@@ -9,7 +9,7 @@ use swarmmq_client::{Code, Consumer, Error, Received, SettleError};
 use tokio::{sync::watch, task::JoinSet, time::Instant};
 
 use super::{
-    End, RecvArgs, Tally,
+    End, Ends, RecvArgs, Tally, connected,
     guard::Guard,
     job::{self, Exit, Phase, Stop, Work},
     sleep_until,
@@ -18,7 +18,6 @@ use crate::support::{
     line::Format,
     output::{self, Failure, Outcomes, note},
     parse,
-    signals::Stops,
     writer::Writer,
 };
 
@@ -93,7 +92,7 @@ pub(super) async fn run(
     args: &RecvArgs,
     command: &str,
     consumer: &mut Consumer,
-    (until, stops): (Option<Instant>, &mut Stops),
+    ends: &mut Ends,
     format: Format,
     tally: &mut Tally,
 ) -> Outcomes<End> {
@@ -113,7 +112,8 @@ pub(super) async fn run(
         output: Writer::for_text()?,
         tally,
     };
-    let mut end = jobs.take_messages(args, consumer, until, stops).await;
+    let mut end = jobs.take_messages(args, consumer, ends).await;
+    let stops = &mut ends.stops;
     jobs.phase.send_replace(Phase::Finishing);
     let mut grace = std::pin::pin!(tokio::time::sleep(args.grace));
     while !jobs.steps.is_empty() {
@@ -150,8 +150,7 @@ impl Jobs<'_> {
         &mut self,
         args: &RecvArgs,
         consumer: &mut Consumer,
-        until: Option<Instant>,
-        stops: &mut Stops,
+        Ends { until, stops, connection }: &mut Ends,
     ) -> Outcomes<End> {
         // Commands write to the same pipe, so all of them would fail once its reader has left.
         let is_pipe = self.output.is_pipe();
@@ -167,7 +166,8 @@ impl Jobs<'_> {
             tokio::select! {
                 biased;
                 () = stops.next() => return Ok(End::Signal),
-                () = sleep_until(until) => return Ok(End::TimeOut),
+                () = sleep_until(*until) => return Ok(End::TimeOut),
+                () = connected(connection) => quiet_since = Instant::now(),
                 progress = self.output.changed(), if is_pipe => {
                     if progress.ended.is_some() {
                         return Ok(End::ReaderLeft);

@@ -11,7 +11,9 @@ mod processes;
 use std::time::Duration;
 
 use clap::Args;
-use swarmmq_client::{Consumer, Error, KeyId, SubscribeOptions, SwarmMq};
+use swarmmq_client::{
+    ConnectionEvents, ConnectionState, Consumer, Error, KeyId, SubscribeOptions, SwarmMq,
+};
 use swarmmq_protocol::frame::StartAt;
 use tokio::time::Instant;
 
@@ -130,6 +132,24 @@ enum End {
     ReaderLeft,
 }
 
+/// What ends `recv` from outside, or postpones its end.
+struct Ends {
+    /// When `--timeout` is over.
+    until: Option<Instant>,
+    stops: Stops,
+    connection: ConnectionEvents,
+}
+
+/// Returns when the client has a new connection. Time without one does not count as idle.
+async fn connected(connection: &mut ConnectionEvents) {
+    while let Some(state) = connection.next().await {
+        if state.is_connected() {
+            return;
+        }
+    }
+    std::future::pending().await
+}
+
 /// Outcomes of the messages so far.
 #[derive(Default)]
 struct Tally {
@@ -166,7 +186,8 @@ pub(crate) async fn run(args: &RecvArgs, target: &Target, as_json: bool) -> Outc
         result = prepare(args, target, connect_time, until) => result?,
         () = stops.next() => return stopped("before anything was received"),
     };
-    receive(args, client, consumer, (until, stops), format).await
+    let ends = Ends { until, stops, connection: client.connection_events() };
+    receive(args, client, consumer, ends, format).await
 }
 
 async fn prepare(
@@ -215,17 +236,16 @@ async fn receive(
     args: &RecvArgs,
     client: SwarmMq,
     mut consumer: Consumer,
-    (until, mut stops): (Option<Instant>, Stops),
+    mut ends: Ends,
     format: Format,
 ) -> Outcomes<u8> {
     let mut tally = Tally::default();
-    let ends = (until, &mut stops);
     let work = async {
         match &args.exec {
             Some(command) => {
-                exec::run(args, command, &mut consumer, ends, format, &mut tally).await
+                exec::run(args, command, &mut consumer, &mut ends, format, &mut tally).await
             }
-            None => print::run(args, &mut consumer, ends, format, &mut tally).await,
+            None => print::run(args, &mut consumer, &mut ends, format, &mut tally).await,
         }
     };
     let result = tokio::select! {
@@ -233,11 +253,14 @@ async fn receive(
         rejected = watch_keyring(&client, args.key_patience) => Err(rejected),
     };
     // Closing takes a few seconds at most; another signal ends the process at once.
-    stops.end_at_next();
+    ends.stops.end_at_next();
+    let at_end = client.connection_state();
     tally.acks.finish().await;
     // Messages without an acknowledgement return to the group at once, or, without a connection,
     // when their lease expires.
-    let _in_time = tokio::time::timeout(CLOSE_TIME_MAX, consumer.close()).await.is_ok();
+    let in_time = tokio::time::timeout(CLOSE_TIME_MAX, consumer.close()).await.is_ok();
+    // Closing takes a round trip, so it also exposes a node that has only just fallen silent.
+    let was_heard = in_time && client.connection_state() == at_end;
     client.close().await;
     if tally.acks.failed() > 0 {
         note(format!(
@@ -245,11 +268,27 @@ async fn receive(
             tally.acks.failed()
         ));
     }
-    conclude(args, result?, tally)
+    conclude(args, result?, tally, cut_off(at_end, was_heard))
+}
+
+/// Why messages may have been waiting when `recv` ended. `None`: the connection worked.
+fn cut_off(state: ConnectionState, was_heard: bool) -> Option<Failure> {
+    let why = match state {
+        ConnectionState::Connected { .. } if was_heard => return None,
+        ConnectionState::Rejected { error, .. } => return Some(error.into()),
+        ConnectionState::Degraded { reason, .. } => reason,
+        _ => "the connection was lost".to_owned(),
+    };
+    Some(Failure::new(
+        3,
+        "unreachable",
+        format!("more messages may be waiting: {why}"),
+        "`swarmmq status` shows what to do; then run the command again",
+    ))
 }
 
 /// Derives the exit code or failure from the reason for the end and the outcomes.
-fn conclude(args: &RecvArgs, end: End, tally: Tally) -> Outcomes<u8> {
+fn conclude(args: &RecvArgs, end: End, tally: Tally, cut_off: Option<Failure>) -> Outcomes<u8> {
     let Tally { done, acks, unopened, failed, first_failed } = tally;
     let seen = done + unopened.count;
     if let Some(failure) = acks.into_error().map(Failure::from).or(unopened.into_failure(seen)) {
@@ -278,7 +317,9 @@ fn conclude(args: &RecvArgs, end: End, tally: Tally) -> Outcomes<u8> {
             "timeout",
             format!("{done} of {number} messages were processed in time"),
             "use a longer --timeout, or check the backlog with `swarmmq address ls --sort messages`",
-        )),
+        )
+        .because(cut_off.as_ref().map(|failure| failure.message.as_str()))),
+        (End::TimeOut | End::Idle, None) => cut_off.map_or(Ok(0), Err),
         (End::ReaderLeft, Some(number)) if done < number => Err(Failure::new(
             1,
             "output_closed",

@@ -8,11 +8,10 @@ use std::collections::VecDeque;
 use swarmmq_client::{Consumer, Error, Received};
 use tokio::time::Instant;
 
-use super::{End, RecvArgs, Tally, closed, sleep_until};
+use super::{End, Ends, RecvArgs, Tally, closed, connected, sleep_until};
 use crate::support::{
     line::{Format, Line},
     output::{Failure, Outcomes},
-    signals::Stops,
     writer::{Progress, Writer},
 };
 
@@ -20,7 +19,7 @@ use crate::support::{
 pub(super) async fn run(
     args: &RecvArgs,
     consumer: &mut Consumer,
-    (until, stops): (Option<Instant>, &mut Stops),
+    Ends { until, stops, connection }: &mut Ends,
     format: Format,
     tally: &mut Tally,
 ) -> Outcomes<End> {
@@ -39,10 +38,11 @@ pub(super) async fn run(
                 printing.stop().await;
                 return Ok(End::Signal);
             }
-            () = sleep_until(until) => {
+            () = sleep_until(*until) => {
                 printing.stop().await;
                 return Ok(End::TimeOut);
             }
+            () = connected(connection) => quiet_since = Instant::now(),
             () = sleep_until(args.idle_timeout.map(|idle| quiet_since + idle)), if printing.handed.is_empty() => {
                 printing.stop().await;
                 return Ok(End::Idle);
