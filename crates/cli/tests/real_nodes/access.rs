@@ -469,7 +469,11 @@ fn a_worker_that_may_not_settle_ends_at_the_first_refusal() {
         "reader.keyring",
     ]));
     (0..3).for_each(|_| ok(&dev.run(&["send", "jobs", "x"])));
-    let words = ["recv", "jobs", "-n", "3", "--keyring", "reader.keyring", "--exec", "echo job"];
+    let words =
+        ["recv", "jobs", "-n", "3", "--keyring", "reader.keyring", "--exec", "true", "--json"];
     let worker = dev.run(&words);
-    assert_eq!((worker.status.code(), &worker.stdout[..]), (Some(4), &b"job\n"[..]), "{worker:?}");
+    assert_eq!(worker.status.code(), Some(4), "{worker:?}");
+    let results: Vec<_> =
+        crate::cluster::lines(&worker).into_iter().map(|line| line["result"].clone()).collect();
+    assert_eq!(results, ["refused".into(), Value::Null], "one job, then the error");
 }

@@ -41,6 +41,9 @@ enum Outcome {
     GivenBack,
     #[serde(rename = "lease lost")]
     LeaseLost,
+    /// The worker may not settle, so the message stays as it was.
+    #[serde(rename = "refused")]
+    Refused,
     /// The cluster did not confirm the settlement.
     #[serde(rename = "unknown")]
     Unknown,
@@ -278,6 +281,7 @@ async fn settle(message: Box<Received>, exit: Exit, mut phase: watch::Receiver<P
     };
     let result = match &settled {
         Err(Error::LeaseLost) => Outcome::LeaseLost,
+        Err(Error::Failed { code: Code::NotAllowed, .. }) => Outcome::Refused,
         Err(_) if intended != Outcome::LeaseLost => Outcome::Unknown,
         _ => intended,
     };
@@ -290,10 +294,7 @@ async fn settle(message: Box<Received>, exit: Exit, mut phase: watch::Receiver<P
         signal,
         seconds: exit.duration.as_secs_f64(),
         failure: matches!(intended, Outcome::Retried | Outcome::LeaseLost).then(|| describe(&exit)),
-        refusal: settled
-            .clone()
-            .err()
-            .filter(|error| matches!(error, Error::Failed { code: Code::NotAllowed, .. })),
+        refusal: settled.clone().err().filter(|_| result == Outcome::Refused),
         acknowledged: (intended == Outcome::Acknowledged).then_some(settled),
     })
 }
