@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::{
     backup::json,
-    cluster::{Dev, Running, exits, fails_as_json, last, lines, ok, signal, until},
+    cluster::{Dev, Running, exits, fails, fails_as_json, last, lines, ok, signal, until},
 };
 
 const LONG: Duration = Duration::from_secs(60);
@@ -185,6 +185,9 @@ fn a_missing_command_counts_no_failure() {
         exits(&dev.run(&["recv", "jobs", "--exec", "./missing"]), 2);
         assert_eq!(attempts(&dev, count), vec![1; count]);
     }
+    send(&dev, &["a".to_owned()]);
+    fails(&dev.run(&["recv", "jobs", "--exec", "./missing"]), 2, &["`|| exit 1`"]);
+    exits(&dev.run(&["recv", "jobs", "-n", "1", "--exec", "./missing || exit 1"]), 1);
 }
 
 #[test]

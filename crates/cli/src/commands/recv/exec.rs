@@ -141,7 +141,7 @@ pub(super) async fn run(
             2,
             "command_not_run",
             format!("the command cannot be run: {}", describe(exit)),
-            "correct --exec; the messages stay in the group",
+            "correct --exec; the messages stay in the group. If it is right and they are at fault, end it with `|| exit 1`",
         )),
         (end, None) => Ok(end),
     }
