@@ -483,7 +483,7 @@ impl fmt::Display for LoadError {
             Self::File { path, kind: io::ErrorKind::NotFound } => {
                 write!(
                     f,
-                    "there is no keyring at {}; create one with: swarmmq keys generate --out DIR",
+                    "there is no keyring at {}; an administrator of the cluster makes one with `swarmmq access add`",
                     path.display()
                 )
             }

@@ -230,7 +230,7 @@ fn loading_reports_what_is_wrong_with_the_file() {
     std::fs::create_dir_all(&dir).unwrap();
     let path = dir.join("client.keyring");
     let missing = ClientKeyring::load(&path).unwrap_err();
-    assert!(missing.to_string().contains("swarmmq keys generate"), "{missing}");
+    assert!(missing.to_string().contains("swarmmq access add"), "{missing}");
 
     std::fs::write(&path, &*example().to_text()).unwrap();
     assert_eq!(ClientKeyring::load(&path).unwrap().to_text(), example().to_text());
