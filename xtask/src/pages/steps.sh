@@ -156,8 +156,9 @@ has_numbers() { swarmmq recv "$@" -n 100 --timeout "$wait_seconds_max" | sort -n
 # start_load [COMMAND...]: publishes and consumes until check_load. COMMAND runs it somewhere else.
 start_load() {
   : >/test/load.log
+  loads=$((loads + 1))
   "$@" swarmmq bench e2e --json --rate 200 --duration 1h --order key \
-    --address "shop.load-$((++loads))" >/test/load.json 2>/test/load.log &
+    --address "shop.load-$loads" >/test/load.json 2>/test/load.log &
   load=$!
   load_flows
 }
