@@ -157,12 +157,17 @@ inside() {
   export HOME=/root
   SHELL=/bin/bash BASH_ENV=~/.bashrc timeout --verbose "$page_seconds_max" \
     unshare --root="$operator" --wd=/root bash /test/page </dev/null >>test/output 2>&1 || code=$?
-  cat test/output
-  if ((code != 0)); then
-    echo "exit code $code after: $(grep '^+ ' test/output | tail -n 1)"
-    tail -v -n 12 ./*.log
-    timeout 60 unshare --root="$operator" bash -c ". /test/steps.sh; show_$kind" </dev/null
+  if ((code == 0)); then
+    cat test/output
+    exit
   fi
+  # The cause comes first and last, because a long log is often shown only by its ends.
+  echo "exit code $code after: $(grep '^+ ' test/output | tail -n 1)" >cause
+  tail -n 12 test/output >>cause
+  cat cause test/output
+  tail -v -n 12 ./*.log
+  timeout 60 unshare --root="$operator" bash -c ". /test/steps.sh; show_$kind" </dev/null || true
+  cat cause
   exit "$code"
 }
 
