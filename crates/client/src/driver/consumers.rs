@@ -44,10 +44,11 @@ use crate::{
 /// is small enough that few messages can lose their lease there unnoticed.
 pub(crate) const OUTBOX_MESSAGES: usize = 64;
 
-/// Shortest time between two checks of the keyring file that are caused by unreadable messages.
-const KEYRING_CHECK_PAUSE: Duration = Duration::from_millis(200);
-/// Longest wait for such a check. A hanging file system must not hold up the other messages.
+/// Longest wait of an unreadable message for a check of the keyring file. A hanging file system
+/// must not hold up the other messages.
 const KEYRING_CHECK_TIME_MAX: Duration = Duration::from_secs(5);
+/// After a check that took that long, messages do not wait for one during this time.
+const KEYRING_CHECK_PAUSE: Duration = Duration::from_millis(200);
 /// Shortest and longest time for which a message with a missing key is deferred.
 const MISSING_PAUSE_MIN: Duration = Duration::from_secs(1);
 const MISSING_PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -91,7 +92,7 @@ struct State {
     deadline: Duration,
     unopened: Unopened,
     key_patience: Duration,
-    /// A message that could not be decrypted, and until when it waits for a check of the keyring
+    /// A message that could not be decrypted, and since when it waits for a check of the keyring
     /// file.
     stuck: Option<(Delivery, Instant)>,
     outbox: mpsc::Sender<Handed>,
@@ -139,7 +140,7 @@ impl Consumers {
             keys: Keys {
                 opener: Opener::new(keyring),
                 has_file: keyring.source().is_some(),
-                checked_at: None,
+                checked_until: None,
                 wants_keyring_check: false,
                 missing: BTreeMap::new(),
                 undecryptable: 0,
@@ -162,7 +163,7 @@ impl Consumers {
 
     /// The keyring file was checked. Messages that waited for this are tried again.
     pub(super) fn keyring_checked(&mut self) {
-        self.keys.checked_at = Some(self.clock.now());
+        self.keys.checked_until = Some(self.clock.now());
         self.keys.wants_keyring_check = false;
     }
 
@@ -475,7 +476,7 @@ impl Consumers {
             let settlement = state.waiting.first_key_value().map(|(_, (until, _))| *until);
             let joined = state.joined.as_ref().map(|(until, _)| *until);
             let session = state.session.next_wake().filter(|_| self.connected);
-            let stuck = state.stuck.as_ref().map(|(_, until)| *until);
+            let stuck = state.stuck.as_ref().map(|(_, since)| *since + KEYRING_CHECK_TIME_MAX);
             [settlement, joined, session, state.closing_until, stuck, state.outboxed.next_poll()]
         });
         let unsubscribe = self.unsubscribes.first().map(|_| Instant(0));
@@ -524,8 +525,8 @@ impl State {
 struct Keys {
     opener: Opener,
     has_file: bool,
-    /// Time of the last check of the keyring file, or when a check took too long.
-    checked_at: Option<Instant>,
+    /// Messages that had their turn until then need no further check of the keyring file.
+    checked_until: Option<Instant>,
     wants_keyring_check: bool,
     /// Missing keys, and since when each has been missing.
     missing: BTreeMap<KeyId, Instant>,
@@ -543,9 +544,11 @@ enum OpenResult {
 }
 
 impl Keys {
+    /// * `since`: when the message had its first turn. An earlier check of the keyring file does not
+    ///   count: an operator may have added the key and put the message back since.
     fn check(
         &mut self,
-        now: Instant,
+        (since, now): (Instant, Instant),
         address: &Address,
         (unopened, patience): (Unopened, Duration),
         delivery: &Delivery,
@@ -557,8 +560,7 @@ impl Keys {
         };
         // Another keyring helps if the key is missing, or if it has another key under the same id.
         let may_help = matches!(error, OpenError::UnknownKey(_) | OpenError::Forged);
-        let checked_recently = self.checked_at.is_some_and(|at| now < at + KEYRING_CHECK_PAUSE);
-        if may_help && self.has_file && !checked_recently {
+        if may_help && self.has_file && self.checked_until.is_none_or(|until| until < since) {
             return OpenResult::CheckKeyring;
         }
         match error {
@@ -602,26 +604,23 @@ fn hand_out(
     // A full outbox is filled again when the program has taken messages. A closed one belongs to a
     // dropped consumer, whose close command is on its way.
     while let Ok(place) = outbox.try_reserve() {
-        let (delivery, until) = match stuck.take() {
-            // Wait until this time, or until the keyring file has been checked.
-            Some((delivery, until)) => (delivery, Some(until)),
-            None => match session.next_delivery() {
-                Some(delivery) => (delivery, None),
-                None => break,
-            },
+        let Some((delivery, since)) =
+            stuck.take().or_else(|| Some((session.next_delivery()?, now)))
+        else {
+            break;
         };
-        if until.is_some_and(|until| until <= now) {
+        if since + KEYRING_CHECK_TIME_MAX <= now {
             // The check takes too long, and the next one may as well.
-            keys.checked_at = Some(now);
+            keys.checked_until = Some(now + KEYRING_CHECK_PAUSE);
         }
-        match keys.check(now, address, (*unopened, *key_patience), &delivery) {
+        match keys.check((since, now), address, (*unopened, *key_patience), &delivery) {
             OpenResult::Opened(opened) => {
                 outboxed.hand(now, delivery.handout());
                 place.send(Handed::Message(received(number, address, delivery, opened, commands)))
             }
             OpenResult::CheckKeyring => {
                 keys.wants_keyring_check = true;
-                *stuck = Some((delivery, until.unwrap_or(now + KEYRING_CHECK_TIME_MAX)));
+                *stuck = Some((delivery, since));
                 break;
             }
             OpenResult::Defer(delay) => {

@@ -310,6 +310,11 @@ async fn a_message_is_dead_lettered_if_its_key_is_missing_after_key_patience() {
     assert_eq!(settle.items[0].action, SettleAction::DeadLetter);
     assert_eq!(settle.items[0].reason, "undecryptable: no key 2 in this keyring");
     assert_eq!(client.keyring_state().await.unwrap().undecryptable, 1);
+
+    // An operator imports the key and redrives at once.
+    file.replace(&rotated().to_text());
+    peer.deliver(subscription, vec![new_message(1)]).await;
+    assert_eq!(soon(consumer.next()).await.unwrap().unwrap().offset, Offset(1));
 }
 
 #[tokio::test]
