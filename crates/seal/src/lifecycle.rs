@@ -4,8 +4,8 @@
 //! Every change returns a new keyring and leaves the old one unchanged. Callers that keep keyrings
 //! in files replace the file.
 //!
-//! All clients follow the same rule: **the key that became active last encrypts, and every key in
-//! the keyring decrypts.**
+//! All clients follow the same rule: **the active key with the highest number encrypts, and every
+//! key in the keyring decrypts.**
 //!
 //! `current_key` is active from the beginning, and other keys from their `activates_at_ms` on. A
 //! key without that time never encrypts.
@@ -72,17 +72,14 @@ pub struct Imported {
 }
 
 impl ClientKeyring {
-    /// Payload key that encrypts at `now`: the active key that became active last. Of two with the
-    /// same time, the one with the higher number.
+    /// Payload key that encrypts at `now`: the active key with the highest number.
     pub fn sealing_key(&self, now: WallTime) -> KeyId {
         let keys = self.keys();
-        let active = keys.payload.iter().filter_map(|(id, key)| {
-            let at = key.activates_at.or_else(|| (*id == keys.current).then_some(WallTime(0)))?;
-            // The current key is active whatever its time is, so that there is always a key that
-            // encrypts.
-            (at <= now || *id == keys.current).then_some((at.min(now), *id))
-        });
-        active.max().map_or(keys.current, |(_, id)| id)
+        let active =
+            keys.payload.iter().filter(|(_, key)| key.activates_at.is_some_and(|at| at <= now));
+        // The current key is active whatever its time is, so that there is always a key that
+        // encrypts.
+        active.map(|(id, _)| *id).fold(keys.current, KeyId::max)
     }
 
     /// Time when the next key starts to encrypt. `None`: no key is waiting.
@@ -99,30 +96,24 @@ impl ClientKeyring {
             return Some(KeyState::Encrypts);
         }
         Some(match key.activates_at {
-            Some(at) if at > now => KeyState::Pending(at),
+            Some(at) if at > now && self.sealing_key(at) == id => KeyState::Pending(at),
             _ => KeyState::Decrypts,
         })
     }
 
-    /// Time when key `id` stopped encrypting, as far as the remaining keys show. `None`: it does
-    /// not exist, still encrypts, or is not active yet.
+    /// Time from which a later key encrypts in place of key `id`, as far as the remaining keys
+    /// show. `None`: it does not exist, encrypts, or is going to.
     ///
     /// Messages that it encrypted may be consumed long after that time.
     pub fn replaced_at(&self, id: KeyId, now: WallTime) -> Option<WallTime> {
         if self.key_state(id, now) != Some(KeyState::Decrypts) {
             return None;
         }
-        let keys = self.keys();
-        let active_at = |id: &KeyId, key: &PayloadKey| {
-            key.activates_at.or_else(|| (*id == keys.current).then_some(WallTime(0)))
-        };
-        let key = &keys.payload[&id];
-        // A key that never encrypted by this rule may have encrypted before the rule existed.
-        let own = active_at(&id, key).unwrap_or(key.created_at);
-        let later = keys.payload.iter().filter(|(other, _)| **other != id);
-        let later =
-            later.filter_map(|(id, key)| active_at(id, key)).filter(|at| *at >= own && *at <= now);
-        Some(later.min().unwrap_or(own))
+        let payload = &self.keys().payload;
+        let later = payload.iter().filter(|(other, _)| **other > id);
+        let first = later.filter_map(|(_, key)| key.activates_at).min();
+        // A rotation with a clock that was behind must not make the key look older than it is.
+        first.max(Some(payload[&id].created_at))
     }
 
     /// All payload keys, by ascending number.
@@ -167,10 +158,11 @@ impl ClientKeyring {
     }
 
     /// Copy with one more payload key, which encrypts from `activates_at` on. Returns its number,
-    /// which is higher than all earlier ones.
+    /// which is higher than all earlier ones. An earlier key that is still waiting then never
+    /// encrypts after that time.
     ///
     /// * `random` as for [`ClientKeyring::generate`].
-    /// * Fails if there are too many keys, or if another key becomes active at that time or later.
+    /// * Fails if there are too many keys.
     pub fn rotated(
         &self,
         now: WallTime,
@@ -178,13 +170,6 @@ impl ClientKeyring {
         random: &mut dyn FnMut(&mut [u8]),
     ) -> Result<(Self, KeyId), ChangeError> {
         let mut keys = self.keys().clone();
-        if let Some((id, _)) = keys
-            .payload
-            .iter()
-            .find(|(_, key)| key.activates_at.is_some_and(|at| at > now && at >= activates_at))
-        {
-            return Err(ChangeError::AnotherPending(*id));
-        }
         let last = keys.payload.keys().chain(&keys.retired).max().copied().unwrap_or(KeyId(0));
         let id = KeyId(last.0.checked_add(1).ok_or(ChangeError::NumbersExhausted)?);
         if keys.payload.len() >= PAYLOAD_KEYS_MAX {
@@ -327,9 +312,6 @@ pub enum ChangeError {
     /// The key will become active at this time.
     #[error("payload key {} is not active yet", .0.0)]
     Pending(KeyId, WallTime),
-    /// An earlier rotation takes effect at the same time or later.
-    #[error("payload key {} becomes active at that time or later", .0.0)]
-    AnotherPending(KeyId),
     /// All numbers up to 2^32 - 1 are used.
     #[error("all key numbers are used")]
     NumbersExhausted,
@@ -382,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn the_key_that_became_active_last_encrypts() {
+    fn the_latest_active_key_encrypts() {
         let keyring = rotated(&rotated(&example(), 10, 100, 1), 20, 200, 2);
         for (now, seals, next) in [
             (0, 1, Some(at(100))),
@@ -478,11 +460,24 @@ mod tests {
     }
 
     #[test]
-    fn rotations_take_effect_in_their_order() {
+    fn a_rotation_overrules_a_key_that_is_waiting() {
+        let keyring = rotated(&rotated(&example(), 10, 1000, 1), 20, 30, 2);
+        let encrypts = [29, 30, 1000].map(|now| keyring.sealing_key(at(now)).0);
+        assert_eq!(encrypts, [1, 3, 3]);
+        assert_eq!(keyring.key_state(KeyId(2), at(20)), Some(KeyState::Decrypts));
+        assert_eq!(keyring.replaced_at(KeyId(2), at(20)), Some(at(30)));
+    }
+
+    #[test]
+    fn a_rotation_with_a_clock_that_is_behind_replaces_no_key_before_its_creation() {
+        let keyring = rotated(&rotated(&example(), 100, 110, 1), 5, 6, 2);
+        assert_eq!(keyring.sealing_key(at(120)), KeyId(3));
+        assert_eq!(keyring.replaced_at(KeyId(2), at(120)), Some(at(100)));
+    }
+
+    #[test]
+    fn a_rotation_refuses_a_secret_that_the_keyring_has() {
         let keyring = rotated(&example(), 10, 100, 1);
-        let refused = keyring.rotated(at(20), at(100), &mut |out| out.fill(2)).unwrap_err();
-        assert_eq!(refused, ChangeError::AnotherPending(KeyId(2)));
-        assert!(keyring.rotated(at(20), at(101), &mut |out| out.fill(2)).is_ok());
         let lazy = keyring.rotated(at(20), at(200), &mut |out| out.fill(0xa1)).unwrap_err();
         let repeated = KeyringError::PayloadKey { id: KeyId(3), why: FieldError::Repeated };
         assert_eq!(lazy, ChangeError::Keyring(repeated));

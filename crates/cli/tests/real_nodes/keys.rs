@@ -173,12 +173,6 @@ fn keyrings_change_atomically_and_refuse_steps_that_would_lose_messages() {
     );
     fails_as_json(&keys(&["retire", "--id", "2", "--force"]), 2, "usage", &["is not active yet"]);
     fails_as_json(&keys(&["retire", "--id", "7"]), 2, "usage", &["no payload key 7", "keys ls"]);
-    fails_as_json(
-        &keys(&["rotate", "--activates-in", "0"]),
-        2,
-        "usage",
-        &["payload key 2 becomes active"],
-    );
     fails_as_json(&keys(&["retire"]), 2, "usage", &["--id"]);
 
     ok(&keys(&["export", "--id", "2", "--out", "two"]));
@@ -194,10 +188,13 @@ fn keyrings_change_atomically_and_refuse_steps_that_would_lose_messages() {
     fails_as_json(&copy(&["import", "nowhere"]), 2, "usage", &["keys export"]);
     fails_as_json(&copy(&["import", "copy.keyring"]), 7, "local_data", &["malformed"]);
 
-    // Makes the second key active, as if ten minutes had passed.
+    // Makes both keys old, and the second one active.
     let active = text("here/client.keyring");
-    let active: Vec<&str> =
-        active.lines().filter(|line| !line.starts_with("activates_at_ms")).collect();
+    let active: Vec<&str> = active
+        .lines()
+        .filter(|line| !line.starts_with("activates_at_ms"))
+        .map(|line| if line.starts_with("created_at_ms") { "created_at_ms = 1" } else { line })
+        .collect();
     fs::write(&here, active.join("\n").replace("id = 2\n", "id = 2\nactivates_at_ms = 5\n"))
         .unwrap();
     assert_eq!(last(&keys(&["ls"]))["keys"][0]["replaced_at"], json!("1970-01-01T00:00:00.005Z"));

@@ -220,7 +220,7 @@ fn list(target: &Target, as_json: bool) -> Outcomes<u8> {
         .map(|(key, state)| {
             let since = match (state, keyring.replaced_at(key.id, now)) {
                 (KeyState::Pending(at), _) => format!("encrypts from {}", parse::rfc3339(at)),
-                (_, Some(at)) => format!("encrypted until {}", parse::rfc3339(at)),
+                (_, Some(at)) => format!("replaced at {}", parse::rfc3339(at)),
                 _ => String::new(),
             };
             let age = format!("{} d", now.since(key.created_at).as_secs() / DAY.as_secs());
@@ -433,13 +433,10 @@ fn refused(error: ChangeError) -> Failure {
         ChangeError::Pending(_, at) => Failure::usage(
             message,
             format!(
-                "it starts to encrypt at {}; it can be retired after a later key has replaced it",
+                "it starts to encrypt at {}; `swarmmq keys rotate` with an earlier time overrules it",
                 parse::rfc3339(at)
             ),
         ),
-        ChangeError::AnotherPending(_) => {
-            Failure::usage(message, "wait until that key encrypts, or give a longer --activates-in")
-        }
         ChangeError::AnotherCluster | ChangeError::Conflict(_) => Failure::usage(
             message,
             "rotate in one keyring only, and copy the key to the others with `swarmmq keys export` and `swarmmq keys import`",
