@@ -181,8 +181,7 @@ impl ClientKeyring {
         Ok((keys.checked().map_err(ChangeError::Keyring)?, id))
     }
 
-    /// Copy without payload key `id`. This keyring can then never decrypt messages encrypted with
-    /// it.
+    /// Copy without payload key `id`. This keyring can then no longer decrypt its messages.
     ///
     /// Fails if the key does not exist, encrypts now, or is going to.
     pub fn retired(&self, now: WallTime, id: KeyId) -> Result<Self, ChangeError> {
@@ -230,9 +229,14 @@ impl ClientKeyring {
     /// Copy with the payload keys of `text`, which [`ClientKeyring::export`] wrote for a keyring of
     /// the same cluster.
     ///
-    /// Fails without adding any key if one of them has the number of a different key in this
-    /// keyring.
-    pub fn imported(&self, text: &str) -> Result<(Self, Imported), ChangeError> {
+    /// * `takes_retired`: also adds keys that this keyring has retired.
+    /// * Fails without adding any key if one of them has the number of a different key in this
+    ///   keyring.
+    pub fn imported(
+        &self,
+        text: &str,
+        takes_retired: bool,
+    ) -> Result<(Self, Imported), ChangeError> {
         let malformed = |error: toml::de::Error| {
             malformed(text.as_bytes(), error.span().map_or(0, |span| span.start))
         };
@@ -251,8 +255,9 @@ impl ClientKeyring {
             match keys.payload.get(&id) {
                 Some(held) if held.secret.bytes() == key.secret.bytes() => imported.known.push(id),
                 Some(_) => return Err(ChangeError::Conflict(id)),
-                None if keys.retired.contains(&id) => imported.retired.push(id),
+                None if keys.retired.contains(&id) && !takes_retired => imported.retired.push(id),
                 None => {
+                    keys.retired.remove(&id);
                     keys.payload.insert(id, key);
                     imported.added.push(id);
                 }
@@ -262,11 +267,15 @@ impl ClientKeyring {
     }
 
     /// Imports payload keys from a file, like [`ClientKeyring::imported`].
-    pub fn imported_from(&self, path: &Path) -> Result<(Self, Imported), ChangeError> {
+    pub fn imported_from(
+        &self,
+        path: &Path,
+        takes_retired: bool,
+    ) -> Result<(Self, Imported), ChangeError> {
         let bytes = read(path).map_err(ChangeError::File)?;
         let text = std::str::from_utf8(&bytes)
             .map_err(|error| ChangeError::Export(malformed(&bytes, error.valid_up_to())))?;
-        self.imported(text)
+        self.imported(text, takes_retired)
     }
 
     /// Value that identifies the cluster of an export without revealing a key.
@@ -491,23 +500,24 @@ mod tests {
         for secret in ["a0", "a1", "a2", "a3"] {
             assert!(!text.contains(&secret.repeat(32)), "only the keys that were asked for");
         }
-        let (after, imported) = second.imported(&text).unwrap();
+        let (after, imported) = second.imported(&text, false).unwrap();
         let expected = Imported { added: vec![KeyId(3)], known: vec![KeyId(2)], retired: vec![] };
         assert_eq!(imported, expected);
         assert_eq!(after.to_text(), first.to_text());
 
-        let (_, imported) = after.retired(at(50), KeyId(2)).unwrap().imported(&text).unwrap();
+        let (_, imported) =
+            after.retired(at(50), KeyId(2)).unwrap().imported(&text, false).unwrap();
         assert_eq!((imported.retired, imported.known), (vec![KeyId(2)], vec![KeyId(3)]));
 
         let apart = rotated(&example(), 10, 20, 9);
-        assert_eq!(apart.imported(&text).unwrap_err(), ChangeError::Conflict(KeyId(2)));
+        assert_eq!(apart.imported(&text, false).unwrap_err(), ChangeError::Conflict(KeyId(2)));
         let mut next = 0xc0;
         let other_cluster = ClientKeyring::generate(BEGINNING, &mut |out| {
             out.fill(next);
             next += 1;
         });
         assert_eq!(
-            other_cluster.unwrap().imported(&text).unwrap_err(),
+            other_cluster.unwrap().imported(&text, false).unwrap_err(),
             ChangeError::AnotherCluster
         );
         assert_eq!(first.export(&[KeyId(9)]).unwrap_err(), ChangeError::NoSuchKey(KeyId(9)));
@@ -525,7 +535,7 @@ mod tests {
             ("key = \"ee", "kez = \"ee".into()),
         ] {
             assert!(text.contains(from), "{from}");
-            let error = example().imported(&text.replacen(from, &to, 1)).unwrap_err();
+            let error = example().imported(&text.replacen(from, &to, 1), false).unwrap_err();
             assert!(matches!(error, ChangeError::Export(_)), "{error:?}");
             assert!(!format!("{error} {error:?}").contains("eeee"), "{error}");
         }

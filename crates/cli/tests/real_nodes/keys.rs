@@ -179,8 +179,8 @@ fn keyrings_change_atomically_and_refuse_steps_that_would_lose_messages() {
     assert_eq!(fs::metadata(dev.path("two")).unwrap().permissions().mode() & 0o777, 0o600);
     fails_as_json(&keys(&["export", "--out", "two"]), 7, "local_data", &["never overwritten"]);
     let imported = last(&copy(&["import", "two"]));
-    assert_eq!(imported, json!({"added": [2], "known": [], "retired": []}));
-    assert_eq!(last(&copy(&["import", "two"])), json!({"added": [], "known": [2], "retired": []}));
+    assert_eq!(imported, json!({"added": [2], "known": []}));
+    assert_eq!(last(&copy(&["import", "two"])), json!({"added": [], "known": [2]}));
     let text = |path: &str| fs::read_to_string(dev.path(path)).unwrap();
     assert_eq!(text("copy.keyring"), text("here/client.keyring"), "now they are the same again");
     let foreign = ["keys", "import", "two", "--json", "--keyring", "elsewhere/client.keyring"];
@@ -210,6 +210,12 @@ fn keyrings_change_atomically_and_refuse_steps_that_would_lose_messages() {
         json!(3),
         "no number is given twice"
     );
+
+    ok(&copy(&["export", "--out", "both"]));
+    fails_as_json(&keys(&["import", "both"]), 1, "key_retired", &["keys [1]", "--retired"]);
+    assert_eq!(last(&keys(&["import", "both", "--retired"])), json!({"added": [1], "known": [2]}));
+    let listed = last(&keys(&["ls"]));
+    assert_eq!((&listed["encrypts"], &listed["retired"]), (&json!(3), &json!([])));
 
     let missing = dev.run(&["keys", "rotate", "--json", "--keyring", "nowhere"]);
     fails_as_json(&missing, 2, "usage", &["nowhere"]);

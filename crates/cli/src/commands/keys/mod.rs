@@ -111,6 +111,9 @@ pub(crate) enum KeysCommand {
     Import {
         /// File to import
         file: PathBuf,
+        /// Also add keys that were retired in this keyring
+        #[arg(long)]
+        retired: bool,
     },
     /// Replace the keys that nodes share with clients and with each other, step by step
     #[command(subcommand)]
@@ -133,7 +136,7 @@ pub(crate) fn run(command: &KeysCommand, target: &Target, as_json: bool) -> Outc
             retire(target, id.map(KeyId), *older_than, (*force, *consent), as_json)
         }
         KeysCommand::Export { id, out } => export(target, id, out, as_json),
-        KeysCommand::Import { file } => import(target, file, as_json),
+        KeysCommand::Import { file, retired } => import(target, file, *retired, as_json),
         KeysCommand::Node(command) => node::run(command, as_json),
         KeysCommand::Sync { file } => sync(target, file, as_json),
     }
@@ -375,24 +378,29 @@ fn export(target: &Target, ids: &[u32], out: &Path, as_json: bool) -> Outcomes<u
     Ok(0)
 }
 
-fn import(target: &Target, file: &Path, as_json: bool) -> Outcomes<u8> {
+fn import(target: &Target, file: &Path, takes_retired: bool, as_json: bool) -> Outcomes<u8> {
     let edit = Edit::of_client(&target.keyring_path()?)?;
-    let (keyring, imported) = edit.keyring.imported_from(file).map_err(refused)?;
+    let (keyring, imported) = edit.keyring.imported_from(file, takes_retired).map_err(refused)?;
     let numbers = |ids: &[KeyId]| ids.iter().map(|id| id.0).collect::<Vec<_>>();
     if !imported.added.is_empty() {
         edit.finish(&keyring.to_text())?;
     }
     let Imported { added, known, retired } = &imported;
     let (added, known, retired) = (numbers(added), numbers(known), numbers(retired));
+    if !retired.is_empty() {
+        return Err(Failure::new(
+            1,
+            "key_retired",
+            format!(
+                "keys {retired:?} were retired in this keyring and were not added; added {added:?}"
+            ),
+            "if messages still need them, run the command again with --retired",
+        ));
+    }
     if as_json {
-        print(&json!({"added": added, "known": known, "retired": retired}));
+        print(&json!({"added": added, "known": known}));
     } else {
         print_line(format!("added {added:?}, known {known:?}"));
-        if !retired.is_empty() {
-            note(format!(
-                "keys {retired:?} were retired in this keyring before and were not added"
-            ));
-        }
     }
     Ok(0)
 }
