@@ -38,6 +38,9 @@ use crate::{
 const READ_BYTES: usize = 128 << 10;
 /// How long one address of a name may be silent before the next one is tried as well (RFC 8305, 5).
 const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
+/// How long a known address waits for the lookup of its name, which mostly yields the same one and
+/// saves a second connection (RFC 8305, 3).
+const LOOKUP_HEAD_START: Duration = Duration::from_millis(50);
 
 /// First two bytes of a TLS alert (RFC 8446, 5.1). A TLS port answers plain text with them. No
 /// frame starts with them.
@@ -91,7 +94,10 @@ impl Access {
     /// Takes over the IP addresses in `leaders`.
     pub(crate) fn update_ips(&mut self, leaders: &Leaders) {
         let located = leaders.nodes.iter().filter_map(|(node, server)| {
-            let (_, ip) = leaders.ips.iter().find(|(other, _)| other == node)?;
+            let Some((_, ip)) = leaders.ips.iter().find(|(other, _)| other == node) else {
+                // A node does not list its own address.
+                return Some((server.clone(), *self.present.get(server)?));
+            };
             let port = server.rsplit_once(':')?.1.parse().ok()?;
             Some((server.clone(), SocketAddr::new(*ip, port)))
         });
@@ -151,6 +157,44 @@ impl Access {
             // The name resolved to an address outside of loopback.
             Security::InsecurePlaintext => Err(not_on_loopback(server)),
         }
+    }
+}
+
+/// Opens a connection with `over`, by the addresses of a name or by the `present` one of its node.
+///
+/// Either can be wrong: the name may be stale or its server silent, and the address may be one of
+/// the cluster's private network. So neither waits for the other.
+async fn reach<T, E, F: Future<Output = Result<T, E>>>(
+    lookup: impl Future<Output = io::Result<VecDeque<SocketAddr>>>,
+    present: Option<SocketAddr>,
+    over: impl Fn(io::Result<TcpStream>) -> F,
+) -> Result<T, E> {
+    let mut lookup = pin!(lookup);
+    let early = timeout(LOOKUP_HEAD_START, &mut lookup).await.ok();
+    let is_named = |present: &SocketAddr| early.iter().flatten().flatten().any(|it| it == present);
+    let present = present.filter(|present| !is_named(present));
+    let by_name = async {
+        let resolved = match early {
+            Some(resolved) => resolved,
+            None => lookup.await,
+        };
+        over(async { dial(resolved?).await }.await).await
+    };
+    let Some(present) = present else { return by_name.await };
+    let by_ip = async {
+        let socket = timeout(NEXT_ADDRESS_AFTER, TcpStream::connect(present)).await.ok()?;
+        over(socket).await.ok()
+    };
+    let (mut by_name, mut by_ip) = (pin!(by_name), pin!(by_ip));
+    tokio::select! {
+        opened = &mut by_name => match opened {
+            Ok(opened) => Ok(opened),
+            Err(error) => by_ip.await.ok_or(error),
+        },
+        opened = &mut by_ip => match opened {
+            Some(opened) => Ok(opened),
+            None => by_name.await,
+        },
     }
 }
 
@@ -237,35 +281,14 @@ impl Connection {
             let opening = Self::authenticate(&server, stream, &access, clock);
             return timeout_at(deadline, opening).await.map_err(late)?;
         }
-        let over = async |socket: io::Result<TcpStream>| {
+        let (server, access) = (&server, &access);
+        let over = |socket: io::Result<TcpStream>| async move {
             let socket = socket.map_err(failed)?;
             socket.set_nodelay(true)?;
-            Self::authenticate(&server, access.secure(&server, socket)?, &access, clock).await
+            Self::authenticate(server, access.secure(server, socket)?, access, clock).await
         };
-        let opening = async {
-            let resolved = lookup_host(&server).await.map(VecDeque::from_iter);
-            let is_new =
-                |present: &&SocketAddr| !resolved.iter().flatten().any(|it| it == *present);
-            let present = access.present.get(&server).filter(is_new);
-            let by_name = async { over(async { dial(resolved?).await }.await).await };
-            let Some(present) = present else { return by_name.await };
-            // The name may be stale, or the address may be one of the cluster's private network.
-            let by_ip = async {
-                let socket = timeout(NEXT_ADDRESS_AFTER, TcpStream::connect(present)).await.ok()?;
-                over(socket).await.ok()
-            };
-            let (mut by_name, mut by_ip) = (pin!(by_name), pin!(by_ip));
-            tokio::select! {
-                opened = &mut by_name => match opened {
-                    Ok(opened) => Ok(opened),
-                    Err(error) => by_ip.await.ok_or(error),
-                },
-                opened = &mut by_ip => match opened {
-                    Some(opened) => Ok(opened),
-                    None => by_name.await,
-                },
-            }
-        };
+        let lookup = async { lookup_host(server).await.map(VecDeque::from_iter) };
+        let opening = reach(lookup, access.present.get(server).copied(), over);
         timeout_at(deadline, opening).await.map_err(late)?
     }
 
@@ -470,4 +493,18 @@ fn refusal(error: HandshakeError) -> ConnectError {
         code,
         message,
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_known_address_is_dialled_while_the_name_server_is_silent() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let present = listener.local_addr().unwrap();
+        let reached =
+            reach(std::future::pending(), Some(present), |socket| async { socket?.peer_addr() });
+        assert_eq!(timeout(Duration::from_secs(60), reached).await.unwrap().unwrap(), present);
+    }
 }
