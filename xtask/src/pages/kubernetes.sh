@@ -39,7 +39,9 @@ prepare_machine() {
     [[ ! -e /proc/sys/${setting%=*} ]] || mount --bind "$file" "/proc/sys/${setting%=*}"
   done
   hostname kubernetes
-  ip link add cni0 up type bridge
+  # A bridge without an address of its own takes that of a pod. When that pod goes, the others send
+  # their DNS queries to an address that is gone.
+  ip link add cni0 up address 02:00:0a:63:00:01 type bridge
   ip address add $gateway/24 dev cni0
   ip route add default dev eth0
   echo "nameserver $gateway" >/etc/resolv.conf

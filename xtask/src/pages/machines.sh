@@ -143,7 +143,7 @@ inside() {
   make_root "$operator" operator
   mount --bind /proc "$operator/proc"
   ip link set lo up
-  ip link add br0 up type bridge
+  ip link add br0 up address 02:00:0a:00:00:64 type bridge
   ip address add 10.0.0.100/24 dev br0
 
   local host number=0 code=0
