@@ -544,8 +544,8 @@ enum OpenResult {
 }
 
 impl Keys {
-    /// * `since`: when the message had its first turn. An earlier check of the keyring file does not
-    ///   count: an operator may have added the key and put the message back since.
+    /// * `since`: when the message had its first turn. An earlier check of the keyring file does
+    ///   not count: an operator may have added the key and put the message back since.
     fn check(
         &mut self,
         (since, now): (Instant, Instant),
