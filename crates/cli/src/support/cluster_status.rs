@@ -6,7 +6,7 @@ use swarmmq_admin::{
     response::AdminResponse,
     status::{self, ClusterState, StatusReport},
 };
-use swarmmq_client::{Error, SwarmMq};
+use swarmmq_client::{ConnectionState, Error, SwarmMq};
 use swarmmq_protocol::error::Code;
 
 use super::output::{Failure, print_line, table};
@@ -199,6 +199,10 @@ impl Status {
 pub(crate) async fn problem(client: &SwarmMq) -> String {
     if let Some(error) = client.keyring_state().await.ok().and_then(|state| state.rejected) {
         return format!("the cluster rejects this client: {error}");
+    }
+    // Before the request, which would wait for the next connection and report on that one.
+    if client.connection_state() == ConnectionState::Disconnected {
+        return "the connection is lost, and no server has accepted a new one".to_owned();
     }
     match client.admin(AdminRequest::Status).await {
         Ok(Some(AdminResponse::Status(report))) => match report.problems.first() {

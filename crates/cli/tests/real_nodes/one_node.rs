@@ -533,3 +533,18 @@ fn a_worker_whose_reader_leaves_ends_and_keeps_the_messages() {
     let dead = last(&dev.run(&["dlq", "ls", "jobs", "--json"]));
     assert_eq!(dead["messages"], 0, "{dead}");
 }
+
+#[test]
+fn a_sender_that_waits_names_its_lost_connection() {
+    let dev = Dev::up();
+    let mut send = dev.command(&["send", "jobs", "-"]);
+    let mut send = Running(send.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
+    let mut input = send.0.stdin.take().unwrap();
+    writeln!(input, "first").unwrap();
+    ok(&dev.run(&["recv", "jobs", "-n", "1"]));
+    signal(dev.pid(), Signal::KILL);
+    writeln!(input, "second").unwrap();
+    let mut notes = BufReader::new(send.0.stderr.take().unwrap()).lines().map(Result::unwrap);
+    let waiting = notes.find(|note| note.starts_with("waiting")).unwrap();
+    assert!(waiting.contains("the connection is lost"), "{waiting}");
+}
