@@ -229,11 +229,14 @@ impl ClientKeyring {
     /// Copy with the payload keys of `text`, which [`ClientKeyring::export`] wrote for a keyring of
     /// the same cluster.
     ///
+    /// * A key that arrives after its time is active from `now` on, because until then this keyring
+    ///   encrypted with an earlier one.
     /// * `takes_retired`: also adds keys that this keyring has retired.
     /// * Fails without adding any key if one of them has the number of a different key in this
     ///   keyring.
     pub fn imported(
         &self,
+        now: WallTime,
         text: &str,
         takes_retired: bool,
     ) -> Result<(Self, Imported), ChangeError> {
@@ -251,12 +254,15 @@ impl ClientKeyring {
         }
         let mut keys = self.keys().clone();
         let mut imported = Imported::default();
-        for (id, key) in RawPayloadKey::all(raw.payload_keys).map_err(ChangeError::Export)? {
+        for (id, mut key) in RawPayloadKey::all(raw.payload_keys).map_err(ChangeError::Export)? {
             match keys.payload.get(&id) {
                 Some(held) if held.secret.bytes() == key.secret.bytes() => imported.known.push(id),
                 Some(_) => return Err(ChangeError::Conflict(id)),
                 None if keys.retired.contains(&id) && !takes_retired => imported.retired.push(id),
                 None => {
+                    if id > self.sealing_key(now) {
+                        key.activates_at = key.activates_at.map(|at| at.max(now));
+                    }
                     keys.retired.remove(&id);
                     keys.payload.insert(id, key);
                     imported.added.push(id);
@@ -269,13 +275,14 @@ impl ClientKeyring {
     /// Imports payload keys from a file, like [`ClientKeyring::imported`].
     pub fn imported_from(
         &self,
+        now: WallTime,
         path: &Path,
         takes_retired: bool,
     ) -> Result<(Self, Imported), ChangeError> {
         let bytes = read(path).map_err(ChangeError::File)?;
         let text = std::str::from_utf8(&bytes)
             .map_err(|error| ChangeError::Export(malformed(&bytes, error.valid_up_to())))?;
-        self.imported(text, takes_retired)
+        self.imported(now, text, takes_retired)
     }
 
     /// Value that identifies the cluster of an export without revealing a key.
@@ -500,27 +507,38 @@ mod tests {
         for secret in ["a0", "a1", "a2", "a3"] {
             assert!(!text.contains(&secret.repeat(32)), "only the keys that were asked for");
         }
-        let (after, imported) = second.imported(&text, false).unwrap();
+        let (after, imported) = second.imported(at(35), &text, false).unwrap();
         let expected = Imported { added: vec![KeyId(3)], known: vec![KeyId(2)], retired: vec![] };
         assert_eq!(imported, expected);
         assert_eq!(after.to_text(), first.to_text());
 
         let (_, imported) =
-            after.retired(at(50), KeyId(2)).unwrap().imported(&text, false).unwrap();
+            after.retired(at(50), KeyId(2)).unwrap().imported(at(35), &text, false).unwrap();
         assert_eq!((imported.retired, imported.known), (vec![KeyId(2)], vec![KeyId(3)]));
 
         let apart = rotated(&example(), 10, 20, 9);
-        assert_eq!(apart.imported(&text, false).unwrap_err(), ChangeError::Conflict(KeyId(2)));
+        assert_eq!(
+            apart.imported(at(35), &text, false).unwrap_err(),
+            ChangeError::Conflict(KeyId(2))
+        );
         let mut next = 0xc0;
         let other_cluster = ClientKeyring::generate(BEGINNING, &mut |out| {
             out.fill(next);
             next += 1;
         });
         assert_eq!(
-            other_cluster.unwrap().imported(&text, false).unwrap_err(),
+            other_cluster.unwrap().imported(at(35), &text, false).unwrap_err(),
             ChangeError::AnotherCluster
         );
         assert_eq!(first.export(&[KeyId(9)]).unwrap_err(), ChangeError::NoSuchKey(KeyId(9)));
+    }
+
+    #[test]
+    fn a_key_that_is_imported_late_replaces_its_predecessor_only_then() {
+        let text = rotated(&example(), 10, 20, 1).export(&[KeyId(2)]).unwrap();
+        let (late, _) = example().imported(at(500), &text, false).unwrap();
+        assert_eq!(late.sealing_key(at(500)), KeyId(2));
+        assert_eq!(late.replaced_at(KeyId(1), at(501)), Some(at(500)));
     }
 
     #[test]
@@ -535,7 +553,8 @@ mod tests {
             ("key = \"ee", "kez = \"ee".into()),
         ] {
             assert!(text.contains(from), "{from}");
-            let error = example().imported(&text.replacen(from, &to, 1), false).unwrap_err();
+            let error =
+                example().imported(at(35), &text.replacen(from, &to, 1), false).unwrap_err();
             assert!(matches!(error, ChangeError::Export(_)), "{error:?}");
             assert!(!format!("{error} {error:?}").contains("eeee"), "{error}");
         }

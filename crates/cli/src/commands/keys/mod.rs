@@ -380,7 +380,8 @@ fn export(target: &Target, ids: &[u32], out: &Path, as_json: bool) -> Outcomes<u
 
 fn import(target: &Target, file: &Path, takes_retired: bool, as_json: bool) -> Outcomes<u8> {
     let edit = Edit::of_client(&target.keyring_path()?)?;
-    let (keyring, imported) = edit.keyring.imported_from(file, takes_retired).map_err(refused)?;
+    let (keyring, imported) =
+        edit.keyring.imported_from(parse::now(), file, takes_retired).map_err(refused)?;
     let numbers = |ids: &[KeyId]| ids.iter().map(|id| id.0).collect::<Vec<_>>();
     if !imported.added.is_empty() {
         edit.finish(&keyring.to_text())?;
