@@ -244,7 +244,10 @@ impl Jobs<'_> {
             line.push(b'\n');
             self.output.write(line);
         }
-        let Report { id, attempt, failure, acknowledged, .. } = report;
+        let Report { id, attempt, failure, acknowledged, result, .. } = report;
+        if result == Outcome::GivenBack {
+            note(format!("message {id}: its job was stopped; it stays in the group"));
+        }
         self.tally.done += u64::from(failure.is_some() || acknowledged.is_some());
         if let Some(how) = failure {
             note(format!(

@@ -82,23 +82,23 @@ pub(crate) struct RecvArgs {
     #[arg(long, value_name = "TIME", default_value = "10s", requires = "exec", value_parser = parse::duration)]
     grace: Duration,
     /// Stop a command that runs for longer than this; it counts as a failed attempt
-    #[arg(long, value_name = "TIME", requires = "exec", value_parser = job_timeout)]
+    #[arg(long, value_name = "TIME", requires = "exec", value_parser = time_limit)]
     job_timeout: Option<Duration>,
     /// How long to wait for a missing payload key before messages that need it are dead-lettered
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse::duration)]
     key_patience: Duration,
     /// End after this time, with exit code 8 if that is before N messages
-    #[arg(long, value_name = "S", value_parser = parse::duration)]
+    #[arg(long, value_name = "S", value_parser = time_limit)]
     timeout: Option<Duration>,
     /// End when no message has arrived for this time, e.g. after the backlog
-    #[arg(long, value_name = "TIME", conflicts_with = "peek", value_parser = parse::duration)]
+    #[arg(long, value_name = "TIME", conflicts_with = "peek", value_parser = time_limit)]
     idle_timeout: Option<Duration>,
 }
 
-fn job_timeout(text: &str) -> Result<Duration, String> {
+fn time_limit(text: &str) -> Result<Duration, String> {
     let timeout = parse::duration(text)?;
     if timeout.is_zero() {
-        return Err("0 would stop every command; for no limit, omit --job-timeout".to_owned());
+        return Err("0 leaves no time for anything; for no limit, omit this option".to_owned());
     }
     Ok(timeout)
 }
@@ -261,6 +261,8 @@ async fn receive(
     let in_time = tokio::time::timeout(CLOSE_TIME_MAX, consumer.close()).await.is_ok();
     // Closing takes a round trip, so it also exposes a node that has only just fallen silent.
     let was_heard = in_time && client.connection_state() == at_end;
+    let missing_key =
+        client.keyring_state().await.ok().and_then(|state| state.missing.first().copied());
     client.close().await;
     if tally.acks.failed() > 0 {
         note(format!(
@@ -268,7 +270,16 @@ async fn receive(
             tally.acks.failed()
         ));
     }
-    conclude(args, result?, tally, cut_off(at_end, was_heard))
+    conclude(args, result?, tally, cut_off(at_end, was_heard).or(missing_key.map(lacks_key)))
+}
+
+fn lacks_key(key: KeyId) -> Failure {
+    Failure::new(
+        4,
+        "cannot_open",
+        format!("messages were left in the group: they need payload key {}", key.0),
+        "add it with `swarmmq keys import`; they are delivered again within 10 s",
+    )
 }
 
 /// Why messages may have been waiting when `recv` ended. `None`: the connection worked.
@@ -288,7 +299,9 @@ fn cut_off(state: ConnectionState, was_heard: bool) -> Option<Failure> {
 }
 
 /// Derives the exit code or failure from the reason for the end and the outcomes.
-fn conclude(args: &RecvArgs, end: End, tally: Tally, cut_off: Option<Failure>) -> Outcomes<u8> {
+///
+/// * `left`: why messages may be left, although none arrived.
+fn conclude(args: &RecvArgs, end: End, tally: Tally, mut left: Option<Failure>) -> Outcomes<u8> {
     let Tally { done, acks, unopened, failed, first_failed } = tally;
     let seen = done + unopened.count;
     if let Some(failure) = acks.into_error().map(Failure::from).or(unopened.into_failure(seen)) {
@@ -299,6 +312,10 @@ fn conclude(args: &RecvArgs, end: End, tally: Tally, cut_off: Option<Failure>) -
             false,
             format!("interrupted after {}", addresses::messages(done)),
         ));
+    }
+    // Jobs are stopped when access is taken away, which is no failure of their command.
+    if let Some(refused) = left.take_if(|it| it.exit == 4 && first_failed.is_some()) {
+        return Err(refused);
     }
     if let Some(first) = first_failed {
         return Err(Failure::new(
@@ -318,8 +335,8 @@ fn conclude(args: &RecvArgs, end: End, tally: Tally, cut_off: Option<Failure>) -
             format!("{done} of {number} messages were processed in time"),
             "use a longer --timeout, or check the backlog with `swarmmq address ls --sort messages`",
         )
-        .because(cut_off.as_ref().map(|failure| failure.message.as_str()))),
-        (End::TimeOut | End::Idle, None) => cut_off.map_or(Ok(0), Err),
+        .because(left.as_ref().map(|failure| failure.message.as_str()))),
+        (End::TimeOut | End::Idle, None) => left.map_or(Ok(0), Err),
         (End::ReaderLeft, Some(number)) if done < number => Err(Failure::new(
             1,
             "output_closed",
