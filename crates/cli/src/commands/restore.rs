@@ -228,10 +228,16 @@ struct Stored {
 }
 
 impl Stored {
-    /// Reads the address, and its dead letters unless those are the `source`.
-    async fn read(&mut self, client: &SwarmMq, source: &Address) -> Outcomes<()> {
+    /// Reads the address and its dead letters. If those are the `source`, one that is there says
+    /// nothing about another group's letter of the same message: only `follows_moves` reads them.
+    async fn read(
+        &mut self,
+        client: &SwarmMq,
+        source: &Address,
+        follows_moves: bool,
+    ) -> Outcomes<()> {
         let name = &self.address;
-        let dead = name.dead_letter().filter(|dead| dead != source);
+        let dead = name.dead_letter().filter(|dead| dead != source || follows_moves);
         for address in [name].into_iter().chain(&dead) {
             let mut peeking = match client.peek_pages(address.as_str(), None, usize::MAX).await {
                 Err(Error::Failed { code: Code::NoSuchAddress, .. }) if address != name => continue,
@@ -389,7 +395,7 @@ impl Source<'_> {
         let mut duplicates = self.publish_all(client, purpose).await?;
         if !duplicates.is_empty() {
             // A message of this run is a duplicate too if its first response was lost.
-            self.present.read(client, self.address).await?;
+            self.present.read(client, self.address, self.follows_moves).await?;
             duplicates.retain(|(_, receipt)| !self.present.ids.contains_key(&receipt.id));
         }
         let (there, gone): (Vec<_>, Vec<_>) =
@@ -444,12 +450,12 @@ async fn restore_address(
     let mut present = Stored { address: name.clone(), routing, ids, dedup_hashes };
     let (mut is_in_use, mut follows_moves, mut readers) = (false, false, Vec::new());
     if args.append {
-        present.read(&client, address).await?;
         let info = info_of(&client, name).await?;
         warn_of_order(address, order, &info);
         is_in_use = !is_unfinished(&info.settings);
         // What a deletion has taken cannot have moved since.
         follows_moves = point.undone.is_none() && groups.len().max(info.groups.len()) <= 1;
+        present.read(&client, address, follows_moves).await?;
         readers.extend(info.groups.iter().map(|group| group.name.to_string()));
     }
     let (group, omits_settled) = (args.group.as_ref(), is_in_use);

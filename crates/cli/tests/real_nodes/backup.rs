@@ -392,6 +392,22 @@ fn the_messages_of_a_group_are_restored_in_its_order_after_a_redrive() {
 }
 
 #[test]
+fn a_dead_letter_that_is_there_again_after_a_redrive_is_not_appended() {
+    let dev = Dev::up();
+    json(&dev, "address create orders --attempts 1");
+    send(&dev, 0..1);
+    run(&dev, "recv orders -n 1 --exec false");
+    json(&dev, "backup create --to backups");
+    let at = moment();
+    json(&dev, "dlq redrive orders");
+    run(&dev, "recv orders -n 1 --exec false");
+    json(&dev, "backup create --to backups");
+    let restore = "restore --from backups --address orders.dlq --as orders --append";
+    let added = json(&dev, &format!("{restore} --at {at}"));
+    assert_eq!([&added["messages"], &added["present"]], [0, 1]);
+}
+
+#[test]
 fn forged_replaced_and_missing_manifests_are_noticed() {
     let dev = Dev::up_with(1, &["--shards", "2"]);
     json(&dev, "access add backups --allow admin:* --out backups.keyring");
