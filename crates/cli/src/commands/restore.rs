@@ -552,9 +552,9 @@ fn warn_of_kept(undone: &Undone, group: &GroupName, present: u64) {
 fn warn_of_dead_letters(point: &RestorePoint<'_>, address: &Address) {
     let is_removal =
         point.undone.as_ref().is_some_and(|it| it.cause == DeletionCause::AddressRemoval);
-    if let Some(dead) = address.dead_letter().filter(|_| is_removal) {
+    if let Some(dead) = address.dead_letter().filter(|dead| is_removal && dead != address) {
         note(format!(
-            "this leaves out dead letters that were removed with {address}; `--before-deletion --address {dead}` restores them"
+            "if {address} had dead letters, this leaves them out; `--before-deletion --address {dead}` restores them"
         ));
     }
 }
