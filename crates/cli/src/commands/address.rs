@@ -106,7 +106,7 @@ pub(crate) struct SettingArgs {
     #[arg(long, value_parser = parse::bytes)]
     backlog_bytes: Option<u64>,
     /// Time for which a deduplication key is remembered: 1s to 30d, at first 24h
-    #[arg(long, value_parser = parse::duration)]
+    #[arg(long, value_parser = parse::retention)]
     dedup_window: Option<Duration>,
 }
 

@@ -535,6 +535,13 @@ fn a_worker_whose_reader_leaves_ends_and_keeps_the_messages() {
 }
 
 #[test]
+fn a_deduplication_window_needs_its_unit() {
+    let refused = Dev::nothing().run(&["address", "set", "a", "--dedup-window", "2"]);
+    assert!(errors(&refused).contains("needs a unit"), "{refused:?}");
+    exits(&refused, 2);
+}
+
+#[test]
 fn a_sender_that_waits_names_its_lost_connection() {
     let dev = Dev::up();
     let mut send = dev.command(&["send", "jobs", "-"]);
