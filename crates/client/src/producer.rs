@@ -89,7 +89,8 @@ impl Message {
     ///
     /// This makes an outbox safe. A process that crashed after sending, but before recording that,
     /// can send again without storing the message twice. If the order of the address is `key`,
-    /// messages with the same `dedup_key` need the same key. Nodes see only a keyed hash.
+    /// messages with the same `dedup_key` need the same key. It must be unique in the whole
+    /// address, also across keys. Nodes see only a keyed hash.
     ///
     /// ```
     /// # use swarmmq_client::Message;

@@ -48,7 +48,8 @@ pub(crate) struct SendArgs {
     #[arg(long = "header", value_name = "NAME=VALUE", value_parser = parse::header)]
     headers: Vec<(String, String)>,
     /// Store the message only if none with this ID was sent to the address in its --dedup-window.
-    /// With order `key`, IDs are compared among messages of the same --key
+    /// Give different messages different IDs, also under other keys, and a repetition the same
+    /// --key
     #[arg(long, value_name = "ID")]
     dedup_key: Option<String>,
     /// Let the nodes record each step of the message, for `swarmmq trace`
