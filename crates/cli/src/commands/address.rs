@@ -434,8 +434,7 @@ pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool
         }
         (AddressCommand::Rm { dry_run, consent, .. }, Some(address)) => {
             let dead = dead_letter_count(&client, &address).await?;
-            let target =
-                format!("{address} with {{}}, its groups and {}", counted(dead, "dead letter"));
+            let target = removed_with(&address, dead);
             let request =
                 |dry_run| AdminRequest::AddressRemove { address: address.clone(), dry_run };
             let line = json!({"address": address.as_str(), "dead_letters": dead});
@@ -457,6 +456,15 @@ pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool
     }
     client.close().await;
     Ok(0)
+}
+
+/// What `address rm` deletes. `{}` stands for the number of messages.
+fn removed_with(address: &Address, dead_letters: u64) -> String {
+    if address.is_dead_letter() {
+        format!("{address} with {{}}, all of them dead letters, and its groups")
+    } else {
+        format!("{address} with {{}}, its groups and {}", counted(dead_letters, "dead letter"))
+    }
 }
 
 #[cfg(test)]

@@ -207,7 +207,7 @@ async fn create(
     if matches!(start, Some(StartAt::Oldest)) && waits_for(client, address, group).await? == Some(0)
     {
         note(
-            "no earlier messages are left: an address deletes messages that all its groups have settled, unless it has a --min-age",
+            "no earlier messages are left: they were purged or redriven, or all groups have settled them and no --min-age kept them",
         );
     }
     Ok(())

@@ -38,6 +38,7 @@ fn commands_that_delete_say_how_much_and_ask_on_a_terminal() {
     for (line, prompt) in [
         ("address purge a", "3 messages"),
         ("address rm a", "3 messages, its groups and 2 dead letters"),
+        ("address rm a.dlq", "2 messages, all of them dead letters"),
         ("group rm a default", "3 messages"),
         ("group seek a default --to end --discard", "skip 3 messages"),
         ("dlq purge a", "2 dead letters"),
