@@ -281,7 +281,7 @@ async fn a_message_with_a_missing_key_is_redelivered_without_blocking_others() {
 async fn a_message_is_dead_lettered_if_its_key_is_missing_after_key_patience() {
     let node = FakeNode::start().await;
     let file = File::new("missing", &keyring(1));
-    let patience = Duration::from_millis(400);
+    let patience = Duration::from_millis(300);
     let (client, mut peer, mut consumer, subscription) =
         consume(file.options(&node), patience, &node).await;
     // The fake node redelivers at once, whatever delay the client asks for. Only the patience ends
