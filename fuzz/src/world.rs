@@ -39,6 +39,8 @@ pub fn config() -> Config {
         founder: true,
         open_join: true,
         initial_nodes: Vec::new(),
+        zone: None,
+        weight: swarmmq_admin::placement::WEIGHT,
         formats: swarmmq_admin::format::Formats::THIS_BUILD,
         replicas: 1,
         roles: 7,

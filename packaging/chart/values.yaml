@@ -25,7 +25,8 @@ log: info
 # User and group of the process and its files. null: the platform chooses, as OpenShift does.
 userId: 10001
 
-# Nodes are spread over machines and zones where possible.
+# Nodes are spread over machines and zones where possible. From Kubernetes 1.35 on they learn their
+# zone from this label; before, write it into their directories: `--hosts NAME=ZONE,...`.
 zoneLabel: topology.kubernetes.io/zone
 nodeSelector: {}
 tolerations: []

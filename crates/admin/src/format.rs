@@ -12,6 +12,9 @@ use bytes::{BufMut, BytesMut};
 
 use swarmmq_protocol::codec::{DecodeError, Reader};
 
+/// The format after that of release 0.1. It has zones, and leaders that the catalog assigns.
+pub const V2: u8 = 2;
+
 /// The formats that a build reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Formats {
@@ -23,7 +26,7 @@ pub struct Formats {
 
 impl Formats {
     /// Formats of this build.
-    pub const THIS_BUILD: Self = Self { oldest: 1, newest: 1 };
+    pub const THIS_BUILD: Self = Self { oldest: 1, newest: 2 };
 
     /// Whether the build can be a member of a cluster that writes `format`.
     pub fn include(self, format: u8) -> bool {

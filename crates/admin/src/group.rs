@@ -340,7 +340,7 @@ pub fn size(bytes: u64) -> String {
 }
 
 /// Formats a number with separators: `1,204,311`.
-fn grouped(number: u64) -> String {
+pub fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut out = String::new();
     for (at, digit) in digits.chars().enumerate() {

@@ -21,6 +21,7 @@ pub mod history;
 pub mod join_token;
 pub mod overrides;
 pub mod overview;
+pub mod placement;
 pub mod recovery;
 pub mod request;
 pub mod response;

@@ -168,6 +168,15 @@ pub enum AdminRequest {
     BackupCompleted,
     /// Asks for the key that authenticates backups.
     BackupKey,
+    /// Asks for zones, leaders, loads and the next moves. Needs no quorum.
+    Placement,
+    /// Chooses the leader of a shard against the planner, or lifts that.
+    Pin {
+        /// A data shard.
+        shard: ShardId,
+        /// A node with a replica of it. `None`: the planner chooses again.
+        node: Option<NodeId>,
+    },
     /// Messages were restored from a backup. Only leaves an event in the history.
     Restored {
         /// Address that got them.
@@ -260,6 +269,12 @@ impl AdminRequest {
             Self::ClockAccept => out.put_u8(62),
             Self::BackupCompleted => out.put_u8(63),
             Self::BackupKey => out.put_u8(65),
+            Self::Placement => out.put_u8(66),
+            Self::Pin { shard, node } => {
+                out.put_u8(67);
+                out.put_u32(shard.0);
+                out.put_u16(node.map_or(0, |node| node.0));
+            }
             Self::Restored { address, backup, time, count } => {
                 begin(out, 64, &[address.as_str()]);
                 [*backup, time.0, *count].into_iter().for_each(|number| out.put_u64(number));
@@ -272,6 +287,7 @@ impl AdminRequest {
         }
     }
 
+    #[expect(clippy::too_many_lines, reason = "a table with one arm for each request")]
     pub(crate) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
         Ok(match reader.u8()? {
             1 => Self::AddressCreate {
@@ -325,6 +341,11 @@ impl AdminRequest {
             62 => Self::ClockAccept,
             63 => Self::BackupCompleted,
             65 => Self::BackupKey,
+            66 => Self::Placement,
+            67 => Self::Pin {
+                shard: ShardId(reader.u32()?),
+                node: Some(NodeId(reader.u16()?)).filter(|node| node.0 != 0),
+            },
             64 => Self::Restored {
                 address: reader.address()?,
                 backup: reader.u64()?,

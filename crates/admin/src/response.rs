@@ -21,6 +21,7 @@ use crate::{
     history::{Page, value::Value},
     overrides::OverrideList,
     overview::Overview,
+    placement::PlacementReport,
     recovery::{NodeIdentity, ShardRecovery},
     route::{NodeRoutes, RouteExplanation},
     status::{StatusReport, put_status, read_status},
@@ -81,6 +82,8 @@ pub enum AdminResponse {
     Overview(Box<Overview>),
     /// Response to [`AdminRequest::Identify`].
     Identity(NodeIdentity),
+    /// Response to [`AdminRequest::Placement`].
+    Placement(Box<PlacementReport>),
 }
 
 impl AdminResponse {
@@ -108,6 +111,7 @@ impl AdminResponse {
             Self::Overrides(_) => 57,
             Self::Overview(_) => 58,
             Self::Identity(_) => 59,
+            Self::Placement(_) => 66,
         }
     }
 
@@ -150,6 +154,7 @@ impl AdminResponse {
             Self::History(page) => page.encode(out),
             Self::Overrides(list) => list.encode(out),
             Self::Overview(overview) => overview.encode(out),
+            Self::Placement(report) => report.encode(out),
             Self::Identity(identity) => identity.put(out),
             Self::Consumers(consumers) => consumers.put(out),
             Self::Backlog(backlog) => {
@@ -211,6 +216,7 @@ impl AdminResponse {
             57 => Self::Overrides(Value::decode(reader)?),
             58 => Self::Overview(Box::new(Value::decode(reader)?)),
             59 => Self::Identity(NodeIdentity::read(reader)?),
+            66 => Self::Placement(Box::new(Value::decode(reader)?)),
             43 => Self::Consumers(GroupConsumers::read(reader)?),
             44 => {
                 let waits = reader.flag("waits")?;

@@ -3,7 +3,7 @@
 use std::{ops::RangeInclusive, time::Duration};
 
 use swarmmq_protocol::{
-    id::Address,
+    id::{Address, Zone},
     limits::{LEASE_MIN, LEASE_TOTAL_LIMIT, SHARDS_MAX},
     policy::{Cohort, Policy},
     size::parse_size,
@@ -54,11 +54,19 @@ pub enum Setting {
     ClockGrace(Duration),
     /// `cluster.shards`: number of data shards. It only rises.
     Shards(u32),
+    /// `cluster.replicas`: replicas of each data shard, 3 or 5.
+    Replicas(u8),
+    /// `placement.planner`: whether the planner chooses leaders. Without it, a hash does.
+    Planner(bool),
+    /// `placement.leader_zones`: zones that leaders are wanted in, the best first.
+    LeaderZones(Vec<Zone>),
+    /// `placement.copy_rate`: bytes per second that one node sends to replicas that move.
+    CopyRate(u64),
 }
 
 impl Setting {
     /// Names of all settings.
-    pub const NAMES: [&'static str; 18] = [
+    pub const NAMES: [&'static str; 22] = [
         "routing.policy",
         "routing.cohort",
         "cluster.open_join",
@@ -77,6 +85,10 @@ impl Setting {
         "dedup.max_keys",
         "clock.grace",
         "cluster.shards",
+        "cluster.replicas",
+        "placement.planner",
+        "placement.leader_zones",
+        "placement.copy_rate",
     ];
 
     /// Parses a setting from its name and value.
@@ -149,8 +161,30 @@ impl Setting {
                 let count = value.parse().ok().filter(|count| (1..=SHARDS_MAX).contains(count));
                 count.map(Self::Shards).ok_or(SettingError::Value("a number from 1 to 256"))
             }
-            other => Err(SettingError::Name(other.to_owned())),
+            _ => Self::parse_placement(name, value),
         }
+    }
+
+    fn parse_placement(name: &str, value: &str) -> Result<Self, SettingError> {
+        let (setting, allowed) = match name {
+            "cluster.replicas" => {
+                let count = value.parse().ok().filter(|count| [3, 5].contains(count));
+                (count.map(Self::Replicas), "3 or 5")
+            }
+            "placement.planner" => (value.parse().ok().map(Self::Planner), "true or false"),
+            "placement.leader_zones" => (
+                parse_zones(value).map(Self::LeaderZones),
+                "none, or different zones with commas, the best first, in 255 bytes",
+            ),
+            "placement.copy_rate" => (
+                (parse_size(value))
+                    .filter(|bytes| (4 << 20..=16 << 30).contains(bytes) && bytes % (1 << 20) == 0)
+                    .map(Self::CopyRate),
+                "the bytes of one second in whole MiB, from 4MiB to 16GiB",
+            ),
+            other => return Err(SettingError::Name(other.to_owned())),
+        };
+        setting.ok_or(SettingError::Value(allowed))
     }
 
     /// Name of the setting.
@@ -158,6 +192,10 @@ impl Setting {
         match self {
             Self::ClockGrace(_) => "clock.grace",
             Self::Shards(_) => "cluster.shards",
+            Self::Replicas(_) => "cluster.replicas",
+            Self::Planner(_) => "placement.planner",
+            Self::LeaderZones(_) => "placement.leader_zones",
+            Self::CopyRate(_) => "placement.copy_rate",
             Self::Policy(_) => Self::NAMES[0],
             Self::Cohort(_) => Self::NAMES[1],
             Self::OpenJoin(_) => Self::NAMES[2],
@@ -183,8 +221,11 @@ impl Setting {
             Self::Policy(policy) => policy.to_string(),
             Self::Cohort(None) => "none".into(),
             Self::Cohort(Some(cohort)) => format!("{}:{}", cohort.policy, cohort.permille),
-            Self::OpenJoin(flag) | Self::Frozen(flag) | Self::Paused(flag) => flag.to_string(),
-            Self::HistoryBytes(bytes) => format!("{}MiB", bytes >> 20),
+            Self::OpenJoin(flag)
+            | Self::Frozen(flag)
+            | Self::Paused(flag)
+            | Self::Planner(flag) => flag.to_string(),
+            Self::HistoryBytes(bytes) | Self::CopyRate(bytes) => format!("{}MiB", bytes >> 20),
             Self::TraceSample(number) | Self::DedupKeys(number) | Self::Shards(number) => {
                 number.to_string()
             }
@@ -199,7 +240,11 @@ impl Setting {
             }
             Self::RebuildAfter(Duration::ZERO) | Self::TraceSlow(Duration::ZERO) => "never".into(),
             Self::RebuildAfter(time) | Self::TraceSlow(time) => format_duration(*time),
-            Self::Format(format) => format.to_string(),
+            Self::Format(number) | Self::Replicas(number) => number.to_string(),
+            Self::LeaderZones(zones) if zones.is_empty() => "none".into(),
+            Self::LeaderZones(zones) => {
+                zones.iter().map(Zone::as_str).collect::<Vec<_>>().join(",")
+            }
         }
     }
 }
@@ -260,6 +305,13 @@ fn parse_addresses(text: &str) -> Option<Vec<Address>> {
     (all.len() <= 16 && text.len() <= 255).then_some(all)
 }
 
+fn parse_zones(text: &str) -> Option<Vec<Zone>> {
+    let names = text.split(',').filter(|_| text != "none");
+    let all: Vec<Zone> = names.map(Zone::parse).collect::<Option<_>>()?;
+    let differ = all.iter().enumerate().all(|(at, zone)| !all[..at].contains(zone));
+    (differ && text.len() <= 255).then_some(all)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -279,6 +331,11 @@ mod tests {
             ("cluster.rebuild_after", "10m"),
             ("cluster.rebuild_after", "2h"),
             ("cluster.format", "2"),
+            ("cluster.replicas", "5"),
+            ("placement.planner", "false"),
+            ("placement.leader_zones", "none"),
+            ("placement.leader_zones", "eu-1a,eu.b"),
+            ("placement.copy_rate", "4MiB"),
             ("clock.grace", "90s"),
             ("history.max_bytes", "64MiB"),
             ("history.max_age", "30d"),

@@ -9,6 +9,7 @@ use bytes::BytesMut;
 use futures_util::{StreamExt, stream};
 use swarmmq_admin::{
     export::{ExportPart, ExportRequest, ExportStep},
+    format::Formats,
     settings::Setting,
 };
 use swarmmq_client::{AdminRequest, AdminResponse, Code, Error as ClientError, SwarmMq};
@@ -81,6 +82,8 @@ pub async fn create(
     let confirmed = copies.iter().map(|copy| copy.image().state().deletion_time()).min();
     let previous = repository.usable_manifest(number - 1).await?;
     let queues = || copies.iter().flat_map(|copy| copy.image().state().queues.values());
+    let format = copies.iter().map(|copy| copy.image().state().format);
+    let format = format.fold(Formats::THIS_BUILD.oldest, u8::max);
     let manifest = Manifest {
         number,
         cluster: client.cluster().to_string(),
@@ -94,7 +97,7 @@ pub async fn create(
         added_bytes: copies.iter().map(|copy| copy.added_bytes).sum(),
         shards: copies.into_iter().map(|copy| copy.files).collect(),
     };
-    repository.put_manifest(&manifest, options.key).await?;
+    repository.put_manifest(&manifest, options.key, format).await?;
     Ok(manifest)
 }
 

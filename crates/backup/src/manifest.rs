@@ -121,9 +121,11 @@ impl Manifest {
         format!("manifests/{number:08}.json")
     }
 
-    pub(crate) fn to_bytes(&self, key: &MacKey) -> Vec<u8> {
+    /// * `format`: newest data format in the files of the backup. The release before must read a
+    ///   backup until its upgrade is finalized, whichever build has made it.
+    pub(crate) fn to_bytes(&self, key: &MacKey, format: u8) -> Vec<u8> {
         let backup = serde_json::to_value(self).expect("plain fields can be serialized");
-        let (format, sha256) = (Formats::THIS_BUILD.newest, hash(backup.to_string().as_bytes()));
+        let sha256 = hash(backup.to_string().as_bytes());
         let mac = hex(&key.sign(&[MAC_LABEL, &[format], sha256.as_bytes()]));
         serde_json::to_vec(&Envelope { format, sha256, key: key.fingerprint(), mac, backup })
             .expect("plain fields can be serialized")

@@ -200,8 +200,9 @@ impl Repository {
         &self,
         manifest: &Manifest,
         key: &MacKey,
+        format: u8,
     ) -> Result<(), Error> {
-        let (path, bytes) = (Manifest::path(manifest.number), manifest.to_bytes(key));
+        let (path, bytes) = (Manifest::path(manifest.number), manifest.to_bytes(key, format));
         // The reads notice most races on a service that ignores the condition of the write.
         let is_ours = self.get(&path).await?.is_none()
             && self.put_new(&path, bytes.clone()).await?

@@ -11,8 +11,8 @@ use clap::{Parser, Subcommand, error::ErrorKind};
 use crate::{
     commands::{
         access, address, backup, bench, certs, clock, cluster, demo, dev, dlq, events, explain,
-        group, init, keys, node, r#override, recover, recv, restore, route, send, settings, status,
-        top, trace, upgrade,
+        group, init, keys, node, r#override, placement, recover, recv, restore, route, send,
+        settings, status, top, trace, upgrade,
     },
     support::{
         discover::Target,
@@ -83,6 +83,9 @@ enum Command {
     /// Show the routes between nodes and why they are used
     #[command(subcommand)]
     Route(route::RouteCommand),
+    /// Show which node leads which shard and why, and pin shards
+    #[command(subcommand)]
+    Placement(placement::PlacementCommand),
     /// Show and change cluster settings
     #[command(subcommand)]
     Settings(settings::SettingsCommand),
@@ -179,6 +182,7 @@ fn run(cli: &Cli) -> Outcomes<u8> {
         Command::Override(command) => wait(r#override::run(command, target, json)),
         Command::Recover(args) => wait(recover::run(args, target, json)),
         Command::Route(command) => wait(route::run(command, target, json)),
+        Command::Placement(command) => wait(placement::run(command, target, json)),
         Command::Settings(command) => wait(settings::run(command, target, json)),
         Command::Clock(command) => wait(clock::run(command, target, json)),
         Command::Access(command) => wait(access::run(command, target, json)),

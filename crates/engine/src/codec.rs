@@ -74,7 +74,15 @@ impl<'a> Reader<'a> {
 
     /// Skips the [extensions](swarmmq_protocol::extension) that fill the remaining bytes.
     pub fn skip_extensions(self) -> Result<(), Malformed> {
-        swarmmq_protocol::extension::skip(&self.whole[self.at..]).map_err(|_| Malformed)
+        self.extensions([]).map(|[]| ())
+    }
+
+    /// The values of the `known` kinds among the extensions that fill the remaining bytes.
+    pub fn extensions<const N: usize>(
+        self,
+        known: [u8; N],
+    ) -> Result<[Option<&'a [u8]>; N], Malformed> {
+        swarmmq_protocol::extension::read(&self.whole[self.at..], known).map_err(|_| Malformed)
     }
 
     /// Fails if unread bytes are left.

@@ -58,6 +58,7 @@ fn hellos(cluster: &Bytes) -> (PeerHello, PeerHello) {
         format: 1,
         planned: 0,
         generations: Vec::new(),
+        zone: None,
         join: None,
     };
     (hello(1, None), hello(2, Some(ClusterId(cluster.clone().get_u128()))))

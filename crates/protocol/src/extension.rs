@@ -6,9 +6,11 @@
 //! ```
 //! A reader skips an unknown kind below [`REQUIRED`] and refuses any other. So a writer may always
 //! add an optional extension, but a required one only if its reader has announced the feature or
-//! the [data format](swarmmq_admin::format) that goes with it. This release defines none of either.
+//! the [data format](swarmmq_admin::format) that goes with it.
 //!
 //! Source: the extensions of TLS (RFC 8446, 4.2) and the critical flag of X.509 (RFC 5280, 4.2).
+
+use bytes::BufMut;
 
 use crate::codec::DecodeError;
 
@@ -25,23 +27,44 @@ impl Features {
     pub const THIS_BUILD: Self = Self(0);
 }
 
+/// Appends one extension. The caller keeps the kinds ascending.
+pub fn put(out: &mut impl BufMut, kind: u8, value: &[u8]) {
+    out.put_u8(kind);
+    out.put_u32(value.len() as u32);
+    out.put_slice(value);
+}
+
 /// Checks the extensions that fill `bytes`, and skips them. Allocates nothing.
 ///
 /// [`DecodeError::Unsupported`]: one of them is required.
-pub fn skip(mut bytes: &[u8]) -> Result<(), DecodeError> {
-    let mut least = 0;
+pub fn skip(bytes: &[u8]) -> Result<(), DecodeError> {
+    read(bytes, []).map(|[]| ())
+}
+
+/// Checks the extensions that fill `bytes`, and returns the values of the `known` kinds. Allocates
+/// nothing.
+///
+/// [`DecodeError::Unsupported`]: one of the others is required.
+pub fn read<const N: usize>(
+    mut bytes: &[u8],
+    known: [u8; N],
+) -> Result<[Option<&[u8]>; N], DecodeError> {
+    let (mut values, mut previous) = ([None; N], None);
     while let Some((&kind, rest)) = bytes.split_first() {
         let (length, rest) = rest.split_first_chunk().ok_or(DecodeError::Truncated)?;
-        bytes = rest.get(u32::from_be_bytes(*length) as usize..).ok_or(DecodeError::Truncated)?;
-        if kind < least {
+        let length = u32::from_be_bytes(*length) as usize;
+        let (value, rest) = rest.split_at_checked(length).ok_or(DecodeError::Truncated)?;
+        if previous.replace(kind) >= Some(kind) {
             return Err(DecodeError::Invalid("order of extensions"));
         }
-        if kind >= REQUIRED {
-            return Err(DecodeError::Unsupported("extension", kind));
+        match known.iter().position(|known| *known == kind) {
+            Some(at) => values[at] = Some(value),
+            None if kind >= REQUIRED => return Err(DecodeError::Unsupported("extension", kind)),
+            None => {}
         }
-        least = kind + 1;
+        bytes = rest;
     }
-    Ok(())
+    Ok(values)
 }
 
 #[cfg(test)]
@@ -54,6 +77,15 @@ mod tests {
         assert_eq!(skip(&[0, 0, 0, 0, 0, 127, 0, 0, 0, 2, 200, 200]), Ok(()));
         let required = skip(&[1, 0, 0, 0, 0, 128, 0, 0, 0, 0]);
         assert_eq!(required, Err(DecodeError::Unsupported("extension", 128)));
+    }
+
+    #[test]
+    fn known_extensions_are_returned_among_unknown_ones() {
+        let mut bytes = Vec::new();
+        for (kind, value) in [(1, &b"a"[..]), (2, b"later"), (255, b"")] {
+            put(&mut bytes, kind, value);
+        }
+        assert_eq!(read(&bytes, [1, 3, 255]), Ok([Some(&b"a"[..]), None, Some(b"")]));
     }
 
     #[test]

@@ -292,6 +292,33 @@ impl fmt::Display for ProducerName {
     }
 }
 
+/// Name of a place whose machines can fail together, such as `eu-west-1a`. Cheap to clone.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Zone(Arc<str>);
+
+impl Zone {
+    /// What [`Zone::parse`] takes, for people. It includes every label value of Kubernetes.
+    pub const RULE: &str = "1 to 63 of the characters A-Z a-z 0-9 _ - . and not `none`";
+
+    /// Parses `text`. `None`: it breaks [`Zone::RULE`].
+    pub fn parse(text: &str) -> Option<Self> {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
+        let is_name = (1..=63).contains(&text.len()) && text.chars().all(is_allowed);
+        (is_name && text != "none").then(|| Self(text.into()))
+    }
+
+    /// The name as text.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Display for Zone {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
 impl fmt::Display for GroupName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)

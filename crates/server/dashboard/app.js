@@ -37,6 +37,7 @@ function connect() {
     state.live = [...kept, [overview.time_ms, overview.rates]];
   });
   on('series', series => { state.series = series; });
+  on('placement', placement => { state.placement = placement; });
   on('events', events => { state.events = events; });
   on('waiting', reason => { waitingFor = reason; });
 }

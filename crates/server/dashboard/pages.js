@@ -103,11 +103,25 @@ function cluster(overview, showsAll) {
       note('Leads: its number of shards as leader. Sync: a write to its disk. Loop lag: a delay of its process.'))));
 }
 
-const shardTable = shards => table('Shards', ['Shard', 'Leader', '#Term', 'Replicas', 'In sync'],
-  shards.map(({ id, leader, term, replicas, in_sync }) => [
-    id, leader ? nodeLink(leader) : badge('error', 'none'), term, replicas.join(', '),
-    badge(in_sync.length < replicas.length ? 'warning' : 'good', in_sync.join(', ') || 'none'),
-  ]));
+const rates = load => [count(load?.messages_per_second), load && `${bytes(load.bytes_per_second)}/s`];
+
+function shardTable(shards, placement) {
+  const columns = ['Shard', 'Leader', 'Preferred', '#Messages/s', '#Traffic', '#Term', 'Replicas', 'In sync'];
+  return table('Shards', columns, shards.map(({ id, leader, term, replicas, in_sync }) => {
+    const placed = placement?.shards.find(shard => shard.id === id);
+    return [
+      id, leader ? nodeLink(leader) : badge('error', 'none'), placed && `${placed.intended[0]} (${placed.goal ?? 'hash'})`,
+      ...rates(placed?.load), term, replicas.join(', '),
+      badge(in_sync.length < replicas.length ? 'warning' : 'good', in_sync.join(', ') || 'none'),
+    ];
+  }));
+}
+
+const placementTable = ({ nodes, held_back }) => [
+  table('Placement', ['Node', 'Zone', '#Weight', '#Replicas', '#Leads', '#Messages/s', '#Traffic'],
+    nodes.map(node => [nodeLink(node.id), node.zone, node.weight, node.replicas, node.leads, ...rates(node.load)])),
+  note('Load: what a leader takes from producers and gives to consumers. ', held_back && prose(sentence(held_back))),
+];
 
 const eventTable = events => table('Events', ['Time (UTC)', 'Level', 'Seen by node', '*Event'],
   events.map(({ time_ms, level, nodes, text }) => [clock(time_ms), badge(EVENT_LEVELS[level], level), nodes, prose(text)]));
@@ -227,9 +241,13 @@ export const PAGES = {
       commands(`swarmmq group info ${address} ${name}`, `swarmmq dlq ls ${address} --group ${name}`)];
   }),
 
-  nodes: ({ overview }) => [heading('Nodes and routes'), cluster(overview, true), section('Shards', shardTable(overview.shards))],
+  nodes: ({ overview, placement }) => [
+    heading('Nodes and routes'), cluster(overview, true),
+    section('Shards', placement && placementTable(placement), shardTable(overview.shards, placement)),
+    commands('swarmmq placement plan', 'swarmmq events --kind move'),
+  ],
 
-  node: ({ overview, events }, number) => {
+  node: ({ overview, events, placement }, number) => {
     const node = overview.nodes.find(node => String(node.status.id) === number);
     if (!node) return [heading('No such node')];
     const [{ id, state, version }, { measured }] = [node.status, node.report];
@@ -241,7 +259,7 @@ export const PAGES = {
         ['p99 to settle', micros(measured.settle.p99_us)], ['Connections', count(measured.connections)],
         ['Free disk', bytes(measured.free_bytes)]])),
       section('Links', linkTable('Links', linksOf(overview).filter(({ a, b }) => a === id || b === id))),
-      section('Shards', shardTable(overview.shards.filter(shard => shard.replicas.includes(id)))),
+      section('Shards', shardTable(overview.shards.filter(shard => shard.replicas.includes(id)), placement)),
       section('Events', eventTable(events.filter(event => event.peer === id || event.nodes === number).slice(0, 30))),
       commands(`swarmmq events --node ${id} --kind measurement --since 15m`),
     ];

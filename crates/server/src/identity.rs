@@ -454,7 +454,8 @@ mod tests {
         let newer = fs::read_to_string(&path).unwrap() + "colour = \"red\"\n";
         fs::write(&path, &newer).unwrap();
         let error = Identity::load(dir.path()).unwrap_err();
-        assert!(error.exit_code() == 7 && error.message().contains("data format 2"), "{error}");
+        let format = format!("data format {}", Formats::THIS_BUILD.newest + 1);
+        assert!(error.exit_code() == 7 && error.message().contains(&format), "{error}");
         assert!(error.hint().contains("a newer one"), "{}", error.hint());
         assert_eq!(fs::read_to_string(&path).unwrap(), newer);
     }

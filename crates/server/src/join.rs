@@ -146,6 +146,7 @@ fn hello(config: &NodeConfig) -> PeerHello {
         format: 0,
         planned: checksum(&config.initial_nodes),
         generations: Vec::new(),
+        zone: config.zone.clone(),
         join: None,
     }
 }

@@ -456,6 +456,8 @@ fn node_config(
         initial_nodes: config.initial_nodes.clone(),
         roles: config.roles,
         addresses: config.addresses(),
+        zone: config.zone.clone(),
+        weight: config.weight,
         shard_count: identity.shard_count,
         access_token: keyring.access_token.clone(),
         admission_key: keyring.admission_key.clone(),

@@ -160,6 +160,7 @@ mod tests {
             planned: 0,
             generations: Vec::new(),
             key: PeerHello::NO_KEY,
+            zone: None,
             join: None,
         }
     }

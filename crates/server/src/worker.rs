@@ -316,6 +316,7 @@ impl Worker<'_> {
         for request in self.requests.try_iter().collect::<Vec<_>>() {
             match request {
                 Request::Events(query, reply) => self.journal.query(now.monotonic, query, reply),
+                Request::Placement(reply) => drop(reply.send(self.node.placement(false))),
                 Request::Overview(search, reply) => {
                     self.node.handle(now, Input::Woken);
                     let _viewer_left = reply.send(self.node.overview(&search)).is_err();
@@ -352,6 +353,8 @@ impl Worker<'_> {
     fn live_values(&self) -> Vec<(&'static str, String)> {
         let (limits, advertised) = (self.config.limits, &self.config.ports.advertised);
         vec![
+            ("node.zone", self.config.zone.as_ref().map_or("none", |it| it.as_str()).to_owned()),
+            ("node.weight", self.config.weight.to_string()),
             ("advertise.client", advertised.client.to_string()),
             ("advertise.peer", advertised.peer.to_string()),
             ("limits.client_connections", limits.client_connections.to_string()),
@@ -681,7 +684,11 @@ impl Worker<'_> {
             (self.config.limits, self.config.addresses(), self.node.hello());
         let (cache_bytes_max, reserve_bytes) =
             (limits.cache_bytes(), limits.reserve_bytes(self.disk_bytes));
-        self.node.handle(now, Input::Configured { addresses, cache_bytes_max, reserve_bytes });
+        let (zone, weight) = (self.config.zone.clone(), self.config.weight);
+        self.node.handle(
+            now,
+            Input::Configured { addresses, zone, weight, cache_bytes_max, reserve_bytes },
+        );
         self.share_files(self.shares);
         if self.node.hello() != hello {
             self.peers.set_own_ip(self.config.ports.interface_behind_name());

@@ -20,6 +20,8 @@ pub enum Stream {
     Journal,
     /// Which verbs and faults a run with verbs uses.
     Verbs,
+    /// Zones and weights of nodes.
+    Placement,
 }
 
 /// xoshiro256**, seeded through SplitMix64.

@@ -198,6 +198,8 @@ fn config(keyring: &ClientKeyring) -> Config {
         replicas: 1,
         open_join: false,
         initial_nodes: Vec::new(),
+        zone: None,
+        weight: swarmmq_admin::placement::WEIGHT,
         roles: PeerHello::INGRESS | PeerHello::ROUTER | PeerHello::STORE,
         addresses: Addresses { client: crate::SERVER.into(), ..Addresses::default() },
         shard_count: SHARDS,

@@ -220,7 +220,7 @@ impl TlsError {
                 "connect to a host that is in the certificate (`swarmmq certs show FILE`), or issue one with this host in --hosts"
             }
             Self::UnknownAuthority => {
-                "use the authority of this cluster: `swarmmq keys trust --keyring FILE --ca ca.pem` for clients, `[tls] ca` for nodes"
+                "check that this is the right cluster; `swarmmq keys trust --keyring FILE --ca ca.pem` replaces the authority of a client, so use a copy of a keyring that another cluster needs; nodes have `[tls] ca`"
             }
             Self::WrongUse => "give the node a certificate from `swarmmq certs issue --node N`",
             Self::NoCertificate => {

@@ -108,6 +108,7 @@ fn hello(node: u16) -> PeerHello {
         format: 1,
         planned: 0,
         generations: Vec::new(),
+        zone: None,
         join: None,
     }
 }

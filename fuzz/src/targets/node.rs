@@ -208,6 +208,7 @@ fn hello(byte: u8) -> PeerHello {
         format: 1,
         planned: 0,
         generations: Vec::new(),
+        zone: None,
         join: None,
     }
 }

@@ -63,10 +63,11 @@ spec:
               podAffinityTerm:
                 topologyKey: kubernetes.io/hostname
                 labelSelector: { matchLabels: { app: {{ $name }} } }
-            - weight: 100
-              podAffinityTerm:
-                topologyKey: {{ .Values.zoneLabel }}
-                labelSelector: { matchLabels: { app: {{ $name }} } }
+      topologySpreadConstraints:
+        - topologyKey: {{ .Values.zoneLabel }}
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector: { matchLabels: { app: {{ $name }} } }
       containers:
         - name: node
           image: {{ .Values.image }}
@@ -74,6 +75,9 @@ spec:
           env:
             - name: POD_NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
+            # Kubernetes copies this label from the machine to the pod. Empty: it has none.
+            - name: SWARMMQ_ZONE
+              valueFrom: { fieldRef: { fieldPath: "metadata.labels['{{ .Values.zoneLabel }}']" } }
             - { name: SWARMMQ_LOG, value: {{ .Values.log | quote }} }
           ports:
             - { name: client, containerPort: 7420 }

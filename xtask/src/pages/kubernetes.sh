@@ -163,14 +163,16 @@ start kube-apiserver --etcd-servers=http://127.0.0.1:2379 --advertise-address=$n
   --tls-cert-file=cert.pem --tls-private-key-file=key.pem --token-auth-file=tokens.csv \
   --authorization-mode=RBAC --service-cluster-ip-range=10.96.0.0/24 \
   --service-account-issuer=https://pages --service-account-key-file=key.pem \
-  --service-account-signing-key-file=key.pem --kubelet-preferred-address-types=InternalIP
+  --service-account-signing-key-file=key.pem --kubelet-preferred-address-types=InternalIP \
+  --feature-gates=PodTopologyLabelsAdmission=true # The default from 1.35 on.
 until ctr version &>/dev/null; do sleep 0.5; done
 load_images
 until kubectl get --raw /readyz &>/dev/null; do sleep 1; done
 start kube-controller-manager --kubeconfig=kubeconfig --leader-elect=false \
   --service-account-private-key-file=key.pem --root-ca-file=cert.pem
 start kube-scheduler --kubeconfig=kubeconfig --leader-elect=false
-start kubelet --kubeconfig="$KUBECONFIG" --config=kubelet.yaml --node-ip=$node
+start kubelet --kubeconfig="$KUBECONFIG" --config=kubelet.yaml --node-ip=$node \
+  --node-labels=topology.kubernetes.io/zone=test-1a
 start coredns -conf Corefile
 print_volumes | kubectl create -f - >/dev/null
 until kubectl wait --for=condition=Ready node/kubernetes && kubectl get serviceaccount default; do

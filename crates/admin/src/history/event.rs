@@ -15,6 +15,7 @@ use super::{
 };
 use crate::{
     overrides::{OverrideState, Subject},
+    placement::Move,
     route::RouteWhy,
     status::{NodeState, Problem},
     values,
@@ -333,6 +334,8 @@ events! {
         { shard: ShardId, peer: NodeId, reason: TransferReason }
     Replicas = 16, "replicas", Incidents, "A shard has other voters"
         { shard: ShardId, old: Vec<NodeId>, new: Vec<NodeId> }
+    Move = 34, "move", Incidents, "The planner or an operator chose the leader of a shard"
+        { step: Move, entry: (u64, WallTime) }
     Route = 17, "route", Incidents, "The path to another node changed, with the costs that decided"
         { peer: NodeId, old: Vec<NodeId>, new: Vec<NodeId>, reason: RouteWhy, old_cost_us: Option<u64>, new_cost_us: Option<u64> }
     Problem = 18, "problem", Incidents, "A problem of `status` began or ended"
@@ -393,6 +396,7 @@ impl Body {
             | Self::Link { peer, .. }
             | Self::Leader { peer: Some(peer), .. }
             | Self::Transfer { peer, .. }
+            | Self::Move { step: Move { to: peer, .. }, .. }
             | Self::Override { subject: Subject::Node(peer), .. }
             | Self::Route { peer, .. } => Some(*peer),
             Self::Problem { problem, .. } => problem.node,
@@ -409,6 +413,7 @@ impl Body {
             | Self::Access { entry, .. }
             | Self::Deleted { entry, .. }
             | Self::Expired { entry, .. }
+            | Self::Move { entry, .. }
             | Self::Address { entry, .. } => Some(*entry),
             _ => None,
         }

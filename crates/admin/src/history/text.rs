@@ -227,6 +227,7 @@ impl Body {
             Self::Replicas { old, new, .. } => {
                 format!("replicas of {shards}: {} -> {}", joined(old, ","), joined(new, ","))
             }
+            Self::Move { step, .. } => format!("placement of {step}"),
             Self::Route { .. } => self.route_text()?,
             Self::Problem { problem, is_solved: true } => format!("solved: {}", problem.what),
             Self::Problem { problem, .. } => format!("{}: {}", problem.what, problem.meaning),

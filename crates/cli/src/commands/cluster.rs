@@ -5,6 +5,7 @@
 //! (docs/decisions/0024-first-start.md). Later ones bring a join token.
 
 use std::{
+    collections::BTreeSet,
     fmt::Write as _,
     fs,
     io::Write as _,
@@ -16,7 +17,7 @@ use std::{
 use clap::{Args, Subcommand};
 use serde_json::json;
 use swarmmq_client::{AdminRequest, AdminResponse};
-use swarmmq_protocol::id::NodeId;
+use swarmmq_protocol::id::{NodeId, Zone};
 use swarmmq_seal::Trust;
 use swarmmq_tls::{Authority, DAYS_AUTHORITY, DAYS_CERTIFICATE, Host, Name};
 
@@ -26,7 +27,7 @@ use crate::support::{
     join_token::join_token,
     keyrings,
     output::{Failure, Outcomes, note, print, print_line},
-    random,
+    parse, random,
     reasons::unexpected,
     runtime::wait,
 };
@@ -70,8 +71,8 @@ pub(crate) enum ClusterCommand {
 #[derive(Args, Debug)]
 pub(crate) struct PrepareArgs {
     /// Names or IP addresses of the machines, as clients and the other machines reach them; three
-    /// or more for replicated messages
-    #[arg(long, value_name = "HOST,...", value_delimiter = ',', required = true)]
+    /// or more for replicated messages. Replicas go to different zones
+    #[arg(long, value_name = "HOST[=ZONE],...", value_delimiter = ',', required = true)]
     hosts: Vec<String>,
     /// Output directory; for `add` the one of `prepare`
     #[arg(long)]
@@ -85,6 +86,7 @@ pub(crate) struct PrepareArgs {
 struct Machine {
     node: u16,
     host: Host,
+    zone: Option<Zone>,
     directory: PathBuf,
 }
 
@@ -96,15 +98,24 @@ pub(crate) fn run(command: &ClusterCommand, target: &Target, as_json: bool) -> O
     }
 }
 
-fn distinct_hosts(args: &PrepareArgs) -> Outcomes<Vec<Host>> {
-    let hosts = certificates::parse_hosts(&args.hosts)?;
+/// The hosts with their zones.
+fn distinct_hosts(args: &PrepareArgs) -> Outcomes<Vec<(Host, Option<Zone>)>> {
+    let split = |text: &String| match text.split_once('=') {
+        None => Ok((text.clone(), None)),
+        Some((host, zone)) => match parse::zone(zone) {
+            Ok(zone) => Ok((host.to_owned(), Some(zone))),
+            Err(why) => Err(Failure::usage(format!("{text}: {why}"), "write HOST or HOST=ZONE")),
+        },
+    };
+    let (names, zones): (Vec<_>, Vec<_>) = args.hosts.iter().map(split).collect::<Outcomes<_>>()?;
+    let hosts = certificates::parse_hosts(&names)?;
     if let Some(twice) = hosts.iter().enumerate().find(|(at, host)| hosts[..*at].contains(host)) {
         return Err(Failure::usage(
             format!("{} is listed twice", twice.1),
             "name each machine once",
         ));
     }
-    Ok(hosts)
+    Ok(hosts.into_iter().zip(zones).collect())
 }
 
 fn prepare(args: &PrepareArgs, keys_from: Option<&Path>, as_json: bool) -> Outcomes<u8> {
@@ -117,12 +128,22 @@ fn prepare(args: &PrepareArgs, keys_from: Option<&Path>, as_json: bool) -> Outco
     }
     let machines: Vec<Machine> = (1..=u16::MAX)
         .zip(hosts)
-        .map(|(node, host)| Machine {
+        .map(|(node, (host, zone))| Machine {
             node,
             host,
+            zone,
             directory: args.out.join(format!("node-{node}")),
         })
         .collect();
+    let zones: BTreeSet<Option<&Zone>> = machines.iter().map(|it| it.zone.as_ref()).collect();
+    if zones.len() > 1 && zones.contains(&None) {
+        return Err(Failure::usage("only some hosts have a zone", "write HOST=ZONE for each host"));
+    }
+    if zones.len() == 2 {
+        note(
+            "of two zones, one has a majority of each shard, and `status` will warn: only three zones can survive the loss of any one",
+        );
+    }
     let operator = args.out.join("operator");
     // A partly written directory would block the next attempt, and its keys must not be used.
     write_all(&machines, &operator, &args.data, keys_from).inspect_err(|_| {
@@ -176,7 +197,7 @@ async fn add(args: &PrepareArgs, target: &Target, as_json: bool) -> Outcomes<u8>
     };
     let numbers: Vec<u16> = status.nodes.iter().map(|node| node.id.0).collect();
     let members = || known.iter().filter(|(node, _)| numbers.contains(node)).map(|(_, host)| host);
-    if let Some(host) = members().find(|member| hosts.contains(member)) {
+    if let Some(host) = members().find(|member| hosts.iter().any(|(host, _)| host == *member)) {
         return Err(Failure::usage(
             format!("{host} belongs to the cluster already"),
             "after a lost disk, start the node again with its old directory: it needs no new one",
@@ -187,7 +208,7 @@ async fn add(args: &PrepareArgs, target: &Target, as_json: bool) -> Outcomes<u8>
     let cluster = format!("\n[cluster]\nseeds = {seeds:?}\njoin_token_file = \"join.token\"\n");
     let mut last = known.iter().map(|(node, _)| node).chain(&numbers).copied().max().unwrap_or(0);
     let mut machines = Vec::new();
-    for host in hosts {
+    for (host, zone) in hosts {
         let earlier = known.iter().find(|(_, known)| *known == host).map(|(node, _)| *node);
         let node = earlier.or(last.checked_add(1)).ok_or_else(|| {
             Failure::usage(
@@ -196,7 +217,8 @@ async fn add(args: &PrepareArgs, target: &Target, as_json: bool) -> Outcomes<u8>
             )
         })?;
         last = last.max(node);
-        let machine = Machine { node, host, directory: args.out.join(format!("node-{node}")) };
+        let machine =
+            Machine { node, host, zone, directory: args.out.join(format!("node-{node}")) };
         let token = join_token(&client, TOKEN_TIME, Some(node)).await?;
         if earlier.is_some() {
             set_aside(&machine, &args.out)?;
@@ -343,12 +365,13 @@ fn drop_in(data: &Path) -> String {
 /// The `node.toml` of one machine.
 fn configuration(machine: &Machine, data: &Path, cluster: &str) -> String {
     let (node, host) = (machine.node, machine.host.to_string());
+    let zone = machine.zone.as_ref().map(|zone| format!("zone = \"{zone}\"\n")).unwrap_or_default();
     format!(
         r#"[node]
 id = {node}
 data = {data:?}
 keyring = "node.keyring"
-
+{zone}
 [listen]
 client = "0.0.0.0:7420"
 peer = "0.0.0.0:7421"

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 use serde_json::json;
-use swarmmq_protocol::{limits::SHARDS_MAX, time::WallTime};
+use swarmmq_protocol::{id::Zone, limits::SHARDS_MAX, time::WallTime};
 
 use crate::support::{
     discover::LOCAL,
@@ -25,7 +25,7 @@ const NODES_MAX: i64 = 64;
 pub(crate) enum DevCommand {
     /// Create a local cluster, or start the existing one
     Up {
-        /// Number of nodes [default: as many as exist, or 1]
+        /// Number of nodes [default: as many as exist, as --zones lists, or 1]
         #[arg(long, value_parser = clap::value_parser!(u16).range(1..=NODES_MAX))]
         nodes: Option<u16>,
         /// Directory of the cluster
@@ -37,6 +37,9 @@ pub(crate) enum DevCommand {
         /// Roles of a node, e.g. 4=ingress,router; all other nodes are ingress, router and store
         #[arg(long, value_name = "NODE=ROLE,...", value_parser = parse_roles_of)]
         roles: Vec<RolesOf>,
+        /// Zone of each node of a new cluster, e.g. a,a,b,b,c
+        #[arg(long, value_name = "ZONE,...", value_delimiter = ',', value_parser = parse::zone)]
+        zones: Vec<Zone>,
         /// Create the cluster without TLS, for comparisons
         #[arg(long)]
         insecure_plaintext: bool,
@@ -105,6 +108,7 @@ pub(crate) fn run(command: &DevCommand, as_json: bool) -> Outcomes<u8> {
             dir,
             base_port,
             roles,
+            zones,
             insecure_plaintext,
             shards,
             restore,
@@ -119,7 +123,7 @@ pub(crate) fn run(command: &DevCommand, as_json: bool) -> Outcomes<u8> {
                 *nodes,
                 *base_port,
                 roles,
-                Make { insecure_plaintext: *insecure_plaintext, shards: *shards, backup },
+                Make { insecure_plaintext: *insecure_plaintext, shards: *shards, backup, zones },
             )?
         }
         DevCommand::Down { dir } => down(dir)?,

@@ -464,6 +464,7 @@ async fn carry_out(
         print(&json!({"address": of, "messages": messages, "stay": stay, "dry_run": dry_run}));
     } else if dry_run {
         print_line(format!("dry run: {} {} of {of}", verbs.would, dead_letters(selected)));
+        note(format!("that needs the rule admin:{of}, which a dry run does not check"));
     } else {
         print_line(format!("{} {} of {of}", verbs.done, dead_letters(moved)));
     }

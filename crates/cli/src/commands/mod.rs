@@ -18,6 +18,7 @@ pub(crate) mod init;
 pub(crate) mod keys;
 pub(crate) mod node;
 pub(crate) mod r#override;
+pub(crate) mod placement;
 pub(crate) mod recover;
 pub(crate) mod recv;
 pub(crate) mod restore;

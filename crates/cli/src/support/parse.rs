@@ -8,6 +8,7 @@ use std::{
 
 use swarmmq_protocol::{
     frame::StartAt,
+    id::Zone,
     order::Order,
     size::parse_size,
     time::{WallTime, parse_duration, parse_rfc3339},
@@ -185,6 +186,11 @@ pub(crate) fn servers(text: &str) -> Result<Vec<String>, String> {
         }
     }
     Ok(servers)
+}
+
+/// Parses the name of a zone.
+pub(crate) fn zone(text: &str) -> Result<Zone, String> {
+    Zone::parse(text).ok_or_else(|| format!("a zone has {}", Zone::RULE))
 }
 
 #[cfg(test)]

@@ -37,6 +37,7 @@ mod one_node;
 mod operating;
 mod partition;
 mod peek;
+mod placement;
 mod power_cut;
 mod prepared;
 mod random_use;

@@ -85,6 +85,7 @@ impl Request {
                 | AdminRequest::Group(GroupRequest::Create { .. })
                 | AdminRequest::NodeRemove { .. }
                 | AdminRequest::ChooseGeneration
+                | AdminRequest::Pin { .. }
                 | AdminRequest::ClockAccept
                 | AdminRequest::BackupCompleted
                 | AdminRequest::Restored { .. }
@@ -108,6 +109,7 @@ impl Request {
                 | AdminRequest::AddressInfo { .. }
                 | AdminRequest::GroupList { .. }
                 | AdminRequest::Routes
+                | AdminRequest::Placement
                 | AdminRequest::RouteExplain { .. }
                 | AdminRequest::SettingList
                 | AdminRequest::Status
@@ -135,6 +137,7 @@ impl Request {
                         AdminRequest::AddressCreate { .. }
                             | AdminRequest::AddressSet { .. }
                             | AdminRequest::NodeDrain { .. }
+                            | AdminRequest::Pin { .. }
                             | AdminRequest::Group(_)
                             | AdminRequest::BackupCompleted
                             // It makes the nodes send all clients away, also its own.

@@ -42,6 +42,7 @@ fn member(incarnation: u64) -> Member {
         key: None,
         draining: false,
         format: 1,
+        zone: None,
     }
 }
 

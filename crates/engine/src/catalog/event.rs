@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use swarmmq_admin::{group::Lifetime, settings::Setting};
+use swarmmq_admin::{format, group::Lifetime, placement::Move, settings::Setting};
 use swarmmq_protocol::{
     frame::StartAt,
     id::{Address, GroupName, ProducerName, ShardId},
@@ -186,6 +186,8 @@ pub enum CatalogEvent {
     AddressRestored,
     /// A change of the cluster's nodes.
     Node(NodeEvent),
+    /// The planner or an operator has chosen the leader of a shard.
+    Moved(Move),
     /// A named producer starts its next epoch.
     ProducerEpochIssued {
         /// Name of the producer.
@@ -283,6 +285,13 @@ impl CatalogEvent {
                 Ok(Setting::Format(next)) => next - 1,
                 _ => 1,
             },
+            Self::Moved(_) => format::V2,
+            Self::Node(NodeEvent::Joined { member, .. })
+            | Self::Access(AccessEvent::JoinedWith { member, .. })
+                if member.zone.is_some() =>
+            {
+                format::V2
+            }
             Self::ClockAccepted { .. }
             | Self::BackupCompleted
             | Self::AddressRestored

@@ -5,8 +5,15 @@ use std::{
     time::Duration,
 };
 
-use swarmmq_protocol::{error::Code, id::NodeId, node_key::NodeKey};
+use swarmmq_admin::placement::Move;
+use swarmmq_protocol::{
+    error::Code,
+    id::{NodeId, Zone},
+    node_key::NodeKey,
+    time::WallTime,
+};
 
+use super::assignments::Assignments;
 use crate::{
     codec::{Malformed, Reader, put_text},
     outcome::Outcome,
@@ -31,7 +38,7 @@ pub const REPLICAS: u8 = 3;
 pub const REBUILD_AFTER: Duration = Duration::from_secs(600);
 
 /// What the cluster knows about one node.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
     /// Incarnation of its disk. An older one can never return.
     pub incarnation: u64,
@@ -52,6 +59,8 @@ pub struct Member {
     /// Whether the node is being drained. It then keeps only shards that no other node can hold. A
     /// node that joins again keeps the drain state of its number.
     pub draining: bool,
+    /// Where its machine stands. Always `None` in data format 1.
+    pub zone: Option<Zone>,
 }
 
 /// A change of the cluster's nodes.
@@ -94,6 +103,10 @@ impl NodeEvent {
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
         match self {
             Self::Joined { node, member } => {
+                if let Some(zone) = &member.zone {
+                    out.push(6);
+                    put_text(out, zone.as_str());
+                }
                 out.push(if member.key.is_some() { 5 } else { 1 });
                 out.extend_from_slice(&node.0.to_be_bytes());
                 member.put(out);
@@ -119,20 +132,36 @@ impl NodeEvent {
 
     pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
         match reader.u8()? {
-            1 => Ok(Self::Joined { node: NodeId(reader.u16()?), member: Member::read(reader)? }),
+            kind @ (1 | 5) => Self::read_joined(kind, None, reader),
             2 => Ok(Self::Drained { node: NodeId(reader.u16()?), draining: reader.u8()? != 0 }),
             3 => Ok(Self::Removed { node: NodeId(reader.u16()?) }),
             4 => Ok(Self::ReplicaCountSet { replicas: reader.u8()? }),
-            5 => {
-                let node = NodeId(reader.u16()?);
-                let member = Member::read(reader)?;
-                let key = Some(NodeKey::from_bytes(&reader.array()?));
-                Ok(Self::Joined { node, member: Member { key, ..member } })
+            6 => {
+                let zone = read_zone(reader)?;
+                Self::read_joined(reader.u8()?, Some(zone), reader)
             }
             79 => Ok(Self::Lost { node: NodeId(reader.u16()?), lost: reader.u8()? != 0 }),
             _ => Err(Malformed),
         }
     }
+
+    fn read_joined(
+        kind: u8,
+        zone: Option<Zone>,
+        reader: &mut Reader<'_>,
+    ) -> Result<Self, Malformed> {
+        let (node, member) = (NodeId(reader.u16()?), Member::read(reader)?);
+        let key = match kind {
+            1 => None,
+            5 => Some(NodeKey::from_bytes(&reader.array()?)),
+            _ => return Err(Malformed),
+        };
+        Ok(Self::Joined { node, member: Member { key, zone, ..member } })
+    }
+}
+
+fn read_zone(reader: &mut Reader<'_>) -> Result<Zone, Malformed> {
+    Zone::parse(reader.text()?).ok_or(Malformed)
 }
 
 impl Member {
@@ -162,6 +191,7 @@ impl Member {
             gossip: text()?,
             admin: text()?,
             key: None,
+            zone: None,
         })
     }
 
@@ -187,6 +217,10 @@ pub struct Members {
     pub rebuild_after: Duration,
     /// Data format that all nodes write.
     pub format: u8,
+    /// Leaders that were chosen for shards. Always empty in data format 1.
+    pub assignments: Assignments,
+    /// Whether the moves of the planner are in force. Pins always are.
+    pub uses_planner: bool,
 }
 
 impl Default for Members {
@@ -198,6 +232,8 @@ impl Default for Members {
             lost: BTreeSet::new(),
             rebuild_after: REBUILD_AFTER,
             format: 1,
+            assignments: Assignments::default(),
+            uses_planner: true,
         }
     }
 }
@@ -232,6 +268,7 @@ impl Members {
             NodeEvent::Removed { node } => match self.nodes.remove(node) {
                 Some(member) => {
                     self.removed.insert((*node, member.incarnation));
+                    self.assignments.forget(*node);
                     self.lost.remove(node);
                     Outcome::Done
                 }
@@ -253,6 +290,45 @@ impl Members {
                 Outcome::Done
             }
         }
+    }
+
+    /// Makes a member the preferred leader of a shard.
+    pub(crate) fn assign(&mut self, time: WallTime, step: &Move) -> Outcome {
+        if !self.nodes.contains_key(&step.to) {
+            return Outcome::Refused(Code::NoSuchNode);
+        }
+        self.assignments.apply(time, step)
+    }
+
+    /// The zones with a node that can hold replicas.
+    pub(crate) fn zones(&self) -> BTreeSet<&Zone> {
+        let stores = self.nodes.values().filter(|member| member.is_store() && !member.draining);
+        stores.filter_map(|member| member.zone.as_ref()).collect()
+    }
+
+    /// Encodes zones and assignments. `None`: there are none, as in data format 1.
+    pub(crate) fn placement_to_bytes(&self) -> Option<Vec<u8>> {
+        let zones = || self.nodes.iter().filter_map(|(node, it)| Some((node, it.zone.as_ref()?)));
+        if zones().next().is_none() && self.assignments.is_empty() {
+            return None;
+        }
+        let mut out = Vec::from((zones().count() as u16).to_be_bytes());
+        for (node, zone) in zones() {
+            out.extend_from_slice(&node.0.to_be_bytes());
+            put_text(&mut out, zone.as_str());
+        }
+        self.assignments.put(&mut out);
+        Some(out)
+    }
+
+    pub(crate) fn read_placement(&mut self, bytes: &[u8]) -> Result<(), Malformed> {
+        let mut reader = Reader::new(bytes);
+        for _ in 0..reader.u16()? {
+            let member = self.nodes.get_mut(&NodeId(reader.u16()?)).ok_or(Malformed)?;
+            member.zone = Some(read_zone(&mut reader)?);
+        }
+        self.assignments = Assignments::read(&mut reader)?;
+        reader.end()
     }
 
     /// Raises the data format. Refused while a member could not read it. It never falls: data
@@ -353,6 +429,7 @@ mod tests {
             key: Some(NodeKey::from_bytes(&[incarnation as u8; 64])),
             draining: false,
             format: 1,
+            zone: None,
         }
     }
 

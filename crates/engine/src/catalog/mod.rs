@@ -6,6 +6,7 @@
 //! address create it.
 
 pub mod access;
+pub mod assignments;
 pub mod event;
 pub mod group_expiry;
 pub mod members;
@@ -23,7 +24,7 @@ use swarmmq_admin::{
 };
 use swarmmq_protocol::{
     error::Code,
-    id::{Address, GroupName, ProducerEpoch, ProducerName, ShardId},
+    id::{Address, GroupName, ProducerEpoch, ProducerName, ShardId, Zone},
     limits::{
         ADDRESSES_MAX, DEDUP_KEYS_PER_SHARD_MAX, GROUPS_PER_ADDRESS_MAX, LEASE_TOTAL_MAX,
         PRODUCER_NAMES_MAX,
@@ -51,6 +52,8 @@ use crate::{
 
 /// Default of `clock.grace`.
 pub const CLOCK_GRACE: Duration = Duration::from_secs(3600);
+/// Default of `placement.copy_rate`, in bytes per second: half of a link of 1 Gbit/s.
+const COPY_RATE: u64 = 64 << 20;
 
 /// What the cluster knows about one address.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -116,6 +119,10 @@ pub struct Catalog {
     pub dedup_keys_max: Option<u32>,
     /// How long a jump of the wall clocks must last. `None`: [`CLOCK_GRACE`].
     pub clock_grace: Option<Duration>,
+    /// Zones that leaders are wanted in, the best first.
+    pub leader_zones: Vec<Zone>,
+    /// See [`Catalog::copy_rate`].
+    pub(crate) copy_rate: Option<u64>,
     /// Name and value of each setting that was set, as its entry had them. Snapshots store these,
     /// so they keep the settings of a later release too.
     pub(crate) settings_set: BTreeMap<String, String>,
@@ -143,6 +150,11 @@ impl Catalog {
         self.clock_grace.unwrap_or(CLOCK_GRACE)
     }
 
+    /// Bytes per second that one node sends to replicas that move.
+    pub fn copy_rate(&self) -> u64 {
+        self.copy_rate.unwrap_or(COPY_RATE)
+    }
+
     /// Stores a setting. One that this build does not understand has no effect here.
     pub(crate) fn set_text(&mut self, name: &str, value: &str) -> Outcome {
         let outcome = Setting::parse(name, value).map_or(Outcome::Done, |it| self.set(it));
@@ -155,8 +167,11 @@ impl Catalog {
     fn set(&mut self, setting: Setting) -> Outcome {
         match setting {
             Setting::Format(format) => return self.members.set_format(format),
-            // Only `CatalogEvent::ShardsAdded` changes it.
-            Setting::Shards(_) => return Outcome::Refused(Code::NotAllowed),
+            // These have events of their own.
+            Setting::Shards(_) | Setting::Replicas(_) => return Outcome::Refused(Code::NotAllowed),
+            Setting::Planner(is_on) => self.members.uses_planner = is_on,
+            Setting::LeaderZones(zones) => self.leader_zones = zones,
+            Setting::CopyRate(bytes) => self.copy_rate = Some(bytes),
             Setting::OpenJoin(open) => self.access.open_join = open,
             Setting::LeaseMax(time) => self.lease_max = Some(time),
             Setting::DedupKeys(keys) => self.dedup_keys_max = Some(keys),
@@ -206,6 +221,10 @@ impl Catalog {
             Setting::DedupKeys(self.dedup_keys_max()),
             Setting::ClockGrace(self.clock_grace()),
             Setting::Shards(self.shard_count),
+            Setting::Replicas(self.members.replicas),
+            Setting::Planner(self.members.uses_planner),
+            Setting::LeaderZones(self.leader_zones.clone()),
+            Setting::CopyRate(self.copy_rate()),
         ]
     }
 
@@ -240,6 +259,10 @@ impl Catalog {
     pub(crate) fn apply(&mut self, time: WallTime, event: &CatalogEvent) -> Outcome {
         match event {
             CatalogEvent::Node(event) => self.members.apply(event),
+            CatalogEvent::Moved(step) if step.shard.0 >= self.shard_count => {
+                Outcome::Refused(Code::UnknownShard)
+            }
+            CatalogEvent::Moved(step) => self.members.assign(time, step),
             CatalogEvent::Access(AccessEvent::RequestedBy { name, event }) => {
                 self.requested_by(time, name, event)
             }
@@ -499,6 +522,10 @@ pub(crate) fn put_catalog(out: &mut Vec<u8>, event: &CatalogEvent) {
             out.push(70);
             event.put(out);
         }
+        CatalogEvent::Moved(step) => {
+            out.push(94);
+            assignments::put_move(out, step);
+        }
         CatalogEvent::ProducerEpochIssued { name } => {
             out.push(69);
             put_text(out, name.as_str());
@@ -570,6 +597,7 @@ pub(crate) fn read_catalog(kind: u8, reader: &mut Reader<'_>) -> Result<CatalogE
         90 => CatalogEvent::ClockAccepted { wall: WallTime(reader.u64()?) },
         91 => CatalogEvent::BackupCompleted,
         92 => CatalogEvent::AddressRestored,
+        94 => CatalogEvent::Moved(assignments::read_move(reader)?),
         kind if access::KINDS.contains(&kind) => CatalogEvent::Access(read_access(kind, reader)?),
         66 => CatalogEvent::AddressRemoved { address: read_address(reader)? },
         67 => {
@@ -655,7 +683,7 @@ mod tests {
     #[test]
     fn a_setting_of_a_later_release_is_kept_and_changes_nothing() {
         let mut catalog = Catalog::default();
-        for (name, value) in [("placement.leader_zones", "a"), ("routing.policy", "psychic")] {
+        for (name, value) in [("placement.tides", "a"), ("routing.policy", "psychic")] {
             let event = CatalogEvent::Set { name: name.into(), value: value.into() };
             assert_eq!(catalog.apply(WallTime(1), &event), Outcome::Done);
             assert_eq!(catalog.settings_set[name], value);

@@ -114,6 +114,7 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         AdminRequest::ProducerTakeOver { .. } => Need::Somewhere(Verb::Publish),
         AdminRequest::Status
         | AdminRequest::Routes
+        | AdminRequest::Placement
         | AdminRequest::History(_)
         | AdminRequest::Overview(_)
         | AdminRequest::Identify
@@ -122,6 +123,7 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         | AdminRequest::SettingList => Need::Observe(None),
         AdminRequest::NodeDrain { .. }
         | AdminRequest::NodeRemove { .. }
+        | AdminRequest::Pin { .. }
         | AdminRequest::ClockAccept
         | AdminRequest::BackupCompleted
         | AdminRequest::BackupKey

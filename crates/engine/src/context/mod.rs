@@ -4,6 +4,7 @@
 
 pub(crate) mod capacity;
 pub(crate) mod leaders;
+pub(crate) mod loads;
 pub(crate) mod reach;
 pub(crate) mod sessions;
 
@@ -18,7 +19,7 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 
-use self::{capacity::Capacity, leaders::Leaders, reach::Reach};
+use self::{capacity::Capacity, leaders::Leaders, loads::Loads, reach::Reach};
 use crate::{
     generations::Generations,
     messages::{
@@ -28,7 +29,10 @@ use crate::{
         purpose::Requester,
     },
     queues::clock::Doubt,
-    replica::{Response, set::Shards},
+    replica::{
+        Response,
+        set::{ShardIndex, Shards},
+    },
     time::Now,
     wire::packet::Class,
 };
@@ -55,6 +59,8 @@ pub(crate) struct Context {
     pub(crate) disk: Health,
     /// Memory of this node and of the others. Changed by `reports`.
     pub(crate) capacity: Capacity,
+    /// Load of all shards. Changed by `leader`, and by `Node` as other nodes report it.
+    pub(crate) loads: Loads,
     /// The node is about to stop and takes no new work.
     pub(crate) is_draining: bool,
     /// What overrides and settings restrict. Changed by `Node`, as `overrides` reports it.
@@ -84,6 +90,14 @@ impl Context {
             Requester::Remote(node, ticket) => {
                 self.actions.send(node, class, PeerMessage::Response { ticket, response });
             }
+        }
+    }
+
+    /// The replicas that vote in a shard, as far as known.
+    pub(crate) fn voters(&self, shard: ShardIndex) -> &[u64] {
+        match self.leaders.report(shard) {
+            Some(report) if !self.shards[shard].is_serving() => &report.voters,
+            _ => &self.shards[shard].membership().voters,
         }
     }
 

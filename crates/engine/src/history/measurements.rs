@@ -69,7 +69,7 @@ impl Measurements {
     pub(super) fn add(&mut self, cx: &mut Context, time: WallTime, reading: Reading) -> Vec<Body> {
         let now = cx.now.monotonic;
         let mut measured = self.since_previous(now, reading);
-        let mut events = self.failures(cx);
+        let mut events = if now >= self.next_failures { self.failures(cx) } else { Vec::new() };
         for (is_disk, us) in [(false, measured.lag_us), (true, measured.fsync_us)] {
             // A process that does not run notices the end of a sync late.
             let own_us = if is_disk { us.saturating_sub(measured.lag_us) } else { us };
@@ -120,10 +120,7 @@ impl Measurements {
     }
 
     /// One event for each group with failed deliveries.
-    fn failures(&mut self, cx: &mut Context) -> Vec<Body> {
-        if cx.now.monotonic < self.next_failures {
-            return Vec::new();
-        }
+    pub(super) fn failures(&mut self, cx: &mut Context) -> Vec<Body> {
         let mut all: BTreeMap<(Address, GroupName), Failures> = BTreeMap::new();
         for index in cx.shards.indices() {
             for (name, failures) in cx.shards.quiet_mut(index).take_failures() {

@@ -266,6 +266,7 @@ impl History {
 
     /// Records the end of the process.
     pub(crate) fn stop(&mut self, cx: &mut Context, why: String) {
+        self.measurements.failures(cx).into_iter().for_each(|body| self.record(cx, body));
         self.measurements.finish().into_iter().for_each(|body| self.record(cx, body));
         self.record(cx, Body::Stop { why });
         self.seal(cx, true);

@@ -177,6 +177,8 @@ impl Leader {
         mut delivered: Vec<Delivered>,
     ) {
         let term = cx.shards[index].term();
+        let bytes = delivered.iter().map(|delivery| delivery.sealed.len()).sum();
+        cx.loads.count(cx.shards[index].id(), delivered.len(), bytes);
         delivered.sort_by_key(|delivery| delivery.subscriber);
         for deliveries in delivered.chunk_by(|a, b| a.subscriber == b.subscriber) {
             let Some(remote_consumer) = self.remote_consumers.get(&deliveries[0].subscriber) else {

@@ -248,6 +248,10 @@ impl Leader {
             cx.actions.push(Action::Store { shard, work: Box::new(work) });
         }
         for (ticket, response) in responses {
+            if let Response::Taken(taken) = &response {
+                let bytes = taken.iter().map(|taken| taken.sealed.len()).sum();
+                cx.loads.count(cx.shards[shard].id(), taken.len(), bytes);
+            }
             self.responded(cx, ticket, response);
         }
         if let Some(why) = cx.shards[shard].stopped()

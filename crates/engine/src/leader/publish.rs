@@ -125,6 +125,7 @@ impl Leader {
             return Err(Code::Malformed);
         }
         batch.messages = messages.clone();
+        cx.loads.count(shard, count.into(), messages.len());
         self.admit(cx, index, ticket, (batch, usage), limit)
     }
 

@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 use swarmmq_admin::{format::Formats, history, status::Problem};
 use swarmmq_protocol::{
     error::Code,
-    id::{ClusterId, MessageId, NodeId, ShardId},
+    id::{ClusterId, MessageId, NodeId, ShardId, Zone},
     mac::DualKey,
     node_key::NodeSecret,
     principal::Source,
@@ -64,6 +64,10 @@ pub struct Config {
     pub roles: u8,
     /// Addresses that other nodes and clients use to reach it.
     pub addresses: Addresses,
+    /// Where its machine stands. Replicas of a shard go to different zones.
+    pub zone: Option<Zone>,
+    /// Its share of the load, relative to that of other nodes.
+    pub weight: u16,
     /// Number of data shards that the cluster was created with. The catalog has those added since.
     pub shard_count: u32,
     /// Access token: credential of root. The tokens of all other principals are derived from it.
@@ -141,10 +145,14 @@ pub enum Input {
         /// See [`Config::cluster_secret`].
         cluster_secret: DualKey,
     },
-    /// Replaces addresses and limits of the configuration.
+    /// Replaces addresses, zone, weight and limits of the configuration.
     Configured {
         /// See [`Config::addresses`]. Other nodes learn them from the next link.
         addresses: Addresses,
+        /// See [`Config::zone`]. Other nodes learn it from the next link.
+        zone: Option<Zone>,
+        /// See [`Config::weight`].
+        weight: u16,
         /// See [`Config::cache_bytes_max`].
         cache_bytes_max: usize,
         /// See [`Config::reserve_bytes`].

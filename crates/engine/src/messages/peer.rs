@@ -13,6 +13,7 @@ use swarmmq_admin::{
     history::{HybridTime, VectorClock},
     overrides::Override,
     overview::{AddressOverview, NodeReport},
+    placement::Load,
     status::Problem,
     values,
 };
@@ -145,6 +146,8 @@ pub(crate) enum PeerMessage {
     Health(Health),
     /// Memory of the sender, and what principals use.
     Usage(UsageReport),
+    /// Loads of the shards that the sender leads. From data format 2 on.
+    Loads(LoadReport),
     /// Request for what is left of shards that have lost their majority.
     RecoveryQuery {
         ticket: u64,
@@ -280,6 +283,7 @@ variants! { PeerMessage {
     53 => Overview(search, part);
     54 => Generations(generations);
     56 => Usage(report);
+    57 => Loads(report);
 } }
 
 impl PeerMessage {
@@ -331,6 +335,16 @@ variants! { HistoryMessage {
     3 => Pull(vector);
     4 => Pulled(part);
 } }
+
+/// What a node leads, and how much it is meant for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct LoadReport {
+    pub(crate) weight: u16,
+    pub(crate) shards: Vec<(ShardId, Load)>,
+}
+
+record! { LoadReport { weight, shards } }
+record! { Load { messages_per_second, bytes_per_second } }
 
 /// What a node has, and what its replicas take of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -468,6 +482,7 @@ mod tests {
             },
             PeerMessage::Arrived(1),
             PeerMessage::Confirmed(1),
+            PeerMessage::Loads(LoadReport { weight: 1, shards: vec![(shard, Load::default())] }),
             PeerMessage::Usage(UsageReport::default()),
             PeerMessage::PartsReceived { shard, index: 1, term: 2, received: 3 },
             PeerMessage::LeaderReports { reports: vec![report], is_all: true },

@@ -15,7 +15,7 @@ struct Scene {
 }
 
 fn held_via_another_node() -> Scene {
-    let mut cluster = healthy(5);
+    let mut cluster = without_planner(5);
     let mut sender = Sender::new(1);
     let shard = sender.shard("a", None, false);
     let leader = cluster.leader(shard);

@@ -489,6 +489,15 @@ fn healthy(count: u16) -> Cluster {
     cluster
 }
 
+/// A healthy cluster in which only faults move leaders.
+fn without_planner(count: u16) -> Cluster {
+    let mut cluster = healthy(count);
+    let client = cluster.connect(NodeId(1));
+    let off = AdminRequest::SettingSet { name: "placement.planner".into(), value: "false".into() };
+    assert_eq!(administrate(&mut cluster, client, off), None);
+    cluster
+}
+
 #[test]
 fn five_empty_nodes_form_a_cluster_with_three_replicas_of_each_shard() {
     let mut cluster = healthy(5);
@@ -940,6 +949,8 @@ mod migration;
 mod moving;
 #[path = "operations_tests.rs"]
 mod operations;
+#[path = "placement_tests.rs"]
+mod planned;
 #[path = "problems_tests.rs"]
 mod problems;
 #[path = "rebuild_tests.rs"]

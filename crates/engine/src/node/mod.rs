@@ -17,6 +17,7 @@ use swarmmq_admin::{
     history::{Body, TransferReason, View},
     overrides::Subject,
     overview::Overview,
+    placement::PlacementReport,
     request::AdminRequest,
     response::AdminResponse,
     status::StatusReport,
@@ -32,7 +33,7 @@ use crate::{
     catalog::members::node_of,
     clients::Clients,
     clocks::{CLOCK_DRIFT_MAX, Clocks},
-    context::{Context, Numbers, capacity, leaders::Leaders, reach::Reach},
+    context::{Context, Numbers, capacity, leaders::Leaders, loads, reach::Reach},
     forwarding::Forwarding,
     history::History,
     leader::Leader,
@@ -54,7 +55,7 @@ use crate::{
         set::{ShardIndex, Shards},
     },
     reports::{
-        Reports, availability, metric_values, node_view::NodeView, observations, overview,
+        self, Reports, availability, metric_values, node_view::NodeView, observations, overview,
         problems, readiness, status,
     },
     storage::{Reading, Storage},
@@ -145,6 +146,7 @@ impl Node {
                 reach: Reach::new(&config),
                 disk: storage.health(),
                 capacity: Default::default(),
+                loads: Default::default(),
                 is_draining: false,
                 restricted: Default::default(),
                 generations: Default::default(),
@@ -202,9 +204,9 @@ impl Node {
                 cx.config.cluster_secret = cluster_secret;
                 self.clients.keys_changed(cx);
             }
-            Input::Configured { addresses, cache_bytes_max, reserve_bytes } => {
-                cx.config =
-                    Config { addresses, cache_bytes_max, reserve_bytes, ..cx.config.clone() };
+            Input::Configured { addresses, zone, weight, cache_bytes_max, reserve_bytes } => {
+                let rest = Config { zone, weight, ..cx.config.clone() };
+                cx.config = Config { addresses, cache_bytes_max, reserve_bytes, ..rest };
                 self.storage.set_reserve_bytes(reserve_bytes);
                 cx.capacity.free_bytes = self.storage.bytes_above_reserve();
                 cx.disk = self.storage.health();
@@ -364,6 +366,10 @@ impl Node {
                 let status = AdminResponse::Status(self.status());
                 self.context.actions.respond(&client, &AdminReply(status));
             }
+            OperationRequest::Admin(AdminRequest::Placement) => {
+                let report = AdminResponse::Placement(Box::new(self.placement(true)));
+                self.context.actions.respond(&client, &AdminReply(report));
+            }
             OperationRequest::Admin(AdminRequest::BackupKey) => {
                 let key = swarmmq_protocol::mac::BackupKey::of(&cx.config.access_token.current);
                 cx.actions.respond(&client, &AdminReply(AdminResponse::BackupKey(key)));
@@ -418,6 +424,7 @@ impl Node {
 
     fn session_begun(&mut self, node: NodeId) {
         capacity::session_begun(&mut self.context, node);
+        loads::session_begun(&mut self.context, node);
         let cx = &mut self.context;
         self.reports.session_begun(cx, node);
         self.placement.session_begun(cx, node);
@@ -523,6 +530,7 @@ impl Node {
             | PeerMessage::Clock { .. }
             | PeerMessage::Overview(..) => self.peer_response(from, message),
             PeerMessage::Backlogs(backlogs) => self.reports.backlogs_reported(cx, from, backlogs),
+            PeerMessage::Loads(report) => cx.loads.reported(from, &report),
             PeerMessage::Usage(report) => cx.capacity.reported(from, report),
             PeerMessage::Consuming(groups) => self.operations.consumers_reported(cx, groups),
             PeerMessage::Broken { .. }
@@ -745,6 +753,8 @@ impl Node {
         if self.placement.is_due(self.context.now.monotonic) {
             self.peers.register_members(&mut self.context);
             self.peers.want_links(&self.context);
+            loads::announce(&mut self.context);
+            self.placement.planning.measure(&self.context, self.peers.overlay());
             let (nodes, me) = (self.node_states(), self.context.me());
             let reasons = [
                 (nodes[&me].is_avoided, TransferReason::Avoided),
@@ -1044,6 +1054,12 @@ impl Node {
     /// The cluster as this node sees it. Cost: O(nodes + shards + problems).
     pub fn status(&self) -> StatusReport {
         status::status(&self.components())
+    }
+
+    /// Zones, leaders and loads as this node sees them; if `plans`, also the next moves. Cost:
+    /// O(shards × nodes), and as much for each move.
+    pub fn placement(&self, plans: bool) -> PlacementReport {
+        reports::placement::report(&self.components(), &self.node_states(), plans)
     }
 
     /// Members, leaders, routes, settings and problems as this node sees them now, and the time

@@ -50,7 +50,7 @@ impl Cluster {
 /// Five nodes, each leading its intended shards. Also returns the node that leads most, and how
 /// many it leads.
 fn at_rest() -> (Cluster, NodeId, usize) {
-    let mut cluster = healthy(5);
+    let mut cluster = without_planner(5);
     cluster.pass(Duration::from_secs(12));
     let most = (1..=5).map(NodeId).max_by_key(|node| cluster.led_shards(*node)).unwrap();
     let leads = cluster.led_shards(most);

@@ -131,6 +131,8 @@ fn config() -> Config {
         replicas: 3,
         open_join: true,
         initial_nodes: Vec::new(),
+        zone: None,
+        weight: swarmmq_admin::placement::WEIGHT,
         // A cluster whose upgrade is not finalized. Those of `cluster_tests` have the newest
         // format.
         formats: swarmmq_admin::format::Formats { oldest: 1, newest: 1 },

@@ -9,7 +9,7 @@ use swarmmq_admin::{
 use swarmmq_protocol::{
     error::Code,
     frame::{Resolve, Subscribe},
-    id::{Address, GroupName},
+    id::{Address, GroupName, ShardId},
     mac,
     order::Order,
     shard_set::ShardSet,
@@ -18,11 +18,14 @@ use swarmmq_protocol::{
 use super::{NO_CHANGES, group::GroupGoal, requests::inspected};
 use crate::{
     catalog::event::{CatalogEvent, Settings, Start},
-    context::Context,
+    context::{Context, loads::BUSY_COST},
     messages::request::ShardRequest,
     queues::event::Event,
     replica::set::ShardIndex,
 };
+
+/// Difference in the load of shards that matters for a new address.
+const NOTICEABLE_COST: u64 = BUSY_COST / 4;
 
 /// What an operation is to achieve.
 #[derive(Clone, Debug)]
@@ -198,12 +201,20 @@ pub(super) fn make_address(
 ) -> Step {
     let count = cx.shards.data().len() as u32;
     let shards = match order {
-        Order::Total => [mac::ring(address, None, count)].into_iter().collect(),
+        Order::Total => [quiet_shard(cx, address, count)].into_iter().collect(),
         Order::Key | Order::None => ShardSet::first(count),
     };
     let base = cx.shards.cluster_shard().state().catalog.addresses.get(&address.base());
     let (address, shards) = (address.clone(), base.map_or(shards, |base| base.shards));
     commit_in_catalog(cx, CatalogEvent::AddressCreated { address, order, shards, settings })
+}
+
+/// The shard for a new address of order `total`: the one that its name hashes to, unless that one
+/// is busier than another.
+fn quiet_shard(cx: &Context, address: &Address, count: u32) -> ShardId {
+    let first = mac::ring(address, None, count);
+    let from_there = (0..count).map(|step| ShardId((first.0 + step) % count));
+    from_there.min_by_key(|shard| cx.loads.of(*shard).cost() / NOTICEABLE_COST).unwrap_or(first)
 }
 
 pub(super) fn commit_in_catalog(cx: &Context, event: CatalogEvent) -> Step {

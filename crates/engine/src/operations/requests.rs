@@ -6,13 +6,15 @@ use swarmmq_admin::{
     access::{AccessRequest, Quotas},
     dead_letter::DeadLetterRequest,
     export::{ExportRequest, ExportStep},
+    format,
     group::GroupRequest,
+    placement::{self, Move},
     request::AdminRequest,
     settings::Setting,
 };
 use swarmmq_protocol::{
     error::Code,
-    id::{Address, NodeId, ShardId},
+    id::{Address, NodeId, ShardId, Zone},
     limits::{DEDUP_WINDOW_MAX, DEDUP_WINDOW_MIN, LEASE_MIN, LEASE_TOTAL_LIMIT, RULES_MAX},
     time::format_duration,
 };
@@ -26,6 +28,7 @@ use crate::{
     },
     context::Context,
     replica::backup::restored,
+    wording::name_nodes,
 };
 
 /// Longest overlap in which the previous token stays valid, and longest validity of a join token.
@@ -83,8 +86,14 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
             check_setting(cx, &setting)?;
             Goal::Catalog(match setting {
                 Setting::Shards(count) => shards_added(cx, count)?,
+                Setting::Replicas(replicas) => {
+                    CatalogEvent::Node(NodeEvent::ReplicaCountSet { replicas })
+                }
                 setting => CatalogEvent::set(&setting),
             })
+        }
+        AdminRequest::Pin { shard, node } => {
+            Goal::Catalog(CatalogEvent::Moved(pin(cx, shard, node)?))
         }
         AdminRequest::ClockAccept => {
             Goal::Catalog(CatalogEvent::ClockAccepted { wall: cx.wall_clocks })
@@ -126,10 +135,70 @@ fn shards_added(cx: &Context, count: u32) -> Result<CatalogEvent, (Code, String)
     Ok(CatalogEvent::ShardsAdded { count, founders })
 }
 
+/// The move that pins `shard` to `node`, or lifts its pin.
+fn pin(cx: &Context, shard: ShardId, node: Option<NodeId>) -> Result<Move, (Code, String)> {
+    let members = &cx.shards.cluster_shard().state().catalog.members;
+    check_placement_format(cx)?;
+    let mut holders: Vec<NodeId> =
+        members.placement(shard).voters.into_iter().map(node_of).collect();
+    let Some(from) = holders.first().copied().filter(|_| cx.shards.find_data(shard).is_ok()) else {
+        let last = cx.shards.data().len() - 1;
+        let why = format!("the cluster has the shards 0 to {last}\nnext: choose one of these");
+        return Err((Code::UnknownShard, why));
+    };
+    let (to, goal) = node.map_or((from, placement::Goal::Unpin), |to| (to, placement::Goal::Pin));
+    if !holders.contains(&to) {
+        holders.sort_unstable();
+        let (node, shard, holders) = (to.0, shard.0, name_nodes(&holders));
+        let why = format!(
+            "node {node} holds no replica of shard {shard}, or gives it up\nnext: choose among {holders}"
+        );
+        return Err((Code::NoSuchNode, why));
+    }
+    Ok(Move { shard, from, to, goal, copies: false, why: goal.meaning().to_owned() })
+}
+
+fn check_placement_format(cx: &Context) -> Result<(), (Code, String)> {
+    if cx.shards.cluster_shard().state().catalog.members.format >= format::V2 {
+        return Ok(());
+    }
+    let why = "the cluster still writes the data format of release 0.1, without zones and pins\n\
+               next: `swarmmq upgrade finalize`, once no node has to go back";
+    Err((Code::Version, why.to_owned()))
+}
+
 fn check_setting(cx: &Context, setting: &Setting) -> Result<(), (Code, String)> {
     let catalog = &cx.shards.cluster_shard().state().catalog;
     match setting {
         Setting::Format(format) => check_format(cx, *format).map_err(|why| (Code::Version, why)),
+        Setting::Replicas(wanted) => {
+            let members = catalog.members.nodes.values();
+            let stores = members.filter(|member| member.is_store() && !member.draining).count();
+            if stores >= usize::from(*wanted) || *wanted <= catalog.members.replicas {
+                return Ok(());
+            }
+            let why = format!(
+                "{wanted} replicas need {wanted} nodes with the role store, and the cluster has {stores}\nnext: add nodes first"
+            );
+            Err((Code::Limit, why))
+        }
+        Setting::LeaderZones(wanted) => {
+            let zones = catalog.members.zones();
+            let Some(empty) = wanted.iter().find(|zone| !zones.contains(zone)) else {
+                return Ok(());
+            };
+            check_placement_format(cx)?;
+            let next = match zones.into_iter().map(Zone::as_str).collect::<Vec<_>>().join(", ") {
+                known if known.is_empty() => {
+                    "set `zone` in the section [node] of each node.toml".into()
+                }
+                known => format!("choose among {known}"),
+            };
+            Err((
+                Code::NoSuchNode,
+                format!("zone {empty} has no node that could lead\nnext: {next}"),
+            ))
+        }
         Setting::Avoid(avoided) => {
             let added = avoided.subjects().filter(|subject| !catalog.restricted.contains(subject));
             let unknown = added
@@ -257,6 +326,10 @@ pub(super) fn change_of(request: &AdminRequest) -> Option<(&'static str, String)
         AdminRequest::ProducerTakeOver { name } => ("producer take-over", name.to_string()),
         AdminRequest::NodeDrain { node, .. } => ("node drain", node.0.to_string()),
         AdminRequest::NodeRemove { node } => ("node remove", node.0.to_string()),
+        AdminRequest::Pin { shard, node: None } => ("placement unpin", shard.0.to_string()),
+        AdminRequest::Pin { shard, node: Some(node) } => {
+            ("placement pin", format!("{} {}", shard.0, node.0))
+        }
         AdminRequest::ClockAccept => ("clock accept", "*".to_owned()),
         AdminRequest::Restored { address, backup, time, count } => {
             ("restore", format!("{address}: {count} messages of {}", restored(*backup, *time)))

@@ -4,7 +4,7 @@
 //! Every node has proven before that it knows the cluster secret. While this node has not caught up
 //! with the cluster shard, it accepts the link. It checks again as soon as it has.
 
-use swarmmq_admin::settings::Setting;
+use swarmmq_admin::{format, settings::Setting};
 use swarmmq_protocol::{error::Code, id::NodeId};
 
 use super::Peers;
@@ -44,12 +44,14 @@ pub(crate) fn hello(config: &Config, format: u8) -> PeerHello {
         planned: 0,
         generations: Vec::new(),
         key: config.secret.public(),
+        zone: config.zone.clone(),
         join: None,
     }
 }
 
 /// Entry in the catalog for the node that sent `hello`.
-fn member_of(hello: &PeerHello, draining: bool) -> Member {
+fn member_of(cx: &Context, hello: &PeerHello, draining: bool) -> Member {
+    let format = cx.shards.cluster_shard().state().catalog.members.format;
     Member {
         incarnation: hello.incarnation,
         roles: hello.roles,
@@ -60,6 +62,7 @@ fn member_of(hello: &PeerHello, draining: bool) -> Member {
         format: hello.formats.newest,
         key: (hello.key != PeerHello::NO_KEY).then_some(hello.key),
         draining,
+        zone: hello.zone.clone().filter(|_| format >= format::V2),
     }
 }
 
@@ -127,7 +130,7 @@ impl Peers {
             return;
         }
         let known = cx.shards.cluster_shard().state().catalog.members.nodes.get(&node);
-        let member = member_of(hello, known.is_some_and(|known| known.draining));
+        let member = member_of(cx, hello, known.is_some_and(|known| known.draining));
         if known == Some(&member) {
             return;
         }
@@ -181,7 +184,7 @@ pub(crate) fn keep_own_entry(cx: &mut Context) {
     if !cx.shards[cluster].is_serving() {
         return;
     }
-    let member = member_of(&hello(&cx.config, cx.config.formats.newest), false);
+    let member = member_of(cx, &hello(&cx.config, cx.config.formats.newest), false);
     let members = &cx.shards[cluster].state().catalog.members.nodes;
     if let Some(known) = members.get(&cx.me()) {
         let member = Member { draining: known.draining, ..member };

@@ -24,7 +24,7 @@ use self::{
     catch_up_window::{CatchUpWindows, is_heavy},
     outgoing::has_entries,
     paths::{ProbeReplies, Relaying},
-    payload_transfer::Fetch,
+    payload_transfer::{Fetch, Paced},
 };
 use crate::{
     catalog::members::{Member, node_of},
@@ -77,6 +77,7 @@ pub(crate) struct Peers {
     overlay: Overlay,
     outbox: Outbox,
     fetches: BTreeMap<u64, Fetch>,
+    paced: Paced,
     /// Sealed bytes of deliveries received from each leader and not yet confirmed to it.
     arrived: BTreeMap<NodeId, u64>,
     /// Nodes that the server was last asked to keep links with.
@@ -96,6 +97,8 @@ pub(crate) struct Peers {
     malformed: u64,
     /// Bytes of packets from each neighbour.
     received: BTreeMap<NodeId, u64>,
+    /// Those of them that came from another zone.
+    cross_zone_bytes: u64,
     /// Half the round trips of probes, by neighbour.
     hops: BTreeMap<NodeId, Histogram>,
 }
@@ -106,6 +109,7 @@ impl Peers {
             overlay: paths::overlay(config, now),
             outbox: Outbox::default(),
             fetches: BTreeMap::new(),
+            paced: Paced::default(),
             arrived: BTreeMap::new(),
             requested_links: Vec::new(),
             links_changed: None,
@@ -117,6 +121,7 @@ impl Peers {
             news: BTreeSet::new(),
             malformed: 0,
             received: BTreeMap::new(),
+            cross_zone_bytes: 0,
             hops: BTreeMap::new(),
         }
     }
@@ -133,6 +138,11 @@ impl Peers {
     /// Bytes of packets from a neighbour since the start.
     pub(crate) fn received_bytes(&self, node: NodeId) -> u64 {
         self.received.get(&node).copied().unwrap_or(0)
+    }
+
+    /// Bytes of packets from neighbours in other zones since the start.
+    pub(crate) fn cross_zone_bytes(&self) -> u64 {
+        self.cross_zone_bytes
     }
 
     /// Counts a malformed packet or message.
@@ -222,6 +232,12 @@ impl Peers {
     ) -> Option<(NodeId, PeerMessage)> {
         self.overlay.packet_received(cx.now.monotonic, from);
         *self.received.entry(from).or_default() += packet.body.len() as u64;
+        let is_other = |own| {
+            cx.reach.links.get(&from).is_some_and(|it| it.zone.iter().any(|zone| zone != own))
+        };
+        if cx.config.zone.as_ref().is_some_and(is_other) {
+            self.cross_zone_bytes += packet.body.len() as u64;
+        }
         match packet.arrive(cx.config.node, from) {
             Ok(Arrived::Here(packet)) if packet.is_between_neighbours() => {
                 self.neighbour_message(cx, from, packet.body);
@@ -395,7 +411,7 @@ impl Peers {
     /// Time of the next announcement, barrier, gossip or probe response.
     pub(crate) fn next_wake(&self, cx: &Context) -> Option<Instant> {
         let announcement = (!cx.reach.links.is_empty()).then_some(self.next_announcement);
-        [announcement, cx.reach.sessions.next_wake(), self.overlay_wake()]
+        [announcement, cx.reach.sessions.next_wake(), self.overlay_wake(), self.paced.next_wake()]
             .into_iter()
             .flatten()
             .min()

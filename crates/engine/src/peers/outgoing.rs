@@ -21,6 +21,7 @@ const TOO_LONG: &str =
 impl Peers {
     /// Moves all pending messages for other nodes into packets.
     pub(crate) fn pack(&mut self, cx: &mut Context, out: &mut Effects) {
+        self.send_paced(cx);
         let (peer_sessions, links) = (&mut cx.reach.sessions, &cx.reach.links);
         let mut too_long = false;
         out.packets.extend(peer_sessions.ready().filter(|(next, _)| links.contains_key(next)));

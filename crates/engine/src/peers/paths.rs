@@ -257,6 +257,7 @@ impl Peers {
             format: 1,
             planned: 0,
             generations: Vec::new(),
+            zone: member.zone.clone(),
             join: None,
         })
     }

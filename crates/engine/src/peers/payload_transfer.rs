@@ -1,11 +1,17 @@
 //! Sends parts of a shard to other replicas: snapshots in parts, and payloads from memory or from
 //! the disk.
 
+use std::{collections::VecDeque, time::Duration};
+
 use bytes::Bytes;
-use swarmmq_protocol::id::{NodeId, ShardId};
+use swarmmq_protocol::{
+    id::{NodeId, ShardId},
+    time::Instant,
+};
 
 use super::Peers;
 use crate::{
+    catalog::members::{REPLICAS, node_of},
     context::Context,
     log::{Extent, crc32c},
     messages::{
@@ -25,6 +31,8 @@ use crate::{
 /// Largest number of payload requests served at a time. Further ones are dropped, and their senders
 /// repeat them.
 const FETCHES_MAX: usize = 64;
+/// By how much a late event loop may catch up with the rate of copies.
+const PACE_SLACK: Duration = Duration::from_millis(10);
 
 /// Payloads that are being read for another replica.
 #[derive(Debug)]
@@ -33,6 +41,20 @@ pub(crate) struct Fetch {
     shard: ShardIndex,
     items: Vec<Payload>,
     outstanding: usize,
+}
+
+/// Payloads that are ready, and wait for their share of the bandwidth.
+#[derive(Debug, Default)]
+pub(super) struct Paced {
+    /// Numbers of their fetches.
+    waiting: VecDeque<u64>,
+    next: Instant,
+}
+
+impl Paced {
+    pub(super) fn next_wake(&self) -> Option<Instant> {
+        (!self.waiting.is_empty()).then_some(self.next)
+    }
 }
 
 impl Peers {
@@ -124,13 +146,44 @@ impl Peers {
     }
 
     fn finish_fetch(&mut self, cx: &mut Context, number: u64) {
-        if self.fetches.get(&number).is_some_and(|fetch| fetch.outstanding == 0) {
-            let Fetch { to, shard, items, .. } =
-                self.fetches.remove(&number).expect("looked at above");
-            let shard = cx.shards[shard].id();
-            self.send(cx, to, Class::Bulk, PeerMessage::Payloads { shard, items });
+        match self.fetches.get(&number) {
+            Some(fetch) if fetch.outstanding > 0 => {}
+            Some(fetch) if is_move(cx, fetch) => self.paced.waiting.push_back(number),
+            _ => drop(self.send_fetch(cx, number)),
         }
     }
+
+    /// Sends the payloads of moving replicas that `placement.copy_rate` allows by now.
+    pub(super) fn send_paced(&mut self, cx: &Context) {
+        let now = cx.now.monotonic;
+        while self.paced.next_wake().is_some_and(|at| at <= now)
+            && let Some(number) = self.paced.waiting.pop_front()
+        {
+            let rate = cx.shards.cluster_shard().state().catalog.copy_rate();
+            let time = Duration::from_nanos(self.send_fetch(cx, number) * 1_000_000_000 / rate);
+            let earliest = Instant(now.0.saturating_sub(PACE_SLACK.as_nanos() as u64));
+            self.paced.next = self.paced.next.max(earliest) + time;
+        }
+    }
+
+    /// Returns the bytes that were sent. A fetch is gone when its session has ended.
+    fn send_fetch(&mut self, cx: &Context, number: u64) -> u64 {
+        let Some(Fetch { to, shard, items, .. }) = self.fetches.remove(&number) else { return 0 };
+        let bytes = items.iter().flat_map(|item| &item.sealed).map(|it| it.len() as u64).sum();
+        let shard = cx.shards[shard].id();
+        self.send(cx, to, Class::Bulk, PeerMessage::Payloads { shard, items });
+        bytes
+    }
+}
+
+/// Whether the payloads are for a further replica of a shard that has all of its own. A copy that
+/// brings back a lost replica is not slowed down.
+fn is_move(cx: &Context, fetch: &Fetch) -> bool {
+    let (shard, voters) = (&cx.shards[fetch.shard], cx.voters(fetch.shard));
+    let is_here = |node: NodeId| node == cx.me() || cx.reach.reaches(node);
+    shard.is_serving()
+        && voters.iter().map(|voter| node_of(*voter)).all(|node| node != fetch.to && is_here(node))
+        && voters.len() >= usize::from(REPLICAS)
 }
 
 #[cfg(test)]

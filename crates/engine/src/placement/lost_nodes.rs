@@ -17,21 +17,18 @@ use super::NodeStates;
 use crate::{
     catalog::{
         event::CatalogEvent,
-        members::{Members, NodeEvent, Placement, node_of},
+        members::{Members, NodeEvent, node_of},
     },
     context::Context,
     messages::{purpose::Purpose, request::ShardRequest},
     queues::event::Event,
-    replica::set::{ShardIndex, Shards},
+    replica::set::ShardIndex,
 };
 
 /// Time for which a lost node must be reachable again before it gets replicas.
 const BACK_AFTER: Duration = Duration::from_secs(10);
 /// Pause before the same change is proposed again.
 const PROPOSE_PAUSE: Duration = Duration::from_secs(1);
-/// Largest number of shards led by one node that copy to a replacement at the same time. Clients
-/// need the links, too.
-const REBUILDS_MAX: usize = 2;
 
 /// Since when each member is reachable or not.
 #[derive(Debug, Default)]
@@ -85,48 +82,13 @@ impl LostNodes {
     }
 }
 
-impl Shards {
-    /// Whether the shard at `index` has a replica on a lost node that must be replaced, and whether
-    /// the replacement has begun.
-    fn rebuilds(&self, index: ShardIndex, placement: &Placement) -> (bool, bool) {
-        let members = &self.cluster_shard().state().catalog.members;
-        let membership = self[index].membership();
-        let is_lost = |voter: &u64| {
-            members.lost.contains(&node_of(*voter)) && !placement.voters.contains(voter)
-        };
-        let has_begun = placement.voters.iter().all(|voter| membership.contains(*voter));
-        (membership.voters.iter().any(is_lost), has_begun)
-    }
-
-    /// Shards led here that may not start to replace a lost replica yet, because enough others are
-    /// copying.
-    pub(crate) fn rebuilt_later(&self) -> Vec<ShardIndex> {
-        let members = &self.cluster_shard().state().catalog.members;
-        if members.lost.is_empty() {
-            return Vec::new();
-        }
-        let led = self.data().filter(|index| self[*index].is_serving());
-        let rebuilt = led.filter_map(|index| {
-            let (lacks, has_begun) = self.rebuilds(index, &members.placement(self[index].id()));
-            lacks.then_some((index, has_begun))
-        });
-        let (begun, waiting): (Vec<_>, Vec<_>) = rebuilt.partition(|(_, has_begun)| *has_begun);
-        let capacity = REBUILDS_MAX.saturating_sub(begun.len());
-        waiting.into_iter().skip(capacity).map(|(index, _)| index).collect()
-    }
-}
-
 /// Counts the data shards that `node` would hold if it were reachable: those that still include it,
 /// and all of them.
 pub(crate) fn left_to_rebuild(cx: &Context, node: NodeId) -> (usize, usize) {
     let mut whole: Members = cx.shards.cluster_shard().state().catalog.members.clone();
     whole.lost.remove(&node);
     let holds = |voters: &[u64]| voters.iter().any(|voter| node_of(*voter) == node);
-    let still_holds = |index: ShardIndex| match cx.leaders.report(index) {
-        Some(report) => holds(&report.voters),
-        None => holds(&cx.shards[index].membership().voters),
-    };
     let should_hold = |index: &ShardIndex| holds(&whole.placement(cx.shards[*index].id()).voters);
     let its: Vec<ShardIndex> = cx.shards.data().filter(should_hold).collect();
-    (its.iter().filter(|index| still_holds(**index)).count(), its.len())
+    (its.iter().filter(|index| holds(cx.voters(**index))).count(), its.len())
 }

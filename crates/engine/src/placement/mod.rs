@@ -1,10 +1,14 @@
 //! Where replicas and leaders of shards belong. Moves the shards led here step by step towards
 //! their intended replicas and their best leader.
 //!
-//! Which nodes should hold a shard is decided by the catalog alone (`replicas`). Who should lead
-//! it also depends on the state of the nodes: see [`decide`].
+//! Which nodes should hold a shard is decided by the catalog alone (`replicas`). The `planner`
+//! commits preferred leaders there. Who should lead now also depends on the state of the nodes: see
+//! [`decide`].
 
+mod copies;
 mod lost_nodes;
+mod planner;
+mod planning;
 mod replicas;
 
 use std::{
@@ -15,13 +19,13 @@ use std::{
 use swarmmq_admin::{history::TransferReason, overrides::Subject};
 use swarmmq_protocol::{id::NodeId, time::Instant};
 
-use self::lost_nodes::LostNodes;
+use self::{lost_nodes::LostNodes, planning::Planning};
 use crate::{
     catalog::members::node_of, context::Context, messages::peer::PeerMessage,
     peers::ANNOUNCE_PAUSE, replica::set::ShardIndex, wire::packet::Class,
 };
 
-pub(crate) use lost_nodes::left_to_rebuild;
+pub(crate) use self::{lost_nodes::left_to_rebuild, planning::why_off};
 
 /// Pause between checks whether each shard has its intended replicas.
 const CHECK_PAUSE: Duration = Duration::from_millis(20);
@@ -52,6 +56,13 @@ pub(crate) struct NodeState {
     pub(crate) has_full_disk: bool,
     /// Its process is about to end.
     pub(crate) is_stopping: bool,
+}
+
+impl NodeState {
+    /// Whether it should be given a shard to lead.
+    fn can_take_shards(self) -> bool {
+        self.is_up && self.may_lead && !self.has_full_disk && !self.is_stopping
+    }
 }
 
 /// State of all known nodes, this one included.
@@ -151,6 +162,7 @@ pub(crate) struct Placement {
     led_since: BTreeMap<ShardIndex, Instant>,
     evacuation: Evacuation,
     lost_nodes: LostNodes,
+    pub(crate) planning: Planning,
     /// Leaderships transferred because this node is slow.
     pub(crate) transfers_total: u64,
 }
@@ -227,21 +239,22 @@ impl Placement {
         }
         let is_paused = cx.restricted.contains(&Subject::Placement);
         self.lost_nodes.track(cx, nodes);
-        let rebuilt_later = cx.shards.rebuilt_later();
+        self.planning.step(cx, nodes);
+        let copied_later = copies::waiting(&cx.shards, nodes);
         let is_up = |node: NodeId| nodes.get(&node).is_some_and(|state| state.is_up);
         let may_lead = |node: NodeId| {
             nodes.get(&node).is_some_and(|state| state.may_lead && !state.is_stopping)
         };
-        let (mut is_steady, mut has_moved) = (rebuilt_later.is_empty() || is_paused, false);
+        let (mut is_steady, mut has_moved) = (copied_later.is_empty() || is_paused, false);
         for shard in cx.shards.indices() {
             // A node cannot join without a replica of the cluster shard.
-            let waits = rebuilt_later.contains(&shard) || is_paused && shard != cx.shards.cluster();
-            if !cx.shards[shard].is_serving() || waits {
+            if !cx.shards[shard].is_serving() || is_paused && shard != cx.shards.cluster() {
                 continue;
             }
             let members = &cx.shards.cluster_shard().state().catalog.members;
             let intended = members.placement(cx.shards[shard].id());
-            if !cx.shards.quiet_mut(shard).steer(cx.now, &intended, &is_up, &may_lead) {
+            let waits = copied_later.contains(&shard);
+            if !waits && !cx.shards.quiet_mut(shard).steer(cx.now, &intended, &is_up, &may_lead) {
                 is_steady = false;
                 cx.shards.mark(shard);
                 continue;

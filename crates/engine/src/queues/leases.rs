@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use swarmmq_admin::format;
 use swarmmq_protocol::{
     error::Code,
     id::{Address, Attempt, GroupName, Offset},
@@ -152,6 +153,7 @@ impl State {
         });
         if is_last {
             let last = match item.cause {
+                Cause::Lost { .. } if self.format >= format::V2 => "its consumer was lost",
                 Cause::Expired | Cause::Overdue { .. } | Cause::Lost { .. } => "the lease ran out",
                 _ if item.reason.is_empty() => "refused by the consumer",
                 _ => &item.reason,

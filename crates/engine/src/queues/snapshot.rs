@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use swarmmq_protocol::{
+    extension,
     id::{
         GroupName, KeyHash, NodeId, Offset, ProducerEpoch, ProducerId, ProducerName, PullId, Salt,
         Sequence,
@@ -43,6 +44,9 @@ use crate::{
     log::Position,
     raft::membership::Membership,
 };
+
+/// Kind of the extension with zones and assignments, from data format 2 on.
+const PLACEMENT_EXTENSION: u8 = extension::REQUIRED;
 
 impl State {
     /// Encodes the state with payload positions, for [`State::read`] on this node.
@@ -81,7 +85,7 @@ impl State {
         let (down_since, doubt) = (WallTime(r.u64()?), Doubt::read(&mut r)?);
         let membership = read_membership(&mut r)?;
         let producers = read_producers(&mut r)?;
-        let catalog = read_catalog(&mut r)?;
+        let mut catalog = read_catalog(&mut r)?;
         let count = r.u32()?;
         let mut queues = BTreeMap::new();
         for _ in 0..count {
@@ -89,7 +93,9 @@ impl State {
             queues.insert(queue.address.clone(), queue);
         }
         let dedup_keys = DedupKeys::read(&mut r)?;
-        r.skip_extensions()?;
+        if let [Some(placement)] = r.extensions([PLACEMENT_EXTENSION])? {
+            catalog.members.read_placement(placement)?;
+        }
         let live = live_segments(&queues);
         let renumbered = renumbered(&queues);
         Ok(Self {
@@ -128,6 +134,9 @@ impl State {
         out.extend_from_slice(&(self.queues.len() as u32).to_be_bytes());
         self.queues.values().for_each(|queue| put_queue(&mut out, queue, places));
         self.dedup_keys.put(&mut out);
+        if let Some(placement) = self.catalog.members.placement_to_bytes() {
+            extension::put(&mut out, PLACEMENT_EXTENSION, &placement);
+        }
         out
     }
 }

@@ -4,6 +4,7 @@
 use swarmmq_admin::{
     group::{Lifetime, size},
     history::{Body, LeaderReason, TransferReason},
+    placement::Move,
     settings::Setting,
 };
 use swarmmq_protocol::{
@@ -73,6 +74,7 @@ impl Succession {
 #[derive(Clone, Copy)]
 enum Item<'a> {
     Member(NodeId),
+    Assignment(&'a Move),
     Setting(&'a str),
     Principal(&'a PrincipalName),
     Address(&'a Address),
@@ -105,6 +107,7 @@ impl<'a> OldValues<'a> {
             let new = Some(value(catalog, item).unwrap_or_default()).filter(|new| *new != old)?;
             Some(match item {
                 Item::Member(peer) => Body::Member { peer, old, new, entry },
+                Item::Assignment(step) => Body::Move { step: step.clone(), entry },
                 Item::Setting(name) => {
                     Body::Setting { name: name.to_owned(), address: String::new(), old, new, entry }
                 }
@@ -173,6 +176,10 @@ fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
         CatalogEvent::ShardsAdded { count, founders } if !founders.is_empty() => {
             vec![Item::Setting(Setting::Shards(*count).name())]
         }
+        CatalogEvent::Node(NodeEvent::ReplicaCountSet { replicas }) => {
+            vec![Item::Setting(Setting::Replicas(*replicas).name())]
+        }
+        CatalogEvent::Moved(step) => vec![Item::Assignment(step)],
         CatalogEvent::Set { name, .. } => vec![Item::Setting(name)],
         CatalogEvent::AddressCreated { address, .. } | CatalogEvent::AddressRemoved { address } => {
             vec![Item::Address(address)]
@@ -186,7 +193,6 @@ fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
             vec![Item::Expiry(address, group), Item::Group(address, group)]
         }
         CatalogEvent::Access(AccessEvent::JoinTokenIssued { .. })
-        | CatalogEvent::Node(NodeEvent::ReplicaCountSet { .. })
         | CatalogEvent::ShardsAdded { .. }
         | CatalogEvent::GroupUsed { .. }
         | CatalogEvent::ClockAccepted { .. }
@@ -203,6 +209,7 @@ fn value(catalog: &Catalog, item: Item<'_>) -> Option<String> {
         Item::Member(node) => {
             let member = catalog.members.nodes.get(&node)?;
             let flags = [
+                member.zone.as_ref().map(|zone| format!("zone {zone}")),
                 flag(member.draining, "draining"),
                 flag(catalog.members.lost.contains(&node), "lost"),
             ];
@@ -210,6 +217,10 @@ fn value(catalog: &Catalog, item: Item<'_>) -> Option<String> {
                 .into_iter()
                 .chain(flags.into_iter().flatten())
                 .collect()
+        }
+        Item::Assignment(step) => {
+            let assignment = catalog.members.assignments.of(step.shard)?;
+            vec![assignment.leader.0.to_string(), assignment.goal.name().to_owned()]
         }
         Item::Setting(name) => {
             vec![catalog.settings().into_iter().find(|setting| setting.name() == name)?.value()]

@@ -247,6 +247,7 @@ fn metrics(this: &NodeView<'_>) -> Vec<Metric> {
     metrics.extend(this.context.shards.group_metrics(this.context.now.wall));
     metrics.extend(gauges(this));
     metrics.extend(cluster_metrics(this));
+    metrics.extend(super::placement::metrics(this));
     metrics.extend(latency_metrics(this));
     metrics
 }

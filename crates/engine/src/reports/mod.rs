@@ -10,6 +10,7 @@ pub(crate) mod metric_values;
 pub(crate) mod node_view;
 pub(crate) mod observations;
 pub(crate) mod overview;
+pub(crate) mod placement;
 pub(crate) mod problems;
 pub(crate) mod readiness;
 pub(crate) mod status;

@@ -58,7 +58,7 @@ pub enum LinkState {
     Working,
     /// The connection carries nothing although its other end is alive.
     Silent {
-        /// Quick answers to probes since it became silent.
+        /// Answers to probes that it has carried without a stop, since it became silent.
         responses: u32,
     },
 }
@@ -74,6 +74,8 @@ pub struct Link {
     pub opened_at: Instant,
     /// When something last arrived over it.
     pub heard_at: Instant,
+    /// When something arrived after the latest unusual silence.
+    resumed_at: Instant,
     rtt: Peak,
     /// Longest recent gap that ended by itself, in microseconds; forgotten within half a minute.
     gap_us: u64,
@@ -94,6 +96,7 @@ impl Link {
             state: LinkState::Closed,
             opened_at: now,
             heard_at: now,
+            resumed_at: now,
             rtt: Peak::default(),
             gap_us: 0,
             next_probe: now,
@@ -147,6 +150,9 @@ impl Link {
     fn record_arrival(&mut self, now: Instant) {
         let gap = now.since(self.heard_at);
         self.heard_at = now;
+        if gap > self.timeout() {
+            self.resumed_at = now;
+        }
         // A gap without an open probe says nothing.
         if self.unanswered > 0 && gap <= LATE_MAX {
             self.gap_us =
@@ -276,8 +282,10 @@ impl Links {
         link.record_arrival(now);
         link.rtt.add(rtt.as_micros() as u64);
         link.unanswered = 0;
+        // Probes that were held up during the silence come back together, and prove nothing. A
+        // later one counts however far it has to go.
         if let LinkState::Silent { responses } = &mut link.state
-            && rtt < QUIET_MIN
+            && rtt <= now.since(link.resumed_at).max(QUIET_MIN)
         {
             *responses += 1;
         }
@@ -381,6 +389,26 @@ mod tests {
         assert_eq!(changes.len(), 2, "{changes:?}");
         assert!((1_200..1_400).contains(&changes[0]), "{changes:?}");
         assert!((3_100..3_300).contains(&changes[1]), "{changes:?}");
+    }
+
+    /// Found bug: only responses within 250 ms counted, so such a link stayed silent for good.
+    #[test]
+    fn a_distant_link_is_used_again_but_not_for_probes_that_were_held_up() {
+        for rtt_ms in [200, 275, 500, 900] {
+            let (mut links, mut sent, mut changes) = (open(), Vec::new(), Vec::new());
+            for now in (0..8_000).step_by(25) {
+                let mut probes = Vec::new();
+                changes.extend(links.poll(at(now), |_| Some(at(now)), &mut probes).then_some(now));
+                sent.extend(probes.first().map(|_| now));
+                let is_cut = (3_000..5_000).contains(&now);
+                for then in sent.extract_if(.., |then| *then + rtt_ms <= now && !is_cut) {
+                    links.on_probe_response(at(now), B, Duration::from_millis(now - then));
+                }
+            }
+            let back = *changes.last().unwrap();
+            assert!(links.get(B).unwrap().is_usable(), "{rtt_ms} ms: {changes:?}");
+            assert!((5_025..5_500 + rtt_ms).contains(&back), "{rtt_ms} ms: {changes:?}");
+        }
     }
 
     #[test]

@@ -16,6 +16,7 @@
 //!           | client name | peer name | admin name | gossip name | version name
 //!           | formats oldest u8, newest u8 | format u8 | planned u32 | key [64] | generations
 //!           | extensions | nonce [32] |                         name: length u8 and bytes
+//!  extension 1: the name of the node's zone
 //!  h = SHA-256(dialler's hello, acceptor's hello)
 //! ```
 //! Both proofs cover the bytes of both hellos with their nonces under different labels, so neither
@@ -38,7 +39,7 @@ use swarmmq_protocol::{
     error::Code,
     extension::{self, Features},
     generation::{self, Generation},
-    id::{ClusterId, NodeId},
+    id::{ClusterId, NodeId, Zone},
     limits::{PACKET_BYTES_MAX, UNAUTHENTICATED_BYTES_MAX},
     mac::{DualKey, MacKey, sha256},
     node_key::NodeKey,
@@ -63,6 +64,8 @@ const DIAL_LABEL: &[u8] = b"swarmmq/peer/dial/v1";
 const JOIN_LABEL: &[u8] = b"swarmmq/peer/join/v1";
 /// The complete `Ready` message.
 const READY_MESSAGE: [u8; 5] = [0, 0, 0, 1, READY];
+
+const ZONE_EXTENSION: u8 = 1;
 
 const HELLO: u8 = 1;
 const ACCEPT: u8 = 2;
@@ -108,6 +111,8 @@ pub struct PeerHello {
     pub key: NodeKey,
     /// Generation of the node, and one that fences it.
     pub generations: Vec<Generation>,
+    /// Where its machine stands.
+    pub zone: Option<Zone>,
     /// SHA-256 of the secret of the node's join token. It is not part of the encoded hello; it
     /// comes with the proof.
     pub join: Option<[u8; 32]>,
@@ -148,6 +153,9 @@ impl PeerHello {
         out.put_u32(self.planned);
         out.put_slice(&self.key.to_bytes());
         generation::put_all(&mut out, &self.generations);
+        if let Some(zone) = &self.zone {
+            extension::put(&mut out, ZONE_EXTENSION, zone.as_str().as_bytes());
+        }
         out.put_slice(nonce);
         out.freeze()
     }
@@ -192,6 +200,7 @@ impl PeerHello {
             planned: reader.u32()?,
             key: NodeKey::from_bytes(&reader.array()?),
             generations: generation::read_all(&mut reader)?,
+            zone: None,
             join: None,
         };
         if hello.version.len() > VERSION_BYTES_MAX {
@@ -200,8 +209,10 @@ impl PeerHello {
         // The proofs cover the nonce as part of the hello's bytes.
         let (extensions, _nonce) =
             reader.peek().split_last_chunk::<32>().ok_or(PeerError::Malformed)?;
-        extension::skip(extensions)?;
-        Ok(hello)
+        let [zone] = extension::read(extensions, [ZONE_EXTENSION])?;
+        let parse = |name| str::from_utf8(name).ok().and_then(Zone::parse);
+        let zone = zone.map(|name| parse(name).ok_or(PeerError::Malformed)).transpose()?;
+        Ok(Self { zone, ..hello })
     }
 }
 

@@ -12,15 +12,18 @@ use std::{
 };
 
 use serde::Deserialize;
-use swarmmq_admin::join_token::{JoinToken, TEXT_BYTES_MAX};
+use swarmmq_admin::{
+    join_token::{JoinToken, TEXT_BYTES_MAX},
+    placement::{WEIGHT, WEIGHTS},
+};
 use swarmmq_engine::{node::Addresses, wire::handshake::PeerHello};
-use swarmmq_protocol::id::NodeId;
+use swarmmq_protocol::id::{NodeId, Zone};
 use tracing_subscriber::filter::Targets;
 use zeroize::Zeroizing;
 
 use self::{
     ports::{AdvertiseSection, ListenSection, Ports},
-    reload::LIVE_SECTIONS,
+    reload::{LIVE_KEYS, LIVE_SECTIONS},
 };
 use crate::{StartError, endpoint::Endpoint, logging, tls::TlsFiles};
 
@@ -28,7 +31,7 @@ pub(crate) use self::{limits::Limits, reload::ConfigFile};
 
 /// All sections and keys of `node.toml`.
 const KNOWN_KEYS: &[(&str, &[&str])] = &[
-    ("node", &["id", "data", "roles", "keyring"]),
+    ("node", &["id", "data", "roles", "keyring", "zone", "weight"]),
     ("listen", &["client", "peer", "gossip", "admin", "insecure_plaintext", "metrics_token_file"]),
     ("advertise", &["client", "peer", "gossip"]),
     ("limits", &["client_connections", "cache_mib", "disk_reserve_mib", "memory_mib"]),
@@ -80,6 +83,8 @@ struct NodeSection {
     #[serde(default)]
     roles: Option<Vec<String>>,
     keyring: PathBuf,
+    zone: Option<String>,
+    weight: Option<u32>,
 }
 
 #[derive(Deserialize)]
@@ -106,6 +111,8 @@ pub(crate) struct NodeConfig {
     pub(crate) keyring: PathBuf,
     /// Sum of [`PeerHello::INGRESS`], [`PeerHello::ROUTER`] and [`PeerHello::STORE`].
     pub(crate) roles: u8,
+    pub(crate) zone: Option<Zone>,
+    pub(crate) weight: u16,
     pub(crate) ports: Ports,
     /// File with the token that `/metrics` asks for. `None`: it asks for none.
     pub(crate) metrics_token_file: Option<PathBuf>,
@@ -168,6 +175,8 @@ impl NodeConfig {
             data: folder.join(&file.node.data),
             keyring: folder.join(&file.node.keyring),
             roles,
+            zone: zone(file.node.zone)?,
+            weight: weight(file.node.weight)?,
             ports,
             metrics_token_file: file.listen.metrics_token_file.map(|path| folder.join(path)),
             seeds: Vec::new(),
@@ -288,6 +297,28 @@ fn roles(names: Option<&[String]>) -> Result<u8, StartError> {
     })
 }
 
+/// The zone in the file, or else the one that an orchestrator passes in the environment.
+fn zone(in_file: Option<String>) -> Result<Option<Zone>, StartError> {
+    let variable = std::env::var_os("SWARMMQ_ZONE").filter(|name| !name.is_empty());
+    let (source, name) = match (in_file, variable) {
+        (Some(name), _) => ("node.zone", name),
+        (None, Some(name)) => ("SWARMMQ_ZONE", name.to_string_lossy().into_owned()),
+        (None, None) => return Ok(None),
+    };
+    Zone::parse(&name).map(Some).ok_or_else(|| {
+        StartError::config(format!("{source} = {name:?} is no zone"), format!("use {}", Zone::RULE))
+    })
+}
+
+fn weight(number: Option<u32>) -> Result<u16, StartError> {
+    let number = number.unwrap_or(WEIGHT.into());
+    u16::try_from(number).ok().filter(|weight| WEIGHTS.contains(weight)).ok_or_else(|| {
+        let (least, most) = WEIGHTS.into_inner();
+        let hint = format!("use a number from {least} to {most}; the usual node has {WEIGHT}");
+        StartError::config(format!("node.weight is {number}"), hint)
+    })
+}
+
 /// Plain text must be asked for, and excludes certificates.
 fn check_protection(has_tls: bool, insecure_plaintext: bool) -> Result<(), StartError> {
     match (has_tls, insecure_plaintext) {
@@ -370,6 +401,7 @@ fn fixed_values(text: &str) -> BTreeMap<String, toml::Value> {
         .flat_map(|(name, keys)| {
             keys.iter().map(move |(key, value)| (format!("{name}.{key}"), value.clone()))
         })
+        .filter(|(key, _)| !LIVE_KEYS.contains(&key.as_str()))
         .collect()
 }
 

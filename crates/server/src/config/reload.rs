@@ -1,4 +1,5 @@
-//! Applies changes of `node.toml` while the node runs: log level, limits and advertised addresses.
+//! Applies changes of `node.toml` while the node runs: log level, limits, zone, weight and
+//! advertised addresses.
 //!
 //! A file with a mistake changes nothing. `status` shows the mistake, and changes that wait for a
 //! restart.
@@ -21,6 +22,8 @@ use crate::{
 
 /// Sections whose changes need no restart.
 pub(crate) const LIVE_SECTIONS: [&str; 3] = ["advertise", "limits", "log"];
+/// Keys of other sections whose changes need no restart.
+pub(crate) const LIVE_KEYS: [&str; 2] = ["node.zone", "node.weight"];
 /// Shortest pause between two checks of the file. The node does not wake up for them.
 const CHECK_PAUSE: Duration = Duration::from_millis(900);
 
@@ -103,11 +106,13 @@ impl ConfigFile {
             if listens_there { new.ports.advertised } else { config.ports.advertised.clone() };
         if (&advertised, new.limits, &new.log_level)
             == (&config.ports.advertised, config.limits, &config.log_level)
+            && (&new.zone, new.weight) == (&config.zone, config.weight)
         {
             return false;
         }
         (config.ports.advertised, config.limits, config.log_level) =
             (advertised, new.limits, new.log_level);
+        (config.zone, config.weight) = (new.zone, new.weight);
         logging::set_level(config.log_level.clone());
         let (client, peer) = (&config.ports.advertised.client, &config.ports.advertised.peer);
         let log_level = config.log_level.as_ref().map(ToString::to_string);

@@ -19,6 +19,7 @@ use bytes::Bytes;
 use swarmmq_admin::{
     history::{Page, Query, value::Value},
     overview::{Overview, SEARCH_BYTES_MAX},
+    placement::PlacementReport,
 };
 use tokio::{
     sync::{Notify, oneshot, watch},
@@ -50,11 +51,12 @@ const FILES: [(&str, &str, &str); 7] = [
 pub(crate) enum Request {
     /// The overview of addresses that match. `None`: there are too many searches.
     Overview(String, oneshot::Sender<Option<Overview>>),
+    Placement(oneshot::Sender<PlacementReport>),
     Events(Box<Query>, oneshot::Sender<Page>),
 }
 
-/// The latest server-sent event of each name: `overview`, `series` and `events`.
-type Snapshot = [Bytes; 3];
+/// The latest server-sent event of each name: `overview`, `series`, `events` and `placement`.
+type Snapshot = [Bytes; 2 + Past::PARTS];
 
 #[derive(Clone)]
 pub(crate) struct Dashboard {
@@ -138,6 +140,9 @@ impl Dashboard {
             return;
         };
         publish(0, server_sent("overview", &overview.json()));
+        if let Some(placement) = self.request(Request::Placement).await {
+            publish(1 + Past::PARTS, server_sent("placement", &placement.json()));
+        }
         for which in 0..Past::PARTS {
             while let Ok(Some(page)) = tokio::time::timeout_at(
                 until,

@@ -383,6 +383,11 @@ did not arrive in time and were requested again.",
                 "swarmmq_leader_transfers_total",
                 "Leadership transfers from this node because it was slow",
             ),
+            metric(
+                Counter,
+                "swarmmq_cross_zone_received_bytes_total",
+                "Bytes of packets that arrived from nodes in other zones",
+            ),
             metric(Counter, "swarmmq_gossip_sent_total", "Gossip datagrams sent"),
             metric(Counter, "swarmmq_gossip_unsent_total", "Gossip datagrams that could not be sent"),
             metric(Counter, "swarmmq_gossip_received_total", "Gossip datagrams accepted"),
@@ -459,6 +464,13 @@ The reserve is 5 % of the disk, at least 64 MiB.",
         metrics: &[
             metric(Gauge, "swarmmq_shards", "Shards of the cluster, the one with its metadata included"),
             metric(Gauge, "swarmmq_shards_serving", "Shards that this node leads"),
+            metric(
+                Gauge,
+                "swarmmq_shard_messages_per_second",
+                "Messages that a shard led here takes and delivers, together. Idle shards are left out",
+            )
+            .by("shard"),
+            metric(Gauge, "swarmmq_shard_bytes_per_second", "Sealed bytes of these messages").by("shard"),
             metric(
                 Gauge,
                 "swarmmq_shards_damaged",

@@ -302,6 +302,7 @@ mod tests {
             format: 1,
             planned: 0,
             generations: Vec::new(),
+            zone: None,
             join: None,
         }
     }

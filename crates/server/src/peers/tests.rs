@@ -67,6 +67,7 @@ fn hello(node: u16, peer: SocketAddr) -> PeerHello {
         format: 1,
         planned: 0,
         generations: Vec::new(),
+        zone: None,
         join: None,
     }
 }

@@ -109,7 +109,15 @@ impl Operator {
             // A node that does not exist was removed before, and that response was lost. A node to
             // be drained may still be joining.
             let removes = matches!(self.requests.front(), Some(AdminRequest::NodeRemove { .. }));
+            // Pins and settings are drawn at random, so the cluster may refuse them for good.
+            let is_optional = matches!(
+                self.requests.front(),
+                Some(AdminRequest::Pin { .. } | AdminRequest::SettingSet { .. })
+            ) && [Code::NoSuchNode, Code::Limit, Code::Version]
+                .map(Code::number)
+                .contains(&response.code);
             if response.outcome == Outcome::Ok
+                || is_optional
                 || removes && response.code == Code::NoSuchNode.number()
             {
                 self.requests.pop_front();

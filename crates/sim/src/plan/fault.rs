@@ -66,6 +66,8 @@ pub enum Fault {
     SlowNode,
     /// The operator redrives dead letters. Their reader waits until all faults are repaired.
     Redrive,
+    /// The operator pins a shard, or changes a setting of placement, or the zone of a node.
+    Rearrange,
 }
 
 impl Fault {
@@ -102,6 +104,7 @@ impl Fault {
         Self::Remove,
         Self::SlowNode,
         Self::Redrive,
+        Self::Rearrange,
     ];
 
     /// Whether the fault needs more than one node.
@@ -152,7 +155,7 @@ impl Fault {
             Self::Drain => 15,
             Self::Remove => 25,
             Self::SlowNode => 20,
-            Self::Redrive => 4,
+            Self::Redrive | Self::Rearrange => 4,
         }
     }
 
@@ -190,6 +193,7 @@ impl Fault {
             Self::Remove => "removed node",
             Self::SlowNode => "slow node",
             Self::Redrive => "redrive",
+            Self::Rearrange => "other placement",
         }
     }
 }

@@ -7,7 +7,7 @@ pub mod verbs;
 
 use std::time::Duration;
 
-use swarmmq_admin::address::Settings;
+use swarmmq_admin::{address::Settings, placement::WEIGHT};
 use swarmmq_engine::node::bug::Bugs;
 use swarmmq_protocol::{
     id::{Address, GroupName},
@@ -92,6 +92,10 @@ pub struct Plan {
     pub hosts: Vec<PlannedHost>,
     /// Replicas of each shard, if there are enough nodes.
     pub replicas: u8,
+    /// Zone of each machine, as a letter. Empty: they have none.
+    pub zones: &'static str,
+    /// Weight of all nodes. With the lowest one, the load of a run is enough for the planner.
+    pub weight: u16,
     /// Whether faults start only after every shard has all its replicas.
     pub settles_first: bool,
     /// Whether one node is lost for good after everything else is repaired.
@@ -151,6 +155,7 @@ impl Plan {
         let mut rng = Rng::new(seed, Stream::Workload);
         let hosts = draw_hosts(&mut faults);
         let many = hosts.len() > 1;
+        let mut placement = Rng::new(seed, Stream::Placement);
         let addresses = [
             ("bank.transfers", Order::Total),
             ("shop.orders", Order::Key),
@@ -180,6 +185,8 @@ impl Plan {
             seed,
             bugs,
             replicas: 3,
+            zones: ["", "", "abcabc", "aabbca", "abcdea", "aaabca"][placement.below(6) as usize],
+            weight: if placement.chance(400) { 1 } else { WEIGHT },
             settles_first: faults.chance(700),
             loses_one: many && faults.chance(250),
             loses_majority: false,
@@ -230,7 +237,7 @@ impl Plan {
 
     /// Five machines, four shards and one address, without faults. Used for runs with a mask.
     pub fn calm(seed: u64) -> Self {
-        let plan = Self::new(seed, Bugs::NONE).with_hosts(5);
+        let plan = Self::new(seed, Bugs::NONE).with_hosts(5).without_zones();
         Self {
             shards: 4,
             settles_first: true,
@@ -254,6 +261,11 @@ impl Plan {
         self.hosts = vec![host(ROLES_ALL); count];
         self.loses_one &= count > 1;
         self
+    }
+
+    /// The same plan without zones, and without moves for load.
+    pub fn without_zones(self) -> Self {
+        Self { zones: "", weight: WEIGHT, ..self }
     }
 
     /// Draws new faults for the current machines.

@@ -81,10 +81,12 @@ pub enum Verb {
     RecoverByMistake,
     /// The operator lets dead letters gather, and redrives them when the load ends.
     RedriveAtEnd,
-    /// Nodes start again with this release or the next one, and the operator tries to finalize.
+    /// Nodes start again with this release or the earlier one, and the operator tries to finalize.
     Upgrade,
     /// The operator adds shards. An address that is created again can use them.
     AddShards,
+    /// The operator pins shards to nodes, so that leaders move at any moment.
+    Pin,
 }
 
 impl Verb {
@@ -123,6 +125,7 @@ impl Verb {
         Self::RedriveAtEnd,
         Self::Upgrade,
         Self::AddShards,
+        Self::Pin,
     ];
 }
 
@@ -153,9 +156,9 @@ const FAULTS: &[(Fault, u64)] = &[
 /// Time in which the cluster and its clients recover from the last fault.
 const RECOVERY_TIME: u64 = 5 * SECOND;
 
-/// Formats of the release after this one. It differs in nothing else.
-pub const NEXT_RELEASE: Formats =
-    Formats { oldest: Formats::THIS_BUILD.newest, newest: Formats::THIS_BUILD.newest + 1 };
+/// Formats of the release before this one. It differs in nothing else.
+pub const EARLIER_RELEASE: Formats =
+    Formats { oldest: Formats::THIS_BUILD.oldest, newest: Formats::THIS_BUILD.oldest };
 
 /// The groups of each address.
 pub const GROUPS: [&str; 2] = ["alpha", "beta"];
@@ -211,7 +214,7 @@ impl Plan {
         let is_memory_tiny = verbs.contains(&Verb::TinyMemory) && rng.chance(500);
         let jumps = verbs.contains(&Verb::ClockJump);
         verbs.retain(|verb| match verb {
-            Verb::RecoverByMistake => many,
+            Verb::RecoverByMistake | Verb::Pin => many,
             // Without memory a dead letter is postponed, and the model knows no limits.
             Verb::DeadLetter => !is_memory_tiny,
             Verb::TinyMemory => is_memory_tiny,

@@ -102,6 +102,7 @@ pub const ALL: &[Scenario] = &[
         name: "dead letters are redriven while leaders crash",
         plan: redriven_under_crashes,
     },
+    Scenario { name: "zones, pins and replicas change while leaders crash", plan: rearranged },
 ];
 
 /// A plan for one node with only these faults, each repeated at its own interval.
@@ -111,7 +112,7 @@ fn only(seed: u64, faults: &[(Fault, u64)]) -> Plan {
 
 /// A plan for several nodes with only these faults, each repeated at its own interval.
 fn among(hosts: usize, seed: u64, faults: &[(Fault, u64)]) -> Plan {
-    let mut plan = Plan::new(seed, Bugs::NONE).with_hosts(hosts);
+    let mut plan = Plan::new(seed, Bugs::NONE).with_hosts(hosts).without_zones();
     plan.loses_one = false;
     plan.settles_first = true;
     plan.faults = faults
@@ -203,6 +204,11 @@ fn two_of_five_lost() -> Plan {
 fn two_of_three_lost() -> Plan {
     let plan = among(3, 217, &[(Fault::CrashLeader, 13 * SECOND)]);
     Plan { loses_majority: true, ..plan }
+}
+
+fn rearranged() -> Plan {
+    let plan = among(5, 230, &[(Fault::Rearrange, SECOND), (Fault::CrashLeader, 11 * SECOND)]);
+    Plan { zones: "aabbca", weight: 1, ..plan }
 }
 
 fn leaders_killed() -> Plan {

@@ -33,6 +33,7 @@ impl Swarm {
             Fault::ConsumerCrash | Fault::ProducerCrash => self.client_crash(fault),
             Fault::NewGroup => self.new_group(),
             Fault::Redrive => self.redrive(),
+            Fault::Rearrange => self.rearrange(),
             Fault::SlowDisk
             | Fault::DiskStall
             | Fault::FullDisk

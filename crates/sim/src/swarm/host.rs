@@ -12,7 +12,7 @@ use swarmmq_engine::{
 };
 use swarmmq_protocol::{
     frame::FrameKind,
-    id::{ClusterId, NodeId, ShardId, Term},
+    id::{ClusterId, NodeId, ShardId, Term, Zone},
     mac::MacKey,
     node_key::NodeSecret,
     principal::Source,
@@ -23,7 +23,10 @@ use super::{Event, Phase, Swarm, network::Slowness, process::lacks_something};
 use crate::{
     clock::{Clock, MILLISECOND, SECOND, virtual_time},
     disk::{Disk, Flip},
-    plan::{Plan, PlannedHost, ROLE_INGRESS},
+    plan::{
+        Plan, PlannedHost, ROLE_INGRESS,
+        verbs::{EARLIER_RELEASE, Verb},
+    },
     rng::{Rng, Stream},
 };
 
@@ -136,7 +139,12 @@ impl Host {
             replicas: plan.replicas,
             open_join: true,
             initial_nodes: Vec::new(),
-            formats: swarmmq_admin::format::Formats::THIS_BUILD,
+            zone: plan.zones.get(index..=index).and_then(Zone::parse),
+            weight: plan.weight,
+            formats: match &plan.mix {
+                Some(mix) if mix.has(Verb::Upgrade) => EARLIER_RELEASE,
+                _ => swarmmq_admin::format::Formats::THIS_BUILD,
+            },
             roles: planned.roles,
             addresses: Addresses {
                 client: if planned.roles & ROLE_INGRESS != 0 {

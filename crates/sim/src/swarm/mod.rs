@@ -16,6 +16,7 @@ pub mod mask;
 mod monitor;
 mod network;
 mod node_checks;
+mod placement;
 mod process;
 mod queue;
 mod recovery;
@@ -699,6 +700,8 @@ impl Swarm {
         }
         let is_whole = self.lost.is_none() || self.plan.rebuilds;
         let missing_replica = if is_whole { self.missing_replica() } else { None };
-        missing_replica.or_else(|| self.unfinished_move()).or_else(|| self.replica_difference())
+        (missing_replica.or_else(|| self.unfinished_move()))
+            .or_else(|| self.critical_zone())
+            .or_else(|| self.replica_difference())
     }
 }

@@ -157,7 +157,9 @@ fn trust_nodes(target: &Target, args: &TrustArgs, as_json: bool) -> Outcomes<u8>
     if as_json {
         print(&json!({"keyring": path, "tls": encrypted}));
     } else if encrypted {
-        print_line(format!("{path}: trusts nodes with a certificate from this authority now"));
+        print_line(format!(
+            "{path}: trusts nodes with a certificate from this authority now, and from no other"
+        ));
     } else {
         print_line(format!("{path}: connects without TLS now, on loopback only"));
     }

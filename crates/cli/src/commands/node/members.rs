@@ -13,7 +13,7 @@ use swarmmq_admin::{
     status::{NodeState, StatusReport},
 };
 use swarmmq_client::{Code, Error, SwarmMq};
-use swarmmq_protocol::id::NodeId;
+use swarmmq_protocol::id::{NodeId, Zone};
 use tokio::time::Instant;
 
 use crate::support::{
@@ -45,6 +45,9 @@ pub(crate) enum MemberCommand {
         /// Roles of the node
         #[arg(long, value_name = "ROLE,...", default_value = "ingress,router,store")]
         roles: String,
+        /// Zone of the node
+        #[arg(long, value_parser = parse::zone)]
+        zone: Option<Zone>,
     },
     /// Print a join token, with which one node can join once
     Token {
@@ -93,11 +96,11 @@ pub(crate) enum MemberCommand {
 }
 
 /// `node add`.
-pub(crate) fn add(dir: &Path, roles: &str, as_json: bool) -> Outcomes<u8> {
+pub(crate) fn add(dir: &Path, roles: &str, zone: Option<&Zone>, as_json: bool) -> Outcomes<u8> {
     let roles = parse_roles(roles).map_err(|message| {
         Failure::usage(message, "give a list such as --roles ingress,router,store")
     })?;
-    let (cluster, id) = local_cluster::add(dir, &roles)?;
+    let (cluster, id) = local_cluster::add(dir, &roles, zone)?;
     let node = cluster.node(id)?;
     if as_json {
         print(node);
@@ -308,7 +311,8 @@ impl Plan {
             .filter(|known| known.roles & STORE != 0 && known.state != NodeState::Draining);
         let after = stores.clone().filter(|known| known.id.0 != node).count();
         let shards = report.shards.iter().filter(|shard| shard.replicas.contains(&node)).count();
-        Ok(Self { node, shards, copies_now: copies(stores.count()), copies_after: copies(after) })
+        let [copies_now, copies_after] = [stores.count(), after].map(|it| copies(report, it));
+        Ok(Self { node, shards, copies_now, copies_after })
     }
 
     fn refuse_fewer_copies(&self) -> Outcomes<()> {

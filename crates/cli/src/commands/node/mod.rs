@@ -39,7 +39,9 @@ pub(crate) struct NodeArgs {
 /// Runs `node`.
 pub(crate) fn run(args: &NodeArgs, target: &Target, json: bool) -> Outcomes<u8> {
     match (&args.command, &args.config) {
-        (Some(MemberCommand::Add { dir, roles }), _) => members::add(dir, roles, json),
+        (Some(MemberCommand::Add { dir, roles, zone }), _) => {
+            members::add(dir, roles, zone.as_ref(), json)
+        }
         (Some(command), _) => wait(members::run(command, target, json)),
         (None, Some(config)) => refuse_keyring(target)
             .and_then(|()| run_in_foreground(config, args.join_token.as_deref(), args.own_session)),

@@ -12,7 +12,10 @@ use std::{
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use swarmmq_backup::Repository;
-use swarmmq_protocol::{id::NodeId, limits::SHARDS};
+use swarmmq_protocol::{
+    id::{NodeId, Zone},
+    limits::SHARDS,
+};
 use swarmmq_seal::{ClientKeyring, Trust};
 use swarmmq_server::{NewCluster, RestorePlan};
 use swarmmq_tls::{Authority, DAYS_AUTHORITY, DAYS_CERTIFICATE, Name};
@@ -211,7 +214,8 @@ impl Cluster {
         for node in &all {
             let roles =
                 roles.iter().find(|of| of.node == node.id).map_or(&ROLES[..], |of| &of.roles);
-            write_config(node, &all, roles, authority.as_ref())?;
+            let zone = make.zones.get(usize::from(node.id) - 1);
+            write_config(node, &all, (roles, zone), authority.as_ref())?;
         }
         Ok(all)
     }
@@ -227,6 +231,7 @@ impl Cluster {
         &mut self,
         directory: &Path,
         roles: &[&str],
+        zone: Option<&Zone>,
     ) -> Outcomes<(u16, ports::Block)> {
         let last = self.nodes.iter().map(|node| node.id).max().unwrap_or(0);
         // A removed node leaves its data directory, and its number is not reused.
@@ -256,7 +261,7 @@ impl Cluster {
         } else {
             None
         };
-        write_config(&node, &self.nodes, roles, authority.as_ref())?;
+        write_config(&node, &self.nodes, (roles, zone), authority.as_ref())?;
         self.nodes.push(node);
         self.save(directory)?;
         Ok((id, block))
@@ -291,12 +296,16 @@ fn roles_line(roles: &[&str]) -> String {
     format!("roles = {roles:?}\n")
 }
 
+fn zone_line(zone: &Zone) -> String {
+    format!("zone = \"{zone}\"\n")
+}
+
 /// Writes `node.toml`. All other nodes are seeds, so that a node with a lost disk can rejoin
 /// through any of them.
 fn write_config(
     node: &Node,
     all: &[Node],
-    roles: &[&str],
+    (roles, zone): (&[&str], Option<&Zone>),
     authority: Option<&Authority>,
 ) -> Outcomes<()> {
     let folder = node.config.parent().unwrap_or(Path::new("."));
@@ -304,6 +313,7 @@ fn write_config(
     let seeds: Vec<&str> =
         all.iter().filter(|other| other.id != node.id).map(|other| other.peer.as_str()).collect();
     let mut text = format!("[node]\nid = {}\ndata = \"data\"\n{}", node.id, roles_line(roles));
+    text.extend(zone.map(zone_line));
     text.push_str("keyring = \"../node.keyring\"\n\n[listen]\n");
     let listens = [
         ("client", &node.client),
@@ -337,6 +347,11 @@ fn write_config(
 /// Whether the `node.toml` of a node has these roles.
 pub(crate) fn has_roles(node: &Node, roles: &[&str]) -> bool {
     fs::read_to_string(&node.config).is_ok_and(|text| text.contains(&roles_line(roles)))
+}
+
+/// Whether the `node.toml` of a node has this zone.
+pub(crate) fn has_zone(node: &Node, zone: &Zone) -> bool {
+    fs::read_to_string(&node.config).is_ok_and(|text| text.contains(&zone_line(zone)))
 }
 
 pub(crate) fn local(directory: &Path, error: &std::io::Error) -> Failure {
@@ -413,7 +428,7 @@ mod tests {
                 && !has_roles(&cluster.nodes[1], &["ingress"])
         );
         assert!(config(1).contains("[tls]"));
-        assert_eq!(cluster.extend(place.path(), &ROLES).unwrap().0, 4);
+        assert_eq!(cluster.extend(place.path(), &ROLES, None).unwrap().0, 4);
         assert_eq!(Cluster::load(place.path()).unwrap().nodes.len(), 4);
         assert!(place.path().join("node-4/node.key").exists());
         let plain = tempfile::tempdir().unwrap();
@@ -422,7 +437,7 @@ mod tests {
             1,
             Some(21_100),
             &[],
-            Make { backup: None, insecure_plaintext: true, shards: None },
+            Make { insecure_plaintext: true, ..Make::default() },
         )
         .unwrap();
         assert!(

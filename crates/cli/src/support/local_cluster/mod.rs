@@ -9,10 +9,12 @@ mod process;
 use std::{collections::BTreeMap, fs, path::Path, time::Instant};
 
 use rustix::process::Signal;
-use swarmmq_protocol::time::WallTime;
+use swarmmq_protocol::{id::Zone, limits::NODES_MAX, time::WallTime};
 
 use self::{
-    directory::{RolesOf, STOP_TIME_MAX, existing, has_roles, local, lock, refuse_leftovers},
+    directory::{
+        RolesOf, STOP_TIME_MAX, existing, has_roles, has_zone, local, lock, refuse_leftovers,
+    },
     health::{wait_member, wait_settled},
     process::{
         POLL, Starting, is_node, not_ready, serves, signal, spawn, start_time_max, wait_gone,
@@ -28,6 +30,8 @@ pub(crate) struct Make<'a> {
     pub(crate) backup: Option<Backup<'a>>,
     pub(crate) insecure_plaintext: bool,
     pub(crate) shards: Option<u32>,
+    /// Zone of each node, or none at all.
+    pub(crate) zones: &'a [Zone],
 }
 
 /// The content of a new cluster.
@@ -48,7 +52,9 @@ pub(crate) fn up(
 ) -> Outcomes<Cluster> {
     let there =
         if Cluster::path(directory).exists() { Some(Cluster::load(directory)?) } else { None };
-    let nodes = nodes.unwrap_or_else(|| there.map_or(1, |cluster| cluster.nodes.len() as u16));
+    let listed = make.zones.len().clamp(1, NODES_MAX) as u16;
+    let nodes = nodes.unwrap_or_else(|| there.as_ref().map_or(listed, |it| it.nodes.len() as u16));
+    check_zones(there.as_ref(), nodes, make.zones)?;
     if base_port.is_some() {
         ports::block(nodes, base_port)?;
     }
@@ -91,6 +97,24 @@ pub(crate) fn up(
     let all: Vec<u16> = cluster.nodes.iter().map(|node| node.id).collect();
     start_nodes(directory, &mut cluster, &all)?;
     Ok(cluster)
+}
+
+/// Fails unless there is one zone for each node, the one that it has if it exists, or none at all.
+fn check_zones(there: Option<&Cluster>, nodes: u16, zones: &[Zone]) -> Outcomes<()> {
+    if !zones.is_empty() && zones.len() != usize::from(nodes) {
+        let what = format!("--zones lists {} zones for {nodes} nodes", zones.len());
+        return Err(Failure::usage(what, "name the zone of each node, such as a,a,b,b,c"));
+    }
+    let mut existing = there.into_iter().flat_map(|cluster| &cluster.nodes).zip(zones);
+    existing.find(|(node, zone)| !has_zone(node, zone)).map_or(Ok(()), |(node, zone)| {
+        Err(Failure::usage(
+            format!(
+                "node {} of the existing cluster is not in zone {zone}; nothing was changed",
+                node.id
+            ),
+            "omit --zones; to change the zone of a node, edit its node.toml",
+        ))
+    })
 }
 
 /// Fails if the options contradict the existing cluster. `dev up` starts it unchanged.
@@ -226,7 +250,11 @@ pub(crate) fn start(directory: &Path, id: u16) -> Outcomes<Cluster> {
 }
 
 /// `node add`: adds a node with the next number, which is also returned.
-pub(crate) fn add(directory: &Path, roles: &[&str]) -> Outcomes<(Cluster, u16)> {
+pub(crate) fn add(
+    directory: &Path,
+    roles: &[&str],
+    zone: Option<&Zone>,
+) -> Outcomes<(Cluster, u16)> {
     let directory = existing(directory)?;
     let _lock = lock(&directory)?;
     let mut cluster = Cluster::load(&directory)?;
@@ -238,7 +266,7 @@ pub(crate) fn add(directory: &Path, roles: &[&str]) -> Outcomes<(Cluster, u16)> 
             "start the cluster with `swarmmq dev up`",
         ));
     }
-    let (id, _ports) = cluster.extend(&directory, roles)?;
+    let (id, _ports) = cluster.extend(&directory, roles, zone)?;
     start_nodes(&directory, &mut cluster, &[id])?;
     wait_member(&cluster, id)?;
     Ok((cluster, id))

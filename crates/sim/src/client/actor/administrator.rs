@@ -6,6 +6,7 @@ use std::{collections::VecDeque, ops::Range, time::Duration};
 use bytes::BytesMut;
 use swarmmq_admin::{
     dead_letter::{DeadLetterFilter, DeadLetterInfo, DeadLetterRequest},
+    format::Formats,
     frame::{Admin, AdminReply, Frame},
     group::{GroupRequest, Lifetime},
     request::AdminRequest,
@@ -25,7 +26,7 @@ use crate::{
     clock::Clock,
     plan::{
         Plan, PlannedAddress,
-        verbs::{GROUPS, Mix, NEXT_RELEASE, Verb},
+        verbs::{GROUPS, Mix, Verb},
     },
     rng::Rng,
 };
@@ -73,6 +74,7 @@ enum Task {
     /// Asks for the plan of a forced recovery without all nodes but this one.
     PlanRecovery(NodeId),
     Set(Setting),
+    Pin(ShardId, Option<NodeId>),
 }
 
 impl Task {
@@ -203,7 +205,10 @@ impl Administrator {
             4 | 9 | 17 | 19 if has(Verb::AddShards) && self.shards < SHARDS_MAX => {
                 Task::Set(Setting::Shards(self.shards + self.rng.between(1, 3) as u32))
             }
-            _ if has(Verb::Upgrade) => Task::Set(Setting::Format(NEXT_RELEASE.newest)),
+            3 | 8 | 15 | 19 if has(Verb::Pin) => {
+                Task::Pin(shard, Some(NodeId(self.rng.below(4) as u16)).filter(|node| node.0 > 0))
+            }
+            _ if has(Verb::Upgrade) => Task::Set(Setting::Format(Formats::THIS_BUILD.newest)),
             _ => return,
         };
         let removes = matches!(task, Task::RemoveGroup(_) | Task::RemoveAddress);
@@ -337,7 +342,7 @@ impl Administrator {
             (Task::Set(Setting::Shards(count)), _) if outcome == Outcome::Done => {
                 self.shards = count
             }
-            (Task::Set(_), _) => {}
+            (Task::Set(_) | Task::Pin(..), _) => {}
         }
     }
 
@@ -389,6 +394,7 @@ fn request(planned: &PlannedAddress, task: &Task) -> AdminRequest {
         Task::Set(setting) => {
             AdminRequest::SettingSet { name: setting.name().to_owned(), value: setting.value() }
         }
+        Task::Pin(shard, node) => AdminRequest::Pin { shard, node },
         Task::Purge => AdminRequest::AddressPurge { address, dry_run },
         Task::RemoveAddress => AdminRequest::AddressRemove { address, dry_run },
         Task::Select(shard, _) | Task::Audit(shard, _) => {

@@ -1,0 +1,132 @@
+//! Where leaders and replicas are, the load of shards, and the moves that change that.
+
+use std::{fmt, ops::RangeInclusive};
+
+use swarmmq_protocol::id::{NodeId, ShardId};
+
+use crate::{history::value::names, values};
+
+/// Weight of a node that states none.
+pub const WEIGHT: u16 = 100;
+/// Allowed weights. A node with twice the weight is given twice the load.
+pub const WEIGHTS: RangeInclusive<u16> = 1..=10_000;
+
+names! {
+    /// Why a node was chosen to lead a shard.
+    Goal {
+        Zone = 0, "zone", "leaders are wanted in its zone";
+        Latency = 1, "latency", "it commits faster";
+        Load = 2, "load", "it has less load";
+        Count = 3, "count", "it leads fewer shards";
+        Pin = 4, "pin", "an operator pinned the shard";
+        Unpin = 5, "unpin", "an operator lifted the pin";
+    }
+}
+
+/// Another preferred leader for one shard.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Move {
+    /// A data shard.
+    pub shard: ShardId,
+    /// Its leader before.
+    pub from: NodeId,
+    /// Its leader afterwards.
+    pub to: NodeId,
+    /// The kind of reason.
+    pub goal: Goal,
+    /// Whether `to` needs a replica first.
+    pub copies: bool,
+    /// The reason with its figures, for people.
+    pub why: String,
+}
+
+values! { Move { shard, from, to, goal, copies, why } }
+
+impl fmt::Display for Move {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "shard {}", self.shard.0)?;
+        if self.from != self.to {
+            write!(f, " from node {} to node {}", self.from.0, self.to.0)?;
+        }
+        write!(f, "{}: {}", if self.copies { ", with a copy" } else { "" }, self.why)
+    }
+}
+
+/// What the leader of a shard takes from producers and gives to consumers, together.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Load {
+    /// Messages.
+    pub messages_per_second: u64,
+    /// Their sealed bytes.
+    pub bytes_per_second: u64,
+}
+
+values! { Load { messages_per_second, bytes_per_second } }
+
+impl Load {
+    /// What handling a message costs beyond its size, in bytes.
+    const MESSAGE_COST_BYTES: u64 = 1 << 10;
+
+    /// Both figures as one, in bytes per second.
+    pub fn cost(self) -> u64 {
+        let handling = self.messages_per_second.saturating_mul(Self::MESSAGE_COST_BYTES);
+        handling.saturating_add(self.bytes_per_second)
+    }
+}
+
+/// The placement as one node sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PlacementReport {
+    /// The node that made it.
+    pub seen_by: NodeId,
+    /// The members.
+    pub nodes: Vec<NodePlacement>,
+    /// The data shards.
+    pub shards: Vec<ShardPlacement>,
+    /// What the planner does next, in this order, if nothing changes.
+    pub moves: Vec<Move>,
+    /// Why the planner does nothing, or less than usual, for people. Empty: nothing holds it back.
+    pub held_back: String,
+}
+
+values! { PlacementReport { seen_by, nodes, shards, moves, held_back } }
+
+/// One member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodePlacement {
+    /// Its number.
+    pub id: NodeId,
+    /// Its `node.zone`.
+    pub zone: Option<String>,
+    /// Its `node.weight`.
+    pub weight: u16,
+    /// Whether it can be given a shard to lead now.
+    pub may_lead: bool,
+    /// Data shards with a replica on it.
+    pub replicas: u32,
+    /// Data shards that it leads.
+    pub leads: u32,
+    /// Sum over these.
+    pub load: Load,
+}
+
+values! { NodePlacement { id, zone, weight, may_lead, replicas, leads, load } }
+
+/// One data shard.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ShardPlacement {
+    /// Its number.
+    pub id: ShardId,
+    /// `None`: no leader is known.
+    pub leader: Option<NodeId>,
+    /// The nodes that vote now.
+    pub replicas: Vec<NodeId>,
+    /// The nodes that should vote, the preferred leader first.
+    pub intended: Vec<NodeId>,
+    /// Why that leader is preferred. `None`: by the hash of shard and node.
+    pub goal: Option<Goal>,
+    /// Its last seconds.
+    pub load: Load,
+}
+
+values! { ShardPlacement { id, leader, replicas, intended, goal, load } }

@@ -1,0 +1,99 @@
+//! Zones, the planner and pins on real nodes, under checked load.
+
+use std::{collections::BTreeSet, fs};
+
+use serde_json::Value;
+
+use crate::{
+    backup::{json, run},
+    cluster::{Dev, fails, figures, lines, metric, ok, until},
+    nodes::PATIENCE,
+};
+
+fn items<'a>(value: &'a Value, field: &str) -> &'a [Value] {
+    value[field].as_array().unwrap()
+}
+
+/// Waits until the report of `placement ls` meets `condition`.
+fn wait_placed(dev: &Dev, what: &str, condition: impl Fn(&Value) -> bool) -> Value {
+    let mut report = Value::Null;
+    until(what, PATIENCE * 2, || {
+        report = json(dev, "placement ls");
+        condition(&report)
+    });
+    report
+}
+
+fn has_problem(status: &Value, words: &str) -> bool {
+    items(status, "problems").iter().any(|problem| problem.to_string().contains(words))
+}
+
+#[test]
+fn wrong_zones_pins_and_numbers_of_replicas_are_refused_with_what_would_work() {
+    let dev = Dev::up_with(4, &["--zones", "a,a,b,b", "--shards", "2"]);
+    dev.wait_status("two zones", |code, it| code == 10 && has_problem(it, "in a third zone"));
+    fails(&run(&dev, "settings set cluster.replicas=5"), 6, &["the cluster has 4", "add nodes"]);
+    fails(&run(&dev, "settings set cluster.replicas=4"), 2, &["3 or 5"]);
+    fails(&run(&dev, "settings set placement.leader_zones=c"), 1, &["choose among a, b"]);
+    fails(&run(&dev, "placement pin 2 1"), 1, &["the shards 0 to 1"]);
+    let holders = json(&dev, "placement ls")["shards"][0]["intended"].clone();
+    let other =
+        (1..=4).find(|node| !holders.as_array().unwrap().contains(&(*node).into())).unwrap();
+    fails(&run(&dev, &format!("placement pin 0 {other}")), 1, &["no replica", "among nodes"]);
+    fails(&run(&dev, "dev up --zones a,a,b"), 2, &["3 zones for 4 nodes"]);
+    fails(&run(&dev, "dev up --zones a,a,b,c"), 2, &["node 4", "node.toml"]);
+    fails(&run(&dev, "cluster prepare --hosts x=a,y --out p"), 2, &["only some hosts"]);
+    ok(&run(&dev, "cluster prepare --hosts x=a,y=b,z=c --out p"));
+    assert!(fs::read_to_string(dev.path("p/node-3/node.toml")).unwrap().contains("zone = \"c\""));
+
+    let file = dev.node_of(4, "config");
+    let text = fs::read_to_string(&file).unwrap();
+    fs::write(&file, text.replace("zone = \"b\"", "zone = \"c\"")).unwrap();
+    wait_placed(&dev, "node 4 holds all shards", |report| report["nodes"][3]["replicas"] == 2);
+    dev.wait_status("three zones", |_, status| !has_problem(status, "zone"));
+    assert!(metric(&dev, 4, "swarmmq_cross_zone_received_bytes_total") > 0.0);
+}
+
+#[test]
+#[ignore = "long"]
+fn zones_are_lost_and_replicas_are_added_under_load() {
+    let dev = Dev::up_with(5, &["--zones", "a,a,b,b,c", "--shards", "4"]);
+    let mut load = dev.load("--rate 50 --order key");
+    for zone in [&[1, 2][..], &[3, 4], &[5]] {
+        dev.wait_whole();
+        zone.iter().for_each(|node| ok(&run(&dev, &format!("dev kill {node}"))));
+        (0..2).for_each(|_| drop(load.wait_progress()));
+        dev.wait_status("all shards have a leader", |code, _| code == 10);
+        ok(&run(&dev, "dev up"));
+    }
+    for count in [5, 3] {
+        json(&dev, &format!("settings set cluster.replicas={count}"));
+        wait_placed(&dev, "all shards have them", |report| {
+            items(report, "shards").iter().all(|shard| items(shard, "replicas").len() == count)
+        });
+    }
+    let gap = &load.finish()["longest_publish_gap_ms"];
+    figures(format_args!("three zones lost in turn, 3 to 5 to 3 replicas: longest gap {gap} ms"));
+}
+
+#[test]
+#[ignore = "long"]
+fn busy_shards_of_one_leader_are_parted_and_the_history_says_why() {
+    let dev = Dev::up_with(3, &["--shards", "2"]);
+    (0..2).for_each(|shard| drop(json(&dev, &format!("placement pin {shard} 1"))));
+    let leaders = |report: &Value| -> BTreeSet<Option<u64>> {
+        items(report, "shards").iter().map(|shard| shard["leader"].as_u64()).collect()
+    };
+    let load = dev.load("--rate 20 --size 32KiB --order key");
+    wait_placed(&dev, "node 1 leads both under load", |report| {
+        let bytes = report["nodes"][0]["load"]["bytes_per_second"].as_u64();
+        leaders(report) == BTreeSet::from([Some(1)]) && bytes > Some(600 << 10)
+    });
+    (0..2).for_each(|shard| drop(json(&dev, &format!("placement unpin {shard}"))));
+    wait_placed(&dev, "they are parted", |report| leaders(report).iter().flatten().count() == 2);
+    until("the move is in the history", PATIENCE, || {
+        let events = lines(&run(&dev, "events --kind move --json"));
+        events.iter().any(|event| event["fields"]["step"]["goal"] == "load")
+    });
+    load.finish();
+}

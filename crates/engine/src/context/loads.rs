@@ -1,0 +1,128 @@
+//! The load of all shards, as their leaders measure it.
+//!
+//! A load belongs to its shard: a new leader continues with the figure of the one before. Nodes
+//! send only changes, so an idle cluster sends nothing.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use swarmmq_admin::{
+    format,
+    placement::{Load, WEIGHT},
+};
+use swarmmq_protocol::{
+    id::{NodeId, ShardId, Term},
+    time::Instant,
+};
+
+use super::Context;
+use crate::{
+    messages::peer::{LoadReport, PeerMessage},
+    wire::packet::Class,
+};
+
+/// Time between two measurements.
+pub(crate) const MEASURE_PAUSE: Duration = Duration::from_secs(2);
+/// [`Load::cost`] below which a node or shard counts as quiet: about 250 small messages a second.
+pub(crate) const BUSY_COST: u64 = 512 << 10;
+
+/// Loads of shards and weights of nodes.
+#[derive(Debug, Default)]
+pub(crate) struct Loads {
+    shards: BTreeMap<ShardId, Load>,
+    weights: BTreeMap<NodeId, u16>,
+    /// For each shard led here at the last measurement: the term, and messages and bytes since.
+    counted: BTreeMap<ShardId, (Term, u64, u64)>,
+    measured_at: Instant,
+    /// What the other nodes were told last.
+    sent: Option<LoadReport>,
+}
+
+impl Loads {
+    pub(crate) fn of(&self, shard: ShardId) -> Load {
+        self.shards.get(&shard).copied().unwrap_or_default()
+    }
+
+    pub(crate) fn weight(&self, node: NodeId) -> u16 {
+        self.weights.get(&node).copied().unwrap_or(WEIGHT)
+    }
+
+    /// Counts messages that a shard led here has taken or delivered.
+    pub(crate) fn count(&mut self, shard: ShardId, messages: usize, bytes: usize) {
+        if let Some(counted) = self.counted.get_mut(&shard) {
+            counted.1 += messages as u64;
+            counted.2 += bytes as u64;
+        }
+    }
+
+    /// Takes the report of a node, this one included.
+    pub(crate) fn reported(&mut self, from: NodeId, report: &LoadReport) {
+        self.weights.insert(from, report.weight);
+        self.shards.extend(report.shards.iter().copied());
+    }
+
+    /// The loads of the shards that this node has led since the last measurement. Half of each is
+    /// the figure before.
+    fn measure(&mut self, now: Instant, led: Vec<(ShardId, Term)>) -> Vec<(ShardId, Load)> {
+        let millis = now.since(std::mem::replace(&mut self.measured_at, now)).as_millis() as u64;
+        let begun = led.iter().map(|(shard, term)| (*shard, (*term, 0, 0))).collect();
+        let counted = std::mem::replace(&mut self.counted, begun);
+        let smooth = |before: u64, count: u64| before.midpoint(count * 1_000 / millis.max(1));
+        let load = |(shard, term)| {
+            let (_, messages, bytes) = *counted.get(&shard).filter(|(of, ..)| *of == term)?;
+            let Load { messages_per_second, bytes_per_second } = self.of(shard);
+            let messages_per_second = smooth(messages_per_second, messages);
+            Some((
+                shard,
+                Load { messages_per_second, bytes_per_second: smooth(bytes_per_second, bytes) },
+            ))
+        };
+        led.into_iter().filter_map(load).collect()
+    }
+}
+
+/// Measures if that is due, and tells the other nodes what has changed.
+pub(crate) fn announce(cx: &mut Context) {
+    if cx.now.monotonic.since(cx.loads.measured_at) < MEASURE_PAUSE {
+        return;
+    }
+    let led = cx.shards.data().map(|index| &cx.shards[index]).filter(|shard| shard.is_serving());
+    let shards = cx.loads.measure(cx.now.monotonic, led.map(|it| (it.id(), it.term())).collect());
+    let report = LoadReport { weight: cx.config.weight, shards };
+    cx.loads.reported(cx.config.node, &report);
+    let all_read_it = cx.shards.cluster_shard().state().catalog.members.format >= format::V2;
+    if all_read_it && cx.loads.sent.as_ref() != Some(&report) {
+        cx.loads.sent = Some(report);
+        cx.reach.nodes().into_iter().for_each(|node| session_begun(cx, node));
+    }
+}
+
+/// Tells `node` the latest report.
+pub(crate) fn session_begun(cx: &mut Context, node: NodeId) {
+    if let Some(report) = cx.loads.sent.clone() {
+        cx.actions.send(node, Class::Heartbeat, PeerMessage::Loads(report));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SHARD: ShardId = ShardId(3);
+
+    #[test]
+    fn a_new_leader_continues_with_the_load_of_the_shard_and_it_fades_to_nothing() {
+        let load = |rate| Load { messages_per_second: rate, bytes_per_second: rate * 10 };
+        let mut loads = Loads::default();
+        loads.reported(NodeId(2), &LoadReport { weight: WEIGHT, shards: vec![(SHARD, load(100))] });
+        let mut round = |number: u64, messages: usize| {
+            loads.count(SHARD, messages, messages * 10);
+            let shards =
+                loads.measure(Instant::from_millis(number * 2_000), vec![(SHARD, Term(2))]);
+            loads.reported(NodeId(1), &LoadReport { weight: WEIGHT, shards });
+            loads.of(SHARD)
+        };
+        assert_eq!(round(1, 7), load(100), "a part of an interval says nothing");
+        assert_eq!([round(2, 200), round(3, 600)], [load(100), load(200)]);
+        assert_eq!((4..20).map(|number| round(number, 0)).last(), Some(load(0)));
+    }
+}

@@ -1,0 +1,115 @@
+//! Zones and the planner in a running cluster.
+
+use swarmmq_admin::placement::{Goal, PlacementReport};
+use swarmmq_protocol::id::Zone;
+
+use super::*;
+
+const WITHIN: Duration = Duration::from_secs(30);
+
+impl Cluster {
+    /// Restarts the nodes one by one, each with the zone of its letter.
+    fn label(&mut self, zones: &str) {
+        for (node, zone) in (1..).map(NodeId).zip(zones.chars()) {
+            self.kill(node);
+            self.hosts.get_mut(&node).unwrap().config.zone = Zone::parse(&zone.to_string());
+            self.start(node);
+            self.until("healthy", WITHIN, |cluster| cluster.is_healthy());
+        }
+    }
+
+    fn placement(&mut self) -> PlacementReport {
+        self.node(NodeId(1)).placement(true)
+    }
+
+    fn problems(&mut self) -> Vec<String> {
+        let problems = self.node(NodeId(1)).status().problems.into_iter();
+        problems.map(|problem| format!("{}: {}", problem.what, problem.action)).collect()
+    }
+
+    /// Lets time pass until every shard is where it should be, and the planner has no move.
+    fn settle(&mut self) -> PlacementReport {
+        self.until("no moves", WITHIN, |cluster| {
+            let PlacementReport { shards, moves, held_back, .. } = cluster.placement();
+            let is_led = shards.iter().all(|shard| shard.leader == shard.intended.first().copied());
+            is_led && moves.is_empty() && held_back.is_empty() && cluster.is_healthy()
+        });
+        self.placement()
+    }
+
+    fn change(&mut self, name: &str, value: &str) -> Option<Code> {
+        let client = self.connect(NodeId(1));
+        let (name, value) = (name.to_owned(), value.to_owned());
+        administrate(self, client, AdminRequest::SettingSet { name, value })
+    }
+}
+
+#[test]
+fn a_cluster_that_gets_zones_survives_the_loss_of_each() {
+    let mut cluster = healthy(5);
+    cluster.label("aa");
+    cluster.until("the others are named", WITHIN, |cluster| {
+        matches!(&cluster.problems()[..], [one] if one.starts_with("no zone is set for nodes 3, 4, 5"))
+    });
+    cluster.label("aabbb");
+    cluster.settle();
+    assert!(cluster.problems()[0].contains("add a node in a third zone"));
+    cluster.label("aabbc");
+    for zone in [&[3, 4][..], &[5], &[1, 2]] {
+        cluster.settle();
+        cluster.until("no problems", WITHIN, |cluster| cluster.problems().is_empty());
+        zone.iter().for_each(|node| cluster.kill(NodeId(*node)));
+        cluster.pass(Duration::from_secs(1));
+        for shard in (0..SHARDS).map(ShardId).chain([ShardId::CLUSTER]) {
+            assert!(!zone.contains(&cluster.leader(shard).0));
+        }
+        zone.iter().for_each(|node| cluster.start(NodeId(*node)));
+    }
+}
+
+#[test]
+fn leaders_are_spread_evenly_then_follow_zones_and_pins_also_after_a_restart() {
+    let mut cluster = healthy(5);
+    let report = cluster.settle();
+    assert!(report.nodes.iter().all(|node| node.leads <= 1), "{report:?}");
+    assert!(report.shards.iter().any(|shard| shard.goal == Some(Goal::Count)));
+    cluster.label("aabbc");
+    cluster.settle();
+    assert_eq!(cluster.change("placement.leader_zones", "d"), Some(Code::NoSuchNode));
+    assert_eq!(cluster.change("placement.leader_zones", "c"), None);
+    assert_eq!(cluster.settle().nodes[4].leads, SHARDS);
+
+    let (client, shard) = (cluster.connect(NodeId(1)), ShardId(2));
+    let holders = cluster.placement().shards[2].intended.clone();
+    let other = (1..=5).map(NodeId).find(|node| !holders.contains(node));
+    for (node, refusal) in [(other, Some(Code::NoSuchNode)), (Some(holders[1]), None)] {
+        assert_eq!(administrate(&mut cluster, client, AdminRequest::Pin { shard, node }), refusal);
+    }
+    let before = cluster.settle();
+    assert_eq!((cluster.leader(shard), before.shards[2].goal), (holders[1], Some(Goal::Pin)));
+    let state = cluster.node(NodeId(1)).context.shards.cluster_shard().state();
+    let read = crate::queues::state::State::read(&state.to_bytes(), state.bugs).unwrap();
+    assert_eq!(read.catalog, state.catalog);
+    (1..=5).for_each(|node| cluster.kill(NodeId(node)));
+    (1..=5).for_each(|node| cluster.start(NodeId(node)));
+    assert_eq!(cluster.settle(), before);
+
+    let client = cluster.connect(NodeId(1));
+    assert_eq!(administrate(&mut cluster, client, AdminRequest::Pin { shard, node: None }), None);
+    assert_eq!(cluster.settle().nodes[4].leads, SHARDS);
+}
+
+#[test]
+fn the_number_of_replicas_changes_only_to_what_the_nodes_can_hold() {
+    let mut cluster = healthy(4);
+    assert_eq!(cluster.change("cluster.replicas", "5"), Some(Code::Limit));
+    cluster.add(5, 7);
+    cluster.until("a member", WITHIN, |cluster| cluster.placement().nodes.len() == 5);
+    for count in [5, 3] {
+        assert_eq!(cluster.change("cluster.replicas", &count.to_string()), None);
+        cluster.until("all have them", WITHIN, |cluster| {
+            let shards = cluster.node(NodeId(1)).status().shards;
+            shards.iter().all(|it| it.replicas.len() == count && it.in_sync.len() == count)
+        });
+    }
+}

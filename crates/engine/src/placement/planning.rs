@@ -1,0 +1,190 @@
+//! Gives the planner its inputs, and commits its moves. Only the leader of the cluster shard
+//! proposes; every node can show the plan.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use swarmmq_admin::{
+    format,
+    overrides::Subject,
+    placement::{Goal, Move},
+};
+use swarmmq_protocol::{id::NodeId, time::Instant};
+
+use super::{
+    NodeStates,
+    planner::{Cluster, Node, Shard, rests},
+};
+use crate::{
+    catalog::{event::CatalogEvent, members::node_of},
+    context::{Context, loads::MEASURE_PAUSE},
+    messages::{purpose::Purpose, request::ShardRequest},
+    overlay::Overlay,
+    queues::event::Event,
+    replica::set::ShardIndex,
+};
+
+/// Time between two steps of the planner.
+const STEP_PAUSE: Duration = Duration::from_millis(450);
+/// For how long measurements must ask for the move of a leader: three reports.
+const CONFIRM_TIME: Duration = Duration::from_secs(6);
+/// The same for a copy, which costs far more.
+const CONFIRM_COPY_TIME: Duration = Duration::from_secs(60);
+/// Time for which a shard stays where measurements have moved it.
+const REST_TIME: Duration = Duration::from_secs(300);
+/// A distance is the shortest round trip in the last one or two of these periods. Longer ones
+/// measure queues, and a full link would look like a distant node (the windowed minimum of BBR).
+const DISTANCE_PERIOD: Duration = Duration::from_secs(30);
+
+/// What the planner remembers between its steps.
+#[derive(Debug, Default)]
+pub(crate) struct Planning {
+    /// Shortest round trips in the period before and in this one, in microseconds.
+    round_trips_us: [BTreeMap<(NodeId, NodeId), u32>; 2],
+    next_period: Instant,
+    next_sample: Instant,
+    next_step: Instant,
+    /// Goal, source and kind of the moves that the planner has wanted without a break, and since
+    /// when.
+    wanted: Option<((Goal, NodeId, bool), Instant)>,
+    /// Applied index of the cluster shard at the latest proposal.
+    proposed_after: Option<u64>,
+}
+
+impl Planning {
+    /// Takes the round trips that the members report, if that is due. Cost: O(nodes²).
+    pub(crate) fn measure(&mut self, cx: &Context, overlay: &Overlay) {
+        let now = cx.now.monotonic;
+        if now < self.next_sample {
+            return;
+        }
+        self.next_sample = now + MEASURE_PAUSE;
+        if now >= self.next_period {
+            self.next_period = now + DISTANCE_PERIOD;
+            self.round_trips_us[0] = std::mem::take(&mut self.round_trips_us[1]);
+        }
+        let members = cx.shards.cluster_shard().state().catalog.members.nodes.keys();
+        for report in members.filter_map(|node| overlay.report(*node)) {
+            for link in report.links.iter().filter(|link| link.is_up) {
+                let pair = (report.node.min(link.to), report.node.max(link.to));
+                let least = self.round_trips_us[1].entry(pair).or_insert(link.rtt_us);
+                *least = link.rtt_us.min(*least);
+            }
+        }
+    }
+
+    /// The input of the planner. Cost: O(shards × nodes + nodes²).
+    pub(crate) fn cluster(&self, cx: &Context, states: &NodeStates) -> Cluster {
+        let catalog = &cx.shards.cluster_shard().state().catalog;
+        let members = &catalog.members;
+        let stores = members.nodes.iter().filter(|(id, member)| {
+            member.is_store() && !member.draining && !members.lost.contains(id)
+        });
+        let mut cluster =
+            Cluster { leader_zones: catalog.leader_zones.clone(), ..Cluster::default() };
+        for (id, member) in stores {
+            let may_lead = states.get(id).is_some_and(|state| state.can_take_shards());
+            let (zone, weight) = (member.zone.clone(), cx.loads.weight(*id));
+            cluster.nodes.insert(*id, Node { zone, weight, may_lead });
+        }
+        for (pair, us) in self.round_trips_us.iter().flatten() {
+            let least = cluster.round_trips_us.entry(*pair).or_insert(*us);
+            *least = (*us).min(*least);
+        }
+        cx.shards.data().for_each(|index| add_shard(cx, &mut cluster, index));
+        cluster
+    }
+
+    /// Proposes the next move, if this node plans for the cluster and one is due.
+    pub(super) fn step(&mut self, cx: &mut Context, states: &NodeStates) {
+        let (now, shard) = (cx.now.monotonic, cx.shards.cluster_shard());
+        if !shard.is_serving() || why_off(cx).is_some() {
+            (self.wanted, self.proposed_after) = (None, None);
+            return;
+        }
+        if now < self.next_step {
+            return;
+        }
+        self.next_step = now + STEP_PAUSE;
+        let applied = shard.state().applied;
+        let step = self.cluster(cx, states).next_move();
+        let Some(step) = self.confirm(now, step) else { return };
+        // Until the catalog has the last move, the planner would find that one again.
+        let is_repeated = self.proposed_after.replace(applied) == Some(applied);
+        if is_repeated {
+            self.next_step = now + MEASURE_PAUSE;
+            self.proposed_after = None;
+            return;
+        }
+        let request = ShardRequest::Propose(Event::Catalog(CatalogEvent::Moved(step)));
+        cx.actions.request(cx.shards.cluster(), request, Purpose::Ignore);
+    }
+
+    /// Returns `step` once moves like it have been wanted for long enough.
+    fn confirm(&mut self, now: Instant, step: Option<Move>) -> Option<Move> {
+        let before = self.wanted.take();
+        let step = step?;
+        let kind = (step.goal, step.from, step.copies);
+        let since = before.filter(|(known, _)| *known == kind).map_or(now, |(_, since)| since);
+        self.wanted = Some((kind, since));
+        let time = if step.copies { CONFIRM_COPY_TIME } else { CONFIRM_TIME };
+        (!rests(step.goal) || now.since(since) >= time).then_some(step)
+    }
+}
+
+fn add_shard(cx: &Context, cluster: &mut Cluster, index: ShardIndex) {
+    let (id, members) = (cx.shards[index].id(), &cx.shards.cluster_shard().state().catalog.members);
+    let intended = members.placement(id).voters;
+    let voters = cx.voters(index);
+    cluster.is_copying |=
+        voters.len() != intended.len() || intended.iter().any(|it| !voters.contains(it));
+    let replicas: Vec<NodeId> = intended.into_iter().map(node_of).collect();
+    let Some(preferred) = replicas.first().copied() else { return };
+    let may_lead = cluster.nodes.get(&preferred).is_some_and(|node| node.may_lead);
+    let actual = cx.leaders.of(index).map(|(_, node)| node).filter(|_| !may_lead);
+    let is_resting = members.assignment(id).is_some_and(|last| {
+        rests(last.goal) && last.at.0.abs_diff(cx.now.wall.0) < REST_TIME.as_millis() as u64
+    });
+    let (leader, cost) = (actual.unwrap_or(preferred), cx.loads.of(id).cost());
+    let is_pinned = members.assignments.pin(id).is_some();
+    cluster.shards.push(Shard { id, leader, replicas, cost, is_pinned, is_resting });
+}
+
+/// Why the planner makes no moves at all, for people.
+pub(crate) fn why_off(cx: &Context) -> Option<&'static str> {
+    let members = &cx.shards.cluster_shard().state().catalog.members;
+    if members.format < format::V2 {
+        Some("zones and the planner begin with `swarmmq upgrade finalize`")
+    } else if cx.restricted.contains(&Subject::Placement) {
+        Some("placement is paused: see `swarmmq override ls` and the setting placement.paused")
+    } else if !members.uses_planner {
+        Some("the planner is off: `swarmmq settings set placement.planner=true` starts it")
+    } else {
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use swarmmq_protocol::id::ShardId;
+
+    use super::*;
+
+    #[test]
+    fn a_move_for_measurements_waits_until_they_have_lasted() {
+        let mut planning = Planning::default();
+        let mut is_due = |second: u64, wanted: Option<(Goal, u16, bool)>| {
+            let step = wanted.map(|(goal, from, copies)| {
+                let (shard, from, to) = (ShardId(second as u32), NodeId(from), NodeId(9));
+                Move { shard, from, to, goal, copies, why: String::new() }
+            });
+            planning.confirm(Instant::from_millis(second * 1_000), step).is_some()
+        };
+        assert!(is_due(0, Some((Goal::Count, 1, false))));
+        let load = |from| Some((Goal::Load, from, false));
+        let spikes = [(1, load(1)), (6, load(1)), (7, None), (8, load(1)), (14, load(2))];
+        assert!(spikes.into_iter().all(|(second, wanted)| !is_due(second, wanted)));
+        assert!(is_due(20, load(2)) && is_due(21, load(2)));
+        let copy = Some((Goal::Load, 2, true));
+        assert_eq!([22, 81, 82].map(|second| is_due(second, copy)), [false, false, true]);
+    }
+}

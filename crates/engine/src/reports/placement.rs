@@ -1,0 +1,176 @@
+//! What a node says about the placement: the report for operators, its problems and its metrics.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use swarmmq_admin::{
+    placement::{Load, NodePlacement, PlacementReport, ShardPlacement},
+    status::{Problem, Severity},
+};
+use swarmmq_protocol::id::{NodeId, ShardId, Zone};
+
+use super::{node_view::NodeView, status::heard_leader};
+use crate::{
+    catalog::members::{Member, Members, REPLICAS, node_of},
+    context::Context,
+    metric::Metric,
+    placement::{NodeStates, why_off},
+    replica::set::ShardIndex,
+    wording::name_nodes,
+};
+
+/// Moves that a report lists. Each costs a run of the planner in the event loop.
+const MOVES_LISTED_MAX: usize = 32;
+
+fn nodes_of(replicas: &[u64]) -> Vec<NodeId> {
+    replicas.iter().copied().map(node_of).collect()
+}
+
+/// Nodes, shards and next moves. `plans`: whether to look for moves.
+pub(crate) fn report(this: &NodeView<'_>, states: &NodeStates, plans: bool) -> PlacementReport {
+    let cx = this.context;
+    let members = &cx.shards.cluster_shard().state().catalog.members;
+    let cluster = this.placement.planning.cluster(cx, states);
+    let shard = |index: ShardIndex| {
+        let id = cx.shards[index].id();
+        let intended = nodes_of(&members.placement(id).voters);
+        let assignment = members.assignment(id).filter(|it| intended.first() == Some(&it.leader));
+        ShardPlacement {
+            id,
+            leader: heard_leader(this, index).map(|(_, node)| node),
+            replicas: nodes_of(cx.voters(index)),
+            goal: assignment.map(|assignment| assignment.goal),
+            intended,
+            load: cx.loads.of(id),
+        }
+    };
+    let shards: Vec<ShardPlacement> = cx.shards.data().map(shard).collect();
+    let node = |(id, member): (&NodeId, &Member)| {
+        let led = || shards.iter().filter(|shard| shard.leader == Some(*id)).map(|it| it.load);
+        let sum = |part: fn(Load) -> u64| led().map(part).fold(0, u64::saturating_add);
+        NodePlacement {
+            id: *id,
+            zone: member.zone.as_ref().map(Zone::to_string),
+            weight: cx.loads.weight(*id),
+            may_lead: cluster.nodes.get(id).is_some_and(|node| node.may_lead),
+            replicas: shards.iter().filter(|shard| shard.replicas.contains(id)).count() as u32,
+            leads: led().count() as u32,
+            load: Load {
+                messages_per_second: sum(|load| load.messages_per_second),
+                bytes_per_second: sum(|load| load.bytes_per_second),
+            },
+        }
+    };
+    let nodes = members.nodes.iter().map(node).collect();
+    let unfit = cluster.nodes.iter().filter(|(_, node)| !node.may_lead).map(|(id, _)| *id);
+    let unfit: Vec<NodeId> = unfit.collect();
+    let off = why_off(cx).or_else(|| {
+        let is_leaderless = heard_leader(this, cx.shards.cluster()).is_none();
+        is_leaderless.then_some("this node knows no leader of the cluster shard, which plans")
+    });
+    let held_back = match off {
+        Some(why) => why.to_owned(),
+        None if !unfit.is_empty() => {
+            format!("copies and even counts wait until {} may lead", name_nodes(&unfit))
+        }
+        None if cluster.is_copying => "further copies wait for the replicas that move".to_owned(),
+        None => String::new(),
+    };
+    let listed = if plans && off.is_none() { MOVES_LISTED_MAX } else { 0 };
+    let moves = cluster.plan().take(listed).collect();
+    PlacementReport { seen_by: cx.me(), nodes, shards, moves, held_back }
+}
+
+/// Where zones and settings ask for more than the nodes allow.
+pub(super) fn problems(cx: &Context) -> Vec<Problem> {
+    let catalog = &cx.shards.cluster_shard().state().catalog;
+    let members = &catalog.members;
+    let stores = || members.nodes.iter().filter(|(_, it)| it.is_store() && !it.draining);
+    let zones = members.zones();
+    let warning = |what: String, meaning: &str, action: String| Problem {
+        severity: Severity::Warning,
+        node: None,
+        what,
+        meaning: meaning.to_owned(),
+        action,
+    };
+    let mut all = Vec::from_iter(critical_zones(cx, members, &zones));
+    let unlabelled: Vec<NodeId> =
+        stores().filter(|(_, it)| it.zone.is_none()).map(|(id, _)| *id).collect();
+    if !zones.is_empty() && !unlabelled.is_empty() {
+        all.push(warning(
+            format!("no zone is set for {}", name_nodes(&unlabelled)),
+            "two replicas of a shard may be in one zone without a warning",
+            "set `zone` in the section [node] of node.toml there; it needs no restart".to_owned(),
+        ));
+    }
+    for zone in catalog.leader_zones.iter().filter(|zone| !zones.contains(zone)) {
+        all.push(warning(
+            format!("leaders are wanted in zone {zone}, which has no node for them"),
+            "they are in the next zone of the list, or anywhere",
+            "add a node there, or change `swarmmq settings set placement.leader_zones=...`".into(),
+        ));
+    }
+    let (wanted, count) = (members.replicas, stores().count());
+    if wanted > REPLICAS && (usize::from(REPLICAS)..wanted.into()).contains(&count) {
+        all.push(warning(
+            format!("shards have {REPLICAS} replicas instead of {wanted}"),
+            "too few nodes are left for more: one may be lost, not two",
+            format!("add nodes until {wanted} have the role store, or accept it: `swarmmq settings set cluster.replicas={REPLICAS}`"),
+        ));
+    }
+    all
+}
+
+/// The shards that the loss of one zone would stop, in a cluster with several zones.
+fn critical_zones(cx: &Context, members: &Members, zones: &BTreeSet<&Zone>) -> Option<Problem> {
+    if zones.len() < 2 {
+        return None;
+    }
+    let mut stopped: BTreeMap<&Zone, Vec<String>> = BTreeMap::new();
+    let mut is_intended = false;
+    for index in cx.shards.indices() {
+        let (id, voters) = (cx.shards[index].id(), nodes_of(cx.voters(index)));
+        let Some(zone) = members.critical_zone(&voters) else { continue };
+        let name = if id == ShardId::CLUSTER { "cluster".to_owned() } else { id.0.to_string() };
+        stopped.entry(zone).or_default().push(name);
+        is_intended |= members.critical_zone(&nodes_of(&members.placement(id).voters)).is_some();
+    }
+    let action = match () {
+        () if stopped.is_empty() => return None,
+        () if !is_intended => {
+            "wait while replicas move to other zones; `swarmmq placement ls` shows them, and whether placement is paused"
+        }
+        () if !members.lost.is_empty() => "start the lost nodes, or add nodes in their zone",
+        () if zones.len() == 2 => {
+            "add a node in a third zone: of two zones, one always has a majority; or give all nodes the same zone"
+        }
+        () => {
+            "add nodes to the small zones, or `swarmmq settings set cluster.replicas=3`: no zone may hold more than two of five replicas"
+        }
+    };
+    let each = stopped.iter().map(|(zone, shards)| match shards.len() {
+        1 => format!("without zone {zone}: shard {}", shards[0]),
+        2..=17 => format!("without zone {zone}: shards {}", shards.join(", ")),
+        many => format!("without zone {zone}: {many} shards"),
+    });
+    Some(Problem {
+        severity: if is_intended { Severity::Warning } else { Severity::Degraded },
+        node: None,
+        what: "the loss of one zone would stop shards".to_owned(),
+        meaning: each.collect::<Vec<_>>().join("; "),
+        action: action.to_owned(),
+    })
+}
+
+pub(super) fn metrics(this: &NodeView<'_>) -> Vec<Metric> {
+    let cx = this.context;
+    let led = || cx.shards.data().map(|at| &cx.shards[at]).filter(|shard| shard.is_serving());
+    let by_shard = |name, part: fn(Load) -> u64| {
+        Metric::by(name, "shard", led().map(|it| (it.id().0, part(cx.loads.of(it.id())) as f64)))
+    };
+    vec![
+        by_shard("swarmmq_shard_messages_per_second", |load| load.messages_per_second),
+        by_shard("swarmmq_shard_bytes_per_second", |load| load.bytes_per_second),
+        Metric::of("swarmmq_cross_zone_received_bytes_total", this.peers.cross_zone_bytes()),
+    ]
+}
