@@ -436,6 +436,11 @@ impl Connection {
         next
     }
 
+    /// The extensions of the frame that was taken last.
+    pub(crate) fn extensions(&self) -> &[u8] {
+        self.reader.extensions()
+    }
+
     pub(crate) fn has_output(&self) -> bool {
         !self.out.is_empty() || self.stream.has_unsent()
     }

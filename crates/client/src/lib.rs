@@ -91,7 +91,7 @@ pub use swarmmq_protocol::{
     frame::{LeaseReceipt, ReceiptError, StartAt},
     id::{
         Address, ClusterId, GroupName, KeyId, MessageId, NameError, Offset, ProducerName, PullId,
-        ShardId,
+        ShardId, Zone,
     },
     order::Order,
     policy::Policy,

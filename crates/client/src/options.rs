@@ -2,6 +2,7 @@
 
 use std::{env, path::Path, sync::Arc, time::Duration};
 
+use swarmmq_protocol::id::Zone;
 use swarmmq_seal::{ClientKeyring, KeyLimits};
 
 #[cfg(doc)]
@@ -13,6 +14,7 @@ const SCHEME: &str = "swarmmq://";
 const PORT: u16 = 7420;
 const SERVERS_VARIABLE: &str = "SWARMMQ_SERVERS";
 const KEYRING_VARIABLE: &str = "SWARMMQ_KEYRING";
+const ZONE_VARIABLE: &str = "SWARMMQ_ZONE";
 
 /// Defines a builder method for each field. With `into` it takes all that converts to the field.
 macro_rules! setters {
@@ -84,6 +86,11 @@ pub struct Options {
     /// can fall back to any node that the cluster names. If false, all traffic goes via one of
     /// `servers`.
     pub direct: bool,
+    /// Zone in which this client runs. Default: none.
+    ///
+    /// With `direct`, the client moves its gateway connection to a node in this zone if there is
+    /// one. Messages then cross at most one border between zones on their way to a consumer.
+    pub zone: Option<Zone>,
     /// Restrict this client to [`SwarmMq::admin`]. Default false. A node at its connection limit
     /// still accepts a few such connections, so that an operator can find the cause.
     pub administration: bool,
@@ -109,6 +116,7 @@ impl Options {
             close_timeout: Duration::from_secs(5),
             keepalive_timeout: Duration::from_secs(10),
             direct: true,
+            zone: None,
             administration: false,
             keyring_check_interval: Some(Duration::from_secs(1)),
             key_limits: KeyLimits::default(),
@@ -135,12 +143,25 @@ impl Options {
     ///
     /// `SWARMMQ_SERVERS` is `HOST:PORT`, or several separated by commas. `SWARMMQ_KEYRING` is the
     /// path of the keyring. `eval "$(swarmmq dev env)"` sets both for a local cluster.
+    /// `SWARMMQ_ZONE` may name the [zone](#structfield.zone).
     ///
     /// Fails with [`Error::Configuration`], or with [`Error::Keyring`] if the file is unusable.
     pub fn from_env() -> Result<Self, Error> {
         let servers = parse_servers(&variable(SERVERS_VARIABLE)?)
             .map_err(|why| Error::Configuration(format!("invalid {SERVERS_VARIABLE}: {why}")))?;
-        Self::load(servers, &variable(KEYRING_VARIABLE)?)
+        Self::load(servers, &variable(KEYRING_VARIABLE)?)?.zone_from_env()
+    }
+
+    /// Takes the [zone](#structfield.zone) from `SWARMMQ_ZONE`, unless that is missing or empty.
+    ///
+    /// Fails with [`Error::Configuration`] if it is no name of a zone.
+    pub fn zone_from_env(self) -> Result<Self, Error> {
+        let Some(name) = env::var_os(ZONE_VARIABLE).filter(|name| !name.is_empty()) else {
+            return Ok(self);
+        };
+        let invalid = || format!("invalid {ZONE_VARIABLE}: a zone has {}", Zone::RULE);
+        let zone = name.to_str().and_then(Zone::parse);
+        Ok(self.zone(zone.ok_or_else(|| Error::Configuration(invalid()))?))
     }
 
     fn load(servers: Vec<String>, keyring: &str) -> Result<Self, Error> {
@@ -157,6 +178,7 @@ impl Options {
         close_timeout: Duration,
         keepalive_timeout: Duration,
         direct: bool,
+        zone: into Option<Zone>,
         administration: bool,
         keyring_check_interval: into Option<Duration>,
         key_limits: KeyLimits,

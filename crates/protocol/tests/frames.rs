@@ -256,6 +256,7 @@ fn examples() -> Vec<(u64, Frame)> {
         Frame::GoAway(GoAway { reason: "the node is stopping".into() }),
         Frame::WatchLeaders(WatchLeaders),
         Frame::Leaders(Leaders {
+            zones: Vec::new(),
             nodes: vec![(NodeId(1), "10.0.0.1:7420".into()), (NodeId(3), "10.0.0.3:7420".into())],
             shards: vec![Some(NodeId(3)), None, Some(NodeId(1)), Some(NodeId(2))],
             routing: Routing {

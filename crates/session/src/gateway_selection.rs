@@ -1,6 +1,7 @@
 //! Gateway selection for a client that consumes. The best gateway is the node that leads most of
 //! the shards its consumers read from. Deliveries from other nodes cost an additional hop, a copy
-//! and a delay.
+//! and a delay. A client that knows its zone takes only nodes in that zone, if there are any:
+//! traffic between zones costs money.
 //!
 //! Only speed depends on it: any node can deliver to any consumer. The gateway connection therefore
 //! moves rarely, and only to a node that has been the best for a while. Pauses grow while that node
@@ -8,7 +9,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use swarmmq_protocol::{id::NodeId, time::Instant};
+use swarmmq_protocol::{id::NodeId, split_mix::mix, time::Instant};
 
 /// How long a node must be the best before the gateway connection moves to it. Leadership may
 /// change again soon.
@@ -23,6 +24,8 @@ pub struct GatewaySelector {
     gateway: Option<NodeId>,
     /// Best node if it is not the current gateway, and since when it is the best.
     candidate: Option<(NodeId, Instant)>,
+    /// Nodes in the zone of the client.
+    near: Vec<NodeId>,
     paused_until: Instant,
     pause: Duration,
 }
@@ -30,7 +33,24 @@ pub struct GatewaySelector {
 impl GatewaySelector {
     /// Starts without a gateway connection.
     pub fn new() -> Self {
-        Self { gateway: None, candidate: None, paused_until: Instant(0), pause: PAUSE_FIRST }
+        let (near, paused_until) = (Vec::new(), Instant(0));
+        Self { gateway: None, candidate: None, near, paused_until, pause: PAUSE_FIRST }
+    }
+
+    /// Sets the nodes in the zone of the client. Empty: any node is as near as another.
+    pub fn set_near(&mut self, nodes: Vec<NodeId>) {
+        self.near = nodes;
+    }
+
+    fn is_near(&self, node: NodeId) -> bool {
+        self.near.is_empty() || self.near.contains(&node)
+    }
+
+    /// A near node for a client whose gateway is not. The time chooses, so that clients spread.
+    fn any_near(&self, now: Instant) -> Option<NodeId> {
+        self.gateway.filter(|gateway| !self.is_near(*gateway))?;
+        let drawn = self.near[mix(now.0) as usize % self.near.len()];
+        self.best().filter(|node| self.is_near(*node)).or(Some(drawn))
     }
 
     /// Notes that the gateway connection is now with `node`.
@@ -72,6 +92,8 @@ impl GatewaySelector {
             shares.into_iter().max_by_key(|(_, led)| *led).filter(|(_, led)| led * 2 > shards);
         let best = most
             .map(|(node, _)| node)
+            .filter(|node| self.is_near(*node))
+            .or_else(|| self.any_near(now))
             .filter(|node| self.gateway.is_some() && self.gateway != Some(*node));
         if best != self.best() {
             self.candidate = best.map(|node| (node, now));
@@ -91,6 +113,8 @@ impl GatewaySelector {
 
     /// Notes that the move failed or took too long.
     pub fn failed(&mut self, now: Instant) {
+        // Another near node may be reachable.
+        self.candidate.take_if(|_| !self.near.is_empty());
         self.paused_until = now + self.pause;
         self.pause = (self.pause * 2).min(PAUSE_MAX);
     }
@@ -175,6 +199,21 @@ mod tests {
             selector.poll(at(0), led_by(leaders));
             assert_eq!(selector.poll(at(1_000), led_by(leaders)), best, "{leaders:?}");
         }
+    }
+
+    #[test]
+    fn a_client_with_a_zone_moves_there_and_follows_only_leaders_there() {
+        let chosen = |gateway: u16, leader: u16, start: u64| {
+            let mut selector = GatewaySelector::new();
+            selector.connected(NodeId(gateway));
+            selector.set_near(vec![NodeId(3), NodeId(4)]);
+            selector.poll(at(start), led_by(&[leader]));
+            selector.poll(at(start + 100), led_by(&[leader])).map(|node| node.0)
+        };
+        assert_eq!([chosen(3, 2, 0), chosen(3, 4, 0), chosen(1, 4, 0)], [None, Some(4), Some(4)]);
+        let spread: Vec<_> = (0..40).map(|start| chosen(1, 1, start)).collect();
+        let count = |node| spread.iter().filter(|it| **it == Some(node)).count();
+        assert!(count(3) >= 10 && count(4) >= 10 && count(3) + count(4) == 40, "{spread:?}");
     }
 
     #[test]

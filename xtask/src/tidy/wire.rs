@@ -83,7 +83,8 @@ fn kinds(path: &str, text: &str) -> Vec<Kind> {
         } else if inside && line.starts_with('}') {
             inside = false;
         } else if inside
-            && let Some((name, number)) = line.trim_end_matches([',', ';']).split_once(" = ")
+            && let Some((name, rest)) = line.split_once(" = ")
+            && let Some(number) = rest.split([',', ';']).next()
             && let Some(digits) = number.strip_prefix("0x")
         {
             let number = format!("0x{}", digits.to_ascii_lowercase());

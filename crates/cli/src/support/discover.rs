@@ -90,7 +90,7 @@ impl Target {
     /// Connection options with the servers and the loaded keyring.
     pub(crate) fn options(&self, connect_timeout: Duration) -> Outcomes<Options> {
         let (servers, keyring) = self.find()?;
-        let mut options = Options::new(servers, load_keyring(&keyring)?);
+        let mut options = Options::new(servers, load_keyring(&keyring)?).zone_from_env()?;
         options.connect_timeout = connect_timeout;
         let user = rustix::process::geteuid().as_raw();
         if fs::metadata(&keyring).is_ok_and(|file| is_exposed(file.mode(), file.uid(), user)) {

@@ -4,8 +4,9 @@
 //! move happens when no request is pending and no message is held.
 
 use swarmmq_protocol::{
+    frame::Leaders,
     handshake::ClientReady,
-    id::{NodeId, ShardId},
+    id::{NodeId, ShardId, Zone},
     time::Instant,
 };
 use swarmmq_session::{
@@ -49,8 +50,10 @@ impl GatewaySelection {
         self.stop();
     }
 
-    pub(super) fn update_leaders(&mut self, leaders: &[Option<NodeId>]) {
-        self.leaders = leaders.to_vec();
+    pub(super) fn update_leaders(&mut self, leaders: &Leaders, zone: Option<&Zone>) {
+        self.leaders.clone_from(&leaders.shards);
+        let near = leaders.zones.iter().filter(|(_, of_node)| Some(of_node) == zone);
+        self.selector.set_near(near.map(|(node, _)| *node).collect());
     }
 
     /// The gateway connection broke. Nothing is due until there is a new one.

@@ -543,11 +543,16 @@ impl Driver {
         true
     }
 
+    /// Returns whether the frame was valid.
+    fn on_leaders(&mut self, mut leaders: Leaders, extensions: &[u8]) -> bool {
+        leaders.read_extensions(extensions).map(|()| self.update_leaders(&leaders)).is_ok()
+    }
+
     /// Takes over the current leaders of the shards and their addresses.
     fn update_leaders(&mut self, leaders: &Leaders) {
         self.access.update_ips(leaders);
         self.direct.update_leaders(leaders);
-        self.gateway_selection.update_leaders(&leaders.shards);
+        self.gateway_selection.update_leaders(leaders, self.options.zone.as_ref());
         self.producers.update_leaders(&leaders.shards, &leaders.routing);
         self.reconnect.update_nodes(&leaders.nodes);
     }
@@ -717,7 +722,7 @@ impl Driver {
             Frame::Availability(availability) => {
                 self.on_availability(connection.server(), availability)
             }
-            Frame::Leaders(leaders) => self.update_leaders(&leaders),
+            Frame::Leaders(leaders) => return self.on_leaders(leaders, connection.extensions()),
             Frame::Refused(refused) => {
                 self.on_refused(&refused);
                 return false;

@@ -2,7 +2,7 @@
 //! this disturbs nothing.
 
 use swarmmq_admin::frame::Frame;
-use swarmmq_client::{Consumer, SubscribeOptions, SwarmMq};
+use swarmmq_client::{Consumer, SubscribeOptions, SwarmMq, Zone};
 use swarmmq_protocol::{
     error::Outcome,
     frame::{Leaders, Unsubscribe},
@@ -101,4 +101,17 @@ async fn the_gateway_does_not_move_if_leadership_changes_meanwhile() {
     assert_eq!(soon(ack).await, Ok(()));
     peer.settle_down().await;
     drop(client);
+}
+
+#[tokio::test]
+async fn the_gateway_moves_into_the_zone_of_the_client() {
+    let (far, near) = (FakeNode::start().await, FakeNode::start_as(NodeId(2)).await);
+    let zone = |name| Zone::parse(name).unwrap();
+    let (_client, mut peer) = far.connect(far.options().zone(zone("b"))).await;
+    let nodes = vec![(NodeId(1), far.address()), (NodeId(2), near.address())];
+    let zones = vec![(NodeId(1), zone("a")), (NodeId(2), zone("b"))];
+    let shards = vec![Some(NodeId(1)); SHARDS as usize];
+    peer.send(0, &Leaders { nodes, zones, shards, ..Leaders::default() }).await;
+    let _there = near.accept().await;
+    assert!(peer.next().await.is_none(), "the old gateway connection is closed");
 }

@@ -106,6 +106,10 @@ impl Clients {
         let data = cx.shards.data().map(|index| cx.leaders.of(index));
         let ip = |(node, _): (&NodeId, _)| Some((*node, *self.leader_watchers.ips.get(node)?));
         Leaders {
+            zones: gateways
+                .clone()
+                .filter_map(|(node, it)| Some((*node, it.zone.clone()?)))
+                .collect(),
             ips: gateways.clone().filter_map(ip).collect(),
             nodes: gateways.map(|(node, member)| (*node, member.client.clone())).collect(),
             shards: data.map(|leader| leader.map(|(_, node)| node)).collect(),

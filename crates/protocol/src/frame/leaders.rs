@@ -3,11 +3,12 @@
 
 use core::net::{IpAddr, Ipv6Addr};
 
-use bytes::{BufMut, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::{
     codec::{DecodeError, Reader, put_name},
-    id::NodeId,
+    extension,
+    id::{NodeId, Zone},
     limits::NODES_MAX,
     policy::{Cohort, Policy, Routing},
 };
@@ -25,7 +26,12 @@ pub struct Leaders {
     /// Present IP addresses of nodes whose client address is a name. A DNS cache may still have an
     /// earlier one.
     pub ips: Vec<(NodeId, IpAddr)>,
+    /// Zones of those of `nodes` that have one. They travel in an extension: see
+    /// [`Leaders::read_extensions`].
+    pub zones: Vec<(NodeId, Zone)>,
 }
+
+const ZONES_EXTENSION: u8 = 1;
 
 /// Appends the IP addresses of nodes, at most [`NODES_MAX`]. IPv4 is written in its IPv6 form.
 pub fn put_node_ips(out: &mut BytesMut, ips: &[(NodeId, IpAddr)]) {
@@ -56,6 +62,38 @@ pub fn read_node_ips(reader: &mut Reader) -> Result<Vec<(NodeId, IpAddr)>, Decod
 }
 
 impl Leaders {
+    /// Adds what the extensions of its frame say.
+    ///
+    /// # Errors
+    ///
+    /// The list of zones is malformed, or has more than [`NODES_MAX`] entries.
+    pub fn read_extensions(&mut self, extensions: &[u8]) -> Result<(), DecodeError> {
+        let [Some(zones)] = extension::read(extensions, [ZONES_EXTENSION])? else { return Ok(()) };
+        let mut reader = Reader::new(Bytes::copy_from_slice(zones));
+        let count = usize::from(reader.u16()?);
+        if count > NODES_MAX {
+            return Err(DecodeError::TooLarge("zones"));
+        }
+        self.zones = reader.list(count, 4, "zones", |reader| {
+            let (node, name) = (NodeId(reader.u16()?), reader.name("zone")?);
+            Ok((node, Zone::parse(&name).ok_or(DecodeError::Invalid("zone"))?))
+        })?;
+        reader.end()
+    }
+
+    pub(super) fn put_zones(&self, out: &mut BytesMut) {
+        if self.zones.is_empty() {
+            return;
+        }
+        let (zones, mut value) = (&self.zones[..self.zones.len().min(NODES_MAX)], BytesMut::new());
+        value.put_u16(zones.len() as u16);
+        for (node, zone) in zones {
+            value.put_u16(node.0);
+            put_name(&mut value, zone.as_str());
+        }
+        extension::put(out, ZONES_EXTENSION, &value);
+    }
+
     pub(super) fn put(&self, out: &mut BytesMut) {
         let nodes = &self.nodes[..self.nodes.len().min(NODES_MAX)];
         out.put_u16(nodes.len() as u16);
@@ -88,6 +126,7 @@ impl Leaders {
         let of_cohort = Policy::from_number(reader.u8()?);
         let permille = reader.u16()?.min(1000);
         let cohort = of_cohort.map(|policy| Cohort { policy, permille });
-        Ok(Self { nodes, shards, routing: Routing { policy, cohort }, ips: read_node_ips(reader)? })
+        let (routing, ips) = (Routing { policy, cohort }, read_node_ips(reader)?);
+        Ok(Self { nodes, shards, routing, ips, zones: Vec::new() })
     }
 }

@@ -56,7 +56,7 @@ pub const MAGIC: [u8; 4] = *b"SWMQ";
 pub const PROTOCOL_VERSIONS: RangeInclusive<u16> = 1..=1;
 
 macro_rules! kinds {
-    ($($(#[$doc:meta])* $name:ident = $number:literal;)*) => {
+    ($($(#[$doc:meta])* $name:ident = $number:literal $(, extended by $extend:ident)?;)*) => {
         /// Type of a frame. Numbers are never reused.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[repr(u8)]
@@ -75,6 +75,7 @@ macro_rules! kinds {
         $(impl Body for $name { const KIND: FrameKind = FrameKind::$name;
             fn put(&self, out: &mut BytesMut) { $name::put(self, out) }
             fn read(reader: &mut Reader) -> Result<Self, DecodeError> { $name::read(reader) }
+            $(fn put_extensions(&self, out: &mut BytesMut) { self.$extend(out) })?
         })*
 
         /// Any decoded frame, with these types for the bodies of administration.
@@ -168,7 +169,7 @@ kinds! {
     /// Asks for the leaders of all shards, now and after every change.
     WatchLeaders = 0x43;
     /// Leaders of all shards.
-    Leaders = 0x44;
+    Leaders = 0x44, extended by put_zones;
     /// What the node cannot serve has changed.
     Availability = 0x45;
 }
@@ -184,12 +185,18 @@ pub trait Body: Sized {
     fn put(&self, out: &mut BytesMut);
     /// Decodes the body.
     fn read(reader: &mut Reader) -> Result<Self, DecodeError>;
+    /// Appends the [extensions](crate::extension) that follow the body: less than 64 KiB.
+    fn put_extensions(&self, _out: &mut BytesMut) {}
 }
 
 /// Appends a whole frame, header included.
 pub fn encode<B: Body>(body: &B, request: u64, out: &mut BytesMut) {
     let start = begin(out, B::KIND, request);
     body.put(out);
+    let body_end = out.len();
+    body.put_extensions(out);
+    let extension_bytes = u16::try_from(out.len() - body_end).expect("each body limits its own");
+    out[start + 6..start + 8].copy_from_slice(&extension_bytes.to_be_bytes());
     finish(out, start);
 }
 
@@ -279,6 +286,7 @@ pub struct FrameReader {
     buffer: BytesMut,
     authenticated: bool,
     unauthenticated_bytes: usize,
+    extensions: Vec<u8>,
 }
 
 impl FrameReader {
@@ -328,9 +336,16 @@ impl FrameReader {
             self.unauthenticated_bytes += total;
         }
         let mut frame = self.buffer.split_to(total);
+        self.extensions.clear();
+        self.extensions.extend_from_slice(&frame[body_end..]);
         frame.truncate(body_end);
         bytes::Buf::advance(&mut frame, FRAME_HEADER_BYTES);
         Ok(Some((FrameHeader { length, kind, request }, frame.freeze())))
+    }
+
+    /// The extensions of the frame that was taken last.
+    pub fn extensions(&self) -> &[u8] {
+        &self.extensions
     }
 
     /// Bytes to reserve in the buffer: what the current frame still lacks, if that is at most

@@ -13,6 +13,7 @@ use swarmmq_admin::{
     },
     overrides::{OverrideChange, OverrideList, OverrideState},
     overview::Overview,
+    placement::{Goal, PlacementReport},
     route::RouteWhy,
     status::{NodeState, Severity},
 };
@@ -181,6 +182,7 @@ fn the_code_reads_every_structure_and_event_as_the_page_describes_it() {
     writer.check::<OverrideChange>("OverrideChange");
     writer.check::<OverrideList>("OverrideList");
     writer.check::<Overview>("Overview");
+    writer.check::<PlacementReport>("PlacementReport");
 
     let events = rows("| kind | name | fields |");
     let listed = events.iter().map(|row| (row[0].parse().unwrap(), row[1].replace('`', "\"")));
@@ -207,6 +209,7 @@ fn the_page_lists_every_value_of_every_enumeration() {
         ("NodeState", known::<NodeState>()),
         ("Severity", known::<Severity>()),
         ("OverrideState", known::<OverrideState>()),
+        ("Goal", known::<Goal>()),
     ];
     assert_eq!(rows("| enumeration | values |").len(), all.len());
     for (name, values) in all {
