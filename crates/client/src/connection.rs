@@ -307,8 +307,10 @@ impl Connection {
             clock,
             keepalive: Keepalive::new(clock.now()),
         };
+        let began = clock.now();
         let ready = connection.handshake(access).await?;
-        connection.keepalive = Keepalive::new(clock.now());
+        let now = clock.now();
+        connection.keepalive = Keepalive::new(now).after_handshake(now.since(began));
         Ok((connection, ready))
     }
 

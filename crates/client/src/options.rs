@@ -77,7 +77,8 @@ pub struct Options {
     ///
     /// After half of this time the client sends a ping. If the client knows another node, it pings
     /// sooner and tries that node as well. It switches after 0.6 s in all, if the other node
-    /// accepts it. It waits longer if a recent switch proved premature.
+    /// accepts it; near the node and with work under way, after 0.2 s. It waits longer if a recent
+    /// switch proved premature.
     pub keepalive_timeout: Duration,
     /// Connect to shard leaders directly. Default true.
     ///

@@ -102,6 +102,7 @@ impl Forwarding {
         let shard = pending.shard;
         let Some((_, to)) = cx.leaders.of(shard) else { return };
         pending.at = Some(to);
+        cx.shards.quiet_mut(shard).requested(cx.now);
         if let ShardRequest::Publish { count, .. } = pending.request
             && to != cx.config.node
         {

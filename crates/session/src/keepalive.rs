@@ -5,6 +5,9 @@
 //! later ones are increasingly rare. Only a `Ping` without a response counts against the
 //! connection. Time in which the client itself was not scheduled does not count, because it could
 //! not receive anything.
+//!
+//! A client that is near its node and has work under way waits less: the cluster replaces a stalled
+//! leader within a quarter of a second, and the client should have left it by then.
 
 use std::time::Duration;
 
@@ -13,6 +16,10 @@ use swarmmq_protocol::{frame::FrameKind, time::Instant};
 /// Quiet time before the first `Ping` after other traffic. It doubles with every `Pong` that
 /// nothing else follows.
 const PING_AFTER_FIRST: Duration = Duration::from_millis(200);
+/// Least that is left of [`PING_AFTER_FIRST`] for a client with work under way.
+const PING_AFTER_BUSY_MIN: Duration = Duration::from_millis(60);
+/// Bytes that arrive at most this far apart are a stream, whose end is worth a quick `Ping`.
+const STREAM_GAP_MAX: Duration = Duration::from_millis(20);
 /// Longest pause between two pings while another response is awaited.
 const PING_AFTER_MAX_AWAITING: Duration = Duration::from_secs(1);
 /// Time after which a sent frame no longer counts as awaiting a response. Some frames get none.
@@ -53,6 +60,8 @@ struct PendingPing {
     /// Time without a response in which the client was running.
     waited: Duration,
     polled_at: Instant,
+    /// It was sent early, because work was under way.
+    is_urgent: bool,
 }
 
 /// State of one connection.
@@ -63,12 +72,32 @@ pub struct Keepalive {
     /// When the first frame was sent that may still get a response. A `Pong` does not count as one.
     awaiting_since: Option<Instant>,
     ping: Option<PendingPing>,
+    /// Replaces [`PING_AFTER_FIRST`] while work is under way. The time until a failover shrinks in
+    /// the same proportion.
+    ping_after_busy: Duration,
+    /// The latest two arrivals came closely together.
+    is_streaming: bool,
+    arrived_at: Instant,
 }
 
 impl Keepalive {
     /// State of a connection that was authenticated just now.
     pub fn new(now: Instant) -> Self {
-        Self { quiet_since: now, ping_after: PING_AFTER_FIRST, awaiting_since: None, ping: None }
+        Self {
+            quiet_since: now,
+            ping_after: PING_AFTER_FIRST,
+            awaiting_since: None,
+            ping: None,
+            ping_after_busy: PING_AFTER_FIRST,
+            is_streaming: false,
+            arrived_at: Instant(0),
+        }
+    }
+
+    /// Lets the limits follow the distance. `time`: of the handshake, two or three round trips.
+    #[must_use]
+    pub fn after_handshake(self, time: Duration) -> Self {
+        Self { ping_after_busy: time.clamp(PING_AFTER_BUSY_MIN, PING_AFTER_FIRST), ..self }
     }
 
     /// Notes that a frame other than `Ping` or `Pong` is being sent.
@@ -83,6 +112,8 @@ impl Keepalive {
 
     /// Notes that any bytes arrived.
     pub fn on_bytes(&mut self, now: Instant) {
+        self.is_streaming =
+            now.since(std::mem::replace(&mut self.arrived_at, now)) <= STREAM_GAP_MAX;
         self.quiet_since = now;
         self.ping = None;
     }
@@ -101,20 +132,20 @@ impl Keepalive {
     /// at [`Keepalive::next_poll`].
     pub fn poll(&mut self, now: Instant, timeouts: Timeouts) -> Option<Action> {
         let ping_at = self.quiet_since + self.pause_before_ping(now, timeouts);
+        let failover = self.failover_time(timeouts);
         let Some(ping) = &mut self.ping else {
             if now < ping_at {
                 return None;
             }
-            self.ping = Some(PendingPing { waited: Duration::ZERO, polled_at: now });
+            let is_urgent = self.is_urgent(now);
+            self.ping = Some(PendingPing { waited: Duration::ZERO, polled_at: now, is_urgent });
             return Some(Action::SendPing);
         };
         ping.waited += now.since(ping.polled_at).min(POLL_GAP_MAX);
         ping.polled_at = now;
         match ping.waited {
             waited if waited >= timeouts.dead => Some(Action::Close),
-            waited if timeouts.failover.is_some_and(|time| waited >= time) => {
-                Some(Action::FailOver)
-            }
+            waited if failover.is_some_and(|time| waited >= time) => Some(Action::FailOver),
             _ => None,
         }
     }
@@ -129,7 +160,7 @@ impl Keepalive {
         let Some(ping) = &self.ping else {
             return self.quiet_since + self.pause_before_ping(now, timeouts);
         };
-        let ends = [Some(timeouts.dead), timeouts.failover].into_iter().flatten();
+        let ends = [Some(timeouts.dead), self.failover_time(timeouts)].into_iter().flatten();
         let left = ends.filter(|end| *end > ping.waited).map(|end| end - ping.waited).min();
         ping.polled_at + left.map_or(POLL_GAP_MAX, |left| left.min(POLL_GAP_MAX))
     }
@@ -143,7 +174,20 @@ impl Keepalive {
             return timeouts.dead;
         }
         let longest = if self.is_awaiting(now) { PING_AFTER_MAX_AWAITING } else { timeouts.dead };
-        self.ping_after.min(longest).min(timeouts.dead)
+        let pause = if self.is_urgent(now) { self.ping_after_busy } else { self.ping_after };
+        pause.min(longest).min(timeouts.dead)
+    }
+
+    /// Whether work is under way, and the node has not answered a `Ping` since.
+    fn is_urgent(&self, now: Instant) -> bool {
+        self.ping_after == PING_AFTER_FIRST && (self.is_streaming || self.is_awaiting(now))
+    }
+
+    fn failover_time(&self, timeouts: Timeouts) -> Option<Duration> {
+        let is_urgent = self.ping.is_some_and(|ping| ping.is_urgent);
+        let part = if is_urgent { self.ping_after_busy } else { PING_AFTER_FIRST };
+        let millis = |time: Duration| time.as_millis() as u32;
+        Some(timeouts.failover? * millis(part) / millis(PING_AFTER_FIRST))
     }
 }
 
@@ -236,6 +280,23 @@ mod tests {
             actions,
             [(300, Action::SendPing), (700, Action::FailOver), (5300, Action::Close)]
         );
+    }
+
+    #[test]
+    fn a_near_client_leaves_sooner_but_only_with_work_under_way() {
+        let times = |handshake_ms, arrivals: &[u64], sends: bool| {
+            let handshake = Duration::from_millis(handshake_ms);
+            let mut keepalive = Keepalive::new(at(0)).after_handshake(handshake);
+            arrivals.iter().for_each(|millis| keepalive.on_bytes(at(*millis)));
+            if sends {
+                keepalive.on_send(at(100));
+            }
+            let actions = without_input(&mut keepalive, 100, 1_000, TIMEOUTS);
+            actions.into_iter().map(|(millis, _)| millis - 100).collect::<Vec<_>>()
+        };
+        assert_eq!([times(5, &[], true), times(5, &[95, 100], false)], [[60, 180]; 2]);
+        assert_eq!(times(100, &[], true), [100, 300]);
+        assert_eq!([times(900, &[], true), times(5, &[0, 100], false)], [[200, 600]; 2]);
     }
 
     #[test]

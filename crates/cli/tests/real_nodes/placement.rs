@@ -62,7 +62,8 @@ fn zones_are_lost_and_replicas_are_added_under_load() {
     for zone in [&[1, 2][..], &[3, 4], &[5]] {
         dev.wait_whole();
         zone.iter().for_each(|node| ok(&run(&dev, &format!("dev kill {node}"))));
-        (0..2).for_each(|_| drop(load.wait_progress()));
+        load.wait_progress();
+        load.wait_progress();
         dev.wait_status("all shards have a leader", |code, _| code == 10);
         ok(&run(&dev, "dev up"));
     }

@@ -1,4 +1,4 @@
-//! Zones and the planner in a running cluster.
+//! Zones, the planner and early elections in a running cluster.
 
 use swarmmq_admin::placement::{Goal, PlacementReport};
 use swarmmq_protocol::id::Zone;
@@ -112,4 +112,42 @@ fn the_number_of_replicas_changes_only_to_what_the_nodes_can_hold() {
             shards.iter().all(|it| it.replicas.len() == count && it.in_sync.len() == count)
         });
     }
+}
+
+/// Publishes to a shard of five nodes, and lets `fault` hit its leader `delay_ms` later. Returns
+/// the time until another node serves the shard, if that happens within half a second.
+fn failover_time(delay_ms: u64, fault: impl Fn(&mut Cluster, NodeId)) -> Option<Duration> {
+    let (mut cluster, mut sender) = (without_planner(5), Sender::new(1));
+    let shard = sender.shard("a", None, false);
+    let leader = cluster.leader(shard);
+    let client = cluster.connect(leader);
+    cluster.make(client, "a");
+    cluster.publish(client, &mut sender, "a");
+    cluster.pass(Duration::from_millis(delay_ms));
+    fault(&mut cluster, leader);
+    (0..50).map(|step| Duration::from_millis(10 * step)).find(|_| {
+        cluster.pass(Duration::from_millis(10));
+        let others = cluster.hosts.iter().filter(|(id, _)| **id != leader);
+        others.flat_map(|(_, host)| host.node.as_ref()?.shard(shard)).any(|it| it.is_serving())
+    })
+}
+
+#[test]
+fn a_stalled_leader_is_replaced_early_only_if_its_shard_is_busy_and_both_followers_agree() {
+    let freeze = |cluster: &mut Cluster, leader| {
+        let until = cluster.now.monotonic + Duration::from_secs(2);
+        cluster.hosts.get_mut(&leader).unwrap().next_iteration = until;
+    };
+    for delay_ms in [0, 40, 90] {
+        let time = failover_time(delay_ms, freeze).expect("it is replaced");
+        assert!(time <= Duration::from_millis(220), "{time:?}");
+    }
+    assert_eq!(failover_time(1_500, freeze), None, "an idle shard waits for the timeout");
+    let silence_one = |cluster: &mut Cluster, leader: NodeId| {
+        let shard = Sender::new(1).shard("a", None, false);
+        let voters = &cluster.node(leader).shard(shard).unwrap().membership().voters;
+        let follower = voters.iter().map(|it| node_of(*it)).find(|node| *node != leader).unwrap();
+        cluster.slow = Some((leader, follower));
+    };
+    assert_eq!(failover_time(0, silence_one), None);
 }

@@ -10,14 +10,14 @@ use std::{
 };
 
 use swarmmq_protocol::{
-    id::{NodeId, Term},
-    split_mix::mix,
+    id::{NodeId, ShardId, Term},
     time::Instant,
 };
 
 use super::{
     consensus::{Consensus, Hard, Progress, Restored, Round},
     membership::{Change, Membership, Placement, node_of},
+    silence::Silence,
 };
 use crate::{
     bug::{Bug, Bugs},
@@ -32,8 +32,13 @@ pub const FOUNDING_INDEX: u64 = 1;
 /// Time after which a leader steps down if no proposal commits (safety rule 22): an election
 /// timeout.
 const STALL_TIME_MAX: Duration = Duration::from_millis(1200);
-/// Delay between candidates after their leader's process has ended. The first one starts at once.
-const STAGGER_MILLIS: u64 = 25;
+/// Delay between candidates after their leader has ended or stalled. The first one starts at once.
+const STAGGER: Duration = Duration::from_millis(25);
+/// Time for the election of one candidate. Then another one tries, or the same again: the other
+/// voters may have given up on the leader only by now.
+const CAMPAIGN_TIME: Duration = Duration::from_millis(60);
+/// Attempts of an early election. They last about as long as the election timeout.
+const CAMPAIGNS_MAX: u8 = 8;
 /// Time without requests after which the leader restarts a snapshot transfer.
 const SNAPSHOT_SILENCE_MAX: Duration = Duration::from_secs(5);
 /// Time before a removed replica can join again under the same id. Its old confirmations must not
@@ -72,6 +77,15 @@ struct Notes {
     transfer: Option<(u64, Instant)>,
 }
 
+/// An election that does not wait for the election timeout.
+#[derive(Clone, Copy, Debug)]
+struct EarlyElection {
+    at: Instant,
+    /// The term that is to end. In a later one, another campaign would only disturb the candidate.
+    term: Term,
+    attempts_left: u8,
+}
+
 /// Next step towards a placement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
@@ -96,8 +110,8 @@ pub struct RaftGroup {
     role: Role,
     notes: Notes,
     next_tick: Instant,
-    /// When to start an election without waiting for the election timeout.
-    campaign_at: Option<Instant>,
+    early_election: Option<EarlyElection>,
+    silence: Silence,
     /// Commit index of the latest append, or index of the latest snapshot offer, from a leader.
     fed_as_of: u64,
     /// A leader has announced a later membership without this replica.
@@ -131,7 +145,8 @@ impl RaftGroup {
             role: Role::Follower,
             notes: Notes::default(),
             next_tick: Instant(0),
-            campaign_at: None,
+            early_election: None,
+            silence: Silence::default(),
             fed_as_of: 0,
             is_removed: false,
             unsynced: VecDeque::new(),
@@ -152,7 +167,7 @@ impl RaftGroup {
     pub fn start_over(&mut self, restored: Restored) {
         self.restart(restored);
         self.is_removed = false;
-        self.campaign_at = None;
+        self.early_election = None;
     }
 
     /// Whether this replica was removed and can delete its state now.
@@ -197,23 +212,64 @@ impl RaftGroup {
     pub fn next_wake(&self, is_recovering: bool) -> Option<Instant> {
         let alone = self.consensus.is_leader() && self.membership().members().count() == 1;
         let ticks = !self.membership().is_empty() && !alone && !is_recovering;
-        [ticks.then_some(self.next_tick), self.campaign_at].into_iter().flatten().min()
+        let (election, stall) = (self.early_election.map(|it| it.at), self.stalled_at());
+        let next_tick = stall.map_or(self.next_tick, |at| at.min(self.next_tick));
+        [ticks.then_some(next_tick), election].into_iter().flatten().min()
     }
 
     /// Starts an election at this time, unless there is a leader by then.
     pub fn campaign_at(&mut self, at: Instant) {
-        self.campaign_at = Some(at);
+        let term = self.consensus.term();
+        self.early_election = Some(EarlyElection { at, term, attempts_left: CAMPAIGNS_MAX });
+    }
+
+    /// Notes that a request waits for the leader, whose stall is then worth an election.
+    pub fn requested(&mut self, now: Instant) {
+        self.silence.requested(now);
+    }
+
+    /// When this replica gives up on its leader, unless it hears from it before.
+    fn stalled_at(&self) -> Option<Instant> {
+        let follows = self.consensus.is_voter() && !self.consensus.is_leader();
+        self.silence.matters_at(self.consensus.leader()).filter(|_| follows)
+    }
+
+    /// Stops following the leader, and plans a campaign. The voters take turns, so that they do not
+    /// split their votes.
+    ///
+    /// * `shard`: varies the turns, so that the shards of one leader go to different nodes.
+    fn replace_leader(&mut self, now: Instant, shard: ShardId) {
+        let leader = self.consensus.leader();
+        self.consensus.forget_leader();
+        self.silence.give_up();
+        let others = || self.membership().voters.iter().filter(|voter| **voter != leader);
+        if let Some(rank) = others().position(|voter| *voter == self.replica) {
+            let slot = (rank + shard.0 as usize % others().count()) % others().count();
+            self.campaign_at(now + STAGGER * slot as u32);
+        }
+    }
+
+    fn campaign_if_due(&mut self, now: Instant) {
+        let Some(due) = self.early_election.take_if(|election| election.at <= now) else { return };
+        if self.consensus.leader() == 0 && self.consensus.term() == due.term {
+            self.consensus.campaign();
+            let (at, attempts_left) = (now + CAMPAIGN_TIME, due.attempts_left - 1);
+            self.early_election =
+                (attempts_left > 0).then_some(EarlyElection { at, attempts_left, ..due });
+        }
     }
 
     /// Passes time. Returns whether a tick was due.
-    pub fn tick(&mut self, now: Instant) -> bool {
-        let campaigns = self.campaign_at.take_if(|at| *at <= now).is_some();
-        if campaigns && self.consensus.leader() == 0 && !self.consensus.is_leader() {
-            self.consensus.campaign();
+    pub fn tick(&mut self, now: Instant, shard: ShardId) -> bool {
+        self.silence.woken(now, self.next_tick);
+        if self.stalled_at().is_some_and(|at| at <= now) {
+            self.replace_leader(now, shard);
         }
+        self.campaign_if_due(now);
         if now < self.next_tick {
             return false;
         }
+        self.silence.tick();
         self.consensus.tick();
         self.next_tick = tick::after(node_of(self.replica), now);
         true
@@ -302,7 +358,7 @@ impl RaftGroup {
 
     /// Handles a message from another replica. Returns the announcement of a snapshot that this
     /// replica needs. [`RaftGroup::snapshot_received`] takes it back once the snapshot is complete.
-    pub fn step(&mut self, message: Message) -> Option<Message> {
+    pub fn step(&mut self, now: Instant, message: Message) -> Option<Message> {
         // A replica without state must not vote. It may have been removed and have forgotten its
         // entries. If a candidate still counts it as a voter, its vote could elect a leader without
         // these entries.
@@ -311,6 +367,7 @@ impl RaftGroup {
         if is_vote_request && self.membership().is_empty() {
             return None;
         }
+        self.listen(now, &message);
         let feeds = matches!(message.kind, MessageKind::Append | MessageKind::Snapshot);
         if feeds && message.term >= self.consensus.term().0 {
             let as_of = message.snapshot.as_ref().map_or(message.commit, |mark| mark.index);
@@ -335,6 +392,31 @@ impl RaftGroup {
             ..Message::default()
         });
         Some(message)
+    }
+
+    /// Takes what a message says about the leader's silence, before consensus gets it.
+    fn listen(&mut self, now: Instant, message: &Message) {
+        let is_current = message.term >= self.consensus.term().0;
+        let leads = matches!(message.kind, MessageKind::Append | MessageKind::Heartbeat);
+        self.silence.heard(now, message.from, leads && is_current);
+        if leads && !message.entries.is_empty() {
+            self.silence.requested(now);
+        }
+        if message.kind != MessageKind::RequestPreVote || !is_current {
+            return;
+        }
+        self.silence.woken(now, self.next_tick);
+        let is_silent = self.silence.ends_at(self.consensus.leader()).is_some_and(|at| at <= now);
+        if is_silent && !self.consensus.is_leader() {
+            self.consensus.forget_leader();
+            self.silence.give_up();
+            // The candidate may lack entries that this replica has.
+            self.campaign_at(now + CAMPAIGN_TIME);
+        } else if let Some(own) = &mut self.early_election
+            && message.index >= self.consensus.last_index()
+        {
+            own.at = own.at.max(now + STAGGER);
+        }
     }
 
     /// Tells consensus about a complete snapshot. Returns whether the next round installs it.
@@ -367,20 +449,12 @@ impl RaftGroup {
     /// Handles an unreachable node.
     ///
     /// * `gone`: its process has ended.
-    pub fn lost_node(&mut self, now: Instant, node: NodeId, gone: bool) {
+    pub fn lost_node(&mut self, now: Instant, node: NodeId, gone: bool, shard: ShardId) {
         for replica in self.replicas_of(node) {
             self.consensus.unreachable(replica);
         }
-        if !gone || self.leader() != Some(node) || self.consensus.is_leader() {
-            return;
-        }
-        self.consensus.forget_leader();
-        if self.consensus.is_voter() {
-            let voters = &self.membership().voters;
-            let rank = voters.iter().position(|voter| *voter == self.replica).unwrap_or(0) as u64;
-            let slot =
-                (rank + mix(self.seed ^ self.consensus.term().0)) % voters.len().max(1) as u64;
-            self.campaign_at = Some(now + Duration::from_millis(slot * STAGGER_MILLIS));
+        if gone && self.leader() == Some(node) && !self.consensus.is_leader() {
+            self.replace_leader(now, shard);
         }
     }
 

@@ -9,5 +9,6 @@ pub mod group;
 pub mod identifiers;
 pub mod membership;
 mod memory;
+mod silence;
 pub mod snapshot_transfer;
 mod translate;

@@ -112,7 +112,7 @@ impl Shard {
     }
 
     pub(super) fn tick(&mut self, now: Now, work: &mut Work) {
-        if self.status != Status::Running || !self.group.tick(now.monotonic) {
+        if self.status != Status::Running || !self.group.tick(now.monotonic, self.id) {
             return;
         }
         self.snapshot_senders.expire(now.monotonic);
@@ -179,7 +179,7 @@ impl Shard {
                 self.succession.ends(node_of(message.from), LeaderReason::Transfer);
             }
         }
-        let Some(announcement) = self.group.step(message) else { return };
+        let Some(announcement) = self.group.step(now.monotonic, message) else { return };
         let new = match &mut self.snapshot_receiver {
             Some(receiver) => receiver.announced_again(announcement),
             None => Some(announcement),
@@ -197,9 +197,14 @@ impl Shard {
             self.succession.follows(self.term(), node);
             self.succession.ends(node, LeaderReason::Ended);
         }
-        self.group.lost_node(now.monotonic, node, gone);
+        self.group.lost_node(now.monotonic, node, gone, self.id);
         self.snapshot_receiver.take_if(|receiver| receiver.source() == node);
         self.snapshot_senders.stop(node);
+    }
+
+    /// Notes that this node has passed a request to the leader.
+    pub(crate) fn requested(&mut self, now: Now) {
+        self.group.requested(now.monotonic);
     }
 
     /// Starts an election at this time, unless there is a leader by then.

@@ -99,7 +99,8 @@ impl Connection {
                 Ok(None) => {}
                 Ok(Some(ready)) => {
                     self.handshake = None;
-                    self.keepalive = Keepalive::new(now);
+                    // The shortest limits lead to the most failovers.
+                    self.keepalive = Keepalive::new(now).after_handshake(std::time::Duration::ZERO);
                     return Ok(Some(Received::Opened(ready)));
                 }
                 Err(error) => {
