@@ -125,8 +125,10 @@ pub struct ShardPlacement {
     pub intended: Vec<NodeId>,
     /// Why that leader is preferred. `None`: by the hash of shard and node.
     pub goal: Option<Goal>,
+    /// Its pin, also while that node is lost or drained.
+    pub pinned_to: Option<NodeId>,
     /// Its last seconds.
     pub load: Load,
 }
 
-values! { ShardPlacement { id, leader, replicas, intended, goal, load } }
+values! { ShardPlacement { id, leader, replicas, intended, goal, pinned_to, load } }

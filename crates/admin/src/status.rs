@@ -106,6 +106,9 @@ impl Problem {
     pub const BYTES_MIN: usize = 9;
     /// [`Problem::what`] of a cluster that had three nodes, and has too few for three replicas.
     pub const ONE_COPY: &str = "only one copy of each message is left";
+    /// [`Problem::what`] while one of several zones has a majority of a shard's replicas. It is a
+    /// warning if the nodes allow nothing better.
+    pub const CRITICAL_ZONE: &str = "the loss of one zone would stop shards";
     /// Part of [`Problem::what`] for a table that is three quarters full.
     pub const NEAR_LIMIT: &'static str = "is near its limit of";
 

@@ -32,6 +32,7 @@ pub(crate) enum PlacementCommand {
         /// Number of the shard
         shard: u32,
         /// A node with a replica of it
+        #[arg(value_parser = clap::value_parser!(u16).range(1..))]
         node: u16,
     },
     /// Leave a pinned shard to the planner again
@@ -120,7 +121,10 @@ fn shard_row(shard: &ShardPlacement) -> Vec<String> {
     };
     let (now, intended) = (names(&shard.replicas), names(&shard.intended));
     let replicas = if now == intended { now } else { format!("{now} -> {intended}") };
-    let why = shard.goal.map_or("hash", Goal::name);
+    let why = match (shard.goal, shard.pinned_to) {
+        (None, Some(node)) => format!("hash; pinned to {}", node.0),
+        (goal, _) => goal.map_or("hash", Goal::name).to_owned(),
+    };
     let preferred = format!("{} ({why})", name(shard.intended.first()));
     let first = [shard.id.0.to_string(), name(shard.leader.as_ref()), preferred, replicas];
     [&first[..], &rates(shard.load)].concat()

@@ -14,7 +14,7 @@ use clap::Subcommand;
 use serde_json::json;
 use swarmmq_admin::{
     format::Formats,
-    status::{NodeState, Problem, StatusReport},
+    status::{NodeState, Problem, Severity, StatusReport},
 };
 use swarmmq_client::{AdminRequest, AdminResponse, SwarmMq};
 use swarmmq_server::VERSION;
@@ -88,6 +88,7 @@ pub(crate) fn run(command: &UpgradeCommand, target: &Target, as_json: bool) -> O
         }
         UpgradeCommand::Rollback { program, dir } => {
             let version = version_of(program)?;
+            refuse_if_final(target, program)?;
             replace_all(target, dir, program, &version, as_json)
         }
     }
@@ -144,6 +145,7 @@ impl View {
         // Waiting does not end these, and a small or a well-used cluster must be able to upgrade.
         let lasts = |it: &Problem| {
             it.what == Problem::ONE_COPY
+                || it.what == Problem::CRITICAL_ZONE && it.severity == Severity::Warning
                 || it.node.is_none() && it.what.contains(Problem::NEAR_LIMIT)
         };
         let first = problems.iter().find(|it| !lasts(it));
@@ -287,6 +289,29 @@ fn version_of(program: &Path) -> Outcomes<String> {
         .ok_or_else(|| unusable("it is no `swarmmq`".to_owned()))
 }
 
+/// Fails if `program` says that it does not read the cluster's data format. If it says nothing, the
+/// start of the first node decides.
+fn refuse_if_final(target: &Target, program: &Path) -> Outcomes<()> {
+    let mut command = Command::new(program);
+    command.args(["upgrade", "status", "--json"]);
+    command.args(target.servers.iter().flat_map(|servers| ["--servers", servers]));
+    command.args(target.keyring.iter().flat_map(|keyring| ["--keyring", keyring]));
+    let said = command.output().map(|output| output.stdout).unwrap_or_default();
+    let said: serde_json::Value = serde_json::from_slice(&said).unwrap_or_default();
+    match (said["format"].as_u64(), said["newest_format"].as_u64()) {
+        (Some(format), Some(newest)) if format > newest => Err(Failure::new(
+            1,
+            "version",
+            format!(
+                "the cluster writes data format {format}, and {} reads only up to {newest}; nothing was changed",
+                program.display()
+            ),
+            "stay with this release: there is no way back after `swarmmq upgrade finalize`",
+        )),
+        _ => Ok(()),
+    }
+}
+
 /// Replaces the program of one node after the other. Each one must be in service again, and the
 /// cluster as fast as before, before the next one follows.
 fn replace_all(
@@ -369,7 +394,9 @@ fn replace_local(dir: &Path, node: u16, program: &Path) -> Outcomes<()> {
         Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
         Err(error) => error.to_string(),
     };
-    // The other nodes serve; this one comes back with its old program.
+    // The other nodes serve; this one comes back with its old program. The new one may be running
+    // without having become healthy.
+    local_cluster::stop(dir, node)?;
     local_cluster::start(dir, node)?;
     Err(Failure::new(
         1,

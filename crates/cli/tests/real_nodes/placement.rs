@@ -68,6 +68,7 @@ fn zones_are_lost_and_replicas_are_added_under_load() {
         ok(&run(&dev, "dev up"));
     }
     for count in [5, 3] {
+        json(&dev, "backup create --to backups");
         json(&dev, &format!("settings set cluster.replicas={count}"));
         wait_placed(&dev, "all shards have them", |report| {
             items(report, "shards").iter().all(|shard| items(shard, "replicas").len() == count)
@@ -75,6 +76,12 @@ fn zones_are_lost_and_replicas_are_added_under_load() {
     }
     let gap = &load.finish()["longest_publish_gap_ms"];
     figures(format_args!("three zones lost in turn, 3 to 5 to 3 replicas: longest gap {gap} ms"));
+
+    ok(&run(&dev, "dev down"));
+    let (backups, keys) = (dev.path("backups"), dev.directory());
+    let (backups, keys) = (backups.to_str().unwrap(), keys.to_str().unwrap());
+    let restored = Dev::up_with(1, &["--restore", backups, "--keys-from", keys]);
+    assert_eq!(json(&restored, "settings ls")["cluster.replicas"], "5");
 }
 
 #[test]

@@ -112,7 +112,7 @@ fn settings_apply_to_all_nodes_and_survive_restarts() {
     let settings = |dev: &Dev| last(&dev.run(&["settings", "ls", "--json"]));
     assert_eq!(
         settings(&dev),
-        json!({ "routing.policy": "least-cost", "routing.cohort": "none", "cluster.open_join": "true", "consumer.lease_max": "12h", "cluster.rebuild_after": "10m", "cluster.format": "1", "cluster.shards": "16", "backup.keep_log": "0s", "dedup.max_keys": "2000000", "history.max_bytes": "224MiB", "history.max_age": "90d", "history.trace_sample": "1000", "history.trace_slow": "5s", "routing.avoid": "none", "routing.frozen": "false", "placement.paused": "false", "metrics.addresses": "none", "clock.grace": "1h" })
+        json!({ "routing.policy": "least-cost", "routing.cohort": "none", "cluster.open_join": "true", "consumer.lease_max": "12h", "cluster.rebuild_after": "10m", "cluster.format": "2", "cluster.replicas": "3", "placement.planner": "true", "placement.leader_zones": "none", "placement.copy_rate": "64MiB", "cluster.shards": "16", "backup.keep_log": "0s", "dedup.max_keys": "2000000", "history.max_bytes": "224MiB", "history.max_age": "90d", "history.trace_sample": "1000", "history.trace_slow": "5s", "routing.avoid": "none", "routing.frozen": "false", "placement.paused": "false", "metrics.addresses": "none", "clock.grace": "1h" })
     );
     ok(&dev.run(&["settings", "set", "routing.cohort=p2c-ewma:100"]));
     ok(&dev.run(&["settings", "set", "routing.policy=static-hash", "--json"]));
@@ -122,7 +122,7 @@ fn settings_apply_to_all_nodes_and_survive_restarts() {
         2,
         &["no setting `colour`", "routing.policy"],
     );
-    let set = json!({ "routing.policy": "static-hash", "routing.cohort": "p2c-ewma:100", "cluster.open_join": "true", "consumer.lease_max": "12h", "cluster.rebuild_after": "10m", "cluster.format": "1", "cluster.shards": "16", "backup.keep_log": "0s", "dedup.max_keys": "2000000", "history.max_bytes": "224MiB", "history.max_age": "90d", "history.trace_sample": "1000", "history.trace_slow": "5s", "routing.avoid": "none", "routing.frozen": "false", "placement.paused": "false", "metrics.addresses": "none", "clock.grace": "1h" });
+    let set = json!({ "routing.policy": "static-hash", "routing.cohort": "p2c-ewma:100", "cluster.open_join": "true", "consumer.lease_max": "12h", "cluster.rebuild_after": "10m", "cluster.format": "2", "cluster.replicas": "3", "placement.planner": "true", "placement.leader_zones": "none", "placement.copy_rate": "64MiB", "cluster.shards": "16", "backup.keep_log": "0s", "dedup.max_keys": "2000000", "history.max_bytes": "224MiB", "history.max_age": "90d", "history.trace_sample": "1000", "history.trace_slow": "5s", "routing.avoid": "none", "routing.frozen": "false", "placement.paused": "false", "metrics.addresses": "none", "clock.grace": "1h" });
     for node in 1..=3 {
         let servers = dev.node_of(node, "client");
         let output = dev.run(&["settings", "ls", "--json", "--servers", &servers]);

@@ -109,6 +109,12 @@ async fn five_nodes_are_upgraded_and_go_back_under_load() {
         assert!((1..=5).all(|node| program_of(&run.dev, node) == *program), "{words:?}");
         compared = compare_replicas(&run.dev, [&versions[0], &versions[1]]);
     }
+    if versions[0] != versions[1] {
+        let before = run.dev.pid_of(1);
+        run.dev.program = new.clone();
+        fails(&run.dev.run(&back), 1, &["nothing was changed", "no way back"]);
+        assert_eq!(run.dev.pid_of(1), before);
+    }
     run.check(1).await;
     let [of_old, _] = loads.map(|load| load.finish());
     compare_replicas(&run.dev, [&versions[0], &versions[1]]);

@@ -51,8 +51,10 @@ impl Assignments {
 
     /// The planner may not have seen a pin yet, so this is where the pin wins.
     pub(super) fn apply(&mut self, time: WallTime, step: &Move) -> Outcome {
-        if self.pin(step.shard).is_some() && !matches!(step.goal, Goal::Pin | Goal::Unpin) {
-            return Outcome::Refused(Code::NotAllowed);
+        match (step.goal, self.pin(step.shard)) {
+            (Goal::Unpin, None) => return Outcome::Done,
+            (Goal::Pin | Goal::Unpin, _) | (_, None) => {}
+            (_, Some(_)) => return Outcome::Refused(Code::NotAllowed),
         }
         let holder = step.copies.then_some(step.to).or_else(|| self.of(step.shard)?.holder);
         let assignment = Assignment { leader: step.to, goal: step.goal, at: time, holder };

@@ -162,7 +162,7 @@ fn check_placement_format(cx: &Context) -> Result<(), (Code, String)> {
     if cx.shards.cluster_shard().state().catalog.members.format >= format::V2 {
         return Ok(());
     }
-    let why = "the cluster still writes the data format of release 0.1, without zones and pins\n\
+    let why = "the cluster still writes the data format of release 0.1, without zones, pins or five replicas\n\
                next: `swarmmq upgrade finalize`, once no node has to go back";
     Err((Code::Version, why.to_owned()))
 }
@@ -174,8 +174,12 @@ fn check_setting(cx: &Context, setting: &Setting) -> Result<(), (Code, String)> 
         Setting::Replicas(wanted) => {
             let members = catalog.members.nodes.values();
             let stores = members.filter(|member| member.is_store() && !member.draining).count();
-            if stores >= usize::from(*wanted) || *wanted <= catalog.members.replicas {
+            if *wanted <= catalog.members.replicas {
                 return Ok(());
+            }
+            if stores >= usize::from(*wanted) {
+                // The commands of release 0.1 wait for exactly three.
+                return check_placement_format(cx);
             }
             let why = format!(
                 "{wanted} replicas need {wanted} nodes with the role store, and the cluster has {stores}\nnext: add nodes first"

@@ -12,7 +12,7 @@ use crate::{
     catalog::{
         access::AccessEvent,
         event::CatalogEvent,
-        members::{Member, NodeEvent},
+        members::{Member, NodeEvent, REPLICAS},
     },
     context::Context,
     messages::{action::Action, audit::Seen, io::Config, purpose::Purpose, request::ShardRequest},
@@ -201,7 +201,10 @@ pub(crate) fn keep_own_entry(cx: &mut Context) {
     if !members.is_empty() {
         return;
     }
-    let copies = NodeEvent::ReplicaCountSet { replicas: cx.config.replicas };
+    // A restored cluster keeps the number that an operator had set.
+    let restored =
+        Some(cx.shards[cluster].state().catalog.members.replicas).filter(|it| *it > REPLICAS);
+    let copies = NodeEvent::ReplicaCountSet { replicas: restored.unwrap_or(cx.config.replicas) };
     let joined = NodeEvent::Joined { node: cx.config.node, member };
     let open = cx.config.open_join.then_some(Setting::OpenJoin(true));
     // No older build has to read a new cluster.

@@ -82,11 +82,11 @@ impl LostNodes {
     }
 }
 
-/// Counts the data shards that `node` would hold if it were reachable: those that still include it,
+/// Counts the data shards that `node` would hold if no node were lost: those that still include it,
 /// and all of them.
 pub(crate) fn left_to_rebuild(cx: &Context, node: NodeId) -> (usize, usize) {
     let mut whole: Members = cx.shards.cluster_shard().state().catalog.members.clone();
-    whole.lost.remove(&node);
+    whole.lost.clear();
     let holds = |voters: &[u64]| voters.iter().any(|voter| node_of(*voter) == node);
     let should_hold = |index: &ShardIndex| holds(&whole.placement(cx.shards[*index].id()).voters);
     let its: Vec<ShardIndex> = cx.shards.data().filter(should_hold).collect();

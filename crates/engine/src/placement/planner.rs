@@ -261,7 +261,11 @@ impl<'a> Planner<'a> {
                 let few = self.led(to).count;
                 if few + 2 <= count {
                     let (many_id, few_id) = (crowded.0, to.0);
-                    let why = format!("node {many_id} leads {count} shards, node {few_id} {few}");
+                    let mut why =
+                        format!("node {many_id} leads {count} shards, node {few_id} {few}");
+                    if from != crowded {
+                        why += &format!("; they are evened out through node {}", from.0);
+                    }
                     return Some(step(shard, to, Goal::Count, why));
                 }
                 if !seen.contains(&to) {

@@ -39,6 +39,7 @@ pub(crate) fn report(this: &NodeView<'_>, states: &NodeStates, plans: bool) -> P
             leader: heard_leader(this, index).map(|(_, node)| node),
             replicas: nodes_of(cx.voters(index)),
             goal: assignment.map(|assignment| assignment.goal),
+            pinned_to: members.assignments.pin(id),
             intended,
             load: cx.loads.of(id),
         }
@@ -156,7 +157,7 @@ fn critical_zones(cx: &Context, members: &Members, zones: &BTreeSet<&Zone>) -> O
     Some(Problem {
         severity: if is_intended { Severity::Warning } else { Severity::Degraded },
         node: None,
-        what: "the loss of one zone would stop shards".to_owned(),
+        what: Problem::CRITICAL_ZONE.to_owned(),
         meaning: each.collect::<Vec<_>>().join("; "),
         action: action.to_owned(),
     })
@@ -166,7 +167,9 @@ pub(super) fn metrics(this: &NodeView<'_>) -> Vec<Metric> {
     let cx = this.context;
     let led = || cx.shards.data().map(|at| &cx.shards[at]).filter(|shard| shard.is_serving());
     let by_shard = |name, part: fn(Load) -> u64| {
-        Metric::by(name, "shard", led().map(|it| (it.id().0, part(cx.loads.of(it.id())) as f64)))
+        let loads = led().map(|shard| (shard.id().0, cx.loads.of(shard.id())));
+        let busy = loads.filter(|(_, load)| load.cost() > 0);
+        Metric::by(name, "shard", busy.map(|(id, load)| (id, part(load) as f64)))
     };
     vec![
         by_shard("swarmmq_shard_messages_per_second", |load| load.messages_per_second),

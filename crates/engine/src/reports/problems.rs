@@ -123,10 +123,7 @@ pub(crate) fn problems(
         node.state == NodeState::Slow && this.clocks.error_ms(node.id).is_none()
     };
     all.extend(nodes.iter().filter(is_only_slow).map(|node| slow(node.id)));
-    let dead = nodes
-        .iter()
-        .filter(|node| matches!(node.state, NodeState::Dead | NodeState::Suspect))
-        .map(|node| node.id);
+    let dead = nodes.iter().filter(|node| is_away(this, node)).map(|node| node.id);
     let members = &this.context.shards.cluster_shard().state().catalog.members;
     let (lost, absent): (Vec<NodeId>, Vec<NodeId>) =
         dead.partition(|node| members.lost.contains(node));
@@ -176,6 +173,15 @@ pub(crate) fn problems(
     });
     all.extend(in_words(others));
     in_order(all)
+}
+
+/// The state of a node that is being drained does not say whether it runs.
+fn is_away(this: &NodeView<'_>, node: &NodeStatus) -> bool {
+    match node.state {
+        NodeState::Dead | NodeState::Suspect => true,
+        NodeState::Draining => node.id != this.context.me() && !this.context.reach.reaches(node.id),
+        NodeState::Alive | NodeState::Slow => false,
+    }
 }
 
 /// Each cause once, the worst first, with the name of its node.
@@ -573,7 +579,7 @@ fn in_words(troubles: Vec<ShardTrouble>) -> Vec<Problem> {
             Severity::Degraded,
             "with fewer replicas than there should be",
             "publishing and consuming continue, but losing another replica may stop them",
-            "start the missing nodes, or wait while new replicas are created; `swarmmq status` shows the shards",
+            "start the missing nodes, or wait while new replicas are created; `swarmmq placement ls` shows the shards, and whether placement is paused",
         ),
     ];
     lines.into_iter().flatten().collect()

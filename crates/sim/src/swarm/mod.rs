@@ -267,6 +267,7 @@ pub struct Swarm {
     lost: Option<usize>,
     /// States of the leaders before all nodes lost power.
     states_before: Vec<[u8; 32]>,
+    assignments_before: swarmmq_engine::catalog::assignments::Assignments,
     connections: BTreeMap<u64, Connection>,
     next_connection: u64,
     clients: Vec<Client>,
@@ -322,6 +323,7 @@ impl Swarm {
             wiped: 0,
             lost: None,
             states_before: Vec::new(),
+            assignments_before: Default::default(),
             connections: BTreeMap::new(),
             next_connection: 1,
             clients: Vec::new(),
@@ -657,6 +659,7 @@ impl Swarm {
     /// states again.
     fn cut_all_power(&mut self) {
         self.check_history();
+        self.assignments_before = self.assignments();
         self.states_before = self.states();
         for host in 0..self.hosts.len() {
             self.kill_for(host, (host as u64 + 1) * 10 * MILLISECOND);

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use swarmmq_engine::{
+    catalog::assignments::Assignments,
     node::{Effects, Input, Node},
     replica::Shard,
 };
@@ -429,8 +430,15 @@ impl Swarm {
         })
     }
 
+    /// The assignments of the cluster shard's leader.
+    pub(super) fn assignments(&self) -> Assignments {
+        let cluster = self.leaders().ok().and_then(|mut leaders| leaders.pop());
+        cluster.map(|(_, it)| it.state().catalog.members.assignments.clone()).unwrap_or_default()
+    }
+
     /// One digest per shard, of its leader's state.
     pub(super) fn states(&self) -> Vec<[u8; 32]> {
+        let digest = |shard| digest(shard, &self.assignments_before);
         self.leaders()
             .map(|leaders| leaders.iter().map(|(_, shard)| digest(shard)).collect())
             .unwrap_or_default()
@@ -475,7 +483,11 @@ impl Swarm {
         }
         let same = |(a, b): &(&Shard, &Shard)| alone || a.state().applied == b.state().applied;
         let pairs = node.shards().iter().filter_map(|it| Some((it, rebuilt.shard(it.id())?)));
-        let different = pairs.filter(same).filter(|(a, b)| digest(a) != digest(b)).count()
+        let differ = |(a, b): &(&Shard, &Shard)| {
+            let before = &a.state().catalog.members.assignments;
+            digest(a, before) != digest(b, before)
+        };
+        let different = pairs.filter(same).filter(differ).count()
             + node.shards().len().saturating_sub(rebuilt.shards().len());
         self.replays += 1;
         if different > 0 {
@@ -562,9 +574,18 @@ fn leftover(host: usize, shard: &Shard) -> Option<String> {
 }
 
 /// Digest for comparisons across a restart. A restart adds the first entry of its term and may
-/// correct the time; everything else must be equal.
-fn digest(shard: &Shard) -> [u8; 32] {
+/// correct the time, and the planner resumes from the assignments `before`; everything else must be
+/// equal.
+fn digest(shard: &Shard, before: &Assignments) -> [u8; 32] {
     let mut state = shard.state().clone();
+    let assignments = &mut state.catalog.members.assignments;
+    let is_kept_or_later = |id| {
+        let (old, new) = (before.of(id), assignments.of(id));
+        old == new || new.map(|it| it.at) > old.map(|it| it.at) && before.pin(id).is_none()
+    };
+    if shard.is_clusters() && (0..state.catalog.shard_count).map(ShardId).all(is_kept_or_later) {
+        assignments.clone_from(before);
+    }
     state.applied = 0;
     // A new leader may correct the time of the log, and with it the timestamps.
     state.set_clock(WallTime(0), i64::MIN, Default::default());

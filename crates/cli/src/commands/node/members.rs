@@ -126,8 +126,8 @@ pub(crate) async fn run(command: &MemberCommand, target: &Target, as_json: bool)
                 format!("node {node} is empty; `swarmmq node remove {node}` removes it, `swarmmq node drain {node} --undo` keeps it")
             }))
         }
-        MemberCommand::Remove { node, dry_run: true, .. } => {
-            preview_removal(&client, *node, as_json).await
+        MemberCommand::Remove { node, dry_run: true, force, .. } => {
+            preview_removal(&client, *node, *force, as_json).await
         }
         MemberCommand::Remove { node, force, timeout, consent, .. } => {
             remove(&client, *node, (*force, *consent), *timeout, as_json).await
@@ -184,6 +184,7 @@ async fn drain(client: &SwarmMq, node: u16, force: bool, timeout: Duration) -> O
     let plan = Plan::of(&status(client).await?, node)?;
     if !force {
         plan.refuse_fewer_copies()?;
+        plan.refuse_without_targets()?;
     }
     send_request(client, node, AdminRequest::NodeDrain { node: NodeId(node), draining: true })
         .await?;
@@ -230,8 +231,11 @@ async fn drain(client: &SwarmMq, node: u16, force: bool, timeout: Duration) -> O
     }
 }
 
-async fn preview_removal(client: &SwarmMq, node: u16, as_json: bool) -> Outcomes<u8> {
+async fn preview_removal(client: &SwarmMq, node: u16, force: bool, as_json: bool) -> Outcomes<u8> {
     let plan = Plan::of(&status(client).await?, node)?;
+    if !force {
+        plan.refuse_without_targets()?;
+    }
     let object = json!({
         "node": node,
         "dry_run": true,
@@ -298,6 +302,8 @@ struct Plan {
     shards: usize,
     copies_now: usize,
     copies_after: usize,
+    /// Other nodes that run and can hold replicas.
+    running: usize,
 }
 
 impl Plan {
@@ -309,10 +315,28 @@ impl Plan {
             .nodes
             .iter()
             .filter(|known| known.roles & STORE != 0 && known.state != NodeState::Draining);
-        let after = stores.clone().filter(|known| known.id.0 != node).count();
+        let others = stores.clone().filter(|known| known.id.0 != node);
+        let running = others.clone().filter(|known| known.state != NodeState::Dead).count();
+        let after = others.count();
         let shards = report.shards.iter().filter(|shard| shard.replicas.contains(&node)).count();
         let [copies_now, copies_after] = [stores.count(), after].map(|it| copies(report, it));
-        Ok(Self { node, shards, copies_now, copies_after })
+        Ok(Self { node, shards, copies_now, copies_after, running })
+    }
+
+    /// Fails if the replicas of the node would wait for nodes that are down.
+    fn refuse_without_targets(&self) -> Outcomes<()> {
+        let Self { node, shards, copies_after, running, .. } = self;
+        if running >= copies_after || *shards == 0 {
+            return Ok(());
+        }
+        Err(Failure::new(
+            1,
+            "too_few_nodes",
+            format!(
+                "the replicas of node {node} cannot move: shards need {copies_after} other nodes that run, and there are {running}; nothing was changed"
+            ),
+            "start the nodes that `swarmmq status` lists as dead, or add a node",
+        ))
     }
 
     fn refuse_fewer_copies(&self) -> Outcomes<()> {
@@ -398,6 +422,10 @@ mod tests {
         let failure = Plan::of(&report(3), 1).unwrap().refuse_fewer_copies().unwrap_err();
         assert!(failure.message.contains("1 replicas instead of 3"), "{failure:?}");
         assert_eq!(Plan::of(&report(3), 4).unwrap_err().code, "no_such_node");
+        let mut one_dead = report(4);
+        one_dead.nodes[3].state = NodeState::Dead;
+        assert_eq!(plan.refuse_without_targets(), Ok(()));
+        assert!(Plan::of(&one_dead, 1).unwrap().refuse_without_targets().is_err());
         // A drained node can go without effect.
         let mut drained = report(4);
         drained.nodes[3].state = NodeState::Draining;

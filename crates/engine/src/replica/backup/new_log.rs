@@ -34,8 +34,8 @@ pub fn prepare_cluster<'a>(
 ) {
     let catalog = &mut cluster.state.catalog;
     catalog.restored_from = origin;
-    catalog.members =
-        Members { rebuild_after: catalog.members.rebuild_after, ..Members::default() };
+    let Members { rebuild_after, replicas, uses_planner, .. } = catalog.members;
+    catalog.members = Members { rebuild_after, replicas, uses_planner, ..Members::default() };
     // The new cluster begins with all shards.
     catalog.founders.clear();
     catalog.access.tickets.clear();
