@@ -33,13 +33,16 @@ const CONFIRM_COPY_TIME: Duration = Duration::from_secs(60);
 const REST_TIME: Duration = Duration::from_secs(300);
 /// A distance is the shortest round trip in the last one or two of these periods. Longer ones
 /// measure queues, and a full link would look like a distant node (the windowed minimum of BBR).
-const DISTANCE_PERIOD: Duration = Duration::from_secs(30);
+const DISTANCE_PERIOD: Duration = Duration::from_secs(120);
 
 /// What the planner remembers between its steps.
 #[derive(Debug, Default)]
 pub(crate) struct Planning {
     /// Shortest round trips in the period before and in this one, in microseconds.
     round_trips_us: [BTreeMap<(NodeId, NodeId), u32>; 2],
+    /// The sample before, by reporter and neighbour. A round trip counts when two samples agree: a
+    /// new link is reported before it is measured.
+    sampled_us: BTreeMap<(NodeId, NodeId), u32>,
     next_period: Instant,
     next_sample: Instant,
     next_step: Instant,
@@ -63,11 +66,14 @@ impl Planning {
             self.round_trips_us[0] = std::mem::take(&mut self.round_trips_us[1]);
         }
         let members = cx.shards.cluster_shard().state().catalog.members.nodes.keys();
+        let before = std::mem::take(&mut self.sampled_us);
         for report in members.filter_map(|node| overlay.report(*node)) {
             for link in report.links.iter().filter(|link| link.is_up) {
+                self.sampled_us.insert((report.node, link.to), link.rtt_us);
+                let Some(earlier_us) = before.get(&(report.node, link.to)) else { continue };
                 let pair = (report.node.min(link.to), report.node.max(link.to));
-                let least = self.round_trips_us[1].entry(pair).or_insert(link.rtt_us);
-                *least = link.rtt_us.min(*least);
+                let least = self.round_trips_us[1].entry(pair).or_insert(u32::MAX);
+                *least = link.rtt_us.max(*earlier_us).min(*least);
             }
         }
     }

@@ -351,6 +351,8 @@ pub(crate) fn own_problems(this: &NodeView<'_>) -> Vec<Problem> {
                 .to_owned(),
         });
     }
+    problems
+        .extend(this.overlay().links().is_uplink_full().then(|| full_uplink(this.context.me())));
     if this.is_slow() {
         problems.push(slow(this.context.config.node));
     }
@@ -409,6 +411,16 @@ fn rebuilding(cx: &Context, node: NodeId, has_spare: bool) -> Problem {
             "start it, or remove it if it is lost for good: `swarmmq node remove {}`",
             node.0
         ),
+    }
+}
+
+fn full_uplink(node: NodeId) -> Problem {
+    Problem {
+        severity: Severity::Degraded,
+        node: Some(node),
+        what: "sends more than its network carries".to_owned(),
+        meaning: "all its links have a queue, so detours do not help; its shards are slow, and can lose their leader".to_owned(),
+        action: "`swarmmq placement plan` shows whether its load can move; otherwise send less, or give it a faster uplink".to_owned(),
     }
 }
 

@@ -109,9 +109,12 @@ impl Routing {
         let is_new = now.since(link.opened_at) < OPENING;
         let theirs = peers.link_report(node, self.me);
         let mut faults = LinkFaults::default();
+        faults.note(LinkFault::Overridden, self.restricted.contains(&Subject::link(self.me, node)));
+        if let Some(rtt_us) = self.links.rtt_behind_full_uplink_us(now, link) {
+            return LinkCost::new(rtt_us, 0, faults);
+        }
         faults.note(LinkFault::NoConnection, !link.is_open());
         faults.note(LinkFault::Silent, link.is_silent());
-        faults.note(LinkFault::Overridden, self.restricted.contains(&Subject::link(self.me, node)));
         faults.note(LinkFault::Unheard, !is_new && theirs.is_some_and(|theirs| !theirs.is_up));
         faults.note(LinkFault::Suppressed, link.failures.clone().is_suppressed(now));
         let loss_permille =

@@ -48,6 +48,14 @@ const BURST_BYTES: u64 = 16 << 10;
 const THROUGHPUT_DOUBLES_AFTER: Duration = Duration::from_secs(10);
 /// Longest assumed time for a burst, in microseconds. A worse link is quiet, or nearly so.
 const BURST_US_MAX: u64 = 500_000;
+/// A round trip that is this much longer than the shortest of its link shows a queue, in
+/// microseconds.
+const QUEUE_US: u32 = 20_000;
+/// For how long the uplink counts as full after the last sign of it.
+const FULL_FOR: Duration = Duration::from_secs(5);
+/// Silence of a link that a full uplink explains: TCP repeats a dropped packet after 200 ms, then
+/// doubles that pause.
+const SILENCE_WHILE_FULL: Duration = Duration::from_millis(1_500);
 
 /// Whether a link carries packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,6 +85,8 @@ pub struct Link {
     /// When something arrived after the latest unusual silence.
     resumed_at: Instant,
     rtt: Peak,
+    /// Shortest round trip of this connection, in microseconds.
+    rtt_min_us: Option<u32>,
     /// Longest recent gap that ended by itself, in microseconds; forgotten within half a minute.
     gap_us: u64,
     next_probe: Instant,
@@ -98,6 +108,7 @@ impl Link {
             heard_at: now,
             resumed_at: now,
             rtt: Peak::default(),
+            rtt_min_us: None,
             gap_us: 0,
             next_probe: now,
             unanswered: 0,
@@ -139,6 +150,17 @@ impl Link {
     pub fn message_rtt_us(&self, now: Instant) -> u32 {
         let burst_us = |bytes: u64| (BURST_BYTES * 1_000_000 / bytes).min(BURST_US_MAX) as u32;
         self.rtt_us().saturating_add(2 * self.narrow_bytes(now).map_or(0, burst_us))
+    }
+
+    /// Whether its throughput was low a moment ago, while data waited for it.
+    fn is_backed_up(&self, now: Instant) -> bool {
+        self.throughput.is_some_and(|(_, at)| now.since(at) < FULL_FOR)
+    }
+
+    /// Whether its packets wait in a queue somewhere.
+    fn is_queued(&self, now: Instant) -> bool {
+        let limit_us = self.rtt_min_us.map(|us| us.saturating_add(QUEUE_US));
+        self.is_backed_up(now) || limit_us.is_some_and(|us| self.rtt_us() >= us)
     }
 
     /// Longest silence that is still usual.
@@ -214,12 +236,14 @@ pub struct Links {
     me: NodeId,
     links: BTreeMap<NodeId, Link>,
     polled_at: Instant,
+    /// Until when the uplink of this node counts as full.
+    full_until: Instant,
 }
 
 impl Links {
     /// Creates the state of a node that has just started.
     pub fn new(me: NodeId, now: Instant) -> Self {
-        Self { me, links: BTreeMap::new(), polled_at: now }
+        Self { me, links: BTreeMap::new(), polled_at: now, full_until: now }
     }
 
     /// All links, including closed ones.
@@ -242,12 +266,36 @@ impl Links {
         self.iter().filter_map(|(node, link)| Some((node, link.narrow_bytes(self.polled_at)?)))
     }
 
+    /// Whether the node sends more than its own connection to the network carries: a link is backed
+    /// up, and all others have a queue too.
+    pub fn is_uplink_full(&self) -> bool {
+        self.polled_at < self.full_until
+    }
+
+    /// The round trip of `link` without queues, in microseconds, if the full uplink explains its
+    /// delays. A detour would leave through the same uplink, and fill that of the relay too.
+    pub fn rtt_behind_full_uplink_us(&self, now: Instant, link: &Link) -> Option<u32> {
+        let is_heard = link.is_open() && now.since(link.heard_at) < SILENCE_WHILE_FULL;
+        link.rtt_min_us.filter(|_| self.is_uplink_full() && is_heard)
+    }
+
+    fn watch_uplink(&mut self, now: Instant) {
+        let open = || self.links.values().filter(|link| link.is_open());
+        if open().any(|link| link.is_backed_up(now))
+            && open().count() > 1
+            && open().all(|link| link.is_queued(now))
+        {
+            self.full_until = now + FULL_FOR;
+        }
+    }
+
     /// Records a new connection with `node`.
     pub fn opened(&mut self, now: Instant, node: NodeId) {
         let link = self.links.entry(node).or_insert_with(|| Link::new(now));
         link.session += 1;
         link.state = LinkState::Working;
         link.opened_at = now;
+        link.rtt_min_us = None;
         link.heard_at = now;
         link.next_probe = now;
         link.unanswered = 0;
@@ -281,6 +329,7 @@ impl Links {
         let Some(link) = self.open_link(node) else { return };
         link.record_arrival(now);
         link.rtt.add(rtt.as_micros() as u64);
+        link.rtt_min_us = Some(link.rtt_us().min(link.rtt_min_us.unwrap_or(u32::MAX)));
         link.unanswered = 0;
         // Probes that were held up during the silence come back together, and prove nothing. A
         // later one counts however far it has to go.
@@ -311,6 +360,7 @@ impl Links {
     ) -> bool {
         let was_stalled = now.since(self.polled_at) > PROBE_INTERVAL + STALL;
         self.polled_at = now;
+        self.watch_uplink(now);
         let mut has_changed = false;
         for (node, link) in self.links.iter_mut().filter(|(_, link)| link.is_open()) {
             if was_stalled {
@@ -453,6 +503,28 @@ mod tests {
         assert_eq!(trip(&links, 20_000_000), 300);
         links.throughput_measured(at(20_000), B, 5 << 20);
         assert_eq!(trip(&links, 20_000), 300);
+    }
+
+    #[test]
+    fn the_uplink_is_full_if_one_link_is_backed_up_and_the_others_have_a_queue() {
+        let rtt_of_b = |is_backed_up: bool, other_ms: u64| {
+            let (mut links, other) = (open(), NodeId(3));
+            links.opened(at(0), other);
+            for (millis, rtts_ms) in [(0, [1, 1]), (100, [300, other_ms]), (200, [300, other_ms])] {
+                for (node, ms) in [B, other].into_iter().zip(rtts_ms) {
+                    links.on_probe_response(at(millis), node, Duration::from_millis(ms));
+                }
+            }
+            links.throughput_measured(at(200), B, if is_backed_up { 1 << 20 } else { 50 << 20 });
+            links.poll(at(200), |_| None, &mut Vec::new());
+            [200, 2_000].map(|now| links.rtt_behind_full_uplink_us(at(now), links.get(B).unwrap()))
+        };
+        assert_eq!(
+            rtt_of_b(true, 50),
+            [Some(1_000), None],
+            "a long silence is a fault of the link"
+        );
+        assert_eq!([rtt_of_b(true, 5), rtt_of_b(false, 50)], [[None; 2]; 2]);
     }
 
     #[test]
