@@ -42,8 +42,9 @@ pub const DATAGRAM_DOCUMENT_BYTES_MAX: usize = 1024;
 /// Most links on the path of a packet. Clusters are small: a longer path would be too slow to be
 /// useful.
 pub const HOPS_MAX: usize = 7;
-/// Most voters of one shard, and most learners of one shard, in a message between replicas.
-pub const REPLICAS_MAX: usize = 16;
+/// Most voters of one shard, and most learners of one shard, in a message between replicas. Every
+/// node follows the cluster shard, and one that lost its disk is listed twice for a while.
+pub const REPLICAS_MAX: usize = 2 * NODES_MAX;
 /// Most nodes in a list of leaders. A cluster has at most as many.
 pub const NODES_MAX: usize = 64;
 /// Bytes accepted on a connection before it is authenticated.

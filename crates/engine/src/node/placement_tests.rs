@@ -151,3 +151,9 @@ fn a_stalled_leader_is_replaced_early_only_if_its_shard_is_busy_and_both_followe
     };
     assert_eq!(failover_time(0, silence_one), None);
 }
+
+/// Found bug: a snapshot could name only 16 learners, so the leader of the cluster shard panicked.
+#[test]
+fn a_cluster_of_24_nodes_becomes_healthy() {
+    assert_eq!(healthy(24).placement().nodes.len(), 24);
+}
