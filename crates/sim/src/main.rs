@@ -11,6 +11,7 @@ use std::{
 };
 
 use swarmmq_engine::node::bug::{self, Bug, Bugs};
+use swarmmq_protocol::limits::NODES_MAX;
 use swarmmq_sim::{
     plan::{
         Fault, Plan,
@@ -26,6 +27,7 @@ usage: sim [--seeds N] [--seed S] [--jobs J] [--bug NAME] [--standard|--busy] [-
        sim --verbs [--seeds N] [--seed S] [--without VERBS] [--bug NAME] [--trace]
        sim --scenario WORDS [--trace]
        sim --planted WORDS
+       sim --nodes N [--seed S]
        sim --masks [--mask M] [--settled] [--jobs J]
        sim --masks --one-way [--mask M | [--seed S] [--every N]] [--settled] [--jobs J]
 
@@ -40,6 +42,7 @@ usage: sim [--seeds N] [--seed S] [--jobs J] [--bug NAME] [--standard|--busy] [-
   --trace      print every step; for a single seed or scenario
   --scenario W only the scenarios whose name contains these words
   --planted W  only the search for the planted bugs whose name contains one of these words, separated by commas
+  --nodes N    only one calm run of 3 to 64 nodes with 64 shards; prints its traffic and the balance of leaders
   --masks      cut every set of links of five nodes; only clients with a majority may be served
   --settled    first let leaders move to their preferred nodes, and count shards that change their leader
   --mask M     only this one: bit by bit which pairs keep their link, 1-2, 1-3, .. 4-5
@@ -67,6 +70,8 @@ struct Options {
     planted: Option<String>,
     /// Verbs to draw from; only runs with verbs take place then.
     verbs: Option<Vec<Verb>>,
+    /// Size of a cluster to measure; nothing else runs then.
+    nodes: Option<usize>,
     masks: bool,
     settled: bool,
     one_way: bool,
@@ -90,6 +95,9 @@ fn main() -> ExitCode {
     let began = Instant::now();
     if options.masks {
         return masks(&options);
+    }
+    if let Some(nodes) = options.nodes {
+        return sized(nodes, &options);
     }
     let mut score = Score::default();
     if options.scenario.is_some() || options.planted.is_some() {
@@ -120,7 +128,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Options, String>
     let (mut seed, mut seeds, mut bug, mut standard, mut trace) = (None, None, None, false, false);
     let (mut masks, mut mask, mut settled, mut busy) = (false, None, false, false);
     let (mut one_way, mut every, mut scenario) = (false, 1, None);
-    let (mut verbs, mut planted) = (None, None);
+    let (mut verbs, mut planted, mut nodes) = (None, None, None);
     let mut jobs = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     while let Some(argument) = arguments.next() {
         let mut number = || -> Result<u64, String> {
@@ -131,14 +139,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Options, String>
             "--seed" => seed = Some(number()?),
             "--seeds" => seeds = Some(number()?),
             "--jobs" => jobs = (number()? as usize).max(1),
-            "--bug" => {
-                let name = arguments.next().ok_or("--bug needs a name")?;
-                let known = bug::ALL.iter().find(|bug| format!("{bug:?}") == name);
-                let names =
-                    || bug::ALL.iter().map(|bug| format!("{bug:?}")).collect::<Vec<_>>().join(", ");
-                bug =
-                    Some(*known.ok_or_else(|| format!("no bug {name:?}; there are {}", names()))?);
-            }
+            "--bug" => bug = Some(named_bug(&arguments.next().ok_or("--bug needs a name")?)?),
             "--scenario" => {
                 scenario = Some(arguments.next().ok_or("--scenario needs words of its name")?)
             }
@@ -150,6 +151,10 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Options, String>
             "--standard" => standard = true,
             "--busy" => busy = true,
             "--trace" => trace = true,
+            "--nodes" => match number()? as usize {
+                count @ 3..=NODES_MAX => nodes = Some(count),
+                count => return Err(format!("{count} nodes are not 3 to {NODES_MAX}")),
+            },
             "--masks" => masks = true,
             "--settled" => settled = true,
             "--mask" => (masks, mask) = (true, Some(number()?)),
@@ -180,12 +185,39 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Options, String>
         scenario,
         planted,
         verbs,
+        nodes,
         masks,
         settled,
         one_way,
         every,
         mask,
     })
+}
+
+fn named_bug(name: &str) -> Result<Bug, String> {
+    let names = || bug::ALL.iter().map(|bug| format!("{bug:?}")).collect::<Vec<_>>().join(", ");
+    let known = bug::ALL.iter().find(|bug| format!("{bug:?}") == name);
+    known.copied().ok_or_else(|| format!("no bug {name:?}; there are {}", names()))
+}
+
+/// Measures a cluster of `nodes` nodes, under all checkers.
+fn sized(nodes: usize, options: &Options) -> ExitCode {
+    let Outcome { costs, violations, .. } = run(Plan::sized(options.first, nodes), false);
+    if let Some(first) = violations.first() {
+        println!("{} violations, the first by {}: {}", violations.len(), first.checker, first.what);
+        return ExitCode::FAILURE;
+    }
+    let (mean, busiest) = costs.bytes_per_second();
+    println!(
+        "{nodes} nodes: all replicas after {:.1} s; a node sends {} kB/s, the busiest {}; {} % is \
+         gossip; most shards led by one: {}",
+        Duration::from_nanos(costs.setup_ns).as_secs_f64(),
+        mean / 1000,
+        busiest / 1000,
+        costs.gossip_percent(),
+        costs.leads_max.map_or("unknown".to_owned(), |leads| leads.to_string()),
+    );
+    ExitCode::SUCCESS
 }
 
 /// All verbs but those in `names`.

@@ -18,7 +18,7 @@ use crate::{
         directions::{Directions, NODES},
     },
     scenario,
-    swarm::{Swarm, mask::Mask},
+    swarm::{Swarm, costs::Costs, mask::Mask},
 };
 
 /// Number of seeds after which a planted bug counts as not found.
@@ -53,6 +53,8 @@ pub struct Outcome {
     pub replays: u64,
     /// What the checks of the journals have compared.
     pub compared: Compared,
+    /// Traffic and leaders during the fault phase.
+    pub costs: Costs,
     /// How close each checker of routes came to its limit: the longest time in nanoseconds that
     /// something was wrong, or the number of unexplained path changes.
     pub margins: BTreeMap<&'static str, u64>,
@@ -97,6 +99,7 @@ pub fn run(plan: Plan, trace_everything: bool) -> Outcome {
         damaged: swarm.damaged,
         replays: swarm.replays,
         compared: swarm.compared,
+        costs: swarm.costs.clone(),
         margins: swarm.margins().clone(),
         seconds: swarm.at as f64 / SECOND as f64,
         trace_hash: swarm.trace.hash(),

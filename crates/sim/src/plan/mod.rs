@@ -137,6 +137,8 @@ pub struct Plan {
     pub kills_voters: bool,
     /// Share of the datagrams between nodes that are lost, in 1,000.
     pub datagram_loss_permille: u64,
+    /// Longest fault phase, whatever was sent, in nanoseconds.
+    pub chaos_time_max: u64,
     /// Time and kind of all faults, in order.
     pub faults: Vec<(u64, Fault)>,
     /// How long a tick of a slow node takes, and for how long it is slow, in nanoseconds. There are
@@ -206,6 +208,7 @@ impl Plan {
             corrupt_disks_max: 2,
             kills_voters: false,
             datagram_loss_permille: [0, 1, 10, 100, 300][rng.below(5) as usize],
+            chaos_time_max: CHAOS_TIME_MAX,
             faults: draw_faults(&mut faults, many),
             slowness: None,
             hosts,
@@ -233,6 +236,12 @@ impl Plan {
         let Self { addresses, consumers, .. } = Self::new(seed, Bugs::NONE);
         let plan = Self::calm(seed);
         Self { addresses, consumers, producers: 3, direct: 2, datagram_loss_permille: 0, ..plan }
+    }
+
+    /// The load of [`Plan::busy`] on `nodes` machines with 64 shards. Used for costs by size.
+    pub fn sized(seed: u64, nodes: usize) -> Self {
+        let plan = Self::busy(seed).with_hosts(nodes);
+        Self { shards: 64, chaos_time_max: 10 * SECOND, quiet: Vec::new(), ..plan }
     }
 
     /// Five machines, four shards and one address, without faults. Used for runs with a mask.

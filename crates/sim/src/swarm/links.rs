@@ -242,6 +242,7 @@ impl Swarm {
     pub(super) fn send_packet(&mut self, host: usize, to: NodeId, packet: Packet, since: u64) {
         let other = usize::from(to.0).wrapping_sub(1);
         self.trace.bytes(self.at, "packet", (host as u64) << 8 | u64::from(to.0), &packet.body);
+        self.count_sent(host, packet.body.len(), false);
         if let Some(what) = paths::packet(self.hosts.len(), node_id(host), to, &packet) {
             self.history.violation("paths", what);
         }
@@ -291,6 +292,7 @@ impl Swarm {
     /// Sends a datagram, which may be lost or duplicated. Cut links and black holes lose it.
     pub(super) fn send_datagram(&mut self, host: usize, to: NodeId, bytes: Bytes) {
         let other = usize::from(to.0).wrapping_sub(1);
+        self.count_sent(host, bytes.len(), true);
         if other >= self.hosts.len() || self.scheduling.chance(self.plan.datagram_loss_permille) {
             return;
         }

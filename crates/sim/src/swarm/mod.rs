@@ -8,6 +8,7 @@
 
 mod apps;
 mod claims;
+pub mod costs;
 mod faults;
 mod host;
 pub mod journals;
@@ -53,9 +54,7 @@ use crate::{
     client::{Client, Purpose, Role, operator::Operator},
     clock::{Clock, MILLISECOND, SECOND, instant},
     history::History,
-    plan::{
-        CHAOS_TIME_MAX, CHAOS_TIME_MIN, DRAIN_TIME_MAX, Fault, MESSAGES_MIN, Plan, PlannedAddress,
-    },
+    plan::{CHAOS_TIME_MIN, DRAIN_TIME_MAX, Fault, MESSAGES_MIN, Plan, PlannedAddress},
     rng::{Rng, Stream},
     trace::Trace,
 };
@@ -72,7 +71,7 @@ const DISCONNECT_TIME: u64 = SECOND;
 const RESTART_TIME_MAX: u64 = 60 * SECOND;
 /// Longest time for the setup, which has no faults.
 const SETUP_TIME_MAX: u64 = 60 * SECOND;
-/// More steps than any run needs: a run that reaches them is in an endless loop.
+/// More steps than any run of six hosts needs: a run that reaches them is in an endless loop.
 const STEPS_MAX: u64 = 5_000_000;
 
 /// An event in the queue.
@@ -251,6 +250,8 @@ pub struct Swarm {
     pub replays: u64,
     /// What the checks of the journals have compared.
     pub compared: Compared,
+    /// Traffic and leaders during the fault phase.
+    pub costs: costs::Costs,
     journals: Journals,
     /// Virtual time in nanoseconds.
     pub at: u64,
@@ -311,6 +312,7 @@ impl Swarm {
             had_corruption: false,
             replays: 0,
             compared: Compared::default(),
+            costs: Default::default(),
             journals: Journals::new(seed, plan.hosts.len()),
             at: 0,
             queue: Queue::default(),
@@ -380,14 +382,15 @@ impl Swarm {
 
     /// Runs until the last phase ends, or until a violation makes that impossible.
     pub fn run(&mut self) {
+        let steps_max = STEPS_MAX * self.hosts.len().div_ceil(6) as u64;
         while self.phase != Phase::Over {
             let Some((at, event)) = self.queue.pop() else {
                 self.history.violation("liveness", "no event is scheduled".to_owned());
                 return;
             };
             self.at = at;
-            if self.trace.steps() > STEPS_MAX {
-                self.history.violation("liveness", format!("still busy after {STEPS_MAX} steps"));
+            if self.trace.steps() > steps_max {
+                self.history.violation("liveness", format!("still busy after {steps_max} steps"));
                 return;
             }
             self.handle_event(event);
@@ -510,7 +513,8 @@ impl Swarm {
             Phase::Chaos { since } => {
                 let long = self.at - since >= CHAOS_TIME_MIN;
                 let much = self.history.sent.len() as u64 >= MESSAGES_MIN;
-                if long && much || self.at - since >= CHAOS_TIME_MAX {
+                if long && much || self.at - since >= self.plan.chaos_time_max {
+                    self.close_costs(since);
                     self.repair_all();
                     self.phase = Phase::Drain { since: self.at, empty_since: None };
                 }
