@@ -42,7 +42,7 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Start a local cluster, kill nodes under load, and check every message
-    Demo,
+    Demo(demo::DemoArgs),
     /// Manage a local cluster for development
     #[command(subcommand)]
     Dev(dev::DevCommand),
@@ -164,7 +164,7 @@ fn usage(error: &clap::Error) -> ExitCode {
 fn run(cli: &Cli) -> Outcomes<u8> {
     let (target, json) = (&cli.target, cli.json);
     match &cli.command {
-        Command::Demo => demo::run(json),
+        Command::Demo(args) => demo::run(args, json),
         Command::Dev(command) => dev::run(command, json),
         Command::Send(args) => wait(send::run(args, target, json)),
         Command::Recv(args) => wait(recv::run(args, target, json)),

@@ -110,3 +110,21 @@ fn an_interrupted_demo_leaves_no_files_or_processes() {
     assert_eq!(processes(&dev), [""; 0], "every process has ended");
     assert_eq!(fs::read_dir(dev.path("")).unwrap().count(), 0, "its directory is gone");
 }
+
+#[test]
+#[ignore = "long"]
+fn the_planner_dissolves_the_hot_spot_of_the_demo() {
+    let mut dev = Dev::nothing();
+    dev.reserve(5);
+    let mut running = demo(&dev, &["--hot-spot", "--json"]);
+    let (mut output, mut progress) = (String::new(), String::new());
+    running.0.stderr.take().unwrap().read_to_string(&mut progress).unwrap();
+    running.0.stdout.take().unwrap().read_to_string(&mut output).unwrap();
+    assert_eq!(running.code(), Some(0), "{output}\n{progress}");
+    let report: Value = serde_json::from_str(&output).unwrap();
+    let (hot_spot, parted) = (&report["hot_spot"], &report["hot_spot"]["parted"]);
+    assert!(hot_spot["shards"].as_array().unwrap().contains(&parted["shard"]), "{report}");
+    assert_ne!(parted["leader"], hot_spot["leader"]);
+    assert_eq!((&report["delivered"], &report["faults"]), (&json!(18_000), &json!([])));
+    assert_eq!(processes(&dev), Vec::<String>::new());
+}

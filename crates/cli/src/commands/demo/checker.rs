@@ -17,7 +17,8 @@ const NAMED_MAX: usize = 10;
 #[serde(rename_all = "snake_case")]
 pub(super) enum Verdict {
     Passed,
-    /// A message was lost, duplicated or out of order, or the load did not finish.
+    /// A message was lost, duplicated or out of order, the load did not finish, or a hot spot
+    /// stayed.
     Failed,
     /// No error is known, but the outcome of some messages is unknown.
     Unknown,

@@ -1,6 +1,7 @@
 //! `demo`: runs five nodes under load, injects faults, and checks every message.
 
 mod checker;
+mod hot_spot;
 mod progress;
 pub(crate) mod worker;
 mod workspace;
@@ -10,6 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use clap::Args;
 use rustix::process::Signal;
 use serde::Serialize;
 use swarmmq_admin::{request::AdminRequest, response::AdminResponse};
@@ -18,6 +20,7 @@ use swarmmq_protocol::id::Address;
 
 use self::{
     checker::{Checker, Verdict},
+    hot_spot::HotSpot,
     progress::Progress,
     worker::{WorkerEvent, now_ns},
     workspace::Workspace,
@@ -56,6 +59,14 @@ const JOIN_TIME_MAX: Duration = Duration::from_secs(10);
 const PROGRESS_PAUSE: Duration = Duration::from_millis(250);
 const POLL_PAUSE: Duration = Duration::from_millis(20);
 
+/// Arguments of `demo`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct DemoArgs {
+    /// Instead of faults: load two addresses with one leader, and watch the cluster part them
+    #[arg(long)]
+    hot_spot: bool,
+}
+
 /// A fault or its repair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FaultAction {
@@ -81,6 +92,8 @@ struct Report {
     out_of_order: u64,
     unknown: u64,
     faults: Vec<Fault>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    hot_spot: Option<HotSpot>,
     seconds: f64,
     longest_publish_gap_ms: f64,
     longest_delivery_gap_ms: f64,
@@ -108,12 +121,12 @@ enum Event {
 }
 
 /// Runs `demo`.
-pub(crate) fn run(as_json: bool) -> Outcomes<u8> {
+pub(crate) fn run(args: &DemoArgs, as_json: bool) -> Outcomes<u8> {
     let (events, inbox) = mpsc::channel();
     watch_signals(events.clone())?;
     // Dropping it stops all processes and removes the directory, also after an error.
     let mut workspace = Workspace::build()?;
-    let result = run_demo(&mut workspace, &events, &inbox);
+    let result = run_demo(args, &mut workspace, &events, &inbox);
     drop(workspace);
     let report = result?;
     if as_json {
@@ -125,18 +138,12 @@ pub(crate) fn run(as_json: bool) -> Outcomes<u8> {
 }
 
 fn run_demo(
+    args: &DemoArgs,
     workspace: &mut Workspace,
     events: &Sender<Event>,
     inbox: &Receiver<Event>,
 ) -> Outcomes<Report> {
-    note(format!(
-        "{NODES} nodes, {PRODUCERS} producers and {CONSUMERS} consumers as separate processes; {} messages per second for {} s",
-        u32::from(PRODUCERS) * RATE,
-        DURATION.as_secs()
-    ));
-    note(
-        "faults: the leader is killed (SIGKILL), then a follower, then the leader is frozen for 2 s (SIGSTOP)",
-    );
+    announce(args);
     let starting = Instant::now();
     let cluster = local_cluster::up(
         &workspace.directory,
@@ -146,13 +153,18 @@ fn run_demo(
         local_cluster::Make::default(),
     )?;
     let made = starting.elapsed();
+    let mut hot_spot = args.hot_spot.then(|| HotSpot::prepare(&cluster, inbox)).transpose()?;
+    let addresses = match &hot_spot {
+        Some(hot_spot) => hot_spot.addresses.clone(),
+        None => vec![ADDRESS.to_owned()],
+    };
     let began = Instant::now();
     let mut progress =
         Progress::new(format!("{NODES} nodes serve after {:.1} s", made.as_secs_f64()));
     let mut checker = Checker::new();
-    start_consumers(workspace, &cluster, events)?;
+    start_consumers(workspace, &cluster, &addresses, events)?;
     wait_subscribed(&mut checker, inbox)?;
-    start_producers(workspace, &cluster, events)?;
+    start_producers(workspace, &cluster, &addresses, events)?;
     let limit = Instant::now() + DURATION + DRAIN_TIME_MAX;
     let mut schedule = FaultSchedule {
         cluster: &cluster,
@@ -164,22 +176,48 @@ fn run_demo(
     while !checker.is_complete() && Instant::now() < limit {
         receive_events(&mut checker, inbox, PROGRESS_PAUSE)?;
         progress.show(&checker, began);
-        if let Some(action) = schedule.due() {
+        if let Some(hot_spot) = &mut hot_spot {
+            if let Some(stage) = hot_spot.observe(&cluster, began)? {
+                progress.set_stage(stage, &checker, began);
+            }
+        } else if let Some(action) = schedule.due() {
             schedule.inject(workspace, action, &mut checker, &mut progress, began)?;
         }
     }
     if checker.is_complete() {
-        settle(&cluster, limit)?;
+        addresses.iter().try_for_each(|address| settle(&cluster, address, limit))?;
     }
     while receive_events(&mut checker, inbox, Duration::ZERO)? {}
     progress.end();
-    let mut faults = schedule.faults;
+    Ok(report(&checker, schedule.faults, hot_spot, began))
+}
+
+fn announce(args: &DemoArgs) {
+    note(format!(
+        "{NODES} nodes, {PRODUCERS} producers and {CONSUMERS} consumers as separate processes; {} messages per second for {} s",
+        u32::from(PRODUCERS) * RATE,
+        DURATION.as_secs()
+    ));
+    note(if args.hot_spot {
+        "hot spot: all of it goes to two addresses that one node leads; no operator steps in"
+    } else {
+        "faults: the leader is killed (SIGKILL), then a follower, then the leader is frozen for 2 s (SIGSTOP)"
+    });
+}
+
+fn report(
+    checker: &Checker,
+    mut faults: Vec<Fault>,
+    hot_spot: Option<HotSpot>,
+    began: Instant,
+) -> Report {
     for (number, fault) in faults.iter_mut().enumerate() {
         (fault.publish_gap_ms, fault.delivery_gap_ms) = checker.gaps_ms(number);
     }
     let (longest_publish_gap_ms, longest_delivery_gap_ms) = checker.longest_gaps_ms();
-    Ok(Report {
-        verdict: checker.verdict(),
+    let has_stayed = hot_spot.as_ref().is_some_and(HotSpot::has_stayed);
+    Report {
+        verdict: if has_stayed { Verdict::Failed } else { checker.verdict() },
         nodes: NODES,
         sent: checker.sent(),
         acknowledged: checker.acknowledged(),
@@ -190,21 +228,23 @@ fn run_demo(
         out_of_order: checker.out_of_order,
         unknown: checker.unknown(),
         faults,
+        hot_spot,
         seconds: tenths(began.elapsed()),
         longest_publish_gap_ms,
         longest_delivery_gap_ms,
         latency_us: checker.latency(),
         missing: checker.lost_names(),
-    })
+    }
 }
 
 fn start_consumers(
     workspace: &mut Workspace,
     cluster: &Cluster,
+    addresses: &[String],
     events: &Sender<Event>,
 ) -> Outcomes<()> {
-    for number in 0..CONSUMERS {
-        let words = ["demo-consumer", "--address", ADDRESS];
+    for (number, address) in (0..CONSUMERS).zip(addresses.iter().cycle()) {
+        let words = ["demo-consumer", "--address", address];
         workspace.spawn(cluster, &words, &format!("consumer {number}"), events)?;
     }
     Ok(())
@@ -229,12 +269,13 @@ fn wait_subscribed(checker: &mut Checker, inbox: &Receiver<Event>) -> Outcomes<(
 fn start_producers(
     workspace: &mut Workspace,
     cluster: &Cluster,
+    addresses: &[String],
     events: &Sender<Event>,
 ) -> Outcomes<()> {
     let (rate, seconds) = (RATE.to_string(), DURATION.as_secs().to_string());
-    for number in 0..PRODUCERS {
+    for (number, address) in (0..PRODUCERS).zip(addresses.iter().cycle()) {
         let number = number.to_string();
-        let words = ["demo-producer", "--address", ADDRESS, "--number", &number];
+        let words = ["demo-producer", "--address", address, "--number", &number];
         let words = [&words[..], &["--rate", &rate, "--seconds", &seconds]].concat();
         workspace.spawn(cluster, &words, &format!("producer {number}"), events)?;
     }
@@ -381,12 +422,7 @@ fn receive_events(
                 ));
             }
             Ok(Event::Ended(_)) => {}
-            Ok(Event::Interrupted) => {
-                return Err(Failure::interrupted(
-                    false,
-                    "interrupted; all processes and files of the demo were removed",
-                ));
-            }
+            Ok(Event::Interrupted) => return Err(interrupted()),
             Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => return Ok(received),
         }
         if patience > Duration::ZERO && Instant::now() > until {
@@ -396,10 +432,14 @@ fn receive_events(
     }
 }
 
+fn interrupted() -> Failure {
+    Failure::interrupted(false, "interrupted; all processes and files of the demo were removed")
+}
+
 /// Waits until the group has settled everything. A late duplicate would arrive before that.
-fn settle(cluster: &Cluster, limit: Instant) -> Outcomes<()> {
+fn settle(cluster: &Cluster, address: &str, limit: Instant) -> Outcomes<()> {
     with_client(cluster, async |client| {
-        let address = Address::parse(ADDRESS).expect("follows the grammar");
+        let address = Address::parse(address).expect("follows the grammar");
         while Instant::now() < limit {
             let response =
                 client.admin(AdminRequest::AddressInfo { address: address.clone() }).await?;
@@ -434,6 +474,13 @@ fn show(report: &Report) {
             fault.at_s, fault.what, fault.publish_gap_ms, fault.delivery_gap_ms
         ));
     }
+    if let Some(hot_spot) = &report.hot_spot {
+        hot_spot.show();
+        print_line(format!(
+            "longest pause: publishing {} ms, delivering {} ms",
+            report.longest_publish_gap_ms, report.longest_delivery_gap_ms
+        ));
+    }
     print_line(format!(
         "{} messages sent, {} stored and acknowledged, {} received, in {} s",
         report.sent, report.acknowledged, report.delivered, report.seconds
@@ -453,11 +500,17 @@ fn show(report: &Report) {
         ms(report.latency_us.max),
     ));
     print_line(match report.verdict {
+        Verdict::Passed if report.hot_spot.is_some() => {
+            "PASSED: the hot spot dissolved, and every acknowledged message was received exactly once and in order"
+        }
         Verdict::Passed => {
             "PASSED: every acknowledged message was received exactly once and in order, despite the faults"
         }
         Verdict::Failed if report.lost + report.duplicated + report.out_of_order > 0 => {
             "FAILED: messages were lost, duplicated or out of order; please report this bug"
+        }
+        Verdict::Failed if report.hot_spot.as_ref().is_some_and(HotSpot::has_stayed) => {
+            "FAILED: the planner did not part the two addresses in time"
         }
         Verdict::Failed => "FAILED: the producers did not finish in time",
         Verdict::Unknown => {
@@ -491,6 +544,7 @@ mod tests {
             out_of_order: 0,
             unknown: 0,
             faults: vec![fault],
+            hot_spot: None,
             seconds: 10.0,
             longest_publish_gap_ms: 40.0,
             longest_delivery_gap_ms: 41.5,

@@ -1,0 +1,161 @@
+//! `demo --hot-spot`: puts two busy addresses on one leader, and watches the planner part them.
+
+use std::{
+    sync::mpsc::Receiver,
+    time::{Duration, Instant},
+};
+
+use serde::Serialize;
+use swarmmq_admin::{
+    address::Settings,
+    placement::{Goal, PlacementReport, ShardPlacement},
+    request::AdminRequest,
+    response::AdminResponse,
+};
+use swarmmq_client::SwarmMq;
+use swarmmq_protocol::{
+    id::{Address, NodeId},
+    order::Order,
+};
+
+use super::{Event, POLL_PAUSE, interrupted, tenths, with_client};
+use crate::support::{
+    local_cluster::Cluster,
+    output::{Failure, Outcomes, note, print_line},
+};
+
+/// Longest wait until the leaders of a new cluster have stopped moving.
+const BALANCE_TIME_MAX: Duration = Duration::from_secs(60);
+/// Most addresses that are created to find two with one leader. Six shards are enough for that.
+const ADDRESSES_MAX: usize = 100;
+
+/// Two addresses in different shards of one leader, and what became of them.
+#[derive(Debug, Serialize)]
+pub(super) struct HotSpot {
+    pub(super) addresses: Vec<String>,
+    shards: [u32; 2],
+    /// Their leader at the start.
+    leader: u16,
+    /// The planner's move. `None`: there was none.
+    parted: Option<Parted>,
+}
+
+#[derive(Debug, Serialize)]
+struct Parted {
+    at_s: f64,
+    shard: u32,
+    /// Its new leader.
+    leader: u16,
+}
+
+impl HotSpot {
+    /// Waits until the idle cluster is balanced, so that a later move is caused by the load, and
+    /// creates the addresses.
+    pub(super) fn prepare(cluster: &Cluster, inbox: &Receiver<Event>) -> Outcomes<Self> {
+        note("waiting until the idle cluster has spread its leaders");
+        with_client(cluster, async |client| {
+            let limit = Instant::now() + BALANCE_TIME_MAX;
+            loop {
+                let report = placement(client).await?;
+                if is_balanced(&report) {
+                    return Self::create(client, &report).await;
+                } else if matches!(inbox.try_recv(), Ok(Event::Interrupted)) {
+                    return Err(interrupted());
+                } else if Instant::now() > limit {
+                    return Err(failure("the leaders of the idle cluster did not settle in time"));
+                }
+                tokio::time::sleep(POLL_PAUSE).await;
+            }
+        })
+    }
+
+    async fn create(client: &SwarmMq, report: &PlacementReport) -> Outcomes<Self> {
+        let mut created: Vec<(String, u32, NodeId)> = Vec::new();
+        for number in 0..ADDRESSES_MAX {
+            let name = format!("demo.hot-{number}");
+            let shard = create_address(client, &name).await?;
+            let Some(leader) = shard_of(report, shard).and_then(|it| it.leader) else { continue };
+            if let Some(other) = created.iter().find(|it| it.1 != shard && it.2 == leader) {
+                let (addresses, shards) = (vec![other.0.clone(), name], [other.1, shard]);
+                return Ok(Self { addresses, shards, leader: leader.0, parted: None });
+            }
+            created.push((name, shard, leader));
+        }
+        Err(failure("no node leads two of the addresses"))
+    }
+
+    /// Looks at the placement. Returns the news, once, when the planner has moved a shard for load.
+    pub(super) fn observe(
+        &mut self,
+        cluster: &Cluster,
+        began: Instant,
+    ) -> Outcomes<Option<String>> {
+        if self.parted.is_some() {
+            return Ok(None);
+        }
+        let report = with_client(cluster, placement)?;
+        self.parted = self.shards.into_iter().find_map(|id| {
+            let shard = shard_of(&report, id).filter(|it| it.goal == Some(Goal::Load))?;
+            let leader = shard.leader.filter(|it| it.0 != self.leader)?.0;
+            Some(Parted { at_s: tenths(began.elapsed()), shard: id, leader })
+        });
+        Ok(self.parted.as_ref().map(Parted::text))
+    }
+
+    /// Whether one node still leads both addresses.
+    pub(super) fn has_stayed(&self) -> bool {
+        self.parted.is_none()
+    }
+
+    pub(super) fn show(&self) {
+        let (addresses, [first, second]) = (self.addresses.join(" and "), self.shards);
+        let leader = self.leader;
+        print_line(format!(
+            "  0.0 s: node {leader} leads {addresses}, in shards {first} and {second}"
+        ));
+        if let Some(parted) = &self.parted {
+            print_line(format!("{:5.1} s: {}", parted.at_s, parted.text()));
+        }
+    }
+}
+
+impl Parted {
+    fn text(&self) -> String {
+        format!(
+            "the planner gave shard {} to node {}, which has less load",
+            self.shard, self.leader
+        )
+    }
+}
+
+fn is_balanced(report: &PlacementReport) -> bool {
+    let is_placed = |it: &ShardPlacement| it.leader == it.intended.first().copied();
+    report.moves.is_empty() && report.held_back.is_empty() && report.shards.iter().all(is_placed)
+}
+
+fn shard_of(report: &PlacementReport, id: u32) -> Option<&ShardPlacement> {
+    report.shards.iter().find(|shard| shard.id.0 == id)
+}
+
+async fn placement(client: &SwarmMq) -> Outcomes<PlacementReport> {
+    match client.admin(AdminRequest::Placement).await? {
+        Some(AdminResponse::Placement(report)) => Ok(*report),
+        _ => Err(failure("the cluster did not report its placement")),
+    }
+}
+
+/// Creates an address of order `total`, and returns its shard.
+async fn create_address(client: &SwarmMq, name: &str) -> Outcomes<u32> {
+    let address = Address::parse(name).expect("follows the grammar");
+    let (order, settings) = (Order::Total, Settings::default());
+    client.admin(AdminRequest::AddressCreate { address: address.clone(), order, settings }).await?;
+    let shard = match client.admin(AdminRequest::AddressInfo { address }).await? {
+        Some(AdminResponse::Address(info)) => info.shards.first().map(|shard| shard.id.0),
+        _ => None,
+    };
+    shard.ok_or_else(|| failure("the cluster did not report the shard of an address"))
+}
+
+fn failure(what: &str) -> Failure {
+    Failure::new(1, "demo", what, "run `swarmmq demo --hot-spot` again")
+}
