@@ -261,8 +261,9 @@ impl<'a> Planner<'a> {
                 let few = self.led(to).count;
                 if few + 2 <= count {
                     let (many_id, few_id) = (crowded.0, to.0);
-                    let mut why =
-                        format!("node {many_id} leads {count} shards, node {few_id} {few}");
+                    let mut why = format!(
+                        "node {many_id} is preferred for {count} shards, node {few_id} for {few}"
+                    );
                     if from != crowded {
                         why += &format!("; they are evened out through node {}", from.0);
                     }
