@@ -206,6 +206,7 @@ pub struct Moving {
     held: u64,
     orphaned: u64,
     missed: u64,
+    uncertain: u64,
 }
 
 impl Moving {
@@ -237,6 +238,7 @@ impl Moving {
             held,
             orphaned,
             missed: 0,
+            uncertain: 0,
         })
     }
 
@@ -265,6 +267,13 @@ impl Moving {
     /// meanwhile, their group was removed, or their payload is being repaired.
     pub fn missed(&self) -> u64 {
         self.missed
+    }
+
+    /// Number of dead letters, among those that the steps have counted, that left the dead-letter
+    /// queue while a response was lost. Another redrive or purge at that moment may have taken
+    /// them.
+    pub fn uncertain(&self) -> u64 {
+        self.uncertain
     }
 
     /// Moves the next dead letters, at most `messages_max` and at most 1,024. Returns how many
@@ -318,7 +327,9 @@ impl Moving {
         let still = self.remaining(shard, offsets).await?;
         self.put_back(shard, &still);
         self.unconfirmed = None;
-        Ok((offsets.len() - still.len()) as u64)
+        let gone = (offsets.len() - still.len()) as u64;
+        self.uncertain += gone;
+        Ok(gone)
     }
 
     /// Those of `offsets` that are still dead letters.
@@ -427,7 +438,7 @@ mod tests {
         };
         let (moved, rest) = tokio::join!(moving.step(9), responding);
         assert_eq!((moved.unwrap(), requested(rest)), (Some(1), vec![Offset(12), Offset(10)]));
-        assert_eq!(moving.missed(), 1);
+        assert_eq!((moving.missed(), moving.uncertain()), (1, 1));
         assert_eq!(moving.step(9).await.unwrap(), None);
     }
 }

@@ -449,6 +449,12 @@ async fn carry_out(
             signal = signals::wait() => signal.and(Err(Failure::interrupted(false, "interrupted"))),
             result = move_all(&mut moving, rate, selected, &mut moved) => result,
         };
+        if moving.uncertain() > 0 {
+            note(format!(
+                "the count includes {} that left the dead-letter queue while a response was lost; if another redrive or purge ran at that moment, it may have taken them",
+                moving.uncertain()
+            ));
+        }
         result.map_err(|failure| Failure {
             unknown: failure.unknown || moved > 0,
             message: format!(
@@ -461,7 +467,12 @@ async fn carry_out(
     let stay = held + orphaned + moving.missed();
     if as_json {
         let messages = if dry_run { selected } else { moved };
-        print(&json!({"address": of, "messages": messages, "stay": stay, "dry_run": dry_run}));
+        let mut value =
+            json!({"address": of, "messages": messages, "stay": stay, "dry_run": dry_run});
+        if moving.uncertain() > 0 {
+            value["uncertain"] = moving.uncertain().into();
+        }
+        print(&value);
     } else if dry_run {
         print_line(format!("dry run: {} {} of {of}", verbs.would, dead_letters(selected)));
         note(format!("that needs the rule admin:{of}, which a dry run does not check"));
