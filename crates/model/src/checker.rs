@@ -379,7 +379,7 @@ impl<'a> Address<'a> {
         };
         let joined = |message| self.joined(message, &delivery.group);
         let is_later = match joined(message).zip(joined(other).filter(is_current)) {
-            None | Some(((.., None), (.., None))) => false,
+            None => false,
             Some(((_, until, Some(own)), (.., Some(other)))) if own.0 == other.0 => {
                 // One redrive has brought both, so this one was back when the other was leased.
                 if own < other {

@@ -3,7 +3,8 @@
 //! A queue is this program, once for each pair of message and group. Messages affect each other
 //! only through order, which is the step [`Step::OtherLeased`]. Groups do not affect each other,
 //! and neither do addresses (promise P4). There is no step for a restart, a new leader or a wrong
-//! clock, because those change nothing (P2, P7). Only [`Step::Downtime`] needs all of them at once.
+//! clock, because those change nothing (P2, P7), and none for the move of an address to another
+//! shard. Only [`Step::Downtime`] needs the first three at once.
 
 use std::time::Duration;
 
@@ -101,7 +102,8 @@ pub enum Step {
     LeaseLost(DeliveryId),
     /// Another message is leased, from this place: one of the same key, or any with total order.
     OtherLeased(Option<Position>),
-    /// The same, but a redrive has decided the order, and the other message joined later.
+    /// The same, but the other message joined later, by its publish or by a redrive. That holds
+    /// also for places in different shards, after the address has moved.
     LaterLeased,
     /// All nodes start with clocks that are far ahead. They cannot tell that from a long downtime.
     Downtime,
