@@ -177,6 +177,14 @@ pub enum AdminRequest {
         /// A node with a replica of it. `None`: the planner chooses again.
         node: Option<NodeId>,
     },
+    /// Lets an address of order `total` continue in another shard. Its stored messages stay, and
+    /// are delivered first. It is answered when the new shard takes messages, and can be repeated.
+    AddressMove {
+        /// The address.
+        address: Address,
+        /// A data shard.
+        to: ShardId,
+    },
     /// Messages were restored from a backup. Only leaves an event in the history.
     Restored {
         /// Address that got them.
@@ -275,6 +283,10 @@ impl AdminRequest {
                 out.put_u32(shard.0);
                 out.put_u16(node.map_or(0, |node| node.0));
             }
+            Self::AddressMove { address, to } => {
+                begin(out, 68, &[address.as_str()]);
+                out.put_u32(to.0);
+            }
             Self::Restored { address, backup, time, count } => {
                 begin(out, 64, &[address.as_str()]);
                 [*backup, time.0, *count].into_iter().for_each(|number| out.put_u64(number));
@@ -346,6 +358,7 @@ impl AdminRequest {
                 shard: ShardId(reader.u32()?),
                 node: Some(NodeId(reader.u16()?)).filter(|node| node.0 != 0),
             },
+            68 => Self::AddressMove { address: reader.address()?, to: ShardId(reader.u32()?) },
             64 => Self::Restored {
                 address: reader.address()?,
                 backup: reader.u64()?,

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use swarmmq_admin::address::Settings;
+use swarmmq_engine::queues::queue::Queue;
 use swarmmq_engine::{
     log::Append,
     replica::backup::{
@@ -270,7 +271,7 @@ impl RestorePoint<'_> {
     /// Order, settings and groups of an address. `None`: no shard has a queue for it.
     pub fn definition(&self, address: &Address) -> Option<(Order, Settings, BTreeSet<&GroupName>)> {
         let queues = || self.images.iter().filter_map(|image| image.state().queues.get(address));
-        let queue = queues().next()?;
+        let queue = queues().min_by_key(|queue| std::cmp::Reverse(queue.succession()))?;
         let settings = Settings {
             min_age: Some(queue.settings.min_age),
             attempts_max: Some(queue.settings.attempts_max),
@@ -287,7 +288,9 @@ impl RestorePoint<'_> {
         let of_shard = |(shard, image): (_, &Image)| {
             Payloads::new(self.repository, shard, image.payloads_of(address, group))
         };
-        self.manifest.shards.iter().zip(&self.images).map(of_shard).collect()
+        let mut shards: Vec<_> = self.manifest.shards.iter().zip(&self.images).collect();
+        shards.sort_by_key(|(_, image)| image.state().queues.get(address).map(Queue::succession));
+        shards.into_iter().map(of_shard).collect()
     }
 
     /// The groups that the queue of this message of `shard` had, and whether each had settled it.

@@ -212,6 +212,7 @@ pub struct Moving {
 impl Moving {
     async fn select(mut letters: DeadLetters, action: Action) -> Result<Self, Error> {
         let (client, address) = (letters.client.clone(), letters.address.clone());
+        let shards = letters.shards.clone();
         let (mut selected, mut held, mut orphaned) = (Vec::new(), 0, 0);
         while let Some(page) = letters.next_page().await? {
             for DeadLetter { shard, info } in page {
@@ -224,7 +225,9 @@ impl Moving {
                 }
             }
         }
-        selected.sort_unstable();
+        // A shard that the address has left is listed first, and has the older messages.
+        let place = |shard| shards.iter().position(|of| *of == shard);
+        selected.sort_by_cached_key(|(shard, origin, offset)| (place(*shard), *origin, *offset));
         let left: VecDeque<_> =
             selected.into_iter().map(|(shard, _, offset)| (shard, offset)).collect();
         let selected = left.len() as u64;

@@ -115,6 +115,10 @@ pub enum Bug {
     AcceptOldReceipts,
     /// Write the newest data format of the build before the cluster has it.
     WriteNewestFormat,
+    /// Deliver from the new shard of a moved address while the old one has ready messages.
+    ReadNewShardFirst,
+    /// Move an address without its deduplication keys.
+    LeaveKeysBehind,
 }
 
 /// All planted bugs, in the order of [`Bug`].
@@ -174,6 +178,8 @@ pub const ALL: &[Bug] = &[
     Bug::RepeatedPullTakesMore,
     Bug::AcceptOldReceipts,
     Bug::WriteNewestFormat,
+    Bug::ReadNewShardFirst,
+    Bug::LeaveKeysBehind,
 ];
 
 /// The planted bugs of one run.

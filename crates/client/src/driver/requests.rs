@@ -86,6 +86,7 @@ impl Request {
                 | AdminRequest::NodeRemove { .. }
                 | AdminRequest::ChooseGeneration
                 | AdminRequest::Pin { .. }
+                | AdminRequest::AddressMove { .. }
                 | AdminRequest::ClockAccept
                 | AdminRequest::BackupCompleted
                 | AdminRequest::Restored { .. }
@@ -138,6 +139,7 @@ impl Request {
                             | AdminRequest::AddressSet { .. }
                             | AdminRequest::NodeDrain { .. }
                             | AdminRequest::Pin { .. }
+ | AdminRequest::AddressMove { .. }
                             | AdminRequest::Group(_)
                             | AdminRequest::BackupCompleted
                             // It makes the nodes send all clients away, also its own.

@@ -219,6 +219,22 @@ pub enum CatalogEvent {
         /// All settings, changed or not.
         settings: Settings,
     },
+    /// An address of order `total` gets another shard. The two shards carry that out.
+    AddressMoved {
+        /// The address.
+        address: Address,
+        /// Its version before. With another one the event is refused.
+        after: u64,
+        /// The new shard.
+        to: ShardId,
+    },
+    /// The shard that an address has left holds nothing of it any more.
+    AddressMoveEnded {
+        /// The address.
+        address: Address,
+        /// Version of the move.
+        version: u64,
+    },
     /// An address was removed.
     AddressRemoved {
         /// The removed address.
@@ -285,7 +301,9 @@ impl CatalogEvent {
                 Ok(Setting::Format(next)) => next - 1,
                 _ => 1,
             },
-            Self::Moved(_) => format::V2,
+            Self::Moved(_) | Self::AddressMoved { .. } | Self::AddressMoveEnded { .. } => {
+                format::V2
+            }
             Self::Node(NodeEvent::Joined { member, .. })
             | Self::Access(AccessEvent::JoinedWith { member, .. })
                 if member.zone.is_some() =>

@@ -6,6 +6,7 @@
 //! address create it.
 
 pub mod access;
+pub mod address_moves;
 pub mod assignments;
 pub mod event;
 pub mod group_expiry;
@@ -38,6 +39,7 @@ use swarmmq_protocol::{
 
 use self::{
     access::{Access, AccessEvent, Owned, put_access, read_access},
+    address_moves::{LatestMove, read_shard},
     event::{
         CatalogEvent, Settings, Start, put_founders, put_group, put_shards, read_address,
         read_founders, read_group, read_shards,
@@ -63,7 +65,7 @@ pub struct Entry {
     pub revision: u64,
     /// Order of its messages, fixed at creation.
     pub order: Order,
-    /// Shards that hold its messages. For a dead-letter queue, those of its address count.
+    /// Shards that take its messages. For a dead-letter queue, those of its address count.
     pub shards: ShardSet,
     /// Settings, changed by `address set`.
     pub settings: Settings,
@@ -84,12 +86,14 @@ pub struct Definition {
 /// The cluster's catalog.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Catalog {
-    /// Number of times that an address or group was created or removed.
+    /// Number of times that an address or group was created or removed, or an address moved.
     pub revision: u64,
     /// Revision of the latest removal.
     pub removed_at: u64,
     /// Addresses by name. Dead-letter queues are not listed, because they belong to their address.
     pub addresses: BTreeMap<Address, Entry>,
+    /// The latest move of each address that has had one.
+    pub moves: BTreeMap<Address, LatestMove>,
     /// Groups that end by themselves.
     pub expiring: BTreeMap<(Address, GroupName), Expiry>,
     /// Latest epoch of each named producer. Each principal has names of its own; `None`: root.
@@ -293,15 +297,11 @@ impl Catalog {
             CatalogEvent::AddressCreated { address, order, shards, settings } => {
                 self.make_address(address, (*order, *shards), settings)
             }
-            CatalogEvent::AddressChanged { address, settings } => {
-                match self.addresses.get_mut(address) {
-                    Some(entry) => {
-                        entry.settings = settings.clone();
-                        Outcome::Done
-                    }
-                    None => Outcome::Refused(Code::NoSuchAddress),
-                }
+            CatalogEvent::AddressChanged { address, settings } => self.change(address, settings),
+            CatalogEvent::AddressMoved { address, after, to } => {
+                self.move_address(address, *after, *to)
             }
+            CatalogEvent::AddressMoveEnded { address, version } => self.end_move(address, *version),
             CatalogEvent::AddressRemoved { address } => self.remove_address(address),
             CatalogEvent::GroupDefined { address, group, start, lifetime } => {
                 self.define_group(time, (address, group), *start, *lifetime)
@@ -369,10 +369,19 @@ impl Catalog {
         Outcome::Done
     }
 
+    fn change(&mut self, address: &Address, settings: &Settings) -> Outcome {
+        let Some(entry) = self.addresses.get_mut(address) else {
+            return Outcome::Refused(Code::NoSuchAddress);
+        };
+        entry.settings = settings.clone();
+        Outcome::Done
+    }
+
     fn remove_address(&mut self, address: &Address) -> Outcome {
         if self.addresses.remove(address).is_none() {
             return Outcome::Refused(Code::NoSuchAddress);
         }
+        self.moves.remove(address);
         self.access.disown_address(address);
         // The dead-letter queue is removed with its address.
         let dead = address.dead_letter();
@@ -504,6 +513,12 @@ impl Catalog {
     }
 }
 
+/// Appends the kind of an event, and the address that it concerns.
+fn begin(out: &mut Vec<u8>, kind: u8, address: &Address) {
+    out.push(kind);
+    put_text(out, address.as_str());
+}
+
 pub(crate) fn put_catalog(out: &mut Vec<u8>, event: &CatalogEvent) {
     match event {
         CatalogEvent::Access(event) => put_access(out, event),
@@ -535,20 +550,24 @@ pub(crate) fn put_catalog(out: &mut Vec<u8>, event: &CatalogEvent) {
             put_founders(out, *count, founders);
         }
         CatalogEvent::AddressCreated { address, order, shards, settings } => {
-            out.push(64);
-            put_text(out, address.as_str());
+            begin(out, 64, address);
             out.push(order.to_u8());
             put_shards(out, shards);
             settings.put(out);
         }
         CatalogEvent::AddressChanged { address, settings } => {
-            out.push(65);
-            put_text(out, address.as_str());
+            begin(out, 65, address);
             settings.put(out);
         }
-        CatalogEvent::AddressRemoved { address } => {
-            out.push(66);
-            put_text(out, address.as_str());
+        CatalogEvent::AddressRemoved { address } => begin(out, 66, address),
+        CatalogEvent::AddressMoved { address, after, to } => {
+            begin(out, 95, address);
+            out.extend_from_slice(&after.to_be_bytes());
+            out.extend_from_slice(&to.0.to_be_bytes());
+        }
+        CatalogEvent::AddressMoveEnded { address, version } => {
+            begin(out, 96, address);
+            out.extend_from_slice(&version.to_be_bytes());
         }
         CatalogEvent::GroupDefined { address, group, start, lifetime } => {
             out.push(67);
@@ -598,6 +617,15 @@ pub(crate) fn read_catalog(kind: u8, reader: &mut Reader<'_>) -> Result<CatalogE
         91 => CatalogEvent::BackupCompleted,
         92 => CatalogEvent::AddressRestored,
         94 => CatalogEvent::Moved(assignments::read_move(reader)?),
+        95 => CatalogEvent::AddressMoved {
+            address: read_address(reader)?,
+            after: reader.u64()?,
+            to: read_shard(reader)?,
+        },
+        96 => CatalogEvent::AddressMoveEnded {
+            address: read_address(reader)?,
+            version: reader.u64()?,
+        },
         kind if access::KINDS.contains(&kind) => CatalogEvent::Access(read_access(kind, reader)?),
         66 => CatalogEvent::AddressRemoved { address: read_address(reader)? },
         67 => {

@@ -124,6 +124,7 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         AdminRequest::NodeDrain { .. }
         | AdminRequest::NodeRemove { .. }
         | AdminRequest::Pin { .. }
+        | AdminRequest::AddressMove { .. }
         | AdminRequest::ClockAccept
         | AdminRequest::BackupCompleted
         | AdminRequest::BackupKey

@@ -112,18 +112,20 @@ impl Clients {
             }
             Purpose::Settle { settlement, items } => self.settled(settlement, &items, &response),
             Purpose::Peek { connection, request } => self.peeked(connection, request, response),
-            Purpose::Operation(_) | Purpose::Ignore => {}
+            Purpose::Operation(_) | Purpose::Move(..) | Purpose::Ignore => {}
         }
     }
 
-    /// The cluster shard has applied more: enforces changed rules, and ends subscriptions to
-    /// removed addresses and groups.
+    /// The cluster shard has applied more: enforces changed rules, ends subscriptions to
+    /// removed addresses and groups, and follows moved ones.
     pub(crate) fn cluster_changed(&mut self, cx: &mut Context) {
         let applied = cx.shards.cluster_shard().state().applied;
         self.leader_watchers.knows(applied);
         if std::mem::replace(&mut self.access_seen, applied) != applied {
             self.enforce_access(cx);
             self.end_removed(cx);
+            self.follow_moves(cx);
+            self.pulls.follow_moves(cx);
         }
     }
 

@@ -156,6 +156,18 @@ impl Pulls {
         }
     }
 
+    /// Lets open pulls wait for the new shards of moved addresses.
+    pub(super) fn follow_moves(&mut self, cx: &mut Context) {
+        let moves = &cx.shards.cluster_shard().state().catalog.moves;
+        let mut keys = BTreeSet::new();
+        let open = self.open.values_mut().take_while(|_| !moves.is_empty());
+        for pull in open.filter(|pull| moves.contains_key(&pull.frame.address.base())) {
+            pull.shards = cx.shards.holding(&pull.frame.address);
+            keys.insert(pull.key());
+        }
+        keys.iter().for_each(|key| self.watch(cx, key));
+    }
+
     /// Makes sure that each shard of a group will wake its line.
     fn watch(&mut self, cx: &mut Context, key: &GroupKey) {
         let Some(line) = self.lines.get_mut(key) else { return };

@@ -5,7 +5,7 @@
 //! holds, and the consumers notice only leases that have ended meanwhile.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque, btree_map::Entry},
     time::Duration,
 };
 
@@ -263,7 +263,7 @@ impl Subscriber {
 impl Shards {
     /// Request that creates a group in a shard that could not answer at `since`, when a consumer
     /// joined the group.
-    pub(super) fn preparation(
+    pub(crate) fn preparation(
         &self,
         address: &Address,
         group: &GroupName,
@@ -276,7 +276,7 @@ impl Shards {
         Some(ShardRequest::Prepare {
             address: address.clone(),
             order: entry.order,
-            shards: of.shards,
+            shards: catalog.shards_of_new_queue(&address.base()),
             settings: entry.settings.clone(),
             revision: of.revision,
             group: group.clone(),
@@ -551,7 +551,7 @@ impl Clients {
             }
             return;
         };
-        let feed = subscriber.feeds.get_mut(&index).expect("a subscription's shards do not change");
+        let feed = subscriber.feeds.get_mut(&index).expect("a feed stays while it joins");
         feed.joining = false;
         match response {
             Response::Joined { term, lost } => self.feed_opened(cx, id, index, (from, term), &lost),
@@ -1159,6 +1159,30 @@ impl Clients {
         for (id, (code, why)) in ended {
             self.end_subscription(cx, id, code, &why);
         }
+    }
+
+    /// Joins the new shards of moved addresses, and leaves those that have become empty. Cost:
+    /// O(subscriptions), if any address has moved.
+    pub(crate) fn follow_moves(&mut self, cx: &mut Context) {
+        let moves = &cx.shards.cluster_shard().state().catalog.moves;
+        let mut new = Vec::new();
+        let subscribers = self.subscribers.iter_mut().take_while(|_| !moves.is_empty());
+        for (id, subscriber) in subscribers.filter(|(_, it)| moves.contains_key(&it.address.base()))
+        {
+            let Subscriber { address, feeds, held, opening, .. } = subscriber;
+            let shards = cx.shards.holding(address);
+            let is_in_use = |index: &ShardIndex, feed: &Feed| {
+                feed.joining || opening.is_some() || held.keys().any(|(of, _)| of == index)
+            };
+            feeds.retain(|index, feed| shards.contains(index) || is_in_use(index, feed));
+            for index in shards {
+                if let Entry::Vacant(place) = feeds.entry(index) {
+                    place.insert(Feed { late_since: Some(cx.now.wall), ..Feed::default() });
+                    new.push((*id, index));
+                }
+            }
+        }
+        new.into_iter().for_each(|(id, index)| self.join(cx, id, index));
     }
 
     /// Ends a subscription and sends the reason to its consumer.

@@ -4,6 +4,7 @@
 mod ack_batcher;
 mod consumers;
 mod dead_letters;
+mod moves;
 mod peeks;
 mod publish;
 mod queues;
@@ -19,8 +20,8 @@ use swarmmq_protocol::{
 };
 
 use self::{
-    ack_batcher::AckBatcher, consumers::RemoteConsumer, peeks::PendingPeek, publish::Duplicates,
-    removal::Removals, settlements::PendingSettle,
+    ack_batcher::AckBatcher, consumers::RemoteConsumer, moves::Moves, peeks::PendingPeek,
+    publish::Duplicates, removal::Removals, settlements::PendingSettle,
 };
 use crate::{
     catalog::owner::Owner,
@@ -46,6 +47,8 @@ enum Waiting {
     Reply(Requester),
     /// A receipt that ends its lease.
     Receipt(Requester),
+    /// A redrive. Its address may have left the shard by the time that it is applied.
+    Redrive(ShardIndex, Requester, Address),
     /// Part of a list of settlements.
     Settle { settlement: u64, items: Vec<u16> },
 }
@@ -106,6 +109,7 @@ pub(crate) struct Leader {
     /// Peeks that wait for the disk.
     peeks: BTreeMap<u64, PendingPeek>,
     removals: Removals,
+    moves: Moves,
     /// Addresses that producers have used and the local catalog lacks, with the time of the first
     /// attempt.
     unknown: BTreeMap<Address, Instant>,
@@ -168,6 +172,9 @@ impl Leader {
             ShardRequest::Export(request) => {
                 cx.actions.push(Action::Export { shard, requester, step: request.step })
             }
+            ShardRequest::Move { address, of, query } => {
+                self.serve_move(cx, (shard, requester), (address, of), query)
+            }
             ShardRequest::Mark => self.inspect(cx, shard, requester, |shard| {
                 Response::Committed(Outcome::Count(shard.state().applied))
             }),
@@ -224,6 +231,9 @@ impl Leader {
         let ticket = match event {
             Event::ReceiptUsed { usage, .. } if !matches!(usage, ReceiptUse::Reschedule { .. }) => {
                 self.ticket(cx, Waiting::Receipt(requester))
+            }
+            Event::Redriven { address, .. } => {
+                self.ticket(cx, Waiting::Redrive(shard, requester, address.clone()))
             }
             _ => self.ticket_for(cx, requester),
         };
@@ -305,6 +315,9 @@ impl Leader {
                 self.reply(cx, requester, response);
             }
             Some(Waiting::Reply(requester)) => self.reply(cx, requester, response),
+            Some(Waiting::Redrive(shard, requester, address)) => {
+                self.redriven(cx, (shard, requester), address, response)
+            }
             Some(Waiting::Settle { settlement, items }) => {
                 self.settled(cx, settlement, &items, &response)
             }
@@ -358,9 +371,12 @@ impl Leader {
         std::mem::take(&mut self.responses)
     }
 
-    /// When [`Leader::release_acks`] or [`Leader::sweep_removed`] is due.
+    /// When [`Leader::release_acks`], [`Leader::sweep_removed`] or [`Leader::follow_moves`] is due.
     pub(crate) fn next_wake(&self) -> Option<Instant> {
-        [self.ack_batcher.next_wake(), self.removals.next_wake()].into_iter().flatten().min()
+        [self.ack_batcher.next_wake(), self.removals.next_wake(), self.moves.next_check]
+            .into_iter()
+            .flatten()
+            .min()
     }
 }
 

@@ -114,7 +114,7 @@ impl Leader {
             };
             if !checked.as_ref().is_some_and(is_like) {
                 match self.check_address(cx, index, header.address(), key, dedup) {
-                    Err(code @ Code::BacklogFull) => limit = limit.or(Some(code)),
+                    Err(code @ (Code::BacklogFull | Code::Moved)) => limit = limit.or(Some(code)),
                     other => other.map_err(|code| limit.unwrap_or(code))?,
                 }
                 checked = Some((header.address().to_owned(), key, dedup));
@@ -178,9 +178,10 @@ impl Leader {
             let header = sealed.header();
             let by_key = || {
                 let (key, address) = (header.dedup()?, Address::parse(header.address()).ok()?);
-                let is_current =
-                    state.queues.get(&address)?.revision > catalog.address_gone(&address);
-                state.dedup_keys.find_at(time, &address, &key).filter(|_| is_current)
+                let queue = state.queues.get(&address).filter(|queue| !queue.shards.is_empty())?;
+                let is_current = queue.revision > catalog.address_gone(&address);
+                let first = state.dedup_keys.find_at(time, &address, &key).filter(|_| is_current);
+                first.map(|first| queue.own(first))
             };
             match state.producers.classify(producer, epoch, header.sequence()) {
                 Verdict::Seen(offset) => {
@@ -188,7 +189,7 @@ impl Leader {
                     taken += 1;
                 }
                 _ => match by_key() {
-                    Some(offset) => offsets.push(Some(offset)),
+                    Some(offset) => offsets.push(offset),
                     None => break,
                 },
             }
@@ -267,11 +268,17 @@ impl Leader {
         let queue = queue.filter(|queue| queue.revision > catalog.address_gone(&address));
         let entry = catalog.addresses.get(&address);
         let of_queue = queue.map(|queue| (queue.order, queue.shards));
-        let Some((order, shards)) = of_queue.or(entry.map(|entry| (entry.order, entry.shards)))
-        else {
+        let of_entry = || Some((entry?.order, catalog.shards_of_new_queue(&address)));
+        let Some((order, shards)) = of_queue.or_else(of_entry) else {
             return Err(self.refuse_unknown(cx, &address));
         };
         let shard = cx.shards[index].id();
+        if shards.is_empty() {
+            // The address is on its way here, or has left.
+            let is_expected = entry.is_some_and(|entry| entry.shards.contains(shard))
+                && queue.is_none_or(|queue| queue.version() <= catalog.version(&address));
+            return Err(if is_expected { Code::AddressUnknown } else { Code::Moved });
+        }
         let pinned = mac::pinned_shard(&address, order, key.as_ref(), dedup.as_ref(), &shards);
         if pinned.map_or(!shards.contains(shard), |pinned| pinned != shard) {
             return Err(Code::Moved);

@@ -1,12 +1,15 @@
 //! Where the response to a request for a shard goes: to which node, and there to whom.
 
 use swarmmq_protocol::{
-    id::{Address, MessageId, NodeId},
+    id::{Address, GroupName, MessageId, NodeId, ShardId},
     time::Instant,
 };
 
 use super::{io::ConnectionId, peer::GroupKey};
-use crate::replica::{delivery::SubscriberId, set::ShardIndex};
+use crate::{
+    catalog::address_moves::AddressMove,
+    replica::{delivery::SubscriberId, set::ShardIndex},
+};
 
 /// What a request is for, and who gets its response.
 #[derive(Clone, Debug)]
@@ -51,8 +54,29 @@ pub(crate) enum Purpose {
         connection: ConnectionId,
         request: u64,
     },
+    /// A step in the move of an address, and the shard that is asked.
+    Move(Box<MoveTask>, ShardId),
     /// The response is not needed, for example when a node is to become a member.
     Ignore,
+}
+
+/// What a leader does for the move of an address.
+#[derive(Clone, Debug)]
+pub(crate) struct MoveTask {
+    pub(crate) address: Address,
+    pub(crate) of: AddressMove,
+    pub(crate) subject: MoveSubject,
+}
+
+/// What a [`MoveTask`] is about. A move has one task at a time for each.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum MoveSubject {
+    /// The keys are copied, and later the move is ended.
+    Queue,
+    /// A group waits at the barrier with this number.
+    Barrier(GroupName, u64),
+    /// The old shard has redriven messages for a group, below this position.
+    Redrive(GroupName, u64),
 }
 
 impl Requester {

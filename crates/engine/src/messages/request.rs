@@ -13,6 +13,7 @@ use swarmmq_protocol::{
 
 use crate::{
     catalog::{
+        address_moves::AddressMove,
         event::{Settings, Start},
         owner::Owner,
     },
@@ -97,6 +98,23 @@ pub(crate) enum ShardRequest {
     Backlog { address: Address },
     /// One step of a backup.
     Export(ExportRequest),
+    /// A query about the move of an address. From data format 2 on.
+    Move { address: Address, of: AddressMove, query: MoveQuery },
+}
+
+/// What a shard is asked about a move. It responds as soon as it can.
+#[derive(Clone, Debug)]
+pub(crate) enum MoveQuery {
+    /// To both, before the move: the deduplication keys that it brings to the new shard.
+    KeyCount,
+    /// To the new shard: respond once it takes messages.
+    Open,
+    /// To the old shard: the next deduplication keys.
+    Keys { from_offset: u64 },
+    /// To the old shard: let a group read below this position, and respond once it is through.
+    Through { group: GroupName, revision: u64, until: u64 },
+    /// To the old shard: respond once it has no message and no dead letter.
+    Empty,
 }
 
 impl ShardRequest {
@@ -129,6 +147,17 @@ variants! { ShardRequest {
     34 => Backlog { address };
     38 => DeadLetters(request);
     39 => Export(request);
+    40 => Move { address, of, query };
+} }
+
+record! { AddressMove { version, from, to } }
+
+variants! { MoveQuery {
+    0 => KeyCount;
+    1 => Open;
+    2 => Keys { from_offset };
+    3 => Through { group, revision, until };
+    4 => Empty;
 } }
 
 variants! { Start {
@@ -281,6 +310,11 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
             ],
         },
         ShardRequest::Mark,
+        ShardRequest::Move {
+            address: a.clone(),
+            of: AddressMove { version: 1, from: ShardId(2), to: ShardId(3) },
+            query: MoveQuery::Through { group: group.clone(), revision: 4, until: 5 },
+        },
         ShardRequest::Inspect { address: a.clone(), start: None },
         ShardRequest::Backlog { address: a.clone() },
         ShardRequest::DeadLetters(DeadLetterRequest::Purge {

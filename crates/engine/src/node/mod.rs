@@ -289,10 +289,7 @@ impl Node {
             Action::Respond { number, from, response } => {
                 self.forwarding.responded(cx, number, from, response)
             }
-            Action::Complete(Completed { purpose: Purpose::Operation(id), response, .. }) => {
-                self.operations.responded(cx, id, response);
-            }
-            Action::Complete(completed) => self.clients.completed(cx, completed),
+            Action::Complete(completed) => self.complete(completed),
             Action::CancelJoins { subscriber } => {
                 self.forwarding.cancel_joins(cx, subscriber);
             }
@@ -340,6 +337,18 @@ impl Node {
                 self.history.save_overrides(versions);
                 self.follow_settings();
             }
+        }
+    }
+
+    /// Gives a response to the component that has asked.
+    fn complete(&mut self, completed: Completed) {
+        let cx = &mut self.context;
+        match completed.purpose {
+            Purpose::Operation(id) => self.operations.responded(cx, id, completed.response),
+            Purpose::Move(task, to) => {
+                self.leader.move_responded(cx, *task, to, completed.response)
+            }
+            _ => self.clients.completed(cx, completed),
         }
     }
 
@@ -663,6 +672,7 @@ impl Node {
         self.context.shards.mark_due(self.context.now.monotonic);
         self.tick(out);
         self.flush_shards(out);
+        self.leader.note_moves(&self.context);
         self.announce();
         self.write(out);
         self.observe(out);
@@ -737,6 +747,7 @@ impl Node {
         self.rebalance();
         let cx = &mut self.context;
         self.leader.sweep_removed(cx);
+        self.leader.follow_moves(cx);
         if self.operations.is_consumer_report_due(cx) {
             let used = self.clients.expiring_groups(cx);
             self.operations.report_consumers(cx, used);

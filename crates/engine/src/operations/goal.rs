@@ -17,12 +17,18 @@ use swarmmq_protocol::{
 
 use super::{NO_CHANGES, group::GroupGoal, requests::inspected};
 use crate::{
-    catalog::event::{CatalogEvent, Settings, Start},
+    catalog::{
+        address_moves::AddressMove,
+        event::{CatalogEvent, Settings, Start},
+    },
     context::{Context, loads::BUSY_COST},
-    messages::request::ShardRequest,
+    messages::request::{MoveQuery, ShardRequest},
     queues::event::Event,
     replica::set::ShardIndex,
 };
+
+const NOT_TOTAL: &str = "only an address of order total can move: the others use several shards already\nnext: see `swarmmq placement ls` for their load";
+const STILL_MOVING: &str = "the address still has messages or dead letters in the shard that it has left last\nnext: try again when `swarmmq address info` shows one shard: after all groups have read them, their min-age has passed, and its dead letters are redriven or purged";
 
 /// Difference in the load of shards that matters for a new address.
 const NOTICEABLE_COST: u64 = BUSY_COST / 4;
@@ -48,6 +54,11 @@ pub(super) enum Goal {
     Change {
         address: Address,
         settings: Settings,
+    },
+    /// Give an address another shard, and wait until that one takes messages.
+    Move {
+        address: Address,
+        to: ShardId,
     },
     /// Commit one event in the cluster shard: settings, nodes, principals or producers.
     Catalog(CatalogEvent),
@@ -79,7 +90,9 @@ pub(super) enum Phase {
     Begun,
     /// The catalog has the change. These shards need it, too.
     InCatalog(Vec<ShardIndex>),
-    /// The shard has committed an entry since the operation began.
+    /// These shards have the change. With `true`, this node has caught up with the catalog since.
+    InShards(Vec<ShardIndex>, bool),
+    /// The shards have responded since the operation began.
     Confirmed,
     /// The last requests were sent.
     Sent,
@@ -154,6 +167,19 @@ impl Goal {
         )
     }
 
+    /// The address of a change that has to reach all its shards.
+    fn changed_address(&self) -> Option<&Address> {
+        match self {
+            Self::Change { address, .. }
+            | Self::Move { address, .. }
+            | Self::Remove { address }
+            | Self::Purge { address }
+            | Self::Seek { address, .. }
+            | Self::RemoveGroup { address, .. } => Some(address),
+            _ => None,
+        }
+    }
+
     /// Finds out what is missing.
     ///
     /// * `is_fresh`: this node knows everything that the cluster shard had committed when the
@@ -161,6 +187,10 @@ impl Goal {
     pub(super) fn step(&mut self, cx: &Context, phase: &mut Phase, is_fresh: bool) -> Step {
         let catalog = &cx.shards.cluster_shard().state().catalog;
         match self {
+            _ if !is_fresh && self.changed_address().is_some_and(|it| may_move(cx, it)) => {
+                Step::Mark
+            }
+            Self::Move { address, to } => move_address(cx, address, *to, phase),
             Self::Resolve(frame) => resolve(cx, frame, is_fresh),
             Self::Create { address, order, settings } => match catalog.addresses.get(address) {
                 Some(entry) if entry.order != *order => order_conflict(),
@@ -184,6 +214,67 @@ impl Goal {
             Self::Seek { address, group, start } => seek(cx, address, group, *start, phase),
             Self::Remove { address } => remove(cx, address, phase),
             Self::RemoveGroup { address, group } => remove_group(cx, address, group, phase),
+        }
+    }
+}
+
+/// Whether `address` can have moved without this node knowing it.
+fn may_move(cx: &Context, address: &Address) -> bool {
+    let catalog = &cx.shards.cluster_shard().state().catalog;
+    catalog.addresses.get(&address.base()).is_some_and(|entry| entry.order == Order::Total)
+}
+
+/// Proposes `event` in all shards of `address`. If it can move, that happens in their order, and
+/// also in a shard that it gets meanwhile.
+fn in_all_shards(cx: &Context, address: &Address, event: &Event, phase: &mut Phase) -> Step {
+    let holding = cx.shards.holding(address);
+    let (mut done, is_fresh) = match std::mem::replace(phase, Phase::Sent) {
+        Phase::Sent => return Step::Done,
+        Phase::InShards(done, is_fresh) => (done, is_fresh),
+        _ if may_move(cx, address) => (Vec::new(), false),
+        _ => return Step::propose_in(holding, event),
+    };
+    match holding.into_iter().find(|shard| !done.contains(shard)) {
+        Some(next) => {
+            done.push(next);
+            *phase = Phase::InShards(done, false);
+            Step::propose_in(vec![next], event)
+        }
+        None if is_fresh => Step::Done,
+        None => {
+            *phase = Phase::InShards(done, true);
+            Step::Mark
+        }
+    }
+}
+
+fn move_address(cx: &Context, address: &Address, to: ShardId, phase: &mut Phase) -> Step {
+    let catalog = &cx.shards.cluster_shard().state().catalog;
+    let Some(entry) = catalog.addresses.get(address) else { return Step::no_such_address() };
+    let from = entry.shards.iter().next().filter(|_| entry.order == Order::Total);
+    let Some(from) = from else { return Step::Fail(Code::OrderConflict, NOT_TOTAL) };
+    let query = |shard, of, query| {
+        let shard = cx.shards.find(shard).expect("the catalog has it, or the request was checked");
+        (shard, ShardRequest::Move { address: address.clone(), of, query })
+    };
+    let latest = catalog.moves.get(address).filter(|latest| !latest.has_ended);
+    match (std::mem::replace(phase, Phase::Sent), latest) {
+        (Phase::Sent, _) => Step::Done,
+        (_, None) if from == to => Step::Done,
+        (_, Some(latest)) if from == to => Step::Send(vec![query(to, latest.of, MoveQuery::Open)]),
+        (_, Some(_)) => Step::Fail(Code::Exists, STILL_MOVING),
+        (Phase::Confirmed, None) => {
+            *phase = Phase::InCatalog(Vec::new());
+            let (address, after) = (address.clone(), catalog.version(address));
+            commit_in_catalog(cx, CatalogEvent::AddressMoved { address, after, to })
+        }
+        // It was moved, but another request has moved it on or created it anew.
+        (Phase::InCatalog(_), None) => Step::Done,
+        // Publishing stops until both shards have done their part, so both must serve now.
+        (_, None) => {
+            *phase = Phase::Confirmed;
+            let of = AddressMove { version: 0, from, to };
+            Step::Send([from, to].map(|shard| query(shard, of, MoveQuery::KeyCount)).into())
         }
     }
 }
@@ -228,7 +319,9 @@ fn resolve(cx: &Context, frame: &Resolve, is_fresh: bool) -> Step {
         return Step::Fail(Code::NoSuchAddress, "no such address, and therefore no dead letters");
     }
     match entry {
-        Some(entry) if entry.revision <= frame.outdated && !is_fresh => Step::Mark,
+        Some(_) if catalog.version(&frame.address.base()) <= frame.outdated && !is_fresh => {
+            Step::Mark
+        }
         Some(entry) if frame.order.is_some_and(|order| order != entry.order) => order_conflict(),
         Some(_) => Step::Done,
         None if !is_fresh => Step::Mark,
@@ -325,27 +418,23 @@ fn change(cx: &Context, address: &Address, settings: &Settings, phase: &mut Phas
     let (address, settings) = (address.clone(), settings.clone());
     match std::mem::replace(phase, Phase::Sent) {
         Phase::Begun => {
-            *phase = Phase::InCatalog(cx.shards.holding(&address));
+            *phase = Phase::InCatalog(Vec::new());
             commit_in_catalog(cx, CatalogEvent::AddressChanged { address, settings })
         }
-        Phase::InCatalog(shards) => {
-            Step::propose_in(shards, &Event::QueueChanged { address, settings })
-        }
-        Phase::Confirmed | Phase::Sent => Step::Done,
+        Phase::InCatalog(_) => Step::propose_in(
+            cx.shards.holding(&address),
+            &Event::QueueChanged { address, settings },
+        ),
+        _ => Step::Done,
     }
 }
 
 fn purge(cx: &Context, address: &Address, phase: &mut Phase) -> Step {
-    if !cx.shards.cluster_shard().state().catalog.addresses.contains_key(&address.base()) {
+    let addresses = &cx.shards.cluster_shard().state().catalog.addresses;
+    if *phase == Phase::Begun && !addresses.contains_key(&address.base()) {
         return Step::no_such_address();
     }
-    match std::mem::replace(phase, Phase::Sent) {
-        Phase::Sent => Step::Done,
-        _ => Step::propose_in(
-            cx.shards.holding(address),
-            &Event::QueuePurged { address: address.clone() },
-        ),
-    }
+    in_all_shards(cx, address, &Event::QueuePurged { address: address.clone() }, phase)
 }
 
 fn seek(
@@ -356,22 +445,18 @@ fn seek(
     phase: &mut Phase,
 ) -> Step {
     let addresses = &cx.shards.cluster_shard().state().catalog.addresses;
-    if !addresses.get(address).is_some_and(|entry| entry.groups.contains_key(group)) {
+    let exists = addresses.get(address).is_some_and(|entry| entry.groups.contains_key(group));
+    if *phase == Phase::Begun && !exists {
         return Step::no_such_group();
     }
-    match std::mem::replace(phase, Phase::Sent) {
-        Phase::Sent => Step::Done,
-        _ => {
-            let event =
-                Event::GroupRepositioned { address: address.clone(), group: group.clone(), start };
-            Step::propose_in(cx.shards.holding(address), &event)
-        }
-    }
+    let event = Event::GroupRepositioned { address: address.clone(), group: group.clone(), start };
+    in_all_shards(cx, address, &event, phase)
 }
 
 fn remove(cx: &Context, address: &Address, phase: &mut Phase) -> Step {
     let catalog = &cx.shards.cluster_shard().state().catalog;
-    if *phase == Phase::Begun && !catalog.addresses.contains_key(address) {
+    let is_purging = matches!(phase, Phase::InShards(..));
+    if is_purging || *phase == Phase::Begun && !catalog.addresses.contains_key(address) {
         // A dead-letter queue without groups has only messages.
         return purge(cx, address, phase);
     }
@@ -395,7 +480,7 @@ fn remove(cx: &Context, address: &Address, phase: &mut Phase) -> Step {
                 |shard: ShardIndex| removed.iter().map(move |event| (shard, event.clone()));
             Step::Propose(shards.into_iter().flat_map(events).collect())
         }
-        Phase::Confirmed | Phase::Sent => Step::Done,
+        _ => Step::Done,
     }
 }
 
@@ -416,6 +501,6 @@ fn remove_group(cx: &Context, address: &Address, group: &GroupName, phase: &mut 
             let (address, group) = names();
             Step::propose_in(shards, &Event::GroupRemoved { address, group, revision })
         }
-        Phase::Confirmed | Phase::Sent => Step::Done,
+        _ => Step::Done,
     }
 }

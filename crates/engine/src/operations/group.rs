@@ -144,7 +144,7 @@ impl GroupGoal {
             let request = ShardRequest::Prepare {
                 address: address.clone(),
                 order: entry.order,
-                shards: of.shards,
+                shards: catalog.shards_of_new_queue(&address.base()),
                 settings: entry.settings.clone(),
                 revision: of.revision,
                 group: name.clone(),

@@ -21,7 +21,7 @@ use swarmmq_admin::{
 use swarmmq_protocol::{
     error::{Code, Outcome as MessageOutcome},
     frame::{Resolved, Response as Reply},
-    id::ProducerEpoch,
+    id::{Address, ProducerEpoch},
     mac,
     time::Instant,
 };
@@ -55,6 +55,8 @@ use crate::{
 };
 
 const NO_MEMORY: &str = "a node has no memory for another group (memory_full)\nnext: let consumers catch up, remove groups that are not needed, or give the node more memory and raise `limits.memory_mib` if it is set";
+const NO_SPACE_FOR_KEYS: &str = "that shard has no space for the deduplication keys of the address\nnext: choose another shard, or raise the setting dedup.max_keys";
+const MOVE_PENDING: &str = "the move is decided and continues by itself, but the new shard takes no messages yet\nnext: `swarmmq address info` shows the two shards, and `swarmmq status` whether both serve";
 const NO_CHANGES: &str = "this node accepts no changes at the moment";
 
 /// A running operation.
@@ -338,12 +340,21 @@ impl Operation {
         if std::mem::take(&mut self.awaits_cluster) && !leads {
             return Step::Mark;
         }
+        if matches!(self.goal, Goal::Move { .. }) && !self.has_space_for_keys(cx) {
+            return Step::Fail(Code::DedupFull, NO_SPACE_FOR_KEYS);
+        }
         let is_fresh = leads || self.fresh;
         match self.goal.step(cx, &mut self.phase, is_fresh) {
             // The cluster shard may know what this node does not know yet.
             Step::Fail(..) if !is_fresh => Step::Mark,
             step => step,
         }
+    }
+
+    /// Whether one shard can hold the deduplication keys that the shards of a move have counted.
+    fn has_space_for_keys(&mut self, cx: &Context) -> bool {
+        let keys: u64 = self.views.drain(..).filter_map(|view| decode::<u64>(view).ok()).sum();
+        keys <= cx.shards.cluster_shard().state().catalog.dedup_keys_max().into()
     }
 
     /// Whether the nodes have memory for the group that `events` create, if they do.
@@ -394,13 +405,19 @@ impl Operation {
         let is_group_refused = self.awaits_cluster
             && matches!(self.goal, Goal::Subscribe { .. } | Goal::CreateGroup(_));
         // Some shards have committed the change, so the outcome is neither ok nor failed.
-        let (outcome, message) = if self.committed && !is_group_refused {
-            (MessageOutcome::Unknown, "a shard refused the change, others have applied it".into())
-        } else {
-            // Clients explain the other codes.
-            let full = self.table(cx).filter(|_| code == Code::Limit);
-            (outcome, full.map(Table::refusal).unwrap_or_default())
-        };
+        let (outcome, message) =
+            if matches!((&self.goal, &self.phase), (Goal::Move { .. }, Phase::Sent)) {
+                (MessageOutcome::Unknown, MOVE_PENDING.into())
+            } else if self.committed && !is_group_refused {
+                (
+                    MessageOutcome::Unknown,
+                    "a shard refused the change, others have applied it".into(),
+                )
+            } else {
+                // Clients explain the other codes.
+                let full = self.table(cx).filter(|_| code == Code::Limit);
+                (outcome, full.map(Table::refusal).unwrap_or_default())
+            };
         // Refusals by the system itself are not recorded in the audit log.
         if self.change.is_some() || matches!(code, Code::Quota | Code::NotAllowed) {
             let (verb, address) = self.change.unwrap_or(("use", "*".to_owned()));
@@ -425,7 +442,7 @@ impl Operation {
     fn finish(mut self, cx: &mut Context) {
         let existed = match &self.goal {
             Goal::CreateGroup(group) => !group.is_new(),
-            Goal::Create { .. } => !self.committed,
+            Goal::Create { .. } | Goal::Move { .. } => !self.committed,
             _ => false,
         };
         if let Some((verb, address)) = self.change.take().filter(|_| !existed) {
@@ -437,12 +454,7 @@ impl Operation {
                 return cx.actions.push(Action::OpenSubscription { client, frame, prepared });
             }
             Goal::Resolve(frame) => {
-                let entry =
-                    &cx.shards.cluster_shard().state().catalog.addresses[&frame.address.base()];
-                let (version, closed) = (entry.revision, Default::default());
-                let resolved =
-                    Resolved { order: entry.order, version, shards: entry.shards, closed };
-                return cx.actions.respond(&self.client, &resolved);
+                return cx.actions.respond(&self.client, &resolved(cx, &frame.address.base()));
             }
             Goal::Inspect(request) => match addresses::combine(cx, &request, self.views) {
                 Ok(response) => cx.shards.visible(&self.client.identity, response),
@@ -466,7 +478,11 @@ impl Operation {
             Goal::Catalog(CatalogEvent::Access(
                 AccessEvent::Added { .. } | AccessEvent::Rotated { .. },
             )) => AdminResponse::Generation(self.count),
-            Goal::CreateGroup(_) | Goal::Create { .. } | Goal::Change { .. } | Goal::Catalog(_) => {
+            Goal::CreateGroup(_)
+            | Goal::Create { .. }
+            | Goal::Change { .. }
+            | Goal::Move { .. }
+            | Goal::Catalog(_) => {
                 return cx.actions.respond(&self.client, &Reply::ok());
             }
             _ if self.is_count_partial => return cx.actions.respond(&self.client, &Reply::ok()),
@@ -478,4 +494,12 @@ impl Operation {
         };
         cx.actions.respond(&self.client, &AdminReply(response));
     }
+}
+
+/// Where clients find an existing address.
+fn resolved(cx: &Context, address: &Address) -> Resolved {
+    let catalog = &cx.shards.cluster_shard().state().catalog;
+    let (entry, closed) = (&catalog.addresses[address], catalog.closed_shard(address));
+    let (version, closed) = (catalog.version(address), closed.into_iter().collect());
+    Resolved { order: entry.order, version, shards: entry.shards, closed }
 }

@@ -95,6 +95,7 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
         AdminRequest::Pin { shard, node } => {
             Goal::Catalog(CatalogEvent::Moved(pin(cx, shard, node)?))
         }
+        AdminRequest::AddressMove { address, to } => move_goal(cx, address, to)?,
         AdminRequest::ClockAccept => {
             Goal::Catalog(CatalogEvent::ClockAccepted { wall: cx.wall_clocks })
         }
@@ -142,9 +143,7 @@ fn pin(cx: &Context, shard: ShardId, node: Option<NodeId>) -> Result<Move, (Code
     let mut holders: Vec<NodeId> =
         members.placement(shard).voters.into_iter().map(node_of).collect();
     let Some(from) = holders.first().copied().filter(|_| cx.shards.find_data(shard).is_ok()) else {
-        let last = cx.shards.data().len() - 1;
-        let why = format!("the cluster has the shards 0 to {last}\nnext: choose one of these");
-        return Err((Code::UnknownShard, why));
+        return Err(unknown_shard(cx));
     };
     let (to, goal) = node.map_or((from, placement::Goal::Unpin), |to| (to, placement::Goal::Pin));
     if !holders.contains(&to) {
@@ -158,11 +157,28 @@ fn pin(cx: &Context, shard: ShardId, node: Option<NodeId>) -> Result<Move, (Code
     Ok(Move { shard, from, to, goal, copies: false, why: goal.meaning().to_owned() })
 }
 
+fn unknown_shard(cx: &Context) -> (Code, String) {
+    let last = cx.shards.data().len() - 1;
+    (
+        Code::UnknownShard,
+        format!("the cluster has the shards 0 to {last}\nnext: choose one of these"),
+    )
+}
+
+fn move_goal(cx: &Context, address: Address, to: ShardId) -> Result<Goal, (Code, String)> {
+    check_placement_format(cx)?;
+    if address.is_dead_letter() {
+        let why = "dead letters stay in the shard of their message\nnext: move the address itself";
+        return Err((Code::NoSuchAddress, why.to_owned()));
+    }
+    cx.shards.find_data(to).map(|_| Goal::Move { address, to }).map_err(|_| unknown_shard(cx))
+}
+
 fn check_placement_format(cx: &Context) -> Result<(), (Code, String)> {
     if cx.shards.cluster_shard().state().catalog.members.format >= format::V2 {
         return Ok(());
     }
-    let why = "the cluster still writes the data format of release 0.1, without zones, pins or five replicas\n\
+    let why = "the cluster still writes the data format of release 0.1, without zones, pins, moves or five replicas\n\
                next: `swarmmq upgrade finalize`, once no node has to go back";
     Err((Code::Version, why.to_owned()))
 }
@@ -333,6 +349,9 @@ pub(super) fn change_of(request: &AdminRequest) -> Option<(&'static str, String)
         AdminRequest::Pin { shard, node: None } => ("placement unpin", shard.0.to_string()),
         AdminRequest::Pin { shard, node: Some(node) } => {
             ("placement pin", format!("{} {}", shard.0, node.0))
+        }
+        AdminRequest::AddressMove { address, to } => {
+            ("address move", format!("{address} {}", to.0))
         }
         AdminRequest::ClockAccept => ("clock accept", "*".to_owned()),
         AdminRequest::Restored { address, backup, time, count } => {

@@ -8,7 +8,7 @@
 //! offset, unless it was redriven: then it is at the tail, or after a seek at its first offset.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
 };
 
@@ -112,6 +112,17 @@ pub struct Attempts {
     pub replayed_highest: u32,
 }
 
+/// A place in the order of a group at which it waits for the other shard of a moved address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Barrier {
+    /// No other barrier of this shard has ever had it.
+    pub number: u64,
+    /// No message from this position on is leased.
+    pub position: u64,
+    /// In the new shard: what lies below this position in the old one comes first.
+    pub until: u64,
+}
+
 /// Indexes over the wanted messages of a group. They follow from the rest, and are not stored.
 #[derive(Clone, Debug, Default, Eq)]
 pub struct Schedule {
@@ -166,6 +177,8 @@ pub struct Group {
     pub attempts: Attempts,
     /// Number of messages dead-lettered so far.
     pub dead_lettered: u64,
+    /// Its barriers, by position. Only queues of moved addresses have any.
+    pub barriers: VecDeque<Barrier>,
     /// Indexes over all of the above.
     pub schedule: Schedule,
 }
@@ -201,12 +214,27 @@ impl Group {
     /// Number of entries in its maps and indexes, which its memory depends on.
     pub(super) fn entry_count(&self) -> usize {
         let Schedule { ready, keyed, .. } = &self.schedule;
-        self.settled.len() + self.leases.len() + 2 * self.retries.len() + ready.len() + keyed.len()
+        self.settled.len()
+            + self.leases.len()
+            + 2 * self.retries.len()
+            + ready.len()
+            + keyed.len()
+            + self.barriers.len()
     }
 
     /// Place of the wanted message at `offset` in the order of the group.
     pub(crate) fn position(&self, offset: u64) -> u64 {
         self.retries.get(&offset).map_or(offset, |retry| retry.position)
+    }
+
+    /// The first position that a barrier holds back.
+    pub(crate) fn bound(&self) -> u64 {
+        self.barriers.front().map_or(u64::MAX, |barrier| barrier.position)
+    }
+
+    /// The position after the last redriven message that a barrier holds back, if there is one.
+    pub(crate) fn held_back_until(&self) -> Option<u64> {
+        self.schedule.ready.range(self.bound()..).next_back().map(|last| last + 1)
     }
 
     fn offset_at(&self, position: u64) -> u64 {
@@ -246,10 +274,12 @@ impl Group {
         messages: Messages<'a>,
         time: WallTime,
     ) -> impl Iterator<Item = u32> {
-        let listed = self.schedule.ready.iter().map(|position| self.offset_at(*position));
+        let bound = self.bound();
+        let listed = self.schedule.ready.range(..bound).map(|position| self.offset_at(*position));
         let due = self.schedule.paused.range(..=(time, u64::MAX)).map(|(_, offset)| *offset);
         let listed = listed.chain(due).map(move |offset| messages.0[&offset].length);
-        listed.chain(self.unlisted(messages).map(|(_, message)| message.length))
+        let unlisted = self.unlisted(messages).take_while(move |(offset, _)| *offset < bound);
+        listed.chain(unlisted.map(|(_, message)| message.length))
     }
 
     /// The first end of a pause after `time`.
@@ -342,8 +372,9 @@ impl Group {
         let mut leased = Vec::new();
         let mut cursor = self.schedule.cursor;
         {
-            let mut listed = self.schedule.ready.iter().copied().peekable();
-            let mut unlisted = self.unlisted(messages).peekable();
+            let bound = self.bound();
+            let mut listed = self.schedule.ready.range(..bound).copied().peekable();
+            let mut unlisted = self.unlisted(messages).take_while(|(at, _)| *at < bound).peekable();
             let mut bytes = 0_u32;
             while leased.len() < messages_max as usize {
                 let first_unlisted = unlisted.peek().map_or(u64::MAX, |(offset, _)| *offset);

@@ -295,19 +295,20 @@ impl Producers {
         Ok(())
     }
 
-    /// Records a message that [`Producers::classify`] has found to be new.
+    /// Records a message that [`Producers::classify`] has found to be new. `offset`: where it
+    /// or the message that it duplicates is stored, unless that is in another shard.
     pub(crate) fn take(
         &mut self,
         time: WallTime,
         producer: ProducerId,
         sequence: Sequence,
-        offset: Offset,
+        offset: impl Into<Option<Offset>>,
     ) {
         let known = self.known.get_mut(&producer).expect("checked new, so a session is open");
         debug_assert_eq!(sequence.0, known.last.0 + 1, "only the next sequence is new");
         known.last = sequence;
         known.see(producer, time, &mut self.expiries);
-        known.remember(sequence, offset);
+        offset.into().into_iter().for_each(|offset| known.remember(sequence, offset));
     }
 
     /// Closes `first..=last` without messages, so that copies of them count as seen.

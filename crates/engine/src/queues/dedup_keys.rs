@@ -84,6 +84,18 @@ impl DedupKeys {
         (time < table.taken[position].at.plus(table.window)).then_some(offset)
     }
 
+    /// The keys of `address` from this offset on, oldest first.
+    pub(crate) fn since(
+        &self,
+        address: &Address,
+        offset: Offset,
+    ) -> impl ExactSizeIterator<Item = &Taken> {
+        let taken = self.tables.get(address).map(|table| &table.taken);
+        taken
+            .map(|all| all.range(all.partition_point(|it| it.offset < offset)..))
+            .unwrap_or_default()
+    }
+
     /// Number of keys of one owner. `None`: of all.
     pub fn count(&self, owner: Option<Owner>) -> u64 {
         owner.map_or(self.total, |owner| self.counts.get(&owner).copied().unwrap_or(0))

@@ -26,10 +26,12 @@ use super::{
     clock::Doubt,
     consumer_group::Holder,
     dedup_keys::DedupLimit,
+    moves::MoveStep,
     receipts::{ReceiptUse, Take},
 };
 use crate::{
     catalog::{
+        address_moves::AddressMove,
         event::{CatalogEvent, Settings, Start, put_shards, read_address, read_group, read_shards},
         put_catalog, read_catalog,
     },
@@ -308,6 +310,15 @@ pub enum Event {
         /// Offsets in the dead-letter queue.
         offsets: Vec<Offset>,
     },
+    /// One step of the move of an address.
+    Moved {
+        /// The address.
+        address: Address,
+        /// The move.
+        of: AddressMove,
+        /// What this shard does.
+        step: MoveStep,
+    },
     /// Time passed: messages, producers or deduplication keys can be old enough to remove.
     Ticked,
     /// The cluster's time stepped, or its doubts changed. After a step back, the stamp of this
@@ -336,6 +347,7 @@ impl Event {
     pub(crate) fn format(&self) -> u8 {
         match self {
             Self::Catalog(event) => event.format(),
+            Self::Moved { .. } => swarmmq_admin::format::V2,
             Self::Opened { .. }
             | Self::Closed { .. }
             | Self::Skipped { .. }
@@ -388,6 +400,7 @@ impl Event {
             Self::ReceiptUsed { address, group, .. } => (61, Some(address), Some(group)),
             Self::Redriven { address, .. } => (38, Some(address), None),
             Self::DeadLettersPurged { address, .. } => (39, Some(address), None),
+            Self::Moved { address, .. } => (63, Some(address), None),
             Self::ClockSet { .. } => (45, None, None),
             Self::Catalog(_) => return None,
         })
@@ -468,6 +481,7 @@ impl Event {
                 put_offsets(out, offsets);
             }
             Self::DeadLettersPurged { offsets, .. } => put_offsets(out, offsets),
+            Self::Moved { of, step, .. } => step.put(*of, out),
             Self::QueuePurged { .. } | Self::Ticked => {}
             Self::Catalog(event) => put_catalog(out, event),
         }
@@ -544,6 +558,11 @@ impl Event {
             39 => Self::DeadLettersPurged {
                 address: read_address(reader)?,
                 offsets: read_offsets(reader)?,
+            },
+            63 => Self::Moved {
+                address: read_address(reader)?,
+                of: AddressMove::read(reader)?,
+                step: MoveStep::read(reader)?,
             },
             _ => Self::Catalog(read_catalog(kind, reader)?),
         })

@@ -10,6 +10,7 @@ pub mod dedup;
 pub mod dedup_keys;
 pub mod event;
 pub(crate) mod leases;
+pub mod moves;
 mod planted;
 pub mod queue;
 pub mod receipts;

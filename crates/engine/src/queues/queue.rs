@@ -17,9 +17,13 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 
-use super::consumer_group::{Group, Messages};
+use super::{
+    consumer_group::{Group, Messages},
+    moves::Stage,
+};
 use crate::{
     catalog::{
+        address_moves::AddressMove,
         event::{Settings, Start},
         owner::Owner,
     },
@@ -82,8 +86,10 @@ pub struct Queue {
     pub revision: u64,
     /// Order that the address promises.
     pub order: Order,
-    /// Shards of the address, this one among them.
+    /// Shards of the address, this one among them. None while a move keeps new messages out.
     pub shards: ShardSet,
+    /// The latest move of the address that this shard has taken part in.
+    pub moved: Option<(AddressMove, Stage)>,
     /// Settings of the address.
     pub settings: Settings,
     /// Messages by offset.
@@ -142,6 +148,7 @@ impl Queue {
             revision,
             order,
             shards,
+            moved: None,
             settings,
             messages: BTreeMap::new(),
             bytes: 0,

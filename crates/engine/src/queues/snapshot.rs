@@ -47,6 +47,8 @@ use crate::{
 
 /// Kind of the extension with zones and assignments, from data format 2 on.
 const PLACEMENT_EXTENSION: u8 = extension::REQUIRED;
+/// Kind of the extension with the moves of addresses, from data format 2 on.
+const MOVES_EXTENSION: u8 = extension::REQUIRED + 1;
 
 impl State {
     /// Encodes the state with payload positions, for [`State::read`] on this node.
@@ -93,12 +95,13 @@ impl State {
             queues.insert(queue.address.clone(), queue);
         }
         let dedup_keys = DedupKeys::read(&mut r)?;
-        if let [Some(placement)] = r.extensions([PLACEMENT_EXTENSION])? {
+        let [placement, moves] = r.extensions([PLACEMENT_EXTENSION, MOVES_EXTENSION])?;
+        if let Some(placement) = placement {
             catalog.members.read_placement(placement)?;
         }
         let live = live_segments(&queues);
         let renumbered = renumbered(&queues);
-        Ok(Self {
+        let mut state = Self {
             format,
             time,
             doubt,
@@ -116,7 +119,9 @@ impl State {
             renumbered,
             relocated: BTreeMap::new(),
             bugs,
-        })
+        };
+        moves.map_or(Ok(()), |moves| state.read_moves(moves))?;
+        Ok(state)
     }
 
     fn put(&self, places: bool) -> Vec<u8> {
@@ -136,6 +141,9 @@ impl State {
         self.dedup_keys.put(&mut out);
         if let Some(placement) = self.catalog.members.placement_to_bytes() {
             extension::put(&mut out, PLACEMENT_EXTENSION, &placement);
+        }
+        if let Some(moves) = self.moves_to_bytes() {
+            extension::put(&mut out, MOVES_EXTENSION, &moves);
         }
         out
     }
@@ -508,6 +516,6 @@ mod tests {
         let bytes = state.to_bytes();
         assert_eq!(State::read(&bytes, Bugs::NONE).unwrap().to_bytes(), bytes);
         let extended = |kind| State::read(&[&bytes[..], &[kind, 0, 0, 0, 0]].concat(), Bugs::NONE);
-        assert_eq!((extended(127), extended(128)), (Ok(state), Err(Malformed)));
+        assert_eq!((extended(127), extended(200)), (Ok(state), Err(Malformed)));
     }
 }

@@ -175,6 +175,7 @@ impl State {
             Event::DeadLettersPurged { address, offsets } => {
                 self.purge_dead_letters(address, offsets)
             }
+            Event::Moved { address, of, step } => self.step_move(address, *of, step),
             Event::Ticked => self.forget_old(),
             Event::ClockSet { step_ms, doubt } => self.set_clock(time, *step_ms, *doubt),
             Event::Catalog(event) => self.apply_to_catalog(event),
@@ -241,7 +242,10 @@ impl State {
             return Outcome::Refused(Code::NoSuchAddress);
         };
         let floor = queue.start_offset(start, next_offset);
-        queue.add_group(group, revision, floor);
+        if !queue.groups.contains_key(group) {
+            queue.add_group(group, revision, floor);
+            self.begin_with_old_shard(address, group);
+        }
         self.sweep(address);
         Outcome::Done
     }
@@ -363,7 +367,7 @@ impl State {
     ) -> Vec<PlacedRun> {
         let mut runs: Vec<PlacedRun> = Vec::new();
         let mut rest = messages;
-        let mut address: Option<Address> = None;
+        let mut address: Result<Address, Code> = Err(Code::NoSuchAddress);
         let same_key = self.bugs.has(Bug::LockAllKeysTogether).then_some(KeyHash([0; 16]));
         while !rest.is_empty() {
             let from = at + (messages.len() - rest.len()) as u32;
@@ -375,11 +379,9 @@ impl State {
             rest = after;
 
             let header = sealed.header();
-            let known = address.as_ref().is_some_and(|known| known.as_str() == header.address());
+            let known = address.as_ref().is_ok_and(|known| known.as_str() == header.address());
             if !known {
-                address = Address::parse(header.address())
-                    .ok()
-                    .filter(|found| self.queues.contains_key(found));
+                address = self.accepting(header.address());
             }
             let mut verdict =
                 self.producers.classify(header.producer(), header.epoch(), header.sequence());
@@ -396,8 +398,8 @@ impl State {
                     Placed::Refused(Code::NotOpen)
                 }
                 Verdict::New => match &address {
-                    None => Placed::Refused(Code::NoSuchAddress),
-                    Some(address) => {
+                    Err(code) => Placed::Refused(*code),
+                    Ok(address) => {
                         let message = Message {
                             place: Position { segment: body.segment, offset: body.offset + from },
                             length,
@@ -417,6 +419,16 @@ impl State {
         runs
     }
 
+    /// The address with this name, if its queue here takes messages.
+    fn accepting(&self, name: &str) -> Result<Address, Code> {
+        let address = Address::parse(name).map_err(|_| Code::NoSuchAddress)?;
+        match self.queues.get(&address) {
+            None => Err(Code::NoSuchAddress),
+            Some(queue) if queue.shards.is_empty() => Err(Code::Moved),
+            Some(_) => Ok(address),
+        }
+    }
+
     /// Gives a message the next offset, unless an earlier one has its deduplication key.
     fn place(
         &mut self,
@@ -432,8 +444,9 @@ impl State {
             Some(Ok(Some(first))) => {
                 // The sequence still counts as used: the next one is no gap, and copies get the
                 // same response.
+                let first = self.queues[address].own(first);
                 self.producers.take(self.time, producer, sequence, first);
-                return Placed::Seen(Some(first));
+                return Placed::Seen(first);
             }
             Some(Ok(None)) | None => {}
         }
@@ -603,6 +616,7 @@ impl State {
             group.reindex((&queue.messages, queue.order));
         }
         let lag = queue.lag(&queue.groups[name]);
+        self.begin_with_old_shard(address, name);
         self.sweep(address);
         Outcome::Count(lag)
     }

@@ -79,6 +79,8 @@ enum Item<'a> {
     Principal(&'a PrincipalName),
     Address(&'a Address),
     AddressSetting(&'a Address, usize),
+    /// The shard of an address of order `total`.
+    AddressShard(&'a Address),
     Group(&'a Address, &'a GroupName),
     /// The rule by which a group expires.
     Expiry(&'a Address, &'a GroupName),
@@ -121,8 +123,11 @@ impl<'a> OldValues<'a> {
                     new,
                     entry,
                 },
-                Item::AddressSetting(address, which) => Body::Setting {
-                    name: ADDRESS_SETTINGS[which].0.to_owned(),
+                Item::AddressSetting(address, _) | Item::AddressShard(address) => Body::Setting {
+                    name: match item {
+                        Item::AddressSetting(_, which) => ADDRESS_SETTINGS[which].0.to_owned(),
+                        _ => "shard".to_owned(),
+                    },
                     address: address.to_string(),
                     old,
                     new,
@@ -187,6 +192,7 @@ fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
         CatalogEvent::AddressChanged { address, .. } => {
             (0..ADDRESS_SETTINGS.len()).map(|which| Item::AddressSetting(address, which)).collect()
         }
+        CatalogEvent::AddressMoved { address, .. } => vec![Item::AddressShard(address)],
         CatalogEvent::GroupDefined { address, group, .. }
         | CatalogEvent::GroupDropped { address, group } => vec![Item::Group(address, group)],
         CatalogEvent::GroupExpired { address, group } => {
@@ -198,6 +204,7 @@ fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
         | CatalogEvent::ClockAccepted { .. }
         | CatalogEvent::BackupCompleted
         | CatalogEvent::AddressRestored
+        | CatalogEvent::AddressMoveEnded { .. }
         | CatalogEvent::ProducerEpochIssued { .. } => Vec::new(),
     }
 }
@@ -241,6 +248,9 @@ fn value(catalog: &Catalog, item: Item<'_>) -> Option<String> {
         }
         Item::AddressSetting(address, which) => {
             vec![ADDRESS_SETTINGS[which].1(&catalog.addresses.get(address)?.settings)]
+        }
+        Item::AddressShard(address) => {
+            catalog.addresses.get(address)?.shards.iter().map(|it| it.0.to_string()).collect()
         }
         Item::Expiry(address, group) => vec![match catalog.lifetime(address, group) {
             Lifetime::Permanent => return None,

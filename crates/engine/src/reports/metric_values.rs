@@ -387,6 +387,7 @@ mod tests {
         };
         let messages = offsets.map(|offset| (offset, message.clone())).collect();
         Queue {
+            moved: None,
             messages,
             ..Queue::new(
                 Address::parse("a").unwrap(),

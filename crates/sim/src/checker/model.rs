@@ -155,6 +155,7 @@ impl Observed {
                                 code,
                                 Code::NoSuchAddress | Code::AddressUnknown | Code::Moved
                             )
+                        || has(Verb::Move) && *code == Code::Moved
                         || has(Verb::TinyBacklog) && *code == Code::BacklogFull
                 }
             };
@@ -433,6 +434,18 @@ impl Observed {
         situations
     }
 
+    /// Whether a message was delivered after a producer had been told that its address has moved,
+    /// and a later one came from another shard.
+    fn has_delivery_after_move(&self) -> bool {
+        let moved = self.refusals.iter().filter(|(_, code)| *code == Code::Moved);
+        let Some(at) = moved.map(|(publish, _)| publish.completed).min() else { return false };
+        self.consumers.iter().any(|consumer| {
+            let shards = consumer.jobs.iter().filter(|job| job.begun > at);
+            let shards: BTreeSet<u32> = shards.map(|job| job.position.shard).collect();
+            consumer.behaviour.mix.has(Verb::Move) && shards.len() > 1
+        })
+    }
+
     /// The situations that need several verbs of operators or machines.
     fn rare_situations(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let done = |is: fn(&Record) -> bool| {
@@ -451,6 +464,7 @@ impl Observed {
                 "a pause began after a start with wrong clocks",
                 self.wrong_starts.iter().any(pauses_after),
             ),
+            ("a message of a moved address was delivered late", self.has_delivery_after_move()),
             ("a recovery was refused", self.mistakes.iter().any(|(_, has_plan)| !has_plan)),
             ("a seek to a time", done(|it| matches!(it.call, Call::Seek(_, Start::Between(..))))),
             ("a purge counted messages", done(|it| matches!(it.call, Call::Purge(Some(1..))))),

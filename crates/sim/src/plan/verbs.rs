@@ -8,6 +8,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use swarmmq_admin::format::Formats;
 use swarmmq_engine::node::bug::Bugs;
+use swarmmq_protocol::order::Order;
 
 use super::{Fault, Plan};
 use crate::{
@@ -87,6 +88,8 @@ pub enum Verb {
     AddShards,
     /// The operator pins shards to nodes, so that leaders move at any moment.
     Pin,
+    /// The operator moves addresses of order `total` to other shards.
+    Move,
 }
 
 impl Verb {
@@ -126,6 +129,7 @@ impl Verb {
         Self::Upgrade,
         Self::AddShards,
         Self::Pin,
+        Self::Move,
     ];
 }
 
@@ -196,7 +200,8 @@ impl Plan {
         let mut plan = Self::new(seed, bugs).with_hosts(if rng.chance(500) { 1 } else { 3 });
         let many = plan.hosts.len() > 1;
         let share = [200, 350, 600][rng.below(3) as usize];
-        let drawn = Verb::ALL.iter().filter(|verb| rng.chance(share) && allowed.contains(verb));
+        let all = Verb::ALL.iter().filter(|verb| **verb != Verb::Move);
+        let drawn = all.filter(|verb| rng.chance(share) && allowed.contains(verb));
         let mut verbs: BTreeSet<Verb> = drawn.copied().collect();
         // Most runs have few dead letters otherwise.
         let redrives = verbs.contains(&Verb::Redrive) || verbs.contains(&Verb::RedriveAtEnd);
@@ -249,16 +254,7 @@ impl Plan {
             verbs.remove(&Verb::SeekToTime);
         }
 
-        plan.addresses.rotate_left(rng.below(3) as usize);
-        plan.addresses.truncate(if rng.chance(250) { 2 } else { 1 });
-        for planned in &mut plan.addresses {
-            let settings = &mut planned.settings;
-            settings.lease = Some(Duration::from_millis(rng.between(1500, 3000)));
-            settings.attempts_max =
-                Some(if is_memory_tiny { 100 } else { rng.between(1, 4) as u32 });
-            settings.min_age = rng.chance(500).then_some(Duration::from_secs(24 * 3600));
-            settings.backlog_bytes_max = verbs.contains(&Verb::TinyBacklog).then_some(2000);
-        }
+        plan.draw_addresses(&verbs, is_memory_tiny, &mut rng);
         let mix = Mix {
             verbs,
             groups: rng.between(1, 3) as usize,
@@ -268,6 +264,34 @@ impl Plan {
             calm_from: tail.map(|tail| repair_at + tail + RECOVERY_TIME),
             load_until: repair_at + rng.between(500, 4000) * MILLISECOND,
         };
-        Self { mix: Some(mix), shards: rng.between(1, 3) as u32, datagram_loss_permille: 0, ..plan }
+        let shards = rng.between(1, 3) as u32;
+        let mut plan = Self { mix: Some(mix), shards, datagram_loss_permille: 0, ..plan };
+        if rng.chance(500) && allowed.contains(&Verb::Move) {
+            plan.allow_moves();
+        }
+        plan
+    }
+
+    /// Keeps one or two of the addresses, and draws their settings.
+    fn draw_addresses(&mut self, verbs: &BTreeSet<Verb>, is_memory_tiny: bool, rng: &mut Rng) {
+        self.addresses.rotate_left(rng.below(3) as usize);
+        self.addresses.truncate(if rng.chance(250) { 2 } else { 1 });
+        for planned in &mut self.addresses {
+            let settings = &mut planned.settings;
+            settings.lease = Some(Duration::from_millis(rng.between(1500, 3000)));
+            settings.attempts_max =
+                Some(if is_memory_tiny { 100 } else { rng.between(1, 4) as u32 });
+            settings.min_age = rng.chance(500).then_some(Duration::from_secs(24 * 3600));
+            settings.backlog_bytes_max = verbs.contains(&Verb::TinyBacklog).then_some(2000);
+        }
+    }
+
+    /// Switches [`Verb::Move`] on, if an address can move, and gives it shards to move to.
+    fn allow_moves(&mut self) {
+        let mix = self.mix.as_mut().expect("the run has verbs");
+        if self.addresses.iter().any(|planned| planned.order == Order::Total) {
+            mix.verbs.insert(Verb::Move);
+            self.shards += 1;
+        }
     }
 }

@@ -347,6 +347,8 @@ pub fn plan_for_bug(bug: Bug, seed: u64) -> Plan {
         | Bug::RepeatedPullTakesMore
         | Bug::AcceptOldReceipts
         | Bug::WriteNewestFormat
+        | Bug::ReadNewShardFirst
+        | Bug::LeaveKeysBehind
         | Bug::ShortenPausesAtStep => Plan::with_verbs(seed, Bugs::NONE, Verb::ALL),
         Bug::AnnounceUnrecordedEvent | Bug::OnlyPushEvents => {
             among(3, seed, &[(Fault::Crash, 9 * SECOND)])

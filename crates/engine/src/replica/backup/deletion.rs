@@ -72,7 +72,7 @@ impl Deletion<'_> {
         let mut named = Queue::new(address.clone(), (*order, *shards), settings.clone(), *revision);
         let letters = offsets.iter().filter_map(|at| queue.messages.get_key_value(&at.0));
         named.messages = letters.map(|(offset, letter)| (*offset, letter.clone())).collect();
-        named.groups = groups.clone();
+        (named.groups, named.moved) = (groups.clone(), queue.moved);
         Some((cause, named))
     }
 

@@ -105,7 +105,10 @@ fn as_of(
 /// Creates the queue and the groups of `later` that `state` lacks. They have settled nothing.
 fn add_groups(state: &mut State, later: &Queue) {
     let Queue { address, order, shards, settings, revision, .. } = later;
-    let empty = || Queue::new(address.clone(), (*order, *shards), settings.clone(), *revision);
+    let empty = || Queue {
+        moved: later.moved,
+        ..Queue::new(address.clone(), (*order, *shards), settings.clone(), *revision)
+    };
     let queue = state.queues.entry(address.clone()).or_insert_with(empty);
     let is_same = queue.revision == *revision;
     for (name, group) in later.groups.iter().filter(|_| is_same) {

@@ -44,14 +44,16 @@ pub fn prepare_cluster<'a>(
     // The time in the backup does not count as idle.
     catalog.expiring.values_mut().for_each(|expiry| expiry.usage = Usage::Unused(now));
     let known = catalog.revision;
+    // The old shard may have been copied before it was empty.
+    catalog.moves.values_mut().for_each(|latest| latest.has_ended = false);
     for shard in shards {
         catalog.revision = catalog.revision.max(shard.state.removed_revision);
         shard.state.queues.values().for_each(|queue| define(catalog, known, queue));
     }
 }
 
-/// Defines the address and groups of `queue` if they are newer than revision `known`. Leaders would
-/// otherwise delete them as removed.
+/// Defines the address, move and groups of `queue` if they are newer than revision `known`. Leaders
+/// would otherwise delete them as removed.
 fn define(catalog: &mut Catalog, known: u64, queue: &Queue) {
     let Queue { revision, order, shards, .. } = *queue;
     let entry = || Entry {
@@ -65,7 +67,14 @@ fn define(catalog: &mut Catalog, known: u64, queue: &Queue) {
     if revision > known
         && catalog.addresses.get(&base).is_none_or(|entry| entry.revision < revision)
     {
-        catalog.addresses.insert(base, entry());
+        catalog.moves.remove(&base);
+        catalog.addresses.insert(base.clone(), entry());
+    }
+    let is_current = catalog.addresses.get(&base).is_some_and(|entry| entry.revision == revision);
+    if let Some((of, _)) = queue.moved.filter(|_| is_current)
+        && of.version > catalog.version(&base)
+    {
+        catalog.begin_move(&base, of);
     }
     catalog.revision = catalog.revision.max(revision);
     for (name, group) in queue.groups.iter().filter(|(_, group)| group.revision > known) {

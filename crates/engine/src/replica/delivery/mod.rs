@@ -687,6 +687,7 @@ impl Delivery {
                 // A dead letter that has left can have been the first of its key.
                 address.dead_letter().iter().for_each(|dead| self.activate(dead));
             }
+            (Event::Moved { address, .. }, _) => self.activate(address),
             (Event::ClockSet { .. }, _) => {
                 let addresses: Vec<Address> = self.runs.0.keys().cloned().collect();
                 addresses.iter().for_each(|address| self.activate(address));

@@ -75,6 +75,7 @@ enum Task {
     PlanRecovery(NodeId),
     Set(Setting),
     Pin(ShardId, Option<NodeId>),
+    Move(ShardId),
 }
 
 impl Task {
@@ -187,7 +188,8 @@ impl Administrator {
         let start = self.draw_start();
         let moment = time_of(now).saturating_sub(Duration::from_millis(self.rng.below(3000)));
         let has = |verb| self.mix.has(verb);
-        let task = match self.rng.below(20) {
+        let task = match self.rng.below(if has(Verb::Move) { 25 } else { 20 }) {
+            20.. => Task::Move(shard),
             0..5 if has(Verb::Redrive) => Task::Select(shard, Verb::Redrive),
             5..7 if has(Verb::PurgeDeadLetters) => Task::Select(shard, Verb::PurgeDeadLetters),
             7..10 if has(Verb::Seek) => Task::Seek(name, start),
@@ -342,7 +344,7 @@ impl Administrator {
             (Task::Set(Setting::Shards(count)), _) if outcome == Outcome::Done => {
                 self.shards = count
             }
-            (Task::Set(_) | Task::Pin(..), _) => {}
+            (Task::Set(_) | Task::Pin(..) | Task::Move(_), _) => {}
         }
     }
 
@@ -395,6 +397,7 @@ fn request(planned: &PlannedAddress, task: &Task) -> AdminRequest {
             AdminRequest::SettingSet { name: setting.name().to_owned(), value: setting.value() }
         }
         Task::Pin(shard, node) => AdminRequest::Pin { shard, node },
+        Task::Move(to) => AdminRequest::AddressMove { address, to },
         Task::Purge => AdminRequest::AddressPurge { address, dry_run },
         Task::RemoveAddress => AdminRequest::AddressRemove { address, dry_run },
         Task::Select(shard, _) | Task::Audit(shard, _) => {
