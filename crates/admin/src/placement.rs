@@ -85,11 +85,37 @@ pub struct PlacementReport {
     pub shards: Vec<ShardPlacement>,
     /// What the planner does next, in this order, if nothing changes.
     pub moves: Vec<Move>,
+    /// What the planner proposes, and leaves to the operator.
+    pub address_moves: Vec<AddressProposal>,
     /// Why the planner does nothing, or less than usual, for people. Empty: nothing holds it back.
     pub held_back: String,
 }
 
-values! { PlacementReport { seen_by, nodes, shards, moves, held_back } }
+values! { PlacementReport { seen_by, nodes, shards, moves, address_moves, held_back } }
+
+impl PlacementReport {
+    /// The shard with a leader and the least load, other than those in `except`. Among equally
+    /// quiet ones, that whose leader has the least.
+    pub fn quietest_shard(&self, except: &[ShardId]) -> Option<&ShardPlacement> {
+        let load_of = |id| self.nodes.iter().find(|node| Some(node.id) == id).map(|it| it.load);
+        let others = self.shards.iter().filter(|shard| !except.contains(&shard.id));
+        let led = others.filter_map(|shard| Some((shard, load_of(shard.leader)?)));
+        led.min_by_key(|(shard, node)| (shard.load.cost(), node.cost())).map(|(shard, _)| shard)
+    }
+}
+
+/// A busy address of order `total` that shares its shard with a busier one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AddressProposal {
+    /// Its name.
+    pub address: String,
+    /// Its shard.
+    pub from: ShardId,
+    /// A quiet shard.
+    pub to: ShardId,
+}
+
+values! { AddressProposal { address, from, to } }
 
 /// One member.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! `address`: creates, lists, changes, purges and removes addresses.
+//! `address`: creates, lists, changes, moves, purges and removes addresses.
 
 use std::time::Duration;
 
@@ -11,10 +11,15 @@ use swarmmq_admin::{
     response::AdminResponse,
 };
 use swarmmq_client::SwarmMq;
-use swarmmq_protocol::{error::Code, id::Address, limits::LEASE_TOTAL_LIMIT, order::Order};
+use swarmmq_protocol::{
+    error::Code,
+    id::{Address, ShardId},
+    limits::LEASE_TOTAL_LIMIT,
+    order::Order,
+};
 
 use crate::support::{
-    addresses::{Removal, address, messages, remove, sendable, stored, whole_info},
+    addresses::{Removal, address, info, messages, remove, sendable, stored, whole_info},
     consent::{Consent, Discard},
     discover::{CONNECT_TIME_MAX, Target},
     groups::{Group, group_table},
@@ -59,6 +64,17 @@ pub(crate) enum AddressCommand {
         settings: SettingArgs,
         #[command(flatten)]
         discard: Discard,
+    },
+    /// Let an address of order total continue in another shard, to part it from a busy one
+    ///
+    /// Its stored messages stay where they are, and every group gets them first. Producers pause
+    /// while its deduplication keys are copied.
+    Move {
+        /// Name of the address
+        address: String,
+        /// Number of the new shard [default: the one with the least load]
+        #[arg(long, value_name = "SHARD")]
+        to: Option<u32>,
     },
     /// Delete an address with its messages, groups and dead letters
     Rm {
@@ -172,9 +188,7 @@ async fn check_settings(client: &SwarmMq, address: &Address, wanted: &Settings) 
     if *wanted == Settings::default() {
         return Ok(());
     }
-    let response = client.admin(AdminRequest::AddressInfo { address: address.clone() }).await?;
-    let Some(AdminResponse::Address(info)) = response else { return Err(unexpected()) };
-    let has = &info.settings;
+    let has = info(client, address).await?.settings;
     let differs = wanted.min_age.is_some() && wanted.min_age != has.min_age
         || wanted.attempts_max.is_some() && wanted.attempts_max != has.attempts_max
         || wanted.dedup_window.is_some() && wanted.dedup_window != has.dedup_window
@@ -280,6 +294,12 @@ fn show(info: &AddressInfo) {
         })
         .collect();
     table(&["SHARD", "LEADER", "MESSAGES", "BYTES"], &rows);
+    if let (Order::Total, [old, new]) = (info.order, &info.shards[..]) {
+        print_line(format!(
+            "it has moved to shard {}; shard {} keeps its earlier messages and their dead letters",
+            new.id.0, old.id.0
+        ));
+    }
     if !info.groups.is_empty() {
         group_table(&info.groups);
     }
@@ -340,6 +360,45 @@ fn show_sizes(sizes: Vec<Size>, as_json: bool) {
     table(&["ADDRESS", "MESSAGES", "BYTES", "LARGEST LAG"], &rows);
 }
 
+/// Moves `address` to the shard `to`, or to the quietest other one.
+async fn move_to(
+    client: &SwarmMq,
+    address: &Address,
+    to: Option<ShardId>,
+    as_json: bool,
+) -> Outcomes<()> {
+    let shards = info(client, address).await?.shards;
+    let holding: Vec<ShardId> = shards.iter().map(|shard| shard.id).collect();
+    let to = match to {
+        Some(to) => to,
+        None => {
+            let response = client.admin(AdminRequest::Placement).await?;
+            let Some(AdminResponse::Placement(report)) = response else { return Err(unexpected()) };
+            // Where it has several shards, the cluster says why it cannot move.
+            let except = &holding[holding.len().saturating_sub(1)..];
+            let hint =
+                "add shards with `swarmmq settings set cluster.shards=N`, or see `swarmmq status`";
+            let none = || Failure::new(1, "unknown_shard", "no other shard has a leader", hint);
+            report.quietest_shard(except).ok_or_else(none)?.id
+        }
+    };
+    client.admin(AdminRequest::AddressMove { address: address.clone(), to }).await?;
+    let from = holding.into_iter().find(|shard| *shard != to);
+    match from {
+        _ if as_json => {
+            print(
+                &json!({"address": address.as_str(), "shard": to.0, "from": from.map(|it| it.0)}),
+            );
+        }
+        Some(from) => print_line(format!(
+            "{address} continues in shard {}; its groups first get what is left in shard {}",
+            to.0, from.0
+        )),
+        None => print_line(format!("{address} is in shard {} already", to.0)),
+    }
+    Ok(())
+}
+
 async fn create(
     client: &SwarmMq,
     address: &Address,
@@ -395,6 +454,7 @@ pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool
         AddressCommand::Create { address: name, .. } => Some(sendable(name)?),
         AddressCommand::Info { address: name }
         | AddressCommand::Set { address: name, .. }
+        | AddressCommand::Move { address: name, .. }
         | AddressCommand::Rm { address: name, .. }
         | AddressCommand::Purge { address: name, .. } => Some(address(name)?),
     };
@@ -412,13 +472,11 @@ pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool
             create(&client, &address, *order, settings.settings(), as_json).await?;
         }
         (AddressCommand::Info { .. }, Some(address)) => {
-            let response = client.admin(AdminRequest::AddressInfo { address }).await?;
-            let Some(AdminResponse::Address(info)) = response else { return Err(unexpected()) };
-            if as_json {
-                print(&Info::from(&info));
-            } else {
-                show(&info);
-            }
+            let info = info(&client, &address).await?;
+            if as_json { print(&Info::from(&info)) } else { show(&info) }
+        }
+        (AddressCommand::Move { to, .. }, Some(address)) => {
+            move_to(&client, &address, to.map(ShardId), as_json).await?;
         }
         (AddressCommand::Set { settings, discard, .. }, Some(address)) => {
             let settings = settings.settings();

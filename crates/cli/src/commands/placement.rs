@@ -5,7 +5,7 @@ use serde_json::json;
 use swarmmq_admin::{
     group::{grouped, size},
     history::value::{Value, json_object},
-    placement::{Goal, Load, NodePlacement, PlacementReport, ShardPlacement},
+    placement::{AddressProposal, Goal, Load, NodePlacement, PlacementReport, ShardPlacement},
 };
 use swarmmq_client::{AdminRequest, AdminResponse, SwarmMq};
 use swarmmq_protocol::id::{NodeId, ShardId};
@@ -79,15 +79,25 @@ async fn pin(client: &SwarmMq, shard: u32, node: Option<u16>, as_json: bool) -> 
 }
 
 fn plan(report: &PlacementReport, as_json: bool) {
-    let PlacementReport { seen_by, moves, held_back, .. } = report;
+    let PlacementReport { seen_by, moves, address_moves, held_back, .. } = report;
     if as_json {
-        let fields =
-            [("seen_by", seen_by.json()), ("moves", moves.json()), ("held_back", held_back.json())];
+        let fields = [
+            ("seen_by", seen_by.json()),
+            ("moves", moves.json()),
+            ("address_moves", address_moves.json()),
+            ("held_back", held_back.json()),
+        ];
         return print_line(json_object(&fields));
     }
     let what = if moves.is_empty() { "no moves" } else { "next moves" };
     print_line(format!("{what}, as node {} sees it", seen_by.0));
     moves.iter().for_each(|step| print_line(format!("{}: {step}", step.goal.name())));
+    for AddressProposal { address, from, to } in address_moves {
+        print_line(format!(
+            "proposed: {address} shares shard {} with a busier address; to part them: swarmmq address move {address} --to {}",
+            from.0, to.0
+        ));
+    }
     if !held_back.is_empty() {
         print_line(held_back);
     }

@@ -42,11 +42,18 @@ pub(crate) fn messages(count: u64) -> String {
     counted(count, "message")
 }
 
+/// Describes an address, as far as its shards respond.
+pub(crate) async fn info(client: &SwarmMq, address: &Address) -> Outcomes<AddressInfo> {
+    match client.admin(AdminRequest::AddressInfo { address: address.clone() }).await? {
+        Some(AdminResponse::Address(info)) => Ok(info),
+        _ => Err(unexpected()),
+    }
+}
+
 /// Describes an address. Fails if one of its shards does not respond, because counts that lack a
 /// shard must not decide about a deletion.
 pub(crate) async fn whole_info(client: &SwarmMq, address: &Address) -> Outcomes<AddressInfo> {
-    let response = client.admin(AdminRequest::AddressInfo { address: address.clone() }).await?;
-    let Some(AdminResponse::Address(info)) = response else { return Err(unexpected()) };
+    let info = info(client, address).await?;
     match info.shards.iter().find(|shard| shard.leader == 0) {
         None => Ok(info),
         Some(shard) => Err(Failure::new(

@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, fs};
 use serde_json::Value;
 
 use crate::{
-    backup::{json, run},
-    cluster::{Dev, fails, figures, lines, metric, ok, until},
+    backup::{json, run, stored},
+    cluster::{Dev, column, fails, figures, lines, metric, ok, until},
     nodes::PATIENCE,
 };
 
@@ -104,4 +104,67 @@ fn busy_shards_of_one_leader_are_parted_and_the_history_says_why() {
         events.iter().any(|event| event["fields"]["step"]["goal"] == "load")
     });
     load.finish();
+}
+
+/// The shards of an address, one that it has left first.
+fn shards_of(dev: &Dev, address: &str) -> Vec<u64> {
+    let info = json(dev, &format!("address info {address}"));
+    items(&info, "shards").iter().map(|shard| shard["id"].as_u64().unwrap()).collect()
+}
+
+#[test]
+fn a_moved_address_keeps_its_order_and_its_keys_also_in_a_backup() {
+    let dev = Dev::up_with(1, &["--shards", "3"]);
+    let send = |dev: &Dev, body| json(dev, &format!("send a {body} --dedup-key {body}"));
+    let received =
+        |dev: &Dev, count| column(&run(dev, &format!("recv a -n {count} --json")), "body");
+    json(&dev, "address create a --attempts 1");
+    json(&dev, "address move a --to 2");
+    until("the move has ended", PATIENCE, || shards_of(&dev, "a") == [2]);
+    ["x", "y", "z"].into_iter().for_each(|body| drop(send(&dev, body)));
+    run(&dev, "recv a -n 1 --exec false");
+
+    assert_eq!(json(&dev, "address move a --to 0")["from"], 2);
+    assert_eq!((shards_of(&dev, "a"), &send(&dev, "y")["duplicate"]), (vec![2, 0], &true.into()));
+    send(&dev, "new");
+    fails(&run(&dev, "address move a --to 1"), 1, &["still has messages", "min-age"]);
+    fails(&run(&dev, "address move a --to 3"), 1, &["the shards 0 to 2"]);
+    json(&dev, "address create k --order key");
+    fails(&run(&dev, "address move k"), 1, &["only an address of order total"]);
+    json(&dev, "backup create --to backups");
+    json(&dev, "restore --from backups --address a --as copy");
+    assert_eq!([stored(&dev, "a"), stored(&dev, "copy")], [["y", "z", "new"]; 2]);
+    json(&dev, "dlq redrive a");
+    send(&dev, "last");
+    assert_eq!(received(&dev, 5), ["y", "z", "new", "x", "last"]);
+    until("the move has ended", PATIENCE, || shards_of(&dev, "a") == [0]);
+    json(&dev, "address move a --to 2");
+    assert_eq!(send(&dev, "x")["duplicate"], true);
+
+    ok(&run(&dev, "dev down"));
+    let (backups, keys) = (dev.path("backups"), dev.directory());
+    let (backups, keys) = (backups.to_str().unwrap(), keys.to_str().unwrap());
+    let restored = Dev::up_with(1, &["--restore", backups, "--keys-from", keys]);
+    assert_eq!(send(&restored, "z")["duplicate"], true);
+    assert_eq!(received(&restored, 3), ["y", "z", "new"]);
+}
+
+#[test]
+#[ignore = "long"]
+fn two_busy_addresses_of_one_shard_are_parted_as_the_planner_proposes() {
+    let dev = Dev::up_with(3, &["--shards", "2"]);
+    let loads = [("a", 40), ("b", 20)].map(|(address, rate)| {
+        json(&dev, &format!("address create {address}"));
+        json(&dev, &format!("address move {address} --to 0"));
+        dev.load(&format!("--rate {rate} --size 16KiB --address {address}"))
+    });
+    let proposed = serde_json::json!([{"address": "b", "from": 0, "to": 1}]);
+    wait_placed(&dev, "a move is proposed", |report| report["address_moves"] == proposed);
+    assert_eq!(json(&dev, "address move b")["shard"], 1);
+    wait_placed(&dev, "both shards are busy", |report| {
+        let is_busy = |shard: &Value| shard["load"]["bytes_per_second"].as_u64() > Some(400 << 10);
+        items(report, "shards").iter().all(is_busy) && items(report, "address_moves").is_empty()
+    });
+    let gaps = loads.map(|load| load.finish()["longest_publish_gap_ms"].clone());
+    figures(format_args!("an address moves under load: longest gap {} ms", gaps[1]));
 }

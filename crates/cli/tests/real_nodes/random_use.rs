@@ -58,6 +58,7 @@ enum Verb {
     PurgeDeadLetters,
     Seek,
     Purge,
+    Move,
     RecreateGroup,
     RecreateAddress,
     Trespass,
@@ -67,7 +68,7 @@ enum Verb {
 }
 
 /// How often one seed uses each verb, in random order.
-const DECK: [(Verb, usize); 24] = [
+const DECK: [(Verb, usize); 25] = [
     (Verb::Publish, 50),
     (Verb::Send, 10),
     (Verb::Receive, 110),
@@ -86,6 +87,7 @@ const DECK: [(Verb, usize); 24] = [
     (Verb::PurgeDeadLetters, 3),
     (Verb::Seek, 6),
     (Verb::Purge, 2),
+    (Verb::Move, 6),
     (Verb::RecreateGroup, 2),
     (Verb::RecreateAddress, 1),
     (Verb::Trespass, 3),
@@ -288,6 +290,8 @@ impl Run {
             Verb::Purge => {
                 self.change(address, &format!("address purge {address}"), Call::Purge(None))
             }
+            // The model has no step for it, whatever its outcome is.
+            Verb::Move => drop(self.cli("address move total")),
             Verb::RecreateGroup => {
                 let line = format!("group rm {address} {name}");
                 self.change(address, &line, Call::RemoveGroup(name.to_owned(), None));

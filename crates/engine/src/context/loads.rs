@@ -10,7 +10,8 @@ use swarmmq_admin::{
     placement::{Load, WEIGHT},
 };
 use swarmmq_protocol::{
-    id::{NodeId, ShardId, Term},
+    id::{Address, NodeId, ShardId, Term},
+    order::Order,
     time::Instant,
 };
 
@@ -32,6 +33,10 @@ pub(crate) struct Loads {
     weights: BTreeMap<NodeId, u16>,
     /// For each shard led here at the last measurement: the term, and messages and bytes since.
     counted: BTreeMap<ShardId, (Term, u64, u64)>,
+    /// Cost of what was published here to each address since then.
+    published: BTreeMap<String, u64>,
+    /// For shards with two busy addresses of order `total`: the second one.
+    pub(crate) crowded: BTreeMap<ShardId, Address>,
     measured_at: Instant,
     /// What the other nodes were told last.
     sent: Option<LoadReport>,
@@ -54,10 +59,21 @@ impl Loads {
         }
     }
 
+    /// Counts messages that were published to an existing address.
+    pub(crate) fn count_published(&mut self, address: &str, messages: u64, bytes: u64) {
+        let cost = Load { messages_per_second: messages, bytes_per_second: bytes }.cost();
+        match self.published.get_mut(address) {
+            Some(sum) => *sum += cost,
+            None => drop(self.published.insert(address.to_owned(), cost)),
+        }
+    }
+
     /// Takes the report of a node, this one included.
     pub(crate) fn reported(&mut self, from: NodeId, report: &LoadReport) {
         self.weights.insert(from, report.weight);
         self.shards.extend(report.shards.iter().copied());
+        self.crowded.retain(|shard, _| report.shards.iter().all(|(of, _)| of != shard));
+        self.crowded.extend(report.crowded.iter().cloned());
     }
 
     /// The loads of the shards that this node has led since the last measurement. Half of each is
@@ -80,14 +96,34 @@ impl Loads {
     }
 }
 
+/// The second busiest address of order `total` in each shard that has two busy ones. Busy is what
+/// would be half of [`BUSY_COST`] with one group.
+fn crowded(cx: &mut Context) -> Vec<(ShardId, Address)> {
+    let millis = cx.now.monotonic.since(cx.loads.measured_at).as_millis() as u64;
+    let addresses = &cx.shards.cluster_shard().state().catalog.addresses;
+    let published = std::mem::take(&mut cx.loads.published).into_iter();
+    let busy = published.filter(|(_, cost)| cost * 1_000 / millis >= BUSY_COST / 4);
+    let in_shard = |(name, cost): (String, u64)| {
+        let address = Address::parse(&name).ok()?;
+        let entry = addresses.get(&address).filter(|entry| entry.order == Order::Total)?;
+        Some((entry.shards.iter().next()?, std::cmp::Reverse(cost), address))
+    };
+    let mut busy: Vec<_> = busy.filter_map(in_shard).collect();
+    busy.sort_unstable();
+    let second = busy.chunk_by(|a, b| a.0 == b.0).filter_map(|of_shard| of_shard.get(1));
+    second.map(|(shard, _, address)| (*shard, address.clone())).collect()
+}
+
 /// Measures if that is due, and tells the other nodes what has changed.
 pub(crate) fn announce(cx: &mut Context) {
     if cx.now.monotonic.since(cx.loads.measured_at) < MEASURE_PAUSE {
         return;
     }
+    let mut crowded = crowded(cx);
     let led = cx.shards.data().map(|index| &cx.shards[index]).filter(|shard| shard.is_serving());
     let shards = cx.loads.measure(cx.now.monotonic, led.map(|it| (it.id(), it.term())).collect());
-    let report = LoadReport { weight: cx.config.weight, shards };
+    crowded.retain(|(shard, _)| shards.iter().any(|(led, _)| led == shard));
+    let report = LoadReport { weight: cx.config.weight, shards, crowded };
     cx.loads.reported(cx.config.node, &report);
     let all_read_it = cx.shards.cluster_shard().state().catalog.members.format >= format::V2;
     if all_read_it && cx.loads.sent.as_ref() != Some(&report) {
@@ -113,12 +149,15 @@ mod tests {
     fn a_new_leader_continues_with_the_load_of_the_shard_and_it_fades_to_nothing() {
         let load = |rate| Load { messages_per_second: rate, bytes_per_second: rate * 10 };
         let mut loads = Loads::default();
-        loads.reported(NodeId(2), &LoadReport { weight: WEIGHT, shards: vec![(SHARD, load(100))] });
+        loads.reported(
+            NodeId(2),
+            &LoadReport { weight: WEIGHT, shards: vec![(SHARD, load(100))], crowded: Vec::new() },
+        );
         let mut round = |number: u64, messages: usize| {
             loads.count(SHARD, messages, messages * 10);
             let shards =
                 loads.measure(Instant::from_millis(number * 2_000), vec![(SHARD, Term(2))]);
-            loads.reported(NodeId(1), &LoadReport { weight: WEIGHT, shards });
+            loads.reported(NodeId(1), &LoadReport { weight: WEIGHT, shards, crowded: Vec::new() });
             loads.of(SHARD)
         };
         assert_eq!(round(1, 7), load(100), "a part of an interval says nothing");

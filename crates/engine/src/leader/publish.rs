@@ -126,6 +126,10 @@ impl Leader {
         }
         batch.messages = messages.clone();
         cx.loads.count(shard, count.into(), messages.len());
+        // Batches with several addresses count for the last one, which varies with their shares.
+        if let Some((address, ..)) = checked.filter(|_| limit.is_none()) {
+            cx.loads.count_published(&address, count.into(), usage.stored_bytes);
+        }
         self.admit(cx, index, ticket, (batch, usage), limit)
     }
 

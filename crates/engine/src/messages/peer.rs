@@ -341,9 +341,11 @@ variants! { HistoryMessage {
 pub(crate) struct LoadReport {
     pub(crate) weight: u16,
     pub(crate) shards: Vec<(ShardId, Load)>,
+    /// For those with two busy addresses of order `total`: the second one.
+    pub(crate) crowded: Vec<(ShardId, Address)>,
 }
 
-record! { LoadReport { weight, shards } }
+record! { LoadReport { weight, shards, crowded } }
 record! { Load { messages_per_second, bytes_per_second } }
 
 /// What a node has, and what its replicas take of it.
@@ -482,7 +484,11 @@ mod tests {
             },
             PeerMessage::Arrived(1),
             PeerMessage::Confirmed(1),
-            PeerMessage::Loads(LoadReport { weight: 1, shards: vec![(shard, Load::default())] }),
+            PeerMessage::Loads(LoadReport {
+                weight: 1,
+                shards: vec![(shard, Load::default())],
+                crowded: vec![(shard, Address::parse("a").unwrap())],
+            }),
             PeerMessage::Usage(UsageReport::default()),
             PeerMessage::PartsReceived { shard, index: 1, term: 2, received: 3 },
             PeerMessage::LeaderReports { reports: vec![report], is_all: true },

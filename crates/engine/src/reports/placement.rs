@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use swarmmq_admin::{
-    placement::{Load, NodePlacement, PlacementReport, ShardPlacement},
+    format,
+    placement::{AddressProposal, Load, NodePlacement, PlacementReport, ShardPlacement},
     status::{Problem, Severity},
 };
 use swarmmq_protocol::id::{NodeId, ShardId, Zone};
@@ -78,7 +79,27 @@ pub(crate) fn report(this: &NodeView<'_>, states: &NodeStates, plans: bool) -> P
     };
     let listed = if plans && off.is_none() { MOVES_LISTED_MAX } else { 0 };
     let moves = cluster.plan().take(listed).collect();
-    PlacementReport { seen_by: cx.me(), nodes, shards, moves, held_back }
+    let (seen_by, address_moves) = (cx.me(), Vec::new());
+    with_proposals(cx, PlacementReport { seen_by, nodes, shards, moves, address_moves, held_back })
+}
+
+/// Adds the addresses that only `address move` can part, each with a shard of its own that has less
+/// than a quarter of the load.
+fn with_proposals(cx: &Context, mut report: PlacementReport) -> PlacementReport {
+    let catalog = &cx.shards.cluster_shard().state().catalog;
+    let mut taken: Vec<ShardId> = cx.loads.crowded.keys().copied().collect();
+    for (from, address) in &cx.loads.crowded {
+        let can_move = catalog.members.format >= format::V2
+            && catalog.closed_shard(address).is_none()
+            && catalog.addresses.get(address).is_some_and(|entry| entry.shards.contains(*from));
+        let is_quiet = |to: &&ShardPlacement| to.load.cost() < cx.loads.of(*from).cost() / 4;
+        if let Some(to) = report.quietest_shard(&taken).filter(is_quiet).filter(|_| can_move) {
+            let (address, from, to) = (address.to_string(), *from, to.id);
+            taken.push(to);
+            report.address_moves.push(AddressProposal { address, from, to });
+        }
+    }
+    report
 }
 
 /// Where zones and settings ask for more than the nodes allow.
