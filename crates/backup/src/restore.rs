@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use swarmmq_admin::address::Settings;
-use swarmmq_engine::queues::queue::Queue;
 use swarmmq_engine::{
     log::Append,
     replica::backup::{
@@ -285,12 +284,8 @@ impl RestorePoint<'_> {
     /// The messages of an address, shard by shard in their order. With `group`: only those that it
     /// had not settled, in its order.
     pub fn messages(&self, address: &Address, group: Option<&GroupName>) -> Vec<Payloads<'_>> {
-        let of_shard = |(shard, image): (_, &Image)| {
-            Payloads::new(self.repository, shard, image.payloads_of(address, group))
-        };
-        let mut shards: Vec<_> = self.manifest.shards.iter().zip(&self.images).collect();
-        shards.sort_by_key(|(_, image)| image.state().queues.get(address).map(Queue::succession));
-        shards.into_iter().map(of_shard).collect()
+        let parts = Image::in_order(&self.images, address, group).into_iter();
+        parts.map(|(at, all)| Payloads::new(self.repository, &self.manifest.shards[at], all)).collect()
     }
 
     /// The groups that the queue of this message of `shard` had, and whether each had settled it.

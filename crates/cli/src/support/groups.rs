@@ -74,7 +74,7 @@ pub(crate) fn group_table(groups: &[GroupInfo]) {
                 match group.lifetime {
                     Lifetime::Permanent => "never".to_owned(),
                     Lifetime::Temporary if group.consumers == 0 => {
-                        "1 h after creation, unless used".to_owned()
+                        "soon; if never used, 1 h after creation".to_owned()
                     }
                     Lifetime::Temporary => "after its last consumer leaves".to_owned(),
                     Lifetime::Idle(idle) => {

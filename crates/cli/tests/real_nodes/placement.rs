@@ -136,6 +136,9 @@ fn a_moved_address_keeps_its_order_and_its_keys_also_in_a_backup() {
     assert_eq!([stored(&dev, "a"), stored(&dev, "copy")], [["y", "z", "new"]; 2]);
     json(&dev, "dlq redrive a");
     send(&dev, "last");
+    json(&dev, "backup create --to later");
+    json(&dev, "restore --from later --address a --as unread --group default");
+    assert_eq!(stored(&dev, "unread"), ["y", "z", "new", "x", "last"]);
     assert_eq!(received(&dev, 5), ["y", "z", "new", "x", "last"]);
     until("the move has ended", PATIENCE, || shards_of(&dev, "a") == [0]);
     json(&dev, "address move a --to 2");
@@ -167,4 +170,24 @@ fn two_busy_addresses_of_one_shard_are_parted_as_the_planner_proposes() {
     });
     let gaps = loads.map(|load| load.finish()["longest_publish_gap_ms"].clone());
     figures(format_args!("an address moves under load: longest gap {} ms", gaps[1]));
+}
+
+#[test]
+fn the_groups_and_settings_of_dead_letters_follow_a_moved_address() {
+    let dev = Dev::up_with(1, &["--shards", "2"]);
+    for (address, moves) in [("a", true), ("b", false)] {
+        json(&dev, &format!("address create {address} --attempts 1"));
+        json(&dev, &format!("address set {address}.dlq --min-age 1h"));
+        if moves {
+            ["audit", "alert"].map(|group| json(&dev, &format!("group create a.dlq {group}")));
+            json(&dev, "address move a");
+        }
+        json(&dev, &format!("send {address} x"));
+        run(&dev, &format!("recv {address} -n 1 --exec false"));
+        for group in &["audit", "alert"][..1 + usize::from(moves)] {
+            let output = run(&dev, &format!("recv {address}.dlq --group {group} -n 1 --timeout 20s --json"));
+            assert_eq!(column(&output, "body"), ["x"], "{group}");
+        }
+        assert_eq!(json(&dev, &format!("dlq ls {address}"))["messages"], 1, "{address} keeps it");
+    }
 }

@@ -214,41 +214,38 @@ impl Leader {
         }
     }
 
-    /// Gives the new shard the queue, settings and groups of the catalog, since it must know every
-    /// group before its first message (safety rule 9). Returns whether it has them already.
-    fn prepare_arrival(
-        &mut self,
-        cx: &mut Context,
-        new: ShardIndex,
-        address: &Address,
-    ) -> Result<bool, Code> {
-        let catalog = &cx.shards.cluster_shard().state().catalog;
-        let (entry, queues) = (catalog.addresses[address].clone(), &cx.shards[new].state().queues);
-        let Some(queue) = queues.get(address).filter(|queue| queue.revision == entry.revision)
-        else {
-            return self.make_idle_queue(cx, new, address).map(|()| false);
-        };
-        // The queues of an earlier stay have missed the changes since.
-        let changed = |address: Address| {
-            let settings = catalog.addresses.get(&address)?.settings.clone();
-            (queues.get(&address)?.settings != settings)
-                .then_some(Event::QueueChanged { address, settings })
-        };
-        let both = [Some(address.clone()), address.dead_letter()].into_iter().flatten();
-        let mut events: Vec<Event> = both.filter_map(changed).collect();
-        let missing = entry.groups.iter().filter(|(name, group)| {
-            queue.groups.get(*name).is_none_or(|known| known.revision < group.revision)
-        });
-        let requests =
-            missing.filter_map(|(name, _)| cx.shards.preparation(address, name, cx.now.wall));
-        for request in requests.collect::<Vec<_>>() {
-            events.extend(self.prepare(cx, new, request)?);
+    /// Gives the new shard the queues, settings and groups of the catalog, also those of the dead
+    /// letters: it must know every group before its first message (safety rule 9). Returns whether
+    /// it has them already.
+    fn prepare_arrival(&mut self, cx: &mut Context, new: ShardIndex, base: &Address) -> Result<bool, Code> {
+        let mut is_prepared = true;
+        for address in [Some(base.clone()), base.dead_letter()].into_iter().flatten() {
+            let addresses = &cx.shards.cluster_shard().state().catalog.addresses;
+            let Some(entry) = addresses.get(&address).cloned() else { continue };
+            let queue = cx.shards[new].state().queues.get(&address);
+            let Some(queue) = queue.filter(|queue| queue.revision == addresses[base].revision) else {
+                self.make_idle_queue(cx, new, &address)?;
+                is_prepared = false;
+                continue;
+            };
+            // The queue of an earlier stay has missed the changes since.
+            let settings = Some(entry.settings).filter(|settings| *settings != queue.settings);
+            let changed = |settings| Event::QueueChanged { address: address.clone(), settings };
+            let mut events = Vec::from_iter(settings.map(changed));
+            let missing = entry.groups.iter().filter(|(name, group)| {
+                queue.groups.get(*name).is_none_or(|known| known.revision < group.revision)
+            });
+            let requests = missing.filter_map(|(name, _)| cx.shards.preparation(&address, name, cx.now.wall));
+            for request in requests.collect::<Vec<_>>() {
+                events.extend(self.prepare(cx, new, request)?);
+            }
+            is_prepared &= events.is_empty();
+            self.propose_all(cx, new, &events);
         }
-        self.propose_all(cx, new, &events);
-        Ok(events.is_empty())
+        Ok(is_prepared)
     }
 
-    /// Creates the queue of a moved address, unless it exists.
+    /// Creates the queue of a moved address or of its dead letters, unless it exists.
     fn make_idle_queue(
         &mut self,
         cx: &mut Context,
@@ -257,7 +254,8 @@ impl Leader {
     ) -> Result<(), Code> {
         let catalog = &cx.shards.cluster_shard().state().catalog;
         let entry = catalog.addresses.get(address).ok_or(Code::AddressUnknown)?;
-        let made = (entry.order, Default::default(), entry.settings.clone(), entry.revision);
+        let revision = catalog.addresses.get(&address.base()).ok_or(Code::AddressUnknown)?.revision;
+        let made = (entry.order, Default::default(), entry.settings.clone(), revision);
         self.make_queue(cx, shard, address, made)
     }
 
