@@ -185,9 +185,15 @@ impl State {
         let window = self.queues[address].settings.dedup_window;
         // A step of the clocks reaches the shards one by one. A key must not age by it.
         let ahead = self.time.since(keys.time);
+        // Nor if the downtime in doubt is taken back: all that is stamped after its begin here, which
+        // is earlier than in a busier shard, then goes back by it.
+        let (downtime, since) = (self.doubt.downtime, self.down_since);
+        let is_in_downtime = |at: WallTime| since < at && at < since.plus(downtime);
         for (at, key, owner) in keys.keys.iter().copied() {
+            let at = at.plus(ahead);
+            let at = if is_in_downtime(at) { at.plus(downtime) } else { at };
             // Each gets an offset without a message, because the keys of a table are sorted by it.
-            let (at, offset) = (at.plus(ahead).min(self.time), Offset(self.next_offset));
+            let (at, offset) = (at.min(self.time), Offset(self.next_offset));
             self.next_offset += 1;
             if !self.bugs.has(Bug::LeaveKeysBehind) {
                 self.dedup_keys.take(address, window, Taken { at, key, offset, owner });
@@ -322,7 +328,7 @@ mod tests {
     use crate::{
         bug::Bugs,
         catalog::event::{Settings, Start},
-        queues::{event::Event, state::NOWHERE},
+        queues::{clock::Doubt, event::Event, state::NOWHERE},
     };
 
     const MOVE: AddressMove = AddressMove { version: 7, from: ShardId(0), to: ShardId(1) };
@@ -382,6 +388,19 @@ mod tests {
         assert_eq!(new.dedup_keys.count(None), count);
         let offset = new.dedup_keys.find_at(NOW, &address, &key(count - 1)).unwrap();
         assert_eq!(new.queues[&address].own(offset), None, "its message is not in this shard");
+    }
+
+    #[test]
+    fn a_key_that_is_copied_while_the_clocks_are_ahead_outlasts_their_return() {
+        let (address, mut new) = (names().0, shard_with(ShardSet::default()));
+        let downtime = 100 * DEDUP_WINDOW;
+        let (right, wrong) = (WallTime(9_000), WallTime(9_000).plus(downtime));
+        new.set_clock(wrong, 0, Doubt { downtime, jump_ms: 0 });
+        let keys = vec![(WallTime(8_000), DedupHash([1; 16]), Owner::default())];
+        let keys = Keys { from_offset: 0, next_offset: None, time: wrong, keys };
+        step(&mut new, MOVE, MoveStep::Copy(keys));
+        new.set_clock(right, -(downtime.as_millis() as i64), Doubt::default());
+        assert_eq!(new.dedup_keys.since(&address, Offset(0)).next().unwrap().at, WallTime(8_000));
     }
 
     #[test]
