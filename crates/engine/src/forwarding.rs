@@ -25,6 +25,7 @@ use crate::{
         purpose::{OperationId, Purpose},
         request::ShardRequest,
     },
+    outcome::Outcome,
     queues::event::Event,
     replica::{Response, delivery::SubscriberId, set::ShardIndex},
 };
@@ -35,6 +36,11 @@ const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);
 const CHECK_PAUSE: Duration = Duration::from_millis(250);
 
 impl ShardRequest {
+    /// Whether it removes a queue or group. Its revision protects what is created later.
+    fn removes(&self) -> bool {
+        matches!(self, Self::Propose(Event::QueueRemoved { .. } | Event::GroupRemoved { .. }))
+    }
+
     /// Whether a repeated request has the same effect as a single one.
     fn is_repeatable(&self) -> bool {
         match self {
@@ -42,8 +48,6 @@ impl ShardRequest {
                 !matches!(
                     event,
                     Event::QueuePurged { .. }
-                        | Event::QueueRemoved { .. }
-                        | Event::GroupRemoved { .. }
                         | Event::GroupRepositioned { .. }
                         | Event::Catalog(CatalogEvent::ProducerEpochIssued { .. })
                 ) && !matches!(event, Event::Catalog(CatalogEvent::Access(event)) if !event.is_repeatable())
@@ -249,6 +253,12 @@ impl Forwarding {
         let response = match response {
             // This copy was refused, but an earlier one may have been committed.
             Response::Refused(code) if is_unsure => Response::Unknown(code),
+            // The same holds for a removal that finds nothing: that copy's count is lost.
+            Response::Committed(Outcome::Refused(code))
+                if is_unsure && pending.request.removes() =>
+            {
+                Response::Unknown(code)
+            }
             response => response,
         };
         let from = pending.at.unwrap_or(cx.config.node);
