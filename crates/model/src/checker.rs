@@ -392,7 +392,9 @@ impl<'a> Address<'a> {
         };
         // After a seek a redriven message is at its first place, whatever offset it has.
         let may_be_back = self.is_reordered && !other.redrives.is_empty();
-        let position = if may_be_back { other.position } else { delivery.position };
+        // A later place is that of the same deduplication key, after the address was removed.
+        let first = other.position.filter(|first| delivery.position.is_none_or(|at| *first <= at));
+        let position = if may_be_back { first } else { delivery.position };
         let step = if is_later { Step::LaterLeased } else { Step::OtherLeased(position) };
         is_related.then_some(Pending { step: Some(step), ..pending })
     }

@@ -291,6 +291,10 @@ pub struct Swarm {
     director: Option<Box<Director>>,
     /// When a node started while no other ran, and most clocks were ahead.
     wrong_starts: Vec<u64>,
+    /// Hosts whose process has started while most clocks were right. They can see a jump.
+    witnesses: std::collections::BTreeSet<usize>,
+    /// No shard has had a leader since all nodes were down.
+    is_after_downtime: bool,
     releases: releases::Releases,
 }
 
@@ -343,6 +347,8 @@ impl Swarm {
             mask: None,
             director: None,
             wrong_starts: Vec::new(),
+            witnesses: Default::default(),
+            is_after_downtime: false,
             releases: Default::default(),
             plan,
         };

@@ -141,7 +141,11 @@ impl Swarm {
         self.install_release(host);
         let right = Clock::default().wall(self.at);
         let ahead = self.hosts.iter().filter(|host| host.clock.wall(self.at) > right).count();
-        if ahead * 2 > self.hosts.len() && self.hosts.iter().all(|host| !host.is_up()) {
+        self.is_after_downtime |= self.hosts.iter().all(|host| !host.is_up());
+        self.witnesses.retain(|witness| self.hosts[*witness].is_up());
+        if ahead * 2 <= self.hosts.len() {
+            self.witnesses.insert(host);
+        } else if self.is_after_downtime && self.witnesses.is_empty() {
             self.wrong_starts.push(self.at);
         }
         let state = &mut self.hosts[host];
