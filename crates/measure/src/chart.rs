@@ -8,7 +8,8 @@ const FIGURES_WIDTH: f64 = 70.0;
 const BAR_HEIGHT: f64 = 16.0;
 const BAR_PITCH: f64 = 20.0;
 const GROUP_GAP: f64 = 30.0;
-const TOP: f64 = 30.0;
+const TITLE_PITCH: f64 = 16.0;
+const TITLE_GAP: f64 = 10.0;
 const COLOURS: [&str; 6] = ["#1a7f37", "#57ab5a", "#0969da", "#54aeff", "#bc4c00", "#8250df"];
 const STYLE: &str = "text{font:12px sans-serif;fill:#24292f}.g{font-weight:bold}\
                      line{stroke:#8c959f;stroke-width:2}\
@@ -47,7 +48,7 @@ pub enum Scale {
     Logarithmic,
 }
 
-/// Draws a chart. Empty if there is no finite value.
+/// Draws a chart below a title of one or more lines. Empty if there is no finite value.
 pub fn draw(title: &str, groups: &[Group], scale: Scale) -> String {
     let ends =
         groups.iter().flat_map(|group| &group.bars).flat_map(|bar| [bar.range.0, bar.range.1]);
@@ -63,7 +64,12 @@ pub fn draw(title: &str, groups: &[Group], scale: Scale) -> String {
         };
         LABELS_WIDTH + (WIDTH - LABELS_WIDTH - FIGURES_WIDTH) * share.clamp(0.0, 1.0)
     };
-    let (mut body, mut y) = (String::new(), TOP);
+    let (mut body, mut y) = (String::new(), 4.0);
+    for line in title.lines() {
+        body += &label(0.0, y, "", line);
+        y += TITLE_PITCH;
+    }
+    y += TITLE_GAP;
     for group in groups.iter().filter(|group| !group.bars.is_empty()) {
         body += &label(0.0, y, " class=\"g\"", &group.name);
         y += BAR_PITCH;
@@ -75,9 +81,8 @@ pub fn draw(title: &str, groups: &[Group], scale: Scale) -> String {
     }
     format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {y:.0}\" role=\"img\">\n\
-         <title>{}</title>\n<style>{STYLE}</style>\n{}{body}</svg>\n",
-        escaped(title),
-        label(0.0, 4.0, "", title)
+         <title>{}</title>\n<style>{STYLE}</style>\n{body}</svg>\n",
+        escaped(title)
     )
 }
 

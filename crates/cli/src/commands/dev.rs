@@ -123,7 +123,13 @@ pub(crate) fn run(command: &DevCommand, as_json: bool) -> Outcomes<u8> {
                 *nodes,
                 *base_port,
                 roles,
-                Make { insecure_plaintext: *insecure_plaintext, shards: *shards, backup, zones },
+                Make {
+                    insecure_plaintext: *insecure_plaintext,
+                    shards: *shards,
+                    backup,
+                    zones,
+                    is_relayed: false,
+                },
             )?
         }
         DevCommand::Down { dir } => down(dir)?,

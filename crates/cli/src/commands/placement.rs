@@ -7,13 +7,13 @@ use swarmmq_admin::{
     history::value::{Value, json_object},
     placement::{AddressProposal, Goal, Load, NodePlacement, PlacementReport, ShardPlacement},
 };
-use swarmmq_client::{AdminRequest, AdminResponse, SwarmMq};
+use swarmmq_client::{AdminRequest, SwarmMq};
 use swarmmq_protocol::id::{NodeId, ShardId};
 
 use crate::support::{
     discover::{CONNECT_TIME_MAX, Target},
     output::{Outcomes, print, print_line, table},
-    reasons::unexpected,
+    placement::report,
 };
 
 /// Subcommands of `placement`.
@@ -57,13 +57,6 @@ pub(crate) async fn run(
         PlacementCommand::Unpin { shard } => pin(&client, shard, None, as_json).await?,
     }
     Ok(0)
-}
-
-async fn report(client: &SwarmMq) -> Outcomes<PlacementReport> {
-    match client.admin(AdminRequest::Placement).await? {
-        Some(AdminResponse::Placement(report)) => Ok(*report),
-        _ => Err(unexpected()),
-    }
 }
 
 async fn pin(client: &SwarmMq, shard: u32, node: Option<u16>, as_json: bool) -> Outcomes<()> {

@@ -16,6 +16,7 @@ pub(crate) mod local_cluster;
 pub(crate) mod measure;
 pub(crate) mod output;
 pub(crate) mod parse;
+pub(crate) mod placement;
 pub(crate) mod probe;
 pub(crate) mod random;
 pub(crate) mod reasons;

@@ -3,6 +3,7 @@
 
 use std::{
     cell::Cell,
+    fs,
     io::{Read, Write},
     net::TcpStream,
     path::{Path, PathBuf},
@@ -51,7 +52,7 @@ fn remember_failures() {
 
 /// Prints the last lines of a node's log, if there is one.
 pub fn print_log(path: &Path) {
-    let Ok(text) = std::fs::read_to_string(path) else { return };
+    let Ok(text) = fs::read_to_string(path) else { return };
     let last: Vec<&str> = text.lines().rev().take(20).collect();
     eprintln!("{}:", path.display());
     last.iter().rev().for_each(|line| eprintln!("  {}", line.split(" fields=").next().unwrap()));
@@ -135,6 +136,17 @@ impl Dev {
         self.root.path().canonicalize().unwrap().join(".swarmmq")
     }
 
+    /// Command lines of all processes that use a path below the test's directory.
+    pub fn processes(&self) -> Vec<String> {
+        let below = self.path("").to_string_lossy().into_owned();
+        let entries = fs::read_dir("/proc").unwrap().flatten();
+        let lines = entries.filter_map(|entry| fs::read(entry.path().join("cmdline")).ok());
+        lines
+            .map(|line| String::from_utf8_lossy(&line).replace('\0', " "))
+            .filter(|line| line.contains(&below))
+            .collect()
+    }
+
     /// A path beside the cluster.
     pub fn path(&self, name: &str) -> PathBuf {
         self.root.path().join(name)
@@ -210,7 +222,7 @@ impl Drop for Dev {
         if std::thread::panicking() && self.directory().exists() {
             let status = self.run(&["status"]);
             eprintln!("{}", String::from_utf8_lossy(&status.stdout));
-            for node in std::fs::read_dir(self.directory()).into_iter().flatten().flatten() {
+            for node in fs::read_dir(self.directory()).into_iter().flatten().flatten() {
                 print_log(&node.path().join("node.log"));
             }
         }
@@ -275,7 +287,7 @@ pub fn get(address: &str, path: &str) -> (u16, String) {
 
 /// Reads JSON from a file. Null if the file is missing or invalid.
 pub fn read_json(path: &Path) -> Value {
-    std::fs::read_to_string(path)
+    fs::read_to_string(path)
         .ok()
         .and_then(|text| serde_json::from_str(&text).ok())
         .unwrap_or_default()
@@ -364,7 +376,7 @@ pub fn until(what: &str, limit: Duration, mut condition: impl FnMut() -> bool) {
 
 /// Resident memory of a process in bytes.
 pub fn resident_bytes(pid: i32) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status.lines().find(|line| line.starts_with("VmRSS:")).unwrap();
     line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() << 10
 }

@@ -20,17 +20,6 @@ fn demo(dev: &Dev, words: &[&str]) -> Running {
     Running(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap())
 }
 
-/// Command lines of all processes that use a path below the test's directory.
-fn processes(dev: &Dev) -> Vec<String> {
-    let below = dev.path("").to_string_lossy().into_owned();
-    let entries = fs::read_dir("/proc").unwrap().flatten();
-    let lines = entries.filter_map(|entry| fs::read(entry.path().join("cmdline")).ok());
-    lines
-        .map(|line| String::from_utf8_lossy(&line).replace('\0', " "))
-        .filter(|line| line.contains(&below))
-        .collect()
-}
-
 #[test]
 fn the_demo_kills_nodes_and_delivers_every_message_exactly_once() {
     let mut dev = Dev::nothing();
@@ -44,7 +33,7 @@ fn the_demo_kills_nodes_and_delivers_every_message_exactly_once() {
         .inspect(|line| seen.push(line.clone()))
         .find(|line| line.contains(" stored"));
     assert!(loaded.is_some(), "{seen:?}");
-    let during = processes(&dev).join("\n");
+    let during = dev.processes().join("\n");
     for part in [" node ", "demo-producer", "demo-consumer"] {
         assert!(during.contains(part), "{part} is a process of its own: {during}");
     }
@@ -89,7 +78,7 @@ fn the_demo_kills_nodes_and_delivers_every_message_exactly_once() {
         report["latency_us"]["p99"].as_f64() >= report["latency_us"]["p50"].as_f64(),
         "{report}"
     );
-    assert_eq!(processes(&dev), [""; 0], "every process has ended");
+    assert_eq!(dev.processes(), [""; 0], "every process has ended");
     assert_eq!(fs::read_dir(dev.path("")).unwrap().count(), 0, "its directory is gone");
 }
 
@@ -107,7 +96,7 @@ fn an_interrupted_demo_leaves_no_files_or_processes() {
         rest.iter().any(|line| line.contains("all processes and files of the demo were removed")),
         "{rest:?}"
     );
-    assert_eq!(processes(&dev), [""; 0], "every process has ended");
+    assert_eq!(dev.processes(), [""; 0], "every process has ended");
     assert_eq!(fs::read_dir(dev.path("")).unwrap().count(), 0, "its directory is gone");
 }
 
@@ -126,5 +115,5 @@ fn the_planner_dissolves_the_hot_spot_of_the_demo() {
     assert!(hot_spot["shards"].as_array().unwrap().contains(&parted["shard"]), "{report}");
     assert_ne!(parted["leader"], hot_spot["leader"]);
     assert_eq!((&report["delivered"], &report["faults"]), (&json!(18_000), &json!([])));
-    assert_eq!(processes(&dev), Vec::<String>::new());
+    assert_eq!(dev.processes(), Vec::<String>::new());
 }

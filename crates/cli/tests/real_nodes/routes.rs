@@ -130,25 +130,6 @@ fn settings_apply_to_all_nodes_and_survive_restarts() {
         assert_eq!(last(&output), set, "node {node}");
     }
 
-    let output = dev.run(&["bench", "routing", "--duration", "2s", "--within", "10s", "--json"]);
-    ok(&output);
-    let compared = last(&output);
-    let policies = compared["policies"].as_array().unwrap();
-    assert_eq!(
-        policies.iter().map(|of| &of["policy"]).collect::<Vec<_>>(),
-        ["static-hash", "least-cost"]
-    );
-    for of in policies {
-        assert_eq!(
-            (&of["published"], &of["acknowledged"]),
-            (&json!(1000), &json!(1000)),
-            "{compared}"
-        );
-        assert!(of["latency_us"]["p50"].as_f64().unwrap() > 0.0, "{compared}");
-    }
-    assert_eq!((&compared["lost"], &compared["duplicated"]), (&json!(0), &json!(0)));
-    exits(&dev.run(&["bench", "routing", "--policies", "best"]), 2);
-
     ok(&dev.run(&["dev", "down"]));
     ok(&dev.run(&["dev", "up"]));
     assert_eq!(settings(&dev), set);

@@ -3,8 +3,8 @@
 //!
 //! Producers run on one thread and consumers on another, each with its own connection. During the
 //! load they share only counters for the progress line. Acknowledged and delivered messages are
-//! compared when all consumers are idle. `bench routing` runs the same load with several policies
-//! at once; `bench connections` is a separate test.
+//! compared when all consumers are idle. `bench routing` runs this load on clusters of its
+//! own; `bench connections` is a separate test.
 
 mod connections;
 mod consume;
@@ -49,7 +49,7 @@ const PROGRESS_PAUSE: Duration = Duration::from_secs(1);
 pub(crate) enum BenchCommand {
     /// Measure throughput and latency from producers to consumers
     E2e(E2eArgs),
-    /// Compare policies for spreading messages without a key
+    /// Compare static with adaptive routing and placement, on temporary local clusters
     Routing(routing::RoutingArgs),
     /// Open many connections, most of them idle
     Connections(connections::ConnectionsArgs),
@@ -59,7 +59,7 @@ pub(crate) enum BenchCommand {
 pub(crate) fn run(command: &BenchCommand, target: &Target, as_json: bool) -> Outcomes<u8> {
     match command {
         BenchCommand::E2e(args) => run_e2e(args, target, as_json),
-        BenchCommand::Routing(args) => routing::run(args, target, as_json),
+        BenchCommand::Routing(args) => routing::run(args, as_json),
         BenchCommand::Connections(args) => connections::run(args, target, as_json),
     }
 }
@@ -210,7 +210,10 @@ impl Report {
 /// Runs `bench e2e`.
 fn run_e2e(args: &E2eArgs, target: &Target, as_json: bool) -> Outcomes<u8> {
     let plan = Arc::new(plan_of(args)?);
-    let Run { report, published, delivered, interrupted } = carry_out(&plan, target)?;
+    let options = target.options(CONNECT_TIME_MAX)?;
+    let shared = Arc::new(Shared::default());
+    let run = carry_out(&plan, options, &shared, attend(Arc::clone(&shared)));
+    let Run { report, published, delivered } = run.map_err(|failure| target.explain(failure))?;
     if let Some(file) = &args.samples {
         samples::write(file, &plan, &published, &delivered).map_err(|error| {
             Failure::local(
@@ -226,7 +229,18 @@ fn run_e2e(args: &E2eArgs, target: &Target, as_json: bool) -> Outcomes<u8> {
         print_line("delivery latency:");
         delivered.latency.chart().into_iter().for_each(print_line);
     }
-    Ok(report.exit_code(interrupted))
+    Ok(report.exit_code(shared.interrupted.load(Ordering::Relaxed)))
+}
+
+/// Prints the progress of a load, and stops the load at a signal.
+async fn attend(shared: Arc<Shared>) {
+    let progress = Arc::clone(&shared);
+    std::thread::spawn(move || report_progress(&progress));
+    if signals::wait().await.is_ok() {
+        note("interrupted: waiting for pending messages");
+        shared.interrupted.store(true, Ordering::Relaxed);
+        shared.stop.store(true, Ordering::Relaxed);
+    }
 }
 
 /// A finished load test.
@@ -234,17 +248,19 @@ struct Run {
     report: Report,
     published: Published,
     delivered: Delivered,
-    interrupted: bool,
 }
 
-/// Runs producers and consumers as planned.
-fn carry_out(plan: &Arc<Plan>, target: &Target) -> Outcomes<Run> {
-    let options = target.options(CONNECT_TIME_MAX)?;
-    let shared = Arc::new(Shared::default());
+/// Runs producers and consumers as planned. `beside` runs as long as the producers do.
+fn carry_out(
+    plan: &Arc<Plan>,
+    options: Options,
+    shared: &Arc<Shared>,
+    beside: impl Future<Output = ()> + Send + 'static,
+) -> Outcomes<Run> {
     let (ready, joined) = std::sync::mpsc::channel();
     let (expected_sender, expected) = oneshot::channel();
     let consumers = {
-        let (plan, shared, options) = (Arc::clone(plan), Arc::clone(&shared), options.clone());
+        let (plan, shared, options) = (Arc::clone(plan), Arc::clone(shared), options.clone());
         std::thread::Builder::new()
             .name("consumers".into())
             .spawn(move || {
@@ -259,7 +275,7 @@ fn carry_out(plan: &Arc<Plan>, target: &Target) -> Outcomes<Run> {
     };
     // If the consumers cannot subscribe, their thread ends with the reason.
     let published = match joined.recv() {
-        Ok(()) => publish_all(plan, options, &shared, expected_sender),
+        Ok(()) => publish_all(plan, options, shared, expected_sender, beside),
         Err(_) => Err(Error::Closed.into()),
     };
     let delivered = consumers.join().unwrap_or_else(|_| {
@@ -272,8 +288,8 @@ fn carry_out(plan: &Arc<Plan>, target: &Target) -> Outcomes<Run> {
     });
     shared.ended.store(true, Ordering::Relaxed);
     // If both failed, the consumers' failure is the cause.
-    let delivered = delivered.map_err(|failure| target.explain(failure))?;
-    let (published, cpu_before) = published.map_err(|failure| target.explain(failure))?;
+    let delivered = delivered?;
+    let (published, cpu_before) = published?;
     if published.acknowledged() == 0
         && let Some(error) = published.first_error
     {
@@ -290,12 +306,7 @@ fn carry_out(plan: &Arc<Plan>, target: &Target) -> Outcomes<Run> {
     }
     let cpu = cpu_time().saturating_sub(cpu_before);
     let report = Report::new(&published, &delivered, plan.now() as f64 / 1e9, cpu);
-    Ok(Run {
-        report,
-        published,
-        delivered,
-        interrupted: shared.interrupted.load(Ordering::Relaxed),
-    })
+    Ok(Run { report, published, delivered })
 }
 
 fn plan_of(args: &E2eArgs) -> Outcomes<Plan> {
@@ -316,8 +327,6 @@ fn plan_of(args: &E2eArgs) -> Outcomes<Plan> {
         size: args.size as usize,
         duration: args.duration,
         in_flight: args.in_flight as usize,
-        deadline: None,
-        policies: Vec::new(),
         samples: args.samples.is_some(),
         started: std::sync::OnceLock::new(),
     })
@@ -341,20 +350,12 @@ fn publish_all(
     options: Options,
     shared: &Arc<Shared>,
     expected_sender: oneshot::Sender<Vec<swarmmq_measure::Bitmap>>,
+    beside: impl Future<Output = ()> + Send + 'static,
 ) -> Outcomes<(Published, Duration)> {
     let cpu_before = cpu_time();
     plan.started.set(Instant::now()).expect("started once");
-    let progress = Arc::clone(shared);
-    std::thread::spawn(move || report_progress(&progress));
     let published = runtime()?.block_on(async {
-        let watched = Arc::clone(shared);
-        tokio::spawn(async move {
-            if signals::wait().await.is_ok() {
-                note("interrupted: waiting for pending messages");
-                watched.interrupted.store(true, Ordering::Relaxed);
-                watched.stop.store(true, Ordering::Relaxed);
-            }
-        });
+        tokio::spawn(beside);
         publish::run(Arc::clone(plan), options, Arc::clone(shared)).await
     })?;
     // If the consumers have failed, their failure is reported instead.

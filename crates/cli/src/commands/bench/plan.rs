@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::{BufMut, Bytes, BytesMut};
-use swarmmq_protocol::{id::Address, order::Order, policy::Policy};
+use swarmmq_protocol::{id::Address, order::Order};
 
 use crate::support::output::{Failure, Outcomes};
 
@@ -53,11 +53,7 @@ pub(super) struct Plan {
     pub(super) size: usize,
     pub(super) duration: Duration,
     pub(super) in_flight: usize,
-    /// Deadline of each message. `None`: no limit, and a failed message ends the run.
-    pub(super) deadline: Option<Duration>,
-    /// Policies, which producers use in turn. Empty: the policy of the cluster.
-    pub(super) policies: Vec<Policy>,
-    /// Whether the times of each message are recorded for a file.
+    /// Whether the times of each message are recorded.
     pub(super) samples: bool,
     pub(super) started: OnceLock<Instant>,
 }
@@ -66,12 +62,6 @@ impl Plan {
     /// Nanoseconds since the start of the load. 0 before it.
     pub(super) fn now(&self) -> u64 {
         self.started.get().map_or(0, |started| started.elapsed().as_nanos() as u64)
-    }
-
-    /// Routing policy of a producer.
-    pub(super) fn policy(&self, producer: u16) -> Option<Policy> {
-        let count = self.policies.len();
-        (count > 0).then(|| self.policies[usize::from(producer) % count])
     }
 
     /// Time at which a message is due. Producers take turns. `None`: as soon as the window allows.
@@ -154,8 +144,6 @@ pub(super) fn example(order: Order) -> Plan {
         rate: 1000.0,
         size: 100,
         duration: Duration::from_secs(1),
-        deadline: None,
-        policies: Vec::new(),
         samples: true,
         in_flight: 16,
         started: OnceLock::new(),

@@ -15,12 +15,11 @@ use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
     timerfd_settime,
 };
-use serde::Serialize;
 use swarmmq_client::{
     Error, Message, Options, Pending, Producer, ProducerOptions, Receipt, SwarmMq,
 };
 use swarmmq_measure::Bitmap;
-use swarmmq_protocol::{error::Outcome, id::ShardId, order::Order, policy::Policy};
+use swarmmq_protocol::{error::Outcome, id::ShardId, order::Order};
 use tokio::{io::unix::AsyncFd, task};
 
 use super::{
@@ -29,7 +28,7 @@ use super::{
 };
 use crate::support::{
     discover::CLOSE_TIME_MAX,
-    measure::{Gap, Latency, LatencyReport},
+    measure::{Gap, Latency},
     output::{Failure, Outcomes},
 };
 
@@ -42,18 +41,6 @@ const PAUSE_NS_MIN: u64 = 100_000;
 const PAUSE_NS_MAX: u64 = 50_000_000;
 /// Producers that share the shortest pause.
 const PRODUCERS_PER_PAUSE: u64 = 4;
-
-/// Results of one cohort.
-#[derive(Clone, Debug, Serialize)]
-pub(super) struct OfPolicy {
-    pub(super) policy: &'static str,
-    pub(super) published: u64,
-    /// Messages acknowledged before their deadline.
-    pub(super) acknowledged: u64,
-    /// Latency from the due time to the acknowledgement, of messages acknowledged before their
-    /// deadline.
-    pub(super) latency_us: LatencyReport,
-}
 
 /// Results of all producers.
 #[derive(Debug)]
@@ -70,26 +57,6 @@ pub(super) struct Published {
 impl Published {
     pub(super) fn acknowledged(&self) -> u64 {
         self.producers.iter().map(|one| one.acknowledged.len()).sum()
-    }
-
-    /// Results of the producers with this policy.
-    pub(super) fn of_policy(&self, plan: &Plan, policy: Policy) -> OfPolicy {
-        let mut latency = Latency::new();
-        let mut of = OfPolicy {
-            policy: policy.name(),
-            published: 0,
-            acknowledged: 0,
-            latency_us: latency.report(),
-        };
-        for (number, one) in (0..).zip(&self.producers) {
-            if plan.policy(number) == Some(policy) {
-                of.published += one.handed;
-                of.acknowledged += one.acknowledged.len();
-                latency.add(&one.latency);
-            }
-        }
-        of.latency_us = latency.report();
-        of
     }
 
     /// Recorded times of all messages: producer, sequence, due time and time of the
@@ -158,9 +125,8 @@ pub(super) async fn run(
         let producer = client.producer(
             ProducerOptions::default()
                 .in_flight(plan.in_flight)
-                .deadline(plan.deadline.unwrap_or(plan.duration + RESOLVE_TIME_MAX))
-                .order(plan.order)
-                .policy(plan.policy(number)),
+                .deadline(plan.duration + RESOLVE_TIME_MAX)
+                .order(plan.order),
         );
         let pacer = Pacer::new().map_err(|error| {
             Failure::local(
@@ -342,11 +308,8 @@ impl One {
                     self.unanswered.gave_up(sent.handed, now);
                 } else {
                     self.failed += 1;
-                    // Without a deadline, a failure is permanent: later messages would fail too,
-                    // only faster.
-                    if plan.deadline.is_none() {
-                        shared.stop.store(true, Ordering::Relaxed);
-                    }
+                    // A failure is permanent: later messages would fail too, only faster.
+                    shared.stop.store(true, Ordering::Relaxed);
                 }
                 self.first_error.get_or_insert(error);
             }

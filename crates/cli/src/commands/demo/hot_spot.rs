@@ -6,22 +6,15 @@ use std::{
 };
 
 use serde::Serialize;
-use swarmmq_admin::{
-    address::Settings,
-    placement::{Goal, PlacementReport, ShardPlacement},
-    request::AdminRequest,
-    response::AdminResponse,
-};
+use swarmmq_admin::placement::{Goal, PlacementReport, ShardPlacement};
 use swarmmq_client::SwarmMq;
-use swarmmq_protocol::{
-    id::{Address, NodeId},
-    order::Order,
-};
+use swarmmq_protocol::{id::NodeId, order::Order};
 
-use super::{Event, POLL_PAUSE, interrupted, tenths, with_client};
+use super::{Event, POLL_PAUSE, interrupted, tenths};
 use crate::support::{
     local_cluster::Cluster,
     output::{Failure, Outcomes, note, print_line},
+    placement,
 };
 
 /// Longest wait until the leaders of a new cluster have stopped moving.
@@ -53,11 +46,11 @@ impl HotSpot {
     /// creates the addresses.
     pub(super) fn prepare(cluster: &Cluster, inbox: &Receiver<Event>) -> Outcomes<Self> {
         note("waiting until the idle cluster has spread its leaders");
-        with_client(cluster, async |client| {
+        cluster.with_client(async |client| {
             let limit = Instant::now() + BALANCE_TIME_MAX;
             loop {
-                let report = placement(client).await?;
-                if is_balanced(&report) {
+                let report = placement::report(client).await?;
+                if placement::is_settled(&report) {
                     return Self::create(client, &report).await;
                 } else if matches!(inbox.try_recv(), Ok(Event::Interrupted)) {
                     return Err(interrupted());
@@ -73,7 +66,7 @@ impl HotSpot {
         let mut created: Vec<(String, u32, NodeId)> = Vec::new();
         for number in 0..ADDRESSES_MAX {
             let name = format!("demo.hot-{number}");
-            let shard = create_address(client, &name).await?;
+            let shard = placement::create_address(client, &name, Order::Total).await?[0].0;
             let Some(leader) = shard_of(report, shard).and_then(|it| it.leader) else { continue };
             if let Some(other) = created.iter().find(|it| it.1 != shard && it.2 == leader) {
                 let (addresses, shards) = (vec![other.0.clone(), name], [other.1, shard]);
@@ -93,7 +86,7 @@ impl HotSpot {
         if self.parted.is_some() {
             return Ok(None);
         }
-        let report = with_client(cluster, placement)?;
+        let report = cluster.with_client(placement::report)?;
         self.parted = self.shards.into_iter().find_map(|id| {
             let shard = shard_of(&report, id).filter(|it| it.goal == Some(Goal::Load))?;
             let leader = shard.leader.filter(|it| it.0 != self.leader)?.0;
@@ -128,32 +121,8 @@ impl Parted {
     }
 }
 
-fn is_balanced(report: &PlacementReport) -> bool {
-    let is_placed = |it: &ShardPlacement| it.leader == it.intended.first().copied();
-    report.moves.is_empty() && report.held_back.is_empty() && report.shards.iter().all(is_placed)
-}
-
 fn shard_of(report: &PlacementReport, id: u32) -> Option<&ShardPlacement> {
     report.shards.iter().find(|shard| shard.id.0 == id)
-}
-
-async fn placement(client: &SwarmMq) -> Outcomes<PlacementReport> {
-    match client.admin(AdminRequest::Placement).await? {
-        Some(AdminResponse::Placement(report)) => Ok(*report),
-        _ => Err(failure("the cluster did not report its placement")),
-    }
-}
-
-/// Creates an address of order `total`, and returns its shard.
-async fn create_address(client: &SwarmMq, name: &str) -> Outcomes<u32> {
-    let address = Address::parse(name).expect("follows the grammar");
-    let (order, settings) = (Order::Total, Settings::default());
-    client.admin(AdminRequest::AddressCreate { address: address.clone(), order, settings }).await?;
-    let shard = match client.admin(AdminRequest::AddressInfo { address }).await? {
-        Some(AdminResponse::Address(info)) => info.shards.first().map(|shard| shard.id.0),
-        _ => None,
-    };
-    shard.ok_or_else(|| failure("the cluster did not report the shard of an address"))
 }
 
 fn failure(what: &str) -> Failure {

@@ -15,7 +15,6 @@ use clap::Args;
 use rustix::process::Signal;
 use serde::Serialize;
 use swarmmq_admin::{request::AdminRequest, response::AdminResponse};
-use swarmmq_client::{Options, SwarmMq};
 use swarmmq_protocol::id::Address;
 
 use self::{
@@ -26,7 +25,6 @@ use self::{
     workspace::Workspace,
 };
 use crate::support::{
-    discover::load_keyring,
     local_cluster::{self, Cluster},
     measure::LatencyReport,
     output::{Failure, Outcomes, note, print, print_line},
@@ -146,7 +144,7 @@ fn run_demo(
     announce(args);
     let starting = Instant::now();
     let cluster = local_cluster::up(
-        &workspace.directory,
+        &workspace.temporary.directory,
         Some(NODES),
         None,
         &[],
@@ -321,21 +319,21 @@ impl FaultSchedule<'_> {
             FaultAction::KillLeader | FaultAction::KillFollower => {
                 let which =
                     if action == FaultAction::KillLeader { "the leader" } else { "a follower" };
-                local_cluster::kill(&workspace.directory, victim)?;
+                local_cluster::kill(&workspace.temporary.directory, victim)?;
                 self.down = Some(victim);
                 format!("kill -9 node {victim}, {which}")
             }
             FaultAction::Restart => {
-                local_cluster::start(&workspace.directory, victim)?;
+                local_cluster::start(&workspace.temporary.directory, victim)?;
                 format!("node {victim} restarted")
             }
             FaultAction::Freeze => {
-                local_cluster::signal_node(&workspace.directory, victim, Signal::STOP)?;
+                local_cluster::signal_node(&workspace.temporary.directory, victim, Signal::STOP)?;
                 self.down = Some(victim);
                 format!("node {victim}, the leader, frozen for 2 s (SIGSTOP)")
             }
             FaultAction::Thaw => {
-                local_cluster::signal_node(&workspace.directory, victim, Signal::CONT)?;
+                local_cluster::signal_node(&workspace.temporary.directory, victim, Signal::CONT)?;
                 format!("node {victim} resumed (SIGCONT)")
             }
         };
@@ -355,7 +353,7 @@ fn replicas(cluster: &Cluster) -> Outcomes<(u16, u16)> {
             "run `swarmmq demo` again",
         )
     };
-    with_client(cluster, async |client| {
+    cluster.with_client(async |client| {
         let address = Address::parse(ADDRESS).expect("follows the grammar");
         let limit = Instant::now() + JOIN_TIME_MAX;
         loop {
@@ -378,20 +376,6 @@ fn replicas(cluster: &Cluster) -> Outcomes<(u16, u16)> {
             }
             tokio::time::sleep(POLL_PAUSE).await;
         }
-    })
-}
-
-fn with_client<T>(
-    cluster: &Cluster,
-    work: impl AsyncFnOnce(&SwarmMq) -> Outcomes<T>,
-) -> Outcomes<T> {
-    let keyring = load_keyring(&cluster.keyring.to_string_lossy())?;
-    let servers = cluster.nodes.iter().map(|node| node.client.clone()).collect();
-    runtime()?.block_on(async {
-        let client = SwarmMq::connect(Options::new(servers, keyring)).await?;
-        let result = work(&client).await;
-        client.close().await;
-        result
     })
 }
 
@@ -438,7 +422,7 @@ fn interrupted() -> Failure {
 
 /// Waits until the group has settled everything. A late duplicate would arrive before that.
 fn settle(cluster: &Cluster, address: &str, limit: Instant) -> Outcomes<()> {
-    with_client(cluster, async |client| {
+    cluster.with_client(async |client| {
         let address = Address::parse(address).expect("follows the grammar");
         while Instant::now() < limit {
             let response =

@@ -1,40 +1,26 @@
 //! Creates the directory and processes of a demo, and removes all of them at the end.
 
 use std::{
-    fs,
     io::{BufRead, BufReader},
-    os::unix::fs::DirBuilderExt,
-    path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     sync::mpsc::Sender,
 };
 
 use super::Event;
 use crate::support::{
-    local_cluster::{self, Cluster},
-    output::{Failure, Outcomes, note},
-    random,
+    local_cluster::{Cluster, Temporary},
+    output::{Failure, Outcomes},
 };
 
 /// Directory and worker processes of a demo.
 pub(super) struct Workspace {
-    pub(super) directory: PathBuf,
+    pub(super) temporary: Temporary,
     workers: Vec<Child>,
 }
 
 impl Workspace {
     pub(super) fn build() -> Outcomes<Self> {
-        let mut random = [0; 8];
-        random::random(&mut random);
-        let directory =
-            std::env::temp_dir().join(format!("swarmmq-demo-{:016x}", u64::from_be_bytes(random)));
-        fs::DirBuilder::new().mode(0o700).create(&directory).map_err(|error| {
-            Failure::local(
-                format!("cannot create {}: {error}", directory.display()),
-                "set TMPDIR to a writable directory with free space",
-            )
-        })?;
-        Ok(Self { directory, workers: Vec::new() })
+        Ok(Self { temporary: Temporary::create("demo")?, workers: Vec::new() })
     }
 
     pub(super) fn spawn(
@@ -83,23 +69,5 @@ impl Drop for Workspace {
             // Killing an ended process fails, but waiting still removes its zombie.
             let _ended = worker.kill().and_then(|()| worker.wait()).is_err();
         }
-        clean_up(&self.directory);
-    }
-}
-
-/// Kills the nodes and removes the directory. Prints what cannot be removed.
-fn clean_up(directory: &Path) {
-    if let Ok(cluster) = Cluster::load(directory) {
-        for node in cluster.nodes.iter().filter(|node| node.pid.is_some()) {
-            if let Err(failure) = local_cluster::kill(directory, node.id) {
-                note(format!(
-                    "cannot stop node {}: {}; stop its process yourself",
-                    node.id, failure.message
-                ));
-            }
-        }
-    }
-    if let Err(error) = fs::remove_dir_all(directory) {
-        note(format!("cannot remove {}: {error}; delete it yourself", directory.display()));
     }
 }

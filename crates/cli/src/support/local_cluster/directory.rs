@@ -12,6 +12,7 @@ use std::{
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use swarmmq_backup::Repository;
+use swarmmq_client::{Options, SwarmMq};
 use swarmmq_protocol::{
     id::{NodeId, Zone},
     limits::SHARDS,
@@ -23,7 +24,7 @@ use swarmmq_tls::{Authority, DAYS_AUTHORITY, DAYS_CERTIFICATE, Name};
 use super::{Make, ports, process::is_node};
 use crate::support::{
     certificates,
-    discover::CLUSTER,
+    discover::{CLUSTER, load_keyring},
     keyrings,
     output::{Failure, Outcomes, note},
     restored_cluster,
@@ -145,6 +146,25 @@ impl Cluster {
             .collect()
     }
 
+    /// Options for a client of all nodes, with root's keyring.
+    pub(crate) fn client_options(&self) -> Outcomes<Options> {
+        let servers = self.nodes.iter().map(|node| node.client.clone()).collect();
+        Ok(Options::new(servers, load_keyring(&self.keyring.to_string_lossy())?))
+    }
+
+    /// Connects, does `work`, and disconnects.
+    pub(crate) fn with_client<T>(
+        &self,
+        work: impl AsyncFnOnce(&SwarmMq) -> Outcomes<T>,
+    ) -> Outcomes<T> {
+        wait(async {
+            let client = SwarmMq::connect(self.client_options()?).await?;
+            let result = work(&client).await;
+            client.close().await;
+            result
+        })
+    }
+
     /// Creates keys, folders and files for `nodes` nodes, and the cluster on the first of them. The
     /// returned block reserves their ports until they have started.
     pub(crate) fn make(
@@ -215,7 +235,7 @@ impl Cluster {
             let roles =
                 roles.iter().find(|of| of.node == node.id).map_or(&ROLES[..], |of| &of.roles);
             let zone = make.zones.get(usize::from(node.id) - 1);
-            write_config(node, &all, (roles, zone), authority.as_ref())?;
+            write_config(node, &all, (roles, zone), authority.as_ref(), make.is_relayed)?;
         }
         Ok(all)
     }
@@ -261,7 +281,7 @@ impl Cluster {
         } else {
             None
         };
-        write_config(&node, &self.nodes, (roles, zone), authority.as_ref())?;
+        write_config(&node, &self.nodes, (roles, zone), authority.as_ref(), false)?;
         self.nodes.push(node);
         self.save(directory)?;
         Ok((id, block))
@@ -283,9 +303,9 @@ fn describe(directory: &Path, id: u16, base: u16) -> Node {
     Node {
         id,
         pid: None,
-        client: port(0),
-        peer: port(1),
-        gossip: port(2),
+        client: port(ports::CLIENT),
+        peer: port(ports::PEER),
+        gossip: port(ports::GOSSIP),
         admin: port(3),
         config: folder.join("node.toml"),
         data: folder.join("data"),
@@ -307,6 +327,7 @@ fn write_config(
     all: &[Node],
     (roles, zone): (&[&str], Option<&Zone>),
     authority: Option<&Authority>,
+    is_relayed: bool,
 ) -> Outcomes<()> {
     let folder = node.config.parent().unwrap_or(Path::new("."));
     fs::create_dir_all(folder).map_err(|error| local(folder, &error))?;
@@ -314,16 +335,20 @@ fn write_config(
         all.iter().filter(|other| other.id != node.id).map(|other| other.peer.as_str()).collect();
     let mut text = format!("[node]\nid = {}\ndata = \"data\"\n{}", node.id, roles_line(roles));
     text.extend(zone.map(zone_line));
-    text.push_str("keyring = \"../node.keyring\"\n\n[listen]\n");
-    let listens = [
-        ("client", &node.client),
-        ("peer", &node.peer),
-        ("gossip", &node.gossip),
-        ("admin", &node.admin),
-    ];
-    for (name, address) in listens {
-        writeln!(text, "{name} = \"{address}\"").expect("a string takes everything");
+    text.push_str("keyring = \"../node.keyring\"\n\n");
+    let dialled = [("client", &node.client), ("peer", &node.peer), ("gossip", &node.gossip)];
+    let lines = |offset: u16| {
+        let port = |address| port_of(address).expect("`describe` wrote a port") + offset;
+        dialled
+            .map(|(name, address)| format!("{name} = \"127.0.0.1:{}\"\n", port(address)))
+            .concat()
+    };
+    if is_relayed {
+        writeln!(text, "[advertise]\n{}", lines(0)).expect("a string takes everything");
     }
+    let listens = lines(if is_relayed { ports::BEHIND_RELAY } else { 0 });
+    writeln!(text, "[listen]\n{listens}admin = \"{}\"", node.admin)
+        .expect("a string takes everything");
     match authority {
         None => text.push_str("insecure_plaintext = true\n"),
         Some(authority) => {

@@ -5,6 +5,7 @@ pub(crate) mod directory;
 mod health;
 pub(crate) mod ports;
 mod process;
+mod temporary;
 
 use std::{collections::BTreeMap, fs, path::Path, time::Instant};
 
@@ -22,7 +23,10 @@ use self::{
 };
 use super::output::{Failure, Outcomes};
 
-pub(crate) use self::directory::{Cluster, parse_roles};
+pub(crate) use self::{
+    directory::{Cluster, parse_roles},
+    temporary::Temporary,
+};
 
 /// Options that only apply to a new cluster.
 #[derive(Clone, Copy, Debug, Default)]
@@ -32,6 +36,9 @@ pub(crate) struct Make<'a> {
     pub(crate) shards: Option<u32>,
     /// Zone of each node, or none at all.
     pub(crate) zones: &'a [Zone],
+    /// The caller's relay has the client, peer and gossip ports of each node, and the node listens
+    /// [`ports::BEHIND_RELAY`] higher.
+    pub(crate) is_relayed: bool,
 }
 
 /// The content of a new cluster.

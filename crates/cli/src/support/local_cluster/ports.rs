@@ -9,6 +9,12 @@ use crate::support::output::{Failure, Outcomes};
 
 /// Ports per node. Four are used: client, peer, gossip, admin.
 pub(crate) const PER_NODE: u16 = 10;
+/// Offsets of the ports that others dial.
+pub(crate) const CLIENT: u16 = 0;
+pub(crate) const PEER: u16 = 1;
+pub(crate) const GOSSIP: u16 = 2;
+/// Distance from each of these to the port where a node behind a relay listens.
+pub(crate) const BEHIND_RELAY: u16 = 4;
 /// Offset of the last port of each node. No node uses it; binding it reserves the others.
 const LAST: u16 = PER_NODE - 1;
 /// Lowest block. Blocks begin at multiples of [`PER_NODE`], so that all processes agree which port

@@ -1,0 +1,40 @@
+//! Asks a cluster where its leaders are, and which shards an address has.
+
+use swarmmq_admin::{
+    address::Settings,
+    placement::{PlacementReport, ShardPlacement},
+};
+use swarmmq_client::{AdminRequest, AdminResponse, SwarmMq};
+use swarmmq_protocol::{id::ShardId, order::Order};
+
+use super::{addresses, output::Outcomes, reasons::unexpected};
+
+/// The placement as one node sees it.
+pub(crate) async fn report(client: &SwarmMq) -> Outcomes<PlacementReport> {
+    match client.admin(AdminRequest::Placement).await? {
+        Some(AdminResponse::Placement(report)) => Ok(*report),
+        _ => Err(unexpected()),
+    }
+}
+
+/// Whether the planner has nothing more to do, and every shard has its preferred leader.
+pub(crate) fn is_settled(report: &PlacementReport) -> bool {
+    let is_placed = |it: &ShardPlacement| it.leader == it.intended.first().copied();
+    report.moves.is_empty() && report.held_back.is_empty() && report.shards.iter().all(is_placed)
+}
+
+/// Creates an address, and returns its shards: at least one.
+pub(crate) async fn create_address(
+    client: &SwarmMq,
+    name: &str,
+    order: Order,
+) -> Outcomes<Vec<ShardId>> {
+    let (address, settings) = (addresses::address(name)?, Settings::default());
+    client.admin(AdminRequest::AddressCreate { address: address.clone(), order, settings }).await?;
+    match client.admin(AdminRequest::AddressInfo { address }).await? {
+        Some(AdminResponse::Address(info)) if !info.shards.is_empty() => {
+            Ok(info.shards.iter().map(|shard| shard.id).collect())
+        }
+        _ => Err(unexpected()),
+    }
+}
