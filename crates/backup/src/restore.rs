@@ -285,7 +285,9 @@ impl RestorePoint<'_> {
     /// had not settled, in its order.
     pub fn messages(&self, address: &Address, group: Option<&GroupName>) -> Vec<Payloads<'_>> {
         let parts = Image::in_order(&self.images, address, group).into_iter();
-        parts.map(|(at, all)| Payloads::new(self.repository, &self.manifest.shards[at], all)).collect()
+        parts
+            .map(|(at, all)| Payloads::new(self.repository, &self.manifest.shards[at], all))
+            .collect()
     }
 
     /// The groups that the queue of this message of `shard` had, and whether each had settled it.

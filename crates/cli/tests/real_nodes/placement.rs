@@ -179,13 +179,15 @@ fn the_groups_and_settings_of_dead_letters_follow_a_moved_address() {
         json(&dev, &format!("address create {address} --attempts 1"));
         json(&dev, &format!("address set {address}.dlq --min-age 1h"));
         if moves {
-            ["audit", "alert"].map(|group| json(&dev, &format!("group create a.dlq {group}")));
+            json(&dev, "group create a.dlq audit");
+            json(&dev, "group create a.dlq alert");
             json(&dev, "address move a");
         }
         json(&dev, &format!("send {address} x"));
         run(&dev, &format!("recv {address} -n 1 --exec false"));
         for group in &["audit", "alert"][..1 + usize::from(moves)] {
-            let output = run(&dev, &format!("recv {address}.dlq --group {group} -n 1 --timeout 20s --json"));
+            let output =
+                run(&dev, &format!("recv {address}.dlq --group {group} -n 1 --timeout 20s --json"));
             assert_eq!(column(&output, "body"), ["x"], "{group}");
         }
         assert_eq!(json(&dev, &format!("dlq ls {address}"))["messages"], 1, "{address} keeps it");

@@ -217,13 +217,19 @@ impl Leader {
     /// Gives the new shard the queues, settings and groups of the catalog, also those of the dead
     /// letters: it must know every group before its first message (safety rule 9). Returns whether
     /// it has them already.
-    fn prepare_arrival(&mut self, cx: &mut Context, new: ShardIndex, base: &Address) -> Result<bool, Code> {
+    fn prepare_arrival(
+        &mut self,
+        cx: &mut Context,
+        new: ShardIndex,
+        base: &Address,
+    ) -> Result<bool, Code> {
         let mut is_prepared = true;
         for address in [Some(base.clone()), base.dead_letter()].into_iter().flatten() {
             let addresses = &cx.shards.cluster_shard().state().catalog.addresses;
             let Some(entry) = addresses.get(&address).cloned() else { continue };
             let queue = cx.shards[new].state().queues.get(&address);
-            let Some(queue) = queue.filter(|queue| queue.revision == addresses[base].revision) else {
+            let Some(queue) = queue.filter(|queue| queue.revision == addresses[base].revision)
+            else {
                 self.make_idle_queue(cx, new, &address)?;
                 is_prepared = false;
                 continue;
@@ -235,7 +241,8 @@ impl Leader {
             let missing = entry.groups.iter().filter(|(name, group)| {
                 queue.groups.get(*name).is_none_or(|known| known.revision < group.revision)
             });
-            let requests = missing.filter_map(|(name, _)| cx.shards.preparation(&address, name, cx.now.wall));
+            let requests =
+                missing.filter_map(|(name, _)| cx.shards.preparation(&address, name, cx.now.wall));
             for request in requests.collect::<Vec<_>>() {
                 events.extend(self.prepare(cx, new, request)?);
             }

@@ -185,8 +185,8 @@ impl State {
         let window = self.queues[address].settings.dedup_window;
         // A step of the clocks reaches the shards one by one. A key must not age by it.
         let ahead = self.time.since(keys.time);
-        // Nor if the downtime in doubt is taken back: all that is stamped after its begin here, which
-        // is earlier than in a busier shard, then goes back by it.
+        // Nor if the downtime in doubt is taken back: all that is stamped after its begin here,
+        // which is earlier than in a busier shard, then goes back by it.
         let (downtime, since) = (self.doubt.downtime, self.down_since);
         let is_in_downtime = |at: WallTime| since < at && at < since.plus(downtime);
         for (at, key, owner) in keys.keys.iter().copied() {

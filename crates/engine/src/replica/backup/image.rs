@@ -139,11 +139,17 @@ impl Image {
 
     /// The same for all shards, in parts that each have the index of their image. After a move
     /// the old shard is first, but what was redriven there comes where the group waits for it.
-    pub fn in_order(images: &[Self], address: &Address, group: Option<&GroupName>) -> Vec<(usize, Vec<Payload>)> {
+    pub fn in_order(
+        images: &[Self],
+        address: &Address,
+        group: Option<&GroupName>,
+    ) -> Vec<(usize, Vec<Payload>)> {
         let queues = images.iter().enumerate();
-        let mut queues: Vec<_> = queues.filter_map(|(at, it)| Some((at, it.state.queues.get(address)?))).collect();
+        let mut queues: Vec<_> =
+            queues.filter_map(|(at, it)| Some((at, it.state.queues.get(address)?))).collect();
         queues.sort_by_key(|(_, queue)| queue.succession());
-        let mut parts: Vec<_> = queues.iter().map(|(at, _)| (*at, images[*at].payloads_of(address, group))).collect();
+        let mut parts: Vec<_> =
+            queues.iter().map(|(at, _)| (*at, images[*at].payloads_of(address, group))).collect();
         let progress = queues.iter().rev().map(|(_, queue)| queue.groups.get(group?)).take(2);
         let [Some(new), Some(old)] = progress.collect::<Vec<_>>()[..] else { return parts };
         if old.barriers.is_empty() {

@@ -158,7 +158,8 @@ impl Publisher {
                 (SendResult::Failed(code), _) => {
                     (operation.outcome, operation.completed) = (Outcome::Failed, time_of(now));
                     self.refusals.push((index, code));
-                    // The library would seal it anew at once. This process sends its next one later.
+                    // The library would seal it anew at once. This process sends its next one
+                    // later.
                     self.waits_since.take_if(|_| code == Code::Moved);
                 }
                 _ => {}
