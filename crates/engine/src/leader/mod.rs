@@ -135,7 +135,10 @@ impl Leader {
                     Err(code) => self.responded(cx, ticket, Response::Refused(code)),
                 }
             }
-            ShardRequest::Propose(event) => self.propose(cx, shard, requester, &event),
+            ShardRequest::Propose(event) => match self.prepare_change(cx, shard, &event) {
+                Ok(()) => self.propose(cx, shard, requester, &event),
+                Err(code) => self.reply(cx, requester, Response::Refused(code)),
+            },
             ShardRequest::Prepare { .. } => match self.prepare(cx, shard, request) {
                 Ok(Some(event)) => self.propose(cx, shard, requester, &event),
                 Ok(None) => self.reply(cx, requester, Response::Committed(Outcome::Done)),

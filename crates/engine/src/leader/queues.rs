@@ -90,6 +90,24 @@ impl Leader {
         Ok(Some(Event::GroupCreated { address, group, start, revision: group_revision }))
     }
 
+    /// Creates the dead-letter queue whose settings `event` changes, if it is missing. Its first
+    /// letter would create it with the settings of the address.
+    pub(super) fn prepare_change(
+        &mut self,
+        cx: &mut Context,
+        index: ShardIndex,
+        event: &Event,
+    ) -> Result<(), Code> {
+        let Event::QueueChanged { address, settings } = event else { return Ok(()) };
+        if !address.is_dead_letter() || !cx.shards[index].is_serving() {
+            return Ok(());
+        }
+        let (catalog, base) = (&cx.shards.cluster_shard().state().catalog, address.base());
+        let entry = catalog.addresses.get(&base).ok_or(Code::AddressUnknown)?;
+        let shards = catalog.shards_of_new_queue(&base);
+        self.make_queue(cx, index, address, (entry.order, shards, settings.clone(), entry.revision))
+    }
+
     /// Creates the queue of `address` in a shard led here, unless it exists. First drops what is
     /// left of a removed address of the same name.
     ///
