@@ -369,19 +369,19 @@ impl Leader {
     fn respond_or_wait(&mut self, cx: &mut Context, waiter: Waiter) {
         let Waiter { shard: index, requester, ref address, ref wait, until } = waiter;
         let (shard, is_late) = (&cx.shards[index], cx.now.monotonic >= until);
-        let answer = match wait {
+        let reply = match wait {
             Wait::Redrive(response) => {
                 let closed = shard.state().queues.get(address).filter(|queue| queue.is_closed());
                 let is_known = closed.is_none_or(|queue| self.moves.unreported(queue).is_empty());
-                (is_known || is_late || !shard.is_serving()).then(|| Answer::Now(response.clone()))
+                (is_known || is_late || !shard.is_serving()).then(|| Reply::Now(response.clone()))
             }
-            _ if !shard.is_serving() => Some(Answer::Now(Response::Refused(Code::NotLeader))),
-            _ if is_late => Some(Answer::Now(Response::Unknown(Code::Busy))),
-            Wait::Query(of, query) => answer(shard, cx.now.wall, (address, *of), query),
+            _ if !shard.is_serving() => Some(Reply::Now(Response::Refused(Code::NotLeader))),
+            _ if is_late => Some(Reply::Now(Response::Unknown(Code::Busy))),
+            Wait::Query(of, query) => reply_to(shard, cx.now.wall, (address, *of), query),
         };
-        match answer {
-            Some(Answer::Now(response)) => self.reply(cx, requester, response),
-            Some(Answer::ByEntry(event)) => self.propose(cx, index, requester, &event),
+        match reply {
+            Some(Reply::Now(response)) => self.reply(cx, requester, response),
+            Some(Reply::ByEntry(event)) => self.propose(cx, index, requester, &event),
             None => {
                 self.moves.check_by(until);
                 self.moves.waiters.push(waiter);
@@ -390,7 +390,7 @@ impl Leader {
     }
 }
 
-enum Answer {
+enum Reply {
     Now(Response),
     /// The outcome of this event. This node may have a successor without knowing it, so only the
     /// log can tell what does not last for ever.
@@ -398,14 +398,14 @@ enum Answer {
 }
 
 /// What `shard` says to a query. `None`: not yet.
-fn answer(
+fn reply_to(
     shard: &Shard,
     now: WallTime,
     (address, of): (&Address, AddressMove),
     query: &MoveQuery,
-) -> Option<Answer> {
+) -> Option<Reply> {
     let state = shard.state();
-    let found = |bytes| Some(Answer::Now(Response::Found(bytes)));
+    let found = |bytes| Some(Reply::Now(Response::Found(bytes)));
     let event = |step| Event::Moved { address: address.clone(), of, step };
     if let MoveQuery::KeyCount = query {
         let own = state.dedup_keys.since(address, Offset(0)).len() as u64;
@@ -421,12 +421,12 @@ fn answer(
         (MoveQuery::Empty, Stage::Closed) => {
             let dead = address.dead_letter().and_then(|dead| state.queues.get(&dead));
             let is_empty = dead.into_iter().chain([queue]).all(|it| it.messages.is_empty());
-            is_empty.then_some(Answer::Now(Response::Committed(Outcome::Done)))
+            is_empty.then_some(Reply::Now(Response::Committed(Outcome::Done)))
         }
         (MoveQuery::Through { group: name, revision, until }, Stage::Closed) => {
             let group = queue.groups.get(name).filter(|group| group.revision == *revision)?;
             let is_through = group.is_at_barrier(queue, now.max(state.time));
-            is_through.then(|| Answer::ByEntry(event(MoveStep::Release(name.clone(), *until))))
+            is_through.then(|| Reply::ByEntry(event(MoveStep::Release(name.clone(), *until))))
         }
         _ => None,
     }
