@@ -540,6 +540,7 @@ fn first_seed(bug: Bug) -> u64 {
         Bug::AcceptOldGateways => 10,
         Bug::MigrateUndrained => 18,
         Bug::ThrottleExtensions => 630,
+        Bug::AckWithoutLease => 777,
         _ => 1,
     }
 }
