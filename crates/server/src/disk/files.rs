@@ -15,7 +15,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate, fstatvfs};
+use rustix::fs::{Advice, FallocateFlags, StatVfs, fadvise, fallocate, fstatvfs};
 use swarmmq_engine::log::{Append, Position, SegmentWrite};
 
 use super::direct::{self, Direct};
@@ -131,9 +131,10 @@ impl SegmentFiles {
         self.sequences.iter().copied().collect()
     }
 
-    /// Size of the disk in bytes.
+    /// Size of the disk in bytes, without what the file system keeps from this process.
     pub(crate) fn total_bytes(&self) -> u64 {
-        fstatvfs(&self.handle).map_or(0, |stat| stat.f_blocks * stat.f_frsize)
+        let bytes = |it: StatVfs| size_blocks(it.f_blocks, it.f_bfree, it.f_bavail) * it.f_frsize;
+        fstatvfs(&self.handle).map_or(0, bytes)
     }
 
     /// Whether the directory or the newest segment was deleted: what is written then is gone with
@@ -474,6 +475,12 @@ impl Preparation {
     }
 }
 
+/// Blocks that are used or available, which is what the percentage of `df` refers to. A file system
+/// can keep most of its free blocks for others, and would then always look nearly full.
+fn size_blocks(all: u64, free: u64, available: u64) -> u64 {
+    all.saturating_sub(free) + available
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -491,6 +498,11 @@ mod tests {
 
     fn prepare(files: &mut SegmentFiles) -> PathBuf {
         files.wanted(true).unwrap().make(&AtomicBool::new(false)).unwrap().unwrap()
+    }
+
+    #[test]
+    fn blocks_that_the_file_system_keeps_back_are_no_part_of_the_disk() {
+        assert_eq!([size_blocks(252, 222, 20), size_blocks(100, 40, 40)], [50, 100]);
     }
 
     #[test]
