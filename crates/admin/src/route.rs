@@ -9,6 +9,28 @@ use swarmmq_protocol::{
     limits::HOPS_MAX,
 };
 
+/// By how much and for how long another path must be cheaper.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Damping {
+    /// Least gain in microseconds.
+    pub gain_us: u64,
+    /// Least gain as a part of the current cost.
+    pub gain_percent: u8,
+    /// Samples in a row, one every 200 ms.
+    pub samples: u8,
+}
+
+impl Damping {
+    /// What nodes use unless it is set, and what release 0.1 always used.
+    pub const DEFAULT: Self = Self { gain_us: 1_000, gain_percent: 20, samples: 3 };
+
+    /// Highest cost at which another path justifies a change from one that costs `current_us`.
+    /// `None`: no path does.
+    pub fn worth_us(self, current_us: u64) -> Option<u64> {
+        current_us.checked_sub(self.gain_us.max(current_us * u64::from(self.gain_percent) / 100))
+    }
+}
+
 /// Reason for the latest change of a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RouteWhy {

@@ -22,6 +22,7 @@ pub(super) fn parts() -> Vec<Vec<u8>> {
     let nodes = vec![NodeId(1), NodeId(2)];
     let costs = |number| Body::Costs {
         inputs: RouteInputs {
+            damping: swarmmq_admin::route::Damping::DEFAULT,
             number,
             now_ns: Instant::from_millis(number * 900),
             samples_skipped: 3,
@@ -79,6 +80,9 @@ pub(super) fn part(input: &[u8]) -> u64 {
         assert!(!(line.text() + &line.first().json(&[])).contains(char::is_control));
         mark.note(line.first().body.kind().name());
     }
-    mark.note((views_at(&events, WallTime(1)).len(), replay(&events, Rules::RECORDED).differences));
+    mark.note((
+        views_at(&events, WallTime(1)).len(),
+        replay(&events, Rules::default()).differences,
+    ));
     mark.done()
 }

@@ -16,7 +16,7 @@ use super::{
 use crate::{
     overrides::{OverrideState, Subject},
     placement::Move,
-    route::RouteWhy,
+    route::{Damping, RouteWhy},
     status::{NodeState, Problem},
     values,
 };
@@ -225,10 +225,13 @@ pub struct RouteInputs {
     pub links_us: Vec<Option<u32>>,
     /// State after the step.
     pub routes: Vec<RouteState>,
+    /// The rules of the step.
+    pub damping: Damping,
 }
 
 values! { RouteInputs {
-    number, now_ns, samples_skipped, is_sample, is_adaptive, is_frozen, nodes, relays_us, links_us, routes
+    number, now_ns, samples_skipped, is_sample, is_adaptive, is_frozen, nodes, relays_us, links_us, routes,
+    damping
 } }
 
 /// The path to one node, and the state of its flap damping.

@@ -14,7 +14,7 @@ use swarmmq_protocol::{
 };
 
 use crate::{
-    route::RouteWhy,
+    route::{Damping, RouteWhy},
     status::{NodeState, NodeStatus, Problem, Severity, ShardStatus},
 };
 
@@ -320,6 +320,29 @@ encoded_as!(
 encoded_as!(RouteWhy, (u8, (u64, u64)), |this| this.to_numbers(), Self::from_numbers, |this| {
     json_text(this.text())
 });
+
+/// It is the last field of its event, which release 0.1 wrote without it.
+impl Value for Damping {
+    fn encode(&self, out: &mut BytesMut) {
+        (self.gain_us, (self.gain_percent, self.samples)).encode(out);
+    }
+
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        if reader.remaining() == 0 {
+            return Ok(Self::DEFAULT);
+        }
+        let (gain_us, (gain_percent, samples)) = Value::decode(reader)?;
+        Ok(Self { gain_us, gain_percent, samples })
+    }
+
+    fn json(&self) -> String {
+        json_object(&[
+            ("gain_us", self.gain_us.json()),
+            ("gain_percent", self.gain_percent.json()),
+            ("samples", self.samples.json()),
+        ])
+    }
+}
 
 numbered! { NodeState {
     Alive = 0, "alive";

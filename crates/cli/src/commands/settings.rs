@@ -80,13 +80,13 @@ async fn shortens_retention(client: &SwarmMq, name: &str, value: &str) -> Outcom
 
 /// Parses NAME=VALUE. A mistake is reported before the command connects.
 fn parsed(text: &str) -> Outcomes<(String, String)> {
-    let hint = format!("settings are {}", Setting::NAMES.join(", "));
+    let hint = "`swarmmq settings ls` lists them";
     let Some((name, value)) = text.split_once('=') else {
         return Err(Failure::usage(format!("{text:?} is not NAME=VALUE"), hint));
     };
     match Setting::parse(name, value) {
         Ok(_) => Ok((name.to_owned(), value.to_owned())),
-        Err(error @ SettingError::Name(_)) => Err(Failure::usage(error.to_string(), hint)),
+        Err(error @ SettingError::Name(..)) => Err(Failure::usage(error.to_string(), hint)),
         Err(error) => Err(Failure::usage(
             format!("{name}: {error}"),
             "`swarmmq settings ls` shows the current values",

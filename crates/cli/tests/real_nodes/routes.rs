@@ -8,6 +8,7 @@ use std::{
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
+use swarmmq_admin::settings::ClusterSettings;
 
 use crate::cluster::{Dev, Running, errors, exits, fails, fails_as_json, last, ok, signal, until};
 
@@ -110,19 +111,19 @@ fn the_twenty_routes_of_five_nodes_can_be_listed_explained_and_watched() {
 fn settings_apply_to_all_nodes_and_survive_restarts() {
     let dev = Dev::up_with(3, &[]);
     let settings = |dev: &Dev| last(&dev.run(&["settings", "ls", "--json"]));
-    assert_eq!(
-        settings(&dev),
-        json!({ "routing.policy": "least-cost", "routing.cohort": "none", "cluster.open_join": "true", "consumer.lease_max": "12h", "cluster.rebuild_after": "10m", "cluster.format": "2", "cluster.replicas": "3", "placement.planner": "true", "placement.leader_zones": "none", "placement.copy_rate": "64MiB", "cluster.shards": "16", "backup.keep_log": "0s", "dedup.max_keys": "2000000", "history.max_bytes": "224MiB", "history.max_age": "90d", "history.trace_sample": "1000", "history.trace_slow": "5s", "routing.avoid": "none", "routing.frozen": "false", "placement.paused": "false", "metrics.addresses": "none", "clock.grace": "1h" })
-    );
+    let created = ClusterSettings { open_join: true, ..ClusterSettings::default() };
+    let mut set: serde_json::Value = created.as_text().into_iter().collect();
+    assert_eq!(settings(&dev), set);
     ok(&dev.run(&["settings", "set", "routing.cohort=p2c-ewma:100"]));
     ok(&dev.run(&["settings", "set", "routing.policy=static-hash", "--json"]));
     fails(&dev.run(&["settings", "set", "routing.policy=fast"]), 2, &["static-hash", "least-cost"]);
     fails(
-        &dev.run(&["settings", "set", "colour=red"]),
+        &dev.run(&["settings", "set", "routing.polcy=red"]),
         2,
-        &["no setting `colour`", "routing.policy"],
+        &["no setting `routing.polcy`", "routing.policy"],
     );
-    let set = json!({ "routing.policy": "static-hash", "routing.cohort": "p2c-ewma:100", "cluster.open_join": "true", "consumer.lease_max": "12h", "cluster.rebuild_after": "10m", "cluster.format": "2", "cluster.replicas": "3", "placement.planner": "true", "placement.leader_zones": "none", "placement.copy_rate": "64MiB", "cluster.shards": "16", "backup.keep_log": "0s", "dedup.max_keys": "2000000", "history.max_bytes": "224MiB", "history.max_age": "90d", "history.trace_sample": "1000", "history.trace_slow": "5s", "routing.avoid": "none", "routing.frozen": "false", "placement.paused": "false", "metrics.addresses": "none", "clock.grace": "1h" });
+    set["routing.policy"] = json!("static-hash");
+    set["routing.cohort"] = json!("p2c-ewma:100");
     for node in 1..=3 {
         let servers = dev.node_of(node, "client");
         let output = dev.run(&["settings", "ls", "--json", "--servers", &servers]);

@@ -13,25 +13,18 @@ pub mod group_expiry;
 pub mod members;
 pub mod owner;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use swarmmq_admin::{
     group::Lifetime,
     overrides::{Avoided, Subject},
-    settings::{HistorySettings, Setting},
+    settings::{ClusterSettings, Setting},
 };
 use swarmmq_protocol::{
     error::Code,
-    id::{Address, GroupName, ProducerEpoch, ProducerName, ShardId, Zone},
-    limits::{
-        ADDRESSES_MAX, DEDUP_KEYS_PER_SHARD_MAX, GROUPS_PER_ADDRESS_MAX, LEASE_TOTAL_MAX,
-        PRODUCER_NAMES_MAX,
-    },
+    id::{Address, GroupName, ProducerEpoch, ProducerName, ShardId},
+    limits::{ADDRESSES_MAX, GROUPS_PER_ADDRESS_MAX, PRODUCER_NAMES_MAX},
     order::Order,
-    policy::Routing,
     principal::PrincipalName,
     shard_set::ShardSet,
     time::WallTime,
@@ -51,11 +44,6 @@ use crate::{
     codec::{Malformed, Reader, put_text},
     outcome::Outcome,
 };
-
-/// Default of `clock.grace`.
-pub const CLOCK_GRACE: Duration = Duration::from_secs(3600);
-/// Default of `placement.copy_rate`, in bytes per second: half of a link of 1 Gbit/s.
-const COPY_RATE: u64 = 64 << 20;
 
 /// What the cluster knows about one address.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -104,29 +92,12 @@ pub struct Catalog {
     pub founders: BTreeMap<ShardId, Vec<u64>>,
     /// The nodes of the cluster.
     pub members: Members,
-    /// Policies for choosing paths and shards.
-    pub routing: Routing,
     /// Principals, rules, quotas and join tokens.
     pub access: Access,
-    /// Longest time for which a consumer can keep a message by extending its lease. `None`:
-    /// [`LEASE_TOTAL_MAX`].
-    pub lease_max: Option<Duration>,
-    /// How long nodes keep log that only the next backup needs.
-    pub keep_log: Duration,
-    /// Limits of the journals, and which messages are traced.
-    pub history: HistorySettings,
+    /// The settings that no other part of the catalog holds. [`Catalog::settings`] has all.
+    pub(crate) values: ClusterSettings,
     /// What `routing.avoid`, `routing.frozen` and `placement.paused` restrict.
     pub restricted: BTreeSet<Subject>,
-    /// Addresses with latency histograms of their own.
-    pub measured: Vec<Address>,
-    /// Deduplication keys that one shard remembers. `None`: [`DEDUP_KEYS_PER_SHARD_MAX`].
-    pub dedup_keys_max: Option<u32>,
-    /// How long a jump of the wall clocks must last. `None`: [`CLOCK_GRACE`].
-    pub clock_grace: Option<Duration>,
-    /// Zones that leaders are wanted in, the best first.
-    pub leader_zones: Vec<Zone>,
-    /// See [`Catalog::copy_rate`].
-    pub(crate) copy_rate: Option<u64>,
     /// Name and value of each setting that was set, as its entry had them. Snapshots store these,
     /// so they keep the settings of a later release too.
     pub(crate) settings_set: BTreeMap<String, String>,
@@ -139,26 +110,6 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// Longest time for which a consumer can keep a message by extending its lease.
-    pub fn lease_max(&self) -> Duration {
-        self.lease_max.unwrap_or(LEASE_TOTAL_MAX)
-    }
-
-    /// Deduplication keys that one shard remembers.
-    pub fn dedup_keys_max(&self) -> u32 {
-        self.dedup_keys_max.unwrap_or(DEDUP_KEYS_PER_SHARD_MAX)
-    }
-
-    /// How long a jump of the wall clocks must last before it counts.
-    pub fn clock_grace(&self) -> Duration {
-        self.clock_grace.unwrap_or(CLOCK_GRACE)
-    }
-
-    /// Bytes per second that one node sends to replicas that move.
-    pub fn copy_rate(&self) -> u64 {
-        self.copy_rate.unwrap_or(COPY_RATE)
-    }
-
     /// Stores a setting. One that this build does not understand has no effect here.
     pub(crate) fn set_text(&mut self, name: &str, value: &str) -> Outcome {
         let outcome = Setting::parse(name, value).map_or(Outcome::Done, |it| self.set(it));
@@ -174,18 +125,7 @@ impl Catalog {
             // These have events of their own.
             Setting::Shards(_) | Setting::Replicas(_) => return Outcome::Refused(Code::NotAllowed),
             Setting::Planner(is_on) => self.members.uses_planner = is_on,
-            Setting::LeaderZones(zones) => self.leader_zones = zones,
-            Setting::CopyRate(bytes) => self.copy_rate = Some(bytes),
             Setting::OpenJoin(open) => self.access.open_join = open,
-            Setting::LeaseMax(time) => self.lease_max = Some(time),
-            Setting::DedupKeys(keys) => self.dedup_keys_max = Some(keys),
-            Setting::KeepLog(time) => self.keep_log = time,
-            Setting::ClockGrace(time) => self.clock_grace = (time != CLOCK_GRACE).then_some(time),
-            Setting::Measured(addresses) => self.measured = addresses,
-            Setting::HistoryBytes(bytes) => self.history.bytes_max = bytes,
-            Setting::HistoryAge(time) => self.history.age_max = time,
-            Setting::TraceSample(one_in) => self.history.trace_sample = one_in,
-            Setting::TraceSlow(time) => self.history.trace_slow = time,
             Setting::Avoid(avoided) => {
                 self.restricted.retain(|subject| subject.nodes().is_empty());
                 self.restricted.extend(avoided.subjects());
@@ -197,44 +137,26 @@ impl Catalog {
                 self.restricted = self.restricted_with(Subject::Placement, is_on).collect()
             }
             Setting::RebuildAfter(time) => self.members.rebuild_after = time,
-            Setting::Policy(policy) => self.routing.policy = policy,
-            Setting::Cohort(cohort) => self.routing.cohort = cohort,
+            setting => self.values.set(setting),
         }
         Outcome::Done
     }
 
     /// All settings with their current values.
-    pub fn settings(&self) -> [Setting; Setting::NAMES.len()] {
+    pub fn settings(&self) -> ClusterSettings {
         let avoided = self.restricted.iter().copied().filter(|subject| !subject.nodes().is_empty());
-        [
-            Setting::Policy(self.routing.policy),
-            Setting::Cohort(self.routing.cohort),
-            Setting::OpenJoin(self.access.open_join),
-            Setting::LeaseMax(self.lease_max()),
-            Setting::RebuildAfter(self.members.rebuild_after),
-            Setting::Format(self.members.format),
-            Setting::KeepLog(self.keep_log),
-            Setting::HistoryBytes(self.history.bytes_max),
-            Setting::HistoryAge(self.history.age_max),
-            Setting::TraceSample(self.history.trace_sample),
-            Setting::TraceSlow(self.history.trace_slow),
-            Setting::Avoid(Avoided::of(avoided.collect()).expect("they came from such a list")),
-            Setting::Frozen(self.restricted.contains(&Subject::Routes)),
-            Setting::Paused(self.restricted.contains(&Subject::Placement)),
-            Setting::Measured(self.measured.clone()),
-            Setting::DedupKeys(self.dedup_keys_max()),
-            Setting::ClockGrace(self.clock_grace()),
-            Setting::Shards(self.shard_count),
-            Setting::Replicas(self.members.replicas),
-            Setting::Planner(self.members.uses_planner),
-            Setting::LeaderZones(self.leader_zones.clone()),
-            Setting::CopyRate(self.copy_rate()),
-        ]
-    }
-
-    /// Names and values of all settings.
-    pub fn settings_as_text(&self) -> Vec<(String, String)> {
-        self.settings().iter().map(|setting| (setting.name().to_owned(), setting.value())).collect()
+        ClusterSettings {
+            open_join: self.access.open_join,
+            rebuild_after: self.members.rebuild_after,
+            format: self.members.format,
+            avoided: Avoided::of(avoided.collect()).expect("they came from such a list"),
+            is_frozen: self.restricted.contains(&Subject::Routes),
+            is_paused: self.restricted.contains(&Subject::Placement),
+            shards: self.shard_count,
+            replicas: self.members.replicas,
+            uses_planner: self.members.uses_planner,
+            ..self.values.clone()
+        }
     }
 
     fn restricted_with(&self, subject: Subject, is_on: bool) -> impl Iterator<Item = Subject> {
@@ -704,8 +626,8 @@ mod tests {
             catalog.apply(WallTime(1), &set("routing.cohort", "p2c-ewma:50")),
             Outcome::Done
         );
-        let values = catalog.settings().map(|setting| setting.value());
-        assert_eq!(values[..2], ["round-robin", "p2c-ewma:50"]);
+        let values = ["routing.policy", "routing.cohort"].map(|it| catalog.settings().value(it));
+        assert_eq!(values.map(Option::unwrap), ["round-robin", "p2c-ewma:50"]);
     }
 
     #[test]

@@ -33,8 +33,7 @@ impl Confirmations {
         header: &HeaderView<'_>,
         address: &str,
     ) {
-        let (id, settings) =
-            (header.message_id(), &cx.shards.cluster_shard().state().catalog.history);
+        let (id, settings) = (header.message_id(), &cx.settings.history());
         let traced =
             reason_to_trace(id, header.wants_trace(), settings).map(|_| (id, header.trace()));
         if let Some(address) = self

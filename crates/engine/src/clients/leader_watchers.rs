@@ -113,7 +113,7 @@ impl Clients {
             ips: gateways.clone().filter_map(ip).collect(),
             nodes: gateways.map(|(node, member)| (*node, member.client.clone())).collect(),
             shards: data.map(|leader| leader.map(|(_, node)| node)).collect(),
-            routing: cx.shards.cluster_shard().state().catalog.routing,
+            routing: cx.settings.routing(),
         }
     }
 }

@@ -245,7 +245,7 @@ impl Clients {
         mut frame: Pull,
     ) -> Result<OpenPull, (Code, String)> {
         let catalog = &cx.shards.cluster_shard().state().catalog;
-        let (open, lease_max) = (&self.connections[&connection].pulls, catalog.lease_max());
+        let (open, lease_max) = (&self.connections[&connection].pulls, cx.settings.lease_max);
         let refuse = |code, why: &str| Err((code, why.to_owned()));
         if cx.shards.is_learning() {
             return refuse(Code::NotLeader, why_learning(cx));
@@ -486,7 +486,7 @@ impl Clients {
         state.session_requests += 1;
         let (address, group) = (receipt.address.clone(), receipt.group.clone());
         self.pulls.note_use(cx, (address.clone(), group.clone()));
-        let usage = ReceiptUse::of(frame, cx.shards.cluster_shard().state().catalog.lease_max());
+        let usage = ReceiptUse::of(frame, cx.settings.lease_max);
         let event = Event::ReceiptUsed { address, group, lease: receipt.lease, usage };
         let purpose = Purpose::Receipt { connection, request };
         cx.actions.request(index, ShardRequest::Propose(event), purpose);

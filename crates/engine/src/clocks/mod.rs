@@ -19,7 +19,7 @@ use swarmmq_protocol::{
 use self::cluster_time::{
     ClusterTime, JUMP_MIN_MS, Offset, PLAUSIBLE_FROM, TimeReport, offset_of, wall_at,
 };
-use crate::{catalog::CLOCK_GRACE, queues::clock::Logged, time::Now};
+use crate::{queues::clock::Logged, time::Now};
 
 /// A clock is wrong if a majority differs from it by more than this.
 pub(crate) const CLOCK_DRIFT_MAX: Duration = Duration::from_millis(JUMP_MIN_MS);
@@ -76,7 +76,7 @@ impl Clocks {
             agreed: None,
             time: ClusterTime::resume(now.monotonic, logged, own),
             is_established: false,
-            grace: CLOCK_GRACE,
+            grace: swarmmq_admin::settings::ClusterSettings::default().clock_grace,
             accepted: None,
             now: now.monotonic,
         }

@@ -313,7 +313,7 @@ fn producers_problem(cx: &Context, owner: Owner, who: &str) -> Option<Problem> {
 }
 
 fn dedup_problem(cx: &Context, owner: Option<Owner>, who: &str) -> Option<Problem> {
-    let keys_max = cx.shards.cluster_shard().state().catalog.dedup_keys_max();
+    let keys_max = cx.settings.dedup_keys_max;
     let led = cx.shards.iter().filter(|shard| shard.is_serving());
     let shares = led.map(|shard| (shard.id(), shard.state().dedup_keys.share(keys_max, owner)));
     let crowded = shares.filter(|(_, keys)| keys.is_nearly_used());

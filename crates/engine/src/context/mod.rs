@@ -10,7 +10,7 @@ pub(crate) mod sessions;
 
 use std::collections::BTreeSet;
 
-use swarmmq_admin::overrides::Subject;
+use swarmmq_admin::{overrides::Subject, settings::ClusterSettings};
 use swarmmq_protocol::{
     error::Code,
     frame::Availability,
@@ -63,6 +63,8 @@ pub(crate) struct Context {
     pub(crate) loads: Loads,
     /// The node is about to stop and takes no new work.
     pub(crate) is_draining: bool,
+    /// The settings in force on this node. Changed by `Node`.
+    pub(crate) settings: ClusterSettings,
     /// What overrides and settings restrict. Changed by `Node`, as `overrides` reports it.
     pub(crate) restricted: BTreeSet<Subject>,
     /// What this node knows about forced recoveries. Changed by `Node`.

@@ -18,7 +18,7 @@ use swarmmq_admin::{
     history::{Body, EventId, Kind, Level, LinkState, Measurement, Query, Space},
     overrides::{Override, OverrideList},
     response::AdminResponse,
-    settings::Setting,
+    settings::ClusterSettings,
     status::{Problem, Severity},
 };
 use swarmmq_protocol::{
@@ -78,7 +78,7 @@ pub(crate) struct History {
     next_sample: Instant,
     /// Members, leaders, routes or settings may have changed.
     is_view_outdated: bool,
-    catalog: Option<(Members, [Setting; Setting::NAMES.len()])>,
+    catalog: Option<(Members, ClusterSettings)>,
 }
 
 impl History {
@@ -228,8 +228,7 @@ impl History {
         if was_disk_full != self.is_disk_full
             || events.iter().any(|body| matches!(body, Body::Measurement { .. }))
         {
-            let settings = (!cx.shards.is_learning())
-                .then(|| cx.shards.cluster_shard().state().catalog.history);
+            let settings = (!cx.shards.is_learning()).then(|| cx.settings.history());
             self.commands.push(Command::Maintain {
                 time: cx.doubt.deletion_time(cx.now.wall),
                 settings,

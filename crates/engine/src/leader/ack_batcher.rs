@@ -3,8 +3,8 @@
 //! An acknowledgement costs as much as a message: a log entry, a packet to each follower and back,
 //! and a sync on each replica. While messages keep arriving, it can share theirs.
 //!
-//! An acknowledgement waits only where nothing depends on it, and at most [`LINGER_MAX`]. The
-//! trade-off is that of Nagle's algorithm (RFC 896).
+//! An acknowledgement waits only where nothing depends on it, and at most `batch.ack_linger`.
+//! If messages arrive less often, it does not wait. The trade-off is that of Nagle's algorithm (RFC 896).
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -12,15 +12,14 @@ use swarmmq_protocol::time::Instant;
 
 use crate::replica::set::ShardIndex;
 
-/// Longest delay of an acknowledgement. If messages arrive less often than this, acknowledgements
-/// do not wait.
-const LINGER_MAX: Duration = Duration::from_millis(4);
 /// Acknowledgements that are written at once after one that waited in vain.
 const SKIP_AFTER_MISS: u32 = 16;
 
 /// Shards led here whose acknowledgements wait for the next message.
 #[derive(Debug, Default)]
 pub(crate) struct AckBatcher {
+    /// `batch.ack_linger`.
+    pub(super) linger_max: Duration,
     /// When messages were last accepted, and the pause before them.
     latest: Option<Instant>,
     pause: Option<Duration>,
@@ -39,8 +38,7 @@ impl AckBatcher {
         }
     }
 
-    /// Whether an acknowledgement may wait: more messages are likely to arrive within
-    /// [`LINGER_MAX`].
+    /// Whether an acknowledgement may wait: more messages are likely to arrive in time.
     pub(crate) fn may_wait(&mut self, now: Instant) -> bool {
         if self.skips > 0 {
             self.skips -= 1;
@@ -51,8 +49,8 @@ impl AckBatcher {
 
     /// When the next messages are expected at the latest.
     fn expected_by(&self) -> Option<Instant> {
-        let pause = self.pause.filter(|pause| *pause <= LINGER_MAX)?;
-        Some(self.latest? + LINGER_MAX.min(pause * 2))
+        let pause = self.pause.filter(|pause| *pause <= self.linger_max)?;
+        Some(self.latest? + self.linger_max.min(pause * 2))
     }
 
     /// Adds a shard whose acknowledgements wait.
@@ -87,13 +85,17 @@ impl AckBatcher {
 mod tests {
     use super::*;
 
+    fn batcher() -> AckBatcher {
+        AckBatcher { linger_max: Duration::from_millis(4), ..AckBatcher::default() }
+    }
+
     fn at(micros: u64) -> Instant {
         Instant(1_000_000_000) + Duration::from_micros(micros)
     }
 
     #[test]
     fn acks_wait_while_messages_keep_arriving_for_at_most_twice_their_pause() {
-        let mut ack_batcher = AckBatcher::default();
+        let mut ack_batcher = batcher();
         assert!(!ack_batcher.may_wait(at(0)), "nothing has come yet");
         ack_batcher.message_accepted(at(0));
         assert!(!ack_batcher.may_wait(at(10)), "one message says nothing of the next");
@@ -109,7 +111,7 @@ mod tests {
 
     #[test]
     fn acks_do_not_wait_for_rare_messages() {
-        let mut ack_batcher = AckBatcher::default();
+        let mut ack_batcher = batcher();
         ack_batcher.message_accepted(at(0));
         ack_batcher.message_accepted(at(4_100));
         assert!(!ack_batcher.may_wait(at(4_200)));
@@ -120,7 +122,7 @@ mod tests {
 
     #[test]
     fn after_a_wait_in_vain_the_next_acks_go_at_once() {
-        let mut ack_batcher = AckBatcher::default();
+        let mut ack_batcher = batcher();
         ack_batcher.message_accepted(at(0));
         ack_batcher.message_accepted(at(1_000));
         ack_batcher.add(2.into());

@@ -118,6 +118,11 @@ pub(crate) struct Leader {
 }
 
 impl Leader {
+    /// Takes the settings of batching.
+    pub(crate) fn tune(&mut self, settings: &swarmmq_admin::settings::ClusterSettings) {
+        self.ack_batcher.linger_max = settings.ack_linger;
+    }
+
     /// Handles a request for a shard. The response follows at once or later; some requests have
     /// none.
     pub(crate) fn serve(

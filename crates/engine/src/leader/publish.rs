@@ -71,8 +71,7 @@ impl Leader {
         if !cx.shards[index].is_serving() {
             return Err(limit.unwrap_or(Code::NotLeader));
         }
-        let catalog = &cx.shards.cluster_shard().state().catalog;
-        let (tracing, keys_max) = (catalog.history, catalog.dedup_keys_max());
+        let (tracing, keys_max) = (cx.settings.history(), cx.settings.dedup_keys_max);
         let mut usage = Usage { memory_bytes: 0, stored_bytes: messages.len() as u64 };
         let mut rest: &[u8] = messages;
         let mut batch: Option<Batch> = None;

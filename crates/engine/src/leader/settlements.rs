@@ -97,7 +97,7 @@ impl Leader {
             SettleAction::Ack | SettleAction::Release => Settlement::Release,
             SettleAction::Defer { delay } => Settlement::Defer(*delay),
         };
-        let lease_max = cx.shards.cluster_shard().state().catalog.lease_max();
+        let lease_max = cx.settings.lease_max;
         let ticket = self.ticket(cx, waiting);
         let shard = cx.shards.get_mut(index);
         let decided =

@@ -13,17 +13,15 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use swarmmq_admin::settings::ClusterSettings;
 use swarmmq_protocol::{id::NodeId, time::Instant};
 
 use super::signed_reports::{ACCUSED_MAX, Accusation};
 use crate::wire::datagram::ProcessId;
 
-/// Tolerated silence beyond the usual gap: pauses of 300 ms, plus the time until their end is
-/// heard.
+/// A heartbeat that has not risen for this long has stopped: pauses of 300 ms, plus the time until
+/// their end is heard.
 const PAUSE: Duration = Duration::from_millis(400);
-/// Additional silence after which two observers turn a suspect into a dead node. Together with
-/// [`PAUSE`] and a usual gap it is longer than a stall of one second.
-const DEAD_AFTER_SUSPECT: Duration = Duration::from_millis(750);
 /// Usual gap before any was measured, and the smallest one that is assumed.
 const GAP_MIN: Duration = Duration::from_millis(100);
 /// Longest gap that enters the mean: a single long silence says little about the next one.
@@ -86,6 +84,10 @@ pub struct FailureDetector {
     subjects: BTreeMap<NodeId, Subject>,
     /// Accusations by other nodes, and since when each one stands.
     accusations_by: BTreeMap<NodeId, Vec<(Accusation, Instant)>>,
+    /// `membership.suspect_after`: tolerated silence beyond the usual gap.
+    pause: Duration,
+    /// `membership.dead_after`. With the defaults, all together is longer than a stall of a second.
+    dead_after_suspect: Duration,
     factor: u32,
     distrusts_until: Instant,
     deadline: Instant,
@@ -133,11 +135,11 @@ impl Subject {
         }
     }
 
-    fn suspect_after(&self, deviations: u32) -> Duration {
+    fn suspect_after(&self, pause: Duration, deviations: u32) -> Duration {
         if self.heard_at.is_none() {
             return NEVER_HEARD;
         }
-        PAUSE + self.mean.max(GAP_MIN) + self.deviation * deviations
+        pause + self.mean.max(GAP_MIN) + self.deviation * deviations
     }
 
     fn sample(&mut self, gap: Duration) {
@@ -277,13 +279,21 @@ impl OtherAccusers {
 impl FailureDetector {
     /// Creates a detector that knows no node.
     pub fn new(now: Instant) -> Self {
+        let defaults = ClusterSettings::default();
         Self {
+            pause: defaults.suspect_after,
+            dead_after_suspect: defaults.dead_after,
             subjects: BTreeMap::new(),
             accusations_by: BTreeMap::new(),
             factor: 1,
             distrusts_until: now,
             deadline: Instant(u64::MAX),
         }
+    }
+
+    /// Takes the limits from the settings. They count from the next update of the verdicts on.
+    pub fn tune(&mut self, settings: &ClusterSettings) {
+        (self.pause, self.dead_after_suspect) = (settings.suspect_after, settings.dead_after);
     }
 
     /// Starts to watch `node` with this incarnation and forgets what was known of an earlier one.
@@ -453,9 +463,9 @@ impl FailureDetector {
             accusers.map(|(by, accusations)| (*by, accusations.as_slice())).collect();
         let mut has_changed = false;
         for (node, subject) in &mut self.subjects {
-            let suspect_after = subject.suspect_after(deviations) * factor;
+            let suspect_after = subject.suspect_after(self.pause, deviations) * factor;
             let dead_after =
-                suspect_after + DEAD_AFTER_SUSPECT * factor * if is_alone { 2 } else { 1 };
+                suspect_after + self.dead_after_suspect * factor * if is_alone { 2 } else { 1 };
             let timeouts = Timeouts { suspect_after, dead_after };
             subject.update_accusation(now, suspect_after);
             if subject.verdict == Verdict::Dead {
@@ -486,7 +496,7 @@ impl FailureDetector {
         let tenths = if all > 2 { 7 } else { 10 };
         let is_silent = |subject: &&Subject| {
             now.since(subject.silent_since)
-                >= subject.suspect_after(self.deviations()) * tenths / 10
+                >= subject.suspect_after(self.pause, self.deviations()) * tenths / 10
         };
         let silent = self.subjects.values().filter(counts).filter(is_silent).count();
         all >= 2 && silent * 2 > all
@@ -809,7 +819,7 @@ mod tests {
         }
         steady.heard_at = Some(at(0));
         lossy.heard_at = Some(at(0));
-        assert!(steady.suspect_after(4) < Duration::from_millis(520));
-        assert!(lossy.suspect_after(4) > Duration::from_millis(650));
+        assert!(steady.suspect_after(PAUSE, 4) < Duration::from_millis(520));
+        assert!(lossy.suspect_after(PAUSE, 4) > Duration::from_millis(650));
     }
 }

@@ -16,15 +16,12 @@ use std::{
     time::Duration,
 };
 
+use swarmmq_admin::settings::ClusterSettings;
 use swarmmq_protocol::{id::NodeId, time::Instant};
 
 use super::signed_reports::Load;
 use crate::smoothing::Penalty;
 
-/// Service time in microseconds below which no node is slow, however fast the others are.
-const FLOOR_US: u32 = 20_000;
-/// Limit for a node's service time, in medians of the others.
-const MEDIANS: u32 = 4;
 /// Limit for a node's service time, in median absolute deviations above the median of the others.
 const DEVIATIONS: u32 = 5;
 /// Consecutive samples above the limit that make a node slow.
@@ -129,9 +126,38 @@ impl Subject {
 #[derive(Debug, Default)]
 pub struct Fitness {
     subjects: BTreeMap<NodeId, Subject>,
+    limits: Limits,
+}
+
+/// `membership.slow_floor` and `membership.slow_factor`.
+#[derive(Clone, Copy, Debug)]
+struct Limits {
+    floor_us: u32,
+    medians: u32,
+}
+
+impl Limits {
+    fn of(settings: &ClusterSettings) -> Self {
+        Self { floor_us: settings.slow_floor.as_micros() as u32, medians: settings.slow_factor }
+    }
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self::of(&ClusterSettings::default())
+    }
 }
 
 impl Fitness {
+    pub(super) fn tune(&mut self, settings: &ClusterSettings) {
+        self.limits = Limits::of(settings);
+    }
+
+    /// Forgets all samples.
+    pub(super) fn forget(&mut self) {
+        self.subjects.clear();
+    }
+
     /// Adds one sample of every node, and forgets the nodes that are not in `samples`.
     ///
     /// * `slow_by_own_report`: these nodes are believed within the same limits.
@@ -147,7 +173,7 @@ impl Fitness {
         let is_enough = times.len() >= KNOWN_MIN;
         for (node, sample) in samples {
             let others = times.iter().filter(|(other, _)| *other != node).map(|(_, us)| *us);
-            let limit_us = is_enough.then(|| limit_us(others));
+            let limit_us = is_enough.then(|| limit_us(self.limits, others));
             self.subjects.entry(*node).or_default().add(now, *sample, limit_us);
         }
         let slow = if is_enough {
@@ -216,13 +242,13 @@ impl Fitness {
 }
 
 /// Highest acceptable service time of a node whose peers have these service times, in microseconds.
-fn limit_us(peers: impl Iterator<Item = u32>) -> u32 {
+fn limit_us(limits: Limits, peers: impl Iterator<Item = u32>) -> u32 {
     let mut times: Vec<u32> = peers.collect();
     let median = lower_median(&mut times);
     times.iter_mut().for_each(|us| *us = us.abs_diff(median));
     let deviation = lower_median(&mut times);
     let spread = median.saturating_add(deviation.saturating_mul(DEVIATIONS));
-    FLOOR_US.max(median.saturating_mul(MEDIANS)).max(spread)
+    limits.floor_us.max(median.saturating_mul(limits.medians)).max(spread)
 }
 
 /// Median; for an even count the lower of the two middle values. If half of the others are slow,
@@ -235,6 +261,9 @@ fn lower_median(times: &mut [u32]) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The default of `membership.slow_floor`.
+    const FLOOR_US: u32 = 20_000;
 
     const FINE: u32 = 1_000;
     const BAD: u32 = 200_000;

@@ -16,6 +16,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use swarmmq_admin::settings::ClusterSettings;
 use swarmmq_protocol::{
     id::{ClusterId, NodeId},
     mac::DualKey,
@@ -110,6 +111,12 @@ impl Membership {
         self.gossip.set_secret(secret);
     }
 
+    /// Takes the limits for slow, suspect and dead from the settings.
+    pub fn tune(&mut self, settings: &ClusterSettings) {
+        self.fitness.tune(settings);
+        self.gossip.tune(settings);
+    }
+
     /// Sets the current load of this node. Returns whether other nodes must know at once.
     pub fn set_load(&mut self, load: Load) -> bool {
         let is_urgent = load.is_draining != self.load.is_draining;
@@ -192,7 +199,7 @@ impl Membership {
 
     /// Forgets which nodes are slow.
     pub fn reset_fitness(&mut self) {
-        self.fitness = Fitness::default();
+        self.fitness.forget();
     }
 
     /// Which nodes are slow.

@@ -689,7 +689,8 @@ fn the_audit_log_has_refusals_and_changes_with_principal_and_source_address() {
 fn closed() -> (World, ConnectionId) {
     let mut world = World::new();
     let root = world.connect();
-    let closed = AdminRequest::SettingSet { name: Setting::NAMES[2].into(), value: "false".into() };
+    let closed =
+        AdminRequest::SettingSet { name: "cluster.open_join".into(), value: "false".into() };
     assert_eq!(world.request(root, &Frame::Admin(Admin(closed))), Frame::Response(Response::ok()));
     (world, root)
 }
@@ -876,7 +877,7 @@ fn a_planned_node_joins_without_a_token_until_it_is_removed() {
 fn the_open_join_setting_allows_and_forbids_joining_without_a_token() {
     let (mut world, root) = closed();
     assert!(world.node.admits(world.now, &unknown_sender(&world, 2, None)).is_err());
-    let open = AdminRequest::SettingSet { name: Setting::NAMES[2].into(), value: "true".into() };
+    let open = AdminRequest::SettingSet { name: "cluster.open_join".into(), value: "true".into() };
     world.request(root, &Frame::Admin(Admin(open)));
     assert_eq!(world.node.admits(world.now, &unknown_sender(&world, 2, None)), Ok(()));
     let Frame::AdminReply(reply) =

@@ -162,8 +162,8 @@ fn a_replay_with_direct_links_only_shows_how_long_a_cut_would_have_lasted() {
     cluster.link(NodeId(1), NodeId(2));
     cluster.pass(4 * SECOND);
     let costs = cluster.events(3, &[Kind::Costs]);
-    assert_eq!(replay(&costs, Rules::RECORDED).differences, 0);
-    let direct = replay(&costs, Rules { policy: Some(Policy::StaticHash), ..Rules::RECORDED });
+    assert_eq!(replay(&costs, Rules::default()).differences, 0);
+    let direct = replay(&costs, Rules { policy: Some(Policy::StaticHash), ..Rules::default() });
     let (ran, replayed) = direct.routes[&(NodeId(1), NodeId(2))];
     assert_eq!((ran.broken.as_secs(), replayed.broken.as_secs()), (0, 5));
 }
@@ -211,7 +211,7 @@ fn frozen_routes_change_only_when_they_break() {
     cluster.pass(6 * SECOND);
     assert_eq!(cluster.path_between(1, 2), "1-3-2");
     cluster.until("the direct link", 4 * SECOND, |cluster| cluster.path_between(1, 2) == "1-2");
-    assert_eq!(replay(&cluster.events(3, &[Kind::Costs]), Rules::RECORDED).differences, 0);
+    assert_eq!(replay(&cluster.events(3, &[Kind::Costs]), Rules::default()).differences, 0);
 }
 
 #[test]

@@ -105,6 +105,8 @@ pub struct Node {
     reports: Reports,
     history: History,
     overrides: Overrides,
+    /// Index of the cluster shard whose settings the components have.
+    followed: u64,
     /// Other nodes know of entries that this node's disk no longer has.
     lost_disk: bool,
     /// The generations have changed since the last flush.
@@ -148,6 +150,7 @@ impl Node {
                 capacity: Default::default(),
                 loads: Default::default(),
                 is_draining: false,
+                settings: Default::default(),
                 restricted: Default::default(),
                 generations: Default::default(),
                 availability: Default::default(),
@@ -157,6 +160,7 @@ impl Node {
                 config,
             },
             storage,
+            followed: 0,
             lost_disk: false,
             has_new_generations: false,
         };
@@ -411,16 +415,19 @@ impl Node {
         self.add_shards();
         let cx = &mut self.context;
         let catalog = &cx.shards.cluster_shard().state().catalog;
+        cx.settings = catalog.settings();
+        let settings = &cx.settings;
         let is_credulous = cx.config.bugs.has(Bug::BelieveClockJumps);
-        let grace = if is_credulous { Default::default() } else { catalog.clock_grace() };
+        let grace = if is_credulous { Default::default() } else { settings.clock_grace };
         self.clocks.follow(grace, catalog.clock_accepted);
-        let (settings, measured) = (catalog.history, catalog.measured.clone());
-        let format = catalog.members.format;
-        self.clients.confirmations.latency.follow(&measured);
+        self.clients.confirmations.latency.follow(&settings.measured);
+        self.leader.tune(settings);
+        self.peers.overlay_mut().tune(settings);
+        self.storage.write_pause = settings.write_pause;
         for index in cx.shards.indices() {
             let shard = cx.shards.quiet_mut(index);
-            shard.set_history_settings(settings, &measured);
-            shard.learn_format(format);
+            shard.tune(settings);
+            shard.learn_format(settings.format);
         }
         self.overrides.follow_settings(cx);
         let restricted = self.overrides.in_force(cx);
@@ -681,7 +688,8 @@ impl Node {
         self.peers.pack(&mut self.context, out);
         self.run();
 
-        self.reports.load.plan(self.next_wake());
+        // What is due already is not late by the time since it became due.
+        self.reports.load.plan(self.next_wake().map(|at| at.max(now.monotonic)));
         if std::mem::take(&mut self.has_new_generations) {
             out.generations = Some(self.context.generations.to_bytes());
         }
@@ -855,7 +863,7 @@ impl Node {
         self.follow_format(index);
         let cx = &mut self.context;
         let mut work = Work::default();
-        let (extent, applied) = (cx.shards[index].extent(), cx.shards[index].state().applied);
+        let extent = cx.shards[index].extent();
         let stamped = self.clocks.stamp(cx.now);
         let (log, credits) = (&mut self.storage.writer, &mut self.leader.credits);
         cx.shards.quiet_mut(index).flush(stamped, log, credits, &mut work);
@@ -890,7 +898,8 @@ impl Node {
             );
         }
         if index == self.context.shards.cluster() {
-            if self.context.shards[index].state().applied != applied {
+            let applied = self.context.shards[index].state().applied;
+            if std::mem::replace(&mut self.followed, applied) != applied {
                 self.follow_settings();
                 self.follow_format(index);
                 self.history.catalog_changed(&self.context);

@@ -97,5 +97,8 @@ fn a_log_of_data_format_1_is_read_with_everything_in_it() {
     world.request(root, &subscribe("app.logs", "all", 9, 10, Vec::new()));
     assert_eq!(sequences(world.deliveries(root)).len(), 2);
     let catalog = &world.node.context.shards.cluster_shard().state().catalog;
-    assert_eq!((catalog.lease_max(), catalog.members.format), (Duration::from_secs(3600), 1));
+    assert_eq!(
+        (catalog.settings().lease_max, catalog.members.format),
+        (Duration::from_secs(3600), 1)
+    );
 }

@@ -354,7 +354,7 @@ impl Operation {
     /// Whether one shard can hold the deduplication keys that the shards of a move have counted.
     fn has_space_for_keys(&mut self, cx: &Context) -> bool {
         let keys: u64 = self.views.drain(..).filter_map(|view| decode::<u64>(view).ok()).sum();
-        keys <= cx.shards.cluster_shard().state().catalog.dedup_keys_max().into()
+        keys <= cx.settings.dedup_keys_max.into()
     }
 
     /// Whether the nodes have memory for the group that `events` create, if they do.

@@ -185,6 +185,7 @@ fn check_placement_format(cx: &Context) -> Result<(), (Code, String)> {
 
 fn check_setting(cx: &Context, setting: &Setting) -> Result<(), (Code, String)> {
     let catalog = &cx.shards.cluster_shard().state().catalog;
+    catalog.settings().with(setting.clone()).check().map_err(out_of_range)?;
     match setting {
         Setting::Format(format) => check_format(cx, *format).map_err(|why| (Code::Version, why)),
         Setting::Replicas(wanted) => {
@@ -268,7 +269,7 @@ fn check_settings(cx: &Context, settings: &swarmmq_admin::address::Settings) -> 
     if settings.lease.is_some_and(|lease| lease < LEASE_MIN) {
         return Err(format!("a lease lasts at least {}", format_duration(LEASE_MIN)));
     }
-    let max = cx.shards.cluster_shard().state().catalog.lease_max();
+    let max = cx.settings.lease_max;
     if settings.lease.is_none_or(|lease| lease <= max) {
         return Ok(());
     }

@@ -18,6 +18,7 @@ use swarmmq_admin::{
     history::Body,
     overrides::Subject,
     route::{Route, RouteExplanation},
+    settings::ClusterSettings,
 };
 use swarmmq_protocol::{id::NodeId, mac::DualKey, policy::Policy, time::Instant};
 
@@ -96,6 +97,13 @@ impl Overlay {
             self.routing.set_policy(PathPolicy::DirectOnly);
             self.membership.reset_fitness();
         }
+    }
+
+    /// Takes the policy, the costs and the limits from the settings.
+    pub fn tune(&mut self, settings: &ClusterSettings) {
+        self.routing.tune(settings);
+        self.membership.tune(settings);
+        self.set_policy(settings.policy);
     }
 
     /// Sets the current load of this node.

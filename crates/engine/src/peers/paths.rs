@@ -111,7 +111,6 @@ impl Peers {
         }
         known.remove(&cx.config.node);
         self.overlay.set_known_peers(cx.now.monotonic, known);
-        self.overlay.set_policy(cx.shards.cluster_shard().state().catalog.routing.policy);
     }
 
     pub(crate) fn datagram(&mut self, cx: &mut Context, bytes: &[u8]) {

@@ -159,7 +159,7 @@ impl Peers {
         while self.paced.next_wake().is_some_and(|at| at <= now)
             && let Some(number) = self.paced.waiting.pop_front()
         {
-            let rate = cx.shards.cluster_shard().state().catalog.copy_rate();
+            let rate = cx.settings.copy_rate;
             let time = Duration::from_nanos(self.send_fetch(cx, number) * 1_000_000_000 / rate);
             let earliest = Instant(now.0.saturating_sub(PACE_SLACK.as_nanos() as u64));
             self.paced.next = self.paced.next.max(earliest) + time;

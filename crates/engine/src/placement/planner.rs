@@ -17,13 +17,9 @@ use swarmmq_admin::{
     group::size,
     history::time_text,
     placement::{Goal, Move, WEIGHT},
+    settings::ClusterSettings,
 };
 use swarmmq_protocol::id::{NodeId, ShardId, Zone};
-
-use crate::context::loads::BUSY_COST;
-
-/// A leader is too far away if it needs twice as long as the best for a commit, and this much more.
-const LATENCY_SLACK_US: u64 = 10_000;
 
 /// A node that should hold replicas.
 #[derive(Clone, Debug)]
@@ -55,8 +51,8 @@ pub(crate) struct Cluster {
     pub(crate) shards: Vec<Shard>,
     /// Between two nodes, the lower one first, without queues.
     pub(crate) round_trips_us: BTreeMap<(NodeId, NodeId), u32>,
-    /// Zones that leaders are wanted in, the best first.
-    pub(crate) leader_zones: Vec<Zone>,
+    /// It reads the zones that leaders are wanted in, the floor of the load, and the slack.
+    pub(crate) settings: ClusterSettings,
     /// A shard does not have its intended replicas yet.
     pub(crate) is_copying: bool,
 }
@@ -105,6 +101,10 @@ struct Led {
 struct Planner<'a> {
     cluster: &'a Cluster,
     led: BTreeMap<NodeId, Led>,
+    /// A leader is too far away if it needs twice as long as the best, and this much more.
+    slack_us: u64,
+    /// Cost below which a node counts as quiet.
+    floor: u64,
 }
 
 impl<'a> Planner<'a> {
@@ -116,7 +116,8 @@ impl<'a> Planner<'a> {
             led.cost = led.cost.saturating_add(shard.cost);
             led.cost_max = led.cost_max.max(shard.cost);
         }
-        Self { cluster, led }
+        let slack_us = cluster.settings.latency_slack.as_micros() as u64;
+        Self { cluster, led, slack_us, floor: u64::from(cluster.settings.load_floor) << 10 }
     }
 
     fn led(&self, node: NodeId) -> Led {
@@ -133,7 +134,7 @@ impl<'a> Planner<'a> {
     /// Position of the zone of `node` among those that leaders are wanted in.
     fn zone_rank(&self, node: NodeId) -> usize {
         let zone = self.cluster.nodes.get(&node).and_then(|node| node.zone.as_ref());
-        let wanted = &self.cluster.leader_zones;
+        let wanted = &self.cluster.settings.leader_zones;
         wanted.iter().position(|wanted| Some(wanted) == zone).unwrap_or(wanted.len())
     }
 
@@ -161,7 +162,7 @@ impl<'a> Planner<'a> {
         nodes.retain(|node| Some(self.zone_rank(*node)) == best_zone);
         let holders = nodes.iter().filter(|node| shard.replicas.contains(node));
         if let Some(best_us) = holders.filter_map(|node| self.commit_us(shard, *node)).min() {
-            let limit_us = best_us + (best_us + LATENCY_SLACK_US) / 2;
+            let limit_us = best_us + (best_us + self.slack_us) / 2;
             nodes.retain(|node| self.commit_us(shard, *node).is_none_or(|us| us <= limit_us));
         }
         nodes
@@ -169,7 +170,7 @@ impl<'a> Planner<'a> {
 
     fn quietest(&self, shard: &Shard, nodes: Vec<NodeId>) -> Option<NodeId> {
         let order =
-            |node: &NodeId| (self.load(*node, shard.cost) / BUSY_COST, self.led(*node).count);
+            |node: &NodeId| (self.load(*node, shard.cost) / self.floor, self.led(*node).count);
         nodes.into_iter().min_by_key(order)
     }
 
@@ -192,13 +193,13 @@ impl<'a> Planner<'a> {
 
     fn for_latency(&self) -> Option<Move> {
         self.movable().find_map(|shard| {
-            let now_us = self.commit_us(shard, shard.leader).filter(|us| *us > LATENCY_SLACK_US)?;
+            let now_us = self.commit_us(shard, shard.leader).filter(|us| *us > self.slack_us)?;
             let candidates = self.candidates(shard, false);
             let best_us = candidates.iter().filter_map(|it| self.commit_us(shard, *it)).min()?;
             let to = self.quietest(shard, candidates)?;
             let [now, then] = [now_us, self.commit_us(shard, to)?].map(time_text);
             let why = format!("the round trip to a majority falls from {now} to {then}");
-            (now_us > 2 * best_us + LATENCY_SLACK_US).then(|| step(shard, to, Goal::Latency, why))
+            (now_us > 2 * best_us + self.slack_us).then(|| step(shard, to, Goal::Latency, why))
         })
     }
 
@@ -213,13 +214,13 @@ impl<'a> Planner<'a> {
     /// one load is 20 % too high and the other 20 % too low.
     fn for_load(&self, may_copy: bool) -> Option<Move> {
         let is_worth =
-            |shard: &&Shard| self.load(shard.leader, 0) >= BUSY_COST && self.is_significant(shard);
+            |shard: &&Shard| self.load(shard.leader, 0) >= self.floor && self.is_significant(shard);
         let options = self.movable().filter(is_worth).filter_map(|shard| {
             let to = self.quietest(shard, self.candidates(shard, may_copy))?;
             (self.load(to, shard.cost) / 2 < self.load(shard.leader, 0) / 3).then_some((shard, to))
         });
         let (shard, to) = options.min_by_key(|(shard, to)| {
-            let after = self.load(*to, shard.cost) / BUSY_COST;
+            let after = self.load(*to, shard.cost) / self.floor;
             (Reverse(self.load(shard.leader, 0)), after, self.led(*to).count, Reverse(shard.cost))
         })?;
         let [there, own, here] =
@@ -234,7 +235,7 @@ impl<'a> Planner<'a> {
     /// Whether `to` can take `shard` without a reason for [`Planner::for_load`] to answer.
     fn keeps_load_even(&self, shard: &Shard, to: NodeId) -> bool {
         let after = self.load(to, shard.cost);
-        after < BUSY_COST || self.is_significant(shard) && after < self.load(shard.leader, 0)
+        after < self.floor || self.is_significant(shard) && after < self.load(shard.leader, 0)
     }
 
     fn for_counts(&self) -> Option<Move> {

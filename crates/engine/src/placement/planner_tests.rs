@@ -134,7 +134,7 @@ fn a_dominant_shard_or_a_trivial_load_moves_nothing() {
         }
     }
     let mut cluster = settled("---");
-    led_by(&mut cluster, 1).for_each(|shard| shard.cost = BUSY_COST / 7);
+    led_by(&mut cluster, 1).for_each(|shard| shard.cost = crate::context::loads::BUSY_COST / 7);
     assert_eq!(cluster.next_move(), None);
 }
 
@@ -149,7 +149,10 @@ fn a_node_with_more_weight_gets_more_load() {
 
 #[test]
 fn leaders_go_to_the_first_wanted_zone_that_can_lead() {
-    let mut cluster = Cluster { leader_zones: zones("c,a"), ..regions(cluster("aabbc")) };
+    let mut cluster = Cluster {
+        settings: ClusterSettings { leader_zones: zones("c,a"), ..ClusterSettings::default() },
+        ..regions(cluster("aabbc"))
+    };
     assert!(settle(&mut cluster).iter().all(|step| !step.copies));
     assert_eq!(counts(&cluster), [0, 0, 0, 0, 16], "a wish outweighs the distance");
     cluster.nodes.get_mut(&NodeId(5)).unwrap().may_lead = false;
@@ -171,7 +174,11 @@ fn a_distant_node_leads_nothing_and_equal_distances_keep_the_counts_even() {
 
 #[test]
 fn a_shard_is_copied_only_if_no_replica_will_do_and_the_cluster_is_at_rest() {
-    let mut cluster = Cluster { leader_zones: zones("e"), is_copying: true, ..cluster("abcde") };
+    let mut cluster = Cluster {
+        settings: ClusterSettings { leader_zones: zones("e"), ..ClusterSettings::default() },
+        is_copying: true,
+        ..cluster("abcde")
+    };
     assert!(settle(&mut cluster).iter().all(|step| !step.copies));
     cluster.is_copying = false;
     cluster.nodes.get_mut(&NodeId(1)).unwrap().may_lead = false;
@@ -212,7 +219,7 @@ fn the_planner_comes_to_rest_in_random_clusters() {
         let mut below = |bound: u64| draws.next().unwrap() % bound;
         let layout: String = (0..3 + below(8)).map(|_| (b'a' + below(4) as u8) as char).collect();
         let mut cluster = if below(2) == 0 { regions(cluster(&layout)) } else { cluster(&layout) };
-        cluster.leader_zones = if below(3) == 0 { zones("b,a") } else { Vec::new() };
+        cluster.settings.leader_zones = if below(3) == 0 { zones("b,a") } else { Vec::new() };
         for node in cluster.nodes.values_mut() {
             (node.weight, node.may_lead) = ([25, 100, 100, 300][below(4) as usize], below(12) > 0);
         }

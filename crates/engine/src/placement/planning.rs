@@ -25,12 +25,8 @@ use crate::{
 
 /// Time between two steps of the planner.
 const STEP_PAUSE: Duration = Duration::from_millis(450);
-/// For how long measurements must ask for the move of a leader: three reports.
-const CONFIRM_TIME: Duration = Duration::from_secs(6);
-/// The same for a copy, which costs far more.
-const CONFIRM_COPY_TIME: Duration = Duration::from_secs(60);
-/// Time for which a shard stays where measurements have moved it.
-const REST_TIME: Duration = Duration::from_secs(300);
+/// A copy costs far more than the move of a leader, so it must be wanted this many times as long.
+const CONFIRM_COPY_FACTOR: u32 = 10;
 /// A distance is the shortest round trip in the last one or two of these periods. Longer ones
 /// measure queues, and a full link would look like a distant node (the windowed minimum of BBR).
 const DISTANCE_PERIOD: Duration = Duration::from_secs(120);
@@ -85,8 +81,7 @@ impl Planning {
         let stores = members.nodes.iter().filter(|(id, member)| {
             member.is_store() && !member.draining && !members.lost.contains(id)
         });
-        let mut cluster =
-            Cluster { leader_zones: catalog.leader_zones.clone(), ..Cluster::default() };
+        let mut cluster = Cluster { settings: cx.settings.clone(), ..Cluster::default() };
         for (id, member) in stores {
             let may_lead = states.get(id).is_some_and(|state| state.can_take_shards());
             let (zone, weight) = (member.zone.clone(), cx.loads.weight(*id));
@@ -113,7 +108,7 @@ impl Planning {
         self.next_step = now + STEP_PAUSE;
         let applied = shard.state().applied;
         let step = self.cluster(cx, states).next_move();
-        let Some(step) = self.confirm(now, step) else { return };
+        let Some(step) = self.confirm(now, cx.settings.confirm, step) else { return };
         // Until the catalog has the last move, the planner would find that one again.
         let is_repeated = self.proposed_after.replace(applied) == Some(applied);
         if is_repeated {
@@ -126,13 +121,13 @@ impl Planning {
     }
 
     /// Returns `step` once moves like it have been wanted for long enough.
-    fn confirm(&mut self, now: Instant, step: Option<Move>) -> Option<Move> {
+    fn confirm(&mut self, now: Instant, time: Duration, step: Option<Move>) -> Option<Move> {
         let before = self.wanted.take();
         let step = step?;
         let kind = (step.goal, step.from, step.copies);
         let since = before.filter(|(known, _)| *known == kind).map_or(now, |(_, since)| since);
         self.wanted = Some((kind, since));
-        let time = if step.copies { CONFIRM_COPY_TIME } else { CONFIRM_TIME };
+        let time = if step.copies { time * CONFIRM_COPY_FACTOR } else { time };
         (!rests(step.goal) || now.since(since) >= time).then_some(step)
     }
 }
@@ -148,7 +143,7 @@ fn add_shard(cx: &Context, cluster: &mut Cluster, index: ShardIndex) {
     let may_lead = cluster.nodes.get(&preferred).is_some_and(|node| node.may_lead);
     let actual = cx.leaders.of(index).map(|(_, node)| node).filter(|_| !may_lead);
     let is_resting = members.assignment(id).is_some_and(|last| {
-        rests(last.goal) && last.at.0.abs_diff(cx.now.wall.0) < REST_TIME.as_millis() as u64
+        rests(last.goal) && last.at.0.abs_diff(cx.now.wall.0) < cx.settings.rest.as_millis() as u64
     });
     let (leader, cost) = (actual.unwrap_or(preferred), cx.loads.of(id).cost());
     let is_pinned = members.assignments.pin(id).is_some();
@@ -183,7 +178,9 @@ mod tests {
                 let (shard, from, to) = (ShardId(second as u32), NodeId(from), NodeId(9));
                 Move { shard, from, to, goal, copies, why: String::new() }
             });
-            planning.confirm(Instant::from_millis(second * 1_000), step).is_some()
+            planning
+                .confirm(Instant::from_millis(second * 1_000), Duration::from_secs(6), step)
+                .is_some()
         };
         assert!(is_due(0, Some((Goal::Count, 1, false))));
         let load = |from| Some((Goal::Load, from, false));

@@ -8,7 +8,10 @@
 //! The crate's own message encoding is never used on bytes from outside. See
 //! docs/decisions/0005-consensus-engine.md for the traps of the crate.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
 use raft::{
     Config, ProgressState, RawNode, SnapshotStatus, StateRole, Storage,
@@ -151,6 +154,8 @@ pub struct Consensus {
     ticks: u64,
     active_at: BTreeMap<u64, u64>,
     only_follows: bool,
+    /// See [`Consensus::stretch_timeout`]: what the ticks have added to the next one that counts.
+    stretched: Duration,
 }
 
 impl Consensus {
@@ -212,6 +217,7 @@ impl Consensus {
             seeded: ((u64::MAX, 0), ELECTION_TICKS),
             lost_state: false,
             only_follows: restored.only_follows,
+            stretched: Duration::ZERO,
         };
         consensus.reseed();
         consensus
@@ -225,6 +231,17 @@ impl Consensus {
     pub fn announcing_commits(mut self, at_once: bool) -> Self {
         self.raw.raft.skip_bcast_commit(!at_once);
         self
+    }
+
+    /// Makes the election timeout last about `timeout`, if called before each tick. The crate's own
+    /// is fixed, so some ticks do not count for it. Heartbeats keep their pace.
+    pub fn stretch_timeout(&mut self, timeout: Duration) {
+        self.stretched += crate::tick::PAUSE * ELECTION_TICKS as u32;
+        let elapsed = &mut self.raw.raft.election_elapsed;
+        match self.stretched.checked_sub(timeout) {
+            Some(rest) => self.stretched = rest,
+            None => *elapsed = elapsed.saturating_sub(1),
+        }
     }
 
     /// Advances time by one tick. A single voter elects itself at its first tick.

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use swarmmq_admin::settings::ClusterSettings;
 use swarmmq_protocol::{
     id::{NodeId, ShardId, Term},
     time::Instant,
@@ -17,7 +18,7 @@ use swarmmq_protocol::{
 use super::{
     consensus::{Consensus, Hard, Progress, Restored, Round},
     membership::{Change, Membership, Placement, node_of},
-    silence::Silence,
+    silence::{Silence, Timing},
 };
 use crate::{
     bug::{Bug, Bugs},
@@ -29,9 +30,8 @@ use crate::{
 /// ones never existed.
 pub const FOUNDING_INDEX: u64 = 1;
 
-/// Time after which a leader steps down if no proposal commits (safety rule 22): an election
-/// timeout.
-const STALL_TIME_MAX: Duration = Duration::from_millis(1200);
+/// Election timeouts after which a leader steps down if no proposal commits (safety rule 22).
+const STALL_TIMEOUTS: u32 = 2;
 /// Delay between candidates after their leader has ended or stalled. The first one starts at once.
 const STAGGER: Duration = Duration::from_millis(25);
 /// Time for the election of one candidate. Then another one tries, or the same again: the other
@@ -182,6 +182,11 @@ impl RaftGroup {
         self.fed_as_of = 0;
     }
 
+    /// Takes the timing of elections from the settings.
+    pub fn tune(&mut self, settings: &ClusterSettings) {
+        self.silence.timing = Timing::of(settings);
+    }
+
     /// Id of this replica.
     pub fn replica(&self) -> u64 {
         self.replica
@@ -270,6 +275,7 @@ impl RaftGroup {
             return false;
         }
         self.silence.tick();
+        self.consensus.stretch_timeout(self.silence.timing.timeout);
         self.consensus.tick();
         self.next_tick = tick::after(node_of(self.replica), now);
         true
@@ -304,7 +310,7 @@ impl RaftGroup {
         match stalled_since {
             _ if last == committed => *stalled_since = None,
             Some((since, mark)) if *mark == committed => {
-                return now.since(*since) > STALL_TIME_MAX && !alone;
+                return now.since(*since) > self.silence.timing.timeout * STALL_TIMEOUTS && !alone;
             }
             _ => *stalled_since = Some((now, committed)),
         }

@@ -6,12 +6,9 @@
 
 use std::time::Duration;
 
+use swarmmq_admin::settings::ClusterSettings;
 use swarmmq_protocol::time::Instant;
 
-/// Shortest silence that counts: a tick, and most of another for delays.
-const SILENCE_MIN: Duration = Duration::from_millis(180);
-/// Longer gaps are faults, and say nothing about the usual delays. It is the election timeout.
-const GAP_MAX: Duration = Duration::from_millis(600);
 /// Each tick reduces the longest gap by one part of this many: to a half in about a minute.
 const GAP_DECAY: u32 = 1_024;
 /// A shard counts as busy for this time after a request.
@@ -20,9 +17,31 @@ const BUSY_TIME: Duration = Duration::from_secs(1);
 /// what has arrived.
 const OWN_DELAY_MAX: Duration = Duration::from_millis(30);
 
+/// When a leader is replaced.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Timing {
+    /// Shortest silence that counts. By default a tick, and most of another for delays.
+    silence_min: Duration,
+    /// The election timeout. Longer gaps are faults, and say nothing about the usual delays.
+    pub(super) timeout: Duration,
+}
+
+impl Timing {
+    pub(super) fn of(settings: &ClusterSettings) -> Self {
+        Self { silence_min: settings.election_silence, timeout: settings.election_timeout }
+    }
+}
+
+impl Default for Timing {
+    fn default() -> Self {
+        Self::of(&ClusterSettings::default())
+    }
+}
+
 /// What a follower has heard from its leader.
 #[derive(Debug, Default)]
 pub(super) struct Silence {
+    pub(super) timing: Timing,
     /// The leader, and when it was last heard.
     heard: Option<(u64, Instant)>,
     /// The same for the leader that was given up last, until it is heard again.
@@ -36,7 +55,7 @@ impl Silence {
     pub(super) fn heard(&mut self, now: Instant, from: u64, is_leader: bool) {
         let given_up = self.given_up.take_if(|(replica, _)| *replica == from);
         if let Some((_, before)) = given_up.or(self.heard.filter(|(replica, _)| *replica == from)) {
-            let gap = Some(now.since(before)).filter(|gap| *gap <= GAP_MAX);
+            let gap = Some(now.since(before)).filter(|gap| *gap <= self.timing.timeout);
             self.longest_gap = self.longest_gap.max(gap.unwrap_or_default());
         }
         if is_leader {
@@ -46,7 +65,7 @@ impl Silence {
 
     /// Notes that the shard has a request.
     pub(super) fn requested(&mut self, now: Instant) {
-        self.busy_until = now + BUSY_TIME;
+        self.busy_until = now + BUSY_TIME.max(self.timing.silence_min * 2);
     }
 
     /// Lets old gaps fade. Call it at each tick.
@@ -64,7 +83,7 @@ impl Silence {
     /// From when on `leader` is unusually silent.
     pub(super) fn ends_at(&self, leader: u64) -> Option<Instant> {
         let (_, at) = self.heard.filter(|(replica, _)| *replica == leader)?;
-        Some(at + (self.longest_gap * 3 / 2).max(SILENCE_MIN))
+        Some(at + (self.longest_gap * 3 / 2).max(self.timing.silence_min))
     }
 
     /// The same, if the shard is busy then. An idle one can wait for the election timeout.

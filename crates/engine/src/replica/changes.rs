@@ -229,9 +229,7 @@ fn value(catalog: &Catalog, item: Item<'_>) -> Option<String> {
             let assignment = catalog.members.assignments.of(step.shard)?;
             vec![assignment.leader.0.to_string(), assignment.goal.name().to_owned()]
         }
-        Item::Setting(name) => {
-            vec![catalog.settings().into_iter().find(|setting| setting.name() == name)?.value()]
-        }
+        Item::Setting(name) => vec![catalog.settings().value(name)?],
         Item::Principal(name) => {
             let principal = catalog.access.principals.get(name)?;
             let quotas =

@@ -31,7 +31,7 @@ mod transfer;
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use swarmmq_admin::{history::Body, settings::HistorySettings};
+use swarmmq_admin::{history::Body, settings::ClusterSettings};
 use swarmmq_protocol::{
     error::{Code, Outcome as MessageOutcome},
     id::{
@@ -299,10 +299,12 @@ impl Shard {
         self.tracer.deleted
     }
 
-    pub(crate) fn set_history_settings(&mut self, settings: HistorySettings, measured: &[Address]) {
-        self.tracer.settings = settings;
-        self.tracer.deliver.follow(measured);
-        self.tracer.settle.follow(measured);
+    /// Takes the settings of traces, latencies and elections.
+    pub(crate) fn tune(&mut self, settings: &ClusterSettings) {
+        self.tracer.settings = settings.history();
+        self.tracer.deliver.follow(&settings.measured);
+        self.tracer.settle.follow(&settings.measured);
+        self.group.tune(settings);
     }
 
     /// Latencies while this replica led: until the first delivery, and from a delivery to its

@@ -21,7 +21,7 @@ pub(crate) fn view(this: &NodeView<'_>) -> View {
     View {
         status: status::status(this),
         routes: this.overlay().choices().map(route).collect(),
-        settings: this.context.shards.cluster_shard().state().catalog.settings_as_text(),
+        settings: this.context.settings.as_text(),
     }
 }
 

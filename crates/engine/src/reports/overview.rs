@@ -269,7 +269,7 @@ pub(crate) fn overview(this: &NodeView<'_>, search: &str) -> Overview {
         rates: Rates { oldest_ms, ..Rates::of(recent.iter().map(|part| &part.report.measured)) },
         nodes,
         shards: status.shards,
-        settings: catalog.settings_as_text(),
+        settings: catalog.settings().as_text(),
         address_count: catalog.addresses.len() as u64,
         addresses,
     }

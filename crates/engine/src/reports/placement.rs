@@ -125,7 +125,7 @@ pub(super) fn problems(cx: &Context) -> Vec<Problem> {
             "set `zone` in the section [node] of node.toml there; it needs no restart".to_owned(),
         ));
     }
-    for zone in catalog.leader_zones.iter().filter(|zone| !zones.contains(zone)) {
+    for zone in cx.settings.leader_zones.iter().filter(|zone| !zones.contains(zone)) {
         all.push(warning(
             format!("leaders are wanted in zone {zone}, which has no node for them"),
             "they are in the next zone of the list, or anywhere",

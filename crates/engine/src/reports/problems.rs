@@ -243,7 +243,7 @@ pub(crate) fn clock_problems(this: &NodeView<'_>) -> Vec<Problem> {
 fn time_in_doubt(this: &NodeView<'_>) -> Option<Problem> {
     let time = this.clocks.time();
     let pending = time.jump().or(time.downtime())?;
-    let grace = this.context.shards.cluster_shard().state().catalog.clock_grace();
+    let grace = this.context.settings.clock_grace;
     let left = clocks::in_words(grace.saturating_sub(pending.age).as_millis() as u64);
     let apart = clocks::in_words(pending.ahead_ms.unsigned_abs());
     let (severity, what, meaning) = if time.jump().is_some() {

@@ -5,13 +5,13 @@ use std::{collections::BTreeSet, time::Duration};
 
 use swarmmq_admin::{
     history::path_text,
-    route::{LinkView, LinkWord, RelayView, Route, RouteCandidate, RouteExplanation},
+    route::{Damping, LinkView, LinkWord, RelayView, Route, RouteCandidate, RouteExplanation},
 };
 use swarmmq_protocol::{id::NodeId, time::Instant};
 
 use super::{
     Routing,
-    flap_damping::{Choice, Damping},
+    flap_damping::Choice,
     link_measurements::PROBE_INTERVAL,
     topology::{AVOIDED_US, Path, RELAY_US, Topology},
 };
@@ -56,16 +56,15 @@ impl Routing {
         let links = self.links_to_show(to, &candidates, &relays);
         let choice = self.selection.choices().get(&to);
         let streak = choice.map_or(0, |choice| choice.streak);
-        let streak_needed = choice.map_or(Damping::DEFAULT.samples, |choice| {
-            choice.samples_needed(now, Damping::DEFAULT)
-        });
+        let damping = self.selection.damping;
+        let streak_needed = choice.map_or(damping.samples, |it| it.samples_needed(now, damping));
         let next = match self.selection.is_frozen && !route.path.is_empty() {
             true => "only if it breaks: an operator has frozen the routes".to_owned(),
-            false => next_change(&route, candidates.first(), (streak, streak_needed)),
+            false => next_change(&route, candidates.first(), damping, (streak, streak_needed)),
         };
         RouteExplanation {
             from: self.me,
-            worth_us: route.cost_us.and_then(|us| Damping::DEFAULT.worth_us(us)),
+            worth_us: route.cost_us.and_then(|us| damping.worth_us(us)),
             streak,
             streak_needed,
             links: links
@@ -168,7 +167,12 @@ fn ms(us: u64) -> String {
 }
 
 /// Describes in words what would make the path change next.
-fn next_change(route: &Route, best: Option<&RouteCandidate>, (streak, needed): (u8, u8)) -> String {
+fn next_change(
+    route: &Route,
+    best: Option<&RouteCandidate>,
+    damping: Damping,
+    (streak, needed): (u8, u8),
+) -> String {
     if route.path.is_empty() {
         return "the first path that leads there is taken at once".to_owned();
     }
@@ -190,8 +194,9 @@ fn next_change(route: &Route, best: Option<&RouteCandidate>, (streak, needed): (
     }
     let failure = "at once if a link or relay on it fails or is to be avoided";
     let samples = format!("{needed} samples in a row, one every {} ms", millis(PROBE_INTERVAL));
-    let Some(worth) = Damping::DEFAULT.worth_us(current_us) else {
-        return format!("{failure}; no other can save enough, which is 1 ms at least");
+    let Some(worth) = damping.worth_us(current_us) else {
+        let gain_ms = damping.gain_us / 1_000;
+        return format!("{failure}; no other can save enough, which is {gain_ms} ms at least");
     };
     let cheaper = best.filter(|best| best.path != route.path);
     match cheaper {
@@ -236,7 +241,7 @@ mod tests {
             links_us: cost,
             relays_us: 0,
         });
-        next_change(&route, best.as_ref(), (streak, Damping::DEFAULT.samples))
+        next_change(&route, best.as_ref(), Damping::DEFAULT, (streak, Damping::DEFAULT.samples))
     }
 
     #[test]

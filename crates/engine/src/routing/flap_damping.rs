@@ -3,7 +3,10 @@
 //! A broken path is left at once. A cheaper path must prove itself first, and longer each time if
 //! paths keep changing.
 
-use swarmmq_admin::{history::RouteState, route::RouteWhy};
+use swarmmq_admin::{
+    history::RouteState,
+    route::{Damping, RouteWhy},
+};
 use swarmmq_protocol::{id::NodeId, time::Instant};
 
 use super::topology::Path;
@@ -17,28 +20,6 @@ const SAMPLES_FACTOR_MAX: u32 = 16;
 /// cheaper path. If all paths moved to the same better link at once, it would no longer be the
 /// better one.
 pub const ROUTE_CHANGES_PART: usize = 8;
-
-/// By how much and for how long another path must be cheaper.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Damping {
-    /// Least gain in microseconds.
-    pub gain_us: u64,
-    /// Least gain as a part of the current cost.
-    pub gain_percent: u8,
-    /// Samples in a row, one every 200 ms.
-    pub samples: u8,
-}
-
-impl Damping {
-    /// What nodes use.
-    pub const DEFAULT: Self = Self { gain_us: 1_000, gain_percent: 20, samples: 3 };
-
-    /// Highest cost at which another path justifies a change from one that costs `current_us`.
-    /// `None`: no path does.
-    pub fn worth_us(self, current_us: u64) -> Option<u64> {
-        current_us.checked_sub(self.gain_us.max(current_us * u64::from(self.gain_percent) / 100))
-    }
-}
 
 /// Path in use to one node, and the state of the comparison with others.
 #[derive(Clone, Debug)]

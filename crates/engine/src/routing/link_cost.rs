@@ -6,6 +6,7 @@ use std::time::Duration;
 use swarmmq_admin::{
     overrides::Subject,
     route::{LinkFault, LinkFaults},
+    settings::ClusterSettings,
 };
 use swarmmq_protocol::{id::NodeId, time::Instant};
 
@@ -26,9 +27,6 @@ use crate::{
 const OPENING: Duration = Duration::from_secs(1);
 /// Loss below this, in 1,000 packets, counts as noise.
 const LOSS_NOISE_PERMILLE: u32 = 20;
-/// Cost of each packet lost in 1,000, in microseconds. TCP waits at least 200 ms before it repeats
-/// the last packet of a burst.
-const LOSS_US: u32 = 200;
 /// A node whose heartbeat has not risen for this long is not used as a relay. The failure detector
 /// takes longer to decide whether it is alive.
 const RELAY_SILENCE_MAX: Duration = Duration::from_millis(350);
@@ -45,15 +43,11 @@ pub(super) const RTT_SUPPRESSED_US: u32 = 2 * AVOIDED_US;
 pub(super) struct LinkCost {
     pub(super) half_rtt_us: u32,
     pub(super) loss_us: u32,
+    is_lossy: bool,
     pub(super) faults: LinkFaults,
 }
 
 impl LinkCost {
-    fn new(rtt_us: u32, loss_permille: u16, faults: LinkFaults) -> Self {
-        let loss_us = u32::from(loss_permille).saturating_sub(LOSS_NOISE_PERMILLE) * LOSS_US;
-        Self { half_rtt_us: rtt_us / 2, loss_us, faults }
-    }
-
     /// Cost of a link about which only this fault is known.
     fn without(fault: LinkFault) -> Self {
         let mut faults = LinkFaults::default();
@@ -73,6 +67,7 @@ impl LinkCost {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RelayCost {
     pub(super) lag_us: u32,
+    penalty_us: u32,
     pub(super) is_router: bool,
     /// An operator avoids the node.
     is_avoided: bool,
@@ -87,12 +82,39 @@ impl RelayCost {
 
     /// Cost beyond [`RELAY_US`], in microseconds.
     pub(super) fn extra_us(self) -> u32 {
-        self.lag_us + if self.is_avoided { AVOIDED_US } else { 0 }
+        self.lag_us + self.penalty_us + if self.is_avoided { AVOIDED_US } else { 0 }
     }
 
     /// In microseconds. `None`: the node does not relay.
     pub(super) fn us(self) -> Option<u32> {
         self.is_open().then(|| self.extra_us() + RELAY_US)
+    }
+}
+
+/// What operators can tune in the costs, in microseconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Prices {
+    /// For each packet lost in 1,000. TCP waits at least 200 ms before it repeats the last packet of
+    /// a burst.
+    loss_us: u32,
+    relay_us: u32,
+}
+
+impl Prices {
+    pub(super) fn of(settings: &ClusterSettings) -> Self {
+        let [loss_us, relay_us] =
+            [settings.loss_cost / 10, settings.relay_penalty].map(|it| it.as_micros() as u32);
+        Self { loss_us, relay_us }
+    }
+
+    fn link(self, rtt_us: u32, loss_permille: u16, faults: LinkFaults) -> LinkCost {
+        let lost = u32::from(loss_permille).saturating_sub(LOSS_NOISE_PERMILLE);
+        LinkCost {
+            half_rtt_us: rtt_us / 2,
+            loss_us: lost * self.loss_us,
+            is_lossy: lost > 0,
+            faults,
+        }
     }
 }
 
@@ -111,7 +133,7 @@ impl Routing {
         let mut faults = LinkFaults::default();
         faults.note(LinkFault::Overridden, self.restricted.contains(&Subject::link(self.me, node)));
         if let Some(rtt_us) = self.links.rtt_behind_full_uplink_us(now, link) {
-            return LinkCost::new(rtt_us, 0, faults);
+            return self.prices.link(rtt_us, 0, faults);
         }
         faults.note(LinkFault::NoConnection, !link.is_open());
         faults.note(LinkFault::Silent, link.is_silent());
@@ -119,7 +141,7 @@ impl Routing {
         faults.note(LinkFault::Suppressed, link.failures.clone().is_suppressed(now));
         let loss_permille =
             peers.loss_permille(node).max(theirs.map_or(0, |theirs| theirs.loss_permille));
-        LinkCost::new(link.message_rtt_us(now), loss_permille, faults)
+        self.prices.link(link.message_rtt_us(now), loss_permille, faults)
     }
 
     /// Cost of a link between other nodes: the worse of what both ends report. A node that claims
@@ -143,7 +165,7 @@ impl Routing {
         faults.note(LinkFault::Unreported, back.is_none());
         let rtt_us = link.rtt_us.max(back.map_or(0, |back| back.rtt_us));
         faults.note(LinkFault::Suppressed, rtt_us >= RTT_SUPPRESSED_US);
-        LinkCost::new(
+        self.prices.link(
             rtt_us,
             link.loss_permille.max(back.map_or(0, |back| back.loss_permille)),
             faults,
@@ -169,7 +191,7 @@ impl Routing {
 
     /// Whether a path loses packets, so that later packets on it may wait long for earlier ones.
     pub(super) fn is_lossy(&self, now: Instant, peers: &PeerStates<'_>, path: &[NodeId]) -> bool {
-        path.windows(2).any(|pair| self.link_cost(now, peers, pair[0], pair[1]).loss_us > 0)
+        path.windows(2).any(|pair| self.link_cost(now, peers, pair[0], pair[1]).is_lossy)
     }
 
     /// What a link costs in the topology. While operators avoid anything, a link that carries
@@ -191,6 +213,7 @@ impl Routing {
     ) -> RelayCost {
         RelayCost {
             lag_us: report.load.lag_us.min(LAG_US_MAX),
+            penalty_us: self.prices.relay_us,
             is_router: report.roles & PeerHello::ROUTER != 0,
             is_avoided: self.restricted.contains(&Subject::Node(report.node)),
             heard: peers.heard_at(report.node).map(|at| now.since(at)),
@@ -205,7 +228,7 @@ mod tests {
     fn cost(rtt_us: u32, loss_permille: u16, fault: Option<LinkFault>) -> LinkCost {
         let mut faults = LinkFaults::default();
         fault.into_iter().for_each(|fault| faults.note(fault, true));
-        LinkCost::new(rtt_us, loss_permille, faults)
+        Prices::of(&ClusterSettings::default()).link(rtt_us, loss_permille, faults)
     }
 
     #[test]
@@ -226,6 +249,7 @@ mod tests {
         let relay = RelayCost {
             is_avoided: false,
             lag_us: 100,
+            penalty_us: 0,
             is_router: true,
             heard: Some(Duration::from_millis(100)),
         };

@@ -21,12 +21,14 @@ use std::{
     time::Duration,
 };
 
-use swarmmq_admin::{history::Body, overrides::Subject, route::RouteWhy};
+use swarmmq_admin::{
+    history::Body, overrides::Subject, route::RouteWhy, settings::ClusterSettings,
+};
 use swarmmq_protocol::{id::NodeId, time::Instant};
 
 use self::{
-    flap_damping::Choice, link_measurements::Links, replay::Recording, selection::Selection,
-    topology::Topology,
+    flap_damping::Choice, link_cost::Prices, link_measurements::Links, replay::Recording,
+    selection::Selection, topology::Topology,
 };
 use crate::{
     membership::{
@@ -67,6 +69,7 @@ pub struct Routing {
     me: NodeId,
     links: Links,
     selection: Selection,
+    prices: Prices,
     /// What operators have restricted.
     restricted: BTreeSet<Subject>,
     recording: Recording,
@@ -87,7 +90,7 @@ impl Routing {
     pub fn new(me: NodeId, now: Instant) -> Self {
         Self {
             me,
-
+            prices: Prices::of(&ClusterSettings::default()),
             links: Links::new(me, now),
             selection: Selection::new(me, now, &[]),
             restricted: BTreeSet::new(),
@@ -110,6 +113,11 @@ impl Routing {
     pub fn set_policy(&mut self, policy: PathPolicy) {
         self.is_outdated |= self.selection.policy != policy;
         self.selection.policy = policy;
+    }
+
+    /// Takes the damping and the costs from the settings. They count from the next sample on.
+    pub fn tune(&mut self, settings: &ClusterSettings) {
+        (self.selection.damping, self.prices) = (settings.damping(), Prices::of(settings));
     }
 
     /// Which paths are allowed.

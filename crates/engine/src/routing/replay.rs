@@ -7,7 +7,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use swarmmq_admin::history::{Body, Event, Origin, RouteInputs};
+use swarmmq_admin::{
+    history::{Body, Event, Origin, RouteInputs},
+    route::Damping,
+};
 use swarmmq_protocol::{id::NodeId, policy::Policy, time::Instant};
 
 use super::{
@@ -15,8 +18,6 @@ use super::{
     selection::Selection,
     topology::{AVOIDED_US, Topology},
 };
-
-pub use super::flap_damping::Damping;
 
 /// Least pause between steps that are recorded only because costs changed.
 const CHANGED_PAUSE: Duration = Duration::from_secs(1);
@@ -28,9 +29,9 @@ const SKIPPED_MAX: u32 = 1_000;
 /// Decides which steps are recorded.
 #[derive(Debug, Default)]
 pub(super) struct Recording {
-    /// The latest recorded step, if it was settled: time, topology, policy and whether it was
-    /// frozen.
-    settled: Option<(Instant, Topology, PathPolicy, bool)>,
+    /// The latest recorded step, if it was settled: time, topology, and its policy, whether it
+    /// was frozen, and its damping.
+    settled: Option<(Instant, Topology, (PathPolicy, bool, Damping))>,
     count: u64,
     samples_skipped: u32,
 }
@@ -44,8 +45,9 @@ impl Recording {
         topology: Topology,
         (is_sample, is_settled): (bool, bool),
     ) -> Option<Body> {
-        let is_known = self.settled.as_ref().is_some_and(|(at, before, policy, is_frozen)| {
-            (*policy, *is_frozen) == (selection.policy, selection.is_frozen)
+        let rules = (selection.policy, selection.is_frozen, selection.damping);
+        let is_known = self.settled.as_ref().is_some_and(|(at, before, rules_before)| {
+            *rules_before == rules
                 && now.since(*at) < RECORD_PAUSE_MAX
                 && (now.since(*at) < CHANGED_PAUSE || topology.resembles(before))
         });
@@ -66,24 +68,24 @@ impl Recording {
             relays_us,
             links_us,
             routes: selection.states(),
+            damping: selection.damping,
         };
-        self.settled = is_settled.then_some((now, topology, selection.policy, selection.is_frozen));
+        self.settled = is_settled.then_some((now, topology, rules));
         Some(Body::Costs { inputs })
     }
 }
 
-/// The rules of a replay.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The rules of a replay. `None`: the value that ran at each moment.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
-    /// `None`: the one that ran at each moment.
+    /// `routing.policy`.
     pub policy: Option<Policy>,
-    /// When a cheaper path is taken.
-    pub damping: Damping,
-}
-
-impl Rules {
-    /// The rules that ran.
-    pub const RECORDED: Self = Self { policy: None, damping: Damping::DEFAULT };
+    /// See [`Damping::gain_us`].
+    pub gain_us: Option<u64>,
+    /// See [`Damping::gain_percent`].
+    pub gain_percent: Option<u8>,
+    /// See [`Damping::samples`].
+    pub samples: Option<u8>,
 }
 
 /// How one route fared, or several together. Only times at which some path worked count.
@@ -185,7 +187,12 @@ pub fn replay(events: &[Event], rules: Rules) -> Replay {
 fn with_rules(mut selection: Selection, inputs: &RouteInputs, rules: Rules) -> Selection {
     let is_adaptive = rules.policy.map_or(inputs.is_adaptive, Policy::is_adaptive);
     selection.policy = if is_adaptive { PathPolicy::Cheapest } else { PathPolicy::DirectOnly };
-    (selection.is_frozen, selection.damping) = (inputs.is_frozen, rules.damping);
+    selection.is_frozen = inputs.is_frozen;
+    selection.damping = Damping {
+        gain_us: rules.gain_us.unwrap_or(inputs.damping.gain_us),
+        gain_percent: rules.gain_percent.unwrap_or(inputs.damping.gain_percent),
+        samples: rules.samples.unwrap_or(inputs.damping.samples),
+    };
     selection
 }
 

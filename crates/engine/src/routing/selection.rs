@@ -3,12 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarmmq_admin::history::RouteState;
+use swarmmq_admin::{history::RouteState, route::Damping};
 use swarmmq_protocol::{id::NodeId, time::Instant};
 
 use super::{
     PathPolicy,
-    flap_damping::{Choice, Damping, ROUTE_CHANGES_PART},
+    flap_damping::{Choice, ROUTE_CHANGES_PART},
     topology::{AVOIDED_US, Path, Topology},
 };
 

@@ -110,6 +110,8 @@ pub(crate) struct Storage {
     /// The batch that is being synced.
     in_flight: Option<(u64, Promises)>,
     last_write: Instant,
+    /// `batch.write_pause`.
+    pub(crate) write_pause: Duration,
     /// Highest data format that this disk may contain, and whether the shell has recorded it.
     format: (u8, bool),
     /// End of the latest list of entries, and when it was written.
@@ -149,6 +151,7 @@ impl Storage {
             promises: Promises::default(),
             in_flight: None,
             last_write: now,
+            write_pause: Duration::ZERO,
             format: (0, true),
             listed: (Position::default(), now),
             readings: BTreeMap::new(),
@@ -237,7 +240,14 @@ impl Storage {
             return None;
         }
         let watermark = self.writer.watermark_lags().then_some(self.last_write + WATERMARK_PAUSE);
-        [watermark, self.list_wake()].into_iter().flatten().min()
+        let paused_until = self.last_write + self.write_pause;
+        let held = (self.writer.buffered_bytes() > 0 && !self.write_pause.is_zero())
+            .then_some(paused_until);
+        [watermark, self.list_wake(), held]
+            .into_iter()
+            .flatten()
+            .min()
+            .map(|at| at.max(paused_until))
     }
 
     /// Remembers what a shard has written: it holds after the next sync.
@@ -284,7 +294,8 @@ impl Storage {
 
     /// Writes everything that is buffered as one batch, once the batch before it is synced.
     pub(crate) fn write(&mut self, now: Now, shards: &Shards) -> Option<Append> {
-        if self.stopped.is_some() || self.in_flight.is_some() {
+        let is_paused = now.monotonic.since(self.last_write) < self.write_pause;
+        if self.stopped.is_some() || self.in_flight.is_some() || is_paused {
             return None;
         }
         self.list_entries(now.monotonic, shards);
@@ -355,7 +366,7 @@ impl Storage {
     /// segments that are mostly dead. `is_last`: the node ends soon, and its shards write their
     /// last snapshots.
     pub(crate) fn clean(&mut self, now: Instant, shards: &mut Shards, is_last: bool) -> Vec<u32> {
-        let kept = self.oldest_kept(now, shards.cluster_shard().state().catalog.keep_log);
+        let kept = self.oldest_kept(now, shards.cluster_shard().state().catalog.values.keep_log);
         let released = self.space.release(shards, kept);
         if let Some(segment) = released.last() {
             shards.indices().for_each(|index| shards.quiet_mut(index).segment_released(*segment));

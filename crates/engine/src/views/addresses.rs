@@ -75,7 +75,7 @@ pub(crate) fn combine(
         return Ok(AdminResponse::Addresses(addresses));
     }
     if matches!(request, AdminRequest::SettingList) {
-        return Ok(AdminResponse::Settings(catalog.settings_as_text()));
+        return Ok(AdminResponse::Settings(catalog.settings().as_text()));
     }
     if matches!(request, AdminRequest::Access(_)) {
         return Ok(cx.shards.principals());

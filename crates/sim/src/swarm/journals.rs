@@ -250,7 +250,7 @@ impl Swarm {
                 Err(what) => self.history.violation("past view", what),
             }
         }
-        let replayed = replay(&events, Rules::RECORDED);
+        let replayed = replay(&events, Rules::default());
         if replayed.differences > 0
             || replayed.routes.values().any(|(ran, again)| ran.changes != again.changes)
         {

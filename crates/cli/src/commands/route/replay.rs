@@ -10,7 +10,7 @@ use swarmmq_protocol::{
     policy::Policy,
     time::{WallTime, rfc3339},
 };
-use swarmmq_server::replay::{Damping, RECORD_PAUSE_MAX, Replay, Rules, Score, replay};
+use swarmmq_server::replay::{RECORD_PAUSE_MAX, Replay, Rules, Score, replay};
 
 use crate::support::{
     discover::Target,
@@ -27,15 +27,15 @@ pub(crate) struct ReplayArgs {
     /// static-hash, round-robin, least-cost or p2c-ewma. Without it: the policy that ran
     #[arg(long, value_parser = |name: &str| Policy::parse(name).ok_or("policies are static-hash, round-robin, least-cost, p2c-ewma"))]
     policy: Option<Policy>,
-    /// Another path must be cheaper by this much [default: 1ms]
+    /// Another path must be cheaper by this much. Without it and the next two: what ran
     #[arg(long, value_name = "TIME", value_parser = parse::duration)]
     gain: Option<Duration>,
     /// ...and by this part of the current cost
-    #[arg(long, value_name = "PERCENT", default_value_t = Damping::DEFAULT.gain_percent, value_parser = clap::value_parser!(u8).range(..=100))]
-    gain_percent: u8,
+    #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(..=100))]
+    gain_percent: Option<u8>,
     /// ...in this many samples in a row, one every 200 ms
-    #[arg(long, value_name = "N", default_value_t = Damping::DEFAULT.samples, value_parser = clap::value_parser!(u8).range(1..))]
-    samples: u8,
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..))]
+    samples: Option<u8>,
     /// Only the routes from these nodes
     #[arg(long, value_name = "N", value_delimiter = ',')]
     node: Vec<u16>,
@@ -66,9 +66,9 @@ pub(crate) async fn run(args: &ReplayArgs, target: &Target, as_json: bool) -> Ou
             "choose another --since",
         ));
     };
-    let gain_us = args.gain.map_or(Damping::DEFAULT.gain_us, |gain| gain.as_micros() as u64);
-    let damping = Damping { gain_us, gain_percent: args.gain_percent, samples: args.samples };
-    let result = replay(&events, Rules { policy: args.policy, damping });
+    let ReplayArgs { policy, gain_percent, samples, .. } = *args;
+    let gain_us = args.gain.map(|gain| gain.as_micros() as u64);
+    let result = replay(&events, Rules { policy, gain_us, gain_percent, samples });
     let mut total = (Score::default(), Score::default());
     for (ran, replayed) in result.routes.values() {
         total.0.add(ran);

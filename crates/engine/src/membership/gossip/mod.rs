@@ -356,6 +356,11 @@ impl Gossip {
         self.has_changed = true;
     }
 
+    /// Takes the limits for suspect and dead from the settings.
+    pub fn tune(&mut self, settings: &swarmmq_admin::settings::ClusterSettings) {
+        self.detector.tune(settings);
+    }
+
     /// Records this node's own evidence that the process of `node` ended: its host refuses
     /// connections. Two such observers make the node dead at once. So does one, together with
     /// another that does not hear it.
