@@ -23,8 +23,15 @@ pub const REQUIRED: u8 = 128;
 pub struct Features(pub u64);
 
 impl Features {
-    /// Features of this build.
+    /// What both ends of every connection of this build announce.
     pub const THIS_BUILD: Self = Self(0);
+    /// The node takes [`Latencies`](crate::frame::Latencies) from its clients.
+    pub const LATENCIES: Self = Self(1);
+
+    /// Whether these include all of `wanted`.
+    pub fn has(self, wanted: Self) -> bool {
+        self.0 & wanted.0 == wanted.0
+    }
 }
 
 /// Appends one extension. The caller keeps the kinds ascending.

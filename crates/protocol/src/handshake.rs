@@ -168,7 +168,7 @@ pub struct ClientHandshake {
     token: MacKey,
     hello: BytesMut,
     hellos: Option<[u8; 32]>,
-    server: Option<(ClusterId, NodeId)>,
+    server: Option<(ClusterId, NodeId, Features)>,
     generations: Vec<Generation>,
 }
 
@@ -179,6 +179,8 @@ pub struct ClientReady {
     pub cluster: ClusterId,
     /// Number of the node.
     pub node: NodeId,
+    /// What the node has announced.
+    pub features: Features,
     /// Limits of the connection.
     pub welcome: Welcome,
 }
@@ -264,15 +266,15 @@ impl ClientHandshake {
                 out,
             );
             self.hellos = Some(hellos);
-            self.server = Some((hello.cluster, hello.node));
+            self.server = Some((hello.cluster, hello.node, hello.features));
             return Ok(None);
         };
         let welcome: Welcome = read(header, body)?;
         if !self.token.verify(&[SERVER_LABEL, &hellos], &welcome.proof) {
             return Err(HandshakeError::WrongServer);
         }
-        let (cluster, node) = self.server.expect("set together with the hellos");
-        Ok(Some(ClientReady { cluster, node, welcome }))
+        let (cluster, node, features) = self.server.expect("set together with the hellos");
+        Ok(Some(ClientReady { cluster, node, features, welcome }))
     }
 }
 
@@ -329,6 +331,13 @@ pub struct ServerHandshake {
 }
 
 impl ServerHandshake {
+    /// Also announces `features`, which the caller implements.
+    #[must_use]
+    pub fn announcing(mut self, features: Features) -> Self {
+        self.hello.features.0 |= features.0;
+        self
+    }
+
     /// Waits for a client's hello. `nonce`: new random bytes.
     pub fn new(cluster: ClusterId, node: NodeId, nonce: [u8; 32]) -> Self {
         Self {

@@ -324,6 +324,9 @@ fn pull_examples() -> [Frame; 4] {
             is_late: false,
             reason: "no".into(),
         }),
+        Frame::Latencies(
+            swarmmq_protocol::frame::Latencies::from_buckets(&[(0x40, 7), (0x5a, 1)]).unwrap(),
+        ),
     ]
 }
 

@@ -16,6 +16,7 @@ pub mod direct_pool;
 pub mod gateway_selection;
 pub mod keepalive;
 mod lane;
+pub mod latency_reports;
 mod prefetch;
 pub mod producer;
 pub mod producer_connections;

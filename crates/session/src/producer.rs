@@ -26,7 +26,10 @@ use super::{
 };
 use swarmmq_protocol::{
     error::{Code, Outcome},
-    frame::{self, CloseSession, OpenSession, Publish, Published, PublishedRun, Response, Skip},
+    frame::{
+        self, CloseSession, Latencies, OpenSession, Publish, Published, PublishedRun, Response,
+        Skip,
+    },
     id::{MessageId, NodeId, Offset, ProducerEpoch, ProducerId, Salt, Sequence, ShardId},
     limits::{BATCH_MESSAGES_MAX, PUBLISH_BYTES_MAX},
     policy::{Policy, Routing},
@@ -139,6 +142,8 @@ struct RunEffects {
     is_not_open: bool,
     /// Longest time from the submission of a message until it was stored.
     slowest: Option<Duration>,
+    /// Number of messages that were stored.
+    stored: u64,
 }
 
 /// State of one producer session.
@@ -154,6 +159,8 @@ pub struct Producer {
     open_bytes: usize,
     retry_budget_thousandths: u64,
     resolutions: Vec<Resolution>,
+    /// See [`Producer::take_latencies`].
+    latencies: Latencies,
     /// Shards whose messages are being taken back, see [`Producer::is_moving`].
     moving: BTreeSet<ShardId>,
     fenced: Option<Code>,
@@ -182,6 +189,7 @@ impl Producer {
             open_bytes: 0,
             retry_budget_thousandths: RETRY_FLOOR_THOUSANDTHS,
             resolutions: Vec::new(),
+            latencies: Latencies::default(),
             moving: BTreeSet::new(),
             fenced: None,
             closing: false,
@@ -363,6 +371,12 @@ impl Producer {
                     && matches!(lane.session, SessionState::Closed | SessionState::Unopened)
                     || self.fenced.is_some()
             })
+    }
+
+    /// The times from submission until stored, since the last call. All messages of a frame count
+    /// with that of its oldest one.
+    pub fn take_latencies(&mut self) -> Latencies {
+        std::mem::take(&mut self.latencies)
     }
 
     /// Appends the outcomes that became known since the last call.
@@ -601,6 +615,7 @@ impl Producer {
         }
         if let Some(slowest) = effects.slowest {
             self.shard_selector.on_response(now, shard, slowest);
+            self.latencies.add(slowest, effects.stored);
         }
         if effects.retries > 0 && !self.moving.contains(&shard) {
             self.pause_retries(now, shard, effects.retries);
@@ -638,6 +653,7 @@ impl Producer {
                     item.is_reported = true;
                 }
                 item.stage = Stage::Done;
+                effects.stored += 1;
                 effects.slowest = effects.slowest.max(Some(now.since(item.submitted_at)));
                 lane.backoff = BACKOFF_FIRST;
                 // The messages behind this one have lost their time to that refusal all the same.

@@ -31,6 +31,7 @@ use swarmmq_protocol::{
 };
 use swarmmq_session::{
     keepalive::Action,
+    latency_reports::LatencyReports,
     producer_connections::Via,
     quorum_search::QuorumSearch,
     reconnect::{Attempt, GiveUp, Reconnect, ReconnectConfig, Step},
@@ -322,6 +323,7 @@ impl Driver {
         let window = (welcome.publish_window_messages, welcome.publish_window_bytes);
         self.direct.set_gateway(Some(ready.node));
         self.gateway_selection.connected(ready.node);
+        self.producers.latency_reports = LatencyReports::new(self.clock.now(), ready.features);
         self.producers.welcomed(welcome.server_time);
         self.producers.connected(Via::Gateway, window);
         self.consumers.connected();

@@ -25,6 +25,7 @@ use swarmmq_protocol::{
 };
 use swarmmq_seal::{ClientKeyring, Draft, KeyLimits, SESSION_MESSAGES_MAX, Sealer, UserHeader};
 use swarmmq_session::{
+    latency_reports::LatencyReports,
     producer::{self, ProducerConfig, Resolution, SendResult},
     producer_connections::{Connections, Via},
 };
@@ -122,6 +123,7 @@ pub(super) struct Producers {
     /// How the cluster distributes messages that any shard can store.
     routing: Routing,
     has_gateway: bool,
+    pub(super) latency_reports: LatencyReports,
     states: BTreeMap<u64, State>,
     /// Producers that were refused because all tags are in use.
     rejected: BTreeSet<u64>,
@@ -151,6 +153,7 @@ impl Producers {
             connections: Connections::default(),
             routing: Routing::default(),
             has_gateway: false,
+            latency_reports: LatencyReports::default(),
             states: BTreeMap::new(),
             rejected: BTreeSet::new(),
             addresses: Addresses::new(orders_tag),
@@ -485,6 +488,8 @@ impl Producers {
         }
         if self.has_gateway {
             self.addresses.pump(now, gateway);
+            let sessions = self.states.values_mut().map(|state| &mut state.session);
+            self.latency_reports.pump(now, sessions, gateway);
         }
         self.report_outcomes(now, tags);
     }

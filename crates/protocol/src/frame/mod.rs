@@ -11,6 +11,7 @@
 mod availability;
 mod consume;
 mod hello;
+mod latencies;
 mod leaders;
 mod publish;
 mod pull;
@@ -35,6 +36,7 @@ pub use self::{
         StartAt, Subscribe, Subscribed, SubscriptionEnded, Unsubscribe,
     },
     hello::{ClientHello, ClientProof, Refused, ServerHello, Welcome},
+    latencies::Latencies,
     leaders::{Leaders, put_node_ips, read_node_ips},
     publish::{
         CloseSession, OpenSession, Publish, Published, PublishedRun, Resolve, Resolved, Response,
@@ -172,6 +174,8 @@ kinds! {
     Leaders = 0x44, extended by put_zones;
     /// What the node cannot serve has changed.
     Availability = 0x45;
+    /// How long the publishes of a client have taken.
+    Latencies = 0x46;
 }
 
 /// Any decoded frame. Those of administration stay bytes.
