@@ -27,4 +27,6 @@ pub mod request;
 pub mod response;
 pub mod route;
 pub mod settings;
+pub mod sign_test;
 pub mod status;
+pub mod trial;

@@ -19,6 +19,7 @@ use crate::{
     history::{Query, value::Value},
     overrides::OverrideChange,
     recovery::{put_nodes, put_recover, read_lost},
+    trial::TrialPlan,
 };
 
 /// Request of an operator to the cluster.
@@ -125,6 +126,24 @@ pub enum AdminRequest {
     },
     /// Lists all settings of the cluster.
     SettingList,
+    /// As [`AdminRequest::SettingList`], unless [`AdminRequest::SettingSet`] would be refused.
+    SettingCheck {
+        /// Name of the setting.
+        name: String,
+        /// New value.
+        value: String,
+    },
+    /// Asks for the settings with their defaults, and for the latest trial. Needs no quorum.
+    SettingsReport,
+    /// Starts a trial or an experiment. It can be repeated.
+    TrialStart(Box<TrialPlan>),
+    /// Ends a trial or an experiment now. It can be repeated.
+    TrialEnd {
+        /// Its number.
+        number: u64,
+        /// Whether the new value stays.
+        keeps: bool,
+    },
     /// Request about principals or join tokens.
     Access(AccessRequest),
     /// Asks which shards have lost their majority for good, and what is left of them.
@@ -260,6 +279,14 @@ impl AdminRequest {
             }
             Self::SettingSet { name, value } => begin(out, 16, &[name, value]),
             Self::SettingList => out.put_u8(17),
+            Self::SettingsReport => out.put_u8(69),
+            Self::TrialStart(plan) => put_value(out, 70, &**plan),
+            Self::TrialEnd { number, keeps } => {
+                out.put_u8(71);
+                out.put_u64(*number);
+                out.put_u8((*keeps).into());
+            }
+            Self::SettingCheck { name, value } => begin(out, 72, &[name, value]),
             Self::Access(request) => request.put(out),
             Self::RecoveryPlan { lost } => {
                 out.put_u8(53);
@@ -338,6 +365,10 @@ impl AdminRequest {
             15 => Self::RouteExplain { from: NodeId(reader.u16()?), to: NodeId(reader.u16()?) },
             16 => Self::SettingSet { name: reader.name("name")?, value: reader.name("value")? },
             17 => Self::SettingList,
+            69 => Self::SettingsReport,
+            70 => Self::TrialStart(Box::new(Value::decode(reader)?)),
+            71 => Self::TrialEnd { number: reader.u64()?, keeps: reader.flag("keeps")? },
+            72 => Self::SettingCheck { name: reader.name("name")?, value: reader.name("value")? },
             53 => Self::RecoveryPlan { lost: read_lost(reader)? },
             54 => Self::Recover {
                 lost: read_lost(reader)?,

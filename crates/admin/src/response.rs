@@ -25,6 +25,7 @@ use crate::{
     recovery::{NodeIdentity, ShardRecovery},
     route::{NodeRoutes, RouteExplanation},
     status::{StatusReport, put_status, read_status},
+    trial::SettingsReport,
 };
 
 /// Response to an [`AdminRequest`]. Errors come as a general `Response` instead.
@@ -84,6 +85,8 @@ pub enum AdminResponse {
     Identity(NodeIdentity),
     /// Response to [`AdminRequest::Placement`].
     Placement(Box<PlacementReport>),
+    /// Response to [`AdminRequest::SettingsReport`].
+    SettingsReport(Box<SettingsReport>),
 }
 
 impl AdminResponse {
@@ -112,6 +115,7 @@ impl AdminResponse {
             Self::Overview(_) => 58,
             Self::Identity(_) => 59,
             Self::Placement(_) => 66,
+            Self::SettingsReport(_) => 69,
         }
     }
 
@@ -155,6 +159,7 @@ impl AdminResponse {
             Self::Overrides(list) => list.encode(out),
             Self::Overview(overview) => overview.encode(out),
             Self::Placement(report) => report.encode(out),
+            Self::SettingsReport(report) => report.encode(out),
             Self::Identity(identity) => identity.put(out),
             Self::Consumers(consumers) => consumers.put(out),
             Self::Backlog(backlog) => {
@@ -217,6 +222,7 @@ impl AdminResponse {
             58 => Self::Overview(Box::new(Value::decode(reader)?)),
             59 => Self::Identity(NodeIdentity::read(reader)?),
             66 => Self::Placement(Box::new(Value::decode(reader)?)),
+            69 => Self::SettingsReport(Box::new(Value::decode(reader)?)),
             43 => Self::Consumers(GroupConsumers::read(reader)?),
             44 => {
                 let waits = reader.flag("waits")?;

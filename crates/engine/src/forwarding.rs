@@ -85,6 +85,21 @@ pub(crate) struct Forwarding {
 }
 
 impl Forwarding {
+    /// Counts the messages that have waited for more than a second. Cost: O(requests).
+    pub(crate) fn count_waiting(
+        &self,
+        now: Instant,
+        into: &mut swarmmq_protocol::frame::Latencies,
+    ) {
+        for pending in self.pending.values() {
+            if let ShardRequest::Publish { count, .. } = pending.request
+                && now.since(pending.since) > Duration::from_secs(1)
+            {
+                into.add(now.since(pending.since), count.into());
+            }
+        }
+    }
+
     /// Sends a request to the leader of a shard. `purpose` decides who gets the response.
     pub(crate) fn request(
         &mut self,

@@ -46,6 +46,7 @@ mod storage;
 mod test_length;
 pub mod tick;
 pub mod time;
+mod trials;
 mod views;
 pub mod wire;
 mod wording;

@@ -38,6 +38,7 @@ function connect() {
   });
   on('series', series => { state.series = series; });
   on('placement', placement => { state.placement = placement; });
+  on('settings', settings => { state.settings = settings; });
   on('events', events => { state.events = events; });
   on('waiting', reason => { waitingFor = reason; });
 }

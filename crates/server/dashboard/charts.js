@@ -76,3 +76,21 @@ export function timeline(now, points, events) {
       table('Figures over time', ['Time (UTC)', ...FIGURES.map(([title]) => `#${title}`)], rows)),
   ];
 }
+
+/** The pairs of an experiment: new latency over old on a logarithmic scale, and the interval of their median. */
+export function pairChart(ratios, interval) {
+  const size = permille => Math.log(Math.max(1, permille) / 1e3);
+  const reach = Math.max(Math.log(1.25), ...ratios.map(ratio => Math.abs(size(ratio))));
+  const y = permille => (60 - (50 * size(permille)) / reach).toFixed(1);
+  const times = permille => `${(permille / 1e3).toFixed(2)}×`;
+  const level = (permille, kind) => element('line', { class: kind, x1: '10%', x2: '100%', y1: y(permille), y2: y(permille) });
+  const labels = [Math.exp(reach) * 1e3, 1e3, Math.exp(-reach) * 1e3]
+    .map(permille => element('text', { x: 0, y: y(permille), dy: 4 }, times(permille)));
+  const dots = ratios.map((ratio, at) => element('circle', { cx: `${10 + (90 * (at + 0.5)) / ratios.length}%`, cy: y(ratio), r: 4 }));
+  return [
+    element('svg', { class: 'pairs', 'aria-hidden': true }, labels, level(1e3, 'equal'),
+      interval && [level(interval.low_permille, 'bound'), level(interval.high_permille, 'bound')], dots),
+    element('p', { class: 'faint' }, 'Each dot is a pair of windows; below 1× the new value was faster. Dashed: the interval.'),
+    details('These pairs as a table', table('Pairs', ['#Pair', '#New over old'], ratios.map((ratio, at) => [at + 1, times(ratio)]))),
+  ];
+}

@@ -1,6 +1,6 @@
 // The pages. Each is a function from the state, and the parts of its path, to elements.
 
-import { EVENT_LEVELS, FIGURES, NODE_LEVELS, SPAN_MS, circle, timeline } from './charts.js';
+import { EVENT_LEVELS, FIGURES, NODE_LEVELS, SPAN_MS, circle, pairChart, timeline } from './charts.js';
 import {
   badge, bytes, clock, command, count, details, element, figures, link, micros, millis, note, prose, section,
   sentence, table,
@@ -202,6 +202,19 @@ function withAddress(state, name, page) {
   return [heading(`Address ${name}`), note(state.found ? 'This node knows no such address.' : 'Asking the nodes…')];
 }
 
+const VERDICT_LEVELS = { harmful: 'error', worse: 'warning', no_harm_seen: 'good', better: 'good' };
+
+/** The running or the latest trial or experiment. */
+function trialSection({ trial: { number, plan, old, end, ratios_permille }, trying, left_ms, finding, interval }) {
+  const state = end
+    ? `It has ended, and the value was ${end.is_kept ? 'kept' : 'taken back'}.`
+    : `It runs, at most for another ${millis(Math.max(1, left_ms))}. Nodes with the new value: ${trying.join(', ') || 'none'}.`;
+  return section(`${plan.window_ms ? 'Experiment' : 'Trial'} ${number}: ${plan.name}=${plan.value} against ${old}`,
+    element('p', {}, state),
+    element('p', {}, badge(VERDICT_LEVELS[finding.verdict] ?? 'faint', finding.verdict.replaceAll('_', ' ')), ': ', finding.figures),
+    ratios_permille.length > 0 && pairChart(ratios_permille, interval));
+}
+
 export const PAGES = {
   '': ({ overview, points, events }) => [
     summary(overview),
@@ -294,10 +307,12 @@ export const PAGES = {
     commands('swarmmq events --since 7d', 'swarmmq explain 10m'),
   ],
 
-  settings: ({ overview }) => [
+  settings: ({ overview, settings }) => [
     heading('Settings'),
-    element('section', {}, note(`Cluster ${overview.cluster}. This page only reads.`),
-      table('Settings', ['Name', '*Value'], overview.settings)),
-    commands('swarmmq settings set NAME=VALUE', 'swarmmq override ls'),
+    settings?.trial && trialSection(settings.trial),
+    element('section', {}, note(`Cluster ${overview.cluster}. This page only reads. A default is shown where it differs.`),
+      table('Settings', ['Name', 'Value', 'Default', '*Meaning'], (settings?.settings ?? []).map(setting =>
+        [setting.name, setting.value, setting.default === setting.value ? '' : setting.default ?? '', prose(setting.meaning)]))),
+    commands('swarmmq settings set NAME=VALUE --try 10m', 'swarmmq settings history', 'swarmmq override ls'),
   ],
 };

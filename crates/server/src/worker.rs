@@ -317,6 +317,7 @@ impl Worker<'_> {
             match request {
                 Request::Events(query, reply) => self.journal.query(now.monotonic, query, reply),
                 Request::Placement(reply) => drop(reply.send(self.node.placement(false))),
+                Request::Settings(reply) => drop(reply.send(self.node.settings_report())),
                 Request::Overview(search, reply) => {
                     self.node.handle(now, Input::Woken);
                     let _viewer_left = reply.send(self.node.overview(&search)).is_err();

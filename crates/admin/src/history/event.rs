@@ -18,6 +18,7 @@ use crate::{
     placement::Move,
     route::{Damping, RouteWhy},
     status::{NodeState, Problem},
+    trial::{TrialEnd, TrialPlan},
     values,
 };
 
@@ -315,6 +316,8 @@ events! {
         { peer: NodeId, old: String, new: String, entry: (u64, WallTime) }
     Setting = 5, "setting", Changes, "A setting of the cluster or of an address changed"
         { name: String, address: String, old: String, new: String, entry: (u64, WallTime) }
+    Trial = 35, "trial", Changes, "A trial or an experiment began, or ended with a verdict"
+        { number: u64, plan: TrialPlan, old: String, end: Option<TrialEnd>, entry: (u64, WallTime) }
     Access = 6, "access", Changes, "A principal, its rules or its quotas changed"
         { principal: String, old: String, new: String, entry: (u64, WallTime) }
     Command = 7, "command", Changes, "An operator's command was carried out"
@@ -413,6 +416,7 @@ impl Body {
         match self {
             Self::Member { entry, .. }
             | Self::Setting { entry, .. }
+            | Self::Trial { entry, .. }
             | Self::Access { entry, .. }
             | Self::Deleted { entry, .. }
             | Self::Expired { entry, .. }

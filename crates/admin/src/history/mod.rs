@@ -24,7 +24,7 @@ pub use self::{
     },
     measurement::{GroupMeasurement, LinkMeasurement, Measurement},
     query::{Cursor, Filter, Page, Query},
-    text::{path_text, time_text},
+    text::{path_text, time_text, trial_text},
     timeline::{Line, timeline},
     view::{FULL_VIEW_PAUSE, PastView, RouteInUse, View, ViewChange, views_at},
 };

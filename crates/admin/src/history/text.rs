@@ -4,7 +4,7 @@ use std::fmt;
 
 use swarmmq_protocol::{
     id::{NodeId, ShardId},
-    time::rfc3339,
+    time::{format_duration, rfc3339},
 };
 
 use super::{Body, Deletion, LeaderReason, Level, LinkState, Measurement, Trace};
@@ -12,6 +12,7 @@ use crate::{
     overrides::OverrideState,
     route::RouteWhy,
     status::{NodeState, Severity},
+    trial::{TrialEnd, TrialPlan, Verdict},
 };
 
 /// From here on a cost is no latency: it marks a link that is silent or avoided.
@@ -49,6 +50,18 @@ fn changed(what: &str, (made, gone): (&str, &str), old: &str, new: &str) -> Stri
     }
 }
 
+/// The beginning or the end of a trial or an experiment, as a sentence.
+pub fn trial_text(number: u64, plan: &TrialPlan, old: &str, end: Option<&TrialEnd>) -> String {
+    let name = format!("{} {number} of {}={}", plan.kind(), plan.name, plan.value);
+    let Some(TrialEnd { is_kept, is_by_operator, finding }) = end else {
+        let time = format_duration(std::time::Duration::from_millis(plan.duration_ms));
+        return format!("{name} began, for {time}; the old value is {old}");
+    };
+    let how = if *is_by_operator { "was ended by an operator" } else { "ended" };
+    let value = if *is_kept { "the value stays".to_owned() } else { format!("back to {old}") };
+    format!("{name} {how}, {value}. {}: {}", finding.verdict.meaning(), finding.figures)
+}
+
 fn requester(principal: &str, source: &str) -> String {
     let principal = if principal.is_empty() { "an unauthenticated client" } else { principal };
     if source.is_empty() { principal.to_owned() } else { format!("{principal} from {source}") }
@@ -67,6 +80,9 @@ impl Body {
             Self::Problem { is_solved: true, .. }
             | Self::Link { state: LinkState::Up, .. }
             | Self::Route { reason: RouteWhy::Found | RouteWhy::Cheaper { .. }, .. } => Level::Info,
+            Self::Trial { end: Some(end), .. } if end.finding.verdict == Verdict::Harmful => {
+                Level::Warning
+            }
             Self::Crash { .. } | Self::Damage { .. } => Level::Error,
             Self::Problem { problem, .. } if problem.severity == Severity::Critical => Level::Error,
             Self::Node { new: NodeState::Slow | NodeState::Suspect | NodeState::Dead, .. }
@@ -148,6 +164,9 @@ impl Body {
             }
             Self::Setting { name, old, new, .. } | Self::Config { name, old, new } => {
                 format!("{name} changed: {old} -> {new}")
+            }
+            Self::Trial { number, plan, old, end, .. } => {
+                trial_text(*number, plan, old, end.as_ref())
             }
             Self::Access { principal, old, new, .. } => {
                 changed(&format!("principal {principal}"), created, old, new)

@@ -82,6 +82,8 @@ impl Request {
                 | AdminRequest::NodeDrain { .. }
                 | AdminRequest::Override(Some(_))
                 | AdminRequest::SettingSet { .. }
+                | AdminRequest::TrialStart(_)
+                | AdminRequest::TrialEnd { .. }
                 | AdminRequest::Group(GroupRequest::Create { .. })
                 | AdminRequest::NodeRemove { .. }
                 | AdminRequest::ChooseGeneration
@@ -113,6 +115,8 @@ impl Request {
                 | AdminRequest::Placement
                 | AdminRequest::RouteExplain { .. }
                 | AdminRequest::SettingList
+                | AdminRequest::SettingCheck { .. }
+                | AdminRequest::SettingsReport
                 | AdminRequest::Status
                 | AdminRequest::Group(
                     GroupRequest::Consumers { .. } | GroupRequest::Backlog { .. },
@@ -139,7 +143,9 @@ impl Request {
                             | AdminRequest::AddressSet { .. }
                             | AdminRequest::NodeDrain { .. }
                             | AdminRequest::Pin { .. }
- | AdminRequest::AddressMove { .. }
+                            | AdminRequest::AddressMove { .. }
+                            | AdminRequest::TrialStart(_)
+                            | AdminRequest::TrialEnd { .. }
                             | AdminRequest::Group(_)
                             | AdminRequest::BackupCompleted
                             // It makes the nodes send all clients away, also its own.

@@ -12,7 +12,7 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 
-use super::{access::AccessEvent, members::NodeEvent};
+use super::{access::AccessEvent, members::NodeEvent, trials::TrialEvent};
 use crate::codec::{Malformed, Reader, put_text};
 
 /// Settings of an address that operators can change.
@@ -283,6 +283,8 @@ pub enum CatalogEvent {
         /// Its new value.
         value: String,
     },
+    /// A trial or an experiment began, took a step or ended.
+    Trial(TrialEvent),
     /// Principals, their rules or join tokens changed.
     Access(AccessEvent),
 }
@@ -301,9 +303,10 @@ impl CatalogEvent {
                 Ok(Setting::Format(next)) => next - 1,
                 _ => 1,
             },
-            Self::Moved(_) | Self::AddressMoved { .. } | Self::AddressMoveEnded { .. } => {
-                format::V2
-            }
+            Self::Moved(_)
+            | Self::Trial(_)
+            | Self::AddressMoved { .. }
+            | Self::AddressMoveEnded { .. } => format::V2,
             Self::Node(NodeEvent::Joined { member, .. })
             | Self::Access(AccessEvent::JoinedWith { member, .. })
                 if member.zone.is_some() =>

@@ -12,6 +12,7 @@ pub mod event;
 pub mod group_expiry;
 pub mod members;
 pub mod owner;
+pub mod trials;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +20,7 @@ use swarmmq_admin::{
     group::Lifetime,
     overrides::{Avoided, Subject},
     settings::{ClusterSettings, Setting},
+    trial::Trial,
 };
 use swarmmq_protocol::{
     error::Code,
@@ -101,6 +103,13 @@ pub struct Catalog {
     /// Name and value of each setting that was set, as its entry had them. Snapshots store these,
     /// so they keep the settings of a later release too.
     pub(crate) settings_set: BTreeMap<String, String>,
+    /// Name and previous value of each setting that has changed, the latest change last. `None`:
+    /// its default.
+    pub previous: Vec<(String, Option<String>)>,
+    /// Whether a trial has ended without a change since the last of these.
+    pub is_trial_latest: bool,
+    /// The running trial or experiment, or the latest one.
+    pub trial: Option<Trial>,
     /// What the wall clocks showed when an operator last confirmed them.
     pub clock_accepted: WallTime,
     /// When the latest backup was completed. 0: never.
@@ -184,7 +193,7 @@ impl Catalog {
     /// * `time`: stamp of the entry; for an event that deletes by age, the time of deletions.
     pub(crate) fn apply(&mut self, time: WallTime, event: &CatalogEvent) -> Outcome {
         match event {
-            CatalogEvent::Node(event) => self.members.apply(event),
+            CatalogEvent::Node(event) => self.change_members(event),
             CatalogEvent::Moved(step) if step.shard.0 >= self.shard_count => {
                 Outcome::Refused(Code::UnknownShard)
             }
@@ -204,7 +213,8 @@ impl Catalog {
                 outcome
             }
             CatalogEvent::Access(event) => self.access.apply(time, event),
-            CatalogEvent::Set { name, value } => self.set_text(name, value),
+            CatalogEvent::Set { name, value } => self.change_setting(name, value),
+            CatalogEvent::Trial(event) => self.apply_trial(time, event),
             CatalogEvent::ClockAccepted { wall } => {
                 self.clock_accepted = *wall;
                 Outcome::Done
@@ -251,6 +261,14 @@ impl Catalog {
                 }
             }
         }
+    }
+
+    fn change_members(&mut self, event: &NodeEvent) -> Outcome {
+        let (replicas, outcome) = (self.members.replicas, self.members.apply(event));
+        if replicas != self.members.replicas {
+            self.remember(Setting::Replicas(replicas).name(), Some(replicas.to_string()));
+        }
+        outcome
     }
 
     fn take_producer(&mut self, owner: Option<&PrincipalName>, name: &ProducerName) -> Outcome {
@@ -441,6 +459,7 @@ fn begin(out: &mut Vec<u8>, kind: u8, address: &Address) {
     put_text(out, address.as_str());
 }
 
+#[expect(clippy::too_many_lines, reason = "a table with one arm for each event")]
 pub(crate) fn put_catalog(out: &mut Vec<u8>, event: &CatalogEvent) {
     match event {
         CatalogEvent::Access(event) => put_access(out, event),
@@ -457,6 +476,10 @@ pub(crate) fn put_catalog(out: &mut Vec<u8>, event: &CatalogEvent) {
         }
         CatalogEvent::Node(event) => {
             out.push(70);
+            event.put(out);
+        }
+        CatalogEvent::Trial(event) => {
+            out.push(97);
             event.put(out);
         }
         CatalogEvent::Moved(step) => {
@@ -539,6 +562,7 @@ pub(crate) fn read_catalog(kind: u8, reader: &mut Reader<'_>) -> Result<CatalogE
         91 => CatalogEvent::BackupCompleted,
         92 => CatalogEvent::AddressRestored,
         94 => CatalogEvent::Moved(assignments::read_move(reader)?),
+        97 => CatalogEvent::Trial(trials::TrialEvent::read(reader)?),
         95 => CatalogEvent::AddressMoved {
             address: read_address(reader)?,
             after: reader.u64()?,

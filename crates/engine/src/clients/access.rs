@@ -120,6 +120,8 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         | AdminRequest::Identify
         | AdminRequest::Override(None)
         | AdminRequest::RouteExplain { .. }
+        | AdminRequest::SettingsReport
+        | AdminRequest::SettingCheck { .. }
         | AdminRequest::SettingList => Need::Observe(None),
         AdminRequest::NodeDrain { .. }
         | AdminRequest::NodeRemove { .. }
@@ -129,6 +131,8 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         | AdminRequest::BackupCompleted
         | AdminRequest::BackupKey
         | AdminRequest::SettingSet { .. }
+        | AdminRequest::TrialStart(_)
+        | AdminRequest::TrialEnd { .. }
         | AdminRequest::Export(_)
         | AdminRequest::Override(Some(_))
         | AdminRequest::RecoveryPlan { .. }

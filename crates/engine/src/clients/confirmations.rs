@@ -1,17 +1,22 @@
 //! Measures at the gateway how long publishes take, and reports those of traced messages.
 
+use std::collections::BTreeMap;
+
+use swarmmq_admin::trial::Tally;
 use swarmmq_protocol::{
     envelope::HeaderView,
     error::Code,
-    frame::PublishedRun,
+    frame::{Latencies, PublishedRun},
     id::{Address, NodeId},
+    mac,
+    principal::PrincipalName,
 };
 
 use crate::{
     context::Context,
     latency::Latency,
     messages::{
-        io::Confirmed,
+        io::{Confirmed, ConnectionId},
         purpose::{Noted, Receipt},
     },
     replica::traces::reason_to_trace,
@@ -22,9 +27,28 @@ pub(crate) struct Confirmations {
     pub(crate) latency: Latency,
     /// Until the next flush, with the node that responded.
     pub(crate) traced: Vec<(NodeId, Confirmed)>,
+    /// For trials, since their last sample: what this node has measured, and what each voter has
+    /// reported. There are no more voters than connections.
+    pub(crate) second: (Tally, BTreeMap<u64, Latencies>),
 }
 
 impl Confirmations {
+    /// Takes the latencies of a client. All clients of a principal are one voter, so more
+    /// connections give it no more weight. Root can change any setting anyway.
+    pub(super) fn client_reported(
+        &mut self,
+        (node, connection): (NodeId, ConnectionId),
+        principal: Option<&PrincipalName>,
+        latencies: &Latencies,
+    ) {
+        let hash = match principal {
+            Some(name) => mac::sha256(&[name.as_str().as_bytes()]),
+            None => mac::sha256(&[&[0], &node.0.to_be_bytes(), &connection.0.to_be_bytes()]),
+        };
+        let voter = u64::from_be_bytes(*hash.first_chunk().expect("8 of 32 bytes"));
+        self.second.1.entry(voter).or_default().merge(latencies);
+    }
+
     /// Adds the next message of a frame to its receipt.
     pub(super) fn note(
         &self,
@@ -75,6 +99,9 @@ impl Confirmations {
             }
             if run.code == 0 {
                 self.latency.all.histogram.add(took, others);
+                self.second.0.latencies.add(took, run.count.into());
+            } else {
+                self.second.0.failed += u64::from(run.count);
             }
         }
     }

@@ -7,6 +7,7 @@ use swarmmq_admin::frame::Frame;
 use swarmmq_protocol::{
     codec::DecodeError,
     error::{Code, Outcome as MessageOutcome},
+    extension::Features,
     frame::{
         self, Availability, Body, FrameError, FrameHeader, FrameKind, GoAway, Pong, Publish,
         Refused, Response as Reply,
@@ -198,7 +199,8 @@ impl Clients {
         nonce: [u8; 32],
         source: Source,
     ) {
-        let handshake = ServerHandshake::new(cx.config.cluster, cx.config.node, nonce);
+        let handshake = ServerHandshake::new(cx.config.cluster, cx.config.node, nonce)
+            .announcing(Features::LATENCIES);
         self.totals.connections += 1;
         self.connections.insert(
             connection,
@@ -479,6 +481,10 @@ impl Clients {
             Frame::WatchLeaders(_) => self.watch_leaders(cx, connection, request),
             Frame::Ping(_) => self.send(connection, request, &Pong),
             Frame::Pong(_) => {}
+            Frame::Latencies(latencies) => {
+                let name = self.connections[&connection].identity.as_ref().and_then(Identity::name);
+                self.confirmations.client_reported((cx.me(), connection), name, &latencies);
+            }
             frame => self.dispatch_consuming(cx, connection, request, frame),
         }
     }
@@ -621,6 +627,7 @@ pub(crate) fn is_for_node(kind: FrameKind) -> bool {
             | FrameKind::Admin
             | FrameKind::Ping
             | FrameKind::Pong
+            | FrameKind::Latencies
             | FrameKind::WatchLeaders
     )
 }

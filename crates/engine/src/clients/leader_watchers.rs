@@ -42,7 +42,7 @@ impl LeaderWatchers {
         (self.is_outdated && !self.clients.is_empty()).then_some(self.next)
     }
 
-    /// Records that a leader has changed.
+    /// Records that a leader or a policy has changed.
     pub(crate) fn outdated(&mut self) {
         self.is_outdated = true;
     }

@@ -129,6 +129,12 @@ impl Clients {
         }
     }
 
+    /// Takes the settings of latencies, and tells clients the policies.
+    pub(crate) fn tune(&mut self, settings: &swarmmq_admin::settings::ClusterSettings) {
+        self.confirmations.latency.follow(&settings.measured);
+        self.leader_watchers.outdated();
+    }
+
     /// A shard has another leader, or none.
     pub(crate) fn leader_changed(&mut self, cx: &mut Context, shard: ShardIndex) {
         self.leader_watchers.outdated();

@@ -8,7 +8,7 @@ pub(crate) mod loads;
 pub(crate) mod reach;
 pub(crate) mod sessions;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use swarmmq_admin::{overrides::Subject, settings::ClusterSettings};
 use swarmmq_protocol::{
@@ -16,7 +16,7 @@ use swarmmq_protocol::{
     frame::Availability,
     id::{NodeId, ShardId},
     split_mix::mix,
-    time::WallTime,
+    time::{Instant, WallTime},
 };
 
 use self::{capacity::Capacity, leaders::Leaders, loads::Loads, reach::Reach};
@@ -25,7 +25,7 @@ use crate::{
     messages::{
         action::{Action, Actions},
         io::Config,
-        peer::{Health, PeerMessage},
+        peer::{Health, PeerMessage, TrialReport},
         purpose::Requester,
     },
     queues::clock::Doubt,
@@ -65,6 +65,8 @@ pub(crate) struct Context {
     pub(crate) is_draining: bool,
     /// The settings in force on this node. Changed by `Node`.
     pub(crate) settings: ClusterSettings,
+    /// The latest report of each node about a trial, and when it arrived. Changed by `trials`.
+    pub(crate) trial_reports: BTreeMap<NodeId, (Instant, TrialReport)>,
     /// What overrides and settings restrict. Changed by `Node`, as `overrides` reports it.
     pub(crate) restricted: BTreeSet<Subject>,
     /// What this node knows about forced recoveries. Changed by `Node`.

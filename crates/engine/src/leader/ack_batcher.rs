@@ -4,7 +4,8 @@
 //! and a sync on each replica. While messages keep arriving, it can share theirs.
 //!
 //! An acknowledgement waits only where nothing depends on it, and at most `batch.ack_linger`.
-//! If messages arrive less often, it does not wait. The trade-off is that of Nagle's algorithm (RFC 896).
+//! If messages arrive less often, it does not wait. The trade-off is that of Nagle's algorithm (RFC
+//! 896).
 
 use std::{collections::BTreeSet, time::Duration};
 

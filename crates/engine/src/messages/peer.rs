@@ -15,10 +15,12 @@ use swarmmq_admin::{
     overview::{AddressOverview, NodeReport},
     placement::Load,
     status::Problem,
+    trial::Tally,
     values,
 };
 use swarmmq_protocol::{
     codec::DecodeError,
+    frame::Latencies,
     generation::Generation,
     id::{Address, Attempt, GroupName, NodeId, Offset, ShardId, Term},
     time::{Instant, WallTime},
@@ -148,6 +150,8 @@ pub(crate) enum PeerMessage {
     Usage(UsageReport),
     /// Loads of the shards that the sender leads. From data format 2 on.
     Loads(LoadReport),
+    /// What the sender has seen of the running trial. From data format 2 on.
+    Trial(Box<TrialReport>),
     /// Request for what is left of shards that have lost their majority.
     RecoveryQuery {
         ticket: u64,
@@ -284,6 +288,7 @@ variants! { PeerMessage {
     54 => Generations(generations);
     56 => Usage(report);
     57 => Loads(report);
+    58 => Trial(report);
 } }
 
 impl PeerMessage {
@@ -347,6 +352,40 @@ pub(crate) struct LoadReport {
 
 record! { LoadReport { weight, shards, crowded } }
 record! { Load { messages_per_second, bytes_per_second } }
+
+/// What one node has seen of a trial so far.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct TrialReport {
+    pub(crate) number: u64,
+    /// Whether it uses the new value now.
+    pub(crate) is_trying: bool,
+    /// For how long its process has known of the trial.
+    pub(crate) watched_ms: u64,
+    /// Whether its latest second was bad.
+    pub(crate) is_suspicious: bool,
+    pub(crate) harm: Option<String>,
+    pub(crate) before: Tally,
+    pub(crate) during: Tally,
+    /// The last two windows of an experiment.
+    pub(crate) windows: Vec<(u32, Latencies)>,
+    pub(crate) votes: Vec<Vote>,
+}
+
+/// What the clients of one principal, or one connection of root, have reported to a node.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Vote {
+    pub(crate) voter: u64,
+    pub(crate) is_harmed: bool,
+    /// Medians.
+    pub(crate) before_us: Option<u64>,
+    pub(crate) during_us: Option<u64>,
+    /// The percentile of the experiment, in the last two windows.
+    pub(crate) windows_us: Vec<(u32, u64)>,
+}
+
+values! { TrialReport { number, is_trying, watched_ms, is_suspicious, harm, before, during, windows, votes } }
+values! { Vote { voter, is_harmed, before_us, during_us, windows_us } }
+of_journal! { TrialReport }
 
 /// What a node has, and what its replicas take of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -490,6 +529,10 @@ mod tests {
                 crowded: vec![(shard, Address::parse("a").unwrap())],
             }),
             PeerMessage::Usage(UsageReport::default()),
+            PeerMessage::Trial(Box::new(TrialReport {
+                votes: vec![Vote::default()],
+                ..Default::default()
+            })),
             PeerMessage::PartsReceived { shard, index: 1, term: 2, received: 3 },
             PeerMessage::LeaderReports { reports: vec![report], is_all: true },
             PeerMessage::Problems(vec![Problem { what: "is slow".into(), ..Problem::default() }]),

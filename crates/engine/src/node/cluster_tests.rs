@@ -965,6 +965,8 @@ mod repair;
 mod slow;
 #[path = "survey_tests.rs"]
 mod survey;
+#[path = "trial_tests.rs"]
+mod trial;
 
 #[path = "history_tests.rs"]
 mod history;

@@ -34,6 +34,7 @@ pub(super) fn is_allowed(request: &OperationRequest) -> bool {
                 | AdminRequest::Overview(_)
                 | AdminRequest::Routes
                 | AdminRequest::Placement
+                | AdminRequest::SettingsReport
                 | AdminRequest::RouteExplain { .. }
                 | AdminRequest::ChooseGeneration
         )

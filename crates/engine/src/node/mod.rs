@@ -20,7 +20,9 @@ use swarmmq_admin::{
     placement::PlacementReport,
     request::AdminRequest,
     response::AdminResponse,
+    settings::ClusterSettings,
     status::StatusReport,
+    trial::SettingsReport,
 };
 use swarmmq_protocol::{
     error::Code,
@@ -59,6 +61,7 @@ use crate::{
         problems, readiness, status,
     },
     storage::{Reading, Storage},
+    trials::{self, Counted, Trials},
     wire::{
         handshake::PeerHello,
         packet::{Class, Packet},
@@ -105,6 +108,7 @@ pub struct Node {
     reports: Reports,
     history: History,
     overrides: Overrides,
+    trials: Trials,
     /// Index of the cluster shard whose settings the components have.
     followed: u64,
     /// Other nodes know of entries that this node's disk no longer has.
@@ -132,6 +136,7 @@ impl Node {
         let mut node = Self {
             overrides: Overrides::new(history.latest().process),
             history,
+            trials: Trials::default(),
             clocks: Clocks::new(config.node, now, logged.unwrap_or_default()),
             clients: Clients::default(),
             forwarding: Forwarding::default(),
@@ -151,6 +156,7 @@ impl Node {
                 loads: Default::default(),
                 is_draining: false,
                 settings: Default::default(),
+                trial_reports: Default::default(),
                 restricted: Default::default(),
                 generations: Default::default(),
                 availability: Default::default(),
@@ -383,6 +389,10 @@ impl Node {
                 let report = AdminResponse::Placement(Box::new(self.placement(true)));
                 self.context.actions.respond(&client, &AdminReply(report));
             }
+            OperationRequest::Admin(AdminRequest::SettingsReport) => {
+                let report = AdminResponse::SettingsReport(Box::new(trials::report(cx)));
+                cx.actions.respond(&client, &AdminReply(report));
+            }
             OperationRequest::Admin(AdminRequest::BackupKey) => {
                 let key = swarmmq_protocol::mac::BackupKey::of(&cx.config.access_token.current);
                 cx.actions.respond(&client, &AdminReply(AdminResponse::BackupKey(key)));
@@ -415,12 +425,14 @@ impl Node {
         self.add_shards();
         let cx = &mut self.context;
         let catalog = &cx.shards.cluster_shard().state().catalog;
-        cx.settings = catalog.settings();
+        self.trials.follow(cx);
+        let tried = self.trials.value().cloned();
+        cx.settings = tried.into_iter().fold(catalog.settings(), ClusterSettings::with);
         let settings = &cx.settings;
         let is_credulous = cx.config.bugs.has(Bug::BelieveClockJumps);
         let grace = if is_credulous { Default::default() } else { settings.clock_grace };
         self.clocks.follow(grace, catalog.clock_accepted);
-        self.clients.confirmations.latency.follow(&settings.measured);
+        self.clients.tune(settings);
         self.leader.tune(settings);
         self.peers.overlay_mut().tune(settings);
         self.storage.write_pause = settings.write_pause;
@@ -519,9 +531,7 @@ impl Node {
                 if is_all {
                     self.forwarding.leaderships_reported(cx, from, &reports);
                 }
-                reports
-                    .into_iter()
-                    .for_each(|report| self.forwarding.leader_reported(cx, from, report));
+                reports.into_iter().for_each(|it| self.forwarding.leader_reported(cx, from, it));
             }
             PeerMessage::History(message) => self.history.peer_message(cx, from, message),
             PeerMessage::Overrides(versions) => self.overrides.merge(cx, versions),
@@ -547,6 +557,7 @@ impl Node {
             | PeerMessage::Overview(..) => self.peer_response(from, message),
             PeerMessage::Backlogs(backlogs) => self.reports.backlogs_reported(cx, from, backlogs),
             PeerMessage::Loads(report) => cx.loads.reported(from, &report),
+            PeerMessage::Trial(report) => trials::reported(cx, from, *report),
             PeerMessage::Usage(report) => cx.capacity.reported(from, report),
             PeerMessage::Consuming(groups) => self.operations.consumers_reported(cx, groups),
             PeerMessage::Broken { .. }
@@ -734,6 +745,7 @@ impl Node {
 
     /// Does what has become due.
     fn tick(&mut self, out: &mut Effects) {
+        self.run_trials();
         let cx = &mut self.context;
         self.history.set_clock(self.clocks.reading());
         if self.history.wants_sample(cx.now.monotonic) {
@@ -763,6 +775,21 @@ impl Node {
         self.operations.expire_groups(cx);
         self.reports.report_backlogs(cx);
         self.run();
+    }
+
+    /// Measures for trials, and follows the value that this node is to try.
+    fn run_trials(&mut self) {
+        let now = self.context.now.monotonic;
+        if self.trials.wants_sample(now) {
+            let (mut publishes, clients) = std::mem::take(&mut self.clients.confirmations.second);
+            self.forwarding.count_waiting(now, &mut publishes.latencies);
+            let totals = (self.leader.totals.delivered, self.leader.totals.expired);
+            self.trials.sampled(&mut self.context, Counted { publishes, clients, totals });
+        }
+        if self.trials.tick(&mut self.context) {
+            self.follow_settings();
+            self.history.outdate_view();
+        }
     }
 
     /// Moves the shards led here towards their intended replicas and leaders.
@@ -825,6 +852,7 @@ impl Node {
             reports: &self.reports,
             history: &self.history,
             overrides: &self.overrides,
+            trials: &self.trials,
         }
     }
 
@@ -871,11 +899,10 @@ impl Node {
             self.storage.mark_changed();
         }
         cx.shards.flushed(index);
-        cx.shards
-            .quiet_mut(index)
-            .take_events()
-            .into_iter()
-            .for_each(|body| self.history.record(cx, body));
+        for body in cx.shards.quiet_mut(index).take_events() {
+            self.trials.note(&body);
+            self.history.record(cx, body);
+        }
         if !work.rounds.is_empty() && cx.shards[index].is_leader() {
             self.leader.has_written();
         }
@@ -1036,6 +1063,7 @@ impl Node {
             self.peers.next_wake(cx),
             self.placement.next_wake(cx),
             self.reports.next_wake(cx),
+            self.trials.next_wake(),
         ];
         all.into_iter().flatten().min()
     }
@@ -1080,6 +1108,16 @@ impl Node {
     /// O(shards × nodes), and as much for each move.
     pub fn placement(&self, plans: bool) -> PlacementReport {
         reports::placement::report(&self.components(), &self.node_states(), plans)
+    }
+
+    /// The settings that this node uses now, with the value that it tries.
+    pub fn settings(&self) -> &ClusterSettings {
+        &self.context.settings
+    }
+
+    /// The settings of the catalog and the latest trial, as this node sees them.
+    pub fn settings_report(&self) -> SettingsReport {
+        trials::report(&self.context)
     }
 
     /// Members, leaders, routes, settings and problems as this node sees them now, and the time

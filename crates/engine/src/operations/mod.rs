@@ -11,6 +11,7 @@ pub(crate) mod group_expiry;
 pub(crate) mod recovery;
 mod requests;
 pub(crate) mod survey;
+mod trials;
 
 use std::collections::BTreeMap;
 

@@ -11,6 +11,7 @@ use swarmmq_admin::{
     placement::{self, Move},
     request::AdminRequest,
     settings::Setting,
+    trial::TrialPlan,
 };
 use swarmmq_protocol::{
     error::Code,
@@ -19,12 +20,13 @@ use swarmmq_protocol::{
     time::format_duration,
 };
 
-use super::{goal::Goal, group::GroupGoal};
+use super::{goal::Goal, group::GroupGoal, trials};
 use crate::{
     catalog::{
         access::{AccessEvent, Ticket},
         event::{CatalogEvent, Settings, Start, start_of},
         members::{NodeEvent, node_of},
+        trials::TrialEvent,
     },
     context::Context,
     replica::backup::restored,
@@ -80,17 +82,13 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
             node(NodeEvent::Drained { node: of, draining })
         }
         AdminRequest::NodeRemove { node: of } => node(NodeEvent::Removed { node: of }),
-        AdminRequest::SettingSet { name, value } => {
-            let setting = Setting::parse(&name, &value)
-                .map_err(|error| (Code::Malformed, error.to_string()))?;
-            check_setting(cx, &setting)?;
-            Goal::Catalog(match setting {
-                Setting::Shards(count) => shards_added(cx, count)?,
-                Setting::Replicas(replicas) => {
-                    CatalogEvent::Node(NodeEvent::ReplicaCountSet { replicas })
-                }
-                setting => CatalogEvent::set(&setting),
-            })
+        AdminRequest::SettingSet { name, value } => Goal::Catalog(set(cx, &name, &value)?),
+        AdminRequest::SettingCheck { name, value } => {
+            set(cx, &name, &value).map(|_| Goal::Inspect(AdminRequest::SettingList))?
+        }
+        AdminRequest::TrialStart(plan) => Goal::Catalog(CatalogEvent::Trial(start(cx, *plan)?)),
+        AdminRequest::TrialEnd { number, keeps } => {
+            Goal::Catalog(CatalogEvent::Trial(trials::end(cx, number, keeps)?))
         }
         AdminRequest::Pin { shard, node } => {
             Goal::Catalog(CatalogEvent::Moved(pin(cx, shard, node)?))
@@ -105,6 +103,27 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
         AdminRequest::Export(request) => Goal::Export(request),
         request => Goal::Inspect(request),
     })
+}
+
+/// The event that changes a setting.
+fn set(cx: &Context, name: &str, value: &str) -> Result<CatalogEvent, (Code, String)> {
+    let setting = Setting::parse(name, value).map_err(|it| (Code::Malformed, it.to_string()))?;
+    trials::check_fit(cx, &setting)?;
+    check_setting(cx, &setting)?;
+    Ok(match setting {
+        Setting::Shards(count) => shards_added(cx, count)?,
+        Setting::Replicas(replicas) => CatalogEvent::Node(NodeEvent::ReplicaCountSet { replicas }),
+        setting => CatalogEvent::set(&setting),
+    })
+}
+
+/// The event that starts a trial. For a repeated request it changes nothing.
+fn start(cx: &Context, plan: TrialPlan) -> Result<TrialEvent, (Code, String)> {
+    let latest = cx.shards.cluster_shard().state().catalog.trial.as_ref();
+    let repeated = latest.filter(|trial| trial.plan == plan).and_then(|trial| trial.setting());
+    let setting = repeated.map_or_else(|| trials::check_start(cx, &plan), Ok)?;
+    check_setting(cx, &setting)?;
+    Ok(TrialEvent::started(plan, trials::order_of_nodes(cx), setting.revert()))
 }
 
 /// The event that raises the number of shards to `count`.
@@ -185,7 +204,6 @@ fn check_placement_format(cx: &Context) -> Result<(), (Code, String)> {
 
 fn check_setting(cx: &Context, setting: &Setting) -> Result<(), (Code, String)> {
     let catalog = &cx.shards.cluster_shard().state().catalog;
-    catalog.settings().with(setting.clone()).check().map_err(out_of_range)?;
     match setting {
         Setting::Format(format) => check_format(cx, *format).map_err(|why| (Code::Version, why)),
         Setting::Replicas(wanted) => {
@@ -359,6 +377,9 @@ pub(super) fn change_of(request: &AdminRequest) -> Option<(&'static str, String)
             ("restore", format!("{address}: {count} messages of {}", restored(*backup, *time)))
         }
         AdminRequest::SettingSet { name, value } => ("setting set", format!("{name}={value}")),
+        AdminRequest::TrialStart(plan) => ("trial start", format!("{}={}", plan.name, plan.value)),
+        AdminRequest::TrialEnd { number, keeps: true } => ("trial confirm", number.to_string()),
+        AdminRequest::TrialEnd { number, keeps: false } => ("trial stop", number.to_string()),
         AdminRequest::Access(request) => match request {
             AccessRequest::Add { name, .. } => ("access add", name.to_string()),
             AccessRequest::Change { name, .. } => ("access change", name.to_string()),

@@ -208,8 +208,11 @@ pub(crate) fn keep_own_entry(cx: &mut Context) {
     let joined = NodeEvent::Joined { node: cx.config.node, member };
     let open = cx.config.open_join.then_some(Setting::OpenJoin(true));
     // No older build has to read a new cluster.
-    let settings = [Setting::Format(cx.config.formats.newest)].into_iter().chain(open);
-    let settings = settings.map(|setting| CatalogEvent::set(&setting));
+    let format = Setting::Format(cx.config.formats.newest);
+    let mut settings: Vec<Setting> = [format].into_iter().chain(open).collect();
+    // Format 2 remembers changes for `settings undo`, and these are none.
+    settings.sort_by_key(|setting| matches!(setting, Setting::Format(swarmmq_admin::format::V2..)));
+    let settings = settings.iter().map(CatalogEvent::set);
     let count = cx.config.shard_count;
     let shards = CatalogEvent::ShardsAdded { count, founders: Default::default() };
     for event in

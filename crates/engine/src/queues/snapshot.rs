@@ -49,6 +49,8 @@ use crate::{
 const PLACEMENT_EXTENSION: u8 = extension::REQUIRED;
 /// Kind of the extension with the moves of addresses, from data format 2 on.
 const MOVES_EXTENSION: u8 = extension::REQUIRED + 1;
+/// Kind of the extension with the latest trial and previous settings, from data format 2 on.
+const TRIALS_EXTENSION: u8 = extension::REQUIRED + 2;
 
 impl State {
     /// Encodes the state with payload positions, for [`State::read`] on this node.
@@ -95,7 +97,9 @@ impl State {
             queues.insert(queue.address.clone(), queue);
         }
         let dedup_keys = DedupKeys::read(&mut r)?;
-        let [placement, moves] = r.extensions([PLACEMENT_EXTENSION, MOVES_EXTENSION])?;
+        let [placement, moves, trials] =
+            r.extensions([PLACEMENT_EXTENSION, MOVES_EXTENSION, TRIALS_EXTENSION])?;
+        trials.map_or(Ok(()), |trials| catalog.read_trials(trials))?;
         if let Some(placement) = placement {
             catalog.members.read_placement(placement)?;
         }
@@ -144,6 +148,9 @@ impl State {
         }
         if let Some(moves) = self.moves_to_bytes() {
             extension::put(&mut out, MOVES_EXTENSION, &moves);
+        }
+        if let Some(trials) = self.catalog.trials_to_bytes() {
+            extension::put(&mut out, TRIALS_EXTENSION, &trials);
         }
         out
     }

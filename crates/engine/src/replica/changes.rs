@@ -6,6 +6,7 @@ use swarmmq_admin::{
     history::{Body, LeaderReason, TransferReason},
     placement::Move,
     settings::Setting,
+    trial::{Trial, TrialPlan},
 };
 use swarmmq_protocol::{
     id::{Address, GroupName, NodeId, ShardId, Term},
@@ -18,6 +19,7 @@ use crate::catalog::{
     access::AccessEvent,
     event::{CatalogEvent, Settings},
     members::NodeEvent,
+    trials::TrialEvent,
 };
 
 /// What a replica knows about the end of the previous leadership.
@@ -76,6 +78,7 @@ enum Item<'a> {
     Member(NodeId),
     Assignment(&'a Move),
     Setting(&'a str),
+    Trial,
     Principal(&'a PrincipalName),
     Address(&'a Address),
     AddressSetting(&'a Address, usize),
@@ -112,6 +115,10 @@ impl<'a> OldValues<'a> {
                 Item::Assignment(step) => Body::Move { step: step.clone(), entry },
                 Item::Setting(name) => {
                     Body::Setting { name: name.to_owned(), address: String::new(), old, new, entry }
+                }
+                Item::Trial => {
+                    let Trial { number, plan, old, end, .. } = catalog.trial.clone()?;
+                    Body::Trial { number, plan, old, end, entry }
                 }
                 Item::Principal(name) => {
                     Body::Access { principal: name.to_string(), old, new, entry }
@@ -186,6 +193,10 @@ fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
         }
         CatalogEvent::Moved(step) => vec![Item::Assignment(step)],
         CatalogEvent::Set { name, .. } => vec![Item::Setting(name)],
+        CatalogEvent::Trial(
+            TrialEvent::Started { plan: TrialPlan { name, .. }, .. }
+            | TrialEvent::Ended { name, .. },
+        ) => vec![Item::Trial, Item::Setting(name)],
         CatalogEvent::AddressCreated { address, .. } | CatalogEvent::AddressRemoved { address } => {
             vec![Item::Address(address)]
         }
@@ -201,6 +212,7 @@ fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
         CatalogEvent::Access(AccessEvent::JoinTokenIssued { .. })
         | CatalogEvent::ShardsAdded { .. }
         | CatalogEvent::GroupUsed { .. }
+        | CatalogEvent::Trial(TrialEvent::Advanced { .. })
         | CatalogEvent::ClockAccepted { .. }
         | CatalogEvent::BackupCompleted
         | CatalogEvent::AddressRestored
@@ -230,6 +242,10 @@ fn value(catalog: &Catalog, item: Item<'_>) -> Option<String> {
             vec![assignment.leader.0.to_string(), assignment.goal.name().to_owned()]
         }
         Item::Setting(name) => vec![catalog.settings().value(name)?],
+        Item::Trial => {
+            let trial = catalog.trial.as_ref()?;
+            vec![trial.number.to_string(), trial.end.is_some().to_string()]
+        }
         Item::Principal(name) => {
             let principal = catalog.access.principals.get(name)?;
             let quotas =

@@ -60,11 +60,13 @@ fn latency_metrics(this: &NodeView<'_>) -> Vec<Metric> {
             Metric::histograms(each, "address", latency.by_address),
         ]
     };
+    let at_clients = this.trials.client_latency_us(99).map(|us| us as f64 / 1e6);
+    let at_clients = Metric::known("swarmmq_client_confirm_p99_seconds", at_clients);
     let lag = Metric::histogram(
         "swarmmq_loop_lag_seconds",
         this.reports.load.lag_histogram.clone().into(),
     );
-    names.into_iter().zip(latencies(this)).flat_map(both).chain([lag]).collect()
+    names.into_iter().zip(latencies(this)).flat_map(both).chain([lag]).chain([at_clients]).collect()
 }
 
 /// Readiness, problems and metrics of one node.

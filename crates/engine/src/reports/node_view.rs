@@ -4,7 +4,7 @@ use super::Reports;
 use crate::{
     clients::Clients, clocks::Clocks, context::Context, forwarding::Forwarding, history::History,
     leader::Leader, overlay::Overlay, overrides::Overrides, peers::Peers, placement::Placement,
-    replica::Shard, storage::Storage,
+    replica::Shard, storage::Storage, trials::Trials,
 };
 
 /// What reports are computed from. It changes nothing.
@@ -21,6 +21,7 @@ pub(crate) struct NodeView<'a> {
     pub(crate) reports: &'a Reports,
     pub(crate) history: &'a History,
     pub(crate) overrides: &'a Overrides,
+    pub(crate) trials: &'a Trials,
 }
 
 impl<'a> NodeView<'a> {

@@ -94,8 +94,8 @@ impl RelayCost {
 /// What operators can tune in the costs, in microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Prices {
-    /// For each packet lost in 1,000. TCP waits at least 200 ms before it repeats the last packet of
-    /// a burst.
+    /// For each packet lost in 1,000. TCP waits at least 200 ms before it repeats the last packet
+    /// of a burst.
     loss_us: u32,
     relay_us: u32,
 }

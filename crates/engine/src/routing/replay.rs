@@ -197,6 +197,16 @@ fn with_rules(mut selection: Selection, inputs: &RouteInputs, rules: Rules) -> S
 }
 
 impl Replay {
+    /// All routes together: what ran, and what the replay did.
+    pub fn totals(&self) -> (Score, Score) {
+        let mut total = (Score::default(), Score::default());
+        for (ran, replayed) in self.routes.values() {
+            total.0.add(ran);
+            total.1.add(replayed);
+        }
+        total
+    }
+
     /// Returns whether the selection is settled.
     fn step(
         &mut self,

@@ -16,6 +16,7 @@ use swarmmq_admin::{
     placement::{Goal, PlacementReport},
     route::RouteWhy,
     status::{NodeState, Severity},
+    trial::{SettingsReport, Verdict},
 };
 use swarmmq_protocol::id::{MessageId, NodeId, ProducerEpoch, ProducerId, Sequence, ShardId};
 
@@ -48,7 +49,8 @@ impl Writer {
 
     /// The number has two bytes, so the code cannot take it for a flag or an enumeration.
     fn number(&mut self) -> u8 {
-        self.numbers = (self.numbers + 1) % 128;
+        // It stays below the number of buckets.
+        self.numbers = (self.numbers + 1) % 80;
         self.out.extend([self.numbers | 0x80, 1]);
         self.numbers + 128
     }
@@ -125,6 +127,12 @@ impl Writer {
                 assert_eq!((read.of(0), read.sum()), (number("counts").into(), sum));
                 read.json()
             }
+            "Latencies" => {
+                let read = swarmmq_protocol::frame::Latencies::from_bytes(
+                    self.out[start..].to_vec().into(),
+                );
+                read.expect("one bucket").json()
+            }
             _ if PAIRS.contains(&name) => format!("[{},{}]", fields[0].1, fields[1].1),
             _ => object(&fields),
         }
@@ -183,6 +191,7 @@ fn the_code_reads_every_structure_and_event_as_the_page_describes_it() {
     writer.check::<OverrideList>("OverrideList");
     writer.check::<Overview>("Overview");
     writer.check::<PlacementReport>("PlacementReport");
+    writer.check::<SettingsReport>("SettingsReport");
 
     let events = rows("| kind | name | fields |");
     let listed = events.iter().map(|row| (row[0].parse().unwrap(), row[1].replace('`', "\"")));
@@ -210,6 +219,7 @@ fn the_page_lists_every_value_of_every_enumeration() {
         ("Severity", known::<Severity>()),
         ("OverrideState", known::<OverrideState>()),
         ("Goal", known::<Goal>()),
+        ("Verdict", known::<Verdict>()),
     ];
     assert_eq!(rows("| enumeration | values |").len(), all.len());
     for (name, values) in all {

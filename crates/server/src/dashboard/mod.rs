@@ -20,6 +20,7 @@ use swarmmq_admin::{
     history::{Page, Query, value::Value},
     overview::{Overview, SEARCH_BYTES_MAX},
     placement::PlacementReport,
+    trial::SettingsReport,
 };
 use tokio::{
     sync::{Notify, oneshot, watch},
@@ -52,11 +53,13 @@ pub(crate) enum Request {
     /// The overview of addresses that match. `None`: there are too many searches.
     Overview(String, oneshot::Sender<Option<Overview>>),
     Placement(oneshot::Sender<PlacementReport>),
+    Settings(oneshot::Sender<SettingsReport>),
     Events(Box<Query>, oneshot::Sender<Page>),
 }
 
-/// The latest server-sent event of each name: `overview`, `series`, `events` and `placement`.
-type Snapshot = [Bytes; 2 + Past::PARTS];
+/// The latest server-sent event of each name: `overview`, `series`, `events`, `placement` and
+/// `settings`.
+type Snapshot = [Bytes; 3 + Past::PARTS];
 
 #[derive(Clone)]
 pub(crate) struct Dashboard {
@@ -142,6 +145,9 @@ impl Dashboard {
         publish(0, server_sent("overview", &overview.json()));
         if let Some(placement) = self.request(Request::Placement).await {
             publish(1 + Past::PARTS, server_sent("placement", &placement.json()));
+        }
+        if let Some(settings) = self.request(Request::Settings).await {
+            publish(2 + Past::PARTS, server_sent("settings", &settings.json()));
         }
         for which in 0..Past::PARTS {
             while let Ok(Some(page)) = tokio::time::timeout_at(

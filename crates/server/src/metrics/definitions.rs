@@ -114,6 +114,11 @@ and `message_id`. `swarmmq settings set metrics.addresses=a,b` gives addresses h
                 "A disk syncs slowly",
                 "operate/troubleshooting.md#a-node-is-slow",
             )),
+            metric(
+                Gauge,
+                "swarmmq_client_confirm_p99_seconds",
+                "p99 from send to confirmation as the middle one of this gateway's clients reports it, in the last minute outside trials",
+            ),
             metric(Histogram, "swarmmq_address_confirm_seconds", "Time to confirm, for one address")
                 .by("address"),
             metric(Histogram, "swarmmq_address_deliver_seconds", "Time to deliver, for one address")

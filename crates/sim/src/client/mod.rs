@@ -28,6 +28,7 @@ use swarmmq_seal::ClientKeyring;
 use swarmmq_session::{
     direct_pool::{self, DirectPool},
     keepalive::Action,
+    latency_reports::LatencyReports,
     producer_connections::Via,
     quorum_search::{Needs, QuorumSearch},
     reconnect::{self, Attempt, ConnectFailure, Reconnect, ReconnectConfig},
@@ -418,7 +419,12 @@ impl Client {
             }
         }
         match &mut self.role {
-            Role::Producer(producer) => producer.opened(via, &ready.welcome, &mut out),
+            Role::Producer(producer) => {
+                if via == Via::Gateway {
+                    producer.latency_reports = LatencyReports::new(now, ready.features);
+                }
+                producer.opened(via, &ready.welcome, &mut out)
+            }
             Role::Consumer(consumer) => consumer.opened(now),
             Role::Operator(operator) => operator.send_next(&mut out),
             Role::Actor(actor) => actor.opened(now, &ready.welcome, &mut out),
@@ -554,6 +560,7 @@ impl Client {
         match &mut self.role {
             Role::Producer(producer) => {
                 producer.pump(now, is_open, out);
+                producer.latency_reports.pump(now, [&mut producer.session].into_iter(), out);
                 for (node, connection) in self.direct.iter_mut().flat_map(|direct| &mut direct.open)
                 {
                     producer.session.pump(now, Via::Direct(*node), &mut connection.out);

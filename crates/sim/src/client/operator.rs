@@ -110,12 +110,18 @@ impl Operator {
             // be drained may still be joining.
             let removes = matches!(self.requests.front(), Some(AdminRequest::NodeRemove { .. }));
             // Pins and settings are drawn at random, so the cluster may refuse them for good.
-            let is_optional = matches!(
-                self.requests.front(),
-                Some(AdminRequest::Pin { .. } | AdminRequest::SettingSet { .. })
-            ) && [Code::NoSuchNode, Code::Limit, Code::Version]
-                .map(Code::number)
-                .contains(&response.code);
+            let is_optional =
+                matches!(
+                    self.requests.front(),
+                    Some(
+                        AdminRequest::Pin { .. }
+                            | AdminRequest::SettingSet { .. }
+                            | AdminRequest::TrialStart(_)
+                            | AdminRequest::TrialEnd { .. }
+                    )
+                ) && [Code::NoSuchNode, Code::Limit, Code::Version, Code::Exists, Code::Malformed]
+                    .map(Code::number)
+                    .contains(&response.code);
             if response.outcome == Outcome::Ok
                 || is_optional
                 || removes && response.code == Code::NoSuchNode.number()

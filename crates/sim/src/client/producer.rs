@@ -13,6 +13,7 @@ use swarmmq_protocol::{
 };
 use swarmmq_seal::{ClientKeyring, Draft, Sealer};
 use swarmmq_session::{
+    latency_reports::LatencyReports,
     producer::{PlantedBug, Producer, ProducerConfig, Resolution, SendResult},
     producer_connections::Via,
 };
@@ -31,6 +32,8 @@ const RESOLVE_PAUSE: Duration = Duration::from_millis(100);
 pub struct ProducerProcess {
     /// The session under test.
     pub session: Producer,
+    /// Tells the gateway the latencies of the session.
+    pub latency_reports: LatencyReports,
     sealer: Sealer,
     addresses: Vec<Address>,
     resolved: BTreeMap<usize, Resolved>,
@@ -89,6 +92,7 @@ impl ProducerProcess {
         });
         Self {
             session,
+            latency_reports: LatencyReports::default(),
             sealer: Sealer::new(keyring, producer, epoch, salt),
             addresses,
             resolved: BTreeMap::new(),

@@ -68,6 +68,8 @@ pub enum Fault {
     Redrive,
     /// The operator pins a shard, or changes a setting of placement, or the zone of a node.
     Rearrange,
+    /// The operator starts, confirms or stops a trial or an experiment, or changes a setting.
+    Tune,
 }
 
 impl Fault {
@@ -105,18 +107,26 @@ impl Fault {
         Self::SlowNode,
         Self::Redrive,
         Self::Rearrange,
+        Self::Tune,
     ];
 
     /// Whether the fault needs more than one node.
     pub fn needs_many(self) -> bool {
-        let alone = [Self::Pause, Self::DiskStall, Self::PowerCut, Self::SlowNode, Self::Redrive];
+        let alone = [
+            Self::Pause,
+            Self::DiskStall,
+            Self::PowerCut,
+            Self::SlowNode,
+            Self::Redrive,
+            Self::Tune,
+        ];
         self >= Self::CrashSome && !alone.contains(&self)
     }
 
     /// Share of the runs in which the kind occurs, in 1,000.
     pub(super) fn share(self) -> u64 {
         match self {
-            Self::SlowNode | Self::Redrive => 250,
+            Self::SlowNode | Self::Redrive | Self::Tune => 250,
             _ if self >= Self::CrashSome => 450,
             _ => 667,
         }
@@ -155,7 +165,7 @@ impl Fault {
             Self::Drain => 15,
             Self::Remove => 25,
             Self::SlowNode => 20,
-            Self::Redrive | Self::Rearrange => 4,
+            Self::Redrive | Self::Rearrange | Self::Tune => 4,
         }
     }
 
@@ -194,6 +204,7 @@ impl Fault {
             Self::SlowNode => "slow node",
             Self::Redrive => "redrive",
             Self::Rearrange => "other placement",
+            Self::Tune => "trial",
         }
     }
 }

@@ -96,6 +96,8 @@ pub struct Plan {
     pub zones: &'static str,
     /// Weight of all nodes. With the lowest one, the load of a run is enough for the planner.
     pub weight: u16,
+    /// Settings that the operator changes first, in this order.
+    pub settings: Vec<swarmmq_admin::settings::Setting>,
     /// Whether faults start only after every shard has all its replicas.
     pub settles_first: bool,
     /// Whether one node is lost for good after everything else is repaired.
@@ -189,6 +191,7 @@ impl Plan {
             replicas: 3,
             zones: ["", "", "abcabc", "aabbca", "abcdea", "aaabca"][placement.below(6) as usize],
             weight: if placement.chance(400) { 1 } else { WEIGHT },
+            settings: Vec::new(),
             settles_first: faults.chance(700),
             loses_one: many && faults.chance(250),
             loses_majority: false,

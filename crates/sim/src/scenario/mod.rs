@@ -3,6 +3,7 @@
 //! A seed finds a bug once, with the workload of that version. A scenario keeps the circumstances
 //! that made the bug likely.
 
+use swarmmq_admin::settings::{ClusterSettings, DECLARATIONS, Revert, Setting};
 use swarmmq_engine::node::bug::{Bug, Bugs};
 
 use crate::{
@@ -103,6 +104,9 @@ pub const ALL: &[Scenario] = &[
         plan: redriven_under_crashes,
     },
     Scenario { name: "zones, pins and replicas change while leaders crash", plan: rearranged },
+    Scenario { name: "trials and experiments run while nodes crash and part", plan: tuned },
+    Scenario { name: "every tunable setting at its lowest", plan: || at_end(231, 0) },
+    Scenario { name: "every tunable setting at its highest", plan: || at_end(232, 1) },
 ];
 
 /// A plan for one node with only these faults, each repeated at its own interval.
@@ -209,6 +213,27 @@ fn two_of_three_lost() -> Plan {
 fn rearranged() -> Plan {
     let plan = among(5, 230, &[(Fault::Rearrange, SECOND), (Fault::CrashLeader, 11 * SECOND)]);
     Plan { zones: "aabbca", weight: 1, ..plan }
+}
+
+fn tuned() -> Plan {
+    let faults =
+        [(Fault::Tune, SECOND), (Fault::Crash, 7 * SECOND), (Fault::Partition, 17 * SECOND)];
+    among(5, 233, &faults)
+}
+
+/// All settings that nodes take back by themselves have this end of their range: 0 or 1.
+fn at_end(seed: u64, end: usize) -> Plan {
+    let tunable = DECLARATIONS.iter().filter(|declared| declared.revert == Revert::ByNode);
+    let mut left: Vec<Setting> = tunable.filter_map(|it| Some((it.ends)()?[end].clone())).collect();
+    let (mut settings, mut all) = (Vec::new(), ClusterSettings::default());
+    while !left.is_empty() {
+        let fits = |setting: &Setting| all.clone().with(setting.clone()).check().is_ok();
+        let next = left.remove(left.iter().position(fits).expect("the ends fit together"));
+        all.set(next.clone());
+        settings.push(next);
+    }
+    let faults = [(Fault::CrashLeader, 29 * SECOND), (Fault::LinkCut, 13 * SECOND)];
+    Plan { settings, ..among(3, seed, &faults) }
 }
 
 fn leaders_killed() -> Plan {

@@ -34,6 +34,7 @@ impl Swarm {
             Fault::NewGroup => self.new_group(),
             Fault::Redrive => self.redrive(),
             Fault::Rearrange => self.rearrange(),
+            Fault::Tune => self.tune(),
             Fault::SlowDisk
             | Fault::DiskStall
             | Fault::FullDisk

@@ -23,6 +23,7 @@ mod queue;
 mod recovery;
 mod releases;
 mod tenants;
+mod trials;
 mod verbs;
 
 use std::collections::BTreeMap;
@@ -383,7 +384,7 @@ impl Swarm {
         let rebuilds = self.plan.rebuilds.then_some(AdminRequest::SettingSet { name, value });
         let for_verbs = self.plan.mix.clone().map(|mix| self.direct(mix)).unwrap_or_default();
         let addresses = self.plan.addresses.iter().map(create);
-        addresses.chain(rebuilds).chain(for_verbs).collect()
+        addresses.chain(rebuilds).chain(for_verbs).chain(self.planned_settings()).collect()
     }
 
     /// Runs until the last phase ends, or until a violation makes that impossible.
@@ -715,6 +716,7 @@ impl Swarm {
         let missing_replica = if is_whole { self.missing_replica() } else { None };
         (missing_replica.or_else(|| self.unfinished_move()))
             .or_else(|| self.critical_zone())
+            .or_else(|| self.unfinished_trial())
             .or_else(|| self.replica_difference())
     }
 }

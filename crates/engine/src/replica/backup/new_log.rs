@@ -34,6 +34,7 @@ pub fn prepare_cluster<'a>(
 ) {
     let catalog = &mut cluster.state.catalog;
     catalog.restored_from = origin;
+    catalog.forget_trials();
     let Members { rebuild_after, replicas, uses_planner, .. } = catalog.members;
     catalog.members = Members { rebuild_after, replicas, uses_planner, ..Members::default() };
     // The new cluster begins with all shards.

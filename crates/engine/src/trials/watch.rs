@@ -1,0 +1,171 @@
+//! Compares each second of one node or one client with its own minute before the trial.
+//!
+//! Only gross harm counts, and only if it lasts: percentiles of a few seconds vary by a factor of
+//! five on a healthy cluster. Nodes are never compared with each other, because they lead different
+//! shards.
+
+use std::{collections::VecDeque, time::Duration};
+
+use swarmmq_admin::{history::time_text, trial::Tally};
+use swarmmq_protocol::frame::Latencies;
+
+/// The time before a trial is the last one or two periods of this many seconds.
+const PERIOD_SECONDS: u32 = 30;
+/// Fewest messages that say what is usual.
+pub(super) const USUAL_MIN: u64 = 30;
+/// A message is slow if it takes this many times as long as four in five did before...
+const SLOW_FACTOR: u64 = 3;
+/// ...and this much longer, in microseconds.
+const SLOW_MARGIN_US: u64 = 20_000;
+/// A message is slow from here on if nothing says what is usual.
+const SLOW_ANYWAY_US: u64 = 1_000_000;
+/// A sign is harm if it shows in this many of the last seconds with traffic...
+const BAD_SECONDS: usize = 4;
+/// ...of which there are this many for signs that come in bursts. Slowness must be unbroken,
+/// because a busy machine stalls again and again...
+const BURST_SECONDS: usize = 6;
+/// ...in this many messages together.
+const BAD_MESSAGES_MIN: u64 = 10;
+
+/// One kind of harm in the last seconds with traffic: bad and all cases of the bad ones.
+#[derive(Debug, Default)]
+struct Sign(VecDeque<Option<(u64, u64)>>);
+
+impl Sign {
+    /// Adds a second, which is bad above `limit_percent`. Returns the cases if that makes harm.
+    fn add(
+        &mut self,
+        (bad, all): (u64, u64),
+        limit_percent: u64,
+        seconds: usize,
+    ) -> Option<(u64, u64)> {
+        if all > 0 {
+            self.0.truncate(seconds - 1);
+            self.0.push_front((percent(bad, all) > limit_percent).then_some((bad, all)));
+        }
+        let seconds = self.0.iter().flatten();
+        let sum = |sum: (u64, u64), it: &(u64, u64)| {
+            (sum.0.saturating_add(it.0), sum.1.saturating_add(it.1))
+        };
+        (seconds.clone().count() >= BAD_SECONDS).then(|| seconds.fold((0, 0), sum))
+    }
+
+    fn is_bad_now(&self) -> bool {
+        self.0.front().is_some_and(Option::is_some)
+    }
+}
+
+fn percent(part: u64, all: u64) -> u64 {
+    (u128::from(part) * 100 / u128::from(all.max(1))) as u64
+}
+
+/// What a second means for the running trial.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Moment<'a> {
+    /// Whether any node is to use the new value.
+    pub(super) is_new: bool,
+    /// The window of an experiment, once its first third has passed.
+    pub(super) window: Option<u32>,
+    /// What was usual in the cluster, for a watch that does not know its own.
+    pub(super) usual: &'a Tally,
+}
+
+/// The measurements of one node or one client.
+#[derive(Debug, Default)]
+pub(super) struct Watch {
+    /// The period before this one, this one, and its seconds. They rest while a trial runs.
+    past: (Tally, Tally, u32),
+    pub(super) trial: Seen,
+}
+
+/// What a watch has seen of the running trial.
+#[derive(Debug, Default)]
+pub(super) struct Seen {
+    /// All seconds with the new value.
+    pub(super) during: Tally,
+    /// The last two windows.
+    pub(super) windows: Vec<(u32, Latencies)>,
+    /// The first harm, in words.
+    pub(super) harm: Option<String>,
+    /// Slow messages, failures, expired leases and elections.
+    signs: [Sign; 4],
+}
+
+impl Seen {
+    /// Whether the latest second was bad.
+    pub(super) fn is_suspicious(&self) -> bool {
+        self.signs.iter().any(Sign::is_bad_now)
+    }
+}
+
+impl Watch {
+    /// The last 30 to 60 seconds without a trial.
+    pub(super) fn before(&self) -> Tally {
+        let mut all = self.past.0.clone();
+        all.merge(&self.past.1);
+        all
+    }
+
+    /// Adds a second. `moment`: `None` without a trial.
+    pub(super) fn add(&mut self, second: &Tally, moment: Option<Moment<'_>>) {
+        let Some(moment) = moment else {
+            self.past.1.merge(second);
+            self.past.2 += 1;
+            if self.past.2 == PERIOD_SECONDS {
+                self.past = (std::mem::take(&mut self.past.1), Tally::default(), 0);
+            }
+            return;
+        };
+        let windows = &mut self.trial.windows;
+        match (moment.window, windows.last_mut()) {
+            (Some(window), Some((last, sum))) if *last == window => sum.merge(&second.latencies),
+            (Some(window), _) => {
+                windows.retain(|(earlier, _)| earlier + 1 == window);
+                windows.push((window, second.latencies.clone()));
+            }
+            (None, _) => {}
+        }
+        if moment.is_new {
+            self.trial.during.merge(second);
+            let own = self.before();
+            let is_known = own.latencies.count().saturating_add(own.failed) >= USUAL_MIN;
+            let harm = self.harm(second, if is_known { &own } else { moment.usual });
+            self.trial.harm = self.trial.harm.take().or(harm);
+        }
+    }
+
+    fn harm(&mut self, second: &Tally, before: &Tally) -> Option<String> {
+        let usual_us =
+            before.latencies.percentile_us(80).filter(|_| before.latencies.count() >= USUAL_MIN);
+        let slow_us =
+            usual_us.map_or(SLOW_ANYWAY_US, |us| (us * SLOW_FACTOR).max(us + SLOW_MARGIN_US));
+        let publishes = |it: &Tally| it.latencies.count().saturating_add(it.failed);
+        let failed_before = percent(before.failed, publishes(before));
+        let expired_before = percent(before.expired, before.delivered);
+        let [slow, failed, expired, elections] = &mut self.trial.signs;
+        let slow_count = second.latencies.count_above(Duration::from_micros(slow_us));
+        let lost = second.expired;
+        let [slow, failed, expired] = [
+            slow.add((slow_count, second.latencies.count()), 50, BAD_SECONDS),
+            failed.add((second.failed, publishes(second)), failed_before + 20, BURST_SECONDS),
+            expired.add((lost, second.delivered.max(lost)), expired_before + 20, BURST_SECONDS),
+        ]
+        .map(|cases| cases.filter(|(bad, _)| *bad >= BAD_MESSAGES_MIN));
+        let is_unusual = second.elections > before.elections;
+        let elections = elections.add((is_unusual.into(), 1), 0, BURST_SECONDS);
+        let usual = usual_us.map_or(String::new(), |us| {
+            format!("; before, four in five took at most {}", time_text(us))
+        });
+        let slow_time = time_text(slow_us);
+        (slow.map(|(bad, all)| {
+            format!("{bad} of {all} publishes took more than {slow_time}{usual}")
+        }))
+        .or(failed.map(|(bad, all)| {
+            format!("{bad} of {all} publishes failed; before, {failed_before} %")
+        }))
+        .or(expired.map(|(bad, all)| {
+            format!("{bad} leases ran out in {all} deliveries; before, {expired_before} %")
+        }))
+        .or(elections.map(|(bad, _)| format!("it won elections in {bad} of {BURST_SECONDS} s")))
+    }
+}
