@@ -6,13 +6,13 @@ mod support;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand, error::ErrorKind};
+use clap::{CommandFactory, Parser, Subcommand, error::ErrorKind};
 
 use crate::{
     commands::{
-        access, address, backup, bench, certs, clock, cluster, demo, dev, dlq, events, explain,
-        group, init, keys, node, r#override, placement, recover, recv, restore, route, send,
-        settings, status, top, trace, upgrade,
+        access, address, backup, bench, certs, clock, cluster, demo, dev, dlq, events, experiment,
+        explain, group, init, keys, node, r#override, placement, recover, recv, restore, route,
+        send, settings, status, top, trace, tune, upgrade,
     },
     support::{
         discover::Target,
@@ -86,9 +86,14 @@ enum Command {
     /// Show which node leads which shard and why, and pin shards
     #[command(subcommand)]
     Placement(placement::PlacementCommand),
-    /// Show and change cluster settings
+    /// Show, change, try and undo cluster settings
     #[command(subcommand)]
     Settings(settings::SettingsCommand),
+    /// Compare two values of a setting on the running cluster
+    #[command(subcommand)]
+    Experiment(experiment::ExperimentCommand),
+    /// Replay the recorded routing with other values, and name a better one; changes nothing
+    Tune(tune::TuneArgs),
     /// Confirm the clocks of the nodes after they jumped
     #[command(subcommand)]
     Clock(clock::ClockCommand),
@@ -119,6 +124,8 @@ enum Command {
     Init(init::InitArgs),
     /// Run a node in the foreground, or add, drain and remove nodes
     Node(node::NodeArgs),
+    /// Print the completion script for a shell
+    Completion { shell: clap_complete::Shell },
     #[command(hide = true)]
     GuardCommands,
     #[command(hide = true)]
@@ -184,6 +191,14 @@ fn run(cli: &Cli) -> Outcomes<u8> {
         Command::Route(command) => wait(route::run(command, target, json)),
         Command::Placement(command) => wait(placement::run(command, target, json)),
         Command::Settings(command) => wait(settings::run(command, target, json)),
+        Command::Experiment(command) => wait(experiment::run(command, target, json)),
+        Command::Tune(args) => wait(tune::run(args, target, json)),
+        Command::Completion { shell } => {
+            let mut script = Vec::new();
+            clap_complete::generate(*shell, &mut Cli::command(), "swarmmq", &mut script);
+            output::print_line(String::from_utf8_lossy(&script));
+            Ok(0)
+        }
         Command::Clock(command) => wait(clock::run(command, target, json)),
         Command::Access(command) => wait(access::run(command, target, json)),
         Command::Bench(command) => bench::run(command, target, json),
@@ -206,8 +221,6 @@ fn run(cli: &Cli) -> Outcomes<u8> {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
 
     #[test]

@@ -23,5 +23,6 @@ pub(crate) mod reasons;
 pub(crate) mod restored_cluster;
 pub(crate) mod routes;
 pub(crate) mod runtime;
+pub(crate) mod settings;
 pub(crate) mod signals;
 pub(crate) mod writer;

@@ -4,19 +4,16 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::{Value, json};
-use swarmmq_admin::history::{Filter, Kind, time_text};
-use swarmmq_protocol::{
-    id::NodeId,
-    policy::Policy,
-    time::{WallTime, rfc3339},
-};
-use swarmmq_server::replay::{RECORD_PAUSE_MAX, Replay, Rules, Score, replay};
+use swarmmq_admin::history::{Filter, time_text};
+use swarmmq_protocol::{id::NodeId, policy::Policy, time::rfc3339};
+use swarmmq_server::replay::{Replay, Rules, Score, replay};
 
 use crate::support::{
     discover::Target,
-    history::{History, SourceArgs, SpanArgs, not_recorded},
+    history::{SourceArgs, SpanArgs},
     output::{Outcomes, print, print_line, table},
     parse,
+    routes::recorded_steps,
 };
 
 /// Options of `route replay`.
@@ -45,35 +42,14 @@ pub(crate) struct ReplayArgs {
 
 /// Runs `route replay`.
 pub(crate) async fn run(args: &ReplayArgs, target: &Target, as_json: bool) -> Outcomes<u8> {
-    let filter = args.span.limit(Filter {
-        nodes: args.node.iter().copied().map(NodeId).collect(),
-        ..Filter::of(&[Kind::Costs])
-    })?;
-    // The replay of each node begins with its last step before the span.
-    let (since, earlier) = (
-        filter.since,
-        WallTime(filter.since.0.saturating_sub(2 * RECORD_PAUSE_MAX.as_millis() as u64)),
-    );
-    let mut events =
-        History::open(&args.source, target).await?.all(Filter { since: earlier, ..filter }).await?;
-    let before = events.iter().filter(|event| event.time.wall() < since);
-    let last: std::collections::BTreeMap<_, _> =
-        before.map(|event| (event.id.process, event.id)).collect();
-    events.retain(|event| last.get(&event.id.process).is_none_or(|last| event.id >= *last));
-    let (Some(first), Some(last)) = (events.first(), events.last()) else {
-        return Err(not_recorded(
-            "the history has no routing decisions for that time".to_owned(),
-            "choose another --since",
-        ));
-    };
+    let nodes = args.node.iter().copied().map(NodeId).collect();
+    let filter = args.span.limit(Filter { nodes, ..Filter::of(&[]) })?;
+    let events = recorded_steps(filter, &args.source, target).await?;
+    let (first, last) = (&events[0], &events[events.len() - 1]);
     let ReplayArgs { policy, gain_percent, samples, .. } = *args;
     let gain_us = args.gain.map(|gain| gain.as_micros() as u64);
     let result = replay(&events, Rules { policy, gain_us, gain_percent, samples });
-    let mut total = (Score::default(), Score::default());
-    for (ran, replayed) in result.routes.values() {
-        total.0.add(ran);
-        total.1.add(replayed);
-    }
+    let total = result.totals();
     let (since, until) = (rfc3339(first.time.wall()), rfc3339(last.time.wall()));
     if as_json {
         let routes = result.routes.iter().map(|((from, to), (ran, replayed))| {

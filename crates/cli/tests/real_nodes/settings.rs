@@ -1,0 +1,116 @@
+//! Settings, trials and experiments through the command line.
+
+use std::{
+    process::Output,
+    time::{Duration, Instant},
+};
+
+use serde_json::{Value, json};
+
+use crate::cluster::{Dev, exits, fails, figures, get, last, ok, until};
+
+const PATIENCE: Duration = Duration::from_secs(30);
+
+fn run(dev: &Dev, line: &str) -> Output {
+    dev.run(&line.split(' ').collect::<Vec<_>>())
+}
+
+fn text(dev: &Dev, line: &str) -> String {
+    let output = run(dev, line);
+    ok(&output);
+    String::from_utf8(output.stdout).unwrap()
+}
+
+fn latest(dev: &Dev) -> Value {
+    last(&run(dev, "settings status --json"))
+}
+
+#[test]
+fn a_change_is_shown_marked_undone_and_listed() {
+    let dev = Dev::up();
+    fails(&run(&dev, "settings undo"), 1, &["no such change"]);
+    let would = text(&dev, "settings set routing.samples=5 --dry-run");
+    assert!(
+        would.starts_with("would set routing.samples=5 (is 3); it affects all nodes"),
+        "{would}"
+    );
+    assert_eq!(text(&dev, "settings set routing.samples=5"), "routing.samples=5 (was 3)\n");
+    assert!(text(&dev, "settings ls").contains("\nrouting.samples=5  # default: 3\n"));
+    text(&dev, "settings set routing.gain=5ms");
+    assert_eq!(text(&dev, "settings undo routing.samples"), "routing.samples=3 (was 5)\n");
+    assert_eq!(text(&dev, "settings undo"), "routing.samples=5 (was 3)\n");
+    assert_eq!(text(&dev, "settings reset routing.gain"), "routing.gain=1ms (was 5ms)\n");
+    dev.crash_and_start();
+    assert_eq!(text(&dev, "settings undo"), "routing.gain=5ms (was 1ms)\n");
+    assert_eq!(text(&dev, "settings get routing.gain"), "5ms\n");
+    until("the history has it", PATIENCE, || {
+        text(&dev, "settings history routing.samples").contains("routing.samples changed: 5 -> 3")
+    });
+    assert!(text(&dev, "tune").contains("the present values are as good as any"));
+    assert!(text(&dev, "completion bash").contains("routing.samples="));
+}
+
+#[test]
+fn wrong_trials_are_refused_and_change_nothing() {
+    let dev = Dev::up();
+    let before = text(&dev, "settings ls");
+    for (line, code, words) in [
+        ("settings set routing.sampels=5 --try 1m", 2, "did you mean `routing.samples`"),
+        ("settings set routing.samples=0 --try 1m", 2, "a number from 1 to 50"),
+        ("settings set routing.samples=5 --try 10", 2, "needs a unit"),
+        ("settings set history.max_age=1h --try 1m", 2, "a lower value deletes"),
+        ("settings set cluster.format=2 --try 1m", 2, "it only rises"),
+        ("settings set batch.write_pause=1s --try 1m", 6, "does not fit election.timeout"),
+        ("settings set batch.write_pause=1s --dry-run", 6, "does not fit election.timeout"),
+        ("settings reset cluster.shards", 2, "has no default"),
+        ("settings confirm", 1, "there has been no trial"),
+        ("experiment start routing.samples=5 --for 1m", 2, "an answer takes 8"),
+        ("experiment promote", 1, "there has been no experiment"),
+    ] {
+        fails(&run(&dev, line), code, &[words]);
+    }
+    text(&dev, "settings set consumer.lease_max=1h --try 10m --detach");
+    assert_eq!(text(&dev, "settings get consumer.lease_max"), "1h\n");
+    for line in ["settings set routing.samples=5 --try 1m", "settings set consumer.lease_max=2h"] {
+        fails(&run(&dev, line), 1, &["trial 1 of consumer.lease_max=1h is still running"]);
+    }
+    assert!(text(&dev, "settings undo").contains("was ended by an operator, back to 12h"));
+    fails(&run(&dev, "settings undo"), 1, &["trial 1, has been taken back already"]);
+    fails(&run(&dev, "settings confirm"), 1, &["its value was taken back"]);
+    text(&dev, "experiment start routing.policy=p2c-ewma");
+    fails(&run(&dev, "settings confirm"), 1, &["is an experiment"]);
+    assert!(text(&dev, "experiment stop").contains("back to least-cost. undecided"));
+    assert_eq!(text(&dev, "settings ls"), before);
+    assert!(
+        text(&dev, "experiment promote").starts_with("routing.policy=p2c-ewma (was least-cost)")
+    );
+}
+
+#[test]
+#[ignore = "long"]
+fn harmful_values_are_taken_back_under_load_and_nothing_is_lost() {
+    let dev = Dev::up_with(3, &[]);
+    let load = dev.load("--rate 1000 --duration 50s");
+    until("a client has reported", PATIENCE, || {
+        (1..=3).any(|node| {
+            get(&dev.node_of(node, "admin"), "/metrics")
+                .1
+                .contains("\nswarmmq_client_confirm_p99_seconds ")
+        })
+    });
+    for value in ["batch.write_pause=150ms", "batch.write_pause=1250ms --drill"] {
+        let began = Instant::now();
+        exits(&run(&dev, &format!("settings set {value} --try 15s")), 1);
+        let view = latest(&dev);
+        assert_eq!(view["finding"]["verdict"], json!("harmful"), "{view}");
+        figures(format_args!(
+            "{value}: taken back after {:.1?}: {}",
+            began.elapsed(),
+            view["finding"]
+        ));
+        assert_eq!(text(&dev, "settings get batch.write_pause"), "0s\n");
+        dev.wait_whole();
+    }
+    load.finish();
+    assert!(text(&dev, "settings history").contains("back to 0s. harmful: at node"));
+}
