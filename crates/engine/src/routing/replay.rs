@@ -1,9 +1,9 @@
 //! Records the inputs of routing decisions, and runs them again with the same or other rules.
 //!
 //! Every step that changes anything is recorded, so a replay with the rules that ran repeats each
-//! decision. Of the other steps only those with clearly different costs are recorded. A replay with
-//! other rules therefore does not see changes below 0.5 ms or 20 %, nor those shorter than a
-//! second.
+//! decision. Only a large cluster can exceed [`CELLS_PER_SECOND`]; a replay then sees a gap. Of the
+//! other steps only those with clearly different costs are recorded. A replay with other rules
+//! therefore does not see changes below 0.5 ms or 20 %, nor those shorter than a second.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -26,6 +26,11 @@ pub const RECORD_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// More samples than [`RECORD_PAUSE_MAX`] can have.
 const SKIPPED_MAX: u32 = 1_000;
 
+/// Link costs that a node may record in a second, and at once. A step has those of all pairs of
+/// nodes, and every journal gets it, so the traffic would grow with the fourth power of the nodes.
+const CELLS_PER_SECOND: u32 = 1_000;
+const CELLS_AT_ONCE_FOR: Duration = Duration::from_secs(10);
+
 /// Decides which steps are recorded.
 #[derive(Debug, Default)]
 pub(super) struct Recording {
@@ -34,6 +39,8 @@ pub(super) struct Recording {
     settled: Option<(Instant, Topology, (PathPolicy, bool, Damping))>,
     count: u64,
     samples_skipped: u32,
+    /// When the budget has paid for all recorded steps.
+    paid_at: Instant,
 }
 
 impl Recording {
@@ -56,6 +63,12 @@ impl Recording {
             return None;
         }
         self.count += 1;
+        if self.paid_at.since(now) > CELLS_AT_ONCE_FOR {
+            self.settled = None;
+            return None;
+        }
+        let cells = topology.nodes().len().pow(2) as u32;
+        self.paid_at = self.paid_at.max(now) + Duration::from_secs(1) * cells / CELLS_PER_SECOND;
         let (relays_us, links_us) = topology.costs();
         let inputs = RouteInputs {
             number: self.count,
@@ -252,5 +265,31 @@ impl Replay {
                 );
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Steps that are recorded of 200, of which one comes every 50 ms and changes something.
+    fn recorded(nodes: u16) -> usize {
+        let (mut recording, selection) =
+            (Recording::default(), Selection::new(NodeId(1), Instant(0), &[]));
+        let topology = Topology::new((1..=nodes).map(NodeId).collect());
+        let step = |at: u64| {
+            recording.step(
+                Instant::from_millis(at * 50),
+                &selection,
+                topology.clone(),
+                (true, false),
+            )
+        };
+        (0..200).filter_map(step).count()
+    }
+
+    #[test]
+    fn ten_nodes_record_every_step_and_64_only_what_the_budget_allows() {
+        assert_eq!([10, 64].map(recorded), [200, 5]);
     }
 }
