@@ -1,7 +1,8 @@
 //! Gateway selection for a client that consumes. The best gateway is the node that leads most of
 //! the shards its consumers read from. Deliveries from other nodes cost an additional hop, a copy
-//! and a delay. A client that knows its zone takes only nodes in that zone, if there are any:
-//! traffic between zones costs money.
+//! and a delay. If no node leads most of them, the client draws one of their leaders, so that
+//! clients with the same list of servers spread as the shards do. A client that knows its zone
+//! takes only nodes in that zone, if there are any: traffic between zones costs money.
 //!
 //! Only speed depends on it: any node can deliver to any consumer. The gateway connection therefore
 //! moves rarely, and only to a node that has been the best for a while. Pauses grow while that node
@@ -26,15 +27,26 @@ pub struct GatewaySelector {
     candidate: Option<(NodeId, Instant)>,
     /// Nodes in the zone of the client.
     near: Vec<NodeId>,
+    /// The leader that was drawn. It counts until it fails or is left.
+    drawn: Option<NodeId>,
+    seed: u64,
     paused_until: Instant,
     pause: Duration,
 }
 
 impl GatewaySelector {
-    /// Starts without a gateway connection.
-    pub fn new() -> Self {
+    /// Starts without a gateway connection. `seed`: random, and different for each client.
+    pub fn new(seed: u64) -> Self {
         let (near, paused_until) = (Vec::new(), Instant(0));
-        Self { gateway: None, candidate: None, near, paused_until, pause: PAUSE_FIRST }
+        Self {
+            gateway: None,
+            candidate: None,
+            near,
+            drawn: None,
+            seed,
+            paused_until,
+            pause: PAUSE_FIRST,
+        }
     }
 
     /// Sets the nodes in the zone of the client. Empty: any node is as near as another.
@@ -56,6 +68,7 @@ impl GatewaySelector {
     /// Notes that the gateway connection is now with `node`.
     pub fn connected(&mut self, node: NodeId) {
         self.gateway = Some(node);
+        self.drawn.take_if(|drawn| *drawn != node);
         self.candidate = None;
     }
 
@@ -88,10 +101,10 @@ impl GatewaySelector {
                 *shares.entry(node).or_default() += 1;
             }
         }
-        let most =
-            shares.into_iter().max_by_key(|(_, led)| *led).filter(|(_, led)| led * 2 > shards);
+        let most = shares.iter().max_by_key(|(_, led)| **led).filter(|(_, led)| **led * 2 > shards);
         let best = most
-            .map(|(node, _)| node)
+            .map(|(node, _)| *node)
+            .or_else(|| self.draw(&shares, shards))
             .filter(|node| self.is_near(*node))
             .or_else(|| self.any_near(now))
             .filter(|node| self.gateway.is_some() && self.gateway != Some(*node));
@@ -99,6 +112,20 @@ impl GatewaySelector {
             self.candidate = best.map(|node| (node, now));
         }
         self.due().filter(|due| *due <= now).and(best)
+    }
+
+    /// One of the near leaders, by their `shares` of the `shards`. `None`: a leader is unknown.
+    fn draw(&mut self, shares: &BTreeMap<NodeId, usize>, shards: usize) -> Option<NodeId> {
+        if shards == 0 || shares.values().sum::<usize>() < shards {
+            return None;
+        }
+        if self.drawn.is_none() {
+            let near = shares.iter().filter(|(node, _)| self.is_near(**node));
+            let lots: Vec<NodeId> = near.flat_map(|(node, led)| vec![*node; *led]).collect();
+            self.seed = mix(self.seed.wrapping_add(1));
+            self.drawn = Some(lots[(self.seed as usize).checked_rem(lots.len())?]);
+        }
+        self.drawn
     }
 
     fn due(&self) -> Option<Instant> {
@@ -113,7 +140,8 @@ impl GatewaySelector {
 
     /// Notes that the move failed or took too long.
     pub fn failed(&mut self, now: Instant) {
-        // Another near node may be reachable.
+        // Another near node, or another leader, may be reachable.
+        self.drawn = None;
         self.candidate.take_if(|_| !self.near.is_empty());
         self.paused_until = now + self.pause;
         self.pause = (self.pause * 2).min(PAUSE_MAX);
@@ -122,12 +150,6 @@ impl GatewaySelector {
     /// Next time at which [`GatewaySelector::poll`] may return another result without any input.
     pub fn next_wake(&self) -> Option<Instant> {
         self.due()
-    }
-}
-
-impl Default for GatewaySelector {
-    fn default() -> Self {
-        Self::new()
     }
 }
 
@@ -146,7 +168,7 @@ mod tests {
     }
 
     fn with_gateway_one() -> GatewaySelector {
-        let mut selector = GatewaySelector::new();
+        let mut selector = GatewaySelector::new(1);
         selector.connected(NodeId(1));
         selector
     }
@@ -186,11 +208,9 @@ mod tests {
     }
 
     #[test]
-    fn the_gateway_moves_only_to_a_node_that_leads_most_of_the_consumed_shards() {
+    fn the_gateway_moves_to_a_node_that_leads_most_of_the_consumed_shards() {
         for (leaders, best) in [
-            (&[2, 3, 4, 5][..], None),
-            (&[2, 2, 3, 4], None),
-            (&[2, 2, 2, 4], Some(NodeId(2))),
+            (&[2, 2, 2, 4][..], Some(NodeId(2))),
             (&[1, 1, 1, 2], None),
             (&[2, 0, 0], None),
             (&[], None),
@@ -202,9 +222,26 @@ mod tests {
     }
 
     #[test]
+    fn clients_of_many_leaders_spread_over_them_and_move_once() {
+        let mut counts = [0; 6];
+        for seed in 0..1_000 {
+            let mut selector = GatewaySelector::new(seed);
+            selector.connected(NodeId(1));
+            selector.poll(at(0), led_by(&[1, 2, 2, 3, 4]));
+            let gateway = selector.poll(at(100), led_by(&[1, 2, 2, 3, 4])).unwrap_or(NodeId(1));
+            counts[usize::from(gateway.0)] += 1;
+            selector.connected(gateway);
+            selector.poll(at(20_000), led_by(&[5, 2, 3, 3, 4]));
+            assert_eq!(selector.best(), None);
+        }
+        let expected = [0, 200, 400, 200, 200, 0];
+        assert!(counts.iter().zip(expected).all(|(a, b)| i32::abs(a - b) < 50), "{counts:?}");
+    }
+
+    #[test]
     fn a_client_with_a_zone_moves_there_and_follows_only_leaders_there() {
         let chosen = |gateway: u16, leader: u16, start: u64| {
-            let mut selector = GatewaySelector::new();
+            let mut selector = GatewaySelector::new(1);
             selector.connected(NodeId(gateway));
             selector.set_near(vec![NodeId(3), NodeId(4)]);
             selector.poll(at(start), led_by(&[leader]));

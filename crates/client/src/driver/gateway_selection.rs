@@ -36,7 +36,7 @@ pub(super) struct GatewaySelection {
 impl GatewaySelection {
     pub(super) fn new() -> Self {
         Self {
-            selector: GatewaySelector::new(),
+            selector: GatewaySelector::new(u64::from_be_bytes(crate::random())),
             leaders: Vec::new(),
             attempt: BackgroundAttempt::default(),
             target: None,
