@@ -191,7 +191,7 @@ impl History {
     /// Most changes of the catalog concern addresses and groups, which the view does not have.
     pub(crate) fn catalog_changed(&mut self, cx: &Context) {
         let catalog = &cx.shards.cluster_shard().state().catalog;
-        let shown = Some((catalog.members.clone(), catalog.settings()));
+        let shown = Some((catalog.members.clone(), cx.settings.clone()));
         self.is_view_outdated |= shown != self.catalog;
         self.catalog = shown;
     }

@@ -442,6 +442,7 @@ impl Node {
             shard.learn_format(settings.format);
         }
         self.overrides.follow_settings(cx);
+        self.history.catalog_changed(cx);
         let restricted = self.overrides.in_force(cx);
         if restricted != cx.restricted {
             self.peers.overlay_mut().restrict(restricted.clone());
@@ -929,7 +930,6 @@ impl Node {
             if std::mem::replace(&mut self.followed, applied) != applied {
                 self.follow_settings();
                 self.follow_format(index);
-                self.history.catalog_changed(&self.context);
             }
             self.cluster_shard_flushed();
         }
