@@ -800,6 +800,9 @@ impl Node {
         if self.placement.is_due(self.context.now.monotonic) {
             self.peers.register_members(&mut self.context);
             self.peers.want_links(&self.context);
+            let (shards, is_narrow) =
+                (&mut self.context.shards, self.peers.overlay().links().is_backed_up());
+            shards.indices().for_each(|shard| shards.quiet_mut(shard).set_narrow(is_narrow));
             loads::announce(&mut self.context);
             self.placement.planning.measure(&self.context, self.peers.overlay());
             let (nodes, me) = (self.node_states(), self.context.me());

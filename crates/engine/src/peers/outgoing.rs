@@ -8,6 +8,7 @@ use crate::{
     context::Context,
     encoding::ConsensusBatch,
     messages::{action::Action, io::Effects, peer::PeerMessage},
+    raft::consensus::APPEND_BYTES_NARROW,
     wire::{consensus::Message, packet::Class},
 };
 
@@ -24,6 +25,8 @@ impl Peers {
         self.send_paced(cx);
         let (peer_sessions, links) = (&mut cx.reach.sessions, &cx.reach.links);
         let mut too_long = false;
+        let is_narrow = self.overlay.links().is_backed_up();
+        let batch_bytes = if is_narrow { APPEND_BYTES_NARROW } else { BATCH_BYTES };
         out.packets.extend(peer_sessions.ready().filter(|(next, _)| links.contains_key(next)));
         // Returns the size of the message in bytes.
         let mut send = |to, class, message: PeerMessage| {
@@ -61,7 +64,8 @@ impl Peers {
                         continue;
                     }
                 }
-                let batch: Vec<(ShardId, Message)> = messages.drain(..fitting(messages)).collect();
+                let batch: Vec<(ShardId, Message)> =
+                    messages.drain(..fitting(messages, batch_bytes)).collect();
                 let is_heavy = has_entries(&batch);
                 let bytes = send(*to, *class, PeerMessage::Consensus(ConsensusBatch(batch)));
                 if is_heavy {
@@ -97,12 +101,12 @@ pub(crate) fn has_entries(messages: &[(ShardId, Message)]) -> bool {
 }
 
 /// Number of messages, from the first on, that fit into one packet. At least one.
-fn fitting(messages: &[(ShardId, Message)]) -> usize {
+fn fitting(messages: &[(ShardId, Message)], bytes_max: usize) -> usize {
     let mut bytes = 0;
     let fits = |(_, message): &&(ShardId, Message)| {
         let first = bytes == 0;
         bytes += message.encoded_bytes();
-        first || bytes <= BATCH_BYTES
+        first || bytes <= bytes_max
     };
     messages.iter().take_while(fits).count()
 }

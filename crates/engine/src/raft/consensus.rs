@@ -41,6 +41,8 @@ const ELECTION_TICKS: usize = 6;
 const RESPONSE_TICKS: u64 = 3;
 /// Bytes of entries in one append message.
 const APPEND_BYTES_MAX: u64 = 1 << 20;
+/// The same on a full uplink, where a heartbeat waits for the whole message before it.
+pub const APPEND_BYTES_NARROW: usize = 32 << 10;
 /// Append messages in flight to one follower. Together they are smaller than what a link can queue.
 const APPENDS_IN_FLIGHT_MAX: usize = 32;
 /// Applied entries, in bytes, that a leader keeps in memory for followers that lag. A follower that
@@ -156,6 +158,8 @@ pub struct Consensus {
     only_follows: bool,
     /// See [`Consensus::stretch_timeout`]: what the ticks have added to the next one that counts.
     stretched: Duration,
+    /// What the target of a transfer had at the last tick.
+    transfer_matched: Option<u64>,
 }
 
 impl Consensus {
@@ -218,6 +222,7 @@ impl Consensus {
             lost_state: false,
             only_follows: restored.only_follows,
             stretched: Duration::ZERO,
+            transfer_matched: None,
         };
         consensus.reseed();
         consensus
@@ -244,11 +249,29 @@ impl Consensus {
         }
     }
 
+    /// Sets whether appends are short, so that heartbeats can pass between them.
+    pub fn set_narrow(&mut self, is_narrow: bool) {
+        self.raw.raft.max_msg_size =
+            if is_narrow { APPEND_BYTES_NARROW as u64 } else { APPEND_BYTES_MAX };
+    }
+
+    /// Gives a transfer more time while its target gains entries. Behind a full uplink they take
+    /// longer than the crate waits. That ends, because nothing is proposed meanwhile.
+    fn extend_transfer(&mut self) {
+        let target = self.raw.raft.lead_transferee;
+        let matched = target.and_then(|replica| Some(self.progress(replica)?.matched));
+        let before = std::mem::replace(&mut self.transfer_matched, matched);
+        if before.is_some() && matched > before {
+            self.raw.raft.election_elapsed = 0;
+        }
+    }
+
     /// Advances time by one tick. A single voter elects itself at its first tick.
     pub fn tick(&mut self) {
         self.at_rest = false;
         self.outbox.extend(self.response.take());
         self.note_active();
+        self.extend_transfer();
         if self.installing.is_some() {
             // Before an election the crate searches for unapplied entries. The snapshot being
             // written to disk has none.

@@ -391,3 +391,24 @@ fn a_replica_with_lost_entries_votes_by_their_terms_follows_and_never_leads() {
     }
     assert!(says(&mut consensus).iter().any(|(kind, _)| *kind == MessageKind::RequestPreVote));
 }
+
+#[test]
+fn a_transfer_lasts_while_its_target_gains_entries_and_not_longer() {
+    let mut consensus = Consensus::new(1, founded(), 0, Bugs::NONE);
+    consensus.tick();
+    run(&mut consensus, true);
+    for change in [Change::AddLearner(2), Change::Promote(2)] {
+        consensus.apply_change(change);
+    }
+    (0..100).for_each(|_| assert!(consensus.propose(b"x".to_vec()).is_some()));
+    run(&mut consensus, true);
+    consensus.transfer(2);
+    let (kind, term) = (MessageKind::AppendResponse, consensus.term().0);
+    let mut tick_after = |index| {
+        consensus.step(Message { kind, from: 2, to: 1, term, index, ..Message::default() });
+        consensus.tick();
+        consensus.is_transferring()
+    };
+    assert!((3..30).all(&mut tick_after));
+    assert!(![29; ELECTION_TICKS].into_iter().all(tick_after));
+}

@@ -187,6 +187,11 @@ impl RaftGroup {
         self.silence.timing = Timing::of(settings);
     }
 
+    /// See [`Consensus::set_narrow`].
+    pub fn set_narrow(&mut self, is_narrow: bool) {
+        self.consensus.set_narrow(is_narrow);
+    }
+
     /// Id of this replica.
     pub fn replica(&self) -> u64 {
         self.replica

@@ -299,6 +299,11 @@ impl Shard {
         self.tracer.deleted
     }
 
+    /// Sets whether this node has a narrow link, on which long appends would hold up heartbeats.
+    pub(crate) fn set_narrow(&mut self, is_narrow: bool) {
+        self.group.set_narrow(is_narrow);
+    }
+
     /// Takes the settings of traces, latencies and elections.
     pub(crate) fn tune(&mut self, settings: &ClusterSettings) {
         self.tracer.settings = settings.history();

@@ -272,6 +272,11 @@ impl Links {
         self.polled_at < self.full_until
     }
 
+    /// Whether more has waited for a narrow link than it carries, in the last seconds.
+    pub fn is_backed_up(&self) -> bool {
+        self.links.values().any(|link| link.is_backed_up(self.polled_at))
+    }
+
     /// The round trip of `link` without queues, in microseconds, if the full uplink explains its
     /// delays. A detour would leave through the same uplink, and fill that of the relay too.
     pub fn rtt_behind_full_uplink_us(&self, now: Instant, link: &Link) -> Option<u32> {

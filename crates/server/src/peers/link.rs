@@ -23,6 +23,9 @@ use crate::link::{Outbox, READ_BUDGET_BYTES, ReadState, UNAUTHENTICATED_BUDGET_B
 pub(crate) const OUTPUT_BYTES_MAX: usize = 64 << 20;
 /// Number of bytes serialized at a time, plus at most one packet.
 const WIRE_BYTES: usize = 256 << 10;
+/// The same once the socket has refused output for a while: a heartbeat waits for all of it.
+const WIRE_BYTES_NARROW: usize = 16 << 10;
+const NARROW_AFTER: Duration = Duration::from_millis(20);
 /// Bodies up to this size are copied next to their headers, because few long parts are cheaper to
 /// send than many short ones.
 const COPIED_BYTES_MAX: usize = 4 << 10;
@@ -36,6 +39,8 @@ const THROUGHPUT_TIME_MIN: Duration = Duration::from_millis(250);
 #[derive(Debug, Default)]
 struct Throughput {
     /// Since when output has been waiting.
+    waits_since: Option<Instant>,
+    /// The same, or the latest measurement if that is later.
     since: Option<Instant>,
     /// Bytes accepted since then.
     taken: u64,
@@ -46,6 +51,7 @@ struct Throughput {
 impl Throughput {
     /// The socket accepts no more output for now.
     fn blocks(&mut self, now: Instant) {
+        self.waits_since.get_or_insert(now);
         if self.since.is_none() || self.measure(now) {
             (self.since, self.taken) = (Some(now), 0);
         }
@@ -54,7 +60,7 @@ impl Throughput {
     /// All output was sent.
     fn ends(&mut self, now: Instant) {
         self.measure(now);
-        self.since = None;
+        (self.since, self.waits_since) = (None, None);
     }
 
     fn measure(&mut self, now: Instant) -> bool {
@@ -172,7 +178,7 @@ impl<S: Read + Write> PeerLink<S> {
     pub(crate) fn write(&mut self, now: Instant) -> io::Result<bool> {
         loop {
             self.wire.push(std::mem::take(&mut self.handshake_output).freeze());
-            let is_all = self.wire.is_empty() && !self.fill_wire();
+            let is_all = self.wire.is_empty() && !self.fill_wire(now);
             // The TLS session may still hold accepted bytes as records.
             let written = if is_all {
                 self.stream.flush().map(|()| 0)
@@ -222,13 +228,15 @@ impl<S: Read + Write> PeerLink<S> {
     }
 
     /// Serializes waiting packets, the lowest class first. Returns whether there is any output.
-    fn fill_wire(&mut self) -> bool {
+    fn fill_wire(&mut self, now: Instant) -> bool {
         // During the handshake the peer would read packets as handshake messages.
         if !self.is_authenticated() {
             return false;
         }
         let mut small = BytesMut::new();
-        while self.wire.len() + small.len() < WIRE_BYTES
+        let is_narrow = self.throughput.waits_since.is_some_and(|at| now.since(at) >= NARROW_AFTER);
+        let bytes_max = if is_narrow { WIRE_BYTES_NARROW } else { WIRE_BYTES };
+        while self.wire.len() + small.len() < bytes_max
             && let Some(packet) = self.queues.iter_mut().find_map(VecDeque::pop_front)
         {
             self.queued_bytes -= packet.body.len();
@@ -356,6 +364,20 @@ mod tests {
             (0, 0),
             "an idle link holds no buffer"
         );
+    }
+
+    #[test]
+    fn on_a_link_that_stays_full_a_heartbeat_waits_for_little() {
+        let mut link = link();
+        (0..100).for_each(|_| assert!(link.queue(packet(Class::Consensus, 10, WIRE_BYTES_NARROW))));
+        assert!(!link.write(NOW).unwrap());
+        link.stream.free_bytes = 3 * WIRE_BYTES / 2;
+        assert!(!link.write(NOW + NARROW_AFTER).unwrap());
+        let sent = marks(&mut link).len();
+        assert!(link.queue(packet(Class::Heartbeat, 1, 1)));
+        link.stream.free_bytes = usize::MAX;
+        assert!(link.write(NOW + NARROW_AFTER).unwrap());
+        assert_eq!(marks(&mut link)[sent..sent + 2], [10, 1]);
     }
 
     #[test]
