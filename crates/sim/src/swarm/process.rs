@@ -14,6 +14,7 @@ use super::{Event, Phase, Swarm, host::Arrival, links::pair};
 use crate::{
     clock::{Clock, MILLISECOND, SECOND},
     disk::{Disk, Landing},
+    plan::Fault,
 };
 
 /// A graceful stop that takes longer is ended by force.
@@ -54,6 +55,10 @@ impl Swarm {
     /// link between the two is then cut, so that the restarted voter does not learn of the new
     /// leader.
     pub(super) fn kill_voters(&mut self, host: usize, node: &Node, touched: &[ShardId]) {
+        // Once voters die, leaders are so rare that the plan might never find one to kill.
+        if self.faults.get(&Fault::CrashLeader).is_none_or(|times| *times == 0) {
+            return;
+        }
         for shard in touched.iter().filter_map(|id| node.shard(*id)) {
             let Some(candidate) = shard.vote().map(|node| usize::from(node.0) - 1) else {
                 continue;
