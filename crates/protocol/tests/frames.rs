@@ -295,7 +295,7 @@ fn examples() -> Vec<(u64, Frame)> {
         .collect()
 }
 
-fn pull_examples() -> [Frame; 4] {
+fn pull_examples() -> [Frame; 5] {
     let (address, group) = (Address::parse("shop.orders").unwrap(), GroupName::parse("g").unwrap());
     let (shard, pull, wait) =
         (ShardId(3), swarmmq_protocol::id::PullId(7), Duration::from_secs(20));

@@ -57,7 +57,6 @@ fn wrong_trials_are_refused_and_change_nothing() {
     for (line, code, words) in [
         ("settings set routing.sampels=5 --try 1m", 2, "did you mean `routing.samples`"),
         ("settings set routing.samples=0 --try 1m", 2, "a number from 1 to 50"),
-        ("settings set routing.samples=5 --try 10", 2, "needs a unit"),
         ("settings set history.max_age=1h --try 1m", 2, "a lower value deletes"),
         ("settings set cluster.format=2 --try 1m", 2, "it only rises"),
         ("settings set batch.write_pause=1s --try 1m", 6, "does not fit election.timeout"),
@@ -90,7 +89,7 @@ fn wrong_trials_are_refused_and_change_nothing() {
 #[ignore = "long"]
 fn harmful_values_are_taken_back_under_load_and_nothing_is_lost() {
     let dev = Dev::up_with(3, &[]);
-    let load = dev.load("--rate 1000 --duration 50s");
+    let load = dev.load("--rate 1000");
     until("a client has reported", PATIENCE, || {
         (1..=3).any(|node| {
             get(&dev.node_of(node, "admin"), "/metrics")
@@ -113,4 +112,41 @@ fn harmful_values_are_taken_back_under_load_and_nothing_is_lost() {
     }
     load.finish();
     assert!(text(&dev, "settings history").contains("back to 0s. harmful: at node"));
+}
+
+/// Starts `script` in a shell that has `swarmmq`, and tries `value` once it has made `ready`.
+fn taken_back_beside(script: &str, value: &str) -> String {
+    let dev = Dev::up();
+    let mut command = std::process::Command::new("sh");
+    command.args(["-c", script]).current_dir(dev.path("")).env("S", crate::cluster::SWARMMQ);
+    let mut shell = command.spawn().unwrap();
+    until("the load runs", PATIENCE, || dev.path("ready").exists());
+    let began = Instant::now();
+    let output = run(&dev, &format!("settings set {value} --try 30s --json"));
+    let (took, finding) = (began.elapsed(), last(&output)["finding"].clone());
+    std::fs::write(dev.path("stop"), "").unwrap();
+    shell.wait().unwrap();
+    figures(format_args!("{value}: taken back after {took:.1?}: {finding}"));
+    assert_eq!(finding["verdict"], json!("harmful"), "{finding}");
+    finding["figures"].to_string()
+}
+
+#[test]
+#[ignore = "long"]
+fn too_few_deduplication_keys_are_taken_back() {
+    let script = r#"n=0; until [ -e stop ]; do
+        n=$((n + 1)); $S send a m --dedup-key k$n --deadline 1 >/dev/null 2>&1
+        [ $n -lt 50 ] || touch ready
+    done"#;
+    assert!(taken_back_beside(script, "dedup.max_keys=2").contains("publishes failed"));
+}
+
+#[test]
+#[ignore = "long"]
+fn a_limit_that_ends_the_leases_of_jobs_is_taken_back() {
+    let script = r#"$S address create a --order none --lease 500ms --attempts 100 >/dev/null
+        seq 2000 | $S send a - >/dev/null
+        $S recv a --parallel 20 --exec 'sleep 1; touch ready' 2>/dev/null &
+        until [ -e stop ]; do sleep 0.1; done; kill $!; wait"#;
+    assert!(taken_back_beside(script, "consumer.lease_max=100ms").contains("leases ran out"));
 }

@@ -97,7 +97,7 @@ fn experiment(seed: u64) -> Trial {
 
 /// Runs an experiment whose new value multiplies latencies by `factor`. Returns its answer and
 /// pairs.
-fn answer_of(seed: u64, factor: f64) -> (Verdict, usize) {
+fn verdict_of(seed: u64, factor: f64) -> (Verdict, usize) {
     let (mut trial, mut load) = (experiment(seed), Load::new(seed));
     loop {
         let windows = [trial.step - 1, trial.step].map(|window| {
@@ -120,16 +120,16 @@ fn answer_of(seed: u64, factor: f64) -> (Verdict, usize) {
 
 #[test]
 fn two_equal_values_have_a_winner_in_at_most_50_of_1000_experiments() {
-    let winners = (0..1_000).filter(|seed| answer_of(*seed, 1.0).0 != Verdict::Undecided).count();
+    let winners = (0..1_000).filter(|seed| verdict_of(*seed, 1.0).0 != Verdict::Undecided).count();
     assert!(winners <= 50, "{winners}");
 }
 
 #[test]
 fn a_difference_of_a_fifth_is_found_and_never_the_wrong_way_round() {
-    let answers: Vec<Verdict> = (0..100).map(|seed| answer_of(seed, 0.8).0).collect();
-    assert!(answers.iter().filter(|it| **it == Verdict::Better).count() >= 90, "{answers:?}");
-    assert!(!answers.contains(&Verdict::Worse));
-    assert_eq!(answer_of(1, 3.0).0, Verdict::Worse);
+    let verdicts: Vec<Verdict> = (0..100).map(|seed| verdict_of(seed, 0.8).0).collect();
+    assert!(verdicts.iter().filter(|it| **it == Verdict::Better).count() >= 90, "{verdicts:?}");
+    assert!(!verdicts.contains(&Verdict::Worse));
+    assert_eq!(verdict_of(1, 3.0).0, Verdict::Worse);
 }
 
 /// The result of a pair in which nodes and voters have these ratios. Voters are named by number.
