@@ -157,3 +157,46 @@ fn a_stalled_leader_is_replaced_early_only_if_its_shard_is_busy_and_both_followe
 fn a_cluster_of_24_nodes_becomes_healthy() {
     assert_eq!(healthy(24).placement().nodes.len(), 24);
 }
+
+/// Five nodes, each with a replica of every shard.
+fn with_five_replicas() -> Cluster {
+    let mut cluster = healthy(5);
+    assert_eq!(cluster.change("cluster.replicas", "5"), None);
+    cluster.until("all have five", WITHIN, |cluster| {
+        cluster.node(NodeId(1)).status().shards.iter().all(|it| it.in_sync.len() == 5)
+    });
+    cluster
+}
+
+#[test]
+fn fewer_replicas_never_mean_that_a_dead_one_stays_and_live_ones_go() {
+    for second in (2..=4).map(NodeId) {
+        let mut cluster = with_five_replicas();
+        cluster.kill(NodeId(5));
+        cluster.pass(Duration::from_secs(5));
+        assert_eq!(cluster.change("cluster.replicas", "3"), None);
+        cluster.pass(Duration::from_secs(10));
+        cluster.kill(second);
+        cluster.pass(Duration::from_secs(5));
+        (0..SHARDS).for_each(|shard| assert_ne!(cluster.leader(ShardId(shard)), second));
+    }
+}
+
+/// The process of a removed node ends at any moment, also between two steps of a shard.
+#[test]
+fn no_shard_counts_on_a_removed_node_when_it_drops_a_replica() {
+    let (mut cluster, removed) = (with_five_replicas(), NodeId(3));
+    assert_eq!(cluster.change("cluster.rebuild_after", "5s"), None);
+    [4, 5].into_iter().for_each(|node| cluster.kill(NodeId(node)));
+    cluster.pass(Duration::from_secs(15));
+    let (client, request) =
+        (cluster.connect(NodeId(1)), AdminRequest::NodeRemove { node: removed });
+    assert_eq!(administrate(&mut cluster, client, request), None);
+    cluster.pass(Duration::from_secs(1));
+    assert!(cluster.node(NodeId(1)).status().shards.iter().all(|it| it.replicas.len() == 5));
+    cluster.kill(removed);
+    cluster.start(NodeId(4));
+    cluster.until("three replicas", WITHIN, |cluster| {
+        cluster.node(NodeId(1)).status().shards.iter().all(|it| it.in_sync == [1, 2, 4])
+    });
+}

@@ -241,7 +241,11 @@ impl Placement {
         self.lost_nodes.track(cx, nodes);
         self.planning.step(cx, nodes);
         let copied_later = copies::waiting(&cx.shards, nodes);
-        let is_up = |node: NodeId| nodes.get(&node).is_some_and(|state| state.is_up);
+        // A removed node still answers for a moment, but no majority may count on it.
+        let members = &cx.shards.cluster_shard().state().catalog.members.nodes;
+        let up = nodes.iter().filter(|(node, state)| state.is_up && members.contains_key(node));
+        let up: Vec<NodeId> = up.map(|(node, _)| *node).collect();
+        let is_up = |node: NodeId| up.contains(&node);
         let may_lead = |node: NodeId| {
             nodes.get(&node).is_some_and(|state| state.may_lead && !state.is_stopping)
         };

@@ -582,15 +582,18 @@ impl RaftGroup {
         })
     }
 
-    /// Whether a majority of the other voters is up and has all entries. A smaller group could
-    /// otherwise need a voter that is lost.
+    /// Whether the group can do without `voter`. A majority of the others must be up and have all
+    /// entries. Unless all of them do, they must also survive as many failures as the group does
+    /// now: it does not give up a live replica to keep a dead one.
     fn can_spare(&self, voter: u64, is_up: &dyn Fn(NodeId) -> bool) -> bool {
-        let rest = || self.membership().voters.iter().copied().filter(|other| *other != voter);
-        let is_here = |other: &u64| {
-            *other == self.replica || is_up(node_of(*other)) && self.is_caught_up(*other)
-        };
-        let here = rest().filter(is_here).count();
-        here * 2 > rest().count()
+        let is_here = |it: u64| is_up(node_of(it)) && (it == self.replica || self.is_caught_up(it));
+        let voters = &self.membership().voters;
+        let here = voters.iter().filter(|it| is_here(**it)).count();
+        let (here_after, all_after) = (here - usize::from(is_here(voter)), voters.len() - 1);
+        let survives = |here: usize, all: usize| here.checked_sub(all / 2 + 1);
+        survives(here_after, all_after).is_some_and(|failures| {
+            here_after == all_after || Some(failures) >= survives(here, voters.len())
+        })
     }
 
     /// Decides the next step towards `placement`. Only for the leader.
