@@ -183,8 +183,7 @@ async fn undo(client: &SwarmMq, node: u16, as_json: bool) -> Outcomes<u8> {
 async fn drain(client: &SwarmMq, node: u16, force: bool, timeout: Duration) -> Outcomes<()> {
     let plan = Plan::of(&status(client).await?, node)?;
     if !force {
-        plan.refuse_fewer_copies()?;
-        plan.refuse_without_targets()?;
+        plan.check_drain()?;
     }
     send_request(client, node, AdminRequest::NodeDrain { node: NodeId(node), draining: true })
         .await?;
@@ -233,9 +232,7 @@ async fn drain(client: &SwarmMq, node: u16, force: bool, timeout: Duration) -> O
 
 async fn preview_removal(client: &SwarmMq, node: u16, force: bool, as_json: bool) -> Outcomes<u8> {
     let plan = Plan::of(&status(client).await?, node)?;
-    if !force {
-        plan.refuse_without_targets()?;
-    }
+    plan.check_removal(force)?;
     let object = json!({
         "node": node,
         "dry_run": true,
@@ -244,8 +241,9 @@ async fn preview_removal(client: &SwarmMq, node: u16, force: bool, as_json: bool
         "copies_after": plan.copies_after,
     });
     Ok(print_result(as_json, &object, || {
+        let outcome = if force { "be given up at once" } else { "move to other nodes first" };
         format!(
-            "node {node} holds replicas of {} shards, which would move to other nodes first; replicas of each shard: {} now, {} afterwards",
+            "node {node} holds replicas of {} shards, which would {outcome}; replicas of each shard: {} now, {} afterwards",
             plan.shards, plan.copies_now, plan.copies_after
         )
     }))
@@ -258,8 +256,9 @@ async fn remove(
     timeout: Duration,
     as_json: bool,
 ) -> Outcomes<u8> {
-    let shards = Plan::of(&status(client).await?, node)?.shards;
-    let replicas = crate::support::output::counted(shards as u64, "replica");
+    let plan = Plan::of(&status(client).await?, node)?;
+    plan.check_removal(force)?;
+    let replicas = crate::support::output::counted(plan.shards as u64, "replica");
     let verb = if force { "give up" } else { "first move" };
     consent.confirm(format!("remove node {node} permanently, and {verb} its {replicas}")).await?;
     if !force {
@@ -304,6 +303,10 @@ struct Plan {
     copies_after: usize,
     /// Other nodes that run and can hold replicas.
     running: usize,
+    /// Its shards of which no majority runs.
+    stopped: usize,
+    /// Shards with several replicas that have a majority only with this node.
+    dependent: usize,
 }
 
 impl Plan {
@@ -318,9 +321,50 @@ impl Plan {
         let others = stores.clone().filter(|known| known.id.0 != node);
         let running = others.clone().filter(|known| known.state != NodeState::Dead).count();
         let after = others.count();
-        let shards = report.shards.iter().filter(|shard| shard.replicas.contains(&node)).count();
+        let held = report.shards.iter().filter(|shard| shard.replicas.contains(&node));
+        let held = held.map(|shard| &shard.replicas[..]);
+        let runs =
+            |id: u16| report.nodes.iter().any(|it| it.id.0 == id && it.state != NodeState::Dead);
+        let has_majority = |replicas: &[u16], without: Option<u16>| {
+            replicas.iter().filter(|id| runs(**id) && Some(**id) != without).count() * 2
+                > replicas.len()
+        };
+        let stopped = held.clone().filter(|it| !has_majority(it, None)).count();
+        let is_dependent =
+            |it: &&[u16]| it.len() > 1 && has_majority(it, None) && !has_majority(it, Some(node));
+        let (shards, dependent) = (held.clone().count(), held.filter(is_dependent).count());
         let [copies_now, copies_after] = [stores.count(), after].map(|it| copies(report, it));
-        Ok(Self { node, shards, copies_now, copies_after, running })
+        Ok(Self { node, shards, copies_now, copies_after, running, stopped, dependent })
+    }
+
+    fn check_drain(&self) -> Outcomes<()> {
+        self.refuse_fewer_copies()?;
+        self.refuse_without_targets()?;
+        let Self { node, stopped: stopped @ 1.., .. } = self else { return Ok(()) };
+        Err(Failure::new(
+            1,
+            "too_few_nodes",
+            format!(
+                "{stopped} of the shards of node {node} have no majority, so their replicas cannot move; nothing was changed"
+            ),
+            "`swarmmq status` shows what to do",
+        ))
+    }
+
+    /// `force` gives up the replicas of the node, but no shard that serves.
+    fn check_removal(&self, force: bool) -> Outcomes<()> {
+        if !force {
+            return self.check_drain();
+        }
+        let Self { node, dependent: dependent @ 1.., .. } = self else { return Ok(()) };
+        Err(Failure::new(
+            1,
+            "too_few_nodes",
+            format!(
+                "without node {node}, {dependent} of its shards would have no majority; nothing was changed"
+            ),
+            "first start or remove the nodes that `swarmmq status` lists as dead",
+        ))
     }
 
     /// Fails if the replicas of the node would wait for nodes that are down.
@@ -350,7 +394,9 @@ impl Plan {
             format!(
                 "without node {node}, shards would have {copies_after} replicas instead of {copies_now}; nothing was changed"
             ),
-            "add a node with the role store first, or accept fewer replicas with --force",
+            format!(
+                "add a node with the role store first, or accept fewer replicas: `swarmmq node drain {node} --force`"
+            ),
         ))
     }
 }
