@@ -140,10 +140,11 @@ struct Ends {
     connection: ConnectionEvents,
 }
 
-/// Returns when the client has a new connection. Time without one does not count as idle.
+/// Returns when the client has a new connection, or its node serves other shards. Time without them
+/// does not count as idle.
 async fn connected(connection: &mut ConnectionEvents) {
     while let Some(state) = connection.next().await {
-        if state.is_connected() {
+        if matches!(state, ConnectionState::Connected { .. } | ConnectionState::Degraded { .. }) {
             return;
         }
     }
@@ -177,7 +178,7 @@ pub(crate) async fn run(args: &RecvArgs, target: &Target, as_json: bool) -> Outc
     if args.peek {
         return tokio::select! {
             biased;
-            result = peek::run(args, target, connect_time, format) => result,
+            result = peek::run(args, target, (connect_time, until), format) => result,
             () = stops.next() => stopped("before all messages were printed"),
         };
     }
@@ -261,6 +262,10 @@ async fn receive(
     let in_time = tokio::time::timeout(CLOSE_TIME_MAX, consumer.close()).await.is_ok();
     // Closing takes a round trip, so it also exposes a node that has only just fallen silent.
     let was_heard = in_time && client.connection_state() == at_end;
+    let is_spared = was_heard
+        && matches!(at_end, ConnectionState::Degraded { .. })
+        && is_served(&client, &args.address).await;
+    let cut_off = cut_off(at_end, was_heard).filter(|_| !is_spared);
     let missing_key =
         client.keyring_state().await.ok().and_then(|state| state.missing.first().copied());
     client.close().await;
@@ -270,7 +275,14 @@ async fn receive(
             tally.acks.failed()
         ));
     }
-    conclude(args, result?, tally, cut_off(at_end, was_heard).or(missing_key.map(lacks_key)))
+    conclude(args, result?, tally, cut_off.or(missing_key.map(lacks_key)))
+}
+
+/// Whether all shards of `address` answer. The list of its groups needs them.
+async fn is_served(client: &SwarmMq, address: &str) -> bool {
+    let Ok(address) = addresses::address(address) else { return false };
+    let groups = client.admin(swarmmq_client::AdminRequest::GroupList { address });
+    matches!(tokio::time::timeout(GROUPS_TIME_MAX, groups).await, Ok(Ok(_)))
 }
 
 fn lacks_key(key: KeyId) -> Failure {

@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
+use swarmmq_client::SwarmMq;
+use tokio::time::Instant;
+
 use super::{RecvArgs, Unopened};
 use crate::support::{
     discover::Target,
     line::{Format, Line},
-    output::Outcomes,
+    output::{Failure, Outcomes},
     writer::Writer,
 };
 
@@ -17,10 +20,23 @@ use crate::support::{
 pub(super) async fn run(
     args: &RecvArgs,
     target: &Target,
-    connect_time: Duration,
+    (connect_time, until): (Duration, Option<Instant>),
     format: Format,
 ) -> Outcomes<u8> {
     let client = target.connect(connect_time).await?;
+    tokio::select! {
+        biased;
+        result = print(args, &client, format) => result,
+        () = super::sleep_until(until) => Err(Failure::new(
+            8,
+            "timeout",
+            "not all messages were printed in time",
+            "`swarmmq status` shows what to do; or use a longer --timeout",
+        )),
+    }
+}
+
+async fn print(args: &RecvArgs, client: &SwarmMq, format: Format) -> Outcomes<u8> {
     let number =
         args.number.map_or(usize::MAX, |number| usize::try_from(number).unwrap_or(usize::MAX));
     let mut peeking = client.peek_pages(&args.address, args.from, number).await?;
