@@ -199,6 +199,8 @@ impl Worker {
         loop {
             let mut now = self.plan.now();
             sending &= !self.shared.stop.load(Ordering::Relaxed);
+            // Behind its schedule and without a cluster, it would wait a whole deadline per window.
+            sending &= now < end || self.one.unknown.is_empty() && self.one.failed == 0;
             let mut due = now;
             while sending && self.in_flight.len() < self.plan.in_flight {
                 due = self.plan.schedule(self.number, next).unwrap_or(now);
