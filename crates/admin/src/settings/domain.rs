@@ -76,8 +76,12 @@ impl Domain<Duration> for Time {
 
     fn allowed(&self) -> String {
         match self.1 {
-            Duration::MAX => format!("a time of at least {}", format_duration(self.0)),
-            max => format!("a time from {} to {}", format_duration(self.0), format_duration(max)),
+            Duration::MAX => format!("a time with its unit, at least {}", format_duration(self.0)),
+            max => format!(
+                "a time in whole units from {} to {}",
+                format_duration(self.0),
+                format_duration(max)
+            ),
         }
     }
 

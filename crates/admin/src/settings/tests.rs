@@ -50,7 +50,7 @@ fn a_wrong_value_is_refused_with_the_allowed_ones() {
         }
     }
     let refusal = Setting::parse("election.timeout", "1ms").unwrap_err();
-    assert_eq!(refusal.to_string(), "the value must be a time from 600ms to 5s");
+    assert_eq!(refusal.to_string(), "the value must be a time in whole units from 600ms to 5s");
 }
 
 #[test]

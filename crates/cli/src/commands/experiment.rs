@@ -36,7 +36,7 @@ pub(crate) struct StartArgs {
     /// End without an answer after this time
     #[arg(long = "for", value_name = "TIME", default_value = "1h", value_parser = parse::retention)]
     duration: Duration,
-    /// Time with one value. Its first third is ignored
+    /// Time with one value, from 6s to 10m. Its first third is ignored
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse::retention)]
     window: Duration,
     /// The percentile of the publish latency that is compared

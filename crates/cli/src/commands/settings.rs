@@ -226,7 +226,8 @@ async fn set(client: &SwarmMq, setting: &Setting, args: ChangeArgs, as_json: boo
     if deletes && !matches!(setting, Setting::ClockGrace(_)) {
         args.consent.confirm(format!("delete the oldest records that exceed {setting}")).await?;
     }
-    client.admin(AdminRequest::SettingSet { name: name.clone(), value: value.clone() }).await?;
+    let request = AdminRequest::SettingSet { name: name.clone(), value: value.clone() };
+    client.admin(request).await.map_err(settings::failed_change)?;
     match as_json {
         true => print(&json!({ "name": name, "value": value, "old": old })),
         false => print_line(format!("{setting} (was {old})")),

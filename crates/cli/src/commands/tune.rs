@@ -70,7 +70,9 @@ pub(crate) async fn run(args: &TuneArgs, target: &Target, as_json: bool) -> Outc
         Some(((setting, gain), command)) => {
             format!("{setting} would have been better: {gain}\nto confirm that: {command}")
         }
-        None => format!("the present values are as good as any of these {}", others.len()),
+        None => {
+            format!("the present values are as good as any of the {} that were tried", others.len())
+        }
     });
     Ok(0)
 }

@@ -95,7 +95,7 @@ pub(crate) fn checked(plan: TrialPlan) -> Outcomes<TrialPlan> {
 /// Starts a trial or an experiment, and returns it.
 pub(crate) async fn start(client: &SwarmMq, plan: TrialPlan) -> Outcomes<TrialView> {
     values(client).await?;
-    client.admin(AdminRequest::TrialStart(Box::new(plan.clone()))).await?;
+    client.admin(AdminRequest::TrialStart(Box::new(plan.clone()))).await.map_err(failed_change)?;
     let view = current_report(client).await?.trial;
     view.filter(|view| view.trial.plan == plan).ok_or_else(replaced)
 }
@@ -108,10 +108,17 @@ pub(crate) async fn end(
     as_json: bool,
 ) -> Outcomes<()> {
     let number = view.trial.number;
-    client.admin(AdminRequest::TrialEnd { number, keeps }).await?;
+    client.admin(AdminRequest::TrialEnd { number, keeps }).await.map_err(failed_change)?;
     let ended = current_report(client).await?.trial.filter(|view| view.trial.number == number);
     show(&ended.ok_or_else(replaced)?, as_json);
     Ok(())
+}
+
+/// A change has failed, or has no outcome.
+pub(crate) fn failed_change(error: swarmmq_client::Error) -> Failure {
+    let hint = "it may still take effect; `swarmmq settings status` and `settings ls` show that";
+    let failure = Failure::from(error);
+    if failure.unknown { Failure { hint: hint.to_owned(), ..failure } } else { failure }
 }
 
 /// The trial that the command was about is no longer the latest one.

@@ -190,7 +190,7 @@ fn values_that_could_mean_two_things_are_refused() {
         ("group seek a g --to 500", "ambiguous"),
         ("group seek a g --to 2200-01-01", "in the future"),
         ("dlq purge a --since 3600", "ambiguous"),
-        ("settings set history.max_age=7200", "such as 90d"),
+        ("settings set history.max_age=7200", "with its unit"),
     ] {
         let refused = run(&dev, line);
         exits(&refused, 2);

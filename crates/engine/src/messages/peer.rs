@@ -363,6 +363,7 @@ pub(crate) struct TrialReport {
     pub(crate) watched_ms: u64,
     /// Whether its latest second was bad.
     pub(crate) is_suspicious: bool,
+    /// The first harm that it has seen or heard of.
     pub(crate) harm: Option<String>,
     pub(crate) before: Tally,
     pub(crate) during: Tally,

@@ -115,12 +115,12 @@ fn a_value_reaches_one_node_then_a_minority_then_all_and_leaves_at_its_deadline(
 #[test]
 fn a_value_stays_if_it_is_confirmed_or_harmless_but_not_without_traffic() {
     let mut it = Loaded::new(3);
-    let kept = |setting, seed| TrialPlan { keeps_if_harmless: true, seed, ..plan(setting, 6) };
+    let kept = |setting, seed| TrialPlan { keeps_if_harmless: true, seed, ..plan(setting, 8) };
     it.start(kept(&HARMLESS, 1));
-    assert!(it.end_within(7 * SECOND).is_kept && it.using(&HARMLESS) == 3);
+    assert!(it.end_within(9 * SECOND).is_kept && it.using(&HARMLESS) == 3);
     it.is_sending = false;
     it.start(kept(&Setting::Samples(6), 2));
-    assert_eq!(it.end_within(7 * SECOND).finding.verdict, Verdict::TooLittle);
+    assert_eq!(it.end_within(9 * SECOND).finding.verdict, Verdict::TooLittle);
     assert_eq!(it.using(&HARMLESS), 3);
     it.start(plan(&Setting::Samples(7), 6));
     let end = |keeps| AdminRequest::TrialEnd { number: 3, keeps };
@@ -132,6 +132,16 @@ fn a_value_stays_if_it_is_confirmed_or_harmless_but_not_without_traffic() {
     assert_eq!(it.using(&Setting::Samples(7)), 3);
     let report = it.cluster.node(NodeId(2)).settings_report();
     assert_eq!(report.previous.last(), Some(&("routing.samples".to_owned(), "5".to_owned())));
+    assert_eq!(it.set(&Setting::Samples(8)), None);
+    assert_eq!(it.request(end(true)), Some(Code::Exists), "its value is gone");
+}
+
+#[test]
+fn a_trial_that_is_too_short_to_see_harm_keeps_nothing() {
+    let mut it = Loaded::new(3);
+    it.start(TrialPlan { keeps_if_harmless: true, ..plan(&HARMLESS, 5) });
+    let end = it.end_within(6 * SECOND);
+    assert_eq!((end.finding.verdict, end.is_kept), (Verdict::TooLittle, false));
 }
 
 #[test]
@@ -170,6 +180,23 @@ fn a_policy_that_takes_no_detour_is_taken_back_within_ten_seconds_if_a_link_is_c
         (it.end_within(10 * SECOND).finding.verdict, it.using(&direct)),
         (Verdict::Harmful, 0)
     );
+}
+
+#[test]
+fn harm_reaches_the_nodes_that_the_value_cuts_off_from_its_witness() {
+    for (a, b) in [(1, 2), (1, 3), (2, 3)] {
+        let (mut it, direct) = (Loaded::new(3), Setting::Policy(Policy::StaticHash));
+        it.cluster.cut(NodeId(a), NodeId(b));
+        it.pass(3 * SECOND);
+        it.is_sending = false;
+        it.start(plan(&direct, 600));
+        it.pass(15 * SECOND);
+        let is_harmful = [1, 2, 3].map(|node| {
+            let view = it.cluster.node(NodeId(node)).settings_report().trial.unwrap();
+            view.finding.verdict == Verdict::Harmful
+        });
+        assert!(is_harmful == [false; 3] || is_harmful == [true; 3] && it.using(&direct) == 0);
+    }
 }
 
 #[test]

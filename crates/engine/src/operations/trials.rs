@@ -71,14 +71,18 @@ pub(super) fn order_of_nodes(cx: &Context) -> Vec<NodeId> {
 /// The event that ends trial `number` now.
 pub(super) fn end(cx: &Context, number: u64, is_kept: bool) -> Result<TrialEvent, Refusal> {
     let refusal = |why: String| (Code::Exists, format!("{why}\nnext: `swarmmq settings status`"));
-    let latest = cx.shards.cluster_shard().state().catalog.trial.as_ref();
-    let trial = latest.filter(|trial| trial.number == number);
+    let catalog = &cx.shards.cluster_shard().state().catalog;
+    let trial = catalog.trial.as_ref().filter(|trial| trial.number == number);
     let trial = trial.ok_or_else(|| refusal(format!("trial {number} is not the latest one")))?;
     let name = format!("{} {number}", trial.plan.kind());
+    let has_changed = trial.setting().is_some_and(|it| !catalog.settings().all().contains(&it));
     match &trial.end {
         Some(end) if end.is_kept != is_kept => {
             let outcome = if end.is_kept { "kept" } else { "taken back" };
             return Err(refusal(format!("{name} has ended, and its value was {outcome}")));
+        }
+        Some(_) if is_kept && has_changed => {
+            return Err(refusal(format!("{name} has ended, and its setting has changed since")));
         }
         None if is_kept && trial.plan.is_drill => {
             return Err(refusal(format!("{name} is a drill, whose value cannot be kept")));

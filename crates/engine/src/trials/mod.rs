@@ -79,7 +79,9 @@ struct Running {
     deadline: Instant,
     /// Whether it saw the beginning. Otherwise it has restarted since, and keeps the old value.
     takes_part: bool,
-    has_retreated: bool,
+    /// The first harm that it has seen or heard of. It passes that on, because the value may have
+    /// cut the node that saw it off from others.
+    harm: Option<String>,
     leaderless_seconds: u32,
 }
 
@@ -214,10 +216,10 @@ impl Trials {
         let trial = catalog(cx).running_trial().filter(|_| self.known_at_start.is_some());
         let value = trial.and_then(|trial| {
             let running = self.run(cx, trial);
-            running.has_retreated = running.has_retreated || evidence(cx, trial).harm().is_some();
+            running.harm = running.harm.take().or_else(|| evidence(cx, trial).harm());
             // The next check must not come after the deadline.
             let is_in_time = cx.now.monotonic + tick::PAUSE < running.deadline;
-            let tries = running.takes_part && !running.has_retreated && is_in_time;
+            let tries = running.takes_part && running.harm.is_none() && is_in_time;
             trial.setting().filter(|_| tries && trial.is_new_on(cx.me()))
         });
         self.running.take_if(|_| trial.is_none());
@@ -241,7 +243,7 @@ impl Trials {
             step_since: now,
             deadline: now + trial.left(cx.now.wall),
             takes_part: number > known.0,
-            has_retreated: false,
+            harm: None,
             leaderless_seconds: 0,
         });
         if is_new || running.step != step {
@@ -316,13 +318,14 @@ impl Trials {
                 .collect(),
         };
         let votes = self.voters.iter().map(vote);
+        let seen = self.own.trial.harm.as_ref().map(|it| format!("at node {}, {it}", cx.me().0));
         let is_trying = self.value.is_some() || trial.is_by_entry();
         Some(TrialReport {
             number: running.number,
             is_trying,
             watched_ms: cx.now.monotonic.since(running.since).as_millis() as u64,
             is_suspicious: self.own.trial.is_suspicious(),
-            harm: self.own.trial.harm.clone(),
+            harm: running.harm.clone().or(seen),
             before: self.own.before(),
             during: self.own.trial.during.clone(),
             windows: self.own.trial.windows.clone(),

@@ -6,18 +6,21 @@ use swarmmq_protocol::{split_mix::mix, time::WallTime};
 use super::*;
 
 /// Latencies of one node. Their level drifts by up to a factor of two within minutes, one in twenty
-/// is ten times as high, and one second in forty begins a stall of up to two.
+/// is ten times as high, and one second in forty begins a stall of up to two. In a third of
+/// the loads each, none, 0.02 % or 1 % of the publishes fail.
 struct Load {
     state: u64,
     level: f64,
     base_us: f64,
     stalled_seconds: u64,
+    failures_permille: u64,
 }
 
 impl Load {
     fn new(seed: u64) -> Self {
         let base_us = [300.0, 2_000.0, 15_000.0, 80_000.0][seed as usize % 4];
-        Self { state: mix(seed), level: 1.0, base_us, stalled_seconds: 0 }
+        let failures_permille = [0, 10, 500][seed as usize % 3];
+        Self { state: mix(seed), level: 1.0, base_us, stalled_seconds: 0, failures_permille }
     }
 
     fn below(&mut self, count: u64) -> u64 {
@@ -37,6 +40,7 @@ impl Load {
             let stall_us = if self.stalled_seconds > 0 { self.below(500_000) } else { 0 };
             let us = (self.base_us * self.level * tail * factor) as u64 + stall_us;
             second.latencies.add(Duration::from_micros(us), 50);
+            second.failed += u64::from(self.below(1_000) < self.failures_permille);
         }
         second
     }
@@ -77,6 +81,18 @@ fn each_kind_of_harm_is_seen_within_seconds() {
         let seconds = harm_after(&mut Load::new(1), 60, change);
         assert!(seconds.is_some_and(|it| it <= 6), "{seconds:?}");
     }
+}
+
+#[test]
+fn harm_to_a_small_part_and_harm_in_bursts_are_seen() {
+    let few = |load: &mut Load| Tally { failed: 3, ..load.second(1.0) };
+    assert_eq!(harm_after(&mut Load::new(0), 60, few), Some(4));
+    let second = std::cell::Cell::new(0);
+    let bursts = |load: &mut Load| {
+        let expired = if second.replace(second.get() + 1) % 3 == 0 { 6 } else { 0 };
+        Tally { delivered: 100, expired, ..load.second(1.0) }
+    };
+    assert_eq!(harm_after(&mut Load::new(0), 60, bursts), Some(7));
 }
 
 fn experiment(seed: u64) -> Trial {

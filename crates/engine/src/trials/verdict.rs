@@ -12,7 +12,7 @@ use swarmmq_admin::{
 };
 use swarmmq_protocol::{frame::Latencies, id::NodeId};
 
-use super::watch::USUAL_MIN;
+use super::watch::{BAD_SECONDS, USUAL_MIN};
 use crate::messages::peer::{TrialReport, Vote};
 
 /// Fewest publishes with the new value for the verdict "no harm seen".
@@ -61,10 +61,7 @@ impl Evidence<'_> {
 
     /// The harm that a node has seen, or a majority of at least two voters.
     pub(super) fn harm(&self) -> Option<String> {
-        let of_node = |(node, report): &(NodeId, &TrialReport)| {
-            Some(format!("at node {}, {}", node.0, report.harm.as_ref()?))
-        };
-        self.reports.iter().find_map(of_node).or_else(|| {
+        self.reports.iter().find_map(|(_, report)| report.harm.clone()).or_else(|| {
             let voters = self.voters();
             let harmed = voters.iter().filter(|votes| votes.iter().any(|vote| vote.is_harmed));
             let (harmed, all) = (harmed.count(), voters.len());
@@ -158,6 +155,17 @@ impl Evidence<'_> {
             figures +=
                 &format!("; a verdict needs {USUAL_MIN} publishes before and {TRIED_MIN} during");
         }
-        (if is_enough { Verdict::NoHarm } else { Verdict::TooLittle }, figures)
+        let is_long_enough = self.watched_on_all_ms() >= BAD_SECONDS as u64 * 1_000;
+        if is_enough && !is_long_enough {
+            figures += &format!("; a verdict needs {BAD_SECONDS} s with the value on all nodes");
+        }
+        (if is_enough && is_long_enough { Verdict::NoHarm } else { Verdict::TooLittle }, figures)
+    }
+
+    /// For how long the middle node has watched the last stage.
+    fn watched_on_all_ms(&self) -> u64 {
+        let stages_ms = self.trial.step_ms.since(self.trial.started_ms).as_millis() as u64;
+        let watched_ms = median(self.reports.iter().map(|(_, report)| report.watched_ms));
+        watched_ms.filter(|_| self.trial.stage().is_none()).unwrap_or(0).saturating_sub(stages_ms)
     }
 }

@@ -19,35 +19,55 @@ const SLOW_FACTOR: u64 = 3;
 const SLOW_MARGIN_US: u64 = 20_000;
 /// A message is slow from here on if nothing says what is usual.
 const SLOW_ANYWAY_US: u64 = 1_000_000;
-/// A sign is harm if it shows in this many of the last seconds with traffic...
-const BAD_SECONDS: usize = 4;
-/// ...of which there are this many for signs that come in bursts. Slowness must be unbroken,
-/// because a busy machine stalls again and again...
-const BURST_SECONDS: usize = 6;
-/// ...in this many messages together.
+/// Bad seconds in a row that make slowness harm. It must be unbroken, because a busy machine stalls
+/// again and again.
+pub(super) const BAD_SECONDS: usize = 4;
+/// Elections are harm in [`BAD_SECONDS`] of this many.
+const ELECTION_SECONDS: usize = 6;
+/// Failures and expired leases come in bursts, a lease or a retry pause apart. They are harm in 3
+/// of the last 30 seconds with traffic.
+const BURSTS: (usize, usize) = (3, 30);
+/// They are unusual at this many times their share before, or at 20 points more. So harm to a small
+/// part of the traffic counts too.
+const SHARE_FACTOR: u64 = 5;
+/// Fewest messages that are harm.
 const BAD_MESSAGES_MIN: u64 = 10;
+/// The whole, in the unit of shares.
+const WHOLE_PPM: u64 = 1_000_000;
 
 /// One kind of harm in the last seconds with traffic: bad and all cases of the bad ones.
 #[derive(Debug, Default)]
 struct Sign(VecDeque<Option<(u64, u64)>>);
 
 impl Sign {
-    /// Adds a second, which is bad above `limit_percent`. Returns the cases if that makes harm.
+    /// Adds a second, which is bad above `limit_ppm`. Returns the cases if `needed` of the last
+    /// `seconds` are bad.
     fn add(
         &mut self,
         (bad, all): (u64, u64),
-        limit_percent: u64,
-        seconds: usize,
+        limit_ppm: u64,
+        (needed, seconds): (usize, usize),
     ) -> Option<(u64, u64)> {
         if all > 0 {
             self.0.truncate(seconds - 1);
-            self.0.push_front((percent(bad, all) > limit_percent).then_some((bad, all)));
+            self.0.push_front((ppm(bad, all) > limit_ppm).then_some((bad, all)));
         }
         let seconds = self.0.iter().flatten();
         let sum = |sum: (u64, u64), it: &(u64, u64)| {
             (sum.0.saturating_add(it.0), sum.1.saturating_add(it.1))
         };
-        (seconds.clone().count() >= BAD_SECONDS).then(|| seconds.fold((0, 0), sum))
+        (seconds.clone().count() >= needed).then(|| seconds.fold((0, 0), sum))
+    }
+
+    /// Adds a second of failures or expired leases, and compares it with those `before`.
+    fn add_burst(&mut self, cases: (u64, u64), before: (u64, u64)) -> Option<(u64, u64)> {
+        // What was not seen in a minute may still be usual three times in one: the rule of three.
+        let usual_ppm = ppm(before.0.saturating_add(3), before.1);
+        let limit_ppm = (usual_ppm * SHARE_FACTOR).min(ppm(before.0, before.1) + WHOLE_PPM / 5);
+        let is_clear = |(bad, all): &(u64, u64)| {
+            bad.checked_sub(BAD_MESSAGES_MIN).is_some_and(|more| ppm(more, *all) >= limit_ppm)
+        };
+        self.add(cases, limit_ppm, BURSTS).filter(is_clear)
     }
 
     fn is_bad_now(&self) -> bool {
@@ -55,8 +75,9 @@ impl Sign {
     }
 }
 
-fn percent(part: u64, all: u64) -> u64 {
-    (u128::from(part) * 100 / u128::from(all.max(1))) as u64
+/// Millionths of `all`, at most the whole.
+fn ppm(part: u64, all: u64) -> u64 {
+    (u128::from(part.min(all)) * u128::from(WHOLE_PPM) / u128::from(all.max(1))) as u64
 }
 
 /// What a second means for the running trial.
@@ -140,19 +161,20 @@ impl Watch {
         let slow_us =
             usual_us.map_or(SLOW_ANYWAY_US, |us| (us * SLOW_FACTOR).max(us + SLOW_MARGIN_US));
         let publishes = |it: &Tally| it.latencies.count().saturating_add(it.failed);
-        let failed_before = percent(before.failed, publishes(before));
-        let expired_before = percent(before.expired, before.delivered);
+        let failed_before = (before.failed, publishes(before));
+        let expired_before = (before.expired, before.delivered.max(before.expired));
         let [slow, failed, expired, elections] = &mut self.trial.signs;
         let slow_count = second.latencies.count_above(Duration::from_micros(slow_us));
+        let slow = slow
+            .add((slow_count, second.latencies.count()), WHOLE_PPM / 2, (BAD_SECONDS, BAD_SECONDS))
+            .filter(|(bad, _)| *bad >= BAD_MESSAGES_MIN);
+        let failed = failed.add_burst((second.failed, publishes(second)), failed_before);
         let lost = second.expired;
-        let [slow, failed, expired] = [
-            slow.add((slow_count, second.latencies.count()), 50, BAD_SECONDS),
-            failed.add((second.failed, publishes(second)), failed_before + 20, BURST_SECONDS),
-            expired.add((lost, second.delivered.max(lost)), expired_before + 20, BURST_SECONDS),
-        ]
-        .map(|cases| cases.filter(|(bad, _)| *bad >= BAD_MESSAGES_MIN));
+        let expired = expired.add_burst((lost, second.delivered.max(lost)), expired_before);
         let is_unusual = second.elections > before.elections;
-        let elections = elections.add((is_unusual.into(), 1), 0, BURST_SECONDS);
+        let elections = elections.add((is_unusual.into(), 1), 0, (BAD_SECONDS, ELECTION_SECONDS));
+        let [failed_before, expired_before] =
+            [failed_before, expired_before].map(|(bad, all)| ppm(bad, all) / 10_000);
         let usual = usual_us.map_or(String::new(), |us| {
             format!("; before, four in five took at most {}", time_text(us))
         });
@@ -166,6 +188,6 @@ impl Watch {
         .or(expired.map(|(bad, all)| {
             format!("{bad} leases ran out in {all} deliveries; before, {expired_before} %")
         }))
-        .or(elections.map(|(bad, _)| format!("it won elections in {bad} of {BURST_SECONDS} s")))
+        .or(elections.map(|(bad, _)| format!("it won elections in {bad} of {ELECTION_SECONDS} s")))
     }
 }
