@@ -825,7 +825,9 @@ impl Node {
     fn node_states(&self) -> NodeStates {
         let (cx, overlay) = (&self.context, self.peers.overlay());
         let state = |node: NodeId| placement::NodeState {
-            is_up: node == cx.me() || cx.reach.reaches(node),
+            // The links of a frozen process stay open.
+            is_up: node == cx.me()
+                || cx.reach.reaches(node) && overlay.liveness(node) != Verdict::Dead,
             is_dead: overlay.verdict(node) == Verdict::Dead,
             may_lead: overlay.fitness().may_lead(cx.now.monotonic, node)
                 && self.clocks.error_ms(node).is_none()

@@ -32,6 +32,17 @@ fn held(cluster: &Cluster, node: NodeId) -> usize {
 }
 
 #[test]
+fn a_frozen_node_is_lost_although_its_links_stay_open() {
+    let mut cluster = patient(5);
+    let frozen = (2..=5).map(NodeId).max_by_key(|node| held(&cluster, *node)).unwrap();
+    cluster.hosts.get_mut(&frozen).unwrap().next_iteration = cluster.now.monotonic + 10 * PATIENCE;
+    cluster.until("others hold its replicas", 2 * PATIENCE, |cluster| {
+        let shards = cluster.node(NodeId(1)).status().shards;
+        shards.iter().all(|it| it.in_sync.len() >= 3 && !it.replicas.contains(&frozen.0))
+    });
+}
+
+#[test]
 fn replicas_of_a_lost_node_are_rebuilt_on_others_and_move_back_when_it_returns() {
     let mut cluster = patient(5);
     let mut sender = Sender::new(1);
