@@ -95,6 +95,31 @@ fn harm_to_a_small_part_and_harm_in_bursts_are_seen() {
     assert_eq!(harm_after(&mut Load::new(0), 60, bursts), Some(7));
 }
 
+#[test]
+fn slowness_is_seen_at_one_message_a_second() {
+    let one = |_: &mut Load| {
+        let mut second = Tally::default();
+        second.latencies.add(Duration::from_millis(400), 1);
+        second
+    };
+    assert_eq!(harm_after(&mut Load::new(0), 60, one), Some(10));
+}
+
+#[test]
+fn failures_that_are_too_few_for_harm_are_not_called_harmless() {
+    let verdict = |failed| {
+        let tally = || Load::new(0).second(1.0);
+        let during = Tally { failed, ..tally() };
+        let mut before = Tally::default();
+        (0..30).for_each(|_| before.merge(&tally()));
+        let report = TrialReport { before, during, watched_ms: 9_000, ..TrialReport::default() };
+        let mut trial = experiment(1);
+        trial.plan.window_ms = None;
+        Evidence { trial: &trial, reports: vec![(NodeId(1), &report)] }.finding().verdict
+    };
+    assert_eq!([0, 2, 6].map(verdict), [Verdict::NoHarm, Verdict::NoHarm, Verdict::TooLittle]);
+}
+
 fn experiment(seed: u64) -> Trial {
     let plan = TrialPlan::new(&Setting::Samples(5), Duration::from_secs(3_600), seed);
     Trial {

@@ -12,7 +12,7 @@ use swarmmq_admin::{
 };
 use swarmmq_protocol::{frame::Latencies, id::NodeId};
 
-use super::watch::{BAD_SECONDS, USUAL_MIN};
+use super::watch::{BAD_SECONDS, USUAL_MIN, has_more, mishaps};
 use crate::messages::peer::{TrialReport, Vote};
 
 /// Fewest publishes with the new value for the verdict "no harm seen".
@@ -149,17 +149,24 @@ impl Evidence<'_> {
             let before = time(of_clients(|vote| vote.before_us));
             figures += &format!(", p50 at clients {before} -> {}", time_text(during_us));
         }
-        let is_enough =
-            before.latencies.count() >= USUAL_MIN && during.latencies.count() >= TRIED_MIN;
-        if !is_enough {
-            figures +=
-                &format!("; a verdict needs {USUAL_MIN} publishes before and {TRIED_MIN} during");
+        match self.doubt(&before, &during) {
+            Some(doubt) => (Verdict::TooLittle, format!("{figures}; {doubt}")),
+            None => (Verdict::NoHarm, figures),
         }
-        let is_long_enough = self.watched_on_all_ms() >= BAD_SECONDS as u64 * 1_000;
-        if is_enough && !is_long_enough {
-            figures += &format!("; a verdict needs {BAD_SECONDS} s with the value on all nodes");
+    }
+
+    /// Why the absence of harm proves nothing.
+    fn doubt(&self, before: &Tally, during: &Tally) -> Option<String> {
+        let mut pairs = mishaps(during).into_iter().zip(mishaps(before));
+        if before.latencies.count() < USUAL_MIN || during.latencies.count() < TRIED_MIN {
+            Some(format!("a verdict needs {USUAL_MIN} publishes before and {TRIED_MIN} during"))
+        } else if pairs.any(|(during, before)| has_more(during, before)) {
+            Some("more messages failed than before, but too few to call it harm".to_owned())
+        } else if self.watched_on_all_ms() < BAD_SECONDS as u64 * 1_000 {
+            Some(format!("a verdict needs {BAD_SECONDS} s with all nodes after the first stage"))
+        } else {
+            None
         }
-        (if is_enough && is_long_enough { Verdict::NoHarm } else { Verdict::TooLittle }, figures)
     }
 
     /// For how long the middle node has watched the last stage.

@@ -61,18 +61,45 @@ impl Sign {
 
     /// Adds a second of failures or expired leases, and compares it with those `before`.
     fn add_burst(&mut self, cases: (u64, u64), before: (u64, u64)) -> Option<(u64, u64)> {
-        // What was not seen in a minute may still be usual three times in one: the rule of three.
-        let usual_ppm = ppm(before.0.saturating_add(3), before.1);
-        let limit_ppm = (usual_ppm * SHARE_FACTOR).min(ppm(before.0, before.1) + WHOLE_PPM / 5);
-        let is_clear = |(bad, all): &(u64, u64)| {
-            bad.checked_sub(BAD_MESSAGES_MIN).is_some_and(|more| ppm(more, *all) >= limit_ppm)
-        };
-        self.add(cases, limit_ppm, BURSTS).filter(is_clear)
+        self.add(cases, limit_ppm(before), BURSTS).filter(|cases| exceeds(*cases, before))
+    }
+
+    /// Adds a second of latencies. At a low rate it takes more seconds to have enough messages.
+    fn add_unbroken(&mut self, cases: (u64, u64)) -> Option<(u64, u64)> {
+        let sum = self.add(cases, WHOLE_PPM / 2, (BAD_SECONDS, BAD_MESSAGES_MIN as usize));
+        if !self.is_bad_now() {
+            self.0.clear();
+            return None;
+        }
+        sum.filter(|(bad, _)| *bad >= BAD_MESSAGES_MIN)
     }
 
     fn is_bad_now(&self) -> bool {
         self.0.front().is_some_and(Option::is_some)
     }
+}
+
+/// Failed and all publishes; expired and all leases.
+pub(super) fn mishaps(it: &Tally) -> [(u64, u64); 2] {
+    let publishes = it.latencies.count().saturating_add(it.failed);
+    [(it.failed, publishes), (it.expired, it.delivered.max(it.expired))]
+}
+
+/// The highest share that is usual after these bad and all cases.
+fn limit_ppm((bad, all): (u64, u64)) -> u64 {
+    // What was not seen in a minute may still be usual three times in one: the rule of three.
+    (ppm(bad.saturating_add(3), all) * SHARE_FACTOR).min(ppm(bad, all) + WHOLE_PPM / 5)
+}
+
+/// Whether there are at least [`BAD_MESSAGES_MIN`] more bad cases than are usual after `before`.
+fn exceeds((bad, all): (u64, u64), before: (u64, u64)) -> bool {
+    bad.checked_sub(BAD_MESSAGES_MIN).is_some_and(|more| ppm(more, all) >= limit_ppm(before))
+}
+
+/// Whether the bad cases have at least doubled, and are a few more. That is no harm yet, but it
+/// forbids to say that none was seen.
+pub(super) fn has_more((bad, all): (u64, u64), before: (u64, u64)) -> bool {
+    bad.checked_sub(3).is_some_and(|more| ppm(more, all) > 2 * ppm(before.0, before.1))
 }
 
 /// Millionths of `all`, at most the whole.
@@ -160,17 +187,13 @@ impl Watch {
             before.latencies.percentile_us(80).filter(|_| before.latencies.count() >= USUAL_MIN);
         let slow_us =
             usual_us.map_or(SLOW_ANYWAY_US, |us| (us * SLOW_FACTOR).max(us + SLOW_MARGIN_US));
-        let publishes = |it: &Tally| it.latencies.count().saturating_add(it.failed);
-        let failed_before = (before.failed, publishes(before));
-        let expired_before = (before.expired, before.delivered.max(before.expired));
+        let [failed_before, expired_before] = mishaps(before);
+        let [failed_now, expired_now] = mishaps(second);
         let [slow, failed, expired, elections] = &mut self.trial.signs;
         let slow_count = second.latencies.count_above(Duration::from_micros(slow_us));
-        let slow = slow
-            .add((slow_count, second.latencies.count()), WHOLE_PPM / 2, (BAD_SECONDS, BAD_SECONDS))
-            .filter(|(bad, _)| *bad >= BAD_MESSAGES_MIN);
-        let failed = failed.add_burst((second.failed, publishes(second)), failed_before);
-        let lost = second.expired;
-        let expired = expired.add_burst((lost, second.delivered.max(lost)), expired_before);
+        let slow = slow.add_unbroken((slow_count, second.latencies.count()));
+        let failed = failed.add_burst(failed_now, failed_before);
+        let expired = expired.add_burst(expired_now, expired_before);
         let is_unusual = second.elections > before.elections;
         let elections = elections.add((is_unusual.into(), 1), 0, (BAD_SECONDS, ELECTION_SECONDS));
         let [failed_before, expired_before] =
