@@ -363,7 +363,7 @@ impl Plan {
             format!(
                 "without node {node}, {dependent} of its shards would have no majority; nothing was changed"
             ),
-            "first start or remove the nodes that `swarmmq status` lists as dead",
+            "wait until `swarmmq status` shows more replicas in sync; start the nodes that it lists as dead",
         ))
     }
 

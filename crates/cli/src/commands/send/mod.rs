@@ -309,7 +309,7 @@ impl Sending<'_> {
                         .expect("plain fields can be written")
                 } else if self.prints_each && receipt.duplicate && self.args.dedup_key.is_some() {
                     format!(
-                        "not stored again: this --dedup-key was used within the --dedup-window of {address}; that message may have been consumed or deleted since"
+                        "not stored again: this --dedup-key was used within the --dedup-window of {address}, perhaps by this command before it lost a node; that message may have been consumed or deleted since"
                     )
                 } else if self.prints_each {
                     let offset =
