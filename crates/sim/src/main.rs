@@ -535,11 +535,11 @@ fn first_seed(bug: Bug) -> u64 {
     match bug {
         Bug::InstallSnapshotWithoutPayloads => 9,
         Bug::ForgetVoteOnRestart => 7,
-        Bug::MoveUndrained => 58,
+        Bug::MoveUndrained => 71,
         Bug::ForgetLostCopies => 19,
         Bug::AcceptOldGateways => 10,
-        Bug::MigrateUndrained => 18,
-        Bug::ThrottleExtensions => 630,
+        Bug::MigrateUndrained => 28,
+        Bug::ThrottleExtensions => 1131,
         Bug::AckWithoutLease => 777,
         _ => 1,
     }
