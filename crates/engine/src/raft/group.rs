@@ -582,18 +582,13 @@ impl RaftGroup {
         })
     }
 
-    /// Whether the group can do without `voter`. A majority of the others must be up and have all
-    /// entries. Unless all of them do, they must also survive as many failures as the group does
-    /// now: it does not give up a live replica to keep a dead one.
+    /// Whether a majority of the other voters is up and has all entries. A smaller group could
+    /// otherwise need a voter that is lost.
     fn can_spare(&self, voter: u64, is_up: &dyn Fn(NodeId) -> bool) -> bool {
-        let is_here = |it: u64| is_up(node_of(it)) && (it == self.replica || self.is_caught_up(it));
-        let voters = &self.membership().voters;
-        let here = voters.iter().filter(|it| is_here(**it)).count();
-        let (here_after, all_after) = (here - usize::from(is_here(voter)), voters.len() - 1);
-        let survives = |here: usize, all: usize| here.checked_sub(all / 2 + 1);
-        survives(here_after, all_after).is_some_and(|failures| {
-            here_after == all_after || Some(failures) >= survives(here, voters.len())
-        })
+        let rest = || self.membership().voters.iter().copied().filter(|other| *other != voter);
+        let is_here =
+            |it: &u64| is_up(node_of(*it)) && (*it == self.replica || self.is_caught_up(*it));
+        rest().filter(is_here).count() * 2 > rest().count()
     }
 
     /// Decides the next step towards `placement`. Only for the leader.
@@ -678,6 +673,7 @@ impl RaftGroup {
             !placement.voters.contains(replica)
                 && *replica != self.replica
                 && self.can_spare(*replica, is_up)
+                && !self.membership().is_weakened_without(*replica, is_up)
         };
         voters.iter().copied().find(is_surplus).filter(|_| is_complete)
     }

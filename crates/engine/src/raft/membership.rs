@@ -49,6 +49,14 @@ impl Membership {
         self.sorted()
     }
 
+    /// Whether the group would give up a live voter, keep one that is down, and so survive fewer
+    /// further failures. Only nodes count, not their progress: a new leader does not know that yet.
+    pub(crate) fn is_weakened_without(&self, voter: u64, is_up: &dyn Fn(NodeId) -> bool) -> bool {
+        let (all, up) = (self.voters.len(), self.voters.iter().filter(|it| is_up(node_of(**it))));
+        // An even group needs one vote fewer afterwards.
+        is_up(node_of(voter)) && up.count() < all && !all.is_multiple_of(2)
+    }
+
     /// Sorts the replicas by id.
     pub(crate) fn sorted(mut self) -> Self {
         self.voters.sort_unstable();
@@ -123,4 +131,22 @@ pub fn replica_of(node: NodeId, incarnation: u64) -> u64 {
 /// The node of a replica.
 pub fn node_of(replica: u64) -> NodeId {
     NodeId((replica >> 48) as u16)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_group_is_weakened_if_it_keeps_a_dead_voter_and_survives_fewer_failures() {
+        for (all, down) in (2..=6u16).flat_map(|all| (0..all).map(move |down| (all, down))) {
+            let voters: Vec<u64> = (1..=all).map(|node| replica_of(NodeId(node), 1)).collect();
+            let group = Membership { voters: voters.clone(), learners: Vec::new() };
+            let survives = |all: u16, down: u16| i32::from((all - 1) / 2) - i32::from(down);
+            let is_up = |node: NodeId| node.0 > down;
+            let is_weaker = down > 0 && survives(all - 1, down) < survives(all, down);
+            assert_eq!(group.is_weakened_without(voters[voters.len() - 1], &is_up), is_weaker);
+            assert!(!group.is_weakened_without(voters[0], &is_up));
+        }
+    }
 }
