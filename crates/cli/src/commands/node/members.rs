@@ -191,8 +191,8 @@ async fn drain(client: &SwarmMq, node: u16, force: bool, timeout: Duration) -> O
     let mut printed = usize::MAX;
     let mut missing_since = None;
     loop {
-        let left = match Plan::of(&status(client).await?, node) {
-            Ok(plan) => plan.shards,
+        let (left, down) = match Plan::of(&status(client).await?, node) {
+            Ok(plan) => (plan.shards, plan.down),
             // The node was a member before. The responding node may be catching up and not know its
             // members for a moment.
             Err(failure) => {
@@ -208,9 +208,11 @@ async fn drain(client: &SwarmMq, node: u16, force: bool, timeout: Duration) -> O
         if left == 0 {
             return Ok(());
         }
+        let waits = "; those that belong on a dead node wait until it is back, lost or removed";
+        let waits = if down > 0 { waits } else { "" };
         if left != printed {
             note(format!(
-                "node {node} still holds replicas of {}",
+                "node {node} still holds replicas of {}{waits}",
                 crate::support::output::counted(left as u64, "shard")
             ));
             printed = left;
@@ -220,7 +222,7 @@ async fn drain(client: &SwarmMq, node: u16, force: bool, timeout: Duration) -> O
                 8,
                 "timeout",
                 format!(
-                    "node {node} still holds replicas of {left} shards after {} s; it continues to drain",
+                    "node {node} still holds replicas of {left} shards after {} s; it continues to drain{waits}",
                     timeout.as_secs()
                 ),
                 "run the command again to keep waiting; `swarmmq status` lists the replicas",
@@ -303,6 +305,8 @@ struct Plan {
     copies_after: usize,
     /// Other nodes that run and can hold replicas.
     running: usize,
+    /// Other nodes that could hold replicas, but are dead.
+    down: usize,
     /// Its shards of which no majority runs.
     stopped: usize,
     /// Shards with several replicas that have a majority only with this node.
@@ -334,7 +338,16 @@ impl Plan {
             |it: &&[u16]| it.len() > 1 && has_majority(it, None) && !has_majority(it, Some(node));
         let (shards, dependent) = (held.clone().count(), held.filter(is_dependent).count());
         let [copies_now, copies_after] = [stores.count(), after].map(|it| copies(report, it));
-        Ok(Self { node, shards, copies_now, copies_after, running, stopped, dependent })
+        Ok(Self {
+            node,
+            shards,
+            copies_now,
+            copies_after,
+            running,
+            down: after - running,
+            stopped,
+            dependent,
+        })
     }
 
     fn check_drain(&self) -> Outcomes<()> {

@@ -287,7 +287,8 @@ pub(crate) fn forget(directory: &Path, id: u16) -> Outcomes<()> {
     let mut cluster = Cluster::load(&directory)?;
     let Ok(node) = cluster.node(id) else { return Ok(()) };
     if let Some(pid) = node.pid {
-        end(pid, id, Signal::TERM)?;
+        // It may be frozen, and has nothing left to save.
+        end(pid, id, Signal::TERM).or_else(|_| end(pid, id, Signal::KILL))?;
     }
     cluster.nodes.retain(|node| node.id != id);
     cluster.save(&directory)
