@@ -114,11 +114,12 @@ fn slow_unauthenticated_connections_are_closed_and_cheap() {
     let (most, rounds, seconds) = if measures() { (5_000, 5, 10) } else { (500, 1, 6) };
     let slow = |address| SlowClients { address, most, open: VecDeque::new(), closed: 0 };
     let mut slow_clients = slow(dev.node("client"));
-    let before = resident_bytes(dev.pid());
-    let (mut alone, mut beside, mut under_load, mut peak) =
-        (Vec::new(), Vec::new(), Vec::new(), before);
+    let (mut alone, mut beside, mut under_load) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut before, mut peak) = (None, 0);
     for _ in 0..rounds {
         alone.push(honest_p99(&dev, seconds, |_| {}));
+        // What the honest client costs is not the attackers' doing.
+        before.get_or_insert_with(|| resident_bytes(dev.pid()));
         under_load.push(honest_p99(&dev, seconds, |until| {
             slow_clients.hold_open(until, || peak = peak.max(resident_bytes(dev.pid())));
         }));
@@ -132,8 +133,11 @@ fn slow_unauthenticated_connections_are_closed_and_cheap() {
     for runs in [&mut alone, &mut beside, &mut under_load] {
         runs.sort_by(f64::total_cmp);
     }
-    let (with, closed, each) =
-        (under_load[rounds / 2], slow_clients.closed, (peak - before) / most as u64);
+    let (with, closed, each) = (
+        under_load[rounds / 2],
+        slow_clients.closed,
+        peak.saturating_sub(before.unwrap()) / most as u64,
+    );
     figures(format_args!(
         "{most} slow clients at a time, {closed} closed; p99 of others {under_load:?} us, {beside:?} us if they are elsewhere, {alone:?} us without; {each} bytes each"
     ));

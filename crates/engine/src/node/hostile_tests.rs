@@ -195,9 +195,13 @@ fn expected(bytes: &[u8]) -> Option<Taken> {
                 Some(Taken::Open(vec![Frame::Response(refusal)]))
             }
             Err(_) => Some(Taken::Closed(Code::Malformed)),
-            Ok(Frame::Pong(_) | Frame::Credit(_) | Frame::Begun(_) | Frame::CancelPull(_)) => {
-                Some(Taken::Open(Vec::new()))
-            }
+            Ok(
+                Frame::Pong(_)
+                | Frame::Credit(_)
+                | Frame::Begun(_)
+                | Frame::CancelPull(_)
+                | Frame::Latencies(_),
+            ) => Some(Taken::Open(Vec::new())),
             Ok(
                 Frame::Resolve(_)
                 | Frame::OpenSession(_)
