@@ -9,7 +9,8 @@ use swarmmq_admin::{
     settings::{DECLARATIONS, Declaration, Setting, SettingError},
     trial::{SettingsReport, Trial, TrialPlan, TrialView},
 };
-use swarmmq_client::{AdminRequest, AdminResponse, SwarmMq};
+use swarmmq_client::{AdminRequest, AdminResponse, Error, SwarmMq};
+use swarmmq_protocol::error::Code;
 
 use super::{
     output::{Failure, Outcomes, print_line},
@@ -115,10 +116,17 @@ pub(crate) async fn end(
 }
 
 /// A change has failed, or has no outcome.
-pub(crate) fn failed_change(error: swarmmq_client::Error) -> Failure {
-    let hint = "it may still take effect; `swarmmq settings status` and `settings ls` show that";
-    let failure = Failure::from(error);
-    if failure.unknown { Failure { hint: hint.to_owned(), ..failure } } else { failure }
+pub(crate) fn failed_change(error: Error) -> Failure {
+    let what = match &error {
+        Error::Unknown { .. } => "it may still take effect",
+        // Only a refusal by the catalog itself has no text.
+        Error::Failed { code: Code::Exists, message } if !message.contains("next:") => {
+            "another command or the end of a trial came first"
+        }
+        _ => return error.into(),
+    };
+    let hint = format!("{what}; check with `swarmmq settings status` and `swarmmq settings ls`");
+    Failure { hint, ..error.into() }
 }
 
 /// The trial that the command was about is no longer the latest one.
@@ -145,9 +153,14 @@ pub(crate) fn show(view: &TrialView, as_json: bool) {
         0 => "its time is over".to_owned(),
         ms => format!("{} left", time_text(ms * 1_000)),
     };
+    // A node that has restarted keeps the old value.
+    let using = match plan.window_ms {
+        None => format!(" ({} of {} report it)", view.trying.len(), view.trial.nodes.len()),
+        Some(_) => String::new(),
+    };
     let TrialPlan { name, value, .. } = plan;
     print_line(format!(
-        "{} {number} of {name}={value} (was {old}): {}, {left}; so far {}: {}",
+        "{} {number} of {name}={value} (was {old}): {}{using}, {left}; so far {}: {}",
         plan.kind(),
         stage(&view.trial),
         view.finding.verdict.meaning(),

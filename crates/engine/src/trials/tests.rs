@@ -112,7 +112,13 @@ fn failures_that_are_too_few_for_harm_are_not_called_harmless() {
         let during = Tally { failed, ..tally() };
         let mut before = Tally::default();
         (0..30).for_each(|_| before.merge(&tally()));
-        let report = TrialReport { before, during, watched_ms: 9_000, ..TrialReport::default() };
+        let report = TrialReport {
+            before,
+            during,
+            is_trying: true,
+            watched_ms: 9_000,
+            ..TrialReport::default()
+        };
         let mut trial = experiment(1);
         trial.plan.window_ms = None;
         Evidence { trial: &trial, reports: vec![(NodeId(1), &report)] }.finding().verdict

@@ -157,6 +157,8 @@ impl Evidence<'_> {
 
     /// Why the absence of harm proves nothing.
     fn doubt(&self, before: &Tally, during: &Tally) -> Option<String> {
+        let trying = self.reports.iter().filter(|(_, report)| report.is_trying).count();
+        let nodes = self.trial.nodes.len();
         let mut pairs = mishaps(during).into_iter().zip(mishaps(before));
         if before.latencies.count() < USUAL_MIN || during.latencies.count() < TRIED_MIN {
             Some(format!("a verdict needs {USUAL_MIN} publishes before and {TRIED_MIN} during"))
@@ -164,6 +166,8 @@ impl Evidence<'_> {
             Some("more messages failed than before, but too few to call it harm".to_owned())
         } else if self.watched_on_all_ms() < BAD_SECONDS as u64 * 1_000 {
             Some(format!("a verdict needs {BAD_SECONDS} s with all nodes after the first stage"))
+        } else if trying * 2 <= nodes {
+            Some(format!("only {trying} of {nodes} nodes have the value"))
         } else {
             None
         }
