@@ -200,3 +200,19 @@ fn no_shard_counts_on_a_removed_node_when_it_drops_a_replica() {
         cluster.node(NodeId(1)).status().shards.iter().all(|it| it.in_sync == [1, 2, 4])
     });
 }
+
+#[test]
+fn a_pin_holds_while_its_shard_waits_to_shrink() {
+    let mut cluster = with_five_replicas();
+    cluster.kill(NodeId(5));
+    cluster.pass(Duration::from_secs(5));
+    assert_eq!(cluster.change("cluster.replicas", "3"), None);
+    cluster.pass(Duration::from_secs(5));
+    let mut shards = cluster.placement().shards.into_iter().zip((0..).map(ShardId));
+    let (it, shard) = shards.find(|(it, _)| it.intended.contains(&NodeId(5))).unwrap();
+    let node = it.intended.into_iter().find(|node| node.0 != 5 && Some(*node) != it.leader);
+    let client = cluster.connect(NodeId(1));
+    assert_eq!(administrate(&mut cluster, client, AdminRequest::Pin { shard, node }), None);
+    cluster.pass(Duration::from_secs(10));
+    assert_eq!(Some(cluster.leader(shard)), node);
+}

@@ -95,7 +95,7 @@ pub enum Step {
     Transfer(u64),
     /// Wait: another step is in progress, or replicas are not ready for the next one.
     Wait,
-    /// The membership matches the placement, or another replica has to continue.
+    /// The membership matches the placement as far as it can, or another replica has to continue.
     Done,
 }
 
@@ -611,7 +611,11 @@ impl RaftGroup {
             return Step::Change(change);
         }
         if placement.voters.contains(&self.replica) {
-            return Step::Wait;
+            // Surplus voters can stay for as long as a node is down. Leadership may move meanwhile.
+            let voters = &self.membership().voters;
+            let stays = placement.voters.iter().all(|replica| voters.contains(replica))
+                && voters.iter().any(|replica| !is_up(node_of(*replica)));
+            return if stays { Step::Done } else { Step::Wait };
         }
         // Only this replica itself is left to remove. Another one has to become leader first.
         let has_all = |replica: &u64| {
