@@ -155,7 +155,9 @@ fn critical_zones(cx: &Context, members: &Members, zones: &BTreeSet<&Zone>) -> O
         let Some(zone) = members.critical_zone(&voters) else { continue };
         let name = if id == ShardId::CLUSTER { "cluster".to_owned() } else { id.0.to_string() };
         stopped.entry(zone).or_default().push(name);
-        is_intended |= members.critical_zone(&nodes_of(&members.placement(id).voters)).is_some();
+        let intended = nodes_of(&members.placement(id).voters);
+        is_intended |= members.critical_zone(&intended).is_some()
+            || intended.iter().any(|node| members.lost.contains(node));
     }
     let action = match () {
         () if stopped.is_empty() => return None,

@@ -403,6 +403,7 @@ fn rebuilding(cx: &Context, node: NodeId, has_spare: bool) -> Problem {
         severity: Severity::Degraded,
         node: Some(node),
         what: match left {
+            0 if !has_spare => "is lost; shards have fewer replicas than wanted".to_owned(),
             0 => format!("is lost; its {all} replicas were rebuilt on other nodes"),
             left => format!("is lost: rebuilding {left} of {all} replicas on other nodes"),
         },

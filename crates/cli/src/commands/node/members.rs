@@ -25,6 +25,7 @@ use crate::support::{
     output::{Failure, Outcomes, note, print, print_line},
     parse,
     reasons::unexpected,
+    settings,
 };
 
 /// Pause between status requests while a node drains.
@@ -181,7 +182,7 @@ async fn undo(client: &SwarmMq, node: u16, as_json: bool) -> Outcomes<u8> {
 
 /// Drains a node and waits until it is empty.
 async fn drain(client: &SwarmMq, node: u16, force: bool, timeout: Duration) -> Outcomes<()> {
-    let plan = Plan::of(&status(client).await?, node)?;
+    let plan = Plan::request(client, node).await?;
     if !force {
         plan.check_drain()?;
     }
@@ -191,7 +192,7 @@ async fn drain(client: &SwarmMq, node: u16, force: bool, timeout: Duration) -> O
     let mut printed = usize::MAX;
     let mut missing_since = None;
     loop {
-        let (left, down) = match Plan::of(&status(client).await?, node) {
+        let (left, down) = match Plan::of(&status(client).await?, node, None) {
             Ok(plan) => (plan.shards, plan.down),
             // The node was a member before. The responding node may be catching up and not know its
             // members for a moment.
@@ -233,7 +234,7 @@ async fn drain(client: &SwarmMq, node: u16, force: bool, timeout: Duration) -> O
 }
 
 async fn preview_removal(client: &SwarmMq, node: u16, force: bool, as_json: bool) -> Outcomes<u8> {
-    let plan = Plan::of(&status(client).await?, node)?;
+    let plan = Plan::request(client, node).await?;
     plan.check_removal(force)?;
     let object = json!({
         "node": node,
@@ -258,7 +259,7 @@ async fn remove(
     timeout: Duration,
     as_json: bool,
 ) -> Outcomes<u8> {
-    let plan = Plan::of(&status(client).await?, node)?;
+    let plan = Plan::request(client, node).await?;
     plan.check_removal(force)?;
     let replicas = crate::support::output::counted(plan.shards as u64, "replica");
     let verb = if force { "give up" } else { "first move" };
@@ -314,7 +315,16 @@ struct Plan {
 }
 
 impl Plan {
-    fn of(report: &StatusReport, node: u16) -> Outcomes<Self> {
+    async fn request(client: &SwarmMq, node: u16) -> Outcomes<Self> {
+        let report = status(client).await?;
+        // Nodes of release 0.1 refuse the request. Their shards always have what is wanted.
+        let settings = settings::report(client).await.map(|it| it.settings).unwrap_or_default();
+        let wanted = settings.iter().find(|it| it.name == "cluster.replicas");
+        Self::of(&report, node, wanted.and_then(|it| it.value.parse().ok()))
+    }
+
+    /// * `wanted`: the setting `cluster.replicas`, which shards may not have reached yet.
+    fn of(report: &StatusReport, node: u16, wanted: Option<usize>) -> Outcomes<Self> {
         if !report.nodes.iter().any(|known| known.id.0 == node) {
             return Err(no_such_node(node));
         }
@@ -337,7 +347,8 @@ impl Plan {
         let is_dependent =
             |it: &&[u16]| it.len() > 1 && has_majority(it, None) && !has_majority(it, Some(node));
         let (shards, dependent) = (held.clone().count(), held.filter(is_dependent).count());
-        let [copies_now, copies_after] = [stores.count(), after].map(|it| copies(report, it));
+        let [copies_now, copies_after] =
+            [stores.count(), after].map(|it| copies(report, it, wanted));
         Ok(Self {
             node,
             shards,
@@ -475,19 +486,21 @@ mod tests {
 
     #[test]
     fn a_drain_that_reduces_the_number_of_replicas_needs_force() {
-        let plan = Plan::of(&report(4), 1).unwrap();
+        let plan = Plan::of(&report(4), 1, None).unwrap();
         assert_eq!((plan.shards, plan.copies_now, plan.copies_after), (4, 3, 3));
         assert_eq!(plan.refuse_fewer_copies(), Ok(()));
-        let failure = Plan::of(&report(3), 1).unwrap().refuse_fewer_copies().unwrap_err();
+        let failure = Plan::of(&report(3), 1, None).unwrap().refuse_fewer_copies().unwrap_err();
         assert!(failure.message.contains("1 replicas instead of 3"), "{failure:?}");
-        assert_eq!(Plan::of(&report(3), 4).unwrap_err().code, "no_such_node");
+        assert_eq!(Plan::of(&report(3), 4, None).unwrap_err().code, "no_such_node");
         let mut one_dead = report(4);
         one_dead.nodes[3].state = NodeState::Dead;
         assert_eq!(plan.refuse_without_targets(), Ok(()));
-        assert!(Plan::of(&one_dead, 1).unwrap().refuse_without_targets().is_err());
+        assert!(Plan::of(&one_dead, 1, None).unwrap().refuse_without_targets().is_err());
+        let fewer = |wanted| Plan::of(&report(5), 1, Some(wanted)).unwrap().refuse_fewer_copies();
+        assert!(fewer(3).is_ok() && fewer(5).is_err());
         // A drained node can go without effect.
         let mut drained = report(4);
         drained.nodes[3].state = NodeState::Draining;
-        assert_eq!(Plan::of(&drained, 4).unwrap().refuse_fewer_copies(), Ok(()));
+        assert_eq!(Plan::of(&drained, 4, None).unwrap().refuse_fewer_copies(), Ok(()));
     }
 }

@@ -200,7 +200,7 @@ fn missing(cluster: &Cluster, report: &StatusReport) -> Option<String> {
     let stores = report.nodes.iter().filter(|node| {
         node.roles & STORE != 0 && node.state != NodeState::Draining && is_up(&node.id.0)
     });
-    let copies = crate::support::cluster_status::copies(report, stores.count());
+    let copies = crate::support::cluster_status::copies(report, stores.count(), None);
     let all_run = report.nodes.iter().all(|node| is_up(&node.id.0));
     for shard in &report.shards {
         let up: Vec<u16> = shard.replicas.iter().copied().filter(is_up).collect();
