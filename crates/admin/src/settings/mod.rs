@@ -176,7 +176,7 @@ impl ClusterSettings {
             if time(&short) > Some(limit) {
                 let (name, limit) = (short.name(), format_duration(limit));
                 return Err(format!(
-                    "{short} does not fit {long}: only a {name} of at most {limit} {purpose}"
+                    "{short} does not fit {long}: only {name} of at most {limit} {purpose}"
                 ));
             }
         }

@@ -457,6 +457,7 @@ impl Node {
         let cx = &mut self.context;
         self.reports.session_begun(cx, node);
         self.placement.session_begun(cx, node);
+        trials::session_begun(cx, node);
         self.history.session_begun(cx, node);
         self.overrides.session_begun(cx, node);
         self.send_generations(node);

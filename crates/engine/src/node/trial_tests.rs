@@ -200,6 +200,23 @@ fn harm_reaches_the_nodes_that_the_value_cuts_off_from_its_witness() {
 }
 
 #[test]
+fn a_value_cannot_be_confirmed_once_harm_was_seen_also_without_a_quorum() {
+    let mut it = Loaded { is_sending: false, ..Loaded::new(3) };
+    it.start(plan(&HARMLESS, 600));
+    it.pass(5 * SECOND);
+    let others: Vec<NodeId> = (1..=3).map(NodeId).filter(|node| *node != it.client.0).collect();
+    others.iter().for_each(|node| it.cluster.kill(*node));
+    it.pass(10 * SECOND);
+    others.iter().for_each(|node| it.cluster.start(*node));
+    // As a client does, which repeats its request until there is a leader.
+    let mut responses = (0..500).map(|_| {
+        it.cluster.pass(Duration::from_millis(10));
+        it.request(AdminRequest::TrialEnd { number: 1, keeps: true })
+    });
+    assert_eq!(responses.find(|code| *code != Some(Code::NotLeader)), Some(Some(Code::Exists)));
+}
+
+#[test]
 fn a_value_that_destroys_the_quorum_is_gone_at_the_deadline_and_the_cluster_serves_again() {
     for is_sending in [true, false] {
         let mut it = Loaded { is_sending, ..Loaded::new(3) };

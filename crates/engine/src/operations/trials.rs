@@ -3,7 +3,7 @@
 use swarmmq_admin::{
     format,
     settings::Setting,
-    trial::{Trial, TrialEnd, TrialPlan},
+    trial::{Trial, TrialEnd, TrialPlan, Verdict},
 };
 use swarmmq_protocol::{error::Code, id::NodeId};
 
@@ -76,6 +76,7 @@ pub(super) fn end(cx: &Context, number: u64, is_kept: bool) -> Result<TrialEvent
     let trial = trial.ok_or_else(|| refusal(format!("trial {number} is not the latest one")))?;
     let name = format!("{} {number}", trial.plan.kind());
     let has_changed = trial.setting().is_some_and(|it| !catalog.settings().all().contains(&it));
+    let finding = finding(cx, trial);
     match &trial.end {
         Some(end) if end.is_kept != is_kept => {
             let outcome = if end.is_kept { "kept" } else { "taken back" };
@@ -90,8 +91,11 @@ pub(super) fn end(cx: &Context, number: u64, is_kept: bool) -> Result<TrialEvent
         None if is_kept && trial.left(cx.now.wall).is_zero() => {
             return Err(refusal(format!("{name} has passed its deadline")));
         }
+        None if is_kept && finding.verdict == Verdict::Harmful => {
+            return Err(refusal(format!("{name} is harmful: {}", finding.figures)));
+        }
         _ => {}
     }
-    let end = TrialEnd { is_kept, is_by_operator: true, finding: finding(cx, trial) };
+    let end = TrialEnd { is_kept, is_by_operator: true, finding };
     Ok(TrialEvent::Ended { number, name: trial.plan.name.clone(), end })
 }

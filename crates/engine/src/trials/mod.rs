@@ -120,6 +120,15 @@ pub(crate) fn reported(cx: &mut Context, from: NodeId, report: TrialReport) {
     cx.trial_reports.insert(from, (cx.now.monotonic, report));
 }
 
+/// Tells `node` of harm at once, before an operator can confirm the value there.
+pub(crate) fn session_begun(cx: &mut Context, node: NodeId) {
+    let own = cx.trial_reports.get(&cx.me()).map(|(_, report)| report);
+    let own = own.filter(|report| report.harm.is_some() && catalog(cx).running_trial().is_some());
+    if let Some(report) = own.cloned() {
+        cx.actions.send(node, Class::Heartbeat, PeerMessage::Trial(Box::new(report)));
+    }
+}
+
 /// The reports about `trial` that say what their nodes do now.
 fn fresh<'a>(cx: &'a Context, trial: &Trial) -> impl Iterator<Item = (NodeId, &'a TrialReport)> {
     let (now, number) = (cx.now.monotonic, trial.number);
