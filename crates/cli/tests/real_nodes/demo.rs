@@ -114,6 +114,7 @@ fn the_planner_dissolves_the_hot_spot_of_the_demo() {
     let (hot_spot, parted) = (&report["hot_spot"], &report["hot_spot"]["parted"]);
     assert!(hot_spot["shards"].as_array().unwrap().contains(&parted["shard"]), "{report}");
     assert_ne!(parted["leader"], hot_spot["leader"]);
-    assert_eq!((&report["delivered"], &report["faults"]), (&json!(18_000), &json!([])));
+    assert!(report["sent"].as_u64().unwrap() >= 18_000, "{report}");
+    assert_eq!((&report["delivered"], &report["faults"]), (&report["sent"], &json!([])));
     assert_eq!(dev.processes(), Vec::<String>::new());
 }

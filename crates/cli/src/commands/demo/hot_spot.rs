@@ -1,6 +1,8 @@
 //! `demo --hot-spot`: puts two busy addresses on one leader, and watches the planner part them.
 
 use std::{
+    fs,
+    path::PathBuf,
     sync::mpsc::Receiver,
     time::{Duration, Instant},
 };
@@ -109,6 +111,20 @@ impl HotSpot {
         if let Some(parted) = &self.parted {
             print_line(format!("{:5.1} s: {}", parted.at_s, parted.text()));
         }
+    }
+}
+
+/// A file that keeps the producers sending.
+pub(super) struct Hold(PathBuf);
+
+impl Hold {
+    pub(super) fn create(path: PathBuf) -> Outcomes<Self> {
+        fs::write(&path, "").map_err(|why| failure(&format!("{}: {why}", path.display())))?;
+        Ok(Self(path))
+    }
+
+    pub(super) fn release(self) -> Outcomes<()> {
+        fs::remove_file(&self.0).map_err(|why| failure(&format!("{}: {why}", self.0.display())))
     }
 }
 

@@ -7,6 +7,7 @@ pub(crate) mod worker;
 mod workspace;
 
 use std::{
+    path::PathBuf,
     sync::mpsc::{self, Receiver, RecvTimeoutError, Sender},
     time::{Duration, Instant},
 };
@@ -19,7 +20,7 @@ use swarmmq_protocol::id::Address;
 
 use self::{
     checker::{Checker, Verdict},
-    hot_spot::HotSpot,
+    hot_spot::{Hold, HotSpot},
     progress::Progress,
     worker::{WorkerEvent, now_ns},
     workspace::Workspace,
@@ -40,6 +41,9 @@ const CONSUMERS: u16 = 2;
 const RATE: u32 = 500;
 /// Duration of the load.
 const DURATION: Duration = Duration::from_secs(18);
+/// On a busy machine the planner takes longer, and the load of a hot spot lasts for up to this
+/// time.
+const HOT_SPOT_TIME_MAX: Duration = Duration::from_secs(90);
 /// The faults, by time since the start of the load.
 const FAULTS: [(Duration, FaultAction); 6] = [
     (Duration::from_secs(3), FaultAction::KillLeader),
@@ -162,8 +166,10 @@ fn run_demo(
     let mut checker = Checker::new();
     start_consumers(workspace, &cluster, &addresses, events)?;
     wait_subscribed(&mut checker, inbox)?;
+    let mut hold = args.hot_spot.then(|| Hold::create(hold_path(workspace))).transpose()?;
     start_producers(workspace, &cluster, &addresses, events)?;
-    let limit = Instant::now() + DURATION + DRAIN_TIME_MAX;
+    let longest = if args.hot_spot { HOT_SPOT_TIME_MAX } else { DURATION };
+    let limit = Instant::now() + longest + DRAIN_TIME_MAX;
     let mut schedule = FaultSchedule {
         cluster: &cluster,
         down: None,
@@ -177,6 +183,11 @@ fn run_demo(
         if let Some(hot_spot) = &mut hot_spot {
             if let Some(stage) = hot_spot.observe(&cluster, began)? {
                 progress.set_stage(stage, &checker, began);
+            }
+            if let Some(hold) =
+                hold.take_if(|_| !hot_spot.has_stayed() || began.elapsed() > longest)
+            {
+                hold.release()?;
             }
         } else if let Some(action) = schedule.due() {
             schedule.inject(workspace, action, &mut checker, &mut progress, began)?;
@@ -264,6 +275,10 @@ fn wait_subscribed(checker: &mut Checker, inbox: &Receiver<Event>) -> Outcomes<(
     Ok(())
 }
 
+fn hold_path(workspace: &Workspace) -> PathBuf {
+    workspace.temporary.directory.join("hold")
+}
+
 fn start_producers(
     workspace: &mut Workspace,
     cluster: &Cluster,
@@ -271,10 +286,12 @@ fn start_producers(
     events: &Sender<Event>,
 ) -> Outcomes<()> {
     let (rate, seconds) = (RATE.to_string(), DURATION.as_secs().to_string());
+    let hold = hold_path(workspace).display().to_string();
     for (number, address) in (0..PRODUCERS).zip(addresses.iter().cycle()) {
         let number = number.to_string();
         let words = ["demo-producer", "--address", address, "--number", &number];
-        let words = [&words[..], &["--rate", &rate, "--seconds", &seconds]].concat();
+        let words =
+            [&words[..], &["--rate", &rate, "--seconds", &seconds, "--hold", &hold]].concat();
         workspace.spawn(cluster, &words, &format!("producer {number}"), events)?;
     }
     Ok(())

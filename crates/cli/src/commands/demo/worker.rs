@@ -68,6 +68,9 @@ pub(crate) struct ProducerArgs {
     rate: u32,
     #[arg(long)]
     seconds: u32,
+    /// It continues after that time, second by second, while this file exists.
+    #[arg(long)]
+    hold: std::path::PathBuf,
 }
 
 /// Arguments of the consumer process.
@@ -117,7 +120,7 @@ async fn publish(args: &ProducerArgs, target: &Target) -> Outcomes<()> {
     let mut ticks = tokio::time::interval(Duration::from_secs(1) / args.rate);
     let mut in_flight: VecDeque<InFlight> = VecDeque::new();
     let mut next = 0;
-    let last = args.rate * args.seconds;
+    let mut last = args.rate * args.seconds;
     while next < last || !in_flight.is_empty() {
         tokio::select! {
             biased;
@@ -139,6 +142,9 @@ async fn publish(args: &ProducerArgs, target: &Target) -> Outcomes<()> {
                 let pending = producer.enqueue(Message::new(&args.address, body)).await?;
                 in_flight.push_back(InFlight { sequence: next, handed_ns, pending });
                 next += 1;
+                if next == last && args.hold.exists() {
+                    last += args.rate;
+                }
             }
         }
     }
