@@ -193,3 +193,14 @@ fn the_groups_and_settings_of_dead_letters_follow_a_moved_address() {
         assert_eq!(json(&dev, &format!("dlq ls {address}"))["messages"], 1, "{address} keeps it");
     }
 }
+
+#[test]
+fn removals_that_begin_together_leave_three_nodes() {
+    let dev = Dev::up_with(5, &[]);
+    dev.wait_whole();
+    let remove = |node| dev.command(&["node", "remove", node]).spawn().unwrap();
+    let removed = ["1", "2", "3"].map(remove).map(|mut it| it.wait().unwrap().success());
+    let left = 5 - removed.into_iter().filter(|is_removed| *is_removed).count();
+    assert!(left >= 3, "{removed:?}");
+    dev.wait_status("healthy", |code, report| code == 0 && items(report, "nodes").len() == left);
+}

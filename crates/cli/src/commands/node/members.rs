@@ -188,6 +188,9 @@ async fn drain(client: &SwarmMq, node: u16, force: bool, timeout: Duration) -> O
     }
     send_request(client, node, AdminRequest::NodeDrain { node: NodeId(node), draining: true })
         .await?;
+    if !force {
+        undo_if_too_many(client, &plan).await?;
+    }
     let deadline = Instant::now() + timeout;
     let mut printed = usize::MAX;
     let mut missing_since = None;
@@ -231,6 +234,23 @@ async fn drain(client: &SwarmMq, node: u16, force: bool, timeout: Duration) -> O
         }
         tokio::time::sleep(POLL_PAUSE).await;
     }
+}
+
+/// Drains that begin together each pass the check before. The last to commit sees them all now.
+async fn undo_if_too_many(client: &SwarmMq, before: &Plan) -> Outcomes<()> {
+    // After this read the node knows every earlier change.
+    settings::values(client).await?;
+    let copies_after = Plan::request(client, before.node).await?.copies_after;
+    let Err(refusal) = (Plan { copies_after, ..*before }).refuse_fewer_copies() else {
+        return Ok(());
+    };
+    let request = AdminRequest::NodeDrain { node: NodeId(before.node), draining: false };
+    send_request(client, before.node, request).await?;
+    let message = format!(
+        "other drains began at the same time, and shards would have {copies_after} replicas instead of {}; the drain of node {} was taken back",
+        before.copies_now, before.node
+    );
+    Err(Failure { message, hint: "drain or remove one node at a time".to_owned(), ..refusal })
 }
 
 async fn preview_removal(client: &SwarmMq, node: u16, force: bool, as_json: bool) -> Outcomes<u8> {
