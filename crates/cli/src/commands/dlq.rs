@@ -7,8 +7,8 @@ use serde::Serialize;
 use serde_json::json;
 use swarmmq_admin::{request::AdminRequest, response::AdminResponse};
 use swarmmq_client::{
-    DeadLetter, DeadLetterFilter, DeadLetterInfo, DeadLetters, Error, Moving, Seen, SwarmMq,
-    WallTime,
+    ConnectionState, DeadLetter, DeadLetterFilter, DeadLetterInfo, DeadLetters, Error, Moving,
+    Seen, SwarmMq, WallTime,
 };
 use swarmmq_protocol::limits::REASON_BYTES_MAX;
 use tokio::time::Instant;
@@ -140,7 +140,8 @@ pub(crate) async fn run(
                 consent.confirm(format!("remove {selected} of {}", selection.address)).await?;
             }
             let verbs = Verbs { would: "would remove", done: "removed" };
-            carry_out(moving, &selection.address, &verbs, None, *dry_run, as_json).await?;
+            carry_out((&client, moving), &selection.address, &verbs, None, *dry_run, as_json)
+                .await?;
             client.close().await;
         }
     }
@@ -165,7 +166,7 @@ pub(crate) async fn redrive(args: &RedriveArgs, target: &Target, as_json: bool) 
     }
     note_unread(&client, &args.selection, moving.selected()).await?;
     let verbs = Verbs { would: "would put back", done: "put back" };
-    carry_out(moving, of, &verbs, args.rate, args.dry_run, as_json).await?;
+    carry_out((&client, moving), of, &verbs, args.rate, args.dry_run, as_json).await?;
     client.close().await;
     Ok(())
 }
@@ -416,10 +417,20 @@ fn dead_letters(count: u64) -> String {
     crate::support::output::counted(count, "dead letter")
 }
 
+/// A client that is locked out waits for a new keyring, so its request only times out.
+fn name_lockout(client: &SwarmMq, failure: Failure) -> Failure {
+    match client.connection_state() {
+        ConnectionState::Rejected { error, .. } if failure.exit != 130 => {
+            Failure { unknown: failure.unknown, ..error.into() }
+        }
+        _ => failure,
+    }
+}
+
 /// Moves the selected dead letters step by step, unless `dry_run` is set, and reports how many.
 /// Fails afterwards if some that match the filter have stayed.
 async fn carry_out(
-    mut moving: Moving,
+    (client, mut moving): (&SwarmMq, Moving),
     of: &str,
     verbs: &Verbs,
     rate: Option<u32>,
@@ -455,6 +466,7 @@ async fn carry_out(
                 moving.uncertain()
             ));
         }
+        let result = result.map_err(|failure| name_lockout(client, failure));
         result.map_err(|failure| Failure {
             unknown: failure.unknown || moved > 0,
             message: format!(
