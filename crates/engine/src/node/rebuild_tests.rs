@@ -32,6 +32,18 @@ fn held(cluster: &Cluster, node: NodeId) -> usize {
 }
 
 #[test]
+fn status_claims_no_rebuild_of_shards_without_a_majority() {
+    let mut cluster = patient(5);
+    let gone: Vec<NodeId> =
+        voters(&cluster)[0].iter().copied().filter(|it| it.0 != 1).take(2).collect();
+    gone.iter().for_each(|node| cluster.kill(*node));
+    cluster.pass(PATIENCE + Duration::from_secs(10));
+    let problems = cluster.node(NodeId(1)).status().problems;
+    assert!(problems[0].what.contains("cannot be reached"), "{problems:?}");
+    assert!(problems.iter().all(|it| !it.what.contains("rebuilding")), "{problems:?}");
+}
+
+#[test]
 fn a_frozen_node_is_lost_although_its_links_stay_open() {
     let mut cluster = patient(5);
     let frozen = (2..=5).map(NodeId).max_by_key(|node| held(&cluster, *node)).unwrap();

@@ -125,8 +125,8 @@ pub(crate) fn problems(
     all.extend(nodes.iter().filter(is_only_slow).map(|node| slow(node.id)));
     let dead = nodes.iter().filter(|node| is_away(this, node)).map(|node| node.id);
     let members = &this.context.shards.cluster_shard().state().catalog.members;
-    let (lost, absent): (Vec<NodeId>, Vec<NodeId>) =
-        dead.partition(|node| members.lost.contains(node));
+    let is_rebuilt = |node: &NodeId| members.lost.contains(node) && !is_needed(&troubles, *node);
+    let (lost, absent): (Vec<NodeId>, Vec<NodeId>) = dead.partition(is_rebuilt);
     // If replicas are missing only because a node is gone, the problem belongs to that node.
     let is_explained = |trouble: &ShardTrouble| {
         let is_gone = |node: &NodeId| lost.contains(node) || absent.contains(node);
@@ -173,6 +173,11 @@ pub(crate) fn problems(
     });
     all.extend(in_words(others));
     in_order(all)
+}
+
+/// Whether a shard without a leader misses `node`. Such a shard rebuilds nothing.
+fn is_needed(troubles: &[ShardTrouble], node: NodeId) -> bool {
+    troubles.iter().any(|it| it.kind == ShardTroubleKind::NoLeader && it.missing.contains(&node))
 }
 
 /// The state of a node that is being drained does not say whether it runs.

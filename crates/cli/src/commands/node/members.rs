@@ -395,10 +395,21 @@ impl Plan {
         ))
     }
 
-    /// `force` gives up the replicas of the node, but no shard that serves.
+    /// `force` gives up the replicas of the node, but not the majority of a shard.
     fn check_removal(&self, force: bool) -> Outcomes<()> {
         if !force {
             return self.check_drain();
+        }
+        if self.stopped > 0 && self.copies_now > 1 {
+            return Err(Failure::new(
+                1,
+                "too_few_nodes",
+                format!(
+                    "{} of the shards of node {} have no majority, and may need its disk; nothing was changed",
+                    self.stopped, self.node
+                ),
+                "start the dead nodes; for disks that are lost for good see docs/operate/lost-majority.md",
+            ));
         }
         let Self { node, dependent: dependent @ 1.., .. } = self else { return Ok(()) };
         Err(Failure::new(
@@ -518,6 +529,14 @@ mod tests {
         assert!(Plan::of(&one_dead, 1, None).unwrap().refuse_without_targets().is_err());
         let fewer = |wanted| Plan::of(&report(5), 1, Some(wanted)).unwrap().refuse_fewer_copies();
         assert!(fewer(3).is_ok() && fewer(5).is_err());
+        let mut two_dead = report(5);
+        (1..3).for_each(|at| two_dead.nodes[at].state = NodeState::Dead);
+        let may_force =
+            |report, node| Plan::of(report, node, None).unwrap().check_removal(true).is_ok();
+        assert_eq!([2, 4].map(|node| may_force(&two_dead, node)), [false, true]);
+        let mut holder_dead = report(5);
+        holder_dead.nodes[1].state = NodeState::Dead;
+        assert_eq!([1, 2].map(|node| may_force(&holder_dead, node)), [false, true]);
         // A drained node can go without effect.
         let mut drained = report(4);
         drained.nodes[3].state = NodeState::Draining;
