@@ -216,3 +216,18 @@ fn a_pin_holds_while_its_shard_waits_to_shrink() {
     cluster.pass(Duration::from_secs(10));
     assert_eq!(Some(cluster.leader(shard)), node);
 }
+
+#[test]
+fn a_pin_holds_while_its_shard_waits_to_grow() {
+    let mut cluster = healthy(5);
+    cluster.kill(NodeId(5));
+    cluster.pass(Duration::from_secs(5));
+    assert_eq!(cluster.change("cluster.replicas", "5"), None);
+    cluster.pass(Duration::from_secs(15));
+    let (client, node) = (cluster.connect(NodeId(1)), Some(NodeId(4)));
+    for shard in (0..SHARDS).map(ShardId) {
+        assert_eq!(administrate(&mut cluster, client, AdminRequest::Pin { shard, node }), None);
+    }
+    cluster.pass(Duration::from_secs(15));
+    assert!((0..SHARDS).all(|shard| Some(cluster.leader(ShardId(shard))) == node));
+}

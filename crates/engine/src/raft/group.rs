@@ -611,10 +611,11 @@ impl RaftGroup {
             return Step::Change(change);
         }
         if placement.voters.contains(&self.replica) {
-            // Surplus voters can stay for as long as a node is down. Leadership may move meanwhile.
+            // A change can wait for as long as a node is down. Leadership may move meanwhile.
             let voters = &self.membership().voters;
-            let stays = placement.voters.iter().all(|replica| voters.contains(replica))
-                && voters.iter().any(|replica| !is_up(node_of(*replica)));
+            let is_down = |replica: &u64| !is_up(node_of(*replica));
+            let stays = placement.voters.iter().all(|it| voters.contains(it) || is_down(it))
+                && voters.iter().chain(&placement.voters).any(is_down);
             return if stays { Step::Done } else { Step::Wait };
         }
         // Only this replica itself is left to remove. Another one has to become leader first.

@@ -395,12 +395,12 @@ fn not_joined(this: &NodeView<'_>) -> Option<Problem> {
 /// * `has_spare`: enough nodes are left to hold all replicas.
 fn rebuilding(cx: &Context, node: NodeId, has_spare: bool) -> Problem {
     let (left, all) = left_to_rebuild(cx, node);
-    if left > 0 && !has_spare {
+    if !has_spare {
         return Problem {
             severity: Severity::Degraded,
             node: Some(node),
             what: "is lost, and there is no other node for its replicas".to_owned(),
-            meaning: format!("{left} shards lack a replica; losing another node may stop them"),
+            meaning: format!("{all} shards lack a replica; losing another node may stop them"),
             action: format!("start node {} or repair its network, or add a node", node.0),
         };
     }
@@ -408,7 +408,6 @@ fn rebuilding(cx: &Context, node: NodeId, has_spare: bool) -> Problem {
         severity: Severity::Degraded,
         node: Some(node),
         what: match left {
-            0 if !has_spare => "is lost; shards have fewer replicas than wanted".to_owned(),
             0 => format!("is lost; its {all} replicas were rebuilt on other nodes"),
             left => format!("is lost: rebuilding {left} of {all} replicas on other nodes"),
         },
