@@ -136,7 +136,7 @@ pub(super) fn problems(cx: &Context) -> Vec<Problem> {
     if wanted > REPLICAS && (usize::from(REPLICAS)..wanted.into()).contains(&count) {
         all.push(warning(
             format!("shards have {REPLICAS} replicas instead of {wanted}"),
-            "too few nodes are left for more: one may be lost, not two",
+            "too few nodes are left for more; once they have shrunk and are in sync, one may be lost, not two",
             format!("add nodes until {wanted} have the role store, or accept it: `swarmmq settings set cluster.replicas={REPLICAS}`"),
         ));
     }
