@@ -145,3 +145,22 @@ fn a_group_that_is_behind_has_metrics_however_many_groups_there_are() {
     });
     assert_eq!(listed, [200, 201]);
 }
+
+/// Promise P8: a problem whose only advice is to wait ends by itself.
+#[test]
+fn advice_to_wait_is_given_only_where_waiting_helps() {
+    for (frozen, removed) in [(2, 5), (3, 5), (4, 5), (2, 3), (4, 3), (5, 2)] {
+        let mut cluster = healthy(5);
+        let client = cluster.connect(NodeId(1));
+        let much_later = cluster.now.monotonic + Duration::from_secs(3600);
+        cluster.hosts.get_mut(&NodeId(frozen)).unwrap().next_iteration = much_later;
+        cluster.kill(NodeId(removed));
+        cluster.pass(KNOWN_WITHIN);
+        let removal = AdminRequest::NodeRemove { node: NodeId(removed) };
+        assert_eq!(administrate(&mut cluster, client, removal), None);
+        cluster.pass(Duration::from_secs(15));
+        let problems = cluster.node(NodeId(1)).status().problems;
+        let waits = problems.iter().find(|it| it.action.starts_with("wait"));
+        assert_eq!(waits, None, "node {frozen} is frozen, node {removed} is removed");
+    }
+}

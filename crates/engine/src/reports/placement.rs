@@ -9,7 +9,10 @@ use swarmmq_admin::{
 };
 use swarmmq_protocol::id::{NodeId, ShardId, Zone};
 
-use super::{node_view::NodeView, status::heard_leader};
+use super::{
+    node_view::NodeView,
+    status::{heard_leader, is_heard},
+};
 use crate::{
     catalog::members::{Member, Members, REPLICAS, node_of},
     context::Context,
@@ -35,14 +38,15 @@ pub(crate) fn report(this: &NodeView<'_>, states: &NodeStates, plans: bool) -> P
         let id = cx.shards[index].id();
         let intended = nodes_of(&members.placement(id).voters);
         let assignment = members.assignment(id).filter(|it| intended.first() == Some(&it.leader));
+        let leader = heard_leader(this, index).map(|(_, node)| node);
         ShardPlacement {
             id,
-            leader: heard_leader(this, index).map(|(_, node)| node),
+            leader,
             replicas: nodes_of(cx.voters(index)),
             goal: assignment.map(|assignment| assignment.goal),
             pinned_to: members.assignments.pin(id),
             intended,
-            load: cx.loads.of(id),
+            load: leader.map_or_else(Load::default, |_| cx.loads.of(id)),
         }
     };
     let shards: Vec<ShardPlacement> = cx.shards.data().map(shard).collect();
@@ -72,7 +76,10 @@ pub(crate) fn report(this: &NodeView<'_>, states: &NodeStates, plans: bool) -> P
     let held_back = match off {
         Some(why) => why.to_owned(),
         None if !unfit.is_empty() => {
-            format!("copies and even counts wait until {} may lead", name_nodes(&unfit))
+            format!(
+                "copies and even counts wait until {} may lead: a node must have been reachable and fast for 10 s, and must not be draining",
+                name_nodes(&unfit)
+            )
         }
         None if cluster.is_copying => "further copies wait for the replicas that move".to_owned(),
         None => String::new(),
@@ -103,7 +110,8 @@ fn with_proposals(cx: &Context, mut report: PlacementReport) -> PlacementReport 
 }
 
 /// Where zones and settings ask for more than the nodes allow.
-pub(super) fn problems(cx: &Context) -> Vec<Problem> {
+pub(super) fn problems(this: &NodeView<'_>) -> Vec<Problem> {
+    let cx = this.context;
     let catalog = &cx.shards.cluster_shard().state().catalog;
     let members = &catalog.members;
     let stores = || members.nodes.iter().filter(|(_, it)| it.is_store() && !it.draining);
@@ -115,7 +123,7 @@ pub(super) fn problems(cx: &Context) -> Vec<Problem> {
         meaning: meaning.to_owned(),
         action,
     };
-    let mut all = Vec::from_iter(critical_zones(cx, members, &zones));
+    let mut all = Vec::from_iter(critical_zones(this, members, &zones));
     let unlabelled: Vec<NodeId> =
         stores().filter(|(_, it)| it.zone.is_none()).map(|(id, _)| *id).collect();
     if !zones.is_empty() && !unlabelled.is_empty() {
@@ -135,8 +143,8 @@ pub(super) fn problems(cx: &Context) -> Vec<Problem> {
     let (wanted, count) = (members.replicas, stores().count());
     if wanted > REPLICAS && (usize::from(REPLICAS)..wanted.into()).contains(&count) {
         all.push(warning(
-            format!("shards have {REPLICAS} replicas instead of {wanted}"),
-            "too few nodes are left for more; once they have shrunk and are in sync, one may be lost, not two",
+            format!("{wanted} replicas are wanted, but only {count} nodes may hold them"),
+            "shards shrink to 3 replicas, which `swarmmq placement ls` shows; draining nodes do not count",
             format!("add nodes until {wanted} have the role store, or accept it: `swarmmq settings set cluster.replicas={REPLICAS}`"),
         ));
     }
@@ -144,23 +152,41 @@ pub(super) fn problems(cx: &Context) -> Vec<Problem> {
 }
 
 /// The shards that the loss of one zone would stop, in a cluster with several zones.
-fn critical_zones(cx: &Context, members: &Members, zones: &BTreeSet<&Zone>) -> Option<Problem> {
-    if zones.len() < 2 {
-        return None;
-    }
+///
+/// The problem exists while a zone has a majority of the replicas of a shard. It then also names
+/// the shards that depend on a zone because replicas elsewhere do not run.
+fn critical_zones(
+    this: &NodeView<'_>,
+    members: &Members,
+    zones: &BTreeSet<&Zone>,
+) -> Option<Problem> {
+    let cx = this.context;
     let mut stopped: BTreeMap<&Zone, Vec<String>> = BTreeMap::new();
-    let mut is_intended = false;
-    for index in cx.shards.indices() {
+    let (mut is_uneven, mut is_intended) = (false, false);
+    for index in cx.shards.indices().filter(|_| zones.len() >= 2) {
         let (id, voters) = (cx.shards[index].id(), nodes_of(cx.voters(index)));
-        let Some(zone) = members.critical_zone(&voters) else { continue };
+        let running = voters.iter().filter(|node| is_heard(this, **node));
+        let running: Vec<&Member> = running.filter_map(|node| members.nodes.get(node)).collect();
         let name = if id == ShardId::CLUSTER { "cluster".to_owned() } else { id.0.to_string() };
-        stopped.entry(zone).or_default().push(name);
-        let intended = nodes_of(&members.placement(id).voters);
-        is_intended |= members.critical_zone(&intended).is_some()
-            || intended.iter().any(|node| members.lost.contains(node));
+        for zone in zones.iter().filter(|_| running.len() * 2 > voters.len()) {
+            let others = running.iter().filter(|member| member.zone.as_ref() != Some(zone));
+            if others.count() * 2 <= voters.len() {
+                stopped.entry(zone).or_default().push(name.clone());
+            }
+        }
+        if members.critical_zone(&voters).is_some() {
+            let intended = nodes_of(&members.placement(id).voters);
+            is_uneven = true;
+            is_intended |= members.critical_zone(&intended).is_some()
+                || intended.iter().any(|node| members.lost.contains(node));
+        }
     }
+    let are_all_heard = members.nodes.keys().all(|node| is_heard(this, *node));
     let action = match () {
-        () if stopped.is_empty() => return None,
+        () if stopped.is_empty() || !is_uneven => return None,
+        () if !is_intended && !are_all_heard => {
+            "start the nodes that cannot be reached; `swarmmq placement ls` shows where replicas then move"
+        }
         () if !is_intended => {
             "wait while replicas move to other zones; `swarmmq placement ls` shows them, and whether placement is paused"
         }

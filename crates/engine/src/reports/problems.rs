@@ -162,7 +162,7 @@ pub(crate) fn problems(
         ),
     };
     all.extend(absent_nodes(&absent, shards, &explained, rebuild_after, action));
-    all.extend(super::placement::problems(this.context));
+    all.extend(super::placement::problems(this));
     all.extend(one_copy(members).filter(|_| !bugs.has(Bug::HealthyWithOneCopy)));
     let leaving = nodes.iter().filter(|node| node.state == NodeState::Draining);
     all.extend(leaving.map(|node| draining(node.id, members.nodes.get(&node.id))));

@@ -129,8 +129,11 @@ fn shard_status(this: &NodeView<'_>, index: ShardIndex) -> (ShardStatus, Option<
         (voters, in_sync)
     };
     let in_sync: Vec<u16> = in_sync.into_iter().filter(|node| voters.contains(node)).collect();
-    let placement =
-        &this.context.shards.cluster_shard().state().catalog.members.placement(shard.id()).voters;
+    let members = &this.context.shards.cluster_shard().state().catalog.members;
+    let placement = &members.placement(shard.id()).voters;
+    // The replica of a removed node never catches up: another node has to take its place.
+    let is_member = |node: &u16| members.nodes.contains_key(&NodeId(*node));
+    let remaining: Vec<u16> = voters.iter().copied().filter(is_member).collect();
     let without = |has: &[u16], wanted: &[u16]| -> Vec<NodeId> {
         wanted.iter().filter(|node| !has.contains(node)).map(|node| NodeId(*node)).collect()
     };
@@ -141,10 +144,10 @@ fn shard_status(this: &NodeView<'_>, index: ShardIndex) -> (ShardStatus, Option<
             voters.iter().map(|node| NodeId(*node)).filter(|node| !is_heard(this, *node)).collect();
         let missing = if dead.len() * 2 >= voters.len() { dead } else { Vec::new() };
         trouble(ShardTroubleKind::NoLeader, missing)
-    } else if in_sync.len() < voters.len() {
-        trouble(ShardTroubleKind::Behind, without(&in_sync, &voters))
-    } else if voters.len() < placement.len() {
-        trouble(ShardTroubleKind::TooFew, without(&voters, &names(placement)))
+    } else if remaining.iter().any(|node| !in_sync.contains(node)) {
+        trouble(ShardTroubleKind::Behind, without(&in_sync, &remaining))
+    } else if remaining.len() < placement.len().max(voters.len()) {
+        trouble(ShardTroubleKind::TooFew, without(&remaining, &names(placement)))
     } else {
         None
     };
