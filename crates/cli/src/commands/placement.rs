@@ -12,7 +12,7 @@ use swarmmq_protocol::id::{NodeId, ShardId};
 
 use crate::support::{
     discover::{CONNECT_TIME_MAX, Target},
-    output::{Outcomes, print, print_line, table},
+    output::{Outcomes, counted, print, print_line, table},
     placement::report,
 };
 
@@ -66,7 +66,7 @@ async fn pin(client: &SwarmMq, shard: u32, node: Option<u16>, as_json: bool) -> 
         Some(node) => print_line(format!(
             "shard {shard} is pinned to node {node}; `swarmmq placement ls` shows when it leads"
         )),
-        None => print_line(format!("shard {shard} is not pinned")),
+        None => print_line(format!("shard {shard} is left to the planner")),
     }
     Ok(())
 }
@@ -90,6 +90,14 @@ fn plan(report: &PlacementReport, as_json: bool) {
             "proposed: {address} shares shard {} with a busier address; to part them: swarmmq address move {address} --to {}",
             from.0, to.0
         ));
+    }
+    let is_copying = |shard: &&ShardPlacement| {
+        shard.replicas.len() != shard.intended.len()
+            || shard.intended.iter().any(|node| !shard.replicas.contains(node))
+    };
+    if let count @ 1.. = report.shards.iter().filter(is_copying).count() as u64 {
+        let shards = counted(count, "shard");
+        print_line(format!("replicas of {shards} are still to move: see `swarmmq placement ls`"));
     }
     if !held_back.is_empty() {
         print_line(held_back);

@@ -315,7 +315,7 @@ fn a_wiped_disk_rejoins_as_a_new_one_and_a_removed_node_does_not() {
     ok(&received);
     // After the next removal three nodes are left. From then on a removal must be forced.
     ok(&dev.run(&["node", "remove", "5", "--timeout", "40s"]));
-    fails(&dev.run(&["node", "drain", "3"]), 1, &["replicas instead of 3"]);
+    fails(&dev.run(&["node", "drain", "3"]), 1, &["1 replica instead of 3"]);
 }
 
 #[test]

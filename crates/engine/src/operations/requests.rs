@@ -217,7 +217,7 @@ fn check_setting(cx: &Context, setting: &Setting) -> Result<(), (Code, String)> 
                 return check_placement_format(cx);
             }
             let why = format!(
-                "{wanted} replicas need {wanted} nodes with the role store, and the cluster has {stores}\nnext: add nodes first"
+                "{wanted} replicas need {wanted} nodes with the role store that are not draining, and the cluster has {stores}\nnext: add nodes first"
             );
             Err((Code::Limit, why))
         }
@@ -363,7 +363,8 @@ pub(super) fn change_of(request: &AdminRequest) -> Option<(&'static str, String)
             ("backup", "*".to_owned())
         }
         AdminRequest::ProducerTakeOver { name } => ("producer take-over", name.to_string()),
-        AdminRequest::NodeDrain { node, .. } => ("node drain", node.0.to_string()),
+        AdminRequest::NodeDrain { node, draining: true } => ("node drain", node.0.to_string()),
+        AdminRequest::NodeDrain { node, .. } => ("node drain --undo", node.0.to_string()),
         AdminRequest::NodeRemove { node } => ("node remove", node.0.to_string()),
         AdminRequest::Pin { shard, node: None } => ("placement unpin", shard.0.to_string()),
         AdminRequest::Pin { shard, node: Some(node) } => {

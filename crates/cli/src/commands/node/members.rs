@@ -22,8 +22,8 @@ use crate::support::{
     discover::{CONNECT_TIME_MAX, LOCAL, Target},
     join_token::join_token,
     local_cluster::{self, parse_roles},
-    output::{Failure, Outcomes, note, print, print_line},
-    parse,
+    output::{Failure, Outcomes, counted, note, print, print_line},
+    parse, placement,
     reasons::unexpected,
     settings,
 };
@@ -191,56 +191,59 @@ async fn drain(client: &SwarmMq, node: u16, force: bool, timeout: Duration) -> O
     if !force {
         undo_if_too_many(client, &plan).await?;
     }
+    wait_until_empty(client, node, timeout).await
+}
+
+async fn wait_until_empty(client: &SwarmMq, node: u16, timeout: Duration) -> Outcomes<()> {
     let deadline = Instant::now() + timeout;
     let mut printed = usize::MAX;
-    let mut missing_since = None;
     loop {
-        let (left, down) = match Plan::of(&status(client).await?, node, None) {
-            Ok(plan) => (plan.shards, plan.down),
-            // The node was a member before. The responding node may be catching up and not know its
-            // members for a moment.
-            Err(failure) => {
-                let since = *missing_since.get_or_insert_with(Instant::now);
-                if since.elapsed() > CONFIRM_TIME_MAX {
-                    return Err(failure);
-                }
-                tokio::time::sleep(POLL_PAUSE).await;
-                continue;
-            }
+        let plan = match Plan::of(&status(client).await?, node, None) {
+            Ok(plan) if plan.is_draining => plan,
+            // The responding node may be catching up.
+            _ => Plan::current(client, node).await?,
         };
-        missing_since = None;
-        if left == 0 {
+        if !plan.is_draining {
+            let what = format!("the drain of node {node} was undone meanwhile; the node stays");
+            return Err(Failure::new(1, "drain_undone", what, "`swarmmq events` shows by whom"));
+        }
+        if plan.shards == 0 {
             return Ok(());
         }
-        let waits = "; those that belong on a dead node wait until it is back, lost or removed";
-        let waits = if down > 0 { waits } else { "" };
-        if left != printed {
-            note(format!(
-                "node {node} still holds replicas of {}{waits}",
-                crate::support::output::counted(left as u64, "shard")
-            ));
-            printed = left;
-        }
-        if Instant::now() > deadline {
-            return Err(Failure::new(
-                8,
-                "timeout",
-                format!(
-                    "node {node} still holds replicas of {left} shards after {} s; it continues to drain{waits}",
-                    timeout.as_secs()
-                ),
-                "run the command again to keep waiting; `swarmmq status` lists the replicas",
-            ));
+        let is_late = Instant::now() > deadline;
+        if plan.shards != printed || is_late {
+            let shards = counted(plan.shards as u64, "shard");
+            let left = format!("node {node} still holds replicas of {shards}");
+            let waits = why_waiting(client, &plan).await;
+            if is_late {
+                return Err(Failure::new(
+                    8,
+                    "timeout",
+                    format!("{left} after {} s; it continues to drain{waits}", timeout.as_secs()),
+                    "run the command again to keep waiting; `swarmmq status` lists the replicas",
+                ));
+            }
+            note(format!("{left}{waits}"));
+            printed = plan.shards;
         }
         tokio::time::sleep(POLL_PAUSE).await;
     }
 }
 
+/// What keeps replicas from moving, as the end of a sentence. Empty if nothing is known to.
+async fn why_waiting(client: &SwarmMq, plan: &Plan) -> String {
+    match placement::report(client).await {
+        Ok(report) if report.held_back.contains("paused") => format!("; {}", report.held_back),
+        _ if plan.down > 0 => {
+            "; those that belong on a dead node wait until it is back, lost or removed".to_owned()
+        }
+        _ => String::new(),
+    }
+}
+
 /// Drains that begin together each pass the check before. The last to commit sees them all now.
 async fn undo_if_too_many(client: &SwarmMq, before: &Plan) -> Outcomes<()> {
-    // After this read the node knows every earlier change.
-    settings::values(client).await?;
-    let copies_after = Plan::request(client, before.node).await?.copies_after;
+    let copies_after = Plan::current(client, before.node).await?.copies_after;
     let Err(refusal) = (Plan { copies_after, ..*before }).refuse_fewer_copies() else {
         return Ok(());
     };
@@ -281,7 +284,7 @@ async fn remove(
 ) -> Outcomes<u8> {
     let plan = Plan::request(client, node).await?;
     plan.check_removal(force)?;
-    let replicas = crate::support::output::counted(plan.shards as u64, "replica");
+    let replicas = counted(plan.shards as u64, "replica");
     let verb = if force { "give up" } else { "first move" };
     consent.confirm(format!("remove node {node} permanently, and {verb} its {replicas}")).await?;
     if !force {
@@ -320,6 +323,7 @@ async fn confirm_removal(client: &SwarmMq, node: u16, failure: Failure) -> Outco
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Plan {
     node: u16,
+    is_draining: bool,
     /// Shards with a replica on the node.
     shards: usize,
     copies_now: usize,
@@ -335,6 +339,13 @@ struct Plan {
 }
 
 impl Plan {
+    /// Like [`Plan::request`], at a node that knows every earlier change.
+    async fn current(client: &SwarmMq, node: u16) -> Outcomes<Self> {
+        // This read waits until the node has caught up with the cluster shard.
+        settings::values(client).await?;
+        Self::request(client, node).await
+    }
+
     async fn request(client: &SwarmMq, node: u16) -> Outcomes<Self> {
         let report = status(client).await?;
         // Nodes of release 0.1 refuse the request. Their shards always have what is wanted.
@@ -345,9 +356,8 @@ impl Plan {
 
     /// * `wanted`: the setting `cluster.replicas`, which shards may not have reached yet.
     fn of(report: &StatusReport, node: u16, wanted: Option<usize>) -> Outcomes<Self> {
-        if !report.nodes.iter().any(|known| known.id.0 == node) {
-            return Err(no_such_node(node));
-        }
+        let this = report.nodes.iter().find(|known| known.id.0 == node);
+        let is_draining = this.ok_or_else(|| no_such_node(node))?.state == NodeState::Draining;
         let stores = report
             .nodes
             .iter()
@@ -371,6 +381,7 @@ impl Plan {
             [stores.count(), after].map(|it| copies(report, it, wanted));
         Ok(Self {
             node,
+            is_draining,
             shards,
             copies_now,
             copies_after,
@@ -447,7 +458,8 @@ impl Plan {
             1,
             "too_few_nodes",
             format!(
-                "without node {node}, shards would have {copies_after} replicas instead of {copies_now}; nothing was changed"
+                "without node {node}, shards would have {} instead of {copies_now}; nothing was changed",
+                counted(*copies_after as u64, "replica")
             ),
             format!(
                 "add a node with the role store first, or accept fewer replicas: `swarmmq node drain {node} --force`"
@@ -521,7 +533,7 @@ mod tests {
         assert_eq!((plan.shards, plan.copies_now, plan.copies_after), (4, 3, 3));
         assert_eq!(plan.refuse_fewer_copies(), Ok(()));
         let failure = Plan::of(&report(3), 1, None).unwrap().refuse_fewer_copies().unwrap_err();
-        assert!(failure.message.contains("1 replicas instead of 3"), "{failure:?}");
+        assert!(failure.message.contains("1 replica instead of 3"), "{failure:?}");
         assert_eq!(Plan::of(&report(3), 4, None).unwrap_err().code, "no_such_node");
         let mut one_dead = report(4);
         one_dead.nodes[3].state = NodeState::Dead;

@@ -16,7 +16,7 @@ use swarmmq_protocol::id::NodeId;
 
 use super::{
     directory::{Cluster, Node},
-    process::{START_TIME_MAX, Starting},
+    process::{START_TIME_MAX, Starting, is_frozen},
 };
 use crate::support::{
     discover::load_keyring,
@@ -46,6 +46,7 @@ pub(crate) fn wait_settled(
     cluster: &Cluster,
     started: &mut BTreeMap<u16, Starting>,
 ) -> Outcomes<()> {
+    let cluster = &without_frozen(cluster);
     let running = cluster.nodes.iter().filter(|node| node.pid.is_some()).count();
     let servers: Vec<String> = cluster
         .nodes
@@ -73,8 +74,16 @@ pub(crate) fn wait_settled(
     })
 }
 
+/// The cluster in which nodes that a signal has frozen count as stopped.
+fn without_frozen(cluster: &Cluster) -> Cluster {
+    let mut cluster = cluster.clone();
+    cluster.nodes.iter_mut().for_each(|node| node.pid = node.pid.filter(|pid| !is_frozen(*pid)));
+    cluster
+}
+
 /// Waits until the other nodes list `id` as a member. It cannot join without a majority of them.
 pub(crate) fn wait_member(cluster: &Cluster, id: u16) -> Outcomes<()> {
+    let cluster = &without_frozen(cluster);
     let others = cluster
         .nodes
         .iter()
@@ -213,7 +222,10 @@ fn missing(cluster: &Cluster, report: &StatusReport) -> Option<String> {
         if let Some(node) = up.iter().find(|node| !shard.in_sync.contains(node)) {
             return Some(format!("node {node} has not caught up with shard {}", shard.id.0));
         }
-        if all_run && up.len() != copies {
+        if all_run && up.len() > copies {
+            return Some(format!("a replica of shard {} is moving", shard.id.0));
+        }
+        if all_run && up.len() < copies {
             return Some(format!("shard {} has {} of {copies} replicas", shard.id.0, up.len()));
         }
     }

@@ -40,6 +40,11 @@ pub(crate) fn is_node(pid: i32, config: &Path) -> bool {
     words.contains(&b"node".as_slice()) && words.contains(&config.as_os_str().as_encoded_bytes())
 }
 
+/// Whether a signal has stopped the process. Source: proc_pid_status(5).
+pub(crate) fn is_frozen(pid: i32) -> bool {
+    fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|text| text.contains("State:\tT"))
+}
+
 /// Waits until all threads of a process have ended and its files are closed. Returns false after
 /// `limit`.
 pub(crate) fn wait_gone(pid: i32, limit: Duration) -> bool {
