@@ -129,7 +129,9 @@ pub(crate) fn problems(
     let (lost, absent): (Vec<NodeId>, Vec<NodeId>) = dead.partition(is_rebuilt);
     // If replicas are missing only because a node is gone, the problem belongs to that node.
     let is_explained = |trouble: &ShardTrouble| {
-        let is_gone = |node: &NodeId| lost.contains(node) || absent.contains(node);
+        let is_removed = |node: &NodeId| !members.nodes.contains_key(node);
+        let is_gone =
+            |node: &NodeId| lost.contains(node) || absent.contains(node) || is_removed(node);
         let is_known = trouble.kind != ShardTroubleKind::NoLeader
             || trouble.missing.iter().any(|node| absent.contains(node));
         !trouble.missing.is_empty() && trouble.missing.iter().all(is_gone) && is_known

@@ -287,7 +287,10 @@ async fn remove(
     let replicas = counted(plan.shards as u64, "replica");
     let verb = if force { "give up" } else { "first move" };
     consent.confirm(format!("remove node {node} permanently, and {verb} its {replicas}")).await?;
-    if !force {
+    if force {
+        // The question can have waited for long.
+        Plan::request(client, node).await?.check_removal(true)?;
+    } else {
         drain(client, node, false, timeout).await?;
     }
     match send_request(client, node, AdminRequest::NodeRemove { node: NodeId(node) }).await {
@@ -299,7 +302,10 @@ async fn remove(
         Err(failure) => return Err(failure),
     }
     Ok(print_result(as_json, &json!({"node": node, "removed": true}), || {
-        format!("removed node {node}; its process stops, and its data directory can be deleted")
+        let when = if force { " once `swarmmq status` lists no replica of it" } else { "" };
+        format!(
+            "removed node {node}; its process stops, and its data directory can be deleted{when}"
+        )
     }))
 }
 
@@ -347,7 +353,13 @@ impl Plan {
     }
 
     async fn request(client: &SwarmMq, node: u16) -> Outcomes<Self> {
-        let report = status(client).await?;
+        let mut report = status(client).await?;
+        // It takes a second until a frozen node is suspected, so each has to respond now.
+        if let Some(AdminResponse::Routes(all)) = client.admin(AdminRequest::Routes).await? {
+            let is_silent = |id| all.iter().any(|it| it.from == id && it.routes.is_none());
+            let serving = report.nodes.iter_mut().filter(|it| it.state != NodeState::Draining);
+            serving.filter(|it| is_silent(it.id)).for_each(|it| it.state = NodeState::Dead);
+        }
         // Nodes of release 0.1 refuse the request. Their shards always have what is wanted.
         let settings = settings::report(client).await.map(|it| it.settings).unwrap_or_default();
         let wanted = settings.iter().find(|it| it.name == "cluster.replicas");
