@@ -188,7 +188,9 @@ impl State {
         // Nor if the downtime in doubt is taken back: all that is stamped after its begin here,
         // which is earlier than in a busier shard, then goes back by it.
         let (downtime, since) = (self.doubt.downtime, self.down_since);
-        let is_in_downtime = |at: WallTime| since < at && at < since.plus(downtime);
+        // In a shard that has been quiet for longer than the downtime, more lies before its end.
+        let until = since.plus(downtime).max(self.deletion_time());
+        let is_in_downtime = |at: WallTime| since < at && at < until;
         for (at, key, owner) in keys.keys.iter().copied() {
             let at = at.plus(ahead);
             let at = if is_in_downtime(at) { at.plus(downtime) } else { at };
