@@ -330,6 +330,7 @@ impl Sender {
             key_hash: None,
             trace: None,
             dedup: None,
+            options: Default::default(),
         };
         let mut sealed = Vec::new();
         header.encode(bytes as u32 + 16, &mut sealed);

@@ -10,7 +10,11 @@ use swarmmq_protocol::{
     order::Order,
 };
 
-use crate::group::Lifetime;
+use crate::{
+    group::{Controls, Lifetime},
+    history::value::Value,
+    values,
+};
 
 /// Settings of an address. In a change, absent ones stay as they are.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -25,9 +29,62 @@ pub struct Settings {
     pub backlog_bytes_max: Option<u64>,
     /// Time for which a deduplication key is remembered.
     pub dedup_window: Option<Duration>,
+    /// Delay of messages that name none.
+    pub delay: Option<Duration>,
+    /// Time after which a message expires, from when it became ready. Zero: never.
+    pub max_age: Option<Duration>,
+    /// Whether expired messages become dead letters. Otherwise they are deleted.
+    pub dead_letters_expired: Option<bool>,
+    /// Pause after the first failed attempt. It doubles with every further one.
+    pub backoff_first: Option<Duration>,
+    /// Longest pause after a failed attempt.
+    pub backoff_max: Option<Duration>,
 }
 
+/// [`Settings::attempts_max`] of an address whose messages never run out of attempts.
+pub const UNLIMITED_ATTEMPTS: u32 = u32::MAX;
+
 impl Settings {
+    /// The settings that data format 2 has added, as numbers with their kinds.
+    pub fn added(&self) -> Vec<(u8, u64)> {
+        let millis = |time: Option<Duration>| time.map(|it| it.as_millis().min(1 << 62) as u64);
+        let values = [
+            millis(self.delay),
+            millis(self.max_age),
+            self.dead_letters_expired.map(u64::from),
+            millis(self.backoff_first),
+            millis(self.backoff_max),
+        ];
+        (1..).zip(values).filter_map(|(kind, value)| Some((kind, value?))).collect()
+    }
+
+    /// Reverses [`Settings::added`] for one setting. Returns whether it knows the kind.
+    pub fn add(&mut self, (kind, value): (u8, u64)) -> bool {
+        let time = Some(Duration::from_millis(value));
+        match kind {
+            1 => self.delay = time,
+            2 => self.max_age = time,
+            3 => self.dead_letters_expired = Some(value != 0),
+            4 => self.backoff_first = time,
+            5 => self.backoff_max = time,
+            _ => return false,
+        }
+        true
+    }
+
+    /// Reads what [`Settings::put`] has written, and then the [added](Settings::added) settings.
+    pub(crate) fn read_all(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let mut settings = Self::read(reader)?;
+        let added: Vec<(u8, u64)> = Value::decode(reader)?;
+        if let Some((kind, _)) = added.iter().find(|one| !settings.add(**one)) {
+            return Err(DecodeError::Unsupported("setting of an address", *kind));
+        }
+        // Each request has one encoding.
+        let is_canonical = !added.is_empty() && settings.added() == added;
+        if is_canonical { Ok(settings) } else { Err(DecodeError::Invalid("settings")) }
+    }
+
+    /// Appends the settings of release 0.1.
     pub(crate) fn put(&self, out: &mut BytesMut) {
         let present = [
             self.min_age.is_some(),
@@ -73,6 +130,7 @@ impl Settings {
             dedup_window: (mask & 16 != 0)
                 .then(|| reader.u64().map(Duration::from_millis))
                 .transpose()?,
+            ..Self::default()
         })
     }
 }
@@ -107,6 +165,8 @@ pub struct GroupInfo {
     pub consumers: u64,
     /// When the group expires by itself.
     pub lifetime: Lifetime,
+    /// Its pause and its limits.
+    pub controls: Controls,
 }
 
 /// Shards, groups and settings of one address.
@@ -122,7 +182,21 @@ pub struct AddressInfo {
     pub shards: Vec<ShardInfo>,
     /// Groups that consume from the address.
     pub groups: Vec<GroupInfo>,
+    /// Messages that are not due yet. They count for the shards, but for no group.
+    pub delayed: u64,
 }
+
+/// What data format 2 has added to the responses about addresses and groups. It travels in an
+/// extension, so that clients of release 0.1 can read them.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct Additions {
+    pub(crate) settings: Vec<(u8, u64)>,
+    pub(crate) delayed: u64,
+    /// For each group, in their order.
+    pub(crate) controls: Vec<Controls>,
+}
+
+values! { Additions { settings, delayed, controls } }
 
 pub(crate) fn read_order(reader: &mut Reader) -> Result<Order, DecodeError> {
     Order::from_u8(reader.u8()?).ok_or(DecodeError::Invalid("order"))
@@ -163,7 +237,7 @@ pub(crate) fn read_address(reader: &mut Reader) -> Result<AddressInfo, DecodeErr
             bytes: reader.u64()?,
         })
     })?;
-    Ok(AddressInfo { address, order, settings, shards, groups: read_groups(reader)? })
+    Ok(AddressInfo { address, order, settings, shards, groups: read_groups(reader)?, delayed: 0 })
 }
 
 pub(crate) fn put_groups(out: &mut BytesMut, groups: &[GroupInfo]) {
@@ -193,6 +267,7 @@ pub(crate) fn read_groups(reader: &mut Reader) -> Result<Vec<GroupInfo>, DecodeE
             dead_lettered: reader.u64()?,
             consumers: reader.u64()?,
             lifetime: Lifetime::read(reader)?,
+            controls: Controls::default(),
         })
     })
 }

@@ -12,7 +12,8 @@ use bytes::{BufMut, BytesMut};
 
 use swarmmq_protocol::codec::{DecodeError, Reader};
 
-/// The format after that of release 0.1. It has zones, and leaders that the catalog assigns.
+/// The format after that of release 0.1. It has zones, leaders that the catalog assigns, and
+/// delays, expiry, priorities and fair turns for messages.
 pub const V2: u8 = 2;
 
 /// The formats that a build reads.

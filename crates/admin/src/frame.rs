@@ -41,4 +41,8 @@ impl Body for AdminReply {
     fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
         AdminResponse::read(reader).map(Self)
     }
+
+    fn put_extensions(&self, out: &mut BytesMut) {
+        self.0.put_extensions(out);
+    }
 }

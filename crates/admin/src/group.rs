@@ -8,8 +8,10 @@ use swarmmq_protocol::{
     frame::{PutStart, StartAt},
     id::{Address, GroupName, NodeId},
     principal::Source,
-    time::WallTime,
+    time::{WallTime, rfc3339},
 };
+
+use crate::{history::value::Value, values};
 
 /// When a group expires by itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -47,6 +49,65 @@ impl Lifetime {
     }
 }
 
+/// What holds back the deliveries of a group. The default holds back nothing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Controls {
+    /// No delivery begins before this time. [`Controls::UNTIL_RESUMED`]: not by itself.
+    pub paused_until: WallTime,
+    /// Most messages of one key that consumers hold at a time, with order `none`. 0: no limit.
+    pub key_limit: u32,
+    /// Most deliveries per second, in all shards together. 0: no limit.
+    pub rate_limit: u32,
+}
+
+values! { Controls { paused_until, key_limit, rate_limit } }
+
+impl Controls {
+    /// End of a pause that only an operator ends.
+    pub const UNTIL_RESUMED: WallTime = WallTime(u64::MAX);
+
+    /// Whether the group pauses at `now`.
+    pub fn is_paused(&self, now: WallTime) -> bool {
+        now < self.paused_until
+    }
+
+    /// What holds the group back at `now`, one phrase for each.
+    pub fn in_words(&self, now: WallTime) -> Vec<String> {
+        let pause = self.is_paused(now).then(|| match self.paused_until {
+            Self::UNTIL_RESUMED => "paused".to_owned(),
+            until => format!("paused until {}", rfc3339(until)),
+        });
+        let limit = |max: u32, what| (max > 0).then(|| format!("at most {max} {what}"));
+        let limits = [limit(self.key_limit, "in work per key"), limit(self.rate_limit, "a second")];
+        [pause].into_iter().chain(limits).flatten().collect()
+    }
+
+    /// The controls after `change`, which is made at `now`.
+    #[must_use]
+    pub fn changed(self, change: ControlChange, now: WallTime) -> Self {
+        let until = |ms| if ms == 0 { WallTime(0) } else { now.plus(Duration::from_millis(ms)) };
+        Self {
+            paused_until: change.pause_ms.map_or(self.paused_until, until),
+            key_limit: change.key_limit.unwrap_or(self.key_limit),
+            rate_limit: change.rate_limit.unwrap_or(self.rate_limit),
+        }
+    }
+}
+
+/// A change of the [`Controls`] of a group. Absent ones stay as they are.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ControlChange {
+    /// Length of a pause from now, in milliseconds. 0: the group resumes. `u64::MAX`: it pauses
+    /// until then.
+    pub pause_ms: Option<u64>,
+    /// See [`Controls::key_limit`].
+    pub key_limit: Option<u32>,
+    /// See [`Controls::rate_limit`].
+    pub rate_limit: Option<u32>,
+}
+
+values! { ControlChange { pause_ms, key_limit, rate_limit } }
+
 /// Request about one group, or about the group that fills a backlog.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GroupRequest {
@@ -74,11 +135,20 @@ pub enum GroupRequest {
         /// Address to check.
         address: Address,
     },
+    /// Pauses, resumes or limits a group. It is answered when all shards follow the change.
+    Control {
+        /// Address of the group.
+        address: Address,
+        /// Name of the group.
+        group: GroupName,
+        /// What changes.
+        change: ControlChange,
+    },
 }
 
 impl GroupRequest {
     /// Numbers of the administration verbs that this module decodes.
-    pub const VERBS: std::ops::RangeInclusive<u8> = 42..=44;
+    pub const VERBS: [u8; 4] = [42, 43, 44, 75];
 
     pub(crate) fn put(&self, out: &mut BytesMut) {
         match self {
@@ -98,6 +168,12 @@ impl GroupRequest {
                 out.put_u8(44);
                 put_name(out, address.as_str());
             }
+            Self::Control { address, group, change } => {
+                out.put_u8(75);
+                put_name(out, address.as_str());
+                put_name(out, group.as_str());
+                change.encode(out);
+            }
         }
     }
 
@@ -112,6 +188,7 @@ impl GroupRequest {
             },
             43 => Self::Consumers { address, group: reader.group()? },
             44 => Self::Backlog { address },
+            75 => Self::Control { address, group: reader.group()?, change: Value::decode(reader)? },
             _ => return Err(DecodeError::Invalid("admin verb")),
         })
     }

@@ -5,7 +5,7 @@ use bytes::{BufMut, BytesMut};
 use swarmmq_protocol::{
     codec::{DecodeError, Reader, put_name},
     frame::{PutStart, StartAt},
-    id::{Address, GroupName, NodeId, ProducerName, ShardId, Term},
+    id::{Address, GroupName, MessageId, NodeId, ProducerName, ShardId, Term},
     order::Order,
     time::WallTime,
 };
@@ -17,6 +17,7 @@ use crate::{
     export::ExportRequest,
     group::GroupRequest,
     history::{Query, value::Value},
+    message::MessageRef,
     overrides::OverrideChange,
     recovery::{put_nodes, put_recover, read_lost},
     trial::TrialPlan,
@@ -204,6 +205,11 @@ pub enum AdminRequest {
         /// A data shard.
         to: ShardId,
     },
+    /// Searches the shard of an id for its message. Cost: up to O(messages of the shard).
+    MessageFind(MessageId),
+    /// Deletes a message and its dead letters, unless a consumer holds it or all groups have
+    /// settled it. The response counts the groups that had settled it or had attempts at it.
+    MessageCancel(MessageRef),
     /// Messages were restored from a backup. Only leaves an event in the history.
     Restored {
         /// Address that got them.
@@ -223,6 +229,12 @@ fn begin(out: &mut BytesMut, number: u8, names: &[&str]) {
     names.iter().for_each(|name| put_name(out, name));
 }
 
+/// Added settings follow the others. Their requests have verbs that release 0.1 refuses.
+fn put_settings(out: &mut BytesMut, settings: &Settings) {
+    settings.put(out);
+    Some(settings.added()).filter(|added| !added.is_empty()).iter().for_each(|it| it.encode(out));
+}
+
 fn put_value(out: &mut BytesMut, verb: u8, value: &impl Value) {
     out.put_u8(verb);
     value.encode(out);
@@ -233,16 +245,18 @@ impl AdminRequest {
     pub(crate) fn put(&self, out: &mut BytesMut) {
         match self {
             Self::AddressCreate { address, order, settings } => {
-                begin(out, 1, &[address.as_str()]);
+                begin(out, if settings.added().is_empty() { 1 } else { 73 }, &[address.as_str()]);
                 out.put_u8(order.to_u8());
-                settings.put(out);
+                put_settings(out, settings);
             }
             Self::AddressList => out.put_u8(2),
             Self::AddressInfo { address } => begin(out, 3, &[address.as_str()]),
             Self::AddressSet { address, settings } => {
-                begin(out, 4, &[address.as_str()]);
-                settings.put(out);
+                begin(out, if settings.added().is_empty() { 4 } else { 74 }, &[address.as_str()]);
+                put_settings(out, settings);
             }
+            Self::MessageFind(id) => put_value(out, 76, id),
+            Self::MessageCancel(message) => put_value(out, 77, message),
             Self::AddressRemove { address, dry_run } => {
                 begin(out, 5, &[address.as_str()]);
                 out.put_u8((*dry_run).into());
@@ -334,6 +348,17 @@ impl AdminRequest {
                 order: read_order(reader)?,
                 settings: Settings::read(reader)?,
             },
+            73 => Self::AddressCreate {
+                address: reader.address()?,
+                order: read_order(reader)?,
+                settings: Settings::read_all(reader)?,
+            },
+            74 => Self::AddressSet {
+                address: reader.address()?,
+                settings: Settings::read_all(reader)?,
+            },
+            76 => Self::MessageFind(Value::decode(reader)?),
+            77 => Self::MessageCancel(Value::decode(reader)?),
             2 => Self::AddressList,
             3 => Self::AddressInfo { address: reader.address()? },
             4 => Self::AddressSet { address: reader.address()?, settings: Settings::read(reader)? },

@@ -1,8 +1,9 @@
 //! Responses to the requests of operators, with their byte layout.
 
-use bytes::{BufMut, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use swarmmq_protocol::{
     codec::{DecodeError, Reader, put_name},
+    extension,
     id::{Address, ProducerEpoch, ProducerId},
     limits::ADDRESSES_MAX,
     mac::BackupKey,
@@ -12,13 +13,14 @@ use swarmmq_protocol::{
 use crate::{
     access::{PrincipalInfo, put_principals, read_principals},
     address::{
-        AddressInfo, GroupInfo, put_address, put_addresses, put_groups, read_address, read_groups,
-        read_order,
+        Additions, AddressInfo, GroupInfo, put_address, put_addresses, put_groups, read_address,
+        read_groups, read_order,
     },
     dead_letter::DeadLetterPage,
     export::{ExportPart, ExportRequest},
-    group::{Backlog, GroupConsumers},
+    group::{Backlog, Controls, GroupConsumers},
     history::{Page, value::Value},
+    message::MessageSearch,
     overrides::OverrideList,
     overview::Overview,
     placement::PlacementReport,
@@ -87,9 +89,52 @@ pub enum AdminResponse {
     Placement(Box<PlacementReport>),
     /// Response to [`AdminRequest::SettingsReport`].
     SettingsReport(Box<SettingsReport>),
+    /// Response to [`AdminRequest::MessageFind`].
+    Message(Box<MessageSearch>),
 }
 
+/// Kind of the extension with the [`Additions`] to an address or its groups.
+const ADDITIONS_EXTENSION: u8 = 1;
+
 impl AdminResponse {
+    /// Adds what the extensions of its frame say.
+    ///
+    /// # Errors
+    ///
+    /// An extension that this version knows is malformed.
+    pub fn read_extensions(&mut self, extensions: &[u8]) -> Result<(), DecodeError> {
+        let [Some(bytes)] = extension::read(extensions, [ADDITIONS_EXTENSION])? else {
+            return Ok(());
+        };
+        // Later releases may append more.
+        let added = Additions::decode(&mut Reader::new(Bytes::copy_from_slice(bytes)))?;
+        let groups = match self {
+            Self::Groups(groups) => groups,
+            Self::Address(info) => {
+                added.settings.into_iter().for_each(|one| _ = info.settings.add(one));
+                info.delayed = added.delayed;
+                &mut info.groups
+            }
+            _ => return Ok(()),
+        };
+        groups.iter_mut().zip(added.controls).for_each(|(group, it)| group.controls = it);
+        Ok(())
+    }
+
+    pub(crate) fn put_extensions(&self, out: &mut BytesMut) {
+        let (groups, settings, delayed) = match self {
+            Self::Groups(groups) => (groups, Vec::new(), 0),
+            Self::Address(info) => (&info.groups, info.settings.added(), info.delayed),
+            _ => return,
+        };
+        let mut controls: Vec<Controls> = groups.iter().map(|group| group.controls).collect();
+        while controls.pop_if(|last| *last == Controls::default()).is_some() {}
+        let added = Additions { settings, delayed, controls };
+        if added != Additions::default() {
+            extension::put(out, ADDITIONS_EXTENSION, &added.to_bytes());
+        }
+    }
+
     /// First byte on the wire.
     fn number(&self) -> u8 {
         match self {
@@ -116,6 +161,7 @@ impl AdminResponse {
             Self::Identity(_) => 59,
             Self::Placement(_) => 66,
             Self::SettingsReport(_) => 69,
+            Self::Message(_) => 76,
         }
     }
 
@@ -160,6 +206,7 @@ impl AdminResponse {
             Self::Overview(overview) => overview.encode(out),
             Self::Placement(report) => report.encode(out),
             Self::SettingsReport(report) => report.encode(out),
+            Self::Message(search) => search.encode(out),
             Self::Identity(identity) => identity.put(out),
             Self::Consumers(consumers) => consumers.put(out),
             Self::Backlog(backlog) => {
@@ -223,6 +270,7 @@ impl AdminResponse {
             59 => Self::Identity(NodeIdentity::read(reader)?),
             66 => Self::Placement(Box::new(Value::decode(reader)?)),
             69 => Self::SettingsReport(Box::new(Value::decode(reader)?)),
+            76 => Self::Message(Box::new(Value::decode(reader)?)),
             43 => Self::Consumers(GroupConsumers::read(reader)?),
             44 => {
                 let waits = reader.flag("waits")?;

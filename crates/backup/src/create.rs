@@ -92,7 +92,7 @@ pub async fn create(
         confirmed_ms: confirmed.unwrap_or_default().0,
         previous: previous.map(|previous| previous.digest),
         digest: String::new(),
-        messages: queues().map(|queue| queue.messages.len() as u64).sum(),
+        messages: queues().map(|queue| queue.count()).sum(),
         bytes: queues().map(|queue| queue.bytes).sum(),
         added_bytes: copies.iter().map(|copy| copy.added_bytes).sum(),
         shards: copies.into_iter().map(|copy| copy.files).collect(),

@@ -252,9 +252,7 @@ impl RestorePoint<'_> {
     /// Number and sealed bytes of all messages.
     pub fn size(&self) -> (u64, u64) {
         let queues = self.images.iter().flat_map(|image| image.state().queues.values());
-        queues.fold((0, 0), |(count, bytes), queue| {
-            (count + queue.messages.len() as u64, bytes + queue.bytes)
-        })
+        queues.fold((0, 0), |(count, bytes), queue| (count + queue.count(), bytes + queue.bytes))
     }
 
     /// Number of messages of each address, dead-letter queues included.
@@ -262,7 +260,7 @@ impl RestorePoint<'_> {
         let defined = self.images.iter().flat_map(|image| image.state().catalog.addresses.keys());
         let mut addresses: BTreeMap<&Address, u64> = defined.map(|address| (address, 0)).collect();
         for (address, queue) in self.images.iter().flat_map(|image| &image.state().queues) {
-            *addresses.entry(address).or_default() += queue.messages.len() as u64;
+            *addresses.entry(address).or_default() += queue.count();
         }
         addresses
     }
@@ -277,6 +275,7 @@ impl RestorePoint<'_> {
             lease: Some(queue.settings.lease),
             backlog_bytes_max: Some(queue.settings.backlog_bytes_max),
             dedup_window: Some(queue.settings.dedup_window),
+            ..Default::default()
         };
         Some((queue.order, settings, queues().flat_map(|queue| queue.groups.keys()).collect()))
     }
@@ -299,7 +298,8 @@ impl RestorePoint<'_> {
         let image = self.manifest.shards.iter().zip(&self.images).find(|(it, _)| it.id() == shard);
         let queue = image.and_then(|(_, image)| image.state().queues.get(&payload.address));
         let (groups, offset) = (queue.into_iter().flat_map(|queue| &queue.groups), payload.offset);
-        groups.map(move |(name, group)| (name, !group.wants(offset)))
+        let is_due = payload.due_at.is_none();
+        groups.map(move |(name, group)| (name, is_due && !group.wants(offset)))
     }
 
     /// Reads and checks every message, as a restore would.

@@ -47,10 +47,10 @@ enum Command {
     #[command(subcommand)]
     Dev(dev::DevCommand),
     /// Send messages
-    #[command(alias = "publish")]
+    #[command(aliases = ["publish", "pub"])]
     Send(send::SendArgs),
     /// Receive messages
-    #[command(alias = "consume")]
+    #[command(aliases = ["consume", "sub"])]
     Recv(recv::RecvArgs),
     /// Manage addresses
     #[command(subcommand)]
@@ -58,6 +58,9 @@ enum Command {
     /// Manage consumer groups and show their lag
     #[command(subcommand)]
     Group(group::GroupCommand),
+    /// Show, cancel or redrive one message
+    #[command(subcommand)]
+    Message(commands::message::MessageCommand),
     /// List, redrive and purge dead letters
     #[command(name = "dlq", subcommand)]
     DeadLetters(dlq::DeadLetterCommand),
@@ -179,6 +182,7 @@ fn run(cli: &Cli) -> Outcomes<u8> {
         Command::Address(AddressCommand::Redrive(args)) => {
             wait(dlq::redrive(args, target, json)).map(|()| 0)
         }
+        Command::Message(command) => wait(commands::message::run(command, target, json)),
         Command::Group(command) => wait(group::run(command, target, json)),
         Command::DeadLetters(command) => wait(dlq::run(command, target, json)),
         Command::Status(args) => wait(status::run(args, target, json)),

@@ -22,7 +22,8 @@ use crate::{Error, SwarmMq, options::setters, parse_address, parse_group};
 pub struct AddressOptions {
     /// Time that messages stay at least, even if they are settled. Default 0.
     pub min_age: Option<Duration>,
-    /// Failed attempts after which a message becomes a dead letter. Default 10.
+    /// Failed attempts after which a message becomes a dead letter. Default 10. `u32::MAX`:
+    /// unlimited.
     pub attempts_max: Option<u32>,
     /// Lease duration of a delivery. Default 30 s.
     pub lease: Option<Duration>,
@@ -31,6 +32,16 @@ pub struct AddressOptions {
     /// Time for which a [deduplication key](crate::Message::dedup_key) is remembered. Default 24
     /// hours.
     pub dedup_window: Option<Duration>,
+    /// Delay of messages that name [none](crate::Message::delay). Default 0.
+    pub delay: Option<Duration>,
+    /// Time after which a message expires, from when it became ready. Default 0: never.
+    pub max_age: Option<Duration>,
+    /// Whether expired messages become dead letters. Default false: they are deleted.
+    pub dead_letters_expired: Option<bool>,
+    /// Pause after the first failed attempt. It doubles with every further one. Default 1 s.
+    pub backoff_first: Option<Duration>,
+    /// Longest pause after a failed attempt. Default 60 s.
+    pub backoff_max: Option<Duration>,
 }
 
 impl AddressOptions {
@@ -40,16 +51,65 @@ impl AddressOptions {
         lease: into Option<Duration>,
         backlog_bytes_max: into Option<u64>,
         dedup_window: into Option<Duration>,
+        delay: into Option<Duration>,
+        max_age: into Option<Duration>,
+        dead_letters_expired: into Option<bool>,
+        backoff_first: into Option<Duration>,
+        backoff_max: into Option<Duration>,
     }
 
     fn into_wire(self) -> Settings {
-        let Self { min_age, attempts_max, lease, backlog_bytes_max, dedup_window } = self;
-        Settings { min_age, attempts_max, lease, backlog_bytes_max, dedup_window }
+        let Self {
+            min_age,
+            attempts_max,
+            lease,
+            backlog_bytes_max,
+            dedup_window,
+            delay,
+            max_age,
+            dead_letters_expired,
+            backoff_first,
+            backoff_max,
+        } = self;
+        Settings {
+            min_age,
+            attempts_max,
+            lease,
+            backlog_bytes_max,
+            dedup_window,
+            delay,
+            max_age,
+            dead_letters_expired,
+            backoff_first,
+            backoff_max,
+        }
     }
 
     fn from_wire(settings: Settings) -> Self {
-        let Settings { min_age, attempts_max, lease, backlog_bytes_max, dedup_window } = settings;
-        Self { min_age, attempts_max, lease, backlog_bytes_max, dedup_window }
+        let Settings {
+            min_age,
+            attempts_max,
+            lease,
+            backlog_bytes_max,
+            dedup_window,
+            delay,
+            max_age,
+            dead_letters_expired,
+            backoff_first,
+            backoff_max,
+        } = settings;
+        Self {
+            min_age,
+            attempts_max,
+            lease,
+            backlog_bytes_max,
+            dedup_window,
+            delay,
+            max_age,
+            dead_letters_expired,
+            backoff_first,
+            backoff_max,
+        }
     }
 }
 
@@ -63,7 +123,9 @@ pub struct AddressInfo {
     pub options: AddressOptions,
     /// Messages that it stores, in all shards.
     pub messages: u64,
-    /// Encrypted bytes of these messages.
+    /// Those of them that are not due yet.
+    pub delayed: u64,
+    /// Encrypted bytes of all.
     pub bytes: u64,
     /// Groups that consume from it.
     pub groups: Vec<GroupInfo>,
@@ -95,6 +157,8 @@ pub struct GroupInfo {
     pub consumers: u64,
     /// When the group is removed automatically.
     pub lifetime: Lifetime,
+    /// Its pause and its limits.
+    pub controls: swarmmq_admin::group::Controls,
 }
 
 impl GroupInfo {
@@ -107,6 +171,7 @@ impl GroupInfo {
             dead_lettered: group.dead_lettered,
             consumers: group.consumers,
             lifetime: group.lifetime,
+            controls: group.controls,
         }
     }
 }
@@ -243,6 +308,7 @@ impl SwarmMq {
             order: info.order,
             options: AddressOptions::from_wire(info.settings),
             messages: info.shards.iter().map(|shard| shard.messages).sum(),
+            delayed: info.delayed,
             bytes: info.shards.iter().map(|shard| shard.bytes).sum(),
             groups: info.groups.into_iter().map(GroupInfo::from_wire).collect(),
         })

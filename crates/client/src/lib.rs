@@ -56,6 +56,7 @@
 mod administration;
 mod connection;
 mod consumer;
+mod control;
 mod dead_letters;
 mod driver;
 mod error;
@@ -82,11 +83,13 @@ pub use swarmmq_admin::{
     self as admin, access,
     dead_letter::{DeadLetterFilter, DeadLetterInfo},
     group::{self, Lifetime},
+    message::{GroupProgress, MessageState, StoredMessage},
     request::AdminRequest,
     response::AdminResponse,
     status::ClusterState,
 };
 pub use swarmmq_protocol::{
+    delivery::{DeliveryOptions, Due, Priority},
     error::{Code, Outcome},
     frame::{LeaseReceipt, ReceiptError, StartAt},
     id::{
@@ -107,6 +110,7 @@ use tokio::sync::{mpsc, oneshot};
 pub use self::{
     administration::{AddressInfo, AddressOptions, ClusterStatus, Deletion, GroupInfo, Problem},
     consumer::{Consumer, Peeking, PendingAck, Received, Seen, SubscribeOptions, Unopened},
+    control::Cancellation,
     dead_letters::{DeadLetter, DeadLetters, Moving},
     error::{Error, SendError, SettleError},
     events::{ConnectionEvents, ConnectionState},

@@ -11,10 +11,12 @@ use std::{
 
 use bytes::Bytes;
 use swarmmq_protocol::{
+    delivery::{DeliveryOptions, Due, Priority},
     error::Code,
     id::{Address, MessageId, Offset, ShardId},
     order::Order,
     policy::Policy,
+    time::WallTime,
 };
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot},
@@ -34,8 +36,8 @@ const IN_FLIGHT_MAX: usize = 1 << 20;
 
 /// A message to publish.
 ///
-/// The client encrypts key, headers and body. Nodes see the address, the length, the time and a
-/// keyed hash of the key.
+/// The client encrypts key, headers and body. Nodes see the address, the length, the time, a keyed
+/// hash of the key, and delay, time to live and priority.
 ///
 /// ```
 /// use swarmmq_client::Message;
@@ -59,6 +61,8 @@ pub struct Message {
     pub dedup_key: Option<Bytes>,
     /// See [`Message::traced`].
     pub is_traced: bool,
+    /// See [`Message::delay`], [`Message::at`], [`Message::ttl`] and [`Message::priority`].
+    pub delivery: DeliveryOptions,
 }
 
 impl Message {
@@ -71,6 +75,7 @@ impl Message {
             body: body.into(),
             dedup_key: None,
             is_traced: false,
+            delivery: DeliveryOptions::default(),
         }
     }
 
@@ -104,6 +109,54 @@ impl Message {
     #[must_use]
     pub fn dedup_key(mut self, dedup_key: impl Into<Bytes>) -> Self {
         self.dedup_key = Some(dedup_key.into());
+        self
+    }
+
+    /// Delivers the message no earlier than `delay` after it is stored; at most 366 days. It then
+    /// joins the order of its address at the tail. Zero overrules the default delay of the address.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use swarmmq_client::Message;
+    /// # swarmmq_testing::doctest(async |client| {
+    /// # let producer = client.producer(Default::default());
+    /// let reminder = Message::new("mail", "later").delay(Duration::from_millis(500));
+    /// producer.send(reminder).await?;
+    /// producer.send(Message::new("mail", "now")).await?;
+    /// let mut consumer = client.subscribe("mail", Default::default()).await?;
+    /// for expected in ["now", "later"] {
+    ///     let received = consumer.next().await.unwrap()?;
+    ///     assert_eq!(received.body, expected);
+    ///     received.ack().await?;
+    /// }
+    /// # Ok(()) });
+    /// ```
+    #[must_use]
+    pub fn delay(mut self, delay: Duration) -> Self {
+        self.delivery.due = Some(Due::After(delay));
+        self
+    }
+
+    /// Like [`Message::delay`], until this time of the cluster's clock. A past time: at once.
+    #[must_use]
+    pub fn at(mut self, time: WallTime) -> Self {
+        self.delivery.due = Some(Due::At(time));
+        self
+    }
+
+    /// Lets the message expire `ttl` after it is stored. No delivery begins after that. It must be
+    /// longer than the delay.
+    #[must_use]
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.delivery.ttl = Some(ttl);
+        self
+    }
+
+    /// Sets the priority, for an address of order `key` or `none`. It never reorders one key of
+    /// order `key`.
+    #[must_use]
+    pub fn priority(mut self, priority: Priority) -> Self {
+        self.delivery.priority = priority;
         self
     }
 

@@ -119,6 +119,8 @@ pub enum Bug {
     ReadNewShardFirst,
     /// Move an address without its deduplication keys.
     LeaveKeysBehind,
+    /// Let all delayed messages of a queue arrive with the first that is due.
+    MakeAllDue,
 }
 
 /// All planted bugs, in the order of [`Bug`].
@@ -180,6 +182,7 @@ pub const ALL: &[Bug] = &[
     Bug::WriteNewestFormat,
     Bug::ReadNewShardFirst,
     Bug::LeaveKeysBehind,
+    Bug::MakeAllDue,
 ];
 
 /// The planted bugs of one run.

@@ -48,6 +48,8 @@ impl ShardRequest {
                 !matches!(
                     event,
                     Event::QueuePurged { .. }
+                        | Event::Cancelled(_)
+                        | Event::Catalog(CatalogEvent::GroupControlled { .. })
                         | Event::GroupRepositioned { .. }
                         | Event::Catalog(CatalogEvent::ProducerEpochIssued { .. })
                 ) && !matches!(event, Event::Catalog(CatalogEvent::Access(event)) if !event.is_repeatable())

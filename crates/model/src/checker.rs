@@ -13,7 +13,7 @@ use std::{
 use crate::{
     history::{
         Call, Delivery, DeliveryId, History, MessageId, Operation, Order, Outcome, Position,
-        Settings, Settlement, Start,
+        Settings, Settlement, Start, Timing,
     },
     queue::{Lease, Stage, State, Step},
     search::{self, Pending, Stuck},
@@ -23,7 +23,7 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     /// What could not be explained: `delivery`, `settlement`, `order`, `progress`, `dead letters`,
-    /// `count` or `group`. `history`: the checker cannot use its input.
+    /// `count`, `expiry` or `group`. `history`: the checker cannot use its input.
     pub rule: &'static str,
     /// One line for people.
     pub what: String,
@@ -76,6 +76,13 @@ fn group_of(call: &Call) -> Option<&str> {
     }
 }
 
+fn publish_step(body: MessageId, position: Option<Position>, timing: Timing, at: Duration) -> Step {
+    match timing == Timing::default() {
+        true => Step::Publish(body, position),
+        false => Step::PublishTimed(body, position, timing, at),
+    }
+}
+
 /// The step of a request that the holder of delivery `id` has made.
 fn holder_step(id: DeliveryId, operation: &Operation) -> Step {
     match operation.call {
@@ -95,6 +102,8 @@ struct Message<'a> {
     invoked: Duration,
     /// When the last of them was completed.
     completed: Duration,
+    /// No lease begins after this time, unless it was redriven.
+    expires_by: Option<Duration>,
     /// Where it was stored, if a producer was told.
     position: Option<Position>,
     /// Its redrives: index of the operation, and place in its list.
@@ -159,7 +168,7 @@ impl<'a> Address<'a> {
         let (mut deliveries, mut settled) = (BTreeMap::new(), BTreeSet::new());
         for operation in &operations {
             match &operation.call {
-                Call::Publish { message, key, dedup_key, position } => {
+                Call::Publish { message, key, dedup_key, position, timing } => {
                     let new = messages.len();
                     let index = dedup_key
                         .as_ref()
@@ -173,6 +182,12 @@ impl<'a> Address<'a> {
                     known.position = known.position.or(*position);
                     known.invoked = known.invoked.min(operation.invoked);
                     known.completed = known.completed.max(operation.completed);
+                    known.expires_by =
+                        timing.ttl.map(|(_, most)| known.completed.saturating_add(most));
+                    // It joins the order at some time after its delay, at an unknown place.
+                    if timing.delay.is_some() {
+                        known.completed = Duration::MAX;
+                    }
                     indexes.insert(*message, index);
                 }
                 Call::Deliver(delivery) => {
@@ -204,6 +219,10 @@ impl<'a> Address<'a> {
         for operation in &self.operations {
             let rule = match &operation.call {
                 Call::Deliver(delivery) if !is_known(&delivery.message) => "delivery",
+                Call::Deliver(delivery) if self.has_expired(delivery, operation.invoked) => {
+                    violations.push(violation("expiry", format!("{operation:?} is too late")));
+                    continue;
+                }
                 Call::ListDeadLetters(all) if !all.iter().all(|(_, one)| is_known(one)) => {
                     "dead letters"
                 }
@@ -212,6 +231,11 @@ impl<'a> Address<'a> {
             };
             violations.push(violation(rule, format!("{operation:?} names something unknown")));
         }
+    }
+
+    fn has_expired(&self, delivery: &Delivery, at: Duration) -> bool {
+        let message = &self.messages[self.indexes[&delivery.message]];
+        message.redrives.is_empty() && message.expires_by.is_some_and(|by| by < at)
     }
 
     fn check_group(&self, group: &str, violations: &mut Vec<Violation>) {
@@ -302,9 +326,9 @@ impl<'a> Address<'a> {
                     }
                 }
                 (_, Outcome::Failed) => {}
-                (Call::Publish { message: body, position, .. }, _) => {
+                (Call::Publish { message: body, position, timing, .. }, _) => {
                     if message.bodies.contains(body) {
-                        push(Some(Step::Publish(*body, *position)));
+                        push(Some(publish_step(*body, *position, *timing, operation.invoked)));
                     }
                 }
                 (Call::Deliver(delivery), _) => {

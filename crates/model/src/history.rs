@@ -144,6 +144,16 @@ pub struct Delivery {
     pub is_only_consumer: bool,
 }
 
+/// When a message may be delivered, from the moment at which it is stored. The driver allows for
+/// the error of clocks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Timing {
+    /// Least time until it joins the order. `None`: it does so at once.
+    pub delay: Option<Duration>,
+    /// Least and longest time until it expires and is dropped.
+    pub ttl: Option<(Duration, Duration)>,
+}
+
 /// The verbs of clients and operators.
 #[derive(Clone, Debug)]
 pub enum Call {
@@ -157,6 +167,8 @@ pub enum Call {
         dedup_key: Option<String>,
         /// Its place, or that of the message that it duplicates, if the producer was told.
         position: Option<Position>,
+        /// Its delay and its time to live. Only for a message without a deduplication key.
+        timing: Timing,
     },
     /// An application receives a message.
     Deliver(Delivery),

@@ -9,8 +9,11 @@
 use std::time::Duration;
 
 use crate::history::{
-    DeliveryId, MessageId, Order, Position, Settings, Settlement, Start, Suspects,
+    DeliveryId, MessageId, Order, Position, Settings, Settlement, Start, Suspects, Timing,
 };
+
+/// Most time by which a driver may understate a delay.
+const DELAY_ERROR: Duration = Duration::from_millis(500);
 
 /// Where a message is for a group. It is always in exactly one stage (P1).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,6 +21,8 @@ pub enum Stage {
     /// Not published.
     #[default]
     Absent,
+    /// Stored, and not due before this time. No group sees it.
+    Delayed(Duration),
     /// Stored, but the group has settled it, has skipped it, or does not exist.
     Kept,
     /// Waits for a consumer, but not before this time: until then it pauses.
@@ -58,6 +63,8 @@ pub struct State {
     pub failures: u32,
     /// Its dead letters from this group. A seek can lead to more than one.
     pub dead_letters: u32,
+    /// It can expire from this time on, unless the group holds it.
+    pub expires_from: Option<Duration>,
 }
 
 /// Something that happens at one instant, with the response that it got.
@@ -65,6 +72,8 @@ pub struct State {
 pub enum Step {
     /// The message, or another one with its deduplication key, is published.
     Publish(MessageId, Option<Position>),
+    /// The message is published with a timing, by a request of this time.
+    PublishTimed(MessageId, Option<Position>, Timing, Duration),
     /// This body is leased to an application, as this attempt.
     Lease(MessageId, u32, Lease),
     /// The holder settles it. The time is that of its request.
@@ -135,12 +144,21 @@ impl Step {
 
 impl State {
     /// The state after `step` at time `now`. `None`: the step cannot happen in this state.
+    #[expect(clippy::too_many_lines, reason = "a table with one arm for each step")]
     pub fn after(self, step: Step, now: Duration, settings: Settings) -> Option<Self> {
         let only_if = |is_possible: bool| is_possible.then_some(self);
         let is_due = matches!(self.stage, Stage::Ready(from) if from <= now);
         match step {
             Step::Publish(body, position) if self.stage == Stage::Absent => {
                 Some(Self { body: Some(body), position, ..self }.wanted(self.has_group))
+            }
+            Step::PublishTimed(body, position, Timing { delay, ttl }, at) => {
+                let state = Self { expires_from: ttl.map(|(least, _)| at + least), ..self };
+                let state = state.after(Step::Publish(body, position), now, settings)?;
+                // It gets its place when it is due (P3).
+                let delayed =
+                    |delay| Self { stage: Stage::Delayed(at + delay), position: None, ..state };
+                Some(delay.map_or(state, delayed))
             }
             // A duplicate is confirmed, and stores nothing.
             Step::Publish(..) => Some(self),
@@ -211,6 +229,7 @@ impl State {
             // Nothing is lost or stuck (P1), and no key holds up another (P3).
             Step::Idle { since, is_key_paused } => only_if(match self.stage {
                 Stage::Ready(from) => from > since || is_key_paused,
+                Stage::Delayed(from) => from + DELAY_ERROR > since,
                 Stage::Leased(_) => false,
                 Stage::Absent | Stage::Kept | Stage::Deleted => true,
             }),
@@ -219,7 +238,15 @@ impl State {
 
     /// The states that can follow at `now` without any request.
     pub fn by_itself(self, now: Duration, settings: Settings) -> Vec<Self> {
+        let is_free = matches!(self.stage, Stage::Ready(_) | Stage::Kept);
+        let has_expired = is_free && self.expires_from.is_some_and(|from| from <= now);
+        let expired = has_expired.then_some(Self { stage: Stage::Deleted, failures: 0, ..self });
+        self.by_stage(now, settings).into_iter().chain(expired).collect()
+    }
+
+    fn by_stage(self, now: Duration, settings: Settings) -> Vec<Self> {
         match self.stage {
+            Stage::Delayed(from) if from <= now => vec![self.wanted(self.has_group)],
             // The lease expires, or its consumer is lost. That is a failure if the message was
             // begun. One of several suspects is not given up for what another may have done.
             Stage::Leased(lease) if lease.holds_until <= now => {
@@ -244,7 +271,7 @@ impl State {
 
     /// Whether the address has the message.
     pub fn is_stored(self) -> bool {
-        self.is_wanted() || self.stage == Stage::Kept
+        self.is_wanted() || matches!(self.stage, Stage::Kept | Stage::Delayed(_))
     }
 
     fn is_leased_as(self, delivery: DeliveryId) -> bool {
@@ -260,7 +287,7 @@ impl State {
     /// Moving a group ends its leases and pauses. It cannot bring back what is deleted.
     fn moved_to(self, start: Start) -> Self {
         match self.stage {
-            Stage::Absent | Stage::Deleted => self,
+            Stage::Absent | Stage::Deleted | Stage::Delayed(_) => self,
             _ => Self { is_redriven: false, ..self }.wanted(start == Start::Oldest),
         }
     }
@@ -285,6 +312,7 @@ impl State {
     fn made_due(self, now: Duration) -> Self {
         let stage = match self.stage {
             Stage::Ready(from) => Stage::Ready(from.min(now)),
+            Stage::Delayed(from) => Stage::Delayed(from.min(now)),
             Stage::Leased(lease) => {
                 Stage::Leased(Lease { holds_until: lease.holds_until.min(now), ..lease })
             }

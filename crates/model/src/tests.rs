@@ -49,7 +49,7 @@ impl Story {
     fn publish_with(self, message: u64, key: &str, dedup_key: Option<&str>) -> Self {
         let position = Some(Position { shard: 0, offset: message });
         let (key, dedup_key) = (Some(key.to_owned()), dedup_key.map(str::to_owned));
-        self.then(Call::Publish { message, key, dedup_key, position })
+        self.then(Call::Publish { message, key, dedup_key, position, timing: Default::default() })
     }
 
     fn publish(self, message: u64) -> Self {

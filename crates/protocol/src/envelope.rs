@@ -14,12 +14,13 @@
 //!
 //! Options are how later versions add fields: `length u8 | { kind u8 | length u8 | value } *`, in
 //! ascending order of their kinds. Who does not know a kind below [`CRITICAL`] ignores it; with any
-//! other unknown kind the message is refused. This version knows none.
+//! other unknown kind the message is refused. This version knows the [`DeliveryOptions`].
 
 use bytes::{BufMut, Bytes};
 
 use crate::{
     codec::DecodeError,
+    delivery::DeliveryOptions,
     id::{
         DedupHash, KeyHash, KeyId, KeyRenewal, MessageId, ProducerEpoch, ProducerId, Salt,
         Sequence, ShardId,
@@ -47,7 +48,7 @@ const FLAG_OPTIONS: u8 = 8;
 /// Options from this kind on must be understood by everyone who handles the message.
 const CRITICAL: u8 = 128;
 /// Largest options field, with its length.
-const OPTIONS_BYTES_MAX: usize = 1 + u8::MAX as usize;
+pub const OPTIONS_BYTES_MAX: usize = 1 + u8::MAX as usize;
 
 const _: () =
     assert!(FIXED_BYTES + TRACE_BYTES + DEDUP_BYTES + OPTIONS_BYTES_MAX + 255 <= HEADER_BYTES_MAX);
@@ -79,17 +80,21 @@ pub struct Header<'a> {
     pub trace: Option<[u8; 25]>,
     /// Hash of the deduplication key, if the message has one.
     pub dedup: Option<DedupHash>,
+    /// Delay, time to live and priority.
+    pub options: DeliveryOptions,
 }
 
 impl Header<'_> {
     /// Bytes of the encoded header.
     pub fn encoded_bytes(&self) -> usize {
-        FIXED_BYTES + optional_bytes(self.flags()) + self.address.len()
+        let optional = optional_bytes(self.flags()) + self.options.encoded_bytes();
+        FIXED_BYTES + optional + self.address.len()
     }
 
     fn flags(&self) -> u8 {
         let parts = [(self.key_hash.is_some(), FLAG_KEY), (self.trace.is_some(), FLAG_TRACE)];
-        let parts = parts.into_iter().chain([(self.dedup.is_some(), FLAG_DEDUP)]);
+        let more = [(self.dedup.is_some(), FLAG_DEDUP), (!self.options.is_default(), FLAG_OPTIONS)];
+        let parts = parts.into_iter().chain(more);
         parts.filter(|(is_there, _)| *is_there).map(|(_, flag)| flag).sum()
     }
 
@@ -115,6 +120,7 @@ impl Header<'_> {
         if let Some(dedup) = self.dedup {
             out.put_slice(&dedup.0);
         }
+        self.options.put(out);
         out.put_slice(self.address.as_bytes());
     }
 }
@@ -234,6 +240,15 @@ impl<'a> HeaderView<'a> {
     pub fn dedup(&self) -> Option<DedupHash> {
         let at = FIXED_BYTES + optional_bytes(self.flags() & FLAG_TRACE);
         (self.flags() & FLAG_DEDUP != 0).then(|| DedupHash(self.fixed(at)))
+    }
+
+    /// Delay, time to live and priority.
+    pub fn options(&self) -> DeliveryOptions {
+        if self.flags() & FLAG_OPTIONS == 0 {
+            return DeliveryOptions::default();
+        }
+        let from = FIXED_BYTES + optional_bytes(self.flags()) + 1;
+        DeliveryOptions::read(&self.bytes[from..self.bytes.len() - usize::from(self.bytes[3])])
     }
 
     /// Unique id of the message.
@@ -396,6 +411,7 @@ mod tests {
             key_hash: Some(KeyHash([6; 16])),
             trace: trace.then_some([8; 25]),
             dedup: dedup.then_some(DedupHash([9; 16])),
+            options: Default::default(),
         };
         let mut bytes = Vec::new();
         header.encode(20, &mut bytes);

@@ -169,6 +169,11 @@ codes! {
     Moved = 87, "moved";
     /// The node does not know this shard, or not yet.
     UnknownShard = 88, "unknown_shard";
+    /// The delay, the time to live or the priority of the message do not fit each other or the
+    /// address.
+    BadDelivery = 89, "bad_delivery";
+    /// A consumer holds the message, or all groups have settled it.
+    TooLate = 90, "too_late";
     /// The other end sent a code of a later release. No node sends this one.
     Unrecognized = 65535, "unrecognized";
 }

@@ -117,6 +117,13 @@ impl MessageId {
         one_in > 0 && self.hash().is_multiple_of(one_in.into())
     }
 
+    /// Tells this message from the others of its principal in its shard. Never 0. It is stored, so
+    /// it never changes.
+    pub fn fingerprint(self) -> u64 {
+        let session = mix(mix(self.producer.0 as u64) ^ (self.producer.0 >> 64) as u64);
+        mix(mix(session ^ self.epoch.0).wrapping_add(self.sequence.0)).max(1)
+    }
+
     fn hash(self) -> u64 {
         let session = self.producer.0 as u64
             ^ self.epoch.0.rotate_left(48)
@@ -249,18 +256,32 @@ impl fmt::Display for Address {
     }
 }
 
-/// Name of a group of consumers of one address: a single segment. Cheap to clone.
+/// Checks a name of one segment.
+pub(crate) fn check_name(text: &str) -> Result<(), NameError> {
+    if text.starts_with('_') { Err(NameError::Reserved) } else { check_segment(text) }
+}
+
+/// Name of a group of consumers of one address: segments with dots between them, together at most
+/// as long as one. Cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GroupName(Arc<str>);
 
 impl GroupName {
-    /// Parses `text` and checks it against the grammar of a segment.
+    /// Parses `text` and checks it against the grammar.
     pub fn parse(text: &str) -> Result<Self, NameError> {
         if text.starts_with('_') {
             return Err(NameError::Reserved);
         }
-        check_segment(text)?;
+        text.split('.').try_for_each(check_segment)?;
+        if text.len() > SEGMENT_BYTES_MAX {
+            return Err(NameError::TooLong { length: text.len(), max: SEGMENT_BYTES_MAX });
+        }
         Ok(Self(text.into()))
+    }
+
+    /// Whether it has several segments, which needs data format 2.
+    pub fn has_dots(&self) -> bool {
+        self.0.contains('.')
     }
 
     /// The name as text.
@@ -269,7 +290,7 @@ impl GroupName {
     }
 }
 
-/// Permanent name of a producer: one segment, as for groups. A process that takes the name over
+/// Permanent name of a producer: one segment. A process that takes the name over
 /// fences the process that used it before.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProducerName(Arc<str>);
@@ -277,7 +298,7 @@ pub struct ProducerName(Arc<str>);
 impl ProducerName {
     /// Parses `text` and checks it against the grammar of a segment.
     pub fn parse(text: &str) -> Result<Self, NameError> {
-        GroupName::parse(text).map(|name| Self(name.0))
+        check_name(text).map(|()| Self(text.into()))
     }
 
     /// The name as text.

@@ -11,6 +11,7 @@
 )]
 
 pub mod codec;
+pub mod delivery;
 pub mod envelope;
 pub mod error;
 pub mod extension;

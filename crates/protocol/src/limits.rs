@@ -133,8 +133,12 @@ pub const LEASE_MIN: Duration = Duration::from_millis(100);
 pub const ATTEMPTS_MAX: u32 = 10;
 /// First pause before a redelivery. It doubles with every attempt.
 pub const BACKOFF_FIRST: Duration = Duration::from_secs(1);
-/// Longest pause before a redelivery.
+/// Longest pause before a redelivery, unless the address has another one.
 pub const BACKOFF_MAX: Duration = Duration::from_secs(60);
+/// Upper limit for the pauses before a redelivery that an address can have.
+pub const BACKOFF_LIMIT: Duration = Duration::from_secs(7 * 24 * 3600);
+/// Longest delay of a message, and longest pause of a group that ends by itself.
+pub const DELAY_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
 
 const _: () = assert!(LEASE_TOTAL_LIMIT.as_millis() < u32::MAX as u128);
 const _: () = assert!(SEALED_BYTES_MAX <= PUBLISH_BYTES_MAX);

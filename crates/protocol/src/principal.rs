@@ -2,12 +2,12 @@
 
 use std::{fmt, sync::Arc};
 
-use crate::id::{GroupName, NameError};
+use crate::id::{NameError, check_name};
 
 /// The built-in principal. It may do everything, and its token is the access token itself.
 pub const ROOT: &str = "root";
 
-/// Name of a principal: one segment, as for groups. The built-in names are excluded. Cheap to
+/// Name of a principal: one segment. The built-in names are excluded. Cheap to
 /// clone.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PrincipalName(Arc<str>);
@@ -18,7 +18,7 @@ impl PrincipalName {
         if is_root(text) {
             return Err(NameError::Reserved);
         }
-        GroupName::parse(text).map(|name| Self(name.as_str().into()))
+        check_name(text).map(|()| Self(text.into()))
     }
 
     /// The name as text.

@@ -53,6 +53,7 @@ fn sealed(sequence: u64, address: &str) -> Bytes {
         key_hash: Some(KeyHash([6; 16])),
         trace: None,
         dedup: None,
+        options: Default::default(),
     };
     let mut bytes = Vec::new();
     header.encode(20, &mut bytes);
@@ -113,6 +114,7 @@ fn examples() -> Vec<(u64, Frame)> {
             version: 9,
             shards: [ShardId(3), ShardId(17)].into_iter().collect(),
             closed: ShardSet::first(1),
+            has_options: false,
         }),
         Frame::OpenSession(OpenSession {
             shard,
@@ -249,7 +251,9 @@ fn examples() -> Vec<(u64, Frame)> {
                 dead_lettered: 0,
                 consumers: 3,
                 lifetime: Lifetime::Temporary,
+                controls: Default::default(),
             }],
+            delayed: 0,
         }))),
         Frame::Ping(Ping),
         Frame::Pong(Pong),
@@ -339,6 +343,7 @@ fn other_admin() -> Vec<Frame> {
         lease: Some(Duration::from_secs(1)),
         backlog_bytes_max: Some(9),
         dedup_window: Some(Duration::from_secs(60)),
+        ..Default::default()
     };
     let requests = vec![
         AdminRequest::AddressCreate {

@@ -222,6 +222,7 @@ fn sealed() -> Vec<u8> {
         key_hash: None,
         trace: None,
         dedup: None,
+        options: Default::default(),
     };
     let mut bytes = Vec::new();
     header.encode(16, &mut bytes);

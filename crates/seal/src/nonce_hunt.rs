@@ -45,6 +45,7 @@ fn draft<'a>(address: &'a Address, place: (u32, u64), now: u64, body: &'a [u8]) 
         trace: None,
         compress: false,
         dedup_key: None,
+        options: Default::default(),
     }
 }
 

@@ -11,6 +11,7 @@ use std::{collections::BTreeMap, fmt};
 use bytes::Bytes;
 use swarmmq_protocol::{
     codec::DecodeError,
+    delivery::DeliveryOptions,
     envelope::{self, Header},
     id::{
         Address, DedupHash, KeyHash, KeyId, KeyRenewal, ProducerEpoch, ProducerId, Salt, Sequence,
@@ -65,6 +66,8 @@ pub struct Draft<'a> {
     /// Deduplication key of the application, 1 to 256 bytes. Of several messages to one address
     /// with the same key, only the first is stored. Nodes get a keyed hash, not the key itself.
     pub dedup_key: Option<&'a [u8]>,
+    /// Delay, time to live and priority. They are not encrypted.
+    pub options: DeliveryOptions,
 }
 
 impl<'a> Draft<'a> {
@@ -197,6 +200,7 @@ impl Sealer {
             key_hash: draft.key.map(|key| self.key_hash(draft.address, key)),
             trace: draft.trace,
             dedup: draft.dedup_key.map(|key| self.dedup_hash(draft.address, key)),
+            options: draft.options,
         };
         let header_bytes = header.encoded_bytes();
         let ciphertext_bytes = plaintext_bytes + TAG_BYTES;
@@ -456,6 +460,7 @@ mod tests {
             trace: None,
             compress: false,
             dedup_key: None,
+            options: Default::default(),
         }
     }
 
@@ -803,8 +808,7 @@ mod tests {
                 published_at: WallTime(published_at),
                 trace,
                 compress,
-                dedup_key: dedup_key.as_deref(),
-            }).unwrap();
+                dedup_key: dedup_key.as_deref(), options: Default::default()}).unwrap();
             prop_assert!(is_accepted(&sealed));
             let (message, _) = envelope::split_sealed(&sealed).unwrap();
             let header = message.header();

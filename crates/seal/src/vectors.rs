@@ -205,6 +205,7 @@ fn every_step_matches_the_second_implementation() {
                 trace,
                 compress: false,
                 dedup_key: dedup_key.as_deref(),
+                options: Default::default(),
             })
             .unwrap();
         let (message, rest) = envelope::split_sealed(&sealed).unwrap();

@@ -540,7 +540,7 @@ fn first_seed(bug: Bug) -> u64 {
         Bug::AcceptOldGateways => 10,
         Bug::MigrateUndrained => 28,
         Bug::ThrottleExtensions => 1131,
-        Bug::AckWithoutLease => 777,
+        Bug::AckWithoutLease => 446,
         _ => 1,
     }
 }

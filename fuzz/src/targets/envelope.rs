@@ -67,6 +67,7 @@ pub(super) fn messages() -> Vec<Vec<u8>> {
             trace,
             compress: false,
             dedup_key: None,
+            options: Default::default(),
         };
         let sealed = sealer.seal(&draft).expect("a good draft");
         seeds.extend((0..3).map(|mode| [&[mode], &sealed[..]].concat()));

@@ -111,6 +111,10 @@ names! {
         FirstGroup = 4, "first_group", "the first group was created with a later start";
         MinimumAge = 5, "min_age", "min-age was lowered";
         DeadLetterPurge = 6, "dlq_purge", "dead letters were purged";
+        Expiry = 7, "expiry", "its time to live or the maximum age had passed";
+        DeadLetterExpiry = 8, "expiry_to_dlq", "it expired, and became a dead letter of each group that had not settled it";
+        Eviction = 9, "eviction", "it was settled, and gave way to new messages in a full address";
+        Cancellation = 10, "cancellation", "it was cancelled";
     }
 }
 

@@ -6,9 +6,10 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use swarmmq_protocol::{
     codec::{DecodeError, Reader},
+    delivery::Priority,
     id::{
-        ClusterId, ConsumerId, MessageId, NodeId, Offset, ProducerEpoch, ProducerId, Sequence,
-        ShardId, Term,
+        Address, ClusterId, ConsumerId, GroupName, MessageId, NodeId, Offset, ProducerEpoch,
+        ProducerId, Sequence, ShardId, Term,
     },
     time::{Instant, WallTime},
 };
@@ -299,6 +300,9 @@ encoded_as!(
     |bytes| String::from_utf8(bytes.to_vec()).ok(),
     |this| json_text(this)
 );
+encoded_as!(Address, String, ToString::to_string, |text| Self::parse(&text).ok());
+encoded_as!(GroupName, String, ToString::to_string, |text| Self::parse(&text).ok());
+encoded_as!(Priority, u8, |this| this.to_u8(), Self::from_u8, |this| json_text(this.text()));
 encoded_as!(NodeId, u16, |this| this.0, |number| Some(Self(number)));
 encoded_as!(ShardId, u32, |this| this.0, |number| Some(Self(number)));
 encoded_as!(Term, u64, |this| this.0, |number| Some(Self(number)));

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::json;
 use swarmmq_admin::{
-    address::{AddressInfo, Settings},
+    address::{AddressInfo, Settings, UNLIMITED_ATTEMPTS},
     request::AdminRequest,
     response::AdminResponse,
 };
@@ -111,8 +111,8 @@ pub(crate) struct SettingArgs {
     /// Keep messages at least this long, even when all groups have settled them
     #[arg(long, value_parser = parse::retention)]
     min_age: Option<Duration>,
-    /// Failed attempts before a message is dead-lettered
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    /// Failed attempts before a message is dead-lettered, or `unlimited`
+    #[arg(long, value_parser = attempts)]
     attempts: Option<u32>,
     /// Time that a consumer has for a message before it is redelivered; at most the setting
     /// consumer.lease_max (12 hours)
@@ -124,6 +124,53 @@ pub(crate) struct SettingArgs {
     /// Time for which a deduplication key is remembered: 1s to 30d, at first 24h
     #[arg(long, value_parser = parse::retention)]
     dedup_window: Option<Duration>,
+    /// Delay of messages that are sent without --delay and --at
+    #[arg(long, value_parser = parse::retention)]
+    delay: Option<Duration>,
+    /// Let messages expire this long after they became ready; 0: never. For dead letters, set it on
+    /// ADDRESS.dlq
+    #[arg(long, value_parser = parse::retention)]
+    max_age: Option<Duration>,
+    /// What happens to messages that expire; at first drop
+    #[arg(long, value_parser = ["drop", "dead-letter"])]
+    expired: Option<String>,
+    /// Pause after the first failed attempt, which doubles with every further one; at first 1s
+    #[arg(long, value_parser = parse::retention)]
+    backoff: Option<Duration>,
+    /// Longest pause after a failed attempt; at first 60s
+    #[arg(long, value_parser = parse::retention)]
+    backoff_max: Option<Duration>,
+}
+
+fn attempts(text: &str) -> Result<u32, &'static str> {
+    let number = if text == "unlimited" { Some(UNLIMITED_ATTEMPTS) } else { text.parse().ok() };
+    number.filter(|it| *it > 0).ok_or("give a number from 1, or `unlimited`")
+}
+
+fn attempts_text(attempts: u32) -> String {
+    if attempts == UNLIMITED_ATTEMPTS { "unlimited".to_owned() } else { attempts.to_string() }
+}
+
+fn expired_text(dead_letters: bool) -> &'static str {
+    if dead_letters { "dead-letter" } else { "drop" }
+}
+
+/// Fails if a lower maximum age would let stored messages expire, unless the user allows that.
+async fn check_max_age(
+    client: &SwarmMq,
+    address: &Address,
+    max_age: Duration,
+    discard: Discard,
+) -> Outcomes<()> {
+    let info = whole_info(client, address).await?;
+    let is_lower = info.settings.max_age.is_none_or(|old| old.is_zero() || max_age < old);
+    if max_age.is_zero() || !is_lower || stored(&info) == 0 {
+        return Ok(());
+    }
+    let (count, age) = (messages(stored(&info)), parse::time_span(max_age));
+    discard
+        .allow(format!("let up to {count} of {address} expire, as soon as they are {age} old"))
+        .await
 }
 
 fn lease(text: &str) -> Result<Duration, String> {
@@ -145,6 +192,11 @@ impl SettingArgs {
             lease: self.lease,
             backlog_bytes_max: self.backlog_bytes,
             dedup_window: self.dedup_window,
+            delay: self.delay,
+            max_age: self.max_age,
+            dead_letters_expired: self.expired.as_ref().map(|it| it == expired_text(true)),
+            backoff_first: self.backoff,
+            backoff_max: self.backoff_max,
         }
     }
 }
@@ -171,7 +223,7 @@ async fn check_min_age(
         return Ok(());
     };
     // Unread messages stay. How those of several groups overlap is not known here.
-    let kept = stored(&info).saturating_sub(behind.lag_messages);
+    let kept = stored(&info).saturating_sub(behind.lag_messages + info.delayed);
     if kept == 0 {
         return Ok(());
     }
@@ -189,7 +241,8 @@ async fn check_settings(client: &SwarmMq, address: &Address, wanted: &Settings) 
         return Ok(());
     }
     let has = info(client, address).await?.settings;
-    let differs = wanted.min_age.is_some() && wanted.min_age != has.min_age
+    let differs = wanted.added().iter().any(|one| !has.added().contains(one))
+        || wanted.min_age.is_some() && wanted.min_age != has.min_age
         || wanted.attempts_max.is_some() && wanted.attempts_max != has.attempts_max
         || wanted.dedup_window.is_some() && wanted.dedup_window != has.dedup_window
         || wanted.lease.is_some() && wanted.lease != has.lease
@@ -218,6 +271,32 @@ struct Info<'a> {
     dedup_window_seconds: Option<f64>,
     shards: Vec<Shard>,
     groups: Vec<Group<'a>>,
+    /// Absent with nodes of release 0.1.
+    #[serde(flatten)]
+    timing: Option<Timing>,
+}
+
+#[derive(Serialize)]
+struct Timing {
+    delayed: u64,
+    delay_seconds: f64,
+    max_age_seconds: f64,
+    expired: &'static str,
+    backoff_seconds: f64,
+    backoff_max_seconds: f64,
+}
+
+impl Timing {
+    fn of(AddressInfo { settings, delayed, .. }: &AddressInfo) -> Option<Self> {
+        Some(Self {
+            delayed: *delayed,
+            delay_seconds: settings.delay?.as_secs_f64(),
+            max_age_seconds: settings.max_age?.as_secs_f64(),
+            expired: expired_text(settings.dead_letters_expired?),
+            backoff_seconds: settings.backoff_first?.as_secs_f64(),
+            backoff_max_seconds: settings.backoff_max?.as_secs_f64(),
+        })
+    }
 }
 
 #[derive(Serialize)]
@@ -246,21 +325,40 @@ impl<'a> From<&'a AddressInfo> for Info<'a> {
             dedup_window_seconds: info.settings.dedup_window.map(|window| window.as_secs_f64()),
             shards: info.shards.iter().map(shard).collect(),
             groups: info.groups.iter().map(Group::from).collect(),
+            timing: Timing::of(info),
         }
     }
 }
 
 /// The given settings as text, such as `, attempts 3, lease 30 s`.
 fn format_settings(settings: &Settings) -> String {
-    let Settings { min_age, attempts_max, lease, backlog_bytes_max, dedup_window } = settings;
+    let Settings { min_age, attempts_max, lease, backlog_bytes_max, dedup_window, .. } = settings;
     let given = [
         min_age.map(|age| format!("min-age {}", parse::time_span(age))),
-        attempts_max.map(|attempts| format!("attempts {attempts}")),
+        attempts_max.map(|attempts| format!("attempts {}", attempts_text(attempts))),
         lease.map(|lease| format!("lease {}", parse::time_span(lease))),
         backlog_bytes_max.map(|bytes| format!("backlog-bytes {bytes}")),
         dedup_window.map(|window| format!("dedup-window {}", parse::time_span(window))),
     ];
-    given.into_iter().flatten().map(|setting| format!(", {setting}")).collect()
+    given
+        .into_iter()
+        .flatten()
+        .chain(timing_settings(settings))
+        .map(|it| format!(", {it}"))
+        .collect()
+}
+
+fn timing_settings(settings: &Settings) -> Vec<String> {
+    let span = |name, time: Option<Duration>| Some(format!("{name} {}", parse::time_span(time?)));
+    let given = [
+        span("delay", settings.delay),
+        settings.max_age.filter(Duration::is_zero).map(|_| "max-age none".to_owned()),
+        span("max-age", settings.max_age.filter(|age| !age.is_zero())),
+        settings.dead_letters_expired.map(|it| format!("expired {}", expired_text(it))),
+        span("backoff", settings.backoff_first),
+        span("backoff-max", settings.backoff_max),
+    ];
+    given.into_iter().flatten().collect()
 }
 
 fn show(info: &AddressInfo) {
@@ -274,11 +372,17 @@ fn show(info: &AddressInfo) {
     print_line(format!(
         "settings: min-age {}, attempts {}, lease {}, backlog-bytes {}, dedup-window {}",
         seconds(settings.min_age),
-        number(settings.attempts_max.map(u64::from)),
+        settings.attempts_max.map_or("default".to_owned(), attempts_text),
         seconds(settings.lease),
         number(settings.backlog_bytes_max),
         seconds(settings.dedup_window)
     ));
+    if settings.delay.is_some() {
+        print_line(format!("          {}", timing_settings(settings).join(", ")));
+    }
+    if info.delayed > 0 {
+        print_line(format!("not due yet: {}", messages(info.delayed)));
+    }
     let rows: Vec<Vec<String>> = info
         .shards
         .iter()
@@ -491,6 +595,9 @@ pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool
             if let Some(min_age) = settings.min_age {
                 check_min_age(&client, &address, min_age, *discard).await?;
             }
+            if let Some(max_age) = settings.max_age {
+                check_max_age(&client, &address, max_age, *discard).await?;
+            }
             client.admin(AdminRequest::AddressSet { address: address.clone(), settings }).await?;
             if as_json {
                 print(&json!({"address": address.as_str()}));
@@ -558,7 +665,9 @@ mod tests {
                 dead_lettered: 0,
                 consumers: 3,
                 lifetime: Lifetime::Permanent,
+                controls: Default::default(),
             }],
+            delayed: 0,
         };
         assert_eq!(
             serde_json::to_string(&Info::from(&info)).unwrap(),

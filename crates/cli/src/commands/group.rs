@@ -1,11 +1,13 @@
-//! `group`: creates, lists, moves and removes the groups of an address, and shows their lag and
-//! consumers.
+//! `group`: creates, lists, moves, pauses, limits and removes the groups of an address, and shows
+//! their lag and consumers.
+
+use std::time::Duration;
 
 use clap::Subcommand;
 use serde::Serialize;
 use serde_json::json;
 use swarmmq_admin::{
-    group::{ConsumerInfo, GroupRequest, Lifetime},
+    group::{ConsumerInfo, ControlChange, GroupRequest, Lifetime},
     request::AdminRequest,
     response::AdminResponse,
 };
@@ -76,6 +78,28 @@ pub(crate) enum GroupCommand {
         #[command(flatten)]
         discard: Discard,
     },
+    /// Stop the deliveries to a group; consumers keep what they hold, and no attempt is used up
+    Pause {
+        #[command(flatten)]
+        names: Names,
+        /// Resume by itself after this time
+        #[arg(long = "for", value_name = "DURATION", value_parser = parse::retention)]
+        time: Option<Duration>,
+    },
+    /// End the pause of a group
+    Resume(Names),
+    /// Limit the deliveries to a group
+    #[command(group = clap::ArgGroup::new("limit").required(true).multiple(true))]
+    Set {
+        #[command(flatten)]
+        names: Names,
+        /// Most deliveries a second, to all consumers together; 0: no limit
+        #[arg(long, value_name = "N", group = "limit")]
+        rate: Option<u32>,
+        /// Most messages of one key in work at a time, for an address of order none; 0: no limit
+        #[arg(long, value_name = "N", group = "limit")]
+        per_key: Option<u32>,
+    },
     /// Remove a group
     Rm {
         /// Name of the address
@@ -88,6 +112,40 @@ pub(crate) enum GroupCommand {
         #[command(flatten)]
         consent: Consent,
     },
+}
+
+/// One group of an address.
+#[derive(clap::Args, Clone, Debug)]
+pub(crate) struct Names {
+    /// Name of the address
+    address: String,
+    /// Name of the group
+    group: String,
+}
+
+/// Changes the pause or the limits of a group, and prints what holds afterwards.
+async fn control(
+    target: &Target,
+    names: &Names,
+    change: ControlChange,
+    as_json: bool,
+) -> Outcomes<()> {
+    let (address, group) = (address(&names.address)?, name(&names.group)?);
+    let client = target.connect(CONNECT_TIME_MAX).await?;
+    client.control_group(address.as_str(), group.as_str(), change).await?;
+    let response = client.admin(AdminRequest::GroupList { address: address.clone() }).await?;
+    client.close().await;
+    let Some(AdminResponse::Groups(groups)) = response else { return Err(unexpected()) };
+    let found = groups.iter().find(|info| info.name == group);
+    let found = found.ok_or(Error::Failed { code: Code::NoSuchGroup, message: String::new() })?;
+    match found.controls.in_words(parse::now()).join(", ") {
+        _ if as_json => print(&json!({"address": address.as_str(), "group": Group::from(found)})),
+        none if none.is_empty() => {
+            print_line(format!("group {group} of {address}: not paused, no limits"))
+        }
+        words => print_line(format!("group {group} of {address}: {words}")),
+    }
+    Ok(())
 }
 
 #[derive(Serialize)]
@@ -228,7 +286,7 @@ async fn seek(
         return Err(Error::Failed { code: Code::NoSuchGroup, message: String::new() }.into());
     };
     let oldest_unread = asked_at.0.saturating_sub(before.lag_ms);
-    let at_most = before.lag_messages.min(stored(&info).saturating_sub(ahead));
+    let at_most = before.lag_messages.min(stored(&info).saturating_sub(ahead + info.delayed));
     let at_least = before.lag_messages.saturating_sub(ahead);
     let skipped = match to {
         StartAt::Oldest => 0,
@@ -265,6 +323,7 @@ async fn seek(
 }
 
 /// Runs `group`.
+#[expect(clippy::too_many_lines, reason = "a table with one arm for each subcommand")]
 pub(crate) async fn run(command: &GroupCommand, target: &Target, as_json: bool) -> Outcomes<u8> {
     match command {
         GroupCommand::Create { address: of, group, from, lifetime, discard } => {
@@ -305,6 +364,24 @@ pub(crate) async fn run(command: &GroupCommand, target: &Target, as_json: bool) 
             let client = target.connect(CONNECT_TIME_MAX).await?;
             seek(&client, (&address, &group), *to, (*dry_run, *discard), as_json).await?;
             client.close().await;
+        }
+        GroupCommand::Pause { names, time } => {
+            let pause_ms = Some(time.map_or(u64::MAX, |time| (time.as_millis() as u64).max(1)));
+            control(target, names, ControlChange { pause_ms, ..Default::default() }, as_json)
+                .await?;
+        }
+        GroupCommand::Resume(names) => {
+            control(
+                target,
+                names,
+                ControlChange { pause_ms: Some(0), ..Default::default() },
+                as_json,
+            )
+            .await?;
+        }
+        GroupCommand::Set { names, rate, per_key } => {
+            let change = ControlChange { pause_ms: None, key_limit: *per_key, rate_limit: *rate };
+            control(target, names, change, as_json).await?;
         }
         GroupCommand::Rm { address: of, group, dry_run, consent } => {
             let (address, group) = (address(of)?, name(group)?);

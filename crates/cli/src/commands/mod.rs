@@ -17,6 +17,7 @@ pub(crate) mod explain;
 pub(crate) mod group;
 pub(crate) mod init;
 pub(crate) mod keys;
+pub(crate) mod message;
 pub(crate) mod node;
 pub(crate) mod r#override;
 pub(crate) mod placement;

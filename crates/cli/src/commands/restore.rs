@@ -23,6 +23,7 @@ use swarmmq_client::{
     Receipt, SwarmMq, WallTime,
 };
 use swarmmq_protocol::{
+    delivery::{DeliveryOptions, Due},
     envelope,
     id::{DedupHash, MessageId},
     limits::DEDUP_WINDOW_MIN,
@@ -278,7 +279,7 @@ impl Source<'_> {
     /// Passes each message that is not left out to `take`.
     async fn read(
         &mut self,
-        mut take: impl AsyncFnMut(MessageId, Opened) -> Outcomes<()>,
+        mut take: impl AsyncFnMut((MessageId, DeliveryOptions), Opened) -> Outcomes<()>,
     ) -> Outcomes<Counts> {
         let (mut counts, mut letters) = (Counts::default(), BTreeSet::new());
         let mut copies_of_present: Option<BTreeSet<DedupHash>> = None;
@@ -308,7 +309,10 @@ impl Source<'_> {
                 let is_settled = groups.clone().map(|(_, it)| it).min() == Some(true);
                 counts.settled += u64::from(is_settled);
                 if !(is_settled && self.omits_settled) {
-                    take(id, opened).await?;
+                    // Its time to live stays behind: the operator wants the message back.
+                    let due = payload.due_at.map(Due::At);
+                    let options = DeliveryOptions { due, ttl: None, priority: payload.priority };
+                    take((id, options), opened).await?;
                     counts.messages += 1;
                     for (group, _) in groups.filter(|(_, has_settled)| *has_settled) {
                         *counts.again.entry(group.to_string()).or_default() += 1;
@@ -365,10 +369,15 @@ impl Source<'_> {
         let (in_flight, producer) = (options.in_flight, client.producer(options));
         let (mut pending, progress) = (VecDeque::new(), progress("published"));
         let mut duplicates = Vec::new();
-        let send = async |id, Opened { key, headers, body }| {
+        let order = client.address_info(name.as_str()).await.map(|info| info.order).ok();
+        let send = async |(id, options): (MessageId, DeliveryOptions),
+                          Opened { key, headers, body }| {
             progress(body.len() as u64);
             let mut message = Message::new(name.as_str(), body).dedup_key(purpose.dedup_key(id));
             message.key = key;
+            let has_priorities = order.is_some_and(|order| order != Order::Total);
+            let priority = if has_priorities { options.priority } else { Default::default() };
+            message.delivery = DeliveryOptions { priority, ..options };
             message.headers.extend(headers.into_iter().map(|header| (header.name, header.value)));
             pending.push_back((id, producer.enqueue(message).await?));
             for (id, oldest) in pending.drain(..pending.len().saturating_sub(in_flight)) {

@@ -5,7 +5,10 @@ use std::time::Duration;
 use clap::Args;
 use serde::Serialize;
 use swarmmq_admin::{
-    address::GroupInfo, group::Lifetime, request::AdminRequest, response::AdminResponse,
+    address::GroupInfo,
+    group::{Controls, Lifetime},
+    request::AdminRequest,
+    response::AdminResponse,
 };
 use swarmmq_client::{Error, SwarmMq};
 use swarmmq_protocol::{
@@ -17,7 +20,7 @@ use swarmmq_protocol::{
 use super::{
     addresses::{count, messages, stored, whole_info},
     consent::Discard,
-    output::{Failure, Outcomes, note, table},
+    output::{Failure, Outcomes, note, print_line, table},
     parse,
 };
 
@@ -35,6 +38,13 @@ pub(crate) struct Group<'a> {
     /// Time without a consumer after which the group is removed; only with lifetime `idle`.
     #[serde(skip_serializing_if = "Option::is_none")]
     expire_after_seconds: Option<f64>,
+    /// Only while it pauses: the end as a time, or `resumed`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    paused_until: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    per_key: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rate: Option<u32>,
 }
 
 impl<'a> From<&'a GroupInfo> for Group<'a> {
@@ -55,6 +65,14 @@ impl<'a> From<&'a GroupInfo> for Group<'a> {
                 Lifetime::Idle(idle) => Some(idle.as_secs_f64()),
                 _ => None,
             },
+            paused_until: info.controls.is_paused(parse::now()).then(|| {
+                match info.controls.paused_until {
+                    Controls::UNTIL_RESUMED => "resumed".to_owned(),
+                    until => parse::rfc3339(until),
+                }
+            }),
+            per_key: Some(info.controls.key_limit).filter(|it| *it > 0),
+            rate: Some(info.controls.rate_limit).filter(|it| *it > 0),
         }
     }
 }
@@ -85,6 +103,12 @@ pub(crate) fn group_table(groups: &[GroupInfo]) {
         })
         .collect();
     table(&["GROUP", "LAG", "OLDEST", "LEASED", "DEAD-LETTERED", "CONSUMERS", "EXPIRES"], &rows);
+    for group in groups {
+        let controls = group.controls.in_words(parse::now());
+        if !controls.is_empty() {
+            print_line(format!("group {}: {}", group.name, controls.join(", ")));
+        }
+    }
 }
 
 /// Shortest `--expire-after`.

@@ -134,6 +134,14 @@ pub(crate) fn time(text: &str) -> Result<WallTime, String> {
     })
 }
 
+/// Parses a [`time`] that can lie ahead. A duration or a time of day could mean either direction.
+pub(crate) fn date(text: &str) -> Result<WallTime, String> {
+    let is_whole = text.parse::<f64>().is_ok() || text.get(4..5) == Some("-");
+    time_from(now(), text).filter(|_| is_whole).ok_or_else(|| {
+        format!("{text:?} is not a date such as 2027-01-31T12:00:00Z, or seconds since 1970; for a duration use --delay")
+    })
+}
+
 /// Parses a [`time`] of the history, which is only read: a small plain number is seconds ago.
 pub(crate) fn past(text: &str) -> Result<WallTime, String> {
     match text.parse::<f64>() {

@@ -164,6 +164,9 @@ fn next_step(code: Code) -> &'static str {
         Code::BacklogFull => {
             "let consumers catch up, or raise the limit: `swarmmq address set ADDRESS --backlog-bytes SIZE`"
         }
+        Code::BadDelivery => {
+            "correct --delay, --at, --ttl or --priority; `swarmmq address info ADDRESS` shows the order and the default delay"
+        }
         Code::DedupFull => {
             "wait until keys expire, shorten `swarmmq address set ADDRESS --dedup-window TIME`, or raise `swarmmq settings set dedup.max_keys=NUMBER`"
         }

@@ -175,6 +175,7 @@ impl Forger {
             trace: None,
             compress: false,
             dedup_key: None,
+            options: Default::default(),
         };
         self.sealer.seal(&draft).unwrap().to_vec()
     }

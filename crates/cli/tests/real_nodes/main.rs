@@ -45,6 +45,7 @@ mod rejoining;
 mod relay;
 mod reloading;
 mod routes;
+mod scheduling;
 mod settings;
 mod shards;
 mod spans;

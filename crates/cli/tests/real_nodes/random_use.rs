@@ -370,7 +370,13 @@ impl Run {
                 Err(Error::Unknown { .. }) => (Outcome::Unknown, None),
                 Err(_) => (Outcome::Failed, None),
             };
-            let call = Call::Publish { message, key: Some(key), dedup_key, position };
+            let call = Call::Publish {
+                message,
+                key: Some(key),
+                dedup_key,
+                position,
+                timing: Default::default(),
+            };
             self.record(address, call, invoked, outcome);
         }
     }
@@ -382,7 +388,13 @@ impl Run {
         let (invoked, output) = (self.now(), self.cli(&line));
         let place = last(&output)["shard"].as_u64().zip(last(&output)["offset"].as_u64());
         let position = place.map(|(shard, offset)| Position { shard: shard as u32, offset });
-        let call = Call::Publish { message, key: Some(key), dedup_key, position };
+        let call = Call::Publish {
+            message,
+            key: Some(key),
+            dedup_key,
+            position,
+            timing: Default::default(),
+        };
         self.record(address, call, invoked, outcome_of(&output));
         output
     }

@@ -162,7 +162,13 @@ mod tests {
 
     fn version(version: u64) -> Resolved {
         let shards = swarmmq_protocol::shard_set::ShardSet::first(2);
-        Resolved { order: Order::Key, version, shards, closed: Default::default() }
+        Resolved {
+            order: Order::Key,
+            version,
+            shards,
+            closed: Default::default(),
+            has_options: false,
+        }
     }
 
     fn address() -> Address {

@@ -710,11 +710,15 @@ impl Driver {
                 None if tag == tags::ORDERS => self.producers.unresolved(request, &response),
                 None => self.requests.responded(self.clock.now(), request, &response),
             },
-            Frame::Resolved(resolved) if tag == tags::ORDERS => {
+            Frame::Resolved(mut resolved) if tag == tags::ORDERS => {
+                resolved.read_extensions(connection.extensions());
                 self.producers.resolved(request, resolved);
             }
             Frame::Resolved(resolved) => self.requests.resolved(request, resolved),
-            Frame::AdminReply(reply) => self.requests.admin(request, reply.0),
+            Frame::AdminReply(mut reply) => {
+                let added = reply.0.read_extensions(connection.extensions());
+                return added.map(|()| self.requests.admin(request, reply.0)).is_ok();
+            }
             Frame::Peeked(peeked) => self.requests.peeked(request, peeked),
             Frame::Pulled(pulled) => self.requests.pulled(request, pulled),
             Frame::Ping(_) => frame::encode(&frame::Pong, request, &mut connection.out),

@@ -20,6 +20,7 @@ use swarmmq_protocol::{
     id::{Address, NodeId, ProducerEpoch, ProducerId, Salt, ShardId},
     limits::{ADDRESS_BYTES_MAX, MAC_BYTES, PLAINTEXT_FRAMING_BYTES_MAX, SHARDS_MAX, TAG_BYTES},
     mac,
+    order::Order,
     policy::Routing,
     time::{Instant, WallTime},
 };
@@ -46,10 +47,13 @@ const WINDOW_FACTOR: usize = 2;
 /// Upper limit for the bytes that encryption adds to headers, key and body.
 const SEALING_BYTES_MAX: usize = envelope::FIXED_BYTES
     + envelope::DEDUP_BYTES
+    + envelope::OPTIONS_BYTES_MAX
     + ADDRESS_BYTES_MAX
     + PLAINTEXT_FRAMING_BYTES_MAX
     + TAG_BYTES
     + MAC_BYTES;
+
+const NO_OPTIONS: &str = "delay, time to live and priority begin when all nodes run this release, with `swarmmq upgrade finalize`";
 
 struct State {
     tag: u64,
@@ -123,6 +127,8 @@ pub(super) struct Producers {
     /// How the cluster distributes messages that any shard can store.
     routing: Routing,
     has_gateway: bool,
+    /// All nodes follow the options of messages. Nodes of release 0.1 would ignore them.
+    has_options: bool,
     pub(super) latency_reports: LatencyReports,
     states: BTreeMap<u64, State>,
     /// Producers that were refused because all tags are in use.
@@ -153,6 +159,7 @@ impl Producers {
             connections: Connections::default(),
             routing: Routing::default(),
             has_gateway: false,
+            has_options: false,
             latency_reports: LatencyReports::default(),
             states: BTreeMap::new(),
             rejected: BTreeSet::new(),
@@ -330,6 +337,12 @@ impl Producers {
             return;
         };
         match state.resolved.get(&submission.address) {
+            // The cluster may have been upgraded since. Later messages stay behind this one.
+            _ if !self.has_options && !submission.message.delivery.is_default()
+                || self.parked.contains_key(&submission.address) =>
+            {
+                self.park(submission);
+            }
             Some(&resolved) => self.place(submission, resolved),
             None => self.resolve(submission),
         }
@@ -346,13 +359,17 @@ impl Producers {
                 state.resolved.insert(submission.address.clone(), resolved);
                 self.place(submission, resolved);
             }
-            None => {
-                state.unplaced += 1;
-                self.addresses.request(&submission.address, state.options.order);
-                self.next_expiry = self.next_expiry.min(self.clock.of(submission.until));
-                self.parked.entry(submission.address.clone()).or_default().push(submission);
-            }
+            None => self.park(submission),
         }
+    }
+
+    /// Lets a message wait until the node has described its address.
+    fn park(&mut self, submission: Submission) {
+        let state = self.states.get_mut(&submission.producer).expect("the caller found it");
+        state.unplaced += 1;
+        self.addresses.request(&submission.address, state.options.order);
+        self.next_expiry = self.next_expiry.min(self.clock.of(submission.until));
+        self.parked.entry(submission.address.clone()).or_default().push(submission);
     }
 
     /// Places a message whose address has a known order: into the session, or behind the messages
@@ -371,6 +388,16 @@ impl Producers {
             respond(submission.reply, Err(Error::Failed { code: Code::OrderConflict, message }));
             return;
         }
+        let options = submission.message.delivery;
+        if !options.is_default() {
+            let refusal = match options.delay(self.clock.wall(), resolved.order, Duration::ZERO) {
+                Err(error) => Some((Code::BadDelivery, error.to_string())),
+                Ok(_) => (!self.has_options).then(|| (Code::Version, NO_OPTIONS.to_owned())),
+            };
+            if let Some((code, message)) = refusal {
+                return respond(submission.reply, Err(Error::Failed { code, message }));
+            }
+        }
         if !state.backlog.is_empty() || !state.has_capacity(&submission.message) {
             self.next_expiry = self.next_expiry.min(self.clock.of(submission.until));
             state.backlog.push_back((submission, Some(resolved)));
@@ -382,6 +409,7 @@ impl Producers {
 
     /// The node reported the order of an address. Ignored if no request of this module is pending.
     pub(super) fn resolved(&mut self, request: u64, resolved: Resolved) {
+        self.has_options |= resolved.has_options;
         let Some(address) = self.addresses.resolved(request, resolved) else { return };
         self.unpark(&address).into_iter().for_each(|submission| self.resolve(submission));
     }
@@ -642,6 +670,9 @@ fn submit_to_session(
     let dedup = dedup_key.map(|key| state.sealer.dedup_hash(address, key));
     let shards = &resolved.shards;
     let pinned = mac::pinned_shard(address, resolved.order, hash.as_ref(), dedup.as_ref(), shards);
+    // The messages of a key meet in one shard, where keys take turns and have their limit.
+    let pinned =
+        pinned.or_else(|| mac::pinned_shard(address, Order::Key, hash.as_ref(), None, shards));
     let shard = pinned.unwrap_or_else(|| state.session.choose_shard(clock.now(), shards));
     let headers: Vec<UserHeader> =
         message.headers.iter().cloned().map(|(name, value)| UserHeader { name, value }).collect();
@@ -658,6 +689,7 @@ fn submit_to_session(
             trace: *context,
             compress,
             dedup_key,
+            options: message.delivery,
         })
     });
     match sealed {
@@ -697,6 +729,9 @@ fn limit_of(code: Code) -> Option<&'static str> {
         }
         Code::MemoryFull => {
             "waiting messages fill the memory of a node (limits.memory_mib), or this principal's share of it"
+        }
+        Code::BadDelivery => {
+            "the message would expire before the default delay of its address ends, or is delayed for too long"
         }
         Code::StorageQuota => "the messages of this principal have reached its quota stored-bytes",
         _ => return None,
@@ -844,7 +879,13 @@ mod tests {
     /// An address of order `total`. A later shard is a later version.
     fn in_shard(shard: u32) -> Resolved {
         let (shards, closed) = ([ShardId(shard)].into_iter().collect(), Default::default());
-        Resolved { order: crate::Order::Total, version: u64::from(shard) + 1, shards, closed }
+        Resolved {
+            order: crate::Order::Total,
+            version: u64::from(shard) + 1,
+            shards,
+            closed,
+            has_options: false,
+        }
     }
 
     #[test]

@@ -84,7 +84,8 @@ impl Request {
                 | AdminRequest::SettingSet { .. }
                 | AdminRequest::TrialStart(_)
                 | AdminRequest::TrialEnd { .. }
-                | AdminRequest::Group(GroupRequest::Create { .. })
+                | AdminRequest::Group(GroupRequest::Create { .. } | GroupRequest::Control { .. })
+                | AdminRequest::MessageCancel(_)
                 | AdminRequest::NodeRemove { .. }
                 | AdminRequest::ChooseGeneration
                 | AdminRequest::Pin { .. }
@@ -104,6 +105,7 @@ impl Request {
                 AdminRequest::AddressList
                 | AdminRequest::Export(_)
                 | AdminRequest::BackupKey
+                | AdminRequest::MessageFind(_)
                 | AdminRequest::History(_)
                 | AdminRequest::Overview(_)
                 | AdminRequest::Identify

@@ -218,8 +218,17 @@ impl Peer {
                 .collect(),
             Order::Key | Order::None => ShardSet::first(SHARDS),
         };
-        self.send(request, &Resolved { order, version: 1, shards, closed: ShardSet::default() })
-            .await;
+        self.send(
+            request,
+            &Resolved {
+                order,
+                version: 1,
+                shards,
+                closed: ShardSet::default(),
+                has_options: false,
+            },
+        )
+        .await;
     }
 
     /// Expects a request to open a session, and accepts it.
@@ -318,6 +327,7 @@ pub(crate) fn sealed(keyring: &ClientKeyring, number: u64) -> Bytes {
             trace: None,
             compress: false,
             dedup_key: None,
+            options: Default::default(),
         })
         .unwrap()
 }

@@ -2,11 +2,16 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use swarmmq_admin::{format, group::Lifetime, placement::Move, settings::Setting};
+use swarmmq_admin::{
+    address, format,
+    group::{ControlChange, Lifetime},
+    placement::Move,
+    settings::Setting,
+};
 use swarmmq_protocol::{
     frame::StartAt,
     id::{Address, GroupName, ProducerName, ShardId},
-    limits::{ATTEMPTS_MAX, DEDUP_WINDOW, LEASE, SHARDS_MAX},
+    limits::{ATTEMPTS_MAX, BACKOFF_FIRST, BACKOFF_MAX, DEDUP_WINDOW, LEASE, SHARDS_MAX},
     order::Order,
     shard_set::ShardSet,
     time::WallTime,
@@ -28,7 +33,20 @@ pub struct Settings {
     pub backlog_bytes_max: u64,
     /// Time for which a deduplication key is remembered.
     pub dedup_window: Duration,
+    /// Delay of messages that name none.
+    pub delay: Duration,
+    /// Time after which a message expires, from when it became ready. Zero: never.
+    pub max_age: Duration,
+    /// Whether expired messages become dead letters. Otherwise they are deleted.
+    pub dead_letters_expired: bool,
+    /// Pause after the first failed attempt. It doubles with every further one.
+    pub backoff_first: Duration,
+    /// Longest pause after a failed attempt.
+    pub backoff_max: Duration,
 }
+
+/// Set in the encoded deduplication window if the settings of data format 2 follow it.
+const HAS_ADDED: u64 = 1 << 63;
 
 impl Default for Settings {
     fn default() -> Self {
@@ -38,15 +56,64 @@ impl Default for Settings {
             lease: LEASE,
             backlog_bytes_max: 16 << 30,
             dedup_window: DEDUP_WINDOW,
+            delay: Duration::ZERO,
+            max_age: Duration::ZERO,
+            dead_letters_expired: false,
+            backoff_first: BACKOFF_FIRST,
+            backoff_max: BACKOFF_MAX,
         }
     }
 }
 
 impl Settings {
-    /// Settings of the dead-letter queue. It has no minimum age: messages stay until they are
-    /// settled.
+    /// Settings of the dead-letter queue. It has no minimum and no maximum age: messages stay until
+    /// they are settled.
     pub(crate) fn for_dead_letters(&self) -> Self {
-        Self { min_age: Duration::ZERO, ..self.clone() }
+        let Self { min_age, delay, max_age, dead_letters_expired, .. } = Self::default();
+        Self { min_age, delay, max_age, dead_letters_expired, ..self.clone() }
+    }
+
+    /// All settings, as operators see them.
+    pub(crate) fn to_wire(&self) -> address::Settings {
+        address::Settings {
+            min_age: Some(self.min_age),
+            attempts_max: Some(self.attempts_max),
+            lease: Some(self.lease),
+            backlog_bytes_max: Some(self.backlog_bytes_max),
+            dedup_window: Some(self.dedup_window),
+            delay: Some(self.delay),
+            max_age: Some(self.max_age),
+            dead_letters_expired: Some(self.dead_letters_expired),
+            backoff_first: Some(self.backoff_first),
+            backoff_max: Some(self.backoff_max),
+        }
+    }
+
+    /// These settings with `changes`.
+    pub(crate) fn changed(&self, changes: &address::Settings) -> Self {
+        Self {
+            min_age: changes.min_age.unwrap_or(self.min_age),
+            attempts_max: changes.attempts_max.unwrap_or(self.attempts_max),
+            lease: changes.lease.unwrap_or(self.lease),
+            backlog_bytes_max: changes.backlog_bytes_max.unwrap_or(self.backlog_bytes_max),
+            dedup_window: changes.dedup_window.unwrap_or(self.dedup_window),
+            delay: changes.delay.unwrap_or(self.delay),
+            max_age: changes.max_age.unwrap_or(self.max_age),
+            dead_letters_expired: changes.dead_letters_expired.unwrap_or(self.dead_letters_expired),
+            backoff_first: changes.backoff_first.unwrap_or(self.backoff_first),
+            backoff_max: changes.backoff_max.unwrap_or(self.backoff_max),
+        }
+    }
+
+    /// The settings of data format 2 that differ from their defaults.
+    fn added(&self) -> Vec<(u8, u64)> {
+        let defaults = Self::default().to_wire().added();
+        self.to_wire().added().into_iter().filter(|one| !defaults.contains(one)).collect()
+    }
+
+    /// The first data format that can store them.
+    pub(crate) fn format(&self) -> u8 {
+        if self.added().is_empty() { 1 } else { format::V2 }
     }
 
     /// Encodes the settings.
@@ -69,17 +136,33 @@ impl Settings {
         out.extend_from_slice(&self.attempts_max.to_be_bytes());
         out.extend_from_slice(&(self.lease.as_millis() as u32).to_be_bytes());
         out.extend_from_slice(&self.backlog_bytes_max.to_be_bytes());
-        out.extend_from_slice(&(self.dedup_window.as_millis() as u64).to_be_bytes());
+        let added = self.added();
+        let flag = if added.is_empty() { 0 } else { HAS_ADDED };
+        out.extend_from_slice(&(self.dedup_window.as_millis() as u64 | flag).to_be_bytes());
+        out.extend((flag != 0).then_some(added.len() as u8));
+        for (kind, value) in added {
+            out.push(kind);
+            out.extend_from_slice(&value.to_be_bytes());
+        }
     }
 
     pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
-        Ok(Self {
-            min_age: Duration::from_millis(reader.u64()?),
-            attempts_max: reader.u32()?,
-            lease: Duration::from_millis(u64::from(reader.u32()?)),
-            backlog_bytes_max: reader.u64()?,
-            dedup_window: Duration::from_millis(reader.u64()?),
-        })
+        let mut stored = address::Settings {
+            min_age: Some(Duration::from_millis(reader.u64()?)),
+            attempts_max: Some(reader.u32()?),
+            lease: Some(Duration::from_millis(u64::from(reader.u32()?))),
+            backlog_bytes_max: Some(reader.u64()?),
+            ..address::Settings::default()
+        };
+        let window = reader.u64()?;
+        stored.dedup_window = Some(Duration::from_millis(window & !HAS_ADDED));
+        let count = if window & HAS_ADDED == 0 { 0 } else { reader.u8()? };
+        for _ in 0..count {
+            if !stored.add((reader.u8()?, reader.u64()?)) {
+                return Err(Malformed);
+            }
+        }
+        Ok(Self::default().changed(&stored))
     }
 }
 
@@ -252,6 +335,15 @@ pub enum CatalogEvent {
         /// When the group ends by itself.
         lifetime: Lifetime,
     },
+    /// A group was paused, resumed or limited. The shards of the address follow next.
+    GroupControlled {
+        /// Address that the group consumes.
+        address: Address,
+        /// Name of the group.
+        group: GroupName,
+        /// What changes.
+        change: ControlChange,
+    },
     /// A group was removed.
     GroupDropped {
         /// Address that the group consumed.
@@ -305,6 +397,7 @@ impl CatalogEvent {
             },
             Self::Moved(_)
             | Self::Trial(_)
+            | Self::GroupControlled { .. }
             | Self::AddressMoved { .. }
             | Self::AddressMoveEnded { .. } => format::V2,
             Self::Node(NodeEvent::Joined { member, .. })
@@ -313,14 +406,17 @@ impl CatalogEvent {
             {
                 format::V2
             }
+            Self::GroupDefined { group, .. } if group.has_dots() => format::V2,
+            Self::Access(AccessEvent::RequestedBy { event, .. }) => event.format(),
+            Self::AddressCreated { settings, .. } | Self::AddressChanged { settings, .. } => {
+                settings.format()
+            }
             Self::ClockAccepted { .. }
             | Self::BackupCompleted
             | Self::AddressRestored
             | Self::Node(_)
             | Self::ProducerEpochIssued { .. }
             | Self::ShardsAdded { .. }
-            | Self::AddressCreated { .. }
-            | Self::AddressChanged { .. }
             | Self::AddressRemoved { .. }
             | Self::GroupDefined { .. }
             | Self::GroupDropped { .. }

@@ -8,6 +8,7 @@
 pub mod access;
 pub mod address_moves;
 pub mod assignments;
+pub mod controls;
 pub mod event;
 pub mod group_expiry;
 pub mod members;
@@ -35,6 +36,7 @@ use swarmmq_protocol::{
 use self::{
     access::{Access, AccessEvent, Owned, put_access, read_access},
     address_moves::{LatestMove, read_shard},
+    controls::{VersionedControls, put_value, read_value},
     event::{
         CatalogEvent, Settings, Start, put_founders, put_group, put_shards, read_address,
         read_founders, read_group, read_shards,
@@ -71,6 +73,15 @@ pub struct Definition {
     pub revision: u64,
     /// Where it started reading.
     pub start: Start,
+    /// Its pause and its limits.
+    pub controls: VersionedControls,
+}
+
+impl Definition {
+    /// A group that nothing holds back.
+    pub(crate) fn new(revision: u64, start: Start) -> Self {
+        Self { revision, start, controls: VersionedControls::default() }
+    }
 }
 
 /// The cluster's catalog.
@@ -80,6 +91,8 @@ pub struct Catalog {
     pub revision: u64,
     /// Revision of the latest removal.
     pub removed_at: u64,
+    /// Number of times that a group was paused, resumed or limited.
+    pub controlled_at: u64,
     /// Addresses by name. Dead-letter queues are not listed, because they belong to their address.
     pub addresses: BTreeMap<Address, Entry>,
     /// The latest move of each address that has had one.
@@ -238,6 +251,9 @@ impl Catalog {
             CatalogEvent::GroupDefined { address, group, start, lifetime } => {
                 self.define_group(time, (address, group), *start, *lifetime)
             }
+            CatalogEvent::GroupControlled { address, group, change } => {
+                self.control_group(time, (address, group), *change)
+            }
             CatalogEvent::GroupDropped { address, group } => self.drop_group(address, group),
             CatalogEvent::GroupUsed { address, group, is_used } => {
                 let Some(expiry) = self.expiring.get_mut(&(address.clone(), group.clone())) else {
@@ -355,7 +371,7 @@ impl Catalog {
         let start =
             start.unwrap_or(if entry.groups.is_empty() { Start::Oldest } else { Start::End });
         self.revision += 1;
-        entry.groups.insert(group.clone(), Definition { revision: self.revision, start });
+        entry.groups.insert(group.clone(), Definition::new(self.revision, start));
         if lifetime != Lifetime::Permanent {
             let expiry = Expiry { lifetime, usage: Usage::Unused(time) };
             self.expiring.insert((address.clone(), group.clone()), expiry);
@@ -521,6 +537,11 @@ pub(crate) fn put_catalog(out: &mut Vec<u8>, event: &CatalogEvent) {
             start.unwrap_or(Start::Oldest).put(out);
             put_lifetime(out, *lifetime);
         }
+        CatalogEvent::GroupControlled { address, group, change } => {
+            out.push(98);
+            put_group(out, address, group);
+            put_value(out, change);
+        }
         CatalogEvent::GroupDropped { address, group } => {
             out.push(68);
             put_group(out, address, group);
@@ -580,6 +601,10 @@ pub(crate) fn read_catalog(kind: u8, reader: &mut Reader<'_>) -> Result<CatalogE
             let start = Start::read(reader)?;
             let start = has_start.then_some(start);
             CatalogEvent::GroupDefined { address, group, start, lifetime: read_lifetime(reader)? }
+        }
+        98 => {
+            let (address, group) = read_group(reader)?;
+            CatalogEvent::GroupControlled { address, group, change: read_value(reader)? }
         }
         68 => {
             let (address, group) = read_group(reader)?;

@@ -10,8 +10,10 @@
 use swarmmq_admin::{
     access::{PrincipalInfo, Quota, Rules, Verb},
     dead_letter::DeadLetterRequest,
+    frame::Admin,
     frame::Frame,
     group::GroupRequest,
+    message::{MessageRef, MessageSearch, StoredMessage},
     request::AdminRequest,
     response::AdminResponse,
 };
@@ -19,7 +21,7 @@ use swarmmq_protocol::{
     error::{Code, Outcome},
     frame::{Refused, Settle, SettleAction, SettledRun},
     handshake::{Auth, Candidates, Proven},
-    id::{Address, ProducerId},
+    id::{Address, MessageId, ProducerId},
     limits::PUBLISH_WINDOW_BYTES,
     mac::{self, MacKey, certified_key, principal_token},
     principal::{PrincipalName, is_root},
@@ -84,7 +86,7 @@ enum Need<'a> {
 fn need_of_request(request: &AdminRequest) -> Need<'_> {
     match request {
         // The response omits addresses that the client's rules do not cover.
-        AdminRequest::AddressList => Need::Nothing,
+        AdminRequest::AddressList | AdminRequest::MessageFind(_) => Need::Nothing,
         AdminRequest::AddressInfo { address } | AdminRequest::GroupList { address } => {
             Need::Any(address.as_str())
         }
@@ -95,6 +97,8 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         | AdminRequest::AddressRemove { address, .. }
         | AdminRequest::AddressPurge { address, .. }
         | AdminRequest::GroupSeek { address, .. }
+        | AdminRequest::Group(GroupRequest::Control { address, .. })
+        | AdminRequest::MessageCancel(MessageRef { address, .. })
         | AdminRequest::GroupRemove { address, .. } => {
             Need::Rule(Verb::Admin, Some(address.as_str()))
         }
@@ -171,6 +175,24 @@ impl Shards {
             }
             (response, _) => response,
         }
+    }
+
+    /// Hides a message unless the client has sent it, or may read or observe its address.
+    pub(crate) fn visible_message(
+        &self,
+        identity: &Identity,
+        id: MessageId,
+        search: MessageSearch,
+    ) -> MessageSearch {
+        let Some((rules, name)) = self.rules_of(identity).zip(identity.name()) else {
+            return search;
+        };
+        let is_own = mac::owned_by(name.as_str(), id.producer) == id.producer;
+        let allows = |verb: Verb, it: &StoredMessage| {
+            rules.allows(verb, Some(it.address.as_str())) && (is_own || verb != Verb::Publish)
+        };
+        let found = search.found.filter(|it| Verb::ALL.into_iter().any(|verb| allows(verb, it)));
+        MessageSearch { found, ..search }
     }
 
     fn principal(&self, name: &PrincipalName) -> Option<&Principal> {
@@ -432,6 +454,14 @@ impl Clients {
                 Need::Rule(Verb::Settle, Some(frame.receipt.address.as_str()))
             }
             Frame::Settle(settle) => self.need_of_settle(connection, settle),
+            // A producer may take back its own messages.
+            Frame::Admin(Admin(AdminRequest::MessageCancel(MessageRef {
+                id, address, ..
+            }))) if self.may_be(connection, id.producer)
+                && rules.allows(Verb::Publish, Some(address.as_str())) =>
+            {
+                Need::Nothing
+            }
             Frame::Admin(request) => need_of_request(&request.0),
             _ => Need::Nothing,
         };

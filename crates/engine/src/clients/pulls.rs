@@ -67,6 +67,9 @@ impl OpenPull {
     }
 }
 
+/// Of so many pulls, one ignores that another shard has urgent messages, so that none starves.
+const URGENT_PERIOD: u8 = 4;
+
 /// The pulls of one group that wait for a message.
 #[derive(Debug, Default)]
 struct Line {
@@ -87,6 +90,8 @@ pub(super) struct Pulls {
     used: BTreeSet<GroupKey>,
     /// Pulls so far. Each starts at another shard, so that none starves.
     count: usize,
+    /// Pulls in a row that have begun with urgent messages instead.
+    urgent_streak: u8,
 }
 
 impl Pulls {
@@ -148,6 +153,16 @@ impl Pulls {
     fn take(&mut self, cx: &mut Context, id: u64) {
         let pull = self.open.get_mut(&id).expect("the caller has it");
         let Pull { id: name, messages_max, lease, .. } = pull.frame;
+        if pull.offers.iter().skip(1).any(|(_, offer)| offer.is_urgent) {
+            self.urgent_streak = (self.urgent_streak + 1) % URGENT_PERIOD;
+            if self.urgent_streak > 0 {
+                pull.offers.sort_by_key(|(_, offer)| !offer.is_urgent);
+                // The shard whose turn it was keeps it.
+                self.count = self.count.wrapping_sub(1);
+            }
+        } else {
+            self.urgent_streak = 0;
+        }
         let lease = lease.expect("set when the pull was accepted");
         for (shard, messages_max, bytes_max) in divide(&mut pull.offers, messages_max.into()) {
             let take = Take { pull: name, gateway: cx.me(), messages_max, bytes_max, lease };

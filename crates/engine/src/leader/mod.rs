@@ -8,6 +8,7 @@ mod moves;
 mod peeks;
 mod publish;
 mod queues;
+mod rates;
 mod removal;
 mod settlements;
 
@@ -26,7 +27,12 @@ use self::{
 use crate::{
     catalog::owner::Owner,
     context::Context,
-    messages::{action::Action, purpose::Requester, request::ShardRequest},
+    encoding::encode,
+    messages::{
+        action::Action,
+        purpose::{Purpose, Requester},
+        request::ShardRequest,
+    },
     outcome::Outcome,
     queues::{
         event::Event,
@@ -110,6 +116,7 @@ pub(crate) struct Leader {
     peeks: BTreeMap<u64, PendingPeek>,
     removals: Removals,
     moves: Moves,
+    rates: rates::Rates,
     /// Addresses that producers have used and the local catalog lacks, with the time of the first
     /// attempt.
     unknown: BTreeMap<Address, Instant>,
@@ -125,6 +132,7 @@ impl Leader {
 
     /// Handles a request for a shard. The response follows at once or later; some requests have
     /// none.
+    #[expect(clippy::too_many_lines, reason = "a table with one arm for each request")]
     pub(crate) fn serve(
         &mut self,
         cx: &mut Context,
@@ -182,6 +190,16 @@ impl Leader {
             }
             ShardRequest::Move { address, of, query } => {
                 self.serve_move(cx, (shard, requester), (address, of), query)
+            }
+            ShardRequest::Permits { address, group, wanted } => {
+                let response = self.permit(cx, (address, group), wanted);
+                self.reply(cx, requester, response);
+            }
+            ShardRequest::Search(id) => {
+                let now = cx.now.wall;
+                self.inspect(cx, shard, requester, |it| {
+                    Response::Found(encode(&it.state().search(id, now)))
+                });
             }
             ShardRequest::Mark => self.inspect(cx, shard, requester, |shard| {
                 Response::Committed(Outcome::Count(shard.state().applied))
@@ -262,6 +280,12 @@ impl Leader {
     pub(crate) fn carry_out(&mut self, cx: &mut Context, shard: ShardIndex, mut work: Work) {
         self.notify_consumers(cx, shard, &mut work);
         let responses = std::mem::take(&mut work.responses);
+        for ((address, group), wanted) in work.permits.drain(..) {
+            let purpose = Purpose::Permits(Box::new((address.clone(), group.clone())), shard);
+            let (cluster, request) =
+                (cx.shards.cluster(), ShardRequest::Permits { address, group, wanted });
+            cx.actions.request(cluster, request, purpose);
+        }
         if !work.rounds.is_empty() || !work.reads.is_empty() || work.snapshot.is_some() {
             cx.actions.push(Action::Store { shard, work: Box::new(work) });
         }

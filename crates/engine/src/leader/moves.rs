@@ -246,6 +246,12 @@ impl Leader {
             for request in requests.collect::<Vec<_>>() {
                 events.extend(self.prepare(cx, new, request)?);
             }
+            let groups = cx.shards[new].state().queues.get(&address).map(|queue| &queue.groups);
+            for (name, known) in &entry.groups {
+                let own = groups.and_then(|groups| groups.get(name)).map(|it| it.controls.version);
+                let is_new = own.unwrap_or(0) < known.controls.version;
+                events.extend(is_new.then(|| Event::controls_of(&address, name, *known)));
+            }
             is_prepared &= events.is_empty();
             self.propose_all(cx, new, &events);
         }
@@ -420,7 +426,7 @@ fn reply_to(
         }
         (MoveQuery::Empty, Stage::Closed) => {
             let dead = address.dead_letter().and_then(|dead| state.queues.get(&dead));
-            let is_empty = dead.into_iter().chain([queue]).all(|it| it.messages.is_empty());
+            let is_empty = dead.into_iter().chain([queue]).all(|it| it.count() == 0);
             is_empty.then_some(Reply::Now(Response::Committed(Outcome::Done)))
         }
         (MoveQuery::Through { group: name, revision, until }, Stage::Closed) => {

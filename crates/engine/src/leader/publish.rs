@@ -1,7 +1,7 @@
 //! Publishing at the leader: the checks that only the leader of a shard can make.
 
 use bytes::Bytes;
-use swarmmq_admin::access::Quota;
+use swarmmq_admin::{access::Quota, format};
 use swarmmq_protocol::{
     envelope,
     error::Code,
@@ -101,6 +101,10 @@ impl Leader {
                 && header.sequence().0 == batch.first.0 + u64::from(batch.count);
             if !follows {
                 return Err(Code::Malformed);
+            }
+            // The gateway has checked the format, so this leader is about to learn it.
+            if cx.shards[index].format() < format::V2 && !header.options().is_default() {
+                return Err(Code::AddressUnknown);
             }
             batch.count += 1;
             batch.has_traced |=
@@ -289,7 +293,11 @@ impl Leader {
         match (queue, entry) {
             // Only the size limits the backlog. Messages may wait for any time (safety rule 9).
             (Some(queue), _) if queue.bytes >= queue.settings.backlog_bytes_max => {
-                Err(Code::BacklogFull)
+                if cx.shards[index].format() < format::V2 || queue.evictable().is_empty() {
+                    return Err(Code::BacklogFull);
+                }
+                self.propose_all(cx, index, &[Event::Evicted { address }]);
+                Ok(())
             }
             (None, Some(entry)) => {
                 let made = (order, shards, entry.settings.clone(), entry.revision);

@@ -1,4 +1,5 @@
-//! Drops from the shards led here what the catalog no longer has.
+//! Drops from the shards led here what the catalog no longer has, and gives their groups the pauses
+//! and limits that it has.
 //!
 //! Catalog revisions distinguish an address or group from an earlier one of the same name. So a
 //! node with an outdated catalog never removes anything that exists.
@@ -8,7 +9,9 @@ use std::collections::BTreeMap;
 use swarmmq_protocol::{id::Term, time::Instant};
 
 use super::Leader;
-use crate::{context::Context, queues::event::Event, replica::set::ShardIndex};
+use crate::{
+    catalog::Definition, context::Context, queues::event::Event, replica::set::ShardIndex,
+};
 
 /// Pause between checks of shards that have not applied everything yet.
 const SWEEP_PAUSE: std::time::Duration = std::time::Duration::from_millis(250);
@@ -40,8 +43,10 @@ impl Removals {
 impl Leader {
     /// Drops from the shards led here what the catalog no longer has.
     pub(crate) fn sweep_removed(&mut self, cx: &mut Context) {
-        let removed_at = cx.shards.cluster_shard().state().catalog.removed_at;
-        if removed_at == 0 {
+        let catalog = &cx.shards.cluster_shard().state().catalog;
+        // Both only rise, so their sum changes with each.
+        let changed_at = catalog.removed_at + catalog.controlled_at;
+        if changed_at == 0 {
             return;
         }
         let mut is_waiting = false;
@@ -50,7 +55,7 @@ impl Leader {
             if !shard.is_serving() {
                 continue;
             }
-            let key = (shard.term(), removed_at);
+            let key = (shard.term(), changed_at);
             let after = match self.removals.sweeps.get(&index) {
                 Some((of, Sweep::Done)) if *of == key => continue,
                 Some((of, Sweep::After(after))) if *of == key => Some(*after),
@@ -86,6 +91,10 @@ impl Leader {
                 if group.revision <= revision {
                     let (address, group) = (address.clone(), name.clone());
                     events.push(Event::GroupRemoved { address, group, revision });
+                } else {
+                    let is_new = |it: &Definition| it.controls.version > group.controls.version;
+                    let known = catalog.group(address, name).copied().filter(is_new);
+                    events.extend(known.map(|known| Event::controls_of(address, name, known)));
                 }
             }
         }

@@ -7,7 +7,7 @@
 //! Peer messages come only from nodes that have proven to belong to the cluster. Malformed ones are
 //! dropped and counted.
 
-use bytes::{Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use swarmmq_admin::{
     group::Backlog,
     history::{HybridTime, VectorClock},
@@ -19,7 +19,7 @@ use swarmmq_admin::{
     values,
 };
 use swarmmq_protocol::{
-    codec::DecodeError,
+    codec::{DecodeError, Reader},
     frame::Latencies,
     generation::Generation,
     id::{Address, Attempt, GroupName, NodeId, Offset, ShardId, Term},
@@ -244,7 +244,20 @@ variants! { Response {
     8 => Taken(messages);
 } }
 
-record! { Offer { is_leased, messages, bytes } }
+impl Field for Offer {
+    /// No offer is urgent in data format 1, where the first byte is 0 or 1.
+    fn put(&self, out: &mut BytesMut) {
+        out.put_u8(u8::from(self.is_leased) | u8::from(self.is_urgent) << 1);
+        (self.messages, self.bytes).put(out);
+    }
+
+    fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let flags = Some(reader.u8()?).filter(|it| *it < 4).ok_or(DecodeError::Invalid("Offer"))?;
+        let (messages, bytes) = Field::read(reader)?;
+        Ok(Self { is_leased: flags & 1 != 0, is_urgent: flags & 2 != 0, messages, bytes })
+    }
+}
+
 record! { Taken { lease, remaining, failures, reason, sealed } }
 
 variants! { Wanted {

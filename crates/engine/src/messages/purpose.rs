@@ -56,6 +56,8 @@ pub(crate) enum Purpose {
     },
     /// A step in the move of an address, and the shard that is asked.
     Move(Box<MoveTask>, ShardId),
+    /// Permits for the deliveries of a group in this shard.
+    Permits(Box<GroupKey>, ShardIndex),
     /// The response is not needed, for example when a node is to become a member.
     Ignore,
 }

@@ -2,11 +2,13 @@
 //! one node.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use swarmmq_admin::{dead_letter::DeadLetterRequest, export::ExportRequest};
+use swarmmq_admin::{
+    dead_letter::DeadLetterRequest, export::ExportRequest, message::MessageSearch,
+};
 use swarmmq_protocol::{
     codec::{DecodeError, Reader},
     frame::{Peek, SettleAction, SettleItem},
-    id::{Address, Attempt, ConsumerId, GroupName, Offset},
+    id::{Address, Attempt, ConsumerId, GroupName, MessageId, Offset},
     order::Order,
     shard_set::ShardSet,
 };
@@ -100,6 +102,10 @@ pub(crate) enum ShardRequest {
     Export(ExportRequest),
     /// A query about the move of an address. From data format 2 on.
     Move { address: Address, of: AddressMove, query: MoveQuery },
+    /// To the cluster shard: permit deliveries of a group with a rate limit. From data format 2 on.
+    Permits { address: Address, group: GroupName, wanted: u32 },
+    /// Describe the message with this id. From data format 2 on.
+    Search(MessageId),
 }
 
 /// What a shard is asked about a move. It responds as soon as it can.
@@ -148,7 +154,26 @@ variants! { ShardRequest {
     38 => DeadLetters(request);
     39 => Export(request);
     40 => Move { address, of, query };
+    41 => Permits { address, group, wanted };
+    42 => Search(id);
 } }
+
+/// Types with the compact encoding of administration.
+macro_rules! compact {
+    ($($type:ident)*) => {$(
+        impl Field for $type {
+            fn put(&self, out: &mut BytesMut) {
+                swarmmq_admin::history::value::Value::encode(self, out);
+            }
+
+            fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+                swarmmq_admin::history::value::Value::decode(reader)
+            }
+        }
+    )*};
+}
+
+compact! { MessageId MessageSearch }
 
 record! { AddressMove { version, from, to } }
 
@@ -310,6 +335,8 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
             ],
         },
         ShardRequest::Mark,
+        ShardRequest::Permits { address: a.clone(), group: group.clone(), wanted: 3 },
+        ShardRequest::Search(MessageId::parse(&format!("{:032x}-1-2-3", 4)).unwrap()),
         ShardRequest::Move {
             address: a.clone(),
             of: AddressMove { version: 1, from: ShardId(2), to: ShardId(3) },

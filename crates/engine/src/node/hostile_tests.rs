@@ -548,6 +548,7 @@ fn requests_with_extreme_values_get_a_response_and_harm_no_other_client() {
             lease: Some(lease),
             backlog_bytes_max: Some(backlog_bytes_max),
             dedup_window: None,
+            ..Default::default()
         };
         Frame::Admin(Admin(AdminRequest::AddressSet { address: address(), settings }))
     };

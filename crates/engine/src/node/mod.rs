@@ -358,6 +358,9 @@ impl Node {
             Purpose::Move(task, to) => {
                 self.leader.move_responded(cx, *task, to, completed.response)
             }
+            Purpose::Permits(group, shard) => {
+                Leader::permitted(cx, shard, &group, completed.response)
+            }
             _ => self.clients.completed(cx, completed),
         }
     }
@@ -873,6 +876,13 @@ impl Node {
         for _ in 0..ROUNDS_MAX {
             self.leader.release_acks(&mut self.context);
             let Some(round) = self.context.shards.next_round() else { break };
+            let cx = &mut self.context;
+            for shard in cx.shards.data() {
+                if cx.shards[shard].has_preferred() && cx.shards.is_marked(shard) {
+                    let stamped = self.clocks.stamp(cx.now);
+                    cx.shards.quiet_mut(shard).plan_preferred(stamped, &mut self.leader.credits);
+                }
+            }
             for shard in round {
                 if self.context.shards.take_changed(shard) {
                     out.touched.push(self.context.shards[shard].id());

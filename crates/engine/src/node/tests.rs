@@ -412,6 +412,7 @@ impl Sender {
             key_hash: key.map(|key| mac::key_hash(&MacKey::new([8; 32]), &parsed, key.as_bytes())),
             trace: None,
             dedup,
+            options: Default::default(),
         };
         let mut bytes = Vec::new();
         header.encode(body as u32 + 16, &mut bytes);

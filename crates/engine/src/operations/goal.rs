@@ -3,13 +3,14 @@
 use swarmmq_admin::{
     dead_letter::DeadLetterRequest,
     export::{ExportRequest, ExportStep},
-    group::GroupRequest,
+    group::{ControlChange, GroupRequest},
+    message::MessageRef,
     request::AdminRequest,
 };
 use swarmmq_protocol::{
     error::Code,
     frame::{Resolve, Subscribe},
-    id::{Address, GroupName, ShardId},
+    id::{Address, GroupName, MessageId, ShardId},
     mac,
     order::Order,
     shard_set::ShardSet,
@@ -28,7 +29,8 @@ use crate::{
 };
 
 const NOT_TOTAL: &str = "only an address of order total can move: the others use several shards already\nnext: see `swarmmq placement ls` for their load";
-const STILL_MOVING: &str = "the address still has messages or dead letters in the shard that it has left last\nnext: try again when `swarmmq address info` shows one shard: after all groups have read them, their min-age has passed, and its dead letters are redriven or purged";
+const NO_KEY_LIMIT: &str = "a limit per key needs an address of order none: order key has one message of each key in work, and order total ignores keys\nnext: create another address with --order none";
+const STILL_MOVING: &str = "the address still has messages or dead letters in the shard that it has left last\nnext: try again when `swarmmq address info` shows one shard: after they are due or cancelled, all groups have read them, their min-age has passed, and its dead letters are redriven or purged";
 
 /// Difference in the load of shards that matters for a new address.
 const NOTICEABLE_COST: u64 = BUSY_COST / 4;
@@ -80,6 +82,14 @@ pub(super) enum Goal {
         address: Address,
         group: GroupName,
     },
+    /// Pause, resume or limit a group: first in the catalog, then in the shards.
+    Control {
+        address: Address,
+        group: GroupName,
+        change: ControlChange,
+    },
+    Search(MessageId),
+    Cancel(MessageRef),
     DeadLetters(DeadLetterRequest),
     Export(ExportRequest),
 }
@@ -143,6 +153,7 @@ impl Goal {
             Self::Resolve(_)
                 | Self::Inspect(_)
                 | Self::Export(_)
+                | Self::Search(_)
                 | Self::DeadLetters(DeadLetterRequest::List { .. })
         )
     }
@@ -160,6 +171,7 @@ impl Goal {
             Self::Subscribe { .. }
                 | Self::CreateGroup(_)
                 | Self::Change { .. }
+                | Self::Control { .. }
                 | Self::Remove { .. }
                 | Self::Purge { .. }
                 | Self::Seek { .. }
@@ -210,6 +222,16 @@ impl Goal {
             Self::DeadLetters(request) => dead_letters(cx, request, phase),
             Self::Export(request) => export(cx, request, phase),
             Self::Change { address, settings } => change(cx, address, settings, phase),
+            Self::Control { .. } if !is_fresh => Step::Mark,
+            Self::Control { address, group, change } => {
+                control(cx, (address, group), *change, phase)
+            }
+            Self::Search(id) => search(cx, *id, phase),
+            Self::Cancel(message) => match cx.shards.find_data(message.id.shard) {
+                Err(code) => Step::Fail(code, "no such shard"),
+                Ok(_) if std::mem::replace(phase, Phase::Sent) == Phase::Sent => Step::Done,
+                Ok(shard) => Step::Propose(vec![(shard, Event::Cancelled(message.clone()))]),
+            },
             Self::Purge { address } => purge(cx, address, phase),
             Self::Seek { address, group, start } => seek(cx, address, group, *start, phase),
             Self::Remove { address } => remove(cx, address, phase),
@@ -426,6 +448,57 @@ fn change(cx: &Context, address: &Address, settings: &Settings, phase: &mut Phas
             &Event::QueueChanged { address, settings },
         ),
         _ => Step::Done,
+    }
+}
+
+fn control(
+    cx: &Context,
+    (address, group): (&Address, &GroupName),
+    change: ControlChange,
+    phase: &mut Phase,
+) -> Step {
+    let catalog = &cx.shards.cluster_shard().state().catalog;
+    let Some(known) = catalog.group(address, group) else { return Step::no_such_group() };
+    let order = catalog.addresses.get(&address.base()).map(|entry| entry.order);
+    if change.key_limit.is_some_and(|limit| limit > 0) && order != Some(Order::None) {
+        return Step::Fail(Code::OrderConflict, NO_KEY_LIMIT);
+    }
+    let shards = cx.shards.holding(address);
+    match std::mem::replace(phase, Phase::Sent) {
+        // A shard that got the group later would begin without the controls.
+        Phase::Begun => {
+            *phase = Phase::Confirmed;
+            let request = cx.shards.preparation(address, group, cx.now.wall);
+            let requests = shards.into_iter().filter_map(|shard| Some((shard, request.clone()?)));
+            Step::Send(requests.collect())
+        }
+        Phase::Confirmed => {
+            *phase = Phase::InCatalog(Vec::new());
+            let (address, group) = (address.clone(), group.clone());
+            commit_in_catalog(cx, CatalogEvent::GroupControlled { address, group, change })
+        }
+        Phase::InCatalog(_) => {
+            Step::propose_in(shards, &Event::controls_of(address, group, *known))
+        }
+        _ => Step::Done,
+    }
+}
+
+fn search(cx: &Context, id: MessageId, phase: &mut Phase) -> Step {
+    let Ok(shard) = cx.shards.find_data(id.shard) else {
+        return Step::Fail(
+            Code::WrongShard,
+            "the id names a shard that this cluster does not have",
+        );
+    };
+    match std::mem::replace(phase, Phase::Sent) {
+        // A leader that was replaced without knowing it would miss confirmed messages.
+        Phase::Begun if cx.refuses_writes().is_none() => {
+            *phase = Phase::Confirmed;
+            Step::Propose(vec![(shard, Event::Ticked)])
+        }
+        Phase::Sent => Step::Done,
+        _ => Step::Send(vec![(shard, ShardRequest::Search(id))]),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Creates a consumer group: in the catalog, then in every shard of its address.
 
-use swarmmq_admin::group::Lifetime;
+use swarmmq_admin::{format, group::Lifetime};
 use swarmmq_protocol::{
     error::Code,
     frame::Subscribe,
@@ -106,6 +106,12 @@ impl GroupGoal {
         let (address, name) = (&self.address, &self.name);
         let of = catalog.addresses.get(&address.base());
         let known = catalog.group(address, name);
+        if name.has_dots() && !cx.shards.has_format(format::V2) {
+            return Step::Fail(
+                Code::Version,
+                "dots in group names begin with `swarmmq upgrade finalize`",
+            );
+        }
         if matches!(self.reason, Reason::Consumer { resumes: true, .. }) && known.is_none() {
             return match of {
                 Some(_) => Step::Fail(Code::GroupRemoved, "the group was removed, or expired"),

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use swarmmq_admin::{
-    frame::AdminReply, group::GroupRequest, request::AdminRequest, response::AdminResponse,
+    format, frame::AdminReply, group::GroupRequest, request::AdminRequest, response::AdminResponse,
 };
 use swarmmq_protocol::{
     error::{Code, Outcome as MessageOutcome},
@@ -466,6 +466,21 @@ impl Operation {
             Goal::DeadLetters(_) if !self.views.is_empty() => {
                 return self.forward(cx, AdminResponse::DeadLetters);
             }
+            Goal::Search(id) => {
+                let found = self.views.pop().and_then(|view| decode(view).ok());
+                let Some(found) = found else {
+                    return cx.actions.fail(
+                        &self.client,
+                        Code::Malformed,
+                        "the leader's response cannot be read",
+                    );
+                };
+                AdminResponse::Message(Box::new(cx.shards.visible_message(
+                    &self.client.identity,
+                    id,
+                    found,
+                )))
+            }
             Goal::Export(_) => return self.forward(cx, AdminResponse::Export),
             Goal::Catalog(CatalogEvent::ProducerEpochIssued { name }) => {
                 let producer = mac::producer_of(cx.config.cluster, &name);
@@ -482,6 +497,7 @@ impl Operation {
             Goal::CreateGroup(_)
             | Goal::Create { .. }
             | Goal::Change { .. }
+            | Goal::Control { .. }
             | Goal::Move { .. }
             | Goal::Catalog(_) => {
                 return cx.actions.respond(&self.client, &Reply::ok());
@@ -490,6 +506,7 @@ impl Operation {
             Goal::Remove { .. }
             | Goal::Purge { .. }
             | Goal::Seek { .. }
+            | Goal::Cancel(_)
             | Goal::RemoveGroup { .. }
             | Goal::DeadLetters(_) => AdminResponse::Count { messages: self.count },
         };
@@ -502,5 +519,11 @@ fn resolved(cx: &Context, address: &Address) -> Resolved {
     let catalog = &cx.shards.cluster_shard().state().catalog;
     let (entry, closed) = (&catalog.addresses[address], catalog.closed_shard(address));
     let (version, closed) = (catalog.version(address), closed.into_iter().collect());
-    Resolved { order: entry.order, version, shards: entry.shards, closed }
+    Resolved {
+        order: entry.order,
+        version,
+        shards: entry.shards,
+        closed,
+        has_options: cx.shards.has_format(format::V2),
+    }
 }

@@ -7,7 +7,7 @@ use swarmmq_admin::{
     dead_letter::DeadLetterRequest,
     export::{ExportRequest, ExportStep},
     format,
-    group::GroupRequest,
+    group::{ControlChange, GroupRequest},
     placement::{self, Move},
     request::AdminRequest,
     settings::Setting,
@@ -15,8 +15,11 @@ use swarmmq_admin::{
 };
 use swarmmq_protocol::{
     error::Code,
-    id::{Address, NodeId, ShardId, Zone},
-    limits::{DEDUP_WINDOW_MAX, DEDUP_WINDOW_MIN, LEASE_MIN, LEASE_TOTAL_LIMIT, RULES_MAX},
+    id::{Address, GroupName, NodeId, ShardId, Zone},
+    limits::{
+        BACKOFF_LIMIT, DEDUP_WINDOW_MAX, DEDUP_WINDOW_MIN, DELAY_MAX, LEASE_MIN, LEASE_TOTAL_LIMIT,
+        RULES_MAX,
+    },
     time::format_duration,
 };
 
@@ -46,23 +49,22 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
             Err(why) => return Err((Code::Malformed, why.to_owned())),
         },
         AdminRequest::AddressCreate { address, order, settings } => {
-            check_settings(cx, &settings).map_err(out_of_range)?;
             if address.is_dead_letter() {
                 return Err((
                     Code::NotAllowed,
                     "no such address, and therefore no dead letters".to_owned(),
                 ));
             }
-            Goal::Create { address, order, settings: changed(&Settings::default(), &settings) }
+            let settings = changed(cx, (&address, &Settings::default()), &settings)?;
+            Goal::Create { address, order, settings }
         }
         AdminRequest::AddressSet { address, settings } => {
-            check_settings(cx, &settings).map_err(out_of_range)?;
             let addresses = &cx.shards.cluster_shard().state().catalog.addresses;
             let own = addresses.get(&address).map(|entry| entry.settings.clone());
             let inherited = || Some(addresses.get(&address.base())?.settings.for_dead_letters());
             let old = own.or_else(inherited);
             let old = old.ok_or_else(|| (Code::NoSuchAddress, "no such address".to_owned()))?;
-            Goal::Change { settings: changed(&old, &settings), address }
+            Goal::Change { settings: changed(cx, (&address, &old), &settings)?, address }
         }
         AdminRequest::AddressRemove { address, dry_run: false } => Goal::Remove { address },
         AdminRequest::AddressPurge { address, dry_run: false } => Goal::Purge { address },
@@ -75,6 +77,11 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
         AdminRequest::Group(GroupRequest::Create { address, group, start, lifetime }) => {
             Goal::CreateGroup(GroupGoal::of_operator(address, group, start.map(start_of), lifetime))
         }
+        AdminRequest::Group(GroupRequest::Control { address, group, change }) => {
+            control_goal(cx, (address, group), change)?
+        }
+        AdminRequest::MessageFind(id) => check_second_format(cx).map(|()| Goal::Search(id))?,
+        AdminRequest::MessageCancel(it) => check_second_format(cx).map(|()| Goal::Cancel(it))?,
         AdminRequest::ProducerTakeOver { name } => {
             Goal::Catalog(CatalogEvent::ProducerEpochIssued { name })
         }
@@ -158,7 +165,7 @@ fn shards_added(cx: &Context, count: u32) -> Result<CatalogEvent, (Code, String)
 /// The move that pins `shard` to `node`, or lifts its pin.
 fn pin(cx: &Context, shard: ShardId, node: Option<NodeId>) -> Result<Move, (Code, String)> {
     let members = &cx.shards.cluster_shard().state().catalog.members;
-    check_placement_format(cx)?;
+    check_second_format(cx)?;
     let mut holders: Vec<NodeId> =
         members.placement(shard).voters.into_iter().map(node_of).collect();
     let Some(from) = holders.first().copied().filter(|_| cx.shards.find_data(shard).is_ok()) else {
@@ -185,7 +192,7 @@ fn unknown_shard(cx: &Context) -> (Code, String) {
 }
 
 fn move_goal(cx: &Context, address: Address, to: ShardId) -> Result<Goal, (Code, String)> {
-    check_placement_format(cx)?;
+    check_second_format(cx)?;
     if address.is_dead_letter() {
         let why = "dead letters stay in the shard of their message\nnext: move the address itself";
         return Err((Code::NoSuchAddress, why.to_owned()));
@@ -193,11 +200,11 @@ fn move_goal(cx: &Context, address: Address, to: ShardId) -> Result<Goal, (Code,
     cx.shards.find_data(to).map(|_| Goal::Move { address, to }).map_err(|_| unknown_shard(cx))
 }
 
-fn check_placement_format(cx: &Context) -> Result<(), (Code, String)> {
+fn check_second_format(cx: &Context) -> Result<(), (Code, String)> {
     if cx.shards.cluster_shard().state().catalog.members.format >= format::V2 {
         return Ok(());
     }
-    let why = "the cluster still writes the data format of release 0.1, without zones, pins, moves or five replicas\n\
+    let why = "the cluster still writes the data format of release 0.1, which does not have this\n\
                next: `swarmmq upgrade finalize`, once no node has to go back";
     Err((Code::Version, why.to_owned()))
 }
@@ -214,7 +221,7 @@ fn check_setting(cx: &Context, setting: &Setting) -> Result<(), (Code, String)> 
             }
             if stores >= usize::from(*wanted) {
                 // The commands of release 0.1 wait for exactly three.
-                return check_placement_format(cx);
+                return check_second_format(cx);
             }
             let why = format!(
                 "{wanted} replicas need {wanted} nodes with the role store that are not draining, and the cluster has {stores}\nnext: add nodes first"
@@ -226,7 +233,7 @@ fn check_setting(cx: &Context, setting: &Setting) -> Result<(), (Code, String)> 
             let Some(empty) = wanted.iter().find(|zone| !zones.contains(zone)) else {
                 return Ok(());
             };
-            check_placement_format(cx)?;
+            check_second_format(cx)?;
             let next = match zones.into_iter().map(Zone::as_str).collect::<Vec<_>>().join(", ") {
                 known if known.is_empty() => {
                     "set `zone` in the section [node] of each node.toml".into()
@@ -332,6 +339,7 @@ fn access_event(cx: &Context, request: AccessRequest) -> Result<Option<AccessEve
 
 /// Verb and object of an administrator's change, for the audit log. `None`: the request changes
 /// nothing.
+#[expect(clippy::too_many_lines, reason = "a table with one arm for each request")]
 pub(super) fn change_of(request: &AdminRequest) -> Option<(&'static str, String)> {
     Some(match request {
         AdminRequest::AddressCreate { address, .. } => ("address create", address.to_string()),
@@ -358,6 +366,15 @@ pub(super) fn change_of(request: &AdminRequest) -> Option<(&'static str, String)
         AdminRequest::Group(GroupRequest::Create { address, group, .. }) => {
             ("group create", format!("{address} {group}"))
         }
+        AdminRequest::Group(GroupRequest::Control { address, group, change }) => {
+            let verb = match change.pause_ms {
+                None => "group set",
+                Some(0) => "group resume",
+                Some(_) => "group pause",
+            };
+            (verb, format!("{address} {group}"))
+        }
+        AdminRequest::MessageCancel(it) => ("message cancel", format!("{} {}", it.address, it.id)),
         // It changes nothing, but it reads everything.
         AdminRequest::Export(ExportRequest { step: ExportStep::Begin { .. }, .. }) => {
             ("backup", "*".to_owned())
@@ -426,12 +443,40 @@ pub(super) fn counts_messages(request: &AdminRequest) -> bool {
     )
 }
 
-fn changed(base: &Settings, changes: &swarmmq_admin::address::Settings) -> Settings {
-    Settings {
-        min_age: changes.min_age.unwrap_or(base.min_age),
-        attempts_max: changes.attempts_max.unwrap_or(base.attempts_max).max(1),
-        lease: changes.lease.unwrap_or(base.lease).clamp(LEASE_MIN, LEASE_TOTAL_LIMIT),
-        backlog_bytes_max: changes.backlog_bytes_max.unwrap_or(base.backlog_bytes_max),
-        dedup_window: changes.dedup_window.unwrap_or(base.dedup_window),
+/// The settings after `changes`, if they fit each other and the data format.
+fn changed(
+    cx: &Context,
+    (address, base): (&Address, &Settings),
+    changes: &swarmmq_admin::address::Settings,
+) -> Result<Settings, (Code, String)> {
+    check_settings(cx, changes).map_err(out_of_range)?;
+    let mut new = base.changed(changes);
+    new.attempts_max = new.attempts_max.max(1);
+    new.lease = new.lease.clamp(LEASE_MIN, LEASE_TOTAL_LIMIT);
+    let why = match () {
+        () if new.delay > DELAY_MAX => "a delay lasts at most 366d",
+        () if new.backoff_max > BACKOFF_LIMIT => "a pause between attempts lasts at most 7d",
+        () if new.backoff_first > new.backoff_max => "backoff must not exceed backoff-max",
+        () if !new.max_age.is_zero() && new.max_age < new.min_age => {
+            "max-age must not be below min-age"
+        }
+        () if address.is_dead_letter() && (!new.delay.is_zero() || new.dead_letters_expired) => {
+            "dead letters are not delayed, and expired ones are dropped"
+        }
+        () if new.format() > 1 => return check_second_format(cx).map(|()| new),
+        () => return Ok(new),
+    };
+    Err(out_of_range(why.to_owned()))
+}
+
+fn control_goal(
+    cx: &Context,
+    (address, group): (Address, GroupName),
+    change: ControlChange,
+) -> Result<Goal, (Code, String)> {
+    check_second_format(cx)?;
+    if change.pause_ms.is_some_and(|ms| ms != u64::MAX && u128::from(ms) > DELAY_MAX.as_millis()) {
+        return Err(out_of_range("a pause with an end lasts at most 366d".to_owned()));
     }
+    Ok(Goal::Control { address, group, change })
 }

@@ -98,6 +98,13 @@ impl StepBack {
         *time = self.now.min(*time);
     }
 
+    /// Moves a deadline that was set at exactly this time.
+    fn deadline_set_at(self, set_at: WallTime, until: &mut WallTime) {
+        if set_at > self.right_until {
+            *until = earlier(*until, self.by);
+        }
+    }
+
     /// Moves a deadline that was set at `set_at` or later, and that time.
     fn period(self, set_at: &mut WallTime, until: &mut WallTime) {
         if *set_at > self.right_until || *until >= self.wrong_from {
@@ -140,6 +147,7 @@ impl State {
                     *until = if *until > self.time { until.plus(by) } else { *until };
                 });
             }
+            self.keep_remaining_delays(by, time);
             // Producers that are at work must not count as silent.
             let keep_age = |at: &mut WallTime| *at = at.plus(by).min(time);
             self.producers.move_times(keep_age);
@@ -153,12 +161,37 @@ impl State {
         Outcome::Done
     }
 
+    /// Lets delays of messages and pauses of groups last as long as before a step ahead to `time`.
+    fn keep_remaining_delays(&mut self, by: Duration, time: WallTime) {
+        let before = self.time;
+        let postpone = |set_at: &mut WallTime, until: &mut WallTime| {
+            if *until > before {
+                (*set_at, *until) = (time, until.plus(by));
+            }
+        };
+        self.catalog.controls_mut().for_each(|it| it.move_pause(postpone));
+        for queue in self.queues.values_mut() {
+            queue.groups.values_mut().for_each(|group| group.controls.move_pause(postpone));
+            let timings = queue.delayed.values_mut().flat_map(|message| &mut message.timing);
+            for timing in timings.filter(|timing| !timing.is_absolute) {
+                // Its time to live moves too, or it would expire before it is due.
+                for until in [&mut timing.due_at, &mut timing.expires_at].into_iter().flatten() {
+                    postpone(&mut timing.set_at, until);
+                }
+            }
+            if !queue.delayed.is_empty() {
+                queue.reindex();
+            }
+        }
+    }
+
     /// Moves every time that the state stores. A new field with a time must be added here.
     fn step_back(&mut self, step: StepBack) {
         self.producers.move_times(|time| step.stamp(time));
         self.dedup_keys.move_times(|time| step.stamp(time));
         for queue in self.queues.values_mut() {
             for group in queue.groups.values_mut() {
+                group.controls.move_pause(|set_at, until| step.period(set_at, until));
                 let pauses = group.retries.values_mut().flat_map(|retry| &mut retry.pause);
                 pauses.for_each(|Pause { until, set_at }| step.period(set_at, until));
                 for Lease { since, tenure } in group.leases.values_mut() {
@@ -168,12 +201,23 @@ impl State {
                     }
                 }
             }
-            queue.reindex();
-            for message in queue.messages.values_mut() {
+            for message in queue.all_mut() {
                 step.stamp(&mut message.published_at);
                 message.dead.iter_mut().for_each(|dead| step.stamp(&mut dead.at));
+                if let Some(timing) = &mut message.timing {
+                    let due_at = timing.due_at.as_mut().filter(|_| !timing.is_absolute);
+                    for until in due_at.into_iter().chain(&mut timing.expires_at) {
+                        step.deadline_set_at(timing.set_at, until);
+                    }
+                    step.stamp(&mut timing.set_at);
+                }
             }
+            queue.release_withheld();
+            queue.reindex();
         }
+        self.catalog
+            .controls_mut()
+            .for_each(|it| it.move_pause(|at, until| step.period(at, until)));
         let catalog = &mut self.catalog;
         for expiry in catalog.expiring.values_mut() {
             if let Usage::Unused(since) | Usage::Idle(since) = &mut expiry.usage {
@@ -226,7 +270,11 @@ mod tests {
             check_out(&mut queue, &name, stop + month);
             let pause =
                 Pause { until: state.time.plus(Duration::from_secs(2)), set_at: state.time };
-            queue.groups.get_mut(&name).unwrap().put_back(0, |retry| retry.pause = Some(pause));
+            queue.groups.get_mut(&name).unwrap().put_back(
+                (&queue.messages, queue.order),
+                0,
+                |retry| retry.pause = Some(pause),
+            );
             state.queues.insert(queue.address.clone(), queue);
             let now = stop + month - step_ms;
             state.set_clock(WallTime(now), -(step_ms as i64), Doubt::default());

@@ -4,21 +4,29 @@
 //! Invariant: a message that the group wants is in exactly one state: ready, leased, paused, or
 //! behind an earlier message of its key.
 //!
-//! Ready messages are leased in the order of their *positions*. The position of a message is its
-//! offset, unless it was redriven: then it is at the tail, or after a seek at its first offset.
+//! The *position* of a message is its offset, unless it was redriven: then it is at the tail, or
+//! after a seek at its first offset. With order `total`, ready messages are leased in the order of
+//! their positions. With the other orders, priorities are served by weight and keys take turns: see
+//! [`line`](super::line).
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque, btree_map},
     time::Duration,
 };
 
+use swarmmq_admin::group::Controls;
 use swarmmq_protocol::{
+    delivery::Priority,
     id::{Attempt, ConsumerId, KeyHash, NodeId, PullId},
     order::Order,
     time::WallTime,
 };
 
-use super::queue::Message;
+use super::{
+    line::{Flow, Place, Rotation},
+    queue::Message,
+};
+use crate::catalog::controls::VersionedControls;
 
 /// The messages of a queue by offset, and the order of its address.
 pub(super) type Messages<'a> = (&'a BTreeMap<u64, Message>, Order);
@@ -88,6 +96,8 @@ pub struct Retry {
     pub pause: Option<Pause>,
     /// A consumer was lost while it worked on this message.
     pub is_suspect: bool,
+    /// A checkout has found it expired. It waits for its deletion, or for the time to step back.
+    pub is_withheld: bool,
     /// Its place in the order of the group.
     pub position: u64,
 }
@@ -95,7 +105,7 @@ pub struct Retry {
 impl Retry {
     /// A message without failures and pause.
     pub(crate) fn new(attempt: u32, position: u64) -> Self {
-        Self { attempt, failures: 0, pause: None, is_suspect: false, position }
+        Self { attempt, failures: 0, pause: None, is_suspect: false, is_withheld: false, position }
     }
 }
 
@@ -126,12 +136,19 @@ pub struct Barrier {
 /// Indexes over the wanted messages of a group. They follow from the rest, and are not stored.
 #[derive(Clone, Debug, Default, Eq)]
 pub struct Schedule {
-    /// Without order `key`: no message below this offset waits for its first lease.
-    cursor: u64,
-    /// Positions of ready messages. Without order `key` only of those that have a [`Retry`].
-    ready: BTreeSet<u64>,
+    /// No message below this offset waits for its first lease without being listed.
+    pub(super) cursor: u64,
+    /// From this offset on all messages are listed: one there has a key or a priority that counts.
+    /// Below it only those with a [`Retry`] are.
+    pub(super) listed_from: Option<u64>,
+    /// The listed messages that can be leased next.
+    pub(super) line: BTreeSet<Place>,
+    /// With order `none`: positions of the ready messages that have a key.
+    pub(super) flows: BTreeSet<(Flow, u64)>,
+    /// With a limit per key: the number of leases of each key.
+    pub(super) working: BTreeMap<KeyHash, u32>,
     /// Ends of pauses, with their offsets.
-    paused: BTreeSet<(WallTime, u64)>,
+    pub(super) paused: BTreeSet<(WallTime, u64)>,
     /// With order `key`: key and position of every wanted message that has a key.
     keyed: BTreeSet<(KeyHash, u64)>,
     /// Offsets by position, where the two differ.
@@ -154,8 +171,9 @@ impl Schedule {
 impl PartialEq for Schedule {
     /// Ignores the cursor, which only says where a search starts.
     fn eq(&self, other: &Self) -> bool {
-        (&self.ready, &self.paused, &self.keyed, &self.moved)
-            == (&other.ready, &other.paused, &other.keyed, &other.moved)
+        (&self.line, &self.paused, &self.keyed, &self.moved)
+            == (&other.line, &other.paused, &other.keyed, &other.moved)
+            && (&self.flows, &self.working) == (&other.flows, &other.working)
             && (&self.deadlines, &self.pulls) == (&other.deadlines, &other.pulls)
     }
 }
@@ -179,6 +197,10 @@ pub struct Group {
     pub dead_lettered: u64,
     /// Its barriers, by position. Only queues of moved addresses have any.
     pub barriers: VecDeque<Barrier>,
+    /// Its pause and its limits.
+    pub controls: VersionedControls,
+    /// Which keys and priorities come next.
+    pub rotation: Rotation,
     /// Indexes over all of the above.
     pub schedule: Schedule,
 }
@@ -213,11 +235,12 @@ impl Group {
 
     /// Number of entries in its maps and indexes, which its memory depends on.
     pub(super) fn entry_count(&self) -> usize {
-        let Schedule { ready, keyed, .. } = &self.schedule;
+        let Schedule { line, keyed, flows, .. } = &self.schedule;
         self.settled.len()
             + self.leases.len()
             + 2 * self.retries.len()
-            + ready.len()
+            + line.len()
+            + flows.len()
             + keyed.len()
             + self.barriers.len()
     }
@@ -234,10 +257,14 @@ impl Group {
 
     /// The position after the last redriven message that a barrier holds back, if there is one.
     pub(crate) fn held_back_until(&self) -> Option<u64> {
-        self.schedule.ready.range(self.bound()..).next_back().map(|last| last + 1)
+        self.schedule
+            .line
+            .range(Place::at(self.bound())..)
+            .next_back()
+            .map(|last| last.position + 1)
     }
 
-    fn offset_at(&self, position: u64) -> u64 {
+    pub(super) fn offset_at(&self, position: u64) -> u64 {
         self.schedule.moved.get(&position).copied().unwrap_or(position)
     }
 
@@ -249,42 +276,40 @@ impl Group {
 
     /// Whether a settlement can make a message ready: one waits behind another of its key.
     pub(crate) fn may_wait_for_key(&self) -> bool {
-        self.schedule.keyed.len() > self.leases.len()
+        self.schedule.keyed.len() > self.leases.len() || !self.schedule.flows.is_empty()
+    }
+
+    /// The stored messages among which those are that no index lists.
+    pub(super) fn maybe_unlisted<'a>(
+        &self,
+        messages: &'a BTreeMap<u64, Message>,
+    ) -> btree_map::Range<'a, u64, Message> {
+        let from = self.schedule.cursor.max(self.floor);
+        messages.range(from..self.schedule.listed_from.unwrap_or(u64::MAX).max(from))
+    }
+
+    /// Whether one of [`Group::maybe_unlisted`] waits for its first lease.
+    pub(super) fn is_unlisted(&self, offset: u64) -> bool {
+        let is_leased = offset < self.attempts.leased_to && self.leases.contains_key(&offset);
+        !(self.settled.contains(&offset) || self.retries.contains_key(&offset) || is_leased)
     }
 
     /// Messages that wait for their first lease, and that no index lists.
-    fn unlisted<'a>(
+    pub(super) fn unlisted<'a>(
         &'a self,
-        (messages, order): Messages<'a>,
+        (messages, _): Messages<'a>,
     ) -> impl Iterator<Item = (u64, &'a Message)> {
-        let from = if order == Order::Key { u64::MAX } else { self.schedule.cursor };
-        let is_leased =
-            |offset| offset < self.attempts.leased_to && self.leases.contains_key(&offset);
-        let all = messages.range(from.max(self.floor)..).map(|(offset, one)| (*offset, one));
-        all.filter(move |(offset, _)| {
-            !(self.settled.contains(offset)
-                || self.retries.contains_key(offset)
-                || is_leased(*offset))
-        })
+        let all = self.maybe_unlisted(messages).map(|(offset, one)| (*offset, one));
+        all.filter(|(offset, _)| self.is_unlisted(*offset))
     }
 
-    /// Lengths in bytes of the messages that a checkout at `time` can lease, in no certain order.
-    pub(crate) fn ready<'a>(
-        &'a self,
-        messages: Messages<'a>,
-        time: WallTime,
-    ) -> impl Iterator<Item = u32> {
-        let bound = self.bound();
-        let listed = self.schedule.ready.range(..bound).map(|position| self.offset_at(*position));
-        let due = self.schedule.paused.range(..=(time, u64::MAX)).map(|(_, offset)| *offset);
-        let listed = listed.chain(due).map(move |offset| messages.0[&offset].length);
-        let unlisted = self.unlisted(messages).take_while(move |(offset, _)| *offset < bound);
-        listed.chain(unlisted.map(|(_, message)| message.length))
-    }
-
-    /// The first end of a pause after `time`.
+    /// The first end of a pause after `time`: of a message, or of the whole group.
     pub(crate) fn next_pause_end(&self, time: WallTime) -> Option<WallTime> {
-        self.schedule.paused.range((time, u64::MAX)..).next().map(|(end, _)| *end)
+        match self.controls.controls.paused_until {
+            Controls::UNTIL_RESUMED => None,
+            end if time < end => Some(end),
+            _ => self.schedule.paused.range((time, u64::MAX)..).next().map(|(end, _)| *end),
+        }
     }
 
     /// The first deadline of a pulled lease.
@@ -330,7 +355,7 @@ impl Group {
         }
     }
 
-    fn insert_lease(&mut self, offset: u64, lease: Lease) {
+    pub(super) fn insert_lease(&mut self, offset: u64, lease: Lease) {
         self.schedule.index_lease(offset, lease);
         assert!(self.leases.insert(offset, lease).is_none(), "a message has one lease per group");
     }
@@ -349,116 +374,93 @@ impl Group {
         for (end, offset) in self.schedule.paused.split_off(&(time, u64::MAX)) {
             let retry = self.retries.get_mut(&offset).expect("a pause belongs to a retry");
             retry.pause = Some(Pause { until: end.plus(by), set_at });
-            self.list(offset);
+            self.schedule.paused.insert((end.plus(by), offset));
         }
-    }
-
-    /// Ends the pauses that are over at `lease.since`, and leases the first ready messages, within
-    /// both limits. Returns their offsets. Cost: O(log messages) for each.
-    pub(super) fn check_out(
-        &mut self,
-        messages: Messages<'_>,
-        lease: Lease,
-        (messages_max, bytes_max): (u32, u32),
-    ) -> Vec<u64> {
-        while let Some((end, offset)) = self.schedule.paused.first().copied()
-            && end <= lease.since
-        {
-            self.schedule.paused.pop_first();
-            let retry = self.retries.get_mut(&offset).expect("a pause belongs to a retry");
-            retry.pause = None;
-            self.schedule.ready.insert(retry.position);
-        }
-        let mut leased = Vec::new();
-        let mut cursor = self.schedule.cursor;
-        {
-            let bound = self.bound();
-            let mut listed = self.schedule.ready.range(..bound).copied().peekable();
-            let mut unlisted = self.unlisted(messages).take_while(|(at, _)| *at < bound).peekable();
-            let mut bytes = 0_u32;
-            while leased.len() < messages_max as usize {
-                let first_unlisted = unlisted.peek().map_or(u64::MAX, |(offset, _)| *offset);
-                let position = listed.next_if(|position| *position < first_unlisted);
-                let next = position.map(|position| self.offset_at(position));
-                let next = next.map(|offset| (offset, &messages.0[&offset]));
-                let Some((offset, message)) = next.or_else(|| unlisted.next()) else { break };
-                bytes = bytes.saturating_add(message.length);
-                if bytes > bytes_max {
-                    break;
-                }
-                leased.push(offset);
-                cursor = if position.is_some() { cursor } else { offset + 1 };
-            }
-        }
-        self.schedule.cursor = cursor;
-        for offset in &leased {
-            self.schedule.ready.remove(&self.position(*offset));
-            self.attempts.leased_to = self.attempts.leased_to.max(offset + 1);
-            self.attempts.highest = self.attempts.highest.max(self.attempt(*offset).0);
-            self.insert_lease(*offset, lease);
-        }
-        leased
     }
 
     /// Ends the lease of `offset`, which the group still wants. `change` updates what the group
     /// remembers of it. The message keeps its place and its key.
-    pub(super) fn put_back(&mut self, offset: u64, change: impl FnOnce(&mut Retry)) {
+    pub(super) fn put_back(
+        &mut self,
+        messages: Messages<'_>,
+        offset: u64,
+        change: impl FnOnce(&mut Retry),
+    ) {
         assert!(self.remove_lease(offset).is_some(), "only a leased message comes back");
+        self.count_work(&messages.0[&offset], -1);
         let attempt = self.attempt(offset).0;
         let retry = self.retries.entry(offset).or_insert(Retry::new(attempt, offset));
         retry.attempt = attempt.saturating_add(1);
         change(retry);
-        self.list(offset);
+        self.list(messages, offset);
     }
 
     /// Lists a message that no other one of its key precedes: as paused, or as ready.
-    fn list(&mut self, offset: u64) {
+    pub(super) fn list(&mut self, messages: Messages<'_>, offset: u64) {
         match self.retries.get(&offset) {
-            _ if self.leases.contains_key(&offset) => false,
+            _ if self.leases.contains_key(&offset) => {}
+            Some(Retry { is_withheld: true, .. }) => {}
             Some(Retry { pause: Some(pause), .. }) => {
-                self.schedule.paused.insert((pause.until, offset))
+                self.schedule.paused.insert((pause.until, offset));
             }
-            _ => self.schedule.ready.insert(self.position(offset)),
-        };
+            _ => self.enter_line(messages.1, offset, &messages.0[&offset]),
+        }
     }
 
-    /// Adds a message that the group wants from now on to the indexes. Its position is the last.
-    pub(super) fn enqueue(&mut self, offset: u64, key: Option<KeyHash>, order: Order) {
+    /// Whether the indexes have to know the new message at `offset`. Others are found by the
+    /// cursor.
+    pub(super) fn lists(&mut self, order: Order, offset: u64, message: &Message) -> bool {
+        let is_marked = message.key.is_some() || message.priority != Priority::Normal;
+        if self.schedule.listed_from.is_none() && order != Order::Total && is_marked {
+            self.schedule.listed_from = Some(offset);
+        }
+        self.schedule.listed_from.is_some() || message.accepted_as.0 != offset
+    }
+
+    /// Adds a stored message that the group wants from now on to the indexes. Its position is the
+    /// last.
+    pub(super) fn enqueue(&mut self, messages: Messages<'_>, offset: u64, key: Option<KeyHash>) {
         let position = self.position(offset);
         if position != offset {
             self.schedule.moved.insert(position, offset);
         }
-        let is_listed = match (order, key) {
+        let is_listed = match (messages.1, key) {
             (Order::Key, Some(key)) => {
                 let is_first = self.of_key(key).next().is_none();
                 self.schedule.keyed.insert((key, position));
                 is_first
             }
-            (Order::Key, None) => true,
-            _ => self.retries.contains_key(&offset),
+            _ => {
+                self.schedule.listed_from.is_some_and(|from| offset >= from)
+                    || self.retries.contains_key(&offset)
+            }
         };
         if is_listed {
-            self.list(offset);
+            self.list(messages, offset);
         }
     }
 
     /// Forgets lease, pause and place of a message that is settled or deleted. The next message of
     /// its key becomes ready.
-    pub(super) fn dequeue(&mut self, offset: u64, key: Option<KeyHash>) {
+    pub(super) fn dequeue(&mut self, messages: Messages<'_>, offset: u64, message: &Message) {
+        match self.remove_lease(offset) {
+            Some(_) => self.count_work(message, -1),
+            None => self.leave_line(messages.1, offset, message),
+        }
         let retry = self.retries.remove(&offset);
         let position = retry.map_or(offset, |retry| retry.position);
-        if self.remove_lease(offset).is_none() {
-            self.schedule.ready.remove(&position);
-        }
         if let Some(retry) = retry {
             self.schedule.moved.remove(&position);
             if let Some(pause) = retry.pause {
                 self.schedule.paused.remove(&(pause.until, offset));
             }
         }
-        let key = key.filter(|key| self.schedule.keyed.remove(&(*key, position)));
-        if let Some(next) = key.and_then(|key| self.of_key(key).next()) {
-            self.list(next);
+        let key = message.key.filter(|key| self.schedule.keyed.remove(&(*key, position)));
+        let Some(key) = key else { return };
+        let next = self.of_key(key).next();
+        match next {
+            Some(next) => self.list(messages, next),
+            None => self.rotation.forget((key, Priority::Normal)),
         }
     }
 
@@ -476,6 +478,7 @@ impl Group {
         self.settled.clear();
         self.leases.clear();
         self.retries.clear();
+        self.rotation = Rotation::default();
         self.start(messages);
     }
 
@@ -483,35 +486,48 @@ impl Group {
     /// its first place: a replay must not depend on what other groups have given up (promise P3).
     /// Cost: O(wanted messages).
     pub(crate) fn start(&mut self, messages: Messages<'_>) {
-        let is_redriven =
-            |(offset, one): &(&u64, &Message)| one.accepted_as.0 != **offset && one.dead.is_none();
+        let is_redriven = |(offset, one): &(&u64, &Message)| {
+            one.first_position() != **offset && one.dead.is_none()
+        };
         for (offset, message) in messages.0.range(self.floor..).filter(is_redriven) {
-            let (Attempt(attempt), position) = (self.attempt(*offset), message.accepted_as.0);
+            let (Attempt(attempt), position) = (self.attempt(*offset), message.first_position());
             self.retries.insert(*offset, Retry::new(attempt, position));
         }
         self.reindex(messages);
     }
 
-    /// Computes the [`Schedule`] anew. Cost: O(wanted messages) with order `key`, else O(messages
+    /// Computes the [`Schedule`] anew. Cost: O(wanted messages), but with order `total` O(messages
     /// that have had a lease).
     pub(super) fn reindex(&mut self, messages: Messages<'_>) {
-        self.schedule = Schedule::default();
-        self.leases.iter().for_each(|(offset, lease)| self.schedule.index_lease(*offset, *lease));
         let (all, order) = messages;
+        let listed_from = self.schedule.listed_from;
+        self.schedule = Schedule { listed_from, ..Schedule::default() };
+        if order != Order::Total && listed_from.is_none_or(|from| from > self.floor) {
+            self.schedule.listed_from = None;
+            let before = all.range(self.floor..listed_from.unwrap_or(u64::MAX));
+            for (offset, message) in before {
+                self.lists(order, *offset, message);
+            }
+            self.schedule.listed_from = self.schedule.listed_from.or(listed_from);
+        }
+        for (offset, lease) in self.leases.clone() {
+            self.schedule.index_lease(offset, lease);
+            self.count_work(&all[&offset], 1);
+        }
         let mut retries: Vec<(u64, u64)> =
             self.retries.iter().map(|(offset, retry)| (retry.position, *offset)).collect();
         retries.sort_unstable();
         let mut retries = retries.into_iter().peekable();
-        let from = if order == Order::Key { self.floor } else { u64::MAX };
+        let from = self.schedule.listed_from.map_or(u64::MAX, |from| from.max(self.floor));
         for (offset, message) in all.range(from..) {
             while let Some((_, retried)) = retries.next_if(|(position, _)| position <= offset) {
-                self.enqueue(retried, all[&retried].key, order);
+                self.enqueue(messages, retried, all[&retried].key);
             }
             if !self.settled.contains(offset) && !self.retries.contains_key(offset) {
-                self.enqueue(*offset, message.key, order);
+                self.enqueue(messages, *offset, message.key);
             }
         }
-        retries.for_each(|(_, retried)| self.enqueue(retried, all[&retried].key, order));
+        retries.for_each(|(_, retried)| self.enqueue(messages, retried, all[&retried].key));
         let first = self.unlisted(messages).next().map(|(offset, _)| offset);
         self.schedule.cursor = first.or(all.keys().next_back().map(|last| last + 1)).unwrap_or(0);
     }
@@ -540,7 +556,7 @@ pub(crate) mod tests {
     use super::*;
     use crate::{
         catalog::event::Settings,
-        queues::{queue::Queue, state::NOWHERE},
+        queues::{line::Rule, queue::Queue, state::NOWHERE},
     };
 
     const HOLDER: Holder = Holder { consumer: ConsumerId(1), order: 1 };
@@ -565,6 +581,9 @@ pub(crate) mod tests {
                 dead: None,
                 owner: Default::default(),
                 accepted_as: Offset(offset),
+                fingerprint: 0,
+                priority: Priority::Normal,
+                timing: None,
             };
             queue.insert(offset, message);
         }
@@ -580,6 +599,7 @@ pub(crate) mod tests {
             (&queue.messages, queue.order),
             lease,
             (8, u32::MAX),
+            Rule { is_round_robin: true, max_age: Duration::ZERO },
         )
     }
 
@@ -597,7 +617,7 @@ pub(crate) mod tests {
         assert_eq!(check_out(&mut queue, &name, 1), [0, 2]);
         let group = queue.groups.get_mut(&name).unwrap();
         let pause = Pause { until: WallTime(50), set_at: WallTime(1) };
-        group.put_back(0, |retry| retry.pause = Some(pause));
+        group.put_back((&queue.messages, queue.order), 0, |retry| retry.pause = Some(pause));
         queue.check(3);
         assert_eq!(check_out(&mut queue, &name, 49), []);
         assert_eq!(check_out(&mut queue, &name, 50), [0]);
@@ -620,7 +640,11 @@ pub(crate) mod tests {
     fn a_seek_ends_leases_and_pauses_and_no_lease_number_repeats() {
         let (mut queue, name) = queue_of(Order::Total, [1, 2]);
         assert_eq!(check_out(&mut queue, &name, 1), [0, 1]);
-        queue.groups.get_mut(&name).unwrap().put_back(0, |retry| retry.failures = 1);
+        queue
+            .groups
+            .get_mut(&name)
+            .unwrap()
+            .put_back((&queue.messages, queue.order), 0, |retry| retry.failures = 1);
         assert_eq!(check_out(&mut queue, &name, 1), [0]);
         queue.groups.get_mut(&name).unwrap().seek((&queue.messages, queue.order), 0);
         assert_eq!(check_out(&mut queue, &name, 1), [0, 1]);

@@ -73,7 +73,7 @@ impl State {
                 group.settled.remove(&stored);
                 let attempt = attempt.max(group.attempt(stored).0);
                 group.retries.insert(stored, Retry::new(attempt, next));
-                group.enqueue(stored, message.key, queue.order);
+                group.enqueue((&queue.messages, queue.order), stored, message.key);
                 self.next_offset += 1;
             }
         } else {
@@ -83,7 +83,10 @@ impl State {
                 other.settled.insert(next);
             }
             self.next_offset += 1;
-            self.add(address.clone(), next, Message { dead: None, ..message });
+            // Its age begins anew, or it could expire again at once.
+            let ages = !queue.settings.max_age.is_zero();
+            let published_at = if ages { self.time } else { message.published_at };
+            self.add(address.clone(), next, Message { dead: None, published_at, ..message });
         }
         self.drop_message(dead_address, offset);
         Some(())

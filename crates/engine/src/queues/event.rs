@@ -11,11 +11,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use swarmmq_admin::{format, message::MessageRef};
 use swarmmq_protocol::{
     frame::LeaseName,
     id::{
-        Address, Attempt, ConsumerId, GroupName, Offset, ProducerEpoch, ProducerId, PullId, Salt,
-        Sequence,
+        Address, Attempt, ConsumerId, GroupName, MessageId, Offset, ProducerEpoch, ProducerId,
+        PullId, Salt, Sequence, ShardId,
     },
     order::Order,
     shard_set::ShardSet,
@@ -31,7 +32,9 @@ use super::{
 };
 use crate::{
     catalog::{
+        Definition,
         address_moves::AddressMove,
+        controls::VersionedControls,
         event::{CatalogEvent, Settings, Start, put_shards, read_address, read_group, read_shards},
         put_catalog, read_catalog,
     },
@@ -310,6 +313,36 @@ pub enum Event {
         /// Offsets in the dead-letter queue.
         offsets: Vec<Offset>,
     },
+    /// The delayed messages that are due join the order of their address.
+    Due {
+        /// Address of the queue.
+        address: Address,
+    },
+    /// Expired messages are deleted, or become dead letters.
+    Expired {
+        /// Address of the queue.
+        address: Address,
+        /// The messages. Those that have not expired, or are leased, stay.
+        offsets: Vec<Offset>,
+    },
+    /// Settled messages of a full queue give way.
+    Evicted {
+        /// Address of the queue.
+        address: Address,
+    },
+    /// A message and its dead letters are deleted, unless it is too late.
+    Cancelled(MessageRef),
+    /// A group follows the pause and the limits that the catalog has for it.
+    GroupControlled {
+        /// Address of the queue.
+        address: Address,
+        /// Name of the group.
+        group: GroupName,
+        /// Catalog revision of the group.
+        revision: u64,
+        /// Ignored unless they are newer than those of the group.
+        controls: VersionedControls,
+    },
     /// One step of the move of an address.
     Moved {
         /// The address.
@@ -334,6 +367,12 @@ pub enum Event {
 }
 
 impl Event {
+    /// The event that gives a group the pause and the limits of its definition.
+    pub(crate) fn controls_of(address: &Address, group: &GroupName, known: Definition) -> Self {
+        let (address, group) = (address.clone(), group.clone());
+        Self::GroupControlled { address, group, revision: known.revision, controls: known.controls }
+    }
+
     /// Catalog revision up to which the event removes something; 0 if it removes nothing.
     pub(crate) fn removed_revision(&self) -> u64 {
         match self {
@@ -347,13 +386,20 @@ impl Event {
     pub(crate) fn format(&self) -> u8 {
         match self {
             Self::Catalog(event) => event.format(),
-            Self::Moved { .. } => swarmmq_admin::format::V2,
+            Self::Moved { .. }
+            | Self::Due { .. }
+            | Self::Expired { .. }
+            | Self::Evicted { .. }
+            | Self::Cancelled(_)
+            | Self::GroupControlled { .. } => format::V2,
+            Self::GroupCreated { group, .. } if group.has_dots() => format::V2,
+            Self::QueueCreated { settings, .. } | Self::QueueChanged { settings, .. } => {
+                settings.format()
+            }
             Self::Opened { .. }
             | Self::Closed { .. }
             | Self::Skipped { .. }
             | Self::Published { .. }
-            | Self::QueueCreated { .. }
-            | Self::QueueChanged { .. }
             | Self::QueueRemoved { .. }
             | Self::QueuePurged { .. }
             | Self::GroupCreated { .. }
@@ -401,6 +447,11 @@ impl Event {
             Self::Redriven { address, .. } => (38, Some(address), None),
             Self::DeadLettersPurged { address, .. } => (39, Some(address), None),
             Self::Moved { address, .. } => (63, Some(address), None),
+            Self::Due { address } => (100, Some(address), None),
+            Self::Expired { address, .. } => (101, Some(address), None),
+            Self::Evicted { address } => (102, Some(address), None),
+            Self::Cancelled(message) => (103, Some(&message.address), None),
+            Self::GroupControlled { address, group, .. } => (104, Some(address), Some(group)),
             Self::ClockSet { .. } => (45, None, None),
             Self::Catalog(_) => return None,
         })
@@ -417,6 +468,7 @@ impl Event {
         self.put_fields(out);
     }
 
+    #[expect(clippy::too_many_lines, reason = "a table with one arm for each event")]
     fn put_fields(&self, out: &mut Vec<u8>) {
         match self {
             Self::Opened { producer, epoch, salt, age, producers_max } => {
@@ -480,9 +532,20 @@ impl Event {
                 put_text(out, to_group.as_ref().map_or("", GroupName::as_str));
                 put_offsets(out, offsets);
             }
-            Self::DeadLettersPurged { offsets, .. } => put_offsets(out, offsets),
+            Self::DeadLettersPurged { offsets, .. } | Self::Expired { offsets, .. } => {
+                put_offsets(out, offsets);
+            }
+            Self::Cancelled(MessageRef { id, accepted_as, .. }) => {
+                put_producer(out, id.producer, id.epoch);
+                out.extend_from_slice(&id.shard.0.to_be_bytes());
+                [id.sequence.0, accepted_as.0].into_iter().for_each(|it| put_u64(out, it));
+            }
+            Self::GroupControlled { revision, controls, .. } => {
+                put_u64(out, *revision);
+                controls.put(out);
+            }
             Self::Moved { of, step, .. } => step.put(*of, out),
-            Self::QueuePurged { .. } | Self::Ticked => {}
+            Self::QueuePurged { .. } | Self::Ticked | Self::Due { .. } | Self::Evicted { .. } => {}
             Self::Catalog(event) => put_catalog(out, event),
         }
     }
@@ -502,6 +565,7 @@ impl Event {
         Ok(event)
     }
 
+    #[expect(clippy::too_many_lines, reason = "a table with one arm for each event")]
     fn read(reader: &mut Reader<'_>, entry: &Bytes) -> Result<Self, Malformed> {
         let kind = reader.u8()?;
         Ok(match kind {
@@ -544,7 +608,16 @@ impl Event {
             },
             7 => Self::QueueRemoved { address: read_address(reader)?, revision: reader.u64()? },
             8 => Self::QueuePurged { address: read_address(reader)? },
-            9..=15 | 17 | 60..=62 => Self::read_of_group(kind, reader)?,
+            100 => Self::Due { address: read_address(reader)? },
+            101 => Self::Expired { address: read_address(reader)?, offsets: read_offsets(reader)? },
+            102 => Self::Evicted { address: read_address(reader)? },
+            103 => {
+                let (address, (producer, epoch)) = (read_address(reader)?, read_producer(reader)?);
+                let (shard, sequence) = (ShardId(reader.u32()?), Sequence(reader.u64()?));
+                let id = MessageId { producer, epoch, shard, sequence };
+                Self::Cancelled(MessageRef { id, address, accepted_as: Offset(reader.u64()?) })
+            }
+            9..=15 | 17 | 60..=62 | 104 => Self::read_of_group(kind, reader)?,
             16 => Self::Ticked,
             45 => Self::ClockSet { step_ms: reader.u64()? as i64, doubt: Doubt::read(reader)? },
             38 => {
@@ -605,6 +678,10 @@ impl Event {
                 let lease = (Offset(reader.u64()?), Attempt(reader.u32()?));
                 let duration = Duration::from_millis(reader.u32()?.into());
                 Self::Prolonged { address, group, lease, duration }
+            }
+            104 => {
+                let (revision, controls) = (reader.u64()?, VersionedControls::read(reader)?);
+                Self::GroupControlled { address, group, revision, controls }
             }
             60 => Self::Pulled { address, group, take: Take::read(reader)? },
             61 => {
@@ -828,7 +905,30 @@ pub(crate) mod tests {
     pub(crate) fn every_event() -> Vec<Event> {
         let of_access = crate::catalog::access::tests::every_event().into_iter();
         let of_access = of_access.map(|event| Event::Catalog(CatalogEvent::Access(event)));
-        other_events().into_iter().chain(of_access).collect()
+        other_events().into_iter().chain(of_access).chain(timing_events()).collect()
+    }
+
+    fn timing_events() -> Vec<Event> {
+        let (a, g) =
+            (|| Address::parse("shop.orders").unwrap(), || GroupName::parse("billing").unwrap());
+        let settings = Settings { max_age: Duration::from_secs(9), ..Settings::default() };
+        let id = MessageId::parse(&format!("{:032x}-1-2-3", 4)).unwrap();
+        let change = swarmmq_admin::group::ControlChange {
+            pause_ms: Some(u64::MAX),
+            key_limit: Some(2),
+            rate_limit: None,
+        };
+        let controls = swarmmq_admin::group::Controls::default().changed(change, WallTime(1));
+        let controls = VersionedControls { version: 1, set_at: WallTime(1), controls };
+        vec![
+            Event::QueueChanged { address: a(), settings },
+            Event::Due { address: a() },
+            Event::Expired { address: a(), offsets: vec![Offset(3)] },
+            Event::Evicted { address: a() },
+            Event::Cancelled(MessageRef { id, address: a(), accepted_as: Offset(5) }),
+            Event::GroupControlled { address: a(), group: g(), revision: 4, controls },
+            Event::Catalog(CatalogEvent::GroupControlled { address: a(), group: g(), change }),
+        ]
     }
 
     fn other_events() -> Vec<Event> {

@@ -10,7 +10,6 @@ use swarmmq_admin::format;
 use swarmmq_protocol::{
     error::Code,
     id::{Address, Attempt, GroupName, Offset},
-    limits::{BACKOFF_FIRST, BACKOFF_MAX},
     order::Order,
     time::WallTime,
 };
@@ -18,10 +17,11 @@ use swarmmq_protocol::{
 use super::{
     consumer_group::{Group, Holder, Lease, Pause, Tenure},
     event::{Cause, Returned},
+    line::Rule,
     queue::Queue,
     state::State,
 };
-use crate::{bug::Bug, outcome::Outcome};
+use crate::{bug::Bug, catalog::event::Settings, outcome::Outcome};
 
 impl Queue {
     /// Whether `item` ends a lease of `group` and makes its message a dead letter.
@@ -73,14 +73,21 @@ impl State {
         holder: Holder,
         max: u32,
     ) -> Vec<Offset> {
-        let Some(queue) = self.queues.get_mut(address) else { return Vec::new() };
+        let Some(rule) = self.rule_of(address) else { return Vec::new() };
+        let queue = self.queues.get_mut(address).expect("it has a rule");
         let Some(group) = queue.groups.get_mut(name) else { return Vec::new() };
         let lease = Lease {
             since: self.time,
             tenure: Tenure::Pushed { holder, is_begun: false, duration: queue.settings.lease },
         };
-        let leased = group.check_out((&queue.messages, queue.order), lease, (max, u32::MAX));
+        let leased = group.check_out((&queue.messages, queue.order), lease, (max, u32::MAX), rule);
         leased.into_iter().map(Offset).collect()
+    }
+
+    /// How checkouts select the messages of `address`. `None`: it has no queue here.
+    pub(super) fn rule_of(&self, address: &Address) -> Option<Rule> {
+        let max_age = self.queues.get(address)?.settings.max_age;
+        Some(Rule { is_round_robin: self.format >= format::V2, max_age })
     }
 
     /// Marks the leases in `items` as begun.
@@ -134,17 +141,20 @@ impl State {
         let failures = group.failures(offset).saturating_add(item.cause.is_failure().into());
         let pause = match item.cause {
             Cause::Refused { delay: Some(delay) } | Cause::Deferred { delay } => delay,
-            Cause::Refused { delay: None } => back_off(failures, offset),
-            _ if self.bugs.has(Bug::ReturnOneByOne) => back_off(failures + 1, offset),
+            Cause::Refused { delay: None } => back_off(&queue.settings, failures, offset),
+            _ if self.bugs.has(Bug::ReturnOneByOne) => {
+                back_off(&queue.settings, failures + 1, offset)
+            }
             Cause::Released | Cause::Lapsed => Duration::ZERO,
             Cause::Overdue { postponement } => postponement.unwrap_or_default(),
             // With order `total` a pause would let newer messages overtake. With order `key` it
             // delays only messages of the same key.
             Cause::Expired | Cause::Lost { .. } if queue.order == Order::Total => Duration::ZERO,
-            Cause::Expired | Cause::Lost { .. } => back_off(failures, offset),
+            Cause::Expired | Cause::Lost { .. } => back_off(&queue.settings, failures, offset),
         };
         let (until, set_at) = (deadline(self.time, pause), self.time);
-        queue.groups.get_mut(name).expect("found above").put_back(offset, |retry| {
+        let group = queue.groups.get_mut(name).expect("found above");
+        group.put_back((&queue.messages, queue.order), offset, |retry| {
             retry.failures = failures;
             retry.pause = (!pause.is_zero()).then_some(Pause { until, set_at });
             if item.cause.is_failure() {
@@ -165,9 +175,11 @@ impl State {
 
     /// Ends all leases without a failure. For a restored cluster, which their holders never reach.
     pub(crate) fn release_all(&mut self) {
-        for group in self.queues.values_mut().flat_map(|queue| queue.groups.values_mut()) {
-            while let Some(offset) = group.leases.keys().next().copied() {
-                group.put_back(offset, |_| {});
+        for queue in self.queues.values_mut() {
+            for group in queue.groups.values_mut() {
+                while let Some(offset) = group.leases.keys().next().copied() {
+                    group.put_back((&queue.messages, queue.order), offset, |_| {});
+                }
             }
         }
     }
@@ -185,11 +197,11 @@ pub(crate) fn has_dead_letters(address: &Address) -> bool {
     !address.is_dead_letter() && address.dead_letter().is_some()
 }
 
-/// Pause before the next delivery after `failures` failures. It doubles from 1 s to 60 s and varies
-/// by 20 % with the offset.
-fn back_off(failures: u32, offset: u64) -> Duration {
-    let doubled =
-        BACKOFF_FIRST.saturating_mul(1 << failures.saturating_sub(1).min(16)).min(BACKOFF_MAX);
+/// Pause before the next delivery after `failures` failures. It doubles from the first pause of the
+/// address to its longest, and varies by 20 % with the offset.
+fn back_off(settings: &Settings, failures: u32, offset: u64) -> Duration {
+    let factor = 1 << failures.saturating_sub(1).min(30);
+    let doubled = settings.backoff_first.saturating_mul(factor).min(settings.backoff_max);
     let spread = offset.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(u64::from(failures)) % 401;
     doubled.mul_f64(0.8 + spread as f64 / 1000.0)
 }

@@ -2,15 +2,16 @@
 //!
 //! Invariants:
 //! * A message exists while a group wants it, its minimum age has not passed, or the queue has no
-//!   group.
+//!   group, unless it expires, is cancelled or gives way: see [`timing`](super::timing).
 //! * A group wants every message at or above its floor that is not in its `settled` set. Below the
 //!   floor it wants only messages that were redriven to it.
 //!
 //! This is durable state: only `apply` changes it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use swarmmq_protocol::{
+    delivery::Priority,
     id::{Address, GroupName, KeyHash, Offset},
     order::Order,
     shard_set::ShardSet,
@@ -20,6 +21,7 @@ use swarmmq_protocol::{
 use super::{
     consumer_group::{Group, Messages},
     moves::Stage,
+    timing::Timing,
 };
 use crate::{
     catalog::{
@@ -66,9 +68,21 @@ pub struct Message {
     /// Offset at which the shard accepted it. Dead letters and redriven messages have a new offset.
     /// Replicas that know a message at different offsets find its payload by this one.
     pub accepted_as: Offset,
+    /// [Fingerprint](swarmmq_protocol::id::MessageId::fingerprint) of its id. 0: it was stored in
+    /// data format 1.
+    pub fingerprint: u64,
+    /// Always the normal one with order `total`.
+    pub priority: Priority,
+    /// `None`: it has neither a delay nor a time to live.
+    pub timing: Option<Box<Timing>>,
 }
 
 impl Message {
+    /// Where it first joined the order of its address.
+    pub(super) fn first_position(&self) -> u64 {
+        self.timing.as_ref().and_then(|timing| timing.ready_as).unwrap_or(self.accepted_as.0)
+    }
+
     /// Group and reason of a dead letter, for people. Empty for other messages.
     pub fn dead_reason(&self) -> String {
         self.dead
@@ -94,7 +108,14 @@ pub struct Queue {
     pub settings: Settings,
     /// Messages by offset.
     pub messages: BTreeMap<u64, Message>,
-    /// Sealed bytes of all messages.
+    /// Messages that are not due yet, by the offset at which they were accepted. No group sees
+    /// them.
+    pub delayed: BTreeMap<u64, Message>,
+    /// Index: when each delayed message is due, with its offset.
+    pub(crate) due_times: BTreeSet<(WallTime, u64)>,
+    /// Index: when the time to live of each other message ends, with its offset.
+    pub(crate) expiries: BTreeSet<(WallTime, u64)>,
+    /// Sealed bytes of all messages, the delayed ones included.
     pub bytes: u64,
     /// Groups by name.
     pub groups: BTreeMap<GroupName, Group>,
@@ -106,8 +127,29 @@ impl Queue {
         (&self.messages, self.order)
     }
 
-    /// Computes the indexes of all groups anew. Cost: see [`Group::reindex`].
+    /// The message at `offset`, delayed or not.
+    pub fn stored(&self, offset: u64) -> Option<&Message> {
+        self.messages.get(&offset).or_else(|| self.delayed.get(&offset))
+    }
+
+    /// All messages with their offsets, the delayed ones last.
+    pub fn all(&self) -> impl Iterator<Item = (&u64, &Message)> + Clone {
+        self.messages.iter().chain(&self.delayed)
+    }
+
+    /// All messages, for changes that no index depends on.
+    pub(crate) fn all_mut(&mut self) -> impl Iterator<Item = &mut Message> {
+        self.messages.values_mut().chain(self.delayed.values_mut())
+    }
+
+    /// Number of messages, the delayed ones included.
+    pub fn count(&self) -> u64 {
+        (self.messages.len() + self.delayed.len()) as u64
+    }
+
+    /// Computes all indexes anew. Cost: O(messages).
     pub(super) fn reindex(&mut self) {
+        (self.due_times, self.expiries) = self.time_indexes();
         self.groups.values_mut().for_each(|group| group.reindex((&self.messages, self.order)));
     }
 
@@ -123,12 +165,23 @@ impl Queue {
     /// Stores a message after all others.
     pub(crate) fn insert(&mut self, offset: u64, message: Message) {
         self.bytes += u64::from(message.length);
-        // Other messages are found by the cursors of the groups.
-        if self.order == Order::Key || message.accepted_as.0 != offset {
-            let groups = self.groups.values_mut().filter(|group| group.wants(offset));
-            groups.for_each(|group| group.enqueue(offset, message.key, self.order));
+        if let Some(timing) = &message.timing {
+            if let Some(due_at) = timing.due_at {
+                self.due_times.insert((due_at, offset));
+                self.delayed.insert(offset, message);
+                return;
+            }
+            self.expiries.extend(timing.expires_at.map(|at| (at, offset)));
+        }
+        let (order, key) = (self.order, message.key);
+        let mut is_listed = false;
+        for group in self.groups.values_mut() {
+            is_listed |= group.lists(order, offset, &message);
         }
         self.messages.insert(offset, message);
+        for group in self.groups.values_mut().filter(|group| is_listed && group.wants(offset)) {
+            group.enqueue((&self.messages, order), offset, key);
+        }
     }
 
     /// Whether a consumer of any group holds the message at `offset`.
@@ -151,6 +204,9 @@ impl Queue {
             moved: None,
             settings,
             messages: BTreeMap::new(),
+            delayed: BTreeMap::new(),
+            due_times: BTreeSet::new(),
+            expiries: BTreeSet::new(),
             bytes: 0,
             groups: BTreeMap::new(),
         }
@@ -215,7 +271,7 @@ impl Queue {
         let Some(message) = self.messages.get(&offset).filter(|_| group.wants(offset)) else {
             return false;
         };
-        group.dequeue(offset, message.key);
+        group.dequeue((&self.messages, self.order), offset, message);
         if offset >= group.floor {
             group.settled.insert(offset);
         }
@@ -229,11 +285,18 @@ impl Queue {
 
     /// Removes the message at `offset` from the queue and from all groups.
     pub(crate) fn remove(&mut self, offset: u64) -> Option<Message> {
-        let message = self.messages.remove(&offset)?;
+        let message = self.messages.remove(&offset).or_else(|| self.delayed.remove(&offset))?;
         self.bytes -= u64::from(message.length);
+        if let Some(timing) = &message.timing {
+            if let Some(due_at) = timing.due_at {
+                self.due_times.remove(&(due_at, offset));
+                return Some(message);
+            }
+            timing.expires_at.iter().for_each(|at| _ = self.expiries.remove(&(*at, offset)));
+        }
         for group in self.groups.values_mut() {
             if group.wants(offset) {
-                group.dequeue(offset, message.key);
+                group.dequeue((&self.messages, self.order), offset, &message);
             }
             group.settled.remove(&offset);
         }
@@ -258,7 +321,8 @@ impl Queue {
     }
 
     pub(crate) fn check(&self, next_offset: u64) {
-        let bytes: u64 = self.messages.values().map(|message| u64::from(message.length)).sum();
+        let bytes: u64 = self.all().map(|(_, message)| u64::from(message.length)).sum();
+        assert!((self.due_times.clone(), self.expiries.clone()) == self.time_indexes());
         assert_eq!(bytes, self.bytes, "byte count of {}", self.address);
         assert!(self.messages.last_key_value().is_none_or(|(last, _)| *last < next_offset));
         self.groups.values().for_each(|group| group.check(self.indexed()));

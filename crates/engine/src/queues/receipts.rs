@@ -140,7 +140,8 @@ impl ReceiptUse {
 impl State {
     /// Leases ready messages until a deadline. If leases of this pull last, it returns those.
     pub(crate) fn pull(&mut self, address: &Address, name: &GroupName, take: &Take) -> Vec<Offset> {
-        let Some(queue) = self.queues.get_mut(address) else { return Vec::new() };
+        let Some(rule) = self.rule_of(address) else { return Vec::new() };
+        let queue = self.queues.get_mut(address).expect("it has a rule");
         let Some(group) = queue.groups.get_mut(name) else { return Vec::new() };
         let mut leased = group.pulled_by(take.pull);
         leased.iter().for_each(|offset| group.repeat(*offset));
@@ -153,7 +154,7 @@ impl State {
                 is_repeated: false,
             };
             let (messages, limit) = ((&queue.messages, queue.order), (messages_max, bytes_max));
-            leased = group.check_out(messages, Lease { since: self.time, tenure }, limit);
+            leased = group.check_out(messages, Lease { since: self.time, tenure }, limit, rule);
         }
         leased.into_iter().map(Offset).collect()
     }

@@ -7,10 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use swarmmq_protocol::{
+    delivery::Priority,
     extension,
     id::{
-        GroupName, KeyHash, NodeId, Offset, ProducerEpoch, ProducerId, ProducerName, PullId, Salt,
-        Sequence,
+        Address, GroupName, KeyHash, NodeId, Offset, ProducerEpoch, ProducerId, ProducerName,
+        PullId, Salt, Sequence,
     },
     order::Order,
     principal::PrincipalName,
@@ -23,8 +24,10 @@ use super::{
     dedup::{Producer, Producers, Run},
     dedup_keys::DedupKeys,
     event::{put_holder, read_holder},
+    line::Rotation,
     queue::{DeadLetter, Message, Queue},
     state::{NOWHERE, State, live_segments, renumbered},
+    timing::Timing,
     usage::Usages,
 };
 use crate::{
@@ -32,6 +35,7 @@ use crate::{
     catalog::{
         Catalog, Definition, Entry,
         access::Access,
+        controls::VersionedControls,
         event::{
             Settings, Start, put_founders, put_group, put_shards, read_address, read_founders,
             read_group, read_shards,
@@ -51,6 +55,10 @@ const PLACEMENT_EXTENSION: u8 = extension::REQUIRED;
 const MOVES_EXTENSION: u8 = extension::REQUIRED + 1;
 /// Kind of the extension with the latest trial and previous settings, from data format 2 on.
 const TRIALS_EXTENSION: u8 = extension::REQUIRED + 2;
+/// Kind of the extension with the pauses and limits in the catalog, from data format 2 on.
+const CONTROLS_EXTENSION: u8 = extension::REQUIRED + 3;
+/// Kind of the extension with the controls and turns of the groups here, from data format 2 on.
+const ROTATIONS_EXTENSION: u8 = extension::REQUIRED + 4;
 
 impl State {
     /// Encodes the state with payload positions, for [`State::read`] on this node.
@@ -97,8 +105,16 @@ impl State {
             queues.insert(queue.address.clone(), queue);
         }
         let dedup_keys = DedupKeys::read(&mut r)?;
-        let [placement, moves, trials] =
-            r.extensions([PLACEMENT_EXTENSION, MOVES_EXTENSION, TRIALS_EXTENSION])?;
+        let [placement, moves, trials, controls, rotation] = r.extensions([
+            PLACEMENT_EXTENSION,
+            MOVES_EXTENSION,
+            TRIALS_EXTENSION,
+            CONTROLS_EXTENSION,
+            ROTATIONS_EXTENSION,
+        ])?;
+        controls.map_or(Ok(()), |controls| catalog.read_controls(controls))?;
+        read_rotations(&mut queues, rotation.unwrap_or_default())?;
+        queues.values_mut().for_each(Queue::reindex);
         trials.map_or(Ok(()), |trials| catalog.read_trials(trials))?;
         if let Some(placement) = placement {
             catalog.members.read_placement(placement)?;
@@ -152,8 +168,39 @@ impl State {
         if let Some(trials) = self.catalog.trials_to_bytes() {
             extension::put(&mut out, TRIALS_EXTENSION, &trials);
         }
+        if let Some(controls) = self.catalog.controls_to_bytes() {
+            extension::put(&mut out, CONTROLS_EXTENSION, &controls);
+        }
+        if let Some(rotation) = Some(rotations_to_bytes(&self.queues)).filter(|it| !it.is_empty()) {
+            extension::put(&mut out, ROTATIONS_EXTENSION, &rotation);
+        }
         out
     }
+}
+
+fn rotations_to_bytes(queues: &BTreeMap<Address, Queue>) -> Vec<u8> {
+    let mut out = Vec::new();
+    for (address, queue) in queues {
+        for (name, group) in &queue.groups {
+            if group.controls.version > 0 || group.rotation != Rotation::default() {
+                put_group(&mut out, address, name);
+                group.controls.put(&mut out);
+                group.rotation.put(&mut out);
+            }
+        }
+    }
+    out
+}
+
+fn read_rotations(queues: &mut BTreeMap<Address, Queue>, bytes: &[u8]) -> Result<(), Malformed> {
+    let r = &mut Reader::new(bytes);
+    while !r.is_empty() {
+        let (address, name) = read_group(r)?;
+        let group = queues.get_mut(&address).and_then(|queue| queue.groups.get_mut(&name));
+        let group = group.ok_or(Malformed)?;
+        (group.controls, group.rotation) = (VersionedControls::read(r)?, Rotation::read(r)?);
+    }
+    Ok(())
 }
 
 pub(crate) fn put_membership(out: &mut Vec<u8>, membership: &Membership) {
@@ -275,7 +322,7 @@ fn read_catalog(r: &mut Reader<'_>) -> Result<Catalog, Malformed> {
         let mut groups = BTreeMap::new();
         for _ in 0..count {
             let group = read_group_name(r)?;
-            groups.insert(group, Definition { revision: r.u64()?, start: Start::read(r)? });
+            groups.insert(group, Definition::new(r.u64()?, Start::read(r)?));
         }
         addresses.insert(address, Entry { revision, order, shards, settings, groups });
     }
@@ -324,8 +371,8 @@ fn put_queue(out: &mut Vec<u8>, queue: &Queue, places: bool) {
     out.push(queue.order.to_u8());
     put_shards(out, &queue.shards);
     queue.settings.put(out);
-    out.extend_from_slice(&(queue.messages.len() as u32).to_be_bytes());
-    for (offset, message) in &queue.messages {
+    out.extend_from_slice(&(queue.count() as u32).to_be_bytes());
+    for (offset, message) in queue.all() {
         out.extend_from_slice(&offset.to_be_bytes());
         if places {
             out.extend_from_slice(&message.place.segment.to_be_bytes());
@@ -336,10 +383,11 @@ fn put_queue(out: &mut Vec<u8>, queue: &Queue, places: bool) {
         out.extend_from_slice(&message.published_at.0.to_be_bytes());
         out.extend_from_slice(&message.owner.0);
         let moved = message.accepted_as.0 != *offset;
-        let present = [message.key.is_some(), message.dead.is_some(), moved];
-        out.push(
-            present.iter().enumerate().fold(0, |flags, (bit, set)| flags | u8::from(*set) << bit),
-        );
+        // All flags after the third are 0 in data format 1.
+        let (has_timing, has_id) = (message.timing.is_some(), message.fingerprint != 0);
+        let present = [message.key.is_some(), message.dead.is_some(), moved, has_timing, has_id];
+        let flags = present.iter().enumerate().map(|(bit, set)| u8::from(*set) << bit).sum::<u8>();
+        out.push(flags | message.priority.to_u8() << 5);
         if let Some(key) = message.key {
             out.extend_from_slice(&key.0);
         }
@@ -352,6 +400,10 @@ fn put_queue(out: &mut Vec<u8>, queue: &Queue, places: bool) {
         }
         if moved {
             out.extend_from_slice(&message.accepted_as.0.to_be_bytes());
+        }
+        message.timing.iter().for_each(|timing| timing.put(out));
+        if has_id {
+            out.extend_from_slice(&message.fingerprint.to_be_bytes());
         }
     }
     out.push(queue.groups.len() as u8);
@@ -383,7 +435,7 @@ fn put_progress(out: &mut Vec<u8>, group: &Group) {
         }
         out.extend_from_slice(&retry.attempt.to_be_bytes());
         out.extend_from_slice(&retry.failures.to_be_bytes());
-        out.push(retry.is_suspect.into());
+        out.push(u8::from(retry.is_suspect) | u8::from(retry.is_withheld) << 1);
     }
 }
 
@@ -438,8 +490,10 @@ fn read_progress(r: &mut Reader<'_>, queue: &Queue) -> Result<Group, Malformed> 
         let (offset, position) = (r.u64()?, r.u64()?);
         let (until, set_at) = (WallTime(r.u64()?), WallTime(r.u64()?));
         let pause = (until != WallTime(0)).then_some(Pause { until, set_at });
-        let (attempt, failures, is_suspect) = (r.u32()?, r.u32()?, r.u8()? != 0);
-        group.retries.insert(offset, Retry { attempt, failures, pause, is_suspect, position });
+        let (attempt, failures, flags) = (r.u32()?, r.u32()?, r.u8()?);
+        let (is_suspect, is_withheld) = (flags & 1 != 0, flags & 2 != 0);
+        let retry = Retry { attempt, failures, pause, is_suspect, is_withheld, position };
+        group.retries.insert(offset, retry);
     }
     let is_known = |offset: &u64| queue.messages.contains_key(offset);
     let is_whole = group.leases.keys().chain(group.retries.keys()).all(is_known);
@@ -457,7 +511,10 @@ fn read_queue(r: &mut Reader<'_>, places: bool) -> Result<Queue, Malformed> {
         let offset = r.u64()?;
         let message = read_message(r, offset, places)?;
         queue.bytes += u64::from(message.length);
-        messages.push((offset, message));
+        match message.due_at() {
+            Some(_) => _ = queue.delayed.insert(offset, message),
+            None => messages.push((offset, message)),
+        }
     }
     queue.messages = messages.into_iter().collect();
     let count = r.u8()?;
@@ -466,7 +523,6 @@ fn read_queue(r: &mut Reader<'_>, places: bool) -> Result<Queue, Malformed> {
         let group = read_progress(r, &queue)?;
         queue.groups.insert(name, group);
     }
-    queue.reindex();
     Ok(queue)
 }
 
@@ -488,7 +544,22 @@ fn read_message(r: &mut Reader<'_>, offset: u64, places: bool) -> Result<Message
         None
     };
     let accepted_as = Offset(if flags & 4 != 0 { r.u64()? } else { offset });
-    Ok(Message { place, length, crc, published_at, key, owner, dead, accepted_as })
+    let timing = (flags & 8 != 0).then(|| Timing::read(r).map(Box::new)).transpose()?;
+    let fingerprint = if flags & 16 != 0 { r.u64()? } else { 0 };
+    let priority = Priority::from_u8(flags >> 5).ok_or(Malformed)?;
+    Ok(Message {
+        place,
+        length,
+        crc,
+        published_at,
+        key,
+        owner,
+        dead,
+        accepted_as,
+        fingerprint,
+        priority,
+        timing,
+    })
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_protocol::{
+    delivery::Priority,
     envelope::{self, HeaderView},
     error::Code,
     id::{Address, DedupHash, GroupName, KeyHash, Offset, ProducerId, Sequence},
@@ -27,6 +28,7 @@ use crate::{
     bug::{Bug, Bugs},
     catalog::{
         Catalog,
+        controls::VersionedControls,
         event::{CatalogEvent, Settings, Start},
         owner::Owner,
     },
@@ -50,7 +52,7 @@ pub struct Live {
 /// What the messages of `queues` need of each segment.
 pub(crate) fn live_segments(queues: &BTreeMap<Address, Queue>) -> BTreeMap<u32, Live> {
     let mut live: BTreeMap<u32, Live> = BTreeMap::new();
-    for message in queues.values().flat_map(|queue| queue.messages.values()) {
+    for (_, message) in queues.values().flat_map(Queue::all) {
         let entry = live.entry(message.place.segment).or_default();
         entry.messages += 1;
         entry.bytes += u64::from(message.length);
@@ -113,6 +115,7 @@ impl State {
     /// * `body`: position of the entry's bytes in this node's log. Message positions are relative
     ///   to it.
     /// * Every committed event is applicable. An outdated one changes nothing.
+    #[expect(clippy::too_many_lines, reason = "a table with one arm for each event")]
     pub fn apply(&mut self, time: WallTime, body: Position, event: &Event) -> Outcome {
         if !matches!(event, Event::ClockSet { .. }) {
             self.time = self.time.max(time);
@@ -175,6 +178,13 @@ impl State {
             Event::DeadLettersPurged { address, offsets } => {
                 self.purge_dead_letters(address, offsets)
             }
+            Event::Due { address } => self.make_due(address),
+            Event::Expired { address, offsets } => self.expire(address, offsets),
+            Event::Evicted { address } => self.evict(address),
+            Event::Cancelled(message) => self.cancel(message),
+            Event::GroupControlled { address, group, revision, controls } => {
+                self.control_group((address, group), *revision, *controls)
+            }
             Event::Moved { address, of, step } => self.step_move(address, *of, step),
             Event::Ticked => self.forget_old(),
             Event::ClockSet { step_ms, doubt } => self.set_clock(time, *step_ms, *doubt),
@@ -216,7 +226,10 @@ impl State {
         let Some(queue) = self.queues.get_mut(address) else {
             return Outcome::Refused(Code::NoSuchAddress);
         };
-        queue.settings = settings.clone();
+        if std::mem::replace(&mut queue.settings, settings.clone()).max_age != settings.max_age {
+            queue.release_withheld();
+            queue.reindex();
+        }
         self.dedup_keys.set_window(self.deletion_time(), address, settings.dedup_window);
         self.sweep(address);
         Outcome::Done
@@ -247,6 +260,27 @@ impl State {
             self.begin_with_old_shard(address, group);
         }
         self.sweep(address);
+        Outcome::Done
+    }
+
+    fn control_group(
+        &mut self,
+        (address, name): (&Address, &GroupName),
+        revision: u64,
+        controls: VersionedControls,
+    ) -> Outcome {
+        let Some(queue) = self.queues.get_mut(address) else {
+            return Outcome::Refused(Code::NoSuchAddress);
+        };
+        let Some(group) = queue.groups.get_mut(name).filter(|it| it.revision == revision) else {
+            return Outcome::Refused(Code::NoSuchGroup);
+        };
+        if group.controls.version < controls.version {
+            let old = std::mem::replace(&mut group.controls, controls);
+            if old.controls.key_limit != controls.controls.key_limit {
+                group.reindex((&queue.messages, queue.order));
+            }
+        }
         Outcome::Done
     }
 
@@ -330,7 +364,7 @@ impl State {
 
     /// The message at `offset`, if this replica lacks its payload.
     pub(crate) fn hole(&self, address: &Address, offset: u64) -> Option<&Message> {
-        let message = self.queues.get(address)?.messages.get(&offset)?;
+        let message = self.queues.get(address)?.stored(offset)?;
         (message.place == NOWHERE).then_some(message)
     }
 
@@ -342,10 +376,7 @@ impl State {
     /// Messages for whose payload position and length `is_there` returns true.
     fn lying(&self, is_there: &dyn Fn(Position, u32) -> bool) -> Vec<(Address, u64)> {
         let of = |queue: &Queue| {
-            let there = queue
-                .messages
-                .iter()
-                .filter(|(_, message)| is_there(message.place, message.length));
+            let there = queue.all().filter(|(_, message)| is_there(message.place, message.length));
             there.map(|(offset, _)| (queue.address.clone(), *offset)).collect::<Vec<_>>()
         };
         self.queues.values().flat_map(of).collect()
@@ -409,6 +440,9 @@ impl State {
                             owner: Owner::of(header.producer()),
                             dead: None,
                             accepted_as: Offset(self.next_offset),
+                            fingerprint: 0,
+                            priority: Priority::Normal,
+                            timing: None,
                         };
                         self.place(address, &header, message, dedup)
                     }
@@ -434,9 +468,12 @@ impl State {
         &mut self,
         address: &Address,
         header: &HeaderView<'_>,
-        message: Message,
+        mut message: Message,
         dedup: DedupLimit,
     ) -> Placed {
+        if let Err(code) = self.schedule(address, header, &mut message) {
+            return Placed::Refused(code);
+        }
         let (producer, sequence) = (header.producer(), header.sequence());
         let offset = Offset(self.next_offset);
         match header.dedup().map(|key| self.take_dedup_key(address, key, message.owner, dedup)) {
@@ -525,7 +562,7 @@ impl State {
     /// dead letter or was redriven.
     pub(crate) fn copies<'a>(&'a self, name: &'a MessageName) -> impl Iterator<Item = &'a Message> {
         let MessageName { address, offset, accepted_as } = name;
-        let find = |address: &Address, offset: u64| self.queues.get(address)?.messages.get(&offset);
+        let find = |address: &Address, offset: u64| self.queues.get(address)?.stored(offset);
         let original = find(&address.base(), accepted_as.0);
         let renumbered = self.renumbered.range((accepted_as.0, 0)..=(accepted_as.0, u64::MAX));
         let renumbered =
@@ -583,11 +620,11 @@ impl State {
         let Some(queue) = self.queues.get_mut(address) else {
             return Outcome::Refused(Code::NoSuchAddress);
         };
-        let mut count = queue.messages.len() as u64;
+        let mut count = queue.count();
         if self.bugs.has(Bug::CountOnlyUnreadInPurge) {
             count -= queue.messages.keys().filter(|at| queue.settled_by_all(**at)).count() as u64;
         }
-        let offsets: Vec<u64> = queue.messages.keys().copied().collect();
+        let offsets: Vec<u64> = queue.all().map(|(offset, _)| *offset).collect();
         offsets.into_iter().for_each(|offset| self.drop_message(address, offset));
         if remove {
             self.queues.remove(address);
@@ -633,13 +670,29 @@ impl State {
         if address.is_dead_letter() {
             return;
         }
-        let Some(message) = queue.messages.get(&offset).cloned() else { return };
-        let Some(group) = queue.groups.get_mut(name) else { return };
-        if !group.wants(offset) {
-            return;
-        }
-        let Some(dead_address) = address.dead_letter() else { return };
+        let is_stored = queue.messages.contains_key(&offset) && address.dead_letter().is_some();
+        let group = queue.groups.get_mut(name).filter(|group| is_stored && group.wants(offset));
+        let Some(group) = group else { return };
         group.dead_lettered += 1;
+        self.add_dead_letter(address, name, offset, (reason, attempts));
+        self.settle(address, name, offset);
+        if let Some(queue) = self.queues.get_mut(address) {
+            queue.raise_floor(name);
+        }
+    }
+
+    /// Stores a dead letter of the message at `offset`. The caller has checked that it can have
+    /// one.
+    pub(super) fn add_dead_letter(
+        &mut self,
+        address: &Address,
+        name: &GroupName,
+        offset: u64,
+        (reason, attempts): (&str, u32),
+    ) {
+        let queue = &self.queues[address];
+        let message = queue.messages[&offset].clone().without_ttl();
+        let dead_address = address.dead_letter().expect("the caller has checked it");
         let settings = queue.settings.for_dead_letters();
         let (layout, revision) = ((queue.order, queue.shards), queue.revision);
         self.queues
@@ -647,22 +700,16 @@ impl State {
             .or_insert_with(|| Queue::new(dead_address.clone(), layout, settings, revision));
         let (group, origin, reason) = (name.clone(), Offset(offset), reason.to_owned());
         let dead = DeadLetter { group, origin, reason, attempts, at: self.time };
-        let dead_letter = Message { dead: Some(Box::new(dead)), ..message };
         let next = self.next_offset;
         self.next_offset += 1;
-        self.add(dead_address, next, dead_letter);
-        self.settle(address, name, offset);
-        if let Some(queue) = self.queues.get_mut(address) {
-            queue.raise_floor(name);
-        }
+        self.add(dead_address, next, Message { dead: Some(Box::new(dead)), ..message });
     }
 
     /// Points a message at another copy of its payload in the log, so that the old segment can be
     /// reused. Local.
     pub(crate) fn moved(&mut self, address: &Address, offset: u64, place: Position) {
-        let Some(message) =
-            self.queues.get_mut(address).and_then(|queue| queue.messages.get_mut(&offset))
-        else {
+        let Some(Queue { messages, delayed, .. }) = self.queues.get_mut(address) else { return };
+        let Some(message) = messages.get_mut(&offset).or_else(|| delayed.get_mut(&offset)) else {
             return;
         };
         let old = message.clone();
@@ -676,7 +723,7 @@ impl State {
     /// Applies a record of a copied payload. Its message can exist already or belong to an entry
     /// that is applied later. The old position may no longer exist.
     pub(crate) fn relocate(&mut self, address: Address, offset: u64, place: Position) {
-        if self.queues.get(&address).is_some_and(|queue| queue.messages.contains_key(&offset)) {
+        if self.queues.get(&address).is_some_and(|queue| queue.stored(offset).is_some()) {
             self.moved(&address, offset, place);
         } else {
             self.relocated.insert((address, offset), place);

@@ -72,7 +72,7 @@ impl Usages {
     /// Counts the messages of `queues`. Cost: O(messages).
     pub(crate) fn count(queues: &BTreeMap<Address, Queue>) -> Self {
         let mut usages = Self::default();
-        for message in queues.values().flat_map(|queue| queue.messages.values()) {
+        for (_, message) in queues.values().flat_map(Queue::all) {
             usages.add(message.owner, Usage::of(message));
         }
         usages

@@ -159,13 +159,20 @@ impl<'a> OldValues<'a> {
 }
 
 type AddressSetting = (&'static str, fn(&Settings) -> String);
-const ADDRESS_SETTINGS: [AddressSetting; 5] = [
+const ADDRESS_SETTINGS: [AddressSetting; 10] = [
     ("lease", |settings| format_duration(settings.lease)),
     ("attempts", |settings| settings.attempts_max.to_string()),
     ("min-age", |settings| format_duration(settings.min_age)),
     ("backlog-bytes", |settings| size(settings.backlog_bytes_max)),
     ("dedup-window", |settings| format_duration(settings.dedup_window)),
+    ("delay", |settings| format_duration(settings.delay)),
+    ("max-age", |settings| format_duration(settings.max_age)),
+    ("expired", |it| if it.dead_letters_expired { "dead-letter" } else { "drop" }.to_owned()),
+    ("backoff", |settings| format_duration(settings.backoff_first)),
+    ("backoff-max", |settings| format_duration(settings.backoff_max)),
 ];
+/// The first of them are always named with a new address, the others unless they are the default.
+const ALWAYS_NAMED: usize = 5;
 
 fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
     match event {
@@ -205,6 +212,7 @@ fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
         }
         CatalogEvent::AddressMoved { address, .. } => vec![Item::AddressShard(address)],
         CatalogEvent::GroupDefined { address, group, .. }
+        | CatalogEvent::GroupControlled { address, group, .. }
         | CatalogEvent::GroupDropped { address, group } => vec![Item::Group(address, group)],
         CatalogEvent::GroupExpired { address, group } => {
             vec![Item::Expiry(address, group), Item::Group(address, group)]
@@ -256,8 +264,11 @@ fn value(catalog: &Catalog, item: Item<'_>) -> Option<String> {
         }
         Item::Address(address) => {
             let entry = catalog.addresses.get(address)?;
+            let named = ADDRESS_SETTINGS.iter().enumerate().filter(|(at, (_, value))| {
+                *at < ALWAYS_NAMED || value(&entry.settings) != value(&Settings::default())
+            });
             let settings =
-                ADDRESS_SETTINGS.map(|(name, value)| format!("{name} {}", value(&entry.settings)));
+                named.map(|(_, (name, value))| format!("{name} {}", value(&entry.settings)));
             [format!("order {}", entry.order.text())].into_iter().chain(settings).collect()
         }
         Item::AddressSetting(address, which) => {
@@ -272,9 +283,10 @@ fn value(catalog: &Catalog, item: Item<'_>) -> Option<String> {
             Lifetime::Idle(time) => format!("it had no consumer for {}", format_duration(time)),
         }],
         Item::Group(address, group) => {
-            catalog.group(address, group)?;
+            let controls = catalog.group(address, group)?.controls.controls;
             let expires = catalog.expiring.contains_key(&(address.clone(), group.clone()));
-            vec![if expires { "an expiry" } else { "no expiry" }.to_owned()]
+            let expiry = if expires { "an expiry" } else { "no expiry" }.to_owned();
+            [expiry].into_iter().chain(controls.in_words(WallTime(0))).collect()
         }
     };
     Some(parts.join(", "))

@@ -13,10 +13,10 @@ const RUNS_MAX: usize = 256;
 
 /// The messages that an event may take, before it is applied.
 pub(super) struct Endangered<'a> {
-    address: &'a Address,
+    address: Address,
     group: Option<&'a GroupName>,
     cause: DeletionCause,
-    stored: usize,
+    stored: u64,
     /// From this offset on, some group has neither had nor skipped a message, so none is missing.
     complete_from: u64,
     /// Their offsets, and those at which they were accepted.
@@ -26,7 +26,9 @@ pub(super) struct Endangered<'a> {
 impl<'a> Endangered<'a> {
     /// `None`: `event` takes no messages. Otherwise it costs O(messages), like the event itself.
     pub(super) fn by(state: &State, event: &'a Event) -> Option<Self> {
-        let (address, group, cause) = cause_of(event)?;
+        let Some((address, group, cause)) = cause_of(event) else {
+            return Self::named_by(state, event);
+        };
         let queue = queue_of(state, address, cause)?;
         let is_wanted = |offset: u64| match (cause, group) {
             (DeletionCause::FirstGroup, _) => queue.groups.is_empty(),
@@ -34,33 +36,68 @@ impl<'a> Endangered<'a> {
             (_, None) => true,
         };
         // Purged dead letters get steps of their own in their traces.
-        let all = queue.messages.iter().take_while(|_| cause != DeletionCause::DeadLetterPurge);
+        let all = queue.all().take_while(|_| cause != DeletionCause::DeadLetterPurge);
+        // No group skips a delayed message.
+        let all = all.filter(|(_, message)| group.is_none() || message.due_at().is_none());
         let wanted = all.filter(|(offset, _)| is_wanted(**offset));
         let reached = queue.groups.values().map(|it| it.floor.max(it.attempts.leased_to));
         Some(Self {
-            address,
+            address: address.clone(),
             group,
             cause,
-            stored: queue.messages.len(),
+            stored: queue.count(),
             complete_from: reached.min().unwrap_or(0),
             messages: wanted.map(|(offset, message)| (*offset, message.accepted_as)).collect(),
         })
     }
 
+    /// The same for events that take single messages. Cost: O(these messages).
+    fn named_by(state: &State, event: &'a Event) -> Option<Self> {
+        let (queue, cause, offsets) = match event {
+            Event::Expired { address, offsets } => {
+                let queue = state.queues.get(address)?;
+                let cause = match queue.dead_letters_expired() {
+                    true => DeletionCause::DeadLetterExpiry,
+                    false => DeletionCause::Expiry,
+                };
+                (queue, cause, offsets.iter().map(|offset| offset.0).collect())
+            }
+            Event::Evicted { address } => {
+                let queue = state.queues.get(address)?;
+                (queue, DeletionCause::Eviction, queue.evictable())
+            }
+            Event::Cancelled(message) => {
+                let (queue, offset, _) = *state.places(message).first()?;
+                (queue, DeletionCause::Cancellation, vec![offset])
+            }
+            _ => return None,
+        };
+        let messages =
+            offsets.into_iter().filter_map(|at| Some((at, queue.stored(at)?.accepted_as)));
+        Some(Self {
+            address: queue.address.clone(),
+            group: None,
+            cause,
+            stored: queue.count(),
+            complete_from: u64::MAX,
+            messages: messages.collect(),
+        })
+    }
+
     /// What the event has taken, now that it is applied to `state`. `None`: nothing.
     pub(super) fn taken(mut self, state: &State, shard: ShardId) -> Option<Deletion> {
-        let queue = queue_of(state, self.address, self.cause);
+        let queue = queue_of(state, &self.address, self.cause);
         let is_left = |offset: u64| match (queue, self.group) {
             (None, _) => false,
             (Some(queue), Some(name)) => wants(queue, name, offset),
-            (Some(queue), None) => queue.messages.contains_key(&offset),
+            (Some(queue), None) => queue.stored(offset).is_some(),
         };
         self.messages.retain(|(offset, _)| !is_left(*offset));
-        let deleted = (self.stored - queue.map_or(0, |queue| queue.messages.len())) as u64;
+        let deleted = self.stored - queue.map_or(0, Queue::count);
         let skipped = self.group.map_or(0, |_| self.messages.len() as u64);
         (deleted + skipped > 0).then(|| Deletion {
             shard,
-            address: queue.map_or(self.address, |queue| &queue.address).to_string(),
+            address: queue.map_or(&self.address, |queue| &queue.address).to_string(),
             group: self.group.map(GroupName::to_string).unwrap_or_default(),
             cause: self.cause,
             deleted,

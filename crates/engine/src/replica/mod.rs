@@ -124,6 +124,8 @@ pub struct Work {
     pub expired: Vec<Expired>,
     /// Number of pulled leases that have run out.
     pub overdue: u64,
+    /// Groups with a rate limit, and how many permits each wants for [`Shard::permit`].
+    pub permits: Vec<((Address, GroupName), u32)>,
     /// Credit that checkouts have held and not used.
     pub refunds: Vec<Refund>,
     /// Log ranges to read: position and length in bytes.
@@ -434,6 +436,21 @@ impl Shard {
         self.delivery.pull(&self.state, request, ticket)
     }
 
+    /// Lets a group with a rate limit deliver `count` more messages, from the given time on.
+    pub fn permit(&mut self, group: &(Address, GroupName), from: Instant, count: u32) {
+        self.delivery.permit(group, from, count);
+    }
+
+    /// Whether new or urgent messages wait for credit.
+    pub(crate) fn has_preferred(&self) -> bool {
+        self.delivery.has_preferred()
+    }
+
+    /// Spends credit on those messages. The next flush proposes their checkouts.
+    pub(crate) fn plan_preferred(&mut self, now: Now, credits: &mut Credits) {
+        self.delivery.plan_preferred(now, &self.state, credits);
+    }
+
     /// Ends the deliveries to a subscription. The messages that it has received stay leased.
     pub fn unsubscribe(&mut self, subscriber: SubscriberId) {
         self.delivery.unsubscribe(subscriber);
@@ -593,7 +610,7 @@ impl Shard {
         if !self.delivery.is_serving() {
             return;
         }
-        self.delivery.wake(now.monotonic, &self.state);
+        self.delivery.wake(now, &self.state, self.overdrawn.0.is_empty());
         if self.aging.is_due(now, &self.state) {
             self.proposals.push(&Event::Ticked, None);
         }
@@ -614,6 +631,7 @@ impl Shard {
         work.refunds.extend(needs.refunds);
         work.responses.extend(needs.responses);
         work.overdue += needs.overdue;
+        work.permits.extend(needs.permits);
         for (place, length) in needs.reads {
             work.reads.extend(self.cache.request(place, length));
         }

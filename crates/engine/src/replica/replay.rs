@@ -511,6 +511,7 @@ impl Replayed {
             if entry.kind == EntryKind::Normal && !entry.data.is_empty() {
                 let read = Entry::read(&entry.data)
                     .expect("this shard proposed it and its checksum holds");
+                state.format = state.format.max(read.format);
                 for event in &read.events {
                     state.apply(read.time, *place, event);
                 }

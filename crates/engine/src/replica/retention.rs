@@ -99,7 +99,7 @@ impl Shard {
         let queues = self.state.queues.values();
         queues
             .flat_map(|queue| {
-                queue.messages.iter().filter(|(_, message)| message.place.segment == segment).map(
+                queue.all().filter(|(_, message)| message.place.segment == segment).map(
                     |(offset, message)| {
                         (queue.address.clone(), Offset(*offset), message.place, message.length)
                     },
@@ -110,8 +110,7 @@ impl Shard {
 
     /// Whether the message exists and its payload is at `place`.
     pub fn lies_at(&self, address: &Address, offset: Offset, place: Position) -> bool {
-        let message =
-            self.state.queues.get(address).and_then(|queue| queue.messages.get(&offset.0));
+        let message = self.state.queues.get(address).and_then(|queue| queue.stored(offset.0));
         message.is_some_and(|message| message.place == place)
     }
 
@@ -123,7 +122,7 @@ impl Shard {
         offset: Offset,
         sealed: &[u8],
     ) -> Option<Position> {
-        let message = self.state.queues.get(address)?.messages.get(&offset.0)?;
+        let message = self.state.queues.get(address)?.stored(offset.0)?;
         if crate::log::crc32c(sealed) != message.crc {
             self.lose(address, offset, DamageKind::Checksum);
             return None;

@@ -111,6 +111,11 @@ impl Shards {
         &self[self.cluster()]
     }
 
+    /// Whether the cluster writes this data format or a later one, as far as this node knows.
+    pub(crate) fn has_format(&self, format: u8) -> bool {
+        self.cluster_shard().state().catalog.members.format >= format
+    }
+
     /// Whether this node has not caught up with the cluster shard yet. Something missing is then no
     /// proof of absence.
     pub(crate) fn is_learning(&self) -> bool {
@@ -202,6 +207,11 @@ impl Shards {
         let fraction = u64::from(self.rounds.wrapping_mul(0x9e37_79b9));
         let first = ((fraction * count as u64) >> 32) as usize;
         Some((first..count).chain(0..first).map(ShardIndex).chain([ShardIndex::CLUSTER]))
+    }
+
+    /// Whether the next flush looks at this shard.
+    pub(crate) fn is_marked(&self, index: ShardIndex) -> bool {
+        self.changed[self.position(index)]
     }
 
     /// Whether the shard has changed since this was last asked.

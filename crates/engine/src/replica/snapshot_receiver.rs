@@ -277,7 +277,7 @@ impl MissingPayloads {
         let mut missing = VecDeque::new();
         let mut held = Vec::new();
         for queue in state.queues.values() {
-            for (offset, message) in &queue.messages {
+            for (offset, message) in queue.all() {
                 let name = name(&queue.address, *offset, message);
                 let is_it = |here: &&Stored| here.crc == message.crc && here.place != NOWHERE;
                 match own.copies(&name).find(is_it) {
@@ -298,7 +298,7 @@ impl MissingPayloads {
         while items.len() < WANTED_MAX
             && let Some((address, offset)) = self.missing.front()
         {
-            let message = &self.state.queues[address].messages[offset];
+            let message = self.state.queues[address].stored(*offset).expect("it is in this state");
             let length = u64::from(message.length);
             if !items.is_empty() && bytes + length > WANTED_BYTES_MAX {
                 break;
@@ -317,7 +317,7 @@ impl MissingPayloads {
             return;
         }
         let Some(sealed) = &payload.sealed else { return };
-        let message = self.state.queues.get(&key.0).and_then(|queue| queue.messages.get(&key.1));
+        let message = self.state.queues.get(&key.0).and_then(|queue| queue.stored(key.1));
         let Some(message) = message else { return };
         if crate::log::crc32c(sealed) != message.crc {
             // Damaged at its source or in transit. It is requested again, possibly from another
@@ -369,6 +369,9 @@ mod tests {
             owner: Default::default(),
             dead: None,
             accepted_as: Offset(0),
+            fingerprint: Default::default(),
+            priority: Default::default(),
+            timing: Default::default(),
         };
         state.add(address.clone(), 0, message);
         state.next_offset = 1;

@@ -461,5 +461,5 @@ impl Tracer {
 }
 
 fn find<'a>(state: &'a State, address: &Address, offset: u64) -> Option<&'a Message> {
-    state.queues.get(address)?.messages.get(&offset)
+    state.queues.get(address)?.stored(offset)
 }

@@ -128,7 +128,7 @@ impl Shard {
         let queue = self.state.queues.get(address);
         let last = self.group.consensus().last_index();
         let has_applied_all = !self.is_damaged() && self.state.applied >= last;
-        let is_known = queue.is_some_and(|queue| queue.messages.contains_key(&offset));
+        let is_known = queue.is_some_and(|queue| queue.stored(offset).is_some());
         self.is_serving() || has_applied_all || is_known
     }
 

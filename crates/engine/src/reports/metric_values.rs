@@ -113,6 +113,7 @@ impl Shards {
             Metric::of("swarmmq_queue_depth", depth),
             Metric::of("swarmmq_queue_bytes", bytes),
             Metric::of("swarmmq_queue_dead_letters", dead),
+            Metric::of("swarmmq_queue_delayed", queues().map(|it| it.delayed.len() as u64).sum()),
             Metric::known("swarmmq_queue_oldest_age_seconds", Some(stamp(oldest))),
         ]
     }
@@ -386,6 +387,9 @@ mod tests {
             owner: Default::default(),
             dead: None,
             accepted_as: swarmmq_protocol::id::Offset(0),
+            fingerprint: Default::default(),
+            priority: Default::default(),
+            timing: Default::default(),
         };
         let messages = offsets.map(|offset| (offset, message.clone())).collect();
         Queue {

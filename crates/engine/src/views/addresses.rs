@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use swarmmq_admin::{
     address::{AddressInfo, GroupInfo, ShardInfo},
     request::AdminRequest,
     response::AdminResponse,
 };
 use swarmmq_protocol::{
+    codec::{DecodeError, Reader},
     error::Code,
     id::{Address, GroupName, NodeId, ShardId},
     time::WallTime,
@@ -16,9 +17,9 @@ use swarmmq_protocol::{
 
 use super::backlog;
 use crate::{
-    catalog::event::{Settings, Start},
+    catalog::event::Start,
     context::Context,
-    encoding::{decode, encode, record},
+    encoding::{Field, decode, encode, record},
     queues::{consumer_group::Group, queue::Queue},
     replica::Shard,
 };
@@ -32,9 +33,26 @@ struct View {
     /// Number of messages that a group would get if it started where the request says.
     ahead: u64,
     groups: Vec<(GroupName, Figures)>,
+    delayed: Trailing,
 }
 
-record! { View { shard, leader, messages, bytes, ahead, groups } }
+/// A last number that is left out while it is 0, as it is in data format 1.
+#[derive(Default)]
+struct Trailing(u64);
+
+impl Field for Trailing {
+    fn put(&self, out: &mut BytesMut) {
+        if self.0 > 0 {
+            self.0.put(out);
+        }
+    }
+
+    fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+        if reader.remaining() == 0 { Ok(Self(0)) } else { reader.u64().map(Self) }
+    }
+}
+
+record! { View { shard, leader, messages, bytes, ahead, groups, delayed } }
 record! { Figures { lag, oldest, leased, dead_lettered, consumers } }
 
 /// Encoded view of `address` in a shard that node `leader` leads.
@@ -44,11 +62,19 @@ pub(crate) fn encoded(
     address: &Address,
     start: Option<Start>,
 ) -> Bytes {
-    let mut view =
-        View { shard: shard.id(), leader, messages: 0, bytes: 0, ahead: 0, groups: Vec::new() };
+    let mut view = View {
+        shard: shard.id(),
+        leader,
+        messages: 0,
+        bytes: 0,
+        ahead: 0,
+        groups: Vec::new(),
+        delayed: Trailing(0),
+    };
     if let Some(queue) = shard.state().queues.get(address) {
-        view.messages = queue.messages.len() as u64;
+        view.messages = queue.count();
         view.bytes = queue.bytes;
+        view.delayed = Trailing(queue.delayed.len() as u64);
         if let Some(start) = start {
             let floor = queue.start_offset(start, shard.state().next_offset);
             view.ahead = queue.lag(&Group { floor, ..Group::default() });
@@ -131,7 +157,7 @@ fn address_info(cx: &Context, address: &Address, views: Vec<View>) -> Result<Add
         .or_else(|| addresses.get(&address.base()))
         .ok_or(Code::NoSuchAddress)?;
     let mut groups: BTreeMap<GroupName, Figures> = BTreeMap::new();
-    let mut shards = Vec::new();
+    let (mut shards, delayed) = (Vec::new(), views.iter().map(|view| view.delayed.0).sum());
     let responded: Vec<ShardId> = views.iter().map(|view| view.shard).collect();
     for view in views {
         let View { shard: id, leader, messages, bytes, .. } = view;
@@ -156,6 +182,10 @@ fn address_info(cx: &Context, address: &Address, views: Vec<View>) -> Result<Add
         .into_iter()
         .map(|(name, figures)| GroupInfo {
             lifetime: catalog.lifetime(address, &name),
+            controls: catalog
+                .group(address, &name)
+                .map(|it| it.controls.controls)
+                .unwrap_or_default(),
             consumers: figures.consumers,
             name,
             lag_messages: figures.lag,
@@ -164,18 +194,15 @@ fn address_info(cx: &Context, address: &Address, views: Vec<View>) -> Result<Add
             dead_lettered: figures.dead_lettered,
         })
         .collect();
-    let settings = wire_settings(&entry.settings);
-    Ok(AddressInfo { address: address.clone(), order: entry.order, settings, shards, groups })
-}
-
-fn wire_settings(settings: &Settings) -> swarmmq_admin::address::Settings {
-    swarmmq_admin::address::Settings {
-        min_age: Some(settings.min_age),
-        attempts_max: Some(settings.attempts_max),
-        lease: Some(settings.lease),
-        backlog_bytes_max: Some(settings.backlog_bytes_max),
-        dedup_window: Some(settings.dedup_window),
-    }
+    let settings = entry.settings.to_wire();
+    Ok(AddressInfo {
+        address: address.clone(),
+        order: entry.order,
+        settings,
+        shards,
+        groups,
+        delayed,
+    })
 }
 
 /// Lag and consumers of a group.
@@ -227,8 +254,15 @@ mod tests {
     fn an_address_can_have_more_than_255_groups() {
         let group = |number| (GroupName::parse(&format!("g{number}")).unwrap(), Figures::default());
         let groups = (0..300).map(group).collect();
-        let view =
-            View { shard: ShardId(1), leader: NodeId(2), messages: 3, bytes: 4, ahead: 5, groups };
+        let view = View {
+            shard: ShardId(1),
+            leader: NodeId(2),
+            messages: 3,
+            bytes: 4,
+            ahead: 5,
+            groups,
+            delayed: Trailing(0),
+        };
         assert_eq!(decode::<View>(encode(&view)).unwrap().groups.len(), 300);
     }
 }

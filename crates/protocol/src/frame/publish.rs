@@ -9,6 +9,7 @@ use super::{put_millis, read_millis, read_outcome};
 use crate::{
     codec::{DecodeError, Reader, put_name, put_text},
     error::Outcome,
+    extension,
     id::{Address, Offset, ProducerEpoch, ProducerId, Salt, Sequence, ShardId},
     limits::BATCH_MESSAGES_MAX,
     order::Order,
@@ -63,9 +64,27 @@ pub struct Resolved {
     pub shards: ShardSet,
     /// Shards that take none, but may hold older ones. Only later releases move addresses.
     pub closed: ShardSet,
+    /// All nodes follow the [options](crate::delivery) of messages. It is in an extension: see
+    /// [`Resolved::read_extensions`].
+    pub has_options: bool,
 }
 
+/// Kind of the empty extension that stands for [`Resolved::has_options`].
+const OPTIONS_EXTENSION: u8 = 1;
+
 impl Resolved {
+    /// Adds what the extensions of its frame say.
+    pub fn read_extensions(&mut self, extensions: &[u8]) {
+        self.has_options =
+            matches!(extension::read(extensions, [OPTIONS_EXTENSION]), Ok([Some(_)]));
+    }
+
+    pub(super) fn put_format(&self, out: &mut BytesMut) {
+        if self.has_options {
+            extension::put(out, OPTIONS_EXTENSION, &[]);
+        }
+    }
+
     /// Every shard that may hold messages of the address, those with the older ones first.
     pub fn holding(&self) -> impl Iterator<Item = ShardId> + use<> {
         self.closed.iter().chain(self.shards.iter())
@@ -86,6 +105,7 @@ impl Resolved {
                 .filter(|shards| !shards.is_empty())
                 .ok_or(DecodeError::Invalid("shards"))?,
             closed: ShardSet::read(reader)?,
+            has_options: false,
         })
     }
 }

@@ -201,6 +201,7 @@ except for `swarmmq_addresses` and `swarmmq_groups`: these are the same on all n
                 "swarmmq_queue_bytes",
                 "Encrypted bytes of messages in shards that this node leads",
             ),
+            metric(Gauge, "swarmmq_queue_delayed", "Messages that are not due yet in shards that this node leads"),
             metric(Gauge, "swarmmq_queue_dead_letters", "Dead letters in shards that this node leads").alert(
                 (
                     "DeadLetters",

@@ -182,7 +182,9 @@ impl Observed {
                 order::Order::None => Order::None,
             };
             let attempts_max = planned.settings.attempts_max.expect("the plan sets it");
-            let keeps_settled = planned.settings.min_age.is_some();
+            // Kept messages give way in a full address.
+            let keeps_settled =
+                planned.settings.min_age.is_some() && planned.settings.backlog_bytes_max.is_none();
             let settings = Settings { order, attempts_max, keeps_settled };
             history.addresses.insert(planned.address.to_string(), settings);
             history.operations.extend(self.wrong_starts.iter().map(|at| Operation {

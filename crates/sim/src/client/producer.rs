@@ -5,10 +5,12 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::{Bytes, BytesMut};
 use swarmmq_admin::frame::Frame;
 use swarmmq_protocol::{
+    delivery::DeliveryOptions,
     error::Code,
     frame::{self, Resolve, Resolved, Welcome},
     id::{Address, MessageId, ProducerEpoch, ProducerId, Salt},
     mac,
+    order::Order,
     time::{Instant, WallTime},
 };
 use swarmmq_seal::{ClientKeyring, Draft, Sealer};
@@ -47,6 +49,8 @@ pub struct ProducerProcess {
 /// One message to send.
 #[derive(Clone, Copy, Debug)]
 pub struct Item<'a> {
+    /// Delay, time to live and priority. The priority is left out with order `total`.
+    pub options: DeliveryOptions,
     /// Index of its address.
     pub address: usize,
     /// Key of the message.
@@ -181,6 +185,9 @@ impl ProducerProcess {
             }
             None => self.session.choose_shard(item.now, &shards),
         });
+        let is_total = self.resolved[&item.address].order == Order::Total;
+        let priority = if is_total { Default::default() } else { item.options.priority };
+        let options = DeliveryOptions { priority, ..item.options };
         let ticket = self.next_ticket;
         self.next_ticket += 1;
         let sealer = &mut self.sealer;
@@ -199,6 +206,7 @@ impl ProducerProcess {
                         trace: None,
                         compress: false,
                         dedup_key,
+                        options,
                     })
                     .map(alter)
             })

@@ -90,6 +90,10 @@ pub enum Verb {
     Pin,
     /// The operator moves addresses of order `total` to other shards.
     Move,
+    /// Publish with a delay of a few seconds or of an hour, and with priorities.
+    Delay,
+    /// Publish with a time to live of a few seconds.
+    Expire,
 }
 
 impl Verb {
@@ -130,6 +134,8 @@ impl Verb {
         Self::AddShards,
         Self::Pin,
         Self::Move,
+        Self::Delay,
+        Self::Expire,
     ];
 }
 

@@ -374,6 +374,7 @@ pub fn plan_for_bug(bug: Bug, seed: u64) -> Plan {
         | Bug::WriteNewestFormat
         | Bug::ReadNewShardFirst
         | Bug::LeaveKeysBehind
+        | Bug::MakeAllDue
         | Bug::ShortenPausesAtStep => Plan::with_verbs(seed, Bugs::NONE, Verb::ALL),
         Bug::AnnounceUnrecordedEvent | Bug::OnlyPushEvents => {
             among(3, seed, &[(Fault::Crash, 9 * SECOND)])

@@ -458,6 +458,7 @@ impl Swarm {
             now: instant(self.at),
             deadline: instant(self.at + patience * MILLISECOND),
             wall: self.clients[client].clock.wall(self.at),
+            options: Default::default(),
         };
         if let Role::Producer(producer) = &mut self.clients[client].role
             && producer.can_send(address, body.len())

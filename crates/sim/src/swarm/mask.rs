@@ -145,6 +145,7 @@ impl Swarm {
                 now: instant(self.at),
                 deadline: instant(self.at + PATIENCE),
                 wall: self.clients[client].clock.wall(self.at),
+                options: Default::default(),
             };
             let Role::Producer(producer) = &mut self.clients[client].role else { return };
             if !producer.can_send(0, item.body.len()) {

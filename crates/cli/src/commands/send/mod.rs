@@ -8,7 +8,12 @@ use bytes::Bytes;
 use clap::Args;
 use serde::Serialize;
 use swarmmq_client::{Error, Message, Pending, Producer, ProducerOptions, Receipt, SwarmMq};
-use swarmmq_protocol::{error::Code, order::Order};
+use swarmmq_protocol::{
+    delivery::{DeliveryOptions, Due, Priority},
+    error::Code,
+    order::Order,
+    time::WallTime,
+};
 use tokio::time::Instant;
 
 use self::bodies::{Bodies, Place, Places};
@@ -52,6 +57,19 @@ pub(crate) struct SendArgs {
     /// --key
     #[arg(long, value_name = "ID")]
     dedup_key: Option<String>,
+    /// Deliver the message no earlier than this long after it is stored, e.g. 5m; at most 366d
+    #[arg(long, value_name = "DURATION", value_parser = parse::retention)]
+    delay: Option<Duration>,
+    /// Deliver the message no earlier than this time, e.g. 2027-01-31T12:00:00Z; a past one: at
+    /// once
+    #[arg(long, value_name = "TIME", value_parser = parse::date, conflicts_with = "delay")]
+    at: Option<WallTime>,
+    /// Let the message expire this long after it is stored, unless a consumer has it by then
+    #[arg(long, value_name = "DURATION", value_parser = parse::retention)]
+    ttl: Option<Duration>,
+    /// high, normal or low; for addresses with order `key` or `none`
+    #[arg(long, default_value = "normal", value_parser = priority)]
+    priority: Priority,
     /// Let the nodes record each step of the message, for `swarmmq trace`
     #[arg(long)]
     trace: bool,
@@ -71,6 +89,17 @@ pub(crate) struct SendArgs {
     /// Time for each message to be stored; after it, the outcome of the message is unknown
     #[arg(long, value_name = "S", default_value = "30", value_parser = parse::duration)]
     deadline: Duration,
+}
+
+fn priority(text: &str) -> Result<Priority, &'static str> {
+    Priority::parse(text).ok_or("a priority is high, normal or low")
+}
+
+impl SendArgs {
+    fn delivery(&self) -> DeliveryOptions {
+        let due = self.delay.map(Due::After).or(self.at.map(Due::At));
+        DeliveryOptions { due, ttl: self.ttl, priority: self.priority }
+    }
 }
 
 impl fmt::Debug for SendArgs {
@@ -104,6 +133,13 @@ impl<'a> Sent<'a> {
 /// Runs `send`.
 pub(crate) async fn run(args: &SendArgs, target: &Target, as_json: bool) -> Outcomes<u8> {
     addresses::sendable(&args.address)?;
+    let order = args.order.unwrap_or(Order::None);
+    if let Err(error) = args.delivery().delay(parse::now(), order, Duration::ZERO) {
+        return Err(Failure::usage(
+            error.to_string(),
+            "correct --delay, --at, --ttl or --priority",
+        ));
+    }
     let mut bodies = Bodies::of(args.body.as_deref(), args.count, &args.files)?;
     if args.dedup_key.is_some() && (!bodies.are_given() || args.files.len() > 1) {
         return Err(Failure::usage(
@@ -241,6 +277,7 @@ impl Sending<'_> {
         let mut message = Message::new(&self.args.address, body);
         message.key = self.args.key.clone().map(Bytes::from);
         message.is_traced = self.args.trace;
+        message.delivery = self.args.delivery();
         message.dedup_key = self.args.dedup_key.clone().map(Bytes::from);
         self.args
             .headers

@@ -87,22 +87,23 @@ impl Deletion<'_> {
         if let Some(left) = after.state.queues.get(self.address) {
             let (had, has) =
                 self.group.map(|it| (queue.groups.get(it), left.groups.get(it))).unzip();
+            queue.delayed.retain(|offset, _| !left.delayed.contains_key(offset));
             queue.messages.retain(|offset, _| {
                 let wants = |group: Option<&Group>| group.is_some_and(|it| it.wants(*offset));
                 !left.messages.contains_key(offset) || wants(had.flatten()) && !wants(has.flatten())
             });
         }
-        let Some((last, _)) = queue.messages.last_key_value() else {
+        let Some(last) = queue.all().map(|(offset, _)| *offset).max() else {
             return self.idle.push((cause, time));
         };
-        queue.bytes = queue.messages.values().map(|message| u64::from(message.length)).sum();
+        queue.bytes = queue.all().map(|(_, message)| u64::from(message.length)).sum();
         self.idle.clear();
         let index = after.state.applied + 1;
         // A purge of dead letters selects all of them before its first event.
         let continues = |found: &&mut Deleted| {
             [found.cause, cause] == [DeletionCause::DeadLetterPurge; 2]
                 && (found.until..=found.until.plus(DELETION_SPREAD)).contains(&time)
-                && *last < found.end_offset
+                && last < found.end_offset
         };
         if let Some(found) = self.found.as_mut().filter(continues) {
             let all = found.image.state.queues.get_mut(self.address).expect("stored below");

@@ -74,7 +74,7 @@ impl Image {
     /// * `is_exact`: whether entries led to this image. Otherwise only a message proves it.
     pub fn proven_revision(&self, address: &Address, is_exact: bool) -> Option<u64> {
         let queue = self.state.queues.get(address)?;
-        (is_exact || !queue.messages.is_empty()).then_some(queue.revision)
+        (is_exact || queue.count() > 0).then_some(queue.revision)
     }
 
     /// Number of offsets from `first` on that may have been used by `time`, and have no message.

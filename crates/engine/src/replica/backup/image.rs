@@ -9,6 +9,7 @@
 use bytes::Bytes;
 use swarmmq_admin::format::Formats;
 use swarmmq_protocol::{
+    delivery::Priority,
     envelope,
     id::{Address, GroupName, Term},
     time::WallTime,
@@ -48,6 +49,10 @@ pub struct Payload {
     pub offset: u64,
     /// Number of the file, and first byte in it.
     pub place: Position,
+    /// When it is due, if it is still delayed.
+    pub due_at: Option<WallTime>,
+    /// Its priority.
+    pub priority: Priority,
     length: u32,
     crc: u32,
 }
@@ -120,8 +125,16 @@ impl Image {
     /// All messages, by queue and offset.
     pub fn payloads(&self) -> impl Iterator<Item = Payload> {
         self.messages().map(|(address, offset, message)| {
-            let Message { place, length, crc, .. } = *message;
-            Payload { address: address.clone(), offset, place, length, crc }
+            let Message { place, length, crc, priority, .. } = *message;
+            Payload {
+                address: address.clone(),
+                offset,
+                place,
+                due_at: message.due_at(),
+                priority,
+                length,
+                crc,
+            }
         })
     }
 
@@ -131,8 +144,8 @@ impl Image {
         let mut all: Vec<Payload> = self.payloads().filter(|one| one.address == *address).collect();
         let queue = self.state.queues.get(address);
         if let Some(group) = queue.zip(group).and_then(|(queue, name)| queue.groups.get(name)) {
-            all.retain(|one| group.wants(one.offset));
-            all.sort_by_key(|one| group.position(one.offset));
+            all.retain(|one| one.due_at.is_some() || group.wants(one.offset));
+            all.sort_by_key(|one| (one.due_at.is_some(), group.position(one.offset)));
         }
         all
     }
@@ -158,7 +171,9 @@ impl Image {
         let mut left = parts.split_off(parts.len() - 2);
         let mut take = |side: usize, until: u64| {
             let ((at, all), group) = (&mut left[side], [old, new][side]);
-            let count = all.partition_point(|one| group.position(one.offset) < until);
+            let count = all.partition_point(|one| {
+                until == u64::MAX || one.due_at.is_none() && group.position(one.offset) < until
+            });
             parts.push((*at, all.drain(..count).collect()));
         };
         take(0, old.bound());
@@ -178,13 +193,13 @@ impl Image {
 
     pub(super) fn messages(&self) -> impl Iterator<Item = (&Address, u64, &Message)> {
         self.state.queues.iter().flat_map(|(address, queue)| {
-            queue.messages.iter().map(move |(offset, message)| (address, *offset, message))
+            queue.all().map(move |(offset, message)| (address, *offset, message))
         })
     }
 
     /// Gives every message another position.
     pub(super) fn relocate(&mut self, place_of: impl Fn(&Message) -> Position) {
-        let messages = self.state.queues.values_mut().flat_map(|queue| queue.messages.values_mut());
+        let messages = self.state.queues.values_mut().flat_map(|queue| queue.all_mut());
         messages.for_each(|message| message.place = place_of(message));
         self.state.live = live_segments(&self.state.queues);
     }

@@ -82,12 +82,15 @@ fn define(catalog: &mut Catalog, known: u64, queue: &Queue) {
         let groups =
             &mut catalog.addresses.entry(queue.address.clone()).or_insert_with(entry).groups;
         if groups.get(name).is_none_or(|defined| defined.revision < group.revision) {
-            groups.insert(
-                name.clone(),
-                Definition { revision: group.revision, start: Start::Oldest },
-            );
+            groups.insert(name.clone(), Definition::new(group.revision, Start::Oldest));
         }
         catalog.revision = catalog.revision.max(group.revision);
+        // The shard may have been copied after a pause that the catalog does not have.
+        let defined = groups.get_mut(name).filter(|it| it.revision == group.revision);
+        if let Some(it) = defined.filter(|it| it.controls.version < group.controls.version) {
+            it.controls = group.controls;
+        }
+        catalog.controlled_at = catalog.controlled_at.max(group.controls.version);
     }
 }
 

@@ -18,6 +18,9 @@ use crate::{
     replica::credit::{Credits, Refund},
 };
 
+/// Most urgent messages that get credit before other shards.
+const PREFERRED_MAX: usize = 64;
+
 /// A checkout that is not committed yet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pending {
@@ -33,14 +36,28 @@ impl Run {
         self.pending.iter().map(|pending| pending.of_ready).sum()
     }
 
-    /// Divides the messages that are ready, or about to be, among the consumers with credit.
-    /// Returns the checkouts to propose, and whether messages are left for which there is no
-    /// credit.
+    /// Number of messages that get credit before the backlogs of other shards: urgent ones, or the
+    /// first after a quiet time. A shard that has a backlog of those waits for its turn as usual.
+    pub(super) fn preference(&self, round: &Round<'_>) -> u32 {
+        let (has_left_any, has_left_urgent) = self.has_left;
+        match round.group.urgent_count(PREFERRED_MAX) as u32 {
+            _ if round.queue.order == Order::Total || !self.pending.is_empty() => 0,
+            // The line of another priority may have its turn first.
+            urgent @ 1.. if !has_left_urgent => urgent + 1,
+            _ => (!has_left_any).into(),
+        }
+    }
+
+    /// Divides at most `max` messages that are ready, or about to be, among the consumers with
+    /// credit. Returns the checkouts to propose, and whether messages are left for which there is
+    /// no credit.
     pub(super) fn plan(
         &mut self,
         round: &Round<'_>,
         credits: &mut Credits,
+        max: u32,
     ) -> (Vec<(Holder, u32)>, bool) {
+        let allowance = self.permits.allowance(round);
         let Round { now, time, queue, group, members, .. } = *round;
         let pause_end = group.next_pause_end(time).filter(|_| !self.rotation.is_empty());
         self.retry_at = pause_end.map(|end| now.monotonic + end.since(time));
@@ -49,7 +66,8 @@ impl Run {
         // So do those that an uncommitted checkout takes for a subscription that has ended.
         let is_orphaned = |pending: &Pending| !self.rotation.contains(&pending.held.subscriber);
         let will_return = || !self.lost.is_empty() || self.pending.iter().any(is_orphaned);
-        if self.rotation.is_empty() || queue.order == Order::Total && will_return() {
+        let is_paused = group.controls.controls.is_paused(time);
+        if self.rotation.is_empty() || is_paused || queue.order == Order::Total && will_return() {
             self.expected.clear();
             return (Vec::new(), false);
         }
@@ -62,11 +80,17 @@ impl Run {
         let mut planned: BTreeMap<SubscriberId, Pending> = BTreeMap::new();
         let mut has_more = false;
         let all = ready.map(|bytes| (bytes, 1)).chain(expected.drain(..).map(|bytes| (bytes, 0)));
-        for (bytes, of_ready) in all {
+        let mut count = 0;
+        for (bytes, of_ready) in all.take(max as usize) {
+            if count == allowance {
+                self.permits.is_wanted = true;
+                break;
+            }
             let Some(subscriber) = self.next_subscriber(round, credits) else {
                 has_more = true;
                 break;
             };
+            count += 1;
             credits.spend(subscriber, bytes);
             self.paces.sent(now.monotonic, members[&subscriber].holder.consumer);
             let held = Refund { subscriber, messages: 0, bytes: 0 };
@@ -76,6 +100,7 @@ impl Run {
             pending.of_ready += of_ready;
         }
         self.expected = expected;
+        self.permits.spend(count);
         self.pending.extend(planned.values());
         let checkout = |(id, pending): (&_, &Pending)| (members[id].holder, pending.held.messages);
         (planned.iter().map(checkout).collect(), has_more)
@@ -131,6 +156,11 @@ impl Run {
                 (held.messages.saturating_sub(1), held.bytes - paid.bytes);
             self.watch(*offset, Watch { paid: Some(paid), ..watch });
             self.outbox.push_back(*offset);
+        }
+        self.permits.refund(round, held.map_or(0, |unused| unused.messages));
+        if queue.order != Order::Total {
+            let has_ready = group.ready(queue.indexed(), round.time).next().is_some();
+            self.has_left = (has_ready, group.urgent_count(1) > 0);
         }
         self.paces.not_sent(holder.consumer, held.map_or(0, |unused| unused.messages));
         (held.filter(|unused| (unused.messages, unused.bytes) != (0, 0)), recalled)

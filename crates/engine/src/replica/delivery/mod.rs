@@ -10,9 +10,11 @@ mod checkouts;
 mod expiry;
 mod observer;
 mod pace;
+mod permits;
 mod pulls;
 mod run;
 mod sender;
+mod timers;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -21,7 +23,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use swarmmq_admin::history::TraceReason;
+use swarmmq_admin::{history::TraceReason, message::MessageRef};
 use swarmmq_protocol::{
     envelope,
     error::Code,
@@ -35,6 +37,7 @@ use swarmmq_protocol::{
 use self::{
     run::{Ending, Loss, Run},
     sender::Sender,
+    timers::QueueTimers,
 };
 use super::{
     Response, Ticket,
@@ -61,7 +64,7 @@ pub use self::pulls::{Offer, PullRequest, PullStep, Taken};
 /// Leases that one event names.
 const ITEMS_MAX: usize = 1024;
 
-type GroupKey = (Address, GroupName);
+pub(super) type GroupKey = (Address, GroupName);
 
 /// Identifies one subscription of one connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -241,6 +244,8 @@ pub(super) struct Needs {
     pub(super) delivered: Vec<Delivered>,
     pub(super) expired: Vec<Expired>,
     pub(super) refunds: Vec<Refund>,
+    /// Groups with a rate limit, and how many permits each wants.
+    pub(super) permits: Vec<(GroupKey, u32)>,
     /// Responses to the steps of pulls.
     pub(super) responses: Vec<(Ticket, Response)>,
     /// Number of pulled leases that have run out.
@@ -252,6 +257,15 @@ pub(super) struct Needs {
 }
 
 impl Needs {
+    fn check_out(&mut self, (address, group): &GroupKey, checkouts: Vec<(Holder, u32)>) {
+        self.events.extend(checkouts.into_iter().map(|(holder, max)| Event::Checkout {
+            address: address.clone(),
+            group: group.clone(),
+            holder,
+            max,
+        }));
+    }
+
     fn give_back(&mut self, (address, group): &GroupKey, items: &[Returned]) {
         self.events.extend(items.chunks(ITEMS_MAX).map(|items| Event::Returned {
             address: address.clone(),
@@ -340,6 +354,10 @@ pub(super) struct Delivery {
     sending: VecDeque<GroupKey>,
     /// One timer for each group that has one. It may be early.
     timers: BTreeSet<(Instant, GroupKey)>,
+    queue_timers: QueueTimers,
+    /// Groups that wait for credit with a few new or urgent messages. They get it before the
+    /// backlogs of other shards, as new flows do in FQ-CoDel (RFC 8290).
+    preferred: BTreeSet<GroupKey>,
     /// Addresses of each publish that is not committed yet.
     publishes: VecDeque<Vec<Address>>,
     /// Addresses of seeks, purges and removals that are not committed yet. They end leases without
@@ -359,6 +377,7 @@ impl Delivery {
     pub(super) fn begin(&mut self, now: Now, state: &State) {
         self.is_serving = true;
         for queue in state.queues.values() {
+            self.queue_timers.watch(now, state, &queue.address);
             for (name, group) in queue.groups.iter().filter(|(_, group)| !group.leases.is_empty()) {
                 let key = (queue.address.clone(), name.clone());
                 let times = (now.monotonic, now.wall.max(state.time));
@@ -621,16 +640,19 @@ impl Delivery {
             if addresses.last().is_none_or(|last| last.as_str() != header.address()) {
                 addresses.extend(Address::parse(header.address()));
             }
-            sealed.push((addresses.len(), header.key_hash(), (messages.len() - rest.len()) as u32));
+            let (length, is_due) =
+                ((messages.len() - rest.len()) as u32, header.options().due.is_none());
+            sealed.push((addresses.len(), header.key_hash(), is_due.then_some(length)));
             messages = rest;
         }
         for (address, sealed) in addresses.iter().zip(sealed.chunk_by(|a, b| a.0 == b.0)) {
-            let Some(queue) = state.queues.get(address) else { continue };
+            let queue = state.queues.get(address).filter(|queue| queue.settings.delay.is_zero());
+            let Some(queue) = queue else { continue };
             for (name, run) in self.runs.0.get_mut(address).into_iter().flatten() {
                 let Some(group) = queue.groups.get(name) else { continue };
                 let is_free = |key| group.of_key(key).next().is_none();
                 let ready = sealed.iter().filter(|(_, key, _)| key.is_none_or(is_free));
-                run.expected.extend(ready.map(|(.., length)| *length));
+                run.expected.extend(ready.filter_map(|(.., length)| *length));
                 self.active.insert((address.clone(), name.clone()));
             }
         }
@@ -642,7 +664,7 @@ impl Delivery {
         match (event, outcome) {
             (Event::Published { .. }, _) => {
                 let addresses = self.publishes.pop_front().unwrap_or_default();
-                addresses.iter().for_each(|address| self.activate(address));
+                addresses.iter().for_each(|address| self.activate(now, state, address));
             }
             (Event::Checkout { address, group, holder, .. }, Outcome::Leased(leased)) => {
                 let key = (address.clone(), group.clone());
@@ -654,10 +676,11 @@ impl Delivery {
             }
             (Event::Pulled { address, group, take }, Outcome::Leased(leased)) => {
                 let key = (address.clone(), group.clone());
-                self.runs
-                    .get_mut(&key)
-                    .into_iter()
-                    .for_each(|run| run.pulls.pulled(take.pull, leased));
+                let round = Round::of(now, state, &key, &self.members);
+                if let Some(run) = self.runs.get_mut(&key) {
+                    let unused = run.pulls.pulled(take.pull, leased);
+                    round.iter().for_each(|round| run.permits.refund(round, unused));
+                }
                 self.active.insert(key);
             }
             (Event::Settled { address, group, ranges }, _) => {
@@ -672,7 +695,7 @@ impl Delivery {
                     self.needs.overdue += items.len() as u64;
                 }
                 self.follow_leases(state, key, items.iter().map(|item| item.offset.0));
-                address.dead_letter().iter().for_each(|dead| self.activate(dead));
+                address.dead_letter().iter().for_each(|dead| self.activate(now, state, dead));
             }
             (
                 Event::DeadLettered { address, group, offset, .. }
@@ -680,24 +703,47 @@ impl Delivery {
                 _,
             ) => {
                 self.follow_leases(state, (address.clone(), group.clone()), [offset.0]);
-                address.dead_letter().iter().for_each(|dead| self.activate(dead));
+                address.dead_letter().iter().for_each(|dead| self.activate(now, state, dead));
             }
             (Event::Redriven { address, .. } | Event::DeadLettersPurged { address, .. }, _) => {
-                self.activate(address);
                 // A dead letter that has left can have been the first of its key.
-                address.dead_letter().iter().for_each(|dead| self.activate(dead));
+                self.activate_with_dead_letters(now, state, address);
             }
-            (Event::Moved { address, .. }, _) => self.activate(address),
+            (Event::Due { address } | Event::Expired { address, .. }, _) => {
+                self.queue_timers.applied(now, state, address);
+                self.activate_with_dead_letters(now, state, address);
+            }
+            (
+                Event::Moved { address, .. }
+                | Event::QueueChanged { address, .. }
+                | Event::GroupControlled { address, .. }
+                | Event::Cancelled(MessageRef { address, .. }),
+                _,
+            ) => self.activate_with_dead_letters(now, state, address),
             (Event::ClockSet { .. }, _) => {
-                let addresses: Vec<Address> = self.runs.0.keys().cloned().collect();
-                addresses.iter().for_each(|address| self.activate(address));
+                state.queues.keys().for_each(|address| self.activate(now, state, address));
             }
             _ => reset_of(event).into_iter().for_each(|address| self.follow_reset(state, address)),
         }
     }
 
-    fn activate(&mut self, address: &Address) {
+    /// The queue of `address` may have other ready messages, or other times.
+    fn activate(&mut self, now: Now, state: &State, address: &Address) {
         self.active.extend(self.runs.keys_of(address));
+        self.queue_timers.watch(now, state, address);
+    }
+
+    fn activate_with_dead_letters(&mut self, now: Now, state: &State, address: &Address) {
+        self.activate(now, state, address);
+        address.dead_letter().iter().for_each(|dead| self.activate(now, state, dead));
+    }
+
+    /// Adds permits to a group with a rate limit. They count from the given time on.
+    pub(super) fn permit(&mut self, key: &GroupKey, from: Instant, count: u32) {
+        if let Some(run) = self.runs.get_mut(key) {
+            run.permits.grant(from, count);
+            self.active.insert(key.clone());
+        }
     }
 
     /// Forgets those leases at `offsets` that have ended. Tells the holders that did not end them.
@@ -753,7 +799,12 @@ impl Delivery {
     }
 
     /// Handles elapsed time: ends expired leases, and logs which messages are begun.
-    pub(super) fn wake(&mut self, now: Instant, state: &State) {
+    /// Also logs which are due or have expired.
+    ///
+    /// * `has_memory`: whether the replicas have memory for more dead letters.
+    pub(super) fn wake(&mut self, now: Now, state: &State, has_memory: bool) {
+        self.queue_timers.wake(now, state, has_memory, &mut self.needs.events);
+        let now = now.monotonic;
         while self.timers.first().is_some_and(|(at, _)| *at <= now) {
             let (_, key) = self.timers.pop_first().expect("looked at above");
             let run = self.runs.get_mut(&key).expect("a timer goes with its group");
@@ -769,7 +820,31 @@ impl Delivery {
 
     /// When [`Delivery::wake`] may have work to do next.
     pub(super) fn next_wake(&self) -> Option<Instant> {
-        self.timers.first().map(|(at, _)| *at)
+        self.timers
+            .first()
+            .map(|(at, _)| *at)
+            .into_iter()
+            .chain(self.queue_timers.next_wake())
+            .min()
+    }
+
+    /// Whether [`Delivery::plan_preferred`] may have work to do.
+    pub(super) fn has_preferred(&self) -> bool {
+        !self.preferred.is_empty()
+    }
+
+    /// Requests checkouts for the few messages that come before the backlogs of other shards.
+    pub(super) fn plan_preferred(&mut self, now: Now, state: &State, credits: &mut Credits) {
+        for key in std::mem::take(&mut self.preferred) {
+            let round = Round::of(now, state, &key, &self.members);
+            if let (Some(run), Some(round)) = (self.runs.get_mut(&key), round)
+                && !self.resets.contains(&key.0)
+            {
+                let (checkouts, _) = run.plan(&round, credits, run.preference(&round));
+                self.needs.check_out(&key, checkouts);
+                self.active.insert(key);
+            }
+        }
     }
 
     /// Requests checkouts for the active groups, and sets their timers.
@@ -779,7 +854,8 @@ impl Delivery {
             let (Some(run), Some(round)) = (self.runs.get_mut(&key), round) else { continue };
             let is_reset = self.resets.contains(&key.0);
             if !is_reset {
-                run.pulls.serve(&round, run.promised(), &mut self.needs);
+                run.pulls.serve(&round, run.promised(), &mut run.permits, &mut self.needs);
+                self.needs.permits.extend(run.permits.request(&round).map(|it| (key.clone(), it)));
             }
             if run.is_idle() && !is_reset {
                 self.drop_run(&key);
@@ -787,17 +863,17 @@ impl Delivery {
             }
             let (checkouts, has_more) = if is_reset {
                 (run.retry_at, run.pulls.wake_at) = (None, None);
+                run.permits.allowance(&round);
                 run.expected.clear();
                 (Vec::new(), false)
             } else {
-                run.plan(&round, credits)
+                run.plan(&round, credits, u32::MAX)
             };
-            self.needs.events.extend(checkouts.into_iter().map(|(holder, max)| Event::Checkout {
-                address: key.0.clone(),
-                group: key.1.clone(),
-                holder,
-                max,
-            }));
+            self.needs.check_out(&key, checkouts);
+            self.needs.permits.extend(run.permits.request(&round).map(|it| (key.clone(), it)));
+            if has_more && run.preference(&round) > 0 {
+                self.preferred.insert(key.clone());
+            }
             set_timer(&mut self.timers, &key, run);
             if run.has_unsent() && !std::mem::replace(&mut run.is_sending, true) {
                 self.sending.push_back(key.clone());

@@ -16,7 +16,7 @@ use swarmmq_protocol::{
     time::{Instant, WallTime},
 };
 
-use super::{ITEMS_MAX, LeaseTrace, Needs, Round, sender::Sender};
+use super::{ITEMS_MAX, LeaseTrace, Needs, Round, permits::Permits, sender::Sender};
 use crate::{
     queues::{
         consumer_group::{Group, Tenure},
@@ -59,6 +59,8 @@ pub enum PullStep {
 pub struct Offer {
     /// An earlier copy of the pull has leased them already.
     pub is_leased: bool,
+    /// Some of them have a high priority.
+    pub is_urgent: bool,
     /// Their number.
     pub messages: u32,
     /// Their sealed bytes.
@@ -157,18 +159,30 @@ impl Pulls {
     /// Serves new requests, wakes waiting gateways, and ends overdue leases.
     ///
     /// * `promised`: ready messages that uncommitted checkouts will take.
-    pub(super) fn serve(&mut self, round: &Round<'_>, promised: u32, needs: &mut Needs) {
+    pub(super) fn serve(
+        &mut self,
+        round: &Round<'_>,
+        promised: u32,
+        permits: &mut Permits,
+        needs: &mut Needs,
+    ) {
         let Round { now, time, queue, name, group, .. } = *round;
+        permits.is_wanted |= !self.new.is_empty() || !self.waiting.is_empty();
         for (ticket, step) in std::mem::take(&mut self.new) {
+            let allowance = permits.allowance(round);
             match step {
                 PullStep::Query(pull, max) => {
-                    needs.responses.push((ticket, Response::Offered(offer(round, pull, max))));
+                    needs
+                        .responses
+                        .push((ticket, Response::Offered(offer(round, pull, max, allowance))));
                 }
                 PullStep::Await => self.waiting.push_back((ticket, now.monotonic + AWAIT_TIME_MAX)),
-                PullStep::Take(take) if offer(round, take.pull, 1).messages == 0 => {
+                PullStep::Take(take) if offer(round, take.pull, 1, allowance).messages == 0 => {
                     needs.responses.push((ticket, Response::Taken(Vec::new())));
                 }
                 PullStep::Take(take) => {
+                    let take = Take { messages_max: take.messages_max.min(allowance), ..take };
+                    permits.spend(take.messages_max);
                     self.proposed.push_back((ticket, take.messages_max));
                     let (address, group) = (queue.address.clone(), name.clone());
                     needs.events.push(Event::Pulled { address, group, take });
@@ -178,7 +192,7 @@ impl Pulls {
         if !self.waiting.is_empty() {
             let promised = promised + self.proposed.iter().map(|(_, max)| max).sum::<u32>();
             let ready = group.ready(queue.indexed(), time).skip(promised as usize);
-            let offer = Offer::of(ready, PULL_MESSAGES_MAX.into());
+            let offer = Offer::of(ready, permits.allowance(round).min(PULL_MESSAGES_MAX.into()));
             let is_over =
                 |(_, end): &(Ticket, Instant)| offer.messages > 0 || *end <= now.monotonic;
             let over = self.waiting.iter().take_while(|waiting| is_over(waiting)).count();
@@ -207,20 +221,23 @@ impl Pulls {
         self.is_expiring = true;
     }
 
-    /// The oldest proposed pull is committed, and has these leases.
-    pub(super) fn pulled(&mut self, pull: PullId, leased: &[Offset]) {
-        let Some((ticket, _)) = self.proposed.pop_front() else { return };
+    /// The oldest proposed pull is committed, and has these leases. Returns how many more it could
+    /// have had.
+    pub(super) fn pulled(&mut self, pull: PullId, leased: &[Offset]) -> u32 {
+        let Some((ticket, max)) = self.proposed.pop_front() else { return 0 };
         let missing = leased.iter().copied().collect();
         self.handouts.push_back(Handout { ticket, pull, missing, taken: Vec::new() });
+        max.saturating_sub(leased.len() as u32)
     }
 }
 
 /// What `pull` has leased in the group, or else what is ready.
-fn offer(round: &Round<'_>, pull: PullId, messages_max: u32) -> Offer {
+fn offer(round: &Round<'_>, pull: PullId, messages_max: u32, allowance: u32) -> Offer {
     let Round { time, queue, group, .. } = *round;
     let leased = group.pulled_by(pull);
     if leased.is_empty() {
-        return Offer::of(group.ready(queue.indexed(), time), messages_max);
+        let offer = Offer::of(group.ready(queue.indexed(), time), messages_max.min(allowance));
+        return Offer { is_urgent: offer.messages > 0 && group.urgent_count(1) > 0, ..offer };
     }
     let lengths = leased.iter().map(|offset| queue.messages[offset].length);
     Offer { is_leased: true, ..Offer::of(lengths, messages_max) }

@@ -15,7 +15,7 @@ use swarmmq_protocol::{
 
 use super::{
     Joining, LeaseTrace, Settlement, SubscriberId, checkouts::Pending, observer::Observers,
-    pace::Paces, pulls::Pulls,
+    pace::Paces, permits::Permits, pulls::Pulls,
 };
 use crate::{
     bug::{Bug, Bugs},
@@ -140,6 +140,9 @@ pub(super) struct Run {
     pub(super) paces: Paces,
     pub(super) observers: Observers,
     pub(super) pulls: Pulls,
+    pub(super) permits: Permits,
+    /// The latest checkout has left messages behind, and has left urgent ones behind.
+    pub(super) has_left: (bool, bool),
     /// When checkouts can become possible without an input: a pause or the patience ends.
     pub(super) retry_at: Option<Instant>,
     /// Time of the group's entry in the shard's timers.
@@ -175,6 +178,7 @@ impl Run {
             && self.watches.is_empty()
             && self.pending.is_empty()
             && self.pulls.is_idle()
+            && self.permits.is_idle()
     }
 
     /// Whether there may be something to send.
@@ -213,7 +217,12 @@ impl Run {
     pub(super) fn next_wake(&self) -> Option<Instant> {
         let deadline = self.deadlines.first().map(|(at, _)| *at);
         let unlogged = self.unlogged.as_ref().map(|(at, _)| *at);
-        let others = [self.retry_at, self.observers.next_wake(), self.pulls.wake_at];
+        let others = [
+            self.retry_at,
+            self.observers.next_wake(),
+            self.pulls.wake_at,
+            self.permits.next_wake(),
+        ];
         [deadline, unlogged].into_iter().chain(others).flatten().min()
     }
 

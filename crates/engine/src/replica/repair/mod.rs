@@ -265,8 +265,7 @@ impl Shard {
     /// read again. If no replica has it, the queue waits at this message until an operator decides.
     pub(super) fn lose(&mut self, address: &Address, offset: Offset, damage_kind: DamageKind) {
         self.cache.distrust();
-        let message =
-            self.state.queues.get(address).and_then(|queue| queue.messages.get(&offset.0));
+        let message = self.state.queues.get(address).and_then(|queue| queue.stored(offset.0));
         let place = message.map(|message| message.place).filter(|place| *place != NOWHERE);
         self.repair.misread.add((address.clone(), offset.0), place, damage_kind);
         self.state.moved(address, offset.0, NOWHERE);
@@ -276,7 +275,7 @@ impl Shard {
     /// Marks all payloads at `place` as missing. Cost: O(messages).
     pub fn lose_at(&mut self, place: Position, damage_kind: DamageKind) {
         let messages = self.state.queues.values().flat_map(|queue| {
-            let lies_there = queue.messages.iter().filter(|(_, message)| message.place == place);
+            let lies_there = queue.all().filter(|(_, message)| message.place == place);
             lies_there.map(|(offset, _)| (queue.address.clone(), Offset(*offset)))
         });
         for (address, offset) in messages.collect::<Vec<_>>() {

@@ -5,8 +5,9 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use swarmmq_admin::frame::Frame;
-use swarmmq_model::history::{Call, Operation, Outcome};
+use swarmmq_model::history::{Call, Operation, Outcome, Timing};
 use swarmmq_protocol::{
+    delivery::{DeliveryOptions, Due, Priority},
     envelope,
     error::Code,
     frame::{self, OpenSession},
@@ -25,6 +26,8 @@ use crate::{
     rng::Rng,
 };
 
+/// Most that the times of two leaders differ by.
+const CLOCK_ERROR: Duration = Duration::from_millis(400);
 const KEYS: u64 = 4;
 const DEDUP_KEYS: u64 = 8;
 /// Messages of a flood: more than any tiny limit allows.
@@ -45,6 +48,10 @@ pub struct Behaviour {
     pub victim: Option<(Address, ClientKeyring)>,
     /// Whether it begins with many messages in a row. Their deduplication keys all differ.
     pub floods: bool,
+    /// Whether some messages have a delay or a priority.
+    pub delays: bool,
+    /// Whether some messages have a time to live.
+    pub expires: bool,
     /// Its principal, if it begins by opening many sessions that it never uses.
     pub opens_sessions: Option<&'static str>,
     /// Most messages without an outcome.
@@ -171,6 +178,24 @@ impl Publisher {
         self.behaviour.floods && self.operations.len() < FLOOD_MESSAGES
     }
 
+    fn draw_options(&mut self) -> (DeliveryOptions, Timing) {
+        let (Behaviour { delays, expires, .. }, rng) = (&self.behaviour, &mut self.rng);
+        let delay = (*delays && rng.chance(400)).then(|| match rng.chance(200) {
+            true => Duration::from_secs(3600),
+            false => Duration::from_millis(rng.between(1, 2000)),
+        });
+        let ttl =
+            (*expires && rng.chance(400)).then(|| Duration::from_millis(rng.between(5, 2000)));
+        let ttl = ttl.map(|ttl| ttl + delay.unwrap_or_default());
+        let priority =
+            if *delays { Priority::ALL[rng.below(3) as usize] } else { Priority::Normal };
+        let timing = Timing {
+            delay: delay.map(|delay| delay.saturating_sub(CLOCK_ERROR)),
+            ttl: ttl.map(|ttl| (ttl.saturating_sub(CLOCK_ERROR), ttl + CLOCK_ERROR)),
+        };
+        (DeliveryOptions { due: delay.map(Due::After), ttl, priority }, timing)
+    }
+
     fn publish(&mut self, now: Instant) {
         let address = self.rng.below(self.behaviour.addresses.len() as u64) as usize;
         let message = self.name * 1000 + self.operations.len() as u64;
@@ -186,7 +211,10 @@ impl Publisher {
         let any_key = self.rng.chance(850).then(|| self.rng.below(KEYS));
         let key = dedup_key.map(|same| same % KEYS).or(any_key);
         let patience = if self.rng.chance(200) { self.rng.between(300, 1000) } else { 10_000 };
+        let (options, timing) =
+            if dedup_key.is_none() { self.draw_options() } else { Default::default() };
         let item = Item {
+            options,
             address,
             key,
             dedup_key,
@@ -210,6 +238,7 @@ impl Publisher {
                 key: text(key),
                 dedup_key: text(dedup_key),
                 position: None,
+                timing,
             },
             invoked: time_of(now),
             completed: Duration::MAX,

@@ -1,0 +1,92 @@
+//! One message, named by its id: where it is, and its cancellation.
+
+use swarmmq_protocol::{
+    delivery::Priority,
+    id::{Address, GroupName, MessageId, Offset},
+    time::WallTime,
+};
+
+use crate::{history::value::names, values};
+
+names! {
+    /// Where a message is for one group.
+    MessageState {
+        Delayed = 0, "delayed", "it is not due yet";
+        Ready = 1, "ready", "it waits for a consumer";
+        Leased = 2, "leased", "a consumer holds it";
+        Retrying = 3, "retrying", "it pauses before its next attempt";
+        Settled = 4, "settled", "the group has settled or skipped it";
+        DeadLetter = 5, "dead_letter", "the group has given it up";
+        Expired = 6, "expired", "it has expired, and is about to be removed";
+    }
+}
+
+/// What one group has done with a message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GroupProgress {
+    /// Name of the group.
+    pub group: GroupName,
+    /// Where the message is for it.
+    pub state: MessageState,
+    /// Failed attempts so far; for a dead letter, all deliveries.
+    pub attempts: u32,
+    /// End of the pause before the next attempt.
+    pub retry_at: Option<WallTime>,
+    /// For a dead letter: its offset in the dead-letter queue, and the reason.
+    pub dead_letter: Option<(Offset, String)>,
+}
+
+values! { GroupProgress { group, state, attempts, retry_at, dead_letter } }
+
+/// A message that a shard stores, in its address or as a dead letter.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoredMessage {
+    /// Address that it was sent to.
+    pub address: Address,
+    /// Offset at which the shard accepted it.
+    pub accepted_as: Offset,
+    /// Its present offset in the address. `None`: only dead letters of it are left.
+    pub offset: Option<Offset>,
+    /// Length of the sealed message.
+    pub bytes: u32,
+    /// When the shard stored it. For a message that was delayed: when it became due.
+    pub stored_at: WallTime,
+    /// Its priority.
+    pub priority: Priority,
+    /// When it joins the order of its address. `None`: it has.
+    pub due_at: Option<WallTime>,
+    /// When it expires, by its time to live or the maximum age of the address.
+    pub expires_at: Option<WallTime>,
+    /// The groups of the address, then the dead letters.
+    pub groups: Vec<GroupProgress>,
+}
+
+values! {
+    StoredMessage {
+        address, accepted_as, offset, bytes, stored_at, priority, due_at, expires_at, groups
+    }
+}
+
+/// The result of a search for an id.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MessageSearch {
+    /// `None`: the shard does not store it, or the client may not see it.
+    pub found: Option<StoredMessage>,
+    /// The shard has messages from before data format 2, which cannot be found by their ids.
+    pub is_incomplete: bool,
+}
+
+values! { MessageSearch { found, is_incomplete } }
+
+/// Names a stored message, as [`StoredMessage`] has described it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MessageRef {
+    /// Its id.
+    pub id: MessageId,
+    /// Address that it was sent to.
+    pub address: Address,
+    /// Offset at which the shard accepted it.
+    pub accepted_as: Offset,
+}
+
+values! { MessageRef { id, address, accepted_as } }

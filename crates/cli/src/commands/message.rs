@@ -1,0 +1,181 @@
+//! `message`: shows, cancels and redrives one message, named by its id.
+
+use clap::Subcommand;
+use serde_json::json;
+use swarmmq_admin::{
+    dead_letter::DeadLetterRequest,
+    history::value::{Value, json_object},
+};
+use swarmmq_client::{
+    AdminRequest, AdminResponse, Cancellation, Code, MessageId, MessageState, StoredMessage,
+    SwarmMq,
+};
+
+use crate::support::{
+    consent::Consent,
+    discover::{CONNECT_TIME_MAX, Target},
+    groups,
+    output::{Failure, Outcomes, counted, print, print_line, table},
+    parse::rfc3339,
+    reasons::unexpected,
+};
+
+/// Subcommands of `message`.
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum MessageCommand {
+    /// Show where a message is for each group, without its content
+    Show {
+        /// Id of the message, as `send` prints it
+        #[arg(value_parser = id)]
+        id: MessageId,
+    },
+    /// Delete a message and its dead letters, unless a consumer holds it
+    Cancel {
+        /// Id of the message
+        #[arg(value_parser = id)]
+        id: MessageId,
+        #[command(flatten)]
+        consent: Consent,
+    },
+    /// Return the dead letters of a message to the groups that gave it up
+    Redrive {
+        /// Id of the message
+        #[arg(value_parser = id)]
+        id: MessageId,
+        /// Give it to this group instead
+        #[arg(long, value_name = "GROUP")]
+        to_group: Option<String>,
+    },
+}
+
+fn id(text: &str) -> Result<MessageId, &'static str> {
+    MessageId::parse(text).ok_or("an id has 32 hexadecimal digits and three numbers, with dashes")
+}
+
+/// Runs `message`.
+pub(crate) async fn run(command: &MessageCommand, target: &Target, as_json: bool) -> Outcomes<u8> {
+    let client = target.connect(CONNECT_TIME_MAX).await?;
+    let (MessageCommand::Show { id }
+    | MessageCommand::Cancel { id, .. }
+    | MessageCommand::Redrive { id, .. }) = command;
+    let message = client.find_message(*id).await?.ok_or_else(|| not_stored(*id))?;
+    match command {
+        MessageCommand::Show { .. } if as_json => {
+            print_line(json_object(&[("id", id.json()), ("message", message.json())]));
+        }
+        MessageCommand::Show { .. } => show(*id, &message),
+        MessageCommand::Cancel { consent, .. } => {
+            consent.confirm(format!("delete 1 message of {}", message.address)).await?;
+            cancel(&client, *id, as_json).await?;
+        }
+        MessageCommand::Redrive { to_group, .. } => {
+            redrive(&client, *id, message, to_group.as_deref(), as_json).await?;
+        }
+    }
+    client.close().await;
+    Ok(0)
+}
+
+fn not_stored(id: MessageId) -> Failure {
+    Failure::new(
+        1,
+        Code::MessageGone.text(),
+        "no message with this id is stored: it was settled, deleted or never stored, or your rules do not cover it; if the id is that of a duplicate, the original can still be delivered",
+        format!("`swarmmq trace {id}` shows what is recorded of it"),
+    )
+}
+
+fn show(id: MessageId, message: &StoredMessage) {
+    let StoredMessage { address, bytes, stored_at, priority, due_at, expires_at, groups, .. } =
+        message;
+    let (shard, priority) = (id.shard.0, priority.text());
+    print_line(format!("{address}, shard {shard}: {bytes} sealed bytes, priority {priority}"));
+    let times = [("stored", Some(*stored_at)), ("due", *due_at), ("expires", *expires_at)];
+    let times = times.into_iter().filter_map(|(what, at)| Some(format!("{what} {}", rfc3339(at?))));
+    print_line(times.collect::<Vec<_>>().join(", "));
+    if groups.is_empty() {
+        return print_line("the address has no group yet");
+    }
+    let row = |it: &swarmmq_client::GroupProgress| {
+        let detail = match (&it.dead_letter, it.retry_at) {
+            (Some((_, reason)), _) => reason.escape_debug().to_string(),
+            (_, Some(at)) => format!("next attempt at {}", rfc3339(at)),
+            _ => it.state.meaning().to_owned(),
+        };
+        vec![it.group.to_string(), it.state.name().to_owned(), it.attempts.to_string(), detail]
+    };
+    table(&["GROUP", "STATE", "FAILED", "DETAIL"], &groups.iter().map(row).collect::<Vec<_>>());
+}
+
+async fn cancel(client: &SwarmMq, id: MessageId, as_json: bool) -> Outcomes<()> {
+    match client.cancel_message(id).await? {
+        Cancellation::Cancelled { groups_reached } if as_json => {
+            print(
+                &json!({"id": id.to_string(), "cancelled": true, "groups_reached": groups_reached}),
+            );
+        }
+        Cancellation::Cancelled { groups_reached: 0 } => {
+            print_line("cancelled; no group has had it")
+        }
+        Cancellation::Cancelled { groups_reached } => {
+            let groups = counted(groups_reached, "group");
+            print_line(format!("cancelled, but {groups} may have processed it already"));
+        }
+        Cancellation::TooLate => {
+            let what = "too late: a consumer holds the message, or all groups have settled it; nothing was changed";
+            return Err(Failure::new(
+                1,
+                Code::TooLate.text(),
+                what,
+                format!("`swarmmq message show {id}` says which"),
+            ));
+        }
+        _ => return Err(not_stored(id)),
+    }
+    Ok(())
+}
+
+async fn redrive(
+    client: &SwarmMq,
+    id: MessageId,
+    StoredMessage { address, groups, .. }: StoredMessage,
+    to_group: Option<&str>,
+    as_json: bool,
+) -> Outcomes<()> {
+    let dead = groups.into_iter().filter(|it| it.state == MessageState::DeadLetter);
+    let offsets: Vec<_> = dead.filter_map(|it| Some(it.dead_letter?.0)).collect();
+    let (wanted, next) =
+        (offsets.len() as u64, format!("`swarmmq message show {id}` says where it is"));
+    if wanted == 0 {
+        return Err(Failure::new(
+            1,
+            "not_dead",
+            "the message is no dead letter; nothing was changed",
+            next,
+        ));
+    }
+    let to_group = to_group.map(groups::name).transpose()?;
+    let request = DeadLetterRequest::Redrive { address, shard: id.shard, to_group, offsets };
+    let Some(AdminResponse::Count { messages }) =
+        client.admin(AdminRequest::DeadLetters(request)).await?
+    else {
+        return Err(unexpected());
+    };
+    if messages < wanted {
+        let what = format!(
+            "{messages} of {} redriven: a consumer holds the others, they are gone, or their group does not exist",
+            counted(wanted, "dead letter")
+        );
+        return Err(Failure::new(
+            1,
+            Code::TooLate.text(),
+            what,
+            format!("{next}; --to-group names another group"),
+        ));
+    }
+    match as_json {
+        true => print(&json!({"id": id.to_string(), "redriven": messages})),
+        false => print_line(format!("redrove {}", counted(messages, "dead letter"))),
+    }
+    Ok(())
+}

@@ -1,0 +1,366 @@
+//! Which ready message of a group is leased next. This rule is part of the data format.
+//!
+//! Each priority has a line, and the lines are served by weight, so that none starves. A line holds
+//! only the first ready message of each key. When that one is leased, its key goes to the back of
+//! the line. So a new key waits for at most one message of each other key, however long their
+//! backlogs are. A message without a key counts as a key of its own, and one that returns keeps its
+//! place. In data format 1, keys take no turns.
+//!
+//! Source: "On packet switches with infinite storage", Nagle, RFC 970.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use swarmmq_protocol::{delivery::Priority, id::KeyHash, order::Order, time::WallTime};
+
+use super::{
+    consumer_group::{Group, Lease, Messages, Retry},
+    queue::Message,
+};
+use crate::codec::{Malformed, Reader};
+
+/// The line that is served next, while several wait: nine, three and one of thirteen.
+const PATTERN: [Priority; 13] = {
+    use Priority::{High as H, Low as L, Normal as N};
+    [H, H, N, H, H, N, H, H, L, H, H, N, H]
+};
+/// Expired messages that one checkout passes.
+const WITHHELD_MAX: usize = 4096;
+
+/// Messages that take turns as one: those of a key, and with order `none` of one priority too.
+pub(super) type Flow = (KeyHash, Priority);
+
+/// Place of a message in the lines. Sorted by line, then from its front to its back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Place {
+    priority: Priority,
+    /// A position, and a number that sorts the keys which went to the back after it.
+    rank: (u64, u64),
+    pub(super) position: u64,
+}
+
+impl Place {
+    /// The place of a message that only its position decides about.
+    pub(super) fn at(position: u64) -> Self {
+        Self { priority: Priority::Normal, rank: (position, 0), position }
+    }
+}
+
+/// What a group remembers of earlier checkouts. It stays the default in data format 1.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Rotation {
+    /// Place in [`PATTERN`].
+    served: u8,
+    /// Number of times that a key went to the back.
+    count: u64,
+    of_flows: BTreeMap<Flow, (u64, u64)>,
+}
+
+impl Rotation {
+    pub(super) fn forget(&mut self, flow: Flow) {
+        self.of_flows.remove(&flow);
+    }
+
+    pub(super) fn put(&self, out: &mut Vec<u8>) {
+        out.push(self.served);
+        out.extend_from_slice(&self.count.to_be_bytes());
+        out.extend_from_slice(&(self.of_flows.len() as u32).to_be_bytes());
+        for ((key, priority), (position, number)) in &self.of_flows {
+            out.extend_from_slice(&key.0);
+            out.push(priority.to_u8());
+            out.extend_from_slice(&position.to_be_bytes());
+            out.extend_from_slice(&number.to_be_bytes());
+        }
+    }
+
+    pub(super) fn read(r: &mut Reader<'_>) -> Result<Self, Malformed> {
+        let mut rotation = Self { served: r.u8()?, count: r.u64()?, of_flows: BTreeMap::new() };
+        for _ in 0..r.u32()? {
+            let flow = (KeyHash(r.array()?), Priority::from_u8(r.u8()?).ok_or(Malformed)?);
+            rotation.of_flows.insert(flow, (r.u64()?, r.u64()?));
+        }
+        if usize::from(rotation.served) < PATTERN.len() { Ok(rotation) } else { Err(Malformed) }
+    }
+}
+
+/// What a checkout needs to know of its shard and its address.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Rule {
+    pub(super) is_round_robin: bool,
+    pub(super) max_age: Duration,
+}
+
+impl Group {
+    /// Lengths in bytes of the messages that a checkout at `time` can lease, in no certain order.
+    /// A pause of the group does not count here.
+    pub(crate) fn ready<'a>(
+        &'a self,
+        messages: Messages<'a>,
+        time: WallTime,
+    ) -> impl Iterator<Item = u32> {
+        let (all, order) = messages;
+        let bound = self.bound();
+        let line = self.schedule.line.iter().take_while(move |place| place.position < bound);
+        let listed = line.flat_map(move |place| {
+            let first = &all[&self.offset_at(place.position)];
+            let key = first.key.filter(|_| order == Order::None);
+            let behind = key.into_iter().flat_map(move |key| {
+                self.flow((key, place.priority)).take(self.free_slots(key)).skip(1)
+            });
+            let behind = behind.map(move |position| all[&self.offset_at(position)].length);
+            std::iter::once(first.length).chain(behind)
+        });
+        let due =
+            self.schedule.paused.range(..=(time, u64::MAX)).map(move |(_, at)| all[at].length);
+        let unlisted = self.unlisted(messages).take_while(move |(offset, _)| *offset < bound);
+        listed.chain(due).chain(unlisted.map(|(_, message)| message.length))
+    }
+
+    /// Number of keys and keyless messages that wait with a high priority, up to `max`.
+    pub(crate) fn urgent_count(&self, max: usize) -> usize {
+        self.schedule.line.iter().take(max).take_while(|it| it.priority == Priority::High).count()
+    }
+
+    /// Ends the pauses that are over at `lease.since`, and leases the next ready messages, within
+    /// both limits. Returns their offsets. Cost: O(log messages) for each.
+    pub(super) fn check_out(
+        &mut self,
+        messages: Messages<'_>,
+        lease: Lease,
+        (messages_max, bytes_max): (u32, u32),
+        rule: Rule,
+    ) -> Vec<u64> {
+        let (all, order) = messages;
+        let mut leased = Vec::new();
+        if self.controls.controls.is_paused(lease.since) {
+            return leased;
+        }
+        self.end_pauses(messages, lease.since);
+        let (mut fresh, bound) = (self.maybe_unlisted(all).peekable(), self.bound());
+        let (mut bytes, mut withheld) = (0_u32, 0);
+        while leased.len() < messages_max as usize && withheld < WITHHELD_MAX {
+            while fresh.next_if(|(offset, _)| !self.is_unlisted(**offset)).is_some() {}
+            let unlisted = fresh.peek().map(|(offset, one)| (**offset, *one));
+            let Some((place, is_mixed)) = self.next_place(unlisted.map(|it| it.0)) else { break };
+            let unlisted = unlisted.filter(|(offset, _)| place == Place::at(*offset));
+            let listed = || Some(self.offset_at(place.position)).map(|at| (at, &all[&at]));
+            let Some((offset, message)) = unlisted.or_else(listed) else { break };
+            let is_expired = message.expires_at(rule.max_age).is_some_and(|at| at <= lease.since);
+            bytes = bytes.saturating_add(if is_expired { 0 } else { message.length });
+            if place.position >= bound || bytes > bytes_max {
+                break;
+            }
+            match unlisted {
+                Some(_) => self.schedule.cursor = offset + 1,
+                None => self.leave_line(order, offset, message),
+            }
+            fresh.next_if(|_| unlisted.is_some());
+            if is_expired {
+                let attempt = self.attempt(offset).0;
+                self.retries.entry(offset).or_insert(Retry::new(attempt, offset)).is_withheld =
+                    true;
+                withheld += 1;
+                continue;
+            }
+            self.rotation.served =
+                if is_mixed { (self.rotation.served + 1) % PATTERN.len() as u8 } else { 0 };
+            self.attempts.leased_to = self.attempts.leased_to.max(offset + 1);
+            self.attempts.highest = self.attempts.highest.max(self.attempt(offset).0);
+            self.insert_lease(offset, lease);
+            self.count_work(message, 1);
+            if let Some(key) = message.key.filter(|_| rule.is_round_robin) {
+                self.go_to_back(messages, (key, message.priority));
+            }
+            leased.push(offset);
+        }
+        leased
+    }
+
+    fn end_pauses(&mut self, messages: Messages<'_>, time: WallTime) {
+        while let Some((end, offset)) = self.schedule.paused.first().copied()
+            && end <= time
+        {
+            self.schedule.paused.pop_first();
+            self.retries.get_mut(&offset).expect("a pause belongs to a retry").pause = None;
+            self.list(messages, offset);
+        }
+    }
+
+    /// The place that is served next, and whether any has another priority than the normal one.
+    fn next_place(&self, unlisted: Option<u64>) -> Option<(Place, bool)> {
+        let line = &self.schedule.line;
+        let unlisted = unlisted.map(Place::at);
+        let is_normal =
+            |place: Option<&Place>| place.is_none_or(|it| it.priority == Priority::Normal);
+        if is_normal(line.first()) && is_normal(line.last()) {
+            return line.first().copied().into_iter().chain(unlisted).min().map(|it| (it, false));
+        }
+        let first = |priority| {
+            let listed = line.range(Place { priority, rank: (0, 0), position: 0 }..).next();
+            listed.copied().into_iter().chain(unlisted).filter(|it| it.priority == priority).min()
+        };
+        let preferred = PATTERN[usize::from(self.rotation.served)];
+        [preferred].into_iter().chain(Priority::ALL).find_map(first).map(|it| (it, true))
+    }
+
+    /// Sends a key whose message was just leased behind all that waits now, if it has more.
+    fn go_to_back(&mut self, (all, order): Messages<'_>, (key, priority): Flow) {
+        let back = |group: &mut Self, flow| {
+            group.rotation.count += 1;
+            let last = all.last_key_value().map_or(0, |(offset, _)| *offset);
+            group.rotation.of_flows.insert(flow, (last, group.rotation.count));
+        };
+        match order {
+            Order::Key if self.of_key(key).nth(1).is_some() => back(self, (key, Priority::Normal)),
+            Order::None if self.flow((key, priority)).next().is_some() => {
+                self.change_flow((key, priority), |group| back(group, (key, priority)));
+            }
+            _ => {}
+        }
+    }
+
+    /// Makes a ready message eligible.
+    pub(super) fn enter_line(&mut self, order: Order, offset: u64, message: &Message) {
+        let position = self.position(offset);
+        match message.key.filter(|_| order == Order::None).map(|key| (key, message.priority)) {
+            Some(flow) => {
+                self.change_flow(flow, |it| _ = it.schedule.flows.insert((flow, position)))
+            }
+            None => _ = self.schedule.line.insert(self.place_of(order, offset, message)),
+        }
+    }
+
+    /// Reverses [`Group::enter_line`]. Nothing happens if the message is not eligible.
+    pub(super) fn leave_line(&mut self, order: Order, offset: u64, message: &Message) {
+        let position = self.position(offset);
+        match message.key.filter(|_| order == Order::None).map(|key| (key, message.priority)) {
+            Some(flow) => {
+                self.change_flow(flow, |it| _ = it.schedule.flows.remove(&(flow, position)))
+            }
+            None => _ = self.schedule.line.remove(&self.place_of(order, offset, message)),
+        }
+    }
+
+    fn place_of(&self, order: Order, offset: u64, message: &Message) -> Place {
+        let flow = message.key.filter(|_| order == Order::Key).map(|key| (key, Priority::Normal));
+        self.place(flow, message.priority, offset)
+    }
+
+    fn place(&self, flow: Option<Flow>, priority: Priority, offset: u64) -> Place {
+        let (position, rank) = match self.retries.get(&offset) {
+            Some(retry) => (retry.position, None),
+            None => (offset, flow.and_then(|flow| self.rotation.of_flows.get(&flow).copied())),
+        };
+        Place { priority, rank: rank.unwrap_or_default().max((position, 0)), position }
+    }
+
+    /// Positions of the ready messages of a flow with order `none`, in their order.
+    fn flow(&self, flow: Flow) -> impl Iterator<Item = u64> {
+        self.schedule.flows.range((flow, 0)..=(flow, u64::MAX)).map(|(_, position)| *position)
+    }
+
+    fn head_of(&self, flow: Flow) -> Option<Place> {
+        let position = self.flow(flow).next()?;
+        Some(self.place(Some(flow), flow.1, self.offset_at(position)))
+    }
+
+    /// How many more messages of `key` can be leased.
+    fn free_slots(&self, key: KeyHash) -> usize {
+        match self.controls.controls.key_limit {
+            0 => usize::MAX,
+            max => max.saturating_sub(*self.schedule.working.get(&key).unwrap_or(&0)) as usize,
+        }
+    }
+
+    /// Changes a flow, and keeps its first message in the line if its key is below the limit.
+    fn change_flow(&mut self, flow: Flow, change: impl FnOnce(&mut Self)) {
+        if let Some(head) = self.head_of(flow) {
+            self.schedule.line.remove(&head);
+        }
+        change(self);
+        match self.head_of(flow) {
+            Some(head) if self.free_slots(flow.0) > 0 => _ = self.schedule.line.insert(head),
+            Some(_) => {}
+            None => self.rotation.forget(flow),
+        }
+    }
+
+    /// Counts a lease that begins or ends against the limit of its key.
+    pub(super) fn count_work(&mut self, message: &Message, change: i32) {
+        let Some(key) = message.key.filter(|_| self.controls.controls.key_limit > 0) else {
+            return;
+        };
+        let count = self.schedule.working.remove(&key).unwrap_or(0).saturating_add_signed(change);
+        self.schedule.working.extend((count > 0).then_some((key, count)));
+        for flow in Priority::ALL.map(|priority| (key, priority)) {
+            if self.flow(flow).next().is_some() {
+                self.change_flow(flow, |_| {});
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use swarmmq_protocol::split_mix::mix;
+
+    use super::*;
+    use crate::queues::consumer_group::tests::{check_out, queue_of};
+
+    #[test]
+    fn a_key_waits_for_one_message_of_each_other_key() {
+        let (mut queue, name) = queue_of(Order::None, [1, 1, 1, 1, 2, 2, 1, 3]);
+        assert_eq!(check_out(&mut queue, &name, 1), [0, 4, 7, 1, 5, 2, 3, 6]);
+    }
+
+    #[test]
+    fn priorities_are_served_by_weight() {
+        let (mut queue, name) = queue_of(Order::None, 0..=255);
+        for offset in 0..256 {
+            let message = queue.remove(offset).unwrap();
+            let priority = Priority::ALL[2 - offset as usize / 86];
+            queue.insert(256 + offset, Message { priority, key: None, ..message });
+        }
+        let leased: Vec<u64> = (0..13).flat_map(|_| check_out(&mut queue, &name, 1)).collect();
+        let count =
+            |priority| leased.iter().filter(|at| queue.messages[at].priority == priority).count();
+        assert_eq!(Priority::ALL.map(count), [72, 24, 8]);
+        assert_eq!(leased[0], 256 + 172);
+    }
+
+    /// Random leases, returns and deletions keep the indexes right, the limit, and every message.
+    #[test]
+    fn no_key_exceeds_its_limit_and_no_message_is_left_behind() {
+        for (seed, order) in (0..200).zip([Order::None, Order::Key].into_iter().cycle()) {
+            let mut draws = (0..).map(|at| mix(seed << 20 | at));
+            let mut draw = |below: usize| draws.next().unwrap() as usize % below;
+            let (mut queue, name) =
+                queue_of(order, (0..40).map(|_| draw(4) as u8).collect::<Vec<_>>());
+            for message in queue.messages.values_mut() {
+                message.priority = Priority::ALL[draw(3)];
+                message.key = message.key.filter(|key| key.0[0] > 0);
+            }
+            let limit = if order == Order::Key { 1 } else { 1 + draw(3) };
+            queue.groups.get_mut(&name).unwrap().controls.controls.key_limit = limit as u32;
+            queue.reindex();
+            while let Some(any) =
+                queue.messages.keys().nth(draw(queue.messages.len().max(1))).copied()
+            {
+                check_out(&mut queue, &name, 1);
+                queue.check(40);
+                let leases: Vec<u64> = queue.groups[&name].leases.keys().copied().collect();
+                let keys: Vec<KeyHash> =
+                    leases.iter().filter_map(|at| queue.messages[at].key).collect();
+                assert!(
+                    keys.iter().all(|key| keys.iter().filter(|it| *it == key).count() <= limit)
+                );
+                let (leased, messages) = (leases[draw(leases.len())], (&queue.messages, order));
+                match draw(4) {
+                    0 => queue.groups.get_mut(&name).unwrap().put_back(messages, leased, |_| {}),
+                    1 => drop(queue.remove(any)),
+                    _ => drop(queue.remove(leased)),
+                }
+            }
+            assert!(queue.groups[&name].rotation.of_flows.is_empty());
+        }
+    }
+}

@@ -1,0 +1,377 @@
+//! Messages that arrive later or leave early: delays, expiry, eviction and cancellation.
+//!
+//! A delayed message is stored beside its queue. When it is due, it gets the next offset, so it
+//! joins the tail (promise P3). Its payload stays in place. No checkout leases an expired message,
+//! but it is deleted only by the time that deletions may use (P7), and never under a lease.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use swarmmq_admin::{
+    format,
+    message::{GroupProgress, MessageRef, MessageSearch, MessageState, StoredMessage},
+};
+use swarmmq_protocol::{
+    delivery::Due,
+    envelope::HeaderView,
+    error::Code,
+    id::{Address, GroupName, MessageId, Offset},
+    time::WallTime,
+};
+
+use super::{
+    consumer_group::{Group, Retry},
+    dedup::Verdict,
+    leases::{deadline, has_dead_letters},
+    queue::{Message, Queue},
+    state::State,
+};
+use crate::{
+    bug::Bug,
+    catalog::owner::Owner,
+    codec::{Malformed, Reader},
+    outcome::Outcome,
+};
+
+/// Messages that one event makes due, or lets expire.
+pub(crate) const BATCH_MAX: usize = 4096;
+/// Messages that one eviction examines.
+const EVICTION_SCAN_MAX: usize = 16_384;
+/// An eviction frees this part of the limit beyond what is needed, so that few entries carry one.
+const EVICTION_DIVISOR: u64 = 64;
+/// The group in the dead letter of a message that expires in an address without groups.
+const NO_GROUP: &str = "none";
+
+type TimeIndex = BTreeSet<(WallTime, u64)>;
+
+/// The times of a message that has a delay or a time to live.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Timing {
+    /// Stamp of the entry that stored it.
+    pub set_at: WallTime,
+    /// When it joins the order of its address. `None`: it has.
+    pub due_at: Option<WallTime>,
+    /// The producer has named that time, so steps of the clock do not move it.
+    pub is_absolute: bool,
+    /// When its time to live ends.
+    pub expires_at: Option<WallTime>,
+    /// The offset that it got when it was due.
+    pub ready_as: Option<u64>,
+}
+
+impl Timing {
+    pub(super) fn put(&self, out: &mut Vec<u8>) {
+        let [due_at, expires_at] = [self.due_at, self.expires_at].map(|at| at.map(|it| it.0));
+        for number in [Some(self.set_at.0), due_at, expires_at, self.ready_as] {
+            out.extend_from_slice(&number.unwrap_or(0).to_be_bytes());
+        }
+        out.push(self.is_absolute.into());
+    }
+
+    /// None of the optional numbers can be 0: each follows a stamp or an offset.
+    pub(super) fn read(r: &mut Reader<'_>) -> Result<Self, Malformed> {
+        let set_at = WallTime(r.u64()?);
+        let [due_at, expires_at, ready_as] =
+            [r.u64()?, r.u64()?, r.u64()?].map(|it| (it > 0).then_some(it));
+        let (due_at, expires_at) = (due_at.map(WallTime), expires_at.map(WallTime));
+        Ok(Self { set_at, due_at, expires_at, ready_as, is_absolute: r.u8()? != 0 })
+    }
+}
+
+impl Message {
+    /// When it is due. `None`: it is not delayed, or not any more.
+    pub fn due_at(&self) -> Option<WallTime> {
+        self.timing.as_ref()?.due_at
+    }
+
+    /// When it reaches `max_age`. Zero: never.
+    fn aged_at(&self, max_age: Duration) -> Option<WallTime> {
+        let since = || self.dead.as_ref().map_or(self.published_at, |dead| dead.at);
+        (!max_age.is_zero()).then(|| deadline(self.due_at().unwrap_or_else(since), max_age))
+    }
+
+    /// When it expires, by its time to live or by `max_age`.
+    pub(super) fn expires_at(&self, max_age: Duration) -> Option<WallTime> {
+        let by_ttl = self.timing.as_ref().and_then(|timing| timing.expires_at);
+        by_ttl.into_iter().chain(self.aged_at(max_age)).min()
+    }
+
+    /// The message as a dead letter keeps it: its time to live has no meaning any more.
+    pub(super) fn without_ttl(mut self) -> Self {
+        self.timing.iter_mut().for_each(|timing| timing.expires_at = None);
+        self
+    }
+}
+
+impl Queue {
+    /// Computes `due_times` and `expiries`.
+    pub(super) fn time_indexes(&self) -> (TimeIndex, TimeIndex) {
+        let due = self.delayed.iter().filter_map(|(at, it)| Some((it.due_at()?, *at)));
+        let expiring =
+            self.messages.iter().filter_map(|(at, it)| Some((it.expires_at(Duration::ZERO)?, *at)));
+        (due.collect(), expiring.collect())
+    }
+
+    /// Whether a message can become due or expire.
+    pub(crate) fn has_timers(&self) -> bool {
+        let ages = !self.settings.max_age.is_zero() && !self.messages.is_empty();
+        ages || !self.due_times.is_empty() || !self.expiries.is_empty()
+    }
+
+    /// When the first delayed message is due.
+    pub(crate) fn next_due(&self) -> Option<WallTime> {
+        self.due_times.first().map(|(at, _)| *at)
+    }
+
+    /// When the first message expires, or has expired.
+    pub(crate) fn next_expiry(&self) -> Option<WallTime> {
+        let oldest = self.messages.values().next().and_then(|it| it.aged_at(self.settings.max_age));
+        self.expiries.first().map(|(at, _)| *at).into_iter().chain(oldest).min()
+    }
+
+    /// Up to [`BATCH_MAX`] messages that an entry can let expire at `time`. A young message before
+    /// an old one only delays the deletion of that one.
+    pub(crate) fn expired(&self, time: WallTime) -> Vec<Offset> {
+        let is_old = |it: &Message| it.aged_at(self.settings.max_age).is_some_and(|at| at <= time);
+        let old = self.messages.iter().take_while(|(_, it)| is_old(it)).map(|(at, _)| *at);
+        let all = self.expiries.range(..=(time, u64::MAX)).map(|(_, at)| *at).chain(old);
+        let free: BTreeSet<u64> = all.filter(|at| !self.is_leased(*at)).take(BATCH_MAX).collect();
+        free.into_iter().map(Offset).collect()
+    }
+
+    /// Whether its expired messages become dead letters.
+    pub(crate) fn dead_letters_expired(&self) -> bool {
+        self.settings.dead_letters_expired && has_dead_letters(&self.address)
+    }
+
+    /// The settled messages that give way to new ones, oldest first. Empty unless it is full.
+    pub(crate) fn evictable(&self) -> Vec<u64> {
+        let max = self.settings.backlog_bytes_max;
+        let slowest = self.groups.values().min_by_key(|group| group.floor);
+        let Some(slowest) = slowest.filter(|_| self.bytes >= max) else { return Vec::new() };
+        let passed = self.messages.range(..slowest.floor).map(|(offset, _)| offset);
+        let kept = passed.chain(&slowest.settled).take(EVICTION_SCAN_MAX);
+        let mut left = self.bytes;
+        let is_needed = |offset: &u64| {
+            let before = left;
+            left -= u64::from(self.messages[offset].length);
+            before >= max - max / EVICTION_DIVISOR
+        };
+        kept.copied().filter(|offset| self.settled_by_all(*offset)).take_while(is_needed).collect()
+    }
+
+    /// Lets the groups have the messages that checkouts have found expired: the time has stepped
+    /// back, or the maximum age has changed. The caller computes the indexes anew.
+    pub(super) fn release_withheld(&mut self) {
+        let retries = self.groups.values_mut().flat_map(|group| group.retries.values_mut());
+        retries.for_each(|retry| retry.is_withheld = false);
+    }
+
+    fn progress(&self, name: &GroupName, offset: u64, time: WallTime) -> GroupProgress {
+        let (group, message) = (&self.groups[name], self.messages.get(&offset));
+        let expires_at = message.and_then(|it| it.expires_at(self.settings.max_age));
+        let pause = group.retries.get(&offset).and_then(|retry| retry.pause);
+        let retry_at = pause.map(|pause| pause.until).filter(|until| *until > time);
+        let state = match () {
+            () if message.is_none() => MessageState::Delayed,
+            () if !group.wants(offset) => MessageState::Settled,
+            () if group.leases.contains_key(&offset) => MessageState::Leased,
+            () if expires_at.is_some_and(|at| at <= time) => MessageState::Expired,
+            () if retry_at.is_some() => MessageState::Retrying,
+            () => MessageState::Ready,
+        };
+        let attempts = group.failures(offset);
+        GroupProgress { group: name.clone(), state, attempts, retry_at, dead_letter: None }
+    }
+}
+
+impl State {
+    /// Gives a new message what its header and its address say about its delivery.
+    pub(super) fn schedule(
+        &self,
+        address: &Address,
+        header: &HeaderView<'_>,
+        message: &mut Message,
+    ) -> Result<(), Code> {
+        if self.format < format::V2 {
+            return Ok(());
+        }
+        message.fingerprint = header.message_id().fingerprint();
+        let (queue, options) = (&self.queues[address], header.options());
+        let delay = options.delay(self.time, queue.order, queue.settings.delay);
+        let delay = delay.map_err(|_| Code::BadDelivery)?;
+        let is_absolute = matches!(options.due, Some(Due::At(_)));
+        let due_at = (!delay.is_zero()).then(|| deadline(self.time, delay));
+        let expires_at = options.ttl.map(|ttl| deadline(self.time, ttl));
+        let timing = Timing { set_at: self.time, due_at, is_absolute, expires_at, ready_as: None };
+        message.timing = due_at.or(expires_at).map(|_| Box::new(timing));
+        message.priority = options.priority;
+        Ok(())
+    }
+
+    /// Moves the delayed messages that are due to the tail of their queue, the earliest first.
+    pub(super) fn make_due(&mut self, address: &Address) -> Outcome {
+        let Some(queue) = self.queues.get(address) else { return Outcome::Count(0) };
+        let time = if self.bugs.has(Bug::MakeAllDue) { WallTime(u64::MAX) } else { self.time };
+        let due = queue.due_times.range(..=(time, u64::MAX)).take(BATCH_MAX);
+        let due: Vec<u64> = due.map(|(_, offset)| *offset).collect();
+        for offset in &due {
+            let (mut message, next) =
+                (self.queues[address].delayed[offset].clone(), self.next_offset);
+            let timing = message.timing.as_mut().expect("it is delayed");
+            (timing.due_at, timing.ready_as) = (None, Some(next));
+            message.published_at = self.time;
+            self.drop_message(address, *offset);
+            // As after a redrive: the new shard of a moved address learns of listed messages.
+            let closed = self.queues.get_mut(address).filter(|queue| queue.is_closed());
+            for group in closed.into_iter().flat_map(|queue| queue.groups.values_mut()) {
+                group.retries.insert(next, Retry::new(1, next));
+            }
+            self.next_offset += 1;
+            self.add(address.clone(), next, message);
+        }
+        Outcome::Count(due.len() as u64)
+    }
+
+    /// Deletes those of these messages that have expired and that no consumer holds.
+    pub(super) fn expire(&mut self, address: &Address, offsets: &[Offset]) -> Outcome {
+        let mut count = 0;
+        for Offset(offset) in offsets.iter().copied() {
+            let queue = self.queues.get(address).filter(|queue| !queue.is_leased(offset));
+            let Some((queue, message)) = queue.and_then(|it| Some((it, it.messages.get(&offset)?)))
+            else {
+                continue;
+            };
+            if message.expires_at(queue.settings.max_age).is_none_or(|at| at > self.deletion_time())
+            {
+                continue;
+            }
+            if queue.dead_letters_expired() && queue.groups.is_empty() {
+                let name = GroupName::parse(NO_GROUP).expect("a valid name");
+                self.add_dead_letter(address, &name, offset, ("expired", 0));
+            } else if queue.dead_letters_expired() {
+                let had =
+                    |(name, it): (&GroupName, &Group)| (name.clone(), it.attempt(offset).0 - 1);
+                for (name, attempts) in queue.groups.iter().map(had).collect::<Vec<_>>() {
+                    self.dead_letter_message(address, &name, offset, ("expired", attempts));
+                }
+            }
+            self.drop_message(address, offset);
+            count += 1;
+        }
+        self.raise_floors(address);
+        Outcome::Count(count)
+    }
+
+    /// Deletes kept messages of a full queue.
+    pub(super) fn evict(&mut self, address: &Address) -> Outcome {
+        let gone = self.queues.get(address).map(Queue::evictable).unwrap_or_default();
+        gone.iter().for_each(|offset| self.drop_message(address, *offset));
+        Outcome::Count(gone.len() as u64)
+    }
+
+    fn raise_floors(&mut self, address: &Address) {
+        let Some(queue) = self.queues.get_mut(address) else { return };
+        let names: Vec<GroupName> = queue.groups.keys().cloned().collect();
+        names.iter().for_each(|name| queue.raise_floor(name));
+    }
+
+    /// Where the shard has the message that it accepted at this offset, and its dead letters.
+    fn places_of(&self, accepted_as: Offset) -> impl Iterator<Item = (&Queue, u64, &Message)> {
+        let renumbered = self.renumbered.range((accepted_as.0, 0)..=(accepted_as.0, u64::MAX));
+        let renumbered = renumbered.map(|((_, offset), address)| (&self.queues[address], *offset));
+        let first = self.queues.values().map(move |queue| (queue, accepted_as.0));
+        let all =
+            first.chain(renumbered).filter_map(|(queue, at)| Some((queue, at, queue.stored(at)?)));
+        all.filter(move |(.., message)| message.accepted_as == accepted_as)
+    }
+
+    /// The offset at which the shard accepted `id`, if the session of its producer still tells.
+    fn offset_by_session(&self, id: MessageId) -> Option<Offset> {
+        match self.producers.classify(id.producer, id.epoch, id.sequence) {
+            Verdict::Seen(offset) => offset,
+            _ => None,
+        }
+    }
+
+    /// The places of a named message. Empty if another message is there.
+    pub(crate) fn places(&self, named: &MessageRef) -> Vec<(&Queue, u64, &Message)> {
+        let is_it = |(queue, _, message): &(&Queue, u64, &Message)| {
+            queue.address.base() == named.address
+                && message.owner == Owner::of(named.id.producer)
+                && (message.fingerprint == named.id.fingerprint()
+                    || self.offset_by_session(named.id) == Some(named.accepted_as))
+        };
+        self.places_of(named.accepted_as).filter(is_it).collect()
+    }
+
+    /// Describes the message with this id at `time`. Cost: O(queues), but O(messages) for an id
+    /// that its session has forgotten.
+    pub(crate) fn search(&self, id: MessageId, time: WallTime) -> MessageSearch {
+        let all = || self.queues.values().flat_map(|queue| queue.all()).map(|(_, it)| it);
+        let wanted = (id.fingerprint(), Owner::of(id.producer));
+        let scan =
+            || all().find(|it| (it.fingerprint, it.owner) == wanted).map(|it| it.accepted_as);
+        let Some(accepted_as) = self.offset_by_session(id).or_else(scan) else {
+            let is_incomplete = all().any(|it| (it.fingerprint, it.owner) == (0, wanted.1));
+            return MessageSearch { found: None, is_incomplete };
+        };
+        let mut found: Option<StoredMessage> = None;
+        let mut places: Vec<_> =
+            self.places_of(accepted_as).filter(|it| it.2.owner == wanted.1).collect();
+        places.sort_by_key(|(.., message)| message.dead.is_some());
+        for (queue, offset, message) in places {
+            let found = found.get_or_insert_with(|| StoredMessage {
+                address: queue.address.base(),
+                accepted_as,
+                offset: message.dead.is_none().then_some(Offset(offset)),
+                bytes: message.length,
+                stored_at: message.published_at,
+                priority: message.priority,
+                due_at: message.due_at(),
+                expires_at: message.expires_at(queue.settings.max_age),
+                groups: Vec::new(),
+            });
+            let Some(dead) = &message.dead else {
+                found
+                    .groups
+                    .extend(queue.groups.keys().map(|name| queue.progress(name, offset, time)));
+                continue;
+            };
+            found.groups.retain(|it| (&it.group, it.state) != (&dead.group, MessageState::Settled));
+            found.groups.push(GroupProgress {
+                group: dead.group.clone(),
+                state: MessageState::DeadLetter,
+                attempts: dead.attempts,
+                retry_at: None,
+                dead_letter: Some((Offset(offset), dead.reason.clone())),
+            });
+        }
+        MessageSearch { found, is_incomplete: false }
+    }
+
+    /// Deletes a message and its dead letters. Counts the groups that have had it.
+    pub(super) fn cancel(&mut self, named: &MessageRef) -> Outcome {
+        let places = self.places(named);
+        let is_kept = |(queue, at, it): &(&Queue, u64, &Message)| {
+            it.due_at().is_none() && it.dead.is_none() && queue.settled_by_all(*at)
+        };
+        if places.is_empty() {
+            return Outcome::Refused(Code::MessageGone);
+        } else if places.iter().all(is_kept) || places.iter().any(|(it, at, _)| it.is_leased(*at)) {
+            return Outcome::Refused(Code::TooLate);
+        }
+        let groups = self.queues.get(&named.address).map(|queue| queue.groups.values());
+        let has_had = |group: &&Group| match places.iter().find(|(.., it)| it.dead.is_none()) {
+            Some((.., message)) if message.due_at().is_some() => false,
+            Some((_, at, _)) => !group.wants(*at) || group.attempt(*at).0 > 1,
+            None => true,
+        };
+        let count = groups.into_iter().flatten().filter(has_had).count() as u64;
+        let places: Vec<_> = places.iter().map(|(it, at, _)| (it.address.clone(), *at)).collect();
+        for (address, offset) in places {
+            self.drop_message(&address, offset);
+            self.raise_floors(&address);
+        }
+        Outcome::Count(count)
+    }
+}

@@ -1,0 +1,213 @@
+//! When a message is delivered: its delay, its time to live and its priority.
+//!
+//! These are options in the clear header of a [sealed message](crate::envelope), so nodes can read
+//! them and cannot change them. Nodes follow them from data format 2 on.
+
+use std::time::Duration;
+
+use bytes::BufMut;
+
+use crate::{limits::DELAY_MAX, order::Order, time::WallTime};
+
+const DELAY_KIND: u8 = 1;
+const AT_KIND: u8 = 2;
+const TTL_KIND: u8 = 3;
+const PRIORITY_KIND: u8 = 4;
+
+/// Which of the ready messages of a group are preferred. Sorted by urgency, the most urgent first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Priority {
+    /// Nine of thirteen deliveries, while all priorities wait.
+    High,
+    /// Three of thirteen.
+    #[default]
+    Normal,
+    /// One of thirteen.
+    Low,
+}
+
+impl Priority {
+    /// All priorities, the most urgent first.
+    pub const ALL: [Self; 3] = [Self::High, Self::Normal, Self::Low];
+
+    /// Number on the wire and on disk.
+    pub const fn to_u8(self) -> u8 {
+        match self {
+            Self::Normal => 0,
+            Self::High => 1,
+            Self::Low => 2,
+        }
+    }
+
+    /// Priority for a number on the wire or on disk. `None`: unknown number.
+    pub fn from_u8(number: u8) -> Option<Self> {
+        Self::ALL.into_iter().find(|priority| priority.to_u8() == number)
+    }
+
+    /// Name on the command line and in JSON.
+    pub const fn text(self) -> &'static str {
+        match self {
+            Self::High => "high",
+            Self::Normal => "normal",
+            Self::Low => "low",
+        }
+    }
+
+    /// Priority with this name.
+    pub fn parse(text: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|priority| priority.text() == text)
+    }
+}
+
+/// When a message joins the order of its address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Due {
+    /// This long after the shard has stored it. The clock of the producer does not matter.
+    After(Duration),
+    /// At this time of the cluster's clock. A time in the past: at once.
+    At(WallTime),
+}
+
+/// What a producer says about the delivery of one message. The default says nothing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DeliveryOptions {
+    /// `None`: after the default delay of the address.
+    pub due: Option<Due>,
+    /// Time from being stored, after which no delivery of the message begins.
+    pub ttl: Option<Duration>,
+    /// Only for the orders `key` and `none`.
+    pub priority: Priority,
+}
+
+/// Why the options of a message are refused. Nothing was stored. Blame: caller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DeliveryError {
+    /// The delay exceeds [`DELAY_MAX`].
+    #[error("a message can be delayed by at most 366 days")]
+    DelayTooLong,
+    /// The message could never be delivered.
+    #[error("the message would expire before it is due")]
+    ExpiresFirst,
+    /// A priority would break the order.
+    #[error("a priority needs an address of order key or none, and this one has order total")]
+    PriorityInTotalOrder,
+}
+
+impl DeliveryOptions {
+    /// Whether the header needs no options for these.
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// The delay of a message that is stored at `now`, in an address with this order and this
+    /// default delay.
+    pub fn delay(
+        &self,
+        now: WallTime,
+        order: Order,
+        default: Duration,
+    ) -> Result<Duration, DeliveryError> {
+        let delay = match self.due {
+            None => default,
+            Some(Due::After(delay)) => delay,
+            Some(Due::At(time)) => time.since(now),
+        };
+        if delay > DELAY_MAX {
+            Err(DeliveryError::DelayTooLong)
+        } else if self.ttl.is_some_and(|ttl| ttl.as_millis() <= delay.as_millis()) {
+            Err(DeliveryError::ExpiresFirst)
+        } else if self.priority != Priority::Normal && order == Order::Total {
+            Err(DeliveryError::PriorityInTotalOrder)
+        } else {
+            Ok(delay)
+        }
+    }
+
+    /// Kind and value of each option, by ascending kind.
+    fn fields(&self) -> impl Iterator<Item = (u8, u64)> {
+        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        let due = self.due.map(|due| match due {
+            Due::After(delay) => (DELAY_KIND, millis(delay.saturating_add(ALMOST_A_MILLI))),
+            Due::At(time) => (AT_KIND, time.0),
+        });
+        let priority = Some(self.priority).filter(|it| *it != Priority::Normal);
+        let priority = priority.map(|it| (PRIORITY_KIND, it.to_u8().into()));
+        [due, self.ttl.map(|ttl| (TTL_KIND, millis(ttl))), priority].into_iter().flatten()
+    }
+
+    /// Bytes of the options field of a header, with its length. 0: it has none.
+    pub(crate) fn encoded_bytes(&self) -> usize {
+        if self.is_default() { 0 } else { 1 + self.fields().count() * FIELD_BYTES }
+    }
+
+    pub(crate) fn put(&self, out: &mut impl BufMut) {
+        if self.is_default() {
+            return;
+        }
+        out.put_u8(self.encoded_bytes() as u8 - 1);
+        for (kind, value) in self.fields() {
+            out.put_slice(&[kind, 8]);
+            out.put_u64(value);
+        }
+    }
+
+    /// Reads options whose lengths were checked. What this version does not understand is ignored,
+    /// as nodes of release 0.1 ignore all of it.
+    pub(crate) fn read(mut bytes: &[u8]) -> Self {
+        let mut options = Self::default();
+        while let [kind, length, rest @ ..] = bytes {
+            let (value, rest) = rest.split_at(usize::from(*length));
+            bytes = rest;
+            let Ok(value) = value.try_into().map(u64::from_be_bytes) else { continue };
+            match *kind {
+                DELAY_KIND => options.due = Some(Due::After(Duration::from_millis(value))),
+                AT_KIND => options.due = Some(Due::At(WallTime(value))),
+                TTL_KIND => options.ttl = Some(Duration::from_millis(value)),
+                PRIORITY_KIND => {
+                    let known = u8::try_from(value).ok().and_then(Priority::from_u8);
+                    options.priority = known.unwrap_or_default();
+                }
+                _ => {}
+            }
+        }
+        options
+    }
+}
+
+/// Kind, length and a value of eight bytes.
+const FIELD_BYTES: usize = 10;
+/// Rounds a delay up: nothing may arrive early.
+const ALMOST_A_MILLI: Duration = Duration::from_nanos(999_999);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[test]
+    fn options_survive_encoding() {
+        for due in [None, Some(Due::After(Duration::ZERO)), Some(Due::At(WallTime(7)))] {
+            let options = DeliveryOptions { due, ttl: Some(SECOND), priority: Priority::Low };
+            let mut bytes = Vec::new();
+            options.put(&mut bytes);
+            assert_eq!(bytes.len(), options.encoded_bytes());
+            assert_eq!(DeliveryOptions::read(&bytes[1..]), options);
+        }
+    }
+
+    #[test]
+    fn what_could_never_be_delivered_is_refused() {
+        let check = |due, ttl, priority, order| {
+            DeliveryOptions { due, ttl, priority }.delay(WallTime(5_000), order, 2 * SECOND)
+        };
+        let plain = |due, ttl| check(due, ttl, Priority::Normal, Order::Total);
+        assert_eq!(plain(None, None), Ok(2 * SECOND));
+        assert_eq!(plain(Some(Due::At(WallTime(1))), None), Ok(Duration::ZERO));
+        assert_eq!(plain(None, Some(2 * SECOND)), Err(DeliveryError::ExpiresFirst));
+        let too_late = Some(Due::After(DELAY_MAX + SECOND));
+        assert_eq!(plain(too_late, None), Err(DeliveryError::DelayTooLong));
+        assert!(check(None, None, Priority::High, Order::Total).is_err());
+        assert!(check(None, None, Priority::High, Order::Key).is_ok());
+    }
+}
