@@ -47,7 +47,8 @@ pub const UNLIMITED_ATTEMPTS: u32 = u32::MAX;
 impl Settings {
     /// The settings that data format 2 has added, as numbers with their kinds.
     pub fn added(&self) -> Vec<(u8, u64)> {
-        let millis = |time: Option<Duration>| time.map(|it| it.as_millis().min(1 << 62) as u64);
+        let millis =
+            |time: Option<Duration>| time.map(|it| it.as_millis().try_into().unwrap_or(u64::MAX));
         let values = [
             millis(self.delay),
             millis(self.max_age),

@@ -134,13 +134,24 @@ pub(super) fn entry(input: &[u8]) -> u64 {
                     assert!(writer.push(event, usize::MAX).is_none(), "the segment has space");
                 }
                 let again = writer.finish(entry.format, entry.time);
-                let read = Entry::read(&Bytes::from(again));
-                assert_eq!(read.as_ref(), Ok(&entry), "an entry changes as it is written and read");
+                let read = Entry::read(&Bytes::from(again)).map(without_positions);
+                let entry = without_positions(entry);
+                assert_eq!(read, Ok(entry), "an entry changes as it is written and read");
             }
         }
         Err(_) => mark.note("malformed"),
     }
     mark.done()
+}
+
+/// An earlier event can be written shorter than it was read, which moves the messages.
+fn without_positions(mut entry: Entry) -> Entry {
+    for event in &mut entry.events {
+        if let swarmmq_engine::queues::event::Event::Published { at, .. } = event {
+            *at = 0;
+        }
+    }
+    entry
 }
 
 pub(super) fn snapshots() -> Vec<Vec<u8>> {
