@@ -114,6 +114,9 @@ pub(crate) enum Leaving {
     Closed,
     /// The client unsubscribed. `gives_back`: everything that it holds returns at once.
     Left { gives_back: bool },
+    /// The group was removed, and its leases end with it. If they returned first, a shard that does
+    /// not know of the removal yet would hand out begun messages as new ones.
+    Removed,
 }
 
 /// One subscription of one connection.
@@ -1111,7 +1114,7 @@ impl Clients {
     /// consumer comes back soon.
     pub(crate) fn unsubscribe(&mut self, cx: &mut Context, id: SubscriberId, how: Leaving) {
         let Some(subscriber) = self.subscribers.remove(&id) else { return };
-        for (index, departure) in subscriber.departures(how) {
+        for (index, departure) in subscriber.departures(how).filter(|_| how != Leaving::Removed) {
             cx.actions.request(index, ShardRequest::Depart(departure), Purpose::Ignore);
         }
         let mut back: BTreeMap<ShardIndex, Vec<SettleItem>> = BTreeMap::new();
@@ -1196,7 +1199,11 @@ impl Clients {
         let Some(subscriber) = self.subscribers.get(&id) else { return };
         let (connection, subscription) = (subscriber.connection, subscriber.number());
         let opening = subscriber.opening_request();
-        self.unsubscribe(cx, id, Leaving::Left { gives_back: true });
+        let how = match code {
+            Code::GroupRemoved | Code::AddressRemoved => Leaving::Removed,
+            _ => Leaving::Left { gives_back: true },
+        };
+        self.unsubscribe(cx, id, how);
         if let Some(state) = self.connections.get_mut(&connection) {
             state.subscriptions.remove(&subscription);
         }
