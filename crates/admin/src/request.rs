@@ -108,6 +108,11 @@ pub enum AdminRequest {
         /// Node to remove.
         node: NodeId,
     },
+    /// Changes nothing, and is refused if [`AdminRequest::NodeRemove`] would be.
+    NodeRemoveCheck {
+        /// Node to remove.
+        node: NodeId,
+    },
     /// Asks for the routes from every node to every other node.
     Routes,
     /// Asks why packets take their current path.
@@ -286,6 +291,7 @@ impl AdminRequest {
                 out.put_u8(13);
                 out.put_u16(node.0);
             }
+            Self::NodeRemoveCheck { node } => put_value(out, 78, node),
             Self::Routes => out.put_u8(14),
             Self::RouteExplain { from, to } => {
                 out.put_u8(15);
@@ -386,6 +392,7 @@ impl AdminRequest {
                 Self::NodeDrain { node: NodeId(reader.u16()?), draining: reader.flag("draining")? }
             }
             13 => Self::NodeRemove { node: NodeId(reader.u16()?) },
+            78 => Self::NodeRemoveCheck { node: Value::decode(reader)? },
             14 => Self::Routes,
             15 => Self::RouteExplain { from: NodeId(reader.u16()?), to: NodeId(reader.u16()?) },
             16 => Self::SettingSet { name: reader.name("name")?, value: reader.name("value")? },

@@ -118,6 +118,7 @@ impl Request {
                 | AdminRequest::RouteExplain { .. }
                 | AdminRequest::SettingList
                 | AdminRequest::SettingCheck { .. }
+                | AdminRequest::NodeRemoveCheck { .. }
                 | AdminRequest::SettingsReport
                 | AdminRequest::Status
                 | AdminRequest::Group(

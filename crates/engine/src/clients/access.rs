@@ -129,6 +129,7 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         | AdminRequest::SettingList => Need::Observe(None),
         AdminRequest::NodeDrain { .. }
         | AdminRequest::NodeRemove { .. }
+        | AdminRequest::NodeRemoveCheck { .. }
         | AdminRequest::Pin { .. }
         | AdminRequest::AddressMove { .. }
         | AdminRequest::ClockAccept

@@ -4,6 +4,10 @@ use swarmmq_admin::placement::{Goal, PlacementReport};
 use swarmmq_protocol::id::Zone;
 
 use super::*;
+use crate::{
+    catalog::{event::CatalogEvent, members::NodeEvent},
+    queues::event::Event,
+};
 
 const WITHIN: Duration = Duration::from_secs(30);
 
@@ -182,6 +186,23 @@ fn fewer_replicas_never_mean_that_a_dead_one_stays_and_live_ones_go() {
     }
 }
 
+#[test]
+fn no_removal_takes_the_majority_of_the_cluster_shard() {
+    let mut cluster = healthy(5);
+    let leader = cluster.leader(ShardId::CLUSTER);
+    let others: Vec<NodeId> = (1..=5).map(NodeId).filter(|it| *it != leader).collect();
+    let (dead, needed) = (others[0], others[2]);
+    others[..2].iter().for_each(|node| cluster.kill(*node));
+    cluster.pass(Duration::from_secs(5));
+    let client = cluster.connect(leader);
+    for request in
+        [AdminRequest::NodeRemoveCheck { node: needed }, AdminRequest::NodeRemove { node: needed }]
+    {
+        assert_eq!(administrate(&mut cluster, client, request), Some(Code::NodeSilent));
+    }
+    assert_eq!(administrate(&mut cluster, client, AdminRequest::NodeRemove { node: dead }), None);
+}
+
 /// The process of a removed node ends at any moment, also between two steps of a shard.
 #[test]
 fn no_shard_counts_on_a_removed_node_when_it_drops_a_replica() {
@@ -189,9 +210,11 @@ fn no_shard_counts_on_a_removed_node_when_it_drops_a_replica() {
     assert_eq!(cluster.change("cluster.rebuild_after", "5s"), None);
     [4, 5].into_iter().for_each(|node| cluster.kill(NodeId(node)));
     cluster.pass(Duration::from_secs(15));
-    let (client, request) =
-        (cluster.connect(NodeId(1)), AdminRequest::NodeRemove { node: removed });
-    assert_eq!(administrate(&mut cluster, client, request), None);
+    // As if the request had been checked just before the two died.
+    let leader = cluster.leader(ShardId::CLUSTER);
+    let (now, event) = (cluster.now, CatalogEvent::Node(NodeEvent::Removed { node: removed }));
+    let request = ShardRequest::Propose(Event::Catalog(event));
+    cluster.node(leader).serve(now, SHARDS as usize, Requester::Local(0), request);
     cluster.pass(Duration::from_secs(1));
     assert!(cluster.node(NodeId(1)).status().shards.iter().all(|it| it.replicas.len() == 5));
     cluster.kill(removed);

@@ -88,7 +88,12 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
         AdminRequest::NodeDrain { node: of, draining } => {
             node(NodeEvent::Drained { node: of, draining })
         }
-        AdminRequest::NodeRemove { node: of } => node(NodeEvent::Removed { node: of }),
+        AdminRequest::NodeRemove { node: of } => {
+            check_removal(cx, of).map(|()| node(NodeEvent::Removed { node: of }))?
+        }
+        AdminRequest::NodeRemoveCheck { node } => {
+            check_removal(cx, node).map(|()| Goal::Inspect(AdminRequest::SettingList))?
+        }
         AdminRequest::SettingSet { name, value } => Goal::Catalog(set(cx, &name, &value)?),
         AdminRequest::SettingCheck { name, value } => {
             set(cx, &name, &value).map(|_| Goal::Inspect(AdminRequest::SettingList))?
@@ -110,6 +115,24 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
         AdminRequest::Export(request) => Goal::Export(request),
         request => Goal::Inspect(request),
     })
+}
+
+/// A removed node stops at once, so the cluster shard needs a majority without it.
+fn check_removal(cx: &Context, node: NodeId) -> Result<(), (Code, String)> {
+    let voters: Vec<NodeId> = cx.voters(cx.shards.cluster()).iter().copied().map(node_of).collect();
+    let is_away = |it: &NodeId| *it != cx.me() && !cx.reach.reaches(*it) || cx.has_stopped_log(*it);
+    let away: Vec<NodeId> = voters.iter().copied().filter(is_away).collect();
+    let left = voters.iter().filter(|it| **it != node && !away.contains(it)).count();
+    if away.is_empty() || away.contains(&node) || left * 2 > voters.len() {
+        return Ok(());
+    }
+    let why = format!(
+        "without node {}, the cluster shard would have no majority, as node {} sees it; nothing was changed\nnext: start {}, or remove the dead nodes first",
+        node.0,
+        cx.me().0,
+        name_nodes(&away)
+    );
+    Err((Code::NodeSilent, why))
 }
 
 /// The event that changes a setting.

@@ -256,9 +256,23 @@ async fn undo_if_too_many(client: &SwarmMq, before: &Plan) -> Outcomes<()> {
     Err(Failure { message, hint: "drain or remove one node at a time".to_owned(), ..refusal })
 }
 
-async fn preview_removal(client: &SwarmMq, node: u16, force: bool, as_json: bool) -> Outcomes<u8> {
+/// The plan of a removal that is safe now.
+async fn check_removal(client: &SwarmMq, node: u16, force: bool) -> Outcomes<Plan> {
     let plan = Plan::request(client, node).await?;
     plan.check_removal(force)?;
+    // Only nodes know the voters of the cluster shard. A drain moves that replica too.
+    if force {
+        match client.admin(AdminRequest::NodeRemoveCheck { node: NodeId(node) }).await {
+            // Nodes of release 0.1 do not know the request.
+            Ok(_) | Err(Error::Failed { code: Code::Version, .. }) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(plan)
+}
+
+async fn preview_removal(client: &SwarmMq, node: u16, force: bool, as_json: bool) -> Outcomes<u8> {
+    let plan = check_removal(client, node, force).await?;
     let object = json!({
         "node": node,
         "dry_run": true,
@@ -282,8 +296,7 @@ async fn remove(
     timeout: Duration,
     as_json: bool,
 ) -> Outcomes<u8> {
-    let plan = Plan::request(client, node).await?;
-    plan.check_removal(force)?;
+    let plan = check_removal(client, node, force).await?;
     let replicas = counted(plan.shards as u64, "replica");
     let verb = if force { "give up" } else { "first move" };
     consent.confirm(format!("remove node {node} permanently, and {verb} its {replicas}")).await?;
