@@ -187,6 +187,19 @@ fn fewer_replicas_never_mean_that_a_dead_one_stays_and_live_ones_go() {
 }
 
 #[test]
+fn a_removal_beside_a_dead_node_leaves_three_running_replicas() {
+    let mut cluster = with_five_replicas();
+    cluster.kill(NodeId(5));
+    cluster.pass(Duration::from_secs(5));
+    let (client, node) = (cluster.connect(NodeId(2)), NodeId(1));
+    assert_eq!(administrate(&mut cluster, client, AdminRequest::NodeRemove { node }), None);
+    cluster.kill(node);
+    cluster.until("three running replicas", WITHIN, |cluster| {
+        cluster.node(NodeId(2)).status().shards.iter().all(|it| it.replicas == [2, 3, 4])
+    });
+}
+
+#[test]
 fn no_removal_takes_the_majority_of_the_cluster_shard() {
     let mut cluster = healthy(5);
     let leader = cluster.leader(ShardId::CLUSTER);

@@ -680,7 +680,15 @@ impl RaftGroup {
                 && self.can_spare(*replica, is_up)
                 && !self.membership().is_weakened_without(*replica, is_up)
         };
-        voters.iter().copied().find(is_surplus).filter(|_| is_complete)
+        // No running replica makes way for one that is down. If an even number has to shrink, that
+        // one goes instead, and is added again when its node is back.
+        let is_down = |replica: &u64| !is_up(node_of(*replica));
+        let down = placement.voters.iter().copied().find(is_down);
+        let instead =
+            down.filter(|it| voters.len().is_multiple_of(2) && self.can_spare(*it, is_up));
+        let surplus =
+            voters.iter().copied().filter(is_surplus).find(|it| down.is_none() || is_down(it));
+        surplus.or(instead).filter(|_| is_complete)
     }
 
     /// Proposes a membership change. Does nothing while another one is in progress.
