@@ -166,6 +166,23 @@ fn archive(build: &Build) -> Result<PathBuf, String> {
     Ok(path)
 }
 
+/// Writes manual pages and completion scripts to their places below `tree`.
+fn manuals(build: &Build, tree: &Path) -> Result<(), String> {
+    let (program, share) = (text(&build.program), tree.join("usr/share"));
+    tool(&program, &["man", &text(&share.join("man/man1"))])?;
+    for (shell, directory, name) in [
+        ("bash", "bash-completion/completions", "swarmmq"),
+        ("zsh", "zsh/vendor-completions", "_swarmmq"),
+        ("fish", "fish/vendor_completions.d", "swarmmq.fish"),
+    ] {
+        let (script, directory) = (tool(&program, &["completion", shell])?, share.join(directory));
+        let written =
+            fs::create_dir_all(&directory).and_then(|()| fs::write(directory.join(name), script));
+        written.map_err(|error| format!("{}: {error}", directory.display()))?;
+    }
+    Ok(())
+}
+
 fn debian_package(build: &Build) -> Result<PathBuf, String> {
     let tree = build.out.join("debian");
     let architecture = tool("dpkg", &["--print-architecture"])?.trim().to_owned();
@@ -184,6 +201,7 @@ fn debian_package(build: &Build) -> Result<PathBuf, String> {
         0o644,
     )?;
     place(&root().join("LICENSE"), &tree, "usr/share/doc/swarmmq/copyright", 0o644)?;
+    manuals(build, &tree)?;
     for script in ["postinst", "prerm", "postrm"] {
         place(&root().join("packaging").join(script), &tree, &format!("DEBIAN/{script}"), 0o755)?;
     }

@@ -39,6 +39,10 @@ pub struct Settings {
     pub backoff_first: Option<Duration>,
     /// Longest pause after a failed attempt.
     pub backoff_max: Option<Duration>,
+    /// Time without messages and consumers after which the address is removed. Zero: never.
+    pub expire_after: Option<Duration>,
+    /// Limit for body and headers of one message, in bytes.
+    pub message_bytes_max: Option<u64>,
 }
 
 /// [`Settings::attempts_max`] of an address whose messages never run out of attempts.
@@ -55,6 +59,8 @@ impl Settings {
             self.dead_letters_expired.map(u64::from),
             millis(self.backoff_first),
             millis(self.backoff_max),
+            millis(self.expire_after),
+            self.message_bytes_max,
         ];
         (1..).zip(values).filter_map(|(kind, value)| Some((kind, value?))).collect()
     }
@@ -68,6 +74,8 @@ impl Settings {
             3 => self.dead_letters_expired = Some(value != 0),
             4 => self.backoff_first = time,
             5 => self.backoff_max = time,
+            6 => self.expire_after = time,
+            7 => self.message_bytes_max = Some(value),
             _ => return false,
         }
         true

@@ -179,3 +179,56 @@ pub struct GroupOverview {
 }
 
 values! { GroupOverview { group, lag, has_more, oldest_ms, held, consumers, dead_lettered } }
+
+/// What the page of one address shows beyond its [`AddressOverview`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AddressDetails {
+    /// Messages that are not due yet.
+    pub delayed: u64,
+    /// Each group with a pause or a limit, and those in words.
+    pub controls: Vec<(String, String)>,
+    /// The subscribed consumers; of each node, those that hold most.
+    pub consumers: Vec<ConsumerOverview>,
+    /// The most frequent reasons among the latest dead letters.
+    pub reasons: Vec<ReasonOverview>,
+}
+
+values! { AddressDetails { delayed, controls, consumers, reasons } }
+
+/// One subscription.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConsumerOverview {
+    /// Its group.
+    pub group: String,
+    /// The principal that it has authenticated as.
+    pub principal: String,
+    /// Source address of its connection.
+    pub source: String,
+    /// The node that it is connected to.
+    pub node: NodeId,
+    /// When it has subscribed there.
+    pub since_ms: WallTime,
+    /// Messages that it holds.
+    pub held: u64,
+    /// Deliveries to it in 1,000 s.
+    pub delivered_millihertz: u64,
+}
+
+values! { ConsumerOverview { group, principal, source, node, since_ms, held, delivered_millihertz } }
+
+/// The dead letters of one group with one reason.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReasonOverview {
+    /// The group that has given them up.
+    pub group: String,
+    /// As the consumer or the cluster has written it.
+    pub reason: String,
+    /// Their number.
+    pub messages: u64,
+    /// When the first became a dead letter.
+    pub oldest_ms: WallTime,
+    /// When the last did.
+    pub newest_ms: WallTime,
+}
+
+values! { ReasonOverview { group, reason, messages, oldest_ms, newest_ms } }

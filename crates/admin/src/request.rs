@@ -37,6 +37,11 @@ pub enum AdminRequest {
     },
     /// Lists all addresses with their orders.
     AddressList,
+    /// Lists the addresses that a wildcard stands for, and the wildcards below it.
+    AddressMatch {
+        /// The wildcard, such as `shop.>`.
+        wildcard: Address,
+    },
     /// Asks for shards, groups and settings of one address.
     AddressInfo {
         /// Address to describe.
@@ -255,6 +260,7 @@ impl AdminRequest {
                 put_settings(out, settings);
             }
             Self::AddressList => out.put_u8(2),
+            Self::AddressMatch { wildcard } => begin(out, 79, &[wildcard.as_str()]),
             Self::AddressInfo { address } => begin(out, 3, &[address.as_str()]),
             Self::AddressSet { address, settings } => {
                 begin(out, if settings.added().is_empty() { 4 } else { 74 }, &[address.as_str()]);
@@ -366,6 +372,7 @@ impl AdminRequest {
             76 => Self::MessageFind(Value::decode(reader)?),
             77 => Self::MessageCancel(Value::decode(reader)?),
             2 => Self::AddressList,
+            79 => Self::AddressMatch { wildcard: reader.address()? },
             3 => Self::AddressInfo { address: reader.address()? },
             4 => Self::AddressSet { address: reader.address()?, settings: Settings::read(reader)? },
             5 => {

@@ -45,6 +45,8 @@ pub struct Options<'a> {
     pub key: &'a MacKey,
     /// Gets the length of each stored file.
     pub progress: &'a dyn Fn(u64),
+    /// Gets the number of copied shards, and of all, before each shard.
+    pub shard_progress: &'a dyn Fn(u64, u64),
 }
 
 /// Creates the next backup. It has everything that was acknowledged before the call.
@@ -68,7 +70,8 @@ pub async fn create(
             copy.begin_period(false).await?;
         }
     }
-    for copy in &mut copies {
+    for (copy, done) in copies.iter_mut().zip(0..) {
+        (options.shard_progress)(done, u64::from(count) + 1);
         copy.catch_up().await?;
         if copy.needs_state() {
             copy.begin_period(true).await?;

@@ -262,6 +262,7 @@ impl RestorePoint<'_> {
         for (address, queue) in self.images.iter().flat_map(|image| &image.state().queues) {
             *addresses.entry(address).or_default() += queue.count();
         }
+        addresses.retain(|address, count| *count > 0 || !address.is_reserved());
         addresses
     }
 
@@ -269,14 +270,8 @@ impl RestorePoint<'_> {
     pub fn definition(&self, address: &Address) -> Option<(Order, Settings, BTreeSet<&GroupName>)> {
         let queues = || self.images.iter().filter_map(|image| image.state().queues.get(address));
         let queue = queues().min_by_key(|queue| std::cmp::Reverse(queue.succession()))?;
-        let settings = Settings {
-            min_age: Some(queue.settings.min_age),
-            attempts_max: Some(queue.settings.attempts_max),
-            lease: Some(queue.settings.lease),
-            backlog_bytes_max: Some(queue.settings.backlog_bytes_max),
-            dedup_window: Some(queue.settings.dedup_window),
-            ..Default::default()
-        };
+        // An address without its groups would expire.
+        let settings = Settings { expire_after: None, ..queue.settings.to_recreate() };
         Some((queue.order, settings, queues().flat_map(|queue| queue.groups.keys()).collect()))
     }
 

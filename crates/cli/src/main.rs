@@ -4,20 +4,22 @@
 mod commands;
 mod support;
 
-use std::process::ExitCode;
+use std::{path::PathBuf, process::ExitCode, time::Duration};
 
-use clap::{CommandFactory, Parser, Subcommand, error::ErrorKind};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, error::ErrorKind};
 
 use crate::{
     commands::{
-        access, address, backup, bench, certs, clock, cluster, demo, dev, dlq, events, experiment,
-        explain, group, init, keys, node, r#override, placement, recover, recv, restore, route,
-        send, settings, status, top, trace, tune, upgrade,
+        access, address, apply, backup, bench, certs, clock, cluster, context, demo, dev, dlq,
+        events, experiment, explain, group, init, keys, man, node, r#override, placement, recover,
+        recv, request, restore, route, send, settings, status, top, trace, tune, upgrade,
     },
     support::{
         discover::Target,
         output::{self, Failure, Outcomes},
+        parse,
         runtime::wait,
+        watch::watch,
     },
 };
 
@@ -33,6 +35,10 @@ struct Cli {
     /// Print JSON: one compact object per line, the result last
     #[arg(long, global = true)]
     json: bool,
+    /// Repeat a command that lists or shows, every 2 s or after this pause, until Ctrl-C
+    #[arg(long, global = true, value_name = "PAUSE", num_args = 0..=1, require_equals = true,
+        default_missing_value = "2s", value_parser = parse::duration)]
+    watch: Option<Duration>,
     #[command(flatten)]
     target: Target,
     #[command(subcommand)]
@@ -47,11 +53,18 @@ enum Command {
     #[command(subcommand)]
     Dev(dev::DevCommand),
     /// Send messages
-    #[command(aliases = ["publish", "pub"])]
+    #[command(alias = "publish", visible_alias = "pub")]
     Send(send::SendArgs),
     /// Receive messages
-    #[command(aliases = ["consume", "sub"])]
+    #[command(aliases = ["consume", "subscribe"], visible_alias = "sub")]
     Recv(recv::RecvArgs),
+    /// Send a request and print its reply
+    #[command(alias = "req")]
+    Request(request::RequestArgs),
+    /// Reply to requests, with a text or with what a command prints
+    ///
+    /// `swarmmq recv ADDRESS --exec COMMAND --reply` does the same, and has more options.
+    Reply(recv::reply::ReplyArgs),
     /// Manage addresses
     #[command(subcommand)]
     Address(AddressCommand),
@@ -64,6 +77,13 @@ enum Command {
     /// List, redrive and purge dead letters
     #[command(name = "dlq", subcommand)]
     DeadLetters(dlq::DeadLetterCommand),
+    /// Print addresses, groups, principals and changed settings as a file for `apply`
+    Export,
+    /// Give the cluster what a file defines, after showing the plan; what it omits stays
+    Apply(apply::ApplyArgs),
+    /// Name clusters, and choose the one that commands use
+    #[command(subcommand)]
+    Context(context::ContextCommand),
     /// Show the health of the cluster, its nodes and shards
     Status(status::StatusArgs),
     /// Show rates, latencies, nodes and lagging groups, live until Ctrl-C
@@ -129,6 +149,8 @@ enum Command {
     Node(node::NodeArgs),
     /// Print the completion script for a shell
     Completion { shell: clap_complete::Shell },
+    /// Write manual pages into a directory, e.g. /usr/local/share/man/man1
+    Man { directory: PathBuf },
     #[command(hide = true)]
     GuardCommands,
     #[command(hide = true)]
@@ -146,25 +168,51 @@ enum AddressCommand {
     Redrive(dlq::RedriveArgs),
 }
 
+/// Words that mean the same in the name of a subcommand.
+const SYNONYMS: [&[&str]; 4] =
+    [&["ls", "list"], &["rm", "remove", "delete"], &["info", "show"], &["create", "add"]];
+
+/// Gives each subcommand those of its synonyms that are free.
+fn with_synonyms(command: clap::Command) -> clap::Command {
+    let names = command.get_subcommands().map(|it| it.get_name().to_owned());
+    let names: Vec<String> = names.collect();
+    command.mut_subcommands(|subcommand| {
+        let synonyms = SYNONYMS.into_iter().find(|words| words.contains(&subcommand.get_name()));
+        let free =
+            synonyms.into_iter().flatten().filter(|word| !names.iter().any(|it| it == *word));
+        with_synonyms(subcommand.aliases(free))
+    })
+}
+
 fn main() -> ExitCode {
-    let cli = match Cli::try_parse() {
-        Ok(cli) => cli,
+    let parsed = with_synonyms(Cli::command()).try_get_matches();
+    let (cli, matches) = match parsed.and_then(|it| Ok((Cli::from_arg_matches(&it)?, it))) {
+        Ok(parsed) => parsed,
         Err(error) => return usage(&error),
     };
-    match run(&cli).and_then(|code| output::write_failure().map_or(Ok(code), Err)) {
+    let subcommands = std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand());
+    let name = subcommands.last().map_or("", |(name, _)| name);
+    let result =
+        cli.watch.map_or_else(|| run(&cli), |pause| watch(name, pause, cli.json, || run(&cli)));
+    match result.and_then(|code| output::write_failure().map_or(Ok(code), Err)) {
         Ok(code) => ExitCode::from(code),
         Err(failure) => failure.report(cli.json),
     }
+}
+
+/// Parses a step of `apply`, which has the options of `outer`.
+fn parse_step(outer: &Cli, words: &[String]) -> Outcomes<impl FnOnce() -> Outcomes<u8> + use<>> {
+    let words = ["swarmmq"].into_iter().chain(words.iter().map(String::as_str));
+    let step = Cli::try_parse_from(words).map_err(|error| Failure::of_clap(&error))?;
+    let step = Cli { json: outer.json, target: outer.target.clone(), ..step };
+    Ok(move || run(&step))
 }
 
 /// Prints help with exit code 0, and usage errors with exit code 2, as JSON after `--json`.
 fn usage(error: &clap::Error) -> ExitCode {
     let help = matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
     if !help && std::env::args_os().any(|argument| argument == "--json") {
-        let text = error.render().to_string();
-        let message = text.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default();
-        let tip = text.lines().find_map(|line| line.trim().strip_prefix("tip: "));
-        return Failure::usage(message.trim(), tip.unwrap_or("see `swarmmq --help`")).report(true);
+        return Failure::of_clap(error).report(true);
     }
     // Standard error may be closed.
     let _closed = error.print().is_err();
@@ -178,6 +226,12 @@ fn run(cli: &Cli) -> Outcomes<u8> {
         Command::Dev(command) => dev::run(command, json),
         Command::Send(args) => wait(send::run(args, target, json)),
         Command::Recv(args) => wait(recv::run(args, target, json)),
+        Command::Request(args) => wait(request::run(args, target, json)),
+        Command::Reply(args) => wait(recv::reply::run(args, target, json)),
+        Command::Export => wait(apply::export(target, json)),
+        Command::Apply(args) => apply::run(args, target, json, |words| parse_step(cli, words)),
+        Command::Context(command) => context::run(command, target, json),
+        Command::Man { directory } => man::run(Cli::command(), directory, json),
         Command::Address(AddressCommand::Own(command)) => wait(address::run(command, target, json)),
         Command::Address(AddressCommand::Redrive(args)) => {
             wait(dlq::redrive(args, target, json)).map(|()| 0)
@@ -199,7 +253,12 @@ fn run(cli: &Cli) -> Outcomes<u8> {
         Command::Tune(args) => wait(tune::run(args, target, json)),
         Command::Completion { shell } => {
             let mut script = Vec::new();
-            clap_complete::generate(*shell, &mut Cli::command(), "swarmmq", &mut script);
+            clap_complete::generate(
+                *shell,
+                &mut with_synonyms(Cli::command()),
+                "swarmmq",
+                &mut script,
+            );
             output::print_line(String::from_utf8_lossy(&script));
             Ok(0)
         }
@@ -229,7 +288,7 @@ mod tests {
 
     #[test]
     fn the_command_line_is_consistent() {
-        Cli::command().debug_assert();
+        with_synonyms(Cli::command()).debug_assert();
     }
 
     #[test]

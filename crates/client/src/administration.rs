@@ -42,6 +42,31 @@ pub struct AddressOptions {
     pub backoff_first: Option<Duration>,
     /// Longest pause after a failed attempt. Default 60 s.
     pub backoff_max: Option<Duration>,
+    /// Time without messages and consumers after which the address is removed, at least 10 s.
+    /// Default 0: never.
+    pub expire_after: Option<Duration>,
+    /// Limit for body and headers of one message, in bytes. Default 1 MiB, at most 16 MiB.
+    pub message_bytes_max: Option<u64>,
+}
+
+/// Copies all settings from one of their two types to the other.
+macro_rules! convert {
+    ($from:ident => $to:ident) => {
+        $to {
+            min_age: $from.min_age,
+            attempts_max: $from.attempts_max,
+            lease: $from.lease,
+            backlog_bytes_max: $from.backlog_bytes_max,
+            dedup_window: $from.dedup_window,
+            delay: $from.delay,
+            max_age: $from.max_age,
+            dead_letters_expired: $from.dead_letters_expired,
+            backoff_first: $from.backoff_first,
+            backoff_max: $from.backoff_max,
+            expire_after: $from.expire_after,
+            message_bytes_max: $from.message_bytes_max,
+        }
+    };
 }
 
 impl AddressOptions {
@@ -56,60 +81,16 @@ impl AddressOptions {
         dead_letters_expired: into Option<bool>,
         backoff_first: into Option<Duration>,
         backoff_max: into Option<Duration>,
+        expire_after: into Option<Duration>,
+        message_bytes_max: into Option<u64>,
     }
 
     fn into_wire(self) -> Settings {
-        let Self {
-            min_age,
-            attempts_max,
-            lease,
-            backlog_bytes_max,
-            dedup_window,
-            delay,
-            max_age,
-            dead_letters_expired,
-            backoff_first,
-            backoff_max,
-        } = self;
-        Settings {
-            min_age,
-            attempts_max,
-            lease,
-            backlog_bytes_max,
-            dedup_window,
-            delay,
-            max_age,
-            dead_letters_expired,
-            backoff_first,
-            backoff_max,
-        }
+        convert!(self => Settings)
     }
 
     fn from_wire(settings: Settings) -> Self {
-        let Settings {
-            min_age,
-            attempts_max,
-            lease,
-            backlog_bytes_max,
-            dedup_window,
-            delay,
-            max_age,
-            dead_letters_expired,
-            backoff_first,
-            backoff_max,
-        } = settings;
-        Self {
-            min_age,
-            attempts_max,
-            lease,
-            backlog_bytes_max,
-            dedup_window,
-            delay,
-            max_age,
-            dead_letters_expired,
-            backoff_first,
-            backoff_max,
-        }
+        convert!(settings => Self)
     }
 }
 
@@ -318,7 +299,7 @@ impl SwarmMq {
     /// `start` is as in [`SubscribeOptions::start`](crate::SubscribeOptions::start).
     ///
     /// Without `start` it succeeds too if the permanent group exists. Otherwise an existing group
-    /// is an error with code `exists`.
+    /// is an error with code `exists`. For a wildcard, all addresses below it get the group.
     ///
     /// ```
     /// # use swarmmq_client::Message;
@@ -338,8 +319,24 @@ impl SwarmMq {
         start: Option<StartAt>,
     ) -> Result<(), Error> {
         let (address, group) = (parse_address(address)?, parse_group(group)?);
-        let create = GroupRequest::Create { address, group, start, lifetime: Lifetime::Permanent };
-        self.admin(AdminRequest::Group(create)).await.map(drop)
+        let create = |address, start| {
+            let (group, lifetime) = (group.clone(), Lifetime::Permanent);
+            self.admin(AdminRequest::Group(GroupRequest::Create {
+                address,
+                group,
+                start,
+                lifetime,
+            }))
+        };
+        let named = [address];
+        create(named[0].clone(), start).await?;
+        for address in self.matching(&named).await? {
+            match create(address, start).await {
+                Ok(_) | Err(Error::Failed { code: crate::Code::Exists, .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
     }
 
     /// Prepares to delete the messages of an address. Its groups and settings stay.

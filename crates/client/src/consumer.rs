@@ -24,11 +24,12 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 use swarmmq_seal::OpenError;
-use swarmmq_session::consumer::Handout;
+use swarmmq_session::consumer::MergedHandout as Handout;
 use tokio::sync::{
     mpsc::{self, error::SendError as NotSent},
     oneshot,
 };
+use tokio::task::JoinSet;
 
 use crate::{
     Error, Lease, SettleError, SwarmMq,
@@ -222,15 +223,16 @@ pub struct Consumer {
     taken: usize,
     unopened: Unopened,
     retries_dropped: bool,
+    /// Looks for new addresses below its wildcards, until this is dropped.
+    watching: JoinSet<()>,
 }
 
 impl Consumer {
     pub(crate) async fn join(
         commands: mpsc::UnboundedSender<Command>,
-        address: &str,
+        (named, matched): (Vec<Address>, Vec<Address>),
         options: SubscribeOptions,
     ) -> Result<Self, Error> {
-        let address = parse_address(address)?;
         let group = parse_group(&options.group)?;
         let number = u64::from_be_bytes(crate::random());
         let (outbox, inbox) = mpsc::channel(OUTBOX_MESSAGES);
@@ -241,7 +243,8 @@ impl Consumer {
         let taken_counter = Arc::new(TakenCounter::default());
         let subscription = Subscription {
             number,
-            address,
+            named,
+            matched,
             group: group.clone(),
             options,
             until,
@@ -264,8 +267,14 @@ impl Consumer {
             taken: 0,
             unopened,
             retries_dropped,
+            watching: JoinSet::new(),
         };
         joined.await.unwrap_or(Err(Error::Closed)).map(|()| consumer)
+    }
+
+    /// Subscribes to addresses below `wildcards` as they are created.
+    pub(crate) fn watch(&mut self, client: &SwarmMq, wildcards: Vec<Address>) {
+        self.watching.spawn(crate::subscribing::watch(client.detached(), self.number, wildcards));
     }
 
     /// Returns the next message, decrypted. `None`: the consumer has ended, because the client was
@@ -415,7 +424,7 @@ impl Drop for Consumer {
 pub struct Received {
     /// Message id, the same in every delivery. Store it to make processing idempotent.
     pub id: MessageId,
-    /// Address that the consumer subscribed to; `ADDRESS.dlq` for a dead letter.
+    /// Address that the message comes from; `ADDRESS.dlq` for a dead letter.
     pub address: String,
     /// Message key, decrypted.
     pub key: Option<Bytes>,
@@ -680,7 +689,17 @@ impl SwarmMq {
             shards,
             from_offset: Offset(0),
             left: messages_max,
+            is_delayed: false,
         })
+    }
+
+    /// Like [`SwarmMq::peek_pages`], for the messages that are not due yet, in the order in which
+    /// each shard has stored them.
+    pub async fn peek_delayed(&self, address: &str, messages_max: usize) -> Result<Peeking, Error> {
+        let peeking = self.peek_pages(address, None, messages_max).await?;
+        // Nodes of release 0.1 have none, and would return the others.
+        let left = if self.lookup(&peeking.address).await?.has_options { messages_max } else { 0 };
+        Ok(Peeking { is_delayed: true, left, ..peeking })
     }
 }
 
@@ -695,6 +714,7 @@ pub struct Peeking {
     shards: VecDeque<ShardId>,
     from_offset: Offset,
     left: usize,
+    is_delayed: bool,
 }
 
 impl Peeking {
@@ -717,11 +737,10 @@ impl Peeking {
                 from_offset: self.from_offset,
                 messages_max: u16::try_from(self.left).unwrap_or(u16::MAX).min(PEEK_MESSAGES),
                 bytes_max: FRAME_BYTES_MAX as u32 / 4,
+                is_delayed: self.is_delayed,
             };
-            let (mut messages, next, end) = self
-                .client
-                .request(self.client.deadline, |reply| Request::Peek(peek, reply))
-                .await?;
+            let (mut messages, next, end) =
+                self.client.call(self.client.deadline, |reply| Request::Peek(peek, reply)).await?;
             if end {
                 self.shards.pop_front();
                 self.from_offset = Offset(0);
@@ -786,6 +805,7 @@ mod tests {
             cluster: ClusterId(1),
             deadline: Duration::from_secs(1),
             states: crate::events::channel().1,
+            requesters: Arc::default(),
         };
         let mut peeking = Peeking {
             client,
@@ -794,6 +814,7 @@ mod tests {
             shards: [ShardId(0), ShardId(1), ShardId(2)].into(),
             from_offset: Offset(0),
             left: 302,
+            is_delayed: false,
         };
         // Shard 1 is empty; shard 2 returns more messages than requested.
         let reading = async {
@@ -825,7 +846,7 @@ mod tests {
     async fn a_settlement_after_the_client_ended_fails_as_closed() {
         let (commands, inbox) = mpsc::unbounded_channel();
         let id = DeliveryId { shard: ShardId(0), offset: Offset(1) };
-        let id = Handout { id, attempt: Attempt(1) };
+        let id = (1, swarmmq_session::consumer::Handout { id, attempt: Attempt(1) });
         let under_way = settle(&commands, 1, id, SettleAction::Ack, String::new());
         drop(inbox);
         let late = settle(&commands, 1, id, SettleAction::Ack, String::new());

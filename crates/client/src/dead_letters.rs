@@ -75,6 +75,7 @@ impl SwarmMq {
     ) -> Result<Option<Seen>, Error> {
         let Some(address) = parse_address(address)?.base().dead_letter() else { return Ok(None) };
         let peek = Peek {
+            is_delayed: false,
             address,
             shard: letter.shard,
             start: None,
@@ -83,7 +84,7 @@ impl SwarmMq {
             bytes_max: FRAME_BYTES_MAX as u32 / 4,
         };
         let (messages, next, _) =
-            self.request(self.deadline, |reply| Request::Peek(peek, reply)).await?;
+            self.call(self.deadline, |reply| Request::Peek(peek, reply)).await?;
         let is_it = next.0 == letter.info.offset.0 + 1;
         messages.into_iter().next().filter(|_| is_it).transpose()
     }
@@ -399,6 +400,7 @@ mod tests {
     async fn after_a_lost_response_only_remaining_dead_letters_move_in_their_original_order() {
         let (commands, mut inbox) = mpsc::unbounded_channel();
         let client = SwarmMq {
+            requesters: Default::default(),
             states: crate::events::channel().1,
             commands,
             cluster: ClusterId(1),

@@ -66,7 +66,7 @@ mod tests {
             redelivered: false,
             published_at: WallTime(0),
             dead_reason: String::new(),
-            settler: Settler::new(commands.clone(), 1, handout),
+            settler: Settler::new(commands.clone(), 1, (1, handout)),
         };
         let seen = Seen {
             id: id(),

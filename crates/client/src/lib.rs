@@ -33,6 +33,8 @@
 //! | connect | [`SwarmMq::connect`], [`SwarmMq::from_env`], [`SwarmMq::connection_events`] |
 //! | publish | [`Producer`], [`Message`] |
 //! | consume | [`Consumer::run`]; by hand [`Consumer`]; without a subscription [`Puller`] |
+//! | consume several addresses | [`SwarmMq::subscribe_all`] |
+//! | request and reply | [`SwarmMq::request`], [`Producer::reply`] |
 //! | administrate | [`SwarmMq::create_address`], [`SwarmMq::address_info`], [`SwarmMq::redrive`] |
 //! | test | `TestCluster` of the crate `swarmmq-testing`, on which these examples run |
 //!
@@ -68,14 +70,16 @@ mod lease;
 mod options;
 mod producer;
 mod pull;
+mod replies;
 #[doc(hidden)]
 pub mod socket;
 mod spans;
+mod subscribing;
 mod worker;
 
 use std::collections::VecDeque;
 use std::time::Duration;
-use swarmmq_protocol::frame::Resolve;
+use swarmmq_protocol::frame::{Resolve, Resolved};
 
 pub use bytes::Bytes;
 use ring::rand::{SecureRandom, SystemRandom};
@@ -118,11 +122,12 @@ pub use self::{
     options::Options,
     producer::{Message, Pending, Producer, ProducerOptions, Receipt},
     pull::{Leased, Puller, ReceiptStatus},
+    replies::{Reply, ReplyTo},
     worker::{Job, JobError, Worker, stop_signal},
 };
 use self::{
     connection::Access,
-    driver::{Command, Driver, Reply, Request, after},
+    driver::{Command, Driver, Request, after},
     events::StateReceiver,
 };
 
@@ -168,6 +173,7 @@ pub struct SwarmMq {
     cluster: ClusterId,
     deadline: Duration,
     states: StateReceiver,
+    requesters: std::sync::Arc<replies::Requesters>,
 }
 
 impl SwarmMq {
@@ -207,16 +213,22 @@ impl SwarmMq {
         let weak_commands = commands.downgrade();
         let deadline = options.deadline;
         let access = Access::new(&options)?;
+        let requesters = replies::Requesters::new(options.keyring.principal()).into();
         let (sender, states) = events::channel();
         tokio::spawn(Driver::new(options, access, inbox, weak_commands, ready, sender).run());
         let cluster = first.await.map_err(|_| Error::Closed)??;
-        Ok(Self { commands, cluster, deadline, states })
+        Ok(Self { commands, cluster, deadline, states, requesters })
     }
 
     /// Connects to the cluster that the environment names: see [`Options::from_env`]. Fails like
     /// [`SwarmMq::connect`].
     pub async fn from_env() -> Result<Self, Error> {
         Self::connect(Options::from_env()?).await
+    }
+
+    /// A handle for a background task. It does not keep the reply addresses of this one alive.
+    pub(crate) fn detached(&self) -> Self {
+        Self { requesters: Default::default(), ..self.clone() }
     }
 
     /// Id of the connected cluster.
@@ -269,44 +281,6 @@ impl SwarmMq {
         }
     }
 
-    /// Joins a group of an address and creates the group if it does not exist. Returns when the
-    /// subscription is active.
-    ///
-    /// * [`Error::Name`]: the address or group name is invalid; nothing was sent.
-    /// * [`Error::Failed`]: the cluster refused. Code `exists` means that the group exists with
-    ///   another lifetime. After code `deadline` a new group may exist all the same.
-    /// * Cancel safe: if this future is dropped, the consumer leaves the group by itself.
-    pub async fn subscribe(
-        &self,
-        address: &str,
-        mut options: SubscribeOptions,
-    ) -> Result<Consumer, Error> {
-        if options.lifetime != Lifetime::Permanent {
-            let group = parse_group(&options.group)?;
-            let (address, start, lifetime) =
-                (parse_address(address)?, options.start.take(), options.lifetime);
-            let create = |start| {
-                let (address, group) = (address.clone(), group.clone());
-                let request = AdminRequest::Group(group::GroupRequest::Create {
-                    address,
-                    group,
-                    start,
-                    lifetime,
-                });
-                self.request(options.deadline, |reply| Request::Admin(request, reply))
-            };
-            match create(start).await {
-                // The start is for a new group. This one exists, because the service was restarted
-                // for instance.
-                Err(Error::Failed { code: Code::Exists, .. }) if start.is_some() => {
-                    create(None).await?
-                }
-                result => result?,
-            };
-        }
-        Consumer::join(self.commands.clone(), address, options).await
-    }
-
     /// Sends an administrative request. `None`: it succeeded and has no result to return.
     ///
     /// These are the types of the wire protocol, which change with it. For addresses and groups
@@ -324,7 +298,7 @@ impl SwarmMq {
             AdminRequest::Status => self.deadline.min(STATUS_DEADLINE),
             _ => self.deadline,
         };
-        self.request(deadline, |reply| Request::Admin(request, reply)).await
+        self.call(deadline, |reply| Request::Admin(request, reply)).await
     }
 
     /// Returns the order of an address. With `create`, a missing address is created with `order`,
@@ -341,15 +315,19 @@ impl SwarmMq {
     ) -> Result<Order, Error> {
         let (address, deadline) = (address.clone(), self.deadline);
         let resolve = Resolve { address, create, order, outdated: 0, deadline };
-        Ok(self.request(deadline, |reply| Request::Resolve(resolve, reply)).await?.order)
+        Ok(self.call(deadline, |reply| Request::Resolve(resolve, reply)).await?.order)
     }
 
     /// Every shard that may hold messages of `address`. Fails like [`SwarmMq::resolve`].
     pub(crate) async fn shards_of(&self, address: &Address) -> Result<VecDeque<ShardId>, Error> {
+        Ok(self.lookup(address).await?.holding().collect())
+    }
+
+    /// Describes an address without creating it. Fails like [`SwarmMq::resolve`].
+    pub(crate) async fn lookup(&self, address: &Address) -> Result<Resolved, Error> {
         let (address, deadline) = (address.clone(), self.deadline);
         let resolve = Resolve { address, create: false, order: None, outdated: 0, deadline };
-        let resolved = self.request(deadline, |reply| Request::Resolve(resolve, reply)).await?;
-        Ok(resolved.holding().collect())
+        self.call(deadline, |reply| Request::Resolve(resolve, reply)).await
     }
 
     /// Reads all messages of an address without leasing them, oldest first in each shard. Changes
@@ -383,10 +361,10 @@ impl SwarmMq {
         consumer::peek(self, address, start, messages_max).await
     }
 
-    pub(crate) async fn request<T>(
+    pub(crate) async fn call<T>(
         &self,
         deadline: Duration,
-        request: impl FnOnce(Reply<T>) -> Request,
+        request: impl FnOnce(driver::Reply<T>) -> Request,
     ) -> Result<T, Error> {
         let (reply, response) = oneshot::channel();
         self.commands
@@ -447,6 +425,7 @@ impl SwarmMq {
     /// [`Producer::flush`] first. Cancel safety: if this future is dropped, closing continues in
     /// the background.
     pub async fn close(self) {
+        self.remove_reply_addresses().await;
         let (done, ended) = oneshot::channel();
         if self.commands.send(Command::Close { done }).is_ok() {
             // An error means that the client had already ended.
@@ -456,7 +435,7 @@ impl SwarmMq {
 }
 
 pub(crate) fn parse_address(text: &str) -> Result<Address, Error> {
-    Address::parse(text).map_err(|error| Error::Name { given: text.to_owned(), error })
+    Address::parse_any(text).map_err(|error| Error::Name { given: text.to_owned(), error })
 }
 
 pub(crate) fn parse_group(text: &str) -> Result<GroupName, Error> {

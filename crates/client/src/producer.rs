@@ -380,6 +380,12 @@ impl Producer {
     /// ```
     pub async fn enqueue(&self, mut message: Message) -> Result<Pending, SendError> {
         let address = parse_address(&message.address)?;
+        if address.is_wildcard() {
+            return Err(Error::Name {
+                given: message.address,
+                error: crate::NameError::Character('>'),
+            });
+        }
         let span = spans::send(&mut message);
         let context = spans::clear_context(
             &message.headers,

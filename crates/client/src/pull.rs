@@ -131,7 +131,7 @@ impl Puller {
             let (address, group) = (self.address.clone(), self.group.clone());
             let frame = Pull { id, address, group, messages_max, wait, lease: Some(lease) };
             let call = PullCall::new(client.cluster, frame, is_repeatable);
-            client.request(wait.saturating_add(client.deadline), |reply| Request::Pull(call, reply))
+            client.call(wait.saturating_add(client.deadline), |reply| Request::Pull(call, reply))
         };
         match call().await {
             // The node may not know a new group yet. For this request it catches up first.
@@ -223,7 +223,7 @@ impl SwarmMq {
     ) -> Result<ReceiptStatus, Error> {
         let frame =
             SettleReceipt { receipt: receipt.clone(), action, is_late, reason: reason.to_owned() };
-        match self.request(self.deadline, |reply| Request::Receipt(frame, Some(reply))).await {
+        match self.call(self.deadline, |reply| Request::Receipt(frame, Some(reply))).await {
             Ok(()) => Ok(ReceiptStatus::Done),
             Err(Error::Failed { code: Code::LeaseLost, .. }) => Ok(ReceiptStatus::Stale),
             Err(Error::Failed { code: Code::MessageGone, .. }) => Ok(ReceiptStatus::Gone),

@@ -111,7 +111,9 @@ mod context {
         Context,
         trace::{SpanContext, TraceContextExt as _, TraceFlags, TraceState},
     };
-    use swarmmq_protocol::limits::{PLAINTEXT_BYTES_MAX, USER_HEADERS_BYTES_MAX, USER_HEADERS_MAX};
+    use swarmmq_protocol::limits::{
+        PLAINTEXT_BYTES_DEFAULT, USER_HEADERS_BYTES_MAX, USER_HEADERS_MAX,
+    };
     use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 
     use super::{Headers, MessageId, Span, TRACEPARENT, header, parent};
@@ -133,7 +135,7 @@ mod context {
             + SPARE_BYTES;
         let fits = headers.len() + 2 <= USER_HEADERS_MAX
             && bytes <= USER_HEADERS_BYTES_MAX
-            && bytes + message.body.len() <= PLAINTEXT_BYTES_MAX;
+            && bytes + message.body.len() <= PLAINTEXT_BYTES_DEFAULT;
         if own.is_valid() && fits {
             let value =
                 format!("00-{}-{}-{:02x}", own.trace_id(), own.span_id(), own.trace_flags());

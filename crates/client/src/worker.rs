@@ -36,7 +36,7 @@ use crate::{
 pub struct Job {
     /// Message id, the same in every delivery. Store it to make processing idempotent.
     pub id: MessageId,
-    /// Address that the consumer subscribed to; `ADDRESS.dlq` for a dead letter.
+    /// Address that the message comes from; `ADDRESS.dlq` for a dead letter.
     pub address: String,
     /// Message key, decrypted.
     pub key: Option<Bytes>,

@@ -121,6 +121,12 @@ pub enum Bug {
     LeaveKeysBehind,
     /// Let all delayed messages of a queue arrive with the first that is due.
     MakeAllDue,
+    /// Count a pause of a group as none.
+    IgnoreGroupPauses,
+    /// Cancel a message that a consumer holds.
+    CancelHeldMessages,
+    /// Create an inherited group in a shard only for its first consumer there.
+    InheritLate,
 }
 
 /// All planted bugs, in the order of [`Bug`].
@@ -183,6 +189,9 @@ pub const ALL: &[Bug] = &[
     Bug::ReadNewShardFirst,
     Bug::LeaveKeysBehind,
     Bug::MakeAllDue,
+    Bug::IgnoreGroupPauses,
+    Bug::CancelHeldMessages,
+    Bug::InheritLate,
 ];
 
 /// The planted bugs of one run.

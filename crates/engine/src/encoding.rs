@@ -166,7 +166,7 @@ numbered! { Class MessageOutcome Order }
 
 /// Names with rules for their characters.
 macro_rules! names {
-    ($($type:ident)*) => {$(
+    ($($type:ident $parse:ident,)*) => {$(
         impl Field for $type {
             fn put(&self, out: &mut BytesMut) {
                 put_text(out, self.as_str());
@@ -174,13 +174,13 @@ macro_rules! names {
 
             fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
                 let invalid = DecodeError::Invalid(stringify!($type));
-                Self::parse(&reader.text(stringify!($type))?).map_err(|_| invalid)
+                Self::$parse(&reader.text(stringify!($type))?).map_err(|_| invalid)
             }
         }
     )*};
 }
 
-names! { Address GroupName }
+names! { Address parse_any, GroupName parse, }
 
 /// Types that clients exchange with nodes too, in the same encoding.
 macro_rules! of_protocol {
@@ -270,6 +270,22 @@ impl Field for Code {
 
     fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
         Self::from_number(reader.u16()?).ok_or(DecodeError::Invalid("code"))
+    }
+}
+
+/// A last field that is left out while it has its default, as it has in data format 1.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Trailing<T>(pub T);
+
+impl<T: Field + Default + PartialEq> Field for Trailing<T> {
+    fn put(&self, out: &mut BytesMut) {
+        if self.0 != T::default() {
+            self.0.put(out);
+        }
+    }
+
+    fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+        if reader.remaining() == 0 { Ok(Self::default()) } else { T::read(reader).map(Self) }
     }
 }
 

@@ -23,7 +23,7 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     /// What could not be explained: `delivery`, `settlement`, `order`, `progress`, `dead letters`,
-    /// `count`, `expiry` or `group`. `history`: the checker cannot use its input.
+    /// `count`, `expiry`, `pause` or `group`. `history`: the checker cannot use its input.
     pub rule: &'static str,
     /// One line for people.
     pub what: String,
@@ -223,6 +223,10 @@ impl<'a> Address<'a> {
                     violations.push(violation("expiry", format!("{operation:?} is too late")));
                     continue;
                 }
+                Call::Deliver(delivery) if self.is_paused(&delivery.group, operation) => {
+                    violations.push(violation("pause", format!("{operation:?} is in a pause")));
+                    continue;
+                }
                 Call::ListDeadLetters(all) if !all.iter().all(|(_, one)| is_known(one)) => {
                     "dead letters"
                 }
@@ -231,6 +235,15 @@ impl<'a> Address<'a> {
             };
             violations.push(violation(rule, format!("{operation:?} names something unknown")));
         }
+    }
+
+    /// Whether `group` was paused at all times at which `operation` can have taken effect.
+    fn is_paused(&self, group: &str, operation: &Operation) -> bool {
+        self.operations.iter().any(|pause| {
+            matches!(&pause.call, Call::Paused(of) if of == group)
+                && pause.invoked < operation.invoked
+                && operation.completed < pause.completed
+        })
     }
 
     fn has_expired(&self, delivery: &Delivery, at: Duration) -> bool {
@@ -337,7 +350,8 @@ impl<'a> Address<'a> {
                 (Call::CreateGroup(_, start), _) => push(Some(Step::CreateGroup(*start))),
                 (Call::Seek(_, start), _) => steps.extend(message.seek_steps(*start, pending)),
                 (Call::RemoveGroup(of, _), _) if of == group => push(Some(Step::RemoveGroup)),
-                (Call::RemoveGroup(..), _) => {}
+                (Call::Cancel(it), _) if message.bodies.contains(it) => push(Some(Step::Cancel)),
+                (Call::RemoveGroup(..) | Call::Cancel(_) | Call::Paused(_), _) => {}
                 (Call::Downtime, _) => push(Some(Step::Downtime)),
                 (Call::ConsumerLost(_), _) => {
                     push(Some(Step::Presumed { is_final: false }));

@@ -190,6 +190,10 @@ pub enum Call {
     RemoveGroup(String, Option<u64>),
     /// Deletes the messages of the address, but not its dead letters. The response counts them.
     Purge(Option<u64>),
+    /// Deletes this message and its dead letters.
+    Cancel(MessageId),
+    /// This group was paused during all of the operation.
+    Paused(String),
     /// Removes the address with its groups, messages, dead letters and deduplication keys.
     RemoveAddress,
     /// Returns these dead letters to the groups that gave them up, in this order. `Done`: all.

@@ -97,6 +97,8 @@ pub enum Step {
     RemoveGroup,
     /// The address is purged.
     Purge,
+    /// The message is cancelled.
+    Cancel,
     /// The address is removed.
     RemoveAddress,
     /// Its dead letter returns to the group.
@@ -197,6 +199,9 @@ impl State {
             Step::RemoveGroup => Some(Self { has_group: false, ..self }.moved_to(Start::End)),
             Step::Purge if self.stage == Stage::Absent => Some(self),
             Step::Purge => Some(Self { stage: Stage::Deleted, failures: 0, ..self }),
+            // It is too late while a consumer holds the message.
+            Step::Cancel if matches!(self.stage, Stage::Leased(_)) => None,
+            Step::Cancel => Self { dead_letters: 0, ..self }.after(Step::Purge, now, settings),
             Step::RemoveAddress => Some(Self::default()),
 
             Step::Redrive => Self { dead_letters: self.dead_letters.checked_sub(1)?, ..self }

@@ -288,3 +288,19 @@ fn a_count_includes_paused_messages_and_no_settled_ones() {
     assert_eq!(count(Settlement::Nack(HOUR), 0), ["count"]);
     assert_eq!(count(Settlement::Ack, 1), ["count"]);
 }
+
+#[test]
+fn a_cancelled_message_is_not_held_and_never_comes() {
+    let published = Story::new(Order::None).publish(1).then(Call::Cancel(1));
+    assert_eq!(published.clone().then(Call::Count("g".into(), 0)).rules(), ACCEPTED);
+    assert_eq!(published.clone().failed().deliver(1, 1, 1).rules(), ACCEPTED);
+    assert_eq!(published.deliver(1, 1, 1).rules(), ["delivery"]);
+    assert_eq!(Story::delivered().then(Call::Cancel(1)).rules(), ["group"]);
+}
+
+#[test]
+fn no_lease_begins_in_a_pause() {
+    let paused = Story::new(Order::None).publish(1).then(Call::Paused("g".into()));
+    assert_eq!(paused.clone().deliver(1, 1, 1).rules(), ACCEPTED);
+    assert_eq!(paused.last(|it| it.completed = HOUR).deliver(1, 1, 1).rules(), ["pause"]);
+}

@@ -184,7 +184,8 @@ impl Reader {
     /// Reads an address with its length (u8) before it.
     pub fn address(&mut self) -> Result<Address, DecodeError> {
         let length = self.u8()?.into();
-        self.utf8(length, "address", Address::parse)?.map_err(|_| DecodeError::Invalid("address"))
+        self.utf8(length, "address", Address::parse_any)?
+            .map_err(|_| DecodeError::Invalid("address"))
     }
 
     /// Reads a group name with its length (u8) before it.

@@ -224,6 +224,55 @@ impl Address {
         Ok(Self(text.into()))
     }
 
+    /// Like [`Address::parse`], but also accepts the names that people cannot choose: wildcards and
+    /// reply addresses.
+    pub fn parse_any(text: &str) -> Result<Self, NameError> {
+        let error = match Self::parse(text) {
+            Err(error) if text.len() <= ADDRESS_BYTES_MAX => error,
+            result => return result,
+        };
+        let address = Self(text.into());
+        let base = address.base();
+        let is_valid = match (base.wildcard_prefix(), base.reply_parts()) {
+            (Some(""), _) => true,
+            (Some(prefix), None) => prefix.strip_suffix('.').is_some_and(is_sendable),
+            (None, Some(ReplyParts { requester, id, service })) => {
+                check_name(requester).and(check_segment(id)).is_ok() && is_sendable(service)
+            }
+            _ => false,
+        };
+        if is_valid { Ok(address) } else { Err(error) }
+    }
+
+    /// For a wildcard such as `shop.>`: the text before the `>`.
+    pub fn wildcard_prefix(&self) -> Option<&str> {
+        self.0.strip_suffix('>')
+    }
+
+    /// Whether this is a wildcard. It holds no messages, and new addresses below it inherit its
+    /// groups.
+    pub fn is_wildcard(&self) -> bool {
+        self.wildcard_prefix().is_some()
+    }
+
+    /// Whether this is a wildcard that stands for `other`. It stands for no dead letters and no
+    /// replies.
+    pub fn matches(&self, other: &Self) -> bool {
+        self.wildcard_prefix().is_some_and(|prefix| other.0.starts_with(prefix))
+            && !other.is_dead_letter()
+            && !other.is_reserved()
+    }
+
+    /// Whether only [`Address::parse_any`] accepts it.
+    pub fn is_reserved(&self) -> bool {
+        self.0.starts_with('_') || self.0.contains('>')
+    }
+
+    /// The parts of a reply address.
+    pub fn reply_parts(&self) -> Option<ReplyParts<'_>> {
+        ReplyParts::of(&self.0)
+    }
+
     /// The address as text.
     pub fn as_str(&self) -> &str {
         &self.0
@@ -253,6 +302,40 @@ impl Address {
 impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
+    }
+}
+
+fn is_sendable(text: &str) -> bool {
+    Address::parse(text).is_ok_and(|address| !address.is_dead_letter())
+}
+
+/// The parts of a reply address: `_reply.REQUESTER.ID.SERVICE`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReplyParts<'a> {
+    /// The principal that reads it.
+    pub requester: &'a str,
+    /// Distinguishes the clients of that principal.
+    pub id: &'a str,
+    /// The address that takes the requests. Its workers write the replies.
+    pub service: &'a str,
+}
+
+impl<'a> ReplyParts<'a> {
+    /// The only group of every reply address.
+    pub const GROUP: &'static str = "requester";
+
+    /// Splits `address`, if it has the shape of a reply address.
+    pub fn of(address: &'a str) -> Option<Self> {
+        let (requester, rest) = address.strip_prefix("_reply.")?.split_once('.')?;
+        let (id, service) = rest.split_once('.')?;
+        Some(Self { requester, id, service })
+    }
+
+    /// The address with these parts.
+    pub fn address(self) -> Result<Address, NameError> {
+        let Self { requester, id, service } = self;
+        check_name(requester).and(check_segment(id))?;
+        Address::parse_any(&format!("_reply.{requester}.{id}.{service}"))
     }
 }
 
@@ -367,6 +450,26 @@ mod tests {
             assert_eq!(Address::parse(bad), Err(why), "{bad}");
         }
         assert!(matches!(Address::parse(&"x.".repeat(140)), Err(NameError::TooLong { .. })));
+    }
+
+    #[test]
+    fn wildcards_and_reply_addresses_are_no_names_to_choose() {
+        for good in [">", "shop.>", "a.b.>", "a.>.dlq", "_reply.bob.7.a.b", "_reply.bob.7.a.dlq"] {
+            assert!(Address::parse(good).is_err(), "{good}");
+            assert!(Address::parse_any(good).is_ok_and(|it| it.is_reserved()), "{good}");
+        }
+        for bad in ["shop>", ".>", "a.>.b", ">.>", "a.dlq.>", "_x.>", "_reply.b.7", "_reply.b.7.>"]
+        {
+            assert!(Address::parse_any(bad).is_err(), "{bad}");
+        }
+        let matches = |wildcard, other| {
+            Address::parse_any(wildcard).unwrap().matches(&Address::parse_any(other).unwrap())
+        };
+        assert!(matches("shop.>", "shop.eu.orders") && matches(">", "shop"));
+        for other in ["shop", "shopping.a", "shop.a.dlq", "shop.eu.>"] {
+            assert!(!matches("shop.>", other), "{other}");
+        }
+        assert!(!matches(">", "_reply.bob.7.shop"));
     }
 
     #[test]

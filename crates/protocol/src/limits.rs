@@ -7,8 +7,11 @@ use std::time::Duration;
 pub const ADDRESS_BYTES_MAX: usize = 255;
 /// Longest segment of an address and longest group name, in bytes.
 pub const SEGMENT_BYTES_MAX: usize = 64;
-/// Body plus encrypted headers of one message, in bytes, before encryption.
-pub const PLAINTEXT_BYTES_MAX: usize = 1 << 20;
+/// Body plus encrypted headers of one message, in bytes, before encryption: the limit of a new
+/// address, and of all in data format 1.
+pub const PLAINTEXT_BYTES_DEFAULT: usize = 1 << 20;
+/// The highest such limit that an address can have.
+pub const PLAINTEXT_BYTES_MAX: usize = 16 << 20;
 /// Clear header of one message, in bytes.
 pub const HEADER_BYTES_MAX: usize = 4 << 10;
 /// Most user headers on one message.
@@ -24,15 +27,20 @@ pub const MAC_BYTES: usize = 32;
 /// Bytes that the plaintext format adds to body and user headers: counts, lengths and the key.
 pub const PLAINTEXT_FRAMING_BYTES_MAX: usize = KEY_BYTES_MAX + 2 + 1 + 2 + USER_HEADERS_MAX * 4;
 /// Ciphertext with tag, in bytes.
-pub const CIPHERTEXT_BYTES_MAX: usize =
-    PLAINTEXT_BYTES_MAX + PLAINTEXT_FRAMING_BYTES_MAX + TAG_BYTES;
+pub const CIPHERTEXT_BYTES_MAX: usize = ciphertext_bytes_max(PLAINTEXT_BYTES_MAX);
 /// One sealed message: clear header, ciphertext with tag, admission MAC.
-pub const SEALED_BYTES_MAX: usize = HEADER_BYTES_MAX + CIPHERTEXT_BYTES_MAX + MAC_BYTES;
+pub const SEALED_BYTES_MAX: usize = sealed_bytes_max(PLAINTEXT_BYTES_MAX);
+/// The same with the default limit.
+pub const SEALED_BYTES_DEFAULT: usize = sealed_bytes_max(PLAINTEXT_BYTES_DEFAULT);
 /// Body of one frame, in bytes, after authentication.
 pub const FRAME_BYTES_MAX: usize = 4 << 20;
+/// Body of a frame with a message that needs more.
+pub const LARGE_FRAME_BYTES_MAX: usize = 18 << 20;
 /// Body of one packet between nodes, in bytes. It holds a full publish frame and what consensus
 /// adds to it.
-pub const PACKET_BYTES_MAX: usize = 8 << 20;
+pub const PACKET_BYTES_MAX: usize = 22 << 20;
+/// The same while no message exceeds the default limit. Every release takes such packets.
+pub const PACKET_BYTES_DEFAULT: usize = 8 << 20;
 /// Largest datagram between nodes, in bytes, headers included. Every network carries this size in
 /// one piece, also inside tunnels.
 pub const DATAGRAM_BYTES_MAX: usize = 1200;
@@ -57,6 +65,8 @@ pub const BATCH_MESSAGES_MAX: usize = 4096;
 pub const ADDRESSES_MAX: usize = 10_000;
 /// Groups of one address.
 pub const GROUPS_PER_ADDRESS_MAX: usize = 100;
+/// Groups of all wildcards that stand for one address. It leaves room for its own.
+pub const WILDCARD_GROUPS_MAX: usize = GROUPS_PER_ADDRESS_MAX / 2;
 /// Named producers in a cluster.
 pub const PRODUCER_NAMES_MAX: usize = 10_000;
 /// Producers that one shard remembers.
@@ -84,7 +94,7 @@ pub const REASON_BYTES_MAX: usize = 256;
 pub const DEAD_LETTERS_MAX: usize = 1024;
 /// Log that one read of a backup covers, in bytes. It holds the longest entry and fits into a
 /// frame.
-pub const EXPORT_BYTES_MAX: usize = FRAME_BYTES_MAX - 512;
+pub const EXPORT_BYTES_MAX: usize = LARGE_FRAME_BYTES_MAX - 512;
 /// Ranges in one read of a backup.
 pub const EXPORT_RANGES_MAX: usize = 8192;
 /// Data shards of a cluster, unless `init` sets another number.
@@ -92,7 +102,7 @@ pub const SHARDS: u32 = 16;
 /// Most data shards of a cluster. Each shard costs memory and heartbeats on every one of its
 /// replicas.
 pub const SHARDS_MAX: u32 = 256;
-/// Sealed bytes of messages in one publish frame.
+/// Sealed bytes of messages in one publish frame, unless it has only one.
 pub const PUBLISH_BYTES_MAX: usize = FRAME_BYTES_MAX - 1024;
 /// Unanswered messages on one connection.
 pub const PUBLISH_WINDOW_MESSAGES: u32 = 65_536;
@@ -108,7 +118,7 @@ pub const SUBSCRIPTIONS_PER_CONNECTION_MAX: usize = 1024;
 pub const SUBSCRIPTIONS_PER_PRINCIPAL_MAX: usize = 16_384;
 /// Most messages that one pull leases.
 pub const PULL_MESSAGES_MAX: u16 = 1024;
-/// Sealed bytes of the messages that one pull leases.
+/// Sealed bytes of the messages that one pull leases, unless it is only one.
 pub const PULL_BYTES_MAX: u32 = 3 << 20;
 /// Pulls without a response on one connection.
 pub const PULLS_PER_CONNECTION_MAX: usize = 256;
@@ -139,11 +149,26 @@ pub const BACKOFF_MAX: Duration = Duration::from_secs(60);
 pub const BACKOFF_LIMIT: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Longest delay of a message, and longest pause of a group that ends by itself.
 pub const DELAY_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
+/// Shortest idle time after which an address can expire. Nodes report its use several times in it.
+pub const ADDRESS_IDLE_MIN: Duration = Duration::from_secs(10);
+
+/// Longest ciphertext with tag under a limit of `plaintext` bytes.
+pub const fn ciphertext_bytes_max(plaintext: usize) -> usize {
+    plaintext + PLAINTEXT_FRAMING_BYTES_MAX + TAG_BYTES
+}
+
+/// Longest sealed message under a limit of `plaintext` bytes.
+pub const fn sealed_bytes_max(plaintext: usize) -> usize {
+    HEADER_BYTES_MAX + ciphertext_bytes_max(plaintext) + MAC_BYTES
+}
 
 const _: () = assert!(LEASE_TOTAL_LIMIT.as_millis() < u32::MAX as u128);
-const _: () = assert!(SEALED_BYTES_MAX <= PUBLISH_BYTES_MAX);
+const _: () = assert!(SEALED_BYTES_DEFAULT <= PUBLISH_BYTES_MAX);
+// A batch of up to 1 MiB can precede the largest message.
+const _: () = assert!(SEALED_BYTES_MAX + (1 << 20) < EXPORT_BYTES_MAX);
 const _: () = assert!(PUBLISH_BYTES_MAX < FRAME_BYTES_MAX);
-const _: () = assert!(FRAME_BYTES_MAX < PACKET_BYTES_MAX);
+const _: () = assert!(FRAME_BYTES_MAX < PACKET_BYTES_DEFAULT);
+const _: () = assert!(LARGE_FRAME_BYTES_MAX < PACKET_BYTES_MAX);
 const _: () = assert!(DATAGRAM_DOCUMENT_BYTES_MAX < DATAGRAM_BYTES_MAX);
 // All principals with all their rules fit into one response.
 const _: () =
@@ -151,7 +176,7 @@ const _: () =
 // A page of dead letters fits into one frame. The longest reason has 256 bytes and follows a text
 // of the cluster.
 const _: () = assert!(DEAD_LETTERS_MAX * (512 + ADDRESS_BYTES_MAX) < FRAME_BYTES_MAX);
-const _: () = assert!(SEALED_BYTES_MAX <= PULL_BYTES_MAX as usize);
+const _: () = assert!(SEALED_BYTES_DEFAULT <= PULL_BYTES_MAX as usize);
 const _: () = assert!(PULL_BYTES_MAX as usize + PULL_MESSAGES_MAX as usize * 512 < FRAME_BYTES_MAX);
 const _: () = assert!(HOPS_MAX < u8::MAX as usize);
 const _: () = assert!(REPLICAS_MAX <= u8::MAX as usize);

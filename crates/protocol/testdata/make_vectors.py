@@ -14,7 +14,7 @@ from struct import pack
 
 CLUSTER = bytes.fromhex("00112233445566778899aabbccddeeff")
 TIME_MS = 1_700_000_000_000
-SEALED_BYTES_MAX = 1053109
+SEALED_BYTES_MAX = 16781749
 
 
 def name(text):
@@ -157,7 +157,7 @@ def nodes():
     def peer_hello(node, cluster, nonce):
         known = b"\1" + cluster + pack(">I", 16) if cluster else b"\0"
         listens = [name(f"10.0.0.{node}:{port}") for port in (7400, 7401, 7402, 7403)]
-        body = b"SWMP" + pack(">HHQIHQQB", 1, 1, 0, 8 << 20, node, 2, 9, 7) + known + b"".join(listens) + name("0.1.0")
+        body = b"SWMP" + pack(">HHQIHQQB", 1, 1, 0, 22 << 20, node, 2, 9, 7) + known + b"".join(listens) + name("0.1.0")
         body += b"\1\1\1" + pack(">I", 0)
         return body + bytes([node]) * 64 + b"\0" + nonce
 

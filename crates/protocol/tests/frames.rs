@@ -115,6 +115,7 @@ fn examples() -> Vec<(u64, Frame)> {
             shards: [ShardId(3), ShardId(17)].into_iter().collect(),
             closed: ShardSet::first(1),
             has_options: false,
+            message_bytes_max: 1 << 20,
         }),
         Frame::OpenSession(OpenSession {
             shard,
@@ -216,6 +217,7 @@ fn examples() -> Vec<(u64, Frame)> {
             items: vec![Held { shard, offset: Offset(4), attempt: Attempt(2) }],
         }),
         Frame::Peek(Peek {
+            is_delayed: false,
             address: address(),
             shard,
             start: None,

@@ -107,9 +107,9 @@ fn head(kind: FrameKind, length: u32) -> [u8; FRAME_HEADER_BYTES] {
 #[test]
 fn a_length_reserves_no_memory_before_its_bytes_arrive() {
     let _alone = alone();
-    let frame_max = FRAME_BYTES_MAX as u32;
     let unauthenticated_max = (UNAUTHENTICATED_BYTES_MAX - FRAME_HEADER_BYTES) as u32;
     for (kind, bytes) in recorded() {
+        let frame_max = kind.bytes_max() as u32;
         let real = (bytes.len() - FRAME_HEADER_BYTES) as u32;
         for length in [
             0,

@@ -325,7 +325,7 @@ mod tests {
             read(&[0, 0, 2, 0, 0, 0, 9, 1], false),
             Err(DecodeError::Invalid("compressed body"))
         );
-        assert_eq!(read(&[0, 0, 2, 0, 0x10, 0, 1], false), Err(DecodeError::TooLarge("body")));
+        assert_eq!(read(&[0, 0, 2, 1, 0, 0, 1], false), Err(DecodeError::TooLarge("body")));
         assert_eq!(read(&[0, 0, 2], true), Err(DecodeError::Invalid("key flag")));
         assert_eq!(read(&[0, 0, 0], true), Err(DecodeError::Invalid("key flag")));
         assert_eq!(read(&[0, 0, 1, 0, 1, 7], false), Err(DecodeError::Invalid("key flag")));

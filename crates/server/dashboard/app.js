@@ -6,6 +6,7 @@ import { PAGES, headline } from './pages.js';
 
 /** A snapshot comes every second. Without one for this long, the page says that it is old. */
 const SILENCE_MS = 3_500;
+const TREND_PAUSE_MS = 5_000;
 
 const main = document.querySelector('main');
 const byId = id => document.getElementById(id);
@@ -13,12 +14,13 @@ const path = () => location.hash.slice(2).split('/');
 // Without the user and password that the page's own address may have: requests refuse those.
 const url = name => new URL(name, location.origin + location.pathname);
 
-const state = { overview: null, series: [], live: [], events: [], filter: '', found: null };
+const state = { overview: null, series: [], live: [], events: [], filter: '', found: null, minutes: 15, trend: null };
 let stream = null;
 let receivedAt = performance.now();
 let connectedAt = 0;
 let isPaused = false;
 let isSearching = false;
+let trendAsked = { query: null, at: 0 };
 let waitingFor = '';
 
 function connect() {
@@ -59,6 +61,19 @@ async function search() {
     .then(response => (response.ok ? response.json() : null)).catch(() => null);
   isSearching = false;
   if (found && wanted === query()) state.found = { ...found, at: performance.now() };
+  render();
+}
+
+/** Asks for the trend of the address of this page, unless that was done in the last seconds. */
+async function follow() {
+  const [page, name = ''] = path();
+  const query = `address=${encodeURIComponent(name)}&minutes=${state.minutes}`;
+  const isRecent = trendAsked.query === query && (isPaused || performance.now() - trendAsked.at < TREND_PAUSE_MS);
+  if (!['address', 'group'].includes(page) || isRecent || document.hidden) return;
+  trendAsked = { query, at: performance.now() };
+  // After a failure the previous result stays. Its axis shows how old it is.
+  const trend = await fetch(url(`api/trend?${query}`)).then(it => (it.ok ? it.json() : null)).catch(() => null);
+  if (trend && trendAsked.query === query) state.trend = trend;
   render();
 }
 
@@ -107,6 +122,11 @@ byId('pause').addEventListener('click', ({ target }) => {
   if (isPaused) render();
 });
 main.addEventListener('click', ({ target }) => {
+  if (target.dataset.minutes) {
+    [state.minutes, state.trend, trendAsked.query] = [Number(target.dataset.minutes), null, null];
+    render();
+    follow();
+  }
   if (!target.dataset.copy) return;
   // `navigator.clipboard` does not exist on plain HTTP.
   getSelection().selectAllChildren(target.previousElementSibling);
@@ -117,12 +137,13 @@ main.addEventListener('input', ({ target }) => {
   render();
 });
 addEventListener('hashchange', () => {
-  [state.filter, state.found] = ['', null];
+  [state.filter, state.found, state.trend, trendAsked.query] = ['', null, null, null];
   main.replaceChildren();
   render();
   main.focus();
   scrollTo(0, 0);
   search();
+  follow();
 });
 document.addEventListener('visibilitychange', connect);
 setInterval(() => {
@@ -130,8 +151,10 @@ setInterval(() => {
   if (now - Math.max(receivedAt, connectedAt) > SILENCE_MS) connect();
   if (now - receivedAt > 1_500) render();
   search();
+  follow();
 }, 1_000);
 
 setDark(localStorage.dark ? localStorage.dark === 'true' : matchMedia('(prefers-color-scheme: dark)').matches);
 connect();
 search();
+follow();

@@ -1,6 +1,6 @@
 // The pages. Each is a function from the state, and the parts of its path, to elements.
 
-import { EVENT_LEVELS, FIGURES, NODE_LEVELS, SPAN_MS, circle, pairChart, timeline } from './charts.js';
+import { EVENT_LEVELS, FIGURES, NODE_LEVELS, SPAN_MS, circle, pairChart, timeline, trendChart } from './charts.js';
 import {
   badge, bytes, clock, command, count, details, element, figures, link, micros, millis, note, prose, section,
   sentence, table,
@@ -202,6 +202,33 @@ function withAddress(state, name, page) {
   return [heading(`Address ${name}`), note(state.found ? 'This node knows no such address.' : 'Asking the nodes…')];
 }
 
+const RANGES = [[15, '15 min'], [60, '1 h'], [360, '6 h'], [1440, '24 h']];
+
+/** "Since when?" for an address and some of its groups. */
+const trendSection = ({ trend, minutes }, groups) => section('Rates and backlog',
+  element('p', { class: 'controls' }, RANGES.map(([range, name]) =>
+    element('button', { 'data-minutes': range, 'aria-pressed': range === minutes }, name))),
+  element('div', {}, trend ? trendChart(trend, minutes, groups) : note('Asking the nodes…')),
+  note(`Each point is ${minutes > 60 ? '5 minutes' : '10 s'}; backlogs are those at its end.`));
+
+/** "Who?" and "why?" for the groups that `isShown` accepts. */
+function detailSections({ found: { details, time_ms } }, row, isShown) {
+  const ago = time => `${millis(Math.max(1_000, time_ms - time))} ago`;
+  const [consumers, reasons] = [details.consumers, details.reasons].map(all => all.filter(({ group }) => isShown(group)));
+  const isSample = details.reasons.reduce((sum, { messages }) => sum + messages, 0) < row.dead_letters;
+  return [
+    section('Consumers', table('Subscribed consumers', ['Group', 'Principal', 'From', 'Node', 'Since', '#Held', '#Delivered/s'],
+      consumers.map(it => [it.group, it.principal, it.source, nodeLink(it.node), ago(it.since_ms), count(it.held),
+        count(it.delivered_millihertz / 1e3)]))),
+    section('Dead letters', table('Reasons', ['Group', '#Messages', 'First', 'Last', '*Reason'],
+      reasons.map(it => [it.group, count(it.messages), ago(it.oldest_ms), ago(it.newest_ms), it.reason])),
+    isSample && note('These are the most frequent reasons among the latest dead letters.')),
+  ];
+}
+
+const controlNotes = ({ found }, isShown) => element('div', {}, found.details.controls.filter(([group]) => isShown(group))
+  .map(([group, words]) => element('p', {}, badge('warning', `Group ${group}: ${words}`))));
+
 const VERDICT_LEVELS = { harmful: 'error', worse: 'warning', no_harm_seen: 'good', better: 'good' };
 
 /** The running or the latest trial or experiment. */
@@ -237,8 +264,11 @@ export const PAGES = {
   address: (state, name) => withAddress(state, name, row => [
     heading(`Address ${name}`),
     figures([['Stored', total(row, row.messages)], ['Size', total(row, row.bytes, bytes)],
-      ['Oldest waiting', millis(row.oldest_ms)], ['Dead letters', total(row, row.dead_letters)], ['Order', row.order]]),
-    section('Groups', addressTable([row])),
+      ['Not due yet', total(row, state.found.details.delayed)], ['Oldest waiting', millis(row.oldest_ms)],
+      ['Dead letters', total(row, row.dead_letters)], ['Order', row.order]]),
+    section('Groups', addressTable([row]), controlNotes(state, () => true)),
+    trendSection(state, row.groups.slice(0, 3).map(({ group }) => group).sort()),
+    detailSections(state, row, () => true),
     eventsAbout(state, name),
     commands(`swarmmq address info ${name}`, `swarmmq dlq ls ${name}`, `swarmmq events --kind trace,sample --address ${name}`),
   ]),
@@ -247,9 +277,10 @@ export const PAGES = {
     const group = row.groups.find(group => group.group === name);
     const title = heading(`Group ${name} of `, link(`address/${address}`, address));
     if (!group) return [title, note('No leader reports such a group.')];
-    return [title, element('p', {}, groupState(row, group)),
+    return [title, element('p', {}, groupState(row, group)), controlNotes(state, it => it === name),
       figures([['Waiting', waiting(row, group)], ['Oldest waiting', millis(group.oldest_ms)], ['Held', total(row, group.held)],
         ['Consumers', group.consumers], ['Dead-lettered so far', total(row, group.dead_lettered)]]),
+      trendSection(state, [name]), detailSections(state, row, it => it === name),
       eventsAbout(state, address, name),
       commands(`swarmmq group info ${address} ${name}`, `swarmmq dlq ls ${address} --group ${name}`)];
   }),

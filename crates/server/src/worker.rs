@@ -318,6 +318,9 @@ impl Worker<'_> {
                 Request::Events(query, reply) => self.journal.query(now.monotonic, query, reply),
                 Request::Placement(reply) => drop(reply.send(self.node.placement(false))),
                 Request::Settings(reply) => drop(reply.send(self.node.settings_report())),
+                Request::Details(search, reply) => {
+                    drop(reply.send(self.node.address_details(&search)))
+                }
                 Request::Overview(search, reply) => {
                     self.node.handle(now, Input::Woken);
                     let _viewer_left = reply.send(self.node.overview(&search)).is_err();

@@ -320,6 +320,16 @@ impl Consumer {
         }
     }
 
+    /// Declares that the group exists. If it does not, the subscription ends and creates nothing.
+    pub fn expect_group(&mut self) {
+        self.has_joined = true;
+    }
+
+    /// Address that it consumes from.
+    pub fn address(&self) -> &Address {
+        &self.config.address
+    }
+
     /// Whether this subscription sent `request`.
     pub fn owns(&self, request: u64) -> bool {
         request >> 48 == u64::from(self.config.tag)
@@ -410,8 +420,7 @@ impl Consumer {
         if self.held.values().any(|held| held.is_suspect) {
             return 0;
         }
-        let is_running = |held: &&Message| held.stage == Stage::WithApplication && !held.is_untaken;
-        slots.saturating_sub(self.held.values().filter(is_running).count() as u32)
+        slots.saturating_sub(self.jobs())
     }
 
     /// Whether message `next` must not be in work together with those that the application has. A
@@ -1074,6 +1083,10 @@ impl Consumer {
         }
     }
 }
+
+#[path = "consumer_merging.rs"]
+mod merging;
+pub use merging::{MergedConsumer, MergedHandout};
 
 #[cfg(test)]
 #[path = "consumer_tests.rs"]

@@ -9,7 +9,7 @@ use swarmmq_engine::{
 };
 
 /// Size of a segment. It holds the largest record.
-pub(crate) const SEGMENT_BYTES: u32 = 8 << 20;
+pub(crate) const SEGMENT_BYTES: u32 = 24 << 20;
 
 /// Segments by number. Their unwritten parts use no memory, because they are never touched.
 #[derive(Default)]

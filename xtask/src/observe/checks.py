@@ -135,6 +135,30 @@ def the_first_screen_names_a_broken_link_a_slow_node_and_a_stuck_group(cluster, 
 
 
 @check
+def the_page_of_a_group_says_since_when_who_and_why(cluster, page):
+    for words in ["address create mail --attempts 1", "group create mail relay", "send mail x --count 500", "send mail y --delay 1h"]:
+        cluster.run(words)
+    worker = cluster.spawn("recv mail --group relay --exec false")
+    visit(page, "#/address/mail")
+    expect(page.get_by_role("row", name=re.compile("^relay root 127.0.0.1"))).to_be_visible()
+    expect(page.get_by_role("row", name=re.compile("^relay .*exit code 1$"))).to_be_visible()
+    expect(page.locator(".figures div", has_text="Not due yet").locator("dd")).to_have_text("1")
+    cluster.run("group pause mail relay")
+    worker.kill()
+    visit(page, "#/group/mail/relay")
+    expect(page.locator("main")).to_contain_text("Group relay: paused")
+    published = lambda: sum(it[1] for it in dict(json.loads(cluster.get(2, "api/trend?address=mail&minutes=15"))["series"]).get("", []))
+    until("all messages in the trend", lambda: published() == 501)
+    expect(page.locator(".strip", has_text="Published/s")).to_contain_text(re.compile(r"0 to \d"))
+    if "--screenshots" in sys.argv:
+        page.screenshot(path=f"{tempfile.gettempdir()}/group.png", full_page=True)
+    page.get_by_role("button", name="24 h").click()
+    expect(page.locator("main")).to_contain_text("Each point is 5 minutes")
+    expect(page.locator("main")).not_to_contain_text("Asking the nodes")
+    page.get_by_role("button", name="15 min").click()
+
+
+@check
 def every_link_leads_to_a_page_that_is_accessible_also_dark_and_zoomed(_, page):
     targets, kinds = ["#/"], set()
     for target in targets:

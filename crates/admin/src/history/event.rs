@@ -10,7 +10,7 @@ use swarmmq_protocol::{
 };
 
 use super::{
-    EventId, HybridTime, Measurement, VectorClock, ViewChange,
+    EventId, Flows, HybridTime, Measurement, VectorClock, ViewChange,
     value::{Value, json_object, json_text, names},
 };
 use crate::{
@@ -37,6 +37,8 @@ names! {
         Details = 8, "details", "measurements of 0.5 s around an incident";
         Routing = 9, "routing", "the costs by which paths were chosen";
         Samples = 10, "samples", "slow messages, and a sample of all";
+        Flows = 11, "flows", "rates and backlogs of addresses and groups in 10 s";
+        LongFlows = 12, "long_flows", "rates and backlogs of addresses and groups in 5 minutes";
     }
 }
 
@@ -360,7 +362,7 @@ events! {
         { address: String, group: String, refused: u64, expired: u64, dead_lettered: u64 }
     Deleted = 32, "deleted", Clients, "Messages of one shard were deleted, or skipped for a group, by a command or an expiry"
         { messages: Deletion, entry: (u64, WallTime) }
-    Expired = 33, "expired", Clients, "A group had no consumer for longer than it may"
+    Expired = 33, "expired", Clients, "A group or an address was not used for longer than it may"
         { address: String, group: String, rule: String, entry: (u64, WallTime) }
     Routine = 23, "routine", Clients, "A command that programs repeat: backup, producer take-over, address create, group create"
         { principal: String, source: String, verb: String, object: String }
@@ -376,6 +378,10 @@ events! {
         { measured: Measurement }
     Hour = 29, "hour", Hours, "Measurements of an hour"
         { measured: Measurement }
+    Flow = 36, "flow", Flows, "Rates and backlogs of the busiest addresses and groups in 10 s"
+        { flows: Flows }
+    LongFlow = 37, "long_flow", LongFlows, "Rates and backlogs of the busiest addresses and groups in 5 minutes"
+        { flows: Flows }
     View = 30, "view", Views, "What changed in the status of a node; `explain` reads it"
         { change: ViewChange }
     Costs = 31, "costs", Routing, "The inputs of a routing decision; `route replay` reads them"
@@ -442,6 +448,14 @@ impl Body {
     pub fn trace(&self) -> Option<&Trace> {
         match self {
             Self::Trace { message } | Self::Sample { message } => Some(message),
+            _ => None,
+        }
+    }
+
+    /// The flows of an interval of any length.
+    pub fn flows(&self) -> Option<&Flows> {
+        match self {
+            Self::Flow { flows } | Self::LongFlow { flows } => Some(flows),
             _ => None,
         }
     }

@@ -5,6 +5,7 @@
 
 mod clock;
 mod event;
+mod flows;
 mod measurement;
 mod query;
 mod text;
@@ -22,6 +23,7 @@ pub use self::{
         RouteState, Space, Trace, TraceDelivery, TraceReason, TraceStep, TransferReason,
         decode_events, encode_events,
     },
+    flows::{Flow, Flows},
     measurement::{GroupMeasurement, LinkMeasurement, Measurement},
     query::{Cursor, Filter, Page, Query},
     text::{path_text, time_text, trial_text},

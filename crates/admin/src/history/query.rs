@@ -88,6 +88,9 @@ fn is_about_address(body: &Body, wanted: &str) -> bool {
         | Body::Expired { address, .. }
         | Body::Returned { address, .. } => names(address),
         Body::Deleted { messages, .. } => names(&messages.address),
+        Body::Flow { flows } | Body::LongFlow { flows } => {
+            flows.has_more || flows.rows.iter().any(|row| names(&row.address))
+        }
         Body::Command { object, .. }
         | Body::Routine { object, .. }
         | Body::Refused { object, .. } => names(object),

@@ -62,6 +62,13 @@ pub fn trial_text(number: u64, plan: &TrialPlan, old: &str, end: Option<&TrialEn
     format!("{name} {how}, {value}. {}: {}", finding.verdict.meaning(), finding.figures)
 }
 
+fn address_or_group(address: &str, group: &str) -> String {
+    match group {
+        "" => format!("address {address}"),
+        _ => format!("group {group} of {address}"),
+    }
+}
+
 fn requester(principal: &str, source: &str) -> String {
     let principal = if principal.is_empty() { "an unauthenticated client" } else { principal };
     if source.is_empty() { principal.to_owned() } else { format!("{principal} from {source}") }
@@ -189,14 +196,11 @@ impl Body {
                 let times = if *count > 1 { format!(", {count} times") } else { String::new() };
                 format!("refused {}: {verb} {object}: {code}{times}", requester(principal, source))
             }
-            Self::Address { address, group, old, new, .. } if group.is_empty() => {
-                changed(&format!("address {address}"), created, old, new)
-            }
             Self::Address { address, group, old, new, .. } => {
-                changed(&format!("group {group} of {address}"), created, old, new)
+                changed(&address_or_group(address, group), created, old, new)
             }
             Self::Expired { address, group, rule, .. } => {
-                format!("group {group} of {address} expired: {rule}")
+                format!("{} expired: {rule}", address_or_group(address, group))
             }
             Self::Returned { address, group, refused, expired, dead_lettered } => format!(
                 "deliveries to group {group} of {address} failed: {refused} refused, {expired} leases ended, {dead_lettered} dead-lettered"

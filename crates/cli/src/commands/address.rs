@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use serde::Serialize;
 use serde_json::json;
 use swarmmq_admin::{
-    address::{AddressInfo, Settings, UNLIMITED_ATTEMPTS},
+    address::{AddressInfo, Settings},
     request::AdminRequest,
     response::AdminResponse,
 };
@@ -14,12 +14,15 @@ use swarmmq_client::SwarmMq;
 use swarmmq_protocol::{
     error::Code,
     id::{Address, ShardId},
-    limits::LEASE_TOTAL_LIMIT,
     order::Order,
 };
 
 use crate::support::{
-    addresses::{Removal, address, info, messages, remove, sendable, stored, whole_info},
+    address_settings::{SettingArgs, attempts_text, expired_text, options},
+    addresses::{
+        Removal, address, info, messages, note_wildcard, remove, sendable, stored, whole_info,
+        wildcards,
+    },
     consent::{Consent, Discard},
     discover::{CONNECT_TIME_MAX, Target},
     groups::{Group, group_table},
@@ -45,7 +48,6 @@ pub(crate) enum AddressCommand {
         settings: SettingArgs,
     },
     /// List addresses
-    #[command(alias = "list")]
     Ls {
         /// Show the backlog of each address, the largest first: bytes or messages
         #[arg(long, value_name = "BY")]
@@ -105,56 +107,6 @@ pub(crate) enum SortBy {
     Messages,
 }
 
-/// Settings of an address; those not given stay unchanged.
-#[derive(Args, Clone, Debug)]
-pub(crate) struct SettingArgs {
-    /// Keep messages at least this long, even when all groups have settled them
-    #[arg(long, value_parser = parse::retention)]
-    min_age: Option<Duration>,
-    /// Failed attempts before a message is dead-lettered, or `unlimited`
-    #[arg(long, value_parser = attempts)]
-    attempts: Option<u32>,
-    /// Time that a consumer has for a message before it is redelivered; at most the setting
-    /// consumer.lease_max (12 hours)
-    #[arg(long, value_parser = lease)]
-    lease: Option<Duration>,
-    /// Backlog of one shard, in bytes, above which publishes are refused
-    #[arg(long, value_parser = parse::bytes)]
-    backlog_bytes: Option<u64>,
-    /// Time for which a deduplication key is remembered: 1s to 30d, at first 24h
-    #[arg(long, value_parser = parse::retention)]
-    dedup_window: Option<Duration>,
-    /// Delay of messages that are sent without --delay and --at
-    #[arg(long, value_parser = parse::retention)]
-    delay: Option<Duration>,
-    /// Let messages expire this long after they became ready; 0: never. For dead letters, set it on
-    /// ADDRESS.dlq
-    #[arg(long, value_parser = parse::retention)]
-    max_age: Option<Duration>,
-    /// What happens to messages that expire; at first drop
-    #[arg(long, value_parser = ["drop", "dead-letter"])]
-    expired: Option<String>,
-    /// Pause after the first failed attempt, which doubles with every further one; at first 1s
-    #[arg(long, value_parser = parse::retention)]
-    backoff: Option<Duration>,
-    /// Longest pause after a failed attempt; at first 60s
-    #[arg(long, value_parser = parse::retention)]
-    backoff_max: Option<Duration>,
-}
-
-fn attempts(text: &str) -> Result<u32, &'static str> {
-    let number = if text == "unlimited" { Some(UNLIMITED_ATTEMPTS) } else { text.parse().ok() };
-    number.filter(|it| *it > 0).ok_or("give a number from 1, or `unlimited`")
-}
-
-fn attempts_text(attempts: u32) -> String {
-    if attempts == UNLIMITED_ATTEMPTS { "unlimited".to_owned() } else { attempts.to_string() }
-}
-
-fn expired_text(dead_letters: bool) -> &'static str {
-    if dead_letters { "dead-letter" } else { "drop" }
-}
-
 /// Fails if a lower maximum age would let stored messages expire, unless the user allows that.
 async fn check_max_age(
     client: &SwarmMq,
@@ -171,34 +123,6 @@ async fn check_max_age(
     discard
         .allow(format!("let up to {count} of {address} expire, as soon as they are {age} old"))
         .await
-}
-
-fn lease(text: &str) -> Result<Duration, String> {
-    let lease = parse::duration(text)?;
-    if lease.is_zero() || lease > LEASE_TOTAL_LIMIT {
-        return Err(format!(
-            "a lease must be longer than 0 and at most {} s",
-            LEASE_TOTAL_LIMIT.as_secs()
-        ));
-    }
-    Ok(lease)
-}
-
-impl SettingArgs {
-    fn settings(&self) -> Settings {
-        Settings {
-            min_age: self.min_age,
-            attempts_max: self.attempts,
-            lease: self.lease,
-            backlog_bytes_max: self.backlog_bytes,
-            dedup_window: self.dedup_window,
-            delay: self.delay,
-            max_age: self.max_age,
-            dead_letters_expired: self.expired.as_ref().map(|it| it == expired_text(true)),
-            backoff_first: self.backoff,
-            backoff_max: self.backoff_max,
-        }
-    }
 }
 
 /// Number of dead letters that are removed together with `address`.
@@ -240,14 +164,8 @@ async fn check_settings(client: &SwarmMq, address: &Address, wanted: &Settings) 
     if *wanted == Settings::default() {
         return Ok(());
     }
-    let has = info(client, address).await?.settings;
-    let differs = wanted.added().iter().any(|one| !has.added().contains(one))
-        || wanted.min_age.is_some() && wanted.min_age != has.min_age
-        || wanted.attempts_max.is_some() && wanted.attempts_max != has.attempts_max
-        || wanted.dedup_window.is_some() && wanted.dedup_window != has.dedup_window
-        || wanted.lease.is_some() && wanted.lease != has.lease
-        || wanted.backlog_bytes_max.is_some() && wanted.backlog_bytes_max != has.backlog_bytes_max;
-    if !differs {
+    let has = options(&info(client, address).await?.settings);
+    if options(wanted).iter().all(|one| has.contains(one)) {
         return Ok(());
     }
     Err(Failure::new(
@@ -284,6 +202,8 @@ struct Timing {
     expired: &'static str,
     backoff_seconds: f64,
     backoff_max_seconds: f64,
+    expire_after_seconds: f64,
+    message_bytes: u64,
 }
 
 impl Timing {
@@ -295,6 +215,8 @@ impl Timing {
             expired: expired_text(settings.dead_letters_expired?),
             backoff_seconds: settings.backoff_first?.as_secs_f64(),
             backoff_max_seconds: settings.backoff_max?.as_secs_f64(),
+            expire_after_seconds: settings.expire_after?.as_secs_f64(),
+            message_bytes: settings.message_bytes_max?,
         })
     }
 }
@@ -357,6 +279,8 @@ fn timing_settings(settings: &Settings) -> Vec<String> {
         settings.dead_letters_expired.map(|it| format!("expired {}", expired_text(it))),
         span("backoff", settings.backoff_first),
         span("backoff-max", settings.backoff_max),
+        span("expire-after", settings.expire_after.filter(|idle| !idle.is_zero())),
+        settings.message_bytes_max.map(|bytes| format!("message-bytes {bytes}")),
     ];
     given.into_iter().flatten().collect()
 }
@@ -555,6 +479,9 @@ async fn list(client: &SwarmMq, sort: Option<SortBy>, as_json: bool) -> Outcomes
             .map(|(address, order)| vec![address.to_string(), order.text().to_owned()])
             .collect();
         table(&["ADDRESS", "ORDER"], &rows);
+        for wildcard in wildcards(client).await? {
+            print_line(format!("new addresses get the groups of: swarmmq group ls '{wildcard}'"));
+        }
     }
     Ok(())
 }
@@ -564,6 +491,10 @@ pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool
     let name = match command {
         AddressCommand::Ls { .. } => None,
         AddressCommand::Create { address: name, .. } => Some(sendable(name)?),
+        AddressCommand::Rm { address: name, .. } if name.ends_with('>') => {
+            let hint = "name each address; `swarmmq group rm` ends an inherited group";
+            return Err(Failure::usage(format!("{name} is a wildcard"), hint));
+        }
         AddressCommand::Info { address: name }
         | AddressCommand::Set { address: name, .. }
         | AddressCommand::Move { address: name, .. }
@@ -575,7 +506,7 @@ pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool
     {
         return Err(Failure::usage(
             "no setting is given",
-            "give --min-age, --attempts, --lease, --backlog-bytes or --dedup-window",
+            "`swarmmq address set --help` lists them",
         ));
     }
     let client = target.connect(CONNECT_TIME_MAX).await?;
@@ -585,25 +516,18 @@ pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool
         }
         (AddressCommand::Info { .. }, Some(address)) => {
             let info = info(&client, &address).await?;
-            if as_json { print(&Info::from(&info)) } else { show(&info) }
+            if as_json {
+                print(&Info::from(&info))
+            } else {
+                show(&info)
+            }
+            note_wildcard(&address);
         }
         (AddressCommand::Move { to, .. }, Some(address)) => {
             move_to(&client, &address, to.map(ShardId), as_json).await?;
         }
         (AddressCommand::Set { settings, discard, .. }, Some(address)) => {
-            let settings = settings.settings();
-            if let Some(min_age) = settings.min_age {
-                check_min_age(&client, &address, min_age, *discard).await?;
-            }
-            if let Some(max_age) = settings.max_age {
-                check_max_age(&client, &address, max_age, *discard).await?;
-            }
-            client.admin(AdminRequest::AddressSet { address: address.clone(), settings }).await?;
-            if as_json {
-                print(&json!({"address": address.as_str()}));
-            } else {
-                print_line(format!("{address}: settings changed"));
-            }
+            set(&client, &address, (settings.settings(), *discard), as_json).await?;
         }
         (AddressCommand::Rm { dry_run, consent, .. }, Some(address)) => {
             let dead = dead_letter_count(&client, &address).await?;
@@ -629,6 +553,27 @@ pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool
     }
     client.close().await;
     Ok(0)
+}
+
+async fn set(
+    client: &SwarmMq,
+    address: &Address,
+    (settings, discard): (Settings, Discard),
+    as_json: bool,
+) -> Outcomes<()> {
+    if let Some(min_age) = settings.min_age {
+        check_min_age(client, address, min_age, discard).await?;
+    }
+    if let Some(max_age) = settings.max_age {
+        check_max_age(client, address, max_age, discard).await?;
+    }
+    client.admin(AdminRequest::AddressSet { address: address.clone(), settings }).await?;
+    if as_json {
+        print(&json!({"address": address.as_str()}));
+    } else {
+        print_line(format!("{address}: settings changed"));
+    }
+    Ok(())
 }
 
 /// What `address rm` deletes. `{}` stands for the number of messages.

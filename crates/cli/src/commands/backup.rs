@@ -1,5 +1,6 @@
 //! `backup` creates, lists, verifies and removes backups.
 
+use std::cell::Cell;
 use std::{collections::BTreeSet, time::Duration};
 
 use clap::Subcommand;
@@ -12,8 +13,9 @@ use crate::support::{
     backup_key::{self, Trust},
     consent::Consent,
     discover::{CONNECT_TIME_MAX, Target, load_keyring},
-    output::{Failure, Outcomes, counted, note, print, print_line, progress, table},
+    output::{Failure, Outcomes, counted, note, print, print_line, table},
     parse::{self, rfc3339},
+    progress::Progress,
 };
 
 /// Subcommands of `backup`.
@@ -103,7 +105,17 @@ pub(crate) async fn run(command: &BackupCommand, target: &Target, as_json: bool)
 async fn create(location: &str, is_full: bool, target: &Target, as_json: bool) -> Outcomes<()> {
     let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
     let admission_key = load_keyring(&target.keyring_path()?)?.admission_key().fingerprint();
-    let (key, progress) = (backup_key::of_target(target).await?, progress("copied"));
+    let key = backup_key::of_target(target).await?;
+    let (bar, copied, shards) = (Progress::start(), Cell::new(0), Cell::new((0, 0)));
+    let progress = |bytes| {
+        copied.set(copied.get() + bytes);
+        let (done, all) = shards.get();
+        bar.show(done, all, || format!("{} copied, {done} of {all} shards", size(copied.get())));
+    };
+    let shard_progress = |done, all| {
+        shards.set((done, all));
+        progress(0);
+    };
     // The storage library creates files with the mode that the mask leaves.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let repository = Repository::open(location, true)?.trusting(Some(vec![key.clone()]));
@@ -113,7 +125,13 @@ async fn create(location: &str, is_full: bool, target: &Target, as_json: bool) -
         );
     }
     let create = |is_full| {
-        let options = Options { is_full, admission_key, key: &key, progress: &progress };
+        let options = Options {
+            is_full,
+            admission_key,
+            key: &key,
+            progress: &progress,
+            shard_progress: &shard_progress,
+        };
         swarmmq_backup::create(&client, &repository, options)
     };
     // Also before a full backup: the log since the previous one could not be saved afterwards.

@@ -190,7 +190,7 @@ async fn add(args: &PrepareArgs, target: &Target, as_json: bool) -> Outcomes<u8>
     let listed: Vec<String> = known.iter().map(|(_, host)| at_port(host, 7420)).collect();
     let servers = target.given_servers().unwrap_or_else(|| listed.join(","));
     let keyring = operator.join("client.keyring").display().to_string();
-    let target = Target { servers: Some(servers), keyring: Some(keyring) };
+    let target = Target { servers: Some(servers), keyring: Some(keyring), context: None };
     let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
     let Some(AdminResponse::Status(status)) = client.admin(AdminRequest::Status).await? else {
         return Err(unexpected());

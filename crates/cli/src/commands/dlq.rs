@@ -20,7 +20,9 @@ use crate::support::{
     groups,
     line::Line,
     output::{Failure, Outcomes, note, print, print_line, table},
-    parse, reasons, signals,
+    parse,
+    progress::Progress,
+    reasons, signals,
 };
 
 /// Most dead letters that one request moves.
@@ -36,7 +38,6 @@ const BODY_CHARS_MAX: usize = 300;
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum DeadLetterCommand {
     /// Count dead letters by group and reason
-    #[command(alias = "list")]
     Ls(Selection),
     /// Show dead letters with their decrypted content
     Show {
@@ -196,6 +197,9 @@ struct Row {
     /// Of them, those that are leased to a consumer of the dead-letter queue.
     held: u64,
     group_exists: bool,
+    /// Oldest and newest.
+    #[serde(skip)]
+    times: [WallTime; 2],
 }
 
 #[derive(Default)]
@@ -224,8 +228,19 @@ fn rows(sums: BTreeMap<(String, String), Sum>) -> Vec<Row> {
     let row = |((group, reason), sum): ((String, String), Sum)| {
         let (oldest, newest) = sum.times.unwrap_or_default();
         let Sum { messages, bytes, held, is_orphaned, .. } = sum;
-        let (oldest, newest) = (parse::rfc3339(oldest), parse::rfc3339(newest));
-        Row { group, reason, messages, bytes, oldest, newest, held, group_exists: !is_orphaned }
+        let times = [oldest, newest];
+        let [oldest, newest] = times.map(parse::rfc3339);
+        Row {
+            group,
+            reason,
+            messages,
+            bytes,
+            oldest,
+            newest,
+            held,
+            group_exists: !is_orphaned,
+            times,
+        }
     };
     let mut rows: Vec<Row> = sums.into_iter().map(row).collect();
     rows.sort_by_key(|row| std::cmp::Reverse(row.messages));
@@ -289,7 +304,7 @@ async fn list(selection: &Selection, target: &Target, as_json: bool) -> Outcomes
     let cells = |row: &Row| {
         let group =
             if row.group_exists { row.group.clone() } else { format!("{} (removed)", row.group) };
-        let times = [row.oldest.clone(), row.newest.clone()];
+        let times = row.times.map(parse::ago);
         [vec![group, row.messages.to_string()], times.to_vec(), vec![one_line(&row.reason)]]
             .concat()
     };
@@ -513,14 +528,11 @@ async fn move_all(
 ) -> Outcomes<()> {
     let step =
         rate.map_or(STEP_MAX, |rate| (rate / STEPS_PER_SECOND).clamp(1, STEP_MAX as u32) as usize);
-    let mut next_word = Instant::now() + Duration::from_secs(1);
+    let progress = Progress::start();
     let mut next_step = Instant::now();
     while let Some(count) = moving.step(step).await? {
         *moved += count;
-        if Instant::now() >= next_word {
-            note(format!("{moved} of {selected}"));
-            next_word = Instant::now() + Duration::from_secs(1);
-        }
+        progress.show(*moved, selected, || format!("{moved} of {selected}"));
         if let Some(rate) = rate {
             next_step += Duration::from_secs(1) * step as u32 / rate;
             tokio::time::sleep_until(next_step).await;

@@ -19,7 +19,7 @@ use swarmmq_protocol::{
 };
 
 use crate::support::{
-    addresses::{Removal, address, count, messages, remove, stored, whole_info},
+    addresses::{Removal, address, count, messages, note_wildcard, remove, stored, whole_info},
     consent::{Consent, Discard},
     discover::{CONNECT_TIME_MAX, Target},
     groups::{Group, LifetimeArgs, check_start, group_table, name, seek_request},
@@ -36,7 +36,8 @@ pub(crate) enum GroupCommand {
     /// The address keeps messages for the group from then on. Without --temporary or
     /// --expire-after, it does so until `swarmmq group rm`.
     Create {
-        /// Name of the address; it is created if it does not exist
+        /// Name of the address, which is created if it does not exist; or 'shop.>' for all below
+        /// shop, also future ones
         address: String,
         /// Name of the group
         group: String,
@@ -58,7 +59,6 @@ pub(crate) enum GroupCommand {
         group: String,
     },
     /// List the groups of an address and their lag
-    #[command(alias = "list")]
     Ls {
         /// Name of the address
         address: String,
@@ -201,6 +201,7 @@ async fn info(
     }
     let is_pulled = found.consumers > 0;
     group_table(&[found]);
+    note_wildcard(address);
     if consumers.is_empty() {
         print_line(if is_pulled {
             "no subscribed consumers; clients that pull are not listed"
@@ -246,6 +247,14 @@ async fn note_if_last(client: &SwarmMq, address: &Address) -> Outcomes<()> {
     Ok(())
 }
 
+fn note_if_wildcard(address: &Address, group: &GroupName) {
+    if address.is_wildcard() {
+        note(format!(
+            "this concerns future addresses; existing ones keep the group and its messages\n  next: `swarmmq group rm ADDRESS {group}` for each"
+        ));
+    }
+}
+
 async fn create(
     client: &SwarmMq,
     address: &Address,
@@ -254,15 +263,31 @@ async fn create(
     lifetime: Lifetime,
     as_json: bool,
 ) -> Outcomes<()> {
-    let request =
-        GroupRequest::Create { address: address.clone(), group: group.clone(), start, lifetime };
+    let own_start = start.filter(|_| !address.is_wildcard());
+    let request = GroupRequest::Create {
+        address: address.clone(),
+        group: group.clone(),
+        start: own_start,
+        lifetime,
+    };
+    let named = std::slice::from_ref(address);
+    // Before the wildcard is sent, because nodes of release 0.1 refuse only this by name.
+    client.matching(named).await?;
     client.admin(AdminRequest::Group(request)).await?;
+    for address in client.matching(named).await? {
+        let request = GroupRequest::Create { address, group: group.clone(), start, lifetime };
+        match client.admin(AdminRequest::Group(request)).await {
+            Ok(_) | Err(Error::Failed { code: Code::Exists, .. }) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
     if as_json {
         print(&json!({"address": address.as_str(), "group": group.as_str()}));
         return Ok(());
     }
     print_line(format!("{address} keeps messages for group {group}"));
-    if matches!(start, Some(StartAt::Oldest)) && waits_for(client, address, group).await? == Some(0)
+    if matches!(own_start, Some(StartAt::Oldest))
+        && waits_for(client, address, group).await? == Some(0)
     {
         note(
             "no earlier messages are left: they were purged or redriven, or all groups have settled them and no --min-age kept them",
@@ -357,6 +382,7 @@ pub(crate) async fn run(command: &GroupCommand, target: &Target, as_json: bool) 
             } else {
                 group_table(&groups);
             }
+            note_wildcard(&address);
             client.close().await;
         }
         GroupCommand::Seek { address: of, group, to, dry_run, discard } => {
@@ -398,6 +424,7 @@ pub(crate) async fn run(command: &GroupCommand, target: &Target, as_json: bool) 
             if waited > 0 && !dry_run {
                 note_if_last(&client, &address).await?;
             }
+            note_if_wildcard(&address, &group);
             client.close().await;
         }
     }

@@ -3,11 +3,13 @@
 
 pub(crate) mod access;
 pub(crate) mod address;
+pub(crate) mod apply;
 pub(crate) mod backup;
 pub(crate) mod bench;
 pub(crate) mod certs;
 pub(crate) mod clock;
 pub(crate) mod cluster;
+pub(crate) mod context;
 pub(crate) mod demo;
 pub(crate) mod dev;
 pub(crate) mod dlq;
@@ -17,12 +19,14 @@ pub(crate) mod explain;
 pub(crate) mod group;
 pub(crate) mod init;
 pub(crate) mod keys;
+pub(crate) mod man;
 pub(crate) mod message;
 pub(crate) mod node;
 pub(crate) mod r#override;
 pub(crate) mod placement;
 pub(crate) mod recover;
 pub(crate) mod recv;
+pub(crate) mod request;
 pub(crate) mod restore;
 pub(crate) mod route;
 pub(crate) mod send;

@@ -23,7 +23,6 @@ pub(crate) enum PlacementCommand {
     ///
     /// Load: what a leader takes from producers and gives to consumers, together. PREFERRED: the
     /// node that should lead, and why.
-    #[command(alias = "list")]
     Ls,
     /// Show the moves that come next, and why; changes nothing
     Plan,

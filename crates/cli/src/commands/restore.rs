@@ -27,6 +27,7 @@ use swarmmq_protocol::{
     envelope,
     id::{DedupHash, MessageId},
     limits::DEDUP_WINDOW_MIN,
+    limits::PLAINTEXT_BYTES_DEFAULT,
     mac::{MacKey, dedup_hash},
 };
 use swarmmq_seal::{Opened, Opener};
@@ -35,8 +36,9 @@ use crate::support::{
     backup_key::Trust,
     discover::{CONNECT_TIME_MAX, Target, load_keyring},
     history,
-    output::{Failure, Outcomes, counted, note, print, print_line, progress, table},
+    output::{Failure, Outcomes, counted, note, print, print_line, table},
     parse::{self, rfc3339},
+    progress::Progress,
     restored_cluster::{into_node, plan, undecryptable, warn_of_gap},
     signals,
 };
@@ -114,7 +116,7 @@ pub(crate) async fn run(args: &RestoreArgs, target: &Target, as_json: bool) -> O
     let what = match &args.address {
         Some(address) => {
             let name = args.name.as_ref().unwrap_or(address);
-            let Counts { messages, present, settled, gone, again } =
+            let Counts { messages, present, settled, gone, again, .. } =
                 restore_address(&point, (address, name), args, target).await?;
             (result["address"], result["messages"]) = (name.as_str().into(), messages.into());
             (result["present"], result["settled"]) = (present.into(), settled.into());
@@ -239,11 +241,15 @@ impl Stored {
     ) -> Outcomes<()> {
         let name = &self.address;
         let dead = name.dead_letter().filter(|dead| dead != source || follows_moves);
+        // In the order in which a message moves, so that none is missed on its way.
+        let mut parts = vec![client.peek_delayed(name.as_str(), usize::MAX).await?];
         for address in [name].into_iter().chain(&dead) {
-            let mut peeking = match client.peek_pages(address.as_str(), None, usize::MAX).await {
-                Err(Error::Failed { code: Code::NoSuchAddress, .. }) if address != name => continue,
-                peeking => peeking?,
-            };
+            match client.peek_pages(address.as_str(), None, usize::MAX).await {
+                Err(Error::Failed { code: Code::NoSuchAddress, .. }) if address != name => {}
+                peeking => parts.push(peeking?),
+            }
+        }
+        for mut peeking in parts {
             while let Some(page) = peeking.next_page().await? {
                 for message in page {
                     let message = message?;
@@ -294,7 +300,9 @@ impl Source<'_> {
                 if self.address.is_dead_letter() && !letters.insert(id) {
                     continue;
                 }
-                if self.present.has_original(id, payload.offset, self.follows_moves)
+                // A delayed message gets a later offset when it is due.
+                let follows_moves = self.follows_moves || payload.due_at.is_some();
+                if self.present.has_original(id, payload.offset, follows_moves)
                     || self.present.has_copy(id)
                     || header.dedup().is_some_and(|hash| {
                         copies_of_present
@@ -312,6 +320,9 @@ impl Source<'_> {
                     // Its time to live stays behind: the operator wants the message back.
                     let due = payload.due_at.map(Due::At);
                     let options = DeliveryOptions { due, ttl: None, priority: payload.priority };
+                    let headers = opened.headers.iter().map(|it| it.name.len() + it.value.len());
+                    let bytes = opened.body.len() + headers.sum::<usize>();
+                    counts.largest_bytes = counts.largest_bytes.max(bytes as u64);
                     take((id, options), opened).await?;
                     counts.messages += 1;
                     for (group, _) in groups.filter(|(_, has_settled)| *has_settled) {
@@ -367,12 +378,14 @@ impl Source<'_> {
     ) -> Outcomes<Vec<(MessageId, Receipt)>> {
         let options = ProducerOptions::default();
         let (in_flight, producer) = (options.in_flight, client.producer(options));
-        let (mut pending, progress) = (VecDeque::new(), progress("published"));
+        let (mut pending, progress) = (VecDeque::new(), Progress::start());
+        let (total, mut done) = (self.point.addresses().get(self.address).copied().unwrap_or(0), 0);
         let mut duplicates = Vec::new();
         let order = client.address_info(name.as_str()).await.map(|info| info.order).ok();
         let send = async |(id, options): (MessageId, DeliveryOptions),
                           Opened { key, headers, body }| {
-            progress(body.len() as u64);
+            done += 1;
+            progress.show(done, total, || format!("{done} of at most {total} messages published"));
             let mut message = Message::new(name.as_str(), body).dedup_key(purpose.dedup_key(id));
             message.key = key;
             let has_priorities = order.is_some_and(|order| order != Order::Total);
@@ -429,6 +442,8 @@ struct Counts {
     gone: u64,
     /// For each group of the target: how many of the messages that it lacks the group had settled.
     again: BTreeMap<String, u64>,
+    /// Size of the largest of `messages`, with its headers.
+    largest_bytes: u64,
 }
 
 async fn restore_address(
@@ -437,7 +452,7 @@ async fn restore_address(
     args: &RestoreArgs,
     target: &Target,
 ) -> Outcomes<Counts> {
-    let Some((order, settings, groups)) = point.definition(address) else {
+    let Some((order, mut settings, groups)) = point.definition(address) else {
         let hint =
             "`swarmmq restore --from LOCATION --at TIME --dry-run` lists the addresses of a time";
         let message = format!("the backup has no messages of {address} at {}", rfc3339(point.time));
@@ -491,7 +506,7 @@ async fn restore_address(
         refuse_unless_settable(&client, name).await?;
     }
     if !args.append {
-        claim(&client, name, (order, settings.clone()), counts.messages).await?;
+        claim(&client, name, (order, fitting(&mut settings, &counts)), counts.messages).await?;
     }
     let purpose = if is_in_use { Purpose::Append } else { Purpose::Fill };
     let gone = source.add(&client, purpose, &mut counts).await?;
@@ -667,6 +682,17 @@ async fn refuse_deleted(
     Err(Failure::new(1, "restored_before", message, hint))
 }
 
+/// `settings` with a limit of size that all messages fit: it may have been lowered after they were
+/// stored. `settings` then names its own limit, so that it takes the other back.
+fn fitting(settings: &mut Settings, counts: &Counts) -> Settings {
+    let limit = settings.message_bytes_max.unwrap_or(PLAINTEXT_BYTES_DEFAULT as u64);
+    if counts.largest_bytes <= limit {
+        return settings.clone();
+    }
+    settings.message_bytes_max = Some(limit);
+    Settings { message_bytes_max: Some(counts.largest_bytes), ..settings.clone() }
+}
+
 /// Creates the address with a backlog limit that no backup reaches. The limit is random: if it
 /// reads back, no other client has created the address first.
 async fn claim(
@@ -684,7 +710,8 @@ async fn claim(
     let mut random = [0; 4];
     crate::support::random::random(&mut random);
     let backlog_bytes_max = Some(CLAIMS.start + u64::from(u32::from_be_bytes(random)));
-    let settings = Settings { backlog_bytes_max, ..settings };
+    // Copies keep their own times, and none may expire before the restore is complete.
+    let settings = Settings { backlog_bytes_max, delay: None, max_age: None, ..settings };
     client.admin(AdminRequest::AddressCreate { address: name.clone(), order, settings }).await?;
     match info_of(client, name).await?.settings.backlog_bytes_max == backlog_bytes_max {
         true => Ok(()),

@@ -33,7 +33,6 @@ const OUTCOME_TIME_MAX: Duration = Duration::from_secs(20);
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum SettingsCommand {
     /// List all settings, and mark those that differ from their default
-    #[command(alias = "list")]
     Ls,
     /// Print the value of one setting; its meaning and range go to standard error
     Get {

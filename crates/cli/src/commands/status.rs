@@ -42,6 +42,9 @@ const OPEN_JOIN: &str = "cluster.open_join";
 /// Options of `status`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct StatusArgs {
+    /// List the shards also when all is well
+    #[arg(long)]
+    shards: bool,
     /// Wait until the cluster is in this state, then print it
     #[arg(long, value_name = "STATE", value_parser = ["healthy"])]
     wait: Option<String>,
@@ -72,7 +75,7 @@ pub(crate) async fn run(args: &StatusArgs, target: &Target, as_json: bool) -> Ou
     if as_json {
         print(&status);
     } else {
-        status.show();
+        status.show(args.shards || !status.healthy);
     }
     Ok(status.exit_code())
 }

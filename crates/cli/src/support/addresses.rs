@@ -12,7 +12,7 @@ use super::{
 
 /// Parses an address from the command line.
 pub(crate) fn address(text: &str) -> Outcomes<Address> {
-    Address::parse(text)
+    Address::parse_any(text)
         .map_err(|error| swarmmq_client::Error::Name { given: text.to_owned(), error })
         .map_err(Failure::from)
 }
@@ -20,6 +20,10 @@ pub(crate) fn address(text: &str) -> Outcomes<Address> {
 /// Parses an address that clients may publish to, so no dead-letter queue.
 pub(crate) fn sendable(text: &str) -> Outcomes<Address> {
     let address = address(text)?;
+    if address.is_reserved() {
+        let hint = "name one address; `swarmmq recv --exec COMMAND --reply` sends replies";
+        return Err(Failure::usage(format!("{address} is a wildcard or a reply address"), hint));
+    }
     if address.is_dead_letter() {
         return Err(Failure::usage(
             format!("{address} is a dead-letter queue: messages cannot be sent to it"),
@@ -118,4 +122,24 @@ pub(crate) async fn remove(
         print_line(format!("{verb} {}", with(count)));
     }
     Ok(count)
+}
+
+/// Says that the figures of a wildcard are not those of the addresses below it.
+pub(crate) fn note_wildcard(address: &Address) {
+    if address.is_wildcard() {
+        note("a wildcard holds no messages: each address below it has its own backlog");
+    }
+}
+
+/// The wildcards that have groups.
+pub(crate) async fn wildcards(client: &SwarmMq) -> Outcomes<Vec<Address>> {
+    match client.admin(AdminRequest::AddressMatch { wildcard: address(">")? }).await {
+        Ok(Some(AdminResponse::Addresses(all))) => {
+            Ok(all.into_iter().map(|(it, _)| it).filter(Address::is_wildcard).collect())
+        }
+        // Data format 1 has none.
+        Err(swarmmq_client::Error::Failed { code: Code::Version, .. }) => Ok(Vec::new()),
+        Ok(_) => Err(unexpected()),
+        Err(error) => Err(error.into()),
+    }
 }

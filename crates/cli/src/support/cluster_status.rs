@@ -9,7 +9,7 @@ use swarmmq_admin::{
 use swarmmq_client::{ConnectionState, Error, SwarmMq};
 use swarmmq_protocol::error::Code;
 
-use super::output::{Failure, print_line, table};
+use super::output::{Failure, counted, print_line, table};
 
 /// Names of the role bits, from the lowest.
 const ROLES: [&str; 3] = ["ingress", "router", "store"];
@@ -140,7 +140,8 @@ impl Status {
         }
     }
 
-    pub(crate) fn show(&self) {
+    /// Prints the state, the problems and the nodes; the shards if `lists_shards`, else their sum.
+    pub(crate) fn show(&self, lists_shards: bool) {
         print_line(self.state);
         for problem in &self.problems {
             print_line(format!(
@@ -175,6 +176,13 @@ impl Status {
                 })
                 .collect();
             table(&["NODE", "STATE", "ROLES", "VERSION"], &rows);
+            if let Some(replicas) = replicas.filter(|_| !lists_shards) {
+                let (shards, replicas) = (self.shards.len() as u64, replicas as u64);
+                let (shards, replicas) = (counted(shards, "shard"), counted(replicas, "replica"));
+                return print_line(format!(
+                    "{shards}, each with a leader and {replicas}; --shards lists them"
+                ));
+            }
             let rows: Vec<Vec<String>> = self
                 .shards
                 .iter()

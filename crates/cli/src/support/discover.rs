@@ -1,7 +1,9 @@
-//! Finds the servers and the keyring of a command: from its options, the environment, or the local
-//! cluster in this directory.
+//! Finds the servers and the keyring of a command: from its options, the environment, the local
+//! cluster in this directory, or the current context; in this order.
 
-use std::{env, fs, io::ErrorKind, os::unix::fs::MetadataExt, path::Path, time::Duration};
+use std::{
+    env, fs, io::ErrorKind, os::unix::fs::MetadataExt, path::Path, sync::Once, time::Duration,
+};
 
 use clap::Args;
 use serde_json::Value;
@@ -10,6 +12,7 @@ use swarmmq_seal::{ClientKeyring, LoadError};
 use swarmmq_server::is_exposed;
 
 use super::{
+    contexts::{Context, Contexts},
     output::{Failure, Outcomes, note},
     parse,
 };
@@ -29,6 +32,8 @@ const SILENT_TIME_MAX: Duration = Duration::from_secs(4);
 /// Longest wait for a session to close.
 pub(crate) const CLOSE_TIME_MAX: Duration = Duration::from_secs(5);
 
+static SHADOW_NOTE: Once = Once::new();
+
 /// Options of every command that connects to a cluster.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct Target {
@@ -38,6 +43,9 @@ pub(crate) struct Target {
     /// Path of the client keyring [env: SWARMMQ_KEYRING]
     #[arg(long, global = true)]
     pub(crate) keyring: Option<String>,
+    /// Use the servers and the keyring of this context [env: SWARMMQ_CONTEXT]
+    #[arg(long, global = true, value_name = "NAME")]
+    pub(crate) context: Option<String>,
 }
 
 impl Target {
@@ -47,11 +55,38 @@ impl Target {
     }
 
     /// Returns the servers and the path of the keyring.
-    fn find(&self) -> Outcomes<(Vec<String>, String)> {
-        let servers = self.given_servers();
-        let keyring = self.keyring.clone().or_else(|| env::var("SWARMMQ_KEYRING").ok());
-        // With both options given, the local cluster does not matter, not even a damaged one.
-        let local = if servers.is_some() && keyring.is_some() { None } else { local_cluster()? };
+    pub(crate) fn find(&self) -> Outcomes<(Vec<String>, String)> {
+        let named = |name: &str| Contexts::at_start()?.get(name).cloned();
+        let variable = |name| env::var(name).ok();
+        let (mut servers, mut keyring) = (self.servers.clone(), self.keyring.clone());
+        let mut fill = |from: (Option<String>, Option<String>)| {
+            (servers, keyring) = (servers.take().or(from.0), keyring.take().or(from.1));
+            servers.is_some() && keyring.is_some()
+        };
+        let both = |context: Option<Context>| context.map(|it| (it.servers, it.keyring)).unzip();
+        if let (None, None, Some(name)) =
+            (&self.servers, &self.context, variable("SWARMMQ_CONTEXT"))
+            && variable("SWARMMQ_SERVERS").is_some()
+        {
+            SHADOW_NOTE.call_once(|| {
+                note(format!("using SWARMMQ_SERVERS; for the other add --context {name}"))
+            });
+        }
+        // What comes later does not matter once both are known, not even if it is damaged.
+        let is_complete = fill(both(self.context.as_deref().map(named).transpose()?))
+            || fill((variable("SWARMMQ_SERVERS"), variable("SWARMMQ_KEYRING")))
+            || fill(both(variable("SWARMMQ_CONTEXT").as_deref().map(named).transpose()?));
+        let local = if is_complete { None } else { local_cluster()? };
+        if !is_complete && let Some(current) = &Contexts::at_start()?.current {
+            match local {
+                None => _ = fill(both(Some(named(current)?))),
+                Some(_) => SHADOW_NOTE.call_once(|| {
+                    note(format!(
+                        "using the cluster in ./{LOCAL}; for the other add --context {current}"
+                    ));
+                }),
+            }
+        }
         let servers = match (servers, &local) {
             (Some(configured), _) => parse::servers(&configured).map_err(|message| {
                 Failure::usage(message, "check --servers and SWARMMQ_SERVERS")
@@ -66,7 +101,7 @@ impl Target {
         let keyring = keyring.or(local).ok_or_else(|| {
             Failure::usage(
                 "no keyring is given: the client needs one to encrypt and decrypt messages",
-                "give --keyring FILE or set SWARMMQ_KEYRING; `swarmmq dev up` creates a local cluster with a keyring",
+                "give --keyring FILE or --context NAME, or set SWARMMQ_KEYRING; `swarmmq dev up` creates a local cluster with a keyring",
             )
         })?;
         Ok((servers, keyring))
@@ -131,7 +166,9 @@ impl Target {
 
     /// Replaces the hint of an unreachable local cluster with how to start it.
     pub(crate) fn explain(&self, failure: Failure) -> Failure {
-        let configured = self.servers.is_some() || env::var_os("SWARMMQ_SERVERS").is_some();
+        let configured = self.given_servers().is_some()
+            || self.context.is_some()
+            || env::var_os("SWARMMQ_CONTEXT").is_some();
         if failure.code != "unreachable" || configured || !Path::new(LOCAL).join(CLUSTER).exists() {
             return failure;
         }

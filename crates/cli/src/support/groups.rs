@@ -85,7 +85,7 @@ pub(crate) fn group_table(groups: &[GroupInfo]) {
             vec![
                 group.name.to_string(),
                 group.lag_messages.to_string(),
-                format!("{:.1} s", group.lag_ms as f64 / 1000.0),
+                parse::age(Duration::from_millis(group.lag_ms)),
                 group.leased.to_string(),
                 group.dead_lettered.to_string(),
                 group.consumers.to_string(),
@@ -142,6 +142,11 @@ impl LifetimeArgs {
 
     /// Prints what a subscription created, if the address keeps messages for it from now on.
     pub(crate) fn note_created(&self, made: Missing, address: &str, group: &str) {
+        if address.ends_with('>') && self.lifetime() == Lifetime::Permanent {
+            return note(format!(
+                "created group {group} in all addresses below {address}; new ones get it until `swarmmq group rm '{address}' {group}`"
+            ));
+        }
         let made = match made {
             Missing::Group => format!("created group {group}"),
             Missing::Address => format!("created address {address} and its group {group}"),
@@ -164,7 +169,7 @@ pub(crate) enum Missing {
 
 /// What a subscription to `group` would create. `None`: nothing, or the cluster did not say.
 pub(crate) async fn missing(client: &SwarmMq, address: &str, group: &str) -> Option<Missing> {
-    let address = Address::parse(address).ok()?;
+    let address = Address::parse_any(address).ok()?;
     match client.admin(AdminRequest::GroupList { address }).await {
         Ok(Some(AdminResponse::Groups(groups))) => {
             groups.iter().all(|known| known.name.as_str() != group).then_some(Missing::Group)
@@ -196,6 +201,12 @@ pub(crate) async fn check_start(
     discard: Discard,
 ) -> Outcomes<()> {
     let Some(start) = start.filter(|start| *start != StartAt::Oldest) else { return Ok(()) };
+    if address.is_wildcard() {
+        for address in client.matching(std::slice::from_ref(address)).await? {
+            Box::pin(check_start(client, &address, group, Some(start), discard)).await?;
+        }
+        return Ok(());
+    }
     match client.admin(AdminRequest::GroupList { address: address.clone() }).await {
         Ok(Some(AdminResponse::Groups(groups))) if groups.is_empty() => {}
         Ok(_) | Err(Error::Failed { code: Code::NoSuchAddress, .. }) => return Ok(()),

@@ -1,14 +1,17 @@
 //! What several commands share. Nothing here imports a command.
 
 pub(crate) mod acks;
+pub(crate) mod address_settings;
 pub(crate) mod addresses;
 pub(crate) mod backup_key;
 pub(crate) mod certificates;
 pub(crate) mod cluster_status;
 pub(crate) mod consent;
+pub(crate) mod contexts;
 pub(crate) mod discover;
 pub(crate) mod groups;
 pub(crate) mod history;
+pub(crate) mod input;
 pub(crate) mod join_token;
 pub(crate) mod keyrings;
 pub(crate) mod line;
@@ -18,6 +21,7 @@ pub(crate) mod output;
 pub(crate) mod parse;
 pub(crate) mod placement;
 pub(crate) mod probe;
+pub(crate) mod progress;
 pub(crate) mod random;
 pub(crate) mod reasons;
 pub(crate) mod restored_cluster;
@@ -25,4 +29,5 @@ pub(crate) mod routes;
 pub(crate) mod runtime;
 pub(crate) mod settings;
 pub(crate) mod signals;
+pub(crate) mod watch;
 pub(crate) mod writer;

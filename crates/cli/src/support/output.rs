@@ -1,11 +1,12 @@
 //! Prints results as text or JSON, and failures with their cause and the next step.
 
 use std::{
-    cell::Cell,
     io::{self, Write},
     process::ExitCode,
-    sync::OnceLock,
-    time::{Duration, Instant},
+    sync::{
+        OnceLock,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
 };
 
 use rustix::{
@@ -13,7 +14,6 @@ use rustix::{
     io::Errno,
 };
 use serde::Serialize;
-use swarmmq_admin::group::size;
 use swarmmq_server::StartError;
 
 /// The first error of a write to standard output, other than a closed pipe.
@@ -58,6 +58,14 @@ impl Failure {
     /// An invalid command line or configuration file.
     pub(crate) fn usage(message: impl Into<String>, hint: impl Into<String>) -> Self {
         Self::new(2, "usage", message, hint)
+    }
+
+    /// An invalid command line, as the parser has found it.
+    pub(crate) fn of_clap(error: &clap::Error) -> Self {
+        let text = error.render().to_string();
+        let message = text.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default();
+        let tip = text.lines().find_map(|line| line.trim().strip_prefix("tip: "));
+        Self::usage(message.trim(), tip.unwrap_or("see `swarmmq --help`"))
     }
 
     /// A missing, locked or damaged file, or another problem of this machine.
@@ -146,6 +154,7 @@ pub(crate) fn print(value: &impl Serialize) {
 
 /// Prints a line of text to standard output. An error becomes the [`write_failure`].
 pub(crate) fn print_line(line: impl AsRef<str>) {
+    draw("");
     if let Err(error) = writeln!(io::stdout().lock(), "{}", line.as_ref())
         && error.kind() != io::ErrorKind::BrokenPipe
     {
@@ -155,7 +164,16 @@ pub(crate) fn print_line(line: impl AsRef<str>) {
 
 /// Prints a line about progress or problems to standard error.
 pub(crate) fn note(line: impl AsRef<str>) {
+    draw("");
     let _closed = writeln!(io::stderr().lock(), "{}", line.as_ref()).is_err();
+}
+
+/// Shows `line` on the terminal of standard error, until it is replaced or something is printed.
+pub(crate) fn draw(line: &str) {
+    static IS_DRAWN: AtomicBool = AtomicBool::new(false);
+    if IS_DRAWN.swap(!line.is_empty(), Relaxed) || !line.is_empty() {
+        let _closed = write!(io::stderr().lock(), "\r\x1b[K{line}").is_err();
+    }
 }
 
 /// `1 shard`, `2 shards`.
@@ -188,21 +206,6 @@ pub(crate) fn table_lines(head: &[&str], rows: &[Vec<String>]) -> Vec<String> {
 /// Encodes bytes as base64 with padding (RFC 4648).
 pub(crate) fn base64(bytes: &[u8]) -> String {
     base64::Engine::encode(&base64::prelude::BASE64_STANDARD, bytes)
-}
-
-/// Pause between two lines about progress.
-const PROGRESS_PAUSE: Duration = Duration::from_secs(5);
-
-/// Returns a function that counts bytes, and reports their sum from time to time.
-pub(crate) fn progress(verb: &str) -> impl Fn(u64) {
-    let (total, reported) = (Cell::new(0), Cell::new(Instant::now()));
-    move |bytes| {
-        total.set(total.get() + bytes);
-        if reported.get().elapsed() >= PROGRESS_PAUSE {
-            reported.set(Instant::now());
-            note(format!("{} {verb}", size(total.get())));
-        }
-    }
 }
 
 #[cfg(test)]

@@ -61,6 +61,22 @@ pub(crate) fn time_span(span: Duration) -> String {
     }
 }
 
+/// Formats an age in its largest unit, rounded down: `0s`, `45s`, `12m`, `5h`, `3d`. Hours and days
+/// begin with 2, so that none is off by half.
+pub(crate) fn age(age: Duration) -> String {
+    match age.as_secs() {
+        seconds @ ..120 => format!("{seconds}s"),
+        seconds @ ..7200 => format!("{}m", seconds / 60),
+        seconds @ ..172_800 => format!("{}h", seconds / 3600),
+        seconds => format!("{}d", seconds / 86_400),
+    }
+}
+
+/// The [`age`] of a moment, by the clock of this machine.
+pub(crate) fn ago(time: WallTime) -> String {
+    format!("{} ago", age(now().since(time)))
+}
+
 /// Parses `1024`, `1KiB` or `8MiB`. Plain numbers are bytes.
 pub(crate) fn bytes(text: &str) -> Result<u64, String> {
     parse_size(text)

@@ -176,7 +176,9 @@ fn next_step(code: Code) -> &'static str {
         Code::StorageQuota => {
             "let consumers catch up, delete dead letters, or raise the quota, which also replaces the share of the disk: `swarmmq access quota NAME stored-bytes=SIZE`"
         }
-        Code::TooLarge => "make it smaller",
+        Code::TooLarge => {
+            "make it smaller; `swarmmq address set ADDRESS --message-bytes SIZE` allows messages of up to 16MiB"
+        }
         Code::Limit | Code::Busy => {
             "wait, or remove what is not needed; docs/reference/limits.md lists the limits"
         }

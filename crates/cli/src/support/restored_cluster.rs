@@ -7,9 +7,12 @@ use swarmmq_client::ClusterId;
 use swarmmq_seal::{ClientKeyring, OpenError, Opener};
 use swarmmq_server::RestorePlan;
 
+use swarmmq_admin::group::size;
+
 use super::{
-    output::{Failure, Outcomes, note, progress},
+    output::{Failure, Outcomes, note},
     parse,
+    progress::Progress,
 };
 
 pub(crate) fn warn_of_gap(Gap { shards, missing_max }: &Gap) {
@@ -46,9 +49,10 @@ pub(crate) async fn into_node(
     config: &Path,
 ) -> Outcomes<ClusterId> {
     let mut disk = plan.begin(config)?;
-    let progress = progress("restored");
+    let (progress, total, mut done) = (Progress::start(), point.size().1, 0);
     let written = point.write_log(disk.new_log(), parse::now(), |batch| {
-        batch.writes.iter().for_each(|write| progress(write.bytes.len() as u64));
+        done += batch.writes.iter().map(|write| write.bytes.len() as u64).sum::<u64>();
+        progress.show(done, total, || format!("{} restored", size(done)));
         disk.write(batch).map_err(Failure::from)
     });
     written.await?;

@@ -159,6 +159,8 @@ impl Dev {
             .args(words)
             .envs(self.log_filter.map(|filter| ("SWARMMQ_LOG", filter)))
             .current_dir(self.root.path())
+            .env("XDG_CONFIG_HOME", self.path("config"))
+            .env_remove("SWARMMQ_CONTEXT")
             .env_remove("SWARMMQ_SERVERS")
             .env_remove("SWARMMQ_KEYRING")
             .stdin(Stdio::null());

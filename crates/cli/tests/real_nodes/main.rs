@@ -22,6 +22,7 @@ mod chaos_run;
 mod clocks;
 mod cluster;
 mod crash_loop;
+mod daily_tools;
 mod demo;
 mod disk;
 mod five_nodes;

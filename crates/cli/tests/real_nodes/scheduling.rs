@@ -1,16 +1,19 @@
-//! Delays, expiry, priorities, fair turns, pauses, limits and single messages, through the
-//! commands.
+//! Delays, expiry, priorities, fair turns, pauses, limits, single messages, wildcards, requests
+//! and large messages, through the commands.
 
-use std::time::{Duration, Instant};
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
 
 use serde_json::Value;
 
-use crate::cluster::{Dev, column, fails, fails_as_json, last, ok, until};
+use crate::cluster::{Dev, Running, column, fails, fails_as_json, last, ok, until};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Runs a command that has to succeed, and returns its last line of JSON.
-fn run(dev: &Dev, line: &str) -> Value {
+pub fn run(dev: &Dev, line: &str) -> Value {
     let output = dev.run(&[&line.split(' ').collect::<Vec<_>>()[..], &["--json"]].concat());
     ok(&output);
     last(&output)
@@ -20,7 +23,7 @@ fn send(dev: &Dev, line: &str) -> String {
     run(dev, &format!("send {line}"))["id"].as_str().unwrap().to_owned()
 }
 
-fn receive(dev: &Dev, address: &str, count: usize) -> Vec<Value> {
+pub fn receive(dev: &Dev, address: &str, count: usize) -> Vec<Value> {
     let output = dev.run(&["recv", address, "-n", &count.to_string(), "--json"]);
     ok(&output);
     column(&output, "body")
@@ -100,4 +103,56 @@ fn a_rate_limit_holds_over_all_shards() {
     let began = Instant::now();
     assert_eq!(receive(&dev, "a", 500).len(), 500);
     assert!(began.elapsed() > Duration::from_millis(2300), "{:?}", began.elapsed());
+}
+
+#[test]
+fn principals_request_and_reply_through_any_node_without_rules_for_replies() {
+    let dev = Dev::up_with(3, &[]);
+    run(&dev, "group create prices default");
+    for (name, rule) in [("shop", "publish:prices"), ("till", "use:prices"), ("eve", "use:eve")] {
+        run(&dev, &format!("access add {name} --allow {rule} --out {name}.keyring"));
+    }
+    let responder = ["reply", "prices", "--exec", "tr a-z A-Z", "--keyring", "till.keyring"];
+    let _responder = Running(dev.command(&responder).spawn().unwrap());
+    for node in 1..=3 {
+        let server = dev.node_of(node, "client");
+        let line =
+            format!("request prices a --timeout 30s --keyring shop.keyring --servers {server}");
+        assert_eq!(run(&dev, &line)["body"], "A");
+    }
+    for line in ["request prices a", "recv _reply.shop.1.prices --group requester", "recv >"] {
+        let words = [line.split(' ').collect(), vec!["--keyring", "eve.keyring"]].concat();
+        fails(&dev.run(&words), 4, &[]);
+    }
+}
+
+#[test]
+fn a_wildcard_is_known_to_every_node() {
+    let dev = Dev::up_with(3, &[]);
+    for node in 1..=3 {
+        let servers = format!("--servers {}", dev.node_of(node, "client"));
+        run(&dev, &format!("group create n{node}.> default {servers}"));
+        run(&dev, &format!("send n{node}.a first --order key {servers}"));
+    }
+    assert_eq!(receive(&dev, ">", 3), ["first"; 3]);
+}
+
+#[test]
+fn the_largest_message_and_a_delayed_one_are_restored_once() {
+    let dev = Dev::up_with(3, &[]);
+    let body: Vec<u8> = (0..16 << 20).map(|at: u32| (at % 251) as u8).collect();
+    fs::write(dev.path("large"), &body).unwrap();
+    fails(&dev.run(&["send", "a", "--file", "large"]), 6, &["message-bytes"]);
+    run(&dev, "address set a --message-bytes 16MiB");
+    send(&dev, "a --file large");
+    send(&dev, "a later --delay 1h");
+    run(&dev, "address set a --message-bytes 1MiB");
+    run(&dev, "backup create --to backups");
+    run(&dev, "restore --from backups --address a --append");
+    run(&dev, "restore --from backups --address a --as b");
+    for address in ["a", "b"] {
+        assert_eq!(run(&dev, &format!("address info {address}"))["delayed"], 1);
+        let output = dev.run(&["recv", address, "--peek", "--raw"]);
+        assert!(output.stdout == body, "{address} has {} bytes", output.stdout.len());
+    }
 }

@@ -86,6 +86,12 @@ impl Addresses {
         }
     }
 
+    /// Forgets all reply addresses.
+    pub(super) fn forget_replies(&mut self) {
+        self.known.retain(|address, _| !address.is_reserved());
+        self.outdated.retain(|address, _| !address.is_reserved());
+    }
+
     /// Writes the requests that are due.
     pub(super) fn pump(&mut self, now: Instant, out: &mut BytesMut) {
         for (address, wanted) in &mut self.wanted {
@@ -168,6 +174,7 @@ mod tests {
             shards,
             closed: Default::default(),
             has_options: false,
+            message_bytes_max: 1 << 20,
         }
     }
 

@@ -8,7 +8,11 @@
 //! withdrawn when their lease is lost. At most [`OUTBOX_MESSAGES`] lie decrypted in a consumer's
 //! outbox.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::BytesMut;
 use swarmmq_protocol::{
@@ -23,7 +27,8 @@ use swarmmq_protocol::{
 };
 use swarmmq_seal::{ClientKeyring, OpenError, Opened, Opener};
 use swarmmq_session::consumer::{
-    self, ConsumerConfig, Delivery, Handout, SettleResolution, SettleResult,
+    self, ConsumerConfig, Delivery, MergedConsumer, MergedHandout as Handout, SettleResolution,
+    SettleResult,
 };
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -61,7 +66,10 @@ const NO_CALLER: u64 = 0;
 /// A consumer to open.
 pub(crate) struct Subscription {
     pub(crate) number: u64,
-    pub(crate) address: Address,
+    /// The addresses and wildcards that the program has named.
+    pub(crate) named: Vec<Address>,
+    /// The other addresses that those wildcards stand for now.
+    pub(crate) matched: Vec<Address>,
     pub(crate) group: GroupName,
     pub(crate) options: SubscribeOptions,
     /// Deadline for joining the group.
@@ -83,18 +91,19 @@ pub(crate) struct Settlement {
 }
 
 struct State {
-    tag: u64,
-    session: consumer::Consumer,
+    sessions: MergedConsumer,
     /// Shards that deliver to this consumer.
-    shards: Vec<ShardId>,
-    address: Address,
-    /// Timeout for a settlement.
-    deadline: Duration,
-    unopened: Unopened,
-    key_patience: Duration,
+    shards: BTreeSet<ShardId>,
+    id: ConsumerId,
+    /// If the subscription to one of these ends, the consumer ends.
+    named: Vec<Address>,
+    group: GroupName,
+    options: SubscribeOptions,
+    /// Why the cluster has ended the consumer.
+    refusal: Option<Error>,
     /// A message that could not be decrypted, and since when it waits for a check of the keyring
     /// file.
-    stuck: Option<(Delivery, Instant)>,
+    stuck: Option<((u32, Delivery), Instant)>,
     outbox: mpsc::Sender<Handed>,
     outboxed: OutboxTracker,
     end: oneshot::Sender<Error>,
@@ -190,23 +199,29 @@ impl Consumers {
     pub(super) fn connected(&mut self) {
         self.connected = true;
         let now = self.clock.now();
-        self.states.values_mut().for_each(|state| state.session.connected(now));
+        self.sessions().for_each(|session| session.connected(now));
+    }
+
+    fn sessions(&mut self) -> impl Iterator<Item = &mut consumer::Consumer> {
+        self.states.values_mut().flat_map(|state| state.sessions.iter_mut())
+    }
+
+    fn session(&mut self, number: u64, subscription: u32) -> Option<&mut consumer::Consumer> {
+        self.states.get_mut(&number)?.sessions.get_mut(subscription)
     }
 
     /// Writes the last frames for a connection that the client gives up.
     pub(super) fn hang_up(&mut self, out: &mut BytesMut) {
         for state in self.states.values_mut() {
-            state.outboxed.poll(self.clock.now(), &mut state.session);
-            state.session.hang_up(out);
+            state.outboxed.poll(self.clock.now(), &mut state.sessions);
+            state.sessions.iter_mut().for_each(|session| session.hang_up(out));
         }
     }
 
     pub(super) fn disconnected(&mut self) {
         self.connected = false;
         self.unsubscribes.clear();
-        for state in self.states.values_mut() {
-            state.session.disconnected();
-        }
+        self.sessions().for_each(consumer::Consumer::disconnected);
     }
 
     /// The cluster rejects this client, so it gives the messages to other consumers. Work on them
@@ -214,78 +229,70 @@ impl Consumers {
     pub(super) fn rejected(&mut self) {
         for state in self.states.values_mut() {
             state.stuck = None;
-            state.session.release_all();
+            state.sessions.iter_mut().for_each(consumer::Consumer::release_all);
         }
     }
 
     pub(super) fn open(&mut self, tags: &mut Tags, subscription: Subscription) {
-        let Subscription {
-            number,
-            address,
-            group,
-            options,
-            until,
-            outbox,
-            taken_counter,
-            end,
-            joined,
-        } = subscription;
-        let Some(tag) = tags.consumer(number) else {
-            let message = "too many producers and consumers on one connection".into();
-            respond(joined, Err(Error::Failed { code: Code::Limit, message }));
-            return;
-        };
-        let mut session = consumer::Consumer::new(ConsumerConfig {
-            tag: tag as u16,
-            subscription: tag as u32,
-            consumer: ConsumerId(u128::from_be_bytes(crate::random())),
-            address: address.clone(),
-            group,
-            start: options.start,
-            prefetch: options.prefetch,
-            credit_messages: options.credit_messages.max(1),
-            credit_bytes: options.credit_bytes.max(1),
-            extend: true,
-        });
-        if options.isolate_suspects {
-            session.isolate_suspects();
-        }
-        if self.connected {
-            session.connected(self.clock.now());
-        }
+        let Subscription { number, named, matched, until, .. } = subscription;
         let state = State {
-            tag,
-            session,
-            shards: Vec::new(),
-            address,
-            deadline: options.deadline,
-            unopened: options.unopened,
-            key_patience: options.key_patience,
+            sessions: MergedConsumer::default(),
+            shards: BTreeSet::new(),
+            id: ConsumerId(u128::from_be_bytes(crate::random())),
+            named: named.clone(),
+            group: subscription.group,
+            options: subscription.options,
+            refusal: None,
             stuck: None,
-            outbox,
-            outboxed: OutboxTracker::new(taken_counter),
-            end,
-            joined: Some((self.clock.of(until), joined)),
+            outbox: subscription.outbox,
+            outboxed: OutboxTracker::new(subscription.taken_counter),
+            end: subscription.end,
+            joined: Some((self.clock.of(until), subscription.joined)),
             waiting: BTreeMap::new(),
             watched: Vec::new(),
             closing_until: None,
             done: Vec::new(),
         };
         self.states.insert(number, state);
+        self.add(tags, number, named.into_iter().chain(matched).collect());
+    }
+
+    /// Subscribes a consumer to those of `addresses` that it lacks.
+    pub(super) fn add(&mut self, tags: &mut Tags, number: u64, mut addresses: BTreeSet<Address>) {
+        let now = self.clock.now();
+        let Some(state) = self.states.get_mut(&number).filter(|it| it.closing_until.is_none())
+        else {
+            return;
+        };
+        state.sessions.iter().for_each(|session| _ = addresses.remove(session.address()));
+        for address in addresses {
+            let Some(tag) = tags.consumer(number) else {
+                let message = "too many producers and consumers on one connection".into();
+                state.refusal = Some(Error::Failed { code: Code::Limit, message });
+                return state.close(now + self.close_timeout);
+            };
+            let mut session = state.new_session(tag, address);
+            if self.connected {
+                session.connected(now);
+            }
+            state.sessions.insert(now, session);
+        }
     }
 
     pub(super) fn settle(&mut self, settlement: Settlement) {
         let Settlement { consumer, handout, action, reason, reply } = settlement;
-        let Some(state) = self.states.get_mut(&consumer) else {
-            // A consumer that has ended has released all its messages.
+        let state = self.states.get_mut(&consumer);
+        let Some(state) = state.filter(|state| state.sessions.get(handout.0).is_some()) else {
+            // A subscription that has ended has released all its messages.
             respond(reply, Err(Error::LeaseLost));
             return;
         };
         self.next_ticket += 1;
-        let until = self.clock.now() + state.deadline;
+        let until = self.clock.now() + state.options.deadline;
         state.waiting.insert(self.next_ticket, (until, reply));
-        state.outboxed.poll(self.clock.now(), &mut state.session);
-        state.session.settle(handout, action, reason, self.next_ticket);
+        state.outboxed.poll(self.clock.now(), &mut state.sessions);
+        let session = state.sessions.get_mut(handout.0).expect("looked up above");
+        session.settle(handout.1, action, reason, self.next_ticket);
     }
 
     /// Notes that the program wants to follow a lease. [`Consumers::start_watches`] replies.
@@ -305,7 +312,7 @@ impl Consumers {
     pub(super) fn start_watches(&mut self) {
         for (number, handout, reply) in self.new_watches.drain(..) {
             let Some(state) = self.states.get_mut(&number) else { continue };
-            let Some(end) = state.session.lease_end(handout) else { continue };
+            let Some(end) = lease_end(&state.sessions, handout) else { continue };
             let (sender, end) = watch::channel(self.clock.at(end));
             if reply.send(Lease { end }).is_ok() {
                 state.watched.push((handout, sender));
@@ -315,15 +322,15 @@ impl Consumers {
 
     pub(super) fn set_job_slots(&mut self, number: u64, slots: u32) {
         if let Some(state) = self.states.get_mut(&number) {
-            state.session.set_job_slots(slots);
+            state.sessions.set_job_slots(slots);
         }
     }
 
     /// A program waits for a message.
     pub(super) fn wait(&mut self, number: u64) {
         if let Some(state) = self.states.get_mut(&number) {
-            state.outboxed.poll(self.clock.now(), &mut state.session);
-            state.session.wait(self.clock.now());
+            state.outboxed.poll(self.clock.now(), &mut state.sessions);
+            state.sessions.wait(self.clock.now());
         }
     }
 
@@ -332,8 +339,7 @@ impl Consumers {
     pub(super) fn close(&mut self, number: u64, done: Option<oneshot::Sender<()>>) {
         let until = self.clock.now() + self.close_timeout;
         if let Some(state) = self.states.get_mut(&number) {
-            state.session.close();
-            state.closing_until.get_or_insert(until);
+            state.close(until);
             state.done.extend(done);
         }
     }
@@ -341,8 +347,7 @@ impl Consumers {
     pub(super) fn close_all(&mut self) {
         let until = self.clock.now() + self.close_timeout;
         for state in self.states.values_mut() {
-            state.session.close();
-            state.closing_until.get_or_insert(until);
+            state.close(until);
         }
     }
 
@@ -353,7 +358,7 @@ impl Consumers {
 
     /// Whether no consumer holds a message.
     pub(super) fn is_quiet(&self) -> bool {
-        self.states.values().all(|state| state.session.held().len() == 0)
+        self.states.values().flat_map(|state| state.sessions.iter()).all(|it| it.held().len() == 0)
     }
 
     /// Shards that deliver to the consumers.
@@ -367,43 +372,51 @@ impl Consumers {
             && self
                 .states
                 .values()
-                .all(|state| state.session.is_active() && state.session.held().len() == 0)
+                .flat_map(|state| state.sessions.iter())
+                .all(|session| session.is_active() && session.held().len() == 0)
     }
 
     pub(super) fn delivered(&mut self, number: u64, deliver: Deliver) {
-        if let Some(state) = self.states.get_mut(&number) {
-            state.session.on_deliver(self.clock.now(), deliver);
+        let now = self.clock.now();
+        if let Some(session) = self.session(number, deliver.subscription) {
+            session.on_deliver(now, deliver);
         }
     }
 
     pub(super) fn lease_lost(&mut self, number: u64, lost: &LeaseLost) {
-        if let Some(state) = self.states.get_mut(&number) {
-            state.session.on_lease_lost(lost);
+        if let Some(session) = self.session(number, lost.subscription) {
+            session.on_lease_lost(lost);
         }
     }
 
     pub(super) fn ended(&mut self, number: u64, ended: &SubscriptionEnded) {
-        if let Some(state) = self.states.get_mut(&number) {
-            state.session.on_subscription_ended(ended);
+        if let Some(session) = self.session(number, ended.subscription) {
+            session.on_subscription_ended(ended);
         }
     }
 
     pub(super) fn subscribed(&mut self, number: u64, request: u64, subscribed: &Subscribed) {
-        if let Some(state) = self.states.get_mut(&number) {
-            state.session.on_subscribed(request, subscribed);
-            state.shards = subscribed.shards.iter().map(|(shard, _)| *shard).collect();
+        let Some(state) = self.states.get_mut(&number) else { return };
+        let is_single = state.sessions.iter().nth(1).is_none();
+        let Some(session) = state.sessions.get_mut(tag_of(request)) else { return };
+        session.on_subscribed(request, subscribed);
+        if is_single {
+            state.shards.clear();
         }
+        state.shards.extend(subscribed.shards.iter().map(|(shard, _)| *shard));
     }
 
     pub(super) fn settled(&mut self, number: u64, request: u64, settled: &Settled) {
-        if let Some(state) = self.states.get_mut(&number) {
-            state.session.on_settled(self.clock.now(), request, settled);
+        let now = self.clock.now();
+        if let Some(session) = self.session(number, tag_of(request)) {
+            session.on_settled(now, request, settled);
         }
     }
 
     pub(super) fn responded(&mut self, number: u64, request: u64, response: &Response) {
-        if let Some(state) = self.states.get_mut(&number) {
-            state.session.on_response(self.clock.now(), request, response);
+        let now = self.clock.now();
+        if let Some(session) = self.session(number, tag_of(request)) {
+            session.on_response(now, request, response);
         }
     }
 
@@ -416,8 +429,9 @@ impl Consumers {
             frame::encode(&leave, subscription << 48, out);
         }
         for state in self.states.values_mut() {
-            state.outboxed.poll(now, &mut state.session);
-            state.session.pump(now, out);
+            state.outboxed.poll(now, &mut state.sessions);
+            state.sessions.balance(now);
+            state.sessions.iter_mut().for_each(|session| session.pump(now, out));
         }
     }
 
@@ -429,7 +443,7 @@ impl Consumers {
         let mut over = Vec::new();
         for (number, state) in &mut self.states {
             state.report_leases(self.clock);
-            state.session.take_resolutions(&mut self.settlements);
+            state.sessions.iter_mut().for_each(|it| it.take_resolutions(&mut self.settlements));
             for SettleResolution { ticket, result } in self.settlements.drain(..) {
                 if let Some((_, reply)) = state.waiting.remove(&ticket) {
                     respond(reply, end(result));
@@ -440,21 +454,22 @@ impl Consumers {
             {
                 respond(first.remove().1, Err(unknown("no answer in time")));
             }
+            state.drop_closed(tags, now + self.close_timeout);
             if let Some((until, joined)) = state.joined.take() {
-                if state.session.is_active() {
+                if state.closing_until.is_none() && state.sessions.iter().all(|it| it.is_active()) {
                     respond(joined, Ok(()));
                 } else if until <= now {
                     let message =
                         super::quorum::during(self.outage.as_deref(), "no answer in time");
                     let message = format!("{message}; a new group may have been made");
                     respond(joined, Err(Error::Failed { code: Code::Deadline, message }));
-                    state.session.close();
-                    state.closing_until.get_or_insert(now + self.close_timeout);
+                    state.close(now + self.close_timeout);
                 } else {
                     state.joined = Some((until, joined));
                 }
             }
-            if state.session.is_closed() || state.closing_until.is_some_and(|until| until <= now) {
+            let is_closed = state.sessions.iter().next().is_none();
+            if is_closed || state.closing_until.is_some_and(|until| until <= now) {
                 over.push(*number);
             } else if let Some(commands) = &commands {
                 hand_out(now, *number, state, &mut self.keys, commands);
@@ -462,9 +477,9 @@ impl Consumers {
         }
         for number in over {
             let Some(state) = self.states.remove(&number) else { continue };
-            tags.release(state.tag);
-            if self.connected && !state.session.is_closed() {
-                self.unsubscribes.push(state.tag);
+            for tag in state.sessions.iter().map(|session| session.subscription().into()) {
+                tags.release(tag);
+                self.unsubscribes.extend(self.connected.then_some(tag));
             }
             state.finish();
         }
@@ -475,7 +490,9 @@ impl Consumers {
         let wakes = self.states.values().flat_map(|state| {
             let settlement = state.waiting.first_key_value().map(|(_, (until, _))| *until);
             let joined = state.joined.as_ref().map(|(until, _)| *until);
-            let session = state.session.next_wake().filter(|_| self.connected);
+            let sessions = state.sessions.iter().filter_map(consumer::Consumer::next_wake);
+            let session =
+                sessions.chain(state.sessions.next_wake()).min().filter(|_| self.connected);
             let stuck = state.stuck.as_ref().map(|(_, since)| *since + KEYRING_CHECK_TIME_MAX);
             [settlement, joined, session, state.closing_until, stuck, state.outboxed.next_poll()]
         });
@@ -489,11 +506,68 @@ impl Consumers {
     }
 }
 
+fn tag_of(request: u64) -> u32 {
+    (request >> 48) as u32
+}
+
+fn lease_end(sessions: &MergedConsumer, (subscription, handout): Handout) -> Option<Instant> {
+    sessions.get(subscription)?.lease_end(handout)
+}
+
 impl State {
+    fn new_session(&self, tag: u64, address: Address) -> consumer::Consumer {
+        let is_later = self.joined.is_none();
+        let mut session = consumer::Consumer::new(ConsumerConfig {
+            tag: tag as u16,
+            subscription: tag as u32,
+            consumer: self.id,
+            address,
+            group: self.group.clone(),
+            start: self.options.start.filter(|_| !is_later),
+            prefetch: self.options.prefetch,
+            credit_messages: self.options.credit_messages.max(1),
+            credit_bytes: self.options.credit_bytes.max(1),
+            extend: true,
+        });
+        if self.options.isolate_suspects {
+            session.isolate_suspects();
+        }
+        // The address has inherited the group. If it was removed meanwhile, it must not come back.
+        if is_later {
+            session.expect_group();
+        }
+        session
+    }
+
+    fn close(&mut self, until: Instant) {
+        self.sessions.iter_mut().for_each(consumer::Consumer::close);
+        self.closing_until.get_or_insert(until);
+    }
+
+    /// Forgets the subscriptions that have ended. A refusal closes the others too, unless it only
+    /// says that an address below a wildcard was removed.
+    fn drop_closed(&mut self, tags: &mut Tags, close_until: Instant) {
+        self.sessions.remove(|session| {
+            let is_named = || self.named.contains(session.address());
+            let refusal =
+                session.refusal().filter(|it| it.code != Code::AddressRemoved || is_named());
+            if let Some(consumer::Refusal { code, message }) = refusal.cloned() {
+                self.refusal.get_or_insert(Error::Failed { code, message });
+            }
+            if session.is_closed() {
+                tags.release(session.subscription().into());
+            }
+            session.is_closed()
+        });
+        if self.refusal.is_some() && self.closing_until.is_none() {
+            self.close(close_until);
+        }
+    }
+
     /// Reports extended and ended leases to the program.
     fn report_leases(&mut self, clock: Clock) {
         self.watched.retain(|(handout, sender)| {
-            let Some(end) = self.session.lease_end(*handout) else { return false };
+            let Some(end) = lease_end(&self.sessions, *handout) else { return false };
             let end = clock.at(end);
             sender.send_if_modified(|known| std::mem::replace(known, end) != end);
             !sender.is_closed()
@@ -502,10 +576,7 @@ impl State {
 
     /// Ends the program's pending calls with what is certain about them.
     fn finish(self) {
-        let refusal = self
-            .session
-            .refusal()
-            .map(|refusal| Error::Failed { code: refusal.code, message: refusal.message.clone() });
+        let refusal = self.refusal;
         if let Some((_, joined)) = self.joined {
             respond(joined, Err(refusal.unwrap_or(Error::Closed)));
         } else if let Some(refusal) = refusal {
@@ -600,27 +671,28 @@ fn hand_out(
     keys: &mut Keys,
     commands: &mpsc::UnboundedSender<Command>,
 ) {
-    let State { outbox, outboxed, session, address, unopened, key_patience, stuck, .. } = state;
+    let State { outbox, outboxed, sessions, options, stuck, .. } = state;
+    let SubscribeOptions { unopened, key_patience, .. } = options;
     // A full outbox is filled again when the program has taken messages. A closed one belongs to a
     // dropped consumer, whose close command is on its way.
     while let Ok(place) = outbox.try_reserve() {
-        let Some((delivery, since)) =
-            stuck.take().or_else(|| Some((session.next_delivery()?, now)))
-        else {
-            break;
-        };
+        let next = || Some((sessions.next_delivery(now, outboxed.untaken())?, now));
+        let Some(((subscription, delivery), since)) = stuck.take().or_else(next) else { break };
+        let Some(session) = sessions.get_mut(subscription) else { continue };
+        let (address, handout) = (session.address(), (subscription, delivery.handout()));
         if since + KEYRING_CHECK_TIME_MAX <= now {
             // The check takes too long, and the next one may as well.
             keys.checked_until = Some(now + KEYRING_CHECK_PAUSE);
         }
         match keys.check((since, now), address, (*unopened, *key_patience), &delivery) {
             OpenResult::Opened(opened) => {
-                outboxed.hand(now, delivery.handout());
-                place.send(Handed::Message(received(number, address, delivery, opened, commands)))
+                outboxed.hand(now, handout);
+                let settler = Settler::new(commands.clone(), number, handout);
+                place.send(Handed::Message(received(address, delivery, opened, settler)))
             }
             OpenResult::CheckKeyring => {
                 keys.wants_keyring_check = true;
-                *stuck = Some((delivery, since));
+                *stuck = Some(((subscription, delivery), since));
                 break;
             }
             OpenResult::Defer(delay) => {
@@ -638,20 +710,14 @@ fn hand_out(
                 let (view, _) = envelope::split_sealed(&delivery.sealed)
                     .expect("checked when the frame was read");
                 let id = view.header().message_id();
-                outboxed.hand(now, delivery.handout());
-                place.send(Handed::Unopened { id, delivery: delivery.handout(), error });
+                outboxed.hand(now, handout);
+                place.send(Handed::Unopened { id, delivery: handout, error });
             }
         }
     }
 }
 
-fn received(
-    number: u64,
-    address: &Address,
-    delivery: Delivery,
-    opened: Opened,
-    commands: &mpsc::UnboundedSender<Command>,
-) -> Received {
+fn received(address: &Address, delivery: Delivery, opened: Opened, settler: Settler) -> Received {
     let (view, _) = envelope::split_sealed(&delivery.sealed).expect("it was opened");
     let header = view.header();
     Received {
@@ -664,7 +730,7 @@ fn received(
         offset: delivery.id.offset,
         attempt: delivery.failures.saturating_add(1),
         redelivered: delivery.handout().attempt > Attempt(1),
-        settler: Settler::new(commands.clone(), number, delivery.handout()),
+        settler,
         published_at: header.published_at(),
         dead_reason: delivery.reason,
         span: tracing::Span::none(),

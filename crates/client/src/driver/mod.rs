@@ -86,6 +86,11 @@ pub(crate) enum Command {
         done: Option<oneshot::Sender<()>>,
     },
     OpenConsumer(Box<Subscription>),
+    /// The wildcards of a consumer stand for these addresses now.
+    Matched {
+        number: u64,
+        addresses: std::collections::BTreeSet<swarmmq_protocol::id::Address>,
+    },
     Settle(Settlement),
     /// The program took messages: its outbox has free space, or it has begun the first of them.
     Taken,
@@ -99,7 +104,7 @@ pub(crate) enum Command {
     /// The program wants to follow the lease of a message of this consumer.
     WatchLease {
         number: u64,
-        handout: swarmmq_session::consumer::Handout,
+        handout: swarmmq_session::consumer::MergedHandout,
         reply: oneshot::Sender<crate::Lease>,
     },
     CloseConsumer {
@@ -629,6 +634,9 @@ impl Driver {
             Command::OpenConsumer(subscription) => {
                 self.consumers.open(&mut self.tags, *subscription)
             }
+            Command::Matched { number, addresses } => {
+                self.consumers.add(&mut self.tags, number, addresses)
+            }
             Command::Settle(settlement) => self.consumers.settle(settlement),
             // The next loop iteration fills the free space of the outbox.
             Command::Taken => {}
@@ -700,21 +708,14 @@ impl Driver {
                     self.consumers.settled(number, request, &settled);
                 }
             }
-            Frame::Response(response) => match owner {
-                Some(Owner::Producer(number)) => {
-                    self.producers.responded(number, request, &response)
-                }
-                Some(Owner::Consumer(number)) => {
-                    self.consumers.responded(number, request, &response)
-                }
-                None if tag == tags::ORDERS => self.producers.unresolved(request, &response),
-                None => self.requests.responded(self.clock.now(), request, &response),
-            },
-            Frame::Resolved(mut resolved) if tag == tags::ORDERS => {
+            Frame::Response(response) => self.responded(request, &response),
+            Frame::Resolved(mut resolved) => {
                 resolved.read_extensions(connection.extensions());
-                self.producers.resolved(request, resolved);
+                match tag {
+                    tags::ORDERS => self.producers.resolved(request, resolved),
+                    _ => self.requests.resolved(request, resolved),
+                }
             }
-            Frame::Resolved(resolved) => self.requests.resolved(request, resolved),
             Frame::AdminReply(mut reply) => {
                 let added = reply.0.read_extensions(connection.extensions());
                 return added.map(|()| self.requests.admin(request, reply.0)).is_ok();
@@ -736,6 +737,16 @@ impl Driver {
             _ => return header.kind == FrameKind::Pong,
         }
         true
+    }
+
+    fn responded(&mut self, request: u64, response: &frame::Response) {
+        let tag = request >> 48;
+        match self.tags.owner(tag) {
+            Some(Owner::Producer(number)) => self.producers.responded(number, request, response),
+            Some(Owner::Consumer(number)) => self.consumers.responded(number, request, response),
+            None if tag == tags::ORDERS => self.producers.unresolved(request, response),
+            None => self.requests.responded(self.clock.now(), request, response),
+        }
     }
 
     /// Handles the reason for which the gateway closes the connection.
@@ -784,6 +795,7 @@ impl Driver {
                 // These callers learn of the end from the dropped reply.
                 Command::OpenProducer { .. }
                 | Command::CloseProducer { .. }
+                | Command::Matched { .. }
                 | Command::Taken
                 | Command::Wait(_)
                 | Command::JobSlots { .. }

@@ -13,7 +13,7 @@ use std::{
 };
 
 use swarmmq_protocol::time::Instant;
-use swarmmq_session::consumer::{Consumer, Handout};
+use swarmmq_session::consumer::{MergedConsumer, MergedHandout};
 
 /// Pause between reads of the counter while a program takes messages.
 const POLL_PAUSE: Duration = Duration::from_millis(5);
@@ -38,7 +38,7 @@ impl TakenCounter {
 pub(super) struct OutboxTracker {
     shared: Arc<TakenCounter>,
     /// Messages in the outbox, or taken and not yet counted here; in order.
-    handed: VecDeque<Handout>,
+    handed: VecDeque<MergedHandout>,
     noticed: u64,
     /// When to read the counter next. `None`: the program notifies the driver, or the outbox is
     /// empty.
@@ -52,7 +52,7 @@ impl OutboxTracker {
     }
 
     /// Records a message that is about to enter the outbox.
-    pub(super) fn hand(&mut self, now: Instant, handout: Handout) {
+    pub(super) fn hand(&mut self, now: Instant, handout: MergedHandout) {
         if self.handed.is_empty() {
             if self.is_quick {
                 self.poll_at = Some(now + POLL_PAUSE);
@@ -64,7 +64,7 @@ impl OutboxTracker {
     }
 
     /// Reports to the session which messages were taken since the last call.
-    pub(super) fn poll(&mut self, now: Instant, session: &mut Consumer) {
+    pub(super) fn poll(&mut self, now: Instant, session: &mut MergedConsumer) {
         let is_due = self.poll_at.is_some_and(|at| at <= now);
         if self.notice(now, session) {
             self.is_quick = true;
@@ -79,12 +79,17 @@ impl OutboxTracker {
         }
     }
 
-    fn notice(&mut self, now: Instant, session: &mut Consumer) -> bool {
+    fn notice(&mut self, now: Instant, session: &mut MergedConsumer) -> bool {
         let taken = self.shared.taken.load(SeqCst);
         let count = (taken - self.noticed).min(self.handed.len() as u64);
         self.handed.drain(..count as usize).for_each(|handout| session.begin(now, handout));
         self.noticed += count;
         count > 0
+    }
+
+    /// Number of messages that the program has not taken, as far as known.
+    pub(super) fn untaken(&self) -> u32 {
+        self.handed.len() as u32
     }
 
     /// When [`OutboxTracker::poll`] has something to do.

@@ -53,6 +53,9 @@ const SEALING_BYTES_MAX: usize = envelope::FIXED_BYTES
     + TAG_BYTES
     + MAC_BYTES;
 
+/// Number of addresses from which on a producer forgets those of replies.
+const REPLY_ADDRESSES_MAX: usize = 4096;
+
 const NO_OPTIONS: &str = "delay, time to live and priority begin when all nodes run this release, with `swarmmq upgrade finalize`";
 
 struct State {
@@ -336,15 +339,32 @@ impl Producers {
             respond(submission.reply, Err(error));
             return;
         };
-        match state.resolved.get(&submission.address) {
+        let own = state.resolved.get(&submission.address);
+        let known = own.copied().or_else(|| self.addresses.get(&submission.address));
+        match own {
             // The cluster may have been upgraded since. Later messages stay behind this one.
             _ if !self.has_options && !submission.message.delivery.is_default()
                 || self.parked.contains_key(&submission.address) =>
             {
                 self.park(submission);
             }
+            // The limit may have been raised since.
+            _ if known.is_some_and(|it| {
+                content_bytes(&submission.message) > it.message_bytes_max as usize
+            }) =>
+            {
+                self.addresses.forget(&submission.address, known.map_or(0, |it| it.version));
+                self.park(submission);
+            }
             Some(&resolved) => self.place(submission, resolved),
-            None => self.resolve(submission),
+            None => {
+                // Replies have no order, and their addresses come and go with the requesters.
+                if submission.address.is_reserved() && state.resolved.len() >= REPLY_ADDRESSES_MAX {
+                    state.resolved.retain(|address, _| !address.is_reserved());
+                    self.addresses.forget_replies();
+                }
+                self.resolve(submission);
+            }
         }
     }
 
@@ -388,6 +408,15 @@ impl Producers {
             respond(submission.reply, Err(Error::Failed { code: Code::OrderConflict, message }));
             return;
         }
+        let (bytes, max) =
+            (content_bytes(&submission.message), resolved.message_bytes_max as usize);
+        if bytes > max {
+            let message = format!(
+                "the message has {bytes} bytes, and {} takes {max} (its setting message-bytes)",
+                submission.address
+            );
+            return respond(submission.reply, Err(Error::Failed { code: Code::TooLarge, message }));
+        }
         let options = submission.message.delivery;
         if !options.is_default() {
             let refusal = match options.delay(self.clock.wall(), resolved.order, Duration::ZERO) {
@@ -411,6 +440,9 @@ impl Producers {
     pub(super) fn resolved(&mut self, request: u64, resolved: Resolved) {
         self.has_options |= resolved.has_options;
         let Some(address) = self.addresses.resolved(request, resolved) else { return };
+        for own in self.states.values_mut().filter_map(|state| state.resolved.get_mut(&address)) {
+            own.message_bytes_max = resolved.message_bytes_max;
+        }
         self.unpark(&address).into_iter().for_each(|submission| self.resolve(submission));
     }
 
@@ -733,6 +765,7 @@ fn limit_of(code: Code) -> Option<&'static str> {
         Code::BadDelivery => {
             "the message would expire before the default delay of its address ends, or is delayed for too long"
         }
+        Code::TooLarge => "the message exceeds the setting message-bytes of its address",
         Code::StorageQuota => "the messages of this principal have reached its quota stored-bytes",
         _ => return None,
     })
@@ -761,13 +794,15 @@ fn not_sent(outage: Option<&str>) -> Error {
     Error::Failed { code: Code::Deadline, message }
 }
 
+/// Body and headers, which the limit of an address is for.
+fn content_bytes(message: &Message) -> usize {
+    let headers: usize = message.headers.iter().map(|(name, value)| name.len() + value.len()).sum();
+    message.body.len() + headers
+}
+
 /// An upper bound of the encrypted size, so that the byte limit can be checked before encryption.
 fn sealed_bytes_max(message: &Message) -> usize {
-    let headers: usize = message.headers.iter().map(|(name, value)| name.len() + value.len()).sum();
-    message.body.len()
-        + headers
-        + message.key.as_ref().map_or(0, bytes::Bytes::len)
-        + SEALING_BYTES_MAX
+    content_bytes(message) + message.key.as_ref().map_or(0, bytes::Bytes::len) + SEALING_BYTES_MAX
 }
 
 #[cfg(test)]
@@ -885,6 +920,7 @@ mod tests {
             shards,
             closed,
             has_options: false,
+            message_bytes_max: 1 << 20,
         }
     }
 

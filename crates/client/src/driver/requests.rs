@@ -103,6 +103,7 @@ impl Request {
                 | AdminRequest::GroupSeek { dry_run, .. }
                 | AdminRequest::GroupRemove { dry_run, .. } => !dry_run,
                 AdminRequest::AddressList
+                | AdminRequest::AddressMatch { .. }
                 | AdminRequest::Export(_)
                 | AdminRequest::BackupKey
                 | AdminRequest::MessageFind(_)

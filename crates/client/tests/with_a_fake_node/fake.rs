@@ -226,6 +226,7 @@ impl Peer {
                 shards,
                 closed: ShardSet::default(),
                 has_options: false,
+                message_bytes_max: 1 << 20,
             },
         )
         .await;

@@ -3,6 +3,9 @@
 mod cluster;
 mod handles;
 mod removal;
+mod replies;
+mod settings;
+mod wildcards;
 mod worker;
 
 use std::time::Duration;
@@ -29,6 +32,13 @@ async fn cluster_with(options: AddressOptions, bodies: &[&'static str]) -> (Test
 
 async fn subscribe(client: &SwarmMq) -> Consumer {
     client.subscribe(JOBS, SubscribeOptions::default()).await.unwrap()
+}
+
+/// The body of the next message, which is acknowledged.
+async fn take(consumer: &mut Consumer) -> String {
+    let received = soon(consumer.next()).await.unwrap().unwrap();
+    received.ack().await.unwrap();
+    String::from_utf8(received.body.to_vec()).unwrap()
 }
 
 /// Fails the test if `future` takes more than two minutes of the runtime's time.

@@ -9,15 +9,19 @@ use swarmmq_admin::{
     settings::Setting,
 };
 use swarmmq_protocol::{
+    envelope::HeaderView,
     frame::StartAt,
     id::{Address, GroupName, ProducerName, ShardId},
-    limits::{ATTEMPTS_MAX, BACKOFF_FIRST, BACKOFF_MAX, DEDUP_WINDOW, LEASE, SHARDS_MAX},
+    limits::{
+        ATTEMPTS_MAX, BACKOFF_FIRST, BACKOFF_MAX, DEDUP_WINDOW, LEASE, PLAINTEXT_BYTES_DEFAULT,
+        SHARDS_MAX, ciphertext_bytes_max,
+    },
     order::Order,
     shard_set::ShardSet,
     time::WallTime,
 };
 
-use super::{access::AccessEvent, members::NodeEvent, trials::TrialEvent};
+use super::{access::AccessEvent, expiry::Expiring, members::NodeEvent, trials::TrialEvent};
 use crate::codec::{Malformed, Reader, put_text};
 
 /// Settings of an address that operators can change.
@@ -43,6 +47,10 @@ pub struct Settings {
     pub backoff_first: Duration,
     /// Longest pause after a failed attempt.
     pub backoff_max: Duration,
+    /// Time without messages and consumers after which the address is removed. Zero: never.
+    pub expire_after: Duration,
+    /// Limit for body and headers of one message, in bytes.
+    pub message_bytes_max: u64,
 }
 
 /// Set in the encoded deduplication window if the settings of data format 2 follow it.
@@ -61,6 +69,8 @@ impl Default for Settings {
             dead_letters_expired: false,
             backoff_first: BACKOFF_FIRST,
             backoff_max: BACKOFF_MAX,
+            expire_after: Duration::ZERO,
+            message_bytes_max: PLAINTEXT_BYTES_DEFAULT as u64,
         }
     }
 }
@@ -69,8 +79,14 @@ impl Settings {
     /// Settings of the dead-letter queue. It has no minimum and no maximum age: messages stay until
     /// they are settled.
     pub(crate) fn for_dead_letters(&self) -> Self {
-        let Self { min_age, delay, max_age, dead_letters_expired, .. } = Self::default();
-        Self { min_age, delay, max_age, dead_letters_expired, ..self.clone() }
+        let Self { min_age, delay, max_age, dead_letters_expired, expire_after, .. } =
+            Self::default();
+        Self { min_age, delay, max_age, dead_letters_expired, expire_after, ..self.clone() }
+    }
+
+    /// Whether a message is within the limit of size, as far as its ciphertext shows that.
+    pub(crate) fn takes(&self, header: &HeaderView<'_>) -> bool {
+        header.ciphertext_bytes() <= ciphertext_bytes_max(self.message_bytes_max as usize)
     }
 
     /// All settings, as operators see them.
@@ -86,7 +102,23 @@ impl Settings {
             dead_letters_expired: Some(self.dead_letters_expired),
             backoff_first: Some(self.backoff_first),
             backoff_max: Some(self.backoff_max),
+            expire_after: Some(self.expire_after),
+            message_bytes_max: Some(self.message_bytes_max),
         }
+    }
+
+    /// What a new address needs to get these settings. It needs no later data format than they do.
+    pub fn to_recreate(&self) -> address::Settings {
+        let mut settings = address::Settings {
+            min_age: Some(self.min_age),
+            attempts_max: Some(self.attempts_max),
+            lease: Some(self.lease),
+            backlog_bytes_max: Some(self.backlog_bytes_max),
+            dedup_window: Some(self.dedup_window),
+            ..Default::default()
+        };
+        self.added().into_iter().for_each(|one| _ = settings.add(one));
+        settings
     }
 
     /// These settings with `changes`.
@@ -102,6 +134,8 @@ impl Settings {
             dead_letters_expired: changes.dead_letters_expired.unwrap_or(self.dead_letters_expired),
             backoff_first: changes.backoff_first.unwrap_or(self.backoff_first),
             backoff_max: changes.backoff_max.unwrap_or(self.backoff_max),
+            expire_after: changes.expire_after.unwrap_or(self.expire_after),
+            message_bytes_max: changes.message_bytes_max.unwrap_or(self.message_bytes_max),
         }
     }
 
@@ -214,7 +248,7 @@ pub(crate) fn put_group(out: &mut Vec<u8>, address: &Address, group: &GroupName)
 }
 
 pub(crate) fn read_address(reader: &mut Reader<'_>) -> Result<Address, Malformed> {
-    Address::parse(reader.text()?).map_err(|_| Malformed)
+    Address::parse_any(reader.text()?).map_err(|_| Malformed)
 }
 
 pub(crate) fn read_group(reader: &mut Reader<'_>) -> Result<(Address, GroupName), Malformed> {
@@ -351,23 +385,16 @@ pub enum CatalogEvent {
         /// Name of the group.
         group: GroupName,
     },
-    /// A group that ends by itself got its first consumer or lost its last one.
-    GroupUsed {
-        /// Address that the group consumes.
-        address: Address,
-        /// Name of the group.
-        group: GroupName,
-        /// Whether it has consumers now.
+    /// A group or an address that ends by itself came into use, or went out of use.
+    Used {
+        /// The group or the address.
+        of: Expiring,
+        /// Whether it is in use now.
         is_used: bool,
     },
-    /// A group had no consumers for its whole idle time. It ends if that still holds when this
-    /// entry is applied.
-    GroupExpired {
-        /// Address that the group consumes.
-        address: Address,
-        /// Name of the group.
-        group: GroupName,
-    },
+    /// A group or an address was not used for its whole idle time. It ends if that still holds when
+    /// this entry is applied.
+    Expired(Expiring),
     /// A cluster setting changed. It is text, so that every release can apply it.
     Set {
         /// Name of the setting.
@@ -407,6 +434,7 @@ impl CatalogEvent {
                 format::V2
             }
             Self::GroupDefined { group, .. } if group.has_dots() => format::V2,
+            Self::AddressCreated { address, .. } if address.is_reserved() => format::V2,
             Self::Access(AccessEvent::RequestedBy { event, .. }) => event.format(),
             Self::AddressCreated { settings, .. } | Self::AddressChanged { settings, .. } => {
                 settings.format()
@@ -420,8 +448,8 @@ impl CatalogEvent {
             | Self::AddressRemoved { .. }
             | Self::GroupDefined { .. }
             | Self::GroupDropped { .. }
-            | Self::GroupUsed { .. }
-            | Self::GroupExpired { .. }
+            | Self::Used { .. }
+            | Self::Expired(_)
             | Self::Access(_) => 1,
         }
     }

@@ -10,12 +10,16 @@ pub mod address_moves;
 pub mod assignments;
 pub mod controls;
 pub mod event;
-pub mod group_expiry;
+pub mod expiry;
+pub mod inheritance;
 pub mod members;
 pub mod owner;
 pub mod trials;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use swarmmq_admin::{
     group::Lifetime,
@@ -41,7 +45,7 @@ use self::{
         CatalogEvent, Settings, Start, put_founders, put_group, put_shards, read_address,
         read_founders, read_group, read_shards,
     },
-    group_expiry::{Expiry, Usage, put_lifetime, read_lifetime},
+    expiry::{Expiring, Expiry, Usage, put_expiring, put_lifetime, read_expiring, read_lifetime},
     members::{Members, NodeEvent},
 };
 use crate::{
@@ -97,8 +101,8 @@ pub struct Catalog {
     pub addresses: BTreeMap<Address, Entry>,
     /// The latest move of each address that has had one.
     pub moves: BTreeMap<Address, LatestMove>,
-    /// Groups that end by themselves.
-    pub expiring: BTreeMap<(Address, GroupName), Expiry>,
+    /// Groups and addresses that end by themselves.
+    pub expiring: BTreeMap<Expiring, Expiry>,
     /// Latest epoch of each named producer. Each principal has names of its own; `None`: root.
     pub producers: BTreeMap<(Option<PrincipalName>, ProducerName), ProducerEpoch>,
     /// Number of data shards. 0 until the cluster has its first member.
@@ -240,9 +244,11 @@ impl Catalog {
             CatalogEvent::ProducerEpochIssued { name } => self.take_producer(None, name),
             CatalogEvent::ShardsAdded { count, founders } => self.add_shards(*count, founders),
             CatalogEvent::AddressCreated { address, order, shards, settings } => {
-                self.make_address(address, (*order, *shards), settings)
+                self.make_address(time, address, (*order, *shards), settings)
             }
-            CatalogEvent::AddressChanged { address, settings } => self.change(address, settings),
+            CatalogEvent::AddressChanged { address, settings } => {
+                self.change(time, address, settings)
+            }
             CatalogEvent::AddressMoved { address, after, to } => {
                 self.move_address(address, *after, *to)
             }
@@ -255,28 +261,28 @@ impl Catalog {
                 self.control_group(time, (address, group), *change)
             }
             CatalogEvent::GroupDropped { address, group } => self.drop_group(address, group),
-            CatalogEvent::GroupUsed { address, group, is_used } => {
-                let Some(expiry) = self.expiring.get_mut(&(address.clone(), group.clone())) else {
-                    return Outcome::Refused(Code::NoSuchGroup);
-                };
-                expiry.usage = match (expiry.usage, is_used) {
-                    (_, true) => Usage::Used,
-                    (Usage::Used, false) => Usage::Idle(time),
-                    (since, false) => since,
-                };
-                Outcome::Done
-            }
-            CatalogEvent::GroupExpired { address, group } => {
-                let key = (address.clone(), group.clone());
-                if self.expiring.get(&key).is_some_and(|expiry| expiry.is_over(time)) {
-                    self.drop_group(address, group)
-                } else {
-                    // A consumer arrived before this was committed, or another group has this name
-                    // now.
+            CatalogEvent::Used { of, is_used } => self.note_usage(time, of, *is_used),
+            CatalogEvent::Expired(of) => match of {
+                // It came into use before this was committed, or another one has this name now.
+                _ if !self.expiring.get(of).is_some_and(|expiry| expiry.is_over(time)) => {
                     Outcome::Refused(Code::Exists)
                 }
-            }
+                (address, Some(group)) => self.drop_group(address, group),
+                (address, None) => self.remove_address(address),
+            },
         }
+    }
+
+    fn note_usage(&mut self, time: WallTime, of: &expiry::Expiring, is_used: bool) -> Outcome {
+        let Some(expiry) = self.expiring.get_mut(of) else {
+            return Outcome::Refused(Code::NoSuchGroup);
+        };
+        expiry.usage = match (expiry.usage, is_used) {
+            (_, true) => Usage::Used,
+            (Usage::Used, false) => Usage::Idle(time),
+            (since, false) => since,
+        };
+        Outcome::Done
     }
 
     fn change_members(&mut self, event: &NodeEvent) -> Outcome {
@@ -307,6 +313,7 @@ impl Catalog {
 
     fn make_address(
         &mut self,
+        time: WallTime,
         address: &Address,
         (order, shards): (Order, ShardSet),
         settings: &Settings,
@@ -321,16 +328,30 @@ impl Catalog {
         self.revision += 1;
         let (revision, settings) = (self.revision, settings.clone());
         let entry = Entry { revision, order, shards, settings, groups: BTreeMap::new() };
+        self.set_idle_time(time, address, entry.settings.expire_after);
         self.addresses.insert(address.clone(), entry);
+        self.inherit_groups(time, address);
         Outcome::Done
     }
 
-    fn change(&mut self, address: &Address, settings: &Settings) -> Outcome {
+    fn change(&mut self, time: WallTime, address: &Address, settings: &Settings) -> Outcome {
         let Some(entry) = self.addresses.get_mut(address) else {
             return Outcome::Refused(Code::NoSuchAddress);
         };
-        entry.settings = settings.clone();
+        let old = std::mem::replace(&mut entry.settings, settings.clone());
+        if old.expire_after != settings.expire_after {
+            self.set_idle_time(time, address, settings.expire_after);
+        }
         Outcome::Done
+    }
+
+    fn set_idle_time(&mut self, time: WallTime, address: &Address, idle: Duration) {
+        let of = (address.clone(), None);
+        self.expiring.remove(&of);
+        if !idle.is_zero() {
+            let (lifetime, usage) = (Lifetime::Idle(idle), Usage::Unused(time));
+            self.expiring.insert(of, Expiry { lifetime, usage });
+        }
     }
 
     fn remove_address(&mut self, address: &Address) -> Outcome {
@@ -358,13 +379,14 @@ impl Catalog {
         start: Option<Start>,
         lifetime: Lifetime,
     ) -> Outcome {
+        let is_crowded = self.is_crowded(address);
         let Some(entry) = self.addresses.get_mut(address) else {
             return Outcome::Refused(Code::NoSuchAddress);
         };
         if entry.groups.contains_key(group) {
             return Outcome::Done;
         }
-        if entry.groups.len() >= GROUPS_PER_ADDRESS_MAX {
+        if entry.groups.len() >= GROUPS_PER_ADDRESS_MAX || is_crowded {
             return Outcome::Refused(Code::Limit);
         }
         // By default the first group starts at the oldest message and later ones at the end.
@@ -374,7 +396,7 @@ impl Catalog {
         entry.groups.insert(group.clone(), Definition::new(self.revision, start));
         if lifetime != Lifetime::Permanent {
             let expiry = Expiry { lifetime, usage: Usage::Unused(time) };
-            self.expiring.insert((address.clone(), group.clone()), expiry);
+            self.expiring.insert((address.clone(), Some(group.clone())), expiry);
         }
         Outcome::Done
     }
@@ -386,9 +408,12 @@ impl Catalog {
         if entry.groups.remove(group).is_none() {
             return Outcome::Refused(Code::NoSuchGroup);
         }
-        let key = (address.clone(), group.clone());
-        self.expiring.remove(&key);
-        self.access.disown(&Owned::Group(key.0, key.1));
+        // Wildcards and reply addresses exist only for their groups.
+        if entry.groups.is_empty() && address.is_reserved() {
+            return self.remove_address(address);
+        }
+        self.expiring.remove(&(address.clone(), Some(group.clone())));
+        self.access.disown(&Owned::Group(address.clone(), group.clone()));
         self.removed();
         Outcome::Done
     }
@@ -398,9 +423,14 @@ impl Catalog {
         self.removed_at = self.revision;
     }
 
+    /// Whether the idle time of an address runs.
+    pub(crate) fn is_idle(&self, address: &Address) -> bool {
+        self.expiring.get(&(address.clone(), None)).is_some_and(|it| it.usage != Usage::Used)
+    }
+
     /// When a group ends by itself.
     pub fn lifetime(&self, address: &Address, group: &GroupName) -> Lifetime {
-        let expiry = self.expiring.get(&(address.clone(), group.clone()));
+        let expiry = self.expiring.get(&(address.clone(), Some(group.clone())));
         expiry.map_or(Lifetime::Permanent, |expiry| expiry.lifetime)
     }
 
@@ -546,14 +576,14 @@ pub(crate) fn put_catalog(out: &mut Vec<u8>, event: &CatalogEvent) {
             out.push(68);
             put_group(out, address, group);
         }
-        CatalogEvent::GroupUsed { address, group, is_used } => {
+        CatalogEvent::Used { of, is_used } => {
             out.push(34);
-            put_group(out, address, group);
+            put_expiring(out, of);
             out.push(u8::from(*is_used));
         }
-        CatalogEvent::GroupExpired { address, group } => {
+        CatalogEvent::Expired(of) => {
             out.push(35);
-            put_group(out, address, group);
+            put_expiring(out, of);
         }
     }
 }
@@ -610,22 +640,14 @@ pub(crate) fn read_catalog(kind: u8, reader: &mut Reader<'_>) -> Result<CatalogE
             let (address, group) = read_group(reader)?;
             CatalogEvent::GroupDropped { address, group }
         }
-        34 => {
-            let (address, group) = read_group(reader)?;
-            CatalogEvent::GroupUsed { address, group, is_used: reader.u8()? != 0 }
-        }
-        35 => {
-            let (address, group) = read_group(reader)?;
-            CatalogEvent::GroupExpired { address, group }
-        }
+        34 => CatalogEvent::Used { of: read_expiring(reader)?, is_used: reader.u8()? != 0 },
+        35 => CatalogEvent::Expired(read_expiring(reader)?),
         _ => return Err(Malformed),
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     fn address(text: &str) -> Address {
@@ -746,8 +768,8 @@ mod tests {
             |seconds: u64, event: &CatalogEvent| catalog.apply(WallTime(seconds * 1000), event);
         let lifetime = Lifetime::Idle(Duration::from_secs(60));
         let (a, g) = (|| address.clone(), || group.clone());
-        let expired = CatalogEvent::GroupExpired { address: a(), group: g() };
-        let used = |is_used| CatalogEvent::GroupUsed { address: a(), group: g(), is_used };
+        let expired = CatalogEvent::Expired((a(), Some(g())));
+        let used = |is_used| CatalogEvent::Used { of: (a(), Some(g())), is_used };
         at(0, &made(Order::Total));
         at(10, &CatalogEvent::GroupDefined { address: a(), group: g(), start: None, lifetime });
         assert_eq!(at(69, &expired), Outcome::Refused(Code::Exists));

@@ -1,7 +1,7 @@
 //! The principal that a producer, and so a message, belongs to.
 
 use swarmmq_protocol::{
-    id::ProducerId,
+    id::{Address, ProducerId},
     mac::{self, OWNER_SHIFT},
     principal::PrincipalName,
 };
@@ -18,6 +18,17 @@ impl Owner {
     pub fn of(producer: ProducerId) -> Self {
         let [a, b, c, d, e, f, ..] = producer.0.to_be_bytes();
         Self([a, b, c, d, e, f])
+    }
+
+    /// Whose limits a message of `producer` counts for. A reply counts for its requester, because
+    /// only that one can make it go.
+    pub(crate) fn of_message(address: &Address, producer: ProducerId) -> Self {
+        Self::of_replies(address).unwrap_or_else(|| Self::of(producer))
+    }
+
+    /// The requester, if this is a reply address.
+    pub(crate) fn of_replies(address: &Address) -> Option<Self> {
+        address.reply_parts().map(|it| Self::of(mac::owned_by(it.requester, ProducerId(0))))
     }
 
     /// The lowest id that its producers can have.

@@ -21,7 +21,7 @@ use swarmmq_protocol::{
     error::{Code, Outcome},
     frame::{Refused, Settle, SettleAction, SettledRun},
     handshake::{Auth, Candidates, Proven},
-    id::{Address, MessageId, ProducerId},
+    id::{Address, MessageId, ProducerId, ReplyParts},
     limits::PUBLISH_WINDOW_BYTES,
     mac::{self, MacKey, certified_key, principal_token},
     principal::{PrincipalName, is_root},
@@ -86,7 +86,9 @@ enum Need<'a> {
 fn need_of_request(request: &AdminRequest) -> Need<'_> {
     match request {
         // The response omits addresses that the client's rules do not cover.
-        AdminRequest::AddressList | AdminRequest::MessageFind(_) => Need::Nothing,
+        AdminRequest::AddressList
+        | AdminRequest::AddressMatch { .. }
+        | AdminRequest::MessageFind(_) => Need::Nothing,
         AdminRequest::AddressInfo { address } | AdminRequest::GroupList { address } => {
             Need::Any(address.as_str())
         }
@@ -149,6 +151,36 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
 
 static NO_RULES: Rules = Rules(std::collections::BTreeSet::new());
 
+/// What a principal may do: by its rules, and what follows from them for reply addresses.
+#[derive(Clone, Copy)]
+struct Rights<'a> {
+    name: &'a str,
+    rules: &'a Rules,
+}
+
+impl Rights<'_> {
+    /// Who may send requests owns its reply addresses. Who may work on them may reply.
+    fn allows(self, verb: Verb, address: Option<&str>) -> bool {
+        let for_replies = |ReplyParts { requester, service, .. }| match verb {
+            Verb::Publish => {
+                [Verb::Consume, Verb::Settle].iter().all(|it| self.rules.allows(*it, Some(service)))
+            }
+            _ => requester == self.name && self.rules.allows(Verb::Publish, Some(service)),
+        };
+        self.rules.allows(verb, address)
+            || address.and_then(ReplyParts::of).is_some_and(for_replies)
+    }
+
+    fn touch(self, address: &str) -> bool {
+        Verb::ALL.into_iter().any(|verb| self.allows(verb, Some(address)))
+    }
+
+    /// Whether it can have a use for a producer session.
+    fn publishes_or_replies(self) -> bool {
+        self.rules.have(Verb::Publish) || self.rules.have(Verb::Settle)
+    }
+}
+
 impl Shards {
     /// Whether a client may administrate the whole cluster.
     pub(crate) fn is_admin(&self, identity: &Identity) -> bool {
@@ -162,9 +194,13 @@ impl Shards {
     }
 
     /// Rules of a client. `None`: root, which may do everything.
-    fn rules_of(&self, identity: &Identity) -> Option<&Rules> {
-        let principal = self.principal(identity.name()?).filter(|principal| principal.enabled);
-        Some(principal.map_or(&NO_RULES, |principal| &principal.rules))
+    fn rules_of<'a>(&'a self, identity: &'a Identity) -> Option<Rights<'a>> {
+        identity.name().map(|name| self.rights(name))
+    }
+
+    fn rights<'a>(&'a self, name: &'a PrincipalName) -> Rights<'a> {
+        let principal = self.principal(name).filter(|principal| principal.enabled);
+        Rights { name: name.as_str(), rules: principal.map_or(&NO_RULES, |it| &it.rules) }
     }
 
     /// Removes addresses from a response that the client's rules do not cover.
@@ -208,11 +244,10 @@ impl Shards {
         let Event::Catalog(event) = event else { return Ok(event) };
         let may = |address: &str, quota| {
             let Some(principal) = self.principal(maker) else { return false };
-            principal.rules.allows(Verb::Admin, Some(address)) || principal.quotas.of(quota) > 0
+            self.rights(maker).allows(Verb::Admin, Some(address)) || principal.quotas.of(quota) > 0
         };
-        let has_rule = |verb, address: &Address| {
-            self.principal(maker).is_some_and(|it| it.rules.allows(verb, Some(address.as_str())))
-        };
+        let has_rule =
+            |verb, address: &Address| self.rights(maker).allows(verb, Some(address.as_str()));
         let made = match &event {
             // A group decides which messages its address keeps, also for other principals.
             CatalogEvent::GroupDefined { address, .. }
@@ -226,6 +261,9 @@ impl Shards {
             // A dead-letter queue is created with its address and needs no quota.
             CatalogEvent::AddressCreated { address, .. } if address.is_dead_letter() => {
                 return Ok(Event::Catalog(event));
+            }
+            CatalogEvent::AddressCreated { address, .. } if address.is_wildcard() => {
+                Some((address, Quota::Groups))
             }
             CatalogEvent::AddressCreated { address, .. } => Some((address, Quota::Addresses)),
             CatalogEvent::GroupDefined { address, .. } => Some((address, Quota::Groups)),
@@ -390,9 +428,10 @@ impl Clients {
     }
 
     /// Rules of a connection. `None`: root, which may do everything.
-    fn rules_of<'a>(&self, cx: &'a Context, connection: ConnectionId) -> Option<&'a Rules> {
+    fn rules_of<'a>(&'a self, cx: &'a Context, connection: ConnectionId) -> Option<Rights<'a>> {
         let identity = self.connections.get(&connection).and_then(|state| state.identity.as_ref());
-        identity.map_or(Some(&NO_RULES), |identity| cx.shards.rules_of(identity))
+        let nobody = Rights { name: "", rules: &NO_RULES };
+        identity.map_or(Some(nobody), |identity| cx.shards.rules_of(identity))
     }
 
     /// Whether `connection` may publish to `address`.
@@ -439,7 +478,11 @@ impl Clients {
         let need = match frame {
             Frame::Resolve(resolve) => Need::Any(resolve.address.as_str()),
             Frame::OpenSession(_) | Frame::Skip(_) | Frame::CloseSession(_) => {
-                Need::Somewhere(Verb::Publish)
+                if rules.publishes_or_replies() {
+                    Need::Nothing
+                } else {
+                    Need::Somewhere(Verb::Publish)
+                }
             }
             Frame::Subscribe(subscribe) => {
                 Need::Rule(Verb::Consume, Some(subscribe.address.as_str()))
@@ -476,7 +519,7 @@ impl Clients {
                     [Verb::Observe, Verb::Admin].iter().any(|verb| rules.allows(*verb, address));
                 (!is_allowed).then(|| Denied::rule(Verb::Observe, address))
             }
-            Need::Somewhere(verb) => (!rules.have(verb)).then(|| Denied::rule(verb, None)),
+            Need::Somewhere(verb) => (!rules.rules.have(verb)).then(|| Denied::rule(verb, None)),
             Need::DeadLetters(address) => {
                 let dead = address.dead_letter();
                 let consumes =
@@ -568,8 +611,9 @@ impl Clients {
             }
             let consumes =
                 state.subscriptions.values().filter_map(|id| Some((*id, self.address_of(*id)?)));
-            let denied = consumes
-                .filter(|(_, address)| !principal.rules.allows(Verb::Consume, Some(address)));
+            let denied = consumes.filter(|(_, address)| {
+                !cx.shards.rights(name).allows(Verb::Consume, Some(address))
+            });
             unsubscribed.extend(denied.map(|(id, address)| {
                 (id, format!("principal {name} may no longer consume {address}"))
             }));

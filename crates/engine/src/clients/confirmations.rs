@@ -64,7 +64,7 @@ impl Confirmations {
             .latency
             .followed(address)
             .cloned()
-            .or_else(|| traced.and_then(|_| Address::parse(address).ok()))
+            .or_else(|| traced.and_then(|_| Address::parse_any(address).ok()))
         {
             receipt.noted.push(Noted { position: receipt.count, address, traced });
         }

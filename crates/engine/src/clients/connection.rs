@@ -13,8 +13,8 @@ use swarmmq_protocol::{
         Refused, Response as Reply,
     },
     handshake::{HandshakeError, ServerHandshake},
-    id::ShardId,
-    limits::{SEALED_BYTES_MAX, SEQUENCE_MAX},
+    id::{Address, ShardId},
+    limits::{PLAINTEXT_BYTES_DEFAULT, SEQUENCE_MAX, sealed_bytes_max},
     principal::Source,
 };
 
@@ -113,18 +113,26 @@ impl Connection {
     }
 
     /// Whether the client can take every message that `frame` may bring. `Err`: why not.
-    fn can_receive(&self, frame: &Frame) -> Result<(), String> {
+    fn can_receive(&self, cx: &Context, frame: &Frame) -> Result<(), String> {
         let address = match frame {
             Frame::Subscribe(frame) => &frame.address,
             Frame::Pull(frame) => &frame.address,
             Frame::Peek(frame) => &frame.address,
             _ => return Ok(()),
         };
-        if self.message_bytes_max as usize >= SEALED_BYTES_MAX {
+        let entry = cx.shards.cluster_shard().state().catalog.addresses.get(&address.base());
+        let limit =
+            entry.map_or(PLAINTEXT_BYTES_DEFAULT, |it| it.settings.message_bytes_max as usize);
+        self.can_take(address, sealed_bytes_max(limit))
+    }
+
+    /// Whether the client can take a sealed message of this length. `Err`: why not.
+    pub(super) fn can_take(&self, address: &Address, bytes: usize) -> Result<(), String> {
+        if self.message_bytes_max as usize >= bytes {
             return Ok(());
         }
         Err(format!(
-            "{address} can hold messages of {SEALED_BYTES_MAX} bytes, and this client takes at most \
+            "{address} can hold messages of {bytes} bytes, and this client takes at most \
              {}\nnext: upgrade the client",
             self.message_bytes_max
         ))
@@ -326,7 +334,7 @@ impl Clients {
                 &gone.sessions,
             );
         }
-        gone.subscriptions.into_values().for_each(|id| self.unsubscribe(cx, id, Leaving::Closed));
+        self.close_subscriptions(cx, &gone.subscriptions.into_values().collect::<Vec<_>>());
         gone.pulls.into_values().for_each(|id| self.pulls.abandon(id));
         self.leader_watchers.unwatch(connection);
         if gone.operations > 0 {
@@ -429,7 +437,7 @@ impl Clients {
         if let Err(denied) = self.check_frame(cx, connection, &frame) {
             return self.deny(cx, connection, request, &frame, &denied);
         }
-        if let Err(why) = self.connections[&connection].can_receive(&frame) {
+        if let Err(why) = self.connections[&connection].can_receive(cx, &frame) {
             return self.fail(connection, request, Code::TooLarge, &why);
         }
         match frame {

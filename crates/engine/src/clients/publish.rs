@@ -9,7 +9,7 @@ use swarmmq_protocol::{
     envelope,
     error::{Code, Outcome as MessageOutcome},
     frame::{Publish, Published, PublishedRun},
-    limits::{PUBLISH_WINDOW_BYTES, PUBLISH_WINDOW_MESSAGES},
+    limits::{FRAME_BYTES_MAX, PUBLISH_WINDOW_BYTES, PUBLISH_WINDOW_MESSAGES},
 };
 
 use super::{Clients, access::Denied};
@@ -91,6 +91,9 @@ impl Clients {
         if let Some(code) = cx.refuses_writes() {
             return Err(code);
         }
+        if frame.count > 1 && frame.messages.len() > FRAME_BYTES_MAX {
+            return Err(Code::TooLarge);
+        }
         let publishing = &self.connections[&connection].publishing;
         if publishing.messages + u32::from(frame.count) > PUBLISH_WINDOW_MESSAGES
             || publishing.bytes + frame.messages.len() as u64 > PUBLISH_WINDOW_BYTES
@@ -115,7 +118,7 @@ impl Clients {
             {
                 return Err(Code::NotAllowed);
             }
-            if !sealed.header().options().is_default() && !cx.shards.has_format(format::V2) {
+            if sealed.header().needs_second_format() && !cx.shards.has_format(format::V2) {
                 return Err(Code::Version);
             }
             self.confirmations.note(cx, &mut receipt, &sealed.header(), address);

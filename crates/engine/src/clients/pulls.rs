@@ -10,7 +10,8 @@ use swarmmq_protocol::{
     error::{Code, Outcome},
     frame::{Pull, Pulled, PulledItem, Response as Reply, SettleReceipt},
     limits::{
-        LEASE_MIN, PULL_BYTES_MAX, PULL_MESSAGES_MAX, PULLS_PER_CONNECTION_MAX, SEALED_BYTES_MAX,
+        LEASE_MIN, PULL_BYTES_MAX, PULL_MESSAGES_MAX, PULLS_PER_CONNECTION_MAX,
+        SEALED_BYTES_DEFAULT,
     },
     time::Instant,
 };
@@ -110,7 +111,9 @@ impl Pulls {
     }
 
     fn note_use(&mut self, cx: &Context, key: GroupKey) {
-        if cx.shards.cluster_shard().state().catalog.expiring.contains_key(&key) {
+        let expiring = &cx.shards.cluster_shard().state().catalog.expiring;
+        let of = [(key.0.base(), None), (key.0.clone(), Some(key.1.clone()))];
+        if of.iter().any(|of| expiring.contains_key(of)) {
             self.used.insert(key);
         }
     }
@@ -202,7 +205,7 @@ impl Pulls {
 /// Chooses what to take from which shard, and removes those offers: shard, messages and bytes.
 ///
 /// A repeated pull takes only what it has leased before. The first shard may use what the others
-/// leave of a response, which holds any message: another one may be first by now.
+/// leave of a response, which holds any usual message: another one may be first by now.
 fn divide(offers: &mut Vec<(ShardIndex, Offer)>, max: u32) -> Vec<(ShardIndex, u32, u32)> {
     if offers.iter().any(|(_, offer)| offer.is_leased) {
         offers.retain(|(_, offer)| offer.is_leased);
@@ -210,11 +213,13 @@ fn divide(offers: &mut Vec<(ShardIndex, Offer)>, max: u32) -> Vec<(ShardIndex, u
     let (mut messages_left, mut bytes_left) = (max, PULL_BYTES_MAX);
     let mut takes: Vec<(ShardIndex, u32, u32)> = Vec::new();
     offers.retain(|(shard, offer)| {
-        let least = if takes.is_empty() && !offer.is_leased { SEALED_BYTES_MAX as u32 } else { 0 };
+        let least =
+            if takes.is_empty() && !offer.is_leased { SEALED_BYTES_DEFAULT as u32 } else { 0 };
         let (messages, bytes) = (offer.messages.min(messages_left), offer.bytes.max(least));
-        let fits = messages > 0 && bytes <= bytes_left;
+        let fits = messages > 0 && (bytes <= bytes_left || takes.is_empty());
         if fits {
-            (messages_left, bytes_left) = (messages_left - messages, bytes_left - bytes);
+            messages_left -= messages;
+            bytes_left = bytes_left.saturating_sub(bytes);
             takes.push((*shard, messages, bytes));
         }
         !fits
@@ -411,7 +416,7 @@ impl Clients {
             items.truncate(frame.messages_max.into());
             items.retain(|item| {
                 bytes += item.sealed.len();
-                bytes <= PULL_BYTES_MAX as usize
+                bytes <= PULL_BYTES_MAX as usize || bytes == item.sealed.len()
             });
             return self.send(connection, request, &Pulled { items });
         };

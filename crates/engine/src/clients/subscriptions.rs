@@ -26,11 +26,13 @@ use super::{Clients, connection::OPEN_REQUESTS_MAX, consumer_info::Pace};
 use crate::{
     bug::Bug,
     catalog::event::Start,
+    catalog::expiry::Expiring,
     context::Context,
+    encoding::Trailing,
     messages::{
         action::{Action, Client, OperationRequest},
         io::ConnectionId,
-        peer::{GroupKey, SealedDelivery},
+        peer::SealedDelivery,
         purpose::Purpose,
         request::ShardRequest,
     },
@@ -111,7 +113,8 @@ enum Stage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Leaving {
     /// The connection was closed. The consumer may return, or its process has ended.
-    Closed,
+    /// `begun`: messages that it had begun, in all its subscriptions.
+    Closed { begun: usize },
     /// The client unsubscribed. `gives_back`: everything that it holds returns at once.
     Left { gives_back: bool },
     /// The group was removed, and its leases end with it. If they returned first, a shard that does
@@ -218,11 +221,16 @@ impl Subscriber {
         (!self.parked.iter().any(is_parked)).then_some((*index, Offset(*offset)))
     }
 
+    fn begun_count(&self) -> usize {
+        self.held.values().filter(|held| held.stage == Stage::Begun).count()
+    }
+
     /// What the leader of each shard has to know when the subscription ends.
     fn departures(&self, how: Leaving) -> impl Iterator<Item = (ShardIndex, Departure)> {
         // A process that crashes on a message at once has no time to report that it has begun it.
-        let presumed = self.perhaps_begun().filter(|_| how == Leaving::Closed);
-        let is_shared = self.held.values().filter(|held| held.stage == Stage::Begun).count() > 1;
+        let presumed = self.perhaps_begun().filter(|_| how == Leaving::Closed { begun: 0 });
+        let begun = if let Leaving::Closed { begun } = how { begun } else { self.begun_count() };
+        let is_shared = begun > 1;
         self.feeds.keys().map(move |index| {
             let departure = Departure {
                 address: self.address.clone(),
@@ -289,6 +297,7 @@ impl Shards {
                 start => start,
             },
             group_revision: known.revision,
+            inherited: Trailing(entry.inherited().collect()),
         })
     }
 
@@ -588,7 +597,7 @@ impl Clients {
         if let Some((request, _)) = subscriber.opening.take_if(|_| is_over) {
             let (connection, number) = (subscriber.connection, subscriber.number);
             let gone = why_gone(&subscriber.address, &subscriber.group, code == Code::NoSuchGroup);
-            self.unsubscribe(cx, id, Leaving::Closed);
+            self.close_subscriptions(cx, &[id]);
             if let Some(state) = self.connections.get_mut(&connection) {
                 state.subscriptions.remove(&number);
             }
@@ -902,6 +911,11 @@ impl Clients {
         for sealed_delivery in &sealed_deliveries {
             subscriber.hold(index, sealed_delivery.offset, sealed_delivery.attempt);
         }
+        let longest = sealed_deliveries.iter().map(|it| it.sealed.len()).max().unwrap_or(0);
+        let connection = self.connections.get(&subscriber.connection);
+        if let Some(Err(why)) = connection.map(|it| it.can_take(&subscriber.address, longest)) {
+            return self.end_subscription(cx, id, Code::TooLarge, &why);
+        }
         if let Some((_, lost)) = &mut subscriber.opening {
             // A message that was lost has been delivered again before the client was told of the
             // loss.
@@ -1144,6 +1158,18 @@ impl Clients {
         }
     }
 
+    /// Ends subscriptions whose consumers may return, or have crashed.
+    pub(super) fn close_subscriptions(&mut self, cx: &mut Context, ids: &[SubscriberId]) {
+        let mut begun: BTreeMap<ConsumerId, usize> = BTreeMap::new();
+        for subscriber in ids.iter().filter_map(|id| self.subscribers.get(id)) {
+            *begun.entry(subscriber.consumer).or_default() += subscriber.begun_count();
+        }
+        for id in ids {
+            let Some(subscriber) = self.subscribers.get(id) else { continue };
+            self.unsubscribe(cx, *id, Leaving::Closed { begun: begun[&subscriber.consumer] });
+        }
+    }
+
     /// Ends subscriptions to removed addresses and groups. Cost: O(subscriptions) for each removal.
     pub(crate) fn end_removed(&mut self, cx: &mut Context) {
         let catalog = &cx.shards.cluster_shard().state().catalog;
@@ -1216,23 +1242,26 @@ impl Clients {
         }
     }
 
-    /// Groups that can expire and have consumers here, or pulled leases in shards led here.
-    /// Observers do not count.
-    pub(crate) fn expiring_groups(&mut self, cx: &Context) -> Vec<GroupKey> {
+    /// Groups and addresses that can expire and have consumers here, or pulled leases in shards led
+    /// here. Observers do not count.
+    pub(crate) fn expiring_groups(&mut self, cx: &Context) -> Vec<Expiring> {
         let expiring = &cx.shards.cluster_shard().state().catalog.expiring;
         let consumers = self.subscribers.values().filter(|subscriber| !subscriber.observes);
         let keys = consumers.map(|subscriber| {
             let (address, group, _) = subscriber.of();
             (address.clone(), group.clone())
         });
-        let is_pulled = |(address, name): &&GroupKey| {
+        let is_pulled = |(address, name): &&Expiring| {
             let led = cx.shards.iter().filter(|shard| shard.is_serving());
-            let mut groups = led.filter_map(|it| it.state().queues.get(address)?.groups.get(name));
+            let queues = led.filter_map(|shard| shard.state().queues.get(address));
+            let mut groups = queues.filter_map(|queue| queue.groups.get(name.as_ref()?));
             groups.any(|group| group.next_deadline().is_some())
         };
+        let keys = keys.chain(self.pulls.take_used());
         let keys =
-            keys.chain(self.pulls.take_used()).chain(expiring.keys().filter(is_pulled).cloned());
-        let used: BTreeSet<GroupKey> = keys.filter(|key| expiring.contains_key(key)).collect();
+            keys.flat_map(|(address, group)| [(address.base(), None), (address, Some(group))]);
+        let keys = keys.chain(expiring.keys().filter(is_pulled).cloned());
+        let used: BTreeSet<Expiring> = keys.filter(|key| expiring.contains_key(key)).collect();
         used.into_iter().collect()
     }
 

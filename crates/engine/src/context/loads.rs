@@ -104,7 +104,7 @@ fn crowded(cx: &mut Context) -> Vec<(ShardId, Address)> {
     let published = std::mem::take(&mut cx.loads.published).into_iter();
     let busy = published.filter(|(_, cost)| cost * 1_000 / millis >= BUSY_COST / 4);
     let in_shard = |(name, cost): (String, u64)| {
-        let address = Address::parse(&name).ok()?;
+        let address = Address::parse_any(&name).ok()?;
         let entry = addresses.get(&address).filter(|entry| entry.order == Order::Total)?;
         Some((entry.shards.iter().next()?, std::cmp::Reverse(cost), address))
     };

@@ -7,6 +7,7 @@
 //! The history has no timer. Its work is done when the node is awake anyway.
 
 mod exchange;
+mod flows;
 pub(crate) mod measurements;
 pub(crate) mod observer;
 mod recorder;
@@ -29,6 +30,7 @@ use swarmmq_protocol::{
 
 use self::{
     exchange::Exchange,
+    flows::FlowRecorder,
     measurements::{Measurements, Reading},
     observer::{Observation, Observer},
     recorder::Recorder,
@@ -62,6 +64,7 @@ pub(crate) struct History {
     recorder: Recorder,
     observer: Observer,
     measurements: Measurements,
+    flows: FlowRecorder,
     exchange: Exchange,
     /// For the journal, until the next flush.
     commands: Vec<Command>,
@@ -93,6 +96,7 @@ impl History {
             recorder,
             observer: Observer::new(now.monotonic),
             measurements: Measurements::new(now.monotonic),
+            flows: FlowRecorder::default(),
             exchange: Exchange::default(),
             queries: BTreeMap::new(),
             saves: BTreeMap::new(),
@@ -217,7 +221,8 @@ impl History {
         // Equal times on all nodes: their measurements reach a journal together.
         self.next_sample =
             now + (SAMPLE_PAUSE - Duration::from_millis(time.0 % SAMPLE_PAUSE.as_millis() as u64));
-        let events = self.measurements.add(cx, time, reading);
+        let mut events = self.measurements.add(cx, time, reading);
+        events.extend(self.flows.sample(cx, time));
         let was_disk_full = std::mem::replace(&mut self.is_disk_full, cx.disk.is_below_reserve);
         if self.is_writing() {
             self.written_until = time;
@@ -267,6 +272,7 @@ impl History {
     pub(crate) fn stop(&mut self, cx: &mut Context, why: String) {
         self.measurements.failures(cx).into_iter().for_each(|body| self.record(cx, body));
         self.measurements.finish().into_iter().for_each(|body| self.record(cx, body));
+        self.flows.finish().into_iter().for_each(|body| self.record(cx, body));
         self.record(cx, Body::Stop { why });
         self.seal(cx, true);
     }

@@ -28,6 +28,7 @@ const BATCH_EVENTS_MAX: usize = 128;
 fn linger(space: Space) -> Duration {
     Duration::from_millis(match space {
         Space::Changes | Space::Incidents | Space::Hours | Space::Minutes | Space::Seconds => 0,
+        Space::Flows | Space::LongFlows => 0,
         Space::Views | Space::Clients | Space::Traces => 100,
         Space::Details | Space::Routing | Space::Samples => 800,
     })

@@ -1,5 +1,7 @@
 //! Reads messages without leasing them.
 
+use std::collections::btree_map;
+
 use bytes::BytesMut;
 use swarmmq_protocol::{
     error::Code,
@@ -12,6 +14,7 @@ use crate::{
     catalog::event::{Start, start_of},
     context::Context,
     messages::purpose::Requester,
+    queues::queue::{Message, Queue},
     replica::{Response, Work, set::ShardIndex},
 };
 
@@ -24,6 +27,19 @@ pub(super) struct PendingPeek {
     shard: ShardIndex,
     requester: Requester,
     frame: Peek,
+}
+
+/// The messages that `frame` asks for, by offset.
+fn peeked_messages<'a>(
+    queue: &'a Queue,
+    frame: &Peek,
+    next_offset: u64,
+) -> btree_map::Range<'a, u64, Message> {
+    if frame.is_delayed {
+        return queue.delayed.range(frame.from_offset.0..);
+    }
+    let start = queue.start_offset(frame.start.map_or(Start::Oldest, start_of), next_offset);
+    queue.messages.range(frame.from_offset.0.max(start)..)
 }
 
 impl Leader {
@@ -51,19 +67,13 @@ impl Leader {
         let mut work = Work::default();
         let mut failed = None;
         let count_max = usize::from(frame.messages_max.clamp(1, 1024));
-        let found: Vec<_> = match cx.shards[index].state().queues.get(&frame.address) {
-            None => Vec::new(),
-            Some(queue) => {
-                let start = frame.start.map_or(Start::Oldest, start_of);
-                let from = next.max(queue.start_offset(start, next_offset));
-                let messages = queue.messages.range(from..).take(count_max + 1);
-                messages
-                    .map(|(offset, message)| {
-                        (*offset, message.place, message.length, message.crc, message.dead_reason())
-                    })
-                    .collect()
-            }
-        };
+        let queue = cx.shards[index].state().queues.get(&frame.address);
+        let found: Vec<_> = queue
+            .into_iter()
+            .flat_map(|queue| peeked_messages(queue, &frame, next_offset))
+            .take(count_max + 1)
+            .map(|(offset, it)| (*offset, it.place, it.length, it.crc, it.dead_reason()))
+            .collect();
         for (offset, place, length, crc, reason) in found {
             let full = items.len() == count_max
                 || (bytes > 0 && bytes + length > frame.bytes_max.min(2 << 20));

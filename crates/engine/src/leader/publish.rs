@@ -6,15 +6,16 @@ use swarmmq_protocol::{
     envelope,
     error::Code,
     id::{Address, DedupHash, KeyHash, NodeId, Offset, Sequence},
-    limits::SEQUENCE_MAX,
+    limits::{PLAINTEXT_BYTES_DEFAULT, SEQUENCE_MAX},
     mac,
 };
 
 use super::Leader;
 use crate::{
     bug::Bug,
-    catalog::{members::node_of, owner::Owner},
+    catalog::{event::CatalogEvent, members::node_of, owner::Owner},
     context::Context,
+    messages::request::ShardRequest,
     outcome::{Outcome, Placed, PlacedRun},
     queues::{
         dedup::Verdict,
@@ -103,7 +104,7 @@ impl Leader {
                 return Err(Code::Malformed);
             }
             // The gateway has checked the format, so this leader is about to learn it.
-            if cx.shards[index].format() < format::V2 && !header.options().is_default() {
+            if cx.shards[index].format() < format::V2 && header.needs_second_format() {
                 return Err(Code::AddressUnknown);
             }
             batch.count += 1;
@@ -128,6 +129,9 @@ impl Leader {
             return Err(Code::Malformed);
         }
         batch.messages = messages.clone();
+        if is_too_large(cx, index, messages) {
+            limit = Some(Code::TooLarge);
+        }
         cx.loads.count(shard, count.into(), messages.len());
         // Batches with several addresses count for the last one, which varies with their shares.
         if let Some((address, ..)) = checked.filter(|_| limit.is_none()) {
@@ -152,7 +156,11 @@ impl Leader {
         // stored.
         if !cx.shards[index].has_stored(&batch) {
             let principal = batch.dedup.has_share.then_some(owner);
-            if let Some(code) = limit.or_else(|| self.check_capacity(cx, index, principal).err()) {
+            let access = &cx.shards.cluster_shard().state().catalog.access;
+            let quota = principal.map_or(0, |owner| access.quota(owner, Quota::StoredBytes));
+            if let Some(code) =
+                limit.or_else(|| self.check_capacity(cx, index, principal, quota).err())
+            {
                 return self.confirm_duplicates(cx, index, ticket, &batch, code);
             }
             self.admitted.insert(ticket, (owner, usage));
@@ -184,7 +192,7 @@ impl Leader {
         while let Ok((sealed, after)) = envelope::split_sealed(rest) {
             let header = sealed.header();
             let by_key = || {
-                let (key, address) = (header.dedup()?, Address::parse(header.address()).ok()?);
+                let (key, address) = (header.dedup()?, Address::parse_any(header.address()).ok()?);
                 let queue = state.queues.get(&address).filter(|queue| !queue.shards.is_empty())?;
                 let is_current = queue.revision > catalog.address_gone(&address);
                 let first = state.dedup_keys.find_at(time, &address, &key).filter(|_| is_current);
@@ -220,17 +228,16 @@ impl Leader {
     }
 
     /// Whether every replica of the shard has memory for one more batch of a principal, and its
-    /// quota, or else its share of most disks, allows one. `None`: of root.
+    /// quota of `max` bytes, or with 0 its share of most disks, allows one. `None`: of root.
     fn check_capacity(
         &self,
         cx: &Context,
         index: ShardIndex,
         owner: Option<Owner>,
+        max: u64,
     ) -> Result<(), Code> {
         let (all, own) = (self.promised.of(None), self.promised.of(owner));
         if let Some(owner) = owner.filter(|_| !cx.config.bugs.has(Bug::IgnoreStorageQuota)) {
-            let access = &cx.shards.cluster_shard().state().catalog.access;
-            let max = access.quota(owner, Quota::StoredBytes);
             let has_space = if max > 0 {
                 cx.stored_bytes(owner).saturating_add(own.stored_bytes) < max
             } else {
@@ -266,8 +273,8 @@ impl Leader {
         key: Option<KeyHash>,
         dedup: Option<DedupHash>,
     ) -> Result<(), Code> {
-        let address = Address::parse(text).map_err(|_| Code::Malformed)?;
-        if address.is_dead_letter() {
+        let address = Address::parse_any(text).map_err(|_| Code::Malformed)?;
+        if address.is_dead_letter() || address.is_wildcard() {
             return Err(Code::NotAllowed);
         }
         let catalog = &cx.shards.cluster_shard().state().catalog;
@@ -290,6 +297,17 @@ impl Leader {
         if pinned.map_or(!shards.contains(shard), |pinned| pinned != shard) {
             return Err(Code::Moved);
         }
+        if entry.is_some_and(|entry| !entry.settings.expire_after.is_zero())
+            && catalog.is_idle(&address)
+        {
+            return Err(wake(cx, address));
+        }
+        // Its quota stops only the requests of a requester: a refused reply delays those to others.
+        let requester =
+            Owner::of_replies(&address).filter(|it| catalog.access.names().contains_key(it));
+        if requester.is_some() && self.check_capacity(cx, index, requester, 0).is_err() {
+            return Err(Code::BacklogFull);
+        }
         match (queue, entry) {
             // Only the size limits the backlog. Messages may wait for any time (safety rule 9).
             (Some(queue), _) if queue.bytes >= queue.settings.backlog_bytes_max => {
@@ -301,11 +319,37 @@ impl Leader {
             }
             (None, Some(entry)) => {
                 let made = (order, shards, entry.settings.clone(), entry.revision);
-                self.make_queue(cx, index, &address, made)
+                let (revision, inherited) = (entry.revision, entry.inherited().collect());
+                self.make_queue(cx, index, &address, made)?;
+                self.make_inherited(cx, index, (&address, revision), inherited)
             }
             _ => Ok(()),
         }
     }
+}
+
+/// Asks the cluster shard to count an idle address as used. Until it does, the address could expire
+/// with a new message, which therefore gets the returned refusal and is repeated.
+fn wake(cx: &mut Context, address: Address) -> Code {
+    let (cluster, of) = (cx.shards.cluster(), (address, None));
+    if let Some((_, leader)) = cx.leaders.of(cluster) {
+        let used = Event::Catalog(CatalogEvent::Used { of, is_used: true });
+        cx.actions.notify(leader, cluster, ShardRequest::Propose(used));
+    }
+    Code::AddressUnknown
+}
+
+/// Whether the only message of a batch exceeds the limit of its address. It is refused before it is
+/// logged; those of other batches when their entry is applied.
+fn is_too_large(cx: &Context, index: ShardIndex, messages: &[u8]) -> bool {
+    let Ok((sealed, [])) = envelope::split_sealed(messages) else { return false };
+    if messages.len() <= PLAINTEXT_BYTES_DEFAULT {
+        return false;
+    }
+    let Ok(address) = Address::parse_any(sealed.header().address()) else { return false };
+    let of_queue = cx.shards[index].state().queues.get(&address).map(|queue| &queue.settings);
+    let entry = cx.shards.cluster_shard().state().catalog.addresses.get(&address);
+    of_queue.or(entry.map(|it| &it.settings)).is_some_and(|it| !it.takes(&sealed.header()))
 }
 
 /// Whether `test` holds for the nodes of a majority of the voters of a shard.

@@ -5,11 +5,20 @@
 
 use std::time::Duration;
 
-use swarmmq_protocol::{error::Code, id::Address, order::Order, shard_set::ShardSet};
+use swarmmq_protocol::{
+    error::Code,
+    id::{Address, GroupName},
+    order::Order,
+    shard_set::ShardSet,
+};
 
 use super::Leader;
 use crate::{
-    catalog::{Catalog, event::Settings},
+    bug::Bug,
+    catalog::{
+        Catalog,
+        event::{Settings, Start},
+    },
     context::Context,
     messages::request::ShardRequest,
     queues::event::Event,
@@ -66,6 +75,7 @@ impl Leader {
             group,
             start,
             group_revision,
+            inherited,
         } = request
         else {
             return Err(Code::Malformed);
@@ -74,6 +84,7 @@ impl Leader {
             return Err(Code::NotLeader);
         }
         self.make_queue(cx, index, &address, (order, shards, settings, revision))?;
+        self.make_inherited(cx, index, (&address, revision), inherited.0)?;
         let gone = |catalog: &Catalog| catalog.group_gone(&address, &group);
         cx.shards.check_exists(index, group_revision, gone, Code::NoSuchGroup)?;
         let queue = cx.shards[index].state().queues.get(&address);
@@ -88,6 +99,36 @@ impl Leader {
             None => {}
         }
         Ok(Some(Event::GroupCreated { address, group, start, revision: group_revision }))
+    }
+
+    /// Creates the groups that an address of this revision has inherited, unless they exist or were
+    /// removed.
+    pub(super) fn make_inherited(
+        &mut self,
+        cx: &mut Context,
+        index: ShardIndex,
+        (address, revision): (&Address, u64),
+        groups: Vec<GroupName>,
+    ) -> Result<(), Code> {
+        if cx.config.bugs.has(Bug::InheritLate) {
+            return Ok(());
+        }
+        let queue = cx.shards[index].state().queues.get(address);
+        let queue = queue.filter(|queue| queue.revision == revision);
+        let mut events = Vec::new();
+        for group in
+            groups.into_iter().filter(|it| queue.is_none_or(|q| !q.groups.contains_key(it)))
+        {
+            let gone = |catalog: &Catalog| catalog.group_gone(address, &group);
+            match cx.shards.check_exists(index, revision, gone, Code::NoSuchGroup) {
+                Err(Code::NoSuchGroup) => continue,
+                other => other?,
+            }
+            let (address, start) = (address.clone(), Start::Oldest);
+            events.push(Event::GroupCreated { address, group, start, revision });
+        }
+        self.propose_all(cx, index, &events);
+        Ok(())
     }
 
     /// Creates the dead-letter queue whose settings `event` changes, if it is missing. Its first

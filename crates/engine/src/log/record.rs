@@ -19,7 +19,7 @@ use super::{Extent, Position};
 /// Size of a record before its body.
 pub const RECORD_HEADER_BYTES: usize = 40;
 /// Largest body, in bytes.
-pub const MAX_BODY_BYTES: usize = 8 << 20;
+pub const MAX_BODY_BYTES: usize = swarmmq_protocol::limits::PACKET_BYTES_MAX;
 /// Records start at multiples of this, in bytes.
 pub(crate) const ALIGN: usize = 8;
 /// Kind of the log's own record: it starts a batch, and proves that everything before it was

@@ -12,7 +12,7 @@ use swarmmq_admin::{
     group::Backlog,
     history::{HybridTime, VectorClock},
     overrides::Override,
-    overview::{AddressOverview, NodeReport},
+    overview::{AddressDetails, AddressOverview, NodeReport},
     placement::Load,
     status::Problem,
     trial::Tally,
@@ -71,11 +71,17 @@ pub(crate) struct LeaderReport {
 
 /// Everything that one node can send to another.
 #[derive(Clone, Debug)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a box would cost each forwarded request an allocation"
+)]
 pub(crate) enum PeerMessage {
     /// A request for the report of a node, with the addresses that match.
     OverviewWanted(String),
     /// The response to it.
     Overview(String, Box<OverviewPart>),
+    /// Precedes that response if exactly one address is wanted, from data format 2 on.
+    Details(String, Box<AddressDetails>),
     /// Events and their clocks.
     History(HistoryMessage),
     /// All versions of overrides that the sender knows.
@@ -185,6 +191,8 @@ pub(crate) enum PeerMessage {
     Backlogs(Vec<Backlog>),
     /// Temporary groups that have consumers at the sender.
     Consuming(Vec<GroupKey>),
+    /// Addresses that can expire, and are in use at the sender.
+    AddressesUsed(Vec<Address>),
     /// Response to `SurveyWanted`.
     Surveyed {
         ticket: u64,
@@ -302,6 +310,8 @@ variants! { PeerMessage {
     56 => Usage(report);
     57 => Loads(report);
     58 => Trial(report);
+    59 => AddressesUsed(addresses);
+    60 => Details(search, part);
 } }
 
 impl PeerMessage {
@@ -445,6 +455,7 @@ pub(crate) struct OverviewPart {
 
 values! { OverviewPart { report, led, addresses } }
 of_journal! { OverviewPart }
+of_journal! { AddressDetails }
 
 #[cfg(test)]
 mod tests {
@@ -596,6 +607,8 @@ mod tests {
                 messages: 4,
                 oldest: WallTime(5),
             }]),
+            PeerMessage::Details("=a".into(), Box::default()),
+            PeerMessage::AddressesUsed(vec![address.clone()]),
             PeerMessage::Consuming(vec![(address, name("g"))]),
             PeerMessage::Surveyed { ticket: 1, response: Bytes::from_static(b"said") },
             PeerMessage::Barrier { migration: 1, class: Class::Bulk },

@@ -19,6 +19,7 @@ use crate::{
         event::{Settings, Start},
         owner::Owner,
     },
+    encoding::Trailing,
     encoding::{Field, put_bytes, record, variants},
     queues::{consumer_group::Holder, event::Event, receipts::Take},
     replica::delivery::{Departure, PullRequest, PullStep},
@@ -50,6 +51,8 @@ pub(crate) enum ShardRequest {
         start: Start,
         /// Catalog revision of the group.
         group_revision: u64,
+        /// The groups that the address has inherited. They are created first.
+        inherited: Trailing<Vec<GroupName>>,
     },
     /// Add a consumer to its group.
     Join {
@@ -136,7 +139,7 @@ impl ShardRequest {
 variants! { ShardRequest {
     1 => Publish { count, messages };
     2 => Propose(event);
-    3 => Prepare { address, order, shards, settings, revision, group, start, group_revision };
+    3 => Prepare { address, order, shards, settings, revision, group, start, group_revision, inherited };
     4 => Join {
         subscriber, consumer, order, address, group, credit_messages, credit_bytes, is_new,
         is_leader_confirmed, reports_begun, observes, held
@@ -286,6 +289,7 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
             group: g.clone(),
             start: Start::Time(WallTime(7)),
             group_revision: 9,
+            inherited: Trailing::default(),
         },
         ShardRequest::Join {
             subscriber: 1,

@@ -144,6 +144,7 @@ fn resolve(address: &str, create: bool) -> Frame {
 
 fn peek(address: &str) -> Frame {
     Frame::Peek(Peek {
+        is_delayed: false,
         address: Address::parse(address).unwrap(),
         shard: Sender::new(1).shard(address, None, false),
         from_offset: Offset(0),
@@ -234,10 +235,12 @@ fn each_verb_allows_only_its_own_requests_at_its_own_addresses() {
             let here = |wanted: Verb| covers && verb == wanted;
 
             // Publishing: a session needs the verb for any address, a message needs it for its own.
+            // Workers need sessions for their replies.
             let sender = Sender::of("p", 7);
             let shard = sender.shard("shop.a", None, false);
-            assert_eq!(refused(&mut world, &sender.open(shard)), verb != Verb::Publish, "{rule}");
-            if verb != Verb::Publish {
+            let has_sessions = matches!(verb, Verb::Publish | Verb::Settle);
+            assert_eq!(refused(&mut world, &sender.open(shard)), !has_sessions, "{rule}");
+            if !has_sessions {
                 world.request(root, &sender.open(shard));
             }
             let message = sender.frame(shard, 1, sender.seal(shard, "shop.a", None, 1, 10));

@@ -268,6 +268,7 @@ fn an_unreadable_message_fails_the_peek_and_is_read_again_later() {
     sender.publish(&mut world, connection, "a", &[None; 24], 1000);
     let shard = sender.shard("a", None, false);
     let peek = Peek {
+        is_delayed: false,
         address: Address::parse("a").unwrap(),
         shard,
         start: None,

@@ -377,7 +377,7 @@ fn a_principal_without_rules_cannot_change_anything() {
 #[test]
 fn a_frame_over_the_size_limit_is_refused_after_its_header() {
     let mut siege = Siege::new();
-    for length in [FRAME_BYTES_MAX as u32 + 1, u32::MAX - 1, u32::MAX] {
+    for length in [FrameKind::Publish.bytes_max() as u32 + 1, u32::MAX - 1, u32::MAX] {
         let mut head = [0; FRAME_HEADER_BYTES];
         head[..4].copy_from_slice(&length.to_be_bytes());
         head[4] = FrameKind::Publish as u8;
@@ -555,7 +555,15 @@ fn requests_with_extreme_values_get_a_response_and_harm_no_other_client() {
     let peek = |shard, from, messages_max, bytes_max| {
         let start = Some(StartAt::Time(WallTime(u64::MAX)));
         let from_offset = Offset(from);
-        Frame::Peek(Peek { address: address(), shard, start, from_offset, messages_max, bytes_max })
+        Frame::Peek(Peek {
+            is_delayed: false,
+            address: address(),
+            shard,
+            start,
+            from_offset,
+            messages_max,
+            bytes_max,
+        })
     };
     let seek = |time| {
         let (group, start) = (GroupName::parse("billing").unwrap(), StartAt::Time(WallTime(time)));

@@ -57,8 +57,8 @@ use crate::{
         set::{ShardIndex, Shards},
     },
     reports::{
-        self, Reports, availability, metric_values, node_view::NodeView, observations, overview,
-        problems, readiness, status,
+        self, Reports, availability, details, metric_values, node_view::NodeView, observations,
+        overview, problems, readiness, status,
     },
     storage::{Reading, Storage},
     trials::{self, Counted, Trials},
@@ -540,18 +540,12 @@ impl Node {
             }
             PeerMessage::History(message) => self.history.peer_message(cx, from, message),
             PeerMessage::Overrides(versions) => self.overrides.merge(cx, versions),
-            PeerMessage::Problems(problems) => {
-                self.reports.problems_received(cx.now, from, problems)
-            }
             PeerMessage::SnapshotWanted { .. }
             | PeerMessage::PartsReceived { .. }
             | PeerMessage::SnapshotPart { .. }
             | PeerMessage::PayloadsWanted { .. }
             | PeerMessage::Payloads { .. } => self.transfer(from, message),
             PeerMessage::Health(health) => self.health_reported(from, health),
-            PeerMessage::Slow(is_slow) => {
-                self.peers.overlay_mut().set_slow_by_own_report(from, is_slow)
-            }
             PeerMessage::RecoveryQuery { .. }
             | PeerMessage::SurveyWanted { .. }
             | PeerMessage::OverviewWanted(_)
@@ -559,15 +553,44 @@ impl Node {
             PeerMessage::RecoveryReply { .. }
             | PeerMessage::Surveyed { .. }
             | PeerMessage::Clock { .. }
+            | PeerMessage::Details(..)
             | PeerMessage::Overview(..) => self.peer_response(from, message),
+            PeerMessage::Problems(_)
+            | PeerMessage::Slow(_)
+            | PeerMessage::Backlogs(_)
+            | PeerMessage::Loads(_)
+            | PeerMessage::Trial(_)
+            | PeerMessage::Usage(_)
+            | PeerMessage::Consuming(_)
+            | PeerMessage::AddressesUsed(_) => self.peer_report(from, message),
+            PeerMessage::Broken { .. }
+            | PeerMessage::Barrier { .. }
+            | PeerMessage::BarrierReached { .. } => self.path_message(from, message),
+        }
+    }
+
+    /// Takes what another node reports about itself from time to time.
+    fn peer_report(&mut self, from: NodeId, message: PeerMessage) {
+        let cx = &mut self.context;
+        match message {
+            PeerMessage::Problems(problems) => {
+                self.reports.problems_received(cx.now, from, problems)
+            }
+            PeerMessage::Slow(is_slow) => {
+                self.peers.overlay_mut().set_slow_by_own_report(from, is_slow)
+            }
             PeerMessage::Backlogs(backlogs) => self.reports.backlogs_reported(cx, from, backlogs),
             PeerMessage::Loads(report) => cx.loads.reported(from, &report),
             PeerMessage::Trial(report) => trials::reported(cx, from, *report),
             PeerMessage::Usage(report) => cx.capacity.reported(from, report),
-            PeerMessage::Consuming(groups) => self.operations.consumers_reported(cx, groups),
-            PeerMessage::Broken { .. }
-            | PeerMessage::Barrier { .. }
-            | PeerMessage::BarrierReached { .. } => self.path_message(from, message),
+            PeerMessage::Consuming(groups) => {
+                let used = groups.into_iter().map(|(address, group)| (address, Some(group)));
+                self.operations.consumers_reported(cx, used);
+            }
+            PeerMessage::AddressesUsed(used) => {
+                self.operations.consumers_reported(cx, used.into_iter().map(|it| (it, None)));
+            }
+            _ => unreachable!("the caller passes only reports"),
         }
     }
 
@@ -614,6 +637,12 @@ impl Node {
                 Some((Class::Settlement, PeerMessage::Surveyed { ticket, response }))
             }
             PeerMessage::OverviewWanted(search) => {
+                let has_details = self.context.shards.has_format(swarmmq_admin::format::V2);
+                if let Some(address) = overview::only_address(&search).filter(|_| has_details) {
+                    let part = Box::new(details::part(&self.components(), &address));
+                    let message = PeerMessage::Details(search.clone(), part);
+                    self.context.actions.send(from, Class::Settlement, message);
+                }
                 let part = Box::new(overview::part(&self.components(), &search));
                 Some((Class::Settlement, PeerMessage::Overview(search, part)))
             }
@@ -637,6 +666,10 @@ impl Node {
             }
             PeerMessage::Surveyed { ticket, response } => {
                 self.operations.surveyed(cx, ticket, from, response)
+            }
+            PeerMessage::Details(search, part) => {
+                self.reports.overviews.detailed(cx.now.monotonic, from, &search, *part);
+                true
             }
             PeerMessage::Overview(search, part) => {
                 self.reports.overviews.reported(cx.now.monotonic, from, &search, *part);
@@ -1146,15 +1179,20 @@ impl Node {
     /// asks the other nodes for new reports. `None`: there are too many different searches.
     pub fn overview(&mut self, search: &str) -> Option<Overview> {
         if self.reports.overviews.request(&mut self.context, search)? {
+            let (now, me) = (self.context.now.monotonic, self.context.me());
             let part = overview::part(&self.components(), search);
-            self.reports.overviews.reported(
-                self.context.now.monotonic,
-                self.context.me(),
-                search,
-                part,
-            );
+            self.reports.overviews.reported(now, me, search, part);
+            if let Some(address) = overview::only_address(search) {
+                let part = details::part(&self.components(), &address);
+                self.reports.overviews.detailed(now, me, search, part);
+            }
         }
         Some(overview::overview(&self.components(), search))
+    }
+
+    /// The details of the address of a recent [`Node::overview`] with the search `=NAME`.
+    pub fn address_details(&self, search: &str) -> Option<swarmmq_admin::overview::AddressDetails> {
+        self.reports.overviews.details(&self.context, search)
     }
 
     /// Whether the next flush needs a current [`Input::ProcessorTime`].

@@ -234,6 +234,32 @@ fn stored_bytes_count_over_all_shards_and_restarts_until_the_messages_are_gone()
 }
 
 #[test]
+fn unread_replies_stop_the_requests_of_their_requester_and_not_the_responder() {
+    let (mut world, root, mut eve, mut bob) = eve_and_bob(&[(Quota::StoredBytes, 1000)]);
+    let replies = "_reply.bob.1.eve";
+    let (address, group) = (Address::parse_any(replies).unwrap(), GroupName::parse("requester"));
+    let (group, lifetime) = (group.unwrap(), Lifetime::Temporary);
+    let create = GroupRequest::Create { address: address.clone(), group, start: None, lifetime };
+    let quotas = QuotaChanges(vec![(Quota::StoredBytes, 1000)]);
+    let limit = AccessRequest::Bound { name: name("bob"), quotas };
+    world.node.context.config.formats = Formats::THIS_BUILD;
+    let cluster = world.node.context.shards.cluster();
+    world.node.context.shards.mark(cluster);
+    world.run();
+    let format = AdminRequest::SettingSet { name: "cluster.format".into(), value: "2".into() };
+    for request in [format, AdminRequest::Group(create), AdminRequest::Access(limit)] {
+        assert_eq!(request_admin(&mut world, root, request), None);
+    }
+    let (shard, responder) = (mac::ring(&address, None, SHARDS), Sender::of("eve", 8));
+    world.request(eve.connection, &responder.open(shard));
+    for sequence in 1..=10 {
+        let reply = responder.frame(shard, 1, responder.seal(shard, replies, None, sequence, 500));
+        assert_eq!(code(&world.request(eve.connection, &reply)), None);
+    }
+    assert_eq!((eve.send(&mut world), bob.send(&mut world)), (None, Some(Code::StorageQuota)));
+}
+
+#[test]
 fn a_principal_without_a_quota_leaves_connections_for_the_others() {
     let (mut world, _, eve, bob) = eve_and_bob(&[]);
     world.node.handle(world.now, Input::ConnectionSlots { clients_max: 22 });

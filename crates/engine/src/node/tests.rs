@@ -398,7 +398,7 @@ impl Sender {
         sequence: u64,
         body: usize,
     ) -> Vec<u8> {
-        let parsed = Address::parse(address).unwrap();
+        let parsed = Address::parse_any(address).unwrap();
         let header = Header {
             address,
             shard,

@@ -347,7 +347,7 @@ fn resolve(cx: &Context, frame: &Resolve, is_fresh: bool) -> Step {
         Some(entry) if frame.order.is_some_and(|order| order != entry.order) => order_conflict(),
         Some(_) => Step::Done,
         None if !is_fresh => Step::Mark,
-        None if !frame.create => Step::no_such_address(),
+        None if !frame.create || frame.address.is_reserved() => Step::no_such_address(),
         None => match cx.refuses_writes() {
             Some(code) => Step::Fail(code, NO_CHANGES),
             None => make_address(

@@ -1,10 +1,12 @@
 //! Creates a consumer group: in the catalog, then in every shard of its address.
 
-use swarmmq_admin::{format, group::Lifetime};
+use std::time::Duration;
+
+use swarmmq_admin::{address::UNLIMITED_ATTEMPTS, format, group::Lifetime};
 use swarmmq_protocol::{
     error::Code,
     frame::Subscribe,
-    id::{Address, GroupName},
+    id::{Address, GroupName, ReplyParts},
     order::Order,
 };
 
@@ -12,12 +14,17 @@ use super::goal::{Step, commit_in_catalog, make_address};
 use crate::{
     catalog::{
         event::{CatalogEvent, Settings, Start, start_of},
-        group_expiry::Usage,
+        expiry::Usage,
     },
     context::Context,
+    encoding::Trailing,
     messages::request::ShardRequest,
     replica::set::ShardIndex,
 };
+
+const RESERVED_LATER: &str = "wildcards and requests begin with `swarmmq upgrade finalize`";
+/// Time after which a reply that its requester does not read is deleted.
+const REPLY_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// Reason why an operation creates a group.
 #[derive(Clone, Debug)]
@@ -106,11 +113,8 @@ impl GroupGoal {
         let (address, name) = (&self.address, &self.name);
         let of = catalog.addresses.get(&address.base());
         let known = catalog.group(address, name);
-        if name.has_dots() && !cx.shards.has_format(format::V2) {
-            return Step::Fail(
-                Code::Version,
-                "dots in group names begin with `swarmmq upgrade finalize`",
-            );
+        if let Some(refusal) = self.check_names(cx) {
+            return refusal;
         }
         if matches!(self.reason, Reason::Consumer { resumes: true, .. }) && known.is_none() {
             return match of {
@@ -129,7 +133,7 @@ impl GroupGoal {
                 }
                 None => Order::Total,
             };
-            return make_address(cx, address, order, Settings::default());
+            return make_address(cx, address, order, first_settings(cx, address));
         };
         let Some(group) = known else {
             let (start, lifetime) = (self.start.take(), self.lifetime);
@@ -156,6 +160,7 @@ impl GroupGoal {
                 group: name.clone(),
                 start: group.start,
                 group_revision: group.revision,
+                inherited: Trailing(entry.inherited().collect()),
             };
             (shard, request)
         };
@@ -171,17 +176,32 @@ impl GroupGoal {
         Step::Send(requests)
     }
 
+    /// Refuses a group that cannot exist, or not yet.
+    fn check_names(&self, cx: &Context) -> Option<Step> {
+        let (address, name) = (&self.address, &self.name);
+        if name.has_dots() && !cx.shards.has_format(format::V2) {
+            let why = "dots in group names begin with `swarmmq upgrade finalize`";
+            return Some(Step::Fail(Code::Version, why));
+        }
+        if address.is_reserved() && !cx.shards.has_format(format::V2) {
+            return Some(Step::Fail(Code::Version, RESERVED_LATER));
+        }
+        let is_other = address.reply_parts().is_some() && name.as_str() != ReplyParts::GROUP;
+        (is_other || address.is_reserved() && address.is_dead_letter())
+            .then_some(Step::Fail(Code::NotAllowed, "such a group would never get a message"))
+    }
+
     /// Compares an existing group with what is wanted. `None`: it fits.
     fn check_existing(&self, cx: &Context) -> Option<Step> {
         let catalog = &cx.shards.cluster_shard().state().catalog;
         let (address, name) = (&self.address, &self.name);
         if let Reason::Consumer { observes, .. } = self.reason {
-            let expiry = catalog.expiring.get(&(address.clone(), name.clone()));
-            // Logged before the consumer joins, so that the group does not expire under it.
-            return expiry.filter(|expiry| !observes && expiry.usage != Usage::Used).map(|_| {
-                let (address, group) = (address.clone(), name.clone());
-                commit_in_catalog(cx, CatalogEvent::GroupUsed { address, group, is_used: true })
-            });
+            let is_idle =
+                |of: &_| catalog.expiring.get(of).is_some_and(|it| it.usage != Usage::Used);
+            let of = [(address.base(), None), (address.clone(), Some(name.clone()))];
+            // Logged before the consumer joins, so that nothing expires under it.
+            let of = of.into_iter().find(|of| !observes && is_idle(of))?;
+            return Some(commit_in_catalog(cx, CatalogEvent::Used { of, is_used: true }));
         }
         // A consumer may name a start although the group exists, because its service may have
         // restarted. An explicit creation may not.
@@ -198,5 +218,20 @@ impl GroupGoal {
             ));
         }
         None
+    }
+}
+
+/// The settings of an address that its first group creates. Replies can be as large as requests.
+fn first_settings(cx: &Context, address: &Address) -> Settings {
+    let Some(parts) = address.reply_parts() else { return Settings::default() };
+    let addresses = &cx.shards.cluster_shard().state().catalog.addresses;
+    let service = Address::parse(parts.service).ok().and_then(|it| addresses.get(&it));
+    let Settings { message_bytes_max, .. } =
+        service.map(|it| it.settings.clone()).unwrap_or_default();
+    Settings {
+        max_age: REPLY_AGE_MAX,
+        attempts_max: UNLIMITED_ATTEMPTS,
+        message_bytes_max,
+        ..Settings::default()
     }
 }

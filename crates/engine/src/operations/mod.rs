@@ -5,9 +5,9 @@
 //! requests that. It ends when nothing is missing. So this node or another one can repeat it at any
 //! point.
 
+pub(crate) mod expiry;
 mod goal;
 mod group;
-pub(crate) mod group_expiry;
 pub(crate) mod recovery;
 mod requests;
 pub(crate) mod survey;
@@ -28,8 +28,8 @@ use swarmmq_protocol::{
 };
 
 use self::{
+    expiry::Expiries,
     goal::{Goal, Phase, Step},
-    group_expiry::Expiries,
     recovery::ForcedRecovery,
     survey::Survey,
 };
@@ -372,7 +372,9 @@ impl Operation {
         let addresses = &cx.shards.cluster_shard().state().catalog.addresses;
         match &self.goal {
             Goal::Subscribe { group, .. } | Goal::CreateGroup(group) => {
-                Some(addresses.get(group.address()).map_or(tables::ADDRESSES, |_| tables::GROUPS))
+                let groups =
+                    if group.address().is_wildcard() { tables::INHERITED } else { tables::GROUPS };
+                Some(addresses.get(group.address()).map_or(tables::ADDRESSES, |_| groups))
             }
             Goal::Resolve(_) | Goal::Create { .. } => Some(tables::ADDRESSES),
             Goal::Catalog(event) => Table::of(event),
@@ -525,5 +527,6 @@ fn resolved(cx: &Context, address: &Address) -> Resolved {
         shards: entry.shards,
         closed,
         has_options: cx.shards.has_format(format::V2),
+        message_bytes_max: entry.settings.message_bytes_max as u32,
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use swarmmq_admin::{
     access::{AccessRequest, Quotas},
+    address,
     dead_letter::DeadLetterRequest,
     export::{ExportRequest, ExportStep},
     format,
@@ -17,9 +18,10 @@ use swarmmq_protocol::{
     error::Code,
     id::{Address, GroupName, NodeId, ShardId, Zone},
     limits::{
-        BACKOFF_LIMIT, DEDUP_WINDOW_MAX, DEDUP_WINDOW_MIN, DELAY_MAX, LEASE_MIN, LEASE_TOTAL_LIMIT,
-        RULES_MAX,
+        ADDRESS_IDLE_MIN, BACKOFF_LIMIT, DEDUP_WINDOW_MAX, DEDUP_WINDOW_MIN, DELAY_MAX, LEASE_MIN,
+        LEASE_TOTAL_LIMIT, PLAINTEXT_BYTES_MAX, RULES_MAX,
     },
+    order::Order,
     time::format_duration,
 };
 
@@ -42,6 +44,7 @@ const TOKEN_TIME_MAX: std::time::Duration = std::time::Duration::from_secs(366 *
 /// What the operator wants to achieve. `Err`: the request is invalid, with the reason.
 pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code, String)> {
     let node = |event| Goal::Catalog(CatalogEvent::Node(event));
+    check_reserved(&request)?;
     Ok(match request {
         AdminRequest::Access(request) => match access_event(cx, request) {
             Ok(Some(event)) => Goal::Catalog(CatalogEvent::Access(event)),
@@ -49,23 +52,9 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
             Err(why) => return Err((Code::Malformed, why.to_owned())),
         },
         AdminRequest::AddressCreate { address, order, settings } => {
-            if address.is_dead_letter() {
-                return Err((
-                    Code::NotAllowed,
-                    "no such address, and therefore no dead letters".to_owned(),
-                ));
-            }
-            let settings = changed(cx, (&address, &Settings::default()), &settings)?;
-            Goal::Create { address, order, settings }
+            create_goal(cx, address, order, &settings)?
         }
-        AdminRequest::AddressSet { address, settings } => {
-            let addresses = &cx.shards.cluster_shard().state().catalog.addresses;
-            let own = addresses.get(&address).map(|entry| entry.settings.clone());
-            let inherited = || Some(addresses.get(&address.base())?.settings.for_dead_letters());
-            let old = own.or_else(inherited);
-            let old = old.ok_or_else(|| (Code::NoSuchAddress, "no such address".to_owned()))?;
-            Goal::Change { settings: changed(cx, (&address, &old), &settings)?, address }
-        }
+        AdminRequest::AddressSet { address, settings } => change_goal(cx, address, &settings)?,
         AdminRequest::AddressRemove { address, dry_run: false } => Goal::Remove { address },
         AdminRequest::AddressPurge { address, dry_run: false } => Goal::Purge { address },
         AdminRequest::GroupRemove { address, group, dry_run: false } => {
@@ -79,6 +68,9 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
         }
         AdminRequest::Group(GroupRequest::Control { address, group, change }) => {
             control_goal(cx, (address, group), change)?
+        }
+        AdminRequest::AddressMatch { .. } => {
+            check_second_format(cx).map(|()| Goal::Inspect(request))?
         }
         AdminRequest::MessageFind(id) => check_second_format(cx).map(|()| Goal::Search(id))?,
         AdminRequest::MessageCancel(it) => check_second_format(cx).map(|()| Goal::Cancel(it))?,
@@ -115,6 +107,53 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
         AdminRequest::Export(request) => Goal::Export(request),
         request => Goal::Inspect(request),
     })
+}
+
+fn create_goal(
+    cx: &Context,
+    address: Address,
+    order: Order,
+    settings: &address::Settings,
+) -> Result<Goal, (Code, String)> {
+    if address.is_dead_letter() {
+        let why = "no such address, and therefore no dead letters";
+        return Err((Code::NotAllowed, why.to_owned()));
+    }
+    let settings = changed(cx, (&address, &Settings::default()), settings)?;
+    Ok(Goal::Create { address, order, settings })
+}
+
+fn change_goal(
+    cx: &Context,
+    address: Address,
+    settings: &address::Settings,
+) -> Result<Goal, (Code, String)> {
+    let addresses = &cx.shards.cluster_shard().state().catalog.addresses;
+    let own = addresses.get(&address).map(|entry| entry.settings.clone());
+    let inherited = || Some(addresses.get(&address.base())?.settings.for_dead_letters());
+    let old = own.or_else(inherited);
+    let old = old.ok_or_else(|| (Code::NoSuchAddress, "no such address".to_owned()))?;
+    Ok(Goal::Change { settings: changed(cx, (&address, &old), settings)?, address })
+}
+
+/// Refuses changes that would have no effect on a wildcard, or keep a reply address alive.
+fn check_reserved(request: &AdminRequest) -> Result<(), (Code, String)> {
+    match request {
+        AdminRequest::AddressCreate { address, .. }
+        | AdminRequest::AddressSet { address, .. }
+        | AdminRequest::AddressPurge { address, .. }
+        | AdminRequest::AddressMove { address, .. }
+        | AdminRequest::GroupSeek { address, .. }
+        | AdminRequest::Group(GroupRequest::Control { address, .. })
+            if address.is_reserved() =>
+        {
+            let why = format!(
+                "{address} is a wildcard or a reply address, which this cannot change\nnext: name each address; `swarmmq address ls` lists them"
+            );
+            Err((Code::NotAllowed, why))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// A removed node stops at once, so the cluster shard needs a majority without it.
@@ -470,7 +509,7 @@ pub(super) fn counts_messages(request: &AdminRequest) -> bool {
 fn changed(
     cx: &Context,
     (address, base): (&Address, &Settings),
-    changes: &swarmmq_admin::address::Settings,
+    changes: &address::Settings,
 ) -> Result<Settings, (Code, String)> {
     check_settings(cx, changes).map_err(out_of_range)?;
     let mut new = base.changed(changes);
@@ -485,6 +524,17 @@ fn changed(
         }
         () if address.is_dead_letter() && (!new.delay.is_zero() || new.dead_letters_expired) => {
             "dead letters are not delayed, and expired ones are dropped"
+        }
+        () if address.is_dead_letter()
+            && (changes.expire_after.is_some() || changes.message_bytes_max.is_some()) =>
+        {
+            "dead letters follow expire-after and message-bytes of their address"
+        }
+        () if !new.expire_after.is_zero() && new.expire_after < ADDRESS_IDLE_MIN => {
+            "an address expires after at least 10s"
+        }
+        () if !(1..=PLAINTEXT_BYTES_MAX as u64).contains(&new.message_bytes_max) => {
+            "message-bytes is from 1 to 16MiB"
         }
         () if new.format() > 1 => return check_second_format(cx).map(|()| new),
         () => return Ok(new),

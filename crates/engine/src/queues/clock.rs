@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     bug::Bug,
-    catalog::group_expiry::Usage,
+    catalog::expiry::Usage,
     codec::{Malformed, Reader},
     outcome::Outcome,
 };

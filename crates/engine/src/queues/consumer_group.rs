@@ -195,6 +195,8 @@ pub struct Group {
     pub attempts: Attempts,
     /// Number of messages dead-lettered so far.
     pub dead_lettered: u64,
+    /// Messages that it has settled or given up.
+    pub finished: super::tally::Tally,
     /// Its barriers, by position. Only queues of moved addresses have any.
     pub barriers: VecDeque<Barrier>,
     /// Its pause and its limits.

@@ -1060,8 +1060,8 @@ pub(crate) mod tests {
                 start: None,
                 lifetime: Lifetime::Idle(Duration::from_secs(60)),
             }),
-            Event::Catalog(CatalogEvent::GroupUsed { address: a(), group: g(), is_used: true }),
-            Event::Catalog(CatalogEvent::GroupExpired { address: a(), group: g() }),
+            Event::Catalog(CatalogEvent::Used { of: (a(), Some(g())), is_used: true }),
+            Event::Catalog(CatalogEvent::Expired((a(), Some(g())))),
             Event::Catalog(CatalogEvent::GroupDropped { address: a(), group: g() }),
             Event::Catalog(CatalogEvent::set(&Setting::Policy(
                 swarmmq_protocol::policy::Policy::StaticHash,

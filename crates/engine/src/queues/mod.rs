@@ -17,5 +17,6 @@ pub mod queue;
 pub mod receipts;
 pub mod snapshot;
 pub mod state;
+pub mod tally;
 pub mod timing;
 pub mod usage;

@@ -21,6 +21,7 @@ use swarmmq_protocol::{
 use super::{
     consumer_group::{Group, Messages},
     moves::Stage,
+    tally::Tally,
     timing::Timing,
 };
 use crate::{
@@ -119,6 +120,8 @@ pub struct Queue {
     pub bytes: u64,
     /// Groups by name.
     pub groups: BTreeMap<GroupName, Group>,
+    /// Messages that producers have added.
+    pub(crate) published: Tally,
 }
 
 impl Queue {
@@ -165,6 +168,7 @@ impl Queue {
     /// Stores a message after all others.
     pub(crate) fn insert(&mut self, offset: u64, message: Message) {
         self.bytes += u64::from(message.length);
+        self.published.0 += u64::from(message.accepted_as.0 == offset);
         if let Some(timing) = &message.timing {
             if let Some(due_at) = timing.due_at {
                 self.due_times.insert((due_at, offset));
@@ -209,6 +213,7 @@ impl Queue {
             expiries: BTreeSet::new(),
             bytes: 0,
             groups: BTreeMap::new(),
+            published: Tally::default(),
         }
     }
 
@@ -272,6 +277,7 @@ impl Queue {
             return false;
         };
         group.dequeue((&self.messages, self.order), offset, message);
+        group.finished.0 += 1;
         if offset >= group.floor {
             group.settled.insert(offset);
         }

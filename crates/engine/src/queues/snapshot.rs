@@ -40,7 +40,7 @@ use crate::{
             Settings, Start, put_founders, put_group, put_shards, read_address, read_founders,
             read_group, read_shards,
         },
-        group_expiry::Expiry,
+        expiry::{Expiry, put_expiring, read_expiring},
         members::Members,
         owner::Owner,
     },
@@ -285,8 +285,8 @@ fn put_catalog(out: &mut Vec<u8>, catalog: &Catalog) {
         }
     }
     out.extend_from_slice(&(catalog.expiring.len() as u32).to_be_bytes());
-    for ((address, group), expiry) in &catalog.expiring {
-        put_group(out, address, group);
+    for (of, expiry) in &catalog.expiring {
+        put_expiring(out, of);
         expiry.put(out);
     }
     out.extend_from_slice(&(catalog.producers.len() as u32).to_be_bytes());
@@ -328,7 +328,7 @@ fn read_catalog(r: &mut Reader<'_>) -> Result<Catalog, Malformed> {
     }
     let count = r.u32()?;
     let expiring = (0..count)
-        .map(|_| Ok((read_group(r)?, Expiry::read(r)?)))
+        .map(|_| Ok((read_expiring(r)?, Expiry::read(r)?)))
         .collect::<Result<BTreeMap<_, _>, Malformed>>()?;
     let count = r.u32()?;
     let mut producers = BTreeMap::new();

@@ -205,7 +205,7 @@ impl State {
     }
 
     fn apply_to_catalog(&mut self, event: &CatalogEvent) -> Outcome {
-        let deletes_by_age = matches!(event, CatalogEvent::GroupExpired { .. });
+        let deletes_by_age = matches!(event, CatalogEvent::Expired(_));
         self.catalog.apply(if deletes_by_age { self.deletion_time() } else { self.time }, event)
     }
 
@@ -267,7 +267,7 @@ impl State {
         &mut self,
         (address, name): (&Address, &GroupName),
         revision: u64,
-        controls: VersionedControls,
+        mut controls: VersionedControls,
     ) -> Outcome {
         let Some(queue) = self.queues.get_mut(address) else {
             return Outcome::Refused(Code::NoSuchAddress);
@@ -275,6 +275,9 @@ impl State {
         let Some(group) = queue.groups.get_mut(name).filter(|it| it.revision == revision) else {
             return Outcome::Refused(Code::NoSuchGroup);
         };
+        if self.bugs.has(Bug::IgnoreGroupPauses) {
+            controls.controls.paused_until = WallTime(0);
+        }
         if group.controls.version < controls.version {
             let old = std::mem::replace(&mut group.controls, controls);
             if old.controls.key_limit != controls.controls.key_limit {
@@ -437,7 +440,7 @@ impl State {
                             crc: crate::log::crc32c(bytes),
                             published_at: self.time,
                             key: header.key_hash().map(|key| same_key.unwrap_or(key)),
-                            owner: Owner::of(header.producer()),
+                            owner: Owner::of_message(address, header.producer()),
                             dead: None,
                             accepted_as: Offset(self.next_offset),
                             fingerprint: 0,
@@ -455,7 +458,7 @@ impl State {
 
     /// The address with this name, if its queue here takes messages.
     fn accepting(&self, name: &str) -> Result<Address, Code> {
-        let address = Address::parse(name).map_err(|_| Code::NoSuchAddress)?;
+        let address = Address::parse_any(name).map_err(|_| Code::NoSuchAddress)?;
         match self.queues.get(&address) {
             None => Err(Code::NoSuchAddress),
             Some(queue) if queue.shards.is_empty() => Err(Code::Moved),

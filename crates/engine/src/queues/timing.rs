@@ -197,6 +197,9 @@ impl State {
         }
         message.fingerprint = header.message_id().fingerprint();
         let (queue, options) = (&self.queues[address], header.options());
+        if !queue.settings.takes(header) {
+            return Err(Code::TooLarge);
+        }
         let delay = options.delay(self.time, queue.order, queue.settings.delay);
         let delay = delay.map_err(|_| Code::BadDelivery)?;
         let is_absolute = matches!(options.due, Some(Due::At(_)));
@@ -297,7 +300,7 @@ impl State {
     pub(crate) fn places(&self, named: &MessageRef) -> Vec<(&Queue, u64, &Message)> {
         let is_it = |(queue, _, message): &(&Queue, u64, &Message)| {
             queue.address.base() == named.address
-                && message.owner == Owner::of(named.id.producer)
+                && message.owner == Owner::of_message(&queue.address, named.id.producer)
                 && (message.fingerprint == named.id.fingerprint()
                     || self.offset_by_session(named.id) == Some(named.accepted_as))
         };
@@ -307,17 +310,24 @@ impl State {
     /// Describes the message with this id at `time`. Cost: O(queues), but O(messages) for an id
     /// that its session has forgotten.
     pub(crate) fn search(&self, id: MessageId, time: WallTime) -> MessageSearch {
-        let all = || self.queues.values().flat_map(|queue| queue.all()).map(|(_, it)| it);
-        let wanted = (id.fingerprint(), Owner::of(id.producer));
-        let scan =
-            || all().find(|it| (it.fingerprint, it.owner) == wanted).map(|it| it.accepted_as);
-        let Some(accepted_as) = self.offset_by_session(id).or_else(scan) else {
-            let is_incomplete = all().any(|it| (it.fingerprint, it.owner) == (0, wanted.1));
+        let is_own = |queue: &Queue, it: &Message| {
+            it.owner == Owner::of_message(&queue.address, id.producer)
+        };
+        let scan = |fingerprint| {
+            self.queues.values().find_map(|queue| {
+                let found =
+                    queue.all().find(|(_, it)| it.fingerprint == fingerprint && is_own(queue, it));
+                found.map(|(_, it)| it.accepted_as)
+            })
+        };
+        let Some(accepted_as) = self.offset_by_session(id).or_else(|| scan(id.fingerprint()))
+        else {
+            let is_incomplete = scan(0).is_some();
             return MessageSearch { found: None, is_incomplete };
         };
         let mut found: Option<StoredMessage> = None;
         let mut places: Vec<_> =
-            self.places_of(accepted_as).filter(|it| it.2.owner == wanted.1).collect();
+            self.places_of(accepted_as).filter(|(queue, _, it)| is_own(queue, it)).collect();
         places.sort_by_key(|(.., message)| message.dead.is_some());
         for (queue, offset, message) in places {
             let found = found.get_or_insert_with(|| StoredMessage {
@@ -355,9 +365,10 @@ impl State {
         let is_kept = |(queue, at, it): &(&Queue, u64, &Message)| {
             it.due_at().is_none() && it.dead.is_none() && queue.settled_by_all(*at)
         };
+        let is_held = places.iter().any(|(it, at, _)| it.is_leased(*at));
         if places.is_empty() {
             return Outcome::Refused(Code::MessageGone);
-        } else if places.iter().all(is_kept) || places.iter().any(|(it, at, _)| it.is_leased(*at)) {
+        } else if places.iter().all(is_kept) || is_held && !self.bugs.has(Bug::CancelHeldMessages) {
             return Outcome::Refused(Code::TooLate);
         }
         let groups = self.queues.get(&named.address).map(|queue| queue.groups.values());

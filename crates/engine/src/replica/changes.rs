@@ -18,6 +18,7 @@ use crate::catalog::{
     Catalog,
     access::AccessEvent,
     event::{CatalogEvent, Settings},
+    expiry::Expiring,
     members::NodeEvent,
     trials::TrialEvent,
 };
@@ -85,8 +86,8 @@ enum Item<'a> {
     /// The shard of an address of order `total`.
     AddressShard(&'a Address),
     Group(&'a Address, &'a GroupName),
-    /// The rule by which a group expires.
-    Expiry(&'a Address, &'a GroupName),
+    /// The rule by which a group or an address expires.
+    Expiry(&'a Expiring),
 }
 
 /// The values that an event may change, before it is applied.
@@ -140,9 +141,9 @@ impl<'a> OldValues<'a> {
                     new,
                     entry,
                 },
-                Item::Expiry(address, group) => Body::Expired {
+                Item::Expiry((address, group)) => Body::Expired {
                     address: address.to_string(),
-                    group: group.to_string(),
+                    group: group.as_ref().map_or_else(String::new, GroupName::to_string),
                     rule: old,
                     entry,
                 },
@@ -159,7 +160,7 @@ impl<'a> OldValues<'a> {
 }
 
 type AddressSetting = (&'static str, fn(&Settings) -> String);
-const ADDRESS_SETTINGS: [AddressSetting; 10] = [
+const ADDRESS_SETTINGS: [AddressSetting; 12] = [
     ("lease", |settings| format_duration(settings.lease)),
     ("attempts", |settings| settings.attempts_max.to_string()),
     ("min-age", |settings| format_duration(settings.min_age)),
@@ -170,6 +171,8 @@ const ADDRESS_SETTINGS: [AddressSetting; 10] = [
     ("expired", |it| if it.dead_letters_expired { "dead-letter" } else { "drop" }.to_owned()),
     ("backoff", |settings| format_duration(settings.backoff_first)),
     ("backoff-max", |settings| format_duration(settings.backoff_max)),
+    ("expire-after", |settings| format_duration(settings.expire_after)),
+    ("message-bytes", |settings| size(settings.message_bytes_max)),
 ];
 /// The first of them are always named with a new address, the others unless they are the default.
 const ALWAYS_NAMED: usize = 5;
@@ -214,12 +217,13 @@ fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
         CatalogEvent::GroupDefined { address, group, .. }
         | CatalogEvent::GroupControlled { address, group, .. }
         | CatalogEvent::GroupDropped { address, group } => vec![Item::Group(address, group)],
-        CatalogEvent::GroupExpired { address, group } => {
-            vec![Item::Expiry(address, group), Item::Group(address, group)]
-        }
+        CatalogEvent::Expired(of) => match of {
+            (address, Some(group)) => vec![Item::Expiry(of), Item::Group(address, group)],
+            (address, None) => vec![Item::Expiry(of), Item::Address(address)],
+        },
         CatalogEvent::Access(AccessEvent::JoinTokenIssued { .. })
         | CatalogEvent::ShardsAdded { .. }
-        | CatalogEvent::GroupUsed { .. }
+        | CatalogEvent::Used { .. }
         | CatalogEvent::Trial(TrialEvent::Advanced { .. })
         | CatalogEvent::ClockAccepted { .. }
         | CatalogEvent::BackupCompleted
@@ -277,14 +281,17 @@ fn value(catalog: &Catalog, item: Item<'_>) -> Option<String> {
         Item::AddressShard(address) => {
             catalog.addresses.get(address)?.shards.iter().map(|it| it.0.to_string()).collect()
         }
-        Item::Expiry(address, group) => vec![match catalog.lifetime(address, group) {
+        Item::Expiry(of) => vec![match catalog.expiring.get(of)?.lifetime {
             Lifetime::Permanent => return None,
+            Lifetime::Idle(time) if of.1.is_none() => {
+                format!("it had no message and no consumer for {}", format_duration(time))
+            }
             Lifetime::Temporary => "it was temporary, and had no consumer".to_owned(),
             Lifetime::Idle(time) => format!("it had no consumer for {}", format_duration(time)),
         }],
         Item::Group(address, group) => {
             let controls = catalog.group(address, group)?.controls.controls;
-            let expires = catalog.expiring.contains_key(&(address.clone(), group.clone()));
+            let expires = catalog.lifetime(address, group) != Lifetime::Permanent;
             let expiry = if expires { "an expiry" } else { "no expiry" }.to_owned();
             [expiry].into_iter().chain(controls.in_words(WallTime(0))).collect()
         }

@@ -291,6 +291,13 @@ impl Shard {
         std::mem::take(&mut self.tracer.failures)
     }
 
+    /// The queues, for taking their tallies. Nothing else of them may change.
+    pub(crate) fn tallied_queues(
+        &mut self,
+    ) -> impl Iterator<Item = &mut crate::queues::queue::Queue> {
+        self.state.queues.values_mut()
+    }
+
     /// Steps of messages that were not recorded, because there were too many.
     pub(crate) fn traces_dropped(&self) -> u64 {
         self.tracer.dropped

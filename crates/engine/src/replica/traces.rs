@@ -199,7 +199,7 @@ impl Tracer {
             if let Placed::New(first) = placed
                 && let Some(reason) =
                     reason_to_trace(id, header.wants_trace(), &self.settings).or(slow)
-                && let Ok(address) = &Address::parse(header.address())
+                && let Ok(address) = &Address::parse_any(header.address())
                 && let Some(message) = find(state, address, first.0 + number)
             {
                 self.record(

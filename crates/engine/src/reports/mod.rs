@@ -5,6 +5,7 @@
 pub(crate) mod audit;
 pub(crate) mod availability;
 pub(crate) mod backlogs;
+pub(crate) mod details;
 pub(crate) mod load;
 pub(crate) mod metric_values;
 pub(crate) mod node_view;

@@ -9,8 +9,8 @@ use swarmmq_admin::{
     history::{LinkState, path_text, time_text},
     overrides::Subject,
     overview::{
-        ADDRESSES_MAX, AddressOverview, GroupOverview, NodeOverview, NodeReport, Overview,
-        PeerOverview, Rates,
+        ADDRESSES_MAX, AddressDetails, AddressOverview, GroupOverview, NodeOverview, NodeReport,
+        Overview, PeerOverview, Rates,
     },
     route::Route,
     status::{NodeState, NodeStatus, Problem, Severity},
@@ -20,7 +20,7 @@ use swarmmq_protocol::{
     time::Instant,
 };
 
-use super::{node_view::NodeView, status::status};
+use super::{details, node_view::NodeView, status::status};
 use crate::{
     context::Context,
     messages::peer::{OverviewPart, PeerMessage},
@@ -46,6 +46,8 @@ const BEHIND_MS: u64 = 30_000;
 struct Search {
     requested_at: Instant,
     parts: BTreeMap<NodeId, (Instant, OverviewPart)>,
+    /// Only if exactly one address is searched for.
+    details: BTreeMap<NodeId, (Instant, AddressDetails)>,
 }
 
 /// The latest reports, by what was searched for.
@@ -66,7 +68,11 @@ impl Overviews {
             _ => {
                 self.0
                     .entry(search.to_owned())
-                    .or_insert(Search { requested_at: now, parts: BTreeMap::new() })
+                    .or_insert(Search {
+                        requested_at: now,
+                        parts: BTreeMap::new(),
+                        details: BTreeMap::new(),
+                    })
                     .requested_at = now
             }
         }
@@ -91,6 +97,32 @@ impl Overviews {
             known.parts.insert(from, (now, part));
         }
     }
+}
+
+impl Overviews {
+    pub(crate) fn detailed(
+        &mut self,
+        now: Instant,
+        from: NodeId,
+        search: &str,
+        part: AddressDetails,
+    ) {
+        if let Some(known) = self.0.get_mut(search) {
+            known.details.insert(from, (now, part));
+        }
+    }
+
+    /// The details from the latest reports. `None`: the search is not for exactly one address.
+    pub(crate) fn details(&self, cx: &Context, search: &str) -> Option<AddressDetails> {
+        let all = self.0.get(search)?.details.values();
+        let recent = all.filter(|(at, _)| cx.now.monotonic.since(*at) < RECENT).map(|(_, it)| it);
+        Some(details::combine(cx, &only_address(search)?, &recent.collect::<Vec<_>>()))
+    }
+}
+
+/// The address of a search for exactly one.
+pub(crate) fn only_address(search: &str) -> Option<Address> {
+    Address::parse_any(search.strip_prefix('=')?).ok()
 }
 
 /// `=NAME` matches that address, any other text those that contain it.
@@ -134,7 +166,7 @@ pub(crate) fn part(this: &NodeView<'_>, search: &str) -> OverviewPart {
                 .map(|group| group_row(cx, shard, queue, group, &mut counted_left))
                 .collect();
             let (messages, dead_letters) =
-                (queue.messages.len() as u64, dead.map_or(0, |dead| dead.messages.len() as u64));
+                (queue.count(), dead.map_or(0, |dead| dead.messages.len() as u64));
             add(
                 &mut row,
                 &AddressOverview {
@@ -160,8 +192,11 @@ pub(crate) fn part(this: &NodeView<'_>, search: &str) -> OverviewPart {
 /// The addresses that have waited longest here, and the first ones by name.
 fn important_addresses(cx: &Context, led: &[&Shard], search: &str) -> Vec<Address> {
     let queues = led.iter().flat_map(|shard| shard.state().queues.values());
-    let filled =
-        queues.filter(|queue| !queue.messages.is_empty() && matches(search, &queue.address));
+    let filled = queues.filter(|queue| {
+        !queue.messages.is_empty()
+            && !queue.address.is_reserved()
+            && matches(search, &queue.address)
+    });
     let oldest = |queue: &Queue| {
         queue
             .groups
@@ -177,9 +212,11 @@ fn important_addresses(cx: &Context, led: &[&Shard], search: &str) -> Vec<Addres
     }
     let all = cx.shards.cluster_shard().state().catalog.addresses.keys();
     chosen.extend(
-        all.filter(|address| !address.is_dead_letter() && matches(search, address))
-            .take(ADDRESSES_MAX)
-            .cloned(),
+        all.filter(|address| {
+            !address.is_dead_letter() && !address.is_reserved() && matches(search, address)
+        })
+        .take(ADDRESSES_MAX)
+        .cloned(),
     );
     chosen.into_iter().collect()
 }
@@ -265,7 +302,7 @@ pub(crate) fn overview(this: &NodeView<'_>, search: &str) -> Overview {
         cluster: status.cluster,
         node: cx.me(),
         is_complete: cx.reach.nodes().into_iter().all(|node| of(node, 2 * REQUEST_PAUSE).is_some()),
-        findings: [status.problems, link_findings(&nodes), group_findings(&addresses)].concat(),
+        findings: [status.problems, link_findings(&nodes), group_findings(cx, &addresses)].concat(),
         rates: Rates { oldest_ms, ..Rates::of(recent.iter().map(|part| &part.report.measured)) },
         nodes,
         shards: status.shards,
@@ -285,7 +322,7 @@ fn addresses(cx: &Context, parts: &[&OverviewPart], search: &str) -> Vec<Address
         |shard: &ShardIndex| !parts.iter().any(|part| part.led.contains(&cx.shards[*shard].id()));
     let missing: Vec<ShardIndex> = cx.shards.data().filter(is_missing).collect();
     let complete = |(name, mut row): (&str, AddressOverview)| {
-        let address = Address::parse(name).ok()?;
+        let address = Address::parse_any(name).ok()?;
         let entry = cx.shards.cluster_shard().state().catalog.addresses.get(&address)?;
         keep_worst_groups(&mut row, groups_max(search));
         let is_partial = !missing.is_empty()
@@ -362,7 +399,7 @@ fn link_findings(nodes: &[NodeOverview]) -> Vec<Problem> {
 }
 
 /// The three groups that are furthest behind, if they are far.
-fn group_findings(addresses: &[AddressOverview]) -> Vec<Problem> {
+fn group_findings(cx: &Context, addresses: &[AddressOverview]) -> Vec<Problem> {
     let groups =
         addresses.iter().flat_map(|row| row.groups.iter().map(|group| (&row.address, group)));
     let behind = groups.filter(|(_, group)| {
@@ -376,6 +413,11 @@ fn group_findings(addresses: &[AddressOverview]) -> Vec<Problem> {
             if group.has_more { " or more" } else { "" }
         );
         match group.consumers {
+            _ if is_paused(cx, address, name) => warning(
+                format!("group {name} of {address} is paused"),
+                waiting,
+                format!("when its work may go on: `swarmmq group resume {address} {name}`"),
+            ),
             0 => warning(
                 format!("group {name} of {address} is stuck: it has no consumer"),
                 waiting,
@@ -391,4 +433,11 @@ fn group_findings(addresses: &[AddressOverview]) -> Vec<Problem> {
         }
     };
     behind.take(3).map(finding).collect()
+}
+
+fn is_paused(cx: &Context, address: &str, group: &str) -> bool {
+    let catalog = &cx.shards.cluster_shard().state().catalog;
+    let names = Address::parse_any(address).ok().zip(GroupName::parse(group).ok());
+    let known = names.and_then(|(address, group)| catalog.group(&address, &group));
+    known.is_some_and(|it| it.controls.controls.is_paused(cx.now.wall))
 }

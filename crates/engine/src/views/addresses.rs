@@ -2,14 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use swarmmq_admin::{
     address::{AddressInfo, GroupInfo, ShardInfo},
     request::AdminRequest,
     response::AdminResponse,
 };
 use swarmmq_protocol::{
-    codec::{DecodeError, Reader},
     error::Code,
     id::{Address, GroupName, NodeId, ShardId},
     time::WallTime,
@@ -19,7 +18,7 @@ use super::backlog;
 use crate::{
     catalog::event::Start,
     context::Context,
-    encoding::{Field, decode, encode, record},
+    encoding::{Trailing, decode, encode, record},
     queues::{consumer_group::Group, queue::Queue},
     replica::Shard,
 };
@@ -33,23 +32,7 @@ struct View {
     /// Number of messages that a group would get if it started where the request says.
     ahead: u64,
     groups: Vec<(GroupName, Figures)>,
-    delayed: Trailing,
-}
-
-/// A last number that is left out while it is 0, as it is in data format 1.
-#[derive(Default)]
-struct Trailing(u64);
-
-impl Field for Trailing {
-    fn put(&self, out: &mut BytesMut) {
-        if self.0 > 0 {
-            self.0.put(out);
-        }
-    }
-
-    fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        if reader.remaining() == 0 { Ok(Self(0)) } else { reader.u64().map(Self) }
-    }
+    delayed: Trailing<u64>,
 }
 
 record! { View { shard, leader, messages, bytes, ahead, groups, delayed } }
@@ -95,10 +78,19 @@ pub(crate) fn combine(
     views: Vec<Bytes>,
 ) -> Result<AdminResponse, Code> {
     let catalog = &cx.shards.cluster_shard().state().catalog;
+    let list = |is_listed: &dyn Fn(&Address) -> bool| {
+        let listed = catalog.addresses.iter().filter(|(address, _)| is_listed(address));
+        Ok(AdminResponse::Addresses(listed.map(|(it, entry)| (it.clone(), entry.order)).collect()))
+    };
     if matches!(request, AdminRequest::AddressList) {
-        let addresses =
-            catalog.addresses.iter().map(|(a, entry)| (a.clone(), entry.order)).collect();
-        return Ok(AdminResponse::Addresses(addresses));
+        // Clients of release 0.1 cannot read the others.
+        return list(&|address| !address.is_reserved());
+    }
+    if let AdminRequest::AddressMatch { wildcard } = request {
+        let prefix = wildcard.wildcard_prefix().ok_or(Code::Malformed)?;
+        return list(&|it| {
+            wildcard.matches(it) || it.is_wildcard() && it.as_str().starts_with(prefix)
+        });
     }
     if matches!(request, AdminRequest::SettingList) {
         return Ok(AdminResponse::Settings(catalog.settings().as_text()));

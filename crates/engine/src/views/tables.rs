@@ -8,7 +8,7 @@ use swarmmq_admin::{
 use swarmmq_protocol::{
     limits::{
         ADDRESSES_MAX, GROUPS_PER_ADDRESS_MAX, JOIN_TOKENS_MAX, NODES_MAX, PRINCIPALS_MAX,
-        PRODUCER_NAMES_MAX, RULES_MAX,
+        PRODUCER_NAMES_MAX, RULES_MAX, WILDCARD_GROUPS_MAX,
     },
     time::WallTime,
 };
@@ -35,6 +35,11 @@ pub(crate) const ADDRESSES: Table =
     table("addresses", ADDRESSES_MAX, "remove unused ones: `swarmmq address rm ADDRESS`");
 pub(crate) const GROUPS: Table =
     table("groups", GROUPS_PER_ADDRESS_MAX, "remove unused ones: `swarmmq group rm ADDRESS GROUP`");
+pub(crate) const INHERITED: Table = table(
+    "groups of the wildcards above and below this one",
+    WILDCARD_GROUPS_MAX,
+    "`swarmmq export` lists them; remove unused ones: `swarmmq group rm 'PREFIX.>' GROUP`",
+);
 const NAMES: Table = table(
     "names of producers",
     PRODUCER_NAMES_MAX,

@@ -40,7 +40,7 @@ use swarmmq_protocol::{
     extension::{self, Features},
     generation::{self, Generation},
     id::{ClusterId, NodeId, Zone},
-    limits::{PACKET_BYTES_MAX, UNAUTHENTICATED_BYTES_MAX},
+    limits::{PACKET_BYTES_DEFAULT, PACKET_BYTES_MAX, UNAUTHENTICATED_BYTES_MAX},
     mac::{DualKey, MacKey, sha256},
     node_key::NodeKey,
 };
@@ -173,10 +173,10 @@ impl PeerHello {
         if version_max.min(PEER_VERSION) < version_min.max(PEER_VERSION_MIN) {
             return Err(PeerError::Version);
         }
-        // Every release takes all that this one sends, so only later ones need the features.
+        // Every release takes all that this one sends in a data format that both read.
         let (_features, packet_bytes_max) = (reader.u64()?, reader.u32()?);
         let node = NodeId(reader.u16()?);
-        if node == NodeId(0) || (packet_bytes_max as usize) < PACKET_BYTES_MAX {
+        if node == NodeId(0) || (packet_bytes_max as usize) < PACKET_BYTES_DEFAULT {
             return Err(PeerError::Malformed);
         }
         let (incarnation, boot, roles) = (reader.u64()?, reader.u64()?, reader.u8()?);

@@ -620,7 +620,13 @@ pub struct Peek {
     pub messages_max: u16,
     /// Approximate limit for the sealed bytes in the response.
     pub bytes_max: u32,
+    /// Whether to read the messages that are not due yet, instead of the others. Needs data format
+    /// 2.
+    pub is_delayed: bool,
 }
+
+/// The bit of the encoded [`Peek::bytes_max`] that stands for [`Peek::is_delayed`].
+const PEEK_DELAYED: u32 = 1 << 31;
 
 impl Peek {
     pub(super) fn put(&self, out: &mut BytesMut) {
@@ -629,18 +635,17 @@ impl Peek {
         self.start.put(out);
         out.put_u64(self.from_offset.0);
         out.put_u16(self.messages_max);
-        out.put_u32(self.bytes_max);
+        out.put_u32(
+            self.bytes_max.min(!PEEK_DELAYED) | if self.is_delayed { PEEK_DELAYED } else { 0 },
+        );
     }
 
     pub(super) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self {
-            address: reader.address()?,
-            shard: ShardId(reader.u32()?),
-            start: Option::<StartAt>::read(reader)?,
-            from_offset: Offset(reader.u64()?),
-            messages_max: reader.u16()?,
-            bytes_max: reader.u32()?,
-        })
+        let (address, shard) = (reader.address()?, ShardId(reader.u32()?));
+        let (start, from_offset) = (Option::<StartAt>::read(reader)?, Offset(reader.u64()?));
+        let (messages_max, bytes) = (reader.u16()?, reader.u32()?);
+        let (bytes_max, is_delayed) = (bytes & !PEEK_DELAYED, bytes & PEEK_DELAYED != 0);
+        Ok(Self { address, shard, start, from_offset, messages_max, bytes_max, is_delayed })
     }
 }
 

@@ -25,7 +25,7 @@ use crate::{
     envelope,
     error::{Code, Outcome},
     extension,
-    limits::{FRAME_BYTES_MAX, UNAUTHENTICATED_BYTES_MAX},
+    limits::{FRAME_BYTES_MAX, LARGE_FRAME_BYTES_MAX, UNAUTHENTICATED_BYTES_MAX},
 };
 
 pub use self::{
@@ -178,6 +178,18 @@ kinds! {
     Latencies = 0x46;
 }
 
+impl FrameKind {
+    /// Longest body, in bytes. Frames that can hold a message or a part of a backup have more.
+    pub const fn bytes_max(self) -> usize {
+        match self {
+            Self::Publish | Self::Deliver | Self::Peeked | Self::Pulled | Self::AdminReply => {
+                LARGE_FRAME_BYTES_MAX
+            }
+            _ => FRAME_BYTES_MAX,
+        }
+    }
+}
+
 /// Any decoded frame. Those of administration stay bytes.
 pub type Frame = FrameWith<Admin, AdminReply>;
 
@@ -232,7 +244,7 @@ fn begin(out: &mut BytesMut, kind: FrameKind, request: u64) -> usize {
 
 fn finish(out: &mut BytesMut, start: usize) {
     let length = out.len() - start - FRAME_HEADER_BYTES;
-    debug_assert!(length <= FRAME_BYTES_MAX, "a frame of {length} bytes");
+    debug_assert!(length <= LARGE_FRAME_BYTES_MAX, "a frame of {length} bytes");
     out[start..start + 4].copy_from_slice(&(length as u32).to_be_bytes());
 }
 
@@ -314,8 +326,9 @@ impl FrameReader {
         let Some(head) = self.buffer.get(..FRAME_HEADER_BYTES) else { return Ok(None) };
         let length = u32::from_be_bytes(head[..4].try_into().expect("4 of 16 bytes"));
         let total = length as usize + FRAME_HEADER_BYTES;
+        let kind = FrameKind::from_u8(head[4]);
         let max = if self.authenticated {
-            FRAME_BYTES_MAX
+            kind.map_or(FRAME_BYTES_MAX, FrameKind::bytes_max)
         } else {
             UNAUTHENTICATED_BYTES_MAX
                 .saturating_sub(self.unauthenticated_bytes + FRAME_HEADER_BYTES)
@@ -323,7 +336,7 @@ impl FrameReader {
         if length as usize > max {
             return Err(FrameError::TooLarge { length: length.into(), max: max as u64 });
         }
-        let kind = FrameKind::from_u8(head[4]).ok_or(FrameError::UnknownKind(head[4]))?;
+        let kind = kind.ok_or(FrameError::UnknownKind(head[4]))?;
         if head[5] != 0 {
             return Err(FrameError::Reserved);
         }

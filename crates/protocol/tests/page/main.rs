@@ -213,6 +213,7 @@ fn the_page_lists_the_limits_of_the_code() {
     let millis = |duration: std::time::Duration| duration.as_millis() as u64;
     let kept: Vec<(&str, u64)> = vec![
         ("body of a frame, bytes", limits::FRAME_BYTES_MAX as u64),
+        ("body of a frame that can hold a message, bytes", limits::LARGE_FRAME_BYTES_MAX as u64),
         ("before authentication: bytes in all", limits::UNAUTHENTICATED_BYTES_MAX as u64),
         ("before authentication: milliseconds", millis(limits::UNAUTHENTICATED_TIME_MAX)),
         ("messages in one publish or settle frame", limits::BATCH_MESSAGES_MAX as u64),

@@ -4,6 +4,7 @@
 //! One task makes a snapshot each second while there are viewers. All viewers get the same bytes.
 
 mod past;
+mod trend;
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -18,7 +19,7 @@ use axum::{
 use bytes::Bytes;
 use swarmmq_admin::{
     history::{Page, Query, value::Value},
-    overview::{Overview, SEARCH_BYTES_MAX},
+    overview::{AddressDetails, Overview, SEARCH_BYTES_MAX},
     placement::PlacementReport,
     trial::SettingsReport,
 };
@@ -52,6 +53,8 @@ const FILES: [(&str, &str, &str); 7] = [
 pub(crate) enum Request {
     /// The overview of addresses that match. `None`: there are too many searches.
     Overview(String, oneshot::Sender<Option<Overview>>),
+    /// The details of the address of a recent overview.
+    Details(String, oneshot::Sender<Option<AddressDetails>>),
     Placement(oneshot::Sender<PlacementReport>),
     Settings(oneshot::Sender<SettingsReport>),
     Events(Box<Query>, oneshot::Sender<Page>),
@@ -67,6 +70,7 @@ pub(crate) struct Dashboard {
     snapshots: watch::Sender<Snapshot>,
     viewer_came: Arc<Notify>,
     searching: Arc<tokio::sync::Mutex<()>>,
+    reading_trend: Arc<tokio::sync::Mutex<()>>,
 }
 
 fn server_sent(name: &str, json: &str) -> Bytes {
@@ -80,12 +84,15 @@ impl Dashboard {
             snapshots: watch::Sender::default(),
             viewer_came: Arc::default(),
             searching: Arc::default(),
+            reading_trend: Arc::default(),
         }
     }
 
     pub(crate) fn routes(&self) -> Router<Shared> {
-        let data =
-            Router::new().route("/api/stream", get(stream)).route("/api/overview", get(search));
+        let data = Router::new()
+            .route("/api/stream", get(stream))
+            .route("/api/overview", get(search))
+            .route("/api/trend", get(trend::serve));
         let add = |router: Router<Self>, (path, kind, text)| {
             router.route(path, get(([(header::CONTENT_TYPE, kind)], text)))
         };
@@ -212,7 +219,11 @@ async fn search(State(dashboard): State<Dashboard>, uri: Uri) -> Response {
     drop((dashboard.searching.lock().await, sleep(SEARCH_PAUSE).await));
     match dashboard.overview(&search).await {
         Some(overview) => {
-            ([(header::CONTENT_TYPE, "application/json")], overview.json()).into_response()
+            let details =
+                dashboard.request(|reply| Request::Details(search, reply)).await.flatten();
+            let mut json = overview.json();
+            json.insert_str(1, &format!("\"details\":{},", details.json()));
+            ([(header::CONTENT_TYPE, "application/json")], json).into_response()
         }
         None => {
             (StatusCode::SERVICE_UNAVAILABLE, "the node is starting or has too many searches\n")

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::definitions::{Definition, Kind, SECTIONS, definitions};
+use super::definitions::{SECTIONS, definitions};
 use crate::generated::assert_current;
 
 const HEAD: &str = "# Metrics
@@ -63,47 +63,106 @@ fn the_alert_rules_are_current() {
     assert_current("packaging/monitoring/alerts.yaml", &rules);
 }
 
-fn panel(it: &Definition) -> Value {
-    let labels: Vec<&str> =
-        ["instance"].into_iter().chain(it.labels.split_terminator(", ")).collect();
-    let legend =
-        labels.iter().map(|label| format!("{{{{{label}}}}}")).collect::<Vec<_>>().join(" ");
-    let series =
-        |suffix: &str| format!("{}{suffix}{{job=\"$job\",instance=~\"$instance\"}}", it.name);
-    let percentile = |percent: u8| {
-        let rate = format!(
-            "sum by (le, {}) (rate({}[$__rate_interval]))",
-            labels.join(", "),
-            series("_bucket")
-        );
-        (format!("histogram_quantile(0.{percent}, {rate})"), format!("p{percent} {legend}"))
-    };
-    let is_time = it.meaning.contains("since 1970");
-    let queries = match it.kind {
-        Kind::Histogram => vec![percentile(99), percentile(50)],
-        Kind::Counter => vec![(format!("rate({}[$__rate_interval])", series("")), legend.clone())],
-        Kind::Gauge | Kind::Age => {
-            vec![(series("") + if is_time { " * 1000" } else { "" }, legend.clone())]
+/// A question, the unit of its answer, and its queries with their legends. `@` stands for the
+/// selector.
+type Panel = (&'static str, &'static str, &'static [(&'static str, &'static str)]);
+
+const PANELS: [Panel; 9] = [
+    (
+        "Do consumers keep up with producers?",
+        "cps",
+        &[
+            ("sum(rate(swarmmq_messages_accepted_total@[$__rate_interval]))", "confirmed"),
+            ("sum(rate(swarmmq_messages_settled_total@[$__rate_interval]))", "settled"),
+        ],
+    ),
+    (
+        "Which backlogs grow?",
+        "short",
+        &[(
+            "topk(5, sum by (address, group) (swarmmq_group_lag_messages@))",
+            "{{address}} {{group}}",
+        )],
+    ),
+    (
+        "Which groups have waited longest?",
+        "s",
+        &[(
+            "topk(5, max by (address, group) (swarmmq_group_lag_seconds@))",
+            "{{address}} {{group}}",
+        )],
+    ),
+    (
+        "How long do the slowest 1 % take?",
+        "s",
+        &[
+            (
+                "histogram_quantile(0.99, sum by (le) (rate(swarmmq_confirm_seconds_bucket@[$__rate_interval])))",
+                "to confirm",
+            ),
+            (
+                "histogram_quantile(0.99, sum by (le) (rate(swarmmq_deliver_seconds_bucket@[$__rate_interval])))",
+                "to deliver",
+            ),
+        ],
+    ),
+    (
+        "Are producers refused, and why?",
+        "cps",
+        &[("sum by (code) (rate(swarmmq_messages_rejected_total@[$__rate_interval]))", "{{code}}")],
+    ),
+    (
+        "Whose jobs fail?",
+        "short",
+        &[
+            (
+                "topk(5, sum by (address, group) (delta(swarmmq_group_dead_lettered_messages@[5m])) > 0)",
+                "dead letters in 5 min: {{address}} {{group}}",
+            ),
+            ("sum(increase(swarmmq_messages_redelivered_total@[5m]))", "redeliveries in 5 min"),
+        ],
+    ),
+    (
+        "Which node is slow?",
+        "s",
+        &[
+            (
+                "histogram_quantile(0.99, sum by (le, instance) (rate(swarmmq_log_fsync_seconds_bucket@[$__rate_interval])))",
+                "disk of {{instance}}",
+            ),
+            (
+                "histogram_quantile(0.99, sum by (le, instance) (rate(swarmmq_loop_lag_seconds_bucket@[$__rate_interval])))",
+                "process of {{instance}}",
+            ),
+        ],
+    ),
+    (
+        "How much disk space is left?",
+        "bytes",
+        &[("swarmmq_disk_free_bytes@ - swarmmq_disk_reserve_bytes@", "{{instance}}")],
+    ),
+    (
+        "How full is the memory for messages?",
+        "percentunit",
+        &[("swarmmq_index_bytes@ / (swarmmq_index_limit_bytes@ > 0)", "{{instance}}")],
+    ),
+];
+
+fn panel((at, (title, unit, queries)): (usize, Panel)) -> Value {
+    let target = |(&(query, legend), id): (&(&str, &str), _)| {
+        let words = query.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+        for name in words.filter(|word| word.starts_with("swarmmq_")) {
+            assert!(definitions().any(|it| it.name == name.trim_end_matches("_bucket")), "{name}");
         }
+        let (expr, exemplar) = (query.replace('@', "{job=\"$job\"}"), query.contains("_bucket"));
+        json!({ "refId": id, "expr": expr, "legendFormat": legend, "exemplar": exemplar })
     };
-    let unit = match (it.kind, it.unit()) {
-        _ if is_time => "dateTimeFromNow",
-        (Kind::Counter, Some("seconds")) => "percentunit",
-        (Kind::Counter, Some("bytes")) => "Bps",
-        (Kind::Counter, _) => "cps",
-        (_, Some("seconds")) => "s",
-        (_, Some("bytes")) => "bytes",
-        (_, Some(_)) => "Bps",
-        (_, None) => "short",
-    };
-    let target = |((expr, legend), id)| json!({ "refId": id, "expr": expr, "legendFormat": legend, "exemplar": it.kind == Kind::Histogram });
     json!({
-        "type": if is_time { "stat" } else { "timeseries" },
-        "title": it.name.trim_start_matches("swarmmq_").trim_end_matches("_total").replace('_', " "),
-        "description": it.meaning,
+        "type": "timeseries", "title": title,
+        "gridPos": { "x": at % 3 * 8, "y": 3 + at / 3 * 7, "w": 8, "h": 7 },
         "datasource": { "type": "prometheus", "uid": "$source" },
-        "fieldConfig": { "defaults": { "unit": unit, "noValue": "none so far" }, "overrides": [] },
-        "targets": queries.into_iter().zip(["A", "B"]).map(target).collect::<Value>(),
+        "fieldConfig": { "defaults": { "unit": unit, "noValue": "none" }, "overrides": [] },
+        "targets": queries.iter().zip(["A", "B"]).map(target).collect::<Value>(),
     })
 }
 
@@ -123,7 +182,7 @@ fn overview() -> Vec<Value> {
     ];
     let stat = |(at, (title, unit, query)): (usize, (&str, &str, &str))| {
         json!({
-            "type": "stat", "title": title, "gridPos": { "x": at * 4, "y": 0, "w": 4, "h": 4 },
+            "type": "stat", "title": title, "gridPos": { "x": at * 4, "y": 0, "w": 4, "h": 3 },
             "datasource": { "type": "prometheus", "uid": "$source" },
             "fieldConfig": { "defaults": { "unit": unit } }, "options": { "colorMode": "none" },
             "targets": [{ "refId": "A", "expr": query.replace('@', "{job=\"$job\"}") }],
@@ -134,29 +193,15 @@ fn overview() -> Vec<Value> {
 
 #[test]
 fn the_grafana_dashboard_is_current() {
-    let (mut panels, mut y) = (overview(), 4);
-    for section in SECTIONS {
-        panels.push(
-            json!({ "type": "row", "title": section.title, "gridPos": { "x": 0, "y": y, "w": 24, "h": 1 } }),
-        );
-        for (at, mut panel) in section.metrics.iter().map(panel).enumerate() {
-            panel["gridPos"] = json!({ "x": at % 3 * 8, "y": y + 1 + at / 3 * 7, "w": 8, "h": 7 });
-            panels.push(panel);
-        }
-        y += 1 + section.metrics.len().div_ceil(3) * 7;
-    }
+    let mut panels = overview();
+    panels.extend(PANELS.into_iter().enumerate().map(panel));
     panels.iter_mut().zip(1..).for_each(|(panel, id)| panel["id"] = json!(id));
-    let variable = |name: &str, filter: &str| {
-        json!({
-            "name": name, "type": "query", "refresh": 2, "multi": name == "instance", "includeAll": name == "instance",
-            "datasource": { "type": "prometheus", "uid": "$source" },
-            "query": format!("label_values(swarmmq_build_info{filter}, {name})"),
-        })
-    };
     let variables = [
         json!({ "name": "source", "type": "datasource", "query": "prometheus" }),
-        variable("job", ""),
-        variable("instance", "{job=\"$job\"}"),
+        json!({
+            "name": "job", "type": "query", "refresh": 2, "query": "label_values(swarmmq_build_info, job)",
+            "datasource": { "type": "prometheus", "uid": "$source" },
+        }),
     ];
     let dashboard = json!({
         "title": "SwarmMQ", "uid": "swarmmq", "schemaVersion": 39, "refresh": "30s",

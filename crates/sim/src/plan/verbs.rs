@@ -94,6 +94,12 @@ pub enum Verb {
     Delay,
     /// Publish with a time to live of a few seconds.
     Expire,
+    /// The operator pauses, resumes and limits groups.
+    Control,
+    /// The operator cancels single messages.
+    Cancel,
+    /// Addresses inherit their groups from a wildcard.
+    Inherit,
 }
 
 impl Verb {
@@ -136,9 +142,14 @@ impl Verb {
         Self::Move,
         Self::Delay,
         Self::Expire,
+        Self::Control,
+        Self::Cancel,
+        Self::Inherit,
     ];
 }
 
+/// Verbs that are drawn last, so that the other verbs of a seed stay as they were without them.
+const LATER: [Verb; 3] = [Verb::Control, Verb::Cancel, Verb::Inherit];
 /// Verbs that part three nodes. The checks know exactly what follows from each, so a run has at
 /// most one of them, and no fault beside it. The first is drawn twice as often.
 const SPLITS: [Verb; 4] = [Verb::Isolate, Verb::Isolate, Verb::CutLink, Verb::Recover];
@@ -193,6 +204,14 @@ pub struct Mix {
 }
 
 impl Mix {
+    fn draw_later_verbs(&mut self, allowed: &[Verb], rng: &mut Rng) {
+        // They need data format 2.
+        if !self.has(Verb::Upgrade) {
+            self.verbs
+                .extend(LATER.into_iter().filter(|it| rng.chance(350) && allowed.contains(it)));
+        }
+    }
+
     /// Whether `verb` is switched on.
     pub fn has(&self, verb: Verb) -> bool {
         self.verbs.contains(&verb)
@@ -206,7 +225,7 @@ impl Plan {
         let mut plan = Self::new(seed, bugs).with_hosts(if rng.chance(500) { 1 } else { 3 });
         let many = plan.hosts.len() > 1;
         let share = [200, 350, 600][rng.below(3) as usize];
-        let all = Verb::ALL.iter().filter(|verb| **verb != Verb::Move);
+        let all = Verb::ALL.iter().filter(|verb| **verb != Verb::Move && !LATER.contains(verb));
         let drawn = all.filter(|verb| rng.chance(share) && allowed.contains(verb));
         let mut verbs: BTreeSet<Verb> = drawn.copied().collect();
         // Most runs have few dead letters otherwise.
@@ -275,6 +294,7 @@ impl Plan {
         if rng.chance(500) && allowed.contains(&Verb::Move) {
             plan.allow_moves();
         }
+        plan.mix.as_mut().expect("it was set above").draw_later_verbs(allowed, &mut rng);
         plan
     }
 
@@ -287,6 +307,9 @@ impl Plan {
             settings.lease = Some(Duration::from_millis(rng.between(1500, 3000)));
             settings.attempts_max =
                 Some(if is_memory_tiny { 100 } else { rng.between(1, 4) as u32 });
+            // With few attempts no pause is longer. The end of a run relies on that.
+            settings.backoff_max = (is_memory_tiny && !verbs.contains(&Verb::Upgrade))
+                .then_some(Duration::from_secs(4));
             settings.min_age = rng.chance(500).then_some(Duration::from_secs(24 * 3600));
             settings.backlog_bytes_max = verbs.contains(&Verb::TinyBacklog).then_some(2000);
         }

@@ -375,6 +375,9 @@ pub fn plan_for_bug(bug: Bug, seed: u64) -> Plan {
         | Bug::ReadNewShardFirst
         | Bug::LeaveKeysBehind
         | Bug::MakeAllDue
+        | Bug::IgnoreGroupPauses
+        | Bug::CancelHeldMessages
+        | Bug::InheritLate
         | Bug::ShortenPausesAtStep => Plan::with_verbs(seed, Bugs::NONE, Verb::ALL),
         Bug::AnnounceUnrecordedEvent | Bug::OnlyPushEvents => {
             among(3, seed, &[(Fault::Crash, 9 * SECOND)])

@@ -139,7 +139,12 @@ impl Swarm {
         match director.stage {
             Stage::Setup if is_set_up && self.missing_replica().is_none() => {
                 let rng = Rng::new(self.plan.seed, Stream::Workload);
-                let administrator = Administrator::new(&self.plan, director.mix.clone(), rng);
+                let administrator = Administrator::new(
+                    &self.plan,
+                    director.mix.clone(),
+                    Opener::new(&self.keyring),
+                    rng,
+                );
                 let actor = Actor::Administrator(Box::new(administrator));
                 self.start_actor(ADMINISTRATOR, actor, None, self.servers());
                 director.stage = Stage::Groups;

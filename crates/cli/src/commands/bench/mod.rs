@@ -25,7 +25,7 @@ use std::{
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use swarmmq_client::{Error, Options};
-use swarmmq_protocol::{id::Address, limits::PLAINTEXT_BYTES_MAX, order::Order};
+use swarmmq_protocol::{id::Address, limits::PLAINTEXT_BYTES_DEFAULT, order::Order};
 use tokio::sync::oneshot;
 
 use self::{consume::Delivered, plan::Plan, publish::Published};
@@ -310,7 +310,7 @@ fn carry_out(
 }
 
 fn plan_of(args: &E2eArgs) -> Outcomes<Plan> {
-    let sizes = plan::HEADER_BYTES as u64..=PLAINTEXT_BYTES_MAX as u64;
+    let sizes = plan::HEADER_BYTES as u64..=PLAINTEXT_BYTES_DEFAULT as u64;
     plan::check_size(args.size, &sizes)?;
     let (address, fresh): (Address, bool) = match &args.address {
         Some(given) => (addresses::sendable(given)?, false),

@@ -24,6 +24,7 @@ use crate::support::{
     local_cluster::{self, parse_roles},
     output::{Failure, Outcomes, counted, note, print, print_line},
     parse, placement,
+    progress::Progress,
     reasons::unexpected,
     settings,
 };
@@ -196,7 +197,7 @@ async fn drain(client: &SwarmMq, node: u16, force: bool, timeout: Duration) -> O
 
 async fn wait_until_empty(client: &SwarmMq, node: u16, timeout: Duration) -> Outcomes<()> {
     let deadline = Instant::now() + timeout;
-    let mut printed = usize::MAX;
+    let (mut printed, progress, mut most) = (usize::MAX, Progress::start(), 0);
     loop {
         let plan = match Plan::of(&status(client).await?, node, None) {
             Ok(plan) if plan.is_draining => plan,
@@ -226,6 +227,8 @@ async fn wait_until_empty(client: &SwarmMq, node: u16, timeout: Duration) -> Out
             note(format!("{left}{waits}"));
             printed = plan.shards;
         }
+        most = most.max(plan.shards as u64);
+        progress.redraw(most - plan.shards as u64, most, "of the replicas have moved");
         tokio::time::sleep(POLL_PAUSE).await;
     }
 }

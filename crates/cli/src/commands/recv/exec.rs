@@ -5,7 +5,7 @@
 use std::{sync::Arc, time::Duration};
 
 use serde::Serialize;
-use swarmmq_client::{Code, Consumer, Error, Received, SettleError};
+use swarmmq_client::{Code, Consumer, Error, Producer, Received, SettleError};
 use tokio::{sync::watch, task::JoinSet, time::Instant};
 
 use super::{
@@ -93,7 +93,7 @@ struct Jobs<'a> {
 /// Runs jobs until there is a reason to end, then waits for the running ones.
 pub(super) async fn run(
     args: &RecvArgs,
-    command: &str,
+    (command, replier): (&str, Option<Producer>),
     consumer: &mut Consumer,
     ends: &mut Ends,
     format: Format,
@@ -105,6 +105,7 @@ pub(super) async fn run(
         as_json: format == Format::Json,
         timeout: args.job_timeout,
         guard: Guard::start()?,
+        replier,
     };
     let mut jobs = Jobs {
         work: Arc::new(work),
@@ -278,7 +279,7 @@ async fn settle(message: Box<Received>, exit: Exit, mut phase: watch::Receiver<P
             (Outcome::GivenBack, message.release().await)
         }
         // A timeout counts. Otherwise a job that always hangs would occupy a worker forever.
-        None | Some(Stop::Timeout(_)) => {
+        None | Some(Stop::Timeout(_) | Stop::Unreplied(_)) => {
             (Outcome::Retried, message.retry_in(None, &describe(&exit)).await)
         }
     };
@@ -321,6 +322,7 @@ fn describe(exit: &Exit) -> String {
     let (exit_code, signal) = (exit.code(), exit.signal());
     match (exit.stop, exit_code, killed_by(exit_code, signal)) {
         (Some(Stop::Timeout(time)), ..) => format!("timed out after {}", parse::time_span(time)),
+        (Some(Stop::Unreplied(code)), ..) => format!("its reply was not confirmed: {code}"),
         (Some(Stop::LeaseLost), ..) => "stopped, because its lease was lost".to_owned(),
         (_, Some(code), Some(signal)) => format!("exit code {code}, killed by signal {signal}"),
         (_, Some(code), None) => format!("exit code {code}"),

@@ -10,7 +10,7 @@ use std::{
     collections::BTreeSet,
     ffi::OsString,
     fs::File,
-    io::{self, Seek, Write},
+    io::{self, Read, Seek, Write},
     os::{
         fd::{AsFd, OwnedFd},
         unix::{
@@ -28,7 +28,8 @@ use rustix::{
     fs::{MemfdFlags, memfd_create},
     process::{Pid, PidfdFlags, WaitId, WaitIdOptions, pidfd_open, waitid},
 };
-use swarmmq_client::{Lease, Received};
+use swarmmq_client::{Lease, Producer, Received};
+use swarmmq_protocol::limits::PLAINTEXT_BYTES_MAX;
 use tokio::{io::unix::AsyncFd, sync::watch, task::spawn_blocking, time::Instant};
 
 use super::{
@@ -69,6 +70,8 @@ pub(super) enum Stop {
     LeaseLost,
     /// The job ran for the time of `--job-timeout`.
     Timeout(Duration),
+    /// The command succeeded, but sending its reply ended with this error code.
+    Unreplied(&'static str),
 }
 
 /// How a job ended.
@@ -98,6 +101,8 @@ pub(super) struct Work {
     pub(super) as_json: bool,
     pub(super) timeout: Option<Duration>,
     pub(super) guard: Guard,
+    /// Sends the output of commands as replies.
+    pub(super) replier: Option<Producer>,
 }
 
 /// Runs the command for one message. Unless it succeeds, all processes that it started have exited
@@ -105,6 +110,30 @@ pub(super) struct Work {
 pub(super) async fn run(
     work: &Arc<Work>,
     message: &Received,
+    phase: &mut watch::Receiver<Phase>,
+) -> io::Result<Exit> {
+    let Some((replier, to)) = work.replier.as_ref().zip(message.reply_to()) else {
+        return run_command(work, message, None, phase).await;
+    };
+    let mut output = File::from(memfd_create("reply", MemfdFlags::CLOEXEC)?);
+    let mut exit = run_command(work, message, Some(output.try_clone()?), phase).await?;
+    if exit.stop.is_none() && exit.code() == Some(0) {
+        let mut body = Vec::new();
+        output.rewind()?;
+        output.take(PLAINTEXT_BYTES_MAX as u64 + 1).read_to_end(&mut body)?;
+        match replier.reply(&to, body).await {
+            Ok(true) => {}
+            Ok(false) => note(format!("message {}: its requester has gone", message.id)),
+            Err(error) => exit.stop = Some(Stop::Unreplied(error.code())),
+        }
+    }
+    Ok(exit)
+}
+
+async fn run_command(
+    work: &Arc<Work>,
+    message: &Received,
+    output: Option<File>,
     phase: &mut watch::Receiver<Phase>,
 ) -> io::Result<Exit> {
     let (begun, mut lease) = (Instant::now(), message.lease().await);
@@ -115,7 +144,7 @@ pub(super) async fn run(
     let mut job = Processes::new();
     // Before the start, so that there is no moment in which only `recv` knows the job.
     work.guard.watch(job, end - margin / 2);
-    let mut child = work.start(message, job)?;
+    let mut child = work.start(message, job, output)?;
     let group = Pid::from_child(&child);
     job.group = Some(group);
     let exited = ends(group)?;
@@ -196,13 +225,15 @@ fn has_succeeded(child: Pid) -> io::Result<bool> {
 }
 
 impl Work {
-    fn start(&self, message: &Received, job: Processes) -> io::Result<Child> {
+    fn start(&self, message: &Received, job: Processes, output: Option<File>) -> io::Result<Child> {
         let mut body = File::from(memfd_create("message", MemfdFlags::CLOEXEC)?);
         body.write_all(&message.body)?;
         body.rewind()?;
         let mut command = Command::new("/bin/sh");
         command.arg("-c").arg(&self.command).stdin(body).process_group(0);
-        if self.as_json {
+        if let Some(output) = output {
+            command.stdout(output);
+        } else if self.as_json {
             command.stdout(Stdio::from(std::io::stderr().as_fd().try_clone_to_owned()?));
         }
         // If another `recv --exec` started this one, the variables of its message must not leak

@@ -7,12 +7,13 @@ mod job;
 mod peek;
 mod print;
 mod processes;
+pub(crate) mod reply;
 
 use std::time::Duration;
 
 use clap::Args;
 use swarmmq_client::{
-    ConnectionEvents, ConnectionState, Consumer, Error, KeyId, SubscribeOptions, SwarmMq,
+    Address, ConnectionEvents, ConnectionState, Consumer, Error, KeyId, SubscribeOptions, SwarmMq,
 };
 use swarmmq_protocol::frame::StartAt;
 use tokio::time::Instant;
@@ -45,8 +46,9 @@ const KEY_CHECK_PAUSE: Duration = Duration::from_secs(1);
 /// Arguments of `recv`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct RecvArgs {
-    /// Address to receive from, e.g. shop.orders
-    address: String,
+    /// Addresses to receive from, e.g. shop.orders; 'shop.>' is all below shop, also future ones
+    #[arg(required = true, value_name = "ADDRESS")]
+    addresses: Vec<String>,
     /// Consumer group; the consumers of a group share its messages
     #[arg(long, default_value = "default", conflicts_with = "peek")]
     group: String,
@@ -65,6 +67,12 @@ pub(crate) struct RecvArgs {
     /// N
     #[arg(long)]
     peek: bool,
+    /// With --peek: print the messages that are not due yet instead
+    #[arg(long, requires = "peek", conflicts_with = "from")]
+    delayed: bool,
+    /// Send what the command prints as the reply to a request, if it exits with 0
+    #[arg(long, requires = "exec")]
+    reply: bool,
     /// Print exactly the bytes of each message, without a line feed after it
     #[arg(long, conflicts_with = "exec")]
     raw: bool,
@@ -104,6 +112,10 @@ fn time_limit(text: &str) -> Result<Duration, String> {
 }
 
 impl RecvArgs {
+    fn parsed_addresses(&self) -> Outcomes<Vec<Address>> {
+        self.addresses.iter().map(|text| addresses::address(text)).collect()
+    }
+
     fn format(&self, as_json: bool) -> Outcomes<Format> {
         match (as_json, self.raw) {
             (true, true) => {
@@ -165,7 +177,10 @@ struct Tally {
 
 /// Runs `recv`.
 pub(crate) async fn run(args: &RecvArgs, target: &Target, as_json: bool) -> Outcomes<u8> {
-    addresses::address(&args.address)?;
+    let named = args.parsed_addresses()?;
+    if args.peek && (named.len() > 1 || named[0].is_wildcard()) {
+        return Err(Failure::usage("--peek reads one address", "`swarmmq address ls` lists them"));
+    }
     groups::name(&args.group)?;
     let format = args.format(as_json)?;
     let until = args.timeout.and_then(|timeout| Instant::now().checked_add(timeout));
@@ -198,8 +213,12 @@ async fn prepare(
     until: Option<Instant>,
 ) -> Outcomes<(SwarmMq, Consumer)> {
     let client = target.connect(connect_time).await?;
-    let (address, name) = (addresses::address(&args.address)?, groups::name(&args.group)?);
-    groups::check_start(&client, &address, &name, args.from, args.discard).await?;
+    let (named, name) = (args.parsed_addresses()?, groups::name(&args.group)?);
+    // Nodes of release 0.1 refuse only this request about a wildcard by name.
+    client.matching(&named).await?;
+    for address in &named {
+        groups::check_start(&client, address, &name, args.from, args.discard).await?;
+    }
     let credit_max =
         if args.exec.is_some() { (args.parallel + exec::NOT_RUN_MAX).into() } else { CREDIT_MAX };
     let credit = args.left(0).clamp(1, credit_max) as u32;
@@ -215,11 +234,16 @@ async fn prepare(
         .credit_messages(credit)
         .key_patience(args.key_patience);
     // The list of groups is only needed for a note, so a slow response is ignored.
-    let missing = groups::missing(&client, &args.address, &args.group);
-    let missing = tokio::time::timeout(GROUPS_TIME_MAX, missing).await.ok().flatten();
+    let mut missing = Vec::new();
+    let listing = async {
+        for address in &args.addresses {
+            missing.extend(groups::missing(&client, address, &args.group).await.zip(Some(address)));
+        }
+    };
+    let _slow = tokio::time::timeout(GROUPS_TIME_MAX, listing).await.is_err();
     let consumer = tokio::select! {
         biased;
-        consumer = client.subscribe(&args.address, options) => consumer?,
+        consumer = client.subscribe_all(&args.addresses, options) => consumer?,
         () = sleep_until(until) => return Err(Failure::new(
             8,
             "timeout",
@@ -227,8 +251,8 @@ async fn prepare(
             "`swarmmq status` shows what to do; or use a longer --timeout",
         )),
     };
-    if let Some(missing) = missing {
-        args.lifetime.note_created(missing, &args.address, &args.group);
+    for (missing, address) in missing {
+        args.lifetime.note_created(missing, address, &args.group);
     }
     Ok((client, consumer))
 }
@@ -244,7 +268,9 @@ async fn receive(
     let work = async {
         match &args.exec {
             Some(command) => {
-                exec::run(args, command, &mut consumer, &mut ends, format, &mut tally).await
+                let replier = args.reply.then(|| client.producer(Default::default()));
+                exec::run(args, (command, replier), &mut consumer, &mut ends, format, &mut tally)
+                    .await
             }
             None => print::run(args, &mut consumer, &mut ends, format, &mut tally).await,
         }
@@ -264,7 +290,7 @@ async fn receive(
     let was_heard = in_time && client.connection_state() == at_end;
     let is_spared = was_heard
         && matches!(at_end, ConnectionState::Degraded { .. })
-        && is_served(&client, &args.address).await;
+        && is_served(&client, args).await;
     let cut_off = cut_off(at_end, was_heard).filter(|_| !is_spared);
     let missing_key =
         client.keyring_state().await.ok().and_then(|state| state.missing.first().copied());
@@ -278,9 +304,14 @@ async fn receive(
     conclude(args, result?, tally, cut_off.or(missing_key.map(lacks_key)))
 }
 
-/// Whether all shards of `address` answer. The list of its groups needs them.
-async fn is_served(client: &SwarmMq, address: &str) -> bool {
-    let Ok(address) = addresses::address(address) else { return false };
+/// Whether all shards of the only address answer. The list of its groups needs them.
+async fn is_served(client: &SwarmMq, args: &RecvArgs) -> bool {
+    let Ok(Ok([address])) = args.parsed_addresses().map(<[Address; 1]>::try_from) else {
+        return false;
+    };
+    if address.is_wildcard() {
+        return false;
+    }
     let groups = client.admin(swarmmq_client::AdminRequest::GroupList { address });
     matches!(tokio::time::timeout(GROUPS_TIME_MAX, groups).await, Ok(Ok(_)))
 }
@@ -336,7 +367,10 @@ fn conclude(args: &RecvArgs, end: End, tally: Tally, mut left: Option<Failure>) 
             format!("the command failed in {failed} of {done} runs, the first: {first}"),
             format!(
                 "failed messages are redelivered; after the last attempt they are dead-lettered: `swarmmq dlq ls {}`",
-                args.address
+                match &args.addresses[..] {
+                    [only] if !only.ends_with('>') => only,
+                    _ => "ADDRESS",
+                }
             ),
         ));
     }

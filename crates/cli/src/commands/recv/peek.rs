@@ -39,7 +39,10 @@ pub(super) async fn run(
 async fn print(args: &RecvArgs, client: &SwarmMq, format: Format) -> Outcomes<u8> {
     let number =
         args.number.map_or(usize::MAX, |number| usize::try_from(number).unwrap_or(usize::MAX));
-    let mut peeking = client.peek_pages(&args.address, args.from, number).await?;
+    let mut peeking = match args.delayed {
+        true => client.peek_delayed(&args.addresses[0], number).await?,
+        false => client.peek_pages(&args.addresses[0], args.from, number).await?,
+    };
     let mut output = Writer::for_text()?;
     let mut seen: u64 = 0;
     let mut unopened = Unopened::default();

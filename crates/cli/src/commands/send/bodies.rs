@@ -13,12 +13,13 @@ use swarmmq_protocol::limits::PLAINTEXT_BYTES_MAX;
 use tokio::sync::mpsc;
 
 use crate::support::{
+    input::{read_whole, too_large, unreadable},
     output::{Failure, Outcomes, note},
     parse,
 };
 
 /// Messages read ahead of the producer.
-const BODIES_AHEAD: usize = 256;
+const BODIES_AHEAD: usize = 64;
 /// Bytes of standard input that decide whether it is text.
 const FIRST_BYTES: usize = 64 << 10;
 
@@ -206,31 +207,6 @@ fn read_file(path: &Path) -> Body {
         Err(error) => Err(unreadable(&error)),
     };
     (place, body)
-}
-
-/// Reads everything as one message, and little more than the size limit.
-fn read_whole(input: &mut impl Read) -> Outcomes<Bytes> {
-    let mut body = Vec::new();
-    input
-        .take(PLAINTEXT_BYTES_MAX as u64 + 1)
-        .read_to_end(&mut body)
-        .map_err(|error| unreadable(&error))?;
-    if body.len() > PLAINTEXT_BYTES_MAX { Err(too_large("the message")) } else { Ok(body.into()) }
-}
-
-fn unreadable(error: &std::io::Error) -> Failure {
-    Failure::local(format!("cannot be read: {error}"), "check the path and its permissions")
-}
-
-fn too_large(what: &str) -> Failure {
-    Failure::new(
-        6,
-        "too_large",
-        format!(
-            "{what} is larger than {PLAINTEXT_BYTES_MAX} bytes, the largest size of a message; it was not sent"
-        ),
-        "make the message smaller, or store the content elsewhere and send a reference to it",
-    )
 }
 
 #[cfg(test)]

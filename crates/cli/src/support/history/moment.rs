@@ -250,7 +250,7 @@ impl Moment {
                 "uncertain: this journal has no sign that node {node} still ran at {time}. At {last} it saw:"
             ),
         });
-        self.status().show();
+        self.status().show(true);
         for (node, heard) in self.dissent() {
             print_line(format!(
                 "node {node} saw it differently, with the nodes {heard:?} running: add --node {node}"

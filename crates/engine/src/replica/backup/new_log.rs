@@ -9,7 +9,7 @@ use swarmmq_protocol::{id::ShardId, time::WallTime};
 
 use super::{Image, Payload};
 use crate::{
-    catalog::{Catalog, Definition, Entry, event::Start, group_expiry::Usage, members::Members},
+    catalog::{Catalog, Definition, Entry, event::Start, expiry::Usage, members::Members},
     log::{self, Append, Position, Tail, Writer},
     queues::{dedup::Producers, queue::Queue},
     raft::{consensus::Hard, group::FOUNDING_INDEX, membership::Membership},

@@ -638,7 +638,7 @@ impl Delivery {
         while let Ok((one, rest)) = envelope::split_sealed(messages) {
             let header = one.header();
             if addresses.last().is_none_or(|last| last.as_str() != header.address()) {
-                addresses.extend(Address::parse(header.address()));
+                addresses.extend(Address::parse_any(header.address()));
             }
             let (length, is_due) =
                 ((messages.len() - rest.len()) as u32, header.options().due.is_none());

@@ -72,7 +72,7 @@ impl Offer {
     fn of(lengths: impl Iterator<Item = u32>, messages_max: u32) -> Self {
         let mut offer = Self::default();
         for length in lengths.take(messages_max as usize) {
-            if offer.bytes + length > PULL_BYTES_MAX {
+            if offer.bytes + length > PULL_BYTES_MAX && offer.messages > 0 {
                 break;
             }
             (offer.messages, offer.bytes) = (offer.messages + 1, offer.bytes + length);

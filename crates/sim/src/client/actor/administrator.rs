@@ -1,27 +1,36 @@
 //! An operator who seeks, purges, removes, creates and redrives at random, one request at a time.
 //! After an unknown outcome only requests that create something are sent again.
 
-use std::{collections::VecDeque, ops::Range, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    ops::Range,
+    time::Duration,
+};
 
 use bytes::BytesMut;
 use swarmmq_admin::{
     dead_letter::{DeadLetterFilter, DeadLetterInfo, DeadLetterRequest},
     format::Formats,
     frame::{Admin, AdminReply, Frame},
-    group::{GroupRequest, Lifetime},
+    group::{ControlChange, GroupRequest, Lifetime},
+    message::{MessageRef, StoredMessage},
     request::AdminRequest,
     response::AdminResponse,
     settings::Setting,
 };
 use swarmmq_model::history::{Call, Outcome, Position, Start};
 use swarmmq_protocol::{
+    envelope,
     error::{self, Code},
-    frame::{self, StartAt},
-    id::{GroupName, NodeId, Offset, ShardId},
+    frame::{Peek, PeekedItem, StartAt},
+    id::{Address, GroupName, MessageId, NodeId, Offset, ShardId},
+    order::Order,
     time::{Instant, WallTime},
 };
 
-use super::{position, time_of};
+use swarmmq_seal::Opener;
+
+use super::{number_of, position, time_of};
 use crate::{
     clock::Clock,
     plan::{
@@ -76,7 +85,18 @@ enum Task {
     Set(Setting),
     Pin(ShardId, Option<NodeId>),
     Move(ShardId),
+    /// Gives the wildcard of all addresses this group.
+    Inherit(GroupName),
+    Control(GroupName, ControlChange),
+    /// Reads the delayed messages of a shard, or the others, to cancel one.
+    Peek(ShardId, bool),
+    /// The message with this id, and its number.
+    Find(MessageId, u64),
+    Cancel(MessageRef, u64),
 }
+
+const RESUME: ControlChange =
+    ControlChange { pause_ms: Some(0), key_limit: Some(0), rate_limit: Some(0) };
 
 impl Task {
     /// Whether it is sent again until it has succeeded.
@@ -87,6 +107,8 @@ impl Task {
                 | Self::CreateGroup(..)
                 | Self::Audit(..)
                 | Self::Count
+                | Self::Inherit(_)
+                | Self::Control(_, RESUME)
                 | Self::Set(Setting::Shards(_))
         )
     }
@@ -105,6 +127,11 @@ pub struct Administrator {
     shards: u32,
     mix: Mix,
     rng: Rng,
+    opener: Opener,
+    /// Since when a group has been paused for certain, by address and name.
+    paused: BTreeMap<(usize, GroupName), Instant>,
+    /// Addresses that may be missing, and whether that is certain.
+    missing: BTreeMap<usize, bool>,
     /// Tasks with the index of their address.
     tasks: VecDeque<(usize, Task)>,
     /// When the first task was sent.
@@ -118,7 +145,7 @@ pub struct Administrator {
 
 impl Administrator {
     /// Creates the process, which first creates all groups.
-    pub fn new(plan: &Plan, mix: Mix, rng: Rng) -> Self {
+    pub fn new(plan: &Plan, mix: Mix, opener: Opener, rng: Rng) -> Self {
         let mut administrator = Self {
             records: Vec::new(),
             listed: Vec::new(),
@@ -127,12 +154,19 @@ impl Administrator {
             shards: plan.shards,
             mix,
             rng,
+            opener,
+            paused: BTreeMap::new(),
+            missing: (0..plan.addresses.len()).map(|address| (address, true)).collect(),
             tasks: VecDeque::new(),
             sent_at: None,
             next_at: Instant(0),
             until: Instant(0),
             calm_from: Instant(0),
         };
+        if administrator.mix.has(Verb::Inherit) {
+            let groups = GROUPS[..administrator.mix.groups].iter();
+            administrator.tasks.extend(groups.map(|name| (0, Task::Inherit(group(name)))));
+        }
         administrator.create_all();
         administrator
     }
@@ -155,6 +189,10 @@ impl Administrator {
     /// Does what is left when the load has ended.
     pub fn end_load(&mut self) {
         self.create_all();
+        for address in (0..self.addresses.len()).filter(|_| self.mix.has(Verb::Control)) {
+            let resume = |name: &&str| (address, Task::Control(group(name), RESUME));
+            self.tasks.extend(GROUPS[..self.mix.groups].iter().map(resume));
+        }
         for address in (0..self.addresses.len()).filter(|_| self.mix.has(Verb::RedriveAtEnd)) {
             let redrive = |shard| (address, Task::Select(ShardId(shard), Verb::Redrive));
             self.tasks.extend((0..self.shards).map(redrive));
@@ -187,6 +225,14 @@ impl Administrator {
         let shard = ShardId(self.rng.below(self.shards.into()) as u32);
         let start = self.draw_start();
         let moment = time_of(now).saturating_sub(Duration::from_millis(self.rng.below(3000)));
+        if self.mix.has(Verb::Control) && self.rng.chance(250) {
+            let change = self.draw_control(address);
+            return self.tasks.push_back((address, Task::Control(name, change)));
+        }
+        if self.mix.has(Verb::Cancel) && self.rng.chance(300) {
+            let is_delayed = self.mix.has(Verb::Delay) && self.rng.chance(300);
+            return self.tasks.push_back((address, Task::Peek(shard, is_delayed)));
+        }
         let has = |verb| self.mix.has(verb);
         let task = match self.rng.below(if has(Verb::Move) { 25 } else { 20 }) {
             20.. => Task::Move(shard),
@@ -223,6 +269,40 @@ impl Administrator {
         }
     }
 
+    fn draw_control(&mut self, address: usize) -> ControlChange {
+        let has_key_limit = self.addresses[address].order == Order::None;
+        match self.rng.below(5) {
+            0 | 1 => ControlChange { pause_ms: Some(u64::MAX), ..ControlChange::default() },
+            2 => ControlChange {
+                pause_ms: None,
+                key_limit: Some(has_key_limit.into()),
+                rate_limit: Some(self.rng.between(5, 50) as u32),
+            },
+            _ => RESUME,
+        }
+    }
+
+    /// Records the pauses that `task` may end from now on.
+    fn end_pauses(&mut self, now: Instant, address: usize, task: &Task) {
+        let ends = |(of, name): &(usize, GroupName)| match task {
+            Task::Control(group, RESUME) | Task::RemoveGroup(group) => {
+                *of == address && group == name
+            }
+            Task::RemoveAddress => *of == address,
+            _ => false,
+        };
+        for key in self.paused.keys().filter(|key| ends(key)).cloned().collect::<Vec<_>>() {
+            self.records.push(Record {
+                address: self.addresses[address].address.to_string(),
+                call: Call::Paused(key.1.to_string()),
+                letters: Vec::new(),
+                invoked: time_of(self.paused.remove(&key).expect("listed above")),
+                completed: time_of(now),
+                outcome: Outcome::Done,
+            });
+        }
+    }
+
     pub(super) fn pump(&mut self, now: Instant, out: &mut BytesMut) {
         if self.sent_at.is_some() || now < self.next_at {
             return;
@@ -231,8 +311,9 @@ impl Administrator {
             self.draw_task(now);
             self.next_at = now + Duration::from_millis(self.rng.between(1, 600));
         }
-        if let Some((address, task)) = self.tasks.front() {
-            frame::encode(&Admin(request(&self.addresses[*address], task)), 1, out);
+        if let Some((address, task)) = self.tasks.front().cloned() {
+            self.end_pauses(now, address, &task);
+            frame_of(&self.addresses[address], task).encode(1, out);
             self.sent_at = Some(now);
         }
     }
@@ -256,6 +337,7 @@ impl Administrator {
             self.listed.extend(page.letters.iter().map(seen));
         }
         match frame {
+            Frame::Peeked(peeked) => self.peeked(now, &peeked.items),
             Frame::AdminReply(reply) => self.finish(now, Outcome::Done, Some(reply.0), None),
             Frame::Response(response) => {
                 let outcome = match response.outcome {
@@ -269,7 +351,19 @@ impl Administrator {
         }
     }
 
-    /// Records the end of the first task, and adds those that follow from it.
+    /// Looks for one of these messages next.
+    fn peeked(&mut self, now: Instant, items: &[PeekedItem]) {
+        let Some(&(address, Task::Peek(shard, _))) = self.tasks.front() else { return };
+        self.finish(now, Outcome::Done, None, None);
+        let Some(item) = items.get(self.rng.below(items.len() as u64 + 1) as usize) else { return };
+        let opened = self.opener.open_from(&self.addresses[address].address, shard, &item.sealed);
+        let number = number_of(&opened.expect("a stored message can be decrypted").body);
+        let id =
+            envelope::split_sealed(&item.sealed).expect("it was opened").0.header().message_id();
+        self.tasks.push_front((address, Task::Find(id, number)));
+    }
+
+    /// Ends the first task, or keeps it for another try.
     fn finish(
         &mut self,
         now: Instant,
@@ -284,9 +378,26 @@ impl Administrator {
             self.next_at = now + RETRY_PAUSE;
         }
         // A late removal would make the next `CreateGroup` create the address, with other settings.
-        if matches!(task, Task::RemoveAddress) && outcome == Outcome::Unknown {
+        // A late change of a pause would undo the next one.
+        let ends_pauses =
+            self.mix.has(Verb::Control) && matches!(task, Task::Control(..) | Task::RemoveGroup(_));
+        if (matches!(task, Task::RemoveAddress) || ends_pauses) && outcome == Outcome::Unknown {
             self.next_at = self.calm_from.max(now + RETRY_PAUSE);
         }
+        self.record(address, task, (sent_at, now), outcome, response);
+    }
+
+    /// Records a task that has ended, and adds those that follow from it.
+    #[expect(clippy::too_many_lines, reason = "a table with one arm for each task")]
+    fn record(
+        &mut self,
+        address: usize,
+        task: Task,
+        (sent_at, now): (Instant, Instant),
+        outcome: Outcome,
+        response: Option<AdminResponse>,
+    ) {
+        let inherited = self.follow_address(address, &task, outcome);
         let mut record = |call, letters, outcome| {
             let address = self.addresses[address].address.to_string();
             let (invoked, completed) = (time_of(sent_at), time_of(now));
@@ -311,6 +422,30 @@ impl Administrator {
             (Task::RemoveGroup(name), _) => {
                 record(Call::RemoveGroup(name.to_string(), count), vec![], outcome);
             }
+            (Task::CreateAddress, _) => {
+                for (name, outcome) in
+                    GROUPS[..self.mix.groups].iter().zip(inherited.into_iter().cycle())
+                {
+                    record(Call::CreateGroup((*name).to_owned(), Start::Oldest), vec![], outcome);
+                }
+            }
+            (Task::Control(name, change), _) => {
+                if change.pause_ms == Some(u64::MAX) && outcome == Outcome::Done {
+                    self.paused.entry((address, name)).or_insert(now);
+                }
+            }
+            (Task::Find(id, number), Some(AdminResponse::Message(search))) => {
+                let named = |it: &StoredMessage| MessageRef {
+                    id,
+                    address: it.address.clone(),
+                    accepted_as: it.accepted_as,
+                };
+                search.found.iter().for_each(|it| {
+                    self.tasks.push_front((address, Task::Cancel(named(it), number)))
+                });
+            }
+            (Task::Cancel(_, number), _) => record(Call::Cancel(number), vec![], outcome),
+            (Task::Inherit(_) | Task::Peek(..) | Task::Find(..), _) => {}
             (Task::Purge, _) => record(Call::Purge(count), vec![], outcome),
             (Task::RemoveAddress, _) => record(Call::RemoveAddress, vec![], outcome),
             (Task::Redrive(shard, to, letters), _) => {
@@ -340,11 +475,30 @@ impl Administrator {
             (Task::PlanRecovery(_), plan) => {
                 self.mistakes.push((time_of(sent_at)..time_of(now), plan.is_some()));
             }
-            (Task::CreateAddress | Task::Count | Task::Audit(..) | Task::Select(..), _) => {}
+            (Task::Count | Task::Audit(..) | Task::Select(..), _) => {}
             (Task::Set(Setting::Shards(count)), _) if outcome == Outcome::Done => {
                 self.shards = count
             }
             (Task::Set(_) | Task::Pin(..) | Task::Move(_), _) => {}
+        }
+    }
+
+    /// Notes whether an address exists. Returns the outcome of the creation of inherited groups, if
+    /// `task` may have created some.
+    fn follow_address(&mut self, address: usize, task: &Task, outcome: Outcome) -> Option<Outcome> {
+        match (task, outcome) {
+            (_, Outcome::Failed) => None,
+            (Task::RemoveAddress, _) => {
+                self.missing.insert(address, outcome == Outcome::Done).and(None)
+            }
+            (Task::CreateAddress, _) if self.mix.has(Verb::Inherit) => {
+                let is_certain = *self.missing.get(&address)?;
+                if outcome == Outcome::Done {
+                    self.missing.remove(&address);
+                }
+                Some(if is_certain { outcome } else { Outcome::Unknown })
+            }
+            _ => None,
         }
     }
 
@@ -370,7 +524,23 @@ fn origins(shard: ShardId, letters: &[DeadLetterInfo]) -> Vec<(String, Position)
     letters.iter().map(|one| (one.group.to_string(), position(shard, one.origin))).collect()
 }
 
-fn request(planned: &PlannedAddress, task: &Task) -> AdminRequest {
+fn frame_of(planned: &PlannedAddress, task: Task) -> Frame {
+    let Task::Peek(shard, is_delayed) = task else {
+        return Frame::Admin(Admin(request(planned, task)));
+    };
+    let (address, from_offset) = (planned.address.clone(), Offset(0));
+    Frame::Peek(Peek {
+        address,
+        shard,
+        start: None,
+        from_offset,
+        messages_max: 64,
+        bytes_max: 1 << 20,
+        is_delayed,
+    })
+}
+
+fn request(planned: &PlannedAddress, task: Task) -> AdminRequest {
     let (address, dry_run) = (planned.address.clone(), false);
     let start_at = |start| match start {
         Start::Oldest => StartAt::Oldest,
@@ -380,7 +550,18 @@ fn request(planned: &PlannedAddress, task: &Task) -> AdminRequest {
         }
     };
     let offsets = |letters: Vec<DeadLetterInfo>| letters.iter().map(|one| one.offset).collect();
-    match task.clone() {
+    match task {
+        Task::Peek(..) => unreachable!("it has a frame of its own"),
+        Task::Inherit(group) => {
+            let (address, lifetime) =
+                (Address::parse_any(">").expect("a wildcard"), Lifetime::Permanent);
+            AdminRequest::Group(GroupRequest::Create { address, group, start: None, lifetime })
+        }
+        Task::Control(group, change) => {
+            AdminRequest::Group(GroupRequest::Control { address, group, change })
+        }
+        Task::Find(id, _) => AdminRequest::MessageFind(id),
+        Task::Cancel(message, _) => AdminRequest::MessageCancel(message),
         Task::CreateAddress => {
             let (order, settings) = (planned.order, planned.settings.clone());
             AdminRequest::AddressCreate { address, order, settings }

@@ -95,3 +95,8 @@ pub fn time_of(instant: Instant) -> Duration {
 fn position(shard: ShardId, offset: Offset) -> Position {
     Position { shard: shard.0, offset: offset.0 }
 }
+
+/// The number that a publisher has put at the start of a body.
+fn number_of(body: &[u8]) -> u64 {
+    u64::from_be_bytes(*body.first_chunk().expect("a body begins with its number"))
+}

@@ -147,6 +147,18 @@ impl Puller {
             .map_or(during.end, |it| it.end.max(during.end) + Duration::from_nanos(1))
     }
 
+    /// When a lease ends at the latest that began between `earliest` and `latest`. After a start of
+    /// all nodes with clocks that are behind, the time for which they were down does not count.
+    fn latest_end(&self, latest: Duration, lease: Duration, earliest: Duration) -> Duration {
+        let may_stand_still = |it: &&Range<Duration>| {
+            self.behaviour.mix.has(Verb::ClockJump)
+                && earliest < it.start
+                && it.end < latest + lease
+        };
+        let disturbed = self.disturbed.as_ref().filter(may_stand_still);
+        latest + lease + disturbed.map_or(Duration::ZERO, |it| it.end - it.start)
+    }
+
     pub(super) fn disconnected(&mut self) {
         self.pull.iter_mut().for_each(|(_, pull)| pull.repeat(Instant(0), true));
         self.uses.values_mut().for_each(|open| open.repeat(Instant(0), true));
@@ -207,7 +219,7 @@ impl Puller {
         let (during, lease) =
             (time_of(pull.invoked)..time_of(now), pull.what.lease.expect("drawn"));
         let is_calm = self.calm(during.clone()) == during.end;
-        let deadline = self.calm(during.clone()) + lease;
+        let deadline = self.latest_end(self.calm(during.clone()), lease, during.start);
         // A failover can take longer than a lease, or hide a shard from a repetition.
         let is_long = during.start + lease <= during.end + CLOCK_ERROR;
         if pull.is_unsure || !is_calm && (is_long || self.repeated == Some(pull.what.id)) {
@@ -227,7 +239,7 @@ impl Puller {
                 id,
                 group: group.to_string(),
                 consumer: self.name,
-                message: u64::from_be_bytes(body[..].try_into().expect("bodies have 8 bytes")),
+                message: super::number_of(&body),
                 position: Some(position(item.shard, item.lease.offset)),
                 attempt: 1 + item.failures,
                 holds_until: if is_calm { promised } else { during.start + lease - CLOCK_ERROR },
@@ -309,11 +321,10 @@ impl Puller {
             (Some(settlement), _) => Call::Settle(what.delivery, settlement),
             (None, SettleAction::Extend { duration }) => {
                 let known = self.deadlines[&what.delivery];
+                let end = self.latest_end(latest, duration, during.start);
                 match outcome {
-                    Outcome::Done => self.set_deadline(what.delivery, latest + duration),
-                    Outcome::Unknown => {
-                        self.set_deadline(what.delivery, known.max(latest + duration))
-                    }
+                    Outcome::Done => self.set_deadline(what.delivery, end),
+                    Outcome::Unknown => self.set_deadline(what.delivery, known.max(end)),
                     Outcome::Failed => {}
                 }
                 Call::SetLease(what.delivery, during.start + duration - CLOCK_ERROR)

@@ -1,7 +1,7 @@
 //! An application with one subscription that works on messages, and ends each job with a random
 //! one of the settlements that its run allows.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::BytesMut;
 use swarmmq_admin::frame::Frame;
@@ -56,7 +56,7 @@ pub struct Job {
     pub position: Position,
     /// The attempt that the application saw.
     pub attempt: u32,
-    /// The message did not reach the process before this time.
+    /// The message did not reach the gateway of the process before this time.
     pub arrived: Duration,
     /// When the application began it.
     pub begun: Duration,
@@ -83,6 +83,8 @@ pub struct Worker {
     running: Vec<(Instant, usize, Handout)>,
     /// Since when the session may have had messages ready. `None`: the application waits.
     buffered_since: Option<Instant>,
+    /// For how long the last delivery of each message had waited in the gateway.
+    parked: BTreeMap<Position, Duration>,
 }
 
 impl Worker {
@@ -101,7 +103,17 @@ impl Worker {
             extend: behaviour.extends,
         });
         let (jobs, running) = (Vec::new(), Vec::new());
-        Self { name, behaviour, jobs, session, opener, rng, running, buffered_since: None }
+        Self {
+            name,
+            behaviour,
+            jobs,
+            session,
+            opener,
+            rng,
+            running,
+            buffered_since: None,
+            parked: BTreeMap::new(),
+        }
     }
 
     /// Whether it is subscribed, holds nothing, and has done nothing since `since`.
@@ -113,7 +125,13 @@ impl Worker {
     pub(super) fn frame(&mut self, now: Instant, request: u64, frame: Frame) {
         let session = &mut self.session;
         match frame {
-            Frame::Deliver(deliver) => session.on_deliver(now, deliver),
+            Frame::Deliver(deliver) => {
+                for item in &deliver.items {
+                    let waited = self.behaviour.lease.saturating_sub(item.lease);
+                    self.parked.insert(position(item.shard, item.offset), waited);
+                }
+                session.on_deliver(now, deliver);
+            }
             Frame::LeaseLost(lost) => session.on_lease_lost(&lost),
             Frame::Subscribed(subscribed) => session.on_subscribed(request, &subscribed),
             Frame::SubscriptionEnded(ended) => session.on_subscription_ended(&ended),
@@ -168,11 +186,13 @@ impl Worker {
         self.session.begin(now, delivery.handout());
         let end = now + Duration::from_millis(millis);
         self.running.push((end, self.jobs.len(), delivery.handout()));
+        let position = position(delivery.id.shard, delivery.id.offset);
+        let received = time_of(*self.buffered_since.get_or_insert(now));
         self.jobs.push(Job {
-            message: u64::from_be_bytes(body[..].try_into().expect("bodies have 8 bytes")),
-            position: position(delivery.id.shard, delivery.id.offset),
+            message: super::number_of(&body),
+            position,
             attempt: 1 + delivery.failures,
-            arrived: time_of(*self.buffered_since.get_or_insert(now)),
+            arrived: received.saturating_sub(self.parked[&position]),
             begun: time_of(now),
             settled: None,
             resolved: None,

@@ -1,4 +1,4 @@
-//! Groups that end by themselves: whether they have consumers, and since when they have none.
+//! Groups and addresses that end by themselves: whether they are in use, or since when not.
 //!
 //! All times are stamps of log entries, so every replica decides the same. A group ends when an
 //! expiry entry is applied and its time is over by that entry's own stamp.
@@ -6,9 +6,16 @@
 use std::time::Duration;
 
 use swarmmq_admin::group::Lifetime;
-use swarmmq_protocol::time::WallTime;
+use swarmmq_protocol::{
+    id::{Address, GroupName},
+    time::WallTime,
+};
 
-use crate::codec::{Malformed, Reader};
+use super::event::read_address;
+use crate::codec::{Malformed, Reader, put_text};
+
+/// A group of an address, or with `None` the address itself.
+pub type Expiring = (Address, Option<GroupName>);
 
 /// Time for the consumers of a temporary group to return after a lost connection, a node restart or
 /// a change of leaders.
@@ -88,4 +95,15 @@ pub(super) fn read_lifetime(reader: &mut Reader<'_>) -> Result<Lifetime, Malform
         (2, idle) => Lifetime::Idle(Duration::from_millis(idle)),
         _ => return Err(Malformed),
     })
+}
+
+pub(crate) fn put_expiring(out: &mut Vec<u8>, (address, group): &Expiring) {
+    put_text(out, address.as_str());
+    put_text(out, group.as_ref().map_or("", GroupName::as_str));
+}
+
+pub(crate) fn read_expiring(reader: &mut Reader<'_>) -> Result<Expiring, Malformed> {
+    let address = read_address(reader)?;
+    let group = Some(reader.text()?).filter(|text| !text.is_empty()).map(GroupName::parse);
+    Ok((address, group.transpose().map_err(|_| Malformed)?))
 }

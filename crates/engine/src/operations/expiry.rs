@@ -1,23 +1,28 @@
-//! Deletes groups that have had no consumer for their permitted idle time.
+//! Deletes groups and addresses that were not used for their permitted idle time.
 //!
-//! Every node reports to the leader of the cluster shard which of these groups have consumers
-//! there. The leader logs when a group gains or loses its consumers, and when it expires.
+//! Every node reports to the leader of the cluster shard which of them are in use there: by
+//! consumers, or addresses also by what the shards led there store. The leader logs when one comes
+//! into use or goes out of it, and when it expires. What it cannot see counts as use, so an address
+//! never expires with messages.
 //!
 //! Only the log decides. The leader merely waits long enough to have received the reports of all
 //! nodes.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use swarmmq_protocol::{id::Term, time::Instant};
+use swarmmq_protocol::{
+    id::{Address, Offset, Term},
+    time::Instant,
+};
 
 use super::Operations;
 use crate::{
-    catalog::{event::CatalogEvent, group_expiry::Usage},
-    context::Context,
-    messages::{
-        peer::{GroupKey, PeerMessage},
-        request::ShardRequest,
+    catalog::{
+        event::CatalogEvent,
+        expiry::{Expiring, Usage},
     },
+    context::Context,
+    messages::{peer::PeerMessage, request::ShardRequest},
     queues::event::Event,
     wire::packet::Class,
 };
@@ -37,8 +42,8 @@ pub(crate) struct Expiries {
     next_check: Instant,
     /// Term in which this node leads the cluster shard, and since when. `None`: it does not lead.
     leading_since: Option<(Term, Instant)>,
-    /// When each group was last reported to have a consumer.
-    reported_at: BTreeMap<GroupKey, Instant>,
+    /// When each was last reported to be in use.
+    reported_at: BTreeMap<Expiring, Instant>,
 }
 
 impl Operations {
@@ -48,15 +53,27 @@ impl Operations {
         is_needed && cx.now.monotonic >= self.expiries.next_report
     }
 
-    /// Reports groups that have consumers at this node to the leader of the cluster shard.
-    pub(crate) fn report_consumers(&mut self, cx: &mut Context, used: Vec<GroupKey>) {
+    /// Reports what is in use at this node to the leader of the cluster shard.
+    pub(crate) fn report_consumers(&mut self, cx: &mut Context, mut used: Vec<Expiring>) {
         self.expiries.next_report = cx.now.monotonic + REPORT_PAUSE;
-        let leader = cx.leaders.of(cx.shards.cluster());
-        let Some((_, leader)) = leader.filter(|_| !used.is_empty()) else { return };
+        let expiring = cx.shards.cluster_shard().state().catalog.expiring.keys();
+        used.extend(expiring.filter(|of| of.1.is_none() && is_stored(cx, &of.0)).cloned());
+        let Some((_, leader)) = cx.leaders.of(cx.shards.cluster()) else { return };
         if leader == cx.me() {
-            self.consumers_reported(cx, used);
-        } else {
-            cx.actions.send(leader, Class::Settlement, PeerMessage::Consuming(used));
+            return self.consumers_reported(cx, used.into_iter());
+        }
+        let (mut groups, mut addresses) = (Vec::new(), Vec::new());
+        for (address, group) in used {
+            match group {
+                Some(group) => groups.push((address, group)),
+                None => addresses.push(address),
+            }
+        }
+        if !groups.is_empty() {
+            cx.actions.send(leader, Class::Settlement, PeerMessage::Consuming(groups));
+        }
+        if !addresses.is_empty() {
+            cx.actions.send(leader, Class::Settlement, PeerMessage::AddressesUsed(addresses));
         }
     }
 
@@ -82,12 +99,15 @@ impl Operations {
         is_needed.then(|| self.expiries.next_report.min(self.expiries.next_check))
     }
 
-    /// Takes a report: a node has consumers in these groups.
-    pub(crate) fn consumers_reported(&mut self, cx: &Context, used: Vec<GroupKey>) {
+    /// Takes a report of another node, or of this one.
+    pub(crate) fn consumers_reported(
+        &mut self,
+        cx: &Context,
+        used: impl Iterator<Item = Expiring>,
+    ) {
         let expiring = &cx.shards.cluster_shard().state().catalog.expiring;
-        let known: Vec<GroupKey> =
-            used.into_iter().filter(|key| expiring.contains_key(key)).collect();
-        self.expiries.reported_at.extend(known.into_iter().map(|key| (key, cx.now.monotonic)));
+        let known = used.filter(|of| expiring.contains_key(of));
+        self.expiries.reported_at.extend(known.map(|of| (of, cx.now.monotonic)));
     }
 
     /// Events for groups that gained or lost their consumers, or that have expired.
@@ -108,30 +128,47 @@ impl Operations {
         reported_at.retain(|key, _| expiring.contains_key(key));
         let mut events = Vec::new();
         for (key, expiry) in expiring {
+            if key.1.is_none() && !is_reported(cx, &key.0) {
+                reported_at.insert(key.clone(), cx.now.monotonic);
+            }
             let last = reported_at.get(key).copied();
             let is_silent = last.is_some_and(|last| cx.now.monotonic.since(last) >= SILENCE_MAX);
-            let (address, group) = key.clone();
+            let of = key.clone();
             match (expiry.usage, last) {
                 // A new leader gives the consumers as much time for a report as after an earlier
                 // report.
                 (Usage::Used, None) => drop(reported_at.insert(key.clone(), cx.now.monotonic)),
                 (Usage::Used, Some(_)) if is_silent => {
                     reported_at.remove(key);
-                    events.push(CatalogEvent::GroupUsed { address, group, is_used: false });
+                    events.push(CatalogEvent::Used { of, is_used: false });
                 }
                 (Usage::Used, Some(_)) => {}
                 (_, Some(_)) if is_silent => drop(reported_at.remove(key)),
-                (_, Some(_)) => {
-                    events.push(CatalogEvent::GroupUsed { address, group, is_used: true })
-                }
+                (_, Some(_)) => events.push(CatalogEvent::Used { of, is_used: true }),
                 (_, None)
                     if !is_new && expiry.is_over(shard.state().deletion_time_at(cx.now.wall)) =>
                 {
-                    events.push(CatalogEvent::GroupExpired { address, group });
+                    events.push(CatalogEvent::Expired(of));
                 }
                 (_, None) => {}
             }
         }
         events.into_iter().map(Event::Catalog).collect()
     }
+}
+
+/// Whether a shard led here has messages, dead letters or deduplication keys of `address`.
+fn is_stored(cx: &Context, address: &Address) -> bool {
+    let led = cx.shards.holding(address).into_iter().filter(|it| cx.shards[*it].is_serving());
+    led.map(|shard| cx.shards[shard].state()).any(|state| {
+        let queues = [Some(address.clone()), address.dead_letter()].into_iter().flatten();
+        queues.filter_map(|name| state.queues.get(&name)).any(|queue| queue.count() > 0)
+            || state.dedup_keys.since(address, Offset(0)).len() > 0
+    })
+}
+
+/// Whether all shards of `address` have leaders whose reports can arrive here.
+fn is_reported(cx: &Context, address: &Address) -> bool {
+    let is_heard = |(_, node)| node == cx.me() || cx.reach.reaches(node);
+    cx.shards.holding(address).into_iter().all(|shard| cx.leaders.of(shard).is_some_and(is_heard))
 }

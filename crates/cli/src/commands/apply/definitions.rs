@@ -1,0 +1,199 @@
+//! The file of `apply` and `export`, and the same read from a cluster.
+
+use std::{collections::BTreeMap, fmt};
+
+use serde::{Deserialize, Serialize};
+use swarmmq_admin::{
+    access::{AccessRequest, PrincipalInfo, Quota},
+    address::{AddressInfo, GroupInfo},
+    group::Lifetime,
+    request::AdminRequest,
+    response::AdminResponse,
+    settings::Setting,
+};
+use swarmmq_client::SwarmMq;
+use swarmmq_protocol::{error::Code, id::Address, time::format_duration};
+
+use crate::support::{
+    address_settings::options,
+    addresses::{info, wildcards},
+    output::Outcomes,
+    reasons::unexpected,
+    settings,
+};
+
+/// Settings that dead letters do not have of their own.
+const NOT_FOR_DEAD_LETTERS: [&str; 4] = ["delay", "expired", "expire-after", "message-bytes"];
+
+/// What a cluster has, or is to have.
+#[derive(Debug, Default, Deserialize, PartialEq, Serialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Definitions {
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) settings: BTreeMap<String, Scalar>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) addresses: BTreeMap<String, AddressDefinition>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) principals: BTreeMap<String, PrincipalDefinition>,
+}
+
+#[derive(Debug, Default, Deserialize, PartialEq, Serialize)]
+#[serde(default)]
+pub(super) struct AddressDefinition {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) order: Option<String>,
+    /// The options of `address set`, without their dashes.
+    #[serde(flatten)]
+    pub(super) settings: BTreeMap<String, Scalar>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) groups: BTreeMap<String, GroupDefinition>,
+}
+
+#[derive(Debug, Default, Deserialize, PartialEq, Serialize)]
+#[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
+pub(super) struct GroupDefinition {
+    /// Only for its creation.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) from: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) expire_after: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) rate: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) per_key: Option<u32>,
+}
+
+#[derive(Debug, Default, Deserialize, PartialEq, Serialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct PrincipalDefinition {
+    /// All its rules.
+    pub(super) allow: Option<Vec<String>>,
+    pub(super) enabled: Option<bool>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) quotas: BTreeMap<String, Scalar>,
+}
+
+/// A value as it stands on the command line.
+#[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
+#[serde(untagged, expecting = "a text, a number, true or false; put names with dots in quotes")]
+pub(super) enum Scalar {
+    Flag(bool),
+    Whole(i64),
+    Fraction(f64),
+    Text(String),
+}
+
+impl From<String> for Scalar {
+    fn from(text: String) -> Self {
+        let typed = text.parse().map(Self::Flag).ok().or(text.parse().map(Self::Whole).ok());
+        typed.filter(|typed| typed.to_string() == text).unwrap_or(Self::Text(text))
+    }
+}
+
+impl fmt::Display for Scalar {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Flag(value) => value.fmt(f),
+            Self::Whole(value) => value.fmt(f),
+            Self::Fraction(value) => value.fmt(f),
+            Self::Text(value) => value.fmt(f),
+        }
+    }
+}
+
+impl Definitions {
+    /// Everything that the cluster has, but only the settings that differ from their defaults.
+    pub(super) async fn export(client: &SwarmMq) -> Outcomes<Self> {
+        let mut all = Self { principals: principals(client).await?, ..Self::default() };
+        for view in settings::current_report(client).await?.settings {
+            let is_changed = view.default.is_some_and(|default| default != view.value);
+            // Only `upgrade finalize` changes the format.
+            if is_changed && view.name != Setting::Format(1).name() {
+                all.settings.insert(view.name, view.value.into());
+            }
+        }
+        let Some(AdminResponse::Addresses(listed)) =
+            client.admin(AdminRequest::AddressList).await?
+        else {
+            return Err(unexpected());
+        };
+        let names = listed.into_iter().map(|(name, _)| name).chain(wildcards(client).await?);
+        all.addresses = addresses(client, names).await?;
+        Ok(all)
+    }
+
+    /// What the cluster has of the things that `wanted` names. It needs no rules for others.
+    pub(super) async fn present(
+        client: &SwarmMq,
+        wanted: &Self,
+        names: Vec<Address>,
+    ) -> Outcomes<Self> {
+        let mut all =
+            Self { addresses: addresses(client, names.into_iter()).await?, ..Self::default() };
+        if !wanted.settings.is_empty() {
+            let values = settings::values(client).await?.into_iter();
+            all.settings = values.map(|(name, value)| (name, value.into())).collect();
+        }
+        if !wanted.principals.is_empty() {
+            all.principals = principals(client).await?;
+        }
+        Ok(all)
+    }
+}
+
+/// Those of `names` that exist.
+async fn addresses(
+    client: &SwarmMq,
+    names: impl Iterator<Item = Address>,
+) -> Outcomes<BTreeMap<String, AddressDefinition>> {
+    let mut all = BTreeMap::new();
+    for name in names {
+        match info(client, &name).await {
+            Ok(info) => _ = all.insert(name.to_string(), AddressDefinition::of(&info)),
+            Err(failure) if failure.code == Code::NoSuchAddress.text() => {}
+            Err(failure) => return Err(failure),
+        }
+    }
+    Ok(all)
+}
+
+impl AddressDefinition {
+    fn of(AddressInfo { address, order, settings, groups, .. }: &AddressInfo) -> Self {
+        let (is_wildcard, is_dead) = (address.is_wildcard(), address.is_dead_letter());
+        let has = |name: &&str| !(is_wildcard || is_dead && NOT_FOR_DEAD_LETTERS.contains(name));
+        let settings = options(settings).into_iter().filter(|(name, _)| has(name));
+        let lasting = groups.iter().filter(|group| group.lifetime != Lifetime::Temporary);
+        let group = |it: &GroupInfo| (it.name.to_string(), GroupDefinition::of(it, is_wildcard));
+        Self {
+            order: (!is_wildcard && !is_dead).then(|| order.text().to_owned()),
+            settings: settings.map(|(name, value)| (name.to_owned(), value.into())).collect(),
+            groups: lasting.map(group).collect(),
+        }
+    }
+}
+
+impl GroupDefinition {
+    fn of(GroupInfo { lifetime, controls, .. }: &GroupInfo, is_wildcard: bool) -> Self {
+        Self {
+            from: None,
+            expire_after: match lifetime {
+                Lifetime::Idle(idle) => Some(format_duration(*idle)),
+                _ => None,
+            },
+            rate: (!is_wildcard).then_some(controls.rate_limit),
+            per_key: (!is_wildcard).then_some(controls.key_limit),
+        }
+    }
+}
+
+async fn principals(client: &SwarmMq) -> Outcomes<BTreeMap<String, PrincipalDefinition>> {
+    let response = client.admin(AdminRequest::Access(AccessRequest::List)).await?;
+    let Some(AdminResponse::Principals(all)) = response else { return Err(unexpected()) };
+    let quota = |(quota, value): (Quota, u64)| (quota.text().to_owned(), value.to_string().into());
+    let definition = |one: PrincipalInfo| {
+        let allow = Some(one.rules.0.iter().map(ToString::to_string).collect());
+        let quotas = one.quotas.iter().map(quota).collect();
+        (one.name.to_string(), PrincipalDefinition { allow, enabled: Some(one.enabled), quotas })
+    };
+    Ok(all.into_iter().map(definition).collect())
+}

@@ -1,0 +1,247 @@
+//! Computes the commands that give a cluster what a file defines. It is a pure function.
+
+use std::{collections::BTreeSet, path::Path};
+
+use clap::Parser;
+use swarmmq_admin::access::Rules;
+use swarmmq_protocol::time::format_duration;
+
+use super::definitions::{AddressDefinition, Definitions, GroupDefinition, PrincipalDefinition};
+use crate::support::{
+    address_settings::{SettingArgs, options},
+    addresses::address,
+    groups,
+    output::{Failure, Outcomes},
+    parse, settings,
+};
+
+/// The words of one command, without the name of the program.
+pub(super) type Step = Vec<String>;
+
+fn step(first: &[&str], more: impl IntoIterator<Item = String>) -> Step {
+    first.iter().map(|word| (*word).to_owned()).chain(more).collect()
+}
+
+fn invalid(message: impl Into<String>) -> Failure {
+    Failure::usage(message, "correct the file; `swarmmq export` prints a valid one")
+}
+
+fn fixed(message: String) -> Failure {
+    Failure::new(1, "exists", message, "change the file, or remove that by hand first")
+}
+
+/// Puts what a failure is about before its message.
+fn about(name: &str) -> impl Fn(Failure) -> Failure {
+    move |failure| Failure { message: format!("{name}: {}", failure.message), ..failure }
+}
+
+/// * `keyrings`: the directory for the keyrings of new principals.
+pub(super) fn plan(
+    wanted: &Definitions,
+    present: &Definitions,
+    keyrings: Option<&Path>,
+) -> Outcomes<Vec<Step>> {
+    let mut steps = Vec::new();
+    for (name, value) in &wanted.settings {
+        let value = settings::parsed(&format!("{name}={value}"))?.value();
+        if present.settings.get(name).is_none_or(|has| has.to_string() != value) {
+            steps.push(step(&["settings", "set"], [format!("{name}={value}")]));
+        }
+    }
+    // Wildcards come last, so that each group begins where its own definition says.
+    let mut addresses: Vec<_> = wanted.addresses.iter().collect();
+    addresses.sort_by_key(|(name, _)| name.ends_with('>'));
+    for (name, wanted) in addresses {
+        let has = present.addresses.get(name);
+        steps.extend(plan_address(name, wanted, has).map_err(about(name))?);
+        for (group, wanted) in &wanted.groups {
+            let has = has.and_then(|has| has.groups.get(group));
+            let planned = plan_group([name, group], wanted, has);
+            steps.extend(planned.map_err(about(&format!("group {group} of {name}")))?);
+        }
+    }
+    for (name, wanted) in &wanted.principals {
+        let planned = plan_principal(name, wanted, present.principals.get(name), keyrings);
+        steps.extend(planned.map_err(about(name))?);
+    }
+    Ok(steps)
+}
+
+#[derive(Parser)]
+#[command(no_binary_name = true)]
+struct Options {
+    #[command(flatten)]
+    settings: SettingArgs,
+}
+
+fn plan_address(
+    name: &str,
+    wanted: &AddressDefinition,
+    has: Option<&AddressDefinition>,
+) -> Outcomes<Option<Step>> {
+    let address = address(name)?;
+    let given = wanted.settings.iter().map(|(name, value)| format!("--{name}={value}"));
+    let parsed =
+        Options::try_parse_from(given).map_err(|it| invalid(Failure::of_clap(&it).message))?;
+    let is_new = |(name, value): &(&str, String)| {
+        has.and_then(|has| has.settings.get(*name)).is_none_or(|has| has.to_string() != *value)
+    };
+    let changed = options(&parsed.settings.settings()).into_iter().filter(is_new);
+    let mut changed: Vec<String> =
+        changed.flat_map(|(name, value)| [format!("--{name}"), value]).collect();
+    if address.is_reserved() && (wanted.order.is_some() || !changed.is_empty()) {
+        return Err(invalid("a wildcard has only groups"));
+    }
+    if let Some((wanted, has)) = wanted.order.as_ref().zip(has.and_then(|has| has.order.as_ref()))
+        && wanted != has
+    {
+        return Err(fixed(format!("it has order {has}, which cannot be changed")));
+    }
+    if has.is_some() || address.is_reserved() || address.is_dead_letter() {
+        return Ok((!changed.is_empty()).then(|| step(&["address", "set", name], changed)));
+    }
+    changed
+        .splice(..0, wanted.order.iter().flat_map(|order| ["--order".to_owned(), order.clone()]));
+    Ok(Some(step(&["address", "create", name], changed)))
+}
+
+fn plan_group(
+    [address, name]: [&str; 2],
+    wanted: &GroupDefinition,
+    has: Option<&GroupDefinition>,
+) -> Outcomes<Vec<Step>> {
+    groups::name(name)?;
+    let idle =
+        wanted.expire_after.as_deref().map(groups::expire_after).transpose().map_err(invalid)?;
+    let idle = idle.map(format_duration);
+    let option = |name: &str, value: Option<String>| value.map(|value| format!("--{name}={value}"));
+    let mut steps = Vec::new();
+    match has {
+        Some(has) if idle.is_some() && idle != has.expire_after => {
+            return Err(fixed("its lifetime was fixed when it was created".to_owned()));
+        }
+        Some(_) => {}
+        None => {
+            let given = [option("from", wanted.from.clone()), option("expire-after", idle)];
+            steps.push(step(&["group", "create", address, name], given.into_iter().flatten()));
+        }
+    }
+    let limit = |name, of: fn(&GroupDefinition) -> Option<u32>| {
+        let changed = of(wanted).filter(|wanted| *wanted != has.and_then(of).unwrap_or(0));
+        option(name, changed.map(|it| it.to_string()))
+    };
+    let limits: Vec<String> = [limit("rate", |it| it.rate), limit("per-key", |it| it.per_key)]
+        .into_iter()
+        .flatten()
+        .collect();
+    steps.extend((!limits.is_empty()).then(|| step(&["group", "set", address, name], limits)));
+    Ok(steps)
+}
+
+fn plan_principal(
+    name: &str,
+    wanted: &PrincipalDefinition,
+    has: Option<&PrincipalDefinition>,
+    keyrings: Option<&Path>,
+) -> Outcomes<Vec<Step>> {
+    let mut rules = Rules::default();
+    for text in wanted.allow.iter().flatten() {
+        rules.add(text).map_err(|error| invalid(format!("{text}: {error}")))?;
+    }
+    let rules: BTreeSet<String> = rules.0.iter().map(ToString::to_string).collect();
+    let mut quotas = Vec::new();
+    for (quota, value) in &wanted.quotas {
+        let value = parse::bytes(&value.to_string()).map_err(invalid)?.to_string();
+        let has = has
+            .and_then(|has| has.quotas.get(&quota.replace('-', "_")))
+            .map_or("0".into(), ToString::to_string);
+        quotas.extend((has != value).then(|| format!("{quota}={value}")));
+    }
+    let access =
+        |verb, more: Vec<String>| (!more.is_empty()).then(|| step(&["access", verb, name], more));
+    let mut steps: Vec<Step> = match has.and_then(|has| has.allow.as_ref()) {
+        None => {
+            let hint = "name a directory for them with --keyrings DIR";
+            let directory =
+                keyrings.ok_or(Failure::usage("a new principal gets a keyring", hint))?;
+            let out = format!("--out={}", directory.join(format!("{name}.keyring")).display());
+            let rules = rules.iter().map(|rule| format!("--allow={rule}"));
+            let quotas = quotas.iter().map(|quota| format!("--quota={quota}"));
+            access("add", rules.chain(quotas).chain([out]).collect()).into_iter().collect()
+        }
+        Some(old) => {
+            let added = rules.iter().filter(|rule| !old.contains(rule)).cloned().collect();
+            let gone = old.iter().filter(|rule| wanted.allow.is_some() && !rules.contains(*rule));
+            let changes = [("allow", added), ("deny", gone.cloned().collect()), ("quota", quotas)];
+            changes.into_iter().filter_map(|(verb, more)| access(verb, more)).collect()
+        }
+    };
+    let is_enabled = has.and_then(|has| has.enabled).unwrap_or(true);
+    if wanted.enabled == Some(!is_enabled) {
+        steps.push(step(&["access", if is_enabled { "disable" } else { "enable" }, name], []));
+    }
+    Ok(steps)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PRESENT: &str = r#"
+        settings = { "routing.policy" = "least-cost" }
+        addresses.a = { order = "key", lease = "1m", attempts = 10, groups.g = { rate = 5 } }
+        principals.bob = { allow = ["publish:a", "consume:a"], enabled = true }
+    "#;
+
+    fn planned(wanted: &str) -> Result<Vec<String>, u8> {
+        let [wanted, present] = [wanted, PRESENT].map(|text| toml::from_str(text).unwrap());
+        let steps = plan(&wanted, &present, None).map_err(|failure| failure.exit)?;
+        Ok(steps.iter().map(|step| step.join(" ")).collect())
+    }
+
+    #[test]
+    fn only_differences_become_commands() {
+        let table: [(&str, &[&str]); 7] = [
+            (PRESENT, &[]),
+            (r#"addresses.a = { lease = "60s", groups.g = {} }"#, &[]),
+            (
+                r#"addresses.a = { attempts = 3, groups.g.rate = 0 }"#,
+                &["address set a --attempts 3", "group set a g --rate=0"],
+            ),
+            (
+                r#"addresses.b = { order = "none", groups.h.from = "start" }"#,
+                &["address create b --order none", "group create b h --from=start"],
+            ),
+            (
+                r#"addresses = { "a.>".groups.h = {}, "a.dlq".max-age = "7d" }"#,
+                &["address set a.dlq --max-age 7d", "group create a.> h"],
+            ),
+            (
+                r#"principals.bob = { allow = ["publish:a", "admin:a"], enabled = false }"#,
+                &["access allow bob admin:a", "access deny bob consume:a", "access disable bob"],
+            ),
+            (
+                r#"settings."routing.policy" = "round-robin""#,
+                &["settings set routing.policy=round-robin"],
+            ),
+        ];
+        for (wanted, steps) in table {
+            assert_eq!(planned(wanted).unwrap(), steps, "{wanted}");
+        }
+    }
+
+    #[test]
+    fn mistakes_and_impossible_changes_give_no_plan() {
+        for (wanted, exit) in [
+            ("addresses.a.order = 'total'", 1),
+            ("addresses.a.groups.g.expire-after = '1h'", 1),
+            ("addresses.a.leese = '1m'", 2),
+            ("addresses.a.max-age = 7", 2),
+            ("addresses.'a.>'.lease = '1m'", 2),
+            ("principals.eve.allow = []", 2),
+            ("principals.bob.allow = ['fly:a']", 2),
+        ] {
+            assert_eq!(planned(wanted), Err(exit), "{wanted}");
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! `reply`: a short form of `recv --exec --reply`.
+
+use std::fmt;
+
+use clap::{Args, Parser};
+
+use super::RecvArgs;
+use crate::support::{
+    discover::Target,
+    output::{Failure, Outcomes},
+};
+
+/// Arguments of `reply`.
+#[derive(Args, Clone)]
+pub(crate) struct ReplyArgs {
+    /// Address of the requests, e.g. shop.prices
+    address: String,
+    /// The reply to every request
+    #[arg(required_unless_present = "exec", conflicts_with = "exec")]
+    body: Option<String>,
+    /// Run this shell command for each request, which is its standard input; what it prints is the
+    /// reply
+    #[arg(long, alias = "command", value_name = "COMMAND")]
+    exec: Option<String>,
+    /// End after this many requests
+    #[arg(short = 'n', long = "number", value_name = "N")]
+    number: Option<u64>,
+}
+
+impl fmt::Debug for ReplyArgs {
+    /// Omits the body, which must not reach logs.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReplyArgs").field("address", &self.address).finish_non_exhaustive()
+    }
+}
+
+#[derive(Parser)]
+struct Recv {
+    #[command(flatten)]
+    args: RecvArgs,
+}
+
+/// Runs `reply`.
+pub(crate) async fn run(args: &ReplyArgs, target: &Target, as_json: bool) -> Outcomes<u8> {
+    let print = |body: &String| format!("printf %s '{}'", body.replace('\'', r"'\''"));
+    let command = args.exec.clone().or(args.body.as_ref().map(print)).unwrap_or_default();
+    let mut words = vec!["reply".to_owned(), "--reply".to_owned(), format!("--exec={command}")];
+    words.extend(args.number.map(|number| format!("--number={number}")));
+    words.extend(["--".to_owned(), args.address.clone()]);
+    let recv = Recv::try_parse_from(words).map_err(|error| Failure::of_clap(&error))?;
+    super::run(&recv.args, target, as_json).await
+}

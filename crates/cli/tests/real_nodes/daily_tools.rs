@@ -1,0 +1,81 @@
+//! Contexts, definitions in a file, `--watch` and manual pages.
+
+use std::{
+    fs,
+    io::{BufRead, BufReader},
+    process::Stdio,
+};
+
+use crate::{
+    cluster::{Dev, Running, errors, fails, ok},
+    scheduling::{receive, run},
+};
+
+#[test]
+fn a_context_is_used_elsewhere_and_never_instead_of_the_cluster_of_the_directory() {
+    let (named, local, elsewhere) = (Dev::up(), Dev::up(), Dev::nothing());
+    run(&named, "context add prod");
+    run(&named, "context use prod");
+    let send = |from: &Dev, words: &[&str]| {
+        let mut command = from.command(&[&["send", "a"], words].concat());
+        command.env("XDG_CONFIG_HOME", named.path("config")).output().unwrap()
+    };
+    ok(&send(&elsewhere, &["current"]));
+    ok(&send(&local, &["named", "--context", "prod"]));
+    assert!(errors(&send(&local, &["local"])).contains("--context prod"));
+    fails(&send(&local, &["lost", "--context", "typo"]), 2, &["typo"]);
+    assert_eq!(receive(&named, "a", 2), ["current", "named"]);
+    assert_eq!(receive(&local, "a", 1), ["local"]);
+}
+
+#[test]
+fn exported_definitions_make_another_cluster_equal() {
+    let (first, second) = (Dev::up(), Dev::up());
+    for line in [
+        "address create shop.a --order none --max-age 7d --attempts unlimited",
+        "address set shop.a.dlq --max-age 14d",
+        "group create shop.a eu.billing",
+        "group set shop.a eu.billing --rate 5 --per-key 2",
+        "group create shop.> audit",
+        "access add bob --allow use:shop --quota connections=3 --out bob.keyring",
+        "settings set history.max_age=10d",
+    ] {
+        run(&first, line);
+    }
+    let export = |dev: &Dev| String::from_utf8(dev.run(&["export"]).stdout).unwrap();
+    let (wanted, empty) = (export(&first), export(&second));
+    fs::write(second.path("all.toml"), &wanted).unwrap();
+    run(&second, "apply all.toml --dry-run");
+    assert!(export(&second) == empty && wanted != empty);
+    for _ in 0..2 {
+        run(&second, "apply all.toml --keyrings keys");
+        assert_eq!(export(&second), wanted);
+    }
+    run(&second, "send shop.a x --keyring keys/bob.keyring");
+}
+
+#[test]
+fn a_watched_table_stays_with_its_cluster_and_no_other_command_is_repeated() {
+    let dev = Dev::up();
+    let elsewhere = Dev::nothing();
+    run(&dev, "context add first");
+    run(&dev, "context add second --servers 127.0.0.1:1");
+    run(&dev, "context use first");
+    let mut command = elsewhere.command(&["address", "list", "--watch=50ms"]);
+    command.env("XDG_CONFIG_HOME", dev.path("config"));
+    let mut watch = Running(command.stdout(Stdio::piped()).spawn().unwrap());
+    let mut lines = BufReader::new(watch.0.stdout.take().unwrap()).lines().map(Result::unwrap);
+    assert_eq!(lines.by_ref().filter(|line| line.contains("Ctrl-C")).take(2).count(), 2);
+    run(&dev, "context use second");
+    run(&dev, "address create new.one");
+    assert!(lines.take(1000).any(|line| line.contains("new.one")));
+    fails(&dev.run(&["send", "a", "x", "--watch"]), 2, &["--watch"]);
+}
+
+#[test]
+fn each_command_has_a_manual_page() {
+    let dev = Dev::nothing();
+    run(&dev, "man pages");
+    let page = fs::read_to_string(dev.path("pages/swarmmq-group-pause.1")).unwrap();
+    assert!(page.contains(r"\-\-for"), "{page}");
+}

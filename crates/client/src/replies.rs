@@ -1,0 +1,297 @@
+//! Request and reply, on top of a producer and a consumer.
+//!
+//! A request does not name its reply address. The responder derives it from the principal that has
+//! sent the request and from the address of the request, so it can be made to write nowhere else.
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use swarmmq_admin::request::AdminRequest;
+use swarmmq_protocol::{
+    error::Code,
+    id::{Address, MessageId, ReplyParts},
+    mac,
+};
+use tokio::{
+    sync::{OnceCell, oneshot},
+    task::JoinSet,
+    time::timeout_at,
+};
+
+use crate::{
+    Consumer, Error, Job, Message, Producer, Received, SubscribeOptions, SwarmMq,
+    consumer::header,
+    driver::after,
+    hidden::{Hidden, HiddenHeaders},
+};
+
+/// Header of a request: principal, id of the reply address and number, with dots between them.
+const REQUEST_HEADER: &str = "swarmmq-request";
+/// Header of a reply: the number of its request.
+const REPLY_HEADER: &str = "swarmmq-reply";
+/// Longest wait of a closing client for the removal of its reply addresses. They also expire.
+const REMOVAL_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// The reply to a request, decrypted.
+#[derive(Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Reply {
+    /// Id of the reply. It tells which producer has sent it.
+    pub id: MessageId,
+    /// User headers.
+    pub headers: Vec<(String, Bytes)>,
+    /// Payload.
+    pub body: Bytes,
+}
+
+impl fmt::Debug for Reply {
+    /// Prints sizes instead of contents, so that decrypted data stays out of logs.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Reply")
+            .field("id", &self.id)
+            .field("headers", &HiddenHeaders(&self.headers))
+            .field("body", &Hidden(&self.body))
+            .finish()
+    }
+}
+
+/// Where the reply to a request goes, for [`Producer::reply`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplyTo {
+    address: Address,
+    number: u64,
+}
+
+impl ReplyTo {
+    fn of(id: MessageId, service: &str, headers: &[(String, Bytes)]) -> Option<Self> {
+        let value = std::str::from_utf8(header(headers, REQUEST_HEADER)?).ok()?;
+        let (requester, rest) = value.split_once('.')?;
+        let (channel, number) = rest.split_once('.')?;
+        // Nodes let no principal publish with the producer id of another.
+        let is_sender = mac::owned_by(requester, id.producer) == id.producer;
+        let address = ReplyParts { requester, id: channel, service }.address().ok()?;
+        let number = number.parse().ok().filter(|_| is_sender && !address.is_dead_letter())?;
+        Some(Self { address, number })
+    }
+
+    /// The reply with this body, to which headers can be added. [`Producer::send`] fails with code
+    /// `no_such_address` if the requester has gone.
+    pub fn message(&self, body: impl Into<Bytes>) -> Message {
+        Message::new(self.address.as_str(), body).header(REPLY_HEADER, self.number.to_string())
+    }
+}
+
+impl Received {
+    /// Where the reply goes. `None`: this is no request, or it names another principal's address.
+    pub fn reply_to(&self) -> Option<ReplyTo> {
+        ReplyTo::of(self.id, &self.address, &self.headers)
+    }
+}
+
+impl Job {
+    /// As [`Received::reply_to`].
+    pub fn reply_to(&self) -> Option<ReplyTo> {
+        ReplyTo::of(self.id, &self.address, &self.headers)
+    }
+}
+
+impl Producer {
+    /// Sends a reply. Returns false if its requester has gone, which no retry would change. Fails
+    /// like [`Producer::send`]. A requester takes the first reply to a request, and drops others.
+    pub async fn reply(&self, to: &ReplyTo, body: impl Into<Bytes>) -> Result<bool, Error> {
+        match self.send(to.message(body)).await {
+            Ok(_) => Ok(true),
+            Err(Error::Failed { code: Code::NoSuchAddress, .. }) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// The calls that wait for a reply, by number. `None`: no more replies can come.
+type Waiting = Arc<Mutex<Option<BTreeMap<u64, oneshot::Sender<Reply>>>>>;
+
+/// The reply addresses of a client: one for each address that it sends requests to.
+#[derive(Debug, Default)]
+pub(crate) struct Requesters {
+    principal: String,
+    all: Mutex<BTreeMap<Address, Arc<OnceCell<Requester>>>>,
+}
+
+impl Requesters {
+    pub(crate) fn new(principal: &str) -> Self {
+        Self { principal: principal.to_owned(), all: Mutex::default() }
+    }
+}
+
+#[derive(Debug)]
+struct Requester {
+    address: Address,
+    producer: Producer,
+    next_number: AtomicU64,
+    waiting: Waiting,
+    /// Passes replies to their calls, until this is dropped.
+    _receiving: JoinSet<()>,
+}
+
+/// Forgets a call when it ends or is dropped.
+struct Call<'a>(&'a Waiting, u64);
+
+impl Drop for Call<'_> {
+    fn drop(&mut self) {
+        lock(self.0).as_mut().and_then(|waiting| waiting.remove(&self.1));
+    }
+}
+
+/// No code that can panic runs under these locks.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl SwarmMq {
+    /// Sends a request, and waits for its reply for
+    /// [`Options::deadline`](crate::Options::deadline). See [`SwarmMq::request_with`].
+    ///
+    /// ```
+    /// # use swarmmq_client::SubscribeOptions;
+    /// # swarmmq_testing::doctest(async |client| {
+    /// let requests = client.subscribe("prices", SubscribeOptions::default()).await?;
+    /// let producer = client.producer(Default::default());
+    /// let responder = requests.run(16, move |request| {
+    ///     let producer = producer.clone();
+    ///     async move {
+    ///         if let Some(requester) = request.reply_to() {
+    ///             producer.reply(&requester, "2 euros").await?;
+    ///         }
+    ///         Ok(())
+    ///     }
+    /// });
+    /// tokio::spawn(responder.into_future());
+    ///
+    /// assert_eq!(client.request("prices", "apples").await?.body, "2 euros");
+    /// # Ok(()) });
+    /// ```
+    pub async fn request(&self, address: &str, body: impl Into<Bytes>) -> Result<Reply, Error> {
+        self.request_with(Message::new(address, body), self.deadline).await
+    }
+
+    /// Sends `message` as a request, and waits for its reply for `timeout`. Unless the message has
+    /// a time to live, it expires then, so that no responder begins it later.
+    ///
+    /// The first request to an address creates a reply address, which vanishes with this client.
+    ///
+    /// * [`Error::Failed`]: no responder gets the request. Code `no_such_address`: none has ever
+    ///   subscribed.
+    /// * [`Error::Unknown`]: no reply came, but a responder may have done its work.
+    /// * Cancel safe: the request may still be sent, and its reply is dropped.
+    pub async fn request_with(
+        &self,
+        mut message: Message,
+        timeout: Duration,
+    ) -> Result<Reply, Error> {
+        let (until, given) = (after(timeout), message.address.clone());
+        let service = Address::parse(&given).map_err(|error| Error::Name { given, error })?;
+        let cell = self.requester_of(&service);
+        let opening =
+            timeout_at(until, cell.get_or_try_init(|| self.open_requester(&service))).await;
+        let requester = opening.unwrap_or_else(|_| {
+            let message = "no reply address in time; the request was not sent".into();
+            Err(Error::Failed { code: Code::Deadline, message })
+        })?;
+        let (number, (sender, reply)) =
+            (requester.next_number.fetch_add(1, Relaxed), oneshot::channel());
+        lock(&requester.waiting).as_mut().map(|waiting| waiting.insert(number, sender));
+        let _call = Call(&requester.waiting, number);
+        let ReplyParts { requester: name, id, .. } =
+            requester.address.reply_parts().expect("it is one");
+        message.headers.retain(|(header, _)| header != REQUEST_HEADER);
+        message.delivery.ttl.get_or_insert(timeout.max(Duration::from_millis(1)));
+        let message = message.header(REQUEST_HEADER, format!("{name}.{id}.{number}"));
+        let unknown = |code, why: &str| Error::Unknown { code, message: why.to_owned() };
+        let replied = async {
+            if requester.producer.send(message).await?.duplicate {
+                return Err(unknown(Code::Exists, "an earlier request had this deduplication key"));
+            }
+            reply.await.map_err(|_| unknown(Code::AddressRemoved, "the reply address is gone"))
+        };
+        let late = || Err(unknown(Code::Deadline, "no reply in time"));
+        timeout_at(until, replied).await.unwrap_or_else(|_| late())
+    }
+
+    fn requester_of(&self, service: &Address) -> Arc<OnceCell<Requester>> {
+        let mut all = lock(&self.requesters.all);
+        // A reply address expires while its client is cut off for long.
+        let is_over = |it: &Requester| lock(&it.waiting).is_none();
+        let cell = all.entry(service.clone()).or_default();
+        if cell.get().is_some_and(is_over) {
+            *cell = Arc::default();
+        }
+        Arc::clone(cell)
+    }
+
+    async fn open_requester(&self, service: &Address) -> Result<Requester, Error> {
+        if !self.lookup(service).await?.has_options {
+            let message = "requests begin with `swarmmq upgrade finalize`".into();
+            return Err(Error::Failed { code: Code::Version, message });
+        }
+        let id = format!("{:016x}", u64::from_be_bytes(crate::random()));
+        let parts = ReplyParts {
+            requester: &self.requesters.principal,
+            id: &id,
+            service: service.as_str(),
+        };
+        let address =
+            parts.address().map_err(|error| Error::Name { given: service.to_string(), error })?;
+        // The address is created with its temporary group. Later replies need not wait for a round
+        // trip of credit.
+        let options = SubscribeOptions::default().group(ReplyParts::GROUP).prefetch(256);
+        let consumer = self.subscribe(address.as_str(), options).await?;
+        let (waiting, mut receiving) =
+            (Arc::new(Mutex::new(Some(BTreeMap::new()))), JoinSet::new());
+        receiving.spawn(receive(consumer, Arc::clone(&waiting)));
+        let (producer, next_number) = (self.producer(Default::default()), AtomicU64::new(1));
+        Ok(Requester { address, producer, next_number, waiting, _receiving: receiving })
+    }
+
+    pub(crate) async fn remove_reply_addresses(&self) {
+        let until = after(REMOVAL_TIME_MAX);
+        let all = std::mem::take(&mut *lock(&self.requesters.all));
+        for address in all.values().filter_map(|cell| Some(cell.get()?.address.clone())) {
+            let removal = self.admin(AdminRequest::AddressRemove { address, dry_run: false });
+            if !matches!(timeout_at(until, removal).await, Ok(Ok(_))) {
+                tracing::debug!("a reply address was not removed; it expires by itself");
+            }
+        }
+    }
+}
+
+/// Passes each reply to the call that waits for it.
+async fn receive(mut consumer: Consumer, waiting: Waiting) {
+    while let Some(next) = consumer.next().await {
+        let reply = match next {
+            Ok(reply) => reply,
+            Err(error) => {
+                tracing::warn!(%error, "a reply is lost");
+                continue;
+            }
+        };
+        // The result is ignored: a second copy would find no call.
+        drop(reply.ack_later());
+        let Received { id, mut headers, body, .. } = reply;
+        let number =
+            header(&headers, REPLY_HEADER).and_then(|it| str::from_utf8(it).ok()?.parse().ok());
+        headers.retain(|(name, _)| name != REPLY_HEADER);
+        if let Some(call) = number.and_then(|number| lock(&waiting).as_mut()?.remove(&number)) {
+            // The call may have been dropped just now.
+            let _gone = call.send(Reply { id, headers, body }).is_err();
+        }
+    }
+    lock(&waiting).take();
+}

@@ -1,0 +1,144 @@
+//! Subscribes to one address, to several, or to all below a wildcard.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use swarmmq_admin::{
+    group::{GroupRequest, Lifetime},
+    request::AdminRequest,
+    response::AdminResponse,
+};
+use swarmmq_protocol::{
+    error::Code,
+    frame::StartAt,
+    id::{Address, GroupName, NameError},
+};
+
+use crate::{
+    Consumer, Error, SubscribeOptions, SwarmMq,
+    driver::{Command, Request},
+    parse_address, parse_group,
+};
+
+/// Pause between two requests for the addresses below a wildcard. Their messages wait meanwhile.
+const MATCH_PAUSE: Duration = Duration::from_millis(500);
+
+impl SwarmMq {
+    /// Joins a group of an address and creates the group if it does not exist. Returns when the
+    /// subscription is active. `address` can be a wildcard: see [`SwarmMq::subscribe_all`].
+    ///
+    /// * [`Error::Name`]: the address or group name is invalid; nothing was sent.
+    /// * [`Error::Failed`]: the cluster refused. Code `exists` means that the group exists with
+    ///   another lifetime. After code `deadline` a new group may exist all the same.
+    /// * Cancel safe: if this future is dropped, the consumer leaves the group by itself.
+    pub async fn subscribe(
+        &self,
+        address: &str,
+        options: SubscribeOptions,
+    ) -> Result<Consumer, Error> {
+        self.subscribe_all([address], options).await
+    }
+
+    /// Like [`SwarmMq::subscribe`], with one consumer for several addresses. They take turns, and
+    /// each keeps its own order. The credit of `options` counts for each of them.
+    ///
+    /// A wildcard such as `shop.>` stands for all addresses below `shop`, without dead letters. An
+    /// address that is created later has the group from its first message on, also while no
+    /// consumer runs. One that is removed drops out. The principal needs its rules for all of
+    /// `shop`.
+    ///
+    /// Cost: one subscription for each address, of which a client can have 1,024.
+    ///
+    /// ```
+    /// # use swarmmq_client::{Message, SubscribeOptions};
+    /// # swarmmq_testing::doctest(async |client| {
+    /// # let producer = client.producer(Default::default());
+    /// let options = SubscribeOptions::default().group("audit");
+    /// let mut consumer = client.subscribe_all(["shop.>", "mail"], options).await?;
+    /// producer.send(Message::new("shop.returns", "one apple")).await?;
+    /// assert_eq!(consumer.next().await.unwrap()?.address, "shop.returns");
+    /// # Ok(()) });
+    /// ```
+    pub async fn subscribe_all(
+        &self,
+        addresses: impl IntoIterator<Item: AsRef<str>>,
+        mut options: SubscribeOptions,
+    ) -> Result<Consumer, Error> {
+        let named = addresses.into_iter().map(|it| parse_address(it.as_ref()));
+        let named: Vec<Address> = named.collect::<Result<_, _>>()?;
+        if named.is_empty() {
+            return Err(Error::Name { given: String::new(), error: NameError::EmptySegment });
+        }
+        let group = parse_group(&options.group)?;
+        let wildcards: Vec<Address> = named.iter().filter(|it| it.is_wildcard()).cloned().collect();
+        // Nodes of release 0.1 refuse this request by name, and could not read the others.
+        self.matching(&wildcards).await?;
+        for wildcard in &wildcards {
+            self.ensure_group(wildcard, &group, None, &options).await?;
+        }
+        // Every address that is not listed now inherits the group.
+        let matched: Vec<Address> = self.matching(&wildcards).await?.into_iter().collect();
+        if options.lifetime != Lifetime::Permanent {
+            let start = options.start.take();
+            for address in named.iter().chain(&matched).filter(|it| !it.is_wildcard()) {
+                self.ensure_group(address, &group, start, &options).await?;
+            }
+        }
+        let mut consumer = Consumer::join(self.commands.clone(), (named, matched), options).await?;
+        if !wildcards.is_empty() {
+            consumer.watch(self, wildcards);
+        }
+        Ok(consumer)
+    }
+
+    /// The addresses that these wildcards stand for now. Others are ignored.
+    pub async fn matching(&self, wildcards: &[Address]) -> Result<BTreeSet<Address>, Error> {
+        let mut matched = BTreeSet::new();
+        for wildcard in wildcards.iter().filter(|it| it.is_wildcard()) {
+            let request = AdminRequest::AddressMatch { wildcard: wildcard.clone() };
+            let Some(AdminResponse::Addresses(all)) = self.admin(request).await? else {
+                return Err(Error::unexpected());
+            };
+            matched.extend(all.into_iter().map(|(it, _)| it).filter(|it| wildcard.matches(it)));
+        }
+        Ok(matched)
+    }
+
+    /// Creates a group with the lifetime of `options`, unless it exists.
+    async fn ensure_group(
+        &self,
+        address: &Address,
+        group: &GroupName,
+        start: Option<StartAt>,
+        &SubscribeOptions { lifetime, deadline, .. }: &SubscribeOptions,
+    ) -> Result<(), Error> {
+        let create = |start| {
+            let (address, group) = (address.clone(), group.clone());
+            let request =
+                AdminRequest::Group(GroupRequest::Create { address, group, start, lifetime });
+            self.call(deadline, |reply| Request::Admin(request, reply))
+        };
+        match create(start).await {
+            // The start is for a new group. This one exists, because the service was restarted for
+            // instance.
+            Err(Error::Failed { code: Code::Exists, .. }) if start.is_some() => create(None).await,
+            // A consumer that names no lifetime joins a group with any.
+            Err(Error::Failed { code: Code::Exists, .. }) if lifetime == Lifetime::Permanent => {
+                Ok(None)
+            }
+            result => result,
+        }
+        .map(drop)
+    }
+}
+
+/// Keeps telling the driver which addresses the wildcards of consumer `number` stand for.
+pub(crate) async fn watch(client: SwarmMq, number: u64, wildcards: Vec<Address>) {
+    while !client.commands.is_closed() {
+        tokio::time::sleep(MATCH_PAUSE).await;
+        match client.matching(&wildcards).await {
+            // An error means that the client has ended, and so does the loop.
+            Ok(addresses) => drop(client.commands.send(Command::Matched { number, addresses })),
+            Err(error) => tracing::warn!(%error, "cannot list new addresses; their messages wait"),
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! One consumer for several addresses.
+
+use std::{
+    future::pending,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+};
+
+use swarmmq_client::{Message, SubscribeOptions};
+use swarmmq_testing::TestCluster;
+
+use super::{seconds, soon, take};
+
+fn audit() -> SubscribeOptions {
+    SubscribeOptions::default().group("audit")
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wildcard_gets_the_first_message_of_an_address_that_came_and_was_read_without_it() {
+    let cluster = TestCluster::start().await;
+    let client = cluster.connect().await;
+    client.subscribe("shop.>", audit()).await.unwrap().close().await;
+    cluster.restart().await;
+    let mut other = client.subscribe("shop.eu.orders", SubscribeOptions::default()).await.unwrap();
+    for address in ["shop.eu.orders", "shop", "shopping.list"] {
+        cluster.send(Message::new(address, address)).await;
+    }
+    assert_eq!(take(&mut other).await, "shop.eu.orders");
+    let mut consumer = client.subscribe("shop.>", audit()).await.unwrap();
+    assert_eq!(take(&mut consumer).await, "shop.eu.orders");
+    cluster.advance(seconds(5)).await;
+    assert!(consumer.try_next().is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wildcard_gets_no_dead_letters_and_follows_an_address_that_is_made_anew() {
+    let cluster = TestCluster::start().await;
+    let client = cluster.connect().await;
+    let mut consumer = client.subscribe("shop.>", audit()).await.unwrap();
+    cluster.send(Message::new("shop.a", "bad")).await;
+    soon(consumer.next()).await.unwrap().unwrap().dead_letter("no").await.unwrap();
+    cluster.advance(seconds(5)).await;
+    assert!(consumer.try_next().is_none());
+    client.remove_address("shop.a").unwrap().execute().await.unwrap();
+    cluster.send(Message::new("shop.a", "again")).await;
+    assert_eq!(take(&mut consumer).await, "again");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_of_one_address_does_not_hold_back_another() {
+    let cluster = TestCluster::start().await;
+    let client = cluster.connect().await;
+    for address in ["busy"; 200].into_iter().chain(["quiet"]) {
+        cluster.send(Message::new(address, address)).await;
+    }
+    let mut consumer = client.subscribe_all(["busy", "quiet"], audit()).await.unwrap();
+    let mut first = Vec::new();
+    for _ in 0..10 {
+        first.push(take(&mut consumer).await);
+    }
+    assert!(first.contains(&"quiet".to_owned()), "{first:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_busy_worker_leaves_the_messages_of_its_other_addresses_to_an_idle_one() {
+    let cluster = TestCluster::start().await;
+    let (client, names) = (cluster.connect().await, ["a", "b", "c"]);
+    let begun = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&begun);
+    let worker = client.subscribe_all(names, audit()).await.unwrap().run(1, move |_| {
+        counter.fetch_add(1, Relaxed);
+        pending()
+    });
+    let _running = tokio::spawn(worker.into_future());
+    for address in names {
+        cluster.send(Message::new(address, address)).await;
+    }
+    cluster.advance(seconds(3)).await;
+    let mut idle = cluster.connect().await.subscribe_all(names, audit()).await.unwrap();
+    for _ in 0..2 {
+        assert_eq!(soon(idle.next()).await.unwrap().unwrap().attempt, 1);
+    }
+    assert_eq!(begun.load(Relaxed), 1);
+}
