@@ -54,6 +54,13 @@ impl Target {
         self.servers.clone().or_else(|| env::var("SWARMMQ_SERVERS").ok())
     }
 
+    /// The variables with which another process finds the same cluster, and uses the same keyring.
+    pub(crate) fn variables(&self) -> Outcomes<Vec<(&'static str, String)>> {
+        let (servers, keyring) = self.find()?;
+        let keyring = std::path::absolute(&keyring).map_or(keyring, |it| it.display().to_string());
+        Ok(vec![("SWARMMQ_SERVERS", servers.join(",")), ("SWARMMQ_KEYRING", keyring)])
+    }
+
     /// Returns the servers and the path of the keyring.
     pub(crate) fn find(&self) -> Outcomes<(Vec<String>, String)> {
         let named = |name: &str| Contexts::at_start()?.get(name).cloned();

@@ -93,7 +93,7 @@ struct Jobs<'a> {
 /// Runs jobs until there is a reason to end, then waits for the running ones.
 pub(super) async fn run(
     args: &RecvArgs,
-    (command, replier): (&str, Option<Producer>),
+    (command, replier, context): (&str, Option<Producer>, Vec<(&'static str, String)>),
     consumer: &mut Consumer,
     ends: &mut Ends,
     format: Format,
@@ -102,6 +102,7 @@ pub(super) async fn run(
     let work = Work {
         command: command.to_owned(),
         group: args.group.clone(),
+        context,
         as_json: format == Format::Json,
         timeout: args.job_timeout,
         guard: Guard::start()?,

@@ -97,6 +97,8 @@ impl Exit {
 pub(super) struct Work {
     pub(super) command: String,
     pub(super) group: String,
+    /// Variables that lead a `swarmmq` in the command to the cluster of the worker.
+    pub(super) context: Vec<(&'static str, String)>,
     /// Standard output is for JSON, so the output of commands goes to standard error.
     pub(super) as_json: bool,
     pub(super) timeout: Option<Duration>,
@@ -245,6 +247,7 @@ impl Work {
         }
         let outer = std::env::var(MARKS).map_or(String::new(), |marks| marks + ".");
         command
+            .envs(self.context.iter().cloned())
             .env(MARKS, outer + &job.mark_text())
             .env("SWARMMQ_ID", message.id.to_string())
             .env("SWARMMQ_ADDRESS", &message.address)

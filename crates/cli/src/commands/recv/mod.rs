@@ -203,7 +203,7 @@ pub(crate) async fn run(args: &RecvArgs, target: &Target, as_json: bool) -> Outc
         () = stops.next() => return stopped("before anything was received"),
     };
     let ends = Ends { until, stops, connection: client.connection_events() };
-    receive(args, client, consumer, ends, format).await
+    receive((args, target), client, consumer, ends, format).await
 }
 
 async fn prepare(
@@ -258,7 +258,7 @@ async fn prepare(
 }
 
 async fn receive(
-    args: &RecvArgs,
+    (args, target): (&RecvArgs, &Target),
     client: SwarmMq,
     mut consumer: Consumer,
     mut ends: Ends,
@@ -269,8 +269,15 @@ async fn receive(
         match &args.exec {
             Some(command) => {
                 let replier = args.reply.then(|| client.producer(Default::default()));
-                exec::run(args, (command, replier), &mut consumer, &mut ends, format, &mut tally)
-                    .await
+                exec::run(
+                    args,
+                    (command, replier, target.variables()?),
+                    &mut consumer,
+                    &mut ends,
+                    format,
+                    &mut tally,
+                )
+                .await
             }
             None => print::run(args, &mut consumer, &mut ends, format, &mut tally).await,
         }
