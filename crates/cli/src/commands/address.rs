@@ -491,10 +491,6 @@ pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool
     let name = match command {
         AddressCommand::Ls { .. } => None,
         AddressCommand::Create { address: name, .. } => Some(sendable(name)?),
-        AddressCommand::Rm { address: name, .. } if name.ends_with('>') => {
-            let hint = "name each address; `swarmmq group rm` ends an inherited group";
-            return Err(Failure::usage(format!("{name} is a wildcard"), hint));
-        }
         AddressCommand::Info { address: name }
         | AddressCommand::Set { address: name, .. }
         | AddressCommand::Move { address: name, .. }
@@ -530,6 +526,10 @@ pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool
             set(&client, &address, (settings.settings(), *discard), as_json).await?;
         }
         (AddressCommand::Rm { dry_run, consent, .. }, Some(address)) => {
+            if address.is_wildcard() && !info(&client, &address).await?.groups.is_empty() {
+                let hint = "name each address; `swarmmq group rm` ends an inherited group";
+                return Err(Failure::usage(format!("{address} is a wildcard"), hint));
+            }
             let dead = dead_letter_count(&client, &address).await?;
             let target = removed_with(&address, dead);
             let request =

@@ -46,6 +46,9 @@ pub(crate) enum GroupCommand {
         /// groups at the end
         #[arg(long, value_name = "WHERE", allow_hyphen_values = true, value_parser = parse::start)]
         from: Option<StartAt>,
+        /// With a wildcard: leave the addresses that exist as they are
+        #[arg(long, conflicts_with = "from")]
+        future_only: bool,
         #[command(flatten)]
         lifetime: LifetimeArgs,
         #[command(flatten)]
@@ -257,9 +260,8 @@ fn note_if_wildcard(address: &Address, group: &GroupName) {
 
 async fn create(
     client: &SwarmMq,
-    address: &Address,
-    group: &GroupName,
-    start: Option<StartAt>,
+    (address, group): (&Address, &GroupName),
+    (start, is_future_only): (Option<StartAt>, bool),
     lifetime: Lifetime,
     as_json: bool,
 ) -> Outcomes<()> {
@@ -274,7 +276,7 @@ async fn create(
     // Before the wildcard is sent, because nodes of release 0.1 refuse only this by name.
     client.matching(named).await?;
     client.admin(AdminRequest::Group(request)).await?;
-    for address in client.matching(named).await? {
+    for address in client.matching(named).await?.into_iter().filter(|_| !is_future_only) {
         let request = GroupRequest::Create { address, group: group.clone(), start, lifetime };
         match client.admin(AdminRequest::Group(request)).await {
             Ok(_) | Err(Error::Failed { code: Code::Exists, .. }) => {}
@@ -351,11 +353,18 @@ async fn seek(
 #[expect(clippy::too_many_lines, reason = "a table with one arm for each subcommand")]
 pub(crate) async fn run(command: &GroupCommand, target: &Target, as_json: bool) -> Outcomes<u8> {
     match command {
-        GroupCommand::Create { address: of, group, from, lifetime, discard } => {
+        GroupCommand::Create { address: of, group, from, future_only, lifetime, discard } => {
             let (address, group) = (address(of)?, name(group)?);
             let client = target.connect(CONNECT_TIME_MAX).await?;
             check_start(&client, &address, &group, *from, *discard).await?;
-            create(&client, &address, &group, *from, lifetime.lifetime(), as_json).await?;
+            create(
+                &client,
+                (&address, &group),
+                (*from, *future_only),
+                lifetime.lifetime(),
+                as_json,
+            )
+            .await?;
             client.close().await;
         }
         GroupCommand::Info { address: of, group } => {

@@ -7,7 +7,7 @@ use std::{
 };
 
 use crate::{
-    cluster::{Dev, Running, errors, fails, ok},
+    cluster::{Dev, Running, SWARMMQ, errors, fails, ok},
     scheduling::{receive, run},
 };
 
@@ -24,7 +24,10 @@ fn a_context_is_used_elsewhere_and_never_instead_of_the_cluster_of_the_directory
     ok(&send(&local, &["named", "--context", "prod"]));
     assert!(errors(&send(&local, &["local"])).contains("--context prod"));
     fails(&send(&local, &["lost", "--context", "typo"]), 2, &["typo"]);
-    assert_eq!(receive(&named, "a", 2), ["current", "named"]);
+    let mut worker = local.command(&["recv", "a", "-n", "2", "--context", "prod", "--exec"]);
+    worker.arg(format!("{SWARMMQ} send b -")).env("XDG_CONFIG_HOME", named.path("config"));
+    ok(&worker.output().unwrap());
+    assert_eq!(receive(&named, "b", 2), ["current", "named"]);
     assert_eq!(receive(&local, "a", 1), ["local"]);
 }
 
@@ -37,6 +40,8 @@ fn exported_definitions_make_another_cluster_equal() {
         "group create shop.a eu.billing",
         "group set shop.a eu.billing --rate 5 --per-key 2",
         "group create shop.> audit",
+        "address create shop.unused",
+        "group rm shop.unused audit",
         "access add bob --allow use:shop --quota connections=3 --out bob.keyring",
         "settings set history.max_age=10d",
     ] {

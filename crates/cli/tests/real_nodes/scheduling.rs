@@ -156,3 +156,15 @@ fn the_largest_message_and_a_delayed_one_are_restored_once() {
         assert!(output.stdout == body, "{address} has {} bytes", output.stdout.len());
     }
 }
+
+#[test]
+fn a_refused_group_leaves_no_wildcard_behind() {
+    let dev = Dev::up();
+    run(&dev, "access add eve --allow use:q --quota groups=1 --out eve.keyring");
+    run(&dev, "access add spy --allow consume:q --quota groups=1 --out spy.keyring");
+    run(&dev, "group create q.a.> g --keyring eve.keyring");
+    fails(&dev.run(&["group", "create", "q.b.>", "g", "--keyring", "eve.keyring"]), 6, &[]);
+    fails(&dev.run(&["group", "create", "q.c.>", "g", "--keyring", "spy.keyring"]), 4, &[]);
+    let all = run(&dev, "export");
+    assert_eq!(all["addresses"].as_object().unwrap().keys().collect::<Vec<_>>(), ["q.a.>"]);
+}

@@ -387,6 +387,7 @@ impl Catalog {
             return Outcome::Done;
         }
         if entry.groups.len() >= GROUPS_PER_ADDRESS_MAX || is_crowded {
+            self.drop_if_empty(address);
             return Outcome::Refused(Code::Limit);
         }
         // By default the first group starts at the oldest message and later ones at the end.
@@ -408,14 +409,20 @@ impl Catalog {
         if entry.groups.remove(group).is_none() {
             return Outcome::Refused(Code::NoSuchGroup);
         }
-        // Wildcards and reply addresses exist only for their groups.
-        if entry.groups.is_empty() && address.is_reserved() {
-            return self.remove_address(address);
+        if self.drop_if_empty(address) {
+            return Outcome::Done;
         }
         self.expiring.remove(&(address.clone(), Some(group.clone())));
         self.access.disown(&Owned::Group(address.clone(), group.clone()));
         self.removed();
         Outcome::Done
+    }
+
+    /// Removes a wildcard or a reply address without groups, for which alone they exist. Returns
+    /// whether it was one.
+    fn drop_if_empty(&mut self, address: &Address) -> bool {
+        let is_empty = self.addresses.get(address).is_some_and(|entry| entry.groups.is_empty());
+        is_empty && address.is_reserved() && self.remove_address(address) == Outcome::Done
     }
 
     fn removed(&mut self) {
@@ -484,6 +491,9 @@ impl Catalog {
             Owned::Group(..) => None,
         };
         if !exists && let Err(code) = self.access.may_own(name, &owned, table) {
+            if let Owned::Group(address, _) = &owned {
+                self.drop_if_empty(address);
+            }
             return Outcome::Refused(code);
         }
         let outcome = match event {

@@ -58,6 +58,12 @@ pub(crate) struct Denied {
 
 impl Denied {
     fn rule(verb: Verb, address: Option<&str>) -> Self {
+        // Rules for replies follow from those for the requests.
+        let (verb, address) = match (verb, address.and_then(ReplyParts::of)) {
+            (Verb::Publish, Some(reply)) => (Verb::Settle, Some(reply.service)),
+            (Verb::Consume, Some(reply)) => (Verb::Publish, Some(reply.service)),
+            _ => (verb, address),
+        };
         let address = address.unwrap_or("*").to_owned();
         Self {
             verb: verb.text(),
@@ -251,7 +257,11 @@ impl Shards {
         let made = match &event {
             // A group decides which messages its address keeps, also for other principals.
             CatalogEvent::GroupDefined { address, .. }
-                if !has_rule(Verb::Settle, address) && !has_rule(Verb::Admin, address) =>
+            | CatalogEvent::AddressCreated { address, .. }
+                if (address.is_wildcard()
+                    || matches!(event, CatalogEvent::GroupDefined { .. }))
+                    && !has_rule(Verb::Settle, address)
+                    && !has_rule(Verb::Admin, address) =>
             {
                 return Err(Denied {
                     why: "the group does not exist; creating it needs the rule `admin` for the address, or `settle` and a quota `groups`\nnext: use an existing group, or `swarmmq recv --peek`",

@@ -148,7 +148,10 @@ fn address_info(cx: &Context, address: &Address, views: Vec<View>) -> Result<Add
         .get(address)
         .or_else(|| addresses.get(&address.base()))
         .ok_or(Code::NoSuchAddress)?;
-    let mut groups: BTreeMap<GroupName, Figures> = BTreeMap::new();
+    // No shard has an inherited group before the address is first used.
+    let inherited = addresses.get(address).into_iter().flat_map(|entry| entry.inherited());
+    let mut groups: BTreeMap<GroupName, Figures> =
+        inherited.map(|name| (name, Figures::default())).collect();
     let (mut shards, delayed) = (Vec::new(), views.iter().map(|view| view.delayed.0).sum());
     let responded: Vec<ShardId> = views.iter().map(|view| view.shard).collect();
     for view in views {

@@ -48,7 +48,7 @@ pub(super) fn plan(
             steps.push(step(&["settings", "set"], [format!("{name}={value}")]));
         }
     }
-    // Wildcards come last, so that each group begins where its own definition says.
+    // Wildcards come last, so that the addresses of the file inherit nothing from them.
     let mut addresses: Vec<_> = wanted.addresses.iter().collect();
     addresses.sort_by_key(|(name, _)| name.ends_with('>'));
     for (name, wanted) in addresses {
@@ -122,7 +122,10 @@ fn plan_group(
         }
         Some(_) => {}
         None => {
-            let given = [option("from", wanted.from.clone()), option("expire-after", idle)];
+            // The file names the groups of each address itself, unless it gives a start for all.
+            let future = (address.ends_with('>') && wanted.from.is_none())
+                .then(|| "--future-only".to_owned());
+            let given = [option("from", wanted.from.clone()), option("expire-after", idle), future];
             steps.push(step(&["group", "create", address, name], given.into_iter().flatten()));
         }
     }
@@ -214,7 +217,7 @@ mod tests {
             ),
             (
                 r#"addresses = { "a.>".groups.h = {}, "a.dlq".max-age = "7d" }"#,
-                &["address set a.dlq --max-age 7d", "group create a.> h"],
+                &["address set a.dlq --max-age 7d", "group create a.> h --future-only"],
             ),
             (
                 r#"principals.bob = { allow = ["publish:a", "admin:a"], enabled = false }"#,
