@@ -55,6 +55,10 @@ pub(super) struct GroupDefinition {
     /// Only for its creation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) from: Option<String>,
+    /// Only for its creation at a wildcard: the addresses that exist, or that the file creates, do
+    /// not get it. An export names the groups of each of those itself.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) future_only: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) expire_after: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -176,6 +180,7 @@ impl GroupDefinition {
     fn of(GroupInfo { lifetime, controls, .. }: &GroupInfo, is_wildcard: bool) -> Self {
         Self {
             from: None,
+            future_only: is_wildcard,
             expire_after: match lifetime {
                 Lifetime::Idle(idle) => Some(format_duration(*idle)),
                 _ => None,

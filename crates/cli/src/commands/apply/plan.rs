@@ -48,7 +48,7 @@ pub(super) fn plan(
             steps.push(step(&["settings", "set"], [format!("{name}={value}")]));
         }
     }
-    // Wildcards come last, so that the addresses of the file inherit nothing from them.
+    // Wildcards come last, so that each group begins where its own definition says.
     let mut addresses: Vec<_> = wanted.addresses.iter().collect();
     addresses.sort_by_key(|(name, _)| name.ends_with('>'));
     for (name, wanted) in addresses {
@@ -122,9 +122,7 @@ fn plan_group(
         }
         Some(_) => {}
         None => {
-            // The file names the groups of each address itself, unless it gives a start for all.
-            let future = (address.ends_with('>') && wanted.from.is_none())
-                .then(|| "--future-only".to_owned());
+            let future = wanted.future_only.then(|| "--future-only".to_owned());
             let given = [option("from", wanted.from.clone()), option("expire-after", idle), future];
             steps.push(step(&["group", "create", address, name], given.into_iter().flatten()));
         }
@@ -217,7 +215,7 @@ mod tests {
             ),
             (
                 r#"addresses = { "a.>".groups.h = {}, "a.dlq".max-age = "7d" }"#,
-                &["address set a.dlq --max-age 7d", "group create a.> h --future-only"],
+                &["address set a.dlq --max-age 7d", "group create a.> h"],
             ),
             (
                 r#"principals.bob = { allow = ["publish:a", "admin:a"], enabled = false }"#,
