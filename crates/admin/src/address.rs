@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bytes::{BufMut, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use swarmmq_protocol::{
     codec::{DecodeError, Reader, put_name},
     id::{Address, GroupName, ShardId},
@@ -44,6 +44,20 @@ pub struct Settings {
     /// Limit for body and headers of one message, in bytes.
     pub message_bytes_max: Option<u64>,
 }
+
+/// Bytes that clients store with an address. They mean nothing to nodes, and are not encrypted.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Metadata {
+    /// Changes with the content, and never returns. 0: the address has had none.
+    pub version: u64,
+    /// At most [`METADATA_BYTES_MAX`].
+    pub content: Bytes,
+}
+
+values! { Metadata { version, content } }
+
+/// Limit of [`Metadata::content`].
+pub const METADATA_BYTES_MAX: usize = 32 << 10;
 
 /// [`Settings::attempts_max`] of an address whose messages never run out of attempts.
 pub const UNLIMITED_ATTEMPTS: u32 = u32::MAX;

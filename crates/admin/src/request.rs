@@ -12,6 +12,7 @@ use swarmmq_protocol::{
 
 use crate::{
     access::AccessRequest,
+    address::Metadata,
     address::{Settings, read_order},
     dead_letter::DeadLetterRequest,
     export::ExportRequest,
@@ -37,6 +38,26 @@ pub enum AdminRequest {
     },
     /// Lists all addresses with their orders.
     AddressList,
+    /// Like [`AdminRequest::AddressCreate`] with default settings, but with only one shard for any
+    /// order. So its deduplication keys hold across message keys.
+    AddressCreateInOneShard {
+        /// Address to create.
+        address: Address,
+        /// Order of its messages.
+        order: Order,
+    },
+    /// Reads the metadata of an address.
+    MetadataGet {
+        /// The address.
+        address: Address,
+    },
+    /// Replaces the metadata of an address, or is refused with `exists`.
+    MetadataSet {
+        /// The address.
+        address: Address,
+        /// The new content, with the version that it replaces.
+        metadata: Metadata,
+    },
     /// Lists the addresses that a wildcard stands for, and the wildcards below it.
     AddressMatch {
         /// The wildcard, such as `shop.>`.
@@ -260,6 +281,15 @@ impl AdminRequest {
                 put_settings(out, settings);
             }
             Self::AddressList => out.put_u8(2),
+            Self::MetadataGet { address } => begin(out, 80, &[address.as_str()]),
+            Self::MetadataSet { address, metadata } => {
+                begin(out, 81, &[address.as_str()]);
+                metadata.encode(out);
+            }
+            Self::AddressCreateInOneShard { address, order } => {
+                begin(out, 82, &[address.as_str()]);
+                out.put_u8(order.to_u8());
+            }
             Self::AddressMatch { wildcard } => begin(out, 79, &[wildcard.as_str()]),
             Self::AddressInfo { address } => begin(out, 3, &[address.as_str()]),
             Self::AddressSet { address, settings } => {
@@ -372,6 +402,14 @@ impl AdminRequest {
             76 => Self::MessageFind(Value::decode(reader)?),
             77 => Self::MessageCancel(Value::decode(reader)?),
             2 => Self::AddressList,
+            80 => Self::MetadataGet { address: reader.address()? },
+            81 => {
+                Self::MetadataSet { address: reader.address()?, metadata: Value::decode(reader)? }
+            }
+            82 => Self::AddressCreateInOneShard {
+                address: reader.address()?,
+                order: read_order(reader)?,
+            },
             79 => Self::AddressMatch { wildcard: reader.address()? },
             3 => Self::AddressInfo { address: reader.address()? },
             4 => Self::AddressSet { address: reader.address()?, settings: Settings::read(reader)? },

@@ -13,8 +13,8 @@ use swarmmq_protocol::{
 use crate::{
     access::{PrincipalInfo, put_principals, read_principals},
     address::{
-        Additions, AddressInfo, GroupInfo, put_address, put_addresses, put_groups, read_address,
-        read_groups, read_order,
+        Additions, AddressInfo, GroupInfo, Metadata, put_address, put_addresses, put_groups,
+        read_address, read_groups, read_order,
     },
     dead_letter::DeadLetterPage,
     export::{ExportPart, ExportRequest},
@@ -91,6 +91,8 @@ pub enum AdminResponse {
     SettingsReport(Box<SettingsReport>),
     /// Response to [`AdminRequest::MessageFind`].
     Message(Box<MessageSearch>),
+    /// Response to [`AdminRequest::MetadataGet`].
+    Metadata(Metadata),
 }
 
 /// Kind of the extension with the [`Additions`] to an address or its groups.
@@ -162,6 +164,7 @@ impl AdminResponse {
             Self::Placement(_) => 66,
             Self::SettingsReport(_) => 69,
             Self::Message(_) => 76,
+            Self::Metadata(_) => 80,
         }
     }
 
@@ -207,6 +210,7 @@ impl AdminResponse {
             Self::Placement(report) => report.encode(out),
             Self::SettingsReport(report) => report.encode(out),
             Self::Message(search) => search.encode(out),
+            Self::Metadata(metadata) => metadata.encode(out),
             Self::Identity(identity) => identity.put(out),
             Self::Consumers(consumers) => consumers.put(out),
             Self::Backlog(backlog) => {
@@ -270,6 +274,7 @@ impl AdminResponse {
             59 => Self::Identity(NodeIdentity::read(reader)?),
             66 => Self::Placement(Box::new(Value::decode(reader)?)),
             69 => Self::SettingsReport(Box::new(Value::decode(reader)?)),
+            80 => Self::Metadata(Value::decode(reader)?),
             76 => Self::Message(Box::new(Value::decode(reader)?)),
             43 => Self::Consumers(GroupConsumers::read(reader)?),
             44 => {

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use swarmmq_admin::{
-    address::Settings,
+    address::{Metadata, Settings},
     group::{GroupRequest, Lifetime},
     request::AdminRequest,
     response::AdminResponse,
@@ -266,6 +266,46 @@ impl SwarmMq {
     ) -> Result<(), Error> {
         let (address, settings) = (parse_address(address)?, options.into_wire());
         self.admin(AdminRequest::AddressSet { address, settings }).await.map(drop)
+    }
+
+    /// Like [`SwarmMq::create_address`] with default settings, but in one shard whatever its order.
+    /// It does not grow with the cluster, and in return a deduplication key holds across keys.
+    pub async fn create_address_in_one_shard(
+        &self,
+        address: &str,
+        order: Order,
+    ) -> Result<(), Error> {
+        let address = parse_address(address)?;
+        self.admin(AdminRequest::AddressCreateInOneShard { address, order }).await.map(drop)
+    }
+
+    /// What clients have stored with an address. Cost: one round trip to the cluster shard.
+    pub async fn metadata(&self, address: &str) -> Result<Metadata, Error> {
+        match self.admin(AdminRequest::MetadataGet { address: parse_address(address)? }).await? {
+            Some(AdminResponse::Metadata(metadata)) => Ok(metadata),
+            _ => Err(Error::unexpected()),
+        }
+    }
+
+    /// Stores up to 32 KiB with an address, if its metadata still has the version of `metadata`.
+    /// Returns false if it has another one. **Nodes can read it.**
+    ///
+    /// ```
+    /// # swarmmq_testing::doctest(async |client| {
+    /// # client.create_group("jobs", "default", None).await?;
+    /// let mut metadata = client.metadata("jobs").await?;
+    /// metadata.content = "owner: billing".into();
+    /// assert!(client.set_metadata("jobs", metadata.clone()).await?);
+    /// metadata.content = "owner: sales".into();
+    /// assert!(!client.set_metadata("jobs", metadata).await?);
+    /// # Ok(()) });
+    /// ```
+    pub async fn set_metadata(&self, address: &str, metadata: Metadata) -> Result<bool, Error> {
+        let address = parse_address(address)?;
+        match self.admin(AdminRequest::MetadataSet { address, metadata }).await {
+            Err(Error::Failed { code: crate::Code::Exists, .. }) => Ok(false),
+            other => other.map(|_| true),
+        }
     }
 
     /// The names of all addresses.

@@ -85,6 +85,7 @@ pub use bytes::Bytes;
 use ring::rand::{SecureRandom, SystemRandom};
 pub use swarmmq_admin::{
     self as admin, access,
+    address::Metadata,
     dead_letter::{DeadLetterFilter, DeadLetterInfo},
     group::{self, Lifetime},
     message::{GroupProgress, MessageState, StoredMessage},
@@ -102,7 +103,7 @@ pub use swarmmq_protocol::{
     },
     order::Order,
     policy::Policy,
-    time::WallTime,
+    time::{WallTime, parse_rfc3339},
 };
 pub use swarmmq_seal::{
     ClientKeyring, KeyLimits, KeyState, KeyringError, LoadError, OpenError, PayloadKeyInfo,

@@ -95,6 +95,9 @@ pub struct Options {
     /// Restrict this client to [`SwarmMq::admin`]. Default false. A node at its connection limit
     /// still accepts a few such connections, so that an operator can find the cause.
     pub administration: bool,
+    /// Whether a message creates its address if that does not exist. Default true. Otherwise it
+    /// fails with code `no_such_address`.
+    pub sends_create: bool,
     /// Interval between checks of the keyring file for changes. Default 1 s.
     ///
     /// `None`: only [`SwarmMq::reload_keyring`] checks the file. A keyring that was not loaded from
@@ -119,6 +122,7 @@ impl Options {
             direct: true,
             zone: None,
             administration: false,
+            sends_create: true,
             keyring_check_interval: Some(Duration::from_secs(1)),
             key_limits: KeyLimits::default(),
             memory: None,
@@ -181,6 +185,7 @@ impl Options {
         direct: bool,
         zone: into Option<Zone>,
         administration: bool,
+        sends_create: bool,
         keyring_check_interval: into Option<Duration>,
         key_limits: KeyLimits,
     }

@@ -153,8 +153,7 @@ impl SwarmMq {
     /// Returns a handle that pulls messages of `address` in `group`. Creates both if they do not
     /// exist, and fails like [`SwarmMq::subscribe`].
     pub async fn puller(&self, address: &str, group: &str) -> Result<Puller, Error> {
-        let name = parse_group(group)?;
-        let puller = Puller { client: self.clone(), address: parse_address(address)?, group: name };
+        let puller = self.puller_of_existing(address, group)?;
         let (address, group) = (puller.address.clone(), puller.group.clone());
         let create =
             GroupRequest::Create { address, group, start: None, lifetime: Lifetime::Permanent };
@@ -163,6 +162,12 @@ impl SwarmMq {
             Ok(_) | Err(Error::Failed { code: Code::Exists, .. }) => Ok(puller),
             Err(error) => Err(error),
         }
+    }
+
+    /// Like [`SwarmMq::puller`], but it sends nothing and creates nothing.
+    pub fn puller_of_existing(&self, address: &str, group: &str) -> Result<Puller, Error> {
+        let (group, address) = (parse_group(group)?, parse_address(address)?);
+        Ok(Puller { client: self.clone(), address, group })
     }
 
     /// Acknowledges a pulled message while its lease lasts.

@@ -44,12 +44,15 @@ pub(super) struct Addresses {
     wanted: BTreeMap<Address, Wanted>,
     pending: BTreeMap<u64, Address>,
     next_request: u64,
+    /// Whether a missing address is created.
+    creates: bool,
 }
 
 impl Addresses {
     /// An empty cache. `tag` marks the requests of this module.
-    pub(super) fn new(tag: u64) -> Self {
+    pub(super) fn new(tag: u64, creates: bool) -> Self {
         Self {
+            creates,
             known: BTreeMap::new(),
             outdated: BTreeMap::new(),
             wanted: BTreeMap::new(),
@@ -99,7 +102,7 @@ impl Addresses {
                 wanted.send_at = None;
                 let resolve = Resolve {
                     address: address.clone(),
-                    create: true,
+                    create: self.creates,
                     order: wanted.order,
                     outdated: self.outdated.get(address).map_or(0, |old| old.version),
                     deadline: DEADLINE,
@@ -203,7 +206,7 @@ mod tests {
 
     #[test]
     fn an_order_is_requested_once_and_remembered() {
-        let mut addresses = Addresses::new(7);
+        let mut addresses = Addresses::new(7, true);
         addresses.request(&address(), Some(Order::Key));
         addresses.request(&address(), None);
         let requests = sent_requests(&mut addresses, Instant(1));
@@ -216,7 +219,7 @@ mod tests {
 
     #[test]
     fn transient_refusals_are_retried_with_growing_pauses_and_final_ones_reported() {
-        let mut addresses = Addresses::new(7);
+        let mut addresses = Addresses::new(7, true);
         addresses.request(&address(), None);
         let now = Instant::from_millis(5);
         let (request, _) = sent_requests(&mut addresses, now)[0];
@@ -237,7 +240,7 @@ mod tests {
 
     #[test]
     fn an_order_conflict_does_not_fail_messages_that_accept_any_order() {
-        let mut addresses = Addresses::new(7);
+        let mut addresses = Addresses::new(7, true);
         addresses.request(&address(), Some(Order::Key));
         let (request, _) = sent_requests(&mut addresses, Instant(1))[0];
         assert_eq!(addresses.refused(Instant(1), request, &no(Code::OrderConflict)), None);
@@ -246,7 +249,7 @@ mod tests {
 
     #[test]
     fn requests_are_repeated_after_a_reconnect_and_removed_addresses_forgotten() {
-        let mut addresses = Addresses::new(7);
+        let mut addresses = Addresses::new(7, true);
         addresses.request(&address(), None);
         let (old, _) = sent_requests(&mut addresses, Instant(1))[0];
         addresses.disconnected();

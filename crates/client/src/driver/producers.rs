@@ -166,7 +166,7 @@ impl Producers {
             latency_reports: LatencyReports::default(),
             states: BTreeMap::new(),
             rejected: BTreeSet::new(),
-            addresses: Addresses::new(orders_tag),
+            addresses: Addresses::new(orders_tag, options.sends_create),
             parked: BTreeMap::new(),
             next_expiry: Instant(u64::MAX),
             next_ticket: 1,

@@ -77,6 +77,8 @@ impl Request {
         match self {
             Self::Admin(request, _) => match request {
                 AdminRequest::AddressCreate { .. }
+                | AdminRequest::AddressCreateInOneShard { .. }
+                | AdminRequest::MetadataSet { .. }
                 | AdminRequest::AddressSet { .. }
                 | AdminRequest::ProducerTakeOver { .. }
                 | AdminRequest::NodeDrain { .. }
@@ -104,6 +106,7 @@ impl Request {
                 | AdminRequest::GroupRemove { dry_run, .. } => !dry_run,
                 AdminRequest::AddressList
                 | AdminRequest::AddressMatch { .. }
+                | AdminRequest::MetadataGet { .. }
                 | AdminRequest::Export(_)
                 | AdminRequest::BackupKey
                 | AdminRequest::MessageFind(_)

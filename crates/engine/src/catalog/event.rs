@@ -369,6 +369,13 @@ pub enum CatalogEvent {
         /// When the group ends by itself.
         lifetime: Lifetime,
     },
+    /// The metadata of an address is replaced, if it still has this version.
+    MetadataSet {
+        /// The address.
+        address: Address,
+        /// The new content, and the version that it replaces.
+        metadata: address::Metadata,
+    },
     /// A group was paused, resumed or limited. The shards of the address follow next.
     GroupControlled {
         /// Address that the group consumes.
@@ -425,6 +432,7 @@ impl CatalogEvent {
             Self::Moved(_)
             | Self::Trial(_)
             | Self::GroupControlled { .. }
+            | Self::MetadataSet { .. }
             | Self::AddressMoved { .. }
             | Self::AddressMoveEnded { .. } => format::V2,
             Self::Node(NodeEvent::Joined { member, .. })

@@ -13,6 +13,7 @@ pub mod event;
 pub mod expiry;
 pub mod inheritance;
 pub mod members;
+mod metadata;
 pub mod owner;
 pub mod trials;
 
@@ -22,6 +23,7 @@ use std::{
 };
 
 use swarmmq_admin::{
+    address::Metadata,
     group::Lifetime,
     overrides::{Avoided, Subject},
     settings::{ClusterSettings, Setting},
@@ -99,6 +101,10 @@ pub struct Catalog {
     pub controlled_at: u64,
     /// Addresses by name. Dead-letter queues are not listed, because they belong to their address.
     pub addresses: BTreeMap<Address, Entry>,
+    /// What clients have stored with addresses.
+    pub metadata: BTreeMap<Address, Metadata>,
+    /// The highest version that metadata has had.
+    pub metadata_version: u64,
     /// The latest move of each address that has had one.
     pub moves: BTreeMap<Address, LatestMove>,
     /// Groups and addresses that end by themselves.
@@ -254,6 +260,7 @@ impl Catalog {
             }
             CatalogEvent::AddressMoveEnded { address, version } => self.end_move(address, *version),
             CatalogEvent::AddressRemoved { address } => self.remove_address(address),
+            CatalogEvent::MetadataSet { address, metadata } => self.set_metadata(address, metadata),
             CatalogEvent::GroupDefined { address, group, start, lifetime } => {
                 self.define_group(time, (address, group), *start, *lifetime)
             }
@@ -359,6 +366,7 @@ impl Catalog {
             return Outcome::Refused(Code::NoSuchAddress);
         }
         self.moves.remove(address);
+        self.metadata.remove(address);
         self.access.disown_address(address);
         // The dead-letter queue is removed with its address.
         let dead = address.dead_letter();
@@ -577,6 +585,10 @@ pub(crate) fn put_catalog(out: &mut Vec<u8>, event: &CatalogEvent) {
             start.unwrap_or(Start::Oldest).put(out);
             put_lifetime(out, *lifetime);
         }
+        CatalogEvent::MetadataSet { address, metadata } => {
+            out.push(105);
+            metadata::put(out, address, metadata);
+        }
         CatalogEvent::GroupControlled { address, group, change } => {
             out.push(98);
             put_group(out, address, group);
@@ -641,6 +653,10 @@ pub(crate) fn read_catalog(kind: u8, reader: &mut Reader<'_>) -> Result<CatalogE
             let start = Start::read(reader)?;
             let start = has_start.then_some(start);
             CatalogEvent::GroupDefined { address, group, start, lifetime: read_lifetime(reader)? }
+        }
+        105 => {
+            let (address, metadata) = metadata::read(reader)?;
+            CatalogEvent::MetadataSet { address, metadata }
         }
         98 => {
             let (address, group) = read_group(reader)?;

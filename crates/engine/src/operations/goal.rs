@@ -50,6 +50,7 @@ pub(super) enum Goal {
     Create {
         address: Address,
         order: Order,
+        has_one_shard: bool,
         settings: Settings,
     },
     /// Change settings: first in the catalog, then in the shards.
@@ -204,11 +205,13 @@ impl Goal {
             }
             Self::Move { address, to } => move_address(cx, address, *to, phase),
             Self::Resolve(frame) => resolve(cx, frame, is_fresh),
-            Self::Create { address, order, settings } => match catalog.addresses.get(address) {
-                Some(entry) if entry.order != *order => order_conflict(),
-                Some(_) => Step::Done,
-                None => make_address(cx, address, *order, settings.clone()),
-            },
+            Self::Create { address, order, has_one_shard, settings } => {
+                match catalog.addresses.get(address) {
+                    Some(entry) if entry.order != *order => order_conflict(),
+                    Some(_) => Step::Done,
+                    None => make_address(cx, address, (*order, *has_one_shard), settings.clone()),
+                }
+            }
             // The address may exist with another order than the one that would be created here.
             Self::Subscribe { group, .. } | Self::CreateGroup(group)
                 if !is_fresh && !catalog.addresses.contains_key(group.address()) =>
@@ -309,13 +312,13 @@ fn order_conflict() -> Step {
 pub(super) fn make_address(
     cx: &Context,
     address: &Address,
-    order: Order,
+    (order, has_one_shard): (Order, bool),
     settings: Settings,
 ) -> Step {
     let count = cx.shards.data().len() as u32;
-    let shards = match order {
-        Order::Total => [quiet_shard(cx, address, count)].into_iter().collect(),
-        Order::Key | Order::None => ShardSet::first(count),
+    let shards = match has_one_shard || order == Order::Total {
+        true => [quiet_shard(cx, address, count)].into_iter().collect(),
+        false => ShardSet::first(count),
     };
     let base = cx.shards.cluster_shard().state().catalog.addresses.get(&address.base());
     let (address, shards) = (address.clone(), base.map_or(shards, |base| base.shards));
@@ -353,7 +356,7 @@ fn resolve(cx: &Context, frame: &Resolve, is_fresh: bool) -> Step {
             None => make_address(
                 cx,
                 &frame.address,
-                frame.order.unwrap_or(Order::Total),
+                (frame.order.unwrap_or(Order::Total), false),
                 Settings::default(),
             ),
         },
@@ -435,7 +438,7 @@ fn change(cx: &Context, address: &Address, settings: &Settings, phase: &mut Phas
         && !addresses.contains_key(address)
         && let Some(base) = addresses.get(&address.base())
     {
-        return make_address(cx, address, base.order, settings.clone());
+        return make_address(cx, address, (base.order, false), settings.clone());
     }
     let (address, settings) = (address.clone(), settings.clone());
     match std::mem::replace(phase, Phase::Sent) {

@@ -52,8 +52,12 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
             Err(why) => return Err((Code::Malformed, why.to_owned())),
         },
         AdminRequest::AddressCreate { address, order, settings } => {
-            create_goal(cx, address, order, &settings)?
+            create_goal(cx, address, (order, false), &settings)?
         }
+        AdminRequest::AddressCreateInOneShard { address, order } => {
+            create_goal(cx, address, (order, true), &Default::default())?
+        }
+        AdminRequest::MetadataSet { address, metadata } => metadata_goal(cx, address, metadata)?,
         AdminRequest::AddressSet { address, settings } => change_goal(cx, address, &settings)?,
         AdminRequest::AddressRemove { address, dry_run: false } => Goal::Remove { address },
         AdminRequest::AddressPurge { address, dry_run: false } => Goal::Purge { address },
@@ -69,7 +73,7 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
         AdminRequest::Group(GroupRequest::Control { address, group, change }) => {
             control_goal(cx, (address, group), change)?
         }
-        AdminRequest::AddressMatch { .. } => {
+        AdminRequest::AddressMatch { .. } | AdminRequest::MetadataGet { .. } => {
             check_second_format(cx).map(|()| Goal::Inspect(request))?
         }
         AdminRequest::MessageFind(id) => check_second_format(cx).map(|()| Goal::Search(id))?,
@@ -112,7 +116,7 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
 fn create_goal(
     cx: &Context,
     address: Address,
-    order: Order,
+    (order, has_one_shard): (Order, bool),
     settings: &address::Settings,
 ) -> Result<Goal, (Code, String)> {
     if address.is_dead_letter() {
@@ -120,7 +124,22 @@ fn create_goal(
         return Err((Code::NotAllowed, why.to_owned()));
     }
     let settings = changed(cx, (&address, &Settings::default()), settings)?;
-    Ok(Goal::Create { address, order, settings })
+    Ok(Goal::Create { address, order, has_one_shard, settings })
+}
+
+fn metadata_goal(
+    cx: &Context,
+    address: Address,
+    metadata: address::Metadata,
+) -> Result<Goal, (Code, String)> {
+    check_second_format(cx)?;
+    if metadata.content.len() > address::METADATA_BYTES_MAX || address.is_dead_letter() {
+        let max = address::METADATA_BYTES_MAX;
+        return Err(out_of_range(format!(
+            "metadata has at most {max} bytes, and dead letters have none"
+        )));
+    }
+    Ok(Goal::Catalog(CatalogEvent::MetadataSet { address, metadata }))
 }
 
 fn change_goal(
@@ -140,6 +159,8 @@ fn change_goal(
 fn check_reserved(request: &AdminRequest) -> Result<(), (Code, String)> {
     match request {
         AdminRequest::AddressCreate { address, .. }
+        | AdminRequest::AddressCreateInOneShard { address, .. }
+        | AdminRequest::MetadataSet { address, .. }
         | AdminRequest::AddressSet { address, .. }
         | AdminRequest::AddressPurge { address, .. }
         | AdminRequest::AddressMove { address, .. }
@@ -436,6 +457,10 @@ pub(super) fn change_of(request: &AdminRequest) -> Option<(&'static str, String)
             };
             (verb, format!("{address} {group}"))
         }
+        AdminRequest::AddressCreateInOneShard { address, .. } => {
+            ("address create", address.to_string())
+        }
+        AdminRequest::MetadataSet { address, .. } => ("address metadata", address.to_string()),
         AdminRequest::MessageCancel(it) => ("message cancel", format!("{} {}", it.address, it.id)),
         // It changes nothing, but it reads everything.
         AdminRequest::Export(ExportRequest { step: ExportStep::Begin { .. }, .. }) => {

@@ -928,6 +928,10 @@ pub(crate) mod tests {
             Event::Cancelled(MessageRef { id, address: a(), accepted_as: Offset(5) }),
             Event::GroupControlled { address: a(), group: g(), revision: 4, controls },
             Event::Catalog(CatalogEvent::GroupControlled { address: a(), group: g(), change }),
+            Event::Catalog(CatalogEvent::MetadataSet {
+                address: a(),
+                metadata: swarmmq_admin::address::Metadata { version: 3, content: "x".into() },
+            }),
         ]
     }
 

@@ -59,6 +59,8 @@ const TRIALS_EXTENSION: u8 = extension::REQUIRED + 2;
 const CONTROLS_EXTENSION: u8 = extension::REQUIRED + 3;
 /// Kind of the extension with the controls and turns of the groups here, from data format 2 on.
 const ROTATIONS_EXTENSION: u8 = extension::REQUIRED + 4;
+/// Kind of the extension with the metadata of addresses, from data format 2 on.
+const METADATA_EXTENSION: u8 = extension::REQUIRED + 5;
 
 impl State {
     /// Encodes the state with payload positions, for [`State::read`] on this node.
@@ -105,13 +107,15 @@ impl State {
             queues.insert(queue.address.clone(), queue);
         }
         let dedup_keys = DedupKeys::read(&mut r)?;
-        let [placement, moves, trials, controls, rotation] = r.extensions([
+        let [placement, moves, trials, controls, rotation, metadata] = r.extensions([
             PLACEMENT_EXTENSION,
             MOVES_EXTENSION,
             TRIALS_EXTENSION,
             CONTROLS_EXTENSION,
             ROTATIONS_EXTENSION,
+            METADATA_EXTENSION,
         ])?;
+        metadata.map_or(Ok(()), |metadata| catalog.read_metadata(metadata))?;
         controls.map_or(Ok(()), |controls| catalog.read_controls(controls))?;
         read_rotations(&mut queues, rotation.unwrap_or_default())?;
         queues.values_mut().for_each(Queue::reindex);
@@ -173,6 +177,9 @@ impl State {
         }
         if let Some(rotation) = Some(rotations_to_bytes(&self.queues)).filter(|it| !it.is_empty()) {
             extension::put(&mut out, ROTATIONS_EXTENSION, &rotation);
+        }
+        if let Some(metadata) = self.catalog.metadata_to_bytes() {
+            extension::put(&mut out, METADATA_EXTENSION, &metadata);
         }
         out
     }

@@ -228,6 +228,7 @@ fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
         | CatalogEvent::ClockAccepted { .. }
         | CatalogEvent::BackupCompleted
         | CatalogEvent::AddressRestored
+        | CatalogEvent::MetadataSet { .. }
         | CatalogEvent::AddressMoveEnded { .. }
         | CatalogEvent::ProducerEpochIssued { .. } => Vec::new(),
     }

@@ -92,6 +92,12 @@ pub(crate) fn combine(
             wildcard.matches(it) || it.is_wildcard() && it.as_str().starts_with(prefix)
         });
     }
+    if let AdminRequest::MetadataGet { address } = request {
+        catalog.addresses.get(address).ok_or(Code::NoSuchAddress)?;
+        return Ok(AdminResponse::Metadata(
+            catalog.metadata.get(address).cloned().unwrap_or_default(),
+        ));
+    }
     if matches!(request, AdminRequest::SettingList) {
         return Ok(AdminResponse::Settings(catalog.settings().as_text()));
     }
