@@ -21,6 +21,7 @@ mod lab;
 mod observe;
 mod package;
 mod pages;
+mod sqs;
 mod step;
 mod tidy;
 mod upgrade;
@@ -50,6 +51,7 @@ commands:
   pages ARGS    run the commands of docs/operate under systemd and Kubernetes; needs root
   book          build the site from docs with mdbook, in target/book
   observe       check dashboard, metrics, alerts and spans with a browser and other tools; needs root
+  sqs ARGS      check the SQS front end with boto3, Celery and the tests of moto; needs root
   upgrade ARGS  take five nodes under load from the first release to this source tree, and back
   package       make archive, Debian package, image, wheel and chart, and try each
 ";
@@ -85,6 +87,7 @@ fn main() -> ExitCode {
             ExitCode::SUCCESS
         }
         ["pages", rest @ ..] => pages::run(rest),
+        ["sqs", rest @ ..] => sqs::run(rest),
         ["observe", rest @ ..] => observe::run(rest),
         ["upgrade", "--help" | "-h"] => {
             print!("{}", upgrade::USAGE);

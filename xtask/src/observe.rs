@@ -49,24 +49,7 @@ fn check(words: &[&str]) -> Result<ExitCode, String> {
                 .arg(&packages),
         )?;
     }
-    // Its own network for the cut link; its own processes, so that none outlives it.
-    let mut command = Command::new("unshare");
-    command.args([
-        "--net",
-        "--pid",
-        "--fork",
-        "--kill-child",
-        "--mount-proc",
-        "sh",
-        "-c",
-        "python3 -B \"$@\"; exit",
-        "sh",
-    ]);
-    Ok(step::exit_code_of(
-        command
-            .arg(here.join(if words == ["--costs"] { "costs.py" } else { "checks.py" }))
-            .arg(step::program(None)?)
-            .args(words)
-            .env("PYTHONPATH", packages),
-    ))
+    let script = here.join(if words == ["--costs"] { "costs.py" } else { "checks.py" });
+    let mut checks = step::isolated_python(&script);
+    Ok(step::exit_code_of(checks.arg(step::program(None)?).args(words).env("PYTHONPATH", packages)))
 }

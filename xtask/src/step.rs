@@ -93,6 +93,14 @@ pub(crate) fn program(given: Option<&Path>) -> Result<PathBuf, String> {
     program.canonicalize().map_err(|error| format!("{}: {error}", program.display()))
 }
 
+/// Runs a script with a network of its own, and with processes that end with it.
+pub(crate) fn isolated_python(script: &Path) -> Command {
+    let mut command = Command::new("unshare");
+    command.args(["--net", "--pid", "--fork", "--kill-child", "--mount-proc"]);
+    command.args(["sh", "-c", "python3 -B \"$@\"; exit", "sh"]).arg(script);
+    command
+}
+
 /// Builds and runs a program of [`build_tool`]. Returns its exit code.
 fn run_tool(name: &str, arguments: &[&str]) -> ExitCode {
     let built = build_tool(name);

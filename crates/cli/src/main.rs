@@ -65,6 +65,8 @@ enum Command {
     ///
     /// `swarmmq recv ADDRESS --exec COMMAND --reply` does the same, and has more options.
     Reply(recv::reply::ReplyArgs),
+    /// Serve clients of Amazon SQS, in the foreground
+    Sqs(commands::sqs::SqsArgs),
     /// Manage addresses
     #[command(subcommand)]
     Address(AddressCommand),
@@ -228,6 +230,7 @@ fn run(cli: &Cli) -> Outcomes<u8> {
         Command::Recv(args) => wait(recv::run(args, target, json)),
         Command::Request(args) => wait(request::run(args, target, json)),
         Command::Reply(args) => wait(recv::reply::run(args, target, json)),
+        Command::Sqs(args) => wait(commands::sqs::run(args, target, json)),
         Command::Export => wait(apply::export(target, json)),
         Command::Apply(args) => apply::run(args, target, json, |words| parse_step(cli, words)),
         Command::Context(command) => context::run(command, target, json),

@@ -9,6 +9,7 @@ mod files;
 mod handshake;
 mod history;
 mod node;
+mod sqs;
 mod wire;
 
 use std::{
@@ -46,6 +47,14 @@ pub const TARGETS: &[Target] = &[
         run: wire::frame,
         bytes_max: 2048,
         allocated_per_byte: Some(64),
+    },
+    Target {
+        name: "sqs",
+        seeds: sqs::requests,
+        run: sqs::request,
+        bytes_max: 2048,
+        // A name of one byte in a form is a map. The number of fields is limited instead.
+        allocated_per_byte: None,
     },
     Target {
         name: "packet",

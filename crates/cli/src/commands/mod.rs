@@ -31,6 +31,7 @@ pub(crate) mod restore;
 pub(crate) mod route;
 pub(crate) mod send;
 pub(crate) mod settings;
+pub(crate) mod sqs;
 pub(crate) mod status;
 pub(crate) mod top;
 pub(crate) mod trace;

@@ -1,0 +1,264 @@
+//! `ReceiveMessage`, and the uses of a receipt handle.
+//!
+//! A visibility timeout is a pulled lease, and each that ends is a failed attempt. So the number of
+//! the attempt is the receive count.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use futures_util::future::join_all;
+use serde_json::{Value, json};
+use swarmmq_client::{Code, Error, LeaseReceipt, Leased, PullId, ReceiptStatus};
+use tokio::time::{Instant, timeout_at};
+
+use crate::{
+    definition::{VISIBILITY_MAX_S, WAIT_MAX_S},
+    error::{self, Result, invalid, missing},
+    message::{Content, attributes_digest, body_digest, is_selected, read_token},
+    moving, now_ms,
+    queues::Call,
+    sending::{id_of_offset, sequence_number},
+    sha256,
+    tenant::{GROUP, Queue, Tenant},
+    uuid_of,
+    wire::{Parameters, batch_result, without_empty},
+};
+
+pub(crate) const RECEIVE_COUNT: &str = "ApproximateReceiveCount";
+pub(crate) const SENT_AT: &str = "SentTimestamp";
+pub(crate) const SOURCE_ARN: &str = "DeadLetterQueueSourceArn";
+/// The lease of a message that is visible again at once, until it has been returned.
+const LEASE_MIN: Duration = Duration::from_secs(1);
+
+/// What one receive wants from the cluster.
+#[derive(Clone, Copy)]
+pub(crate) struct Wanted {
+    pub(crate) id: Option<PullId>,
+    pub(crate) messages_max: u16,
+    pub(crate) lease: Duration,
+}
+
+/// A leased message with its id, and with the system attributes that it has now.
+pub(crate) fn content_of(queue: &Queue, leased: &Leased) -> Content {
+    let (seen, mut content) = (&leased.message, Content::of(&leased.message));
+    let extras = &mut content.extras;
+    let has_id_of_offset = std::mem::take(&mut extras.has_id_of_offset);
+    extras.id.get_or_insert_with(|| match has_id_of_offset {
+        true => id_of_offset(queue, seen.shard, seen.offset),
+        false => uuid_of(&seen.id.to_string()),
+    });
+    let earlier = extras.system.get(RECEIVE_COUNT).and_then(|it| it.parse().ok()).unwrap_or(0u64);
+    extras
+        .system
+        .insert(RECEIVE_COUNT.into(), earlier.saturating_add(leased.attempt.into()).to_string());
+    extras.system.entry(SENT_AT.into()).or_insert_with(|| seen.published_at.0.to_string());
+    content
+}
+
+/// Leases messages. One that cannot be decrypted fails the call, unless others came with it.
+pub(crate) async fn pull(
+    tenant: &Tenant,
+    queue: &Queue,
+    wanted: Wanted,
+    wait: Duration,
+) -> Result<Vec<Leased>> {
+    let (client, _permit) = tenant.for_pull().await?;
+    let (puller, Wanted { id, messages_max, lease }) =
+        (client.puller_of_existing(&queue.address, GROUP)?, wanted);
+    let pulled = match id {
+        Some(id) => puller.receive_as(id, messages_max, wait, lease).await,
+        None => puller.receive(messages_max, wait, lease).await,
+    };
+    let pulled = match pulled {
+        Err(Error::Failed { code: Code::NoSuchGroup, .. }) => {
+            tenant.read(&queue.name).await?;
+            let why = format!(
+                "The address {} has no group {GROUP}. CreateQueue or `swarmmq group create` adds it.",
+                queue.address
+            );
+            return Err(error::NO_QUEUE.because(why));
+        }
+        other => other?,
+    };
+    match pulled.iter().all(|one| one.is_err()) {
+        true => Ok(pulled.into_iter().collect::<std::result::Result<_, _>>()?),
+        false => Ok(pulled.into_iter().flatten().collect()),
+    }
+}
+
+impl Call<'_> {
+    pub(crate) async fn receive(&self) -> Result<Value> {
+        let (queue, parameters) = (self.tenant.cached(self.name()?).await?, self.parameters);
+        let seconds = |name, most, default| {
+            Result::Ok(Duration::from_secs(
+                parameters
+                    .number(name, 0..=most)?
+                    .unwrap_or_else(|| queue.definition.number(default)),
+            ))
+        };
+        let messages_max = parameters.number("MaxNumberOfMessages", 1..=10)?.unwrap_or(1) as u16;
+        let wait = seconds("WaitTimeSeconds", WAIT_MAX_S, "ReceiveMessageWaitTimeSeconds")?;
+        let hidden_for = seconds("VisibilityTimeout", VISIBILITY_MAX_S, "VisibilityTimeout")?;
+        let system =
+            [parameters.texts("AttributeNames")?, parameters.texts("MessageSystemAttributeNames")?]
+                .concat();
+        let own = parameters.texts("MessageAttributeNames")?;
+        let id = read_token(parameters, "ReceiveRequestAttemptId")?.filter(|_| queue.is_fifo);
+        let id = id.map(|id| {
+            PullId(u128::from_be_bytes(*sha256(id.as_bytes()).first_chunk().expect("32 bytes")))
+        });
+        let wanted = Wanted { id, messages_max, lease: hidden_for.max(LEASE_MIN) };
+        let leased = self.lease(&queue, wanted, Instant::now() + wait).await?;
+        if hidden_for.is_zero() {
+            let shown =
+                join_all(leased.iter().map(|one| self.hide(&one.receipt, hidden_for))).await;
+            shown.into_iter().try_for_each(|status| status.map(drop))?;
+        }
+        let messages: Vec<Value> =
+            leased.iter().map(|one| to_json(&queue, one, &system, &own)).collect();
+        Ok(without_empty(json!({"Messages": messages})))
+    }
+
+    /// Leases messages, and moves those to the dead-letter queue that were received too often.
+    async fn lease(&self, queue: &Queue, wanted: Wanted, until: Instant) -> Result<Vec<Leased>> {
+        loop {
+            let mut stopping = self.stopping.clone();
+            let leased = tokio::select! {
+                biased;
+                leased = self.wait_for(queue, wanted, until) => leased?,
+                _ = stopping.wait_for(|is_stopping| *is_stopping) => Vec::new(),
+            };
+            let Some(redrive) = queue.redrive.as_ref().filter(|_| !leased.is_empty()) else {
+                return Ok(leased);
+            };
+            let mut kept = Vec::new();
+            for one in leased {
+                // Without its target, a message stays and is received as any other.
+                let is_spent = u64::from(one.attempt) > redrive.receives_max;
+                if !is_spent || !Box::pin(self.give_up(queue, &one, &redrive.target)).await? {
+                    kept.push(one);
+                }
+            }
+            if !kept.is_empty() || Instant::now() > until + Duration::from_secs(1) {
+                return Ok(kept);
+            }
+        }
+    }
+
+    async fn wait_for(&self, queue: &Queue, wanted: Wanted, until: Instant) -> Result<Vec<Leased>> {
+        let wait = || until.saturating_duration_since(Instant::now());
+        let slots = self.tenant.long_polls(&queue.name);
+        let _slot = match wait().is_zero() {
+            true => None,
+            // After the timeout it still pulls, because only the cluster knows that nothing is
+            // there.
+            false => timeout_at(until, slots.acquire()).await.ok(),
+        };
+        Box::pin(pull(self.tenant, queue, wanted, wait())).await
+    }
+
+    /// Moves a message to a dead-letter queue. Returns false if that does not exist.
+    async fn give_up(&self, queue: &Queue, leased: &Leased, target: &str) -> Result<bool> {
+        let mut content = content_of(queue, leased);
+        let system = &mut content.extras.system;
+        system.insert(SOURCE_ARN.into(), self.arn(&queue.name));
+        // No caller sees this receive.
+        let count: u64 = system[RECEIVE_COUNT].parse().expect("`content_of` has written it");
+        system.insert(RECEIVE_COUNT.into(), (count - 1).to_string());
+        match moving::transfer(self.tenant, leased, content, target).await {
+            Err(fault) if fault.kind == error::NO_QUEUE => Ok(false),
+            other => other.map(|()| true),
+        }
+    }
+
+    async fn hide(&self, receipt: &LeaseReceipt, time: Duration) -> Result<ReceiptStatus> {
+        let client = &self.tenant.client;
+        Ok(match time.is_zero() {
+            true => client.retry_in(receipt, Some(time), "made visible").await?,
+            false => client.set_lease(receipt, time).await?,
+        })
+    }
+
+    /// `DeleteMessage` and `ChangeMessageVisibility`.
+    pub(crate) async fn settle(&self, action: &str) -> Result<Value> {
+        let queue = self.tenant.cached(self.name()?).await?;
+        self.use_receipt(&queue, action, self.parameters).await.map(|_| Value::Null)
+    }
+
+    pub(crate) async fn settle_batch(&self, action: &str) -> Result<Value> {
+        let queue = self.tenant.cached(self.name()?).await?;
+        let entries = self.parameters.entries(action)?;
+        let results =
+            join_all(entries.iter().map(|(_, entry)| self.use_receipt(&queue, action, *entry)))
+                .await;
+        batch_result(entries.iter().map(|(id, _)| *id).zip(results).collect())
+    }
+
+    async fn use_receipt(
+        &self,
+        queue: &Queue,
+        action: &str,
+        parameters: Parameters<'_>,
+    ) -> Result<Value> {
+        let (client, handle) = (&self.tenant.client, parameters.required("ReceiptHandle")?);
+        let is_own = |it: &LeaseReceipt| {
+            it.cluster == client.cluster()
+                && it.address.as_str() == queue.address
+                && it.group.as_str() == GROUP
+        };
+        let receipt = handle.parse().ok().filter(is_own).ok_or_else(|| {
+            error::RECEIPT.because(format!(
+                "The input receipt handle \"{handle:.1100}\" is not a valid receipt handle."
+            ))
+        })?;
+        let status = if !action.starts_with("Delete") {
+            let seconds = parameters.number("VisibilityTimeout", 0..=VISIBILITY_MAX_S)?;
+            self.hide(
+                &receipt,
+                Duration::from_secs(seconds.ok_or_else(|| missing("VisibilityTimeout"))?),
+            )
+            .await?
+        } else if queue.is_fifo {
+            client.ack(&receipt).await?
+        } else {
+            client.ack_late(&receipt).await?
+        };
+        // A standard queue does not say that a handle came too late.
+        match status {
+            ReceiptStatus::Stale if queue.is_fifo => {
+                Err(invalid("ReceiptHandle", handle, "The receipt handle has expired."))
+            }
+            ReceiptStatus::Gone if !action.starts_with("Delete") => Err(invalid(
+                "ReceiptHandle",
+                handle,
+                "Message does not exist or is not available for visibility timeout change.",
+            )),
+            _ => Ok(json!({})),
+        }
+    }
+}
+
+/// * `system`, `own`: which system attributes and attributes the caller wants.
+fn to_json(queue: &Queue, leased: &Leased, system: &[&str], own: &[&str]) -> Value {
+    let Content { body, group, mut extras } = content_of(queue, leased);
+    let (seen, all) = (&leased.message, &mut extras.system);
+    // The cluster does not keep the time of the first lease.
+    let first_ms = if leased.attempt == 1 { now_ms() } else { seen.published_at.0 };
+    all.insert("ApproximateFirstReceiveTimestamp".into(), first_ms.to_string());
+    all.extend(group.map(|group| ("MessageGroupId".into(), group)));
+    all.extend(queue.is_fifo.then(|| ("SequenceNumber".into(), sequence_number(seen.offset))));
+    all.retain(|name, _| system.contains(&"All") || system.contains(&name.as_str()));
+    all.extend(system.contains(&"SwarmMqId").then(|| ("SwarmMqId".into(), seen.id.to_string())));
+    extras.attributes.retain(|name, _| is_selected(own, name));
+    let attributes: BTreeMap<_, _> =
+        extras.attributes.iter().map(|(name, it)| (name, it.to_json())).collect();
+    let mut message = without_empty(json!({
+        "MessageId": extras.id,
+        "ReceiptHandle": leased.receipt.to_string(),
+        "MD5OfBody": body_digest(&body),
+        "Attributes": extras.system,
+        "MD5OfMessageAttributes": attributes_digest(&extras.attributes),
+        "MessageAttributes": attributes,
+    }));
+    message["Body"] = body.into();
+    message
+}

@@ -1,0 +1,16 @@
+//! Requests to the SQS front end, as JSON and as forms.
+
+use super::Mark;
+
+pub(super) fn requests() -> Vec<Vec<u8>> {
+    let json = r#"{"MessageBody":"a\u00e4","MessageGroupId":"g","MessageAttributes":{"n":{"DataType":"Binary","BinaryValue":"AP8="}}}"#;
+    let form = "MessageBody=a%C3%A4&MessageAttribute.1.Name=n&MessageAttribute.1.Value.DataType=Number\
+                &MessageAttribute.1.Value.StringValue=1&AttributeName.2=All&Tag.Key=k";
+    vec![json.into(), form.into()]
+}
+
+pub(super) fn request(input: &[u8]) -> u64 {
+    let mut mark = Mark::new();
+    mark.note(swarmmq_sqs::read_untrusted(input));
+    mark.done()
+}

@@ -1,0 +1,328 @@
+"""Checks of the SQS front end on three real nodes. Usage: checks.py PROGRAM [--long]"""
+
+import collections
+import concurrent.futures
+import json
+import os
+import pathlib
+import re
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+
+import boto3
+import botocore.auth
+import botocore.config
+import botocore.exceptions
+
+PROGRAM, HERE = sys.argv[1], pathlib.Path(__file__).parent
+PACKAGES = pathlib.Path(os.environ["PYTHONPATH"])
+OPEN = "http://localhost:9324"
+os.environ.update(
+    AWS_ACCESS_KEY_ID="any",
+    AWS_SECRET_ACCESS_KEY="any",
+    AWS_DEFAULT_REGION="us-east-1",
+    AWS_ENDPOINT_URL_SQS=OPEN,
+    PYTHONPATH=f"{PACKAGES}:{HERE}",
+    PYTHONDONTWRITEBYTECODE="1",
+)
+
+
+def swarmmq(line):
+    return subprocess.run([PROGRAM, *line.split()], check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
+def front_end(port, options="--any-credentials"):
+    words = [PROGRAM, "sqs", "--listen", f"127.0.0.1:{port}", "--account", "123456789012"]
+    process = subprocess.Popen(words + options.split(), stdout=subprocess.PIPE)
+    assert b"serving" in process.stdout.readline()
+    return process
+
+
+def client(endpoint=OPEN, **more):
+    config = botocore.config.Config(retries={"total_max_attempts": 1})
+    return boto3.Session().client("sqs", endpoint_url=endpoint, config=config, **more)
+
+
+def refusal(call, **parameters):
+    try:
+        call(**parameters)
+    except botocore.exceptions.ClientError as error:
+        return error.response["Error"]["Code"], error.response["ResponseMetadata"]["HTTPStatusCode"]
+    raise AssertionError("it was accepted")
+
+
+def until(what, condition, seconds=60):
+    deadline = time.monotonic() + seconds
+    while not condition():
+        assert time.monotonic() < deadline, f"never: {what}"
+        time.sleep(0.05)
+
+
+def receive(sqs, url, **more):
+    return sqs.receive_message(QueueUrl=url, **more).get("Messages", [])
+
+
+def attribute(sqs, url, name):
+    return sqs.get_queue_attributes(QueueUrl=url, AttributeNames=[name])["Attributes"][name]
+
+
+def the_programs_of_the_page_run():
+    page = (HERE / "../../../docs/guides/sqs.md").read_text()
+    for language, program in [("python", "python3"), ("sh", "sh")]:
+        code = re.search(f"<!-- run -->\n```{language}\n(.*?)```", page, re.S)[1]
+        printed = subprocess.run([program, "-c", code], check=True, stdout=subprocess.PIPE).stdout
+        assert b"two apples" in printed, printed
+
+
+def native_clients_see_the_same_messages():
+    sqs = client()
+    url = sqs.create_queue(QueueName="mixed")["QueueUrl"]
+    colour = {"colour": {"DataType": "String", "StringValue": "red"}}
+    sqs.send_message(QueueUrl=url, MessageBody="one", MessageAttributes=colour)
+    seen = json.loads(swarmmq("recv sqs.mixed -n 1 --json").splitlines()[0])
+    assert seen["body"] == "one" and "red" in json.dumps(seen["headers"]), seen
+    swarmmq("send sqs.mixed two --header colour=red")
+    [message] = receive(sqs, url, MessageAttributeNames=["All"])
+    assert (message["Body"], message["MessageAttributes"]) == ("two", colour)
+    swarmmq("address rm sqs.mixed")
+    assert refusal(sqs.send_message, QueueUrl=url, MessageBody="x")[0].endswith("NonExistentQueue")
+    assert "sqs.mixed" not in swarmmq("address ls")
+
+
+def signatures_and_tls_keep_tenants_apart():
+    swarmmq("certs init --out ca")
+    swarmmq("certs issue --ca ca --node 9 --hosts localhost --out tls")
+    keys = pathlib.Path("keys.toml")
+    keys.touch(0o600)
+    for name in ["ann", "bob"]:
+        swarmmq(f"access add {name} --allow use:{name} --allow admin:{name} --out {name}.keyring")
+        entry = f'[keys.{name}]\nsecret = "{name * 8}"\nkeyring = "{name}.keyring"\nprefix = "{name}"\n'
+        keys.write_text(keys.read_text() + entry)
+    front_end(9325, "--credentials keys.toml --certificate tls/node-9.pem --certificate-key tls/node-9.key")
+
+    def as_key(key, secret):
+        return client("https://localhost:9325", verify="ca/ca.pem", aws_access_key_id=key, aws_secret_access_key=secret)
+
+    ann, bob = as_key("ann", "ann" * 8), as_key("bob", "bob" * 8)
+    url = ann.create_queue(QueueName="same")["QueueUrl"]
+    assert url == bob.create_queue(QueueName="same")["QueueUrl"]
+    ann.send_message(QueueUrl=url, MessageBody="private")
+    assert not receive(bob, url)
+    handle = receive(ann, url)[0]["ReceiptHandle"]
+    assert refusal(bob.delete_message, QueueUrl=url, ReceiptHandle=handle)[0] == "ReceiptHandleIsInvalid"
+    assert refusal(as_key("ann", "bob" * 8).list_queues) == ("SignatureDoesNotMatch", 403)
+    assert refusal(as_key("eve", "eve" * 8).list_queues) == ("InvalidClientTokenId", 403)
+    changed = as_key("ann", "ann" * 8)
+    changed.meta.events.register("before-send", lambda request, **_: setattr(request, "body", request.body.replace(b"yes", b"not")))
+    assert refusal(changed.send_message, QueueUrl=url, MessageBody="yes")[0] == "SignatureDoesNotMatch"
+    now = botocore.auth.get_current_datetime
+    botocore.auth.get_current_datetime = lambda: now().replace(year=2024)
+    assert refusal(ann.list_queues)[0] == "SignatureDoesNotMatch"
+    botocore.auth.get_current_datetime = now
+    curl = "curl -s --cacert ca/ca.pem https://localhost:9325/?Action=ListQueues&QueueNamePrefix=s"
+    assert b"MissingAuthenticationToken" in subprocess.check_output(curl.split())
+    signed = f"{curl} --aws-sigv4 aws:amz:eu-west-1:sqs --user ann:{'ann' * 8}"
+    assert url.encode() in subprocess.check_output(signed.split())
+    for header in ["Origin: http://a.example", "Sec-Fetch-Site: cross-site", "Host: a.example"]:
+        assert b"AccessDenied" in subprocess.check_output(["curl", "-s", "-H", header, OPEN])
+
+
+def forged_uploads_do_not_stop_small_requests():
+    front_end(9329, "--credentials keys.toml")
+    now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+    claim = f"Credential=ann/{now[:8]}/r/sqs/aws4_request,SignedHeaders=host,Signature=00"
+    head = f"POST / HTTP/1.1\r\nAuthorization: AWS4-HMAC-SHA256 {claim}\r\nX-Amz-Date: {now}\r\n"
+    callers, held = [], 0
+    for count, size in [(21, 6 << 20), (300, 10_000)]:
+        for _ in range(count):
+            callers.append(socket.create_connection(("127.0.0.1", 9329)))
+            callers[-1].sendall(f"{head}Content-Length: {size + 1}\r\n\r\n".encode() + b"x" * size)
+        held += count * size
+        metrics = "curl -s localhost:9329/metrics".split()
+        until("it holds them", lambda: f"request_bytes {held}" in subprocess.check_output(metrics, text=True))
+    assert held > 128 << 20
+    bob = client("http://localhost:9329", aws_access_key_id="bob", aws_secret_access_key="bob" * 8)
+    bob.send_message(QueueUrl="same", MessageBody="x" * 1000)
+
+
+def a_fifo_queue_keeps_its_delay_while_messages_are_delayed():
+    sqs, attributes = client(), {"FifoQueue": "true", "DelaySeconds": "900"}
+    url = sqs.create_queue(QueueName="slow.fifo", Attributes=attributes)["QueueUrl"]
+    sqs.send_message(QueueUrl=url, MessageBody="x", MessageGroupId="g", MessageDeduplicationId="1")
+    lower = {"QueueUrl": url, "Attributes": {"DelaySeconds": "0"}}
+    assert refusal(sqs.set_queue_attributes, **lower)[0] == "InvalidAttributeValue"
+    sqs.purge_queue(QueueUrl=url)
+    sqs.set_queue_attributes(**lower)
+
+
+def a_caller_that_left_hides_nothing_and_a_stop_ends_long_polls():
+    process, sqs = front_end(9326), client()
+    url = sqs.create_queue(QueueName="left")["QueueUrl"]
+
+    def long_poll():
+        caller = socket.create_connection(("127.0.0.1", 9326))
+        caller.sendall(b"GET /0/left?Action=ReceiveMessage&WaitTimeSeconds=20 HTTP/1.1\r\n\r\n")
+        # Its response shows that the front end has had time for the earlier request.
+        assert not receive(client("http://localhost:9326"), url, WaitTimeSeconds=1)
+        return caller
+
+    long_poll().close()
+    sqs.send_message(QueueUrl=url, MessageBody="x")
+    [message] = receive(sqs, url, WaitTimeSeconds=10, AttributeNames=["All"])
+    assert message["Attributes"]["ApproximateReceiveCount"] == "1"
+    caller = long_poll()
+    process.terminate()
+    assert process.wait(10) == 0 and caller.recv(100).startswith(b"HTTP/1.1 200")
+
+
+def dead_letters_go_to_their_queue_and_back():
+    sqs = client()
+    dead = sqs.create_queue(QueueName="dead")["QueueUrl"]
+    arn = attribute(sqs, dead, "QueueArn")
+    policy = json.dumps({"deadLetterTargetArn": arn, "maxReceiveCount": 2})
+    url = sqs.create_queue(QueueName="failing", Attributes={"RedrivePolicy": policy})["QueueUrl"]
+    sent = sqs.send_message(QueueUrl=url, MessageBody="poison")["MessageId"]
+    assert [len(receive(sqs, url, VisibilityTimeout=0)) for _ in range(3)] == [1, 1, 0]
+    assert receive(sqs, dead, VisibilityTimeout=0)[0]["MessageId"] == sent
+    sqs.start_message_move_task(SourceArn=arn)
+    assert receive(sqs, url, WaitTimeSeconds=20)[0]["Body"] == "poison"
+    until("the task ends", lambda: sqs.list_message_move_tasks(SourceArn=arn)["Results"][0]["Status"] == "COMPLETED")
+    assert not receive(sqs, dead)
+
+
+def a_fifo_queue_keeps_all_in_order_while_nodes_and_front_ends_are_killed():
+    fronts = {port: front_end(port) for port in (9327, 9328)}
+    attributes = {"FifoQueue": "true", "VisibilityTimeout": "2"}
+    url = client().create_queue(QueueName="chaos.fifo", Attributes=attributes)["QueueUrl"]
+    is_calm, sent, seen = threading.Event(), {}, collections.defaultdict(list)
+
+    def patiently(clients, action, **parameters):
+        for attempt in range(600):
+            try:
+                return getattr(clients[attempt % 2], action)(QueueUrl=url, **parameters)
+            except botocore.exceptions.ClientError as error:
+                if error.response["ResponseMetadata"]["HTTPStatusCode"] < 500:
+                    assert "has expired" in str(error), error
+                    return None
+            except botocore.exceptions.BotoCoreError:
+                time.sleep(0.05)
+        raise AssertionError(f"{action} never succeeds")
+
+    def produce(group):
+        clients, number = [client(f"http://localhost:{port}") for port in fronts], 0
+        while not is_calm.is_set():
+            names = {"MessageGroupId": group, "MessageDeduplicationId": f"{group}{number}"}
+            sent[group, number] = patiently(clients, "send_message", MessageBody=f"{group} {number}", **names)["MessageId"]
+            number += 1
+            time.sleep(0.02)
+
+    def consume(producers):
+        clients = [client(f"http://localhost:{port}") for port in fronts]
+        while True:
+            has_all = all(producer.done() for producer in producers)
+            messages = patiently(clients, "receive_message", WaitTimeSeconds=4).get("Messages", [])
+            if has_all and not messages:
+                return
+            for message in messages:
+                group, number = message["Body"].split()
+                delivery = [int(number), message["MessageId"], False]
+                seen[group].append(delivery)
+                # At the other front end.
+                delivery[2] = bool(patiently(clients[::-1], "delete_message", ReceiptHandle=message["ReceiptHandle"]))
+
+    with concurrent.futures.ThreadPoolExecutor(5) as pool:
+        producers = [pool.submit(produce, group) for group in "abc"]
+        consumers = [pool.submit(consume, producers) for _ in range(2)]
+        try:
+            for node, port in [(1, 9327), (2, 9328), (3, 9327)]:
+                count = len(sent)
+                swarmmq(f"dev kill {node}")
+                fronts[port].kill()
+                fronts[port].wait()
+                until("sending resumes", lambda: len(sent) > count + 50)
+                swarmmq(f"dev start {node}")
+                fronts[port] = front_end(port)
+        finally:
+            is_calm.set()
+        for task in producers + consumers:
+            task.result()
+    deleted = [(group, number, id) for group in "abc" for number, id, is_deleted in seen[group] if is_deleted]
+    assert deleted == [(group, number, id) for (group, number), id in sorted(sent.items())]
+
+
+def without_a_quorum_the_status_lets_sdks_retry():
+    sqs = client()
+    url = sqs.create_queue(QueueName="outage")["QueueUrl"]
+    swarmmq("dev kill 1")
+    swarmmq("dev kill 2")
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        send = pool.submit(refusal, sqs.send_message, QueueUrl=url, MessageBody="x")
+        assert refusal(sqs.receive_message, QueueUrl=url)[1] >= 500 and send.result()[1] >= 500
+    swarmmq("dev up")
+    swarmmq("status --wait healthy")
+
+
+def celery_runs_a_task():
+    os.environ["BROKER"] = "sqs://any:any@localhost:9324"
+    celery = ["python3", "-m", "celery", "-q", "-A", "tasks"]
+    worker = subprocess.Popen(celery + ["worker", "--pool", "solo"], stderr=subprocess.DEVNULL)
+    subprocess.run(celery + ["call", "tasks.touch", "--args", '["done"]'], check=True, stdout=subprocess.DEVNULL)
+    until("the task has run", pathlib.Path("done").exists)
+    worker.kill()
+
+
+def suite(name, directory, words, **variables):
+    """Runs foreign tests. Exactly those in the file of differences must fail."""
+    command = ["python3", "-m", "pytest", "-q", "--color=no", "--tb=line", "-rfE", *words.split()]
+    run = subprocess.run(command, cwd=PACKAGES / directory, env=os.environ | variables, stdout=subprocess.PIPE, text=True)
+    failed = set(re.findall(r"^(?:FAILED|ERROR) \S+?::(\S+)", run.stdout, re.M))
+    listed = set(re.findall(rf"^{name} (\S+) ", (HERE / "differences.txt").read_text(), re.M))
+    assert failed == listed and " passed" in run.stdout, f"{run.stdout}\nnot as listed: {failed ^ listed}"
+    print(f"  {name}: {run.stdout.splitlines()[-1]}")
+
+
+def the_tests_of_moto_pass():
+    files = "-p emulator tests/test_sqs/test_sqs.py tests/test_sqs/test_sqs_message_attributes.py"
+    suite("moto", "moto-5.2.7", files, MOTO_CALL_RESET_API="false", TEST_SERVER_MODE="true", TEST_SERVER_MODE_ENDPOINT=OPEN)
+
+
+def the_tests_of_kombu_pass():
+    suite("kombu", "kombu-5.7.0", "t/integration/test_sqs.py", SQS_HOST="127.0.0.1", SQS_PORT="9324")
+
+
+def shards_can_be_added():
+    swarmmq("settings set cluster.shards=4")
+    swarmmq("status --wait healthy")
+
+
+CHECKS = [
+    # With one shard: some of these expect the order of a standard queue, which SQS does not promise.
+    the_tests_of_moto_pass,
+    *([the_tests_of_kombu_pass] if "--long" in sys.argv else []),
+    shards_can_be_added,
+    the_programs_of_the_page_run,
+    native_clients_see_the_same_messages,
+    signatures_and_tls_keep_tenants_apart,
+    forged_uploads_do_not_stop_small_requests,
+    a_fifo_queue_keeps_its_delay_while_messages_are_delayed,
+    a_caller_that_left_hides_nothing_and_a_stop_ends_long_polls,
+    dead_letters_go_to_their_queue_and_back,
+    celery_runs_a_task,
+    a_fifo_queue_keeps_all_in_order_while_nodes_and_front_ends_are_killed,
+    without_a_quorum_the_status_lets_sdks_retry,
+]
+
+subprocess.run("ip link set lo up".split(), check=True)
+with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory:
+    os.chdir(directory)
+    swarmmq("dev up --nodes 3 --shards 1")
+    front_end(9324)
+    for check in CHECKS:
+        check()
+        print(f"ok: {check.__name__.replace('_', ' ')}", flush=True)
+    swarmmq("dev down")
+print(f"{len(CHECKS)} passed, 0 failed")
