@@ -56,6 +56,10 @@ fn exported_definitions_make_another_cluster_equal() {
         run(&second, "apply all.toml --keyrings keys");
         assert_eq!(export(&second), wanted);
     }
+    fs::write(second.path("audit.toml"), "[addresses.'shop.>'.groups.audit]").unwrap();
+    assert_eq!(run(&second, "apply audit.toml")["applied"], 1);
+    run(&second, "group info shop.unused audit");
+    assert_eq!(run(&second, "apply audit.toml")["plan"], serde_json::json!([]));
     run(&second, "send shop.a x --keyring keys/bob.keyring");
 }
 

@@ -7,6 +7,7 @@ mod definitions;
 mod plan;
 
 use std::{
+    collections::BTreeSet,
     fs::DirBuilder,
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
@@ -124,7 +125,8 @@ async fn plan(args: &ApplyArgs, target: &Target) -> Outcomes<Vec<Step>> {
     let wanted = read(&args.file)?;
     let names = wanted.addresses.keys().map(|name| address(name)).collect::<Outcomes<Vec<_>>>()?;
     let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
-    client.matching(&names).await?;
+    let matched = client.matching(&names).await?;
+    let names = matched.into_iter().chain(names).collect::<BTreeSet<_>>().into_iter().collect();
     let present = Definitions::present(&client, &wanted, names).await?;
     client.close().await;
     let any = args.dry_run.then_some(Path::new("DIR"));

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, path::Path};
 
 use clap::Parser;
 use swarmmq_admin::access::Rules;
-use swarmmq_protocol::time::format_duration;
+use swarmmq_protocol::{id::Address, time::format_duration};
 
 use super::definitions::{AddressDefinition, Definitions, GroupDefinition, PrincipalDefinition};
 use crate::support::{
@@ -56,7 +56,8 @@ pub(super) fn plan(
         steps.extend(plan_address(name, wanted, has).map_err(about(name))?);
         for (group, wanted) in &wanted.groups {
             let has = has.and_then(|has| has.groups.get(group));
-            let planned = plan_group([name, group], wanted, has);
+            let is_partial = !wanted.future_only && lacks_below(present, &address(name)?, group);
+            let planned = plan_group([name, group], wanted, has, is_partial);
             steps.extend(planned.map_err(about(&format!("group {group} of {name}")))?);
         }
     }
@@ -105,10 +106,19 @@ fn plan_address(
     Ok(Some(step(&["address", "create", name], changed)))
 }
 
+/// Whether `wildcard` is one, and stands for an address without this group.
+fn lacks_below(present: &Definitions, wildcard: &Address, group: &str) -> bool {
+    let is_below =
+        |name| wildcard.is_wildcard() && address(name).is_ok_and(|it| wildcard.matches(&it));
+    present.addresses.iter().any(|(name, has)| is_below(name) && !has.groups.contains_key(group))
+}
+
+/// * `is_partial`: it is the group of a wildcard, and an address below that lacks it.
 fn plan_group(
     [address, name]: [&str; 2],
     wanted: &GroupDefinition,
     has: Option<&GroupDefinition>,
+    is_partial: bool,
 ) -> Outcomes<Vec<Step>> {
     groups::name(name)?;
     let idle =
@@ -120,8 +130,9 @@ fn plan_group(
         Some(has) if idle.is_some() && idle != has.expire_after => {
             return Err(fixed("its lifetime was fixed when it was created".to_owned()));
         }
-        Some(_) => {}
-        None => {
+        Some(_) if !is_partial => {}
+        _ => {
+            let idle = idle.or_else(|| has?.expire_after.clone());
             let future = wanted.future_only.then(|| "--future-only".to_owned());
             let given = [option("from", wanted.from.clone()), option("expire-after", idle), future];
             steps.push(step(&["group", "create", address, name], given.into_iter().flatten()));
