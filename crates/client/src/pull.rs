@@ -11,6 +11,7 @@ use swarmmq_protocol::{
     error::Code,
     frame::{LeaseReceipt, Pull, SettleAction, SettleReceipt},
     id::{Address, GroupName, PullId},
+    time::WallTime,
 };
 
 use crate::{
@@ -29,6 +30,8 @@ pub struct Leased {
     pub attempt: u32,
     /// The message was delivered to the group before.
     pub redelivered: bool,
+    /// When its attempt 1 began, by the clock of the cluster. `None` in data format 1.
+    pub first_leased_at: Option<WallTime>,
     /// Time that the lease had left when the cluster responded.
     pub lease: Duration,
     /// Settles the message. `to_string` and `parse` carry it to another process.
@@ -75,9 +78,21 @@ pub struct Puller {
     client: SwarmMq,
     address: Address,
     group: GroupName,
+    batches_keys: bool,
 }
 
 impl Puller {
+    /// With order `key`: one receive may return several consecutive messages of a key, in their
+    /// order, and prefers that to other keys. Later messages of the key wait for all of them.
+    ///
+    /// The order is then yours to keep: work on them one after the other, and if you return one,
+    /// return those behind it too, the last first. For a returned message comes again as soon as it
+    /// is the oldest of its key. No effect with other orders, or in data format 1.
+    #[must_use]
+    pub fn with_key_batches(self) -> Self {
+        Self { batches_keys: true, ..self }
+    }
+
     /// Leases up to `max` ready messages (1 to 1,024, and 3 MiB) for the time `lease` (100 ms to
     /// `consumer.lease_max`). If none is ready, it waits up to `wait` for the first, and then
     /// returns an empty list.
@@ -129,7 +144,8 @@ impl Puller {
         let wait = wait.min(Duration::from_millis(u32::MAX.into()));
         let call = || {
             let (address, group) = (self.address.clone(), self.group.clone());
-            let frame = Pull { id, address, group, messages_max, wait, lease: Some(lease) };
+            let (lease, batches_keys) = (Some(lease), self.batches_keys);
+            let frame = Pull { id, address, group, messages_max, wait, lease, batches_keys };
             let call = PullCall::new(client.cluster, frame, is_repeatable);
             client.call(wait.saturating_add(client.deadline), |reply| Request::Pull(call, reply))
         };
@@ -167,7 +183,7 @@ impl SwarmMq {
     /// Like [`SwarmMq::puller`], but it sends nothing and creates nothing.
     pub fn puller_of_existing(&self, address: &str, group: &str) -> Result<Puller, Error> {
         let (group, address) = (parse_group(group)?, parse_address(address)?);
-        Ok(Puller { client: self.clone(), address, group })
+        Ok(Puller { client: self.clone(), address, group, batches_keys: false })
     }
 
     /// Acknowledges a pulled message while its lease lasts.

@@ -395,11 +395,11 @@ impl<'a> Address<'a> {
     ) -> Option<Pending> {
         pending.sequence = delivery.is_only_consumer.then_some(delivery.consumer);
         if message.bodies.contains(&delivery.message) {
-            let Delivery { id, is_begun, suspects, .. } = *delivery;
+            let Delivery { id, is_begun, suspects, batch, .. } = *delivery;
             // A lease that was settled has not expired. Saying so keeps the search small.
             let holds_until =
                 if self.settled.contains(&id) { Duration::MAX } else { delivery.holds_until };
-            let lease = Lease { delivery: id, holds_until, is_begun, suspects };
+            let lease = Lease { delivery: id, holds_until, is_begun, suspects, batch };
             let step = Step::Lease(delivery.message, delivery.attempt, lease);
             return Some(Pending { step: Some(step), ..pending });
         }
@@ -433,7 +433,11 @@ impl<'a> Address<'a> {
         // A later place is that of the same deduplication key, after the address was removed.
         let first = other.position.filter(|first| delivery.position.is_none_or(|at| *first <= at));
         let position = if may_be_back { first } else { delivery.position };
-        let step = if is_later { Step::LaterLeased } else { Step::OtherLeased(position) };
+        let step = if is_later {
+            Step::LaterLeased(delivery.batch)
+        } else {
+            Step::OtherLeased(position, delivery.batch)
+        };
         is_related.then_some(Pending { step: Some(step), ..pending })
     }
 
@@ -467,7 +471,7 @@ impl<'a> Address<'a> {
         let rule = match step {
             Step::Lease(..) => "delivery",
             Step::Settle(..) | Step::SetLease(..) | Step::LeaseLost(_) | Step::Gone => "settlement",
-            Step::OtherLeased(_) | Step::LaterLeased => "order",
+            Step::OtherLeased(..) | Step::LaterLeased(_) => "order",
             Step::Idle { .. } => "progress",
             Step::Redrive | Step::PurgeDeadLetter | Step::Listed(_) => "dead letters",
             _ => "group",
@@ -476,7 +480,8 @@ impl<'a> Address<'a> {
         let mut shown: Vec<&Pending> = steps.iter().filter(|one| one.from <= stuck.until).collect();
         shown.sort_by_key(|one| if one.is_optional { one.from } else { one.until });
         for Pending { step, from, until, is_optional, operation, .. } in shown {
-            let is_noise = matches!(step, None | Some(Step::OtherLeased(_) | Step::LaterLeased));
+            let is_noise =
+                matches!(step, None | Some(Step::OtherLeased(..) | Step::LaterLeased(_)));
             if let Some(step) = step.filter(|_| !is_noise || *operation == stuck.operation) {
                 let until =
                     if *is_optional { "unknown".to_owned() } else { format!("{until:.3?}") };

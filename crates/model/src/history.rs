@@ -142,6 +142,8 @@ pub struct Delivery {
     pub suspects: Suspects,
     /// Whether no other consumer of the group can have held messages, and this one lost none.
     pub is_only_consumer: bool,
+    /// Names the pull, if that asked for batches of a key.
+    pub batch: Option<u64>,
 }
 
 /// When a message may be delivered, from the moment at which it is stored. The driver allows for

@@ -44,6 +44,8 @@ pub struct Lease {
     pub is_begun: bool,
     /// Whether another message can be the reason if its consumer is lost.
     pub suspects: Suspects,
+    /// Names its pull, if that asked for batches of a key.
+    pub batch: Option<u64>,
 }
 
 /// One message, as one group sees it.
@@ -112,10 +114,11 @@ pub enum Step {
     /// A settlement is refused, because this lease has ended.
     LeaseLost(DeliveryId),
     /// Another message is leased, from this place: one of the same key, or any with total order.
-    OtherLeased(Option<Position>),
+    /// The number is its [`Lease::batch`].
+    OtherLeased(Option<Position>, Option<u64>),
     /// The same, but the other message joined later, by its publish or by a redrive. That holds
     /// also for places in different shards, after the address has moved.
-    LaterLeased,
+    LaterLeased(Option<u64>),
     /// All nodes start with clocks that are far ahead. They cannot tell that from a long downtime.
     Downtime,
     /// A list shows this number of its dead letters.
@@ -136,8 +139,8 @@ impl Step {
             self,
             Self::LeaseLost(_)
                 | Self::Gone
-                | Self::OtherLeased(_)
-                | Self::LaterLeased
+                | Self::OtherLeased(..)
+                | Self::LaterLeased(_)
                 | Self::Listed(_)
                 | Self::Idle { .. }
         )
@@ -221,14 +224,14 @@ impl State {
             }
             Step::Listed(count) => only_if(self.dead_letters == count),
 
-            Step::OtherLeased(other) => {
+            Step::OtherLeased(other, batch) => {
                 let is_earlier = |(own, other): (Position, Position)| {
                     own.shard == other.shard && own.offset < other.offset
                 };
                 let own = self.position.filter(|_| !self.is_redriven);
-                only_if(self.lets_pass(own.zip(other).is_some_and(is_earlier), settings))
+                only_if(self.lets_pass(own.zip(other).is_some_and(is_earlier), batch, settings))
             }
-            Step::LaterLeased => only_if(self.lets_pass(true, settings)),
+            Step::LaterLeased(batch) => only_if(self.lets_pass(true, batch, settings)),
             // What became due is delivered at once (P7).
             Step::Downtime => Some(self.made_due(now)),
             // Nothing is lost or stuck (P1), and no key holds up another (P3).
@@ -335,10 +338,13 @@ impl State {
     }
 
     /// Whether another message may be leased while this one is in its present state (P3).
-    fn lets_pass(self, is_earlier: bool, settings: Settings) -> bool {
+    fn lets_pass(self, is_earlier: bool, batch: Option<u64>, settings: Settings) -> bool {
         match (settings.order, self.stage) {
             _ if !self.has_group => false,
-            (Order::Key, Stage::Leased(_)) => false,
+            // A batch has consecutive messages, and one that returns from it waits for no later one.
+            (Order::Key, Stage::Leased(Lease { batch: own, .. })) => {
+                own.is_some() && (own == batch || !is_earlier)
+            }
             (Order::Key, Stage::Ready(_)) => !is_earlier,
             // A message that was given back may be overtaken during its pause.
             (Order::Total, Stage::Ready(from)) => !is_earlier || !from.is_zero(),

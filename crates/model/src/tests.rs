@@ -68,6 +68,7 @@ impl Story {
             is_begun: true,
             suspects: Suspects::One,
             is_only_consumer: true,
+            batch: None,
         }))
     }
 
@@ -303,4 +304,19 @@ fn no_lease_begins_in_a_pause() {
     let paused = Story::new(Order::None).publish(1).then(Call::Paused("g".into()));
     assert_eq!(paused.clone().deliver(1, 1, 1).rules(), ACCEPTED);
     assert_eq!(paused.last(|it| it.completed = HOUR).deliver(1, 1, 1).rules(), ["pause"]);
+}
+
+#[test]
+fn a_batch_has_consecutive_messages_of_a_key_and_holds_back_the_rest() {
+    let batch = |number| move |delivery: &mut Delivery| delivery.batch = Some(number);
+    let first = Story::new(Order::Key).publish(1).publish(2).publish(3).deliver(1, 1, 1);
+    let first = first.lease(batch(7));
+    let both = first.clone().deliver(2, 2, 1).lease(batch(7));
+    assert_eq!(both.clone().rules(), [""; 0]);
+    assert_eq!(first.clone().deliver(2, 2, 1).lease(batch(8)).rules(), ["order"]);
+    assert_eq!(first.deliver(2, 3, 1).lease(batch(7)).rules(), ["order"]);
+    let acked = both.clone().then(Call::Settle(1, Settlement::Ack));
+    assert_eq!(acked.deliver(3, 3, 1).rules(), ["order"]);
+    let returned = both.then(Call::Settle(1, Settlement::Nack(Duration::ZERO)));
+    assert_eq!(returned.deliver(3, 1, 2).rules(), [""; 0]);
 }

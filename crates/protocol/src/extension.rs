@@ -27,6 +27,10 @@ impl Features {
     pub const THIS_BUILD: Self = Self(0);
     /// The node takes [`Latencies`](crate::frame::Latencies) from its clients.
     pub const LATENCIES: Self = Self(1);
+    /// The node knows [`Pull::batches_keys`](crate::frame::Pull::batches_keys).
+    pub const KEY_BATCHES: Self = Self(2);
+    /// What a node of this build announces to its clients.
+    pub const OF_NODE: Self = Self(Self::LATENCIES.0 | Self::KEY_BATCHES.0);
 
     /// Whether these include all of `wanted`.
     pub fn has(self, wanted: Self) -> bool {

@@ -310,8 +310,15 @@ fn pull_examples() -> [Frame; 5] {
     let (cluster, sealed) = (swarmmq_protocol::id::ClusterId(9), sealed(1, "shop.orders"));
     let receipt =
         LeaseReceipt { cluster, address: address.clone(), group: group.clone(), shard, lease };
-    let item =
-        PulledItem { shard, lease, remaining: wait, failures: 1, reason: String::new(), sealed };
+    let item = PulledItem {
+        shard,
+        lease,
+        remaining: wait,
+        failures: 1,
+        first_leased_at: None,
+        reason: String::new(),
+        sealed,
+    };
     let action = SettleAction::Nack { delay: Some(wait) };
     [
         Frame::Pull(Pull {
@@ -321,6 +328,7 @@ fn pull_examples() -> [Frame; 5] {
             messages_max: 10,
             wait,
             lease: Some(3 * wait),
+            batches_keys: false,
         }),
         Frame::Pulled(Pulled { items: vec![item] }),
         Frame::CancelPull(CancelPull),

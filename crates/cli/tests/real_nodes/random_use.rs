@@ -435,6 +435,7 @@ impl Run {
             is_begun: false,
             suspects: Suspects::Unknown,
             is_only_consumer,
+            batch: None,
         };
         self.record(group.0, Call::Deliver(delivery), since, Outcome::Done);
         self.held.push((group, id, received));
@@ -469,6 +470,8 @@ impl Run {
     async fn pull(&mut self, group: Group) {
         let (invoked, lease) = (self.now(), Duration::from_secs(3 + self.below(12)));
         let puller = self.clients[group.0].0.puller(group.0, group.1).await.unwrap();
+        let batch = (self.below(2) == 0).then(|| self.next_number());
+        let puller = if batch.is_some() { puller.with_key_batches() } else { puller };
         let pulled = puller.receive(2, Duration::from_millis(50), lease).await.unwrap();
         self.subscriptions.entry(group).and_modify(|other| other.is_alone = false);
         self.crashed.insert(group);
@@ -486,6 +489,7 @@ impl Run {
                 is_begun: true,
                 suspects: Suspects::One,
                 is_only_consumer: false,
+                batch,
             };
             self.record(group.0, Call::Deliver(delivery), invoked, Outcome::Done);
             self.receipts.push((group, id, leased.receipt.to_string()));
@@ -571,6 +575,7 @@ impl Run {
             is_begun: false,
             suspects: Suspects::Unknown,
             is_only_consumer: false,
+            batch: None,
         };
         self.record(address, Call::Deliver(delivery), invoked, Outcome::Done);
         let Some(report) = read_lines(&output).into_iter().next() else { return };

@@ -329,6 +329,7 @@ impl Driver {
         self.direct.set_gateway(Some(ready.node));
         self.gateway_selection.connected(ready.node);
         self.producers.latency_reports = LatencyReports::new(self.clock.now(), ready.features);
+        self.requests.features = ready.features;
         self.producers.welcomed(welcome.server_time);
         self.producers.connected(Via::Gateway, window);
         self.consumers.connected();
@@ -721,7 +722,10 @@ impl Driver {
                 return added.map(|()| self.requests.admin(request, reply.0)).is_ok();
             }
             Frame::Peeked(peeked) => self.requests.peeked(request, peeked),
-            Frame::Pulled(pulled) => self.requests.pulled(request, pulled),
+            Frame::Pulled(mut pulled) => {
+                pulled.read_extensions(connection.extensions());
+                self.requests.pulled(request, pulled);
+            }
             Frame::Ping(_) => frame::encode(&frame::Pong, request, &mut connection.out),
             // The node is stopping. Unanswered requests are repeated at another node, or here when
             // it is back.

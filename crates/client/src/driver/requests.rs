@@ -18,6 +18,7 @@ use swarmmq_admin::{
 use swarmmq_protocol::{
     envelope,
     error::{Code, Outcome},
+    extension::Features,
     frame::{
         self, CancelPull, LeaseReceipt, Peek, Peeked, Pull, Pulled, Resolve, Resolved, Response,
         SettleAction, SettleReceipt,
@@ -65,9 +66,10 @@ impl PullCall {
     }
 
     /// The frame to send now: it waits only for what is left of the wait.
-    fn frame(&mut self, now: Instant) -> Pull {
+    fn frame(&mut self, now: Instant, features: Features) -> Pull {
         let until = *self.wait_until.get_or_insert(now + self.frame.wait);
-        Pull { wait: until.since(now), ..self.frame.clone() }
+        let batches_keys = self.frame.batches_keys && features.has(Features::KEY_BATCHES);
+        Pull { wait: until.since(now), batches_keys, ..self.frame.clone() }
     }
 }
 
@@ -239,6 +241,8 @@ pub(super) struct Requests {
     pending: BTreeMap<u64, PendingRequest>,
     unsent: VecDeque<u64>,
     next_request: u64,
+    /// What the present gateway has announced.
+    pub(super) features: Features,
     opener: Opener,
     /// What the gateway cannot serve, for errors.
     pub(super) outage: Option<String>,
@@ -251,6 +255,7 @@ impl Requests {
             pending: BTreeMap::new(),
             unsent: VecDeque::new(),
             next_request: (tag << 48) + 1,
+            features: Features::default(),
             opener: Opener::new(keyring),
             outage: None,
         }
@@ -302,7 +307,9 @@ impl Requests {
                 Request::Admin(admin, _) => frame::encode(&Admin(admin.clone()), request, out),
                 Request::Resolve(resolve, _) => frame::encode(&*resolve, request, out),
                 Request::Peek(peek, _) => frame::encode(&*peek, request, out),
-                Request::Pull(call, _) => frame::encode(&call.frame(now), request, out),
+                Request::Pull(call, _) => {
+                    frame::encode(&call.frame(now, self.features), request, out)
+                }
                 Request::Receipt(receipt, _) => frame::encode(&*receipt, request, out),
             }
         }
@@ -411,6 +418,7 @@ impl Requests {
                 message,
                 attempt: item.failures.saturating_add(1),
                 redelivered: lease.attempt > Attempt(1),
+                first_leased_at: item.first_leased_at,
                 lease: item.remaining,
                 receipt,
             }));

@@ -208,7 +208,7 @@ impl Clients {
         source: Source,
     ) {
         let handshake = ServerHandshake::new(cx.config.cluster, cx.config.node, nonce)
-            .announcing(Features::LATENCIES);
+            .announcing(Features::OF_NODE);
         self.totals.connections += 1;
         self.connections.insert(
             connection,

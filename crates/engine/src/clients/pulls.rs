@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use swarmmq_admin::format;
 use swarmmq_protocol::{
     error::{Code, Outcome},
     frame::{Pull, Pulled, PulledItem, Response as Reply, SettleReceipt},
@@ -13,12 +14,14 @@ use swarmmq_protocol::{
         LEASE_MIN, PULL_BYTES_MAX, PULL_MESSAGES_MAX, PULLS_PER_CONNECTION_MAX,
         SEALED_BYTES_DEFAULT,
     },
+    order::Order,
     time::Instant,
 };
 
 use super::{Clients, connection::SESSION_REQUESTS_MAX};
 use crate::{
     context::{Context, why_learning},
+    encoding::Trailing,
     messages::{io::ConnectionId, peer::GroupKey, purpose::Purpose, request::ShardRequest},
     outcome::Outcome as Applied,
     queues::{
@@ -155,7 +158,7 @@ impl Pulls {
     /// Takes from the shards that have offered messages.
     fn take(&mut self, cx: &mut Context, id: u64) {
         let pull = self.open.get_mut(&id).expect("the caller has it");
-        let Pull { id: name, messages_max, lease, .. } = pull.frame;
+        let Pull { id: name, messages_max, lease, batches_keys, .. } = pull.frame;
         if pull.offers.iter().skip(1).any(|(_, offer)| offer.is_urgent) {
             self.urgent_streak = (self.urgent_streak + 1) % URGENT_PERIOD;
             if self.urgent_streak > 0 {
@@ -168,7 +171,8 @@ impl Pulls {
         }
         let lease = lease.expect("set when the pull was accepted");
         for (shard, messages_max, bytes_max) in divide(&mut pull.offers, messages_max.into()) {
-            let take = Take { pull: name, gateway: cx.me(), messages_max, bytes_max, lease };
+            let take =
+                Take { pull: name, gateway: cx.me(), messages_max, bytes_max, lease, batches_keys };
             let request = self.open[&id].request(PullStep::Take(take));
             self.send(cx, id, shard, request);
         }
@@ -286,6 +290,7 @@ impl Clients {
             return refuse(Code::NoSuchGroup, "this node knows no such group");
         };
         frame.lease.get_or_insert(entry.settings.lease);
+        frame.batches_keys &= entry.order == Order::Key && cx.shards.has_format(format::V2);
         Ok(OpenPull {
             connection,
             request,
@@ -329,11 +334,20 @@ impl Clients {
                 }
                 None
             }
-            Response::Taken(taken) => {
-                let shard = cx.shards[shard].id();
+            Response::Taken(taken, Trailing(first_leases)) => {
+                let (shard, mut first_leases) = (cx.shards[shard].id(), first_leases.into_iter());
                 pull.items.extend(taken.into_iter().map(|taken| {
                     let Taken { lease, remaining, failures, reason, sealed } = taken;
-                    PulledItem { shard, lease, remaining, failures, reason, sealed }
+                    let first_leased_at = first_leases.next();
+                    PulledItem {
+                        shard,
+                        lease,
+                        remaining,
+                        failures,
+                        first_leased_at,
+                        reason,
+                        sealed,
+                    }
                 }));
                 None
             }

@@ -581,7 +581,7 @@ impl Clients {
             Response::Settled(_)
             | Response::Found(_)
             | Response::Offered(_)
-            | Response::Taken(_) => {}
+            | Response::Taken(..) => {}
             Response::Refused(code) | Response::Unknown(code) => {
                 self.join_refused(cx, id, index, code)
             }

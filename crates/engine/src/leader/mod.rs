@@ -290,7 +290,7 @@ impl Leader {
             cx.actions.push(Action::Store { shard, work: Box::new(work) });
         }
         for (ticket, response) in responses {
-            if let Response::Taken(taken) = &response {
+            if let Response::Taken(taken, _) = &response {
                 let bytes = taken.iter().map(|taken| taken.sealed.len()).sum();
                 cx.loads.count(cx.shards[shard].id(), taken.len(), bytes);
             }
@@ -332,7 +332,7 @@ impl Leader {
         if let Some((owner, usage)) = self.admitted.remove(&ticket) {
             self.promised.remove(owner, usage);
         }
-        if let Response::Taken(taken) = &response {
+        if let Response::Taken(taken, _) = &response {
             self.totals.delivered += taken.len() as u64;
             self.totals.redelivered +=
                 taken.iter().filter(|taken| taken.lease.attempt.0 > 1).count() as u64;
@@ -359,7 +359,7 @@ impl Leader {
     fn reply(&mut self, cx: &mut Context, requester: Requester, response: Response) {
         // Same class as the deliveries, so that they cannot overtake the response that announces
         // them.
-        let delivers = matches!(response, Response::Joined { .. } | Response::Taken(_));
+        let delivers = matches!(response, Response::Joined { .. } | Response::Taken(..));
         cx.respond(requester, if delivers { Class::Delivery } else { Class::Settlement }, response);
     }
 

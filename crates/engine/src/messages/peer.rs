@@ -249,7 +249,7 @@ variants! { Response {
     5 => Settled(results);
     6 => Found(response);
     7 => Offered(offer);
-    8 => Taken(messages);
+    8 => Taken(messages, first_leases);
 } }
 
 impl Field for Offer {

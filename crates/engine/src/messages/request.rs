@@ -202,7 +202,19 @@ variants! { PullStep {
     2 => Take(take);
 } }
 
-record! { Take { pull, gateway, messages_max, bytes_max, lease } }
+impl Field for Take {
+    fn put(&self, out: &mut BytesMut) {
+        let Self { pull, gateway, messages_max, bytes_max, lease, batches_keys } = *self;
+        ((pull, gateway), (messages_max, bytes_max)).put(out);
+        (lease, Trailing(batches_keys)).put(out);
+    }
+
+    fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let ((pull, gateway), (messages_max, bytes_max)) = Field::read(reader)?;
+        let (lease, Trailing(batches_keys)) = Field::read(reader)?;
+        Ok(Self { pull, gateway, messages_max, bytes_max, lease, batches_keys })
+    }
+}
 
 record! { Holder { consumer, order } }
 
@@ -313,6 +325,7 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
             messages_max: 3,
             bytes_max: 4,
             lease: second,
+            batches_keys: false,
         })),
         ShardRequest::Leave { subscriber: 1 },
         ShardRequest::Depart(Departure {

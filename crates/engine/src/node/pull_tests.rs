@@ -68,7 +68,8 @@ impl Scene {
 
 fn pull(id: u128, messages_max: u16, wait: Duration) -> Frame {
     let (address, group) = (Address::parse("a").unwrap(), GroupName::parse("g").unwrap());
-    Frame::Pull(Pull { id: PullId(id), address, group, messages_max, wait, lease: Some(MINUTE) })
+    let (id, lease) = (PullId(id), Some(MINUTE));
+    Frame::Pull(Pull { id, address, group, messages_max, wait, lease, batches_keys: false })
 }
 
 fn items(frame: Frame) -> Vec<PulledItem> {

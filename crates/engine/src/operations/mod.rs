@@ -332,7 +332,7 @@ impl Operation {
             | Response::Joined { .. }
             | Response::Settled(_)
             | Response::Offered(_)
-            | Response::Taken(_) => self.committed = true,
+            | Response::Taken(..) => self.committed = true,
         }
     }
 

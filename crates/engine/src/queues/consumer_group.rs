@@ -2,7 +2,7 @@
 //! which come next. This is replicated state: only `apply` changes it.
 //!
 //! Invariant: a message that the group wants is in exactly one state: ready, leased, paused, or
-//! behind an earlier message of its key.
+//! behind an earlier message of its key. Only a pull for batches leases one that is behind.
 //!
 //! The *position* of a message is its offset, unless it was redriven: then it is at the tail, or
 //! after a seek at its first offset. With order `total`, ready messages are leased in the order of
@@ -98,6 +98,8 @@ pub struct Retry {
     pub is_suspect: bool,
     /// A checkout has found it expired. It waits for its deletion, or for the time to step back.
     pub is_withheld: bool,
+    /// Start of the first lease that failed. `None`: none has, since data format 2.
+    pub first_leased_at: Option<WallTime>,
     /// Its place in the order of the group.
     pub position: u64,
 }
@@ -105,7 +107,15 @@ pub struct Retry {
 impl Retry {
     /// A message without failures and pause.
     pub(crate) fn new(attempt: u32, position: u64) -> Self {
-        Self { attempt, failures: 0, pause: None, is_suspect: false, is_withheld: false, position }
+        Self {
+            attempt,
+            failures: 0,
+            pause: None,
+            is_suspect: false,
+            is_withheld: false,
+            first_leased_at: None,
+            position,
+        }
     }
 }
 
@@ -230,6 +240,12 @@ impl Group {
         self.retries.get(&offset).map_or(0, |retry| retry.failures)
     }
 
+    /// When the first failed lease of the leased message at `offset` began, or else its present one.
+    pub(crate) fn first_leased_at(&self, offset: u64) -> WallTime {
+        let first = self.retries.get(&offset).and_then(|retry| retry.first_leased_at);
+        first.unwrap_or(self.leases[&offset].since)
+    }
+
     /// Whether a consumer was lost while it worked on `offset`.
     pub fn is_suspect(&self, offset: u64) -> bool {
         self.retries.get(&offset).is_some_and(|retry| retry.is_suspect)
@@ -274,6 +290,13 @@ impl Group {
     pub(crate) fn of_key(&self, key: KeyHash) -> impl Iterator<Item = u64> {
         let positions = self.schedule.keyed.range((key, 0)..=(key, u64::MAX));
         positions.map(|(_, position)| self.offset_at(*position))
+    }
+
+    /// Offset of the wanted message of `key` that follows the one at `offset`.
+    pub(super) fn next_of_key(&self, key: KeyHash, offset: u64) -> Option<u64> {
+        let mut later =
+            self.schedule.keyed.range((key, self.position(offset) + 1)..=(key, u64::MAX));
+        later.next().map(|(_, position)| self.offset_at(*position))
     }
 
     /// Whether a settlement can make a message ready: one waits behind another of its key.
@@ -330,6 +353,13 @@ impl Group {
         let mut offsets: Vec<u64> = its.map(|(_, offset)| *offset).collect();
         offsets.sort_unstable_by_key(|offset| self.position(*offset));
         offsets
+    }
+
+    /// The leased message at `offset`, and those of its `key` that `pull` has leased with it.
+    pub(super) fn batch_of(&self, offset: u64, key: Option<KeyHash>, pull: PullId) -> Vec<u64> {
+        let is_of_key =
+            |at| key.is_some_and(|key| self.schedule.keyed.contains(&(key, self.position(at))));
+        self.pulled_by(pull).into_iter().filter(|at| *at == offset || is_of_key(*at)).collect()
     }
 
     /// Gives the pulled lease of `offset` another deadline.
@@ -394,11 +424,24 @@ impl Group {
         let retry = self.retries.entry(offset).or_insert(Retry::new(attempt, offset));
         retry.attempt = attempt.saturating_add(1);
         change(retry);
-        self.list(messages, offset);
+        self.list_again(messages, offset);
     }
 
-    /// Lists a message that no other one of its key precedes: as paused, or as ready.
-    pub(super) fn list(&mut self, messages: Messages<'_>, offset: u64) {
+    /// Lists a message that has had a lease. After a batch, another one of its key can precede it.
+    /// Then only its pause is listed.
+    pub(super) fn list_again(&mut self, messages: Messages<'_>, offset: u64) {
+        let first = messages.0[&offset].key.and_then(|key| self.of_key(key).next());
+        if first.is_none_or(|first| first == offset) || self.has_pause(offset) {
+            self.list(messages, offset);
+        }
+    }
+
+    pub(super) fn has_pause(&self, offset: u64) -> bool {
+        self.retries.get(&offset).is_some_and(|retry| retry.pause.is_some())
+    }
+
+    /// Lists a message as paused, or as ready. No other one of its key precedes a ready one.
+    fn list(&mut self, messages: Messages<'_>, offset: u64) {
         match self.retries.get(&offset) {
             _ if self.leases.contains_key(&offset) => {}
             Some(Retry { is_withheld: true, .. }) => {}
@@ -430,7 +473,7 @@ impl Group {
             (Order::Key, Some(key)) => {
                 let is_first = self.of_key(key).next().is_none();
                 self.schedule.keyed.insert((key, position));
-                is_first
+                is_first || self.has_pause(offset)
             }
             _ => {
                 self.schedule.listed_from.is_some_and(|from| offset >= from)
@@ -601,7 +644,7 @@ pub(crate) mod tests {
             (&queue.messages, queue.order),
             lease,
             (8, u32::MAX),
-            Rule { is_round_robin: true, max_age: Duration::ZERO },
+            Rule { is_round_robin: true, batches_keys: false, max_age: Duration::ZERO },
         )
     }
 

@@ -393,6 +393,7 @@ impl Event {
             | Self::Cancelled(_)
             | Self::GroupControlled { .. } => format::V2,
             Self::GroupCreated { group, .. } if group.has_dots() => format::V2,
+            Self::Pulled { take, .. } if take.batches_keys => format::V2,
             Self::QueueCreated { settings, .. } | Self::QueueChanged { settings, .. } => {
                 settings.format()
             }
@@ -442,7 +443,9 @@ impl Event {
             Self::Ticked => (16, None, None),
             Self::Begun { address, group, .. } => (17, Some(address), Some(group)),
             Self::Prolonged { address, group, .. } => (62, Some(address), Some(group)),
-            Self::Pulled { address, group, .. } => (60, Some(address), Some(group)),
+            Self::Pulled { address, group, take } => {
+                (if take.batches_keys { 106 } else { 60 }, Some(address), Some(group))
+            }
             Self::ReceiptUsed { address, group, .. } => (61, Some(address), Some(group)),
             Self::Redriven { address, .. } => (38, Some(address), None),
             Self::DeadLettersPurged { address, .. } => (39, Some(address), None),
@@ -617,7 +620,7 @@ impl Event {
                 let id = MessageId { producer, epoch, shard, sequence };
                 Self::Cancelled(MessageRef { id, address, accepted_as: Offset(reader.u64()?) })
             }
-            9..=15 | 17 | 60..=62 | 104 => Self::read_of_group(kind, reader)?,
+            9..=15 | 17 | 60..=62 | 104 | 106 => Self::read_of_group(kind, reader)?,
             16 => Self::Ticked,
             45 => Self::ClockSet { step_ms: reader.u64()? as i64, doubt: Doubt::read(reader)? },
             38 => {
@@ -683,7 +686,7 @@ impl Event {
                 let (revision, controls) = (reader.u64()?, VersionedControls::read(reader)?);
                 Self::GroupControlled { address, group, revision, controls }
             }
-            60 => Self::Pulled { address, group, take: Take::read(reader)? },
+            60 | 106 => Self::Pulled { address, group, take: Take::read(reader, kind == 106)? },
             61 => {
                 let lease = LeaseName {
                     revision: reader.u64()?,
@@ -986,6 +989,7 @@ pub(crate) mod tests {
                     messages_max: 3,
                     bytes_max: 4,
                     lease: LEASE,
+                    batches_keys: false,
                 },
             },
             Event::ReceiptUsed {

@@ -87,7 +87,7 @@ impl State {
     /// How checkouts select the messages of `address`. `None`: it has no queue here.
     pub(super) fn rule_of(&self, address: &Address) -> Option<Rule> {
         let max_age = self.queues.get(address)?.settings.max_age;
-        Some(Rule { is_round_robin: self.format >= format::V2, max_age })
+        Some(Rule { is_round_robin: self.format >= format::V2, batches_keys: false, max_age })
     }
 
     /// Marks the leases in `items` as begun.
@@ -153,12 +153,17 @@ impl State {
             Cause::Expired | Cause::Lost { .. } => back_off(&queue.settings, failures, offset),
         };
         let (until, set_at) = (deadline(self.time, pause), self.time);
+        let first_leased_at = (self.format >= format::V2).then(|| group.first_leased_at(offset));
         let group = queue.groups.get_mut(name).expect("found above");
+        if item.cause.is_failure() && self.format >= format::V2 {
+            group.lose_turn((&queue.messages, queue.order), offset);
+        }
         group.put_back((&queue.messages, queue.order), offset, |retry| {
             retry.failures = failures;
             retry.pause = (!pause.is_zero()).then_some(Pause { until, set_at });
             if item.cause.is_failure() {
                 retry.is_suspect = matches!(item.cause, Cause::Lost { .. });
+                retry.first_leased_at = first_leased_at;
             }
         });
         if is_last {

@@ -3,8 +3,9 @@
 //! Each priority has a line, and the lines are served by weight, so that none starves. A line holds
 //! only the first ready message of each key. When that one is leased, its key goes to the back of
 //! the line. So a new key waits for at most one message of each other key, however long their
-//! backlogs are. A message without a key counts as a key of its own, and one that returns keeps its
-//! place. In data format 1, keys take no turns.
+//! backlogs are. A message without a key counts as a key of its own. One that returns keeps its
+//! place, except with order `key`, where a failure costs the key its turn. A pull for batches takes
+//! all that it can of a key in one turn. In data format 1, keys take no turns.
 //!
 //! Source: "On packet switches with infinite storage", Nagle, RFC 970.
 
@@ -86,6 +87,8 @@ impl Rotation {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Rule {
     pub(super) is_round_robin: bool,
+    /// With order `key`: a leased message is followed by the next one of its key.
+    pub(super) batches_keys: bool,
     pub(super) max_age: Duration,
 }
 
@@ -163,16 +166,54 @@ impl Group {
             }
             self.rotation.served =
                 if is_mixed { (self.rotation.served + 1) % PATTERN.len() as u8 } else { 0 };
-            self.attempts.leased_to = self.attempts.leased_to.max(offset + 1);
-            self.attempts.highest = self.attempts.highest.max(self.attempt(offset).0);
-            self.insert_lease(offset, lease);
-            self.count_work(message, 1);
+            self.begin_lease(offset, message, lease);
             if let Some(key) = message.key.filter(|_| rule.is_round_robin) {
                 self.go_to_back(messages, (key, message.priority));
             }
             leased.push(offset);
+            if rule.batches_keys {
+                let room = (messages_max as usize - leased.len(), bytes_max - bytes);
+                let batch = self.lease_behind(messages, offset, lease, room, rule);
+                bytes += batch.iter().map(|offset| all[offset].length).sum::<u32>();
+                leased.extend(batch);
+            }
         }
         leased
+    }
+
+    fn begin_lease(&mut self, offset: u64, message: &Message, lease: Lease) {
+        self.attempts.leased_to = self.attempts.leased_to.max(offset + 1);
+        self.attempts.highest = self.attempts.highest.max(self.attempt(offset).0);
+        self.insert_lease(offset, lease);
+        self.count_work(message, 1);
+    }
+
+    /// Leases the messages that follow `first` in its key, up to one that is leased, paused, expired
+    /// or beyond a limit. They are in no line.
+    fn lease_behind(
+        &mut self,
+        (all, _): Messages<'_>,
+        first: u64,
+        lease: Lease,
+        (messages_max, mut bytes_left): (usize, u32),
+        rule: Rule,
+    ) -> Vec<u64> {
+        let (mut batch, mut last) = (Vec::new(), first);
+        while batch.len() < messages_max
+            && let Some(offset) = all[&first].key.and_then(|key| self.next_of_key(key, last))
+        {
+            let message = &all[&offset];
+            let is_expired = message.expires_at(rule.max_age).is_some_and(|at| at <= lease.since);
+            let is_withheld = self.retries.get(&offset).is_some_and(|retry| retry.is_withheld);
+            let is_taken = self.leases.contains_key(&offset) || self.has_pause(offset);
+            if is_expired || is_withheld || is_taken || message.length > bytes_left {
+                break;
+            }
+            self.begin_lease(offset, message, lease);
+            batch.push(offset);
+            (last, bytes_left) = (offset, bytes_left - message.length);
+        }
+        batch
     }
 
     fn end_pauses(&mut self, messages: Messages<'_>, time: WallTime) {
@@ -181,7 +222,7 @@ impl Group {
         {
             self.schedule.paused.pop_first();
             self.retries.get_mut(&offset).expect("a pause belongs to a retry").pause = None;
-            self.list(messages, offset);
+            self.list_again(messages, offset);
         }
     }
 
@@ -204,11 +245,7 @@ impl Group {
 
     /// Sends a key whose message was just leased behind all that waits now, if it has more.
     fn go_to_back(&mut self, (all, order): Messages<'_>, (key, priority): Flow) {
-        let back = |group: &mut Self, flow| {
-            group.rotation.count += 1;
-            let last = all.last_key_value().map_or(0, |(offset, _)| *offset);
-            group.rotation.of_flows.insert(flow, (last, group.rotation.count));
-        };
+        let back = |group: &mut Self, flow| group.rank_last(all, flow);
         match order {
             Order::Key if self.of_key(key).nth(1).is_some() => back(self, (key, Priority::Normal)),
             Order::None if self.flow((key, priority)).next().is_some() => {
@@ -216,6 +253,20 @@ impl Group {
             }
             _ => {}
         }
+    }
+
+    /// Sends the key of a leased message that has failed behind all that waits now, if that is its
+    /// first. Else a key that fails at once would take every turn (promise P3).
+    pub(super) fn lose_turn(&mut self, (all, _): Messages<'_>, offset: u64) {
+        if let Some(key) = all[&offset].key.filter(|key| self.of_key(*key).next() == Some(offset)) {
+            self.rank_last(all, (key, Priority::Normal));
+        }
+    }
+
+    fn rank_last(&mut self, all: &BTreeMap<u64, Message>, flow: Flow) {
+        self.rotation.count += 1;
+        let last = all.last_key_value().map_or(0, |(offset, _)| *offset);
+        self.rotation.of_flows.insert(flow, (last, self.rotation.count));
     }
 
     /// Makes a ready message eligible.
@@ -246,10 +297,8 @@ impl Group {
     }
 
     fn place(&self, flow: Option<Flow>, priority: Priority, offset: u64) -> Place {
-        let (position, rank) = match self.retries.get(&offset) {
-            Some(retry) => (retry.position, None),
-            None => (offset, flow.and_then(|flow| self.rotation.of_flows.get(&flow).copied())),
-        };
+        let position = self.position(offset);
+        let rank = flow.and_then(|flow| self.rotation.of_flows.get(&flow).copied());
         Place { priority, rank: rank.unwrap_or_default().max((position, 0)), position }
     }
 
@@ -259,8 +308,8 @@ impl Group {
     }
 
     fn head_of(&self, flow: Flow) -> Option<Place> {
-        let position = self.flow(flow).next()?;
-        Some(self.place(Some(flow), flow.1, self.offset_at(position)))
+        let offset = self.offset_at(self.flow(flow).next()?);
+        Some(self.place((!self.retries.contains_key(&offset)).then_some(flow), flow.1, offset))
     }
 
     /// How many more messages of `key` can be leased.
@@ -301,15 +350,56 @@ impl Group {
 
 #[cfg(test)]
 mod tests {
-    use swarmmq_protocol::split_mix::mix;
+    use swarmmq_protocol::{
+        id::{GroupName, NodeId, PullId},
+        split_mix::mix,
+    };
 
     use super::*;
-    use crate::queues::consumer_group::tests::{check_out, queue_of};
+    use crate::queues::{
+        consumer_group::{
+            Pause, Tenure,
+            tests::{check_out, queue_of},
+        },
+        queue::Queue,
+    };
 
     #[test]
     fn a_key_waits_for_one_message_of_each_other_key() {
         let (mut queue, name) = queue_of(Order::None, [1, 1, 1, 1, 2, 2, 1, 3]);
         assert_eq!(check_out(&mut queue, &name, 1), [0, 4, 7, 1, 5, 2, 3, 6]);
+    }
+
+    fn pull_batch(queue: &mut Queue, name: &GroupName, at: u64, max: u32) -> Vec<u64> {
+        let (pull, gateway, until) = (PullId(at.into()), NodeId(1), WallTime(at + 9));
+        let tenure = Tenure::Pulled { pull, gateway, until, is_repeated: false };
+        let rule = Rule { is_round_robin: true, batches_keys: true, max_age: Duration::ZERO };
+        let (messages, lease) =
+            ((&queue.messages, queue.order), Lease { since: WallTime(at), tenure });
+        let leased =
+            queue.groups.get_mut(name).unwrap().check_out(messages, lease, (max, 99), rule);
+        queue.check(99);
+        leased
+    }
+
+    #[test]
+    fn a_batch_ends_before_a_message_that_is_leased_or_paused() {
+        let (mut queue, name) = queue_of(Order::Key, [1, 2, 1, 1, 1]);
+        assert_eq!(pull_batch(&mut queue, &name, 1, 3), [0, 2, 3]);
+        assert_eq!(pull_batch(&mut queue, &name, 2, 9), [1]);
+        let put_back = |queue: &mut Queue, offset, pause| {
+            let group = queue.groups.get_mut(&name).unwrap();
+            group.put_back((&queue.messages, queue.order), offset, |retry| retry.pause = pause);
+        };
+        put_back(&mut queue, 3, Some(Pause { until: WallTime(6), set_at: WallTime(2) }));
+        assert_eq!(pull_batch(&mut queue, &name, 3, 9), []);
+        put_back(&mut queue, 0, None);
+        assert_eq!(pull_batch(&mut queue, &name, 4, 9), [0]);
+        [2, 0].into_iter().for_each(|offset| put_back(&mut queue, offset, None));
+        assert_eq!(pull_batch(&mut queue, &name, 5, 9), [0, 2]);
+        assert_eq!(pull_batch(&mut queue, &name, 6, 9), []);
+        assert!(queue.settle(&name, 0) && queue.settle(&name, 2));
+        assert_eq!(pull_batch(&mut queue, &name, 7, 9), [3, 4]);
     }
 
     #[test]

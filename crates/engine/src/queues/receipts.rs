@@ -16,6 +16,7 @@ use super::{
     consumer_group::{Lease, Tenure},
     event::{Cause, Event, Returned, put_cause, read_cause},
     leases::deadline,
+    line::Rule,
     state::State,
 };
 use crate::{
@@ -37,6 +38,9 @@ pub struct Take {
     pub bytes_max: u32,
     /// Length of the leases.
     pub lease: Duration,
+    /// With order `key`: the first message of a key brings those behind it along. The kind of the
+    /// event stores it.
+    pub batches_keys: bool,
 }
 
 impl Take {
@@ -48,8 +52,9 @@ impl Take {
         }
     }
 
-    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
+    pub(crate) fn read(reader: &mut Reader<'_>, batches_keys: bool) -> Result<Self, Malformed> {
         Ok(Self {
+            batches_keys,
             pull: PullId(reader.u128()?),
             gateway: NodeId(reader.u16()?),
             messages_max: reader.u32()?,
@@ -72,7 +77,8 @@ pub enum ReceiptUse {
     /// The group gives the message up, for this reason.
     DeadLetter(String),
     /// The gateway could not pass the receipt on. The message returns without a failure, unless a
-    /// repetition of the pull may have reached the client.
+    /// repetition of the pull may have reached the client. So does the rest of a batch of its key,
+    /// of which a later repetition must not find a part.
     Abandon,
     /// The lease ends at another time.
     Reschedule {
@@ -146,7 +152,8 @@ impl State {
         let mut leased = group.pulled_by(take.pull);
         leased.iter().for_each(|offset| group.repeat(*offset));
         if leased.is_empty() || self.bugs.has(Bug::RepeatedPullTakesMore) {
-            let Take { pull, gateway, messages_max, bytes_max, lease } = *take;
+            let Take { pull, gateway, messages_max, bytes_max, lease, batches_keys } = *take;
+            let rule = Rule { batches_keys, ..rule };
             let tenure = Tenure::Pulled {
                 pull,
                 gateway,
@@ -190,7 +197,8 @@ impl State {
         if !is_valid {
             return Err(Code::LeaseLost);
         }
-        let (attempt, address, group) = (group.attempt(offset.0), address.clone(), name.clone());
+        let (known, address, group) = (group, address.clone(), name.clone());
+        let attempt = known.attempt(offset.0);
         Ok(match request.clone() {
             ReceiptUse::Ack { .. } => {
                 Some(Event::Settled { address, group, ranges: vec![(offset, 1)] })
@@ -200,7 +208,10 @@ impl State {
                 Some(Event::Returned { address, group, items })
             }
             ReceiptUse::Abandon => {
-                let items = vec![Returned::unprocessed(offset.0, attempt)];
+                let unprocessed = |offset| Returned::unprocessed(offset, known.attempt(offset));
+                let key = queue.and_then(|queue| queue.messages[&offset.0].key);
+                let items =
+                    known.batch_of(offset.0, key, pull).into_iter().map(unprocessed).collect();
                 Some(Event::Returned { address, group, items })
             }
             ReceiptUse::DeadLetter(reason) => {

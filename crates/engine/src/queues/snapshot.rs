@@ -442,7 +442,9 @@ fn put_progress(out: &mut Vec<u8>, group: &Group) {
         }
         out.extend_from_slice(&retry.attempt.to_be_bytes());
         out.extend_from_slice(&retry.failures.to_be_bytes());
-        out.push(u8::from(retry.is_suspect) | u8::from(retry.is_withheld) << 1);
+        let flags = [retry.is_suspect, retry.is_withheld, retry.first_leased_at.is_some()];
+        out.push(flags.iter().rev().fold(0, |bits, flag| bits << 1 | u8::from(*flag)));
+        out.extend(retry.first_leased_at.iter().flat_map(|time| time.0.to_be_bytes()));
     }
 }
 
@@ -499,7 +501,9 @@ fn read_progress(r: &mut Reader<'_>, queue: &Queue) -> Result<Group, Malformed> 
         let pause = (until != WallTime(0)).then_some(Pause { until, set_at });
         let (attempt, failures, flags) = (r.u32()?, r.u32()?, r.u8()?);
         let (is_suspect, is_withheld) = (flags & 1 != 0, flags & 2 != 0);
-        let retry = Retry { attempt, failures, pause, is_suspect, is_withheld, position };
+        let first_leased_at = (flags & 4 != 0).then(|| r.u64().map(WallTime)).transpose()?;
+        let retry =
+            Retry { attempt, failures, pause, is_suspect, is_withheld, first_leased_at, position };
         group.retries.insert(offset, retry);
     }
     let is_known = |offset: &u64| queue.messages.contains_key(offset);

@@ -38,7 +38,7 @@ use swarmmq_protocol::{
         Address, Attempt, GroupName, NodeId, Offset, ProducerEpoch, ProducerId, Sequence, ShardId,
         Term,
     },
-    time::Instant,
+    time::{Instant, WallTime},
 };
 
 use self::{
@@ -60,6 +60,7 @@ use self::{
 };
 use crate::{
     bug::{Bug, Bugs},
+    encoding::Trailing,
     latency::Latency,
     log::{Position, Writer},
     outcome::{Outcome, Placed, PlacedRun},
@@ -107,8 +108,8 @@ pub enum Response {
     Settled(Vec<(MessageOutcome, Option<Code>)>),
     /// Messages that a pull could take.
     Offered(Offer),
-    /// Messages that a pull has leased.
-    Taken(Vec<Taken>),
+    /// Messages that a pull has leased. From data format 2 on, also when attempt 1 of each began.
+    Taken(Vec<Taken>, Trailing<Vec<WallTime>>),
     /// Encoded response. Only the module that sent the request can read it.
     Found(Bytes),
 }

@@ -157,7 +157,7 @@ kinds! {
     /// Leases messages for a fixed time, without a subscription.
     Pull = 0x38;
     /// Response to `Pull`.
-    Pulled = 0x39;
+    Pulled = 0x39, extended by put_first_leases;
     /// Ends the wait of the pull with the same request number.
     CancelPull = 0x3a;
     /// Settles a pulled message, or moves the end of its lease.

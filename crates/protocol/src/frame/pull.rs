@@ -8,11 +8,17 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::{SettleAction, put_millis, read_millis, read_sealed};
 use crate::{
     codec::{DecodeError, Reader, cut_at, put_name, put_text},
-    envelope,
+    envelope, extension,
     id::{Address, Attempt, ClusterId, GroupName, Offset, PullId, ShardId},
     limits::{PULL_MESSAGES_MAX, REASON_BYTES_MAX},
     mac::sha256,
+    time::WallTime,
 };
+
+/// The bit of the field `messages_max` that stands for [`Pull::batches_keys`].
+const KEY_BATCHES_BIT: u16 = 1 << 15;
+/// Kind of the extension with [`PulledItem::first_leased_at`] of all items.
+const FIRST_LEASES_EXTENSION: u8 = 1;
 
 /// Leases the next ready messages of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,6 +35,10 @@ pub struct Pull {
     pub wait: Duration,
     /// Length of the leases. `None`: that of the address.
     pub lease: Option<Duration>,
+    /// With order `key`: the first message of a key brings those behind it along. Only for a node
+    /// with [`Features::KEY_BATCHES`](crate::extension::Features::KEY_BATCHES). It has no effect in
+    /// data format 1.
+    pub batches_keys: bool,
 }
 
 impl Pull {
@@ -36,7 +46,8 @@ impl Pull {
         out.put_u128(self.id.0);
         put_name(out, self.address.as_str());
         put_name(out, self.group.as_str());
-        out.put_u16(self.messages_max);
+        let flag = if self.batches_keys { KEY_BATCHES_BIT } else { 0 };
+        out.put_u16(self.messages_max.min(!KEY_BATCHES_BIT) | flag);
         put_millis(out, self.wait);
         // Zero means none, so a shorter lease must not be cut to it.
         let least = Duration::from_millis(1);
@@ -44,11 +55,14 @@ impl Pull {
     }
 
     pub(super) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let (id, address, group) = (PullId(reader.u128()?), reader.address()?, reader.group()?);
+        let count = reader.u16()?;
         Ok(Self {
-            id: PullId(reader.u128()?),
-            address: reader.address()?,
-            group: reader.group()?,
-            messages_max: reader.u16()?,
+            id,
+            address,
+            group,
+            messages_max: count & !KEY_BATCHES_BIT,
+            batches_keys: count & KEY_BATCHES_BIT != 0,
             wait: read_millis(reader)?,
             lease: Some(read_millis(reader)?).filter(|lease| !lease.is_zero()),
         })
@@ -106,6 +120,9 @@ pub struct PulledItem {
     pub remaining: Duration,
     /// Earlier deliveries that failed.
     pub failures: u32,
+    /// When the first of those began, or else this one. `None` in data format 1. It travels in an
+    /// extension.
+    pub first_leased_at: Option<WallTime>,
     /// Reason why the message is a dead letter; empty if it is not one.
     pub reason: String,
     /// The message as its producer sealed it.
@@ -120,6 +137,22 @@ pub struct Pulled {
 }
 
 impl Pulled {
+    /// Adds what the extensions of its frame say.
+    pub fn read_extensions(&mut self, extensions: &[u8]) {
+        let [times] = extension::read(extensions, [FIRST_LEASES_EXTENSION]).unwrap_or_default();
+        for (item, time) in self.items.iter_mut().zip(times.unwrap_or_default().as_chunks().0) {
+            item.first_leased_at = Some(WallTime(u64::from_be_bytes(*time))).filter(|it| it.0 > 0);
+        }
+    }
+
+    pub(super) fn put_first_leases(&self, out: &mut BytesMut) {
+        if self.items.iter().any(|item| item.first_leased_at.is_some()) {
+            let times = self.items.iter().map(|item| item.first_leased_at.map_or(0, |it| it.0));
+            let value: Vec<u8> = times.flat_map(u64::to_be_bytes).collect();
+            extension::put(out, FIRST_LEASES_EXTENSION, &value);
+        }
+    }
+
     pub(super) fn put(&self, out: &mut BytesMut) {
         out.put_u16(self.items.len() as u16);
         for item in &self.items {
@@ -144,6 +177,7 @@ impl Pulled {
                 lease: LeaseName::read(reader)?,
                 remaining: read_millis(reader)?,
                 failures: reader.u32()?,
+                first_leased_at: None,
                 reason: reader.name("reason")?,
                 sealed: read_sealed(reader)?,
             })

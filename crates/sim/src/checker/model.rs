@@ -362,6 +362,7 @@ impl Observed {
                 && mix.consumers == 1
                 && self.disturbed_from(self.leased(job), job.begun).is_none()
                 && !self.consumers.iter().any(is_rival),
+            batch: None,
         }
     }
 

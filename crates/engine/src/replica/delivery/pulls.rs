@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use swarmmq_admin::history::TraceReason;
+use swarmmq_admin::{format, history::TraceReason};
 use swarmmq_protocol::{
     error::Code,
     frame::LeaseName,
@@ -18,6 +18,7 @@ use swarmmq_protocol::{
 
 use super::{ITEMS_MAX, LeaseTrace, Needs, Round, permits::Permits, sender::Sender};
 use crate::{
+    encoding::Trailing,
     queues::{
         consumer_group::{Group, Tenure},
         event::{Cause, Event, Returned},
@@ -103,6 +104,8 @@ struct Handout {
     pull: PullId,
     missing: VecDeque<Offset>,
     taken: Vec<Taken>,
+    /// [`Group::first_leased_at`] of each that is taken.
+    first_leases: Vec<WallTime>,
 }
 
 /// The pulls of one group under one leader.
@@ -178,7 +181,9 @@ impl Pulls {
                 }
                 PullStep::Await => self.waiting.push_back((ticket, now.monotonic + AWAIT_TIME_MAX)),
                 PullStep::Take(take) if offer(round, take.pull, 1, allowance).messages == 0 => {
-                    needs.responses.push((ticket, Response::Taken(Vec::new())));
+                    needs
+                        .responses
+                        .push((ticket, Response::Taken(Vec::new(), Trailing::default())));
                 }
                 PullStep::Take(take) => {
                     let take = Take { messages_max: take.messages_max.min(allowance), ..take };
@@ -226,7 +231,13 @@ impl Pulls {
     pub(super) fn pulled(&mut self, pull: PullId, leased: &[Offset]) -> u32 {
         let Some((ticket, max)) = self.proposed.pop_front() else { return 0 };
         let missing = leased.iter().copied().collect();
-        self.handouts.push_back(Handout { ticket, pull, missing, taken: Vec::new() });
+        self.handouts.push_back(Handout {
+            ticket,
+            pull,
+            missing,
+            taken: Vec::new(),
+            first_leases: Vec::new(),
+        });
         max.saturating_sub(leased.len() as u32)
     }
 }
@@ -255,10 +266,11 @@ impl Sender<'_> {
     pub(super) fn hand_out(&mut self, pulls: &mut Pulls) {
         while let Some(handout) = pulls.handouts.front_mut() {
             let Some(is_whole) = self.collect(handout, &mut pulls.traces) else { return };
-            let Handout { ticket, taken, .. } = pulls.handouts.pop_front().expect("seen above");
+            let Handout { ticket, taken, first_leases, .. } =
+                pulls.handouts.pop_front().expect("seen above");
             let response = match taken.is_empty() && !is_whole {
                 true => Response::Refused(Code::Corrupt),
-                false => Response::Taken(taken),
+                false => Response::Taken(taken, Trailing(first_leases)),
             };
             self.needs.responses.push((ticket, response));
         }
@@ -293,6 +305,9 @@ impl Sender<'_> {
             let trace = trace(group, offset, now.monotonic).expect("it has a deadline");
             traces.entry(offset).or_insert_with(|| self.trace_delivery(trace, &sealed));
             let (revision, checksum, attempt) = (group.revision, message.crc, trace.attempt);
+            if self.round.state.format >= format::V2 {
+                handout.first_leases.push(group.first_leased_at(offset));
+            }
             handout.taken.push(Taken {
                 lease: LeaseName { revision, offset: Offset(offset), checksum, attempt, pull },
                 remaining: deadline(offset).expect("retained above").since(time),

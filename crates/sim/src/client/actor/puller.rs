@@ -187,7 +187,17 @@ impl Puller {
         // Some leases outlast a whole disturbance.
         let lease = Some(if self.rng.chance(100) { lease * 5 } else { lease });
         let (id, messages_max) = (PullId(u128::from_be_bytes(self.rng.bytes())), credit as u16);
-        Pull { id, address, group, messages_max, wait: Duration::from_millis(wait), lease }
+        // Release 0.1 refuses the flag. A real client sees that in the features of its gateway.
+        let batches_keys = id.0 % 2 == 0 && !self.behaviour.mix.has(Verb::Upgrade);
+        Pull {
+            id,
+            address,
+            group,
+            messages_max,
+            wait: Duration::from_millis(wait),
+            lease,
+            batches_keys,
+        }
     }
 
     pub(super) fn next_wake(&self) -> Option<Instant> {
@@ -246,6 +256,7 @@ impl Puller {
                 is_begun: true,
                 suspects: Suspects::One,
                 is_only_consumer: mix.consumers == 1 && !self.has_missed,
+                batch: pull.what.batches_keys.then_some((pull.what.id.0 >> 64) as u64),
             };
             self.record(Call::Deliver(delivery), during.clone(), Outcome::Done);
             self.set_deadline(id, deadline);
