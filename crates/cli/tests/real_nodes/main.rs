@@ -41,6 +41,7 @@ mod peek;
 mod placement;
 mod power_cut;
 mod prepared;
+mod random_sqs;
 mod random_use;
 mod rejoining;
 mod relay;
