@@ -44,6 +44,7 @@ pub(crate) const SAME_ENTRY_IDS: Kind = prefixed!("BatchEntryIdsNotDistinct");
 pub(crate) const BATCH_TOO_LONG: Kind = prefixed!("BatchRequestTooLong");
 pub(crate) const OVER_LIMIT: Kind = plain("OverLimit", 403);
 pub(crate) const ACTION: Kind = plain("InvalidAction", 400);
+pub(crate) const NO_ACTION: Kind = plain("UnknownOperationException", 404);
 pub(crate) const MALFORMED: Kind = plain("SerializationException", 400);
 pub(crate) const TOO_LARGE: Kind = plain("RequestEntityTooLarge", 413);
 pub(crate) const TIMEOUT: Kind = plain("RequestTimeout", 408);

@@ -22,6 +22,7 @@ use hyper::{
     service::service_fn,
 };
 use hyper_util::rt::{TokioIo, TokioTimer};
+use serde_json::Value;
 use swarmmq_client::ConnectionState;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -34,11 +35,11 @@ use tokio::{
 use crate::{
     Callers, Config, Tenant,
     error::{self, Fault, Result},
-    moving, now_ms,
+    moving, names, now_ms,
     queues::{ACTIONS, Call},
     random_uuid,
     signature::Claim,
-    tenant::lock,
+    tenant::{Buffered, lock},
     wire::{self, Parameters, Protocol},
 };
 
@@ -46,7 +47,7 @@ use crate::{
 const REQUEST_BYTES_MAX: usize = 7 << 20;
 const HEAD_BYTES_MAX: usize = 32 << 10;
 /// Limit for the bodies of all requests, and for all unsent responses. Parsing and sealing copy
-/// each a few times.
+/// each a few times. Tenants have equal shares (promise P4), of which each holds any request.
 const BUFFERED_BYTES_MAX: usize = 128 << 20;
 /// A body is read before its signature can be checked. So that forged requests cannot stop others,
 /// this much of each is always taken.
@@ -64,14 +65,32 @@ type Response = hyper::Response<Full<Bytes>>;
 struct Server {
     config: Config,
     stopping: watch::Receiver<bool>,
-    request_bytes: Arc<AtomicUsize>,
-    response_bytes: Arc<AtomicUsize>,
+    /// What each tenant has of [`BUFFERED_BYTES_MAX`].
+    share_bytes: usize,
     connections: AtomicUsize,
     /// Count and total time of requests, by action and code.
     requests: Mutex<BTreeMap<[&'static str; 2], (u64, Duration)>>,
 }
 
-/// A body, which counts against [`BUFFERED_BYTES_MAX`] until it is dropped.
+/// What is known of a request so far.
+#[derive(Default)]
+struct Known<'a> {
+    action: &'static str,
+    /// Only once the caller has proven it.
+    tenant: Option<&'a Tenant>,
+}
+
+/// What an operation needs of the head of a request. A head keeps the buffer of its connection, and
+/// a long poll should not.
+struct Origin {
+    path: Box<str>,
+    endpoint: Box<str>,
+    key_id: Box<str>,
+    region: Box<str>,
+    trace: Option<Box<str>>,
+}
+
+/// A body, which counts against the share of its tenant until it is dropped.
 struct Buffer {
     total: Arc<AtomicUsize>,
     bytes: Vec<u8>,
@@ -106,13 +125,12 @@ impl AsRef<[u8]> for Buffer {
 /// Serves until `stop` ends. Long polls then return empty, and other requests get 15 s.
 pub async fn serve(listener: TcpListener, config: Config, stop: impl Future<Output = ()>) {
     let (stop_all, stopping) = watch::channel(false);
-    let (request_bytes, response_bytes, connections, requests) = Default::default();
-    let server =
-        Arc::new(Server { config, stopping, request_bytes, response_bytes, connections, requests });
+    let share_bytes =
+        (BUFFERED_BYTES_MAX / config.callers.tenants().len().max(1)).max(REQUEST_BYTES_MAX);
+    let (connections, requests) = Default::default();
+    let server = Arc::new(Server { config, stopping, share_bytes, connections, requests });
     let (mut stop, mut open, mut searches) = (pin!(stop), JoinSet::new(), JoinSet::new());
-    let mut tenants = server.config.callers.tenants();
-    tenants.sort_by_key(|tenant| Arc::as_ptr(tenant));
-    tenants.dedup_by_key(|tenant| Arc::as_ptr(tenant));
+    let tenants = server.config.callers.tenants();
     for tenant in &tenants {
         searches.spawn(moving::adopt_abandoned(Arc::clone(tenant)));
     }
@@ -156,14 +174,14 @@ async fn exchange(server: Arc<Server>, stream: impl AsyncRead + AsyncWrite + Unp
     let service = service_fn(|request| {
         let (server, unsent) = (&server, &unsent);
         Box::pin(async move {
-            let (response, alive) = (server.respond(request).await, Arc::new(()));
+            let (mut known, alive) = (Known::default(), Arc::new(()));
+            let response = server.respond(request, &mut known).await;
             *lock(unsent) = Arc::downgrade(&alive);
+            // Responses to others are short, and a connection has one at a time.
+            let total =
+                known.tenant.map(|it| Arc::clone(&it.buffered.responses)).unwrap_or_default();
             let body = |text: String| {
-                Full::new(Bytes::from_owner(Buffer::new(
-                    &server.response_bytes,
-                    text.into_bytes(),
-                    alive,
-                )))
+                Full::new(Bytes::from_owner(Buffer::new(&total, text.into_bytes(), alive)))
             };
             Ok::<Response, Infallible>(response.map(body))
         })
@@ -211,7 +229,11 @@ fn plain(status: u16, text: String) -> hyper::Response<String> {
 }
 
 impl Server {
-    async fn respond(&self, request: Request<Incoming>) -> hyper::Response<String> {
+    async fn respond<'a>(
+        &'a self,
+        request: Request<Incoming>,
+        known: &mut Known<'a>,
+    ) -> hyper::Response<String> {
         let (head, body) = request.into_parts();
         match head.uri.path_and_query().filter(|_| head.method == "GET").map(|it| it.as_str()) {
             Some("/livez") => return plain(200, "alive\n".into()),
@@ -225,9 +247,14 @@ impl Server {
         } else {
             Protocol::Query
         };
-        let (began, mut action) = (Instant::now(), "");
-        let result = self.call(&head, body, &mut action).await;
-        let id = random_uuid();
+        let began = Instant::now();
+        let result = match Box::pin(self.accept(head, body, known)).await {
+            Ok((tenant, request, origin, _counted)) => {
+                self.call(tenant, known.action, &request, &origin).await
+            }
+            Err(fault) => Err(fault),
+        };
+        let (id, action) = (random_uuid(), known.action);
         let response = hyper::Response::builder()
             .header("content-type", protocol.content_type())
             .header("x-amzn-requestid", &id);
@@ -248,21 +275,22 @@ impl Server {
         .expect("status and headers are valid")
     }
 
-    /// * `action`: is set as soon as it is known.
-    async fn call(
-        &self,
-        head: &Parts,
+    /// Authenticates and parses a request. Its body stands for the memory that it needs.
+    async fn accept<'a>(
+        &'a self,
+        head: Parts,
         body: Incoming,
-        action: &mut &'static str,
-    ) -> Result<serde_json::Value> {
-        let claim = Claim::read(head);
+        known: &mut Known<'a>,
+    ) -> Result<(&'a Arc<Tenant>, Value, Origin, Buffer)> {
+        let (head, claim) = (&head, Claim::read(&head));
         let (tenant, secret) = self.admit(head, &claim)?;
-        let reading = timeout(TRANSFER_TIME_MAX, self.read(body)).await;
+        let reading = timeout(TRANSFER_TIME_MAX, self.read(tenant, body)).await;
         let body =
             reading.map_err(|_| error::TIMEOUT.because("The body did not arrive in time."))??;
         if let Some(secret) = secret {
             claim.as_ref().map_err(Fault::clone)?.verify(head, &body.bytes, secret)?;
         }
+        known.tenant = Some(tenant);
         let target = header(head, "x-amz-target");
         let request = match target {
             Some(_) => wire::read_json(&body.bytes)?,
@@ -273,11 +301,21 @@ impl Server {
         let named = target
             .map_or(request["Action"].as_str(), |it| it.strip_prefix("AmazonSQS."))
             .unwrap_or_default();
-        *action = ACTIONS.into_iter().find(|known| *known == named).ok_or_else(|| {
-            error::ACTION
-                .because(format!("The action {named:.100} is not valid for this endpoint."))
-        })?;
-        let Config { account, public_url, tls, .. } = &self.config;
+        if named.is_empty() && target.is_none() {
+            return Err(error::NO_ACTION.because("The request names no action."));
+        }
+        // As in SQS, the URL of a queue takes only actions on that queue.
+        let is_misplaced = target.is_none()
+            && names::is_path_of_queue(head.uri.path())
+            && ["CreateQueue", "ListQueues"].contains(&named);
+        known.action = ACTIONS
+            .into_iter()
+            .find(|known| *known == named && !is_misplaced)
+            .ok_or_else(|| {
+                error::ACTION
+                    .because(format!("The action {named:.100} is not valid for this endpoint."))
+            })?;
+        let Config { public_url, tls, .. } = &self.config;
         let endpoint = public_url.clone().unwrap_or_else(|| {
             let scheme = if tls.is_some() { "https" } else { "http" };
             format!("{scheme}://{}", header(head, "host").unwrap_or("localhost"))
@@ -285,20 +323,29 @@ impl Server {
         let (key_id, region) =
             claim.as_ref().map_or(("anonymous", "us-east-1"), |it| (it.key_id, it.region));
         let trace = header(head, "x-amzn-trace-id").filter(|it| it.len() <= 1024);
-        let (parameters, path, stopping) = (Parameters(&request), head.uri.path(), &self.stopping);
-        Call {
+        let [path, endpoint, key_id, region] =
+            [head.uri.path(), &endpoint, key_id, region].map(Box::from);
+        Ok((
             tenant,
-            parameters,
-            path,
-            endpoint: &endpoint,
-            account,
-            region,
-            key_id,
-            trace,
-            stopping,
-        }
-        .run(action)
-        .await
+            request,
+            Origin { path, endpoint, key_id, region, trace: trace.map(Box::from) },
+            body,
+        ))
+    }
+
+    async fn call(
+        &self,
+        tenant: &Arc<Tenant>,
+        action: &str,
+        request: &Value,
+        origin: &Origin,
+    ) -> Result<Value> {
+        let Origin { path, endpoint, key_id, region, trace } = origin;
+        let (account, stopping) = (&self.config.account, &self.stopping);
+        let (parameters, trace) = (Parameters(request), trace.as_deref());
+        Call { tenant, parameters, path, endpoint, account, region, key_id, trace, stopping }
+            .run(action)
+            .await
     }
 
     /// Checks what needs no body. Returns who the caller claims to be, and the secret that proves
@@ -334,18 +381,17 @@ impl Server {
         }
     }
 
-    async fn read(&self, mut body: Incoming) -> Result<Buffer> {
-        let mut buffer = Buffer::new(&self.request_bytes, Vec::new(), Arc::new(()));
+    async fn read(&self, tenant: &Tenant, mut body: Incoming) -> Result<Buffer> {
+        let Buffered { requests, responses } = &tenant.buffered;
+        let mut buffer = Buffer::new(requests, Vec::new(), Arc::new(()));
         loop {
             if buffer.bytes.len() as u64 + body.size_hint().lower().min(1 << 40)
                 > REQUEST_BYTES_MAX as u64
             {
                 return Err(error::TOO_LARGE.because("A request has at most 7 MiB."));
             }
-            let is_full = |total: &AtomicUsize| total.load(Relaxed) > BUFFERED_BYTES_MAX;
-            if is_full(&self.response_bytes)
-                || buffer.bytes.len() > SMALL_BODY_BYTES && is_full(&self.request_bytes)
-            {
+            let is_full = |total: &AtomicUsize| total.load(Relaxed) > self.share_bytes;
+            if is_full(responses) || buffer.bytes.len() > SMALL_BODY_BYTES && is_full(requests) {
                 return Err(error::UNAVAILABLE.because("Too many large requests are under way."));
             }
             let Some(frame) = body.frame().await else { return Ok(buffer) };
@@ -373,15 +419,16 @@ impl Server {
             put(format_args!("swarmmq_sqs_request_seconds_count{labels} {count}"));
             put(format_args!("swarmmq_sqs_request_seconds_sum{labels} {}", time.as_secs_f64()));
         }
+        let tenants = self.config.callers.tenants();
+        let sum = |of: fn(&Buffered) -> &AtomicUsize| {
+            tenants.iter().map(|it| of(&it.buffered).load(Relaxed)).sum()
+        };
         for (name, value) in [
-            ("connections", &self.connections),
-            ("request_bytes", &*self.request_bytes),
-            ("response_bytes", &*self.response_bytes),
+            ("connections", self.connections.load(Relaxed)),
+            ("request_bytes", sum(|it| &it.requests)),
+            ("response_bytes", sum(|it| &it.responses)),
         ] {
-            put(format_args!(
-                "# TYPE swarmmq_sqs_{name} gauge\nswarmmq_sqs_{name} {}",
-                value.load(Relaxed)
-            ));
+            put(format_args!("# TYPE swarmmq_sqs_{name} gauge\nswarmmq_sqs_{name} {value}"));
         }
         out
     }

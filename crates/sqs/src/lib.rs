@@ -68,11 +68,15 @@ impl std::fmt::Debug for AccessKey {
 }
 
 impl Callers {
+    /// Each once, however many keys it has.
     fn tenants(&self) -> Vec<&Arc<Tenant>> {
-        match self {
+        let mut tenants = match self {
             Self::Any(tenant) => vec![tenant],
             Self::Keys(keys) => keys.values().map(|key| &key.tenant).collect(),
-        }
+        };
+        tenants.sort_by_key(|tenant| Arc::as_ptr(tenant));
+        tenants.dedup_by_key(|tenant| Arc::as_ptr(tenant));
+        tenants
     }
 }
 

@@ -19,7 +19,7 @@ use crate::{
     names, now_ms,
     queues::{Call, all_queues, sources_of},
     random_uuid,
-    receiving::{RECEIVE_COUNT, SENT_AT, SOURCE_ARN, Wanted, content_of, pull},
+    receiving::{FIRST_RECEIVED_AT, RECEIVE_COUNT, SENT_AT, SOURCE_ARN, Wanted, content_of, pull},
     sending::DEDUP_ID,
     tenant::{GROUP, Queue, Tenant},
     wire::without_empty,
@@ -240,7 +240,8 @@ async fn work(tenant: &Tenant, source: &Queue, task: &mut Task, until: Instant) 
         let origin = content.extras.system.remove(SOURCE_ARN);
         let origin = origin.as_deref().and_then(names::name_in_arn);
         // It is a new message there.
-        content.extras.system.retain(|name, _| ![RECEIVE_COUNT, SENT_AT].contains(&name.as_str()));
+        let of_the_old = [RECEIVE_COUNT, SENT_AT, FIRST_RECEIVED_AT];
+        content.extras.system.retain(|name, _| !of_the_old.contains(&name.as_str()));
         content.extras.id = None;
         let moved = match task.destination.as_deref().or(origin) {
             Some(target) => transfer(tenant, leased, content, target).await,

@@ -11,6 +11,11 @@ pub(crate) fn is_word(text: &str) -> bool {
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
 }
 
+pub(crate) fn is_path_of_queue(path: &str) -> bool {
+    let is_account = |it: &str| it.len() == 12 && it.bytes().all(|byte| byte.is_ascii_digit());
+    path.trim_matches('/').split_once('/').is_some_and(|(account, _)| is_account(account))
+}
+
 pub(crate) fn is_fifo(name: &str) -> bool {
     name.ends_with(FIFO_SUFFIX)
 }

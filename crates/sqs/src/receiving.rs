@@ -25,6 +25,7 @@ use crate::{
 
 pub(crate) const RECEIVE_COUNT: &str = "ApproximateReceiveCount";
 pub(crate) const SENT_AT: &str = "SentTimestamp";
+pub(crate) const FIRST_RECEIVED_AT: &str = "ApproximateFirstReceiveTimestamp";
 pub(crate) const SOURCE_ARN: &str = "DeadLetterQueueSourceArn";
 /// The lease of a message that is visible again at once, until it has been returned.
 const LEASE_MIN: Duration = Duration::from_secs(1);
@@ -51,10 +52,12 @@ pub(crate) fn content_of(queue: &Queue, leased: &Leased) -> Content {
         .system
         .insert(RECEIVE_COUNT.into(), earlier.saturating_add(leased.attempt.into()).to_string());
     extras.system.entry(SENT_AT.into()).or_insert_with(|| seen.published_at.0.to_string());
+    let first_ms = leased.first_leased_at.map_or_else(now_ms, |time| time.0);
+    extras.system.entry(FIRST_RECEIVED_AT.into()).or_insert_with(|| first_ms.to_string());
     content
 }
 
-/// Leases messages. One that cannot be decrypted fails the call, unless others came with it.
+/// Leases messages. One that cannot be decrypted fails the call, unless others are returned.
 pub(crate) async fn pull(
     tenant: &Tenant,
     queue: &Queue,
@@ -63,12 +66,12 @@ pub(crate) async fn pull(
 ) -> Result<Vec<Leased>> {
     let (client, _permit) = tenant.for_pull().await?;
     let (puller, Wanted { id, messages_max, lease }) =
-        (client.puller_of_existing(&queue.address, GROUP)?, wanted);
+        (client.puller_of_existing(&queue.address, GROUP)?.with_key_batches(), wanted);
     let pulled = match id {
         Some(id) => puller.receive_as(id, messages_max, wait, lease).await,
         None => puller.receive(messages_max, wait, lease).await,
     };
-    let pulled = match pulled {
+    let mut pulled = match pulled {
         Err(Error::Failed { code: Code::NoSuchGroup, .. }) => {
             tenant.read(&queue.name).await?;
             let why = format!(
@@ -79,6 +82,12 @@ pub(crate) async fn pull(
         }
         other => other?,
     };
+    if let Some(at) = pulled.iter().position(|one| one.is_err()).filter(|_| queue.is_fifo) {
+        // Its group is unknown, so none behind it may overtake it.
+        for behind in pulled.split_off(at + 1).into_iter().flatten().rev() {
+            let _status = client.release(&behind.receipt, Duration::ZERO).await?;
+        }
+    }
     match pulled.iter().all(|one| one.is_err()) {
         true => Ok(pulled.into_iter().collect::<std::result::Result<_, _>>()?),
         false => Ok(pulled.into_iter().flatten().collect()),
@@ -241,9 +250,6 @@ impl Call<'_> {
 fn to_json(queue: &Queue, leased: &Leased, system: &[&str], own: &[&str]) -> Value {
     let Content { body, group, mut extras } = content_of(queue, leased);
     let (seen, all) = (&leased.message, &mut extras.system);
-    // The cluster does not keep the time of the first lease.
-    let first_ms = if leased.attempt == 1 { now_ms() } else { seen.published_at.0 };
-    all.insert("ApproximateFirstReceiveTimestamp".into(), first_ms.to_string());
     all.extend(group.map(|group| ("MessageGroupId".into(), group)));
     all.extend(queue.is_fifo.then(|| ("SequenceNumber".into(), sequence_number(seen.offset))));
     all.retain(|name, _| system.contains(&"All") || system.contains(&name.as_str()));

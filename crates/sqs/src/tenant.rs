@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak, atomic::AtomicUsize},
     time::Duration,
 };
 
@@ -41,6 +41,14 @@ pub struct Tenant {
     pulling: tokio::sync::Mutex<Vec<(SwarmMq, Arc<Semaphore>)>>,
     queues: Mutex<BTreeMap<String, Arc<Queue>>>,
     long_polls: Mutex<BTreeMap<String, Weak<Semaphore>>>,
+    pub(crate) buffered: Buffered,
+}
+
+/// Bytes of the bodies that a front end holds for one tenant.
+#[derive(Debug, Default)]
+pub(crate) struct Buffered {
+    pub(crate) requests: Arc<AtomicUsize>,
+    pub(crate) responses: Arc<AtomicUsize>,
 }
 
 /// A queue as of one moment.
@@ -74,8 +82,17 @@ impl Tenant {
         let producer =
             client.producer(ProducerOptions::default().in_flight(1 << 16).deadline(DEADLINE));
         let pulling = vec![(client.clone(), Arc::new(Semaphore::new(PULLS_PER_CONNECTION)))].into();
-        let (prefix, queues, long_polls) = (prefix.to_owned(), Mutex::default(), Mutex::default());
-        Ok(Arc::new(Self { prefix, options, client, producer, pulling, queues, long_polls }))
+        let (prefix, (queues, long_polls, buffered)) = (prefix.to_owned(), Default::default());
+        Ok(Arc::new(Self {
+            prefix,
+            options,
+            client,
+            producer,
+            pulling,
+            queues,
+            long_polls,
+            buffered,
+        }))
     }
 
     pub(crate) fn address_of(&self, name: &str) -> Result<String> {

@@ -178,6 +178,9 @@ impl Protocol {
             let name = format!("com.amazonaws.sqs#{}", kind.name);
             return json!({"__type": name, "message": message}).to_string();
         }
+        if *kind == error::NO_ACTION {
+            return format!("<{}/>", kind.name);
+        }
         let mut out = format!("<?xml version=\"1.0\"?><ErrorResponse xmlns=\"{NAMESPACE}\">");
         let side = if kind.is_of_sender() { "Sender" } else { "Receiver" };
         // Programs compare this text.
