@@ -341,7 +341,7 @@ impl State {
     fn lets_pass(self, is_earlier: bool, batch: Option<u64>, settings: Settings) -> bool {
         match (settings.order, self.stage) {
             _ if !self.has_group => false,
-            // A batch has consecutive messages, and one that returns from it waits for no later one.
+            // A batch has consecutive messages. One that returns from it waits for no later one.
             (Order::Key, Stage::Leased(Lease { batch: own, .. })) => {
                 own.is_some() && (own == batch || !is_earlier)
             }

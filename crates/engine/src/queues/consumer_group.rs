@@ -240,7 +240,7 @@ impl Group {
         self.retries.get(&offset).map_or(0, |retry| retry.failures)
     }
 
-    /// When the first failed lease of the leased message at `offset` began, or else its present one.
+    /// Start of the first failed lease of the leased message at `offset`, or of its present one.
     pub(crate) fn first_leased_at(&self, offset: u64) -> WallTime {
         let first = self.retries.get(&offset).and_then(|retry| retry.first_leased_at);
         first.unwrap_or(self.leases[&offset].since)

@@ -172,8 +172,8 @@ impl Group {
             }
             leased.push(offset);
             if rule.batches_keys {
-                let room = (messages_max as usize - leased.len(), bytes_max - bytes);
-                let batch = self.lease_behind(messages, offset, lease, room, rule);
+                let capacity = (messages_max as usize - leased.len(), bytes_max - bytes);
+                let batch = self.lease_behind(messages, offset, lease, capacity, rule);
                 bytes += batch.iter().map(|offset| all[offset].length).sum::<u32>();
                 leased.extend(batch);
             }
@@ -188,8 +188,8 @@ impl Group {
         self.count_work(message, 1);
     }
 
-    /// Leases the messages that follow `first` in its key, up to one that is leased, paused, expired
-    /// or beyond a limit. They are in no line.
+    /// Leases the messages that follow `first` in its key, up to one that is leased, paused,
+    /// expired or beyond a limit. They are in no line.
     fn lease_behind(
         &mut self,
         (all, _): Messages<'_>,
