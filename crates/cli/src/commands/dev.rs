@@ -1,9 +1,8 @@
 //! `dev`: starts, stops and shows a local cluster.
 
-use std::path::PathBuf;
+use std::{collections::BTreeMap, path::PathBuf};
 
 use clap::Subcommand;
-use serde_json::json;
 use swarmmq_protocol::{id::Zone, limits::SHARDS_MAX, time::WallTime};
 
 use crate::support::{
@@ -11,7 +10,9 @@ use crate::support::{
     local_cluster::{
         Backup, Cluster, Make,
         directory::{RolesOf, parse_roles_of},
-        down, kill, start, stop, up,
+        down,
+        front_end::{self, Wanted},
+        kill, start, stop, up,
     },
     output::{Outcomes, print, print_line},
     parse,
@@ -19,6 +20,15 @@ use crate::support::{
 
 /// Most nodes of a local cluster.
 const NODES_MAX: i64 = 64;
+
+/// What SDKs demand beside the endpoint. It replaces real credentials on purpose: an SDK that is
+/// too old to read the endpoint would change the real queues with them.
+const AWS_VARIABLES: [(&str, &str); 4] = [
+    ("AWS_ACCESS_KEY_ID", "any"),
+    ("AWS_SECRET_ACCESS_KEY", "any"),
+    ("AWS_REGION", "us-east-1"),
+    ("AWS_DEFAULT_REGION", "us-east-1"),
+];
 
 /// Subcommands of `dev`.
 #[derive(Clone, Debug, Subcommand)]
@@ -55,8 +65,15 @@ pub(crate) enum DevCommand {
         /// Directory with root's client.keyring of the cluster that was backed up
         #[arg(long, value_name = "DIR", requires = "restore")]
         keys_from: Option<PathBuf>,
+        /// Also run an SQS front end that accepts any credentials, now and at later starts [default
+        /// port: P+7]
+        #[arg(long, value_name = "PORT", require_equals = true, value_parser = clap::value_parser!(u16).range(1..))]
+        sqs: Option<Option<u16>>,
+        /// Stop the SQS front end, and do not start it again
+        #[arg(long, conflicts_with = "sqs")]
+        no_sqs: bool,
     },
-    /// Stop all nodes and keep their data
+    /// Stop all nodes and the SQS front end, and keep the data
     Down {
         /// Directory of the cluster
         #[arg(long, default_value = LOCAL)]
@@ -92,7 +109,8 @@ pub(crate) enum DevCommand {
         #[arg(long, default_value = LOCAL)]
         dir: PathBuf,
     },
-    /// Print `export` lines that point clients to the cluster
+    /// Print `export` lines that point clients, and after `up --sqs` the SDKs of AWS, to the
+    /// cluster
     Env {
         /// Directory of the cluster
         #[arg(long, default_value = LOCAL)]
@@ -114,6 +132,8 @@ pub(crate) fn run(command: &DevCommand, as_json: bool) -> Outcomes<u8> {
             restore,
             at,
             keys_from,
+            sqs,
+            no_sqs,
         } => {
             let backup = restore.as_ref().zip(keys_from.as_ref());
             let backup =
@@ -130,7 +150,9 @@ pub(crate) fn run(command: &DevCommand, as_json: bool) -> Outcomes<u8> {
                     zones,
                     is_relayed: false,
                 },
-            )?
+            )?;
+            let otherwise = if *no_sqs { Wanted::Off } else { Wanted::AsBefore };
+            front_end::set(dir, sqs.map_or(otherwise, |port| Wanted::On { port }))?
         }
         DevCommand::Down { dir } => down(dir)?,
         DevCommand::Status { dir } => Cluster::load(dir)?,
@@ -152,23 +174,42 @@ pub(crate) fn show(cluster: &Cluster, as_json: bool) {
         return;
     }
     print_line(format!("cluster {}", cluster.cluster));
+    let state =
+        |pid: Option<i32>| pid.map_or("stopped".into(), |pid| format!("running, pid {pid}"));
     for node in &cluster.nodes {
-        let state = node.pid.map_or("stopped".to_owned(), |pid| format!("running, pid {pid}"));
         print_line(format!(
-            "node {}: {state}; client {}, dashboard http://{}",
-            node.id, node.client, node.admin
+            "node {}: {}; client {}, dashboard http://{}",
+            node.id,
+            state(node.pid),
+            node.client,
+            node.admin
         ));
+    }
+    if let Some(sqs) = &cluster.sqs {
+        print_line(format!("sqs: {}; {}, any credentials", state(sqs.pid), sqs.endpoint()));
     }
 }
 
 fn env(cluster: &Cluster, as_json: bool) {
     let servers: Vec<&str> = cluster.nodes.iter().map(|node| node.client.as_str()).collect();
-    let (servers, keyring) = (servers.join(","), cluster.keyring.to_string_lossy());
+    let mut variables = vec![
+        ("SWARMMQ_SERVERS", servers.join(",")),
+        ("SWARMMQ_KEYRING", cluster.keyring.to_string_lossy().into_owned()),
+    ];
+    if let Some(sqs) = &cluster.sqs {
+        variables.push(("AWS_ENDPOINT_URL_SQS", sqs.endpoint()));
+        variables.extend(AWS_VARIABLES.map(|(name, value)| (name, value.to_owned())));
+    }
     if as_json {
-        print(&json!({"SWARMMQ_SERVERS": servers, "SWARMMQ_KEYRING": keyring}));
+        print(&BTreeMap::from_iter(variables));
         return;
     }
-    print_line(format!("export SWARMMQ_SERVERS={servers}"));
-    // Single quotes, because the path may contain any character.
-    print_line(format!("export SWARMMQ_KEYRING='{}'", keyring.replace('\'', "'\\''")));
+    for (name, value) in variables {
+        // Single quotes, because the path may contain any character.
+        let value = match name {
+            "SWARMMQ_KEYRING" => format!("'{}'", value.replace('\'', "'\\''")),
+            _ => value,
+        };
+        print_line(format!("export {name}={value}"));
+    }
 }

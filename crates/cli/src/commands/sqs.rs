@@ -58,6 +58,9 @@ pub(crate) struct SqsArgs {
     /// The 12 digits in the URLs and ARNs of queues
     #[arg(long, default_value = "000000000000", value_parser = account)]
     account: String,
+    /// Run in a process session of its own
+    #[arg(long, hide = true)]
+    own_session: bool,
 }
 
 fn account(text: &str) -> Result<String, &'static str> {
@@ -86,6 +89,11 @@ pub(crate) async fn run(args: &SqsArgs, target: &Target, as_json: bool) -> Outco
         let hint =
             "give --credentials, --certificate and --certificate-key, or listen on 127.0.0.1";
         return Err(Failure::usage("beyond loopback, requests need a signature and TLS", hint));
+    }
+    if args.own_session
+        && let Err(error) = rustix::process::setsid()
+    {
+        note(format!("cannot start a process session: {error}; it may end with its terminal"));
     }
     let tls =
         args.certificate.as_deref().zip(args.certificate_key.as_deref()).map(tls).transpose()?;

@@ -233,8 +233,8 @@ impl Drop for Dev {
             eprintln!("the test {failure}");
         }
         let cluster = self.cluster();
-        for node in cluster["nodes"].as_array().into_iter().flatten() {
-            if let Some(pid) = node["pid"].as_i64().and_then(|pid| Pid::from_raw(pid as i32)) {
+        for process in cluster["nodes"].as_array().into_iter().flatten().chain([&cluster["sqs"]]) {
+            if let Some(pid) = process["pid"].as_i64().and_then(|pid| Pid::from_raw(pid as i32)) {
                 // The process may have ended by itself.
                 let _ended = kill_process(pid, Signal::KILL).is_err();
             }

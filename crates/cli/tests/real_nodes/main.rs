@@ -24,6 +24,7 @@ mod cluster;
 mod crash_loop;
 mod daily_tools;
 mod demo;
+mod dev_sqs;
 mod disk;
 mod five_nodes;
 mod history;

@@ -21,7 +21,12 @@ use swarmmq_seal::{ClientKeyring, Trust};
 use swarmmq_server::{NewCluster, RestorePlan};
 use swarmmq_tls::{Authority, DAYS_AUTHORITY, DAYS_CERTIFICATE, Name};
 
-use super::{Make, ports, process::is_node};
+use super::{
+    Make,
+    front_end::{FrontEnd, is_front_end},
+    ports,
+    process::is_node,
+};
 use crate::support::{
     certificates,
     discover::{CLUSTER, load_keyring},
@@ -64,6 +69,8 @@ pub(crate) struct Cluster {
     pub(crate) cluster: String,
     pub(crate) keyring: PathBuf,
     pub(crate) nodes: Vec<Node>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) sqs: Option<FrontEnd>,
 }
 
 /// Roles of one node. Nodes without an entry have all roles.
@@ -99,7 +106,7 @@ impl Cluster {
         directory.join(CLUSTER)
     }
 
-    /// Reads `cluster.json` and clears the process ids of nodes that have ended.
+    /// Reads `cluster.json` and clears the ids of processes that have ended.
     pub(crate) fn load(directory: &Path) -> Outcomes<Self> {
         let path = Self::path(directory);
         let text = fs::read_to_string(&path).map_err(|error| {
@@ -116,6 +123,9 @@ impl Cluster {
         })?;
         for node in &mut cluster.nodes {
             node.pid = node.pid.filter(|pid| is_node(*pid, &node.config));
+        }
+        if let Some(sqs) = &mut cluster.sqs {
+            sqs.pid = sqs.pid.filter(|pid| is_front_end(*pid, &cluster.keyring));
         }
         Ok(cluster)
     }
@@ -205,7 +215,7 @@ impl Cluster {
                 Ok((nodes, cluster.to_string()))
             })?,
         };
-        let cluster = Self { cluster, keyring: directory.join("client.keyring"), nodes };
+        let cluster = Self { cluster, keyring: directory.join("client.keyring"), nodes, sqs: None };
         cluster.save(directory)?;
         Ok((cluster, block))
     }
@@ -420,8 +430,12 @@ mod tests {
     #[test]
     fn cluster_json_has_the_documented_fields() {
         let node = describe(Path::new("d"), 1, 20_000);
-        let cluster =
-            Cluster { cluster: "c".into(), keyring: "d/client.keyring".into(), nodes: vec![node] };
+        let cluster = Cluster {
+            cluster: "c".into(),
+            keyring: "d/client.keyring".into(),
+            nodes: vec![node],
+            sqs: None,
+        };
         assert_eq!(
             serde_json::to_string(&cluster).unwrap(),
             r#"{"cluster":"c","keyring":"d/client.keyring","nodes":[{"id":1,"pid":null,"client":"127.0.0.1:20000","peer":"127.0.0.1:20001","gossip":"127.0.0.1:20002","admin":"127.0.0.1:20003","config":"d/node-1/node.toml","data":"d/node-1/data"}]}"#

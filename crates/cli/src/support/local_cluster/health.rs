@@ -253,7 +253,7 @@ mod tests {
             data: PathBuf::new(),
         };
         let nodes = runs.into_iter().enumerate().map(node).collect();
-        Cluster { cluster: String::new(), keyring: PathBuf::new(), nodes }
+        Cluster { cluster: String::new(), keyring: PathBuf::new(), nodes, sqs: None }
     }
 
     fn report(alive: [bool; 3], leader: u16, replicas: &[u16], in_sync: &[u16]) -> StatusReport {

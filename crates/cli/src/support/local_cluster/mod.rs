@@ -2,6 +2,7 @@
 //! nodes.
 
 pub(crate) mod directory;
+pub(crate) mod front_end;
 mod health;
 pub(crate) mod ports;
 mod process;
@@ -350,11 +351,13 @@ pub(crate) fn stop(directory: &Path, id: u16) -> Outcomes<Cluster> {
     end_one(directory, id, Signal::TERM)
 }
 
-/// `dev down`: sends SIGTERM to all nodes and keeps their data.
+/// `dev down`: stops the front end, sends SIGTERM to all nodes, and keeps their data.
 pub(crate) fn down(directory: &Path) -> Outcomes<Cluster> {
     let directory = existing(directory)?;
     let _lock = lock(&directory)?;
     let mut cluster = Cluster::load(&directory)?;
+    // First, because its last requests need the nodes.
+    front_end::stop(&mut cluster)?;
     for pid in cluster.nodes.iter().filter_map(|node| node.pid) {
         signal(pid, Signal::TERM);
     }

@@ -15,6 +15,8 @@ pub(crate) const PEER: u16 = 1;
 pub(crate) const GOSSIP: u16 = 2;
 /// Distance from each of these to the port where a node behind a relay listens.
 pub(crate) const BEHIND_RELAY: u16 = 4;
+/// Offset of the SQS front end, among the ports of the first node.
+pub(crate) const SQS: u16 = 7;
 /// Offset of the last port of each node. No node uses it; binding it reserves the others.
 const LAST: u16 = PER_NODE - 1;
 /// Lowest block. Blocks begin at multiples of [`PER_NODE`], so that all processes agree which port

@@ -2,10 +2,11 @@
 //! supervisor.
 
 use std::{
-    fs::{self, OpenOptions},
-    io::{Read, Write},
+    ffi::OsStr,
+    fs::{self, File, OpenOptions},
+    io::{self, Read, Write},
     net::{SocketAddr, TcpStream},
-    path::Path,
+    path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     time::{Duration, Instant},
 };
@@ -25,10 +26,15 @@ const SEGMENT_TIME_MAX: Duration = Duration::from_secs(10);
 /// Polling interval where no event is available.
 pub(crate) const POLL: Duration = Duration::from_millis(10);
 
-/// Whether `pid` is the node with this `config`. The system may have reused the number.
+/// Whether `pid` is the node with this `config`.
+pub(crate) fn is_node(pid: i32, config: &Path) -> bool {
+    has_arguments(pid, &["node".as_ref(), config.as_os_str()])
+}
+
+/// Whether `pid` runs with all these arguments. The system may have reused the number.
 ///
 /// If the process is ending, waits for it, because it still holds its data directory and ports.
-pub(crate) fn is_node(pid: i32, config: &Path) -> bool {
+pub(super) fn has_arguments(pid: i32, arguments: &[&OsStr]) -> bool {
     let Ok(line) = fs::read(format!("/proc/{pid}/cmdline")) else { return false };
     if line.is_empty() {
         // The process has released its memory, but perhaps not its files. A zombie counts as ended
@@ -37,7 +43,7 @@ pub(crate) fn is_node(pid: i32, config: &Path) -> bool {
         return false;
     }
     let words: Vec<&[u8]> = line.split(|byte| *byte == 0).collect();
-    words.contains(&b"node".as_slice()) && words.contains(&config.as_os_str().as_encoded_bytes())
+    arguments.iter().all(|argument| words.contains(&argument.as_encoded_bytes()))
 }
 
 /// Whether a signal has stopped the process. Source: proc_pid_status(5).
@@ -69,31 +75,58 @@ pub(crate) fn signal(pid: i32, signal: Signal) -> bool {
     Pid::from_raw(pid).is_some_and(|pid| kill_process(pid, signal).is_ok())
 }
 
+/// This binary, without input and without the keyring of the shell.
+pub(super) fn own_program() -> io::Result<Command> {
+    let mut command = Command::new(std::env::current_exe()?);
+    command.env_remove("SWARMMQ_KEYRING").stdin(Stdio::null());
+    Ok(command)
+}
+
+/// What a process appends to its log file.
+pub(super) struct Log {
+    path: PathBuf,
+    earlier_bytes: usize,
+}
+
+impl Log {
+    /// Also returns the file for the process to write to.
+    pub(super) fn open(path: PathBuf) -> io::Result<(Self, File)> {
+        let file = OpenOptions::new().create(true).append(true).open(&path)?;
+        Ok((Self { path, earlier_bytes: file.metadata()?.len() as usize }, file))
+    }
+
+    /// The error that `process` has printed before it exited with `code`.
+    pub(super) fn why_it_ended(&self, process: &str, code: Option<i32>) -> Failure {
+        let log = fs::read(&self.path).unwrap_or_default();
+        let log = String::from_utf8_lossy(log.get(self.earlier_bytes..).unwrap_or_default());
+        let line = |mark: &str| {
+            log.lines().find_map(|line| line.trim().strip_prefix(mark).map(str::to_owned))
+        };
+        let message = line("error: ").unwrap_or_else(|| format!("exit code {code:?}"));
+        let hint =
+            line("next: ").unwrap_or_else(|| format!("read its log: {}", self.path.display()));
+        let exit = code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1);
+        let what = format!("{process} stopped during its start: {message}");
+        Failure::new(exit.max(1), "node_ended", what, hint)
+    }
+}
+
 /// A node that was just started and may not serve yet.
 pub(crate) struct Starting {
-    pub(crate) id: u16,
     child: Child,
-    written_before: usize,
+    log: Log,
 }
 
 /// Starts a node and records its process in `cluster.json` at once, so that a running node is never
 /// forgotten.
 pub(crate) fn spawn(directory: &Path, cluster: &mut Cluster, id: u16) -> Outcomes<Starting> {
     let node = cluster.node(id)?.clone();
-    let log = node.log();
-    let written_before = fs::metadata(&log).map_or(0, |metadata| metadata.len()) as usize;
-    let output = OpenOptions::new()
-        .create(true)
-        .append(true)
-        .open(&log)
-        .map_err(|error| local(directory, &error))?;
+    let (log, output) = Log::open(node.log()).map_err(|error| local(directory, &error))?;
     let errors = output.try_clone().map_err(|error| local(directory, &error))?;
-    let program = std::env::current_exe().map_err(|error| local(directory, &error))?;
-    let child = Command::new(program)
+    let child = own_program()
+        .map_err(|error| local(directory, &error))?
         .args(["node", "--own-session", "--config"])
         .arg(&node.config)
-        .env_remove("SWARMMQ_KEYRING")
-        .stdin(Stdio::null())
         .stdout(output)
         .stderr(errors)
         .spawn()
@@ -105,7 +138,7 @@ pub(crate) fn spawn(directory: &Path, cluster: &mut Cluster, id: u16) -> Outcome
         })?;
     cluster.node_mut(id)?.pid = i32::try_from(child.id()).ok();
     cluster.save(directory)?;
-    Ok(Starting { id, child, written_before })
+    Ok(Starting { child, log })
 }
 
 impl Starting {
@@ -122,28 +155,11 @@ impl Starting {
     /// Fails with the reason if the node has ended.
     pub(crate) fn has_not_ended(&mut self, node: &Node) -> Outcomes<()> {
         match self.child.try_wait() {
-            Ok(Some(status)) => Err(self.why_it_ended(node, status.code())),
+            Ok(Some(status)) => {
+                Err(self.log.why_it_ended(&format!("node {}", node.id), status.code()))
+            }
             _ => Ok(()),
         }
-    }
-
-    fn why_it_ended(&self, node: &Node, code: Option<i32>) -> Failure {
-        let log = fs::read(node.log()).unwrap_or_default();
-        let log = String::from_utf8_lossy(log.get(self.written_before..).unwrap_or_default())
-            .into_owned();
-        let line = |mark: &str| {
-            log.lines().find_map(|line| line.trim().strip_prefix(mark).map(str::to_owned))
-        };
-        let message = line("error: ").unwrap_or_else(|| format!("exit code {code:?}"));
-        let hint =
-            line("next: ").unwrap_or_else(|| format!("read its log: {}", node.log().display()));
-        let exit = code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1);
-        Failure::new(
-            exit.max(1),
-            "node_ended",
-            format!("node {} stopped during its start: {message}", self.id),
-            hint,
-        )
     }
 }
 
