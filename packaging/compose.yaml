@@ -34,6 +34,22 @@ services:
       SWARMMQ_SERVERS: node-1:7420,node-2:7420,node-3:7420
       SWARMMQ_KEYRING: /client.keyring
     volumes: ["./prepared/operator/client.keyring:/client.keyring:ro"]
+  # For clients of Amazon SQS: `docker compose up -d sqs`. docs/operate/containers.md fills ./sqs.
+  sqs:
+    image: swarmmq:latest
+    profiles: [sqs]
+    restart: unless-stopped
+    stop_grace_period: 30s
+    user: "0"
+    command:
+      - sqs
+      - --listen=0.0.0.0:9324
+      - --servers=node-1:7420,node-2:7420,node-3:7420
+      - --credentials=/sqs/keys.toml
+      - --certificate=/sqs/tls.crt
+      - --certificate-key=/sqs/tls.key
+    volumes: ["./sqs:/sqs:ro"]
+    ports: ["127.0.0.1:9324:9324"]
 
 volumes:
   data-1:

@@ -32,3 +32,19 @@ nodeSelector: {}
 tolerations: []
 podLabels: {}
 podAnnotations: {}
+
+# Front ends for clients of Amazon SQS, behind the Service RELEASE-sqs. They need two Secrets:
+# RELEASE-sqs with keys.toml and the keyrings that it names, and RELEASE-sqs-tls.
+sqs:
+  replicas: 0
+  servers: []          # HOST:PORT, if the nodes were prepared with other names than POD.RELEASE
+  publicUrl: ""        # what URLs of queues begin with; empty: the host of each request
+  account: ""          # the 12 digits in URLs and ARNs of queues, in quotes; empty: zeros
+  resources:
+    requests: { cpu: 100m, memory: 128Mi }
+    limits: { memory: 2Gi }
+  # Front ends can decrypt. Choose other machines than those of the nodes.
+  nodeSelector: {}
+  tolerations: []
+  podLabels: {}
+  podAnnotations: {}
