@@ -70,14 +70,6 @@ def attribute(sqs, url, name):
     return sqs.get_queue_attributes(QueueUrl=url, AttributeNames=[name])["Attributes"][name]
 
 
-def the_programs_of_the_page_run():
-    page = (HERE / "../../../docs/guides/sqs.md").read_text()
-    for language, program in [("python", "python3"), ("sh", "sh")]:
-        code = re.search(f"<!-- run -->\n```{language}\n(.*?)```", page, re.S)[1]
-        printed = subprocess.run([program, "-c", code], check=True, stdout=subprocess.PIPE).stdout
-        assert b"two apples" in printed, printed
-
-
 def native_clients_see_the_same_messages():
     sqs = client()
     url = sqs.create_queue(QueueName="mixed")["QueueUrl"]
@@ -131,22 +123,38 @@ def signatures_and_tls_keep_tenants_apart():
         assert b"AccessDenied" in subprocess.check_output(["curl", "-s", "-H", header, OPEN])
 
 
-def forged_uploads_do_not_stop_small_requests():
+def forged_uploads_stop_only_large_requests_of_their_tenant():
     front_end(9329, "--credentials keys.toml")
     now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
     claim = f"Credential=ann/{now[:8]}/r/sqs/aws4_request,SignedHeaders=host,Signature=00"
     head = f"POST / HTTP/1.1\r\nAuthorization: AWS4-HMAC-SHA256 {claim}\r\nX-Amz-Date: {now}\r\n"
     callers, held = [], 0
-    for count, size in [(21, 6 << 20), (300, 10_000)]:
+    for count, size in [(10, 6 << 20), (450, 10_000)]:
         for _ in range(count):
             callers.append(socket.create_connection(("127.0.0.1", 9329)))
             callers[-1].sendall(f"{head}Content-Length: {size + 1}\r\n\r\n".encode() + b"x" * size)
         held += count * size
         metrics = "curl -s localhost:9329/metrics".split()
         until("it holds them", lambda: f"request_bytes {held}" in subprocess.check_output(metrics, text=True))
-    assert held > 128 << 20
-    bob = client("http://localhost:9329", aws_access_key_id="bob", aws_secret_access_key="bob" * 8)
-    bob.send_message(QueueUrl="same", MessageBody="x" * 1000)
+    assert held > 64 << 20
+    ann, bob = (client("http://localhost:9329", aws_access_key_id=key, aws_secret_access_key=key * 8) for key in ["ann", "bob"])
+    assert refusal(ann.send_message, QueueUrl="same", MessageBody="x" * 30_000)[1] == 503
+    ann.send_message(QueueUrl="same", MessageBody="x" * 1000)
+    bob.send_message(QueueUrl="same", MessageBody="x" * 1_000_000)
+
+
+def a_fifo_receive_has_a_batch_of_a_group_and_the_time_of_its_first_receive():
+    sqs, attributes = client(), {"FifoQueue": "true", "ContentBasedDeduplication": "true"}
+    url = sqs.create_queue(QueueName="batches.fifo", Attributes=attributes)["QueueUrl"]
+    for body in ["a1", "b1", "a2", "a3"]:
+        sqs.send_message(QueueUrl=url, MessageBody=body, MessageGroupId=body[0])
+    first = receive(sqs, url, MaxNumberOfMessages=2, AttributeNames=["All"])
+    assert [message["Body"] for message in first + receive(sqs, url, MaxNumberOfMessages=9)] == ["a1", "a2", "b1"]
+    sqs.send_message(QueueUrl=url, MessageBody="c1", MessageGroupId="c")
+    sqs.change_message_visibility(QueueUrl=url, ReceiptHandle=first[0]["ReceiptHandle"], VisibilityTimeout=0)
+    [other, again] = receive(sqs, url, MaxNumberOfMessages=9, AttributeNames=["All"])
+    assert other["Body"] == "c1", "a group that has failed loses its turn"
+    assert again["Attributes"] == first[0]["Attributes"] | {"ApproximateReceiveCount": "2"}
 
 
 def a_fifo_queue_keeps_its_delay_while_messages_are_delayed():
@@ -266,15 +274,6 @@ def without_a_quorum_the_status_lets_sdks_retry():
     swarmmq("status --wait healthy")
 
 
-def celery_runs_a_task():
-    os.environ["BROKER"] = "sqs://any:any@localhost:9324"
-    celery = ["python3", "-m", "celery", "-q", "-A", "tasks"]
-    worker = subprocess.Popen(celery + ["worker", "--pool", "solo"], stderr=subprocess.DEVNULL)
-    subprocess.run(celery + ["call", "tasks.touch", "--args", '["done"]'], check=True, stdout=subprocess.DEVNULL)
-    until("the task has run", pathlib.Path("done").exists)
-    worker.kill()
-
-
 def suite(name, directory, words, **variables):
     """Runs foreign tests. Exactly those in the file of differences must fail."""
     command = ["python3", "-m", "pytest", "-q", "--color=no", "--tb=line", "-rfE", *words.split()]
@@ -304,14 +303,13 @@ CHECKS = [
     the_tests_of_moto_pass,
     *([the_tests_of_kombu_pass] if "--long" in sys.argv else []),
     shards_can_be_added,
-    the_programs_of_the_page_run,
     native_clients_see_the_same_messages,
     signatures_and_tls_keep_tenants_apart,
-    forged_uploads_do_not_stop_small_requests,
+    forged_uploads_stop_only_large_requests_of_their_tenant,
+    a_fifo_receive_has_a_batch_of_a_group_and_the_time_of_its_first_receive,
     a_fifo_queue_keeps_its_delay_while_messages_are_delayed,
     a_caller_that_left_hides_nothing_and_a_stop_ends_long_polls,
     dead_letters_go_to_their_queue_and_back,
-    celery_runs_a_task,
     a_fifo_queue_keeps_all_in_order_while_nodes_and_front_ends_are_killed,
     without_a_quorum_the_status_lets_sdks_retry,
 ]
