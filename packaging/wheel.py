@@ -1,4 +1,4 @@
-"""Makes a Python wheel that carries the program: `pip install` puts `swarmmq` on the PATH.
+"""Makes the wheel `swarmmq-server`, which puts the binary `swarmmq` on the PATH.
 
     python3 wheel.py PROGRAM VERSION DIRECTORY
 
@@ -14,9 +14,9 @@ import zipfile
 
 program, version, directory = sys.argv[1:]
 tag = "py3-none-manylinux_2_34_" + platform.machine()
-name = "swarmmq-" + version
+name = "swarmmq_server-" + version
 metadata = f"""Metadata-Version: 2.1
-Name: swarmmq
+Name: swarmmq-server
 Version: {version}
 Summary: Replicated message queue, encrypted from producer to consumer: the program
 License: Apache-2.0

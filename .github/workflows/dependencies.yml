@@ -4,7 +4,7 @@ on:
   schedule:
     - cron: "17 5 * * 1"
   pull_request:
-    paths: [Cargo.lock, deny.toml]
+    paths: [Cargo.lock, crates/python/Cargo.lock, deny.toml]
   workflow_call:
 
 permissions:
@@ -14,8 +14,12 @@ jobs:
   advisories:
     runs-on: ubuntu-24.04
     timeout-minutes: 15
+    strategy:
+      matrix:
+        manifest: [Cargo.toml, crates/python/Cargo.toml]
     steps:
       - uses: actions/checkout@v5
       - uses: EmbarkStudios/cargo-deny-action@v2
         with:
+          manifest-path: ${{ matrix.manifest }}
           command: check advisories

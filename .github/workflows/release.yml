@@ -37,7 +37,8 @@ jobs:
           version=${GITHUB_REF_NAME#v}
           mkdir parts
           cd target/package
-          cp "swarmmq-$version-$ARCHITECTURE-linux.tar.gz" "swarmmq_$version"_*.deb ./*.whl ../../parts
+          cp "swarmmq-$version-$ARCHITECTURE-linux.tar.gz" "swarmmq_$version"_*.deb ../../parts
+          cp "swarmmq-$version"-*.whl "swarmmq_server-$version"-*.whl ../../parts
           cp "swarmmq-$version-image.tar" "../../parts/swarmmq-$version-$ARCHITECTURE-image.tar"
           if [ "$ARCHITECTURE" = x86_64 ]; then cp "swarmmq-chart-$version.tgz" ../../parts; fi
       - uses: actions/upload-artifact@v4

@@ -9,6 +9,7 @@
 //! * `attack` and `fuzz`: hostile clients and hostile input.
 //! * `pages` and `book`: run the commands of the operator's pages, and build the site.
 //! * `observe`: checks the dashboard, metrics, alerts and spans.
+//! * `python`: builds and tests the Python package.
 //! * `upgrade`: takes a cluster from the first release to this source tree, and back.
 //! * `package`: makes what people install.
 
@@ -21,6 +22,7 @@ mod lab;
 mod observe;
 mod package;
 mod pages;
+mod python;
 mod sqs;
 mod step;
 mod tidy;
@@ -52,8 +54,9 @@ commands:
   book          build the site from docs with mdbook, in target/book
   observe       check dashboard, metrics, alerts and spans with a browser and other tools; needs root
   sqs ARGS      check the SQS front end with boto3, Celery and the tests of moto; needs root
+  python ARGS   build the Python package, check its types, and test it with real nodes
   upgrade ARGS  take five nodes under load from the first release to this source tree, and back
-  package       make archive, Debian package, image, wheel and chart, and try each
+  package       make archive, Debian package, image, wheels and chart, and try each
 ";
 
 fn main() -> ExitCode {
@@ -88,6 +91,7 @@ fn main() -> ExitCode {
         }
         ["pages", rest @ ..] => pages::run(rest),
         ["sqs", rest @ ..] => sqs::run(rest),
+        ["python", rest @ ..] => python::run(rest),
         ["observe", rest @ ..] => observe::run(rest),
         ["upgrade", "--help" | "-h"] => {
             print!("{}", upgrade::USAGE);

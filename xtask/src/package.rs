@@ -1,8 +1,8 @@
 //! `cargo x package`: makes everything that people install, from one program, and tries each part.
 //!
-//! An archive, a Debian package, a container image without a container engine, and a Python wheel;
-//! checksums of all. `cargo x pages` runs package, image and chart under systemd and Kubernetes.
-//! `packaging/` has what goes into them.
+//! An archive, a Debian package, a container image without a container engine, and two Python
+//! wheels; checksums of all. `cargo x pages` runs package, image and chart under systemd and
+//! Kubernetes. `packaging/` has what goes into them.
 
 use std::{
     fs,
@@ -11,7 +11,7 @@ use std::{
     process::{Command, ExitCode},
 };
 
-use crate::{root, step};
+use crate::{python, root, step};
 
 pub(crate) const USAGE: &str = "\
 usage: cargo x package [--quick]
@@ -26,6 +26,8 @@ const CONTAINER_USER: u32 = 10_001;
 /// Largest compressed image, in bytes.
 const IMAGE_BYTES_MAX: u64 = 20_000_000;
 
+const CLIENT_WHEEL: &str = "wheel of the client";
+
 /// What all parts are made from.
 struct Build {
     /// The stripped program.
@@ -36,7 +38,7 @@ struct Build {
 }
 
 /// Makes one part and tries it. Returns its file.
-type Make = fn(&Build) -> Result<PathBuf, String>;
+type Make<'a> = &'a dyn Fn(&Build) -> Result<PathBuf, String>;
 
 /// Makes and tries all parts.
 pub(crate) fn run(arguments: &[&str]) -> ExitCode {
@@ -55,17 +57,22 @@ pub(crate) fn run(arguments: &[&str]) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    let parts: [(&str, &str, Make); 5] = [
-        ("archive", "tar", archive),
-        ("Debian package", "dpkg-deb", debian_package),
-        ("image", "umoci", image),
-        ("wheel", "python3", wheel),
-        ("chart", "tar", chart),
+    let parts: [(&str, &str, Make<'_>); 6] = [
+        ("archive", "tar", &archive),
+        ("Debian package", "dpkg-deb", &debian_package),
+        ("image", "umoci", &image),
+        ("wheel of the server", "python3", &server_wheel),
+        (CLIENT_WHEEL, "python3", &|build| client_wheel(build, profile)),
+        ("chart", "tar", &chart),
     ];
     let (mut passed, mut failed) = (0, 0);
     for (name, tool, make) in parts {
         if Command::new(tool).arg("--version").output().is_err() {
             step::skip(&format!("{name}: {tool} is not installed"));
+            continue;
+        }
+        if name == CLIENT_WHEEL && !python::is_available() {
+            step::skip(&format!("{name}: it needs Python 3.11 or newer with venv"));
             continue;
         }
         match make(&build) {
@@ -282,21 +289,22 @@ fn is_root() -> Result<bool, String> {
     Ok(tool("id", &["-u"])?.trim() == "0")
 }
 
-/// A Python package that brings the program, for tests of applications.
-fn wheel(build: &Build) -> Result<PathBuf, String> {
+/// Empties `out`, and packs the wheel `swarmmq-server` of `program` into it.
+pub(crate) fn server_wheel_of(program: &Path, out: &Path) -> Result<PathBuf, String> {
+    server_wheel(&strip(program, out.to_owned())?)
+}
+
+/// A Python package that brings the program, for tests of applications. [`client_wheel`] tries it.
+fn server_wheel(build: &Build) -> Result<PathBuf, String> {
     let script = text(&root().join("packaging/wheel.py"));
     let made =
         tool("python3", &[&script, &text(&build.program), &build.version, &text(&build.out)])?;
-    let path = PathBuf::from(made.trim());
-    if !has_environments() {
-        step::skip("the trial of the wheel: this python3 has no venv");
-        return Ok(path);
-    }
-    let environment = build.out.join("venv");
-    tool("python3", &["-m", "venv", &text(&environment)])?;
-    tool(&text(&environment.join("bin/pip")), &["install", "--quiet", "--no-index", &text(&path)])?;
-    runs(&text(&environment.join("bin/swarmmq")), &["--version"], build)?;
-    remove(&environment)?;
+    Ok(PathBuf::from(made.trim()))
+}
+
+fn client_wheel(build: &Build, profile: &str) -> Result<PathBuf, String> {
+    let path = python::build_wheel(profile, &build.out)?;
+    python::first_message(&build.out)?;
     Ok(path)
 }
 
@@ -309,11 +317,6 @@ fn chart(build: &Build) -> Result<PathBuf, String> {
         &["-C", &folder, "-czf", &text(&path), "--transform", "s/^chart/swarmmq/", "chart"],
     )?;
     Ok(path)
-}
-
-/// Whether Python can make environments. Debian has that in a package of its own.
-fn has_environments() -> bool {
-    tool("python3", &["-c", "import ensurepip, venv"]).is_ok()
 }
 
 fn checksums(build: &Build) -> Result<(), String> {

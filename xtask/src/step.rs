@@ -142,7 +142,7 @@ pub(crate) fn cargo_command() -> Command {
 }
 
 /// A program with the environment of the shell that started `cargo x`.
-fn from_shell(program: impl AsRef<OsStr>) -> Command {
+pub(crate) fn from_shell(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     // `cargo run` describes this package in the environment. The build script of `ring` watches
     // those variables, so inheriting them would compile it and all that depends on it a second

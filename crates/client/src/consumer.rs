@@ -302,8 +302,11 @@ impl Consumer {
         }
     }
 
-    /// Fetches one message for each of `slots` that has no job, from now on.
-    pub(crate) fn set_job_slots(&self, slots: u32) {
+    /// For a worker loop of your own: from now on, fetches one message for each of `slots` that
+    /// has no unsettled message, and isolates suspects. Call it with 0 to stop fetching.
+    ///
+    /// [`Consumer::run`] does this by itself.
+    pub fn set_job_slots(&self, slots: u32) {
         // If the driver has ended, no more messages come.
         let _gone = self.commands.send(Command::JobSlots { number: self.number, slots }).is_err();
     }

@@ -65,7 +65,9 @@ impl Lease {
 
     /// Like [`Lease::lost`], but returns shortly before the lease runs out. The cluster began to
     /// count earlier than this client, by the time that its response took.
-    pub(crate) async fn ending(&mut self) {
+    ///
+    /// The margin is a tenth of the time that is left at this call, and at most 2 s. Cancel safe.
+    pub async fn ending(&mut self) {
         let Some(end) = self.end() else { return };
         let margin = (end.saturating_duration_since(Instant::now()) / MARGIN_SHARE).min(MARGIN_MAX);
         while let Some(end) = self.end()

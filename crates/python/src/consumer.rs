@@ -1,0 +1,163 @@
+//! Consumers, which several threads or tasks may share, and the leases of their messages.
+
+use std::{
+    pin::pin,
+    sync::{Arc, Mutex},
+    task::{Context, Poll, Wake, Waker},
+};
+
+use pyo3::{prelude::*, types::PyDict};
+use swarmmq_client::{self as client, Error, Lifetime, Received, SubscribeOptions, Unopened};
+use tokio::{sync::Notify, time::timeout};
+
+use crate::{
+    arguments::{Value, duration, each_option, optional_duration, start},
+    call::{Call, lock},
+    error::invalid,
+    message::Message,
+    runtime::{Owned, Runtime},
+};
+
+#[pyclass(frozen, module = "swarmmq._native")]
+#[derive(Clone)]
+pub(crate) struct Consumer(Arc<Owned<Arc<Shared>>>);
+
+/// No call holds the lock while it waits. Otherwise a waiting call would delay `close`.
+struct Shared {
+    /// `None`: it is closed.
+    consumer: Mutex<Option<client::Consumer>>,
+    changed: Arc<Changed>,
+}
+
+/// Wakes all calls that wait, where the consumer would wake only the last one.
+#[derive(Default)]
+struct Changed(Notify);
+
+impl Wake for Changed {
+    fn wake(self: Arc<Self>) {
+        self.0.notify_waiters();
+    }
+}
+
+impl Shared {
+    async fn next(&self) -> Result<Received, Error> {
+        loop {
+            let changed = self.changed.0.notified();
+            match self.poll_next() {
+                Poll::Ready(next) => {
+                    // The others must tell the consumer again that they wait.
+                    self.changed.0.notify_waiters();
+                    return next.unwrap_or(Err(Error::Closed));
+                }
+                Poll::Pending => changed.await,
+            }
+        }
+    }
+
+    fn poll_next(&self) -> Poll<Option<Result<Received, Error>>> {
+        let waker = Waker::from(Arc::clone(&self.changed));
+        match &mut *lock(&self.consumer) {
+            Some(consumer) => pin!(consumer.next()).poll(&mut Context::from_waker(&waker)),
+            None => Poll::Ready(None),
+        }
+    }
+}
+
+impl Consumer {
+    pub(crate) fn new(runtime: &'static Runtime, consumer: client::Consumer) -> Self {
+        let shared = Shared { consumer: Mutex::new(Some(consumer)), changed: Arc::default() };
+        Self(Arc::new(Owned::new(runtime, Arc::new(shared))))
+    }
+}
+
+#[pymethods]
+impl Consumer {
+    /// Its result is `None` if `wait` passes without a message.
+    fn receive(&self, wait: &Value<'_>) -> PyResult<Call> {
+        let (shared, runtime) = (Arc::clone(self.0.get()?), self.0.runtime);
+        let wait = optional_duration(wait)?;
+        Ok(Call::new(runtime, async move {
+            let next = match wait {
+                Some(wait) => timeout(wait, shared.next()).await.ok(),
+                None => Some(shared.next().await),
+            };
+            Ok(next.transpose()?.map(|received| Message::received(runtime, received)))
+        }))
+    }
+
+    fn set_job_slots(&self, slots: u32) -> PyResult<()> {
+        if let Some(consumer) = &*lock(&self.0.get()?.consumer) {
+            consumer.set_job_slots(slots);
+        }
+        Ok(())
+    }
+
+    fn close(&self) -> PyResult<Call> {
+        let shared = self.0.get()?;
+        let consumer = lock(&shared.consumer).take();
+        shared.changed.0.notify_waiters();
+        Ok(Call::unit(self.0.runtime, async {
+            if let Some(consumer) = consumer {
+                consumer.close().await;
+            }
+            Ok(())
+        }))
+    }
+}
+
+pub(crate) fn options(given: &Bound<'_, PyDict>) -> PyResult<SubscribeOptions> {
+    let mut options = SubscribeOptions::default();
+    each_option(given, |name, value| {
+        match name {
+            "group" => options.group = value.extract()?,
+            "start" => options.start = start(value)?,
+            "lifetime" => options.lifetime = lifetime(value)?,
+            "credit_messages" => options.credit_messages = value.extract()?,
+            "credit_bytes" => options.credit_bytes = value.extract()?,
+            "prefetch" => options.prefetch = Some(value.extract()?),
+            "deadline" => options.deadline = duration(value)?,
+            "key_patience" => options.key_patience = duration(value)?,
+            "undecryptable" => {
+                options.unopened = match value.extract()? {
+                    "dead_letter" => Unopened::DeadLetter,
+                    "retry" => Unopened::Retry,
+                    _ => return Err(invalid("undecryptable is dead_letter or retry")),
+                }
+            }
+            _ => return Ok(false),
+        }
+        Ok(true)
+    })?;
+    Ok(options)
+}
+
+fn lifetime(value: &Value<'_>) -> PyResult<Lifetime> {
+    match value.extract() {
+        Ok("permanent") => Ok(Lifetime::Permanent),
+        Ok("temporary") => Ok(Lifetime::Temporary),
+        Ok(_) => Err(invalid("a lifetime is permanent, temporary or a duration")),
+        Err(_) => duration(value).map(Lifetime::Idle),
+    }
+}
+
+#[pyclass(frozen, module = "swarmmq._native")]
+#[derive(Clone)]
+pub(crate) struct Lease(Arc<Owned<client::Lease>>);
+
+impl Lease {
+    pub(crate) fn new(runtime: &'static Runtime, lease: client::Lease) -> Self {
+        Self(Arc::new(Owned::new(runtime, lease)))
+    }
+}
+
+#[pymethods]
+impl Lease {
+    /// Has a result when the lease has ended, or shortly before it runs out.
+    fn ending(&self) -> PyResult<Call> {
+        let mut lease = self.0.get()?.clone();
+        Ok(Call::unit(self.0.runtime, async move {
+            lease.ending().await;
+            Ok(())
+        }))
+    }
+}

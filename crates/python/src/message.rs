@@ -1,0 +1,213 @@
+//! A decrypted message, however it was received, and the settlements of a consumer's message.
+
+use std::sync::{Arc, OnceLock};
+
+use pyo3::{
+    prelude::*,
+    types::{PyBytes, PyDateTime, PyDict, PyTzInfo},
+};
+use swarmmq_client::{Bytes, Leased, MessageId, Received, Reply, ReplyTo, Seen, WallTime};
+
+use crate::{
+    arguments::{Value, optional_duration},
+    call::Call,
+    consumer::Lease,
+    error::invalid,
+    runtime::{Owned, Runtime},
+};
+
+/// A message, decrypted.
+#[pyclass(frozen, subclass, module = "swarmmq")]
+#[derive(Clone)]
+pub(crate) struct Message(Arc<Content>);
+
+struct Content {
+    id: MessageId,
+    address: String,
+    key: Option<Bytes>,
+    headers: Vec<(String, Bytes)>,
+    body: Bytes,
+    /// The copy for Python, so that a second access costs nothing.
+    copied_body: OnceLock<Py<PyBytes>>,
+    attempt: u32,
+    redelivered: bool,
+    published_at: WallTime,
+    dead_reason: String,
+    /// Only for a message of a consumer.
+    received: Option<Owned<Arc<Received>>>,
+}
+
+/// The content of a `Seen` or a `Received`, whose fields have the same names.
+macro_rules! content {
+    ($from:expr) => {
+        Content {
+            id: $from.id,
+            address: $from.address.clone(),
+            key: $from.key.clone(),
+            headers: $from.headers.clone(),
+            body: $from.body.clone(),
+            copied_body: OnceLock::new(),
+            attempt: 0,
+            redelivered: false,
+            published_at: $from.published_at,
+            dead_reason: $from.dead_reason.clone(),
+            received: None,
+        }
+    };
+}
+
+impl Message {
+    pub(crate) fn seen(seen: &Seen) -> Self {
+        Self(Arc::new(content!(seen)))
+    }
+
+    pub(crate) fn leased(&Leased { ref message, attempt, redelivered, .. }: &Leased) -> Self {
+        Self(Arc::new(Content { attempt, redelivered, ..content!(message) }))
+    }
+
+    pub(crate) fn received(runtime: &'static Runtime, received: Received) -> Self {
+        let Received { attempt, redelivered, .. } = received;
+        let content = Content { attempt, redelivered, ..content!(received) };
+        let received = Some(Owned::new(runtime, Arc::new(received)));
+        Self(Arc::new(Content { received, ..content }))
+    }
+
+    pub(crate) fn reply_to(&self) -> PyResult<ReplyTo> {
+        let reply_to = self.delivery()?.0.reply_to();
+        reply_to.ok_or_else(|| invalid("this message is no request; check is_request first"))
+    }
+
+    fn delivery(&self) -> PyResult<(Arc<Received>, &'static Runtime)> {
+        let received = self.0.received.as_ref();
+        let received = received.ok_or_else(|| invalid("this message is not from a consumer"))?;
+        Ok((Arc::clone(received.get()?), received.runtime))
+    }
+}
+
+#[pymethods]
+impl Message {
+    /// For the subclasses in Python.
+    #[new]
+    fn new(message: &Self) -> Self {
+        message.clone()
+    }
+
+    /// Message id, the same in every delivery. Store it to make processing idempotent.
+    #[getter]
+    fn id(&self) -> String {
+        self.0.id.to_string()
+    }
+
+    /// Address that the message comes from; `ADDRESS.dlq` for a dead letter.
+    #[getter]
+    fn address(&self) -> &str {
+        &self.0.address
+    }
+
+    #[getter]
+    fn key(&self) -> Option<&[u8]> {
+        self.0.key.as_deref()
+    }
+
+    /// The first value of each header.
+    #[getter]
+    fn headers<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
+        headers(py, &self.0.headers)
+    }
+
+    #[getter]
+    fn body(&self, py: Python<'_>) -> Py<PyBytes> {
+        self.0.copied_body.get_or_init(|| PyBytes::new(py, &self.0.body).unbind()).clone_ref(py)
+    }
+
+    /// 1, plus one for each failed attempt. 0 for a message from `peek`.
+    #[getter]
+    fn attempt(&self) -> u32 {
+        self.0.attempt
+    }
+
+    /// The message was delivered to the group before, so it may have been processed.
+    #[getter]
+    fn redelivered(&self) -> bool {
+        self.0.redelivered
+    }
+
+    /// When the message was encrypted, by the producer's clock.
+    #[getter]
+    fn published_at<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDateTime>> {
+        let seconds = self.0.published_at.0 as f64 / 1e3;
+        PyDateTime::from_timestamp(py, seconds, Some(&*PyTzInfo::utc(py)?))
+    }
+
+    /// Why the message is a dead letter; empty for other messages.
+    #[getter]
+    fn dead_reason(&self) -> &str {
+        &self.0.dead_reason
+    }
+
+    /// Whether its sender waits for `Producer.reply`. Only consumers can reply.
+    #[getter]
+    fn is_request(&self) -> PyResult<bool> {
+        Ok(self.0.received.is_some() && self.delivery()?.0.reply_to().is_some())
+    }
+
+    /// Has sizes instead of contents, so that decrypted data stays out of logs.
+    fn __repr__(&self) -> String {
+        let Content { id, address, body, attempt, .. } = &*self.0;
+        format!("<Message {id} of {address}, {} bytes, attempt {attempt}>", body.len())
+    }
+
+    fn _node_span(&self) -> (u128, u64) {
+        (self.0.id.trace_id(), self.0.id.span_id())
+    }
+
+    /// Unlike the other settlements, it starts before the first poll.
+    fn _ack(&self) -> PyResult<Call> {
+        let (received, runtime) = self.delivery()?;
+        Ok(Call::unit(runtime, received.ack_later()))
+    }
+
+    fn _retry(&self, delay: &Value<'_>, reason: String) -> PyResult<Call> {
+        let ((received, runtime), delay) = (self.delivery()?, optional_duration(delay)?);
+        Ok(Call::unit(runtime, async move { received.retry_in(delay, &reason).await }))
+    }
+
+    fn _dead_letter(&self, reason: String) -> PyResult<Call> {
+        let (received, runtime) = self.delivery()?;
+        Ok(Call::unit(runtime, async move { received.dead_letter(&reason).await }))
+    }
+
+    fn _release(&self) -> PyResult<Call> {
+        let (received, runtime) = self.delivery()?;
+        Ok(Call::unit(runtime, async move { received.release().await }))
+    }
+
+    fn _lease(&self) -> PyResult<Call> {
+        let (received, runtime) = self.delivery()?;
+        Ok(Call::new(runtime, async move { Ok(Lease::new(runtime, received.lease().await)) }))
+    }
+}
+
+fn headers<'py>(py: Python<'py>, all: &[(String, Bytes)]) -> PyResult<Bound<'py, PyDict>> {
+    let headers = PyDict::new(py);
+    for (name, value) in all {
+        if !headers.contains(name)? {
+            headers.set_item(name, &value[..])?;
+        }
+    }
+    Ok(headers)
+}
+
+/// Becomes the fields of `Reply` in Python.
+#[derive(Clone)]
+pub(crate) struct ReplyFields(pub(crate) Reply);
+
+impl<'py> IntoPyObject<'py> for ReplyFields {
+    type Target = pyo3::types::PyTuple;
+    type Output = Bound<'py, Self::Target>;
+    type Error = PyErr;
+
+    fn into_pyobject(self, py: Python<'py>) -> PyResult<Self::Output> {
+        (self.0.id.to_string(), headers(py, &self.0.headers)?, &self.0.body[..]).into_pyobject(py)
+    }
+}

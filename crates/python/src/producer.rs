@@ -1,0 +1,202 @@
+//! Producers, the messages that they send, and their receipts.
+
+use std::sync::Arc;
+
+use pyo3::{prelude::*, types::PyDict};
+use swarmmq_client::{self as client, Code, Due, Error, Priority, ProducerOptions};
+
+use crate::{
+    arguments::{Value, bytes, duration, each_option, order, time},
+    call::Call,
+    error::invalid,
+    message::Message,
+    runtime::{Owned, Runtime},
+};
+
+/// A trace context is added only within these limits: docs/reference/limits.md.
+const HEADERS_MAX: usize = 32;
+const HEADERS_BYTES_MAX: usize = 8 << 10;
+const MESSAGE_BYTES_DEFAULT: usize = 1 << 20;
+/// More than a key and the lengths of all headers take.
+const SPARE_BYTES: usize = 1_024;
+
+/// The headers of a trace context.
+pub(crate) type TraceContext = Option<Vec<(String, String)>>;
+
+#[pyclass(frozen, module = "swarmmq._native")]
+#[derive(Clone)]
+pub(crate) struct Producer(Arc<Owned<client::Producer>>);
+
+impl Producer {
+    pub(crate) fn new(runtime: &'static Runtime, producer: client::Producer) -> Self {
+        Self(Arc::new(Owned::new(runtime, producer)))
+    }
+
+    fn call<T, F>(&self, operation: impl FnOnce(client::Producer) -> F) -> PyResult<Call>
+    where
+        F: Future<Output = Result<T, Error>> + Send + 'static,
+        T: for<'py> IntoPyObject<'py> + Clone + Send + Sync + 'static,
+    {
+        Ok(Call::new(self.0.runtime, operation(self.0.get()?.clone())))
+    }
+}
+
+#[pymethods]
+impl Producer {
+    /// Its result is a second call, for the receipt.
+    fn enqueue(
+        &self,
+        address: String,
+        body: &Value<'_>,
+        options: &Bound<'_, PyDict>,
+        context: TraceContext,
+    ) -> PyResult<Call> {
+        let message = with_options(client::Message::new(address, bytes(body)?), options, context)?;
+        let runtime = self.0.runtime;
+        self.call(|producer| async move {
+            let pending = producer.enqueue(message).await?;
+            Ok(Call::new(runtime, async { pending.await.map(Receipt) }))
+        })
+    }
+
+    /// Its result is `None` if the requester has gone.
+    fn reply(
+        &self,
+        request: &Message,
+        body: &Value<'_>,
+        options: &Bound<'_, PyDict>,
+        context: TraceContext,
+    ) -> PyResult<Call> {
+        let message = with_options(request.reply_to()?.message(bytes(body)?), options, context)?;
+        self.call(|producer| async move {
+            match producer.send(message).await {
+                Err(Error::Failed { code: Code::NoSuchAddress, .. }) => Ok(None),
+                result => result.map(|receipt| Some(Receipt(receipt))),
+            }
+        })
+    }
+
+    fn flush(&self) -> PyResult<Call> {
+        let producer = self.0.get()?.clone();
+        Ok(Call::unit(self.0.runtime, async move {
+            producer.flush().await;
+            Ok(())
+        }))
+    }
+
+    fn close(&self) -> PyResult<Call> {
+        let producer = self.0.get()?.clone();
+        Ok(Call::unit(self.0.runtime, async {
+            producer.close().await;
+            Ok(())
+        }))
+    }
+}
+
+/// Returns the options, and the addresses whose trace context nodes may read.
+pub(crate) fn options(given: &Bound<'_, PyDict>) -> PyResult<(ProducerOptions, Vec<String>)> {
+    let (mut options, mut revealed) = (ProducerOptions::default(), Vec::new());
+    each_option(given, |name, value| {
+        match name {
+            "in_flight" => options.in_flight = value.extract()?,
+            "deadline" => options.deadline = duration(value)?,
+            "order" => options.order = Some(order(value)?),
+            "compress" => options.compress = value.extract()?,
+            "reveal_trace_context" => revealed = value.extract()?,
+            _ => return Ok(false),
+        }
+        Ok(true)
+    })?;
+    Ok((options, revealed))
+}
+
+pub(crate) fn with_options(
+    mut message: client::Message,
+    options: &Bound<'_, PyDict>,
+    context: TraceContext,
+) -> PyResult<client::Message> {
+    each_option(options, |name, value| {
+        match name {
+            "key" => message.key = Some(bytes(value)?),
+            "dedup_key" => message.dedup_key = Some(bytes(value)?),
+            "headers" => {
+                for header in value.cast::<pyo3::types::PyMapping>()?.items()? {
+                    let (name, value): (String, Value<'_>) = header.extract()?;
+                    message.headers.push((name, bytes(&value)?));
+                }
+            }
+            "delay" | "at" if message.delivery.due.is_some() => {
+                return Err(invalid("a message has either delay or at"));
+            }
+            "delay" => message.delivery.due = Some(Due::After(duration(value)?)),
+            "at" => message.delivery.due = Some(Due::At(time(value)?)),
+            "ttl" => message.delivery.ttl = Some(duration(value)?),
+            "priority" => {
+                message.delivery.priority = Priority::parse(value.extract()?)
+                    .ok_or_else(|| invalid("a priority is high, normal or low"))?;
+            }
+            "traced" => message.is_traced = value.extract()?,
+            _ => return Ok(false),
+        }
+        Ok(true)
+    })?;
+    if let Some(context) = context {
+        add_context(&mut message, context);
+    }
+    Ok(message)
+}
+
+/// Keeps a context that the program has set. Tracing never makes a message too large.
+fn add_context(message: &mut client::Message, context: Vec<(String, String)>) {
+    let headers = &mut message.headers;
+    let bytes = headers.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>()
+        + context.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>()
+        + SPARE_BYTES;
+    // A request gets one more header later.
+    let fits = headers.len() + context.len() < HEADERS_MAX
+        && bytes <= HEADERS_BYTES_MAX
+        && bytes + message.body.len() <= MESSAGE_BYTES_DEFAULT;
+    if fits && headers.iter().all(|(name, _)| name != "traceparent") {
+        headers.extend(context.into_iter().map(|(name, value)| (name, value.into())));
+    }
+}
+
+/// Confirms that a message is durable.
+#[pyclass(frozen, eq, module = "swarmmq")]
+#[derive(Clone, PartialEq)]
+pub(crate) struct Receipt(client::Receipt);
+
+#[pymethods]
+impl Receipt {
+    /// Message id, the same in every delivery.
+    #[getter]
+    fn id(&self) -> String {
+        self.0.id.to_string()
+    }
+
+    /// Shard that stores the message.
+    #[getter]
+    fn shard(&self) -> u32 {
+        self.0.shard.0
+    }
+
+    /// Position of the message in its shard. `None` for a copy of an old message.
+    #[getter]
+    fn offset(&self) -> Option<u64> {
+        self.0.offset.map(|offset| offset.0)
+    }
+
+    /// The message was already stored: by a repetition, or with the same `dedup_key`.
+    #[getter]
+    fn duplicate(&self) -> bool {
+        self.0.duplicate
+    }
+
+    fn __repr__(&self) -> String {
+        format!("<Receipt {}{}>", self.0.id, if self.0.duplicate { ", duplicate" } else { "" })
+    }
+
+    fn _node_span(&self) -> (u128, u64) {
+        (self.0.id.trace_id(), self.0.id.span_id())
+    }
+}

@@ -1,0 +1,147 @@
+"""Waits for a native call, in a thread or in an event loop, and closes clients at the exit.
+
+Both wait for a file descriptor with Python's own means. So other threads run meanwhile, and signals
+and cancellation work as they do for a socket.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import itertools
+import logging
+import os
+import select
+import threading
+import weakref
+from typing import Protocol, TypeVar
+
+from . import _native
+from ._native import Call, Mailbox
+
+T = TypeVar("T")
+
+log = logging.getLogger("swarmmq")
+
+# A blocked thread wakes this often, because an exception from another thread does not wake it.
+_BLOCK_MILLISECONDS_MAX = 200
+# A task whose calls never have to wait lets the other tasks run after this many.
+_CALLS_PER_YIELD = 128
+_EXIT_SECONDS_MAX = 10
+
+
+class _ThreadMailbox:
+    def __init__(self) -> None:
+        self.mailbox = Mailbox()
+        self.readable = select.poll()
+        self.readable.register(self.mailbox, select.POLLIN)
+
+
+class _IdleMailboxes(threading.local):
+    """A list, because a signal handler can begin a wait within another one."""
+
+    def __init__(self) -> None:
+        self.all: list[_ThreadMailbox] = []
+
+
+class _LoopMailbox:
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.mailbox = Mailbox()
+        self.waiting: dict[int, asyncio.Future[None]] = {}
+        loop.add_reader(self.mailbox.fileno(), self._wake)
+
+    def _wake(self) -> None:
+        for token in self.mailbox.take():
+            woken = self.waiting.get(token)
+            if woken is not None and not woken.done():
+                woken.set_result(None)
+
+
+class _HasNativeClient(Protocol):
+    _native: _native.Client
+
+
+_idle = _IdleMailboxes()
+_loops: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, _LoopMailbox]
+_loops = weakref.WeakKeyDictionary()
+_tokens = itertools.count()
+_clients: weakref.WeakSet[_HasNativeClient] = weakref.WeakSet()
+_has_connected = False
+
+
+def block(call: Call[T], *, keep: bool = False) -> T:
+    """Blocks until `call` has its result. An interruption cancels it, unless `keep` is set."""
+    result = call.poll()
+    if result is not ...:
+        return result
+    idle = _idle.all
+    own = idle.pop() if idle else _ThreadMailbox()
+    try:
+        while (result := call.poll(own.mailbox)) is ...:
+            own.readable.poll(_BLOCK_MILLISECONDS_MAX)
+            own.mailbox.take()
+        return result
+    finally:
+        idle.append(own)
+        if not keep:
+            call.cancel()
+
+
+async def wait(call: Call[T], *, keep: bool = False) -> T:
+    """Like `block`, for asyncio. No `await` lies between taking the result and returning it."""
+    token = next(_tokens)
+    try:
+        if token % _CALLS_PER_YIELD == 0:
+            await asyncio.sleep(0)
+        result = call.poll()
+        if result is not ...:
+            return result
+        loop = asyncio.get_running_loop()
+        own = _loop_mailbox(loop)
+        try:
+            while (result := call.poll(own.mailbox, token)) is ...:
+                own.waiting[token] = loop.create_future()
+                await own.waiting[token]
+            return result
+        finally:
+            own.waiting.pop(token, None)
+    finally:
+        if not keep:
+            call.cancel()
+
+
+def _loop_mailbox(loop: asyncio.AbstractEventLoop) -> _LoopMailbox:
+    own = _loops.get(loop)
+    if own is None:
+        own = _loops[loop] = _LoopMailbox(loop)
+    return own
+
+
+def close_at_exit(client: _HasNativeClient) -> None:
+    """Has `client` closed when the interpreter exits, so that it sends what it was given."""
+    global _has_connected
+    _has_connected = True
+    _clients.add(client)
+
+
+@atexit.register
+def _close_all() -> None:
+    if not _has_connected:
+        return
+    for client in list(_clients):
+        block(client._native.close())
+    # Clients that were collected close in the background.
+    if not block(_native.clients_ended(_EXIT_SECONDS_MAX)):
+        log.warning("a client has not closed; its last messages may be unsent")
+
+
+def _forget_parent() -> None:
+    """A child that read the mailboxes of its parent would take the parent's wake-ups."""
+    global _has_connected
+    _has_connected = False
+    _idle.all = []
+    _loops.clear()
+    _clients.clear()
+
+
+os.register_at_fork(after_in_child=_forget_parent)

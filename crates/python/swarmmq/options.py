@@ -1,0 +1,113 @@
+"""Types of arguments. The keyword arguments of a method are one of these dictionaries."""
+
+from collections.abc import Mapping, Sequence
+from datetime import datetime, timedelta
+from typing import Literal, TypeAlias, TypedDict
+
+Data: TypeAlias = bytes | bytearray | memoryview | str
+"""Text is sent as UTF-8, and received as bytes."""
+Duration: TypeAlias = float | timedelta
+"""A number is in seconds."""
+Order: TypeAlias = Literal["total", "key", "none"]
+Start: TypeAlias = Literal["oldest", "end"] | datetime
+"""A `datetime` needs a time zone, here and in all other arguments."""
+ReceiptStatus: TypeAlias = Literal["done", "gone", "stale"]
+"""Committed; the message had left its group; the lease had ended, and nothing changed."""
+ConnectionState: TypeAlias = Literal["connected", "degraded", "disconnected", "rejected", "closed"]
+
+
+class ConnectOptions(TypedDict, total=False):
+    connect_timeout: Duration
+    """How long `connect` tries. Default 10 s. After its success the client never gives up."""
+    deadline: Duration
+    """Time for administration, `peek` and receipts. Default 30 s."""
+    close_timeout: Duration
+    """Longest wait of `close`. Default 5 s."""
+    keepalive_timeout: Duration
+    """Silence after which a connection counts as broken. Default 10 s."""
+    direct: bool
+    """False: use only the listed servers, and do not connect to leaders. Default true."""
+    sends_create: bool
+    """Whether a message creates its address. Default true."""
+    zone: str | None
+    """Prefer a gateway in this zone. Without a URL the default is `SWARMMQ_ZONE`."""
+
+
+class ProducerOptions(TypedDict, total=False):
+    in_flight: int
+    """Messages without an outcome, at which `enqueue` waits. Default 256."""
+    deadline: Duration
+    """Time from the call to the outcome of a message. Default 30 s."""
+    order: Order | None
+    """Order that addresses must have, or are created with. Default: any, and `total`."""
+    compress: bool
+    """Compress before encryption. Not where a secret stands next to text that others choose."""
+    reveal_trace_context: Sequence[str]
+    """Addresses for which nodes can read the trace context."""
+
+
+class SendOptions(TypedDict, total=False):
+    key: Data | None
+    """With order `key`, messages with the same key keep their order. At most 256 bytes."""
+    headers: Mapping[str, Data] | None
+    """Encrypted with the body. At most 32, and 8 KiB."""
+    dedup_key: Data | None
+    """The address stores only the first message with this key, by default for 24 hours."""
+    delay: Duration | None
+    """Deliver no earlier than this long after the message is stored."""
+    at: datetime | None
+    """Deliver no earlier than this time of the cluster's clock."""
+    ttl: Duration | None
+    """No delivery begins later than this long after the message is stored."""
+    priority: Literal["high", "normal", "low"] | None
+    """For the orders `key` and `none`."""
+    traced: bool
+    """Nodes record each step of the message, for `swarmmq trace`."""
+
+
+class SubscribeOptions(TypedDict, total=False):
+    group: str
+    """Each group gets all messages, and its consumers share them. Default `default`."""
+    start: Start | None
+    """Where a new group starts. Default: the first group at the oldest, others at the end."""
+    lifetime: Literal["permanent", "temporary"] | Duration
+    """When a new group is removed: never (default), with its consumers, or after this idle time."""
+    credit_messages: int
+    """Messages that the consumer can hold. Default 256."""
+    credit_bytes: int
+    """The same in bytes. Default 8 MiB."""
+    prefetch: int | None
+    """Messages fetched in advance. Default: by the pace of the program."""
+    deadline: Duration
+    """Time for joining, and for each settlement. Default 30 s."""
+    key_patience: Duration
+    """How long a message waits for a key that the keyring lacks. Default 30 s."""
+    undecryptable: Literal["dead_letter", "retry"]
+    """What happens to a message that cannot be decrypted. Default `dead_letter`."""
+
+
+class AddressOptions(TypedDict, total=False):
+    attempts_max: int
+    """Failed attempts after which a message becomes a dead letter. Default 10."""
+    lease: Duration
+    """Lease of a delivery, which a consumer extends by itself. Default 30 s."""
+    backoff_first: Duration
+    """Pause after the first failed attempt. It doubles with each further one. Default 1 s."""
+    backoff_max: Duration
+    """Longest such pause. Default 60 s."""
+    delay: Duration
+    """Delay of messages that name none. Default 0."""
+    min_age: Duration
+    """Time that messages stay at least, even if they are settled. Default 0."""
+    max_age: Duration
+    """Time after which a ready message expires. Default 0: never."""
+    dead_letters_expired: bool
+    """Whether expired messages become dead letters. Default false: they are deleted."""
+    dedup_window: Duration
+    """Time for which a `dedup_key` is remembered. Default 24 hours."""
+    expire_after: Duration
+    """Time without messages and consumers after which the address is removed. Default 0: never."""
+    backlog_bytes_max: int
+    """Largest backlog of one shard. Sending beyond it fails."""
+    message_bytes_max: int
+    """Limit for body and headers of a message. Default 1 MiB, at most 16 MiB."""

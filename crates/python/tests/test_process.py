@@ -1,0 +1,142 @@
+"""Living in an interpreter: its lock, Ctrl-C, its exit, and `fork`."""
+
+import pathlib
+import signal
+import threading
+
+import pytest
+from conftest import Start, lag, line, take, until
+
+from swarmmq import Client
+
+
+def test_other_threads_run_while_one_waits(client: Client) -> None:
+    consumer = client.subscribe("a")
+    sending = threading.Timer(0.05, client.producer().send, ["a", "from another thread"])
+    sending.start()
+    assert take(consumer).body == b"from another thread"
+    sending.join()
+
+
+WAITS = {
+    "receive": """
+        with swarmmq.connect() as client, client.subscribe("a") as consumer:
+            held = consumer.receive()
+            print("waiting")
+            consumer.receive()
+    """,
+    "receive in asyncio": """
+        async def main():
+            async with await aio.connect() as client:
+                consumer = await client.subscribe("a")
+                held = await consumer.receive()
+                print("waiting")
+                await consumer.receive()
+        asyncio.run(main())
+    """,
+    "worker": """
+        def handle(job):
+            print("waiting")
+            time.sleep(600)
+        swarmmq.connect().subscribe("a").run(handle)
+    """,
+    "worker in asyncio": """
+        async def handle(job):
+            print("waiting")
+            await asyncio.sleep(600)
+        async def main():
+            await (await (await aio.connect()).subscribe("a")).run(handle)
+        asyncio.run(main())
+    """,
+}
+IMPORTS = """
+        import asyncio, signal, time, swarmmq
+        from swarmmq import aio
+        # A shell starts its background jobs with this signal ignored.
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+"""
+
+
+@pytest.mark.parametrize("name", WAITS)
+def test_ctrl_c_ends_a_wait_and_counts_no_failure(client: Client, start: Start, name: str) -> None:
+    client.producer().send("a", "x")
+    process = start(IMPORTS + WAITS[name])
+    assert line(process) == "waiting"
+    until(lambda: pathlib.Path(f"/proc/{process.pid}/stat").read_text().split()[2] == "S")
+    process.send_signal(signal.SIGINT)
+    _, errors = process.communicate(timeout=10)
+    assert errors.endswith("KeyboardInterrupt\n") and process.returncode == -signal.SIGINT
+    again = take(client.subscribe("a"))
+    assert (again.attempt, again.redelivered) == (1, True)
+
+
+@pytest.mark.parametrize("scope", ["global kept", "pass"], ids=["alive", "collected"])
+def test_the_exit_sends_what_was_enqueued(client: Client, start: Start, scope: str) -> None:
+    process = start(f"""
+        import swarmmq
+        def main():
+            {scope}
+            kept = swarmmq.connect().producer(in_flight=2000)
+            for number in range(2000):
+                kept.enqueue("a", bytes(1024))
+        main()
+    """)
+    assert (process.communicate(), process.returncode) == (("", ""), 0)
+    assert client.address_info("a").messages == 2_000
+
+
+def test_the_exit_is_clean_while_daemon_threads_use_the_client(start: Start) -> None:
+    program = """
+        import contextlib, threading, swarmmq
+        client, busy = swarmmq.connect(), threading.Event()
+        def consume():
+            for message in client.subscribe("a"):
+                message.ack_later()
+                busy.set()
+        def produce():
+            producer = client.producer()
+            while True:
+                with contextlib.suppress(swarmmq.Error):
+                    producer.enqueue("a", "x")
+        for work in (consume, produce):
+            threading.Thread(target=work, daemon=True).start()
+        busy.wait()
+    """
+    for _ in range(5):
+        process = start(program)
+        assert (process.communicate(), process.returncode) == (("", ""), 0)
+
+
+def test_a_child_connects_anew_and_leaves_its_parents_objects_alone(
+    client: Client, start: Start
+) -> None:
+    client.producer().send("a", "held by the parent")
+    process = start("""
+        import asyncio, os, sys, warnings, swarmmq
+        from swarmmq import aio
+        warnings.filterwarnings("ignore", ".*fork", DeprecationWarning)
+        client = swarmmq.connect()
+        producer, consumer = client.producer(), client.subscribe("a")
+        held = consumer.receive()
+        async def send():
+            await (await aio.connect()).producer().send("b", "child")
+        for _ in range(10):
+            pending = [producer.enqueue("load", bytes(1024)) for _ in range(200)]
+            if os.fork() == 0:
+                for use in (client.addresses, producer.flush, held.ack, pending[0].result):
+                    try:
+                        use()
+                        sys.exit("an inherited object was used")
+                    except swarmmq.ForkError as error:
+                        assert "connect()" in str(error)
+                del client, producer, consumer, held, pending, use
+                swarmmq.connect().producer().send("b", "child")
+                asyncio.run(send())
+                sys.exit(0)
+            assert os.wait()[1] == 0
+        producer.flush()
+        held.ack()
+    """)
+    assert (process.communicate(), process.returncode) == (("", ""), 0)
+    assert lag(client, "a") == 0
+    assert [client.address_info(it).messages for it in ("b", "load")] == [20, 2_000]

@@ -1,0 +1,157 @@
+//! `cargo x python`: builds the Python package of `crates/python`, and tests it with real nodes.
+//!
+//! The tests see only what users see: both wheels, installed into an environment.
+
+use std::{
+    fs::{self, File},
+    path::{Path, PathBuf},
+    process::{Command, ExitCode},
+    time::{Duration, Instant},
+};
+
+use crate::{package, root, step};
+
+const USAGE: &str = "\
+usage: cargo x python [--measure | WORD]
+
+  --measure  measure the CPU time of a message instead, on a machine that does nothing else
+  WORD       run only the tests whose names contain it, and no lints
+
+Needs Python 3.11 or newer with venv; without that it prints SKIPPED.
+";
+
+/// The target for an empty environment: from the built wheels to the first message.
+const FIRST_MESSAGE_TIME_MAX: Duration = Duration::from_secs(60);
+const FIRST_MESSAGE: &str = "
+import swarmmq, swarmmq.testing
+with swarmmq.testing.Cluster() as cluster, swarmmq.connect(cluster.url) as client:
+    client.producer().send('a', 'first')
+    assert client.subscribe('a').receive(30).body == b'first'
+";
+
+/// Runs the command.
+pub(crate) fn run(words: &[&str]) -> ExitCode {
+    if words.len() > 1 || words.iter().any(|word| word.starts_with('-') && *word != "--measure") {
+        eprint!("{USAGE}");
+        return ExitCode::from(crate::EXIT_USAGE);
+    }
+    if !is_available() {
+        step::skip("the Python package: it needs Python 3.11 or newer with venv");
+        return ExitCode::SUCCESS;
+    }
+    match check(words.first().copied()) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(why) => {
+            eprintln!("{why}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Debian has `venv` in a package of its own.
+pub(crate) fn is_available() -> bool {
+    let probe = "import ensurepip, sys, venv; assert sys.version_info >= (3, 11)";
+    Command::new("python3").args(["-c", probe]).output().is_ok_and(|it| it.status.success())
+}
+
+fn check(word: Option<&str>) -> Result<(), String> {
+    let wheels = folder().join("wheels");
+    package::server_wheel_of(&step::program(None)?, &wheels)?;
+    build_wheel("release", &wheels)?;
+    let tools = folder().join("tools");
+    let python = |words: &str| execute(python_of(&tools).args(words.split(' ')));
+    let install = "-m pip install -q --force-reinstall --no-index swarmmq[server] --find-links";
+    execute(python_of(&tools).args(install.split(' ')).arg(&wheels))?;
+    match word {
+        Some("--measure") => python("-P measure.py"),
+        Some(word) => python(&format!("-P -m pytest -q -p no:cacheprovider -k {word}")),
+        None => {
+            lint()?;
+            python("-m ruff format --check")?;
+            python("-m ruff check")?;
+            python("-m mypy .")?;
+            // Elsewhere, so that it imports the installed package.
+            let stubtest = ["-m", "mypy.stubtest", "swarmmq._native"];
+            execute(python_of(&tools).args(stubtest).current_dir(folder()))?;
+            first_message(&wheels)?;
+            python("-P -m pytest -q -p no:cacheprovider")
+        }
+    }
+}
+
+fn lint() -> Result<(), String> {
+    for words in ["fmt --check", "clippy --locked -- -D warnings"] {
+        execute(in_package(&mut step::cargo_command()).args(words.split(' ')))?;
+    }
+    Ok(())
+}
+
+/// Builds the wheel of the package into `out`, and returns its file.
+pub(crate) fn build_wheel(profile: &str, out: &Path) -> Result<PathBuf, String> {
+    let failed = |error: std::io::Error| format!("{}: {error}", folder().display());
+    fs::create_dir_all(folder()).map_err(failed)?;
+    // `.ci/run` runs `package` and `python` side by side.
+    let lock = File::create(folder().join("lock")).map_err(failed)?;
+    lock.lock().map_err(failed)?;
+    let tools = folder().join("tools");
+    if !tools.join("bin/pip").exists() {
+        execute(Command::new("python3").args(["-m", "venv"]).arg(&tools))?;
+    }
+    execute(python_of(&tools).args(["-m", "pip", "install", "-q", "-r", "requirements.txt"]))?;
+    let mut maturin = step::from_shell(tools.join("bin/maturin"));
+    maturin.args(["build", "--locked", "--profile", profile, "--out"]).arg(out);
+    execute(in_package(&mut maturin).arg("--interpreter").arg(tools.join("bin/python")))?;
+    let mut files = fs::read_dir(out).map_err(failed)?.flatten();
+    let wheel = files.find(|file| {
+        let name = file.file_name().to_string_lossy().into_owned();
+        name.starts_with("swarmmq-") && name.ends_with(".whl")
+    });
+    wheel.map(|file| file.path()).ok_or_else(|| "maturin has written no wheel".to_owned())
+}
+
+/// Installs the two wheels of `wheels` into an empty environment, and sends a message there.
+pub(crate) fn first_message(wheels: &Path) -> Result<(), String> {
+    let (environment, began) = (wheels.join("venv"), Instant::now());
+    execute(Command::new("python3").args(["-m", "venv", "--clear"]).arg(&environment))?;
+    let install = ["-m", "pip", "install", "-q", "--no-index", "swarmmq[server]", "--find-links"];
+    execute(python_of(&environment).args(install).arg(wheels))?;
+    execute(python_of(&environment).args(["-P", "-c", FIRST_MESSAGE]))?;
+    let took = began.elapsed();
+    println!("from the wheels to the first message: {took:.1?}");
+    fs::remove_dir_all(&environment).map_err(|error| error.to_string())?;
+    if took > FIRST_MESSAGE_TIME_MAX {
+        return Err(format!("the first message took longer than {FIRST_MESSAGE_TIME_MAX:?}"));
+    }
+    Ok(())
+}
+
+fn folder() -> PathBuf {
+    step::target().join("python-package")
+}
+
+fn python_of(environment: &Path) -> Command {
+    let mut command = Command::new(environment.join("bin/python"));
+    in_package(&mut command);
+    command
+}
+
+/// Runs `command` in the folder of the package, without writing there.
+fn in_package(command: &mut Command) -> &mut Command {
+    command
+        .current_dir(root().join("crates/python"))
+        .env("CARGO_TARGET_DIR", step::target())
+        .env("MYPY_CACHE_DIR", folder().join("mypy"))
+        .env("PIP_DISABLE_PIP_VERSION_CHECK", "1")
+        .env("PYTHONDONTWRITEBYTECODE", "1")
+        .env("RUFF_NO_CACHE", "true")
+}
+
+fn execute(command: &mut Command) -> Result<(), String> {
+    let words: Vec<_> = command.get_args().map(|word| word.to_string_lossy()).collect();
+    let shown = format!("{} {}", command.get_program().display(), words.join(" "));
+    match command.status() {
+        Ok(status) if status.success() => Ok(()),
+        Ok(status) => Err(format!("FAILED {shown}: {status}")),
+        Err(error) => Err(format!("cannot run {shown}: {error}")),
+    }
+}
