@@ -66,6 +66,19 @@ impl<'a> Reader<'a> {
         self.array().map(u128::from_be_bytes)
     }
 
+    /// Reads what [`put_varint`] has written.
+    pub fn varint(&mut self) -> Result<u64, Malformed> {
+        let mut number = 0;
+        for shift in (0..u64::BITS).step_by(7) {
+            let byte = self.u8()?;
+            number |= u64::from(byte & 0x7f) << shift;
+            if byte < 0x80 {
+                return Ok(number);
+            }
+        }
+        Err(Malformed)
+    }
+
     /// Reads a length (u16) and a UTF-8 text of that length.
     pub fn text(&mut self) -> Result<&'a str, Malformed> {
         let length = self.u16()?;
@@ -89,6 +102,15 @@ impl<'a> Reader<'a> {
     pub fn end(&self) -> Result<(), Malformed> {
         if self.is_empty() { Ok(()) } else { Err(Malformed) }
     }
+}
+
+/// Appends a number in groups of seven bits, the lowest first (LEB128).
+pub fn put_varint(out: &mut Vec<u8>, mut number: u64) {
+    while number >= 0x80 {
+        out.push(number as u8 | 0x80);
+        number >>= 7;
+    }
+    out.push(number as u8);
 }
 
 /// Appends the length (u16) of a text and the text. Longer texts are cut at a character boundary.

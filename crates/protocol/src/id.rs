@@ -118,10 +118,10 @@ impl MessageId {
     }
 
     /// Tells this message from the others of its principal in its shard. Never 0. It is stored, so
-    /// it never changes.
+    /// it never changes. It counts up within a session, so that an index need not store each one.
     pub fn fingerprint(self) -> u64 {
         let session = mix(mix(self.producer.0 as u64) ^ (self.producer.0 >> 64) as u64);
-        mix(mix(session ^ self.epoch.0).wrapping_add(self.sequence.0)).max(1)
+        mix(session ^ self.epoch.0).wrapping_add(self.sequence.0).max(1)
     }
 
     fn hash(self) -> u64 {

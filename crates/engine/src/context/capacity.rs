@@ -171,7 +171,7 @@ fn count_groups(cx: &Context) -> Usages {
     let creators = &cx.shards.cluster_shard().state().catalog.access.owners;
     let mut by_creator: BTreeMap<Option<&PrincipalName>, u64> = BTreeMap::new();
     for queue in cx.shards.iter().flat_map(|shard| shard.state().queues.values()) {
-        for (name, bytes) in queue.further_groups() {
+        for (name, bytes) in queue.group_memory() {
             let creator = creators.get(&Owned::Group(queue.address.clone(), name.clone()));
             *by_creator.entry(creator).or_default() += bytes;
         }
@@ -192,10 +192,13 @@ fn limit_dead_letters(cx: &mut Context) {
     let overdrawn: Vec<_> =
         all.filter(|(node, owner)| cx.memory_of(*node, *owner).is_overdrawn()).collect();
     for index in cx.shards.data() {
-        let shard = cx.shards.quiet_mut(index);
+        let shard = &cx.shards[index];
         let has_replica = |node| shard.membership().members().any(|id| node_of(id) == node);
         let here = overdrawn.iter().filter(|(node, _)| has_replica(*node));
-        shard.overdrawn = Overdrawn(here.map(|(_, owner)| *owner).collect());
+        let overdrawn = Overdrawn(here.map(|(_, owner)| *owner).collect());
+        if shard.state().overdrawn != overdrawn {
+            cx.shards.get_mut(index).set_overdrawn(overdrawn);
+        }
     }
 }
 

@@ -95,9 +95,9 @@ fn add_queue(rows: &mut Rows, queue: &Queue, now: WallTime, counted_left: &mut u
     };
     add(None, queue.published.0, queue.count(), 0);
     for (name, group) in &queue.groups {
-        let oldest = queue.oldest_wanted(group);
+        let oldest = queue.oldest_wanted(group).map(|it| it.published_at);
         let lag = oldest.map_or(0, |_| queue.bounded_lag(group, counted_left).0);
-        let oldest_ms = oldest.map_or(0, |it| now.since(it.published_at).as_millis() as u64);
+        let oldest_ms = oldest.map_or(0, |it| now.since(it).as_millis() as u64);
         add(Some(name), group.finished.0, lag, oldest_ms);
     }
 }

@@ -1,7 +1,5 @@
 //! Reads messages without leasing them.
 
-use std::collections::btree_map;
-
 use bytes::BytesMut;
 use swarmmq_protocol::{
     error::Code,
@@ -14,7 +12,7 @@ use crate::{
     catalog::event::{Start, start_of},
     context::Context,
     messages::purpose::Requester,
-    queues::queue::{Message, Queue},
+    queues::{index::Indexed, queue::Queue},
     replica::{Response, Work, set::ShardIndex},
 };
 
@@ -34,12 +32,12 @@ fn peeked_messages<'a>(
     queue: &'a Queue,
     frame: &Peek,
     next_offset: u64,
-) -> btree_map::Range<'a, u64, Message> {
+) -> impl Iterator<Item = Indexed<'a>> + use<'a> {
     if frame.is_delayed {
-        return queue.delayed.range(frame.from_offset.0..);
+        return queue.delayed.iter_from(frame.from_offset.0);
     }
     let start = queue.start_offset(frame.start.map_or(Start::Oldest, start_of), next_offset);
-    queue.messages.range(frame.from_offset.0.max(start)..)
+    queue.messages.iter_from(frame.from_offset.0.max(start))
 }
 
 impl Leader {
@@ -72,7 +70,7 @@ impl Leader {
             .into_iter()
             .flat_map(|queue| peeked_messages(queue, &frame, next_offset))
             .take(count_max + 1)
-            .map(|(offset, it)| (*offset, it.place, it.length, it.crc, it.dead_reason()))
+            .map(|(offset, it)| (offset, it.place, it.length, it.crc, it.dead_reason()))
             .collect();
         for (offset, place, length, crc, reason) in found {
             let full = items.len() == count_max

@@ -209,6 +209,16 @@ impl Writer {
         }
     }
 
+    /// End of the latest synced batch.
+    pub fn synced_end(&self) -> Position {
+        self.synced_end
+    }
+
+    /// Size of every segment.
+    pub fn segment_bytes(&self) -> u32 {
+        self.config.segment_bytes
+    }
+
     /// Number of the segment that is being written.
     pub fn active_segment(&self) -> u32 {
         self.tail.segment

@@ -240,7 +240,10 @@ impl Node {
                 cx.capacity.free_bytes = self.storage.bytes_above_reserve();
                 cx.disk = self.storage.health();
             }
-            Input::Memory { budget_bytes } => cx.capacity.budget_bytes = Some(budget_bytes),
+            Input::Memory { budget_bytes } => {
+                cx.capacity.budget_bytes = Some(budget_bytes);
+                self.storage.memory_bytes = budget_bytes;
+            }
             Input::Host { problems } => self.reports.host = problems,
             Input::PeerProven { hello } => {
                 self.learn_generations(Some((hello.node, hello.incarnation)), &hello.generations);

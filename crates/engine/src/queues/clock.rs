@@ -172,13 +172,16 @@ impl State {
         self.catalog.controls_mut().for_each(|it| it.move_pause(postpone));
         for queue in self.queues.values_mut() {
             queue.groups.values_mut().for_each(|group| group.controls.move_pause(postpone));
-            let timings = queue.delayed.values_mut().flat_map(|message| &mut message.timing);
-            for timing in timings.filter(|timing| !timing.is_absolute) {
+            queue.delayed.change_all(|message| {
+                let Some(timing) = message.timing.as_mut().filter(|it| !it.is_absolute) else {
+                    return;
+                };
                 // Its time to live moves too, or it would expire before it is due.
                 for until in [&mut timing.due_at, &mut timing.expires_at].into_iter().flatten() {
                     postpone(&mut timing.set_at, until);
                 }
-            }
+            });
+            self.usages.follow_packing(queue);
             if !queue.delayed.is_empty() {
                 queue.reindex();
             }
@@ -201,7 +204,7 @@ impl State {
                     }
                 }
             }
-            for message in queue.all_mut() {
+            queue.change_all(|message| {
                 step.stamp(&mut message.published_at);
                 message.dead.iter_mut().for_each(|dead| step.stamp(&mut dead.at));
                 if let Some(timing) = &mut message.timing {
@@ -211,7 +214,8 @@ impl State {
                     }
                     step.stamp(&mut timing.set_at);
                 }
-            }
+            });
+            self.usages.follow_packing(queue);
             queue.release_withheld();
             queue.reindex();
         }

@@ -10,7 +10,8 @@
 //! [`line`](super::line).
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque, btree_map},
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    ops::RangeInclusive,
     time::Duration,
 };
 
@@ -23,13 +24,19 @@ use swarmmq_protocol::{
 };
 
 use super::{
+    index::{Indexed, MessageIndex},
     line::{Flow, Place, Rotation},
-    queue::Message,
+    message::Message,
 };
 use crate::catalog::controls::VersionedControls;
 
 /// The messages of a queue by offset, and the order of its address.
-pub(super) type Messages<'a> = (&'a BTreeMap<u64, Message>, Order);
+pub(super) type Messages<'a> = (&'a MessageIndex, Order);
+
+/// Whether groups list a message that has had no lease. They find the others by their cursor.
+pub(super) fn is_listed(order: Order, message: &Message) -> bool {
+    order != Order::Total && message.is_marked()
+}
 
 /// The consumer that a lease belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -148,9 +155,6 @@ pub struct Barrier {
 pub struct Schedule {
     /// No message below this offset waits for its first lease without being listed.
     pub(super) cursor: u64,
-    /// From this offset on all messages are listed: one there has a key or a priority that counts.
-    /// Below it only those with a [`Retry`] are.
-    pub(super) listed_from: Option<u64>,
     /// The listed messages that can be leased next.
     pub(super) line: BTreeSet<Place>,
     /// With order `none`: positions of the ready messages that have a key.
@@ -222,6 +226,13 @@ impl Group {
     pub fn wants(&self, offset: u64) -> bool {
         (offset >= self.floor && !self.settled.contains(&offset))
             || self.retries.contains_key(&offset)
+    }
+
+    /// Whether it remembers any single message at these offsets.
+    pub(crate) fn names(&self, offsets: RangeInclusive<u64>) -> bool {
+        self.settled.range(offsets.clone()).next().is_some()
+            || self.leases.range(offsets.clone()).next().is_some()
+            || self.retries.range(offsets).next().is_some()
     }
 
     /// Number of the current or next lease of `offset`.
@@ -307,10 +318,9 @@ impl Group {
     /// The stored messages among which those are that no index lists.
     pub(super) fn maybe_unlisted<'a>(
         &self,
-        messages: &'a BTreeMap<u64, Message>,
-    ) -> btree_map::Range<'a, u64, Message> {
-        let from = self.schedule.cursor.max(self.floor);
-        messages.range(from..self.schedule.listed_from.unwrap_or(u64::MAX).max(from))
+        (messages, order): Messages<'a>,
+    ) -> impl Iterator<Item = Indexed<'a>> + use<'a> {
+        messages.select(self.schedule.cursor.max(self.floor), order == Order::Total)
     }
 
     /// Whether one of [`Group::maybe_unlisted`] waits for its first lease.
@@ -322,10 +332,9 @@ impl Group {
     /// Messages that wait for their first lease, and that no index lists.
     pub(super) fn unlisted<'a>(
         &'a self,
-        (messages, _): Messages<'a>,
-    ) -> impl Iterator<Item = (u64, &'a Message)> {
-        let all = self.maybe_unlisted(messages).map(|(offset, one)| (*offset, one));
-        all.filter(|(offset, _)| self.is_unlisted(*offset))
+        messages: Messages<'a>,
+    ) -> impl Iterator<Item = Indexed<'a>> {
+        self.maybe_unlisted(messages).filter(|(offset, _)| self.is_unlisted(*offset))
     }
 
     /// The first end of a pause after `time`: of a message, or of the whole group.
@@ -419,7 +428,7 @@ impl Group {
         change: impl FnOnce(&mut Retry),
     ) {
         assert!(self.remove_lease(offset).is_some(), "only a leased message comes back");
-        self.count_work(&messages.0[&offset], -1);
+        self.count_work(&messages.0.at(offset), -1);
         let attempt = self.attempt(offset).0;
         let retry = self.retries.entry(offset).or_insert(Retry::new(attempt, offset));
         retry.attempt = attempt.saturating_add(1);
@@ -430,7 +439,7 @@ impl Group {
     /// Lists a message that has had a lease. After a batch, another one of its key can precede it.
     /// Then only its pause is listed.
     pub(super) fn list_again(&mut self, messages: Messages<'_>, offset: u64) {
-        let first = messages.0[&offset].key.and_then(|key| self.of_key(key).next());
+        let first = messages.0.at(offset).key.and_then(|key| self.of_key(key).next());
         if first.is_none_or(|first| first == offset) || self.has_pause(offset) {
             self.list(messages, offset);
         }
@@ -448,37 +457,24 @@ impl Group {
             Some(Retry { pause: Some(pause), .. }) => {
                 self.schedule.paused.insert((pause.until, offset));
             }
-            _ => self.enter_line(messages.1, offset, &messages.0[&offset]),
+            _ => self.enter_line(messages.1, offset, &messages.0.at(offset)),
         }
-    }
-
-    /// Whether the indexes have to know the new message at `offset`. Others are found by the
-    /// cursor.
-    pub(super) fn lists(&mut self, order: Order, offset: u64, message: &Message) -> bool {
-        let is_marked = message.key.is_some() || message.priority != Priority::Normal;
-        if self.schedule.listed_from.is_none() && order != Order::Total && is_marked {
-            self.schedule.listed_from = Some(offset);
-        }
-        self.schedule.listed_from.is_some() || message.accepted_as.0 != offset
     }
 
     /// Adds a stored message that the group wants from now on to the indexes. Its position is the
     /// last.
-    pub(super) fn enqueue(&mut self, messages: Messages<'_>, offset: u64, key: Option<KeyHash>) {
+    pub(super) fn enqueue(&mut self, messages: Messages<'_>, offset: u64, message: &Message) {
         let position = self.position(offset);
         if position != offset {
             self.schedule.moved.insert(position, offset);
         }
-        let is_listed = match (messages.1, key) {
+        let is_listed = match (messages.1, message.key) {
             (Order::Key, Some(key)) => {
                 let is_first = self.of_key(key).next().is_none();
                 self.schedule.keyed.insert((key, position));
                 is_first || self.has_pause(offset)
             }
-            _ => {
-                self.schedule.listed_from.is_some_and(|from| offset >= from)
-                    || self.retries.contains_key(&offset)
-            }
+            _ => is_listed(messages.1, message) || self.retries.contains_key(&offset),
         };
         if is_listed {
             self.list(messages, offset);
@@ -529,58 +525,48 @@ impl Group {
 
     /// Makes a group without progress ready. A message that was redriven to a new offset returns to
     /// its first place: a replay must not depend on what other groups have given up (promise P3).
-    /// Cost: O(wanted messages).
+    /// Cost: that of [`Group::reindex`].
     pub(crate) fn start(&mut self, messages: Messages<'_>) {
-        let is_redriven = |(offset, one): &(&u64, &Message)| {
-            one.first_position() != **offset && one.dead.is_none()
-        };
-        for (offset, message) in messages.0.range(self.floor..).filter(is_redriven) {
-            let (Attempt(attempt), position) = (self.attempt(*offset), message.first_position());
-            self.retries.insert(*offset, Retry::new(attempt, position));
+        let is_redriven =
+            |(offset, one): &Indexed<'_>| one.first_position() != *offset && one.dead.is_none();
+        for (offset, message) in messages.0.detailed(self.floor).filter(is_redriven) {
+            let (Attempt(attempt), position) = (self.attempt(offset), message.first_position());
+            self.retries.insert(offset, Retry::new(attempt, position));
         }
         self.reindex(messages);
     }
 
-    /// Computes the [`Schedule`] anew. Cost: O(wanted messages), but with order `total` O(messages
-    /// that have had a lease).
+    /// Computes the [`Schedule`] anew. Cost: O(chunks + wanted messages that are not plain, or
+    /// have had a lease).
     pub(super) fn reindex(&mut self, messages: Messages<'_>) {
         let (all, order) = messages;
-        let listed_from = self.schedule.listed_from;
-        self.schedule = Schedule { listed_from, ..Schedule::default() };
-        if order != Order::Total && listed_from.is_none_or(|from| from > self.floor) {
-            self.schedule.listed_from = None;
-            let before = all.range(self.floor..listed_from.unwrap_or(u64::MAX));
-            for (offset, message) in before {
-                self.lists(order, *offset, message);
-            }
-            self.schedule.listed_from = self.schedule.listed_from.or(listed_from);
-        }
+        self.schedule = Schedule::default();
         for (offset, lease) in self.leases.clone() {
             self.schedule.index_lease(offset, lease);
-            self.count_work(&all[&offset], 1);
+            self.count_work(&all.at(offset), 1);
         }
         let mut retries: Vec<(u64, u64)> =
             self.retries.iter().map(|(offset, retry)| (retry.position, *offset)).collect();
         retries.sort_unstable();
         let mut retries = retries.into_iter().peekable();
-        let from = self.schedule.listed_from.map_or(u64::MAX, |from| from.max(self.floor));
-        for (offset, message) in all.range(from..) {
-            while let Some((_, retried)) = retries.next_if(|(position, _)| position <= offset) {
-                self.enqueue(messages, retried, all[&retried].key);
+        let from = if order == Order::Total { u64::MAX } else { self.floor };
+        for (offset, message) in all.detailed(from) {
+            while let Some((_, retried)) = retries.next_if(|(position, _)| *position <= offset) {
+                self.enqueue(messages, retried, &all.at(retried));
             }
-            if !self.settled.contains(offset) && !self.retries.contains_key(offset) {
-                self.enqueue(messages, *offset, message.key);
+            if !self.settled.contains(&offset) && !self.retries.contains_key(&offset) {
+                self.enqueue(messages, offset, &message);
             }
         }
-        retries.for_each(|(_, retried)| self.enqueue(messages, retried, all[&retried].key));
+        retries.for_each(|(_, retried)| self.enqueue(messages, retried, &all.at(retried)));
         let first = self.unlisted(messages).next().map(|(offset, _)| offset);
-        self.schedule.cursor = first.or(all.keys().next_back().map(|last| last + 1)).unwrap_or(0);
+        self.schedule.cursor = first.or(all.last_offset().map(|last| last + 1)).unwrap_or(0);
     }
 
     /// Asserts the invariants. Cost: O(messages).
     pub(crate) fn check(&self, messages: Messages<'_>) {
         for offset in self.settled.iter().chain(self.retries.keys()).chain(self.leases.keys()) {
-            assert!(messages.0.contains_key(offset), "the group remembers {offset}, which is gone");
+            assert!(messages.0.contains(*offset), "the group remembers {offset}, which is gone");
         }
         for offset in self.retries.keys().chain(self.leases.keys()) {
             assert!(self.wants(*offset) && !self.settled.contains(offset), "{offset} is settled");
@@ -601,7 +587,7 @@ pub(crate) mod tests {
     use super::*;
     use crate::{
         catalog::event::Settings,
-        queues::{line::Rule, queue::Queue, state::NOWHERE},
+        queues::{index::ChunkSize, line::Rule, queue::Queue},
     };
 
     const HOLDER: Holder = Holder { consumer: ConsumerId(1), order: 1 };
@@ -617,20 +603,9 @@ pub(crate) mod tests {
         let name = GroupName::parse("g").unwrap();
         queue.add_group(&name, 1, 0);
         for (offset, key) in (0..).zip(keys) {
-            let message = Message {
-                place: NOWHERE,
-                length: 1,
-                crc: 0,
-                published_at: WallTime(1),
-                key: Some(KeyHash([key; 16])),
-                dead: None,
-                owner: Default::default(),
-                accepted_as: Offset(offset),
-                fingerprint: 0,
-                priority: Priority::Normal,
-                timing: None,
-            };
-            queue.insert(offset, message);
+            let key = Some(KeyHash([key; 16]));
+            let message = Message { length: 1, key, ..Message::blank(Offset(offset)) };
+            queue.insert(offset, message, Some(ChunkSize::for_segments(0)));
         }
         (queue, name)
     }
@@ -673,7 +648,7 @@ pub(crate) mod tests {
         for order in [Order::Key, Order::Total] {
             let (mut queue, name) = queue_of(order, [1, 1, 1]);
             let redriven = queue.remove(0).unwrap();
-            queue.insert(3, redriven);
+            queue.insert(3, redriven, None);
             queue.groups.get_mut(&name).unwrap().seek((&queue.messages, queue.order), 0);
             assert_eq!(check_out(&mut queue, &name, 1)[0], 3);
             assert!(queue.settle(&name, 3));

@@ -13,7 +13,7 @@ use swarmmq_protocol::{
     id::{Address, GroupName, Offset},
 };
 
-use super::{consumer_group::Retry, queue::Message, state::State};
+use super::{consumer_group::Retry, message::Message, state::State};
 use crate::{bug::Bug, outcome::Outcome};
 
 impl State {
@@ -57,7 +57,7 @@ impl State {
         offset: u64,
     ) -> Option<()> {
         let letters = self.queues.get(dead_address).filter(|queue| !queue.is_leased(offset))?;
-        let message = letters.messages.get(&offset)?.clone();
+        let message = letters.messages.get(offset)?.into_owned();
         let dead = message.dead.as_deref()?;
         let name = to_group.unwrap_or(&dead.group);
         // Failures start at zero again, but attempts continue. The application can see that it may
@@ -73,7 +73,7 @@ impl State {
                 group.settled.remove(&stored);
                 let attempt = attempt.max(group.attempt(stored).0);
                 group.retries.insert(stored, Retry::new(attempt, next));
-                group.enqueue((&queue.messages, queue.order), stored, message.key);
+                group.enqueue((&queue.messages, queue.order), stored, &queue.messages.at(stored));
                 self.next_offset += 1;
             }
         } else {
@@ -100,7 +100,7 @@ impl State {
         let redriven = renumbered.filter(|(_, of)| *of == address).map(|((_, offset), _)| *offset);
         std::iter::once(accepted_as.0)
             .chain(redriven)
-            .find(|offset| queue.messages.contains_key(offset))
+            .find(|offset| queue.messages.contains(*offset))
     }
 
     /// Deletes dead letters. Returns how many there were.
@@ -111,7 +111,7 @@ impl State {
         let queue = self.queues.get(&dead_address);
         let there = |offset: &&Offset| {
             queue.is_some_and(|queue| {
-                queue.messages.contains_key(&offset.0) && !queue.is_leased(offset.0)
+                queue.messages.contains(offset.0) && !queue.is_leased(offset.0)
             })
         };
         let there: Vec<u64> = offsets.iter().filter(there).map(|offset| offset.0).collect();

@@ -15,7 +15,8 @@ use swarmmq_protocol::{delivery::Priority, id::KeyHash, order::Order, time::Wall
 
 use super::{
     consumer_group::{Group, Lease, Messages, Retry},
-    queue::Message,
+    index::MessageIndex,
+    message::Message,
 };
 use crate::codec::{Malformed, Reader};
 
@@ -100,21 +101,32 @@ impl Group {
         messages: Messages<'a>,
         time: WallTime,
     ) -> impl Iterator<Item = u32> {
+        self.ready_below(messages, time, u64::MAX)
+    }
+
+    /// The same, with unlisted messages only below the offset `fresh_to`.
+    pub(crate) fn ready_below<'a>(
+        &'a self,
+        messages: Messages<'a>,
+        time: WallTime,
+        fresh_to: u64,
+    ) -> impl Iterator<Item = u32> {
         let (all, order) = messages;
         let bound = self.bound();
         let line = self.schedule.line.iter().take_while(move |place| place.position < bound);
         let listed = line.flat_map(move |place| {
-            let first = &all[&self.offset_at(place.position)];
+            let first = all.at(self.offset_at(place.position));
             let key = first.key.filter(|_| order == Order::None);
             let behind = key.into_iter().flat_map(move |key| {
                 self.flow((key, place.priority)).take(self.free_slots(key)).skip(1)
             });
-            let behind = behind.map(move |position| all[&self.offset_at(position)].length);
+            let behind = behind.map(move |position| all.at(self.offset_at(position)).length);
             std::iter::once(first.length).chain(behind)
         });
         let due =
-            self.schedule.paused.range(..=(time, u64::MAX)).map(move |(_, at)| all[at].length);
-        let unlisted = self.unlisted(messages).take_while(move |(offset, _)| *offset < bound);
+            self.schedule.paused.range(..=(time, u64::MAX)).map(move |(_, at)| all.at(*at).length);
+        let unlisted =
+            self.unlisted(messages).take_while(move |(offset, _)| *offset < bound.min(fresh_to));
         listed.chain(due).chain(unlisted.map(|(_, message)| message.length))
     }
 
@@ -138,25 +150,28 @@ impl Group {
             return leased;
         }
         self.end_pauses(messages, lease.since);
-        let (mut fresh, bound) = (self.maybe_unlisted(all).peekable(), self.bound());
+        let (mut fresh, bound) = (self.maybe_unlisted(messages).peekable(), self.bound());
         let (mut bytes, mut withheld) = (0_u32, 0);
+        let end = all.last_offset().map_or(0, |last| last + 1);
         while leased.len() < messages_max as usize && withheld < WITHHELD_MAX {
-            while fresh.next_if(|(offset, _)| !self.is_unlisted(**offset)).is_some() {}
-            let unlisted = fresh.peek().map(|(offset, one)| (**offset, *one));
-            let Some((place, is_mixed)) = self.next_place(unlisted.map(|it| it.0)) else { break };
-            let unlisted = unlisted.filter(|(offset, _)| place == Place::at(*offset));
-            let listed = || Some(self.offset_at(place.position)).map(|at| (at, &all[&at]));
+            while fresh.next_if(|(offset, _)| !self.is_unlisted(*offset)).is_some() {}
+            let next_fresh = fresh.peek().map(|(offset, _)| *offset);
+            // So that the next search does not pass the same listed messages.
+            self.schedule.cursor = next_fresh.unwrap_or(end);
+            let Some((place, is_mixed)) = self.next_place(next_fresh) else { break };
+            let unlisted = fresh.next_if(|(offset, _)| place == Place::at(*offset));
+            let is_fresh = unlisted.is_some();
+            let listed = || Some(self.offset_at(place.position)).map(|at| (at, all.at(at)));
             let Some((offset, message)) = unlisted.or_else(listed) else { break };
             let is_expired = message.expires_at(rule.max_age).is_some_and(|at| at <= lease.since);
             bytes = bytes.saturating_add(if is_expired { 0 } else { message.length });
             if place.position >= bound || bytes > bytes_max {
                 break;
             }
-            match unlisted {
-                Some(_) => self.schedule.cursor = offset + 1,
-                None => self.leave_line(order, offset, message),
+            match is_fresh {
+                true => self.schedule.cursor = offset + 1,
+                false => self.leave_line(order, offset, &message),
             }
-            fresh.next_if(|_| unlisted.is_some());
             if is_expired {
                 let attempt = self.attempt(offset).0;
                 self.retries.entry(offset).or_insert(Retry::new(attempt, offset)).is_withheld =
@@ -166,7 +181,7 @@ impl Group {
             }
             self.rotation.served =
                 if is_mixed { (self.rotation.served + 1) % PATTERN.len() as u8 } else { 0 };
-            self.begin_lease(offset, message, lease);
+            self.begin_lease(offset, &message, lease);
             if let Some(key) = message.key.filter(|_| rule.is_round_robin) {
                 self.go_to_back(messages, (key, message.priority));
             }
@@ -174,7 +189,7 @@ impl Group {
             if rule.batches_keys {
                 let capacity = (messages_max as usize - leased.len(), bytes_max - bytes);
                 let batch = self.lease_behind(messages, offset, lease, capacity, rule);
-                bytes += batch.iter().map(|offset| all[offset].length).sum::<u32>();
+                bytes += batch.iter().map(|offset| all.at(*offset).length).sum::<u32>();
                 leased.extend(batch);
             }
         }
@@ -200,16 +215,16 @@ impl Group {
     ) -> Vec<u64> {
         let (mut batch, mut last) = (Vec::new(), first);
         while batch.len() < messages_max
-            && let Some(offset) = all[&first].key.and_then(|key| self.next_of_key(key, last))
+            && let Some(offset) = all.at(first).key.and_then(|key| self.next_of_key(key, last))
         {
-            let message = &all[&offset];
+            let message = all.at(offset);
             let is_expired = message.expires_at(rule.max_age).is_some_and(|at| at <= lease.since);
             let is_withheld = self.retries.get(&offset).is_some_and(|retry| retry.is_withheld);
             let is_taken = self.leases.contains_key(&offset) || self.has_pause(offset);
             if is_expired || is_withheld || is_taken || message.length > bytes_left {
                 break;
             }
-            self.begin_lease(offset, message, lease);
+            self.begin_lease(offset, &message, lease);
             batch.push(offset);
             (last, bytes_left) = (offset, bytes_left - message.length);
         }
@@ -258,14 +273,15 @@ impl Group {
     /// Sends the key of a leased message that has failed behind all that waits now, if that is its
     /// first. Else a key that fails at once would take every turn (promise P3).
     pub(super) fn lose_turn(&mut self, (all, _): Messages<'_>, offset: u64) {
-        if let Some(key) = all[&offset].key.filter(|key| self.of_key(*key).next() == Some(offset)) {
+        if let Some(key) = all.at(offset).key.filter(|key| self.of_key(*key).next() == Some(offset))
+        {
             self.rank_last(all, (key, Priority::Normal));
         }
     }
 
-    fn rank_last(&mut self, all: &BTreeMap<u64, Message>, flow: Flow) {
+    fn rank_last(&mut self, all: &MessageIndex, flow: Flow) {
         self.rotation.count += 1;
-        let last = all.last_key_value().map_or(0, |(offset, _)| *offset);
+        let last = all.last_offset().unwrap_or(0);
         self.rotation.of_flows.insert(flow, (last, self.rotation.count));
     }
 
@@ -361,6 +377,7 @@ mod tests {
             Pause, Tenure,
             tests::{check_out, queue_of},
         },
+        index::Indexed,
         queue::Queue,
     };
 
@@ -408,11 +425,12 @@ mod tests {
         for offset in 0..256 {
             let message = queue.remove(offset).unwrap();
             let priority = Priority::ALL[2 - offset as usize / 86];
-            queue.insert(256 + offset, Message { priority, key: None, ..message });
+            queue.insert(256 + offset, Message { priority, key: None, ..message }, None);
         }
         let leased: Vec<u64> = (0..13).flat_map(|_| check_out(&mut queue, &name, 1)).collect();
-        let count =
-            |priority| leased.iter().filter(|at| queue.messages[at].priority == priority).count();
+        let count = |priority| {
+            leased.iter().filter(|at| queue.messages.at(**at).priority == priority).count()
+        };
         assert_eq!(Priority::ALL.map(count), [72, 24, 8]);
         assert_eq!(leased[0], 256 + 172);
     }
@@ -425,21 +443,23 @@ mod tests {
             let mut draw = |below: usize| draws.next().unwrap() as usize % below;
             let (mut queue, name) =
                 queue_of(order, (0..40).map(|_| draw(4) as u8).collect::<Vec<_>>());
-            for message in queue.messages.values_mut() {
-                message.priority = Priority::ALL[draw(3)];
-                message.key = message.key.filter(|key| key.0[0] > 0);
-            }
+            let vary = |(offset, message): Indexed<'_>| {
+                let (priority, key) =
+                    (Priority::ALL[draw(3)], message.key.filter(|it| it.0[0] > 0));
+                (offset, Message { priority, key, ..message.into_owned() })
+            };
+            queue.messages = queue.messages.iter().map(vary).collect();
             let limit = if order == Order::Key { 1 } else { 1 + draw(3) };
             queue.groups.get_mut(&name).unwrap().controls.controls.key_limit = limit as u32;
             queue.reindex();
             while let Some(any) =
-                queue.messages.keys().nth(draw(queue.messages.len().max(1))).copied()
+                { queue.messages.iter().nth(draw(queue.messages.len().max(1))).map(|it| it.0) }
             {
                 check_out(&mut queue, &name, 1);
                 queue.check(40);
                 let leases: Vec<u64> = queue.groups[&name].leases.keys().copied().collect();
                 let keys: Vec<KeyHash> =
-                    leases.iter().filter_map(|at| queue.messages[at].key).collect();
+                    leases.iter().filter_map(|at| queue.messages.at(*at).key).collect();
                 assert!(
                     keys.iter().all(|key| keys.iter().filter(|it| *it == key).count() <= limit)
                 );

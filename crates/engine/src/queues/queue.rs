@@ -8,89 +8,29 @@
 //!
 //! This is durable state: only `apply` changes it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use swarmmq_protocol::{
-    delivery::Priority,
-    id::{Address, GroupName, KeyHash, Offset},
+    id::{Address, GroupName},
     order::Order,
     shard_set::ShardSet,
     time::WallTime,
 };
 
 use super::{
-    consumer_group::{Group, Messages},
+    consumer_group::{Group, Messages, is_listed},
+    index::{Chunk, ChunkSize, Indexed, MessageIndex, Packed},
+    message::Message,
     moves::Stage,
     tally::Tally,
-    timing::Timing,
 };
-use crate::{
-    catalog::{
-        address_moves::AddressMove,
-        event::{Settings, Start},
-        owner::Owner,
-    },
-    log::Position,
+use crate::catalog::{
+    address_moves::AddressMove,
+    event::{Settings, Start},
 };
-
-/// Where a dead letter comes from and why it was given up.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DeadLetter {
-    /// Group that gave it up.
-    pub group: GroupName,
-    /// Offset in the queue that it comes from.
-    pub origin: Offset,
-    /// Reason given by the consumer, or by the shard when no attempts were left.
-    pub reason: String,
-    /// Number of deliveries to the group.
-    pub attempts: u32,
-    /// When the group gave it up.
-    pub at: WallTime,
-}
-
-/// A stored message without its payload, which is in the log.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Message {
-    /// Position of the sealed bytes in this node's log. Local: differs between replicas and stays
-    /// out of digests.
-    pub place: Position,
-    /// Length of the sealed bytes.
-    pub length: u32,
-    /// CRC32C of the sealed bytes, checked on every read from disk.
-    pub crc: u32,
-    /// When the shard stored it, by the leader's clock. Producers' clocks can be wrong.
-    pub published_at: WallTime,
-    /// Hash of its key. A message without key blocks no other.
-    pub key: Option<KeyHash>,
-    /// Principal that published it.
-    pub owner: Owner,
-    /// Details of a dead letter; set only in dead-letter queues.
-    pub dead: Option<Box<DeadLetter>>,
-    /// Offset at which the shard accepted it. Dead letters and redriven messages have a new offset.
-    /// Replicas that know a message at different offsets find its payload by this one.
-    pub accepted_as: Offset,
-    /// [Fingerprint](swarmmq_protocol::id::MessageId::fingerprint) of its id. 0: it was stored in
-    /// data format 1.
-    pub fingerprint: u64,
-    /// Always the normal one with order `total`.
-    pub priority: Priority,
-    /// `None`: it has neither a delay nor a time to live.
-    pub timing: Option<Box<Timing>>,
-}
-
-impl Message {
-    /// Where it first joined the order of its address.
-    pub(super) fn first_position(&self) -> u64 {
-        self.timing.as_ref().and_then(|timing| timing.ready_as).unwrap_or(self.accepted_as.0)
-    }
-
-    /// Group and reason of a dead letter, for people. Empty for other messages.
-    pub fn dead_reason(&self) -> String {
-        self.dead
-            .as_ref()
-            .map_or_else(String::new, |dead| format!("group {}: {}", dead.group, dead.reason))
-    }
-}
 
 /// The messages and groups of one address in this shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -108,10 +48,10 @@ pub struct Queue {
     /// Settings of the address.
     pub settings: Settings,
     /// Messages by offset.
-    pub messages: BTreeMap<u64, Message>,
+    pub messages: MessageIndex,
     /// Messages that are not due yet, by the offset at which they were accepted. No group sees
     /// them.
-    pub delayed: BTreeMap<u64, Message>,
+    pub delayed: MessageIndex,
     /// Index: when each delayed message is due, with its offset.
     pub(crate) due_times: BTreeSet<(WallTime, u64)>,
     /// Index: when the time to live of each other message ends, with its offset.
@@ -131,18 +71,34 @@ impl Queue {
     }
 
     /// The message at `offset`, delayed or not.
-    pub fn stored(&self, offset: u64) -> Option<&Message> {
-        self.messages.get(&offset).or_else(|| self.delayed.get(&offset))
+    pub fn stored(&self, offset: u64) -> Option<Cow<'_, Message>> {
+        self.messages.get(offset).or_else(|| self.delayed.get(offset))
     }
 
     /// All messages with their offsets, the delayed ones last.
-    pub fn all(&self) -> impl Iterator<Item = (&u64, &Message)> + Clone {
-        self.messages.iter().chain(&self.delayed)
+    pub fn all(&self) -> impl Iterator<Item = Indexed<'_>> {
+        self.messages.iter().chain(self.delayed.iter())
     }
 
-    /// All messages, for changes that no index depends on.
-    pub(crate) fn all_mut(&mut self) -> impl Iterator<Item = &mut Message> {
-        self.messages.values_mut().chain(self.delayed.values_mut())
+    /// The chunks of all messages, those of the delayed ones last.
+    pub(crate) fn chunks(&self) -> impl Iterator<Item = &Chunk> {
+        self.messages.chunks().chain(self.delayed.chunks())
+    }
+
+    /// The messages whose payloads are in certain segments. Cost: O(chunks + these messages).
+    pub(crate) fn in_segments(
+        &self,
+        is_one: impl Fn(u32) -> bool + Copy,
+    ) -> impl Iterator<Item = Indexed<'_>> {
+        let has_any = move |chunk: &Packed| chunk.live().iter().any(|(it, _)| is_one(*it));
+        let some = self.messages.scan(0, has_any).chain(self.delayed.scan(0, has_any));
+        some.filter(move |(_, message)| is_one(message.place.segment))
+    }
+
+    /// Changes times or positions of all messages. The caller updates what depends on them.
+    pub(crate) fn change_all(&mut self, change: impl Fn(&mut Message)) {
+        self.messages.change_all(&change);
+        self.delayed.change_all(&change);
     }
 
     /// Number of messages, the delayed ones included.
@@ -150,7 +106,7 @@ impl Queue {
         (self.messages.len() + self.delayed.len()) as u64
     }
 
-    /// Computes all indexes anew. Cost: O(messages).
+    /// Computes all indexes anew. Cost: O(chunks + messages that are not plain).
     pub(super) fn reindex(&mut self) {
         (self.due_times, self.expiries) = self.time_indexes();
         self.groups.values_mut().for_each(|group| group.reindex((&self.messages, self.order)));
@@ -165,26 +121,23 @@ impl Queue {
         });
     }
 
-    /// Stores a message after all others.
-    pub(crate) fn insert(&mut self, offset: u64, message: Message) {
+    /// Stores a message after all others. `size`: see [`MessageIndex::push`].
+    pub(crate) fn insert(&mut self, offset: u64, message: Message, size: Option<ChunkSize>) {
         self.bytes += u64::from(message.length);
         self.published.0 += u64::from(message.accepted_as.0 == offset);
         if let Some(timing) = &message.timing {
             if let Some(due_at) = timing.due_at {
                 self.due_times.insert((due_at, offset));
-                self.delayed.insert(offset, message);
+                self.delayed.push(offset, message, size);
                 return;
             }
             self.expiries.extend(timing.expires_at.map(|at| (at, offset)));
         }
-        let (order, key) = (self.order, message.key);
-        let mut is_listed = false;
-        for group in self.groups.values_mut() {
-            is_listed |= group.lists(order, offset, &message);
-        }
-        self.messages.insert(offset, message);
+        let order = self.order;
+        let is_listed = is_listed(order, &message) || message.accepted_as.0 != offset;
+        self.messages.push(offset, message, size);
         for group in self.groups.values_mut().filter(|group| is_listed && group.wants(offset)) {
-            group.enqueue((&self.messages, order), offset, key);
+            group.enqueue((&self.messages, order), offset, &self.messages.at(offset));
         }
     }
 
@@ -207,8 +160,8 @@ impl Queue {
             shards,
             moved: None,
             settings,
-            messages: BTreeMap::new(),
-            delayed: BTreeMap::new(),
+            messages: MessageIndex::default(),
+            delayed: MessageIndex::default(),
             due_times: BTreeSet::new(),
             expiries: BTreeSet::new(),
             bytes: 0,
@@ -224,25 +177,26 @@ impl Queue {
             Start::End => next_offset,
             Start::Time(time) => self
                 .messages
-                .iter()
+                .scan(0, |chunk| chunk.times().1 >= time)
                 .find(|(_, message)| message.published_at >= time)
-                .map_or(next_offset, |(offset, _)| *offset),
+                .map_or(next_offset, |(offset, _)| offset),
         }
     }
 
-    /// Number of messages that `group` still wants. Cost: O(messages) if groups differ in progress.
+    /// Number of messages that `group` still wants. Cost: O(chunks) if groups differ in progress.
     pub fn lag(&self, group: &Group) -> u64 {
         self.bounded_lag(group, &mut { usize::MAX }).0
     }
 
-    /// Like [`Queue::lag`], but visits at most half of `budget` messages and a few more, and
+    /// Like [`Queue::lag`], but takes at most half of `budget` steps and a few more, and
     /// subtracts them. Also returns whether the result is only a lower limit.
     pub(crate) fn bounded_lag(&self, group: &Group, budget: &mut usize) -> (u64, bool) {
-        let first = self.messages.first_key_value().map_or(u64::MAX, |(first, _)| *first);
+        let first = self.messages.first().map_or(u64::MAX, |(first, _)| first);
         let (most, mut from_floor, mut is_cut) = (*budget / 2 + 16, self.messages.len(), false);
         if first < group.floor {
-            let counted = self.messages.range(group.floor..).take(most).count();
-            (*budget, is_cut) = (budget.saturating_sub(counted), counted == most);
+            let counts = self.messages.counts_within(group.floor..=u64::MAX).take(most);
+            let (steps, counted) = counts.fold((0, 0), |(steps, sum), it| (steps + 1, sum + it));
+            (*budget, is_cut) = (budget.saturating_sub(steps), steps == most);
             // No more messages than offsets are below the floor.
             from_floor = counted.max(from_floor.saturating_sub((group.floor - first) as usize));
         }
@@ -254,14 +208,14 @@ impl Queue {
     }
 
     /// The oldest message that `group` still wants.
-    pub fn oldest_wanted(&self, group: &Group) -> Option<&Message> {
+    pub fn oldest_wanted(&self, group: &Group) -> Option<Cow<'_, Message>> {
         let redriven = group
             .retries
             .range(..group.floor)
             .next()
-            .and_then(|(offset, _)| self.messages.get(offset));
+            .and_then(|(offset, _)| self.messages.get(*offset));
         redriven.or_else(|| {
-            let from_floor = self.messages.range(group.floor..);
+            let from_floor = self.messages.iter_from(group.floor);
             from_floor
                 .into_iter()
                 .find(|(offset, _)| !group.settled.contains(offset))
@@ -273,10 +227,10 @@ impl Queue {
     /// more.
     pub(crate) fn settle(&mut self, name: &GroupName, offset: u64) -> bool {
         let Some(group) = self.groups.get_mut(name) else { return false };
-        let Some(message) = self.messages.get(&offset).filter(|_| group.wants(offset)) else {
+        let Some(message) = self.messages.get(offset).filter(|_| group.wants(offset)) else {
             return false;
         };
-        group.dequeue((&self.messages, self.order), offset, message);
+        group.dequeue((&self.messages, self.order), offset, &message);
         group.finished.0 += 1;
         if offset >= group.floor {
             group.settled.insert(offset);
@@ -291,7 +245,7 @@ impl Queue {
 
     /// Removes the message at `offset` from the queue and from all groups.
     pub(crate) fn remove(&mut self, offset: u64) -> Option<Message> {
-        let message = self.messages.remove(&offset).or_else(|| self.delayed.remove(&offset))?;
+        let message = self.messages.remove(offset).or_else(|| self.delayed.remove(offset))?;
         self.bytes -= u64::from(message.length);
         if let Some(timing) = &message.timing {
             if let Some(due_at) = timing.due_at {
@@ -309,6 +263,19 @@ impl Queue {
         Some(message)
     }
 
+    /// The group with the lowest floor.
+    pub(super) fn slowest_group(&self) -> Option<&Group> {
+        self.groups.values().min_by_key(|group| group.floor)
+    }
+
+    /// Removes packed chunks for which `is_gone` is true, but only those that no other index names.
+    pub(super) fn remove_chunks(&mut self, is_gone: impl Fn(&Packed) -> bool) -> Vec<Packed> {
+        let is_named = |chunk: &Packed| self.groups.values().any(|it| it.names(chunk.offsets()));
+        let gone = self.messages.remove_chunks(|it| it.is_plain() && is_gone(it) && !is_named(it));
+        self.bytes -= gone.iter().map(Packed::payload_bytes).sum::<u64>();
+        gone
+    }
+
     /// Raises the floor of group `name` above all messages that it has settled, which keeps its
     /// `settled` set small.
     pub(super) fn raise_floor(&mut self, name: &GroupName) {
@@ -317,7 +284,7 @@ impl Queue {
             return;
         }
         let mut floor = group.floor;
-        for offset in self.messages.range(group.floor..).map(|(offset, _)| *offset) {
+        for (offset, _) in self.messages.iter_from(group.floor) {
             if !group.settled.remove(&offset) {
                 break;
             }
@@ -330,7 +297,7 @@ impl Queue {
         let bytes: u64 = self.all().map(|(_, message)| u64::from(message.length)).sum();
         assert!((self.due_times.clone(), self.expiries.clone()) == self.time_indexes());
         assert_eq!(bytes, self.bytes, "byte count of {}", self.address);
-        assert!(self.messages.last_key_value().is_none_or(|(last, _)| *last < next_offset));
+        assert!(self.messages.last_offset().is_none_or(|last| last < next_offset));
         self.groups.values().for_each(|group| group.check(self.indexed()));
     }
 }

@@ -178,7 +178,7 @@ impl State {
     ) -> Result<Option<Event>, Code> {
         let LeaseName { revision, offset, checksum, attempt, pull } = *lease;
         let queue = self.queues.get(address).filter(|queue| {
-            queue.messages.get(&offset.0).is_some_and(|message| message.crc == checksum)
+            queue.messages.get(offset.0).is_some_and(|message| message.crc == checksum)
         });
         let group = queue.and_then(|queue| queue.groups.get(name));
         let group = group.filter(|group| group.revision == revision && group.wants(offset.0));
@@ -209,7 +209,7 @@ impl State {
             }
             ReceiptUse::Abandon => {
                 let unprocessed = |offset| Returned::unprocessed(offset, known.attempt(offset));
-                let key = queue.and_then(|queue| queue.messages[&offset.0].key);
+                let key = queue.and_then(|queue| queue.messages.at(offset.0).key);
                 let items =
                     known.batch_of(offset.0, key, pull).into_iter().map(unprocessed).collect();
                 Some(Event::Returned { address, group, items })

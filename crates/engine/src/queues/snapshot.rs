@@ -1,17 +1,16 @@
 //! Encoding of a shard's state, for snapshots on disk, snapshot transfers and digests.
 //!
-//! The bytes contain no payloads. Snapshots on disk include the position of each payload in this
-//! node's log. Without positions the bytes are equal on all replicas, so they can be transferred
-//! and hashed. They begin with the data format, and can end with extensions.
+//! The bytes contain no payloads, and have one of four [forms](Form). They begin with the data
+//! format, and can end with extensions.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use bytes::Bytes;
 use swarmmq_protocol::{
-    delivery::Priority,
     extension,
     id::{
-        Address, GroupName, KeyHash, NodeId, Offset, ProducerEpoch, ProducerId, ProducerName,
-        PullId, Salt, Sequence,
+        Address, GroupName, NodeId, Offset, ProducerEpoch, ProducerId, ProducerName, PullId, Salt,
+        Sequence,
     },
     order::Order,
     principal::PrincipalName,
@@ -24,10 +23,11 @@ use super::{
     dedup::{Producer, Producers, Run},
     dedup_keys::DedupKeys,
     event::{put_holder, read_holder},
+    index::{Chunk, MessageIndex, Packed},
     line::Rotation,
-    queue::{DeadLetter, Message, Queue},
+    message::Message,
+    queue::Queue,
     state::{NOWHERE, State, live_segments, renumbered},
-    timing::Timing,
     usage::Usages,
 };
 use crate::{
@@ -45,7 +45,7 @@ use crate::{
         owner::Owner,
     },
     codec::{Malformed, Reader, put_text},
-    log::Position,
+    log::{Position, crc32c},
     raft::membership::Membership,
 };
 
@@ -62,48 +62,134 @@ const ROTATIONS_EXTENSION: u8 = extension::REQUIRED + 4;
 /// Kind of the extension with the metadata of addresses, from data format 2 on.
 const METADATA_EXTENSION: u8 = extension::REQUIRED + 5;
 
+/// Stands for the offset of a message, and says that a packed chunk follows. From data format 2 on.
+const CHUNK_FOLLOWS: u64 = u64::MAX;
+
+/// How messages are encoded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Form {
+    /// One by one, without positions: equal on all replicas.
+    Canonical,
+    /// For another replica, which ignores the positions in packed chunks.
+    Portable,
+    /// With the positions of their payloads in this node's log.
+    Whole,
+    /// The same, but a chunk that the log has is only named.
+    Logged,
+}
+
+impl Form {
+    fn has_places(self) -> bool {
+        matches!(self, Self::Whole | Self::Logged)
+    }
+}
+
+/// Reads bytes from the log: position and length.
+pub type ReadLog<'a> = dyn FnMut(Position, u32) -> Result<Bytes, String> + 'a;
+
+/// Why a snapshot in the log cannot be used.
+#[derive(Debug)]
+pub(crate) enum Unusable {
+    Malformed,
+    /// A chunk that it names is damaged or missing. The state had this membership.
+    ChunkLost(Membership),
+}
+
+/// Reads the chunk with this position, length and CRC32C.
+type ReadChunk<'a> = dyn FnMut(Position, u32, u32) -> Option<Bytes> + 'a;
+
 impl State {
-    /// Encodes the state with payload positions, for [`State::read`] on this node.
+    /// Encodes the state with payload positions, for [`State::read`].
     pub fn to_bytes(&self) -> Vec<u8> {
-        self.put(true)
+        self.put(Form::Whole)
+    }
+
+    /// Encodes the state for [`State::read_logged`] on this node.
+    pub(crate) fn to_logged(&self) -> Vec<u8> {
+        self.put(Form::Logged)
     }
 
     /// Hash of the state. Equal on all replicas that applied the same entries, and after a replay.
     /// Cost: O(state).
     pub fn digest(&self) -> [u8; 32] {
-        swarmmq_protocol::mac::sha256(&[&self.put(false)])
+        swarmmq_protocol::mac::sha256(&[&self.put(Form::Canonical)])
     }
 
     /// Decodes a state from [`State::to_bytes`].
     pub fn read(bytes: &[u8], bugs: Bugs) -> Result<Self, Malformed> {
-        Self::read_with(bytes, true, bugs)
+        Self::read_with(bytes, Form::Whole, &mut |_, _, _| None, bugs)
     }
 
-    /// Encodes the state without payload positions, for another replica.
+    /// Decodes a snapshot, and reads the chunks that it names.
+    pub(crate) fn read_logged(
+        bytes: &[u8],
+        read: &mut ReadLog<'_>,
+        bugs: Bugs,
+    ) -> Result<Self, Unusable> {
+        let mut is_lost = false;
+        let mut read_chunk = |place, length, crc| {
+            let chunk = read(place, length).ok().filter(|bytes| crc32c(bytes) == crc);
+            is_lost |= chunk.is_none();
+            chunk
+        };
+        Self::read_with(bytes, Form::Logged, &mut read_chunk, bugs).map_err(|Malformed| {
+            match Self::read_head(&mut Reader::new(bytes)) {
+                Ok(head) if is_lost => Unusable::ChunkLost(head.membership),
+                _ => Unusable::Malformed,
+            }
+        })
+    }
+
+    /// Encodes the state for another replica.
     pub fn to_portable(&self) -> Vec<u8> {
-        self.put(false)
+        self.put(Form::Portable)
     }
 
     /// Decodes a state from [`State::to_portable`] of another replica. All its payloads are missing
     /// at first: see [`State::holes`].
     pub fn read_portable(bytes: &[u8], bugs: Bugs) -> Result<Self, Malformed> {
-        Self::read_with(bytes, false, bugs)
+        Self::read_with(bytes, Form::Portable, &mut |_, _, _| None, bugs)
     }
 
-    fn read_with(bytes: &[u8], places: bool, bugs: Bugs) -> Result<Self, Malformed> {
+    /// The packed chunks of all queues, to note where the log has them.
+    pub(crate) fn packed_mut(&mut self) -> impl Iterator<Item = &mut Packed> {
+        let queues = self.queues.values_mut();
+        queues.flat_map(|queue| queue.messages.packed_mut().chain(queue.delayed.packed_mut()))
+    }
+
+    /// The packed chunks of all queues.
+    pub(crate) fn packed(&self) -> impl Iterator<Item = &Packed> {
+        self.queues.values().flat_map(Queue::chunks).filter_map(Chunk::packed)
+    }
+
+    fn read_head(r: &mut Reader<'_>) -> Result<Self, Malformed> {
+        Ok(Self {
+            format: r.u8()?,
+            time: WallTime(r.u64()?),
+            applied: r.u64()?,
+            next_offset: r.u64()?,
+            removed_revision: r.u64()?,
+            down_since: WallTime(r.u64()?),
+            doubt: Doubt::read(r)?,
+            membership: read_membership(r)?,
+            ..Self::default()
+        })
+    }
+
+    fn read_with(
+        bytes: &[u8],
+        form: Form,
+        chunks: &mut ReadChunk<'_>,
+        bugs: Bugs,
+    ) -> Result<Self, Malformed> {
         let mut r = Reader::new(bytes);
-        let (format, time) = (r.u8()?, WallTime(r.u64()?));
-        let applied = r.u64()?;
-        let next_offset = r.u64()?;
-        let removed_revision = r.u64()?;
-        let (down_since, doubt) = (WallTime(r.u64()?), Doubt::read(&mut r)?);
-        let membership = read_membership(&mut r)?;
+        let head = Self::read_head(&mut r)?;
         let producers = read_producers(&mut r)?;
         let mut catalog = read_catalog(&mut r)?;
         let count = r.u32()?;
         let mut queues = BTreeMap::new();
         for _ in 0..count {
-            let queue = read_queue(&mut r, places)?;
+            let queue = read_queue(&mut r, form, chunks)?;
             queues.insert(queue.address.clone(), queue);
         }
         let dedup_keys = DedupKeys::read(&mut r)?;
@@ -126,14 +212,6 @@ impl State {
         let live = live_segments(&queues);
         let renumbered = renumbered(&queues);
         let mut state = Self {
-            format,
-            time,
-            doubt,
-            down_since,
-            applied,
-            next_offset,
-            removed_revision,
-            membership,
             producers,
             dedup_keys,
             usages: Usages::count(&queues),
@@ -141,16 +219,21 @@ impl State {
             catalog,
             live,
             renumbered,
-            relocated: BTreeMap::new(),
             bugs,
+            ..head
         };
         moves.map_or(Ok(()), |moves| state.read_moves(moves))?;
         Ok(state)
     }
 
-    fn put(&self, places: bool) -> Vec<u8> {
-        let messages: usize = self.queues.values().map(|queue| queue.messages.len()).sum();
-        let mut out = Vec::with_capacity(256 + messages * 56);
+    fn put(&self, form: Form) -> Vec<u8> {
+        let bytes = |chunk: &Chunk| match chunk {
+            Chunk::Open(messages) => messages.len() * 56,
+            Chunk::Packed(packed) if form != Form::Logged => 32 + packed.encoded().0.len(),
+            Chunk::Packed(_) => 32,
+        };
+        let bytes: usize = self.queues.values().flat_map(Queue::chunks).map(bytes).sum();
+        let mut out = Vec::with_capacity(256 + bytes + bytes / 16);
         out.push(self.format);
         for number in [self.time.0, self.applied, self.next_offset, self.removed_revision] {
             out.extend_from_slice(&number.to_be_bytes());
@@ -161,7 +244,7 @@ impl State {
         put_producers(&mut out, &self.producers);
         put_catalog(&mut out, &self.catalog);
         out.extend_from_slice(&(self.queues.len() as u32).to_be_bytes());
-        self.queues.values().for_each(|queue| put_queue(&mut out, queue, places));
+        self.queues.values().for_each(|queue| put_queue(&mut out, queue, form));
         self.dedup_keys.put(&mut out);
         if let Some(placement) = self.catalog.members.placement_to_bytes() {
             extension::put(&mut out, PLACEMENT_EXTENSION, &placement);
@@ -372,52 +455,82 @@ fn read_group_name(r: &mut Reader<'_>) -> Result<GroupName, Malformed> {
     GroupName::parse(r.text()?).map_err(|_| Malformed)
 }
 
-fn put_queue(out: &mut Vec<u8>, queue: &Queue, places: bool) {
+fn put_queue(out: &mut Vec<u8>, queue: &Queue, form: Form) {
     put_text(out, queue.address.as_str());
     out.extend_from_slice(&queue.revision.to_be_bytes());
     out.push(queue.order.to_u8());
     put_shards(out, &queue.shards);
     queue.settings.put(out);
-    out.extend_from_slice(&(queue.count() as u32).to_be_bytes());
-    for (offset, message) in queue.all() {
-        out.extend_from_slice(&offset.to_be_bytes());
-        if places {
-            out.extend_from_slice(&message.place.segment.to_be_bytes());
-            out.extend_from_slice(&message.place.offset.to_be_bytes());
+    let (count_at, mut count) = (out.len(), 0_u32);
+    out.extend_from_slice(&[0; 4]);
+    for chunk in queue.chunks() {
+        if let Some(packed) = chunk.packed().filter(|_| form != Form::Canonical) {
+            put_chunk(out, packed, form);
+            count += 1;
+            continue;
         }
-        out.extend_from_slice(&message.length.to_be_bytes());
-        out.extend_from_slice(&message.crc.to_be_bytes());
-        out.extend_from_slice(&message.published_at.0.to_be_bytes());
-        out.extend_from_slice(&message.owner.0);
-        let moved = message.accepted_as.0 != *offset;
-        // All flags after the third are 0 in data format 1.
-        let (has_timing, has_id) = (message.timing.is_some(), message.fingerprint != 0);
-        let present = [message.key.is_some(), message.dead.is_some(), moved, has_timing, has_id];
-        let flags = present.iter().enumerate().map(|(bit, set)| u8::from(*set) << bit).sum::<u8>();
-        out.push(flags | message.priority.to_u8() << 5);
-        if let Some(key) = message.key {
-            out.extend_from_slice(&key.0);
-        }
-        if let Some(dead) = &message.dead {
-            put_text(out, dead.group.as_str());
-            out.extend_from_slice(&dead.origin.0.to_be_bytes());
-            put_text(out, &dead.reason);
-            out.extend_from_slice(&dead.attempts.to_be_bytes());
-            out.extend_from_slice(&dead.at.0.to_be_bytes());
-        }
-        if moved {
-            out.extend_from_slice(&message.accepted_as.0.to_be_bytes());
-        }
-        message.timing.iter().for_each(|timing| timing.put(out));
-        if has_id {
-            out.extend_from_slice(&message.fingerprint.to_be_bytes());
+        for (offset, message) in chunk.iter_from(0) {
+            put_message(out, offset, &message, form);
+            count += 1;
         }
     }
+    out[count_at..][..4].copy_from_slice(&count.to_be_bytes());
     out.push(queue.groups.len() as u8);
     for (name, group) in &queue.groups {
         put_text(out, name.as_str());
         put_progress(out, group);
     }
+}
+
+fn put_message(out: &mut Vec<u8>, offset: u64, message: &Message, form: Form) {
+    out.extend_from_slice(&offset.to_be_bytes());
+    if form.has_places() {
+        out.extend_from_slice(&message.place.segment.to_be_bytes());
+        out.extend_from_slice(&message.place.offset.to_be_bytes());
+    }
+    out.extend_from_slice(&message.length.to_be_bytes());
+    out.extend_from_slice(&message.crc.to_be_bytes());
+    out.extend_from_slice(&message.published_at.0.to_be_bytes());
+    out.extend_from_slice(&message.owner.0);
+    message.put_details(out, offset, true);
+}
+
+fn put_chunk(out: &mut Vec<u8>, packed: &Packed, form: Form) {
+    let (bytes, has_places, deleted) = packed.encoded();
+    let stored = packed.stored.filter(|_| form == Form::Logged);
+    out.extend_from_slice(&CHUNK_FOLLOWS.to_be_bytes());
+    out.extend([has_places && form.has_places(), stored.is_some()].map(u8::from));
+    out.extend_from_slice(&(deleted.len() as u16).to_be_bytes());
+    deleted.iter().for_each(|offset| out.extend_from_slice(&offset.to_be_bytes()));
+    out.extend_from_slice(&(bytes.len() as u32).to_be_bytes());
+    match stored {
+        Some((at, crc)) => {
+            out.extend([at.segment, at.offset, crc].map(u32::to_be_bytes).as_flattened())
+        }
+        None => out.extend_from_slice(bytes),
+    }
+}
+
+fn read_chunk(
+    r: &mut Reader<'_>,
+    form: Form,
+    chunks: &mut ReadChunk<'_>,
+) -> Result<Packed, Malformed> {
+    let (has_places, is_stored) = (r.u8()? != 0 && form.has_places(), r.u8()? != 0);
+    let deleted = (0..r.u16()?).map(|_| r.u64()).collect::<Result<Vec<u64>, Malformed>>()?;
+    let length = r.u32()?;
+    if !is_stored {
+        return Packed::read(
+            Bytes::copy_from_slice(r.take(length as usize)?),
+            has_places,
+            &deleted,
+        );
+    }
+    let (place, crc) = (Position { segment: r.u32()?, offset: r.u32()? }, r.u32()?);
+    let mut packed =
+        Packed::read(chunks(place, length, crc).ok_or(Malformed)?, has_places, &deleted)?;
+    packed.stored = Some((place, crc));
+    Ok(packed)
 }
 
 fn put_progress(out: &mut Vec<u8>, group: &Group) {
@@ -506,28 +619,34 @@ fn read_progress(r: &mut Reader<'_>, queue: &Queue) -> Result<Group, Malformed> 
             Retry { attempt, failures, pause, is_suspect, is_withheld, first_leased_at, position };
         group.retries.insert(offset, retry);
     }
-    let is_known = |offset: &u64| queue.messages.contains_key(offset);
-    let is_whole = group.leases.keys().chain(group.retries.keys()).all(is_known);
+    let is_known = |offset: &u64| queue.messages.contains(*offset);
+    let is_whole =
+        group.leases.keys().chain(group.retries.keys()).chain(&group.settled).all(is_known);
     if is_whole { Ok(group) } else { Err(Malformed) }
 }
 
-fn read_queue(r: &mut Reader<'_>, places: bool) -> Result<Queue, Malformed> {
+fn read_queue(
+    r: &mut Reader<'_>,
+    form: Form,
+    chunks: &mut ReadChunk<'_>,
+) -> Result<Queue, Malformed> {
     let (address, revision) = (read_address(r)?, r.u64()?);
     let (order, shards) = (Order::from_u8(r.u8()?).ok_or(Malformed)?, read_shards(r)?);
     let settings = Settings::read(r)?;
     let mut queue = Queue::new(address, (order, shards), settings, revision);
-    let count = r.u32()?;
-    let mut messages = Vec::new();
-    for _ in 0..count {
+    for _ in 0..r.u32()? {
         let offset = r.u64()?;
-        let message = read_message(r, offset, places)?;
-        queue.bytes += u64::from(message.length);
-        match message.due_at() {
-            Some(_) => _ = queue.delayed.insert(offset, message),
-            None => messages.push((offset, message)),
+        if offset == CHUNK_FOLLOWS {
+            let packed = read_chunk(r, form, chunks)?;
+            let (_, first) = packed.iter_from(0).next().ok_or(Malformed)?;
+            queue.bytes += packed.payload_bytes();
+            index_for(&mut queue, *packed.offsets().start(), &first)?.push_packed(packed);
+        } else {
+            let message = read_message(r, offset, form)?;
+            queue.bytes += u64::from(message.length);
+            index_for(&mut queue, offset, &message)?.push(offset, message, None);
         }
     }
-    queue.messages = messages.into_iter().collect();
     let count = r.u8()?;
     for _ in 0..count {
         let name = read_group_name(r)?;
@@ -537,40 +656,28 @@ fn read_queue(r: &mut Reader<'_>, places: bool) -> Result<Queue, Malformed> {
     Ok(queue)
 }
 
-fn read_message(r: &mut Reader<'_>, offset: u64, places: bool) -> Result<Message, Malformed> {
-    let place = if places { Position { segment: r.u32()?, offset: r.u32()? } } else { NOWHERE };
-    let length = r.u32()?;
-    let crc = r.u32()?;
-    let published_at = WallTime(r.u64()?);
-    let owner = Owner(r.array()?);
-    let flags = r.u8()?;
-    let key = if flags & 1 != 0 { Some(KeyHash(r.array()?)) } else { None };
-    let dead = if flags & 2 != 0 {
-        let group = read_group_name(r)?;
-        let origin = Offset(r.u64()?);
-        let reason = r.text()?.to_owned();
-        let (attempts, at) = (r.u32()?, WallTime(r.u64()?));
-        Some(Box::new(DeadLetter { group, origin, reason, attempts, at }))
-    } else {
-        None
+/// The index that takes `message`, if `offset` is beyond its end.
+fn index_for<'a>(
+    queue: &'a mut Queue,
+    offset: u64,
+    message: &Message,
+) -> Result<&'a mut MessageIndex, Malformed> {
+    let index = if message.due_at().is_some() { &mut queue.delayed } else { &mut queue.messages };
+    if index.ends_before(offset) { Ok(index) } else { Err(Malformed) }
+}
+
+fn read_message(r: &mut Reader<'_>, offset: u64, form: Form) -> Result<Message, Malformed> {
+    let has_place = form.has_places();
+    let mut message = Message {
+        place: if has_place { Position { segment: r.u32()?, offset: r.u32()? } } else { NOWHERE },
+        length: r.u32()?,
+        crc: r.u32()?,
+        published_at: WallTime(r.u64()?),
+        owner: Owner(r.array()?),
+        ..Message::blank(Offset(offset))
     };
-    let accepted_as = Offset(if flags & 4 != 0 { r.u64()? } else { offset });
-    let timing = (flags & 8 != 0).then(|| Timing::read(r).map(Box::new)).transpose()?;
-    let fingerprint = if flags & 16 != 0 { r.u64()? } else { 0 };
-    let priority = Priority::from_u8(flags >> 5).ok_or(Malformed)?;
-    Ok(Message {
-        place,
-        length,
-        crc,
-        published_at,
-        key,
-        owner,
-        dead,
-        accepted_as,
-        fingerprint,
-        priority,
-        timing,
-    })
+    message.read_details(r)?;
+    Ok(message)
 }
 
 #[cfg(test)]

@@ -4,10 +4,15 @@
 //! `apply` is deterministic: it reads only the event and the state. Positions of payloads in this
 //! node's log are passed beside the event. They differ between replicas and stay out of digests.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    borrow::Cow,
+    collections::BTreeMap,
+    ops::{AddAssign, SubAssign},
+    time::Duration,
+};
 
+use swarmmq_admin::format;
 use swarmmq_protocol::{
-    delivery::Priority,
     envelope::{self, HeaderView},
     error::Code,
     id::{Address, DedupHash, GroupName, KeyHash, Offset, ProducerId, Sequence},
@@ -21,8 +26,10 @@ use super::{
     dedup::{Producers, Verdict},
     dedup_keys::{DedupKeys, DedupLimit, Taken},
     event::Event,
-    queue::{DeadLetter, Message, Queue},
-    usage::{Usage, Usages},
+    index::{Chunk, ChunkSize, Packed},
+    message::{DeadLetter, Message},
+    queue::Queue,
+    usage::{Overdrawn, Usage, Usages},
 };
 use crate::{
     bug::{Bug, Bugs},
@@ -49,15 +56,39 @@ pub struct Live {
     pub bytes: u64,
 }
 
-/// What the messages of `queues` need of each segment.
-pub(crate) fn live_segments(queues: &BTreeMap<Address, Queue>) -> BTreeMap<u32, Live> {
-    let mut live: BTreeMap<u32, Live> = BTreeMap::new();
-    for (_, message) in queues.values().flat_map(Queue::all) {
-        let entry = live.entry(message.place.segment).or_default();
-        entry.messages += 1;
-        entry.bytes += u64::from(message.length);
+impl Live {
+    pub(super) fn of(message: &Message) -> Self {
+        Self { messages: 1, bytes: message.length.into() }
     }
-    live
+}
+
+impl AddAssign for Live {
+    fn add_assign(&mut self, other: Self) {
+        self.messages += other.messages;
+        self.bytes += other.bytes;
+    }
+}
+
+impl SubAssign for Live {
+    fn sub_assign(&mut self, other: Self) {
+        self.messages -= other.messages;
+        self.bytes -= other.bytes;
+    }
+}
+
+/// What the messages of `queues` need of each segment. Cost: O(chunks + open messages).
+pub(crate) fn live_segments(queues: &BTreeMap<Address, Queue>) -> BTreeMap<u32, Live> {
+    let mut all: BTreeMap<u32, Live> = BTreeMap::new();
+    let mut add = |(segment, live)| *all.entry(segment).or_default() += live;
+    for chunk in queues.values().flat_map(Queue::chunks) {
+        match chunk {
+            Chunk::Open(all) => {
+                all.iter().for_each(|(_, it)| add((it.place.segment, Live::of(it))))
+            }
+            Chunk::Packed(packed) => packed.live().iter().copied().for_each(&mut add),
+        }
+    }
+    all
 }
 
 /// The state of a shard: replicated facts, and a local index of payload positions.
@@ -89,7 +120,7 @@ pub struct State {
     pub queues: BTreeMap<Address, Queue>,
     /// The cluster's catalog; empty outside the cluster shard.
     pub catalog: Catalog,
-    /// What the messages of each principal take; follows from the queues.
+    /// Local: what the messages of each principal take; follows from the queues.
     pub(crate) usages: Usages,
     /// Local: segments with payloads of existing messages.
     pub(crate) live: BTreeMap<u32, Live>,
@@ -99,6 +130,10 @@ pub struct State {
     /// Local, while recovering: positions of payloads whose messages belong to entries that are not
     /// applied yet.
     pub(crate) relocated: BTreeMap<(Address, u64), Position>,
+    /// Local: how new messages are packed.
+    pub(crate) chunk_size: ChunkSize,
+    /// Local, and never read by `apply`.
+    pub(crate) overdrawn: Overdrawn,
     pub(crate) bugs: Bugs,
 }
 
@@ -326,15 +361,12 @@ impl State {
             self.queues.values().filter(ages).map(|queue| queue.address.clone()).collect();
         let time = self.deletion_time();
         for address in &aging {
-            // A young message before an old one only delays its deletion. Cost: O(old messages).
+            // A young message before an old one only delays its deletion.
             let queue = &self.queues[address];
-            let old = queue
-                .messages
-                .iter()
-                .take_while(|(_, it)| is_aged(time, it, queue.settings.min_age));
-            let gone: Vec<u64> =
-                old.map(|(at, _)| *at).filter(|at| queue.settled_by_all(*at)).collect();
-            gone.into_iter().for_each(|offset| self.drop_message(address, offset));
+            let is_young = |at| !is_aged(time, at, queue.settings.min_age);
+            let candidates = queue.messages.scan(0, |chunk| is_young(chunk.times().1));
+            let young = { candidates }.find(|(_, it)| is_young(it.published_at));
+            self.drop_settled(address, young.map_or(u64::MAX, |(offset, _)| offset));
         }
         Outcome::Done
     }
@@ -366,28 +398,36 @@ impl State {
     }
 
     /// The message at `offset`, if this replica lacks its payload.
-    pub(crate) fn hole(&self, address: &Address, offset: u64) -> Option<&Message> {
+    pub(crate) fn hole(&self, address: &Address, offset: u64) -> Option<Cow<'_, Message>> {
         let message = self.queues.get(address)?.stored(offset)?;
         (message.place == NOWHERE).then_some(message)
     }
 
-    /// Messages whose payloads this replica lacks. Cost: O(messages), or O(1) if there are none.
+    /// Messages whose payloads this replica lacks. Cost: O(1) if there are none.
     pub fn holes(&self) -> Vec<(Address, u64)> {
-        if self.hole_count() == 0 { Vec::new() } else { self.lying(&|place, _| place == NOWHERE) }
+        self.lying_in(&[(NOWHERE, Position { offset: 1, ..NOWHERE })])
     }
 
-    /// Messages for whose payload position and length `is_there` returns true.
-    fn lying(&self, is_there: &dyn Fn(Position, u32) -> bool) -> Vec<(Address, u64)> {
-        let of = |queue: &Queue| {
-            let there = queue.all().filter(|(_, message)| is_there(message.place, message.length));
-            there.map(|(offset, _)| (queue.address.clone(), *offset)).collect::<Vec<_>>()
+    /// Messages with a byte of their payload in one of these ranges. Cost: O(chunks + messages in
+    /// their segments).
+    pub(crate) fn lying_in(&self, ranges: &[(Position, Position)]) -> Vec<(Address, u64)> {
+        let overlaps = |start: Position, length: u32| {
+            let end = Position { offset: start.offset.saturating_add(length), ..start };
+            ranges.iter().any(|(from, to)| start < *to && end > *from)
         };
-        self.queues.values().flat_map(of).collect()
+        let is_touched = |segment| overlaps(Position { segment, offset: 0 }, u32::MAX);
+        let has_any = self.live.keys().copied().any(is_touched);
+        let found = self.queues.values().take_while(|_| has_any).flat_map(|queue| {
+            let there =
+                queue.in_segments(is_touched).filter(|(_, it)| overlaps(it.place, it.length));
+            there.map(|(offset, _)| (queue.address.clone(), offset))
+        });
+        found.collect()
     }
 
-    /// Marks payloads as missing where `is_gone` returns true. Cost: O(messages).
-    pub(crate) fn lose(&mut self, is_gone: &dyn Fn(Position, u32) -> bool) {
-        for (address, offset) in self.lying(is_gone) {
+    /// Marks the payloads in these ranges as missing.
+    pub(crate) fn lose(&mut self, ranges: &[(Position, Position)]) {
+        for (address, offset) in self.lying_in(ranges) {
             self.moved(&address, offset, NOWHERE);
         }
     }
@@ -441,11 +481,7 @@ impl State {
                             published_at: self.time,
                             key: header.key_hash().map(|key| same_key.unwrap_or(key)),
                             owner: Owner::of_message(address, header.producer()),
-                            dead: None,
-                            accepted_as: Offset(self.next_offset),
-                            fingerprint: 0,
-                            priority: Priority::Normal,
-                            timing: None,
+                            ..Message::blank(Offset(self.next_offset))
                         };
                         self.place(address, &header, message, dedup)
                     }
@@ -538,32 +574,45 @@ impl State {
         {
             message.place = place;
         }
-        let live = self.live.entry(message.place.segment).or_default();
-        live.messages += 1;
-        live.bytes += u64::from(message.length);
+        *self.live.entry(message.place.segment).or_default() += Live::of(&message);
         if message.accepted_as.0 != offset {
             self.renumbered.insert((message.accepted_as.0, offset), address.clone());
         }
         let queue = self.queues.get_mut(&address).expect("the caller looked the queue up");
         self.usages.add(message.owner, Usage::of(&message));
-        queue.insert(offset, message);
+        queue.insert(offset, message, (self.format >= format::V2).then_some(self.chunk_size));
+        self.usages.follow_packing(queue);
     }
 
     pub(super) fn drop_message(&mut self, address: &Address, offset: u64) {
-        let Some(message) = self.queues.get_mut(address).and_then(|queue| queue.remove(offset))
-        else {
-            return;
-        };
+        let Some(queue) = self.queues.get_mut(address) else { return };
+        let removed = queue.remove(offset);
+        self.usages.follow_packing(queue);
+        let Some(message) = removed else { return };
         self.renumbered.remove(&(message.accepted_as.0, offset));
         self.usages.remove(message.owner, Usage::of(&message));
-        self.release(&message);
+        self.release(message.place.segment, Live::of(&message));
+    }
+
+    /// Deletes what [`Queue::remove_chunks`] can. The caller deletes the rest one by one.
+    fn drop_chunks(&mut self, address: &Address, is_gone: impl Fn(&Packed) -> bool) {
+        let Some(queue) = self.queues.get_mut(address) else { return };
+        let gone = queue.remove_chunks(is_gone);
+        self.usages.follow_packing(queue);
+        for chunk in gone {
+            chunk.usages().for_each(|(owner, usage)| self.usages.remove(owner, usage));
+            chunk.live().iter().for_each(|(segment, live)| self.release(*segment, *live));
+        }
     }
 
     /// All messages here with the payload that another replica calls `name`.
     ///
     /// The other replica can be behind or ahead: it may not have applied that the message became a
     /// dead letter or was redriven.
-    pub(crate) fn copies<'a>(&'a self, name: &'a MessageName) -> impl Iterator<Item = &'a Message> {
+    pub(crate) fn copies<'a>(
+        &'a self,
+        name: &'a MessageName,
+    ) -> impl Iterator<Item = Cow<'a, Message>> {
         let MessageName { address, offset, accepted_as } = name;
         let find = |address: &Address, offset: u64| self.queues.get(address)?.stored(offset);
         let original = find(&address.base(), accepted_as.0);
@@ -573,15 +622,11 @@ impl State {
         find(address, *offset).into_iter().chain(original).chain(renumbered)
     }
 
-    fn release(&mut self, message: &Message) {
-        let live = self
-            .live
-            .get_mut(&message.place.segment)
-            .expect("every message is counted in its segment");
-        live.messages -= 1;
-        live.bytes -= u64::from(message.length);
+    fn release(&mut self, segment: u32, freed: Live) {
+        let live = self.live.get_mut(&segment).expect("every message is counted in its segment");
+        *live -= freed;
         if live.messages == 0 {
-            self.live.remove(&message.place.segment);
+            self.live.remove(&segment);
         }
     }
 
@@ -593,28 +638,36 @@ impl State {
             return;
         }
         let all = queue.settled_by_all(offset) || bugs.has(Bug::DeleteAtFirstSettle);
-        let aged =
-            queue.messages.get(&offset).is_some_and(|m| is_aged(time, m, queue.settings.min_age));
-        if all && aged {
+        let min_age = queue.settings.min_age;
+        let is_old = || is_aged(time, queue.messages.at(offset).published_at, min_age);
+        if all && (min_age.is_zero() || is_old()) {
             self.drop_message(address, offset);
         }
     }
 
-    /// Removes messages that every group has settled and that have reached their minimum age. Cost:
-    /// O(messages of the queue).
+    /// Removes messages that every group has settled and that have reached their minimum age.
     fn sweep(&mut self, address: &Address) {
-        let time = self.deletion_time();
-        let Some(queue) = self.queues.get_mut(address) else { return };
-        let names: Vec<GroupName> = queue.groups.keys().cloned().collect();
-        names.iter().for_each(|name| queue.raise_floor(name));
-        let min_age = queue.settings.min_age;
-        let gone: Vec<u64> = queue
-            .messages
-            .iter()
-            .filter(|(offset, message)| {
-                is_aged(time, message, min_age) && queue.settled_by_all(**offset)
-            })
-            .map(|(offset, _)| *offset)
+        self.raise_floors(address);
+        self.drop_settled(address, u64::MAX);
+    }
+
+    /// The same below the offset `end`. Cost: O(chunks + settled messages that are named singly).
+    fn drop_settled(&mut self, address: &Address, end: u64) {
+        let Some(queue) = self.queues.get(address) else { return };
+        let Some(slowest) = queue.slowest_group() else { return };
+        let (time, min_age) = (self.deletion_time(), queue.settings.min_age);
+        let is_old = |published_at| is_aged(time, published_at, min_age);
+        let floor = slowest.floor.min(end);
+        self.drop_chunks(address, |it| *it.offsets().end() < floor && is_old(it.times().1));
+
+        let queue = &self.queues[address];
+        let passed =
+            queue.messages.scan(0, |it| is_old(it.times().0)).take_while(|it| it.0 < floor);
+        let settled = queue.slowest_group().into_iter().flat_map(|it| it.settled.range(..end));
+        let gone: Vec<u64> = passed
+            .chain(settled.map(|offset| (*offset, queue.messages.at(*offset))))
+            .filter(|(offset, it)| is_old(it.published_at) && queue.settled_by_all(*offset))
+            .map(|(offset, _)| offset)
             .collect();
         gone.into_iter().for_each(|offset| self.drop_message(address, offset));
     }
@@ -625,9 +678,10 @@ impl State {
         };
         let mut count = queue.count();
         if self.bugs.has(Bug::CountOnlyUnreadInPurge) {
-            count -= queue.messages.keys().filter(|at| queue.settled_by_all(**at)).count() as u64;
+            count -= queue.messages.iter().filter(|it| queue.settled_by_all(it.0)).count() as u64;
         }
-        let offsets: Vec<u64> = queue.all().map(|(offset, _)| *offset).collect();
+        self.drop_chunks(address, |_| true);
+        let offsets: Vec<u64> = self.queues[address].all().map(|(offset, _)| offset).collect();
         offsets.into_iter().for_each(|offset| self.drop_message(address, offset));
         if remove {
             self.queues.remove(address);
@@ -673,7 +727,7 @@ impl State {
         if address.is_dead_letter() {
             return;
         }
-        let is_stored = queue.messages.contains_key(&offset) && address.dead_letter().is_some();
+        let is_stored = queue.messages.contains(offset) && address.dead_letter().is_some();
         let group = queue.groups.get_mut(name).filter(|group| is_stored && group.wants(offset));
         let Some(group) = group else { return };
         group.dead_lettered += 1;
@@ -694,7 +748,7 @@ impl State {
         (reason, attempts): (&str, u32),
     ) {
         let queue = &self.queues[address];
-        let message = queue.messages[&offset].clone().without_ttl();
+        let message = queue.messages.at(offset).into_owned().without_ttl();
         let dead_address = address.dead_letter().expect("the caller has checked it");
         let settings = queue.settings.for_dead_letters();
         let (layout, revision) = ((queue.order, queue.shards), queue.revision);
@@ -711,16 +765,12 @@ impl State {
     /// Points a message at another copy of its payload in the log, so that the old segment can be
     /// reused. Local.
     pub(crate) fn moved(&mut self, address: &Address, offset: u64, place: Position) {
-        let Some(Queue { messages, delayed, .. }) = self.queues.get_mut(address) else { return };
-        let Some(message) = messages.get_mut(&offset).or_else(|| delayed.get_mut(&offset)) else {
-            return;
-        };
-        let old = message.clone();
-        message.place = place;
-        let live = self.live.entry(place.segment).or_default();
-        live.messages += 1;
-        live.bytes += u64::from(old.length);
-        self.release(&old);
+        let Some(queue) = self.queues.get_mut(address) else { return };
+        let old = queue.messages.set_place(offset, place);
+        let Some(old) = old.or_else(|| queue.delayed.set_place(offset, place)) else { return };
+        self.usages.follow_packing(queue);
+        *self.live.entry(place.segment).or_default() += Live::of(&old);
+        self.release(old.place.segment, Live::of(&old));
     }
 
     /// Applies a record of a copied payload. Its message can exist already or belong to an entry
@@ -728,7 +778,7 @@ impl State {
     pub(crate) fn relocate(&mut self, address: Address, offset: u64, place: Position) {
         if self.queues.get(&address).is_some_and(|queue| queue.stored(offset).is_some()) {
             self.moved(&address, offset, place);
-        } else {
+        } else if offset >= self.next_offset {
             self.relocated.insert((address, offset), place);
         }
     }
@@ -752,13 +802,13 @@ impl State {
     }
 }
 
-/// Computes [`State::renumbered`] from the queues. Cost: O(messages).
+/// Computes [`State::renumbered`] from the queues.
 pub(super) fn renumbered(queues: &BTreeMap<Address, Queue>) -> BTreeMap<(u64, u64), Address> {
     let of_queue = |queue: &'_ Queue| {
         let moved =
-            queue.messages.iter().filter(|(offset, message)| message.accepted_as.0 != **offset);
-        let named = moved
-            .map(|(offset, message)| ((message.accepted_as.0, *offset), queue.address.clone()));
+            queue.messages.detailed(0).filter(|(offset, message)| message.accepted_as.0 != *offset);
+        let named =
+            moved.map(|(offset, message)| ((message.accepted_as.0, offset), queue.address.clone()));
         named.collect::<Vec<_>>()
     };
     queues.values().flat_map(of_queue).collect()
@@ -774,8 +824,8 @@ fn skipped(verdict: Verdict) -> Outcome {
     }
 }
 
-fn is_aged(time: WallTime, message: &Message, min_age: Duration) -> bool {
-    min_age.is_zero() || time.since(message.published_at) >= min_age
+fn is_aged(time: WallTime, published_at: WallTime, min_age: Duration) -> bool {
+    min_age.is_zero() || time.since(published_at) >= min_age
 }
 
 fn extend_runs(runs: &mut Vec<PlacedRun>, placed: Placed) {

@@ -4,7 +4,7 @@
 //! joins the tail (promise P3). Its payload stays in place. No checkout leases an expired message,
 //! but it is deleted only by the time that deletions may use (P7), and never under a lease.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{borrow::Cow, collections::BTreeSet, time::Duration};
 
 use swarmmq_admin::{
     format,
@@ -22,7 +22,8 @@ use super::{
     consumer_group::{Group, Retry},
     dedup::Verdict,
     leases::{deadline, has_dead_letters},
-    queue::{Message, Queue},
+    message::Message,
+    queue::Queue,
     state::State,
 };
 use crate::{
@@ -41,6 +42,8 @@ const EVICTION_DIVISOR: u64 = 64;
 /// The group in the dead letter of a message that expires in an address without groups.
 const NO_GROUP: &str = "none";
 
+/// A message with its queue and its offset.
+type Found<'a> = (&'a Queue, u64, Cow<'a, Message>);
 type TimeIndex = BTreeSet<(WallTime, u64)>;
 
 /// The times of a message that has a delay or a time to live.
@@ -105,9 +108,11 @@ impl Message {
 impl Queue {
     /// Computes `due_times` and `expiries`.
     pub(super) fn time_indexes(&self) -> (TimeIndex, TimeIndex) {
-        let due = self.delayed.iter().filter_map(|(at, it)| Some((it.due_at()?, *at)));
-        let expiring =
-            self.messages.iter().filter_map(|(at, it)| Some((it.expires_at(Duration::ZERO)?, *at)));
+        let due = self.delayed.iter().filter_map(|(at, it)| Some((it.due_at()?, at)));
+        let expiring = self
+            .messages
+            .detailed(0)
+            .filter_map(|(at, it)| Some((it.expires_at(Duration::ZERO)?, at)));
         (due.collect(), expiring.collect())
     }
 
@@ -132,7 +137,7 @@ impl Queue {
     /// an old one only delays the deletion of that one.
     pub(crate) fn expired(&self, time: WallTime) -> Vec<Offset> {
         let is_old = |it: &Message| it.aged_at(self.settings.max_age).is_some_and(|at| at <= time);
-        let old = self.messages.iter().take_while(|(_, it)| is_old(it)).map(|(at, _)| *at);
+        let old = self.messages.iter().take_while(|(_, it)| is_old(it)).map(|(at, _)| at);
         let all = self.expiries.range(..=(time, u64::MAX)).map(|(_, at)| *at).chain(old);
         let free: BTreeSet<u64> = all.filter(|at| !self.is_leased(*at)).take(BATCH_MAX).collect();
         free.into_iter().map(Offset).collect()
@@ -146,17 +151,17 @@ impl Queue {
     /// The settled messages that give way to new ones, oldest first. Empty unless it is full.
     pub(crate) fn evictable(&self) -> Vec<u64> {
         let max = self.settings.backlog_bytes_max;
-        let slowest = self.groups.values().min_by_key(|group| group.floor);
+        let slowest = self.slowest_group();
         let Some(slowest) = slowest.filter(|_| self.bytes >= max) else { return Vec::new() };
-        let passed = self.messages.range(..slowest.floor).map(|(offset, _)| offset);
-        let kept = passed.chain(&slowest.settled).take(EVICTION_SCAN_MAX);
+        let passed = self.messages.iter().map(|it| it.0).take_while(|at| *at < slowest.floor);
+        let kept = passed.chain(slowest.settled.iter().copied()).take(EVICTION_SCAN_MAX);
         let mut left = self.bytes;
         let is_needed = |offset: &u64| {
             let before = left;
-            left -= u64::from(self.messages[offset].length);
+            left -= u64::from(self.messages.at(*offset).length);
             before >= max - max / EVICTION_DIVISOR
         };
-        kept.copied().filter(|offset| self.settled_by_all(*offset)).take_while(is_needed).collect()
+        kept.filter(|offset| self.settled_by_all(*offset)).take_while(is_needed).collect()
     }
 
     /// Lets the groups have the messages that checkouts have found expired: the time has stepped
@@ -167,8 +172,8 @@ impl Queue {
     }
 
     fn progress(&self, name: &GroupName, offset: u64, time: WallTime) -> GroupProgress {
-        let (group, message) = (&self.groups[name], self.messages.get(&offset));
-        let expires_at = message.and_then(|it| it.expires_at(self.settings.max_age));
+        let (group, message) = (&self.groups[name], self.messages.get(offset));
+        let expires_at = message.as_ref().and_then(|it| it.expires_at(self.settings.max_age));
         let pause = group.retries.get(&offset).and_then(|retry| retry.pause);
         let retry_at = pause.map(|pause| pause.until).filter(|until| *until > time);
         let state = match () {
@@ -219,7 +224,7 @@ impl State {
         let due: Vec<u64> = due.map(|(_, offset)| *offset).collect();
         for offset in &due {
             let (mut message, next) =
-                (self.queues[address].delayed[offset].clone(), self.next_offset);
+                (self.queues[address].delayed.at(*offset).into_owned(), self.next_offset);
             let timing = message.timing.as_mut().expect("it is delayed");
             (timing.due_at, timing.ready_as) = (None, Some(next));
             message.published_at = self.time;
@@ -240,7 +245,7 @@ impl State {
         let mut count = 0;
         for Offset(offset) in offsets.iter().copied() {
             let queue = self.queues.get(address).filter(|queue| !queue.is_leased(offset));
-            let Some((queue, message)) = queue.and_then(|it| Some((it, it.messages.get(&offset)?)))
+            let Some((queue, message)) = queue.and_then(|it| Some((it, it.messages.get(offset)?)))
             else {
                 continue;
             };
@@ -272,14 +277,14 @@ impl State {
         Outcome::Count(gone.len() as u64)
     }
 
-    fn raise_floors(&mut self, address: &Address) {
+    pub(super) fn raise_floors(&mut self, address: &Address) {
         let Some(queue) = self.queues.get_mut(address) else { return };
         let names: Vec<GroupName> = queue.groups.keys().cloned().collect();
         names.iter().for_each(|name| queue.raise_floor(name));
     }
 
     /// Where the shard has the message that it accepted at this offset, and its dead letters.
-    fn places_of(&self, accepted_as: Offset) -> impl Iterator<Item = (&Queue, u64, &Message)> {
+    fn places_of(&self, accepted_as: Offset) -> impl Iterator<Item = Found<'_>> {
         let renumbered = self.renumbered.range((accepted_as.0, 0)..=(accepted_as.0, u64::MAX));
         let renumbered = renumbered.map(|((_, offset), address)| (&self.queues[address], *offset));
         let first = self.queues.values().map(move |queue| (queue, accepted_as.0));
@@ -297,8 +302,8 @@ impl State {
     }
 
     /// The places of a named message. Empty if another message is there.
-    pub(crate) fn places(&self, named: &MessageRef) -> Vec<(&Queue, u64, &Message)> {
-        let is_it = |(queue, _, message): &(&Queue, u64, &Message)| {
+    pub(crate) fn places(&self, named: &MessageRef) -> Vec<Found<'_>> {
+        let is_it = |(queue, _, message): &Found<'_>| {
             queue.address.base() == named.address
                 && message.owner == Owner::of_message(&queue.address, named.id.producer)
                 && (message.fingerprint == named.id.fingerprint()
@@ -362,7 +367,7 @@ impl State {
     /// Deletes a message and its dead letters. Counts the groups that have had it.
     pub(super) fn cancel(&mut self, named: &MessageRef) -> Outcome {
         let places = self.places(named);
-        let is_kept = |(queue, at, it): &(&Queue, u64, &Message)| {
+        let is_kept = |(queue, at, it): &Found<'_>| {
             it.due_at().is_none() && it.dead.is_none() && queue.settled_by_all(*at)
         };
         let is_held = places.iter().any(|(it, at, _)| it.is_leased(*at));

@@ -5,7 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    ops::AddAssign,
+    ops::{AddAssign, SubAssign},
     time::Duration,
 };
 
@@ -15,14 +15,17 @@ use swarmmq_protocol::{
 };
 
 use super::{
+    consumer_group::Group,
     event::{Cause, Event},
-    queue::{Message, Queue},
+    index::Chunk,
+    message::Message,
+    queue::Queue,
     receipts::ReceiptUse,
     state::State,
 };
 use crate::catalog::owner::Owner;
 
-/// Memory for one stored message, in bytes.
+/// Memory for one stored message, in bytes. Packing saves most of it.
 pub const MESSAGE_MEMORY_BYTES: u64 = 512;
 /// Memory for one dead letter with the longest reason, in bytes.
 const DEAD_LETTER_MEMORY_BYTES: u64 = 4 * MESSAGE_MEMORY_BYTES;
@@ -33,6 +36,8 @@ pub const DEDUP_KEY_MEMORY_BYTES: u64 = 256;
 pub(crate) const GROUP_MEMORY_BYTES: u64 = 1024;
 /// Memory for what a group remembers of one message, in bytes.
 pub(crate) const GROUP_ENTRY_MEMORY_BYTES: u64 = 128;
+/// Messages that a group can hold or retry in a queue, however short memory is.
+const IN_WORK_MIN: usize = 4096;
 /// Pause of a message that cannot become a dead letter for lack of memory.
 const POSTPONEMENT: Duration = Duration::from_secs(60);
 
@@ -61,6 +66,13 @@ impl AddAssign for Usage {
     }
 }
 
+impl SubAssign for Usage {
+    fn sub_assign(&mut self, other: Self) {
+        self.memory_bytes -= other.memory_bytes;
+        self.stored_bytes -= other.stored_bytes;
+    }
+}
+
 /// Usage by owner, and its sum. Owners that use nothing are not listed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Usages {
@@ -69,13 +81,38 @@ pub struct Usages {
 }
 
 impl Usages {
-    /// Counts the messages of `queues`. Cost: O(messages).
+    /// Counts the messages of `queues`. Cost: O(chunks + open messages).
     pub(crate) fn count(queues: &BTreeMap<Address, Queue>) -> Self {
         let mut usages = Self::default();
-        for (_, message) in queues.values().flat_map(Queue::all) {
-            usages.add(message.owner, Usage::of(message));
+        for chunk in queues.values().flat_map(Queue::chunks) {
+            match chunk {
+                Chunk::Open(all) => {
+                    all.iter().for_each(|(_, it)| usages.add(it.owner, Usage::of(it)))
+                }
+                Chunk::Packed(packed) => {
+                    packed.usages().for_each(|(owner, usage)| usages.add(owner, usage));
+                    usages.save(packed.savings());
+                }
+            }
         }
         usages
+    }
+
+    /// Counts what `queue` has packed and unpacked. Messages are added before, and removed after.
+    #[inline]
+    pub(crate) fn follow_packing(&mut self, queue: &mut Queue) {
+        for index in [&mut queue.messages, &mut queue.delayed] {
+            if let Some(savings) = index.take_savings() {
+                self.save(savings);
+            }
+        }
+    }
+
+    fn save(&mut self, savings: impl IntoIterator<Item = (Owner, i64)>) {
+        for (owner, bytes) in savings {
+            let usage = Usage { memory_bytes: bytes.unsigned_abs(), stored_bytes: 0 };
+            if bytes < 0 { self.add(owner, usage) } else { self.remove(owner, usage) }
+        }
     }
 
     /// Usage of one owner. `None`: of all.
@@ -91,10 +128,8 @@ impl Usages {
     /// Takes back what [`Usages::add`] has counted.
     pub(crate) fn remove(&mut self, owner: Owner, usage: Usage) {
         let own = self.owners.get_mut(&owner).expect("it was added");
-        for sum in [&mut self.total, &mut *own] {
-            sum.memory_bytes -= usage.memory_bytes;
-            sum.stored_bytes -= usage.stored_bytes;
-        }
+        self.total -= usage;
+        *own -= usage;
         if *own == Usage::default() {
             self.owners.remove(&owner);
         }
@@ -111,22 +146,34 @@ impl State {
 }
 
 impl Queue {
-    /// Memory of each group but one, in bytes. That of a message includes one group.
-    pub(crate) fn further_groups(&self) -> impl Iterator<Item = (&GroupName, u64)> {
-        self.groups.iter().skip(1).map(|(name, group)| {
-            (name, GROUP_MEMORY_BYTES + GROUP_ENTRY_MEMORY_BYTES * group.entry_count() as u64)
-        })
+    /// Memory of each group, in bytes. That of a message includes its entries in the first group,
+    /// unless packing has saved them.
+    pub(crate) fn group_memory(&self) -> impl Iterator<Item = (&GroupName, u64)> {
+        let bytes = |group: &Group| GROUP_ENTRY_MEMORY_BYTES * group.entry_count() as u64;
+        let first = self.groups.first_key_value().filter(|_| self.messages.packed_count() > 0);
+        let first = first.map(|(name, group)| {
+            let in_full = self.messages.len() as u64 - self.messages.packed_plain_count();
+            (name, bytes(group).saturating_sub(in_full * MESSAGE_MEMORY_BYTES))
+        });
+        let further = self.groups.iter().skip(1);
+        further.map(move |(name, group)| (name, GROUP_MEMORY_BYTES + bytes(group))).chain(first)
+    }
+
+    /// Whether `group` holds or retries so much of a packed backlog that it must not take more of
+    /// it while memory is short.
+    pub(crate) fn is_hoarded_by(&self, group: &Group) -> bool {
+        self.messages.packed_count() > 0 && group.leases.len() + group.retries.len() >= IN_WORK_MIN
     }
 }
 
 /// Principals whose messages must not become dead letters, because a replica has no memory for
 /// that. `None` among them: all. It decides only what the leader proposes.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Overdrawn(pub(crate) BTreeSet<Option<Owner>>);
 
 impl Overdrawn {
     fn refuses(&self, queue: &Queue, offset: Offset) -> bool {
-        let owner = queue.messages.get(&offset.0).map(|message| message.owner);
+        let owner = queue.messages.get(offset.0).map(|message| message.owner);
         self.0.contains(&None) || self.0.contains(&owner)
     }
 

@@ -40,8 +40,8 @@ impl Aging {
         self.next_check = now.monotonic + CHECK_INTERVAL;
         let has_old_message = state.queues.values().any(|queue| {
             !queue.settings.min_age.is_zero()
-                && queue.messages.first_key_value().is_some_and(|(offset, message)| {
-                    queue.settled_by_all(*offset)
+                && queue.messages.first().is_some_and(|(offset, message)| {
+                    queue.settled_by_all(offset)
                         && state.deletion_time_at(now.wall).since(message.published_at)
                             >= queue.settings.min_age
                 })

@@ -27,15 +27,15 @@ impl Shard {
             return page;
         };
         let origin = self.state.queues.get(address);
-        for (scanned, (offset, message)) in queue.messages.range(from_offset.0..).enumerate() {
+        for (scanned, (offset, message)) in queue.messages.iter_from(from_offset.0).enumerate() {
             if scanned == SCANNED_MAX || page.letters.len() == DEAD_LETTERS_MAX {
-                page.next_offset = Some(Offset(*offset));
+                page.next_offset = Some(Offset(offset));
                 break;
             }
             let Some(dead) = message.dead.as_deref() else { continue };
             if filter.selects(&dead.group, &dead.reason, dead.at) {
                 page.letters.push(DeadLetterInfo {
-                    offset: Offset(*offset),
+                    offset: Offset(offset),
                     origin: dead.origin,
                     group: dead.group.clone(),
                     reason: dead.reason.clone(),
@@ -43,7 +43,7 @@ impl Shard {
                     dead_at: dead.at,
                     published_at: message.published_at,
                     bytes: message.length,
-                    is_held: queue.is_leased(*offset),
+                    is_held: queue.is_leased(offset),
                     is_orphaned: origin
                         .is_none_or(|origin| !origin.groups.contains_key(&dead.group)),
                 });
@@ -67,6 +67,6 @@ impl Shard {
 const SCANNED_MAX: usize = 1 << 16;
 
 fn is_free(queue: &Queue, offset: u64) -> bool {
-    let message = queue.messages.get(&offset);
+    let message = queue.messages.get(offset);
     message.is_some_and(|message| message.place != NOWHERE) && !queue.is_leased(offset)
 }

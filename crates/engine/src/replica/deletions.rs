@@ -6,7 +6,7 @@
 use swarmmq_admin::history::{Deletion, DeletionCause};
 use swarmmq_protocol::id::{Address, GroupName, Offset, ShardId};
 
-use crate::queues::{event::Event, queue::Queue, state::State};
+use crate::queues::{event::Event, index::Packed, queue::Queue, state::State};
 
 /// Runs of offsets in one event of the history.
 const RUNS_MAX: usize = 256;
@@ -19,27 +19,47 @@ pub(super) struct Endangered<'a> {
     stored: u64,
     /// From this offset on, some group has neither had nor skipped a message, so none is missing.
     complete_from: u64,
-    /// Their offsets, and those at which they were accepted.
-    messages: Vec<(u64, Offset)>,
+    messages: Vec<Part>,
+}
+
+enum Part {
+    /// The offset of a message, and that at which it was accepted.
+    One(u64, Offset),
+    /// Plain messages.
+    Chunk(Box<Packed>),
 }
 
 impl<'a> Endangered<'a> {
-    /// `None`: `event` takes no messages. Otherwise it costs O(messages), like the event itself.
+    /// `None`: `event` takes no messages. Otherwise it costs O(chunks + other than plain ones).
     pub(super) fn by(state: &State, event: &'a Event) -> Option<Self> {
         let Some((address, group, cause)) = cause_of(event) else {
             return Self::named_by(state, event);
         };
         let queue = queue_of(state, address, cause)?;
-        let is_wanted = |offset: u64| match (cause, group) {
-            (DeletionCause::FirstGroup, _) => queue.groups.is_empty(),
-            (_, Some(name)) => wants(queue, name, offset),
-            (_, None) => true,
+        let (mut messages, mut group_before) = (Vec::new(), group);
+        let is_any = match cause {
+            // Purged dead letters get steps of their own in their traces.
+            DeletionCause::DeadLetterPurge => false,
+            DeletionCause::FirstGroup => {
+                group_before = None;
+                queue.groups.is_empty()
+            }
+            _ => true,
         };
-        // Purged dead letters get steps of their own in their traces.
-        let all = queue.all().take_while(|_| cause != DeletionCause::DeadLetterPurge);
         // No group skips a delayed message.
-        let all = all.filter(|(_, message)| group.is_none() || message.due_at().is_none());
-        let wanted = all.filter(|(offset, _)| is_wanted(**offset));
+        let delayed = queue.delayed.chunks().filter(|_| group.is_none());
+        for chunk in queue.messages.chunks().chain(delayed).take_while(|_| is_any) {
+            let plain = chunk.packed().filter(|it| it.is_plain());
+            match plain.and_then(|it| Some((it, has_all(queue, group_before, it)?))) {
+                Some((packed, true)) => messages.push(Part::Chunk(Box::new(packed.clone()))),
+                Some((_, false)) => {}
+                None => {
+                    let is_wanted = |at| group_before.is_none_or(|name| wants(queue, name, at));
+                    let wanted = chunk.iter_from(0).filter(|(offset, _)| is_wanted(*offset));
+                    messages.extend(wanted.map(|(at, it)| Part::One(at, it.accepted_as)));
+                }
+            }
+        }
         let reached = queue.groups.values().map(|it| it.floor.max(it.attempts.leased_to));
         Some(Self {
             address: address.clone(),
@@ -47,7 +67,7 @@ impl<'a> Endangered<'a> {
             cause,
             stored: queue.count(),
             complete_from: reached.min().unwrap_or(0),
-            messages: wanted.map(|(offset, message)| (*offset, message.accepted_as)).collect(),
+            messages,
         })
     }
 
@@ -73,7 +93,7 @@ impl<'a> Endangered<'a> {
             _ => return None,
         };
         let messages =
-            offsets.into_iter().filter_map(|at| Some((at, queue.stored(at)?.accepted_as)));
+            offsets.into_iter().filter_map(|at| Some(Part::One(at, queue.stored(at)?.accepted_as)));
         Some(Self {
             address: queue.address.clone(),
             group: None,
@@ -85,16 +105,32 @@ impl<'a> Endangered<'a> {
     }
 
     /// What the event has taken, now that it is applied to `state`. `None`: nothing.
-    pub(super) fn taken(mut self, state: &State, shard: ShardId) -> Option<Deletion> {
+    pub(super) fn taken(self, state: &State, shard: ShardId) -> Option<Deletion> {
         let queue = queue_of(state, &self.address, self.cause);
         let is_left = |offset: u64| match (queue, self.group) {
             (None, _) => false,
             (Some(queue), Some(name)) => wants(queue, name, offset),
             (Some(queue), None) => queue.stored(offset).is_some(),
         };
-        self.messages.retain(|(offset, _)| !is_left(*offset));
         let deleted = self.stored - queue.map_or(0, Queue::count);
-        let skipped = self.group.map_or(0, |_| self.messages.len() as u64);
+        let mut runs = Runs { complete_from: self.complete_from, ..Runs::default() };
+        for part in self.messages.iter().take_while(|_| deleted > 0 || self.group.is_some()) {
+            match part {
+                Part::One(offset, _) if is_left(*offset) => {}
+                Part::One(offset, accepted_as) => runs.add(*offset, *accepted_as),
+                Part::Chunk(all) => {
+                    match queue.map_or(Some(false), |it| has_all(it, self.group, all)) {
+                        Some(true) => {}
+                        Some(false) => runs.add_chunk(all),
+                        None => {
+                            let taken = all.iter_from(0).filter(|(offset, _)| !is_left(*offset));
+                            taken.for_each(|(offset, _)| runs.add(offset, Offset(offset)));
+                        }
+                    }
+                }
+            }
+        }
+        let skipped = self.group.map_or(0, |_| runs.count);
         (deleted + skipped > 0).then(|| Deletion {
             shard,
             address: queue.map_or(&self.address, |queue| &queue.address).to_string(),
@@ -102,7 +138,7 @@ impl<'a> Endangered<'a> {
             cause: self.cause,
             deleted,
             skipped,
-            offsets: runs(&self.messages, self.complete_from),
+            offsets: runs.finish(),
         })
     }
 }
@@ -143,17 +179,65 @@ fn wants(queue: &Queue, name: &GroupName, offset: u64) -> bool {
     queue.groups.get(name).is_some_and(|group| group.wants(offset))
 }
 
-/// Runs of the accepted offsets of `messages`. Of those that do not fit, one last run has the part
-/// from `complete_from` on, whose gaps belong to other addresses. The rest is left out.
-fn runs(messages: &[(u64, Offset)], complete_from: u64) -> Vec<(Offset, Offset)> {
-    let mut exact = messages.chunk_by(|a, b| a.1.0 + 1 == b.1.0);
-    let ends = |run: &[(u64, Offset)]| (run[0].1, run[run.len() - 1].1);
-    let mut runs: Vec<_> = exact.by_ref().take(RUNS_MAX - 1).map(ends).collect();
-    let is_complete =
-        |(offset, first): &&(u64, Offset)| *offset == first.0 && *offset >= complete_from;
-    let mut rest = exact.flatten().filter(is_complete).map(|(_, accepted_as)| *accepted_as);
-    runs.extend(rest.next().map(|first| (first, rest.next_back().unwrap_or(first))));
-    runs
+/// Whether `queue` has all or none of these messages, or else `group` wants them. `None`: only a
+/// look at each one can tell.
+fn has_all(queue: &Queue, group: Option<&GroupName>, messages: &Packed) -> Option<bool> {
+    let offsets = messages.offsets();
+    let Some(name) = group else {
+        let count: usize = queue.messages.counts_within(offsets).sum();
+        return [0, messages.len()].contains(&count).then_some(count > 0);
+    };
+    let Some(group) = queue.groups.get(name) else { return Some(false) };
+    let is_wanted = group.floor <= *offsets.start();
+    ((is_wanted || group.floor > *offsets.end()) && !group.names(offsets)).then_some(is_wanted)
+}
+
+/// Runs of the offsets at which messages were accepted. Of those that do not fit, one last run has
+/// the part from `complete_from` on, whose gaps belong to other addresses. The rest is left out.
+#[derive(Default)]
+struct Runs {
+    complete_from: u64,
+    count: u64,
+    exact: Vec<(Offset, Offset)>,
+    is_full: bool,
+    last: Option<(Offset, Offset)>,
+}
+
+impl Runs {
+    fn add(&mut self, offset: u64, accepted_as: Offset) {
+        let is_complete = offset == accepted_as.0 && offset >= self.complete_from;
+        self.add_run((accepted_as, accepted_as), 1, is_complete);
+    }
+
+    fn add_chunk(&mut self, plain: &Packed) {
+        let ((first, last), count) = (plain.offsets().into_inner(), plain.len() as u64);
+        let is_complete = first >= self.complete_from;
+        let is_run = last - first + 1 == count || self.is_full && plain.encoded().2.is_empty();
+        if is_run && (is_complete || last < self.complete_from) {
+            self.add_run((Offset(first), Offset(last)), count, is_complete);
+        } else {
+            plain.iter_from(0).for_each(|(offset, _)| self.add(offset, Offset(offset)));
+        }
+    }
+
+    fn add_run(&mut self, run: (Offset, Offset), count: u64, is_complete: bool) {
+        self.count += count;
+        let has_capacity = self.exact.len() < RUNS_MAX - 1;
+        match self.exact.last_mut() {
+            Some((_, end)) if !self.is_full && end.0 + 1 == run.0.0 => *end = run.1,
+            _ if has_capacity => self.exact.push(run),
+            _ => {
+                self.is_full = true;
+                if is_complete {
+                    self.last.get_or_insert(run).1 = run.1;
+                }
+            }
+        }
+    }
+
+    fn finish(self) -> Vec<(Offset, Offset)> {
+        self.exact.into_iter().chain(self.last).collect()
+    }
 }
 
 #[cfg(test)]
@@ -163,7 +247,9 @@ mod tests {
     #[test]
     fn many_runs_end_in_one_that_spans_no_missing_message() {
         let of = |offsets: &[u64], from| {
-            runs(&offsets.iter().map(|it| (*it, Offset(*it))).collect::<Vec<_>>(), from)
+            let mut runs = Runs { complete_from: from, ..Runs::default() };
+            offsets.iter().for_each(|offset| runs.add(*offset, Offset(*offset)));
+            runs.finish()
         };
         assert_eq!(of(&[1, 2, 4], 0), [(Offset(1), Offset(2)), (Offset(4), Offset(4))]);
         let many = of(&Vec::from_iter((0..=2000).step_by(2)), 1000);

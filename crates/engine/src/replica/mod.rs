@@ -205,8 +205,6 @@ pub struct Shard {
     snapshot_senders: SnapshotSenders,
     repair: Repair,
     succession: Succession,
-    /// Set by the node.
-    pub(crate) overdrawn: Overdrawn,
     /// Also collects the other events for the history.
     tracer: Tracer,
     bugs: Bugs,
@@ -292,6 +290,11 @@ impl Shard {
         std::mem::take(&mut self.tracer.failures)
     }
 
+    pub(crate) fn set_overdrawn(&mut self, overdrawn: Overdrawn) {
+        self.state.overdrawn = overdrawn;
+        self.delivery.activate_all();
+    }
+
     /// The queues, for taking their tallies. Nothing else of them may change.
     pub(crate) fn tallied_queues(
         &mut self,
@@ -351,11 +354,11 @@ impl Shard {
         if event.format() > self.format() {
             return work.responses.extend(ticket.map(|it| (it, Response::Refused(Code::Version))));
         }
-        if self.overdrawn.0.is_empty() {
+        if self.state.overdrawn.0.is_empty() {
             return self.push(event, ticket);
         }
         let mut event = event.clone();
-        match self.overdrawn.check_receipt(&self.state, &mut event) {
+        match self.state.overdrawn.check_receipt(&self.state, &mut event) {
             Ok(()) => self.push(&event, ticket),
             Err(code) => work.responses.extend(ticket.map(|it| (it, Response::Refused(code)))),
         }
@@ -494,12 +497,12 @@ impl Shard {
             other => other,
         };
         let event = self.delivery.event_for(&self.state, subscriber, lease, capped);
-        if event.as_ref().is_some_and(|event| self.overdrawn.forbids(&self.state, event)) {
+        if event.as_ref().is_some_and(|event| self.state.overdrawn.forbids(&self.state, event)) {
             return Err(Code::MemoryFull);
         }
         self.delivery.settle(now.monotonic, subscriber, lease, settlement, lease_max)?;
         let Some(mut event) = event else { return Ok(true) };
-        self.overdrawn.postpone(&self.state, &mut event);
+        self.state.overdrawn.postpone(&self.state, &mut event);
         let is_done = self.settles_early();
         self.push(&event, (!is_done).then_some(ticket));
         Ok(is_done)
@@ -569,7 +572,7 @@ impl Shard {
         }
         let group = self.group.next_wake(self.status == Status::Recovering);
         let aging = if self.is_serving() { self.aging.next_wake(&self.state) } else { None };
-        let receiver = self.snapshot_receiver.as_ref().map(SnapshotReceiver::retry_at);
+        let receiver = self.snapshot_receiver.as_ref().map(SnapshotReceiver::next_wake);
         let wakes = [group, aging, receiver, self.delivery.next_wake(), self.repair_wake()];
         wakes.into_iter().flatten().min()
     }
@@ -618,7 +621,7 @@ impl Shard {
         if !self.delivery.is_serving() {
             return;
         }
-        self.delivery.wake(now, &self.state, self.overdrawn.0.is_empty());
+        self.delivery.wake(now, &self.state, self.state.overdrawn.0.is_empty());
         if self.aging.is_due(now, &self.state) {
             self.proposals.push(&Event::Ticked, None);
         }
@@ -632,7 +635,7 @@ impl Shard {
         self.delivery.plan(now, &self.state, credits);
         self.delivery.send((now, &self.state), &self.cache, credits, &mut self.tracer);
         let mut needs = std::mem::take(&mut self.delivery.needs);
-        needs.events.iter_mut().for_each(|event| self.overdrawn.postpone(&self.state, event));
+        needs.events.iter_mut().for_each(|event| self.state.overdrawn.postpone(&self.state, event));
         needs.events.iter().for_each(|event| self.proposals.push(event, None));
         work.delivered.extend(needs.delivered);
         work.expired.extend(needs.expired);

@@ -24,8 +24,9 @@ use super::{
     proposals::Proposals,
     repair::{LogDamage, Repair},
     replica_log::{
-        ENTRY_OVERHEAD_BYTES, Found, RECORD_ENTRY, RECORD_HARD, RECORD_IDENTIFIERS,
-        RECORD_INSTALLED, RECORD_MEMBERSHIP, RECORD_MOVED, RECORD_SNAPSHOT, ReplicaLog, Unapplied,
+        ChunkBytes, ENTRY_OVERHEAD_BYTES, Found, RECORD_ENTRY, RECORD_HARD, RECORD_IDENTIFIERS,
+        RECORD_INSTALLED, RECORD_MEMBERSHIP, RECORD_MOVED, RECORD_NAMED, RECORD_SNAPSHOT,
+        ReplicaLog, Unapplied, WITH_MOVES, chunk_bytes,
     },
 };
 use crate::{
@@ -34,7 +35,7 @@ use crate::{
     log::{Extent, Position, RecordRef},
     queues::{
         event::Entry,
-        snapshot::read_membership,
+        snapshot::{Unusable, read_membership},
         state::{NOWHERE, State},
     },
     raft::{
@@ -46,6 +47,8 @@ use crate::{
     },
     wire::consensus::EntryKind,
 };
+
+pub use crate::queues::snapshot::ReadLog;
 
 /// Why a shard could not be rebuilt. Nothing on disk changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -72,12 +75,6 @@ pub enum ShardReplayError {
 /// Damaged ranges of the log, in order. Each one ends at the next readable record.
 pub type Damage = [(Position, Position)];
 
-/// Whether any byte of the range at `place` is damaged.
-fn is_gone(damage: &Damage, place: Position, length: u32) -> bool {
-    let end = Position { offset: place.offset.saturating_add(length), ..place };
-    damage.iter().any(|(from, to)| place < *to && end > *from)
-}
-
 /// The replica to rebuild, and its configuration.
 #[derive(Clone, Copy, Debug)]
 pub struct Replica<'a> {
@@ -96,16 +93,38 @@ pub struct Replica<'a> {
     pub bugs: Bugs,
 }
 
-/// Reads bytes from the log: position and length.
-pub type ReadLog<'a> = dyn FnMut(Position, u32) -> Result<Bytes, String> + 'a;
-
 struct Snapshot {
     index: u64,
     term: u64,
     hard: Hard,
     bytes: Vec<u8>,
-    segment: u32,
+    place: Position,
+    /// The state includes the copies of payloads before this position.
+    moves_to: Position,
     installed: bool,
+}
+
+impl Snapshot {
+    /// The number of this part and the count of all, and the snapshot without any bytes.
+    fn read_head(
+        record: &RecordRef<'_>,
+        r: &mut Reader<'_>,
+    ) -> Result<((u32, u32), Self), Malformed> {
+        let parts = (r.u32()?, r.u32()?);
+        let head = Self {
+            index: record.index,
+            term: record.epoch,
+            hard: Hard::read(r)?,
+            bytes: Vec::new(),
+            place: record.position,
+            moves_to: match record.kind & WITH_MOVES {
+                0 => Position::default(),
+                _ => Position { segment: r.u32()?, offset: r.u32()? },
+            },
+            installed: record.kind & !WITH_MOVES == RECORD_INSTALLED,
+        };
+        Ok((parts, head))
+    }
 }
 
 /// State of one shard as far as its log records have been read.
@@ -160,12 +179,11 @@ impl ShardReplay {
                 self.identifiers = identifiers;
                 self.named = Some((record.position, membership));
             }
-            RECORD_SNAPSHOT | RECORD_INSTALLED => {
-                let part = reader.u32().map_err(malformed)?;
-                let parts = reader.u32().map_err(malformed)?;
-                let hard = Hard::read(&mut reader).map_err(malformed)?;
-                self.snapshot_part(record, part, parts, hard, &record.body[reader.position()..]);
+            kind if matches!(kind & !WITH_MOVES, RECORD_SNAPSHOT | RECORD_INSTALLED) => {
+                let (parts, head) = Snapshot::read_head(record, &mut reader).map_err(malformed)?;
+                self.snapshot_part(parts, head, &record.body[reader.position()..]);
             }
+            RECORD_NAMED => {}
             RECORD_MOVED => {
                 let address =
                     crate::catalog::event::read_address(&mut reader).map_err(malformed)?;
@@ -180,27 +198,13 @@ impl ShardReplay {
         Ok(())
     }
 
-    fn snapshot_part(
-        &mut self,
-        record: &RecordRef<'_>,
-        part: u32,
-        parts: u32,
-        hard: Hard,
-        bytes: &[u8],
-    ) {
+    fn snapshot_part(&mut self, (part, parts): (u32, u32), head: Snapshot, bytes: &[u8]) {
+        let (index, place) = (head.index, head.place);
         if part == 0 {
-            let snapshot = Snapshot {
-                index: record.index,
-                term: record.epoch,
-                hard,
-                bytes: Vec::new(),
-                segment: record.position.segment,
-                installed: record.kind == RECORD_INSTALLED,
-            };
-            self.partial = Some((0, snapshot));
+            self.partial = Some((0, head));
         }
         let Some((next, snapshot)) = &mut self.partial else { return };
-        if *next != part || snapshot.index != record.index {
+        if *next != part || snapshot.index != index {
             // The first parts were in a segment that is gone, so this is an old snapshot that a
             // newer one replaced.
             self.partial = None;
@@ -211,6 +215,7 @@ impl ShardReplay {
         if *next == parts {
             let (_, whole) = self.partial.take().expect("matched above");
             self.hard = whole.hard;
+            self.moves.retain(|(.., place)| *place >= whole.moves_to);
             let above = self.entries.split_off(&(whole.index + 1));
             for (index, (term, _, place, length)) in std::mem::replace(&mut self.entries, above) {
                 self.applied.push(index, term, Extent { place, length });
@@ -222,7 +227,7 @@ impl ShardReplay {
                 // never committed.
                 self.entries.clear();
                 self.identifiers = Identifiers::new(whole.index, whole.term);
-                self.named = Some((record.position, Membership::default()));
+                self.named = Some((place, Membership::default()));
             }
             self.snapshot = Some(whole);
         }
@@ -236,7 +241,7 @@ impl ShardReplay {
         damage: &Damage,
         read: &mut ReadLog<'_>,
     ) -> Result<Shard, ShardReplayError> {
-        let base = self.load_snapshot(id, replica, damage)?;
+        let base = self.load_snapshot(id, replica, damage, read)?;
         if !damage.is_empty() {
             // A lost record may have replaced some of them.
             self.applied = AppliedEntries::default();
@@ -253,6 +258,7 @@ impl ShardReplay {
         id: ShardId,
         replica: &Replica<'_>,
         damage: &Damage,
+        read: &mut ReadLog<'_>,
     ) -> Result<Base, ShardReplayError> {
         let bugs = replica.bugs;
         let cuts = bugs.has(Bug::TruncateCorruption);
@@ -263,7 +269,7 @@ impl ShardReplay {
             let what = "what it had stored is not known: no later record tells it".to_owned();
             return Err(ShardReplayError::Damaged { shard: id, what });
         }
-        let (mut state, mut index, mut term) = self.read_snapshot(id, replica)?;
+        let (mut state, mut index, mut term) = self.read_snapshot(id, replica, read)?;
         let (lost_index, lost_term) = self.identifiers.base();
         let is_stateless = lost_index > index && !cuts;
         // The replica was removed from the shard later, and the record of that is lost. Its older
@@ -280,26 +286,29 @@ impl ShardReplay {
         if bugs.has(Bug::ForgetDedupOnRestart) {
             state.producers.known.values_mut().for_each(|known| known.last = Sequence(0));
         }
+        let (chunks, first_move) = (chunk_bytes(&state), self.moves.first().map(|it| it.2.segment));
         for (address, offset, place) in std::mem::take(&mut self.moves) {
             state.relocate(address, offset, place);
         }
         // Payloads that were already missing in the snapshot are known and do not prevent a start.
         let before_damage = (state.hole_count() > 0).then(|| state.clone());
         if !cuts && !damage.is_empty() {
-            state.lose(&|place, length| is_gone(damage, place, length));
+            state.lose(damage);
         }
         let membership = membership.unwrap_or_else(|| state.membership.clone());
-        Ok(Base { state, index, term, is_stateless, membership, before_damage })
+        Ok(Base { state, index, term, is_stateless, membership, before_damage, chunks, first_move })
     }
 
-    /// State, index and term of the latest snapshot, or of the start of the shard.
+    /// State, index and term of the latest snapshot, or of the start of the shard. A snapshot
+    /// without one of its chunks is lost as a whole.
     fn read_snapshot(
-        &self,
+        &mut self,
         id: ShardId,
         replica: &Replica<'_>,
+        read: &mut ReadLog<'_>,
     ) -> Result<(State, u64, u64), ShardReplayError> {
         let bugs = replica.bugs;
-        let Some(Snapshot { index, term, bytes, .. }) = &self.snapshot else {
+        let Some(Snapshot { index, term, bytes, place, .. }) = &self.snapshot else {
             return Ok(if replica.founders.contains(&replica.id) {
                 (State::founded(replica.founders, bugs), FOUNDING_INDEX, FOUNDING_INDEX)
             } else {
@@ -307,8 +316,17 @@ impl ShardReplay {
             });
         };
         let fail = |what: String| ShardReplayError::Inconsistent { shard: id, what };
-        let state = State::read(bytes, bugs)
-            .map_err(|_| fail(format!("the snapshot at index {index} is malformed")))?;
+        let state = match State::read_logged(bytes, read, bugs) {
+            Ok(state) => state,
+            Err(Unusable::Malformed) => {
+                return Err(fail(format!("the snapshot at index {index} is malformed")));
+            }
+            Err(Unusable::ChunkLost(membership)) => {
+                let later = self.named.take().filter(|(at, it)| at > place && !it.is_empty());
+                self.named = later.or(Some((*place, membership)));
+                return Ok((State { bugs, ..State::default() }, 0, 0));
+            }
+        };
         if state.applied != *index {
             return Err(fail(format!("snapshot {index} holds the state at {}", state.applied)));
         }
@@ -400,14 +418,16 @@ impl ShardReplay {
         damage: Option<LogDamage>,
     ) -> Shard {
         let Replica { id: replica, seed, entry_bytes_max, formats, bugs, .. } = *replica;
-        let Base { state, index, term, before_damage, .. } = base;
+        let Base { state, index, term, before_damage, chunks, first_move, .. } = base;
         let is_ahead = bugs.has(Bug::WriteNewestFormat);
         let format = state.format.max(if is_ahead { formats.newest } else { formats.oldest });
         let clock = LogClock::of_log(&state, &replayed.entries);
         let first_entry = replayed.unapplied.front().map(|entry| entry.place.segment);
         let snapshot = self.snapshot.as_ref();
-        let first_needed =
-            first_entry.into_iter().chain(snapshot.map(|snapshot| snapshot.segment)).min();
+        let first_needed = [first_entry, first_move, snapshot.map(|it| it.place.segment)]
+            .into_iter()
+            .flatten()
+            .min();
         let records = ReplicaLog::new(
             id,
             Found {
@@ -417,6 +437,7 @@ impl ShardReplay {
                 identifiers: replayed.identifiers,
                 entry_bytes: replayed.bytes,
                 snapshot_bytes: snapshot.map_or(0, |snapshot| snapshot.bytes.len() as u64),
+                chunks,
                 holes: before_damage.map_or(0, |state| state.hole_count()),
                 floor_segment: first_needed.or(self.first_segment).unwrap_or(1),
             },
@@ -448,7 +469,6 @@ impl ShardReplay {
             snapshot_senders: SnapshotSenders::default(),
             repair: Repair::new(damage, &state),
             succession: super::Succession::default(),
-            overdrawn: Default::default(),
             tracer: super::Tracer::new(id),
             state,
             bugs,
@@ -467,6 +487,9 @@ struct Base {
     membership: Membership,
     /// The state without the new damage, if it lacks payloads anyway.
     before_damage: Option<State>,
+    chunks: ChunkBytes,
+    /// Segment of the first copied payload that the snapshot may not include.
+    first_move: Option<u32>,
 }
 
 /// The entries above the snapshot.

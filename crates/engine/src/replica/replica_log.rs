@@ -1,14 +1,15 @@
 //! What this replica has in the log of its node: hard state, entries, snapshots, and where they
 //! are.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
+use swarmmq_admin::format;
 use swarmmq_protocol::id::{Address, ShardId};
 
 use super::applied_entries::AppliedEntries;
 use crate::{
     codec::put_text,
-    log::{Extent, Position, Writer},
+    log::{Extent, Position, Writer, crc32c},
     queues::{snapshot::put_membership, state::State},
     raft::{
         consensus::{Hard, LogEntry},
@@ -33,11 +34,17 @@ pub const RECORD_INSTALLED: u8 = 6;
 /// Log record: index and term of every entry, stored apart from the entries, with hard state and
 /// membership.
 pub const RECORD_IDENTIFIERS: u8 = 7;
+/// Log record: a packed chunk or a payload that counts only once a snapshot names it. From data
+/// format 2 on.
+pub const RECORD_NAMED: u8 = 8;
+/// Added to the kind of a snapshot from data format 2 on. Its records then have a position after
+/// the hard state: the state includes every [`RECORD_MOVED`] before it.
+pub const WITH_MOVES: u8 = 16;
 
 /// State bytes in one snapshot record.
 const SNAPSHOT_PART_BYTES: usize = 4 << 20;
-/// Bytes before the state in each snapshot record: part number, number of parts, hard state.
-const SNAPSHOT_HEAD_BYTES: usize = 32;
+/// Most bytes before the state in a snapshot record: its number, their count, hard state, position.
+const SNAPSHOT_HEAD_BYTES: usize = 40;
 /// Log written between snapshots, as a multiple of the latest snapshot's length. Snapshots then add
 /// at most a quarter to the log. In return, a restart reads up to this much more log.
 const SNAPSHOT_PAYS: u64 = 4;
@@ -61,6 +68,21 @@ struct LatestSnapshot {
     holes: u64,
 }
 
+/// Bytes of packed chunks, by segment.
+pub(super) type ChunkBytes = BTreeMap<u32, u64>;
+
+/// What the log has of the chunks of `state`.
+pub(super) fn chunk_bytes(state: &State) -> ChunkBytes {
+    let mut all = ChunkBytes::new();
+    for chunk in state.packed() {
+        if let Some((place, _)) = chunk.stored {
+            let bytes = chunk.encoded().0.len() as u64 + ENTRY_OVERHEAD_BYTES;
+            *all.entry(place.segment).or_default() += bytes;
+        }
+    }
+    all
+}
+
 /// This replica's records in the log of its node.
 #[derive(Debug)]
 pub(super) struct ReplicaLog {
@@ -72,6 +94,8 @@ pub(super) struct ReplicaLog {
     /// Index and term of every entry that is, or should be, in the log above the latest snapshot.
     identifiers: Identifiers,
     snapshot: LatestSnapshot,
+    /// Chunks of the snapshots that a restart may use, each with the end of its snapshot.
+    chunks: VecDeque<(Position, ChunkBytes)>,
     /// Snapshots that are not synced yet.
     snapshots_unsynced: u32,
     bytes_since_snapshot: u64,
@@ -88,6 +112,7 @@ pub(super) struct Found {
     pub(super) identifiers: Identifiers,
     pub(super) entry_bytes: u64,
     pub(super) snapshot_bytes: u64,
+    pub(super) chunks: ChunkBytes,
     pub(super) holes: u64,
     pub(super) floor_segment: u32,
 }
@@ -101,6 +126,7 @@ impl ReplicaLog {
             applied_term: found.applied_term,
             identifiers: found.identifiers,
             snapshot: LatestSnapshot { bytes: found.snapshot_bytes, holes: found.holes },
+            chunks: [(Position::default(), found.chunks)].into(),
             snapshots_unsynced: 0,
             bytes_since_snapshot: found.entry_bytes,
             floor_segment: found.floor_segment,
@@ -182,22 +208,30 @@ impl ReplicaLog {
     pub(super) fn append_snapshot(
         &mut self,
         kind: u8,
-        state: &State,
+        state: &mut State,
         hard: Hard,
         log: &mut Writer,
     ) -> u32 {
-        let bytes = state.to_bytes();
+        self.append_chunks(state, log);
+        let bytes = state.to_logged();
+        // A copy counts once it is synced, and after a restart once its entry is applied.
+        let needed =
+            self.unapplied.iter().take(1).map(|it| it.place).fold(log.synced_end(), Ord::min);
+        let position = [needed.segment, needed.offset].map(u32::to_be_bytes);
+        let (label, position) = match state.format >= format::V2 {
+            true => (kind + WITH_MOVES, position.as_flattened()),
+            false => (kind, &[][..]),
+        };
         let part_bytes = SNAPSHOT_PART_BYTES.min(log.body_bytes_max() - SNAPSHOT_HEAD_BYTES);
         let parts: Vec<&[u8]> = bytes.chunks(part_bytes).collect();
-        let mut first = None;
         for (part, chunk) in parts.iter().enumerate() {
             let mut numbers = [0; 8];
             numbers[..4].copy_from_slice(&(part as u32).to_be_bytes());
             numbers[4..].copy_from_slice(&(parts.len() as u32).to_be_bytes());
-            let body: [&[u8]; 3] = [&numbers, &hard.to_bytes(), chunk];
-            let place = log.append(kind, self.shard.0, state.applied, self.applied_term, &body);
-            first.get_or_insert(place.segment);
+            let body: [&[u8]; 4] = [&numbers, &hard.to_bytes(), position, chunk];
+            log.append(label, self.shard.0, state.applied, self.applied_term, &body);
         }
+        self.chunks.push_back((log.tail().position, chunk_bytes(state)));
         if kind == RECORD_INSTALLED {
             self.identifiers = Identifiers::new(state.applied, self.applied_term);
         } else {
@@ -206,8 +240,30 @@ impl ReplicaLog {
         self.applied.end_at(state.applied, self.applied_term);
         self.bytes_since_snapshot = 0;
         self.snapshot = LatestSnapshot { bytes: bytes.len() as u64, holes: state.hole_count() };
-        let snapshot = first.expect("a state has at least one byte");
-        snapshot.min(self.oldest_unapplied().unwrap_or(snapshot))
+        needed.segment
+    }
+
+    /// Appends the chunks that the log lacks. One that fits no record stays within the snapshot.
+    fn append_chunks(&self, state: &mut State, log: &mut Writer) {
+        for chunk in state.packed_mut().filter(|chunk| chunk.stored.is_none()) {
+            let (bytes, ..) = chunk.encoded();
+            if bytes.len() <= log.body_bytes_max() {
+                let place = log.append(RECORD_NAMED, self.shard.0, 0, 0, &[bytes]);
+                chunk.stored = Some((place, crc32c(bytes)));
+            }
+        }
+    }
+
+    /// The log is synced up to `end`. Only the latest snapshot before that can still be used.
+    pub(super) fn synced_to(&mut self, end: Position) {
+        while self.chunks.get(1).is_some_and(|(later, _)| *later <= end) {
+            self.chunks.pop_front();
+        }
+    }
+
+    /// Segments with chunks that a restart may read, and their bytes. A segment can repeat.
+    pub(super) fn chunk_segments(&self) -> impl Iterator<Item = (u32, u64)> {
+        self.chunks.iter().flat_map(|(_, all)| all).map(|(segment, bytes)| (*segment, *bytes))
     }
 
     /// The caller will report a snapshot with [`ReplicaLog::snapshot_synced`].
@@ -225,16 +281,31 @@ impl ReplicaLog {
 
     /// Appends a copy of a message's payload. Returns its position.
     pub(super) fn append_moved(
-        &self,
+        &mut self,
         address: &Address,
         offset: u64,
         sealed: &[u8],
         log: &mut Writer,
     ) -> Position {
+        self.bytes_since_snapshot += sealed.len() as u64 + ENTRY_OVERHEAD_BYTES;
         let mut head = Vec::with_capacity(address.as_str().len() + 2);
         put_text(&mut head, address.as_str());
         let place = log.append(RECORD_MOVED, self.shard.0, offset, 0, &[&head, sealed]);
         Position { segment: place.segment, offset: place.offset + head.len() as u32 }
+    }
+
+    /// Appends a payload of a state in data `format`, whose snapshot will follow.
+    pub(super) fn append_payload(
+        &mut self,
+        format: u8,
+        (address, offset): (&Address, u64),
+        sealed: &[u8],
+        log: &mut Writer,
+    ) -> Position {
+        match format >= format::V2 {
+            true => log.append(RECORD_NAMED, self.shard.0, offset, 0, &[sealed]),
+            false => self.append_moved(address, offset, sealed, log),
+        }
     }
 
     /// Appends index and term of all entries, with hard state and membership.

@@ -20,6 +20,7 @@ use crate::{
     outcome::Outcome,
     queues::{
         event::{Entry, Event},
+        index::ChunkSize,
         state::State,
     },
     raft::{
@@ -245,6 +246,7 @@ impl Shard {
             if let Some(mark) = &round.snapshot {
                 self.install(now, mark, log, work);
             }
+            self.state.chunk_size = ChunkSize::for_segments(log.segment_bytes());
             if let Some(hard) = round.hard {
                 self.records.append_hard(hard, log);
             }
@@ -374,7 +376,7 @@ impl Shard {
             (mark.index, mark.term),
             "the state that consensus was told of"
         );
-        self.repair.installed(now.monotonic, &state);
+        self.repair.installed(now.monotonic);
         self.state = state;
         self.records.replace_state(term, None);
         self.proposals.forget_sequences();

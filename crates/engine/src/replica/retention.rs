@@ -64,7 +64,7 @@ impl Shard {
     }
 
     pub(super) fn put_snapshot(&mut self, kind: u8, log: &mut Writer) -> u32 {
-        self.records.append_snapshot(kind, &self.state, self.group.consensus().hard(), log)
+        self.records.append_snapshot(kind, &mut self.state, self.group.consensus().hard(), log)
     }
 
     /// Writes a snapshot of a state that replaces the previous one. Until it is synced, this
@@ -94,18 +94,32 @@ impl Shard {
         self.records.append_identifiers(&self.state.membership, self.group.consensus().hard(), log);
     }
 
-    /// Live messages with payloads in `segment`. Cost: O(messages).
-    pub fn messages_in(&self, segment: u32) -> Vec<(Address, Offset, Position, u32)> {
-        let queues = self.state.queues.values();
-        queues
-            .flat_map(|queue| {
-                queue.all().filter(|(_, message)| message.place.segment == segment).map(
-                    |(offset, message)| {
-                        (queue.address.clone(), Offset(*offset), message.place, message.length)
-                    },
-                )
-            })
-            .collect()
+    /// Live messages with payloads in `segment`. Cost: O(chunks + these messages).
+    pub fn messages_in(
+        &self,
+        segment: u32,
+    ) -> impl Iterator<Item = (Address, Offset, Position, u32)> {
+        self.state.queues.values().flat_map(move |queue| {
+            let there = queue.in_segments(move |it| it == segment);
+            there.map(|(at, it)| (queue.address.clone(), Offset(at), it.place, it.length))
+        })
+    }
+
+    /// Segments with chunks of the index that a restart may read, and their bytes.
+    pub(crate) fn chunk_segments(&self) -> impl Iterator<Item = (u32, u64)> {
+        self.records.chunk_segments()
+    }
+
+    /// Makes the next snapshot write the chunks again that lie in `segment`.
+    pub(crate) fn forget_chunks_in(&mut self, segment: u32) {
+        for chunk in self.state.packed_mut() {
+            chunk.stored.take_if(|(place, _)| place.segment == segment);
+        }
+    }
+
+    /// The log is synced up to `end`.
+    pub(crate) fn synced_to(&mut self, end: Position) {
+        self.records.synced_to(end);
     }
 
     /// Whether the message exists and its payload is at `place`.

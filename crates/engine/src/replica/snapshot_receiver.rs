@@ -9,7 +9,10 @@
 //! A payload that the leader no longer has belongs to a message that was settled meanwhile. The log
 //! after the snapshot says so, and this replica cannot serve as leader before it has applied that.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use swarmmq_protocol::{
@@ -21,7 +24,7 @@ use crate::{
     bug::Bugs,
     log::Position,
     queues::{
-        queue::Message as Stored,
+        message::Message as Stored,
         state::{MessageName, NOWHERE, State},
     },
     raft::{membership::node_of, snapshot_transfer::ReceivedParts},
@@ -36,8 +39,10 @@ const WANTED_MAX: usize = 128;
 const WANTED_BYTES_MAX: u64 = 512 << 10;
 /// Payload requests in flight.
 const REQUESTS_MAX: usize = 4;
+/// Messages that one step compares with those of the old state.
+const STEP_MESSAGES: usize = 8192;
 /// Silence after which missing data is requested again.
-const PATIENCE: std::time::Duration = std::time::Duration::from_secs(2);
+const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Response to a request for one payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,6 +100,9 @@ struct MissingPayloads {
     state: State,
     /// Term of the state's index.
     term: u64,
+    /// What is not compared with the old state yet: an address, whether its delayed messages are
+    /// meant, and the first offset.
+    unchecked: VecDeque<(Address, bool, u64)>,
     missing: VecDeque<(Address, u64)>,
     requested: BTreeSet<(Address, u64)>,
 }
@@ -163,8 +171,34 @@ impl SnapshotReceiver {
         let Progress::State(parts) = &mut self.progress else { return false };
         let Some(bytes) = parts.add(part) else { return false };
         let Ok(state) = State::read_portable(&bytes, bugs) else { return false };
-        self.progress = Progress::Payloads(Box::new(MissingPayloads::new(state, part.term, own)));
+        self.progress = Progress::Payloads(Box::new(MissingPayloads::new(state, part.term)));
+        self.compare(now, own);
         true
+    }
+
+    /// Takes one step in finding the payloads that the log has already, because `own` has them too.
+    pub fn compare(&mut self, now: Instant, own: &State) {
+        if let Progress::Payloads(held) = &mut self.progress
+            && held.can_compare()
+        {
+            held.compare(own);
+            self.heard_at = now;
+        }
+    }
+
+    /// When the receiver has work to do next.
+    pub fn next_wake(&self) -> Instant {
+        match &self.progress {
+            Progress::Payloads(held) if held.can_compare() => {
+                self.heard_at + Duration::from_millis(1)
+            }
+            _ => self.retry_at(),
+        }
+    }
+
+    /// Data format of the state. 0 until that is complete.
+    pub fn format(&self) -> u8 {
+        if let Progress::Payloads(held) = &self.progress { held.state.format } else { 0 }
     }
 
     /// Adds the requests to send now to `out`.
@@ -214,7 +248,9 @@ impl SnapshotReceiver {
         match &self.progress {
             Progress::State(_) => false,
             Progress::Payloads(payloads) => {
-                payloads.missing.is_empty() && payloads.requested.is_empty()
+                payloads.unchecked.is_empty()
+                    && payloads.missing.is_empty()
+                    && payloads.requested.is_empty()
             }
         }
     }
@@ -243,7 +279,7 @@ impl SnapshotReceiver {
     }
 
     /// When [`SnapshotReceiver::retry`] has work to do next.
-    pub fn retry_at(&self) -> Instant {
+    fn retry_at(&self) -> Instant {
         self.heard_at + PATIENCE
     }
 
@@ -272,24 +308,38 @@ impl SnapshotReceiver {
 }
 
 impl MissingPayloads {
-    /// Finds out which payloads of `state` are in the log already, because `own` has them too.
-    fn new(mut state: State, term: u64, own: &State) -> Self {
-        let mut missing = VecDeque::new();
-        let mut held = Vec::new();
-        for queue in state.queues.values() {
-            for (offset, message) in queue.all() {
-                let name = name(&queue.address, *offset, message);
-                let is_it = |here: &&Stored| here.crc == message.crc && here.place != NOWHERE;
-                match own.copies(&name).find(is_it) {
-                    Some(here) => held.push((queue.address.clone(), *offset, here.place)),
-                    None => missing.push_back((queue.address.clone(), *offset)),
+    fn new(state: State, term: u64) -> Self {
+        let filled = state.queues.values().filter(|queue| queue.count() > 0);
+        let unchecked =
+            filled.flat_map(|it| [false, true].map(|of| (it.address.clone(), of, 0))).collect();
+        Self { state, term, unchecked, missing: VecDeque::new(), requested: BTreeSet::new() }
+    }
+
+    fn can_compare(&self) -> bool {
+        !self.unchecked.is_empty() && self.missing.len() < STEP_MESSAGES
+    }
+
+    fn compare(&mut self, own: &State) {
+        let mut left = STEP_MESSAGES;
+        while left > 0
+            && let Some((address, is_delayed, from)) = self.unchecked.pop_front()
+        {
+            let (queue, mut held) = (&self.state.queues[&address], Vec::new());
+            let index = if is_delayed { &queue.delayed } else { &queue.messages };
+            for (offset, message) in index.iter_from(from) {
+                if left == 0 {
+                    self.unchecked.push_front((address.clone(), is_delayed, offset));
+                    break;
+                }
+                left -= 1;
+                let name = name(&address, offset, &message);
+                match own.copies(&name).find(|it| it.crc == message.crc && it.place != NOWHERE) {
+                    Some(here) => held.push((offset, here.place)),
+                    None => self.missing.push_back((address.clone(), offset)),
                 }
             }
+            held.into_iter().for_each(|(offset, place)| self.state.moved(&address, offset, place));
         }
-        for (address, offset, place) in held {
-            state.moved(&address, offset, place);
-        }
-        Self { state, term, missing, requested: BTreeSet::new() }
     }
 
     /// Takes the messages of the next request.
@@ -304,7 +354,7 @@ impl MissingPayloads {
                 break;
             }
             bytes += length;
-            items.push(name(address, *offset, message));
+            items.push(name(address, *offset, &message));
             self.requested.extend(self.missing.pop_front());
         }
         items
@@ -360,19 +410,7 @@ mod tests {
         });
         let (of, name) = (address.clone(), group.clone());
         apply(Event::GroupCreated { address: of, group: name, start: Start::Oldest, revision: 2 });
-        let message = Stored {
-            place: PLACE,
-            length: 10,
-            crc: 77,
-            published_at: WallTime(4),
-            key: None,
-            owner: Default::default(),
-            dead: None,
-            accepted_as: Offset(0),
-            fingerprint: Default::default(),
-            priority: Default::default(),
-            timing: Default::default(),
-        };
+        let message = Stored { place: PLACE, length: 10, crc: 77, ..Stored::blank(Offset(0)) };
         state.add(address.clone(), 0, message);
         state.next_offset = 1;
         let offsets = vec![Offset(1)];
@@ -414,8 +452,8 @@ mod tests {
         for (ours, theirs) in (0..9).map(|pair| (pair / 3, pair % 3)) {
             let (ours, theirs) = (state(ours), state(theirs));
             let queue = theirs.queues.values().find(|queue| !queue.messages.is_empty()).unwrap();
-            let (offset, message) = queue.messages.first_key_value().unwrap();
-            let name = name(&queue.address, *offset, message);
+            let (offset, message) = queue.messages.first().unwrap();
+            let name = name(&queue.address, offset, &message);
             assert_eq!(ours.copies(&name).next().map(|here| here.place), Some(PLACE), "{name:?}");
         }
     }

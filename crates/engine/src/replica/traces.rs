@@ -4,7 +4,7 @@
 //! for all recent messages where they came from, and each lease remembers its message. Reasons that
 //! consumers give are left out, because they may quote the content.
 
-use std::{
+use std::{borrow::Cow, 
     collections::{BTreeMap, VecDeque},
     time::Duration,
 };
@@ -30,7 +30,7 @@ use crate::{
     outcome::{Placed, PlacedRun},
     queues::{
         event::{Cause, Event},
-        queue::Message,
+        message::Message,
         state::State,
     },
     time::Now,
@@ -209,7 +209,7 @@ impl Tracer {
                         reason,
                         address,
                         group: None,
-                        message,
+                        message: &message,
                         id: Some(id),
                         lease: None,
                     },
@@ -370,7 +370,7 @@ impl Tracer {
         let Some(address) = &address.dead_letter() else { return };
         let Some(letters) = state.queues.get(address) else { return };
         let free = offsets.iter().filter(|offset| !letters.is_leased(offset.0));
-        for message in free.filter_map(|offset| letters.messages.get(&offset.0)) {
+        for message in free.filter_map(|offset| letters.messages.get(offset.0)) {
             self.record(
                 now,
                 &Step {
@@ -378,7 +378,7 @@ impl Tracer {
                     reason: TraceReason::Failed,
                     address,
                     group: None,
-                    message,
+                    message: &message,
                     id: None,
                     lease: None,
                 },
@@ -402,7 +402,7 @@ impl Tracer {
             let id = lease.and_then(|lease| lease.id);
             self.record(
                 now,
-                &Step { step, reason, address, group: Some(group), message, id, lease },
+                &Step { step, reason, address, group: Some(group), message: &message, id, lease },
             );
         }
     }
@@ -460,6 +460,6 @@ impl Tracer {
     }
 }
 
-fn find<'a>(state: &'a State, address: &Address, offset: u64) -> Option<&'a Message> {
+fn find<'a>(state: &'a State, address: &Address, offset: u64) -> Option<Cow<'a, Message>> {
     state.queues.get(address)?.stored(offset)
 }

@@ -30,6 +30,7 @@ impl Shard {
         self.snapshot_receiver.take_if(|receiver| receiver.is_vain(now.monotonic));
         let Some(receiver) = &mut self.snapshot_receiver else { return };
         receiver.retry(now.monotonic);
+        receiver.compare(now.monotonic, &self.state);
         let source = receiver.source();
         let mut wanted = Vec::new();
         receiver.wants(&mut wanted);
@@ -77,8 +78,9 @@ impl Shard {
             self.missing_payloads_received(now, from, payloads, log);
             return;
         };
+        let format = receiver.format();
         receiver.payloads(now.monotonic, payloads, &mut |payload, sealed| {
-            self.records.append_moved(&payload.address, payload.offset, sealed, log)
+            self.records.append_payload(format, (&payload.address, payload.offset), sealed, log)
         });
     }
 

@@ -2,6 +2,7 @@
 //! and current problems.
 
 use std::{
+    borrow::Cow,
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet, BinaryHeap},
     time::Duration,
@@ -23,7 +24,7 @@ use crate::{
     catalog::members::node_of,
     latency::Latency,
     metric::{Labels, Metric},
-    queues::queue::Message,
+    queues::message::Message,
     replica::{Shard, set::Shards},
     views::addresses::{Figures, earlier},
 };
@@ -96,7 +97,7 @@ impl Shards {
             bytes += queue.bytes;
             if queue.address.is_dead_letter() {
                 dead += queue.messages.len() as u64;
-            } else if let Some((_, message)) = queue.messages.first_key_value() {
+            } else if let Some((_, message)) = queue.messages.first() {
                 oldest = earlier(oldest, Some(message.published_at));
             }
         }
@@ -157,7 +158,7 @@ impl Shards {
     }
 
     fn groups_behind(&self, now: WallTime) -> BTreeSet<(&Address, &GroupName)> {
-        let is_old = |message: &&Message| now.since(message.published_at) >= BEHIND;
+        let is_old = |message: &Cow<'_, Message>| now.since(message.published_at) >= BEHIND;
         let queues = self
             .iter()
             .filter(|shard| shard.is_serving())

@@ -18,18 +18,22 @@ use crate::replica::{
 const SEGMENTS_MIN: usize = 3;
 /// Overhead of a copied message in bytes: record header, address, and its share of a batch record.
 const COPY_BYTES: u64 = 128;
-/// Smallest amount of log that one shard writes between two snapshots, in bytes.
-pub(crate) const SNAPSHOT_INTERVAL_BYTES: u64 = 64 << 20;
 
-/// Next step to free the oldest segment.
+/// Smallest amount of log that one shard writes between two snapshots, in bytes. A restart holds
+/// that of all shards in memory, so it follows the memory for the index.
+pub(crate) fn snapshot_interval(memory_bytes: u64, shards: &Shards) -> u64 {
+    (memory_bytes / 4 / shards.data().len().max(1) as u64).clamp(1 << 20, 64 << 20)
+}
+
+/// Next step to free a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Cleaning {
     /// Nothing is worth the writes.
     Nothing,
-    /// Write snapshots of these shards (by position), because their old records pin the segment.
-    Snapshot(Vec<ShardIndex>),
-    /// Copy the messages of these shards (by position) that lie in the segment.
-    Copy(Vec<ShardIndex>),
+    /// Write snapshots of these shards, because their old records or chunks pin the segment.
+    Snapshot(u32, Vec<ShardIndex>),
+    /// Copy the messages of these shards that lie in the segment.
+    Copy(u32, Vec<ShardIndex>),
 }
 
 /// The segments on disk.
@@ -56,7 +60,7 @@ impl Space {
         let mut gone = Vec::new();
         while let Some(oldest) = self.oldest()
             && oldest < kept
-            && shards.iter().all(|shard| shard.floor_segment() > oldest && !lies_in(shard, oldest))
+            && shards.iter().all(|shard| !has_records_in(shard, oldest) && !lies_in(shard, oldest))
         {
             self.segments.pop_first();
             gone.push(oldest);
@@ -78,7 +82,8 @@ impl Space {
         let messages = shards.iter().flat_map(|shard| shard.state().live_segments().values());
         let copies: u64 = messages.map(|live| live.bytes + live.messages * COPY_BYTES).sum();
         let snapshots: u64 = shards.iter().map(Shard::snapshot_bytes).sum();
-        let live = copies + snapshots;
+        let chunks: u64 = shards.iter().flat_map(Shard::chunk_segments).map(|it| it.1).sum();
+        let live = copies + snapshots + chunks;
         if live * 2 > total {
             return Cleaning::Nothing;
         }
@@ -88,16 +93,20 @@ impl Space {
         // A stopped shard keeps what it pins until an operator decides, and a shard that waits for
         // its leader keeps it until the leader arrives. Anything written for them meanwhile would
         // free nothing, and would be written again and again.
-        let pins = |shard: &Shard| shard.floor_segment() <= oldest || lies_in(shard, oldest);
+        let pins = |shard: &Shard| has_records_in(shard, oldest) || lies_in(shard, oldest);
         if shards.iter().any(|shard| shard.anchor() <= oldest && pins(shard)) {
             return Cleaning::Nothing;
         }
-        let pinning = which(&|shard| shard.floor_segment() <= oldest);
+        let pinning = which(&|shard| has_records_in(shard, oldest));
         if !pinning.is_empty() {
-            return Cleaning::Snapshot(pinning);
+            return Cleaning::Snapshot(oldest, pinning);
         }
-        Cleaning::Copy(which(&|shard| lies_in(shard, oldest)))
+        Cleaning::Copy(oldest, which(&|shard| lies_in(shard, oldest)))
     }
+}
+
+fn has_records_in(shard: &Shard, segment: u32) -> bool {
+    shard.floor_segment() <= segment || shard.chunk_segments().any(|(it, _)| it == segment)
 }
 
 fn lies_in(shard: &Shard, segment: u32) -> bool {
@@ -127,7 +136,10 @@ mod tests {
             .finish(ShardId(0), &replica, &[], &mut |_, _| unreachable!("no entries"));
         let mut shards = Shards::new(vec![restored.unwrap()]);
         let space = Space { segments: (1..=5).map(|segment| (segment, Instant(0))).collect() };
-        assert_eq!(space.cleaning(&shards, 5, 1 << 20), Cleaning::Snapshot(vec![shards.cluster()]));
+        assert_eq!(
+            space.cleaning(&shards, 5, 1 << 20),
+            Cleaning::Snapshot(1, vec![shards.cluster()])
+        );
         let mark = SnapshotMark { index: 9, term: 1, voters: vec![2], learners: vec![1] };
         let kind = MessageKind::Snapshot;
         let message =

@@ -21,7 +21,7 @@ use swarmmq_protocol::{
 
 use self::{
     exports::{Export, ExportRead},
-    log_compaction::{Cleaning, SNAPSHOT_INTERVAL_BYTES, Space},
+    log_compaction::{Cleaning, Space, snapshot_interval},
 };
 use crate::{
     log::{Append, Position, Writer},
@@ -52,6 +52,8 @@ const LIST_INTERVAL: Duration = Duration::from_secs(10);
 const LIST_PAUSE: Duration = Duration::from_secs(1);
 /// Messages copied out of an old segment in one batch.
 const COPIES_MAX: usize = 64;
+/// Copies that are planned at once.
+const PLANNED_MAX: usize = 16_384;
 /// Log is kept for the next backup only while this multiple of the reserve is free.
 const KEEP_LOG_RESERVES: u64 = 4;
 /// Pause between checks whether backups still need the segments that are kept for them.
@@ -110,6 +112,8 @@ pub(crate) struct Storage {
     /// The batch that is being synced.
     in_flight: Option<(u64, Promises)>,
     last_write: Instant,
+    /// Memory that the index may take.
+    pub(crate) memory_bytes: u64,
     /// `batch.write_pause`.
     pub(crate) write_pause: Duration,
     /// Highest data format that this disk may contain, and whether the shell has recorded it.
@@ -151,6 +155,7 @@ impl Storage {
             promises: Promises::default(),
             in_flight: None,
             last_write: now,
+            memory_bytes: u64::MAX,
             write_pause: Duration::ZERO,
             format: (0, true),
             listed: (Position::default(), now),
@@ -367,6 +372,9 @@ impl Storage {
     /// last snapshots.
     pub(crate) fn clean(&mut self, now: Instant, shards: &mut Shards, is_last: bool) -> Vec<u32> {
         let kept = self.oldest_kept(now, shards.cluster_shard().state().catalog.values.keep_log);
+        shards
+            .indices()
+            .for_each(|index| shards.quiet_mut(index).synced_to(self.writer.synced_end()));
         let released = self.space.release(shards, kept);
         if let Some(segment) = released.last() {
             shards.indices().for_each(|index| shards.quiet_mut(index).segment_released(*segment));
@@ -374,7 +382,8 @@ impl Storage {
         if self.snapshots_pending > 0 {
             return released;
         }
-        let interval_bytes = SNAPSHOT_INTERVAL_BYTES.min(u64::from(self.segment_bytes));
+        let interval_bytes =
+            snapshot_interval(self.memory_bytes, shards).min(self.segment_bytes.into());
         self.write_snapshots(shards, |shard| shard.wants_snapshot(interval_bytes));
         if is_last && !self.has_last_snapshots {
             self.has_last_snapshots = true;
@@ -389,11 +398,14 @@ impl Storage {
         }
         match self.space.cleaning(shards, kept, u64::from(self.segment_bytes)) {
             Cleaning::Nothing => {}
-            Cleaning::Snapshot(pinning) => {
-                pinning.into_iter().for_each(|index| self.write_snapshot(shards, index));
+            Cleaning::Snapshot(segment, pinning) => {
+                for index in pinning {
+                    shards.quiet_mut(index).forget_chunks_in(segment);
+                    self.write_snapshot(shards, index);
+                }
             }
-            Cleaning::Copy(pinning) => {
-                self.empty_oldest(shards, &pinning);
+            Cleaning::Copy(segment, pinning) => {
+                self.plan_copies(shards, segment, &pinning);
                 self.copy_messages(shards);
             }
         }
@@ -448,11 +460,11 @@ impl Storage {
             || in_flight.chain([&self.promises]).any(|promises| !promises.copies.is_empty())
     }
 
-    /// Plans to copy all messages of these shards that lie in the oldest segment.
-    fn empty_oldest(&mut self, shards: &Shards, pinning: &[ShardIndex]) {
-        let oldest = self.space.oldest().expect("something pins the oldest segment");
+    /// Plans to copy messages of these shards out of `segment`.
+    fn plan_copies(&mut self, shards: &Shards, segment: u32, pinning: &[ShardIndex]) {
         for shard in pinning.iter().copied() {
-            for (address, offset, place, length) in shards[shard].messages_in(oldest) {
+            let some = shards[shard].messages_in(segment).take(PLANNED_MAX - self.to_copy.len());
+            for (address, offset, place, length) in some {
                 self.to_copy.push_back((Copied { shard, address, offset, place }, length));
             }
         }

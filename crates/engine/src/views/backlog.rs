@@ -11,8 +11,8 @@ use crate::{queues::queue::Queue, replica::Shard};
 
 /// Backlog of one queue. `None`: it has no messages. Cost: O(groups).
 pub(crate) fn backlog_of(shard: &Shard, queue: &Queue) -> Option<Backlog> {
-    let (first, oldest) = queue.messages.first_key_value()?;
-    let waiting = queue.groups.iter().filter(|(_, group)| group.wants(*first));
+    let (first, oldest) = queue.messages.first()?;
+    let waiting = queue.groups.iter().filter(|(_, group)| group.wants(first));
     // Of several groups that hold back the oldest message, the one with the fewest consumers is
     // named.
     let waiting = waiting.map(|(name, group)| (shard.consumers(&queue.address, name), name, group));

@@ -177,7 +177,7 @@ impl Swarm {
             return;
         };
         let is_there = |(address, offset): &&(_, u64)| {
-            leader.queues.get(address).is_some_and(|queue| queue.messages.contains_key(offset))
+            leader.queues.get(address).is_some_and(|queue| queue.messages.contains(*offset))
         };
         if let Some((address, offset)) = holes.iter().find(is_there) {
             let what = format!(
@@ -551,7 +551,7 @@ fn group_code(shard: &Shard) -> u64 {
 /// Describes a queue that is not empty, and which of its messages the groups still need.
 fn leftover(host: usize, shard: &Shard) -> Option<String> {
     let queue = shard.state().queues.values().find(|queue| !queue.messages.is_empty())?;
-    let offset = *queue.messages.keys().next().expect("the queue is not empty");
+    let (offset, _) = queue.messages.first().expect("the queue is not empty");
     let groups: Vec<String> = queue
         .groups
         .iter()

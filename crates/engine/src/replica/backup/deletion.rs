@@ -5,7 +5,7 @@
 //! group, a message that it has skipped counts too, and events of other groups do not. Entries do
 //! not name their command, so the parts of one command are recognized by cause and time.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use swarmmq_admin::history::DeletionCause;
 use swarmmq_protocol::{
@@ -15,7 +15,9 @@ use swarmmq_protocol::{
 
 use super::Image;
 use crate::{
-    queues::{consumer_group::Group, event::Event, queue::Queue, state::State},
+    queues::{
+        consumer_group::Group, event::Event, index::MessageIndex, queue::Queue, state::State,
+    },
     replica::deletions::{cause_of, queue_of},
 };
 
@@ -70,8 +72,9 @@ impl Deletion<'_> {
         // A large purge has many events, so each copies only the letters that it names.
         let Queue { address, order, shards, settings, revision, groups, .. } = queue;
         let mut named = Queue::new(address.clone(), (*order, *shards), settings.clone(), *revision);
-        let letters = offsets.iter().filter_map(|at| queue.messages.get_key_value(&at.0));
-        named.messages = letters.map(|(offset, letter)| (*offset, letter.clone())).collect();
+        let letter = |at: u64| Some((at, queue.messages.get(at)?.into_owned()));
+        let offsets = BTreeSet::from_iter(offsets.iter().map(|at| at.0));
+        named.messages = offsets.into_iter().filter_map(letter).collect();
         (named.groups, named.moved) = (groups.clone(), queue.moved);
         Some((cause, named))
     }
@@ -87,13 +90,13 @@ impl Deletion<'_> {
         if let Some(left) = after.state.queues.get(self.address) {
             let (had, has) =
                 self.group.map(|it| (queue.groups.get(it), left.groups.get(it))).unzip();
-            queue.delayed.retain(|offset, _| !left.delayed.contains_key(offset));
-            queue.messages.retain(|offset, _| {
-                let wants = |group: Option<&Group>| group.is_some_and(|it| it.wants(*offset));
-                !left.messages.contains_key(offset) || wants(had.flatten()) && !wants(has.flatten())
+            queue.delayed = only(&queue.delayed, |offset| !left.delayed.contains(offset));
+            queue.messages = only(&queue.messages, |offset| {
+                let wants = |group: Option<&Group>| group.is_some_and(|it| it.wants(offset));
+                !left.messages.contains(offset) || wants(had.flatten()) && !wants(has.flatten())
             });
         }
-        let Some(last) = queue.all().map(|(offset, _)| *offset).max() else {
+        let Some(last) = queue.messages.last_offset().max(queue.delayed.last_offset()) else {
             return self.idle.push((cause, time));
         };
         queue.bytes = queue.all().map(|(_, message)| u64::from(message.length)).sum();
@@ -107,7 +110,7 @@ impl Deletion<'_> {
         };
         if let Some(found) = self.found.as_mut().filter(continues) {
             let all = found.image.state.queues.get_mut(self.address).expect("stored below");
-            all.messages.extend(queue.messages);
+            all.messages.merge(&queue.messages);
             all.bytes += queue.bytes;
             (found.until, found.index) = (time, index);
         } else {
@@ -117,4 +120,9 @@ impl Deletion<'_> {
             self.found = Some(Deleted { cause, from: time, until: time, index, image, end_offset });
         }
     }
+}
+
+fn only(messages: &MessageIndex, is_kept: impl Fn(u64) -> bool) -> MessageIndex {
+    let kept = messages.iter().filter(|(offset, _)| is_kept(*offset));
+    kept.map(|(offset, message)| (offset, message.into_owned())).collect()
 }

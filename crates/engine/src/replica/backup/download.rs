@@ -19,7 +19,7 @@ use crate::{
     encoding::decode,
     log::{Extent, Position, crc32c, record},
     queues::{
-        queue::Message,
+        message::Message,
         state::{NOWHERE, State},
     },
     replica::{RECORD_ENTRY, RECORD_MEMBERSHIP},
@@ -106,12 +106,12 @@ impl Download {
 
     fn begin_state(&mut self, of: Image) -> Result<Vec<LogRanges>, CopyError> {
         let stored = self.image.iter().flat_map(Image::messages);
-        self.stored.extend(stored.map(|(_, _, message)| (id_of(message), message.place)));
+        self.stored.extend(stored.map(|(_, _, message)| (id_of(&message), message.place)));
         // A dead letter can share its position with the original.
         let missing: BTreeMap<Position, (PayloadId, Address)> = of
             .messages()
             .filter(|(_, _, message)| !self.stored.contains_key(&id_of(message)))
-            .map(|(address, _, message)| (message.place, (id_of(message), address.clone())))
+            .map(|(address, _, message)| (message.place, (id_of(&message), address.clone())))
             .collect();
         if let Some((_, address)) = missing.get(&NOWHERE) {
             return Err(CopyError::Payload(address.clone()));
@@ -195,7 +195,7 @@ impl Download {
             Missing::Payloads { mut of, .. }
                 if of
                     .messages()
-                    .all(|(_, _, message)| self.stored.contains_key(&id_of(message))) =>
+                    .all(|(_, _, message)| self.stored.contains_key(&id_of(&message))) =>
             {
                 of.relocate(|message| self.stored[&id_of(message)]);
                 self.image = Some(*of);

@@ -12,11 +12,7 @@ use swarmmq_protocol::{
 
 use super::Image;
 use crate::{
-    queues::{
-        dedup_keys::Taken,
-        queue::{Message, Queue},
-        state::State,
-    },
+    queues::{dedup_keys::Taken, message::Message, queue::Queue, state::State},
     replica::force_quorum::TERMS_AHEAD,
 };
 
@@ -36,7 +32,7 @@ impl Image {
         let added: BTreeMap<u64, (Address, Message)> = later
             .messages()
             .filter(|(_, _, message)| is_new(message.accepted_as, message.published_at))
-            .map(|(address, offset, message)| as_of(time, address, offset, message))
+            .map(|(address, offset, message)| as_of(time, address, offset, &message))
             .collect();
         // After `recover`, or after a disk was rolled back, a shard has used offsets a second time.
         let lowest = added.values().map(|(_, message)| message.accepted_as.0).min();

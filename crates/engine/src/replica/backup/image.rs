@@ -6,6 +6,8 @@
 //! ```
 //! Entries that change only the membership have length 0: a copy has no replicas.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use swarmmq_admin::format::Formats;
 use swarmmq_protocol::{
@@ -23,7 +25,7 @@ use crate::{
     queues::{
         clock::CHANGE_MIN,
         event::{Entry, Event},
-        queue::Message,
+        message::Message,
         state::{State, live_segments},
     },
     raft::group::FOUNDING_INDEX,
@@ -191,16 +193,18 @@ impl Image {
         self.state.remove_queue(address, u64::MAX);
     }
 
-    pub(super) fn messages(&self) -> impl Iterator<Item = (&Address, u64, &Message)> {
+    pub(super) fn messages(&self) -> impl Iterator<Item = (&Address, u64, Cow<'_, Message>)> {
         self.state.queues.iter().flat_map(|(address, queue)| {
-            queue.all().map(move |(offset, message)| (address, *offset, message))
+            queue.all().map(move |(offset, message)| (address, offset, message))
         })
     }
 
     /// Gives every message another position.
     pub(super) fn relocate(&mut self, place_of: impl Fn(&Message) -> Position) {
-        let messages = self.state.queues.values_mut().flat_map(|queue| queue.all_mut());
-        messages.for_each(|message| message.place = place_of(message));
+        for queue in self.state.queues.values_mut() {
+            queue.change_all(|message| message.place = place_of(message));
+            self.state.usages.follow_packing(queue);
+        }
         self.state.live = live_segments(&self.state.queues);
     }
 

@@ -131,7 +131,7 @@ impl NewLog {
         state.release_all();
         records_of(&mut self.shards, shard).append_snapshot(
             RECORD_INSTALLED,
-            &state,
+            &mut state,
             HARD,
             &mut self.writer,
         );

@@ -73,9 +73,9 @@ impl Run {
         }
         if !self.rotation.iter().any(|subscriber| credits.allows(*subscriber)) {
             self.expected.clear();
-            return (Vec::new(), group.ready(queue.indexed(), time).next().is_some());
+            return (Vec::new(), round.ready().next().is_some());
         }
-        let ready = group.ready(queue.indexed(), time).skip(self.promised() as usize);
+        let ready = round.ready().skip(self.promised() as usize);
         let mut expected = std::mem::take(&mut self.expected);
         let mut planned: BTreeMap<SubscriberId, Pending> = BTreeMap::new();
         let mut has_more = false;
@@ -151,7 +151,8 @@ impl Run {
                 recalled.push(self.recall(*offset));
                 continue;
             };
-            let paid = Refund { messages: 1, bytes: queue.messages[offset].length.into(), ..*held };
+            let paid =
+                Refund { messages: 1, bytes: queue.messages.at(*offset).length.into(), ..*held };
             (held.messages, held.bytes) =
                 (held.messages.saturating_sub(1), held.bytes - paid.bytes);
             self.watch(*offset, Watch { paid: Some(paid), ..watch });
@@ -159,7 +160,7 @@ impl Run {
         }
         self.permits.refund(round, held.map_or(0, |unused| unused.messages));
         if queue.order != Order::Total {
-            let has_ready = group.ready(queue.indexed(), round.time).next().is_some();
+            let has_ready = round.ready().next().is_some();
             self.has_left = (has_ready, group.urgent_count(1) > 0);
         }
         self.paces.not_sent(holder.consumer, held.map_or(0, |unused| unused.messages));

@@ -160,7 +160,7 @@ impl Joining<'_> {
                 || is_next
                     && group.wants(offset.0)
                     && (offset.0 >= state.next_offset
-                        || queue.is_some_and(|queue| queue.messages.contains_key(&offset.0)))
+                        || queue.is_some_and(|queue| queue.messages.contains(offset.0)))
         };
         !self.observes && self.held.iter().any(is_ahead)
     }
@@ -297,6 +297,14 @@ struct Round<'a> {
 }
 
 impl<'a> Round<'a> {
+    /// Lengths of the messages to lease next. A lease or a pause takes many times the memory of a
+    /// packed message, so a group cannot begin a whole backlog (promise P10).
+    fn ready(&self) -> impl Iterator<Item = u32> + use<'a> {
+        let Self { time, state, queue, group, .. } = *self;
+        let is_held = state.overdrawn.0.contains(&None) && queue.is_hoarded_by(group);
+        group.ready_below(queue.indexed(), time, if is_held { 0 } else { u64::MAX })
+    }
+
     /// `None`: the group does not exist.
     fn of(
         now: Now,
@@ -385,6 +393,11 @@ impl Delivery {
                 self.active.insert(key);
             }
         }
+    }
+
+    /// Lets all groups with consumers decide again.
+    pub(super) fn activate_all(&mut self) {
+        self.active.extend(self.runs.0.keys().flat_map(|address| self.runs.keys_of(address)));
     }
 
     /// Whether a term is in progress.
@@ -623,9 +636,9 @@ impl Delivery {
                 };
                 let key = (address.clone(), group.clone());
                 let Some(run) = self.runs.get_mut(&key) else { return };
-                let next = |offset: u64| known.of_key(queue.messages.get(&offset)?.key?).nth(1);
+                let next = |offset: u64| known.of_key(queue.messages.get(offset)?.key?).nth(1);
                 let freed = offsets_of(ranges).filter_map(next);
-                run.expected.extend(freed.map(|offset| queue.messages[&offset].length));
+                run.expected.extend(freed.map(|offset| queue.messages.at(offset).length));
                 self.active.insert(key);
             }
             _ => self.resets.extend(reset_of(event).cloned()),

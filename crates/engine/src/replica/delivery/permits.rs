@@ -49,14 +49,14 @@ impl Permits {
 
     /// The number of permits to request now.
     pub(super) fn request(&mut self, round: &Round<'_>) -> Option<u32> {
-        let Round { group, queue, time, .. } = *round;
+        let Round { group, time, .. } = *round;
         let controls = group.controls.controls;
         let is_out = self.count == 0 && self.granted.is_none() && !self.is_requesting;
         let is_limited = controls.rate_limit > 0 && !controls.is_paused(time);
         if !(std::mem::take(&mut self.is_wanted) && is_out && is_limited) {
             return None;
         }
-        let wanted = group.ready(queue.indexed(), time).take(WANTED_MAX).count() as u32;
+        let wanted = round.ready().take(WANTED_MAX).count() as u32;
         self.is_requesting = wanted > 0;
         self.is_requesting.then_some(wanted)
     }

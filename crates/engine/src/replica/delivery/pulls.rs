@@ -196,7 +196,7 @@ impl Pulls {
         }
         if !self.waiting.is_empty() {
             let promised = promised + self.proposed.iter().map(|(_, max)| max).sum::<u32>();
-            let ready = group.ready(queue.indexed(), time).skip(promised as usize);
+            let ready = round.ready().skip(promised as usize);
             let offer = Offer::of(ready, permits.allowance(round).min(PULL_MESSAGES_MAX.into()));
             let is_over =
                 |(_, end): &(Ticket, Instant)| offer.messages > 0 || *end <= now.monotonic;
@@ -244,13 +244,13 @@ impl Pulls {
 
 /// What `pull` has leased in the group, or else what is ready.
 fn offer(round: &Round<'_>, pull: PullId, messages_max: u32, allowance: u32) -> Offer {
-    let Round { time, queue, group, .. } = *round;
+    let Round { queue, group, .. } = *round;
     let leased = group.pulled_by(pull);
     if leased.is_empty() {
-        let offer = Offer::of(group.ready(queue.indexed(), time), messages_max.min(allowance));
+        let offer = Offer::of(round.ready(), messages_max.min(allowance));
         return Offer { is_urgent: offer.messages > 0 && group.urgent_count(1) > 0, ..offer };
     }
-    let lengths = leased.iter().map(|offset| queue.messages[offset].length);
+    let lengths = leased.iter().map(|offset| queue.messages.at(*offset).length);
     Offer { is_leased: true, ..Offer::of(lengths, messages_max) }
 }
 
@@ -293,7 +293,7 @@ impl Sender<'_> {
         };
         handout.missing.retain(|offset| deadline(offset.0).is_some());
         while let Some(Offset(offset)) = handout.missing.front().copied() {
-            let message = &queue.messages[&offset];
+            let message = queue.messages.at(offset);
             if message.place == NOWHERE {
                 let back = |Offset(offset)| Returned::unprocessed(offset, group.attempt(offset));
                 let items: Vec<Returned> = handout.missing.drain(..).map(back).collect();

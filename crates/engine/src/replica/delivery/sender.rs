@@ -60,7 +60,7 @@ impl Sender<'_> {
     /// The payload of a message. `None`: it is not in memory. A read is requested unless the
     /// payload is missing.
     pub(super) fn fetch(&mut self, offset: u64) -> Option<Bytes> {
-        let message = &self.round.queue.messages[&offset];
+        let message = self.round.queue.messages.at(offset);
         if message.place == NOWHERE {
             // The payload is being repaired from another replica.
             return None;
@@ -87,7 +87,7 @@ impl Sender<'_> {
     fn show(&mut self, run: &mut Run) {
         let Round { now, queue, group, .. } = self.round;
         for (subscriber, next) in run.observers.all() {
-            let offsets = queue.messages.range(next.max(group.floor)..).map(|(offset, _)| *offset);
+            let offsets = queue.messages.iter_from(next.max(group.floor)).map(|(offset, _)| offset);
             for offset in offsets.filter(|offset| group.wants(*offset)) {
                 if !self.credits.allows(subscriber) {
                     break;
@@ -106,7 +106,7 @@ impl Sender<'_> {
         let Tenure::Pushed { duration: lease, .. } = group.leases[&offset].tenure else {
             unreachable!("the outbox has only pushed leases");
         };
-        let message = &queue.messages[&offset];
+        let message = queue.messages.at(offset);
         if run.watches[&offset].expires_at < now.monotonic + lease {
             run.set_expiry(offset, now.monotonic + lease, false);
         }
@@ -125,7 +125,7 @@ impl Sender<'_> {
     #[inline]
     pub(super) fn trace_delivery(&mut self, lease: LeaseTrace, sealed: &[u8]) -> LeaseTrace {
         let Round { now, state, name, queue, .. } = self.round;
-        let message = &queue.messages[&lease.offset];
+        let message = queue.messages.at(lease.offset);
         let (named, tracing) = (envelope::identify(sealed), &self.tracer.settings);
         let chosen =
             named.and_then(|(id, is_requested)| traces::reason_to_trace(id, is_requested, tracing));
@@ -160,7 +160,7 @@ impl Sender<'_> {
             is_suspect: group.is_suspect(offset),
             lease,
             reason: if is_dead_letter {
-                queue.messages[&offset].dead_reason()
+                queue.messages.at(offset).dead_reason()
             } else {
                 String::new()
             },

@@ -46,10 +46,15 @@ impl MissingPayloads {
         Self { missing: missing.collect(), ..Self::default() }
     }
 
-    /// The same for a snapshot that was just received, with a delay. The leader had no payloads of
+    /// For a snapshot that was just received, it collects them later. The leader had no payloads of
     /// messages settled meanwhile, and the log after the snapshot settles them here too.
-    pub(super) fn later(state: &State, now: Instant) -> Self {
-        Self { retry_at: now + LEADER_WITHIN, ..Self::new(state) }
+    pub(super) fn later(now: Instant) -> Self {
+        Self { retry_at: now + LEADER_WITHIN, ..Self::default() }
+    }
+
+    /// Whether it is time to collect the missing payloads of `state` again.
+    pub(super) fn is_outdated(&self, now: Instant, state: &State) -> bool {
+        self.count() < state.hole_count() as usize && (self.count() > 0 || self.retry_at <= now)
     }
 
     /// Adds a message.
@@ -129,7 +134,7 @@ impl MissingPayloads {
                 self.missing.push_front((address, offset, without));
                 break;
             }
-            items.push(name(&address, offset, message));
+            items.push(name(&address, offset, &message));
             self.requested.insert((address, offset), without);
         }
         if items.is_empty() {
@@ -215,7 +220,7 @@ impl Misread {
         // payload.
         let (mut messages, mut letters) = (BTreeSet::new(), BTreeMap::<_, Vec<u64>>::new());
         for (address, offset) in state.holes() {
-            let letter = state.hole(&address, offset).and_then(|message| message.dead.as_ref());
+            let letter = state.hole(&address, offset).and_then(|message| message.into_owned().dead);
             if let Some(letter) = letter {
                 letters.entry((address.clone(), letter.origin.0)).or_default().push(offset);
             }

@@ -69,9 +69,9 @@ impl Repair {
     }
 
     /// A received snapshot has replaced the state and all damaged entries.
-    pub(super) fn installed(&mut self, now: Instant, state: &State) {
+    pub(super) fn installed(&mut self, now: Instant) {
         self.damage = None;
-        self.missing = MissingPayloads::later(state, now);
+        self.missing = MissingPayloads::later(now);
     }
 
     /// `state` has replaced the previous one.
@@ -194,7 +194,7 @@ impl Shard {
     /// Requests missing data from other replicas.
     pub(super) fn repair(&mut self, now: Now, work: &mut Work) {
         // A missing message that was dead-lettered is missing at a new address and offset.
-        if self.repair.missing.count() < self.state.hole_count() as usize {
+        if self.repair.missing.is_outdated(now.monotonic, &self.state) {
             self.repair.missing = MissingPayloads::new(&self.state);
         }
         if self.state.hole_count() == 0 {
@@ -272,14 +272,11 @@ impl Shard {
         self.repair.missing.add(address.clone(), offset.0);
     }
 
-    /// Marks all payloads at `place` as missing. Cost: O(messages).
+    /// Marks all payloads at `place` as missing.
     pub fn lose_at(&mut self, place: Position, damage_kind: DamageKind) {
-        let messages = self.state.queues.values().flat_map(|queue| {
-            let lies_there = queue.all().filter(|(_, message)| message.place == place);
-            lies_there.map(|(offset, _)| (queue.address.clone(), Offset(*offset)))
-        });
-        for (address, offset) in messages.collect::<Vec<_>>() {
-            self.lose(&address, offset, damage_kind);
+        let first_byte = (place, Position { offset: place.offset + 1, ..place });
+        for (address, offset) in self.state.lying_in(&[first_byte]) {
+            self.lose(&address, Offset(offset), damage_kind);
         }
     }
 

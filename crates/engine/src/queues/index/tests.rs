@@ -1,0 +1,119 @@
+//! Compares the index with a plain map.
+
+use swarmmq_protocol::{
+    delivery::Priority,
+    id::{KeyHash, Offset},
+    split_mix::mix,
+    time::WallTime,
+};
+
+use super::*;
+
+/// One of a batch of equal messages.
+fn regular(offset: u64) -> Message {
+    Message {
+        place: Position { segment: 900, offset: offset as u32 * 120 },
+        length: 120,
+        crc: mix(offset) as u32,
+        published_at: WallTime(1_800_000_000_000),
+        owner: Owner([7; 6]),
+        fingerprint: mix(1).wrapping_add(offset),
+        ..Message::blank(Offset(offset))
+    }
+}
+
+/// A message that differs from its neighbours in any field.
+fn irregular(offset: u64, draw: u64) -> Message {
+    let (mut message, number) = (regular(offset), mix(draw) >> (draw >> 58));
+    match draw % 20 {
+        0 => message.place = Position { segment: number as u32, offset: draw as u32 },
+        1 => message.length = number as u32,
+        2 => message.published_at = WallTime(number),
+        3 => message.owner = Owner([number as u8; 6]),
+        4 => message.fingerprint = number,
+        5 => message.key = Some(KeyHash([number as u8; 16])),
+        6 => message.priority = Priority::High,
+        7 => message.accepted_as = Offset(number),
+        8 => message.timing = Some(Box::default()),
+        _ => {}
+    }
+    message
+}
+
+fn assert_equal(index: &MessageIndex, map: &BTreeMap<u64, Message>, from: u64) {
+    let expected = || map.range(from..).map(|(offset, it)| (*offset, Cow::Borrowed(it)));
+    assert!(index.iter_from(from).eq(expected()));
+    assert!(index.iter_back().take_while(|(at, _)| *at >= from).eq(expected().rev()));
+    assert!(index.detailed(from).eq(expected().filter(|(at, it)| !it.is_plain(*at))));
+    assert!(index.select(from, false).eq(expected().filter(|(_, it)| !it.is_marked())));
+    assert_eq!(
+        index.counts_within(from..=from + 300).sum::<usize>(),
+        map.range(from..=from + 300).count()
+    );
+    assert_eq!((index.len(), index.last_offset()), (map.len(), map.keys().last().copied()));
+    assert!(index.open.len() <= OPEN_MAX);
+}
+
+#[test]
+fn random_changes_have_the_results_of_a_map() {
+    for size in [2, 5, 24, 70, 130] {
+        let (mut index, mut map) = (MessageIndex::default(), BTreeMap::new());
+        let (mut next, mut saved, mut most_packed) = (0, 0, 0);
+        for step in 0..size * 100 {
+            let draw = mix(size << 32 | step);
+            let (any, is_growing) = (mix(draw) % (next + 1), step < size * 30);
+            let stored = map.range(any..).next().map_or(any, |(offset, _)| *offset);
+            match (draw >> 8) % if is_growing { 12 } else { 4 } {
+                0 => assert_eq!(index.remove(any), map.remove(&any)),
+                1 => assert_eq!(index.remove(stored), map.remove(&stored)),
+                2 if draw.is_multiple_of(4) => {
+                    let place = Position { segment: 1, offset: step as u32 };
+                    assert_eq!(index.set_place(any, place).as_ref(), map.get(&any));
+                    map.entry(any).and_modify(|it| it.place = place);
+                }
+                2 | 3 => assert_eq!(index.get(any).as_deref(), map.get(&any)),
+                _ => {
+                    index.push(next, irregular(next, draw), Some(ChunkSize(size as usize)));
+                    map.insert(next, irregular(next, draw));
+                    next += 1 + draw % 7 / 6;
+                }
+            }
+            if step == size * 25 {
+                let change = |it: &mut Message| it.published_at.0 /= 2;
+                index.change_all(change);
+                map.values_mut().for_each(change);
+                for gone in index.remove_chunks(|it| it.offsets().start().is_multiple_of(5)) {
+                    map.retain(|offset, _| !gone.offsets().contains(offset));
+                }
+            }
+            saved += index.take_savings().iter().flatten().map(|it| it.1).sum::<i64>();
+            if step.is_multiple_of(size) {
+                assert_equal(&index, &map, any);
+                let savings = index.chunks().filter_map(Chunk::packed).flat_map(Packed::savings);
+                assert_eq!(saved, savings.map(|it| it.1).sum::<i64>());
+            }
+            most_packed = most_packed.max(index.packed_count());
+        }
+        assert!(most_packed > 5, "{most_packed} chunks of {size}");
+    }
+}
+
+#[test]
+fn a_message_of_a_batch_takes_less_than_six_bytes() {
+    let messages = Vec::from_iter((0..1024).map(|offset| (offset, regular(offset))));
+    assert!(Packed::of(messages.iter()).encoded().0.len() < 6 * 1024);
+}
+
+#[test]
+fn changed_bytes_are_refused_or_can_be_used() {
+    let messages = Vec::from_iter((0..70).map(|offset| (offset, irregular(offset, mix(offset)))));
+    let bytes = Packed::of(messages.iter()).encoded().0.clone();
+    for bit in 0..bytes.len() * 8 {
+        let mut changed = bytes.to_vec();
+        changed[bit / 8] ^= 1 << (bit % 8);
+        if let Ok(packed) = Packed::read(changed.into(), true, &[3]) {
+            assert_eq!(packed.iter_from(0).count(), packed.len());
+        }
+    }
+    assert!(Packed::read(bytes, true, &[3, 3]).is_err());
+}

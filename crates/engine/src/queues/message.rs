@@ -1,0 +1,154 @@
+//! What a shard knows of a stored message.
+
+use swarmmq_protocol::{
+    delivery::Priority,
+    id::{GroupName, KeyHash, Offset},
+    time::WallTime,
+};
+
+use super::timing::Timing;
+use crate::{
+    catalog::owner::Owner,
+    codec::{Malformed, Reader, put_text},
+    log::Position,
+};
+
+/// Where a dead letter comes from and why it was given up.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DeadLetter {
+    /// Group that gave it up.
+    pub group: GroupName,
+    /// Offset in the queue that it comes from.
+    pub origin: Offset,
+    /// Reason given by the consumer, or by the shard when no attempts were left.
+    pub reason: String,
+    /// Number of deliveries to the group.
+    pub attempts: u32,
+    /// When the group gave it up.
+    pub at: WallTime,
+}
+
+/// A stored message without its payload, which is in the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Message {
+    /// Position of the sealed bytes in this node's log. Local: differs between replicas and stays
+    /// out of digests.
+    pub place: Position,
+    /// Length of the sealed bytes.
+    pub length: u32,
+    /// CRC32C of the sealed bytes, checked on every read from disk.
+    pub crc: u32,
+    /// When the shard stored it, by the leader's clock. Producers' clocks can be wrong.
+    pub published_at: WallTime,
+    /// Hash of its key. A message without key blocks no other.
+    pub key: Option<KeyHash>,
+    /// Principal that published it.
+    pub owner: Owner,
+    /// Details of a dead letter; set only in dead-letter queues.
+    pub dead: Option<Box<DeadLetter>>,
+    /// Offset at which the shard accepted it. Dead letters and redriven messages have a new offset.
+    /// Replicas that know a message at different offsets find its payload by this one.
+    pub accepted_as: Offset,
+    /// [Fingerprint](swarmmq_protocol::id::MessageId::fingerprint) of its id. 0: it was stored in
+    /// data format 1.
+    pub fingerprint: u64,
+    /// Always the normal one with order `total`.
+    pub priority: Priority,
+    /// `None`: it has neither a delay nor a time to live.
+    pub timing: Option<Box<Timing>>,
+}
+
+impl Message {
+    /// A plain message without a payload.
+    pub(crate) fn blank(accepted_as: Offset) -> Self {
+        Self {
+            place: Position::default(),
+            length: 0,
+            crc: 0,
+            published_at: WallTime(0),
+            key: None,
+            owner: Owner::default(),
+            dead: None,
+            accepted_as,
+            fingerprint: 0,
+            priority: Priority::Normal,
+            timing: None,
+        }
+    }
+
+    /// Whether it has a key, or another priority than the normal one.
+    pub(super) fn is_marked(&self) -> bool {
+        self.key.is_some() || self.priority != Priority::Normal
+    }
+
+    /// Whether the message at `offset` has none of the details that further indexes list.
+    pub(super) fn is_plain(&self, offset: u64) -> bool {
+        let is_original = self.dead.is_none() && self.accepted_as.0 == offset;
+        is_original && !self.is_marked() && self.timing.is_none()
+    }
+
+    /// Appends a byte of flags, and the optional fields that it names.
+    pub(super) fn put_details(&self, out: &mut Vec<u8>, offset: u64, with_fingerprint: bool) {
+        let moved = self.accepted_as.0 != offset;
+        // All flags after the third are 0 in data format 1.
+        let has_id = with_fingerprint && self.fingerprint != 0;
+        let present =
+            [self.key.is_some(), self.dead.is_some(), moved, self.timing.is_some(), has_id];
+        let flags = present.iter().enumerate().map(|(bit, set)| u8::from(*set) << bit).sum::<u8>();
+        out.push(flags | self.priority.to_u8() << 5);
+        if let Some(key) = self.key {
+            out.extend_from_slice(&key.0);
+        }
+        if let Some(dead) = &self.dead {
+            put_text(out, dead.group.as_str());
+            out.extend_from_slice(&dead.origin.0.to_be_bytes());
+            put_text(out, &dead.reason);
+            out.extend_from_slice(&dead.attempts.to_be_bytes());
+            out.extend_from_slice(&dead.at.0.to_be_bytes());
+        }
+        if moved {
+            out.extend_from_slice(&self.accepted_as.0.to_be_bytes());
+        }
+        self.timing.iter().for_each(|timing| timing.put(out));
+        if has_id {
+            out.extend_from_slice(&self.fingerprint.to_be_bytes());
+        }
+    }
+
+    /// Adds what [`Message::put_details`] has written to a plain message.
+    pub(super) fn read_details(&mut self, r: &mut Reader<'_>) -> Result<(), Malformed> {
+        let flags = r.u8()?;
+        if flags & 1 != 0 {
+            self.key = Some(KeyHash(r.array()?));
+        }
+        if flags & 2 != 0 {
+            let group = GroupName::parse(r.text()?).map_err(|_| Malformed)?;
+            let (origin, reason) = (Offset(r.u64()?), r.text()?.to_owned());
+            let (attempts, at) = (r.u32()?, WallTime(r.u64()?));
+            self.dead = Some(Box::new(DeadLetter { group, origin, reason, attempts, at }));
+        }
+        if flags & 4 != 0 {
+            self.accepted_as = Offset(r.u64()?);
+        }
+        if flags & 8 != 0 {
+            self.timing = Some(Box::new(Timing::read(r)?));
+        }
+        if flags & 16 != 0 {
+            self.fingerprint = r.u64()?;
+        }
+        self.priority = Priority::from_u8(flags >> 5).ok_or(Malformed)?;
+        Ok(())
+    }
+
+    /// Where it first joined the order of its address.
+    pub(super) fn first_position(&self) -> u64 {
+        self.timing.as_ref().and_then(|timing| timing.ready_as).unwrap_or(self.accepted_as.0)
+    }
+
+    /// Group and reason of a dead letter, for people. Empty for other messages.
+    pub fn dead_reason(&self) -> String {
+        self.dead
+            .as_ref()
+            .map_or_else(String::new, |dead| format!("group {}: {}", dead.group, dead.reason))
+    }
+}
