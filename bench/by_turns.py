@@ -20,11 +20,12 @@ IDLE_S = 1
 
 
 class Cluster:
-    def __init__(self, program, directory):
+    def __init__(self, program, directory, nodes=3):
         self.program, self.directory = Path(program).resolve(), directory
-        self.run("dev up --nodes 3")
-        nodes = json.loads(Path(directory, ".swarmmq/cluster.json").read_text())["nodes"]
-        self.pids = [node["pid"] for node in nodes]
+        self.run(f"dev up --nodes {nodes}")
+
+    def nodes(self):
+        return json.loads(Path(self.directory, ".swarmmq/cluster.json").read_text())["nodes"]
 
     def run(self, words):
         command = [self.program, *words.split()]
@@ -34,7 +35,7 @@ class Cluster:
 
     def used(self):
         """Nanoseconds on a processor, and how often a thread got one."""
-        threads = [it for pid in self.pids for it in Path(f"/proc/{pid}/task").iterdir()]
+        threads = [it for node in self.nodes() for it in Path(f"/proc/{node['pid']}/task").iterdir()]
         stats = [(it / "schedstat").read_text().split() for it in threads]
         return sum(int(it[0]) for it in stats), sum(int(it[2]) for it in stats)
 
@@ -91,4 +92,5 @@ def main():
             print(f"  {cluster.program.name:<20}", summary(*([it[name] for it in of] for of in (turns, first))))
 
 
-main()
+if __name__ == "__main__":
+    main()

@@ -90,9 +90,10 @@ impl World {
 
     fn on(disk: BTreeMap<u32, Vec<u8>>, now: Now) -> Self {
         let config = config();
-        let mut recovery = Recovery::new(log_config(), disk.keys().copied().collect());
+        let mut recovery =
+            Recovery::new(log_config(), disk.keys().copied().collect()).starting_after_gaps();
         let mut restore = Node::replay(config);
-        restore.segments(recovery.order());
+        restore.segments(&recovery);
         for sequence in recovery.order().to_vec() {
             recovery.segment(sequence, &disk[&sequence], &mut |record| restore.record(&record));
         }

@@ -127,6 +127,10 @@ pub enum Bug {
     CancelHeldMessages,
     /// Create an inherited group in a shard only for its first consumer there.
     InheritLate,
+    /// Release a segment with chunks that the latest snapshot names.
+    ReleaseNamedChunks,
+    /// Take the gaps that released segments have left for damage.
+    ForgetLogStart,
 }
 
 /// All planted bugs, in the order of [`Bug`].
@@ -192,6 +196,8 @@ pub const ALL: &[Bug] = &[
     Bug::IgnoreGroupPauses,
     Bug::CancelHeldMessages,
     Bug::InheritLate,
+    Bug::ReleaseNamedChunks,
+    Bug::ForgetLogStart,
 ];
 
 /// The planted bugs of one run.

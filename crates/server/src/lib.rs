@@ -512,9 +512,9 @@ impl Log {
             segment_bytes: config.segment_bytes,
             log_id: config.log_id(),
         };
-        let mut recovery = Recovery::new(log, sequences.clone());
+        let mut recovery = Recovery::new(log, sequences).starting_at(files.start());
         let mut restore = node::Node::replay(config);
-        restore.segments(&sequences);
+        restore.segments(&recovery);
         let mut records = 0;
         let mut buffer = Vec::new();
         for sequence in recovery.order().to_vec() {

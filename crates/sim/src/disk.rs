@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use swarmmq_engine::{
     log::{Append, Config as LogConfig, Position, Recovery, SegmentWrite, Verdict},
-    node::{Config, Node, Now, ReplayError},
+    node::{Config, Node, Now, ReplayError, bug::Bug},
 };
 
 use crate::rng::Rng;
@@ -47,6 +47,8 @@ struct Extent {
 pub struct Disk {
     segment_bytes: usize,
     files: BTreeMap<u32, Vec<u8>>,
+    /// See [`Recovery::starting_at`].
+    start: u32,
     /// Released files with their old bytes.
     spare: Vec<Vec<u8>>,
     in_flight: Option<Append>,
@@ -64,6 +66,7 @@ impl Disk {
         Self {
             segment_bytes: segment_bytes as usize,
             files: BTreeMap::new(),
+            start: 0,
             spare: Vec::new(),
             in_flight: None,
             made: Vec::new(),
@@ -180,6 +183,9 @@ impl Disk {
 
     /// Frees the file of a segment for another one.
     pub fn release(&mut self, segment: u32) {
+        if self.files.range(..segment).next().is_some() {
+            self.start = self.start.max(segment + 1);
+        }
         if let Some(file) = self.files.remove(&segment) {
             self.spare.push(file);
         }
@@ -220,9 +226,11 @@ impl Disk {
     /// Starts a node from what is durable.
     pub fn restore(&self, config: &Config, now: Now) -> Result<(Node, Verdict), ReplayError> {
         let log = LogConfig { segment_bytes: config.segment_bytes, log_id: config.log_id() };
-        let mut recovery = Recovery::new(log, self.files.keys().copied().collect());
+        let start = if config.bugs.has(Bug::ForgetLogStart) { 0 } else { self.start };
+        let mut recovery =
+            Recovery::new(log, self.files.keys().copied().collect()).starting_at(start);
         let mut restore = Node::replay(config.clone());
-        restore.segments(recovery.order());
+        restore.segments(&recovery);
         for sequence in recovery.order().to_vec() {
             recovery
                 .segment(sequence, &self.files[&sequence], &mut |record| restore.record(&record));

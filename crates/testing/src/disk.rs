@@ -39,9 +39,10 @@ impl Disk {
     /// Starts a node from this log.
     pub(crate) fn restore(&self, config: &Config, now: Now) -> Node {
         let log = log::Config { segment_bytes: config.segment_bytes, log_id: config.log_id() };
-        let mut recovery = Recovery::new(log, self.0.keys().copied().collect());
+        let mut recovery =
+            Recovery::new(log, self.0.keys().copied().collect()).starting_after_gaps();
         let mut restore = Node::replay(config.clone());
-        restore.segments(recovery.order());
+        restore.segments(&recovery);
         for segment in recovery.order().to_vec() {
             recovery.segment(segment, &self.0[&segment], &mut |record| restore.record(&record));
         }

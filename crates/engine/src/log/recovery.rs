@@ -5,6 +5,9 @@
 //! therefore proves that the missing bytes had been on stable storage: that is corruption.
 //! Otherwise the missing bytes belong to the one batch in flight. Any part of it may have reached
 //! the disk, and none of it was acknowledged.
+//!
+//! Segments below the *start* of the log only hold payloads and chunks, and are released in any
+//! order. There the chain begins anew after each gap.
 
 use super::{
     Config, Position, Tail,
@@ -46,6 +49,7 @@ pub enum Verdict {
 pub struct Recovery {
     config: Config,
     order: Vec<u32>,
+    start: u32,
     next: usize,
     tail: Tail,
     /// Where the chain of whole records ended, and whether that place is blank (false) or not. It
@@ -64,6 +68,7 @@ impl Recovery {
         Self {
             config,
             order: segments,
+            start: 0,
             next: 0,
             tail: Tail::fresh(),
             end: None,
@@ -71,6 +76,23 @@ impl Recovery {
             started: false,
             foreign: false,
         }
+    }
+
+    /// Sets the start of the log: the segment after the highest one that was released while an
+    /// older one existed. The disk has to remember it before such a release.
+    pub fn starting_at(self, start: u32) -> Self {
+        Self { start, ..self }
+    }
+
+    /// The same for a disk that never loses a segment, so that every gap stems from a release.
+    pub fn starting_after_gaps(self) -> Self {
+        let gap = self.order.windows(2).rfind(|pair| pair[0] + 1 != pair[1]);
+        Self { start: gap.map_or(0, |pair| pair[1]), ..self }
+    }
+
+    /// See [`Recovery::starting_at`].
+    pub fn start(&self) -> u32 {
+        self.start
     }
 
     /// Order in which [`Recovery::segment`] must be called.
@@ -81,6 +103,11 @@ impl Recovery {
     /// Reads one whole segment and calls `visit` for every record that is whole and in its place.
     pub fn segment(&mut self, sequence: u32, bytes: &[u8], visit: &mut dyn FnMut(RecordRef<'_>)) {
         assert_eq!(self.order.get(self.next), Some(&sequence), "segments are read in their order");
+        if sequence <= self.start
+            && self.order[..self.next].last() != sequence.checked_sub(1).as_ref()
+        {
+            (self.started, self.end) = (false, None);
+        }
         self.next += 1;
         let here = |offset: usize| Position { segment: sequence, offset: offset as u32 };
         if SegmentHeader::is_foreign(bytes, self.config.log_id) {
@@ -186,6 +213,11 @@ impl Recovery {
     /// Returns the verdict after all segments were read.
     pub fn finish(self) -> Verdict {
         assert_eq!(self.next, self.order.len(), "every segment was read");
+        if self.tail.position.segment < self.start {
+            // Only old payloads are left. Writing after them would use numbers of segments again.
+            let lost = (self.tail.position, Position { segment: self.start, offset: u32::MAX });
+            return Verdict::Corrupt { ranges: vec![lost], tail: None };
+        }
         if !self.corrupt.is_empty() {
             let tail = (self.started && !self.foreign).then_some(self.tail);
             return Verdict::Corrupt { ranges: self.corrupt, tail };

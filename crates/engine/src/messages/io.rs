@@ -321,7 +321,7 @@ pub struct Effects {
     /// Disk reads. [`Input::Read`] may answer them in any order.
     pub reads: Vec<ReadRequest>,
     /// Segments that hold nothing needed any more. This is already durable, so their files may be
-    /// recycled.
+    /// recycled. If an older one exists, see [`Recovery::starting_at`](crate::log::Recovery).
     pub release: Vec<u32>,
     /// Encoded frames, to append to the pending bytes of their connections.
     pub sends: Vec<(ConnectionId, BytesMut)>,

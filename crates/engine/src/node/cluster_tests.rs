@@ -459,9 +459,10 @@ fn restore_as(
     disk: &BTreeMap<u32, Vec<u8>>,
     now: Now,
 ) -> Result<Node, ReplayError> {
-    let mut recovery = Recovery::new(config.log(), disk.keys().copied().collect());
+    let mut recovery =
+        Recovery::new(config.log(), disk.keys().copied().collect()).starting_after_gaps();
     let mut restore = Node::replay(config);
-    restore.segments(recovery.order());
+    restore.segments(&recovery);
     for sequence in recovery.order().to_vec() {
         recovery.segment(sequence, &disk[&sequence], &mut |record| restore.record(&record));
     }
@@ -795,6 +796,29 @@ fn publishes_stop_at_the_memory_of_the_smallest_replica_and_go_on_after_settleme
     cluster.request(client, &settle(1, &held.iter().collect::<Vec<_>>(), SettleAction::Ack));
     cluster.pass(Duration::from_millis(1500));
     cluster.publish(client, &mut sender, "a");
+}
+
+#[test]
+fn a_group_begins_no_more_of_a_packed_backlog_while_memory_is_overdrawn() {
+    let (mut cluster, sender) = (healthy(3), Sender::new(1));
+    let (client, shard) = (cluster.connect(NodeId(1)), sender.shard("a", None, false));
+    cluster.make(client, "a");
+    cluster.request(client, &sender.open(shard));
+    for first in (1..5_000).step_by(250) {
+        let sealed = (first..first + 250).flat_map(|it| sender.seal(shard, "a", None, it, 0));
+        cluster.request(client, &sender.frame(shard, 250, sealed.collect()));
+    }
+    cluster.request(client, &subscribe("a", "g", 1, 4_500, vec![]));
+    let delivered_with = |cluster: &mut Cluster, budget_bytes| {
+        cluster.input(NodeId(3), Input::Memory { budget_bytes });
+        cluster.pass(Duration::from_secs(3));
+        cluster.deliveries(client).len()
+    };
+    assert_eq!(delivered_with(&mut cluster, 100_000), 4_500);
+    let more = swarmmq_protocol::frame::Credit { subscription: 1, messages: 100, bytes: 100_000 };
+    cluster.send(client, &Frame::Credit(more));
+    assert_eq!(delivered_with(&mut cluster, 100_000), 0);
+    assert_eq!(delivered_with(&mut cluster, 1 << 30), 100);
 }
 
 #[test]

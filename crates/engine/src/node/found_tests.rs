@@ -246,7 +246,8 @@ fn a_moved_dead_letter_is_found_after_a_restart() {
         let queue = &world.node.context.shards[index].state().queues[&dead];
         queue
             .messages
-            .first().map(|(offset, message)| (offset, message.place, message.length))
+            .first()
+            .map(|(offset, message)| (offset, message.place, message.length))
             .unwrap()
     };
     let (offset, before, length) = place(&world);

@@ -198,7 +198,7 @@ fn a_large_snapshot_is_sent_a_few_parts_at_a_time() {
     cluster.make(client, "a");
     assert_eq!(cluster.request(client, &sender.open(shard)), Frame::Response(Response::ok()));
     cluster.kill(lost);
-    let (frames, per_frame) = (76, 250);
+    let (frames, per_frame) = (92, 250);
     for first in (0..frames).map(|frame| 1 + frame * per_frame) {
         let sealed =
             (first..first + per_frame).flat_map(|n| sender.seal(shard, "a", None, n, 0)).collect();

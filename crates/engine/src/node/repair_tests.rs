@@ -4,7 +4,7 @@
 use super::*;
 use crate::{
     log::{Position, RecordRef},
-    replica::{RECORD_ENTRY, RECORD_INSTALLED, RECORD_SNAPSHOT},
+    replica::{RECORD_ENTRY, RECORD_INSTALLED, RECORD_NAMED, RECORD_SNAPSHOT, WITH_MOVES},
 };
 
 const ADDRESSES: [&str; 4] = ["a", "b", "c", "d"];
@@ -41,10 +41,12 @@ fn damage_records(
     is_one: impl Fn(&RecordRef<'_>) -> bool,
 ) -> usize {
     let host = cluster.hosts.get_mut(&node).unwrap();
-    let mut recovery = Recovery::new(host.config.log(), host.disk.keys().copied().collect());
+    let mut recovery =
+        Recovery::new(host.config.log(), host.disk.keys().copied().collect()).starting_after_gaps();
     let mut positions = Vec::new();
     for sequence in recovery.order().to_vec() {
         recovery.segment(sequence, &host.disk[&sequence], &mut |record| {
+            let record = RecordRef { kind: record.kind & !WITH_MOVES, ..record };
             positions.extend(is_one(&record).then_some(record.position));
         });
     }
@@ -464,4 +466,76 @@ fn a_message_that_became_a_dead_letter_while_it_was_misread_is_read_again() {
     assert!(lacking(&cluster)[0].starts_with("2 messages"), "{:?}", lacking(&cluster));
     cluster.until("whole", Duration::from_secs(10), |cluster| lacking(cluster).is_empty());
     assert_eq!(fetch_all(&mut cluster, "i"), sent);
+}
+
+/// Publishes eight messages of 1 KiB at a time.
+fn fill(cluster: &mut Cluster, sender: &mut Sender, address: &str, batches: usize) {
+    let (client, shard) = (cluster.connect(NodeId(1)), sender.shard(address, None, false));
+    cluster.make(client, address);
+    cluster.publish(client, sender, address);
+    for _ in 0..batches {
+        let next = sender.next[&shard];
+        sender.next.insert(shard, next + 8);
+        let messages =
+            (next..next + 8).flat_map(|it| sender.seal(shard, address, None, it, 1024)).collect();
+        cluster.request(client, &sender.frame(shard, 8, messages));
+    }
+}
+
+/// A packed backlog, behind which many segments of other messages have passed, and its length.
+fn with_an_old_backlog() -> (Cluster, usize) {
+    let (mut cluster, mut sender) = (without_planner(3), Sender::new(1));
+    ADDRESSES.into_iter().for_each(|address| fill(&mut cluster, &mut sender, address, 12));
+    for _ in 0..40 {
+        fill(&mut cluster, &mut sender, "other", 5);
+        let (address, client) = (Address::parse("other").unwrap(), cluster.connect(NodeId(1)));
+        let purge = AdminRequest::AddressPurge { address, dry_run: false };
+        cluster.request(client, &Frame::Admin(Admin(purge)));
+    }
+    cluster.pass(NAMED_WITHIN);
+    (cluster, ADDRESSES.len() * (1 + 12 * 8))
+}
+
+#[test]
+fn a_backlog_stays_in_place_while_other_messages_pass() {
+    let (mut cluster, sent) = with_an_old_backlog();
+    let storage = &cluster.node(NodeId(1)).storage;
+    assert!(storage.segments() < u64::from(storage.writer.active_segment()) / 2);
+    assert!(storage.copies_total < sent as u64 / 8, "{} copies", storage.copies_total);
+    stop_all(&mut cluster);
+    start_all(&mut cluster);
+    assert_eq!(lacking(&cluster), [""; 0]);
+    cluster.until("healthy", Duration::from_secs(30), |cluster| cluster.is_healthy());
+    assert_eq!(fetch_all(&mut cluster, "g"), sent);
+}
+
+#[test]
+fn damaged_chunks_and_missing_segments_of_a_backlog_are_fetched() {
+    let (mut cluster, sent) = with_an_old_backlog();
+    let is_whole = |cluster: &mut Cluster| cluster.is_healthy() && lacking(cluster).is_empty();
+    // Each node in turn, so that only repaired copies are left.
+    for is_chunk in [false, true] {
+        for node in [1, 2, 3].map(NodeId) {
+            let shards = &cluster.node(node).context.shards;
+            let chunks =
+                Vec::from_iter(shards.iter().flat_map(Shard::chunk_segments).map(|it| it.0));
+            let live = shards.iter().flat_map(|shard| shard.state().live_segments().keys());
+            let old = *live.filter(|segment| !chunks.contains(segment)).min().unwrap();
+            cluster.kill(node);
+            match is_chunk {
+                true => {
+                    assert!(damage_records(&mut cluster, node, |it| it.kind == RECORD_NAMED) > 0)
+                }
+                false => drop(cluster.hosts.get_mut(&node).unwrap().disk.remove(&old)),
+            }
+            cluster.start(node);
+            cluster.until("healthy and whole", Duration::from_secs(30), is_whole);
+            cluster.pass(NAMED_WITHIN);
+            let shards = &cluster.node(node).context.shards;
+            assert!(
+                is_chunk || shards.iter().all(|it| !it.state().live_segments().contains_key(&old))
+            );
+        }
+    }
+    assert_eq!(fetch_all(&mut cluster, "g"), sent);
 }

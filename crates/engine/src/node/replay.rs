@@ -7,7 +7,7 @@ use swarmmq_protocol::{id::ShardId, limits::SHARDS_MAX};
 
 use super::Node;
 use crate::{
-    log::{Position, RecordRef, Verdict, Writer},
+    log::{Position, RecordRef, Recovery, Verdict, Writer},
     messages::io::Config,
     replica::{
         ENTRY_BYTES_MAX,
@@ -41,17 +41,33 @@ pub struct Replay {
     config: Config,
     shards: BTreeMap<u32, ShardReplay>,
     segments: Vec<u32>,
+    /// No shard needs the records of earlier segments.
+    start: u32,
+    /// Where the last whole record of each of those ends.
+    verified: BTreeMap<u32, u32>,
     error: Option<String>,
 }
 
 impl Replay {
     pub(crate) fn new(config: Config) -> Self {
-        Self { config, shards: BTreeMap::new(), segments: Vec::new(), error: None }
+        Self {
+            config,
+            shards: BTreeMap::new(),
+            segments: Vec::new(),
+            start: 0,
+            verified: BTreeMap::new(),
+            error: None,
+        }
     }
 
     /// Adds one verified record. Records must come in log order.
     pub fn record(&mut self, record: &RecordRef<'_>) {
         if self.error.is_some() {
+            return;
+        }
+        if record.position.segment < self.start {
+            let Position { segment, offset } = record.position;
+            self.verified.insert(segment, offset + record.body.len() as u32);
             return;
         }
         if record.shard != ShardId::CLUSTER.0 && record.shard >= SHARDS_MAX {
@@ -68,9 +84,21 @@ impl Replay {
         self.shards.entry(shard).or_insert_with(|| ShardReplay::with(bugs))
     }
 
-    /// Sets the numbers of all existing log segments, with or without records.
-    pub fn segments(&mut self, segments: &[u32]) {
-        self.segments = segments.to_vec();
+    /// Takes the segments that exist, with or without records. Call it before the first record.
+    pub fn segments(&mut self, recovery: &Recovery) {
+        (self.segments, self.start) = (recovery.order().to_vec(), recovery.start());
+    }
+
+    /// What was not found below the start of the log. It was released, or it is lost.
+    fn gaps(&self) -> Vec<(Position, Position)> {
+        let (mut gaps, mut from) = (Vec::new(), Position { segment: 0, offset: u32::MAX });
+        for (&segment, &end) in self.verified.iter().chain([(&self.start, &0)]) {
+            if segment > from.segment + 1 {
+                gaps.push((from, Position { segment, offset: 0 }));
+            }
+            from = Position { segment, offset: end };
+        }
+        gaps
     }
 
     /// Returns the node, ready to run. `read` fetches bytes of records that were verified while the
@@ -119,7 +147,9 @@ impl Replay {
                     ReplayError::Inconsistent(error.to_string())
                 }
             });
-            shards.push(shard?);
+            let mut shard = shard?;
+            shard.check_gaps_after(tail.position, self.gaps());
+            shards.push(shard);
         }
         Ok(Node::assemble(self.config, now, writer, shards, self.segments))
     }

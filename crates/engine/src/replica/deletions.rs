@@ -242,7 +242,68 @@ impl Runs {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use swarmmq_protocol::{id::KeyHash, order::Order, split_mix::mix, time::WallTime};
+
     use super::*;
+    use crate::{
+        catalog::event::{Settings, Start},
+        queues::{index::ChunkSize, message::Message, state::NOWHERE},
+    };
+
+    fn random_event(draw: u64, address: Address, next_offset: u64) -> Event {
+        let group = GroupName::parse(["g", "h"][draw as usize % 2]).unwrap();
+        let any = next_offset - mix(draw) % next_offset.min(900);
+        let start = Start::Time(WallTime(any));
+        let settings =
+            Settings { min_age: Duration::from_millis(any % 2 * 700), ..Settings::default() };
+        match (draw >> 8) % 12 {
+            0 => Event::QueuePurged { address },
+            1 => Event::QueueChanged { address, settings },
+            2 => Event::GroupRemoved { address, group, revision: 1 },
+            3 | 4 => Event::GroupCreated { address, group, start, revision: 1 },
+            5 | 6 => Event::GroupRepositioned { address, group, start },
+            7 => Event::Ticked,
+            _ => Event::Settled { address, group, ranges: vec![(Offset(any), 3)] },
+        }
+    }
+
+    /// What random events do to a growing backlog, and the highest number of its packed chunks.
+    fn story(seed: u64, chunk_size: ChunkSize) -> (Vec<impl PartialEq + use<>>, usize) {
+        let (address, mut packed) = (Address::parse("a").unwrap(), 0);
+        let layout = (Order::None, Default::default());
+        let queues =
+            [(address.clone(), Queue::new(address.clone(), layout, Settings::default(), 1))];
+        let mut state = State { format: 2, chunk_size, queues: queues.into(), ..State::default() };
+        let step = |step| {
+            for _ in 0..120 {
+                let (at, draw) = (state.next_offset, mix(seed ^ state.next_offset));
+                let key = draw.is_multiple_of(150).then_some(KeyHash([1; 16]));
+                let message =
+                    Message { key, published_at: WallTime(at), ..Message::blank(Offset(at)) };
+                state.add(address.clone(), at, message);
+                state.next_offset += 1 + draw % (1 + seed % 3);
+            }
+            packed = packed.max(state.packed().count());
+            let event = random_event(mix(seed << 16 | step), address.clone(), state.next_offset);
+            let endangered = Endangered::by(&state, &event);
+            let outcome = state.apply(WallTime(state.next_offset), NOWHERE, &event);
+            state.check();
+            state = State { chunk_size, ..State::read(&state.to_bytes(), state.bugs).unwrap() };
+            (outcome, endangered.and_then(|it| it.taken(&state, ShardId(0))), state.digest())
+        };
+        ((0..30).map(step).collect(), packed)
+    }
+
+    #[test]
+    fn packing_changes_no_result_and_no_count() {
+        for seed in 0..12 {
+            let (open, none) = story(seed, ChunkSize::default());
+            let (packed, some) = story(seed, ChunkSize::for_segments(1 << 20));
+            assert!(open == packed && none == 0 && some > 0, "seed {seed}: {some} chunks");
+        }
+    }
 
     #[test]
     fn many_runs_end_in_one_that_spans_no_missing_message() {

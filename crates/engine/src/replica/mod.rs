@@ -77,9 +77,10 @@ use crate::{
     wire::consensus::Message,
 };
 
+pub(crate) use self::replica_log::SNAPSHOT_PAYS;
 pub use self::replica_log::{
     RECORD_ENTRY, RECORD_HARD, RECORD_IDENTIFIERS, RECORD_INSTALLED, RECORD_MEMBERSHIP,
-    RECORD_MOVED, RECORD_SNAPSHOT,
+    RECORD_MOVED, RECORD_NAMED, RECORD_SNAPSHOT, WITH_MOVES,
 };
 
 /// Largest entry, in bytes. One longer event still gets an entry. Log segments can lower the limit.

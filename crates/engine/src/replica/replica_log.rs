@@ -47,7 +47,7 @@ const SNAPSHOT_PART_BYTES: usize = 4 << 20;
 const SNAPSHOT_HEAD_BYTES: usize = 40;
 /// Log written between snapshots, as a multiple of the latest snapshot's length. Snapshots then add
 /// at most a quarter to the log. In return, a restart reads up to this much more log.
-const SNAPSHOT_PAYS: u64 = 4;
+pub(crate) const SNAPSHOT_PAYS: u64 = 4;
 /// Bytes of an entry's record in addition to its data, estimated.
 pub(super) const ENTRY_OVERHEAD_BYTES: u64 = 64;
 
@@ -334,6 +334,11 @@ impl ReplicaLog {
     /// Oldest segment with an entry that is not applied yet.
     pub(super) fn oldest_unapplied(&self) -> Option<u32> {
         self.unapplied.front().map(|entry| entry.place.segment)
+    }
+
+    /// Whether all entries before `end` are applied.
+    pub(super) fn has_applied_to(&self, end: Position) -> bool {
+        self.unapplied.front().is_none_or(|entry| entry.place >= end)
     }
 
     pub(super) fn bytes_since_snapshot(&self) -> u64 {

@@ -9,6 +9,7 @@ use swarmmq_protocol::{
 
 use super::{Shard, Status, Work, cache, repair::DamageKind, replica_log::RECORD_SNAPSHOT};
 use crate::{
+    bug::Bug,
     log::{Position, Writer},
     queues::state::NOWHERE,
 };
@@ -107,7 +108,7 @@ impl Shard {
 
     /// Segments with chunks of the index that a restart may read, and their bytes.
     pub(crate) fn chunk_segments(&self) -> impl Iterator<Item = (u32, u64)> {
-        self.records.chunk_segments()
+        self.records.chunk_segments().filter(|_| !self.bugs.has(Bug::ReleaseNamedChunks))
     }
 
     /// Makes the next snapshot write the chunks again that lie in `segment`.

@@ -4,7 +4,8 @@
 //! for all recent messages where they came from, and each lease remembers its message. Reasons that
 //! consumers give are left out, because they may quote the content.
 
-use std::{borrow::Cow, 
+use std::{
+    borrow::Cow,
     collections::{BTreeMap, VecDeque},
     time::Duration,
 };

@@ -39,7 +39,8 @@ pub(crate) fn part(this: &NodeView<'_>, address: &Address) -> AddressDetails {
     let letters =
         queues.flat_map(|queue| queue.messages.iter_back().map(|it| it.1).take(LETTERS_MAX));
     let letters = Vec::from_iter(letters.filter_map(|message| message.into_owned().dead));
-    let reasons = add_up(letters.iter().map(|it| ((it.group.as_str(), &*it.reason), (1, it.at, it.at))));
+    let reasons =
+        add_up(letters.iter().map(|it| ((it.group.as_str(), &*it.reason), (1, it.at, it.at))));
     let delayed =
         led().filter_map(|state| state.queues.get(address)).map(|it| it.delayed.len() as u64);
     AddressDetails { delayed: delayed.sum(), controls: Vec::new(), consumers, reasons }

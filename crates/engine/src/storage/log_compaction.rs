@@ -1,16 +1,16 @@
 //! Decides which log segments can be deleted, and what must be rewritten so that more of them can.
 //!
-//! The log shrinks from its oldest segment. A segment is deleted when no shard needs its records,
-//! because each has a newer snapshot, and when no existing message lies in it. When more than half
-//! of the log is garbage, whatever pins the oldest segment is written again at the end of the log.
-//! These are snapshots of idle shards, and the few messages that are still needed.
+//! A segment is deleted when no shard needs its records, because each has a newer snapshot, and
+//! when no existing message or chunk lies in it. So a backlog stays in place while other messages
+//! pass. When more than half of the log is garbage, whatever pins the oldest sparse segment is
+//! written again at the end of the log. In data format 1, only the oldest segment can be deleted.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_protocol::time::Instant;
 
 use crate::replica::{
-    Shard,
+    SNAPSHOT_PAYS, Shard,
     set::{ShardIndex, Shards},
 };
 
@@ -41,13 +41,11 @@ pub(crate) enum Cleaning {
 pub(crate) struct Space {
     /// Each with the time of its last write, or of the start of the node if that is later.
     pub(crate) segments: BTreeMap<u32, Instant>,
+    /// Whether the data format allows gaps between segments.
+    pub(crate) allows_gaps: bool,
 }
 
 impl Space {
-    pub(crate) fn oldest(&self) -> Option<u32> {
-        self.segments.first_key_value().map(|(segment, _)| *segment)
-    }
-
     pub(crate) fn oldest_written_within(&self, now: Instant, time: Duration) -> Option<u32> {
         self.segments
             .iter()
@@ -57,51 +55,64 @@ impl Space {
 
     /// Removes the segments below `kept` that no shard needs and returns them, oldest first.
     pub(crate) fn release(&mut self, shards: &Shards, kept: u32) -> Vec<u32> {
-        let mut gone = Vec::new();
-        while let Some(oldest) = self.oldest()
-            && oldest < kept
-            && shards.iter().all(|shard| !has_records_in(shard, oldest) && !lies_in(shard, oldest))
-        {
-            self.segments.pop_first();
-            gone.push(oldest);
-        }
+        let floor = shards.iter().map(Shard::floor_segment).fold(kept, u32::min);
+        let is_needed = |segment| {
+            shards.iter().any(|shard| lies_in(shard, segment))
+                || shards.iter().any(|shard| has_records_in(shard, segment))
+        };
+        let old = self.segments.range(..floor).map(|(it, _)| (*it, is_needed(*it)));
+        let old = old.take_while(|(_, is_needed)| self.allows_gaps || !is_needed);
+        let gone: Vec<u32> = old.filter(|(_, is_needed)| !is_needed).map(|it| it.0).collect();
+        gone.iter().for_each(|segment| _ = self.segments.remove(segment));
         gone
     }
 
-    /// Next step to free the oldest segment, if more than half of the log is garbage.
+    /// Next step to free a segment below `kept`, if that is worth the writes.
     pub(crate) fn cleaning(&self, shards: &Shards, kept: u32, segment_bytes: u64) -> Cleaning {
-        let Some(oldest) = self.oldest().filter(|oldest| *oldest < kept) else {
-            return Cleaning::Nothing;
-        };
         // Segments that are kept for backups are no garbage: copying would not free them.
         let segments = self.segments.len() - self.segments.range(kept..).skip(1).count();
         if segments <= SEGMENTS_MIN {
             return Cleaning::Nothing;
         }
-        let total = segments as u64 * segment_bytes;
-        let messages = shards.iter().flat_map(|shard| shard.state().live_segments().values());
-        let copies: u64 = messages.map(|live| live.bytes + live.messages * COPY_BYTES).sum();
+        let mut costs: Vec<(u32, u64)> = self.segments.keys().map(|it| (*it, 0)).collect();
+        let messages = shards.iter().flat_map(|shard| shard.state().live_segments());
+        let messages = messages.map(|(it, live)| (*it, live.bytes + live.messages * COPY_BYTES));
+        for (segment, bytes) in messages.chain(shards.iter().flat_map(Shard::chunk_segments)) {
+            if let Ok(at) = costs.binary_search_by_key(&segment, |it| it.0) {
+                costs[at].1 += bytes;
+            }
+        }
         let snapshots: u64 = shards.iter().map(Shard::snapshot_bytes).sum();
-        let chunks: u64 = shards.iter().flat_map(Shard::chunk_segments).map(|it| it.1).sum();
-        let live = copies + snapshots + chunks;
-        if live * 2 > total {
-            return Cleaning::Nothing;
-        }
-        let which = |test: &dyn Fn(&Shard) -> bool| -> Vec<ShardIndex> {
-            shards.indices().filter(|index| test(&shards[*index])).collect()
+        let live = costs.iter().map(|it| it.1).sum::<u64>() + snapshots;
+        let mut old = costs.iter().take_while(|(segment, _)| *segment < kept);
+        let chosen = if live * 2 <= segments as u64 * segment_bytes {
+            old.find(|(_, bytes)| !self.allows_gaps || bytes * 2 <= segment_bytes)
+        } else {
+            // Beside a large backlog, snapshots alone free the segments of other messages.
+            let mut empty = old.filter(|(_, bytes)| self.allows_gaps && *bytes == 0);
+            let count = empty.clone().count() as u64;
+            let pays =
+                count >= SEGMENTS_MIN as u64 && count * segment_bytes >= SNAPSHOT_PAYS * snapshots;
+            empty.next().filter(|_| pays)
         };
-        // A stopped shard keeps what it pins until an operator decides, and a shard that waits for
-        // its leader keeps it until the leader arrives. Anything written for them meanwhile would
-        // free nothing, and would be written again and again.
-        let pins = |shard: &Shard| has_records_in(shard, oldest) || lies_in(shard, oldest);
-        if shards.iter().any(|shard| shard.anchor() <= oldest && pins(shard)) {
-            return Cleaning::Nothing;
-        }
-        let pinning = which(&|shard| has_records_in(shard, oldest));
-        if !pinning.is_empty() {
-            return Cleaning::Snapshot(oldest, pinning);
-        }
-        Cleaning::Copy(oldest, which(&|shard| lies_in(shard, oldest)))
+        chosen.map_or(Cleaning::Nothing, |(segment, _)| next_step(shards, *segment))
+    }
+}
+
+fn next_step(shards: &Shards, segment: u32) -> Cleaning {
+    let which = |test: fn(&Shard, u32) -> bool| -> Vec<ShardIndex> {
+        shards.indices().filter(|index| test(&shards[*index], segment)).collect()
+    };
+    // A stopped shard keeps what it pins until an operator decides, and a shard that waits for its
+    // leader keeps it until the leader arrives. Anything written for them meanwhile would free
+    // nothing, and would be written again and again.
+    let pins = |shard: &Shard| has_records_in(shard, segment) || lies_in(shard, segment);
+    if shards.iter().any(|shard| shard.anchor() <= segment && pins(shard)) {
+        return Cleaning::Nothing;
+    }
+    match which(has_records_in) {
+        pinning if pinning.is_empty() => Cleaning::Copy(segment, which(lies_in)),
+        pinning => Cleaning::Snapshot(segment, pinning),
     }
 }
 
@@ -135,7 +146,10 @@ mod tests {
         let restored = ShardReplay::default()
             .finish(ShardId(0), &replica, &[], &mut |_, _| unreachable!("no entries"));
         let mut shards = Shards::new(vec![restored.unwrap()]);
-        let space = Space { segments: (1..=5).map(|segment| (segment, Instant(0))).collect() };
+        let space = Space {
+            segments: (1..=5).map(|segment| (segment, Instant(0))).collect(),
+            allows_gaps: true,
+        };
         assert_eq!(
             space.cleaning(&shards, 5, 1 << 20),
             Cleaning::Snapshot(1, vec![shards.cluster()])

@@ -149,7 +149,10 @@ impl Storage {
             reserve_bytes: config.reserve_bytes,
             free_bytes: None,
             stopped: None,
-            space: Space { segments: segments.into_iter().map(|segment| (segment, now)).collect() },
+            space: Space {
+                segments: segments.into_iter().map(|segment| (segment, now)).collect(),
+                allows_gaps: false,
+            },
             exports: BTreeMap::new(),
             kept_until: None,
             promises: Promises::default(),
@@ -176,6 +179,7 @@ impl Storage {
     pub(crate) fn raise_format(&mut self, format: u8) {
         if format > self.format.0 {
             self.format = (format, false);
+            self.space.allows_gaps = format >= swarmmq_admin::format::V2;
         }
     }
 

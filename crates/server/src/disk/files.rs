@@ -1,4 +1,5 @@
 //! The segment files of one log: `{sequence:08x}.seg`, and preallocated ones named `spare-{n}`.
+//! The empty file `start-{sequence:08x}` says below which segment gaps are no damage.
 //!
 //! A file changes its role by a rename. Each rename is durable before the file is written under its
 //! new name. Otherwise a power cut could bring back a released segment with the bytes of a later
@@ -57,6 +58,8 @@ pub(crate) struct SegmentFiles {
     handle: File,
     segment_bytes: u32,
     sequences: BTreeSet<u32>,
+    /// 0: no segment was released before an older one.
+    start: u32,
     /// Open files, the most recently used one last. They serve reads and syncs, and writes without
     /// `O_DIRECT`. Unsynced bytes exist only within [`SegmentFiles::append`].
     open: VecDeque<(u32, File)>,
@@ -92,6 +95,7 @@ impl SegmentFiles {
             handle: File::open(directory)?,
             segment_bytes,
             sequences: BTreeSet::new(),
+            start: 0,
             open: VecDeque::new(),
             // If segments do not end at a block boundary, the last direct write would make the file
             // too long.
@@ -118,6 +122,10 @@ impl SegmentFiles {
             {
                 files.next_spare = files.next_spare.max(number + 1);
                 files.spares.push(path);
+            } else if let Some(start) =
+                name.strip_prefix("start-").and_then(|hex| u32::from_str_radix(hex, 16).ok())
+            {
+                files.start = files.start.max(start);
             } else if name.starts_with("preparing-") {
                 fs::remove_file(&path)?;
             }
@@ -129,6 +137,11 @@ impl SegmentFiles {
     /// Sequence numbers of the segments.
     pub(crate) fn sequences(&self) -> Vec<u32> {
         self.sequences.iter().copied().collect()
+    }
+
+    /// See [`swarmmq_engine::log::Recovery::starting_at`].
+    pub(crate) fn start(&self) -> u32 {
+        self.start
     }
 
     /// Size of the disk in bytes, without what the file system keeps from this process.
@@ -350,11 +363,17 @@ impl SegmentFiles {
     }
 
     /// Turns the file of an unneeded segment into a spare, or deletes it. An error means that the
-    /// directory cannot be synced.
+    /// directory cannot be changed.
     pub(super) fn release(&mut self, sequence: u32) -> io::Result<()> {
         self.sequences.remove(&sequence);
         self.open.retain(|(open, _)| *open != sequence);
         let path = self.directory.join(segment_name(sequence));
+        if sequence >= self.start && self.sequences.first().is_some_and(|it| *it < sequence) {
+            self.move_start(sequence + 1, &path)?;
+            if !path.exists() {
+                return Ok(());
+            }
+        }
         let spare = self.directory.join(format!("spare-{}", self.next_spare));
         self.next_spare += 1;
         let kept = self.spares.len() < SPARES_MAX;
@@ -373,6 +392,21 @@ impl SegmentFiles {
             self.spares.push(spare);
         }
         Ok(())
+    }
+
+    /// Makes a new start durable. Its first file is `unneeded`, because a full disk may have no
+    /// space for another one.
+    fn move_start(&mut self, start: u32, unneeded: &Path) -> io::Result<()> {
+        let [old, new] =
+            [self.start, start].map(|it| self.directory.join(format!("start-{it:08x}")));
+        fs::rename(if old.exists() { &old } else { unneeded }, &new)?;
+        self.handle.sync_all()?;
+        self.start = start;
+        match File::create(new) {
+            // It is emptied when it moves again.
+            Err(error) if is_shortage(&error) => Ok(()),
+            emptied => emptied.map(drop),
+        }
     }
 
     /// The file to prepare now, if any.
@@ -572,6 +606,19 @@ mod tests {
         let mut files = open(&dir);
         assert_eq!(files.read_at(Position { segment: 1, offset: SEGMENT - 3 }, 3).unwrap(), "end");
         assert_eq!(files.read_at(Position { segment: 2, offset: 0 }, 5).unwrap(), "begin");
+    }
+
+    #[test]
+    fn a_release_that_leaves_a_gap_moves_the_start_of_the_log() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut files = open(&dir);
+        (1..=7).for_each(|segment| files.append(&write(segment, 0, b"old", true)).unwrap());
+        for (segment, start) in [(1, 0), (3, 4), (6, 7), (4, 7), (2, 7)] {
+            files.release(segment).unwrap();
+            assert_eq!(open(&dir).start(), start);
+        }
+        assert_eq!(open(&dir).sequences(), [5, 7]);
+        assert_eq!(fs::metadata(files.directory.join("start-00000007")).unwrap().len(), 0);
     }
 
     #[test]

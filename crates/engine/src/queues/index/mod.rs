@@ -23,6 +23,8 @@ use crate::{catalog::owner::Owner, log::Position};
 const CHUNK_MESSAGES: usize = 1024;
 /// Chunks that stay open. They hold what is in work while consumers keep up.
 const OPEN_MAX: usize = 6;
+/// Of those, the first ones of the queue: consumers hold their messages, or get them next.
+const HEAD_CHUNKS: usize = 3;
 /// Chunks that one change packs. More are open only after an upgrade from data format 1.
 const PACKED_AT_ONCE: usize = 16;
 
@@ -333,6 +335,7 @@ impl MessageIndex {
         if messages.is_empty() {
             let (start, _) = self.chunks.remove(at).expect("it had the message");
             self.open.retain(|open| *open != start);
+            (at..self.chunks.len().min(HEAD_CHUNKS)).for_each(|next| _ = self.unpack(next));
         } else if messages.len() < messages.capacity() / 4 {
             messages.shrink_to(2 * messages.len());
         }
@@ -406,10 +409,11 @@ impl MessageIndex {
 
     /// Packs the chunks that have been open longest, but not the head and the tail.
     fn pack_surplus(&mut self) {
-        let ends = [self.chunks[0].0, self.chunks[self.chunks.len() - 1].0];
         for _ in 0..self.open.len().saturating_sub(OPEN_MAX).min(PACKED_AT_ONCE) {
-            let inner = self.open.iter().position(|start| !ends.contains(start));
-            let start = inner.and_then(|at| self.open.remove(at)).expect("more than two are open");
+            let middle = self.chunks[HEAD_CHUNKS].0..self.chunks[self.chunks.len() - 1].0;
+            let inner = self.open.iter().position(|start| middle.contains(start));
+            let start =
+                inner.and_then(|at| self.open.remove(at)).expect("more are open than those");
             let at = self.chunk_of(start);
             let Chunk::Open(messages) = &self.chunks[at].1 else { unreachable!("listed as open") };
             let packed = Packed::of(messages.iter());

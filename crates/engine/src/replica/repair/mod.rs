@@ -61,11 +61,18 @@ pub(super) struct Repair {
     damage: Option<LogDamage>,
     missing: MissingPayloads,
     misread: Misread,
+    /// See [`Shard::check_gaps_after`].
+    gaps: Option<(Position, Vec<(Position, Position)>)>,
 }
 
 impl Repair {
     pub(super) fn new(damage: Option<LogDamage>, state: &State) -> Self {
-        Self { damage, missing: MissingPayloads::new(state), misread: Misread::default() }
+        Self {
+            damage,
+            missing: MissingPayloads::new(state),
+            misread: Misread::default(),
+            gaps: None,
+        }
     }
 
     /// A received snapshot has replaced the state and all damaged entries.
@@ -191,8 +198,17 @@ impl Shard {
         damage.map(LogDamage::retry_at).into_iter().chain(self.repair.missing.next_wake()).min()
     }
 
+    /// The log lacks `gaps`. A payload there is missing if its message outlasts the entries before
+    /// `end`, where the log ended at the restart.
+    pub(crate) fn check_gaps_after(&mut self, end: Position, gaps: Vec<(Position, Position)>) {
+        self.repair.gaps = (!gaps.is_empty()).then_some((end, gaps));
+    }
+
     /// Requests missing data from other replicas.
     pub(super) fn repair(&mut self, now: Now, work: &mut Work) {
+        if let Some((_, gaps)) = self.repair.gaps.take_if(|it| self.records.has_applied_to(it.0)) {
+            self.state.lose(&gaps);
+        }
         // A missing message that was dead-lettered is missing at a new address and offset.
         if self.repair.missing.is_outdated(now.monotonic, &self.state) {
             self.repair.missing = MissingPayloads::new(&self.state);
