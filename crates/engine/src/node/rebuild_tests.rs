@@ -44,6 +44,20 @@ fn status_claims_no_rebuild_of_shards_without_a_majority() {
 }
 
 #[test]
+fn status_promises_no_rebuild_while_placement_is_paused() {
+    let mut cluster = patient(5);
+    let client = cluster.connect(NodeId(1));
+    let (name, value) = ("placement.paused".to_owned(), "true".to_owned());
+    assert_eq!(administrate(&mut cluster, client, AdminRequest::SettingSet { name, value }), None);
+    cluster.kill((2..=5).map(NodeId).max_by_key(|node| held(&cluster, *node)).unwrap());
+    for time in [PATIENCE / 4, PATIENCE] {
+        cluster.pass(time);
+        let problems = cluster.node(NodeId(1)).status().problems;
+        assert!(problems[0].meaning.contains("while placement is paused"), "{problems:?}");
+    }
+}
+
+#[test]
 fn a_frozen_node_is_lost_although_its_links_stay_open() {
     let mut cluster = patient(5);
     let frozen = (2..=5).map(NodeId).max_by_key(|node| held(&cluster, *node)).unwrap();

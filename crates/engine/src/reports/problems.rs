@@ -9,7 +9,10 @@ use std::{
     time::Duration,
 };
 
-use swarmmq_admin::status::{NodeState, NodeStatus, Problem, Severity, ShardStatus};
+use swarmmq_admin::{
+    overrides::Subject,
+    status::{NodeState, NodeStatus, Problem, Severity, ShardStatus},
+};
 use swarmmq_protocol::{
     id::{NodeId, ShardId},
     time::{Instant, format_duration},
@@ -34,6 +37,8 @@ const CHECK_PAUSE: Duration = Duration::from_secs(1);
 pub(crate) const SENT_MAX: usize = 64;
 /// Largest number of shards that a problem lists by number.
 const LISTED_MAX: usize = 8;
+
+const PAUSED: &str = "no replica moves while placement is paused (`swarmmq placement plan`)";
 
 /// A disk is nearly full when its free space is below this multiple of the reserve.
 const FILLING_RESERVES: u64 = 2;
@@ -146,7 +151,7 @@ pub(crate) fn problems(
             && !members.lost.contains(node)
     };
     let has_spare = members.nodes.iter().filter(is_here).count() >= usize::from(members.replicas);
-    let rebuild_after = if has_spare { members.rebuild_after } else { Duration::ZERO };
+    let outlook = outlook(this.context, members.rebuild_after, has_spare);
     all.extend(lost.iter().map(|node| rebuilding(this.context, *node, has_spare)));
     let bugs = this.context.config.bugs;
     let have_ended = absent.iter().all(|node| this.overlay().has_process_ended(*node));
@@ -163,11 +168,11 @@ pub(crate) fn problems(
             start_advice(&absent, false, has_spare)
         ),
     };
-    all.extend(absent_nodes(&absent, shards, &explained, rebuild_after, action));
+    all.extend(absent_nodes(&absent, shards, &explained, &outlook, action));
     all.extend(super::placement::problems(this));
     all.extend(one_copy(members).filter(|_| !bugs.has(Bug::HealthyWithOneCopy)));
     let leaving = nodes.iter().filter(|node| node.state == NodeState::Draining);
-    all.extend(leaving.map(|node| draining(node.id, members.nodes.get(&node.id))));
+    all.extend(leaving.map(|node| draining(this.context, node.id)));
     // A node whose log has stopped reports that itself, and its replicas do not catch up.
     let has_stopped = |node: &NodeId| this.context.has_stopped_log(*node);
     others.retain(|trouble| {
@@ -175,6 +180,24 @@ pub(crate) fn problems(
     });
     all.extend(in_words(others));
     in_order(all)
+}
+
+/// What becomes of missing replicas, as the end of a sentence.
+fn outlook(cx: &Context, rebuild_after: Duration, has_spare: bool) -> String {
+    match rebuild_after {
+        time if time.is_zero() || !has_spare => String::new(),
+        _ if is_paused(cx) => format!("; {PAUSED}"),
+        time => format!(", which other nodes replace after {}", format_duration(time)),
+    }
+}
+
+fn is_paused(cx: &Context) -> bool {
+    cx.restricted.contains(&Subject::Placement)
+}
+
+fn is_drained(cx: &Context, node: NodeId) -> bool {
+    let members = &cx.shards.cluster_shard().state().catalog.members;
+    members.nodes.get(&node).is_some_and(|member| member.draining)
 }
 
 /// Whether a shard without a leader misses `node`. Such a shard rebuilds nothing.
@@ -406,14 +429,18 @@ fn rebuilding(cx: &Context, node: NodeId, has_spare: bool) -> Problem {
             action: format!("start node {} or repair its network, or add a node", node.0),
         };
     }
+    let returns = "its replicas return to it when it responds again";
+    let (what, meaning) = match left {
+        _ if is_paused(cx) => ("is lost".to_owned(), PAUSED),
+        _ if is_drained(cx, node) => ("is lost".to_owned(), "it is drained, so no replica returns"),
+        0 => (format!("is lost; its {all} replicas were rebuilt on other nodes"), returns),
+        _ => (format!("is lost: rebuilding {left} of {all} replicas on other nodes"), returns),
+    };
     Problem {
         severity: Severity::Degraded,
         node: Some(node),
-        what: match left {
-            0 => format!("is lost; its {all} replicas were rebuilt on other nodes"),
-            left => format!("is lost: rebuilding {left} of {all} replicas on other nodes"),
-        },
-        meaning: "its replicas return to it when it responds again".to_owned(),
+        what,
+        meaning: meaning.to_owned(),
         action: format!(
             "start it, or remove it if it is lost for good: `swarmmq node remove {}`",
             node.0
@@ -425,7 +452,7 @@ fn full_uplink(node: NodeId) -> Problem {
     Problem {
         severity: Severity::Degraded,
         node: Some(node),
-        what: "sends more than its network carries".to_owned(),
+        what: "sends more than its network carries, or than the other nodes read".to_owned(),
         meaning: "all its links have a queue, so detours do not help; its shards are slow, and can lose their leader".to_owned(),
         action: "`swarmmq placement plan` shows whether its load can move; otherwise send less, or give it a faster uplink".to_owned(),
     }
@@ -447,12 +474,13 @@ pub(crate) fn slow(node: NodeId) -> Problem {
 
 /// One line for all nodes that cannot be reached, with the consequences for the cluster.
 ///
+/// * `outlook`: what becomes of the missing replicas of data shards.
 /// * `action`: gives the advice, from whether shards are without a leader.
 fn absent_nodes(
     dead: &[NodeId],
     all: &[ShardStatus],
     explained: &[ShardTrouble],
-    rebuild_after: Duration,
+    outlook: &str,
     action: impl FnOnce(bool) -> String,
 ) -> Option<Problem> {
     let (first, others) = dead.split_first()?;
@@ -468,10 +496,9 @@ fn absent_nodes(
         follows.push(format!("{headless} without a leader: requests for them wait, then fail"));
     }
     if let Some(weak) = &weak {
-        let then = match rebuild_after {
-            Duration::ZERO => String::new(),
-            time => format!(", which other nodes replace after {}", format_duration(time)),
-        };
+        // The cluster shard can be on all nodes already.
+        let is_data = |it: &ShardTrouble| it.shard != ShardId::CLUSTER;
+        let then = if explained.iter().any(is_data) { outlook } else { "" };
         follows.push(format!("{weak} with a missing replica{then}"));
     }
     if follows.is_empty() {
@@ -539,17 +566,14 @@ fn one_copy(members: &Members) -> Option<Problem> {
 }
 
 /// A node that is being drained, or whose process is about to end.
-fn draining(node: NodeId, member: Option<&Member>) -> Problem {
-    let (what, meaning, action) = if member.is_some_and(|member| member.draining) {
+fn draining(cx: &Context, node: NodeId) -> Problem {
+    let (what, meaning, action) = if is_drained(cx, node) {
         let action = format!(
             "remove it when it is empty: `swarmmq node remove {0}`; or keep it: `swarmmq node drain {0} --undo`",
             node.0
         );
-        (
-            "is draining",
-            "its replicas move to other nodes; publishing and consuming continue",
-            action,
-        )
+        let moves = "its replicas move to other nodes; publishing and consuming continue";
+        ("is draining", if is_paused(cx) { PAUSED } else { moves }, action)
     } else {
         (
             "is stopping",
