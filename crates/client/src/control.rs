@@ -18,7 +18,8 @@ use crate::{Error, SwarmMq, parse_address, parse_group};
 pub enum Cancellation {
     /// The message and its dead letters are deleted. No further delivery begins.
     Cancelled {
-        /// Groups that had settled, skipped or been given the message before.
+        /// Groups that had settled, skipped or been given the message before. Removed groups do not
+        /// count.
         groups_reached: u64,
     },
     /// A consumer holds the message, or all groups have settled it. Nothing changed.

@@ -176,7 +176,7 @@ impl fmt::Display for Error {
             Self::LeaseLost => {
                 write!(
                     f,
-                    "the lease ended before this settlement, so the message is delivered again unless it was deleted"
+                    "the lease ended before this settlement, so the message is delivered again unless it was settled or deleted"
                 )
             }
             Self::Closed => write!(f, "the connection was closed by this program"),

@@ -94,6 +94,11 @@ pub enum DeliveryError {
 }
 
 impl DeliveryOptions {
+    /// Checks what a client can know. Only the cluster's clock says how far away a time is.
+    pub fn check(&self, order: Order) -> Result<(), DeliveryError> {
+        self.delay(WallTime(u64::MAX), order, Duration::ZERO).map(drop)
+    }
+
     /// Whether the header needs no options for these.
     pub fn is_default(&self) -> bool {
         *self == Self::default()

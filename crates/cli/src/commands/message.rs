@@ -115,7 +115,7 @@ async fn cancel(client: &SwarmMq, id: MessageId, as_json: bool) -> Outcomes<()> 
             );
         }
         Cancellation::Cancelled { groups_reached: 0 } => {
-            print_line("cancelled; no group has had it")
+            print_line("cancelled; none of the groups that exist now has had it")
         }
         Cancellation::Cancelled { groups_reached } => {
             let groups = counted(groups_reached, "group");

@@ -52,6 +52,9 @@ fn a_delayed_message_survives_a_crash_and_can_be_cancelled_until_it_is_settled()
     }
     fails(&dev.run(&["send", "a", "x", "--delay", "2s", "--ttl", "1s"]), 2, &["expire before"]);
     fails(&dev.run(&["send", "a", "x", "--priority", "high"]), 1, &["order total"]);
+    fails(&dev.run(&["send", "b", "x", "--priority", "high"]), 1, &["--order none"]);
+    send(&dev, "b x --priority high --order none");
+    fails(&dev.run(&["send", "a", "x", "--at", "2090-01-01"]), 1, &["cluster's clock"]);
 }
 
 #[test]

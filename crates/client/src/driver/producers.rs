@@ -419,7 +419,7 @@ impl Producers {
         }
         let options = submission.message.delivery;
         if !options.is_default() {
-            let refusal = match options.delay(self.clock.wall(), resolved.order, Duration::ZERO) {
+            let refusal = match options.check(resolved.order) {
                 Err(error) => Some((Code::BadDelivery, error.to_string())),
                 Ok(_) => (!self.has_options).then(|| (Code::Version, NO_OPTIONS.to_owned())),
             };
@@ -763,7 +763,7 @@ fn limit_of(code: Code) -> Option<&'static str> {
             "waiting messages fill the memory of a node (limits.memory_mib), or this principal's share of it"
         }
         Code::BadDelivery => {
-            "the message would expire before the default delay of its address ends, or is delayed for too long"
+            "by the cluster's clock and the default delay of its address, the message would expire before it is due, or wait for more than 366 days"
         }
         Code::TooLarge => "the message exceeds the setting message-bytes of its address",
         Code::StorageQuota => "the messages of this principal have reached its quota stored-bytes",

@@ -64,7 +64,8 @@ impl Denied {
             (Verb::Consume, Some(reply)) => (Verb::Publish, Some(reply.service)),
             _ => (verb, address),
         };
-        let address = address.unwrap_or("*").to_owned();
+        // A rule for a prefix covers its wildcard.
+        let address = address.map_or("*", |it| it.trim_end_matches(".>")).to_owned();
         Self {
             verb: verb.text(),
             address,

@@ -340,7 +340,7 @@ impl State {
                 accepted_as,
                 offset: message.dead.is_none().then_some(Offset(offset)),
                 bytes: message.length,
-                stored_at: message.published_at,
+                stored_at: message.timing.as_ref().map_or(message.published_at, |it| it.set_at),
                 priority: message.priority,
                 due_at: message.due_at(),
                 expires_at: message.expires_at(queue.settings.max_age),

@@ -134,12 +134,8 @@ impl<'a> Sent<'a> {
 pub(crate) async fn run(args: &SendArgs, target: &Target, as_json: bool) -> Outcomes<u8> {
     addresses::sendable(&args.address)?;
     let order = args.order.unwrap_or(Order::None);
-    if let Err(error) = args.delivery().delay(parse::now(), order, Duration::ZERO) {
-        return Err(Failure::usage(
-            error.to_string(),
-            "correct --delay, --at, --ttl or --priority",
-        ));
-    }
+    let hint = "correct --delay, --at, --ttl or --priority";
+    args.delivery().check(order).map_err(|error| Failure::usage(error.to_string(), hint))?;
     let mut bodies = Bodies::of(args.body.as_deref(), args.count, &args.files)?;
     if args.dedup_key.is_some() && (!bodies.are_given() || args.files.len() > 1) {
         return Err(Failure::usage(
@@ -147,7 +143,10 @@ pub(crate) async fn run(args: &SendArgs, target: &Target, as_json: bool) -> Outc
             "run `swarmmq send` once for each message, with its own ID",
         ));
     }
-    let client = target.connect(CONNECT_TIME_MAX).await?;
+    // An address with the default order could never take this message.
+    let creates = args.order.is_some() || args.delivery().check(Order::Total).is_ok();
+    let client =
+        target.connect_with(target.options(CONNECT_TIME_MAX)?.sends_create(creates)).await?;
     let options = ProducerOptions::default()
         .order(args.order)
         .deadline(args.deadline)
@@ -185,7 +184,10 @@ pub(crate) async fn run(args: &SendArgs, target: &Target, as_json: bool) -> Outc
         let plural = if sending.sent == 1 { "" } else { "s" };
         print_line(format!("sent {} message{plural} to {}", sending.sent, args.address));
     }
-    if let Some(failure) = sending.into_failure() {
+    if let Some(mut failure) = sending.into_failure() {
+        if !creates && failure.code == Code::NoSuchAddress.text() {
+            failure.hint = "for a priority, create it with `--order key` or `--order none`".into();
+        }
         // The problem may be over by now, so only an unknown outcome is explained.
         let is_refused = failure.code == Code::NotAllowed.text();
         let problem = if failure.unknown && !is_refused {
