@@ -59,6 +59,8 @@ const TRANSFER_TIME_MAX: Duration = Duration::from_secs(30);
 const IDLE_TIME_MAX: Duration = Duration::from_secs(75);
 /// Time for requests under way when the front end stops.
 const STOP_TIME_MAX: Duration = Duration::from_secs(15);
+const NOT_READY: &str =
+    "no node serves this front end; after a restore of the cluster, restart it\n";
 
 type Response = hyper::Response<Full<Bytes>>;
 
@@ -238,7 +240,7 @@ impl Server {
         match head.uri.path_and_query().filter(|_| head.method == "GET").map(|it| it.as_str()) {
             Some("/livez") => return plain(200, "alive\n".into()),
             Some("/readyz") if self.is_ready() => return plain(200, "ready\n".into()),
-            Some("/readyz") => return plain(503, "the cluster does not serve\n".into()),
+            Some("/readyz") => return plain(503, NOT_READY.into()),
             Some("/metrics") => return plain(200, self.metrics()),
             _ => {}
         }
@@ -291,6 +293,9 @@ impl Server {
             claim.as_ref().map_err(Fault::clone)?.verify(head, &body.bytes, secret)?;
         }
         known.tenant = Some(tenant);
+        if let ConnectionState::Rejected { error, .. } = tenant.client.connection_state() {
+            return Err(error::DENIED.because(error.to_string()));
+        }
         let target = header(head, "x-amz-target");
         let request = match target {
             Some(_) => wire::read_json(&body.bytes)?,

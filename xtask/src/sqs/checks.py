@@ -143,6 +143,24 @@ def forged_uploads_stop_only_large_requests_of_their_tenant():
     bob.send_message(QueueUrl="same", MessageBody="x" * 1_000_000)
 
 
+def a_disabled_tenant_is_refused_and_stops_no_other():
+    def of(key, port):
+        return client(f"http://localhost:{port}", aws_access_key_id=key, aws_secret_access_key=key * 8)
+
+    def status(sqs):
+        try:
+            return sqs.list_queues()["ResponseMetadata"]["HTTPStatusCode"]
+        except sqs.exceptions.ClientError as error:
+            return error.response["ResponseMetadata"]["HTTPStatusCode"]
+
+    swarmmq("access disable ann")
+    until("it is refused", lambda: status(of("ann", 9329)) == 403)
+    front_end(9339, "--credentials keys.toml")
+    assert [status(of(key, 9339)) for key in ["ann", "bob"]] == [403, 200]
+    swarmmq("access enable ann")
+    until("it is served again", lambda: status(of("ann", 9329)) == 200)
+
+
 def a_fifo_receive_has_a_batch_of_a_group_and_the_time_of_its_first_receive():
     sqs, attributes = client(), {"FifoQueue": "true", "ContentBasedDeduplication": "true"}
     url = sqs.create_queue(QueueName="batches.fifo", Attributes=attributes)["QueueUrl"]
@@ -306,6 +324,7 @@ CHECKS = [
     native_clients_see_the_same_messages,
     signatures_and_tls_keep_tenants_apart,
     forged_uploads_stop_only_large_requests_of_their_tenant,
+    a_disabled_tenant_is_refused_and_stops_no_other,
     a_fifo_receive_has_a_batch_of_a_group_and_the_time_of_its_first_receive,
     a_fifo_queue_keeps_its_delay_while_messages_are_delayed,
     a_caller_that_left_hides_nothing_and_a_stop_ends_long_polls,

@@ -8,6 +8,7 @@ import json
 import os
 import pathlib
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -125,7 +126,11 @@ def curl():
 
 
 def celery():
-    sends_receives_and_deletes("celery", SCRIPTS.pop("celery") + "rm packed.txt; swarmmq group ls sqs.celery")
+    # The page changes the list of authorities, so this run gets a copy.
+    shutil.copytree(f"{PACKAGES}/certifi", "own/certifi")
+    path = {"PYTHONPATH": f"{os.getcwd()}/own:{PACKAGES}"}
+    shell(SCRIPTS.pop("trust"), SIGNED | path)
+    sends_receives_and_deletes("celery", SCRIPTS.pop("celery") + "rm packed.txt; swarmmq group ls sqs.celery", **path)
 
 
 def a_backlog_moves_in_order():

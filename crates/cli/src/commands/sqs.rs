@@ -14,7 +14,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use serde::Deserialize;
 use serde_json::json;
-use swarmmq_protocol::principal::ROOT;
+use swarmmq_protocol::{error::Code, principal::ROOT};
 use swarmmq_server::is_exposed;
 use swarmmq_sqs::{AccessKey, Callers, Config, Tenant};
 use tokio::net::TcpSocket;
@@ -182,11 +182,31 @@ async fn access_keys(
         let of = (keyring, prefix.unwrap_or_else(|| args.prefix.clone()));
         if !tenants.contains_key(&of) {
             let target = Target { keyring: Some(of.0.clone()), ..target.clone() };
-            tenants.insert(of.clone(), tenant(args, &target, &of.1).await?);
+            tenants.insert(of.clone(), tenant(args, &target, &of.1).await);
         }
-        keys.insert(id, AccessKey { secret, tenant: Arc::clone(&tenants[&of]) });
+        match &tenants[&of] {
+            Ok(tenant) => _ = keys.insert(id, AccessKey { secret, tenant: Arc::clone(tenant) }),
+            // A principal that is locked out must not stop the others (promise P4).
+            Err(failure) if failure.code == Code::Unauthenticated.text() => {
+                note(format!(
+                    "warning: {id} is left out until the next start: {}",
+                    failure.message
+                ));
+            }
+            Err(failure) => {
+                return Err(Failure {
+                    message: format!("{id}: {}", failure.message),
+                    ..failure.clone()
+                });
+            }
+        }
     }
-    if keys.is_empty() { Err(invalid("it has no key")) } else { Ok(keys) }
+    let refusal = || tenants.into_values().find_map(Result::err);
+    if keys.is_empty() {
+        Err(refusal().unwrap_or_else(|| invalid("it has no key")))
+    } else {
+        Ok(keys)
+    }
 }
 
 fn tls((chain, key): (&Path, &Path)) -> Outcomes<Arc<rustls::ServerConfig>> {
