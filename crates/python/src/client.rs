@@ -307,8 +307,7 @@ impl Client {
         group: Option<&str>,
         reason: Option<String>,
     ) -> PyResult<Call> {
-        let mut filter = DeadLetterFilter::default();
-        filter.reason = reason;
+        let mut filter = DeadLetterFilter { reason, ..DeadLetterFilter::default() };
         if let Some(given) = group {
             let invalid = |error| exception(&Error::Name { given: given.to_owned(), error });
             filter.group = Some(GroupName::parse(given).map_err(invalid)?);

@@ -65,6 +65,7 @@ _idle = _IdleMailboxes()
 _loops: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, _LoopMailbox]
 _loops = weakref.WeakKeyDictionary()
 _tokens = itertools.count()
+_checked_tasks: weakref.WeakSet[asyncio.Task[object]] = weakref.WeakSet()
 _clients: weakref.WeakSet[_HasNativeClient] = weakref.WeakSet()
 _has_connected = False
 
@@ -91,7 +92,7 @@ async def wait(call: Call[T], *, keep: bool = False) -> T:
     """Like `block`, for asyncio. No `await` lies between taking the result and returning it."""
     token = next(_tokens)
     try:
-        if token % _CALLS_PER_YIELD == 0:
+        if token % _CALLS_PER_YIELD == 0 and _is_busy_task():
             await asyncio.sleep(0)
         result = call.poll()
         if result is not ...:
@@ -108,6 +109,15 @@ async def wait(call: Call[T], *, keep: bool = False) -> T:
     finally:
         if not keep:
             call.cancel()
+
+
+def _is_busy_task() -> bool:
+    """False at a task's first check, so that tasks which start together keep their order."""
+    task = asyncio.current_task()
+    if task is None or task in _checked_tasks:
+        return True
+    _checked_tasks.add(task)
+    return False
 
 
 def _loop_mailbox(loop: asyncio.AbstractEventLoop) -> _LoopMailbox:

@@ -8,13 +8,16 @@ thread of `_threads.py`.
 from __future__ import annotations
 
 import asyncio
+import functools
 import inspect
+import os
 import signal
 import threading
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any
 
 from . import _native
@@ -38,6 +41,7 @@ _CANCEL_SECONDS = 1
 _ABANDONED_MAX = 100
 # No event loop can wait for a `threading.Event`.
 _STOP_POLL_SECONDS = 0.05
+_STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 
 class Retry(Exception):
@@ -77,6 +81,7 @@ async def run_tasks(
 ) -> None:
     """Runs a worker whose jobs are tasks."""
     stop = stop or asyncio.Event()
+    _check_types(handler, stop, asyncio.Event)
     await _Worker(settings, handler, stop.is_set).run(stop.wait)
 
 
@@ -86,7 +91,9 @@ def run_threads(
     """Runs a worker whose jobs are in threads, with an event loop of its own."""
     if inspect.iscoroutinefunction(handler):
         raise TypeError("this worker needs a blocking handler; use swarmmq.aio for `async def`")
-    threads, is_stopped = Threads(), (stop or threading.Event()).is_set
+    stop = stop or threading.Event()
+    _check_types(handler, stop, threading.Event)
+    threads, is_stopped = Threads(), stop.is_set
 
     async def in_thread(message: Message) -> object:
         return await threads.run(lambda: handler(message))
@@ -103,19 +110,51 @@ def run_threads(
         threads.close()
 
 
+def _check_types(handler: object, stop: object, event: type) -> None:
+    if not callable(handler):
+        raise TypeError(f"the handler is a {type(handler).__name__}, which cannot be called")
+    if not isinstance(stop, event):
+        raise TypeError(f"this worker needs an Event of {event.__module__} as stop")
+
+
 def task_stop_signal() -> asyncio.Event:
     stop, loop = asyncio.Event(), asyncio.get_running_loop()
-    for number in (signal.SIGTERM, signal.SIGINT):
+    _keep_signals_from_children()
+    for number in _STOP_SIGNALS:
         loop.add_signal_handler(number, stop.set)
     return stop
 
 
 def thread_stop_signal() -> threading.Event:
     stop = threading.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
+    _keep_signals_from_children()
+    for number in _STOP_SIGNALS:
         # In a thread, because the interrupted code may hold the lock of the event.
         signal.signal(number, lambda *_: threading.Thread(target=stop.set).start())
     return stop
+
+
+@functools.cache
+def _keep_signals_from_children() -> None:
+    """A forked child would ignore these signals, and pass them to its parent's event loop.
+
+    They are blocked during the fork, because one can arrive before the child has run at all.
+    """
+    forking = threading.local()
+
+    def block() -> None:
+        forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
+
+    def unblock() -> None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, forking.mask)
+
+    def reset() -> None:
+        signal.set_wakeup_fd(-1)
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        unblock()
+
+    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=reset)
 
 
 def _seconds(name: str, duration: Duration) -> float:
@@ -231,9 +270,12 @@ class _Worker:
         """Returns how the handler failed. Even `sys.exit` fails only this job."""
         try:
             with self._settings.span(message):
-                result = await self._handler(message)
-                if inspect.iscoroutine(result) or inspect.isgenerator(result):
+                # An ordinary function has done its work by now.
+                started: object = self._handler(message)
+                result = await started if inspect.isawaitable(started) else started
+                if inspect.iscoroutine(result):
                     result.close()
+                if isinstance(result, CoroutineType | GeneratorType | AsyncGeneratorType):
                     raise TypeError("the handler returned work that has not run")
         except (KeyboardInterrupt, GeneratorExit):
             raise

@@ -61,14 +61,14 @@ def test_a_cancelled_enqueue_sends_nothing_and_a_cancelled_wait_keeps_the_outcom
     assert [it.body for it in client.peek("a", 1_000)] == handed
 
 
-def test_a_thousand_tasks_send_at_once(client: Client) -> None:
-    async def main() -> set[str]:
+def test_a_thousand_tasks_send_in_their_order(client: Client) -> None:
+    async def main() -> list[str]:
         async with await aio.connect() as own:
             producer = own.producer()
             receipts = await asyncio.gather(*(producer.send("a", "x") for _ in range(1_000)))
-            return {receipt.id for receipt in receipts}
+            return [receipt.id for receipt in receipts]
 
-    assert asyncio.run(main()) == {it.id for it in client.peek("a", 2_000)}
+    assert asyncio.run(main()) == [it.id for it in client.peek("a", 2_000)]
 
 
 @pytest.mark.usefixtures("swarmmq_cluster")

@@ -140,3 +140,19 @@ def test_a_child_connects_anew_and_leaves_its_parents_objects_alone(
     assert (process.communicate(), process.returncode) == (("", ""), 0)
     assert lag(client, "a") == 0
     assert [client.address_info(it).messages for it in ("b", "load")] == [20, 2_000]
+
+
+@pytest.mark.parametrize("module", ["swarmmq", "swarmmq.aio"])
+def test_a_signal_for_a_child_ends_the_child_and_stops_no_worker(start: Start, module: str) -> None:
+    program = f"""
+        import asyncio, multiprocessing, time, swarmmq.aio
+        async def main():
+            stop = {module}.stop_signal()
+            child = multiprocessing.get_context("fork").Process(target=time.sleep, args=[20])
+            child.start()
+            child.terminate()
+            await asyncio.to_thread(child.join)
+            print(child.exitcode, stop.is_set())
+        asyncio.run(main())
+    """
+    assert line(start(program)) == "-15 False"

@@ -5,7 +5,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
@@ -199,6 +199,29 @@ def test_a_coroutine_that_has_not_run_is_never_acknowledged(client: Client) -> N
     with client.subscribe("jobs") as consumer:
         with pytest.raises(TypeError, match="swarmmq.aio"):
             consumer.run(handle)
+        consumer.run(wrapped, stop=stop)
+    assert lag(client, "jobs") == 1
+
+
+def test_arguments_of_the_wrong_kind_acknowledge_nothing(client: Client) -> None:
+    async def generate() -> AsyncIterator[None]:
+        yield
+
+    def wrapped(job: Message) -> object:
+        stop.set()
+        return generate()
+
+    async def main() -> None:
+        async with await aio.connect() as own:
+            await (await own.subscribe("jobs")).run(wrapped, stop=stop)  # type: ignore[arg-type]
+
+    stop = threading.Event()
+    send(client, "x")
+    with pytest.raises(TypeError, match="Event of asyncio"):
+        asyncio.run(main())
+    with client.subscribe("jobs") as consumer:
+        with pytest.raises(TypeError, match="cannot be called"):
+            consumer.run(None)  # type: ignore[arg-type]
         consumer.run(wrapped, stop=stop)
     assert lag(client, "jobs") == 1
 
