@@ -23,6 +23,7 @@ mod observe;
 mod package;
 mod pages;
 mod python;
+mod soak;
 mod sqs;
 mod step;
 mod tidy;
@@ -46,6 +47,7 @@ commands:
   sim ARGS      run the simulator in a release build, e.g. `cargo x sim --seeds 200`
   masks ARGS    simulate five nodes with every set of cut links
   chaos ARGS    kill, stop and damage real nodes under load
+  soak ARGS     use real nodes for hours, with a fault a minute, e.g. `cargo x soak --hours 2`
   lab ARGS      cut, slow down and isolate real nodes in network namespaces; needs root
   attack ARGS   attack real nodes and measure the effect on honest clients; needs root
   fuzz ARGS     send hostile input to every decoder and to a node, e.g. `cargo x fuzz --seconds 60`
@@ -90,6 +92,7 @@ fn main() -> ExitCode {
             ExitCode::SUCCESS
         }
         ["pages", rest @ ..] => pages::run(rest),
+        ["soak", rest @ ..] => soak::run(rest),
         ["sqs", rest @ ..] => sqs::run(rest),
         ["python", rest @ ..] => python::run(rest),
         ["observe", rest @ ..] => observe::run(rest),

@@ -1,5 +1,5 @@
-//! Bar charts in SVG, readable on light and dark backgrounds: groups of horizontal bars, each with
-//! a line from its minimum to its maximum.
+//! Charts in SVG, readable on light and dark backgrounds: groups of horizontal bars, each with
+//! a line from its minimum to its maximum, or series over time.
 
 /// In pixels.
 const WIDTH: f64 = 760.0;
@@ -7,6 +7,7 @@ const LABELS_WIDTH: f64 = 130.0;
 const FIGURES_WIDTH: f64 = 70.0;
 const BAR_HEIGHT: f64 = 16.0;
 const BAR_PITCH: f64 = 20.0;
+const SERIES_HEIGHT: f64 = 60.0;
 const GROUP_GAP: f64 = 30.0;
 const TITLE_PITCH: f64 = 16.0;
 const TITLE_GAP: f64 = 10.0;
@@ -79,6 +80,32 @@ pub fn draw(title: &str, groups: &[Group], scale: Scale) -> String {
         }
         y += GROUP_GAP - BAR_PITCH;
     }
+    document(title, &body, y)
+}
+
+/// Draws named series one below the other, each as a line from zero to its maximum.
+pub fn draw_series(title: &str, series: &[(&str, Vec<u64>)]) -> String {
+    let (mut body, mut y) = (label(0.0, 4.0, "", title), TITLE_PITCH + TITLE_GAP);
+    for (name, values) in series {
+        let max = values.iter().copied().max().unwrap_or(0);
+        body += &label(0.0, y, " class=\"g\"", &format!("{name}: 0 to {max}"));
+        y += BAR_PITCH + SERIES_HEIGHT;
+        let point = |(at, value): (usize, &u64)| {
+            let x = WIDTH * at as f64 / (values.len() - 1).max(1) as f64;
+            format!("{x:.1},{:.1} ", y - SERIES_HEIGHT * *value as f64 / max.max(1) as f64)
+        };
+        let points: String = values.iter().enumerate().map(point).collect();
+        body += &format!(
+            "<line x1=\"0\" x2=\"{WIDTH}\" y1=\"{y}\" y2=\"{y}\"/>\n\
+             <polyline points=\"{points}\" fill=\"none\" stroke=\"{}\" stroke-width=\"2\"/>\n",
+            COLOURS[2]
+        );
+        y += TITLE_GAP;
+    }
+    document(title, &body, y)
+}
+
+fn document(title: &str, body: &str, y: f64) -> String {
     format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {y:.0}\" role=\"img\">\n\
          <title>{}</title>\n<style>{STYLE}</style>\n{body}</svg>\n",

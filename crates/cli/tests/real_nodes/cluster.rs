@@ -60,7 +60,9 @@ pub fn print_log(path: &Path) {
 
 /// Directory of a cluster. Dropping it ends all processes in it and removes its files.
 pub struct Dev {
-    root: tempfile::TempDir,
+    root: PathBuf,
+    /// `None`: the files stay.
+    temporary: Option<tempfile::TempDir>,
     /// The executable that commands run.
     pub program: PathBuf,
     /// What nodes log, as in `SWARMMQ_LOG`. `None`: the default.
@@ -116,13 +118,17 @@ impl Dev {
 
     /// An empty directory.
     pub fn nothing() -> Self {
+        let temporary = tempfile::tempdir().unwrap();
+        let mut dev = Self::kept_in(temporary.path().to_owned());
+        dev.temporary = Some(temporary);
+        dev
+    }
+
+    /// A directory that outlasts the test.
+    pub fn kept_in(root: PathBuf) -> Self {
         remember_failures();
-        Self {
-            root: tempfile::tempdir().unwrap(),
-            program: SWARMMQ.into(),
-            log_filter: None,
-            reservation: None,
-        }
+        fs::create_dir_all(&root).unwrap();
+        Self { root, temporary: None, program: SWARMMQ.into(), log_filter: None, reservation: None }
     }
 
     /// Waits until the machine has room for this many nodes.
@@ -133,7 +139,7 @@ impl Dev {
     /// Directory of the cluster.
     pub fn directory(&self) -> PathBuf {
         // Canonical, as the executable writes it.
-        self.root.path().canonicalize().unwrap().join(".swarmmq")
+        self.root.canonicalize().unwrap().join(".swarmmq")
     }
 
     /// Command lines of all processes that use a path below the test's directory.
@@ -149,7 +155,7 @@ impl Dev {
 
     /// A path beside the cluster.
     pub fn path(&self, name: &str) -> PathBuf {
-        self.root.path().join(name)
+        self.root.join(name)
     }
 
     /// Builds a command that finds the cluster by its working directory.
@@ -158,7 +164,7 @@ impl Dev {
         command
             .args(words)
             .envs(self.log_filter.map(|filter| ("SWARMMQ_LOG", filter)))
-            .current_dir(self.root.path())
+            .current_dir(&self.root)
             .env("XDG_CONFIG_HOME", self.path("config"))
             .env_remove("SWARMMQ_CONTEXT")
             .env_remove("SWARMMQ_SERVERS")

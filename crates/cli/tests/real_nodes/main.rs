@@ -51,6 +51,7 @@ mod routes;
 mod scheduling;
 mod settings;
 mod shards;
+mod soak;
 mod spans;
 mod tls;
 mod upgrading;

@@ -200,12 +200,48 @@ impl Run {
         run
     }
 
-    /// Uses one verb of clients or operators, with one of `programs`, while others restart nodes.
-    pub async fn step_during_restarts(&mut self, programs: &[PathBuf]) {
+    /// The same in a cluster that earlier runs may have used.
+    pub async fn start_anew(dev: Dev, seed: u64) -> Self {
+        // `start` fails if one of these was needed and has failed.
+        for (address, _) in ADDRESSES.iter().filter(|(it, _)| dev.path(it).exists()) {
+            dev.run(&["address", "rm", address]);
+            dev.run(&["access", "remove", address]);
+            fs::remove_file(dev.path(address)).unwrap();
+        }
+        let files = fs::read_dir(dev.path("")).unwrap().map(|file| file.unwrap());
+        let jobs = files.filter(|file| file.file_name().to_string_lossy().starts_with("job"));
+        jobs.for_each(|job| fs::remove_file(job.path()).unwrap());
+        Self::start(dev, seed).await
+    }
+
+    fn verb_without_restarts(&mut self) -> Verb {
         let restarts = [Verb::KillOrStart, Verb::RestartAll, Verb::Restore];
         let verbs = DECK.iter().filter(|(verb, _)| !restarts.contains(verb));
         let deck: Vec<Verb> = verbs.flat_map(|(verb, count)| vec![*verb; *count]).collect();
-        let verb = deck[self.below(deck.len() as u64) as usize];
+        deck[self.below(deck.len() as u64) as usize]
+    }
+
+    /// Uses ten verbs of clients or operators a second.
+    pub async fn use_for(&mut self, time: Duration) {
+        let (until, mut pace) =
+            (self.now() + time, tokio::time::interval(Duration::from_millis(100)));
+        while self.now() < until {
+            pace.tick().await;
+            let verb = self.verb_without_restarts();
+            self.step(verb).await;
+        }
+    }
+
+    /// Causes a fault from which the cluster recovers by itself.
+    pub fn disturb(&mut self, fault: impl FnOnce(&Dev)) {
+        self.begin_fault();
+        fault(&self.dev);
+        self.begin_fault();
+    }
+
+    /// Uses one verb of clients or operators, with one of `programs`, while others restart nodes.
+    pub async fn step_during_restarts(&mut self, programs: &[PathBuf]) {
+        let verb = self.verb_without_restarts();
         self.dev.program = programs[self.below(programs.len() as u64) as usize].clone();
         self.begin_fault();
         self.step(verb).await;

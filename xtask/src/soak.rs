@@ -1,0 +1,35 @@
+//! `cargo x soak`: runs `crates/cli/tests/real_nodes/soak.rs` on a release build.
+
+use std::{path::Path, process::ExitCode, time::Duration};
+
+use crate::step;
+
+const USAGE: &str = "\
+usage: cargo x soak --hours H [--program FILE]
+
+Uses three nodes for that long, with a fault a minute. Their data, the table rounds.csv and the plot
+soak.svg stay in target/soak, and the next run continues there. Remove it to begin anew.
+";
+
+/// Runs the command.
+pub(crate) fn run(words: &[&str]) -> ExitCode {
+    let (hours, program) = match words {
+        ["--hours", hours] => (hours.parse::<f64>().ok(), None),
+        ["--hours", hours, "--program", file] => (hours.parse().ok(), Some(Path::new(file))),
+        _ => (None, None),
+    };
+    let Some(time) = hours.and_then(|it| Duration::try_from_secs_f64(it * 3600.0).ok()) else {
+        eprint!("{USAGE}");
+        return ExitCode::from(crate::EXIT_USAGE);
+    };
+    let Ok(program) = step::program(program).inspect_err(|why| eprintln!("{why}")) else {
+        return ExitCode::FAILURE;
+    };
+    step::exit_code_of(
+        step::cargo_command()
+            .args("test --workspace --test real_nodes soak:: -- --ignored".split(' '))
+            .env("SWARMMQ_TEST_SECONDS", time.as_secs().to_string())
+            .env("SWARMMQ_SOAK", step::target().join("soak"))
+            .env("SWARMMQ_SOAK_PROGRAM", program),
+    )
+}
