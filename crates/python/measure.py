@@ -59,8 +59,13 @@ def send_singly(url: str, count: int) -> None:
 
 def work_in_threads(url: str, count: int) -> None:
     stop, left = threading.Event(), list(range(count))
+
+    def handle(_: swarmmq.Message) -> None:
+        if not left.pop():
+            stop.set()
+
     with swarmmq.connect(url) as client:
-        client.subscribe("a").run(lambda _: left.pop() or stop.set(), concurrency=16, stop=stop)
+        client.subscribe("a").run(handle, concurrency=16, stop=stop)
 
 
 async def work_in_tasks(url: str, count: int) -> None:

@@ -12,7 +12,8 @@ from swarmmq import Client, aio
 
 
 def test_cancelled_receives_lose_no_message_and_count_no_failure(client: Client) -> None:
-    count, cancelled, got = 1_000, 0, []
+    count, cancelled = 1_000, 0
+    got: list[tuple[int, int, bool]] = []
 
     async def main() -> None:
         nonlocal cancelled

@@ -199,17 +199,19 @@ def test_bad_input_gets_a_typed_error_and_sends_nothing(client: Client) -> None:
     for options in invalid:
         with pytest.raises(swarmmq.InvalidError):
             send("a", "x", **options)
-    for body, options in [(7, {}), ("x", {"dealy": 1}), ("x", {"headers": {"a": 1}})]:
+    mistyped: list[Any] = [(7, {}), ("x", {"dealy": 1}), ("x", {"headers": {"a": 1}})]
+    for body, options in mistyped:
         with pytest.raises(TypeError):
             send("a", body, **options)
-    for call in [
+    calls: list[Any] = [
         lambda: send("no spaces", "x"),
         lambda: client.ack("forged"),
         lambda: client.producer(in_flight=-1),
         lambda: client.subscribe([]),
         lambda: client.peek("a", -1),
         lambda: client.subscribe("a").run(print, concurrency=0),
-    ]:
+    ]
+    for call in calls:
         with pytest.raises(swarmmq.InvalidError):
             call()
     assert client.peek("a") == []
