@@ -72,6 +72,20 @@ fn a_cluster_that_gets_zones_survives_the_loss_of_each() {
 }
 
 #[test]
+fn a_pause_leaves_no_shard_with_four_replicas() {
+    let mut cluster = healthy(5);
+    let has_four = |cluster: &mut Cluster| {
+        cluster.node(NodeId(1)).status().shards.iter().any(|shard| shard.replicas.len() == 4)
+    };
+    cluster.kill(NodeId(5));
+    assert_eq!(cluster.change("cluster.replicas", "5"), None);
+    cluster.until("a shard is halfway", WITHIN, has_four);
+    assert_eq!(cluster.change("placement.paused", "true"), None);
+    cluster.start(NodeId(5));
+    cluster.until("it has completed its change", WITHIN, |cluster| !has_four(cluster));
+}
+
+#[test]
 fn leaders_are_spread_evenly_then_follow_zones_and_pins_also_after_a_restart() {
     let mut cluster = healthy(5);
     let report = cluster.settle();

@@ -251,13 +251,16 @@ impl Placement {
         };
         let (mut is_steady, mut has_moved) = (copied_later.is_empty() || is_paused, false);
         for shard in cx.shards.indices() {
-            // A node cannot join without a replica of the cluster shard.
-            if !cx.shards[shard].is_serving() || is_paused && shard != cx.shards.cluster() {
+            // A node cannot join without a replica of the cluster shard. An even number of voters
+            // is half a change, and may not survive the loss of a zone.
+            let is_halfway = cx.shards[shard].membership().voters.len().is_multiple_of(2);
+            let is_held = is_paused && shard != cx.shards.cluster() && !is_halfway;
+            if !cx.shards[shard].is_serving() || is_held {
                 continue;
             }
             let members = &cx.shards.cluster_shard().state().catalog.members;
             let intended = members.placement(cx.shards[shard].id());
-            let waits = copied_later.contains(&shard);
+            let waits = copied_later.contains(&shard) && !is_paused;
             if !waits && !cx.shards.quiet_mut(shard).steer(cx.now, &intended, &is_up, &may_lead) {
                 is_steady = false;
                 cx.shards.mark(shard);

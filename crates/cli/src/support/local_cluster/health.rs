@@ -225,6 +225,10 @@ fn missing(cluster: &Cluster, report: &StatusReport) -> Option<String> {
         if all_run && up.len() > copies {
             return Some(format!("a replica of shard {} is moving", shard.id.0));
         }
+        if all_run && (3..copies).contains(&up.len()) {
+            let next = "`swarmmq placement ls` shows whether placement is paused";
+            return Some(format!("shards differ in their numbers of replicas; {next}"));
+        }
         if all_run && up.len() < copies {
             return Some(format!("shard {} has {} of {copies} replicas", shard.id.0, up.len()));
         }
