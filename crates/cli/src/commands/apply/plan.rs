@@ -54,10 +54,15 @@ pub(super) fn plan(
     for (name, wanted) in addresses {
         let has = present.addresses.get(name);
         steps.extend(plan_address(name, wanted, has).map_err(about(name))?);
+        // Only the first group of an address gets its backlog, and a file has no first one.
+        let are_first = wanted.groups.len() > 1
+            && !name.ends_with('>')
+            && has.is_none_or(|has| has.groups.is_empty());
         for (group, wanted) in &wanted.groups {
+            let from = wanted.from.clone().or_else(|| are_first.then(|| "start".to_owned()));
             let has = has.and_then(|has| has.groups.get(group));
             let is_partial = !wanted.future_only && lacks_below(present, &address(name)?, group);
-            let planned = plan_group([name, group], wanted, has, is_partial);
+            let planned = plan_group([name, group], (wanted, from), has, is_partial);
             steps.extend(planned.map_err(about(&format!("group {group} of {name}")))?);
         }
     }
@@ -116,7 +121,7 @@ fn lacks_below(present: &Definitions, wildcard: &Address, group: &str) -> bool {
 /// * `is_partial`: it is the group of a wildcard, and an address below that lacks it.
 fn plan_group(
     [address, name]: [&str; 2],
-    wanted: &GroupDefinition,
+    (wanted, from): (&GroupDefinition, Option<String>),
     has: Option<&GroupDefinition>,
     is_partial: bool,
 ) -> Outcomes<Vec<Step>> {
@@ -134,7 +139,7 @@ fn plan_group(
         _ => {
             let idle = idle.or_else(|| has?.expire_after.clone());
             let future = wanted.future_only.then(|| "--future-only".to_owned());
-            let given = [option("from", wanted.from.clone()), option("expire-after", idle), future];
+            let given = [option("from", from), option("expire-after", idle), future];
             steps.push(step(&["group", "create", address, name], given.into_iter().flatten()));
         }
     }
@@ -213,7 +218,15 @@ mod tests {
 
     #[test]
     fn only_differences_become_commands() {
-        let table: [(&str, &[&str]); 7] = [
+        let table: [(&str, &[&str]); 8] = [
+            (
+                "addresses.b.groups = { h = {}, g = {} }",
+                &[
+                    "address create b",
+                    "group create b g --from=start",
+                    "group create b h --from=start",
+                ],
+            ),
             (PRESENT, &[]),
             (r#"addresses.a = { lease = "60s", groups.g = {} }"#, &[]),
             (
