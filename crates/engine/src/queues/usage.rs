@@ -158,12 +158,6 @@ impl Queue {
         let further = self.groups.iter().skip(1);
         further.map(move |(name, group)| (name, GROUP_MEMORY_BYTES + bytes(group))).chain(first)
     }
-
-    /// Whether `group` holds or retries so much of a packed backlog that it must not take more of
-    /// it while memory is short.
-    pub(crate) fn is_hoarded_by(&self, group: &Group) -> bool {
-        self.messages.packed_count() > 0 && group.leases.len() + group.retries.len() >= IN_WORK_MIN
-    }
 }
 
 /// Principals whose messages must not become dead letters, because a replica has no memory for
@@ -175,6 +169,13 @@ impl Overdrawn {
     fn refuses(&self, queue: &Queue, offset: Offset) -> bool {
         let owner = queue.messages.get(offset.0).map(|message| message.owner);
         self.0.contains(&None) || self.0.contains(&owner)
+    }
+
+    /// Whether `group` holds or retries so much of a packed backlog that it gets no more of it.
+    pub(crate) fn holds_back(&self, queue: &Queue, group: &Group) -> bool {
+        queue.messages.packed_count() > 0
+            && group.leases.len() + group.retries.len() >= IN_WORK_MIN
+            && queue.messages.first().is_some_and(|(first, _)| self.refuses(queue, Offset(first)))
     }
 
     /// Whether `event` would make a dead letter that there is no memory for.

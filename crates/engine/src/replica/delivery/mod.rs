@@ -301,7 +301,7 @@ impl<'a> Round<'a> {
     /// packed message, so a group cannot begin a whole backlog (promise P10).
     fn ready(&self) -> impl Iterator<Item = u32> + use<'a> {
         let Self { time, state, queue, group, .. } = *self;
-        let is_held = state.overdrawn.0.contains(&None) && queue.is_hoarded_by(group);
+        let is_held = state.overdrawn.holds_back(queue, group);
         group.ready_below(queue.indexed(), time, if is_held { 0 } else { u64::MAX })
     }
 
