@@ -363,7 +363,8 @@ pub(crate) async fn all_queues(tenant: &Tenant) -> Result<Vec<Arc<Queue>>> {
     let mut all = Vec::new();
     for name in tenant.names().await? {
         match tenant.read(&name).await {
-            Err(fault) if fault.kind == error::NO_QUEUE => {}
+            // It was deleted, or this address can be no queue.
+            Err(fault) if [error::NO_QUEUE, error::PARAMETER].contains(&fault.kind) => {}
             queue => all.push(queue?),
         }
     }

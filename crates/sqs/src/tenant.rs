@@ -6,7 +6,9 @@ use std::{
     time::Duration,
 };
 
-use swarmmq_client::{Address, Error, Metadata, Options, Producer, ProducerOptions, SwarmMq};
+use swarmmq_client::{
+    Address, Error, Metadata, Options, Order, Producer, ProducerOptions, SwarmMq,
+};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::Instant,
@@ -131,6 +133,12 @@ impl Tenant {
         };
         let (redrive, is_fifo) = (redrive_in(&definition.attributes), names::is_fifo(name));
         let (name, version) = (name.to_owned(), metadata.version);
+        if is_fifo && version == 0 && self.client.address_info(&address).await?.order != Order::Key
+        {
+            return Err(error::PARAMETER.because(format!(
+                "A native client has created {address} without the order key, so it can be no FIFO queue. Empty it, remove it with `swarmmq address rm`, and call CreateQueue first."
+            )));
+        }
         let queue =
             Arc::new(Queue { name, address, is_fifo, definition, redrive, version, read_at });
         let mut queues = lock(&self.queues);

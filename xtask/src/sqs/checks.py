@@ -83,6 +83,9 @@ def native_clients_see_the_same_messages():
     swarmmq("address rm sqs.mixed")
     assert refusal(sqs.send_message, QueueUrl=url, MessageBody="x")[0].endswith("NonExistentQueue")
     assert "sqs.mixed" not in swarmmq("address ls")
+    swarmmq("send sqs.early.fifo x")
+    assert refusal(sqs.create_queue, QueueName="early.fifo", Attributes={"FifoQueue": "true"})[1] == 400
+    assert refusal(sqs.receive_message, QueueUrl="early.fifo")[1] == 400
 
 
 def signatures_and_tls_keep_tenants_apart():
