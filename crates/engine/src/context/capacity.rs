@@ -13,7 +13,7 @@ use swarmmq_admin::{
     status::{Problem, Severity},
 };
 use swarmmq_protocol::{
-    id::{Address, NodeId, ProducerId},
+    id::{Address, GroupName, NodeId, ProducerId},
     limits::{FRAME_BYTES_MAX, PRODUCERS_PER_SHARD_MAX},
     mac,
     order::Order,
@@ -25,7 +25,10 @@ use crate::{
     catalog::{access::Owned, event::Start, members::node_of, owner::Owner},
     encoding::record,
     messages::peer::{PeerMessage, UsageReport},
-    queues::usage::{GROUP_ENTRY_MEMORY_BYTES, GROUP_MEMORY_BYTES, Overdrawn, Usage, Usages},
+    queues::{
+        consumer_group::Group,
+        usage::{GROUP_ENTRY_MEMORY_BYTES, GROUP_MEMORY_BYTES, Overdrawn, Usage, Usages},
+    },
     replica::Shard,
     share::Share,
     wire::packet::Class,
@@ -131,12 +134,40 @@ impl Context {
         creator: Option<&PrincipalName>,
     ) -> bool {
         let entry = self.shards.cluster_shard().state().catalog.addresses.get(address);
-        let Some(entry) = entry.filter(|entry| !entry.groups.is_empty()) else { return true };
-        let lists_all = entry.order == Order::Key && start.is_some_and(|start| start != Start::End);
+        if entry.is_none_or(|entry| entry.groups.is_empty()) {
+            return true;
+        }
+        let listed = start.map_or(0, |start| self.listed_after(address, None, start));
+        let shards = self.shards.holding(address).len() as u64;
+        self.admit(GROUP_MEMORY_BYTES * shards + GROUP_ENTRY_MEMORY_BYTES * listed, creator)
+    }
+
+    /// The same for a seek. That of the only group fits, and so does one that lists no message.
+    pub(crate) fn admit_seek(
+        &mut self,
+        (address, group, start): (&Address, &GroupName, Start),
+        principal: Option<&PrincipalName>,
+    ) -> bool {
+        let entry = self.shards.cluster_shard().state().catalog.addresses.get(address);
+        let is_only = entry.is_none_or(|entry| entry.groups.len() == 1);
+        let listed = self.listed_after(address, Some(group), start);
+        is_only || listed == 0 || self.admit(GROUP_ENTRY_MEMORY_BYTES * listed, principal)
+    }
+
+    /// At most this many more messages are listed here once a group is at `start`.
+    fn listed_after(&self, address: &Address, group: Option<&GroupName>, start: Start) -> u64 {
         let queues = self.shards.iter().filter_map(|shard| shard.state().queues.get(address));
-        let listed: usize = queues.filter(|_| lists_all).map(|queue| queue.messages.len()).sum();
-        let shards = self.shards.holding(address).len();
-        let bytes = GROUP_MEMORY_BYTES * shards as u64 + GROUP_ENTRY_MEMORY_BYTES * listed as u64;
+        let listed = queues.filter(|queue| queue.order != Order::Total).map(|queue| {
+            let floor = queue.start_offset(start, u64::MAX);
+            let before =
+                group.and_then(|name| queue.groups.get(name)).map_or(0, |it| queue.lag(it));
+            let after = queue.lag(&Group { floor, ..Group::default() });
+            after.saturating_sub(before).min(queue.messages.marked_count() as u64)
+        });
+        listed.sum()
+    }
+
+    fn admit(&mut self, bytes: u64, creator: Option<&PrincipalName>) -> bool {
         let owner = creator.map(Owner::named);
         let fits = |node| self.memory_of(node, owner).plus(bytes, bytes).has_capacity();
         let is_admitted = self.stores().all(fits);

@@ -314,6 +314,26 @@ fn groups_count_against_the_memory_of_their_creator_and_a_first_one_is_never_ref
 }
 
 #[test]
+fn a_seek_is_refused_if_its_group_has_no_memory_to_list_the_keys() {
+    let mut world = World::new();
+    let (root, address) = (world.connect(), Address::parse("a").unwrap());
+    make(&mut world, root, "a", Order::Key);
+    Sender::new(1).publish(&mut world, root, "a", &[Some("k"); 100], 1);
+    for (consumer, group) in (1..).zip(["g", "h", "i"]) {
+        world.request(root, &subscribe("a", group, consumer, 1, vec![]));
+    }
+    world.node.handle(world.now, Input::Memory { budget_bytes: 150 * MESSAGE_MEMORY_BYTES });
+    let codes = [("h", StartAt::Oldest), ("i", StartAt::Oldest), ("h", StartAt::End)].map(
+        |(name, start)| {
+            let (address, group) = (address.clone(), GroupName::parse(name).unwrap());
+            let seek = AdminRequest::GroupSeek { address, group, start, dry_run: false };
+            code(&world.request(root, &Frame::Admin(Admin(seek))))
+        },
+    );
+    assert_eq!(codes, [None, Some(Code::MemoryFull), None]);
+}
+
+#[test]
 fn without_memory_messages_wait_instead_of_becoming_dead_letters() {
     let (mut world, root, mut eve, _) = eve_and_bob(&[]);
     let settings = Settings { attempts_max: Some(1), ..Settings::default() };

@@ -55,7 +55,7 @@ use crate::{
     wording::why_gone,
 };
 
-const NO_MEMORY: &str = "a node has no memory for another group (memory_full)\nnext: let consumers catch up, remove groups that are not needed, or give the node more memory and raise `limits.memory_mib` if it is set";
+const NO_MEMORY: &str = "a node has no memory for this group (memory_full)\nnext: let consumers catch up, remove groups that are not needed, or give the node more memory and raise `limits.memory_mib` if it is set";
 const NO_SPACE_FOR_KEYS: &str = "that shard has no space for the deduplication keys of the address\nnext: choose another shard, or raise the setting dedup.max_keys";
 const MOVE_PENDING: &str = "the move is decided and continues by itself, but the new shard takes no messages yet\nnext: `swarmmq address info` shows the two shards, and `swarmmq status` whether both serve";
 const NO_CHANGES: &str = "this node accepts no changes at the moment";
@@ -358,13 +358,18 @@ impl Operation {
         keys <= cx.settings.dedup_keys_max.into()
     }
 
-    /// Whether the nodes have memory for the group that `events` create, if they do.
+    /// Whether the nodes have memory for the group that `events` create or move, if they do.
     fn has_memory_for(&self, cx: &mut Context, events: &[(ShardIndex, Event)]) -> bool {
-        let [(_, Event::Catalog(CatalogEvent::GroupDefined { address, start, .. }))] = events
-        else {
-            return true;
-        };
-        cx.admit_group((address, *start), self.client.identity.name())
+        let principal = self.client.identity.name();
+        match events {
+            [(_, Event::Catalog(CatalogEvent::GroupDefined { address, start, .. }))] => {
+                cx.admit_group((address, *start), principal)
+            }
+            [(_, Event::GroupRepositioned { address, group, start }), ..] if !self.committed => {
+                cx.admit_seek((address, group, *start), principal)
+            }
+            _ => true,
+        }
     }
 
     /// The table that the operation adds to now.

@@ -680,6 +680,10 @@ impl State {
         if self.bugs.has(Bug::CountOnlyUnreadInPurge) {
             count -= queue.messages.iter().filter(|it| queue.settled_by_all(it.0)).count() as u64;
         }
+        if remove {
+            // Otherwise each of them would forget the messages one by one.
+            queue.groups.clear();
+        }
         self.drop_chunks(address, |_| true);
         let offsets: Vec<u64> = self.queues[address].all().map(|(offset, _)| offset).collect();
         offsets.into_iter().for_each(|offset| self.drop_message(address, offset));

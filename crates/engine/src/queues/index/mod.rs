@@ -137,6 +137,11 @@ impl MessageIndex {
         self.len == 0
     }
 
+    /// Number of [marked](Message::is_marked) messages.
+    pub(crate) fn marked_count(&self) -> usize {
+        self.len - self.unmarked
+    }
+
     /// Number of packed chunks.
     pub fn packed_count(&self) -> usize {
         self.chunks.len() - self.open.len()
