@@ -296,7 +296,7 @@ impl From<Error> for Failure {
             Error::Leader(_, CopyError::Payload(address)) => (
                 7,
                 "corrupt",
-                format!("`swarmmq recv {address} --peek` makes the node repair it from other replicas; then run this again"),
+                format!("if the shard has other replicas, restart its leader (`swarmmq address info {address}`), which then finds and repairs all damage; then run this again"),
             ),
             Error::Leader(_, CopyError::Malformed | CopyError::Format(_)) => (2, "version", "use the release that the nodes run".into()),
         };

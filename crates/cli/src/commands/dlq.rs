@@ -321,7 +321,7 @@ async fn list(selection: &Selection, target: &Target, as_json: bool) -> Outcomes
     if orphaned > 0 {
         let gone = dead_letters(orphaned);
         print_line(format!(
-            "{gone} of removed groups; to put them into another group: swarmmq dlq redrive {of} --to-group GROUP"
+            "{gone} of groups that do not exist; to put them into another group: swarmmq dlq redrive {of} --to-group GROUP"
         ));
     }
     Ok(())
