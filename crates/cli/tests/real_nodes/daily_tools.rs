@@ -57,7 +57,8 @@ fn exported_definitions_make_another_cluster_equal() {
         assert_eq!(export(&second), wanted);
     }
     fs::write(second.path("audit.toml"), "[addresses.'shop.>'.groups.audit]").unwrap();
-    assert_eq!(run(&second, "apply audit.toml")["applied"], 1);
+    // One step gives the group the backlog of the address that has no other.
+    assert_eq!(run(&second, "apply audit.toml")["applied"], 2);
     run(&second, "group info shop.unused audit");
     assert_eq!(run(&second, "apply audit.toml")["plan"], serde_json::json!([]));
     run(&second, "send shop.a x --keyring keys/bob.keyring");

@@ -55,17 +55,18 @@ pub(super) fn plan(
         let has = present.addresses.get(name);
         steps.extend(plan_address(name, wanted, has).map_err(about(name))?);
         // Only the first group of an address gets its backlog, and a file has no first one.
-        let are_first = wanted.groups.len() > 1
-            && !name.ends_with('>')
-            && has.is_none_or(|has| has.groups.is_empty());
+        let are_first = !name.ends_with('>')
+            && has.map_or(wanted.groups.len() > 1, |has| has.groups.is_empty());
         for (group, wanted) in &wanted.groups {
             let from = wanted.from.clone().or_else(|| are_first.then(|| "start".to_owned()));
             let has = has.and_then(|has| has.groups.get(group));
             let is_partial = !wanted.future_only && lacks_below(present, &address(name)?, group);
+            steps.extend(inherit_backlogs(present, &address(name)?, group, wanted)?);
             let planned = plan_group([name, group], (wanted, from), has, is_partial);
             steps.extend(planned.map_err(about(&format!("group {group} of {name}")))?);
         }
     }
+    order_creations(&mut steps);
     for (name, wanted) in &wanted.principals {
         let planned = plan_principal(name, wanted, present.principals.get(name), keyrings);
         steps.extend(planned.map_err(about(name))?);
@@ -109,6 +110,36 @@ fn plan_address(
     changed
         .splice(..0, wanted.order.iter().flat_map(|order| ["--order".to_owned(), order.clone()]));
     Ok(Some(step(&["address", "create", name], changed)))
+}
+
+/// Creates each group once. Those that get a backlog come before any step that could delete it, or
+/// fail and leave it to another group.
+fn order_creations(steps: &mut Vec<Step>) {
+    let mut created = BTreeSet::new();
+    steps.retain(|it| it[..2] != ["group", "create"] || created.insert(it[2..4].to_vec()));
+    let gets_backlog =
+        |it: &Step| !it[2].ends_with('>') && it.iter().any(|it| it == "--from=start");
+    steps.sort_by_key(|it| (it[0] == "group").then(|| !gets_backlog(it)));
+}
+
+/// Gives the group of a wildcard the backlogs of the addresses that have no group yet.
+fn inherit_backlogs(
+    present: &Definitions,
+    wildcard: &Address,
+    group: &str,
+    wanted: &GroupDefinition,
+) -> Outcomes<Vec<Step>> {
+    let mut steps = Vec::new();
+    let applies = wildcard.is_wildcard() && wanted.from.is_none() && !wanted.future_only;
+    for (name, _) in present.addresses.iter().filter(|(_, has)| applies && has.groups.is_empty()) {
+        if wildcard.matches(&address(name)?) {
+            let from = Some("start".to_owned());
+            steps.extend(
+                plan_group([name, group], (wanted, from), None, false)?.into_iter().take(1),
+            );
+        }
+    }
+    Ok(steps)
 }
 
 /// Whether `wildcard` is one, and stands for an address without this group.
@@ -207,6 +238,7 @@ mod tests {
     const PRESENT: &str = r#"
         settings = { "routing.policy" = "least-cost" }
         addresses.a = { order = "key", lease = "1m", attempts = 10, groups.g = { rate = 5 } }
+        addresses."c.d" = {}
         principals.bob = { allow = ["publish:a", "consume:a"], enabled = true }
     "#;
 
@@ -218,7 +250,19 @@ mod tests {
 
     #[test]
     fn only_differences_become_commands() {
-        let table: [(&str, &[&str]); 8] = [
+        let table: [(&str, &[&str]); 10] = [
+            (
+                "addresses = { 'c.>'.groups.h = {}, 'c.d'.groups = { a.from = 'end', h = {} } }",
+                &[
+                    "group create c.d h --from=start",
+                    "group create c.d a --from=end",
+                    "group create c.> h",
+                ],
+            ),
+            (
+                "addresses.'c.>'.groups.h = {}",
+                &["group create c.d h --from=start", "group create c.> h"],
+            ),
             (
                 "addresses.b.groups = { h = {}, g = {} }",
                 &[
