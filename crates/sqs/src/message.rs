@@ -57,6 +57,15 @@ pub(crate) struct Content {
     pub(crate) extras: Extras,
 }
 
+fn to_json(extras: &Extras) -> String {
+    serde_json::to_string(extras).expect("its keys are texts")
+}
+
+fn fit(headers: &[(String, Bytes)]) -> bool {
+    let bytes: usize = headers.iter().map(|(name, value)| name.len() + value.len()).sum();
+    headers.len() <= HEADERS_MAX && bytes <= HEADER_BYTES_MAX
+}
+
 fn is_text(text: &str) -> bool {
     text.chars().all(is_allowed)
 }
@@ -217,7 +226,6 @@ impl Content {
 
     pub(crate) fn into_message(self, address: &str) -> Message {
         let Self { body, group, extras } = self;
-        let to_json = |extras: &Extras| serde_json::to_string(extras).expect("its keys are texts");
         let is_plain = |name: &String, it: &mut Attribute| {
             it.0 == "String" && ![EXTRAS_HEADER, LENGTH_HEADER].contains(&&**name)
         };
@@ -227,8 +235,7 @@ impl Content {
             !is_plain(name, it)
         });
         headers.push((EXTRAS_HEADER.to_owned(), to_json(&rest).into()));
-        let bytes: usize = headers.iter().map(|(name, value)| name.len() + value.len()).sum();
-        let mut message = if headers.len() <= HEADERS_MAX && bytes <= HEADER_BYTES_MAX {
+        let mut message = if fit(&headers) {
             Message::new(address, body)
         } else {
             let all = to_json(&extras);
@@ -237,6 +244,23 @@ impl Content {
         };
         (message.headers, message.key) = (headers, group.map(Bytes::from));
         message
+    }
+
+    /// The same for what was read from `seen`. Bytes of a native client stay as they were, unless
+    /// its headers have no space left.
+    pub(crate) fn into_copy(self, seen: &Seen, address: &str) -> Message {
+        let mut headers = seen.headers.clone();
+        headers.retain(|(name, _)| name != EXTRAS_HEADER);
+        let has = |name: &str| headers.iter().any(|(other, _)| other == name);
+        let (is_in_body, mut rest) = (has(LENGTH_HEADER), self.extras.clone());
+        rest.attributes.retain(|name, _| !has(name));
+        headers.push((EXTRAS_HEADER.to_owned(), to_json(&rest).into()));
+        let mut copy = self.into_message(address);
+        copy.key = seen.key.clone();
+        if !is_in_body && fit(&headers) {
+            (copy.headers, copy.body) = (headers, seen.body.clone());
+        }
+        copy
     }
 
     /// Reads any message, also one of a native client.

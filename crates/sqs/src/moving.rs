@@ -77,7 +77,8 @@ pub(crate) async fn transfer(
     if let Some(id) = content.extras.id.clone().filter(|_| target.is_fifo) {
         system.insert(DEDUP_ID.into(), id);
     }
-    let copy = content.into_message(&target.address).dedup_key(leased.message.id.to_string());
+    let copy = content.into_copy(&leased.message, &target.address);
+    let copy = copy.dedup_key(leased.message.id.to_string());
     if leased.lease > MOVE_LEASE {
         // The copy is sent either way, and so is that of the next holder.
         let _status = tenant.client.set_lease(&leased.receipt, MOVE_LEASE).await?;

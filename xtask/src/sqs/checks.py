@@ -221,6 +221,10 @@ def dead_letters_go_to_their_queue_and_back():
     assert receive(sqs, url, WaitTimeSeconds=20)[0]["Body"] == "poison"
     until("the task ends", lambda: sqs.list_message_move_tasks(SourceArn=arn)["Results"][0]["Status"] == "COMPLETED")
     assert not receive(sqs, dead)
+    pathlib.Path("binary").write_bytes(b"\xff\0")
+    swarmmq("send sqs.failing --file binary")
+    assert [len(receive(sqs, url, VisibilityTimeout=0)) for _ in range(3)] == [1, 1, 0]
+    assert subprocess.check_output([PROGRAM, *"recv sqs.dead -n 1 --raw".split()]) == b"\xff\0"
 
 
 def a_fifo_queue_keeps_all_in_order_while_nodes_and_front_ends_are_killed():
