@@ -52,7 +52,7 @@ class Retry(Exception):
 
     def __init__(self, reason: str, delay: Duration | None = None) -> None:
         super().__init__(reason)
-        self.reason = reason
+        self.reason = str(reason)
         self.delay = delay
 
 
@@ -64,7 +64,7 @@ class DeadLetter(Exception):
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
-        self.reason = reason
+        self.reason = str(reason)
 
 
 @dataclass(frozen=True)
