@@ -130,7 +130,8 @@ fn inherit_backlogs(
     wanted: &GroupDefinition,
 ) -> Outcomes<Vec<Step>> {
     let mut steps = Vec::new();
-    let applies = wildcard.is_wildcard() && wanted.from.is_none() && !wanted.future_only;
+    let is_from_start = wanted.from.as_deref().is_none_or(|from| from == "start");
+    let applies = wildcard.is_wildcard() && is_from_start && !wanted.future_only;
     for (name, _) in present.addresses.iter().filter(|(_, has)| applies && has.groups.is_empty()) {
         if wildcard.matches(&address(name)?) {
             let from = Some("start".to_owned());
@@ -250,7 +251,11 @@ mod tests {
 
     #[test]
     fn only_differences_become_commands() {
-        let table: [(&str, &[&str]); 10] = [
+        let table: [(&str, &[&str]); 11] = [
+            (
+                "addresses.'c.>'.groups.h.from = 'start'",
+                &["group create c.d h --from=start", "group create c.> h --from=start"],
+            ),
             (
                 "addresses = { 'c.>'.groups.h = {}, 'c.d'.groups = { a.from = 'end', h = {} } }",
                 &[
