@@ -19,7 +19,8 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot},
+    sync::{Mutex, MutexGuard, OwnedSemaphorePermit, Semaphore, mpsc, oneshot},
+    task::unconstrained,
     time::timeout_at,
 };
 
@@ -299,6 +300,9 @@ struct Session {
     commands: mpsc::UnboundedSender<Command>,
     number: u64,
     window: Arc<Semaphore>,
+    /// Held until the handover. The window grants its permits in order too, but a later call could
+    /// use its permit while an earlier one has not been polled yet.
+    turn: Mutex<()>,
     options: ProducerOptions,
 }
 
@@ -330,7 +334,7 @@ impl Producer {
         // If the driver has ended, the first send reports it.
         let open = Command::OpenProducer { number, options: options.clone(), named };
         let _gone = commands.send(open).is_err();
-        let session = Arc::new(Session { commands, number, window, options });
+        let session = Arc::new(Session { commands, number, window, turn: Mutex::new(()), options });
         Self { session, revealed: Vec::new() }
     }
 
@@ -362,6 +366,8 @@ impl Producer {
     /// * Waits while [`ProducerOptions::in_flight`] messages have no outcome, at most until the
     ///   deadline. Then it returns [`Error::Failed`] with code `deadline`, and nothing was sent.
     /// * The deadline starts with this call and includes the wait.
+    /// * Calls hand over in the order of their first polls. So one that waits holds up the later
+    ///   ones until it is polled again or dropped.
     /// * Cancel safe: a message is handed over when this returns, and not at all if the future is
     ///   dropped earlier.
     ///
@@ -393,12 +399,8 @@ impl Producer {
             message.is_traced,
         );
         let until = after(self.session.options.deadline);
-        let permit = match Arc::clone(&self.session.window).try_acquire_owned() {
-            Ok(permit) => permit,
-            Err(_) => {
-                self.wait_for_permit(until).await.inspect_err(|error| spans::fail(&span, error))?
-            }
-        };
+        let (_turn, permit) =
+            self.wait_for_permit(until).await.inspect_err(|error| spans::fail(&span, error))?;
         let (reply, response) = oneshot::channel();
         let submission = Submission {
             producer: self.session.number,
@@ -416,9 +418,18 @@ impl Producer {
     async fn wait_for_permit(
         &self,
         until: tokio::time::Instant,
-    ) -> Result<OwnedSemaphorePermit, SendError> {
-        match timeout_at(until, Arc::clone(&self.session.window).acquire_owned()).await {
-            Ok(permit) => permit.map_err(|_| Error::Closed),
+    ) -> Result<(MutexGuard<'_, ()>, OwnedSemaphorePermit), SendError> {
+        let Session { turn, window, .. } = &*self.session;
+        if let Ok(turn) = turn.try_lock()
+            && let Ok(permit) = Arc::clone(window).try_acquire_owned()
+        {
+            return Ok((turn, permit));
+        }
+        // A task that has used up its budget would yield before it has a place in the line.
+        let both =
+            async { (unconstrained(turn.lock()).await, Arc::clone(window).acquire_owned().await) };
+        match timeout_at(until, both).await {
+            Ok((turn, permit)) => Ok((turn, permit.map_err(|_| Error::Closed)?)),
             Err(_) => Err(Error::Failed {
                 code: Code::Deadline,
                 message: format!(
@@ -436,6 +447,7 @@ impl Producer {
     /// Cancel safe.
     pub async fn flush(&self) {
         let all = self.session.options.in_flight as u32;
+        let _turn = self.session.turn.lock().await;
         // The semaphore is never closed. If it were, nothing would be in flight.
         let _permits = self.session.window.acquire_many(all).await;
     }
@@ -538,6 +550,29 @@ mod tests {
         drop(submission._permit);
         assert_eq!(first.await, Err(Error::LeaseLost));
         drop(next.await.unwrap());
+    }
+
+    #[tokio::test]
+    async fn messages_are_handed_over_in_the_order_of_their_calls_however_those_are_polled() {
+        // Each digit polls one of three calls, or gives all messages in flight their outcomes.
+        for schedule in 0..4_usize.pow(6) {
+            let (producer, mut inbox) = producer(2, Duration::from_secs(10));
+            let mut context = Context::from_waker(Waker::noop());
+            let enqueue = |number: u8| producer.enqueue(Message::new("a", vec![number]));
+            let mut calls = [0, 1, 2, 3, 4].map(|it| Some(Box::pin(unconstrained(enqueue(it)))));
+            let (mut called, mut sent) = (Vec::new(), Vec::new());
+            let digits = (0..6).map(|place| 2 + schedule / 4_usize.pow(place) % 4);
+            for step in [0, 1].into_iter().chain(digits).chain((2..6).cycle().take(24)) {
+                match calls.get_mut(step) {
+                    None => sent.extend(handed(&mut inbox).iter().map(|it| it.message.body[0])),
+                    Some(call) => {
+                        called.extend((!called.contains(&(step as u8))).then_some(step as u8));
+                        call.take_if(|call| call.as_mut().poll(&mut context).is_ready());
+                    }
+                }
+            }
+            assert_eq!(sent, called, "schedule {schedule}");
+        }
     }
 
     #[tokio::test]
