@@ -65,6 +65,24 @@ fn exported_definitions_make_another_cluster_equal() {
 }
 
 #[test]
+fn each_group_of_a_file_gets_the_backlog_whichever_groups_exist() {
+    let dev = Dev::up();
+    for line in ["send a waiting", "group create a first", "group create new.> inherited"] {
+        run(&dev, line);
+    }
+    let file = "addresses = { a.groups.second = {}, 'new.a'.groups.inherited = {} }";
+    fs::write(dev.path("all.toml"), file).unwrap();
+    run(&dev, "apply all.toml");
+    assert_eq!(
+        dev.run(&["recv", "a", "--group", "second", "-n", "1", "--timeout", "1m"]).stdout,
+        b"waiting\n"
+    );
+    run(&dev, "group create a brief --temporary");
+    fs::write(dev.path("all.toml"), "addresses.'>'.groups.brief = {}").unwrap();
+    fails(&dev.run(&["apply", "all.toml"]), 1, &["a has a temporary group", "nothing was changed"]);
+}
+
+#[test]
 fn a_watched_table_stays_with_its_cluster_and_no_other_command_is_repeated() {
     let dev = Dev::up();
     let elsewhere = Dev::nothing();

@@ -1,6 +1,9 @@
 //! The file of `apply` and `export`, and the same read from a cluster.
 
-use std::{collections::BTreeMap, fmt};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 use serde::{Deserialize, Serialize};
 use swarmmq_admin::{
@@ -47,6 +50,9 @@ pub(super) struct AddressDefinition {
     pub(super) settings: BTreeMap<String, Scalar>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) groups: BTreeMap<String, GroupDefinition>,
+    /// Groups that end with their consumers. No file defines them.
+    #[serde(skip)]
+    pub(super) temporary: BTreeSet<String>,
 }
 
 #[derive(Debug, Default, Deserialize, PartialEq, Serialize)]
@@ -166,17 +172,25 @@ impl AddressDefinition {
         let (is_wildcard, is_dead) = (address.is_wildcard(), address.is_dead_letter());
         let has = |name: &&str| !(is_wildcard || is_dead && NOT_FOR_DEAD_LETTERS.contains(name));
         let settings = options(settings).into_iter().filter(|(name, _)| has(name));
-        let lasting = groups.iter().filter(|group| group.lifetime != Lifetime::Temporary);
+        let (lasting, temporary): (Vec<_>, Vec<_>) =
+            groups.iter().partition(|group| group.lifetime != Lifetime::Temporary);
         let group = |it: &GroupInfo| (it.name.to_string(), GroupDefinition::of(it, is_wildcard));
         Self {
             order: (!is_wildcard && !is_dead).then(|| order.text().to_owned()),
             settings: settings.map(|(name, value)| (name.to_owned(), value.into())).collect(),
-            groups: lasting.map(group).collect(),
+            groups: lasting.into_iter().map(group).collect(),
+            temporary: temporary.iter().map(|group| group.name.to_string()).collect(),
         }
     }
 }
 
 impl GroupDefinition {
+    /// Where it begins. The default does not depend on the groups that exist, as that of
+    /// `group create` does: a second run after a failure would skip the backlog.
+    pub(super) fn start(&self) -> Option<&str> {
+        self.from.as_deref().or((!self.future_only).then_some("start"))
+    }
+
     fn of(GroupInfo { lifetime, controls, .. }: &GroupInfo, is_wildcard: bool) -> Self {
         Self {
             from: None,

@@ -94,7 +94,15 @@ pub(crate) fn run<Run: FnOnce() -> Outcomes<u8>>(
         })?;
     }
     for (done, (command, line)) in commands.into_iter().zip(&lines).enumerate() {
-        let failure = match command() {
+        let result = command().or_else(|failure| match &steps[done] {
+            // A wildcard or a consumer has created it since the plan. Its lifetime must still fit.
+            step if step[..2] == ["group", "create"] && failure.code == "exists" => {
+                let words = step.iter().filter(|word| !word.starts_with("--from="));
+                parse(&words.cloned().collect::<Step>())?()
+            }
+            _ => Err(failure),
+        });
+        let failure = match result {
             Ok(0) => continue,
             Ok(exit) => Failure::new(exit, "command_failed", "see above", ""),
             Err(failure) => failure,
@@ -126,7 +134,8 @@ async fn plan(args: &ApplyArgs, target: &Target) -> Outcomes<Vec<Step>> {
     let names = wanted.addresses.keys().map(|name| address(name)).collect::<Outcomes<Vec<_>>>()?;
     let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
     let matched = client.matching(&names).await?;
-    let names = matched.into_iter().chain(names).collect::<BTreeSet<_>>().into_iter().collect();
+    let names = names.into_iter().flat_map(|name| [name.base(), name]).chain(matched);
+    let names = names.collect::<BTreeSet<_>>().into_iter().collect();
     let present = Definitions::present(&client, &wanted, names).await?;
     client.close().await;
     let any = args.dry_run.then_some(Path::new("DIR"));

@@ -1,6 +1,6 @@
 //! Computes the commands that give a cluster what a file defines. It is a pure function.
 
-use std::{collections::BTreeSet, path::Path};
+use std::{cmp::Reverse, collections::BTreeSet, path::Path};
 
 use clap::Parser;
 use swarmmq_admin::access::Rules;
@@ -48,22 +48,25 @@ pub(super) fn plan(
             steps.push(step(&["settings", "set"], [format!("{name}={value}")]));
         }
     }
-    // Wildcards come last, so that each group begins where its own definition says.
+    // The widest wildcards come last, so that a group begins where its nearest definition says.
     let mut addresses: Vec<_> = wanted.addresses.iter().collect();
-    addresses.sort_by_key(|(name, _)| name.ends_with('>'));
-    for (name, wanted) in addresses {
+    addresses.sort_by_key(|(name, _)| name.ends_with('>').then_some(Reverse(name.len())));
+    for (name, defined) in addresses {
         let has = present.addresses.get(name);
-        steps.extend(plan_address(name, wanted, has).map_err(about(name))?);
-        // Only the first group of an address gets its backlog, and a file has no first one.
-        let are_first = !name.ends_with('>')
-            && has.map_or(wanted.groups.len() > 1, |has| has.groups.is_empty());
-        for (group, wanted) in &wanted.groups {
-            let from = wanted.from.clone().or_else(|| are_first.then(|| "start".to_owned()));
+        steps.extend(plan_address(name, defined, has).map_err(about(name))?);
+        let address = address(name)?;
+        let base = address.base();
+        if [wanted, present].iter().all(|all| !all.addresses.contains_key(base.as_str())) {
+            return Err(invalid(format!("{name}: there is no address {base}")));
+        }
+        for (group, defined) in &defined.groups {
+            let title = format!("group {group} of {name}");
+            check_group([wanted, present], &address, group, defined).map_err(about(&title))?;
             let has = has.and_then(|has| has.groups.get(group));
-            let is_partial = !wanted.future_only && lacks_below(present, &address(name)?, group);
-            steps.extend(inherit_backlogs(present, &address(name)?, group, wanted)?);
-            let planned = plan_group([name, group], (wanted, from), has, is_partial);
-            steps.extend(planned.map_err(about(&format!("group {group} of {name}")))?);
+            let is_partial = !defined.future_only && lacks_below(present, &address, group);
+            let planned = plan_group([name, group], defined, has, is_partial);
+            steps.extend(inherit_backlogs(present, &address, group, defined)?);
+            steps.extend(planned.map_err(about(&title))?);
         }
     }
     order_creations(&mut steps);
@@ -112,6 +115,34 @@ fn plan_address(
     Ok(Some(step(&["address", "create", name], changed)))
 }
 
+/// Refuses what the cluster would refuse after earlier steps have run.
+fn check_group(
+    [wanted, present]: [&Definitions; 2],
+    of: &Address,
+    name: &str,
+    group: &GroupDefinition,
+) -> Outcomes<()> {
+    let [has_rate, has_per_key] = [group.rate, group.per_key].map(|it| it.unwrap_or(0) > 0);
+    let bases = [present, wanted].map(|all| all.addresses.get(of.base().as_str()));
+    let order = bases.into_iter().flatten().find_map(|base| base.order.as_deref());
+    if of.is_wildcard() && (has_rate || has_per_key) {
+        return Err(invalid("a wildcard has no rate or per-key; give them to each address"));
+    }
+    if !of.is_wildcard() && group.future_only {
+        return Err(invalid("only a wildcard has future-only"));
+    }
+    if has_per_key && order != Some("none") {
+        return Err(invalid("per-key needs an address of order none"));
+    }
+    let is_meant = |it: Address| it == *of || !group.future_only && of.matches(&it);
+    let mut temporary = present.addresses.iter().filter(|(_, has)| has.temporary.contains(name));
+    let Some((at, _)) = temporary.find(|(at, _)| address(at).is_ok_and(is_meant)) else {
+        return Ok(());
+    };
+    let hint = "use another name, or stop its consumers and wait until `swarmmq group ls` no longer lists it";
+    Err(Failure::new(1, "exists", format!("{at} has a temporary group of this name"), hint))
+}
+
 /// Creates each group once. Those that get a backlog come before any step that could delete it, or
 /// fail and leave it to another group.
 fn order_creations(steps: &mut Vec<Step>) {
@@ -130,14 +161,10 @@ fn inherit_backlogs(
     wanted: &GroupDefinition,
 ) -> Outcomes<Vec<Step>> {
     let mut steps = Vec::new();
-    let is_from_start = wanted.from.as_deref().is_none_or(|from| from == "start");
-    let applies = wildcard.is_wildcard() && is_from_start && !wanted.future_only;
+    let applies = wildcard.is_wildcard() && wanted.start() == Some("start");
     for (name, _) in present.addresses.iter().filter(|(_, has)| applies && has.groups.is_empty()) {
         if wildcard.matches(&address(name)?) {
-            let from = Some("start".to_owned());
-            steps.extend(
-                plan_group([name, group], (wanted, from), None, false)?.into_iter().take(1),
-            );
+            steps.extend(plan_group([name, group], wanted, None, false)?.into_iter().take(1));
         }
     }
     Ok(steps)
@@ -153,7 +180,7 @@ fn lacks_below(present: &Definitions, wildcard: &Address, group: &str) -> bool {
 /// * `is_partial`: it is the group of a wildcard, and an address below that lacks it.
 fn plan_group(
     [address, name]: [&str; 2],
-    (wanted, from): (&GroupDefinition, Option<String>),
+    wanted: &GroupDefinition,
     has: Option<&GroupDefinition>,
     is_partial: bool,
 ) -> Outcomes<Vec<Step>> {
@@ -171,6 +198,7 @@ fn plan_group(
         _ => {
             let idle = idle.or_else(|| has?.expire_after.clone());
             let future = wanted.future_only.then(|| "--future-only".to_owned());
+            let from = wanted.start().map(str::to_owned);
             let given = [option("from", from), option("expire-after", idle), future];
             steps.push(step(&["group", "create", address, name], given.into_iter().flatten()));
         }
@@ -251,7 +279,8 @@ mod tests {
 
     #[test]
     fn only_differences_become_commands() {
-        let table: [(&str, &[&str]); 11] = [
+        let table: [(&str, &[&str]); 12] = [
+            ("addresses.a.groups = { g = {}, h = {} }", &["group create a h --from=start"]),
             (
                 "addresses.'c.>'.groups.h.from = 'start'",
                 &["group create c.d h --from=start", "group create c.> h --from=start"],
@@ -261,12 +290,12 @@ mod tests {
                 &[
                     "group create c.d h --from=start",
                     "group create c.d a --from=end",
-                    "group create c.> h",
+                    "group create c.> h --from=start",
                 ],
             ),
             (
                 "addresses.'c.>'.groups.h = {}",
-                &["group create c.d h --from=start", "group create c.> h"],
+                &["group create c.d h --from=start", "group create c.> h --from=start"],
             ),
             (
                 "addresses.b.groups = { h = {}, g = {} }",
@@ -288,7 +317,7 @@ mod tests {
             ),
             (
                 r#"addresses = { "a.>".groups.h = {}, "a.dlq".max-age = "7d" }"#,
-                &["address set a.dlq --max-age 7d", "group create a.> h"],
+                &["address set a.dlq --max-age 7d", "group create a.> h --from=start"],
             ),
             (
                 r#"principals.bob = { allow = ["publish:a", "admin:a"], enabled = false }"#,
@@ -309,6 +338,11 @@ mod tests {
         for (wanted, exit) in [
             ("addresses.a.order = 'total'", 1),
             ("addresses.a.groups.g.expire-after = '1h'", 1),
+            ("addresses.a.groups.g.per-key = 1", 2),
+            ("addresses.b.groups.g.per-key = 1", 2),
+            ("addresses.'a.>'.groups.g.rate = 1", 2),
+            ("addresses.a.groups.h.future-only = true", 2),
+            ("addresses.'b.dlq'.max-age = '1d'", 2),
             ("addresses.a.leese = '1m'", 2),
             ("addresses.a.max-age = 7", 2),
             ("addresses.'a.>'.lease = '1m'", 2),
