@@ -38,8 +38,8 @@ impl Reader {
         Self { bytes, keeps: true }
     }
 
-    /// Starts at the first byte and only checks whether everything can be decoded. Texts and lists
-    /// come out empty.
+    /// Starts at the first byte and only checks whether everything can be decoded. Lists come out
+    /// empty. Texts do not, because their readers may parse them.
     pub fn checking(bytes: Bytes) -> Self {
         Self { bytes, keeps: false }
     }
@@ -167,8 +167,7 @@ impl Reader {
     }
 
     fn owned(&mut self, length: usize, field: &'static str) -> Result<String, DecodeError> {
-        let keeps = self.keeps;
-        self.utf8(length, field, |text| if keeps { text.to_owned() } else { String::new() })
+        self.utf8(length, field, str::to_owned)
     }
 
     fn utf8<T>(

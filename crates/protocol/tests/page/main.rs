@@ -148,6 +148,13 @@ fn every_admin_request_and_response_has_a_vector_and_a_row_on_the_page() {
     let mut producer = None;
     for (labels, bytes) in vectors(ADMIN) {
         let verb = bytes[FRAME_HEADER_BYTES];
+        // Only long frames get this pass. It once refused every name of a principal.
+        let check = &mut swarmmq_protocol::codec::Reader::checking(read(&bytes).1);
+        let refusal = match labels.starts_with('Q') {
+            true => <Admin as swarmmq_protocol::frame::Body>::read(check).err(),
+            false => <AdminReply as swarmmq_protocol::frame::Body>::read(check).err(),
+        };
+        assert_eq!(refusal, None, "{labels}");
         let (found, seen) = match understood(&bytes) {
             Frame::Admin(Admin(query)) => (format!("Q {query:?}"), queries.insert(verb)),
             Frame::AdminReply(AdminReply(response)) => {
