@@ -2,13 +2,16 @@
 """Measures what a backlog of 16-byte messages costs: backlog.py [OPTIONS] PROGRAM
 
 Its memory, the stalls of the event loops, the throughput beside it by turns with an empty cluster,
-a restart, the copy to an empty disk, consuming, and a purge.
+a restart, the copy to an empty disk, consuming, and a purge. With --addresses, idle addresses take the
+place of the backlog.
 """
 
 import argparse
 import contextlib
+import json
 import re
 import shutil
+import subprocess
 import tempfile
 import time
 import urllib.request
@@ -48,6 +51,18 @@ def step(cluster, name):
     print(f"{name}: {seconds:.1f} s, stalls below {stall * 1e3:g} ms, {memory}", flush=True)
 
 
+def wait_until_whole(cluster):
+    """A cluster near its limit of addresses is never `healthy`."""
+    deadline = time.monotonic() + 1800
+    while True:
+        command = [cluster.program, "status", "--json"]
+        status = json.loads(subprocess.run(command, cwd=cluster.directory, capture_output=True).stdout)
+        if "problems" in status and all("near its limit" in it["what"] for it in status["problems"]):
+            return
+        assert time.monotonic() < deadline, status
+        time.sleep(0.1)
+
+
 def fill(cluster, count, order, options):
     """The first half also fills the caches, so only the second one shows what a message takes."""
     cluster.run(f"address create backlog --order {order}")
@@ -73,6 +88,7 @@ def beside(empty, full, turns):
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--messages", type=int, default=10_000_000)
+    parser.add_argument("--addresses", type=int, default=0)
     parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--turns", type=int, default=9)
     parser.add_argument("--order", default="total")
@@ -88,7 +104,15 @@ def main():
             return cluster
 
         cluster, last = start(), arguments.nodes
-        fill(cluster, arguments.messages, arguments.order, arguments.send)
+        if arguments.addresses:
+            with step(cluster, f"use {arguments.addresses:,} addresses"):
+                cluster.leave_idle(arguments.addresses, arguments.order)
+            with step(cluster, "address ls"):
+                assert cluster.run("address ls").count("idle.") == arguments.addresses
+            with step(cluster, "address rm"):
+                cluster.run("address rm idle.0 --yes")
+        else:
+            fill(cluster, arguments.messages, arguments.order, arguments.send)
         if arguments.turns:
             beside(start(), cluster, arguments.turns)
         for name in ["restart after kill -9"] + ["start with an empty disk"] * (last > 1):
@@ -97,7 +121,9 @@ def main():
                 if "empty" in name:
                     shutil.rmtree(Path(cluster.directory, f".swarmmq/node-{last}/data"))
                 cluster.run(f"dev start {last}")
-                cluster.run("status --wait healthy --timeout 30m")
+                wait_until_whole(cluster)
+        if arguments.addresses:
+            return
         if not arguments.send:
             with step(cluster, f"receive {arguments.messages // 50:,}"):
                 cluster.run(f"recv backlog -n {arguments.messages // 50}")

@@ -17,6 +17,7 @@ import time
 from pathlib import Path
 
 IDLE_S = 1
+ROOT = Path(__file__).resolve().parent.parent
 
 
 class Cluster:
@@ -39,16 +40,17 @@ class Cluster:
         stats = [(it / "schedstat").read_text().split() for it in threads]
         return sum(int(it[0]) for it in stats), sum(int(it[2]) for it in stats)
 
-    def leave_idle(self, addresses):
-        """Creates addresses in all shards, each with a group whose consumer has left."""
-        for number in range(addresses):
-            self.run(f"address create idle.{number} --order key")
-            self.run(f"send idle.{number} x --key k")
-            self.run(f"recv idle.{number} -n 1")
+    def leave_idle(self, addresses, order="key"):
+        """Creates addresses, each with a group whose consumer has left."""
+        build = "cargo build --quiet --workspace --example idle_addresses"
+        subprocess.run(build.split(), cwd=ROOT, check=True)
+        program = ROOT / "target/debug/examples/idle_addresses"
+        subprocess.run(f"{self.run('dev env')}'{program}' {addresses} {order}", shell=True, check=True)
 
-    def measure(self, rate, order):
+    def measure(self, rate, order, options=""):
         before = self.used()
-        report = json.loads(self.run(f"bench e2e --rate {rate} --order {order} --duration 3 --json"))
+        load = f"bench e2e --rate {rate} --order {order} --duration 3 --json {options}"
+        report = json.loads(self.run(load))
         loaded = self.used()
         time.sleep(IDLE_S)
         return {
@@ -81,7 +83,8 @@ def main():
             cluster = Cluster(program, stack.enter_context(tempfile.TemporaryDirectory()))
             stack.callback(cluster.run, "dev down")
             results[cluster] = []
-        cluster.leave_idle(arguments.idle_addresses)
+        if arguments.idle_addresses:
+            cluster.leave_idle(arguments.idle_addresses)
         for turn in range(arguments.turns):
             for cluster in list(results)[:: 1 if turn % 2 else -1]:
                 results[cluster].append(cluster.measure(arguments.rate, arguments.order))

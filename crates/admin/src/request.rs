@@ -58,10 +58,12 @@ pub enum AdminRequest {
         /// The new content, with the version that it replaces.
         metadata: Metadata,
     },
-    /// Lists the addresses that a wildcard stands for, and the wildcards below it.
+    /// Lists one page of the addresses, dead-letter queues and wildcards below a wildcard.
     AddressMatch {
         /// The wildcard, such as `shop.>`.
         wildcard: Address,
+        /// The last address of the page before.
+        after: Option<Address>,
     },
     /// Asks for shards, groups and settings of one address.
     AddressInfo {
@@ -290,7 +292,10 @@ impl AdminRequest {
                 begin(out, 82, &[address.as_str()]);
                 out.put_u8(order.to_u8());
             }
-            Self::AddressMatch { wildcard } => begin(out, 79, &[wildcard.as_str()]),
+            Self::AddressMatch { wildcard, after: None } => begin(out, 79, &[wildcard.as_str()]),
+            Self::AddressMatch { wildcard, after: Some(after) } => {
+                begin(out, 83, &[wildcard.as_str(), after.as_str()])
+            }
             Self::AddressInfo { address } => begin(out, 3, &[address.as_str()]),
             Self::AddressSet { address, settings } => {
                 begin(out, if settings.added().is_empty() { 4 } else { 74 }, &[address.as_str()]);
@@ -410,7 +415,10 @@ impl AdminRequest {
                 address: reader.address()?,
                 order: read_order(reader)?,
             },
-            79 => Self::AddressMatch { wildcard: reader.address()? },
+            79 => Self::AddressMatch { wildcard: reader.address()?, after: None },
+            83 => {
+                Self::AddressMatch { wildcard: reader.address()?, after: Some(reader.address()?) }
+            }
             3 => Self::AddressInfo { address: reader.address()? },
             4 => Self::AddressSet { address: reader.address()?, settings: Settings::read(reader)? },
             5 => {

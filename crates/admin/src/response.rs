@@ -5,7 +5,7 @@ use swarmmq_protocol::{
     codec::{DecodeError, Reader, put_name},
     extension,
     id::{Address, ProducerEpoch, ProducerId},
-    limits::ADDRESSES_MAX,
+    limits::ADDRESSES_MAX_V1,
     mac::BackupKey,
     order::Order,
 };
@@ -224,7 +224,7 @@ impl AdminResponse {
         Ok(match reader.u8()? {
             2 => {
                 let count = reader.u32()? as usize;
-                if count > ADDRESSES_MAX * 2 {
+                if count > ADDRESSES_MAX_V1 * 2 {
                     return Err(DecodeError::TooLarge("addresses"));
                 }
                 Self::Addresses(reader.list(count, 3, "addresses", |reader| {

@@ -235,7 +235,8 @@ fn forget_later_addresses(images: &mut [Image], are_exact: &[bool]) {
     };
     let mut later = Vec::new();
     for (at, image) in images.iter().enumerate().filter(|(at, _)| !are_exact[*at]) {
-        for (address, queue) in &image.state().queues {
+        for queue in image.state().queues.values() {
+            let address = &queue.address;
             if newest_proven(address).map_or(is_catalog_exact, |proven| proven < queue.revision) {
                 later.push((at, address.clone()));
             }
@@ -259,7 +260,8 @@ impl RestorePoint<'_> {
     pub fn addresses(&self) -> BTreeMap<&Address, u64> {
         let defined = self.images.iter().flat_map(|image| image.state().catalog.addresses.keys());
         let mut addresses: BTreeMap<&Address, u64> = defined.map(|address| (address, 0)).collect();
-        for (address, queue) in self.images.iter().flat_map(|image| &image.state().queues) {
+        for queue in self.images.iter().flat_map(|image| image.state().queues.values()) {
+            let address = &queue.address;
             *addresses.entry(address).or_default() += queue.count();
         }
         addresses.retain(|address, count| *count > 0 || !address.is_reserved());

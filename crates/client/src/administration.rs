@@ -11,7 +11,7 @@ use swarmmq_admin::{
     response::AdminResponse,
     status::ClusterState,
 };
-use swarmmq_protocol::{frame::StartAt, order::Order};
+use swarmmq_protocol::{frame::StartAt, id::Address, limits::ADDRESS_PAGE_MAX, order::Order};
 
 use crate::{Error, SwarmMq, options::setters, parse_address, parse_group};
 
@@ -310,11 +310,39 @@ impl SwarmMq {
 
     /// The names of all addresses.
     pub async fn addresses(&self) -> Result<Vec<String>, Error> {
-        match self.admin(AdminRequest::AddressList).await? {
-            Some(AdminResponse::Addresses(all)) => {
-                Ok(all.iter().map(|(address, _)| address.as_str().to_owned()).collect())
+        Ok(self.list_addresses().await?.iter().map(|(address, _)| address.to_string()).collect())
+    }
+
+    /// All addresses with their orders, by name. A long list comes in pages, so it may or may not
+    /// have an address that is created or removed meanwhile.
+    pub async fn list_addresses(&self) -> Result<Vec<(Address, Order)>, Error> {
+        // Nodes of release 0.1 have no pages.
+        match self.admin(AdminRequest::AddressList).await {
+            Ok(Some(AdminResponse::Addresses(all))) => Ok(all),
+            Ok(_) => Err(Error::unexpected()),
+            Err(Error::Failed { code: crate::Code::Limit, .. }) => {
+                let all = self.list_below(&parse_address(">")?).await?;
+                Ok(all.into_iter().filter(|(address, _)| !address.is_wildcard()).collect())
             }
-            _ => Err(Error::unexpected()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The addresses, dead-letter queues and wildcards below `wildcard`, by name. Cost: one request
+    /// for each 4,096 of them.
+    pub async fn list_below(&self, wildcard: &Address) -> Result<Vec<(Address, Order)>, Error> {
+        let mut all: Vec<(Address, Order)> = Vec::new();
+        loop {
+            let after = all.last().map(|(address, _)| address.clone());
+            let request = AdminRequest::AddressMatch { wildcard: wildcard.clone(), after };
+            let Some(AdminResponse::Addresses(page)) = self.admin(request).await? else {
+                return Err(Error::unexpected());
+            };
+            let is_last = page.len() < ADDRESS_PAGE_MAX;
+            all.extend(page);
+            if is_last {
+                return Ok(all);
+            }
         }
     }
 

@@ -302,7 +302,7 @@ struct Session {
     window: Arc<Semaphore>,
     /// Held until the handover. The window grants its permits in order too, but a later call could
     /// use its permit while an earlier one has not been polled yet.
-    turn: Mutex<()>,
+    handover: Mutex<()>,
     options: ProducerOptions,
 }
 
@@ -334,7 +334,8 @@ impl Producer {
         // If the driver has ended, the first send reports it.
         let open = Command::OpenProducer { number, options: options.clone(), named };
         let _gone = commands.send(open).is_err();
-        let session = Arc::new(Session { commands, number, window, turn: Mutex::new(()), options });
+        let session =
+            Arc::new(Session { commands, number, window, handover: Mutex::new(()), options });
         Self { session, revealed: Vec::new() }
     }
 
@@ -399,7 +400,7 @@ impl Producer {
             message.is_traced,
         );
         let until = after(self.session.options.deadline);
-        let (_turn, permit) =
+        let (_handover, permit) =
             self.wait_for_permit(until).await.inspect_err(|error| spans::fail(&span, error))?;
         let (reply, response) = oneshot::channel();
         let submission = Submission {
@@ -419,17 +420,18 @@ impl Producer {
         &self,
         until: tokio::time::Instant,
     ) -> Result<(MutexGuard<'_, ()>, OwnedSemaphorePermit), SendError> {
-        let Session { turn, window, .. } = &*self.session;
-        if let Ok(turn) = turn.try_lock()
+        let Session { handover, window, .. } = &*self.session;
+        if let Ok(handover) = handover.try_lock()
             && let Ok(permit) = Arc::clone(window).try_acquire_owned()
         {
-            return Ok((turn, permit));
+            return Ok((handover, permit));
         }
         // A task that has used up its budget would yield before it has a place in the line.
-        let both =
-            async { (unconstrained(turn.lock()).await, Arc::clone(window).acquire_owned().await) };
+        let both = async {
+            (unconstrained(handover.lock()).await, Arc::clone(window).acquire_owned().await)
+        };
         match timeout_at(until, both).await {
-            Ok((turn, permit)) => Ok((turn, permit.map_err(|_| Error::Closed)?)),
+            Ok((handover, permit)) => Ok((handover, permit.map_err(|_| Error::Closed)?)),
             Err(_) => Err(Error::Failed {
                 code: Code::Deadline,
                 message: format!(
@@ -447,7 +449,7 @@ impl Producer {
     /// Cancel safe.
     pub async fn flush(&self) {
         let all = self.session.options.in_flight as u32;
-        let _turn = self.session.turn.lock().await;
+        let _handover = self.session.handover.lock().await;
         // The semaphore is never closed. If it were, nothing would be in flight.
         let _permits = self.session.window.acquire_many(all).await;
     }

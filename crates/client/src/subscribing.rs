@@ -5,7 +5,6 @@ use std::{collections::BTreeSet, time::Duration};
 use swarmmq_admin::{
     group::{GroupRequest, Lifetime},
     request::AdminRequest,
-    response::AdminResponse,
 };
 use swarmmq_protocol::{
     error::Code,
@@ -94,10 +93,7 @@ impl SwarmMq {
     pub async fn matching(&self, wildcards: &[Address]) -> Result<BTreeSet<Address>, Error> {
         let mut matched = BTreeSet::new();
         for wildcard in wildcards.iter().filter(|it| it.is_wildcard()) {
-            let request = AdminRequest::AddressMatch { wildcard: wildcard.clone() };
-            let Some(AdminResponse::Addresses(all)) = self.admin(request).await? else {
-                return Err(Error::unexpected());
-            };
+            let all = self.list_below(wildcard).await?;
             matched.extend(all.into_iter().map(|(it, _)| it).filter(|it| wildcard.matches(it)));
         }
         Ok(matched)

@@ -209,6 +209,12 @@ fn check_segment(segment: &str) -> Result<(), NameError> {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Address(Arc<str>);
 
+impl std::borrow::Borrow<str> for Address {
+    fn borrow(&self) -> &str {
+        &self.0
+    }
+}
+
 impl Address {
     /// Parses `text` and checks it against the grammar.
     ///

@@ -62,7 +62,11 @@ pub const UNAUTHENTICATED_TIME_MAX: Duration = Duration::from_secs(2);
 /// Most messages in one publish frame, deliver frame or settle frame.
 pub const BATCH_MESSAGES_MAX: usize = 4096;
 /// Addresses in a cluster.
-pub const ADDRESSES_MAX: usize = 10_000;
+pub const ADDRESSES_MAX: usize = 100_000;
+/// The same in data format 1, and in a list without pages.
+pub const ADDRESSES_MAX_V1: usize = 10_000;
+/// Addresses in one page of a list. A shorter page is the last.
+pub const ADDRESS_PAGE_MAX: usize = 4096;
 /// Groups of one address.
 pub const GROUPS_PER_ADDRESS_MAX: usize = 100;
 /// Groups of all wildcards that stand for one address. It leaves room for its own.

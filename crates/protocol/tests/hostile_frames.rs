@@ -19,7 +19,7 @@ use swarmmq_protocol::{
     envelope::Header,
     frame::{FRAME_HEADER_BYTES, FrameError, FrameKind, FrameReader},
     id::{KeyId, KeyRenewal, ProducerEpoch, ProducerId, Salt, Sequence, ShardId},
-    limits::{ADDRESSES_MAX, BATCH_MESSAGES_MAX, FRAME_BYTES_MAX, UNAUTHENTICATED_BYTES_MAX},
+    limits::{ADDRESSES_MAX_V1, BATCH_MESSAGES_MAX, FRAME_BYTES_MAX, UNAUTHENTICATED_BYTES_MAX},
     time::WallTime,
 };
 
@@ -274,7 +274,7 @@ fn lists(bytes_max: usize, behind: &[u8]) -> Vec<(&'static str, FrameKind, Bytes
         make(Kind::Settled, "runs", &[], 2, &[0; 5], u16_max, &[]),
         make(Kind::LeaseLost, "items", &[&[0; 4]], 2, &[0; 16], u16_max, &[]),
         make(Kind::Peeked, "items", &[&[0; 9]], 2, &peeked, u16_max, &[]),
-        make(Kind::AdminReply, "addresses", &[&[2]], 4, b"\x01a\0", ADDRESSES_MAX * 2, &[]),
+        make(Kind::AdminReply, "addresses", &[&[2]], 4, b"\x01a\0", ADDRESSES_MAX_V1 * 2, &[]),
         make(
             Kind::AdminReply,
             "shards of an address",

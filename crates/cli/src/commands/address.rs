@@ -462,8 +462,7 @@ async fn create(
 }
 
 async fn list(client: &SwarmMq, sort: Option<SortBy>, as_json: bool) -> Outcomes<()> {
-    let response = client.admin(AdminRequest::AddressList).await?;
-    let Some(AdminResponse::Addresses(addresses)) = response else { return Err(unexpected()) };
+    let addresses = client.list_addresses().await?;
     if let Some(sort) = sort {
         let names = addresses.into_iter().map(|(address, _)| address).collect();
         show_sizes(sizes(client, names, sort).await?, as_json);

@@ -141,6 +141,20 @@ impl Settings {
 
     /// The settings of data format 2 that differ from their defaults.
     fn added(&self) -> Vec<(u8, u64)> {
+        // A snapshot asks for each address, and most have none.
+        let Self { min_age, attempts_max, lease, backlog_bytes_max, dedup_window, .. } = *self;
+        if *self
+            == (Self {
+                min_age,
+                attempts_max,
+                lease,
+                backlog_bytes_max,
+                dedup_window,
+                ..Self::default()
+            })
+        {
+            return Vec::new();
+        }
         let defaults = Self::default().to_wire().added();
         self.to_wire().added().into_iter().filter(|one| !defaults.contains(one)).collect()
     }

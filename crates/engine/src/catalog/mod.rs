@@ -15,6 +15,7 @@ pub mod inheritance;
 pub mod members;
 mod metadata;
 pub mod owner;
+pub(crate) mod summary;
 pub mod trials;
 
 use std::{
@@ -32,7 +33,7 @@ use swarmmq_admin::{
 use swarmmq_protocol::{
     error::Code,
     id::{Address, GroupName, ProducerEpoch, ProducerName, ShardId},
-    limits::{ADDRESSES_MAX, GROUPS_PER_ADDRESS_MAX, PRODUCER_NAMES_MAX},
+    limits::{ADDRESSES_MAX, ADDRESSES_MAX_V1, GROUPS_PER_ADDRESS_MAX, PRODUCER_NAMES_MAX},
     order::Order,
     principal::PrincipalName,
     shard_set::ShardSet,
@@ -318,6 +319,15 @@ impl Catalog {
         Outcome::Done
     }
 
+    /// Most addresses in the present data format.
+    pub(crate) fn addresses_max(&self) -> usize {
+        if self.members.format >= swarmmq_admin::format::V2 {
+            ADDRESSES_MAX
+        } else {
+            ADDRESSES_MAX_V1
+        }
+    }
+
     fn make_address(
         &mut self,
         time: WallTime,
@@ -329,7 +339,7 @@ impl Catalog {
             let is_same = entry.order == order;
             return if is_same { Outcome::Done } else { Outcome::Refused(Code::OrderConflict) };
         }
-        if self.addresses.len() >= ADDRESSES_MAX {
+        if self.addresses.len() >= self.addresses_max() {
             return Outcome::Refused(Code::Limit);
         }
         self.revision += 1;
@@ -375,7 +385,11 @@ impl Catalog {
         {
             self.access.disown_address(dead);
         }
-        self.expiring.retain(|(of, _), _| of != address && Some(of) != dead.as_ref());
+        for gone in [address].into_iter().chain(&dead) {
+            let later = self.expiring.range((gone.clone(), None)..).map(|(of, _)| of.clone());
+            let own = Vec::from_iter(later.take_while(|of| of.0 == *gone));
+            own.iter().for_each(|of| _ = self.expiring.remove(of));
+        }
         self.removed();
         Outcome::Done
     }
@@ -494,7 +508,7 @@ impl Catalog {
             _ => return Outcome::Refused(Code::NotAllowed),
         };
         let table = match owned {
-            Owned::Address(_) => Some((self.addresses.len(), ADDRESSES_MAX)),
+            Owned::Address(_) => Some((self.addresses.len(), self.addresses_max())),
             Owned::Producer(..) => Some((self.producers.len(), PRODUCER_NAMES_MAX)),
             Owned::Group(..) => None,
         };

@@ -212,15 +212,10 @@ impl Shards {
         Rights { name: name.as_str(), rules: principal.map_or(&NO_RULES, |it| &it.rules) }
     }
 
-    /// Removes addresses from a response that the client's rules do not cover.
-    pub(crate) fn visible(&self, identity: &Identity, response: AdminResponse) -> AdminResponse {
-        match (response, self.rules_of(identity)) {
-            (AdminResponse::Addresses(mut addresses), Some(rules)) => {
-                addresses.retain(|(address, _)| rules.touch(address.as_str()));
-                AdminResponse::Addresses(addresses)
-            }
-            (response, _) => response,
-        }
+    /// Tells whether the client's rules cover an address.
+    pub(crate) fn visible<'a>(&'a self, identity: &'a Identity) -> impl Fn(&Address) -> bool + 'a {
+        let rules = self.rules_of(identity);
+        move |address| rules.as_ref().is_none_or(|rules| rules.touch(address.as_str()))
     }
 
     /// Hides a message unless the client has sent it, or may read or observe its address.

@@ -22,7 +22,9 @@ use swarmmq_protocol::{
 
 use super::Context;
 use crate::{
-    catalog::{access::Owned, event::Start, members::node_of, owner::Owner},
+    catalog::{
+        access::Owned, event::Start, members::node_of, owner::Owner, summary::metadata_bytes,
+    },
     encoding::record,
     messages::peer::{PeerMessage, UsageReport},
     queues::{
@@ -39,6 +41,8 @@ use crate::{
 const PRODUCER_MEMORY_BYTES: u64 = 1024;
 /// Producers that a shard remembers however little memory there is.
 const PRODUCERS_MIN: u64 = 1000;
+/// Memory for addresses that a node has besides its index, in bytes.
+const ADDRESS_BYTES_MIN: u64 = 4 << 20;
 
 record! { Usage { memory_bytes, stored_bytes } }
 
@@ -49,7 +53,7 @@ pub(crate) struct Capacity {
     pub(crate) budget_bytes: Option<u64>,
     /// Free disk space above the reserve. `None`: unknown.
     pub(crate) free_bytes: Option<u64>,
-    /// Memory of the groups here, by the principal that created them, as of the latest report.
+    /// Memory of groups by their creator, and of addresses, as of the latest report.
     groups: Usages,
     sent: UsageReport,
     received: BTreeMap<NodeId, UsageReport>,
@@ -126,6 +130,36 @@ impl Context {
         nodes.filter(|(_, member)| member.is_store()).map(|(node, _)| *node)
     }
 
+    fn least_budget(&self) -> u64 {
+        self.stores().map(|node| self.budget_of(node)).min().unwrap_or(u64::MAX)
+    }
+
+    /// The memory for addresses, and the part of a principal in it. They get at most half of the
+    /// smallest index, so that they never leave none for messages.
+    fn address_memory(&self, creator: Option<&PrincipalName>) -> Share {
+        let used = &self.shards.cluster_shard().state().summary.sums.address_bytes;
+        Share {
+            max: ADDRESS_BYTES_MIN + self.least_budget() / 2,
+            used: used.values().sum(),
+            own: creator.map(|name| used.get(&Some(name.clone())).copied().unwrap_or(0)),
+        }
+    }
+
+    /// Whether all nodes have `bytes` more for the addresses of a principal.
+    pub(crate) fn admit_address(&self, bytes: u64, creator: Option<&PrincipalName>) -> bool {
+        let after = self.address_memory(creator).plus(bytes, bytes);
+        let has_index = || self.stores().all(|node| self.memory_of(node, None).has_capacity());
+        after.has_capacity() && (after.used <= ADDRESS_BYTES_MIN || has_index())
+    }
+
+    /// The same for new metadata, which counts for the creator of its address.
+    pub(crate) fn admit_metadata(&self, address: &Address, length: usize) -> bool {
+        let catalog = &self.shards.cluster_shard().state().catalog;
+        let before = catalog.metadata.get(address).map_or(0, |it| it.content.len());
+        let creator = catalog.access.owners.get(&Owned::Address(address.clone()));
+        length <= before || self.admit_address(metadata_bytes(length - before), creator)
+    }
+
     /// Whether all nodes have memory for a new group of `address` that a principal creates. If so,
     /// it counts until the next report. The first group always fits: it frees the messages.
     pub(crate) fn admit_group(
@@ -191,17 +225,23 @@ impl Context {
     /// Producers that a shard may remember: all shards together get a quarter of the smallest
     /// budget.
     pub(crate) fn producers_max(&self) -> u32 {
-        let least = self.stores().map(|node| self.budget_of(node)).min().unwrap_or(u64::MAX);
-        let places = least / 4 / self.shards.data().len() as u64 / PRODUCER_MEMORY_BYTES;
+        let places =
+            self.least_budget() / 4 / self.shards.data().len() as u64 / PRODUCER_MEMORY_BYTES;
         places.clamp(PRODUCERS_MIN, PRODUCERS_PER_SHARD_MAX as u64) as u32
     }
 }
 
-/// Memory of the groups on this node. Cost: O(queues + groups).
+/// Memory of the groups and addresses on this node. Cost: O(active queues + their groups).
 fn count_groups(cx: &Context) -> Usages {
     let creators = &cx.shards.cluster_shard().state().catalog.access.owners;
-    let mut by_creator: BTreeMap<Option<&PrincipalName>, u64> = BTreeMap::new();
-    for queue in cx.shards.iter().flat_map(|shard| shard.state().queues.values()) {
+    let further = cx.shards.cluster_shard().state().summary.sums.further_groups.iter();
+    let mut by_creator: BTreeMap<Option<&PrincipalName>, u64> =
+        further.map(|(creator, count)| (creator.as_ref(), count * GROUP_MEMORY_BYTES)).collect();
+    // Addresses have shares of their own. After an upgrade or a restore there can be more than
+    // would be admitted, and consuming would never end the refusals.
+    let addresses = cx.address_memory(None).used.saturating_sub(ADDRESS_BYTES_MIN);
+    *by_creator.entry(None).or_default() += addresses.min(cx.budget_of(cx.me()) / 2);
+    for queue in cx.shards.iter().flat_map(|shard| shard.state().queues.active()) {
         for (name, bytes) in queue.group_memory() {
             let creator = creators.get(&Owned::Group(queue.address.clone(), name.clone()));
             *by_creator.entry(creator).or_default() += bytes;
@@ -277,6 +317,7 @@ pub(crate) fn problems(cx: &Context) -> Vec<Problem> {
     for (owner, who) in [(None, "all principals".to_owned())].into_iter().chain(principals) {
         problems.extend(memory_problem(cx, owner, &who));
         problems.extend(dedup_problem(cx, owner, &who));
+        problems.extend(address_problem(cx, owner, &who));
         let Some(owner) = owner else { continue };
         problems.extend(quota_problem(cx, owner, &who));
         problems.extend(disk_problem(cx, owner, &who));
@@ -284,6 +325,25 @@ pub(crate) fn problems(cx: &Context) -> Vec<Problem> {
     }
     problems.extend(producers_problem(cx, Owner::of(mac::owned_by(ROOT, ProducerId(0))), ROOT));
     problems
+}
+
+fn address_problem(cx: &Context, owner: Option<Owner>, who: &str) -> Option<Problem> {
+    let names = cx.shards.cluster_shard().state().catalog.access.names();
+    let memory = cx.address_memory(owner.and_then(|owner| names.get(&owner)));
+    let rule = owner.map_or("", |_| ", and a principal gets half of what the others leave");
+    memory.is_nearly_used().then(|| Problem {
+        severity: Severity::Warning,
+        node: None,
+        what: format!("little memory is left for the addresses of {who}"),
+        meaning: format!(
+            "they take {} of {}{rule}: beyond that, new ones are refused (memory_full)",
+            size(memory.own.unwrap_or(memory.used)),
+            size(memory.max)
+        ),
+        action:
+            "remove unused ones with `swarmmq address rm ADDRESS`, or give the nodes more memory"
+                .to_owned(),
+    })
 }
 
 fn memory_problem(cx: &Context, owner: Option<Owner>, who: &str) -> Option<Problem> {

@@ -32,7 +32,7 @@ pub(super) struct FlowRecorder {
 }
 
 impl FlowRecorder {
-    /// Returns the events of the intervals that end now. Cost: O(queues) at the end of one.
+    /// Returns the events of the intervals that end now. Cost: O(active queues) at an end.
     pub(super) fn sample(&mut self, cx: &mut Context, time: WallTime) -> Vec<Body> {
         if self.began.is_some_and(|(_, began)| began.0 / SHORT_MS == time.0 / SHORT_MS) {
             return Vec::new();
@@ -75,13 +75,12 @@ fn take_rows(cx: &mut Context) -> Rows {
     let (mut rows, mut counted_left, now) = (Rows::new(), COUNTED_MAX, cx.now.wall);
     for index in cx.shards.indices() {
         let is_led = cx.shards[index].is_serving();
-        for queue in cx.shards.quiet_mut(index).tallied_queues() {
+        for queue in cx.shards[index].state().queues.active() {
             if is_led && !queue.address.is_reserved() {
                 add_queue(&mut rows, queue, now, &mut counted_left);
             }
-            queue.published.0 = 0;
-            queue.groups.values_mut().for_each(|group| group.finished.0 = 0);
         }
+        cx.shards.quiet_mut(index).end_interval();
     }
     rows
 }

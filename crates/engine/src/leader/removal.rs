@@ -6,15 +6,26 @@
 
 use std::collections::BTreeMap;
 
-use swarmmq_protocol::{id::Term, time::Instant};
+use swarmmq_protocol::{
+    id::{Address, Term},
+    time::Instant,
+};
 
 use super::Leader;
 use crate::{
-    catalog::Definition, context::Context, queues::event::Event, replica::set::ShardIndex,
+    catalog::{Catalog, Definition},
+    context::Context,
+    queues::{event::Event, queue::Queue},
+    replica::set::ShardIndex,
 };
 
 /// Pause between checks of shards that have not applied everything yet.
 const SWEEP_PAUSE: std::time::Duration = std::time::Duration::from_millis(250);
+
+/// Queues of a shard that one step of a walk checks: below a millisecond.
+const WALKED_MAX: usize = if cfg!(test) { 2 } else { 256 };
+/// Pause between two such steps.
+const WALK_PAUSE: std::time::Duration = std::time::Duration::from_millis(10);
 
 /// Cleanup progress of one shard, for one term of its leader and one removal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,13 +41,17 @@ enum Sweep {
 pub(super) struct Removals {
     /// Progress by shard, with the term and the removal that it is for.
     sweeps: BTreeMap<ShardIndex, ((Term, u64), Sweep)>,
+    /// The term and the removal of the latest sweep of each shard.
+    swept: BTreeMap<ShardIndex, (Term, u64)>,
+    /// Shards whose queues are all being checked: the last one so far, and when to go on.
+    walks: BTreeMap<ShardIndex, (Address, Instant)>,
     next_sweep: Option<Instant>,
 }
 
 impl Removals {
     /// When [`Leader::sweep_removed`] is due.
     pub(super) fn next_wake(&self) -> Option<Instant> {
-        self.next_sweep
+        self.walks.values().map(|(_, at)| *at).chain(self.next_sweep).min()
     }
 }
 
@@ -44,8 +59,18 @@ impl Leader {
     /// Drops from the shards led here what the catalog no longer has.
     pub(crate) fn sweep_removed(&mut self, cx: &mut Context) {
         let catalog = &cx.shards.cluster_shard().state().catalog;
-        // Both only rise, so their sum changes with each.
-        let changed_at = catalog.removed_at + catalog.controlled_at;
+        let changed_at = catalog.changed_at();
+        for (index, (last, at)) in std::mem::take(&mut self.removals.walks) {
+            if cx.now.monotonic < at {
+                self.removals.walks.insert(index, (last, at));
+            } else if cx.shards[index].is_serving() {
+                self.walk(cx, index, Some(&last));
+            } else {
+                // If it serves again in this term, it begins anew.
+                self.removals.sweeps.remove(&index);
+                self.removals.swept.remove(&index);
+            }
+        }
         if changed_at == 0 {
             return;
         }
@@ -70,34 +95,58 @@ impl Leader {
             let sweep = if is_due { Sweep::Done } else { Sweep::After(after) };
             self.removals.sweeps.insert(index, (key, sweep));
             if is_due {
-                self.sweep(cx, index);
+                let before = self.removals.swept.insert(index, key).filter(|it| it.0 == key.0);
+                self.sweep(cx, index, before.map(|it| it.1));
             }
         }
         self.removals.next_sweep = is_waiting.then(|| cx.now.monotonic + SWEEP_PAUSE);
     }
 
-    fn sweep(&mut self, cx: &mut Context, index: ShardIndex) {
-        let catalog = &cx.shards.cluster_shard().state().catalog;
-        let mut events = Vec::new();
-        for queue in cx.shards[index].state().queues.values() {
-            let address = &queue.address;
-            let revision = catalog.address_gone(&address.base());
-            if queue.revision <= revision {
-                events.push(Event::QueueRemoved { address: address.clone(), revision });
-                continue;
-            }
-            for (name, group) in &queue.groups {
-                let revision = catalog.group_gone(address, name);
-                if group.revision <= revision {
-                    let (address, group) = (address.clone(), name.clone());
-                    events.push(Event::GroupRemoved { address, group, revision });
-                } else {
-                    let is_new = |it: &Definition| it.controls.version > group.controls.version;
-                    let known = catalog.group(address, name).copied().filter(is_new);
-                    events.extend(known.map(|known| Event::controls_of(address, name, known)));
-                }
-            }
-        }
+    /// * `since`: the removal up to which this term has swept the shard.
+    fn sweep(&mut self, cx: &mut Context, index: ShardIndex, since: Option<u64>) {
+        let cluster = cx.shards.cluster_shard().state();
+        let Some(changed) = since.and_then(|since| cluster.summary.changed_since(since)) else {
+            return self.walk(cx, index, None);
+        };
+        let queues = changed.iter().filter_map(|it| cx.shards[index].state().queues.get(it));
+        let events = corrections(&cluster.catalog, queues);
         self.propose_all(cx, index, &events);
     }
+
+    /// Checks the next queues after `last`, and plans another step if there may be more.
+    fn walk(&mut self, cx: &mut Context, index: ShardIndex, last: Option<&Address>) {
+        let mut queues = cx.shards[index].state().queues.after(last).take(WALKED_MAX);
+        let events = corrections(&cx.shards.cluster_shard().state().catalog, queues.clone());
+        let next = queues
+            .nth(WALKED_MAX - 1)
+            .map(|last| (last.address.clone(), cx.now.monotonic + WALK_PAUSE));
+        drop(queues);
+        self.removals.walks.extend(next.map(|next| (index, next)));
+        self.propose_all(cx, index, &events);
+    }
+}
+
+/// The events that make these queues agree with the catalog.
+fn corrections<'a>(catalog: &Catalog, queues: impl Iterator<Item = &'a Queue>) -> Vec<Event> {
+    let mut events = Vec::new();
+    for queue in queues {
+        let address = &queue.address;
+        let revision = catalog.address_gone(&address.base());
+        if queue.revision <= revision {
+            events.push(Event::QueueRemoved { address: address.clone(), revision });
+            continue;
+        }
+        for (name, group) in &queue.groups {
+            let revision = catalog.group_gone(address, name);
+            if group.revision <= revision {
+                let (address, group) = (address.clone(), name.clone());
+                events.push(Event::GroupRemoved { address, group, revision });
+            } else {
+                let is_new = |it: &Definition| it.controls.version > group.controls.version;
+                let known = catalog.group(address, name).copied().filter(is_new);
+                events.extend(known.map(|known| Event::controls_of(address, name, known)));
+            }
+        }
+    }
+    events
 }

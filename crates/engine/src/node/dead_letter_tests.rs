@@ -127,7 +127,8 @@ impl Story {
 
     fn queues(&self) -> BTreeMap<Address, Queue> {
         let index = self.shard().0 as usize;
-        self.world.node.context.shards[index].state().queues.clone()
+        let queues = self.world.node.context.shards[index].state().queues.values();
+        queues.map(|queue| (queue.address.clone(), queue.clone())).collect()
     }
 }
 

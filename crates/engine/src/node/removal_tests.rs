@@ -143,3 +143,23 @@ fn a_shard_without_a_leader_drops_a_removed_address_later() {
         world.node.context.shards.iter().map(|shard| shard.state().queues.len()).sum();
     assert_eq!((depth(&world), queues), (0, 0));
 }
+
+/// The first removal is found by a walk in steps, the others by their names.
+#[test]
+fn shards_drop_removed_addresses_among_many_idle_ones() {
+    let mut world = World::new();
+    let (root, names) = (world.connect(), ["a", "b", "c", "d", "e"]);
+    for (consumer, name) in (1..).zip(names) {
+        make(&mut world, root, name, Order::None);
+        world.request(root, &subscribe(name, "g", consumer, 1, vec![]));
+    }
+    (0..25).for_each(|_| world.pass(Duration::from_secs(1)));
+    assert_eq!(world.node.context.shards[0].state().queues.active().count(), 0);
+    for (left, name) in names.into_iter().enumerate().rev() {
+        let removed = CatalogEvent::AddressRemoved { address: Address::parse(name).unwrap() };
+        let request = ShardRequest::Propose(Event::Catalog(removed));
+        world.node.serve(world.now, SHARDS as usize, Requester::Local(0), request);
+        (0..5).for_each(|_| world.pass(Duration::from_millis(100)));
+        assert_eq!(world.node.context.shards[0].state().queues.len(), left);
+    }
+}

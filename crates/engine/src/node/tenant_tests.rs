@@ -289,6 +289,29 @@ fn a_principal_without_a_quota_fills_only_its_share_of_the_disk() {
     assert_eq!((eve.send(&mut world), problems(&world)), (None, Vec::new()));
 }
 
+#[test]
+fn addresses_fill_only_a_share_of_the_memory_and_leave_capacity_for_messages() {
+    let (mut world, root, mut eve, bob) = eve_and_bob(&[]);
+    world.node.handle(world.now, Input::Memory { budget_bytes: 64 << 10 });
+    let create = |world: &mut World, tenant: &Tenant, number: u32| {
+        let address = Address::parse(&format!("{}.{number}", tenant.name)).unwrap();
+        let (order, settings) = (Order::None, Settings::default());
+        request_admin(
+            world,
+            tenant.connection,
+            AdminRequest::AddressCreate { address, order, settings },
+        )
+    };
+    assert_eq!((0..1000).find_map(|it| create(&mut world, &eve, it)), Some(Code::MemoryFull));
+    world.pass(Duration::from_secs(2));
+    assert_eq!(problems(&world), ["little memory is left for the addresses of principal eve"]);
+    assert_eq!((create(&mut world, &bob, 0), eve.send(&mut world)), (None, None));
+    for address in ["eve.0", "bob.0"].map(|it| Address::parse(it).unwrap()) {
+        request_admin(&mut world, root, AdminRequest::AddressRemove { address, dry_run: false });
+    }
+    assert_eq!(create(&mut world, &eve, 1000), None);
+}
+
 fn create_group(world: &mut World, tenant: &Tenant, name: &str) -> Frame {
     let (address, group) = (tenant.address(), GroupName::parse(name).unwrap());
     let create =

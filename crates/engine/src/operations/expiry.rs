@@ -32,6 +32,8 @@ const REPORT_PAUSE: Duration = Duration::from_secs(2);
 /// Time without a report after which a group has no consumers. Longer than three reports, and than
 /// a change of leaders.
 const SILENCE_MAX: Duration = Duration::from_secs(7);
+/// Names in one message of a report, so that it fits a packet.
+const REPORTED_MAX: usize = 4096;
 /// Pause between two checks by the leader.
 const CHECK_PAUSE: Duration = Duration::from_secs(1);
 
@@ -69,12 +71,10 @@ impl Operations {
                 None => addresses.push(address),
             }
         }
-        if !groups.is_empty() {
-            cx.actions.send(leader, Class::Settlement, PeerMessage::Consuming(groups));
-        }
-        if !addresses.is_empty() {
-            cx.actions.send(leader, Class::Settlement, PeerMessage::AddressesUsed(addresses));
-        }
+        let groups = groups.chunks(REPORTED_MAX).map(|it| PeerMessage::Consuming(it.to_vec()));
+        let addresses =
+            addresses.chunks(REPORTED_MAX).map(|it| PeerMessage::AddressesUsed(it.to_vec()));
+        groups.chain(addresses).for_each(|it| cx.actions.send(leader, Class::Settlement, it));
     }
 
     /// Checks groups as the leader of the cluster shard.

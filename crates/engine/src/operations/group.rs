@@ -223,8 +223,13 @@ impl GroupGoal {
 
 /// The settings of an address that its first group creates. Replies can be as large as requests.
 fn first_settings(cx: &Context, address: &Address) -> Settings {
-    let Some(parts) = address.reply_parts() else { return Settings::default() };
     let addresses = &cx.shards.cluster_shard().state().catalog.addresses;
+    let Some(parts) = address.reply_parts() else {
+        return addresses
+            .get(&address.base())
+            .map(|it| it.settings.for_dead_letters())
+            .unwrap_or_default();
+    };
     let service = Address::parse(parts.service).ok().and_then(|it| addresses.get(&it));
     let Settings { message_bytes_max, .. } =
         service.map(|it| it.settings.clone()).unwrap_or_default();

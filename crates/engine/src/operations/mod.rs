@@ -34,7 +34,7 @@ use self::{
     survey::Survey,
 };
 use crate::{
-    catalog::{access::AccessEvent, event::CatalogEvent},
+    catalog::{access::AccessEvent, event::CatalogEvent, summary::address_bytes},
     clients::access::Denied,
     context::{Context, why_learning},
     encoding::{Field, decode},
@@ -55,7 +55,7 @@ use crate::{
     wording::why_gone,
 };
 
-const NO_MEMORY: &str = "a node has no memory for this group (memory_full)\nnext: let consumers catch up, remove groups that are not needed, or give the node more memory and raise `limits.memory_mib` if it is set";
+const NO_MEMORY: &str = "a node has no memory for this address or group (memory_full)\nnext: let consumers catch up, remove addresses and groups that are not needed, or give the node more memory and raise `limits.memory_mib` if it is set";
 const NO_SPACE_FOR_KEYS: &str = "that shard has no space for the deduplication keys of the address\nnext: choose another shard, or raise the setting dedup.max_keys";
 const MOVE_PENDING: &str = "the move is decided and continues by itself, but the new shard takes no messages yet\nnext: `swarmmq address info` shows the two shards, and `swarmmq status` whether both serve";
 const NO_CHANGES: &str = "this node accepts no changes at the moment";
@@ -358,12 +358,19 @@ impl Operation {
         keys <= cx.settings.dedup_keys_max.into()
     }
 
-    /// Whether the nodes have memory for the group that `events` create or move, if they do.
+    /// Whether the nodes have memory for what `events` create or move.
     fn has_memory_for(&self, cx: &mut Context, events: &[(ShardIndex, Event)]) -> bool {
         let principal = self.client.identity.name();
         match events {
             [(_, Event::Catalog(CatalogEvent::GroupDefined { address, start, .. }))] => {
                 cx.admit_group((address, *start), principal)
+            }
+            // Dead letters have their queues already, and must stay readable.
+            [(_, Event::Catalog(CatalogEvent::AddressCreated { address, shards, .. }))] => {
+                address.is_dead_letter() || cx.admit_address(address_bytes(shards.len()), principal)
+            }
+            [(_, Event::Catalog(CatalogEvent::MetadataSet { address, metadata }))] => {
+                cx.admit_metadata(address, metadata.content.len())
             }
             [(_, Event::GroupRepositioned { address, group, start }), ..] if !self.committed => {
                 cx.admit_seek((address, group, *start), principal)
@@ -374,14 +381,19 @@ impl Operation {
 
     /// The table that the operation adds to now.
     fn table(&self, cx: &Context) -> Option<Table> {
-        let addresses = &cx.shards.cluster_shard().state().catalog.addresses;
+        let catalog = &cx.shards.cluster_shard().state().catalog;
         match &self.goal {
             Goal::Subscribe { group, .. } | Goal::CreateGroup(group) => {
                 let groups =
                     if group.address().is_wildcard() { tables::INHERITED } else { tables::GROUPS };
-                Some(addresses.get(group.address()).map_or(tables::ADDRESSES, |_| groups))
+                Some(
+                    catalog
+                        .addresses
+                        .get(group.address())
+                        .map_or(tables::addresses(catalog), |_| groups),
+                )
             }
-            Goal::Resolve(_) | Goal::Create { .. } => Some(tables::ADDRESSES),
+            Goal::Resolve(_) | Goal::Create { .. } => Some(tables::addresses(catalog)),
             Goal::Catalog(event) => Table::of(event),
             _ => None,
         }
@@ -464,23 +476,21 @@ impl Operation {
             Goal::Resolve(frame) => {
                 return cx.actions.respond(&self.client, &resolved(cx, &frame.address.base()));
             }
-            Goal::Inspect(request) => match addresses::combine(cx, &request, self.views) {
-                Ok(response) => cx.shards.visible(&self.client.identity, response),
-                Err(code) => {
-                    return cx.actions.fail(&self.client, code, "no such address or group");
+            Goal::Inspect(request) => {
+                let is_visible = cx.shards.visible(&self.client.identity);
+                match addresses::inspect(cx, &request, self.views, is_visible) {
+                    Ok(response) => response,
+                    Err((code, why)) => return cx.actions.fail(&self.client, code, why),
                 }
-            },
+            }
             Goal::DeadLetters(_) if !self.views.is_empty() => {
                 return self.forward(cx, AdminResponse::DeadLetters);
             }
             Goal::Search(id) => {
                 let found = self.views.pop().and_then(|view| decode(view).ok());
                 let Some(found) = found else {
-                    return cx.actions.fail(
-                        &self.client,
-                        Code::Malformed,
-                        "the leader's response cannot be read",
-                    );
+                    let why = "the leader's response cannot be read";
+                    return cx.actions.fail(&self.client, Code::Malformed, why);
                 };
                 AdminResponse::Message(Box::new(cx.shards.visible_message(
                     &self.client.identity,

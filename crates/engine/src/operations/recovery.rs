@@ -249,7 +249,7 @@ fn copy_of(cx: &Context, index: ShardIndex) -> Option<StoredCopy> {
         is_whole: !shard.is_damaged() && shard.stopped().is_none(),
         last: shard.last_entry(),
         written_at: shard.state().time,
-        messages: shard.state().queues.values().map(|queue| queue.count()).sum(),
+        messages: shard.state().queues.active().map(|queue| queue.count()).sum(),
         announced: cx.leaders.report(index).map_or(0, |report| report.applied),
         voters: membership.voters.clone(),
     })

@@ -279,7 +279,7 @@ mod tests {
                 0,
                 |retry| retry.pause = Some(pause),
             );
-            state.queues.insert(queue.address.clone(), queue);
+            state.queues = [queue].into_iter().collect();
             let now = stop + month - step_ms;
             state.set_clock(WallTime(now), -(step_ms as i64), Doubt::default());
             let queue = state.queues.values_mut().next().unwrap();

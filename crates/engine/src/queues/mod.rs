@@ -17,6 +17,7 @@ pub mod moves;
 mod planted;
 pub mod queue;
 pub mod receipts;
+pub mod set;
 pub mod snapshot;
 pub mod state;
 pub mod tally;

@@ -148,7 +148,7 @@ impl State {
     }
 
     fn group_mut(&mut self, address: &Address, name: &GroupName) -> Option<&mut Group> {
-        self.queues.get_mut(address)?.groups.get_mut(name)
+        self.queues.get_mut(address)?.groups.get_mut(name).map(AsMut::as_mut)
     }
 
     fn barrier(&mut self, position: u64, until: u64) -> Barrier {
@@ -240,7 +240,7 @@ impl State {
             };
             out.push(kind);
             out.extend_from_slice(&offset.to_be_bytes());
-            for Group { barriers, .. } in queue.groups.values() {
+            for Group { barriers, .. } in queue.groups.values().map(AsRef::as_ref) {
                 out.extend_from_slice(&(barriers.len() as u32).to_be_bytes());
                 let numbers = barriers.iter().flat_map(|it| [it.number, it.position, it.until]);
                 numbers.for_each(|number| out.extend_from_slice(&number.to_be_bytes()));

@@ -58,8 +58,8 @@ pub struct Queue {
     pub(crate) expiries: BTreeSet<(WallTime, u64)>,
     /// Sealed bytes of all messages, the delayed ones included.
     pub bytes: u64,
-    /// Groups by name.
-    pub groups: BTreeMap<GroupName, Group>,
+    /// Groups by name. Boxed, because a map reserves room for eleven and most queues have one.
+    pub groups: BTreeMap<GroupName, Box<Group>>,
     /// Messages that producers have added.
     pub(crate) published: Tally,
 }
@@ -117,7 +117,7 @@ impl Queue {
         self.groups.entry(name.clone()).or_insert_with(|| {
             let mut group = Group { floor, revision, ..Group::default() };
             group.start((&self.messages, self.order));
-            group
+            Box::new(group)
         });
     }
 
@@ -265,7 +265,7 @@ impl Queue {
 
     /// The group with the lowest floor.
     pub(super) fn slowest_group(&self) -> Option<&Group> {
-        self.groups.values().min_by_key(|group| group.floor)
+        self.groups.values().min_by_key(|group| group.floor).map(AsRef::as_ref)
     }
 
     /// Removes packed chunks for which `is_gone` is true, but only those that no other index names.

@@ -9,8 +9,7 @@ use bytes::Bytes;
 use swarmmq_protocol::{
     extension,
     id::{
-        Address, GroupName, NodeId, Offset, ProducerEpoch, ProducerId, ProducerName, PullId, Salt,
-        Sequence,
+        GroupName, NodeId, Offset, ProducerEpoch, ProducerId, ProducerName, PullId, Salt, Sequence,
     },
     order::Order,
     principal::PrincipalName,
@@ -27,6 +26,7 @@ use super::{
     line::Rotation,
     message::Message,
     queue::Queue,
+    set::Queues,
     state::{NOWHERE, State, live_segments, renumbered},
     usage::Usages,
 };
@@ -43,6 +43,7 @@ use crate::{
         expiry::{Expiry, put_expiring, read_expiring},
         members::Members,
         owner::Owner,
+        summary::Summary,
     },
     codec::{Malformed, Reader, put_text},
     log::{Position, crc32c},
@@ -153,13 +154,13 @@ impl State {
 
     /// The packed chunks of all queues, to note where the log has them.
     pub(crate) fn packed_mut(&mut self) -> impl Iterator<Item = &mut Packed> {
-        let queues = self.queues.values_mut();
+        let queues = self.queues.active_mut();
         queues.flat_map(|queue| queue.messages.packed_mut().chain(queue.delayed.packed_mut()))
     }
 
     /// The packed chunks of all queues.
     pub(crate) fn packed(&self) -> impl Iterator<Item = &Packed> {
-        self.queues.values().flat_map(Queue::chunks).filter_map(Chunk::packed)
+        self.queues.active().flat_map(Queue::chunks).filter_map(Chunk::packed)
     }
 
     fn read_head(r: &mut Reader<'_>) -> Result<Self, Malformed> {
@@ -187,11 +188,8 @@ impl State {
         let producers = read_producers(&mut r)?;
         let mut catalog = read_catalog(&mut r)?;
         let count = r.u32()?;
-        let mut queues = BTreeMap::new();
-        for _ in 0..count {
-            let queue = read_queue(&mut r, form, chunks)?;
-            queues.insert(queue.address.clone(), queue);
-        }
+        let mut queues: Queues =
+            (0..count).map(|_| read_queue(&mut r, form, chunks)).collect::<Result<_, _>>()?;
         let dedup_keys = DedupKeys::read(&mut r)?;
         let [placement, moves, trials, controls, rotation, metadata] = r.extensions([
             PLACEMENT_EXTENSION,
@@ -204,7 +202,7 @@ impl State {
         metadata.map_or(Ok(()), |metadata| catalog.read_metadata(metadata))?;
         controls.map_or(Ok(()), |controls| catalog.read_controls(controls))?;
         read_rotations(&mut queues, rotation.unwrap_or_default())?;
-        queues.values_mut().for_each(Queue::reindex);
+        queues.active_mut().for_each(Queue::reindex);
         trials.map_or(Ok(()), |trials| catalog.read_trials(trials))?;
         if let Some(placement) = placement {
             catalog.members.read_placement(placement)?;
@@ -223,6 +221,7 @@ impl State {
             ..head
         };
         moves.map_or(Ok(()), |moves| state.read_moves(moves))?;
+        state.summary = Summary::of(&state.catalog);
         Ok(state)
     }
 
@@ -232,7 +231,7 @@ impl State {
             Chunk::Packed(packed) if form != Form::Logged => 32 + packed.encoded().0.len(),
             Chunk::Packed(_) => 32,
         };
-        let bytes: usize = self.queues.values().flat_map(Queue::chunks).map(bytes).sum();
+        let bytes: usize = self.queues.active().flat_map(Queue::chunks).map(bytes).sum();
         let mut out = Vec::with_capacity(256 + bytes + bytes / 16);
         out.push(self.format);
         for number in [self.time.0, self.applied, self.next_offset, self.removed_revision] {
@@ -268,12 +267,12 @@ impl State {
     }
 }
 
-fn rotations_to_bytes(queues: &BTreeMap<Address, Queue>) -> Vec<u8> {
+fn rotations_to_bytes(queues: &Queues) -> Vec<u8> {
     let mut out = Vec::new();
-    for (address, queue) in queues {
+    for queue in queues.values() {
         for (name, group) in &queue.groups {
             if group.controls.version > 0 || group.rotation != Rotation::default() {
-                put_group(&mut out, address, name);
+                put_group(&mut out, &queue.address, name);
                 group.controls.put(&mut out);
                 group.rotation.put(&mut out);
             }
@@ -282,7 +281,7 @@ fn rotations_to_bytes(queues: &BTreeMap<Address, Queue>) -> Vec<u8> {
     out
 }
 
-fn read_rotations(queues: &mut BTreeMap<Address, Queue>, bytes: &[u8]) -> Result<(), Malformed> {
+fn read_rotations(queues: &mut Queues, bytes: &[u8]) -> Result<(), Malformed> {
     let r = &mut Reader::new(bytes);
     while !r.is_empty() {
         let (address, name) = read_group(r)?;
@@ -651,7 +650,7 @@ fn read_queue(
     for _ in 0..count {
         let name = read_group_name(r)?;
         let group = read_progress(r, &queue)?;
-        queue.groups.insert(name, group);
+        queue.groups.insert(name, Box::new(group));
     }
     Ok(queue)
 }
@@ -707,7 +706,7 @@ mod tests {
         }
         let (key, owner) = (DedupHash([7; 16]), Owner([8; 6]));
         let taken = Taken { at: WallTime(5), key, offset: Offset(3), owner };
-        state.dedup_keys.take(state.queues.keys().next().unwrap(), DEDUP_WINDOW, taken);
+        state.dedup_keys.take(&state.queues.values().next().unwrap().address, DEDUP_WINDOW, taken);
         assert!(!state.queues.is_empty() && !state.catalog.addresses.is_empty());
         let bytes = state.to_bytes();
         assert_eq!(State::read(&bytes, Bugs::NONE).unwrap().to_bytes(), bytes);

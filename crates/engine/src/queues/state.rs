@@ -29,6 +29,7 @@ use super::{
     index::{Chunk, ChunkSize, Packed},
     message::{DeadLetter, Message},
     queue::Queue,
+    set::Queues,
     usage::{Overdrawn, Usage, Usages},
 };
 use crate::{
@@ -38,6 +39,7 @@ use crate::{
         controls::VersionedControls,
         event::{CatalogEvent, Settings, Start},
         owner::Owner,
+        summary::Summary,
     },
     log::Position,
     outcome::{Outcome, Placed, PlacedRun},
@@ -77,10 +79,10 @@ impl SubAssign for Live {
 }
 
 /// What the messages of `queues` need of each segment. Cost: O(chunks + open messages).
-pub(crate) fn live_segments(queues: &BTreeMap<Address, Queue>) -> BTreeMap<u32, Live> {
+pub(crate) fn live_segments(queues: &Queues) -> BTreeMap<u32, Live> {
     let mut all: BTreeMap<u32, Live> = BTreeMap::new();
     let mut add = |(segment, live)| *all.entry(segment).or_default() += live;
-    for chunk in queues.values().flat_map(Queue::chunks) {
+    for chunk in queues.active().flat_map(Queue::chunks) {
         match chunk {
             Chunk::Open(all) => {
                 all.iter().for_each(|(_, it)| add((it.place.segment, Live::of(it))))
@@ -117,9 +119,11 @@ pub struct State {
     /// Deduplication keys in use.
     pub dedup_keys: DedupKeys,
     /// Queues by address.
-    pub queues: BTreeMap<Address, Queue>,
+    pub queues: Queues,
     /// The cluster's catalog; empty outside the cluster shard.
     pub catalog: Catalog,
+    /// Local: follows from the catalog.
+    pub(crate) summary: Summary,
     /// Local: what the messages of each principal take; follows from the queues.
     pub(crate) usages: Usages,
     /// Local: segments with payloads of existing messages.
@@ -241,7 +245,8 @@ impl State {
 
     fn apply_to_catalog(&mut self, event: &CatalogEvent) -> Outcome {
         let deletes_by_age = matches!(event, CatalogEvent::Expired(_));
-        self.catalog.apply(if deletes_by_age { self.deletion_time() } else { self.time }, event)
+        let time = if deletes_by_age { self.deletion_time() } else { self.time };
+        self.summary.apply(&mut self.catalog, time, event)
     }
 
     fn make_queue(
@@ -253,7 +258,7 @@ impl State {
     ) -> Outcome {
         let order = if self.bugs.has(Bug::IgnoreKeyLocks) { Order::None } else { order };
         let made = || Queue::new(address.clone(), (order, shards), settings.clone(), revision);
-        self.queues.entry(address.clone()).or_insert_with(made);
+        self.queues.get_or_create(address, made);
         Outcome::Done
     }
 
@@ -358,7 +363,7 @@ impl State {
         self.dedup_keys.forget(self.deletion_time());
         let ages = |queue: &&Queue| queue.settings.min_age > Duration::ZERO;
         let aging: Vec<Address> =
-            self.queues.values().filter(ages).map(|queue| queue.address.clone()).collect();
+            self.queues.active().filter(ages).map(|queue| queue.address.clone()).collect();
         let time = self.deletion_time();
         for address in &aging {
             // A young message before an old one only delays its deletion.
@@ -417,7 +422,7 @@ impl State {
         };
         let is_touched = |segment| overlaps(Position { segment, offset: 0 }, u32::MAX);
         let has_any = self.live.keys().copied().any(is_touched);
-        let found = self.queues.values().take_while(|_| has_any).flat_map(|queue| {
+        let found = self.queues.active().take_while(|_| has_any).flat_map(|queue| {
             let there =
                 queue.in_segments(is_touched).filter(|(_, it)| overlaps(it.place, it.length));
             there.map(|(offset, _)| (queue.address.clone(), offset))
@@ -756,9 +761,9 @@ impl State {
         let dead_address = address.dead_letter().expect("the caller has checked it");
         let settings = queue.settings.for_dead_letters();
         let (layout, revision) = ((queue.order, queue.shards), queue.revision);
-        self.queues
-            .entry(dead_address.clone())
-            .or_insert_with(|| Queue::new(dead_address.clone(), layout, settings, revision));
+        self.queues.get_or_create(&dead_address, || {
+            Queue::new(dead_address.clone(), layout, settings, revision)
+        });
         let (group, origin, reason) = (name.clone(), Offset(offset), reason.to_owned());
         let dead = DeadLetter { group, origin, reason, attempts, at: self.time };
         let next = self.next_offset;
@@ -800,6 +805,8 @@ impl State {
             "messages with another offset than their first"
         );
         self.queues.values().for_each(|queue| queue.check(self.next_offset));
+        self.queues.check();
+        assert_eq!(Summary::of(&self.catalog).sums, self.summary.sums, "sums of the catalog");
         let live = live_segments(&self.queues);
         assert_eq!(live, self.live, "bytes counted per segment");
         assert_eq!(Usages::count(&self.queues), self.usages, "usage counted per owner");
@@ -807,7 +814,7 @@ impl State {
 }
 
 /// Computes [`State::renumbered`] from the queues.
-pub(super) fn renumbered(queues: &BTreeMap<Address, Queue>) -> BTreeMap<(u64, u64), Address> {
+pub(super) fn renumbered(queues: &Queues) -> BTreeMap<(u64, u64), Address> {
     let of_queue = |queue: &'_ Queue| {
         let moved =
             queue.messages.detailed(0).filter(|(offset, message)| message.accepted_as.0 != *offset);

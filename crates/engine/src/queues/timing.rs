@@ -258,8 +258,8 @@ impl State {
                 self.add_dead_letter(address, &name, offset, ("expired", 0));
             } else if queue.dead_letters_expired() {
                 let had =
-                    |(name, it): (&GroupName, &Group)| (name.clone(), it.attempt(offset).0 - 1);
-                for (name, attempts) in queue.groups.iter().map(had).collect::<Vec<_>>() {
+                    queue.groups.iter().map(|(name, it)| (name.clone(), it.attempt(offset).0 - 1));
+                for (name, attempts) in had.collect::<Vec<_>>() {
                     self.dead_letter_message(address, &name, offset, ("expired", attempts));
                 }
             }
@@ -287,7 +287,7 @@ impl State {
     fn places_of(&self, accepted_as: Offset) -> impl Iterator<Item = Found<'_>> {
         let renumbered = self.renumbered.range((accepted_as.0, 0)..=(accepted_as.0, u64::MAX));
         let renumbered = renumbered.map(|((_, offset), address)| (&self.queues[address], *offset));
-        let first = self.queues.values().map(move |queue| (queue, accepted_as.0));
+        let first = self.queues.active().map(move |queue| (queue, accepted_as.0));
         let all =
             first.chain(renumbered).filter_map(|(queue, at)| Some((queue, at, queue.stored(at)?)));
         all.filter(move |(.., message)| message.accepted_as == accepted_as)
@@ -319,7 +319,7 @@ impl State {
             it.owner == Owner::of_message(&queue.address, id.producer)
         };
         let scan = |fingerprint| {
-            self.queues.values().find_map(|queue| {
+            self.queues.active().find_map(|queue| {
                 let found =
                     queue.all().find(|(_, it)| it.fingerprint == fingerprint && is_own(queue, it));
                 found.map(|(_, it)| it.accepted_as)
@@ -382,7 +382,7 @@ impl State {
             Some((_, at, _)) => !group.wants(*at) || group.attempt(*at).0 > 1,
             None => true,
         };
-        let count = groups.into_iter().flatten().filter(has_had).count() as u64;
+        let count = groups.into_iter().flatten().map(AsRef::as_ref).filter(has_had).count() as u64;
         let places: Vec<_> = places.iter().map(|(it, at, _)| (it.address.clone(), *at)).collect();
         for (address, offset) in places {
             self.drop_message(&address, offset);

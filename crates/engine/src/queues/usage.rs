@@ -11,7 +11,7 @@ use std::{
 
 use swarmmq_protocol::{
     error::Code,
-    id::{Address, GroupName, Offset},
+    id::{GroupName, Offset},
 };
 
 use super::{
@@ -21,6 +21,7 @@ use super::{
     message::Message,
     queue::Queue,
     receipts::ReceiptUse,
+    set::Queues,
     state::State,
 };
 use crate::catalog::owner::Owner;
@@ -82,9 +83,9 @@ pub struct Usages {
 
 impl Usages {
     /// Counts the messages of `queues`. Cost: O(chunks + open messages).
-    pub(crate) fn count(queues: &BTreeMap<Address, Queue>) -> Self {
+    pub(crate) fn count(queues: &Queues) -> Self {
         let mut usages = Self::default();
-        for chunk in queues.values().flat_map(Queue::chunks) {
+        for chunk in queues.active().flat_map(Queue::chunks) {
             match chunk {
                 Chunk::Open(all) => {
                     all.iter().for_each(|(_, it)| usages.add(it.owner, Usage::of(it)))
@@ -146,8 +147,8 @@ impl State {
 }
 
 impl Queue {
-    /// Memory of each group, in bytes. That of a message includes its entries in the first group,
-    /// unless packing has saved them.
+    /// Memory of each group's entries, in bytes. That of a message includes its entries in the
+    /// first group, unless packing has saved them.
     pub(crate) fn group_memory(&self) -> impl Iterator<Item = (&GroupName, u64)> {
         let bytes = |group: &Group| GROUP_ENTRY_MEMORY_BYTES * group.entry_count() as u64;
         let first = self.groups.first_key_value().filter(|_| self.messages.packed_count() > 0);
@@ -156,7 +157,7 @@ impl Queue {
             (name, bytes(group).saturating_sub(in_full * MESSAGE_MEMORY_BYTES))
         });
         let further = self.groups.iter().skip(1);
-        further.map(move |(name, group)| (name, GROUP_MEMORY_BYTES + bytes(group))).chain(first)
+        further.map(move |(name, group)| (name, bytes(group))).chain(first)
     }
 }
 

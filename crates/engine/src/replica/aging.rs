@@ -38,7 +38,7 @@ impl Aging {
             return false;
         }
         self.next_check = now.monotonic + CHECK_INTERVAL;
-        let has_old_message = state.queues.values().any(|queue| {
+        let has_old_message = state.queues.active().any(|queue| {
             !queue.settings.min_age.is_zero()
                 && queue.messages.first().is_some_and(|(offset, message)| {
                     queue.settled_by_all(offset)
@@ -54,7 +54,7 @@ impl Aging {
             || now.monotonic >= self.expire_at && has_expired
             || now.monotonic >= self.forget_at && remembers;
         let ages = |queue: &Queue| !queue.settings.min_age.is_zero() && !queue.messages.is_empty();
-        self.quiet_at = (!state.queues.values().any(ages)).then_some(state.applied);
+        self.quiet_at = (!state.queues.active().any(ages)).then_some(state.applied);
         if is_due {
             self.expire_at = now.monotonic + EXPIRY_INTERVAL;
         }

@@ -274,8 +274,8 @@ mod tests {
         let (address, mut packed) = (Address::parse("a").unwrap(), 0);
         let layout = (Order::None, Default::default());
         let queues =
-            [(address.clone(), Queue::new(address.clone(), layout, Settings::default(), 1))];
-        let mut state = State { format: 2, chunk_size, queues: queues.into(), ..State::default() };
+            [Queue::new(address.clone(), layout, Settings::default(), 1)].into_iter().collect();
+        let mut state = State { format: 2, chunk_size, queues, ..State::default() };
         let step = |step| {
             for _ in 0..120 {
                 let (at, draw) = (state.next_offset, mix(seed ^ state.next_offset));

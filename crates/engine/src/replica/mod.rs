@@ -296,11 +296,9 @@ impl Shard {
         self.delivery.activate_all();
     }
 
-    /// The queues, for taking their tallies. Nothing else of them may change.
-    pub(crate) fn tallied_queues(
-        &mut self,
-    ) -> impl Iterator<Item = &mut crate::queues::queue::Queue> {
-        self.state.queues.values_mut()
+    /// Sets the tallies of all queues to zero, and lets the empty ones be idle.
+    pub(crate) fn end_interval(&mut self) {
+        self.state.queues.end_interval();
     }
 
     /// Steps of messages that were not recorded, because there were too many.

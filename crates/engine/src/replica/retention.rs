@@ -100,7 +100,7 @@ impl Shard {
         &self,
         segment: u32,
     ) -> impl Iterator<Item = (Address, Offset, Position, u32)> {
-        self.state.queues.values().flat_map(move |queue| {
+        self.state.queues.active().flat_map(move |queue| {
             let there = queue.in_segments(move |it| it == segment);
             there.map(|(at, it)| (queue.address.clone(), Offset(at), it.place, it.length))
         })

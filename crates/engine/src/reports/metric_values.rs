@@ -11,6 +11,7 @@ use std::{
 use swarmmq_admin::status::{NodeState, NodeStatus, Severity};
 use swarmmq_protocol::{
     id::{Address, GroupName, ShardId},
+    limits::ADDRESSES_MAX_V1,
     time::WallTime,
 };
 
@@ -86,7 +87,7 @@ pub struct Report {
 impl Shards {
     fn queue_metrics(&self) -> Vec<Metric> {
         let serving = || self.iter().filter(|shard| shard.is_serving());
-        let queues = || serving().flat_map(|shard| shard.state().queues.values());
+        let queues = || serving().flat_map(|shard| shard.state().queues.active());
         let (mut depth, mut bytes, mut dead, mut oldest) = (0, 0, 0, None);
         let mut unread: BTreeMap<&Address, u64> = BTreeMap::new();
         for queue in queues() {
@@ -128,14 +129,16 @@ impl Shards {
         let mut leased = Metric::new("swarmmq_group_leased_messages");
         let mut dead = Metric::new("swarmmq_group_dead_lettered_messages");
         let addresses = &self.cluster_shard().state().catalog.addresses;
-        let count: usize = addresses.values().map(|entry| entry.groups.len()).sum();
+        let count = self.cluster_shard().state().summary.sums.groups;
         let groups = addresses
             .iter()
+            .take(ADDRESSES_MAX_V1)
             .flat_map(|(a, entry)| entry.groups.keys().map(move |group| (a, group)));
         let mut counted_max = COUNTED_MAX;
-        let mut listed =
-            if count > GROUPS_LISTED_MAX { self.groups_behind(now) } else { BTreeSet::new() };
-        listed.extend(groups.take(GROUPS_LISTED_MAX));
+        let mut listed = BTreeSet::from_iter(groups.take(GROUPS_LISTED_MAX));
+        if count > listed.len() {
+            listed.extend(self.groups_behind(now));
+        }
         for (address, group) in listed {
             let figures = self.figures(address, group, &mut counted_max);
             let labels = || vec![("address", address.to_string()), ("group", group.to_string())];
@@ -162,7 +165,7 @@ impl Shards {
         let queues = self
             .iter()
             .filter(|shard| shard.is_serving())
-            .flat_map(|shard| shard.state().queues.values());
+            .flat_map(|shard| shard.state().queues.active());
         let queues =
             queues.filter(|queue| queue.messages.values().next().as_ref().is_some_and(is_old));
         let groups = queues.flat_map(|queue| queue.groups.iter().map(move |group| (queue, group)));

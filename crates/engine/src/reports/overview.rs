@@ -163,7 +163,7 @@ pub(crate) fn part(this: &NodeView<'_>, search: &str) -> OverviewPart {
             let groups = queue
                 .groups
                 .iter()
-                .map(|group| group_row(cx, shard, queue, group, &mut counted_left))
+                .map(|(name, group)| group_row(cx, shard, queue, (name, group), &mut counted_left))
                 .collect();
             let (messages, dead_letters) =
                 (queue.count(), dead.map_or(0, |dead| dead.messages.len() as u64));
@@ -191,7 +191,7 @@ pub(crate) fn part(this: &NodeView<'_>, search: &str) -> OverviewPart {
 
 /// The addresses that have waited longest here, and the first ones by name.
 fn important_addresses(cx: &Context, led: &[&Shard], search: &str) -> Vec<Address> {
-    let queues = led.iter().flat_map(|shard| shard.state().queues.values());
+    let queues = led.iter().flat_map(|shard| shard.state().queues.active());
     let filled = queues.filter(|queue| {
         !queue.messages.is_empty()
             && !queue.address.is_reserved()

@@ -358,10 +358,7 @@ pub(crate) fn own_problems(this: &NodeView<'_>) -> Vec<Problem> {
     problems.extend(crate::context::capacity::problems(this.context));
     let cluster = this.context.shards.cluster_shard();
     if cluster.is_serving() {
-        problems.extend(crate::views::tables::problems(
-            &cluster.state().catalog,
-            this.context.now.wall,
-        ));
+        problems.extend(crate::views::tables::problems(cluster.state(), this.context.now.wall));
     }
     problems.extend(this.clients.principal_problems(this.context));
     problems.extend(not_joined(this));

@@ -16,6 +16,10 @@ use crate::replica::{
 
 /// Number of segments up to which cleaning is not worth the writes.
 const SEGMENTS_MIN: usize = 3;
+/// Encoding this many addresses or queues takes a tenth of the time that filling a segment does.
+const ENCODED_PER_SEGMENT: usize = 12_500;
+/// Most segments that wait for that reason. A restart reads them all.
+const POSTPONED_MAX: usize = 16;
 /// Overhead of a copied message in bytes: record header, address, and its share of a batch record.
 const COPY_BYTES: u64 = 128;
 
@@ -65,6 +69,13 @@ impl Space {
         let gone: Vec<u32> = old.filter(|(_, is_needed)| !is_needed).map(|it| it.0).collect();
         gone.iter().for_each(|segment| _ = self.segments.remove(segment));
         gone
+    }
+
+    /// Whether the log is too short to pay for the snapshots of very many addresses.
+    pub(crate) fn is_short(&self, shards: &Shards) -> bool {
+        let states = shards.iter().map(Shard::state);
+        let count: usize = states.map(|it| it.queues.len() + it.catalog.addresses.len()).sum();
+        self.segments.len() <= (count / ENCODED_PER_SEGMENT).min(POSTPONED_MAX)
     }
 
     /// Next step to free a segment below `kept`, if that is worth the writes.

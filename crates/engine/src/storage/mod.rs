@@ -52,9 +52,11 @@ const LIST_INTERVAL: Duration = Duration::from_secs(10);
 const LIST_PAUSE: Duration = Duration::from_secs(1);
 /// Messages copied out of an old segment in one batch.
 const COPIES_MAX: usize = 64;
+/// Bytes of snapshots after which cleaning leaves the other shards to the next batch.
+const SNAPSHOT_STEP_BYTES: u64 = 512 << 10;
 /// Copies that are planned at once.
 const PLANNED_MAX: usize = 16_384;
-/// Log is kept for the next backup only while this multiple of the reserve is free.
+/// Log that could go is kept only while this multiple of the reserve is free.
 const KEEP_LOG_RESERVES: u64 = 4;
 /// Pause between checks whether backups still need the segments that are kept for them.
 const KEPT_PAUSE: Duration = Duration::from_secs(1);
@@ -397,15 +399,20 @@ impl Storage {
             return released;
         }
         self.copy_messages(shards);
-        if self.is_copying() {
+        if self.is_copying() || self.has_space() && self.space.is_short(shards) {
             return released;
         }
         match self.space.cleaning(shards, kept, u64::from(self.segment_bytes)) {
             Cleaning::Nothing => {}
             Cleaning::Snapshot(segment, pinning) => {
+                let mut bytes = 0;
                 for index in pinning {
                     shards.quiet_mut(index).forget_chunks_in(segment);
                     self.write_snapshot(shards, index);
+                    bytes += shards[index].snapshot_bytes();
+                    if bytes >= SNAPSHOT_STEP_BYTES {
+                        break;
+                    }
                 }
             }
             Cleaning::Copy(segment, pinning) => {
@@ -414,6 +421,10 @@ impl Storage {
             }
         }
         released
+    }
+
+    fn has_space(&self) -> bool {
+        self.free_bytes.is_none_or(|free| free / KEEP_LOG_RESERVES >= self.reserve_bytes)
     }
 
     /// Oldest segment that stays although no shard may need it: the active one, or an older one for
@@ -425,9 +436,7 @@ impl Storage {
         }
         self.expire_exports(now);
         self.kept_until = Some(now + KEPT_PAUSE);
-        let has_space =
-            self.free_bytes.is_none_or(|free| free / KEEP_LOG_RESERVES >= self.reserve_bytes);
-        let recent = self.space.oldest_written_within(now, keep_log).filter(|_| has_space);
+        let recent = self.space.oldest_written_within(now, keep_log).filter(|_| self.has_space());
         let exported = self.exports.values().map(|export| export.oldest_segment);
         exported.filter(|_| !self.is_below_reserve()).chain(recent).fold(active, u32::min)
     }

@@ -1,6 +1,6 @@
 //! The state of an address: one leader's view of it, and the combined views of all its shards.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::Bound};
 
 use bytes::Bytes;
 use swarmmq_admin::{
@@ -11,12 +11,13 @@ use swarmmq_admin::{
 use swarmmq_protocol::{
     error::Code,
     id::{Address, GroupName, NodeId, ShardId},
+    limits::{ADDRESS_PAGE_MAX, ADDRESSES_MAX_V1},
     time::WallTime,
 };
 
 use super::backlog;
 use crate::{
-    catalog::event::Start,
+    catalog::{Catalog, event::Start},
     context::Context,
     encoding::{Trailing, decode, encode, record},
     queues::{consumer_group::Group, queue::Queue},
@@ -71,27 +72,49 @@ pub(crate) fn encoded(
     encode(&view)
 }
 
-/// Combines the views of all shards of an address into one response.
-pub(crate) fn combine(
+/// Answers a request that changes nothing, from the catalog and the `views` of the shards.
+pub(crate) fn inspect(
     cx: &Context,
     request: &AdminRequest,
     views: Vec<Bytes>,
-) -> Result<AdminResponse, Code> {
-    let catalog = &cx.shards.cluster_shard().state().catalog;
-    let list = |is_listed: &dyn Fn(&Address) -> bool| {
-        let listed = catalog.addresses.iter().filter(|(address, _)| is_listed(address));
-        Ok(AdminResponse::Addresses(listed.map(|(it, entry)| (it.clone(), entry.order)).collect()))
+    is_visible: impl Fn(&Address) -> bool,
+) -> Result<AdminResponse, (Code, &'static str)> {
+    match request {
+        AdminRequest::AddressList | AdminRequest::AddressMatch { .. } => {
+            list(&cx.shards.cluster_shard().state().catalog, request, is_visible)
+        }
+        _ => combine(cx, request, views).map_err(|code| (code, "no such address or group")),
+    }
+}
+
+/// Answers `AddressList` or `AddressMatch` with the addresses that the client may see.
+fn list(
+    catalog: &Catalog,
+    request: &AdminRequest,
+    is_visible: impl Fn(&Address) -> bool,
+) -> Result<AdminResponse, (Code, &'static str)> {
+    let all = &catalog.addresses;
+    let AdminRequest::AddressMatch { wildcard, after } = request else {
+        // Clients of release 0.1 can read neither reserved names nor a longer list.
+        let listed = all.iter().filter(|(it, _)| !it.is_reserved() && is_visible(it));
+        let mut listed = listed.map(|(it, entry)| (it.clone(), entry.order));
+        let first = AdminResponse::Addresses(listed.by_ref().take(ADDRESSES_MAX_V1).collect());
+        let why = "there are too many addresses for one response\nnext: use a newer client";
+        return listed.next().map_or(Ok(first), |_| Err((Code::Limit, why)));
     };
-    if matches!(request, AdminRequest::AddressList) {
-        // Clients of release 0.1 cannot read the others.
-        return list(&|address| !address.is_reserved());
-    }
-    if let AdminRequest::AddressMatch { wildcard } = request {
-        let prefix = wildcard.wildcard_prefix().ok_or(Code::Malformed)?;
-        return list(&|it| {
-            wildcard.matches(it) || it.is_wildcard() && it.as_str().starts_with(prefix)
-        });
-    }
+    let prefix = wildcard.wildcard_prefix().ok_or((Code::Malformed, "that is no wildcard"))?;
+    let start = after.as_ref().map_or(prefix, Address::as_str).max(prefix);
+    let page = all
+        .range::<str, _>((Bound::Excluded(start), Bound::Unbounded))
+        .take_while(|(it, _)| it.as_str().starts_with(prefix))
+        .filter(|(it, _)| (it.is_wildcard() || !it.is_reserved()) && is_visible(it))
+        .take(ADDRESS_PAGE_MAX);
+    Ok(AdminResponse::Addresses(page.map(|(it, entry)| (it.clone(), entry.order)).collect()))
+}
+
+/// Combines the views of all shards of an address into one response.
+fn combine(cx: &Context, request: &AdminRequest, views: Vec<Bytes>) -> Result<AdminResponse, Code> {
+    let catalog = &cx.shards.cluster_shard().state().catalog;
     if let AdminRequest::MetadataGet { address } = request {
         catalog.addresses.get(address).ok_or(Code::NoSuchAddress)?;
         return Ok(AdminResponse::Metadata(
@@ -195,7 +218,10 @@ fn address_info(cx: &Context, address: &Address, views: Vec<View>) -> Result<Add
             dead_lettered: figures.dead_lettered,
         })
         .collect();
-    let settings = entry.settings.to_wire();
+    let settings = match addresses.contains_key(address) {
+        true => entry.settings.to_wire(),
+        false => entry.settings.for_dead_letters().to_wire(),
+    };
     Ok(AddressInfo {
         address: address.clone(),
         order: entry.order,
@@ -248,7 +274,10 @@ pub(crate) fn earlier(a: Option<WallTime>, b: Option<WallTime>) -> Option<WallTi
 
 #[cfg(test)]
 mod tests {
+    use swarmmq_protocol::{limits::ADDRESSES_MAX, order::Order};
+
     use super::*;
+    use crate::catalog::event::CatalogEvent;
 
     /// Found bug: the number of groups had one byte, so the views of larger addresses were refused.
     #[test]
@@ -265,5 +294,54 @@ mod tests {
             delayed: Trailing(0),
         };
         assert_eq!(decode::<View>(encode(&view)).unwrap().groups.len(), 300);
+    }
+
+    /// As many addresses as it takes in this data format.
+    fn full(format: u8) -> Catalog {
+        let mut catalog = Catalog::default();
+        catalog.members.format = format;
+        for number in 0..=ADDRESSES_MAX {
+            let address =
+                Address::parse(&format!("{}.{number}", ["a", "a-", "b"][number % 3])).unwrap();
+            let (order, (shards, settings)) = (Order::Total, Default::default());
+            catalog.apply(
+                WallTime(1),
+                &CatalogEvent::AddressCreated { address, order, shards, settings },
+            );
+        }
+        catalog
+    }
+
+    #[test]
+    fn a_list_without_pages_is_whole_or_refused() {
+        let [old, new] = [1, 2].map(full);
+        assert_eq!([old.addresses.len(), new.addresses.len()], [ADDRESSES_MAX_V1, ADDRESSES_MAX]);
+        let listed = |catalog| list(catalog, &AdminRequest::AddressList, |_| true);
+        assert!(
+            matches!(listed(&old), Ok(AdminResponse::Addresses(all)) if all.len() == ADDRESSES_MAX_V1)
+        );
+        assert!(matches!(listed(&new), Err((Code::Limit, _))));
+    }
+
+    #[test]
+    fn the_pages_have_each_visible_address_once() {
+        let (catalog, wildcard) = (full(2), Address::parse_any("a.>").unwrap());
+        let (is_visible, mut all) = (|it: &Address| !it.as_str().ends_with('7'), Vec::new());
+        for pages in 0.. {
+            if all.len() != pages * ADDRESS_PAGE_MAX {
+                break;
+            }
+            let request = AdminRequest::AddressMatch {
+                wildcard: wildcard.clone(),
+                after: all.last().cloned(),
+            };
+            let Ok(AdminResponse::Addresses(page)) = list(&catalog, &request, is_visible) else {
+                panic!("no page")
+            };
+            all.extend(page.into_iter().map(|(address, _)| address));
+        }
+        assert!(
+            catalog.addresses.keys().filter(|it| wildcard.matches(it) && is_visible(it)).eq(&all)
+        );
     }
 }

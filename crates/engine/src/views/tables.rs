@@ -7,14 +7,15 @@ use swarmmq_admin::{
 };
 use swarmmq_protocol::{
     limits::{
-        ADDRESSES_MAX, GROUPS_PER_ADDRESS_MAX, JOIN_TOKENS_MAX, NODES_MAX, PRINCIPALS_MAX,
-        PRODUCER_NAMES_MAX, RULES_MAX, WILDCARD_GROUPS_MAX,
+        GROUPS_PER_ADDRESS_MAX, JOIN_TOKENS_MAX, NODES_MAX, PRINCIPALS_MAX, PRODUCER_NAMES_MAX,
+        RULES_MAX, WILDCARD_GROUPS_MAX,
     },
     time::WallTime,
 };
 
 use crate::{
     catalog::{Catalog, access::AccessEvent, event::CatalogEvent},
+    queues::state::State,
     share::Share,
 };
 
@@ -31,8 +32,10 @@ const fn table(items: &'static str, max: usize, action: &'static str) -> Table {
     Table { items, max, action }
 }
 
-pub(crate) const ADDRESSES: Table =
-    table("addresses", ADDRESSES_MAX, "remove unused ones: `swarmmq address rm ADDRESS`");
+pub(crate) fn addresses(catalog: &Catalog) -> Table {
+    table("addresses", catalog.addresses_max(), "remove unused ones: `swarmmq address rm ADDRESS`")
+}
+
 pub(crate) const GROUPS: Table =
     table("groups", GROUPS_PER_ADDRESS_MAX, "remove unused ones: `swarmmq group rm ADDRESS GROUP`");
 pub(crate) const INHERITED: Table = table(
@@ -87,13 +90,13 @@ impl Table {
     }
 }
 
-/// Tables that are three quarters full, in all or for a principal. Cost: O(addresses).
-pub(crate) fn problems(catalog: &Catalog, now: WallTime) -> Vec<Problem> {
+/// Tables that are three quarters full, in all or for a principal. Cost: O(principals).
+pub(crate) fn problems(State { catalog, summary, .. }: &State, now: WallTime) -> Vec<Problem> {
     let access = &catalog.access;
     let (addresses, names) = (catalog.addresses.len(), catalog.producers.len());
     let tokens = access.tickets.values().filter(|ticket| now < ticket.expires_at).count();
     let all = [
-        (ADDRESSES, addresses),
+        (self::addresses(catalog), addresses),
         (NAMES, names),
         (PRINCIPALS, access.principals.len()),
         (TOKENS, tokens),
@@ -101,13 +104,13 @@ pub(crate) fn problems(catalog: &Catalog, now: WallTime) -> Vec<Problem> {
     ];
     let mut problems: Vec<Problem> =
         all.iter().filter_map(|(table, used)| table.problem("the cluster", *used, None)).collect();
-    if let Some((address, entry)) = catalog.addresses.iter().max_by_key(|(_, it)| it.groups.len()) {
-        problems.extend(GROUPS.problem(&format!("address {address}"), entry.groups.len(), None));
+    if let Some((groups, address)) = summary.sums.crowded.last() {
+        problems.extend(GROUPS.problem(&format!("address {address}"), *groups, None));
     }
     for (name, principal) in &access.principals {
         let [own_addresses, _, own_names] = access.made(name);
         for (table, quota, used, own) in [
-            (ADDRESSES, Quota::Addresses, addresses, own_addresses),
+            (self::addresses(catalog), Quota::Addresses, addresses, own_addresses),
             (NAMES, Quota::Producers, names, own_names),
         ] {
             // An operator who sets a quota expects it to be used.

@@ -526,7 +526,7 @@ The reserve is 5 % of the disk, at least 64 MiB.",
             metric(
                 Gauge,
                 "swarmmq_index_bytes",
-                "Memory that messages, dead letters, groups and deduplication keys count as",
+                "Memory that messages, addresses, groups and deduplication keys count as",
             )
             .alert((
                 "MemoryFilling",

@@ -122,11 +122,7 @@ impl Definitions {
                 all.settings.insert(view.name, view.value.into());
             }
         }
-        let Some(AdminResponse::Addresses(listed)) =
-            client.admin(AdminRequest::AddressList).await?
-        else {
-            return Err(unexpected());
-        };
+        let listed = client.list_addresses().await?;
         let names = listed.into_iter().map(|(name, _)| name).chain(wildcards(client).await?);
         all.addresses = addresses(client, names).await?;
         Ok(all)

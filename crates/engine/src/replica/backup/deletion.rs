@@ -92,7 +92,7 @@ impl Deletion<'_> {
                 self.group.map(|it| (queue.groups.get(it), left.groups.get(it))).unzip();
             queue.delayed = only(&queue.delayed, |offset| !left.delayed.contains(offset));
             queue.messages = only(&queue.messages, |offset| {
-                let wants = |group: Option<&Group>| group.is_some_and(|it| it.wants(offset));
+                let wants = |group: Option<&Box<Group>>| group.is_some_and(|it| it.wants(offset));
                 !left.messages.contains(offset) || wants(had.flatten()) && !wants(has.flatten())
             });
         }
@@ -114,7 +114,7 @@ impl Deletion<'_> {
             all.bytes += queue.bytes;
             (found.until, found.index) = (time, index);
         } else {
-            let queues = [(self.address.clone(), queue)].into();
+            let queues = [queue].into_iter().collect();
             let image = Image { state: State { queues, ..State::default() }, term: after.term };
             let end_offset = after.state.next_offset;
             self.found = Some(Deleted { cause, from: time, until: time, index, image, end_offset });

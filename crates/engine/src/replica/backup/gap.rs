@@ -23,7 +23,11 @@ impl Image {
     /// A message that neither state has is missing. Also returns an upper limit for their number.
     pub fn between(earlier: Option<Self>, later: &Self, time: WallTime) -> (Self, u64) {
         let mut image = earlier.unwrap_or_else(|| {
-            let state = State { catalog: later.state.catalog.clone(), ..State::default() };
+            let state = State {
+                catalog: later.state.catalog.clone(),
+                summary: later.state.summary.clone(),
+                ..State::default()
+            };
             Self { state, term: later.term }
         });
         let (first_new, since) = (image.state.next_offset, image.state.time);
@@ -105,7 +109,7 @@ fn add_groups(state: &mut State, later: &Queue) {
         moved: later.moved,
         ..Queue::new(address.clone(), (*order, *shards), settings.clone(), *revision)
     };
-    let queue = state.queues.entry(address.clone()).or_insert_with(empty);
+    let queue = state.queues.get_or_create(address, empty);
     let is_same = queue.revision == *revision;
     for (name, group) in later.groups.iter().filter(|_| is_same) {
         queue.add_group(name, group.revision, 0);

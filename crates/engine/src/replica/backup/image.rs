@@ -194,7 +194,8 @@ impl Image {
     }
 
     pub(super) fn messages(&self) -> impl Iterator<Item = (&Address, u64, Cow<'_, Message>)> {
-        self.state.queues.iter().flat_map(|(address, queue)| {
+        self.state.queues.active().flat_map(|queue| {
+            let address = &queue.address;
             queue.all().map(move |(offset, message)| (address, offset, message))
         })
     }

@@ -9,7 +9,9 @@ use swarmmq_protocol::{id::ShardId, time::WallTime};
 
 use super::{Image, Payload};
 use crate::{
-    catalog::{Catalog, Definition, Entry, event::Start, expiry::Usage, members::Members},
+    catalog::{
+        Catalog, Definition, Entry, event::Start, expiry::Usage, members::Members, summary::Summary,
+    },
     log::{self, Append, Position, Tail, Writer},
     queues::{dedup::Producers, queue::Queue},
     raft::{consensus::Hard, group::FOUNDING_INDEX, membership::Membership},
@@ -51,6 +53,7 @@ pub fn prepare_cluster<'a>(
         catalog.revision = catalog.revision.max(shard.state.removed_revision);
         shard.state.queues.values().for_each(|queue| define(catalog, known, queue));
     }
+    cluster.state.summary = Summary::of(catalog);
 }
 
 /// Defines the address, move and groups of `queue` if they are newer than revision `known`. Leaders

@@ -384,7 +384,7 @@ impl Delivery {
     /// Starts a term, once everything committed before it is applied. Cost: O(groups + leases).
     pub(super) fn begin(&mut self, now: Now, state: &State) {
         self.is_serving = true;
-        for queue in state.queues.values() {
+        for queue in state.queues.active() {
             self.queue_timers.watch(now, state, &queue.address);
             for (name, group) in queue.groups.iter().filter(|(_, group)| !group.leases.is_empty()) {
                 let key = (queue.address.clone(), name.clone());
@@ -734,7 +734,7 @@ impl Delivery {
                 _,
             ) => self.activate_with_dead_letters(now, state, address),
             (Event::ClockSet { .. }, _) => {
-                state.queues.keys().for_each(|address| self.activate(now, state, address));
+                state.queues.values().for_each(|queue| self.activate(now, state, &queue.address));
             }
             _ => reset_of(event).into_iter().for_each(|address| self.follow_reset(state, address)),
         }
