@@ -34,6 +34,10 @@ impl Buffers {
         }
     }
 
+    pub(crate) fn holders(&self) -> Vec<usize> {
+        self.held.keys().copied().collect()
+    }
+
     /// The connection to close, and its principal, if all together hold more than `bytes_max`.
     /// Cost: O(connections that hold something) in that case.
     pub(crate) fn victim(&self, bytes_max: usize) -> Option<(usize, &str)> {

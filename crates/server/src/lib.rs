@@ -15,6 +15,7 @@ mod generations;
 mod gossip;
 mod http;
 mod identity;
+mod io_threads;
 mod join;
 mod journal;
 mod keyring;

@@ -31,6 +31,50 @@ pub(crate) enum ReadState {
     Closed,
 }
 
+/// How to read.
+pub(crate) struct Reading<'a> {
+    /// Bytes read in the latest iteration. This much space is reserved at once, because growing
+    /// costs a copy.
+    pub(crate) burst: &'a mut usize,
+    pub(crate) scratch: &'a mut [u8],
+    /// Most bytes.
+    pub(crate) budget: usize,
+    /// The peer sends no more. Then only the end of the stream shows that everything was read.
+    pub(crate) ended: bool,
+}
+
+/// What carries the bytes of a link. It never waits for the peer.
+pub(crate) trait Transport {
+    /// Appends what has arrived to `buffer`. Returns the number of bytes.
+    fn fill(&mut self, buffer: &mut BytesMut, reading: Reading<'_>) -> (ReadState, usize);
+    /// Takes bytes from the front of `out`. Returns how many.
+    fn send(&mut self, out: &mut Outbox) -> io::Result<usize>;
+    /// Passes on what it has taken. `WouldBlock`: call again when the socket is writable.
+    fn send_held(&mut self) -> io::Result<()>;
+    /// Bytes that have gone to the socket since the last call, in which time it has `taken` these.
+    fn take_sent(&mut self, taken: usize) -> usize {
+        taken
+    }
+    /// Bytes in buffers of its own.
+    fn held_bytes(&self) -> usize {
+        0
+    }
+}
+
+impl<S: Read + Write> Transport for S {
+    fn fill(&mut self, buffer: &mut BytesMut, reading: Reading<'_>) -> (ReadState, usize) {
+        fill(self, buffer, reading)
+    }
+
+    fn send(&mut self, out: &mut Outbox) -> io::Result<usize> {
+        out.write(self)
+    }
+
+    fn send_held(&mut self) -> io::Result<()> {
+        self.flush()
+    }
+}
+
 /// Bytes waiting for a socket. Holds no buffer while empty.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
@@ -55,6 +99,21 @@ impl Outbox {
         if !bytes.is_empty() {
             self.parts.push_back(bytes);
         }
+    }
+
+    /// Moves at most `bytes_max` from its front to the end of `other`. Returns how many.
+    pub(crate) fn move_to(&mut self, other: &mut Self, bytes_max: usize) -> usize {
+        let count = self.bytes.min(bytes_max);
+        let end = other.bytes + count;
+        while other.bytes < end {
+            let front = self.parts.front_mut().expect("it has that many bytes");
+            other.push(front.split_to(front.len().min(end - other.bytes)));
+            if front.is_empty() {
+                self.parts.pop_front();
+            }
+        }
+        self.bytes -= count;
+        count
     }
 
     /// Writes as much as `stream` accepts in one call, using several parts. Returns the number of
@@ -115,7 +174,7 @@ pub(crate) struct Link<S> {
     pub(crate) unread: bool,
 }
 
-impl<S: Read + Write> Link<S> {
+impl<S: Transport> Link<S> {
     pub(crate) fn new(stream: S) -> Self {
         Self {
             stream,
@@ -152,7 +211,8 @@ impl<S: Read + Write> Link<S> {
     pub(crate) fn read(&mut self, scratch: &mut [u8]) -> (ReadState, usize) {
         let budget =
             if self.authenticated { READ_BUDGET_BYTES } else { UNAUTHENTICATED_BUDGET_BYTES };
-        fill(&mut self.stream, self.reader.buffer(), &mut self.burst, scratch, budget, self.ended)
+        let reading = Reading { burst: &mut self.burst, scratch, budget, ended: self.ended };
+        self.stream.fill(self.reader.buffer(), reading)
     }
 
     /// Returns the next complete frame from the read buffer.
@@ -178,14 +238,15 @@ impl<S: Read + Write> Link<S> {
     /// Size of its input buffer and unsent output in bytes, cut to whole units. `None`: it has not
     /// changed since the last call.
     pub(crate) fn recount(&mut self) -> Option<usize> {
-        let bytes = (self.reader.buffer().capacity() + self.out.len()) / UNIT_BYTES * UNIT_BYTES;
+        let unsent = self.out.len() + self.stream.held_bytes();
+        let bytes = (self.reader.buffer().capacity() + unsent) / UNIT_BYTES * UNIT_BYTES;
         (std::mem::replace(&mut self.counted_bytes, bytes) != bytes).then_some(bytes)
     }
 
     /// Writes as much as the socket accepts. Returns whether everything was sent.
     pub(crate) fn write(&mut self) -> io::Result<bool> {
         while !self.out.is_empty() {
-            match self.out.write(&mut self.stream) {
+            match self.stream.send(&mut self.out) {
                 Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     self.blocked = true;
@@ -196,7 +257,7 @@ impl<S: Read + Write> Link<S> {
             }
         }
         // The TLS session may still hold accepted bytes as records.
-        self.blocked = match self.stream.flush() {
+        self.blocked = match self.stream.send_held() {
             Ok(()) => false,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => true,
             Err(error) => return Err(error),
@@ -213,18 +274,10 @@ impl<S: Read + Write> Link<S> {
 
 /// Reads from `stream` until it is empty or `budget` bytes were read, and appends them to `buffer`
 /// via `scratch`. Returns the number of bytes.
-///
-/// * `burst`: bytes read in the latest iteration. This much space is reserved at once, because
-///   growing costs a copy.
-/// * `ended`: the peer sends no more. Then only the end of the stream shows that everything was
-///   read.
-pub(crate) fn fill(
+fn fill(
     stream: &mut impl Read,
     buffer: &mut BytesMut,
-    burst: &mut usize,
-    scratch: &mut [u8],
-    budget: usize,
-    ended: bool,
+    Reading { burst, scratch, budget, ended }: Reading<'_>,
 ) -> (ReadState, usize) {
     let expected = std::mem::take(burst);
     let mut taken = 0;

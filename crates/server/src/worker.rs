@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use mio::{Events, Interest, Token, event::Event, net::TcpStream};
+use mio::{Events, Interest, Token, event::Event, unix::SourceFd};
 use swarmmq_admin::{
     history::{Body, Space},
     status::{Problem, Severity},
@@ -29,7 +29,7 @@ use swarmmq_protocol::{
     principal::{ROOT, Source},
     time::Instant,
 };
-use swarmmq_tls::{Name, Stream};
+use swarmmq_tls::Name;
 
 use crate::{
     StartError,
@@ -45,6 +45,7 @@ use crate::{
     gossip::Gossip,
     http::Shared,
     identity::Identity,
+    io_threads::{IoThreads, Socket},
     journal::JournalThread,
     keyring::{KeyringFile, NodeKeyring},
     known_keys, known_peers,
@@ -124,7 +125,7 @@ pub(crate) fn run(
     let Ready { mut node, files, identity, clock } = ready;
     generations::restore(&config.data, &mut node)?;
     known_keys::save(&config.data, keyring.keys());
-    let registry = watch.poll.registry();
+    let (registry, waker) = (watch.poll.registry(), || Arc::clone(&watch.waker));
     let listener = config
         .takes_clients()
         .then(|| Listener::bind("client", config.ports.client, registry, LISTENER))
@@ -140,13 +141,14 @@ pub(crate) fn run(
         // The founder is a member from the start and does not wait to join.
         peers.set_members(now, &[], &mut node);
     }
-    let gossip = Gossip::bind(config.ports.gossip, registry, GOSSIP, Arc::clone(&watch.waker))?;
+    let gossip = Gossip::bind(config.ports.gossip, registry, GOSSIP, waker())?;
     let disk_bytes = files.total_bytes();
-    let disk = Disk::start(files, Arc::clone(&watch.waker)).map_err(internal)?;
+    let disk = Disk::start(files, waker()).map_err(internal)?;
     introduce(&mut peers, config, now);
     let mut worker = Worker {
-        journal: JournalThread::start(&config.data, Arc::clone(&watch.waker)).map_err(internal)?,
-        requests: shared.connect(Arc::clone(&watch.waker)),
+        journal: JournalThread::start(&config.data, waker()).map_err(internal)?,
+        io_threads: IoThreads::start(config.io_threads, waker()).map_err(internal)?,
+        requests: shared.connect(waker()),
         audit: AuditLog::new(&config.data, config.node),
         watch,
         config_file: ConfigFile::new(&config.path),
@@ -261,7 +263,8 @@ struct Worker<'a> {
     gossip: Gossip,
     disk: Disk,
     node: Node,
-    links: BTreeMap<usize, Link<Stream<TcpStream>>>,
+    links: BTreeMap<usize, Link<Socket>>,
+    io_threads: IoThreads,
     buffers: Buffers,
     buffer_bytes_max: usize,
     next_connection: usize,
@@ -382,6 +385,7 @@ impl Worker<'_> {
 
     fn run(&mut self) -> Result<Ended, StartError> {
         self.share_files(Shares::now());
+        self.peers.io_threads = self.io_threads.pool();
         tracing::info!(
             event = "listening",
             client = %self.config.ports.client,
@@ -425,6 +429,7 @@ impl Worker<'_> {
                     Token(connection) => self.serve(now, connection, event, &mut budget),
                 }
             }
+            self.poll_io_threads(now, &mut budget);
             self.gossip.receive(|bytes| self.node.handle(now, Input::Datagram { bytes }));
             let is_due = self
                 .listener
@@ -449,6 +454,21 @@ impl Worker<'_> {
         }
         tracing::info!(event = "stopped", drained, "stopped");
         Ok(Ended::Drained)
+    }
+
+    fn poll_io_threads(&mut self, now: Now, budget: &mut usize) {
+        for token in self.io_threads.take_ready() {
+            if token >= peers::FIRST_TOKEN {
+                self.peers.resume(now, token, budget, &mut self.node);
+            } else {
+                // A failed write ends the connection, and its last frames must count.
+                self.read(now, token, budget);
+                if self.links.get(&token).is_some_and(|link| !link.closing) {
+                    self.write(now, token);
+                }
+                self.limit_buffers(now, token);
+            }
+        }
     }
 
     fn is_done(&self, drained: bool) -> bool {
@@ -484,6 +504,9 @@ impl Worker<'_> {
         service::stopping();
         self.drain_until = Some(now.monotonic + DRAIN_TIME_MAX);
         self.listener = None;
+        // The node must not end while a thread holds output. What they leave is reported as ready.
+        self.peers.recall();
+        self.links.values_mut().for_each(|link| _ = link.stream.recall());
         self.node.handle(now, Input::Drain);
         self.next_report = now.monotonic;
     }
@@ -519,7 +542,10 @@ impl Worker<'_> {
             }
             let source = source_of(&stream).unwrap_or_default();
             match self.certificates.security().accept_client(stream) {
-                Ok(stream) => self.links.insert(connection, Link::new(stream)),
+                Ok(stream) => {
+                    let socket = Socket::new(stream, connection, self.io_threads.pool());
+                    self.links.insert(connection, Link::new(socket))
+                }
                 Err(error) => {
                     tracing::warn!(event = "socket_failed", %error, "cannot set up a client connection");
                     continue;
@@ -595,12 +621,24 @@ impl Worker<'_> {
         self.limit_buffers(now, connection);
     }
 
-    /// Counts the buffers of a connection, and closes connections while all take too much memory.
-    fn limit_buffers(&mut self, now: Now, connection: usize) {
-        let Some(bytes) = self.links.get_mut(&connection).and_then(Link::recount) else { return };
+    /// Counts the buffers of a connection. Returns whether their size has changed.
+    fn count_buffers(&mut self, connection: usize) -> bool {
+        let Some(bytes) = self.links.get_mut(&connection).and_then(Link::recount) else {
+            return false;
+        };
         let id = ConnectionId(connection as u64);
         self.buffers
             .set(connection, bytes, || self.node.principal_of(id).unwrap_or(ROOT).to_owned());
+        true
+    }
+
+    /// Counts the buffers of a connection, and closes connections while all take too much memory.
+    fn limit_buffers(&mut self, now: Now, connection: usize) {
+        if !self.count_buffers(connection) || self.buffers.victim(self.buffer_bytes_max).is_none() {
+            return;
+        }
+        // I/O threads empty buffers without a report.
+        self.buffers.holders().into_iter().for_each(|it| _ = self.count_buffers(it));
         while let Some((connection, principal)) = self.buffers.victim(self.buffer_bytes_max) {
             tracing::warn!(
                 event = "client_too_slow",
@@ -637,8 +675,9 @@ impl Worker<'_> {
                 self.unread.push_back(connection);
             }
             ReadState::Closed => {
-                if let Some(failure) = link.stream.failure() {
-                    let from = link.stream.socket().peer_addr().ok();
+                let failure = link.stream.lock().failure().cloned();
+                if let Some(failure) = &failure {
+                    let from = link.stream.lock().socket().peer_addr().ok();
                     self.failures.count(now.monotonic, "client", from, failure);
                 }
                 return self.close(now, connection);
@@ -708,7 +747,7 @@ impl Worker<'_> {
             match link.next_frame() {
                 Ok(Some((header, body))) => {
                     if !link.is_authenticated()
-                        && let Some(Name::Client(name)) = link.stream.peer()
+                        && let Some(Name::Client(name)) = link.stream.lock().peer()
                     {
                         let name = name.to_string();
                         self.node.handle(now, Input::Certified { connection: id, name });
@@ -716,11 +755,12 @@ impl Worker<'_> {
                     self.node.handle(now, Input::Frame { connection: id, header, body });
                     if !link.is_authenticated() && self.node.is_authenticated(id) {
                         link.set_authenticated();
-                        link.stream.trust();
+                        link.stream.lock().trust();
                     }
                 }
                 Ok(None) => return true,
                 Err(error) => {
+                    link.stream.recall();
                     link.begin_closing();
                     self.node.handle(now, Input::Malformed { connection: id, error });
                     return false;
@@ -733,8 +773,9 @@ impl Worker<'_> {
         let Some(mut link) = self.links.remove(&connection) else { return };
         tracing::debug!(event = "client_disconnected", connection, "client disconnected");
         self.buffers.set(connection, 0, String::new);
-        link.stream.close();
-        if let Err(error) = self.watch.poll.registry().deregister(link.stream.socket_mut()) {
+        link.stream.recall();
+        link.stream.lock().close();
+        if let Err(error) = self.watch.poll.registry().deregister(link.stream.lock().socket_mut()) {
             tracing::debug!(event = "socket_failed", %error, "cannot deregister a closed connection");
         }
         self.node.handle(now, Input::Disconnected { connection: ConnectionId(connection as u64) });
@@ -935,6 +976,13 @@ impl Worker<'_> {
         self.disk_lost |= effects.lost_disk;
         for id in effects.closes {
             let connection = id.0 as usize;
+            if self
+                .links
+                .get_mut(&connection)
+                .is_some_and(|link| link.stream.recall() || link.blocked)
+            {
+                self.write(now, connection);
+            }
             let Some(link) = self.links.get_mut(&connection) else { continue };
             link.begin_closing();
             if link.blocked && !link.ended {
@@ -982,9 +1030,11 @@ impl Worker<'_> {
                         Interest::READABLE
                     };
                     let registry = self.watch.poll.registry();
-                    if let Err(error) =
-                        registry.reregister(link.stream.socket_mut(), Token(connection), interest)
-                    {
+                    if let Err(error) = registry.reregister(
+                        &mut SourceFd(&link.stream.descriptor),
+                        Token(connection),
+                        interest,
+                    ) {
                         tracing::warn!(
                             event = "socket_failed",
                             %error,

@@ -28,6 +28,7 @@ mod dev_sqs;
 mod disk;
 mod five_nodes;
 mod history;
+mod io_threads;
 mod joining;
 mod keys;
 mod library;

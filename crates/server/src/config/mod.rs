@@ -31,7 +31,7 @@ pub(crate) use self::{limits::Limits, reload::ConfigFile};
 
 /// All sections and keys of `node.toml`.
 const KNOWN_KEYS: &[(&str, &[&str])] = &[
-    ("node", &["id", "data", "roles", "keyring", "zone", "weight"]),
+    ("node", &["id", "data", "roles", "keyring", "zone", "weight", "io_threads"]),
     ("listen", &["client", "peer", "gossip", "admin", "insecure_plaintext", "metrics_token_file"]),
     ("advertise", &["client", "peer", "gossip"]),
     ("limits", &["client_connections", "cache_mib", "disk_reserve_mib", "memory_mib"]),
@@ -85,6 +85,7 @@ struct NodeSection {
     keyring: PathBuf,
     zone: Option<String>,
     weight: Option<u32>,
+    io_threads: Option<u32>,
 }
 
 #[derive(Deserialize)]
@@ -113,6 +114,7 @@ pub(crate) struct NodeConfig {
     pub(crate) roles: u8,
     pub(crate) zone: Option<Zone>,
     pub(crate) weight: u16,
+    pub(crate) io_threads: usize,
     pub(crate) ports: Ports,
     /// File with the token that `/metrics` asks for. `None`: it asks for none.
     pub(crate) metrics_token_file: Option<PathBuf>,
@@ -177,6 +179,7 @@ impl NodeConfig {
             roles,
             zone: zone(file.node.zone)?,
             weight: weight(file.node.weight)?,
+            io_threads: io_threads(file.node.io_threads)?,
             ports,
             metrics_token_file: file.listen.metrics_token_file.map(|path| folder.join(path)),
             seeds: Vec::new(),
@@ -307,6 +310,26 @@ fn zone(in_file: Option<String>) -> Result<Option<Zone>, StartError> {
     };
     Zone::parse(&name).map(Some).ok_or_else(|| {
         StartError::config(format!("{source} = {name:?} is no zone"), format!("use {}", Zone::RULE))
+    })
+}
+
+/// The number in the file or the environment, or else one for each processor beyond those of the
+/// event loop and the disk. Limits of the control group count.
+fn io_threads(in_file: Option<u32>) -> Result<usize, StartError> {
+    /// More than one event loop keeps busy.
+    const DEFAULT_MAX: usize = 4;
+    const MAX: usize = 64;
+    let variable = std::env::var_os("SWARMMQ_IO_THREADS").filter(|text| !text.is_empty());
+    let (source, text) = match (in_file, variable) {
+        (Some(number), _) => ("node.io_threads", number.to_string()),
+        (None, Some(text)) => ("SWARMMQ_IO_THREADS", text.to_string_lossy().into_owned()),
+        (None, None) => {
+            let processors = std::thread::available_parallelism().map_or(1, usize::from);
+            return Ok(processors.saturating_sub(2).min(DEFAULT_MAX));
+        }
+    };
+    text.parse().ok().filter(|number| *number <= MAX).ok_or_else(|| {
+        StartError::config(format!("{source} is {text}"), format!("use a number from 0 to {MAX}"))
     })
 }
 

@@ -13,7 +13,6 @@ use super::{
     Origin, Owner, Peers,
     dial_schedule::Target,
     disconnect::{DialError, random_number},
-    link::PeerLink,
 };
 use crate::{clock, endpoint::Endpoint, resolver::Resolver};
 
@@ -120,7 +119,7 @@ impl Peers {
         let origin = Origin::Dialled { target, address, connected: false };
         let begun = TcpStream::connect(address)
             .and_then(|stream| self.security.dial(stream, address))
-            .and_then(|stream| self.admit(now, PeerLink::new(stream, handshake, first), origin));
+            .and_then(|stream| self.admit(now, stream, (handshake, first), origin));
         if let Err(error) = begun {
             self.dial_failed(now, target, address, &DialError::Io(error), owner);
         }

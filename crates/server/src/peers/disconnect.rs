@@ -103,7 +103,7 @@ impl Peers {
             }
             (None, Origin::Accepted) => {
                 if let Some(failure) = TlsError::of(error) {
-                    let from = entry.link.stream.socket().peer_addr().ok();
+                    let from = entry.link.stream.lock().socket().peer_addr().ok();
                     self.failures.count(now.monotonic, "peer", from, failure);
                 }
                 tracing::debug!(

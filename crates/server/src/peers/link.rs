@@ -4,11 +4,7 @@
 //! accept soon. So a heartbeat waits only for data that is already being sent, not for the whole
 //! queue.
 
-use std::{
-    collections::VecDeque,
-    io::{self, Read, Write},
-    time::Duration,
-};
+use std::{collections::VecDeque, io, time::Duration};
 
 use bytes::BytesMut;
 use swarmmq_engine::wire::{
@@ -17,7 +13,9 @@ use swarmmq_engine::wire::{
 };
 use swarmmq_protocol::time::Instant;
 
-use crate::link::{Outbox, READ_BUDGET_BYTES, ReadState, UNAUTHENTICATED_BUDGET_BYTES, fill};
+use crate::link::{
+    Outbox, READ_BUDGET_BYTES, ReadState, Reading, Transport, UNAUTHENTICATED_BUDGET_BYTES,
+};
 
 /// Largest amount of queued output in bytes. Consensus limits its data in flight far below.
 pub(crate) const OUTPUT_BYTES_MAX: usize = 64 << 20;
@@ -98,7 +96,7 @@ pub(crate) struct PeerLink<S> {
     pub(crate) unread: bool,
 }
 
-impl<S: Read + Write> PeerLink<S> {
+impl<S: Transport> PeerLink<S> {
     /// A link that starts with its handshake. `first`: initial bytes if this end dialled, otherwise
     /// empty.
     pub(crate) fn new(stream: S, handshake: PeerHandshake, first: BytesMut) -> Self {
@@ -127,7 +125,8 @@ impl<S: Read + Write> PeerLink<S> {
     pub(crate) fn read(&mut self, scratch: &mut [u8]) -> (ReadState, usize) {
         let budget =
             if self.is_authenticated() { READ_BUDGET_BYTES } else { UNAUTHENTICATED_BUDGET_BYTES };
-        fill(&mut self.stream, self.reader.buffer(), &mut self.burst, scratch, budget, self.ended)
+        let reading = Reading { burst: &mut self.burst, scratch, budget, ended: self.ended };
+        self.stream.fill(self.reader.buffer(), reading)
     }
 
     /// Continues the handshake. `Some`: it is complete, and this describes the peer. Responses are
@@ -181,14 +180,16 @@ impl<S: Read + Write> PeerLink<S> {
             let is_all = self.wire.is_empty() && !self.fill_wire(now);
             // The TLS session may still hold accepted bytes as records.
             let written = if is_all {
-                self.stream.flush().map(|()| 0)
+                self.stream.send_held().map(|()| 0)
             } else {
-                self.wire.write(&mut self.stream)
+                self.stream.send(&mut self.wire)
             };
+            let sent = self.stream.take_sent(*written.as_ref().unwrap_or(&0));
+            self.throughput.taken += sent as u64;
+            self.blocked_since.take_if(|_| sent > 0);
             match written {
-                Ok(count) => {
+                Ok(_) => {
                     self.blocked_since = None;
-                    self.throughput.taken += count as u64;
                     if is_all {
                         self.throughput.ends(now);
                         return Ok(true);
@@ -255,6 +256,8 @@ impl<S: Read + Write> PeerLink<S> {
 
 #[cfg(test)]
 mod tests {
+    use std::io::{Read, Write};
+
     use super::*;
     use bytes::Bytes;
     use swarmmq_protocol::{id::NodeId, mac::MacKey};

@@ -52,6 +52,7 @@ use self::{
 use crate::{
     StartError, clock,
     endpoint::Endpoint,
+    io_threads::{Pool, Socket},
     link::ReadState,
     listener::{Listener, source_of},
     resolver::Resolver,
@@ -151,7 +152,7 @@ enum Origin {
 
 #[derive(Debug)]
 struct Entry {
-    link: PeerLink<Stream<TcpStream>>,
+    link: PeerLink<Socket>,
     origin: Origin,
     /// When the connection was started, or since when the link is up.
     since: Instant,
@@ -189,6 +190,7 @@ pub(crate) struct Peers {
     /// Links with unread bytes, because the read budget was used up.
     unread: VecDeque<usize>,
     registry: Registry,
+    pub(crate) io_threads: Option<Arc<Pool>>,
     secret: DualKey,
     /// Join token that this node presents if it is not a member yet.
     token: Option<JoinToken>,
@@ -241,6 +243,7 @@ impl Peers {
             unauthenticated: VecDeque::new(),
             unread: VecDeque::new(),
             registry,
+            io_threads: None,
             secret,
             token: None,
             guard: Guard::default(),
@@ -306,6 +309,24 @@ impl Peers {
         if event.is_readable() || entry.link.ended {
             self.read(now, token, budget, owner);
         }
+    }
+
+    /// Ends the use of I/O threads, so that [`Peers::is_quiet`] knows all output.
+    pub(crate) fn recall(&mut self) {
+        self.io_threads = None;
+        self.links.values_mut().for_each(|entry| _ = entry.link.stream.recall());
+    }
+
+    /// Continues a link for which an I/O thread has worked.
+    pub(crate) fn resume(
+        &mut self,
+        now: Now,
+        token: usize,
+        budget: &mut usize,
+        owner: &mut dyn Owner,
+    ) {
+        self.read(now, token, budget, owner);
+        self.write(now, token, owner);
     }
 
     /// Handles expired timers and reads remaining bytes. Call once per iteration of the event loop.
@@ -463,7 +484,7 @@ impl Peers {
                 PeerHandshake::accept(self.secret.clone(), owner.hello(), clock::random());
             let secured = self.security.accept_peer(stream);
             let accepted = secured.and_then(|stream| {
-                self.admit(now, PeerLink::new(stream, handshake, BytesMut::new()), Origin::Accepted)
+                self.admit(now, stream, (handshake, BytesMut::new()), Origin::Accepted)
             });
             if let Err(error) = accepted {
                 tracing::warn!(event = "socket_failed", %error, "cannot set up a peer connection");
@@ -485,16 +506,19 @@ impl Peers {
     fn admit(
         &mut self,
         now: Now,
-        mut link: PeerLink<Stream<TcpStream>>,
+        mut stream: Stream<TcpStream>,
+        (handshake, first): (PeerHandshake, BytesMut),
         origin: Origin,
     ) -> io::Result<usize> {
         let token = self.next_token;
         self.next_token += 1;
-        let socket = link.stream.socket_mut();
+        let socket = stream.socket_mut();
         socket.set_nodelay(true)?;
         sockopt::set_socket_send_buffer_size(&*socket, SEND_BUFFER_BYTES)?;
         sockopt::set_tcp_user_timeout(&*socket, UNCONFIRMED_MS_MAX)?;
         self.registry.register(socket, Token(token), Interest::READABLE | Interest::WRITABLE)?;
+        let link =
+            PeerLink::new(Socket::new(stream, token, self.io_threads.clone()), handshake, first);
         self.links
             .insert(token, Entry { link, origin, since: now.monotonic, peer: None, ip: None });
         self.unauthenticated.push_back((now.monotonic + UNAUTHENTICATED_TIME_MAX, token));
@@ -508,7 +532,8 @@ impl Peers {
         if *connected {
             return Ok(true);
         }
-        let socket = entry.link.stream.socket();
+        let stream = entry.link.stream.lock();
+        let socket = stream.socket();
         if let Some(error) = socket.take_error()? {
             return Err(error);
         }
@@ -565,7 +590,7 @@ impl Peers {
                 self.unread.push_back(token);
             }
             ReadState::Closed => {
-                let failure = entry.link.stream.failure().cloned();
+                let failure = entry.link.stream.lock().failure().cloned();
                 let error =
                     failure.map_or_else(|| io::ErrorKind::UnexpectedEof.into(), io::Error::from);
                 self.broken(now, token, &error, owner);
@@ -662,7 +687,7 @@ impl Peers {
         self.up.insert(node, token);
         let Some(entry) = self.links.get_mut(&token) else { return };
         entry.since = now.monotonic;
-        entry.link.stream.trust();
+        entry.link.stream.lock().trust();
         entry.peer = Some(hello.clone());
         tracing::info!(
             event = "peer_connected",
@@ -680,7 +705,8 @@ impl Peers {
     /// peer says is trusted before.
     fn certified(&self, token: usize, hello: &PeerHello) -> Result<(), (Code, String)> {
         let Some(entry) = self.links.get(&token) else { return Ok(()) };
-        is_certified(&entry.link.stream, hello.node).map_err(|why| (Code::Unauthenticated, why))
+        is_certified(&entry.link.stream.lock(), hello.node)
+            .map_err(|why| (Code::Unauthenticated, why))
     }
 
     /// Decides whether a connection can become the link, and which existing one it replaces.
@@ -761,7 +787,12 @@ impl Peers {
             return;
         }
         if code != Code::Busy {
-            owner.peer_rejected(now, source_of(entry.link.stream.socket()), Some(hello.node), code);
+            owner.peer_rejected(
+                now,
+                source_of(entry.link.stream.lock().socket()),
+                Some(hello.node),
+                code,
+            );
         }
         entry.link.refuse(code, message);
         self.write(now, token, owner);
@@ -795,12 +826,12 @@ impl Peers {
         self.write(now, token, owner);
         let Some(entry) = self.close(token) else { return };
         let Origin::Dialled { target, address, .. } = entry.origin else {
-            let source = source_of(entry.link.stream.socket());
+            let source = source_of(entry.link.stream.lock().socket());
             let is_flood = matches!((error, source), (PeerError::WrongSecret, Some(source))
                 if self.guard.failed(now.monotonic, source));
             let code = if is_flood { Code::Throttled } else { error.code() };
             owner.peer_rejected(now, source, None, code);
-            let from = entry.link.stream.socket().peer_addr();
+            let from = entry.link.stream.lock().socket().peer_addr();
             let from = from.map_or_else(|_| "?".into(), |from| from.to_string());
             return self.log_rejection(now, &format!("{error}, from {from}"));
         };
@@ -830,10 +861,10 @@ impl Peers {
     /// Whether this process accepted the other end of a dialled connection, so that it is connected
     /// to itself.
     fn is_accepted_here(&self, dialled: &Entry) -> bool {
-        let Ok(local) = dialled.link.stream.socket().local_addr() else { return false };
+        let Ok(local) = dialled.link.stream.lock().socket().local_addr() else { return false };
         self.links.values().any(|entry| {
             entry.origin == Origin::Accepted
-                && entry.link.stream.socket().peer_addr().is_ok_and(|peer| peer == local)
+                && entry.link.stream.lock().socket().peer_addr().is_ok_and(|peer| peer == local)
         })
     }
 
@@ -858,8 +889,9 @@ impl Peers {
 
     fn close(&mut self, token: usize) -> Option<Entry> {
         let mut entry = self.links.remove(&token)?;
-        entry.link.stream.close();
-        if let Err(error) = self.registry.deregister(entry.link.stream.socket_mut()) {
+        entry.link.stream.recall();
+        entry.link.stream.lock().close();
+        if let Err(error) = self.registry.deregister(entry.link.stream.lock().socket_mut()) {
             tracing::debug!(event = "socket_failed", %error, "cannot deregister a closed connection");
         }
         Some(entry)

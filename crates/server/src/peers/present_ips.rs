@@ -82,7 +82,7 @@ impl Peers {
     /// Tells a new neighbour where this node and its other neighbours are.
     pub(super) fn introduce(&mut self, now: Now, to: NodeId, owner: &mut dyn Owner) {
         let Some(entry) = self.up.get(&to).and_then(|token| self.links.get(token)) else { return };
-        let local = entry.link.stream.socket().local_addr().ok().map(|local| local.ip());
+        let local = entry.link.stream.lock().socket().local_addr().ok().map(|local| local.ip());
         let own = self.ips.own.and_then(|own| if own.is_unspecified() { local } else { Some(own) });
         let own = own.map(|ip| (owner.hello().node, ip));
         let others = self.up.keys().filter_map(|node| Some((*node, self.ip_of(*node)?)));
@@ -125,7 +125,7 @@ impl Peers {
         owner: &mut dyn Owner,
     ) {
         let Some(entry) = self.links.get_mut(&token) else { return };
-        let Ok(remote) = entry.link.stream.socket().peer_addr() else { return };
+        let Ok(remote) = entry.link.stream.lock().socket().peer_addr() else { return };
         let remote = remote.ip().to_canonical();
         // Behind address translation a node's own address leads elsewhere. On loopback the kernel
         // chooses one source for all addresses.

@@ -359,7 +359,7 @@ fn both_ends_of_a_link_time_out_on_unacknowledged_data() {
     for place in [&one, &two] {
         for entry in place.peers.links.values() {
             assert_eq!(
-                sockopt::tcp_user_timeout(entry.link.stream.socket()).unwrap(),
+                sockopt::tcp_user_timeout(entry.link.stream.lock().socket()).unwrap(),
                 UNCONFIRMED_MS_MAX
             );
         }
@@ -520,7 +520,7 @@ fn a_broken_connection_between_running_processes_is_restored() {
         place.heard();
     }
     let token = one.peers.up[&NodeId(2)];
-    one.peers.links[&token].link.stream.socket().shutdown(net::Shutdown::Both).unwrap();
+    one.peers.links[&token].link.stream.lock().socket().shutdown(net::Shutdown::Both).unwrap();
     let mut heard = [Vec::new(), Vec::new()];
     until(&mut [&mut one, &mut two], "a new link", |all| {
         for (place, heard) in all.iter_mut().zip(&mut heard) {

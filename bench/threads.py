@@ -1,0 +1,61 @@
+#!/usr/bin/env python3
+"""Shows on a small machine what I/O threads gain on a large one: threads.py [OPTIONS] PROGRAM
+
+The event loop, the disk's thread and each I/O thread of every node get a small share of a
+processor each, which stands for one of their own. A cluster with I/O threads and one without take
+turns. It needs root and control groups of version 1.
+"""
+
+import argparse
+import contextlib
+import os
+import tempfile
+from pathlib import Path
+
+from by_turns import Cluster, summary
+
+PERIOD_US = 10_000
+
+
+def throttle(stack, pid, percent):
+    root = Path("/sys/fs/cgroup/cpu")
+    for thread in Path(f"/proc/{pid}/task").iterdir():
+        if thread.name == str(pid) or (thread / "comm").read_text().startswith(("io-", "disk")):
+            group = root / f"swarmmq-bench-{thread.name}"
+            group.mkdir()
+            stack.callback(group.rmdir)
+            (group / "cpu.cfs_period_us").write_text(str(PERIOD_US))
+            (group / "cpu.cfs_quota_us").write_text(str(PERIOD_US * percent // 100))
+            (group / "tasks").write_text(thread.name)
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--threads", type=int, default=3)
+    parser.add_argument("--percent", type=int, default=10, help="10 or more")
+    parser.add_argument("--nodes", type=int, default=3)
+    parser.add_argument("--rate", type=int, default=0, help="0 saturates")
+    parser.add_argument("--turns", type=int, default=9)
+    parser.add_argument("program")
+    arguments = parser.parse_args()
+    with contextlib.ExitStack() as groups, contextlib.ExitStack() as stack:
+        results = {}
+        for threads in [0, arguments.threads]:
+            os.environ["SWARMMQ_IO_THREADS"] = str(threads)
+            directory = stack.enter_context(tempfile.TemporaryDirectory())
+            cluster = Cluster(arguments.program, directory, arguments.nodes)
+            stack.callback(cluster.run, "dev down")
+            # A cluster would take the leadership from a single slow node.
+            for node in cluster.nodes():
+                throttle(groups, node["pid"], arguments.percent)
+            cluster.measure(arguments.rate, "total")
+            results[cluster] = []
+        for turn in range(arguments.turns):
+            for cluster in list(results)[:: 1 if turn % 2 else -1]:
+                results[cluster].append(cluster.measure(arguments.rate, "total", "--in-flight 1024"))
+    without, with_threads = results.values()
+    for name in without[0]:
+        print(f"{name}:", summary(*([it[name] for it in of] for of in (with_threads, without))))
+
+
+main()
