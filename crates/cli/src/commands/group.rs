@@ -287,13 +287,16 @@ async fn create(
         print(&json!({"address": address.as_str(), "group": group.as_str()}));
         return Ok(());
     }
-    print_line(format!("{address} keeps messages for group {group}"));
+    print_line(match is_future_only && address.is_wildcard() {
+        true => format!(
+            "future addresses of {address} get group {group}; this adds it to none that exists"
+        ),
+        false => format!("{address} keeps messages for group {group}"),
+    });
     if matches!(own_start, Some(StartAt::Oldest))
         && waits_for(client, address, group).await? == Some(0)
     {
-        note(
-            "no earlier messages are left: they were purged or redriven, or all groups have settled them and no --min-age kept them",
-        );
+        note("no message is ready for it yet");
     }
     Ok(())
 }

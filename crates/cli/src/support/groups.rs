@@ -148,7 +148,7 @@ impl LifetimeArgs {
             ));
         }
         let made = match made {
-            Missing::Group => format!("created group {group}"),
+            Missing::Group { .. } => format!("created group {group}"),
             Missing::Address => format!("created address {address} and its group {group}"),
         };
         if self.lifetime() == Lifetime::Permanent {
@@ -162,9 +162,22 @@ impl LifetimeArgs {
 /// What a subscription creates because it does not exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Missing {
-    Group,
+    /// With the longest backlog of the other groups, in messages.
+    Group { backlog: u64 },
     /// The address and the group.
     Address,
+}
+
+impl Missing {
+    /// Prints what a group that was created without a start has passed over.
+    pub(crate) fn note_backlog(self, address: &str, group: &str) {
+        if let Self::Group { backlog: backlog @ 1.. } = self {
+            note(format!(
+                "group {group} begins at the end, after the {} that another group has yet to settle\n  next: if it needs them too: `swarmmq group seek {address} {group} --to start`",
+                messages(backlog)
+            ));
+        }
+    }
 }
 
 /// What a subscription to `group` would create. `None`: nothing, or the cluster did not say.
@@ -172,7 +185,11 @@ pub(crate) async fn missing(client: &SwarmMq, address: &str, group: &str) -> Opt
     let address = Address::parse_any(address).ok()?;
     match client.admin(AdminRequest::GroupList { address }).await {
         Ok(Some(AdminResponse::Groups(groups))) => {
-            groups.iter().all(|known| known.name.as_str() != group).then_some(Missing::Group)
+            let backlog = groups.iter().map(|known| known.lag_messages).max().unwrap_or(0);
+            groups
+                .iter()
+                .all(|known| known.name.as_str() != group)
+                .then_some(Missing::Group { backlog })
         }
         Err(Error::Failed { code: Code::NoSuchAddress, .. }) => Some(Missing::Address),
         _ => None,
@@ -212,7 +229,9 @@ pub(crate) async fn check_start(
         Ok(_) | Err(Error::Failed { code: Code::NoSuchAddress, .. }) => return Ok(()),
         Err(error) => return Err(error.into()),
     }
-    let stored = stored(&whole_info(client, address).await?);
+    let info = whole_info(client, address).await?;
+    // Delayed messages take their places later, so no start skips them.
+    let stored = stored(&info).saturating_sub(info.delayed);
     let (bound, skipped) = match count(client, seek_request(address, group, start, true)).await {
         Ok(ahead) => ("", stored.saturating_sub(ahead)),
         // Counting from a position needs the right to administer the address.

@@ -57,8 +57,7 @@ fn exported_definitions_make_another_cluster_equal() {
         assert_eq!(export(&second), wanted);
     }
     fs::write(second.path("audit.toml"), "[addresses.'shop.>'.groups.audit]").unwrap();
-    // One step gives the group the backlog of the address that has no other.
-    assert_eq!(run(&second, "apply audit.toml")["applied"], 2);
+    assert_eq!(run(&second, "apply audit.toml")["applied"], 1);
     run(&second, "group info shop.unused audit");
     assert_eq!(run(&second, "apply audit.toml")["plan"], serde_json::json!([]));
     run(&second, "send shop.a x --keyring keys/bob.keyring");
@@ -80,6 +79,16 @@ fn each_group_of_a_file_gets_the_backlog_whichever_groups_exist() {
     run(&dev, "group create a brief --temporary");
     fs::write(dev.path("all.toml"), "addresses.'>'.groups.brief = {}").unwrap();
     fails(&dev.run(&["apply", "all.toml"]), 1, &["a has a temporary group", "nothing was changed"]);
+}
+
+#[test]
+fn dead_letters_do_not_seem_to_have_the_ages_of_their_address() {
+    let dev = Dev::up();
+    run(&dev, "address create a --min-age 1d --max-age 7d");
+    fs::write(dev.path("all.toml"), "addresses.'a.dlq' = { min-age = '1d', max-age = '7d' }")
+        .unwrap();
+    let plan = run(&dev, "apply all.toml --dry-run")["plan"].to_string();
+    assert!(plan.contains("--min-age 1d") && plan.contains("--max-age 7d"), "{plan}");
 }
 
 #[test]

@@ -18,10 +18,10 @@ use serde_json::json;
 
 use self::{definitions::Definitions, plan::Step};
 use crate::support::{
-    addresses::address,
+    addresses::{address, wildcards},
     consent::Consent,
     discover::{CONNECT_TIME_MAX, Target},
-    output::{Failure, Outcomes, counted, print, print_line},
+    output::{Failure, Outcomes, counted, note, print, print_line},
     runtime::wait,
 };
 
@@ -71,7 +71,7 @@ pub(crate) fn run<Run: FnOnce() -> Outcomes<u8>>(
     let steps = wait(plan(args, target)).map_err(unchanged)?;
     let commands: Vec<Run> = steps
         .iter()
-        .map(|step| parse(&args.unasked(step)))
+        .map(|step| parse(&words(&args.unasked(step))))
         .collect::<Outcomes<_>>()
         .map_err(unchanged)?;
     let (lines, count) =
@@ -97,8 +97,8 @@ pub(crate) fn run<Run: FnOnce() -> Outcomes<u8>>(
         let result = command().or_else(|failure| match &steps[done] {
             // A wildcard or a consumer has created it since the plan. Its lifetime must still fit.
             step if step[..2] == ["group", "create"] && failure.code == "exists" => {
-                let words = step.iter().filter(|word| !word.starts_with("--from="));
-                parse(&words.cloned().collect::<Step>())?()
+                let rest = step.iter().filter(|word| !word.starts_with("--from="));
+                parse(&words(&rest.cloned().collect()))?()
             }
             _ => Err(failure),
         });
@@ -107,7 +107,8 @@ pub(crate) fn run<Run: FnOnce() -> Outcomes<u8>>(
             Ok(exit) => Failure::new(exit, "command_failed", "see above", ""),
             Err(failure) => failure,
         };
-        let message = format!("made {done} of {count}, then `{line}` failed: {}", failure.message);
+        let why = failure.message.replace("nothing was changed", "that command changed nothing");
+        let message = format!("made {done} of {count}, then `{line}` failed: {why}");
         return Err(Failure { message, unknown: failure.unknown || done > 0, ..failure });
     }
     match as_json {
@@ -134,12 +135,33 @@ async fn plan(args: &ApplyArgs, target: &Target) -> Outcomes<Vec<Step>> {
     let names = wanted.addresses.keys().map(|name| address(name)).collect::<Outcomes<Vec<_>>>()?;
     let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
     let matched = client.matching(&names).await?;
-    let names = names.into_iter().flat_map(|name| [name.base(), name]).chain(matched);
+    let names = names
+        .into_iter()
+        .flat_map(|name| [name.base(), name])
+        .chain(matched)
+        .chain(wildcards(&client).await?);
     let names = names.collect::<BTreeSet<_>>().into_iter().collect();
     let present = Definitions::present(&client, &wanted, names).await?;
     client.close().await;
+    for name in wanted.principals.keys().filter(|name| present.principals.contains_key(*name)) {
+        let path = args.keyrings.as_ref().map(|it| it.join(format!("{name}.keyring")));
+        if let Some(path) = path.filter(|path| !path.exists()) {
+            note(format!(
+                "principal {name} exists, so it gets no keyring\n  next: if an interrupted run has lost that: `swarmmq access rotate {name} --out {}`",
+                path.display()
+            ));
+        }
+    }
     let any = args.dry_run.then_some(Path::new("DIR"));
-    plan::plan(&wanted, &present, args.keyrings.as_deref().or(any))
+    let steps = plan::plan(&wanted, &present, args.keyrings.as_deref().or(any))?;
+    let mut keyrings = steps.iter().flatten().filter_map(|word| word.strip_prefix("--out="));
+    match keyrings.find(|path| Path::new(path).exists()) {
+        Some(path) => Err(Failure::usage(
+            format!("{path} exists"),
+            "give another directory with --keyrings; keyrings are never overwritten",
+        )),
+        None => Ok(steps),
+    }
 }
 
 fn read(path: &Path) -> Outcomes<Definitions> {
@@ -156,6 +178,15 @@ fn read(path: &Path) -> Outcomes<Definitions> {
     }
 }
 
+/// The words of a step, with its names last if one of them looks like an option.
+fn words(step: &Step) -> Vec<String> {
+    let (names, options) = step[2..].split_at(if step[0] == "group" { 2 } else { 1 });
+    match names.iter().any(|name| name.starts_with('-')) {
+        true => [&step[..2], options, &["--".to_owned()], names].concat(),
+        false => step.clone(),
+    }
+}
+
 /// The command as it would be typed.
 fn line(step: &Step) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.,:=/".contains(c);
@@ -163,5 +194,5 @@ fn line(step: &Step) -> String {
         true => format!(" {word}"),
         false => format!(" '{}'", word.replace('\'', r"'\''")),
     };
-    format!("swarmmq{}", step.iter().map(quoted).collect::<String>())
+    format!("swarmmq{}", words(step).iter().map(quoted).collect::<String>())
 }

@@ -62,10 +62,9 @@ pub(super) fn plan(
         for (group, defined) in &defined.groups {
             let title = format!("group {group} of {name}");
             check_group([wanted, present], &address, group, defined).map_err(about(&title))?;
-            let has = has.and_then(|has| has.groups.get(group));
-            let is_partial = !defined.future_only && lacks_below(present, &address, group);
-            let planned = plan_group([name, group], defined, has, is_partial);
-            steps.extend(inherit_backlogs(present, &address, group, defined)?);
+            let has = existing(present, &address, group);
+            let planned = plan_group([name, group], defined, has);
+            steps.extend(plan_below([wanted, present], &address, group, defined)?);
             steps.extend(planned.map_err(about(&title))?);
         }
     }
@@ -122,7 +121,8 @@ fn check_group(
     name: &str,
     group: &GroupDefinition,
 ) -> Outcomes<()> {
-    let [has_rate, has_per_key] = [group.rate, group.per_key].map(|it| it.unwrap_or(0) > 0);
+    let [has_rate, has_per_key] =
+        [group.rate, group.per_key].map(|it| it.is_some_and(|it| it > 0 || of.is_wildcard()));
     let bases = [present, wanted].map(|all| all.addresses.get(of.base().as_str()));
     let order = bases.into_iter().flatten().find_map(|base| base.order.as_deref());
     if of.is_wildcard() && (has_rate || has_per_key) {
@@ -150,39 +150,62 @@ fn order_creations(steps: &mut Vec<Step>) {
     steps.retain(|it| it[..2] != ["group", "create"] || created.insert(it[2..4].to_vec()));
     let gets_backlog =
         |it: &Step| !it[2].ends_with('>') && it.iter().any(|it| it == "--from=start");
-    steps.sort_by_key(|it| (it[0] == "group").then(|| !gets_backlog(it)));
+    steps.sort_by_key(|it| match [it[0].as_str(), it[1].as_str()] {
+        ["group", _] if gets_backlog(it) => 1,
+        ["address", "set"] => 2,
+        ["group", _] => 3,
+        _ => 0,
+    });
 }
 
-/// Gives the group of a wildcard the backlogs of the addresses that have no group yet.
-fn inherit_backlogs(
-    present: &Definitions,
+/// Gives the group of a wildcard to the addresses below it for which no nearer table defines it.
+fn plan_below(
+    [wanted, present]: [&Definitions; 2],
     wildcard: &Address,
     group: &str,
-    wanted: &GroupDefinition,
+    defined: &GroupDefinition,
 ) -> Outcomes<Vec<Step>> {
     let mut steps = Vec::new();
-    let applies = wildcard.is_wildcard() && wanted.start() == Some("start");
-    for (name, _) in present.addresses.iter().filter(|(_, has)| applies && has.groups.is_empty()) {
-        if wildcard.matches(&address(name)?) {
-            steps.extend(plan_group([name, group], wanted, None, false)?.into_iter().take(1));
+    let applies = wildcard.is_wildcard() && !defined.future_only;
+    for name in present.addresses.keys().chain(wanted.addresses.keys()).take_while(|_| applies) {
+        let address = address(name)?;
+        let own = wanted.addresses.get(name).and_then(|it| it.groups.get(group));
+        let nearest = own.or_else(|| above(wanted, &address, group).find(|it| !it.future_only));
+        if nearest.is_some_and(|nearest| std::ptr::eq(nearest, defined)) && address != *wildcard {
+            let planned = plan_group([name, group], defined, existing(present, &address, group));
+            steps.extend(planned.map_err(about(&format!("group {group} of {name}")))?);
         }
     }
     Ok(steps)
 }
 
-/// Whether `wildcard` is one, and stands for an address without this group.
-fn lacks_below(present: &Definitions, wildcard: &Address, group: &str) -> bool {
-    let is_below =
-        |name| wildcard.is_wildcard() && address(name).is_ok_and(|it| wildcard.matches(&it));
-    present.addresses.iter().any(|(name, has)| is_below(name) && !has.groups.contains_key(group))
+/// The group that an address has, or inherits when it is created.
+fn existing<'a>(
+    present: &'a Definitions,
+    of: &Address,
+    group: &str,
+) -> Option<&'a GroupDefinition> {
+    match present.addresses.get(of.as_str()) {
+        Some(has) => has.groups.get(group),
+        None => above(present, of, group).next(),
+    }
 }
 
-/// * `is_partial`: it is the group of a wildcard, and an address below that lacks it.
+/// This group of the wildcards that stand for an address, the nearest first.
+fn above<'a>(
+    all: &'a Definitions,
+    of: &Address,
+    group: &str,
+) -> impl Iterator<Item = &'a GroupDefinition> {
+    let (name, inherits) = (of.as_str(), !of.is_reserved() && !of.is_dead_letter());
+    let ends = name.rmatch_indices('.').map(|(at, _)| at + 1).chain([0]).filter(move |_| inherits);
+    ends.filter_map(move |end| all.addresses.get(&format!("{}>", &name[..end]))?.groups.get(group))
+}
+
 fn plan_group(
     [address, name]: [&str; 2],
     wanted: &GroupDefinition,
     has: Option<&GroupDefinition>,
-    is_partial: bool,
 ) -> Outcomes<Vec<Step>> {
     groups::name(name)?;
     let idle =
@@ -191,12 +214,15 @@ fn plan_group(
     let option = |name: &str, value: Option<String>| value.map(|value| format!("--{name}={value}"));
     let mut steps = Vec::new();
     match has {
-        Some(has) if idle.is_some() && idle != has.expire_after => {
-            return Err(fixed("its lifetime was fixed when it was created".to_owned()));
+        Some(has) if idle != has.expire_after => {
+            let has = has
+                .expire_after
+                .as_ref()
+                .map_or("no expire-after".to_owned(), |it| format!("expire-after = \"{it}\""));
+            return Err(fixed(format!("it has or inherits {has}, which cannot be changed")));
         }
-        Some(_) if !is_partial => {}
-        _ => {
-            let idle = idle.or_else(|| has?.expire_after.clone());
+        Some(_) => {}
+        None => {
             let future = wanted.future_only.then(|| "--future-only".to_owned());
             let from = wanted.start().map(str::to_owned);
             let given = [option("from", from), option("expire-after", idle), future];
@@ -268,6 +294,7 @@ mod tests {
         settings = { "routing.policy" = "least-cost" }
         addresses.a = { order = "key", lease = "1m", attempts = 10, groups.g = { rate = 5 } }
         addresses."c.d" = {}
+        addresses."e.>".groups.g.expire-after = "1h"
         principals.bob = { allow = ["publish:a", "consume:a"], enabled = true }
     "#;
 
@@ -279,7 +306,11 @@ mod tests {
 
     #[test]
     fn only_differences_become_commands() {
-        let table: [(&str, &[&str]); 12] = [
+        let table: [(&str, &[&str]); 13] = [
+            (
+                "addresses.a = { max-age = '1s', groups.h = {} }",
+                &["group create a h --from=start", "address set a --max-age 1s"],
+            ),
             ("addresses.a.groups = { g = {}, h = {} }", &["group create a h --from=start"]),
             (
                 "addresses.'c.>'.groups.h.from = 'start'",
@@ -343,6 +374,8 @@ mod tests {
             ("addresses.'a.>'.groups.g.rate = 1", 2),
             ("addresses.a.groups.h.future-only = true", 2),
             ("addresses.'b.dlq'.max-age = '1d'", 2),
+            ("addresses.'e.f'.groups.g = {}", 1),
+            ("addresses = { 'e.f.>'.groups.g = {}, 'e.f.a' = {} }", 1),
             ("addresses.a.leese = '1m'", 2),
             ("addresses.a.max-age = 7", 2),
             ("addresses.'a.>'.lease = '1m'", 2),

@@ -253,6 +253,11 @@ async fn prepare(
     };
     for (missing, address) in missing {
         args.lifetime.note_created(missing, address, &args.group);
+        if args.from.is_none()
+            && args.lifetime.lifetime() != swarmmq_admin::group::Lifetime::Temporary
+        {
+            missing.note_backlog(address, &args.group);
+        }
     }
     Ok((client, consumer))
 }
