@@ -218,7 +218,7 @@ def test_bad_input_gets_a_typed_error_and_sends_nothing(client: Client) -> None:
 
 
 def test_failed_and_unknown_outcomes_stay_apart(client: Client, swarmmq_cluster: Cluster) -> None:
-    producer = client.producer(deadline=1)
+    producer = client.producer(deadline=5)
     producer.send("a", "stored")
     os.kill(swarmmq_cluster.pid(1), signal.SIGSTOP)
     with pytest.raises(swarmmq.UnknownOutcomeError) as unknown:

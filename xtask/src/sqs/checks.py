@@ -200,6 +200,7 @@ def a_caller_that_left_hides_nothing_and_a_stop_ends_long_polls():
         return caller
 
     long_poll().close()
+    assert not receive(client("http://localhost:9326"), url, WaitTimeSeconds=1)
     sqs.send_message(QueueUrl=url, MessageBody="x")
     [message] = receive(sqs, url, WaitTimeSeconds=10, AttributeNames=["All"])
     assert message["Attributes"]["ApproximateReceiveCount"] == "1"
@@ -279,6 +280,7 @@ def a_fifo_queue_keeps_all_in_order_while_nodes_and_front_ends_are_killed():
                 until("sending resumes", lambda: len(sent) > count + 50)
                 swarmmq(f"dev start {node}")
                 fronts[port] = front_end(port)
+            swarmmq("status --wait healthy")
         finally:
             is_calm.set()
         for task in producers + consumers:
