@@ -22,7 +22,7 @@ use crate::support::{
     addresses::{Removal, address, count, messages, note_wildcard, remove, stored, whole_info},
     consent::{Consent, Discard},
     discover::{CONNECT_TIME_MAX, Target},
-    groups::{Group, LifetimeArgs, check_start, group_table, name, seek_request},
+    groups::{Group, LifetimeArgs, check_start, group_table, missing, name, seek_request},
     output::{Outcomes, note, print, print_line, table},
     parse,
     reasons::unexpected,
@@ -258,6 +258,21 @@ fn note_if_wildcard(address: &Address, group: &GroupName) {
     }
 }
 
+async fn create_noting_backlog(
+    client: &SwarmMq,
+    (of, name): (&Address, &GroupName),
+    start: Option<StartAt>,
+    lifetime: Lifetime,
+) -> Result<(), Error> {
+    let missing =
+        if start.is_none() { missing(client, of.as_str(), name.as_str()).await } else { None };
+    let request =
+        GroupRequest::Create { address: of.clone(), group: name.clone(), start, lifetime };
+    client.admin(AdminRequest::Group(request)).await?;
+    missing.inspect(|missing| missing.note_backlog(of.as_str(), name.as_str()));
+    Ok(())
+}
+
 async fn create(
     client: &SwarmMq,
     (address, group): (&Address, &GroupName),
@@ -266,21 +281,22 @@ async fn create(
     as_json: bool,
 ) -> Outcomes<()> {
     let own_start = start.filter(|_| !address.is_wildcard());
-    let request = GroupRequest::Create {
-        address: address.clone(),
-        group: group.clone(),
-        start: own_start,
-        lifetime,
-    };
     let named = std::slice::from_ref(address);
     // Before the wildcard is sent, because nodes of release 0.1 refuse only this by name.
     client.matching(named).await?;
-    client.admin(AdminRequest::Group(request)).await?;
+    create_noting_backlog(client, (address, group), own_start, lifetime).await?;
     for address in client.matching(named).await?.into_iter().filter(|_| !is_future_only) {
-        let request = GroupRequest::Create { address, group: group.clone(), start, lifetime };
-        match client.admin(AdminRequest::Group(request)).await {
-            Ok(_) | Err(Error::Failed { code: Code::Exists, .. }) => {}
-            Err(error) => return Err(error.into()),
+        let create = |start| create_noting_backlog(client, (&address, group), start, lifetime);
+        let result = match create(start).await {
+            // Without a start, only another lifetime is refused.
+            Err(Error::Failed { code: Code::Exists, .. }) => create(None).await,
+            result => result,
+        };
+        match result {
+            Err(Error::Failed { code: Code::Exists, .. }) => note(format!(
+                "{address} keeps its own group {group}, which has another lifetime; if that one ends, the wildcard does not replace it\n  next: `swarmmq group ls {address}`"
+            )),
+            result => result?,
         }
     }
     if as_json {

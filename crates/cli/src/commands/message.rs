@@ -127,7 +127,7 @@ async fn cancel(client: &SwarmMq, id: MessageId, as_json: bool) -> Outcomes<()> 
                 1,
                 Code::TooLate.text(),
                 what,
-                format!("`swarmmq message show {id}` says which"),
+                format!("`swarmmq message show {id}` shows its state in each group"),
             ));
         }
         _ => return Err(not_stored(id)),

@@ -44,6 +44,8 @@ fn exported_definitions_make_another_cluster_equal() {
         "group rm shop.unused audit",
         "access add bob --allow use:shop --quota connections=3 --out bob.keyring",
         "settings set history.max_age=10d",
+        "settings set election.timeout=3s",
+        "settings set election.silence=2s",
     ] {
         run(&first, line);
     }
@@ -79,6 +81,17 @@ fn each_group_of_a_file_gets_the_backlog_whichever_groups_exist() {
     run(&dev, "group create a brief --temporary");
     fs::write(dev.path("all.toml"), "addresses.'>'.groups.brief = {}").unwrap();
     fails(&dev.run(&["apply", "all.toml"]), 1, &["a has a temporary group", "nothing was changed"]);
+}
+
+#[test]
+fn a_new_group_says_what_it_passes_over() {
+    let dev = Dev::up();
+    for line in ["group create s.a brief --expire-after 1h", "send s.a waiting"] {
+        run(&dev, line);
+    }
+    let notes = |group| errors(&dev.run(&["group", "create", "s.>", group]));
+    assert!(notes("late").contains("begins at the end, after the 1 message"));
+    assert!(notes("brief").contains("s.a keeps its own group brief"));
 }
 
 #[test]

@@ -7,7 +7,7 @@ mod definitions;
 mod plan;
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeSet, VecDeque},
     fs::DirBuilder,
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
@@ -69,10 +69,9 @@ pub(crate) fn run<Run: FnOnce() -> Outcomes<u8>>(
         ..failure
     };
     let steps = wait(plan(args, target)).map_err(unchanged)?;
-    let commands: Vec<Run> = steps
+    steps
         .iter()
-        .map(|step| parse(&words(&args.unasked(step))))
-        .collect::<Outcomes<_>>()
+        .try_for_each(|step| parse(&words(&args.unasked(step))).map(drop))
         .map_err(unchanged)?;
     let (lines, count) =
         (steps.iter().map(line).collect::<Vec<_>>(), counted(steps.len() as u64, "change"));
@@ -93,29 +92,46 @@ pub(crate) fn run<Run: FnOnce() -> Outcomes<u8>>(
             unchanged(Failure::local(message, "give another directory with --keyrings"))
         })?;
     }
-    for (done, (command, line)) in commands.into_iter().zip(&lines).enumerate() {
-        let result = command().or_else(|failure| match &steps[done] {
-            // A wildcard or a consumer has created it since the plan. Its lifetime must still fit.
-            step if step[..2] == ["group", "create"] && failure.code == "exists" => {
-                let rest = step.iter().filter(|word| !word.starts_with("--from="));
-                parse(&words(&rest.cloned().collect()))?()
-            }
-            _ => Err(failure),
-        });
-        let failure = match result {
-            Ok(0) => continue,
-            Ok(exit) => Failure::new(exit, "command_failed", "see above", ""),
-            Err(failure) => failure,
-        };
-        let why = failure.message.replace("nothing was changed", "that command changed nothing");
-        let message = format!("made {done} of {count}, then `{line}` failed: {why}");
-        return Err(Failure { message, unknown: failure.unknown || done > 0, ..failure });
-    }
+    execute(&steps, |step| parse(&words(&args.unasked(step)))?())?;
     match as_json {
         true => print(&json!({"applied": steps.len()})),
         false => print_line(format!("made {count}")),
     }
     Ok(0)
+}
+
+/// Runs the steps until one fails.
+fn execute(steps: &[Step], run: impl Fn(&Step) -> Outcomes<u8>) -> Outcomes<()> {
+    let (mut left, mut postponed) = (VecDeque::from_iter(steps), 0);
+    while let Some(step) = left.pop_front() {
+        let result = run(step).or_else(|failure| {
+            if step[..2] != ["group", "create"] || failure.code != "exists" {
+                return Err(failure);
+            }
+            // A consumer has created it since the plan. Its lifetime must still fit.
+            run(&step.iter().filter(|word| !word.starts_with("--from=")).cloned().collect())
+        });
+        let settings = left.iter().take_while(|later| later[0] == "settings").count();
+        let failure = match result {
+            Ok(0) => {
+                postponed = 0;
+                continue;
+            }
+            // A setting may fit only once another one has changed.
+            Err(failure) if failure.code == "limit" && postponed < settings => {
+                left.insert(settings, step);
+                postponed += 1;
+                continue;
+            }
+            Ok(exit) => Failure::new(exit, "command_failed", "see above", ""),
+            Err(failure) => failure,
+        };
+        let (done, count) = (steps.len() - left.len() - 1, counted(steps.len() as u64, "change"));
+        let why = failure.message.replace("nothing was changed", "that command changed nothing");
+        let message = format!("made {done} of {count}, then `{}` failed: {why}", line(step));
+        return Err(Failure { message, unknown: failure.unknown || done > 0, ..failure });
+    }
+    Ok(())
 }
 
 impl ApplyArgs {

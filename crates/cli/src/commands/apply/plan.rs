@@ -4,7 +4,7 @@ use std::{cmp::Reverse, collections::BTreeSet, path::Path};
 
 use clap::Parser;
 use swarmmq_admin::access::Rules;
-use swarmmq_protocol::{id::Address, time::format_duration};
+use swarmmq_protocol::{frame::StartAt, id::Address, time::format_duration};
 
 use super::definitions::{AddressDefinition, Definitions, GroupDefinition, PrincipalDefinition};
 use crate::support::{
@@ -41,7 +41,7 @@ pub(super) fn plan(
     present: &Definitions,
     keyrings: Option<&Path>,
 ) -> Outcomes<Vec<Step>> {
-    let mut steps = Vec::new();
+    let mut steps: Vec<Step> = Vec::new();
     for (name, value) in &wanted.settings {
         let value = settings::parsed(&format!("{name}={value}"))?.value();
         if present.settings.get(name).is_none_or(|has| has.to_string() != value) {
@@ -52,7 +52,10 @@ pub(super) fn plan(
     let mut addresses: Vec<_> = wanted.addresses.iter().collect();
     addresses.sort_by_key(|(name, _)| name.ends_with('>').then_some(Reverse(name.len())));
     for (name, defined) in addresses {
-        let has = present.addresses.get(name);
+        // Dead letters can follow a change of their address, so what they have now says nothing.
+        let follows = |base: &str| steps.iter().any(|it| it[0] == "address" && it[2] == base);
+        let has =
+            present.addresses.get(name).filter(|_| !name.strip_suffix(".dlq").is_some_and(follows));
         steps.extend(plan_address(name, defined, has).map_err(about(name))?);
         let address = address(name)?;
         let base = address.base();
@@ -148,13 +151,15 @@ fn check_group(
 fn order_creations(steps: &mut Vec<Step>) {
     let mut created = BTreeSet::new();
     steps.retain(|it| it[..2] != ["group", "create"] || created.insert(it[2..4].to_vec()));
-    let gets_backlog =
-        |it: &Step| !it[2].ends_with('>') && it.iter().any(|it| it == "--from=start");
-    steps.sort_by_key(|it| match [it[0].as_str(), it[1].as_str()] {
-        ["group", _] if gets_backlog(it) => 1,
-        ["address", "set"] => 2,
-        ["group", _] => 3,
-        _ => 0,
+    let start = |it: &Step| parse::start(it.iter().find_map(|it| it.strip_prefix("--from="))?).ok();
+    steps.sort_by_cached_key(|it| match [it[0].as_str(), it[1].as_str()] {
+        ["group", _] => match start(it).filter(|_| !it[2].ends_with('>')) {
+            Some(StartAt::Oldest) => (1, 0),
+            Some(StartAt::Time(time)) => (3, time.0),
+            _ => (4, 0),
+        },
+        ["address", "set"] => (2, 0),
+        _ => (0, 0),
     });
 }
 
@@ -293,6 +298,7 @@ mod tests {
     const PRESENT: &str = r#"
         settings = { "routing.policy" = "least-cost" }
         addresses.a = { order = "key", lease = "1m", attempts = 10, groups.g = { rate = 5 } }
+        addresses."a.dlq".attempts = 10
         addresses."c.d" = {}
         addresses."e.>".groups.g.expire-after = "1h"
         principals.bob = { allow = ["publish:a", "consume:a"], enabled = true }
@@ -362,6 +368,20 @@ mod tests {
         for (wanted, steps) in table {
             assert_eq!(planned(wanted).unwrap(), steps, "{wanted}");
         }
+    }
+
+    #[test]
+    fn no_step_undoes_what_a_later_table_asks_for() {
+        let groups = "addresses.a.groups = { x.from = 'end', y.from = '-4s', z.from = '-1h' }";
+        let earliest_first = ["z --from=-1h", "y --from=-4s", "x --from=end"];
+        assert_eq!(
+            planned(groups).unwrap(),
+            earliest_first.map(|it| format!("group create a {it}"))
+        );
+        assert_eq!(
+            planned("addresses = { a.attempts = 3, 'a.dlq'.attempts = 10 }").unwrap(),
+            ["address set a --attempts 3", "address set a.dlq --attempts 10"]
+        );
     }
 
     #[test]
