@@ -189,7 +189,8 @@ impl SwarmMq {
     ///
     /// * [`Error::Failed`]: no responder gets the request. Code `no_such_address`: none has ever
     ///   subscribed.
-    /// * [`Error::Unknown`]: no reply came, but a responder may have done its work.
+    /// * [`Error::Unknown`]: no reply came, but a responder may have done its work. Code `exists`:
+    ///   its deduplication key is taken, after a failover possibly by this very request.
     /// * Cancel safe: the request may still be sent, and its reply is dropped.
     pub async fn request_with(
         &self,
@@ -215,9 +216,14 @@ impl SwarmMq {
         message.delivery.ttl.get_or_insert(timeout.max(Duration::from_millis(1)));
         let message = message.header(REQUEST_HEADER, format!("{name}.{id}.{number}"));
         let unknown = |code, why: &str| Error::Unknown { code, message: why.to_owned() };
+        let has_key = message.dedup_key.is_some();
         let replied = async {
-            if requester.producer.send(message).await?.duplicate {
-                return Err(unknown(Code::Exists, "an earlier request had this deduplication key"));
+            // Without a key, a duplicate is this client's own repetition after a failover.
+            if requester.producer.send(message).await?.duplicate && has_key {
+                return Err(unknown(
+                    Code::Exists,
+                    "a request with this deduplication key is stored",
+                ));
             }
             reply.await.map_err(|_| unknown(Code::AddressRemoved, "the reply address is gone"))
         };
