@@ -45,8 +45,6 @@ pub(crate) async fn run(args: &ReplyArgs, target: &Target, as_json: bool) -> Out
     let print = |body: &String| format!("printf %s '{}'", body.replace('\'', r"'\''"));
     let command = args.exec.clone().or(args.body.as_ref().map(print)).unwrap_or_default();
     let mut words = vec!["reply".to_owned(), "--reply".to_owned(), format!("--exec={command}")];
-    // Also where another group was the first. Requests that nobody awaits have expired.
-    words.push("--from=start".to_owned());
     words.extend(args.number.map(|number| format!("--number={number}")));
     words.extend(["--".to_owned(), args.address.clone()]);
     let recv = Recv::try_parse_from(words).map_err(|error| Failure::of_clap(&error))?;
