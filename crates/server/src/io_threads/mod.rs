@@ -127,7 +127,7 @@ impl Pool {
 enum Writer {
     /// All of it is sent.
     #[default]
-    Nobody,
+    Idle,
     Thread,
     /// The latest write was its own, or the socket has refused that of a thread. Only the event
     /// loop learns when the socket is writable, and only it handles errors.
@@ -185,7 +185,7 @@ impl Shared {
             pipe.output.move_to(&mut output, usize::MAX);
             (pipe.output, pipe.writer) = (output, Writer::EventLoop);
         } else if pipe.output.is_empty() {
-            pipe.writer = Writer::Nobody;
+            pipe.writer = Writer::Idle;
         }
         take(&mut pipe.has_refused) || !is_sent
     }
@@ -278,7 +278,7 @@ impl Socket {
         while pipe.writer == Writer::EventLoop {
             if pipe.output.is_empty() {
                 self.lock().flush()?;
-                pipe.writer = Writer::Nobody;
+                pipe.writer = Writer::Idle;
                 break;
             }
             pipe.sent_bytes += pipe.output.write(&mut *self.lock())?;
@@ -294,7 +294,7 @@ impl Socket {
     fn send_uncounted(&self, out: &mut Outbox) -> io::Result<usize> {
         self.resume()?;
         let mut pipe = lock(&self.shared.pipe);
-        if pipe.writer == Writer::Nobody && !self.uses_thread(&pipe) {
+        if pipe.writer == Writer::Idle && !self.uses_thread(&pipe) {
             pipe.writer = Writer::EventLoop;
             return out.write(&mut *self.lock()).inspect(|count| pipe.sent_bytes += count);
         }
