@@ -105,25 +105,37 @@ fn slowness_is_seen_at_one_message_a_second() {
     assert_eq!(harm_after(&mut Load::new(0), 60, one), Some(10));
 }
 
+/// The verdict of a trial in which no watch has seen harm.
+fn verdict_after(during: Tally) -> Verdict {
+    let mut before = Tally::default();
+    (0..30).for_each(|_| before.merge(&Load::new(0).second(1.0)));
+    let report = TrialReport {
+        before,
+        during,
+        is_trying: true,
+        watched_ms: 9_000,
+        ..TrialReport::default()
+    };
+    let mut trial = experiment(1);
+    trial.plan.window_ms = None;
+    Evidence { trial: &trial, reports: vec![(NodeId(1), &report)] }.finding().verdict
+}
+
 #[test]
 fn failures_that_are_too_few_for_harm_are_not_called_harmless() {
-    let verdict = |failed| {
-        let tally = || Load::new(0).second(1.0);
-        let during = Tally { failed, ..tally() };
-        let mut before = Tally::default();
-        (0..30).for_each(|_| before.merge(&tally()));
-        let report = TrialReport {
-            before,
-            during,
-            is_trying: true,
-            watched_ms: 9_000,
-            ..TrialReport::default()
-        };
-        let mut trial = experiment(1);
-        trial.plan.window_ms = None;
-        Evidence { trial: &trial, reports: vec![(NodeId(1), &report)] }.finding().verdict
-    };
+    let verdict = |failed| verdict_after(Tally { failed, ..Load::new(0).second(1.0) });
     assert_eq!([0, 2, 6].map(verdict), [Verdict::NoHarm, Verdict::NoHarm, Verdict::TooLittle]);
+}
+
+#[test]
+fn a_far_higher_median_is_not_called_harmless() {
+    let usual_us = Load::new(0).second(1.0).latencies.percentile_us(50).unwrap();
+    let verdict = |factor| {
+        let mut during = Tally::default();
+        during.latencies.add(Duration::from_micros(usual_us * factor), 1_000);
+        verdict_after(during)
+    };
+    assert_eq!([2, 6].map(verdict), [Verdict::NoHarm, Verdict::TooLittle]);
 }
 
 fn experiment(seed: u64) -> Trial {

@@ -12,7 +12,7 @@ use swarmmq_admin::{
 };
 use swarmmq_protocol::{frame::Latencies, id::NodeId};
 
-use super::watch::{BAD_SECONDS, USUAL_MIN, has_more, mishaps};
+use super::watch::{BAD_SECONDS, USUAL_MIN, has_more, is_slower, mishaps};
 use crate::messages::peer::{TrialReport, Vote};
 
 /// Fewest publishes with the new value for the verdict "no harm seen".
@@ -164,6 +164,8 @@ impl Evidence<'_> {
             Some(format!("a verdict needs {USUAL_MIN} publishes before and {TRIED_MIN} during"))
         } else if pairs.any(|(during, before)| has_more(during, before)) {
             Some("more messages failed than before, but too few to call it harm".to_owned())
+        } else if is_slower(&during.latencies, &before.latencies) {
+            Some("publishes were far slower, but too unevenly to call it harm".to_owned())
         } else if self.watched_on_all_ms() < BAD_SECONDS as u64 * 1_000 {
             Some(format!("a verdict needs {BAD_SECONDS} s with all nodes after the first stage"))
         } else if trying * 2 <= nodes {

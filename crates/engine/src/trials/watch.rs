@@ -102,6 +102,18 @@ pub(super) fn has_more((bad, all): (u64, u64), before: (u64, u64)) -> bool {
     bad.checked_sub(3).is_some_and(|more| ppm(more, all) > 2 * ppm(before.0, before.1))
 }
 
+/// The latency above which a message is slow.
+fn slow_us(usual_us: u64) -> u64 {
+    (usual_us * SLOW_FACTOR).max(usual_us + SLOW_MARGIN_US)
+}
+
+/// Whether the median is slow beside that before. Harm needs more, which a noisy minute before can
+/// put out of reach. But this forbids to say that none was seen.
+pub(super) fn is_slower(during: &Latencies, before: &Latencies) -> bool {
+    let medians_us = during.percentile_us(50).zip(before.percentile_us(50));
+    medians_us.is_some_and(|(during_us, before_us)| during_us > slow_us(before_us))
+}
+
 /// Millionths of `all`, at most the whole.
 fn ppm(part: u64, all: u64) -> u64 {
     (u128::from(part.min(all)) * u128::from(WHOLE_PPM) / u128::from(all.max(1))) as u64
@@ -185,8 +197,7 @@ impl Watch {
     fn harm(&mut self, second: &Tally, before: &Tally) -> Option<String> {
         let usual_us =
             before.latencies.percentile_us(80).filter(|_| before.latencies.count() >= USUAL_MIN);
-        let slow_us =
-            usual_us.map_or(SLOW_ANYWAY_US, |us| (us * SLOW_FACTOR).max(us + SLOW_MARGIN_US));
+        let slow_us = usual_us.map_or(SLOW_ANYWAY_US, slow_us);
         let [failed_before, expired_before] = mishaps(before);
         let [failed_now, expired_now] = mishaps(second);
         let [slow, failed, expired, elections] = &mut self.trial.signs;
