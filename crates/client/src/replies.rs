@@ -190,7 +190,8 @@ impl SwarmMq {
     /// * [`Error::Failed`]: no responder gets the request. Code `no_such_address`: none has ever
     ///   subscribed.
     /// * [`Error::Unknown`]: no reply came, but a responder may have done its work. Code `exists`:
-    ///   its deduplication key is taken, after a failover possibly by this very request.
+    ///   its deduplication key was taken. Only the first request with a key gets a reply; a later
+    ///   one waits for `timeout`, because it looks like the first one's repetition in a failover.
     /// * Cancel safe: the request may still be sent, and its reply is dropped.
     pub async fn request_with(
         &self,
@@ -217,18 +218,20 @@ impl SwarmMq {
         let message = message.header(REQUEST_HEADER, format!("{name}.{id}.{number}"));
         let unknown = |code, why: &str| Error::Unknown { code, message: why.to_owned() };
         let has_key = message.dedup_key.is_some();
-        let replied = async {
-            // Without a key, a duplicate is this client's own repetition after a failover.
-            if requester.producer.send(message).await?.duplicate && has_key {
-                return Err(unknown(
-                    Code::Exists,
-                    "a request with this deduplication key is stored",
-                ));
+        let late = || unknown(Code::Deadline, "no reply in time");
+        let receipt =
+            timeout_at(until, requester.producer.send(message)).await.map_err(|_| late())??;
+        // A duplicate may be this client's own repetition after a failover, which gets its reply.
+        match timeout_at(until, reply).await {
+            Ok(reply) => {
+                reply.map_err(|_| unknown(Code::AddressRemoved, "the reply address is gone"))
             }
-            reply.await.map_err(|_| unknown(Code::AddressRemoved, "the reply address is gone"))
-        };
-        let late = || Err(unknown(Code::Deadline, "no reply in time"));
-        timeout_at(until, replied).await.unwrap_or_else(|_| late())
+            Err(_) if receipt.duplicate && has_key => Err(unknown(
+                Code::Exists,
+                "no reply in time, and a request with this deduplication key was stored already",
+            )),
+            Err(_) => Err(late()),
+        }
     }
 
     fn requester_of(&self, service: &Address) -> Arc<OnceCell<Requester>> {

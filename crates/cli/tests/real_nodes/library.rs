@@ -281,3 +281,37 @@ async fn receipts_work_in_another_client_after_the_node_has_crashed() {
     assert_eq!((third.message.id, third.attempt), (second.message.id, 2));
     assert_eq!(client.ack(&second.receipt).await, Ok(ReceiptStatus::Stale));
 }
+
+/// P2. A crash finds some requests on the disk but unconfirmed, so the client repeats them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_request_gets_its_own_reply_while_the_node_crashes() {
+    let node = start();
+    let client = connect(&node).await;
+    let requests = client.subscribe("echo", SubscribeOptions::default()).await.unwrap();
+    let producer = client.producer(ProducerOptions::default());
+    let responder = requests.run(64, move |request| {
+        let producer = producer.clone();
+        async move {
+            producer.reply(&request.reply_to().unwrap(), request.body.clone()).await?;
+            Ok(())
+        }
+    });
+    tokio::spawn(responder.into_future());
+    let (mut calls, mut numbers) = (tokio::task::JoinSet::new(), 0..);
+    for replies in 1..=1_600 {
+        for number in numbers.by_ref().take(64 - calls.len()) {
+            let (client, body) = (client.clone(), format!("request {number}"));
+            let message = Message::new("echo", body.clone());
+            let message = if number % 2 == 0 { message.dedup_key(body.clone()) } else { message };
+            calls.spawn(async move {
+                let reply = client.request_with(message, Duration::from_secs(120)).await;
+                assert_eq!(reply.unwrap().body, body);
+            });
+        }
+        calls.join_next().await.unwrap().unwrap();
+        if replies % 200 == 0 {
+            node.dev.crash_and_start();
+        }
+    }
+    calls.join_all().await;
+}
