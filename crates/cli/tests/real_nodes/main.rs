@@ -43,6 +43,7 @@ mod peek;
 mod placement;
 mod power_cut;
 mod prepared;
+mod random_apply;
 mod random_sqs;
 mod random_use;
 mod rejoining;
