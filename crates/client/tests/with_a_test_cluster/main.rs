@@ -1,6 +1,7 @@
 //! Tests of the client against the real engine in memory, and of the test cluster itself.
 
 mod cluster;
+mod fairness;
 mod handles;
 mod removal;
 mod replies;

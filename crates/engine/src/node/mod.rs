@@ -913,13 +913,12 @@ impl Node {
             self.leader.release_acks(&mut self.context);
             let Some(round) = self.context.shards.next_round() else { break };
             let cx = &mut self.context;
-            for shard in cx.shards.data() {
-                if cx.shards[shard].has_preferred() && cx.shards.is_marked(shard) {
-                    let stamped = self.clocks.stamp(cx.now);
-                    cx.shards.quiet_mut(shard).plan_preferred(stamped, &mut self.leader.credits);
-                }
+            let contenders = cx.shards.contenders();
+            for shard in &contenders {
+                let stamped = self.clocks.stamp(cx.now);
+                cx.shards.quiet_mut(*shard).plan_preferred(stamped, &mut self.leader.credits);
             }
-            for shard in round {
+            for shard in contenders.into_iter().chain(round) {
                 if self.context.shards.take_changed(shard) {
                     out.touched.push(self.context.shards[shard].id());
                     self.flush_shard(shard);

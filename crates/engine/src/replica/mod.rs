@@ -451,9 +451,9 @@ impl Shard {
         self.delivery.permit(group, from, count);
     }
 
-    /// Whether new or urgent messages wait for credit.
-    pub(crate) fn has_preferred(&self) -> bool {
-        self.delivery.has_preferred()
+    /// Whether messages may wait for the credit of a consumer.
+    pub(crate) fn wants_credit(&self) -> bool {
+        self.delivery.wants_credit()
     }
 
     /// Spends credit on those messages. The next flush proposes their checkouts.

@@ -8,6 +8,7 @@ use swarmmq_protocol::{
     error::Code,
     id::{Address, ShardId},
     limits::SHARDS_MAX,
+    split_mix::mix,
     time::Instant,
 };
 
@@ -209,9 +210,13 @@ impl Shards {
         Some((first..count).chain(0..first).map(ShardIndex).chain([ShardIndex::CLUSTER]))
     }
 
-    /// Whether the next flush looks at this shard.
-    pub(crate) fn is_marked(&self, index: ShardIndex) -> bool {
-        self.changed[self.position(index)]
+    /// The changed shards that are known to want credit. They come before the others, in a random
+    /// order: in that of the round, a shard would nearly always lose to its neighbour.
+    pub(crate) fn contenders(&self) -> Vec<ShardIndex> {
+        let wants = |it: &ShardIndex| self.changed[it.0] && self.all[it.0].wants_credit();
+        let mut contenders: Vec<ShardIndex> = self.data().filter(wants).collect();
+        contenders.sort_by_key(|it| mix(u64::from(self.rounds) << 32 | it.0 as u64));
+        contenders
     }
 
     /// Whether the shard has changed since this was last asked.

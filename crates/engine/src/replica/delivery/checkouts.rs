@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use swarmmq_protocol::{id::Offset, order::Order};
+use swarmmq_protocol::{delivery::Priority, id::Offset, order::Order};
 
 use super::{
     Round, SubscriberId,
@@ -162,6 +162,13 @@ impl Run {
         if queue.order != Order::Total {
             let has_ready = round.ready().next().is_some();
             self.has_left = (has_ready, group.urgent_count(1) > 0);
+            // The backlog of a key is one too, although none of it is ready now.
+            let next = |Offset(at): &Offset| group.next_of_key(queue.messages.at(*at).key?, *at);
+            let of_keys = leased.iter().take_while(|_| queue.order == Order::Key);
+            for behind in of_keys.take(PREFERRED_MAX).filter_map(next) {
+                let is_urgent = queue.messages.at(behind).priority == Priority::High;
+                self.has_left = (true, self.has_left.1 || is_urgent);
+            }
         }
         self.paces.not_sent(holder.consumer, held.map_or(0, |unused| unused.messages));
         (held.filter(|unused| (unused.messages, unused.bytes) != (0, 0)), recalled)

@@ -841,9 +841,9 @@ impl Delivery {
             .min()
     }
 
-    /// Whether [`Delivery::plan_preferred`] may have work to do.
-    pub(super) fn has_preferred(&self) -> bool {
-        !self.preferred.is_empty()
+    /// Whether a group may have messages that wait for credit.
+    pub(super) fn wants_credit(&self) -> bool {
+        !self.active.is_empty()
     }
 
     /// Requests checkouts for the few messages that come before the backlogs of other shards.
