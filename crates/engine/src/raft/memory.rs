@@ -59,6 +59,10 @@ impl Memory {
             self.entry_bytes -= cost(front);
             self.entries.pop_front();
         }
+        // Else every shard would keep the list of its busiest time.
+        if self.entries.capacity() > 4 * self.entries.len().max(64) {
+            self.entries.shrink_to(2 * self.entries.len());
+        }
     }
 
     pub(super) fn restore(&mut self, index: u64, term: u64, membership: ConfState) {

@@ -7,6 +7,9 @@ use bytes::Bytes;
 
 use crate::log::Position;
 
+/// Memory of an entry beside its bytes: its place in the list, its reference count, and what the
+/// allocator adds. At low rates most entries are shorter than this.
+const ENTRY_OVERHEAD_BYTES: usize = 128;
 /// Data read from disk that is kept, in bytes. A single longer read is kept too.
 const READ_BYTES_MAX: usize = 4 << 20;
 /// Read size if no earlier read precedes the position.
@@ -60,7 +63,7 @@ pub struct Cache {
 impl Cache {
     /// Adds an entry that was written to the log at `at`. Entries arrive in log order.
     pub fn wrote(&mut self, at: Position, bytes: Bytes) {
-        self.written_bytes += bytes.len();
+        self.written_bytes += bytes.len() + ENTRY_OVERHEAD_BYTES;
         self.written.push_back(Chunk { at, bytes });
     }
 
@@ -120,7 +123,7 @@ impl Cache {
         }
     }
 
-    /// Bytes of written entries in memory.
+    /// Memory that the written entries take, in bytes.
     pub fn bytes(&self) -> usize {
         self.written_bytes
     }
@@ -130,7 +133,11 @@ impl Cache {
         while self.written_bytes > bytes_max
             && let Some(chunk) = self.written.pop_front()
         {
-            self.written_bytes -= chunk.bytes.len();
+            self.written_bytes -= chunk.bytes.len() + ENTRY_OVERHEAD_BYTES;
+        }
+        // Else every shard would keep the list of its busiest time.
+        if self.written.capacity() > 4 * self.written.len() {
+            self.written.shrink_to(2 * self.written.len());
         }
     }
 }
@@ -171,13 +178,21 @@ mod tests {
     }
 
     #[test]
+    fn the_list_of_tiny_entries_stays_within_the_limit() {
+        let mut cache = Cache::default();
+        (0..100_000).for_each(|offset| cache.wrote(at(offset), Bytes::from_static(b"a")));
+        cache.shrink(100_000);
+        assert!(cache.written.capacity() * size_of::<Chunk>() <= 100_000);
+    }
+
+    #[test]
     fn the_oldest_entries_are_dropped_first() {
         let mut cache = Cache::default();
         cache.wrote(at(0), Bytes::from_static(b"abcdef"));
         cache.wrote(at(8), Bytes::from_static(b"ghi"));
-        cache.shrink(5);
+        cache.shrink(ENTRY_OVERHEAD_BYTES + 5);
         assert_eq!(cache.get(at(0), 1), Fetched::Missing);
-        assert_eq!(cache.bytes(), 3);
+        assert_eq!(cache.bytes(), ENTRY_OVERHEAD_BYTES + 3);
         cache.fetched(at(0), Bytes::from_static(b"abcdef"));
         assert_eq!(cache.get(at(0), 1), Fetched::Read(Bytes::from_static(b"a")));
     }

@@ -233,7 +233,7 @@ except for `swarmmq_addresses` and `swarmmq_groups`: these are the same on all n
             )),
             metric(Gauge, "swarmmq_addresses", "Addresses"),
             metric(Gauge, "swarmmq_groups", "Groups of all addresses"),
-            metric(Gauge, "swarmmq_cache_bytes", "Message bytes cached in memory"),
+            metric(Gauge, "swarmmq_cache_bytes", "Memory of cached log entries"),
         ],
     },
     Section {
