@@ -155,7 +155,12 @@ fn without_positions(mut entry: Entry) -> Entry {
 }
 
 pub(super) fn snapshots() -> Vec<Vec<u8>> {
-    node_with_history().node.shards().iter().map(|shard| shard.state().to_portable()).collect()
+    node_with_history()
+        .node
+        .shards()
+        .iter()
+        .map(|shard| shard.state().to_portable().concat())
+        .collect()
 }
 
 /// Decodes a shard's state as sent by another replica. A valid one must be the same after encoding
@@ -164,9 +169,9 @@ pub(super) fn snapshot(input: &[u8]) -> u64 {
     let mut mark = Mark::new();
     match State::read_portable(input, Bugs::NONE) {
         Ok(state) => {
-            let written = state.to_portable();
+            let written = state.to_portable().concat();
             let again = State::read_portable(&written, Bugs::NONE);
-            let again = again.expect("written above").to_portable();
+            let again = again.expect("written above").to_portable().concat();
             assert!(again == written, "a state changes as it is written and read");
             mark.note(magnitude(written.len()));
         }

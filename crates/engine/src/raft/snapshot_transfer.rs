@@ -1,7 +1,10 @@
 //! Transfer of a snapshot between replicas, in parts. Here a snapshot is an index, a term and
 //! bytes.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
 use bytes::{Bytes, BytesMut};
 use swarmmq_protocol::{id::NodeId, time::Instant};
@@ -39,22 +42,42 @@ pub struct SnapshotSenders(BTreeMap<NodeId, SnapshotSender>);
 struct SnapshotSender {
     index: u64,
     term: u64,
-    bytes: Bytes,
+    /// What is not sent yet. It is copied only part by part.
+    pieces: VecDeque<Bytes>,
+    parts: u32,
     parts_sent: u32,
     /// When the receiver last requested parts.
     requested_at: Instant,
 }
 
+impl SnapshotSender {
+    fn take_part(&mut self) -> Bytes {
+        let mut part = BytesMut::new();
+        while part.len() < PART_BYTES
+            && let Some(mut piece) = self.pieces.pop_front()
+        {
+            part.extend_from_slice(&piece.split_to(piece.len().min(PART_BYTES - part.len())));
+            if !piece.is_empty() {
+                self.pieces.push_front(piece);
+            }
+        }
+        part.freeze()
+    }
+}
+
 impl SnapshotSenders {
-    /// Starts sending a snapshot to node `to` and returns the first parts.
+    /// Starts sending the concatenation of `pieces` to node `to`, and returns the first parts.
     pub fn start(
         &mut self,
         now: Instant,
         to: NodeId,
         (index, term): (u64, u64),
-        bytes: Bytes,
+        pieces: Vec<Bytes>,
     ) -> Vec<SnapshotPart> {
-        self.0.insert(to, SnapshotSender { index, term, bytes, parts_sent: 0, requested_at: now });
+        let parts = pieces.iter().map(Bytes::len).sum::<usize>().div_ceil(PART_BYTES) as u32;
+        let (pieces, requested_at) = (pieces.into(), now);
+        self.0
+            .insert(to, SnapshotSender { index, term, pieces, parts, parts_sent: 0, requested_at });
         self.next_parts(to, 0)
     }
 
@@ -76,17 +99,12 @@ impl SnapshotSenders {
 
     fn next_parts(&mut self, to: NodeId, received: u32) -> Vec<SnapshotPart> {
         let Some(sender) = self.0.get_mut(&to) else { return Vec::new() };
-        let parts = sender.bytes.len().div_ceil(PART_BYTES) as u32;
+        let SnapshotSender { index, term, parts, .. } = *sender;
         // Parts that were not sent cannot have arrived.
         let until =
             (received.min(sender.parts_sent) + PARTS_AHEAD).min(parts).max(sender.parts_sent);
         let next = std::mem::replace(&mut sender.parts_sent, until)..until;
-        let SnapshotSender { index, term, .. } = *sender;
-        let part = |part: u32| {
-            let from = part as usize * PART_BYTES;
-            let to = sender.bytes.len().min(from + PART_BYTES);
-            SnapshotPart { index, term, part, parts, bytes: sender.bytes.slice(from..to) }
-        };
+        let part = |part| SnapshotPart { index, term, part, parts, bytes: sender.take_part() };
         let next = next.map(part).collect();
         if until == parts {
             self.0.remove(&to);
@@ -105,34 +123,32 @@ impl SnapshotSenders {
     }
 }
 
-/// The parts of a snapshot that have arrived.
+/// Which parts of a snapshot have arrived.
 #[derive(Debug, Default)]
 pub struct ReceivedParts {
     /// Index, term and number of parts of the snapshot. `None`: no part has arrived.
     snapshot: Option<(u64, u64, u32)>,
-    bytes: BytesMut,
+    bytes: usize,
     count: u32,
     /// Number of parts confirmed to the sender.
     confirmed: u32,
 }
 
 impl ReceivedParts {
-    /// Adds a part. The first part of another snapshot replaces all earlier parts; parts out of
-    /// order are ignored. Returns the bytes of the snapshot once it is complete.
-    pub fn add(&mut self, part: &SnapshotPart) -> Option<BytesMut> {
+    /// Counts a part, and returns whether it is the next one. The first part of another snapshot
+    /// replaces all earlier parts; parts out of order are ignored.
+    pub fn accept(&mut self, part: &SnapshotPart) -> bool {
         let snapshot = Some((part.index, part.term, part.parts));
         if part.part == 0 {
             *self = Self { snapshot, ..Self::default() };
         }
-        if self.snapshot != snapshot || part.part != self.count {
-            return None;
+        let is_next = self.snapshot == snapshot && part.part == self.count;
+        if !is_next || self.bytes + part.bytes.len() > SNAPSHOT_BYTES_MAX {
+            return false;
         }
-        if self.bytes.len() + part.bytes.len() > SNAPSHOT_BYTES_MAX {
-            return None;
-        }
-        self.bytes.extend_from_slice(&part.bytes);
+        self.bytes += part.bytes.len();
         self.count += 1;
-        (self.count >= part.parts).then(|| std::mem::take(&mut self.bytes))
+        true
     }
 
     /// Whether no part has arrived since the transfer was last requested.

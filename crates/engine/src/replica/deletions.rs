@@ -249,7 +249,7 @@ mod tests {
     use super::*;
     use crate::{
         catalog::event::{Settings, Start},
-        queues::{index::ChunkSize, message::Message, state::NOWHERE},
+        queues::{index::ChunkSize, message::Message, snapshot::portable::Decoder, state::NOWHERE},
     };
 
     fn random_event(draw: u64, address: Address, next_offset: u64) -> Event {
@@ -290,6 +290,9 @@ mod tests {
             let endangered = Endangered::by(&state, &event);
             let outcome = state.apply(WallTime(state.next_offset), NOWHERE, &event);
             state.check();
+            let (mut decoder, part_bytes) = (Decoder::default(), 1_usize << (step % 12));
+            state.to_portable().concat().chunks(part_bytes).for_each(|part| decoder.add(part));
+            assert_eq!(decoder.finish(state.bugs).unwrap().digest(), state.digest());
             state = State { chunk_size, ..State::read(&state.to_bytes(), state.bugs).unwrap() };
             (outcome, endangered.and_then(|it| it.taken(&state, ShardId(0))), state.digest())
         };

@@ -212,7 +212,7 @@ impl ReplicaLog {
         hard: Hard,
         log: &mut Writer,
     ) -> u32 {
-        self.append_chunks(state, log);
+        self.append_chunks(state, usize::MAX, log);
         let bytes = state.to_logged();
         // A copy counts once it is synced, and after a restart once its entry is applied.
         let needed =
@@ -243,15 +243,24 @@ impl ReplicaLog {
         needed.segment
     }
 
-    /// Appends the chunks that the log lacks. One that fits no record stays within the snapshot.
-    fn append_chunks(&self, state: &mut State, log: &mut Writer) {
-        for chunk in state.packed_mut().filter(|chunk| chunk.stored.is_none()) {
+    /// Appends up to `count_max` chunks that the log lacks, and returns whether those were all. One
+    /// that fits no record stays within the snapshot.
+    pub(super) fn append_chunks(
+        &self,
+        state: &mut State,
+        count_max: usize,
+        log: &mut Writer,
+    ) -> bool {
+        let bytes_max = log.body_bytes_max();
+        let mut lacking = state
+            .packed_mut()
+            .filter(|it| it.stored.is_none() && it.encoded().0.len() <= bytes_max);
+        for chunk in lacking.by_ref().take(count_max) {
             let (bytes, ..) = chunk.encoded();
-            if bytes.len() <= log.body_bytes_max() {
-                let place = log.append(RECORD_NAMED, self.shard.0, 0, 0, &[bytes]);
-                chunk.stored = Some((place, crc32c(bytes)));
-            }
+            let place = log.append(RECORD_NAMED, self.shard.0, 0, 0, &[bytes]);
+            chunk.stored = Some((place, crc32c(bytes)));
         }
+        lacking.next().is_none()
     }
 
     /// The log is synced up to `end`. Only the latest snapshot before that can still be used.

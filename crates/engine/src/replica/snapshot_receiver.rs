@@ -25,6 +25,7 @@ use crate::{
     log::Position,
     queues::{
         message::Message as Stored,
+        snapshot::portable::Decoder,
         state::{MessageName, NOWHERE, State},
     },
     raft::{membership::node_of, snapshot_transfer::ReceivedParts},
@@ -41,6 +42,8 @@ const WANTED_BYTES_MAX: u64 = 512 << 10;
 const REQUESTS_MAX: usize = 4;
 /// Messages that one step compares with those of the old state.
 const STEP_MESSAGES: usize = 8192;
+/// Packed chunks that one step writes to the log.
+const STEP_CHUNKS: usize = 32;
 /// Silence after which missing data is requested again.
 const PATIENCE: Duration = Duration::from_secs(2);
 
@@ -90,7 +93,7 @@ enum Purpose {
 /// What has arrived so far.
 #[derive(Debug)]
 enum Progress {
-    State(ReceivedParts),
+    State(ReceivedParts, Decoder),
     Payloads(Box<MissingPayloads>),
 }
 
@@ -105,6 +108,8 @@ struct MissingPayloads {
     unchecked: VecDeque<(Address, bool, u64)>,
     missing: VecDeque<(Address, u64)>,
     requested: BTreeSet<(Address, u64)>,
+    /// The log lacks no packed chunk, so the snapshot that installs the state is small.
+    has_written_chunks: bool,
 }
 
 /// A snapshot transfer in progress, on the receiving side.
@@ -131,7 +136,7 @@ impl SnapshotReceiver {
     }
 
     fn with(now: Instant, purpose: Purpose) -> Self {
-        let progress = Progress::State(ReceivedParts::default());
+        let progress = Progress::State(ReceivedParts::default(), Decoder::default());
         Self { purpose, progress, requests: 0, heard_at: now, timeouts: 0 }
     }
 
@@ -168,9 +173,19 @@ impl SnapshotReceiver {
     /// Returns whether the state is complete.
     pub fn part(&mut self, now: Instant, part: &SnapshotPart, own: &State, bugs: Bugs) -> bool {
         (self.heard_at, self.timeouts) = (now, 0);
-        let Progress::State(parts) = &mut self.progress else { return false };
-        let Some(bytes) = parts.add(part) else { return false };
-        let Ok(state) = State::read_portable(&bytes, bugs) else { return false };
+        let Progress::State(parts, decoder) = &mut self.progress else { return false };
+        if !parts.accept(part) {
+            return false;
+        }
+        if part.part == 0 {
+            *decoder = Decoder::default();
+        }
+        decoder.add(&part.bytes);
+        if part.part + 1 < part.parts {
+            return false;
+        }
+        // A malformed state is requested again, after the timeout.
+        let Ok(state) = std::mem::take(decoder).finish(bugs) else { return false };
         self.progress = Progress::Payloads(Box::new(MissingPayloads::new(state, part.term)));
         self.compare(now, own);
         true
@@ -186,10 +201,21 @@ impl SnapshotReceiver {
         }
     }
 
+    /// Takes one step in writing the index, once it has the positions of all payloads. `write`
+    /// appends up to a number of chunks, and returns whether those were the last.
+    pub fn write_chunks(&mut self, now: Instant, write: impl FnOnce(&mut State, usize) -> bool) {
+        if let Progress::Payloads(held) = &mut self.progress
+            && held.can_write_chunks()
+        {
+            held.has_written_chunks = write(&mut held.state, STEP_CHUNKS);
+            self.heard_at = now;
+        }
+    }
+
     /// When the receiver has work to do next.
     pub fn next_wake(&self) -> Instant {
         match &self.progress {
-            Progress::Payloads(held) if held.can_compare() => {
+            Progress::Payloads(held) if held.can_compare() || held.can_write_chunks() => {
                 self.heard_at + Duration::from_millis(1)
             }
             _ => self.retry_at(),
@@ -204,7 +230,7 @@ impl SnapshotReceiver {
     /// Adds the requests to send now to `out`.
     pub fn wants(&mut self, out: &mut Vec<Wanted>) {
         match &mut self.progress {
-            Progress::State(parts) => {
+            Progress::State(parts, _) => {
                 if parts.is_empty() && self.requests == 0 {
                     self.requests = 1;
                     out.push(Wanted::State);
@@ -243,16 +269,9 @@ impl SnapshotReceiver {
         matches!(self.progress, Progress::Payloads(_))
     }
 
-    /// Whether the state and all available payloads are complete.
+    /// Whether the state is complete, and the log has its chunks and all available payloads.
     pub fn is_whole(&self) -> bool {
-        match &self.progress {
-            Progress::State(_) => false,
-            Progress::Payloads(payloads) => {
-                payloads.unchecked.is_empty()
-                    && payloads.missing.is_empty()
-                    && payloads.requested.is_empty()
-            }
-        }
+        matches!(&self.progress, Progress::Payloads(held) if held.has_written_chunks)
     }
 
     /// After a timeout, requests everything again that has not arrived.
@@ -264,7 +283,7 @@ impl SnapshotReceiver {
         self.timeouts += 1;
         self.requests = 0;
         match &mut self.progress {
-            Progress::State(parts) => parts.restart(),
+            Progress::State(parts, _) => parts.restart(),
             Progress::Payloads(payloads) => {
                 payloads.missing.extend(std::mem::take(&mut payloads.requested));
             }
@@ -301,7 +320,7 @@ impl SnapshotReceiver {
     /// Returns the state and the term of its index. The state must be complete.
     pub fn finish(self) -> (State, u64) {
         match self.progress {
-            Progress::State(_) => unreachable!("only a complete snapshot is used"),
+            Progress::State(..) => unreachable!("only a complete snapshot is used"),
             Progress::Payloads(held) => (held.state, held.term),
         }
     }
@@ -312,7 +331,19 @@ impl MissingPayloads {
         let filled = state.queues.values().filter(|queue| queue.count() > 0);
         let unchecked =
             filled.flat_map(|it| [false, true].map(|of| (it.address.clone(), of, 0))).collect();
-        Self { state, term, unchecked, missing: VecDeque::new(), requested: BTreeSet::new() }
+        Self {
+            state,
+            term,
+            unchecked,
+            missing: VecDeque::new(),
+            requested: BTreeSet::new(),
+            has_written_chunks: false,
+        }
+    }
+
+    fn can_write_chunks(&self) -> bool {
+        let has_payloads = self.missing.is_empty() && self.requested.is_empty();
+        self.unchecked.is_empty() && has_payloads && !self.has_written_chunks
     }
 
     fn can_compare(&self) -> bool {
@@ -435,9 +466,10 @@ mod tests {
     fn local_payloads_are_kept_although_their_message_was_dead_lettered_or_redriven() {
         for (ours, theirs) in (0..9).map(|pair| (pair / 3, pair % 3)) {
             let mut snapshot_receiver = SnapshotReceiver::new(Instant(1), Message::default());
-            let bytes = Bytes::from(state(theirs).to_portable());
+            let bytes = Bytes::from(state(theirs).to_portable().concat());
             let part = SnapshotPart { index: 9, term: 1, part: 0, parts: 1, bytes };
             assert!(snapshot_receiver.part(Instant(1), &part, &state(ours), Bugs::NONE));
+            snapshot_receiver.write_chunks(Instant(1), |_, _| true);
             assert!(snapshot_receiver.is_whole(), "{ours} of {theirs}");
             let (taken, _) = snapshot_receiver.finish();
             let places = taken.queues.values().flat_map(|queue| queue.messages.values());

@@ -31,6 +31,8 @@ impl Shard {
         let Some(receiver) = &mut self.snapshot_receiver else { return };
         receiver.retry(now.monotonic);
         receiver.compare(now.monotonic, &self.state);
+        receiver
+            .write_chunks(now.monotonic, |state, max| self.records.append_chunks(state, max, log));
         let source = receiver.source();
         let mut wanted = Vec::new();
         receiver.wants(&mut wanted);
@@ -93,13 +95,13 @@ impl Shard {
         if !self.is_replica() || self.is_stateless() {
             return Vec::new();
         }
-        let bytes = if self.bugs.has(Bug::SendSnapshotWithoutProducers) {
+        let pieces = if self.bugs.has(Bug::SendSnapshotWithoutProducers) {
             State { producers: Producers::default(), ..self.state.clone() }.to_portable()
         } else {
             self.state.to_portable()
         };
         let as_of = (self.state.applied, self.records.applied_term());
-        self.snapshot_senders.start(now.monotonic, to, as_of, Bytes::from(bytes))
+        self.snapshot_senders.start(now.monotonic, to, as_of, pieces)
     }
 
     /// The next snapshot parts for node `to`, which has received `come` parts.

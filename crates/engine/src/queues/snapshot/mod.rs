@@ -3,6 +3,8 @@
 //! The bytes contain no payloads, and have one of four [forms](Form). They begin with the data
 //! format, and can end with extensions.
 
+pub mod portable;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
@@ -71,7 +73,7 @@ const CHUNK_FOLLOWS: u64 = u64::MAX;
 enum Form {
     /// One by one, without positions: equal on all replicas.
     Canonical,
-    /// For another replica, which ignores the positions in packed chunks.
+    /// For another replica. Packed chunks come [before](portable) the state, which only marks them.
     Portable,
     /// With the positions of their payloads in this node's log.
     Whole,
@@ -97,7 +99,9 @@ pub(crate) enum Unusable {
 }
 
 /// Reads the chunk with this position, length and CRC32C.
-type ReadChunk<'a> = dyn FnMut(Position, u32, u32) -> Option<Bytes> + 'a;
+type ReadStored<'a> = dyn FnMut(Position, u32, u32) -> Option<Bytes> + 'a;
+/// Gives the chunk for a [`CHUNK_FOLLOWS`].
+type ReadChunk<'a> = dyn FnMut(&mut Reader<'_>) -> Result<Packed, Malformed> + 'a;
 
 impl State {
     /// Encodes the state with payload positions, for [`State::read`].
@@ -118,7 +122,7 @@ impl State {
 
     /// Decodes a state from [`State::to_bytes`].
     pub fn read(bytes: &[u8], bugs: Bugs) -> Result<Self, Malformed> {
-        Self::read_with(bytes, Form::Whole, &mut |_, _, _| None, bugs)
+        Self::read_with(bytes, Form::Whole, &mut |r| read_chunk(r, &mut |_, _, _| None), bugs)
     }
 
     /// Decodes a snapshot, and reads the chunks that it names.
@@ -128,28 +132,17 @@ impl State {
         bugs: Bugs,
     ) -> Result<Self, Unusable> {
         let mut is_lost = false;
-        let mut read_chunk = |place, length, crc| {
+        let mut stored = |place, length, crc| {
             let chunk = read(place, length).ok().filter(|bytes| crc32c(bytes) == crc);
             is_lost |= chunk.is_none();
             chunk
         };
-        Self::read_with(bytes, Form::Logged, &mut read_chunk, bugs).map_err(|Malformed| {
-            match Self::read_head(&mut Reader::new(bytes)) {
+        Self::read_with(bytes, Form::Logged, &mut |r| read_chunk(r, &mut stored), bugs).map_err(
+            |Malformed| match Self::read_head(&mut Reader::new(bytes)) {
                 Ok(head) if is_lost => Unusable::ChunkLost(head.membership),
                 _ => Unusable::Malformed,
-            }
-        })
-    }
-
-    /// Encodes the state for another replica.
-    pub fn to_portable(&self) -> Vec<u8> {
-        self.put(Form::Portable)
-    }
-
-    /// Decodes a state from [`State::to_portable`] of another replica. All its payloads are missing
-    /// at first: see [`State::holes`].
-    pub fn read_portable(bytes: &[u8], bugs: Bugs) -> Result<Self, Malformed> {
-        Self::read_with(bytes, Form::Portable, &mut |_, _, _| None, bugs)
+            },
+        )
     }
 
     /// The packed chunks of all queues, to note where the log has them.
@@ -228,7 +221,9 @@ impl State {
     fn put(&self, form: Form) -> Vec<u8> {
         let bytes = |chunk: &Chunk| match chunk {
             Chunk::Open(messages) => messages.len() * 56,
-            Chunk::Packed(packed) if form != Form::Logged => 32 + packed.encoded().0.len(),
+            Chunk::Packed(packed) if matches!(form, Form::Whole | Form::Canonical) => {
+                32 + packed.encoded().0.len()
+            }
             Chunk::Packed(_) => 32,
         };
         let bytes: usize = self.queues.active().flat_map(Queue::chunks).map(bytes).sum();
@@ -498,7 +493,10 @@ fn put_chunk(out: &mut Vec<u8>, packed: &Packed, form: Form) {
     let (bytes, has_places, deleted) = packed.encoded();
     let stored = packed.stored.filter(|_| form == Form::Logged);
     out.extend_from_slice(&CHUNK_FOLLOWS.to_be_bytes());
-    out.extend([has_places && form.has_places(), stored.is_some()].map(u8::from));
+    if form == Form::Portable {
+        return;
+    }
+    out.extend([has_places, stored.is_some()].map(u8::from));
     out.extend_from_slice(&(deleted.len() as u16).to_be_bytes());
     deleted.iter().for_each(|offset| out.extend_from_slice(&offset.to_be_bytes()));
     out.extend_from_slice(&(bytes.len() as u32).to_be_bytes());
@@ -510,12 +508,8 @@ fn put_chunk(out: &mut Vec<u8>, packed: &Packed, form: Form) {
     }
 }
 
-fn read_chunk(
-    r: &mut Reader<'_>,
-    form: Form,
-    chunks: &mut ReadChunk<'_>,
-) -> Result<Packed, Malformed> {
-    let (has_places, is_stored) = (r.u8()? != 0 && form.has_places(), r.u8()? != 0);
+fn read_chunk(r: &mut Reader<'_>, stored: &mut ReadStored<'_>) -> Result<Packed, Malformed> {
+    let (has_places, is_stored) = (r.u8()? != 0, r.u8()? != 0);
     let deleted = (0..r.u16()?).map(|_| r.u64()).collect::<Result<Vec<u64>, Malformed>>()?;
     let length = r.u32()?;
     if !is_stored {
@@ -527,7 +521,7 @@ fn read_chunk(
     }
     let (place, crc) = (Position { segment: r.u32()?, offset: r.u32()? }, r.u32()?);
     let mut packed =
-        Packed::read(chunks(place, length, crc).ok_or(Malformed)?, has_places, &deleted)?;
+        Packed::read(stored(place, length, crc).ok_or(Malformed)?, has_places, &deleted)?;
     packed.stored = Some((place, crc));
     Ok(packed)
 }
@@ -636,7 +630,7 @@ fn read_queue(
     for _ in 0..r.u32()? {
         let offset = r.u64()?;
         if offset == CHUNK_FOLLOWS {
-            let packed = read_chunk(r, form, chunks)?;
+            let packed = chunks(r)?;
             let (_, first) = packed.iter_from(0).next().ok_or(Malformed)?;
             queue.bytes += packed.payload_bytes();
             index_for(&mut queue, *packed.offsets().start(), &first)?.push_packed(packed);
