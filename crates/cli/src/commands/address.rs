@@ -125,6 +125,16 @@ async fn check_max_age(
         .await
 }
 
+/// Fails if stored messages would no longer become dead letters, unless the user allows that.
+async fn check_drop(client: &SwarmMq, address: &Address, discard: Discard) -> Outcomes<()> {
+    let info = whole_info(client, address).await?;
+    if info.settings.dead_letters_expired != Some(true) || stored(&info) == 0 {
+        return Ok(());
+    }
+    let count = messages(stored(&info));
+    discard.allow(format!("delete up to {count} of {address} if they expire")).await
+}
+
 /// Number of dead letters that are removed together with `address`.
 async fn dead_letter_count(client: &SwarmMq, address: &Address) -> Outcomes<u64> {
     match address.dead_letter() {
@@ -565,6 +575,9 @@ async fn set(
     }
     if let Some(max_age) = settings.max_age {
         check_max_age(client, address, max_age, discard).await?;
+    }
+    if settings.dead_letters_expired == Some(false) {
+        check_drop(client, address, discard).await?;
     }
     client.admin(AdminRequest::AddressSet { address: address.clone(), settings }).await?;
     if as_json {

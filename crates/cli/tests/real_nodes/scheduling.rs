@@ -171,3 +171,22 @@ fn a_refused_group_leaves_no_wildcard_behind() {
     let all = run(&dev, "export");
     assert_eq!(all["addresses"].as_object().unwrap().keys().collect::<Vec<_>>(), ["q.a.>"]);
 }
+
+#[test]
+fn a_responder_keeps_what_is_no_request_as_a_dead_letter() {
+    let dev = Dev::up();
+    send(&dev, "a work");
+    let _responder = Running(dev.command(&["reply", "a", "ok", "--group", "g"]).spawn().unwrap());
+    assert_eq!(run(&dev, "request a question --timeout 1m")["body"], "ok");
+    assert_eq!(run(&dev, "recv a.dlq -n 1 --timeout 1m")["body"], "work");
+}
+
+#[test]
+fn stored_messages_keep_their_way_to_the_dead_letters_without_discard() {
+    let dev = Dev::up();
+    run(&dev, "address create a --expired dead-letter");
+    send(&dev, "a offer --ttl 1h");
+    let refused = dev.run(&["address", "set", "a", "--expired", "drop"]);
+    fails(&refused, 1, &["1 message", "--discard"]);
+    run(&dev, "address set a --expired drop --discard");
+}

@@ -37,6 +37,8 @@ enum Outcome {
     Acknowledged,
     #[serde(rename = "retried")]
     Retried,
+    #[serde(rename = "dead-lettered")]
+    DeadLettered,
     #[serde(rename = "given back")]
     GivenBack,
     #[serde(rename = "lease lost")]
@@ -220,6 +222,10 @@ impl Jobs<'_> {
                     "check the process limits (`ulimit -a`); messages that were not processed return to the group",
                 ));
             }
+            // It says nothing about whether the command can run.
+            Step::Exited(message, Ok(exit)) if exit.stop == Some(Stop::NoRequest) => {
+                self.steps.spawn(settle(message, exit, self.phase.subscribe()));
+            }
             Step::Exited(message, Ok(exit)) => {
                 let is_not_run = exit.code().is_some_and(|code| NOT_RUN.contains(&code));
                 self.has_run |= !is_not_run || exit.stop.is_some();
@@ -252,9 +258,11 @@ impl Jobs<'_> {
         }
         self.tally.done += u64::from(failure.is_some() || acknowledged.is_some());
         if let Some(how) = failure {
-            note(format!(
-                "message {id}, attempt {attempt}: {how}; it is redelivered, unless it was deleted or this was its last attempt"
-            ));
+            let next = match result {
+                Outcome::DeadLettered => "it is a dead letter now",
+                _ => "it is redelivered, unless it was deleted or this was its last attempt",
+            };
+            note(format!("message {id}, attempt {attempt}: {how}; {next}"));
             self.tally.failed += 1;
             self.tally.first_failed.get_or_insert(how);
         }
@@ -276,6 +284,9 @@ async fn settle(message: Box<Received>, exit: Exit, mut phase: watch::Receiver<P
         // The cluster may still count the lease as ours, for instance after it was down.
         Some(Stop::LeaseLost) => (Outcome::LeaseLost, message.release().await),
         Some(Stop::Shutdown) => (Outcome::GivenBack, message.release().await),
+        Some(Stop::NoRequest) => {
+            (Outcome::DeadLettered, message.dead_letter(&describe(&exit)).await)
+        }
         None if may_be_innocent() && is_ending(&mut phase).await => {
             (Outcome::GivenBack, message.release().await)
         }
@@ -298,7 +309,8 @@ async fn settle(message: Box<Received>, exit: Exit, mut phase: watch::Receiver<P
         exit_code,
         signal,
         seconds: exit.duration.as_secs_f64(),
-        failure: matches!(intended, Outcome::Retried | Outcome::LeaseLost).then(|| describe(&exit)),
+        failure: matches!(intended, Outcome::Retried | Outcome::DeadLettered | Outcome::LeaseLost)
+            .then(|| describe(&exit)),
         refusal: settled.clone().err().filter(|_| result == Outcome::Refused),
         acknowledged: (intended == Outcome::Acknowledged).then_some(settled),
     })
@@ -324,6 +336,7 @@ fn describe(exit: &Exit) -> String {
     match (exit.stop, exit_code, killed_by(exit_code, signal)) {
         (Some(Stop::Timeout(time)), ..) => format!("timed out after {}", parse::time_span(time)),
         (Some(Stop::Unreplied(code)), ..) => format!("its reply was not confirmed: {code}"),
+        (Some(Stop::NoRequest), ..) => "no request".to_owned(),
         (Some(Stop::LeaseLost), ..) => "stopped, because its lease was lost".to_owned(),
         (_, Some(code), Some(signal)) => format!("exit code {code}, killed by signal {signal}"),
         (_, Some(code), None) => format!("exit code {code}"),

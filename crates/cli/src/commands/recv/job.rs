@@ -72,12 +72,14 @@ pub(super) enum Stop {
     Timeout(Duration),
     /// The command succeeded, but sending its reply ended with this error code.
     Unreplied(&'static str),
+    /// The command is for replies, and did not run for a message that takes none.
+    NoRequest,
 }
 
 /// How a job ended.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Exit {
-    /// `None`: the lease was lost before the command could start.
+    /// `None`: the command did not start.
     pub(super) status: Option<ExitStatus>,
     pub(super) stop: Option<Stop>,
     pub(super) duration: Duration,
@@ -114,8 +116,11 @@ pub(super) async fn run(
     message: &Received,
     phase: &mut watch::Receiver<Phase>,
 ) -> io::Result<Exit> {
-    let Some((replier, to)) = work.replier.as_ref().zip(message.reply_to()) else {
+    let Some(replier) = &work.replier else {
         return run_command(work, message, None, phase).await;
+    };
+    let Some(to) = message.reply_to() else {
+        return Ok(Exit { status: None, stop: Some(Stop::NoRequest), duration: Duration::ZERO });
     };
     let mut output = File::from(memfd_create("reply", MemfdFlags::CLOEXEC)?);
     let mut exit = run_command(work, message, Some(output.try_clone()?), phase).await?;

@@ -22,6 +22,12 @@ pub(crate) struct ReplyArgs {
     /// reply
     #[arg(long, alias = "command", value_name = "COMMAND")]
     exec: Option<String>,
+    /// Responders of one group share the requests; each group gets all of them
+    #[arg(long, alias = "queue", value_name = "NAME")]
+    group: Option<String>,
+    /// Where a new group begins, as for `recv`
+    #[arg(long, value_name = "START", allow_hyphen_values = true)]
+    from: Option<String>,
     /// End after this many requests
     #[arg(short = 'n', long = "number", value_name = "N")]
     number: Option<u64>,
@@ -46,6 +52,8 @@ pub(crate) async fn run(args: &ReplyArgs, target: &Target, as_json: bool) -> Out
     let command = args.exec.clone().or(args.body.as_ref().map(print)).unwrap_or_default();
     let mut words = vec!["reply".to_owned(), "--reply".to_owned(), format!("--exec={command}")];
     words.extend(args.number.map(|number| format!("--number={number}")));
+    words.extend(args.group.as_ref().map(|group| format!("--group={group}")));
+    words.extend(args.from.as_ref().map(|start| format!("--from={start}")));
     words.extend(["--".to_owned(), args.address.clone()]);
     let recv = Recv::try_parse_from(words).map_err(|error| Failure::of_clap(&error))?;
     super::run(&recv.args, target, as_json).await
