@@ -119,7 +119,9 @@ async fn cancel(client: &SwarmMq, id: MessageId, as_json: bool) -> Outcomes<()> 
         }
         Cancellation::Cancelled { groups_reached } => {
             let groups = counted(groups_reached, "group");
-            print_line(format!("cancelled, but {groups} may have processed it already"));
+            print_line(format!(
+                "cancelled, but {groups} had already received, skipped or dead-lettered it"
+            ));
         }
         Cancellation::TooLate => {
             let what = "too late: a consumer holds the message, or all groups have settled it; nothing was changed";

@@ -49,6 +49,9 @@ impl fmt::Debug for RequestArgs {
 /// Runs `request`.
 pub(crate) async fn run(args: &RequestArgs, target: &Target, as_json: bool) -> Outcomes<u8> {
     let address = addresses::sendable(&args.address)?;
+    if args.timeout.is_zero() {
+        return Err(Failure::usage("no reply can come in no time", "give a longer --timeout"));
+    }
     let body = match args.body.as_deref() {
         None if stdin().is_terminal() => Default::default(),
         None | Some("-") => read_whole(&mut stdin().lock())?,
@@ -76,6 +79,11 @@ fn explain(error: Error, RequestArgs { address, .. }: &RequestArgs) -> Failure {
         Error::Unknown { code: Code::Deadline, .. } => format!(
             "a responder may have worked on it; `swarmmq group ls {address}` shows whether there is any, and --timeout waits longer"
         ),
+        Error::Failed { code: Code::BadDelivery, .. } => {
+            format!(
+                "give a --timeout above the delay that `swarmmq address info {address}` shows, and of at most a year"
+            )
+        }
         _ => return error.into(),
     };
     Failure { hint, ..error.into() }

@@ -1,7 +1,7 @@
 //! Parses addresses, counts their messages, and deletes after saying how many.
 
 use swarmmq_admin::{address::AddressInfo, request::AdminRequest, response::AdminResponse};
-use swarmmq_client::SwarmMq;
+use swarmmq_client::{Error, SwarmMq};
 use swarmmq_protocol::{error::Code, id::Address};
 
 use super::{
@@ -21,7 +21,10 @@ pub(crate) fn address(text: &str) -> Outcomes<Address> {
 pub(crate) fn sendable(text: &str) -> Outcomes<Address> {
     let address = address(text)?;
     if address.is_reserved() {
-        let hint = "name one address; `swarmmq recv --exec COMMAND --reply` sends replies";
+        let hint = match address.is_wildcard() {
+            true => "name one address; wildcards are for `recv` and `group`",
+            false => "`swarmmq recv --exec COMMAND --reply` sends replies",
+        };
         return Err(Failure::usage(format!("{address} is a wildcard or a reply address"), hint));
     }
     if address.is_dead_letter() {
@@ -48,7 +51,18 @@ pub(crate) fn messages(count: u64) -> String {
 
 /// Describes an address, as far as its shards respond.
 pub(crate) async fn info(client: &SwarmMq, address: &Address) -> Outcomes<AddressInfo> {
-    match client.admin(AdminRequest::AddressInfo { address: address.clone() }).await? {
+    let explain = |error: Error| match error {
+        Error::Failed { code: Code::NoSuchAddress, .. } if address.is_wildcard() => Failure {
+            message: format!("the wildcard {address} has no group"),
+            hint: format!(
+                "`swarmmq group create '{address}' GROUP` creates one; `swarmmq address ls` lists the addresses"
+            ),
+            ..error.into()
+        },
+        _ => error.into(),
+    };
+    let request = AdminRequest::AddressInfo { address: address.clone() };
+    match client.admin(request).await.map_err(explain)? {
         Some(AdminResponse::Address(info)) => Ok(info),
         _ => Err(unexpected()),
     }

@@ -211,13 +211,19 @@ impl GroupGoal {
                 "the group exists: move it with `swarmmq group seek`",
             ));
         }
-        if !self.is_new && catalog.lifetime(address, name) != self.lifetime {
-            return Some(Step::Fail(
-                Code::Exists,
-                "the group exists, and its lifetime was fixed when it was created\nnext: leave out --temporary and --expire-after, or use another group name",
-            ));
-        }
-        None
+        let lifetime = catalog.lifetime(address, name);
+        let why = match lifetime {
+            Lifetime::Permanent => {
+                "the group exists and is permanent, which cannot be changed\nnext: leave out --temporary and --expire-after, or use another group name"
+            }
+            Lifetime::Temporary => {
+                "the group exists and is temporary, which cannot be changed\nnext: use another group name, or stop its consumers, also those of wildcards, and wait until `swarmmq group ls` no longer lists it"
+            }
+            Lifetime::Idle(_) => {
+                "the group exists and expires when idle, which cannot be changed\nnext: give the --expire-after that `swarmmq group info` shows, or use another group name"
+            }
+        };
+        (!self.is_new && lifetime != self.lifetime).then_some(Step::Fail(Code::Exists, why))
     }
 }
 

@@ -36,7 +36,7 @@ pub(crate) struct ApplyArgs {
     /// Directory for the keyrings of new principals
     #[arg(long, value_name = "DIR")]
     keyrings: Option<PathBuf>,
-    /// Allow a min-age, max-age or start of a group that deletes or skips messages
+    /// Allow a setting or a start of a group that deletes or skips messages
     #[arg(long)]
     discard: bool,
     #[command(flatten)]
@@ -123,6 +123,10 @@ fn execute(steps: &[Step], run: impl Fn(&Step) -> Outcomes<u8>) -> Outcomes<()> 
                 postponed += 1;
                 continue;
             }
+            Err(failure) if failure.code == "exists" && step[0] != "group" => Failure {
+                hint: "it was created since the plan was made: run `apply` again".to_owned(),
+                ..failure
+            },
             Ok(exit) => Failure::new(exit, "command_failed", "see above", ""),
             Err(failure) => failure,
         };
