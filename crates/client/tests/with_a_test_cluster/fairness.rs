@@ -2,18 +2,29 @@
 //!
 //! Each cluster has another secret, and puts the keys into other shards. The bounds hold for all.
 
+use swarmmq_admin::group::ControlChange;
 use swarmmq_client::{Message, Order, Priority, SubscribeOptions};
 use swarmmq_testing::TestCluster;
 
 use super::{JOBS, take};
 
+const DELIVERIES: usize = 120;
+/// Orders, each with a limit of the messages of one key in work.
+const RULES: [(Order, u32); 3] = [(Order::Key, 0), (Order::None, 0), (Order::None, 1)];
+
 /// The keys of the first deliveries to a consumer that holds one message at a time.
-async fn served(order: Order, backlogs: &[(&'static str, Priority)], count: usize) -> Vec<String> {
+async fn served(
+    (order, key_limit): (Order, u32),
+    messages: impl Iterator<Item = (&'static str, Priority)>,
+) -> Vec<String> {
     let cluster = TestCluster::start().await;
     let client = cluster.connect().await;
     client.create_address(JOBS, order, Default::default()).await.unwrap();
+    client.create_group(JOBS, "default", None).await.unwrap();
+    let limit = ControlChange { key_limit: Some(key_limit), ..Default::default() };
+    client.control_group(JOBS, "default", limit).await.unwrap();
     let (producer, mut pending) = (client.producer(Default::default()), Vec::new());
-    for (key, priority) in backlogs.iter().flat_map(|backlog| vec![*backlog; count]) {
+    for (key, priority) in messages {
         let message = Message::new(JOBS, key).key(key).priority(priority);
         pending.push(producer.enqueue(message).await.unwrap());
     }
@@ -22,23 +33,34 @@ async fn served(order: Order, backlogs: &[(&'static str, Priority)], count: usiz
     }
     let options = SubscribeOptions::default().credit_messages(1);
     let (mut consumer, mut keys) = (client.subscribe(JOBS, options).await.unwrap(), Vec::new());
-    for _ in 0..count {
+    for _ in 0..DELIVERIES {
         keys.push(take(&mut consumer).await);
     }
     keys
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_backlog_starves_another_whatever_their_shards_and_priorities() {
-    for order in [Order::Key, Order::None] {
-        for first in Priority::ALL {
-            for second in Priority::ALL {
-                let keys = served(order, &[("anna", first), ("bob", second)], 120).await;
-                // In one shard, the low priority has 1 of 13.
-                let least = if first == second { 24 } else { 8 };
-                let of_anna = keys.iter().filter(|key| *key == "anna").count();
-                assert!((least..=120 - least).contains(&of_anna), "{order:?}: {keys:?}");
-            }
+async fn no_backlog_starves_another() {
+    for rule in RULES {
+        for other in Priority::ALL {
+            let both = [("anna", Priority::High), ("bob", other)].repeat(DELIVERIES);
+            let keys = served(rule, both.into_iter()).await;
+            // In one shard, the low priority has 1 of 13.
+            let least = if other == Priority::High { 24 } else { 8 };
+            let of_anna = keys.iter().filter(|key| *key == "anna").count();
+            assert!((least..=DELIVERIES - least).contains(&of_anna), "{rule:?}: {keys:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_backlog_starves_many_small_keys() {
+    for rule in RULES {
+        for priority in Priority::ALL {
+            let small = ["a", "b", "c", "d", "e", "f", "g", "h"].repeat(2);
+            let all = ["anna"; DELIVERIES].into_iter().chain(small);
+            let keys = served(rule, all.map(|key| (key, priority))).await;
+            assert_eq!(keys.iter().filter(|key| *key != "anna").count(), 16, "{rule:?}: {keys:?}");
         }
     }
 }

@@ -304,7 +304,7 @@ impl Group {
     }
 
     /// Offset of the wanted message of `key` that follows the one at `offset`.
-    pub(crate) fn next_of_key(&self, key: KeyHash, offset: u64) -> Option<u64> {
+    pub(super) fn next_of_key(&self, key: KeyHash, offset: u64) -> Option<u64> {
         let mut later =
             self.schedule.keyed.range((key, self.position(offset) + 1)..=(key, u64::MAX));
         later.next().map(|(_, position)| self.offset_at(*position))

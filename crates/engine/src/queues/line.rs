@@ -130,6 +130,13 @@ impl Group {
         listed.chain(due).chain(unlisted.map(|(_, message)| message.length))
     }
 
+    /// Offset of the first message in the line of the highest priority that has any.
+    pub(crate) fn first_in_line(&self, messages: Messages<'_>) -> Option<u64> {
+        let listed = self.schedule.line.first().map(|it| (*it, self.offset_at(it.position)));
+        let unlisted = self.unlisted(messages).next().map(|(at, _)| (Place::at(at), at));
+        listed.into_iter().chain(unlisted).min().map(|(_, offset)| offset)
+    }
+
     /// Number of keys and keyless messages that wait with a high priority, up to `max`.
     pub(crate) fn urgent_count(&self, max: usize) -> usize {
         self.schedule.line.iter().take(max).take_while(|it| it.priority == Priority::High).count()

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use swarmmq_protocol::{delivery::Priority, id::Offset, order::Order};
+use swarmmq_protocol::{id::Offset, order::Order};
 
 use super::{
     Round, SubscriberId,
@@ -37,15 +37,15 @@ impl Run {
     }
 
     /// Number of messages that get credit before the backlogs of other shards: urgent ones, or the
-    /// first after a quiet time. A shard that has a backlog of those waits for its turn as usual.
+    /// first after a quiet time. The first in line must have arrived since the latest checkout.
+    /// Anything older is a backlog, whatever has kept it from being ready, and waits as usual.
     pub(super) fn preference(&self, round: &Round<'_>) -> u32 {
-        let (has_left_any, has_left_urgent) = self.has_left;
-        match round.group.urgent_count(PREFERRED_MAX) as u32 {
-            _ if round.queue.order == Order::Total || !self.pending.is_empty() => 0,
-            // The line of another priority may have its turn first.
-            urgent @ 1.. if !has_left_urgent => urgent + 1,
-            _ => (!has_left_any).into(),
+        let is_new = || round.group.first_in_line(round.queue.indexed()) >= Some(self.new_from);
+        if round.queue.order == Order::Total || !self.pending.is_empty() || !is_new() {
+            return 0;
         }
+        // The line of another priority may have its turn first.
+        round.group.urgent_count(PREFERRED_MAX) as u32 + 1
     }
 
     /// Divides at most `max` messages that are ready, or about to be, among the consumers with
@@ -159,17 +159,7 @@ impl Run {
             self.outbox.push_back(*offset);
         }
         self.permits.refund(round, held.map_or(0, |unused| unused.messages));
-        if queue.order != Order::Total {
-            let has_ready = round.ready().next().is_some();
-            self.has_left = (has_ready, group.urgent_count(1) > 0);
-            // The backlog of a key is one too, although none of it is ready now.
-            let next = |Offset(at): &Offset| group.next_of_key(queue.messages.at(*at).key?, *at);
-            let of_keys = leased.iter().take_while(|_| queue.order == Order::Key);
-            for behind in of_keys.take(PREFERRED_MAX).filter_map(next) {
-                let is_urgent = queue.messages.at(behind).priority == Priority::High;
-                self.has_left = (true, self.has_left.1 || is_urgent);
-            }
-        }
+        self.new_from = round.state.next_offset;
         self.paces.not_sent(holder.consumer, held.map_or(0, |unused| unused.messages));
         (held.filter(|unused| (unused.messages, unused.bytes) != (0, 0)), recalled)
     }

@@ -141,8 +141,8 @@ pub(super) struct Run {
     pub(super) observers: Observers,
     pub(super) pulls: Pulls,
     pub(super) permits: Permits,
-    /// The latest checkout has left messages behind, and has left urgent ones behind.
-    pub(super) has_left: (bool, bool),
+    /// Messages from this offset on have arrived after the latest checkout.
+    pub(super) new_from: u64,
     /// When checkouts can become possible without an input: a pause or the patience ends.
     pub(super) retry_at: Option<Instant>,
     /// Time of the group's entry in the shard's timers.
