@@ -23,7 +23,7 @@ use crate::support::{
     consent::{Consent, Discard},
     discover::{CONNECT_TIME_MAX, Target},
     groups::{Group, LifetimeArgs, check_start, group_table, missing, name, seek_request},
-    output::{Outcomes, note, print, print_line, table},
+    output::{Failure, Outcomes, note, print, print_line, table},
     parse,
     reasons::unexpected,
 };
@@ -420,6 +420,11 @@ pub(crate) async fn run(command: &GroupCommand, target: &Target, as_json: bool) 
             client.close().await;
         }
         GroupCommand::Pause { names, time } => {
+            if *time == Some(Duration::ZERO) {
+                let hint =
+                    "leave out --for to pause without an end; `swarmmq group resume` ends a pause";
+                return Err(Failure::usage("--for 0 could mean no pause, or no end", hint));
+            }
             let pause_ms = Some(time.map_or(u64::MAX, |time| (time.as_millis() as u64).max(1)));
             control(target, names, ControlChange { pause_ms, ..Default::default() }, as_json)
                 .await?;

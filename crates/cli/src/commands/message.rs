@@ -42,7 +42,10 @@ pub(crate) enum MessageCommand {
         /// Id of the message
         #[arg(value_parser = id)]
         id: MessageId,
-        /// Give it to this group instead
+        /// Only the dead letter of this group
+        #[arg(long, value_name = "GROUP")]
+        group: Option<String>,
+        /// Give it to this group instead of the one that gave it up
         #[arg(long, value_name = "GROUP")]
         to_group: Option<String>,
     },
@@ -68,7 +71,9 @@ pub(crate) async fn run(command: &MessageCommand, target: &Target, as_json: bool
             consent.confirm(format!("delete 1 message of {}", message.address)).await?;
             cancel(&client, *id, as_json).await?;
         }
-        MessageCommand::Redrive { to_group, .. } => {
+        MessageCommand::Redrive { group, to_group, .. } => {
+            let (only, mut message) = (group.as_deref().map(groups::name).transpose()?, message);
+            message.groups.retain(|it| only.as_ref().is_none_or(|only| it.group == *only));
             redrive(&client, *id, message, to_group.as_deref(), as_json).await?;
         }
     }
@@ -152,8 +157,16 @@ async fn redrive(
         return Err(Failure::new(
             1,
             "not_dead",
-            "the message is no dead letter; nothing was changed",
+            "there is no such dead letter; nothing was changed",
             next,
+        ));
+    }
+    if wanted > 1 && to_group.is_some() {
+        return Err(Failure::usage(
+            format!(
+                "{wanted} groups have a dead letter of it, and would lose that; nothing was changed"
+            ),
+            "name one of them with --group, or leave out --to-group",
         ));
     }
     let to_group = to_group.map(groups::name).transpose()?;

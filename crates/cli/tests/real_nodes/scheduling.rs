@@ -190,3 +190,16 @@ fn stored_messages_keep_their_way_to_the_dead_letters_without_discard() {
     fails(&refused, 1, &["1 message", "--discard"]);
     run(&dev, "address set a --expired drop --discard");
 }
+
+#[test]
+fn a_redrive_for_one_group_leaves_the_dead_letter_of_another() {
+    let dev = Dev::up();
+    for line in ["address create a --expired dead-letter", "group create a g", "group create a h"] {
+        run(&dev, line);
+    }
+    let id = send(&dev, "a old --ttl 100ms");
+    until("it is a dead letter", PATIENCE, || state(&dev, &id) == "dead_letter");
+    fails(&dev.run(&["message", "redrive", &id, "--to-group", "g"]), 2, &["--group"]);
+    assert_eq!(run(&dev, &format!("message redrive {id} --group g"))["redriven"], 1);
+    assert_eq!(run(&dev, &format!("message redrive {id}"))["redriven"], 1);
+}
