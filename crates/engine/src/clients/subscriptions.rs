@@ -19,6 +19,7 @@ use swarmmq_protocol::{
     },
     id::{Address, Attempt, ConsumerId, GroupName, NodeId, Offset, ShardId, Term},
     limits::{BATCH_MESSAGES_MAX, SUBSCRIPTIONS_PER_CONNECTION_MAX},
+    split_mix::mix,
     time::{Instant, WallTime},
 };
 
@@ -51,6 +52,8 @@ const DELIVER_FRAME_BYTES: usize = 1 << 20;
 /// Time that a message waits here for a consumer without credit. Then it goes back, because other
 /// consumers may have credit.
 const PARKED_TIME_MAX: Duration = Duration::from_millis(500);
+/// Longest wait for the one leader that has been given a consumer's credit. It may have no message.
+const DRAWN_TIME_MAX: Duration = Duration::from_millis(200);
 /// Longest pause before a refused join is repeated.
 const REJOIN_PAUSE: Duration = Duration::from_millis(20);
 /// Pause between checks for such messages while no leader takes them back.
@@ -109,6 +112,18 @@ enum Stage {
     Settling,
 }
 
+/// Who gets credit while a consumer has less than one message of it for each leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Contest {
+    /// All leaders. Their messages wait here, and so reach the consumer one after the other.
+    Open,
+    /// One leader, by lot. Messages have waited too long and gone back, so in an open contest the
+    /// nearest leader would win every time (promise P3).
+    Drawing,
+    /// No other leader, until a message comes or until this time.
+    Drawn(Instant),
+}
+
 /// How a subscription ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Leaving {
@@ -148,6 +163,7 @@ pub(crate) struct Subscriber {
     /// Credit of the client.
     capacity: Share,
     shares: BTreeMap<NodeId, Share>,
+    contest: Contest,
     /// Number of the subscribe request. It increases for each consumer, over all its connections.
     order: u64,
     /// The request to answer once all feeds have joined for the first time, and the messages lost
@@ -219,6 +235,26 @@ impl Subscriber {
         let is_parked =
             |parked: &Parked| parked.index == *index && parked.sealed_delivery.offset.0 == *offset;
         (!self.parked.iter().any(is_parked)).then_some((*index, Offset(*offset)))
+    }
+
+    /// Leaves those of `leaders` that get credit now.
+    fn draw(&mut self, now: Instant, leaders: &mut BTreeMap<NodeId, ShardIndex>) {
+        if self.capacity.messages >= leaders.len() as i64 {
+            self.contest = Contest::Open;
+        }
+        match self.contest {
+            Contest::Open => {}
+            Contest::Drawn(_) => leaders.clear(),
+            Contest::Drawing => {
+                // A leader that still has credit has no message.
+                let is_spent = |it: &Share| it.messages <= 0 || it.bytes <= 0;
+                leaders.retain(|node, _| self.shares.get(node).is_none_or(is_spent));
+                let lot = mix(now.0 ^ self.sent) as usize % leaders.len().max(1);
+                let drawn = leaders.keys().nth(lot).copied();
+                leaders.retain(|node, _| Some(*node) == drawn);
+                self.contest = Contest::Drawn(now + DRAWN_TIME_MAX);
+            }
+        }
     }
 
     fn begun_count(&self) -> usize {
@@ -484,6 +520,7 @@ impl Clients {
                 bytes: i64::try_from(frame.credit_bytes).unwrap_or(i64::MAX),
             },
             shares: BTreeMap::new(),
+            contest: Contest::Open,
             order: request,
             opening: Some((request, lost)),
         };
@@ -764,6 +801,10 @@ impl Clients {
             messages: (capacity.messages / count.max(1)).max(1),
             bytes: (capacity.bytes / count.max(1)).max(1),
         };
+        subscriber.draw(cx.now.monotonic, &mut nodes);
+        if let Contest::Drawn(until) = subscriber.contest {
+            self.draws.insert((until, id));
+        }
         let mut grants = Vec::new();
         for (node, index) in nodes {
             let share = subscriber.shares.entry(node).or_default();
@@ -781,6 +822,21 @@ impl Clients {
                 index,
                 ShardRequest::Credit { subscriber: id.0, messages, bytes },
             );
+        }
+    }
+
+    /// Gives credit to all leaders where the one that was drawn has sent nothing.
+    pub(super) fn end_draws(&mut self, cx: &mut Context) {
+        while let Some((until, id)) = self.draws.first().copied()
+            && until <= cx.now.monotonic
+        {
+            self.draws.pop_first();
+            if let Some(subscriber) = self.subscribers.get_mut(&id)
+                && subscriber.contest == Contest::Drawn(until)
+            {
+                subscriber.contest = Contest::Open;
+                self.share(cx, id);
+            }
         }
     }
 
@@ -856,6 +912,7 @@ impl Clients {
                     parked.sealed_delivery.attempt,
                 );
                 parked.term = term;
+                subscriber.contest = Contest::Drawing;
                 back.push((*id, node, parked));
             }
         }
@@ -906,7 +963,10 @@ impl Clients {
             self.share(cx, id);
             return;
         }
-        let term = from.1;
+        let (term, was_drawn) = (from.1, matches!(subscriber.contest, Contest::Drawn(_)));
+        if was_drawn {
+            subscriber.contest = Contest::Drawing;
+        }
         subscriber.pace.sent(cx.now.monotonic, sealed_deliveries.len());
         for sealed_delivery in &sealed_deliveries {
             subscriber.hold(index, sealed_delivery.offset, sealed_delivery.attempt);
@@ -953,7 +1013,7 @@ impl Clients {
                 .get(&from.0)
                 .is_some_and(|share| share.messages <= 0 || share.bytes <= 0)
         };
-        if self.subscribers.get(&id).is_some_and(spent) {
+        if was_drawn || self.subscribers.get(&id).is_some_and(spent) {
             self.share(cx, id);
         }
     }

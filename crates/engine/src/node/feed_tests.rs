@@ -249,3 +249,51 @@ fn groups_take_turns_when_they_share_a_delivery_window() {
     let served = before.union(&subscribers).count();
     assert_eq!(served, 61, "{} of {}", subscribers.len(), 61 - before.len());
 }
+
+/// A client of three nodes, where each of `keys` has a backlog. A key's bodies have its length.
+fn with_backlogs(order: Order, keys: usize) -> (Cluster, (NodeId, ConnectionId)) {
+    let mut cluster = healthy(3);
+    cluster.until("each node leads", HEALTHY_WITHIN * 4, |cluster| {
+        BTreeSet::from_iter((0..SHARDS).map(|shard| cluster.leader(ShardId(shard)))).len() == 3
+    });
+    let client = cluster.connect(NodeId(1));
+    assert!(matches!(cluster.request(client, &resolve("a", order)), Frame::Resolved(_)));
+    for length in 1..=keys {
+        let (sender, key) = (Sender::new(length as u128), "k".repeat(length));
+        let shard = sender.shard("a", Some(&key), true);
+        cluster.request(client, &sender.open(shard));
+        let sealed = (1..=200).flat_map(|n| sender.seal(shard, "a", Some(&key), n, length));
+        cluster.request(client, &sender.frame(shard, 200, sealed.collect()));
+    }
+    (cluster, client)
+}
+
+/// P3. Deliveries wait at the gateway during a short job, and go back during a long one. A worker
+/// that is busy with another address gives every other message back itself.
+#[test]
+fn a_worker_with_one_slot_serves_every_key_of_every_leader() {
+    const KEYS: usize = 8;
+    let (ack, release) = (SettleAction::Ack, SettleAction::Release);
+    let mut starving = Vec::new();
+    for (order, job_ms, actions) in [
+        (Order::Key, 20, [ack, ack]),
+        (Order::Key, 600, [ack, ack]),
+        (Order::None, 600, [ack, ack]),
+        (Order::Key, 600, [release, ack]),
+    ] {
+        let (mut cluster, client) = with_backlogs(order, KEYS);
+        cluster.join(client, "a", "g", 1, 1);
+        let mut served = BTreeSet::new();
+        let serves_all = actions.repeat(60).into_iter().any(|action| {
+            cluster.pass(Duration::from_millis(job_ms));
+            let [item] = &cluster.deliveries(client)[..] else { panic!("it has one slot") };
+            cluster.request(client, &settle(1, &[item], action));
+            let credit = Credit { subscription: 1, messages: 1, bytes: 1000 };
+            cluster.send(client, &Frame::Credit(credit));
+            served.extend((action == ack).then_some(item.sealed.len()));
+            served.len() == KEYS
+        });
+        starving.extend((!serves_all).then_some((order, job_ms, actions, served.len())));
+    }
+    assert_eq!(starving, []);
+}
