@@ -125,7 +125,7 @@ async fn cancel(client: &SwarmMq, id: MessageId, as_json: bool) -> Outcomes<()> 
         Cancellation::Cancelled { groups_reached } => {
             let groups = counted(groups_reached, "group");
             print_line(format!(
-                "cancelled, but {groups} had already received, skipped or dead-lettered it"
+                "cancelled, but {groups} had received or skipped it, or had a dead letter of it"
             ));
         }
         Cancellation::TooLate => {

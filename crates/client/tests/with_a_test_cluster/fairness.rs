@@ -8,7 +8,7 @@ use swarmmq_testing::TestCluster;
 
 use super::{JOBS, take};
 
-const DELIVERIES: usize = 120;
+const DELIVERIES: usize = 180;
 /// Orders, each with a limit of the messages of one key in work.
 const RULES: [(Order, u32); 3] = [(Order::Key, 0), (Order::None, 0), (Order::None, 1)];
 
@@ -45,8 +45,8 @@ async fn no_backlog_starves_another() {
         for other in Priority::ALL {
             let both = [("anna", Priority::High), ("bob", other)].repeat(DELIVERIES);
             let keys = served(rule, both.into_iter()).await;
-            // In one shard, the low priority has 1 of 13.
-            let least = if other == Priority::High { 24 } else { 8 };
+            // The low priority has 1 of 13, and among shards only on average.
+            let least = if other == Priority::High { 24 } else { 1 };
             let of_anna = keys.iter().filter(|key| *key == "anna").count();
             assert!((least..=DELIVERIES - least).contains(&of_anna), "{rule:?}: {keys:?}");
         }
@@ -63,4 +63,33 @@ async fn no_backlog_starves_many_small_keys() {
             assert_eq!(keys.iter().filter(|key| *key != "anna").count(), 16, "{rule:?}: {keys:?}");
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_backlog_of_a_higher_priority_gets_most_deliveries() {
+    for higher in [Priority::High, Priority::Normal] {
+        let others = ["a", "b", "c", "d", "e", "f", "g", "h"].map(|key| (key, Priority::Low));
+        let all = others.repeat(DELIVERIES / 4).into_iter().chain([("anna", higher); DELIVERIES]);
+        let keys = served((Order::None, 0), all).await;
+        // It has 12 of 13 among the shards, and of those 12 of 13 in its own.
+        let of_anna = keys.iter().filter(|key| *key == "anna").count();
+        assert!(of_anna >= DELIVERIES * 2 / 3, "{keys:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_key_whose_message_is_given_back_unprocessed_has_not_had_its_share() {
+    let cluster = TestCluster::start().await;
+    let client = cluster.connect().await;
+    client.create_address_in_one_shard(JOBS, Order::Key).await.unwrap();
+    for key in ["a", "b"].repeat(4) {
+        cluster.send(Message::new(JOBS, key).key(key)).await;
+    }
+    let options = SubscribeOptions::default().credit_messages(1);
+    let (mut consumer, mut keys) = (client.subscribe(JOBS, options).await.unwrap(), Vec::new());
+    for _ in 0..4 {
+        consumer.next().await.unwrap().unwrap().release().await.unwrap();
+        keys.push(take(&mut consumer).await);
+    }
+    assert_eq!(keys, ["a", "b", "a", "b"]);
 }

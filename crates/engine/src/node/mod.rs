@@ -913,12 +913,8 @@ impl Node {
             self.leader.release_acks(&mut self.context);
             let Some(round) = self.context.shards.next_round() else { break };
             let cx = &mut self.context;
-            let contenders = cx.shards.contenders();
-            for shard in &contenders {
-                let stamped = self.clocks.stamp(cx.now);
-                cx.shards.quiet_mut(*shard).plan_preferred(stamped, &mut self.leader.credits);
-            }
-            for shard in contenders.into_iter().chain(round) {
+            cx.shards.serve_claims(self.clocks.stamp(cx.now), &mut self.leader.credits);
+            for shard in round {
                 if self.context.shards.take_changed(shard) {
                     out.touched.push(self.context.shards[shard].id());
                     self.flush_shard(shard);

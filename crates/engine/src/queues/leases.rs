@@ -157,6 +157,8 @@ impl State {
         let group = queue.groups.get_mut(name).expect("found above");
         if item.cause.is_failure() && self.format >= format::V2 {
             group.lose_turn((&queue.messages, queue.order), offset);
+        } else if item.cause == Cause::Released {
+            group.regain_place((&queue.messages, queue.order), offset);
         }
         group.put_back((&queue.messages, queue.order), offset, |retry| {
             retry.failures = failures;

@@ -21,7 +21,7 @@ use super::{
 use crate::codec::{Malformed, Reader};
 
 /// The line that is served next, while several wait: nine, three and one of thirteen.
-const PATTERN: [Priority; 13] = {
+pub(crate) const PATTERN: [Priority; 13] = {
     use Priority::{High as H, Low as L, Normal as N};
     [H, H, N, H, H, N, H, H, L, H, H, N, H]
 };
@@ -130,11 +130,11 @@ impl Group {
         listed.chain(due).chain(unlisted.map(|(_, message)| message.length))
     }
 
-    /// Offset of the first message in the line of the highest priority that has any.
-    pub(crate) fn first_in_line(&self, messages: Messages<'_>) -> Option<u64> {
+    /// The highest priority whose line has a message, and the offset of the first one.
+    pub(crate) fn first_in_line(&self, messages: Messages<'_>) -> Option<(Priority, u64)> {
         let listed = self.schedule.line.first().map(|it| (*it, self.offset_at(it.position)));
         let unlisted = self.unlisted(messages).next().map(|(at, _)| (Place::at(at), at));
-        listed.into_iter().chain(unlisted).min().map(|(_, offset)| offset)
+        listed.into_iter().chain(unlisted).min().map(|(place, offset)| (place.priority, offset))
     }
 
     /// Number of keys and keyless messages that wait with a high priority, up to `max`.
@@ -283,6 +283,15 @@ impl Group {
         if let Some(key) = all.at(offset).key.filter(|key| self.of_key(*key).next() == Some(offset))
         {
             self.rank_last(all, (key, Priority::Normal));
+        }
+    }
+
+    /// Takes back [`Group::go_to_back`] for a leased message that was not processed, if it is the
+    /// first of its key. Else a consumer that gives every other message back could starve a key.
+    pub(super) fn regain_place(&mut self, (all, _): Messages<'_>, offset: u64) {
+        if let Some(key) = all.at(offset).key.filter(|key| self.of_key(*key).next() == Some(offset))
+        {
+            self.rotation.forget((key, Priority::Normal));
         }
     }
 

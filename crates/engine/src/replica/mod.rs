@@ -451,16 +451,6 @@ impl Shard {
         self.delivery.permit(group, from, count);
     }
 
-    /// Whether messages may wait for the credit of a consumer.
-    pub(crate) fn wants_credit(&self) -> bool {
-        self.delivery.wants_credit()
-    }
-
-    /// Spends credit on those messages. The next flush proposes their checkouts.
-    pub(crate) fn plan_preferred(&mut self, now: Now, credits: &mut Credits) {
-        self.delivery.plan_preferred(now, &self.state, credits);
-    }
-
     /// Ends the deliveries to a subscription. The messages that it has received stay leased.
     pub fn unsubscribe(&mut self, subscriber: SubscriberId) {
         self.delivery.unsubscribe(subscriber);

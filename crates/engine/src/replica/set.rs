@@ -12,7 +12,8 @@ use swarmmq_protocol::{
     time::Instant,
 };
 
-use super::Shard;
+use super::{Shard, credit::Credits};
+use crate::{queues::line::PATTERN, time::Now};
 
 /// A shard that this node has. It stays the same when shards are added.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -210,13 +211,21 @@ impl Shards {
         Some((first..count).chain(0..first).map(ShardIndex).chain([ShardIndex::CLUSTER]))
     }
 
-    /// The changed shards that are known to want credit. They come before the others, in a random
-    /// order: in that of the round, a shard would nearly always lose to its neighbour.
-    pub(crate) fn contenders(&self) -> Vec<ShardIndex> {
-        let wants = |it: &ShardIndex| self.changed[it.0] && self.all[it.0].wants_credit();
-        let mut contenders: Vec<ShardIndex> = self.data().filter(wants).collect();
-        contenders.sort_by_key(|it| mix(u64::from(self.rounds) << 32 | it.0 as u64));
-        contenders
+    /// Spends credit on the messages that wait for it in the changed shards, before the round
+    /// proposes their checkouts. Priorities have the same weights as within a shard. Chance decides
+    /// among equals: in the order of the round, a shard would nearly always lose to its neighbour.
+    pub(crate) fn serve_claims(&mut self, now: Now, credits: &mut Credits) {
+        let mut claims = Vec::new();
+        for (at, shard) in self.all.iter_mut().enumerate().filter(|(at, _)| self.changed[*at]) {
+            claims.extend(shard.delivery.take_claims().into_iter().map(|claim| (at, claim)));
+        }
+        let draw = mix(self.rounds.into());
+        let drawn = PATTERN[(draw % PATTERN.len() as u64) as usize];
+        claims.sort_by_key(|(at, (_, claim))| (claim.rank(drawn), mix(draw ^ *at as u64)));
+        for (at, claim) in claims {
+            let Shard { delivery, state, .. } = &mut self.all[at];
+            delivery.plan_claim((now, state), claim, credits);
+        }
     }
 
     /// Whether the shard has changed since this was last asked.

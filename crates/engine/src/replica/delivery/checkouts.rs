@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use swarmmq_protocol::{id::Offset, order::Order};
+use swarmmq_protocol::{delivery::Priority, id::Offset, order::Order};
 
 use super::{
     Round, SubscriberId,
@@ -18,8 +18,28 @@ use crate::{
     replica::credit::{Credits, Refund},
 };
 
-/// Most urgent messages that get credit before other shards.
-const PREFERRED_MAX: usize = 64;
+/// Most urgent messages that a claim counts.
+const URGENT_MAX: usize = 64;
+
+/// What a group in one shard wants of the credit that it shares with its other shards.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Claim {
+    /// Of its first message in line.
+    priority: Priority,
+    /// That message has arrived since the latest checkout. Anything older is a backlog, whatever
+    /// has kept it from being ready.
+    is_new: bool,
+    pub(super) messages_max: u32,
+}
+
+impl Claim {
+    /// Lower ranks are served first: new urgent messages, the priority that was `drawn` for this
+    /// round, the others. Within one, new messages precede backlogs, as in FQ-CoDel (RFC 8290).
+    pub(crate) fn rank(self, drawn: Priority) -> impl Ord {
+        let Self { priority, is_new, .. } = self;
+        (!(is_new && priority == Priority::High), priority != drawn, priority, !is_new)
+    }
+}
 
 /// A checkout that is not committed yet.
 #[derive(Clone, Copy, Debug)]
@@ -36,16 +56,24 @@ impl Run {
         self.pending.iter().map(|pending| pending.of_ready).sum()
     }
 
-    /// Number of messages that get credit before the backlogs of other shards: urgent ones, or the
-    /// first after a quiet time. The first in line must have arrived since the latest checkout.
-    /// Anything older is a backlog, whatever has kept it from being ready, and waits as usual.
-    pub(super) fn preference(&self, round: &Round<'_>) -> u32 {
-        let is_new = || round.group.first_in_line(round.queue.indexed()) >= Some(self.new_from);
-        if round.queue.order == Order::Total || !self.pending.is_empty() || !is_new() {
-            return 0;
+    /// What its ready messages claim of the next credit. `None`: it competes with no other shard.
+    pub(super) fn claim(&self, round: &Round<'_>) -> Option<Claim> {
+        if round.queue.order == Order::Total {
+            return None;
         }
-        // The line of another priority may have its turn first.
-        round.group.urgent_count(PREFERRED_MAX) as u32 + 1
+        // A message whose pause is over enters its line only with the next checkout.
+        let (priority, offset) = round.group.first_in_line(round.queue.indexed()).unzip();
+        let is_new = self.pending.is_empty() && offset >= Some(self.new_from);
+        let messages_max = match round.group.urgent_count(URGENT_MAX) {
+            0 | URGENT_MAX if !is_new => u32::MAX,
+            // The line of another priority may have its turn first.
+            urgent => urgent as u32 + 1,
+        };
+        Some(Claim { priority: priority.unwrap_or_default(), is_new, messages_max })
+    }
+
+    pub(super) fn has_credit(&self, credits: &Credits) -> bool {
+        self.rotation.iter().any(|subscriber| credits.allows(*subscriber))
     }
 
     /// Divides at most `max` messages that are ready, or about to be, among the consumers with
@@ -71,7 +99,7 @@ impl Run {
             self.expected.clear();
             return (Vec::new(), false);
         }
-        if !self.rotation.iter().any(|subscriber| credits.allows(*subscriber)) {
+        if !self.has_credit(credits) {
             self.expected.clear();
             return (Vec::new(), round.ready().next().is_some());
         }

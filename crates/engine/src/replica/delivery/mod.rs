@@ -35,6 +35,7 @@ use swarmmq_protocol::{
 };
 
 use self::{
+    checkouts::Claim,
     run::{Ending, Loss, Run},
     sender::Sender,
     timers::QueueTimers,
@@ -363,9 +364,8 @@ pub(super) struct Delivery {
     /// One timer for each group that has one. It may be early.
     timers: BTreeSet<(Instant, GroupKey)>,
     queue_timers: QueueTimers,
-    /// Groups that wait for credit with a few new or urgent messages. They get it before the
-    /// backlogs of other shards, as new flows do in FQ-CoDel (RFC 8290).
-    preferred: BTreeSet<GroupKey>,
+    /// Groups that wait for credit for which other shards compete.
+    claims: BTreeMap<GroupKey, Claim>,
     /// Addresses of each publish that is not committed yet.
     publishes: VecDeque<Vec<Address>>,
     /// Addresses of seeks, purges and removals that are not committed yet. They end leases without
@@ -841,22 +841,26 @@ impl Delivery {
             .min()
     }
 
-    /// Whether a group may have messages that wait for credit.
-    pub(super) fn wants_credit(&self) -> bool {
-        !self.active.is_empty()
+    /// The claims for [`Delivery::plan_claim`]. The next [`Delivery::plan`] makes new ones.
+    pub(super) fn take_claims(&mut self) -> BTreeMap<GroupKey, Claim> {
+        std::mem::take(&mut self.claims)
     }
 
-    /// Requests checkouts for the few messages that come before the backlogs of other shards.
-    pub(super) fn plan_preferred(&mut self, now: Now, state: &State, credits: &mut Credits) {
-        for key in std::mem::take(&mut self.preferred) {
-            let round = Round::of(now, state, &key, &self.members);
-            if let (Some(run), Some(round)) = (self.runs.get_mut(&key), round)
-                && !self.resets.contains(&key.0)
-            {
-                let (checkouts, _) = run.plan(&round, credits, run.preference(&round));
-                self.needs.check_out(&key, checkouts);
-                self.active.insert(key);
-            }
+    /// Requests checkouts for a claim, as far as there is credit.
+    pub(super) fn plan_claim(
+        &mut self,
+        (now, state): (Now, &State),
+        (key, claim): (GroupKey, Claim),
+        credits: &mut Credits,
+    ) {
+        if let Some(run) = self.runs.get_mut(&key)
+            && run.has_credit(credits)
+            && let Some(round) = Round::of(now, state, &key, &self.members)
+            && !self.resets.contains(&key.0)
+        {
+            let (checkouts, _) = run.plan(&round, credits, claim.messages_max);
+            self.needs.check_out(&key, checkouts);
+            self.active.insert(key);
         }
     }
 
@@ -884,8 +888,8 @@ impl Delivery {
             };
             self.needs.check_out(&key, checkouts);
             self.needs.permits.extend(run.permits.request(&round).map(|it| (key.clone(), it)));
-            if has_more && run.preference(&round) > 0 {
-                self.preferred.insert(key.clone());
+            if has_more && let Some(claim) = run.claim(&round) {
+                self.claims.insert(key.clone(), claim);
             }
             set_timer(&mut self.timers, &key, run);
             if run.has_unsent() && !std::mem::replace(&mut run.is_sending, true) {
