@@ -534,13 +534,20 @@ fn scenarios(words: &str, options: &Options, score: &mut Score) {
 fn first_seed(bug: Bug) -> u64 {
     match bug {
         Bug::InstallSnapshotWithoutPayloads => 9,
-        Bug::ForgetVoteOnRestart => 7,
-        Bug::MoveUndrained => 71,
-        Bug::ForgetLostCopies => 19,
-        Bug::AcceptOldGateways => 10,
-        Bug::MigrateUndrained => 28,
+        Bug::ForgetVoteOnRestart => 11,
+        Bug::MoveUndrained => 134,
+        Bug::ForgetLostCopies => 24,
+        Bug::AcceptOldGateways => 20,
+        Bug::MigrateUndrained => 33,
         Bug::ThrottleExtensions => 1131,
-        Bug::AckWithoutLease => 446,
+        Bug::AckWithoutLease => 1042,
+        Bug::TruncateCorruption => 6,
+        Bug::RedriveInReverse => 233,
+        Bug::ShortenPausesAtStep => 283,
+        Bug::ReadNewShardFirst => 361,
+        Bug::InheritLate => 155,
+        Bug::ReleaseNamedChunks => 16,
+        Bug::ForgetLogStart => 37,
         _ => 1,
     }
 }
