@@ -17,7 +17,24 @@ import time
 from pathlib import Path
 
 IDLE_S = 1
+PERIOD_US = 10_000
 ROOT = Path(__file__).resolve().parent.parent
+
+
+def used(pid):
+    """Nanoseconds on a processor, and how often a thread got one."""
+    stats = [(it / "schedstat").read_text().split() for it in Path(f"/proc/{pid}/task").iterdir()]
+    return sum(int(it[0]) for it in stats), sum(int(it[2]) for it in stats)
+
+
+def share(stack, name, percent):
+    """A control group with that much of a processor. It must be empty when `stack` ends."""
+    group = Path(f"/sys/fs/cgroup/cpu/swarmmq-bench-{name}")
+    group.mkdir()
+    stack.callback(group.rmdir)
+    (group / "cpu.cfs_period_us").write_text(str(PERIOD_US))
+    (group / "cpu.cfs_quota_us").write_text(str(PERIOD_US * percent // 100))
+    return group
 
 
 class Cluster:
@@ -35,10 +52,7 @@ class Cluster:
         return done.stdout
 
     def used(self):
-        """Nanoseconds on a processor, and how often a thread got one."""
-        threads = [it for node in self.nodes() for it in Path(f"/proc/{node['pid']}/task").iterdir()]
-        stats = [(it / "schedstat").read_text().split() for it in threads]
-        return sum(int(it[0]) for it in stats), sum(int(it[2]) for it in stats)
+        return [sum(it) for it in zip(*(used(node["pid"]) for node in self.nodes()))]
 
     def leave_idle(self, addresses, order="key"):
         """Creates addresses, each with a group whose consumer has left."""

@@ -12,21 +12,13 @@ import os
 import tempfile
 from pathlib import Path
 
-from by_turns import Cluster, summary
-
-PERIOD_US = 10_000
+from by_turns import Cluster, share, summary
 
 
 def throttle(stack, pid, percent):
-    root = Path("/sys/fs/cgroup/cpu")
     for thread in Path(f"/proc/{pid}/task").iterdir():
         if thread.name == str(pid) or (thread / "comm").read_text().startswith(("io-", "disk")):
-            group = root / f"swarmmq-bench-{thread.name}"
-            group.mkdir()
-            stack.callback(group.rmdir)
-            (group / "cpu.cfs_period_us").write_text(str(PERIOD_US))
-            (group / "cpu.cfs_quota_us").write_text(str(PERIOD_US * percent // 100))
-            (group / "tasks").write_text(thread.name)
+            (share(stack, thread.name, percent) / "tasks").write_text(thread.name)
 
 
 def main():
