@@ -12,7 +12,7 @@ names! {
     /// Where a message is for one group.
     MessageState {
         Delayed = 0, "delayed", "it is not due yet";
-        Ready = 1, "ready", "it waits for a consumer";
+        Ready = 1, "ready", "it waits for a consumer, or for a pause or limit of the group";
         Leased = 2, "leased", "a consumer holds it";
         Retrying = 3, "retrying", "it pauses before its next attempt";
         Settled = 4, "settled", "the group has settled or skipped it";

@@ -309,6 +309,11 @@ async fn create(
         ),
         false => format!("{address} keeps messages for group {group}"),
     });
+    if address.is_wildcard() {
+        note(format!(
+            "{group} will be the first group of new addresses there, so create their other groups before you send"
+        ));
+    }
     if matches!(own_start, Some(StartAt::Oldest))
         && waits_for(client, address, group).await? == Some(0)
     {
