@@ -216,6 +216,9 @@ impl Packed {
 
     /// Checks all records, so that no later access can fail.
     pub(crate) fn read(bytes: Bytes, has_places: bool, deleted: &[u64]) -> Result<Self, Malformed> {
+        if bytes.is_empty() {
+            return Err(Malformed);
+        }
         let times = (WallTime(u64::MAX), WallTime(0));
         let mut chunk = Self { bytes: bytes.clone(), has_places, times, ..Self::default() };
         let (mut r, mut record) = (Reader::new(&bytes), Record::default());
