@@ -116,4 +116,5 @@ fn changed_bytes_are_refused_or_can_be_used() {
         }
     }
     assert!(Packed::read(bytes, true, &[3, 3]).is_err());
+    assert!(Packed::read(Default::default(), true, &[0]).is_err());
 }
