@@ -7,8 +7,8 @@ use serde::Serialize;
 use serde_json::json;
 use swarmmq_admin::{request::AdminRequest, response::AdminResponse};
 use swarmmq_client::{
-    ConnectionState, DeadLetter, DeadLetterFilter, DeadLetterInfo, DeadLetters, Error, Moving,
-    Seen, SwarmMq, WallTime,
+    ConnectionState, DeadLetter, DeadLetterFilter, DeadLetterInfo, DeadLetters, Error, GroupName,
+    Moving, Seen, SwarmMq, WallTime,
 };
 use swarmmq_protocol::limits::REASON_BYTES_MAX;
 use tokio::time::Instant;
@@ -100,7 +100,11 @@ impl Selection {
     }
 
     fn filter(&self) -> Outcomes<DeadLetterFilter> {
-        addresses::address(&self.address)?;
+        if addresses::address(&self.address)?.is_wildcard() {
+            let message =
+                format!("dead letters belong to one address, and {} is several", self.address);
+            return Err(Failure::usage(message, "`swarmmq address ls` shows which have any"));
+        }
         if self.reason.as_ref().is_some_and(|text| text.len() > REASON_BYTES_MAX) {
             let message = format!("--reason is longer than {REASON_BYTES_MAX} bytes");
             return Err(Failure::usage(message, "give a shorter part of the reason"));
@@ -151,7 +155,7 @@ pub(crate) async fn run(
 
 /// Runs `dlq redrive`.
 pub(crate) async fn redrive(args: &RedriveArgs, target: &Target, as_json: bool) -> Outcomes<()> {
-    let (filter, of) = (args.selection.filter()?, &args.selection.address);
+    let (mut filter, of) = (args.selection.filter()?, &args.selection.address);
     args.to_group.as_deref().map(groups::name).transpose()?;
     let client = target.connect(CONNECT_TIME_MAX).await?;
     let base = args.selection.base();
@@ -160,6 +164,9 @@ pub(crate) async fn redrive(args: &RedriveArgs, target: &Target, as_json: bool) 
     {
         let hint = format!("see `swarmmq group ls {base}`");
         return Err(Failure::new(1, "no_such_group", format!("{base} has no group {group}"), hint));
+    }
+    if args.to_group.is_some() && filter.group.is_none() {
+        filter.group = only_group(&client, of, filter.clone()).await?;
     }
     let moving = client.redrive(of, filter, args.to_group.as_deref()).await?;
     if moving.is_empty() {
@@ -170,6 +177,24 @@ pub(crate) async fn redrive(args: &RedriveArgs, target: &Target, as_json: bool) 
     carry_out((&client, moving), of, &verbs, args.rate, args.dry_run, as_json).await?;
     client.close().await;
     Ok(())
+}
+
+/// The group of the selected dead letters. Fails if there are several: whoever moves those of a
+/// removed group would take the others from their groups for good (promise P9).
+async fn only_group(
+    client: &SwarmMq,
+    of: &str,
+    filter: DeadLetterFilter,
+) -> Outcomes<Option<GroupName>> {
+    let sums = sum_up(&mut client.dead_letters(of, filter).await?).await?;
+    let mut names: Vec<&str> = sums.keys().map(|(group, _)| group.as_str()).collect();
+    names.dedup();
+    if names.len() > 1 {
+        let message =
+            format!("the groups {} have dead letters; nothing was changed", names.join(", "));
+        return Err(Failure::usage(message, "say with --group which of them gives up its letters"));
+    }
+    names.pop().map(groups::name).transpose()
 }
 
 /// Names the groups of the dead-letter queue that may not have read the `selected` dead letters.
@@ -321,7 +346,7 @@ async fn list(selection: &Selection, target: &Target, as_json: bool) -> Outcomes
     if orphaned > 0 {
         let gone = dead_letters(orphaned);
         print_line(format!(
-            "{gone} of groups that do not exist; to put them into another group: swarmmq dlq redrive {of} --to-group GROUP"
+            "{gone} of groups that do not exist; to put them into another group: swarmmq dlq redrive {of} --group OLD --to-group NEW"
         ));
     }
     Ok(())
@@ -458,14 +483,15 @@ async fn carry_out(
     }
     if orphaned > 0 && selected > 0 {
         note(format!(
-            "{orphaned} more stay: their group was removed. To put them into another group: --to-group GROUP"
+            "{orphaned} more stay: their group was removed. To put them into another group: --group OLD --to-group NEW"
         ));
     }
     if selected == 0 && orphaned > 0 {
         let message =
             format!("the group of these {orphaned} dead letters was removed; nothing was changed");
-        let hint =
-            format!("put them into another group: swarmmq dlq redrive {of} --to-group GROUP");
+        let hint = format!(
+            "put them into another group: swarmmq dlq redrive {of} --group OLD --to-group NEW"
+        );
         return Err(Failure::new(1, "no_such_group", message, hint));
     }
     let mut moved = 0;
@@ -512,7 +538,7 @@ async fn carry_out(
     let message =
         format!("{} {moved} of {}; the others stay", verbs.done, dead_letters(moved + stay));
     let hint = if stay == orphaned {
-        format!("put them into another group: swarmmq dlq redrive {of} --to-group GROUP")
+        format!("put them into another group: swarmmq dlq redrive {of} --group OLD --to-group NEW")
     } else {
         "run the command again when no consumer of the dead-letter queue holds them".to_owned()
     };

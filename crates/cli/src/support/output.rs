@@ -107,7 +107,9 @@ impl Failure {
             let (code, message, hint) = (self.code, &self.message, &self.hint);
             print(&ErrorLine { error: ErrorObject { code, outcome, message, hint } });
         } else {
-            note(format!("error: {}", self.message));
+            // Whoever stops a worker has made no error.
+            let label = if self.exit == 130 && !self.unknown { "" } else { "error: " };
+            note(format!("{label}{}", self.message));
             if !self.hint.is_empty() {
                 note(format!("  next: {}", self.hint));
             }

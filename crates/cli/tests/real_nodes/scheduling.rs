@@ -200,6 +200,8 @@ fn a_redrive_for_one_group_leaves_the_dead_letter_of_another() {
     let id = send(&dev, "a old --ttl 100ms");
     until("it is a dead letter", PATIENCE, || state(&dev, &id) == "dead_letter");
     fails(&dev.run(&["message", "redrive", &id, "--to-group", "g"]), 2, &["--group"]);
+    fails(&dev.run(&["dlq", "redrive", "a", "--to-group", "g"]), 2, &["g, h", "--group"]);
+    fails(&dev.run(&["dlq", "ls", "a.>"]), 2, &["one address"]);
     assert_eq!(run(&dev, &format!("message redrive {id} --group g"))["redriven"], 1);
     assert_eq!(run(&dev, &format!("message redrive {id}"))["redriven"], 1);
 }

@@ -127,6 +127,10 @@ fn execute(steps: &[Step], run: impl Fn(&Step) -> Outcomes<u8>) -> Outcomes<()> 
                 hint: "it was created since the plan was made: run `apply` again".to_owned(),
                 ..failure
             },
+            Err(failure) if failure.code == "would_discard" => Failure {
+                hint: "if these messages are not needed, run that command with --discard, then `apply` again".to_owned(),
+                ..failure
+            },
             Ok(exit) => Failure::new(exit, "command_failed", "see above", ""),
             Err(failure) => failure,
         };

@@ -252,6 +252,9 @@ fn plan_principal(
     has: Option<&PrincipalDefinition>,
     keyrings: Option<&Path>,
 ) -> Outcomes<Vec<Step>> {
+    if name == swarmmq_protocol::principal::ROOT {
+        return Err(invalid("root has all rights, and cannot be defined"));
+    }
     let mut rules = Rules::default();
     for text in wanted.allow.iter().flatten() {
         rules.add(text).map_err(|error| invalid(format!("{text}: {error}")))?;
